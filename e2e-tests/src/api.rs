@@ -5,7 +5,7 @@ use reqwest::{Client, RequestBuilder, Response, StatusCode};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
-use test_servers::{Service, http_client};
+use test_support::{Service, http_client};
 use uuid::Uuid;
 
 /// An amount in minor units of its currency.

@@ -7,7 +7,7 @@ use anyhow::{Context, ensure};
 use async_nats::jetstream::{self, consumer::pull};
 use futures::StreamExt;
 use sqlx::PgPool;
-use test_servers::program;
+use test_support::program;
 use tokio::process::Command;
 use tokio::time::timeout;
 use uuid::Uuid;

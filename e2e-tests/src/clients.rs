@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use reqwest::{Client, RequestBuilder, StatusCode};
 use serde_json::{Value, json};
-use test_servers::http_client;
+use test_support::http_client;
 use tokio::time::{Instant, sleep, sleep_until};
 use uuid::Uuid;
 

@@ -12,7 +12,7 @@ use anyhow::{Context, bail};
 use futures::future::{join_all, try_join_all};
 use rustix::process::Signal;
 use sqlx::PgPool;
-use test_servers::{DatabasePoint, Nats, Postgres, Proxy, Service, StoreCopy, new_log, say, wait_until};
+use test_support::{DatabasePoint, Nats, Postgres, Proxy, Service, StoreCopy, new_log, say, wait_until};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use tokio::time::{Instant, sleep, sleep_until, timeout};

@@ -7,7 +7,7 @@ use anyhow::{Context, ensure};
 use futures::{StreamExt, TryStreamExt, stream};
 use sqlx::PgPool;
 use sqlx::postgres::PgPoolOptions;
-use test_servers::{Nats, Postgres, Service, eventually};
+use test_support::{Nats, Postgres, Service, eventually};
 use uuid::Uuid;
 
 use crate::api::{Api, Order, Payment};

@@ -5,7 +5,7 @@ use std::fmt::{self, Display, Formatter};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use test_servers::short_path;
+use test_support::short_path;
 
 /// How many findings are shown: what is broken once may be so in every order.
 const SHOWN: usize = 20;

@@ -117,9 +117,9 @@ mod tests {
 
     use super::*;
 
-    const CAPTURED: &str = include_str!("../../contracts/PaymentCaptured.v1.json");
-    const DECLINED: &str = include_str!("../../contracts/PaymentDeclined.v1.json");
-    const REFUNDED: &str = include_str!("../../contracts/PaymentRefunded.v1.json");
+    const CAPTURED: &str = include_str!("../../docs/contracts/PaymentCaptured.v1.json");
+    const DECLINED: &str = include_str!("../../docs/contracts/PaymentDeclined.v1.json");
+    const REFUNDED: &str = include_str!("../../docs/contracts/PaymentRefunded.v1.json");
 
     const GOLDEN: [(&str, &str); 3] =
         [("PaymentCaptured", CAPTURED), ("PaymentDeclined", DECLINED), ("PaymentRefunded", REFUNDED)];
@@ -167,7 +167,7 @@ mod tests {
     #[test]
     fn every_payload_that_the_contract_allows_is_read() {
         for (event_type, _) in GOLDEN {
-            for payload in contract_checks::valid_payloads(&stream(), event_type) {
+            for payload in test_support::contracts::valid_payloads(&stream(), event_type) {
                 let event = read(event_type, &payload.to_string());
                 assert!(matches!(event, Ok(Some(_))), "{event_type} {payload}: {event:?}");
             }

@@ -1,4 +1,4 @@
-//! The events of payment-service. Each shape is a contract with its consumers, which `contracts` keeps.
+//! The events of payment-service. Each shape is a contract with its consumers, which `docs/contracts` keeps.
 
 use outbox_core::{DomainEvent, StreamName};
 use serde::{Deserialize, Serialize};
@@ -69,7 +69,7 @@ impl DomainEvent for PaymentRefunded {
 
 #[cfg(test)]
 mod tests {
-    use contract_checks::{Event, assert_document};
+    use test_support::contracts::{Event, assert_document};
     use uuid::uuid;
 
     use super::*;

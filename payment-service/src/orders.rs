@@ -206,16 +206,16 @@ mod tests {
 
     use super::*;
 
-    const CREATED: &str = include_str!("../../contracts/OrderCreated.v1.json");
-    const CANCELLED: &str = include_str!("../../contracts/OrderCancelled.v1.json");
+    const CREATED: &str = include_str!("../../docs/contracts/OrderCreated.v1.json");
+    const CANCELLED: &str = include_str!("../../docs/contracts/OrderCancelled.v1.json");
 
     const GOLDEN: [(&str, &str); 2] = [("OrderCreated", CREATED), ("OrderCancelled", CANCELLED)];
 
     /// Events of order-service that do not matter to a payment.
     const PASSED_OVER: [(&str, &str); 3] = [
-        ("OrderPaid", include_str!("../../contracts/OrderPaid.v1.json")),
-        ("OrderDeclined", include_str!("../../contracts/OrderDeclined.v1.json")),
-        ("OrderRefunded", include_str!("../../contracts/OrderRefunded.v1.json")),
+        ("OrderPaid", include_str!("../../docs/contracts/OrderPaid.v1.json")),
+        ("OrderDeclined", include_str!("../../docs/contracts/OrderDeclined.v1.json")),
+        ("OrderRefunded", include_str!("../../docs/contracts/OrderRefunded.v1.json")),
     ];
 
     fn envelope(event_type: &str, version: u32, payload: impl Into<Vec<u8>>) -> Envelope {
@@ -238,7 +238,7 @@ mod tests {
 
     #[tokio::test]
     async fn two_events_for_one_payment_store_the_last_state_and_both_events() {
-        let db = PgPool::connect(&test_servers::new_database("payments").await.unwrap()).await.unwrap();
+        let db = PgPool::connect(&test_support::new_database("payments").await.unwrap()).await.unwrap();
         service_kit::migrate(&db, &sqlx::migrate!("../migrations/payment-service")).await.unwrap();
         let (created, cancelled) = (envelope("OrderCreated", 1, CREATED), envelope("OrderCancelled", 1, CANCELLED));
         let read = |envelope| OrderEvent::read(envelope).unwrap().unwrap();
@@ -262,7 +262,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_answer_to_an_older_charge_stores_no_payment() {
-        let db = PgPool::connect(&test_servers::new_database("payments").await.unwrap()).await.unwrap();
+        let db = PgPool::connect(&test_support::new_database("payments").await.unwrap()).await.unwrap();
         service_kit::migrate(&db, &sqlx::migrate!("../migrations/payment-service")).await.unwrap();
         let created = envelope("OrderCreated", 1, CREATED);
         let event = OrderEvent::read(&created).unwrap().unwrap();
@@ -299,7 +299,7 @@ mod tests {
     #[test]
     fn every_payload_that_the_contract_allows_is_read() {
         for (event_type, _) in GOLDEN {
-            for payload in contract_checks::valid_payloads(&stream(), event_type) {
+            for payload in test_support::contracts::valid_payloads(&stream(), event_type) {
                 let event = read(event_type, &payload.to_string());
                 assert!(matches!(event, Ok(Some(_))), "{event_type} {payload}: {event:?}");
             }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use e2e_tests::{Pair, Provider, Reply, Service};
 use reqwest::{StatusCode, Url};
 use sqlx::{Connection, PgConnection, PgPool};
-use test_servers::{Nats, Postgres, Prometheus, Proxy, Target, eventually, free_port, http_client};
+use test_support::{Nats, Postgres, Prometheus, Proxy, Target, eventually, free_port, http_client};
 use uuid::Uuid;
 
 use crate::support::SOON;

@@ -1,7 +1,7 @@
 //! Relays that read the write-ahead log take turns with each other and with relays that poll, while orders come.
 
 use e2e_tests::{Pair, Service};
-use test_servers::{eventually, http_client};
+use test_support::{eventually, http_client};
 
 use crate::support::SOON;
 use crate::support::load::{unforgiving, while_orders_come};

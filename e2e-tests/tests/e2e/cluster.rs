@@ -5,7 +5,7 @@ use std::time::Duration;
 use async_nats::jetstream::Context;
 use e2e_tests::Checker;
 use futures::TryStreamExt;
-use test_servers::{Nats, eventually};
+use test_support::{Nats, eventually};
 
 use crate::support::SOON;
 use crate::support::load::{unforgiving, while_orders_come};

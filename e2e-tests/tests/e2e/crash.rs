@@ -1,5 +1,5 @@
 //! A process dies at each point where it matters, under a stream of orders, and is started again. The
-//! table in ARCHITECTURE says what each point leaves behind.
+//! table in docs/architecture.md says what each point leaves behind.
 
 use std::collections::BTreeSet;
 use std::os::unix::process::ExitStatusExt;
@@ -9,12 +9,12 @@ use std::time::Duration;
 use e2e_tests::{Counts, Pair, PairBuilder, Provider, Reply, workspace};
 use futures::future::join_all;
 use serde_json::{Value, json};
-use test_servers::{eventually, http_client};
+use test_support::{eventually, http_client};
 use tokio::process::Command;
 use uuid::Uuid;
 
 use crate::support::SOON;
-use crate::support::things::messages;
+use test_support::things::messages;
 
 const SIGABRT: i32 = 6;
 
@@ -222,7 +222,7 @@ async fn every_crash_point_is_tested_and_stands_in_the_table_of_architecture() {
     let tested: BTreeSet<&str> = POINTS.iter().map(|(point, _)| *point).collect();
     assert_eq!(in_code, tested);
 
-    let architecture = std::fs::read_to_string(workspace().join("ARCHITECTURE.md")).unwrap();
+    let architecture = std::fs::read_to_string(workspace().join("docs/architecture.md")).unwrap();
     for (point, test) in POINTS {
         let mut rows = architecture.lines().filter(|line| line.starts_with(&format!("| `{point}` |")));
         let is_told = rows.next().is_some_and(|row| row.contains(&format!("`crash::{test}`")));

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use e2e_tests::{program, workspace};
 use futures::future::join_all;
 use service_kit::measure::{self, Kind, Metric};
-use test_servers::{Prometheus, promtool};
+use test_support::{Prometheus, promtool};
 use tokio::process::Command;
 
 use crate::support::monitoring::{RULES, alerts, dashboard_queries, read, without_variables};

@@ -6,9 +6,9 @@ use std::process::{Child, ChildStdout, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
 use anyhow::Context;
-use e2e_tests::workspace;
+use e2e_tests::{program, workspace};
 use rustix::process::{Pid, Signal, kill_process};
-use test_servers::{services, wait_until};
+use test_support::{services, wait_until};
 use tokio::sync::Mutex;
 
 use crate::page::keep;
@@ -25,7 +25,7 @@ async fn dev_once_shows_results_in_80_columns_even_if_a_port_is_taken() -> anyho
     // If this fails, another program has the port: it is taken in either case.
     let _taken = TcpListener::bind("127.0.0.1:8080");
 
-    let output = dev().arg("--once").output()?;
+    let output = dev().await.arg("--once").output()?;
 
     let (results, progress) = (String::from_utf8(output.stdout)?, String::from_utf8(output.stderr)?);
     assert!(output.status.success(), "{results}{progress}");
@@ -45,9 +45,9 @@ async fn dev_once_shows_results_in_80_columns_even_if_a_port_is_taken() -> anyho
     Ok(())
 }
 
-#[test]
-fn dev_leak_shows_a_mistake_order_by_order_in_80_columns() -> anyhow::Result<()> {
-    let output = dev().args(["leak", "publish-first"]).output()?;
+#[tokio::test]
+async fn dev_leak_shows_a_mistake_order_by_order_in_80_columns() -> anyhow::Result<()> {
+    let output = dev().await.args(["leak", "publish-first"]).output()?;
 
     let (results, progress) = (String::from_utf8(output.stdout)?, String::from_utf8(output.stderr)?);
     assert!(output.status.success(), "{results}{progress}");
@@ -60,8 +60,8 @@ fn dev_leak_shows_a_mistake_order_by_order_in_80_columns() -> anyhow::Result<()>
     Ok(())
 }
 
-#[test]
-fn help_fits_into_80_columns() {
+#[tokio::test]
+async fn help_fits_into_80_columns() {
     for command in [
         &["--help"][..],
         &["bench", "--help"],
@@ -70,7 +70,7 @@ fn help_fits_into_80_columns() {
         &["sqlx", "--help"],
         &["new", "--help"],
     ] {
-        let output = dev().args(command).output().unwrap();
+        let output = dev().await.args(command).output().unwrap();
         assert!(output.status.success(), "{command:?}");
         assert_narrow(&String::from_utf8(output.stdout).unwrap());
     }
@@ -79,7 +79,7 @@ fn help_fits_into_80_columns() {
 #[tokio::test]
 async fn dev_runs_until_a_signal_and_leaves_nothing_behind() -> anyhow::Result<()> {
     let _turn = PORTS.lock().await;
-    let dev = Running::start()?;
+    let dev = Running::start().await?;
     let addresses = dev.addresses();
     let services = services()?.len();
     assert_eq!(
@@ -103,7 +103,7 @@ async fn dev_runs_until_a_signal_and_leaves_nothing_behind() -> anyhow::Result<(
 #[tokio::test]
 async fn a_second_dev_uses_ports_and_logs_of_its_own_and_says_so() -> anyhow::Result<()> {
     let _turn = PORTS.lock().await;
-    let (first, second) = (Running::start()?, Running::start()?);
+    let (first, second) = (Running::start().await?, Running::start().await?);
     assert!(second.addresses().iter().all(|address| !first.addresses().contains(address)), "{}", second.shown);
     assert!(second.shown.contains("port 8080 is taken: order-service uses "), "{}", second.shown);
     let orders = second.addresses()[1].clone();
@@ -128,7 +128,7 @@ async fn a_second_dev_uses_ports_and_logs_of_its_own_and_says_so() -> anyhow::Re
 async fn whatever_a_visitor_of_the_page_breaks_no_order_is_lost() -> anyhow::Result<()> {
     let Some(browser) = Browser::start().await else { return Ok(()) };
     let _turn = PORTS.lock().await;
-    let dev = Running::start()?;
+    let dev = Running::start().await?;
     browser.look(1280, "light").await;
     browser.open(format!("http://{}", dev.addresses()[0])).await;
     browser.click("Place an order").await;
@@ -185,8 +185,8 @@ async fn whatever_a_visitor_of_the_page_breaks_no_order_is_lost() -> anyhow::Res
     Ok(())
 }
 
-fn dev() -> Command {
-    let mut dev = Command::new(env!("CARGO_BIN_EXE_demo"));
+async fn dev() -> Command {
+    let mut dev = Command::new(program("dev").await.expect("cargo dev builds"));
     dev.current_dir(workspace()).stdin(Stdio::null());
     dev
 }
@@ -207,8 +207,8 @@ struct Running {
 }
 
 impl Running {
-    fn start() -> anyhow::Result<Self> {
-        let mut process = dev().stdout(Stdio::piped()).spawn()?;
+    async fn start() -> anyhow::Result<Self> {
+        let mut process = dev().await.stdout(Stdio::piped()).spawn()?;
         let mut output = BufReader::new(process.stdout.take().context("its output is piped")?);
         let mut shown = String::new();
         while output.read_line(&mut shown)? > 0 && !shown.trim_end().ends_with("psql $DATABASE_URL") {}

@@ -8,7 +8,7 @@ use async_nats::jetstream::{self, stream};
 use e2e_tests::{Pair, PairBuilder, Provider, Reply, Service};
 use serde_json::json;
 use sqlx::AssertSqlSafe;
-use test_servers::{Nats, eventually, http_client};
+use test_support::{Nats, eventually, http_client};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
@@ -17,7 +17,7 @@ use crate::support::health::{becomes_ready, becomes_unready};
 use crate::support::http::{answers, send};
 use crate::support::load::{no_event_is_blamed, unforgiving, while_orders_come};
 use crate::support::rows::count;
-use crate::support::things::Outbox;
+use test_support::things::Outbox;
 
 /// Several times the longest wait of any retry and of a publish.
 const LONG: Duration = Duration::from_secs(15);

@@ -8,7 +8,7 @@ use std::time::Duration;
 use e2e_tests::Pair;
 use futures::future::join_all;
 use sqlx::{AssertSqlSafe, PgPool};
-use test_servers::{Postgres, Proxy};
+use test_support::{Postgres, Proxy};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 

@@ -7,7 +7,7 @@ use e2e_tests::{Pair, Service};
 use outbox_core::write_source;
 use serde_json::Value;
 use sqlx::{ConnectOptions, Connection, PgConnection};
-use test_servers::{Nats, eventually, http_client, say};
+use test_support::{Nats, eventually, http_client, say};
 use time::OffsetDateTime;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
@@ -17,7 +17,7 @@ use crate::support::SOON;
 use crate::support::http::{connect, order_of, raw_post, send, try_send};
 use crate::support::load::{no_event_is_blamed, unforgiving, while_orders_come};
 use crate::support::rows::count;
-use crate::support::things::Outbox;
+use test_support::things::Outbox;
 
 /// The library that lets a process believe in another time, where it is installed.
 fn libfaketime() -> Option<PathBuf> {

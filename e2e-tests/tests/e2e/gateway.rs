@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use e2e_tests::{Call, Order, Pair, PairBuilder, Provider, Reply};
 use serde_json::{Value, json};
-use test_servers::{eventually, free_port};
+use test_support::{eventually, free_port};
 use uuid::Uuid;
 
 use crate::support::SOON;

@@ -8,7 +8,7 @@ use futures::future::join_all;
 use reqwest::Method;
 use reqwest::header::HeaderValue;
 use serde_json::{Value, json};
-use test_servers::eventually;
+use test_support::eventually;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use tokio::io::AsyncWriteExt;
@@ -351,7 +351,7 @@ async fn many_simultaneous_cancellations_cancel_an_order_once() {
 async fn the_state_of_its_payment_decides_if_an_order_can_be_cancelled() {
     let pair = Pair::start().await;
     let cancel = async |id: Uuid| {
-        send(test_servers::http_client().post(pair.orders[0].url(&format!("/orders/{id}/cancel")))).await
+        send(test_support::http_client().post(pair.orders[0].url(&format!("/orders/{id}/cancel")))).await
     };
     let (paid, declined) = (pair.place(12500, "EUR").await, pair.place(12513, "EUR").await);
     pair.order_becomes(declined.id, "declined").await;

@@ -8,13 +8,13 @@ use futures::future::join_all;
 use outbox_core::{AggregateSequence, append};
 use serde_json::{Value, json};
 use sqlx::{Connection, PgConnection};
-use test_servers::{eventually, http_client};
+use test_support::{eventually, http_client};
 use uuid::Uuid;
 
 use crate::support::SOON;
 use crate::support::health::{becomes_ready, becomes_unready};
 use crate::support::http::{Answer, order_of, send, start_without_broker};
-use crate::support::things::{ThingHappened, context};
+use test_support::things::{ThingHappened, context};
 
 /// The default of the setting of this name.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use e2e_tests::Pair;
 use serde_json::{Value, json};
-use test_servers::http_client;
+use test_support::http_client;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use uuid::Uuid;

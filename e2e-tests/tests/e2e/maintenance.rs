@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use e2e_tests::{Pair, Service};
 use serde_json::Value;
 use sqlx::{Connection, PgConnection, PgPool};
-use test_servers::{Nats, Postgres, eventually, free_port, http_client};
+use test_support::{Nats, Postgres, eventually, free_port, http_client};
 use uuid::Uuid;
 
 use crate::support::SOON;

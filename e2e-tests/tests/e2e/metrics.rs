@@ -6,7 +6,7 @@ use e2e_tests::{Pair, Provider, Reply, Service};
 use service_kit::Gauges;
 use service_kit::measure::{self, Kind, Metric};
 use sqlx::{Connection, PgConnection, raw_sql};
-use test_servers::{eventually, http_client};
+use test_support::{eventually, http_client};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use uuid::Uuid;
 
@@ -14,7 +14,7 @@ use crate::support::SOON;
 use crate::support::http::{connect, start_without_broker};
 use crate::support::orders::{event_of, publish_order_event};
 use crate::support::rows::{insert_events, insert_published};
-use crate::support::things::Outbox;
+use test_support::things::Outbox;
 
 /// A line of a page of metrics.
 struct Series<'a> {

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use e2e_tests::{Call, Pair, PairBuilder, Provider, Reply};
 use serde_json::{Value, json};
-use test_servers::{Postgres, eventually, http_client};
+use test_support::{Postgres, eventually, http_client};
 use uuid::Uuid;
 
 use crate::support::SOON;

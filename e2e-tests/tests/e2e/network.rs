@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use e2e_tests::{Api, STREAMS, Service};
 use futures::future::join_all;
-use test_servers::{Nats, Postgres, Proxy, eventually};
+use test_support::{Nats, Postgres, Proxy, eventually};
 use uuid::Uuid;
 
 use crate::support::SOON;

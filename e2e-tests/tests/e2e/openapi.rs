@@ -1,8 +1,8 @@
 //! The description of each HTTP API, and whether the service does what it says.
 
-use contract_checks::assert_api;
 use e2e_tests::Pair;
 use serde_json::json;
+use test_support::contracts::assert_api;
 
 use crate::support::browser::Browser;
 use crate::support::orders::paid;

@@ -6,14 +6,14 @@ use std::process::Stdio;
 
 use e2e_tests::{Pair, program};
 use serde_json::{Value, json};
-use test_servers::eventually;
+use test_support::eventually;
 use tokio::process::Command;
 use uuid::Uuid;
 
 use crate::support::SOON;
 use crate::support::orders::{event_of, paid};
 use crate::support::outboxctl::{Ctl, fail, fits_80_columns, run_at_a_terminal, said, uuid};
-use crate::support::things::{Outbox, drain};
+use test_support::things::{Outbox, drain};
 
 #[tokio::test]
 async fn bad_arguments_are_one_line_and_exit_code_2() {

@@ -7,7 +7,7 @@ use e2e_tests::Pair;
 use futures::future::join_all;
 use outbox_core::write_source;
 use sqlx::{ConnectOptions, PgPool};
-use test_servers::{Nats, eventually};
+use test_support::{Nats, eventually};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
@@ -15,7 +15,7 @@ use crate::support::SOON;
 use crate::support::orders::{event_of, paid, publish_order_event};
 use crate::support::outboxctl::{Ctl, fits_80_columns, kinds};
 use crate::support::rows::insert_events;
-use crate::support::things::{Outbox, drain, messages};
+use test_support::things::{Outbox, drain, messages};
 
 #[tokio::test]
 async fn an_audit_of_a_healthy_pair_finds_nothing_while_orders_come() {

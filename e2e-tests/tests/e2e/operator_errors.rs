@@ -4,12 +4,12 @@ use std::time::{Duration, Instant};
 
 use e2e_tests::program;
 use serde_json::json;
-use test_servers::Postgres;
+use test_support::Postgres;
 use tokio::process::Command;
 use uuid::Uuid;
 
 use crate::support::outboxctl::{Ctl, Said, fits_80_columns, published_outbox, said};
-use crate::support::things::Outbox;
+use test_support::things::Outbox;
 
 /// Runs it on a database that no server has.
 async fn run_without_servers(arguments: &[&str]) -> Said {

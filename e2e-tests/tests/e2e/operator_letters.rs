@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use e2e_tests::{Pair, Provider, Reply};
 use serde_json::{Value, json};
-use test_servers::eventually;
+use test_support::eventually;
 use uuid::Uuid;
 
 use crate::support::SOON;

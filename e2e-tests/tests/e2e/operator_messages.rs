@@ -6,13 +6,13 @@ use arbitrary::Unstructured;
 use e2e_tests::Pair;
 use outbox_core::WireMessage;
 use serde_json::json;
-use test_servers::eventually;
+use test_support::eventually;
 use uuid::Uuid;
 
 use crate::support::SOON;
-use crate::support::odd::{self, OddMessage};
 use crate::support::orders::{event_of, paid};
 use crate::support::outboxctl::Ctl;
+use test_support::odd::{self, OddMessage};
 
 const ODD: usize = 300;
 

@@ -4,14 +4,14 @@ use futures::future::join_all;
 use outbox_core::RetentionConfig;
 use serde_json::{Value, json};
 use service_kit::Retention;
-use test_servers::eventually;
+use test_support::eventually;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use crate::support::SOON;
 use crate::support::outboxctl::{Ctl, by_aggregate, fail, published_outbox};
 use crate::support::rows::insert_published;
-use crate::support::things::{Outbox, drain};
+use test_support::things::{Outbox, drain};
 
 #[tokio::test]
 async fn a_requeued_head_lets_its_followers_flow_in_order() {

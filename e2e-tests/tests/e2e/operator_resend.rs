@@ -8,14 +8,14 @@ use futures::future::join_all;
 use outbox_core::MESSAGE_ID;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
-use test_servers::eventually;
+use test_support::eventually;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use crate::support::SOON;
 use crate::support::orders::paid;
 use crate::support::outboxctl::{Ctl, by_aggregate, everything, published_outbox, run_at_a_terminal, said};
-use crate::support::things::{drain, messages};
+use test_support::things::{drain, messages};
 
 #[tokio::test]
 async fn a_replay_inside_the_duplicate_window_has_no_second_effect() {

@@ -5,14 +5,14 @@ use std::time::Duration;
 use async_nats::jetstream::{consumer::pull, stream};
 use e2e_tests::{Pair, Service};
 use sqlx::PgPool;
-use test_servers::{Nats, eventually, new_database};
+use test_support::{Nats, eventually, new_database};
 use time::OffsetDateTime;
 use uuid::Uuid;
 
 use crate::support::SOON;
 use crate::support::outboxctl::Ctl;
 use crate::support::rows::run;
-use crate::support::things::Outbox;
+use test_support::things::Outbox;
 
 /// Waits until status has a problem that contains `line`.
 async fn status_says(ctl: &Ctl, line: &str) {

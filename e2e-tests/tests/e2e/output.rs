@@ -8,7 +8,7 @@ use e2e_tests::program;
 use futures::future::join_all;
 use rustix::process::{Pid, Signal, kill_process};
 use service_kit::measure;
-use test_servers::{Postgres, eventually, free_port, http_client};
+use test_support::{Postgres, eventually, free_port, http_client};
 use tokio::process::{Child, Command};
 use uuid::Uuid;
 
@@ -108,7 +108,7 @@ async fn the_exit_code_of_a_command_does_not_depend_on_its_output() {
         }
     }
     assert_eq!(run("outboxctl", &["completions", "bash"], closed).await.code(), Some(0), "as with head");
-    let dev = Command::new(env!("CARGO_BIN_EXE_demo"))
+    let dev = Command::new(program("dev").await.unwrap())
         .args(["sqlx", "--check"])
         .env("E2E_SERVERS", "given")
         .stderr(full())

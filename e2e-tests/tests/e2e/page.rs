@@ -2,14 +2,14 @@
 
 use serde_json::json;
 use sqlx::PgPool;
-use test_servers::stack_folder;
+use test_support::stack_folder;
 use uuid::Uuid;
 
 use crate::support::browser::Browser;
 use crate::support::orders::paid;
 use crate::support::outboxctl::Ctl;
 use crate::support::page_server::PageServer;
-use crate::support::things::Outbox;
+use test_support::things::Outbox;
 
 use e2e_tests::Pair;
 

@@ -1,13 +1,13 @@
 //! Changes from the operator's page.
 
 use reqwest::StatusCode;
-use test_servers::http_client;
+use test_support::http_client;
 use uuid::Uuid;
 
 use crate::support::browser::Browser;
 use crate::support::outboxctl::{Ctl, everything, fail};
 use crate::support::page_server::PageServer;
-use crate::support::things::Outbox;
+use test_support::things::Outbox;
 
 const WITH_TOKEN: [&str; 3] = ["--allow-changes", "--page-token", "open sesame"];
 

@@ -8,7 +8,7 @@ use e2e_tests::{Pair, Service, program};
 use futures::future::join_all;
 use rustix::process::Signal;
 use sqlx::{Connection, PgConnection};
-use test_servers::{Postgres, eventually, free_port, http_client};
+use test_support::{Postgres, eventually, free_port, http_client};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::Command;
 use uuid::Uuid;

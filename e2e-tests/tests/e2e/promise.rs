@@ -6,11 +6,11 @@ use std::time::Duration;
 use e2e_tests::{Counts, Pair, Provider, Reply, Service};
 use futures::future::join_all;
 use serde_json::json;
-use test_servers::eventually;
+use test_support::eventually;
 use uuid::Uuid;
 
 use crate::support::SOON;
-use crate::support::things::messages;
+use test_support::things::messages;
 
 /// The event types in a stream about one aggregate's order, in their order.
 async fn told(pair: &Pair, stream: &str, order: Uuid) -> Vec<String> {
@@ -119,7 +119,7 @@ async fn the_checker_finds_each_way_to_break_the_promise() {
 
     // A second charge for an order, which payment-service does not know.
     let charge = json!({"payment_id": lost, "order_id": orders[0], "amount": 100, "currency": "EUR"});
-    let charging = test_servers::http_client().post(format!("{}/charges", gateway.url()));
+    let charging = test_support::http_client().post(format!("{}/charges", gateway.url()));
     charging.header("Idempotency-Key", "another").json(&charge).send().await.unwrap();
     let findings = checker.check_gateway(&gateway).await.unwrap();
     for expected in ["was asked in 2 ways", "is not known here", "is not known there"] {
@@ -170,7 +170,7 @@ async fn services_that_are_killed_at_any_moment_lose_and_double_nothing() {
         .start()
         .await;
     let url = pair.orders[0].url("/orders");
-    let http = test_servers::http_client();
+    let http = test_support::http_client();
     // Clients ask again, under the same key, until they are answered.
     let clients = join_all((0..60).map(async |n| {
         // The orders arrive at a steady pace.

@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use e2e_tests::{Pair, workspace};
-use test_servers::eventually;
+use test_support::eventually;
 
 use crate::support::SOON;
 

@@ -9,14 +9,14 @@ use service_kit::config::DatabaseArgs;
 use service_kit::{Gauges, Retention, relay_pool};
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{ConnectOptions, Connection, PgConnection, PgPool};
-use test_servers::{eventually, http_client};
+use test_support::{eventually, http_client};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use crate::support::SOON;
 use crate::support::http::{order_of, start_without_broker};
 use crate::support::rows::{insert_events, insert_published};
-use crate::support::things::{Outbox, drain};
+use test_support::things::{Outbox, drain};
 
 async fn insert_processed(db: &mut PgConnection, count: i64, age: &str) {
     let insert = "INSERT INTO processed_events (consumer, event_id, processed_at)

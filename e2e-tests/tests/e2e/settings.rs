@@ -8,13 +8,13 @@ use e2e_tests::{Pair, PairBuilder, Service};
 use futures::future::join_all;
 use outbox_core::write_source;
 use sqlx::PgPool;
-use test_servers::{Nats, Pooler, Postgres, new_database};
+use test_support::{Nats, Pooler, Postgres, new_database};
 use uuid::Uuid;
 
 use crate::support::SOON;
 use crate::support::outboxctl::Ctl;
 use crate::support::rows::run;
-use crate::support::things::Outbox;
+use test_support::things::Outbox;
 
 /// Some orders are paid, and one is refunded.
 async fn orders_are_paid(pair: &Pair) {

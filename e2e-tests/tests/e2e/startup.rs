@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use async_nats::jetstream::{self, consumer, stream};
 use e2e_tests::{Api, Service};
 use futures::future::join_all;
-use test_servers::{Nats, Postgres, eventually, http_client};
+use test_support::{Nats, Postgres, eventually, http_client};
 
 use crate::support::SOON;
 

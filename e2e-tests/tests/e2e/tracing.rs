@@ -12,7 +12,7 @@ use opentelemetry_proto::tonic::common::v1::any_value::Value;
 use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
 use prost::Message;
 use serde_json::json;
-use test_servers::{eventually, http_client};
+use test_support::{eventually, http_client};
 use tokio::net::TcpListener;
 use uuid::Uuid;
 

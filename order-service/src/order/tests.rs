@@ -72,7 +72,7 @@ fn an_order_is_cancelled_once_and_never_when_declined() {
 }
 
 async fn database() -> PgPool {
-    let db = PgPool::connect(&test_servers::new_database("orders").await.unwrap()).await.unwrap();
+    let db = PgPool::connect(&test_support::new_database("orders").await.unwrap()).await.unwrap();
     let migrations: Migrator = sqlx::migrate!("../migrations/order-service");
     service_kit::migrate(&db, &migrations).await.unwrap();
     db

@@ -4,15 +4,15 @@ use std::time::Duration;
 
 use async_nats::jetstream::consumer::PullConsumer;
 use outbox_core::{Health, WireMessage};
-use test_servers::{Nats, Postgres, eventually};
+use test_support::{Nats, Postgres, eventually};
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use crate::consumer::{Inbox, message};
-use crate::odd::{self, OddMessage};
-use crate::things::{Outbox, SOON, broker};
+use test_support::odd::{self, OddMessage};
+use test_support::things::{Outbox, SOON, broker};
 
 /// A consumer of a new stream, which runs until the token is cancelled.
 async fn running(nats: &Nats) -> (Outbox, Inbox, CancellationToken, JoinHandle<()>) {

@@ -3,7 +3,7 @@
 use outbox_core::tools::DatabaseClock;
 use uuid::Uuid;
 
-use crate::things::{Outbox, drain};
+use test_support::things::{Outbox, drain};
 
 #[tokio::test]
 async fn after_the_clock_is_set_back_no_event_waits_for_the_old_time() {

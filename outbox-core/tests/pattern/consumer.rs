@@ -16,7 +16,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{Connection, PgPool, PgTransaction};
-use test_servers::{Nats, Postgres, eventually};
+use test_support::{Nats, Postgres, eventually};
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -24,7 +24,7 @@ use uuid::Uuid;
 
 use Delivery::{Applied, Dead, Duplicate, Parked};
 
-use crate::things::{Outbox, SOON, broker, context, database, drain, replication};
+use test_support::things::{Outbox, SOON, broker, context, database, drain, replication};
 
 /// Writes a row for each event it is given, and fails where the event says so.
 #[derive(Default, Clone)]

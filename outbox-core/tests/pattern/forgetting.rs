@@ -2,11 +2,11 @@
 
 use std::collections::HashSet;
 
-use test_servers::{Nats, eventually};
+use test_support::{Nats, eventually};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use crate::things::{Outbox, SOON, drain, replay};
+use test_support::things::{Outbox, SOON, drain, replay};
 
 const THING: &str = "ThingHappened";
 

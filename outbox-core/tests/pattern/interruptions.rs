@@ -5,11 +5,11 @@ use std::time::Duration;
 use outbox_core::Delivery;
 use serde_json::json;
 use sqlx::{AssertSqlSafe, Executor};
-use test_servers::{Postgres, eventually};
+use test_support::{Postgres, eventually};
 use uuid::Uuid;
 
 use crate::consumer::{Inbox, message};
-use crate::things::{Outbox, SOON, drain};
+use test_support::things::{Outbox, SOON, drain};
 
 /// Waits until the query counts this many rows.
 async fn counts(inbox: &Inbox, what: &str, sql: &'static str, expected: i64) {

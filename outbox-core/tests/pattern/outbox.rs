@@ -5,7 +5,7 @@ use serde::ser::{Error, Serialize, Serializer};
 use serde_json::json;
 use uuid::Uuid;
 
-use crate::things::{Outbox, ThingHappened, context, drain};
+use test_support::things::{Outbox, ThingHappened, context, drain};
 
 fn first(id: Uuid) -> AggregateSequence {
     AggregateSequence { id, sequence: 1 }

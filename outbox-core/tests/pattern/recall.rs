@@ -5,7 +5,7 @@ use outbox_core::{AggregateSequence, AppendError, EventContext, append};
 use serde_json::json;
 use uuid::Uuid;
 
-use crate::things::{Outbox, ThingHappened, context, drain, replay};
+use test_support::things::{Outbox, ThingHappened, context, drain, replay};
 
 #[tokio::test]
 async fn two_events_with_one_sequence_are_an_error_in_a_handler_too() {

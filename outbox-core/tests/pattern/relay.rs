@@ -7,11 +7,11 @@ use async_nats::jetstream::stream;
 use futures::future::join_all;
 use outbox_core::{AggregateSequence, Broker, EventContext, OutboxStream, Relay, RelayConfig, StreamConfig, append};
 use serde_json::json;
-use test_servers::{Nats, Proxy, eventually};
+use test_support::{Nats, Proxy, eventually};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use crate::things::{Outbox, SOON, ThingHappened, drain};
+use test_support::things::{Outbox, SOON, ThingHappened, drain};
 
 const THING: &str = "ThingHappened";
 /// Not one token of a subject, so that it can never be published.

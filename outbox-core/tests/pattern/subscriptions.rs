@@ -5,11 +5,11 @@ use outbox_core::{
 };
 use serde_json::json;
 use sqlx::{PgPool, PgTransaction};
-use test_servers::{Nats, Postgres, eventually};
+use test_support::{Nats, Postgres, eventually};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use crate::things::{Outbox, SOON, broker, database, drain, messages};
+use test_support::things::{Outbox, SOON, broker, database, drain, messages};
 
 /// Writes down what each event says, and rejects one that says nothing.
 struct Diary(&'static str);

@@ -8,10 +8,10 @@ use outbox_core::{
 };
 use serde::{Deserialize, Serialize};
 use sqlx::PgTransaction;
-use test_servers::Postgres;
+use test_support::Postgres;
 use uuid::Uuid;
 
-use crate::things::{Outbox, context, database, drain, messages};
+use test_support::things::{Outbox, context, database, drain, messages};
 
 #[derive(Serialize, Deserialize)]
 struct Total {

@@ -6,11 +6,11 @@ use outbox_core::{Relay, WalConfig, WalError};
 use serde_json::json;
 use sqlx::PgPool;
 use sqlx::postgres::{PgConnectOptions, PgSslMode};
-use test_servers::{Nats, Postgres, eventually};
+use test_support::{Nats, Postgres, eventually};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use crate::things::{Outbox, SOON, database, drain, replication, run};
+use test_support::things::{Outbox, SOON, database, drain, replication, run};
 
 const BATCH: usize = 500;
 

@@ -7,12 +7,12 @@ use serde_json::json;
 #[cfg(feature = "wal-tls")]
 use sqlx::postgres::PgSslMode;
 use sqlx::{ConnectOptions, Connection, PgConnection, PgPool};
-use test_servers::{Nats, Postgres, Proxy, eventually};
+use test_support::{Nats, Postgres, Proxy, eventually};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use crate::things::{Outbox, SOON, ThingHappened, context, replication, run};
+use test_support::things::{Outbox, SOON, ThingHappened, context, replication, run};
 
 /// An outbox on servers of its own, and a relay that follows its log as a role that may do nothing else.
 struct Scene {

@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use e2e_tests::{Pair, PairBuilder, Provider, Reply};
 use futures::future::{join_all, try_join_all};
 use sqlx::PgPool;
-use test_servers::{DatabasePoint, Postgres, eventually};
+use test_support::{DatabasePoint, Postgres, eventually};
 use uuid::Uuid;
 
 use crate::support::SOON;

@@ -1,7 +1,7 @@
 //! The producer's database forgets: order-service's comes back from a backup, behind its stream.
 
 use serde_json::json;
-use test_servers::http_client;
+use test_support::http_client;
 use uuid::Uuid;
 
 use super::{Drill, Services, eventually, is_on_record, restore, save, status_names};

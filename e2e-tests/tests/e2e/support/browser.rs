@@ -10,7 +10,7 @@ use anyhow::ensure;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use reqwest::{Client, Method};
 use serde_json::{Value, json};
-use test_servers::{Program, eventually, free_port, http_client, say, wait_until, watched};
+use test_support::{Program, eventually, free_port, http_client, say, wait_until, watched};
 
 use super::SOON;
 

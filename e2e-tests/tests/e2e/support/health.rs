@@ -1,7 +1,7 @@
 //! Waiting until a service is ready, or not ready.
 
 use e2e_tests::{Pair, Service};
-use test_servers::{eventually, http_client};
+use test_support::{eventually, http_client};
 
 use super::SOON;
 use super::http::{send, try_send};

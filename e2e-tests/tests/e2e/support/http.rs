@@ -4,7 +4,7 @@ use e2e_tests::Service;
 use reqwest::{Client, Method, RequestBuilder, header::HeaderMap};
 use serde_json::{Value, json};
 use sqlx::{Connection, PgConnection};
-use test_servers::{Postgres, eventually, free_port, http_client};
+use test_support::{Postgres, eventually, free_port, http_client};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::OnceCell;

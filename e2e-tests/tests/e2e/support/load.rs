@@ -8,7 +8,7 @@ use std::time::Duration;
 use e2e_tests::{Pair, PairBuilder};
 use futures::stream::{FuturesUnordered, StreamExt};
 use reqwest::{Client, RequestBuilder};
-use test_servers::{eventually, http_client};
+use test_support::{eventually, http_client};
 use tokio::time::{Instant, interval, sleep};
 use uuid::Uuid;
 

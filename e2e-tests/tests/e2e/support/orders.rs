@@ -3,7 +3,7 @@
 use async_nats::HeaderMap;
 use e2e_tests::{Order, Pair};
 use serde_json::{Value, json};
-use test_servers::eventually;
+use test_support::eventually;
 use uuid::Uuid;
 
 use super::SOON;

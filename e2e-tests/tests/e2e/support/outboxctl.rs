@@ -10,12 +10,12 @@ use outbox_core::write_source;
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use serde_json::Value;
 use sqlx::{ConnectOptions, PgPool};
-use test_servers::Nats;
+use test_support::Nats;
 use tokio::process::Command;
 use uuid::Uuid;
 
 use super::SOON;
-use super::things::{Outbox, drain};
+use test_support::things::{Outbox, drain};
 
 /// How an operator reaches one service.
 pub struct Ctl {

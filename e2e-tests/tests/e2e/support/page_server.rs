@@ -3,7 +3,7 @@
 use std::process::Stdio;
 
 use reqwest::{RequestBuilder, StatusCode};
-use test_servers::{eventually, free_port, http_client};
+use test_support::{eventually, free_port, http_client};
 use tokio::process::Child;
 
 use super::SOON;

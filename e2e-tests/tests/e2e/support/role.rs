@@ -2,7 +2,7 @@
 
 use e2e_tests::{Pair, PairBuilder};
 use sqlx::{AssertSqlSafe, Connection, PgConnection};
-use test_servers::Postgres;
+use test_support::Postgres;
 
 /// Starts a pair whose services connect as the role `services`, the owner of their databases.
 pub async fn start_as_services(postgres: &Postgres, builder: PairBuilder) -> Pair {

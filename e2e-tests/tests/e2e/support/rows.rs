@@ -3,7 +3,7 @@
 use sqlx::{AssertSqlSafe, PgConnection};
 use uuid::Uuid;
 
-pub use super::things::{count, run};
+pub use test_support::things::{count, run};
 
 /// Inserts events that were appended `age` ago, each of an aggregate of its own, with one set-based
 /// statement: past the foreign key's trigger, which would look up each of them. Their ids rise, as

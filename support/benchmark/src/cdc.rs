@@ -1,0 +1,251 @@
+//! A relay that reads the write-ahead log, beside one that polls.
+
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+use futures::StreamExt;
+use futures::future::try_join_all;
+use outbox_core::{Wakeup, WalConfig, forward_wakeups, notify_relays, receive_wakeups};
+use sqlx::{PgPool, query_scalar};
+use test_support::wait_until;
+use tokio::task::JoinHandle;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
+
+use super::Bench;
+use super::pair::Percentiles;
+use super::relay::Outbox;
+
+const EVENTS: u64 = 100_000;
+const WRITERS: usize = 8;
+const READY_WITHIN: Duration = Duration::from_secs(30);
+
+/// How the relay learns of events.
+#[derive(Clone, Copy, PartialEq)]
+enum Way {
+    /// The service wakes the relay in its own process.
+    Embedded,
+    /// The service wakes the relay of another process, through the database.
+    Separate,
+    /// PostgreSQL sends the write-ahead log to the relay. The relay may run in any process.
+    Log,
+}
+
+pub async fn cdc(bench: &mut Bench) -> anyhow::Result<()> {
+    let (embedded, separate) = (latency(bench, Way::Embedded).await?, latency(bench, Way::Separate).await?);
+    let log = latency(bench, Way::Log).await?;
+    bench.at_most("commit → stream p50, log", "ms", log.p50, 2.0);
+    bench.at_most("commit → stream p99, log", "ms", log.p99, 15.0);
+    bench.at_most_of("p50, beside embedded polling", "ms", log.p50, embedded.p50, 1.0);
+    bench.at_most_of("p50, beside separate polling", "ms", log.p50, separate.p50, 0.5);
+
+    for per_commit in [1, 20] {
+        let (mut polling, mut log, mut alone) = (Load::default(), Load::default(), Load::default());
+        for _ in 0..bench.rounds {
+            alone += load(bench, None, per_commit).await?;
+            polling += load(bench, Some(Way::Embedded), per_commit).await?;
+            log += load(bench, Some(Way::Log), per_commit).await?;
+        }
+        let events = |load: &Load| load.events / load.seconds;
+        bench.against(&format!("{per_commit} a commit"), "events/s", events(&log), events(&polling), 1.0);
+        let microseconds = |load: &Load| (load.postgres_seconds - alone.postgres_seconds) * 1e6 / load.events;
+        let metric = format!("PostgreSQL, {per_commit} a commit");
+        bench.at_most_of(&metric, "µs/event", microseconds(&log), microseconds(&polling), 0.7);
+        bench.at_most(&format!("log kept, {per_commit} a commit"), "MB", log.kept / 1e6, 100.0);
+    }
+
+    let (log, polling) = (idle(bench, Way::Log).await?, idle(bench, Way::Embedded).await?);
+    bench.at_most_of("transactions when idle", "per s", log, polling, 1.0);
+    Ok(())
+}
+
+/// A relay that runs until it is stopped.
+struct Running {
+    wakeup: Wakeup,
+    stop: CancellationToken,
+    tasks: Vec<JoinHandle<()>>,
+}
+
+impl Running {
+    async fn start(outbox: &Outbox, way: Way) -> anyhow::Result<Self> {
+        let (relay, stop) = (outbox.relay().await?, CancellationToken::new());
+        let (mut wakeup, mut tasks) = (relay.wakeup(), Vec::new());
+        let relay = match way {
+            Way::Embedded => relay,
+            Way::Log => relay.with_wal(WalConfig::new(outbox.db.connect_options().as_ref().clone())),
+            Way::Separate => {
+                tasks.push(tokio::spawn(receive_wakeups(outbox.db.clone(), wakeup, stop.clone())));
+                wakeup = Wakeup::default();
+                tasks.push(tokio::spawn(forward_wakeups(outbox.db.clone(), wakeup.clone(), stop.clone())));
+                notify_relays(&outbox.db).await?;
+                relay
+            }
+        };
+        tasks.push(tokio::spawn(relay.run(stop.clone())));
+        if way == Way::Log {
+            wait_until(READY_WITHIN, "the relay reads the log", async || {
+                kept(&outbox.db).await?.ok_or_else(|| anyhow::anyhow!("not yet"))
+            })
+            .await?;
+        }
+        Ok(Self { wakeup, stop, tasks })
+    }
+
+    async fn stop(self) -> anyhow::Result<()> {
+        self.stop.cancel();
+        try_join_all(self.tasks).await?;
+        Ok(())
+    }
+}
+
+/// From the return of each commit until a subscriber of the stream's subjects has the event, at a steady rate.
+async fn latency(bench: &Bench, way: Way) -> anyhow::Result<Percentiles> {
+    let outbox = Outbox::new(bench, 0).await?;
+    let running = Running::start(&outbox, way).await?;
+    let mut arriving = async_nats::connect(outbox.nats.url()).await?.subscribe("bench.*").await?;
+    let arrivals = tokio::spawn(async move {
+        let mut arrivals = HashMap::new();
+        while let Ok(Some(message)) = tokio::time::timeout(Duration::from_secs(3), arriving.next()).await {
+            let id = message.headers.as_ref().and_then(|headers| headers.get("ce-id")?.as_str().parse::<Uuid>().ok());
+            arrivals.extend(id.map(|id| (id, Instant::now())));
+        }
+        arrivals
+    });
+    let db = outbox.clients().await?;
+    let (mut commits, begun) = (Vec::new(), Instant::now());
+    while begun.elapsed() < bench.load_for {
+        let ids = write(&db, 1).await?;
+        commits.push((ids[0], Instant::now()));
+        running.wakeup.notify();
+        let next = begun + Duration::from_secs(1) * commits.len() as u32 / bench.rate as u32;
+        sleep(next.saturating_duration_since(Instant::now())).await;
+    }
+    let arrivals = arrivals.await?;
+    running.stop().await?;
+    // An event may arrive before its client has the answer to the commit.
+    let took = |(id, at): &(Uuid, Instant)| Some(arrivals.get(id)?.saturating_duration_since(*at).as_secs_f64() * 1e3);
+    Ok(Percentiles::of(commits.iter().filter_map(took).collect()))
+}
+
+/// What happened while clients wrote as fast as they could.
+#[derive(Default)]
+struct Load {
+    events: f64,
+    /// Until the last event was published.
+    seconds: f64,
+    /// Processor time of PostgreSQL.
+    postgres_seconds: f64,
+    /// The most log that PostgreSQL kept for the relay, in bytes.
+    kept: f64,
+}
+
+impl std::ops::AddAssign for Load {
+    fn add_assign(&mut self, other: Self) {
+        self.events += other.events;
+        self.seconds += other.seconds;
+        self.postgres_seconds += other.postgres_seconds;
+        self.kept = self.kept.max(other.kept);
+    }
+}
+
+/// Clients write events, `per_commit` in each transaction, while a relay publishes them; `None` for no relay.
+async fn load(bench: &Bench, way: Option<Way>, per_commit: usize) -> anyhow::Result<Load> {
+    let outbox = Outbox::new(bench, 0).await?;
+    let running = match way {
+        Some(way) => Some(Running::start(&outbox, way).await?),
+        None => None,
+    };
+    let commits = EVENTS as usize / bench.smaller as usize / per_commit / WRITERS;
+    let db = outbox.clients().await?;
+    let (postgres, begun) = (postgres_seconds(&outbox.db).await?, Instant::now());
+    let writing = try_join_all((0..WRITERS).map(async |_| {
+        for _ in 0..commits {
+            write(&db, per_commit).await?;
+            running.iter().for_each(|running| running.wakeup.notify());
+        }
+        anyhow::Ok(())
+    }));
+    let mut most_kept = 0;
+    let watching = async {
+        loop {
+            most_kept = kept(&outbox.db).await.ok().flatten().unwrap_or_default().max(most_kept);
+            sleep(Duration::from_millis(200)).await;
+        }
+    };
+    tokio::select! {
+        written = writing => drop(written?),
+        () = watching => {}
+    }
+    if running.is_some() {
+        outbox.is_drained().await?;
+    }
+    let seconds = begun.elapsed().as_secs_f64();
+    let postgres_seconds = postgres_seconds(&outbox.db).await? - postgres;
+    if let Some(running) = running {
+        running.stop().await?;
+    }
+    Ok(Load { events: (commits * per_commit * WRITERS) as f64, seconds, postgres_seconds, kept: most_kept as f64 })
+}
+
+/// Transactions a second while nothing is written.
+async fn idle(bench: &Bench, way: Way) -> anyhow::Result<f64> {
+    let outbox = Outbox::new(bench, 0).await?;
+    let running = Running::start(&outbox, way).await?;
+    // Polling has slowed down by then.
+    sleep(Duration::from_secs(3)).await;
+    let transactions = "SELECT xact_commit + xact_rollback FROM pg_stat_database WHERE datname = current_database()";
+    let before: i64 = query_scalar(transactions).fetch_one(&outbox.db).await?;
+    sleep(bench.load_for).await;
+    let after: i64 = query_scalar(transactions).fetch_one(&outbox.db).await?;
+    running.stop().await?;
+    Ok((after - before) as f64 / bench.load_for.as_secs_f64())
+}
+
+/// Writes events of new aggregates in one transaction, and returns their ids.
+async fn write(db: &PgPool, events: usize) -> anyhow::Result<Vec<Uuid>> {
+    let ids: Vec<Uuid> = (0..events).map(|_| Uuid::now_v7()).collect();
+    sqlx::query(WRITE).bind(&ids).execute(db).await?;
+    Ok(ids)
+}
+
+const WRITE: &str = "
+WITH event AS (
+    INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, event_version,
+                               payload, headers)
+    SELECT id, 'order', id, 1, 'OrderCreated', 1,
+           jsonb_build_object('order_id', id, 'customer_id', id,
+                              'total', jsonb_build_object('amount', 12500, 'currency', 'EUR')),
+           jsonb_build_object('correlationid', id)
+    FROM unnest($1::uuid[]) AS id
+    RETURNING event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at
+)
+INSERT INTO outbox_deliveries (event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at)
+SELECT event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at FROM event";
+
+/// The log that PostgreSQL keeps for the relay of this database, in bytes.
+async fn kept(db: &PgPool) -> anyhow::Result<Option<i64>> {
+    let kept = "SELECT pg_wal_lsn_diff(pg_current_wal_lsn(), restart_lsn)::bigint FROM pg_replication_slots
+                WHERE database = current_database() AND confirmed_flush_lsn IS NOT NULL";
+    Ok(query_scalar(kept).fetch_optional(db).await?)
+}
+
+/// Processor time that the server has used, with that of ended sessions. The kernel counts it in hundredths of a second.
+async fn postgres_seconds(db: &PgPool) -> anyhow::Result<f64> {
+    let pid = "SELECT split_part(pg_read_file('postmaster.pid'), E'\\n', 1)";
+    let postmaster: String = query_scalar(pid).fetch_one(db).await?;
+    let mut ticks = 0;
+    for process in std::fs::read_dir("/proc")?.flatten() {
+        let Ok(stat) = std::fs::read_to_string(process.path().join("stat")) else { continue };
+        // The name of a process may have spaces. Behind it are its state, its parent and eleven other fields.
+        let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
+        let is_server = process.file_name().to_string_lossy() == postmaster;
+        let times = match fields.get(1) {
+            _ if is_server => 11..15,
+            Some(parent) if *parent == postmaster => 11..13,
+            _ => continue,
+        };
+        ticks += fields[times].iter().filter_map(|time| time.parse::<u64>().ok()).sum::<u64>();
+    }
+    Ok(ticks as f64 / 100.0)
+}

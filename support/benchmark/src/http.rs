@@ -1,0 +1,93 @@
+//! POST /orders, beside the same statement straight over SQL.
+
+use std::time::{Duration, Instant};
+
+use futures::future::{join_all, try_join_all};
+use sqlx::{Connection, PgConnection};
+use test_support::Service;
+use test_support::{free_port, http_client, wait_until};
+use uuid::Uuid;
+
+use super::{Bench, an_order};
+
+/// Connections of clients.
+const CLIENTS: usize = 32;
+/// Connections to the database at which two cores store the most orders.
+const SESSIONS: usize = 8;
+const START_WITHIN: Duration = Duration::from_secs(60);
+
+pub async fn http(bench: &mut Bench) -> anyhow::Result<()> {
+    let round = bench.load_for / 4;
+    // No broker: relay and consumer have nothing to do.
+    let broker = format!("nats://127.0.0.1:{}", free_port());
+    let (service, url) = order_service(bench, &broker, "off").await?;
+    let mut sessions = try_join_all((0..SESSIONS).map(|_| PgConnection::connect(&url))).await?;
+    let (over_http, over_sql) = bench
+        .in_turn(async || Ok(posts(&service, CLIENTS, round).await), async || Ok(inserts(&mut sessions, round).await))
+        .await?;
+    bench.against("orders over HTTP", "orders/s", over_http, over_sql, 0.7);
+    Ok(())
+}
+
+pub async fn http_with_relay(bench: &mut Bench) -> anyhow::Result<()> {
+    let round = bench.load_for / 4;
+    // A broker for each, because a service takes no orders while its stream has events that its database lacks.
+    let (busy, quiet) = (bench.nats().await?, bench.nats().await?);
+    let (with, _) = order_service(bench, busy.url(), "embedded").await?;
+    let (without, _) = order_service(bench, quiet.url(), "off").await?;
+    let posts = async |service| Ok(posts(service, CLIENTS, round).await);
+    let (value, limit) = bench.in_turn(async || posts(&with).await, async || posts(&without).await).await?;
+    bench.against("orders while published", "orders/s", value, limit, 0.6);
+    Ok(())
+}
+
+/// An order-service that takes orders, and the URL of its database.
+pub async fn order_service(bench: &Bench, broker: &str, relay: &str) -> anyhow::Result<(Service, String)> {
+    let database = bench.postgres.create_database("bench").await?;
+    let settings = [("DATABASE_URL", &*database), ("NATS_URL", broker), ("RELAY", relay), ("RUST_LOG", "warn")];
+    let service = Service::start("order-service", &settings).await?;
+    let (http, url) = (http_client(), service.url("/orders"));
+    let takes_orders = async || http.post(&url).json(&an_order()).send().await?.error_for_status();
+    wait_until(START_WITHIN, "order-service takes orders", takes_orders).await?;
+    Ok((service, database))
+}
+
+/// Orders a second over HTTP, placed by this number of clients.
+pub async fn posts(service: &Service, clients: usize, length: Duration) -> f64 {
+    let (http, url) = (http_client(), service.url("/orders"));
+    let post = async || http.post(&url).json(&an_order()).send().await.is_ok_and(|answer| answer.status() == 201);
+    per_second((0..clients).map(|_| post), length).await
+}
+
+/// Orders a second over SQL.
+async fn inserts(sessions: &mut [PgConnection], length: Duration) -> f64 {
+    per_second(sessions.iter_mut().map(|session| async || insert(session).await.is_ok()), length).await
+}
+
+async fn insert(session: &mut PgConnection) -> Result<(), sqlx::Error> {
+    let headers = r#"{"correlationid": "bench"}"#;
+    let placing = sqlx::query(PLACE).bind(Uuid::now_v7()).bind(an_order()).bind(headers).bind(Uuid::now_v7());
+    placing.execute(session).await?;
+    Ok(())
+}
+
+const PLACE: &str = "
+WITH placed AS (
+    INSERT INTO orders (id, customer_id, status, amount, currency, version)
+    VALUES ($1, gen_random_uuid(), 'pending', 12500, 'EUR', 1)
+    RETURNING id, version
+)
+SELECT outbox_append('order', id, version, 'OrderCreated', $2, $3::text::jsonb, 1, $4) FROM placed";
+
+/// Does the work of all workers side by side, again and again. Returns how often a second it succeeded.
+async fn per_second<W: AsyncFnMut() -> bool>(workers: impl Iterator<Item = W>, length: Duration) -> f64 {
+    let began = Instant::now();
+    let counts = join_all(workers.map(async |mut work| {
+        let mut count = 0;
+        while began.elapsed() < length {
+            count += u64::from(work().await);
+        }
+        count
+    }));
+    counts.await.into_iter().sum::<u64>() as f64 / began.elapsed().as_secs_f64()
+}

@@ -1,0 +1,105 @@
+//! Everything that `cargo dev` runs: both services and a relay, with what they need.
+
+use std::time::Duration;
+
+use e2e_tests::{Call, Provider, Reply, Service, program};
+use test_support::foreground::{address, start};
+use test_support::{Nats, Postgres, Proxy};
+
+use test_support::screen::step;
+
+const READY_WITHIN: Duration = Duration::from_secs(60);
+const STOPPED_WITHIN: Duration = Duration::from_secs(15);
+
+/// Everything that runs.
+pub struct Stack {
+    // Before the servers they use, because fields are dropped in this order.
+    pub orders: Service,
+    /// The relay of order-service, in a process of its own, so that it can be killed alone.
+    pub relay: Service,
+    pub payments: Service,
+    /// The services that the pair does not know.
+    pub others: Vec<Service>,
+    pub gateway: Provider,
+    /// The way of the services to their databases.
+    pub to_databases: [Proxy; 2],
+    pub nats: Nats,
+    pub postgres: Postgres,
+    /// What each documented port that was taken is replaced by.
+    pub moved: Vec<String>,
+}
+
+impl Stack {
+    pub async fn start() -> anyhow::Result<Self> {
+        let postgres = step("PostgreSQL", Postgres::get()).await?;
+        let nats = step("NATS JetStream", Nats::get_program()).await?;
+        program("order-service").await?;
+        step("order-service and payment-service", start_services(postgres, nats)).await
+    }
+
+    /// The services in the order in which an order passes them.
+    pub fn services(&self) -> Vec<&Service> {
+        [&self.orders, &self.relay, &self.payments].into_iter().chain(&self.others).collect()
+    }
+
+    pub async fn stop(&self) -> anyhow::Result<()> {
+        for service in self.services() {
+            // A frozen process does not see the signal to stop. One that has ended cannot be thawed.
+            let _ = service.thaw().await;
+            service.terminate(STOPPED_WITHIN).await?;
+        }
+        Ok(())
+    }
+}
+
+async fn start_services(postgres: Postgres, nats: Nats) -> anyhow::Result<Stack> {
+    let gateway = Provider::start(decline_what_ends_in_13).await;
+    let (orders_url, to_orders) = Proxy::of(&postgres.ensure_database("orders").await?).await?;
+    let (payments_url, to_payments) = Proxy::of(&postgres.ensure_database("payments").await?).await?;
+    let mut moved = vec![];
+    let mut address = |name: &str, port| address(name, port, &mut moved);
+    let broker = ("NATS_URL", nats.url());
+    let orders = [
+        ("HTTP_ADDR", &*address("order-service", 8080)),
+        ("ADMIN_ADDR", &address("order-service", 9080)),
+        ("DATABASE_URL", &orders_url),
+        ("RELAY", "off"),
+        broker,
+    ];
+    let relay = [("ADMIN_ADDR", &*address("outbox-relay", 9082)), ("DATABASE_URL", &orders_url), broker];
+    let payments = [
+        ("HTTP_ADDR", &*address("payment-service", 8081)),
+        ("ADMIN_ADDR", &address("payment-service", 9081)),
+        ("DATABASE_URL", &payments_url),
+        ("PAYMENT_GATEWAY_URL", gateway.url()),
+        broker,
+    ];
+    let orders = Service::start("order-service", &orders).await?;
+    let relay = Service::start("outbox-relay", &relay).await?;
+    let payments = Service::start("payment-service", &payments).await?;
+    let mut others = vec![];
+    for name in
+        test_support::services()?.iter().filter(|name| !["order-service", "payment-service"].contains(&&***name))
+    {
+        others.push(start(name, &postgres, &nats, &mut moved).await?);
+    }
+    for service in [&orders, &relay, &payments].into_iter().chain(&others) {
+        service.wait_until_ready(READY_WITHIN).await?;
+    }
+    Ok(Stack {
+        orders,
+        relay,
+        payments,
+        others,
+        gateway,
+        to_databases: [to_orders, to_payments],
+        nats,
+        postgres,
+        moved,
+    })
+}
+
+/// As the services' own sandbox does.
+fn decline_what_ends_in_13(call: &Call) -> Reply {
+    if !call.is_refund() && call.amount() % 100 == 13 { Reply::Declined("insufficient_funds") } else { Reply::Done }
+}

@@ -1,0 +1,116 @@
+//! The whole pair, a few orders through it, and then everything stays until Ctrl-C.
+
+use std::sync::Arc;
+
+use anyhow::{bail, ensure};
+use e2e_tests::Api;
+use test_support::Stop;
+use test_support::foreground::{one_that_died, show};
+use uuid::Uuid;
+
+use crate::journey::Watch;
+use crate::orders;
+use crate::page::{self, Faults};
+use crate::stack::Stack;
+use test_support::screen::{BOLD, CYAN, DIM, GREEN, PLAIN, YELLOW, print_error, print_line};
+
+/// The demo's command line.
+#[derive(Debug, clap::Args)]
+pub struct Options {
+    /// Run the services without the demo's orders and faults
+    #[arg(long, conflicts_with_all = ["verbose", "no_page"])]
+    pub no_demo: bool,
+    /// Show the whole path of every order
+    #[arg(long)]
+    verbose: bool,
+    /// Serve no web page
+    #[arg(long)]
+    no_page: bool,
+}
+
+/// Brings everything up and places the orders; then it ends, if that is asked for, or stays until a
+/// signal.
+pub async fn up(once: bool, options: &Options) -> anyhow::Result<()> {
+    let mut stop = Stop::listen()?;
+    let stack = tokio::select! {
+        stack = Stack::start() => Arc::new(stack?),
+        () = stop.signalled() => bail!("stopped before everything was up"),
+    };
+    let (faults, turns) = Faults::new();
+    let astray = tokio::select! {
+        astray = place_orders(&stack, options.verbose) => astray?,
+        died = one_that_died(stack.services(), |service| faults.explain(service)) => bail!(died),
+        () = stop.signalled() => bail!("stopped before the orders were settled"),
+    };
+    if !once {
+        let page = if options.no_page { None } else { Some(page::serve(&stack, &faults).await?) };
+        show_addresses(&stack, page.as_deref());
+        tokio::select! {
+            died = one_that_died(stack.services(), |service| faults.explain(service)) => bail!(died),
+            () = faults.follow(&stack, turns) => {}
+            () = stop.signalled() => print_error!("\n{DIM}stopping{PLAIN}"),
+        }
+    }
+    stack.stop().await?;
+    ensure!(!once || astray == 0, "{astray} orders did not reach the expected state");
+    Ok(())
+}
+
+async fn place_orders(stack: &Stack, verbose: bool) -> anyhow::Result<usize> {
+    let (orders, payments) = (stack.postgres.url("orders"), stack.postgres.url("payments"));
+    let mut watch = Watch::open(&orders, &payments, &stack.nats).await?;
+    Ok(orders::place_all(&Api::new(&stack.orders, &stack.payments), &mut watch, verbose).await)
+}
+
+fn show_addresses(stack: &Stack, page: Option<&str>) {
+    print_line!("\n{GREEN}Everything is up.{PLAIN} Ctrl-C stops it and leaves nothing behind.\n");
+    if let Some(page) = page {
+        print_line!("  {CYAN}{:<16}{PLAIN} {page}  {BOLD}← try to lose an order{PLAIN}", "page");
+    }
+    stack.services().into_iter().for_each(show);
+    print_line!("  {CYAN}{:<16}{PLAIN} {}", "PostgreSQL", stack.postgres.address());
+    print_line!("  {CYAN}{:<16}{PLAIN} {}", "NATS", stack.nats.url());
+    if !stack.moved.is_empty() {
+        print_line!();
+        for moved in &stack.moved {
+            print_line!("  {YELLOW}{moved}{PLAIN}");
+        }
+        print_line!("  So do not copy README's commands: they would reach another program.");
+    }
+    show_client_commands(stack);
+    show_operator_commands(stack);
+}
+
+/// README's commands, with the ports in use.
+fn show_client_commands(stack: &Stack) {
+    let without_scheme = |url: String| url.replace("http://", "");
+    let orders = without_scheme(stack.orders.url("/orders"));
+    let payments = without_scheme(stack.payments.url("/payments"));
+    let customer = Uuid::new_v4();
+    print_line!("\n{BOLD}Place an order, read it, read its payment, cancel it:{PLAIN}\n");
+    print_line!("  CUSTOMER={customer}");
+    print_line!("  curl -s {orders} -H 'content-type: application/json' \\");
+    print_line!(r#"  -d '{{"customer_id":"'$CUSTOMER'","total":{{"amount":12500,"currency":"EUR"}}}}'"#);
+    print_line!("  curl -s \"{orders}?customer_id=$CUSTOMER\"");
+    print_line!("  ORDER=$(curl -s \"{orders}?customer_id=$CUSTOMER\" \\");
+    print_line!("  | cut -d'\"' -f6)");
+    print_line!("  curl -s \"{payments}?order_id=$ORDER\"");
+    print_line!("  curl -s -X POST \"{orders}/$ORDER/cancel\"");
+}
+
+fn show_operator_commands(stack: &Stack) {
+    print_line!("\n{BOLD}Look at it as an operator does (docs/runbook.md):{PLAIN}\n");
+    let (orders, payments) = (stack.postgres.url("orders"), stack.postgres.url("payments"));
+    if let Some(server) = orders.strip_suffix("/orders") {
+        // The whole URLs would be too wide.
+        print_line!("  SERVER={server}");
+        print_line!("  export DATABASE_URL=$SERVER/orders PEER_DATABASE_URL=$SERVER/payments");
+    } else {
+        print_line!("  export DATABASE_URL='{orders}'");
+        print_line!("  export PEER_DATABASE_URL='{payments}'");
+    }
+    print_line!("  export NATS_URL={}", stack.nats.url());
+    print_line!("  alias outboxctl='cargo run --quiet --package outboxctl --'");
+    print_line!("  outboxctl status");
+    print_line!("  psql $DATABASE_URL");
+}

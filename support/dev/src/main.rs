@@ -1,0 +1,73 @@
+//! `cargo dev`: the developer tool.
+
+mod delegate; // dev: the pair
+mod new;
+mod prepare;
+mod strip; // dev: the pair
+mod template;
+mod up;
+
+use std::process::ExitCode;
+
+use clap::{Parser, Subcommand};
+use test_support::screen::exit_code;
+
+const SERVERS: &str = "\
+PostgreSQL and NATS run in Docker if an engine answers. Otherwise local
+binaries run, and missing ones are downloaded into target/. E2E_DATABASE_URL
+and E2E_NATS_URL name running servers instead. E2E_SERVERS=given, docker or
+local allows only that source.";
+
+/// Runs PostgreSQL, NATS and every service until Ctrl-C.
+#[derive(Parser)]
+#[command(name = "cargo dev", bin_name = "cargo dev", args_conflicts_with_subcommands = true, after_help = SERVERS)]
+struct Arguments {
+    /// Check that everything works, then exit
+    #[arg(long)]
+    once: bool,
+    // dev: the pair
+    #[command(flatten)]
+    demo: demo::Options,
+    // dev: end
+    #[command(subcommand)]
+    command: Option<Command>,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Generate a service from the template
+    New(new::NewService),
+    /// Write the services' .sqlx folders, for builds without a database
+    Sqlx {
+        /// Only check that they are up to date
+        #[arg(long)]
+        check: bool,
+    },
+    // dev: the pair
+    /// Watch the usual mistakes lose and double events, beside the pair
+    Leak(delegate::Arguments),
+    /// Cause random faults under load, then check every order
+    Chaos(demo::chaos::Options),
+    /// Measure the speed and the physical limit, in a release build
+    Bench(delegate::Arguments),
+    /// Remove order-service, payment-service and all that depends on them
+    Strip,
+    // dev: end
+}
+
+#[tokio::main]
+async fn main() -> ExitCode {
+    let arguments = Arguments::parse();
+    exit_code(match arguments.command {
+        // dev: the pair
+        Some(Command::Leak(arguments)) => delegate::exec("mistakes", arguments).await,
+        Some(Command::Chaos(options)) => demo::chaos::run(options).await,
+        Some(Command::Bench(arguments)) => delegate::exec("benchmark", arguments).await,
+        Some(Command::Strip) => strip::strip().await,
+        None if !arguments.demo.no_demo => demo::up(arguments.once, &arguments.demo).await,
+        // dev: end
+        None => up::up(arguments.once).await,
+        Some(Command::New(service)) => new::new_service(&service).await,
+        Some(Command::Sqlx { check }) => prepare::prepare_sqlx(check).await,
+    })
+}

@@ -1,0 +1,317 @@
+//! `cargo dev new`: a service of one's own, as a copy of `template-service`.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::process::Stdio;
+
+use anyhow::{Context, anyhow, bail, ensure};
+use clap::Args;
+use serde_json::Value;
+use sha2::{Digest, Sha256};
+use test_support::{TEMPLATE, cargo, service_folder, services, workspace};
+use uuid::Uuid;
+
+use crate::template::Scope;
+use test_support::Stop;
+use test_support::foreground::documented_ports;
+use test_support::screen::{BOLD, CYAN, GREEN, PLAIN, print_line, step};
+
+/// The service to make.
+#[derive(Debug, Args)]
+pub struct NewService {
+    /// Name, such as shipping for the folder shipping-service
+    #[arg(value_parser = service_name)]
+    name: String,
+    /// Such as orders/OrderPaid; several with commas
+    #[arg(long, value_name = "STREAM/EVENT", value_delimiter = ',', value_parser = consumed_event)]
+    consumes: Vec<(String, String)>,
+    /// Such as ShipmentRequested; several with commas
+    #[arg(long, value_name = "EVENT", value_delimiter = ',', value_parser = event_type)]
+    #[arg(required_unless_present = "consumes")]
+    publishes: Vec<String>,
+}
+
+/// Makes the service.
+pub async fn new_service(new: &NewService) -> anyhow::Result<()> {
+    let service = format!("{}-service", new.name);
+    ensure!(!workspace().join(&service).exists(), "{service} exists");
+    for event in &new.publishes {
+        ensure!(!workspace().join(golden(event)).exists(), "another service publishes {event}");
+    }
+    // A stream belongs to one service, which may alone write to it.
+    let stream = plural(&new.entity());
+    if !new.publishes.is_empty()
+        && let Ok(owner) = producer(&stream)
+    {
+        bail!("{owner} owns the stream {stream}: let the event begin with another word than {}", new.publishes[0]);
+    }
+    let files = new.files(&service)?;
+    let mut stop = Stop::listen()?;
+    for (path, text) in &files {
+        let path = workspace().join(path);
+        std::fs::create_dir_all(path.parent().context("a file lies in a folder")?)?;
+        std::fs::write(path, text)?;
+    }
+    // Its list of files comes last.
+    let compose = workspace().join("docker-compose.yml");
+    let list = std::fs::read_to_string(&compose)?;
+    std::fs::write(&compose, format!("{list}      - {service}/deploy/compose.yml\n"))?;
+    let (lock, locked) = (workspace().join("Cargo.lock"), std::fs::read(workspace().join("Cargo.lock"))?);
+    let built = tokio::select! {
+        built = build(&service) => built,
+        () = stop.signalled() => Err(anyhow!("stopped")),
+    };
+    if let Err(error) = built {
+        // Not all of them exist: a name may have given two files one path, and the description comes last.
+        let description = format!("docs/contracts/{service}.asyncapi.json");
+        for path in files.iter().map(|(path, _)| path).chain([&description]) {
+            let _ = std::fs::remove_file(workspace().join(path));
+        }
+        for folder in [service.clone(), format!("migrations/{service}")] {
+            let _ = std::fs::remove_dir_all(workspace().join(folder));
+        }
+        std::fs::write(compose, list)?;
+        std::fs::write(lock, locked)?;
+        bail!(
+            "{error}, so {service} is removed again. If the compiler refuses a name, begin the event with another word"
+        );
+    }
+    new.report(&service, &files);
+    Ok(())
+}
+
+async fn build(service: &str) -> anyhow::Result<()> {
+    // The new names have other lengths and another order.
+    run(&["fmt", "--package", service]).await?;
+    // The first build writes the new package into Cargo.lock, and this test writes the description of the events.
+    let describe = ["test", "--quiet", "--package", service, "--lib"];
+    step(&format!("building {service} for the first time"), run(&describe)).await
+}
+
+async fn run(arguments: &[&str]) -> anyhow::Result<()> {
+    let mut cargo = cargo();
+    cargo.args(arguments).current_dir(workspace()).env("UPDATE_EXPECT", "1").stdout(Stdio::null());
+    let status = cargo.status().await?;
+    ensure!(status.success(), "cargo {} failed", arguments[0]);
+    Ok(())
+}
+
+impl NewService {
+    /// The path and the text of every new file.
+    fn files(&self, service: &str) -> anyhow::Result<Vec<(String, String)>> {
+        let scope = self.scope(service)?;
+        let mut files = Vec::new();
+        for folder in [&*service_folder(TEMPLATE), "migrations/template-service", "docs/contracts"] {
+            for path in files_below(folder)? {
+                let text = std::fs::read_to_string(workspace().join(&path)).with_context(|| path.clone())?;
+                let repeated = match path.rsplit('/').next() {
+                    Some("orders.rs") => Some("for each consumed stream"),
+                    Some("ParcelPacked.v1.json") => Some("for each published event"),
+                    _ if folder == "docs/contracts" => continue,
+                    _ => None,
+                };
+                let once = vec![Scope::default()];
+                for part in repeated.map_or(&once, |region| &scope.regions[region]) {
+                    let scope = part.within(&scope);
+                    let text = if text.starts_with('{') { scope.rename(&text) } else { scope.fill(&text) };
+                    files.push((scope.rename(&path), text));
+                }
+            }
+        }
+        let (queries, mut files): (Vec<_>, Vec<_>) = files.into_iter().partition(|(path, _)| path.contains("/.sqlx/"));
+        for (path, text) in queries {
+            let query: Value = serde_json::from_str(&text)?;
+            let [sql, hash] = ["query", "hash"].map(|field| query[field].as_str().unwrap_or_default());
+            // sqlx finds a query under the hash of its text.
+            let new: String = Sha256::digest(sql).iter().map(|byte| format!("{byte:02x}")).collect();
+            if files.iter().any(|(_, code)| code.contains(sql)) {
+                files.push((path.replace(hash, &new), text.replace(hash, &new)));
+            }
+        }
+        Ok(files)
+    }
+
+    /// What the service is about. The events of an aggregate begin with its name.
+    fn entity(&self) -> String {
+        match self.publishes.first().map(|event| words(event)) {
+            Some(words) => words[..words.len() - 1].join("_"),
+            None => self.name.replace('-', "_"),
+        }
+    }
+
+    /// What the words and regions of the template become.
+    fn scope(&self, service: &str) -> anyhow::Result<Scope> {
+        let one = self.entity();
+        let many = plural(&one);
+        let port = free_documented_port()?;
+        let mut scope = Scope::of([
+            // The template is one folder deeper than its copy.
+            ("support/template-service", service.to_owned()),
+            ("../../migrations", "../migrations".to_owned()),
+            ("../../docs", "../docs".to_owned()),
+            ("../../deploy", "../deploy".to_owned()),
+            ("template-service", service.to_owned()),
+            ("template_service", service.replace('-', "_")),
+            ("template", self.name.clone()),
+            ("TEMPLATE", self.name.replace('-', "_").to_uppercase()),
+            ("parcel", one.clone()),
+            ("Parcel", pascal(&one)),
+            ("PARCEL", one.to_uppercase()),
+            ("parcels", many.clone()),
+            ("PARCELS", many.to_uppercase()),
+            ("8079", port.to_string()),
+            ("9079", (port + 1000).to_string()),
+        ]);
+        let if_any = |is_any| if is_any { vec![Scope::default()] } else { vec![] };
+        let published = self
+            .publishes
+            .iter()
+            .map(|event| Scope::of([("ParcelPacked", event.clone()), ("parcel packed", words(event).join(" "))]));
+        scope.regions = [
+            ("if it publishes", if_any(!self.publishes.is_empty())),
+            ("if it consumes", if_any(!self.consumes.is_empty())),
+            ("for each published event", published.collect()),
+            ("for each consumed stream", self.streams(service)?),
+        ]
+        .into();
+        Ok(scope)
+    }
+
+    /// The consumed streams, each with its events.
+    fn streams(&self, service: &str) -> anyhow::Result<Vec<Scope>> {
+        let names: BTreeSet<&String> = self.consumes.iter().map(|(stream, _)| stream).collect();
+        let mut streams = Vec::new();
+        for name in names {
+            // The first consumer has the name of its service, and each other one a suffix.
+            let (suffix, call) = match streams.len() {
+                0 => (String::new(), String::new()),
+                _ => (format!("-{name}"), format!(".with_suffix(\"{name}\")")),
+            };
+            let upper = name.to_uppercase();
+            let mut stream = Scope::of([
+                ("orders", name.clone()),
+                ("Orders", pascal(name)),
+                ("order-service", producer(name)?),
+                ("ORDERS.template-service", format!("{upper}.{service}{suffix}")),
+                ("ORDERS", upper),
+                ("Subscription::new(stream, SERVICE)", format!("Subscription::new(stream, SERVICE){call}")),
+            ]);
+            let events = self.consumes.iter().filter(|(stream, _)| stream == name).map(|(_, event)| consumed(event));
+            stream.regions.insert("for each consumed event", events.collect::<anyhow::Result<_>>()?);
+            streams.push(stream);
+        }
+        Ok(streams)
+    }
+
+    fn report(&self, service: &str, files: &[(String, String)]) {
+        let changed = "docker-compose.yml (one line), Cargo.lock";
+        print_line!("\n{GREEN}✓{PLAIN} {BOLD}{service}{PLAIN}: {} new files, and changes in {changed}\n", files.len());
+        print_line!("  {CYAN}cargo test -p {service}{PLAIN}    its guarantees, on real servers");
+        print_line!("  {CYAN}cargo dev{PLAIN}    runs it beside the others");
+    }
+}
+
+/// A consumed event, with the fields that its golden file shows.
+fn consumed(event: &str) -> anyhow::Result<Scope> {
+    let path = golden(event);
+    let text = std::fs::read_to_string(workspace().join(&path));
+    let text = text.with_context(|| format!("{path} should show the payload of {event}"))?;
+    let payload: serde_json::Map<String, Value> = serde_json::from_str(&text).with_context(|| path.clone())?;
+    let fields = payload.iter().filter_map(|(name, value)| {
+        let kind = match value {
+            Value::String(text) if text.parse::<Uuid>().is_ok() => "uuid::Uuid",
+            Value::String(_) => "String",
+            Value::Bool(_) => "bool",
+            Value::Number(number) if number.is_i64() => "i64",
+            // The rest needs a type of its own.
+            _ => return None,
+        };
+        Some(Scope::of([("order_id", name.clone()), ("uuid::Uuid", kind.to_owned())]))
+    });
+    // Without its aggregate, as in OrderPaid: an enum's variants should not all begin with the same word.
+    let words = words(event);
+    let mut scope = Scope::of([("OrderPaid", event.to_owned()), ("Paid", pascal(&words[1..].join("_")))]);
+    scope.regions.insert("for each field", fields.collect());
+    Ok(scope)
+}
+
+/// The service that publishes to a stream.
+fn producer(stream: &str) -> anyhow::Result<String> {
+    let is_producer = |service: &String| {
+        let events = std::fs::read_to_string(workspace().join(service).join("src/events.rs")).unwrap_or_default();
+        events.contains(&format!("subject_prefix: \"{stream}\""))
+    };
+    services()?.into_iter().find(is_producer).with_context(|| format!("no service publishes to the stream {stream}"))
+}
+
+/// The first port after those of the other services. 9082 is outbox-relay's.
+fn free_documented_port() -> anyhow::Result<u16> {
+    let ports =
+        services()?.iter().map(|service| Ok(documented_ports(service)?[0])).collect::<anyhow::Result<Vec<_>>>()?;
+    Ok(ports.into_iter().max().unwrap_or_default().max(8082) + 1)
+}
+
+fn golden(event: &str) -> String {
+    format!("docs/contracts/{event}.v1.json")
+}
+
+pub(crate) fn files_below(folder: &str) -> anyhow::Result<Vec<String>> {
+    let mut files = Vec::new();
+    for entry in std::fs::read_dir(workspace().join(folder)).with_context(|| folder.to_owned())? {
+        let path = format!("{folder}/{}", entry?.file_name().to_string_lossy());
+        if Path::new(&workspace().join(&path)).is_dir() { files.extend(files_below(&path)?) } else { files.push(path) }
+    }
+    files.sort();
+    Ok(files)
+}
+
+/// `ShipmentRequested` as `shipment`, `requested`.
+fn words(event: &str) -> Vec<String> {
+    let mut words: Vec<String> = Vec::new();
+    for c in event.chars() {
+        match words.last_mut() {
+            Some(word) if !c.is_uppercase() => word.push(c),
+            _ => words.push(c.to_lowercase().collect()),
+        }
+    }
+    words
+}
+
+/// `line_item` as `LineItem`.
+fn pascal(name: &str) -> String {
+    name.split(['_', '-']).map(|word| word[..1].to_uppercase() + &word[1..]).collect()
+}
+
+fn plural(word: &str) -> String {
+    match word.strip_suffix('y') {
+        Some(stem) if !stem.ends_with(['a', 'e', 'o', 'u']) => format!("{stem}ies"),
+        _ if word.ends_with("ss") || word.ends_with('x') || word.ends_with("ch") => format!("{word}es"),
+        _ if word.ends_with('s') => word.to_owned(),
+        _ => format!("{word}s"),
+    }
+}
+
+fn service_name(name: &str) -> anyhow::Result<String> {
+    let name = name.trim_end_matches("-service");
+    let is_word = |word: &str| word.starts_with(|c: char| c.is_ascii_lowercase()) && word.chars().all(is_name_part);
+    ensure!(name.split('-').all(is_word), "a name has small letters, such as shipping or gift-cards");
+    Ok(name.to_owned())
+}
+
+fn is_name_part(c: char) -> bool {
+    c.is_ascii_lowercase() || c.is_ascii_digit()
+}
+
+fn event_type(event: &str) -> anyhow::Result<String> {
+    let is_letter = |c: char| c.is_ascii_alphanumeric();
+    let is_type = event.starts_with(|c: char| c.is_ascii_uppercase()) && event.chars().all(is_letter);
+    ensure!(is_type && words(event).len() > 1, "an event says what happened to what, such as ShipmentRequested");
+    Ok(event.to_owned())
+}
+
+fn consumed_event(event: &str) -> anyhow::Result<(String, String)> {
+    match event.split_once('/') {
+        Some((stream, event)) => Ok((stream.to_owned(), event_type(event)?)),
+        None => bail!("an event of another service has its stream, such as orders/OrderPaid"),
+    }
+}

@@ -1,0 +1,88 @@
+//! `cargo dev`: every service of the workspace, until Ctrl-C.
+
+use std::time::Duration;
+
+use anyhow::{bail, ensure};
+use outbox_core::Broker;
+use outboxctl::Operator;
+use outboxctl::page::Page;
+use test_support::{Nats, Postgres, Service, program};
+use tokio::net::TcpListener;
+
+use test_support::Stop;
+use test_support::foreground::{address, database_of, one_that_died, show, start};
+use test_support::screen::{CYAN, DIM, GREEN, PLAIN, print_error, print_line, step};
+
+const READY_WITHIN: Duration = Duration::from_secs(60);
+const STOPPED_WITHIN: Duration = Duration::from_secs(15);
+
+/// Everything that runs. Fields are dropped in this order, so that the services end before their servers.
+struct Stack {
+    services: Vec<Service>,
+    nats: Nats,
+    postgres: Postgres,
+}
+
+/// Starts everything. With `once`, ends as soon as every service is ready; otherwise stays until a signal.
+pub async fn up(once: bool) -> anyhow::Result<()> {
+    let mut stop = Stop::listen()?;
+    let stack = tokio::select! {
+        stack = Stack::start() => stack?,
+        () = stop.signalled() => bail!("stopped before everything was up"),
+    };
+    if !once {
+        let page = stack.serve_page().await?;
+        print_line!("\n{GREEN}Everything is up.{PLAIN} Ctrl-C stops it and leaves nothing behind.\n");
+        print_line!("  {CYAN}{:<16}{PLAIN} {page}", "page");
+        stack.services.iter().for_each(show);
+        print_line!("  {CYAN}{:<16}{PLAIN} {}", "PostgreSQL", stack.postgres.address());
+        print_line!("  {CYAN}{:<16}{PLAIN} {}", "NATS", stack.nats.url());
+        tokio::select! {
+            died = one_that_died(stack.services.iter().collect(), |_| false) => bail!(died),
+            () = stop.signalled() => print_error!("\n{DIM}stopping{PLAIN}"),
+        }
+    }
+    for service in &stack.services {
+        service.terminate(STOPPED_WITHIN).await?;
+    }
+    Ok(())
+}
+
+impl Stack {
+    async fn start() -> anyhow::Result<Self> {
+        let names = test_support::services()?;
+        ensure!(!names.is_empty(), "no service yet: `cargo dev new --help` says how to make one");
+        let mut stack = Self {
+            services: vec![],
+            postgres: step("PostgreSQL", Postgres::get()).await?,
+            nats: step("NATS JetStream", Nats::get()).await?,
+        };
+        program(&names[0]).await?;
+        step(&names.join(", "), stack.start_services(&names)).await?;
+        Ok(stack)
+    }
+
+    async fn start_services(&mut self, names: &[String]) -> anyhow::Result<()> {
+        for name in names {
+            self.services.push(start(name, &self.postgres, &self.nats, &mut vec![]).await?);
+        }
+        for service in &self.services {
+            service.wait_until_ready(READY_WITHIN).await?;
+        }
+        Ok(())
+    }
+
+    /// Serves the operator's page until this process ends, and returns its address.
+    async fn serve_page(&self) -> anyhow::Result<String> {
+        let operators = self.services.iter().map(|service| {
+            let url = self.postgres.url(database_of(service.name()));
+            Operator::connect(service.name(), &url, "cargo dev")
+        });
+        let page =
+            Page::new(operators.collect::<Result<Vec<_>, _>>()?, Broker::connect(self.nats.url(), "page").await?);
+        let listener = TcpListener::bind(address("the page", 8000, &mut vec![])).await?;
+        let address = format!("http://{}", listener.local_addr()?);
+        tokio::spawn(axum::serve(listener, page.with_changes(None).routes()).into_future());
+        Ok(address)
+    }
+}

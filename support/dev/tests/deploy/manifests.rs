@@ -1,0 +1,31 @@
+//! The Kubernetes example of each service fits Kubernetes' schemas.
+
+use std::process::{Command, Output};
+
+use test_support::{TEMPLATE, python_packages, say, service_folder, services, stack_folder, workspace};
+
+#[tokio::test]
+async fn the_kubernetes_example_of_each_service_is_valid() {
+    if Command::new("kubectl").output().is_err() {
+        return say("skipped where kubectl is needed");
+    }
+    let Some(packages) = python_packages().await else { return };
+    let file = stack_folder().unwrap().join("manifests.yaml");
+    for service in services().unwrap().iter().map(String::as_str).chain([TEMPLATE]) {
+        let example = workspace().join(service_folder(service)).join("deploy/kubernetes");
+        let manifests = succeed(Command::new("kubectl").arg("kustomize").arg(example));
+        std::fs::write(&file, manifests.stdout).unwrap();
+        let validate = ["-m", "kubernetes_validate", "--strict"];
+        let said = succeed(Command::new("python3").env("PYTHONPATH", &packages).args(validate).arg(&file));
+        let said = String::from_utf8_lossy(&said.stdout) + String::from_utf8_lossy(&said.stderr);
+        assert!(said.contains(&format!("deployment/{service}")), "{said}");
+    }
+}
+
+#[track_caller]
+fn succeed(command: &mut Command) -> Output {
+    let output = command.output().unwrap();
+    let [out, err] = [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
+    assert!(output.status.success(), "{command:?}\n{out}\n{err}");
+    output
+}

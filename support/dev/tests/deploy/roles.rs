@@ -1,0 +1,132 @@
+//! Each task has a database role that can do its work and nothing else.
+
+use anyhow::ensure;
+use outbox_core::tools::DatabaseClock;
+use sqlx::{AssertSqlSafe, Connection, PgConnection, PgPool};
+use test_support::{Nats, Postgres, Service, TEMPLATE, eventually, http_client, program, workspace};
+use tokio::process::Command;
+use uuid::Uuid;
+
+use super::{SOON, publish_order_paid};
+
+/// A database, and the URL by which each task reaches it.
+struct Database {
+    name: String,
+    admin: String,
+}
+
+impl Database {
+    async fn new() -> anyhow::Result<Self> {
+        let admin = Postgres::shared().await?.create_database("tasks").await?;
+        let name = admin.rsplit('/').next().unwrap_or_default().to_owned();
+        let mut db = PgConnection::connect(&admin).await?;
+        for task in ["migrate", "run", "relay", "operate"] {
+            execute(&mut db, format!("CREATE ROLE {name}_{task} LOGIN PASSWORD 'secret'")).await?;
+        }
+        execute(&mut db, format!("ALTER DATABASE {name} OWNER TO {name}_migrate")).await?;
+        Ok(Self { name, admin })
+    }
+
+    fn url(&self, task: &str) -> String {
+        let server = self.admin.rsplit('@').next().unwrap_or_default();
+        format!("postgres://{}_{task}:secret@{server}", self.name)
+    }
+
+    /// Runs the script as psql does, which may not be installed.
+    async fn grant(&self) -> anyhow::Result<()> {
+        let script = std::fs::read_to_string(workspace().join("deploy/kubernetes/grants.sql"))?;
+        let (_, grants) = script.split_once("\\gset").unwrap_or_default();
+        let roles = ["run", "relay", "operate"];
+        let grants = grants.replace(":\"database\"", &self.name);
+        let grants = roles
+            .iter()
+            .fold(grants, |grants, role| grants.replace(&format!(":\"{role}\""), &format!("{}_{role}", self.name)));
+        execute(&mut PgConnection::connect(&self.url("migrate")).await?, grants).await?;
+        Ok(())
+    }
+}
+
+async fn execute(db: &mut PgConnection, sql: String) -> sqlx::Result<()> {
+    sqlx::raw_sql(AssertSqlSafe(sql)).execute(db).await.map(drop)
+}
+
+/// What a task could do with the rights of another one.
+const REFUSED: [(&str, &str); 10] = [
+    ("run", "CREATE TABLE more ()"),
+    ("run", "ALTER TABLE parcels ADD more int"),
+    ("run", "DELETE FROM operator_actions"),
+    ("relay", "SELECT FROM parcels"),
+    ("relay", "DELETE FROM outbox_events"),
+    ("relay", "INSERT INTO outbox_source (stream, subject_prefix, source) VALUES ('A', 'a', '/a')"),
+    ("operate", "DELETE FROM parcels"),
+    ("operate", "INSERT INTO parcels (id, correlation_id) VALUES (gen_random_uuid(), '')"),
+    ("operate", "DELETE FROM operator_actions"),
+    ("migrate", "CREATE ROLE more"),
+];
+
+/// Each kind of outboxctl's statements.
+const OPERATE: [&str; 10] = [
+    "status",
+    "list",
+    "requeue --all-failed --yes",
+    "release a-relay --yes",
+    "purge --older-than 1ms --yes",
+    "dead-letters retry --type OrderPaid --yes",
+    "dead-letters discard --type OrderPaid --yes",
+    "recover --yes",
+    "rebuild --yes",
+    "accept stream_purged --yes",
+];
+
+#[tokio::test]
+async fn each_task_has_a_role_that_can_do_its_work_and_nothing_else() -> anyhow::Result<()> {
+    let (nats, database) = (Nats::start().await?, Database::new().await?);
+    let mut migrate = Command::new(program(TEMPLATE).await?);
+    let migrated = migrate.arg("migrate").env("DATABASE_URL", database.url("migrate")).output().await?;
+    ensure!(migrated.status.success(), "{}", String::from_utf8_lossy(&migrated.stderr));
+    database.grant().await?;
+
+    let (run, relay) = (database.url("run"), database.url("relay"));
+    let settings = [("DATABASE_URL", &*run), ("NATS_URL", nats.url()), ("MIGRATE", "off"), ("RELAY", "off")];
+    let service = Service::start(TEMPLATE, &settings).await?;
+    let relay = Service::start("outbox-relay", &[("DATABASE_URL", &relay), ("NATS_URL", nats.url())]).await?;
+    let [asked, order] = [Uuid::now_v7(), Uuid::now_v7()];
+    publish_order_paid(&nats, Uuid::now_v7(), order).await?;
+    for program in [&service, &relay] {
+        program.wait_until_ready(SOON).await?;
+    }
+    http_client().put(service.url(&format!("/parcels/{asked}"))).send().await?.error_for_status()?;
+    let db = PgPool::connect(&database.admin).await?;
+    eventually(SOON, "the events of both parcels are published", async || {
+        let published = "SELECT count(*) FROM outbox_deliveries WHERE published_at IS NOT NULL";
+        let published: i64 = sqlx::query_scalar(published).fetch_one(&db).await.map_err(|error| error.to_string())?;
+        if published == 2 { Ok(()) } else { Err(published.to_string()) }
+    })
+    .await;
+    // As the relay does every few seconds.
+    DatabaseClock::new(PgPool::connect(&database.url("relay")).await?).look().await?;
+    for command in OPERATE {
+        let mut outboxctl = Command::new(program("outboxctl").await?);
+        outboxctl.env("DATABASE_URL", database.url("operate")).env("NATS_URL", nats.url());
+        let output = outboxctl.args(command.split(' ')).output().await?;
+        let said = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "{command}: {said}");
+    }
+    for program in [&service, &relay] {
+        assert!(!program.log().contains("permission denied"), "{}", program.last_words());
+    }
+
+    // A later migration adds a table, and the service uses it before the next grant.
+    for (task, statement) in
+        [("migrate", "CREATE TABLE later (id bigserial)"), ("run", "INSERT INTO later DEFAULT VALUES")]
+    {
+        execute(&mut PgConnection::connect(&database.url(task)).await?, statement.to_owned()).await?;
+    }
+    for (task, statement) in REFUSED {
+        let mut db = PgConnection::connect(&database.url(task)).await?;
+        let refused = execute(&mut db, statement.to_owned()).await.err();
+        let code = refused.as_ref().and_then(|error| error.as_database_error()?.code().map(|code| code.into_owned()));
+        assert_eq!(code.as_deref(), Some("42501"), "{task}: {statement}: {refused:?}");
+    }
+    Ok(())
+}

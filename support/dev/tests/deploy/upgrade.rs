@@ -1,0 +1,74 @@
+//! A database of the release before this one, with events in flight.
+
+use std::path::Path;
+
+use sqlx::PgPool;
+use sqlx::migrate::Migrator;
+use test_support::{Nats, Service, TEMPLATE, eventually, new_database, workspace};
+use uuid::Uuid;
+
+use super::{SOON, publish_order_paid};
+
+/// A parcel has three events: one is new, one is held by a relay that died, and one has failed once. Order X took effect.
+const IN_FLIGHT: &str = "
+WITH event AS (
+    INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, event_version,
+                               payload, headers)
+    SELECT gen_random_uuid(), 'parcel', $1, sequence, 'ParcelPacked', 1, '{}', '{\"correlationid\": \"old\"}'
+    FROM generate_series(1, 3) AS sequence
+    RETURNING *
+), inbox AS (
+    INSERT INTO processed_events (consumer, event_id) VALUES ('template-service', $2)
+), place AS (
+    INSERT INTO inbox_sequences (consumer, source, aggregate_id, last_sequence)
+    VALUES ('template-service', '/order-service', $3, 1)
+)
+INSERT INTO outbox_deliveries (event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at, attempts,
+                               locked_by, lease_id, lock_until)
+SELECT event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at,
+       CASE aggregate_sequence WHEN 3 THEN 1 ELSE 0 END,
+       CASE aggregate_sequence WHEN 2 THEN 'a dead relay' END,
+       CASE aggregate_sequence WHEN 2 THEN gen_random_uuid() END,
+       CASE aggregate_sequence WHEN 2 THEN now() END
+FROM event";
+
+#[tokio::test]
+async fn an_upgrade_publishes_what_was_in_flight_and_repeats_no_effect() -> anyhow::Result<()> {
+    let (url, nats) = (new_database("old").await?, Nats::start().await?);
+    let db = PgPool::connect(&url).await?;
+    let mut old = Migrator::new(Path::new(&workspace().join("support/dev/tests/deploy/release-0.1"))).await?;
+    old.dangerous_set_table_name("_outbox_migrations");
+    old.run(&db).await?;
+    let [parcel, event, old_order, new_order] = std::array::from_fn(|_| Uuid::now_v7());
+    sqlx::query(IN_FLIGHT).bind(parcel).bind(event).bind(old_order).execute(&db).await?;
+
+    let _service = Service::start(TEMPLATE, &[("DATABASE_URL", &url), ("NATS_URL", nats.url())]).await?;
+
+    publish_order_paid(&nats, event, old_order).await?;
+    publish_order_paid(&nats, Uuid::now_v7(), new_order).await?;
+    let published = "SELECT aggregate_id, aggregate_sequence FROM outbox_deliveries WHERE published_at IS NOT NULL
+                     ORDER BY aggregate_id, aggregate_sequence";
+    let expected = [(parcel, 1), (parcel, 2), (parcel, 3), (new_order, 1)];
+    eventually(SOON, "the old events and that of the new order are published", async || {
+        let published: Vec<(Uuid, i64)> = sqlx::query_as(published).fetch_all(&db).await.map_err(|e| e.to_string())?;
+        if published == expected { Ok(()) } else { Err(format!("{published:?}")) }
+    })
+    .await;
+    let mut stream = nats.jetstream().await?.get_stream("PARCELS").await?;
+    assert_eq!(stream.info().await?.state.messages, 4);
+    let parcels: Vec<Uuid> = sqlx::query_scalar("SELECT id FROM parcels").fetch_all(&db).await?;
+    assert_eq!(parcels, [new_order]);
+
+    // An instance of the old release still runs, and appends.
+    let [late, event, order] = std::array::from_fn(|_| Uuid::now_v7());
+    sqlx::query(IN_FLIGHT).bind(late).bind(event).bind(order).execute(&db).await?;
+    eventually(SOON, "what it appends is published", async || {
+        let published = "SELECT count(*) FROM outbox_deliveries WHERE aggregate_id = $1 AND published_at IS NOT NULL";
+        match sqlx::query_scalar::<_, i64>(published).bind(late).fetch_one(&db).await {
+            Ok(3) => Ok(()),
+            other => Err(other),
+        }
+    })
+    .await;
+    Ok(())
+}

@@ -1,0 +1,116 @@
+//! The names that exist: files, metrics, tables, settings, tests and log messages, read from the code.
+
+use std::collections::BTreeSet;
+
+use crate::tree::{self, File};
+
+/// Folders that a build makes and git ignores.
+const IGNORED: [&str; 1] = ["target/"];
+
+/// Everything that a page may name.
+pub struct Known {
+    files: Vec<File>,
+    /// The names of the metrics' tables.
+    pub metrics: BTreeSet<String>,
+    /// Database tables and functions, Rust modules and parts of the benchmark: other names in snake case.
+    pub snake_case: BTreeSet<String>,
+    /// Flags of the programs as environment variables, and the variables of docker-compose.yml.
+    pub settings: BTreeSet<String>,
+}
+
+impl Known {
+    pub fn new() -> Self {
+        let files = tree::files();
+        let metrics = of_extension(&files, "rs").flat_map(|file| metrics(&file.text)).collect();
+        let of_database = ["CREATE TABLE ", "CREATE FUNCTION "];
+        let of_database = of_extension(&files, "sql")
+            .flat_map(|file| of_database.into_iter().flat_map(|create| words_after(&file.text, create)));
+        let modules = of_extension(&files, "rs").filter_map(|file| module(&file.path));
+        let benches = of_extension(&files, "rs").filter(|file| file.path.contains("/benchmark/"));
+        let parts = benches.flat_map(|file| words_after(&file.text, "fn "));
+        let snake_case = of_database.chain(modules).chain(parts).map(str::to_owned).collect();
+        let flags = of_extension(&files, "rs").flat_map(|file| flags(&file.text));
+        let variables = of_extension(&files, "yml").flat_map(|file| words_after(&file.text, "${")).map(str::to_owned);
+        let settings = flags.chain(variables).collect();
+        Self { files, metrics, snake_case, settings }
+    }
+
+    /// Every page of the repository.
+    pub fn pages(&self) -> impl Iterator<Item = &File> {
+        of_extension(&self.files, "md")
+    }
+
+    /// The file at a path.
+    pub fn file(&self, path: &str) -> Option<&File> {
+        self.files.iter().find(|file| file.path == path)
+    }
+
+    /// Whether a path is a file, a folder, or the end of a file's path, such as its name.
+    pub fn has_path(&self, path: &str) -> bool {
+        let folder = format!("{}/", path.trim_end_matches('/'));
+        let ending = format!("/{path}");
+        IGNORED.contains(&path)
+            || self
+                .files
+                .iter()
+                .any(|file| file.path == path || file.path.starts_with(&folder) || file.path.ends_with(&ending))
+    }
+
+    /// Whether a module has a test, function or module of this name. `crash` lists its tests in a macro.
+    pub fn has_item(&self, module: &str, item: &str) -> bool {
+        let module = module.replace('_', "-");
+        let is_part = |part: &str| part.trim_end_matches(".rs").replace('_', "-") == module;
+        let mut files = of_extension(&self.files, "rs").filter(|file| file.path.split('/').any(is_part));
+        let forms = [format!("fn {item}("), format!("fn {item}<"), format!("mod {item}"), format!(" {item}:")];
+        files.any(|file| forms.iter().any(|form| file.text.contains(form)))
+    }
+
+    /// Whether the code has a string that starts with this text.
+    pub fn has_message(&self, text: &str) -> bool {
+        let literal = format!("\"{text}");
+        of_extension(&self.files, "rs").any(|file| file.text.contains(&literal))
+    }
+}
+
+fn of_extension<'a>(files: &'a [File], extension: &'a str) -> impl Iterator<Item = &'a File> {
+    files.iter().filter(move |file| file.is(&[extension]))
+}
+
+/// The module that a file is, by its path.
+fn module(path: &str) -> Option<&str> {
+    path.rsplit('/').next()?.strip_suffix(".rs")
+}
+
+fn words_after<'a>(text: &'a str, start: &'a str) -> impl Iterator<Item = &'a str> {
+    let is_end = |c: char| !c.is_ascii_alphanumeric() && c != '_';
+    text.split(start).skip(1).filter_map(move |rest| rest.split(is_end).next())
+}
+
+/// The rows of a `metrics_table!`: a constant, the kind, and the name in quotes.
+fn metrics(code: &str) -> Vec<String> {
+    let kinds = [": Counter \"", ": Gauge \"", ": Histogram \""];
+    kinds.iter().flat_map(|kind| words_after(code, kind)).map(str::to_owned).collect()
+}
+
+/// The fields that clap reads from an environment variable too, as the names of the variables.
+fn flags(code: &str) -> Vec<String> {
+    let arguments = code.split("#[arg(").skip(1).filter(|rest| {
+        let options = rest.split(")]").next().unwrap_or_default();
+        options.split(',').any(|option| option.trim() == "env")
+    });
+    let field =
+        |rest: &str| rest.split(")]").nth(1)?.split(':').next()?.split_whitespace().last().map(str::to_uppercase);
+    arguments.filter_map(field).collect()
+}
+
+#[test]
+fn metrics_and_settings_are_found_in_code() {
+    assert_eq!(metrics(r#"FAILED: Counter "outbox_failed_total" ["event_type"] "Events";"#), ["outbox_failed_total"]);
+    assert_eq!(
+        flags("#[arg(long, env)]\n    pub relay_batch: usize,\n#[arg(long)]\n    pub yes: bool,"),
+        ["RELAY_BATCH"]
+    );
+    let known = Known::new();
+    assert!(known.metrics.len() > 20, "{:?}", known.metrics);
+    assert!(known.settings.len() > 30, "{:?}", known.settings);
+}

@@ -1,0 +1,50 @@
+//! Faults while billing handles an event.
+
+use anyhow::Result;
+use test_support::wait_until;
+
+use super::keep;
+use crate::parts::Parts;
+use crate::shop::{SOON, Shop};
+
+/// Billing dies while it handles an order, which is cancelled before billing is back.
+pub async fn dies(shop: &Shop, parts: &Parts) -> Result<()> {
+    for order in 1..=6 {
+        parts.place(shop, order..=order).await?;
+        if order % 3 == 0 {
+            let died = || shop.billing.has_died_at(order).then_some(()).ok_or("it lives");
+            wait_until(SOON, "billing dies", async || died()).await?;
+            (parts.change_order)(&shop.service, order, "cancelled").await?;
+        }
+    }
+    Ok(())
+}
+
+/// Billing freezes with order 3 in hand. So the broker delivers order 3 again, to another instance, and after that the
+/// first one goes on.
+pub async fn freezes(shop: &Shop, parts: &Parts) -> Result<()> {
+    parts.place(shop, 1..=2).await?;
+    shop.settle().await?;
+    let frozen = &shop.billing;
+    frozen.database_network.hold(true);
+    parts.place(shop, 3..=3).await?;
+    wait_until(SOON, "billing has order 3 in hand", async || match shop.deliveries().await {
+        Ok((3, _)) => Ok(()),
+        deliveries => Err(deliveries),
+    })
+    .await?;
+    frozen.broker_network.hold(true);
+
+    let healthy = shop.process().await?;
+    let going_on = async {
+        shop.wait_for("order 3 is charged", "SELECT count(*) = 1 FROM charges WHERE order_id = 3").await?;
+        frozen.database_network.hold(false);
+        frozen.broker_network.hold(false);
+        parts.place(shop, 4..=6).await?;
+        shop.settle().await.map(drop)
+    };
+    tokio::select! {
+        done = going_on => done,
+        never = keep(&healthy, || (parts.consume)(&healthy)) => never,
+    }
+}

@@ -1,0 +1,96 @@
+//! Faults while a customer's request is served.
+
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use sqlx::Connection;
+use tokio::time::sleep;
+
+use crate::parts::Parts;
+use crate::shop::Shop;
+use crate::tally::{Leak, Row};
+
+/// Slower answers annoy a customer.
+const SLOW: Duration = Duration::from_secs(1);
+
+/// The process dies at this moment of each third order.
+pub async fn dies(shop: &Shop, parts: &Parts, moment: &'static str) -> Result<()> {
+    let service = shop.service.that_dies(moment);
+    for order in 1..=6 {
+        service.run((parts.change_order)(&service, order, "placed")).await?;
+    }
+    Ok(())
+}
+
+/// The broker needs 1.2 s for each ack while customers order. Meanwhile, PostgreSQL says whether a transaction that has
+/// written waits for its client: it holds its locks and keeps vacuum from cleaning up.
+pub async fn slow_broker(shop: &Shop, parts: &Parts) -> Result<()> {
+    let one_way = Duration::from_millis(600);
+    shop.service.broker_network.delay(one_way);
+    let holds_locks = "SELECT EXISTS (SELECT FROM pg_stat_activity WHERE datname = current_database()
+                                      AND state = 'idle in transaction' AND backend_xid IS NOT NULL)";
+    for order in 1..=6 {
+        let serving = async {
+            let begun = Instant::now();
+            let answer = (parts.change_order)(&shop.service, order, "placed").await;
+            (if answer.is_ok() { "after" } else { "an error after" }, begun.elapsed())
+        };
+        let looking = async {
+            sleep(one_way).await;
+            sqlx::query_scalar(holds_locks).fetch_one(&shop.db).await
+        };
+        let ((answer, took), holds_locks) = tokio::join!(serving, looking);
+        let locks = if holds_locks? { ", locks held" } else { "" };
+        shop.measured.lock().await.push(Row {
+            subject: format!("answer {order}"),
+            expected: "at once".to_owned(),
+            happened: format!("{answer} {} ms{locks}", took.as_millis()),
+            leak: (took > SLOW).then_some(Leak::Slow),
+        });
+    }
+    Ok(())
+}
+
+/// Order 3 commits only after order 4 was charged.
+pub async fn late_commit(shop: &Shop, parts: &Parts) -> Result<()> {
+    // At its commit, and not before, order 3 waits for a lock that this function holds.
+    let slow_commit = "
+        CREATE FUNCTION wait_for_lock() RETURNS trigger LANGUAGE plpgsql AS
+            'BEGIN PERFORM pg_advisory_xact_lock(3); RETURN NULL; END';
+        CREATE CONSTRAINT TRIGGER slow_commit AFTER INSERT ON changes DEFERRABLE INITIALLY DEFERRED
+            FOR EACH ROW WHEN (NEW.order_id = 3) EXECUTE FUNCTION wait_for_lock()";
+    sqlx::raw_sql(slow_commit).execute(&shop.db).await?;
+    parts.place(shop, 1..=2).await?;
+    let mut lock = shop.db.acquire().await?;
+    sqlx::query("SELECT pg_advisory_lock(3)").execute(&mut *lock).await?;
+    let overtaking = async {
+        let waits = "SELECT count(*) = 1 FROM pg_stat_activity
+                     WHERE datname = current_database() AND wait_event_type = 'Lock'";
+        shop.wait_for("order 3 is about to commit", waits).await?;
+        parts.place(shop, 4..=4).await?;
+        shop.wait_for("order 4 is charged", "SELECT count(*) = 1 FROM charges WHERE order_id = 4").await?;
+        sqlx::query("SELECT pg_advisory_unlock(3)").execute(&mut *lock).await?;
+        anyhow::Ok(())
+    };
+    tokio::try_join!(parts.place(shop, 3..=3), overtaking)?;
+    parts.place(shop, 5..=6).await
+}
+
+/// Two requests change order 3. Each has read what it wants to read before one of them writes to the outbox.
+pub async fn two_at_once(shop: &Shop, parts: &Parts) -> Result<()> {
+    parts.place(shop, 1..=6).await?;
+    shop.settle().await?;
+    let mut connection = shop.db.acquire().await?;
+    let mut gate = connection.begin().await?;
+    sqlx::query("LOCK TABLE outbox, outbox_events IN SHARE MODE").execute(&mut *gate).await?;
+    let opening = async {
+        let wait = "SELECT count(*) = 2 FROM pg_stat_activity
+                    WHERE datname = current_database() AND wait_event_type = 'Lock'";
+        shop.wait_for("both requests are about to write", wait).await?;
+        gate.commit().await?;
+        anyhow::Ok(())
+    };
+    let change = |status| (parts.change_order)(&shop.service, 3, status);
+    tokio::try_join!(change("paid"), change("cancelled"), opening)?;
+    Ok(())
+}

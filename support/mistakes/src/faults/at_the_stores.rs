@@ -1,0 +1,93 @@
+//! Faults of what broker and database keep.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use test_support::wait_until;
+use tokio::time::sleep;
+
+use crate::parts::Parts;
+use crate::shop::{SOON, Shop};
+use crate::tally::{Leak, Row};
+
+/// The broker crashes and comes back without its disk. Billing has not read a message by then.
+pub async fn empty_broker(shop: &Shop, parts: &Parts) -> Result<()> {
+    shop.billing.broker_network.hold(true);
+    parts.place(shop, 1..=6).await?;
+    let is_complete = async || match shop.messages().await {
+        Ok(6) => Ok(()),
+        messages => Err(messages),
+    };
+    wait_until(SOON, "the stream holds every event", is_complete).await?;
+    let all_sent = "SELECT (SELECT count(*) FROM outbox WHERE NOT sent) +
+                           (SELECT count(*) FROM outbox_deliveries WHERE published_at IS NULL) = 0";
+    shop.wait_for("every event is marked", all_sent).await?;
+    shop.own_nats.as_ref().context("this fault needs a broker of its own")?.empty_store().await?;
+    shop.make_stream().await?;
+    // Time enough for a relay that notices. The others leave the stream as it is.
+    let _ = wait_until(Duration::from_secs(5), "the stream holds every event again", is_complete).await;
+    shop.billing.broker_network.hold(false);
+    Ok(())
+}
+
+const SENT: i64 = 50_000;
+
+const HISTORY: &str = "
+INSERT INTO outbox (event_id, order_id, status, sent) SELECT gen_random_uuid(), n, 'placed', true
+FROM generate_series(1000, 999 + $1) AS n";
+
+const HISTORY_OF_THE_PAIR: &str = "
+WITH event AS (
+    INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence,
+                               event_type, event_version, payload, headers)
+    SELECT gen_random_uuid(), 'order', gen_random_uuid(), 1, 'OrderChanged', 1, '{}', '{\"correlationid\": \"old\"}'
+    FROM generate_series(1, $1)
+    RETURNING *
+)
+INSERT INTO outbox_deliveries (event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at, published_at)
+SELECT event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at, now() FROM event";
+
+/// Both outboxes keep what they sent long ago. PostgreSQL says how many rows the relay reads while it has nothing to do.
+pub async fn long_history(shop: &Shop, parts: &Parts) -> Result<()> {
+    for history in [HISTORY, HISTORY_OF_THE_PAIR] {
+        sqlx::query(history).bind(SENT).execute(&shop.db).await?;
+    }
+    // As autovacuum has done it long ago.
+    sqlx::query("VACUUM ANALYZE").execute(&shop.db).await?;
+    parts.place(shop, 1..=6).await?;
+    shop.wait_for("all are charged", "SELECT count(*) = 6 FROM charges").await?;
+    let before = rows_read(shop).await?;
+    // A session reports its statistics once a second.
+    sleep(Duration::from_secs(2)).await;
+    let read = rows_read(shop).await? - before;
+    shop.measured.lock().await.push(Row {
+        subject: "idle relay".to_owned(),
+        expected: "reads next to nothing".to_owned(),
+        happened: format!("reads {read} rows in 2 s"),
+        leak: (read > SENT).then_some(Leak::Slow),
+    });
+    Ok(())
+}
+
+async fn rows_read(shop: &Shop) -> Result<i64> {
+    let read = "SELECT sum(seq_tup_read + coalesce(idx_tup_fetch, 0))::bigint FROM pg_stat_user_tables
+                WHERE relname IN ('outbox', 'outbox_deliveries', 'outbox_events')";
+    Ok(sqlx::query_scalar(read).fetch_one(&shop.db).await?)
+}
+
+/// order-service renames a column of its own table, and its code follows in the same release.
+pub async fn renamed_column(shop: &Shop, parts: &Parts) -> Result<()> {
+    let level: String = sqlx::query_scalar("SHOW wal_level").fetch_one(&shop.db).await?;
+    ensure!(level == "logical", "PostgreSQL has wal_level = {level}, and this mistake needs logical");
+    let listens = "SELECT EXISTS (SELECT FROM pg_replication_slots
+                                   WHERE database = current_database() AND confirmed_flush_lsn IS NOT NULL)";
+    wait_until(SOON, "billing listens", async || {
+        let reads_log: bool = sqlx::query_scalar(listens).fetch_one(&shop.db).await?;
+        if reads_log { Ok(()) } else { shop.deliveries().await.map(drop) }
+    })
+    .await?;
+    parts.place(shop, 1..=2).await?;
+    shop.wait_for("both are charged", "SELECT count(*) = 2 FROM charges").await?;
+    sqlx::query("ALTER TABLE changes RENAME COLUMN status TO state").execute(&shop.db).await?;
+    parts.place(shop, 3..=6).await
+}

@@ -1,0 +1,175 @@
+//! Watch it leak: the usual mistakes with events, each as people write it, under the fault that exposes it. The pair
+//! of this project runs beside each one under the same fault.
+
+mod faults;
+mod mistakes;
+mod pair;
+mod parts;
+mod plain;
+mod process;
+mod shop;
+mod tally;
+
+use std::mem::take;
+
+use clap::ValueEnum;
+use futures::future::LocalBoxFuture;
+use futures::{FutureExt, StreamExt, TryStreamExt};
+use test_support::Nats;
+
+use faults::Fault;
+use parts::Parts;
+use shop::Shop;
+pub use tally::{Leak, Row, Tally};
+
+/// A usual mistake.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Mistake {
+    /// Commit the order, then publish its event
+    DualWrite,
+    /// Publish the event, then commit the order
+    PublishFirst,
+    /// Commit, then publish with retries
+    RetryPublish,
+    /// Mark an event as sent, then send it
+    MarkBeforeAck,
+    /// Acknowledge a message before the commit
+    AckBeforeCommit,
+    /// Give a message a new id each time it is sent
+    NoEventId,
+    /// Publish inside the transaction
+    PublishInTransaction,
+    /// Share an outbox without SKIP LOCKED
+    NoSkipLocked,
+    /// Remember the highest id that was sent
+    HighestId,
+    /// Number events with MAX + 1
+    MaxSequence,
+    /// Run parallel relays on a FIFO stream
+    ParallelRelays,
+    /// Charge for every message that arrives
+    NoInbox,
+    /// Leave duplicates to the broker
+    DuplicateWindow,
+    /// Take events in the order of their arrival
+    AnyOrder,
+    /// Delete an event once the broker has it
+    DeleteAtOnce,
+    /// Keep every event for ever
+    DeleteNever,
+    /// Read another service's tables through CDC
+    ReadTables,
+    /// Start one relay and forget it
+    UnsupervisedRelay,
+}
+
+/// What a mistake and the pair made of the same fault.
+#[derive(Debug)]
+pub struct Comparison {
+    /// The mistake.
+    pub mistake: Mistake,
+    /// The shop that makes it.
+    pub leaking: Tally,
+    /// The shop with the parts of this project.
+    pub pair: Tally,
+}
+
+impl Mistake {
+    /// Every mistake, in the order of `docs/mistakes.md`.
+    pub fn all() -> &'static [Self] {
+        Self::value_variants()
+    }
+
+    /// The fault that exposes it.
+    fn fault(self) -> Fault {
+        match self {
+            Self::DualWrite => Fault::RequestDiesAfterCommit,
+            Self::PublishFirst => Fault::RequestDiesBeforeCommit,
+            Self::RetryPublish | Self::MarkBeforeAck | Self::UnsupervisedRelay => Fault::FullStream,
+            Self::AckBeforeCommit | Self::AnyOrder => Fault::BillingDies,
+            Self::NoEventId | Self::DuplicateWindow => Fault::LateAck,
+            Self::PublishInTransaction => Fault::SlowBroker,
+            Self::NoSkipLocked | Self::ParallelRelays => Fault::FrozenRelay,
+            Self::HighestId => Fault::LateCommit,
+            Self::MaxSequence => Fault::TwoRequestsAtOnce,
+            Self::NoInbox => Fault::FrozenBilling,
+            Self::DeleteAtOnce => Fault::EmptyBroker,
+            Self::DeleteNever => Fault::LongHistory,
+            Self::ReadTables => Fault::RenamedColumn,
+        }
+    }
+
+    /// A shop that makes this mistake, and no other.
+    fn parts(self) -> Parts {
+        let plain = Parts::plain();
+        match self {
+            Self::DualWrite => plain.with_change_order(mistakes::dual_write::change_order),
+            Self::PublishFirst => plain.with_change_order(mistakes::publish_first::change_order),
+            Self::RetryPublish => plain.with_change_order(mistakes::retry_publish::change_order),
+            Self::MarkBeforeAck => plain.with_relay(mistakes::mark_before_ack::relay),
+            Self::AckBeforeCommit => plain.with_consumer(mistakes::ack_before_commit::consume),
+            Self::NoEventId => plain.with_relay(mistakes::no_event_id::relay),
+            Self::PublishInTransaction => plain.with_change_order(mistakes::publish_in_transaction::change_order),
+            Self::NoSkipLocked => plain.with_relay(mistakes::no_skip_locked::relay),
+            Self::HighestId => plain.with_relay(mistakes::highest_id::relay),
+            Self::MaxSequence => plain.with_change_order(mistakes::max_sequence::change_order),
+            Self::ParallelRelays => plain.with_relay(mistakes::parallel_relays::relay),
+            Self::NoInbox => plain.with_consumer(mistakes::no_inbox::consume),
+            Self::DuplicateWindow => plain.with_consumer(mistakes::duplicate_window::consume),
+            Self::AnyOrder => plain.with_consumer(mistakes::any_order::consume),
+            Self::DeleteAtOnce => plain.with_relay(mistakes::delete_at_once::relay),
+            Self::DeleteNever => plain.with_relay(mistakes::delete_never::relay),
+            Self::ReadTables => plain.with_consumer(mistakes::read_tables::consume),
+            Self::UnsupervisedRelay => plain.with_relay(mistakes::unsupervised_relay::relay),
+        }
+    }
+
+    /// The name on the command line, such as `dual-write`.
+    pub fn name(self) -> String {
+        self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
+    }
+
+    /// What people do.
+    pub fn title(self) -> String {
+        let value = self.to_possible_value();
+        value.and_then(|value| value.get_help().map(ToString::to_string)).unwrap_or_default()
+    }
+
+    /// What happens to both shops.
+    pub fn fault_title(self) -> &'static str {
+        self.fault().title()
+    }
+
+    /// The code that makes the mistake.
+    pub fn file(self) -> String {
+        format!("support/mistakes/src/mistakes/{}.rs", self.name().replace('-', "_"))
+    }
+
+    /// Lets the same fault happen to a shop with this mistake and to one with the parts of this project.
+    async fn compare(self) -> anyhow::Result<Comparison> {
+        let (leaking, pair) = (self.parts(), Parts::pair());
+        let (leaking, pair) = tokio::try_join!(run(self.fault(), &leaking), run(self.fault(), &pair))?;
+        Ok(Comparison { mistake: self, leaking, pair })
+    }
+}
+
+/// How many mistakes run at once. Most of the time, they wait.
+const SIDE_BY_SIDE: usize = 9;
+
+/// Compares each of these mistakes with the pair. Boxed, so that the compiler translates all of this once, and not again
+/// in each program that calls it.
+///
+/// # Errors
+/// A server that does not start or does not answer.
+pub fn compare(mistakes: &[Mistake]) -> LocalBoxFuture<'_, anyhow::Result<Vec<Comparison>>> {
+    let comparing = mistakes.iter().map(|mistake| mistake.compare().boxed_local());
+    futures::stream::iter(comparing).buffered(SIDE_BY_SIDE).try_collect().boxed_local()
+}
+
+async fn run(fault: Fault, parts: &Parts) -> anyhow::Result<Tally> {
+    let own_nats = if fault == Fault::EmptyBroker { Some(Nats::start_program().await?) } else { None };
+    let mut shop = Shop::open(own_nats).await?;
+    fault.cause(&mut shop, parts).await?;
+    let measured = take(&mut *shop.measured.lock().await);
+    Ok(Tally::read(&shop.db, measured).await?)
+}

@@ -1,0 +1,16 @@
+//! Commits the order, then publishes its event.
+
+use anyhow::Result;
+
+use crate::process::{Event, Process};
+use crate::shop::save;
+
+pub async fn change_order(process: &Process, order: i64, status: &str) -> Result<()> {
+    let mut tx = process.db.begin().await?;
+    save(&mut tx, order, status).await?;
+    tx.commit().await?;
+
+    process.crash_point("after the commit", order).await;
+
+    process.publish(&Event::new(order, status)).await
+}

@@ -1,0 +1,95 @@
+//! The metrics of a service, in one table beside those of outbox-core, and their recorder.
+
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
+pub use outbox_core::measure::{Kind, Metric};
+
+outbox_core::metrics_table! {
+    OLDEST_UNPUBLISHED: Gauge "outbox_oldest_unpublished_age_seconds" [] "Age of the oldest event that is neither published nor failed nor blocked; 0 where there is none.";
+    EVENTS: Gauge "outbox_events" ["state"] "Unpublished events by state: ready, scheduled, leased, blocked, failed. Counting ends at 100,000.";
+    SNAPSHOT_AGE: Gauge "outbox_snapshot_age_seconds" [] "Age of the oldest transaction that holds back clean-up in this database; 0 where there is none.";
+    PARKED: Gauge "inbox_parked_events" ["reason"] "Events that wait: gap or retry.";
+    DEAD_LETTERS: Gauge "inbox_dead_letters" [] "Dead letters, for an operator to retry or discard.";
+    PENDING: Gauge "inbox_consumer_pending_messages" ["consumer"] "Messages of the stream not delivered to the consumer yet.";
+    ACK_PENDING: Gauge "inbox_consumer_ack_pending_messages" ["consumer"] "Messages delivered and not acknowledged yet.";
+    LOSSES: Gauge "store_losses" ["kind"] "Losses of the broker or a database that are open, or were noticed within the last hour.";
+    GATEWAY_CALLS: Counter "gateway_calls_total" ["call", "outcome"] "Requests to the payment gateway: charge or refund; outcome is done, declined, rejected or transient.";
+    UNREFUNDED_CHARGES: Gauge "gateway_unrefunded_charges" [] "Charges without a payment whose money the gateway has not returned yet.";
+    HTTP_SECONDS: Histogram "http_request_seconds" ["method", "route", "status"] "Duration of HTTP requests, by route template. Status 499: the client gave up before it had an answer.";
+    RETENTION_LAG: Gauge "retention_lag_seconds" ["table"] "For how long the table's oldest row has been due to be removed; 0 where none is.";
+    POOL: Gauge "database_pool_connections" ["pool", "state"] "Connections of this process to its database, for requests that read, requests that write, or work: used or idle.";
+    LOG_DROPPED: Counter "log_dropped_lines_total" [] "Log lines lost because standard error did not take them: its reader hangs, or its disk is full.";
+    CLOCK_STEPS: Counter "database_clock_steps_total" [] "Steps of the database's clock by more than five seconds.";
+    TASK_UP: Gauge "process_task_up" ["task"] "1 while a supervised task runs, 0 when it has ended.";
+}
+
+/// Every metric that a service shows.
+pub fn all() -> impl Iterator<Item = &'static Metric> {
+    outbox_core::measure::ALL.iter().chain(ALL)
+}
+
+/// How often the process folds recorded values into the histograms.
+const FOLDED_EVERY: Duration = Duration::from_secs(1);
+
+/// Folds recorded values into the histograms. Otherwise a process without a scraper keeps every single value.
+pub(crate) async fn fold_histograms(metrics: PrometheusHandle) {
+    loop {
+        tokio::time::sleep(FOLDED_EVERY).await;
+        metrics.run_upkeep();
+    }
+}
+
+/// The metrics of this process, for its page `/metrics`.
+pub(crate) fn handle() -> PrometheusHandle {
+    static HANDLE: OnceLock<PrometheusHandle> = OnceLock::new();
+    let install = || {
+        let seconds = [0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 60.0, 600.0];
+        let numbers = [1.0, 2.0, 5.0, 10.0, 20.0, 50.0, 100.0, 200.0, 500.0, 1_000.0];
+        let buckets = |builder: PrometheusBuilder, suffix: &str, buckets: &[f64]| {
+            builder.set_buckets_for_metric(Matcher::Suffix(suffix.to_owned()), buckets).unwrap_or_default()
+        };
+        let builder = buckets(PrometheusBuilder::new(), "_seconds", &seconds);
+        let builder = buckets(builder, "_events", &numbers);
+        let builder = buckets(builder, "_attempts", &numbers);
+        let recorder = builder.build_recorder();
+        let handle = recorder.handle();
+        // If the host application has a recorder, that one stays and ours stays empty.
+        if metrics::set_global_recorder(recorder).is_ok() {
+            all().for_each(describe);
+            metrics::counter!(LOG_DROPPED).increment(0);
+        }
+        handle
+    };
+    HANDLE.get_or_init(install).clone()
+}
+
+fn describe(metric: &Metric) {
+    match metric.kind {
+        Kind::Counter => metrics::describe_counter!(metric.name, metric.help),
+        Kind::Gauge => metrics::describe_gauge!(metric.name, metric.help),
+        Kind::Histogram => metrics::describe_histogram!(metric.name, metric.help),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The table of `docs/metrics.md`.
+    fn table() -> String {
+        let row = |metric: &Metric| {
+            let labels: Vec<String> = metric.labels.iter().map(|label| format!("`{label}`")).collect();
+            format!("| `{}` | {:?} | {} | {} |\n", metric.name, metric.kind, labels.join(", "), metric.help)
+        };
+        let head = "| Metric | Kind | Labels | Meaning |\n|---|---|---|---|\n";
+        head.to_owned() + &all().map(row).collect::<String>()
+    }
+
+    #[test]
+    fn the_documentation_lists_every_metric_as_it_is() {
+        let page = include_str!("../../../docs/metrics.md");
+        assert!(page.contains(&table()), "docs/metrics.md must contain\n{}", table());
+    }
+}

@@ -1,0 +1,173 @@
+//! Services of every shape: one that only publishes, one that only consumes, and one that consumes two streams.
+
+#![allow(clippy::unwrap_used, clippy::expect_used)] // a helper of tests fails its test
+
+use std::time::Duration;
+
+use axum::extract::{Extension, State};
+use axum::routing::post;
+use clap::Parser;
+use futures::future::join_all;
+use outbox_core::{
+    AggregateSequence, DomainEvent, Envelope, EventContext, EventHandler, HandleError, StreamName, Subscription,
+    WireError, append,
+};
+use serde::Serialize;
+use service_kit::config::ServiceConfig;
+use service_kit::http::Problem;
+use service_kit::{Resources, Service};
+use sqlx::PgTransaction;
+use test_support::{Nats, eventually, free_port, http_client, new_database};
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use utoipa_axum::router::OpenApiRouter;
+use uuid::Uuid;
+
+const SOON: Duration = Duration::from_secs(30);
+
+#[derive(Parser)]
+struct Config {
+    #[command(flatten)]
+    service: ServiceConfig,
+}
+
+#[derive(Serialize)]
+struct NoteTaken;
+
+impl DomainEvent for NoteTaken {
+    const AGGREGATE: &'static str = "note";
+    const TYPE: &'static str = "NoteTaken";
+}
+
+fn stream(name: &str) -> StreamName {
+    let prefix = name.to_lowercase();
+    StreamName { name: name.to_owned(), source: format!("/{prefix}"), subject_prefix: prefix }
+}
+
+/// A whole service that only publishes.
+fn publisher(name: &'static str, stream: StreamName, config: ServiceConfig) -> Service {
+    Service::new(name, config).with_stream(stream).with_routes(routes)
+}
+
+fn routes(resources: &Resources) -> OpenApiRouter {
+    OpenApiRouter::new().route("/notes", post(take_note)).with_state(resources.clone())
+}
+
+async fn take_note(
+    State(resources): State<Resources>,
+    Extension(context): Extension<EventContext>,
+) -> Result<(), Problem> {
+    let mut tx = resources.writes.begin().await?;
+    append(&mut tx, AggregateSequence { id: Uuid::now_v7(), sequence: 1 }, &NoteTaken, &context).await?;
+    tx.commit().await?;
+    resources.wakeup.notify();
+    Ok(())
+}
+
+/// A whole service that only consumes.
+fn reader(config: ServiceConfig, read: UnboundedSender<String>) -> Service {
+    let notes = Subscription::new(stream("NOTES"), "reader");
+    Service::new("reader", config).with_consumer(notes, |_| Reader(read))
+}
+
+struct Reader(UnboundedSender<String>);
+
+impl EventHandler for Reader {
+    type Event = ();
+
+    fn decode(&self, envelope: &Envelope) -> Result<Option<()>, WireError> {
+        Ok((envelope.event_type == "NoteTaken").then_some(()))
+    }
+
+    async fn handle(&self, _tx: &mut PgTransaction<'_>, envelope: &Envelope, _: &()) -> Result<(), HandleError> {
+        Ok(self.0.send(envelope.source.clone())?)
+    }
+}
+
+/// Settings for a database of its own; returns the addresses of the HTTP API and of the admin listener too.
+async fn config(nats: &Nats) -> (ServiceConfig, String, String) {
+    let database = new_database("shapes").await.unwrap();
+    let address = || format!("127.0.0.1:{}", free_port());
+    let (http, admin) = (address(), address());
+    let flags = ["service", "--database-url", &database, "--nats-url", nats.url(), "--http-addr", &http];
+    let config = Config::parse_from(flags.into_iter().chain(["--admin-addr", &admin, "--rust-log", "off"]));
+    (config.service, format!("http://{http}"), format!("http://{admin}"))
+}
+
+async fn wait_until_ready(admin: &str) {
+    let http = http_client();
+    eventually(SOON, "the service is ready", async || {
+        let ready = http.get(format!("{admin}/health/ready")).send().await.map_err(|error| error.to_string())?;
+        let status = ready.status();
+        if status.is_success() { Ok(()) } else { Err(ready.text().await.unwrap_or_default()) }
+    })
+    .await;
+}
+
+async fn post_note(http: &str) {
+    let answer = http_client().post(format!("{http}/notes")).send().await.unwrap();
+    assert!(answer.status().is_success(), "{answer:?}");
+}
+
+async fn next(read: &mut UnboundedReceiver<String>) -> String {
+    tokio::time::timeout(SOON, read.recv()).await.expect("an event arrives").expect("the reader runs")
+}
+
+/// Runs `scenario` while these services run.
+async fn with_running(services: Vec<Service>, scenario: impl Future<Output = ()>) {
+    let running = join_all(services.into_iter().map(Service::run));
+    tokio::select! {
+        ended = running => panic!("a service ended: {ended:?}"),
+        () = scenario => {}
+    }
+}
+
+#[tokio::test]
+async fn a_service_may_only_publish_and_another_only_consume() {
+    let nats = Nats::start().await.unwrap();
+    let (notes, http, admin) = config(&nats).await;
+    let (reading, no_http, reader_admin) = config(&nats).await;
+    let (sender, mut read) = unbounded_channel();
+    let services = vec![publisher("notes", stream("NOTES"), notes), reader(reading, sender)];
+    with_running(services, async {
+        wait_until_ready(&admin).await;
+        post_note(&http).await;
+        assert_eq!(next(&mut read).await, "/notes");
+        wait_until_ready(&reader_admin).await;
+        assert!(http_client().get(no_http).send().await.is_err(), "a service without routes has no HTTP API");
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_service_may_consume_two_streams() {
+    let nats = Nats::start().await.unwrap();
+    let (notes, notes_http, notes_admin) = config(&nats).await;
+    let (writing, letters_http, letters_admin) = config(&nats).await;
+    let (reading, _, _) = config(&nats).await;
+    let (sender, mut read) = unbounded_channel();
+    let letters = Subscription::new(stream("LETTERS"), "reader").with_suffix("letters");
+    let reader = reader(reading, sender.clone()).with_consumer(letters, |_| Reader(sender));
+    let services =
+        vec![publisher("notes", stream("NOTES"), notes), publisher("letters", stream("LETTERS"), writing), reader];
+    with_running(services, async {
+        for (http, admin) in [(notes_http, notes_admin), (letters_http, letters_admin)] {
+            wait_until_ready(&admin).await;
+            post_note(&http).await;
+        }
+        let mut seen = [next(&mut read).await, next(&mut read).await];
+        seen.sort();
+        assert_eq!(seen, ["/letters", "/notes"]);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn two_consumers_need_two_durable_names() {
+    let nats = Nats::start().await.unwrap();
+    let (settings, _, _) = config(&nats).await;
+    let (sender, _read) = unbounded_channel();
+    let letters = Subscription::new(stream("LETTERS"), "reader");
+    let service = reader(settings, sender.clone()).with_consumer(letters, |_| Reader(sender));
+    let error = service.run().await.expect_err("both would share one inbox");
+    assert_eq!(error.to_string(), "two consumers have the durable name reader");
+}

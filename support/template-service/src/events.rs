@@ -1,0 +1,47 @@
+//! The events of template-service. Each shape is a contract with its consumers, which `docs/contracts` keeps.
+
+use outbox_core::StreamName;
+
+/// The stream to which the service publishes its events.
+pub fn stream() -> StreamName {
+    StreamName {
+        name: "PARCELS".to_owned(),
+        subject_prefix: "parcels".to_owned(),
+        source: "/template-service".to_owned(),
+    }
+}
+
+// dev: for each published event
+/// The event "parcel packed".
+#[derive(Debug, Clone, serde::Serialize, utoipa::ToSchema)]
+#[allow(missing_docs)]
+pub struct ParcelPacked {
+    pub parcel_id: uuid::Uuid,
+}
+
+impl outbox_core::DomainEvent for ParcelPacked {
+    const AGGREGATE: &'static str = "parcel";
+    const TYPE: &'static str = "ParcelPacked";
+}
+
+// dev: end
+// dev: if it publishes
+#[cfg(test)]
+mod tests {
+    use test_support::contracts::{Event, assert_document};
+    use uuid::uuid;
+
+    use super::*;
+
+    #[test]
+    fn the_contract_says_what_the_service_publishes() {
+        let parcel_id = uuid!("0199c0de-0000-7000-8000-000000000001");
+        let events = [
+            // dev: for each published event
+            Event::of(&ParcelPacked { parcel_id }),
+            // dev: end
+        ];
+        assert_document(&stream(), &events);
+    }
+}
+// dev: end

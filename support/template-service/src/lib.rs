@@ -1,0 +1,36 @@
+//! template-service: creates parcels and publishes their events through its outbox.
+
+// dev: only in the template
+// A comment that begins with `dev:` tells `cargo dev new` which lines to repeat or to leave out.
+// dev: end
+pub mod config;
+pub mod events;
+pub mod http;
+// dev: for each consumed stream
+pub mod orders;
+// dev: end
+pub mod parcel;
+
+use std::process::ExitCode;
+
+use service_kit::{Service, StartError};
+
+use crate::config::Config;
+
+/// The service's name, also at the broker and in its inbox. Never change it: under a new name, every event that the stream
+/// still holds takes effect again.
+pub const SERVICE: &str = "template-service";
+
+/// Runs the service, or the command that its settings name. Fails if it cannot work with its settings.
+pub async fn run(config: Config) -> Result<ExitCode, StartError> {
+    Service::new(SERVICE, config.service)
+        .with_migrations(sqlx::migrate!("../../migrations/template-service"))
+        .with_stream(events::stream())
+        // dev: for each consumed stream
+        .with_consumer(orders::subscription(), |_| orders::Orders)
+        // dev: end
+        .with_routes(http::routes)
+        .with_trial(|kit| parcel::try_to_create(kit.writes))
+        .run()
+        .await
+}

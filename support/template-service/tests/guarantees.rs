@@ -1,0 +1,176 @@
+//! The guarantees of template-service, on real servers.
+
+#![allow(clippy::unwrap_used)] // a helper of tests fails its test
+
+use std::error::Error;
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use outbox_core::EventContext;
+use serde_json::{Value, json};
+use sqlx::PgPool;
+use template_service::parcel;
+use test_support::{Nats, Service, eventually, http_client, new_database};
+use uuid::Uuid;
+
+const SOON: Duration = Duration::from_secs(30);
+
+/// The service as a running program, with a database of its own.
+struct Running {
+    db: PgPool,
+    service: Service,
+}
+
+impl Running {
+    async fn start(nats: &Nats) -> Self {
+        let database = new_database("template").await.unwrap();
+        let settings = [("DATABASE_URL", database.as_str()), ("NATS_URL", nats.url())];
+        let service = Service::start_program(env!("CARGO_BIN_EXE_template-service"), &settings).unwrap();
+        Self { db: PgPool::connect(&database).await.unwrap(), service }
+    }
+
+    fn url(&self, id: Uuid) -> String {
+        self.service.url(&format!("/parcels/{id}"))
+    }
+
+    /// Asks until the service answers, because it may still migrate its database.
+    async fn put(&self, id: Uuid) -> StatusCode {
+        eventually(SOON, "the service creates a parcel", async || {
+            let answer = http_client().put(self.url(id)).send().await?;
+            answer.error_for_status().map(|answer| answer.status())
+        })
+        .await
+    }
+
+    /// How many events a parcel has, once it exists and they are published.
+    async fn events_of(&self, id: Uuid) -> i64 {
+        eventually(SOON, "the parcel exists and its events are published", async || -> Result<i64, Box<dyn Error>> {
+            let parcel = http_client().get(self.url(id)).send().await?.error_for_status()?;
+            let parcel: Value = parcel.json().await?;
+            let published =
+                "SELECT count(*) FROM outbox_deliveries WHERE aggregate_id = $1 AND published_at IS NOT NULL";
+            let published: i64 = sqlx::query_scalar(published).bind(id).fetch_one(&self.db).await?;
+            if parcel["version"] == published { Ok(published) } else { Err(parcel.to_string().into()) }
+        })
+        .await
+    }
+}
+
+#[tokio::test]
+async fn a_repeated_request_makes_one_parcel() {
+    let nats = Nats::start().await.unwrap();
+    let service = Running::start(&nats).await;
+    let [one, other] = [Uuid::now_v7(), Uuid::now_v7()];
+    assert_eq!([service.put(one).await, service.put(one).await], [StatusCode::CREATED, StatusCode::NO_CONTENT]);
+    assert_eq!(service.put(other).await, StatusCode::CREATED);
+    assert_eq!(service.events_of(one).await, service.events_of(other).await);
+}
+
+#[tokio::test]
+async fn a_parcel_cannot_be_deleted() {
+    let db = PgPool::connect(&new_database("template").await.unwrap()).await.unwrap();
+    service_kit::migrate(&db, &sqlx::migrate!("../../migrations/template-service")).await.unwrap();
+    let mut tx = db.begin().await.unwrap();
+    parcel::create(&mut tx, Uuid::now_v7(), &EventContext::new("a-test")).await.unwrap();
+    let refused = sqlx::query("DELETE FROM parcels").execute(&mut *tx).await.unwrap_err();
+    assert_eq!(refused.as_database_error().unwrap().code().as_deref(), Some("23001"));
+}
+
+#[tokio::test]
+async fn every_answer_is_as_the_service_describes_it() {
+    let nats = Nats::start().await.unwrap();
+    let service = Running::start(&nats).await;
+    service.put(Uuid::now_v7()).await;
+    test_support::contracts::assert_api(&service.service, json!({})).await;
+}
+
+#[tokio::test]
+async fn a_parcel_and_its_events_commit_together() {
+    let db = PgPool::connect(&new_database("template").await.unwrap()).await.unwrap();
+    service_kit::migrate(&db, &sqlx::migrate!("../../migrations/template-service")).await.unwrap();
+    let context = EventContext::new("a-test");
+    let (id, mut tx) = (Uuid::now_v7(), db.begin().await.unwrap());
+    assert!(parcel::create(&mut tx, id, &context).await.unwrap());
+    tx.rollback().await.unwrap();
+    let events: i64 = sqlx::query_scalar("SELECT count(*) FROM outbox_events").fetch_one(&db).await.unwrap();
+    assert_eq!((parcel::find(&db, id).await.unwrap().is_none(), events), (true, 0));
+}
+
+// dev: if it consumes
+/// What other services publish.
+mod consumed {
+    use outbox_core::{
+        AggregateSequence, Broker, Envelope, EventContext, MESSAGE_ID, OutboxStream, StreamConfig, Subscription,
+    };
+
+    use super::*;
+
+    /// Each consumed event with its golden file.
+    fn events() -> Vec<(Subscription, &'static str, &'static str)> {
+        vec![
+            // dev: for each consumed stream
+            // dev: for each consumed event
+            (
+                template_service::orders::subscription(),
+                "OrderPaid",
+                include_str!("../../../docs/contracts/OrderPaid.v1.json"),
+            ),
+            // dev: end
+            // dev: end
+        ]
+    }
+
+    /// Publishes an event twice, as a relay does that missed the first ack. The broker takes the second one too.
+    async fn publish_twice(stream: &OutboxStream, event_type: &str, payload: &'static str) -> Uuid {
+        let (id, aggregate) = (Uuid::now_v7(), AggregateSequence { id: Uuid::now_v7(), sequence: 1 });
+        let event = Envelope {
+            id,
+            source: stream.name().source.clone(),
+            event_type: event_type.to_owned(),
+            version: 1,
+            aggregate_type: "aggregate".to_owned(),
+            aggregate,
+            time: String::new(),
+            context: EventContext::new("a-test"),
+            payload: payload.into(),
+        };
+        for message_id in [Uuid::now_v7(), Uuid::now_v7()] {
+            let mut message = event.to_message(&stream.name().subject_prefix).unwrap();
+            message.headers.insert(MESSAGE_ID.to_owned(), message_id.to_string());
+            stream.publish(message).await.unwrap();
+        }
+        aggregate.id
+    }
+
+    /// Counts each attempt to create a parcel, also if the parcel exists and nothing changes.
+    const COUNT_EFFECTS: &str = "
+    CREATE TABLE effects (id uuid);
+    CREATE FUNCTION count_effect() RETURNS trigger LANGUAGE plpgsql AS
+        'BEGIN INSERT INTO effects VALUES (NEW.id); RETURN NEW; END';
+    CREATE TRIGGER count_effect BEFORE INSERT ON parcels FOR EACH ROW EXECUTE FUNCTION count_effect()";
+
+    #[tokio::test]
+    async fn an_event_that_arrives_twice_has_one_effect() {
+        let nats = Nats::start().await.unwrap();
+        let service = Running::start(&nats).await;
+        service.put(Uuid::now_v7()).await;
+        sqlx::raw_sql(COUNT_EFFECTS).execute(&service.db).await.unwrap();
+        for (subscription, event_type, payload) in events() {
+            let broker = Broker::connect(nats.url(), subscription.stream.service()).await.unwrap();
+            broker.connected().await.unwrap();
+            let name = subscription.stream.clone();
+            let stream = OutboxStream::new(broker.clone(), name, StreamConfig::default(), SOON);
+            stream.ensure().await.unwrap();
+            let one = publish_twice(&stream, event_type, payload).await;
+            eventually(SOON, "both messages are acknowledged", async || match subscription.lag(&broker).await {
+                Ok((0, 0)) => Ok(()),
+                lag => Err(format!("{lag:?}")),
+            })
+            .await;
+            let effects = "SELECT count(*) FROM effects WHERE id = $1";
+            let effects: i64 = sqlx::query_scalar(effects).bind(one).fetch_one(&service.db).await.unwrap();
+            assert_eq!(effects, 1, "{event_type}");
+        }
+    }
+}
+// dev: end

@@ -1,0 +1,27 @@
+//! Compares a running service with the description of its HTTP API.
+
+use std::path::Path;
+
+use crate::{Service, python_packages};
+use serde_json::Value;
+use tokio::process::Command;
+
+/// Sends the service hundreds of valid and invalid requests, which schemathesis derives from `/openapi.json`, and fails
+/// unless each answer is as described. Where a valid request has a parameter with a name of `known_ids`, it gets this
+/// value, because schemathesis cannot know which ids exist.
+pub async fn assert_api(service: &Service, known_ids: Value) {
+    let Some(packages) = python_packages().await else { return };
+    let mut schemathesis = Command::new("python3");
+    schemathesis
+        .current_dir(&packages)
+        .env("PYTHONPATH", &packages)
+        .env("SCHEMATHESIS_HOOKS", Path::new(env!("CARGO_MANIFEST_DIR")).join("src/contracts/api.py"))
+        .env("KNOWN_IDS", known_ids.to_string())
+        .args("-m schemathesis.cli run --checks all --continue-on-failure --no-color --seed 1".split(' '))
+        .args("--max-examples 40 --generation-database none".split(' '))
+        .arg(service.url("/openapi.json"));
+    let output = schemathesis.output().await.unwrap();
+    let report = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success(), "{report}\n{}", String::from_utf8_lossy(&output.stderr));
+    assert!(report.contains(" passed"), "{report}");
+}

@@ -1,0 +1,77 @@
+//! One kind of event: an example, and the schema of its type.
+
+use crate::workspace;
+use outbox_core::{AggregateSequence, DomainEvent, Envelope, EventContext, StreamName};
+use serde_json::{Value, json};
+use utoipa::ToSchema;
+use uuid::uuid;
+
+/// A kind of event that a service publishes.
+pub struct Event {
+    pub(crate) name: String,
+    pub(crate) kind: &'static str,
+    pub(crate) version: u32,
+    pub(crate) aggregate: &'static str,
+    pub(crate) payload: Value,
+    /// The event as the first release with this version wrote it. Streams and outboxes hold such events.
+    pub(crate) golden: Value,
+    /// Its own schema and those that it refers to, by name.
+    pub(crate) schemas: Vec<(String, Value)>,
+}
+
+impl Event {
+    /// The kind of this example.
+    pub fn of<E: DomainEvent + ToSchema>(example: &E) -> Self {
+        let name = E::name().into_owned();
+        let mut schemas = Vec::new();
+        E::schemas(&mut schemas);
+        schemas.push((name.clone(), E::schema()));
+        let schemas = schemas.into_iter().map(|(name, schema)| (name, json!(schema))).collect();
+        let (payload, golden) = (json!(example), golden(E::TYPE, E::VERSION));
+        Self { name, kind: E::TYPE, version: E::VERSION, aggregate: E::AGGREGATE, payload, golden, schemas }
+    }
+
+    /// The headers with which the relay sends the example.
+    pub(crate) fn headers(&self, stream: &StreamName) -> Value {
+        let envelope = Envelope {
+            id: uuid!("0199c0de-0000-7000-8000-00000000000e"),
+            source: stream.source.clone(),
+            event_type: self.kind.to_owned(),
+            version: self.version,
+            aggregate_type: self.aggregate.to_owned(),
+            aggregate: AggregateSequence { id: uuid!("0199c0de-0000-7000-8000-000000000001"), sequence: 1 },
+            time: "2026-11-30T18:13:53.477843Z".to_owned(),
+            context: EventContext {
+                correlation_id: "0199c0de-0000-7000-8000-00000000000c".to_owned(),
+                traceparent: Some("00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01".to_owned()),
+                cause: None,
+            },
+            payload: self.payload.to_string().into(),
+        };
+        json!(envelope.to_message(&stream.subject_prefix).unwrap().headers)
+    }
+
+    /// Fails if a field of the golden file has another name or value now.
+    pub(crate) fn assert_golden(&self) {
+        assert!(
+            has_all_of(&self.payload, &self.golden),
+            "{} {} is not {} and more",
+            self.kind,
+            self.payload,
+            self.golden
+        );
+    }
+}
+
+fn has_all_of(new: &Value, old: &Value) -> bool {
+    match old.as_object() {
+        Some(fields) => fields.iter().all(|(name, value)| new.get(name).is_some_and(|new| has_all_of(new, value))),
+        None => new == old,
+    }
+}
+
+fn golden(kind: &str, version: u32) -> Value {
+    let file = format!("docs/contracts/{kind}.v{version}.json");
+    let golden = std::fs::read_to_string(workspace().join(&file)).unwrap_or_else(|error| panic!("{file}: {error}"));
+    serde_json::from_str(&golden).unwrap_or_else(|error| panic!("{file}: {error}"))
+}

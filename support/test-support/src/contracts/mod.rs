@@ -1,0 +1,76 @@
+//! The tests of a service use this module to hold it to its contracts.
+//!
+//! [`assert_api`] compares a running service with the description of its HTTP API.
+//!
+//! `docs/contracts/<service>.asyncapi.json` says what a service publishes. [`assert_document`] compares it with the event types
+//! of the service; run the test with `UPDATE_EXPECT=1` to write it again. Its consumers read each of the
+//! [`valid_payloads`].
+
+mod api;
+mod document;
+mod event;
+mod payloads;
+
+use std::path::PathBuf;
+
+use crate::workspace;
+use expect_test::expect_file;
+use outbox_core::StreamName;
+use serde_json::Value;
+
+pub use api::assert_api;
+pub use event::Event;
+
+/// Fails unless the document of this stream is what the event types say, and each event is written as its golden file
+/// has it. An event may have more fields than its golden file, because readers ignore those that they do not know.
+pub fn assert_document(stream: &StreamName, events: &[Event]) {
+    for event in events {
+        event.assert_golden();
+        for header in event.headers(stream).as_object().unwrap().keys() {
+            let is_described = document::headers()["properties"].get(header).is_some();
+            assert!(is_described, "the document does not describe the header {header}");
+        }
+    }
+    let text = format!("{}\n", serde_json::to_string_pretty(&document::of(stream, events)).unwrap());
+    expect_file![path(stream)].assert_eq(&text);
+}
+
+/// Payloads that the document of this stream allows for an event: each value at its limits, each optional field left
+/// out, and fields that no reader knows.
+pub fn valid_payloads(stream: &StreamName, event: &str) -> Vec<Value> {
+    let document: Value = serde_json::from_str(&std::fs::read_to_string(path(stream)).unwrap()).unwrap();
+    payloads::valid(&document, &document["components"]["schemas"][event])
+}
+
+fn path(stream: &StreamName) -> PathBuf {
+    workspace().join(format!("docs/contracts/{}.asyncapi.json", stream.service()))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn each_payload_differs_from_an_ordinary_one_in_one_place() {
+        let document = json!({"name": {"type": "string", "enum": ["a", "b"]}});
+        let schema = json!({
+            "type": "object",
+            "required": ["count", "name"],
+            "properties": {
+                "count": {"type": "integer", "minimum": 1, "maximum": 9},
+                "name": {"$ref": "#/name"},
+                "note": {"type": "null"},
+            },
+        });
+        let expected = [
+            json!({"count": 1, "name": "a", "note": null}),
+            json!({"count": 1, "name": "a", "note": null, "from_the_future": {"nested": [1, 2, 3]}}),
+            json!({"count": 9, "name": "a", "note": null}),
+            json!({"count": 1, "name": "b", "note": null}),
+            json!({"count": 1, "name": "a"}),
+        ];
+        assert_eq!(payloads::valid(&document, &schema), expected);
+    }
+}

@@ -1,0 +1,70 @@
+//! Services that run until Ctrl-C on their documented ports, for `cargo dev`.
+
+use std::time::Duration;
+
+use crate::{Nats, Postgres, Service, free_port, is_free, short_path, workspace};
+use anyhow::Context;
+use tokio::time::sleep;
+
+use crate::screen::{CYAN, PLAIN, YELLOW, note, print_line};
+
+const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(100);
+
+/// Starts a service on its documented ports, with a database that has its name. Adds to `moved` what replaces a taken port.
+pub async fn start(name: &str, postgres: &Postgres, nats: &Nats, moved: &mut Vec<String>) -> anyhow::Result<Service> {
+    let [http, admin] = documented_ports(name)?.map(|port| address(name, port, moved));
+    let database = postgres.ensure_database(database_of(name)).await?;
+    let settings =
+        [("HTTP_ADDR", &*http), ("ADMIN_ADDR", &admin), ("DATABASE_URL", &database), ("NATS_URL", nats.url())];
+    Service::start(name, &settings).await
+}
+
+/// The name of a service's database.
+pub fn database_of(service: &str) -> &str {
+    service.trim_end_matches("-service")
+}
+
+/// The ports of the HTTP API and of the admin listener, as the service's `config.rs` has them.
+pub(crate) fn documented_ports(service: &str) -> anyhow::Result<[u16; 2]> {
+    let path = workspace().join(service).join("src/config.rs");
+    let config = std::fs::read_to_string(&path).with_context(|| path.display().to_string())?;
+    let mut addresses = config.split("\"127.0.0.1:").skip(1).map(|rest| rest.split('"').next().unwrap_or_default());
+    let mut port = || addresses.next().and_then(|port| port.parse().ok());
+    port().zip(port()).map(<[u16; 2]>::from).with_context(|| format!("{} has no two addresses", path.display()))
+}
+
+/// The documented address, or another address if its port is taken.
+pub fn address(service: &str, documented: u16, moved: &mut Vec<String>) -> String {
+    let mut port = documented;
+    if !is_free(documented) {
+        port = free_port();
+        let text = format!("port {documented} is taken: {service} uses {port} instead");
+        note(YELLOW, &text);
+        moved.push(text);
+    }
+    format!("127.0.0.1:{port}")
+}
+
+/// Shows where a service answers and writes.
+pub fn show(service: &Service) {
+    let http = if service.name() == "outbox-relay" { String::new() } else { service.url("/") };
+    print_line!("  {CYAN}{:<16}{PLAIN} {http}", service.name());
+    print_line!("  {:<16} {}", "  health", service.admin_url("/health/ready"));
+    print_line!("  {:<16} {}", "  log", short_path(service.log_path()));
+}
+
+/// Returns when a service ends that should not, and says which and why.
+pub async fn one_that_died(services: Vec<&Service>, is_expected: impl Fn(&Service) -> bool) -> String {
+    loop {
+        for service in &services {
+            match service.ended().await {
+                Ok(Some(status)) if !is_expected(service) => {
+                    return format!("{} ended with {status}\n{}", service.name(), service.last_words());
+                }
+                Ok(_) => {}
+                Err(reason) => return format!("{} cannot be watched: {reason:#}", service.name()),
+            }
+        }
+        sleep(LOOK_AGAIN_AFTER).await;
+    }
+}

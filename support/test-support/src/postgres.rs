@@ -1,0 +1,234 @@
+//! PostgreSQL servers and databases.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::Context;
+use reqwest::Url;
+use rustix::process::Signal;
+use sqlx::{AssertSqlSafe, Connection, PgConnection};
+use tokio::sync::OnceCell;
+use uuid::Uuid;
+
+use crate::docker::Image;
+use crate::find::{Installed, run};
+use crate::keeper::{Folder, watched};
+use crate::place::{as_server_user, free_port, give_to_server, private_folder};
+use crate::screen::say;
+use crate::server::Server;
+use crate::source::{Kind, Source};
+use crate::wait::wait_until;
+
+pub(crate) static KIND: Kind = Kind {
+    name: "PostgreSQL",
+    url_variable: "E2E_DATABASE_URL",
+    image: Image { name: "postgres", tag: "18-alpine", port: 5432 },
+    installed: Installed {
+        name: "postgres",
+        oldest: (15, 0),
+        companions: &["initdb"],
+        elsewhere: &["/usr/lib/postgresql", "/usr/local/opt", "/opt/homebrew/opt"],
+    },
+    wheel: None,
+    source: OnceCell::const_new(),
+};
+
+const ANSWERS_WITHIN: Duration = Duration::from_secs(60);
+
+/// Every test may read the write-ahead log, and all at once. A session that a test left half open lives for a minute.
+const SETTINGS: [&str; 4] =
+    ["max_connections=1000", "wal_level=logical", "max_wal_senders=100", "max_replication_slots=100"];
+
+/// A PostgreSQL server. Unless it was given, it and its data are gone when this is dropped.
+pub struct Postgres {
+    admin: Url,
+    server: Server,
+}
+
+impl Postgres {
+    /// The server that this process shares, started when it is first asked for.
+    pub async fn shared() -> anyhow::Result<&'static Self> {
+        static SHARED: OnceCell<Postgres> = OnceCell::const_new();
+        SHARED.get_or_try_init(Self::get).await
+    }
+
+    /// A server got by the first way that works; it may be a given one.
+    pub async fn get() -> anyhow::Result<Self> {
+        match KIND.given()? {
+            Some(url) => Self::at(&url, Server::Given).await,
+            None => Self::start().await,
+        }
+    }
+
+    /// A server of one's own, to be stopped and frozen.
+    pub async fn start() -> anyhow::Result<Self> {
+        Self::start_with(&[]).await
+    }
+
+    /// A server of one's own with other settings, such as `wal_level=replica`.
+    pub async fn start_with(settings: &[&str]) -> anyhow::Result<Self> {
+        Self::start_from(KIND.source().await?, settings).await
+    }
+
+    /// A server of one's own that can have a standby: always a program of this machine. Returns `None`, and reports a line,
+    /// if the machine has none.
+    pub async fn start_program() -> anyhow::Result<Option<Self>> {
+        match KIND.program().await {
+            Ok(program) => Ok(Some(Self::start_from(&Source::Program(program), &[]).await?)),
+            Err(reason) => {
+                say(&format!("skipped where a standby is needed: {reason:#} (Debian's package is `postgresql`)"));
+                Ok(None)
+            }
+        }
+    }
+
+    async fn start_from(source: &Source, settings: &[&str]) -> anyhow::Result<Self> {
+        let settings: Vec<String> = settings.iter().map(|setting| (*setting).to_owned()).collect();
+        // Any user of this machine can reach the port, and a superuser can run programs.
+        let password = Uuid::new_v4().simple().to_string();
+        let port = free_port();
+        let server = match source {
+            Source::Image => run_image(port, &password, &settings).await?,
+            Source::Program(program) => run_program(program, port, &password, settings).await?,
+        };
+        Self::at(&format!("postgres://postgres:{password}@127.0.0.1:{port}/postgres"), server).await
+    }
+
+    pub(crate) async fn at(url: &str, server: Server) -> anyhow::Result<Self> {
+        let postgres = Self { admin: url.parse().context("the URL of PostgreSQL")?, server };
+        postgres.wait_until_it_answers().await?;
+        Ok(postgres)
+    }
+
+    async fn wait_until_it_answers(&self) -> anyhow::Result<()> {
+        let answers = wait_until(ANSWERS_WITHIN, "PostgreSQL answers", async || self.connect().await?.ping().await);
+        self.server.wait_until(answers).await
+    }
+
+    pub(crate) async fn connect(&self) -> sqlx::Result<PgConnection> {
+        PgConnection::connect(self.admin.as_str()).await
+    }
+
+    /// Creates an empty database whose name begins with `prefix`, and returns its URL.
+    pub async fn create_database(&self, prefix: &str) -> anyhow::Result<String> {
+        let name = format!("{prefix}_{}", Uuid::now_v7().simple());
+        self.ensure_database(&name).await
+    }
+
+    /// Creates the database unless it is there, and returns its URL.
+    pub async fn ensure_database(&self, name: &str) -> anyhow::Result<String> {
+        let mut admin = self.connect().await?;
+        let find = sqlx::query("SELECT FROM pg_database WHERE datname = $1").bind(name);
+        if find.fetch_optional(&mut admin).await?.is_none() {
+            let create = AssertSqlSafe(format!(r#"CREATE DATABASE "{name}""#));
+            sqlx::query(create).execute(&mut admin).await?;
+        }
+        Ok(self.url(name))
+    }
+
+    /// The host and port that it listens on.
+    pub fn address(&self) -> String {
+        format!("{}:{}", self.admin.host_str().unwrap_or("localhost"), self.port())
+    }
+
+    /// The port that it listens on.
+    pub fn port(&self) -> u16 {
+        self.admin.port().unwrap_or(5432)
+    }
+
+    /// The URL of one of its databases, with the right to do anything.
+    pub fn url(&self, database: &str) -> String {
+        let mut url = self.admin.clone();
+        url.set_path(database);
+        url.into()
+    }
+
+    /// The URL of a copy of it at another port.
+    pub(crate) fn url_at(&self, port: u16) -> anyhow::Result<String> {
+        let mut url = self.admin.clone();
+        url.set_port(Some(port)).ok().context("the URL can have a port")?;
+        Ok(url.into())
+    }
+
+    /// What must be gone when this is: its folder, or the name of its container. `None` for a given one.
+    pub fn trace(&self) -> Option<String> {
+        self.server.trace()
+    }
+
+    /// Stops it as a power cut would: nothing is finished, and the next start recovers.
+    pub async fn stop_at_once(&self) -> anyhow::Result<()> {
+        self.server.stop(Signal::QUIT).await
+    }
+
+    /// Stops it in good order: transactions are rolled back and connections closed.
+    pub async fn stop(&self) -> anyhow::Result<()> {
+        self.server.stop(Signal::INT).await
+    }
+
+    /// Starts it after a stop, on the same port and data, and returns when it answers.
+    pub async fn start_again(&self) -> anyhow::Result<()> {
+        self.server.start_again().await?;
+        self.wait_until_it_answers().await
+    }
+
+    /// Keeps it from answering, with its connections open, until it is thawed.
+    pub async fn freeze(&self) -> anyhow::Result<()> {
+        self.server.freeze().await
+    }
+
+    /// Lets it answer again.
+    pub async fn thaw(&self) -> anyhow::Result<()> {
+        self.server.thaw().await
+    }
+}
+
+/// Creates an empty database whose name begins with `prefix` on [`Postgres::shared`], and returns its URL.
+pub async fn new_database(prefix: &str) -> anyhow::Result<String> {
+    Postgres::shared().await?.create_database(prefix).await
+}
+
+async fn run_image(port: u16, password: &str, settings: &[String]) -> anyhow::Result<Server> {
+    let environment = [("POSTGRES_PASSWORD", password)];
+    let mut arguments = vec!["postgres"];
+    arguments
+        .extend(SETTINGS.into_iter().chain(settings.iter().map(String::as_str)).flat_map(|setting| ["-c", setting]));
+    let container = KIND.image.start(port, &environment, &arguments).await?;
+    Ok(Server::Container(container))
+}
+
+async fn run_program(postgres: &Path, port: u16, password: &str, settings: Vec<String>) -> anyhow::Result<Server> {
+    let folder = private_folder("postgres")?;
+    let data = folder.path().join("data");
+    let password_file = folder.path().join("password");
+    std::fs::write(&password_file, password)?;
+    give_to_server(&password_file)?;
+
+    let mut initdb = Command::new(postgres.with_file_name("initdb"));
+    // The password itself goes over the loopback: every test's clients hashing it would be slow.
+    initdb.args("--username postgres --auth password --encoding UTF8 --no-locale --no-sync".split(' '));
+    initdb.arg("--pwfile").arg(&password_file).arg("--pgdata").arg(&data).current_dir(folder.path());
+    as_server_user(&mut initdb);
+    run(initdb).await?;
+    serve(postgres, folder, data, port, settings)
+}
+
+/// Runs the server of the database cluster in `data`, which is in `folder`.
+pub(crate) fn serve(
+    postgres: &Path,
+    folder: Folder,
+    data: PathBuf,
+    port: u16,
+    settings: Vec<String>,
+) -> anyhow::Result<Server> {
+    let postgres = postgres.to_owned();
+    Server::run(folder, move || {
+        // QUIT is the fastest end that does not leave shared memory behind.
+        let mut command = watched(&postgres, "QUIT");
+        command.arg("-D").arg(&data).args(["-c", "listen_addresses=127.0.0.1", "-c", &format!("port={port}")]);
+        command.args(["-c", "unix_socket_directories="]);
+        SETTINGS.iter().for_each(|setting| _ = command.args(["-c", setting]));
+        settings.iter().for_each(|setting| _ = command.args(["-c", setting]));
+        command
+    })
+}

@@ -1,0 +1,164 @@
+//! What a terminal shows: progress on standard error, with a spinner while a step takes its time.
+//!
+//! Where standard error is not a terminal, or `NO_COLOR` is set, the same lines come without colour.
+
+use std::io::IsTerminal;
+use std::process::ExitCode;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+use anstyle::{AnsiColor, Reset, Style};
+use indicatif::{ProgressBar, ProgressStyle};
+
+/// For titles.
+pub const BOLD: Style = Style::new().bold();
+/// For what matters less.
+pub const DIM: Style = Style::new().dimmed();
+/// For what went wrong.
+pub const RED: Style = AnsiColor::Red.on_default().bold();
+/// For what went well.
+pub const GREEN: Style = AnsiColor::Green.on_default().bold();
+/// For what a reader should notice.
+pub const YELLOW: Style = AnsiColor::Yellow.on_default();
+/// For an inbox.
+pub const BLUE: Style = AnsiColor::Blue.on_default();
+/// For a stream.
+pub const MAGENTA: Style = AnsiColor::Magenta.on_default();
+/// For names.
+pub const CYAN: Style = AnsiColor::Cyan.on_default().bold();
+/// Ends any other style.
+pub const PLAIN: Reset = Reset;
+
+/// Prints a line on standard output. `anstream::println!` would panic once its reader has gone, as `head` does.
+#[macro_export]
+macro_rules! print_line {
+    ($($text:tt)*) => {{
+        use std::io::Write;
+        let _ = writeln!($crate::anstream::stdout(), $($text)*);
+    }};
+}
+
+/// The same on standard error.
+#[macro_export]
+macro_rules! print_error {
+    ($($text:tt)*) => {{
+        use std::io::Write;
+        let _ = writeln!($crate::anstream::stderr(), $($text)*);
+    }};
+}
+
+pub use {print_error, print_line};
+
+/// No line is wider.
+const COLUMNS: usize = 80;
+
+/// The spinner of the step that runs now.
+static SPINNER: Mutex<Option<ProgressBar>> = Mutex::new(None);
+
+/// Reports progress on standard error. The test harness does not capture it.
+pub fn say(text: &str) {
+    note(DIM, text);
+}
+
+/// Converts the result of `main` to an exit code, and prints the error.
+pub fn exit_code(result: anyhow::Result<()>) -> ExitCode {
+    match result {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            print_error!("{RED}error:{PLAIN} {error:#}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// Shows a remark between the steps.
+pub fn note(style: Style, text: &str) {
+    let print = || {
+        for line in wrapped(text, COLUMNS - 2) {
+            print_error!("  {style}{line}{PLAIN}");
+        }
+    };
+    match &*SPINNER.lock().expect("nothing panics under this lock") {
+        Some(spinner) => spinner.suspend(print),
+        None => print(),
+    }
+}
+
+/// Shows that `work` is being done, and how long it took.
+pub async fn step<T>(title: &str, work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    step_of(1, 0, title, work).await
+}
+
+/// The same for one step after the other, with a bar of how many are done.
+pub async fn step_of<T>(
+    all: usize,
+    done: usize,
+    title: &str,
+    work: impl Future<Output = anyhow::Result<T>>,
+) -> anyhow::Result<T> {
+    let began = Instant::now();
+    let spinner = std::io::stderr().is_terminal().then(|| spinner(all, done, title));
+    if spinner.is_none() {
+        print_error!("… {title}");
+    }
+    set(spinner);
+    let result = work.await;
+    set(None);
+    if result.is_ok() {
+        print_error!("{GREEN}✓{PLAIN} {title} {DIM}{:.1} s{PLAIN}", began.elapsed().as_secs_f32());
+    }
+    result
+}
+
+fn spinner(all: usize, done: usize, title: &str) -> ProgressBar {
+    let bar = if all > 1 { "{bar:26.cyan/dim} {pos}/{len} " } else { "" };
+    let template = format!("{{spinner:.cyan}} {bar}{{msg}} {{elapsed:.dim}}");
+    let style = ProgressStyle::with_template(&template).expect("the template is valid");
+    let spinner = ProgressBar::new(all as u64).with_style(style).with_message(title.to_owned());
+    spinner.set_position(done as u64);
+    spinner.enable_steady_tick(Duration::from_millis(80));
+    spinner
+}
+
+fn set(spinner: Option<ProgressBar>) {
+    let before = std::mem::replace(&mut *SPINNER.lock().expect("nothing panics under this lock"), spinner);
+    if let Some(before) = before {
+        before.finish_and_clear();
+    }
+}
+
+/// The lines of a text that are at most `width` wide; a longer word is cut.
+fn wrapped(text: &str, width: usize) -> Vec<String> {
+    let mut lines = vec![];
+    for paragraph in text.lines() {
+        let mut line: Vec<char> = vec![];
+        for word in paragraph.split_whitespace() {
+            if !line.is_empty() && line.len() + 1 + word.chars().count() > width {
+                lines.push(std::mem::take(&mut line));
+            }
+            if !line.is_empty() {
+                line.push(' ');
+            }
+            line.extend(word.chars());
+            while line.len() > width {
+                let rest = line.split_off(width);
+                lines.push(std::mem::replace(&mut line, rest));
+            }
+        }
+        lines.push(line);
+    }
+    lines.iter().map(|line| line.iter().collect()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_text_is_wrapped_between_words_and_a_long_word_is_cut() {
+        assert_eq!(wrapped("one two three", 8), ["one two", "three"]);
+        assert_eq!(wrapped("a /very/long/path b", 8), ["a", "/very/lo", "ng/path", "b"]);
+        assert_eq!(wrapped("one\n\ntwo", 8), ["one", "", "two"]);
+        assert_eq!(wrapped("12345678", 8), ["12345678"]);
+    }
+}
