@@ -18,4 +18,4 @@ pub use pair::{Pair, PairBuilder, STREAMS};
 pub use provider::{Call, Provider, Reply};
 pub use report::Report;
 pub use tally::{Tally, tally};
-pub use test_support::{Service, cargo, program, program_with_crash_points, short_path, workspace};
+pub use test_support::{Service, program, workspace};

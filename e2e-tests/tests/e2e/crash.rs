@@ -3,7 +3,6 @@
 
 use std::collections::BTreeSet;
 use std::os::unix::process::ExitStatusExt;
-use std::path::Path;
 use std::time::Duration;
 
 use e2e_tests::{Counts, Pair, PairBuilder, Provider, Reply, workspace};
@@ -192,23 +191,6 @@ crashes! {
         PaymentService at "consumer.after_acknowledge", again Anything;
     orders_consumer_dies_between_commit_and_acknowledgement:
         OrderService at "consumer.after_commit", again Delivered;
-}
-
-async fn says(program: &Path, text: &str) -> bool {
-    let search = Command::new("grep").args(["--quiet", "--text", "--fixed-strings", text]).arg(program).status();
-    search.await.expect("grep is installed").success()
-}
-
-#[tokio::test]
-async fn a_normal_build_has_no_trace_of_the_crash_points() {
-    for name in ["order-service", "payment-service", "outbox-relay"] {
-        let normal = e2e_tests::program(name).await.unwrap();
-        for point in POINTS.iter().map(|(point, _)| *point).chain(["CRASH_AT"]) {
-            assert!(!says(&normal, point).await, "{name} knows {point}");
-        }
-    }
-    let with_crash_points = e2e_tests::program_with_crash_points("payment-service").await.unwrap();
-    assert!(says(&with_crash_points, "relay.after_ack").await, "it would be found");
 }
 
 #[tokio::test]

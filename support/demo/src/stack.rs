@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use e2e_tests::{Call, Provider, Reply, Service, program};
+use e2e_tests::{Call, Provider, Reply, Service};
 use test_support::foreground::{address, start};
-use test_support::{Nats, Postgres, Proxy};
+use test_support::{Nats, Postgres, Proxy, build};
 
 use test_support::screen::step;
 
@@ -33,7 +33,7 @@ impl Stack {
     pub async fn start() -> anyhow::Result<Self> {
         let postgres = step("PostgreSQL", Postgres::get()).await?;
         let nats = step("NATS JetStream", Nats::get_program()).await?;
-        program("order-service").await?;
+        build(&["order-service", "payment-service", "outbox-relay"]).await?;
         step("order-service and payment-service", start_services(postgres, nats)).await
     }
 

@@ -6,7 +6,7 @@ use anyhow::{bail, ensure};
 use outbox_core::Broker;
 use outboxctl::Operator;
 use outboxctl::page::Page;
-use test_support::{Nats, Postgres, Service, program};
+use test_support::{Nats, Postgres, Service, build};
 use tokio::net::TcpListener;
 
 use test_support::Stop;
@@ -57,7 +57,7 @@ impl Stack {
             postgres: step("PostgreSQL", Postgres::get()).await?,
             nats: step("NATS JetStream", Nats::get()).await?,
         };
-        program(&names[0]).await?;
+        build(&names.iter().map(String::as_str).collect::<Vec<_>>()).await?;
         step(&names.join(", "), stack.start_services(&names)).await?;
         Ok(stack)
     }

@@ -60,7 +60,7 @@ pub use nats_store::StoreCopy;
 pub use place::{build_folder, free_port, is_free, stack_folder, tail, target_folder};
 pub use pooler::Pooler;
 pub use postgres::{Postgres, new_database};
-pub use programs::{TEMPLATE, cargo, program, program_with_crash_points, service_folder, services, workspace};
+pub use programs::{TEMPLATE, build, cargo, program, service_folder, services, workspace};
 pub use prometheus::{Prometheus, Target, promtool};
 pub use proxy::Proxy;
 pub use python::python_packages;

@@ -17,8 +17,8 @@ use crate::keeper::Folder;
 pub fn build_folder() -> anyhow::Result<PathBuf> {
     let executable = std::env::current_exe()?;
     let folder = executable.parent().context("the executable lies in no folder")?;
-    let is_test = folder.ends_with("deps");
-    Ok(if is_test { folder.join("..").canonicalize()? } else { folder.to_owned() })
+    let is_nested = ["deps", "programs", "crash-points"].iter().any(|name| folder.ends_with(name));
+    Ok(if is_nested { folder.join("..").canonicalize()? } else { folder.to_owned() })
 }
 
 /// The build's `target` folder.

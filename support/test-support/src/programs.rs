@@ -1,14 +1,14 @@
 //! The workspace's programs, built once per process.
 
+use std::collections::BTreeSet;
 use std::io::IsTerminal;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 use tokio::process::Command;
-use tokio::sync::{Mutex, OnceCell};
+use tokio::sync::Mutex;
 
-use crate::place::{build_folder, stack_folder, target_folder};
-use crate::screen::say;
+use crate::place::{build_folder, target_folder};
 
 /// The root folder of the workspace in which this process runs.
 pub fn workspace() -> PathBuf {
@@ -34,46 +34,54 @@ pub fn services() -> anyhow::Result<Vec<String>> {
     Ok(services)
 }
 
-/// The path of one of the workspace's programs; the first call builds them all.
+/// Builds one of the workspace's programs, and returns its path.
 pub async fn program(name: &str) -> anyhow::Result<PathBuf> {
-    static FOLDER: OnceCell<PathBuf> = OnceCell::const_new();
-    Ok(FOLDER.get_or_try_init(|| build("programs", &[])).await?.join(name))
+    build(&[name]).await?;
+    Ok(program_folder()?.join(name))
 }
 
-/// The path of a program that dies at the crash point that `CRASH_AT` names.
-pub async fn program_with_crash_points(name: &str) -> anyhow::Result<PathBuf> {
-    static FOLDER: OnceCell<PathBuf> = OnceCell::const_new();
-    let folder = FOLDER.get_or_try_init(|| build("programs with crash points", &["--features", "crash-points"]));
-    Ok(folder.await?.join(name))
-}
-
-/// Builds with the profile of the program that runs now, and copies the programs to a folder of their
-/// own: the next build puts others into their place.
-async fn build(what: &str, more: &[&str]) -> anyhow::Result<PathBuf> {
-    static ONE_AT_A_TIME: Mutex<()> = Mutex::const_new(());
-    let _turn = ONE_AT_A_TIME.lock().await;
-    say(&format!("building the {what}"));
+/// Builds programs with the profile and the features of this process, so that no dependency compiles twice.
+pub async fn build(names: &[&str]) -> anyhow::Result<()> {
+    static BUILT: Mutex<BTreeSet<String>> = Mutex::const_new(BTreeSet::new());
+    let mut built = BUILT.lock().await;
+    let missing: Vec<&str> = names.iter().copied().filter(|name| !built.contains(*name)).collect();
+    if missing.is_empty() {
+        return Ok(());
+    }
     let folder = build_folder()?;
     let profile = match folder.file_name().and_then(|name| name.to_str()).context("a build folder has a name")? {
         "debug" => "dev",
         other => other,
     };
-    let mut build = cargo();
-    build.args(["build", "--workspace", "--bins", "--profile", profile, "--target-dir"]).arg(target_folder()?);
-    // Without a terminal, cargo's progress helps no reader. Cargo prints errors all the same.
-    build.args((!std::io::stderr().is_terminal()).then_some("--quiet"));
-    let status = build.args(more).current_dir(workspace()).status().await.context("running cargo")?;
-    ensure!(status.success(), "the {what} do not build");
-    let copies = stack_folder()?.join(what.replace(' ', "-")).join(profile);
-    std::fs::create_dir_all(&copies)?;
-    let others = ["outbox-relay", "outboxctl", TEMPLATE].map(str::to_owned);
-    for program in services()?.into_iter().chain(others) {
-        // Under another name first, so that one that runs is not written over.
-        let new = copies.join(format!("{program}.{}", std::process::id()));
-        std::fs::copy(folder.join(&program), &new).with_context(|| format!("copying {program}"))?;
-        std::fs::rename(new, copies.join(program))?;
+    let mut cargo = cargo();
+    cargo.args(["build", "--workspace", "--profile", profile, "--target-dir"]).arg(target_folder()?);
+    cargo.args(missing.iter().map(|name| format!("--bin={name}")));
+    cargo.args(cfg!(feature = "crash-points").then_some("--features=test-support/crash-points"));
+    cargo.args((!std::io::stderr().is_terminal()).then_some("--quiet"));
+    let status = cargo.current_dir(workspace()).status().await.context("running cargo")?;
+    ensure!(status.success(), "cargo cannot build {}", missing.join(", "));
+    for name in missing {
+        link(&folder.join(name), &program_folder()?.join(name)).with_context(|| format!("linking {name}"))?;
+        built.insert(name.to_owned());
     }
-    Ok(copies)
+    Ok(())
+}
+
+/// Programs run from a folder for their features, because a build with other features replaces cargo's own files.
+fn program_folder() -> anyhow::Result<PathBuf> {
+    let folder = build_folder()?.join(if cfg!(feature = "crash-points") { "crash-points" } else { "programs" });
+    std::fs::create_dir_all(&folder)?;
+    Ok(folder)
+}
+
+/// Replaces `to` atomically with a hard link. A copy could fail to start with `ETXTBSY`, if another thread forks while it is
+/// open for writing.
+fn link(from: &Path, to: &Path) -> std::io::Result<()> {
+    let temporary = to.with_extension(std::process::id().to_string());
+    std::fs::hard_link(from, &temporary)?;
+    std::fs::rename(&temporary, to)?;
+    // `rename` does nothing if both names link to the same file.
+    if temporary.exists() { std::fs::remove_file(temporary) } else { Ok(()) }
 }
 
 /// A cargo that is not told that another one runs us: build scripts look at the variables that cargo

@@ -12,7 +12,7 @@ use crate::http::http_client;
 use crate::keeper::{Program, watched};
 use crate::logs::new_log;
 use crate::place::{free_port, tail};
-use crate::programs::{program, program_with_crash_points};
+use crate::programs::program;
 use crate::wait::wait_until;
 
 const KILLED_WITHIN: Duration = Duration::from_secs(10);
@@ -38,11 +38,7 @@ impl Service {
     /// Starts a program with the environment's settings and these; it listens on free ports, unless
     /// `HTTP_ADDR` and `ADMIN_ADDR` are among them.
     pub async fn start(name: &str, settings: &[(&str, &str)]) -> anyhow::Result<Self> {
-        let program = match settings.iter().any(|(variable, _)| *variable == CRASH_AT) {
-            true => program_with_crash_points(name).await?,
-            false => program(name).await?,
-        };
-        Self::start_program(program, settings)
+        Self::start_program(program(name).await?, settings)
     }
 
     /// Starts this program, which [`Service::start`] would build first. The tests of a service's own package know it as

@@ -1,0 +1,34 @@
+//! The features that cargo resolves for each way to build the workspace.
+
+use std::collections::BTreeSet;
+
+use test_support::{cargo, workspace};
+
+/// One line for each crate of a build, with its features.
+async fn crates(selection: &str) -> BTreeSet<String> {
+    let mut tree = cargo();
+    tree.args(["tree", "--prefix=none", "--format={p} {f}"]).args(selection.split(' '));
+    let output = tree.current_dir(workspace()).output().await.unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).unwrap().lines().map(|line| line.replace(" (*)", "")).collect()
+}
+
+/// If this fails, enable the missing feature in the dependencies of `dev` too.
+#[tokio::test]
+#[ignore = "checks build time, not behaviour"]
+async fn no_dependency_compiles_twice_for_cargo_dev_or_the_tests() {
+    let dev = crates("--package=dev --edges=no-dev").await;
+    let programs = crates("--workspace --edges=no-dev").await;
+    let tests = crates("--workspace").await;
+    let rebuilt = dev.difference(&programs).chain(programs.difference(&tests));
+    let root = workspace().display().to_string();
+    let rebuilt: Vec<_> = rebuilt.filter(|line| !line.contains(&root)).collect();
+    assert!(rebuilt.is_empty(), "{rebuilt:#?}");
+}
+
+#[tokio::test]
+async fn only_tests_enable_crash_points() {
+    let has_crash_points = |crates: BTreeSet<String>| crates.iter().any(|line| line.contains("crash-points"));
+    assert!(!has_crash_points(crates("--workspace --edges=no-dev").await));
+    assert!(has_crash_points(crates("--workspace --edges=no-dev --features=test-support/crash-points").await));
+}
