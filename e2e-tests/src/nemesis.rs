@@ -99,7 +99,7 @@ fn gateway_by_amount(call: &Call) -> Reply {
 
 impl Stack {
     async fn start(schedule: &Schedule) -> anyhow::Result<Self> {
-        let (postgres, nats) = (Postgres::start().await?, Nats::start_program().await?);
+        let (postgres, nats) = (Postgres::start().await?, Nats::start().await?);
         let orders_url = postgres.create_database("orders").await?;
         let payments_url = postgres.create_database("payments").await?;
         let gateway = Provider::start(gateway_by_amount).await;

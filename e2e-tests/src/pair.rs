@@ -195,10 +195,10 @@ impl PairBuilder {
             Some(databases) => databases,
             None => [postgres.create_database("orders").await?, postgres.create_database("payments").await?],
         };
-        let nats = match (self.own_broker, self.own_servers) {
-            (true, _) => Nats::start_program().await?,
-            (false, true) => Nats::start().await?,
-            (false, false) => Nats::without_streams(&STREAMS).await?,
+        let nats = if self.own_broker || self.own_servers {
+            Nats::start().await?
+        } else {
+            Nats::without_streams(&STREAMS).await?
         };
 
         let orders = start(self.orders, "order-service", &orders_url, &nats, &self.order_settings).await?;

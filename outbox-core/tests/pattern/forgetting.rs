@@ -41,7 +41,7 @@ async fn relay_until_held(outbox: &Outbox, aggregate: Uuid, last: i64) {
 
 #[tokio::test]
 async fn events_that_an_older_store_lacks_are_published_again() {
-    let nats = Nats::start_program().await.unwrap();
+    let nats = Nats::start().await.unwrap();
     let outbox = Outbox::on(&nats).await;
     let id = Uuid::now_v7();
     outbox.insert(id, 1..=3, THING).await;

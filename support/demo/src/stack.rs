@@ -32,7 +32,7 @@ pub struct Stack {
 impl Stack {
     pub async fn start() -> anyhow::Result<Self> {
         let postgres = step("PostgreSQL", Postgres::get()).await?;
-        let nats = step("NATS JetStream", Nats::get_program()).await?;
+        let nats = step("NATS JetStream", Nats::get()).await?;
         build(&["order-service", "payment-service", "outbox-relay"]).await?;
         step("order-service and payment-service", start_services(postgres, nats)).await
     }

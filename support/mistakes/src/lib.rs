@@ -167,7 +167,7 @@ pub fn compare(mistakes: &[Mistake]) -> LocalBoxFuture<'_, anyhow::Result<Vec<Co
 }
 
 async fn run(fault: Fault, parts: &Parts) -> anyhow::Result<Tally> {
-    let own_nats = if fault == Fault::EmptyBroker { Some(Nats::start_program().await?) } else { None };
+    let own_nats = if fault == Fault::EmptyBroker { Some(Nats::start().await?) } else { None };
     let mut shop = Shop::open(own_nats).await?;
     fault.cause(&mut shop, parts).await?;
     let measured = take(&mut *shop.measured.lock().await);

@@ -1,21 +1,31 @@
-//! Servers in containers.
+//! Servers in containers, through testcontainers.
 
-use std::process::{Command, Output};
 use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use rustix::process::Signal;
+use testcontainers::bollard::query_parameters::KillContainerOptions;
+use testcontainers::core::client::docker_client_instance;
+use testcontainers::core::{CmdWaitFor, ExecCommand, IntoContainerPort};
+use testcontainers::runners::AsyncRunner;
+use testcontainers::{ContainerAsync, GenericImage, ImageExt};
 use tokio::time::timeout;
 use uuid::Uuid;
 
-use crate::find::run;
 use crate::keeper::AtEnd;
 use crate::screen::say;
+use crate::wait::wait_until;
 
-const ENGINE_ANSWERS_WITHIN: Duration = Duration::from_secs(10);
-const PULLED_WITHIN: Duration = Duration::from_secs(120);
+const PING_TIMEOUT: Duration = Duration::from_secs(10);
+const PULL_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// An image with a server.
+/// Succeeds if a Docker engine answers, at `DOCKER_HOST` or at a default socket.
+pub(crate) async fn ping() -> anyhow::Result<()> {
+    timeout(PING_TIMEOUT, docker_client_instance().await?.ping()).await??;
+    Ok(())
+}
+
+/// The image of a server.
 pub(crate) struct Image {
     pub(crate) name: &'static str,
     pub(crate) tag: &'static str,
@@ -23,75 +33,65 @@ pub(crate) struct Image {
 }
 
 impl Image {
-    /// Makes sure that an engine answers and has the image, which is pulled if need be.
-    pub(crate) async fn fetch(&self) -> anyhow::Result<()> {
-        let reference = self.reference();
-        timeout(ENGINE_ANSWERS_WITHIN, docker(["version"])).await.context("no engine answers")?.context("no engine")?;
-        if docker(["image", "inspect", &reference]).await.is_ok() {
-            return Ok(());
+    /// Pulls the image, unless the engine has it.
+    pub(crate) async fn pull(&self) -> anyhow::Result<()> {
+        let reference = format!("{}:{}", self.name, self.tag);
+        if docker_client_instance().await?.inspect_image(&reference).await.is_err() {
+            say(&format!("pulling {reference}"));
+            let _ = timeout(PULL_TIMEOUT, GenericImage::new(self.name, self.tag).pull_image()).await??;
         }
-        say(&format!("pulling {reference}"));
-        let pulling = timeout(PULLED_WITHIN, docker(["pull", "--quiet", &reference]));
-        pulling.await.context("pulling the image takes too long")?.map(drop)
+        Ok(())
     }
 
-    /// Starts a container whose server answers on `port` of 127.0.0.1.
+    /// Starts a container on `port` of 127.0.0.1. A port that Docker chose would change with each restart.
     pub(crate) async fn start(
         &self,
         port: u16,
         environment: &[(&str, &str)],
-        arguments: &[&str],
+        command: &[&str],
     ) -> anyhow::Result<Container> {
         let name = format!("outbox-e2e-{}", Uuid::now_v7().simple());
-        let removal = AtEnd::run(r#"docker rm --force --volumes "$1""#, &name)?;
-        let mut starting = Command::new("docker");
-        starting.args(["run", "--detach", "--name", &name]);
-        starting.args(["--publish", &format!("127.0.0.1:{port}:{}", self.port)]);
+        let reaper = AtEnd::run(r#"docker rm --force --volumes "$1""#, &name)?;
+        let mut request = GenericImage::new(self.name, self.tag)
+            .with_container_name(name)
+            .with_cmd(command.iter().copied())
+            .with_mapped_port(port, self.port.tcp())
+            .with_host_config_modifier(|host| {
+                for binding in host.port_bindings.iter_mut().flat_map(|ports| ports.values_mut().flatten().flatten()) {
+                    binding.host_ip = Some("127.0.0.1".to_owned());
+                }
+            });
         for (variable, value) in environment {
-            starting.args(["--env", &format!("{variable}={value}")]);
+            request = request.with_env_var(*variable, *value);
         }
-        starting.arg(self.reference()).args(arguments);
-        run(starting).await.context("starting a container")?;
-        Ok(Container { name, _removal: removal })
-    }
-
-    fn reference(&self) -> String {
-        format!("{}:{}", self.name, self.tag)
+        let inner = request.start().await.with_context(|| format!("starting a container of {}", self.name))?;
+        Ok(Container { inner: Box::new(inner), _reaper: reaper })
     }
 }
 
-/// A container that is removed when this is dropped, or when this process ends.
+/// A container that is removed on drop, or when this process ends.
 pub(crate) struct Container {
-    name: String,
-    _removal: AtEnd,
+    pub(crate) inner: Box<ContainerAsync<GenericImage>>,
+    /// testcontainers cleans up on drop only, which misses statics and killed processes.
+    _reaper: AtEnd,
 }
 
 impl Container {
-    pub(crate) fn name(&self) -> &str {
-        &self.name
+    /// Sends `signal` and waits until the container has stopped.
+    pub(crate) async fn stop(&self, signal: Signal, deadline: Duration) -> anyhow::Result<()> {
+        let options = KillContainerOptions { signal: signal.as_raw().to_string() };
+        docker_client_instance().await?.kill_container(self.inner.id(), Some(options)).await?;
+        wait_until(deadline, "the container stops", async || {
+            ensure!(!self.inner.is_running().await?, "it still runs");
+            Ok(())
+        })
+        .await
     }
 
-    pub(crate) async fn end(&self, signal: Signal) -> anyhow::Result<()> {
-        docker(["kill", "--signal", &signal.as_raw().to_string(), &self.name]).await?;
-        docker(["wait", &self.name]).await?;
+    /// Runs a shell script in the container.
+    pub(crate) async fn shell(&self, script: &str) -> anyhow::Result<()> {
+        let command = ExecCommand::new(["sh", "-c", script]).with_cmd_ready_condition(CmdWaitFor::exit_code(0));
+        self.inner.exec(command).await?;
         Ok(())
     }
-
-    pub(crate) async fn start_again(&self) -> anyhow::Result<()> {
-        docker(["start", &self.name]).await.map(drop)
-    }
-
-    pub(crate) async fn freeze(&self) -> anyhow::Result<()> {
-        docker(["pause", &self.name]).await.map(drop)
-    }
-
-    pub(crate) async fn thaw(&self) -> anyhow::Result<()> {
-        docker(["unpause", &self.name]).await.map(drop)
-    }
-}
-
-async fn docker<const N: usize>(arguments: [&str; N]) -> anyhow::Result<Output> {
-    let mut command = Command::new("docker");
-    command.args(arguments);
-    run(command).await
 }

@@ -31,8 +31,9 @@ static KIND: Kind = Kind {
 
 const ANSWERS_WITHIN: Duration = Duration::from_secs(30);
 
-/// The store's name in the server's folder.
-pub(crate) const STORE: &str = "store";
+/// Starts the server in `$@`, after the script of [`Nats::before_next_start`].
+const ENTRYPOINT: &str =
+    r#"set -e; if [ -f hook ]; then sh -e hook; rm hook; fi; exec "$@" --jetstream --store_dir "$PWD/store""#;
 
 /// A NATS server with JetStream. Unless it was given, it and its streams are gone when this is dropped.
 pub struct Nats {
@@ -56,17 +57,6 @@ impl Nats {
         }
     }
 
-    /// The same, but a program of this machine before a container, because it can forget.
-    pub async fn get_program() -> anyhow::Result<Self> {
-        match KIND.given()? {
-            Some(url) => Self::at(url, Server::Given).await,
-            None => match Self::start_program().await {
-                Ok(nats) => Ok(nats),
-                Err(_) => Self::start().await,
-            },
-        }
-    }
-
     /// A server that has none of these streams. A given server loses them, and this process's tests
     /// use it one after the other.
     pub async fn without_streams(streams: &[&str]) -> anyhow::Result<Self> {
@@ -83,17 +73,11 @@ impl Nats {
     pub async fn start() -> anyhow::Result<Self> {
         let port = free_port();
         let server = match KIND.source().await? {
-            Source::Image => Server::Container(KIND.image.start(port, &[], &["-js"]).await?),
+            Source::Image => {
+                Server::Container(KIND.image.start(port, &[], &["sh", "-c", ENTRYPOINT, "sh", "nats-server"]).await?)
+            }
             Source::Program(program) => run_program(program, port, vec![])?,
         };
-        Self::at(format!("nats://127.0.0.1:{port}"), server).await
-    }
-
-    /// A server of one's own whose store can be saved, brought back and emptied: always a program of
-    /// this machine, because nobody can reach into a stopped container.
-    pub async fn start_program() -> anyhow::Result<Self> {
-        let port = free_port();
-        let server = run_program(&KIND.program().await?, port, vec![])?;
         Self::at(format!("nats://127.0.0.1:{port}"), server).await
     }
 
@@ -151,14 +135,15 @@ impl Nats {
         &self.url
     }
 
-    /// What must be gone when this is: its folder, or the name of its container. `None` for a given one.
+    /// What must be gone when this is: its folder, or the id of its container. `None` for a given one.
     pub fn trace(&self) -> Option<String> {
         self.server.trace()
     }
 
-    /// Where its store and its log are, unless it was given or is a container.
-    pub(crate) fn folder(&self) -> anyhow::Result<&Path> {
-        self.server.folder()
+    /// Schedules a shell script that edits the folder `store`. It is part of the next start, because nothing can run in a
+    /// stopped container.
+    pub(crate) async fn before_next_start(&self, script: &str) -> anyhow::Result<()> {
+        self.server.shell(&format!("echo '{script}' >hook")).await
     }
 
     /// Stops it as a crash would.
@@ -190,11 +175,11 @@ impl Nats {
 
 fn run_program(nats_server: &Path, port: u16, more: Vec<String>) -> anyhow::Result<Server> {
     let folder = private_folder("nats")?;
-    let (nats_server, store) = (nats_server.to_owned(), folder.path().join(STORE));
+    let nats_server = nats_server.to_owned();
     Server::run(folder, move || {
-        let mut command = watched(&nats_server, "KILL");
-        command.args(["--addr", "127.0.0.1", "--port", &port.to_string(), "--jetstream", "--store_dir"]).arg(&store);
-        command.args(&more);
+        let mut command = watched(Path::new("sh"), "KILL");
+        command.args(["-c", ENTRYPOINT, "sh"]).arg(&nats_server);
+        command.args(["--addr", "127.0.0.1", "--port", &port.to_string()]).args(&more);
         command
     })
 }

@@ -1,26 +1,21 @@
 //! A broker that forgets: its store saved and brought back later, or emptied, and what an
 //! administrator can take away.
 
-use std::path::{Path, PathBuf};
-use std::process::Command;
-
 use async_nats::jetstream::response::Response;
 use serde_json::{Value, json};
 
-use crate::find::run;
 use crate::nats::Nats;
-use crate::place::give_to_server;
 
 /// What a broker had stored at one moment. Gone with its broker.
 #[derive(Debug, Clone)]
-pub struct StoreCopy(PathBuf);
+pub struct StoreCopy(String);
 
 impl Nats {
     /// Stops it in good order, copies its store, and starts it again.
     pub async fn save_store(&self) -> anyhow::Result<StoreCopy> {
-        let copy = self.folder()?.join(format!("store-{}", uuid::Uuid::now_v7().simple()));
+        let copy = format!("store-{}", uuid::Uuid::now_v7().simple());
+        self.before_next_start(&format!("cp -Rp store {copy}")).await?;
         self.stop().await?;
-        copy_folder(&self.store()?, &copy).await?;
         self.start_again().await?;
         Ok(StoreCopy(copy))
     }
@@ -28,18 +23,15 @@ impl Nats {
     /// Crashes it, puts an older copy into the place of its store, and starts it again: what it stored
     /// since is lost.
     pub async fn restore_store(&self, copy: &StoreCopy) -> anyhow::Result<()> {
+        self.before_next_start(&format!("rm -r store; cp -Rp {} store", copy.0)).await?;
         self.stop_at_once().await?;
-        std::fs::remove_dir_all(self.store()?)?;
-        copy_folder(&copy.0, &self.store()?).await?;
         self.start_again().await
     }
 
     /// Crashes it, removes all that it stored, and starts it again.
     pub async fn empty_store(&self) -> anyhow::Result<()> {
+        self.before_next_start("rm -r store").await?;
         self.stop_at_once().await?;
-        std::fs::remove_dir_all(self.store()?)?;
-        std::fs::create_dir(self.store()?)?;
-        give_to_server(&self.store()?)?;
         self.start_again().await
     }
 
@@ -70,15 +62,4 @@ impl Nats {
             Response::Err { error } => Err(error.into()),
         }
     }
-
-    fn store(&self) -> anyhow::Result<PathBuf> {
-        Ok(self.folder()?.join(crate::nats::STORE))
-    }
-}
-
-async fn copy_folder(from: &Path, to: &Path) -> anyhow::Result<()> {
-    let mut copy = Command::new("cp");
-    // With owners and permissions: the server must be able to write what root copies.
-    copy.arg("-Rp").arg(from).arg(to);
-    run(copy).await.map(drop)
 }

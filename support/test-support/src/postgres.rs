@@ -151,7 +151,7 @@ impl Postgres {
         Ok(url.into())
     }
 
-    /// What must be gone when this is: its folder, or the name of its container. `None` for a given one.
+    /// What must be gone when this is: its folder, or the id of its container. `None` for a given one.
     pub fn trace(&self) -> Option<String> {
         self.server.trace()
     }

@@ -47,7 +47,7 @@ impl Server {
     pub(crate) async fn stop(&self, signal: Signal) -> anyhow::Result<()> {
         match self {
             Self::Given => bail!(GIVEN),
-            Self::Container(container) => container.end(signal).await,
+            Self::Container(container) => container.stop(signal, STOPPED_WITHIN).await,
             Self::Process(process) => {
                 let mut running = process.running.lock().await;
                 running.as_mut().context(STOPPED)?.end(signal, STOPPED_WITHIN).await?;
@@ -61,7 +61,7 @@ impl Server {
     pub(crate) async fn start_again(&self) -> anyhow::Result<()> {
         match self {
             Self::Given => bail!(GIVEN),
-            Self::Container(container) => container.start_again().await,
+            Self::Container(container) => Ok(container.inner.start().await?),
             Self::Process(process) => {
                 *process.running.lock().await = Some(spawn((process.command)(), process.folder.path())?);
                 Ok(())
@@ -73,7 +73,7 @@ impl Server {
     pub(crate) async fn freeze(&self) -> anyhow::Result<()> {
         match self {
             Self::Given => bail!(GIVEN),
-            Self::Container(container) => container.freeze().await,
+            Self::Container(container) => Ok(container.inner.pause().await?),
             Self::Process(process) => process.signal_family(Signal::STOP).await,
         }
     }
@@ -82,24 +82,29 @@ impl Server {
     pub(crate) async fn thaw(&self) -> anyhow::Result<()> {
         match self {
             Self::Given => bail!(GIVEN),
-            Self::Container(container) => container.thaw().await,
+            Self::Container(container) => Ok(container.inner.unpause().await?),
             Self::Process(process) => process.signal_family(Signal::CONT).await,
         }
     }
 
-    /// Its folder, for who changes files while it is stopped.
-    pub(crate) fn folder(&self) -> anyhow::Result<&Path> {
+    /// Runs a shell script in the working directory of the server, as its user.
+    pub(crate) async fn shell(&self, script: &str) -> anyhow::Result<()> {
         match self {
-            Self::Process(process) => Ok(process.folder.path()),
-            Self::Given | Self::Container(_) => bail!("the server is not a program of this machine"),
+            Self::Given => bail!(GIVEN),
+            Self::Container(container) => container.shell(script).await,
+            Self::Process(process) => {
+                let mut shell = Command::new("sh");
+                as_server_user(&mut shell).args(["-c", script]).current_dir(process.folder.path());
+                run(shell).await.map(drop)
+            }
         }
     }
 
-    /// What must be gone at the end: its folder, or the name of its container.
+    /// What must be gone at the end: its folder, or the id of its container.
     pub(crate) fn trace(&self) -> Option<String> {
         match self {
             Self::Given => None,
-            Self::Container(container) => Some(container.name().to_owned()),
+            Self::Container(container) => Some(container.inner.id().to_owned()),
             Self::Process(process) => Some(process.folder.path().display().to_string()),
         }
     }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use anyhow::{Context, bail};
 use tokio::sync::OnceCell;
 
-use crate::docker::Image;
+use crate::docker::{self, Image};
 use crate::find::{Installed, Wheel};
 use crate::screen::say;
 
@@ -69,32 +69,34 @@ impl Kind {
     }
 
     async fn find(&self) -> anyhow::Result<Source> {
-        // Where a given server is wanted, those that cannot be given come from anywhere.
-        let wanted = wanted_way()?.filter(|way| way != "given");
-        let mut reasons = Vec::new();
-        for way in ["docker", "local"] {
-            if wanted.as_ref().is_some_and(|wanted| wanted != way) {
-                continue;
-            }
-            match self.find_by(way).await {
-                Ok(source) => return Ok(source),
-                Err(reason) => {
-                    say(&format!("{}: not by {way}: {reason:#}", self.name));
-                    reasons.push(format!("{way}: {reason:#}"));
-                }
+        if use_docker().await? {
+            match self.image.pull().await {
+                Ok(()) => return Ok(Source::Image),
+                Err(error) if wanted_way()?.as_deref() == Some("docker") => return Err(error),
+                Err(error) => say(&format!("Using a local {} binary: {error}", self.name)),
             }
         }
-        bail!("{} is missing: install it or start Docker ({})", self.name, reasons.join("; "))
+        Ok(Source::Program(self.find_program().await?))
     }
+}
 
-    async fn find_by(&self, way: &str) -> anyhow::Result<Source> {
-        if way == "docker" {
-            self.image.fetch().await?;
-            say(&format!("{}: {}:{} in Docker", self.name, self.image.name, self.image.tag));
-            return Ok(Source::Image);
-        }
-        let program = self.find_program().await?;
-        say(&format!("{}: {}", self.name, program.display()));
-        Ok(Source::Program(program))
-    }
+/// Decides once for the process whether servers run in Docker, and says so.
+async fn use_docker() -> anyhow::Result<bool> {
+    static DECISION: OnceCell<bool> = OnceCell::const_new();
+    let decide = async || {
+        let use_docker = match wanted_way()?.as_deref() {
+            Some("local") => return Ok(false),
+            Some("docker") => {
+                docker::ping().await.map(|()| true).context("E2E_SERVERS=docker, but no engine answers")?
+            }
+            _ => docker::ping().await.is_ok(),
+        };
+        say(if use_docker {
+            "PostgreSQL and NATS run in Docker, through testcontainers."
+        } else {
+            "No Docker engine: PostgreSQL and NATS run as local binaries."
+        });
+        Ok(use_docker)
+    };
+    DECISION.get_or_try_init(decide).await.copied()
 }

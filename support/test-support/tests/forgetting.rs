@@ -14,7 +14,7 @@ async fn publish(nats: &Nats) -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn a_broker_forgets_what_came_after_the_copy_and_then_everything() -> anyhow::Result<()> {
-    let nats = Nats::start_program().await?;
+    let nats = Nats::start().await?;
     let config = async_nats::jetstream::stream::Config {
         name: "THINGS".to_owned(),
         subjects: vec!["things.*".to_owned()],
