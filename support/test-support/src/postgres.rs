@@ -12,6 +12,7 @@ use tokio::sync::OnceCell;
 use uuid::Uuid;
 
 use crate::docker::Image;
+use crate::download::Download;
 use crate::find::{Installed, run};
 use crate::keeper::{Folder, watched};
 use crate::place::{as_server_user, free_port, give_to_server, private_folder};
@@ -30,7 +31,7 @@ pub(crate) static KIND: Kind = Kind {
         companions: &["initdb"],
         elsewhere: &["/usr/lib/postgresql", "/usr/local/opt", "/opt/homebrew/opt"],
     },
-    wheel: None,
+    download: Download { folder: "postgresql", script: include_str!("../download/postgresql.sh") },
     source: OnceCell::const_new(),
 };
 

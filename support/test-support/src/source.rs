@@ -6,7 +6,8 @@ use anyhow::{Context, bail};
 use tokio::sync::OnceCell;
 
 use crate::docker::{self, Image};
-use crate::find::{Installed, Wheel};
+use crate::download::Download;
+use crate::find::Installed;
 use crate::screen::say;
 
 /// One kind of server, and what each way of getting it has to know.
@@ -16,8 +17,8 @@ pub(crate) struct Kind {
     pub(crate) url_variable: &'static str,
     pub(crate) image: Image,
     pub(crate) installed: Installed,
-    /// Where the program comes from if this machine has none; `None` if Debian or conda-forge has a build that is new enough.
-    pub(crate) wheel: Option<Wheel>,
+    /// Where the program comes from if this machine has none.
+    pub(crate) download: Download,
     /// What the search for a way has found: it is made once.
     pub(crate) source: OnceCell<Source>,
 }
@@ -62,10 +63,10 @@ impl Kind {
     }
 
     async fn find_program(&self) -> anyhow::Result<PathBuf> {
-        match (self.installed.find(), &self.wheel) {
-            (Err(_), Some(wheel)) => wheel.fetch().await,
-            (found, _) => found,
+        if let Ok(program) = self.installed.find() {
+            return Ok(program);
         }
+        self.download.fetch(&self.installed).await
     }
 
     async fn find(&self) -> anyhow::Result<Source> {
