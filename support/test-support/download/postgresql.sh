@@ -25,7 +25,7 @@ END
   rm -r apt
   libraries=$(dirname root/usr/lib/*/libpq.so.5)
   mkdir bin
-  for program in postgres initdb pg_basebackup psql; do
+  for program in postgres initdb pg_basebackup; do
     cat >bin/$program <<END
 #!/bin/sh
 here=\${0%/*}/..
