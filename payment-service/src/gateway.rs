@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use outbox_core::TRACE;
 use serde::Serialize;
-use service_kit::{StartError, measure};
+use service_kit::StartError;
 use tracing::Instrument;
 use uuid::Uuid;
 
@@ -163,6 +163,6 @@ async fn measured<A>(
         Err(error) if error.is_final() => "rejected",
         Err(_) => "transient",
     };
-    metrics::counter!(measure::GATEWAY_CALLS, "call" => call, "outcome" => outcome).increment(1);
+    metrics::counter!(crate::metrics::GATEWAY_CALLS, "call" => call, "outcome" => outcome).increment(1);
     answer
 }

@@ -4,6 +4,7 @@ mod config;
 mod events;
 mod gateway;
 mod http;
+pub mod metrics;
 mod orders;
 mod payment;
 mod refunds;
@@ -36,6 +37,7 @@ pub async fn run(config: Config) -> Result<ExitCode, StartError> {
             Orders::new(kit.work.clone(), gateway)
         })
         .with_task("refunds", |kit, shutdown| Refunds::new(kit.work.clone(), refunding).run(shutdown))
+        .with_metrics(metrics::ALL)
         .with_routes(http::routes)
         .with_trial(|kit| payment::try_to_find(kit.reads))
         .run()

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use futures::stream::{self, StreamExt, TryStreamExt};
 use outbox_core::{Backoff, describe, in_time};
-use service_kit::measure;
 use sqlx::PgPool;
 use tokio_util::sync::CancellationToken;
 
@@ -59,7 +58,7 @@ impl Refunds {
         let refunding: Vec<_> = refused.iter().map(|refused| self.refund(refused)).collect();
         let is_settled: Vec<bool> = stream::iter(refunding).buffer_unordered(WIDTH).try_collect().await?;
         let left = is_settled.iter().filter(|is_settled| !**is_settled).count();
-        metrics::gauge!(measure::UNREFUNDED_CHARGES).set(left as f64);
+        metrics::gauge!(crate::metrics::UNREFUNDED_CHARGES).set(left as f64);
         Ok(left)
     }
 

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use e2e_tests::{program, workspace};
 use futures::future::join_all;
-use service_kit::measure::{self, Kind, Metric};
+use service_kit::measure::{Kind, Metric};
 use test_support::{Prometheus, promtool};
 use tokio::process::Command;
 
-use crate::support::monitoring::{RULES, alerts, dashboard_queries, read, without_variables};
+use crate::support::monitoring::{RULES, alerts, all_metrics, dashboard_queries, read, without_variables};
 
 /// Labels that Prometheus itself adds, or a rule.
 const ADDED_LABELS: [&str; 4] = ["job", "instance", "service", "le"];
@@ -45,7 +45,7 @@ fn words(expression: &str) -> Vec<(&str, bool)> {
 
 /// The metric that a series belongs to: a histogram has three.
 fn metric_of(series: &str) -> Option<&'static Metric> {
-    measure::all().find(|metric| match metric.kind {
+    all_metrics().find(|metric| match metric.kind {
         Kind::Histogram => ["_bucket", "_sum", "_count"].iter().any(|part| series == format!("{}{part}", metric.name)),
         Kind::Counter | Kind::Gauge => series == metric.name,
     })
@@ -54,7 +54,7 @@ fn metric_of(series: &str) -> Option<&'static Metric> {
 /// Checks that an expression names what there is, and returns the metrics it names.
 fn check(expression: &str) -> BTreeSet<&'static str> {
     let first_word = |name: &str| name.split('_').next().unwrap_or_default().to_owned();
-    let ours: BTreeSet<String> = measure::all().map(|metric| first_word(metric.name)).collect();
+    let ours: BTreeSet<String> = all_metrics().map(|metric| first_word(metric.name)).collect();
     let words = words(expression);
     let mut metrics = BTreeSet::new();
     let mut labels: BTreeSet<&str> = ADDED_LABELS.into();
@@ -98,7 +98,7 @@ fn every_metric_and_label_in_a_rule_exists() {
 #[test]
 fn the_dashboard_shows_every_metric_and_no_other() {
     let shown: BTreeSet<&str> = dashboard_queries().iter().flat_map(|query| check(query)).collect();
-    assert_eq!(shown, measure::all().map(|metric| metric.name).collect());
+    assert_eq!(shown, all_metrics().map(|metric| metric.name).collect());
 }
 
 #[test]

@@ -12,6 +12,7 @@ use uuid::Uuid;
 
 use crate::support::SOON;
 use crate::support::http::{connect, start_without_broker};
+use crate::support::monitoring::all_metrics;
 use crate::support::orders::{event_of, publish_order_event};
 use crate::support::rows::{insert_events, insert_published};
 use test_support::things::Outbox;
@@ -31,7 +32,7 @@ fn series(page: &str) -> Vec<Series<'_>> {
         let (text, value) = str::rsplit_once(line, ' ').expect("a value");
         let (name, labels) = text.split_once('{').unwrap_or((text, ""));
         let part_of = |metric: &Metric, part: &str| name.strip_suffix(part) == Some(metric.name);
-        let metric = measure::all().find(|metric| match metric.kind {
+        let metric = all_metrics().find(|metric| match metric.kind {
             Kind::Histogram => ["_bucket", "_sum", "_count"].iter().any(|part| part_of(metric, part)),
             Kind::Counter | Kind::Gauge => metric.name == name,
         });
@@ -166,8 +167,8 @@ async fn every_metric_appears_with_its_labels_once_its_cause_happened() {
             }
         }
         // `output` has the cause of the first one, and `alerts` those of the others.
-        let elsewhere = [measure::LOG_DROPPED, measure::CLOCK_STEPS, measure::UNREFUNDED_CHARGES];
-        let caused = measure::all().map(|metric| metric.name).filter(|name| !elsewhere.contains(name));
+        let elsewhere = [measure::LOG_DROPPED, measure::CLOCK_STEPS, payment_service::metrics::UNREFUNDED_CHARGES];
+        let caused = all_metrics().map(|metric| metric.name).filter(|name| !elsewhere.contains(name));
         let metrics_left = caused.filter(|name| !metrics.contains(name));
         let series_left = all_of_it.into_iter().filter(|series| !seen.contains(*series));
         let left: Vec<&str> = metrics_left.chain(series_left).collect();

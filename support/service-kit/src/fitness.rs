@@ -37,7 +37,7 @@ pub(crate) async fn find_fault(db: &PgPool, stream: Option<&StreamName>) -> Resu
     }
     // Not refused, because test databases are often set up like this.
     if ask(db, "SELECT current_setting('fsync')").await? == "off" {
-        tracing::warn!("fsync is off: a crash of the database's host loses orders that the service has confirmed");
+        tracing::warn!("fsync is off: a crash of the database's host loses changes that the service has confirmed");
     }
     Ok(None)
 }

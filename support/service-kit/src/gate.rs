@@ -136,7 +136,7 @@ impl Gatekeeper {
         if self.health.is_failing(OUTBOX) {
             self.report().await;
         }
-        // Also without the broker: the service takes orders, and compares as soon as the broker answers.
+        // Also without the broker: the service accepts writes, and compares as soon as the broker answers.
         self.gate.door.send_if_modified(|door| {
             let open = Door::OpenFor(now);
             let is_news = *door != open;

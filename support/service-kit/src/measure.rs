@@ -15,8 +15,6 @@ outbox_core::metrics_table! {
     PENDING: Gauge "inbox_consumer_pending_messages" ["consumer"] "Messages of the stream not delivered to the consumer yet.";
     ACK_PENDING: Gauge "inbox_consumer_ack_pending_messages" ["consumer"] "Messages delivered and not acknowledged yet.";
     LOSSES: Gauge "store_losses" ["kind"] "Losses of the broker or a database that are open, or were noticed within the last hour.";
-    GATEWAY_CALLS: Counter "gateway_calls_total" ["call", "outcome"] "Requests to the payment gateway: charge or refund; outcome is done, declined, rejected or transient.";
-    UNREFUNDED_CHARGES: Gauge "gateway_unrefunded_charges" [] "Charges without a payment whose money the gateway has not returned yet.";
     HTTP_SECONDS: Histogram "http_request_seconds" ["method", "route", "status"] "Duration of HTTP requests, by route template. Status 499: the client gave up before it had an answer.";
     RETENTION_LAG: Gauge "retention_lag_seconds" ["table"] "For how long the table's oldest row has been due to be removed; 0 where none is.";
     POOL: Gauge "database_pool_connections" ["pool", "state"] "Connections of this process to its database, for requests that read, requests that write, or work: used or idle.";
@@ -25,7 +23,7 @@ outbox_core::metrics_table! {
     TASK_UP: Gauge "process_task_up" ["task"] "1 while a supervised task runs, 0 when it has ended.";
 }
 
-/// Every metric that a service shows.
+/// The metrics that all services share.
 pub fn all() -> impl Iterator<Item = &'static Metric> {
     outbox_core::measure::ALL.iter().chain(ALL)
 }
@@ -65,7 +63,18 @@ pub(crate) fn handle() -> PrometheusHandle {
     HANDLE.get_or_init(install).clone()
 }
 
-fn describe(metric: &Metric) {
+/// The metrics as a Markdown table, for tests that keep the documentation up to date.
+pub fn markdown_table<'a>(metrics: impl IntoIterator<Item = &'a Metric>) -> String {
+    let row = |metric: &Metric| {
+        let labels: Vec<String> = metric.labels.iter().map(|label| format!("`{label}`")).collect();
+        format!("| `{}` | {:?} | {} | {} |\n", metric.name, metric.kind, labels.join(", "), metric.help)
+    };
+    let head = "| Metric | Kind | Labels | Meaning |\n|---|---|---|---|\n";
+    head.to_owned() + &metrics.into_iter().map(row).collect::<String>()
+}
+
+/// Registers the help text of a metric with the installed recorder.
+pub(crate) fn describe(metric: &Metric) {
     match metric.kind {
         Kind::Counter => metrics::describe_counter!(metric.name, metric.help),
         Kind::Gauge => metrics::describe_gauge!(metric.name, metric.help),
@@ -77,19 +86,10 @@ fn describe(metric: &Metric) {
 mod tests {
     use super::*;
 
-    /// The table of `docs/metrics.md`.
-    fn table() -> String {
-        let row = |metric: &Metric| {
-            let labels: Vec<String> = metric.labels.iter().map(|label| format!("`{label}`")).collect();
-            format!("| `{}` | {:?} | {} | {} |\n", metric.name, metric.kind, labels.join(", "), metric.help)
-        };
-        let head = "| Metric | Kind | Labels | Meaning |\n|---|---|---|---|\n";
-        head.to_owned() + &all().map(row).collect::<String>()
-    }
-
     #[test]
     fn the_documentation_lists_every_metric_as_it_is() {
         let page = include_str!("../../../docs/metrics.md");
-        assert!(page.contains(&table()), "docs/metrics.md must contain\n{}", table());
+        let table = markdown_table(all());
+        assert!(page.contains(&table), "docs/metrics.md must contain\n{table}");
     }
 }

@@ -25,6 +25,7 @@ use crate::gate::Gatekeeper;
 use crate::gauges::Gauges;
 use crate::health_command::check_health;
 use crate::layers::with_layers;
+use crate::measure::{self, Metric};
 use crate::openapi::with_description;
 use crate::prepare::{Migrations, migrate_and_exit, prepare_database};
 use crate::process::Process;
@@ -67,6 +68,7 @@ pub struct Service {
     consumers: Vec<(Subscription, Consuming)>,
     tasks: Vec<(&'static str, Task)>,
     tables: Vec<Table>,
+    metrics: Vec<Metric>,
     routes: Option<Routes>,
     trial: Trial,
 }
@@ -82,6 +84,7 @@ impl Service {
             consumers: Vec::new(),
             tasks: Vec::new(),
             tables: Vec::new(),
+            metrics: Vec::new(),
             routes: None,
             trial: Box::new(|kit| async move { Ok(kit.writes.acquire().await.map(drop)?) }.boxed()),
         }
@@ -134,6 +137,12 @@ impl Service {
         self
     }
 
+    /// Gives the service's own metrics their help texts in `/metrics`.
+    pub fn with_metrics(mut self, metrics: &[Metric]) -> Self {
+        self.metrics.extend(metrics);
+        self
+    }
+
     /// Serves these routes at `HTTP_ADDR`, with their description at `/openapi.json` and a page that shows it at `/docs`.
     pub fn with_routes(self, routes: impl FnOnce(&Resources) -> OpenApiRouter + Send + 'static) -> Self {
         Self { routes: Some(Box::new(routes)), ..self }
@@ -179,6 +188,7 @@ impl Service {
         let wal = wal_config(config.relay, &config.relaying)?;
         let broker = Broker::connect(&config.broker.nats_url, self.name).await?;
         let mut process = Process::new(&config.process);
+        self.metrics.iter().for_each(measure::describe);
 
         // A taken address ends the process before anything else begins.
         let admin_listener = bind("ADMIN_ADDR", config.admin_addr).await?;

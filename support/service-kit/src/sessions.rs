@@ -26,7 +26,7 @@ const SETTINGS: [Setting; 13] = [
     ("idle_session_timeout", "0"),
     // After it has waited for a lock, a statement must see what the transaction before it has written.
     ("default_transaction_isolation", "read committed"),
-    // A crash of the database must not lose an order that the service has confirmed.
+    // A crash of the database must not lose a change that the service has confirmed.
     ("synchronous_commit", "on"),
     // An error is better than events that a policy hides.
     ("row_security", "off"),

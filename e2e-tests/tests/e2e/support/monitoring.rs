@@ -4,8 +4,14 @@ use std::collections::BTreeSet;
 
 use e2e_tests::workspace;
 use serde_json::Value;
+use service_kit::measure::{self, Metric};
 
 pub const RULES: &str = "deploy/prometheus/rules.yml";
+
+/// Every metric of the pair.
+pub fn all_metrics() -> impl Iterator<Item = &'static Metric> {
+    measure::all().chain(payment_service::metrics::ALL)
+}
 
 pub fn read(path: &str) -> String {
     std::fs::read_to_string(workspace().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))

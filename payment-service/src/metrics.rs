@@ -1,0 +1,15 @@
+//! The metrics of the payment gateway.
+
+outbox_core::metrics_table! {
+    GATEWAY_CALLS: Counter "gateway_calls_total" ["call", "outcome"] "Requests to the payment gateway: charge or refund; outcome is done, declined, rejected or transient.";
+    UNREFUNDED_CHARGES: Gauge "gateway_unrefunded_charges" [] "Charges without a payment whose money the gateway has not returned yet.";
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_documentation_lists_every_metric() {
+        let table = service_kit::measure::markdown_table(super::ALL);
+        assert!(include_str!("../../docs/gateway.md").contains(&table), "docs/gateway.md must contain\n{table}");
+    }
+}
