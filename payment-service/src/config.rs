@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use clap::Parser;
+use clap::{Parser, Subcommand};
 use service_kit::config::{ServiceConfig, duration};
 
 /// Charges for orders and publishes an event for each change. Every setting is a flag and an environment variable.
@@ -20,6 +20,19 @@ pub struct Config {
     /// How long the service waits for an answer of the gateway.
     #[arg(long, env, default_value = "5s", value_parser = duration)]
     pub gateway_timeout: Duration,
+    #[command(subcommand)]
+    pub command: Option<Command>,
+}
+
+/// The commands that only this service has.
+#[derive(Debug, Subcommand)]
+pub enum Command {
+    /// Compare the gateway's charges with the payments. Exit with 1 if they differ.
+    Audit {
+        /// Print JSON.
+        #[arg(long)]
+        json: bool,
+    },
 }
 
 #[cfg(test)]

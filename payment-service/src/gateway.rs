@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::TRACE;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use service_kit::StartError;
 use tracing::Instrument;
 use uuid::Uuid;
@@ -54,6 +54,18 @@ pub enum Charged {
         /// The gateway's reason.
         reason: String,
     },
+}
+
+/// A charge in the gateway's list.
+#[derive(Debug, Deserialize)]
+pub struct ListedCharge {
+    pub id: String,
+    pub payment_id: Uuid,
+    pub order_id: Uuid,
+    pub amount: i64,
+    pub currency: String,
+    /// `captured` or `refunded`.
+    pub status: String,
 }
 
 /// Why the gateway gave no answer.
@@ -147,6 +159,14 @@ impl Gateway {
             }
         };
         measured("refund", request, |()| "done").await
+    }
+
+    /// All charges that took money; `None` if the gateway has no such list.
+    pub async fn list_charges(&self) -> Result<Option<Vec<ListedCharge>>, GatewayError> {
+        match &*self.0 {
+            Kind::Http(gateway) => gateway.list_charges().await,
+            Kind::Sandbox => Ok(None),
+        }
     }
 }
 

@@ -1,5 +1,6 @@
 //! payment-service: charges for the orders in its inbox, and publishes its payments through its outbox.
 
+mod audit;
 mod config;
 mod events;
 mod gateway;
@@ -15,7 +16,7 @@ use std::process::ExitCode;
 use outbox_core::Subscription;
 use service_kit::{Service, StartError};
 
-use crate::config::Config;
+use crate::config::{Command, Config};
 use crate::gateway::Gateway;
 use crate::orders::Orders;
 use crate::refunds::Refunds;
@@ -28,6 +29,9 @@ pub const SERVICE: &str = "payment-service";
 pub async fn run(config: Config) -> Result<ExitCode, StartError> {
     config.service.consumer.config().check_budget("GATEWAY_TIMEOUT", config.gateway_timeout)?;
     let gateway = Gateway::new(config.payment_gateway_url.as_deref(), config.gateway_timeout)?;
+    if let Some(Command::Audit { json }) = config.command {
+        return audit::run(&config.service.database.database_url, &gateway, json).await;
+    }
     let refunding = gateway.clone();
     Service::new(SERVICE, config.service)
         .with_migrations(sqlx::migrate!("../migrations/payment-service"))

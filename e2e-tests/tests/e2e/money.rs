@@ -5,12 +5,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use e2e_tests::{Call, Pair, PairBuilder, Provider, Reply};
 use serde_json::{Value, json};
-use test_support::{Postgres, eventually, http_client};
+use test_support::{Postgres, eventually, http_client, program};
+use tokio::process::Command;
 use uuid::Uuid;
 
 use crate::support::SOON;
 use crate::support::orders::{event_of, paid, publish_order_created};
-use crate::support::outboxctl::{Ctl, kinds};
+use crate::support::outboxctl::{Ctl, Said, kinds, said};
 
 fn pair(gateway: &Provider) -> PairBuilder {
     Pair::builder()
@@ -29,6 +30,19 @@ async fn refusing(status: u16, which: impl Fn(&Call) -> bool + Send + Sync + 'st
         false => Reply::Done,
     });
     (gateway.await, switch)
+}
+
+/// Runs `payment-service audit`.
+async fn audit_charges(pair: &Pair, gateway_url: &str, flags: &[&str]) -> Said {
+    let mut audit = Command::new(program("payment-service").await.unwrap());
+    audit.arg("audit").args(flags).env("DATABASE_URL", &pair.payments_url).env("PAYMENT_GATEWAY_URL", gateway_url);
+    said(audit.output().await.unwrap())
+}
+
+async fn assert_audits_pass(pair: &Pair, gateway: &Provider, charges: usize) {
+    let audit = audit_charges(pair, gateway.url(), &["--json"]).await;
+    assert_eq!((audit.code, audit.json()), (0, json!({"charges": charges, "findings": []})));
+    Ctl::of_payments(pair).json(&["audit"]).await;
 }
 
 async fn is_dead(pair: &Pair, event: Uuid) -> String {
@@ -123,11 +137,11 @@ async fn a_charge_whose_payment_is_refused_is_refunded() {
 
     // The cause is gone, and an operator tries again: the order is charged again.
     sqlx::query("ALTER TABLE payments DROP CONSTRAINT refused").execute(&pair.payments_db).await.unwrap();
-    let ctl = Ctl::of_payments(&pair).with_gateway(gateway.url());
+    let ctl = Ctl::of_payments(&pair);
     ctl.json(&["dead-letters", "retry", &created.to_string(), "--yes"]).await;
     pair.order_becomes(order, "paid").await;
     assert_eq!(fulfilled(&gateway, order).0.len(), 2);
-    assert_eq!(ctl.json(&["audit"]).await["checked"]["payment gateway: charges"], 3);
+    assert_audits_pass(&pair, &gateway, 3).await;
 }
 
 /// A gateway repeats its answer to a key. So the answer to a charge that was refunded must pay for nothing.
@@ -143,7 +157,7 @@ async fn no_order_is_paid_with_money_that_went_back() {
     is_refunded(&gateway, order).await;
 
     sqlx::query("ALTER TABLE payments DROP CONSTRAINT refused").execute(&pair.payments_db).await.unwrap();
-    let ctl = Ctl::of_payments(&pair).with_gateway(gateway.url());
+    let ctl = Ctl::of_payments(&pair);
     let retry = async || ctl.json(&["dead-letters", "retry", &created.to_string(), "--yes"]).await;
     rejects.store(true, Ordering::Relaxed);
     retry().await;
@@ -153,7 +167,7 @@ async fn no_order_is_paid_with_money_that_went_back() {
     pair.order_becomes(order, "paid").await;
     let (charges, refunds) = fulfilled(&gateway, order);
     assert_eq!((charges.len(), refunds.len()), (2, 1));
-    ctl.json(&["audit"]).await;
+    assert_audits_pass(&pair, &gateway, 2).await;
 }
 
 #[tokio::test]
@@ -205,7 +219,7 @@ async fn a_charge_that_cannot_be_refunded_is_a_problem_until_it_is() {
         if status.code == 1 && problems.contains(&charge) && problems.contains("403") { Ok(()) } else { Err(problems) }
     })
     .await;
-    let audit = ctl.run(&["audit", "--json"]).await;
+    let audit = audit_charges(&pair, gateway.url(), &["--json"]).await;
     assert_eq!((audit.code, &kinds(&audit.json())["charge_not_refunded"]), (1, &[created.to_string()].into()));
 
     let charges = gateway.calls_of(&created.to_string()).len();
@@ -231,11 +245,10 @@ async fn audit_compares_every_charge_with_its_payment() {
     }
     pair.cancel(orders[0]).await;
     pair.order_becomes(orders[0], "refunded").await;
-    let ctl = Ctl::of_payments(&pair).with_gateway(gateway.url());
-    assert_eq!(ctl.json(&["audit"]).await["checked"]["payment gateway: charges"], 12);
+    assert_audits_pass(&pair, &gateway, 12).await;
 
     // A server that does not know the list.
-    let listless = Ctl::of_payments(&pair).with_gateway(&pair.orders[0].url("")).run(&["audit"]).await;
+    let listless = audit_charges(&pair, &pair.orders[0].url(""), &[]).await;
     assert!(listless.code == 0 && listless.out.contains("does not list its charges"), "{listless:?}");
 
     // The gateway has a charge without a payment, lacks the charge of one payment, and has another amount for a third.
@@ -249,7 +262,7 @@ async fn audit_compares_every_charge_with_its_payment() {
         let change = format!("UPDATE payments SET {change} WHERE id = $1");
         sqlx::query(sqlx::AssertSqlSafe(change)).bind(payment).execute(&pair.payments_db).await.unwrap();
     }
-    let audit = ctl.run(&["audit", "--json"]).await;
+    let audit = audit_charges(&pair, gateway.url(), &["--json"]).await;
     let found = kinds(&audit.json());
     let expected: Value = json!({
         "charge_without_payment": [payments[1], stray],

@@ -8,7 +8,7 @@ use service_kit::StartError;
 use tokio::sync::Semaphore;
 use uuid::Uuid;
 
-use super::{Charge, Charged, GatewayError, Refund};
+use super::{Charge, Charged, GatewayError, ListedCharge, Refund};
 
 /// A gateway over HTTP.
 #[derive(Debug)]
@@ -25,6 +25,9 @@ const SIDE_BY_SIDE: usize = 32;
 /// Maximum size of an answer, in bytes.
 const ANSWER_LIMIT: usize = 64 * 1024;
 
+/// Timeout for one page of the list of charges.
+const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
+
 #[derive(Debug, Deserialize)]
 #[serde(tag = "status", rename_all = "snake_case")]
 enum ChargeAnswer {
@@ -37,6 +40,12 @@ enum ChargeAnswer {
 #[serde(tag = "status", rename_all = "snake_case")]
 enum RefundAnswer {
     Refunded {},
+}
+
+#[derive(Debug, Deserialize)]
+struct ChargePage {
+    charges: Vec<ListedCharge>,
+    next: Option<String>,
 }
 
 impl HttpGateway {
@@ -79,6 +88,34 @@ impl HttpGateway {
     pub(super) async fn refund(&self, key: Uuid, refund: &Refund) -> Result<(), GatewayError> {
         let RefundAnswer::Refunded {} = self.ask(&self.refunds, key, refund).await?;
         Ok(())
+    }
+
+    pub(super) async fn list_charges(&self) -> Result<Option<Vec<ListedCharge>>, GatewayError> {
+        let mut charges = Vec::new();
+        let mut after: Option<String> = None;
+        loop {
+            let mut url = self.charges.clone();
+            if let Some(after) = &after {
+                url.query_pairs_mut().append_pair("after", after);
+            }
+            let response =
+                self.client.get(url).timeout(PAGE_TIMEOUT).send().await.map_err(|error| no_answer(&error))?;
+            let page: ChargePage = match response.status() {
+                StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED | StatusCode::NOT_IMPLEMENTED => {
+                    return Ok(None);
+                }
+                status if status.is_success() => {
+                    response.json().await.map_err(|error| GatewayError::Transient(error.without_url().to_string()))?
+                }
+                status => return Err(GatewayError::Transient(status.to_string())),
+            };
+            charges.extend(page.charges);
+            // A repeated cursor would never end.
+            if page.next.is_none() || page.next == after {
+                return Ok(Some(charges));
+            }
+            after = page.next;
+        }
     }
 
     async fn ask<A: for<'a> Deserialize<'a>>(

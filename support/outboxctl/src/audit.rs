@@ -10,12 +10,10 @@ use std::time::Duration;
 use outbox_core::Broker;
 
 use crate::audit_flow::compare_flow;
-use crate::audit_rows::{BusinessTable, compare_rows};
+use crate::audit_rows::compare_rows;
 use crate::audit_side::Side;
-use crate::charges::compare_charges;
 use crate::error::OperatorError;
 use crate::finding::Audit;
-use crate::gateway::PaymentGateway;
 use crate::operator::Operator;
 
 /// The waits before each check that confirms the findings.
@@ -24,8 +22,7 @@ const CONFIRM_AFTER: [Duration; 3] = [Duration::from_secs(1), Duration::from_sec
 /// The maximum time for one check: a database that loses its network never replies.
 const CHECK_WITHIN: Duration = Duration::from_secs(30 * 60);
 
-/// Compares two services, in both directions, and the payments with the charges of `gateway`. The services keep published
-/// events for `outbox_retention`.
+/// Compares two services, in both directions. The services keep published events for `outbox_retention`.
 ///
 /// # Errors
 /// [`OperatorError::SameService`] if both are one service; any other [`OperatorError`]. Then the audit has no
@@ -33,43 +30,34 @@ const CHECK_WITHIN: Duration = Duration::from_secs(30 * 60);
 pub async fn audit(
     services: [&Operator; 2],
     outbox_retention: Duration,
-    tables: &[BusinessTable],
     broker: &Broker,
-    gateway: Option<&PaymentGateway>,
 ) -> Result<Audit, OperatorError> {
     for service in services {
         service.check().await?;
     }
     services[0].differs_from(services[1]).await?;
     broker.connected().await?;
-    let mut audit = check(services, outbox_retention, tables, broker, gateway).await?;
+    let mut audit = check(services, outbox_retention, broker).await?;
     for wait in CONFIRM_AFTER {
         if audit.findings.is_empty() {
             break;
         }
         tokio::time::sleep(wait).await;
         let before: HashSet<_> = audit.findings.into_iter().map(|f| (f.kind, f.service, f.id)).collect();
-        audit = check(services, outbox_retention, tables, broker, gateway).await?;
+        audit = check(services, outbox_retention, broker).await?;
         audit.findings.retain(|f| before.contains(&(f.kind, f.service.clone(), f.id.clone())));
     }
     audit.findings.sort();
     Ok(audit)
 }
 
-async fn check(
-    services: [&Operator; 2],
-    outbox_retention: Duration,
-    tables: &[BusinessTable],
-    broker: &Broker,
-    gateway: Option<&PaymentGateway>,
-) -> Result<Audit, OperatorError> {
+async fn check(services: [&Operator; 2], outbox_retention: Duration, broker: &Broker) -> Result<Audit, OperatorError> {
     let checking = async {
         let mut audit = Audit::default();
         let one = Side::of(services[0], outbox_retention).await?;
         let other = Side::of(services[1], outbox_retention).await?;
         for side in [&one, &other] {
-            compare_rows(&mut audit, side, tables).await.map_err(|error| side.name(error))?;
-            compare_charges(&mut audit, side, gateway).await.map_err(|error| side.name(error))?;
+            compare_rows(&mut audit, side).await.map_err(|error| side.name(error))?;
         }
         compare_flow(&mut audit, &one, &other, broker).await?;
         compare_flow(&mut audit, &other, &one, broker).await?;

@@ -58,9 +58,6 @@ pub enum OperatorError {
         /// The broker's reason.
         source: PublishFailure,
     },
-    /// The payment gateway is unreachable, or its list of charges cannot be read.
-    #[error("the payment gateway does not list its charges")]
-    Gateway(#[source] reqwest::Error),
     /// A service stopped replying.
     #[error("gave up after {}", humantime::format_duration(*.0))]
     TimedOut(Duration),

@@ -25,14 +25,6 @@ pub enum FindingKind {
     EffectWithoutEvent,
     /// Something happened twice.
     DoubleEffect,
-    /// The gateway took money for a payment that does not exist.
-    ChargeWithoutPayment,
-    /// The same, and the gateway did not return the money when payment-service asked for it.
-    ChargeNotRefunded,
-    /// A payment has a charge that the gateway does not know.
-    PaymentWithoutCharge,
-    /// The gateway and the payment disagree about the money.
-    ChargeDiffers,
 }
 
 impl FindingKind {
@@ -47,10 +39,6 @@ impl FindingKind {
             Self::PublicationWithoutEffect => "publication without effect",
             Self::EffectWithoutEvent => "effect without event",
             Self::DoubleEffect => "double effect",
-            Self::ChargeWithoutPayment => "charge without payment",
-            Self::ChargeNotRefunded => "charge not refunded",
-            Self::PaymentWithoutCharge => "payment without charge",
-            Self::ChargeDiffers => "charge differs from payment",
         }
     }
 }

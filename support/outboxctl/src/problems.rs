@@ -1,7 +1,6 @@
 //! Decides what of a status needs an operator.
 
 use crate::broker_status::BrokerStatus;
-use crate::charges::UnrefundedCharge;
 use crate::readable::{counted, duration, events};
 use crate::status::{ParkedCount, Status};
 use crate::stream_status::ConsumerStatus;
@@ -36,7 +35,7 @@ pub(crate) fn problems(status: &Status, broker: &BrokerStatus) -> Vec<String> {
         let letters = counted(status.dead_letters, "dead letter");
         problems.push(format!("{letters}: outboxctl dead-letters list"));
     }
-    problems.extend(status.unrefunded_charges.iter().map(describe_charge));
+    problems.extend(status.domain_problems.iter().cloned());
     problems
 }
 
@@ -49,15 +48,6 @@ fn describe_late_events(status: &Status) -> Option<String> {
         Some(last) => Some(format!("{waits}, and no relay has published any for {}", duration(last))),
         None => Some(format!("{waits}, and no relay has published any")),
     }
-}
-
-/// A line about money that belongs to the customer.
-fn describe_charge(charge: &UnrefundedCharge) -> String {
-    let UnrefundedCharge { payment_id, order_id, amount, currency, last_error, .. } = charge;
-    let reason = last_error.as_deref().unwrap_or("payment-service has not tried yet");
-    format!(
-        "charge {payment_id} of {amount} {currency} for order {order_id} has no payment and is not refunded: {reason}"
-    )
 }
 
 /// A line about a consumer that is behind and makes no progress.
@@ -93,8 +83,8 @@ mod tests {
     #[test]
     fn an_idle_consumer_is_a_problem_only_if_it_is_behind() {
         let consumer = |pending, ack_pending, idle_seconds| ConsumerStatus {
-            stream: "ORDERS".to_owned(),
-            name: "payment-service".to_owned(),
+            stream: "THINGS".to_owned(),
+            name: "reader".to_owned(),
             pending,
             ack_pending,
             redelivered: 0,
@@ -105,11 +95,10 @@ mod tests {
         };
         assert_eq!(describe_stall(&consumer(0, 0, 3600.0)), None, "it has every message");
         assert_eq!(describe_stall(&consumer(1000, 256, 1.0)), None, "it makes progress");
-        let line = "payment-service is 3 messages behind on ORDERS and has made no progress for 2m";
+        let line = "reader is 3 messages behind on THINGS and has made no progress for 2m";
         assert_eq!(describe_stall(&consumer(2, 1, 120.0)).as_deref(), Some(line));
         let paused = ConsumerStatus { is_paused: true, ..consumer(2, 0, 1.0) };
-        let line =
-            "payment-service is paused on ORDERS, 2 messages behind: nats consumer resume ORDERS payment-service";
+        let line = "reader is paused on THINGS, 2 messages behind: nats consumer resume THINGS reader";
         assert_eq!(describe_stall(&paused).as_deref(), Some(line));
     }
 }

@@ -7,8 +7,8 @@ use service_kit::{OldTransaction, oldest_transaction, with_states};
 use sqlx::FromRow;
 use uuid::Uuid;
 
-use crate::charges::{UnrefundedCharge, unrefunded_charges};
 use crate::error::OperatorError;
+use crate::hooks;
 use crate::losses::{LOSSES, RecordedLoss};
 use crate::operator::Operator;
 
@@ -48,8 +48,8 @@ pub struct Status {
     pub dead_letters: i64,
     /// What a store lost although it had acknowledged it: every open loss, and the resolved ones of the last day.
     pub losses: Vec<RecordedLoss>,
-    /// Charges without a payment that the gateway did not refund.
-    pub unrefunded_charges: Vec<UnrefundedCharge>,
+    /// The lines of the service's SQL function `outboxctl_problems()`.
+    pub domain_problems: Vec<String>,
     /// How a relay reads the write-ahead log; `None` if none ever has.
     pub log: Option<LogReading>,
     /// The oldest transaction that keeps vacuum from cleaning up, if it is older than a minute.
@@ -144,7 +144,7 @@ impl Operator {
             published_last_minute: flow.published_last_minute,
             processed_last_minute: flow.processed_last_minute,
             dead_letters: flow.dead_letters,
-            unrefunded_charges: unrefunded_charges(db).await?,
+            domain_problems: hooks::problems(db).await?,
             leases: sqlx::query_as(LEASES).fetch_all(db).await?,
             blocked: sqlx::query_as(BLOCKED).bind(BLOCKED_SHOWN).fetch_all(db).await?,
             parked: sqlx::query_as(PARKED).fetch_all(db).await?,

@@ -1,4 +1,4 @@
-//! The story of an event, an aggregate or a request: each step, in both services, the stream and the gateway.
+//! The story of an event, an aggregate or a request: each step, in both services, the stream and third parties.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -9,10 +9,10 @@ use time::format_description::well_known::Rfc3339;
 use tokio::time::timeout;
 use uuid::Uuid;
 
-use crate::charges::charge_steps;
 use crate::error::OperatorError;
 use crate::full_history::find_everywhere;
 use crate::history::{InboxRecord, ServiceHistory};
+use crate::hooks;
 use crate::list::EventRow;
 use crate::operator::Operator;
 use crate::request::with_followers;
@@ -25,8 +25,8 @@ const BROKER_ANSWERS_WITHIN: Duration = Duration::from_secs(1);
 /// Where a step happened, in the order in which an event passes these places.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Place {
-    /// The payment gateway. Its step is known from the payment, which is stored together with the effect.
-    Gateway,
+    /// A third party that a handler called.
+    External,
     /// The inbox of a consumer.
     Inbox,
     /// The outbox of a service.
@@ -78,13 +78,13 @@ impl Story {
         for operator in operators {
             let known = operator.history(subject, &ids).await.map_err(|error| operator.name(error))?;
             story.add(&known);
-            let charges = charge_steps(&operator.db, &ids).await.map_err(|error| operator.name(error))?;
-            story.steps.extend(charges.into_iter().map(|(event_id, at, what)| Step {
-                at: Some(at),
-                place: Place::Gateway,
-                owner: "payment gateway".to_owned(),
-                what,
-                event_id: Some(event_id),
+            let external = hooks::external_steps(&operator.db, &ids).await.map_err(|error| operator.name(error))?;
+            story.steps.extend(external.into_iter().map(|step| Step {
+                at: Some(step.at),
+                place: Place::External,
+                owner: step.actor,
+                what: step.description,
+                event_id: Some(step.event_id),
                 is_stuck: false,
             }));
             story.events.extend(known.outbox.into_iter().map(|event| (known.service.clone(), event)));

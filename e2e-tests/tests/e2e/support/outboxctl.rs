@@ -79,12 +79,6 @@ impl Ctl {
         self.settings.iter().find(|(name, _)| *name == "PEER_DATABASE_URL").map(|(_, url)| url.as_str())
     }
 
-    /// With the payment gateway, whose charges `audit` compares.
-    pub fn with_gateway(mut self, url: &str) -> Self {
-        self.settings.push(("PAYMENT_GATEWAY_URL", url.to_owned()));
-        self
-    }
-
     pub async fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(program("outboxctl").await.expect("the programs build"));
         command.args(arguments).env_clear().envs(self.settings.iter().map(|(name, value)| (name, value)));

@@ -152,7 +152,7 @@ fn stations(story: &Story, backlog: &Backlog) -> Vec<Station> {
         (
             "Money taken",
             "by the bank, once for each message",
-            find(Place::Gateway, "payment gateway"),
+            find(Place::External, "payment gateway"),
             waits(backlog.inbox[0]),
         ),
         (

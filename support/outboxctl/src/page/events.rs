@@ -93,7 +93,7 @@ fn form(wanted: &Wanted, services: &[String]) -> Markup {
         form.filter {
             @if services.len() > 1 { (choice("service", "Service", &wanted.service, services.iter().map(String::as_str))) }
             (choice("state", "State", &wanted.state, states))
-            (field("type", "Type", &wanted.r#type, "OrderCreated"))
+            (field("type", "Type", &wanted.r#type, "any type"))
             (field("aggregate", "Aggregate", &wanted.aggregate, "its id"))
             (field("since", "Not older than", &wanted.since, "2h"))
             (field("error", "Error contains", &wanted.error, ""))

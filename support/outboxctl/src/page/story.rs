@@ -72,7 +72,7 @@ fn place(step: &Step) -> String {
         Place::Relay => format!("{}, relay", step.owner),
         Place::Stream => format!("stream {}", step.owner),
         Place::Inbox => format!("{}, inbox", step.owner),
-        Place::Gateway => step.owner.clone(),
+        Place::External => step.owner.clone(),
     }
 }
 

@@ -101,7 +101,7 @@ pub(crate) enum ServiceCommand {
     #[command(subcommand)]
     DeadLetters(DeadLettersCommand),
     /// Compare two services; exit code 1 if events are lost or doubled.
-    Audit(AuditArgs),
+    Audit(RetentionArgs),
     /// Have the relay publish the retained events that the stream has lost.
     Rebuild(Yes),
     /// Close a loss that nothing can repair.
@@ -142,15 +142,6 @@ impl Yes {
     pub(crate) fn dry_run(self) -> DryRun {
         if self.yes { DryRun::No } else { DryRun::Yes }
     }
-}
-
-#[derive(Debug, clap::Args)]
-pub(crate) struct AuditArgs {
-    /// Payment gateway whose charges are compared with the payments.
-    #[arg(long, env, hide_env_values = true, value_name = "URL")]
-    pub(crate) payment_gateway_url: Option<String>,
-    #[command(flatten)]
-    pub(crate) retention: RetentionArgs,
 }
 
 #[derive(Debug, clap::Args)]

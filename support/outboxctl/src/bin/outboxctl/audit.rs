@@ -1,42 +1,14 @@
-//! `audit`, and all that it knows of orders and payments.
+//! `audit`: compares two services.
 
 use std::fmt::Write;
 
 use outbox_core::Broker;
-use outboxctl::{Audit, BusinessTable, Finding, Operator, OperatorError, PaymentGateway};
+use outboxctl::{Audit, Finding, Operator, OperatorError};
 use service_kit::config::RetentionArgs;
 
 use crate::answer::Answer;
 use crate::table::Table;
 use crate::text::{bad, counted, good, heading, warning};
-
-/// Add one entry for each service of your own. If its table has no `updated_at`, write `created_at` there.
-const BUSINESS_TABLES: &[BusinessTable] = &[
-    // dev: the pair
-    BusinessTable {
-        source: "/order-service",
-        table: "orders",
-        aggregate_type: "order",
-        id: "id",
-        sequence: "version",
-        created_at: "created_at",
-        updated_at: "updated_at",
-        each_event_once: true,
-        one_for_each: None,
-    },
-    BusinessTable {
-        source: "/payment-service",
-        table: "payments",
-        aggregate_type: "payment",
-        id: "id",
-        sequence: "version",
-        created_at: "created_at",
-        updated_at: "updated_at",
-        each_event_once: true,
-        one_for_each: Some("order_id"),
-    },
-    // dev: end
-];
 
 /// How many findings of a kind the text shows; JSON has all of them.
 const SHOWN: usize = 50;
@@ -45,11 +17,10 @@ pub(crate) async fn audit(
     operator: &Operator,
     peer: &Operator,
     broker: &Broker,
-    gateway: Option<PaymentGateway>,
     retention: &RetentionArgs,
 ) -> Result<Answer, OperatorError> {
     let outbox_retention = retention.relay_retention;
-    let audit = outboxctl::audit([operator, peer], outbox_retention, BUSINESS_TABLES, broker, gateway.as_ref()).await?;
+    let audit = outboxctl::audit([operator, peer], outbox_retention, broker).await?;
     let has_problem = !audit.findings.is_empty();
     Ok(Answer::new(&audit, describe(&audit)).with_problem(has_problem))
 }

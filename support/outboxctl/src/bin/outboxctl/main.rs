@@ -26,7 +26,7 @@ use std::process::ExitCode;
 use clap::CommandFactory;
 use futures::FutureExt;
 use outbox_core::{Broker, BrokerError, describe};
-use outboxctl::{Operator, OperatorError, PaymentGateway, SettingError};
+use outboxctl::{Operator, OperatorError, SettingError};
 use service_kit::StartError;
 
 use crate::answer::{Answer, complain};
@@ -99,9 +99,7 @@ async fn run(args: &Args, command: &ServiceCommand) -> Result<Answer, Failure> {
         ServiceCommand::Recover(yes) => recover::recover(&operator, yes.dry_run()).boxed(),
         ServiceCommand::DeadLetters(command) => dead_letters::run(&operator, command).boxed(),
         ServiceCommand::Audit(args) => {
-            let gateway = args.payment_gateway_url.as_deref();
-            let gateway = gateway.map(|url| PaymentGateway::new("PAYMENT_GATEWAY_URL", url)).transpose()?;
-            audit::audit(&operator, peer.as_ref().ok_or(MISSING_PEER)?, &broker, gateway, &args.retention).boxed()
+            audit::audit(&operator, peer.as_ref().ok_or(MISSING_PEER)?, &broker, args).boxed()
         }
     };
     operator.check().await?;

@@ -1,0 +1,130 @@
+//! `payment-service audit`: reconciles the gateway's charges with the payments. It only reads.
+
+use std::collections::{HashMap, HashSet};
+use std::io::Write;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use outbox_core::{describe, in_time};
+use serde::Serialize;
+use service_kit::{Sessions, StartError};
+use sqlx::PgConnection;
+use uuid::Uuid;
+
+use crate::SERVICE;
+use crate::gateway::{Gateway, GatewayError, ListedCharge};
+
+/// A payment in flight differs between two reads, so a finding must persist after each of these delays.
+const CONFIRMATION_DELAYS: [Duration; 3] = [Duration::from_secs(1), Duration::from_secs(2), Duration::from_secs(3)];
+
+#[derive(Debug, Default, Serialize)]
+struct Report {
+    /// The number of charges compared; `None` if the gateway does not list them.
+    charges: Option<usize>,
+    findings: Vec<Finding>,
+}
+
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+struct Finding {
+    kind: &'static str,
+    /// The payment's id.
+    id: Uuid,
+    detail: String,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum AuditError {
+    #[error("cannot read the database at DATABASE_URL")]
+    Database(#[from] sqlx::Error),
+    #[error("cannot list the charges at PAYMENT_GATEWAY_URL")]
+    Gateway(#[from] GatewayError),
+    #[error("cannot write the report")]
+    Output(#[from] std::io::Error),
+}
+
+/// Prints the report. The exit code is 1 if it has a finding, or if the audit failed.
+pub async fn run(database_url: &str, gateway: &Gateway, json: bool) -> Result<ExitCode, StartError> {
+    let sessions = Sessions::new("DATABASE_URL", database_url, SERVICE)?;
+    let is_clean = audit(&sessions, gateway, json).await.unwrap_or_else(|error| {
+        let _ = writeln!(std::io::stderr(), "{SERVICE}: {}", describe(&error));
+        false
+    });
+    Ok(if is_clean { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+async fn audit(sessions: &Sessions, gateway: &Gateway, json: bool) -> Result<bool, AuditError> {
+    let mut db = in_time(sessions.begin()).await?;
+    let mut report = check(&mut db, gateway).await?;
+    for delay in CONFIRMATION_DELAYS {
+        if report.findings.is_empty() {
+            break;
+        }
+        tokio::time::sleep(delay).await;
+        let earlier: HashSet<_> = report.findings.iter().map(|finding| (finding.kind, finding.id)).collect();
+        report = check(&mut db, gateway).await?;
+        report.findings.retain(|finding| earlier.contains(&(finding.kind, finding.id)));
+    }
+    report.findings.sort();
+    print(&report, json)?;
+    Ok(report.findings.is_empty())
+}
+
+async fn check(db: &mut PgConnection, gateway: &Gateway) -> Result<Report, AuditError> {
+    let mut report = Report::default();
+    let query = sqlx::query!(r#"SELECT payment_id AS "id!", problem AS "detail!" FROM outboxctl_problems()"#);
+    for row in in_time(query.fetch_all(&mut *db)).await? {
+        report.findings.push(Finding { kind: "charge_not_refunded", id: row.id, detail: row.detail });
+    }
+    // The gateway first: the database knows a charge before the gateway does.
+    if let Some(charges) = gateway.list_charges().await? {
+        report.charges = Some(charges.len());
+        report.findings.extend(in_time(compare(db, charges)).await?);
+    }
+    Ok(report)
+}
+
+async fn compare(db: &mut PgConnection, charges: Vec<ListedCharge>) -> sqlx::Result<Vec<Finding>> {
+    let in_flight = sqlx::query_scalar!("SELECT payment_id FROM unsettled_charges WHERE refunded_at IS NULL")
+        .fetch_all(&mut *db)
+        .await?;
+    let payments = sqlx::query!(
+        r#"SELECT id, status, amount, currency, charge_id AS "charge_id!" FROM payments WHERE charge_id IS NOT NULL"#
+    )
+    .fetch_all(db)
+    .await?;
+    let mut payments: HashMap<&str, _> = payments.iter().map(|payment| (&*payment.charge_id, payment)).collect();
+    let mut findings = Vec::new();
+    for ListedCharge { id, payment_id, order_id, amount, currency, status } in charges {
+        if let Some(payment) = payments.remove(&*id) {
+            let listed = format!("{status}, {amount} {currency}");
+            let stored = format!("{}, {} {}", payment.status, payment.amount, payment.currency);
+            if listed != stored {
+                let detail = format!("the gateway has {listed}, the payment is {stored}");
+                findings.push(Finding { kind: "charge_differs", id: payment.id, detail });
+            }
+        } else if status == "captured" && !in_flight.contains(&payment_id) {
+            let detail = format!("charge {id}: {amount} {currency} of order {order_id}");
+            findings.push(Finding { kind: "charge_without_payment", id: payment_id, detail });
+        }
+    }
+    for (charge_id, payment) in payments {
+        let detail = format!("the gateway does not list charge {charge_id}");
+        findings.push(Finding { kind: "payment_without_charge", id: payment.id, detail });
+    }
+    Ok(findings)
+}
+
+fn print(report: &Report, json: bool) -> std::io::Result<()> {
+    let mut out = std::io::stdout().lock();
+    if json {
+        return writeln!(out, "{}", serde_json::to_string_pretty(report)?);
+    }
+    for Finding { kind, id, detail } in &report.findings {
+        // The gateway's text must not control the terminal.
+        writeln!(out, "{kind} {id}: {}", detail.escape_debug())?;
+    }
+    match report.charges {
+        Some(charges) => writeln!(out, "charges compared: {charges}, findings: {}", report.findings.len()),
+        None => writeln!(out, "No charge was compared: the gateway is not set, or does not list its charges."),
+    }
+}
