@@ -19,9 +19,9 @@ pub enum Step {
     Fetched,
     /// It is its order's next …
     Next,
-    /// … and the gateway has charged for it.
+    /// … and the third party has acted for it.
     Prepared,
-    /// The gateway's answer got lost: to be tried again later.
+    /// The third party's answer got lost: to be tried again later.
     Failed,
     /// An earlier event of its order has not taken effect.
     Early,
@@ -41,7 +41,7 @@ impl Protocol {
         };
         match hand.step {
             Step::Fetched => actions.push(Action::Look(n)),
-            Step::Next if self.keeps(Rule::ChargeBeforeTheTransaction) => {
+            Step::Next if self.keeps(Rule::CallBeforeTheTransaction) => {
                 actions.extend([Action::Prepare(n), Action::PrepareFails(n)]);
             }
             Step::Next | Step::Prepared => actions.extend([Action::Apply(n), Action::CrashInApply(n)]),
@@ -78,29 +78,29 @@ impl Protocol {
     }
 
     fn is_duplicate(&self, state: &State, event: Event) -> bool {
-        let is_past = event.sequence <= state.last_sequence[event.order];
+        let is_past = event.sequence <= state.last_sequence[event.aggregate];
         state.processed.contains(&event) || (is_past && self.keeps(Rule::LastSequence))
     }
 
     fn is_early(&self, state: &State, event: Event) -> bool {
-        event.sequence > state.last_sequence[event.order] + 1 && self.keeps(Rule::ParkWhatIsEarly)
+        event.sequence > state.last_sequence[event.aggregate] + 1 && self.keeps(Rule::ParkWhatIsEarly)
     }
 
     pub fn prepare(&self, state: &mut State, n: usize) {
-        self.charge(state, n);
+        self.call(state, n);
         proceed(state, n, Step::Prepared);
     }
 
     pub fn prepare_fails(&self, state: &mut State, n: usize) {
-        self.charge(state, n);
+        self.call(state, n);
         proceed(state, n, Step::Failed);
     }
 
-    fn charge(&self, state: &mut State, n: usize) {
+    fn call(&self, state: &mut State, n: usize) {
         let Some(Hand { event, .. }) = state.consumers[n] else { return };
-        let charges = state.charges.entry(event).or_default();
-        if *charges == 0 || !self.keeps(Rule::ChargeUnderTheEventId) {
-            *charges += 1;
+        let external_effects = state.external_effects.entry(event).or_default();
+        if *external_effects == 0 || !self.keeps(Rule::CallUnderTheEventId) {
+            *external_effects += 1;
         }
     }
 
@@ -116,13 +116,13 @@ impl Protocol {
             Step::Early if judges && !self.is_early(state, event) => park(state, event, Parked::Due),
             Step::Early => park(state, event, Parked::UntilWoken),
             Step::Next | Step::Prepared => {
-                if !self.keeps(Rule::ChargeBeforeTheTransaction) {
+                if !self.keeps(Rule::CallBeforeTheTransaction) {
                     state.has_called_inside_a_transaction = true;
-                    self.charge(state, n);
+                    self.call(state, n);
                 }
                 // The processed id is the second line of defence.
                 if state.processed.insert(event) {
-                    state.effects[event.order].push(event.sequence);
+                    state.effects[event.aggregate].push(event.sequence);
                     advance(state, event);
                 }
                 unpark(state, event);
@@ -135,7 +135,7 @@ impl Protocol {
     pub fn crash_in_apply(&self, state: &mut State, n: usize) {
         let Some(Hand { event, .. }) = state.consumers[n].take() else { return };
         if !self.keeps(Rule::ApplyInOneTransaction) && !self.is_duplicate(state, event) {
-            state.effects[event.order].push(event.sequence);
+            state.effects[event.aggregate].push(event.sequence);
         }
     }
 
@@ -158,7 +158,7 @@ fn proceed(state: &mut State, n: usize, step: Step) {
 
 /// The event is its order's last, and the one that comes next is woken.
 fn advance(state: &mut State, event: Event) {
-    state.last_sequence[event.order] = event.sequence;
+    state.last_sequence[event.aggregate] = event.sequence;
     if let Some(next) = state.parked.get_mut(&event.next()) {
         *next = Parked::Due;
     }

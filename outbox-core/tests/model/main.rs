@@ -38,20 +38,20 @@ use protocol::Action::*;
 use protocol::{Action, Event, Lost, Protocol, Rule, State};
 use stateright::{Checker, HasDiscoveries, Model};
 
-const A1: Event = Event { order: 0, sequence: 1 };
-const A2: Event = Event { order: 0, sequence: 2 };
+const A1: Event = Event { aggregate: 0, sequence: 1 };
+const A2: Event = Event { aggregate: 0, sequence: 2 };
 
-/// Two relays and two consumers, with this number of events for each order.
-fn both_sides(orders: &[u8], faults: u8) -> Protocol {
-    Protocol { orders: orders.to_vec(), relays: 2, consumers: 2, faults, without: Vec::new() }
+/// Two relays and two consumers, with this number of events for each aggregate.
+fn both_sides(aggregates: &[u8], faults: u8) -> Protocol {
+    Protocol { aggregates: aggregates.to_vec(), relays: 2, consumers: 2, faults, without: Vec::new() }
 }
 
-fn relays(orders: &[u8], faults: u8) -> Protocol {
-    Protocol { consumers: 0, ..both_sides(orders, faults) }
+fn relays(aggregates: &[u8], faults: u8) -> Protocol {
+    Protocol { consumers: 0, ..both_sides(aggregates, faults) }
 }
 
-fn consumers(orders: &[u8], faults: u8) -> Protocol {
-    Protocol { relays: 0, ..both_sides(orders, faults) }
+fn consumers(aggregates: &[u8], faults: u8) -> Protocol {
+    Protocol { relays: 0, ..both_sides(aggregates, faults) }
 }
 
 impl Protocol {
@@ -111,7 +111,7 @@ fn two_consumers_apply_all_events_once_and_in_order() {
 }
 
 #[test]
-fn events_of_two_orders_do_not_block_each_other() {
+fn events_of_two_aggregates_do_not_block_each_other() {
     assert_kept(relays(&[2, 1], 2));
     assert_kept(consumers(&[2, 1], 2));
 }
@@ -139,7 +139,7 @@ fn every_run_ends() {
     }
 }
 
-// The order-service and the relays, with a rule less.
+// The producer and the relays, with a rule less.
 
 #[test]
 fn an_event_in_a_transaction_of_its_own_may_be_missing() {
@@ -193,15 +193,19 @@ fn leases_spare_work_and_the_promise_does_not_rest_on_them() {
 
 #[test]
 fn charging_in_the_transaction_holds_it_open_during_the_call() {
-    let protocol = consumers(&[1], 0).without(&[Rule::ChargeBeforeTheTransaction]);
+    let protocol = consumers(&[1], 0).without(&[Rule::CallBeforeTheTransaction]);
     assert_broken(promise::CALLS_OUTSIDE, protocol, vec![Store(A1), Deliver(0, A1), Look(0), Apply(0)]);
 }
 
 #[test]
-fn a_charge_without_idempotency_key_is_made_again_after_a_crash() {
-    let protocol = consumers(&[1], 1).without(&[Rule::ChargeUnderTheEventId]);
-    let charge = [Deliver(0, A1), Look(0), Prepare(0)];
-    assert_broken(promise::ONE_CHARGE, protocol, [&[Store(A1)], &charge[..], &[CrashConsumer(0)], &charge].concat());
+fn a_call_without_idempotency_key_is_made_again_after_a_crash() {
+    let protocol = consumers(&[1], 1).without(&[Rule::CallUnderTheEventId]);
+    let call = [Deliver(0, A1), Look(0), Prepare(0)];
+    assert_broken(
+        promise::ONE_EXTERNAL_EFFECT,
+        protocol,
+        [&[Store(A1)], &call[..], &[CrashConsumer(0)], &call].concat(),
+    );
 }
 
 #[test]

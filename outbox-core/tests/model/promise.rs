@@ -5,15 +5,15 @@ use stateright::Property;
 use crate::consumer::{Hand, Step};
 use crate::protocol::{Event, Parked, Protocol, State};
 
-pub const TOGETHER: &str = "1. an order and its event are committed together or not at all";
+pub const TOGETHER: &str = "1. an aggregate and its event are committed together or not at all";
 pub const MARKED: &str = "2. what is marked as published is in the stream";
 pub const KEPT: &str = "2. what is in the stream is owed, parked or in effect";
 pub const ALL_PUBLISHED: &str = "2. every event is published in the end";
 pub const ALL_IN_EFFECT: &str = "2. every event takes effect in the end";
 pub const ONE_EFFECT: &str = "3. no event has a second effect";
-pub const ONE_CHARGE: &str = "3. no event is charged twice";
-pub const PUBLISHED_IN_ORDER: &str = "4. the events of an order are first published in sequence";
-pub const IN_ORDER: &str = "4. the events of an order take effect in sequence";
+pub const ONE_EXTERNAL_EFFECT: &str = "3. no external call takes effect twice";
+pub const PUBLISHED_IN_ORDER: &str = "4. the events of an aggregate are first published in sequence";
+pub const IN_ORDER: &str = "4. the events of an aggregate take effect in sequence";
 pub const CALLS_OUTSIDE: &str = "5. nothing is called inside a transaction";
 /// Not promised, but what leases are for.
 pub const ONE_RELAY: &str = "two relays have an event in hand only if a lease ran out";
@@ -39,8 +39,8 @@ pub fn properties(protocol: &Protocol) -> Properties {
 fn of_the_relays() -> Properties {
     vec![
         Property::always(TOGETHER, |protocol, state: &State| {
-            let has_order = |event: Event| event.sequence <= state.orders[event.order];
-            protocol.events().all(|event| has_order(event) == state.outbox.contains_key(&event))
+            let has_aggregate = |event: Event| event.sequence <= state.aggregates[event.aggregate];
+            protocol.events().all(|event| has_aggregate(event) == state.outbox.contains_key(&event))
         }),
         Property::always(MARKED, |_, state: &State| {
             state.outbox.iter().all(|(event, row)| !row.is_published || state.stream.contains(event))
@@ -77,7 +77,9 @@ fn of_the_consumers() -> Properties {
             let count = |effects: &[u8], sequence| effects.iter().filter(|other| **other == sequence).count();
             state.effects.iter().all(|effects| effects.iter().all(|sequence| count(effects, *sequence) == 1))
         }),
-        Property::always(ONE_CHARGE, |_, state: &State| state.charges.values().all(|count| *count == 1)),
+        Property::always(ONE_EXTERNAL_EFFECT, |_, state: &State| {
+            state.external_effects.values().all(|count| *count == 1)
+        }),
         Property::always(IN_ORDER, |_, state: &State| state.effects.iter().all(|effects| effects.is_sorted())),
         Property::always(CALLS_OUTSIDE, |_, state: &State| !state.has_called_inside_a_transaction),
         Property::sometimes(RACED_FOR, |_, state: &State| {

@@ -12,22 +12,22 @@ use crate::relay::Relay;
 /// What the protocol asks of its parts. Each rule can be taken away, to see what it is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rule {
-    /// An order and its event are written in one transaction.
+    /// An aggregate and its event are written in one transaction.
     AppendWithTheOrder,
     /// An event under another's lease is not claimed before the lease has run out.
     Lease,
     /// An event is claimed only if each earlier one of its order is published or in the same claim.
     ClaimInOrder,
-    /// The events of an order are sent one after the other, each after the ack of the one before.
+    /// The events of an aggregate are sent one after the other, each after the ack of the one before.
     AwaitEachAck,
     /// An event is marked as published after its ack.
     MarkAfterAck,
     /// What a relay marks or releases is still under its lease.
     Fence,
-    /// The gateway is called before the transaction.
-    ChargeBeforeTheTransaction,
-    /// The gateway is given the event id as idempotency key.
-    ChargeUnderTheEventId,
+    /// The third party is called before the transaction.
+    CallBeforeTheTransaction,
+    /// The third party is given the event id as idempotency key.
+    CallUnderTheEventId,
     /// An event that is not above its order's last sequence is a duplicate.
     LastSequence,
     /// An event that is not its order's next is parked.
@@ -43,14 +43,14 @@ pub enum Rule {
 /// The protocol, within bounds that make its runs finite.
 #[derive(Debug, Clone)]
 pub struct Protocol {
-    /// How many events each order will have.
-    pub orders: Vec<u8>,
+    /// How many events each aggregate will have.
+    pub aggregates: Vec<u8>,
     /// With none, events come into the stream by themselves, and in any order.
     pub relays: usize,
     /// With none, deliveries stay with the broker.
     pub consumers: usize,
     /// How often something goes wrong: a crash, a lease that runs out while its relay works on, a
-    /// publish or a charge without an answer. A replay and a clean-up of the inbox count as one too.
+    /// publish or a call without an answer. A replay and a clean-up of the inbox count as one too.
     pub faults: u8,
     /// The rules that are taken away.
     pub without: Vec<Rule>,
@@ -62,16 +62,16 @@ impl Protocol {
     }
 
     pub fn events(&self) -> impl Iterator<Item = Event> {
-        let of = |(order, count): (usize, &u8)| (1..=*count).map(move |sequence| Event { order, sequence });
-        self.orders.iter().enumerate().flat_map(of)
+        let of = |(order, count): (usize, &u8)| (1..=*count).map(move |sequence| Event { aggregate, sequence });
+        self.aggregates.iter().enumerate().flat_map(of)
     }
 }
 
-/// The event number `sequence` of an order: A1 is the first of the first order, B2 the second of
+/// The event number `sequence` of an aggregate: A1 is the first of the first aggregate, B2 the second of
 /// the second.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Event {
-    pub order: usize,
+    pub aggregate: usize,
     pub sequence: u8,
 }
 
@@ -81,13 +81,13 @@ impl Event {
     }
 
     pub fn is_before(self, other: Self) -> bool {
-        self.order == other.order && self.sequence < other.sequence
+        self.aggregate == other.aggregate && self.sequence < other.sequence
     }
 }
 
 impl fmt::Debug for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}{}", ["A", "B"][self.order], self.sequence)
+        write!(f, "{}{}", ["A", "B"][self.aggregate], self.sequence)
     }
 }
 
@@ -116,9 +116,9 @@ pub enum Parked {
 /// All there is at one moment.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct State {
-    // The order-service's database, and its relays.
-    /// The version of each order; 0 before it is placed.
-    pub orders: Vec<u8>,
+    // The producer's database, and its relays.
+    /// The version of each aggregate; 0 before it is placed.
+    pub aggregates: Vec<u8>,
     pub outbox: BTreeMap<Event, Delivery>,
     pub relays: Vec<Relay>,
 
@@ -127,15 +127,15 @@ pub struct State {
     /// Not acknowledged yet: may be delivered at any time, to any consumer, any number of times.
     pub owed: BTreeSet<Event>,
 
-    // The payment-service's database, its consumers, and the gateway.
+    // The consumers, their database, and the third party.
     pub consumers: Vec<Consumer>,
     pub processed: BTreeSet<Event>,
     pub last_sequence: Vec<u8>,
     pub parked: BTreeMap<Event, Parked>,
-    /// The events that took effect, of each order, in the order of their commits.
+    /// The events that took effect, of each aggregate, in the order of their commits.
     pub effects: Vec<Vec<u8>>,
-    /// How often the gateway took money for an event.
-    pub charges: BTreeMap<Event, u8>,
+    /// How often the third party acted for an event.
+    pub external_effects: BTreeMap<Event, u8>,
     pub has_called_inside_a_transaction: bool,
 
     pub faults_left: u8,
@@ -144,17 +144,17 @@ pub struct State {
 impl State {
     fn at_first(protocol: &Protocol) -> Self {
         Self {
-            orders: vec![0; protocol.orders.len()],
+            aggregates: vec![0; protocol.aggregates.len()],
             outbox: BTreeMap::new(),
             relays: vec![Relay::default(); protocol.relays],
             stream: BTreeSet::new(),
             owed: BTreeSet::new(),
             consumers: vec![None; protocol.consumers],
             processed: BTreeSet::new(),
-            last_sequence: vec![0; protocol.orders.len()],
+            last_sequence: vec![0; protocol.aggregates.len()],
             parked: BTreeMap::new(),
-            effects: vec![Vec::new(); protocol.orders.len()],
-            charges: BTreeMap::new(),
+            effects: vec![Vec::new(); protocol.aggregates.len()],
+            external_effects: BTreeMap::new(),
             has_called_inside_a_transaction: false,
             faults_left: protocol.faults,
         }
@@ -167,7 +167,7 @@ impl State {
     }
 
     pub fn is_in_effect(&self, event: Event) -> bool {
-        self.effects[event.order].contains(&event.sequence)
+        self.effects[event.aggregate].contains(&event.sequence)
     }
 
     /// Relays are alike, and so are consumers: states that differ only in which is which are one.
@@ -182,10 +182,10 @@ impl State {
 /// A step: one transaction, or one message that goes or arrives. A number says whose step it is.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
-    // The order-service.
-    /// Writes the order's next version and its event.
+    // The producer.
+    /// Writes the aggregate's next version and its event.
     Append(Event),
-    /// The order is written, and the process dies before the event is.
+    /// The aggregate is written, and the process dies before the event is.
     CrashInAppend(Event),
 
     // A relay.
@@ -217,9 +217,9 @@ pub enum Action {
     TakeDue(usize, Event),
     /// Reads what is on record about the event, without a lock.
     Look(usize),
-    /// The gateway charges for the event.
+    /// The third party acts for the event.
     Prepare(usize),
-    /// The gateway charges, and its answer gets lost.
+    /// The third party acts, and its answer gets lost.
     PrepareFails(usize),
     /// The transaction: judges again under the lock, then writes inbox and effect, or parks the event.
     Apply(usize),
@@ -250,7 +250,7 @@ impl Model for Protocol {
         if self.relays == 0 {
             actions.extend(self.events().filter(|event| !state.stream.contains(event)).map(Action::Store));
         } else {
-            let next = self.events().filter(|event| event.sequence == state.orders[event.order] + 1);
+            let next = self.events().filter(|event| event.sequence == state.aggregates[event.aggregate] + 1);
             actions.extend(next.flat_map(|event| [Action::Append(event), Action::CrashInAppend(event)]));
         }
         actions.extend(self.running_leases(state).map(Action::LeaseRunsOut));
@@ -274,12 +274,12 @@ impl Model for Protocol {
         state.faults_left -= u8::from(is_fault(last, &action));
         match action {
             Action::Append(event) => {
-                state.orders[event.order] = event.sequence;
+                state.aggregates[event.aggregate] = event.sequence;
                 state.outbox.insert(event, Delivery::default());
             }
             Action::CrashInAppend(event) => {
                 if !self.keeps(Rule::AppendWithTheOrder) {
-                    state.orders[event.order] = event.sequence;
+                    state.aggregates[event.aggregate] = event.sequence;
                 }
             }
             Action::Claim(n, events) => self.claim(&mut state, n, &events),

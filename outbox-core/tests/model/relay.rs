@@ -149,7 +149,7 @@ impl Protocol {
     }
 }
 
-/// Every earlier event of their orders is published, or among them.
+/// Every earlier event of their aggregates is published, or among them.
 fn is_in_order(state: &State, events: &[Event]) -> bool {
     let holds_back = |(earlier, row): (&Event, &Delivery), event: &Event| {
         earlier.is_before(*event) && !row.is_published && !events.contains(earlier)

@@ -1,6 +1,6 @@
 //! A relay that reads the write-ahead log, beside polling.
 //!
-//! One order and its events. A reader sees each event once, in the order of the commits, and it may see a commit
+//! One aggregate and its events. A reader sees each event once, in the order of the commits, and it may see a commit
 //! before other sessions do. Left out: the grace time, because polling may take an event at any moment here, and
 //! leases.
 

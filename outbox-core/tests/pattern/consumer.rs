@@ -31,7 +31,7 @@ use test_support::things::{Outbox, SOON, broker, context, database, drain, repli
 pub struct Recorder {
     prepared: Arc<AtomicUsize>,
     /// While this is set, preparing fails for everybody.
-    is_gateway_away: Arc<AtomicUsize>,
+    is_dependency_down: Arc<AtomicUsize>,
     /// Ends the wait of one event that is prepared until then.
     released: Arc<Notify>,
 }
@@ -70,7 +70,7 @@ impl BatchHandler for Recorder {
 
     async fn prepare(&self, _envelope: &Envelope, event: &Instruction) -> Result<(), HandleError> {
         self.prepared.fetch_add(1, Ordering::SeqCst);
-        if self.is_gateway_away.load(Ordering::SeqCst) == 1 {
+        if self.is_dependency_down.load(Ordering::SeqCst) == 1 {
             return Err(InstructedFailure.into());
         }
         match event {
@@ -642,7 +642,7 @@ async fn an_outage_of_the_handler_costs_no_event_an_attempt() {
     let consumer = inbox.consumer_with(|config| config.max_attempts = 2);
     let aggregates: Vec<Uuid> = (0..5).map(|_| Uuid::now_v7()).collect();
     let batch: Vec<WireMessage> = aggregates.iter().map(|id| message(*id, 1, "apply")).collect();
-    inbox.handler.is_gateway_away.store(1, Ordering::SeqCst);
+    inbox.handler.is_dependency_down.store(1, Ordering::SeqCst);
     assert_eq!(consumer.deliver(&batch).await.unwrap(), [Parked; 5]);
     eventually(SOON, "everything was tried far more often than the budget allows", async || {
         consumer.deliver_parked().await.unwrap();
@@ -653,7 +653,7 @@ async fn an_outage_of_the_handler_costs_no_event_an_attempt() {
     })
     .await;
     assert_eq!(inbox.parked(aggregates[0]).await, [(1, "retry".to_owned(), 0)]);
-    inbox.handler.is_gateway_away.store(0, Ordering::SeqCst);
+    inbox.handler.is_dependency_down.store(0, Ordering::SeqCst);
     eventually(SOON, "all took effect", async || {
         consumer.deliver_parked().await.unwrap();
         let effects = join_all(aggregates.iter().map(|id| inbox.effects(*id))).await.concat();

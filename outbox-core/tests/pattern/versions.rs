@@ -1,6 +1,6 @@
 //! A new version of an event beside the old one. `docs/events.md` explains the steps.
 //!
-//! Version 1 of `OrderCreated` has a total. Version 2 has a price, which names the tax.
+//! Version 1 of `ItemListed` has a total. Version 2 has a price, which names the tax.
 
 use outbox_core::{
     AggregateSequence, Consumer, ConsumerConfig, Delivery, DomainEvent, Envelope, EventHandler, HandleError,
@@ -44,18 +44,18 @@ struct WithPrice {
 }
 
 impl DomainEvent for WithTotal {
-    const AGGREGATE: &'static str = "order";
-    const TYPE: &'static str = "OrderCreated";
+    const AGGREGATE: &'static str = "item";
+    const TYPE: &'static str = "ItemListed";
 }
 
 impl DomainEvent for WithBoth {
-    const AGGREGATE: &'static str = "order";
-    const TYPE: &'static str = "OrderCreated";
+    const AGGREGATE: &'static str = "item";
+    const TYPE: &'static str = "ItemListed";
 }
 
 impl DomainEvent for WithPrice {
-    const AGGREGATE: &'static str = "order";
-    const TYPE: &'static str = "OrderCreated";
+    const AGGREGATE: &'static str = "item";
+    const TYPE: &'static str = "ItemListed";
     const VERSION: u32 = 2;
 }
 
@@ -70,7 +70,7 @@ type Read = fn(&Envelope) -> Result<Option<Created>, WireError>;
 
 fn knows_1(envelope: &Envelope) -> Result<Option<Created>, WireError> {
     match &*envelope.event_type {
-        "OrderCreated" => {
+        "ItemListed" => {
             let WithTotal { total } = envelope.payload(1)?;
             Ok(Some(Created { amount: total.amount, tax: None }))
         }
@@ -87,16 +87,16 @@ fn knows_1_and_2(envelope: &Envelope) -> Result<Option<Created>, WireError> {
         Total(WithTotal),
     }
     match (&*envelope.event_type, envelope.version) {
-        ("OrderCreated", version @ (1 | 2)) => Ok(Some(match envelope.payload(version)? {
+        ("ItemListed", version @ (1 | 2)) => Ok(Some(match envelope.payload(version)? {
             Sum::Price(WithPrice { price }) => Created { amount: price.net + price.tax, tax: Some(price.tax) },
             Sum::Total(WithTotal { total }) => Created { amount: total.amount, tax: None },
         })),
-        ("OrderCreated", _) => Err(envelope.unknown_version()),
+        ("ItemListed", _) => Err(envelope.unknown_version()),
         _ => Ok(None),
     }
 }
 
-/// Writes down each order that it reads.
+/// Writes down each item that it reads.
 struct Books(Read);
 
 impl EventHandler for Books {

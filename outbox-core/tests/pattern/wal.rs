@@ -52,11 +52,11 @@ async fn follow(relay: &Relay, wal: &WalConfig, append: impl AsyncFnOnce(), coun
 #[tokio::test]
 async fn the_log_shows_committed_events_and_no_other_table() {
     let outbox = Outbox::new().await;
-    run(&outbox.db, "CREATE TABLE orders (id int, secret text)").await;
+    run(&outbox.db, "CREATE TABLE accounts (id int, secret text)").await;
     let mut reader = reader(&outbox.db).await;
 
-    run(&outbox.db, "INSERT INTO orders VALUES (1, 'secret')").await;
-    run(&outbox.db, "ALTER TABLE orders ADD COLUMN another text DEFAULT 'secret'").await;
+    run(&outbox.db, "INSERT INTO accounts VALUES (1, 'secret')").await;
+    run(&outbox.db, "ALTER TABLE accounts ADD COLUMN another text DEFAULT 'secret'").await;
     let rolled_back =
         sqlx::query("INSERT INTO outbox_events SELECT gen_random_uuid(), 'thing', gen_random_uuid(), 1, 'x', 1, '{}'");
     let mut tx = outbox.db.begin().await.unwrap();

@@ -105,7 +105,7 @@ impl NewService {
             for path in files_below(folder)? {
                 let text = std::fs::read_to_string(workspace().join(&path)).with_context(|| path.clone())?;
                 let repeated = match path.rsplit('/').next() {
-                    Some("orders.rs") => Some("for each consumed stream"),
+                    Some("samples.rs") => Some("for each consumed stream"),
                     Some("ParcelPacked.v1.json") => Some("for each published event"),
                     _ if folder == "docs/contracts" => continue,
                     _ => None,
@@ -189,11 +189,11 @@ impl NewService {
             };
             let upper = name.to_uppercase();
             let mut stream = Scope::of([
-                ("orders", name.clone()),
-                ("Orders", pascal(name)),
-                ("order-service", producer(name)?),
-                ("ORDERS.template-service", format!("{upper}.{service}{suffix}")),
-                ("ORDERS", upper),
+                ("samples", name.clone()),
+                ("Samples", pascal(name)),
+                ("sample-service", producer(name)?),
+                ("SAMPLES.template-service", format!("{upper}.{service}{suffix}")),
+                ("SAMPLES", upper),
                 ("Subscription::new(stream, SERVICE)", format!("Subscription::new(stream, SERVICE){call}")),
             ]);
             let events = self.consumes.iter().filter(|(stream, _)| stream == name).map(|(_, event)| consumed(event));
@@ -226,11 +226,11 @@ fn consumed(event: &str) -> anyhow::Result<Scope> {
             // The rest needs a type of its own.
             _ => return None,
         };
-        Some(Scope::of([("order_id", name.clone()), ("uuid::Uuid", kind.to_owned())]))
+        Some(Scope::of([("sample_id", name.clone()), ("uuid::Uuid", kind.to_owned())]))
     });
-    // Without its aggregate, as in OrderPaid: an enum's variants should not all begin with the same word.
+    // Without its aggregate, as in SampleTaken: an enum's variants should not all begin with the same word.
     let words = words(event);
-    let mut scope = Scope::of([("OrderPaid", event.to_owned()), ("Paid", pascal(&words[1..].join("_")))]);
+    let mut scope = Scope::of([("SampleTaken", event.to_owned()), ("Taken", pascal(&words[1..].join("_")))]);
     scope.regions.insert("for each field", fields.collect());
     Ok(scope)
 }

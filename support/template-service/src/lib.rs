@@ -1,15 +1,16 @@
 //! template-service: creates parcels and publishes their events through its outbox.
 
 // dev: only in the template
-// A comment that begins with `dev:` tells `cargo dev new` which lines to repeat or to leave out.
+// A comment that begins with `dev:` tells `cargo dev new` which lines to repeat or to leave out. sample-service and
+// its event stand for whatever `--consumes` names.
 // dev: end
 pub mod config;
 pub mod events;
 pub mod http;
-// dev: for each consumed stream
-pub mod orders;
-// dev: end
 pub mod parcel;
+// dev: for each consumed stream
+pub mod samples;
+// dev: end
 
 use std::process::ExitCode;
 
@@ -27,7 +28,7 @@ pub async fn run(config: Config) -> Result<ExitCode, StartError> {
         .with_migrations(sqlx::migrate!("../../migrations/template-service"))
         .with_stream(events::stream())
         // dev: for each consumed stream
-        .with_consumer(orders::subscription(), |_| orders::Orders)
+        .with_consumer(samples::subscription(), |_| samples::Samples)
         // dev: end
         .with_routes(http::routes)
         .with_trial(|kit| parcel::try_to_create(kit.writes))

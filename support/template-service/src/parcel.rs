@@ -48,7 +48,7 @@ pub(crate) async fn try_to_create(db: PgPool) -> Result<(), Box<dyn Error + Send
 
 // dev: if it publishes
 /// Records a change of a parcel: raises its version, and appends the event under this number. The row is locked until the
-/// transaction ends, so that the events of a parcel commit in their order.
+/// transaction ends, so that the events of a parcel commit in their sample.
 ///
 /// # Errors
 /// [`AppendError`]; roll the transaction back.

@@ -111,9 +111,9 @@ mod consumed {
             // dev: for each consumed stream
             // dev: for each consumed event
             (
-                template_service::orders::subscription(),
-                "OrderPaid",
-                include_str!("../../../docs/contracts/OrderPaid.v1.json"),
+                template_service::samples::subscription(),
+                "SampleTaken",
+                include_str!("../../../docs/contracts/SampleTaken.v1.json"),
             ),
             // dev: end
             // dev: end

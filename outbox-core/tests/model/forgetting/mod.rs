@@ -160,7 +160,7 @@ fn random_ids_of_derived_events_conflict_when_they_are_appended_again() {
 }
 
 #[test]
-fn a_producer_that_takes_orders_while_behind_takes_a_sequence_twice() {
+fn a_producer_that_accepts_writes_while_behind_takes_a_sequence_twice() {
     use producer::Rule::{GuardSequences, Refuse};
     assert_broken(NO_CONFLICT, producer(&[Refuse, GuardSequences]));
 }

@@ -1,4 +1,4 @@
-//! A producer's database that goes back behind its own stream: one order, whose payment comes from an
+//! A producer's database that goes back behind its own stream: one aggregate, whose payment comes from an
 //! event that the producer consumes, and whose cancellation comes from a client.
 
 use std::collections::BTreeSet;
@@ -32,7 +32,7 @@ pub enum Id {
     Cancelled(u8),
 }
 
-/// What order-service's database holds: the order's events by sequence, and how many are published.
+/// What the producer's database holds: the aggregate's events by sequence, and how many are published.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 struct Database {
     events: Vec<Id>,

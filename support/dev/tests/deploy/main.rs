@@ -15,25 +15,26 @@ use uuid::Uuid;
 
 const SOON: Duration = Duration::from_secs(30);
 
-/// Publishes the first event of an order, as order-service would.
-async fn publish_order_paid(nats: &Nats, event: Uuid, order: Uuid) -> anyhow::Result<()> {
-    let broker = Broker::connect(nats.url(), "order-service").await?;
+/// Publishes the first event of a sample, as sample-service would.
+async fn publish_sample_taken(nats: &Nats, event: Uuid, sample: Uuid) -> anyhow::Result<()> {
+    let broker = Broker::connect(nats.url(), "sample-service").await?;
     broker.connected().await?;
-    let name = StreamName { name: "ORDERS".into(), subject_prefix: "orders".into(), source: "/order-service".into() };
+    let name =
+        StreamName { name: "SAMPLES".into(), subject_prefix: "samples".into(), source: "/sample-service".into() };
     let stream = OutboxStream::new(broker, name, StreamConfig::default(), SOON);
     stream.ensure().await?;
     let envelope = Envelope {
         id: event,
-        source: "/order-service".to_owned(),
-        event_type: "OrderPaid".to_owned(),
+        source: "/sample-service".to_owned(),
+        event_type: "SampleTaken".to_owned(),
         version: 1,
-        aggregate_type: "order".to_owned(),
-        aggregate: AggregateSequence { id: order, sequence: 1 },
+        aggregate_type: "sample".to_owned(),
+        aggregate: AggregateSequence { id: sample, sequence: 1 },
         time: String::new(),
         context: EventContext::new("a-test"),
-        payload: json!({"order_id": order, "payment_id": Uuid::now_v7()}).to_string().into(),
+        payload: json!({"sample_id": sample}).to_string().into(),
     };
-    let mut message = envelope.to_message("orders")?;
+    let mut message = envelope.to_message("samples")?;
     // The broker takes the same event again.
     message.headers.insert(MESSAGE_ID.to_owned(), Uuid::now_v7().to_string());
     stream.publish(message).await?;

@@ -7,7 +7,7 @@ use test_support::{Nats, Postgres, Service, TEMPLATE, eventually, http_client, p
 use tokio::process::Command;
 use uuid::Uuid;
 
-use super::{SOON, publish_order_paid};
+use super::{SOON, publish_sample_taken};
 
 /// A database, and the URL by which each task reaches it.
 struct Database {
@@ -71,8 +71,8 @@ const OPERATE: [&str; 10] = [
     "requeue --all-failed --yes",
     "release a-relay --yes",
     "purge --older-than 1ms --yes",
-    "dead-letters retry --type OrderPaid --yes",
-    "dead-letters discard --type OrderPaid --yes",
+    "dead-letters retry --type SampleTaken --yes",
+    "dead-letters discard --type SampleTaken --yes",
     "recover --yes",
     "rebuild --yes",
     "accept stream_purged --yes",
@@ -90,8 +90,8 @@ async fn each_task_has_a_role_that_can_do_its_work_and_nothing_else() -> anyhow:
     let settings = [("DATABASE_URL", &*run), ("NATS_URL", nats.url()), ("MIGRATE", "off"), ("RELAY", "off")];
     let service = Service::start(TEMPLATE, &settings).await?;
     let relay = Service::start("outbox-relay", &[("DATABASE_URL", &relay), ("NATS_URL", nats.url())]).await?;
-    let [asked, order] = [Uuid::now_v7(), Uuid::now_v7()];
-    publish_order_paid(&nats, Uuid::now_v7(), order).await?;
+    let [asked, sample] = [Uuid::now_v7(), Uuid::now_v7()];
+    publish_sample_taken(&nats, Uuid::now_v7(), sample).await?;
     for program in [&service, &relay] {
         program.wait_until_ready(SOON).await?;
     }

@@ -7,7 +7,7 @@ use sqlx::migrate::Migrator;
 use test_support::{Nats, Service, TEMPLATE, eventually, new_database, workspace};
 use uuid::Uuid;
 
-use super::{SOON, publish_order_paid};
+use super::{SOON, publish_sample_taken};
 
 /// A parcel has three events: one is new, one is held by a relay that died, and one has failed once. Order X took effect.
 const IN_FLIGHT: &str = "
@@ -21,7 +21,7 @@ WITH event AS (
     INSERT INTO processed_events (consumer, event_id) VALUES ('template-service', $2)
 ), place AS (
     INSERT INTO inbox_sequences (consumer, source, aggregate_id, last_sequence)
-    VALUES ('template-service', '/order-service', $3, 1)
+    VALUES ('template-service', '/sample-service', $3, 1)
 )
 INSERT INTO outbox_deliveries (event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at, attempts,
                                locked_by, lease_id, lock_until)
@@ -39,17 +39,17 @@ async fn an_upgrade_publishes_what_was_in_flight_and_repeats_no_effect() -> anyh
     let mut old = Migrator::new(Path::new(&workspace().join("support/dev/tests/deploy/release-0.1"))).await?;
     old.dangerous_set_table_name("_outbox_migrations");
     old.run(&db).await?;
-    let [parcel, event, old_order, new_order] = std::array::from_fn(|_| Uuid::now_v7());
-    sqlx::query(IN_FLIGHT).bind(parcel).bind(event).bind(old_order).execute(&db).await?;
+    let [parcel, event, old_sample, new_sample] = std::array::from_fn(|_| Uuid::now_v7());
+    sqlx::query(IN_FLIGHT).bind(parcel).bind(event).bind(old_sample).execute(&db).await?;
 
     let _service = Service::start(TEMPLATE, &[("DATABASE_URL", &url), ("NATS_URL", nats.url())]).await?;
 
-    publish_order_paid(&nats, event, old_order).await?;
-    publish_order_paid(&nats, Uuid::now_v7(), new_order).await?;
+    publish_sample_taken(&nats, event, old_sample).await?;
+    publish_sample_taken(&nats, Uuid::now_v7(), new_sample).await?;
     let published = "SELECT aggregate_id, aggregate_sequence FROM outbox_deliveries WHERE published_at IS NOT NULL
                      ORDER BY aggregate_id, aggregate_sequence";
-    let expected = [(parcel, 1), (parcel, 2), (parcel, 3), (new_order, 1)];
-    eventually(SOON, "the old events and that of the new order are published", async || {
+    let expected = [(parcel, 1), (parcel, 2), (parcel, 3), (new_sample, 1)];
+    eventually(SOON, "the old events and that of the new sample are published", async || {
         let published: Vec<(Uuid, i64)> = sqlx::query_as(published).fetch_all(&db).await.map_err(|e| e.to_string())?;
         if published == expected { Ok(()) } else { Err(format!("{published:?}")) }
     })
@@ -57,11 +57,11 @@ async fn an_upgrade_publishes_what_was_in_flight_and_repeats_no_effect() -> anyh
     let mut stream = nats.jetstream().await?.get_stream("PARCELS").await?;
     assert_eq!(stream.info().await?.state.messages, 4);
     let parcels: Vec<Uuid> = sqlx::query_scalar("SELECT id FROM parcels").fetch_all(&db).await?;
-    assert_eq!(parcels, [new_order]);
+    assert_eq!(parcels, [new_sample]);
 
     // An instance of the old release still runs, and appends.
-    let [late, event, order] = std::array::from_fn(|_| Uuid::now_v7());
-    sqlx::query(IN_FLIGHT).bind(late).bind(event).bind(order).execute(&db).await?;
+    let [late, event, sample] = std::array::from_fn(|_| Uuid::now_v7());
+    sqlx::query(IN_FLIGHT).bind(late).bind(event).bind(sample).execute(&db).await?;
     eventually(SOON, "what it appends is published", async || {
         let published = "SELECT count(*) FROM outbox_deliveries WHERE aggregate_id = $1 AND published_at IS NOT NULL";
         match sqlx::query_scalar::<_, i64>(published).bind(late).fetch_one(&db).await {

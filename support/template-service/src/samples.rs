@@ -1,4 +1,4 @@
-//! The events of order-service that matter here, and their effect.
+//! The events of sample-service that matter here, and their effect.
 
 use outbox_core::{Envelope, EventHandler, HandleError, StreamName, Subscription, WireError};
 use serde::Deserialize;
@@ -6,9 +6,9 @@ use sqlx::PgTransaction;
 
 use crate::{SERVICE, parcel};
 
-/// What the service reads: the stream to which order-service publishes its events.
+/// What the service reads: the stream to which sample-service publishes its events.
 pub fn subscription() -> Subscription {
-    let (name, prefix, source) = ("ORDERS", "orders", "/order-service");
+    let (name, prefix, source) = ("SAMPLES", "samples", "/sample-service");
     let stream = StreamName { name: name.to_owned(), subject_prefix: prefix.to_owned(), source: source.to_owned() };
     Subscription::new(stream, SERVICE)
 }
@@ -18,31 +18,31 @@ pub fn subscription() -> Subscription {
 #[allow(missing_docs)]
 pub enum Event {
     // dev: for each consumed event
-    Paid(Paid),
+    Taken(Taken),
     // dev: end
 }
 
 // dev: for each consumed event
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[allow(missing_docs)]
-pub struct Paid {
+pub struct Taken {
     // dev: for each field
-    pub order_id: uuid::Uuid,
+    pub sample_id: uuid::Uuid,
     // dev: end
 }
 
 // dev: end
 /// Creates a parcel for each of these events.
 #[derive(Debug)]
-pub struct Orders;
+pub struct Samples;
 
-impl EventHandler for Orders {
+impl EventHandler for Samples {
     type Event = Event;
 
     fn decode(&self, envelope: &Envelope) -> Result<Option<Event>, WireError> {
         match envelope.event_type.as_str() {
             // dev: for each consumed event
-            "OrderPaid" => envelope.payload(1).map(Event::Paid).map(Some),
+            "SampleTaken" => envelope.payload(1).map(Event::Taken).map(Some),
             // dev: end
             _ => Ok(None),
         }
@@ -56,7 +56,7 @@ impl EventHandler for Orders {
         // runs again, and with a random id the event would have a second effect.
         match event {
             // dev: for each consumed event
-            Event::Paid(_) => parcel::create(tx, envelope.aggregate.id, &envelope.context).await?,
+            Event::Taken(_) => parcel::create(tx, envelope.aggregate.id, &envelope.context).await?,
             // dev: end
         };
         Ok(())
