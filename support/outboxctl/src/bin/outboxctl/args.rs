@@ -117,6 +117,9 @@ pub(crate) enum ServiceCommand {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ServeArgs {
+    /// Do not serve; exit with 0 if the page at PAGE_ADDR answers.
+    #[arg(long)]
+    pub(crate) health_check: bool,
     /// Address of the page. Everyone who reaches it can read it.
     #[arg(long, env, value_name = "ADDRESS", default_value = "127.0.0.1:8000")]
     pub(crate) page_addr: SocketAddr,

@@ -62,6 +62,7 @@ async fn main() -> ExitCode {
     let args: Args = service_kit::config::read();
     let answer = match &args.command {
         Command::Completions { shell } => Ok(completions(*shell)),
+        Command::Serve(options) if options.health_check => return service_kit::check_health(options.page_addr).await,
         Command::Serve(options) => serve::serve(&args, options).await,
         Command::Service(command) => run(&args, command).await,
     };

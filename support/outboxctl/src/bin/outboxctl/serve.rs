@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use axum::routing::get;
 use outbox_core::Broker;
 use outboxctl::Operator;
 use outboxctl::page::Page;
@@ -26,7 +27,8 @@ pub(crate) async fn serve(args: &Args, options: &ServeArgs) -> Result<Answer, Fa
         let token = options.page_token.clone().filter(|token| !token.is_empty());
         page = page.with_changes(Some(token.unwrap_or_else(new_token)));
     }
-    service_kit::serve(listener, page.routes(), Limits::default(), stop()).await;
+    let routes = page.routes().route("/health/ready", get(async || "ready"));
+    service_kit::serve(listener, routes, Limits::default(), stop()).await;
     Ok(Answer::new(&(), String::new()))
 }
 
