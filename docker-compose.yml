@@ -1,16 +1,159 @@
-# docker compose up --build --wait     every service, and the operator's page on http://localhost:8000
-# docker compose down -v               removes everything
+# docker compose up --build --wait    PostgreSQL, NATS, the services, and the web UI on http://localhost:8000
+# docker compose down -v              removes them with their data
 #
-# RELAY=cdc docker compose up …        the relays read the write-ahead log (docs/cdc.md)
-#
-# Published ports are open to this machine only, and the variable in a port's line changes it.
-# The passwords are for development.
+# With RELAY=cdc, the relays read the WAL (docs/cdc.md). Ports are open to this machine only, and the passwords are for
+# development.
 
-include:
-  - project_directory: .
-    # Compose merges these files. A service's file has its containers, and adds the service to the containers that all
-    # services share.
-    path:
-      - deploy/compose.yml
-      - order-service/deploy/compose.yml # dev: the pair
-      - payment-service/deploy/compose.yml # dev: the pair
+include: [deploy/observability.yml] # only with --profile observability
+
+x-program: &program
+  image: outbox-services # all programs; `page` builds it
+  pull_policy: never
+  restart: unless-stopped
+  stop_grace_period: 20s # more than SHUTDOWN_DRAIN and SHUTDOWN_GRACE (10s) together
+  read_only: true
+  cap_drop: [ALL]
+  depends_on:
+    databases: { condition: service_completed_successfully }
+    nats: { condition: service_healthy }
+
+x-probe: &probe { interval: 2s, timeout: 5s, retries: 15, start_period: 30s }
+
+x-settings: &settings
+  HTTP_ADDR: 0.0.0.0:8080
+  ADMIN_ADDR: 0.0.0.0:9080
+  RELAY: ${RELAY:-embedded}
+  SHUTDOWN_DRAIN: 3s # more than the interval of the probe
+  OTEL_EXPORTER_OTLP_ENDPOINT: ${OTEL_EXPORTER_OTLP_ENDPOINT:-} # empty: no spans
+
+# Optional, relays as separate processes: RELAY=off docker compose --profile relay up --build --wait
+x-relay: &relay
+  <<: *program
+  profiles: [relay]
+  command: [outbox-relay]
+  healthcheck: { <<: *probe, test: [CMD, outbox-relay, health] }
+
+# Optional, the operator's CLI: docker compose run --rm NAME-ctl status
+x-outboxctl: &outboxctl
+  <<: *program
+  profiles: [operator]
+  restart: "no"
+  depends_on: []
+  entrypoint: [outboxctl]
+  environment: &operator
+    NATS_URL: nats://operator:operator-secret@nats
+    OPERATOR: ${USER:-unknown}
+
+services:
+  postgres:
+    image: postgres:18-alpine
+    restart: unless-stopped
+    command: [-c, wal_level=logical] # for RELAY=cdc
+    environment:
+      POSTGRES_PASSWORD: postgres
+    volumes:
+      - postgres:/var/lib/postgresql
+    ports:
+      - 127.0.0.1:${POSTGRES_PORT:-5433}:5432 # a local PostgreSQL usually has 5432
+    # Over TCP, because the socket already answers while the image initialises the volume.
+    healthcheck: { <<: *probe, test: [CMD, pg_isready, -h, 127.0.0.1, -U, postgres] }
+
+  # Creates the missing databases and roles, and exits.
+  databases:
+    image: postgres:18-alpine
+    command: [sh, /databases/create.sh]
+    environment:
+      PGHOST: postgres
+      PGUSER: postgres
+      PGPASSWORD: postgres
+      # One line for each service:
+      DATABASE_URL_ORDER: postgres://order_service:order-secret@postgres/orders # dev: the pair
+      DATABASE_URL_PAYMENT: postgres://payment_service:payment-secret@postgres/payments # dev: the pair
+    volumes:
+      - ./deploy/postgres:/databases:ro
+    depends_on:
+      postgres: { condition: service_healthy }
+
+  nats:
+    image: nats:2.14-alpine
+    restart: unless-stopped
+    command: [sh, /etc/broker/start.sh]
+    volumes:
+      - nats:/data
+      - ./deploy/nats:/etc/broker:ro
+      # One user for each service:
+      - ./order-service/deploy/nats.conf:/etc/users/order-service.conf:ro # dev: the pair
+      - ./payment-service/deploy/nats.conf:/etc/users/payment-service.conf:ro # dev: the pair
+    ports:
+      - 127.0.0.1:${NATS_PORT:-4222}:4222
+    healthcheck: { <<: *probe, test: [CMD, wget, -q, -O-, "http://127.0.0.1:8222/healthz?js-enabled-only=true"] }
+
+  # dev: the pair
+  order-service:
+    <<: *program
+    command: [order-service]
+    environment: &order-environment
+      <<: *settings
+      DATABASE_URL: postgres://order_service:order-secret@postgres/orders
+      REPLICATION_URL: postgres://order_service_reader:reader-secret@postgres/orders # for RELAY=cdc
+      NATS_URL: nats://order-service:order-secret@nats
+    ports:
+      - 127.0.0.1:${ORDER_PORT:-8080}:8080
+      - 127.0.0.1:${ORDER_ADMIN_PORT:-9080}:9080
+    healthcheck: { <<: *probe, test: [CMD, order-service, health] }
+
+  order-relay:
+    <<: *relay
+    environment: { <<: *order-environment, RELAY: "${SEPARATE_RELAY:-embedded}" }
+
+  order-ctl:
+    <<: *outboxctl
+    environment:
+      <<: *operator
+      DATABASE_URL: postgres://order_service:order-secret@postgres/orders
+      PEER_DATABASE_URL: postgres://payment_service:payment-secret@postgres/payments
+
+  payment-service:
+    <<: *program
+    command: [payment-service]
+    environment: &payment-environment
+      <<: *settings
+      DATABASE_URL: postgres://payment_service:payment-secret@postgres/payments
+      REPLICATION_URL: postgres://payment_service_reader:reader-secret@postgres/payments # for RELAY=cdc
+      NATS_URL: nats://payment-service:payment-secret@nats
+    ports:
+      - 127.0.0.1:${PAYMENT_PORT:-8081}:8080
+      - 127.0.0.1:${PAYMENT_ADMIN_PORT:-9081}:9080
+    healthcheck: { <<: *probe, test: [CMD, payment-service, health] }
+
+  payment-relay:
+    <<: *relay
+    environment: { <<: *payment-environment, RELAY: "${SEPARATE_RELAY:-embedded}" }
+
+  payment-ctl:
+    <<: *outboxctl
+    environment:
+      <<: *operator
+      DATABASE_URL: postgres://payment_service:payment-secret@postgres/payments
+      PEER_DATABASE_URL: postgres://order_service:order-secret@postgres/orders
+
+  # dev: end
+  # The web UI. It only reads.
+  page:
+    <<: *program
+    build: .
+    command: [outboxctl, serve]
+    depends_on: [] # operators need it during an outage
+    environment:
+      <<: *operator
+      PAGE_ADDR: 0.0.0.0:8000
+      # One line for each service:
+      DATABASE_URL_ORDER: postgres://order_service:order-secret@postgres/orders # dev: the pair
+      DATABASE_URL_PAYMENT: postgres://payment_service:payment-secret@postgres/payments # dev: the pair
+    ports:
+      - 127.0.0.1:${PAGE_PORT:-8000}:8000
+    healthcheck: { <<: *probe, test: [CMD, outboxctl, serve, --health-check] }
+
+volumes:
+  postgres:
+  nats:

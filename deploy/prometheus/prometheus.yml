@@ -1,6 +1,6 @@
 # Prometheus for docker-compose.yml's profile `observability`.
 #
-# `service` names the outbox and inbox behind a target. order-service and order-relay share one database, so their
+# `service` names the outbox and inbox behind a target. A service and its relay share one database, so their
 # gauges have the same `service`. The rules and the dashboard group by it.
 
 global:
@@ -10,9 +10,8 @@ global:
 rule_files: [rules.yml]
 
 scrape_configs:
-  # Each service's deploy/prometheus.yml is one of these files.
   - job_name: services
-    file_sd_configs: [{ files: [/etc/services/*.yml] }]
+    file_sd_configs: [{ files: [targets/*.yml] }]
     relabel_configs: [{ source_labels: [service], target_label: job }]
 
   # dev: the pair

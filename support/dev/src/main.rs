@@ -1,5 +1,6 @@
 //! `cargo dev`: the developer tool.
 
+mod compose;
 mod delegate; // dev: the pair
 mod new;
 mod prepare;

@@ -34,7 +34,7 @@ pub struct NewService {
 /// Makes the service.
 pub async fn new_service(new: &NewService) -> anyhow::Result<()> {
     let service = format!("{}-service", new.name);
-    ensure!(!workspace().join(&service).exists(), "{service} exists");
+    ensure!(!workspace().join(service_folder(&service)).exists(), "{service} exists");
     for event in &new.publishes {
         ensure!(!workspace().join(golden(event)).exists(), "another service publishes {event}");
     }
@@ -45,17 +45,18 @@ pub async fn new_service(new: &NewService) -> anyhow::Result<()> {
     {
         bail!("{owner} owns the stream {stream}: let the event begin with another word than {}", new.publishes[0]);
     }
-    let files = new.files(&service)?;
+    let scope = new.scope(&service)?;
+    let files = files(&scope)?;
+    let compose = workspace().join("docker-compose.yml");
+    let old_compose = std::fs::read_to_string(&compose).context("docker-compose.yml")?;
+    let new_compose = crate::compose::add_service(&old_compose, &scope)?;
     let mut stop = Stop::listen()?;
     for (path, text) in &files {
         let path = workspace().join(path);
         std::fs::create_dir_all(path.parent().context("a file lies in a folder")?)?;
         std::fs::write(path, text)?;
     }
-    // Its list of files comes last.
-    let compose = workspace().join("docker-compose.yml");
-    let list = std::fs::read_to_string(&compose)?;
-    std::fs::write(&compose, format!("{list}      - {service}/deploy/compose.yml\n"))?;
+    std::fs::write(&compose, new_compose)?;
     let (lock, locked) = (workspace().join("Cargo.lock"), std::fs::read(workspace().join("Cargo.lock"))?);
     let built = tokio::select! {
         built = build(&service) => built,
@@ -70,7 +71,7 @@ pub async fn new_service(new: &NewService) -> anyhow::Result<()> {
         for folder in [service.clone(), format!("migrations/{service}")] {
             let _ = std::fs::remove_dir_all(workspace().join(folder));
         }
-        std::fs::write(compose, list)?;
+        std::fs::write(compose, old_compose)?;
         std::fs::write(lock, locked)?;
         bail!(
             "{error}, so {service} is removed again. If the compiler refuses a name, begin the event with another word"
@@ -96,41 +97,40 @@ async fn run(arguments: &[&str]) -> anyhow::Result<()> {
     Ok(())
 }
 
-impl NewService {
-    /// The path and the text of every new file.
-    fn files(&self, service: &str) -> anyhow::Result<Vec<(String, String)>> {
-        let scope = self.scope(service)?;
-        let mut files = Vec::new();
-        for folder in [&*service_folder(TEMPLATE), "migrations/template-service", "docs/contracts"] {
-            for path in files_below(folder)? {
-                let text = std::fs::read_to_string(workspace().join(&path)).with_context(|| path.clone())?;
-                let repeated = match path.rsplit('/').next() {
-                    Some("samples.rs") => Some("for each consumed stream"),
-                    Some("ParcelPacked.v1.json") => Some("for each published event"),
-                    _ if folder == "docs/contracts" => continue,
-                    _ => None,
-                };
-                let once = vec![Scope::default()];
-                for part in repeated.map_or(&once, |region| &scope.regions[region]) {
-                    let scope = part.within(&scope);
-                    let text = if text.starts_with('{') { scope.rename(&text) } else { scope.fill(&text) };
-                    files.push((scope.rename(&path), text));
-                }
+/// The path and the text of every new file.
+fn files(scope: &Scope) -> anyhow::Result<Vec<(String, String)>> {
+    let mut files = Vec::new();
+    for folder in [&*service_folder(TEMPLATE), "migrations/template-service", "docs/contracts"] {
+        for path in files_below(folder)? {
+            let text = std::fs::read_to_string(workspace().join(&path)).with_context(|| path.clone())?;
+            let repeated = match path.rsplit('/').next() {
+                Some("samples.rs") => Some("for each consumed stream"),
+                Some("ParcelPacked.v1.json") => Some("for each published event"),
+                _ if folder == "docs/contracts" => continue,
+                _ => None,
+            };
+            let once = vec![Scope::default()];
+            for part in repeated.map_or(&once, |region| &scope.regions[region]) {
+                let scope = part.within(scope);
+                let text = if text.starts_with('{') { scope.rename(&text) } else { scope.fill(&text) };
+                files.push((scope.rename(&path), text));
             }
         }
-        let (queries, mut files): (Vec<_>, Vec<_>) = files.into_iter().partition(|(path, _)| path.contains("/.sqlx/"));
-        for (path, text) in queries {
-            let query: Value = serde_json::from_str(&text)?;
-            let [sql, hash] = ["query", "hash"].map(|field| query[field].as_str().unwrap_or_default());
-            // sqlx finds a query under the hash of its text.
-            let new: String = Sha256::digest(sql).iter().map(|byte| format!("{byte:02x}")).collect();
-            if files.iter().any(|(_, code)| code.contains(sql)) {
-                files.push((path.replace(hash, &new), text.replace(hash, &new)));
-            }
-        }
-        Ok(files)
     }
+    let (queries, mut files): (Vec<_>, Vec<_>) = files.into_iter().partition(|(path, _)| path.contains("/.sqlx/"));
+    for (path, text) in queries {
+        let query: Value = serde_json::from_str(&text)?;
+        let [sql, hash] = ["query", "hash"].map(|field| query[field].as_str().unwrap_or_default());
+        // sqlx finds a query under the hash of its text.
+        let new: String = Sha256::digest(sql).iter().map(|byte| format!("{byte:02x}")).collect();
+        if files.iter().any(|(_, code)| code.contains(sql)) {
+            files.push((path.replace(hash, &new), text.replace(hash, &new)));
+        }
+    }
+    Ok(files)
+}
 
+impl NewService {
     /// What the service is about. The events of an aggregate begin with its name.
     fn entity(&self) -> String {
         match self.publishes.first().map(|event| words(event)) {
@@ -145,6 +145,7 @@ impl NewService {
         let many = plural(&one);
         let port = free_documented_port()?;
         let mut scope = Scope::of([
+            ("support/template-service/deploy/prometheus.yml", format!("deploy/prometheus/targets/{service}.yml")),
             // The template is one folder deeper than its copy.
             ("support/template-service", service.to_owned()),
             ("../../migrations", "../migrations".to_owned()),
@@ -204,7 +205,7 @@ impl NewService {
     }
 
     fn report(&self, service: &str, files: &[(String, String)]) {
-        let changed = "docker-compose.yml (one line), Cargo.lock";
+        let changed = "docker-compose.yml, Cargo.lock";
         print_line!("\n{GREEN}✓{PLAIN} {BOLD}{service}{PLAIN}: {} new files, and changes in {changed}\n", files.len());
         print_line!("  {CYAN}cargo test -p {service}{PLAIN}    its guarantees, on real servers");
         print_line!("  {CYAN}cargo dev{PLAIN}    runs it beside the others");

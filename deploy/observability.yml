@@ -1,0 +1,42 @@
+# Optional: the dashboard on http://localhost:3000, alerts on :9090, traces on :16686.
+#
+# OTEL_EXPORTER_OTLP_ENDPOINT=http://jaeger:4318 docker compose --profile observability up --build --wait
+# docker compose --profile observability down -v
+
+services:
+  prometheus:
+    image: prom/prometheus:v3.5.0
+    profiles: [observability]
+    restart: unless-stopped
+    volumes:
+      - ./prometheus:/etc/prometheus:ro
+      - prometheus:/prometheus
+    ports:
+      - 127.0.0.1:${PROMETHEUS_PORT:-9090}:9090
+
+  grafana:
+    image: grafana/grafana:12.0.0
+    profiles: [observability]
+    restart: unless-stopped
+    environment:
+      # Everyone who can reach the port may read. Changes need admin's password.
+      GF_AUTH_ANONYMOUS_ENABLED: "true"
+      GF_SECURITY_ADMIN_PASSWORD: admin-secret
+      GF_DASHBOARDS_DEFAULT_HOME_DASHBOARD_PATH: /var/lib/grafana/dashboards/dashboard.json
+    volumes:
+      - ./grafana/provisioning:/etc/grafana/provisioning:ro
+      - ./grafana/dashboard.json:/var/lib/grafana/dashboards/dashboard.json:ro
+    ports:
+      - 127.0.0.1:${GRAFANA_PORT:-3000}:3000
+
+  jaeger:
+    image: jaegertracing/jaeger:2.5.0
+    profiles: [observability]
+    restart: unless-stopped
+    # By default it listens inside its own container only.
+    command: [--set, "receivers.otlp.protocols.http.endpoint=0.0.0.0:4318"]
+    ports:
+      - 127.0.0.1:${JAEGER_PORT:-16686}:16686
+
+volumes:
+  prometheus:

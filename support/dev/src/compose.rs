@@ -1,0 +1,30 @@
+//! Adds a generated service to `docker-compose.yml`. It edits the text, so that comments and anchors survive.
+
+use anyhow::ensure;
+
+use crate::template::Scope;
+
+/// The beginning of a comment in the file, and its replacement.
+const INSERTIONS: [(&str, &str); 3] = [
+    (
+        "# One line for each service:",
+        "{comment}\n      DATABASE_URL_TEMPLATE: postgres://template_service:template-secret@postgres/template",
+    ),
+    (
+        "# One user for each service:",
+        "{comment}\n      - ./template-service/deploy/nats.conf:/etc/users/template-service.conf:ro",
+    ),
+    ("  # The web UI.", concat!(include_str!("compose.yml"), "{comment}")),
+];
+
+/// Returns `compose` with the service that `scope` names. Fails if a comment that marks a place is missing.
+pub fn add_service(compose: &str, scope: &Scope) -> anyhow::Result<String> {
+    INSERTIONS.iter().try_fold(compose.to_owned(), |compose, (comment, replacement)| {
+        ensure!(
+            compose.contains(comment),
+            "docker-compose.yml needs the comment `{}`, which marks where a service goes",
+            comment.trim()
+        );
+        Ok(compose.replace(comment, &scope.rename(replacement).replace("{comment}", comment)))
+    })
+}

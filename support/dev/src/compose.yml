@@ -1,0 +1,23 @@
+  template-service:
+    <<: *program
+    command: [template-service]
+    environment: &template-environment
+      <<: *settings
+      DATABASE_URL: postgres://template_service:template-secret@postgres/template
+      REPLICATION_URL: postgres://template_service_reader:reader-secret@postgres/template # for RELAY=cdc
+      NATS_URL: nats://template-service:template-secret@nats
+    ports:
+      - 127.0.0.1:${TEMPLATE_PORT:-8079}:8080
+      - 127.0.0.1:${TEMPLATE_ADMIN_PORT:-9079}:9080
+    healthcheck: { <<: *probe, test: [CMD, template-service, health] }
+
+  template-relay:
+    <<: *relay
+    environment: { <<: *template-environment, RELAY: "${SEPARATE_RELAY:-embedded}" }
+
+  template-ctl:
+    <<: *outboxctl
+    environment:
+      <<: *operator
+      DATABASE_URL: postgres://template_service:template-secret@postgres/template
+
