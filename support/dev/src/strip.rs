@@ -4,14 +4,15 @@ use std::io::{self, ErrorKind};
 use std::process::Stdio;
 
 use anyhow::{Context, ensure};
-use test_support::{TEMPLATE, cargo, services, workspace};
+use serde_json::Value;
+use test_support::{cargo, services, workspace};
 
 use crate::new::files_below;
 use crate::template::Scope;
 use test_support::screen::{GREEN, PLAIN, print_line};
 
 /// What only the pair needs.
-const REMOVED: [&str; 13] = [
+const REMOVED: &[&str] = &[
     "order-service",
     "payment-service",
     "migrations/order-service",
@@ -19,6 +20,14 @@ const REMOVED: [&str; 13] = [
     "docs/contracts/order-service.asyncapi.json",
     "docs/contracts/payment-service.asyncapi.json",
     "e2e-tests",
+    "support/benchmark",
+    "support/demo",
+    "support/mistakes",
+    "support/dev/src/delegate.rs",
+    "support/dev/src/strip.rs",
+    "support/dev/without-the-pair.md",
+    "deploy/prometheus/targets/order-service.yml",
+    "deploy/prometheus/targets/payment-service.yml",
     "docs/gateway.md",
     "docs/mistakes.md",
     "docs/page.png",
@@ -40,11 +49,10 @@ const EVENTS: [&str; 8] = [
 ];
 
 /// What has parts that only the pair needs, in regions named `the pair`.
-const CHANGED: [&str; 12] = [
-    ".cargo/config.toml",
+const CHANGED: &[&str] = &[
     ".ci/run",
     "docs/architecture.md",
-    "CONTRIBUTING.md",
+    "docs/CONTRIBUTING.md",
     "Cargo.toml",
     "deploy/prometheus/prometheus.yml",
     "deploy/prometheus/rules.yml",
@@ -52,7 +60,9 @@ const CHANGED: [&str; 12] = [
     "docs/cdc.md",
     "docs/metrics.md",
     "docs/runbook.md",
-    "outboxctl/src/bin/outboxctl/audit.rs",
+    "docs/deploy.md",
+    "support/dev/Cargo.toml",
+    "support/dev/src/main.rs",
 ];
 
 /// In place of the README of the pair.
@@ -62,8 +72,7 @@ const CHANGELOG: &str = "# Changelog\n\n## Unreleased\n";
 
 /// Removes it. What git has committed, git can bring back.
 pub async fn strip() -> anyhow::Result<()> {
-    ensure!(workspace().join("order-service").exists(), "order-service is gone already");
-    for path in REMOVED.map(|path| workspace().join(path)) {
+    for path in REMOVED.iter().map(|path| workspace().join(path)) {
         let removed = if path.is_dir() { std::fs::remove_dir_all(&path) } else { std::fs::remove_file(&path) };
         if_there(removed).with_context(|| path.display().to_string())?;
     }
@@ -79,13 +88,10 @@ pub async fn strip() -> anyhow::Result<()> {
     }
     let readme = workspace().join("README.md");
     if std::fs::read_to_string(&readme).is_ok_and(|text| text.contains("order-service/src")) {
-        std::fs::write(readme, README.replace("](../", "]("))?;
+        std::fs::write(readme, README.replace("](../../", "]("))?;
         std::fs::write(workspace().join("CHANGELOG.md"), CHANGELOG)?;
     }
-    // A list without its regions fits into one line.
-    let mut format = cargo();
-    format.args(["fmt", "--package", "outboxctl"]).current_dir(workspace());
-    ensure!(format.status().await?.success(), "cargo fmt failed");
+    remove_gateway_panels()?;
     // This removes the packages from Cargo.lock.
     let mut metadata = cargo();
     metadata.args(["metadata", "--format-version", "1"]).current_dir(workspace()).stdout(Stdio::null());
@@ -93,6 +99,16 @@ pub async fn strip() -> anyhow::Result<()> {
     print_line!("{GREEN}✓{PLAIN} the pair is gone; `cargo dev new --help` says how to make a service");
     print_line!("  If it ran in Docker, remove its data: docker compose down --volumes --remove-orphans");
     Ok(())
+}
+
+/// JSON has no comments that could mark them.
+fn remove_gateway_panels() -> anyhow::Result<()> {
+    let path = workspace().join("deploy/grafana/dashboard.json");
+    let Some(text) = if_there(std::fs::read_to_string(&path))? else { return Ok(()) };
+    let mut dashboard: Value = serde_json::from_str(&text.replace("Gateway and HTTP", "HTTP"))?;
+    let panels = dashboard["panels"].as_array_mut().context("the dashboard has no panels")?;
+    panels.retain(|panel| !panel["targets"].to_string().contains("gateway_"));
+    Ok(std::fs::write(path, format!("{dashboard:#}\n"))?)
 }
 
 /// The user may have removed a file before.
@@ -106,7 +122,7 @@ fn if_there<T>(done: io::Result<T>) -> io::Result<Option<T>> {
 /// The events of the pair that no other service consumes. The tests of a consumer read the file.
 fn unread_events() -> anyhow::Result<Vec<&'static str>> {
     let mut code = String::new();
-    for service in services()?.iter().map(String::as_str).chain([TEMPLATE]) {
+    for service in &services()? {
         for path in files_below(service)?.iter().filter(|path| path.ends_with(".rs")) {
             code += &std::fs::read_to_string(workspace().join(path))?;
         }
@@ -116,8 +132,7 @@ fn unread_events() -> anyhow::Result<Vec<&'static str>> {
 
 fn without_the_pair(text: &str) -> String {
     // The regions have no scope, so that they go.
-    let words = [("--package e2e-tests --bin demo", "--package dev"), (" in_copy ", " ")];
-    Scope::of(words.map(|(old, new)| (old, new.to_owned()))).fill(text)
+    Scope::default().fill(text)
 }
 
 #[cfg(test)]
