@@ -17,13 +17,13 @@ pub struct Hand {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Step {
     Fetched,
-    /// It is its order's next …
+    /// It is its aggregate's next …
     Next,
     /// … and the third party has acted for it.
     Prepared,
     /// The third party's answer got lost: to be tried again later.
     Failed,
-    /// An earlier event of its order has not taken effect.
+    /// An earlier event of its aggregate has not taken effect.
     Early,
     /// It took effect before.
     Duplicate,
@@ -156,7 +156,7 @@ fn proceed(state: &mut State, n: usize, step: Step) {
     state.consumers[n].take_if(|hand| hand.step == Step::Settled && !hand.to_acknowledge);
 }
 
-/// The event is its order's last, and the one that comes next is woken.
+/// The event is its aggregate's last, and the one that comes next is woken.
 fn advance(state: &mut State, event: Event) {
     state.last_sequence[event.aggregate] = event.sequence;
     if let Some(next) = state.parked.get_mut(&event.next()) {

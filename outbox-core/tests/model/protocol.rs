@@ -16,7 +16,7 @@ pub enum Rule {
     AppendWithTheOrder,
     /// An event under another's lease is not claimed before the lease has run out.
     Lease,
-    /// An event is claimed only if each earlier one of its order is published or in the same claim.
+    /// An event is claimed only if each earlier one of its aggregate is published or in the same claim.
     ClaimInOrder,
     /// The events of an aggregate are sent one after the other, each after the ack of the one before.
     AwaitEachAck,
@@ -28,9 +28,9 @@ pub enum Rule {
     CallBeforeTheTransaction,
     /// The third party is given the event id as idempotency key.
     CallUnderTheEventId,
-    /// An event that is not above its order's last sequence is a duplicate.
+    /// An event that is not above its aggregate's last sequence is a duplicate.
     LastSequence,
-    /// An event that is not its order's next is parked.
+    /// An event that is not its aggregate's next is parked.
     ParkWhatIsEarly,
     /// Whether an event is a duplicate, or next, is judged again under the lock.
     JudgeUnderTheLock,
@@ -62,7 +62,7 @@ impl Protocol {
     }
 
     pub fn events(&self) -> impl Iterator<Item = Event> {
-        let of = |(order, count): (usize, &u8)| (1..=*count).map(move |sequence| Event { aggregate, sequence });
+        let of = |(aggregate, count): (usize, &u8)| (1..=*count).map(move |sequence| Event { aggregate, sequence });
         self.aggregates.iter().enumerate().flat_map(of)
     }
 }

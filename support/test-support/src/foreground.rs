@@ -25,7 +25,7 @@ pub fn database_of(service: &str) -> &str {
 }
 
 /// The ports of the HTTP API and of the admin listener, as the service's `config.rs` has them.
-pub(crate) fn documented_ports(service: &str) -> anyhow::Result<[u16; 2]> {
+pub fn documented_ports(service: &str) -> anyhow::Result<[u16; 2]> {
     let path = workspace().join(service).join("src/config.rs");
     let config = std::fs::read_to_string(&path).with_context(|| path.display().to_string())?;
     let mut addresses = config.split("\"127.0.0.1:").skip(1).map(|rest| rest.split('"').next().unwrap_or_default());

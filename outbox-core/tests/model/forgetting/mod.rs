@@ -145,7 +145,7 @@ fn a_conflict_that_passes_as_duplicate_is_silent() {
     assert_broken(NOTHING_PASSED_OVER, producer(&[TellConflicts, Refuse, GuardSequences]));
 }
 
-/// The client's cancellation is forgotten, and its sequence is free for what follows from the payment.
+/// The client's cancellation is forgotten, and its sequence is free for what follows from the confirmation.
 #[test]
 fn a_consumer_that_goes_on_takes_the_sequence_of_a_forgotten_request() {
     assert_broken(NO_CONFLICT, producer(&[producer::Rule::GuardSequences]));

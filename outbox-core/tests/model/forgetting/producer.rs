@@ -1,4 +1,4 @@
-//! A producer's database that goes back behind its own stream: one aggregate, whose payment comes from an
+//! A producer's database that goes back behind its own stream: one aggregate, whose confirmation comes from an
 //! event that the producer consumes, and whose cancellation comes from a client.
 
 use std::collections::BTreeSet;
@@ -58,7 +58,7 @@ pub struct State {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
-    /// The consumer of payments, which reads again what its database forgot, appends.
+    /// The consumer of confirmations, which reads again what its database forgot, appends.
     Pay,
     /// A client, once answered.
     Cancel,
