@@ -19,6 +19,8 @@ pub async fn prepare_sqlx(check: bool) -> anyhow::Result<()> {
         }
         let mut prepare = cargo();
         prepare.args(["sqlx", "prepare"]).args(check.then_some("--check"));
+        // With the dev-dependencies, this shares its build with clippy.
+        prepare.args(["--", "--all-targets"]);
         prepare.current_dir(workspace().join(service_folder(&service))).env("DATABASE_URL", database);
         let status = prepare.status().await.context("cargo sqlx (cargo install sqlx-cli)")?;
         ensure!(status.success(), "the .sqlx folder of {service} is not up to date");

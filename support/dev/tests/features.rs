@@ -13,7 +13,7 @@ async fn crates(selection: &str) -> BTreeSet<String> {
     String::from_utf8(output.stdout).unwrap().lines().map(|line| line.replace(" (*)", "")).collect()
 }
 
-/// If this fails, enable the missing feature in the dependencies of `dev` too.
+/// If this fails, run `cargo hakari generate`.
 #[tokio::test]
 #[ignore = "checks build time, not behaviour"]
 async fn no_dependency_compiles_twice_for_cargo_dev_or_the_tests() {
