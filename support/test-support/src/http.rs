@@ -9,5 +9,10 @@ use reqwest::Client;
 pub fn http_client() -> Client {
     // reqwest needs a provider of cryptography. An error means that another call installed one already.
     let _ = async_nats::rustls::crypto::ring::default_provider().install_default();
-    Client::builder().timeout(Duration::from_secs(30)).build().expect("an HTTP client needs nothing from outside")
+    // Tests use no TLS, and loading the system's root certificates is slow.
+    Client::builder()
+        .tls_certs_only([])
+        .timeout(Duration::from_secs(30))
+        .build()
+        .expect("an HTTP client needs nothing from outside")
 }

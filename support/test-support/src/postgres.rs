@@ -41,6 +41,12 @@ const ANSWERS_WITHIN: Duration = Duration::from_secs(60);
 const SETTINGS: [&str; 4] =
     ["max_connections=1000", "wal_level=logical", "max_wal_senders=100", "max_replication_slots=100"];
 
+/// The shared server is never crashed, and holds hundreds of databases that are used for seconds.
+const SHARED_SETTINGS: [&str; 3] = ["fsync=off", "full_page_writes=off", "autovacuum=off"];
+
+/// A plain password, stored as MD5: SCRAM costs more CPU than the rest of a new connection.
+const INITDB_ARGUMENTS: &str = "--auth-host password --auth-local md5 --encoding UTF8 --no-locale --no-sync";
+
 /// A PostgreSQL server. Unless it was given, it and its data are gone when this is dropped.
 pub struct Postgres {
     admin: Url,
@@ -51,14 +57,18 @@ impl Postgres {
     /// The server that this process shares, started when it is first asked for.
     pub async fn shared() -> anyhow::Result<&'static Self> {
         static SHARED: OnceCell<Postgres> = OnceCell::const_new();
-        SHARED.get_or_try_init(Self::get).await
+        SHARED.get_or_try_init(|| Self::get_with(&SHARED_SETTINGS)).await
     }
 
     /// A server got by the first way that works; it may be a given one.
     pub async fn get() -> anyhow::Result<Self> {
+        Self::get_with(&[]).await
+    }
+
+    async fn get_with(settings: &[&str]) -> anyhow::Result<Self> {
         match KIND.given()? {
             Some(url) => Self::at(&url, Server::Given).await,
-            None => Self::start().await,
+            None => Self::start_with(settings).await,
         }
     }
 
@@ -190,7 +200,11 @@ pub async fn new_database(prefix: &str) -> anyhow::Result<String> {
 }
 
 async fn run_image(port: u16, password: &str, settings: &[String]) -> anyhow::Result<Server> {
-    let environment = [("POSTGRES_PASSWORD", password)];
+    let environment = [
+        ("POSTGRES_PASSWORD", password),
+        ("POSTGRES_HOST_AUTH_METHOD", "password"),
+        ("POSTGRES_INITDB_ARGS", INITDB_ARGUMENTS),
+    ];
     let mut arguments = vec!["postgres"];
     arguments
         .extend(SETTINGS.into_iter().chain(settings.iter().map(String::as_str)).flat_map(|setting| ["-c", setting]));
@@ -206,8 +220,7 @@ async fn run_program(postgres: &Path, port: u16, password: &str, settings: Vec<S
     give_to_server(&password_file)?;
 
     let mut initdb = Command::new(postgres.with_file_name("initdb"));
-    // The password itself goes over the loopback: every test's clients hashing it would be slow.
-    initdb.args("--username postgres --auth password --encoding UTF8 --no-locale --no-sync".split(' '));
+    initdb.args(["--username", "postgres"]).args(INITDB_ARGUMENTS.split(' '));
     initdb.arg("--pwfile").arg(&password_file).arg("--pgdata").arg(&data).current_dir(folder.path());
     as_server_user(&mut initdb);
     run(initdb).await?;

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout_at};
 
-const PAUSE: Duration = Duration::from_millis(20);
+/// Polling backs off, because it competes for the CPU with the work that it waits for.
+const MIN_INTERVAL: Duration = Duration::from_millis(20);
+const MAX_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Calls `look` until it returns `Ok`, and fails after `deadline` with `what` was awaited and what
 /// `look` saw last.
@@ -16,13 +18,15 @@ pub async fn wait_until<T, Seen: Debug>(
 ) -> anyhow::Result<T> {
     let end = Instant::now() + deadline;
     let mut last_seen = None;
+    let mut interval = MIN_INTERVAL;
     while Instant::now() < end {
         match timeout_at(end, look()).await {
             Ok(Ok(found)) => return Ok(found),
             Ok(Err(seen)) => last_seen = Some(seen),
             Err(_) => break,
         }
-        sleep(PAUSE).await;
+        sleep(interval).await;
+        interval = MAX_INTERVAL.min(interval * 3 / 2);
     }
     match last_seen {
         Some(seen) => anyhow::bail!("{what}: not within {deadline:?}; last seen: {seen:?}"),
