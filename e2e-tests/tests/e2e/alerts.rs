@@ -72,7 +72,7 @@ struct Scene {
 }
 
 impl Scene {
-    async fn set() -> Option<Self> {
+    async fn set() -> Self {
         let gateway = Provider::start(|call| match call.amount() {
             REJECTED => Reply::Status(402),
             _ if call.is_refund() => Reply::Status(403),
@@ -107,19 +107,9 @@ impl Scene {
             Target { job: "outbox-relay".to_owned(), service: "log-relay".to_owned(), address: log_relay.clone() };
         let targets: Vec<Target> = targets.into_iter().chain([unborn]).collect();
         let rules = hurried(&read("deploy/prometheus/rules.yml"));
-        let prometheus = Prometheus::start(&targets, &rules).await.unwrap()?;
+        let prometheus = Prometheus::start(&targets, &rules).await.unwrap();
         let lone_db = PgPool::connect(&database).await.unwrap();
-        Some(Self {
-            pair,
-            gateway,
-            lone,
-            lone_nats,
-            lone_db,
-            to_lone_db,
-            log_relay,
-            prometheus,
-            fired: Mutex::default(),
-        })
+        Self { pair, gateway, lone, lone_nats, lone_db, to_lone_db, log_relay, prometheus, fired: Mutex::default() }
     }
 
     /// Waits until an alert about a service fires, while `fault` goes on.
@@ -290,8 +280,9 @@ fn target(label: &str, service: &Service) -> Target {
 }
 
 #[tokio::test]
+#[ignore = "needs Prometheus"]
 async fn every_alert_fires_on_its_fault_and_none_fires_without_one() {
-    let Some(scene) = Scene::set().await else { return };
+    let scene = Scene::set().await;
     scene.all_is_well().await;
 
     let _forgotten = scene.a_transaction_is_forgotten().await;

@@ -15,6 +15,7 @@ use crate::support::rows::count;
 const QUIET: Duration = Duration::from_secs(1);
 
 #[tokio::test]
+#[ignore = "long drill: a broker cluster"]
 async fn a_cluster_whose_leaders_die_under_load_loses_and_doubles_nothing() {
     let nodes = Nats::cluster(3).await.expect("a cluster starts");
     let urls: Vec<&str> = nodes.iter().map(Nats::url).collect();

@@ -172,6 +172,7 @@ async fn every_outboxctl_line_of_the_runbook_can_be_run() {
 }
 
 #[tokio::test]
+#[ignore = "needs Prometheus"]
 async fn rules_and_their_unit_tests_pass_promtool() {
     let path = |file: &str| workspace().join("deploy/prometheus").join(file).display().to_string();
     for arguments in [
@@ -188,8 +189,9 @@ async fn rules_and_their_unit_tests_pass_promtool() {
 }
 
 #[tokio::test]
+#[ignore = "needs Prometheus"]
 async fn prometheus_understands_every_query_of_the_dashboard() {
-    let Some(prometheus) = Prometheus::start(&[], "groups: []").await.unwrap() else { return };
+    let prometheus = Prometheus::start(&[], "groups: []").await.unwrap();
     for query in dashboard_queries() {
         prometheus.query(&without_variables(&query)).await.unwrap();
     }

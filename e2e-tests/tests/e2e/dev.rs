@@ -125,8 +125,9 @@ async fn a_second_dev_uses_ports_and_logs_of_its_own_and_says_so() -> anyhow::Re
 }
 
 #[tokio::test]
+#[ignore = "needs Chromium"]
 async fn whatever_a_visitor_of_the_page_breaks_no_order_is_lost() -> anyhow::Result<()> {
-    let Some(browser) = Browser::start().await else { return Ok(()) };
+    let browser = Browser::start().await;
     let _turn = PORTS.lock().await;
     let dev = Running::start().await?;
     browser.look(1280, "light").await;

@@ -7,7 +7,7 @@ use e2e_tests::{Pair, Service};
 use outbox_core::write_source;
 use serde_json::Value;
 use sqlx::{ConnectOptions, Connection, PgConnection};
-use test_support::{Nats, eventually, http_client, say};
+use test_support::{Nats, eventually, http_client};
 use time::OffsetDateTime;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
@@ -33,11 +33,9 @@ fn minutes_ahead(id: Uuid) -> i64 {
 }
 
 #[tokio::test]
+#[ignore = "needs faketime"]
 async fn processes_whose_clocks_differ_by_twenty_minutes_keep_the_promise() {
-    let Some(libfaketime) = libfaketime() else {
-        say("skipped where a clock must be wrong: there is no libfaketime (Debian's package is `faketime`)");
-        return;
-    };
+    let libfaketime = libfaketime().expect("install the package `faketime`");
     let settings = [
         ("LD_PRELOAD", libfaketime.to_str().expect("the path is UTF-8")),
         // Only what the clock shows is wrong, not how fast it runs.

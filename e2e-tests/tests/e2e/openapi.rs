@@ -8,6 +8,7 @@ use crate::support::browser::Browser;
 use crate::support::orders::paid;
 
 #[tokio::test]
+#[ignore = "needs schemathesis"]
 async fn each_service_does_what_its_description_says() {
     let pair = Pair::start().await;
     let order = paid(&pair).await.id;
@@ -19,8 +20,9 @@ async fn each_service_does_what_its_description_says() {
 }
 
 #[tokio::test]
+#[ignore = "needs Chromium"]
 async fn the_page_of_an_api_loads_nothing_from_elsewhere() {
-    let Some(browser) = Browser::start().await else { return };
+    let browser = Browser::start().await;
     let pair = Pair::start().await;
     browser.open(pair.orders[0].url("/docs")).await;
     browser.shows("Place an order").await;

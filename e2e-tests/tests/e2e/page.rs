@@ -16,8 +16,9 @@ use e2e_tests::Pair;
 const HOSTILE: &str = "<script>hacked = 1</script><img src=x onerror='hacked = 1'>\u{202e}\u{1b}[2J\r\n";
 
 #[tokio::test]
+#[ignore = "needs Chromium"]
 async fn the_page_shows_every_step_of_an_order_and_fits_any_screen() {
-    let Some(browser) = Browser::start().await else { return };
+    let browser = Browser::start().await;
     let pair = Pair::start().await;
     let order = paid(&pair).await.id;
     let page = PageServer::start(&Ctl::of_orders(&pair), &[]).await;
@@ -57,8 +58,9 @@ pub async fn keep(browser: &Browser, name: &str) {
 }
 
 #[tokio::test]
+#[ignore = "needs Chromium"]
 async fn hostile_content_is_shown_as_text() {
-    let Some(browser) = Browser::start().await else { return };
+    let browser = Browser::start().await;
     let outbox = Outbox::new().await;
     let ctl = Ctl::of(&outbox).await;
     let (event, letter) = hostile_rows(&outbox.db).await;

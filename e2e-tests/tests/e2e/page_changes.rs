@@ -22,8 +22,9 @@ async fn failed_event() -> (Outbox, Ctl) {
 }
 
 #[tokio::test]
+#[ignore = "needs Chromium"]
 async fn a_change_is_shown_first_then_needs_the_token_and_is_on_record() {
-    let Some(browser) = Browser::start().await else { return };
+    let browser = Browser::start().await;
     let (_outbox, ctl) = failed_event().await;
     let page = PageServer::start(&ctl, &WITH_TOKEN).await;
     let before = everything(&ctl.db).await;

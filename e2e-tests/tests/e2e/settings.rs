@@ -143,9 +143,10 @@ async fn an_outbox_of_another_service_is_refused_and_stays_as_it_is() {
 }
 
 #[tokio::test]
+#[ignore = "needs PgBouncer"]
 async fn the_pair_works_through_a_pooler_in_session_mode() {
     let postgres = Postgres::shared().await.unwrap();
-    let Some(pooler) = Pooler::start(postgres, "session").await.unwrap() else { return };
+    let pooler = Pooler::start(postgres, "session").await.unwrap();
     let databases = [new_database("orders").await.unwrap(), new_database("payments").await.unwrap()];
     let ways = databases.each_ref().map(|database| pooler.way_to(database).unwrap());
     // PgBouncer lends 20 sessions for each database by default, and outboxctl needs some of them.
@@ -159,10 +160,11 @@ async fn the_pair_works_through_a_pooler_in_session_mode() {
 }
 
 #[tokio::test]
+#[ignore = "needs PgBouncer"]
 async fn a_pooler_in_transaction_mode_is_refused() {
     let (postgres, nats) = (Postgres::shared().await.unwrap(), Nats::shared().await.unwrap());
     for mode in ["transaction", "statement"] {
-        let Some(pooler) = Pooler::start(postgres, mode).await.unwrap() else { return };
+        let pooler = Pooler::start(postgres, mode).await.unwrap();
         let way = pooler.way_to(&new_database("orders").await.unwrap()).unwrap();
         for program in ["order-service", "outbox-relay"] {
             let settings = [("DATABASE_URL", &*way), ("NATS_URL", nats.url())];

@@ -279,8 +279,9 @@ INSERT INTO outbox_deliveries (event_id, aggregate_type, aggregate_id, aggregate
 SELECT event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at FROM event";
 
 #[tokio::test]
+#[ignore = "needs a local PostgreSQL binary"]
 async fn after_a_failover_the_relay_reads_the_log_of_the_new_primary() {
-    let Some(primary) = Postgres::start_program().await.unwrap() else { return };
+    let primary = Postgres::start_program().await.unwrap();
     let standby = primary.start_standby().await.unwrap();
     let mut outbox = Outbox::at(&primary, Nats::shared().await.unwrap()).await;
     let (address, way) = Proxy::of(outbox.db.connect_options().to_url_lossy().as_str()).await.unwrap();

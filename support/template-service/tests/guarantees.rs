@@ -77,6 +77,7 @@ async fn a_parcel_cannot_be_deleted() {
 }
 
 #[tokio::test]
+#[ignore = "needs schemathesis"]
 async fn every_answer_is_as_the_service_describes_it() {
     let nats = Nats::start().await.unwrap();
     let service = Running::start(&nats).await;

@@ -10,7 +10,6 @@ use crate::find::Installed;
 use crate::keeper::watched;
 use crate::place::{free_port, give_to_server, private_folder};
 use crate::postgres::Postgres;
-use crate::screen::say;
 use crate::server::Server;
 use crate::wait::wait_until;
 
@@ -25,15 +24,9 @@ pub struct Pooler {
 }
 
 impl Pooler {
-    /// Starts the machine's PgBouncer before `postgres`. Returns `None`, and reports a line, if the machine has none.
-    pub async fn start(postgres: &Postgres, pool_mode: &str) -> anyhow::Result<Option<Self>> {
-        let program = match INSTALLED.find() {
-            Ok(program) => program,
-            Err(reason) => {
-                say(&format!("skipped where PgBouncer is needed: {reason:#} (Debian's package is `pgbouncer`)"));
-                return Ok(None);
-            }
-        };
+    /// Starts the machine's PgBouncer before `postgres`.
+    pub async fn start(postgres: &Postgres, pool_mode: &str) -> anyhow::Result<Self> {
+        let program = INSTALLED.find().context("install the package `pgbouncer`")?;
         let database: Url = postgres.url("postgres").parse()?;
         let (host, port) = (database.host_str().context("a host")?, database.port().unwrap_or(5432));
         let (folder, own_port) = (private_folder("pgbouncer")?, free_port());
@@ -61,7 +54,7 @@ impl Pooler {
             connection.close().await
         });
         pooler.server.wait_until(answers).await?;
-        Ok(Some(pooler))
+        Ok(pooler)
     }
 
     /// The URL of a database of the server behind it, through this pooler.

@@ -16,7 +16,6 @@ use crate::download::Download;
 use crate::find::{Installed, run};
 use crate::keeper::{Folder, watched};
 use crate::place::{as_server_user, free_port, give_to_server, private_folder};
-use crate::screen::say;
 use crate::server::Server;
 use crate::source::{Kind, Source};
 use crate::wait::wait_until;
@@ -82,16 +81,9 @@ impl Postgres {
         Self::start_from(KIND.source().await?, settings).await
     }
 
-    /// A server of one's own that can have a standby: always a program of this machine. Returns `None`, and reports a line,
-    /// if the machine has none.
-    pub async fn start_program() -> anyhow::Result<Option<Self>> {
-        match KIND.program().await {
-            Ok(program) => Ok(Some(Self::start_from(&Source::Program(program), &[]).await?)),
-            Err(reason) => {
-                say(&format!("skipped where a standby is needed: {reason:#} (Debian's package is `postgresql`)"));
-                Ok(None)
-            }
-        }
+    /// A server of one's own that can have a standby. It is always a local binary.
+    pub async fn start_program() -> anyhow::Result<Self> {
+        Self::start_from(&Source::Program(KIND.program().await?), &[]).await
     }
 
     async fn start_from(source: &Source, settings: &[&str]) -> anyhow::Result<Self> {

@@ -12,7 +12,6 @@ use crate::find::Installed;
 use crate::http::http_client;
 use crate::keeper::watched;
 use crate::place::{free_port, private_folder};
-use crate::screen::say;
 use crate::server::Server;
 use crate::wait::wait_until;
 
@@ -39,16 +38,9 @@ pub struct Prometheus {
 }
 
 impl Prometheus {
-    /// Starts the machine's Prometheus with `rules` and these targets. Returns `None`, and reports a
-    /// line, if the machine has no Prometheus.
-    pub async fn start(targets: &[Target], rules: &str) -> anyhow::Result<Option<Self>> {
-        let program = match INSTALLED.find() {
-            Ok(program) => program,
-            Err(reason) => {
-                say(&format!("skipped where Prometheus is needed: {reason:#} (Debian's package is `prometheus`)"));
-                return Ok(None);
-            }
-        };
+    /// Starts the machine's Prometheus with `rules` and these targets.
+    pub async fn start(targets: &[Target], rules: &str) -> anyhow::Result<Self> {
+        let program = INSTALLED.find().context("install the package `prometheus`")?;
         let folder = private_folder("prometheus")?;
         let [config, rules_file, data] = ["prometheus.yml", "rules.yml", "data"].map(|name| folder.path().join(name));
         let jobs: Vec<Value> = targets.iter().enumerate().map(|(n, target)| job(n, target)).collect();
@@ -70,7 +62,7 @@ impl Prometheus {
         })?;
         let prometheus = Self { url, http: http_client(), server };
         prometheus.wait_until_it_answers().await?;
-        Ok(Some(prometheus))
+        Ok(prometheus)
     }
 
     async fn wait_until_it_answers(&self) -> anyhow::Result<()> {
@@ -118,14 +110,10 @@ fn job(number: usize, Target { job, service, address }: &Target) -> Value {
     })
 }
 
-/// Runs `promtool` on this file; `None` where the machine has none: a line says so.
-pub async fn promtool(arguments: &[&str]) -> anyhow::Result<Option<String>> {
-    let Ok(program) = INSTALLED.find() else {
-        say("skipped where promtool is needed (Debian's package is `prometheus`)");
-        return Ok(None);
-    };
-    let mut command = Command::new(program.with_file_name("promtool"));
+/// Runs `promtool`, and fails if it does.
+pub async fn promtool(arguments: &[&str]) -> anyhow::Result<()> {
+    let prometheus = INSTALLED.find().context("install the package `prometheus`")?;
+    let mut command = Command::new(prometheus.with_file_name("promtool"));
     command.args(arguments);
-    let output = crate::find::run(command).await?;
-    Ok(Some(String::from_utf8(output.stdout)?))
+    crate::find::run(command).await.map(drop)
 }

@@ -52,6 +52,9 @@ async fn a_frozen_server_does_not_answer_until_it_is_thawed() -> anyhow::Result<
 
 #[tokio::test]
 async fn servers_and_folders_end_with_the_process_that_started_them() -> anyhow::Result<()> {
+    if let Ok(end) = env::var(END) {
+        return hold_servers(&end).await;
+    }
     let processes =
         ["SIGKILL", "SIGINT", "SIGTERM", "panic", "return"].map(|end| (end, start_process_with_servers(end)));
     for (end, mut process) in processes {
@@ -77,10 +80,10 @@ async fn servers_and_folders_end_with_the_process_that_started_them() -> anyhow:
     Ok(())
 }
 
-/// Starts this test program again, to run the test below.
+/// Starts this test program again, as a process that holds servers.
 fn start_process_with_servers(end: &str) -> Child {
     Command::new(env::current_exe().expect("this program has a path"))
-        .args(["--exact", "a_process_with_servers", "--nocapture"])
+        .args(["--exact", "servers_and_folders_end_with_the_process_that_started_them", "--nocapture"])
         .env(END, end)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -100,9 +103,7 @@ fn traces_of(process: &mut Child) -> Vec<String> {
     traces
 }
 
-#[tokio::test]
-async fn a_process_with_servers() -> anyhow::Result<()> {
-    let Ok(end) = env::var(END) else { return Ok(()) };
+async fn hold_servers(end: &str) -> anyhow::Result<()> {
     // One in a static, which never drops, and two that do.
     let postgres = Postgres::shared().await?;
     let (own, nats) = (Postgres::start().await?, Nats::start().await?);

@@ -10,7 +10,7 @@ use anyhow::ensure;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use reqwest::{Client, Method};
 use serde_json::{Value, json};
-use test_support::{Program, eventually, free_port, http_client, say, wait_until, watched};
+use test_support::{Program, eventually, free_port, http_client, wait_until, watched};
 
 use super::SOON;
 
@@ -31,15 +31,12 @@ pub struct Browser {
 }
 
 impl Browser {
-    /// Starts the machine's Chromium. Returns `None`, and reports a line, if the machine has none.
-    pub async fn start() -> Option<Self> {
-        let path = std::env::var_os("PATH")?;
-        let mut places = std::env::split_paths(&path).map(|folder| folder.join("chromedriver"));
-        let Some(program) = places.find(|program| program.exists()) else {
-            say("skipped where a browser is needed (Debian's package is `chromium-driver`)");
-            return None;
-        };
-        Some(Self::run(&program).await.unwrap_or_else(|reason| panic!("the browser does not start: {reason:?}")))
+    /// Starts the machine's Chromium.
+    pub async fn start() -> Self {
+        let path = std::env::var_os("PATH").unwrap_or_default();
+        let mut candidates = std::env::split_paths(&path).map(|folder| folder.join("chromedriver"));
+        let program = candidates.find(|program| program.exists()).expect("install the package `chromium-driver`");
+        Self::run(&program).await.expect("the browser starts")
     }
 
     async fn run(program: &Path) -> anyhow::Result<Self> {
@@ -51,7 +48,15 @@ impl Browser {
         let status = format!("{url}/status");
         wait_until(STARTED_WITHIN, "the driver answers", async || http.get(&status).send().await).await?;
         // Its own sandbox does not work for root and in most containers. It opens no page but ours.
-        let arguments = ["--headless=new", "--no-sandbox", "--disable-dev-shm-usage", "--hide-scrollbars"];
+        let arguments = [
+            "--headless=new",
+            "--no-sandbox",
+            "--disable-dev-shm-usage",
+            "--hide-scrollbars",
+            "--disable-gpu",
+            "--disable-background-networking",
+            "--disable-component-update",
+        ];
         let wanted = json!({"alwaysMatch": {"goog:chromeOptions": {"args": arguments}}});
         let mut browser = Self { http, session: format!("{url}/session"), _driver: driver };
         let session = browser.ask(Method::POST, "", json!({"capabilities": wanted})).await?;

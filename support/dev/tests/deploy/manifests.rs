@@ -2,14 +2,12 @@
 
 use std::process::{Command, Output};
 
-use test_support::{TEMPLATE, python_packages, say, service_folder, services, stack_folder, workspace};
+use test_support::{TEMPLATE, python_packages, service_folder, services, stack_folder, workspace};
 
 #[tokio::test]
+#[ignore = "needs kubectl"]
 async fn the_kubernetes_example_of_each_service_is_valid() {
-    if Command::new("kubectl").output().is_err() {
-        return say("skipped where kubectl is needed");
-    }
-    let Some(packages) = python_packages().await else { return };
+    let packages = python_packages().await.unwrap();
     let file = stack_folder().unwrap().join("manifests.yaml");
     for service in services().unwrap().iter().map(String::as_str).chain([TEMPLATE]) {
         let example = workspace().join(service_folder(service)).join("deploy/kubernetes");
@@ -24,7 +22,7 @@ async fn the_kubernetes_example_of_each_service_is_valid() {
 
 #[track_caller]
 fn succeed(command: &mut Command) -> Output {
-    let output = command.output().unwrap();
+    let output = command.output().unwrap_or_else(|error| panic!("cannot run {command:?}: {error}"));
     let [out, err] = [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
     assert!(output.status.success(), "{command:?}\n{out}\n{err}");
     output

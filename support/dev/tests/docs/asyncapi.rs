@@ -2,21 +2,19 @@
 
 use std::process::{Output, Stdio};
 
-use test_support::{say, stack_folder, workspace};
+use test_support::{stack_folder, workspace};
 use tokio::process::Command;
 
 const PARSER: &str = "@asyncapi/parser@3.6.6";
 
 #[tokio::test]
+#[ignore = "needs Node.js"]
 async fn every_document_and_its_examples_are_valid() {
     let folder = stack_folder().unwrap().join("asyncapi-parser");
     std::fs::create_dir_all(&folder).unwrap();
     let mut npm = Command::new("npm");
     npm.args(["install", PARSER, "--prefix=.", "--ignore-scripts", "--no-audit", "--no-fund"]);
-    let Ok(installed) = npm.current_dir(&folder).stdin(Stdio::null()).output().await else {
-        say("skipped where AsyncAPI's parser is needed: there is no npm (Debian's package is `npm`)");
-        return;
-    };
+    let installed = npm.current_dir(&folder).stdin(Stdio::null()).output().await.expect("install the package `npm`");
     assert_success(&installed);
 
     let files = workspace().join("docs/contracts").read_dir().unwrap().map(|file| file.unwrap().path());

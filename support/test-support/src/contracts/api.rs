@@ -10,7 +10,7 @@ use tokio::process::Command;
 /// unless each answer is as described. Where a valid request has a parameter with a name of `known_ids`, it gets this
 /// value, because schemathesis cannot know which ids exist.
 pub async fn assert_api(service: &Service, known_ids: Value) {
-    let Some(packages) = python_packages().await else { return };
+    let packages = python_packages().await.unwrap();
     let mut schemathesis = Command::new("python3");
     schemathesis
         .current_dir(&packages)
