@@ -2,6 +2,7 @@
 
 mod compose;
 mod delegate; // dev: the pair
+mod docker;
 mod new;
 mod prepare;
 mod strip; // dev: the pair
@@ -58,8 +59,16 @@ enum Command {
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    let arguments = Arguments::parse();
-    exit_code(match arguments.command {
+    exit_code(run(Arguments::parse()).await)
+}
+
+async fn run(arguments: Arguments) -> anyhow::Result<()> {
+    match arguments.command {
+        None | Some(Command::Sqlx { .. }) => docker::rebuild_if_needed()?,
+        Some(Command::Chaos(_)) => docker::rebuild_if_needed()?, // dev: the pair
+        Some(_) => {}
+    }
+    match arguments.command {
         // dev: the pair
         Some(Command::Leak(arguments)) => delegate::exec("mistakes", arguments).await,
         Some(Command::Chaos(options)) => demo::chaos::run(options).await,
@@ -70,5 +79,5 @@ async fn main() -> ExitCode {
         None => up::up(arguments.once).await,
         Some(Command::New(service)) => new::new_service(&service).await,
         Some(Command::Sqlx { check }) => prepare::prepare_sqlx(check).await,
-    })
+    }
 }

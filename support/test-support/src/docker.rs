@@ -19,10 +19,10 @@ use crate::wait::wait_until;
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
 const PULL_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Succeeds if a Docker engine answers, at `DOCKER_HOST` or at a default socket.
-pub(crate) async fn ping() -> anyhow::Result<()> {
-    timeout(PING_TIMEOUT, docker_client_instance().await?.ping()).await??;
-    Ok(())
+/// Returns true if a Docker engine answers, at `DOCKER_HOST` or at a default socket.
+pub(crate) async fn engine_answers() -> bool {
+    let Ok(client) = docker_client_instance().await else { return false };
+    matches!(timeout(PING_TIMEOUT, client.ping()).await, Ok(Ok(_)))
 }
 
 /// The image of a server.

@@ -21,13 +21,17 @@
 //! starts listens on a free port of 127.0.0.1, does not run as root, and ends with the process that
 //! started it, however that process ends.
 
+#[cfg(feature = "fixtures")]
 pub mod contracts;
 pub mod foreground;
+#[cfg(feature = "fixtures")]
 pub mod odd;
 pub mod screen;
+#[cfg(feature = "fixtures")]
 pub mod things;
 
 mod database_point;
+#[cfg(feature = "docker")]
 mod docker;
 mod download;
 mod find;
@@ -69,3 +73,6 @@ pub use screen::say;
 pub use service::Service;
 pub use stop::Stop;
 pub use wait::{eventually, wait_until};
+
+/// Whether this build can start containers.
+pub const SUPPORTS_DOCKER: bool = cfg!(feature = "docker");

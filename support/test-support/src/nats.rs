@@ -8,6 +8,7 @@ use async_nats::jetstream;
 use rustix::process::Signal;
 use tokio::sync::{Mutex, OnceCell, OwnedMutexGuard};
 
+#[cfg(feature = "docker")]
 use crate::docker::Image;
 use crate::download::Download;
 use crate::find::Installed;
@@ -18,8 +19,8 @@ use crate::source::{Kind, Source};
 use crate::wait::wait_until;
 
 static KIND: Kind = Kind {
-    name: "NATS",
     url_variable: "E2E_NATS_URL",
+    #[cfg(feature = "docker")]
     image: Image { name: "nats", tag: "2.14-alpine", port: 4222 },
     installed: Installed { name: "nats-server", oldest: (2, 12), companions: &[], elsewhere: &[] },
     download: Download { folder: "nats-2.14.6", script: include_str!("../download/nats.sh") },
@@ -70,6 +71,7 @@ impl Nats {
     pub async fn start() -> anyhow::Result<Self> {
         let port = free_port();
         let server = match KIND.source().await? {
+            #[cfg(feature = "docker")]
             Source::Image => {
                 Server::Container(KIND.image.start(port, &[], &["sh", "-c", ENTRYPOINT, "sh", "nats-server"]).await?)
             }

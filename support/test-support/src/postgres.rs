@@ -11,6 +11,7 @@ use sqlx::{AssertSqlSafe, Connection, PgConnection};
 use tokio::sync::OnceCell;
 use uuid::Uuid;
 
+#[cfg(feature = "docker")]
 use crate::docker::Image;
 use crate::download::Download;
 use crate::find::{Installed, run};
@@ -21,8 +22,8 @@ use crate::source::{Kind, Source};
 use crate::wait::wait_until;
 
 pub(crate) static KIND: Kind = Kind {
-    name: "PostgreSQL",
     url_variable: "E2E_DATABASE_URL",
+    #[cfg(feature = "docker")]
     image: Image { name: "postgres", tag: "18-alpine", port: 5432 },
     installed: Installed {
         name: "postgres",
@@ -92,6 +93,7 @@ impl Postgres {
         let password = Uuid::new_v4().simple().to_string();
         let port = free_port();
         let server = match source {
+            #[cfg(feature = "docker")]
             Source::Image => run_image(port, &password, &settings).await?,
             Source::Program(program) => run_program(program, port, &password, settings).await?,
         };
@@ -191,6 +193,7 @@ pub async fn new_database(prefix: &str) -> anyhow::Result<String> {
     Postgres::shared().await?.create_database(prefix).await
 }
 
+#[cfg(feature = "docker")]
 async fn run_image(port: u16, password: &str, settings: &[String]) -> anyhow::Result<Server> {
     let environment = [
         ("POSTGRES_PASSWORD", password),

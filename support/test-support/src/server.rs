@@ -10,6 +10,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::sync::Mutex;
 use tokio::time::sleep;
 
+#[cfg(feature = "docker")]
 use crate::docker::Container;
 use crate::find::run;
 use crate::keeper::{Folder, Program};
@@ -24,6 +25,7 @@ const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(100);
 /// A running server; unless it was given, it and its data are gone when this is dropped.
 pub(crate) enum Server {
     Given,
+    #[cfg(feature = "docker")]
     Container(Container),
     Process(Process),
 }
@@ -47,6 +49,7 @@ impl Server {
     pub(crate) async fn stop(&self, signal: Signal) -> anyhow::Result<()> {
         match self {
             Self::Given => bail!(GIVEN),
+            #[cfg(feature = "docker")]
             Self::Container(container) => container.stop(signal, STOPPED_WITHIN).await,
             Self::Process(process) => {
                 let mut running = process.running.lock().await;
@@ -61,6 +64,7 @@ impl Server {
     pub(crate) async fn start_again(&self) -> anyhow::Result<()> {
         match self {
             Self::Given => bail!(GIVEN),
+            #[cfg(feature = "docker")]
             Self::Container(container) => Ok(container.inner.start().await?),
             Self::Process(process) => {
                 *process.running.lock().await = Some(spawn((process.command)(), process.folder.path())?);
@@ -73,6 +77,7 @@ impl Server {
     pub(crate) async fn freeze(&self) -> anyhow::Result<()> {
         match self {
             Self::Given => bail!(GIVEN),
+            #[cfg(feature = "docker")]
             Self::Container(container) => Ok(container.inner.pause().await?),
             Self::Process(process) => process.signal_family(Signal::STOP).await,
         }
@@ -82,6 +87,7 @@ impl Server {
     pub(crate) async fn thaw(&self) -> anyhow::Result<()> {
         match self {
             Self::Given => bail!(GIVEN),
+            #[cfg(feature = "docker")]
             Self::Container(container) => Ok(container.inner.unpause().await?),
             Self::Process(process) => process.signal_family(Signal::CONT).await,
         }
@@ -91,6 +97,7 @@ impl Server {
     pub(crate) async fn shell(&self, script: &str) -> anyhow::Result<()> {
         match self {
             Self::Given => bail!(GIVEN),
+            #[cfg(feature = "docker")]
             Self::Container(container) => container.shell(script).await,
             Self::Process(process) => {
                 let mut shell = Command::new("sh");
@@ -104,6 +111,7 @@ impl Server {
     pub(crate) fn trace(&self) -> Option<String> {
         match self {
             Self::Given => None,
+            #[cfg(feature = "docker")]
             Self::Container(container) => Some(container.inner.id().to_owned()),
             Self::Process(process) => Some(process.folder.path().display().to_string()),
         }

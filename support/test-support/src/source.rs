@@ -1,10 +1,12 @@
 //! Where a kind of server comes from on this machine: the first way that works.
 
 use std::path::PathBuf;
+use std::sync::Once;
 
 use anyhow::{Context, bail};
 use tokio::sync::OnceCell;
 
+#[cfg(feature = "docker")]
 use crate::docker::{self, Image};
 use crate::download::Download;
 use crate::find::Installed;
@@ -12,9 +14,9 @@ use crate::screen::say;
 
 /// One kind of server, and what each way of getting it has to know.
 pub(crate) struct Kind {
-    pub(crate) name: &'static str,
     /// The environment variable that may name a server that is there already.
     pub(crate) url_variable: &'static str,
+    #[cfg(feature = "docker")]
     pub(crate) image: Image,
     pub(crate) installed: Installed,
     /// Where the program comes from if this machine has none.
@@ -25,6 +27,7 @@ pub(crate) struct Kind {
 
 /// Where servers of a kind come from on this machine.
 pub(crate) enum Source {
+    #[cfg(feature = "docker")]
     Image,
     Program(PathBuf),
 }
@@ -58,6 +61,7 @@ impl Kind {
     pub(crate) async fn program(&self) -> anyhow::Result<PathBuf> {
         match self.source().await? {
             Source::Program(program) => Ok(program.clone()),
+            #[cfg(feature = "docker")]
             Source::Image => self.find_program().await,
         }
     }
@@ -70,34 +74,27 @@ impl Kind {
     }
 
     async fn find(&self) -> anyhow::Result<Source> {
-        if use_docker().await? {
+        let wanted = wanted_way()?;
+        #[cfg(feature = "docker")]
+        if wanted.as_deref() != Some("local") && docker::engine_answers().await {
+            announce("PostgreSQL and NATS run in Docker, through testcontainers.");
             match self.image.pull().await {
                 Ok(()) => return Ok(Source::Image),
-                Err(error) if wanted_way()?.as_deref() == Some("docker") => return Err(error),
-                Err(error) => say(&format!("Using a local {} binary: {error}", self.name)),
+                Err(error) if wanted.as_deref() == Some("docker") => return Err(error),
+                Err(error) => say(&format!("Falling back to a local {}: {error}", self.installed.name)),
             }
+        }
+        match wanted.as_deref() {
+            Some("docker") => bail!("E2E_SERVERS is docker, but no Docker engine answers"),
+            Some("local") => {}
+            _ => announce("No Docker engine: PostgreSQL and NATS run as local binaries."),
         }
         Ok(Source::Program(self.find_program().await?))
     }
 }
 
-/// Decides once for the process whether servers run in Docker, and says so.
-async fn use_docker() -> anyhow::Result<bool> {
-    static DECISION: OnceCell<bool> = OnceCell::const_new();
-    let decide = async || {
-        let use_docker = match wanted_way()?.as_deref() {
-            Some("local") => return Ok(false),
-            Some("docker") => {
-                docker::ping().await.map(|()| true).context("E2E_SERVERS=docker, but no engine answers")?
-            }
-            _ => docker::ping().await.is_ok(),
-        };
-        say(if use_docker {
-            "PostgreSQL and NATS run in Docker, through testcontainers."
-        } else {
-            "No Docker engine: PostgreSQL and NATS run as local binaries."
-        });
-        Ok(use_docker)
-    };
-    DECISION.get_or_try_init(decide).await.copied()
+/// Says where the servers come from, once for both.
+fn announce(line: &str) {
+    static ANNOUNCED: Once = Once::new();
+    ANNOUNCED.call_once(|| say(line));
 }
