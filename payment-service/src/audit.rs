@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use outbox_core::{describe, in_time};
 use serde::Serialize;
+use service_kit::config::duration;
 use service_kit::{Sessions, StartError};
 use sqlx::PgConnection;
 use uuid::Uuid;
@@ -14,8 +15,15 @@ use uuid::Uuid;
 use crate::SERVICE;
 use crate::gateway::{Gateway, GatewayError, ListedCharge};
 
-/// A payment in flight differs between two reads, so a finding must persist after each of these delays.
-const CONFIRMATION_DELAYS: [Duration; 3] = [Duration::from_secs(1), Duration::from_secs(2), Duration::from_secs(3)];
+#[derive(Debug, clap::Args)]
+pub struct Options {
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+    /// A finding must persist after waits of one, two and three times this delay, because work in flight looks like one.
+    #[arg(long, env, default_value = "1s", value_parser = duration)]
+    audit_recheck_delay: Duration,
+}
 
 #[derive(Debug, Default, Serialize)]
 struct Report {
@@ -43,29 +51,29 @@ enum AuditError {
 }
 
 /// Prints the report. The exit code is 1 if it has a finding, or if the audit failed.
-pub async fn run(database_url: &str, gateway: &Gateway, json: bool) -> Result<ExitCode, StartError> {
+pub async fn run(database_url: &str, gateway: &Gateway, options: &Options) -> Result<ExitCode, StartError> {
     let sessions = Sessions::new("DATABASE_URL", database_url, SERVICE)?;
-    let is_clean = audit(&sessions, gateway, json).await.unwrap_or_else(|error| {
+    let is_clean = audit(&sessions, gateway, options).await.unwrap_or_else(|error| {
         let _ = writeln!(std::io::stderr(), "{SERVICE}: {}", describe(&error));
         false
     });
     Ok(if is_clean { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-async fn audit(sessions: &Sessions, gateway: &Gateway, json: bool) -> Result<bool, AuditError> {
+async fn audit(sessions: &Sessions, gateway: &Gateway, options: &Options) -> Result<bool, AuditError> {
     let mut db = in_time(sessions.begin()).await?;
     let mut report = check(&mut db, gateway).await?;
-    for delay in CONFIRMATION_DELAYS {
+    for round in 1..=3 {
         if report.findings.is_empty() {
             break;
         }
-        tokio::time::sleep(delay).await;
+        tokio::time::sleep(round * options.audit_recheck_delay).await;
         let earlier: HashSet<_> = report.findings.iter().map(|finding| (finding.kind, finding.id)).collect();
         report = check(&mut db, gateway).await?;
         report.findings.retain(|finding| earlier.contains(&(finding.kind, finding.id)));
     }
     report.findings.sort();
-    print(&report, json)?;
+    print(&report, options.json)?;
     Ok(report.findings.is_empty())
 }
 

@@ -20,6 +20,9 @@ pub struct Config {
     /// How long the service waits for an answer of the gateway.
     #[arg(long, env, default_value = "5s", value_parser = duration)]
     pub gateway_timeout: Duration,
+    /// Maximum wait between two searches for charges to refund. It doubles while refunds fail, up to 12 times this value.
+    #[arg(long, env, default_value = "5s", value_parser = duration)]
+    pub refund_interval: Duration,
     #[command(subcommand)]
     pub command: Option<Command>,
 }
@@ -28,11 +31,7 @@ pub struct Config {
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Compare the gateway's charges with the payments. Exit with 1 if they differ.
-    Audit {
-        /// Print JSON.
-        #[arg(long)]
-        json: bool,
-    },
+    Audit(crate::audit::Options),
 }
 
 #[cfg(test)]

@@ -29,8 +29,8 @@ pub const SERVICE: &str = "payment-service";
 pub async fn run(config: Config) -> Result<ExitCode, StartError> {
     config.service.consumer.config().check_budget("GATEWAY_TIMEOUT", config.gateway_timeout)?;
     let gateway = Gateway::new(config.payment_gateway_url.as_deref(), config.gateway_timeout)?;
-    if let Some(Command::Audit { json }) = config.command {
-        return audit::run(&config.service.database.database_url, &gateway, json).await;
+    if let Some(Command::Audit(options)) = &config.command {
+        return audit::run(&config.service.database.database_url, &gateway, options).await;
     }
     let refunding = gateway.clone();
     Service::new(SERVICE, config.service)
@@ -40,7 +40,9 @@ pub async fn run(config: Config) -> Result<ExitCode, StartError> {
             gateway.warn_if_sandbox();
             Orders::new(kit.work.clone(), gateway)
         })
-        .with_task("refunds", |kit, shutdown| Refunds::new(kit.work.clone(), refunding).run(shutdown))
+        .with_task("refunds", move |kit, shutdown| {
+            Refunds::new(kit.work.clone(), refunding).run(config.refund_interval, shutdown)
+        })
         .with_metrics(metrics::ALL)
         .with_routes(http::routes)
         .with_trial(|kit| payment::try_to_find(kit.reads))

@@ -11,9 +11,6 @@ use crate::gateway::{Charged, Gateway, GatewayError};
 use crate::unsettled::{self, RefusedCharge};
 use crate::{SERVICE, orders};
 
-/// How often the service looks for refused charges. After failures it waits longer.
-const PERIOD: Backoff = Backoff { base: Duration::from_secs(5), max: Duration::from_secs(60) };
-
 /// How many charges are refunded side by side.
 const WIDTH: usize = 16;
 
@@ -33,7 +30,8 @@ impl Refunds {
     }
 
     /// Refunds until `shutdown`. A charge that cannot be refunded stays on record, and is tried again.
-    pub async fn run(self, shutdown: CancellationToken) {
+    pub async fn run(self, interval: Duration, shutdown: CancellationToken) {
+        let backoff = Backoff { base: interval, max: 12 * interval };
         let refunding = async {
             let mut failures = 0;
             loop {
@@ -42,7 +40,7 @@ impl Refunds {
                     Ok(_) => failures += 1,
                     Err(error) => tracing::debug!(error = describe(&error), "refunds wait for the database"),
                 }
-                tokio::time::sleep(PERIOD.delay(failures + 1)).await;
+                tokio::time::sleep(backoff.delay(failures + 1)).await;
             }
         };
         shutdown.run_until_cancelled(refunding).await;

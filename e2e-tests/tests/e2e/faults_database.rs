@@ -147,7 +147,12 @@ async fn a_database_slower_than_a_lease_only_delays_events() {
 
 #[tokio::test]
 async fn tables_locked_beyond_the_timeout_only_delay_events() {
-    let pair = unforgiving().setting("RELAY_LEASE", "3s").setting("RELAY_PUBLISH_TIMEOUT", "2s").start().await;
+    let pair = unforgiving()
+        .setting("DATABASE_LOCK_TIMEOUT", "5s")
+        .setting("RELAY_LEASE", "3s")
+        .setting("RELAY_PUBLISH_TIMEOUT", "2s")
+        .start()
+        .await;
     let lock = async |db: &PgPool, tables: &str, time: Duration| {
         let mut tx = db.begin().await.unwrap();
         sqlx::query(AssertSqlSafe(format!("LOCK TABLE {tables}"))).execute(&mut *tx).await.unwrap();
@@ -161,8 +166,8 @@ async fn tables_locked_beyond_the_timeout_only_delay_events() {
         for tables in ["outbox_deliveries", "processed_events, parked_events"] {
             tokio::join!(lock(&pair.orders_db, tables, long), lock(&pair.payments_db, tables, long));
         }
-        // The services wait for a lock for ten seconds. In the order in which a consumer takes them.
-        let long = Duration::from_secs(12);
+        // Longer than the lock timeout. In the order in which a consumer takes them.
+        let long = Duration::from_secs(7);
         tokio::join!(
             lock(&pair.orders_db, "inbox_sequences, orders", long),
             lock(&pair.payments_db, "inbox_sequences, payments", long)

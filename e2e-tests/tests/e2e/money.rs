@@ -19,6 +19,7 @@ fn pair(gateway: &Provider) -> PairBuilder {
         .payment_setting("CONSUMER_MAX_ATTEMPTS", "2")
         .payment_setting("CONSUMER_BACKOFF_BASE", "50ms")
         .payment_setting("CONSUMER_BACKOFF_MAX", "200ms")
+        .payment_setting("REFUND_INTERVAL", "200ms")
 }
 
 /// A gateway that answers some requests with `status` while the switch is on, which it is at first.
@@ -36,7 +37,7 @@ async fn refusing(status: u16, which: impl Fn(&Call) -> bool + Send + Sync + 'st
 async fn audit_charges(pair: &Pair, gateway_url: &str, flags: &[&str]) -> Said {
     let mut audit = Command::new(program("payment-service").await.unwrap());
     audit.arg("audit").args(flags).env("DATABASE_URL", &pair.payments_url).env("PAYMENT_GATEWAY_URL", gateway_url);
-    said(audit.output().await.unwrap())
+    said(audit.env("AUDIT_RECHECK_DELAY", "200ms").output().await.unwrap())
 }
 
 async fn assert_audits_pass(pair: &Pair, gateway: &Provider, charges: usize) {

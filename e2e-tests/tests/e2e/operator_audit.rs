@@ -105,7 +105,7 @@ async fn an_audit_finds_each_kind_of_damage() {
     run(db, "DELETE FROM outbox_events WHERE event_id = $1", lost).await;
 
     for ctl in [Ctl::of_orders(&pair), Ctl::of_payments(&pair)] {
-        let audit = ctl.run(&["audit", "--json"]).await;
+        let audit = ctl.run(&["audit", "--json", "--audit-recheck-delay=1ms"]).await;
         assert_eq!(audit.code, 1, "{audit:?}");
         let kinds = kinds(&audit.json());
         let found = |kind: &str, ids: &[Uuid]| {
@@ -123,7 +123,7 @@ async fn an_audit_finds_each_kind_of_damage() {
         for sound in [orders[3], orders[4]] {
             assert!(!audit.out.contains(&sound.to_string()), "{sound} is sound: {audit:?}");
         }
-        let text = ctl.run(&["audit"]).await;
+        let text = ctl.run(&["audit", "--audit-recheck-delay=1ms"]).await;
         assert!(text.code == 1 && text.out.contains("effect without event: 2"), "{text:?}");
         fits_80_columns(&text.out);
     }

@@ -101,7 +101,7 @@ async fn a_discarded_dead_letter_stays_on_record_and_its_followers_go_on() {
     assert_eq!(unknown.code, 1, "{unknown:?}");
 
     // What was given up is no loss; what still waits is.
-    let audit = ctl.run(&["audit", "--json"]).await;
+    let audit = ctl.run(&["audit", "--json", "--audit-recheck-delay=200ms"]).await;
     let lost = &kinds(&audit.json())["publication_without_effect"];
     assert_eq!((audit.code, lost.len()), (1, 4), "two orders' creations, dead, and cancellations, parked: {audit:?}");
     assert!(!lost.contains(&created), "{audit:?}");

@@ -74,6 +74,6 @@ async fn any_message_can_be_listed_shown_settled_and_audited() {
     ctl.json(&["show", &event]).await;
     ctl.json(&["replay", &event, "--yes"]).await;
     assert_eq!(ctl.json(&["rebuild"]).await["dry_run"], true);
-    let audit = ctl.run(&["audit", "--json"]).await;
+    let audit = ctl.run(&["audit", "--json", "--audit-recheck-delay=200ms"]).await;
     assert!(!audit.json()["findings"].to_string().contains(&event), "{audit:?}");
 }

@@ -254,7 +254,11 @@ async fn writers_do_not_wait_while_many_events_are_removed() {
 async fn a_claim_does_not_read_the_whole_backlog_even_before_there_are_statistics() {
     let outbox = Outbox::new().await;
     let database_url = outbox.db.connect_options().to_url_lossy().to_string();
-    let db = relay_pool(&DatabaseArgs { database_url, database_pool: 1 }, "test").unwrap();
+    let db = relay_pool(
+        &DatabaseArgs { database_url, database_pool: 1, database_lock_timeout: std::time::Duration::from_secs(10) },
+        "test",
+    )
+    .unwrap();
     let mut config = RelayConfig::default();
     config.batch = 100;
     let relay = Relay::new(db.clone(), outbox.stream(), config);

@@ -16,13 +16,11 @@ use crate::error::OperatorError;
 use crate::finding::Audit;
 use crate::operator::Operator;
 
-/// The waits before each check that confirms the findings.
-const CONFIRM_AFTER: [Duration; 3] = [Duration::from_secs(1), Duration::from_secs(2), Duration::from_secs(3)];
-
 /// The maximum time for one check: a database that loses its network never replies.
 const CHECK_WITHIN: Duration = Duration::from_secs(30 * 60);
 
 /// Compares two services, in both directions. The services keep published events for `outbox_retention`.
+/// Findings are checked again after one, two and three times `recheck_delay`.
 ///
 /// # Errors
 /// [`OperatorError::SameService`] if both are one service; any other [`OperatorError`]. Then the audit has no
@@ -30,6 +28,7 @@ const CHECK_WITHIN: Duration = Duration::from_secs(30 * 60);
 pub async fn audit(
     services: [&Operator; 2],
     outbox_retention: Duration,
+    recheck_delay: Duration,
     broker: &Broker,
 ) -> Result<Audit, OperatorError> {
     for service in services {
@@ -38,11 +37,11 @@ pub async fn audit(
     services[0].differs_from(services[1]).await?;
     broker.connected().await?;
     let mut audit = check(services, outbox_retention, broker).await?;
-    for wait in CONFIRM_AFTER {
+    for round in 1..=3 {
         if audit.findings.is_empty() {
             break;
         }
-        tokio::time::sleep(wait).await;
+        tokio::time::sleep(round * recheck_delay).await;
         let before: HashSet<_> = audit.findings.into_iter().map(|f| (f.kind, f.service, f.id)).collect();
         audit = check(services, outbox_retention, broker).await?;
         audit.findings.retain(|f| before.contains(&(f.kind, f.service.clone(), f.id.clone())));

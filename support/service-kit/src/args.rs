@@ -17,6 +17,9 @@ pub struct DatabaseArgs {
     /// fifth each for requests that read, for the relay and for the consumers.
     #[arg(long, env, default_value_t = 20, value_parser = clap::value_parser!(u32).range(4..))]
     pub database_pool: u32,
+    /// How long a statement waits for a lock. No statement runs longer than 30s.
+    #[arg(long, env, default_value = "10s", value_parser = duration)]
+    pub database_lock_timeout: Duration,
 }
 
 /// The broker.

@@ -52,7 +52,7 @@ impl Pools {
     /// # Errors
     /// [`StartError::Setting`] if the URL is malformed.
     pub fn new(config: &DatabaseArgs, service: &str) -> Result<Self, StartError> {
-        let sessions = Sessions::new("DATABASE_URL", &config.database_url, service)?;
+        let sessions = sessions(config, service)?;
         let (fifth, gate) = ((config.database_pool / 5).max(1), Gate::default());
         let guarded = sessions.clone().behind(gate.clone());
         Ok(Self {
@@ -70,8 +70,12 @@ impl Pools {
 /// # Errors
 /// [`StartError::Setting`] if the URL is malformed.
 pub fn relay_pool(config: &DatabaseArgs, service: &str) -> Result<PgPool, StartError> {
-    let sessions = Sessions::new("DATABASE_URL", &config.database_url, service)?;
+    let sessions = sessions(config, service)?;
     Ok(pool(config.database_pool, for_a_relay(sessions)))
+}
+
+fn sessions(config: &DatabaseArgs, service: &str) -> Result<Sessions, StartError> {
+    Ok(Sessions::new("DATABASE_URL", &config.database_url, service)?.with_lock_timeout(config.database_lock_timeout))
 }
 
 fn for_a_relay(sessions: Sessions) -> Sessions {

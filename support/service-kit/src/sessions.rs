@@ -5,6 +5,7 @@
 //! start-up message.
 
 use std::str::FromStr;
+use std::time::Duration;
 
 use futures::FutureExt;
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
@@ -16,10 +17,9 @@ use crate::start::StartError;
 /// A setting of PostgreSQL, and its value.
 type Setting = (&'static str, &'static str);
 
-const SETTINGS: [Setting; 13] = [
+const SETTINGS: [Setting; 12] = [
     // Every wait ends, even if the other side disappears.
     ("statement_timeout", "30s"),
-    ("lock_timeout", "10s"),
     ("idle_in_transaction_session_timeout", "30s"),
     ("tcp_user_timeout", "15s"),
     // The pool ends idle sessions itself.
@@ -50,6 +50,7 @@ WHERE current_setting('transaction_timeout', true) IS NOT NULL";
 pub struct Sessions {
     options: PgConnectOptions,
     settings: Vec<Setting>,
+    lock_timeout: Duration,
     gate: Gate,
 }
 
@@ -71,7 +72,7 @@ impl Sessions {
         if !options.get_options().is_some_and(|options| options.contains("search_path")) {
             settings.push(("search_path", "public"));
         }
-        Ok(Self { options, settings, gate: Gate::default() })
+        Ok(Self { options, settings, lock_timeout: Duration::from_secs(10), gate: Gate::default() })
     }
 
     /// Sets these too; a later value replaces an earlier one.
@@ -79,6 +80,12 @@ impl Sessions {
     pub fn with(mut self, settings: impl IntoIterator<Item = Setting>) -> Self {
         self.settings.extend(settings);
         self
+    }
+
+    /// Replaces the default `lock_timeout` of 10 s.
+    #[must_use]
+    pub(crate) fn with_lock_timeout(self, lock_timeout: Duration) -> Self {
+        Self { lock_timeout, ..self }
     }
 
     /// Prepares a statement again each time it runs, because a migration can make an older plan fail.
@@ -126,6 +133,8 @@ impl Sessions {
     /// One round trip. The timeouts come first, because a role may have a very short one.
     fn sql(&self) -> String {
         let set = self.settings.iter().map(|(name, value)| format!("SET {name} = '{value}'; "));
-        set.collect::<String>() + NO_TRANSACTION_TIMEOUT
+        // PostgreSQL reads 0 as "no timeout".
+        let milliseconds = self.lock_timeout.as_millis().clamp(1, i32::MAX as u128);
+        format!("SET lock_timeout = {milliseconds}; {}{NO_TRANSACTION_TIMEOUT}", set.collect::<String>())
     }
 }

@@ -101,7 +101,7 @@ pub(crate) enum ServiceCommand {
     #[command(subcommand)]
     DeadLetters(DeadLettersCommand),
     /// Compare two services; exit code 1 if events are lost or doubled.
-    Audit(RetentionArgs),
+    Audit(AuditArgs),
     /// Have the relay publish the retained events that the stream has lost.
     Rebuild(Yes),
     /// Close a loss that nothing can repair.
@@ -145,6 +145,15 @@ impl Yes {
     pub(crate) fn dry_run(self) -> DryRun {
         if self.yes { DryRun::No } else { DryRun::Yes }
     }
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct AuditArgs {
+    /// A finding must persist after waits of one, two and three times this delay, because work in flight looks like one.
+    #[arg(long, env, default_value = "1s", value_parser = duration)]
+    pub(crate) audit_recheck_delay: Duration,
+    #[command(flatten)]
+    pub(crate) retention: RetentionArgs,
 }
 
 #[derive(Debug, clap::Args)]

@@ -4,9 +4,9 @@ use std::fmt::Write;
 
 use outbox_core::Broker;
 use outboxctl::{Audit, Finding, Operator, OperatorError};
-use service_kit::config::RetentionArgs;
 
 use crate::answer::Answer;
+use crate::args::AuditArgs;
 use crate::table::Table;
 use crate::text::{bad, counted, good, heading, warning};
 
@@ -17,10 +17,10 @@ pub(crate) async fn audit(
     operator: &Operator,
     peer: &Operator,
     broker: &Broker,
-    retention: &RetentionArgs,
+    args: &AuditArgs,
 ) -> Result<Answer, OperatorError> {
-    let outbox_retention = retention.relay_retention;
-    let audit = outboxctl::audit([operator, peer], outbox_retention, broker).await?;
+    let outbox_retention = args.retention.relay_retention;
+    let audit = outboxctl::audit([operator, peer], outbox_retention, args.audit_recheck_delay, broker).await?;
     let has_problem = !audit.findings.is_empty();
     Ok(Answer::new(&audit, describe(&audit)).with_problem(has_problem))
 }
