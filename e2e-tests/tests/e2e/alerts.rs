@@ -14,7 +14,7 @@ use uuid::Uuid;
 use crate::support::SOON;
 use crate::support::http::order_of;
 use crate::support::monitoring::{alerts, dashboard_queries, read, without_variables};
-use crate::support::rows::insert_published;
+use test_support::rows::insert_published;
 
 /// An alert has fired by then: the slowest ones wait for what must be older than a minute.
 const FIRES_WITHIN: Duration = Duration::from_secs(240);

@@ -9,7 +9,7 @@ use test_support::{Nats, eventually};
 
 use crate::support::SOON;
 use crate::support::load::{unforgiving, while_orders_come};
-use crate::support::rows::count;
+use test_support::rows::count;
 
 /// So long orders come while all servers are there, before and after each loss.
 const QUIET: Duration = Duration::from_secs(1);

@@ -6,18 +6,15 @@ use std::time::{Duration, Instant};
 use async_nats::jetstream::consumer::PullConsumer;
 use async_nats::jetstream::{self, stream};
 use e2e_tests::{Pair, PairBuilder, Provider, Reply, Service};
-use serde_json::json;
 use sqlx::AssertSqlSafe;
-use test_support::{Nats, eventually, http_client};
-use tokio_util::sync::CancellationToken;
-use uuid::Uuid;
+use test_support::{eventually, http_client};
 
 use crate::support::SOON;
 use crate::support::health::{becomes_ready, becomes_unready};
 use crate::support::http::{answers, send};
 use crate::support::load::{no_event_is_blamed, unforgiving, while_orders_come};
-use crate::support::rows::count;
-use test_support::things::Outbox;
+use test_support::rows::count;
+use test_support::things::make_room;
 
 /// Several times the longest wait of any retry and of a publish.
 const LONG: Duration = Duration::from_secs(15);
@@ -201,12 +198,6 @@ async fn streams_that_are_deleted_are_made_again_and_orders_are_paid_as_before()
     no_event_is_blamed(&pair).await;
 }
 
-/// Gives a stream room for everything.
-async fn make_room(jetstream: &jetstream::Context, name: &str) {
-    let config = jetstream.get_stream(name).await.unwrap().cached_info().config.clone();
-    jetstream.update_stream(stream::Config { max_bytes: -1, max_messages: -1, ..config }).await.unwrap();
-}
-
 #[tokio::test]
 async fn events_a_full_stream_refused_follow_in_order_when_it_has_room() {
     // One is full of bytes, the other of messages.
@@ -234,54 +225,4 @@ async fn events_a_full_stream_refused_follow_in_order_when_it_has_room() {
     .await;
     assert_eq!(placed.turned_away, 0);
     pair.all_is_well(&placed.orders).await;
-}
-
-#[tokio::test]
-async fn in_a_full_stream_unsendable_events_fail_and_the_rest_wait() {
-    let outbox = Outbox::on(Nats::shared().await.unwrap()).await;
-    let stream = outbox.jetstream.get_stream(&outbox.name.name).await.unwrap();
-    let config = stream.cached_info().config.clone();
-    outbox.jetstream.update_stream(stream::Config { max_messages: 1, ..config }).await.unwrap();
-    let (first, good, large, unsendable) = (Uuid::now_v7(), Uuid::now_v7(), Uuid::now_v7(), Uuid::now_v7());
-    let settings = |config: &mut outbox_core::RelayConfig| {
-        config.max_attempts = 1;
-        config.backoff.base = Duration::from_millis(1);
-        config.backoff.max = Duration::from_millis(10);
-    };
-    let relay = outbox.relay_with(settings);
-    outbox.append(first, 1).await;
-    assert_eq!(relay.run_once().await.unwrap().published, 1);
-
-    for sequence in 1..=3 {
-        outbox.append(good, sequence).await;
-        outbox.append(large, sequence).await;
-    }
-    outbox.append_payload(large, 4, json!("x".repeat(1_100_000))).await;
-    outbox.insert(unsendable, 1..=1, "Thing Happened").await;
-    outbox.append(unsendable, 2).await;
-
-    let stop = CancellationToken::new();
-    let running = tokio::spawn(relay.run(stop.clone()));
-    eventually(SOON, "the unsendable one is failed", async || {
-        let unsendable = outbox.state(unsendable, 1).await;
-        if unsendable.is_failed { Ok(()) } else { Err(unsendable) }
-    })
-    .await;
-    assert_eq!(outbox.state(good, 1).await.attempts, 0);
-    assert_eq!(outbox.published().await.len(), 1);
-    make_room(&outbox.jetstream, &outbox.name.name).await;
-    eventually(SOON, "all that can be sent is", async || match outbox.count("published_at IS NULL").await {
-        3 => Ok(()),
-        left => Err(left),
-    })
-    .await;
-    stop.cancel();
-    running.await.unwrap();
-
-    assert_eq!(outbox.published_of(good).await, [1, 2, 3]);
-    assert_eq!(outbox.published_of(large).await, [1, 2, 3]);
-    let too_large = outbox.state(large, 4).await;
-    assert!(too_large.is_failed && too_large.last_error.is_some(), "{too_large:?}");
-    let behind = outbox.state(unsendable, 2).await;
-    assert!(!behind.is_published && !behind.is_failed && behind.attempts == 0, "{behind:?}");
 }

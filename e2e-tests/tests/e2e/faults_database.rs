@@ -15,7 +15,7 @@ use tokio::net::{TcpListener, TcpStream};
 use crate::support::health::{becomes_ready, becomes_unready};
 use crate::support::load::{no_event_is_blamed, unforgiving, while_orders_come};
 use crate::support::role::start_as_services;
-use crate::support::rows::run;
+use test_support::rows::run;
 
 /// How long a fault lasts once everybody has noticed it.
 const A_WHILE: Duration = Duration::from_secs(3);

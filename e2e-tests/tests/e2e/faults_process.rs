@@ -16,7 +16,7 @@ use uuid::Uuid;
 use crate::support::SOON;
 use crate::support::http::{connect, order_of, raw_post, send, try_send};
 use crate::support::load::{no_event_is_blamed, unforgiving, while_orders_come};
-use crate::support::rows::count;
+use test_support::rows::count;
 use test_support::things::Outbox;
 
 /// The library that lets a process believe in another time, where it is installed.

@@ -14,7 +14,7 @@ use crate::support::health::{becomes_ready, becomes_unready};
 use crate::support::http::{order_of, send};
 use crate::support::load::{no_event_is_blamed, unforgiving, while_orders_come};
 use crate::support::role::start_as_services;
-use crate::support::rows::run;
+use test_support::rows::run;
 
 /// Readiness turns red within this time while work fails.
 const RED_WITHIN: Duration = Duration::from_secs(10);

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use e2e_tests::{Pair, Provider, Reply, Service};
-use service_kit::Gauges;
 use service_kit::measure::{self, Kind, Metric};
 use sqlx::{Connection, PgConnection, raw_sql};
 use test_support::{eventually, http_client};
@@ -14,8 +13,6 @@ use crate::support::SOON;
 use crate::support::http::{connect, start_without_broker};
 use crate::support::monitoring::all_metrics;
 use crate::support::orders::{event_of, publish_order_event};
-use crate::support::rows::{insert_events, insert_published};
-use test_support::things::Outbox;
 
 /// A line of a page of metrics.
 struct Series<'a> {
@@ -175,19 +172,6 @@ async fn every_metric_appears_with_its_labels_once_its_cause_happened() {
         if left.is_empty() { Ok(()) } else { Err(format!("{left:?} of {seen:#?}")) }
     })
     .await;
-}
-
-#[tokio::test]
-async fn gauges_of_a_large_backlog_are_fast_however_many_events_failed() {
-    let outbox = Outbox::new().await;
-    let mut db = outbox.db.acquire().await.unwrap().detach();
-    // As in an outage that has just begun: the planner knows nothing of the backlog.
-    raw_sql("ALTER TABLE outbox_deliveries SET (autovacuum_enabled = off)").execute(&mut db).await.unwrap();
-    insert_published(&mut db, 1_000, "1 hour").await;
-    raw_sql("ANALYZE outbox_deliveries").execute(&mut db).await.unwrap();
-    insert_events(&mut db, 100_000, "1 minute", "failed_at", "CASE WHEN random() < 0.2 THEN now() END").await;
-    let counting = Gauges::new(outbox.db.clone());
-    tokio::time::timeout(SOON / 3, counting.run_once()).await.expect("in a moment").unwrap();
 }
 
 #[tokio::test]

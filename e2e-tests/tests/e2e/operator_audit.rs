@@ -14,7 +14,7 @@ use uuid::Uuid;
 use crate::support::SOON;
 use crate::support::orders::{event_of, paid, publish_order_event};
 use crate::support::outboxctl::{Ctl, fits_80_columns, kinds};
-use crate::support::rows::insert_events;
+use test_support::rows::insert_events;
 use test_support::things::{Outbox, drain, messages};
 
 #[tokio::test]

@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use crate::support::SOON;
 use crate::support::outboxctl::{Ctl, by_aggregate, fail, published_outbox};
-use crate::support::rows::insert_published;
+use test_support::rows::insert_published;
 use test_support::things::{Outbox, drain};
 
 #[tokio::test]

@@ -11,7 +11,7 @@ use uuid::Uuid;
 
 use crate::support::SOON;
 use crate::support::outboxctl::Ctl;
-use crate::support::rows::run;
+use test_support::rows::run;
 use test_support::things::Outbox;
 
 /// Waits until status has a problem that contains `line`.

@@ -13,7 +13,7 @@ use uuid::Uuid;
 
 use crate::support::SOON;
 use crate::support::outboxctl::Ctl;
-use crate::support::rows::run;
+use test_support::rows::run;
 use test_support::things::Outbox;
 
 /// Some orders are paid, and one is refunded.

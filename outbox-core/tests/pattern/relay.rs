@@ -11,7 +11,7 @@ use test_support::{Nats, Proxy, eventually};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use test_support::things::{Outbox, SOON, ThingHappened, drain};
+use test_support::things::{Outbox, SOON, ThingHappened, drain, make_room};
 
 const THING: &str = "ThingHappened";
 /// Not one token of a subject, so that it can never be published.
@@ -548,4 +548,54 @@ async fn a_claim_of_large_events_takes_only_some_of_them_into_memory() {
     let second = relay.run_once().await.unwrap();
     assert_eq!((second.seen, second.published), (first.published, first.published), "it asks only for what fits");
     assert_eq!(first.published + second.published + drain(&relay).await.published, EVENTS);
+}
+
+#[tokio::test]
+async fn in_a_full_stream_unsendable_events_fail_and_the_rest_wait() {
+    let outbox = Outbox::on(Nats::shared().await.unwrap()).await;
+    let stream = outbox.jetstream.get_stream(&outbox.name.name).await.unwrap();
+    let config = stream.cached_info().config.clone();
+    outbox.jetstream.update_stream(async_nats::jetstream::stream::Config { max_messages: 1, ..config }).await.unwrap();
+    let (first, good, large, unsendable) = (Uuid::now_v7(), Uuid::now_v7(), Uuid::now_v7(), Uuid::now_v7());
+    let settings = |config: &mut RelayConfig| {
+        config.max_attempts = 1;
+        config.backoff.base = Duration::from_millis(1);
+        config.backoff.max = Duration::from_millis(10);
+    };
+    let relay = outbox.relay_with(settings);
+    outbox.append(first, 1).await;
+    assert_eq!(relay.run_once().await.unwrap().published, 1);
+
+    for sequence in 1..=3 {
+        outbox.append(good, sequence).await;
+        outbox.append(large, sequence).await;
+    }
+    outbox.append_payload(large, 4, json!("x".repeat(1_100_000))).await;
+    outbox.insert(unsendable, 1..=1, "Thing Happened").await;
+    outbox.append(unsendable, 2).await;
+
+    let stop = CancellationToken::new();
+    let running = tokio::spawn(relay.run(stop.clone()));
+    eventually(SOON, "the unsendable one is failed", async || {
+        let unsendable = outbox.state(unsendable, 1).await;
+        if unsendable.is_failed { Ok(()) } else { Err(unsendable) }
+    })
+    .await;
+    assert_eq!(outbox.state(good, 1).await.attempts, 0);
+    assert_eq!(outbox.published().await.len(), 1);
+    make_room(&outbox.jetstream, &outbox.name.name).await;
+    eventually(SOON, "all that can be sent is", async || match outbox.count("published_at IS NULL").await {
+        3 => Ok(()),
+        left => Err(left),
+    })
+    .await;
+    stop.cancel();
+    running.await.unwrap();
+
+    assert_eq!(outbox.published_of(good).await, [1, 2, 3]);
+    assert_eq!(outbox.published_of(large).await, [1, 2, 3]);
+    let too_large = outbox.state(large, 4).await;
+    assert!(too_large.is_failed && too_large.last_error.is_some(), "{too_large:?}");
+    let behind = outbox.state(unsendable, 2).await;
+    assert!(!behind.is_published && !behind.is_failed && behind.attempts == 0, "{behind:?}");
 }

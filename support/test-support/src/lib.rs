@@ -26,6 +26,8 @@ pub mod contracts;
 pub mod foreground;
 #[cfg(feature = "fixtures")]
 pub mod odd;
+#[cfg(feature = "fixtures")]
+pub mod rows;
 pub mod screen;
 #[cfg(feature = "fixtures")]
 pub mod things;

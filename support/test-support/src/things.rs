@@ -7,6 +7,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use crate::{Nats, Postgres, eventually};
+use async_nats::jetstream::{self, stream};
 use outbox_core::{
     AggregateSequence, Broker, DomainEvent, Envelope, EventContext, OutboxStream, Published, Relay, RelayConfig,
     StreamConfig, StreamName, WalConfig, WireMessage, append,
@@ -58,7 +59,7 @@ pub fn replication(db: &PgPool) -> PgConnectOptions {
 pub struct Outbox {
     pub db: PgPool,
     pub name: StreamName,
-    pub jetstream: async_nats::jetstream::Context,
+    pub jetstream: jetstream::Context,
     broker: Broker,
 }
 
@@ -247,7 +248,7 @@ pub async fn drain(relay: &Relay) -> Published {
 }
 
 /// The messages of a stream, in its order.
-pub async fn messages(jetstream: &async_nats::jetstream::Context, name: &str) -> Vec<WireMessage> {
+pub async fn messages(jetstream: &jetstream::Context, name: &str) -> Vec<WireMessage> {
     let mut stream = jetstream.get_stream(name).await.expect("the stream is there");
     let state = stream.info().await.expect("the broker answers").state.clone();
     let mut messages = Vec::new();
@@ -270,4 +271,10 @@ pub async fn replay(outbox: &Outbox, sequence: u64, times: usize) {
         let sent = outbox.jetstream.publish_with_headers(event.subject.clone(), headers, event.payload.clone()).await;
         sent.unwrap().await.unwrap();
     }
+}
+
+/// Gives a stream room for everything.
+pub async fn make_room(jetstream: &jetstream::Context, name: &str) {
+    let config = jetstream.get_stream(name).await.unwrap().cached_info().config.clone();
+    jetstream.update_stream(stream::Config { max_bytes: -1, max_messages: -1, ..config }).await.unwrap();
 }

@@ -20,7 +20,7 @@ use uuid::Uuid;
 use crate::support::SOON;
 use crate::support::health::becomes_ready;
 use crate::support::outboxctl::Ctl;
-use crate::support::rows::count;
+use test_support::rows::count;
 
 /// Whether the services run while a store is brought back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -14,7 +14,7 @@ use uuid::Uuid;
 
 use super::SOON;
 use super::http::{Answer, order_of, try_send};
-use super::rows::count;
+use test_support::rows::count;
 
 /// Between two orders.
 const PACE: Duration = Duration::from_millis(50);

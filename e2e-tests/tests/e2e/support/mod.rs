@@ -9,6 +9,5 @@ pub mod orders;
 pub mod outboxctl;
 pub mod page_server;
 pub mod role;
-pub mod rows;
 
 pub use test_support::things::SOON;

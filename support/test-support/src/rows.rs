@@ -3,7 +3,7 @@
 use sqlx::{AssertSqlSafe, PgConnection};
 use uuid::Uuid;
 
-pub use test_support::things::{count, run};
+pub use crate::things::{count, run};
 
 /// Inserts events that were appended `age` ago, each of an aggregate of its own, with one set-based
 /// statement: past the foreign key's trigger, which would look up each of them. Their ids rise, as
@@ -30,6 +30,14 @@ pub async fn insert_events(db: &mut PgConnection, count: i64, age: &str, columns
     sqlx::raw_sql(AssertSqlSafe(insert)).execute(db).await.unwrap();
 }
 
+/// Inserts events that were published `age` ago.
 pub async fn insert_published(db: &mut PgConnection, count: i64, age: &str) {
     insert_events(db, count, age, "published_at", &format!("now() - interval '{age}'")).await;
+}
+
+/// Inserts inbox rows that were processed `age` ago.
+pub async fn insert_processed(db: &mut PgConnection, count: i64, age: &str) {
+    let insert = "INSERT INTO processed_events (consumer, event_id, processed_at)
+                  SELECT 'things', gen_random_uuid(), now() - $2::text::interval FROM generate_series(1, $1)";
+    sqlx::query(insert).bind(count).bind(age).execute(db).await.unwrap();
 }

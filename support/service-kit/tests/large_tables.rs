@@ -1,0 +1,154 @@
+//! Retention, gauges and claims on large tables: they block no writer and read few rows.
+
+#![allow(clippy::unwrap_used)] // a helper of tests fails its test
+
+use std::time::Duration;
+
+use futures::future::{join_all, try_join_all};
+use outbox_core::{Relay, RelayConfig, RetentionConfig};
+use service_kit::config::DatabaseArgs;
+use service_kit::{Gauges, Retention, relay_pool};
+use sqlx::postgres::PgPoolOptions;
+use sqlx::{ConnectOptions, PgConnection, PgPool, raw_sql};
+use test_support::rows::{insert_events, insert_processed, insert_published};
+use test_support::things::{Outbox, SOON, drain};
+use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
+
+async fn count(db: &mut PgConnection, sql: &'static str) -> i64 {
+    sqlx::query_scalar(sql).fetch_one(db).await.unwrap()
+}
+
+fn retention(db: &PgPool) -> Retention {
+    Retention::new(db.clone(), &RetentionConfig::default())
+}
+
+#[tokio::test]
+async fn gauges_of_a_large_backlog_are_fast_however_many_events_failed() {
+    let outbox = Outbox::new().await;
+    let mut db = outbox.db.acquire().await.unwrap().detach();
+    // As in an outage that has just begun: the planner knows nothing of the backlog.
+    raw_sql("ALTER TABLE outbox_deliveries SET (autovacuum_enabled = off)").execute(&mut db).await.unwrap();
+    insert_published(&mut db, 1_000, "1 hour").await;
+    raw_sql("ANALYZE outbox_deliveries").execute(&mut db).await.unwrap();
+    insert_events(&mut db, 100_000, "1 minute", "failed_at", "CASE WHEN random() < 0.2 THEN now() END").await;
+    let counting = Gauges::new(outbox.db.clone());
+    tokio::time::timeout(SOON / 3, counting.run_once()).await.expect("in a moment").unwrap();
+}
+
+#[tokio::test]
+async fn several_cleaners_remove_everything_once_beside_a_relay_and_writers() {
+    const OLD: i64 = 20_000;
+    let outbox = Outbox::new().await;
+    let mut db = outbox.db.acquire().await.unwrap().detach();
+    insert_published(&mut db, OLD, "8 days").await;
+    let clean = async || {
+        let cleaner = retention(&outbox.db);
+        let mut removed = 0;
+        loop {
+            match cleaner.run_once().await? {
+                0 => return Ok::<_, sqlx::Error>(removed),
+                batch => removed += batch as i64,
+            }
+        }
+    };
+    let stop = CancellationToken::new();
+    let relay = tokio::spawn(outbox.quick_relay().run(stop.clone()));
+    let writing = join_all((0..4).map(async |_| {
+        let aggregate = Uuid::now_v7();
+        for sequence in 1..=100 {
+            outbox.append(aggregate, sequence).await;
+        }
+    }));
+    let (removed, _) = tokio::join!(try_join_all((0..4).map(|_| clean())), writing);
+    assert_eq!(removed.expect("no deadlock, no wait for a lock").iter().sum::<i64>(), OLD);
+    stop.cancel();
+    relay.await.unwrap();
+    drain(&outbox.relay()).await;
+    assert_eq!(outbox.count("true").await, 400);
+    assert_eq!(count(&mut db, "SELECT count(*) FROM outbox_events").await, 400, "an event goes with its delivery");
+
+    insert_processed(&mut db, OLD, "16 days").await;
+    let removed = try_join_all((0..4).map(|_| clean())).await;
+    assert_eq!(removed.expect("no deadlock, no wait for a lock").iter().sum::<i64>(), OLD);
+    assert_eq!(count(&mut db, "SELECT count(*) FROM processed_events").await, 0);
+}
+
+#[tokio::test]
+async fn writers_do_not_wait_while_many_events_are_removed() {
+    let outbox = Outbox::new().await;
+    let mut db = outbox.db.acquire().await.unwrap().detach();
+    insert_published(&mut db, 20_000, "8 days").await;
+    insert_events(&mut db, 100, "1 minute", "next_attempt_at", "now()").await;
+    raw_sql("ANALYZE outbox_deliveries").execute(&mut db).await.unwrap();
+    assert_gauges_leave_retained_events_alone(&outbox.db).await;
+
+    // Retention stops at the end of its statement, with all its locks.
+    let pause = "
+        CREATE FUNCTION pause() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_advisory_xact_lock(1); RETURN NULL; END';
+        CREATE TRIGGER pause AFTER DELETE ON outbox_events EXECUTE FUNCTION pause();
+        SELECT pg_advisory_lock(1)";
+    raw_sql(pause).execute(&mut db).await.unwrap();
+    let cleaner = retention(&outbox.db);
+    let clean = async { while cleaner.run_once().await.unwrap() > 0 {} };
+    let write = async {
+        let paused = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'advisory'";
+        test_support::eventually(SOON, "retention pauses", async || sqlx::query(paused).fetch_one(&outbox.db).await)
+            .await;
+        tokio::time::timeout(SOON, outbox.append(Uuid::now_v7(), 1))
+            .await
+            .expect("no lock of retention blocks an append");
+        raw_sql("SELECT pg_advisory_unlock(1)").execute(&mut db).await.unwrap();
+    };
+    tokio::join!(clean, write);
+    assert_eq!(outbox.count("true").await, 101);
+}
+
+#[tokio::test]
+async fn a_claim_does_not_read_the_whole_backlog_even_before_there_are_statistics() {
+    let outbox = Outbox::new().await;
+    let database_url = outbox.db.connect_options().to_url_lossy().to_string();
+    let db = relay_pool(
+        &DatabaseArgs { database_url, database_pool: 1, database_lock_timeout: Duration::from_secs(10) },
+        "test",
+    )
+    .unwrap();
+    let mut config = RelayConfig::default();
+    config.batch = 100;
+    let relay = Relay::new(db.clone(), outbox.stream(), config);
+    outbox.append(Uuid::new_v4(), 1).await;
+    assert_eq!(relay.run_once().await.unwrap().published, 1);
+
+    let mut connection = outbox.db.acquire().await.unwrap();
+    let unanalysed = "ALTER TABLE outbox_deliveries SET (autovacuum_enabled = off)";
+    sqlx::query(unanalysed).execute(&mut *connection).await.unwrap();
+    insert_events(&mut connection, 50_000, "0 s", "next_attempt_at", "now()").await;
+    let before = rows_read(&db).await;
+    assert_eq!(relay.run_once().await.unwrap().published, 100);
+    let read = rows_read(&db).await - before;
+    assert!(read < 5_000, "it read {read} rows to publish 100 events");
+}
+
+/// Counting for the gauges reads the hundred events that wait, and none of those that are retained.
+async fn assert_gauges_leave_retained_events_alone(db: &PgPool) {
+    let alone = PgPoolOptions::new().max_connections(1).connect_with(db.connect_options().as_ref().clone());
+    let alone = alone.await.unwrap();
+    let before = rows_read(&alone).await;
+    Gauges::new(alone.clone()).run_once().await.unwrap();
+    let read = rows_read(&alone).await - before;
+    assert!((100..1_000).contains(&read), "{read} rows read for the gauges");
+
+    // The tip of each index.
+    retention(&alone).measure().await.unwrap();
+    let read = rows_read(&alone).await - before - read;
+    assert!(read < 100, "{read} rows read for retention's lag");
+}
+
+/// All rows that have been read in this database, on the way of an index or not.
+async fn rows_read(alone: &PgPool) -> i64 {
+    let mut db = alone.acquire().await.unwrap();
+    // A session reports its reads late, unless it is asked to.
+    sqlx::query("SELECT pg_stat_force_next_flush()").execute(&mut *db).await.unwrap();
+    let read = "SELECT sum(seq_tup_read + coalesce(idx_tup_fetch, 0))::bigint FROM pg_stat_user_tables";
+    count(&mut db, read).await
+}
