@@ -12,7 +12,7 @@ use test_support::{eventually, http_client};
 use crate::support::SOON;
 use crate::support::health::{becomes_ready, becomes_unready};
 use crate::support::http::{answers, send};
-use crate::support::load::{no_event_is_blamed, unforgiving, while_orders_come};
+use crate::support::load::{more_orders_are_paid, no_event_is_blamed, unforgiving, while_orders_come};
 use test_support::rows::count;
 use test_support::things::make_room;
 
@@ -76,7 +76,11 @@ async fn waits_in_peace(pair: &Pair, back: impl Future<Output = ()>) {
             assert!(lines <= 10, "{lines} lines in {LONG:?}\n{}", service.last_words());
             assert!(kilobytes < 4 * 1024, "{kilobytes} kB more than {}", before.kilobytes);
         }
-        assert!(count(&pair.orders_db, "published_at IS NULL AND lease_id IS NULL").await > 100);
+        eventually(SOON, "a backlog waits without leases", async || {
+            let waiting = count(&pair.orders_db, "published_at IS NULL AND lease_id IS NULL").await;
+            if waiting > 100 { Ok(()) } else { Err(waiting) }
+        })
+        .await;
         back.await;
     })
     .await;
@@ -165,8 +169,7 @@ async fn a_full_redelivery_to_cleaned_inboxes_changes_nothing() {
     let gateway = Provider::start(|_| Reply::Done).await;
     let pair = unforgiving().payment_setting("PAYMENT_GATEWAY_URL", gateway.url()).start().await;
     let jetstream = pair.nats.jetstream().await.unwrap();
-    // Two seconds of orders fill the streams.
-    let (placed, ()) = while_orders_come(&pair, tokio::time::sleep(Duration::from_secs(2))).await;
+    let (placed, ()) = while_orders_come(&pair, more_orders_are_paid(&pair)).await;
     pair.all_is_well(&placed.orders).await;
     all_is_acknowledged(&jetstream).await;
     let (before, calls) = (everything(&pair).await, gateway.calls().len());

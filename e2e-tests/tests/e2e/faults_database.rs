@@ -8,12 +8,13 @@ use std::time::Duration;
 use e2e_tests::Pair;
 use futures::future::join_all;
 use sqlx::{AssertSqlSafe, PgPool};
-use test_support::{Postgres, Proxy};
+use test_support::{Postgres, Proxy, eventually};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
+use crate::support::SOON;
 use crate::support::health::{becomes_ready, becomes_unready};
-use crate::support::load::{no_event_is_blamed, unforgiving, while_orders_come};
+use crate::support::load::{Clients, no_event_is_blamed, unforgiving, while_orders_come};
 use crate::support::role::start_as_services;
 use test_support::rows::run;
 
@@ -98,15 +99,20 @@ async fn a_database_out_of_connections_costs_no_event_an_attempt() {
 #[tokio::test]
 async fn sessions_that_are_ended_again_and_again_lose_and_double_nothing() {
     let pair = unforgiving().setting("RELAY_LEASE", "3s").setting("RELAY_PUBLISH_TIMEOUT", "2s").start().await;
-    let (placed, ()) = while_orders_come(&pair, async {
-        for _ in 0..40 {
-            end_sessions(&pair).await;
-            // The sessions end at random moments.
-            tokio::time::sleep(Duration::from_millis(fastrand::u64(20..300))).await;
-        }
-    })
-    .await;
-    assert!(placed.turned_away > 0);
+    let clients = Clients::new();
+    let (placed, ()) = clients
+        .run(&pair, async {
+            let mut rounds = 0;
+            eventually(3 * SOON, "sessions end during a request", async || {
+                end_sessions(&pair).await;
+                // The sessions end at random moments.
+                tokio::time::sleep(Duration::from_millis(fastrand::u64(..100))).await;
+                rounds += 1;
+                if rounds >= 40 && clients.turned_away.load(Ordering::Relaxed) > 0 { Ok(()) } else { Err(rounds) }
+            })
+            .await;
+        })
+        .await;
     pair.all_is_well(&placed.orders).await;
     no_event_is_blamed(&pair).await;
 }
@@ -260,21 +266,28 @@ async fn a_commit_of_unknown_outcome_is_found_or_repeated() {
         .payment_setting("DATABASE_URL", &payments_way)
         .start()
         .await;
-    let (placed, ()) = while_orders_come(&pair, async {
-        for guillotine in [&orders_guillotine, &payments_guillotine] {
-            guillotine.is_up.store(true, Ordering::SeqCst);
-        }
-        // The fault needs time, so that commits are cut.
-        tokio::time::sleep(2 * A_WHILE).await;
-        for guillotine in [&orders_guillotine, &payments_guillotine] {
-            guillotine.is_up.store(false, Ordering::SeqCst);
-            let commits = guillotine.commits.load(Ordering::SeqCst);
-            assert!(commits >= 10, "{commits} commits met it");
-        }
-        becomes_ready(&pair).await;
-    })
-    .await;
-    assert!(placed.turned_away > 0 && placed.replayed > 0, "{} and {}", placed.turned_away, placed.replayed);
+    let clients = Clients::new();
+    let (placed, ()) = clients
+        .run(&pair, async {
+            for guillotine in [&orders_guillotine, &payments_guillotine] {
+                guillotine.is_up.store(true, Ordering::SeqCst);
+            }
+            eventually(3 * SOON, "commits are cut before and after they succeed", async || {
+                let commits = [&orders_guillotine, &payments_guillotine].map(|it| it.commits.load(Ordering::SeqCst));
+                let retries = [&clients.turned_away, &clients.replayed].map(|count| count.load(Ordering::Relaxed));
+                if commits.iter().all(|count| *count >= 10) && !retries.contains(&0) {
+                    Ok(())
+                } else {
+                    Err((commits, retries))
+                }
+            })
+            .await;
+            for guillotine in [&orders_guillotine, &payments_guillotine] {
+                guillotine.is_up.store(false, Ordering::SeqCst);
+            }
+            becomes_ready(&pair).await;
+        })
+        .await;
     pair.all_is_well(&placed.orders).await;
     no_event_is_blamed(&pair).await;
 }

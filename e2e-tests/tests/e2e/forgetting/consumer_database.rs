@@ -1,11 +1,7 @@
 //! The consumer's database forgets: payment-service's comes back from a backup, behind its durable.
 
-use std::time::Duration;
-
-use tokio::time::sleep;
-
 use super::{Drill, Services, is_on_record, losses, restore, save, status_names};
-use crate::support::load::while_orders_come;
+use crate::support::load::{more_orders_are_paid, while_orders_come};
 
 async fn payments_come_back(services: Services) {
     let drill = Drill::start().await;
@@ -45,13 +41,13 @@ async fn refunds_lost_with_a_database_come_back_once() {
 async fn a_consumer_s_database_restored_under_load_loses_no_payment() {
     let drill = Drill::with_several().await;
     let (placed, ()) = while_orders_come(&drill.pair, async {
-        sleep(Duration::from_secs(1)).await;
+        more_orders_are_paid(&drill.pair).await;
         let point = save(&drill.pair.payments_url).await;
         for _ in 0..2 {
-            sleep(Duration::from_secs(2)).await;
+            more_orders_are_paid(&drill.pair).await;
             restore(&point).await.unwrap();
         }
-        sleep(Duration::from_secs(2)).await;
+        more_orders_are_paid(&drill.pair).await;
     })
     .await;
     drill.ends_well(&placed.orders).await;

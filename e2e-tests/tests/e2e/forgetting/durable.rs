@@ -1,12 +1,8 @@
 //! An administrator deletes a durable, or sets it back: everything is delivered once more, and nothing
 //! takes effect twice.
 
-use std::time::Duration;
-
-use tokio::time::sleep;
-
-use super::Drill;
-use crate::support::load::while_orders_come;
+use super::{Drill, SOON, eventually};
+use crate::support::load::{more_orders_are_paid, while_orders_come};
 
 const DURABLES: [(&str, &str); 2] = [("ORDERS", "payment-service"), ("PAYMENTS", "order-service")];
 
@@ -15,9 +11,10 @@ async fn durables_deleted_under_load_lose_and_double_nothing() {
     let drill = Drill::with_several().await;
     let (placed, ()) = while_orders_come(&drill.pair, async {
         for _ in 0..3 {
-            sleep(Duration::from_secs(1)).await;
+            more_orders_are_paid(&drill.pair).await;
             for (stream, durable) in DURABLES {
-                drill.pair.nats.delete_durable(stream, durable).await.unwrap();
+                let delete = async || drill.pair.nats.delete_durable(stream, durable).await;
+                eventually(SOON, "the durable exists again, and is deleted", delete).await;
             }
         }
     })
@@ -29,11 +26,11 @@ async fn durables_deleted_under_load_lose_and_double_nothing() {
 async fn durables_set_back_under_load_lose_and_double_nothing() {
     let drill = Drill::with_several().await;
     let (placed, ()) = while_orders_come(&drill.pair, async {
-        sleep(Duration::from_secs(2)).await;
+        more_orders_are_paid(&drill.pair).await;
         for (stream, durable) in DURABLES {
             drill.pair.nats.reset_durable(stream, durable, 3).await.unwrap();
         }
-        sleep(Duration::from_secs(1)).await;
+        more_orders_are_paid(&drill.pair).await;
     })
     .await;
     drill.ends_well(&placed.orders).await;

@@ -9,7 +9,7 @@ use e2e_tests::{Pair, PairBuilder};
 use futures::stream::{FuturesUnordered, StreamExt};
 use reqwest::{Client, RequestBuilder};
 use test_support::{eventually, http_client};
-use tokio::time::{Instant, interval, sleep};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use uuid::Uuid;
 
 use super::SOON;
@@ -17,10 +17,13 @@ use super::http::{Answer, order_of, try_send};
 use test_support::rows::count;
 
 /// Between two orders.
-const PACE: Duration = Duration::from_millis(50);
+const PACE: Duration = Duration::from_millis(100);
 
-/// A client waits no longer for an answer: a lock's time-out, and before it a connection's.
-const ANSWERED_WITHIN: Duration = Duration::from_secs(15);
+/// Without a bound, a slow machine would get a growing backlog, which makes it slower still.
+const MAX_IN_FLIGHT: usize = 16;
+
+/// A 503 comes within the timeouts for a connection and a lock. A success takes as long as its round trips.
+const REFUSAL_DEADLINE: Duration = Duration::from_secs(15);
 
 /// A pair in which the first failure that counts is the last: an event is failed, or a dead letter.
 pub fn unforgiving() -> PairBuilder {
@@ -38,45 +41,52 @@ pub struct Placed {
     pub orders: BTreeSet<Uuid>,
     /// How often one was asked to come back.
     pub turned_away: usize,
-    /// How often one asked again for what had been done.
-    pub replayed: usize,
 }
 
 /// Places orders with all instances in turn for as long as `trouble` lasts, and cancels every fourth.
 /// Each client asks again, under its key, until it is answered.
 pub async fn while_orders_come<T>(pair: &Pair, trouble: impl Future<Output = T>) -> (Placed, T) {
-    let urls: Vec<String> = pair.orders.iter().map(|service| service.url("/orders")).collect();
-    let clients = Clients { http: http_client(), turned_away: AtomicUsize::new(0), replayed: AtomicUsize::new(0) };
-    let mut placing = FuturesUnordered::new();
-    let mut orders = BTreeSet::new();
-    let mut pace = interval(PACE);
-    let mut turns = urls.iter().cycle().zip(1..);
-    let mut trouble = std::pin::pin!(trouble);
-    let outcome = loop {
-        tokio::select! {
-            outcome = &mut trouble => break outcome,
-            Some(id) = placing.next() => { orders.insert(id); }
-            _ = pace.tick() => {
-                let (url, number) = turns.next().expect("they go round");
-                placing.push(clients.place(url, number % 4 == 0));
-            }
-        }
-    };
-    while let Some(id) = placing.next().await {
-        orders.insert(id);
-    }
-    let (turned_away, replayed) =
-        (clients.turned_away.load(Ordering::Relaxed), clients.replayed.load(Ordering::Relaxed));
-    (Placed { orders, turned_away, replayed }, outcome)
+    Clients::new().run(pair, trouble).await
 }
 
-struct Clients {
+/// The clients of [`while_orders_come`], for a test that watches their counters.
+pub struct Clients {
     http: Client,
-    turned_away: AtomicUsize,
-    replayed: AtomicUsize,
+    /// Responses with 503.
+    pub turned_away: AtomicUsize,
+    /// Retries that found their order committed.
+    pub replayed: AtomicUsize,
 }
 
 impl Clients {
+    pub fn new() -> Self {
+        Self { http: http_client(), turned_away: AtomicUsize::new(0), replayed: AtomicUsize::new(0) }
+    }
+
+    pub async fn run<T>(&self, pair: &Pair, trouble: impl Future<Output = T>) -> (Placed, T) {
+        let urls: Vec<String> = pair.orders.iter().map(|service| service.url("/orders")).collect();
+        let mut placing = FuturesUnordered::new();
+        let mut orders = BTreeSet::new();
+        let mut pace = interval(PACE);
+        pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut turns = urls.iter().cycle().zip(1..);
+        let mut trouble = std::pin::pin!(trouble);
+        let outcome = loop {
+            tokio::select! {
+                outcome = &mut trouble => break outcome,
+                Some(id) = placing.next() => { orders.insert(id); }
+                _ = pace.tick(), if placing.len() < MAX_IN_FLIGHT => {
+                    let (url, number) = turns.next().expect("they go round");
+                    placing.push(self.place(url, number % 4 == 0));
+                }
+            }
+        };
+        while let Some(id) = placing.next().await {
+            orders.insert(id);
+        }
+        (Placed { orders, turned_away: self.turned_away.load(Ordering::Relaxed) }, outcome)
+    }
+
     async fn place(&self, orders_url: &str, is_cancelled: bool) -> Uuid {
         let (key, order) = (Uuid::new_v4().to_string(), order_of(Uuid::new_v4()));
         let place = || self.http.post(orders_url).header("Idempotency-Key", &key).json(&order);
@@ -96,11 +106,11 @@ impl Clients {
         eventually(3 * SOON, "a client is answered", async || {
             let asked = Instant::now();
             let answer = try_send(request()).await.map_err(|error| error.to_string())?;
-            assert!(asked.elapsed() < ANSWERED_WITHIN, "after {:?}: {answer:?}", asked.elapsed());
             if answer.status == status {
                 return Ok(answer);
             }
             answer.problem(503);
+            assert!(asked.elapsed() < REFUSAL_DEADLINE, "after {:?}: {answer:?}", asked.elapsed());
             self.turned_away.fetch_add(1, Ordering::Relaxed);
             // Without this wait, the clients of a long outage would ask so often that the machine has no time for the rest.
             let retry_after = answer.header("retry-after").expect("it says when to come back");
@@ -109,6 +119,21 @@ impl Clients {
         })
         .await
     }
+}
+
+/// Waits until five more orders have been paid.
+pub async fn more_orders_are_paid(pair: &Pair) {
+    let paid = async || -> sqlx::Result<i64> {
+        sqlx::query_scalar("SELECT count(*) FROM orders WHERE status IN ('paid', 'refunded')")
+            .fetch_one(&pair.orders_db)
+            .await
+    };
+    let before = eventually(SOON, "the database answers", paid).await;
+    eventually(3 * SOON, "more orders are paid", async || match paid().await {
+        Ok(now) if now >= before + 5 => Ok(()),
+        other => Err(other),
+    })
+    .await;
 }
 
 /// No event's publishing was counted as failed, by either relay.
