@@ -8,10 +8,12 @@ use futures::{StreamExt, TryStreamExt, stream};
 use sqlx::PgPool;
 use sqlx::postgres::PgPoolOptions;
 use test_support::{Nats, Postgres, Service, eventually};
+use tokio::time::timeout;
 use uuid::Uuid;
 
 use crate::api::{Api, Order, Payment};
 use crate::checker::{Checker, Counts, audit, have_come_to_their_end};
+use crate::clients::Clients;
 
 const READY_WITHIN: Duration = Duration::from_secs(60);
 const SETTLED_WITHIN: Duration = Duration::from_secs(30);
@@ -50,7 +52,7 @@ pub struct PairBuilder {
     order_settings: Vec<(String, String)>,
     payment_settings: Vec<(String, String)>,
     own_servers: bool,
-    own_broker: bool,
+    broker: Option<Nats>,
     databases: Option<[String; 2]>,
 }
 
@@ -68,7 +70,7 @@ impl Pair {
             order_settings: vec![],
             payment_settings: vec![],
             own_servers: false,
-            own_broker: false,
+            broker: None,
             databases: None,
         }
     }
@@ -81,6 +83,13 @@ impl Pair {
     /// Places an order of a new customer.
     pub async fn place(&self, amount: i64, currency: &str) -> Order {
         self.api.place(Uuid::new_v4(), amount, currency).await.expect("an order can be placed")
+    }
+
+    /// Places an order in EUR, and retries under one idempotency key: a burst or a recovery may be answered with 503.
+    pub async fn place_with_retries(&self, amount: i64) -> Uuid {
+        let clients = Clients::new(self.orders.iter().map(|service| service.url("/orders")).collect());
+        let order = clients.order(Uuid::new_v4(), Uuid::new_v4(), amount, 0);
+        timeout(ALL_SETTLED_WITHIN, order).await.expect("the service answers").expect("it accepts the order")
     }
 
     /// Reads an order.
@@ -123,7 +132,7 @@ impl Pair {
         .await;
         let audited = audit(&self.orders_url, &self.payments_url, self.nats.url()).await;
         audited.unwrap_or_else(|reason| panic!("{reason:#}"));
-        let asking = stream::iter(orders).map(|id| self.check_as_a_client(*id)).buffer_unordered(8);
+        let asking = stream::iter(orders).map(|id| self.check_as_a_client(*id)).buffer_unordered(2);
         asking.try_collect::<()>().await.unwrap_or_else(|reason| panic!("{reason:#}"));
         counts
     }
@@ -167,9 +176,9 @@ impl PairBuilder {
         self
     }
 
-    /// A broker that no other test uses, whose store can be saved, brought back and emptied.
-    pub fn own_broker(mut self) -> Self {
-        self.own_broker = true;
+    /// Uses this broker, which no other test uses.
+    pub fn broker(mut self, nats: Nats) -> Self {
+        self.broker = Some(nats);
         self
     }
 
@@ -195,10 +204,10 @@ impl PairBuilder {
             Some(databases) => databases,
             None => [postgres.create_database("orders").await?, postgres.create_database("payments").await?],
         };
-        let nats = if self.own_broker || self.own_servers {
-            Nats::start().await?
-        } else {
-            Nats::without_streams(&STREAMS).await?
+        let nats = match self.broker {
+            Some(nats) => nats,
+            None if self.own_servers => Nats::start().await?,
+            None => Nats::without_streams(&STREAMS).await?,
         };
 
         let orders = start(self.orders, "order-service", &orders_url, &nats, &self.order_settings).await?;

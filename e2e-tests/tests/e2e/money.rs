@@ -298,7 +298,7 @@ async fn a_charge_whose_payment_is_stored_is_never_refunded() {
 #[tokio::test]
 async fn no_order_is_paid_with_money_that_went_back_before_a_restore() {
     let gateway = Provider::start(|_| Reply::Done).await;
-    let pair = pair(&gateway).own_broker().start().await;
+    let pair = pair(&gateway).start().await;
     paid(&pair).await;
     let postgres = Postgres::shared().await.unwrap();
     let point = postgres.save_database(&pair.payments_url).await.unwrap();

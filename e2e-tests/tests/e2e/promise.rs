@@ -147,7 +147,7 @@ async fn three_instances_of_each_service_keep_the_promise_together() {
     let pair =
         Pair::builder().setting("RELAY_BATCH", "20").setting("CONSUMER_BATCH", "8").instances(3, 3).start().await;
     let orders: Vec<Uuid> = join_all((0..150).map(async |n| {
-        let order = pair.place(if n % 10 == 0 { 113 } else { 100 }, "EUR").await.id;
+        let order = pair.place_with_retries(if n % 10 == 0 { 113 } else { 100 }).await;
         // At any moment of its life: before, while and after it is paid.
         if n % 3 == 0 {
             tokio::time::sleep(Duration::from_millis(fastrand::u64(..100))).await;

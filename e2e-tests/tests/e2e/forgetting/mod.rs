@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use e2e_tests::{Pair, PairBuilder, Provider, Reply};
 use futures::future::{join_all, try_join_all};
 use sqlx::PgPool;
-use test_support::{DatabasePoint, Postgres, eventually};
+use test_support::{DatabasePoint, Nats, Postgres, eventually};
 use uuid::Uuid;
 
 use crate::support::SOON;
@@ -48,7 +48,7 @@ impl Drill {
     async fn of(builder: PairBuilder) -> Self {
         let gateway = Provider::start(|_| Reply::Done).await;
         let quick = builder
-            .own_broker()
+            .broker(Nats::start().await.unwrap())
             .setting("CONSUMER_ACK_WAIT", "5s")
             .setting("CONSUMER_BACKOFF_BASE", "50ms")
             .setting("CONSUMER_BACKOFF_MAX", "500ms")
@@ -58,7 +58,7 @@ impl Drill {
 
     /// Places orders that nobody has paid yet.
     async fn place(&self, count: usize) -> BTreeSet<Uuid> {
-        join_all((0..count).map(async |_| self.pair.place(100, "EUR").await.id)).await.into_iter().collect()
+        join_all((0..count).map(async |_| self.pair.place_with_retries(100).await)).await.into_iter().collect()
     }
 
     /// Waits until each of these orders has this status.
