@@ -5,7 +5,6 @@ use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use e2e_tests::program;
-use futures::future::join_all;
 use rustix::process::{Pid, Signal, kill_process};
 use service_kit::measure;
 use test_support::{Postgres, eventually, free_port, http_client};
@@ -44,14 +43,17 @@ impl Loud {
         service
     }
 
-    /// Places orders until lines of the log are lost.
+    /// Sends requests until lines of the log are lost.
     async fn loses_lines(&self) {
         eventually(SOON * 2, "lost lines are counted", async || {
             let http = http_client();
-            let placing = (0..200).map(|_| send(http.post(&self.http).json(&order_of(Uuid::new_v4()))));
-            let answers = join_all(placing).await;
-            // A busy machine may turn some away. A log that holds up the service would give no answer at all.
-            assert!(answers.iter().all(|answer| [201, 503].contains(&answer.status)), "{answers:?}");
+            let order = send(http.post(&self.http).json(&order_of(Uuid::new_v4()))).await;
+            // A blocked log would give no response at all.
+            assert!([201, 503].contains(&order.status), "{order:?}");
+            // Each read logs its statement. Concurrent orders would share a commit, and log little.
+            for _ in 0..100 {
+                assert_eq!(send(http.get(format!("{}?limit=1", self.http))).await.status, 200);
+            }
             let page = send(http_client().get(&self.admin)).await.body;
             let count =
                 page.lines().find_map(|line| line.strip_prefix(measure::LOG_DROPPED)?.trim().parse::<u64>().ok());
