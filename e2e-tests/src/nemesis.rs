@@ -12,7 +12,7 @@ use anyhow::{Context, bail};
 use futures::future::{join_all, try_join_all};
 use rustix::process::Signal;
 use sqlx::PgPool;
-use test_support::{DatabasePoint, Nats, Postgres, Proxy, Service, StoreCopy, new_log, say, wait_until};
+use test_support::{DatabasePoint, Nats, Postgres, Proxy, Service, StoreCopy, new_log, relay_is_cdc, say, wait_until};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -106,6 +106,7 @@ impl Stack {
         let journal = new_log("nemesis")?;
         let mut processes = Vec::new();
         for (program, relay) in PROCESSES.into_iter().zip(schedule.relays) {
+            let relay = if relay == "embedded" && relay_is_cdc() { "cdc" } else { relay };
             let database = if program == "order-service" { &orders_url } else { &payments_url };
             processes.push(Process::start(program, relay, database, nats.url(), gateway.url(), schedule).await?);
         }

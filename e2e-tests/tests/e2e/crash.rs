@@ -8,7 +8,7 @@ use std::time::Duration;
 use e2e_tests::{Counts, Pair, PairBuilder, Provider, Reply, workspace};
 use futures::future::join_all;
 use serde_json::{Value, json};
-use test_support::{eventually, http_client};
+use test_support::{eventually, http_client, relay_is_cdc};
 use tokio::process::Command;
 use uuid::Uuid;
 
@@ -75,10 +75,12 @@ impl Again {
 async fn nothing_is_lost_or_doubled(dies: Dies, point: &str, again: Again) {
     let provider = Provider::start(|_| Reply::Done).await;
     let crash_at = format!("{point}:3");
-    let relay = if point.starts_with("wal.") { "cdc" } else { "embedded" };
+    // A CDC relay rarely claims, so the points of polling need a polling relay.
+    let is_cdc = point.starts_with("wal.") || (relay_is_cdc() && !point.starts_with("relay."));
+    let relay = if is_cdc { "cdc" } else { "embedded" };
     let builder = again.settings(Pair::builder()).setting("RELAY", relay);
     // On a shared server, a reader of the log waits for the transactions of other tests.
-    let builder = if relay == "cdc" { builder.own_servers() } else { builder };
+    let builder = if is_cdc { builder.own_servers() } else { builder };
     let builder = builder
         .setting("STREAM_DUPLICATE_WINDOW", "100ms")
         .setting("CONSUMER_ACK_WAIT", "2s")

@@ -72,7 +72,7 @@ pub use prometheus::{Prometheus, Target, promtool};
 pub use proxy::Proxy;
 pub use python::python_packages;
 pub use screen::say;
-pub use service::Service;
+pub use service::{Service, relay_is_cdc};
 pub use stop::Stop;
 pub use wait::{eventually, wait_until};
 

@@ -169,6 +169,11 @@ impl Drop for Service {
     }
 }
 
+/// Returns true if `E2E_RELAY=cdc` asks the tests to use the CDC relay.
+pub fn relay_is_cdc() -> bool {
+    std::env::var("E2E_RELAY").as_deref() == Ok("cdc")
+}
+
 /// With `E2E_RELAY=cdc`, every relay reads the write-ahead log, unless its test chooses a way itself. A relay that reads
 /// the log does so as the role of `DATABASE_URL`, unless its test names another.
 fn choose_relay(settings: &mut Vec<(String, String)>) {
@@ -176,8 +181,8 @@ fn choose_relay(settings: &mut Vec<(String, String)>) {
     let value = |settings: &[(String, String)], variable: &str| {
         settings.iter().rfind(|(name, _)| name == variable).map(|(_, value)| value.clone())
     };
-    if let (None, Ok(relay)) = (value(settings, "RELAY"), std::env::var("E2E_RELAY")) {
-        settings.push(("RELAY".to_owned(), relay));
+    if relay_is_cdc() && value(settings, "RELAY").is_none() {
+        settings.push(("RELAY".to_owned(), "cdc".to_owned()));
     }
     let (relay, given) = (value(settings, "RELAY"), value(settings, "REPLICATION_URL"));
     if let (Some("cdc"), None, Some(url)) = (relay.as_deref(), given, value(settings, "DATABASE_URL")) {

@@ -118,10 +118,7 @@ impl Outbox {
         let mut config = RelayConfig::default();
         settings(&mut config);
         let relay = Relay::new(self.db.clone(), self.stream(), config);
-        match std::env::var("E2E_RELAY").as_deref() {
-            Ok("cdc") => relay.with_wal(WalConfig::new(replication(&self.db))),
-            _ => relay,
-        }
+        if crate::relay_is_cdc() { relay.with_wal(WalConfig::new(replication(&self.db))) } else { relay }
     }
 
     /// Appends an event in a transaction of its own.
