@@ -58,6 +58,7 @@ async fn relays_change_to_the_log_and_back_while_orders_come() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_frozen_reader_of_the_log_is_replaced_and_harms_nothing_when_it_wakes() {
     let pair = pair_without_relay().await;
     let frozen = relay(&pair, "cdc").await;

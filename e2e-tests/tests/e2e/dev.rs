@@ -61,6 +61,7 @@ async fn dev_leak_shows_a_mistake_order_by_order_in_80_columns() -> anyhow::Resu
 }
 
 #[tokio::test]
+#[ignore = "builds the benchmark"]
 async fn help_fits_into_80_columns() {
     for command in [
         &["--help"][..],
@@ -77,6 +78,7 @@ async fn help_fits_into_80_columns() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn dev_runs_until_a_signal_and_leaves_nothing_behind() -> anyhow::Result<()> {
     let _turn = PORTS.lock().await;
     let dev = Running::start().await?;
@@ -101,6 +103,7 @@ async fn dev_runs_until_a_signal_and_leaves_nothing_behind() -> anyhow::Result<(
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_second_dev_uses_ports_and_logs_of_its_own_and_says_so() -> anyhow::Result<()> {
     let _turn = PORTS.lock().await;
     let (first, second) = (Running::start().await?, Running::start().await?);

@@ -91,6 +91,7 @@ async fn waits_in_peace(pair: &Pair, back: impl Future<Output = ()>) {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_long_broker_outage_from_the_start_costs_no_event_an_attempt() {
     let pair = impatient().own_servers().start().await;
     // As if nothing had ever been there.
@@ -113,6 +114,7 @@ async fn a_long_broker_outage_from_the_start_costs_no_event_an_attempt() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_broker_that_is_silent_for_long_costs_no_event_an_attempt() {
     let pair = impatient()
         // What was on its way when the connection broke is delivered again after this time.

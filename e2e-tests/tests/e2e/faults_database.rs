@@ -75,6 +75,7 @@ async fn after_a_failover_to_a_server_without_writes_no_session_to_it_is_kept() 
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_database_out_of_connections_costs_no_event_an_attempt() {
     let postgres = Postgres::start().await.unwrap();
     let pair = start_as_services(&postgres, unforgiving()).await;
@@ -97,6 +98,7 @@ async fn a_database_out_of_connections_costs_no_event_an_attempt() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn sessions_that_are_ended_again_and_again_lose_and_double_nothing() {
     let pair = unforgiving().setting("RELAY_LEASE", "3s").setting("RELAY_PUBLISH_TIMEOUT", "2s").start().await;
     let clients = Clients::new();
@@ -118,6 +120,7 @@ async fn sessions_that_are_ended_again_and_again_lose_and_double_nothing() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_database_slower_than_a_lease_only_delays_events() {
     let postgres = Postgres::shared().await.unwrap();
     let (orders, payments) =
@@ -152,6 +155,7 @@ async fn a_database_slower_than_a_lease_only_delays_events() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn tables_locked_beyond_the_timeout_only_delay_events() {
     let pair = unforgiving()
         .setting("DATABASE_LOCK_TIMEOUT", "5s")

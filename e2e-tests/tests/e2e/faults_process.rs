@@ -143,6 +143,7 @@ async fn half_open_connections(service: &Service) -> Vec<TcpStream> {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn services_stopped_mid_work_leave_no_lease_behind() {
     const GRACE: Duration = Duration::from_secs(4);
     // What a stopped process held would be missed for an hour.

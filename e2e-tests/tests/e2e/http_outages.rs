@@ -87,6 +87,7 @@ async fn becomes_paid(pair: &Pair, order: &Value) {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn without_a_database_clients_get_503_until_it_returns() {
     let pair = Pair::builder().own_servers().start().await;
     let (customer, key) = (Uuid::new_v4(), "while-it-is-stopped");

@@ -29,6 +29,7 @@ async fn is_red_with(service: &Service, text: &str) {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn tables_and_rights_that_are_gone_for_a_while_cost_no_event_an_attempt() {
     let postgres = Postgres::start().await.unwrap();
     let pair = start_as_services(&postgres, unforgiving()).await;

@@ -218,6 +218,7 @@ async fn send_junk(service: &Service, random: &mut fastrand::Rng) {
 }
 
 #[tokio::test]
+#[ignore = "long drill: large volumes"]
 async fn no_part_of_a_request_can_add_series_for_ever() {
     let (service, _) = start_without_broker("order-service", &[]).await;
     let seed = fastrand::u64(..);

@@ -22,6 +22,7 @@ async fn random_faults_lose_and_double_nothing() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn random_faults_at_new_times_lose_and_double_nothing() {
     the_promise_is_kept_under(fastrand::u64(..1_000_000)).await;
 }

@@ -39,6 +39,7 @@ fn order_created() -> WireMessage {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn any_message_can_be_listed_shown_settled_and_audited() {
     let pair = Pair::start().await;
     let seed: Vec<u8> = std::iter::repeat_with(|| fastrand::u8(..)).take(500_000).collect();

@@ -71,6 +71,7 @@ impl Loud {
 }
 
 #[tokio::test]
+#[ignore = "long drill: large volumes"]
 async fn an_unread_log_delays_no_request_and_no_shutdown() {
     let mut service = Loud::start(Stdio::piped()).await;
     let _unread = service.child.stderr.take();

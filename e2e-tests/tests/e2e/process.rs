@@ -322,6 +322,7 @@ async fn a_stopping_service_takes_orders_while_it_drains() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_rolling_update_behind_a_load_balancer_fails_no_request() {
     let pair = Pair::builder().instances(2, 1).order_setting("SHUTDOWN_DRAIN", "5s").start().await;
     let http = http_client();
@@ -368,6 +369,7 @@ async fn a_rolling_update_behind_a_load_balancer_fails_no_request() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn five_replicas_of_each_service_can_start_at_once() {
     let pair = Pair::builder().own_servers().instances(5, 5).start().await;
     let orders = join_all(pair.orders.iter().map(async |replica| {

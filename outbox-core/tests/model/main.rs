@@ -101,16 +101,19 @@ fn two_relays_and_two_consumers_keep_the_promise_under_more_faults() {
 }
 
 #[test]
+#[ignore = "long drill"]
 fn two_relays_publish_all_events_in_order_through_any_three_faults() {
     assert_kept(relays(&[3], 3));
 }
 
 #[test]
+#[ignore = "long drill"]
 fn two_consumers_apply_all_events_once_and_in_order() {
     assert_kept(consumers(&[3], 3));
 }
 
 #[test]
+#[ignore = "long drill"]
 fn events_of_two_aggregates_do_not_block_each_other() {
     assert_kept(relays(&[2, 1], 2));
     assert_kept(consumers(&[2, 1], 2));

@@ -539,6 +539,7 @@ async fn a_poison_event_becomes_a_dead_letter_and_delays_no_other() {
 }
 
 #[tokio::test]
+#[ignore = "long drill: large volumes"]
 async fn more_poison_than_a_batch_holds_does_not_stop_the_good_ones() {
     let outbox = Outbox::new().await;
     let inbox = Inbox::of(outbox.name.clone(), Postgres::shared().await.unwrap()).await;

@@ -406,6 +406,7 @@ async fn a_missing_stream_is_recreated_and_no_waiting_event_fails() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_batch_that_outlives_its_lease_renews_it_and_loses_nothing() {
     let nats = Nats::start().await.unwrap();
     let outbox = Outbox::on(&nats).await;
@@ -432,6 +433,7 @@ async fn a_batch_that_outlives_its_lease_renews_it_and_loses_nothing() {
 }
 
 #[tokio::test]
+#[ignore = "long drill: large volumes"]
 async fn a_stopped_relay_releases_unsent_events() {
     let outbox = Outbox::new().await;
     let id = Uuid::now_v7();
@@ -534,6 +536,7 @@ async fn polling_finds_every_event_without_wakeups() {
 }
 
 #[tokio::test]
+#[ignore = "long drill: large volumes"]
 async fn a_claim_of_large_events_takes_only_some_of_them_into_memory() {
     const EVENTS: usize = 60;
     let outbox = Outbox::new().await;

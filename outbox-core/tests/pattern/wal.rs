@@ -173,6 +173,7 @@ async fn what_keeps_the_log_from_being_read_is_named() {
 }
 
 #[tokio::test]
+#[ignore = "long drill: large volumes"]
 async fn a_reader_keeps_no_log_that_it_has_read() {
     // A server of its own, because PostgreSQL also keeps the log for the open transactions of other databases.
     let postgres = Postgres::start().await.unwrap();

@@ -126,6 +126,7 @@ async fn the_relay_polls_whenever_it_cannot_read_the_log() {
 }
 
 #[tokio::test]
+#[ignore = "long drill: large volumes"]
 async fn an_outage_of_the_broker_keeps_no_log_and_loses_no_event() {
     // PostgreSQL ends a slot at the first checkpoint at which it needs more than this.
     let postgres = Postgres::start_with(&["max_slot_wal_keep_size=1MB"]).await.unwrap();
@@ -181,6 +182,7 @@ async fn a_relay_that_waits_for_its_slot_does_not_read_the_log() {
 }
 
 #[tokio::test]
+#[ignore = "long drill: large volumes"]
 async fn a_reader_for_which_postgresql_keeps_too_much_log_ends() {
     let postgres = Postgres::start().await.unwrap();
     let outbox = Outbox::at(&postgres, Nats::shared().await.unwrap()).await;

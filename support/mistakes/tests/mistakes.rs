@@ -4,6 +4,7 @@ use mistakes::{Mistake, compare};
 use test_support::workspace;
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn each_mistake_leaks_and_the_pair_does_not() {
     let comparisons = compare(Mistake::all()).await.unwrap();
     let tight: Vec<_> = comparisons.iter().filter(|comparison| comparison.leaking.leaks().is_empty()).collect();

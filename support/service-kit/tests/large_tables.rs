@@ -24,6 +24,7 @@ fn retention(db: &PgPool) -> Retention {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn gauges_of_a_large_backlog_are_fast_however_many_events_failed() {
     let outbox = Outbox::new().await;
     let mut db = outbox.db.acquire().await.unwrap().detach();

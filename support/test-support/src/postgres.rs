@@ -39,10 +39,10 @@ const ANSWERS_WITHIN: Duration = Duration::from_secs(60);
 
 /// Every test may read the write-ahead log, and all at once. A session that a test left half open lives for a minute.
 const SETTINGS: [&str; 4] =
-    ["max_connections=1000", "wal_level=logical", "max_wal_senders=100", "max_replication_slots=100"];
+    ["max_connections=500", "wal_level=logical", "max_wal_senders=100", "max_replication_slots=100"];
 
 /// The shared server is never crashed, and holds hundreds of databases that are used for seconds.
-const SHARED_SETTINGS: [&str; 3] = ["fsync=off", "full_page_writes=off", "autovacuum=off"];
+const SHARED_SETTINGS: [&str; 4] = ["shared_buffers=32MB", "fsync=off", "full_page_writes=off", "autovacuum=off"];
 
 /// A plain password, stored as MD5: SCRAM costs more CPU than the rest of a new connection.
 const INITDB_ARGUMENTS: &str = "--auth-host password --auth-local md5 --encoding UTF8 --no-locale --no-sync";

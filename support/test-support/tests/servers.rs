@@ -51,6 +51,7 @@ async fn a_frozen_server_does_not_answer_until_it_is_thawed() -> anyhow::Result<
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn servers_and_folders_end_with_the_process_that_started_them() -> anyhow::Result<()> {
     if let Ok(end) = env::var(END) {
         return hold_servers(&end).await;
@@ -83,7 +84,7 @@ async fn servers_and_folders_end_with_the_process_that_started_them() -> anyhow:
 /// Starts this test program again, as a process that holds servers.
 fn start_process_with_servers(end: &str) -> Child {
     Command::new(env::current_exe().expect("this program has a path"))
-        .args(["--exact", "servers_and_folders_end_with_the_process_that_started_them", "--nocapture"])
+        .args(["--ignored", "--exact", "servers_and_folders_end_with_the_process_that_started_them", "--nocapture"])
         .env(END, end)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())

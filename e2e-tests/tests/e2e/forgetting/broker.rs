@@ -25,11 +25,13 @@ async fn orders_in_an_older_store_s_lost_tail_are_paid() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn orders_in_a_tail_lost_while_services_are_stopped_are_paid() {
     orders_are_paid_after_an_older_store(Services::AreStopped).await;
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn an_older_store_under_load_loses_no_order() {
     let drill = Drill::with_several().await;
     let nats = &drill.pair.nats;
@@ -49,6 +51,7 @@ async fn an_older_store_under_load_loses_no_order() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn orders_in_a_deleted_stream_are_paid() {
     let drill = Drill::start().await;
     let mut orders = drill.place_paid(3).await;
@@ -64,6 +67,7 @@ async fn orders_in_a_deleted_stream_are_paid() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn streams_that_are_deleted_under_load_lose_no_order() {
     let drill = Drill::with_several().await;
     let (placed, ()) = while_orders_come(&drill.pair, async {

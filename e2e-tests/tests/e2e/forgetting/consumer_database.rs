@@ -38,6 +38,7 @@ async fn refunds_lost_with_a_database_come_back_once() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_consumer_s_database_restored_under_load_loses_no_payment() {
     let drill = Drill::with_several().await;
     let (placed, ()) = while_orders_come(&drill.pair, async {

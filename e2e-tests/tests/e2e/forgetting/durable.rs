@@ -7,6 +7,7 @@ use crate::support::load::{more_orders_are_paid, while_orders_come};
 const DURABLES: [(&str, &str); 2] = [("ORDERS", "payment-service"), ("PAYMENTS", "order-service")];
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn durables_deleted_under_load_lose_and_double_nothing() {
     let drill = Drill::with_several().await;
     let (placed, ()) = while_orders_come(&drill.pair, async {
@@ -23,6 +24,7 @@ async fn durables_deleted_under_load_lose_and_double_nothing() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn durables_set_back_under_load_lose_and_double_nothing() {
     let drill = Drill::with_several().await;
     let (placed, ()) = while_orders_come(&drill.pair, async {

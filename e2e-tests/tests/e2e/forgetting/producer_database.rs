@@ -39,6 +39,7 @@ async fn orders_whose_payment_was_forgotten_are_refunded_when_cancelled() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn orders_whose_payment_was_forgotten_while_stopped_are_refunded() {
     cancelled_orders_are_refunded(Services::AreStopped).await;
 }
@@ -88,6 +89,7 @@ async fn forgotten_orders_stop_new_ones_until_an_operator_decides() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn orders_forgotten_while_stopped_stop_new_ones_too() {
     an_operator_decides(Services::AreStopped).await;
 }

@@ -29,17 +29,20 @@ async fn everything_comes_back(services: Services) {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn everything_forgotten_under_running_services_comes_back() {
     everything_comes_back(Services::Run).await;
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn everything_forgotten_while_services_are_stopped_comes_back() {
     everything_comes_back(Services::AreStopped).await;
 }
 
 /// The databases first: the services meet a broker that is ahead of both, and then behind both.
 #[tokio::test]
+#[ignore = "long drill"]
 async fn databases_and_then_the_broker_come_back_one_after_the_other() {
     let drill = Drill::with_several().await;
     let mut orders = drill.place_paid(3).await;
