@@ -11,7 +11,7 @@ use uuid::Uuid;
 
 use crate::support::SOON;
 use crate::support::health::{becomes_ready, becomes_unready};
-use crate::support::http::{order_of, send};
+use crate::support::http::{order_of, send, try_send};
 use crate::support::load::{no_event_is_blamed, unforgiving, while_orders_come};
 use crate::support::role::start_as_services;
 use test_support::rows::run;
@@ -22,7 +22,9 @@ const RED_WITHIN: Duration = Duration::from_secs(10);
 /// Waits until readiness is red with this text in one of its reasons.
 async fn is_red_with(service: &Service, text: &str) {
     eventually(RED_WITHIN, &format!("readiness says: {text}"), async || {
-        let ready = send(http_client().get(service.admin_url("/health/ready"))).await;
+        // A service that has just been started may not listen yet.
+        let ready =
+            try_send(http_client().get(service.admin_url("/health/ready"))).await.map_err(|error| error.to_string())?;
         if ready.status == 503 && ready.body.contains(text) { Ok(()) } else { Err(ready.body) }
     })
     .await;
