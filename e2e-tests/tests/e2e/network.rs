@@ -1,16 +1,17 @@
 //! Half-open connections: the network drops every packet, and neither side sees an error.
 
 use e2e_tests::Pair;
-use test_support::{Nats, Proxy, new_database};
+use test_support::{Nats, Proxy, eventually, new_database};
 
+use crate::support::SOON;
 use crate::support::load::{more_orders_are_paid, while_orders_come};
 
 /// A request in flight may fail, or commit without a response. So clients retry under their idempotency key, and each must
 /// end with exactly one paid order.
-async fn no_order_is_lost(pair: &Pair, proxies: &[Proxy]) {
+async fn no_order_is_lost(pair: &Pair, fault: impl Future<Output = ()>) {
     let (placed, ()) = while_orders_come(pair, async {
         more_orders_are_paid(pair).await;
-        proxies.iter().for_each(Proxy::lose);
+        fault.await;
         more_orders_are_paid(pair).await;
     })
     .await;
@@ -29,7 +30,17 @@ async fn silently_lost_database_connections_are_replaced() {
         .payment_setting("DATABASE_URL", &payments_url)
         .start()
         .await;
-    no_order_is_lost(&pair, &[orders_proxy, payments_proxy]).await;
+    no_order_is_lost(&pair, async {
+        // The lock keeps a statement of the consumer in flight, whose reply then never arrives.
+        let mut lock = pair.payments_db.begin().await.unwrap();
+        sqlx::query("LOCK TABLE payments IN SHARE MODE").execute(&mut *lock).await.unwrap();
+        let blocked = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'";
+        eventually(SOON, "the consumer waits", async || sqlx::query(blocked).fetch_one(&pair.payments_db).await).await;
+        orders_proxy.lose();
+        payments_proxy.lose();
+        lock.commit().await.unwrap();
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -37,5 +48,5 @@ async fn silently_lost_broker_connections_are_replaced() {
     let nats = Nats::start().await.unwrap();
     let (url, proxy) = Proxy::of(nats.url()).await.unwrap();
     let pair = Pair::builder().broker(nats).setting("NATS_URL", &url).setting("CONSUMER_ACK_WAIT", "6s").start().await;
-    no_order_is_lost(&pair, &[proxy]).await;
+    no_order_is_lost(&pair, async { proxy.lose() }).await;
 }
