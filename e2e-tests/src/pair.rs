@@ -45,7 +45,7 @@ pub struct Pair {
     own_postgres: Option<Postgres>,
 }
 
-/// How a [`Pair`] is to be; by default, one instance of each service with default settings.
+/// How a [`Pair`] is to be; by default, one instance of each service.
 pub struct PairBuilder {
     orders: usize,
     payments: usize,
@@ -57,7 +57,7 @@ pub struct PairBuilder {
 }
 
 impl Pair {
-    /// One instance of each, with default settings.
+    /// One instance of each.
     pub async fn start() -> Self {
         Self::builder().start().await
     }
@@ -237,7 +237,8 @@ async fn start(
     nats: &Nats,
     more: &[(String, String)],
 ) -> anyhow::Result<Vec<Service>> {
-    let mut settings = vec![("DATABASE_URL", database), ("NATS_URL", nats.url())];
+    // New PostgreSQL backends are the largest cost of a short test, so the pool has half its default size.
+    let mut settings = vec![("DATABASE_URL", database), ("NATS_URL", nats.url()), ("DATABASE_POOL", "10")];
     settings.extend(more.iter().map(|(variable, value)| (variable.as_str(), value.as_str())));
     let mut services = Vec::new();
     for _ in 0..instances {

@@ -160,7 +160,7 @@ async fn a_service_started_without_a_database_answers_503_until_it_comes() {
 
 #[tokio::test]
 async fn requests_that_pile_up_do_not_keep_the_relay_from_the_database() {
-    let pair = Pair::start().await;
+    let pair = Pair::builder().setting("DATABASE_POOL", "20").start().await;
     let paid = pair.place(100, "EUR").await;
     pair.order_becomes(paid.id, "paid").await;
 
