@@ -1,14 +1,16 @@
-# One image holds all programs; the compose file of each service names the program of each container.
+# One image holds all programs; docker-compose.yml names the program of each container.
 
 FROM rust:1.95-slim-bookworm AS build
 WORKDIR /src
-ENV SQLX_OFFLINE=true
+# CI sets `dev`, which builds in a third of the time.
+ARG PROFILE=release
+ENV SQLX_OFFLINE=true CARGO_INCREMENTAL=0
 COPY . .
 # cargo finds its downloads and the last build in these caches, so that a second image takes seconds.
 RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/src/target \
-    cargo build --release --locked -p '*-service' -p service-kit -p outboxctl \
- && mkdir /programs \
- && for program in *-service outbox-relay outboxctl; do cp target/release/$program /programs; done
+    cargo build --profile $PROFILE --locked $(printf ' -p %s' *-service) -p service-kit -p outboxctl \
+ && mkdir /programs && built=target/$(echo $PROFILE | sed s/^dev$/debug/) \
+ && for program in *-service outbox-relay outboxctl; do cp $built/$program /programs; done
 
 # No shell, no package manager, and a user without rights.
 FROM gcr.io/distroless/cc-debian12:nonroot

@@ -13,7 +13,7 @@ concurrency:
   cancel-in-progress: true
 
 jobs:
-  gate:
+  ci:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     steps:

@@ -19,6 +19,7 @@ const REMOVED: &[&str] = &[
     "migrations/payment-service",
     "docs/contracts/order-service.asyncapi.json",
     "docs/contracts/payment-service.asyncapi.json",
+    ".ci/template",
     "e2e-tests",
     "support/benchmark",
     "support/demo",
@@ -50,6 +51,7 @@ const EVENTS: [&str; 8] = [
 
 /// What has parts that only the pair needs, in regions named `the pair`.
 const CHANGED: &[&str] = &[
+    ".ci/docker",
     ".ci/run",
     "docs/architecture.md",
     "docs/CONTRIBUTING.md",
