@@ -1,13 +1,25 @@
 //! The consumer's database forgets: payment-service's comes back from a backup, behind its durable.
 
-use super::{Drill, Services, is_on_record, losses, restore, save, status_names};
+use super::{Drill, SOON, Services, eventually, is_on_record, losses, restore, save, status_names};
 use crate::support::load::{more_orders_are_paid, while_orders_come};
+
+/// Only messages below the ack floor count as lost. The consumer applies the others again without an incident.
+async fn ack_floor_catches_up(drill: &Drill) {
+    let stream = drill.pair.nats.jetstream().await.unwrap().get_stream("ORDERS").await.unwrap();
+    let last = stream.cached_info().state.last_sequence;
+    eventually(3 * SOON, "payment-service acknowledges every message so far", async || {
+        let floor = stream.consumer_info("payment-service").await.unwrap().ack_floor.stream_sequence;
+        if floor >= last { Ok(()) } else { Err(floor) }
+    })
+    .await;
+}
 
 async fn payments_come_back(services: Services) {
     let drill = Drill::start().await;
     let mut orders = drill.place_paid(3).await;
     let point = save(&drill.pair.payments_url).await;
     orders.extend(drill.place_paid(10).await);
+    ack_floor_catches_up(&drill).await;
     drill.bring_back(services, restore(&point)).await;
     drill.ends_well(&orders).await;
     is_on_record(&drill.pair.payments_db, "inbox_forgot").await;
@@ -46,6 +58,7 @@ async fn a_consumer_s_database_restored_under_load_loses_no_payment() {
         let point = save(&drill.pair.payments_url).await;
         for _ in 0..2 {
             more_orders_are_paid(&drill.pair).await;
+            ack_floor_catches_up(&drill).await;
             restore(&point).await.unwrap();
         }
         more_orders_are_paid(&drill.pair).await;
@@ -71,9 +84,7 @@ async fn a_range_the_stream_no_longer_holds_is_named() {
     // As the runbook says: the producer sends them again.
     orders.json(&["replay", "--since", "1h", "--yes"]).await;
     for order in lost {
-        super::eventually(super::SOON, "the payment is there again", async || {
-            drill.pair.payment_of(order).await.ok_or("no payment")
-        })
-        .await;
+        eventually(SOON, "the payment is there again", async || drill.pair.payment_of(order).await.ok_or("no payment"))
+            .await;
     }
 }
