@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use anyhow::Context;
@@ -47,6 +48,9 @@ const SHARED_SETTINGS: [&str; 4] = ["shared_buffers=32MB", "fsync=off", "full_pa
 /// A plain password, stored as MD5: SCRAM costs more CPU than the rest of a new connection.
 const INITDB_ARGUMENTS: &str = "--auth-host password --auth-local md5 --encoding UTF8 --no-locale --no-sync";
 
+/// Random, because any user of this machine can reach the port, and a superuser can run programs.
+static PASSWORD: LazyLock<String> = LazyLock::new(|| Uuid::new_v4().simple().to_string());
+
 /// A PostgreSQL server. Unless it was given, it and its data are gone when this is dropped.
 pub struct Postgres {
     admin: Url,
@@ -89,13 +93,12 @@ impl Postgres {
 
     async fn start_from(source: &Source, settings: &[&str]) -> anyhow::Result<Self> {
         let settings: Vec<String> = settings.iter().map(|setting| (*setting).to_owned()).collect();
-        // Any user of this machine can reach the port, and a superuser can run programs.
-        let password = Uuid::new_v4().simple().to_string();
+        let password = PASSWORD.as_str();
         let port = free_port();
         let server = match source {
             #[cfg(feature = "docker")]
-            Source::Image => run_image(port, &password, &settings).await?,
-            Source::Program(program) => run_program(program, port, &password, settings).await?,
+            Source::Image => run_image(port, &settings).await?,
+            Source::Program(program) => run_program(program, port, settings).await?,
         };
         Self::at(&format!("postgres://postgres:{password}@127.0.0.1:{port}/postgres"), server).await
     }
@@ -194,9 +197,9 @@ pub async fn new_database(prefix: &str) -> anyhow::Result<String> {
 }
 
 #[cfg(feature = "docker")]
-async fn run_image(port: u16, password: &str, settings: &[String]) -> anyhow::Result<Server> {
+async fn run_image(port: u16, settings: &[String]) -> anyhow::Result<Server> {
     let environment = [
-        ("POSTGRES_PASSWORD", password),
+        ("POSTGRES_PASSWORD", PASSWORD.as_str()),
         ("POSTGRES_HOST_AUTH_METHOD", "password"),
         ("POSTGRES_INITDB_ARGS", INITDB_ARGUMENTS),
     ];
@@ -207,11 +210,23 @@ async fn run_image(port: u16, password: &str, settings: &[String]) -> anyhow::Re
     Ok(Server::Container(container))
 }
 
-async fn run_program(postgres: &Path, port: u16, password: &str, settings: Vec<String>) -> anyhow::Result<Server> {
+async fn run_program(postgres: &Path, port: u16, settings: Vec<String>) -> anyhow::Result<Server> {
+    // A copy is several times faster than initdb.
+    static EMPTY_CLUSTER: OnceCell<Folder> = OnceCell::const_new();
+    let empty = EMPTY_CLUSTER.get_or_try_init(|| initdb(postgres)).await?;
     let folder = private_folder("postgres")?;
     let data = folder.path().join("data");
+    let mut copy = Command::new("cp");
+    copy.arg("-Rp").arg(empty.path().join("data")).arg(&data);
+    run(copy).await?;
+    serve(postgres, folder, data, port, settings)
+}
+
+async fn initdb(postgres: &Path) -> anyhow::Result<Folder> {
+    let folder = private_folder("initdb")?;
+    let data = folder.path().join("data");
     let password_file = folder.path().join("password");
-    std::fs::write(&password_file, password)?;
+    std::fs::write(&password_file, &*PASSWORD)?;
     give_to_server(&password_file)?;
 
     let mut initdb = Command::new(postgres.with_file_name("initdb"));
@@ -219,7 +234,7 @@ async fn run_program(postgres: &Path, port: u16, password: &str, settings: Vec<S
     initdb.arg("--pwfile").arg(&password_file).arg("--pgdata").arg(&data).current_dir(folder.path());
     as_server_user(&mut initdb);
     run(initdb).await?;
-    serve(postgres, folder, data, port, settings)
+    Ok(folder)
 }
 
 /// Runs the server of the database cluster in `data`, which is in `folder`.
