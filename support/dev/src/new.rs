@@ -47,17 +47,20 @@ pub async fn new_service(new: &NewService) -> anyhow::Result<()> {
     }
     let scope = new.scope(&service)?;
     let files = files(&scope)?;
-    let compose = workspace().join("docker-compose.yml");
-    let old_compose = std::fs::read_to_string(&compose).context("docker-compose.yml")?;
-    let new_compose = crate::compose::add_service(&old_compose, &scope)?;
+    let read = |path| std::fs::read_to_string(workspace().join(path)).context(path);
+    let compose = read("docker-compose.yml")?;
+    let manifest = read("Cargo.toml")?;
+    let lock = read("Cargo.lock")?;
+    let new_compose = crate::compose::add_service(&compose, &scope)?;
+    let new_manifest = manifest.replacen("\nmembers = [", &format!("\nmembers = [\n    \"{service}\","), 1);
     let mut stop = Stop::listen()?;
     for (path, text) in &files {
         let path = workspace().join(path);
         std::fs::create_dir_all(path.parent().context("a file lies in a folder")?)?;
         std::fs::write(path, text)?;
     }
-    std::fs::write(&compose, new_compose)?;
-    let (lock, locked) = (workspace().join("Cargo.lock"), std::fs::read(workspace().join("Cargo.lock"))?);
+    std::fs::write(workspace().join("docker-compose.yml"), new_compose)?;
+    std::fs::write(workspace().join("Cargo.toml"), new_manifest)?;
     let built = tokio::select! {
         built = build(&service) => built,
         () = stop.signalled() => Err(anyhow!("stopped")),
@@ -71,8 +74,9 @@ pub async fn new_service(new: &NewService) -> anyhow::Result<()> {
         for folder in [service.clone(), format!("migrations/{service}")] {
             let _ = std::fs::remove_dir_all(workspace().join(folder));
         }
-        std::fs::write(compose, old_compose)?;
-        std::fs::write(lock, locked)?;
+        for (path, text) in [("docker-compose.yml", compose), ("Cargo.toml", manifest), ("Cargo.lock", lock)] {
+            std::fs::write(workspace().join(path), text)?;
+        }
         bail!(
             "{error}, so {service} is removed again. If the compiler refuses a name, begin the event with another word"
         );
@@ -205,7 +209,7 @@ impl NewService {
     }
 
     fn report(&self, service: &str, files: &[(String, String)]) {
-        let changed = "docker-compose.yml, Cargo.lock";
+        let changed = "docker-compose.yml, Cargo.toml, Cargo.lock";
         print_line!("\n{GREEN}✓{PLAIN} {BOLD}{service}{PLAIN}: {} new files, and changes in {changed}\n", files.len());
         print_line!("  {CYAN}cargo test -p {service}{PLAIN}    its guarantees, on real servers");
         print_line!("  {CYAN}cargo dev{PLAIN}    runs it beside the others");
