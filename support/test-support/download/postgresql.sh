@@ -3,8 +3,8 @@
 has() { command -v "$1" >/dev/null; }
 
 from_apt() {
-  # Debian's build reads the system's time zones.
-  has apt-get && [ -d /usr/share/zoneinfo ] || return
+  has apt-get || return
+  [ -d /usr/share/zoneinfo ] || { echo "The build from apt needs the system package tzdata." >&2; return 1; }
   # Private package lists and cache, and no hooks: nothing outside this folder changes.
   mkdir -p apt/lists/partial apt/archives/partial
   cat >apt/config <<END

@@ -1,18 +1,19 @@
 //! Downloads a missing server into `target/`, without root.
 
 use std::fs::File;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
 use anyhow::Context;
-use tokio::sync::OnceCell;
+use rustix::process::geteuid;
 use tokio::time::timeout;
+use uuid::Uuid;
 
 use crate::find::{Installed, run};
-use crate::keeper::Folder;
 use crate::logs::short_path;
-use crate::place::{private_folder, server_can_enter, stack_folder};
+use crate::place::{server_can_enter, stack_folder};
 use crate::screen::say;
 
 const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(15 * 60);
@@ -28,22 +29,31 @@ pub(crate) struct Download {
 impl Download {
     /// Returns the path of the program, after downloading it if necessary.
     pub(crate) async fn fetch(&self, wanted: &Installed) -> anyhow::Result<PathBuf> {
-        let mut folder = stack_folder()?.join(self.folder);
+        // Holds the folder of a complete download. conda's programs work only at the path where they were installed.
+        let record = stack_folder()?.join(format!("{}.path", self.folder));
         // Tests and `cargo dev` may start at the same time.
-        let lock = File::create(folder.with_added_extension("lock"))?;
+        let lock = File::options().create(true).append(true).open(&record)?;
         let _lock = tokio::task::spawn_blocking(move || lock.lock().map(|()| lock)).await??;
-        let complete = folder.join("complete");
-        if !complete.exists() {
+        let mut folder = PathBuf::from(std::fs::read_to_string(&record)?);
+        if !folder.symlink_metadata().is_ok_and(|found| found.uid() == geteuid().as_raw()) {
+            std::fs::write(&record, "")?;
+            folder = self.destination()?;
             say(&format!("downloading {} into {}, once", wanted.name, short_path(&folder)));
             self.run_script(&folder).await.with_context(|| format!("cannot download {}", wanted.name))?;
-            File::create(complete)?;
-        }
-        if !server_can_enter(&folder) {
-            folder = self.readable_copy(&folder).await?;
+            std::fs::write(&record, folder.as_os_str().as_encoded_bytes())?;
         }
         let program = folder.join("bin").join(wanted.name);
         wanted.check(&program).with_context(|| program.display().to_string())?;
         Ok(program)
+    }
+
+    fn destination(&self) -> anyhow::Result<PathBuf> {
+        let target = stack_folder()?;
+        if server_can_enter(&target) {
+            return Ok(target.join(self.folder));
+        }
+        // Servers of root run as `nobody`, who cannot read a clone in root's home.
+        Ok(std::env::temp_dir().join(format!("{}-{}", self.folder, Uuid::new_v4().simple())))
     }
 
     async fn run_script(&self, folder: &Path) -> anyhow::Result<()> {
@@ -55,17 +65,5 @@ impl Download {
         let mut shell = Command::new("sh");
         shell.args(["-euc", self.script]).current_dir(folder);
         timeout(DOWNLOAD_TIMEOUT, run(shell)).await?.map(drop)
-    }
-
-    /// Servers of root run as `nobody`, who cannot read a clone in root's home.
-    async fn readable_copy(&self, folder: &Path) -> anyhow::Result<PathBuf> {
-        static COPIES: OnceCell<Folder> = OnceCell::const_new();
-        let copy = COPIES.get_or_try_init(async || private_folder("programs")).await?.path().join(self.folder);
-        if !copy.exists() {
-            let mut command = Command::new("cp");
-            command.arg("-Rp").arg(folder).arg(&copy);
-            run(command).await?;
-        }
-        Ok(copy)
     }
 }
