@@ -133,6 +133,9 @@ fn print(report: &Report, json: bool) -> std::io::Result<()> {
     }
     match report.charges {
         Some(charges) => writeln!(out, "charges compared: {charges}, findings: {}", report.findings.len()),
-        None => writeln!(out, "No charge was compared: the gateway is not set, or does not list its charges."),
+        None => writeln!(
+            out,
+            "No charge was compared: PAYMENT_GATEWAY_URL is not set, or the gateway does not list its charges."
+        ),
     }
 }

@@ -15,13 +15,13 @@ pub struct Config {
     #[command(flatten)]
     pub service: ServiceConfig,
     /// URL of the payment gateway, such as `https://gateway.example` [default: the built-in sandbox].
-    #[arg(long, env, hide_env_values = true)]
+    #[arg(help_heading = "Gateway", long, env, hide_env_values = true)]
     pub payment_gateway_url: Option<String>,
     /// How long the service waits for an answer of the gateway.
-    #[arg(long, env, default_value = "5s", value_parser = duration)]
+    #[arg(help_heading = "Gateway", long, env, default_value = "5s", value_parser = duration)]
     pub gateway_timeout: Duration,
     /// Maximum wait between two searches for charges to refund. It doubles while refunds fail, up to 12 times this value.
-    #[arg(long, env, default_value = "5s", value_parser = duration)]
+    #[arg(help_heading = "Gateway", long, env, default_value = "5s", value_parser = duration)]
     pub refund_interval: Duration,
     #[command(subcommand)]
     pub command: Option<Command>,
@@ -30,7 +30,9 @@ pub struct Config {
 /// The commands that only this service has.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Compare the gateway's charges with the payments. Exit with 1 if they differ.
+    /// Compare the gateway's charges with the payments. Exit with 1 if they differ or cannot be read.
+    ///
+    /// Set DATABASE_URL and PAYMENT_GATEWAY_URL, or give their flags before `audit`.
     Audit(crate::audit::Options),
 }
 
