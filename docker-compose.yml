@@ -2,12 +2,12 @@
 # docker compose down -v              removes them with their data
 #
 # With RELAY=cdc, the relays read the WAL (docs/cdc.md). Ports are open to this machine only, and the passwords are for
-# development.
+# development. `cargo dev strip` removes what is marked as the pair.
 
 include: [deploy/observability.yml] # only with --profile observability
 
 x-program: &program
-  image: outbox-services # all programs; `page` builds it
+  image: outbox-services # all programs; `page` builds it, so run `docker compose build` before starting one alone
   pull_policy: never
   restart: unless-stopped
   stop_grace_period: 20s # more than SHUTDOWN_DRAIN and SHUTDOWN_GRACE (10s) together
@@ -27,6 +27,7 @@ x-settings: &settings
   OTEL_EXPORTER_OTLP_ENDPOINT: ${OTEL_EXPORTER_OTLP_ENDPOINT:-} # empty: no spans
 
 # Optional, relays as separate processes: RELAY=off docker compose --profile relay up --build --wait
+# SEPARATE_RELAY=cdc makes them read the WAL.
 x-relay: &relay
   <<: *program
   profiles: [relay]

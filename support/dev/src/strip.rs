@@ -90,7 +90,7 @@ pub async fn strip() -> anyhow::Result<()> {
     }
     let readme = workspace().join("README.md");
     if std::fs::read_to_string(&readme).is_ok_and(|text| text.contains("order-service/src")) {
-        std::fs::write(readme, README.replace("](../../", "]("))?;
+        std::fs::write(readme, README.replace("](../../", "](").replace("](../", "](support/"))?;
         std::fs::write(workspace().join("CHANGELOG.md"), CHANGELOG)?;
     }
     remove_gateway_panels()?;
