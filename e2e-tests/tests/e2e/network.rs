@@ -1,6 +1,7 @@
 //! Half-open connections: the network drops every packet, and neither side sees an error.
 
 use e2e_tests::Pair;
+use test_support::rows::count;
 use test_support::{Nats, Proxy, eventually, new_database};
 
 use crate::support::SOON;
@@ -12,7 +13,14 @@ async fn no_order_is_lost(pair: &Pair, fault: impl Future<Output = ()>) {
     let (placed, ()) = while_orders_come(pair, async {
         more_orders_are_paid(pair).await;
         fault.await;
-        more_orders_are_paid(pair).await;
+        // The load ends before the services recover, so that the backlog does not depend on how long that takes.
+        let orders = async || count(&pair.orders_db, "aggregate_sequence = 1").await;
+        let before = orders().await;
+        eventually(3 * SOON, "more orders are accepted", async || {
+            let now = orders().await;
+            if now >= before + 10 { Ok(()) } else { Err(now) }
+        })
+        .await;
     })
     .await;
     pair.all_is_well(&placed.orders).await;
@@ -25,6 +33,8 @@ async fn silently_lost_database_connections_are_replaced() {
     let (orders_url, orders_proxy) = Proxy::of(&orders).await.unwrap();
     let (payments_url, payments_proxy) = Proxy::of(&payments).await.unwrap();
     let pair = Pair::builder()
+        // The default. With two connections in a pool, both can hang in sqlx's ping: see docs/deploy.md, "Half-open connections".
+        .setting("DATABASE_POOL", "20")
         .databases(&orders, &payments)
         .order_setting("DATABASE_URL", &orders_url)
         .payment_setting("DATABASE_URL", &payments_url)
