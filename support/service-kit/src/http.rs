@@ -1,14 +1,20 @@
 //! What HTTP handlers share: headers, queries, bodies, problems, and writes that outlive their request.
 
+use std::time::Duration;
+
 use axum::extract::{FromRequestParts, Query};
 use serde::Deserialize;
 use tokio_util::task::TaskTracker;
 
-use outbox_core::in_time;
+use outbox_core::{in_time, no_answer};
 
 pub use crate::body::json_body;
 pub use crate::headers::{is_visible_ascii, single};
 pub use crate::problem::Problem;
+
+/// How long a client waits for the database before it gets 503. The pool does not ping a connection that was just used, so a
+/// request can be the first to meet a database that no longer responds.
+pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The query of a resource without parameters: a request that has one gets 400, because the client means something
 /// by it.
@@ -20,14 +26,14 @@ pub struct NoParameters {}
 /// Runs a write to its end even if the client hangs up. The shutdown of the process waits for it.
 ///
 /// # Errors
-/// The error of the write, or 500 if it panicked.
+/// The error of the write; 500 if it panicked; 503 after 8 s, when it may still commit.
 pub async fn run_to_end<T, E, F>(tasks: &TaskTracker, write: F) -> Result<T, Problem>
 where
     F: Future<Output = Result<T, E>> + Send + 'static,
     T: Send + 'static,
     E: From<sqlx::Error> + Into<Problem> + Send + 'static,
 {
-    match tasks.spawn(in_time(write)).await {
+    match tokio::time::timeout(RESPONSE_TIMEOUT, tasks.spawn(in_time(write))).await.map_err(|_| no_answer())? {
         Ok(result) => result.map_err(E::into),
         Err(panicked) => Err(Problem::internal(&panicked)),
     }

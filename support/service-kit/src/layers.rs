@@ -18,7 +18,7 @@ use uuid::Uuid;
 use outbox_core::{EventContext, Health, TRACE};
 
 use crate::gate::OUTBOX;
-use crate::http::{is_visible_ascii, single};
+use crate::http::{RESPONSE_TIMEOUT, is_visible_ascii, single};
 use crate::problem::{Cause, Problem};
 use crate::process::{START, STOP};
 use crate::trial::{CONNECTIONS, REQUESTS};
@@ -97,8 +97,9 @@ async fn observe(State(health): State<Health>, mut request: Request, next: Next)
     join_trace(&span, &mut context);
     request.extensions_mut().insert(context);
     let mut measured = Measured { health, method, route, status: CLIENT_GAVE_UP, started: Instant::now() };
+    let limit = if request.method().is_safe() { RESPONSE_TIMEOUT } else { ANSWERED_WITHIN };
     let answering = next.run(request).instrument(span.clone());
-    let response = timeout(ANSWERED_WITHIN, answering).await.unwrap_or_else(|_elapsed| {
+    let response = timeout(limit, answering).await.unwrap_or_else(|_elapsed| {
         measured.health.report_failure(REQUESTS, "a request got no answer in time");
         Problem::new(StatusCode::SERVICE_UNAVAILABLE, "the request timed out; retry later").into_response()
     });
