@@ -159,9 +159,6 @@ impl Order {
     }
 
     /// The client cancels the order. Nothing changes if the client did so before.
-    ///
-    /// # Errors
-    /// [`CancelError::Declined`].
     pub fn cancel(&mut self, context: &EventContext) -> Result<(), CancelError> {
         match self.status {
             Status::Pending | Status::Paid => {

@@ -133,9 +133,6 @@ impl PendingEvents {
 ///
 /// # Errors
 /// [`AppendError`]; roll the transaction back.
-///
-/// # Cancel safety
-/// Safe: drop the transaction, and nothing is appended.
 pub async fn append<E: DomainEvent>(
     tx: &mut PgTransaction<'_>,
     aggregate: AggregateSequence,
@@ -153,9 +150,6 @@ pub async fn append<E: DomainEvent>(
 /// # Errors
 /// [`AppendError`]; roll the transaction back. The pending events stay as they were. If the commit fails later, load the
 /// aggregate again before you repeat the transaction, because the events are no longer pending.
-///
-/// # Cancel safety
-/// Safe: drop the transaction, and nothing is appended. The pending events stay as they were.
 pub async fn append_pending(
     tx: &mut PgTransaction<'_>,
     pending: impl IntoIterator<Item = &mut PendingEvents>,

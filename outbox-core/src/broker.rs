@@ -84,9 +84,6 @@ impl Broker {
     ///
     /// # Errors
     /// [`BrokerError::Setting`] if `url` has an address that cannot be understood.
-    ///
-    /// # Cancel safety
-    /// Safe: without the returned value, the client stops.
     pub async fn connect(url: &str, service: &str) -> Result<Self, BrokerError> {
         // TLS panics if the build has two providers of cryptography and nobody has chosen one.
         let _ = async_nats::rustls::crypto::ring::default_provider().install_default();
@@ -121,9 +118,6 @@ impl Broker {
     }
 
     /// Waits for a connection after number `connection`.
-    ///
-    /// # Cancel safety
-    /// Safe.
     pub async fn connected_after(&self, connection: u64) {
         if self.connected.clone().wait_for(|()| self.connections() > connection).await.is_err() {
             std::future::pending().await
@@ -132,9 +126,6 @@ impl Broker {
 
     /// Waits until the client has no connection. The client notices at once if the broker stops, and after some pings if
     /// the network drops the connection without a word.
-    ///
-    /// # Cancel safety
-    /// Safe.
     pub async fn disconnected(&self) {
         while self.is_connected() {
             tokio::time::sleep(LOOK_AGAIN_AFTER).await;
@@ -142,12 +133,6 @@ impl Broker {
     }
 
     /// Waits for the first connection, at most [`REQUEST_TIMEOUT`].
-    ///
-    /// # Errors
-    /// [`BrokerError::NotConnected`].
-    ///
-    /// # Cancel safety
-    /// Safe.
     pub async fn connected(&self) -> Result<(), BrokerError> {
         timeout(REQUEST_TIMEOUT, self.connected_after(0)).await.map_err(|_elapsed| {
             let last_report = self.last_report.lock().unwrap_or_else(PoisonError::into_inner);
@@ -161,9 +146,6 @@ impl Broker {
 
     /// Makes a request that only reads, and repeats it if its connection ends before the reply: the client may end the
     /// connection over a message that it cannot read.
-    ///
-    /// # Cancel safety
-    /// Safe if `request` is.
     pub async fn repeat_if_lost<T, F: Future<Output = T>>(&self, request: impl Fn() -> F) -> T {
         loop {
             let connection = self.connections();
@@ -176,9 +158,6 @@ impl Broker {
 
     /// Waits up to a second until the client has sent everything, acknowledgements above all. Without a connection it
     /// returns at once, and the broker redelivers the unacknowledged messages.
-    ///
-    /// # Cancel safety
-    /// Safe.
     pub async fn flush(&self) {
         if !self.is_connected() {
             return;
@@ -192,12 +171,6 @@ impl Broker {
     }
 
     /// The stream of this name, as the broker describes it now.
-    ///
-    /// # Errors
-    /// [`BrokerError::NoStream`] or [`BrokerError::Request`].
-    ///
-    /// # Cancel safety
-    /// Safe: it only reads.
     pub async fn stream(&self, name: &str) -> Result<stream::Stream, BrokerError> {
         self.jetstream(REQUEST_TIMEOUT).get_stream(name).await.map_err(|error| match error.kind() {
             GetStreamErrorKind::JetStream(cause) if cause.error_code() == ErrorCode::STREAM_NOT_FOUND => {

@@ -49,18 +49,12 @@ const LISTEN_RETRY: Duration = Duration::from_secs(1);
 /// Not for the transaction of a business write: a NOTIFY there makes all commits queue for one lock.
 /// # Errors
 /// The database's.
-///
-/// # Cancel safety
-/// Safe: at worst a hint is lost.
 pub async fn notify_relays(db: &PgPool) -> Result<(), sqlx::Error> {
     sqlx::query("SELECT pg_notify($1, '')").bind(CHANNEL).execute(db).await?;
     Ok(())
 }
 
 /// Passes the wake-ups of this process on to a relay in another process, until `shutdown`.
-///
-/// # Cancel safety
-/// Safe: at worst a hint is lost.
 pub async fn forward_wakeups(db: PgPool, wakeup: Wakeup, shutdown: CancellationToken) {
     while shutdown.run_until_cancelled(wakeup.notified()).await.is_some() {
         if let Err(error) = with_second_try(|| notify_relays(&db)).await {
@@ -72,9 +66,6 @@ pub async fn forward_wakeups(db: PgPool, wakeup: Wakeup, shutdown: CancellationT
 
 /// Receives what other processes forward with [`forward_wakeups`], and wakes the relay of this process, until
 /// `shutdown`.
-///
-/// # Cancel safety
-/// Safe: at worst a hint is lost.
 pub async fn receive_wakeups(db: PgPool, wakeup: Wakeup, shutdown: CancellationToken) {
     let receiving = async {
         loop {

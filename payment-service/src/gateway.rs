@@ -127,9 +127,6 @@ impl Gateway {
     }
 
     /// Takes money. `key` is the idempotency key.
-    ///
-    /// # Errors
-    /// [`GatewayError`].
     pub async fn charge(&self, key: Uuid, charge: &Charge) -> Result<Charged, GatewayError> {
         let request = async {
             match &*self.0 {
@@ -148,9 +145,6 @@ impl Gateway {
     }
 
     /// Returns money. `key` is the idempotency key.
-    ///
-    /// # Errors
-    /// [`GatewayError`].
     pub async fn refund(&self, key: Uuid, refund: &Refund) -> Result<(), GatewayError> {
         let request = async {
             match &*self.0 {

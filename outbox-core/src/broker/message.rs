@@ -48,23 +48,11 @@ pub struct StoredMessage {
 /// ends its connection, because headers or subject are not UTF-8 or the headers are malformed.
 impl Broker {
     /// The message at `sequence`; `None` if the stream holds none there.
-    ///
-    /// # Errors
-    /// [`BrokerError::Request`].
-    ///
-    /// # Cancel safety
-    /// Safe: it only reads.
     pub async fn message_at(&self, stream: &str, sequence: u64) -> Result<Option<StoredMessage>, BrokerError> {
         self.stored_message(stream, json!({"seq": sequence})).await
     }
 
     /// The first message on these subjects that is at `sequence` or later; `None` if the stream holds none.
-    ///
-    /// # Errors
-    /// [`BrokerError::Request`].
-    ///
-    /// # Cancel safety
-    /// Safe: it only reads.
     pub async fn next_message(
         &self,
         stream: &str,

@@ -86,9 +86,6 @@ impl<H: BatchHandler> Consumer<H> {
     ///
     /// # Errors
     /// [`ConsumerError`]: some of the messages may have been handled. Deliver the same batch again.
-    ///
-    /// # Cancel safety
-    /// Safe: a dropped transaction rolls back. Deliver the same batch again.
     pub async fn deliver(&self, batch: &[WireMessage]) -> Result<Vec<Delivery>, ConsumerError> {
         if batch.is_empty() {
             return Ok(Vec::new());
@@ -107,9 +104,6 @@ impl<H: BatchHandler> Consumer<H> {
     ///
     /// # Errors
     /// [`ConsumerError`]: the events become due again after [`ConsumerConfig::ack_wait`].
-    ///
-    /// # Cancel safety
-    /// Safe: a dropped transaction rolls back, and the events become due again.
     pub async fn deliver_parked(&self) -> Result<usize, ConsumerError> {
         let (deliveries, _woken) = self.handle_parked(self.config.batch).await?;
         Ok(deliveries.len())

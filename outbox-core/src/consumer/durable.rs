@@ -43,12 +43,6 @@ impl Subscription {
 
     /// How many messages the broker has not delivered yet, and how many deliveries the consumer has not
     /// acknowledged yet.
-    ///
-    /// # Errors
-    /// [`BrokerError`].
-    ///
-    /// # Cancel safety
-    /// Safe: it only reads.
     pub async fn lag(&self, broker: &Broker) -> Result<(u64, u64), BrokerError> {
         let jetstream = broker.jetstream(REQUEST_TIMEOUT);
         let stream = jetstream.get_stream_no_info(&self.stream.name).await.map_err(BrokerError::request)?;

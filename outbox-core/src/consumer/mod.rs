@@ -53,10 +53,6 @@ impl<H: BatchHandler> Consumer<H> {
     /// Consumes from `broker` until `shutdown`, then finishes the batch in hand. Tries again after every
     /// failure. If the stream or the durable consumer has settings that would break the promise, `health` shows
     /// this subscription as failed until an operator corrects them.
-    ///
-    /// # Cancel safety
-    /// Safe, but cancel `shutdown` instead: if this future is dropped, the broker redelivers the batch in hand
-    /// only after [`ack_wait`](crate::ConsumerConfig::ack_wait).
     pub async fn run(mut self, broker: Broker, health: Health, shutdown: CancellationToken) {
         self.health = health;
         let consumer = Arc::new(self);

@@ -164,12 +164,6 @@ pub async fn unpark(tx: &mut PgConnection, consumer: &str, ids: &[Uuid]) -> Resu
 
 /// Is an earlier event of this aggregate parked or a dead letter? Then its retries or an operator will close the gap. The
 /// caller holds the lock on the aggregate.
-///
-/// # Errors
-/// The database's.
-///
-/// # Cancel safety
-/// Safe: it only reads.
 pub async fn holds_earlier_event(tx: &mut PgConnection, consumer: &str, event: &Envelope) -> Result<bool, sqlx::Error> {
     sqlx::query_scalar(HOLDS_EARLIER_EVENT)
         .bind(consumer)

@@ -6,12 +6,6 @@ use super::durable::Subscription;
 use crate::database::column;
 
 /// Writes into the database what its service consumes. This replaces what an earlier release has written.
-///
-/// # Errors
-/// The database's.
-///
-/// # Cancel safety
-/// Safe: the statement is one transaction.
 pub async fn write_subscriptions(db: &PgPool, subscriptions: &[&Subscription]) -> Result<(), sqlx::Error> {
     sqlx::query(WRITE_SUBSCRIPTIONS)
         .bind(column(subscriptions, |subscription| subscription.durable.as_str()))
@@ -32,12 +26,6 @@ SELECT consumer, stream FROM current
 ON CONFLICT DO NOTHING";
 
 /// Reads what the service consumes: the names of its durable consumers, each with its stream.
-///
-/// # Errors
-/// The database's.
-///
-/// # Cancel safety
-/// Safe: it only reads.
 pub async fn subscriptions(db: &PgPool) -> Result<Vec<(String, String)>, sqlx::Error> {
     sqlx::query_as("SELECT consumer, stream FROM inbox_subscriptions ORDER BY consumer, stream").fetch_all(db).await
 }

@@ -42,12 +42,6 @@ impl DatabaseClock {
     /// Checks whether the clock has jumped since the last call; the first call checks for recorded times in the future.
     /// If the clock was set back, makes the events due that wait for a time of the old clock. Returns the jump in
     /// seconds, negative if the clock was set back.
-    ///
-    /// # Errors
-    /// The database's.
-    ///
-    /// # Cancel safety
-    /// Safe: the next look finds the same step.
     pub async fn look(&mut self) -> Result<Option<f64>, sqlx::Error> {
         let asked = Instant::now();
         let reading: Reading = with_second_try(|| sqlx::query_as(READ).fetch_one(&self.db)).await?;

@@ -25,9 +25,6 @@ const ANSWERS_WITHIN: Duration = Duration::from_secs(35);
 ///
 /// # Errors
 /// The errors of `work`, and [`no_answer`] if no reply arrived.
-///
-/// # Cancel safety
-/// Safe if `work` is.
 pub async fn in_time<T, E: From<sqlx::Error>>(work: impl Future<Output = Result<T, E>>) -> Result<T, E> {
     timeout(ANSWERS_WITHIN, work).await.unwrap_or_else(|_elapsed| Err(no_answer().into()))
 }
@@ -40,9 +37,6 @@ pub async fn in_time<T, E: From<sqlx::Error>>(work: impl Future<Output = Result<
 ///
 /// # Errors
 /// The errors of `work`, and [`no_answer`] if no reply arrived.
-///
-/// # Cancel safety
-/// Safe if `work` is.
 pub async fn with_second_try<T, E, F>(mut work: impl FnMut() -> F) -> Result<T, E>
 where
     F: Future<Output = Result<T, E>>,

@@ -12,12 +12,6 @@ pub struct Generation(String);
 pub const GENERATION: &str = "SELECT database_generation()";
 
 /// The generation that answers now.
-///
-/// # Errors
-/// The database's.
-///
-/// # Cancel safety
-/// Safe: it only reads.
 pub async fn generation(db: impl PgExecutor<'_>) -> Result<Generation, sqlx::Error> {
     sqlx::query_scalar(GENERATION).fetch_one(db).await
 }

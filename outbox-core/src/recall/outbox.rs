@@ -48,9 +48,6 @@ impl OutboxRecall {
     ///
     /// # Errors
     /// [`RecallError`]; compare again.
-    ///
-    /// # Cancel safety
-    /// Safe: compare again.
     pub async fn compare(&self, generation: &Generation) -> Result<bool, RecallError> {
         let name = &self.stream.name().name;
         let broker = self.stream.broker();
@@ -108,9 +105,6 @@ impl OutboxRecall {
     ///
     /// # Errors
     /// [`RecallError`]; the next comparison has more to read.
-    ///
-    /// # Cancel safety
-    /// Safe: the statement is one transaction.
     pub async fn record_position(&self, generation: &Generation) -> Result<(), RecallError> {
         let name = &self.stream.name().name;
         let broker = self.stream.broker();
@@ -119,12 +113,6 @@ impl OutboxRecall {
     }
 
     /// The number of forgotten events whose change is still missing. If none is left, the loss is resolved.
-    ///
-    /// # Errors
-    /// The database's.
-    ///
-    /// # Cancel safety
-    /// Safe: call it again.
     pub async fn count_open(&self) -> Result<i64, sqlx::Error> {
         let open = in_time(forgotten::count_open(&self.db)).await?;
         if open == 0 {

@@ -148,12 +148,6 @@ async fn first_forgotten(
 
 /// Records that an administrator removed events from the stream before their time. The relay does not undo it, because
 /// the administrator may have had a reason.
-///
-/// # Errors
-/// The database's.
-///
-/// # Cancel safety
-/// Safe: call it again.
 pub async fn report_purge(db: &PgPool, stream: &Stream) -> Result<(), sqlx::Error> {
     let info = stream.cached_info();
     let (name, first) = (&*info.config.name, info.state.first_sequence as i64);

@@ -117,10 +117,6 @@ impl Relay {
     ///
     /// # Errors
     /// [`RelayError`]; a relay claims the events again once their lease has run out.
-    ///
-    /// # Cancel safety
-    /// Safe: a relay claims the events again once their lease has run out, and publishes them,
-    /// perhaps again.
     pub async fn run_once(&self) -> Result<Published, RelayError> {
         compare_if_due(&self.comparison, &self.db, &self.stream).await?;
         let (claim, lease) = self.claim().await?;
@@ -134,18 +130,12 @@ impl Relay {
     ///
     /// # Errors
     /// [`WalError`] says what is missing.
-    ///
-    /// # Cancel safety
-    /// Safe.
     pub async fn follow_wal<'a>(&'a self, wal: &'a WalConfig) -> Result<WalFollower<'a>, WalError> {
         WalFollower::open(self, wal).await
     }
 
     /// Publishes until `shutdown`. Then it finishes the publishes in flight and releases the events that it has
     /// not tried. It tries again after every failure.
-    ///
-    /// # Cancel safety
-    /// Safe, as [`Relay::run_once`] is. Prefer `shutdown`, which leaves no lease to run out.
     pub async fn run(self, shutdown: CancellationToken) {
         register_counters();
         if let Err(error) = self.config.check() {

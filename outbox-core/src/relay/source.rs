@@ -23,12 +23,6 @@ pub enum SourceError {
 
 /// Writes into the database which stream its outbox belongs to, for [`source`]. The service that does so first owns
 /// the outbox.
-///
-/// # Errors
-/// [`SourceError`].
-///
-/// # Cancel safety
-/// Safe: call it again.
 pub async fn write_source(db: &PgPool, stream: &StreamName) -> Result<(), SourceError> {
     sqlx::query(WRITE_SOURCE).bind(&stream.name).bind(&stream.subject_prefix).bind(&stream.source).execute(db).await?;
     match source(db).await? {
@@ -47,12 +41,6 @@ SET stream = excluded.stream, subject_prefix = excluded.subject_prefix
 WHERE outbox_source.source = excluded.source";
 
 /// Reads which stream the outbox in `db` belongs to; `None` until its service has started once.
-///
-/// # Errors
-/// The database's.
-///
-/// # Cancel safety
-/// Safe: it only reads.
 pub async fn source(db: &PgPool) -> Result<Option<StreamName>, sqlx::Error> {
     sqlx::query_as("SELECT stream, subject_prefix, source FROM outbox_source").fetch_optional(db).await
 }

@@ -118,12 +118,6 @@ LIMIT 10000";
 
 /// Makes those of these events ready again that were published before `begun`, by the database's clock. The relay
 /// publishes them under new message ids, because the broker may still know the old ones. Returns how many they are.
-///
-/// # Errors
-/// The database's.
-///
-/// # Cancel safety
-/// Safe: the statement is one transaction.
 pub async fn publish_again(db: &PgPool, event_ids: &[Uuid], begun: OffsetDateTime) -> Result<u64, sqlx::Error> {
     Ok(sqlx::query(PUBLISH_AGAIN).bind(event_ids).bind(begun).execute(db).await?.rows_affected())
 }

@@ -57,9 +57,6 @@ impl OutboxStream {
     /// # Errors
     /// [`BrokerError::Unfit`] if the stream would lose events; [`BrokerError::NoStream`] if it does not exist
     /// and must not be made; [`BrokerError::Request`].
-    ///
-    /// # Cancel safety
-    /// Safe: call it again.
     pub async fn ensure(&self) -> Result<(), BrokerError> {
         match self.broker.stream(&self.name.name).await {
             Ok(stream) => return self.check(&stream),
@@ -116,9 +113,6 @@ impl OutboxStream {
 
     /// Makes the stream as soon as the broker answers, and checks it again with every connection, until
     /// `shutdown`. Readiness is red until the stream exists and is fit.
-    ///
-    /// # Cancel safety
-    /// Safe: call it again.
     pub async fn keep(self, health: Health, shutdown: CancellationToken) {
         let keeping = async {
             loop {

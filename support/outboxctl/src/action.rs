@@ -33,9 +33,6 @@ pub(crate) struct Action<'a> {
 
 impl Operator {
     /// The last `limit` actions, newest first.
-    ///
-    /// # Errors
-    /// [`OperatorError::Database`].
     pub async fn actions(&self, limit: i64) -> Result<Vec<RecordedAction>, OperatorError> {
         Ok(sqlx::query_as(NEWEST).bind(limit).fetch_all(&self.db).await?)
     }

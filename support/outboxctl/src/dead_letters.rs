@@ -65,17 +65,11 @@ impl StoredDeadLetter {
 
 impl Operator {
     /// The selected dead letters. An id may be the dead letter's or its event's.
-    ///
-    /// # Errors
-    /// [`OperatorError::Database`].
     pub async fn dead_letters(&self, selection: &Selection) -> Result<Vec<DeadLetter>, OperatorError> {
         Ok(selection.query(DEAD_LETTERS).fetch_all(&self.db).await?)
     }
 
     /// The selected dead letters with their messages.
-    ///
-    /// # Errors
-    /// [`OperatorError::Database`].
     pub async fn open_dead_letters(
         &self,
         selection: &Selection,

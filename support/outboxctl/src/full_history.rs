@@ -44,9 +44,6 @@ pub struct Delivery {
 
 impl FullHistory {
     /// Asks the databases of one or two services, and the broker. If the broker does not answer, the history says so.
-    ///
-    /// # Errors
-    /// [`OperatorError`]
     pub async fn of(operators: &[&Operator], broker: &Broker, subject: &str) -> Result<Self, OperatorError> {
         let ids = find_everywhere(operators, subject).await?;
         let mut history = Self { databases: Vec::new(), messages: Vec::new(), unknown: None };

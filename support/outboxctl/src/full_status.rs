@@ -26,9 +26,6 @@ pub struct FullStatus {
 
 impl Operator {
     /// Asks the database, and the broker for `patience` at most. If the broker does not answer, the status says so.
-    ///
-    /// # Errors
-    /// [`OperatorError::Database`], [`OperatorError::NoSource`].
     pub async fn full_status(&self, broker: &Broker, patience: Duration) -> Result<FullStatus, OperatorError> {
         let database = self.status().await?;
         let stream = OutboxStream::existing(broker.clone(), self.source().await?, REQUEST_TIMEOUT);

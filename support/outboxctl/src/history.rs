@@ -59,9 +59,6 @@ pub struct SequenceRow {
 impl Operator {
     /// The ids of the events in this outbox that `subject` names: an event_id, an aggregate id or a
     /// correlation id.
-    ///
-    /// # Errors
-    /// [`OperatorError::Database`].
     pub async fn find(&self, subject: &str) -> Result<Vec<Uuid>, OperatorError> {
         if let Ok(id) = Uuid::parse_str(subject) {
             let found: Vec<Uuid> = sqlx::query_scalar(FIND_BY_ID).bind(id).fetch_all(&self.db).await?;
@@ -74,9 +71,6 @@ impl Operator {
 
     /// What this database knows of the events `ids`, which may belong to another outbox, and of the aggregate
     /// or the correlation id `subject`.
-    ///
-    /// # Errors
-    /// [`OperatorError::Database`], [`OperatorError::NoSource`].
     pub async fn history(&self, subject: &str, ids: &[Uuid]) -> Result<ServiceHistory, OperatorError> {
         let service = self.source().await?.service().to_owned();
         let aggregate = Uuid::parse_str(subject).ok();

@@ -91,9 +91,6 @@ pub struct EventRow {
 
 impl Operator {
     /// Lists events, newest first.
-    ///
-    /// # Errors
-    /// [`OperatorError::Database`].
     pub async fn list(&self, filter: &Filter) -> Result<Vec<EventRow>, OperatorError> {
         let query = sqlx::query_as(LIST)
             .bind(filter.state.map(State::as_str))

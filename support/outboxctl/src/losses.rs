@@ -50,9 +50,6 @@ pub struct RecordedLoss {
 impl Operator {
     /// Closes the open losses of this kind without a repair. Returns them. What a database forgot stays open, because only
     /// [`Operator::recover`] lets the service take changes again.
-    ///
-    /// # Errors
-    /// [`OperatorError::Database`].
     pub async fn accept(&self, kind: &str, dry_run: DryRun) -> Result<Vec<RecordedLoss>, OperatorError> {
         let mut tx = self.db.begin().await?;
         let accepted: Vec<RecordedLoss> = sqlx::query_as(ACCEPT).bind(kind).fetch_all(&mut *tx).await?;

@@ -64,9 +64,6 @@ impl Operator {
     }
 
     /// Makes sure that the database answers and has an outbox.
-    ///
-    /// # Errors
-    /// [`OperatorError::NamedDatabase`].
     pub async fn check(&self) -> Result<(), OperatorError> {
         let asking = async {
             // Not through the pool, which reports every failure to connect as a timeout.
@@ -116,9 +113,6 @@ impl Operator {
     }
 
     /// The time of `moment` by the database's clock.
-    ///
-    /// # Errors
-    /// [`OperatorError::Database`].
     pub async fn at(&self, moment: Moment) -> Result<OffsetDateTime, OperatorError> {
         match moment {
             Moment::At(time) => Ok(time),

@@ -26,9 +26,6 @@ pub struct ParkedEvent {
 
 impl Operator {
     /// The `limit` events that have been parked for longest.
-    ///
-    /// # Errors
-    /// [`OperatorError::Database`].
     pub async fn parked(&self, limit: i64) -> Result<Vec<ParkedEvent>, OperatorError> {
         Ok(sqlx::query_as(PARKED).bind(limit).fetch_all(&self.db).await?)
     }

@@ -46,18 +46,12 @@ impl Position {
 
 impl Operator {
     /// The selected published events; with `after`, only those after that event.
-    ///
-    /// # Errors
-    /// [`OperatorError::Database`], [`OperatorError::NoEvent`].
     pub async fn published(&self, selection: &Selection, after: Option<Uuid>) -> Result<Scope, OperatorError> {
         let query = self.position(after).await?.bind_to(selection.query(PUBLISHED_SCOPE));
         Ok(fetch_scope(query, &mut *self.db.acquire().await?).await?)
     }
 
     /// The events that were selected by id and are not published.
-    ///
-    /// # Errors
-    /// [`OperatorError::Database`].
     pub async fn not_published(&self, selection: &Selection) -> Result<Vec<Uuid>, OperatorError> {
         let query = sqlx::query_scalar(PUBLISHED_OF).bind(selection.ids.as_deref().unwrap_or_default());
         let published: Vec<Uuid> = query.fetch_all(&self.db).await?;

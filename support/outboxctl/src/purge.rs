@@ -13,9 +13,6 @@ use crate::selection::{Selection, selected};
 
 impl Operator {
     /// The events that [`Operator::purge`] would remove.
-    ///
-    /// # Errors
-    /// [`OperatorError::Database`].
     pub async fn purgeable(&self, age: Duration) -> Result<Scope, OperatorError> {
         let all = Selection::default();
         let query = all.query(COUNT_PURGEABLE).bind(interval(age));

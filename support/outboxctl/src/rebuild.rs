@@ -26,9 +26,6 @@ const PART: usize = 10_000;
 impl Operator {
     /// The published events in the outbox that the stream should hold by its age and does not, in the order of the stream. Not
     /// those of a purge that an operator has accepted.
-    ///
-    /// # Errors
-    /// [`OperatorError`].
     pub async fn missing_in_stream(&self, broker: &Broker) -> Result<Vec<Uuid>, OperatorError> {
         let name = self.source().await?.name;
         let max_age = match stream_status(broker, &name).await {

@@ -37,9 +37,6 @@ pub struct RowBehind {
 impl Operator {
     /// Accepts that the changes of forgotten events are repaired or given up: the service takes changes from clients
     /// again. Also resolves the losses that no program can repair.
-    ///
-    /// # Errors
-    /// [`OperatorError::Database`].
     pub async fn recover(&self, dry_run: DryRun) -> Result<Recovered, OperatorError> {
         let mut tx = self.db.begin().await?;
         let losses: Vec<RecordedLoss> = sqlx::query_as(RESOLVE_LOSSES).fetch_all(&mut *tx).await?;

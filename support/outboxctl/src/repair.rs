@@ -27,9 +27,6 @@ pub struct Repaired {
 impl Operator {
     /// Makes failed events due again with no attempts counted, and makes the events that wait behind them due.
     /// The last error stays readable until the next one.
-    ///
-    /// # Errors
-    /// [`OperatorError::Database`].
     pub async fn requeue(&self, selection: &Selection, dry_run: DryRun) -> Result<Repaired, OperatorError> {
         let mut tx = self.db.begin().await?;
         let selected: Vec<(Uuid,)> = selection.query(SELECT_FAILED).fetch_all(&mut *tx).await?;
@@ -51,9 +48,6 @@ impl Operator {
 
     /// Clears the leases of `worker`, so that any relay may claim its events at once. If the worker is alive
     /// after all, it can no longer mark them, and another relay publishes them again.
-    ///
-    /// # Errors
-    /// [`OperatorError::Database`].
     pub async fn release(&self, worker: &str, dry_run: DryRun) -> Result<Repaired, OperatorError> {
         let mut tx = self.db.begin().await?;
         let leased: Vec<Uuid> = sqlx::query_scalar(LOCK_LEASED).bind(worker).fetch_all(&mut *tx).await?;

@@ -123,9 +123,6 @@ struct StateCount {
 
 impl Operator {
     /// Reads the state of outbox and inbox. It scans the backlog, never the retained events.
-    ///
-    /// # Errors
-    /// [`OperatorError::Database`], [`OperatorError::NoSource`].
     pub async fn status(&self) -> Result<Status, OperatorError> {
         let db = &self.db;
         let name = self.source().await?;

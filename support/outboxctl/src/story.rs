@@ -68,9 +68,6 @@ pub struct Story {
 impl Story {
     /// Reads the story that `subject` belongs to: an event, an aggregate or a request. It includes the events that
     /// followed in the other service.
-    ///
-    /// # Errors
-    /// [`OperatorError::Database`], [`OperatorError::NoSource`].
     pub async fn of(operators: &[&Operator], broker: &Broker, subject: &str) -> Result<Self, OperatorError> {
         let named = find_everywhere(operators, subject).await?;
         let ids = with_followers(operators, named).await?;

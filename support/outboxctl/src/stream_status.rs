@@ -69,9 +69,6 @@ impl ConsumerStatus {
 }
 
 /// The status of a stream and its durable consumers.
-///
-/// # Errors
-/// [`BrokerError::NoStream`], [`BrokerError::Request`].
 pub(crate) async fn stream_status(broker: &Broker, name: &str) -> Result<StreamStatus, BrokerError> {
     let stream = broker.stream(name).await?;
     let info = stream.cached_info();
@@ -91,9 +88,6 @@ pub(crate) async fn stream_status(broker: &Broker, name: &str) -> Result<StreamS
 }
 
 /// The status of a durable consumer; `None` if the broker has no such consumer.
-///
-/// # Errors
-/// [`BrokerError::NoStream`], [`BrokerError::Request`].
 pub(crate) async fn consumer_status(
     broker: &Broker,
     stream: &str,

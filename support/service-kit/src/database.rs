@@ -122,9 +122,6 @@ pub(crate) async fn takes_writes(db: impl PgExecutor<'_>) -> Result<bool, sqlx::
 
 /// Migrates the shared tables and then the service's own. Many replicas may do so at once: they queue for a
 /// lock in the database.
-///
-/// # Errors
-/// [`MigrateError`].
 pub async fn migrate(db: &PgPool, service: &Migrator) -> Result<(), MigrateError> {
     let migrating = async {
         // The pool does not get this connection back: it has a long timeout, and a failed migration leaves

@@ -57,9 +57,6 @@ impl Retention {
     }
 
     /// Measures the lag: for how long the oldest row of each table has been due.
-    ///
-    /// # Errors
-    /// The database's.
     pub async fn measure(&self) -> Result<(), sqlx::Error> {
         for Table { name, since, age, .. } in &self.tables {
             // The index has the oldest row at its end.
@@ -72,9 +69,6 @@ impl Retention {
     }
 
     /// Removes up to one batch from each table. Returns the largest number of rows removed from one table.
-    ///
-    /// # Errors
-    /// The database's.
     pub async fn run_once(&self) -> Result<u64, sqlx::Error> {
         let mut most = 0;
         for table in &self.tables {

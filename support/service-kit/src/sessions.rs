@@ -107,9 +107,6 @@ impl Sessions {
     }
 
     /// Begins one session.
-    ///
-    /// # Errors
-    /// The database's.
     pub async fn begin(&self) -> Result<PgConnection, sqlx::Error> {
         let mut connection = self.options.connect().await?;
         sqlx::raw_sql(AssertSqlSafe(self.sql())).execute(&mut connection).await?;

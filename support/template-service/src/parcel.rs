@@ -66,9 +66,6 @@ pub async fn record<E: outbox_core::DomainEvent>(
 
 // dev: end
 /// Finds a parcel.
-///
-/// # Errors
-/// The database's.
 pub async fn find(db: &PgPool, id: Uuid) -> Result<Option<Parcel>, sqlx::Error> {
     let finding = sqlx::query_as!(Parcel, "SELECT id, version, created_at FROM parcels WHERE id = $1", id);
     finding.fetch_optional(db).await

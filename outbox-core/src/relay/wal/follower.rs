@@ -91,9 +91,6 @@ impl<'a> WalFollower<'a> {
     ///
     /// # Errors
     /// [`WalError`]; follow the log again. Polling publishes what this follower has read and not marked.
-    ///
-    /// # Cancel safety
-    /// Safe: polling publishes the events, perhaps again.
     pub async fn run_once(&mut self) -> Result<usize, WalError> {
         let events = self.read().await?;
         self.publish(events).await
@@ -107,9 +104,6 @@ impl<'a> WalFollower<'a> {
     }
 
     /// Marks what is published and not marked.
-    ///
-    /// # Cancel safety
-    /// Safe: polling publishes the events again.
     pub async fn finish(mut self) {
         self.marks.write(&self.relay.db).await;
     }

@@ -63,9 +63,6 @@ impl WalReader {
     ///
     /// # Errors
     /// [`WalError`] says what is missing.
-    ///
-    /// # Cancel safety
-    /// Safe: the slot ends with its connection.
     pub async fn open(db: &PgPool, replication: &PgConnectOptions, batch: usize) -> Result<Self, WalError> {
         let name = prepare(db).await?;
         let config = replication_config(replication, &name).with_buffer_size(batch);
@@ -85,9 +82,6 @@ impl WalReader {
     ///
     /// # Errors
     /// [`WalError`]; open a new reader.
-    ///
-    /// # Cancel safety
-    /// Safe: it waits only while it has no event in hand.
     pub async fn read(&mut self, batch: usize) -> Result<Vec<LoggedEvent>, WalError> {
         let (mut events, mut size) = (Vec::new(), 0);
         while events.len() < batch && size < MAX_BATCH {

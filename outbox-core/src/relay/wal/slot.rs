@@ -85,12 +85,6 @@ pub struct SlotStatus {
 
 impl Slot {
     /// Looks for the slot in the database of the outbox. `None` if it is gone, or if it is on another server.
-    ///
-    /// # Errors
-    /// The database's.
-    ///
-    /// # Cancel safety
-    /// Safe: it only reads.
     pub async fn status(&self, db: &PgPool) -> Result<Option<SlotStatus>, sqlx::Error> {
         let finding = sqlx::query_as(FIND_SLOT).bind(&self.name).bind(self.pid).fetch_optional(db);
         in_time(finding).await
