@@ -21,7 +21,7 @@ spec:
             - { name: DATABASE_URL, valueFrom: { secretKeyRef: { name: urls, key: relay } } }
             - { name: NATS_URL, valueFrom: { secretKeyRef: { name: urls, key: nats } } }
           ports: [{ name: admin, containerPort: 9080 }]
-          readinessProbe: { httpGet: { path: /health/ready, port: admin }, periodSeconds: 3, timeoutSeconds: 2 }
+          readinessProbe: { httpGet: { path: /health/status, port: admin }, periodSeconds: 3, timeoutSeconds: 2 }
           livenessProbe: { httpGet: { path: /health/live, port: admin }, periodSeconds: 10, timeoutSeconds: 5 }
           resources: { requests: { cpu: 100m, memory: 32Mi }, limits: { memory: 256Mi } }
           securityContext:

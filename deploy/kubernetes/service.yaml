@@ -27,9 +27,9 @@ spec:
           ports:
             - { name: http, containerPort: 8080 }
             - { name: admin, containerPort: 9080 }
-          # Stops an update to a release that cannot do its work. A migration may take a quarter of an hour.
-          startupProbe: { httpGet: { path: /health/started, port: admin }, periodSeconds: 3, timeoutSeconds: 2, failureThreshold: 600 }
-          readinessProbe: { httpGet: { path: /health/serving, port: admin }, periodSeconds: 3, timeoutSeconds: 2 }
+          # A migration may take a quarter of an hour.
+          startupProbe: { httpGet: { path: /health/ready, port: admin }, periodSeconds: 3, timeoutSeconds: 2, failureThreshold: 600 }
+          readinessProbe: { httpGet: { path: /health/ready, port: admin }, periodSeconds: 3, timeoutSeconds: 2 }
           livenessProbe: { httpGet: { path: /health/live, port: admin }, periodSeconds: 10, timeoutSeconds: 5 }
           resources: { requests: { cpu: 100m, memory: 64Mi }, limits: { memory: 512Mi } }
           securityContext:

@@ -54,20 +54,13 @@ async fn waits_in_peace(pair: &Pair, back: impl Future<Output = ()>) {
         let begun = Instant::now();
         while begun.elapsed() < LONG {
             for service in services {
-                let ready = send(http_client().get(service.admin_url("/health/ready"))).await;
+                let ready = send(http_client().get(service.admin_url("/health/status"))).await;
                 assert!(ready.status == 503 && ready.json()["reasons"]["broker"].is_string(), "{ready:?}");
-                let serving = send(http_client().get(service.admin_url("/health/serving"))).await;
+                let serving = send(http_client().get(service.admin_url("/health/ready"))).await;
                 assert_eq!(serving.status, 200, "a balancer keeps sending requests: {serving:?}");
             }
             // Readiness stays red for the whole outage.
             tokio::time::sleep(Duration::from_millis(200)).await;
-        }
-        for service in services {
-            eventually(SOON, "a startup probe does not blame the release", async || {
-                let started = send(http_client().get(service.admin_url("/health/started"))).await;
-                if started.status == 200 { Ok(()) } else { Err(started) }
-            })
-            .await;
         }
         for (service, before) in services.into_iter().zip(before) {
             let now = Footprint::of(service).await;

@@ -210,7 +210,7 @@ async fn ends_when_its_loop_panics(task: &str, point: &str) {
     };
     let (orders, ()) = tokio::join!(placing, async {
         eventually(SOON, "readiness says which loop broke", async || {
-            let ready = send(http.get(service.admin_url("/health/ready"))).await;
+            let ready = send(http.get(service.admin_url("/health/status"))).await;
             let how = ready.json()["reasons"][task].as_str().unwrap_or_default().to_owned();
             if ready.status == 503 && how.contains("panic") { Ok(()) } else { Err(ready) }
         })

@@ -250,7 +250,7 @@ async fn clients_that_give_up_on_a_locked_table_turn_readiness_red() {
     becomes_unready(&service, "requests").await;
     held.rollback().await.unwrap();
     eventually(SOON, "requests are answered again", async || {
-        let ready = get(service.admin_url("/health/ready")).await;
+        let ready = get(service.admin_url("/health/status")).await;
         if ready.json()["reasons"]["requests"].is_null() { Ok(()) } else { Err(ready.body) }
     })
     .await;

@@ -23,8 +23,9 @@ const RED_WITHIN: Duration = Duration::from_secs(10);
 async fn is_red_with(service: &Service, text: &str) {
     eventually(RED_WITHIN, &format!("readiness says: {text}"), async || {
         // A service that has just been started may not listen yet.
-        let ready =
-            try_send(http_client().get(service.admin_url("/health/ready"))).await.map_err(|error| error.to_string())?;
+        let ready = try_send(http_client().get(service.admin_url("/health/status")))
+            .await
+            .map_err(|error| error.to_string())?;
         if ready.status == 503 && ready.body.contains(text) { Ok(()) } else { Err(ready.body) }
     })
     .await;
@@ -223,7 +224,7 @@ async fn a_new_service_is_unready_while_requests_fail_and_not_after_one_failure(
     // Readiness shows a failure that has lasted for three seconds.
     let refused = Instant::now();
     while refused.elapsed() < Duration::from_secs(5) {
-        let ready = send(http_client().get(service.admin_url("/health/ready"))).await;
+        let ready = send(http_client().get(service.admin_url("/health/status"))).await;
         assert_eq!(ready.status, 200, "{ready:?}");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }

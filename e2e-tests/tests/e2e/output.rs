@@ -34,7 +34,7 @@ impl Loud {
         command.env("HTTP_ADDR", &http).env("ADMIN_ADDR", &admin);
         let child = command.stderr(output).kill_on_drop(true).spawn().unwrap();
         let service = Self { child, http: format!("http://{http}/orders"), admin: format!("http://{admin}/metrics") };
-        let serving = format!("http://{admin}/health/serving");
+        let serving = format!("http://{admin}/health/ready");
         eventually(SOON, "the service takes requests", async || {
             let answer = http_client().get(&serving).send().await.map_err(|error| error.to_string())?;
             if answer.status().is_success() { Ok(()) } else { Err(answer.status().to_string()) }

@@ -330,7 +330,7 @@ async fn a_rolling_update_behind_a_load_balancer_fails_no_request() {
     let watching = async {
         loop {
             for (service, is_ready) in pair.orders.iter().zip(&is_ready) {
-                let answer = http.get(service.admin_url("/health/serving")).send().await;
+                let answer = http.get(service.admin_url("/health/ready")).send().await;
                 is_ready.store(answer.is_ok_and(|answer| answer.status() == 200), Ordering::Relaxed);
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -392,7 +392,7 @@ async fn migrations_may_be_left_to_another_role() {
         let settings = [("DATABASE_URL", database.as_str()), ("NATS_URL", &broker), ("MIGRATE", "off")];
         // Started too early, it waits for its tables.
         let service = Service::start(name, &settings).await.unwrap();
-        let (http, ready) = (http_client(), service.admin_url("/health/ready"));
+        let (http, ready) = (http_client(), service.admin_url("/health/status"));
         eventually(SOON, "it says that it has not started, and why", async || {
             let ready = http.get(&ready).send().await.map_err(|error| error.to_string())?.text().await.unwrap();
             if ready.contains("_outbox_migrations") && ready.contains("start") { Ok(()) } else { Err(ready) }
@@ -419,7 +419,7 @@ async fn a_service_waits_for_the_migrations_of_its_release() {
     sqlx::raw_sql(forget).execute(&mut db).await.unwrap();
     let service = Service::start("payment-service", &settings).await.unwrap();
     let is_waiting = async || {
-        let ready = http_client().get(service.admin_url("/health/ready")).send().await?.text().await?;
+        let ready = http_client().get(service.admin_url("/health/status")).send().await?.text().await?;
         reqwest::Result::Ok(ready.contains("the migration 0002 (unsettled charges) has not run"))
     };
     eventually(SOON, "it says for what it waits", async || match is_waiting().await {

@@ -21,7 +21,7 @@ async fn order_service(nats: &Nats, settings: &[(&str, &str)]) -> Service {
 async fn is_refused_with(service: &Service, line: &str) {
     let http = http_client();
     eventually(SOON, &format!("readiness says: {line}"), async || {
-        let ready = http.get(service.admin_url("/health/ready")).send().await.map_err(|error| error.to_string())?;
+        let ready = http.get(service.admin_url("/health/status")).send().await.map_err(|error| error.to_string())?;
         let (status, text) = (ready.status().as_u16(), ready.text().await.map_err(|error| error.to_string())?);
         if status == 503 && text.contains(line) { Ok(()) } else { Err(text) }
     })

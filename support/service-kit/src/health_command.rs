@@ -13,7 +13,7 @@ use crate::start::failure;
 pub async fn check_health(admin_addr: SocketAddr) -> ExitCode {
     let asking = async {
         let mut stream = TcpStream::connect(admin_addr).await?;
-        stream.write_all(b"GET /health/ready HTTP/1.0\r\n\r\n").await?;
+        stream.write_all(b"GET /health/status HTTP/1.0\r\n\r\n").await?;
         let mut answer = String::new();
         stream.read_to_string(&mut answer).await?;
         Ok::<_, std::io::Error>(answer)

@@ -96,7 +96,7 @@ async fn config(nats: &Nats) -> (ServiceConfig, String, String) {
 async fn wait_until_ready(admin: &str) {
     let http = http_client();
     eventually(SOON, "the service is ready", async || {
-        let ready = http.get(format!("{admin}/health/ready")).send().await.map_err(|error| error.to_string())?;
+        let ready = http.get(format!("{admin}/health/status")).send().await.map_err(|error| error.to_string())?;
         let status = ready.status();
         if status.is_success() { Ok(()) } else { Err(ready.text().await.unwrap_or_default()) }
     })

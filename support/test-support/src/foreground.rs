@@ -49,7 +49,7 @@ pub fn address(service: &str, documented: u16, moved: &mut Vec<String>) -> Strin
 pub fn show(service: &Service) {
     let http = if service.name() == "outbox-relay" { String::new() } else { service.url("/") };
     print_line!("  {CYAN}{:<16}{PLAIN} {http}", service.name());
-    print_line!("  {:<16} {}", "  health", service.admin_url("/health/ready"));
+    print_line!("  {:<16} {}", "  health", service.admin_url("/health/status"));
     print_line!("  {:<16} {}", "  log", short_path(service.log_path()));
 }
 

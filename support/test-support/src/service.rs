@@ -85,7 +85,7 @@ impl Service {
 
     /// Waits until it says that it is ready; fails at once if it ends instead.
     pub async fn wait_until_ready(&self, deadline: Duration) -> anyhow::Result<()> {
-        let (http, url) = (http_client(), self.admin_url("/health/ready"));
+        let (http, url) = (http_client(), self.admin_url("/health/status"));
         let what = format!("{} is ready", self.name);
         let ready = wait_until(deadline, &what, async || {
             let response = http.get(&url).send().await?;

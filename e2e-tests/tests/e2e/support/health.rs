@@ -10,7 +10,7 @@ use super::http::{send, try_send};
 pub async fn becomes_unready(service: &Service, part: &str) {
     eventually(SOON, &format!("readiness is red because of {part}"), async || {
         // It may have been started just now.
-        let ready = try_send(http_client().get(service.admin_url("/health/ready"))).await;
+        let ready = try_send(http_client().get(service.admin_url("/health/status"))).await;
         let ready = ready.map_err(|error| error.to_string())?;
         let says_why =
             ready.status == 503 && ready.json()["reasons"][part].as_str().is_some_and(|reason| !reason.is_empty());

@@ -27,7 +27,7 @@ pub(crate) async fn serve(args: &Args, options: &ServeArgs) -> Result<Answer, Fa
         let token = options.page_token.clone().filter(|token| !token.is_empty());
         page = page.with_changes(Some(token.unwrap_or_else(new_token)));
     }
-    let routes = page.routes().route("/health/ready", get(async || "ready"));
+    let routes = page.routes().route("/health/status", get(async || "ready"));
     service_kit::serve(listener, routes, Limits::default(), stop()).await;
     Ok(Answer::new(&(), String::new()))
 }
