@@ -3,7 +3,7 @@
 
 CREATE TABLE store_losses (
     loss_id        uuid        PRIMARY KEY,
-    -- What forgot, and how: LossKind in outbox-core names each kind.
+    -- What forgot, and how: IncidentKind in outbox-core names each kind.
     kind           text        NOT NULL,
     stream         text        NOT NULL,
     -- The part of the stream that the loss concerns.

@@ -1,6 +1,6 @@
 //! The events of order-service. Each shape is a contract with its consumers, which `docs/contracts` keeps.
 
-use outbox_core::{DomainEvent, StreamName};
+use outbox_core::{DomainEvent, StreamSpec};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use uuid::Uuid;
@@ -8,8 +8,8 @@ use uuid::Uuid;
 const AGGREGATE: &str = "order";
 
 /// The stream to which the service publishes its events.
-pub fn stream() -> StreamName {
-    StreamName { name: "ORDERS".to_owned(), subject_prefix: "orders".to_owned(), source: "/order-service".to_owned() }
+pub fn stream() -> StreamSpec {
+    StreamSpec { name: "ORDERS".to_owned(), subject_prefix: "orders".to_owned(), source: "/order-service".to_owned() }
 }
 
 /// An amount in integer minor units of a currency.

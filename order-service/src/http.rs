@@ -10,7 +10,7 @@ use axum::response::{IntoResponse, Response};
 use outbox_core::{EventContext, crash_point, with_second_try};
 use serde::{Deserialize, Serialize};
 use service_kit::Resources;
-use service_kit::http::{NoParameters, Problem, is_visible_ascii, json_body, run_to_end, single};
+use service_kit::http::{NoParameters, Problem, is_visible_ascii, json_body, run_detached, single};
 use utoipa::{IntoParams, OpenApi, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -75,7 +75,7 @@ async fn place(
         wakeup.notify();
         Ok::<_, PlaceError>(placed)
     };
-    Ok(match run_to_end(&tasks, placing).await? {
+    Ok(match run_detached(&tasks, placing).await? {
         Placed::New(order) => created(order),
         Placed::Before(order) => ([(IDEMPOTENCY_REPLAYED, "true")], created(order)).into_response(),
     })
@@ -112,7 +112,7 @@ async fn cancel(
         wakeup.notify();
         Ok::<_, CancelError>(order)
     };
-    Ok(Json(run_to_end(&tasks, cancelling).await?))
+    Ok(Json(run_detached(&tasks, cancelling).await?))
 }
 
 /// Read an order.

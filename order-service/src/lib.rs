@@ -31,7 +31,7 @@ pub async fn run(config: Config) -> Result<ExitCode, StartError> {
         .with_consumer(Subscription::new(payments::stream(), SERVICE), |_| Payments)
         .with_retention(idempotency::old_keys(config.idempotency_retention))
         .with_routes(http::routes)
-        .with_trial(|kit| order::try_to_place(kit.writes))
+        .with_readiness_probe(|kit| order::try_to_place(kit.writes))
         .run()
         .await
 }

@@ -1,6 +1,6 @@
 //! The events of payment-service as order-service reads them, and their effect on orders.
 
-use outbox_core::{BatchHandler, Envelope, EventContext, HandleError, Incoming, StreamName, WireError};
+use outbox_core::{BatchHandler, Envelope, EventContext, HandlerError, Incoming, StreamSpec, WireError};
 use serde::Deserialize;
 use sqlx::PgTransaction;
 use uuid::Uuid;
@@ -8,8 +8,8 @@ use uuid::Uuid;
 use crate::order::{self, Order};
 
 /// The stream to which payment-service publishes its events.
-pub fn stream() -> StreamName {
-    StreamName {
+pub fn stream() -> StreamSpec {
+    StreamSpec {
         name: "PAYMENTS".to_owned(),
         subject_prefix: "payments".to_owned(),
         source: "/payment-service".to_owned(),
@@ -86,7 +86,7 @@ impl BatchHandler for Payments {
         PaymentEvent::read(envelope)
     }
 
-    async fn prepare(&self, _: &Envelope, _: &PaymentEvent) -> Result<(), HandleError> {
+    async fn prepare(&self, _: &Envelope, _: &PaymentEvent) -> Result<(), HandlerError> {
         Ok(())
     }
 
@@ -95,14 +95,14 @@ impl BatchHandler for Payments {
         &self,
         tx: &mut PgTransaction<'_>,
         payments: &[Incoming<'_, PaymentEvent, ()>],
-    ) -> Result<(), HandleError> {
+    ) -> Result<(), HandlerError> {
         let ids: Vec<Uuid> = payments.iter().map(|payment| payment.event.order_id()).collect();
         let mut orders = order::lock(tx, &ids).await?;
         for Incoming { envelope, event, .. } in payments {
             let id = event.order_id();
             match orders.iter_mut().find(|order| order.id() == id) {
                 Some(order) => event.change(order, &envelope.context),
-                None => return Err(HandleError::Reject(format!("there is no order {id}"))),
+                None => return Err(HandlerError::Reject(format!("there is no order {id}"))),
             }
         }
         Ok(order::store(tx, &mut orders).await?)

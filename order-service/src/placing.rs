@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outbox_core::{AppendError, Fault, no_answer, with_second_try};
+use outbox_core::{AppendError, Fault, timeout_error, with_second_try};
 use service_kit::Together;
 use sqlx::PgPool;
 use tokio::time::timeout;
@@ -84,7 +84,7 @@ impl Placing {
             Some(Ok(Some(order))) => Ok(Placed::New(order)),
             Some(Ok(None)) => with_second_try(|| place_alone(&self.db, &request)).await,
             Some(Err(error)) => Err(error),
-            None => Err(no_answer().into()),
+            None => Err(timeout_error().into()),
         }
     }
 }
@@ -110,7 +110,7 @@ async fn try_to_place_together(db: &PgPool, requests: &[Request]) -> Result<Hash
     };
     match timeout(PLACED_WITHIN, placing).await {
         Ok(Ok((tx, placed))) => {
-            timeout(COMMITTED_WITHIN, tx.commit()).await.unwrap_or_else(|_elapsed| Err(no_answer()))?;
+            timeout(COMMITTED_WITHIN, tx.commit()).await.unwrap_or_else(|_elapsed| Err(timeout_error()))?;
             Ok(placed.into_iter().map(|order| (order.id(), order)).collect())
         }
         // The database gives no answer, so a transaction for each order would fail too.

@@ -14,7 +14,7 @@ use percent_encoding::percent_decode_str;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::health::describe;
+use crate::health::error_chain;
 
 mod message;
 mod pull;
@@ -55,9 +55,9 @@ pub enum BrokerError {
     NoStream(String),
     /// The stream or consumer at the broker would break the promise, until an operator repairs it.
     #[error("{0}")]
-    Unfit(String),
+    Misconfigured(String),
     /// A request failed; a later one may succeed.
-    #[error("request to the broker failed: {}", describe(&**.0))]
+    #[error("request to the broker failed: {}", error_chain(&**.0))]
     Request(#[source] Box<dyn Error + Send + Sync>),
 }
 

@@ -102,7 +102,7 @@ pub struct ConsumerConfig {
     pub gap_deadline: Duration,
     /// The stream had removed its first events before this consumer joined: an aggregate may begin with an event that
     /// has waited for `gap_deadline`.
-    pub joins_late: bool,
+    pub allow_initial_gap: bool,
     /// How long finished work is kept; the inbox must remember longer than the stream can redeliver.
     pub retention: RetentionConfig,
 }
@@ -115,7 +115,7 @@ impl Default for ConsumerConfig {
             max_attempts: 10,
             backoff: Backoff { base: seconds(1), max: seconds(60) },
             gap_deadline: seconds(600),
-            joins_late: false,
+            allow_initial_gap: false,
             retention: RetentionConfig::default(),
         }
     }

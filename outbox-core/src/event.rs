@@ -45,7 +45,7 @@ pub(crate) fn following_id(cause: Uuid, event_type: &str, aggregate: AggregateSe
 }
 
 /// The first and the last id that an event which follows from the event `cause` can have, in any service.
-pub fn ids_that_follow(cause: Uuid) -> (Uuid, Uuid) {
+pub fn derived_id_range(cause: Uuid) -> (Uuid, Uuid) {
     let with = |rest| std::array::from_fn(|n| if n < TIME { cause.as_bytes()[n] } else { rest });
     (Uuid::from_bytes(with(0)), Uuid::from_bytes(with(u8::MAX)))
 }
@@ -138,7 +138,7 @@ pub struct StreamPosition {
 
 /// The names of a service's stream: the contract with its consumers.
 #[derive(Debug, Clone, PartialEq, Eq, FromRow)]
-pub struct StreamName {
+pub struct StreamSpec {
     /// The stream, such as `ORDERS`.
     #[sqlx(rename = "stream")]
     pub name: String,
@@ -148,13 +148,13 @@ pub struct StreamName {
     pub source: String,
 }
 
-impl StreamName {
+impl StreamSpec {
     /// All of the stream's subjects.
     pub fn subjects(&self) -> String {
         format!("{}.*", self.subject_prefix)
     }
 
-    /// Is this one of [`StreamName::subjects`]?
+    /// Is this one of [`StreamSpec::subjects`]?
     pub(crate) fn has_subject(&self, subject: &str) -> bool {
         let event_type = subject.strip_prefix(&self.subject_prefix).and_then(|rest| rest.strip_prefix('.'));
         event_type.is_some_and(|event_type| !event_type.contains('.'))

@@ -32,12 +32,12 @@ pub trait EventHandler: Send + Sync + 'static {
         tx: &mut PgTransaction<'_>,
         envelope: &Envelope,
         event: &Self::Event,
-    ) -> impl Future<Output = Result<(), HandleError>> + Send;
+    ) -> impl Future<Output = Result<(), HandlerError>> + Send;
 }
 
 /// The form of a handler that sees many events at once: for external calls, and for speed.
 ///
-/// The consumer catches a panic of `prepare` or `apply` and treats it as [`HandleError::Retry`].
+/// The consumer catches a panic of `prepare` or `apply` and treats it as [`HandlerError::Retry`].
 pub trait BatchHandler: Send + Sync + 'static {
     /// The service's own view of the events it knows.
     type Event: Send + Sync;
@@ -57,12 +57,12 @@ pub trait BatchHandler: Send + Sync + 'static {
     ///
     /// It may run again for the same event, here or in another instance. Pass `envelope.id` to the other
     /// system as idempotency key, so that a second call does nothing. If the other system may have acted, return
-    /// [`HandleError::Undecided`], because a `?` gives the event up after some attempts.
+    /// [`HandlerError::Undecided`], because a `?` gives the event up after some attempts.
     fn prepare(
         &self,
         envelope: &Envelope,
         event: &Self::Event,
-    ) -> impl Future<Output = Result<Self::Prepared, HandleError>> + Send;
+    ) -> impl Future<Output = Result<Self::Prepared, HandlerError>> + Send;
 
     /// The effect of all these events, in the transaction that records them as processed.
     ///
@@ -83,7 +83,7 @@ pub trait BatchHandler: Send + Sync + 'static {
         &self,
         tx: &mut PgTransaction<'_>,
         events: &[Incoming<'_, Self::Event, Self::Prepared>],
-    ) -> impl Future<Output = Result<(), HandleError>> + Send;
+    ) -> impl Future<Output = Result<(), HandlerError>> + Send;
 }
 
 impl<H: EventHandler> BatchHandler for H {
@@ -94,7 +94,7 @@ impl<H: EventHandler> BatchHandler for H {
         EventHandler::decode(self, envelope)
     }
 
-    async fn prepare(&self, _envelope: &Envelope, _event: &<H as EventHandler>::Event) -> Result<(), HandleError> {
+    async fn prepare(&self, _envelope: &Envelope, _event: &<H as EventHandler>::Event) -> Result<(), HandlerError> {
         Ok(())
     }
 
@@ -102,7 +102,7 @@ impl<H: EventHandler> BatchHandler for H {
         &self,
         tx: &mut PgTransaction<'_>,
         events: &[Incoming<'_, <H as EventHandler>::Event, ()>],
-    ) -> Result<(), HandleError> {
+    ) -> Result<(), HandlerError> {
         for Incoming { envelope, event, .. } in events {
             self.handle(tx, envelope, event).await?;
             check_open(tx)?;
@@ -124,18 +124,18 @@ pub struct Incoming<'a, E, P> {
 
 /// Why a handler did not handle an event.
 #[derive(Debug)]
-pub enum HandleError {
+pub enum HandlerError {
     /// Try again later. `?` makes this of any type that implements [`Error`].
     Retry(Box<dyn Error + Send + Sync>),
     /// Try again until it succeeds, because another system may have acted on the event, and only its answer tells.
     /// The event never becomes a dead letter for this. Only `prepare` calls other systems: from `apply` it is the same
-    /// as [`HandleError::Retry`].
+    /// as [`HandlerError::Retry`].
     Undecided(Box<dyn Error + Send + Sync>),
     /// Never try again: the event becomes a dead letter with this reason.
     Reject(String),
 }
 
-impl HandleError {
+impl HandlerError {
     /// What the failure says about the work that met it; `None` if the database is not the cause.
     pub(crate) fn fault(&self) -> Option<Fault> {
         match self {
@@ -145,7 +145,7 @@ impl HandleError {
     }
 }
 
-impl<E: Error + Send + Sync + 'static> From<E> for HandleError {
+impl<E: Error + Send + Sync + 'static> From<E> for HandlerError {
     fn from(error: E) -> Self {
         Self::Retry(Box::new(error))
     }

@@ -42,7 +42,7 @@ impl Health {
     pub fn report<T, E: Error>(&self, part: &str, result: &Result<T, E>) {
         match result {
             Ok(_) => self.recover(part),
-            Err(error) => self.report_failure(part, describe(error)),
+            Err(error) => self.report_failure(part, error_chain(error)),
         }
     }
 
@@ -100,7 +100,7 @@ impl Retries {
 
 /// An error with its causes, on one line. It leaves out a cause that the error already quotes, and the line of
 /// PostgreSQL's own source that sqlx adds to a message.
-pub fn describe(error: &dyn Error) -> String {
+pub fn error_chain(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {

@@ -6,7 +6,7 @@ use uuid::Uuid;
 /// What forgot, and how.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum LossKind {
+pub enum IncidentKind {
     /// The stream does not hold events that it had acknowledged. The relay publishes them again.
     StreamForgot,
     /// The stream forgot events that retention had removed from the outbox before. Nothing can publish them again.
@@ -24,7 +24,7 @@ pub enum LossKind {
     EventConflict,
 }
 
-impl LossKind {
+impl IncidentKind {
     /// Every kind.
     pub const ALL: [Self; 7] = [
         Self::StreamForgot,
@@ -63,7 +63,7 @@ pub(crate) struct Lost {
 /// every instance of a service notices the same loss.
 pub(crate) async fn record_loss(
     db: impl PgExecutor<'_>,
-    kind: LossKind,
+    kind: IncidentKind,
     stream: &str,
     lost: Lost,
 ) -> Result<(), sqlx::Error> {
@@ -97,7 +97,7 @@ SET first_sequence = least(loss.first_sequence, excluded.first_sequence),
 RETURNING xmax = 0 AS is_new";
 
 /// Marks the open loss of this kind and stream as resolved.
-pub(crate) async fn resolve_loss(db: impl PgExecutor<'_>, kind: LossKind, stream: &str) -> Result<(), sqlx::Error> {
+pub(crate) async fn resolve_loss(db: impl PgExecutor<'_>, kind: IncidentKind, stream: &str) -> Result<(), sqlx::Error> {
     if sqlx::query(RESOLVE).bind(kind.as_str()).bind(stream).execute(db).await?.rows_affected() > 0 {
         tracing::info!(kind = kind.as_str(), stream, "the loss is resolved");
     }
@@ -109,7 +109,7 @@ UPDATE store_losses SET resolved_at = now()
 WHERE kind = $1 AND stream = $2 AND resolved_at IS NULL";
 
 /// Whether a loss of this kind and stream is open.
-pub(crate) async fn is_open(db: impl PgExecutor<'_>, kind: LossKind, stream: &str) -> Result<bool, sqlx::Error> {
+pub(crate) async fn is_open(db: impl PgExecutor<'_>, kind: IncidentKind, stream: &str) -> Result<bool, sqlx::Error> {
     sqlx::query_scalar(IS_OPEN).bind(kind.as_str()).bind(stream).fetch_one(db).await
 }
 

@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::database::with_second_try;
-use crate::health::describe;
+use crate::health::error_chain;
 
 /// Wakes a relay. Call [`Wakeup::notify`] after each commit that appended events.
 #[derive(Debug, Clone, Default)]
@@ -58,7 +58,7 @@ pub async fn notify_relays(db: &PgPool) -> Result<(), sqlx::Error> {
 pub async fn forward_wakeups(db: PgPool, wakeup: Wakeup, shutdown: CancellationToken) {
     while shutdown.run_until_cancelled(wakeup.notified()).await.is_some() {
         if let Err(error) = with_second_try(|| notify_relays(&db)).await {
-            tracing::debug!(error = describe(&error), "the relay was not woken; it polls");
+            tracing::debug!(error = error_chain(&error), "the relay was not woken; it polls");
         }
         sleep(FORWARD_PERIOD).await;
     }

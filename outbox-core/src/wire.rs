@@ -9,7 +9,7 @@ use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_enco
 use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
-use crate::event::{AggregateSequence, Envelope, EventContext, StreamName, WireMessage};
+use crate::event::{AggregateSequence, Envelope, EventContext, StreamSpec, WireMessage};
 use crate::relay::stored::StoredEvent;
 
 /// Why an event cannot be sent, or a message cannot be read. Another attempt does not help.
@@ -184,7 +184,7 @@ impl StoredEvent {
     ///
     /// # Errors
     /// [`WireError`] if a column cannot be sent.
-    pub fn to_message(&self, stream: &StreamName) -> Result<WireMessage, WireError> {
+    pub fn to_message(&self, stream: &StreamSpec) -> Result<WireMessage, WireError> {
         let mut context =
             self.context.clone().ok_or_else(|| malformed("headers", "without a legible correlation id"))?;
         if context.correlation_id.is_empty() {

@@ -5,10 +5,10 @@ use std::io::Write;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use outbox_core::{describe, in_time};
+use outbox_core::{error_chain, with_db_timeout};
 use serde::Serialize;
 use service_kit::config::duration;
-use service_kit::{Sessions, StartError};
+use service_kit::{ConnectionSettings, StartError};
 use sqlx::PgConnection;
 use uuid::Uuid;
 
@@ -52,16 +52,16 @@ enum AuditError {
 
 /// Prints the report. The exit code is 1 if it has a finding, or if the audit failed.
 pub async fn run(database_url: &str, gateway: &Gateway, options: &Options) -> Result<ExitCode, StartError> {
-    let sessions = Sessions::new("DATABASE_URL", database_url, SERVICE)?;
+    let sessions = ConnectionSettings::new("DATABASE_URL", database_url, SERVICE)?;
     let is_clean = audit(&sessions, gateway, options).await.unwrap_or_else(|error| {
-        let _ = writeln!(std::io::stderr(), "{SERVICE}: {}", describe(&error));
+        let _ = writeln!(std::io::stderr(), "{SERVICE}: {}", error_chain(&error));
         false
     });
     Ok(if is_clean { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-async fn audit(sessions: &Sessions, gateway: &Gateway, options: &Options) -> Result<bool, AuditError> {
-    let mut db = in_time(sessions.begin()).await?;
+async fn audit(sessions: &ConnectionSettings, gateway: &Gateway, options: &Options) -> Result<bool, AuditError> {
+    let mut db = with_db_timeout(sessions.begin()).await?;
     let mut report = check(&mut db, gateway).await?;
     for round in 1..=3 {
         if report.findings.is_empty() {
@@ -80,13 +80,13 @@ async fn audit(sessions: &Sessions, gateway: &Gateway, options: &Options) -> Res
 async fn check(db: &mut PgConnection, gateway: &Gateway) -> Result<Report, AuditError> {
     let mut report = Report::default();
     let query = sqlx::query!(r#"SELECT payment_id AS "id!", problem AS "detail!" FROM outboxctl_problems()"#);
-    for row in in_time(query.fetch_all(&mut *db)).await? {
+    for row in with_db_timeout(query.fetch_all(&mut *db)).await? {
         report.findings.push(Finding { kind: "charge_not_refunded", id: row.id, detail: row.detail });
     }
     // The gateway first: the database knows a charge before the gateway does.
     if let Some(charges) = gateway.list_charges().await? {
         report.charges = Some(charges.len());
-        report.findings.extend(in_time(compare(db, charges)).await?);
+        report.findings.extend(with_db_timeout(compare(db, charges)).await?);
     }
     Ok(report)
 }

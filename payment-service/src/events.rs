@@ -1,6 +1,6 @@
 //! The events of payment-service. Each shape is a contract with its consumers, which `docs/contracts` keeps.
 
-use outbox_core::{DomainEvent, StreamName};
+use outbox_core::{DomainEvent, StreamSpec};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use uuid::Uuid;
@@ -8,8 +8,8 @@ use uuid::Uuid;
 const AGGREGATE: &str = "payment";
 
 /// The stream to which the service publishes its events.
-pub fn stream() -> StreamName {
-    StreamName {
+pub fn stream() -> StreamSpec {
+    StreamSpec {
         name: "PAYMENTS".to_owned(),
         subject_prefix: "payments".to_owned(),
         source: "/payment-service".to_owned(),

@@ -43,7 +43,7 @@ impl Charge {
 
 /// The answer to a charge. A decline is an answer, not an error.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Charged {
+pub enum ChargeOutcome {
     /// The gateway took the money, under an id of its own.
     Captured {
         /// The gateway's id of the charge.
@@ -79,7 +79,7 @@ pub enum GatewayError {
     Rejected(String),
     /// The gateway took the money under this key, and has returned it since.
     #[error("the gateway has refunded this charge already")]
-    Returned {
+    AlreadyRefunded {
         /// The gateway's id of the charge.
         charge_id: String,
     },
@@ -89,7 +89,7 @@ impl GatewayError {
     /// Whether the gateway holds no money under this key, and never will.
     pub(crate) fn is_final(&self) -> bool {
         match self {
-            Self::Rejected(_) | Self::Returned { .. } => true,
+            Self::Rejected(_) | Self::AlreadyRefunded { .. } => true,
             Self::Transient(_) => false,
         }
     }
@@ -127,19 +127,19 @@ impl Gateway {
     }
 
     /// Takes money. `key` is the idempotency key.
-    pub async fn charge(&self, key: Uuid, charge: &Charge) -> Result<Charged, GatewayError> {
+    pub async fn charge(&self, key: Uuid, charge: &Charge) -> Result<ChargeOutcome, GatewayError> {
         let request = async {
             match &*self.0 {
                 Kind::Http(gateway) => gateway.charge(key, charge).await,
                 Kind::Sandbox if charge.amount % 100 == 13 => {
-                    Ok(Charged::Declined { reason: "insufficient_funds".to_owned() })
+                    Ok(ChargeOutcome::Declined { reason: "insufficient_funds".to_owned() })
                 }
-                Kind::Sandbox => Ok(Charged::Captured { charge_id: format!("sandbox-{key}") }),
+                Kind::Sandbox => Ok(ChargeOutcome::Captured { charge_id: format!("sandbox-{key}") }),
             }
         };
         measured("charge", request, |charged| match charged {
-            Charged::Captured { .. } => "done",
-            Charged::Declined { .. } => "declined",
+            ChargeOutcome::Captured { .. } => "done",
+            ChargeOutcome::Declined { .. } => "declined",
         })
         .await
     }

@@ -45,7 +45,7 @@ pub async fn run(config: Config) -> Result<ExitCode, StartError> {
         })
         .with_metrics(metrics::ALL)
         .with_routes(http::routes)
-        .with_trial(|kit| payment::try_to_find(kit.reads))
+        .with_readiness_probe(|kit| payment::try_to_find(kit.reads))
         .run()
         .await
 }

@@ -1,7 +1,8 @@
 //! The events of order-service as payment-service reads them, and their effect on payments.
 
 use outbox_core::{
-    BatchHandler, Envelope, HandleError, Incoming, StreamName, WireError, in_time, no_answer, with_second_try,
+    BatchHandler, Envelope, HandlerError, Incoming, StreamSpec, WireError, timeout_error, with_db_timeout,
+    with_second_try,
 };
 use serde::de::Error;
 use serde::{Deserialize, Deserializer};
@@ -10,13 +11,13 @@ use sqlx::{PgPool, PgTransaction};
 use uuid::Uuid;
 
 use crate::events::Money;
-use crate::gateway::{Charge, Charged, Gateway, GatewayError};
+use crate::gateway::{Charge, ChargeOutcome, Gateway, GatewayError};
 use crate::payment::{self, NewPayment, StoreError, cancellation_key};
 use crate::unsettled::{self, ChargeError, NewCharge};
 
 /// The stream to which order-service publishes its events.
-pub fn stream() -> StreamName {
-    StreamName { name: "ORDERS".to_owned(), subject_prefix: "orders".to_owned(), source: "/order-service".to_owned() }
+pub fn stream() -> StreamSpec {
+    StreamSpec { name: "ORDERS".to_owned(), subject_prefix: "orders".to_owned(), source: "/order-service".to_owned() }
 }
 
 /// The events that matter to a payment, with the fields that matter.
@@ -71,7 +72,7 @@ impl OrderEvent {
 #[derive(Debug)]
 pub enum Prepared {
     /// The answer to the charge with this idempotency key.
-    Charged(Uuid, Charged),
+    ChargeOutcome(Uuid, ChargeOutcome),
     Refunded,
     NothingToRefund,
 }
@@ -92,7 +93,7 @@ impl Orders {
 
     /// Did the gateway return the money of this charge because the order was cancelled? Then it knows the key, and repeats its
     /// answer. Otherwise it rejects the key, because no money is left to return.
-    async fn was_cancelled(&self, charge: &Charge, charge_id: &str) -> Result<bool, HandleError> {
+    async fn was_cancelled(&self, charge: &Charge, charge_id: &str) -> Result<bool, HandlerError> {
         match self.gateway.refund(cancellation_key(charge_id), &charge.refund(charge_id.to_owned())).await {
             Ok(()) => Ok(true),
             Err(GatewayError::Rejected(_)) => Ok(false),
@@ -111,26 +112,26 @@ impl BatchHandler for Orders {
 
     /// Asks the gateway to charge or refund. A retry sends the same idempotency key, so that the money moves once. It sends
     /// a new key only after the gateway has rejected this one, or has refunded its charge.
-    async fn prepare(&self, envelope: &Envelope, event: &OrderEvent) -> Result<Prepared, HandleError> {
+    async fn prepare(&self, envelope: &Envelope, event: &OrderEvent) -> Result<Prepared, HandlerError> {
         match event {
             OrderEvent::Created(Created { order_id, total }) => {
                 let Money { amount, currency } = total.clone();
                 let charge = Charge { payment_id: envelope.id, order_id: *order_id, amount, currency };
                 let recording = |charges| unsettled::record(&self.db, charges);
                 let recorded = self.charges.run((charge.clone(), envelope.aggregate), recording).await;
-                let key = recorded.unwrap_or_else(|| Err(no_answer().into())).map_err(no_charge)?;
+                let key = recorded.unwrap_or_else(|| Err(timeout_error().into())).map_err(no_charge)?;
                 let mut answer = self.gateway.charge(key, &charge).await;
                 // After a restored backup, the service asks for charges that it no longer knows.
-                if let Err(GatewayError::Returned { charge_id }) = &answer
+                if let Err(GatewayError::AlreadyRefunded { charge_id }) = &answer
                     && self.was_cancelled(&charge, charge_id).await?
                 {
                     // The payment comes back, and its cancellation follows.
-                    answer = Ok(Charged::Captured { charge_id: charge_id.clone() });
+                    answer = Ok(ChargeOutcome::Captured { charge_id: charge_id.clone() });
                 }
                 if answer.as_ref().is_err_and(GatewayError::is_final) {
-                    in_time(unsettled::close(&self.db, charge.payment_id, key)).await?;
+                    with_db_timeout(unsettled::close(&self.db, charge.payment_id, key)).await?;
                 }
-                answer.map(|charged| Prepared::Charged(key, charged)).map_err(refusal)
+                answer.map(|charged| Prepared::ChargeOutcome(key, charged)).map_err(refusal)
             }
             OrderEvent::Cancelled(Cancelled { order_id }) => {
                 let payment = with_second_try(|| payment::find_by_order(&self.db, *order_id)).await?;
@@ -139,7 +140,7 @@ impl BatchHandler for Orders {
                 };
                 let answer = self.gateway.refund(key, &refund).await;
                 if let Err(GatewayError::Rejected(_)) = answer {
-                    in_time(payment::replace_refund_key(&self.db, refund.payment_id, key, envelope.id)).await?;
+                    with_db_timeout(payment::replace_refund_key(&self.db, refund.payment_id, key, envelope.id)).await?;
                 }
                 answer.map_err(refusal)?;
                 Ok(Prepared::Refunded)
@@ -151,12 +152,12 @@ impl BatchHandler for Orders {
         &self,
         tx: &mut PgTransaction<'_>,
         events: &[Incoming<'_, OrderEvent, Prepared>],
-    ) -> Result<(), HandleError> {
+    ) -> Result<(), HandlerError> {
         let (mut new, mut refunds) = (Vec::new(), Vec::new());
         for Incoming { envelope, event, prepared } in events {
             let context = &envelope.context;
             match (event, prepared) {
-                (OrderEvent::Created(Created { order_id, total }), Prepared::Charged(key, charged)) => {
+                (OrderEvent::Created(Created { order_id, total }), Prepared::ChargeOutcome(key, charged)) => {
                     let answer = (*key, charged.clone());
                     new.push(NewPayment::new(envelope.id, *order_id, total.clone(), answer, context));
                 }
@@ -178,22 +179,22 @@ impl BatchHandler for Orders {
     }
 }
 
-fn refusal_to_store(error: StoreError) -> HandleError {
+fn refusal_to_store(error: StoreError) -> HandlerError {
     match error {
-        StoreError::SecondPayment => HandleError::Reject(error.to_string()),
+        StoreError::SecondPayment => HandlerError::Reject(error.to_string()),
         StoreError::Refused | StoreError::Database(_) | StoreError::Append(_) => error.into(),
     }
 }
 
-fn no_charge(error: ChargeError) -> HandleError {
+fn no_charge(error: ChargeError) -> HandlerError {
     match error {
-        ChargeError::SecondPayment | ChargeError::BeingRefunded => HandleError::Reject(error.to_string()),
+        ChargeError::SecondPayment | ChargeError::BeingRefunded => HandlerError::Reject(error.to_string()),
         ChargeError::Database(_) => error.into(),
     }
 }
 
-fn refusal(error: GatewayError) -> HandleError {
-    if error.is_final() { HandleError::Reject(error.to_string()) } else { HandleError::Undecided(error.into()) }
+fn refusal(error: GatewayError) -> HandlerError {
+    if error.is_final() { HandlerError::Reject(error.to_string()) } else { HandlerError::Undecided(error.into()) }
 }
 
 #[cfg(test)]
@@ -243,7 +244,7 @@ mod tests {
         let (created, cancelled) = (envelope("OrderCreated", 1, CREATED), envelope("OrderCancelled", 1, CANCELLED));
         let read = |envelope| OrderEvent::read(envelope).unwrap().unwrap();
         let (creation, cancellation) = (read(&created), read(&cancelled));
-        let charged = Prepared::Charged(created.id, Charged::Captured { charge_id: "charge".to_owned() });
+        let charged = Prepared::ChargeOutcome(created.id, ChargeOutcome::Captured { charge_id: "charge".to_owned() });
         let refund = || Incoming { envelope: &cancelled, event: &cancellation, prepared: &Prepared::Refunded };
         let batch = [Incoming { envelope: &created, event: &creation, prepared: &charged }, refund(), refund()];
 
@@ -267,16 +268,16 @@ mod tests {
         let created = envelope("OrderCreated", 1, CREATED);
         let event = OrderEvent::read(&created).unwrap().unwrap();
         let orders = Orders::new(db.clone(), Gateway::new(None, Duration::ZERO).unwrap());
-        let Prepared::Charged(key, charged) = orders.prepare(&created, &event).await.unwrap() else { panic!() };
+        let Prepared::ChargeOutcome(key, charged) = orders.prepare(&created, &event).await.unwrap() else { panic!() };
         // Meanwhile another instance has given up, the money went back, and an operator has retried the event.
         unsettled::close(&db, created.id, key).await.unwrap();
         orders.prepare(&created, &event).await.unwrap();
 
-        let prepared = Prepared::Charged(key, charged);
+        let prepared = Prepared::ChargeOutcome(key, charged);
         let mut tx = db.begin().await.unwrap();
         let applied =
             orders.apply(&mut tx, &[Incoming { envelope: &created, event: &event, prepared: &prepared }]).await;
-        assert!(matches!(applied, Err(HandleError::Retry(_))), "{applied:?}");
+        assert!(matches!(applied, Err(HandlerError::Retry(_))), "{applied:?}");
     }
 
     #[test]

@@ -16,7 +16,7 @@ use uuid::Uuid;
 pub use self::rows::Status;
 pub(crate) use self::rows::{find, find_by_order, lock_by_orders, replace_refund_key};
 use crate::events::{Money, PaymentCaptured, PaymentDeclined, PaymentRefunded};
-use crate::gateway::{Charged, Refund};
+use crate::gateway::{ChargeOutcome, Refund};
 use crate::unsettled;
 
 /// A payment as the service stores and shows it.
@@ -77,18 +77,18 @@ impl NewPayment {
         id: Uuid,
         order_id: Uuid,
         amount: Money,
-        (charge_key, charged): (Uuid, Charged),
+        (charge_key, charged): (Uuid, ChargeOutcome),
         context: &EventContext,
     ) -> Self {
         let aggregate = AggregateSequence { id, sequence: 1 };
         let mut events = PendingEvents::default();
         let (payment_id, total) = (id, amount.clone());
         let (status, charge_id, reason) = match charged {
-            Charged::Captured { charge_id } => {
+            ChargeOutcome::Captured { charge_id } => {
                 events.record(aggregate, &PaymentCaptured { payment_id, order_id, amount: total }, context);
                 (Status::Captured, Some(charge_id), None)
             }
-            Charged::Declined { reason } => {
+            ChargeOutcome::Declined { reason } => {
                 let declined = PaymentDeclined { payment_id, order_id, amount: total, reason: reason.clone() };
                 events.record(aggregate, &declined, context);
                 (Status::Declined, None, Some(reason))

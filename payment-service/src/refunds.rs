@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use futures::stream::{self, StreamExt, TryStreamExt};
-use outbox_core::{Backoff, describe, in_time};
+use outbox_core::{Backoff, error_chain, with_db_timeout};
 use sqlx::PgPool;
 use tokio_util::sync::CancellationToken;
 
-use crate::gateway::{Charged, Gateway, GatewayError};
+use crate::gateway::{ChargeOutcome, Gateway, GatewayError};
 use crate::unsettled::{self, RefusedCharge};
 use crate::{SERVICE, orders};
 
@@ -38,7 +38,7 @@ impl Refunds {
                 match self.run_once().await {
                     Ok(0) => failures = 0,
                     Ok(_) => failures += 1,
-                    Err(error) => tracing::debug!(error = describe(&error), "refunds wait for the database"),
+                    Err(error) => tracing::debug!(error = error_chain(&error), "refunds wait for the database"),
                 }
                 tokio::time::sleep(backoff.delay(failures + 1)).await;
             }
@@ -51,8 +51,8 @@ impl Refunds {
     /// # Errors
     /// The database's. Call it again: the gateway refunds no charge twice.
     pub async fn run_once(&self) -> Result<usize, sqlx::Error> {
-        in_time(unsettled::refuse(&self.db, SERVICE, &orders::stream().source)).await?;
-        let refused = in_time(unsettled::refused(&self.db)).await?;
+        with_db_timeout(unsettled::refuse(&self.db, SERVICE, &orders::stream().source)).await?;
+        let refused = with_db_timeout(unsettled::refused(&self.db)).await?;
         let refunding: Vec<_> = refused.iter().map(|refused| self.refund(refused)).collect();
         let is_settled: Vec<bool> = stream::iter(refunding).buffer_unordered(WIDTH).try_collect().await?;
         let left = is_settled.iter().filter(|is_settled| !**is_settled).count();
@@ -66,11 +66,11 @@ impl Refunds {
         let (payment_id, order_id) = (charge.payment_id, charge.order_id);
         let refunded = match self.find_charge(refused).await {
             Ok(None) => {
-                in_time(unsettled::close(&self.db, payment_id, *charge_key)).await?;
+                with_db_timeout(unsettled::close(&self.db, payment_id, *charge_key)).await?;
                 return Ok(true);
             }
             Ok(Some(charge_id)) => {
-                if !in_time(unsettled::keep_charge_id(&self.db, *charge_key, &charge_id)).await? {
+                if !with_db_timeout(unsettled::keep_charge_id(&self.db, *charge_key, &charge_id)).await? {
                     return Ok(true);
                 }
                 self.gateway.refund(*refund_key, &charge.refund(charge_id)).await
@@ -80,11 +80,11 @@ impl Refunds {
         match &refunded {
             Ok(()) => tracing::warn!(event_id = %payment_id, %order_id, "a charge without a payment is refunded"),
             Err(error) => tracing::error!(
-                event_id = %payment_id, %order_id, error = describe(error),
+                event_id = %payment_id, %order_id, error = error_chain(error),
                 "a charge without a payment is not refunded yet; the service tries again"
             ),
         }
-        in_time(unsettled::record_refund(&self.db, *refund_key, refunded.as_ref().err())).await?;
+        with_db_timeout(unsettled::record_refund(&self.db, *refund_key, refunded.as_ref().err())).await?;
         Ok(refunded.is_ok())
     }
 
@@ -95,8 +95,8 @@ impl Refunds {
         }
         // The service may have died before it learned whether there is a charge, and its id. The same key tells.
         match self.gateway.charge(refused.charge_key, &refused.charge).await {
-            Ok(Charged::Captured { charge_id }) => Ok(Some(charge_id)),
-            Ok(Charged::Declined { .. }) => Ok(None),
+            Ok(ChargeOutcome::Captured { charge_id }) => Ok(Some(charge_id)),
+            Ok(ChargeOutcome::Declined { .. }) => Ok(None),
             Err(error) if error.is_final() => Ok(None),
             Err(error) => Err(error),
         }

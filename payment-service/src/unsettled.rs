@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 
-use outbox_core::{AggregateSequence, Fault, in_time, no_answer};
+use outbox_core::{AggregateSequence, Fault, timeout_error, with_db_timeout};
 use sqlx::{PgPool, PgTransaction};
 use uuid::Uuid;
 
@@ -38,16 +38,16 @@ pub(crate) type NewCharge = (Charge, AggregateSequence);
 /// Records charges with one statement, because a statement for each would cost more than the rest of a payment. Returns
 /// the idempotency key of each. If one of them is refused, records each alone.
 pub(crate) async fn record(db: &PgPool, charges: Vec<NewCharge>) -> Vec<Result<Uuid, ChargeError>> {
-    let recorded = in_time(insert(db, &charges)).await.unwrap_or_default();
+    let recorded = with_db_timeout(insert(db, &charges)).await.unwrap_or_default();
     let mut keys = Vec::with_capacity(charges.len());
     let mut is_interrupted = false;
     for charge in &charges {
         keys.push(match recorded.get(&charge.0.payment_id) {
             Some(key) => Ok(*key),
             // Each of them would wait for a database that does not reply.
-            None if is_interrupted => Err(no_answer().into()),
+            None if is_interrupted => Err(timeout_error().into()),
             None => {
-                let recorded = in_time(record_alone(db, charge)).await;
+                let recorded = with_db_timeout(record_alone(db, charge)).await;
                 is_interrupted = matches!(&recorded, Err(error) if Fault::of(error) == Some(Fault::Interruption));
                 recorded
             }

@@ -140,7 +140,7 @@ async fn purge_removes_only_old_published_events() {
                 published_at = published_at - interval '8 days' WHERE aggregate_sequence < 3 OR published_at IS NULL";
     sqlx::query(aged).execute(&outbox.db).await.unwrap();
 
-    let longer = ctl.command(&["purge", "--json"]).await.env("RELAY_RETENTION", "30d").output().await.unwrap();
+    let longer = ctl.command(&["purge", "--json"]).await.env("OUTBOX_RETENTION", "30d").output().await.unwrap();
     assert!(String::from_utf8_lossy(&longer.stdout).contains("\"events\": 0"), "{longer:?}");
     let (dry, really) = ctl.dry_then_really(&["purge"]).await;
     assert_eq!(dry["result"]["scope"]["events"], 1400);

@@ -90,7 +90,7 @@ async fn an_invalid_setting_is_one_line_that_names_it() {
         ("CONSUMER_BACKOFF_BASE", "fast"),
         ("CONSUMER_BACKOFF_MAX", "0s"),
         ("CONSUMER_GAP_DEADLINE", "never"),
-        ("RELAY_RETENTION", "7"),
+        ("OUTBOX_RETENTION", "7"),
         ("INBOX_RETENTION", "long"),
     ];
     let payments = [
@@ -162,7 +162,7 @@ async fn help_lists_every_setting_as_variable_and_as_flag() {
         RELAY_BACKOFF_MAX RELAY_MAX_ATTEMPTS STREAM_MAX_AGE STREAM_MAX_BYTES STREAM_DUPLICATE_WINDOW STREAM_REPLICAS";
     let services = "HTTP_ADDR SHUTDOWN_DRAIN RELAY MIGRATE CONSUMER_BATCH CONSUMER_ACK_WAIT CONSUMER_MAX_ATTEMPTS
         CONSUMER_BACKOFF_BASE CONSUMER_BACKOFF_MAX CONSUMER_GAP_DEADLINE
-        RELAY_RETENTION INBOX_RETENTION";
+        OUTBOX_RETENTION INBOX_RETENTION";
     for name in PROGRAMS {
         let of_services = if name == "outbox-relay" { "" } else { services };
         let of_one = match name {

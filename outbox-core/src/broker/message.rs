@@ -12,14 +12,14 @@ use serde_json::{Value, json};
 use time::OffsetDateTime;
 
 use super::{Broker, BrokerError, REQUEST_TIMEOUT};
-use crate::database::storable;
+use crate::database::replace_nul;
 use crate::event::{StreamPosition, WireMessage};
 
 /// A message that the client has read.
 pub(crate) fn received(message: &jetstream::Message) -> WireMessage {
     let position = message.info().ok();
     WireMessage {
-        subject: storable(&message.subject),
+        subject: replace_nul(&message.subject),
         headers: message.headers.as_ref().map(storable_headers).unwrap_or_default(),
         payload: message.payload.clone(),
         position: position
@@ -85,7 +85,7 @@ struct Described {
 fn described(stream: &str, message: &RawMessage) -> Result<WireMessage, BrokerError> {
     let decode = |text: &str| BASE64_STANDARD.decode(text).map_err(BrokerError::request);
     Ok(WireMessage {
-        subject: storable(&message.subject),
+        subject: replace_nul(&message.subject),
         headers: read_headers(&decode(message.headers.as_deref().unwrap_or_default())?),
         payload: decode(&message.payload)?.into(),
         position: Some(StreamPosition { stream: stream.to_owned(), sequence: message.sequence }),
@@ -106,7 +106,7 @@ fn read_headers(bytes: &[u8]) -> BTreeMap<String, String> {
 }
 
 fn header(name: &str, value: &str) -> (String, String) {
-    (storable(name), storable(value))
+    (replace_nul(name), replace_nul(value))
 }
 
 #[cfg(test)]

@@ -14,10 +14,10 @@ use super::inbox::{self, AggregateState};
 use super::item::{ConsumerError, Delivery, Item, Panicked, Step, ids_of};
 use super::parking::{self, Parked};
 use crate::crash_point;
-use crate::database::{Fault, SecondTry, check_open, in_time};
+use crate::database::{Fault, SecondTry, check_open, with_db_timeout};
 use crate::event::Envelope;
-use crate::handler::{BatchHandler, HandleError};
-use crate::losses::{LossKind, Lost, record_loss};
+use crate::handler::{BatchHandler, HandlerError};
+use crate::losses::{IncidentKind, Lost, record_loss};
 use crate::recall::forgotten;
 
 /// While every event fails, the consumer tries the others for at most this time. Then it delivers the batch again.
@@ -64,7 +64,7 @@ impl<H: BatchHandler> Consumer<H> {
         }
         for (item, mut error) in failed {
             let is_another_handled = handled_types.contains(&item.envelope.event_type);
-            if is_another_handled && !matches!(error, HandleError::Reject(_)) {
+            if is_another_handled && !matches!(error, HandlerError::Reject(_)) {
                 // Once more, because an outage may have ended since.
                 match self.try_to_apply(std::slice::from_mut(item)).await {
                     Ok(due) => {
@@ -83,7 +83,7 @@ impl<H: BatchHandler> Consumer<H> {
     /// event, although it took effect before. `outboxctl recover` lists those rows.
     async fn excuse_if_its_effect_is_forgotten(&self, item: &mut Item<'_, H>) -> Result<(), ConsumerError> {
         let is_rejected = matches!(item.step, Step::Rejected { .. });
-        if is_rejected && in_time(forgotten::has_effect_of(&self.db, &item.envelope)).await? {
+        if is_rejected && with_db_timeout(forgotten::has_effect_of(&self.db, &item.envelope)).await? {
             item.step = Step::WithoutEffect;
         }
         Ok(())
@@ -93,13 +93,13 @@ impl<H: BatchHandler> Consumer<H> {
     async fn set_aside_failed(
         &self,
         item: &mut Item<'_, H>,
-        error: HandleError,
+        error: HandlerError,
         begun: Instant,
         is_another_handled: bool,
     ) -> Result<u64, ConsumerError> {
         item.step = match error {
-            HandleError::Reject(reason) => Step::Rejected { attempts: item.attempts() + 1, reason },
-            HandleError::Retry(error) | HandleError::Undecided(error) => {
+            HandlerError::Reject(reason) => Step::Rejected { attempts: item.attempts() + 1, reason },
+            HandlerError::Retry(error) | HandlerError::Undecided(error) => {
                 self.database.judge(item, &*error, begun, is_another_handled, true, &self.config)
             }
         };
@@ -107,11 +107,11 @@ impl<H: BatchHandler> Consumer<H> {
         Ok(self.try_to_apply(std::slice::from_mut(item)).await?)
     }
 
-    async fn try_to_apply(&self, items: &mut [Item<'_, H>]) -> Result<u64, HandleError> {
+    async fn try_to_apply(&self, items: &mut [Item<'_, H>]) -> Result<u64, HandlerError> {
         let begun = Instant::now();
         let mut second_try = SecondTry::default();
         loop {
-            match in_time(self.apply(items)).await {
+            match with_db_timeout(self.apply(items)).await {
                 Ok(woken) => {
                     let handled = items.iter().filter(|item| item.is_handled()).map(|item| &item.envelope);
                     self.database.record_handled(handled, begun);
@@ -124,7 +124,7 @@ impl<H: BatchHandler> Consumer<H> {
     }
 
     /// One transaction.
-    async fn apply(&self, items: &mut [Item<'_, H>]) -> Result<u64, HandleError> {
+    async fn apply(&self, items: &mut [Item<'_, H>]) -> Result<u64, HandlerError> {
         if items.iter().all(Item::changes_nothing) {
             return Ok(0);
         }
@@ -192,7 +192,7 @@ impl<H: BatchHandler> Consumer<H> {
         Ok(())
     }
 
-    async fn apply_effects(&self, tx: &mut PgTransaction<'_>, items: &[Item<'_, H>]) -> Result<(), HandleError> {
+    async fn apply_effects(&self, tx: &mut PgTransaction<'_>, items: &[Item<'_, H>]) -> Result<(), HandlerError> {
         let events: Vec<_> = items.iter().filter_map(Item::incoming).collect();
         if events.is_empty() {
             return Ok(());
@@ -252,7 +252,7 @@ impl<H: BatchHandler> Consumer<H> {
         if !is_overdue || parking::holds_earlier_event(tx, self.name(), envelope).await? {
             return Ok(Step::Waits(self.config.gap_deadline));
         }
-        if self.config.joins_late && last == 0 {
+        if self.config.allow_initial_gap && last == 0 {
             inbox::accept_gap(tx, self.name(), envelope).await?;
             return Ok(Step::Waits(Duration::ZERO));
         }
@@ -268,7 +268,7 @@ impl<H: BatchHandler> Consumer<H> {
         let positions: Vec<i64> = conflicts.map(position).collect();
         let (Some(first), Some(last)) = (positions.iter().min(), positions.iter().max()) else { return Ok(()) };
         let lost = Lost { first_sequence: *first, last_sequence: *last, events: positions.len() as i64 };
-        record_loss(&mut **tx, LossKind::EventConflict, &self.subscription.stream.name, lost).await
+        record_loss(&mut **tx, IncidentKind::EventConflict, &self.subscription.stream.name, lost).await
     }
 
     /// Parks events, stores dead letters, and unparks the events that no longer wait. If another instance parks one of
@@ -286,6 +286,6 @@ impl<H: BatchHandler> Consumer<H> {
 }
 
 /// An interruption says nothing about the events.
-fn is_interruption(error: &HandleError) -> bool {
+fn is_interruption(error: &HandlerError) -> bool {
     error.fault() == Some(Fault::Interruption)
 }

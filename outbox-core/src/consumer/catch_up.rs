@@ -15,11 +15,11 @@ use super::delivery::Consumer;
 use super::inbox;
 use super::item::ConsumerError;
 use crate::broker::{Broker, BrokerError};
-use crate::database::in_time;
+use crate::database::with_db_timeout;
 use crate::event::{Envelope, WireMessage};
 use crate::handler::BatchHandler;
-use crate::health::describe;
-use crate::losses::{LossKind, Lost, record_loss, resolve_loss};
+use crate::health::error_chain;
+use crate::losses::{IncidentKind, Lost, record_loss, resolve_loss};
 use crate::recall::RecallError;
 use crate::recall::generation::{Generation, generation};
 use crate::recall::messages::messages_in;
@@ -39,7 +39,7 @@ const IN_HAND_AT_MOST: Duration = Duration::from_secs(60);
 pub(super) enum NotReady {
     #[error(transparent)]
     Broker(#[from] BrokerError),
-    #[error("the inbox cannot be compared with its stream: {}", describe(.0))]
+    #[error("the inbox cannot be compared with its stream: {}", error_chain(.0))]
     Inbox(#[from] ConsumerError),
 }
 
@@ -75,7 +75,7 @@ impl<H: BatchHandler> Consumer<H> {
         // An acknowledgement names only a position. After a broker came back from a backup, another message may be
         // there. So acknowledgements on their way must arrive before the consumer reads its progress.
         broker.flush().await;
-        let generation = in_time(generation(&self.db)).await?;
+        let generation = with_db_timeout(generation(&self.db)).await?;
         let (stream, durable) = self.read_progress(broker).await?;
         let recorded = positions::recorded(&self.db, self.name(), &self.subscription.stream.name).await?;
         let known = positions::last_agreed(recorded, broker, stream.cached_info()).await?;
@@ -85,7 +85,7 @@ impl<H: BatchHandler> Consumer<H> {
         let delivered = durable.delivered.stream_sequence.min(state.last_sequence);
         let gone = after + 1..state.first_sequence.min(delivered + 1);
         if !gone.is_empty() && self.may_have_gone_back(known.as_ref(), &generation, &durable).await? {
-            self.record_loss(LossKind::InboxRangeGone, gone.start, gone.end - 1, gone.end - gone.start).await?;
+            self.record_loss(IncidentKind::InboxRangeGone, gone.start, gone.end - 1, gone.end - gone.start).await?;
         }
         let mut caught_up = CaughtUp { generation, position: after, delivered, begun: Instant::now() };
         self.catch_up_to(durable.ack_floor.stream_sequence, broker, &stream, &durable, &mut caught_up).await?;
@@ -131,7 +131,7 @@ impl<H: BatchHandler> Consumer<H> {
         match known {
             Some(position) => Ok(position.generation != *now),
             None if durable.delivered.consumer_sequence == 0 => Ok(false),
-            None => Ok(in_time(inbox::is_empty(&self.db, self.name())).await?),
+            None => Ok(with_db_timeout(inbox::is_empty(&self.db, self.name())).await?),
         }
     }
 
@@ -157,7 +157,7 @@ impl<H: BatchHandler> Consumer<H> {
             let lost: Vec<u64> = sequences.filter(|sequence| *sequence <= acknowledged).collect();
             if let (Some(first), Some(last)) = (lost.first(), lost.last()) {
                 forgotten += lost.len() as u64;
-                self.record_loss(LossKind::InboxForgot, *first, *last, forgotten).await?;
+                self.record_loss(IncidentKind::InboxForgot, *first, *last, forgotten).await?;
             }
             if self.deliver(&unknown).await.is_err() {
                 // They may take longer together than a transaction may.
@@ -166,7 +166,7 @@ impl<H: BatchHandler> Consumer<H> {
                 }
             }
         }
-        in_time(resolve_loss(&self.db, LossKind::InboxForgot, &self.subscription.stream.name)).await?;
+        with_db_timeout(resolve_loss(&self.db, IncidentKind::InboxForgot, &self.subscription.stream.name)).await?;
         Ok(())
     }
 
@@ -174,15 +174,15 @@ impl<H: BatchHandler> Consumer<H> {
     async fn unknown(&self, mut messages: Vec<WireMessage>) -> Result<Vec<WireMessage>, NotReady> {
         let envelopes: Vec<Envelope> = messages.iter().filter_map(|message| Envelope::read(message).ok()).collect();
         let events: Vec<&Envelope> = envelopes.iter().collect();
-        let states = in_time(inbox::load_state(&self.db, self.name(), &events)).await?;
+        let states = with_db_timeout(inbox::load_state(&self.db, self.name(), &events)).await?;
         let mut on_record = std::iter::zip(events, states).map(|(event, state)| state.on_record(event));
         messages.retain(|_| on_record.next().flatten().is_none());
         Ok(messages)
     }
 
-    async fn record_loss(&self, kind: LossKind, first: u64, last: u64, events: u64) -> Result<(), NotReady> {
+    async fn record_loss(&self, kind: IncidentKind, first: u64, last: u64, events: u64) -> Result<(), NotReady> {
         let lost = Lost { first_sequence: first as i64, last_sequence: last as i64, events: events as i64 };
-        Ok(in_time(record_loss(&self.db, kind, &self.subscription.stream.name, lost)).await?)
+        Ok(with_db_timeout(record_loss(&self.db, kind, &self.subscription.stream.name, lost)).await?)
     }
 
     /// Records the consumer's position regularly. Returns when the broker or the database may have gone back, because the
@@ -199,14 +199,14 @@ impl<H: BatchHandler> Consumer<H> {
         loop {
             sleep(WATCH_PERIOD).await;
             let is_due = caught_up.position < caught_up.delivered || record_at <= Instant::now();
-            match in_time(generation(&self.db)).await {
+            match with_db_timeout(generation(&self.db)).await {
                 Ok(now) if now != caught_up.generation => return,
                 Ok(_) if is_due => {
                     if matches!(self.subscription.is_ahead(broker).await, Ok(true)) {
                         return;
                     }
                     if let Err(error) = self.advance(broker, &mut caught_up).await {
-                        tracing::debug!(error = describe(&error), "the consumer records its position later");
+                        tracing::debug!(error = error_chain(&error), "the consumer records its position later");
                     }
                     record_at = Instant::now() + RECORD_PERIOD;
                 }

@@ -4,7 +4,7 @@ use sqlx::PgConnection;
 use sqlx::types::Json;
 use uuid::Uuid;
 
-use crate::database::{column, storable};
+use crate::database::{column, replace_nul};
 use crate::event::{Envelope, WireMessage};
 
 /// A message that the consumer gives up.
@@ -56,7 +56,7 @@ pub async fn dead_letter(
         .bind(column(letters, |l| l.message.subject.as_str()))
         .bind(column(letters, |l| Json(&l.message.headers)))
         .bind(column(letters, |l| l.message.payload.as_ref()))
-        .bind(column(letters, |l| storable(l.reason)))
+        .bind(column(letters, |l| replace_nul(l.reason)))
         .bind(column(letters, |l| l.attempts))
         .execute(tx)
         .await?;

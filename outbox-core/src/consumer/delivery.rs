@@ -19,7 +19,7 @@ use crate::config::ConsumerConfig;
 use crate::crash_point;
 use crate::database::{Fault, with_second_try};
 use crate::event::{Envelope, WireMessage};
-use crate::handler::{BatchHandler, HandleError};
+use crate::handler::{BatchHandler, HandlerError};
 use crate::health::Health;
 use crate::measure;
 use crate::trace::TraceLink;
@@ -193,18 +193,18 @@ impl<H: BatchHandler> Consumer<H> {
             crash_point!("consumer.after_prepare");
         }
         let is_answer =
-            |result: &Result<H::Prepared, HandleError>| matches!(result, Ok(_) | Err(HandleError::Reject(_)));
+            |result: &Result<H::Prepared, HandlerError>| matches!(result, Ok(_) | Err(HandlerError::Reject(_)));
         let answered = results.iter().filter(|(_, result)| is_answer(result)).map(|(n, _)| &round[*n].envelope);
         let answered_types: HashSet<String> = answered.clone().map(|envelope| envelope.event_type.clone()).collect();
         self.systems.record_handled(answered, begun);
         for (n, result) in results {
-            let may_give_up = !matches!(result, Err(HandleError::Undecided(_)));
+            let may_give_up = !matches!(result, Err(HandlerError::Undecided(_)));
             let item = &mut round[n];
             let step = std::mem::replace(&mut item.step, Step::Early);
             item.step = match (step, result) {
                 (Step::Next(event), Ok(prepared)) => Step::Prepared(event, prepared),
-                (_, Err(HandleError::Reject(reason))) => Step::Rejected { attempts: item.attempts() + 1, reason },
-                (_, Err(HandleError::Retry(error) | HandleError::Undecided(error))) => match Fault::of(&*error) {
+                (_, Err(HandlerError::Reject(reason))) => Step::Rejected { attempts: item.attempts() + 1, reason },
+                (_, Err(HandlerError::Retry(error) | HandlerError::Undecided(error))) => match Fault::of(&*error) {
                     // A database failed, so the answers of other systems do not count. If it was our own database, the
                     // consumer cannot park the event either.
                     Some(_) => self.database.judge(item, &*error, begun, false, may_give_up, &self.config),
@@ -223,7 +223,7 @@ impl<H: BatchHandler> Consumer<H> {
         &'r self,
         n: usize,
         item: &'r Item<'_, H>,
-    ) -> Option<impl Future<Output = (usize, Result<H::Prepared, HandleError>)> + Send + 'r> {
+    ) -> Option<impl Future<Output = (usize, Result<H::Prepared, HandlerError>)> + Send + 'r> {
         let Step::Next(event) = &item.step else { return None };
         Some(async move {
             let preparing = self.handler.prepare(&item.envelope, event).instrument(item.span.clone());

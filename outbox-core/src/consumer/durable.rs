@@ -6,7 +6,7 @@ use async_nats::jetstream::stream::ConsumerErrorKind;
 
 use crate::broker::{Broker, BrokerError, REQUEST_TIMEOUT};
 use crate::config::{ConsumerConfig, at_least};
-use crate::event::StreamName;
+use crate::event::StreamSpec;
 use crate::stream::{max_age, word};
 
 /// A durable consumer, to pull from.
@@ -23,14 +23,14 @@ pub(crate) type PullConsumer = consumer::Consumer<pull::Config>;
 #[non_exhaustive]
 pub struct Subscription {
     /// The stream to read.
-    pub stream: StreamName,
+    pub stream: StreamSpec,
     /// The name of the durable consumer, and of the consumer in the inbox.
     pub durable: String,
 }
 
 impl Subscription {
     /// `stream`, under the name of the consuming service.
-    pub fn new(stream: StreamName, service: impl Into<String>) -> Self {
+    pub fn new(stream: StreamSpec, service: impl Into<String>) -> Self {
         Self { stream, durable: service.into() }
     }
 
@@ -88,9 +88,9 @@ impl Subscription {
     async fn make_or_update(&self, broker: &Broker, config: &ConsumerConfig) -> Result<PullConsumer, BrokerError> {
         let stream = broker.stream(&self.stream.name).await?;
         let longest = max_age(&stream).saturating_add(config.retention.outbox);
-        let bound = format!("max_age of stream {} plus RELAY_RETENTION", self.stream.name);
+        let bound = format!("max_age of stream {} plus OUTBOX_RETENTION", self.stream.name);
         at_least("INBOX_RETENTION", config.retention.inbox, &bound, longest)
-            .map_err(|error| BrokerError::Unfit(error.to_string()))?;
+            .map_err(|error| BrokerError::Misconfigured(error.to_string()))?;
         let refusal = match stream.create_consumer(self.settings(config)).await.map_err(|error| (error.kind(), error)) {
             Ok(durable) => return Ok(durable),
             Err((ConsumerErrorKind::JetStream(refusal), _)) => refusal,
@@ -105,7 +105,7 @@ impl Subscription {
             // Also if the consumer does not exist, because the broker refused to make it.
             _ => refusal.to_string(),
         };
-        Err(BrokerError::Unfit(format!("consumer {} of stream {}: {reason}", self.durable, self.stream.name)))
+        Err(BrokerError::Misconfigured(format!("consumer {} of stream {}: {reason}", self.durable, self.stream.name)))
     }
 
     fn settings(&self, config: &ConsumerConfig) -> pull::Config {

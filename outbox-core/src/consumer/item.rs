@@ -9,7 +9,7 @@ use uuid::Uuid;
 use super::dead_letters::DeadLetter;
 use super::parking::{ParkReason, Parked};
 use crate::event::{Envelope, WireMessage};
-use crate::handler::{BatchHandler, HandleError, Incoming};
+use crate::handler::{BatchHandler, HandlerError, Incoming};
 use crate::measure;
 
 /// What became of one delivered message.
@@ -51,11 +51,11 @@ pub enum ConsumerError {
     Effect(#[source] Box<dyn Error + Send + Sync>),
 }
 
-impl From<HandleError> for ConsumerError {
-    fn from(error: HandleError) -> Self {
+impl From<HandlerError> for ConsumerError {
+    fn from(error: HandlerError) -> Self {
         match error {
-            HandleError::Retry(error) | HandleError::Undecided(error) => Self::Effect(error),
-            HandleError::Reject(reason) => Self::Effect(reason.into()),
+            HandlerError::Retry(error) | HandlerError::Undecided(error) => Self::Effect(error),
+            HandlerError::Reject(reason) => Self::Effect(reason.into()),
         }
     }
 }

@@ -12,7 +12,7 @@ use crate::config::ConsumerConfig;
 use crate::database::Fault;
 use crate::event::Envelope;
 use crate::handler::BatchHandler;
-use crate::health::describe;
+use crate::health::error_chain;
 
 /// Events are handled steadily if no longer time passes between two of them. A shorter outage is not noticed.
 const STEADY: Duration = Duration::from_secs(3);
@@ -120,7 +120,7 @@ impl Outage {
     ) -> Step<H::Event, H::Prepared> {
         let (envelope, fault) = (&item.envelope, Fault::of(error));
         let is_suspect = item.attempts() > 0 || fault == Some(Fault::Content);
-        let error = describe(error);
+        let error = error_chain(error);
         let uses_up_an_attempt = self.uses_up_an_attempt(envelope, begun, is_another_handled, is_suspect);
         // No event is to blame for a table, a column or a right that is missing, or for a lost connection.
         if matches!(fault, Some(Fault::Session | Fault::Interruption)) || !uses_up_an_attempt {

@@ -6,7 +6,7 @@ use sqlx::types::Json;
 use sqlx::{FromRow, PgConnection, PgPool};
 use uuid::Uuid;
 
-use crate::database::{column, interval, storable};
+use crate::database::{column, interval, replace_nul};
 use crate::event::{Envelope, WireMessage};
 use crate::measure;
 
@@ -63,7 +63,7 @@ pub async fn park(tx: &mut PgConnection, consumer: &str, parked: &[Parked<'_>]) 
         .bind(column(parked, |p| p.reason.as_str()))
         .bind(column(parked, |p| p.attempts))
         .bind(column(parked, |p| interval(p.wait)))
-        .bind(column(parked, |p| p.error.as_deref().map(storable)))
+        .bind(column(parked, |p| p.error.as_deref().map(replace_nul)))
         .execute(tx)
         .await?;
     Ok(())

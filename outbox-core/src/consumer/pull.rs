@@ -25,7 +25,7 @@ use crate::crash_point;
 use crate::database::Fault;
 use crate::event::WireMessage;
 use crate::handler::BatchHandler;
-use crate::health::describe;
+use crate::health::error_chain;
 use crate::wire::AGGREGATE_ID;
 
 /// How long the broker keeps a request for messages. A shorter time makes a shutdown faster, a longer time
@@ -126,7 +126,7 @@ impl<H: BatchHandler> Consumer<H> {
                 Ok(_) => {}
                 Err(error) => {
                     tracing::debug!(
-                        error = describe(&error),
+                        error = error_chain(&error),
                         "the consumer asks the broker again, because its pull ended"
                     );
                     return;

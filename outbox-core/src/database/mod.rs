@@ -24,9 +24,9 @@ const ANSWERS_WITHIN: Duration = Duration::from_secs(35);
 /// The database may then have done the work or not.
 ///
 /// # Errors
-/// The errors of `work`, and [`no_answer`] if no reply arrived.
-pub async fn in_time<T, E: From<sqlx::Error>>(work: impl Future<Output = Result<T, E>>) -> Result<T, E> {
-    timeout(ANSWERS_WITHIN, work).await.unwrap_or_else(|_elapsed| Err(no_answer().into()))
+/// The errors of `work`, and [`timeout_error`] if no reply arrived.
+pub async fn with_db_timeout<T, E: From<sqlx::Error>>(work: impl Future<Output = Result<T, E>>) -> Result<T, E> {
+    timeout(ANSWERS_WITHIN, work).await.unwrap_or_else(|_elapsed| Err(timeout_error().into()))
 }
 
 /// Does one unit of work on the database: a statement, or a transaction with its commit. If it fails for a reason that
@@ -36,7 +36,7 @@ pub async fn in_time<T, E: From<sqlx::Error>>(work: impl Future<Output = Result<
 /// The pool must drop the sessions that [`is_outgrown`] names.
 ///
 /// # Errors
-/// The errors of `work`, and [`no_answer`] if no reply arrived.
+/// The errors of `work`, and [`timeout_error`] if no reply arrived.
 pub async fn with_second_try<T, E, F>(mut work: impl FnMut() -> F) -> Result<T, E>
 where
     F: Future<Output = Result<T, E>>,
@@ -44,7 +44,7 @@ where
 {
     let mut second_try = SecondTry::default();
     loop {
-        match in_time(work()).await {
+        match with_db_timeout(work()).await {
             Err(error) if second_try.is_due(Fault::of(&error)) => {}
             done => return done,
         }
@@ -60,13 +60,13 @@ pub(crate) fn check_open(tx: &PgTransaction<'_>) -> Result<(), sqlx::Error> {
     Err(sqlx::Error::Encode("a nested transaction did not begin, which has ended the outer one".into()))
 }
 
-/// The error of [`in_time`] for a dead connection.
-pub fn no_answer() -> sqlx::Error {
+/// The error of [`with_db_timeout`] for a dead connection.
+pub fn timeout_error() -> sqlx::Error {
     sqlx::Error::Io(io::Error::new(io::ErrorKind::TimedOut, "no answer"))
 }
 
 /// This text as PostgreSQL can store it: without NUL.
-pub(crate) fn storable(text: &str) -> String {
+pub(crate) fn replace_nul(text: &str) -> String {
     text.replace('\0', "\u{fffd}")
 }
 

@@ -8,7 +8,7 @@ use sqlx::{FromRow, PgConnection, PgExecutor, PgPool};
 use uuid::Uuid;
 
 use crate::database::column;
-use crate::event::{AggregateSequence, Envelope, following_id, ids_that_follow};
+use crate::event::{AggregateSequence, Envelope, derived_id_range, following_id};
 
 /// Which of these events the outbox does not have.
 pub async fn unknown_to_outbox(db: &PgPool, ids: &[Uuid]) -> Result<Vec<Uuid>, sqlx::Error> {
@@ -78,7 +78,7 @@ WHERE event_id = ANY ($1)";
 /// Is there a forgotten event that follows from this one? Then this one took effect before, and what it changed is
 /// lost together with the rows.
 pub async fn has_effect_of(db: &PgPool, cause: &Envelope) -> Result<bool, sqlx::Error> {
-    let (first, last) = ids_that_follow(cause.id);
+    let (first, last) = derived_id_range(cause.id);
     let events: Vec<Following> = sqlx::query_as(FOLLOWING).bind(first).bind(last).fetch_all(db).await?;
     Ok(events.iter().any(|event| following_id(cause.id, &event.event_type, event.aggregate) == event.event_id))
 }

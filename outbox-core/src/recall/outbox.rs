@@ -12,9 +12,9 @@ use super::generation::Generation;
 use super::messages::messages_in;
 use super::positions::{self, Position};
 use crate::broker::{Broker, BrokerError, StoredMessage};
-use crate::database::in_time;
+use crate::database::with_db_timeout;
 use crate::event::Envelope;
-use crate::losses::{LossKind, Lost, record_loss, resolve_loss};
+use crate::losses::{IncidentKind, Lost, record_loss, resolve_loss};
 use crate::relay::stream_loss::removed;
 use crate::stream::OutboxStream;
 
@@ -72,7 +72,7 @@ impl OutboxRecall {
             None => 0,
         };
         // Retention has removed the events up to this one, and has not forgotten them.
-        let from = from.max(in_time(removed(&self.db)).await? as u64);
+        let from = from.max(with_db_timeout(removed(&self.db)).await? as u64);
         let range = state.first_sequence.max(from + 1)..=state.last_sequence;
         let mut chunks = pin!(messages_in(broker, name, range, CHUNK));
         let mut found = 0;
@@ -93,12 +93,12 @@ impl OutboxRecall {
         };
         let mut events: Vec<(Envelope, i64)> = messages.into_iter().filter_map(read).collect();
         let ids: Vec<_> = events.iter().map(|(event, _)| event.id).collect();
-        let unknown = in_time(forgotten::unknown_to_outbox(&self.db, &ids)).await?;
+        let unknown = with_db_timeout(forgotten::unknown_to_outbox(&self.db, &ids)).await?;
         events.retain(|(event, _)| unknown.contains(&event.id));
         let (Some((_, first)), Some((_, last))) = (events.first(), events.last()) else { return Ok(()) };
-        *found += in_time(forgotten::adopt(&self.db, &events)).await? as i64;
+        *found += with_db_timeout(forgotten::adopt(&self.db, &events)).await? as i64;
         let lost = Lost { first_sequence: *first, last_sequence: *last, events: *found };
-        Ok(in_time(record_loss(&self.db, LossKind::OutboxForgot, &name.name, lost)).await?)
+        Ok(with_db_timeout(record_loss(&self.db, IncidentKind::OutboxForgot, &name.name, lost)).await?)
     }
 
     /// Records that the outbox and its stream agree up to now. Only for a generation of the database that was compared.
@@ -114,15 +114,15 @@ impl OutboxRecall {
 
     /// The number of forgotten events whose change is still missing. If none is left, the loss is resolved.
     pub async fn count_open(&self) -> Result<i64, sqlx::Error> {
-        let open = in_time(forgotten::count_open(&self.db)).await?;
+        let open = with_db_timeout(forgotten::count_open(&self.db)).await?;
         if open == 0 {
-            in_time(resolve_loss(&self.db, LossKind::OutboxForgot, &self.stream.name().name)).await?;
+            with_db_timeout(resolve_loss(&self.db, IncidentKind::OutboxForgot, &self.stream.name().name)).await?;
         }
         Ok(open)
     }
 
     async fn has_events(&self) -> Result<bool, sqlx::Error> {
-        in_time(sqlx::query_scalar("SELECT EXISTS (SELECT FROM outbox_events)").fetch_one(&self.db)).await
+        with_db_timeout(sqlx::query_scalar("SELECT EXISTS (SELECT FROM outbox_events)").fetch_one(&self.db)).await
     }
 }
 

@@ -7,7 +7,7 @@ use time::OffsetDateTime;
 use super::RecallError;
 use super::generation::Generation;
 use crate::broker::Broker;
-use crate::database::in_time;
+use crate::database::with_db_timeout;
 
 /// The database knows everything that the stream holds up to here.
 #[derive(Debug, Clone, FromRow)]
@@ -42,7 +42,7 @@ impl Position {
 
 /// The recorded positions of a stream, the last one first.
 pub async fn recorded(db: &PgPool, reader: &str, stream: &str) -> Result<Vec<Position>, sqlx::Error> {
-    in_time(sqlx::query_as(POSITIONS).bind(reader).bind(stream).fetch_all(db)).await
+    with_db_timeout(sqlx::query_as(POSITIONS).bind(reader).bind(stream).fetch_all(db)).await
 }
 
 const POSITIONS: &str = "
@@ -82,7 +82,7 @@ pub async fn record(
         .bind(sequence as i64)
         .bind(message.map(|message| message.stored_at))
         .bind(generation);
-    in_time(recording.execute(db)).await?;
+    with_db_timeout(recording.execute(db)).await?;
     Ok(())
 }
 

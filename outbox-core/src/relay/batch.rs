@@ -12,7 +12,7 @@ use super::publish::{Outcome, PUBLISHING};
 use crate::crash_point;
 use crate::database::{column, with_second_try};
 use crate::event::EventContext;
-use crate::health::describe;
+use crate::health::error_chain;
 use crate::measure;
 use crate::relay::Relay;
 use crate::relay::lease::Lease;
@@ -28,7 +28,7 @@ const SETTLE_RETRY: Duration = Duration::from_millis(200);
 /// What became of one batch.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Published {
+pub struct BatchReport {
     /// Candidates that the claim saw.
     pub seen: usize,
     /// Events that the claim leased.
@@ -58,7 +58,7 @@ pub(crate) struct Batch<'a> {
 }
 
 impl<'a> Batch<'a> {
-    pub async fn publish_and_settle(&self) -> Result<Published, RelayError> {
+    pub async fn publish_and_settle(&self) -> Result<BatchReport, RelayError> {
         let outcomes = self.publish().await;
         let batch = self.settle(outcomes).await?;
         if batch.lost > 0 {
@@ -80,7 +80,7 @@ impl<'a> Batch<'a> {
         let timeout = relay.config.publish_timeout;
         // Do not publish past the lease: another relay would publish the event again.
         let may_begin = &|| !shutdown.is_cancelled() && lease.left() >= timeout;
-        let aggregates = claim.events.chunk_by(|one, next| one.event.has_the_aggregate_of(&next.event));
+        let aggregates = claim.events.chunk_by(|one, next| one.event.has_same_aggregate(&next.event));
         let highest_sequence = claim.saw.highest_sequence;
         let publishing = join_all(aggregates.map(|events| relay.publish_in_order(events, highest_sequence, may_begin)));
         let ids = column(&claim.events, |claimed| claimed.event.id);
@@ -95,11 +95,11 @@ impl<'a> Batch<'a> {
     }
 
     /// Records what became of the events, in three statements at most.
-    async fn settle(&self, outcomes: Vec<Outcome<'_>>) -> Result<Published, RelayError> {
+    async fn settle(&self, outcomes: Vec<Outcome<'_>>) -> Result<BatchReport, RelayError> {
         let (claim, lease_id) = (self.claim, self.claim.lease_id);
         let (db, health) = (&self.relay.db, &self.relay.health);
         let mut batch =
-            Published { seen: claim.saw.candidates as usize, claimed: claim.events.len(), ..Published::default() };
+            BatchReport { seen: claim.saw.candidates as usize, claimed: claim.events.len(), ..BatchReport::default() };
         let is_accepted = outcomes.iter().any(|outcome| !outcome.acks.is_empty());
         if is_accepted {
             health.recover(PUBLISHING);
@@ -158,7 +158,7 @@ impl<'a> Batch<'a> {
             self.relay.health.report("marking", &settled);
             match settled {
                 Err(error) if self.lease.left() > SETTLE_UNTIL => {
-                    tracing::debug!(error = describe(&error), "the batch was not settled; trying again");
+                    tracing::debug!(error = error_chain(&error), "the batch was not settled; trying again");
                     sleep(SETTLE_RETRY).await;
                 }
                 settled => return settled,

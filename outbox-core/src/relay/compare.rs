@@ -11,8 +11,8 @@ use sqlx::PgPool;
 use time::OffsetDateTime;
 
 use crate::broker::Broker;
-use crate::database::{column, in_time};
-use crate::losses::{LossKind, Lost, is_open, record_loss, resolve_loss};
+use crate::database::{column, with_db_timeout};
+use crate::losses::{IncidentKind, Lost, is_open, record_loss, resolve_loss};
 use crate::relay::comparison::Comparison;
 use crate::relay::outbox::RelayError;
 use crate::relay::stream_loss::{self, Acknowledged};
@@ -43,31 +43,33 @@ pub(crate) async fn compare_if_due(
 async fn compare(db: &PgPool, stream: &OutboxStream, is_new_connection: bool, suspect: i64) -> Result<(), RelayError> {
     let mut begun = None;
     if is_new_connection {
-        begun = Some(in_time(stream_loss::begin_comparison(db)).await?);
+        begun = Some(with_db_timeout(stream_loss::begin_comparison(db)).await?);
     }
-    let latest = in_time(stream_loss::last_acknowledged(db, i64::MAX)).await?;
-    if latest.is_none() && in_time(stream_loss::removed(db)).await? == 0 {
+    let latest = with_db_timeout(stream_loss::last_acknowledged(db, i64::MAX)).await?;
+    if latest.is_none() && with_db_timeout(stream_loss::removed(db)).await? == 0 {
         // The stream has acknowledged nothing yet.
         return Ok(());
     }
-    let suspect = in_time(stream_loss::last_acknowledged(db, suspect)).await?;
+    let suspect = with_db_timeout(stream_loss::last_acknowledged(db, suspect)).await?;
     let broker = stream.broker();
     let held = broker.stream(&stream.name().name).await?;
     for event in latest.into_iter().chain(suspect) {
         if !is_held(broker, &held, &event).await? {
             let begun = match begun {
                 Some(begun) => begun,
-                None => in_time(stream_loss::begin_comparison(db)).await?,
+                None => with_db_timeout(stream_loss::begin_comparison(db)).await?,
             };
             restore(db, broker, &held, &event, begun).await?;
             break;
         }
     }
-    in_time(stream_loss::lower_removed(db, held.cached_info().state.last_sequence as i64)).await?;
+    with_db_timeout(stream_loss::lower_removed(db, held.cached_info().state.last_sequence as i64)).await?;
     report_purge(db, &held).await?;
     let name = &stream.name().name;
-    if in_time(is_open(db, LossKind::StreamForgot, name)).await? && !in_time(stream_loss::any_waits(db)).await? {
-        in_time(resolve_loss(db, LossKind::StreamForgot, name)).await?;
+    if with_db_timeout(is_open(db, IncidentKind::StreamForgot, name)).await?
+        && !with_db_timeout(stream_loss::any_waits(db)).await?
+    {
+        with_db_timeout(resolve_loss(db, IncidentKind::StreamForgot, name)).await?;
     }
     Ok(())
 }
@@ -97,18 +99,18 @@ async fn restore(
     let info = stream.cached_info();
     let name = &info.config.name;
     let first = first_forgotten(db, broker, stream, latest).await?;
-    let Some(forgotten) = in_time(stream_loss::find_forgotten(db, first, begun)).await? else { return Ok(()) };
-    in_time(record_loss(db, LossKind::StreamForgot, name, forgotten.lost)).await?;
+    let Some(forgotten) = with_db_timeout(stream_loss::find_forgotten(db, first, begun)).await? else { return Ok(()) };
+    with_db_timeout(record_loss(db, IncidentKind::StreamForgot, name, forgotten.lost)).await?;
 
     let held = info.state.last_sequence as i64;
-    in_time(record_range_gone(db, name, held, forgotten.age() < max_age(stream))).await?;
+    with_db_timeout(record_range_gone(db, name, held, forgotten.age() < max_age(stream))).await?;
 
     let (mut next, end) = (first, forgotten.lost.last_sequence);
     loop {
-        let events = in_time(stream_loss::next_forgotten(db, next, end, begun)).await?;
+        let events = with_db_timeout(stream_loss::next_forgotten(db, next, end, begun)).await?;
         let Some(last) = events.last() else { return Ok(()) };
         next = last.stream_sequence;
-        in_time(stream_loss::publish_again(db, &column(&events, |event| event.event_id), begun)).await?;
+        with_db_timeout(stream_loss::publish_again(db, &column(&events, |event| event.event_id), begun)).await?;
     }
 }
 
@@ -120,7 +122,7 @@ async fn record_range_gone(db: &PgPool, stream: &str, held: i64, is_young: bool)
         && is_young
     {
         let lost = Lost { first_sequence: held + 1, last_sequence: removed, events: removed - held };
-        record_loss(&mut *tx, LossKind::StreamRangeGone, stream, lost).await?;
+        record_loss(&mut *tx, IncidentKind::StreamRangeGone, stream, lost).await?;
     }
     tx.commit().await
 }
@@ -136,7 +138,7 @@ async fn first_forgotten(
     let (mut held, mut forgotten) = (stream.cached_info().state.first_sequence as i64 - 1, latest.stream_sequence);
     while held + 1 < forgotten {
         let middle = held + (forgotten - held) / 2;
-        match in_time(stream_loss::last_acknowledged(db, middle)).await? {
+        match with_db_timeout(stream_loss::last_acknowledged(db, middle)).await? {
             Some(event) if event.stream_sequence > held && !is_held(broker, stream, &event).await? => {
                 forgotten = event.stream_sequence;
             }
@@ -154,8 +156,8 @@ pub async fn report_purge(db: &PgPool, stream: &Stream) -> Result<(), sqlx::Erro
     // A mark may come a duplicate window after the stream stored the event, because a repeated publish gets an ack for
     // the first message. The minute covers the mark itself and differing clocks.
     let certain = max_age(stream).saturating_sub(info.config.duplicate_window + Duration::from_secs(60));
-    match in_time(stream_loss::purged(db, name, first, certain)).await? {
-        Some(lost) => in_time(record_loss(db, LossKind::StreamPurged, name, lost)).await,
+    match with_db_timeout(stream_loss::purged(db, name, first, certain)).await? {
+        Some(lost) => with_db_timeout(record_loss(db, IncidentKind::StreamPurged, name, lost)).await,
         None => Ok(()),
     }
 }

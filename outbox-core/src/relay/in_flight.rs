@@ -2,10 +2,10 @@
 
 use tokio::task::JoinSet;
 
-use super::batch::Published;
+use super::batch::BatchReport;
 use crate::relay::outbox::RelayError;
 
-pub(crate) type InFlight = JoinSet<Result<Published, RelayError>>;
+pub(crate) type InFlight = JoinSet<Result<BatchReport, RelayError>>;
 
 /// Collects the batches that have ended, and waits until at most `may_stay` are in flight. After a failure or
 /// an outage it waits for all of them. Returns whether the broker accepts events; `None` if no batch has ended.

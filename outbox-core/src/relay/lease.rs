@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
 use crate::database::with_second_try;
-use crate::health::describe;
+use crate::health::error_chain;
 
 /// A lease, by this process's clock. It starts before the claim is sent, so that it ends here no later than in
 /// the database; no two clocks are compared.
@@ -43,7 +43,7 @@ impl Lease {
                 Ok(true) => *self.ends() = ends,
                 // Another relay took the lease over. Publishing ends by itself when the time is up.
                 Ok(false) => return std::future::pending().await,
-                Err(error) => tracing::debug!(error = describe(&error), "the lease was not renewed; trying again"),
+                Err(error) => tracing::debug!(error = error_chain(&error), "the lease was not renewed; trying again"),
             }
         }
     }

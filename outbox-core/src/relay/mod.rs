@@ -32,9 +32,9 @@ use tokio_util::sync::CancellationToken;
 use crate::config::RelayConfig;
 use crate::crash_point;
 use crate::database::with_second_try;
-use crate::health::{Health, describe};
+use crate::health::{Health, error_chain};
 use crate::measure;
-use crate::relay::batch::{Batch, Published};
+use crate::relay::batch::{Batch, BatchReport};
 use crate::relay::compare::compare_if_due;
 use crate::relay::comparison::Comparison;
 use crate::relay::in_flight::{InFlight, finish};
@@ -117,7 +117,7 @@ impl Relay {
     ///
     /// # Errors
     /// [`RelayError`]; a relay claims the events again once their lease has run out.
-    pub async fn run_once(&self) -> Result<Published, RelayError> {
+    pub async fn run_once(&self) -> Result<BatchReport, RelayError> {
         compare_if_due(&self.comparison, &self.db, &self.stream).await?;
         let (claim, lease) = self.claim().await?;
         let batch = Batch { relay: self, claim: &claim, lease: &lease, shutdown: &CancellationToken::new() };
@@ -165,7 +165,7 @@ impl Relay {
             shutdown.run_until_cancelled(relay.wait_for(next)).await;
         }
         if let Err(error) = finish(&mut in_flight, 0).await {
-            tracing::warn!(error = describe(&error), "a batch was not settled; its leases run out");
+            tracing::warn!(error = error_chain(&error), "a batch was not settled; its leases run out");
         }
     }
 
@@ -195,7 +195,7 @@ impl Relay {
             if broker.is_connected() {
                 match self.stream.ensure().await {
                     Ok(()) => return,
-                    Err(error) => self.health.report_failure(PUBLISHING, describe(&error)),
+                    Err(error) => self.health.report_failure(PUBLISHING, error_chain(&error)),
                 }
             }
             failures = failures.saturating_add(1);
@@ -238,7 +238,7 @@ impl Relay {
         if !claim.left.is_empty() {
             let released = with_second_try(|| outbox::release(db, claim.lease_id, &claim.left)).await;
             if let Err(error) = released {
-                tracing::debug!(error = describe(&error), "events were not released; their leases run out");
+                tracing::debug!(error = error_chain(&error), "events were not released; their leases run out");
             }
         }
         metrics::histogram!(measure::CLAIM_SECONDS).record(lease.begun.elapsed());

@@ -11,7 +11,7 @@ use sqlx::{AssertSqlSafe, FromRow, PgPool, Row};
 use uuid::Uuid;
 
 use crate::broker::BrokerError;
-use crate::database::{column, interval, storable};
+use crate::database::{column, interval, replace_nul};
 use crate::relay::stored::StoredEvent;
 
 /// Why a batch could not be claimed or settled. Its leases run out by themselves.
@@ -294,7 +294,7 @@ pub(crate) async fn record_failures(db: &PgPool, lease_id: Uuid, failures: &[Fai
     let done = sqlx::query(RECORD_FAILURES)
         .bind(column(failures, |f| f.id))
         .bind(lease_id)
-        .bind(column(failures, |f| storable(&f.error)))
+        .bind(column(failures, |f| replace_nul(&f.error)))
         .bind(column(failures, |f| f.retry_in.map(interval)))
         .execute(db)
         .await?;

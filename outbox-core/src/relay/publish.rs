@@ -7,7 +7,7 @@ use futures::FutureExt;
 use tokio::time::timeout;
 use tracing::{Instrument, Span};
 
-use crate::event::{StreamName, WireMessage};
+use crate::event::{StreamSpec, WireMessage};
 use crate::measure;
 use crate::relay::Relay;
 use crate::relay::outbox::ClaimedEvent;
@@ -107,7 +107,7 @@ impl Relay {
 
 /// The message of a claimed event. Its message id is the event id, until the event is published again: the broker may
 /// still know that id, and would drop the message.
-fn message_of(claimed: &ClaimedEvent, stream: &StreamName) -> Result<WireMessage, WireError> {
+fn message_of(claimed: &ClaimedEvent, stream: &StreamSpec) -> Result<WireMessage, WireError> {
     let mut message = claimed.event.to_message(stream)?;
     if claimed.republished > 0 {
         message.headers.insert(MESSAGE_ID.to_owned(), format!("{}:{}", claimed.event.id, claimed.republished));

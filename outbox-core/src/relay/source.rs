@@ -2,7 +2,7 @@
 
 use sqlx::PgPool;
 
-use crate::event::StreamName;
+use crate::event::StreamSpec;
 
 /// Why an outbox was not assigned to a stream.
 #[derive(Debug, thiserror::Error)]
@@ -23,7 +23,7 @@ pub enum SourceError {
 
 /// Writes into the database which stream its outbox belongs to, for [`source`]. The service that does so first owns
 /// the outbox.
-pub async fn write_source(db: &PgPool, stream: &StreamName) -> Result<(), SourceError> {
+pub async fn write_source(db: &PgPool, stream: &StreamSpec) -> Result<(), SourceError> {
     sqlx::query(WRITE_SOURCE).bind(&stream.name).bind(&stream.subject_prefix).bind(&stream.source).execute(db).await?;
     match source(db).await? {
         Some(owner) if owner.source != stream.source => {
@@ -41,6 +41,6 @@ SET stream = excluded.stream, subject_prefix = excluded.subject_prefix
 WHERE outbox_source.source = excluded.source";
 
 /// Reads which stream the outbox in `db` belongs to; `None` until its service has started once.
-pub async fn source(db: &PgPool) -> Result<Option<StreamName>, sqlx::Error> {
+pub async fn source(db: &PgPool) -> Result<Option<StreamSpec>, sqlx::Error> {
     sqlx::query_as("SELECT stream, subject_prefix, source FROM outbox_source").fetch_optional(db).await
 }

@@ -32,7 +32,7 @@ pub struct StoredEvent {
 
 impl StoredEvent {
     /// Are both events about the same aggregate?
-    pub fn has_the_aggregate_of(&self, other: &Self) -> bool {
+    pub fn has_same_aggregate(&self, other: &Self) -> bool {
         self.aggregate.id == other.aggregate.id && self.aggregate_type == other.aggregate_type
     }
 }

@@ -14,8 +14,8 @@ use tokio_util::sync::CancellationToken;
 use crate::broker::{Broker, BrokerError, REQUEST_TIMEOUT};
 use crate::config::{StreamConfig, at_least};
 use crate::crash_point;
-use crate::event::{StreamName, WireMessage};
-use crate::health::{Health, describe};
+use crate::event::{StreamSpec, WireMessage};
+use crate::health::{Health, error_chain};
 
 /// The wait before [`OutboxStream::keep`] tries again.
 const KEEP_RETRY: Duration = Duration::from_secs(1);
@@ -25,7 +25,7 @@ const KEEP_RETRY: Duration = Duration::from_secs(1);
 pub struct OutboxStream {
     broker: Broker,
     jetstream: JetStream,
-    name: StreamName,
+    name: StreamSpec,
     /// `None` if this process must not make the stream.
     config: Option<StreamConfig>,
 }
@@ -33,17 +33,17 @@ pub struct OutboxStream {
 impl OutboxStream {
     /// The stream `name`. [`OutboxStream::ensure`] makes it with `config` if it does not exist. A publish waits
     /// `publish_timeout` for its ack.
-    pub fn new(broker: Broker, name: StreamName, config: StreamConfig, publish_timeout: Duration) -> Self {
+    pub fn new(broker: Broker, name: StreamSpec, config: StreamConfig, publish_timeout: Duration) -> Self {
         Self { jetstream: broker.jetstream(publish_timeout), broker, name, config: Some(config) }
     }
 
     /// The stream `name`, which must exist.
-    pub fn existing(broker: Broker, name: StreamName, publish_timeout: Duration) -> Self {
+    pub fn existing(broker: Broker, name: StreamSpec, publish_timeout: Duration) -> Self {
         Self { jetstream: broker.jetstream(publish_timeout), broker, name, config: None }
     }
 
     /// The stream's names.
-    pub fn name(&self) -> &StreamName {
+    pub fn name(&self) -> &StreamSpec {
         &self.name
     }
 
@@ -55,7 +55,7 @@ impl OutboxStream {
     /// Makes the stream if it does not exist. Leaves an existing stream as it is, and checks it.
     ///
     /// # Errors
-    /// [`BrokerError::Unfit`] if the stream would lose events; [`BrokerError::NoStream`] if it does not exist
+    /// [`BrokerError::Misconfigured`] if the stream would lose events; [`BrokerError::NoStream`] if it does not exist
     /// and must not be made; [`BrokerError::Request`].
     pub async fn ensure(&self) -> Result<(), BrokerError> {
         match self.broker.stream(&self.name.name).await {
@@ -96,7 +96,7 @@ impl OutboxStream {
 
     fn check(&self, stream: &stream::Stream) -> Result<(), BrokerError> {
         let (name, config) = (&self.name.name, &stream.cached_info().config);
-        let unfit = |problem: String| BrokerError::Unfit(format!("stream {name}: {problem}"));
+        let unfit = |problem: String| BrokerError::Misconfigured(format!("stream {name}: {problem}"));
         fitness::check(config).map_err(unfit)?;
         let subjects = self.name.subjects();
         if !config.subjects.contains(&subjects) {
@@ -190,7 +190,7 @@ pub struct Ack {
 
 /// Why the stream did not acknowledge a message.
 #[derive(Debug, thiserror::Error)]
-#[error("{}", describe(&**source))]
+#[error("{}", error_chain(&**source))]
 #[non_exhaustive]
 pub struct PublishFailure {
     /// Whether another attempt helps.
@@ -214,7 +214,7 @@ pub enum FailureKind {
 
 impl FailureKind {
     /// Is the broker the cause, and not the message?
-    pub fn may_pass(self) -> bool {
+    pub fn is_transient(self) -> bool {
         matches!(self, Self::Timeout | Self::Transient)
     }
 

@@ -9,8 +9,8 @@ use futures::FutureExt;
 use futures::future::join_all;
 use outbox_core::tools::DatabaseClock;
 use outbox_core::{
-    AggregateSequence, Backoff, BatchHandler, Consumer, ConsumerConfig, Delivery, Envelope, HandleError, Health,
-    Incoming, MESSAGE_ID, StreamName, Subscription, WireError, WireMessage,
+    AggregateSequence, Backoff, BatchHandler, Consumer, ConsumerConfig, Delivery, Envelope, HandlerError, Health,
+    Incoming, MESSAGE_ID, StreamSpec, Subscription, WireError, WireMessage,
 };
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -68,14 +68,14 @@ impl BatchHandler for Recorder {
         }
     }
 
-    async fn prepare(&self, _envelope: &Envelope, event: &Instruction) -> Result<(), HandleError> {
+    async fn prepare(&self, _envelope: &Envelope, event: &Instruction) -> Result<(), HandlerError> {
         self.prepared.fetch_add(1, Ordering::SeqCst);
         if self.is_dependency_down.load(Ordering::SeqCst) == 1 {
             return Err(InstructedFailure.into());
         }
         match event {
             Instruction::FailToPrepare => Err(InstructedFailure.into()),
-            Instruction::RejectWhenPrepared => Err(HandleError::Reject("rejected while it was prepared".into())),
+            Instruction::RejectWhenPrepared => Err(HandlerError::Reject("rejected while it was prepared".into())),
             Instruction::AskAnAbsentDatabase => Err(sqlx::Error::PoolTimedOut.into()),
             Instruction::PrepareSlowly => {
                 // Longer than the ack deadline of the test that uses it.
@@ -94,7 +94,7 @@ impl BatchHandler for Recorder {
         &self,
         tx: &mut PgTransaction<'_>,
         events: &[Incoming<'_, Instruction, ()>],
-    ) -> Result<(), HandleError> {
+    ) -> Result<(), HandlerError> {
         for Incoming { envelope, event, .. } in events {
             let insert = sqlx::query("INSERT INTO effects (event_id, aggregate_id, sequence) VALUES ($1, $2, $3)");
             insert
@@ -106,7 +106,7 @@ impl BatchHandler for Recorder {
             match event {
                 Instruction::FailToApply => return Err(InstructedFailure.into()),
                 Instruction::RejectWhenApplied => {
-                    return Err(HandleError::Reject("rejected while it was applied".into()));
+                    return Err(HandlerError::Reject("rejected while it was applied".into()));
                 }
                 Instruction::Panic => panic!("told to panic"),
                 Instruction::CancelASavepoint => {
@@ -135,11 +135,11 @@ impl Inbox {
     }
 
     async fn on(postgres: &Postgres) -> Self {
-        let name = StreamName { name: "NONE".into(), subject_prefix: "none".into(), source: "/things".into() };
+        let name = StreamSpec { name: "NONE".into(), subject_prefix: "none".into(), source: "/things".into() };
         Self::of(name, postgres).await
     }
 
-    pub async fn of(stream: StreamName, postgres: &Postgres) -> Self {
+    pub async fn of(stream: StreamSpec, postgres: &Postgres) -> Self {
         let db = database(postgres).await;
         let table =
             "CREATE TABLE effects (place bigserial PRIMARY KEY, event_id uuid, aggregate_id uuid, sequence bigint)";
@@ -362,7 +362,7 @@ async fn a_late_consumer_accepts_the_lowest_parked_event_as_the_first() {
     let inbox = Inbox::new().await;
     let settings = |config: &mut ConsumerConfig| {
         config.gap_deadline = Duration::from_millis(100);
-        config.joins_late = true;
+        config.allow_initial_gap = true;
     };
     let consumer = inbox.consumer_with(settings);
     let id = Uuid::now_v7();

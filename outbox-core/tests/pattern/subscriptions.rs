@@ -1,7 +1,7 @@
 //! A service's way to consume: handlers in the easy form, and any number of streams.
 
 use outbox_core::{
-    Consumer, ConsumerConfig, Delivery, Envelope, EventHandler, HandleError, Health, Subscription, WireError,
+    Consumer, ConsumerConfig, Delivery, Envelope, EventHandler, HandlerError, Health, Subscription, WireError,
 };
 use serde_json::json;
 use sqlx::{PgPool, PgTransaction};
@@ -24,11 +24,16 @@ impl EventHandler for Diary {
         }
     }
 
-    async fn handle(&self, tx: &mut PgTransaction<'_>, envelope: &Envelope, event: &String) -> Result<(), HandleError> {
+    async fn handle(
+        &self,
+        tx: &mut PgTransaction<'_>,
+        envelope: &Envelope,
+        event: &String,
+    ) -> Result<(), HandlerError> {
         let insert = sqlx::query("INSERT INTO entries (diary, aggregate_id, text) VALUES ($1, $2, $3)");
         insert.bind(self.0).bind(envelope.aggregate.id).bind(event).execute(&mut **tx).await?;
         if event.is_empty() {
-            return Err(HandleError::Reject("it says nothing".to_owned()));
+            return Err(HandlerError::Reject("it says nothing".to_owned()));
         }
         Ok(())
     }

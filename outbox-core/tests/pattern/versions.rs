@@ -3,7 +3,7 @@
 //! Version 1 of `ItemListed` has a total. Version 2 has a price, which names the tax.
 
 use outbox_core::{
-    AggregateSequence, Consumer, ConsumerConfig, Delivery, DomainEvent, Envelope, EventHandler, HandleError,
+    AggregateSequence, Consumer, ConsumerConfig, Delivery, DomainEvent, Envelope, EventHandler, HandlerError,
     Subscription, WireError, append,
 };
 use serde::{Deserialize, Serialize};
@@ -106,7 +106,7 @@ impl EventHandler for Books {
         self.0(envelope)
     }
 
-    async fn handle(&self, tx: &mut PgTransaction<'_>, _: &Envelope, order: &Created) -> Result<(), HandleError> {
+    async fn handle(&self, tx: &mut PgTransaction<'_>, _: &Envelope, order: &Created) -> Result<(), HandlerError> {
         let insert = sqlx::query("INSERT INTO books (amount, tax) VALUES ($1, $2)");
         insert.bind(order.amount).bind(order.tax).execute(&mut **tx).await?;
         Ok(())

@@ -1,7 +1,7 @@
 //! The write-ahead log shows the events of an outbox, nothing else, and is no burden for PostgreSQL.
 
 use futures::future::join_all;
-use outbox_core::tools::{LoggedEvent, WalReader};
+use outbox_core::tools::{WalEvent, WalReader};
 use outbox_core::{Relay, WalConfig, WalError};
 use serde_json::json;
 use sqlx::PgPool;
@@ -24,7 +24,7 @@ async fn reader_as(db: &PgPool, options: &PgConnectOptions) -> WalReader {
 }
 
 /// Reads until this number of events has come.
-async fn read(reader: &mut WalReader, count: usize) -> Vec<LoggedEvent> {
+async fn read(reader: &mut WalReader, count: usize) -> Vec<WalEvent> {
     let mut events = Vec::new();
     while events.len() < count {
         let reading = tokio::time::timeout(SOON, reader.read(BATCH)).await.expect("the events come soon");

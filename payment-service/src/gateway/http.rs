@@ -8,7 +8,7 @@ use service_kit::StartError;
 use tokio::sync::Semaphore;
 use uuid::Uuid;
 
-use super::{Charge, Charged, GatewayError, ListedCharge, Refund};
+use super::{Charge, ChargeOutcome, GatewayError, ListedCharge, Refund};
 
 /// A gateway over HTTP.
 #[derive(Debug)]
@@ -72,16 +72,18 @@ impl HttpGateway {
         Ok(Self { client, charges: under("charges"), refunds: under("refunds"), turns: Semaphore::new(SIDE_BY_SIDE) })
     }
 
-    pub(super) async fn charge(&self, key: Uuid, charge: &Charge) -> Result<Charged, GatewayError> {
+    pub(super) async fn charge(&self, key: Uuid, charge: &Charge) -> Result<ChargeOutcome, GatewayError> {
         let answer = self.ask(&self.charges, key, charge).await?;
         // PostgreSQL stores no NUL. A reason is for people; but a refund must name the charge exactly.
         match answer {
             ChargeAnswer::Captured { id } | ChargeAnswer::Refunded { id } if id.contains('\0') => {
                 Err(GatewayError::Transient("not understood: a NUL in the id of the charge".to_owned()))
             }
-            ChargeAnswer::Captured { id } => Ok(Charged::Captured { charge_id: id }),
-            ChargeAnswer::Refunded { id } => Err(GatewayError::Returned { charge_id: id }),
-            ChargeAnswer::Declined { reason } => Ok(Charged::Declined { reason: reason.replace('\0', "\u{fffd}") }),
+            ChargeAnswer::Captured { id } => Ok(ChargeOutcome::Captured { charge_id: id }),
+            ChargeAnswer::Refunded { id } => Err(GatewayError::AlreadyRefunded { charge_id: id }),
+            ChargeAnswer::Declined { reason } => {
+                Ok(ChargeOutcome::Declined { reason: reason.replace('\0', "\u{fffd}") })
+            }
         }
     }
 
@@ -99,7 +101,7 @@ impl HttpGateway {
                 url.query_pairs_mut().append_pair("after", after);
             }
             let response =
-                self.client.get(url).timeout(PAGE_TIMEOUT).send().await.map_err(|error| no_answer(&error))?;
+                self.client.get(url).timeout(PAGE_TIMEOUT).send().await.map_err(|error| transport_error(&error))?;
             let page: ChargePage = match response.status() {
                 StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED | StatusCode::NOT_IMPLEMENTED => {
                     return Ok(None);
@@ -126,14 +128,14 @@ impl HttpGateway {
     ) -> Result<A, GatewayError> {
         let _turn = self.turns.acquire().await;
         let request = self.client.post(url.clone()).header("Idempotency-Key", key.to_string()).json(body);
-        let mut response = request.send().await.map_err(|error| no_answer(&error))?;
+        let mut response = request.send().await.map_err(|error| transport_error(&error))?;
         let status = response.status();
         if !status.is_success() {
             let answer = if is_rejection(status) { GatewayError::Rejected } else { GatewayError::Transient };
             return Err(answer(status.to_string()));
         }
         let mut answer = Vec::new();
-        while let Some(chunk) = response.chunk().await.map_err(|error| no_answer(&error))? {
+        while let Some(chunk) = response.chunk().await.map_err(|error| transport_error(&error))? {
             answer.extend_from_slice(&chunk);
             if answer.len() > ANSWER_LIMIT {
                 return Err(GatewayError::Transient("the answer is too large".to_owned()));
@@ -151,7 +153,7 @@ fn is_rejection(status: StatusCode) -> bool {
 }
 
 /// Leaves out the URL, because it may hold a secret.
-fn no_answer(error: &reqwest::Error) -> GatewayError {
+fn transport_error(error: &reqwest::Error) -> GatewayError {
     let kind = match error {
         error if error.is_timeout() => "timeout",
         error if error.is_connect() => "no connection",

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use async_nats::{HeaderMap, jetstream};
 use futures::StreamExt;
 use futures::future::try_join_all;
-use outbox_core::{Broker, OutboxStream, Relay, RelayConfig, StreamConfig, StreamName};
+use outbox_core::{Broker, OutboxStream, Relay, RelayConfig, StreamConfig, StreamSpec};
 use service_kit::config::DatabaseArgs;
 use service_kit::{migrate, relay_pool};
 use sqlx::migrate::Migrator;
@@ -148,7 +148,7 @@ impl Outbox {
     }
 
     pub async fn relay(&self) -> anyhow::Result<Relay> {
-        let name = StreamName { name: "BENCH".into(), subject_prefix: "bench".into(), source: "/bench".into() };
+        let name = StreamSpec { name: "BENCH".into(), subject_prefix: "bench".into(), source: "/bench".into() };
         let broker = Broker::connect(self.nats.url(), "bench").await?;
         let stream = OutboxStream::new(broker, name, StreamConfig::default(), Duration::from_secs(5));
         stream.ensure().await?;

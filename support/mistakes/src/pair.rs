@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::Result;
 use outbox_core::{
     AggregateSequence, Backoff, Broker, Consumer, ConsumerConfig, DomainEvent, Envelope, EventContext, EventHandler,
-    HandleError, Health, OutboxStream, Relay, RelayConfig, Subscription, WireError, append,
+    HandlerError, Health, OutboxStream, Relay, RelayConfig, Subscription, WireError, append,
 };
 use serde::{Deserialize, Serialize};
 use sqlx::PgTransaction;
@@ -79,7 +79,7 @@ impl EventHandler for Billing {
         envelope.payload(1).map(Some)
     }
 
-    async fn handle(&self, tx: &mut PgTransaction<'_>, _: &Envelope, event: &OrderChanged) -> Result<(), HandleError> {
+    async fn handle(&self, tx: &mut PgTransaction<'_>, _: &Envelope, event: &OrderChanged) -> Result<(), HandlerError> {
         charge(tx, event.order_id, &event.status).await?;
         self.0.crash_point("before the commit", event.order_id).await;
         Ok(())

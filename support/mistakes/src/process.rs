@@ -9,7 +9,7 @@ use async_nats::jetstream;
 use async_nats::jetstream::consumer::pull;
 use async_nats::jetstream::message::PublishMessage;
 use futures::StreamExt;
-use outbox_core::StreamName;
+use outbox_core::StreamSpec;
 use serde::{Deserialize, Serialize};
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{FromRow, PgPool};
@@ -47,7 +47,7 @@ impl Event {
 pub struct Process {
     pub db: PgPool,
     pub broker_url: String,
-    pub stream: StreamName,
+    pub stream: StreamSpec,
     /// What stands between this process and the broker.
     pub broker_network: Arc<Proxy>,
     /// What stands between this process and the database.
@@ -67,7 +67,7 @@ struct Crash {
 
 impl Process {
     /// Connects a new process.
-    pub async fn start(database_url: &str, broker_url: &str, stream: StreamName) -> Result<Self> {
+    pub async fn start(database_url: &str, broker_url: &str, stream: StreamSpec) -> Result<Self> {
         let (database_url, database_network) = Proxy::of(database_url).await?;
         let (broker_url, broker_network) = Proxy::of(broker_url).await?;
         let db = PgPoolOptions::new().max_connections(8).connect(&database_url).await?;

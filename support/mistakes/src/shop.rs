@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use async_nats::jetstream;
-use outbox_core::{Broker, OutboxStream, StreamConfig, StreamName};
+use outbox_core::{Broker, OutboxStream, StreamConfig, StreamSpec};
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{FromRow, PgPool, PgTransaction};
 use test_support::{Nats, new_database, wait_until};
@@ -71,7 +71,7 @@ pub struct Shop {
     pub own_nats: Option<Nats>,
     database_url: String,
     broker_url: String,
-    stream: StreamName,
+    stream: StreamSpec,
     jetstream: jetstream::Context,
 }
 
@@ -104,7 +104,7 @@ impl Shop {
         outbox_core::migrations().run(&db).await?;
         sqlx::raw_sql(TABLES).execute(&db).await?;
         let id = Uuid::new_v4().simple().to_string();
-        let stream = StreamName { name: format!("S{id}"), subject_prefix: format!("s{id}"), source: "/orders".into() };
+        let stream = StreamSpec { name: format!("S{id}"), subject_prefix: format!("s{id}"), source: "/orders".into() };
         make_stream(&broker_url, &stream).await?;
         let process = || Process::start(&database_url, &broker_url, stream.clone());
         let (service, relay, billing) = (process().await?, process().await?, process().await?);
@@ -184,7 +184,7 @@ impl Shop {
     }
 }
 
-async fn make_stream(broker_url: &str, name: &StreamName) -> Result<()> {
+async fn make_stream(broker_url: &str, name: &StreamSpec) -> Result<()> {
     let broker = Broker::connect(broker_url, "orders").await?;
     broker.connected().await?;
     Ok(OutboxStream::new(broker, name.clone(), stream_config(), ACK_TIMEOUT).ensure().await?)

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use outbox_core::{StreamName, interval};
+use outbox_core::{StreamSpec, interval};
 use sqlx::PgPool;
 use time::OffsetDateTime;
 
@@ -16,7 +16,7 @@ pub(crate) const CLOCK_SKEW: Duration = Duration::from_secs(300);
 pub(crate) struct Side<'a> {
     operator: &'a Operator,
     pub(crate) db: &'a PgPool,
-    pub(crate) stream: StreamName,
+    pub(crate) stream: StreamSpec,
     /// How long its outbox keeps published events.
     outbox_retention: Duration,
 }

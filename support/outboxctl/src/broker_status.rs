@@ -1,6 +1,6 @@
 //! What the broker knows of a service: its stream, and the consumers that matter to it.
 
-use outbox_core::{BrokerError, OutboxStream, describe};
+use outbox_core::{BrokerError, OutboxStream, error_chain};
 use serde::Serialize;
 
 use crate::stream_status::{ConsumerStatus, StreamStatus, consumer_status, stream_status};
@@ -31,25 +31,27 @@ impl BrokerStatus {
     pub(crate) async fn ask(stream: &OutboxStream, subscriptions: &[(String, String)]) -> Self {
         let (broker, mut answer) = (stream.broker(), Self::default());
         if let Err(error) = broker.connected().await {
-            answer.faults.push(describe(&error));
+            answer.faults.push(error_chain(&error));
             return answer;
         }
         if !broker.is_connected() {
             return Self::silent();
         }
         // The relay does not use a stream that would break the promise.
-        if let Err(BrokerError::Unfit(reason)) = stream.ensure().await {
+        if let Err(BrokerError::Misconfigured(reason)) = stream.ensure().await {
             answer.faults.push(reason);
         }
         match stream_status(broker, &stream.name().name).await {
             Ok(stream) => answer.stream = Some(stream),
-            Err(error) => answer.faults.push(describe(&error)),
+            Err(error) => answer.faults.push(error_chain(&error)),
         }
         for (durable, stream) in subscriptions {
             match consumer_status(broker, stream, durable).await {
                 Ok(Some(consumer)) => answer.consumes.push(consumer),
                 Ok(None) => answer.faults.push(format!("{durable} has no consumer on {stream}, and receives nothing")),
-                Err(error) => answer.faults.push(format!("the consumer {durable} is not known: {}", describe(&error))),
+                Err(error) => {
+                    answer.faults.push(format!("the consumer {durable} is not known: {}", error_chain(&error)))
+                }
             }
         }
         answer

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use outbox_core::{BrokerError, PublishFailure, WireError, describe};
+use outbox_core::{BrokerError, PublishFailure, WireError, error_chain};
 use uuid::Uuid;
 
 /// Why something could not be shown or done.
@@ -77,7 +77,7 @@ fn reason(error: &sqlx::Error) -> String {
             _ => refusal.message().to_owned(),
         },
         sqlx::Error::PoolTimedOut => "no connection in time".to_owned(),
-        error => describe(error),
+        error => error_chain(error),
     }
 }
 

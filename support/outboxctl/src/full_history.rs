@@ -1,6 +1,6 @@
 //! The history of an event, an aggregate or a request, from all databases and the broker.
 
-use outbox_core::{Broker, describe};
+use outbox_core::{Broker, error_chain};
 use serde::Serialize;
 use uuid::Uuid;
 
@@ -51,7 +51,7 @@ impl FullHistory {
             let of_service = operator.history(subject, &ids).await.map_err(|error| operator.name(error))?;
             match find_messages(operator, broker, &of_service.outbox).await {
                 Ok(messages) => history.messages.extend(messages),
-                Err(error) => history.unknown = Some(describe(&error)),
+                Err(error) => history.unknown = Some(error_chain(&error)),
             }
             history.databases.push(of_service);
         }

@@ -57,7 +57,7 @@ pub use full_history::{Delivery, EventMessage, FullHistory};
 pub use full_status::FullStatus;
 pub use history::{InboxRecord, SequenceRow, ServiceHistory};
 pub use list::{EventRow, Filter, State};
-pub use losses::RecordedLoss;
+pub use losses::Incident;
 pub use operator::{DryRun, Moment, Operator};
 pub use parked::ParkedEvent;
 pub use recover::{Recovered, RowBehind};

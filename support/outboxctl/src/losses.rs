@@ -36,7 +36,7 @@ pub(crate) use is_in_accepted_purge;
 /// A loss of the broker or of a database.
 #[derive(Debug, Clone, Serialize, FromRow)]
 #[allow(missing_docs)]
-pub struct RecordedLoss {
+pub struct Incident {
     pub kind: String,
     pub stream: String,
     pub first_sequence: i64,
@@ -50,9 +50,9 @@ pub struct RecordedLoss {
 impl Operator {
     /// Closes the open losses of this kind without a repair. Returns them. What a database forgot stays open, because only
     /// [`Operator::recover`] lets the service take changes again.
-    pub async fn accept(&self, kind: &str, dry_run: DryRun) -> Result<Vec<RecordedLoss>, OperatorError> {
+    pub async fn accept(&self, kind: &str, dry_run: DryRun) -> Result<Vec<Incident>, OperatorError> {
         let mut tx = self.db.begin().await?;
-        let accepted: Vec<RecordedLoss> = sqlx::query_as(ACCEPT).bind(kind).fetch_all(&mut *tx).await?;
+        let accepted: Vec<Incident> = sqlx::query_as(ACCEPT).bind(kind).fetch_all(&mut *tx).await?;
         if dry_run == DryRun::No && !accepted.is_empty() {
             let details = json!({"asked": {"kind": kind}, "touched": accepted});
             self.record(&mut tx, "accept", accepted.len(), details).await?;

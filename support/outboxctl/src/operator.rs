@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use outbox_core::{StreamName, interval, no_answer};
-use service_kit::Sessions;
+use outbox_core::{StreamSpec, interval, timeout_error};
+use service_kit::ConnectionSettings;
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use sqlx::{Connection, PgPool};
 use time::OffsetDateTime;
@@ -41,7 +41,7 @@ pub struct Operator {
     pub(crate) db: PgPool,
     pub(crate) who: String,
     setting: String,
-    sessions: Sessions,
+    sessions: ConnectionSettings,
 }
 
 impl Operator {
@@ -51,7 +51,8 @@ impl Operator {
     /// # Errors
     /// [`SettingError`] if the URL cannot be parsed.
     pub fn connect(setting: &str, url: &str, who: &str) -> Result<Self, SettingError> {
-        let sessions = Sessions::new(setting, url, "outboxctl").map_err(|error| SettingError(error.to_string()))?;
+        let sessions =
+            ConnectionSettings::new(setting, url, "outboxctl").map_err(|error| SettingError(error.to_string()))?;
         // A query over all retained events takes minutes.
         let sessions = sessions.with([("statement_timeout", "15min"), ("work_mem", "64MB")]).without_kept_plans();
         let pool = PgPoolOptions::new().max_connections(4).acquire_timeout(CONNECTS_WITHIN).max_lifetime(SESSION_LIFE);
@@ -72,7 +73,7 @@ impl Operator {
             connection.close().await?;
             Ok(has_outbox)
         };
-        match timeout(CONNECTS_WITHIN, asking).await.unwrap_or_else(|_elapsed| Err(no_answer())) {
+        match timeout(CONNECTS_WITHIN, asking).await.unwrap_or_else(|_elapsed| Err(timeout_error())) {
             Ok(true) => Ok(()),
             Ok(false) => Err(self.name(OperatorError::NoOutbox)),
             Err(error) => Err(self.name(error)),
@@ -107,7 +108,7 @@ impl Operator {
     ///
     /// # Errors
     /// [`OperatorError::NoSource`] if the service has never started on this database.
-    pub async fn source(&self) -> Result<StreamName, OperatorError> {
+    pub async fn source(&self) -> Result<StreamSpec, OperatorError> {
         let source = outbox_core::source(&self.db).await.map_err(|error| self.name(error))?;
         source.ok_or_else(|| self.name(OperatorError::NoSource))
     }

@@ -9,7 +9,7 @@ use sqlx::FromRow;
 use uuid::Uuid;
 
 use crate::error::OperatorError;
-use crate::losses::{RecordedLoss, loss_columns};
+use crate::losses::{Incident, loss_columns};
 use crate::operator::{DryRun, Operator};
 
 /// What was accepted, or would be.
@@ -18,7 +18,7 @@ pub struct Recovered {
     /// The aggregates whose rows lack the changes of forgotten events.
     pub behind: Vec<RowBehind>,
     /// The open losses that only an operator resolves, by kind and stream.
-    pub losses: Vec<RecordedLoss>,
+    pub losses: Vec<Incident>,
 }
 
 /// An aggregate whose business row is behind its events.
@@ -39,7 +39,7 @@ impl Operator {
     /// again. Also resolves the losses that no program can repair.
     pub async fn recover(&self, dry_run: DryRun) -> Result<Recovered, OperatorError> {
         let mut tx = self.db.begin().await?;
-        let losses: Vec<RecordedLoss> = sqlx::query_as(RESOLVE_LOSSES).fetch_all(&mut *tx).await?;
+        let losses: Vec<Incident> = sqlx::query_as(RESOLVE_LOSSES).fetch_all(&mut *tx).await?;
         let behind: Vec<RowBehind> = sqlx::query_as(ACCEPT).fetch_all(&mut *tx).await?;
         let accepted: usize = behind.iter().map(|row| row.events.len()).sum();
         let recovered = Recovered { behind, losses };

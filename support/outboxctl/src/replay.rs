@@ -70,7 +70,7 @@ impl Operator {
             let page = match self.next_published(selection, action.id, &position, page_size).await {
                 Ok(page) => page,
                 Err(error) => {
-                    resent.broken_off = Some(outbox_core::describe(&error));
+                    resent.broken_off = Some(outbox_core::error_chain(&error));
                     break;
                 }
             };
@@ -83,12 +83,12 @@ impl Operator {
             match sent.error {
                 None => resent.last = Some(last_of_page),
                 Some(error) => {
-                    resent.broken_off = Some(outbox_core::describe(&error));
+                    resent.broken_off = Some(outbox_core::error_chain(&error));
                     resent.last = page[..sent.sent].last().map(|event| event.id).or(resent.last);
                 }
             }
             if let Err(error) = action.advance(sent.sent, json!({"last": resent.last})).await {
-                resent.broken_off.get_or_insert_with(|| outbox_core::describe(&error));
+                resent.broken_off.get_or_insert_with(|| outbox_core::error_chain(&error));
             }
             progress(resent.sent, of);
             if resent.broken_off.is_some() {
@@ -111,7 +111,7 @@ struct SentPage {
 }
 
 async fn send_page(stream: &OutboxStream, events: &[StoredEvent], action: Uuid) -> SentPage {
-    let sending = events.chunk_by(StoredEvent::has_the_aggregate_of).map(async |events| {
+    let sending = events.chunk_by(StoredEvent::has_same_aggregate).map(async |events| {
         for (sent, event) in events.iter().enumerate() {
             // The broker accepts the event again, but only once for each action.
             let message_id = format!("{}:{action}", event.id);
@@ -140,7 +140,7 @@ async fn send_one(stream: &OutboxStream, event: &StoredEvent, message_id: String
     let mut attempt = 1;
     loop {
         let Err(failure) = stream.publish(message.clone()).await else { return Ok(()) };
-        if !failure.kind.may_pass() || attempt == ATTEMPTS {
+        if !failure.kind.is_transient() || attempt == ATTEMPTS {
             return Err(OperatorError::NotPublished { event_id, source: failure });
         }
         tokio::time::sleep(RETRY.delay(attempt)).await;

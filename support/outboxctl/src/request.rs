@@ -1,6 +1,6 @@
 //! Finds all events of a request, in the outboxes of both services.
 
-use outbox_core::tools::ids_that_follow;
+use outbox_core::tools::derived_id_range;
 use uuid::Uuid;
 
 use crate::error::OperatorError;
@@ -13,7 +13,7 @@ pub(crate) async fn with_followers(operators: &[&Operator], mut ids: Vec<Uuid>) 
         let query = sqlx::query_as(REQUESTS).bind(&ids);
         requests.extend(query.fetch_all(&operator.db).await.map_err(|error| operator.name(error))?);
     }
-    let (first, last): (Vec<Uuid>, Vec<Uuid>) = requests.iter().map(|(id, _)| ids_that_follow(*id)).unzip();
+    let (first, last): (Vec<Uuid>, Vec<Uuid>) = requests.iter().map(|(id, _)| derived_id_range(*id)).unzip();
     let correlation_ids: Vec<String> = requests.into_iter().map(|(_, correlation_id)| correlation_id).collect();
     for operator in operators {
         let query = sqlx::query_scalar(FOLLOWERS).bind(&first).bind(&last).bind(&correlation_ids);

@@ -9,7 +9,7 @@ use uuid::Uuid;
 
 use crate::error::OperatorError;
 use crate::hooks;
-use crate::losses::{LOSSES, RecordedLoss};
+use crate::losses::{Incident, LOSSES};
 use crate::operator::Operator;
 
 /// The age at which a transaction is reported.
@@ -47,7 +47,7 @@ pub struct Status {
     /// The number of dead letters.
     pub dead_letters: i64,
     /// What a store lost although it had acknowledged it: every open loss, and the resolved ones of the last day.
-    pub losses: Vec<RecordedLoss>,
+    pub losses: Vec<Incident>,
     /// The lines of the service's SQL function `outboxctl_problems()`.
     pub domain_problems: Vec<String>,
     /// How a relay reads the write-ahead log; `None` if none ever has.

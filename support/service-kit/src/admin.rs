@@ -12,7 +12,7 @@ use axum::{Json, Router};
 use metrics_exporter_prometheus::PrometheusHandle;
 use sqlx::PgPool;
 
-use outbox_core::{Broker, Health, describe};
+use outbox_core::{Broker, Health, error_chain};
 
 use crate::database::takes_writes;
 use crate::measure;
@@ -60,7 +60,7 @@ async fn reasons(admin: &Admin) -> BTreeMap<String, String> {
     match tokio::time::timeout(PING_TIMEOUT, takes_writes(&admin.db)).await {
         Ok(Ok(true)) => {}
         Ok(Ok(false)) => _ = reasons.insert(DATABASE.to_owned(), "takes no writes".to_owned()),
-        Ok(Err(error)) => _ = reasons.insert(DATABASE.to_owned(), describe(&error)),
+        Ok(Err(error)) => _ = reasons.insert(DATABASE.to_owned(), error_chain(&error)),
         Err(_elapsed) => _ = reasons.insert(DATABASE.to_owned(), "no answer in 2 seconds".to_owned()),
     }
     if admin.broker.get().is_some_and(|broker| !broker.is_connected()) {

@@ -60,7 +60,7 @@ pub struct RelayArgs {
     pub replication_url: Option<String>,
     /// With RELAY=cdc, polling takes an event if the write-ahead log has not brought it within this time.
     #[arg(long, env, default_value = "2s", value_parser = duration)]
-    pub relay_grace: Duration,
+    pub cdc_fallback_delay: Duration,
     /// Maximum number of events that one claim takes.
     #[arg(long, env, default_value_t = 500, value_parser = batch)]
     pub relay_batch: usize,
@@ -195,7 +195,7 @@ impl ConsumerArgs {
         config.max_attempts = self.consumer_max_attempts;
         config.backoff = Backoff { base: self.consumer_backoff_base, max: self.consumer_backoff_max };
         config.gap_deadline = self.consumer_gap_deadline;
-        config.joins_late = self.consumer_joins_late == Switch::On;
+        config.allow_initial_gap = self.consumer_joins_late == Switch::On;
         config.retention = self.retention.config();
         config
     }

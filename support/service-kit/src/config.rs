@@ -10,7 +10,7 @@ pub use crate::args::{
     BrokerArgs, ConsumerArgs, DatabaseArgs, LogFormat, ProcessArgs, RelayArgs, RelayMode, RetentionArgs, StreamArgs,
     Switch, duration,
 };
-use crate::stderr::complain;
+use crate::stderr::print_error;
 
 /// The settings of any service. A service flattens them into its own `Config` and sets the two addresses'
 /// defaults there, with `mut_arg`.
@@ -83,7 +83,7 @@ pub fn read<C: Parser>() -> C {
         if !error.use_stderr() {
             error.exit();
         }
-        complain(&format!("{}: {}", C::command().get_name(), one_line(&error.to_string())));
+        print_error(&format!("{}: {}", C::command().get_name(), one_line(&error.to_string())));
         std::process::exit(2)
     })
 }

@@ -8,11 +8,11 @@ use sqlx::{Connection, PgConnection, PgExecutor, PgPool, Row};
 use tokio::time::{sleep, timeout};
 
 use outbox_core::tools::is_outgrown;
-use outbox_core::{describe, no_answer};
+use outbox_core::{error_chain, timeout_error};
 
 use crate::config::DatabaseArgs;
 use crate::gate::Gate;
-use crate::sessions::Sessions;
+use crate::sessions::ConnectionSettings;
 use crate::start::StartError;
 
 /// Maximum duration of all migrations. Split one that takes longer.
@@ -74,11 +74,12 @@ pub fn relay_pool(config: &DatabaseArgs, service: &str) -> Result<PgPool, StartE
     Ok(pool(config.database_pool, for_a_relay(sessions)))
 }
 
-fn sessions(config: &DatabaseArgs, service: &str) -> Result<Sessions, StartError> {
-    Ok(Sessions::new("DATABASE_URL", &config.database_url, service)?.with_lock_timeout(config.database_lock_timeout))
+fn sessions(config: &DatabaseArgs, service: &str) -> Result<ConnectionSettings, StartError> {
+    Ok(ConnectionSettings::new("DATABASE_URL", &config.database_url, service)?
+        .with_lock_timeout(config.database_lock_timeout))
 }
 
-fn for_a_relay(sessions: Sessions) -> Sessions {
+fn for_a_relay(sessions: ConnectionSettings) -> ConnectionSettings {
     sessions.with([
         // If a crash of the database loses a claim or a mark, the relay publishes the event again. The crash
         // loses all later ones too, so that the order holds.
@@ -90,7 +91,7 @@ fn for_a_relay(sessions: Sessions) -> Sessions {
     ])
 }
 
-fn pool(connections: u32, sessions: Sessions) -> PgPool {
+fn pool(connections: u32, sessions: ConnectionSettings) -> PgPool {
     let pool = PgPoolOptions::new()
         .max_connections(connections)
         .acquire_timeout(Duration::from_secs(3))
@@ -112,7 +113,7 @@ async fn has_no_transaction(connection: &mut PgConnection) -> Result<bool, sqlx:
 }
 
 async fn within_a_ping(asking: impl Future<Output = Result<bool, sqlx::Error>>) -> Result<bool, sqlx::Error> {
-    timeout(PING_WITHIN, asking).await.unwrap_or_else(|_elapsed| Err(no_answer()))
+    timeout(PING_WITHIN, asking).await.unwrap_or_else(|_elapsed| Err(timeout_error()))
 }
 
 /// Asks the database whether it takes writes in this session. A standby does not.
@@ -136,14 +137,14 @@ pub async fn migrate(db: &PgPool, service: &Migrator) -> Result<(), MigrateError
                 if !is_in_use(&error) {
                     return Err(error);
                 }
-                tracing::info!(error = describe(&error), "a migration waits for a lock");
+                tracing::info!(error = error_chain(&error), "a migration waits for a lock");
                 sleep(MIGRATION_RETRY).await;
             }
         }
         connection.close().await?;
         Ok(())
     };
-    timeout(MIGRATED_WITHIN, migrating).await.unwrap_or_else(|_elapsed| Err(no_answer().into()))
+    timeout(MIGRATED_WITHIN, migrating).await.unwrap_or_else(|_elapsed| Err(timeout_error().into()))
 }
 
 /// Did a statement wait in vain for a lock?

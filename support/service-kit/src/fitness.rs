@@ -2,11 +2,11 @@
 
 use sqlx::{ConnectOptions, PgExecutor, PgPool, Row};
 
-use outbox_core::{SourceError, StreamName, source};
+use outbox_core::{SourceError, StreamSpec, source};
 
 /// Why a service cannot use its database.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Unfit {
+pub(crate) enum Misconfigured {
     /// A text from a client or an event may have any character.
     #[error("the database has the encoding {0}, must be UTF8: it cannot store every event")]
     Encoding(String),
@@ -19,13 +19,13 @@ pub(crate) enum Unfit {
 
 /// Finds out why the service that owns `stream` cannot use this database. It writes nothing: a wrong database stays
 /// as it is.
-pub(crate) async fn find_fault(db: &PgPool, stream: Option<&StreamName>) -> Result<Option<Unfit>, sqlx::Error> {
+pub(crate) async fn find_fault(db: &PgPool, stream: Option<&StreamSpec>) -> Result<Option<Misconfigured>, sqlx::Error> {
     let encoding = ask(db, "SELECT current_setting('server_encoding')").await?;
     if encoding != "UTF8" {
-        return Ok(Some(Unfit::Encoding(encoding)));
+        return Ok(Some(Misconfigured::Encoding(encoding)));
     }
     if changes_sessions(db).await? {
-        return Ok(Some(Unfit::TransactionPooling));
+        return Ok(Some(Misconfigured::TransactionPooling));
     }
     let has_outbox: bool = sqlx::query_scalar("SELECT to_regclass('outbox_source') IS NOT NULL").fetch_one(db).await?;
     let owner = if has_outbox { source(db).await? } else { None };
@@ -33,7 +33,7 @@ pub(crate) async fn find_fault(db: &PgPool, stream: Option<&StreamName>) -> Resu
         && owner.source != stream.source
     {
         let (owner, service) = (owner.source, stream.source.clone());
-        return Ok(Some(Unfit::Source(SourceError::OtherService { owner, service })));
+        return Ok(Some(Misconfigured::Source(SourceError::OtherService { owner, service })));
     }
     // Not refused, because test databases are often set up like this.
     if ask(db, "SELECT current_setting('fsync')").await? == "off" {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::tools::{GENERATION, Generation, OutboxRecall, generation, renew_sessions};
-use outbox_core::{BrokerError, Health, describe, in_time};
+use outbox_core::{BrokerError, Health, error_chain, with_db_timeout};
 use sqlx::postgres::PgRow;
 use sqlx::{PgPool, Row};
 use tokio::sync::{Notify, watch};
@@ -94,7 +94,7 @@ impl Gatekeeper {
         let mut compared = Compared::default();
         loop {
             // Without a database, no connection waits at the gate, and readiness names the database itself.
-            if let Ok(now) = in_time(generation(&self.db)).await {
+            if let Ok(now) = with_db_timeout(generation(&self.db)).await {
                 self.look(now, &mut compared).await;
             }
             tokio::select! {
@@ -125,11 +125,13 @@ impl Gatekeeper {
                     compared.generation = Some(now.clone());
                     self.report().await;
                 }
-                Err(error) => tracing::debug!(error = describe(&error), "the outbox is compared with its stream later"),
+                Err(error) => {
+                    tracing::debug!(error = error_chain(&error), "the outbox is compared with its stream later")
+                }
             }
         } else if !must_compare && compared.recorded_at.is_none_or(|at| at.elapsed() >= RECORD_PERIOD) {
             if let Err(error) = self.recall.record_position(&now).await {
-                tracing::debug!(error = describe(&error), "the outbox records its position later");
+                tracing::debug!(error = error_chain(&error), "the outbox records its position later");
             }
             compared.recorded_at = Some(Instant::now());
         }
@@ -153,7 +155,7 @@ impl Gatekeeper {
                 let reason = format!("the database had forgotten {open} events: docs/runbook.md, section StoreForgot");
                 self.health.fail(OUTBOX, reason);
             }
-            Err(error) => tracing::debug!(error = describe(&error), "the forgotten events are counted later"),
+            Err(error) => tracing::debug!(error = error_chain(&error), "the forgotten events are counted later"),
         }
     }
 }

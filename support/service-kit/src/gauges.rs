@@ -7,7 +7,7 @@ use futures::future::join_all;
 use serde::Serialize;
 use sqlx::{FromRow, PgPool};
 
-use outbox_core::tools::LossKind;
+use outbox_core::tools::IncidentKind;
 use outbox_core::{Broker, BrokerError, Health, Subscription, with_second_try};
 
 use crate::{measure, states};
@@ -65,7 +65,7 @@ impl Gauges {
             metrics::gauge!(measure::EVENTS, "state" => state).set(count as f64);
         }
         let losses = states::count_losses(&self.db).await?;
-        for kind in LossKind::ALL.map(LossKind::as_str) {
+        for kind in IncidentKind::ALL.map(IncidentKind::as_str) {
             metrics::gauge!(measure::LOSSES, "kind" => kind).set(losses.get(kind).copied().unwrap_or_default() as f64);
         }
         self.name_an_old_transaction().await?;

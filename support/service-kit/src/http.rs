@@ -6,7 +6,7 @@ use axum::extract::{FromRequestParts, Query};
 use serde::Deserialize;
 use tokio_util::task::TaskTracker;
 
-use outbox_core::{in_time, no_answer};
+use outbox_core::{timeout_error, with_db_timeout};
 
 pub use crate::body::json_body;
 pub use crate::headers::{is_visible_ascii, single};
@@ -27,13 +27,16 @@ pub struct NoParameters {}
 ///
 /// # Errors
 /// The error of the write; 500 if it panicked; 503 after 8 s, when it may still commit.
-pub async fn run_to_end<T, E, F>(tasks: &TaskTracker, write: F) -> Result<T, Problem>
+pub async fn run_detached<T, E, F>(tasks: &TaskTracker, write: F) -> Result<T, Problem>
 where
     F: Future<Output = Result<T, E>> + Send + 'static,
     T: Send + 'static,
     E: From<sqlx::Error> + Into<Problem> + Send + 'static,
 {
-    match tokio::time::timeout(RESPONSE_TIMEOUT, tasks.spawn(in_time(write))).await.map_err(|_| no_answer())? {
+    match tokio::time::timeout(RESPONSE_TIMEOUT, tasks.spawn(with_db_timeout(write)))
+        .await
+        .map_err(|_| timeout_error())?
+    {
         Ok(result) => result.map_err(E::into),
         Err(panicked) => Err(Problem::internal(&panicked)),
     }

@@ -46,7 +46,7 @@ pub fn with_layers(routes: Router, health: Health) -> Router {
             PropagateRequestIdLayer::new(REQUEST_ID),
             from_fn_with_state(health.clone(), observe),
             CatchPanicLayer::custom(after_panic),
-            from_fn_with_state(health, follow_process),
+            from_fn_with_state(health, admission_control),
         ))
 }
 
@@ -175,7 +175,7 @@ fn after_panic(panic: Box<dyn Any + Send>) -> Response {
 /// 503 to every change while the outbox has forgotten events, because the change could take the sequence of one, and while the
 /// trial gets no connection: if many writes queue for one, each gives up before it is open, and the next one starts again. Once
 /// the process stops, asks each client to close its connection: the next request then goes to another instance.
-async fn follow_process(State(health): State<Health>, request: Request, next: Next) -> Response {
+async fn admission_control(State(health): State<Health>, request: Request, next: Next) -> Response {
     let refuse = |detail: &str| Problem::new(StatusCode::SERVICE_UNAVAILABLE, detail).into_response();
     if health.is_failing(START) {
         return refuse("the service is still starting; retry later");

@@ -49,6 +49,6 @@ pub use publishing::{Publishing, wal_config};
 pub use retention::{BATCH, DELETE_PUBLISHED, Retention, Table};
 pub use server::{Limits, bind, serve};
 pub use service::{Resources, Service};
-pub use sessions::Sessions;
+pub use sessions::ConnectionSettings;
 pub use start::{StartError, run_program};
 pub use together::Together;

@@ -16,7 +16,7 @@ use crate::problem::Body;
 
 /// Adds the description of these routes at `/openapi.json`, and at `/docs` a page that shows it and loads nothing from
 /// elsewhere.
-pub(crate) fn with_description(routes: OpenApiRouter) -> Router {
+pub(crate) fn with_openapi(routes: OpenApiRouter) -> Router {
     let (routes, mut api) = routes.split_for_parts();
     operations(&mut api).for_each(add_what_all_share);
     let components = api.components.get_or_insert_default();

@@ -6,10 +6,10 @@ use std::time::Duration;
 use sqlx::PgPool;
 use sqlx::migrate::{MigrateError, Migrator};
 
-use outbox_core::{SourceError, StreamName, describe, with_second_try, write_source};
+use outbox_core::{SourceError, StreamSpec, error_chain, with_second_try, write_source};
 
 use crate::database::{find_missing_migration, migrate};
-use crate::fitness::{Unfit, find_fault};
+use crate::fitness::{Misconfigured, find_fault};
 use crate::process::Process;
 use crate::start::{StartError, failure};
 
@@ -20,7 +20,7 @@ const DATABASE_RETRY: Duration = Duration::from_secs(1);
 #[derive(Debug, thiserror::Error)]
 enum PrepareError {
     #[error(transparent)]
-    Unfit(#[from] Unfit),
+    Misconfigured(#[from] Misconfigured),
     #[error(transparent)]
     Migrate(#[from] MigrateError),
     #[error("the migration {0} has not run")]
@@ -48,7 +48,7 @@ impl From<SourceError> for PrepareError {
     fn from(error: SourceError) -> Self {
         match error {
             SourceError::Database(error) => error.into(),
-            error => Self::Unfit(Unfit::Source(error)),
+            error => Self::Misconfigured(Misconfigured::Source(error)),
         }
     }
 }
@@ -66,13 +66,13 @@ pub async fn prepare_database(
     process: &Process,
     db: &PgPool,
     migrations: Migrations<'_>,
-    stream: Option<&StreamName>,
+    stream: Option<&StreamSpec>,
 ) -> Result<Option<ExitCode>, StartError> {
     let health = process.health();
     let preparing = async {
         loop {
             let prepared = try_prepare(db, migrations, stream).await;
-            if let Err(PrepareError::Unfit(unfit)) = prepared {
+            if let Err(PrepareError::Misconfigured(unfit)) = prepared {
                 return Err(StartError::setting("DATABASE_URL", unfit));
             }
             health.report(PREPARATION, &prepared);
@@ -88,7 +88,7 @@ pub async fn prepare_database(
     }
 }
 
-async fn try_prepare(db: &PgPool, migrations: Migrations<'_>, stream: Option<&StreamName>) -> Result<(), PrepareError> {
+async fn try_prepare(db: &PgPool, migrations: Migrations<'_>, stream: Option<&StreamSpec>) -> Result<(), PrepareError> {
     if let Some(unfit) = with_second_try(|| find_fault(db, stream)).await? {
         return Err(unfit.into());
     }
@@ -114,11 +114,11 @@ async fn try_prepare(db: &PgPool, migrations: Migrations<'_>, stream: Option<&St
 pub(crate) async fn migrate_and_exit(
     db: &PgPool,
     migrations: &Migrator,
-    stream: Option<&StreamName>,
+    stream: Option<&StreamSpec>,
 ) -> Result<ExitCode, StartError> {
     match try_prepare(db, Migrations::Run(migrations), stream).await {
         Ok(()) => Ok(ExitCode::SUCCESS),
-        Err(PrepareError::Unfit(unfit)) => Err(StartError::setting("DATABASE_URL", unfit)),
-        Err(error) => Ok(failure(&describe(&error))),
+        Err(PrepareError::Misconfigured(unfit)) => Err(StartError::setting("DATABASE_URL", unfit)),
+        Err(error) => Ok(failure(&error_chain(&error))),
     }
 }

@@ -10,7 +10,7 @@ use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use outbox_core::{Fault, describe};
+use outbox_core::{Fault, error_chain};
 
 /// An error as the client sees it. It never shows an internal text.
 #[derive(Debug)]
@@ -52,7 +52,7 @@ impl Problem {
             }
             Some(_) => (StatusCode::SERVICE_UNAVAILABLE, "the service cannot use its database now; retry later"),
         };
-        Self { status, detail: detail.to_owned(), errors: BTreeMap::new(), cause: Some(describe(cause)) }
+        Self { status, detail: detail.to_owned(), errors: BTreeMap::new(), cause: Some(error_chain(cause)) }
     }
 }
 

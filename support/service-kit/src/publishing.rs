@@ -3,11 +3,11 @@
 use sqlx::PgPool;
 
 use outbox_core::tools::OutboxRecall;
-use outbox_core::{Broker, OutboxStream, Relay, StreamName, Wakeup, WalConfig, forward_wakeups};
+use outbox_core::{Broker, OutboxStream, Relay, StreamSpec, Wakeup, WalConfig, forward_wakeups};
 
 use crate::config::{RelayArgs, RelayMode, StreamArgs};
 use crate::process::Process;
-use crate::sessions::Sessions;
+use crate::sessions::ConnectionSettings;
 use crate::start::StartError;
 use crate::trace::trace_link;
 
@@ -21,7 +21,7 @@ pub struct Publishing {
 impl Publishing {
     /// The outbox in `relay_db`, which goes to the stream `name`. With `wal`, the relay reads the write-ahead log.
     pub fn new(
-        name: StreamName,
+        name: StreamSpec,
         stream: &StreamArgs,
         relay: &RelayArgs,
         broker: Broker,
@@ -67,8 +67,8 @@ pub fn wal_config(mode: RelayMode, relay: &RelayArgs) -> Result<Option<WalConfig
     }
     let url =
         relay.replication_url.as_deref().ok_or_else(|| StartError::setting(URL, "is missing; RELAY=cdc needs it"))?;
-    let mut config = WalConfig::new(Sessions::new(URL, url, "outbox-relay")?.options().clone());
-    config.grace = relay.relay_grace;
+    let mut config = WalConfig::new(ConnectionSettings::new(URL, url, "outbox-relay")?.options().clone());
+    config.grace = relay.cdc_fallback_delay;
     Ok(Some(config))
 }
 

@@ -14,7 +14,7 @@ use tokio_util::task::TaskTracker;
 use utoipa_axum::router::OpenApiRouter;
 
 use outbox_core::{
-    BatchHandler, Broker, Consumer, StreamName, Subscription, Wakeup, describe, in_time, write_subscriptions,
+    BatchHandler, Broker, Consumer, StreamSpec, Subscription, Wakeup, error_chain, with_db_timeout, write_subscriptions,
 };
 
 use crate::admin::admin;
@@ -26,7 +26,7 @@ use crate::gauges::Gauges;
 use crate::health_command::check_health;
 use crate::layers::with_layers;
 use crate::measure::{self, Metric};
-use crate::openapi::with_description;
+use crate::openapi::with_openapi;
 use crate::prepare::{Migrations, migrate_and_exit, prepare_database};
 use crate::process::Process;
 use crate::publishing::{Publishing, wal_config};
@@ -49,7 +49,7 @@ pub struct Resources {
     pub work: PgPool,
     /// Wakes the relay; call it after each commit that appended an event.
     pub wakeup: Wakeup,
-    /// Runs writes to their end: see [`crate::http::run_to_end`].
+    /// Runs writes to their end: see [`crate::http::run_detached`].
     pub tasks: TaskTracker,
 }
 
@@ -64,7 +64,7 @@ pub struct Service {
     name: &'static str,
     config: ServiceConfig,
     migrations: Migrator,
-    stream: Option<StreamName>,
+    stream: Option<StreamSpec>,
     consumers: Vec<(Subscription, Consuming)>,
     tasks: Vec<(&'static str, Task)>,
     tables: Vec<Table>,
@@ -98,7 +98,7 @@ impl Service {
     }
 
     /// Publishes its outbox to `stream`, which no other service publishes to.
-    pub fn with_stream(self, stream: StreamName) -> Self {
+    pub fn with_stream(self, stream: StreamSpec) -> Self {
         Self { stream: Some(stream), ..self }
     }
 
@@ -151,7 +151,7 @@ impl Service {
     /// Shows whether the database lets the service answer its clients. `trial` does what a request does, and rolls it back. It runs
     /// once after the start, and every second while requests fail. The service is not ready until it succeeds. Without one, the
     /// service only tries to get a connection that writes.
-    pub fn with_trial<F>(self, trial: impl Fn(Resources) -> F + Send + Sync + 'static) -> Self
+    pub fn with_readiness_probe<F>(self, trial: impl Fn(Resources) -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = Result<(), Box<dyn Error + Send + Sync>>> + Send + 'static,
     {
@@ -205,7 +205,7 @@ impl Service {
         // Not a connection that a handler may hold for seconds.
         process.serve_admin(admin_listener, admin(process.health(), relay_db.clone(), Arc::new(broker.clone().into())));
         if let Some((listener, routes)) = http {
-            let router = with_layers(with_description(routes(&resources)), process.health());
+            let router = with_layers(with_openapi(routes(&resources)), process.health());
             process.serve("http", listener, router, config.shutdown_drain);
             let trying = try_while_requests_fail(self.trial, resources.clone(), process.health());
             process.supervise_loop("trial", trying);
@@ -220,9 +220,9 @@ impl Service {
             return Ok(code);
         }
         let subscriptions: Vec<&Subscription> = self.consumers.iter().map(|(subscription, _)| subscription).collect();
-        if let Err(error) = in_time(write_subscriptions(&work, &subscriptions)).await {
+        if let Err(error) = with_db_timeout(write_subscriptions(&work, &subscriptions)).await {
             tracing::warn!(
-                error = describe(&error),
+                error = error_chain(&error),
                 "cannot record which streams the service consumes; outboxctl may show an old list"
             );
         }

@@ -47,14 +47,14 @@ WHERE current_setting('transaction_timeout', true) IS NOT NULL";
 
 /// How to begin a session.
 #[derive(Debug, Clone)]
-pub struct Sessions {
+pub struct ConnectionSettings {
     options: PgConnectOptions,
     settings: Vec<Setting>,
     lock_timeout: Duration,
     gate: Gate,
 }
 
-impl Sessions {
+impl ConnectionSettings {
     /// Sessions of `application` at the database at `url`, which `setting` names.
     ///
     /// # Errors

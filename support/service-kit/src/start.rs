@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use outbox_core::{BrokerError, ConfigError};
 use tokio::runtime::Runtime;
 
-use crate::stderr::complain;
+use crate::stderr::print_error;
 
 /// A program cannot work with its settings. The message is one line that names the setting.
 #[derive(Debug, thiserror::Error)]
@@ -49,13 +49,13 @@ pub fn run_program(program: &str, running: impl Future<Output = Result<ExitCode,
     // Does not wait for blocking work, such as the search for a host name while the name server is down.
     runtime.shutdown_background();
     ended.unwrap_or_else(|error| {
-        complain(&format!("{program}: {error}"));
+        print_error(&format!("{program}: {error}"));
         ExitCode::from(2)
     })
 }
 
 /// Ends a command that failed.
 pub(crate) fn failure(reason: &str) -> ExitCode {
-    complain(reason);
+    print_error(reason);
     ExitCode::FAILURE
 }

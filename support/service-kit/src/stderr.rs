@@ -63,7 +63,7 @@ fn count_dropped_line() {
 }
 
 /// Writes the last words of a program.
-pub(crate) fn complain(line: &str) {
+pub(crate) fn print_error(line: &str) {
     let _ = Stderr.write_all(format!("{line}\n").as_bytes());
     let _ = Stderr.flush();
 }

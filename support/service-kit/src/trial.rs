@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 
-use outbox_core::{Fault, Health, describe, in_time};
+use outbox_core::{Fault, Health, error_chain, with_db_timeout};
 
 use crate::process::START;
 use crate::service::Resources;
@@ -38,16 +38,16 @@ pub(crate) async fn try_while_requests_fail(trial: Trial, resources: Resources, 
             trial(resources.clone()).await?;
             commit_and_read(&resources).await
         };
-        let Err(error) = in_time(trying).await else {
+        let Err(error) = with_db_timeout(trying).await else {
             health.recover(CONNECTIONS);
             health.recover(REQUESTS);
             continue;
         };
         match Fault::of(&*error) {
-            Some(Fault::Interruption) => health.report_failure(CONNECTIONS, describe(&*error)),
+            Some(Fault::Interruption) => health.report_failure(CONNECTIONS, error_chain(&*error)),
             _ => health.recover(CONNECTIONS),
         }
-        health.report_failure(REQUESTS, describe(&*error));
+        health.report_failure(REQUESTS, error_chain(&*error));
     }
 }
 

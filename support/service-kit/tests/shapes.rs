@@ -9,7 +9,7 @@ use axum::routing::post;
 use clap::Parser;
 use futures::future::join_all;
 use outbox_core::{
-    AggregateSequence, DomainEvent, Envelope, EventContext, EventHandler, HandleError, StreamName, Subscription,
+    AggregateSequence, DomainEvent, Envelope, EventContext, EventHandler, HandlerError, StreamSpec, Subscription,
     WireError, append,
 };
 use serde::Serialize;
@@ -38,13 +38,13 @@ impl DomainEvent for NoteTaken {
     const TYPE: &'static str = "NoteTaken";
 }
 
-fn stream(name: &str) -> StreamName {
+fn stream(name: &str) -> StreamSpec {
     let prefix = name.to_lowercase();
-    StreamName { name: name.to_owned(), source: format!("/{prefix}"), subject_prefix: prefix }
+    StreamSpec { name: name.to_owned(), source: format!("/{prefix}"), subject_prefix: prefix }
 }
 
 /// A whole service that only publishes.
-fn publisher(name: &'static str, stream: StreamName, config: ServiceConfig) -> Service {
+fn publisher(name: &'static str, stream: StreamSpec, config: ServiceConfig) -> Service {
     Service::new(name, config).with_stream(stream).with_routes(routes)
 }
 
@@ -78,7 +78,7 @@ impl EventHandler for Reader {
         Ok((envelope.event_type == "NoteTaken").then_some(()))
     }
 
-    async fn handle(&self, _tx: &mut PgTransaction<'_>, envelope: &Envelope, _: &()) -> Result<(), HandleError> {
+    async fn handle(&self, _tx: &mut PgTransaction<'_>, envelope: &Envelope, _: &()) -> Result<(), HandlerError> {
         Ok(self.0.send(envelope.source.clone())?)
     }
 }

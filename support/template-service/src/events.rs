@@ -1,10 +1,10 @@
 //! The events of template-service. Each shape is a contract with its consumers, which `docs/contracts` keeps.
 
-use outbox_core::StreamName;
+use outbox_core::StreamSpec;
 
 /// The stream to which the service publishes its events.
-pub fn stream() -> StreamName {
-    StreamName {
+pub fn stream() -> StreamSpec {
+    StreamSpec {
         name: "PARCELS".to_owned(),
         subject_prefix: "parcels".to_owned(),
         source: "/template-service".to_owned(),

@@ -6,7 +6,7 @@ use axum::extract::{Extension, Path, State};
 use axum::http::StatusCode;
 use outbox_core::{AppendError, EventContext, with_second_try};
 use service_kit::Resources;
-use service_kit::http::{NoParameters, Problem, run_to_end};
+use service_kit::http::{NoParameters, Problem, run_detached};
 use utoipa::OpenApi;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -47,7 +47,7 @@ async fn create(
         wakeup.notify();
         Ok::<_, AppendError>(is_new)
     };
-    let is_new = run_to_end(&tasks, creating).await?;
+    let is_new = run_detached(&tasks, creating).await?;
     Ok(if is_new { StatusCode::CREATED } else { StatusCode::NO_CONTENT })
 }
 

@@ -31,7 +31,7 @@ pub async fn run(config: Config) -> Result<ExitCode, StartError> {
         .with_consumer(samples::subscription(), |_| samples::Samples)
         // dev: end
         .with_routes(http::routes)
-        .with_trial(|kit| parcel::try_to_create(kit.writes))
+        .with_readiness_probe(|kit| parcel::try_to_create(kit.writes))
         .run()
         .await
 }

@@ -1,6 +1,6 @@
 //! The events of sample-service that matter here, and their effect.
 
-use outbox_core::{Envelope, EventHandler, HandleError, StreamName, Subscription, WireError};
+use outbox_core::{Envelope, EventHandler, HandlerError, StreamSpec, Subscription, WireError};
 use serde::Deserialize;
 use sqlx::PgTransaction;
 
@@ -9,7 +9,7 @@ use crate::{SERVICE, parcel};
 /// What the service reads: the stream to which sample-service publishes its events.
 pub fn subscription() -> Subscription {
     let (name, prefix, source) = ("SAMPLES", "samples", "/sample-service");
-    let stream = StreamName { name: name.to_owned(), subject_prefix: prefix.to_owned(), source: source.to_owned() };
+    let stream = StreamSpec { name: name.to_owned(), subject_prefix: prefix.to_owned(), source: source.to_owned() };
     Subscription::new(stream, SERVICE)
 }
 
@@ -48,7 +48,7 @@ impl EventHandler for Samples {
         }
     }
 
-    async fn handle(&self, tx: &mut PgTransaction<'_>, envelope: &Envelope, event: &Event) -> Result<(), HandleError> {
+    async fn handle(&self, tx: &mut PgTransaction<'_>, envelope: &Envelope, event: &Event) -> Result<(), HandlerError> {
         // Replace this. It makes one parcel for each aggregate, so a second event of the same aggregate changes nothing.
         //
         // The parcel has the id of that aggregate. Rows of a second table need other ids, because consumers know an aggregate by

@@ -9,8 +9,8 @@ use std::time::Duration;
 use crate::{Nats, Postgres, eventually};
 use async_nats::jetstream::{self, stream};
 use outbox_core::{
-    AggregateSequence, Broker, DomainEvent, Envelope, EventContext, OutboxStream, Published, Relay, RelayConfig,
-    StreamConfig, StreamName, WalConfig, WireMessage, append,
+    AggregateSequence, BatchReport, Broker, DomainEvent, Envelope, EventContext, OutboxStream, Relay, RelayConfig,
+    StreamConfig, StreamSpec, WalConfig, WireMessage, append,
 };
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -58,7 +58,7 @@ pub fn replication(db: &PgPool) -> PgConnectOptions {
 /// An outbox of its own, and a stream of its own on a server that may be shared.
 pub struct Outbox {
     pub db: PgPool,
-    pub name: StreamName,
+    pub name: StreamSpec,
     pub jetstream: jetstream::Context,
     broker: Broker,
 }
@@ -93,7 +93,7 @@ impl Outbox {
     pub async fn at(postgres: &Postgres, nats: &Nats) -> Self {
         let db = database(postgres).await;
         let id = Uuid::new_v4().simple().to_string();
-        let name = StreamName { name: format!("T{id}"), subject_prefix: format!("t{id}"), source: "/things".into() };
+        let name = StreamSpec { name: format!("T{id}"), subject_prefix: format!("t{id}"), source: "/things".into() };
         let broker = broker(nats, "things").await;
         eventually(SOON, "the broker is connected", async || broker.is_connected().then_some(()).ok_or(())).await;
         let jetstream = nats.jetstream().await.expect("the broker answers");
@@ -228,8 +228,8 @@ pub async fn count(db: &PgPool, condition: &'static str) -> i64 {
 }
 
 /// Publishes batches until one has nothing to do, and adds up what became of them.
-pub async fn drain(relay: &Relay) -> Published {
-    let mut total = Published::default();
+pub async fn drain(relay: &Relay) -> BatchReport {
+    let mut total = BatchReport::default();
     loop {
         let batch = relay.run_once().await.expect("the database answers");
         total.seen += batch.seen;

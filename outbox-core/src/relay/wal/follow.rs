@@ -7,7 +7,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::error::WalError;
 use super::follower::{WalConfig, WalFollower};
-use crate::health::describe;
+use crate::health::error_chain;
 use crate::measure;
 use crate::relay::Relay;
 
@@ -66,7 +66,7 @@ struct Failures {
 
 impl Failures {
     fn report(&mut self, error: &WalError) {
-        let reason = describe(error);
+        let reason = error_chain(error);
         let is_news = reason != self.last_reason;
         if let WalError::Taken = error {
             self.in_a_row = 0;

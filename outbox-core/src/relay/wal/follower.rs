@@ -11,13 +11,13 @@ use tokio::time::timeout_at;
 use tokio_util::sync::CancellationToken;
 
 use super::error::WalError;
-use super::logged::LoggedEvent;
+use super::logged::WalEvent;
 use super::marks::{Known, Marks, read_known};
 use super::order::Order;
 use super::reader::WalReader;
 use super::slot::{SlotStatus, is_standby};
 use crate::crash_point;
-use crate::database::in_time;
+use crate::database::with_db_timeout;
 use crate::measure;
 use crate::relay::Relay;
 use crate::relay::publish::{Outcome, PUBLISHING};
@@ -109,14 +109,14 @@ impl<'a> WalFollower<'a> {
     }
 
     /// Waits for events, but not longer than until something else is due.
-    async fn read(&mut self) -> Result<Vec<LoggedEvent>, WalError> {
+    async fn read(&mut self) -> Result<Vec<WalEvent>, WalError> {
         let check = self.checked_at + CHECK_PERIOD;
         let until = self.marks.due().map_or(check, |due| due.min(check));
         let reading = self.reader.read(self.relay.config.batch);
         timeout_at(until.into(), reading).await.unwrap_or_else(|_elapsed| Ok(Vec::new()))
     }
 
-    async fn publish(&mut self, events: Vec<LoggedEvent>) -> Result<usize, WalError> {
+    async fn publish(&mut self, events: Vec<WalEvent>) -> Result<usize, WalError> {
         self.check_slot().await?;
         let read = events.len();
         self.lag = events.iter().filter_map(|logged| logged.age).fold(self.lag, Duration::max);
@@ -157,7 +157,10 @@ impl<'a> WalFollower<'a> {
         if published > 0 {
             self.outages = 0;
             self.relay.health.recover(PUBLISHING);
-        } else if outcomes.iter().filter_map(|outcome| outcome.failure.as_ref()).any(|failure| failure.kind.may_pass())
+        } else if outcomes
+            .iter()
+            .filter_map(|outcome| outcome.failure.as_ref())
+            .any(|failure| failure.kind.is_transient())
         {
             self.outages = self.outages.saturating_add(1);
             self.paused_until = Instant::now() + self.relay.config.backoff.pause(self.outages);
@@ -179,13 +182,13 @@ impl<'a> WalFollower<'a> {
         if kept > limit {
             return Err(WalError::KeepsTooMuch { kept, limit });
         }
-        if in_time(is_standby(&self.relay.db)).await? { Err(WalError::Standby) } else { Ok(()) }
+        if with_db_timeout(is_standby(&self.relay.db)).await? { Err(WalError::Standby) } else { Ok(()) }
     }
 
     /// Leaves out the events that are as old as those that polling takes. So a follower that has fallen behind catches
     /// up, and does not publish a second time what polling has published.
-    fn leave_out_old_ones(&self, events: Vec<LoggedEvent>) -> Vec<StoredEvent> {
-        let is_young = |logged: &LoggedEvent| logged.age.is_some_and(|age| age < self.wal.grace);
+    fn leave_out_old_ones(&self, events: Vec<WalEvent>) -> Vec<StoredEvent> {
+        let is_young = |logged: &WalEvent| logged.age.is_some_and(|age| age < self.wal.grace);
         events.into_iter().filter(is_young).map(|logged| logged.event).collect()
     }
 

@@ -14,14 +14,14 @@ use crate::relay::stored::StoredEvent;
 /// An event that the write-ahead log contains, and that is committed.
 #[derive(Debug)]
 #[non_exhaustive]
-pub struct LoggedEvent {
+pub struct WalEvent {
     /// The event.
     pub event: StoredEvent,
     /// How old it was when PostgreSQL sent it, by the clock of PostgreSQL; `None` if that clock went back.
     pub age: Option<Duration>,
 }
 
-impl LoggedEvent {
+impl WalEvent {
     /// `sent_at` is in microseconds since 2000, as PostgreSQL writes all times.
     pub(super) fn new(values: &Values, sent_at: i64) -> Result<Self, DecodeError> {
         let [id, aggregate_type, aggregate_id, sequence, event_type, version, payload, headers, created_at] = values;

@@ -7,8 +7,8 @@ use sqlx::{FromRow, PgPool};
 use uuid::Uuid;
 
 use crate::crash_point;
-use crate::database::{column, in_time, with_second_try};
-use crate::health::describe;
+use crate::database::{column, with_db_timeout, with_second_try};
+use crate::health::error_chain;
 use crate::measure;
 use crate::relay::stored::StoredEvent;
 
@@ -82,7 +82,7 @@ impl Marks {
                 }
                 self.remove(&marked);
             }
-            Err(error) => tracing::debug!(error = describe(&error), "events were not marked; trying again"),
+            Err(error) => tracing::debug!(error = error_chain(&error), "events were not marked; trying again"),
         }
         self.marks.retain(|mark| mark.at.elapsed() < GIVE_UP);
         self.due = (!self.marks.is_empty()).then(|| Instant::now() + GATHER);
@@ -151,7 +151,7 @@ pub(crate) struct Known {
 }
 
 pub(crate) async fn read_known(db: &PgPool) -> Result<Known, sqlx::Error> {
-    in_time(sqlx::query_as(READ_KNOWN).fetch_one(db)).await
+    with_db_timeout(sqlx::query_as(READ_KNOWN).fetch_one(db)).await
 }
 
 const READ_KNOWN: &str = "

@@ -20,6 +20,6 @@ pub use self::error::WalError;
 pub(crate) use self::follow::follow;
 pub use self::follower::{WalConfig, WalFollower};
 pub(crate) use self::handover::Handover;
-pub use self::logged::LoggedEvent;
+pub use self::logged::WalEvent;
 pub use self::reader::WalReader;
 pub use self::slot::{Slot, SlotStatus};

@@ -7,7 +7,7 @@ use sqlx::PgPool;
 use tokio::time::sleep;
 use uuid::Uuid;
 
-use crate::database::in_time;
+use crate::database::with_db_timeout;
 use crate::relay::outbox::ClaimedEvent;
 use crate::relay::stored::StoredEvent;
 
@@ -82,7 +82,7 @@ fn runs(mut events: Vec<StoredEvent>) -> Vec<Vec<ClaimedEvent>> {
     let mut runs: Vec<Vec<ClaimedEvent>> = Vec::new();
     for event in events {
         let is_before = |last: &ClaimedEvent| {
-            last.event.has_the_aggregate_of(&event) && last.event.aggregate.sequence + 1 == event.aggregate.sequence
+            last.event.has_same_aggregate(&event) && last.event.aggregate.sequence + 1 == event.aggregate.sequence
         };
         match runs.last_mut() {
             Some(run) if run.last().is_some_and(is_before) => run.push(untried(event)),
@@ -104,7 +104,7 @@ fn untried(event: StoredEvent) -> ClaimedEvent {
 async fn find_committed(db: &PgPool, ids: &[Uuid]) -> Result<HashMap<Uuid, bool>, sqlx::Error> {
     let (begun, mut pause) = (Instant::now(), Duration::from_millis(1));
     loop {
-        let found: Vec<(Uuid, bool)> = in_time(sqlx::query_as(FIND_COMMITTED).bind(ids).fetch_all(db)).await?;
+        let found: Vec<(Uuid, bool)> = with_db_timeout(sqlx::query_as(FIND_COMMITTED).bind(ids).fetch_all(db)).await?;
         if found.len() == ids.len() || begun.elapsed() > COMMITTED_WITHIN {
             return Ok(found.into_iter().collect());
         }

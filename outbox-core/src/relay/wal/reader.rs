@@ -19,9 +19,9 @@ use tokio::time::timeout;
 
 use super::decode::{Decoder, TABLE};
 use super::error::WalError;
-use super::logged::LoggedEvent;
+use super::logged::WalEvent;
 use super::slot::{APPLICATION, CREATE_PUBLICATION, Slot, create_slot, find_outbox, is_standby};
-use crate::database::{in_time, no_answer};
+use crate::database::{timeout_error, with_db_timeout};
 
 /// A new slot waits for the transactions that are older than it, and keeps log meanwhile. PostgreSQL gives up after
 /// this time.
@@ -67,7 +67,7 @@ impl WalReader {
         let name = prepare(db).await?;
         let config = replication_config(replication, &name).with_buffer_size(batch);
         let opening = timeout(OPENED_WITHIN, start(config, &name)).await;
-        let (client, pid) = opening.unwrap_or_else(|_elapsed| Err(no_answer().into()))?;
+        let (client, pid) = opening.unwrap_or_else(|_elapsed| Err(timeout_error().into()))?;
         let slot = Slot { name, pid };
         slot.status(db).await?.ok_or(WalError::OtherDatabase)?;
         Ok(Self { messages: Box::pin(messages(client)), decoder: Decoder::default(), slot })
@@ -82,7 +82,7 @@ impl WalReader {
     ///
     /// # Errors
     /// [`WalError`]; open a new reader.
-    pub async fn read(&mut self, batch: usize) -> Result<Vec<LoggedEvent>, WalError> {
+    pub async fn read(&mut self, batch: usize) -> Result<Vec<WalEvent>, WalError> {
         let (mut events, mut size) = (Vec::new(), 0);
         while events.len() < batch && size < MAX_BATCH {
             // Unconstrained, because Tokio would otherwise end each batch after 128 messages.
@@ -92,7 +92,7 @@ impl WalReader {
             if let ReplicationEvent::XLogData { data, server_time_micros, .. } = message.ok_or_else(ended)?? {
                 size += data.len();
                 if let Some(values) = self.decoder.decode(data)? {
-                    events.push(LoggedEvent::new(&values, server_time_micros)?);
+                    events.push(WalEvent::new(&values, server_time_micros)?);
                 }
             }
         }
@@ -102,15 +102,15 @@ impl WalReader {
 
 /// Names the slot of this outbox, and creates the publication unless it exists.
 async fn prepare(db: &PgPool) -> Result<String, WalError> {
-    let outbox = in_time(find_outbox(db)).await?;
+    let outbox = with_db_timeout(find_outbox(db)).await?;
     if outbox.is_taken {
         return Err(WalError::Taken);
     }
-    if in_time(is_standby(db)).await? {
+    if with_db_timeout(is_standby(db)).await? {
         return Err(WalError::Standby);
     }
     if !outbox.is_published {
-        let creating = in_time(sqlx::raw_sql(CREATE_PUBLICATION).execute(db)).await;
+        let creating = with_db_timeout(sqlx::raw_sql(CREATE_PUBLICATION).execute(db)).await;
         creating.map_err(|source| WalError::NoPublication { statement: CREATE_PUBLICATION, source })?;
         tracing::info!("created the publication outbox_events");
     }

@@ -2,7 +2,7 @@
 
 use sqlx::{FromRow, PgPool};
 
-use crate::database::in_time;
+use crate::database::with_db_timeout;
 
 /// What an outbox has before its log is read.
 #[derive(Debug, FromRow)]
@@ -87,7 +87,7 @@ impl Slot {
     /// Looks for the slot in the database of the outbox. `None` if it is gone, or if it is on another server.
     pub async fn status(&self, db: &PgPool) -> Result<Option<SlotStatus>, sqlx::Error> {
         let finding = sqlx::query_as(FIND_SLOT).bind(&self.name).bind(self.pid).fetch_optional(db);
-        in_time(finding).await
+        with_db_timeout(finding).await
     }
 }
 

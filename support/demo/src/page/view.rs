@@ -200,7 +200,7 @@ fn switches(faults: &Faults) -> Markup {
         form.switches method="post" action="/fault" {
             @for fault in Fault::ALL {
                 @let position = positions.get(&fault);
-                @let (name, meaning) = fault.describe();
+                @let (name, meaning) = fault.error_chain();
                 button name="fault" value=(fault.key()) role=[fault.lasts().then_some("switch")]
                     aria-checked=[fault.lasts().then_some(position == Some(&Position::On))]
                     disabled[position == Some(&Position::Moving)] {

@@ -7,7 +7,7 @@ mod upgrade;
 use std::time::Duration;
 
 use outbox_core::{
-    AggregateSequence, Broker, Envelope, EventContext, MESSAGE_ID, OutboxStream, StreamConfig, StreamName,
+    AggregateSequence, Broker, Envelope, EventContext, MESSAGE_ID, OutboxStream, StreamConfig, StreamSpec,
 };
 use serde_json::json;
 use test_support::Nats;
@@ -20,7 +20,7 @@ async fn publish_sample_taken(nats: &Nats, event: Uuid, sample: Uuid) -> anyhow:
     let broker = Broker::connect(nats.url(), "sample-service").await?;
     broker.connected().await?;
     let name =
-        StreamName { name: "SAMPLES".into(), subject_prefix: "samples".into(), source: "/sample-service".into() };
+        StreamSpec { name: "SAMPLES".into(), subject_prefix: "samples".into(), source: "/sample-service".into() };
     let stream = OutboxStream::new(broker, name, StreamConfig::default(), SOON);
     stream.ensure().await?;
     let envelope = Envelope {

@@ -6,7 +6,7 @@ use axum::extract::{Form, FromRequest, Query, Request, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use maud::{Markup, html};
-use outbox_core::describe;
+use outbox_core::error_chain;
 use serde::{Deserialize, Serialize};
 use subtle::ConstantTimeEq;
 use tokio::time::timeout;
@@ -119,7 +119,7 @@ fn answer(page: &Page, status: StatusCode, content: Result<Markup, OperatorError
     let (status, content) = match content {
         Ok(content) => (status, content),
         Err(error) => {
-            let content = html! { h1 { "It did not work" } p.error { (describe(&error)) } };
+            let content = html! { h1 { "It did not work" } p.error { (error_chain(&error)) } };
             (StatusCode::BAD_GATEWAY, content)
         }
     };

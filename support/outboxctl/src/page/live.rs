@@ -11,7 +11,7 @@ use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use futures::{Stream, stream};
 use maud::{Markup, html};
-use outbox_core::describe;
+use outbox_core::error_chain;
 use tokio::time::sleep;
 
 use super::{Page, shell};
@@ -88,7 +88,7 @@ fn content(rendered: Result<Markup, impl Into<Box<dyn Error + Send + Sync>>>) ->
         html! {
             section.notice.stuck {
                 h1 { "No answer" }
-                p { (describe(&*error)) }
+                p { (error_chain(&*error)) }
                 p.quiet { "This page tries again by itself." }
             }
         }

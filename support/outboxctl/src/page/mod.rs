@@ -26,7 +26,7 @@ use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Redirect};
 use axum::routing::get;
 use futures::future::join_all;
-use outbox_core::{Broker, no_answer};
+use outbox_core::{Broker, timeout_error};
 use tokio::time::timeout;
 
 use crate::error::OperatorError;
@@ -83,7 +83,7 @@ impl Page {
     async fn answering(&self) -> (Vec<(&Operator, String)>, Vec<OperatorError>) {
         let asking = self.services.iter().map(async |operator| {
             let source = timeout(ANSWERS_WITHIN, operator.source()).await;
-            source.unwrap_or_else(|_elapsed| Err(operator.name(no_answer())))
+            source.unwrap_or_else(|_elapsed| Err(operator.name(timeout_error())))
         });
         let (mut answering, mut silent) = (Vec::new(), Vec::new());
         for (operator, source) in std::iter::zip(self.services.iter(), join_all(asking).await) {

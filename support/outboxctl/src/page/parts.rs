@@ -1,7 +1,7 @@
 //! The small parts of which the pages consist.
 
 use maud::{Markup, html};
-use outbox_core::describe;
+use outbox_core::error_chain;
 use time::OffsetDateTime;
 use time::macros::format_description;
 use uuid::Uuid;
@@ -78,7 +78,7 @@ pub(super) fn state(state: &str) -> Markup {
 
 /// Why the databases of other services do not answer.
 pub(super) fn missing(errors: &[OperatorError]) -> Markup {
-    html! { @for error in errors { p.error role="alert" { (describe(error)) } } }
+    html! { @for error in errors { p.error role="alert" { (error_chain(error)) } } }
 }
 
 /// An error, if there is one.

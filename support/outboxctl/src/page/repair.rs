@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use super::parts::{table, visible};
 use crate::error::OperatorError;
-use crate::losses::RecordedLoss;
+use crate::losses::Incident;
 use crate::operator::{DryRun, Operator};
 use crate::repair::Repaired;
 use crate::scope::Scope;
@@ -172,7 +172,7 @@ impl From<Settled> for Effect {
     }
 }
 
-fn lost(losses: &[RecordedLoss]) -> Markup {
+fn lost(losses: &[Incident]) -> Markup {
     let rows = losses.iter().map(|loss| [text(&loss.kind), text(&loss.stream), html! { (loss.events) }]);
     table(["Loss", "Stream", "Events"], rows)
 }

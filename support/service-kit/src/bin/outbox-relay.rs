@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use clap::{Parser, Subcommand};
-use outbox_core::{Broker, Health, StreamName, describe, receive_wakeups, servers, with_second_try};
+use outbox_core::{Broker, Health, StreamSpec, error_chain, receive_wakeups, servers, with_second_try};
 use service_kit::config::{BrokerArgs, DatabaseArgs, ProcessArgs, RelayArgs, RelayMode, StreamArgs};
 use service_kit::{
     Gauges, Migrations, Process, Publishing, StartError, admin, bind, check_health, prepare_database, relay_pool,
@@ -85,7 +85,7 @@ async fn run(config: Config) -> Result<ExitCode, StartError> {
 }
 
 /// Waits until the service has started for the first time and has written whose outbox this is.
-async fn wait_for_source(db: &PgPool, health: &Health) -> StreamName {
+async fn wait_for_source(db: &PgPool, health: &Health) -> StreamSpec {
     const PART: &str = "search for the service of this outbox";
     loop {
         match with_second_try(|| outbox_core::source(db)).await {
@@ -94,7 +94,7 @@ async fn wait_for_source(db: &PgPool, health: &Health) -> StreamName {
                 return name;
             }
             Ok(None) => health.report_failure(PART, "no service has started with this database yet"),
-            Err(error) => health.report_failure(PART, describe(&error)),
+            Err(error) => health.report_failure(PART, error_chain(&error)),
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use outbox_core::StreamName;
+use outbox_core::StreamSpec;
 use serde_json::{Map, Value, json};
 
 use super::event::Event;
@@ -18,7 +18,7 @@ Each message is one event in the binary mode of CloudEvents 1.0: headers carry i
   event of a version that you do not know until you have learnt to read it.";
 
 /// The document of a stream and the events that its service publishes.
-pub(crate) fn of(stream: &StreamName, events: &[Event]) -> Value {
+pub(crate) fn of(stream: &StreamSpec, events: &[Event]) -> Value {
     let by_name = |make: &dyn Fn(&Event) -> Value| -> Map<String, Value> {
         events.iter().map(|event| (event.name.clone(), make(event))).collect()
     };
@@ -48,7 +48,7 @@ pub(crate) fn of(stream: &StreamName, events: &[Event]) -> Value {
     })
 }
 
-fn message(stream: &StreamName, event: &Event) -> Value {
+fn message(stream: &StreamSpec, event: &Event) -> Value {
     let fixed = json!({
         "ce-type": {"const": event.kind},
         "ce-source": {"const": stream.source},

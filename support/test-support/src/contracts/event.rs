@@ -1,7 +1,7 @@
 //! One kind of event: an example, and the schema of its type.
 
 use crate::workspace;
-use outbox_core::{AggregateSequence, DomainEvent, Envelope, EventContext, StreamName};
+use outbox_core::{AggregateSequence, DomainEvent, Envelope, EventContext, StreamSpec};
 use serde_json::{Value, json};
 use utoipa::ToSchema;
 use uuid::uuid;
@@ -32,7 +32,7 @@ impl Event {
     }
 
     /// The headers with which the relay sends the example.
-    pub(crate) fn headers(&self, stream: &StreamName) -> Value {
+    pub(crate) fn headers(&self, stream: &StreamSpec) -> Value {
         let envelope = Envelope {
             id: uuid!("0199c0de-0000-7000-8000-00000000000e"),
             source: stream.source.clone(),

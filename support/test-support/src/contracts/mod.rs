@@ -15,7 +15,7 @@ use std::path::PathBuf;
 
 use crate::workspace;
 use expect_test::expect_file;
-use outbox_core::StreamName;
+use outbox_core::StreamSpec;
 use serde_json::Value;
 
 pub use api::assert_api;
@@ -23,7 +23,7 @@ pub use event::Event;
 
 /// Fails unless the document of this stream is what the event types say, and each event is written as its golden file
 /// has it. An event may have more fields than its golden file, because readers ignore those that they do not know.
-pub fn assert_document(stream: &StreamName, events: &[Event]) {
+pub fn assert_document(stream: &StreamSpec, events: &[Event]) {
     for event in events {
         event.assert_golden();
         for header in event.headers(stream).as_object().unwrap().keys() {
@@ -37,12 +37,12 @@ pub fn assert_document(stream: &StreamName, events: &[Event]) {
 
 /// Payloads that the document of this stream allows for an event: each value at its limits, each optional field left
 /// out, and fields that no reader knows.
-pub fn valid_payloads(stream: &StreamName, event: &str) -> Vec<Value> {
+pub fn valid_payloads(stream: &StreamSpec, event: &str) -> Vec<Value> {
     let document: Value = serde_json::from_str(&std::fs::read_to_string(path(stream)).unwrap()).unwrap();
     payloads::valid(&document, &document["components"]["schemas"][event])
 }
 
-fn path(stream: &StreamName) -> PathBuf {
+fn path(stream: &StreamSpec) -> PathBuf {
     workspace().join(format!("docs/contracts/{}.asyncapi.json", stream.service()))
 }
 

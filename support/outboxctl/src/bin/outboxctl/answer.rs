@@ -38,7 +38,7 @@ impl Answer {
         let printed = if as_json { writeln!(out, "{:#}", self.json) } else { write!(out, "{}", self.text) };
         match printed.and_then(|()| out.flush()) {
             Err(error) if error.kind() != ErrorKind::BrokenPipe => {
-                complain(&format!("cannot write to standard output: {error}"));
+                print_error(&format!("cannot write to standard output: {error}"));
                 ExitCode::FAILURE
             }
             _ => ExitCode::from(u8::from(self.has_problem)),
@@ -47,7 +47,7 @@ impl Answer {
 }
 
 /// Writes one line to standard error.
-pub(crate) fn complain(line: &str) {
+pub(crate) fn print_error(line: &str) {
     // `eprintln!` would panic if standard error were closed.
     let _ = writeln!(io::stderr(), "outboxctl: {line}");
 }

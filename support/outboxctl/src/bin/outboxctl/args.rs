@@ -159,7 +159,7 @@ pub(crate) struct AuditArgs {
 #[derive(Debug, clap::Args)]
 pub(crate) struct PurgeArgs {
     /// Minimum time since the publication.
-    #[arg(long, env = "RELAY_RETENTION", value_name = "AGE", default_value = "7d", value_parser = duration)]
+    #[arg(long, env = "OUTBOX_RETENTION", value_name = "AGE", default_value = "7d", value_parser = duration)]
     pub(crate) older_than: Duration,
     #[command(flatten)]
     pub(crate) yes: Yes,

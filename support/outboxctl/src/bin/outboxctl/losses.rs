@@ -1,7 +1,7 @@
 //! `rebuild` and `accept`: an operator repairs a loss, or decides to live with it.
 
 use outbox_core::Broker;
-use outboxctl::{DryRun, Operator, OperatorError, RecordedLoss};
+use outboxctl::{DryRun, Incident, Operator, OperatorError};
 use serde_json::json;
 
 use crate::answer::Answer;
@@ -40,7 +40,7 @@ pub(crate) async fn accept(operator: &Operator, kind: &str, dry_run: DryRun) -> 
 }
 
 /// The losses of a service; empty if it has none.
-pub(crate) fn table(losses: &[RecordedLoss]) -> String {
+pub(crate) fn table(losses: &[Incident]) -> String {
     if losses.is_empty() {
         return String::new();
     }

@@ -25,11 +25,11 @@ use std::process::ExitCode;
 
 use clap::CommandFactory;
 use futures::FutureExt;
-use outbox_core::{Broker, BrokerError, describe};
+use outbox_core::{Broker, BrokerError, error_chain};
 use outboxctl::{Operator, OperatorError, SettingError};
 use service_kit::StartError;
 
-use crate::answer::{Answer, complain};
+use crate::answer::{Answer, print_error};
 use crate::args::{Args, Command, ServiceCommand};
 
 /// Why a command has no answer.
@@ -69,7 +69,7 @@ async fn main() -> ExitCode {
     match answer {
         Ok(answer) => answer.print(args.json),
         Err(failure) => {
-            complain(&describe(&failure));
+            print_error(&error_chain(&failure));
             failure.exit_code()
         }
     }

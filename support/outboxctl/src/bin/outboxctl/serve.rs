@@ -9,7 +9,7 @@ use outboxctl::page::Page;
 use service_kit::{Limits, bind};
 use uuid::Uuid;
 
-use crate::answer::{Answer, complain};
+use crate::answer::{Answer, print_error};
 use crate::args::{Args, ServeArgs};
 use crate::stop::stop;
 use crate::{Failure, MISSING_DATABASE};
@@ -20,7 +20,7 @@ pub(crate) async fn serve(args: &Args, options: &ServeArgs) -> Result<Answer, Fa
     let broker = Broker::connect(&args.nats_url, "outboxctl").await?;
     let listener = bind("PAGE_ADDR", options.page_addr).await?;
     let address = listener.local_addr().unwrap_or(options.page_addr);
-    complain(&format!("the page is at http://{address}"));
+    print_error(&format!("the page is at http://{address}"));
     let mut page = Page::new(services, broker).with_name(options.page_name.clone());
     if options.allow_changes {
         // A variable that is set to nothing is no token.
@@ -47,6 +47,6 @@ fn services(args: &Args) -> Result<Vec<Operator>, Failure> {
 /// A token for this run.
 fn new_token() -> String {
     let token = Uuid::new_v4().simple().to_string();
-    complain(&format!("changes need this token: {token}"));
+    print_error(&format!("changes need this token: {token}"));
     token
 }
