@@ -21,15 +21,12 @@ GRANT SELECT ON _outbox_migrations, _sqlx_migrations TO :"run";
 
 -- The relay reads events and writes what became of their delivery. It appends none, and reads no table of the service.
 GRANT SELECT ON outbox_events, outbox_source TO :"relay";
-GRANT SELECT, UPDATE ON outbox_deliveries, outbox_comparisons, outbox_removed TO :"relay";
-GRANT SELECT, INSERT, UPDATE ON store_losses TO :"relay";
--- It watches the clock of the database.
-GRANT SELECT ON processed_events TO :"relay";
-GRANT SELECT, UPDATE ON parked_events TO :"relay";
+GRANT SELECT, UPDATE ON outbox_deliveries, outbox_stream_epoch, outbox_retention_watermark TO :"relay";
+GRANT SELECT, INSERT, UPDATE ON data_loss_incidents TO :"relay";
 
 -- The operator reads everything, repairs outbox and inbox on record, and writes no table of the service.
 GRANT SELECT ON ALL TABLES IN SCHEMA public TO :"operate";
-GRANT INSERT, UPDATE ON operator_actions, processed_events, inbox_sequences, parked_events, outbox_removed,
-    store_losses TO :"operate";
-GRANT UPDATE ON outbox_deliveries, forgotten_events TO :"operate";
-GRANT DELETE ON outbox_deliveries, outbox_events, dead_letters TO :"operate";
+GRANT INSERT, UPDATE ON operator_actions, processed_events, inbox_sequences, parked_events, outbox_retention_watermark,
+    outbox_sequences, data_loss_incidents TO :"operate";
+GRANT UPDATE ON outbox_deliveries, recovered_events TO :"operate";
+GRANT DELETE ON outbox_deliveries, outbox_events, recovered_events, parked_events, dead_letters TO :"operate";

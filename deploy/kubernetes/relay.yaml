@@ -18,6 +18,7 @@ spec:
           command: [outbox-relay]
           env:
             - { name: ADMIN_ADDR, value: "0.0.0.0:9080" }
+            - { name: MAINTENANCE, value: "off" } # the service runs retention and the restore check
             - { name: DATABASE_URL, valueFrom: { secretKeyRef: { name: urls, key: relay } } }
             - { name: NATS_URL, valueFrom: { secretKeyRef: { name: urls, key: nats } } }
           ports: [{ name: admin, containerPort: 9080 }]

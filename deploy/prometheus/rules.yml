@@ -143,12 +143,12 @@ groups:
     rules:
       # The gauge keeps a loss for an hour after it was noticed: programs repair some losses within a second, and an
       # operator must still learn that a store forgets.
-      - alert: StoreForgot
-        expr: max by (service, kind) (store_losses) > 0
+      - alert: DataLossDetected
+        expr: max by (service, kind) (data_loss_incidents) > 0
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.service }}: a store lost what it had acknowledged ({{ $labels.kind }})"
-          runbook_url: docs/runbook.md#storeforgot
+          runbook_url: docs/runbook.md#datalossdetected
 
   - name: process
     rules:
@@ -173,10 +173,3 @@ groups:
         annotations:
           summary: "{{ $labels.service }}: clients get errors, {{ $value | humanize }} a second"
           runbook_url: docs/runbook.md#requestsfailing
-
-      - alert: DatabaseClockStepped
-        expr: sum by (service) (increase(database_clock_steps_total[10m])) > 0
-        labels: { severity: warning }
-        annotations:
-          summary: "{{ $labels.service }}: the clock of its database stepped"
-          runbook_url: docs/runbook.md#databaseclockstepped

@@ -255,19 +255,19 @@ tests:
   - name: a loss fires at once, once for all processes of a service, and for as long as the gauge has it
     interval: 1m
     input_series:
-      - { series: 'store_losses{service="a", instance="1", kind="stream_forgot"}', values: 0 1 1 0 0 }
-      - { series: 'store_losses{service="a", instance="2", kind="stream_forgot"}', values: 0 1 1 0 0 }
-      - { series: 'store_losses{service="a", instance="1", kind="stream_purged"}', values: 0x5 }
+      - { series: 'data_loss_incidents{service="a", instance="1", kind="stream_truncated"}', values: 0 1 1 0 0 }
+      - { series: 'data_loss_incidents{service="a", instance="2", kind="stream_truncated"}', values: 0 1 1 0 0 }
+      - { series: 'data_loss_incidents{service="a", instance="1", kind="stream_purged"}', values: 0x5 }
     alert_rule_test:
-      - { alertname: StoreForgot, eval_time: 0m, exp_alerts: [] }
-      - alertname: StoreForgot
+      - { alertname: DataLossDetected, eval_time: 0m, exp_alerts: [] }
+      - alertname: DataLossDetected
         eval_time: 1m
         exp_alerts:
-          - exp_labels: { service: a, kind: stream_forgot, severity: critical }
+          - exp_labels: { service: a, kind: stream_truncated, severity: critical }
             exp_annotations:
-              summary: "a: a store lost what it had acknowledged (stream_forgot)"
-              runbook_url: docs/runbook.md#storeforgot
-      - { alertname: StoreForgot, eval_time: 3m, exp_alerts: [] }
+              summary: "a: a store lost what it had acknowledged (stream_truncated)"
+              runbook_url: docs/runbook.md#datalossdetected
+      - { alertname: DataLossDetected, eval_time: 3m, exp_alerts: [] }
 
   - name: a process that does not run fires, and so does a loop, and a process that has not started its loops
     interval: 1m
@@ -332,19 +332,3 @@ tests:
             exp_annotations:
               summary: "a: no relay can read the write-ahead log, so all of them poll"
               runbook_url: docs/runbook.md#outboxlognotread
-
-  - name: a step of the database's clock is told
-    interval: 1m
-    input_series:
-      - { series: 'database_clock_steps_total{service="a"}', values: 0 0 1x20 }
-      - { series: 'database_clock_steps_total{service="b"}', values: 0x20 }
-    alert_rule_test:
-      - { alertname: DatabaseClockStepped, eval_time: 1m, exp_alerts: [] }
-      - alertname: DatabaseClockStepped
-        eval_time: 3m
-        exp_alerts:
-          - exp_labels: { service: a, severity: warning }
-            exp_annotations:
-              summary: "a: the clock of its database stepped"
-              runbook_url: docs/runbook.md#databaseclockstepped
-      - { alertname: DatabaseClockStepped, eval_time: 15m, exp_alerts: [] }

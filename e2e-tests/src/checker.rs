@@ -169,7 +169,7 @@ impl Checker<'_> {
         findings: &mut Vec<String>,
     ) -> anyhow::Result<()> {
         let events: Vec<Event> = sqlx::query_as(
-            "SELECT event_id, event.aggregate_id, event.aggregate_sequence, published_at IS NOT NULL AS is_published
+            "SELECT event_id, event.aggregate_id::uuid, event.aggregate_sequence, published_at IS NOT NULL AS is_published
              FROM outbox_events event JOIN outbox_deliveries USING (event_id)
              ORDER BY event.aggregate_id, event.aggregate_sequence",
         )
@@ -198,7 +198,7 @@ impl Checker<'_> {
         counts.duplicates += messages.len() - seen.len();
         // An event that was on its way when the broker forgot may overtake those that are published again. Its consumer
         // parks it.
-        let forgot = "SELECT EXISTS (SELECT FROM store_losses WHERE kind = 'stream_forgot')";
+        let forgot = "SELECT EXISTS (SELECT FROM data_loss_incidents WHERE kind = 'stream_truncated')";
         if sqlx::query_scalar(forgot).fetch_one(producer).await? {
             first_publications.values_mut().for_each(|sequences| sequences.sort_unstable());
         }

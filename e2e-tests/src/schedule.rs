@@ -157,7 +157,7 @@ fn settings(rng: &mut Rng) -> Vec<(&'static str, String)> {
         ("CONSUMER_ACK_WAIT", ack_wait),
         ("STREAM_DUPLICATE_WINDOW", window),
         ("RELAY_BATCH", relay_batch),
-        ("CONSUMER_BATCH", consumer_batch),
+        ("CONSUMER_PREFETCH", consumer_batch),
     ];
     settings.extend(fixed.map(|(variable, value)| (variable, value.to_owned())));
     settings

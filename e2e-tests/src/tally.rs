@@ -69,10 +69,11 @@ pub(crate) async fn out_of_order(producer: &PgPool, consumer: &PgPool, name: &st
             .await?
             .into_iter()
             .collect();
-    let events: Vec<(Uuid, Uuid)> =
-        sqlx::query_as("SELECT aggregate_id, event_id FROM outbox_events ORDER BY aggregate_id, aggregate_sequence")
-            .fetch_all(producer)
-            .await?;
+    let events: Vec<(Uuid, Uuid)> = sqlx::query_as(
+        "SELECT aggregate_id::uuid, event_id FROM outbox_events ORDER BY aggregate_id, aggregate_sequence",
+    )
+    .fetch_all(producer)
+    .await?;
     let pairs = events.windows(2).filter(|pair| pair[0].0 == pair[1].0);
     // An event without its predecessor is out of order, too.
     let is_early = |pair: &&[(Uuid, Uuid)]| match (processed.get(&pair[0].1), processed.get(&pair[1].1)) {

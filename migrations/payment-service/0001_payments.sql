@@ -8,6 +8,9 @@ CREATE TABLE payments (
     currency   text        NOT NULL,
     -- The gateway's own id of the charge; a refund names it. NULL where the charge was declined.
     charge_id  text,
+    -- The idempotency key of the next refund request, after the gateway has rejected one. While it is NULL, the key is
+    -- derived from charge_id.
+    refund_key uuid,
     -- Why the gateway declined.
     reason     text,
     -- Rises by one with every change; the aggregate_sequence of its event.

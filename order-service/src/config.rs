@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Parser;
-use service_kit::config::{ServiceConfig, duration};
+use service_kit::config::{ServiceConfig, Switch, duration};
 
 /// Takes orders and publishes an event for each change. Every setting is a flag and an environment variable.
 #[derive(Debug, Parser)]
@@ -17,6 +17,9 @@ pub struct Config {
     /// How long the service remembers an Idempotency-Key.
     #[arg(long, env, default_value = "1d", value_parser = duration)]
     pub idempotency_retention: Duration,
+    /// Let concurrent orders share a transaction, for more throughput.
+    #[arg(long, env, default_value = "off")]
+    pub group_commit: Switch,
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use axum::extract::rejection::PathRejection;
 use axum::extract::{self, Extension, FromRef, FromRequestParts, Path, Query, State};
 use axum::http::{HeaderName, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use outbox_core::{EventContext, crash_point, with_second_try};
+use outbox_core::{EventContext, crash_point};
 use serde::{Deserialize, Serialize};
 use service_kit::Resources;
 use service_kit::http::{NoParameters, Problem, is_visible_ascii, json_body, run_detached, single};
@@ -16,9 +16,11 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 use uuid::Uuid;
 
+use crate::commands::{OrderError, Placed, Request, cancel_order, place_order};
+use crate::group_commit::GroupCommit;
 use crate::new_order::new_order;
-use crate::order::{self, CancelError, Cursor, Filter, NewOrder, Order, Request, Status};
-use crate::placing::{PlaceError, Placed, Placing};
+use crate::order::{NewOrder, Order, Status};
+use crate::store::{self, Cursor, Filter};
 
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 const IDEMPOTENCY_REPLAYED: HeaderName = HeaderName::from_static("idempotency-replayed");
@@ -34,17 +36,17 @@ struct Api;
 #[derive(Clone, FromRef)]
 struct Shared {
     resources: Resources,
-    placing: Arc<Placing>,
+    group_commit: Option<Arc<GroupCommit>>,
 }
 
 /// The routes of the service.
-pub fn routes(resources: &Resources) -> OpenApiRouter {
-    let placing = Arc::new(Placing::new(resources.writes.clone()));
+pub fn routes(resources: &Resources, group_commit: bool) -> OpenApiRouter {
+    let group_commit = group_commit.then(|| Arc::new(GroupCommit::new(resources.outbox.clone())));
     OpenApiRouter::with_openapi(Api::openapi())
         .routes(routes!(place, list))
         .routes(routes!(show))
         .routes(routes!(cancel))
-        .with_state(Shared { resources: resources.clone(), placing })
+        .with_state(Shared { resources: resources.clone(), group_commit })
 }
 
 /// Place an order.
@@ -61,28 +63,28 @@ pub fn routes(resources: &Resources) -> OpenApiRouter {
     ))),
 )]
 async fn place(
-    State(Resources { wakeup, tasks, .. }): State<Resources>,
-    State(placing): State<Arc<Placing>>,
+    State(Resources { outbox, tasks, .. }): State<Resources>,
+    State(group_commit): State<Option<Arc<GroupCommit>>>,
     Extension(context): Extension<EventContext>,
     _: NoParameters,
     request: extract::Request,
 ) -> Result<Response, Problem> {
     let key = idempotency_key(&request)?;
     let order = new_order(&json_body(request).await?)?;
-    let placing = async move {
-        let placed = placing.place(Request { id: Uuid::now_v7(), order, key, context }).await?;
-        crash_point!("order.after_commit");
-        wakeup.notify();
-        Ok::<_, PlaceError>(placed)
+    let request = Request { id: Uuid::now_v7(), order, key, context };
+    let placed = match group_commit {
+        None => run_detached(&tasks, async move { place_order(&outbox, &request).await }).await?,
+        Some(group) => run_detached(&tasks, async move { group.place_order(request).await }).await?,
     };
-    Ok(match run_detached(&tasks, placing).await? {
+    crash_point!("order.after_commit");
+    Ok(match placed {
         Placed::New(order) => created(order),
-        Placed::Before(order) => ([(IDEMPOTENCY_REPLAYED, "true")], created(order)).into_response(),
+        Placed::Replayed(order) => ([(IDEMPOTENCY_REPLAYED, "true")], created(order)).into_response(),
     })
 }
 
 fn created(order: Order) -> Response {
-    let location = format!("/orders/{}", order.id());
+    let location = format!("/orders/{}", order.id);
     (StatusCode::CREATED, [(header::LOCATION, location)], Json(order)).into_response()
 }
 
@@ -95,24 +97,13 @@ fn created(order: Order) -> Response {
     (status = CONFLICT, description = "The order is declined."),
 ))]
 async fn cancel(
-    State(Resources { writes, wakeup, tasks, .. }): State<Resources>,
+    State(Resources { outbox, tasks, .. }): State<Resources>,
     Extension(context): Extension<EventContext>,
     _: NoParameters,
     id: Result<Path<Uuid>, PathRejection>,
 ) -> Result<Json<Order>, Problem> {
     let id = known(id)?;
-    let cancelling = async move {
-        let order = with_second_try(|| async {
-            let mut tx = writes.begin().await?;
-            let order = order::cancel(&mut tx, id, &context).await?;
-            tx.commit().await?;
-            Ok::<_, CancelError>(order)
-        })
-        .await?;
-        wakeup.notify();
-        Ok::<_, CancelError>(order)
-    };
-    Ok(Json(run_detached(&tasks, cancelling).await?))
+    Ok(Json(run_detached(&tasks, async move { cancel_order(&outbox, id, &context).await }).await?))
 }
 
 /// Read an order.
@@ -126,7 +117,7 @@ async fn show(
     id: Result<Path<Uuid>, PathRejection>,
 ) -> Result<Json<Order>, Problem> {
     let id = known(id)?;
-    with_second_try(|| order::find(&reads, id)).await?.map(Json).ok_or_else(no_such_order)
+    store::find(&reads, id).await?.map(Json).ok_or_else(no_such_order)
 }
 
 /// An id that is not a UUID is an id that no order has.
@@ -167,16 +158,16 @@ async fn list(State(Resources { reads, .. }): State<Resources>, query: ListQuery
     }
     let from = match query.after {
         None => Cursor::START,
-        Some(id) => with_second_try(|| Cursor::after(&reads, id))
+        Some(id) => Cursor::after(&reads, id)
             .await?
             .ok_or_else(|| Problem::bad_request("after is not a cursor of this list"))?,
     };
     // One more than the client asked for shows whether a next page exists.
     let filter = Filter { customer_id: query.customer_id, status: query.status };
-    let mut items = with_second_try(|| order::list(&reads, &filter, from, limit + 1)).await?;
+    let mut items = store::list(&reads, &filter, from, limit + 1).await?;
     let has_more = items.len() as i64 > limit;
     items.truncate(limit as usize);
-    let next = items.last().filter(|_| has_more).map(Order::id);
+    let next = items.last().filter(|_| has_more).map(|order| order.id);
     Ok(Json(List { items, next }))
 }
 
@@ -189,21 +180,13 @@ fn idempotency_key(request: &extract::Request) -> Result<Option<String>, Problem
     }
 }
 
-impl From<PlaceError> for Problem {
-    fn from(error: PlaceError) -> Self {
+impl From<OrderError> for Problem {
+    fn from(error: OrderError) -> Self {
         match error {
-            PlaceError::KeyTaken => Self::new(StatusCode::UNPROCESSABLE_ENTITY, error.to_string()),
-            PlaceError::Database(_) | PlaceError::Append(_) | PlaceError::Shared(_) => Self::internal(&error),
-        }
-    }
-}
-
-impl From<CancelError> for Problem {
-    fn from(error: CancelError) -> Self {
-        match error {
-            CancelError::NoSuchOrder => no_such_order(),
-            CancelError::Declined => Self::new(StatusCode::CONFLICT, error.to_string()),
-            CancelError::Database(_) | CancelError::Append(_) => Self::internal(&error),
+            OrderError::NotFound => no_such_order(),
+            OrderError::Declined => Self::new(StatusCode::CONFLICT, error.to_string()),
+            OrderError::KeyMismatch => Self::new(StatusCode::UNPROCESSABLE_ENTITY, error.to_string()),
+            OrderError::Database(_) | OrderError::Append(_) => Self::internal(&error),
         }
     }
 }

@@ -2,39 +2,42 @@
 
 use std::time::Duration;
 
-use serde::Serialize;
-use service_kit::Table;
+use outbox_core::Table;
 use sqlx::PgConnection;
 use sqlx::types::Json;
 use uuid::Uuid;
 
-/// What a known idempotency key stands for.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Key {
-    /// The same request, which placed this order.
-    Used(Uuid),
-    /// Another request.
-    Taken,
+use crate::order::{NewOrder, Order};
+use crate::store;
+
+/// The first use of a key.
+pub(crate) struct Earlier {
+    pub order: Order,
+    /// It came with the same request.
+    pub matches: bool,
 }
 
-/// Finds out what `key` stands for. The statement that places an order also stores its key. An optional field without a value is
-/// the same as no field, because another release may not know it.
-pub(crate) async fn find_key(
-    db: &mut PgConnection,
-    key: &str,
-    request: &(impl Serialize + Sync),
-) -> Result<Option<Key>, sqlx::Error> {
-    let known = sqlx::query!(
+/// Stores `key` for the order `id`, or returns its earlier use. It waits for a concurrent transaction with the same key, so that
+/// only one of them places an order.
+pub(crate) async fn claim(tx: &mut PgConnection, key: &str, id: Uuid, new: &NewOrder) -> sqlx::Result<Option<Earlier>> {
+    // DO NOTHING would return no row. A null field equals a missing one, because another release may not know it.
+    let stored = sqlx::query!(
         r#"
-        SELECT order_id, jsonb_strip_nulls(request) = jsonb_strip_nulls($2) AS "is_same!"
-        FROM idempotency_keys
-        WHERE key = $1
+        INSERT INTO idempotency_keys AS stored (key, order_id, request) VALUES ($1, $2, $3)
+        ON CONFLICT (key) DO UPDATE SET request = stored.request
+        RETURNING order_id, jsonb_strip_nulls(request) = jsonb_strip_nulls($3) AS "matches!"
         "#,
         key,
-        Json(request) as _,
-    );
-    let known = known.fetch_optional(db).await?;
-    Ok(known.map(|known| if known.is_same { Key::Used(known.order_id) } else { Key::Taken }))
+        id,
+        Json(new) as _,
+    )
+    .fetch_one(&mut *tx)
+    .await?;
+    if stored.order_id == id {
+        return Ok(None);
+    }
+    let order = store::find(tx, stored.order_id).await?.ok_or(sqlx::Error::RowNotFound)?;
+    Ok(Some(Earlier { order, matches: stored.matches }))
 }
 
 /// Retention: after this a request with the same key places a new order.

@@ -8,16 +8,17 @@ use std::time::Duration;
 
 use async_nats::connection::State;
 use async_nats::jetstream::context::{Context as JetStream, ContextBuilder, GetStreamErrorKind};
+use async_nats::jetstream::response::Response;
 use async_nats::jetstream::{ErrorCode, stream};
 use async_nats::{Client, ConnectOptions, ServerAddr};
 use percent_encoding::percent_decode_str;
+use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::health::error_chain;
 
 mod message;
-mod pull;
 
 pub use message::StoredMessage;
 pub(crate) use message::received;
@@ -30,7 +31,7 @@ pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const PING_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How often [`Broker::disconnected`] checks the client.
-const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long [`Broker::flush`] may take.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -53,7 +54,7 @@ pub enum BrokerError {
     /// The stream does not exist.
     #[error("stream {0} does not exist")]
     NoStream(String),
-    /// The stream or consumer at the broker would break the promise, until an operator repairs it.
+    /// The stream or consumer at the broker would break the guarantees, until an operator repairs it.
     #[error("{0}")]
     Misconfigured(String),
     /// A request failed; a later one may succeed.
@@ -71,7 +72,7 @@ impl BrokerError {
 /// A connection that the client makes in the background, and makes again whenever it breaks.
 #[derive(Debug, Clone)]
 pub struct Broker {
-    client: Client,
+    pub(crate) client: Client,
     connected: watch::Receiver<()>,
     /// Their hosts and ports, for error messages.
     servers: Arc<str>,
@@ -106,7 +107,7 @@ impl Broker {
         Ok(Self { client, connected, servers: hosts.join(",").into(), last_report })
     }
 
-    /// Is the client connected now?
+    /// Returns true if the client is connected.
     pub fn is_connected(&self) -> bool {
         self.client.connection_state() == State::Connected
     }
@@ -128,7 +129,7 @@ impl Broker {
     /// the network drops the connection without a word.
     pub async fn disconnected(&self) {
         while self.is_connected() {
-            tokio::time::sleep(LOOK_AGAIN_AFTER).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -179,6 +180,33 @@ impl Broker {
             _ => BrokerError::request(error),
         })
     }
+
+    /// The message at `sequence`; `None` if the stream holds none there.
+    pub async fn message_at(&self, stream: &str, sequence: u64) -> Result<Option<StoredMessage>, BrokerError> {
+        self.stored_message(stream, json!({"seq": sequence})).await
+    }
+
+    /// The first message on these subjects that is at `sequence` or later; `None` if the stream holds none.
+    pub async fn next_message(
+        &self,
+        stream: &str,
+        subjects: &str,
+        sequence: u64,
+    ) -> Result<Option<StoredMessage>, BrokerError> {
+        self.stored_message(stream, json!({"seq": sequence, "next_by_subj": subjects})).await
+    }
+
+    /// The response is JSON, so this reads even a message whose malformed headers would end the client's connection.
+    async fn stored_message(&self, stream: &str, request: Value) -> Result<Option<StoredMessage>, BrokerError> {
+        let subject = format!("STREAM.MSG.GET.{stream}");
+        let jetstream = self.jetstream(REQUEST_TIMEOUT);
+        let reply = self.repeat_if_lost(|| jetstream.request(subject.clone(), &request)).await;
+        match reply.map_err(BrokerError::request)? {
+            Response::Ok(response) => message::stored(response).map(Some).map_err(BrokerError::request),
+            Response::Err { error } if error.error_code() == ErrorCode::NO_MESSAGE_FOUND => Ok(None),
+            Response::Err { error } => Err(BrokerError::request(error)),
+        }
+    }
 }
 
 /// The servers that `NATS_URL` names.
@@ -210,16 +238,16 @@ fn report_events(
     move |event| {
         let report = event.to_string();
         let mut last = last.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_news = *last != report;
+        let changed = *last != report;
         match event {
             async_nats::Event::Connected => {
                 tracing::info!("connected to the broker");
                 connected.send_replace(());
             }
-            async_nats::Event::Disconnected if is_news => tracing::warn!("disconnected from the broker"),
+            async_nats::Event::Disconnected if changed => tracing::warn!("disconnected from the broker"),
             // The only place that shows a denied publish or subscription.
-            async_nats::Event::ServerError(error) if is_news => tracing::error!(%error, "the broker refused"),
-            async_nats::Event::ClientError(error) if is_news => tracing::warn!(%error, "the broker cannot be reached"),
+            async_nats::Event::ServerError(error) if changed => tracing::error!(%error, "the broker refused"),
+            async_nats::Event::ClientError(error) if changed => tracing::warn!(%error, "the broker cannot be reached"),
             other => tracing::debug!(event = %other, "broker client"),
         }
         *last = report;

@@ -46,10 +46,8 @@ impl Default for RelayConfig {
 
 impl RelayConfig {
     /// Finds settings that contradict each other.
-    ///
-    /// # Errors
-    /// The first contradiction.
     pub fn check(&self) -> Result<(), ConfigError> {
+        ensure(self.batch > 0, "RELAY_BATCH must be at least 1")?;
         longer("RELAY_LEASE", self.lease, "RELAY_PUBLISH_TIMEOUT", self.publish_timeout)?;
         at_least("RELAY_POLL_MAX", self.poll_max, "RELAY_POLL_MIN", self.poll_min)?;
         at_least("RELAY_BACKOFF_MAX", self.backoff.max, "RELAY_BACKOFF_BASE", self.backoff.base)
@@ -78,9 +76,6 @@ impl Default for StreamConfig {
 
 impl StreamConfig {
     /// Finds settings that contradict each other.
-    ///
-    /// # Errors
-    /// The first contradiction.
     pub fn check(&self) -> Result<(), ConfigError> {
         at_least("STREAM_MAX_AGE", self.max_age, "STREAM_DUPLICATE_WINDOW", self.duplicate_window)
     }
@@ -90,11 +85,11 @@ impl StreamConfig {
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct ConsumerConfig {
-    /// Maximum number of events that are handled together.
-    pub batch: usize,
+    /// Maximum number of messages that one instance has fetched and not acknowledged.
+    pub prefetch: usize,
     /// How long the broker waits for an acknowledgement before it delivers a message again.
     pub ack_wait: Duration,
-    /// After this number of failures of its own, an event becomes a dead letter. An outage does not count.
+    /// An event becomes a dead letter after this many attempts. With the defaults they span 3.5 hours on average.
     pub max_attempts: u32,
     /// Waits after failures.
     pub backoff: Backoff,
@@ -110,10 +105,10 @@ pub struct ConsumerConfig {
 impl Default for ConsumerConfig {
     fn default() -> Self {
         Self {
-            batch: 500,
+            prefetch: 500,
             ack_wait: seconds(30),
-            max_attempts: 10,
-            backoff: Backoff { base: seconds(1), max: seconds(60) },
+            max_attempts: 25,
+            backoff: Backoff { base: seconds(1), max: seconds(1800) },
             gap_deadline: seconds(600),
             allow_initial_gap: false,
             retention: RetentionConfig::default(),
@@ -123,20 +118,9 @@ impl Default for ConsumerConfig {
 
 impl ConsumerConfig {
     /// Finds settings that contradict each other.
-    ///
-    /// # Errors
-    /// The first contradiction.
     pub fn check(&self) -> Result<(), ConfigError> {
+        ensure(self.prefetch > 0, "CONSUMER_PREFETCH must be at least 1")?;
         at_least("CONSUMER_BACKOFF_MAX", self.backoff.max, "CONSUMER_BACKOFF_BASE", self.backoff.base)
-    }
-
-    /// Finds an ack wait that is shorter than `budget`, the longest external call of a handler, which
-    /// `setting` names.
-    ///
-    /// # Errors
-    /// That contradiction.
-    pub fn check_budget(&self, setting: &'static str, budget: Duration) -> Result<(), ConfigError> {
-        at_least("CONSUMER_ACK_WAIT", self.ack_wait, setting, budget)
     }
 }
 
@@ -144,7 +128,8 @@ impl ConsumerConfig {
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
 pub struct RetentionConfig {
-    /// How long a published event stays in the outbox, where an operator can look at it and replay it.
+    /// How long a published event stays in the outbox, where an operator can republish it. Keep it longer than
+    /// the stream's `max_age`, so that a message that expired unconsumed can be repaired.
     pub outbox: Duration,
     /// How long the inbox remembers the ids of processed events.
     pub inbox: Duration,
@@ -152,7 +137,7 @@ pub struct RetentionConfig {
 
 impl Default for RetentionConfig {
     fn default() -> Self {
-        Self { outbox: days(7), inbox: days(15) }
+        Self { outbox: days(14), inbox: days(22) }
     }
 }
 
@@ -178,7 +163,12 @@ impl Backoff {
 
     /// The same for the pause of a whole loop: at most [`MAX_PAUSE`].
     pub(crate) fn pause(&self, failures: u32) -> Duration {
-        self.delay(failures).min(MAX_PAUSE)
+        self.delay_up_to(MAX_PAUSE, failures)
+    }
+
+    /// Limits the span and not the result, which would lose its jitter.
+    pub(crate) fn delay_up_to(&self, limit: Duration, failures: u32) -> Duration {
+        Self { max: self.max.min(limit), ..*self }.delay(failures)
     }
 
     fn span(&self, failures: u32) -> Duration {
@@ -188,42 +178,26 @@ impl Backoff {
     }
 }
 
-/// Two settings contradict each other. The message names both by their environment variables.
+/// A setting is invalid, or two contradict each other. The message names them as the shipped programs do.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{setting} is {}, which is {relation} than {other} ({})", text(.value), text(.bound))]
-pub struct ConfigError {
-    setting: &'static str,
-    value: Duration,
-    relation: &'static str,
-    other: String,
-    bound: Duration,
+#[error("{0}")]
+pub struct ConfigError(String);
+
+pub(crate) fn ensure(condition: bool, message: &str) -> Result<(), ConfigError> {
+    if condition { Ok(()) } else { Err(ConfigError(message.to_owned())) }
 }
 
-fn text(duration: &Duration) -> String {
-    match *duration {
-        Duration::MAX => "for ever".to_owned(),
-        duration => humantime::format_duration(duration).to_string(),
-    }
+pub(crate) fn at_least(setting: &str, value: Duration, other: &str, bound: Duration) -> Result<(), ConfigError> {
+    ensure(value >= bound, &format!("{setting} is {}, which is shorter than {other} ({})", text(value), text(bound)))
 }
 
-pub(crate) fn at_least(
-    setting: &'static str,
-    value: Duration,
-    other: &str,
-    bound: Duration,
-) -> Result<(), ConfigError> {
-    if value >= bound {
-        return Ok(());
-    }
-    Err(ConfigError { setting, value, relation: "shorter", other: other.to_owned(), bound })
+fn longer(setting: &str, value: Duration, other: &str, bound: Duration) -> Result<(), ConfigError> {
+    at_least(setting, value, other, bound)?;
+    ensure(value > bound, &format!("{setting} is {}, which is not longer than {other} ({})", text(value), text(bound)))
 }
 
-fn longer(setting: &'static str, value: Duration, other: &str, bound: Duration) -> Result<(), ConfigError> {
-    if value > bound {
-        return Ok(());
-    }
-    let relation = if value == bound { "not longer" } else { "shorter" };
-    Err(ConfigError { setting, value, relation, other: other.to_owned(), bound })
+fn text(duration: Duration) -> String {
+    if duration == Duration::MAX { "for ever".to_owned() } else { humantime::format_duration(duration).to_string() }
 }
 
 #[cfg(test)]
@@ -243,6 +217,12 @@ mod tests {
     fn the_span_doubles_up_to_its_cap_and_never_overflows() {
         let spans = [1, 2, 3, 9, 10, 33, 64, u32::MAX].map(|n| BACKOFF.span(n).as_secs());
         assert_eq!(spans, [1, 2, 4, 256, 300, 300, 300, 300]);
+    }
+
+    #[test]
+    fn pauses_keep_their_jitter_in_a_long_outage() {
+        let short = (0..1000).filter(|_| BACKOFF.pause(100) < MAX_PAUSE / 2).count();
+        assert!((300..700).contains(&short), "{short}");
     }
 
     #[test]

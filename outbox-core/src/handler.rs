@@ -1,152 +1,121 @@
-//! What a service does with the events it consumes: the traits that it implements.
+//! Handlers: what a service does with each type of event that it consumes.
 
+use std::any::Any;
 use std::error::Error;
+use std::sync::Arc;
+use std::time::Duration;
 
-use sqlx::PgTransaction;
+use tokio::time::timeout;
 
-use crate::database::{Fault, check_open};
+use crate::database::DbErrorClass;
 use crate::event::Envelope;
-use crate::wire::WireError;
+use crate::outbox::{Transaction, ensure_open};
 
-/// The easy form of a handler: one event, one effect. It is a [`BatchHandler`] too, which handles the events of a batch one after
-/// the other, in one transaction.
-///
-/// Write a [`BatchHandler`] instead if an event calls another system, or if one statement for many events
-/// is much faster than one statement for each.
-pub trait EventHandler: Send + Sync + 'static {
-    /// The service's own view of the events it knows.
-    type Event: Send + Sync;
+/// An event that takes longer in a shared transaction gets one of its own.
+const SHARED_TIMEOUT: Duration = Duration::from_secs(1);
 
-    /// Reads an event, as [`BatchHandler::decode`] does.
+/// A consumed event.
+#[derive(Debug)]
+pub struct Received<E> {
+    /// Its id, aggregate, sequence and context.
+    pub envelope: Arc<Envelope>,
+    /// Its payload.
+    pub data: E,
+}
+
+/// Handles events of type `E` whose whole effect is in the database. Register it with [`Handlers::on`](crate::Handlers::on).
+pub trait Handler<E: Sync>: Send + Sync + 'static {
+    /// Applies the event. `tx` also records it in the inbox, so that the two commit together.
     ///
-    /// # Errors
-    /// [`WireError`]: the event becomes a dead letter.
-    fn decode(&self, envelope: &Envelope) -> Result<Option<Self::Event>, WireError>;
-
-    /// The effect of one event. `tx` also records the event as processed, so the two commit together.
-    ///
-    /// The consumer may roll `tx` back and call this again for the same event, also after a restored backup. So change nothing
-    /// outside `tx`, compute new ids from the event, and append events with the context of `envelope`.
+    /// The consumer may roll back and call this again, also after a restore. So change nothing outside `tx`, and derive new ids
+    /// from the event. A statement waits at most 1 s for a lock; then the event is retried.
     fn handle(
         &self,
-        tx: &mut PgTransaction<'_>,
-        envelope: &Envelope,
-        event: &Self::Event,
+        tx: &mut Transaction,
+        event: &Received<E>,
     ) -> impl Future<Output = Result<(), HandlerError>> + Send;
-}
 
-/// The form of a handler that sees many events at once: for external calls, and for speed.
-///
-/// The consumer catches a panic of `prepare` or `apply` and treats it as [`HandlerError::Retry`].
-pub trait BatchHandler: Send + Sync + 'static {
-    /// The service's own view of the events it knows.
-    type Event: Send + Sync;
-    /// What [`BatchHandler::prepare`] learned or did.
-    type Prepared: Send + Sync;
-
-    /// Reads an event. Return `None` for a type that this service does not know: the event then takes its
-    /// place in the order of its aggregate and has no effect.
-    ///
-    /// # Errors
-    /// [`WireError`]: the event becomes a dead letter, as after a panic. Use [`Envelope::unknown_version`] for an unknown
-    /// version of a known type.
-    fn decode(&self, envelope: &Envelope) -> Result<Option<Self::Event>, WireError>;
-
-    /// Calls other systems, outside any transaction. The consumer prepares all events of a batch side by side, up to some
-    /// hundreds: the handler must limit the requests that each system gets at a time.
-    ///
-    /// It may run again for the same event, here or in another instance. Pass `envelope.id` to the other
-    /// system as idempotency key, so that a second call does nothing. If the other system may have acted, return
-    /// [`HandlerError::Undecided`], because a `?` gives the event up after some attempts.
-    fn prepare(
+    /// Applies events of different aggregates that share a commit. Override it to use one statement for all, and call
+    /// [`Transaction::with_context`] before each append. After an error, each event goes to `handle` in its own transaction.
+    fn handle_batch(
         &self,
-        envelope: &Envelope,
-        event: &Self::Event,
-    ) -> impl Future<Output = Result<Self::Prepared, HandlerError>> + Send;
-
-    /// The effect of all these events, in the transaction that records them as processed.
-    ///
-    /// The consumer promises that no event has taken effect before, that each event is the next one of its
-    /// aggregate, and that no two events are of one aggregate of the producer.
-    ///
-    /// **Two events may still change one row of yours**: two payments for one order are two aggregates of the
-    /// payment service. Apply the events in the order of the slice: the second sees what the first changed,
-    /// the row's last state wins, and if both changes append an event, append both. Another transaction may
-    /// change the same rows at the same time: lock them before you read them, in the order of their keys.
-    ///
-    /// Let no nested transaction be cancelled while it begins: sqlx then ends `tx`, and each later statement commits by
-    /// itself.
-    ///
-    /// If this returns an error, the consumer rolls the transaction back and applies each event in a
-    /// transaction of its own, so that one bad event does not stop the others. Change nothing outside `tx`.
-    fn apply(
-        &self,
-        tx: &mut PgTransaction<'_>,
-        events: &[Incoming<'_, Self::Event, Self::Prepared>],
-    ) -> impl Future<Output = Result<(), HandlerError>> + Send;
-}
-
-impl<H: EventHandler> BatchHandler for H {
-    type Event = <H as EventHandler>::Event;
-    type Prepared = ();
-
-    fn decode(&self, envelope: &Envelope) -> Result<Option<<H as EventHandler>::Event>, WireError> {
-        EventHandler::decode(self, envelope)
-    }
-
-    async fn prepare(&self, _envelope: &Envelope, _event: &<H as EventHandler>::Event) -> Result<(), HandlerError> {
-        Ok(())
-    }
-
-    async fn apply(
-        &self,
-        tx: &mut PgTransaction<'_>,
-        events: &[Incoming<'_, <H as EventHandler>::Event, ()>],
-    ) -> Result<(), HandlerError> {
-        for Incoming { envelope, event, .. } in events {
-            self.handle(tx, envelope, event).await?;
-            check_open(tx)?;
+        tx: &mut Transaction,
+        events: &[&Received<E>],
+    ) -> impl Future<Output = Result<(), HandlerError>> + Send {
+        async move {
+            for event in events {
+                timeout(SHARED_TIMEOUT, self.handle(tx.with_context(&event.envelope.context), event)).await??;
+                ensure_open(tx)?;
+            }
+            Ok(())
         }
-        Ok(())
     }
 }
 
-/// An event as [`BatchHandler::apply`] receives it.
-#[derive(Debug)]
-pub struct Incoming<'a, E, P> {
-    /// Its identity and order.
-    pub envelope: &'a Envelope,
-    /// What [`BatchHandler::decode`] read.
-    pub event: &'a E,
-    /// What [`BatchHandler::prepare`] returned.
-    pub prepared: &'a P,
+/// Handles events of type `E` in two steps: a call to another system, then its effect in the database. Register it with
+/// [`Handlers::on_external`](crate::Handlers::on_external).
+pub trait ExternalHandler<E: Sync>: Send + Sync + 'static {
+    /// The result of the call.
+    type Output: Send + Sync + 'static;
+
+    /// Calls the other system, outside any transaction. It may run again for the same event, even concurrently in another instance,
+    /// so send `event.envelope.id` as the idempotency key.
+    fn call(&self, event: &Received<E>) -> impl Future<Output = Result<Self::Output, HandlerError>> + Send;
+
+    /// Stores the result, as [`Handler::handle`] does.
+    fn handle(
+        &self,
+        tx: &mut Transaction,
+        event: &Received<E>,
+        output: &Self::Output,
+    ) -> impl Future<Output = Result<(), HandlerError>> + Send;
+
+    /// See [`Handler::handle_batch`].
+    fn handle_batch(
+        &self,
+        tx: &mut Transaction,
+        events: &[(&Received<E>, &Self::Output)],
+    ) -> impl Future<Output = Result<(), HandlerError>> + Send {
+        async move {
+            for (event, output) in events {
+                timeout(SHARED_TIMEOUT, self.handle(tx.with_context(&event.envelope.context), event, output)).await??;
+                ensure_open(tx)?;
+            }
+            Ok(())
+        }
+    }
 }
 
-/// Why a handler did not handle an event.
+/// Any error.
+pub type BoxError = Box<dyn Error + Send + Sync>;
+
+/// Why a handler failed, which decides what becomes of the event.
+///
+/// `?` converts any error, `anyhow::Error` included, to `Retry`; or to `Unavailable` if the database is at fault.
 #[derive(Debug)]
 pub enum HandlerError {
-    /// Try again later. `?` makes this of any type that implements [`Error`].
-    Retry(Box<dyn Error + Send + Sync>),
-    /// Try again until it succeeds, because another system may have acted on the event, and only its answer tells.
-    /// The event never becomes a dead letter for this. Only `prepare` calls other systems: from `apply` it is the same
-    /// as [`HandlerError::Retry`].
-    Undecided(Box<dyn Error + Send + Sync>),
-    /// Never try again: the event becomes a dead letter with this reason.
+    /// Counts as an attempt, as a panic does. After the last attempt the event is a dead letter.
+    Retry(BoxError),
+    /// A dependency is down. No attempt counts, and the event is retried behind the circuit breaker.
+    Unavailable(BoxError),
+    /// The other system may have acted, and only its response can tell. Retried like `Unavailable`.
+    InDoubt(BoxError),
+    /// The event can never succeed. It becomes a dead letter with this reason.
     Reject(String),
 }
 
-impl HandlerError {
-    /// What the failure says about the work that met it; `None` if the database is not the cause.
-    pub(crate) fn fault(&self) -> Option<Fault> {
-        match self {
-            Self::Retry(error) | Self::Undecided(error) => Fault::of(&**error),
-            Self::Reject(_) => None,
+impl<E: Into<BoxError> + 'static> From<E> for HandlerError {
+    fn from(mut error: E) -> Self {
+        // `into` would hide a `sqlx::Error` behind a private type of anyhow.
+        let error = match (&mut error as &mut dyn Any).downcast_mut::<anyhow::Error>() {
+            Some(error) => {
+                std::mem::replace(error, anyhow::anyhow!("")).reallocate_into_boxed_dyn_error_without_backtrace()
+            }
+            None => error.into(),
+        };
+        match DbErrorClass::of(&*error) {
+            Some(class) if class.is_transient() => Self::Unavailable(error),
+            _ => Self::Retry(error),
         }
-    }
-}
-
-impl<E: Error + Send + Sync + 'static> From<E> for HandlerError {
-    fn from(error: E) -> Self {
-        Self::Retry(Box::new(error))
     }
 }

@@ -1,100 +1,102 @@
-//! Why a process cannot work: the reasons of its parts, and an error as one line.
+//! The failing components of a process, each with its reason.
 
 use std::collections::BTreeMap;
 use std::error::Error;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use sqlx::error::DatabaseError;
+use tokio::sync::watch;
 
-/// Work that fails for a shorter time does not make the process unready, because a retry repairs most failures.
-const STEADY_AFTER: Duration = Duration::from_secs(3);
+use crate::database::DbErrorClass;
+use crate::sync::lock;
 
-/// Readiness ignores a failure if this time passes without another try, because the work has nothing left to do.
-const FORGOTTEN_AFTER: Duration = Duration::from_secs(30);
+/// A shorter failure is not shown, because a retry repairs most failures.
+const GRACE_PERIOD: Duration = Duration::from_secs(3);
 
-/// The reasons why a process is not ready. All clones share them.
+/// A failure that is not reported again expires, because no work is left that could succeed.
+const FAILURE_TTL: Duration = Duration::from_secs(40);
+
+/// The failing components of a process. All clones share them.
 #[derive(Debug, Clone, Default)]
-pub struct Health(Arc<Mutex<BTreeMap<String, Failure>>>);
+pub struct Health {
+    failures: Arc<Mutex<BTreeMap<String, Failure>>>,
+    /// Changes with each reported error of class [`DbErrorClass::Session`].
+    pub(crate) session_errors: watch::Sender<()>,
+}
 
 #[derive(Debug)]
 struct Failure {
     reason: String,
-    /// For work that is tried again.
-    retries: Option<Retries>,
-}
-
-#[derive(Debug, Clone, Copy)]
-struct Retries {
-    first_failed: Instant,
-    last_failed: Instant,
+    started_at: Instant,
+    reported_at: Instant,
+    /// Shown at once and until it recovers.
+    is_sticky: bool,
     is_logged: bool,
 }
 
 impl Health {
-    /// Makes the process not ready until `part` recovers.
-    pub fn fail(&self, part: &str, reason: impl Into<String>) {
-        self.lock().insert(part.to_owned(), Failure { reason: reason.into(), retries: None });
+    /// Shows `component` as failed until it recovers.
+    pub fn fail(&self, component: &str, reason: impl Into<String>) {
+        self.update(component, reason.into(), |failure| failure.is_sticky = true);
     }
 
-    /// Reports whether the work of `part` succeeded, if the process tries it again after a failure. If the work fails for
-    /// some seconds, the process is not ready until it succeeds. The log has a line for its failure and its success.
-    pub fn report<T, E: Error>(&self, part: &str, result: &Result<T, E>) {
+    /// Reports the result of work that is retried. A failure is shown and logged once it has lasted 3 s.
+    pub fn report<T, E: Error + 'static>(&self, component: &str, result: &Result<T, E>) {
         match result {
-            Ok(_) => self.recover(part),
-            Err(error) => self.report_failure(part, error_chain(error)),
+            Ok(_) => self.recover(component),
+            Err(error) => self.report_failure(component, error_chain(error), DbErrorClass::of(error)),
         }
     }
 
-    /// The work of `part` failed; see [`Health::report`].
-    pub fn report_failure(&self, part: &str, reason: impl Into<String>) {
-        let (reason, now) = (reason.into(), Instant::now());
-        let mut failures = self.lock();
-        let before = failures.get(part).and_then(|failure| failure.retries);
-        let mut retries = before.unwrap_or(Retries { first_failed: now, last_failed: now, is_logged: false });
-        retries.last_failed = now;
-        if !retries.is_logged && retries.is_steady() {
-            tracing::warn!(reason, "{part} fails; the process tries again until it succeeds");
-            retries.is_logged = true;
+    /// Reports a failure as [`Health::report`] does. `class` is that of its database error, if it has one.
+    pub fn report_failure(&self, component: &str, reason: impl Into<String>, class: Option<DbErrorClass>) {
+        if class == Some(DbErrorClass::Session) {
+            self.session_errors.send_replace(());
         }
-        failures.insert(part.to_owned(), Failure { reason, retries: Some(retries) });
+        self.update(component, reason.into(), |failure| {
+            if !failure.is_logged && failure.started_at.elapsed() >= GRACE_PERIOD {
+                tracing::warn!(reason = failure.reason, "{component} fails; the process tries again until it succeeds");
+                failure.is_logged = true;
+            }
+        });
     }
 
-    /// Ends the failure of `part`.
-    pub fn recover(&self, part: &str) {
-        let ended = self.lock().remove(part);
-        if let Some(Retries { first_failed, is_logged: true, .. }) = ended.and_then(|failure| failure.retries) {
-            tracing::info!(failed_seconds = first_failed.elapsed().as_secs_f64(), "{part} succeeds again");
+    /// Ends the failure of `component`.
+    pub fn recover(&self, component: &str) {
+        if let Some(Failure { started_at, is_logged: true, .. }) = lock(&self.failures).remove(component) {
+            tracing::info!(failed_seconds = started_at.elapsed().as_secs_f64(), "{component} succeeds again");
         }
     }
 
-    /// Did the last work of `part` fail?
-    pub fn is_failing(&self, part: &str) -> bool {
-        self.lock().contains_key(part)
+    /// Returns true if the last report of `component` was a failure.
+    pub fn is_failing(&self, component: &str) -> bool {
+        lock(&self.failures).contains_key(component)
     }
 
-    /// The reasons by part; empty when the process is ready.
+    /// The reasons by component; empty if all work gets done.
     pub fn reasons(&self) -> BTreeMap<String, String> {
-        self.lock().iter().filter_map(|(part, failure)| Some((part.clone(), failure.text()?))).collect()
+        let mut reasons = BTreeMap::new();
+        for (component, failure) in lock(&self.failures).iter() {
+            let age = failure.started_at.elapsed();
+            if failure.is_sticky {
+                reasons.insert(component.clone(), failure.reason.clone());
+            } else if age >= GRACE_PERIOD && failure.reported_at.elapsed() < FAILURE_TTL {
+                reasons.insert(component.clone(), format!("fails for {} s: {}", age.as_secs(), failure.reason));
+            }
+        }
+        reasons
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Failure>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl Failure {
-    /// `None` if a retry may still repair it, or if no work is left that could fail.
-    fn text(&self) -> Option<String> {
-        let Some(retries) = self.retries else { return Some(self.reason.clone()) };
-        let is_shown = retries.is_steady() && retries.last_failed.elapsed() < FORGOTTEN_AFTER;
-        is_shown.then(|| format!("fails for {} s: {}", retries.first_failed.elapsed().as_secs(), self.reason))
-    }
-}
-
-impl Retries {
-    fn is_steady(&self) -> bool {
-        self.first_failed.elapsed() >= STEADY_AFTER
+    fn update(&self, component: &str, reason: String, change: impl FnOnce(&mut Failure)) {
+        let now = Instant::now();
+        let new =
+            Failure { reason: String::new(), started_at: now, reported_at: now, is_sticky: false, is_logged: false };
+        let mut failures = lock(&self.failures);
+        let failure = failures.entry(component.to_owned()).or_insert(new);
+        failure.reason = reason;
+        failure.reported_at = now;
+        change(failure);
     }
 }
 

@@ -63,14 +63,31 @@ metrics_table! {
     WAL_KEPT_BYTES: Gauge "outbox_wal_kept_bytes" [] "Write-ahead log that PostgreSQL keeps for this relay.";
     DELIVERIES: Counter "inbox_deliveries_total" ["consumer", "event_type", "outcome"] "Messages handled; outcome is applied, duplicate, parked or dead. Types that the service does not know are other.";
     PARKED_TOTAL: Counter "inbox_parked_total" ["event_type", "reason"] "Times an event was parked; reason is gap or retry.";
-    INBOX_BATCH: Histogram "inbox_batch_events" [] "Messages delivered in one batch.";
-    INBOX_BATCH_SECONDS: Histogram "inbox_batch_seconds" [] "From the begin of a batch to its last commit.";
+    INBOX_BATCH: Histogram "inbox_batch_events" [] "Events that share one commit.";
+    INBOX_BATCH_SECONDS: Histogram "inbox_batch_seconds" [] "Duration of a shared commit.";
     APPEND_TO_EFFECT_SECONDS: Histogram "inbox_append_to_effect_seconds" [] "From an event's append, by its producer's clock, to its effect, by this process's.";
+    OLDEST_UNPUBLISHED: Gauge "outbox_oldest_unpublished_age_seconds" [] "Age of the oldest event that is neither published nor failed nor blocked; 0 where there is none.";
+    EVENTS: Gauge "outbox_events" ["state"] "Unpublished events by state: ready, scheduled, leased, blocked, failed. Counting ends at 100,000.";
+    SNAPSHOT_AGE: Gauge "outbox_snapshot_age_seconds" [] "Age of the oldest transaction that holds back clean-up in this database; 0 where there is none.";
+    PARKED: Gauge "inbox_parked_events" ["reason"] "Events that wait: gap or retry.";
+    DEAD_LETTERS: Gauge "inbox_dead_letters" [] "Dead letters, for an operator to retry or discard.";
+    PENDING: Gauge "inbox_consumer_pending_messages" ["consumer"] "Messages of the stream not delivered to the consumer yet.";
+    ACK_PENDING: Gauge "inbox_consumer_ack_pending_messages" ["consumer"] "Messages delivered and not acknowledged yet.";
+    LOSSES: Gauge "data_loss_incidents" ["kind"] "Losses of the broker or a database that are open, or were noticed within the last hour.";
+    RETENTION_LAG: Gauge "retention_lag_seconds" ["table"] "For how long the table's oldest row has been due to be removed; 0 where none is.";
+    POOL: Gauge "database_pool_connections" ["pool", "state"] "Connections of this process to its database, by pool (reads, writes, work, relay): used or idle.";
 }
 
 /// Counts one more of an event's type.
 pub(crate) fn count(name: &'static str, event_type: &str) {
     metrics::counter!(name, "event_type" => event_type.to_owned()).increment(1);
+}
+
+/// Records a marked event, `seconds` after its append.
+pub(crate) fn published(event_type: &str, attempts: i32, seconds: f64) {
+    count(PUBLISHED, event_type);
+    metrics::histogram!(APPEND_TO_ACK_SECONDS).record(seconds);
+    metrics::histogram!(ATTEMPTS).record(attempts);
 }
 
 /// How long ago a wall-clock time was, as far as this process's clock can tell.

@@ -40,7 +40,7 @@ impl TraceLink {
             target: TRACE, "process", otel.name = format!("process {}", envelope.event_type), otel.kind = "consumer",
             messaging.system = "nats", messaging.operation.name = "process", messaging.operation.type = "process",
             messaging.consumer.group.name = consumer,
-            messaging.message.id = %envelope.id, aggregate_id = %envelope.aggregate.id,
+            messaging.message.id = %envelope.id, aggregate_id = envelope.aggregate.key,
         );
         let span = self.caused_by(span, envelope.context.traceparent.as_deref());
         if let Some(traceparent) = (self.traceparent)(&span) {

@@ -11,15 +11,15 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::database::with_second_try;
+use crate::database::with_db_timeout;
 use crate::health::error_chain;
 
-/// Wakes a relay. Call [`Wakeup::notify`] after each commit that appended events.
+/// Wakes a task that polls, such as the relay.
 #[derive(Debug, Clone, Default)]
 pub struct Wakeup(Arc<Notify>);
 
 impl Wakeup {
-    /// Tells the relay that events were committed. Never blocks; many notifications become one.
+    /// Signals that work is waiting. Never blocks; many notifications become one.
     pub fn notify(&self) {
         self.0.notify_one();
     }
@@ -47,8 +47,6 @@ const LISTEN_RETRY: Duration = Duration::from_secs(1);
 /// Wakes the relays of other processes.
 ///
 /// Not for the transaction of a business write: a NOTIFY there makes all commits queue for one lock.
-/// # Errors
-/// The database's.
 pub async fn notify_relays(db: &PgPool) -> Result<(), sqlx::Error> {
     sqlx::query("SELECT pg_notify($1, '')").bind(CHANNEL).execute(db).await?;
     Ok(())
@@ -57,7 +55,7 @@ pub async fn notify_relays(db: &PgPool) -> Result<(), sqlx::Error> {
 /// Passes the wake-ups of this process on to a relay in another process, until `shutdown`.
 pub async fn forward_wakeups(db: PgPool, wakeup: Wakeup, shutdown: CancellationToken) {
     while shutdown.run_until_cancelled(wakeup.notified()).await.is_some() {
-        if let Err(error) = with_second_try(|| notify_relays(&db)).await {
+        if let Err(error) = with_db_timeout(notify_relays(&db)).await {
             tracing::debug!(error = error_chain(&error), "the relay was not woken; it polls");
         }
         sleep(FORWARD_PERIOD).await;

@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 use serde::de::DeserializeOwned;
-use uuid::Uuid;
+use time::format_description::well_known::Rfc3339;
+use time::{OffsetDateTime, UtcOffset};
 
-use crate::event::{AggregateSequence, Envelope, EventContext, StreamSpec, WireMessage};
-use crate::relay::stored::StoredEvent;
+use crate::event::{AggregateId, Envelope, EventContext, WireMessage};
 
 /// Why an event cannot be sent, or a message cannot be read. Another attempt does not help.
 #[derive(Debug, thiserror::Error)]
@@ -48,13 +48,6 @@ pub enum WireError {
 /// The binding encodes everything outside visible ASCII, the quote and the percent sign.
 const ENCODED: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'%');
 
-/// Two errors are equal if they say the same, for the tests of handlers.
-impl PartialEq for WireError {
-    fn eq(&self, other: &Self) -> bool {
-        self.to_string() == other.to_string()
-    }
-}
-
 /// The header that carries the event id.
 pub const EVENT_ID: &str = "ce-id";
 /// The header that carries the message id. The broker drops a message if it saw the id within the stream's
@@ -64,15 +57,14 @@ const SPEC_VERSION: &str = "ce-specversion";
 const SOURCE: &str = "ce-source";
 const TYPE: &str = "ce-type";
 const TIME: &str = "ce-time";
-/// The header that carries the id of the aggregate.
-pub(crate) const AGGREGATE_ID: &str = "ce-subject";
+const AGGREGATE_ID: &str = "ce-subject";
 const SEQUENCE: &str = "ce-sequence";
 const AGGREGATE_TYPE: &str = "ce-aggregatetype";
 const VERSION: &str = "ce-dataschemaversion";
 const TRACEPARENT: &str = "ce-traceparent";
 const CORRELATION_ID: &str = "ce-correlationid";
 
-/// Can `text` be one token of a subject? It has a loop, because a compiler runs no iterator.
+/// Returns true if `text` can be one token of a subject. Iterators are not available in a `const fn`.
 pub(crate) const fn is_token(text: &str) -> bool {
     let mut rest = text.as_bytes();
     while let [byte, after @ ..] = rest {
@@ -81,10 +73,16 @@ pub(crate) const fn is_token(text: &str) -> bool {
         }
         rest = after;
     }
-    !text.is_empty() && text.len() <= MAX_LENGTH
+    !text.is_empty() && text.len() <= 255
 }
 
 impl Envelope {
+    /// [`Envelope::time`], if the producer wrote one.
+    pub(crate) fn appended_at(&self) -> Option<OffsetDateTime> {
+        // In UTC, a time at the end of the year 9999 may be out of range.
+        OffsetDateTime::parse(&self.time, &Rfc3339).ok()?.checked_to_offset(UtcOffset::UTC)
+    }
+
     /// The message that carries this event on `<subject_prefix>.<event type>`.
     ///
     /// # Errors
@@ -100,9 +98,9 @@ impl Envelope {
             (SOURCE, encode(&self.source)),
             (TYPE, encode(&self.event_type)),
             (TIME, encode(&self.time)),
-            (AGGREGATE_ID, self.aggregate.id.to_string()),
-            (SEQUENCE, self.aggregate.sequence.to_string()),
-            (AGGREGATE_TYPE, encode(&self.aggregate_type)),
+            (AGGREGATE_ID, encode(&self.aggregate.key)),
+            (SEQUENCE, self.sequence.to_string()),
+            (AGGREGATE_TYPE, encode(&self.aggregate.kind)),
             (VERSION, self.version.to_string()),
             (CORRELATION_ID, encode(&self.context.correlation_id)),
             ("ce-datacontenttype", "application/json".to_owned()),
@@ -118,7 +116,7 @@ impl Envelope {
             subject: format!("{subject_prefix}.{}", self.event_type),
             headers,
             payload: self.payload.clone(),
-            position: None,
+            stream_sequence: None,
         })
     }
 
@@ -139,13 +137,17 @@ impl Envelope {
         if sequence == i64::MAX {
             return Err(malformed(SEQUENCE, "too large"));
         }
+        let aggregate = AggregateId { kind: attributes.text(AGGREGATE_TYPE)?, key: attributes.text(AGGREGATE_ID)? };
+        if !aggregate.is_valid() {
+            return Err(malformed("ce-subject or ce-aggregatetype", "too long, or has control characters"));
+        }
         Ok(Self {
             id: attributes.parsed(EVENT_ID, "not a UUID")?,
             source: attributes.text(SOURCE)?,
             event_type: attributes.text(TYPE)?,
             version: attributes.parsed(VERSION, "not a number")?,
-            aggregate_type: attributes.text(AGGREGATE_TYPE)?,
-            aggregate: AggregateSequence { id: attributes.parsed(AGGREGATE_ID, "not a UUID")?, sequence },
+            aggregate,
+            sequence,
             time: attributes.optional(TIME)?.unwrap_or_default(),
             context: EventContext {
                 // Without a usable correlation id, the event correlates with itself. No context is worth a dead letter.
@@ -154,7 +156,7 @@ impl Envelope {
                     _ => attributes.text(EVENT_ID)?,
                 },
                 traceparent: attributes.optional(TRACEPARENT).unwrap_or_default(),
-                cause: None,
+                id_seed: None,
             },
             payload: message.payload.clone(),
         })
@@ -167,48 +169,11 @@ impl Envelope {
     /// something else.
     pub fn payload<T: DeserializeOwned>(&self, version: u32) -> Result<T, WireError> {
         if self.version != version {
-            return Err(self.unknown_version());
+            return Err(WireError::UnknownVersion { event_type: self.event_type.clone(), version: self.version });
         }
         serde_json::from_slice(&self.payload)
             .map_err(|source| WireError::Payload { event_type: self.event_type.clone(), source })
     }
-
-    /// The error for a type that the consumer knows, in a version that it does not know.
-    pub fn unknown_version(&self) -> WireError {
-        WireError::UnknownVersion { event_type: self.event_type.clone(), version: self.version }
-    }
-}
-
-impl StoredEvent {
-    /// The message that the relay publishes for this event.
-    ///
-    /// # Errors
-    /// [`WireError`] if a column cannot be sent.
-    pub fn to_message(&self, stream: &StreamSpec) -> Result<WireMessage, WireError> {
-        let mut context =
-            self.context.clone().ok_or_else(|| malformed("headers", "without a legible correlation id"))?;
-        if context.correlation_id.is_empty() {
-            // As a reader does.
-            context.correlation_id = self.id.to_string();
-        }
-        let envelope = Envelope {
-            id: self.id,
-            source: stream.source.clone(),
-            event_type: self.event_type.clone(),
-            version: u32::try_from(self.version).map_err(|_| malformed("event_version", "negative"))?,
-            aggregate_type: self.aggregate_type.clone(),
-            aggregate: self.aggregate,
-            time: self.time.clone().ok_or_else(|| malformed("created_at", "not a date"))?,
-            context,
-            payload: self.payload.clone().into(),
-        };
-        envelope.to_message(&stream.subject_prefix)
-    }
-}
-
-/// The event id of a message that [`Envelope::read`] refused, if at least the id is legible.
-pub(crate) fn legible_id(message: &WireMessage) -> Option<Uuid> {
-    Attributes(&message.headers).parsed(EVENT_ID, "not a UUID").ok()
 }
 
 /// Maximum length of an attribute in bytes. PostgreSQL cannot index a much longer text, and the events that this
@@ -246,6 +211,6 @@ fn encode(value: &str) -> String {
     utf8_percent_encode(value, ENCODED).to_string()
 }
 
-fn malformed(name: &str, problem: &'static str) -> WireError {
+pub(crate) fn malformed(name: &str, problem: &'static str) -> WireError {
     WireError::Header { name: name.to_owned(), problem }
 }

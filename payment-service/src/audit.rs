@@ -92,7 +92,7 @@ async fn check(db: &mut PgConnection, gateway: &Gateway) -> Result<Report, Audit
 }
 
 async fn compare(db: &mut PgConnection, charges: Vec<ListedCharge>) -> sqlx::Result<Vec<Finding>> {
-    let in_flight = sqlx::query_scalar!("SELECT payment_id FROM unsettled_charges WHERE refunded_at IS NULL")
+    let in_flight = sqlx::query_scalar!("SELECT payment_id FROM charge_intents WHERE refunded_at IS NULL")
         .fetch_all(&mut *db)
         .await?;
     let payments = sqlx::query!(

@@ -3,7 +3,6 @@
 use axum::Json;
 use axum::extract::rejection::PathRejection;
 use axum::extract::{FromRequestParts, Path, Query, State};
-use outbox_core::with_second_try;
 use serde::Deserialize;
 use service_kit::Resources;
 use service_kit::http::{NoParameters, Problem};
@@ -13,7 +12,8 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 use uuid::Uuid;
 
-use crate::payment::{self, Payment};
+use crate::payment::Payment;
+use crate::store;
 
 #[derive(OpenApi)]
 #[openapi(info(description = "Payments of orders. A payment begins with the event of an order, not with a request."))]
@@ -39,7 +39,7 @@ async fn show(
 ) -> Result<Json<Payment>, Problem> {
     // An id that is not a UUID is an id that no payment has.
     let Path(id) = id.map_err(|_| no_such_payment())?;
-    with_second_try(|| payment::find(&db, id)).await?.map(Json).ok_or_else(no_such_payment)
+    store::find(&db, id).await?.map(Json).ok_or_else(no_such_payment)
 }
 
 #[derive(Debug, Deserialize, FromRequestParts, IntoParams)]
@@ -56,7 +56,7 @@ struct FindQuery {
     (status = NOT_FOUND, description = "The order has no payment, or not yet."),
 ))]
 async fn find(State(db): State<PgPool>, query: FindQuery) -> Result<Json<Payment>, Problem> {
-    with_second_try(|| payment::find_by_order(&db, query.order_id)).await?.map(Json).ok_or_else(no_such_payment)
+    store::find_by_order(&db, query.order_id).await?.map(Json).ok_or_else(no_such_payment)
 }
 
 fn no_such_payment() -> Problem {

@@ -183,8 +183,8 @@ impl Scene {
 
     /// A charge has no payment, and the gateway does not return the money.
     async fn a_refund_is_rejected(&self) {
-        let refused = "INSERT INTO unsettled_charges (payment_id, order_id, amount, currency, aggregate_id,
-                                                      aggregate_sequence, charge_key, refund_key, refused_at)
+        let refused = "INSERT INTO charge_intents (payment_id, order_id, amount, currency, aggregate_id,
+                                                      aggregate_sequence, charge_key, refund_key, abandoned_at)
                        SELECT id, id, 100, 'EUR', id, 1, id, gen_random_uuid(), now() FROM gen_random_uuid() AS id";
         sqlx::query(refused).execute(&self.pair.payments_db).await.unwrap();
         self.fires("ChargesNotRefunded", "payment-service").await;
@@ -241,7 +241,7 @@ impl Scene {
     /// An administrator purges the lone service's stream.
     async fn a_store_forgets(&self) {
         self.lone_nats.purge_stream("ORDERS").await.unwrap();
-        self.fires("StoreForgot", "lone").await;
+        self.fires("DataLossDetected", "lone").await;
     }
 
     /// A relay looks for the write-ahead log on another database than the outbox's.
@@ -297,10 +297,6 @@ async fn every_alert_fires_on_its_fault_and_none_fires_without_one() {
     scene.fires("RetentionBehind", "order-service").await;
     scene.a_store_forgets().await;
     let _relay = scene.a_log_cannot_be_read().await;
-    // An event from the future: the clock was set back since.
-    let mut payments = PgConnection::connect(&scene.pair.payments_url).await.unwrap();
-    insert_published(&mut payments, 1, "-1 hour").await;
-    scene.fires("DatabaseClockStepped", "payment-service").await;
     scene.dashboard_shows_something_everywhere().await;
     scene.a_database_stops().await;
 

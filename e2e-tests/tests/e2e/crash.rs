@@ -160,7 +160,7 @@ crashes! {
     a_change_without_its_event_is_rolled_back:
         OrderService at "order.after_update", again Anything;
     an_uncommitted_change_and_event_are_rolled_back:
-        OrderService at "order.after_append", again Anything;
+        OrderService at "outbox.after_append", again Anything;
     an_unanswered_order_is_found_by_its_key:
         OrderService at "order.after_commit", again Answered;
     a_dead_relays_claim_is_published_after_its_lease:
@@ -182,7 +182,7 @@ crashes! {
     a_fetched_message_is_delivered_again:
         PaymentService at "consumer.after_fetch", again Delivered;
     a_charge_without_its_payment_is_requested_again_and_taken_once:
-        PaymentService at "consumer.after_prepare", again Charged;
+        PaymentService at "consumer.after_call", again Charged;
     an_inbox_record_without_its_effect_is_rolled_back:
         PaymentService at "consumer.after_record", again Delivered;
     an_uncommitted_effect_is_rolled_back:

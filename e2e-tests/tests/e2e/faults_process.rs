@@ -45,7 +45,7 @@ async fn processes_whose_clocks_differ_by_twenty_minutes_keep_the_promise() {
         ("RELAY_PUBLISH_TIMEOUT", "1s"),
         ("RELAY_BATCH", "10"),
         ("CONSUMER_ACK_WAIT", "2s"),
-        ("CONSUMER_BATCH", "10"),
+        ("CONSUMER_PREFETCH", "10"),
     ];
     let mut builder = unforgiving().setting("FAKETIME", "+10m");
     for (variable, value) in settings {
@@ -152,7 +152,7 @@ async fn services_stopped_mid_work_leave_no_lease_behind() {
         .setting("RELAY_LEASE", "1h")
         .setting("RELAY_BATCH", "20")
         .setting("CONSUMER_ACK_WAIT", "1h")
-        .setting("CONSUMER_BATCH", "4")
+        .setting("CONSUMER_PREFETCH", "4")
         .start()
         .await;
     let (placed, ()) = while_orders_come(&pair, async {

@@ -6,11 +6,15 @@ use std::time::Duration;
 
 use e2e_tests::{Call, Order, Pair, PairBuilder, Provider, Reply};
 use serde_json::{Value, json};
+use test_support::http_client;
 use test_support::{eventually, free_port};
 use uuid::Uuid;
 
 use crate::support::SOON;
+use crate::support::health::becomes_unready;
+use crate::support::http::send;
 use crate::support::orders::{event_of, is_processed};
+use crate::support::outboxctl::Ctl;
 
 /// A pair whose payments go to this gateway, and whose retries come quickly.
 fn pair(gateway: &str) -> PairBuilder {
@@ -258,7 +262,6 @@ async fn an_unanswered_charge_is_repeated_without_end_and_delays_no_other() {
     for order in &unanswered {
         keys.push(key_of(&pair, order.id, "OrderCreated").await);
     }
-    // A failure counts once others are answered, so others have to come.
     let mut neighbours = Vec::new();
     eventually(SOON, "each has failed more often than an event may", async || {
         neighbours.push(pair.place(100, "EUR").await);
@@ -361,7 +364,7 @@ async fn an_order_cancelled_while_it_is_charged_gets_its_money_back() {
     is_processed(&pair, event_of(&pair, orders[1].id, "OrderCancelled").await).await;
     assert_eq!(pair.order(orders[1].id).await.status, "cancelled");
     assert_eq!(provider.effects().len(), 3);
-    let told = "SELECT event_type FROM outbox_events WHERE aggregate_id = $1 ORDER BY aggregate_sequence";
+    let told = "SELECT event_type FROM outbox_events WHERE aggregate_id = $1::text ORDER BY aggregate_sequence";
     for (order, expected) in orders
         .iter()
         .zip([&["OrderCreated", "OrderCancelled", "OrderRefunded"][..], &["OrderCreated", "OrderCancelled"]])
@@ -369,4 +372,41 @@ async fn an_order_cancelled_while_it_is_charged_gets_its_money_back() {
         let told: Vec<String> = sqlx::query_scalar(told).bind(order.id).fetch_all(&pair.orders_db).await.unwrap();
         assert_eq!(told, expected);
     }
+}
+
+#[tokio::test]
+async fn a_slow_charge_delays_no_order_that_was_fetched_with_it() {
+    let delay = |call: &Call| if call.amount() == 1 { Duration::from_hours(1) } else { Duration::from_millis(300) };
+    let provider = Provider::start(move |call| Reply::DoneAfter(delay(call))).await;
+    let pair = pair(provider.url()).payment_setting("GATEWAY_TIMEOUT", "1h").start().await;
+    pair.payments[0].terminate(SOON).await.unwrap();
+    let orders = place_all(&pair, (0..30).map(|n| if n % 10 == 0 { 1 } else { 100 })).await;
+    pair.payments[0].start_again().await.unwrap();
+
+    let (slow, others): (Vec<_>, Vec<_>) = orders.into_iter().partition(|order| order.total.amount == 1);
+    become_all(&pair, &others, "paid").await;
+    become_all(&pair, &slow, "pending").await;
+}
+
+#[tokio::test]
+async fn without_its_gateway_the_service_starts_and_serves_reads_and_an_operator_decides_on_parked_events() {
+    let port = free_port();
+    let pair = pair(&format!("http://127.0.0.1:{port}")).start().await;
+    let service = &pair.payments[0];
+    service.terminate(SOON).await.unwrap();
+    let orders = place_all(&pair, [100, 200]).await;
+    service.start_again().await.unwrap();
+    becomes_unready(service, "OrderCreated handler of consumer payment-service of ORDERS").await;
+    assert_eq!(send(http_client().get(service.admin_url("/health/ready"))).await.status, 200);
+    assert_eq!(pair.payment_of(orders[0].id).await, None);
+
+    let ctl = Ctl::of_payments(&pair);
+    assert_eq!(ctl.json(&["parked", "list"]).await.as_array().unwrap().len(), 2);
+    let first = format!("order/{}", orders[0].id);
+    ctl.json(&["parked", "discard", "--aggregate", &first, "--yes"]).await;
+    let retried = ctl.json(&["parked", "retry", "--all", "--yes"]).await;
+    assert_eq!(retried["result"]["resolved"].as_array().unwrap().len(), 1);
+    let _provider = Provider::start_at(port, |_| Reply::Done).await;
+    pair.order_becomes(orders[1].id, "paid").await;
+    assert_eq!(pair.payment_of(orders[0].id).await, None);
 }

@@ -71,7 +71,7 @@ async fn an_order_and_its_event_are_written_together() {
     let order = orders.place(&body).await;
     let event = sqlx::query_as::<_, (String, i64, String, i32, Value, bool)>(
         "SELECT e.event_type, e.aggregate_sequence, e.aggregate_type, e.event_version, e.payload, d.published_at IS NULL
-         FROM outbox_events e JOIN outbox_deliveries d USING (event_id) WHERE e.aggregate_id = $1::uuid",
+         FROM outbox_events e JOIN outbox_deliveries d USING (event_id) WHERE e.aggregate_id = $1::text",
     );
     let events = event.bind(id_of(&order)).fetch_all(&mut orders.db().await).await.unwrap();
     let payload = json!({"order_id": order["id"], "customer_id": body["customer_id"], "total": body["total"]});
@@ -152,7 +152,7 @@ async fn every_event_carries_its_requests_correlation_id_and_trace() {
     let answer = send(cancel.header("traceparent", "not a trace")).await;
     let made = answer.header("x-request-id").expect("one is made");
 
-    let headers = "SELECT headers FROM outbox_events WHERE aggregate_id = $1::uuid ORDER BY aggregate_sequence";
+    let headers = "SELECT headers FROM outbox_events WHERE aggregate_id = $1::text ORDER BY aggregate_sequence";
     let headers = sqlx::query_scalar::<_, Value>(headers).bind(id_of(&order));
     let headers = headers.fetch_all(&mut orders.db().await).await.unwrap();
     let expected = [json!({"correlationid": "placing", "traceparent": trace}), json!({"correlationid": made})];
@@ -342,7 +342,7 @@ async fn many_simultaneous_cancellations_cancel_an_order_once() {
         assert_eq!((answer.status, answer.json()), (200, again.clone()));
     }
     assert_eq!(get(&orders, &format!("/orders/{id}")).await, again);
-    let events = "SELECT event_type FROM outbox_events WHERE aggregate_id = $1::uuid ORDER BY aggregate_sequence";
+    let events = "SELECT event_type FROM outbox_events WHERE aggregate_id = $1::text ORDER BY aggregate_sequence";
     let events = sqlx::query_scalar::<_, String>(events).bind(id).fetch_all(&mut orders.db().await).await.unwrap();
     assert_eq!(events, ["OrderCreated", "OrderCancelled"]);
 }

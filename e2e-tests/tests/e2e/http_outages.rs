@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use e2e_tests::{Pair, Service};
 use futures::future::join_all;
-use outbox_core::{AggregateSequence, append};
+use outbox_core::append;
 use serde_json::{Value, json};
 use sqlx::{Connection, PgConnection};
 use test_support::{eventually, http_client};
@@ -179,8 +179,8 @@ async fn requests_that_pile_up_do_not_keep_the_relay_from_the_database() {
 
     // The relay needs nothing that the requests wait for.
     let mut tx = pair.orders_db.begin().await.unwrap();
-    let aggregate = AggregateSequence { id: Uuid::now_v7(), sequence: 1 };
-    let event = append(&mut tx, aggregate, &ThingHappened(json!({})), &context()).await.unwrap();
+
+    let event = append(&mut tx, Uuid::now_v7(), 1, &ThingHappened(json!({})), &context()).await.unwrap();
     tx.commit().await.unwrap();
     eventually(SOON, "the event is published and has taken effect", async || {
         let processed = sqlx::query_scalar("SELECT count(*) FROM processed_events WHERE event_id = $1").bind(event);

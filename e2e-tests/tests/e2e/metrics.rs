@@ -57,7 +57,7 @@ async fn forget_a_transaction(pair: &Pair) -> PgConnection {
 /// lease is taken away whenever a relay has got it.
 async fn get_events_into_trouble(pair: &Pair) {
     let trouble = "
-        INSERT INTO store_losses (loss_id, kind, stream, first_sequence, last_sequence, events, resolved_at)
+        INSERT INTO data_loss_incidents (incident_id, kind, stream, first_sequence, last_sequence, events, resolved_at)
             VALUES (gen_random_uuid(), 'stream_purged', 'ORDERS', 1, 1, 1, now());
         CREATE FUNCTION take_the_lease() RETURNS trigger LANGUAGE plpgsql AS
             'BEGIN NEW.lease_id := gen_random_uuid(); RETURN NEW; END';
@@ -100,7 +100,7 @@ async fn every_metric_appears_with_its_labels_once_its_cause_happened() {
         .payment_setting("PAYMENT_GATEWAY_URL", provider.url())
         .payment_setting("GATEWAY_TIMEOUT", "10m")
         .payment_setting("CONSUMER_ACK_WAIT", "15m")
-        .payment_setting("CONSUMER_BATCH", "10")
+        .payment_setting("CONSUMER_PREFETCH", "10")
         .payment_setting("CONSUMER_BACKOFF_BASE", "10ms")
         .start()
         .await;
@@ -164,7 +164,7 @@ async fn every_metric_appears_with_its_labels_once_its_cause_happened() {
             }
         }
         // `output` has the cause of the first one, and `alerts` those of the others.
-        let elsewhere = [measure::LOG_DROPPED, measure::CLOCK_STEPS, payment_service::metrics::UNREFUNDED_CHARGES];
+        let elsewhere = [measure::LOG_DROPPED, payment_service::metrics::UNREFUNDED_CHARGES];
         let caused = all_metrics().map(|metric| metric.name).filter(|name| !elsewhere.contains(name));
         let metrics_left = caused.filter(|name| !metrics.contains(name));
         let series_left = all_of_it.into_iter().filter(|series| !seen.contains(*series));

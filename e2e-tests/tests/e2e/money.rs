@@ -189,7 +189,7 @@ async fn a_rejected_refund_succeeds_once_its_cause_is_gone() {
 async fn a_crash_between_a_charge_and_its_refusal_keeps_no_money() {
     let gateway = Provider::start(|_| Reply::Done).await;
     let mut pair = pair(&gateway)
-        .payment_setting("CRASH_AT", "consumer.after_prepare:1")
+        .payment_setting("CRASH_AT", "consumer.after_call:1")
         .payment_setting("CONSUMER_ACK_WAIT", "6s")
         .start()
         .await;
@@ -280,12 +280,12 @@ async fn a_charge_whose_payment_is_stored_is_never_refunded() {
     let pair = pair(&gateway).start().await;
     let order = paid(&pair).await;
     let left_over = "
-        INSERT INTO unsettled_charges (payment_id, order_id, amount, currency, aggregate_id, aggregate_sequence,
+        INSERT INTO charge_intents (payment_id, order_id, amount, currency, aggregate_id, aggregate_sequence,
                                        charge_key, refund_key)
         SELECT id, order_id, amount, currency, order_id, 1, id, gen_random_uuid() FROM payments";
     sqlx::query(left_over).execute(&pair.payments_db).await.unwrap();
     eventually(SOON, "the record of the charge is gone", async || {
-        let count = sqlx::query_scalar("SELECT count(*) FROM unsettled_charges").fetch_one(&pair.payments_db);
+        let count = sqlx::query_scalar("SELECT count(*) FROM charge_intents").fetch_one(&pair.payments_db);
         let count: i64 = count.await.unwrap();
         if count == 0 { Ok(()) } else { Err(count) }
     })

@@ -75,9 +75,19 @@ async fn completions_and_help_need_no_database() {
     let mut command = Command::new(program("outboxctl").await.unwrap());
     let said = said(command.arg("--help").env_clear().output().await.unwrap());
     assert_eq!(said.code, 0);
-    for word in
-        ["Exit codes", "status", "list", "show", "requeue", "release", "replay", "purge", "audit", "rebuild", "accept"]
-    {
+    for word in [
+        "Exit codes",
+        "status",
+        "list",
+        "show",
+        "requeue",
+        "release",
+        "replay",
+        "purge",
+        "audit",
+        "republish",
+        "accept",
+    ] {
         assert!(said.out.contains(word), "{word} is not in\n{}", said.out);
     }
 }
@@ -127,7 +137,7 @@ async fn events_are_listed_by_state_type_aggregate_time_and_error() {
     outbox.insert(ready, 1..=1, "Other").await;
     fail(&outbox, failed, 1).await;
     let waits = "UPDATE outbox_deliveries SET next_attempt_at = now() + interval '1 hour', attempts = 1
-                 WHERE aggregate_id = $1 AND aggregate_sequence = 1";
+                 WHERE aggregate_id = $1::text AND aggregate_sequence = 1";
     sqlx::query(waits).bind(backoff).execute(&outbox.db).await.unwrap();
     outbox.lease_to_a_frozen_relay(leased, 1, "1h").await;
 

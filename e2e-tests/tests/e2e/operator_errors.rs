@@ -68,7 +68,7 @@ async fn a_database_without_an_outbox_is_called_that() {
         &["release", "worker"],
         &["purge", "--yes"],
         &["dead-letters", "list"],
-        &["rebuild"],
+        &["republish"],
     ] {
         let said = run_without_servers(&[command, &["--database-url", &url]].concat()).await;
         let is_one_line = said.err.lines().count() == 1;

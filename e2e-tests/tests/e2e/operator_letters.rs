@@ -59,7 +59,7 @@ async fn a_retried_dead_letter_takes_effect_and_its_followers_after_it() {
     is_mended.store(true, Ordering::SeqCst);
     let (dry, really) = ctl.dry_then_really(&["dead-letters", "retry", letter]).await;
     for answer in [dry, really] {
-        assert_eq!(answer["result"]["settled"].as_array().unwrap().len(), 1, "{answer}");
+        assert_eq!(answer["result"]["resolved"].as_array().unwrap().len(), 1, "{answer}");
     }
     assert_eq!(ctl.last_action().await, ("alice".into(), "dead-letters retry".into(), 1, true));
     pair.order_becomes(uuid(&letters[0]["aggregate_id"]), "refunded").await;
@@ -138,15 +138,15 @@ async fn dead_letters_are_settled_in_order_and_illegible_ones_only_discarded() {
     assert_eq!(early.code, 1);
     assert!(early.out.contains("that one comes first"), "{early:?}");
     let all = ctl.run(&["dead-letters", "retry", "--all", "--yes", "--json"]).await;
-    assert_eq!((all.code, all.json()["result"]["settled"].as_array().unwrap().len()), (1, 2), "{all:?}");
+    assert_eq!((all.code, all.json()["result"]["resolved"].as_array().unwrap().len()), (1, 2), "{all:?}");
     assert!(all.out.contains("it can only be discarded"), "{all:?}");
     // Nothing has changed for the two, so they die again.
     dead_letters_are(&pair, 3).await;
 
     let discarded = ctl.json(&["dead-letters", "discard", "--all", "--yes"]).await;
-    assert_eq!(discarded["result"]["settled"].as_array().unwrap().len(), 3, "{discarded}");
+    assert_eq!(discarded["result"]["resolved"].as_array().unwrap().len(), 3, "{discarded}");
     dead_letters_are(&pair, 0).await;
-    let last: i64 = sqlx::query_scalar("SELECT last_sequence FROM inbox_sequences WHERE aggregate_id = $1")
+    let last: i64 = sqlx::query_scalar("SELECT last_sequence FROM inbox_sequences WHERE aggregate_id = $1::text")
         .bind(order)
         .fetch_one(&pair.payments_db)
         .await

@@ -34,7 +34,7 @@ fn order_created() -> WireMessage {
         subject: "orders.OrderCreated".to_owned(),
         headers: BTreeMap::from(headers.map(|(name, value)| (name.to_owned(), value.to_owned()))),
         payload: json!({"order_id": order, "total": {"amount": 100, "currency": "EUR"}}).to_string().into(),
-        position: None,
+        stream_sequence: None,
     }
 }
 
@@ -74,7 +74,7 @@ async fn any_message_can_be_listed_shown_settled_and_audited() {
     let event = event_of(&pair, neighbour, "OrderCreated").await.to_string();
     ctl.json(&["show", &event]).await;
     ctl.json(&["replay", &event, "--yes"]).await;
-    assert_eq!(ctl.json(&["rebuild"]).await["dry_run"], true);
+    assert_eq!(ctl.json(&["republish"]).await["dry_run"], true);
     let audit = ctl.run(&["audit", "--json", "--audit-recheck-delay=200ms"]).await;
     assert!(!audit.json()["findings"].to_string().contains(&event), "{audit:?}");
 }

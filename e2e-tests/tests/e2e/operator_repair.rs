@@ -1,9 +1,9 @@
 //! outboxctl requeue, release and purge.
 
 use futures::future::join_all;
+use outbox_core::Retention;
 use outbox_core::RetentionConfig;
 use serde_json::{Value, json};
-use service_kit::Retention;
 use test_support::eventually;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;

@@ -122,9 +122,9 @@ async fn a_lost_stream_is_rebuilt_and_a_second_rebuild_changes_nothing() {
     let replay = ctl.run(&["replay", "--since", "1h", "--yes"]).await;
     assert_eq!((replay.code, replay.err.lines().count()), (1, 1), "a replay does not make the stream: {replay:?}");
 
-    let (dry, rebuilt) = ctl.dry_then_really(&["rebuild"]).await;
+    let (dry, rebuilt) = ctl.dry_then_really(&["republish"]).await;
     assert_eq!((&dry["result"]["events"], &rebuilt["result"]["events"]), (&json!(60), &json!(60)));
-    assert_eq!(ctl.last_action().await, ("alice".into(), "rebuild".into(), 60, true));
+    assert_eq!(ctl.last_action().await, ("alice".into(), "republish".into(), 60, true));
     let stop = CancellationToken::new();
     let relay = tokio::spawn(outbox.quick_relay().run(stop.clone()));
     outbox.all_are_published().await;
@@ -133,20 +133,20 @@ async fn a_lost_stream_is_rebuilt_and_a_second_rebuild_changes_nothing() {
 
     let after = outbox.published().await;
     let sorted = |mut events: Vec<outbox_core::Envelope>| {
-        events.sort_by_key(|event| (event.aggregate.id, event.aggregate.sequence));
+        events.sort_by_key(|event| (event.aggregate.key.parse::<Uuid>().unwrap(), event.sequence));
         events
     };
     assert!(by_aggregate(&after).values().all(|sequences| *sequences == [1, 2, 3]));
     assert_eq!(sorted(after), sorted(before), "the same events");
 
-    let again = ctl.json(&["rebuild", "--yes"]).await;
+    let again = ctl.json(&["republish", "--yes"]).await;
     assert_eq!(again["result"]["events"], 0);
     // A stream that lost some of its messages gets those, although their message ids are still in its window.
     let stream = outbox.jetstream.get_stream(name).await.unwrap();
     for sequence in [2, 30, 31] {
         stream.delete_message(sequence).await.unwrap();
     }
-    assert_eq!(ctl.json(&["rebuild", "--yes"]).await["result"]["events"], 3);
+    assert_eq!(ctl.json(&["republish", "--yes"]).await["result"]["events"], 3);
     drain(&outbox.relay()).await;
     assert_eq!(stream.get_info().await.unwrap().state.messages, 60);
 }
@@ -182,7 +182,7 @@ async fn operators_replay_and_rebuild_at_once_while_a_relay_runs() {
     }
 
     outbox.jetstream.delete_stream(&outbox.name.name).await.unwrap();
-    let rebuild = ["rebuild", "--yes"];
+    let rebuild = ["republish", "--yes"];
     let writing = async {
         for sequence in 31..=60 {
             outbox.append(new, sequence).await;

@@ -40,9 +40,9 @@ async fn due_parked_events_that_no_consumer_takes_are_a_problem() {
     let outbox = Outbox::new().await;
     let ctl = Ctl::of(&outbox).await;
     let park = "INSERT INTO parked_events (consumer, event_id, source, aggregate_id, aggregate_sequence, event_type,
-                                           subject, headers, payload, reason, next_attempt_at)
-                VALUES ('things', $1, '/others', $1, 1, 'Other', 'others.Other', '{}', '', 'retry',
-                        now() - interval '15 seconds')";
+                                           subject, headers, payload, reason, next_attempt_at, aggregate_type)
+                VALUES ('things', $1::uuid, '/others', $1, 1, 'Other', 'others.Other', '{}', '', 'retry',
+                        now() - interval '15 seconds', 'other')";
     sqlx::query(park).bind(Uuid::now_v7()).execute(&outbox.db).await.unwrap();
     status_says(&ctl, "1 event parked for things and due, but no consumer takes them").await;
 }

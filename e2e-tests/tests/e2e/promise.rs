@@ -66,7 +66,7 @@ async fn the_checker_finds_each_way_to_break_the_promise() {
     for (db, damage, about) in [
         (db, "UPDATE orders SET status = 'declined' WHERE id = $1", orders[0]),
         (db, "UPDATE orders SET version = version + 1 WHERE id = $1", orders[1]),
-        (db, "UPDATE outbox_deliveries SET published_at = NULL WHERE aggregate_id = $1", orders[2]),
+        (db, "UPDATE outbox_deliveries SET published_at = NULL WHERE aggregate_id = $1::text", orders[2]),
         (peer, "DELETE FROM processed_events WHERE event_id IN (SELECT id FROM payments WHERE order_id = $1)", orders[3]),
         (peer, "INSERT INTO processed_events (consumer, event_id) VALUES ('payment-service', $1)", lost),
         (
@@ -85,9 +85,9 @@ async fn the_checker_finds_each_way_to_break_the_promise() {
         (
             peer,
             "INSERT INTO parked_events (consumer, event_id, source, aggregate_id, aggregate_sequence, event_type, subject,
-                                        headers, payload, reason, attempts, next_attempt_at)
+                                        headers, payload, reason, attempts, next_attempt_at, aggregate_type)
              VALUES ('payment-service', $1, '/order-service', $1, 2, 'OrderPaid', 'orders.OrderPaid', '{}', '', 'gap', 0,
-                     now())",
+                     now(), 'order')",
             lost,
         ),
     ] {
@@ -145,7 +145,7 @@ async fn three_instances_of_each_service_keep_the_promise_together() {
     // Each also has a small batch, so that they really share the work, and all start at once on
     // empty databases.
     let pair =
-        Pair::builder().setting("RELAY_BATCH", "20").setting("CONSUMER_BATCH", "8").instances(3, 3).start().await;
+        Pair::builder().setting("RELAY_BATCH", "20").setting("CONSUMER_PREFETCH", "8").instances(3, 3).start().await;
     let orders: Vec<Uuid> = join_all((0..150).map(async |n| {
         let order = pair.place_with_retries(if n % 10 == 0 { 113 } else { 100 }).await;
         // At any moment of its life: before, while and after it is paid.

@@ -19,7 +19,7 @@ async fn retention_removes_old_finished_rows_and_never_unfinished_ones() {
     // Each state, thirty days old: published is the only one that may go, and only past its seven days.
     insert_published(&mut db, 3, "30 days").await;
     insert_published(&mut db, 1, "31 days").await;
-    let undecided = "INSERT INTO forgotten_events (event_id)
+    let undecided = "INSERT INTO recovered_events (event_id)
                      SELECT event_id FROM outbox_deliveries WHERE published_at < now() - interval '30.5 days'";
     sqlx::query(undecided).execute(&mut db).await.unwrap();
     insert_published(&mut db, 2, "6 days").await;

@@ -4,26 +4,21 @@
 use std::collections::BTreeMap;
 
 use async_nats::HeaderMap;
-use async_nats::jetstream::response::Response;
+use async_nats::jetstream;
 use async_nats::jetstream::stream::RawMessage;
-use async_nats::jetstream::{self, ErrorCode};
 use base64::prelude::{BASE64_STANDARD, Engine};
-use serde_json::{Value, json};
 use time::OffsetDateTime;
 
-use super::{Broker, BrokerError, REQUEST_TIMEOUT};
 use crate::database::replace_nul;
-use crate::event::{StreamPosition, WireMessage};
+use crate::event::WireMessage;
 
 /// A message that the client has read.
 pub(crate) fn received(message: &jetstream::Message) -> WireMessage {
-    let position = message.info().ok();
     WireMessage {
         subject: replace_nul(&message.subject),
         headers: message.headers.as_ref().map(storable_headers).unwrap_or_default(),
         payload: message.payload.clone(),
-        position: position
-            .map(|info| StreamPosition { stream: info.stream.to_owned(), sequence: info.stream_sequence }),
+        stream_sequence: message.info().ok().map(|info| info.stream_sequence as i64),
     }
 }
 
@@ -44,52 +39,20 @@ pub struct StoredMessage {
     pub stored_at: OffsetDateTime,
 }
 
-/// The broker sends a stored message as JSON. So these functions can read every message, even one over which the client
-/// ends its connection, because headers or subject are not UTF-8 or the headers are malformed.
-impl Broker {
-    /// The message at `sequence`; `None` if the stream holds none there.
-    pub async fn message_at(&self, stream: &str, sequence: u64) -> Result<Option<StoredMessage>, BrokerError> {
-        self.stored_message(stream, json!({"seq": sequence})).await
-    }
-
-    /// The first message on these subjects that is at `sequence` or later; `None` if the stream holds none.
-    pub async fn next_message(
-        &self,
-        stream: &str,
-        subjects: &str,
-        sequence: u64,
-    ) -> Result<Option<StoredMessage>, BrokerError> {
-        self.stored_message(stream, json!({"seq": sequence, "next_by_subj": subjects})).await
-    }
-
-    async fn stored_message(&self, stream: &str, request: Value) -> Result<Option<StoredMessage>, BrokerError> {
-        let subject = format!("STREAM.MSG.GET.{stream}");
-        let jetstream = self.jetstream(REQUEST_TIMEOUT);
-        let reply = self.repeat_if_lost(|| jetstream.request(subject.clone(), &request)).await;
-        match reply.map_err(BrokerError::request)? {
-            Response::Ok(Described { message }) => {
-                let (sequence, stored_at) = (message.sequence, message.time);
-                Ok(Some(StoredMessage { message: described(stream, &message)?, sequence, stored_at }))
-            }
-            Response::Err { error } if error.error_code() == ErrorCode::NO_MESSAGE_FOUND => Ok(None),
-            Response::Err { error } => Err(BrokerError::request(error)),
-        }
-    }
-}
-
+/// The broker's response to `STREAM.MSG.GET`.
 #[derive(serde::Deserialize)]
-struct Described {
+pub(super) struct GetResponse {
     message: RawMessage,
 }
 
-fn described(stream: &str, message: &RawMessage) -> Result<WireMessage, BrokerError> {
-    let decode = |text: &str| BASE64_STANDARD.decode(text).map_err(BrokerError::request);
-    Ok(WireMessage {
-        subject: replace_nul(&message.subject),
-        headers: read_headers(&decode(message.headers.as_deref().unwrap_or_default())?),
-        payload: decode(&message.payload)?.into(),
-        position: Some(StreamPosition { stream: stream.to_owned(), sequence: message.sequence }),
-    })
+pub(super) fn stored(GetResponse { message: raw }: GetResponse) -> Result<StoredMessage, base64::DecodeError> {
+    let message = WireMessage {
+        subject: replace_nul(&raw.subject),
+        headers: read_headers(&BASE64_STANDARD.decode(raw.headers.unwrap_or_default())?),
+        payload: BASE64_STANDARD.decode(raw.payload)?.into(),
+        stream_sequence: Some(raw.sequence as i64),
+    };
+    Ok(StoredMessage { message, sequence: raw.sequence, stored_at: raw.time })
 }
 
 /// The first value of each header, as [`received`] takes it. U+FFFD stands for bytes that are not UTF-8.

@@ -1,269 +1,200 @@
-//! The SQL of the inbox: which events have taken effect, and the last sequence of each aggregate.
-//!
-//! [`lock`], [`record`] and [`advance`] run in one transaction with the effect. Each batch locks the rows of
-//! its aggregates in `inbox_sequences`: the lock makes instances take turns, and because every batch locks in
-//! the order of the keys, no two batches can deadlock.
+//! The inbox: which events have taken effect, and the last sequence of each aggregate.
 
 use std::cmp::Ordering;
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
+use std::sync::Arc;
 
-use sqlx::{FromRow, PgConnection, PgPool};
+use sqlx::postgres::PgArguments;
+use sqlx::query::Query;
+use sqlx::{FromRow, PgConnection, PgExecutor, Postgres, Row};
 use time::OffsetDateTime;
 use uuid::Uuid;
 
-use super::item::Delivery;
 use crate::database::column;
-use crate::event::Envelope;
+use crate::event::{Envelope, WireMessage};
 
-/// What the database knows about an event.
+/// What became of a message. Each outcome is committed, so the message may be acknowledged.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Outcome {
+    /// The event took effect now.
+    Applied,
+    /// The event took effect before.
+    Duplicate,
+    /// The event waits in the database, for its next attempt or for an earlier event.
+    Parked,
+    /// The message is a dead letter.
+    Dead,
+}
+
+/// An event in flight.
+#[derive(Debug)]
+pub struct Delivery {
+    pub message: WireMessage,
+    pub event: Arc<Envelope>,
+    /// Set if it came from `parked_events` and not from the broker.
+    pub parked: Option<ParkedState>,
+}
+
+#[derive(Debug, Clone, Copy, Default, FromRow)]
+pub struct ParkedState {
+    pub attempts: i32,
+    /// It has waited for an earlier event until the gap deadline.
+    pub is_overdue: bool,
+}
+
+/// What the inbox knows about an event and its aggregate.
 #[derive(Debug, FromRow)]
 pub struct State {
-    #[sqlx(flatten)]
-    pub aggregate: AggregateState,
-    pub is_processed: bool,
-    pub is_dead: bool,
+    /// 0 before the aggregate's first event.
+    pub last_sequence: i64,
+    last_event_id: Option<Uuid>,
+    last_event_time: Option<OffsetDateTime>,
+    /// The processed event that has this event's sequence, until retention deletes it.
+    sequence_owner: Option<Uuid>,
+    is_processed: bool,
+    is_dead: bool,
     pub is_parked: bool,
 }
 
-/// How far an aggregate has come.
-#[derive(Debug, Clone, Copy, Default, FromRow)]
-pub struct AggregateState {
-    /// The sequence of the aggregate's last event that took effect; 0 before the first.
-    pub last_sequence: i64,
-    /// The newest event that took effect: its sequence, its id, and when its producer appended it.
-    known_sequence: Option<i64>,
-    known_event_id: Option<Uuid>,
-    known_time: Option<OffsetDateTime>,
+#[derive(Debug)]
+pub enum Verdict {
+    /// The event is the next one of its aggregate.
+    Next,
+    /// It is a duplicate or a dead letter.
+    Recorded(Outcome),
+    /// An earlier event has not taken effect.
+    OutOfOrder,
+    /// Another event has taken its sequence.
+    Conflict(String),
 }
 
 impl State {
-    /// What the inbox has on record of this event. `None` if the event must still take effect, or if another event
-    /// has its sequence.
-    pub fn on_record(&self, event: &Envelope) -> Option<Delivery> {
-        if self.is_processed || self.aggregate.has_passed(event) && self.aggregate.conflict(event).is_none() {
-            Some(Delivery::Duplicate)
-        } else if self.is_dead {
-            Some(Delivery::Dead)
-        } else {
-            self.is_parked.then_some(Delivery::Parked)
+    pub fn verdict(&self, event: &Envelope) -> Verdict {
+        match (event.sequence.cmp(&(self.last_sequence + 1)), self.conflict(event)) {
+            _ if self.is_processed => Verdict::Recorded(Outcome::Duplicate),
+            _ if self.is_dead => Verdict::Recorded(Outcome::Dead),
+            (Ordering::Equal, _) => Verdict::Next,
+            (Ordering::Greater, _) => Verdict::OutOfOrder,
+            (Ordering::Less, Some(reason)) => Verdict::Conflict(reason),
+            // Retention has deleted its id.
+            (Ordering::Less, None) => Verdict::Recorded(Outcome::Duplicate),
         }
     }
-}
 
-impl AggregateState {
-    /// Has an event with this sequence taken effect?
-    pub fn has_passed(&self, event: &Envelope) -> bool {
-        event.aggregate.sequence <= self.last_sequence
-    }
-
-    /// Why this event cannot be the one that took effect under its sequence; `None` if it may be. The times of an
-    /// aggregate's events rise with their sequences. So an event with a lower sequence and a later time has taken
-    /// another event's sequence.
-    pub fn conflict(&self, event: &Envelope) -> Option<String> {
-        let (sequence, known, last) = (event.aggregate.sequence, self.known_event_id?, self.known_sequence?);
-        let problem = match sequence.cmp(&last) {
-            Ordering::Equal if event.id != known => format!("which event {known} has taken"),
-            Ordering::Less if event.appended_at()? > self.known_time? => {
-                format!("and is newer than event {known} with sequence {last}")
+    fn conflict(&self, event: &Envelope) -> Option<String> {
+        let Envelope { id, sequence, aggregate, .. } = event;
+        let problem = match self.sequence_owner.or(self.last_event_id.filter(|_| *sequence == self.last_sequence)) {
+            Some(owner) if owner != *id => format!("which event {owner} has taken"),
+            // The timestamps of an aggregate's events rise with their sequences.
+            None if *sequence < self.last_sequence && event.appended_at()? > self.last_event_time? => {
+                format!("and is newer than event {} with sequence {}", self.last_event_id?, self.last_sequence)
             }
             _ => return None,
         };
-        Some(format!("event {} has sequence {sequence} of aggregate {}, {problem}", event.id, event.aggregate.id))
+        Some(format!("event {id} has sequence {sequence} of {} {}, {problem}", aggregate.kind, aggregate.key))
     }
 }
 
-/// Reads the state of each event, in the order of `events`. Takes no lock.
-pub async fn load_state(db: &PgPool, consumer: &str, events: &[&Envelope]) -> Result<Vec<State>, sqlx::Error> {
-    sqlx::query_as(LOAD_STATE)
+/// Binds the consumer as $1, and the ids, sources, aggregate types, keys and sequences of `events` as the arrays $2 to $6.
+fn batch_query<'q>(sql: &'static str, consumer: &str, events: &[&Envelope]) -> Query<'q, Postgres, PgArguments> {
+    sqlx::query(sql)
         .bind(consumer)
         .bind(column(events, |e| e.id))
-        .bind(column(events, |e| e.source.as_str()))
-        .bind(column(events, |e| e.aggregate.id))
-        .fetch_all(db)
-        .await
+        .bind(column(events, |e| &e.source))
+        .bind(column(events, |e| &e.aggregate.kind))
+        .bind(column(events, |e| &e.aggregate.key))
+        .bind(column(events, |e| e.sequence))
 }
 
-/// LATERAL, here and below, because it looks up each record by its whole key, even if the planner misjudges a
-/// table without statistics. A join would read every record of the consumer.
-const LOAD_STATE: &str = "
-SELECT coalesce(sequence.last_sequence, 0) AS last_sequence,
-       sequence.known_sequence, sequence.known_event_id, sequence.known_time,
-       processed.event_id IS NOT NULL AS is_processed,
-       dead.event_id IS NOT NULL AS is_dead,
-       parked.event_id IS NOT NULL AS is_parked
-FROM unnest($2::uuid[], $3::text[], $4::uuid[]) WITH ORDINALITY AS event (event_id, source, aggregate_id, place)
-LEFT JOIN LATERAL (
-    SELECT last_sequence, known_sequence, known_event_id, known_time FROM inbox_sequences
-    WHERE consumer = $1 AND source = event.source AND aggregate_id = event.aggregate_id LIMIT 1
-) sequence ON true
-LEFT JOIN LATERAL (
-    SELECT event_id FROM processed_events WHERE consumer = $1 AND event_id = event.event_id LIMIT 1
-) processed ON true
-LEFT JOIN LATERAL (
-    SELECT event_id FROM dead_letters WHERE consumer = $1 AND event_id = event.event_id LIMIT 1
-) dead ON true
-LEFT JOIN LATERAL (
-    SELECT event_id FROM parked_events WHERE consumer = $1 AND event_id = event.event_id LIMIT 1
-) parked ON true
-ORDER BY event.place";
+/// Reads the state of each event, in the order of `events`. It takes no lock.
+pub async fn load(db: impl PgExecutor<'_>, consumer: &str, events: &[&Envelope]) -> sqlx::Result<Vec<State>> {
+    batch_query(LOAD, consumer, events).try_map(|row| State::from_row(&row)).fetch_all(db).await
+}
 
-/// Has this event taken effect?
-pub async fn is_processed(tx: &mut PgConnection, consumer: &str, id: Uuid) -> Result<bool, sqlx::Error> {
-    sqlx::query_scalar("SELECT EXISTS (SELECT FROM processed_events WHERE consumer = $1 AND event_id = $2)")
-        .bind(consumer)
-        .bind(id)
+/// Subqueries and not joins, here and below: they use the index even while a table has no statistics.
+const LOAD: &str = "
+    SELECT coalesce(last_sequence, 0) AS last_sequence, last_event_id, last_event_time,
+           CASE WHEN event.sequence < last_sequence THEN (
+               SELECT event_id FROM processed_events
+               WHERE (consumer, source, aggregate_type, aggregate_id) = ($1, event.source, event.type, event.key)
+                 AND aggregate_sequence = event.sequence
+               LIMIT 1
+           ) END AS sequence_owner,
+           (SELECT 1 FROM processed_events WHERE consumer = $1 AND event_id = event.id) IS NOT NULL AS is_processed,
+           (SELECT 1 FROM dead_letters WHERE consumer = $1 AND event_id = event.id) IS NOT NULL AS is_dead,
+           (SELECT 1 FROM parked_events WHERE consumer = $1 AND event_id = event.id) IS NOT NULL AS is_parked
+    FROM unnest($2::uuid[], $3::text[], $4::text[], $5::text[], $6::bigint[])
+        WITH ORDINALITY AS event (id, source, type, key, sequence, index)
+    LEFT JOIN LATERAL (
+        SELECT * FROM inbox_sequences
+        WHERE (consumer, source, aggregate_type, aggregate_id) = ($1, event.source, event.type, event.key) LIMIT 1
+    ) aggregate ON true
+    ORDER BY event.index";
+
+pub struct Recorded {
+    /// The events that may take effect in this transaction.
+    pub event_ids: HashSet<Uuid>,
+    /// The outbox has events that a restore had lost, and that a handler of these events may have appended.
+    pub follows_restore: bool,
+}
+
+/// Records as processed each event that is still the next one of its aggregate. This statement is what makes a concurrent
+/// duplicate harmless: it locks the aggregate's row, and only one transaction finds the previous sequence there.
+pub async fn record(tx: &mut PgConnection, consumer: &str, deliveries: &[&Delivery]) -> sqlx::Result<Recorded> {
+    let row = batch_query(RECORD, consumer, &column(deliveries, |d| &*d.event))
+        .bind(column(deliveries, |d| d.event.appended_at()))
+        .bind(column(deliveries, |d| d.message.stream_sequence))
+        .bind(deliveries.iter().map(|d| crate::derived::derived_id_range(d.event.id).0).min())
         .fetch_one(tx)
-        .await
-}
-
-/// Has no event taken effect at this consumer yet?
-pub async fn is_empty(db: &PgPool, consumer: &str) -> Result<bool, sqlx::Error> {
-    sqlx::query_scalar("SELECT NOT EXISTS (SELECT FROM inbox_sequences WHERE consumer = $1)")
-        .bind(consumer)
-        .fetch_one(db)
-        .await
-}
-
-/// Locks the rows of these events' aggregates. Returns the state of each event's aggregate, in the order of `events`.
-///
-/// `None` means that the aggregate had no row. The new row already counts the event if it is the first one and
-/// `takes_effect`.
-pub async fn lock(
-    tx: &mut PgConnection,
-    consumer: &str,
-    events: &[&Envelope],
-    takes_effect: &[bool],
-) -> Result<Vec<Option<AggregateState>>, sqlx::Error> {
-    let firsts = std::iter::zip(events, takes_effect)
-        .map(|(event, takes_effect)| *takes_effect && event.aggregate.sequence == 1);
-    let created: Vec<(String, Uuid)> = sqlx::query_as(CREATE_SEQUENCES)
-        .bind(consumer)
-        .bind(column(events, |e| e.source.as_str()))
-        .bind(column(events, |e| e.aggregate.id))
-        .bind(column(events, |e| e.id))
-        .bind(column(events, |e| e.appended_at()))
-        .bind(firsts.collect::<Vec<bool>>())
-        .fetch_all(&mut *tx)
         .await?;
-    let created: HashSet<(&str, Uuid)> = created.iter().map(|(source, id)| (source.as_str(), *id)).collect();
-    let is_created = |event: &Envelope| created.contains(&(event.source.as_str(), event.aggregate.id));
-
-    let others: Vec<&Envelope> = events.iter().filter(|event| !is_created(event)).copied().collect();
-    let mut locked: Vec<AggregateRow> = Vec::new();
-    if !others.is_empty() {
-        locked = sqlx::query_as(LOCK_SEQUENCES)
-            .bind(consumer)
-            .bind(column(&others, |e| e.source.as_str()))
-            .bind(column(&others, |e| e.aggregate.id))
-            .fetch_all(tx)
-            .await?;
-    }
-    let locked: HashMap<_, _> = locked.iter().map(|row| ((row.source.as_str(), row.aggregate_id), row.state)).collect();
-    let state = |event: &&Envelope| match locked.get(&(event.source.as_str(), event.aggregate.id)) {
-        None if is_created(event) => Ok(None),
-        state => state.copied().map(Some).ok_or(sqlx::Error::RowNotFound),
-    };
-    events.iter().map(state).collect()
+    Ok(Recorded { event_ids: row.try_get::<Vec<Uuid>, _>(0)?.into_iter().collect(), follows_restore: row.try_get(1)? })
 }
 
-#[derive(FromRow)]
-struct AggregateRow {
-    source: String,
-    aggregate_id: Uuid,
-    #[sqlx(flatten)]
-    state: AggregateState,
-}
-
-/// In the order of the keys, so that of two batches that create the same rows only one waits for the other.
-const CREATE_SEQUENCES: &str = "
-INSERT INTO inbox_sequences (consumer, source, aggregate_id, last_sequence, known_sequence, known_event_id, known_time)
-SELECT $1, source, aggregate_id, is_first::int,
-       CASE WHEN is_first THEN 1 END, CASE WHEN is_first THEN event_id END, CASE WHEN is_first THEN time END
-FROM unnest($2::text[], $3::uuid[], $4::uuid[], $5::timestamptz[], $6::bool[])
-     AS event (source, aggregate_id, event_id, time, is_first)
-ORDER BY source COLLATE \"C\", aggregate_id
-ON CONFLICT DO NOTHING
-RETURNING source, aggregate_id";
-
-/// Locks one row after the other, in the order of the subquery.
-const LOCK_SEQUENCES: &str = "
-SELECT sequence.*
-FROM (
-    SELECT source, aggregate_id FROM unnest($2::text[], $3::uuid[]) AS key (source, aggregate_id)
-    ORDER BY source COLLATE \"C\", aggregate_id
-) aggregate
-CROSS JOIN LATERAL (
-    SELECT source, aggregate_id, last_sequence, known_sequence, known_event_id, known_time FROM inbox_sequences
-    WHERE consumer = $1 AND source = aggregate.source AND aggregate_id = aggregate.aggregate_id
-    FOR UPDATE
-) sequence";
-
-/// Records these events as processed. Returns the ones that no earlier transaction recorded: only they may
-/// take effect.
-pub async fn record(tx: &mut PgConnection, consumer: &str, ids: &[Uuid]) -> Result<HashSet<Uuid>, sqlx::Error> {
-    let new: Vec<Uuid> = sqlx::query_scalar(RECORD).bind(consumer).bind(ids).fetch_all(tx).await?;
-    Ok(new.into_iter().collect())
-}
-
-const RECORD: &str = "
-INSERT INTO processed_events (consumer, event_id)
-SELECT $1, event_id FROM unnest($2::uuid[]) AS event (event_id)
-ORDER BY event_id
-ON CONFLICT DO NOTHING
-RETURNING event_id";
-
-/// Makes these events the last ones of their aggregates. Each parked event that comes next in its aggregate
-/// becomes due; returns how many do.
-pub async fn advance(tx: &mut PgConnection, consumer: &str, events: &[&Envelope]) -> Result<u64, sqlx::Error> {
-    let sources = column(events, |e| e.source.as_str());
-    let aggregates = column(events, |e| e.aggregate.id);
-    let advance = sqlx::query(ADVANCE)
-        .bind(consumer)
-        .bind(&sources)
-        .bind(&aggregates)
-        .bind(column(events, |e| e.aggregate.sequence))
-        .bind(column(events, |e| e.id))
-        .bind(column(events, |e| e.appended_at()));
-    Ok(advance.execute(tx).await?.rows_affected())
-}
-
-/// `advanced` always updates, because `lock` has found every row.
-/// The rest runs under the aggregate's lock: another instance parks an event either before this statement, which
-/// then makes it due, or after it, and then sees that the event is next. No event is forgotten.
-const ADVANCE: &str = "
-WITH advanced AS (
-    INSERT INTO inbox_sequences (consumer, source, aggregate_id, last_sequence,
-                                 known_sequence, known_event_id, known_time)
-    SELECT $1, source, aggregate_id, aggregate_sequence, aggregate_sequence, event_id, time
-    FROM unnest($2::text[], $3::uuid[], $4::bigint[], $5::uuid[], $6::timestamptz[])
-         AS event (source, aggregate_id, aggregate_sequence, event_id, time)
-    ON CONFLICT (consumer, source, aggregate_id) DO UPDATE
-    SET last_sequence = excluded.last_sequence, known_sequence = excluded.known_sequence,
-        known_event_id = excluded.known_event_id, known_time = excluded.known_time
-)
-UPDATE parked_events SET next_attempt_at = now()
-WHERE consumer = $1 AND event_id = ANY (ARRAY(
-    SELECT next.event_id
-    FROM unnest($2::text[], $3::uuid[], $4::bigint[]) AS event (source, aggregate_id, aggregate_sequence)
-    CROSS JOIN LATERAL (
-        SELECT event_id FROM parked_events
-        WHERE consumer = $1 AND source = event.source AND aggregate_id = event.aggregate_id
-          AND aggregate_sequence = event.aggregate_sequence + 1 AND reason = 'gap'
-        LIMIT 1
-    ) next
-))";
-
-/// Lets this event be the next one of its aggregate, although earlier ones are missing.
-pub async fn accept_gap(tx: &mut PgConnection, consumer: &str, event: &Envelope) -> Result<(), sqlx::Error> {
-    sqlx::query(
-        "UPDATE inbox_sequences SET last_sequence = $4
-         WHERE consumer = $1 AND source = $2 AND aggregate_id = $3 AND last_sequence < $4",
+/// Only sequence 1 creates an aggregate's row. Rows are locked in key order, so that two batches cannot deadlock.
+const RECORD: &str = r#"
+    WITH advanced AS (
+        INSERT INTO inbox_sequences AS stored
+            (consumer, source, aggregate_type, aggregate_id, last_sequence, last_event_id, last_event_time)
+        SELECT $1, source, type, key, sequence, id, time
+        FROM unnest($2::uuid[], $3::text[], $4::text[], $5::text[], $6::bigint[], $7::timestamptz[])
+            AS event (id, source, type, key, sequence, time)
+        WHERE sequence = 1 OR (
+            SELECT true FROM inbox_sequences
+            WHERE (consumer, source, aggregate_type, aggregate_id) = ($1, event.source, event.type, event.key)
+        )
+        ORDER BY key COLLATE "C", type, source
+        ON CONFLICT (consumer, source, aggregate_type, aggregate_id) DO UPDATE
+        SET last_sequence = excluded.last_sequence, last_event_id = excluded.last_event_id,
+            last_event_time = excluded.last_event_time
+        WHERE stored.last_sequence = excluded.last_sequence - 1
+        RETURNING last_event_id, source, aggregate_type, aggregate_id, last_sequence
+    ), processed AS (
+        INSERT INTO processed_events
+            (consumer, event_id, source, aggregate_type, aggregate_id, aggregate_sequence, stream_sequence)
+        SELECT $1, advanced.*, ($8::bigint[])[array_position($2, last_event_id)] FROM advanced
+        RETURNING event_id
     )
-    .bind(consumer)
-    .bind(&event.source)
-    .bind(event.aggregate.id)
-    .bind(event.aggregate.sequence - 1)
-    .execute(tx)
-    .await?;
-    Ok(())
+    SELECT ARRAY(SELECT event_id FROM processed), EXISTS (SELECT FROM recovered_events WHERE event_id >= $9)"#;
+
+/// Deletes the parked copies of these events, and makes their parked successors due. Returns true if there is a successor.
+///
+/// The caller holds the locks on the aggregates, so a successor is either parked before this statement or sees that it is next.
+pub async fn unpark(tx: &mut PgConnection, consumer: &str, events: &[&Envelope]) -> sqlx::Result<bool> {
+    Ok(batch_query(UNPARK, consumer, events).execute(tx).await?.rows_affected() > 0)
 }
+
+const UNPARK: &str = "
+    WITH finished AS (
+        DELETE FROM parked_events WHERE consumer = $1 AND event_id = ANY ($2)
+    )
+    UPDATE parked_events SET next_attempt_at = now()
+    WHERE consumer = $1 AND event_id = ANY (ARRAY(
+        SELECT next.event_id
+        FROM unnest($3::text[], $4::text[], $5::text[], $6::bigint[]) AS event (source, type, key, sequence)
+        CROSS JOIN LATERAL (
+            SELECT event_id FROM parked_events
+            WHERE (consumer, source, aggregate_type, aggregate_id) = ($1, event.source, event.type, event.key)
+              AND aggregate_sequence = event.sequence + 1
+            LIMIT 1
+        ) next
+    ))";

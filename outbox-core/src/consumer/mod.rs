@@ -1,150 +1,276 @@
-//! The consumer's loops: one for the messages of the stream, one for the parked events, and one that notices if the broker
-//! delivers nothing.
+//! The consumer: gives each event of a stream its effect once, in the order of its aggregate.
 //!
-//! `pull` fetches messages and acknowledges them; the steps between are in `delivery`. An event that cannot take
-//! effect now is parked in the database; an event that never can is a dead letter there. The loop acknowledges the
-//! message in every case, and never before the commit.
+//! Each message is a task that waits only for the previous event of its aggregate, as in the key ordering of Confluent's
+//! Parallel Consumer. This file fetches and acknowledges; `process` has the steps between.
 
-use std::sync::Arc;
-use std::time::Duration;
-
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::AbortOnDropHandle;
-
-use crate::broker::{Broker, BrokerError};
-use crate::config::{Backoff, MAX_PAUSE};
-use crate::handler::BatchHandler;
-use crate::health::Health;
-
-// The way of an event.
-mod apply;
-mod dead_letters;
-mod decode;
-mod delivery;
-mod inbox;
-mod item;
-mod parking;
+mod breaker;
+mod commit;
+pub(crate) mod inbox;
+mod ordering;
+pub(crate) mod parking;
+mod process;
 mod pull;
+mod registry;
+mod subscription;
 
-// What may go wrong around it.
-mod catch_up;
-mod durable;
-mod outage;
-mod subscriptions;
-mod unread;
-mod watch;
+use std::collections::HashSet;
+use std::pin::pin;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
-use catch_up::{CaughtUp, NotReady};
-use durable::PullConsumer;
+use async_nats::jetstream::{self, AckKind};
+use futures::StreamExt;
+use futures::future::join_all;
+use futures::stream::FuturesUnordered;
+use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
 
-pub use delivery::Consumer;
-pub use durable::Subscription;
-pub use item::{ConsumerError, Delivery};
-pub use parking::holds_earlier_event;
-pub use subscriptions::{subscriptions, write_subscriptions};
+use self::breaker::Lane;
+pub use self::inbox::Outcome;
+pub use self::process::ConsumerError;
+use self::process::Processor;
+use self::pull::Pull;
+pub use self::registry::{CallLimits, Handlers};
+pub use self::subscription::Subscription;
+use crate::broker::{Broker, BrokerError};
+use crate::config::{Backoff, ConfigError, ConsumerConfig, MAX_PAUSE};
+use crate::crash_point;
+use crate::database::with_db_timeout;
+use crate::event::WireMessage;
+use crate::health::Health;
+use crate::outbox::Outbox;
+use crate::sync::{lock, resume_panic};
 
-/// How often the consumer looks for parked events that are due.
-const PARKED_POLL: Duration = Duration::from_secs(1);
+/// A message takes one more slot of the prefetch window for each multiple of this size, which bounds memory.
+const BYTES_PER_SLOT: usize = 64 * 1024;
 
-/// The waits for a stream that does not exist, and after a pull that broke.
-const STREAM_RETRY: Backoff = Backoff { base: Duration::from_millis(100), max: MAX_PAUSE };
+const PARKED_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-impl<H: BatchHandler> Consumer<H> {
-    /// Consumes from `broker` until `shutdown`, then finishes the batch in hand. Tries again after every
-    /// failure. If the stream or the durable consumer has settings that would break the promise, `health` shows
-    /// this subscription as failed until an operator corrects them.
-    pub async fn run(mut self, broker: Broker, health: Health, shutdown: CancellationToken) {
-        self.health = health;
-        let consumer = Arc::new(self);
-        tokio::join!(
-            consumer.run_stream(&broker, &shutdown),
-            consumer.run_parked(&shutdown),
-            shutdown.run_until_cancelled(consumer.watch_deliveries(&broker)),
-        );
+/// How many parked events are in flight at once.
+const MAX_PARKED_IN_FLIGHT: usize = 100;
+
+/// The waits after a failure of the broker or the database.
+const RECONNECT: Backoff = Backoff { base: Duration::from_millis(100), max: MAX_PAUSE };
+
+/// Consumes one stream into one database. Any number of instances may share both.
+///
+/// [`Runtime`](crate::Runtime) runs it together with retention and recovery.
+#[derive(Clone)]
+pub struct Consumer {
+    processor: Arc<Processor>,
+    health: Health,
+    /// When the broker or the database last failed. A missing event cannot arrive then, so the gap deadline restarts.
+    interrupted_at: Arc<Mutex<Option<Instant>>>,
+}
+
+impl Consumer {
+    /// A consumer whose inbox is in the database of `outbox`. Call it inside a Tokio runtime.
+    pub fn new(
+        outbox: Outbox,
+        subscription: Subscription,
+        handlers: Handlers,
+        config: ConsumerConfig,
+    ) -> Result<Self, ConfigError> {
+        config.check()?;
+        handlers.check()?;
+        let health = outbox.health.clone();
+        let processor = Arc::new(Processor::new(outbox, subscription, handlers, config));
+        Ok(Self { processor, health, interrupted_at: Arc::default() })
+    }
+
+    /// Consumes until `shutdown`, and retries after every failure. Then it finishes the calls in flight and returns the other
+    /// messages to the broker.
+    pub async fn run(self, broker: Broker, shutdown: CancellationToken) {
+        let mut tasks = JoinSet::new();
+        let stop = async {
+            shutdown.cancelled().await;
+            self.processor.stopped.cancel();
+            // A message that is sent to an abandoned pull is redelivered only after the ack wait.
+            sleep(2 * pull::EXPIRES).await;
+        };
+        let fetch = async {
+            tokio::select! {
+                biased;
+                () = stop => {}
+                () = self.fetch_loop(&broker, &mut tasks) => {}
+            }
+        };
+        tokio::join!(fetch, self.parked_loop());
+        tasks.join_all().await;
         broker.flush().await;
     }
 
-    async fn run_parked(&self, shutdown: &CancellationToken) {
-        let part = format!("parked events of {}", self.health_part());
-        let poll = PARKED_POLL.min(self.config.backoff.max);
-        let mut most = self.config.batch;
-        while shutdown.run_until_cancelled(tokio::time::sleep(poll)).await.is_some() {
-            loop {
-                let result = self.handle_parked(most).await;
-                self.health.report(&part, &result);
-                let Ok((handled, woken)) = result else {
-                    self.interrupted.note();
-                    // As with messages.
-                    most = (most / 2).max(1);
-                    break;
-                };
-                if !handled.is_empty() {
-                    self.report_outage();
-                }
-                // In an outage, one batch in each turn is enough to notice its end.
-                let has_more = woken > 0 || handled.len() == most;
-                most = self.config.batch.min(2 * most);
-                if !has_more || self.failures() > 0 || shutdown.is_cancelled() {
-                    break;
-                }
-            }
-        }
+    /// The single step: processes messages as if the broker had delivered them, and returns their outcomes in the same order.
+    pub async fn deliver(&self, messages: &[WireMessage]) -> Result<Vec<Outcome>, ConsumerError> {
+        let work: Vec<_> = messages.iter().map(|message| self.processor.submit(message.clone(), None)).collect();
+        join_all(work).await.into_iter().collect()
     }
 
-    async fn run_stream(self: &Arc<Self>, broker: &Broker, shutdown: &CancellationToken) {
-        let part = self.health_part();
+    /// The single step for parked events: processes up to 100 that are due, and returns their number.
+    pub async fn deliver_parked(&self) -> Result<usize, ConsumerError> {
+        let due = self.claim_parked(MAX_PARKED_IN_FLIGHT).await?;
+        let outcomes = join_all(due.into_iter().map(|due| self.processor.submit(due.message, Some(due.state)))).await;
+        Ok(outcomes.into_iter().collect::<Result<Vec<_>, _>>()?.len())
+    }
+
+    pub(crate) fn subscription(&self) -> &Subscription {
+        &self.processor.subscription
+    }
+
+    pub(crate) fn is_idle(&self) -> bool {
+        self.processor.queues.is_empty()
+    }
+
+    async fn fetch_loop(&self, broker: &Broker, tasks: &mut JoinSet<()>) {
+        let window = Arc::new(Semaphore::new(self.processor.config.prefetch));
+        let component = self.subscription().component();
         let mut failures = 0;
-        let mut last_said = String::new();
-        let mut has_consumed = false;
-        loop {
-            self.interrupted.note();
-            let connection = broker.connections();
-            let Some(ready) = shutdown.run_until_cancelled(self.make_ready(broker)).await else { return };
-            match ready {
-                Ok((durable, caught_up)) => {
+        while !self.processor.stopped.is_cancelled() {
+            *lock(&self.interrupted_at) = Some(Instant::now());
+            let connection = broker.connections().max(1);
+            let fetch = async {
+                self.subscription().ensure_durable(broker, &self.processor.config).await?;
+                while !self.processor.stopped.is_cancelled() {
+                    self.fetch(broker, &window, tasks).await?;
+                    self.health.recover(&component);
                     failures = 0;
-                    last_said.clear();
-                    self.health.recover(&part);
-                    // The client may report its first connection late. Wait, so that it does not count as a new one.
-                    broker.connected_after(0).await;
-                    // At the start nothing is unread: the broker redelivers what another process has lost.
-                    let is_read = !has_consumed || self.deliver_unread(broker, &durable, shutdown).await.is_ok();
-                    // Without the right to read stored messages, a small pull loses little.
-                    let most = if is_read { self.config.batch } else { 1 };
-                    // A task of its own, because it may hold locks that the batches in hand wait for.
-                    let (consumer, watched) = (Arc::clone(self), broker.clone());
-                    let gone_back = AbortOnDropHandle::new(tokio::spawn(async move {
-                        consumer.until_a_store_may_have_gone_back(&watched, connection.max(1), caught_up).await;
-                    }));
-                    self.consume(broker, most, gone_back, shutdown).await;
-                    has_consumed = true;
                 }
-                Err(error) => {
-                    failures += 1;
-                    let reason = error.to_string();
-                    // The other service makes its stream when it starts. Until then, nothing waits there.
-                    match error {
-                        NotReady::Broker(BrokerError::NoStream(_)) => self.health.recover(&part),
-                        _ => self.health.fail(&part, &*reason),
-                    }
-                    if last_said != reason {
-                        tracing::warn!(reason, "the consumer waits for its stream");
-                        last_said = reason;
+                Ok(())
+            };
+            let result = tokio::select! {
+                result = fetch => result,
+                () = broker.connected_after(connection) => Ok(()),
+            };
+            match result {
+                Ok(()) => continue,
+                // Its producer creates the stream when it starts.
+                Err(error @ BrokerError::NoStream(_)) => {
+                    self.health.recover(&component);
+                    if failures == 0 {
+                        tracing::warn!(reason = %error, "the consumer waits for its stream");
                     }
                 }
+                error => self.health.report(&component, &error),
             }
-            let wait = STREAM_RETRY.delay(failures);
-            shutdown.run_until_cancelled(tokio::time::sleep(wait)).await;
+            failures += 1;
+            sleep(RECONNECT.delay(failures)).await;
         }
     }
 
-    async fn make_ready(&self, broker: &Broker) -> Result<(PullConsumer, CaughtUp), NotReady> {
-        let durable = self.subscription.make_durable(broker, &self.config).await?;
-        Ok((durable, self.catch_up(broker).await?))
+    /// Pulls as many messages as the prefetch window has room for, and spawns a task for each.
+    async fn fetch(
+        &self,
+        broker: &Broker,
+        window: &Arc<Semaphore>,
+        tasks: &mut JoinSet<()>,
+    ) -> Result<(), BrokerError> {
+        let prefetch = self.processor.config.prefetch;
+        drop(window.acquire().await);
+        let mut pull =
+            Pull::request(broker, self.subscription(), window.available_permits().min(prefetch.div_ceil(2))).await?;
+        while let Some((message, handle)) = pull.next().await? {
+            crash_point!("consumer.after_fetch");
+            let slots = prefetch.min(1 + message.payload.len() / BYTES_PER_SLOT);
+            let permit = Arc::clone(window).acquire_many_owned(slots as u32).await;
+            let work = self.clone().acknowledge_after(self.processor.submit(message, None), handle);
+            tasks.spawn(async move {
+                work.await;
+                drop(permit);
+            });
+        }
+        while let Some(task) = tasks.try_join_next() {
+            resume_panic(task);
+        }
+        Ok(())
     }
 
-    /// One part for each subscription, so that consumers in one process do not overwrite each other's reason.
-    fn health_part(&self) -> String {
-        format!("consumer {} of {}", self.subscription.durable, self.subscription.stream.name)
+    /// Acknowledges a message after its outcome is committed, and never before. A lost ack only causes a duplicate.
+    async fn acknowledge_after(
+        self,
+        work: impl Future<Output = Result<Outcome, ConsumerError>>,
+        handle: jetstream::Message,
+    ) {
+        let statistics = handle.context.client().statistics();
+        let connection = || statistics.connects.load(std::sync::atomic::Ordering::Relaxed);
+        let fetched_on = connection();
+        let mut work = pin!(work);
+        let result = loop {
+            match timeout(self.processor.config.ack_wait / 3, &mut work).await {
+                Ok(result) => break result,
+                Err(_) => drop(handle.ack_with(AckKind::Progress).await),
+            }
+        };
+        let ack = match &result {
+            // A restarted broker may have another message at this sequence.
+            Ok(_) if connection() == fetched_on => AckKind::Ack,
+            Ok(_) | Err(ConsumerError::Stopped) => AckKind::Nak(None),
+            Err(_) => AckKind::Nak(Some(RECONNECT.delay(handle.info().map_or(1, |info| info.delivered as u32)))),
+        };
+        self.report("inbox", &result);
+        if let Err(error) = handle.ack_with(ack).await {
+            tracing::debug!(%error, "an ack was not sent; the broker redelivers the message");
+        }
+        crash_point!("consumer.after_acknowledge");
+    }
+
+    async fn parked_loop(&self) {
+        let Processor { committer, config, stopped, .. } = &*self.processor;
+        let mut tasks = FuturesUnordered::new();
+        let mut in_flight = HashSet::new();
+        while !stopped.is_cancelled() {
+            let room = MAX_PARKED_IN_FLIGHT - tasks.len();
+            let claimed = self.claim_parked(room).await;
+            self.report("parked events", &claimed);
+            let claimed = claimed.unwrap_or_default();
+            let has_more = claimed.len() == room;
+            // An event that outlasts its lease is claimed again, which renews the lease.
+            for due in claimed.into_iter().filter(|due| in_flight.insert(due.event_id)) {
+                let work = self.processor.submit(due.message, Some(due.state));
+                tasks.push(tokio::spawn(async move { (due.event_id, work.await) }));
+            }
+            let mut next_poll = pin!(stopped.run_until_cancelled(timeout(
+                PARKED_POLL_INTERVAL.min(config.backoff.max),
+                committer.parked_due.notified()
+            )));
+            while let Some(task) =
+                tokio::select! { Some(task) = tasks.next() => Some(task), _ = &mut next_poll => None }
+            {
+                let (event_id, result) = resume_panic(task);
+                in_flight.remove(&event_id);
+                self.report("inbox", &result);
+                // Only progress shortens the wait, so that an outage does not cause a busy loop.
+                if has_more && tasks.len() <= MAX_PARKED_IN_FLIGHT / 2 && matches!(result, Ok(Outcome::Applied)) {
+                    break;
+                }
+            }
+        }
+        tasks.count().await;
+    }
+
+    async fn claim_parked(&self, limit: usize) -> Result<Vec<parking::Due>, ConsumerError> {
+        let Processor { committer, config, .. } = &*self.processor;
+        let open = committer.handlers.0.iter().filter(|route| route.breaker.check(Lane::Retry).is_err());
+        let paused_types: Vec<&str> = open.map(|route| route.event_type).collect();
+        let mut due = with_db_timeout(parking::claim_due(
+            &committer.outbox.db,
+            &committer.consumer,
+            config,
+            limit,
+            &paused_types,
+        ))
+        .await?;
+        if lock(&self.interrupted_at).is_some_and(|at| at.elapsed() < config.gap_deadline) {
+            due.iter_mut().for_each(|due| due.state.is_overdue = false);
+        }
+        Ok(due)
+    }
+
+    fn report<T>(&self, component: &str, result: &Result<T, ConsumerError>) {
+        self.health.report(&format!("{component} of {}", self.subscription().component()), result);
+        if result.is_err() {
+            *lock(&self.interrupted_at) = Some(Instant::now());
+        }
     }
 }

@@ -1,184 +1,253 @@
-//! The SQL of parked events, which wait in the database for their next attempt.
+//! Events that cannot take effect now: parked events wait in the database, and dead letters wait for an operator.
 
 use std::time::Duration;
 
+use sqlx::postgres::PgArguments;
+use sqlx::query::Query;
 use sqlx::types::Json;
-use sqlx::{FromRow, PgConnection, PgPool};
+use sqlx::{FromRow, PgConnection, PgExecutor, PgPool, Postgres, Row};
 use uuid::Uuid;
 
-use crate::database::{column, interval, replace_nul};
+use super::inbox::{self, Delivery, Outcome, ParkedState, State, Verdict};
+use super::subscription::Subscription;
+use crate::config::ConsumerConfig;
+use crate::database::{interval, replace_nul};
 use crate::event::{Envelope, WireMessage};
-use crate::measure;
+use crate::incidents::{self, IncidentKind, LostRange};
 
-/// An event to park.
+/// What to store about an event that was not applied.
 #[derive(Debug)]
-pub struct Parked<'a> {
-    pub message: &'a WireMessage,
-    pub envelope: &'a Envelope,
-    pub reason: ParkReason,
-    pub attempts: i32,
-    /// How long until its next attempt.
-    pub wait: Duration,
-    pub error: Option<String>,
+pub enum Disposition {
+    Retry { attempts: i32, delay: Duration, error: String },
+    WaitForGap,
+    DeadLetter { attempts: i32, reason: String },
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ParkReason {
-    /// An earlier event of its aggregate has not taken effect.
-    Gap,
-    /// Its handler failed.
-    Retry,
-}
-
-impl ParkReason {
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Gap => "gap",
-            Self::Retry => "retry",
+/// Parks the event or makes it a dead letter. It decides under the aggregate's lock, because another instance may have applied
+/// this event or its predecessor meanwhile. Returns `None` if the event can now be handled.
+pub async fn park_or_dead_letter(
+    tx: &mut PgConnection,
+    subscription: &Subscription,
+    config: &ConsumerConfig,
+    delivery: &Delivery,
+    failure: Option<Disposition>,
+) -> sqlx::Result<Option<Outcome>> {
+    let Delivery { message, event, parked } = delivery;
+    let ParkedState { attempts, is_overdue } = parked.unwrap_or_default();
+    let consumer = &subscription.durable;
+    let state = lock(tx, consumer, event).await?;
+    let disposition = match (state.verdict(event), failure) {
+        (Verdict::Next, None) => return Ok(None),
+        (Verdict::Next, Some(failure)) => failure,
+        (Verdict::Recorded(outcome), _) => {
+            delete(tx, consumer, event.id).await?;
+            return Ok(Some(outcome));
+        }
+        (Verdict::Conflict(reason), _) => {
+            let at = message.stream_sequence.unwrap_or_default();
+            incidents::open(&mut *tx, IncidentKind::EventConflict, &subscription.stream.name, LostRange::new(at, at))
+                .await?;
+            Disposition::DeadLetter { attempts, reason }
+        }
+        (Verdict::OutOfOrder, _) if !is_overdue || has_earlier_event(tx, consumer, event).await? => {
+            Disposition::WaitForGap
+        }
+        (Verdict::OutOfOrder, _) if config.allow_initial_gap && state.last_sequence == 0 => {
+            set_last_sequence(tx, consumer, event, event.sequence - 1).await?;
+            return Ok(None);
+        }
+        (Verdict::OutOfOrder, _) => {
+            let reason = format!("event {} of its aggregate is missing", state.last_sequence + 1);
+            Disposition::DeadLetter { attempts, reason }
+        }
+    };
+    match disposition {
+        Disposition::WaitForGap => park(tx, consumer, delivery, attempts, config.gap_deadline, None).await?,
+        Disposition::Retry { attempts, delay, error } => {
+            park(tx, consumer, delivery, attempts, delay, Some(&error)).await?
+        }
+        Disposition::DeadLetter { attempts, reason } => {
+            dead_letter(&mut *tx, subscription, message, Some(event), attempts, &reason).await?;
+            delete(tx, consumer, event.id).await?;
+            return Ok(Some(Outcome::Dead));
         }
     }
-
-    pub fn count(self, event_type: &str) {
-        let reason = self.as_str();
-        metrics::counter!(measure::PARKED_TOTAL, "event_type" => event_type.to_owned(), "reason" => reason)
-            .increment(1);
-    }
+    Ok(Some(Outcome::Parked))
 }
 
-/// Parks events, or renews the reason and wait of a parked one. Its attempts never fall.
-pub async fn park(tx: &mut PgConnection, consumer: &str, parked: &[Parked<'_>]) -> Result<(), sqlx::Error> {
-    if parked.is_empty() {
-        return Ok(());
-    }
-    sqlx::query(PARK)
-        .bind(consumer)
-        .bind(column(parked, |p| p.envelope.id))
-        .bind(column(parked, |p| p.envelope.source.as_str()))
-        .bind(column(parked, |p| p.envelope.aggregate.id))
-        .bind(column(parked, |p| p.envelope.aggregate.sequence))
-        .bind(column(parked, |p| p.envelope.event_type.as_str()))
-        .bind(column(parked, |p| p.message.subject.as_str()))
-        .bind(column(parked, |p| Json(&p.message.headers)))
-        .bind(column(parked, |p| p.message.payload.as_ref()))
-        .bind(column(parked, |p| p.reason.as_str()))
-        .bind(column(parked, |p| p.attempts))
-        .bind(column(parked, |p| interval(p.wait)))
-        .bind(column(parked, |p| p.error.as_deref().map(replace_nul)))
+/// Binds the consumer and the event's source, aggregate type and key as $1 to $4.
+fn aggregate_query<'q>(sql: &'static str, consumer: &str, event: &Envelope) -> Query<'q, Postgres, PgArguments> {
+    sqlx::query(sql).bind(consumer).bind(&event.source).bind(&event.aggregate.kind).bind(&event.aggregate.key)
+}
+
+/// Locks the event's aggregate until the end of the transaction, and reads its state.
+pub async fn lock(tx: &mut PgConnection, consumer: &str, event: &Envelope) -> sqlx::Result<State> {
+    set_last_sequence(tx, consumer, event, 0).await?;
+    inbox::load(tx, consumer, &[event]).await?.pop().ok_or(sqlx::Error::RowNotFound)
+}
+
+/// Moves the event's aggregate forward to `sequence`, without an effect. It locks the row even if nothing changes.
+pub async fn set_last_sequence(
+    tx: &mut PgConnection,
+    consumer: &str,
+    event: &Envelope,
+    sequence: i64,
+) -> sqlx::Result<()> {
+    aggregate_query(SET_LAST_SEQUENCE, consumer, event).bind(sequence).execute(tx).await.map(drop)
+}
+
+const SET_LAST_SEQUENCE: &str = "
+    INSERT INTO inbox_sequences AS stored (consumer, source, aggregate_type, aggregate_id, last_sequence)
+    VALUES ($1, $2, $3, $4, $5)
+    ON CONFLICT (consumer, source, aggregate_type, aggregate_id) DO UPDATE
+    SET last_sequence = $5, last_event_id = NULL, last_event_time = NULL
+    WHERE stored.last_sequence < $5";
+
+/// Returns true if an earlier event of the aggregate is parked or a dead letter. A retry or an operator will then close the gap.
+pub async fn has_earlier_event(tx: &mut PgConnection, consumer: &str, event: &Envelope) -> sqlx::Result<bool> {
+    aggregate_query(HAS_EARLIER_EVENT, consumer, event).bind(event.sequence).fetch_one(tx).await?.try_get(0)
+}
+
+const HAS_EARLIER_EVENT: &str = "
+    SELECT EXISTS (
+        SELECT FROM parked_events
+        WHERE (consumer, source, aggregate_type, aggregate_id) = ($1, $2, $3, $4) AND aggregate_sequence < $5
+    ) OR EXISTS (
+        SELECT FROM dead_letters
+        WHERE (consumer, source, aggregate_type, aggregate_id) = ($1, $2, $3, $4) AND aggregate_sequence < $5
+    )";
+
+/// Parks an event for `delay`: for a retry after `error`, or else for a gap. Its attempts never fall.
+pub async fn park(
+    tx: &mut PgConnection,
+    consumer: &str,
+    delivery: &Delivery,
+    attempts: i32,
+    delay: Duration,
+    error: Option<&str>,
+) -> sqlx::Result<()> {
+    let Delivery { message, event, .. } = delivery;
+    aggregate_query(PARK, consumer, event)
+        .bind(event.sequence)
+        .bind(event.id)
+        .bind(&event.event_type)
+        .bind(message.stream_sequence)
+        .bind(&message.subject)
+        .bind(Json(&message.headers))
+        .bind(&*message.payload)
+        .bind(if error.is_some() { "retry" } else { "gap" })
+        .bind(attempts)
+        .bind(interval(delay))
+        .bind(error.map(replace_nul))
         .execute(tx)
+        .await
+        .map(drop)
+}
+
+const PARK: &str = "
+    INSERT INTO parked_events AS stored
+        (consumer, source, aggregate_type, aggregate_id, aggregate_sequence, event_id, event_type,
+         stream_sequence, subject, headers, payload, reason, attempts, next_attempt_at, last_error)
+    VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, now() + $14, $15)
+    ON CONFLICT (consumer, event_id) DO UPDATE
+    SET reason = $12, attempts = greatest(stored.attempts, $13), next_attempt_at = now() + $14,
+        scheduled_at = now(), parked_at = least(stored.parked_at, now()), last_error = coalesce($15, stored.last_error)";
+
+pub async fn delete(tx: &mut PgConnection, consumer: &str, event_id: Uuid) -> sqlx::Result<()> {
+    let sql = "DELETE FROM parked_events WHERE consumer = $1 AND event_id = $2";
+    sqlx::query(sql).bind(consumer).bind(event_id).execute(tx).await.map(drop)
+}
+
+/// Stores and logs a dead letter, once. A malformed message has no `event`, and its stream sequence identifies it.
+pub async fn dead_letter(
+    db: impl PgExecutor<'_>,
+    subscription: &Subscription,
+    message: &WireMessage,
+    event: Option<&Envelope>,
+    attempts: i32,
+    reason: &str,
+) -> sqlx::Result<()> {
+    let inserted = sqlx::query(DEAD_LETTER)
+        .bind(Uuid::now_v7())
+        .bind(&subscription.durable)
+        .bind(event.map(|e| e.id))
+        .bind(event.map(|e| &e.source))
+        .bind(event.map(|e| &e.aggregate.kind))
+        .bind(event.map(|e| &e.aggregate.key))
+        .bind(event.map(|e| e.sequence))
+        .bind(event.map(|e| &e.event_type))
+        .bind(&subscription.stream.name)
+        .bind(message.stream_sequence)
+        .bind(&message.subject)
+        .bind(Json(&message.headers))
+        .bind(&*message.payload)
+        .bind(replace_nul(reason))
+        .bind(attempts)
+        .execute(db)
         .await?;
+    if inserted.rows_affected() > 0 {
+        tracing::error!(
+            event_id = event.map(|e| tracing::field::display(e.id)),
+            aggregate_id = event.map(|e| &e.aggregate.key),
+            correlation_id = event.map(|e| &e.context.correlation_id),
+            trace_id = event.and_then(|e| e.context.trace_id()),
+            subject = message.subject,
+            attempts,
+            error = reason,
+            "the event is a dead letter"
+        );
+    }
     Ok(())
 }
 
-/// `greatest`, because the redelivery of an event whose handler failed must not reset its attempts.
-const PARK: &str = "
-INSERT INTO parked_events (consumer, event_id, source, aggregate_id, aggregate_sequence, event_type,
-                           subject, headers, payload, reason, attempts, next_attempt_at, last_error)
-SELECT $1, event_id, source, aggregate_id, aggregate_sequence, event_type,
-       subject, headers, payload, reason, attempts, now() + wait, last_error
-FROM unnest($2::uuid[], $3::text[], $4::uuid[], $5::bigint[], $6::text[], $7::text[], $8::jsonb[], $9::bytea[],
-            $10::text[], $11::int[], $12::interval[], $13::text[])
-     AS event (event_id, source, aggregate_id, aggregate_sequence, event_type, subject, headers, payload,
-               reason, attempts, wait, last_error)
-ORDER BY event_id
-ON CONFLICT (consumer, event_id) DO UPDATE
-SET reason = excluded.reason, attempts = greatest(parked_events.attempts, excluded.attempts),
-    next_attempt_at = excluded.next_attempt_at, last_error = coalesce(excluded.last_error, parked_events.last_error)";
+const DEAD_LETTER: &str = "
+    INSERT INTO dead_letters (dead_letter_id, consumer, event_id, source, aggregate_type, aggregate_id, aggregate_sequence,
+                              event_type, stream, stream_sequence, subject, headers, payload, reason, attempts)
+    VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15)
+    ON CONFLICT DO NOTHING";
 
-/// A parked event whose next attempt is due.
 #[derive(Debug, FromRow)]
 pub struct Due {
+    pub event_id: Uuid,
     #[sqlx(flatten)]
     pub message: WireMessage,
-    pub attempts: i32,
-    /// It has waited as long as the gap deadline.
-    pub is_overdue: bool,
+    #[sqlx(flatten)]
+    pub state: ParkedState,
 }
 
-/// Takes up to `limit` parked events that are due. Another instance may take them after `hold`, in case this
-/// instance dies.
-pub async fn take_due(
+/// Leases up to `limit` due events for the ack wait, except those of `paused_types`.
+pub async fn claim_due(
     db: &PgPool,
     consumer: &str,
+    config: &ConsumerConfig,
     limit: usize,
-    hold: Duration,
-    gap_deadline: Duration,
-) -> Result<Vec<Due>, sqlx::Error> {
-    sqlx::query_as(TAKE_DUE)
-        // Planned for this limit, because a plan for any limit reads the whole table.
-        .persistent(false)
+    paused_types: &[&str],
+) -> sqlx::Result<Vec<Due>> {
+    sqlx::query_as(CLAIM_DUE)
         .bind(consumer)
         .bind(limit as i64)
-        .bind(interval(hold))
-        .bind(interval(gap_deadline))
+        .bind(interval(config.ack_wait))
+        .bind(interval(config.gap_deadline))
+        .bind(paused_types)
         .fetch_all(db)
         .await
 }
 
-/// is_overdue: only if the event was found soon after the end of its wait. Otherwise the database's clock has stepped, or
-/// no consumer ran, and the missing event has had no time to arrive: the event waits once more.
-const TAKE_DUE: &str = "
-WITH due AS (
-    SELECT event_id, next_attempt_at > now() - interval '1 minute' AS is_found_soon
-    FROM parked_events
-    WHERE consumer = $1 AND next_attempt_at <= now()
-    ORDER BY next_attempt_at
-    LIMIT $2
-    FOR UPDATE SKIP LOCKED
-), taken AS (
-    UPDATE parked_events parked
-    SET next_attempt_at = now() + $3
-    FROM due
-    WHERE parked.consumer = $1 AND parked.event_id = due.event_id
-    RETURNING parked.*, due.is_found_soon
-)
-SELECT subject, headers, payload, attempts::int,
-       reason = 'gap' AND is_found_soon AND parked_at <= now() - $4::interval AS is_overdue
-FROM taken
-ORDER BY source, aggregate_id, aggregate_sequence";
-
-/// Removes these events from the parked ones, because they were dead letters before. Not if an operator has retried one since:
-/// that one is parked for its next attempt.
-pub async fn unpark_dead(tx: &mut PgConnection, consumer: &str, ids: &[Uuid]) -> Result<(), sqlx::Error> {
-    if !ids.is_empty() {
-        sqlx::query(UNPARK_DEAD).bind(consumer).bind(ids).execute(tx).await?;
-    }
-    Ok(())
-}
-
-const UNPARK_DEAD: &str = "
-DELETE FROM parked_events parked
-WHERE consumer = $1 AND event_id = ANY ($2)
-  AND EXISTS (SELECT FROM dead_letters WHERE consumer = $1 AND event_id = parked.event_id)";
-
-/// Removes these events from the parked ones, because they took effect or became dead letters.
-pub async fn unpark(tx: &mut PgConnection, consumer: &str, ids: &[Uuid]) -> Result<(), sqlx::Error> {
-    if !ids.is_empty() {
-        sqlx::query("DELETE FROM parked_events WHERE consumer = $1 AND event_id = ANY ($2)")
-            .bind(consumer)
-            .bind(ids)
-            .execute(tx)
-            .await?;
-    }
-    Ok(())
-}
-
-/// Is an earlier event of this aggregate parked or a dead letter? Then its retries or an operator will close the gap. The
-/// caller holds the lock on the aggregate.
-pub async fn holds_earlier_event(tx: &mut PgConnection, consumer: &str, event: &Envelope) -> Result<bool, sqlx::Error> {
-    sqlx::query_scalar(HOLDS_EARLIER_EVENT)
-        .bind(consumer)
-        .bind(&event.source)
-        .bind(event.aggregate.id)
-        .bind(event.aggregate.sequence)
-        .fetch_one(tx)
-        .await
-}
-
-const HOLDS_EARLIER_EVENT: &str = "
-SELECT EXISTS (
-    SELECT FROM parked_events
-    WHERE consumer = $1 AND source = $2 AND aggregate_id = $3 AND aggregate_sequence < $4
-) OR EXISTS (
-    SELECT FROM dead_letters
-    WHERE consumer = $1 AND source = $2 AND aggregate_id = $3 AND aggregate_sequence < $4
-)";
+/// A gap is overdue only if it is found soon after its deadline. Otherwise the clock jumped or no consumer ran, and the missing
+/// event has had no time to arrive.
+const CLAIM_DUE: &str = "
+    WITH due AS (
+        SELECT event_id, stream_sequence, subject, headers, payload, attempts::int, aggregate_sequence,
+               reason = 'gap' AND next_attempt_at > now() - interval '1 minute' AND parked_at <= now() - $4::interval
+                   AS is_overdue
+        FROM parked_events
+        WHERE consumer = $1 AND event_type <> ALL ($5)
+          AND (next_attempt_at <= now() OR scheduled_at > now() + interval '1 minute')
+        ORDER BY next_attempt_at
+        LIMIT $2
+        FOR UPDATE SKIP LOCKED
+    ), leased AS (
+        UPDATE parked_events SET next_attempt_at = now() + $3, scheduled_at = now()
+        WHERE consumer = $1 AND event_id = ANY (ARRAY(SELECT event_id FROM due))
+    )
+    SELECT * FROM due ORDER BY aggregate_sequence";

@@ -1,200 +1,180 @@
-//! One claim: its events are published, in the order of each aggregate, and settled.
+//! One claim: publishes its events and records their outcomes.
 
-use std::collections::{HashMap, HashSet};
-use std::time::Duration;
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
 
-use futures::future::join_all;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use super::publish::{Outcome, PUBLISHING};
-use crate::crash_point;
-use crate::database::{column, with_second_try};
+use super::lease::Lease;
+use super::publish::{PUBLISHING, Progress, Publisher};
+use super::store::{self, Claim, ClaimedEvent, Failure};
+use crate::config::RelayConfig;
+use crate::database::{column, with_db_timeout};
 use crate::event::EventContext;
-use crate::health::error_chain;
-use crate::measure;
-use crate::relay::Relay;
-use crate::relay::lease::Lease;
-use crate::relay::outbox::{self, Claim, ClaimedEvent, Failure, RelayError};
+use crate::outbox::Outbox;
 use crate::stream::{FailureKind, PublishFailure};
+use crate::{crash_point, measure};
 
-/// How long before the end of a lease the relay stops settling.
-const SETTLE_UNTIL: Duration = Duration::from_secs(1);
+/// Finished aggregates are recorded at this interval, so that they do not wait for a slow one.
+const RECORD_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How long to wait before settling again.
-const SETTLE_RETRY: Duration = Duration::from_millis(200);
+const RECORD_RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// What became of one batch.
+/// The longest backoff after a failure of the broker, which bounds the delay after it has recovered.
+const MAX_TRANSIENT_DELAY: Duration = Duration::from_secs(30);
+
+/// What became of one batch, in numbers of events.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BatchReport {
-    /// Candidates that the claim saw.
+    /// Candidates of the claim, eligible or not.
     pub seen: usize,
-    /// Events that the claim leased.
+    /// Leased.
     pub claimed: usize,
     /// Acknowledged by the stream, and marked.
     pub published: usize,
-    /// Not acknowledged; the relay tries them again after a wait.
+    /// Not acknowledged; retried after a backoff.
     pub rescheduled: usize,
-    /// Not acknowledged; only an operator can repair them.
+    /// Not acknowledged; only an operator can requeue them.
     pub failed: usize,
-    /// Not tried, or without an ack that proves that the stream has them; any relay may claim them at once.
+    /// Not tried, or without a valid ack; any relay may claim them at once.
     pub released: usize,
-    /// Another relay took them over before this one could settle them.
+    /// Taken over by another relay.
     pub lost: usize,
-    /// The stream acknowledged nothing, and the events are not known to be the cause: the broker is unreachable or
-    /// accepts nothing.
+    /// The broker responded that the stream is missing, full or unavailable.
     pub outage: bool,
 }
 
-/// A claim that its relay publishes and settles.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Batch<'a> {
-    pub relay: &'a Relay,
-    pub claim: &'a Claim,
-    pub lease: &'a Lease,
-    pub shutdown: &'a CancellationToken,
+pub(super) struct Batch<'a> {
+    pub outbox: &'a Outbox,
+    pub publisher: &'a Publisher,
+    pub config: &'a RelayConfig,
+    pub claim: Claim,
+    pub lease: Lease,
 }
 
-impl<'a> Batch<'a> {
-    pub async fn publish_and_settle(&self) -> Result<BatchReport, RelayError> {
-        let outcomes = self.publish().await;
-        let batch = self.settle(outcomes).await?;
-        if batch.lost > 0 {
-            metrics::counter!(measure::LOST_LEASES).increment(batch.lost as u64);
-            tracing::warn!(
-                events = batch.lost, lease_id = %self.claim.lease_id,
-                "the lease was lost before its events were settled"
-            );
+impl Batch<'_> {
+    /// Publishes the batch, and renews its lease meanwhile.
+    pub async fn run(self, shutdown: &CancellationToken) -> sqlx::Result<BatchReport> {
+        let ids = column(&self.claim.events, |claimed| claimed.event.id);
+        let renew = async || Ok(store::renew(&self.outbox.db, self.claim.lease_id, self.config.lease, &ids).await? > 0);
+        let mut report = tokio::select! {
+            report = self.publish(shutdown) => report?,
+            never = self.lease.keep_alive(self.config.publish_timeout, renew) => match never {},
+        };
+        report.lost = report.claimed - report.published - report.failed - report.rescheduled - report.released;
+        if report.lost > 0 {
+            metrics::counter!(measure::LOST_LEASES).increment(report.lost as u64);
+            tracing::warn!(events = report.lost, lease_id = %self.claim.lease_id, "the relay lost its lease; another one publishes the events");
         }
-        if batch.claimed > 0 {
-            metrics::histogram!(measure::BATCH_SECONDS).record(self.lease.begun.elapsed());
-        }
-        Ok(batch)
+        metrics::histogram!(measure::BATCH_SECONDS).record(self.lease.started_at.elapsed());
+        Ok(report)
     }
 
-    /// Publishes the aggregates side by side, and renews the lease meanwhile.
-    async fn publish(&self) -> Vec<Outcome<'a>> {
-        let Self { relay, claim, lease, shutdown } = *self;
-        let timeout = relay.config.publish_timeout;
-        // Do not publish past the lease: another relay would publish the event again.
-        let may_begin = &|| !shutdown.is_cancelled() && lease.left() >= timeout;
-        let aggregates = claim.events.chunk_by(|one, next| one.event.has_same_aggregate(&next.event));
-        let highest_sequence = claim.saw.highest_sequence;
-        let publishing = join_all(aggregates.map(|events| relay.publish_in_order(events, highest_sequence, may_begin)));
-        let ids = column(&claim.events, |claimed| claimed.event.id);
-        let renewing = lease.keep(timeout, async || {
-            let kept = outbox::renew(&relay.db, claim.lease_id, relay.config.lease, &ids).await?;
-            Ok(kept == ids.len())
-        });
-        tokio::select! {
-            outcomes = publishing => outcomes,
-            never = renewing => match never {},
+    /// Publishes the aggregates concurrently.
+    async fn publish(&self, shutdown: &CancellationToken) -> sqlx::Result<BatchReport> {
+        let Claim { events, stats, .. } = &self.claim;
+        // A publish must end within the lease, or another relay would repeat it.
+        let may_begin = &|| !shutdown.is_cancelled() && self.lease.remaining() >= self.config.publish_timeout;
+        let mut in_flight: FuturesUnordered<_> = events
+            .chunk_by(|one, next| one.event.aggregate == next.event.aggregate)
+            .map(|events| self.publisher.publish_in_order(events, stats.high_watermark, may_begin))
+            .collect();
+        let mut report =
+            BatchReport { seen: stats.candidates as usize, claimed: events.len(), ..BatchReport::default() };
+        while !in_flight.is_empty() {
+            let finished = in_flight.by_ref().take_until(sleep(RECORD_INTERVAL)).collect().await;
+            self.record_outcomes(finished, &mut report).await?;
         }
+        report.outage &= report.published == 0;
+        Ok(report)
     }
 
-    /// Records what became of the events, in three statements at most.
-    async fn settle(&self, outcomes: Vec<Outcome<'_>>) -> Result<BatchReport, RelayError> {
-        let (claim, lease_id) = (self.claim, self.claim.lease_id);
-        let (db, health) = (&self.relay.db, &self.relay.health);
-        let mut batch =
-            BatchReport { seen: claim.saw.candidates as usize, claimed: claim.events.len(), ..BatchReport::default() };
-        let is_accepted = outcomes.iter().any(|outcome| !outcome.acks.is_empty());
-        if is_accepted {
-            health.recover(PUBLISHING);
-        }
-
-        let (mut published, mut failures) = (Vec::new(), Vec::new());
-        for Outcome { events, acks, failure } in outcomes {
-            published
-                .extend(std::iter::zip(events, &acks).map(|(claimed, ack)| (claimed.event.id, ack.stream_sequence)));
-            match failure {
-                None => {}
-                Some(failure) if is_accepted || failure.kind == FailureKind::Permanent => {
-                    failures.push(self.judge(&events[acks.len()], &failure));
-                }
-                // The broker accepts none of its neighbours either, so the event is not the cause: no attempt counts.
-                Some(failure) => {
-                    batch.outage = true;
-                    health.report_failure(PUBLISHING, format!("the broker takes no events: {failure}"));
-                }
+    async fn record_outcomes(&self, finished: Vec<Progress<'_>>, report: &mut BatchReport) -> sqlx::Result<()> {
+        let Outbox { db, health, .. } = self.outbox;
+        let lease_id = self.claim.lease_id;
+        let mut acked = Vec::new();
+        let mut failures = Vec::new();
+        let mut unrecorded: HashMap<Uuid, &ClaimedEvent> = HashMap::new();
+        for Progress { events, acks, failure } in finished {
+            unrecorded.extend(events.iter().map(|claimed| (claimed.event.id, claimed)));
+            acked.extend(std::iter::zip(events, &acks).map(|(claimed, ack)| (claimed.event.id, ack.stream_sequence)));
+            if let Some(failure) = failure {
+                report.outage |= failure.kind == FailureKind::Transient;
+                failures.push(self.classify_failure(&events[acks.len()], &failure));
+                unrecorded.remove(&events[acks.len()].event.id);
             }
         }
-
-        let mut settled: HashSet<Uuid> = failures.iter().map(|failure| failure.id).collect();
-        if !published.is_empty() {
+        if !acked.is_empty() {
+            health.recover(PUBLISHING);
             crash_point!("relay.after_ack");
-            let comparison = claim.saw.comparison;
-            let marked = self.record(|| outbox::mark_published(db, lease_id, comparison, &published)).await?;
+            let marked =
+                self.retry_while_leased(|| store::mark_published(db, lease_id, self.claim.stats.epoch, &acked)).await?;
             crash_point!("relay.after_mark");
-            batch.published = marked.len();
-            count_published(claim, &marked);
-            // Not every event, if a relay has begun a comparison since the claim.
-            settled.extend(marked.iter().map(|(id, _)| id));
+            report.published += marked.len();
+            for (claimed, seconds) in marked.iter().filter_map(|(id, seconds)| Some((unrecorded.remove(id)?, seconds)))
+            {
+                measure::published(&claimed.event.event_type, claimed.attempts + 1, *seconds);
+            }
         }
         if !failures.is_empty() {
-            let recorded = self.record(|| outbox::record_failures(db, lease_id, &failures)).await?;
-            batch.failed = failures.iter().filter(|failure| failure.retry_in.is_none()).count().min(recorded);
-            batch.rescheduled = recorded - batch.failed;
+            let recorded = self.retry_while_leased(|| store::record_failures(db, lease_id, &failures)).await?;
+            let failed = failures.iter().filter(|failure| failure.retry_in.is_none()).count().min(recorded);
+            report.failed += failed;
+            report.rescheduled += recorded - failed;
         }
-        let ids = claim.events.iter().map(|claimed| claimed.event.id);
-        let unsettled: Vec<Uuid> = ids.filter(|id| !settled.contains(id)).collect();
-        if !unsettled.is_empty() {
-            batch.released = self.record(|| outbox::release(db, lease_id, &unsettled)).await?;
+        if !unrecorded.is_empty() {
+            let ids: Vec<Uuid> = unrecorded.into_keys().collect();
+            report.released += self.retry_while_leased(|| store::release(db, lease_id, &ids)).await?;
         }
-        batch.lost = batch.claimed - batch.published - batch.failed - batch.rescheduled - batch.released;
-        Ok(batch)
+        Ok(())
     }
 
-    /// Tries to settle for as long as the lease lasts, because an event without a mark is published again. Reports whether
-    /// the outbox can be written.
-    async fn record<T, F>(&self, settle: impl Fn() -> F) -> Result<T, sqlx::Error>
-    where
-        F: Future<Output = Result<T, sqlx::Error>>,
-    {
+    /// Retries for one lease period, because an event without its mark is published again.
+    async fn retry_while_leased<T, F: Future<Output = sqlx::Result<T>>>(
+        &self,
+        write: impl Fn() -> F,
+    ) -> sqlx::Result<T> {
+        let deadline = Instant::now() + self.lease.remaining();
         loop {
-            let settled = with_second_try(&settle).await;
-            self.relay.health.report("marking", &settled);
-            match settled {
-                Err(error) if self.lease.left() > SETTLE_UNTIL => {
-                    tracing::debug!(error = error_chain(&error), "the batch was not settled; trying again");
-                    sleep(SETTLE_RETRY).await;
-                }
-                settled => return settled,
+            let result = with_db_timeout(write()).await;
+            self.outbox.health.report("marking", &result);
+            if result.is_ok() || deadline <= Instant::now() {
+                return result;
             }
+            sleep(RECORD_RETRY_DELAY).await;
         }
     }
 
-    /// Decides and logs whether the relay tries the event again.
-    fn judge(&self, claimed: &ClaimedEvent, failure: &PublishFailure) -> Failure {
-        let event = &claimed.event;
-        let attempts = claimed.attempts as u32 + 1;
-        let is_final = match failure.kind {
-            FailureKind::Timeout | FailureKind::Transient => false,
-            FailureKind::Permanent => true,
-            FailureKind::Unrecognised => attempts >= self.relay.config.max_attempts,
-        };
-        let (event_id, aggregate_id, error) = (event.id, event.aggregate.id, failure.to_string());
-        let correlation_id = event.context.as_ref().map(|context| &*context.correlation_id);
+    /// The failure policy: every failure backs off, and it counts as an attempt unless the broker is at fault.
+    fn classify_failure(&self, claimed: &ClaimedEvent, failure: &PublishFailure) -> Failure {
+        let ClaimedEvent { event, attempts, retries, .. } = claimed;
+        let error = failure.to_string();
+        if failure.kind.is_transient() {
+            self.outbox.health.report_failure(PUBLISHING, format!("the broker takes no events: {error}"), None);
+            let retry_in = Some(self.config.backoff.delay_up_to(MAX_TRANSIENT_DELAY, *retries as u32 + 1));
+            return Failure { id: event.id, error, attempts: *attempts, retry_in };
+        }
+        let attempts = attempts + 1;
+        let is_final = failure.kind == FailureKind::Permanent || attempts as u32 >= self.config.max_attempts;
+        let aggregate_id = &event.aggregate.key;
+        let correlation_id = event.context.as_ref().map(|context| &context.correlation_id);
         let trace_id = event.context.as_ref().and_then(EventContext::trace_id);
         if is_final {
             measure::count(measure::FAILED, &event.event_type);
-            tracing::error!(%event_id, %aggregate_id, correlation_id, trace_id, attempts, error, "the event cannot be published");
+            tracing::error!(event_id = %event.id, aggregate_id, correlation_id, trace_id, attempts, error, "the event cannot be published");
         } else {
-            tracing::warn!(%event_id, %aggregate_id, correlation_id, trace_id, attempts, error, "the event was not published yet");
+            tracing::warn!(event_id = %event.id, aggregate_id, correlation_id, trace_id, attempts, error, "the event was not published yet");
         }
-        Failure { id: event.id, error, retry_in: (!is_final).then(|| self.relay.config.backoff.delay(attempts)) }
-    }
-}
-
-fn count_published(claim: &Claim, marked: &[(Uuid, f64)]) {
-    let seconds: HashMap<Uuid, f64> = marked.iter().copied().collect();
-    for claimed in &claim.events {
-        if let Some(seconds) = seconds.get(&claimed.event.id) {
-            measure::count(measure::PUBLISHED, &claimed.event.event_type);
-            metrics::histogram!(measure::APPEND_TO_ACK_SECONDS).record(*seconds);
-            metrics::histogram!(measure::ATTEMPTS).record(f64::from(claimed.attempts + 1));
+        Failure {
+            id: event.id,
+            error,
+            attempts,
+            retry_in: (!is_final).then(|| self.config.backoff.delay(attempts as u32)),
         }
     }
 }

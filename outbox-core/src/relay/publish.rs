@@ -1,26 +1,24 @@
 //! Publishes the events of an aggregate in order, and measures and traces each attempt.
 
-use std::panic::AssertUnwindSafe;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use futures::FutureExt;
 use tokio::time::timeout;
 use tracing::{Instrument, Span};
 
+use super::fence::StreamFence;
+use super::store::ClaimedEvent;
 use crate::event::{StreamSpec, WireMessage};
 use crate::measure;
-use crate::relay::Relay;
-use crate::relay::outbox::ClaimedEvent;
-use crate::stream::{Ack, FailureKind, PublishFailure};
-use crate::trace::TRACE;
+use crate::stream::{Ack, FailureKind, OutboxStream, PublishFailure};
+use crate::trace::{TRACE, TraceLink};
 use crate::wire::{MESSAGE_ID, WireError};
 
-/// Readiness and log name the publishing to the stream by this.
+/// Health component.
 pub(crate) const PUBLISHING: &str = "publishing";
 
 /// How far the events of one aggregate have come.
 #[derive(Debug)]
-pub(crate) struct Outcome<'a> {
+pub(crate) struct Progress<'a> {
     /// In order.
     pub events: &'a [ClaimedEvent],
     /// One for each event that the stream has, from the first on.
@@ -29,22 +27,30 @@ pub(crate) struct Outcome<'a> {
     pub failure: Option<PublishFailure>,
 }
 
-impl Relay {
+#[derive(Debug)]
+pub(crate) struct Publisher {
+    pub stream: OutboxStream,
+    pub fence: StreamFence,
+    pub timeout: Duration,
+    pub trace_link: TraceLink,
+}
+
+impl Publisher {
     /// Publishes the events of one aggregate, each after the ack of the one before it, while `may_begin` allows the next.
-    /// `highest_sequence` is the highest stream sequence of a published event, from before the first publish.
+    /// `high_watermark` is the highest stream sequence of a published event, from before the first publish.
     pub(crate) async fn publish_in_order<'a>(
         &self,
         events: &'a [ClaimedEvent],
-        highest_sequence: i64,
+        high_watermark: i64,
         may_begin: impl Fn() -> bool,
-    ) -> Outcome<'a> {
-        let mut outcome = Outcome { events, acks: Vec::with_capacity(events.len()), failure: None };
+    ) -> Progress<'a> {
+        let mut outcome = Progress { events, acks: Vec::with_capacity(events.len()), failure: None };
         for claimed in events {
             if !may_begin() {
                 break;
             }
             match self.publish(claimed).await {
-                Ok(ack) if self.is_held(&ack, highest_sequence) => outcome.acks.push(ack),
+                Ok(ack) if self.fence.validate_ack(&ack, high_watermark) => outcome.acks.push(ack),
                 Ok(_) => break,
                 Err(failure) => {
                     outcome.failure = Some(failure);
@@ -57,17 +63,12 @@ impl Relay {
 
     /// Publishes an event and waits for its ack.
     async fn publish(&self, claimed: &ClaimedEvent) -> Result<Ack, PublishFailure> {
-        let publishing = async {
-            let message = message_of(claimed, self.stream.name());
-            let message = message.map_err(|error| PublishFailure::new(FailureKind::Permanent, error))?;
-            self.stream.publish(message).await
-        };
-        let publishing = AssertUnwindSafe(publishing.instrument(self.span(claimed))).catch_unwind();
         let started = Instant::now();
-        let result = match timeout(self.config.publish_timeout, publishing).await {
-            Ok(Ok(result)) => result,
-            Ok(Err(_panic)) => Err(PublishFailure::new(FailureKind::Permanent, "publishing it panicked")),
-            Err(_elapsed) => Err(PublishFailure::new(FailureKind::Timeout, "no ack in time")),
+        let result = match message_of(claimed, self.stream.name()) {
+            Ok(message) => timeout(self.timeout, self.stream.publish(message).instrument(self.span(claimed)))
+                .await
+                .unwrap_or_else(|_| Err(PublishFailure::new(FailureKind::Timeout, "no ack in time"))),
+            Err(error) => Err(PublishFailure::new(FailureKind::Permanent, error)),
         };
         metrics::histogram!(measure::PUBLISH_SECONDS).record(started.elapsed());
         match &result {
@@ -81,25 +82,13 @@ impl Relay {
         result
     }
 
-    /// Does this ack prove that the stream keeps the event?
-    fn is_held(&self, ack: &Ack, highest_sequence: i64) -> bool {
-        if !ack.duplicate && ack.stream_sequence <= highest_sequence {
-            // The stream gave this sequence before, so it went back.
-            self.comparison.suspect_from(highest_sequence);
-            return false;
-        }
-        // On a new connection, the client first sends what it could not send before. Those events may take the places
-        // of forgotten ones, so no ack counts before the comparison.
-        self.comparison.connection() == self.stream.broker().connections()
-    }
-
     fn span(&self, claimed: &ClaimedEvent) -> Span {
         let event = &claimed.event;
         let span = tracing::trace_span!(
             target: TRACE, "publish", otel.name = format!("publish {}", event.event_type), otel.kind = "producer",
             messaging.system = "nats", messaging.operation.name = "publish", messaging.operation.type = "send",
             messaging.destination.name = self.stream.name().name, messaging.message.id = %event.id,
-            aggregate_id = %event.aggregate.id, attempt = claimed.attempts + 1,
+            aggregate_id = event.aggregate.key, attempt = claimed.attempts + 1,
         );
         self.trace_link.caused_by(span, event.context.as_ref().and_then(|context| context.traceparent.as_deref()))
     }

@@ -5,7 +5,8 @@ use sqlx::types::Json;
 use sqlx::{FromRow, Row};
 use uuid::Uuid;
 
-use crate::event::{AggregateSequence, EventContext};
+use crate::event::{AggregateId, Envelope, EventContext, StreamSpec, WireMessage};
+use crate::wire::{WireError, malformed};
 
 /// An event as the outbox stores it. Nothing in it is checked yet: [`StoredEvent::to_message`] finds what
 /// cannot be sent, so that one bad row fails alone and not the whole claim.
@@ -14,10 +15,10 @@ use crate::event::{AggregateSequence, EventContext};
 pub struct StoredEvent {
     /// The event id.
     pub id: Uuid,
-    /// The kind of aggregate.
-    pub aggregate_type: String,
-    /// The aggregate, and the event's sequence in it.
-    pub aggregate: AggregateSequence,
+    /// The aggregate that changed.
+    pub aggregate: AggregateId,
+    /// The position among the aggregate's events.
+    pub sequence: i64,
     /// The name of the fact.
     pub event_type: String,
     /// The version of the payload's shape.
@@ -31,9 +32,30 @@ pub struct StoredEvent {
 }
 
 impl StoredEvent {
-    /// Are both events about the same aggregate?
-    pub fn has_same_aggregate(&self, other: &Self) -> bool {
-        self.aggregate.id == other.aggregate.id && self.aggregate_type == other.aggregate_type
+    /// The message that the relay publishes for this event.
+    ///
+    /// # Errors
+    /// [`WireError`] if a column cannot be sent.
+    pub fn to_message(&self, stream: &StreamSpec) -> Result<WireMessage, WireError> {
+        let mut context =
+            self.context.clone().ok_or_else(|| malformed("headers", "without a legible correlation id"))?;
+        if context.correlation_id.is_empty() {
+            // As a reader does.
+            context.correlation_id = self.id.to_string();
+        }
+        let envelope = Envelope {
+            id: self.id,
+            source: stream.source.clone(),
+            event_type: self.event_type.clone(),
+            version: u32::try_from(self.version).map_err(|_| malformed("event_version", "negative"))?,
+
+            aggregate: self.aggregate.clone(),
+            sequence: self.sequence,
+            time: self.time.clone().ok_or_else(|| malformed("created_at", "not a date"))?,
+            context,
+            payload: self.payload.clone().into(),
+        };
+        envelope.to_message(&stream.subject_prefix)
     }
 }
 
@@ -43,8 +65,9 @@ impl FromRow<'_, PgRow> for StoredEvent {
     fn from_row(row: &PgRow) -> Result<Self, sqlx::Error> {
         Ok(Self {
             id: row.try_get("event_id")?,
-            aggregate_type: row.try_get("aggregate_type")?,
-            aggregate: AggregateSequence::from_row(row)?,
+
+            aggregate: AggregateId::from_row(row)?,
+            sequence: row.try_get("aggregate_sequence")?,
             event_type: row.try_get("event_type")?,
             version: row.try_get("event_version")?,
             payload: row.try_get("payload")?,

@@ -1,6 +1,6 @@
 //! The stream that a service owns: made, checked and published to.
 
-mod fitness;
+mod validate;
 
 use std::error::Error;
 use std::str::FromStr;
@@ -9,16 +9,13 @@ use std::time::Duration;
 use async_nats::jetstream::context::{Context as JetStream, CreateStreamErrorKind, PublishError, PublishErrorKind};
 use async_nats::jetstream::{self, ErrorCode, stream};
 use async_nats::{HeaderMap, HeaderName, HeaderValue};
-use tokio_util::sync::CancellationToken;
 
+pub(crate) use self::validate::enum_name;
 use crate::broker::{Broker, BrokerError, REQUEST_TIMEOUT};
 use crate::config::{StreamConfig, at_least};
 use crate::crash_point;
 use crate::event::{StreamSpec, WireMessage};
-use crate::health::{Health, error_chain};
-
-/// The wait before [`OutboxStream::keep`] tries again.
-const KEEP_RETRY: Duration = Duration::from_secs(1);
+use crate::health::error_chain;
 
 /// The stream that a service owns and publishes to.
 #[derive(Debug, Clone)]
@@ -96,40 +93,21 @@ impl OutboxStream {
 
     fn check(&self, stream: &stream::Stream) -> Result<(), BrokerError> {
         let (name, config) = (&self.name.name, &stream.cached_info().config);
-        let unfit = |problem: String| BrokerError::Misconfigured(format!("stream {name}: {problem}"));
-        fitness::check(config).map_err(unfit)?;
+        let misconfigured = |problem: String| BrokerError::Misconfigured(format!("stream {name}: {problem}"));
+        validate::check(config).map_err(misconfigured)?;
         let subjects = self.name.subjects();
         if !config.subjects.contains(&subjects) {
-            return Err(unfit(format!("subjects are {:?}, must contain {subjects}", config.subjects)));
+            return Err(misconfigured(format!("subjects are {:?}, must contain {subjects}", config.subjects)));
         }
         let Some(settings) = &self.config else { return Ok(()) };
         if config.num_replicas < settings.replicas {
             let (replicas, wanted) = (config.num_replicas, settings.replicas);
-            return Err(unfit(format!("num_replicas is {replicas}, must be at least STREAM_REPLICAS ({wanted})")));
+            return Err(misconfigured(format!(
+                "num_replicas is {replicas}, must be at least STREAM_REPLICAS ({wanted})"
+            )));
         }
         at_least("max_age", max_age(stream), "STREAM_MAX_AGE", settings.max_age)
-            .map_err(|error| unfit(error.to_string()))
-    }
-
-    /// Makes the stream as soon as the broker answers, and checks it again with every connection, until
-    /// `shutdown`. Readiness is red until the stream exists and is fit.
-    pub async fn keep(self, health: Health, shutdown: CancellationToken) {
-        let keeping = async {
-            loop {
-                let connection = self.broker.connections();
-                match self.ensure().await {
-                    Ok(()) => {
-                        health.recover("stream");
-                        self.broker.connected_after(connection).await;
-                    }
-                    Err(error) => {
-                        health.fail("stream", error.to_string());
-                        let _ = tokio::time::timeout(KEEP_RETRY, self.broker.connected_after(connection)).await;
-                    }
-                }
-            }
-        };
-        shutdown.run_until_cancelled(keeping).await;
+            .map_err(|error| misconfigured(error.to_string()))
     }
 
     /// Publishes one message and waits for the stream's ack. Only the ack counts as published.
@@ -152,11 +130,6 @@ impl OutboxStream {
         }
         Ok(Ack { stream_sequence: ack.sequence as i64, duplicate: ack.duplicate })
     }
-}
-
-/// A choice as the broker writes it.
-pub(crate) fn word(choice: impl std::fmt::Debug) -> String {
-    format!("{choice:?}").to_lowercase()
 }
 
 /// How long the stream keeps a message; the broker writes zero for "for ever".
@@ -213,7 +186,7 @@ pub enum FailureKind {
 }
 
 impl FailureKind {
-    /// Is the broker the cause, and not the message?
+    /// Returns true if the broker is the cause, and not the message.
     pub fn is_transient(self) -> bool {
         matches!(self, Self::Timeout | Self::Transient)
     }
@@ -242,7 +215,7 @@ fn classify(error: PublishError) -> PublishFailure {
             FailureKind::Transient
         }
         PublishErrorKind::MaxPayloadExceeded => FailureKind::Permanent,
-        _ => refusal.as_ref().map_or(FailureKind::Unrecognised, |refusal| kind_of(refusal.error_code())),
+        _ => refusal.as_ref().map_or(FailureKind::Transient, |refusal| kind_of(refusal.error_code())),
     };
     // JetStream's own words, where it has any, because the client's say less.
     refusal.map_or_else(|| PublishFailure::new(kind, error), |refusal| PublishFailure::new(kind, refusal))

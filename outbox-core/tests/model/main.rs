@@ -26,7 +26,7 @@
 //! the other way round.
 
 mod consumer;
-mod forgetting;
+mod data_loss;
 mod promise;
 mod protocol;
 mod relay;

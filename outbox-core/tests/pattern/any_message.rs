@@ -3,24 +3,21 @@
 use std::time::Duration;
 
 use async_nats::jetstream::consumer::PullConsumer;
-use outbox_core::{Health, WireMessage};
+use outbox_core::WireMessage;
 use test_support::{Nats, Postgres, eventually};
 use tokio::runtime::Runtime;
-use tokio::task::JoinHandle;
-use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use crate::consumer::{Inbox, message};
+use crate::consumer::{Inbox, Running, message};
 use test_support::odd::{self, OddMessage};
-use test_support::things::{Outbox, SOON, broker};
+use test_support::things::{Outbox, SOON};
 
-/// A consumer of a new stream, which runs until the token is cancelled.
-async fn running(nats: &Nats) -> (Outbox, Inbox, CancellationToken, JoinHandle<()>) {
+/// A consumer of a new stream.
+async fn running(nats: &Nats) -> (Outbox, Inbox, Running) {
     let outbox = Outbox::on(nats).await;
     let inbox = Inbox::of(outbox.name.clone(), Postgres::shared().await.unwrap()).await;
-    let (consumer, stop) = (inbox.consumer(), CancellationToken::new());
-    let running = consumer.run(broker(nats, "test-service").await, Health::default(), stop.clone());
-    (outbox, inbox, stop, tokio::spawn(running))
+    let running = inbox.run(|_| ()).await;
+    (outbox, inbox, running)
 }
 
 /// Waits until every message of the stream is acknowledged.
@@ -38,7 +35,7 @@ async fn all_are_settled(outbox: &Outbox) {
 #[tokio::test]
 async fn a_message_the_client_cannot_read_is_a_dead_letter() {
     let nats = Nats::shared().await.unwrap();
-    let (outbox, inbox, stop, running) = running(nats).await;
+    let (outbox, inbox, running) = running(nats).await;
     let id = Uuid::now_v7();
     let valid =
         WireMessage { subject: format!("{}.ThingHappened", outbox.name.subject_prefix), ..message(id, 1, "apply") };
@@ -60,8 +57,7 @@ async fn a_message_the_client_cannot_read_is_a_dead_letter() {
     })
     .await;
     all_are_settled(&outbox).await;
-    stop.cancel();
-    running.await.unwrap();
+    running.stop().await;
 }
 
 /// arbtest and not proptest, because it draws from plain bytes, which a message is made of, and needs two small crates.
@@ -71,7 +67,7 @@ fn any_message_is_settled_and_delays_no_other() {
     const ODD: usize = 100;
     let runtime = Runtime::new().unwrap();
     let nats = runtime.block_on(Nats::shared()).unwrap();
-    let (outbox, inbox, stop, running) = runtime.block_on(running(nats));
+    let (outbox, inbox, running) = runtime.block_on(running(nats));
     let subject = format!("{}.ThingHappened", outbox.name.subject_prefix);
     let valid = |id| WireMessage { subject: subject.clone(), ..message(id, 1, "apply") };
     let test = arbtest::arbtest(|u| {
@@ -96,6 +92,5 @@ fn any_message_is_settled_and_delays_no_other() {
         Ok(())
     });
     test.size_min(32_000).size_max(64_000).budget(Duration::from_secs(12)).run();
-    stop.cancel();
-    runtime.block_on(running).unwrap();
+    runtime.block_on(running.stop());
 }

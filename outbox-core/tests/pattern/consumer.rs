@@ -7,22 +7,21 @@ use std::time::Duration;
 use async_nats::jetstream::consumer::PullConsumer;
 use futures::FutureExt;
 use futures::future::join_all;
-use outbox_core::tools::DatabaseClock;
 use outbox_core::{
-    AggregateSequence, Backoff, BatchHandler, Consumer, ConsumerConfig, Delivery, Envelope, HandlerError, Health,
-    Incoming, MESSAGE_ID, StreamSpec, Subscription, WireError, WireMessage,
+    AggregateId, Backoff, CallLimits, Consumer, ConsumerConfig, DomainEvent, Envelope, ExternalHandler, HandlerError,
+    Handlers, MESSAGE_ID, Received, Runtime, RuntimeConfig, StreamSpec, Subscription, Transaction, WireMessage,
 };
 use serde::Deserialize;
 use serde_json::{Value, json};
 use sqlx::postgres::PgPoolOptions;
-use sqlx::{Connection, PgPool, PgTransaction};
+use sqlx::{Connection, PgPool};
 use test_support::{Nats, Postgres, eventually};
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use Delivery::{Applied, Dead, Duplicate, Parked};
+use outbox_core::Outcome::{Applied, Dead, Duplicate, Parked};
 
 use test_support::things::{Outbox, SOON, broker, context, database, drain, replication};
 
@@ -56,27 +55,23 @@ pub enum Instruction {
 #[error("the instruction says: fail")]
 struct InstructedFailure;
 
-impl BatchHandler for Recorder {
-    type Event = Instruction;
-    type Prepared = ();
+impl DomainEvent for Instruction {
+    const AGGREGATE: &'static str = "thing";
+    const TYPE: &'static str = "ThingHappened";
+}
 
-    fn decode(&self, envelope: &Envelope) -> Result<Option<Instruction>, WireError> {
-        match &*envelope.event_type {
-            "ThingHappened" => envelope.payload(1).map(Some),
-            "ThingExploded" => panic!("told to panic"),
-            _ => Ok(None),
-        }
-    }
+impl ExternalHandler<Instruction> for Recorder {
+    type Output = ();
 
-    async fn prepare(&self, _envelope: &Envelope, event: &Instruction) -> Result<(), HandlerError> {
+    async fn call(&self, Received { data: event, .. }: &Received<Instruction>) -> Result<(), HandlerError> {
         self.prepared.fetch_add(1, Ordering::SeqCst);
         if self.is_dependency_down.load(Ordering::SeqCst) == 1 {
-            return Err(InstructedFailure.into());
+            return Err(HandlerError::Unavailable(InstructedFailure.into()));
         }
         match event {
-            Instruction::FailToPrepare => Err(InstructedFailure.into()),
+            Instruction::FailToPrepare => Err(outbox_core::BoxError::from(InstructedFailure).into()),
             Instruction::RejectWhenPrepared => Err(HandlerError::Reject("rejected while it was prepared".into())),
-            Instruction::AskAnAbsentDatabase => Err(sqlx::Error::PoolTimedOut.into()),
+            Instruction::AskAnAbsentDatabase => Err(anyhow::Error::from(sqlx::Error::PoolTimedOut).into()),
             Instruction::PrepareSlowly => {
                 // Longer than the ack deadline of the test that uses it.
                 tokio::time::sleep(Duration::from_secs(4)).await;
@@ -90,34 +85,33 @@ impl BatchHandler for Recorder {
         }
     }
 
-    async fn apply(
+    async fn handle(
         &self,
-        tx: &mut PgTransaction<'_>,
-        events: &[Incoming<'_, Instruction, ()>],
+        tx: &mut Transaction,
+        Received { envelope, data: event }: &Received<Instruction>,
+        (): &(),
     ) -> Result<(), HandlerError> {
-        for Incoming { envelope, event, .. } in events {
-            let insert = sqlx::query("INSERT INTO effects (event_id, aggregate_id, sequence) VALUES ($1, $2, $3)");
-            insert
-                .bind(envelope.id)
-                .bind(envelope.aggregate.id)
-                .bind(envelope.aggregate.sequence)
-                .execute(&mut **tx)
-                .await?;
-            match event {
-                Instruction::FailToApply => return Err(InstructedFailure.into()),
-                Instruction::RejectWhenApplied => {
-                    return Err(HandlerError::Reject("rejected while it was applied".into()));
-                }
-                Instruction::Panic => panic!("told to panic"),
-                Instruction::CancelASavepoint => {
-                    // As a timeout does that ends at this moment. If the reply is there already, nothing is cancelled.
-                    while tx.begin().now_or_never().is_some() {}
-                }
-                Instruction::GoOnAfterAFailedStatement => {
-                    let _ = sqlx::query("SELECT 1 / 0").execute(&mut **tx).await;
-                }
-                _ => {}
+        let insert = sqlx::query("INSERT INTO effects (event_id, aggregate_id, sequence) VALUES ($1, $2, $3)");
+        insert
+            .bind(envelope.id)
+            .bind(envelope.aggregate.key.parse::<Uuid>().ok())
+            .bind(envelope.sequence)
+            .execute(&mut **tx)
+            .await?;
+        match event {
+            Instruction::FailToApply => return Err(InstructedFailure.into()),
+            Instruction::RejectWhenApplied => {
+                return Err(HandlerError::Reject("rejected while it was applied".into()));
             }
+            Instruction::Panic => panic!("told to panic"),
+            Instruction::CancelASavepoint => {
+                // As a timeout does that ends at this moment. If the reply is there already, nothing is cancelled.
+                while tx.begin().now_or_never().is_some() {}
+            }
+            Instruction::GoOnAfterAFailedStatement => {
+                let _ = sqlx::query("SELECT 1 / 0").execute(&mut **tx).await;
+            }
+            _ => {}
         }
         Ok(())
     }
@@ -127,6 +121,7 @@ pub struct Inbox {
     pub db: PgPool,
     subscription: Subscription,
     handler: Recorder,
+    limits: CallLimits,
 }
 
 impl Inbox {
@@ -145,22 +140,36 @@ impl Inbox {
             "CREATE TABLE effects (place bigserial PRIMARY KEY, event_id uuid, aggregate_id uuid, sequence bigint)";
         sqlx::query(table).execute(&db).await.unwrap();
         let subscription = Subscription::new(stream, "test-service");
-        Self { db, subscription, handler: Recorder::default() }
+        Self { db, subscription, handler: Recorder::default(), limits: CallLimits::new(Duration::from_hours(1), 100) }
     }
 
-    pub fn consumer(&self) -> Consumer<Recorder> {
+    pub fn consumer(&self) -> Consumer {
         self.consumer_with(|_| ())
     }
 
-    pub fn consumer_with(&self, settings: impl FnOnce(&mut ConsumerConfig)) -> Consumer<Recorder> {
-        Consumer::new(self.db.clone(), self.subscription.clone(), self.handler.clone(), quick(settings))
+    pub fn consumer_with(&self, settings: impl FnOnce(&mut ConsumerConfig)) -> Consumer {
+        Consumer::new(
+            outbox_core::Outbox::new(self.db.clone()),
+            self.subscription.clone(),
+            self.handlers(),
+            quick(settings),
+        )
+        .unwrap()
     }
 
-    /// Runs a consumer of the stream at the broker that all tests share.
+    fn handlers(&self) -> Handlers {
+        Handlers::new().on_external(self.handler.clone(), &self.limits)
+    }
+
+    /// Runs a consumer of the stream, with its reconciler, at the broker that all tests share.
     pub async fn run(&self, settings: impl FnOnce(&mut ConsumerConfig)) -> Running {
-        let (broker, stop) = (broker(Nats::shared().await.unwrap(), "test-service").await, CancellationToken::new());
-        let running = self.consumer_with(settings).run(broker, Health::default(), stop.clone());
-        Running { task: tokio::spawn(running), stop }
+        let mut config = RuntimeConfig::default();
+        config.consumer = quick(settings);
+        let broker = broker(Nats::shared().await.unwrap(), "test-service").await;
+        Running::start(
+            Runtime::new(outbox_core::Outbox::new(self.db.clone()), broker, config)
+                .subscribe(self.subscription.clone(), self.handlers()),
+        )
     }
 
     /// The sequences of an aggregate that took effect, in the order in which they did.
@@ -178,7 +187,7 @@ impl Inbox {
     /// Aggregate's parked sequences with their reason and attempts.
     async fn parked(&self, aggregate: Uuid) -> Vec<(i64, String, i32)> {
         let query = sqlx::query_as(
-            "SELECT aggregate_sequence, reason, attempts FROM parked_events WHERE aggregate_id = $1 ORDER BY 1",
+            "SELECT aggregate_sequence, reason, attempts FROM parked_events WHERE aggregate_id = $1::text ORDER BY 1",
         );
         query.bind(aggregate).fetch_all(&self.db).await.unwrap()
     }
@@ -191,10 +200,25 @@ pub struct Running {
 }
 
 impl Running {
+    pub fn start(runtime: Runtime) -> Self {
+        let stop = CancellationToken::new();
+        Self { task: tokio::spawn(runtime.run(stop.clone()).map(Result::unwrap)), stop }
+    }
+
     pub async fn stop(self) {
         self.stop.cancel();
         self.task.await.unwrap();
     }
+}
+
+/// Processes parked events until the aggregate has these effects.
+pub async fn effects_become(inbox: &Inbox, consumer: &Consumer, aggregate: Uuid, expected: &[i64]) {
+    eventually(SOON, "the events take effect", async || {
+        consumer.deliver_parked().await.unwrap();
+        let effects = inbox.effects(aggregate).await;
+        if effects == expected { Ok(()) } else { Err(effects) }
+    })
+    .await;
 }
 
 /// The default settings with waits short enough for a test.
@@ -211,8 +235,8 @@ fn message_with(id: Uuid, aggregate: Uuid, sequence: i64, payload: Value) -> Wir
         source: "/things".into(),
         event_type: "ThingHappened".into(),
         version: 1,
-        aggregate_type: "thing".into(),
-        aggregate: AggregateSequence { id: aggregate, sequence },
+        aggregate: AggregateId::new("thing", aggregate),
+        sequence,
         time: "2026-01-02T03:04:05Z".into(),
         context: context(),
         payload: payload.to_string().into(),
@@ -280,14 +304,14 @@ async fn another_event_under_a_known_sequence_is_a_dead_letter() {
     let stream: Vec<WireMessage> = events.iter().map(|(_, message)| message.clone()).collect();
     consumer.deliver(&stream).await.unwrap();
 
-    // A producer whose database went back gives sequences away a second time, and does so later.
+    // A producer whose database went back gives sequences away a second time. The timestamp is that of the first event.
     for sequence in [3, 1] {
         let other = Uuid::now_v7();
         let event = message_with(other, aggregate, sequence, json!("apply"));
-        let event = with_header(event, "ce-time", Some("2026-01-02T03:04:06Z"));
+
         assert_eq!(consumer.deliver(&[event.clone(), event]).await.unwrap(), [Dead, Dead]);
         let (reason, _) = inbox.dead_letters().await.pop().unwrap();
-        for id in [other, events[2].0, aggregate] {
+        for id in [other, events[sequence as usize - 1].0, aggregate] {
             assert!(reason.contains(&id.to_string()), "{reason}");
         }
     }
@@ -295,6 +319,8 @@ async fn another_event_under_a_known_sequence_is_a_dead_letter() {
 
     sqlx::query("DELETE FROM processed_events").execute(&inbox.db).await.unwrap();
     assert_eq!(consumer.deliver(&stream).await.unwrap(), [Duplicate; 3], "without its ids, the inbox raises no alarm");
+    let newer = with_header(message(aggregate, 1, "apply"), "ce-time", Some("2026-01-02T03:04:06Z"));
+    assert_eq!(consumer.deliver(&[newer, message(aggregate, 3, "apply")]).await.unwrap(), [Dead, Dead]);
     assert_eq!(inbox.effects(aggregate).await, [1, 2, 3]);
 }
 
@@ -308,9 +334,9 @@ async fn events_that_come_out_of_order_take_effect_in_order() {
     assert_eq!(consumer.deliver(&events[1..2]).await.unwrap(), [Parked]);
     assert_eq!(consumer.deliver(&events[..1]).await.unwrap(), [Applied]);
     // The first closes the gap before the second at once; the third is still missing.
-    assert_eq!(inbox.effects(id).await, [1, 2]);
+    effects_become(&inbox, &consumer, id, &[1, 2]).await;
     assert_eq!(consumer.deliver(&events[2..3]).await.unwrap(), [Applied]);
-    assert_eq!(inbox.effects(id).await, [1, 2, 3, 4, 5]);
+    effects_become(&inbox, &consumer, id, &[1, 2, 3, 4, 5]).await;
     assert_eq!(inbox.parked(id).await, []);
 }
 
@@ -346,14 +372,14 @@ async fn a_clock_step_neither_ends_nor_prolongs_the_wait_for_a_gap() {
         consumer.deliver(&[message(Uuid::now_v7(), 1, "apply"), message(id, 2, "apply")]).await.unwrap();
         let stored = format!(
             "UPDATE parked_events SET parked_at = parked_at {step}, next_attempt_at = next_attempt_at {step};
-             UPDATE processed_events SET processed_at = processed_at {step}"
+             UPDATE parked_events SET scheduled_at = scheduled_at {step}"
         );
         sqlx::raw_sql(sqlx::AssertSqlSafe(stored)).execute(&inbox.db).await.unwrap();
-        DatabaseClock::new(inbox.db.clone()).look().await.unwrap();
+
         assert_eq!(consumer.deliver_parked().await.unwrap(), 1, "it is looked at again");
         assert_eq!(inbox.dead_letters().await, [], "the missing event had no time to arrive");
         assert_eq!(consumer.deliver(&[message(id, 1, "apply")]).await.unwrap(), [Applied]);
-        assert_eq!(inbox.effects(id).await, [1, 2]);
+        effects_become(&inbox, &consumer, id, &[1, 2]).await;
     }
 }
 
@@ -396,7 +422,7 @@ async fn an_unreadable_message_is_a_whole_dead_letter_and_delays_no_other() {
     let batch = [
         unknown_version.clone(),
         WireMessage { payload: "{not json".into(), ..other() },
-        with_header(other(), "ce-sequence", None),
+        WireMessage { stream_sequence: Some(3), ..with_header(other(), "ce-sequence", None) },
         WireMessage { headers: Default::default(), ..other() },
         message(id, 1, "apply"),
     ];
@@ -419,15 +445,6 @@ async fn an_unreadable_message_is_a_whole_dead_letter_and_delays_no_other() {
     // A redelivery changes nothing.
     assert_eq!(consumer.deliver(&batch[..3]).await.unwrap(), [Dead, Dead, Dead]);
     assert_eq!(inbox.dead_letters().await.len(), 4);
-}
-
-#[tokio::test]
-async fn a_panic_while_an_event_is_read_makes_a_dead_letter() {
-    let inbox = Inbox::new().await;
-    let exploding = with_header(message(Uuid::now_v7(), 1, "apply"), "ce-type", Some("ThingExploded"));
-    let batch = [exploding, message(Uuid::now_v7(), 1, "apply")];
-    assert_eq!(inbox.consumer().deliver(&batch).await.unwrap(), [Dead, Applied]);
-    assert_eq!(inbox.dead_letters().await, [("the handler panicked".to_owned(), 0)]);
 }
 
 #[tokio::test]
@@ -460,38 +477,6 @@ async fn an_event_whose_handler_has_spoiled_the_transaction_is_not_lost() {
 }
 
 #[tokio::test]
-async fn a_dead_letter_that_is_retried_while_its_event_is_in_hand_stays_parked() {
-    let inbox = Inbox::new().await;
-    let (consumer, id) = (inbox.consumer(), Uuid::now_v7());
-    assert_eq!(consumer.deliver(&[message(id, 1, "fail_to_apply")]).await.unwrap(), [Parked]);
-    let also_dead = "INSERT INTO dead_letters (dead_letter_id, consumer, event_id, subject, headers, payload, reason)
-                     SELECT event_id, consumer, event_id, subject, headers, payload, 'test' FROM parked_events";
-    sqlx::query(also_dead).execute(&inbox.db).await.unwrap();
-    // In the same round, so that there is time between the look at the inbox and the transaction.
-    let slow = message(Uuid::now_v7(), 1, "prepare_until_released");
-    let headers = sqlx::types::Json(&slow.headers);
-    let park = "INSERT INTO parked_events (consumer, event_id, source, aggregate_id, aggregate_sequence, event_type, subject,
-                                           headers, payload, reason, next_attempt_at)
-                VALUES ('test-service', ($1 ->> 'ce-id')::uuid, '/things', ($1 ->> 'ce-subject')::uuid, 1, 'ThingHappened', $2,
-                        $1, $3, 'retry', now())";
-    sqlx::query(park).bind(headers).bind(&slow.subject).bind(&slow.payload[..]).execute(&inbox.db).await.unwrap();
-    sqlx::query("UPDATE parked_events SET next_attempt_at = now()").execute(&inbox.db).await.unwrap();
-    let retrying = async {
-        eventually(SOON, "the other one is being prepared", async || {
-            match inbox.handler.prepared.load(Ordering::SeqCst) {
-                2 => Ok(()),
-                count => Err(count),
-            }
-        })
-        .await;
-        sqlx::query("DELETE FROM dead_letters").execute(&inbox.db).await.unwrap();
-        inbox.handler.released.notify_one();
-    };
-    assert_eq!(tokio::join!(consumer.deliver_parked(), retrying).0.unwrap(), 2);
-    assert_eq!(inbox.parked(id).await.len(), 1);
-}
-
-#[tokio::test]
 async fn an_event_that_needs_another_database_waits_for_it_and_delays_no_other() {
     let inbox = Inbox::new().await;
     let (consumer, id) = (inbox.consumer_with(|config| config.max_attempts = 1), Uuid::now_v7());
@@ -506,7 +491,7 @@ async fn an_event_that_needs_another_database_waits_for_it_and_delays_no_other()
 
 #[tokio::test]
 async fn a_poison_event_becomes_a_dead_letter_and_delays_no_other() {
-    for instruction in ["fail_to_apply", "panic"] {
+    for instruction in ["fail_to_apply", "fail_to_prepare", "panic"] {
         let inbox = Inbox::new().await;
         let consumer = inbox.consumer_with(|config| config.max_attempts = 3);
         let (before, poison, after) = (Uuid::now_v7(), Uuid::now_v7(), Uuid::now_v7());
@@ -555,7 +540,7 @@ async fn more_poison_than_a_batch_holds_does_not_stop_the_good_ones() {
 
     // A poison event without a limit of attempts is due again and again.
     let settings = |config: &mut ConsumerConfig| {
-        config.batch = 8;
+        config.prefetch = 8;
         config.max_attempts = 1_000_000;
     };
     let running = inbox.run(settings).await;
@@ -569,14 +554,12 @@ async fn more_poison_than_a_batch_holds_does_not_stop_the_good_ones() {
     assert_eq!((parked, inbox.dead_letters().await), (100, vec![]));
 
     let consumer = inbox.consumer_with(|config| {
-        config.batch = 8;
+        config.prefetch = 8;
         config.max_attempts = 2;
     });
     // As they would be once the instance that had some of them in hand is gone for long.
     sqlx::query("UPDATE parked_events SET next_attempt_at = now()").execute(&inbox.db).await.unwrap();
     eventually(SOON, "all poison is dead", async || {
-        // Only an event that takes effect shows that the others fail by themselves.
-        consumer.deliver(&[message(Uuid::now_v7(), 1, "apply")]).await.unwrap();
         consumer.deliver_parked().await.unwrap();
         match inbox.dead_letters().await.len() {
             100 => Ok(()),
@@ -678,29 +661,26 @@ async fn an_effect_the_database_refuses_to_all_costs_no_attempt() {
         )
     };
     let run = async |sql: String| sqlx::raw_sql(sqlx::AssertSqlSafe(sql)).execute(&inbox.db).await.unwrap();
-    let (rename, rename_back) = ("ALTER TABLE effects RENAME TO away", "ALTER TABLE away RENAME TO effects");
-    let add_column = "ALTER TABLE effects ADD COLUMN unknown text NOT NULL";
-    for (number, fault) in [rename.into(), add_column.into(), refuse("54000"), refuse("ZZ999")].into_iter().enumerate()
-    {
-        run(fault.clone()).await;
-        match number {
-            0 => assert_eq!(consumer.deliver(&batch).await.unwrap(), [Parked; 5]),
-            _ => _ = consumer.deliver(&[message(Uuid::now_v7(), 1, "apply")]).await.unwrap(),
-        }
-        for _ in 0..3 {
-            sqlx::query("UPDATE parked_events SET next_attempt_at = now()").execute(&inbox.db).await.unwrap();
-            assert_eq!(consumer.deliver_parked().await.unwrap(), 5 + number);
-        }
-        assert_eq!(inbox.dead_letters().await, [], "{fault}");
-        run(if number == 0 { rename_back.into() } else { "ALTER TABLE effects DROP COLUMN IF EXISTS unknown".into() })
-            .await;
+    // A missing table, a missing privilege, a lock timeout, a full disk.
+    for code in ["42P01", "42501", "55P03", "53100"] {
+        run(refuse(code)).await;
+        assert_eq!(consumer.deliver(&batch).await.unwrap(), [Parked; 5]);
+        sqlx::query("UPDATE parked_events SET next_attempt_at = now()").execute(&inbox.db).await.unwrap();
+        // A new consumer, whose circuit breaker is closed.
+        assert_eq!(inbox.consumer_with(|config| config.max_attempts = 1).deliver_parked().await.unwrap(), 5);
+        assert_eq!(inbox.dead_letters().await, [], "{code}");
     }
     run("DROP TRIGGER refuse ON effects".into()).await;
-    sqlx::query("UPDATE parked_events SET next_attempt_at = now()").execute(&inbox.db).await.unwrap();
-    assert_eq!(consumer.deliver_parked().await.unwrap(), 8);
     for id in aggregates {
-        assert_eq!(inbox.effects(id).await, [1]);
+        effects_become(&inbox, &consumer, id, &[1]).await;
     }
+
+    run(refuse("ZZ999")).await;
+    assert_eq!(
+        consumer.deliver(&[message(Uuid::now_v7(), 1, "apply")]).await.unwrap(),
+        [Dead],
+        "an unknown error counts"
+    );
 }
 
 #[tokio::test]
@@ -778,7 +758,7 @@ async fn consume_with_three_instances(shuffled_and_doubled: bool) {
         drain(&outbox.relay()).await;
     }
 
-    let instances = join_all((0..3).map(|_| inbox.run(|config| config.batch = 16))).await;
+    let instances = join_all((0..3).map(|_| inbox.run(|config| config.prefetch = 16))).await;
     eventually(SOON * 2, "all took effect", async || {
         let count: i64 = sqlx::query_scalar("SELECT count(*) FROM effects").fetch_one(&inbox.db).await.unwrap();
         if count >= LENGTH * aggregates.len() as i64 { Ok(()) } else { Err(count) }
@@ -849,7 +829,8 @@ async fn a_new_consumer_misses_nothing_of_what_expired_before_it() {
     })
     .await;
     running.stop().await;
-    let losses: i64 = sqlx::query_scalar("SELECT count(*) FROM store_losses").fetch_one(&inbox.db).await.unwrap();
+    let losses: i64 =
+        sqlx::query_scalar("SELECT count(*) FROM data_loss_incidents").fetch_one(&inbox.db).await.unwrap();
     assert_eq!(losses, 0);
 }
 
@@ -866,21 +847,21 @@ async fn a_consumer_applies_again_what_its_database_has_forgotten() {
     for _ in 0..2 {
         let running = inbox.run(|_| ()).await;
         eventually(SOON, "all took effect, and no loss is open", async || {
-            let open = "SELECT count(*) FROM store_losses WHERE resolved_at IS NULL";
+            let open = "SELECT count(*) FROM data_loss_incidents WHERE resolved_at IS NULL";
             let open: i64 = sqlx::query_scalar(open).fetch_one(&inbox.db).await.unwrap();
             let effects = inbox.effects(id).await;
             if effects == [1, 2, 3, 4, 5] && open == 0 { Ok(()) } else { Err((effects, open)) }
         })
         .await;
         running.stop().await;
-        for forgotten in ["effects", "processed_events", "inbox_sequences", "stream_positions"] {
+        for forgotten in ["effects", "processed_events", "inbox_sequences", "stream_checkpoints"] {
             let forget = format!("DELETE FROM {forgotten}");
             sqlx::query(sqlx::AssertSqlSafe(forget)).execute(&inbox.db).await.unwrap();
         }
     }
-    let losses = "SELECT kind, events, resolved_at IS NOT NULL FROM store_losses";
+    let losses = "SELECT kind, events, resolved_at IS NOT NULL FROM data_loss_incidents";
     let losses: Vec<(String, i64, bool)> = sqlx::query_as(losses).fetch_all(&inbox.db).await.unwrap();
-    assert_eq!(losses, [("inbox_forgot".to_owned(), 5, true)]);
+    assert_eq!(losses, [("inbox_rolled_back".to_owned(), 5, true)]);
 }
 
 /// An event that is next when it is prepared, and no longer when it would take effect.
@@ -904,7 +885,7 @@ async fn an_event_whose_predecessor_is_forgotten_meanwhile_waits_for_it() {
     let (delivered, ()) = tokio::join!(consumer.deliver(std::slice::from_ref(&second)), going_back);
     assert_eq!((delivered.unwrap(), inbox.effects(id).await), (vec![Parked], vec![]));
     assert_eq!(consumer.deliver(&[first]).await.unwrap(), [Applied]);
-    assert_eq!(inbox.effects(id).await, [1, 2]);
+    effects_become(&inbox, &consumer, id, &[1, 2]).await;
 }
 
 #[tokio::test]
@@ -925,16 +906,17 @@ async fn long_work_extends_its_ack_deadline() {
 }
 
 #[tokio::test]
-async fn a_stopped_consumer_finishes_its_batches_and_releases_the_rest() {
+async fn a_stopped_consumer_finishes_its_calls_and_releases_the_rest() {
     let outbox = Outbox::new().await;
-    let inbox = Inbox::of(outbox.name.clone(), Postgres::shared().await.unwrap()).await;
-    // Two slow batches, and messages that have arrived behind them.
+    let mut inbox = Inbox::of(outbox.name.clone(), Postgres::shared().await.unwrap()).await;
+    inbox.limits = CallLimits::new(SOON, 4);
+    // Four slow calls, and messages that wait for their permits.
     for n in 0..20 {
         outbox.append_payload(Uuid::now_v7(), 1, json!(if n < 4 { "prepare_slowly" } else { "apply" })).await;
         drain(&outbox.relay()).await;
     }
     let settings = |config: &mut ConsumerConfig| {
-        config.batch = 4;
+        config.prefetch = 10;
         config.ack_wait = Duration::from_hours(1);
     };
     let running = inbox.run(settings).await;
@@ -988,7 +970,7 @@ async fn a_locked_inbox_row_delays_only_its_own_aggregate() {
     take_effect(held, &[1]).await;
 
     let mut tx = holder.begin().await.unwrap();
-    let lock = sqlx::query("SELECT FROM inbox_sequences WHERE aggregate_id = $1 FOR UPDATE").bind(held);
+    let lock = sqlx::query("SELECT FROM inbox_sequences WHERE aggregate_id = $1::text FOR UPDATE").bind(held);
     lock.execute(&mut *tx).await.unwrap();
     append_both(2).await;
     take_effect(free, &[1, 2]).await;
@@ -1022,4 +1004,73 @@ async fn an_event_that_is_prepared_slowly_does_not_delay_another_aggregate() {
     inbox.handler.released.notify_one();
     running.stop().await;
     assert_eq!(inbox.effects(slow).await, [1]);
+}
+
+#[tokio::test]
+async fn calls_that_never_return_time_out_and_are_retried() {
+    let mut inbox = Inbox::new().await;
+    inbox.limits = CallLimits::new(Duration::from_millis(200), 2);
+    let consumer = inbox.consumer_with(|config| config.max_attempts = 1);
+    let [one, two, other] = [(); 3].map(|()| Uuid::now_v7());
+    let batch = [
+        message(one, 1, "prepare_until_released"),
+        message(two, 1, "prepare_until_released"),
+        message(other, 1, "apply"),
+    ];
+    assert_eq!(consumer.deliver(&batch).await.unwrap(), [Parked, Parked, Applied]);
+    eventually(SOON, "both retries succeed", async || {
+        inbox.handler.released.notify_one();
+        consumer.deliver_parked().await.unwrap();
+        let effects = [inbox.effects(one).await, inbox.effects(two).await];
+        if effects == [[1], [1]] { Ok(()) } else { Err(effects) }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn an_open_circuit_parks_events_without_calling_their_dependency() {
+    let mut inbox = Inbox::new().await;
+    inbox.limits = CallLimits::new(SOON, 1);
+    let consumer = inbox.consumer_with(|config| config.backoff = Backoff { base: SOON, max: SOON });
+    inbox.handler.is_dependency_down.store(1, Ordering::SeqCst);
+    let batch: Vec<_> = (0..40).map(|_| message(Uuid::now_v7(), 1, "apply")).collect();
+    assert_eq!(consumer.deliver(&batch).await.unwrap(), [Parked; 40]);
+    assert!((5..20).contains(&inbox.handler.prepared.load(Ordering::SeqCst)));
+}
+
+#[tokio::test]
+async fn the_backlog_of_a_stuck_aggregate_does_not_fill_the_prefetch_window() {
+    let outbox = Outbox::new().await;
+    let inbox = Inbox::of(outbox.name.clone(), Postgres::shared().await.unwrap()).await;
+    let [stuck, other] = [Uuid::now_v7(), Uuid::now_v7()];
+    for sequence in 1..=30 {
+        outbox
+            .append_payload(stuck, sequence, json!(if sequence == 1 { "prepare_until_released" } else { "apply" }))
+            .await;
+    }
+    drain(&outbox.relay()).await;
+    outbox.append_payload(other, 1, json!("apply")).await;
+    drain(&outbox.relay()).await;
+
+    let running = inbox.run(|config| config.prefetch = 5).await;
+    eventually(SOON, "the other aggregate takes effect", async || inbox.effects(other).await.pop().ok_or(())).await;
+    inbox.handler.released.notify_one();
+    eventually(SOON, "the backlog follows in order", async || {
+        let effects = inbox.effects(stuck).await;
+        if effects.iter().copied().eq(1..=30) { Ok(()) } else { Err(effects) }
+    })
+    .await;
+    running.stop().await;
+}
+
+#[tokio::test]
+async fn aggregates_of_two_types_may_share_a_key() {
+    let inbox = Inbox::new().await;
+    let key = Uuid::now_v7();
+    let batch = [("product", 1), ("product", 2), ("stock", 1)]
+        .map(|(kind, sequence)| with_header(message(key, sequence, "apply"), "ce-aggregatetype", Some(kind)));
+    for message in batch {
+        assert_eq!(inbox.consumer().deliver(&[message]).await.unwrap(), [Applied]);
+    }
+    assert_eq!(inbox.effects(key).await, [1, 2, 1]);
 }

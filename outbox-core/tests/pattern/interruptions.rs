@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use outbox_core::Delivery;
+use outbox_core::Outcome;
 use serde_json::json;
 use sqlx::{AssertSqlSafe, Executor};
 use test_support::{Postgres, eventually};
 use uuid::Uuid;
 
-use crate::consumer::{Inbox, message};
+use crate::consumer::{Inbox, effects_become, message};
 use test_support::things::{Outbox, SOON, drain};
 
 /// Waits until the query counts this many rows.
@@ -56,11 +56,11 @@ async fn an_event_that_is_interrupted_each_time_delays_no_other() {
     let interrupt = interrupt.replace("{poison}", &poison.to_string());
     sqlx::raw_sql(AssertSqlSafe(interrupt)).execute(&inbox.db).await.unwrap();
     let consumer = inbox.consumer_with(|config| config.max_attempts = 1);
-    assert_eq!(consumer.deliver(&[message(poison, 1, "apply")]).await.unwrap(), [Delivery::Parked]);
-    assert_eq!(consumer.deliver(&[message(other, 2, "apply")]).await.unwrap(), [Delivery::Parked]);
+    assert_eq!(consumer.deliver(&[message(poison, 1, "apply")]).await.unwrap(), [Outcome::Parked]);
+    assert_eq!(consumer.deliver(&[message(other, 2, "apply")]).await.unwrap(), [Outcome::Parked]);
     sqlx::query("UPDATE parked_events SET next_attempt_at = now()").execute(&inbox.db).await.unwrap();
-    assert_eq!(consumer.deliver(&[message(other, 1, "apply")]).await.unwrap(), [Delivery::Applied]);
-    assert_eq!(inbox.effects(other).await, [1, 2]);
+    assert_eq!(consumer.deliver(&[message(other, 1, "apply")]).await.unwrap(), [Outcome::Applied]);
+    effects_become(&inbox, &consumer, other, &[1, 2]).await;
     assert_eq!(inbox.dead_letters().await, [], "an interruption uses up no attempt");
 }
 
@@ -93,45 +93,22 @@ async fn a_missing_event_gets_time_to_arrive_after_an_outage() {
     assert_eq!(inbox.dead_letters().await, []);
 }
 
-/// The transaction rolls back when it commits. Meanwhile another instance applies the event for which this one found that
-/// the third event must wait.
+/// Another instance closes the gap after this one has found its event out of order.
 #[tokio::test]
-async fn what_a_rolled_back_transaction_decided_about_a_gap_is_decided_again() {
+async fn an_event_whose_gap_closes_before_it_is_parked_takes_effect() {
     let inbox = Inbox::new().await;
-    let (gap, refused) = (Uuid::now_v7(), Uuid::now_v7());
-    inbox.consumer().deliver(&[message(gap, 1, "apply")]).await.unwrap();
-    let refusal = format!(
-        "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
-             PERFORM pg_advisory_xact_lock(1);
-             RAISE EXCEPTION 'refused at the commit';
-         END $$;
-         CREATE CONSTRAINT TRIGGER refuse AFTER INSERT ON effects DEFERRABLE INITIALLY DEFERRED
-         FOR EACH ROW WHEN (NEW.aggregate_id = '{refused}') EXECUTE FUNCTION refuse()"
-    );
-    inbox.db.execute(sqlx::AssertSqlSafe(refusal)).await.unwrap();
-    let mut holder = inbox.db.begin().await.unwrap();
-    holder.execute("SELECT pg_advisory_xact_lock(1)").await.unwrap();
-
-    let (one, other) = (inbox.consumer(), inbox.consumer());
-    let (early, second) = ([message(gap, 3, "apply"), message(refused, 1, "apply")], [message(gap, 2, "apply")]);
-    let waits_for = async |kind: &str| {
-        let sql = "SELECT count(*) FROM pg_stat_activity
-                   WHERE datname = current_database() AND wait_event_type = 'Lock' AND wait_event = $1";
-        eventually(SOON, kind, async || {
-            let waiting: i64 = sqlx::query_scalar(sql).bind(kind).fetch_one(&inbox.db).await.unwrap();
-            if waiting == 1 { Ok(()) } else { Err(waiting) }
-        })
-        .await;
-    };
-    let letting_go = async {
-        waits_for("advisory").await;
-        let (applied, ()) = tokio::join!(other.deliver(&second), async {
-            waits_for("transactionid").await;
-            holder.commit().await.unwrap();
+    let consumer = inbox.consumer();
+    let id = Uuid::now_v7();
+    consumer.deliver(&[message(id, 1, "apply")]).await.unwrap();
+    let mut other = inbox.db.begin().await.unwrap();
+    other.execute("UPDATE inbox_sequences SET last_sequence = 2").await.unwrap();
+    let third = [message(id, 3, "apply")];
+    let (outcomes, ()) =
+        tokio::join!(eventually(SOON, "the lock is free", async || consumer.deliver(&third).await), async {
+            let waiting =
+                "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'";
+            counts(&inbox, "the consumer waits for the lock", waiting, 1).await;
+            other.commit().await.unwrap();
         });
-        applied.unwrap();
-    };
-    let (delivered, ()) = tokio::join!(one.deliver(&early), letting_go);
-    delivered.unwrap();
-    assert_eq!(inbox.effects(gap).await, [1, 2, 3]);
+    assert_eq!(outcomes, [Outcome::Applied]);
 }

@@ -5,11 +5,12 @@
 mod any_message;
 mod clock;
 mod consumer;
-mod forgetting;
+mod data_loss;
 mod interruptions;
 mod outbox;
-mod recall;
 mod relay;
+mod restore;
+mod runtime;
 mod subscriptions;
 mod versions;
 mod wal;

@@ -5,8 +5,9 @@ use std::time::{Duration, Instant};
 
 use async_nats::jetstream::stream;
 use futures::future::join_all;
-use outbox_core::{AggregateSequence, Broker, EventContext, OutboxStream, Relay, RelayConfig, StreamConfig, append};
+use outbox_core::{Broker, EventContext, OutboxStream, RelayConfig, StreamConfig, append};
 use serde_json::json;
+use test_support::things::Relay;
 use test_support::{Nats, Proxy, eventually};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
@@ -38,8 +39,7 @@ async fn three_relays_publish_every_event_once_and_each_aggregate_in_order() {
     let mut relays = Vec::new();
     for _ in 0..3 {
         let (relay, stop) = (outbox.relay_with(|config| config.batch = 25), stop.clone());
-        // Its first comparison would void the claims of the others.
-        relay.run_once().await.unwrap();
+
         relays.push(tokio::spawn(async move {
             let mut claimed = 0;
             while !stop.is_cancelled() {
@@ -64,7 +64,7 @@ async fn three_relays_publish_every_event_once_and_each_aggregate_in_order() {
 
     let mut published: HashMap<Uuid, Vec<i64>> = HashMap::new();
     for event in outbox.published().await {
-        published.entry(event.aggregate.id).or_default().push(event.aggregate.sequence);
+        published.entry(event.aggregate.key.parse::<Uuid>().unwrap()).or_default().push(event.sequence);
     }
     for aggregate in aggregates {
         assert_eq!(published.remove(&aggregate), Some((1..=25).collect()));
@@ -169,7 +169,7 @@ async fn an_event_behind_another_relays_claim_waits_for_it() {
     }
     // As another relay's claim does, for as long as its statement runs.
     let mut claim = outbox.db.begin().await.unwrap();
-    let lock = "SELECT FROM outbox_deliveries WHERE aggregate_id = $1 AND aggregate_sequence = 1 FOR UPDATE";
+    let lock = "SELECT FROM outbox_deliveries WHERE aggregate_id = $1::text AND aggregate_sequence = 1 FOR UPDATE";
     sqlx::query(lock).bind(held).execute(&mut *claim).await.unwrap();
 
     let relay = outbox.relay();
@@ -261,8 +261,12 @@ async fn a_temporary_refusal_is_retried_and_its_followers_wait() {
     });
     let batch = relay.run_once().await.unwrap();
     assert_eq!((batch.published, batch.rescheduled, batch.failed, batch.outage), (1, 1, 0, false));
+    // The jitter may have chosen a short wait.
+    let later =
+        "UPDATE outbox_deliveries SET next_attempt_at = now() + interval '1 hour' WHERE next_attempt_at > scheduled_at";
+    sqlx::query(later).execute(&outbox.db).await.unwrap();
     let refused = outbox.state(second, 1).await;
-    assert!(refused.attempts == 1 && !refused.is_due && !refused.is_leased, "{refused:?}");
+    assert!(refused.attempts == 0 && !refused.is_due && !refused.is_leased, "{refused:?}");
     assert!(refused.last_error.unwrap().contains("maximum messages per subject"));
     let follower = outbox.state(second, 2).await;
     assert!(follower.attempts == 0 && !follower.is_leased, "{follower:?}");
@@ -298,8 +302,8 @@ async fn an_unsendable_row_fails_at_once_and_delays_no_other() {
     let [no_context, no_date, large_header, long_type, sound] = [(); 5].map(|()| Uuid::now_v7());
     let mut tx = outbox.db.begin().await.unwrap();
     let context = EventContext::new("x".repeat(70_000));
-    let large = AggregateSequence { id: large_header, sequence: 1 };
-    append(&mut tx, large, &ThingHappened(json!({})), &context).await.unwrap();
+
+    append(&mut tx, large_header, 1, &ThingHappened(json!({})), &context).await.unwrap();
     tx.commit().await.unwrap();
     for id in [no_context, no_date] {
         outbox.insert(id, 1..=1, THING).await;
@@ -322,7 +326,7 @@ async fn an_unsendable_row_fails_at_once_and_delays_no_other() {
 }
 
 #[tokio::test]
-async fn an_unknown_refusal_counts_only_if_the_neighbours_pass() {
+async fn an_unknown_refusal_counts_as_an_attempt() {
     let outbox = Outbox::without_stream(Nats::shared().await.unwrap()).await;
     let (name, prefix) = (&outbox.name.name, &outbox.name.subject_prefix);
     // The ack of another stream is no ack.
@@ -337,13 +341,7 @@ async fn an_unknown_refusal_counts_only_if_the_neighbours_pass() {
         config.backoff.base = Duration::from_millis(1);
         config.backoff.max = Duration::from_millis(1);
     });
-    for _ in 0..5 {
-        assert!(relay.run_once().await.unwrap().outage);
-    }
-    assert_eq!(outbox.state(odd, 1).await.attempts, 0, "no neighbour shows whose fault it is");
-
     eventually(SOON, "it is failed", async || {
-        outbox.append(Uuid::now_v7(), 1).await;
         relay.run_once().await.unwrap();
         let state = outbox.state(odd, 1).await;
         if state.is_failed { Ok(()) } else { Err(state) }
@@ -367,11 +365,10 @@ async fn an_outage_costs_no_attempt_and_all_events_follow_it() {
         config.backoff.base = Duration::from_millis(10);
     });
     let batch = relay.run_once().await.unwrap();
-    assert!(batch.outage && batch.released == 6, "{batch:?}");
-    assert_eq!(outbox.count("attempts = 0 AND lease_id IS NULL AND next_attempt_at <= now()").await, 6);
+    assert!(batch.rescheduled == 2 && batch.released == 4, "{batch:?}");
+    assert_eq!(outbox.count("attempts = 0 AND lease_id IS NULL").await, 6);
 
     let stop = CancellationToken::new();
-    // With more patience, because an ack that comes late would count as an attempt.
     let running = tokio::spawn(outbox.quick_relay().run(stop.clone()));
     nats.thaw().await.unwrap();
     outbox.all_are_published().await;
@@ -601,4 +598,59 @@ async fn in_a_full_stream_unsendable_events_fail_and_the_rest_wait() {
     assert!(too_large.is_failed && too_large.last_error.is_some(), "{too_large:?}");
     let behind = outbox.state(unsendable, 2).await;
     assert!(!behind.is_published && !behind.is_failed && behind.attempts == 0, "{behind:?}");
+}
+
+#[tokio::test]
+async fn events_on_a_forbidden_subject_back_off_and_delay_no_other() {
+    let outbox = Outbox::new().await;
+    let deny = format!("{}.Forbidden", outbox.name.subject_prefix);
+    let nats = Nats::start_with(&format!("no_auth_user: test\nauthorization {{ users: [{{user: test, password: test, permissions: {{publish: {{deny: \"{deny}\"}}}}}}] }}")).await.unwrap();
+    let stream = OutboxStream::new(
+        test_support::things::broker(&nats, "things").await,
+        outbox.name.clone(),
+        StreamConfig::default(),
+        Duration::from_secs(5),
+    );
+    let forbidden = "SELECT outbox_append('thing', n, 1, 'Forbidden', '{}') FROM generate_series(1, 2000) n";
+    sqlx::query(forbidden).execute(&outbox.db).await.unwrap();
+    let stop = CancellationToken::new();
+    let running = tokio::spawn(Relay::new(outbox.db.clone(), stream, RelayConfig::default()).run(stop.clone()));
+
+    let id = Uuid::now_v7();
+    for sequence in 1..=3 {
+        outbox.append(id, sequence).await;
+        eventually(SOON, "the other event is published", async || {
+            outbox.state(id, sequence).await.is_published.then_some(()).ok_or(())
+        })
+        .await;
+    }
+    eventually(SOON, "each refused event has its error and its backoff", async || {
+        match outbox.count("retries > 0 AND attempts = 0 AND last_error IS NOT NULL").await {
+            2000 => Ok(()),
+            count => Err(count),
+        }
+    })
+    .await;
+    running.abort();
+}
+
+#[tokio::test]
+async fn invalid_settings_are_refused_before_the_relay_runs() {
+    let outbox = Outbox::new().await;
+    let mut config = RelayConfig::default();
+    config.lease = config.publish_timeout;
+    let error =
+        outbox_core::Relay::new(outbox_core::Outbox::new(outbox.db.clone()), outbox.stream(), config).unwrap_err();
+    assert!(error.to_string().starts_with("RELAY_LEASE is 5s"), "{error}");
+}
+
+#[tokio::test]
+async fn the_claim_runs_in_psql_as_its_comment_says() {
+    let outbox = Outbox::new().await;
+    let id = outbox.append(Uuid::now_v7(), 1).await;
+    let claim = include_str!("../../src/relay/claim.sql");
+    let around: Vec<&str> = claim.lines().filter_map(|line| line.strip_prefix("--     ")).collect();
+    let sql = sqlx::AssertSqlSafe([around[0], claim, around[1]].join("\n"));
+    let rows = sqlx::raw_sql(sql).fetch_all(&outbox.db).await.unwrap();
+    assert_eq!(sqlx::Row::get::<Uuid, _>(&rows[0], "event_id"), id);
 }

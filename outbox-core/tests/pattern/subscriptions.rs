@@ -1,10 +1,11 @@
 //! A service's way to consume: handlers in the easy form, and any number of streams.
 
 use outbox_core::{
-    Consumer, ConsumerConfig, Delivery, Envelope, EventHandler, HandlerError, Health, Subscription, WireError,
+    Consumer, ConsumerConfig, Handler, HandlerError, Handlers, Health, Outcome, Received, Subscription, Transaction,
 };
 use serde_json::json;
-use sqlx::{PgPool, PgTransaction};
+use sqlx::PgPool;
+use test_support::things::ThingHappened;
 use test_support::{Nats, Postgres, eventually};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
@@ -14,24 +15,20 @@ use test_support::things::{Outbox, SOON, broker, database, drain, messages};
 /// Writes down what each event says, and rejects one that says nothing.
 struct Diary(&'static str);
 
-impl EventHandler for Diary {
-    type Event = String;
-
-    fn decode(&self, envelope: &Envelope) -> Result<Option<String>, WireError> {
-        match &*envelope.event_type {
-            "ThingHappened" => envelope.payload(1).map(Some),
-            _ => Ok(None),
-        }
-    }
-
+impl Handler<ThingHappened> for Diary {
     async fn handle(
         &self,
-        tx: &mut PgTransaction<'_>,
-        envelope: &Envelope,
-        event: &String,
+        tx: &mut Transaction,
+        Received { envelope, data }: &Received<ThingHappened>,
     ) -> Result<(), HandlerError> {
+        let event = data.0.as_str().unwrap();
         let insert = sqlx::query("INSERT INTO entries (diary, aggregate_id, text) VALUES ($1, $2, $3)");
-        insert.bind(self.0).bind(envelope.aggregate.id).bind(event).execute(&mut **tx).await?;
+        insert
+            .bind(self.0)
+            .bind(envelope.aggregate.key.parse::<Uuid>().unwrap())
+            .bind(event)
+            .execute(&mut **tx)
+            .await?;
         if event.is_empty() {
             return Err(HandlerError::Reject("it says nothing".to_owned()));
         }
@@ -51,8 +48,14 @@ async fn entries(db: &PgPool, diary: &str, aggregate: Uuid) -> Vec<String> {
     entries.bind(diary).bind(aggregate).fetch_all(db).await.unwrap()
 }
 
-fn consumer(db: &PgPool, subscription: &Subscription, diary: &'static str) -> Consumer<Diary> {
-    Consumer::new(db.clone(), subscription.clone(), Diary(diary), ConsumerConfig::default())
+fn consumer(db: &PgPool, subscription: &Subscription, diary: &'static str) -> Consumer {
+    Consumer::new(
+        outbox_core::Outbox::new(db.clone()),
+        subscription.clone(),
+        Handlers::new().on(Diary(diary)),
+        ConsumerConfig::default(),
+    )
+    .unwrap()
 }
 
 #[tokio::test]
@@ -68,8 +71,8 @@ async fn the_easy_form_of_a_handler_keeps_every_promise() {
     let consumer = consumer(&db, &Subscription::new(outbox.name.clone(), "reader"), "mine");
 
     let mut deliveries = consumer.deliver(&batch).await.unwrap();
-    deliveries.sort_by_key(|delivery| *delivery == Delivery::Dead);
-    assert_eq!(deliveries, [Delivery::Applied, Delivery::Applied, Delivery::Dead]);
+    deliveries.sort_by_key(|delivery| *delivery == Outcome::Dead);
+    assert_eq!(deliveries, [Outcome::Applied, Outcome::Applied, Outcome::Dead]);
     consumer.deliver(&batch).await.unwrap();
 
     assert_eq!(entries(&db, "mine", sound).await, ["one", "two"]);
@@ -93,14 +96,14 @@ async fn two_subscriptions_share_one_process_and_one_database() {
 
     // What one consumer has parked is out of the other's reach.
     let last = &messages(&outboxes[0].jetstream, &first.stream.name).await[2..];
-    assert_eq!(consumer(&db, &first, "first").deliver(last).await.unwrap(), [Delivery::Parked]);
+    assert_eq!(consumer(&db, &first, "first").deliver(last).await.unwrap(), [Outcome::Parked]);
     sqlx::query("UPDATE parked_events SET next_attempt_at = now()").execute(&db).await.unwrap();
     assert_eq!(consumer(&db, &second, "second").deliver_parked().await.unwrap(), 0);
 
-    let (health, stop) = (Health::default(), CancellationToken::new());
+    let stop = CancellationToken::new();
     let broker = broker(Nats::shared().await.unwrap(), "reader").await;
     let running = [(&first, "first"), (&second, "second")].map(|(subscription, diary)| {
-        tokio::spawn(consumer(&db, subscription, diary).run(broker.clone(), health.clone(), stop.clone()))
+        tokio::spawn(consumer(&db, subscription, diary).run(broker.clone(), stop.clone()))
     });
     for diary in ["first", "second"] {
         eventually(SOON, "each has its own effects, in order", async || match entries(&db, diary, id).await {
@@ -128,8 +131,14 @@ async fn each_subscription_has_its_own_part_in_health() {
         // Shorter than the stream keeps an event.
         config.retention.inbox = std::time::Duration::from_secs(1);
         let subscription = Subscription::new(outbox.name.clone(), "reader").with_suffix(suffix);
-        let consumer = Consumer::new(db.clone(), subscription, Diary("mine"), config);
-        running.push(tokio::spawn(consumer.run(broker.clone(), health.clone(), stop.clone())));
+        let consumer = Consumer::new(
+            outbox_core::Outbox::new(db.clone()).with_telemetry(health.clone(), Default::default()),
+            subscription,
+            Handlers::new(),
+            config,
+        )
+        .unwrap();
+        running.push(tokio::spawn(consumer.run(broker.clone(), stop.clone())));
         parts.push(format!("consumer reader-{suffix} of {}", outbox.name.name));
     }
     parts.sort();

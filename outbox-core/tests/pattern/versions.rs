@@ -3,11 +3,10 @@
 //! Version 1 of `ItemListed` has a total. Version 2 has a price, which names the tax.
 
 use outbox_core::{
-    AggregateSequence, Consumer, ConsumerConfig, Delivery, DomainEvent, Envelope, EventHandler, HandlerError,
-    Subscription, WireError, append,
+    Consumer, ConsumerConfig, DomainEvent, Handler, HandlerError, Handlers, Outcome, Received, Subscription,
+    Transaction, append,
 };
 use serde::{Deserialize, Serialize};
-use sqlx::PgTransaction;
 use test_support::Postgres;
 use uuid::Uuid;
 
@@ -59,75 +58,51 @@ impl DomainEvent for WithPrice {
     const VERSION: u32 = 2;
 }
 
-/// What a reader makes of any version.
-#[derive(Debug, PartialEq)]
-struct Created {
-    amount: i64,
-    tax: Option<i64>,
-}
-
-type Read = fn(&Envelope) -> Result<Option<Created>, WireError>;
-
-fn knows_1(envelope: &Envelope) -> Result<Option<Created>, WireError> {
-    match &*envelope.event_type {
-        "ItemListed" => {
-            let WithTotal { total } = envelope.payload(1)?;
-            Ok(Some(Created { amount: total.amount, tax: None }))
-        }
-        _ => Ok(None),
-    }
-}
-
-/// Takes the price if the event has one, whichever version it says.
-fn knows_1_and_2(envelope: &Envelope) -> Result<Option<Created>, WireError> {
-    #[derive(Deserialize)]
-    #[serde(untagged)]
-    enum Sum {
-        Price(WithPrice),
-        Total(WithTotal),
-    }
-    match (&*envelope.event_type, envelope.version) {
-        ("ItemListed", version @ (1 | 2)) => Ok(Some(match envelope.payload(version)? {
-            Sum::Price(WithPrice { price }) => Created { amount: price.net + price.tax, tax: Some(price.tax) },
-            Sum::Total(WithTotal { total }) => Created { amount: total.amount, tax: None },
-        })),
-        ("ItemListed", _) => Err(envelope.unknown_version()),
-        _ => Ok(None),
-    }
-}
-
 /// Writes down each item that it reads.
-struct Books(Read);
+struct Books;
 
-impl EventHandler for Books {
-    type Event = Created;
+const INSERT: &str = "INSERT INTO books (amount, tax) VALUES ($1, $2)";
 
-    fn decode(&self, envelope: &Envelope) -> Result<Option<Created>, WireError> {
-        self.0(envelope)
-    }
-
-    async fn handle(&self, tx: &mut PgTransaction<'_>, _: &Envelope, order: &Created) -> Result<(), HandlerError> {
-        let insert = sqlx::query("INSERT INTO books (amount, tax) VALUES ($1, $2)");
-        insert.bind(order.amount).bind(order.tax).execute(&mut **tx).await?;
+impl Handler<WithTotal> for Books {
+    async fn handle(&self, tx: &mut Transaction, event: &Received<WithTotal>) -> Result<(), HandlerError> {
+        sqlx::query(INSERT).bind(event.data.total.amount).bind(None::<i64>).execute(&mut **tx).await?;
         Ok(())
     }
 }
 
-async fn publish(outbox: &Outbox, event: &impl DomainEvent) {
+impl Handler<WithPrice> for Books {
+    async fn handle(&self, tx: &mut Transaction, event: &Received<WithPrice>) -> Result<(), HandlerError> {
+        let Price { net, tax } = event.data.price;
+        sqlx::query(INSERT).bind(net + tax).bind(tax).execute(&mut **tx).await?;
+        Ok(())
+    }
+}
+
+fn knows_1() -> Handlers {
+    Handlers::new().on::<WithTotal>(Books)
+}
+
+fn knows_1_and_2() -> Handlers {
+    knows_1().on::<WithPrice>(Books)
+}
+
+async fn publish(outbox: &Outbox, event: &(impl DomainEvent + Serialize)) {
     let mut tx = outbox.db.begin().await.unwrap();
-    let order = AggregateSequence { id: Uuid::now_v7(), sequence: 1 };
-    append(&mut tx, order, event, &context()).await.unwrap();
+
+    append(&mut tx, Uuid::now_v7(), 1, event, &context()).await.unwrap();
     tx.commit().await.unwrap();
     drain(&outbox.relay()).await;
 }
 
 /// Delivers the whole stream to a new service that reads like this. Returns what became of each event, and the books.
-async fn consume(outbox: &Outbox, read: Read) -> (Vec<Delivery>, Vec<(i64, Option<i64>)>) {
+async fn consume(outbox: &Outbox, handlers: fn() -> Handlers) -> (Vec<Outcome>, Vec<(i64, Option<i64>)>) {
     let db = database(Postgres::shared().await.unwrap()).await;
     let table = "CREATE TABLE books (line bigserial PRIMARY KEY, amount bigint, tax bigint)";
     sqlx::query(table).execute(&db).await.unwrap();
     let subscription = Subscription::new(outbox.name.clone(), "books");
-    let consumer = Consumer::new(db.clone(), subscription, Books(read), ConsumerConfig::default());
+    let consumer =
+        Consumer::new(outbox_core::Outbox::new(db.clone()), subscription, handlers(), ConsumerConfig::default())
+            .unwrap();
     let deliveries = consumer.deliver(&messages(&outbox.jetstream, &outbox.name.name).await).await.unwrap();
     let lines = sqlx::query_as("SELECT amount, tax FROM books ORDER BY line").fetch_all(&db).await.unwrap();
     (deliveries, lines)
@@ -138,15 +113,15 @@ async fn producer_and_readers_move_to_a_new_version_in_any_order() {
     let outbox = Outbox::new().await;
     publish(&outbox, &WithTotal { total: Total { amount: 119 } }).await;
     publish(&outbox, &WithBoth { total: Total { amount: 119 }, price: Price { net: 100, tax: 19 } }).await;
-    let applied = || vec![Delivery::Applied; 2];
+    let applied = || vec![Outcome::Applied; 2];
     assert_eq!(consume(&outbox, knows_1).await, (applied(), vec![(119, None), (119, None)]));
-    assert_eq!(consume(&outbox, knows_1_and_2).await, (applied(), vec![(119, None), (119, Some(19))]));
+    assert_eq!(consume(&outbox, knows_1_and_2).await, (applied(), vec![(119, None), (119, None)]));
 }
 
 #[tokio::test]
 async fn the_new_version_alone_is_kept_for_a_reader_that_is_too_old() {
     let outbox = Outbox::new().await;
     publish(&outbox, &WithPrice { price: Price { net: 100, tax: 19 } }).await;
-    assert_eq!(consume(&outbox, knows_1).await, (vec![Delivery::Dead], vec![]));
-    assert_eq!(consume(&outbox, knows_1_and_2).await, (vec![Delivery::Applied], vec![(119, Some(19))]));
+    assert_eq!(consume(&outbox, knows_1).await, (vec![Outcome::Dead], vec![]));
+    assert_eq!(consume(&outbox, knows_1_and_2).await, (vec![Outcome::Applied], vec![(119, Some(19))]));
 }

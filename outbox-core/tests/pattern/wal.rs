@@ -1,11 +1,12 @@
 //! The write-ahead log shows the events of an outbox, nothing else, and is no burden for PostgreSQL.
 
 use futures::future::join_all;
-use outbox_core::tools::{WalEvent, WalReader};
-use outbox_core::{Relay, WalConfig, WalError};
+use outbox_core::cdc::{WalConfig, WalError, WalFollower};
+use outbox_core::cdc::{WalEvent, WalReader};
 use serde_json::json;
 use sqlx::PgPool;
 use sqlx::postgres::{PgConnectOptions, PgSslMode};
+use test_support::things::Relay;
 use test_support::{Nats, Postgres, eventually};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
@@ -36,8 +37,9 @@ async fn read(reader: &mut WalReader, count: usize) -> Vec<WalEvent> {
 /// Follows the log until this number of events is published.
 async fn follow(relay: &Relay, wal: &WalConfig, append: impl AsyncFnOnce(), count: usize) {
     let mut wal = wal.clone();
-    wal.grace = SOON; // no one polls here
-    let mut follower = eventually(SOON, "the log can be followed", async || relay.follow_wal(&wal).await).await;
+    wal.fallback_delay = SOON; // no one polls here
+    let mut follower =
+        eventually(SOON, "the log can be followed", async || WalFollower::open(&relay.inner, &wal).await).await;
     append().await;
     let publishing = async {
         let mut published = 0;
@@ -96,7 +98,7 @@ async fn a_large_transaction_is_read_in_bounded_batches() {
         assert!(events.len() <= BATCH);
         for logged in events {
             sequence += 1;
-            assert_eq!(logged.event.aggregate.sequence, sequence);
+            assert_eq!(logged.event.sequence, sequence);
         }
     }
 }

@@ -1,12 +1,14 @@
 //! If the write-ahead log or its reader fails, the relay still publishes every event, and PostgreSQL keeps no log for
 //! it.
 
-use outbox_core::tools::WalReader;
-use outbox_core::{AggregateSequence, Relay, WalConfig, WalError, append};
+use outbox_core::append;
+use outbox_core::cdc::WalReader;
+use outbox_core::cdc::{WalConfig, WalError, WalFollower};
 use serde_json::json;
 #[cfg(feature = "wal-tls")]
 use sqlx::postgres::PgSslMode;
 use sqlx::{ConnectOptions, Connection, PgConnection, PgPool};
+use test_support::things::Relay;
 use test_support::{Nats, Postgres, Proxy, eventually};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -188,7 +190,7 @@ async fn a_reader_for_which_postgresql_keeps_too_much_log_ends() {
     let outbox = Outbox::at(&postgres, Nats::shared().await.unwrap()).await;
     let (relay, mut wal) = (outbox.relay(), WalConfig::new(replication(&outbox.db)));
     wal.max_kept = 16_000_000;
-    let mut follower = relay.follow_wal(&wal).await.unwrap();
+    let mut follower = WalFollower::open(&relay.inner, &wal).await.unwrap();
     let _old = open_transaction(&outbox.db).await;
     for _ in 0..3 {
         outbox.insert(Uuid::now_v7(), 1..=10, "ThingHappened").await;
@@ -218,8 +220,8 @@ async fn an_event_waits_while_its_commit_waits_for_a_standby() {
     let committing = tokio::spawn(async move {
         let mut tx = db.begin().await.unwrap();
         sqlx::query("SET LOCAL synchronous_commit = on").execute(&mut *tx).await.unwrap();
-        let first = AggregateSequence { id: waiting, sequence: 1 };
-        append(&mut tx, first, &ThingHappened(json!({})), &context()).await.unwrap();
+
+        append(&mut tx, waiting, 1, &ThingHappened(json!({})), &context()).await.unwrap();
         tx.commit().await.unwrap();
     });
     let pid = eventually(SOON, "the commit waits", async || {
@@ -322,7 +324,7 @@ async fn the_log_is_read_over_tls() {
 
     let (relay, wal) = (outbox.relay(), WalConfig::new(replication(&outbox.db).ssl_mode(PgSslMode::Require)));
     eventually(SOON, "the log is read over TLS", async || {
-        let _follower = relay.follow_wal(&wal).await.map_err(|error| error.to_string())?;
+        let _follower = WalFollower::open(&relay.inner, &wal).await.map_err(|error| error.to_string())?;
         let is_encrypted = "SELECT ssl FROM pg_stat_ssl JOIN pg_replication_slots ON pid = active_pid";
         let is_encrypted: bool = sqlx::query_scalar(is_encrypted).fetch_one(&outbox.db).await.unwrap();
         is_encrypted.then_some(()).ok_or("it is not encrypted".to_owned())

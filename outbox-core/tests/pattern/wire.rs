@@ -1,7 +1,7 @@
 //! The wire form of events, seen from outside the crate.
 
 use bytes::Bytes;
-use outbox_core::{AggregateSequence, Envelope, EventContext, WireError};
+use outbox_core::{AggregateId, Envelope, EventContext, WireError};
 use uuid::Uuid;
 
 fn envelope() -> Envelope {
@@ -10,13 +10,13 @@ fn envelope() -> Envelope {
         source: "/tests".into(),
         event_type: "ThingHappened".into(),
         version: 3,
-        aggregate_type: "thing".into(),
-        aggregate: AggregateSequence { id: Uuid::now_v7(), sequence: 7 },
+        aggregate: AggregateId::new("thing", Uuid::now_v7()),
+        sequence: 7,
         time: "2026-01-02T03:04:05.000006Z".into(),
         context: EventContext {
             correlation_id: "käse \"50%\"".into(),
             traceparent: Some("00-1-2-01".into()),
-            cause: None,
+            id_seed: None,
         },
         payload: Bytes::from_static(b"{}"),
     }
@@ -68,7 +68,7 @@ fn malformed_attributes_are_refused_one_by_one() {
     for (name, value, problem) in [
         ("ce-specversion", "0.3", "not 1.0"),
         ("ce-id", "7", "not a UUID"),
-        ("ce-subject", "order", "not a UUID"),
+        ("ce-subject", "", "empty"),
         ("ce-sequence", "0", "below 1"),
         ("ce-sequence", "9223372036854775808", "not a number"),
         ("ce-dataschemaversion", "-1", "not a number"),

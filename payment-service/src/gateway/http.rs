@@ -5,7 +5,6 @@ use std::time::Duration;
 use reqwest::{StatusCode, Url};
 use serde::{Deserialize, Serialize};
 use service_kit::StartError;
-use tokio::sync::Semaphore;
 use uuid::Uuid;
 
 use super::{Charge, ChargeOutcome, GatewayError, ListedCharge, Refund};
@@ -16,11 +15,7 @@ pub(super) struct HttpGateway {
     client: reqwest::Client,
     charges: Url,
     refunds: Url,
-    turns: Semaphore,
 }
-
-/// How many requests the gateway gets at the same time. The consumer prepares hundreds of events side by side.
-const SIDE_BY_SIDE: usize = 32;
 
 /// Maximum size of an answer, in bytes.
 const ANSWER_LIMIT: usize = 64 * 1024;
@@ -69,7 +64,7 @@ impl HttpGateway {
         let _ = rustls::crypto::ring::default_provider().install_default();
         let client = reqwest::Client::builder().timeout(timeout).redirect(reqwest::redirect::Policy::none()).build();
         let client = client.map_err(|error| StartError::setting(setting, error))?;
-        Ok(Self { client, charges: under("charges"), refunds: under("refunds"), turns: Semaphore::new(SIDE_BY_SIDE) })
+        Ok(Self { client, charges: under("charges"), refunds: under("refunds") })
     }
 
     pub(super) async fn charge(&self, key: Uuid, charge: &Charge) -> Result<ChargeOutcome, GatewayError> {
@@ -126,7 +121,6 @@ impl HttpGateway {
         key: Uuid,
         body: &impl Serialize,
     ) -> Result<A, GatewayError> {
-        let _turn = self.turns.acquire().await;
         let request = self.client.post(url.clone()).header("Idempotency-Key", key.to_string()).json(body);
         let mut response = request.send().await.map_err(|error| transport_error(&error))?;
         let status = response.status();

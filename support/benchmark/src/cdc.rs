@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 
 use futures::StreamExt;
 use futures::future::try_join_all;
-use outbox_core::{Wakeup, WalConfig, forward_wakeups, notify_relays, receive_wakeups};
+use outbox_core::cdc::{WalConfig, follow};
+use outbox_core::{Wakeup, forward_wakeups, notify_relays, receive_wakeups};
 use sqlx::{PgPool, query_scalar};
 use test_support::wait_until;
 use tokio::task::JoinHandle;
@@ -70,18 +71,22 @@ struct Running {
 impl Running {
     async fn start(outbox: &Outbox, way: Way) -> anyhow::Result<Self> {
         let (relay, stop) = (outbox.relay().await?, CancellationToken::new());
-        let (mut wakeup, mut tasks) = (relay.wakeup(), Vec::new());
-        let relay = match way {
-            Way::Embedded => relay,
-            Way::Log => relay.with_wal(WalConfig::new(outbox.db.connect_options().as_ref().clone())),
+        let (mut wakeup, mut tasks) = (relay.outbox().wakeup(), Vec::new());
+        match way {
+            Way::Embedded => {}
+            Way::Log => {
+                let wal = WalConfig::new(outbox.db.connect_options().as_ref().clone());
+                let relay = relay.clone();
+                let stop = stop.clone();
+                tasks.push(tokio::spawn(async move { follow(&relay, &wal, &stop).await }));
+            }
             Way::Separate => {
                 tasks.push(tokio::spawn(receive_wakeups(outbox.db.clone(), wakeup, stop.clone())));
                 wakeup = Wakeup::default();
                 tasks.push(tokio::spawn(forward_wakeups(outbox.db.clone(), wakeup.clone(), stop.clone())));
                 notify_relays(&outbox.db).await?;
-                relay
             }
-        };
+        }
         tasks.push(tokio::spawn(relay.run(stop.clone())));
         if way == Way::Log {
             wait_until(READY_WITHIN, "the relay reads the log", async || {

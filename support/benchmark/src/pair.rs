@@ -140,7 +140,7 @@ impl Pair {
             appended.iter().filter_map(|(id, at)| Some((*processed.get(id)? - *at).as_seconds_f64() * 1_000.0));
         let to_paid: Vec<f64> = sqlx::query_scalar(
             "SELECT extract(epoch FROM paid.created_at - orders.created_at)::float8 * 1000
-             FROM orders JOIN outbox_events paid ON paid.aggregate_id = orders.id AND paid.event_type = 'OrderPaid'
+             FROM orders JOIN outbox_events paid ON paid.aggregate_id = orders.id::text AND paid.event_type = 'OrderPaid'
              WHERE orders.created_at > $1",
         )
         .bind(since)

@@ -152,7 +152,7 @@ impl Outbox {
         let broker = Broker::connect(self.nats.url(), "bench").await?;
         let stream = OutboxStream::new(broker, name, StreamConfig::default(), Duration::from_secs(5));
         stream.ensure().await?;
-        Ok(Relay::new(self.db.clone(), stream, RelayConfig::default()))
+        Ok(Relay::new(outbox_core::Outbox::new(self.db.clone()), stream, RelayConfig::default())?)
     }
 
     /// Writes events of many aggregates, shuffled together, as orders are: one each millisecond, under ids

@@ -98,7 +98,7 @@ async fn produced(database: &PgPool, aggregate: &str, order: Uuid) -> sqlx::Resu
         "WITH aggregate AS ({aggregate}), events AS (
              SELECT event_id, event_type, event.created_at, published_at
              FROM outbox_events event JOIN outbox_deliveries USING (event_id)
-             WHERE event.aggregate_id IN (SELECT id FROM aggregate)
+             WHERE event.aggregate_id IN (SELECT id::text FROM aggregate)
          )
          SELECT name AS place, status || ' (version ' || version || ')' AS what, id, updated_at AS at FROM aggregate
          UNION ALL SELECT 'outbox', event_type, event_id, created_at FROM events

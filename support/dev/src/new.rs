@@ -233,9 +233,11 @@ fn consumed(event: &str) -> anyhow::Result<Scope> {
         };
         Some(Scope::of([("sample_id", name.clone()), ("uuid::Uuid", kind.to_owned())]))
     });
-    // Without its aggregate, as in SampleTaken: an enum's variants should not all begin with the same word.
     let words = words(event);
-    let mut scope = Scope::of([("SampleTaken", event.to_owned()), ("Taken", pascal(&words[1..].join("_")))]);
+    let mut scope = Scope::of([
+        ("SampleTaken", event.to_owned()),
+        ("\"sample\"", format!("{:?}", words[..words.len() - 1].join("_"))),
+    ]);
     scope.regions.insert("for each field", fields.collect());
     Ok(scope)
 }

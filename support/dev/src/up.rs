@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use anyhow::{bail, ensure};
 use outbox_core::Broker;
-use outboxctl::Operator;
 use outboxctl::page::Page;
 use test_support::{Nats, Postgres, Service, build};
 use tokio::net::TcpListener;
@@ -76,7 +75,7 @@ impl Stack {
     async fn serve_page(&self) -> anyhow::Result<String> {
         let operators = self.services.iter().map(|service| {
             let url = self.postgres.url(database_of(service.name()));
-            Operator::connect(service.name(), &url, "cargo dev")
+            outboxctl::connect(service.name(), &url, "cargo dev")
         });
         let page =
             Page::new(operators.collect::<Result<Vec<_>, _>>()?, Broker::connect(self.nats.url(), "page").await?);

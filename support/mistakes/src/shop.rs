@@ -6,7 +6,7 @@ use anyhow::Result;
 use async_nats::jetstream;
 use outbox_core::{Broker, OutboxStream, StreamConfig, StreamSpec};
 use sqlx::postgres::PgPoolOptions;
-use sqlx::{FromRow, PgPool, PgTransaction};
+use sqlx::{FromRow, PgConnection, PgPool};
 use test_support::{Nats, new_database, wait_until};
 use tokio::sync::Mutex;
 use tokio::time::sleep;
@@ -39,13 +39,13 @@ CREATE TABLE relay_position (last_id bigint);
 INSERT INTO relay_position VALUES (0)";
 
 /// Changes an order, in the caller's transaction. Positional, because a migration may rename the columns.
-pub async fn save(tx: &mut PgTransaction<'_>, order: i64, status: &str) -> sqlx::Result<()> {
-    sqlx::query("INSERT INTO changes VALUES ($1, $2)").bind(order).bind(status).execute(&mut **tx).await.map(drop)
+pub async fn save(tx: &mut PgConnection, order: i64, status: &str) -> sqlx::Result<()> {
+    sqlx::query("INSERT INTO changes VALUES ($1, $2)").bind(order).bind(status).execute(&mut *tx).await.map(drop)
 }
 
 /// Takes or returns the customer's money, in the caller's transaction.
-pub async fn charge(tx: &mut PgTransaction<'_>, order: i64, status: &str) -> sqlx::Result<()> {
-    sqlx::query("INSERT INTO charges VALUES ($1, $2)").bind(order).bind(status).execute(&mut **tx).await.map(drop)
+pub async fn charge(tx: &mut PgConnection, order: i64, status: &str) -> sqlx::Result<()> {
+    sqlx::query("INSERT INTO charges VALUES ($1, $2)").bind(order).bind(status).execute(&mut *tx).await.map(drop)
 }
 
 /// The broker recognises a message id for the shortest time that it allows, so that a run can wait for the end of it.

@@ -3,7 +3,7 @@
 use outbox_core::{BrokerError, OutboxStream, error_chain};
 use serde::Serialize;
 
-use crate::stream_status::{ConsumerStatus, StreamStatus, consumer_status, stream_status};
+use outbox_core::admin::{ConsumerStatus, StreamStatus, consumer_status, stream_status};
 
 /// The stream of a service, and the consumers that matter to it.
 #[derive(Debug, Default, Serialize)]

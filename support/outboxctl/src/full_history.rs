@@ -1,15 +1,16 @@
 //! The history of an event, an aggregate or a request, from all databases and the broker.
 
+use outbox_core::admin;
 use outbox_core::{Broker, error_chain};
 use serde::Serialize;
 use uuid::Uuid;
 
-use crate::error::OperatorError;
-use crate::history::ServiceHistory;
-use crate::list::EventRow;
-use crate::operator::Operator;
-use crate::stream_messages::{MessagePlace, message_of};
-use crate::stream_status::{ConsumerStatus, stream_status};
+use outbox_core::admin::EventRow;
+use outbox_core::admin::Operator;
+use outbox_core::admin::OperatorError;
+use outbox_core::admin::ServiceHistory;
+use outbox_core::admin::{ConsumerStatus, stream_status};
+use outbox_core::admin::{MessagePlace, message_of};
 
 /// What the services' databases and the broker know of an event, an aggregate or a request.
 #[derive(Debug, Serialize)]
@@ -48,7 +49,7 @@ impl FullHistory {
         let ids = find_everywhere(operators, subject).await?;
         let mut history = Self { databases: Vec::new(), messages: Vec::new(), unknown: None };
         for operator in operators {
-            let of_service = operator.history(subject, &ids).await.map_err(|error| operator.name(error))?;
+            let of_service = admin::history(operator, subject, &ids).await.map_err(|error| operator.name(error))?;
             match find_messages(operator, broker, &of_service.outbox).await {
                 Ok(messages) => history.messages.extend(messages),
                 Err(error) => history.unknown = Some(error_chain(&error)),
@@ -68,7 +69,7 @@ impl FullHistory {
 pub(crate) async fn find_everywhere(operators: &[&Operator], subject: &str) -> Result<Vec<Uuid>, OperatorError> {
     let mut ids = Vec::new();
     for operator in operators {
-        ids.extend(operator.find(subject).await.map_err(|error| operator.name(error))?);
+        ids.extend(admin::find(operator, subject).await.map_err(|error| operator.name(error))?);
     }
     Ok(ids)
 }

@@ -2,15 +2,16 @@
 
 use std::time::Duration;
 
+use outbox_core::admin;
 use outbox_core::{Broker, OutboxStream, REQUEST_TIMEOUT};
 use serde::Serialize;
 use tokio::time::timeout;
 
 use crate::broker_status::BrokerStatus;
-use crate::error::OperatorError;
-use crate::operator::Operator;
 use crate::problems::problems;
-use crate::status::Status;
+use outbox_core::admin::Operator;
+use outbox_core::admin::OperatorError;
+use outbox_core::admin::Status;
 
 /// The status of a service and of what it uses at the broker.
 #[derive(Debug, Serialize)]
@@ -24,14 +25,16 @@ pub struct FullStatus {
     pub problems: Vec<String>,
 }
 
-impl Operator {
-    /// Asks the database, and the broker for `patience` at most. If the broker does not answer, the status says so.
-    pub async fn full_status(&self, broker: &Broker, patience: Duration) -> Result<FullStatus, OperatorError> {
-        let database = self.status().await?;
-        let stream = OutboxStream::existing(broker.clone(), self.source().await?, REQUEST_TIMEOUT);
-        let asking = timeout(patience, BrokerStatus::ask(&stream, &database.subscriptions));
-        let broker = asking.await.unwrap_or_else(|_elapsed| BrokerStatus::silent());
-        let problems = problems(&database, &broker);
-        Ok(FullStatus { database, broker, problems })
-    }
+/// Asks the database, and the broker for `patience` at most. If the broker does not answer, the status says so.
+pub async fn full_status(
+    operator: &Operator,
+    broker: &Broker,
+    patience: Duration,
+) -> Result<FullStatus, OperatorError> {
+    let database = admin::status(operator).await?;
+    let stream = OutboxStream::existing(broker.clone(), operator.source().await?, REQUEST_TIMEOUT);
+    let asking = timeout(patience, BrokerStatus::ask(&stream, &database.subscriptions));
+    let broker = asking.await.unwrap_or_else(|_elapsed| BrokerStatus::silent());
+    let problems = problems(&database, &broker);
+    Ok(FullStatus { database, broker, problems })
 }

@@ -2,8 +2,8 @@
 
 use crate::broker_status::BrokerStatus;
 use crate::readable::{counted, duration, events};
-use crate::status::{ParkedCount, Status};
-use crate::stream_status::ConsumerStatus;
+use outbox_core::admin::ConsumerStatus;
+use outbox_core::admin::{ParkedCount, Status};
 
 /// A healthy service moves all that waits within this time. Under load the wait may be longer, but something moves.
 const STILL_SECONDS: f64 = 10.0;
@@ -27,8 +27,15 @@ pub(crate) fn problems(status: &Status, broker: &BrokerStatus) -> Vec<String> {
     }
     problems.extend(broker.consumers().filter_map(describe_stall));
     for loss in status.losses.iter().filter(|loss| loss.resolved_at.is_none()) {
-        let (kind, stream, lost) = (&loss.kind, &loss.stream, events(loss.events));
-        problems.push(format!("{kind}: {lost} of {stream}; the runbook's section StoreForgot says what to do"));
+        let outbox_core::admin::Incident { kind, stream, first_sequence, last_sequence, .. } = loss;
+        let advice = match &**kind {
+            "messages_missed" | "stream_purged" => "outboxctl republish repairs it",
+            _ => "the runbook's section DataLossDetected says what to do",
+        };
+        problems.push(format!(
+            "{kind}: {} of {stream}, sequences {first_sequence} to {last_sequence}; {advice}",
+            events(loss.events)
+        ));
     }
     problems.extend(status.parked.iter().filter_map(describe_parked));
     if status.dead_letters > 0 {
@@ -43,6 +50,12 @@ pub(crate) fn problems(status: &Status, broker: &BrokerStatus) -> Vec<String> {
 fn describe_late_events(status: &Status) -> Option<String> {
     let age = status.oldest_waiting_seconds.filter(|age| *age > STILL_SECONDS)?;
     let waits = format!("an event has waited for its publication for {}", duration(age));
+    if status.retrying > 0 {
+        return Some(format!(
+            "{waits}; the broker did not take {}: outboxctl list --state scheduled",
+            events(status.retrying)
+        ));
+    }
     match status.last_publication_seconds {
         Some(last) if last <= STILL_SECONDS => (age > LONG_SECONDS).then_some(waits),
         Some(last) => Some(format!("{waits}, and no relay has published any for {}", duration(last))),
@@ -72,8 +85,12 @@ fn describe_parked(parked: &ParkedCount) -> Option<String> {
         return Some(format!("{} parked for {consumer} and due, but no consumer takes them", events(parked.overdue)));
     }
     let age = duration(parked.oldest_seconds);
-    (parked.oldest_seconds > LONG_SECONDS)
-        .then(|| format!("{} parked for {consumer} ({reason}), the oldest for {age}", events(parked.events)))
+    (parked.oldest_seconds > LONG_SECONDS).then(|| {
+        format!(
+            "{} parked for {consumer} ({reason}), the oldest for {age}: outboxctl parked list",
+            events(parked.events)
+        )
+    })
 }
 
 #[cfg(test)]

@@ -4,19 +4,19 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use outbox_core::Broker;
+use outbox_core::admin;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use tokio::time::timeout;
 use uuid::Uuid;
 
-use crate::error::OperatorError;
 use crate::full_history::find_everywhere;
-use crate::history::{InboxRecord, ServiceHistory};
-use crate::hooks;
-use crate::list::EventRow;
-use crate::operator::Operator;
-use crate::request::with_followers;
-use crate::stream_messages::message_of;
+use outbox_core::admin::EventRow;
+use outbox_core::admin::Operator;
+use outbox_core::admin::OperatorError;
+use outbox_core::admin::message_of;
+use outbox_core::admin::with_followers;
+use outbox_core::admin::{InboxRecord, ServiceHistory};
 
 /// The broker is asked for one message after the other, so that a story has an end.
 const MESSAGES: usize = 200;
@@ -73,9 +73,9 @@ impl Story {
         let ids = with_followers(operators, named).await?;
         let mut story = Self::default();
         for operator in operators {
-            let known = operator.history(subject, &ids).await.map_err(|error| operator.name(error))?;
+            let known = admin::history(operator, subject, &ids).await.map_err(|error| operator.name(error))?;
             story.add(&known);
-            let external = hooks::external_steps(&operator.db, &ids).await.map_err(|error| operator.name(error))?;
+            let external = admin::external_steps(operator, &ids).await.map_err(|error| operator.name(error))?;
             story.steps.extend(external.into_iter().map(|step| Step {
                 at: Some(step.at),
                 place: Place::External,

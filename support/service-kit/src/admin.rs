@@ -16,8 +16,8 @@ use outbox_core::{Broker, Health, error_chain};
 
 use crate::database::takes_writes;
 use crate::measure;
+use crate::probe::{CONNECTIONS, REQUESTS};
 use crate::process::{START, STOP};
-use crate::trial::{CONNECTIONS, REQUESTS};
 
 /// Health components.
 const DATABASE: &str = "database";

@@ -3,7 +3,11 @@
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use outbox_core::cdc::WalConfig;
 use outbox_core::{Backoff, ConsumerConfig, RelayConfig, RetentionConfig, StreamConfig};
+
+use crate::connection::ConnectionSettings;
+use crate::start::StartError;
 
 /// The database.
 #[derive(Debug, Clone, Args)]
@@ -88,6 +92,21 @@ pub struct RelayArgs {
 }
 
 impl RelayArgs {
+    /// The library's form of `mode`. Fails if `cdc` has no usable `REPLICATION_URL`.
+    pub fn mode(&self, mode: RelayMode) -> Result<outbox_core::RelayMode, StartError> {
+        const URL: &str = "REPLICATION_URL";
+        match (mode, &self.replication_url) {
+            (RelayMode::Embedded, _) => Ok(outbox_core::RelayMode::Polling),
+            (RelayMode::Off, _) => Ok(outbox_core::RelayMode::External),
+            (RelayMode::Cdc, None) => Err(StartError::setting(URL, "is missing; RELAY=cdc needs it")),
+            (RelayMode::Cdc, Some(url)) => {
+                let mut wal = WalConfig::new(ConnectionSettings::new(URL, url, "outbox-relay")?.options().clone());
+                wal.fallback_delay = self.cdc_fallback_delay;
+                Ok(outbox_core::RelayMode::Cdc(Box::new(wal)))
+            }
+        }
+    }
+
     /// The relay's settings.
     pub fn config(&self) -> RelayConfig {
         let mut config = RelayConfig::default();
@@ -106,11 +125,11 @@ impl RelayArgs {
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Retention")]
 pub struct RetentionArgs {
-    /// How long a published event stays in the outbox, where an operator can look at it and replay it.
-    #[arg(long, env, default_value = "7d", value_parser = duration)]
-    pub relay_retention: Duration,
+    /// How long a published event stays in the outbox, where an operator can republish it. Keep it longer than STREAM_MAX_AGE.
+    #[arg(long, env, default_value = "14d", value_parser = duration)]
+    pub outbox_retention: Duration,
     /// How long the inbox remembers the ids of processed events.
-    #[arg(long, env, default_value = "15d", value_parser = duration)]
+    #[arg(long, env, default_value = "22d", value_parser = duration)]
     pub inbox_retention: Duration,
 }
 
@@ -118,7 +137,7 @@ impl RetentionArgs {
     /// The settings of retention.
     pub fn config(&self) -> RetentionConfig {
         let mut config = RetentionConfig::default();
-        config.outbox = self.relay_retention;
+        config.outbox = self.outbox_retention;
         config.inbox = self.inbox_retention;
         config
     }
@@ -159,20 +178,20 @@ impl StreamArgs {
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Consumer")]
 pub struct ConsumerArgs {
-    /// Maximum number of events that are handled together.
+    /// Maximum number of messages that one instance has fetched and not acknowledged.
     #[arg(long, env, default_value_t = 500, value_parser = batch)]
-    pub consumer_batch: usize,
+    pub consumer_prefetch: usize,
     /// How long the broker waits for an acknowledgement before it delivers a message again.
     #[arg(long, env, default_value = "30s", value_parser = duration)]
     pub consumer_ack_wait: Duration,
-    /// After this number of failures of its own, an event becomes a dead letter. An outage does not count.
-    #[arg(long, env, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..))]
+    /// An event becomes a dead letter after this many attempts. With the defaults they span 3.5 hours on average.
+    #[arg(long, env, default_value_t = 25, value_parser = clap::value_parser!(u32).range(1..))]
     pub consumer_max_attempts: u32,
     /// Upper bound of the wait after the first failure. It doubles with each further failure.
     #[arg(long, env, default_value = "1s", value_parser = duration)]
     pub consumer_backoff_base: Duration,
     /// Maximum wait after a failure.
-    #[arg(long, env, default_value = "1m", value_parser = duration)]
+    #[arg(long, env, default_value = "30m", value_parser = duration)]
     pub consumer_backoff_max: Duration,
     /// How long an event waits for a missing earlier event before it becomes a dead letter.
     #[arg(long, env, default_value = "10m", value_parser = duration)]
@@ -180,7 +199,7 @@ pub struct ConsumerArgs {
     /// Turn this on if the stream had already deleted old events when this service first read it. If the first events
     /// of an aggregate are missing, the consumer waits for the gap deadline and then begins with a later one.
     #[arg(long, env, default_value = "off")]
-    pub consumer_joins_late: Switch,
+    pub consumer_allow_initial_gap: Switch,
     /// How long outbox and inbox keep finished work.
     #[command(flatten)]
     pub retention: RetentionArgs,
@@ -190,12 +209,12 @@ impl ConsumerArgs {
     /// The consumer's settings.
     pub fn config(&self) -> ConsumerConfig {
         let mut config = ConsumerConfig::default();
-        config.batch = self.consumer_batch;
+        config.prefetch = self.consumer_prefetch;
         config.ack_wait = self.consumer_ack_wait;
         config.max_attempts = self.consumer_max_attempts;
         config.backoff = Backoff { base: self.consumer_backoff_base, max: self.consumer_backoff_max };
         config.gap_deadline = self.consumer_gap_deadline;
-        config.allow_initial_gap = self.consumer_joins_late == Switch::On;
+        config.allow_initial_gap = self.consumer_allow_initial_gap == Switch::On;
         config.retention = self.retention.config();
         config
     }

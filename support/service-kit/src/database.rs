@@ -2,31 +2,29 @@
 
 use std::time::Duration;
 
-use sqlx::migrate::{Migrate, MigrateError, Migrator};
+use sqlx::migrate::{MigrateError, Migrator};
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{Connection, PgConnection, PgExecutor, PgPool, Row};
 use tokio::time::{sleep, timeout};
 
-use outbox_core::tools::is_outgrown;
 use outbox_core::{error_chain, timeout_error};
 
 use crate::config::DatabaseArgs;
-use crate::gate::Gate;
-use crate::sessions::ConnectionSettings;
+use crate::connection::ConnectionSettings;
 use crate::start::StartError;
 
 /// Maximum duration of all migrations. Split one that takes longer.
-const MIGRATED_WITHIN: Duration = Duration::from_secs(15 * 60);
+const MIGRATION_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 /// How long other statements may use a table before a migration tries again to change it.
 const MIGRATION_RETRY: Duration = Duration::from_secs(1);
 
 /// How long an idle connection may take to answer a ping.
-const PING_WITHIN: Duration = Duration::from_secs(1);
+const PING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// For this time after its last answer, the pool uses a connection without a ping. A ping before every use
 /// costs too much; without pings, many requests wait for a database that has fallen silent.
-const BELIEVED_FOR: Duration = Duration::from_millis(50);
+const PING_AFTER_IDLE: Duration = Duration::from_millis(50);
 
 /// The connections of a service, at most `database_pool` in all. The pools connect when a connection is
 /// needed, because the database may be unreachable at start. Relay and consumer have their own connections, so that
@@ -42,8 +40,6 @@ pub struct Pools {
     pub work: PgPool,
     /// For the relay: a fifth, with the options of [`relay_pool`].
     pub relay: PgPool,
-    /// Before new connections for writes and work.
-    pub(crate) gate: Gate,
 }
 
 impl Pools {
@@ -53,14 +49,12 @@ impl Pools {
     /// [`StartError::Setting`] if the URL is malformed.
     pub fn new(config: &DatabaseArgs, service: &str) -> Result<Self, StartError> {
         let sessions = sessions(config, service)?;
-        let (fifth, gate) = ((config.database_pool / 5).max(1), Gate::default());
-        let guarded = sessions.clone().behind(gate.clone());
+        let fifth = (config.database_pool / 5).max(1);
         Ok(Self {
             reads: pool(fifth, sessions.clone()),
-            writes: pool(config.database_pool - 3 * fifth, guarded.clone()),
-            work: pool(fifth, guarded),
+            writes: pool(config.database_pool - 3 * fifth, sessions.clone()),
+            work: pool(fifth, sessions.clone()),
             relay: pool(fifth, for_a_relay(sessions)),
-            gate,
         })
     }
 }
@@ -96,14 +90,14 @@ fn pool(connections: u32, sessions: ConnectionSettings) -> PgPool {
         .max_connections(connections)
         .acquire_timeout(Duration::from_secs(3))
         // These pings replace the pool's own, which wait for an answer for ever. They also drop a session
-        // that a failover has left on a server that takes no writes, and one that the database has outgrown.
+        // that a failover has left on a server that takes no writes.
         .test_before_acquire(false)
         .before_acquire(|connection, usage| {
-            let (is_outgrown, is_fresh) = (is_outgrown(usage.age), usage.idle_for < BELIEVED_FOR);
-            Box::pin(async move { Ok(!is_outgrown && (is_fresh || within_a_ping(takes_writes(connection)).await?)) })
+            let is_fresh = usage.idle_for < PING_AFTER_IDLE;
+            Box::pin(async move { Ok(is_fresh || with_ping_timeout(takes_writes(connection)).await?) })
         })
         // The pool pings too, and would wait for the answer for ever.
-        .after_release(|connection, _| Box::pin(within_a_ping(has_no_transaction(connection))));
+        .after_release(|connection, _| Box::pin(with_ping_timeout(has_no_transaction(connection))));
     sessions.pool(pool)
 }
 
@@ -112,8 +106,8 @@ async fn has_no_transaction(connection: &mut PgConnection) -> Result<bool, sqlx:
     sqlx::raw_sql("SELECT now() = statement_timestamp()").fetch_one(connection).await?.try_get(0)
 }
 
-async fn within_a_ping(asking: impl Future<Output = Result<bool, sqlx::Error>>) -> Result<bool, sqlx::Error> {
-    timeout(PING_WITHIN, asking).await.unwrap_or_else(|_elapsed| Err(timeout_error()))
+async fn with_ping_timeout(request: impl Future<Output = Result<bool, sqlx::Error>>) -> Result<bool, sqlx::Error> {
+    timeout(PING_TIMEOUT, request).await.unwrap_or_else(|_elapsed| Err(timeout_error()))
 }
 
 /// Asks the database whether it takes writes in this session. A standby does not.
@@ -144,24 +138,11 @@ pub async fn migrate(db: &PgPool, service: &Migrator) -> Result<(), MigrateError
         connection.close().await?;
         Ok(())
     };
-    timeout(MIGRATED_WITHIN, migrating).await.unwrap_or_else(|_elapsed| Err(timeout_error().into()))
+    timeout(MIGRATION_TIMEOUT, migrating).await.unwrap_or_else(|_elapsed| Err(timeout_error().into()))
 }
 
 /// Did a statement wait in vain for a lock?
 fn is_in_use(error: &MigrateError) -> bool {
     let (MigrateError::Execute(cause) | MigrateError::ExecuteMigration(cause, _)) = error else { return false };
     cause.as_database_error().and_then(|refusal| refusal.code()).as_deref() == Some("55P03")
-}
-
-/// The name of the first migration that [`migrate`] would run.
-pub(crate) async fn find_missing_migration(db: &PgPool, service: &Migrator) -> Result<Option<String>, MigrateError> {
-    let mut connection = db.acquire().await?;
-    for migrations in [&outbox_core::migrations(), service] {
-        let applied = connection.list_applied_migrations(&migrations.table_name).await?;
-        let is_applied = |version| applied.iter().any(|migration| migration.version == version);
-        if let Some(missing) = migrations.iter().find(|migration| !is_applied(migration.version)) {
-            return Ok(Some(format!("{:04} ({})", missing.version, missing.description)));
-        }
-    }
-    Ok(None)
 }

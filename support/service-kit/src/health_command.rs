@@ -11,14 +11,14 @@ use crate::start::failure;
 
 /// Asks an admin listener whether its process is ready.
 pub async fn check_health(admin_addr: SocketAddr) -> ExitCode {
-    let asking = async {
+    let request = async {
         let mut stream = TcpStream::connect(admin_addr).await?;
         stream.write_all(b"GET /health/status HTTP/1.0\r\n\r\n").await?;
         let mut answer = String::new();
         stream.read_to_string(&mut answer).await?;
         Ok::<_, std::io::Error>(answer)
     };
-    match tokio::time::timeout(Duration::from_secs(4), asking).await {
+    match tokio::time::timeout(Duration::from_secs(4), request).await {
         Ok(Ok(answer)) if answer.split(' ').nth(1) == Some("200") => ExitCode::SUCCESS,
         Ok(Ok(answer)) => failure(answer.lines().last().unwrap_or("no answer")),
         Ok(Err(error)) => failure(&format!("{admin_addr}: {error}")),

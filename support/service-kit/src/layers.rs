@@ -17,22 +17,21 @@ use uuid::Uuid;
 
 use outbox_core::{EventContext, Health, TRACE};
 
-use crate::gate::OUTBOX;
 use crate::http::{RESPONSE_TIMEOUT, is_visible_ascii, single};
+use crate::probe::{CONNECTIONS, REQUESTS};
 use crate::problem::{Cause, Problem};
 use crate::process::{START, STOP};
-use crate::trial::{CONNECTIONS, REQUESTS};
 use crate::{measure, trace};
 
 /// Maximum duration of a request: the client sends its body, and the database answers.
-const ANSWERED_WITHIN: Duration = Duration::from_secs(50);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(50);
 
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 
 /// Adds to a service's routes what all services share: problems for unknown paths and methods, the
 /// [`EventContext`] of each request as an extension, and one log line for each failure. `health` says whether the
-/// process has started, whether it stops, and whether its outbox has forgotten events.
+/// process has started and whether it stops.
 pub fn with_layers(routes: Router, health: Health) -> Router {
     routes
         .fallback(|| async { Problem::not_found("there is no such resource") })
@@ -97,18 +96,18 @@ async fn observe(State(health): State<Health>, mut request: Request, next: Next)
     join_trace(&span, &mut context);
     request.extensions_mut().insert(context);
     let mut measured = Measured { health, method, route, status: CLIENT_GAVE_UP, started: Instant::now() };
-    let limit = if request.method().is_safe() { RESPONSE_TIMEOUT } else { ANSWERED_WITHIN };
-    let answering = next.run(request).instrument(span.clone());
-    let response = timeout(limit, answering).await.unwrap_or_else(|_elapsed| {
-        measured.health.report_failure(REQUESTS, "a request got no answer in time");
+    let limit = if request.method().is_safe() { RESPONSE_TIMEOUT } else { REQUEST_TIMEOUT };
+    let handler = next.run(request).instrument(span.clone());
+    let response = timeout(limit, handler).await.unwrap_or_else(|_elapsed| {
+        measured.health.report_failure(REQUESTS, "a request got no answer in time", None);
         Problem::new(StatusCode::SERVICE_UNAVAILABLE, "the request timed out; retry later").into_response()
     });
     measured.status = response.status().as_u16();
     span.record("http.response.status_code", measured.status);
-    if let Some(Cause(cause)) = response.extensions().get::<Cause>() {
+    if let Some(Cause(cause, class)) = response.extensions().get::<Cause>() {
         if response.status() == StatusCode::SERVICE_UNAVAILABLE {
             // One line for each request would flood the log. Readiness names the cause.
-            measured.health.report_failure(REQUESTS, cause);
+            measured.health.report_failure(REQUESTS, cause, *class);
             tracing::debug!(correlation_id = id, method, path, cause, "the service turned the request away");
         } else {
             tracing::error!(correlation_id = id, method, path, cause, "the request failed");
@@ -120,8 +119,8 @@ async fn observe(State(health): State<Health>, mut request: Request, next: Next)
 /// nginx's status for a client that closed its connection before it had an answer.
 const CLIENT_GAVE_UP: u16 = 499;
 
-/// A client that gives up after this time may have waited for the database. The trial finds out.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// A client that gives up after this time may have waited for the database. The probe finds out.
+const SLOW_ABORT: Duration = Duration::from_secs(1);
 
 /// Records the duration of a request when it ends, even if its client gave up.
 struct Measured {
@@ -134,8 +133,8 @@ struct Measured {
 
 impl Drop for Measured {
     fn drop(&mut self) {
-        if self.status == CLIENT_GAVE_UP && self.started.elapsed() > PATIENCE {
-            self.health.report_failure(REQUESTS, "a client gave up before it had an answer");
+        if self.status == CLIENT_GAVE_UP && self.started.elapsed() > SLOW_ABORT {
+            self.health.report_failure(REQUESTS, "a client gave up before it had an answer", None);
         }
         let (route, status) = (std::mem::take(&mut self.route), self.status.to_string());
         let labels = [("method", self.method.to_owned()), ("route", route), ("status", status)];
@@ -171,17 +170,12 @@ fn after_panic(panic: Box<dyn Any + Send>) -> Response {
     Problem::internal(&Panicked(text)).into_response()
 }
 
-/// Answers 503 to every request until the process has started, because its database may not be migrated yet. Answers
-/// 503 to every change while the outbox has forgotten events, because the change could take the sequence of one, and while the
-/// trial gets no connection: if many writes queue for one, each gives up before it is open, and the next one starts again. Once
-/// the process stops, asks each client to close its connection: the next request then goes to another instance.
+/// Responds with 503 until the process has started, and to writes while the probe gets no connection: each queued write would give
+/// up before its connection is open. During a shutdown it closes each connection, so that the next request goes to another instance.
 async fn admission_control(State(health): State<Health>, request: Request, next: Next) -> Response {
     let refuse = |detail: &str| Problem::new(StatusCode::SERVICE_UNAVAILABLE, detail).into_response();
     if health.is_failing(START) {
         return refuse("the service is still starting; retry later");
-    }
-    if health.is_failing(OUTBOX) && !request.method().is_safe() {
-        return refuse("the service restores its data and accepts no changes; retry later");
     }
     if health.is_failing(CONNECTIONS) && !request.method().is_safe() {
         return refuse("the service cannot use its database now; retry later");

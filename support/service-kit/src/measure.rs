@@ -4,22 +4,11 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
-pub use outbox_core::measure::{Kind, Metric};
+pub use outbox_core::measure::*;
 
 outbox_core::metrics_table! {
-    OLDEST_UNPUBLISHED: Gauge "outbox_oldest_unpublished_age_seconds" [] "Age of the oldest event that is neither published nor failed nor blocked; 0 where there is none.";
-    EVENTS: Gauge "outbox_events" ["state"] "Unpublished events by state: ready, scheduled, leased, blocked, failed. Counting ends at 100,000.";
-    SNAPSHOT_AGE: Gauge "outbox_snapshot_age_seconds" [] "Age of the oldest transaction that holds back clean-up in this database; 0 where there is none.";
-    PARKED: Gauge "inbox_parked_events" ["reason"] "Events that wait: gap or retry.";
-    DEAD_LETTERS: Gauge "inbox_dead_letters" [] "Dead letters, for an operator to retry or discard.";
-    PENDING: Gauge "inbox_consumer_pending_messages" ["consumer"] "Messages of the stream not delivered to the consumer yet.";
-    ACK_PENDING: Gauge "inbox_consumer_ack_pending_messages" ["consumer"] "Messages delivered and not acknowledged yet.";
-    LOSSES: Gauge "store_losses" ["kind"] "Losses of the broker or a database that are open, or were noticed within the last hour.";
     HTTP_SECONDS: Histogram "http_request_seconds" ["method", "route", "status"] "Duration of HTTP requests, by route template. Status 499: the client gave up before it had an answer.";
-    RETENTION_LAG: Gauge "retention_lag_seconds" ["table"] "For how long the table's oldest row has been due to be removed; 0 where none is.";
-    POOL: Gauge "database_pool_connections" ["pool", "state"] "Connections of this process to its database, for requests that read, requests that write, or work: used or idle.";
     LOG_DROPPED: Counter "log_dropped_lines_total" [] "Log lines lost because standard error did not take them: its reader hangs, or its disk is full.";
-    CLOCK_STEPS: Counter "database_clock_steps_total" [] "Steps of the database's clock by more than five seconds.";
     TASK_UP: Gauge "process_task_up" ["task"] "1 while a supervised task runs, 0 when it has ended.";
 }
 

@@ -1,124 +1,51 @@
-//! Prepares the database of a service at its start, and the `migrate` command.
+//! Prepares the database of a program at its start.
 
-use std::process::ExitCode;
 use std::time::Duration;
 
+use outbox_core::{SetupError, StreamSpec, ensure_migrated, preflight, with_db_timeout};
 use sqlx::PgPool;
-use sqlx::migrate::{MigrateError, Migrator};
+use sqlx::migrate::Migrator;
 
-use outbox_core::{SourceError, StreamSpec, error_chain, with_second_try, write_source};
-
-use crate::database::{find_missing_migration, migrate};
-use crate::fitness::{Misconfigured, find_fault};
+use crate::config::Switch;
+use crate::database::migrate;
 use crate::process::Process;
-use crate::start::{StartError, failure};
+use crate::start::StartError;
 
-/// How long the process waits before it tries again to reach its database.
-const DATABASE_RETRY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Why a database is not ready for its service.
-#[derive(Debug, thiserror::Error)]
-enum PrepareError {
-    #[error(transparent)]
-    Misconfigured(#[from] Misconfigured),
-    #[error(transparent)]
-    Migrate(#[from] MigrateError),
-    #[error("the migration {0} has not run")]
-    NotMigrated(String),
-}
-
-/// Who migrates the database of a process.
-#[derive(Debug, Clone, Copy)]
-pub enum Migrations<'a> {
-    /// This process.
-    Run(&'a Migrator),
-    /// Another role. The process begins when these migrations have run.
-    Await(&'a Migrator),
-    /// Another role, and the process works with the tables of any release.
-    Ignore,
-}
-
-impl From<sqlx::Error> for PrepareError {
-    fn from(error: sqlx::Error) -> Self {
-        Self::Migrate(error.into())
-    }
-}
-
-impl From<SourceError> for PrepareError {
-    fn from(error: SourceError) -> Self {
-        match error {
-            SourceError::Database(error) => error.into(),
-            error => Self::Misconfigured(Misconfigured::Source(error)),
-        }
-    }
-}
-
-/// Readiness and log name the work of this module by this.
-const PREPARATION: &str = "preparation of the database";
-
-/// Migrates the database, or waits until another role has done so, and writes into it to which stream its outbox
-/// belongs. Waits until the database permits it, because maintenance ends and an operator may act. Returns an exit
-/// code if the process must stop before that.
-///
-/// # Errors
-/// [`StartError::Setting`]: the service cannot use this database.
-pub async fn prepare_database(
-    process: &Process,
-    db: &PgPool,
-    migrations: Migrations<'_>,
-    stream: Option<&StreamSpec>,
-) -> Result<Option<ExitCode>, StartError> {
-    let health = process.health();
-    let preparing = async {
+/// Repeats `setup` until it succeeds, because maintenance ends and an operator may act. Returns `None` if the process is told to
+/// stop before that, and an error if the database is unsupported.
+pub async fn retry_setup<T, F>(process: &Process, setup: impl Fn() -> F) -> Result<Option<T>, StartError>
+where
+    F: Future<Output = Result<T, SetupError>>,
+{
+    let retry = async {
         loop {
-            let prepared = try_prepare(db, migrations, stream).await;
-            if let Err(PrepareError::Misconfigured(unfit)) = prepared {
-                return Err(StartError::setting("DATABASE_URL", unfit));
+            let result = setup().await;
+            process.health().report("preparation of the database", &result);
+            match result {
+                Ok(value) => return Ok(Some(value)),
+                Err(SetupError::Unsupported(reason)) => return Err(StartError::setting("DATABASE_URL", reason)),
+                Err(_) => tokio::time::sleep(RETRY_DELAY).await,
             }
-            health.report(PREPARATION, &prepared);
-            if prepared.is_ok() {
-                return Ok(None);
-            }
-            tokio::time::sleep(DATABASE_RETRY).await;
         }
     };
     tokio::select! {
-        prepared = preparing => prepared,
-        () = process.stopped() => Ok(Some(ExitCode::SUCCESS)),
+        result = retry => result,
+        () = process.stopped() => Ok(None),
     }
 }
 
-async fn try_prepare(db: &PgPool, migrations: Migrations<'_>, stream: Option<&StreamSpec>) -> Result<(), PrepareError> {
-    if let Some(unfit) = with_second_try(|| find_fault(db, stream)).await? {
-        return Err(unfit.into());
-    }
-    match migrations {
-        Migrations::Run(migrations) => migrate(db, migrations).await?,
-        Migrations::Await(migrations) => {
-            if let Some(missing) = with_second_try(|| find_missing_migration(db, migrations)).await? {
-                return Err(PrepareError::NotMigrated(missing));
-            }
-        }
-        Migrations::Ignore => {}
-    }
-    if let Some(stream) = stream {
-        with_second_try(|| write_source(db, stream)).await?;
-    }
-    Ok(())
-}
-
-/// The `migrate` command of a service.
-///
-/// # Errors
-/// [`StartError::Setting`]: the service cannot use this database.
-pub(crate) async fn migrate_and_exit(
+/// Migrates the database, or checks that another role has. An unsupported database stays untouched.
+pub(crate) async fn prepare_schema(
     db: &PgPool,
     migrations: &Migrator,
+    run: Switch,
     stream: Option<&StreamSpec>,
-) -> Result<ExitCode, StartError> {
-    match try_prepare(db, Migrations::Run(migrations), stream).await {
-        Ok(()) => Ok(ExitCode::SUCCESS),
-        Err(PrepareError::Misconfigured(unfit)) => Err(StartError::setting("DATABASE_URL", unfit)),
-        Err(error) => Ok(failure(&error_chain(&error))),
+) -> Result<(), SetupError> {
+    with_db_timeout(preflight(db, stream)).await?;
+    match run {
+        Switch::On => Ok(migrate(db, migrations).await?),
+        Switch::Off => with_db_timeout(ensure_migrated(db, migrations)).await,
     }
 }

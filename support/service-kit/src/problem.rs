@@ -10,7 +10,7 @@ use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use outbox_core::{Fault, error_chain};
+use outbox_core::{DbErrorClass, error_chain};
 
 /// An error as the client sees it. It never shows an internal text.
 #[derive(Debug)]
@@ -19,7 +19,7 @@ pub struct Problem {
     detail: String,
     errors: BTreeMap<&'static str, String>,
     /// For the log only.
-    cause: Option<String>,
+    cause: Option<Cause>,
 }
 
 impl Problem {
@@ -46,13 +46,26 @@ impl Problem {
 
     /// 500, or 503 if the database is the cause and not the content of the request.
     pub fn internal(cause: &(dyn Error + 'static)) -> Self {
-        let (status, detail) = match Fault::of(cause) {
-            None | Some(Fault::Content) => {
+        let class = DbErrorClass::of(cause);
+        let (status, detail) = match class {
+            Some(DbErrorClass::WriteBarrier) => {
+                // No cause, because the service stays ready for reads.
+                return Self::new(
+                    StatusCode::SERVICE_UNAVAILABLE,
+                    "the service restores its data and accepts no changes; retry later",
+                );
+            }
+            None | Some(DbErrorClass::Data) => {
                 (StatusCode::INTERNAL_SERVER_ERROR, "the service failed and logged the failure")
             }
             Some(_) => (StatusCode::SERVICE_UNAVAILABLE, "the service cannot use its database now; retry later"),
         };
-        Self { status, detail: detail.to_owned(), errors: BTreeMap::new(), cause: Some(error_chain(cause)) }
+        Self {
+            status,
+            detail: detail.to_owned(),
+            errors: BTreeMap::new(),
+            cause: Some(Cause(error_chain(cause), class)),
+        }
     }
 }
 
@@ -79,7 +92,7 @@ impl From<QueryRejection> for Problem {
 
 /// Why a response is an error, for the log.
 #[derive(Debug, Clone)]
-pub(crate) struct Cause(pub(crate) String);
+pub(crate) struct Cause(pub(crate) String, pub(crate) Option<DbErrorClass>);
 
 /// Why the service did not do what the request asks for (RFC 9457).
 #[derive(Debug, Serialize, ToSchema)]
@@ -115,7 +128,7 @@ impl IntoResponse for Problem {
             headers.insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
         }
         if let Some(cause) = self.cause {
-            response.extensions_mut().insert(Cause(cause));
+            response.extensions_mut().insert(cause);
         }
         response
     }

@@ -1,41 +1,34 @@
 //! A service: its parts, put together and run.
 
-use std::collections::HashSet;
-use std::error::Error;
 use std::process::ExitCode;
 use std::sync::Arc;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use outbox_core::{
+    BoxError, Broker, Handlers, Outbox, Runtime, RuntimeConfig, SetupError, StreamSpec, Subscription, Table,
+    error_chain, write_source,
+};
 use sqlx::PgPool;
 use sqlx::migrate::Migrator;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use utoipa_axum::router::OpenApiRouter;
 
-use outbox_core::{
-    BatchHandler, Broker, Consumer, StreamSpec, Subscription, Wakeup, error_chain, with_db_timeout, write_subscriptions,
-};
-
 use crate::admin::admin;
-use crate::clock::watch_clock;
-use crate::config::{Command, RelayMode, ServiceConfig, Switch};
+use crate::config::{Command, ServiceConfig, Switch};
 use crate::database::Pools;
-use crate::gate::Gatekeeper;
-use crate::gauges::Gauges;
 use crate::health_command::check_health;
 use crate::layers::with_layers;
 use crate::measure::{self, Metric};
 use crate::openapi::with_openapi;
-use crate::prepare::{Migrations, migrate_and_exit, prepare_database};
+use crate::prepare::{prepare_schema, retry_setup};
+use crate::probe::probe_loop;
 use crate::process::Process;
-use crate::publishing::{Publishing, wal_config};
-use crate::retention::{Retention, Table};
 use crate::server::bind;
-use crate::start::StartError;
+use crate::start::{StartError, failure};
 use crate::telemetry;
 use crate::trace::trace_link;
-use crate::trial::{Trial, try_while_requests_fail};
 
 /// What a service's routes and handlers are given.
 #[derive(Debug, Clone)]
@@ -43,19 +36,17 @@ use crate::trial::{Trial, try_while_requests_fail};
 pub struct Resources {
     /// Connections for requests that only read. They never wait for a write.
     pub reads: PgPool,
-    /// Connections for requests that write.
-    pub writes: PgPool,
+    /// Begins the transactions that change data and append events.
+    pub outbox: Outbox,
     /// Connections for everything that runs by itself.
     pub work: PgPool,
-    /// Wakes the relay; call it after each commit that appended an event.
-    pub wakeup: Wakeup,
     /// Runs writes to their end: see [`crate::http::run_detached`].
     pub tasks: TaskTracker,
 }
 
-type Routes = Box<dyn FnOnce(&Resources) -> OpenApiRouter + Send>;
+type Factory<T> = Box<dyn FnOnce(&Resources) -> T + Send>;
 type Task = Box<dyn FnOnce(&Resources, CancellationToken) -> BoxFuture<'static, ()> + Send>;
-type Consuming = Box<dyn FnOnce(&Resources, &Process, Broker) -> BoxFuture<'static, ()> + Send>;
+type Probe = Box<dyn Fn(Resources) -> BoxFuture<'static, Result<(), BoxError>> + Send + Sync>;
 
 /// A service in the making. Each part is optional: a service may only publish or only consume, and needs
 /// no HTTP API.
@@ -65,12 +56,12 @@ pub struct Service {
     config: ServiceConfig,
     migrations: Migrator,
     stream: Option<StreamSpec>,
-    consumers: Vec<(Subscription, Consuming)>,
+    consumers: Vec<(Subscription, Factory<Handlers>)>,
     tasks: Vec<(&'static str, Task)>,
     tables: Vec<Table>,
     metrics: Vec<Metric>,
-    routes: Option<Routes>,
-    trial: Trial,
+    routes: Option<Factory<OpenApiRouter>>,
+    probe: Probe,
 }
 
 impl Service {
@@ -86,7 +77,7 @@ impl Service {
             tables: Vec::new(),
             metrics: Vec::new(),
             routes: None,
-            trial: Box::new(|kit| async move { Ok(kit.writes.acquire().await.map(drop)?) }.boxed()),
+            probe: Box::new(|_| async { Ok(()) }.boxed()),
         }
     }
 
@@ -102,21 +93,13 @@ impl Service {
         Self { stream: Some(stream), ..self }
     }
 
-    /// Gives the events of `subscription` their effect through a handler. Call it once for each consumed
-    /// stream, each with a durable name of its own.
-    pub fn with_consumer<H: BatchHandler>(
+    /// Consumes a stream with these handlers. Each subscription needs a durable name of its own.
+    pub fn with_consumer(
         mut self,
         subscription: Subscription,
-        handler: impl FnOnce(&Resources) -> H + Send + 'static,
+        handlers: impl FnOnce(&Resources) -> Handlers + Send + 'static,
     ) -> Self {
-        let (consumed, config) = (subscription.clone(), self.config.consumer.config());
-        let consuming: Consuming = Box::new(move |resources, process, broker| {
-            let consumer = Consumer::new(resources.work.clone(), consumed, handler(resources), config)
-                .with_wakeup(resources.wakeup.clone())
-                .with_trace_link(trace_link());
-            consumer.run(broker, process.health(), process.shutdown()).boxed()
-        });
-        self.consumers.push((subscription, consuming));
+        self.consumers.push((subscription, Box::new(handlers)));
         self
     }
 
@@ -148,14 +131,14 @@ impl Service {
         Self { routes: Some(Box::new(routes)), ..self }
     }
 
-    /// Shows whether the database lets the service answer its clients. `trial` does what a request does, and rolls it back. It runs
+    /// Shows whether the database lets the service answer its clients. `probe` does what a request does, and rolls it back. It runs
     /// once after the start, and every second while requests fail. The service is not ready until it succeeds. Without one, the
     /// service only tries to get a connection that writes.
-    pub fn with_readiness_probe<F>(self, trial: impl Fn(Resources) -> F + Send + Sync + 'static) -> Self
+    pub fn with_readiness_probe<F>(self, probe: impl Fn(Resources) -> F + Send + Sync + 'static) -> Self
     where
-        F: Future<Output = Result<(), Box<dyn Error + Send + Sync>>> + Send + 'static,
+        F: Future<Output = Result<(), BoxError>> + Send + 'static,
     {
-        Self { trial: Box::new(move |resources| trial(resources).boxed()), ..self }
+        Self { probe: Box::new(move |resources| probe(resources).boxed()), ..self }
     }
 
     /// Runs until SIGTERM, SIGINT or the end of a task, or runs the command that the settings name.
@@ -163,93 +146,74 @@ impl Service {
     /// # Errors
     /// [`StartError`]: the service cannot work with its settings.
     pub async fn run(self) -> Result<ExitCode, StartError> {
-        self.check()?;
+        self.config.check()?;
         let _telemetry = telemetry::start(&self.config.process, self.name)?;
         let pools = Pools::new(&self.config.database, self.name)?;
         match self.config.command {
             None => self.serve(pools).await,
             Some(Command::Health) => Ok(check_health(self.config.admin_addr).await),
-            Some(Command::Migrate) => migrate_and_exit(&pools.work, &self.migrations, self.stream.as_ref()).await,
-        }
-    }
-
-    fn check(&self) -> Result<(), StartError> {
-        self.config.check()?;
-        let mut durables = HashSet::new();
-        match self.consumers.iter().find(|(subscription, _)| !durables.insert(&subscription.durable)) {
-            Some((subscription, _)) => Err(StartError::SameDurable(subscription.durable.clone())),
-            None => Ok(()),
+            Some(Command::Migrate) => match migrate_only(&pools.work, &self.migrations, self.stream.as_ref()).await {
+                Ok(()) => Ok(ExitCode::SUCCESS),
+                Err(SetupError::Unsupported(reason)) => Err(StartError::setting("DATABASE_URL", reason)),
+                Err(error) => Ok(failure(&error_chain(&error))),
+            },
         }
     }
 
     async fn serve(self, pools: Pools) -> Result<ExitCode, StartError> {
         let Self { config, stream, .. } = self;
-        let Pools { reads, writes, work, relay: relay_db, gate } = pools;
-        let wal = wal_config(config.relay, &config.relaying)?;
+        let Pools { reads, writes, work, relay } = pools;
+        let mut settings = RuntimeConfig::default();
+        settings.mode = config.relaying.mode(config.relay)?;
+        settings.relay = config.relaying.config();
+        settings.stream = config.stream.config();
+        settings.consumer = config.consumer.config();
+        settings.relay_pool = Some(relay.clone());
+        settings.other_pools = vec![("reads", reads.clone()), ("writes", writes.clone())];
+        settings.tables = self.tables;
+
         let broker = Broker::connect(&config.broker.nats_url, self.name).await?;
         let mut process = Process::new(&config.process);
         self.metrics.iter().for_each(measure::describe);
+        let outbox = Outbox::new(work.clone()).with_telemetry(process.health(), trace_link());
+        let resources =
+            Resources { reads: reads.clone(), outbox: outbox.with_pool(writes.clone()), work, tasks: process.writes() };
 
-        // A taken address ends the process before anything else begins.
-        let admin_listener = bind("ADMIN_ADDR", config.admin_addr).await?;
-        let http = match self.routes {
-            Some(routes) => Some((bind("HTTP_ADDR", config.http_addr).await?, routes)),
-            None => None,
-        };
-        let publishing = stream.clone().map(|stream| {
-            Publishing::new(stream, &config.stream, &config.relaying, broker.clone(), relay_db.clone(), wal)
-        });
-        let wakeup = publishing.as_ref().map(Publishing::wakeup).unwrap_or_default();
-        let tasks = process.writes();
-        let resources = Resources { reads: reads.clone(), writes: writes.clone(), work: work.clone(), wakeup, tasks };
-        // Not a connection that a handler may hold for seconds.
-        process.serve_admin(admin_listener, admin(process.health(), relay_db.clone(), Arc::new(broker.clone().into())));
-        if let Some((listener, routes)) = http {
+        // The health routes use the relay's pool, because handlers may hold the others for seconds.
+        let admin_routes = admin(process.health(), relay, Arc::new(broker.clone().into()));
+        process.serve_admin(bind("ADMIN_ADDR", config.admin_addr).await?, admin_routes);
+        if let Some(routes) = self.routes {
             let router = with_layers(with_openapi(routes(&resources)), process.health());
-            process.serve("http", listener, router, config.shutdown_drain);
-            let trying = try_while_requests_fail(self.trial, resources.clone(), process.health());
-            process.supervise_loop("trial", trying);
-        }
-
-        // Everything below needs the tables.
-        let migrations = match config.migrate {
-            Switch::On => Migrations::Run(&self.migrations),
-            Switch::Off => Migrations::Await(&self.migrations),
-        };
-        if let Some(code) = prepare_database(&process, &work, migrations, stream.as_ref()).await? {
-            return Ok(code);
-        }
-        let subscriptions: Vec<&Subscription> = self.consumers.iter().map(|(subscription, _)| subscription).collect();
-        if let Err(error) = with_db_timeout(write_subscriptions(&work, &subscriptions)).await {
-            tracing::warn!(
-                error = error_chain(&error),
-                "cannot record which streams the service consumes; outboxctl may show an old list"
+            process.serve("http", bind("HTTP_ADDR", config.http_addr).await?, router, config.shutdown_drain);
+            let resources = resources.clone();
+            process.supervise_loop(
+                "probe",
+                probe_loop(move || (self.probe)(resources.clone()), reads, writes, process.health()),
             );
         }
-        if let Some(publishing) = &publishing {
-            let recall = publishing.recall(relay_db.clone());
-            let lease = config.relaying.relay_lease;
-            let gatekeeper = Gatekeeper::new(relay_db, recall, gate, process.health(), lease);
-            process.supervise_loop("gatekeeper", gatekeeper.run());
+
+        let schema = || prepare_schema(&resources.work, &self.migrations, config.migrate, stream.as_ref());
+        let Some(()) = retry_setup(&process, schema).await? else { return Ok(ExitCode::SUCCESS) };
+        let mut runtime = stream.into_iter().fold(Runtime::new(outbox, broker, settings), Runtime::publish);
+        for (subscription, handlers) in self.consumers {
+            runtime = runtime.subscribe(subscription, handlers(&resources));
         }
-        match (publishing, config.relay) {
-            (Some(publishing), RelayMode::Embedded | RelayMode::Cdc) => publishing.run(&mut process),
-            (Some(publishing), RelayMode::Off) => publishing.run_elsewhere(&mut process, work.clone()),
-            (None, _) => {}
+        let Some(()) = retry_setup(&process, || runtime.register()).await? else { return Ok(ExitCode::SUCCESS) };
+        for (name, task) in runtime.into_tasks(&process.shutdown())? {
+            process.supervise(name, task);
         }
-        let retention = Retention::new(work.clone(), &config.consumer.retention.config());
-        let retention = self.tables.into_iter().fold(retention, Retention::with_table);
-        process.supervise_loop("retention", retention.run(process.health()));
         for (name, task) in self.tasks {
             process.supervise(name, task(&resources, process.shutdown()));
         }
-        process.supervise_loop("clock", watch_clock(work.clone(), process.health()));
-        let mut gauges = Gauges::new(work).with_requests(reads, writes);
-        for (subscription, consuming) in self.consumers {
-            gauges = gauges.with_consumer(broker.clone(), subscription);
-            process.supervise("consumer", consuming(&resources, &process, broker.clone()));
-        }
-        process.supervise_loop("gauges", gauges.run(process.health()));
         Ok(process.run().await)
     }
+}
+
+/// The `migrate` command. It also names the stream, so that an `outbox-relay` can start before the service.
+async fn migrate_only(db: &PgPool, migrations: &Migrator, stream: Option<&StreamSpec>) -> Result<(), SetupError> {
+    prepare_schema(db, migrations, Switch::On, stream).await?;
+    if let Some(stream) = stream {
+        write_source(db, stream).await?;
+    }
+    Ok(())
 }

@@ -26,9 +26,6 @@ pub enum StartError {
         /// What is wrong with its value.
         problem: Box<dyn Error + Send + Sync>,
     },
-    /// Two consumers of one service have the same durable name, which names their inbox too.
-    #[error("two consumers have the durable name {0}")]
-    SameDurable(String),
 }
 
 impl StartError {

@@ -5,12 +5,13 @@
 use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
-use outbox_core::{Relay, RelayConfig, RetentionConfig};
+use outbox_core::{Gauges, RelayConfig, Retention, RetentionConfig};
 use service_kit::config::DatabaseArgs;
-use service_kit::{Gauges, Retention, relay_pool};
+use service_kit::relay_pool;
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{ConnectOptions, PgConnection, PgPool, raw_sql};
 use test_support::rows::{insert_events, insert_processed, insert_published};
+use test_support::things::Relay;
 use test_support::things::{Outbox, SOON, drain};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;

@@ -9,14 +9,12 @@ use axum::routing::post;
 use clap::Parser;
 use futures::future::join_all;
 use outbox_core::{
-    AggregateSequence, DomainEvent, Envelope, EventContext, EventHandler, HandlerError, StreamSpec, Subscription,
-    WireError, append,
+    DomainEvent, EventContext, Handler, HandlerError, Handlers, Received, StreamSpec, Subscription, Transaction,
 };
 use serde::Serialize;
 use service_kit::config::ServiceConfig;
 use service_kit::http::Problem;
 use service_kit::{Resources, Service};
-use sqlx::PgTransaction;
 use test_support::{Nats, eventually, free_port, http_client, new_database};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use utoipa_axum::router::OpenApiRouter;
@@ -30,7 +28,7 @@ struct Config {
     service: ServiceConfig,
 }
 
-#[derive(Serialize)]
+#[derive(Serialize, serde::Deserialize)]
 struct NoteTaken;
 
 impl DomainEvent for NoteTaken {
@@ -56,30 +54,23 @@ async fn take_note(
     State(resources): State<Resources>,
     Extension(context): Extension<EventContext>,
 ) -> Result<(), Problem> {
-    let mut tx = resources.writes.begin().await?;
-    append(&mut tx, AggregateSequence { id: Uuid::now_v7(), sequence: 1 }, &NoteTaken, &context).await?;
+    let mut tx = resources.outbox.begin(&context).await?;
+    tx.append(Uuid::now_v7(), 1, &NoteTaken)?;
     tx.commit().await?;
-    resources.wakeup.notify();
     Ok(())
 }
 
 /// A whole service that only consumes.
 fn reader(config: ServiceConfig, read: UnboundedSender<String>) -> Service {
     let notes = Subscription::new(stream("NOTES"), "reader");
-    Service::new("reader", config).with_consumer(notes, |_| Reader(read))
+    Service::new("reader", config).with_consumer(notes, |_| Handlers::new().on(Reader(read)))
 }
 
 struct Reader(UnboundedSender<String>);
 
-impl EventHandler for Reader {
-    type Event = ();
-
-    fn decode(&self, envelope: &Envelope) -> Result<Option<()>, WireError> {
-        Ok((envelope.event_type == "NoteTaken").then_some(()))
-    }
-
-    async fn handle(&self, _tx: &mut PgTransaction<'_>, envelope: &Envelope, _: &()) -> Result<(), HandlerError> {
-        Ok(self.0.send(envelope.source.clone())?)
+impl Handler<NoteTaken> for Reader {
+    async fn handle(&self, _: &mut Transaction, event: &Received<NoteTaken>) -> Result<(), HandlerError> {
+        Ok(self.0.send(event.envelope.source.clone())?)
     }
 }
 
@@ -146,7 +137,7 @@ async fn a_service_may_consume_two_streams() {
     let (reading, _, _) = config(&nats).await;
     let (sender, mut read) = unbounded_channel();
     let letters = Subscription::new(stream("LETTERS"), "reader").with_suffix("letters");
-    let reader = reader(reading, sender.clone()).with_consumer(letters, |_| Reader(sender));
+    let reader = reader(reading, sender.clone()).with_consumer(letters, |_| Handlers::new().on(Reader(sender)));
     let services =
         vec![publisher("notes", stream("NOTES"), notes), publisher("letters", stream("LETTERS"), writing), reader];
     with_running(services, async {
@@ -167,7 +158,7 @@ async fn two_consumers_need_two_durable_names() {
     let (settings, _, _) = config(&nats).await;
     let (sender, _read) = unbounded_channel();
     let letters = Subscription::new(stream("LETTERS"), "reader");
-    let service = reader(settings, sender.clone()).with_consumer(letters, |_| Reader(sender));
+    let service = reader(settings, sender.clone()).with_consumer(letters, |_| Handlers::new().on(Reader(sender)));
     let error = service.run().await.expect_err("both would share one inbox");
     assert_eq!(error.to_string(), "two consumers have the durable name reader");
 }

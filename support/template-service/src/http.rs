@@ -4,7 +4,7 @@ use axum::Json;
 use axum::extract::rejection::PathRejection;
 use axum::extract::{Extension, Path, State};
 use axum::http::StatusCode;
-use outbox_core::{AppendError, EventContext, with_second_try};
+use outbox_core::EventContext;
 use service_kit::Resources;
 use service_kit::http::{NoParameters, Problem, run_detached};
 use utoipa::OpenApi;
@@ -30,24 +30,18 @@ pub fn routes(resources: &Resources) -> OpenApiRouter {
     (status = NOT_FOUND, description = "The id is no UUID."),
 ))]
 async fn create(
-    State(Resources { writes, wakeup, tasks, .. }): State<Resources>,
+    State(Resources { outbox, tasks, .. }): State<Resources>,
     Extension(context): Extension<EventContext>,
     _: NoParameters,
     id: Result<Path<Uuid>, PathRejection>,
 ) -> Result<StatusCode, Problem> {
     let Path(id) = id.map_err(|_| no_such_parcel())?;
-    let creating = async move {
-        let is_new = with_second_try(|| async {
-            let mut tx = writes.begin().await?;
-            let is_new = parcel::create(&mut tx, id, &context).await?;
-            tx.commit().await?;
-            Ok::<_, AppendError>(is_new)
-        })
-        .await?;
-        wakeup.notify();
-        Ok::<_, AppendError>(is_new)
-    };
-    let is_new = run_detached(&tasks, creating).await?;
+    let is_new = run_detached(&tasks, async move {
+        let mut tx = outbox.begin(&context).await?;
+        let is_new = parcel::create(&mut tx, id).await?;
+        tx.commit().await.map(|()| is_new)
+    })
+    .await?;
     Ok(if is_new { StatusCode::CREATED } else { StatusCode::NO_CONTENT })
 }
 
@@ -62,7 +56,7 @@ async fn show(
     id: Result<Path<Uuid>, PathRejection>,
 ) -> Result<Json<Parcel>, Problem> {
     let Path(id) = id.map_err(|_| no_such_parcel())?;
-    with_second_try(|| parcel::find(&reads, id)).await?.map(Json).ok_or_else(no_such_parcel)
+    parcel::find(&reads, id).await?.map(Json).ok_or_else(no_such_parcel)
 }
 
 /// An id that is not a UUID is an id that no parcel has.

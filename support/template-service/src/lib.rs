@@ -28,10 +28,10 @@ pub async fn run(config: Config) -> Result<ExitCode, StartError> {
         .with_migrations(sqlx::migrate!("../../migrations/template-service"))
         .with_stream(events::stream())
         // dev: for each consumed stream
-        .with_consumer(samples::subscription(), |_| samples::Samples)
+        .with_consumer(samples::subscription(), |_| samples::handlers())
         // dev: end
         .with_routes(http::routes)
-        .with_readiness_probe(|kit| parcel::try_to_create(kit.writes))
+        .with_readiness_probe(|kit| parcel::probe(kit.outbox))
         .run()
         .await
 }

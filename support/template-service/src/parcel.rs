@@ -1,10 +1,8 @@
 //! The parcel: a row, and the events that report its changes. Both commit in one transaction, or neither does.
 
-use std::error::Error;
-
-use outbox_core::{AppendError, EventContext};
+use outbox_core::{AppendError, BoxError, EventContext, Outbox, Transaction};
 use serde::Serialize;
-use sqlx::{PgPool, PgTransaction};
+use sqlx::PgPool;
 use time::OffsetDateTime;
 use utoipa::ToSchema;
 use uuid::Uuid;
@@ -19,54 +17,42 @@ pub struct Parcel {
     pub created_at: OffsetDateTime,
 }
 
-/// Creates a parcel in the caller's transaction. Returns `false`, and changes nothing, if it exists.
-///
-/// # Errors
-/// [`AppendError`]; roll the transaction back.
-pub async fn create(tx: &mut PgTransaction<'_>, id: Uuid, context: &EventContext) -> Result<bool, AppendError> {
-    let inserting = sqlx::query!(
-        "INSERT INTO parcels (id, correlation_id) VALUES ($1, $2) ON CONFLICT (id) DO NOTHING",
-        id,
-        context.correlation_id,
-    );
-    if inserting.execute(&mut **tx).await?.rows_affected() == 0 {
+/// Creates a parcel. Returns `false`, and changes nothing, if it exists.
+pub async fn create(tx: &mut Transaction, id: Uuid) -> Result<bool, AppendError> {
+    let query = sqlx::query!("INSERT INTO parcels (id) VALUES ($1) ON CONFLICT (id) DO NOTHING", id);
+    if query.execute(&mut **tx).await?.rows_affected() == 0 {
         return Ok(false);
     }
     // dev: for each published event
-    record(tx, id, &crate::events::ParcelPacked { parcel_id: id }, context).await?;
+    record(tx, id, &crate::events::ParcelPacked { parcel_id: id }).await?;
     // dev: end
     Ok(true)
 }
 
-/// Creates a parcel as a request does and takes it back, to learn whether the database can.
-pub(crate) async fn try_to_create(db: PgPool) -> Result<(), Box<dyn Error + Send + Sync>> {
-    let context = EventContext::new("trial");
-    let mut tx = db.begin().await?;
-    create(&mut tx, Uuid::now_v7(), &context).await?;
-    Ok(tx.rollback().await?)
+/// The readiness probe: creates a parcel as a request does, and rolls back.
+pub(crate) async fn probe(outbox: Outbox) -> Result<(), BoxError> {
+    let mut tx = outbox.begin(&EventContext::new("probe")).await?;
+    create(&mut tx, Uuid::now_v7()).await?;
+    Ok(tx.dry_run().await?)
 }
 
 // dev: if it publishes
-/// Records a change of a parcel: raises its version, and appends the event under this number. The row is locked until the
-/// transaction ends, so that the events of a parcel commit in their sample.
-///
-/// # Errors
-/// [`AppendError`]; roll the transaction back.
-pub async fn record<E: outbox_core::DomainEvent>(
-    tx: &mut PgTransaction<'_>,
+/// Raises the version of a parcel, and appends the event under it. The row lock makes the events of a parcel commit in
+/// sequence. For a table without a version column, use `Transaction::append_next`.
+pub async fn record<E: outbox_core::DomainEvent + Serialize>(
+    tx: &mut Transaction,
     id: Uuid,
     event: &E,
-    context: &EventContext,
 ) -> Result<(), AppendError> {
-    let raising = sqlx::query_scalar!("UPDATE parcels SET version = version + 1 WHERE id = $1 RETURNING version", id);
-    let sequence = raising.fetch_one(&mut **tx).await?;
-    outbox_core::append(tx, outbox_core::AggregateSequence { id, sequence }, event, context).await?;
+    let query = sqlx::query_scalar!("UPDATE parcels SET version = version + 1 WHERE id = $1 RETURNING version", id);
+    let version = query.fetch_one(&mut **tx).await?;
+    tx.append(id, version, event)?;
     Ok(())
 }
 
 // dev: end
 /// Finds a parcel.
 pub async fn find(db: &PgPool, id: Uuid) -> Result<Option<Parcel>, sqlx::Error> {
-    let finding = sqlx::query_as!(Parcel, "SELECT id, version, created_at FROM parcels WHERE id = $1", id);
-    finding.fetch_optional(db).await
+    let query = sqlx::query_as!(Parcel, "SELECT id, version, created_at FROM parcels WHERE id = $1", id);
+    query.fetch_optional(db).await
 }

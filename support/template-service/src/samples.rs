@@ -1,8 +1,8 @@
 //! The events of sample-service that matter here, and their effect.
 
-use outbox_core::{Envelope, EventHandler, HandlerError, StreamSpec, Subscription, WireError};
-use serde::Deserialize;
-use sqlx::PgTransaction;
+use outbox_core::{DomainEvent, Handler, HandlerError, Handlers, Received, StreamSpec, Subscription, Transaction};
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
 
 use crate::{SERVICE, parcel};
 
@@ -13,52 +13,41 @@ pub fn subscription() -> Subscription {
     Subscription::new(stream, SERVICE)
 }
 
-/// An event, with the fields that matter.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[allow(missing_docs)]
-pub enum Event {
-    // dev: for each consumed event
-    Taken(Taken),
+/// One handler for each event type. A handler that calls another system is an `ExternalHandler`, registered with `on_external`.
+pub fn handlers() -> Handlers {
+    Handlers::new()
+        // dev: for each consumed event
+        .on::<SampleTaken>(SamplesHandler)
     // dev: end
 }
 
+struct SamplesHandler;
+
 // dev: for each consumed event
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+/// This service's view of the event: keep only the fields that it reads.
+#[derive(Debug, Serialize, Deserialize)]
 #[allow(missing_docs)]
-pub struct Taken {
+pub struct SampleTaken {
     // dev: for each field
     pub sample_id: uuid::Uuid,
     // dev: end
 }
 
-// dev: end
-/// Creates a parcel for each of these events.
-#[derive(Debug)]
-pub struct Samples;
+impl DomainEvent for SampleTaken {
+    const AGGREGATE: &'static str = "sample";
+    const TYPE: &'static str = "SampleTaken";
+}
 
-impl EventHandler for Samples {
-    type Event = Event;
-
-    fn decode(&self, envelope: &Envelope) -> Result<Option<Event>, WireError> {
-        match envelope.event_type.as_str() {
-            // dev: for each consumed event
-            "SampleTaken" => envelope.payload(1).map(Event::Taken).map(Some),
-            // dev: end
-            _ => Ok(None),
-        }
-    }
-
-    async fn handle(&self, tx: &mut PgTransaction<'_>, envelope: &Envelope, event: &Event) -> Result<(), HandlerError> {
-        // Replace this. It makes one parcel for each aggregate, so a second event of the same aggregate changes nothing.
-        //
-        // The parcel has the id of that aggregate. Rows of a second table need other ids, because consumers know an aggregate by
-        // its id alone. Compute them from the event, as in Uuid::new_v5(&envelope.id, b"label"): after a restored backup this code
-        // runs again, and with a random id the event would have a second effect.
-        match event {
-            // dev: for each consumed event
-            Event::Taken(_) => parcel::create(tx, envelope.aggregate.id, &envelope.context).await?,
-            // dev: end
-        };
+impl Handler<SampleTaken> for SamplesHandler {
+    async fn handle(&self, tx: &mut Transaction, event: &Received<SampleTaken>) -> Result<(), HandlerError> {
+        // Replace this. It creates one parcel for each aggregate.
+        parcel::create(tx, id_for(&event.envelope.aggregate.key)).await?;
         Ok(())
     }
+}
+
+// dev: end
+/// Derive ids from the event, never at random: after a restore a handler runs again, and must repeat the same change.
+fn id_for(key: &str) -> Uuid {
+    key.parse().unwrap_or_else(|_| Uuid::new_v5(&Uuid::NAMESPACE_OID, key.as_bytes()))
 }

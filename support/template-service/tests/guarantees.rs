@@ -6,7 +6,7 @@ use std::error::Error;
 use std::time::Duration;
 
 use axum::http::StatusCode;
-use outbox_core::EventContext;
+use outbox_core::{EventContext, Outbox};
 use serde_json::{Value, json};
 use sqlx::PgPool;
 use template_service::parcel;
@@ -14,6 +14,12 @@ use test_support::{Nats, Service, eventually, http_client, new_database};
 use uuid::Uuid;
 
 const SOON: Duration = Duration::from_secs(30);
+
+async fn migrated_database() -> PgPool {
+    let db = PgPool::connect(&new_database("template").await.unwrap()).await.unwrap();
+    service_kit::migrate(&db, &sqlx::migrate!("../../migrations/template-service")).await.unwrap();
+    db
+}
 
 /// The service as a running program, with a database of its own.
 struct Running {
@@ -48,7 +54,7 @@ impl Running {
             let parcel = http_client().get(self.url(id)).send().await?.error_for_status()?;
             let parcel: Value = parcel.json().await?;
             let published =
-                "SELECT count(*) FROM outbox_deliveries WHERE aggregate_id = $1 AND published_at IS NOT NULL";
+                "SELECT count(*) FROM outbox_deliveries WHERE aggregate_id = $1::text AND published_at IS NOT NULL";
             let published: i64 = sqlx::query_scalar(published).bind(id).fetch_one(&self.db).await?;
             if parcel["version"] == published { Ok(published) } else { Err(parcel.to_string().into()) }
         })
@@ -68,10 +74,9 @@ async fn a_repeated_request_makes_one_parcel() {
 
 #[tokio::test]
 async fn a_parcel_cannot_be_deleted() {
-    let db = PgPool::connect(&new_database("template").await.unwrap()).await.unwrap();
-    service_kit::migrate(&db, &sqlx::migrate!("../../migrations/template-service")).await.unwrap();
-    let mut tx = db.begin().await.unwrap();
-    parcel::create(&mut tx, Uuid::now_v7(), &EventContext::new("a-test")).await.unwrap();
+    let db = migrated_database().await;
+    let mut tx = Outbox::new(db.clone()).begin(&EventContext::new("a-test")).await.unwrap();
+    parcel::create(&mut tx, Uuid::now_v7()).await.unwrap();
     let refused = sqlx::query("DELETE FROM parcels").execute(&mut *tx).await.unwrap_err();
     assert_eq!(refused.as_database_error().unwrap().code().as_deref(), Some("23001"));
 }
@@ -87,12 +92,12 @@ async fn every_answer_is_as_the_service_describes_it() {
 
 #[tokio::test]
 async fn a_parcel_and_its_events_commit_together() {
-    let db = PgPool::connect(&new_database("template").await.unwrap()).await.unwrap();
-    service_kit::migrate(&db, &sqlx::migrate!("../../migrations/template-service")).await.unwrap();
-    let context = EventContext::new("a-test");
-    let (id, mut tx) = (Uuid::now_v7(), db.begin().await.unwrap());
-    assert!(parcel::create(&mut tx, id, &context).await.unwrap());
-    tx.rollback().await.unwrap();
+    let db = migrated_database().await;
+
+    let id = Uuid::now_v7();
+    let mut tx = Outbox::new(db.clone()).begin(&EventContext::new("a-test")).await.unwrap();
+    assert!(parcel::create(&mut tx, id).await.unwrap());
+    tx.dry_run().await.unwrap();
     let events: i64 = sqlx::query_scalar("SELECT count(*) FROM outbox_events").fetch_one(&db).await.unwrap();
     assert_eq!((parcel::find(&db, id).await.unwrap().is_none(), events), (true, 0));
 }
@@ -100,8 +105,9 @@ async fn a_parcel_and_its_events_commit_together() {
 // dev: if it consumes
 /// What other services publish.
 mod consumed {
+    use outbox_core::testing::TestInbox;
     use outbox_core::{
-        AggregateSequence, Broker, Envelope, EventContext, MESSAGE_ID, OutboxStream, StreamConfig, Subscription,
+        AggregateId, Broker, Envelope, EventContext, MESSAGE_ID, OutboxStream, Outcome, StreamConfig, Subscription,
     };
 
     use super::*;
@@ -123,14 +129,14 @@ mod consumed {
 
     /// Publishes an event twice, as a relay does that missed the first ack. The broker takes the second one too.
     async fn publish_twice(stream: &OutboxStream, event_type: &str, payload: &'static str) -> Uuid {
-        let (id, aggregate) = (Uuid::now_v7(), AggregateSequence { id: Uuid::now_v7(), sequence: 1 });
+        let [id, key] = [Uuid::now_v7(), Uuid::now_v7()];
         let event = Envelope {
             id,
             source: stream.name().source.clone(),
             event_type: event_type.to_owned(),
             version: 1,
-            aggregate_type: "aggregate".to_owned(),
-            aggregate,
+            aggregate: AggregateId::new("aggregate", key),
+            sequence: 1,
             time: String::new(),
             context: EventContext::new("a-test"),
             payload: payload.into(),
@@ -140,7 +146,27 @@ mod consumed {
             message.headers.insert(MESSAGE_ID.to_owned(), message_id.to_string());
             stream.publish(message).await.unwrap();
         }
-        aggregate.id
+        key
+    }
+
+    /// The quick way to test a handler: no broker and no running service.
+    #[tokio::test]
+    async fn each_handler_applies_its_event() {
+        // dev: for each consumed stream
+        // dev: for each consumed event
+        let db = migrated_database().await;
+        let golden = include_str!("../../../docs/contracts/SampleTaken.v1.json");
+        let event: template_service::samples::SampleTaken = serde_json::from_str(golden).unwrap();
+        let inbox = TestInbox::new(db.clone(), template_service::samples::handlers()).await.unwrap();
+        assert_eq!(
+            inbox.deliver(Uuid::nil(), 1, &event).await.unwrap(),
+            Outcome::Applied,
+            "{:?}",
+            inbox.errors().await
+        );
+        assert!(parcel::find(&db, Uuid::nil()).await.unwrap().is_some());
+        // dev: end
+        // dev: end
     }
 
     /// Counts each attempt to create a parcel, also if the parcel exists and nothing changes.

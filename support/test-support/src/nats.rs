@@ -30,8 +30,8 @@ static KIND: Kind = Kind {
 const ANSWERS_WITHIN: Duration = Duration::from_secs(30);
 
 /// Starts the server in `$@`, after the script of [`Nats::before_next_start`].
-const ENTRYPOINT: &str =
-    r#"set -e; if [ -f hook ]; then sh -e hook; rm hook; fi; exec "$@" --jetstream --store_dir "$PWD/store""#;
+const ENTRYPOINT: &str = r#"set -e; if [ -f hook ]; then sh -e hook; rm hook; fi; if [ -f nats.conf ]; then set -- "$@" -c nats.conf; fi
+       exec "$@" --jetstream --store_dir "$PWD/store""#;
 
 /// A NATS server with JetStream. Unless it was given, it and its streams are gone when this is dropped.
 pub struct Nats {
@@ -78,6 +78,15 @@ impl Nats {
             Source::Program(program) => run_program(program, port, vec![])?,
         };
         Self::at(format!("nats://127.0.0.1:{port}"), server).await
+    }
+
+    /// The same with a configuration file of this text.
+    pub async fn start_with(config: &str) -> anyhow::Result<Self> {
+        let nats = Self::start().await?;
+        nats.before_next_start(&format!("cat > nats.conf <<CONFIG\n{config}\nCONFIG")).await?;
+        nats.stop().await?;
+        nats.start_again().await?;
+        Ok(nats)
     }
 
     /// Servers of one's own that are one broker, named `node-0`, `node-1` and so on.

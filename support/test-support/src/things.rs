@@ -4,24 +4,28 @@
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use crate::{Nats, Postgres, eventually};
 use async_nats::jetstream::{self, stream};
+use outbox_core::cdc::WalConfig;
+use outbox_core::recovery::StreamCheck;
 use outbox_core::{
-    AggregateSequence, BatchReport, Broker, DomainEvent, Envelope, EventContext, OutboxStream, Relay, RelayConfig,
-    StreamConfig, StreamSpec, WalConfig, WireMessage, append,
+    BatchReport, Broker, DomainEvent, Envelope, EventContext, OutboxStream, RelayConfig, RelayMode, Runtime,
+    RuntimeConfig, StreamConfig, StreamSpec, Wakeup, WireMessage, append,
 };
 use serde::Serialize;
 use serde_json::{Value, json};
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use sqlx::{PgPool, Row};
+use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 /// Something to wait for is there within this time, however slow the machine.
 pub const SOON: Duration = Duration::from_secs(30);
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, serde::Deserialize)]
 pub struct ThingHappened(pub Value);
 
 impl DomainEvent for ThingHappened {
@@ -129,7 +133,7 @@ impl Outbox {
     pub async fn append_payload(&self, id: Uuid, sequence: i64, payload: Value) -> Uuid {
         let mut tx = self.db.begin().await.unwrap();
         let event = ThingHappened(payload);
-        let id = append(&mut tx, AggregateSequence { id, sequence }, &event, &context()).await.unwrap();
+        let id = append(&mut tx, id, sequence, &event, &context()).await.unwrap();
         tx.commit().await.unwrap();
         id
     }
@@ -155,7 +159,7 @@ impl Outbox {
     pub async fn lease_to_a_frozen_relay(&self, aggregate: Uuid, sequence: i64, lease: &str) {
         let leased = sqlx::query(
             "UPDATE outbox_deliveries SET locked_by = 'frozen', lease_id = gen_random_uuid(), lock_until = now() + $3::text::interval
-             WHERE aggregate_id = $1 AND aggregate_sequence = $2",
+             WHERE aggregate_id = $1::text AND aggregate_sequence = $2",
         );
         leased.bind(aggregate).bind(sequence).bind(lease).execute(&self.db).await.unwrap();
     }
@@ -177,14 +181,14 @@ impl Outbox {
     /// The sequences of one aggregate, as they stand in the stream.
     pub async fn published_of(&self, aggregate: Uuid) -> Vec<i64> {
         let published = self.published().await;
-        published.iter().filter(|e| e.aggregate.id == aggregate).map(|e| e.aggregate.sequence).collect()
+        published.iter().filter(|e| e.aggregate.key == aggregate.to_string()).map(|e| e.sequence).collect()
     }
 
     pub async fn state(&self, aggregate: Uuid, sequence: i64) -> State {
         let row = sqlx::query(
             "SELECT published_at IS NOT NULL, failed_at IS NOT NULL, coalesce(lock_until > now(), false),
                     next_attempt_at <= now(), attempts, last_error
-             FROM outbox_deliveries WHERE aggregate_id = $1 AND aggregate_sequence = $2",
+             FROM outbox_deliveries WHERE aggregate_id = $1::text AND aggregate_sequence = $2",
         );
         let row = row.bind(aggregate).bind(sequence).fetch_one(&self.db).await.unwrap();
         State {
@@ -213,6 +217,51 @@ impl Outbox {
             left => Err(left),
         })
         .await;
+    }
+}
+
+/// A relay that a test either steps or runs.
+pub struct Relay {
+    pub inner: outbox_core::Relay,
+    stream: OutboxStream,
+    config: RuntimeConfig,
+    check: OnceLock<StreamCheck>,
+}
+
+impl Relay {
+    pub fn new(db: PgPool, stream: OutboxStream, relay: RelayConfig) -> Self {
+        let inner = outbox_core::Relay::new(outbox_core::Outbox::new(db), stream.clone(), relay.clone()).unwrap();
+        let mut config = RuntimeConfig::default();
+        config.relay = relay;
+        config.skip_maintenance = true;
+        Self { inner, stream, config, check: OnceLock::new() }
+    }
+
+    pub fn with_wal(mut self, wal: WalConfig) -> Self {
+        self.config.mode = RelayMode::Cdc(Box::new(wal));
+        self
+    }
+
+    pub fn wakeup(&self) -> Wakeup {
+        self.inner.outbox().wakeup()
+    }
+
+    pub async fn run_once(&self) -> sqlx::Result<BatchReport> {
+        self.inner.run_once().await
+    }
+
+    /// Verifies the stream, as the reconciler does. From the first call on, the relay's acks depend on it.
+    pub async fn verify(&self) {
+        let new =
+            || StreamCheck::new(self.inner.outbox().pool().clone(), self.stream.clone(), Some(self.inner.clone()));
+        self.check.get_or_init(new).verify().await.unwrap();
+    }
+
+    /// Runs it with its reconciler.
+    pub async fn run(self, stop: CancellationToken) {
+        let runtime = Runtime::new(self.inner.outbox().clone(), self.stream.broker().clone(), self.config);
+        let tasks = runtime.publish(self.stream.name().clone()).into_tasks(&stop).unwrap();
+        tasks.into_iter().map(|(_, task)| task).collect::<tokio::task::JoinSet<()>>().join_all().await;
     }
 }
 
@@ -253,7 +302,12 @@ pub async fn messages(jetstream: &jetstream::Context, name: &str) -> Vec<WireMes
         let raw = stream.get_raw_message(sequence).await.expect("nothing is deleted from it");
         let headers: BTreeMap<String, String> =
             raw.headers.iter().map(|(name, values)| (name.to_string(), values[0].to_string())).collect();
-        messages.push(WireMessage { subject: raw.subject.to_string(), headers, payload: raw.payload, position: None });
+        messages.push(WireMessage {
+            subject: raw.subject.to_string(),
+            headers,
+            payload: raw.payload,
+            stream_sequence: None,
+        });
     }
     messages
 }

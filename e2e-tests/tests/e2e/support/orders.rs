@@ -15,7 +15,8 @@ pub async fn paid(pair: &Pair) -> Order {
 
 /// The event_id of an order's event.
 pub async fn event_of(pair: &Pair, order: Uuid, event_type: &str) -> Uuid {
-    let query = sqlx::query_scalar("SELECT event_id FROM outbox_events WHERE aggregate_id = $1 AND event_type = $2");
+    let query =
+        sqlx::query_scalar("SELECT event_id FROM outbox_events WHERE aggregate_id = $1::text AND event_type = $2");
     query.bind(order).bind(event_type).fetch_one(&pair.orders_db).await.unwrap()
 }
 

@@ -175,7 +175,7 @@ pub async fn everything(db: &PgPool) -> BTreeMap<&'static str, String> {
 
 pub async fn fail(outbox: &Outbox, aggregate: Uuid, sequence: i64) {
     let failing = "UPDATE outbox_deliveries SET failed_at = now(), attempts = 10, last_error = 'refused by the Broker'
-                   WHERE aggregate_id = $1 AND aggregate_sequence = $2";
+                   WHERE aggregate_id = $1::text AND aggregate_sequence = $2";
     sqlx::query(failing).bind(aggregate).bind(sequence).execute(&outbox.db).await.unwrap();
 }
 
@@ -211,7 +211,7 @@ pub fn kinds(audit: &Value) -> BTreeMap<String, BTreeSet<String>> {
 pub fn by_aggregate(published: &[outbox_core::Envelope]) -> BTreeMap<Uuid, Vec<i64>> {
     let mut found: BTreeMap<Uuid, Vec<i64>> = BTreeMap::new();
     for event in published {
-        found.entry(event.aggregate.id).or_default().push(event.aggregate.sequence);
+        found.entry(event.aggregate.key.parse::<Uuid>().unwrap()).or_default().push(event.sequence);
     }
     found
 }

@@ -17,7 +17,6 @@ use axum::routing::{get, post};
 use axum::{Extension, Router};
 use e2e_tests::{Tally, tally};
 use outbox_core::Broker;
-use outboxctl::Operator;
 use outboxctl::page::{Page, Visit};
 use serde::Deserialize;
 use sqlx::PgPool;
@@ -60,12 +59,12 @@ pub async fn serve(stack: &Arc<Stack>, faults: &Arc<Faults>) -> anyhow::Result<S
 
     let broker = Broker::connect(stack.nats.url(), "cargo-dev").await?;
     let mut services = vec![
-        Operator::connect("orders", &orders, "cargo dev")?,
-        Operator::connect("payments", &payments, "cargo dev")?,
+        outboxctl::connect("orders", &orders, "cargo dev")?,
+        outboxctl::connect("payments", &payments, "cargo dev")?,
     ];
     for service in &stack.others {
         let url = stack.postgres.url(database_of(service.name()));
-        services.push(Operator::connect(service.name(), &url, "cargo dev")?);
+        services.push(outboxctl::connect(service.name(), &url, "cargo dev")?);
     }
     let front = Router::new()
         .route("/", get(show))

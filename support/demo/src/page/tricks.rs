@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use async_nats::HeaderMap;
+use outbox_core::admin;
 use outbox_core::{Broker, OutboxStream};
-use outboxctl::{Operator, Selection};
+use outboxctl::Selection;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
@@ -17,10 +18,10 @@ const EVENTS_A_SECOND: u32 = 5_000;
 pub async fn deliver_again(stack: &Stack) -> anyhow::Result<()> {
     let broker = Broker::connect(stack.nats.url(), "cargo-dev").await?;
     for database in ["orders", "payments"] {
-        let operator = Operator::connect(database, &stack.postgres.url(database), "cargo dev")?;
+        let operator = outboxctl::connect(database, &stack.postgres.url(database), "cargo dev")?;
         let stream = OutboxStream::existing(broker.clone(), operator.source().await?, PUBLISH_TIMEOUT);
         let (all, never) = (Selection::default(), CancellationToken::new());
-        operator.replay(&stream, &all, None, EVENTS_A_SECOND, &never, |_, _| {}).await?;
+        admin::replay(&operator, &stream, &all, None, EVENTS_A_SECOND, &never, |_, _| {}).await?;
     }
     Ok(())
 }

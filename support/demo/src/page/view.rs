@@ -123,7 +123,7 @@ impl Backlog {
     async fn read(page: &Page) -> anyhow::Result<Self> {
         let mut backlog = Self::default();
         for (number, service) in page.services().into_iter().take(2).enumerate() {
-            let status = service.full_status(page.broker(), BROKER_ANSWERS_WITHIN).await?;
+            let status = outboxctl::full_status(service, page.broker(), BROKER_ANSWERS_WITHIN).await?;
             backlog.outbox[number] = status.database.states.values().sum();
             let consumers = status.broker.stream.iter().flat_map(|stream| &stream.consumers);
             backlog.inbox[number] = consumers.map(|consumer| consumer.pending + consumer.ack_pending).sum();
@@ -200,7 +200,7 @@ fn switches(faults: &Faults) -> Markup {
         form.switches method="post" action="/fault" {
             @for fault in Fault::ALL {
                 @let position = positions.get(&fault);
-                @let (name, meaning) = fault.error_chain();
+                @let (name, meaning) = fault.describe();
                 button name="fault" value=(fault.key()) role=[fault.lasts().then_some("switch")]
                     aria-checked=[fault.lasts().then_some(position == Some(&Position::On))]
                     disabled[position == Some(&Position::Moving)] {

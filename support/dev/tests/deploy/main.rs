@@ -6,9 +6,7 @@ mod upgrade;
 
 use std::time::Duration;
 
-use outbox_core::{
-    AggregateSequence, Broker, Envelope, EventContext, MESSAGE_ID, OutboxStream, StreamConfig, StreamSpec,
-};
+use outbox_core::{AggregateId, Broker, Envelope, EventContext, MESSAGE_ID, OutboxStream, StreamConfig, StreamSpec};
 use serde_json::json;
 use test_support::Nats;
 use uuid::Uuid;
@@ -28,8 +26,8 @@ async fn publish_sample_taken(nats: &Nats, event: Uuid, sample: Uuid) -> anyhow:
         source: "/sample-service".to_owned(),
         event_type: "SampleTaken".to_owned(),
         version: 1,
-        aggregate_type: "sample".to_owned(),
-        aggregate: AggregateSequence { id: sample, sequence: 1 },
+        aggregate: AggregateId::new("sample", sample),
+        sequence: 1,
         time: String::new(),
         context: EventContext::new("a-test"),
         payload: json!({"sample_id": sample}).to_string().into(),

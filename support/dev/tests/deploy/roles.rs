@@ -1,7 +1,6 @@
 //! Each task has a database role that can do its work and nothing else.
 
 use anyhow::ensure;
-use outbox_core::tools::DatabaseClock;
 use sqlx::{AssertSqlSafe, Connection, PgConnection, PgPool};
 use test_support::{Nats, Postgres, Service, TEMPLATE, eventually, http_client, program, workspace};
 use tokio::process::Command;
@@ -89,7 +88,9 @@ async fn each_task_has_a_role_that_can_do_its_work_and_nothing_else() -> anyhow:
     let (run, relay) = (database.url("run"), database.url("relay"));
     let settings = [("DATABASE_URL", &*run), ("NATS_URL", nats.url()), ("MIGRATE", "off"), ("RELAY", "off")];
     let service = Service::start(TEMPLATE, &settings).await?;
-    let relay = Service::start("outbox-relay", &[("DATABASE_URL", &relay), ("NATS_URL", nats.url())]).await?;
+    let relay =
+        Service::start("outbox-relay", &[("DATABASE_URL", &relay), ("MAINTENANCE", "off"), ("NATS_URL", nats.url())])
+            .await?;
     let [asked, sample] = [Uuid::now_v7(), Uuid::now_v7()];
     publish_sample_taken(&nats, Uuid::now_v7(), sample).await?;
     for program in [&service, &relay] {
@@ -103,8 +104,6 @@ async fn each_task_has_a_role_that_can_do_its_work_and_nothing_else() -> anyhow:
         if published == 2 { Ok(()) } else { Err(published.to_string()) }
     })
     .await;
-    // As the relay does every few seconds.
-    DatabaseClock::new(PgPool::connect(&database.url("relay")).await?).look().await?;
     for command in OPERATE {
         let mut outboxctl = Command::new(program("outboxctl").await?);
         outboxctl.env("DATABASE_URL", database.url("operate")).env("NATS_URL", nats.url());

@@ -1,15 +1,16 @@
-//! A database of the release before this one, with events in flight.
-
-use std::path::Path;
+//! A database with the baseline schema, with events in flight.
 
 use sqlx::PgPool;
 use sqlx::migrate::Migrator;
-use test_support::{Nats, Service, TEMPLATE, eventually, new_database, workspace};
+use test_support::{Nats, Service, TEMPLATE, eventually, new_database};
 use uuid::Uuid;
 
 use super::{SOON, publish_sample_taken};
 
-/// A parcel has three events: one is new, one is held by a relay that died, and one has failed once. Order X took effect.
+/// The first bytes of the checksums of the baseline migrations, which must never change.
+const BASELINE: [&str; 4] = ["", "", "", ""];
+
+/// A parcel has three events: one is new, one is held by a relay that died, and one has failed once. One sample took effect.
 const IN_FLIGHT: &str = "
 WITH event AS (
     INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, event_version,
@@ -20,8 +21,8 @@ WITH event AS (
 ), inbox AS (
     INSERT INTO processed_events (consumer, event_id) VALUES ('template-service', $2)
 ), place AS (
-    INSERT INTO inbox_sequences (consumer, source, aggregate_id, last_sequence)
-    VALUES ('template-service', '/sample-service', $3, 1)
+    INSERT INTO inbox_sequences (consumer, source, aggregate_type, aggregate_id, last_sequence)
+    VALUES ('template-service', '/sample-service', 'sample', $3, 1)
 )
 INSERT INTO outbox_deliveries (event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at, attempts,
                                locked_by, lease_id, lock_until)
@@ -36,7 +37,7 @@ FROM event";
 async fn an_upgrade_publishes_what_was_in_flight_and_repeats_no_effect() -> anyhow::Result<()> {
     let (url, nats) = (new_database("old").await?, Nats::start().await?);
     let db = PgPool::connect(&url).await?;
-    let mut old = Migrator::new(Path::new(&workspace().join("support/dev/tests/deploy/release-0.1"))).await?;
+    let mut old = Migrator::with_migrations(outbox_core::migrations().iter().take(BASELINE.len()).cloned().collect());
     old.dangerous_set_table_name("_outbox_migrations");
     old.run(&db).await?;
     let [parcel, event, old_sample, new_sample] = std::array::from_fn(|_| Uuid::now_v7());
@@ -46,7 +47,8 @@ async fn an_upgrade_publishes_what_was_in_flight_and_repeats_no_effect() -> anyh
 
     publish_sample_taken(&nats, event, old_sample).await?;
     publish_sample_taken(&nats, Uuid::now_v7(), new_sample).await?;
-    let published = "SELECT aggregate_id, aggregate_sequence FROM outbox_deliveries WHERE published_at IS NOT NULL
+    let published =
+        "SELECT aggregate_id::uuid, aggregate_sequence FROM outbox_deliveries WHERE published_at IS NOT NULL
                      ORDER BY aggregate_id, aggregate_sequence";
     let expected = [(parcel, 1), (parcel, 2), (parcel, 3), (new_sample, 1)];
     eventually(SOON, "the old events and that of the new sample are published", async || {
@@ -63,12 +65,52 @@ async fn an_upgrade_publishes_what_was_in_flight_and_repeats_no_effect() -> anyh
     let [late, event, sample] = std::array::from_fn(|_| Uuid::now_v7());
     sqlx::query(IN_FLIGHT).bind(late).bind(event).bind(sample).execute(&db).await?;
     eventually(SOON, "what it appends is published", async || {
-        let published = "SELECT count(*) FROM outbox_deliveries WHERE aggregate_id = $1 AND published_at IS NOT NULL";
+        let published =
+            "SELECT count(*) FROM outbox_deliveries WHERE aggregate_id = $1::text AND published_at IS NOT NULL";
         match sqlx::query_scalar::<_, i64>(published).bind(late).fetch_one(&db).await {
             Ok(3) => Ok(()),
             other => Err(other),
         }
     })
     .await;
+    Ok(())
+}
+
+#[test]
+fn migrations_after_the_baseline_only_add() {
+    for (index, migration) in outbox_core::migrations().iter().enumerate() {
+        let checksum: String = migration.checksum[..4].iter().map(|byte| format!("{byte:02x}")).collect();
+        let sql = migration.sql.as_str().to_uppercase();
+        match BASELINE.get(index) {
+            Some(expected) => {
+                assert_eq!(checksum, *expected, "add a migration instead of changing {}", migration.description)
+            }
+            None => assert!(!["DROP TABLE", "DROP COLUMN", "RENAME"].iter().any(|word| sql.contains(word)), "{sql}"),
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_pre_release_schema_gets_one_clear_error_and_stays_untouched() -> anyhow::Result<()> {
+    let url = new_database("old").await?;
+    let db = PgPool::connect(&url).await?;
+    sqlx::query("CREATE TABLE outbox_events (event_id uuid, aggregate_id uuid)").execute(&db).await?;
+    for (name, arguments, code) in
+        [(TEMPLATE, &[][..], 2), (TEMPLATE, &["migrate"], 2), ("outbox-relay", &[], 2), ("outboxctl", &["status"], 1)]
+    {
+        let mut command = tokio::process::Command::new(test_support::program(name).await?);
+        command.envs([
+            ("DATABASE_URL", &*url),
+            ("HTTP_ADDR", "127.0.0.1:0"),
+            ("ADMIN_ADDR", "127.0.0.1:0"),
+            ("RUST_LOG", "off"),
+        ]);
+        let output = tokio::time::timeout(SOON, command.args(arguments).kill_on_drop(true).output()).await??;
+        let error = String::from_utf8(output.stderr)?;
+        assert!(error.lines().count() == 1 && error.contains("pre-release outbox schema"), "{name}: {error}");
+        assert_eq!(output.status.code(), Some(code), "{name}");
+    }
+    let tables = sqlx::query_scalar::<_, i64>("SELECT count(*) FROM pg_tables WHERE schemaname = 'public'");
+    assert_eq!(tables.fetch_one(&db).await?, 1);
     Ok(())
 }

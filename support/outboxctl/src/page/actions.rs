@@ -6,8 +6,9 @@ use maud::{Markup, html};
 
 use super::parts::{ago, missing, table, visible};
 use super::{Page, Visit};
-use crate::action::RecordedAction;
-use crate::error::OperatorError;
+use outbox_core::admin;
+use outbox_core::admin::OperatorError;
+use outbox_core::admin::RecordedAction;
 
 const LIMIT: i64 = 100;
 
@@ -19,7 +20,7 @@ async fn render(page: Page) -> Result<Markup, OperatorError> {
     let (answering, mut silent) = page.answering().await;
     let mut actions = Vec::new();
     for (operator, service) in answering {
-        let of_service = operator.actions(LIMIT).await.map_err(|error| silent.push(operator.name(error)));
+        let of_service = admin::actions(operator, LIMIT).await.map_err(|error| silent.push(operator.name(error)));
         actions.extend(of_service.unwrap_or_default().into_iter().map(|action| (service.clone(), action)));
     }
     actions.sort_by(|(_, a), (_, b)| b.begun_at.cmp(&a.begun_at));

@@ -14,8 +14,8 @@ use uuid::Uuid;
 
 use super::repair::{Effect, Repair};
 use super::{Page, shell};
-use crate::error::OperatorError;
-use crate::operator::{DryRun, Operator};
+use outbox_core::admin::OperatorError;
+use outbox_core::admin::{DryRun, Operator};
 
 /// How long a client may take to send its form.
 const SENT_WITHIN: Duration = Duration::from_secs(10);
@@ -105,11 +105,11 @@ pub(super) async fn confirm(State(page): State<Page>, request: Request) -> Respo
     }
     let content = async {
         let operator = page.service(&change.service).await?.named(who.trim());
-        if change.repair.run(&operator, &page.broker, &change.of, DryRun::Yes).await?.count > shown {
+        if change.repair.run(&operator, &page.services, &page.broker, &change.of, DryRun::Yes).await?.count > shown {
             let reason = "Nothing was changed: the data has changed since you saw it. Look again.";
             return ask(&page, &change, Some(reason)).await;
         }
-        let effect = change.repair.run(&operator, &page.broker, &change.of, DryRun::No).await?;
+        let effect = change.repair.run(&operator, &page.services, &page.broker, &change.of, DryRun::No).await?;
         Ok(done(&change, &effect))
     };
     answer(&page, StatusCode::OK, content.await)
@@ -129,7 +129,8 @@ fn answer(page: &Page, status: StatusCode, content: Result<Markup, OperatorError
 /// The question, with all that the change would touch.
 async fn ask(page: &Page, change: &Change, warning: Option<&str>) -> Result<Markup, OperatorError> {
     let operator = page.service(&change.service).await?;
-    let Effect { count, facts } = change.repair.run(&operator, &page.broker, &change.of, DryRun::Yes).await?;
+    let Effect { count, facts } =
+        change.repair.run(&operator, &page.services, &page.broker, &change.of, DryRun::Yes).await?;
     let needs_token = page.permission.as_ref().is_some_and(|permission| permission.token.is_some());
     Ok(html! {
         h1 { (change.repair.verb()) " in " (change.service) "?" }
@@ -144,7 +145,7 @@ async fn ask(page: &Page, change: &Change, warning: Option<&str>) -> Result<Mark
                 input type="hidden" name="repair" value=(change.repair.name());
                 input type="hidden" name="of" value=(change.of);
                 input type="hidden" name="shown" value=(count);
-                label { "Your name, for the record" input name="who" value=(operator.who) required maxlength="100" data-remember; }
+                label { "Your name, for the record" input name="who" value=(operator.who()) required maxlength="100" data-remember; }
                 @if needs_token {
                     label { "Token" input name="token" type="password" required autocomplete="current-password" data-remember; }
                 }

@@ -4,16 +4,15 @@ use std::time::Duration;
 
 use axum::extract::{Query, State};
 use axum::response::Response;
-use clap::ValueEnum;
 use maud::{Markup, html};
 use serde::Deserialize;
-use uuid::Uuid;
 
-use super::parts::{ago, error, event_link, missing, state, table, visible};
+use super::parts::{aggregate_link, ago, error, event_link, missing, state, table, visible};
 use super::{Page, Visit};
-use crate::error::OperatorError;
-use crate::list::{EventRow, Filter, State as EventState};
-use crate::operator::Moment;
+use outbox_core::admin;
+use outbox_core::admin::Moment;
+use outbox_core::admin::OperatorError;
+use outbox_core::admin::{EventRow, Filter, State as EventState};
 
 const LIMIT: i64 = 100;
 
@@ -44,7 +43,7 @@ async fn render(page: Page, wanted: Wanted) -> Result<Markup, OperatorError> {
                 None => None,
             };
             let filter = Filter { since, ..wanted.filter() };
-            let of_service = operator.list(&filter).await.map_err(|error| silent.push(operator.name(error)));
+            let of_service = admin::list(operator, &filter).await.map_err(|error| silent.push(operator.name(error)));
             found.extend(of_service.unwrap_or_default());
         }
         services.push(service);
@@ -74,7 +73,7 @@ fn list(events: &[EventRow]) -> Markup {
             [
                 event_link(event.event_id),
                 html! { (visible(&event.event_type)) },
-                html! { (visible(&event.aggregate_type)) " " (event_link(event.aggregate_id)) },
+                aggregate_link(&event.aggregate_type, &event.aggregate_id),
                 html! { (event.aggregate_sequence) },
                 state(&event.state),
                 ago(&event.created_at),
@@ -85,7 +84,7 @@ fn list(events: &[EventRow]) -> Markup {
 }
 
 fn form(wanted: &Wanted, services: &[String]) -> Markup {
-    let states: Vec<&str> = EventState::value_variants().iter().map(|state| state.as_str()).collect();
+    let states: Vec<&str> = EventState::ALL.iter().map(|state| state.as_str()).collect();
     let field = |name: &str, label: &str, value: &str, hint: &str| {
         html! { label { (label) input name=(name) value=(value) placeholder=(hint) autocomplete="off" spellcheck="false"; } }
     };
@@ -94,7 +93,7 @@ fn form(wanted: &Wanted, services: &[String]) -> Markup {
             @if services.len() > 1 { (choice("service", "Service", &wanted.service, services.iter().map(String::as_str))) }
             (choice("state", "State", &wanted.state, states))
             (field("type", "Type", &wanted.r#type, "any type"))
-            (field("aggregate", "Aggregate", &wanted.aggregate, "its id"))
+            (field("aggregate", "Aggregate", &wanted.aggregate, "key or type/key"))
             (field("since", "Not older than", &wanted.since, "2h"))
             (field("error", "Error contains", &wanted.error, ""))
             button { "Show" }
@@ -120,18 +119,12 @@ impl Wanted {
         if !self.state.is_empty() && self.state().is_none() {
             return Some(format!("There is no state “{}”.", visible(&self.state)));
         }
-        if !self.aggregate.is_empty() && self.aggregate().is_none() {
-            return Some("An aggregate is named by its id, a UUID.".to_owned());
-        }
+
         (!self.since.is_empty() && self.since().is_none()).then(|| "Write an age as 30s, 10m, 2h or 7d.".to_owned())
     }
 
     fn state(&self) -> Option<EventState> {
-        EventState::from_str(&self.state, false).ok()
-    }
-
-    fn aggregate(&self) -> Option<Uuid> {
-        self.aggregate.trim().parse().ok()
+        EventState::parse(&self.state)
     }
 
     fn since(&self) -> Option<Duration> {
@@ -143,7 +136,7 @@ impl Wanted {
         Filter {
             state: self.state(),
             event_type: text(&self.r#type),
-            aggregate: self.aggregate(),
+            aggregate: Some(self.aggregate.clone()).filter(|name| !name.is_empty()),
             error: text(&self.error),
             limit: LIMIT,
             ..Filter::default()

@@ -11,11 +11,11 @@ use super::held::{held_up, leases, losses};
 use super::parts::{figure, missing, visible};
 use super::stations::{Mood, Station, line};
 use super::{Page, Visit};
-use crate::error::OperatorError;
 use crate::full_status::FullStatus;
 use crate::readable::{duration, size};
-use crate::status::Status;
-use crate::stream_status::ConsumerStatus;
+use outbox_core::admin::ConsumerStatus;
+use outbox_core::admin::OperatorError;
+use outbox_core::admin::Status;
 
 /// A page that waited for longer would look dead.
 const BROKER_ANSWERS_WITHIN: Duration = Duration::from_secs(1);
@@ -27,7 +27,7 @@ pub(super) async fn page(State(page): State<Page>, visit: Visit) -> Response {
 async fn render(page: Page) -> Result<Markup, OperatorError> {
     let (answering, mut silent) = page.answering().await;
     let asking = answering.iter().map(async |(service, _)| {
-        service.full_status(&page.broker, BROKER_ANSWERS_WITHIN).await.map_err(|error| service.name(error))
+        crate::full_status(service, &page.broker, BROKER_ANSWERS_WITHIN).await.map_err(|error| service.name(error))
     });
     let statuses = join_all(asking).await.into_iter();
     let services: Vec<FullStatus> =

@@ -3,10 +3,10 @@
 use maud::{Markup, html};
 
 use super::Page;
-use super::parts::{ago, error, event_link, table, visible};
+use super::parts::{aggregate_link, ago, error, event_link, table, visible};
 use super::repair::Repair;
 use crate::readable::duration;
-use crate::status::Status;
+use outbox_core::admin::Status;
 
 /// The aggregates that a failed event holds up.
 pub(super) fn held_up(page: &Page, status: &Status) -> Markup {
@@ -15,7 +15,7 @@ pub(super) fn held_up(page: &Page, status: &Status) -> Markup {
             section {
                 h2 { "Held up in " (status.service) }
                 (table(["Aggregate", "Failed event", "Since", "Behind it", "Reason", ""], status.blocked.iter().map(|held| [
-                    html! { (visible(&held.aggregate_type)) " " (event_link(held.aggregate_id)) },
+                    aggregate_link(&held.aggregate_type, &held.aggregate_id),
                     html! { (visible(&held.event_type)) " " (event_link(held.failed_event_id)) },
                     ago(&held.failed_at),
                     html! { (held.followers) },
@@ -31,9 +31,8 @@ pub(super) fn held_up(page: &Page, status: &Status) -> Markup {
 /// What a store lost although it had acknowledged it.
 pub(super) fn losses(page: &Page, status: &Status) -> Markup {
     let repair = |kind: &str| match kind {
-        "stream_purged" => Repair::Rebuild,
-        "outbox_forgot" => Repair::Recover,
-        _ => Repair::Accept,
+        "stream_purged" | "messages_missed" => Repair::Republish,
+        _ => Repair::Resolve,
     };
     html! {
         @if !status.losses.is_empty() {

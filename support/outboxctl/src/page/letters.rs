@@ -5,13 +5,14 @@ use axum::response::Response;
 use maud::{Markup, html};
 use uuid::Uuid;
 
-use super::parts::{ago, error, event_link, missing, table, visible};
+use super::parts::{aggregate_link, ago, error, event_link, missing, table, visible};
 use super::repair::Repair;
 use super::{Page, Visit};
-use crate::dead_letters::{DeadLetter, DeadLetterContents};
-use crate::error::OperatorError;
-use crate::parked::ParkedEvent;
-use crate::selection::Selection;
+use outbox_core::admin;
+use outbox_core::admin::OperatorError;
+use outbox_core::admin::ParkedEvent;
+use outbox_core::admin::Selection;
+use outbox_core::admin::{DeadLetter, DeadLetterContents};
 
 const LIMIT: i64 = 100;
 
@@ -22,11 +23,11 @@ pub(super) async fn page(State(page): State<Page>, visit: Visit) -> Response {
 async fn render(page: Page) -> Result<Markup, OperatorError> {
     let (answering, mut silent) = page.answering().await;
     let (mut letters, mut parked, everything) = (Vec::new(), Vec::new(), Selection::default());
-    for (operator, _) in answering {
-        let of_service = tokio::try_join!(operator.dead_letters(&everything), operator.parked(LIMIT));
+    for (operator, service) in answering {
+        let of_service = tokio::try_join!(admin::dead_letters(operator, &everything), admin::parked(operator, LIMIT));
         let (dead, waiting) = of_service.map_err(|error| silent.push(operator.name(error))).unwrap_or_default();
         letters.extend(dead);
-        parked.extend(waiting);
+        parked.extend(waiting.into_iter().map(|event| (service.clone(), event)));
     }
     Ok(html! {
         h1 { "Dead letters" }
@@ -36,7 +37,7 @@ async fn render(page: Page) -> Result<Markup, OperatorError> {
         @if letters.len() > LIMIT as usize { p.quiet { "These are " (LIMIT) " of " (letters.len()) ". outboxctl dead-letters list shows all." } }
         h2 { "Parked events" }
         p.quiet { "These wait for an earlier event or for their next attempt, and go on by themselves." }
-        @if parked.is_empty() { p { "No parked events." } } @else { (waiting(&parked)) }
+        @if parked.is_empty() { p { "No parked events." } } @else { (waiting(&page, &parked)) }
     })
 }
 
@@ -48,7 +49,7 @@ fn dead(letters: &[DeadLetter]) -> Markup {
             [
                 html! { a.id href={ "/letters/" (id) } title=(id) { "…" (id[id.len() - 8..]) } },
                 html! { (visible(letter.event_type.as_deref().unwrap_or("unreadable"))) },
-                html! { @if let Some(id) = letter.aggregate_id { (event_link(id)) } },
+                html! { @if let (Some(kind), Some(key)) = (&letter.aggregate_type, &letter.aggregate_id) { (aggregate_link(kind, key)) } },
                 html! { (visible(&letter.consumer)) },
                 ago(&letter.dead_at),
                 error(Some(&letter.reason)),
@@ -57,10 +58,10 @@ fn dead(letters: &[DeadLetter]) -> Markup {
     )
 }
 
-fn waiting(parked: &[ParkedEvent]) -> Markup {
+fn waiting(page: &Page, parked: &[(String, ParkedEvent)]) -> Markup {
     table(
-        ["Event", "Type", "Aggregate", "Waits for", "Since", "Last error"],
-        parked.iter().map(|parked| {
+        ["Event", "Type", "Aggregate", "Waits for", "Since", "Last error", ""],
+        parked.iter().map(|(service, parked)| {
             let waits_for = match parked.reason.as_str() {
                 "gap" => format!("sequence {}", parked.aggregate_sequence - 1),
                 _ => format!("attempt {}", parked.attempts + 1),
@@ -68,10 +69,11 @@ fn waiting(parked: &[ParkedEvent]) -> Markup {
             [
                 event_link(parked.event_id),
                 html! { (visible(&parked.event_type)) },
-                event_link(parked.aggregate_id),
+                aggregate_link(&parked.aggregate_type, &parked.aggregate_id),
                 html! { (waits_for) },
                 ago(&parked.parked_at),
                 error(parked.last_error.as_deref()),
+html! { @for repair in [Repair::RetryParked, Repair::DiscardParked] { (page.offer(service, repair, parked.event_id)) " " } },
             ]
         }),
     )
@@ -84,7 +86,7 @@ pub(super) async fn one(State(page): State<Page>, Path(id): Path<Uuid>, visit: V
 async fn render_one(page: Page, id: Uuid) -> Result<Markup, OperatorError> {
     let (answering, mut silent) = page.answering().await;
     for (operator, service) in answering {
-        let found = operator.open_dead_letters(&Selection::of(vec![id])).await;
+        let found = admin::open_dead_letters(operator, &Selection::of(vec![id])).await;
         let found = found.map_err(|error| silent.push(operator.name(error)));
         if let Some((letter, contents)) = found.unwrap_or_default().first() {
             let offer = |repair| page.offer(&service, repair, letter.dead_letter_id);

@@ -29,8 +29,8 @@ use futures::future::join_all;
 use outbox_core::{Broker, timeout_error};
 use tokio::time::timeout;
 
-use crate::error::OperatorError;
-use crate::operator::Operator;
+use outbox_core::admin::Operator;
+use outbox_core::admin::OperatorError;
 
 use change::Permission;
 pub use live::Visit;

@@ -2,12 +2,13 @@
 
 use maud::{Markup, html};
 use outbox_core::error_chain;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use time::OffsetDateTime;
 use time::macros::format_description;
 use uuid::Uuid;
 
-use crate::error::OperatorError;
 use crate::readable::{age, time};
+use outbox_core::admin::OperatorError;
 
 /// How much of a text a page shows.
 const SHOWN: usize = 20_000;
@@ -40,6 +41,16 @@ fn is_deceptive(character: char) -> bool {
 pub fn event_link(id: Uuid) -> Markup {
     let text = id.to_string();
     html! { a.id href={ "/story?of=" (text) } title=(text) { "…" (text[text.len() - 8..]) } }
+}
+
+/// A link to the story of an aggregate. A long key shows only its end.
+pub(super) fn aggregate_link(kind: &str, key: &str) -> Markup {
+    let name = format!("{kind}/{key}");
+    let end = key.char_indices().nth_back(7).filter(|_| key.len() > 20).map(|(at, _)| format!("…{}", &key[at..]));
+    html! {
+        (visible(kind)) " "
+        a.id href={ "/story?of=" (utf8_percent_encode(&name, NON_ALPHANUMERIC)) } title=(key) { (visible(end.as_deref().unwrap_or(key))) }
+    }
 }
 
 /// How long ago this was, with the time itself as a hint.

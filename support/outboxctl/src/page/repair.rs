@@ -3,35 +3,37 @@
 use std::time::Duration;
 
 use maud::{Markup, html};
+use outbox_core::admin;
 use outbox_core::{Broker, OutboxStream};
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use super::parts::{table, visible};
-use crate::error::OperatorError;
-use crate::losses::Incident;
-use crate::operator::{DryRun, Operator};
-use crate::repair::Repaired;
-use crate::scope::Scope;
-use crate::selection::Selection;
-use crate::settle::Settled;
+use outbox_core::admin::Incident;
+use outbox_core::admin::OperatorError;
+use outbox_core::admin::Repaired;
+use outbox_core::admin::Scope;
+use outbox_core::admin::Selection;
+use outbox_core::admin::{DryRun, Operator};
+use outbox_core::admin::{Queue, Resolution, Resolved};
 
 /// The maximum wait for the ack of one event, and the maximum number of events a second.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(5);
 const RATE: u32 = 500;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, Serialize)]
-#[serde(rename_all = "lowercase")]
+#[serde(rename_all = "kebab-case")]
 pub(super) enum Repair {
     Requeue,
     Release,
     Replay,
     Retry,
     Discard,
-    Rebuild,
-    Accept,
-    Recover,
+    RetryParked,
+    DiscardParked,
+    Republish,
+    Resolve,
 }
 
 /// What a repair touched, or would touch.
@@ -48,9 +50,10 @@ impl Repair {
             Self::Replay => "replay",
             Self::Retry => "retry",
             Self::Discard => "discard",
-            Self::Rebuild => "rebuild",
-            Self::Accept => "accept",
-            Self::Recover => "recover",
+            Self::RetryParked => "retry-parked",
+            Self::DiscardParked => "discard-parked",
+            Self::Republish => "republish",
+            Self::Resolve => "resolve",
         }
     }
 
@@ -59,11 +62,10 @@ impl Repair {
             Self::Requeue => "Requeue",
             Self::Release => "Release",
             Self::Replay => "Publish again",
-            Self::Retry => "Retry",
-            Self::Discard => "Discard",
-            Self::Rebuild => "Rebuild",
-            Self::Accept => "Accept",
-            Self::Recover => "Recover",
+            Self::Retry | Self::RetryParked => "Retry",
+            Self::Discard | Self::DiscardParked => "Discard",
+            Self::Republish => "Republish",
+            Self::Resolve => "Resolve",
         }
     }
 
@@ -74,11 +76,12 @@ impl Repair {
             Self::Replay => {
                 "Every consumer receives these events once more. Events that took effect have no second one."
             }
-            Self::Retry => "The consumer tries these events again. Repair the cause first.",
-            Self::Discard => "These events never take effect, and their aggregates go on without them.",
-            Self::Rebuild => "The relay publishes the events again that the stream has lost.",
-            Self::Accept => "The loss is closed without a repair.",
-            Self::Recover => "The service takes changes again, without those that its database has forgotten.",
+            Self::Retry | Self::RetryParked => "The consumer tries these events again. Repair the cause first.",
+            Self::Discard | Self::DiscardParked => {
+                "These events never take effect, and their aggregates go on without them."
+            }
+            Self::Republish => "The relay publishes the events again that the stream lost or a consumer missed.",
+            Self::Resolve => "The incident is closed without a repair. No handler repeats the lost changes.",
         }
     }
 
@@ -86,36 +89,39 @@ impl Repair {
     pub(super) async fn run(
         self,
         operator: &Operator,
+        services: &[Operator],
         broker: &Broker,
         of: &str,
         dry_run: DryRun,
     ) -> Result<Effect, OperatorError> {
+        let resolve = async |queue, resolution| {
+            Ok(admin::resolve(operator, queue, resolution, &selection(of), dry_run).await?.into())
+        };
         match self {
-            Self::Requeue => Ok(operator.requeue(&selection(of), dry_run).await?.into()),
-            Self::Release => Ok(operator.release(of, dry_run).await?.into()),
-            Self::Retry => Ok(operator.retry(&selection(of), dry_run).await?.into()),
-            Self::Discard => Ok(operator.discard(&selection(of), dry_run).await?.into()),
+            Self::Requeue => Ok(admin::requeue(operator, &selection(of), dry_run).await?.into()),
+            Self::Release => Ok(admin::release(operator, of, dry_run).await?.into()),
+            Self::Retry => resolve(Queue::DeadLetters, Resolution::Retry).await,
+            Self::Discard => resolve(Queue::DeadLetters, Resolution::Discard).await,
+            Self::RetryParked => resolve(Queue::Parked, Resolution::Retry).await,
+            Self::DiscardParked => resolve(Queue::Parked, Resolution::Discard).await,
             Self::Replay => replay(operator, broker, of, dry_run).await,
-            Self::Rebuild => {
-                let events = match dry_run {
-                    DryRun::Yes => operator.missing_in_stream(broker).await?.len() as i64,
-                    DryRun::No => operator.rebuild(broker).await? as i64,
+            Self::Republish => {
+                let peers: Vec<_> = services.iter().map(|service| service.clone().named(operator.who())).collect();
+                let result = admin::republish(operator, &peers.iter().collect::<Vec<_>>(), broker, dry_run).await?;
+                let facts = html! {
+                    p { (result.events) " events that the stream lost or a consumer missed." }
+                    @for reason in &result.unrepaired { p.error { (visible(reason)) } }
                 };
-                Ok(Effect { count: events, facts: html! { p { (events) " events that the stream lacks." } } })
+                Ok(Effect { count: result.events as i64, facts })
             }
-            Self::Accept => {
-                let losses = operator.accept(of, dry_run).await?;
-                Ok(Effect { count: losses.len() as i64, facts: lost(&losses) })
-            }
-            Self::Recover => {
-                let recovered = operator.recover(dry_run).await?;
-                let rows = recovered
-                    .behind
+            Self::Resolve => {
+                let report = admin::resolve_incidents(operator, of, dry_run).await?;
+                let rows = report
+                    .lost_changes
                     .iter()
-                    .map(|row| [text(&row.aggregate_type), html! { (row.aggregate_id) }, text(&row.events.join(", "))]);
-                let count = (recovered.behind.len() + recovered.losses.len()) as i64;
-                let facts = html! { (table(["Aggregate", "Id", "Missing changes"], rows)) (lost(&recovered.losses)) };
-                Ok(Effect { count, facts })
+                    .map(|row| [text(&row.aggregate_type), text(&row.aggregate_id), text(&row.events.join(", "))]);
+                let facts = html! { (lost(&report.incidents)) @if rows.len() > 0 { (table(["Aggregate", "Key", "Lost changes"], rows)) } };
+                Ok(Effect { count: (report.incidents.len() + report.lost_changes.len()) as i64, facts })
             }
         }
     }
@@ -123,11 +129,12 @@ impl Repair {
 
 async fn replay(operator: &Operator, broker: &Broker, of: &str, dry_run: DryRun) -> Result<Effect, OperatorError> {
     let selection = selection(of);
-    let scope = operator.published(&selection, None).await?;
+    let scope = admin::published(operator, &selection, None).await?;
     if dry_run == DryRun::No {
         broker.connected().await?;
         let stream = OutboxStream::existing(broker.clone(), operator.source().await?, PUBLISH_TIMEOUT);
-        let resent = operator.replay(&stream, &selection, None, RATE, &CancellationToken::new(), |_, _| {}).await?;
+        let resent =
+            admin::replay(operator, &stream, &selection, None, RATE, &CancellationToken::new(), |_, _| {}).await?;
         if let Some(reason) = resent.broken_off {
             let facts = html! { p.error { "It stopped after " (resent.sent) " events: " (visible(&reason)) } };
             return Ok(Effect { count: resent.sent as i64, facts });
@@ -152,9 +159,9 @@ impl From<Repaired> for Effect {
     }
 }
 
-impl From<Settled> for Effect {
-    fn from(settled: Settled) -> Self {
-        let rows = settled.settled.iter().map(|letter| {
+impl From<Resolved> for Effect {
+    fn from(result: Resolved) -> Self {
+        let rows = result.resolved.iter().map(|letter| {
             [
                 text(letter.event_type.as_deref().unwrap_or("unreadable")),
                 html! { (letter.dead_letter_id) },
@@ -162,13 +169,13 @@ impl From<Settled> for Effect {
             ]
         });
         let facts = html! {
-            (table(["Type", "Dead letter", "Reason"], rows))
-            @for (letter, reason) in &settled.refused { p.error { (letter.dead_letter_id) " cannot: " (visible(reason)) } }
-            @for (aggregate, first, last) in &settled.given_up {
-                p.error { "The sequences " (first) " to " (last) " of " (aggregate) " never arrived and are given up, too." }
+            (table(["Type", "Id", "Reason"], rows))
+            @for (letter, reason) in &result.refused { p.error { (letter.dead_letter_id) " cannot: " (visible(reason)) } }
+            @for (aggregate, first, last) in &result.given_up {
+                p.error { "The sequences " (first) " to " (last) " of " (visible(aggregate)) " never arrived and are given up, too." }
             }
         };
-        Self { count: settled.settled.len() as i64, facts }
+        Self { count: result.resolved.len() as i64, facts }
     }
 }
 

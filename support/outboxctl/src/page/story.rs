@@ -8,10 +8,10 @@ use serde::Deserialize;
 use super::parts::{clock, event_link, missing, state, visible};
 use super::repair::Repair;
 use super::{Page, Visit};
-use crate::error::OperatorError;
-use crate::list::EventRow;
-use crate::operator::Operator;
 use crate::story::{Place, Step, Story};
+use outbox_core::admin::EventRow;
+use outbox_core::admin::Operator;
+use outbox_core::admin::OperatorError;
 
 #[derive(Debug, Clone, Deserialize)]
 pub(super) struct Wanted {
@@ -86,7 +86,7 @@ fn payload(page: &Page, service: &str, event: &EventRow) -> Markup {
         details {
             summary {
                 b { (visible(&event.event_type)) } " " (state(&event.state)) " "
-                span.quiet { (visible(&event.aggregate_type)) " " (event.aggregate_id) ", sequence " (event.aggregate_sequence) }
+                span.quiet { (visible(&event.aggregate_type)) " " (visible(&event.aggregate_id)) ", sequence " (event.aggregate_sequence) }
             }
             dl {
                 dt { "event" } dd { code { (event.event_id) } }

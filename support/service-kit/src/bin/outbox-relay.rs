@@ -4,16 +4,15 @@
 use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use clap::{Parser, Subcommand};
-use outbox_core::{Broker, Health, StreamSpec, error_chain, receive_wakeups, servers, with_second_try};
-use service_kit::config::{BrokerArgs, DatabaseArgs, ProcessArgs, RelayArgs, RelayMode, StreamArgs};
-use service_kit::{
-    Gauges, Migrations, Process, Publishing, StartError, admin, bind, check_health, prepare_database, relay_pool,
-    run_program, wal_config, watch_clock,
+use outbox_core::{
+    Broker, Outbox, Runtime, RuntimeConfig, SetupError, preflight, receive_wakeups, servers, source, with_db_timeout,
 };
-use sqlx::PgPool;
+use service_kit::config::{
+    BrokerArgs, DatabaseArgs, ProcessArgs, RelayArgs, RelayMode, RetentionArgs, StreamArgs, Switch,
+};
+use service_kit::{Process, StartError, admin, bind, check_health, relay_pool, retry_setup, run_program, trace_link};
 
 const PROGRAM: &str = "outbox-relay";
 
@@ -30,6 +29,11 @@ struct Config {
     /// value polls.
     #[arg(long, env, default_value = "embedded")]
     relay: RelayMode,
+    /// Whether this process also runs retention and the restore check. Set it to `off` if the service runs them.
+    #[arg(long, env, default_value = "on")]
+    maintenance: Switch,
+    #[command(flatten)]
+    retention: RetentionArgs,
     #[command(flatten)]
     process: ProcessArgs,
     #[command(flatten)]
@@ -60,42 +64,35 @@ async fn run(config: Config) -> Result<ExitCode, StartError> {
     if let Some(Command::Health) = config.command {
         return Ok(check_health(config.admin_addr).await);
     }
-    let wal = wal_config(config.relay, &config.relaying)?;
+    let mut settings = RuntimeConfig::default();
+    if config.relay == RelayMode::Cdc {
+        settings.mode = config.relaying.mode(config.relay)?;
+    }
+    settings.relay = config.relaying.config();
+    settings.stream = config.stream.config();
+    settings.consumer.retention = config.retention.config();
+    settings.skip_maintenance = config.maintenance == Switch::Off;
+
     let db = relay_pool(&config.database, PROGRAM)?;
     let mut process = Process::new(&config.process);
-    let (health, broker) = (process.health(), Arc::new(OnceLock::new()));
+    let broker = Arc::new(OnceLock::new());
     process
-        .serve_admin(bind("ADMIN_ADDR", config.admin_addr).await?, admin(health.clone(), db.clone(), broker.clone()));
-    if let Some(code) = prepare_database(&process, &db, Migrations::Ignore, None).await? {
-        return Ok(code);
-    }
-    let name = tokio::select! {
-        name = wait_for_source(&db, &health) => name,
-        () = process.stopped() => return Ok(ExitCode::SUCCESS),
+        .serve_admin(bind("ADMIN_ADDR", config.admin_addr).await?, admin(process.health(), db.clone(), broker.clone()));
+    let find_stream = || {
+        with_db_timeout(async {
+            preflight(&db, None).await?;
+            source(&db).await?.ok_or(SetupError::NoSource)
+        })
     };
-    // Connect as the service, because the user in NATS_URL may read only the service's own replies.
-    let connection = Broker::connect(&config.broker.nats_url, name.service()).await?;
-    let connection = broker.get_or_init(|| connection).clone();
-    process.supervise_loop("gauges", Gauges::new(db.clone()).run(health.clone()));
-    process.supervise_loop("clock", watch_clock(db.clone(), health));
-    let publishing = Publishing::new(name, &config.stream, &config.relaying, connection, db.clone(), wal);
-    process.supervise("wakeups", receive_wakeups(db, publishing.wakeup(), process.shutdown()));
-    publishing.run(&mut process);
-    Ok(process.run().await)
-}
+    let Some(stream) = retry_setup(&process, find_stream).await? else { return Ok(ExitCode::SUCCESS) };
 
-/// Waits until the service has started for the first time and has written whose outbox this is.
-async fn wait_for_source(db: &PgPool, health: &Health) -> StreamSpec {
-    const PART: &str = "search for the service of this outbox";
-    loop {
-        match with_second_try(|| outbox_core::source(db)).await {
-            Ok(Some(name)) => {
-                health.recover(PART);
-                return name;
-            }
-            Ok(None) => health.report_failure(PART, "no service has started with this database yet"),
-            Err(error) => health.report_failure(PART, error_chain(&error)),
-        }
-        tokio::time::sleep(Duration::from_secs(1)).await;
+    // Connect as the service, because the user in NATS_URL may read only the service's own replies.
+    let connection = Broker::connect(&config.broker.nats_url, stream.service()).await?;
+    let connection = broker.get_or_init(|| connection).clone();
+    let outbox = Outbox::new(db.clone()).with_telemetry(process.health(), trace_link());
+    process.supervise("wakeups", receive_wakeups(db, outbox.wakeup(), process.shutdown()));
+    for (name, task) in Runtime::new(outbox, connection, settings).publish(stream).into_tasks(&process.shutdown())? {
+        process.supervise(name, task);
     }
+    Ok(process.run().await)
 }

@@ -81,7 +81,7 @@ pub(crate) fn headers() -> Value {
         "ce-source": text("The service that publishes the event."),
         "ce-type": text("What happened. The last part of the subject."),
         "ce-time": {"type": "string", "format": "date-time", "description": "When the event was recorded."},
-        "ce-subject": uuid("The id of the aggregate."),
+        "ce-subject": text("The key of the aggregate."),
         "ce-sequence": number("The place of the event among those of its aggregate."),
         "ce-aggregatetype": text("The kind of the aggregate."),
         "ce-dataschemaversion": number("The version of the payload's shape."),

@@ -1,7 +1,7 @@
 //! One kind of event: an example, and the schema of its type.
 
 use crate::workspace;
-use outbox_core::{AggregateSequence, DomainEvent, Envelope, EventContext, StreamSpec};
+use outbox_core::{AggregateId, DomainEvent, Envelope, EventContext, StreamSpec};
 use serde_json::{Value, json};
 use utoipa::ToSchema;
 use uuid::uuid;
@@ -21,7 +21,7 @@ pub struct Event {
 
 impl Event {
     /// The kind of this example.
-    pub fn of<E: DomainEvent + ToSchema>(example: &E) -> Self {
+    pub fn of<E: serde::Serialize + DomainEvent + ToSchema>(example: &E) -> Self {
         let name = E::name().into_owned();
         let mut schemas = Vec::new();
         E::schemas(&mut schemas);
@@ -38,13 +38,13 @@ impl Event {
             source: stream.source.clone(),
             event_type: self.kind.to_owned(),
             version: self.version,
-            aggregate_type: self.aggregate.to_owned(),
-            aggregate: AggregateSequence { id: uuid!("0199c0de-0000-7000-8000-000000000001"), sequence: 1 },
+            aggregate: AggregateId::new(self.aggregate, uuid!("0199c0de-0000-7000-8000-000000000001")),
+            sequence: 1,
             time: "2026-11-30T18:13:53.477843Z".to_owned(),
             context: EventContext {
                 correlation_id: "0199c0de-0000-7000-8000-00000000000c".to_owned(),
                 traceparent: Some("00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01".to_owned()),
-                cause: None,
+                id_seed: None,
             },
             payload: self.payload.to_string().into(),
         };

@@ -46,6 +46,14 @@ fn path(stream: &StreamSpec) -> PathBuf {
     workspace().join(format!("docs/contracts/{}.asyncapi.json", stream.service()))
 }
 
+/// Asserts that a consumer's view `E` reads every payload that the producer's contract allows, also with an unknown field.
+pub fn assert_reads<E: outbox_core::DomainEvent + serde::de::DeserializeOwned>(stream: &StreamSpec) {
+    for mut payload in valid_payloads(stream, E::TYPE) {
+        payload["from_the_future"] = serde_json::json!({"nested": [1, 2, 3]});
+        E::deserialize(&payload).unwrap_or_else(|error| panic!("{} {payload}: {error}", E::TYPE));
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;

@@ -8,7 +8,7 @@ use outboxctl::DryRun;
 use service_kit::config::{RetentionArgs, duration};
 use uuid::Uuid;
 
-use crate::selecting::{DeadLetterFilter, ListArgs, ReplayArgs, RequeueArgs, SettleArgs, id};
+use crate::selecting::{DeadLetterFilter, ListArgs, ReplayArgs, RequeueArgs, ResolveArgs, id};
 
 /// Shows where events are and what holds them back, and repairs it.
 ///
@@ -35,7 +35,7 @@ pub(crate) struct Args {
         default_value = "nats://127.0.0.1:4222"
     )]
     pub(crate) nats_url: String,
-    /// Other service's database, for audit and show.
+    /// Other service's database, for audit, show, republish.
     #[arg(long, env, global = true, hide_env_values = true)]
     pub(crate) peer_database_url: Option<String>,
     /// Your name in the record [default: your user name].
@@ -80,7 +80,7 @@ pub(crate) enum ServiceCommand {
     List(ListArgs),
     /// Show the history of an event, an aggregate or a request.
     Show {
-        /// An event_id, an aggregate id or a correlation id.
+        /// An event_id, an aggregate (KEY or TYPE/KEY) or a correlation id.
         #[arg(value_name = "ID")]
         subject: String,
     },
@@ -97,22 +97,47 @@ pub(crate) enum ServiceCommand {
     Replay(ReplayArgs),
     /// Remove old published events, as retention does.
     Purge(PurgeArgs),
-    /// Show or settle the events that the service's consumer gave up on.
+    /// Show or resolve the events that the service's consumer gave up on.
     #[command(subcommand)]
     DeadLetters(DeadLettersCommand),
     /// Compare two services; exit code 1 if events are lost or doubled.
     Audit(AuditArgs),
-    /// Have the relay publish the retained events that the stream has lost.
-    Rebuild(Yes),
-    /// Close a loss that nothing can repair.
-    Accept {
-        /// Kind of loss, as status shows it.
+    /// Publish events again that the stream lost or a consumer missed.
+    Republish(Yes),
+    /// List or resolve data-loss incidents.
+    #[command(subcommand)]
+    Incidents(IncidentsCommand),
+    /// List, retry or discard events that wait at a consumer.
+    #[command(subcommand)]
+    Parked(ParkedCommand),
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum IncidentsCommand {
+    /// List incidents, and the changes that a restore lost.
+    List,
+    /// Close an incident that you have repaired by hand, or accept.
+    Resolve {
+        /// Kind of incident, as the list shows it.
+        #[arg(value_parser = outboxctl::IncidentKind::ALL.map(outboxctl::IncidentKind::as_str), hide_possible_values = true)]
         kind: String,
         #[command(flatten)]
         yes: Yes,
     },
-    /// Accept what a database from a backup has forgotten, after you repaired it.
-    Recover(Yes),
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum ParkedCommand {
+    /// List parked events, oldest first.
+    List {
+        /// Maximum number of events.
+        #[arg(long, default_value_t = 50)]
+        limit: u32,
+    },
+    /// Make parked events due now, and reset their attempts.
+    Retry(ResolveArgs),
+    /// Give up parked events; their aggregates continue without them.
+    Discard(ResolveArgs),
 }
 
 #[derive(Debug, clap::Args)]
@@ -159,7 +184,7 @@ pub(crate) struct AuditArgs {
 #[derive(Debug, clap::Args)]
 pub(crate) struct PurgeArgs {
     /// Minimum time since the publication.
-    #[arg(long, env = "OUTBOX_RETENTION", value_name = "AGE", default_value = "7d", value_parser = duration)]
+    #[arg(long, env = "OUTBOX_RETENTION", value_name = "AGE", default_value = "14d", value_parser = duration)]
     pub(crate) older_than: Duration,
     #[command(flatten)]
     pub(crate) yes: Yes,
@@ -177,10 +202,10 @@ pub(crate) enum DeadLettersCommand {
     },
     /// Return dead letters to their consumer.
     #[command(after_help = EITHER_ID)]
-    Retry(SettleArgs),
+    Retry(ResolveArgs),
     /// Give up dead letters; their aggregates continue without them.
     #[command(after_help = EITHER_ID)]
-    Discard(SettleArgs),
+    Discard(ResolveArgs),
 }
 
 const EITHER_ID: &str = "An id may be the dead letter's or its event's.";

@@ -19,7 +19,7 @@ pub(crate) async fn audit(
     broker: &Broker,
     args: &AuditArgs,
 ) -> Result<Answer, OperatorError> {
-    let outbox_retention = args.retention.relay_retention;
+    let outbox_retention = args.retention.outbox_retention;
     let audit = outboxctl::audit([operator, peer], outbox_retention, args.audit_recheck_delay, broker).await?;
     let has_problem = !audit.findings.is_empty();
     Ok(Answer::new(&audit, describe(&audit)).with_problem(has_problem))

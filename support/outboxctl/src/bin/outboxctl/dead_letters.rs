@@ -1,13 +1,14 @@
-//! `dead-letters`: lists, shows, retries and discards them.
+//! `dead-letters` and `parked`: lists, shows, retries and discards them.
 
-use outboxctl::{DeadLetter, DeadLetterContents, DryRun, Operator, OperatorError, Selection, Settled};
+use outbox_core::admin;
+use outboxctl::{DeadLetter, DeadLetterContents, DryRun, Operator, OperatorError, Queue, Resolution, Selection};
 use serde_json::json;
 use uuid::Uuid;
 
 use crate::answer::Answer;
-use crate::args::DeadLettersCommand;
+use crate::args::{DeadLettersCommand, ParkedCommand};
 use crate::scope::nothing_changed;
-use crate::selecting::{DeadLetterFilter, SettleArgs};
+use crate::selecting::{DeadLetterFilter, ResolveArgs};
 use crate::table::{Table, optional};
 use crate::text::{age, bad, counted, field, heading, payload, time, warning};
 
@@ -15,19 +16,41 @@ pub(crate) async fn run(operator: &Operator, command: &DeadLettersCommand) -> Re
     match command {
         DeadLettersCommand::List(filter) => list(operator, filter).await,
         DeadLettersCommand::Show { id } => show(operator, *id).await,
-        DeadLettersCommand::Retry(args) => {
-            let settled = operator.retry(&args.these.selection(), args.yes.dry_run()).await?;
-            Ok(answer("retry", "returned to the consumer:", &settled, args))
-        }
-        DeadLettersCommand::Discard(args) => {
-            let settled = operator.discard(&args.these.selection(), args.yes.dry_run()).await?;
-            Ok(answer("discard", "discarded", &settled, args))
-        }
+        DeadLettersCommand::Retry(args) => resolve(operator, Queue::DeadLetters, Resolution::Retry, args).await,
+        DeadLettersCommand::Discard(args) => resolve(operator, Queue::DeadLetters, Resolution::Discard, args).await,
     }
 }
 
+pub(crate) async fn run_parked(operator: &Operator, command: &ParkedCommand) -> Result<Answer, OperatorError> {
+    match command {
+        ParkedCommand::List { limit } => list_parked(operator, *limit).await,
+        ParkedCommand::Retry(args) => resolve(operator, Queue::Parked, Resolution::Retry, args).await,
+        ParkedCommand::Discard(args) => resolve(operator, Queue::Parked, Resolution::Discard, args).await,
+    }
+}
+
+async fn list_parked(operator: &Operator, limit: u32) -> Result<Answer, OperatorError> {
+    let events = admin::parked(operator, limit.into()).await?;
+    let mut table = Table::new(["id", "#", "attempts", "age", "type"]);
+    for event in &events {
+        table.row([
+            event.event_id.into(),
+            event.aggregate_sequence.into(),
+            event.attempts.into(),
+            age(&event.parked_at).into(),
+            (&event.event_type).into(),
+        ]);
+        table.detail(format!("{}/{} at {}", event.aggregate_type, event.aggregate_id, event.consumer));
+        table.detail(
+            event.last_error.as_deref().filter(|_| event.reason == "retry").unwrap_or("waits for an earlier event"),
+        );
+    }
+    let more = if events.len() == limit as usize { "Raise --limit to see more.\n" } else { "" };
+    Ok(Answer::new(&events, if events.is_empty() { "no parked events\n".to_owned() } else { format!("{table}{more}") }))
+}
+
 async fn list(operator: &Operator, filter: &DeadLetterFilter) -> Result<Answer, OperatorError> {
-    let letters = operator.dead_letters(&filter.selection()).await?;
+    let letters = admin::dead_letters(operator, &filter.selection()).await?;
     let text = match (letters.is_empty(), filter.wide) {
         (true, _) => "no dead letters\n".to_owned(),
         (false, true) => wide_table(&letters).wide().to_string(),
@@ -47,8 +70,8 @@ fn table(letters: &[DeadLetter]) -> Table<5> {
             age(&letter.dead_at).into(),
             optional(&letter.event_type),
         ]);
-        if let Some(aggregate) = letter.aggregate_id {
-            table.detail(format!("aggregate {aggregate}"));
+        if let (Some(kind), Some(key)) = (&letter.aggregate_type, &letter.aggregate_id) {
+            table.detail(format!("aggregate {kind}/{key}"));
         }
         table.detail(&letter.reason);
     }
@@ -73,7 +96,7 @@ fn wide_table(letters: &[DeadLetter]) -> Table<9> {
 }
 
 async fn show(operator: &Operator, id: Uuid) -> Result<Answer, OperatorError> {
-    let opened = operator.open_dead_letters(&Selection::of(vec![id])).await?;
+    let opened = admin::open_dead_letters(operator, &Selection::of(vec![id])).await?;
     if opened.is_empty() {
         return Ok(Answer::new(&opened, bad(format!("no dead letter has the id {id}"))).with_problem(true));
     }
@@ -90,7 +113,7 @@ fn describe(letter: &DeadLetter, contents: &DeadLetterContents) -> String {
     if let Some(event_type) = &letter.event_type {
         text += &field("type", event_type);
     }
-    if let (Some(aggregate), Some(sequence)) = (letter.aggregate_id, letter.aggregate_sequence) {
+    if let (Some(aggregate), Some(sequence)) = (&letter.aggregate_id, letter.aggregate_sequence) {
         text += &field("aggregate", aggregate);
         text += &field("sequence", sequence);
     }
@@ -109,28 +132,39 @@ fn describe(letter: &DeadLetter, contents: &DeadLetterContents) -> String {
     text
 }
 
-fn answer(what: &str, done: &str, settled: &Settled, args: &SettleArgs) -> Answer {
+async fn resolve(
+    operator: &Operator,
+    queue: Queue,
+    resolution: Resolution,
+    args: &ResolveArgs,
+) -> Result<Answer, OperatorError> {
     let dry_run = args.yes.dry_run();
-    let count = settled.settled.len() as i64;
-    let letters = counted(count, "dead letter");
+    let result = admin::resolve(operator, queue, resolution, &args.these.selection(), dry_run).await?;
+    let noun = if queue == Queue::Parked { "parked event" } else { "dead letter" };
+    let (what, done) = match resolution {
+        Resolution::Retry => ("retry", "returned to the consumer:"),
+        Resolution::Discard => ("discard", "discarded"),
+    };
+    let count = result.resolved.len() as i64;
+    let letters = counted(count, noun);
     let mut text = match dry_run {
         DryRun::No => format!("{done} {letters}\n"),
         DryRun::Yes => format!("would {what} {letters}\n"),
     };
     if count > 0 {
-        text += &table(&settled.settled).to_string();
+        text += &table(&result.resolved).to_string();
     }
-    for (aggregate, first, last) in &settled.given_up {
+    for (aggregate, first, last) in &result.given_up {
         text +=
             &warning(format!("sequences {first} to {last} of {aggregate} never arrived: they are given up with it"));
     }
-    for (letter, reason) in &settled.refused {
+    for (letter, reason) in &result.refused {
         text += &bad(format!("{}: {reason}", letter.event_id.unwrap_or(letter.dead_letter_id)));
     }
-    text.extend(settled.unknown.iter().map(|id| bad(format!("no dead letter has the id {id}"))));
+    text.extend(result.unknown.iter().map(|id| bad(format!("no {noun} has the id {id}"))));
     if dry_run == DryRun::Yes {
         text += &nothing_changed(count);
     }
-    let json = json!({"what": format!("dead-letters {what}"), "dry_run": dry_run == DryRun::Yes, "result": settled});
-    Answer::new(&json, text).with_problem(!settled.refused.is_empty() || !settled.unknown.is_empty())
+    let json = json!({"what": result.command, "dry_run": dry_run == DryRun::Yes, "result": result});
+    Ok(Answer::new(&json, text).with_problem(!result.refused.is_empty() || !result.unknown.is_empty()))
 }

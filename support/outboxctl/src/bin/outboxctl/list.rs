@@ -2,6 +2,7 @@
 
 use std::fmt::Write;
 
+use outbox_core::admin;
 use outboxctl::{EventRow, Filter, Operator, OperatorError};
 
 use crate::answer::Answer;
@@ -12,15 +13,15 @@ use crate::text::{age, counted, time};
 pub(crate) async fn list(operator: &Operator, args: &ListArgs) -> Result<Answer, OperatorError> {
     let (since, until) = args.range.resolve(operator).await?;
     let filter = Filter {
-        state: args.state,
+        state: args.state.as_deref().and_then(admin::State::parse),
         event_type: args.event_type.clone(),
-        aggregate: args.aggregate,
+        aggregate: args.aggregate.clone(),
         since,
         until,
         error: args.error.clone(),
         limit: args.limit.into(),
     };
-    let events = operator.list(&filter).await?;
+    let events = admin::list(operator, &filter).await?;
     let mut text = match (events.is_empty(), args.wide) {
         (true, _) => "no such event\n".to_owned(),
         (false, true) => wide_table(&events).wide().to_string(),
@@ -57,7 +58,7 @@ fn wide_table(events: &[EventRow]) -> Table<9> {
         [
             event.event_id.into(),
             (&event.event_type).into(),
-            event.aggregate_id.into(),
+            format!("{}/{}", event.aggregate_type, event.aggregate_id).into(),
             event.aggregate_sequence.into(),
             state(&event.state),
             time(&event.created_at).into(),

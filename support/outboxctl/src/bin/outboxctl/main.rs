@@ -4,11 +4,10 @@ mod answer;
 mod args;
 mod audit;
 mod dead_letters;
+mod incidents;
 mod list;
-mod losses;
 mod progress;
 mod purge;
-mod recover;
 mod repair;
 mod replay;
 mod scope;
@@ -26,7 +25,7 @@ use std::process::ExitCode;
 use clap::CommandFactory;
 use futures::FutureExt;
 use outbox_core::{Broker, BrokerError, error_chain};
-use outboxctl::{Operator, OperatorError, SettingError};
+use outboxctl::{Operator, OperatorError};
 use service_kit::StartError;
 
 use crate::answer::{Answer, print_error};
@@ -37,8 +36,7 @@ use crate::args::{Args, Command, ServiceCommand};
 enum Failure {
     #[error("neither {setting} nor --{flag} is set: {what}")]
     Missing { setting: &'static str, flag: &'static str, what: &'static str },
-    #[error(transparent)]
-    Setting(#[from] SettingError),
+
     #[error(transparent)]
     BrokerSetting(#[from] BrokerError),
     #[error(transparent)]
@@ -77,7 +75,7 @@ async fn main() -> ExitCode {
 
 /// The service, the other one if it is set, and the broker. Nothing waits for a server yet.
 async fn connect(args: &Args) -> Result<(Operator, Option<Operator>, Broker), Failure> {
-    let connect = |setting: &str, url: &str| Operator::connect(setting, url, &args.who());
+    let connect = |setting: &str, url: &str| outboxctl::connect(setting, url, &args.who());
     let operator = connect("DATABASE_URL", args.database_url.as_deref().ok_or(MISSING_DATABASE)?)?;
     let peer_url = args.peer_database_url.as_deref();
     let peer = peer_url.map(|url| connect("PEER_DATABASE_URL", url)).transpose()?;
@@ -95,9 +93,11 @@ async fn run(args: &Args, command: &ServiceCommand) -> Result<Answer, Failure> {
         ServiceCommand::Release { worker, yes } => repair::release(&operator, worker, yes.dry_run()).boxed(),
         ServiceCommand::Purge(args) => purge::purge(&operator, args).boxed(),
         ServiceCommand::Replay(args) => replay::replay(&operator, broker, args).boxed(),
-        ServiceCommand::Rebuild(yes) => losses::rebuild(&operator, &broker, yes.dry_run()).boxed(),
-        ServiceCommand::Accept { kind, yes } => losses::accept(&operator, kind, yes.dry_run()).boxed(),
-        ServiceCommand::Recover(yes) => recover::recover(&operator, yes.dry_run()).boxed(),
+        ServiceCommand::Republish(yes) => {
+            incidents::republish(&operator, peer.as_ref(), &broker, yes.dry_run()).boxed()
+        }
+        ServiceCommand::Incidents(command) => incidents::run(&operator, command).boxed(),
+        ServiceCommand::Parked(command) => dead_letters::run_parked(&operator, command).boxed(),
         ServiceCommand::DeadLetters(command) => dead_letters::run(&operator, command).boxed(),
         ServiceCommand::Audit(args) => {
             audit::audit(&operator, peer.as_ref().ok_or(MISSING_PEER)?, &broker, args).boxed()

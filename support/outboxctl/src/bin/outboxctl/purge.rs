@@ -1,5 +1,6 @@
 //! `purge`: removes old published events.
 
+use outbox_core::admin;
 use outboxctl::{DryRun, Operator, OperatorError};
 use serde_json::json;
 
@@ -15,7 +16,7 @@ pub(crate) async fn purge(operator: &Operator, args: &PurgeArgs) -> Result<Answe
         return would_purge(operator, args).await;
     }
     let (stop, mut meter) = (stop(), Meter::new("removed"));
-    let removed = operator.purge(args.older_than, &stop, |removed| meter.show(removed as i64, None)).await?;
+    let removed = admin::purge(operator, args.older_than, &stop, |removed| meter.show(removed as i64, None)).await?;
     let mut text = format!("removed {}\n", events(removed as i64));
     if stop.is_cancelled() {
         text += &bad("stopped by a signal: older events remain");
@@ -25,7 +26,7 @@ pub(crate) async fn purge(operator: &Operator, args: &PurgeArgs) -> Result<Answe
 }
 
 async fn would_purge(operator: &Operator, args: &PurgeArgs) -> Result<Answer, OperatorError> {
-    let purgeable = operator.purgeable(args.older_than).await?;
+    let purgeable = admin::purgeable(operator, args.older_than).await?;
     let count = purgeable.total.events;
     let text = format!("would remove {}\n", events(count)) + &scope(&purgeable) + &nothing_changed(count);
     let json = json!({"what": "purge", "dry_run": true, "result": {"scope": purgeable}});

@@ -2,6 +2,7 @@
 
 use std::fmt::Write;
 
+use outbox_core::admin;
 use outboxctl::{DryRun, Operator, OperatorError, Repaired};
 use serde_json::json;
 
@@ -12,12 +13,12 @@ use crate::text::{bad, events, warning};
 
 pub(crate) async fn requeue(operator: &Operator, args: &RequeueArgs) -> Result<Answer, OperatorError> {
     let dry_run = args.yes.dry_run();
-    let repaired = operator.requeue(&args.these.selection(), dry_run).await?;
+    let repaired = admin::requeue(operator, &args.these.selection(), dry_run).await?;
     Ok(answer("requeue", "requeued", &repaired, dry_run))
 }
 
 pub(crate) async fn release(operator: &Operator, worker: &str, dry_run: DryRun) -> Result<Answer, OperatorError> {
-    let repaired = operator.release(worker, dry_run).await?;
+    let repaired = admin::release(operator, worker, dry_run).await?;
     let answer = answer("release", "released", &repaired, dry_run);
     if repaired.scope.total.events > 0 {
         return Ok(answer);

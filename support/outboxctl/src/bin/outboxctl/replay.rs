@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use outbox_core::admin;
 use outbox_core::{Broker, OutboxStream};
 use outboxctl::{DryRun, Operator, OperatorError, Resent, Scope};
 use serde_json::json;
@@ -19,10 +20,10 @@ const PUBLISH_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) async fn replay(operator: &Operator, broker: Broker, args: &ReplayArgs) -> Result<Answer, OperatorError> {
     let selection = args.selection(operator).await?;
-    let refused = operator.not_published(&selection).await?;
+    let refused = admin::not_published(operator, &selection).await?;
     let has_refused = !refused.is_empty();
     if args.yes.dry_run() == DryRun::Yes {
-        let selected = operator.published(&selection, args.after).await?;
+        let selected = admin::published(operator, &selection, args.after).await?;
         let count = selected.total.events;
         let text = format!("would publish {} again, {} a second\n", events(count), args.rate);
         return Ok(would(&selected, &refused, text, count).with_problem(has_refused));
@@ -31,7 +32,7 @@ pub(crate) async fn replay(operator: &Operator, broker: Broker, args: &ReplayArg
     let stream = OutboxStream::existing(broker, operator.source().await?, PUBLISH_TIMEOUT);
     let mut meter = Meter::new("published again");
     let progress = |sent: usize, of: i64| meter.show(sent as i64, Some(of));
-    let resent = operator.replay(&stream, &selection, args.after, args.rate.get(), &stop(), progress).await?;
+    let resent = admin::replay(operator, &stream, &selection, args.after, args.rate.get(), &stop(), progress).await?;
     let how_to_continue = match resent.last.or(args.after) {
         Some(last) => format!("to continue, run it again with --after {last}"),
         None => "no event was sent: run it again".to_owned(),

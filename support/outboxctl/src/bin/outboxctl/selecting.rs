@@ -12,14 +12,14 @@ use crate::time_range::TimeRange;
 #[derive(Debug, Args)]
 pub(crate) struct ListArgs {
     /// Events in this state.
-    #[arg(long)]
-    pub(crate) state: Option<State>,
+    #[arg(long, value_parser = State::ALL.map(State::as_str))]
+    pub(crate) state: Option<String>,
     /// Events of this type.
     #[arg(long = "type", value_name = "TYPE")]
     pub(crate) event_type: Option<String>,
     /// Events of this aggregate.
-    #[arg(long, value_name = "ID", value_parser = id)]
-    pub(crate) aggregate: Option<Uuid>,
+    #[arg(long, value_name = "[TYPE/]KEY")]
+    pub(crate) aggregate: Option<String>,
     #[command(flatten)]
     pub(crate) range: TimeRange,
     /// Events whose last error contains this text.
@@ -53,8 +53,8 @@ pub(crate) struct These {
     #[arg(value_name = "EVENT_ID", value_parser = id, conflicts_with_all = ["aggregate", "event_type"])]
     ids: Vec<Uuid>,
     /// Events of this aggregate.
-    #[arg(long, value_name = "ID", value_parser = id)]
-    aggregate: Option<Uuid>,
+    #[arg(long, value_name = "[TYPE/]KEY")]
+    aggregate: Option<String>,
     /// Events of this type.
     #[arg(long = "type", value_name = "TYPE")]
     event_type: Option<String>,
@@ -64,7 +64,7 @@ impl These {
     pub(crate) fn selection(&self) -> Selection {
         Selection {
             ids: some_ids(&self.ids),
-            aggregate: self.aggregate,
+            aggregate: self.aggregate.clone(),
             event_type: self.event_type.clone(),
             ..Selection::default()
         }
@@ -78,8 +78,8 @@ pub(crate) struct ReplayArgs {
     #[arg(value_name = "EVENT_ID", value_parser = id, conflicts_with_all = ["aggregate", "event_type", "since", "until"])]
     ids: Vec<Uuid>,
     /// Events of this aggregate.
-    #[arg(long, value_name = "ID", value_parser = id)]
-    aggregate: Option<Uuid>,
+    #[arg(long, value_name = "[TYPE/]KEY")]
+    aggregate: Option<String>,
     /// Events of this type.
     #[arg(long = "type", value_name = "TYPE")]
     event_type: Option<String>,
@@ -99,15 +99,15 @@ impl ReplayArgs {
     pub(crate) async fn selection(&self, operator: &Operator) -> Result<Selection, OperatorError> {
         let (since, until) = self.range.resolve(operator).await?;
         let event_type = self.event_type.clone();
-        Ok(Selection { ids: some_ids(&self.ids), aggregate: self.aggregate, event_type, since, until })
+        Ok(Selection { ids: some_ids(&self.ids), aggregate: self.aggregate.clone(), event_type, since, until })
     }
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct DeadLetterFilter {
     /// Dead letters of this aggregate.
-    #[arg(long, value_name = "ID", value_parser = id)]
-    aggregate: Option<Uuid>,
+    #[arg(long, value_name = "[TYPE/]KEY")]
+    aggregate: Option<String>,
     /// Dead letters of this type.
     #[arg(long = "type", value_name = "TYPE")]
     event_type: Option<String>,
@@ -118,16 +118,16 @@ pub(crate) struct DeadLetterFilter {
 
 impl DeadLetterFilter {
     pub(crate) fn selection(&self) -> Selection {
-        Selection { aggregate: self.aggregate, event_type: self.event_type.clone(), ..Selection::default() }
+        Selection { aggregate: self.aggregate.clone(), event_type: self.event_type.clone(), ..Selection::default() }
     }
 }
 
 #[derive(Debug, Args)]
 #[group(id = "which", required = true, multiple = true, args = ["ids", "aggregate", "event_type", "all"])]
-pub(crate) struct SettleArgs {
+pub(crate) struct ResolveArgs {
     #[command(flatten)]
     pub(crate) these: These,
-    /// All dead letters.
+    /// All of them.
     #[arg(long, conflicts_with_all = ["ids", "aggregate", "event_type"])]
     all: bool,
     #[command(flatten)]

@@ -39,7 +39,7 @@ fn services(args: &Args) -> Result<Vec<Operator>, Failure> {
     let variables =
         std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
     let more: BTreeMap<String, String> = variables.filter(|(name, _)| name.starts_with("DATABASE_URL_")).collect();
-    let services = set.chain(more).map(|(name, url)| Operator::connect(&name, &url, &args.who()));
+    let services = set.chain(more).map(|(name, url)| outboxctl::connect(&name, &url, &args.who()));
     let services = services.collect::<Result<Vec<_>, _>>()?;
     if services.is_empty() { Err(MISSING_DATABASE) } else { Ok(services) }
 }

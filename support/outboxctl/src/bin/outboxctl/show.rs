@@ -93,7 +93,10 @@ fn describe_inbox(of_service: &ServiceHistory) -> String {
         text.push('\n');
     }
     for sequence in &of_service.sequences {
-        text += &field("aggregate", format!("{} of {}", sequence.aggregate_id, sequence.source));
+        text += &field(
+            "aggregate",
+            format!("{} {} of {}", sequence.aggregate_type, sequence.aggregate_id, sequence.source),
+        );
         text += &field("last sequence", sequence.last_sequence);
         text.push('\n');
     }
@@ -107,7 +110,7 @@ fn describe_record(record: &InboxRecord) -> String {
     if let Some(event_type) = &record.event_type {
         text += &field("type", event_type);
     }
-    if let (Some(aggregate), Some(sequence)) = (record.aggregate_id, record.aggregate_sequence) {
+    if let (Some(aggregate), Some(sequence)) = (&record.aggregate_id, record.aggregate_sequence) {
         text += &field("aggregate", aggregate);
         text += &field("sequence", sequence);
     }

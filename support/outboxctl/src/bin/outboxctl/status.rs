@@ -10,7 +10,7 @@ use outboxctl::{
 };
 
 use crate::answer::Answer;
-use crate::losses;
+use crate::incidents;
 use crate::table::{Table, state};
 use crate::text::{age, bad, duration, good, heading, line, size, warning};
 
@@ -18,7 +18,7 @@ use crate::text::{age, bad, duration, good, heading, line, size, warning};
 const PATIENCE: Duration = Duration::from_secs(60);
 
 pub(crate) async fn status(operator: &Operator, broker: &Broker) -> Result<Answer, OperatorError> {
-    let status = operator.full_status(broker, PATIENCE).await?;
+    let status = outboxctl::full_status(operator, broker, PATIENCE).await?;
     Ok(Answer::new(&status, describe(&status)).with_problem(!status.problems.is_empty()))
 }
 
@@ -32,7 +32,7 @@ fn describe(status: &FullStatus) -> String {
         describe_blocked(&database.blocked),
         describe_broker(broker),
         describe_parked(&database.parked),
-        losses::table(&database.losses),
+        incidents::table(&database.losses),
     ];
     for table in tables.iter().filter(|table| !table.is_empty()) {
         let _ = write!(text, "\n{table}");

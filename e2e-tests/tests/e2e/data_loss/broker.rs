@@ -1,0 +1,160 @@
+//! The broker forgets: an older copy of its store, a stream that is gone, an empty store, a purge.
+
+use e2e_tests::STREAMS;
+
+use super::{Drill, SOON, Services, eventually, is_on_record, status_names};
+use crate::support::load::while_orders_come;
+
+async fn orders_are_paid_after_an_older_store(services: Services) {
+    let drill = Drill::start().await;
+    let mut orders = drill.place_paid(3).await;
+    drill.stop_payment_service().await;
+    let copy = drill.pair.nats.save_store().await.unwrap();
+    orders.extend(drill.place_published_only(10).await);
+    drill.bring_back(services, drill.pair.nats.restore_store(&copy)).await;
+    if services == Services::Run {
+        drill.start_payment_service().await;
+    }
+    drill.ends_well(&orders).await;
+    is_on_record(&drill.pair.orders_db, "stream_truncated").await;
+}
+
+#[tokio::test]
+async fn orders_in_an_older_store_s_lost_tail_are_paid() {
+    orders_are_paid_after_an_older_store(Services::Run).await;
+}
+
+#[tokio::test]
+#[ignore = "long drill"]
+async fn orders_in_a_tail_lost_while_services_are_stopped_are_paid() {
+    orders_are_paid_after_an_older_store(Services::AreStopped).await;
+}
+
+#[tokio::test]
+#[ignore = "long drill"]
+async fn an_older_store_under_load_loses_no_order() {
+    let drill = Drill::with_several().await;
+    let nats = &drill.pair.nats;
+    let (placed, ()) = while_orders_come(&drill.pair, async {
+        drill.more_is_published().await;
+        let copy = nats.save_store().await.unwrap();
+        for _ in 0..2 {
+            drill.more_is_published().await;
+            nats.restore_store(&copy).await.unwrap();
+        }
+        drill.more_is_published().await;
+    })
+    .await;
+    drill.ends_well(&placed.orders).await;
+    is_on_record(&drill.pair.orders_db, "stream_truncated").await;
+    is_on_record(&drill.pair.payments_db, "stream_truncated").await;
+}
+
+#[tokio::test]
+#[ignore = "long drill"]
+async fn orders_in_a_deleted_stream_are_paid() {
+    let drill = Drill::start().await;
+    let mut orders = drill.place_paid(3).await;
+    drill.stop_payment_service().await;
+    orders.extend(drill.place_published_only(10).await);
+    for stream in STREAMS {
+        drill.pair.nats.delete_stream(stream).await.unwrap();
+    }
+    drill.start_payment_service().await;
+    // The relay makes the stream when it next publishes, and must not wait for that.
+    drill.ends_well(&orders).await;
+    is_on_record(&drill.pair.orders_db, "stream_truncated").await;
+}
+
+#[tokio::test]
+#[ignore = "long drill"]
+async fn streams_that_are_deleted_under_load_lose_no_order() {
+    let drill = Drill::with_several().await;
+    let (placed, ()) = while_orders_come(&drill.pair, async {
+        for _ in 0..2 {
+            drill.more_is_published().await;
+            for stream in STREAMS {
+                eventually(SOON, "the stream is there again, and is deleted", async || {
+                    drill.pair.nats.delete_stream(stream).await.map_err(|error| error.to_string())
+                })
+                .await;
+            }
+        }
+        drill.more_is_published().await;
+    })
+    .await;
+    drill.ends_well(&placed.orders).await;
+}
+
+#[tokio::test]
+async fn orders_in_an_emptied_store_are_paid() {
+    let drill = Drill::with_several().await;
+    let mut orders = drill.place_paid(3).await;
+    drill.stop_payment_service().await;
+    orders.extend(drill.place_published_only(10).await);
+    drill.pair.nats.empty_store().await.unwrap();
+    drill.start_payment_service().await;
+    drill.ends_well(&orders).await;
+    is_on_record(&drill.pair.orders_db, "stream_truncated").await;
+}
+
+#[tokio::test]
+async fn a_purge_is_reported_and_republish_undoes_it_at_once() {
+    let drill = Drill::start().await;
+    let mut orders = drill.place_paid(3).await;
+    drill.stop_payment_service().await;
+    orders.extend(drill.place_published_only(10).await);
+    drill.pair.nats.purge_stream("ORDERS").await.unwrap();
+    let [ctl, _] = drill.operators();
+
+    // Inside the duplicate window, which still knows the ids.
+    drill.start_payment_service().await;
+    status_names(&drill.operators()[1], "messages_missed").await;
+    ctl.json(&["republish", "--yes"]).await;
+    drill.all_become(&orders, "paid").await;
+    drill.ends_well(&orders).await;
+    is_on_record(&drill.pair.orders_db, "stream_purged").await;
+}
+
+#[tokio::test]
+async fn a_purge_is_a_problem_until_an_operator_decides() {
+    let drill = Drill::start().await;
+    drill.place_paid(3).await;
+    drill.pair.nats.purge_stream("ORDERS").await.unwrap();
+    let [ctl, _] = drill.operators();
+    status_names(&ctl, "stream_purged").await;
+
+    ctl.dry_then_really(&["incidents", "resolve", "stream_purged"]).await;
+    let status = ctl.run(&["status"]).await;
+    assert!(status.out.contains("resolved") && !status.out.contains("DataLossDetected"), "{status:?}");
+    ctl.json(&["audit"]).await;
+    assert_eq!(ctl.json(&["republish"]).await["result"]["events"], 0, "what an operator has accepted stays away");
+}
+
+#[tokio::test]
+async fn an_order_that_expired_unconsumed_is_an_incident_that_one_command_repairs() {
+    let short = e2e_tests::Pair::builder()
+        .order_setting("STREAM_MAX_AGE", "10s")
+        .order_setting("STREAM_DUPLICATE_WINDOW", "1s");
+    let drill = Drill::of(short).await;
+    drill.place_paid(1).await;
+    eventually(SOON, "both events of the first order are consumed", async || {
+        sqlx::query("SELECT FROM processed_events HAVING count(*) = 2").fetch_one(&drill.pair.payments_db).await
+    })
+    .await;
+    drill.stop_payment_service().await;
+    let orders = drill.place_published_only(1).await;
+    let mut stream = drill.pair.nats.jetstream().await.unwrap().get_stream("ORDERS").await.unwrap();
+    eventually(SOON, "the message expires", async || {
+        (stream.info().await.unwrap().state.messages == 0).then_some(()).ok_or(())
+    })
+    .await;
+
+    drill.start_payment_service().await;
+    let [_, ctl] = drill.operators();
+    status_names(&ctl, "messages_missed: 1 event of ORDERS, sequences 3 to 3").await;
+    assert_eq!(ctl.json(&["republish"]).await["result"]["events"], 1);
+    ctl.json(&["republish", "--yes"]).await;
+    drill.all_become(&orders, "paid").await;
+    assert!(super::losses(&drill.pair.payments_db).await.1, "the incident is resolved");
+}

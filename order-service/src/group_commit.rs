@@ -1,0 +1,102 @@
+//! Group commit, an optional wrapper around [`place_order`]: concurrent orders share one transaction, because a commit costs more
+//! than an order. `GROUP_COMMIT=on` enables it. To remove it, delete this file, that setting, and their uses in `http.rs`.
+
+use std::collections::HashMap;
+
+use axum::http::StatusCode;
+use outbox_core::{AppendError, Batcher, DbErrorClass, Outbox, Transaction, with_db_timeout};
+use service_kit::http::Problem;
+use sqlx::types::Json;
+use time::OffsetDateTime;
+use uuid::Uuid;
+
+use crate::commands::{Placed, Request, place_order};
+use crate::order::Order;
+
+pub struct GroupCommit {
+    outbox: Outbox,
+    batcher: Batcher<Request, Result<Option<Order>, Problem>>,
+}
+
+impl GroupCommit {
+    pub fn new(outbox: Outbox) -> Self {
+        let shared = outbox.clone();
+        let batcher = Batcher::spawn(move |requests: Vec<Request>| {
+            let outbox = shared.clone();
+            async move {
+                match with_db_timeout(place_batch(&outbox, &requests)).await {
+                    Ok(mut orders) => requests.iter().map(|request| Ok(orders.remove(&request.id))).collect(),
+                    Err(error) => requests.iter().map(|_| Err(Problem::internal(&error))).collect(),
+                }
+            }
+        });
+        Self { outbox, batcher }
+    }
+
+    pub async fn place_order(&self, request: Request) -> Result<Placed, Problem> {
+        let overloaded = || Problem::new(StatusCode::SERVICE_UNAVAILABLE, "the service is overloaded; retry later");
+        if self.batcher.is_full() {
+            return Err(overloaded());
+        }
+        match self.batcher.submit(request.clone()).await.ok_or_else(overloaded)?? {
+            Some(order) => Ok(Placed::New(order)),
+            None => Ok(place_order(&self.outbox, &request).await?),
+        }
+    }
+}
+
+/// Returns the new orders. The others need their own transaction: their key is known, or one order has failed the batch.
+/// If the database or the pool is at fault, the whole batch fails, because more transactions would only add to the overload.
+async fn place_batch(outbox: &Outbox, requests: &[Request]) -> Result<HashMap<Uuid, Order>, AppendError> {
+    let mut orders = HashMap::new();
+    let mut tx = outbox.begin(&requests[0].context).await?;
+    let inserted = match insert_batch(&mut tx, requests).await {
+        Ok(inserted) => inserted,
+        Err(error) if DbErrorClass::of(&error) == Some(DbErrorClass::Unavailable) => return Err(error.into()),
+        Err(_) => return Ok(orders),
+    };
+    for request in requests {
+        let Some(created_at) = inserted.get(&request.id) else { continue };
+        let order = Order::new(request.id, &request.order, *created_at);
+        tx.with_context(&request.context).append(order.id, order.version, &order.created())?;
+        orders.insert(order.id, order);
+    }
+    tx.commit().await?;
+    Ok(orders)
+}
+
+/// Inserts the orders whose key is new, and returns their creation times.
+async fn insert_batch(tx: &mut Transaction, requests: &[Request]) -> sqlx::Result<HashMap<Uuid, OffsetDateTime>> {
+    let ids: Vec<Uuid> = requests.iter().map(|request| request.id).collect();
+    let keys: Vec<Option<&str>> = requests.iter().map(|request| request.key.as_deref()).collect();
+    let orders: Vec<_> = requests.iter().map(|request| Json(&request.order)).collect();
+    if keys.iter().any(Option::is_some) {
+        // If another transaction holds a key, only the order with this key must wait for it.
+        sqlx::query!("SET LOCAL lock_timeout = '100ms'").execute(&mut **tx).await?;
+    }
+    // Keys are inserted in order, so that two batches cannot deadlock.
+    let rows = sqlx::query!(
+        r#"
+        WITH new AS (
+            SELECT * FROM unnest($1::uuid[], $2::text[], $3::jsonb[]) AS new (id, key, request)
+        ), claimed AS (
+            INSERT INTO idempotency_keys (order_id, key, request)
+            SELECT * FROM new WHERE key IS NOT NULL ORDER BY key
+            ON CONFLICT DO NOTHING
+            RETURNING order_id
+        )
+        INSERT INTO orders (id, customer_id, status, amount, currency, version)
+        SELECT id, (request ->> 'customer_id')::uuid, 'pending',
+               (request #> '{total,amount}')::bigint, request #>> '{total,currency}', 1
+        FROM new
+        WHERE key IS NULL OR id IN (SELECT order_id FROM claimed)
+        RETURNING id, created_at
+        "#,
+        &ids,
+        &keys as &[Option<&str>],
+        &orders as _,
+    )
+    .fetch_all(&mut **tx)
+    .await?;
+    Ok(rows.into_iter().map(|row| (row.id, row.created_at)).collect())
+}

@@ -1,0 +1,115 @@
+//! Applies the events of payment-service to orders. The structs have only the fields that this service reads.
+
+use outbox_core::{DomainEvent, Handler, HandlerError, Handlers, Received, StreamSpec, Transaction};
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use crate::order::Order;
+use crate::store;
+
+/// The stream to which payment-service publishes its events.
+pub fn stream() -> StreamSpec {
+    StreamSpec {
+        name: "PAYMENTS".to_owned(),
+        subject_prefix: "payments".to_owned(),
+        source: "/payment-service".to_owned(),
+    }
+}
+
+pub fn handlers() -> Handlers {
+    Handlers::new()
+        .on::<PaymentCaptured>(PaymentEventHandler)
+        .on::<PaymentDeclined>(PaymentEventHandler)
+        .on::<PaymentRefunded>(PaymentEventHandler)
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct PaymentCaptured {
+    pub payment_id: Uuid,
+    pub order_id: Uuid,
+}
+
+impl DomainEvent for PaymentCaptured {
+    const AGGREGATE: &'static str = "payment";
+    const TYPE: &'static str = "PaymentCaptured";
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct PaymentDeclined {
+    pub payment_id: Uuid,
+    pub order_id: Uuid,
+    pub reason: String,
+}
+
+impl DomainEvent for PaymentDeclined {
+    const AGGREGATE: &'static str = "payment";
+    const TYPE: &'static str = "PaymentDeclined";
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct PaymentRefunded {
+    pub payment_id: Uuid,
+    pub order_id: Uuid,
+}
+
+impl DomainEvent for PaymentRefunded {
+    const AGGREGATE: &'static str = "payment";
+    const TYPE: &'static str = "PaymentRefunded";
+}
+
+struct PaymentEventHandler;
+
+impl Handler<PaymentCaptured> for PaymentEventHandler {
+    async fn handle(&self, tx: &mut Transaction, event: &Received<PaymentCaptured>) -> Result<(), HandlerError> {
+        change(tx, event.data.order_id, |order| order.pay(event.data.payment_id)).await
+    }
+
+    /// Optional: two statements for any number of payments.
+    async fn handle_batch(
+        &self,
+        tx: &mut Transaction,
+        events: &[&Received<PaymentCaptured>],
+    ) -> Result<(), HandlerError> {
+        let ids: Vec<Uuid> = events.iter().map(|event| event.data.order_id).collect();
+        let mut orders = store::lock(tx, &ids).await?;
+        for Received { envelope, data } in events {
+            let order =
+                orders.iter_mut().find(|order| order.id == data.order_id).ok_or_else(|| not_found(data.order_id))?;
+            if let Some(paid) = order.pay(data.payment_id) {
+                tx.with_context(&envelope.context).append(order.id, order.version, &paid)?;
+            }
+        }
+        store::update(tx, &orders).await?;
+        Ok(())
+    }
+}
+
+impl Handler<PaymentDeclined> for PaymentEventHandler {
+    async fn handle(&self, tx: &mut Transaction, event: &Received<PaymentDeclined>) -> Result<(), HandlerError> {
+        change(tx, event.data.order_id, |order| order.decline(event.data.payment_id, event.data.reason.clone())).await
+    }
+}
+
+impl Handler<PaymentRefunded> for PaymentEventHandler {
+    async fn handle(&self, tx: &mut Transaction, event: &Received<PaymentRefunded>) -> Result<(), HandlerError> {
+        change(tx, event.data.order_id, |order| order.refund(event.data.payment_id)).await
+    }
+}
+
+/// Locks the order, applies `transition`, and saves the change with its event.
+async fn change<E: DomainEvent + Serialize>(
+    tx: &mut Transaction,
+    id: Uuid,
+    transition: impl FnOnce(&mut Order) -> Option<E>,
+) -> Result<(), HandlerError> {
+    let mut order = store::lock(tx, &[id]).await?.pop().ok_or_else(|| not_found(id))?;
+    if let Some(event) = transition(&mut order) {
+        tx.append(order.id, order.version, &event)?;
+        store::update(tx, &[order]).await?;
+    }
+    Ok(())
+}
+
+fn not_found(id: Uuid) -> HandlerError {
+    HandlerError::Reject(format!("there is no order {id}"))
+}

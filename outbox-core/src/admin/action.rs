@@ -1,0 +1,105 @@
+//! The record of what operators did: all SQL on `operator_actions`.
+
+use serde::Serialize;
+use serde_json::Value;
+use sqlx::types::Json;
+use sqlx::{FromRow, PgConnection, PgPool};
+use uuid::Uuid;
+
+use super::error::OperatorError;
+use super::operator::Operator;
+
+/// An action on record.
+#[derive(Debug, Clone, Serialize, FromRow)]
+#[allow(missing_docs)]
+pub struct RecordedAction {
+    pub action_id: Uuid,
+    pub who: String,
+    pub what: String,
+    pub how_many: i64,
+    pub begun_at: String,
+    /// `None` while it runs, and for ever if it was killed.
+    pub ended_at: Option<String>,
+    /// What was requested, and what it changed.
+    pub details: Value,
+}
+
+/// A long action, on record from its beginning.
+#[derive(Debug)]
+pub(crate) struct Action<'a> {
+    db: &'a PgPool,
+    pub(crate) id: Uuid,
+}
+
+/// The last `limit` actions, newest first.
+pub async fn actions(operator: &Operator, limit: i64) -> Result<Vec<RecordedAction>, OperatorError> {
+    Ok(sqlx::query_as(NEWEST).bind(limit).fetch_all(&operator.db).await?)
+}
+
+/// Records a finished action in the transaction that performs it: without the record, nothing happens.
+pub(crate) async fn record(
+    operator: &Operator,
+    tx: &mut PgConnection,
+    what: &str,
+    how_many: usize,
+    details: Value,
+) -> Result<(), sqlx::Error> {
+    sqlx::query(RECORD)
+        .bind(Uuid::now_v7())
+        .bind(&operator.who)
+        .bind(what)
+        .bind(how_many as i64)
+        .bind(Json(details))
+        .execute(tx)
+        .await?;
+    Ok(())
+}
+
+/// Records the beginning of an action, before its first step.
+pub(crate) async fn begin<'a>(operator: &'a Operator, what: &str, details: Value) -> Result<Action<'a>, sqlx::Error> {
+    let action = Action { db: &operator.db, id: Uuid::now_v7() };
+    sqlx::query(BEGIN).bind(action.id).bind(&operator.who).bind(what).bind(Json(details)).execute(&operator.db).await?;
+    Ok(action)
+}
+
+impl Action<'_> {
+    /// Adds `how_many` to the count, and `details` to the record.
+    pub(crate) async fn advance(&self, how_many: usize, details: Value) -> Result<(), sqlx::Error> {
+        sqlx::query(ADVANCE).bind(self.id).bind(how_many as i64).bind(Json(details)).execute(self.db).await?;
+        Ok(())
+    }
+
+    /// Records that the action is complete.
+    pub(crate) async fn end(&self) -> Result<(), sqlx::Error> {
+        sqlx::query(END).bind(self.id).execute(self.db).await?;
+        Ok(())
+    }
+}
+
+const NEWEST: &str = "
+SELECT action_id, who, what, how_many,
+       to_json(begun_at) #>> '{}' AS begun_at,
+       to_json(ended_at) #>> '{}' AS ended_at,
+       details
+FROM operator_actions
+ORDER BY begun_at DESC
+LIMIT $1";
+
+const RECORD: &str = "
+INSERT INTO operator_actions (action_id, who, what, how_many, details, ended_at)
+VALUES ($1, $2, $3, $4, $5, now())";
+
+const BEGIN: &str = "
+INSERT INTO operator_actions (action_id, who, what, details)
+VALUES ($1, $2, $3, $4)";
+
+const ADVANCE: &str = "
+UPDATE operator_actions
+SET how_many = how_many + $2,
+    details = details || $3
+WHERE action_id = $1";
+
+const END: &str = "
+UPDATE operator_actions
+SET ended_at = now()
+WHERE action_id = $1";

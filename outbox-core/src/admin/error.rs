@@ -1,0 +1,85 @@
+//! Why a command of an operator failed.
+
+use std::time::Duration;
+
+use crate::{BrokerError, PublishFailure, WireError, error_chain};
+use uuid::Uuid;
+
+/// Why something could not be shown or done.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum OperatorError {
+    /// A database is unreachable, or it refused a statement.
+    #[error("{}", reason(.0))]
+    Database(sqlx::Error),
+    /// The same, from [`Operator::name`](super::Operator::name).
+    #[error("{database}: {reason}")]
+    NamedDatabase {
+        /// The setting, the name of the database, and its host and port.
+        database: String,
+        /// What is wrong.
+        reason: String,
+    },
+    /// Two settings lead to one service.
+    #[error("{one} and {other} both lead to {service}: name the database of the other service")]
+    SameService {
+        /// The first setting.
+        one: String,
+        /// The second setting.
+        other: String,
+        /// The service.
+        service: String,
+    },
+    /// The broker is unreachable, or it refused a request.
+    #[error(transparent)]
+    Broker(#[from] BrokerError),
+    /// No service has migrated this database.
+    #[error("it has no outbox")]
+    NoOutbox,
+    /// The schema is from before the first release.
+    #[error("{}", crate::schema::OLD_SCHEMA)]
+    OldSchema,
+    /// No service that publishes has ever run on this database.
+    #[error("it does not name its service: no service that publishes has started on it")]
+    NoSource,
+    /// The outbox has no such event.
+    #[error("event {0} is not in this outbox")]
+    NoEvent(Uuid),
+    /// No broker will ever accept this row as a message.
+    #[error("event {event_id} cannot be sent")]
+    Unsendable {
+        /// The event.
+        event_id: Uuid,
+        /// What is wrong with its row.
+        source: WireError,
+    },
+    /// The stream did not accept an event.
+    #[error("event {event_id} was not published")]
+    NotPublished {
+        /// The event.
+        event_id: Uuid,
+        /// The broker's reason.
+        source: PublishFailure,
+    },
+    /// A service stopped replying.
+    #[error("gave up after {}", humantime::format_duration(*.0))]
+    TimedOut(Duration),
+}
+
+impl From<sqlx::Error> for OperatorError {
+    fn from(error: sqlx::Error) -> Self {
+        Self::Database(error)
+    }
+}
+
+fn reason(error: &sqlx::Error) -> String {
+    match error {
+        sqlx::Error::Database(refusal) => match refusal.code().as_deref() {
+            // No such table or column.
+            Some("42P01" | "42703") => format!("{} (an older release may have migrated it)", refusal.message()),
+            _ => refusal.message().to_owned(),
+        },
+        sqlx::Error::PoolTimedOut => "no connection in time".to_owned(),
+        error => error_chain(error),
+    }
+}

@@ -1,0 +1,148 @@
+//! All that one service's database knows of an event, an aggregate or a request.
+
+use crate::states::with_states;
+use serde::Serialize;
+use sqlx::FromRow;
+use uuid::Uuid;
+
+use super::error::OperatorError;
+use super::list::{EventRow, event_columns};
+use super::operator::Operator;
+
+/// What one service's database knows.
+#[derive(Debug, Clone, Serialize)]
+pub struct ServiceHistory {
+    /// The service.
+    pub service: String,
+    /// Its own events.
+    pub outbox: Vec<EventRow>,
+    /// What it did with the events of other services.
+    pub inbox: Vec<InboxRecord>,
+    /// The last sequence that took effect, for each aggregate of other services.
+    pub sequences: Vec<SequenceRow>,
+}
+
+impl ServiceHistory {
+    /// Whether the database knows nothing.
+    pub fn is_empty(&self) -> bool {
+        self.outbox.is_empty() && self.inbox.is_empty() && self.sequences.is_empty()
+    }
+}
+
+/// What a consumer did with an event of another service.
+#[derive(Debug, Clone, Serialize, FromRow)]
+#[allow(missing_docs)]
+pub struct InboxRecord {
+    pub event_id: Option<Uuid>,
+    pub event_type: Option<String>,
+    pub aggregate_id: Option<String>,
+    pub aggregate_sequence: Option<i64>,
+    /// `processed`, `parked` or `dead letter`.
+    pub state: String,
+    /// The time since which it is in this state.
+    pub at: String,
+    /// Why it is parked or a dead letter.
+    pub reason: Option<String>,
+    pub attempts: Option<i32>,
+    pub dead_letter_id: Option<Uuid>,
+}
+
+/// The last sequence of another service's aggregate that took effect.
+#[derive(Debug, Clone, Serialize, FromRow)]
+#[allow(missing_docs)]
+pub struct SequenceRow {
+    pub source: String,
+    pub aggregate_type: String,
+    pub aggregate_id: String,
+    pub last_sequence: i64,
+}
+
+/// The ids of the events in this outbox that `subject` names: an event_id, an aggregate id or a
+/// correlation id.
+pub async fn find(operator: &Operator, subject: &str) -> Result<Vec<Uuid>, OperatorError> {
+    let query = sqlx::query_scalar(FIND_BY_ID).bind(Uuid::parse_str(subject).ok()).bind(subject);
+    let found: Vec<Uuid> = query.fetch_all(&operator.db).await?;
+    if !found.is_empty() {
+        return Ok(found);
+    }
+    Ok(sqlx::query_scalar(FIND_BY_CORRELATION_ID).bind(subject).fetch_all(&operator.db).await?)
+}
+
+/// What this database knows of the events `ids`, which may belong to another outbox, and of the aggregate
+/// or the correlation id `subject`.
+pub async fn history(operator: &Operator, subject: &str, ids: &[Uuid]) -> Result<ServiceHistory, OperatorError> {
+    let service = operator.source().await?.service().to_owned();
+
+    let ids: Vec<Uuid> = ids.iter().copied().chain(Uuid::parse_str(subject).ok()).collect();
+    let inbox = sqlx::query_as(INBOX).bind(&ids).bind(subject).bind(&service);
+    let sequences = sqlx::query_as(SEQUENCES).bind(subject).bind(&service);
+    Ok(ServiceHistory {
+        outbox: sqlx::query_as(OUTBOX).bind(&ids).fetch_all(&operator.db).await?,
+        inbox: inbox.fetch_all(&operator.db).await?,
+        sequences: sequences.fetch_all(&operator.db).await?,
+        service,
+    })
+}
+
+const FIND_BY_ID: &str = "
+SELECT event_id
+FROM outbox_events
+WHERE event_id = $1 OR $2 IN (aggregate_id, aggregate_type || '/' || aggregate_id)";
+
+/// Without an index: operators ask rarely, and every append would pay for it.
+const FIND_BY_CORRELATION_ID: &str = "
+SELECT event_id
+FROM outbox_events
+WHERE headers ->> 'correlationid' = $1";
+
+const OUTBOX: &str = concat!(
+    "
+WITH unpublished AS (",
+    with_states!("outbox_deliveries WHERE published_at IS NULL"),
+    "
+)
+SELECT ",
+    event_columns!(),
+    ", coalesce(unpublished.state, 'published') AS state, event.payload
+FROM outbox_events event
+JOIN outbox_deliveries delivery USING (event_id)
+LEFT JOIN unpublished USING (event_id)
+WHERE event.event_id = ANY ($1)
+ORDER BY event.aggregate_type, event.aggregate_id, event.aggregate_sequence"
+);
+
+/// The inbox keeps only the id of a processed event, but the whole message of a parked event or a dead letter. PostgreSQL
+/// finds a processed event fast only with its consumer.
+const INBOX: &str = "
+SELECT event_id,
+       NULL AS event_type, NULL AS aggregate_id, NULL::bigint AS aggregate_sequence,
+       'processed' AS state,
+       to_json(processed_at) #>> '{}' AS at,
+       NULL AS reason, NULL::int AS attempts, NULL::uuid AS dead_letter_id
+FROM processed_events
+WHERE consumer IN (SELECT consumer FROM inbox_subscriptions UNION SELECT $3)
+  AND event_id = ANY ($1)
+UNION ALL
+SELECT event_id, event_type, aggregate_id, aggregate_sequence,
+       'parked',
+       to_json(parked_at) #>> '{}',
+       concat_ws(': ', reason, last_error), attempts, NULL
+FROM parked_events
+WHERE event_id = ANY ($1) OR $2 IN (aggregate_id, aggregate_type || '/' || aggregate_id, headers ->> 'ce-correlationid')
+UNION ALL
+SELECT event_id, event_type, aggregate_id, aggregate_sequence,
+       'dead letter',
+       to_json(dead_at) #>> '{}',
+       reason, attempts, dead_letter_id
+FROM dead_letters
+WHERE event_id = ANY ($1) OR dead_letter_id = ANY ($1)
+   OR $2 IN (aggregate_id, aggregate_type || '/' || aggregate_id, headers ->> 'ce-correlationid')
+ORDER BY at";
+
+const SEQUENCES: &str = "
+SELECT source, aggregate_type, aggregate_id, last_sequence
+FROM inbox_sequences
+WHERE consumer IN (SELECT consumer FROM inbox_subscriptions UNION SELECT $2)
+  AND (aggregate_id = $1 OR (aggregate_type, aggregate_id) = (split_part($1, '/', 1), substr($1, strpos($1, '/') + 1)))
+  AND last_sequence > 0
+ORDER BY source";

@@ -1,0 +1,61 @@
+//! Optional SQL functions through which a service describes its domain. docs/deploy.md lists their signatures.
+
+use sqlx::{FromRow, PgPool};
+use time::OffsetDateTime;
+use uuid::Uuid;
+
+use super::operator::Operator;
+
+/// A table with one row for each aggregate, and the columns `id`, `version`, `created_at` and `updated_at`.
+#[derive(Debug, FromRow)]
+pub(crate) struct AggregateTable {
+    /// The table, as a quoted identifier.
+    pub(crate) table: String,
+    pub(crate) aggregate_type: String,
+    /// No event type may occur twice in one aggregate.
+    pub(crate) each_event_once: bool,
+    /// A column in which a repeated value shows a double effect, as a quoted identifier.
+    pub(crate) unique_column: Option<String>,
+}
+
+/// What a third party did for an event.
+#[derive(Debug, FromRow)]
+#[allow(missing_docs)]
+pub struct ExternalStep {
+    pub event_id: Uuid,
+    pub at: OffsetDateTime,
+    pub actor: String,
+    pub description: String,
+}
+
+/// The tables that `audit` compares with the outbox.
+pub(crate) async fn aggregate_tables(db: &PgPool) -> sqlx::Result<Vec<AggregateTable>> {
+    if !is_defined(db, "outboxctl_aggregates").await? {
+        return Ok(Vec::new());
+    }
+    let query = "
+        SELECT quote_ident(table_name) AS table, aggregate_type, each_event_once, quote_ident(unique_column) AS unique_column
+        FROM outboxctl_aggregates()";
+    sqlx::query_as(query).fetch_all(db).await
+}
+
+/// The service's own problems, one line each, for `status`.
+pub(crate) async fn problems(db: &PgPool) -> sqlx::Result<Vec<String>> {
+    if !is_defined(db, "outboxctl_problems").await? {
+        return Ok(Vec::new());
+    }
+    sqlx::query_scalar("SELECT problem FROM outboxctl_problems()").fetch_all(db).await
+}
+
+/// Additional steps in the timeline of these events.
+pub async fn external_steps(operator: &Operator, events: &[Uuid]) -> sqlx::Result<Vec<ExternalStep>> {
+    let db = &operator.db;
+    if !is_defined(db, "outboxctl_timeline").await? {
+        return Ok(Vec::new());
+    }
+    sqlx::query_as("SELECT * FROM outboxctl_timeline($1)").bind(events).fetch_all(db).await
+}
+
+async fn is_defined(db: &PgPool, function: &str) -> sqlx::Result<bool> {
+    sqlx::query_scalar("SELECT to_regproc($1) IS NOT NULL").bind(function).fetch_one(db).await
+}

@@ -1,0 +1,138 @@
+//! Lists and resolves data-loss incidents.
+
+use serde::Serialize;
+use serde_json::json;
+use sqlx::FromRow;
+
+use super::error::OperatorError;
+use super::operator::{DryRun, Operator};
+
+macro_rules! loss_columns {
+    () => {
+        "kind, stream, first_sequence, last_sequence, events,
+       to_json(noticed_at) #>> '{}' AS noticed_at,
+       to_json(resolved_at) #>> '{}' AS resolved_at"
+    };
+}
+
+/// Whether a purge removed the event of this `delivery` from the stream `$stream`, and an operator has accepted that.
+macro_rules! is_in_accepted_purge {
+    ($stream:literal) => {
+        concat!(
+            "EXISTS (
+      SELECT FROM data_loss_incidents
+      WHERE kind = 'stream_purged' AND stream = ",
+            $stream,
+            " AND resolved_at IS NOT NULL
+        AND delivery.stream_sequence <= last_sequence
+        AND delivery.published_at <= noticed_at
+  )"
+        )
+    };
+}
+pub(crate) use is_in_accepted_purge;
+
+/// A loss of the broker or of a database.
+#[derive(Debug, Clone, Serialize, FromRow)]
+#[allow(missing_docs)]
+pub struct Incident {
+    pub kind: String,
+    pub stream: String,
+    pub first_sequence: i64,
+    pub last_sequence: i64,
+    pub events: i64,
+    pub noticed_at: String,
+    /// `None` while the loss is open.
+    pub resolved_at: Option<String>,
+}
+
+/// Incidents, and the changes that a restore has lost.
+#[derive(Debug, Clone, Serialize)]
+#[allow(missing_docs)]
+pub struct IncidentReport {
+    pub incidents: Vec<Incident>,
+    pub lost_changes: Vec<LostChanges>,
+}
+
+/// The published events of one aggregate whose changes its business row lacks.
+#[derive(Debug, Clone, Serialize, FromRow)]
+#[allow(missing_docs)]
+pub struct LostChanges {
+    pub aggregate_type: String,
+    pub aggregate_id: String,
+    pub first_sequence: i64,
+    pub last_sequence: i64,
+    /// Their types, in order.
+    pub events: Vec<String>,
+}
+
+/// The open incidents, and the resolved ones of the last day.
+pub async fn incidents(operator: &Operator) -> Result<IncidentReport, OperatorError> {
+    Ok(IncidentReport {
+        incidents: sqlx::query_as(LOSSES).fetch_all(&operator.db).await?,
+        lost_changes: sqlx::query_as(LOST_CHANGES).fetch_all(&operator.db).await?,
+    })
+}
+
+/// Closes the open incidents of this kind, without a repair. For `outbox_rolled_back` it declares the lost changes made by hand or
+/// given up: writes are accepted again, and no handler repeats those changes.
+pub async fn resolve_incidents(
+    operator: &Operator,
+    kind: &str,
+    dry_run: DryRun,
+) -> Result<IncidentReport, OperatorError> {
+    // One snapshot, so that the report lists exactly what is resolved.
+    let mut tx = operator.db.begin_with("BEGIN ISOLATION LEVEL REPEATABLE READ").await?;
+    let incidents = sqlx::query_as(RESOLVE).bind(kind).fetch_all(&mut *tx).await?;
+    let mut report = IncidentReport { incidents, lost_changes: Vec::new() };
+    if kind == crate::incidents::IncidentKind::OutboxRolledBack.as_str() {
+        report.lost_changes = sqlx::query_as(LOST_CHANGES).fetch_all(&mut *tx).await?;
+        sqlx::query(RESOLVE_CHANGES).execute(&mut *tx).await?;
+    }
+    let count = report.incidents.len() + report.lost_changes.len();
+    if dry_run == DryRun::No && count > 0 {
+        let details = json!({"asked": {"kind": kind}, "touched": report});
+        super::action::record(operator, &mut tx, "incidents resolve", count, details).await?;
+        tx.commit().await?;
+    }
+    Ok(report)
+}
+
+const LOST_CHANGES: &str = "
+    SELECT aggregate_type, aggregate_id, min(aggregate_sequence) AS first_sequence, max(aggregate_sequence) AS last_sequence,
+           array_agg(event_type ORDER BY aggregate_sequence) AS events
+    FROM recovered_events JOIN outbox_events USING (event_id)
+    WHERE resolved_at IS NULL
+    GROUP BY aggregate_type, aggregate_id
+    ORDER BY min(created_at), aggregate_id";
+
+/// The restore has rolled back the sequences that the library assigns, too.
+const RESOLVE_CHANGES: &str = "
+    WITH resolved AS (
+        UPDATE recovered_events SET resolved_at = now() WHERE resolved_at IS NULL RETURNING event_id
+    )
+    INSERT INTO outbox_sequences AS stored
+    SELECT aggregate_type, aggregate_id, max(aggregate_sequence)
+    FROM resolved JOIN outbox_events USING (event_id)
+    GROUP BY aggregate_type, aggregate_id
+    ON CONFLICT (aggregate_type, aggregate_id) DO UPDATE
+    SET last_sequence = greatest(stored.last_sequence, excluded.last_sequence)";
+
+/// Every open loss, and the resolved ones of the last day.
+pub(crate) const LOSSES: &str = concat!(
+    "SELECT ",
+    loss_columns!(),
+    "
+FROM data_loss_incidents
+WHERE resolved_at IS NULL OR noticed_at > now() - interval '1 day'
+ORDER BY noticed_at"
+);
+
+const RESOLVE: &str = concat!(
+    "
+UPDATE data_loss_incidents
+SET resolved_at = now()
+WHERE kind = $1 AND resolved_at IS NULL
+RETURNING ",
+    loss_columns!()
+);

@@ -1,0 +1,180 @@
+//! Lists the events of an outbox that match a filter.
+
+use crate::states::with_states;
+use serde::Serialize;
+use sqlx::FromRow;
+use time::OffsetDateTime;
+use uuid::Uuid;
+
+use super::error::OperatorError;
+use super::operator::Operator;
+
+/// The state of an event in its outbox.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum State {
+    /// A relay may claim it now.
+    Ready,
+    /// It waits for its next attempt, or its aggregate does.
+    Scheduled,
+    /// A relay holds a lease on it.
+    Leased,
+    /// An earlier event of its aggregate is failed.
+    Blocked,
+    /// Only an operator can requeue it.
+    Failed,
+    /// The stream has it.
+    Published,
+}
+
+impl State {
+    /// Every state.
+    pub const ALL: [Self; 6] =
+        [Self::Ready, Self::Scheduled, Self::Leased, Self::Blocked, Self::Failed, Self::Published];
+
+    /// The state with this name.
+    pub fn parse(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|state| state.as_str() == name)
+    }
+
+    /// The name of the state in SQL and on the command line.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Ready => "ready",
+            Self::Scheduled => "scheduled",
+            Self::Leased => "leased",
+            Self::Blocked => "blocked",
+            Self::Failed => "failed",
+            Self::Published => "published",
+        }
+    }
+}
+
+/// Which events to list. An event must match every field that is set.
+#[derive(Debug, Clone, Default)]
+pub struct Filter {
+    /// Events in this state.
+    pub state: Option<State>,
+    /// Events of this type.
+    pub event_type: Option<String>,
+    /// Events of the aggregate `type/key`, or of all aggregates with this key.
+    pub aggregate: Option<String>,
+    /// Events appended at this time or later.
+    pub since: Option<OffsetDateTime>,
+    /// Events appended before this time.
+    pub until: Option<OffsetDateTime>,
+    /// Events whose last error contains this text; case does not matter.
+    pub error: Option<String>,
+    /// The maximum number of events.
+    pub limit: i64,
+}
+
+/// An event and its delivery. Times are as the database writes them.
+#[derive(Debug, Clone, Serialize, FromRow)]
+#[allow(missing_docs)]
+pub struct EventRow {
+    pub event_id: Uuid,
+    pub event_type: String,
+    pub event_version: i32,
+    pub aggregate_type: String,
+    pub aggregate_id: String,
+    pub aggregate_sequence: i64,
+    pub state: String,
+    pub created_at: String,
+    pub published_at: Option<String>,
+    /// Its place in the stream; `None` until the stream has it.
+    pub stream_sequence: Option<i64>,
+    pub failed_at: Option<String>,
+    /// Attempts to publish it, the successful one included. The database counts only failures.
+    pub attempts: i32,
+    pub next_attempt_at: String,
+    pub locked_by: Option<String>,
+    pub lock_until: Option<String>,
+    pub last_error: Option<String>,
+    pub correlation_id: Option<String>,
+    /// Set only in `history`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[sqlx(default)]
+    pub payload: Option<serde_json::Value>,
+}
+
+/// Lists events, newest first.
+pub async fn list(operator: &Operator, filter: &Filter) -> Result<Vec<EventRow>, OperatorError> {
+    let query = sqlx::query_as(LIST)
+        .bind(filter.state.map(State::as_str))
+        .bind(&filter.event_type)
+        .bind(&filter.aggregate)
+        .bind(filter.since)
+        .bind(filter.until)
+        .bind(&filter.error)
+        .bind(filter.limit);
+    Ok(query.fetch_all(&operator.db).await?)
+}
+
+/// The columns of an [`EventRow`] except state and payload.
+macro_rules! event_columns {
+    () => {
+        "
+       event.event_id, event.event_type, event.event_version,
+       event.aggregate_type, event.aggregate_id, event.aggregate_sequence,
+       to_json(event.created_at) #>> '{}' AS created_at,
+       to_json(delivery.published_at) #>> '{}' AS published_at,
+       delivery.stream_sequence,
+       to_json(delivery.failed_at) #>> '{}' AS failed_at,
+       delivery.attempts + (delivery.published_at IS NOT NULL)::int AS attempts,
+       to_json(delivery.next_attempt_at) #>> '{}' AS next_attempt_at,
+       delivery.locked_by,
+       to_json(delivery.lock_until) #>> '{}' AS lock_until,
+       delivery.last_error,
+       event.headers ->> 'correlationid' AS correlation_id"
+    };
+}
+pub(crate) use event_columns;
+
+/// The conditions of a [`Filter`] except the state. The planner drops the condition of a field that is not set.
+macro_rules! matches_filter {
+    () => {
+        "
+      AND ($2::text IS NULL OR event.event_type = $2)
+      AND ($3::text IS NULL OR $3 IN (event.aggregate_id, event.aggregate_type || '/' || event.aggregate_id))
+      AND ($4::timestamptz IS NULL OR delivery.created_at >= $4)
+      AND ($5::timestamptz IS NULL OR delivery.created_at < $5)
+      AND ($6::text IS NULL OR strpos(lower(delivery.last_error), lower($6)) > 0)"
+    };
+}
+
+/// Two halves, because each has an index that yields its newest rows first: unpublished events by the time of
+/// their append, published events by the time of their publication.
+const LIST: &str = concat!(
+    "
+WITH unpublished AS (",
+    with_states!("outbox_deliveries WHERE published_at IS NULL"),
+    "
+), found AS (
+    (SELECT ",
+    event_columns!(),
+    ", delivery.state, event.created_at AS appended_at
+    FROM unpublished delivery
+    JOIN outbox_events event USING (event_id)
+    WHERE ($1::text IS NULL OR delivery.state = $1)",
+    matches_filter!(),
+    "
+    ORDER BY delivery.created_at DESC
+    LIMIT $7)
+    UNION ALL
+    (SELECT ",
+    event_columns!(),
+    ", 'published' AS state, event.created_at AS appended_at
+    FROM outbox_deliveries delivery
+    JOIN outbox_events event USING (event_id)
+    WHERE delivery.published_at IS NOT NULL
+      AND ($1::text IS NULL OR $1 = 'published')",
+    matches_filter!(),
+    "
+    ORDER BY delivery.published_at DESC
+    LIMIT $7)
+)
+SELECT *
+FROM found
+ORDER BY appended_at DESC, aggregate_sequence DESC
+LIMIT $7"
+);

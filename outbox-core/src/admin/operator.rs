@@ -1,0 +1,130 @@
+//! The operator: one service's database, and the name that goes on record.
+
+use std::time::Duration;
+
+use crate::{StreamSpec, interval, timeout_error};
+use sqlx::ConnectOptions;
+use sqlx::postgres::PgConnectOptions;
+use sqlx::{Connection, PgPool};
+use time::OffsetDateTime;
+use tokio::time::timeout;
+
+use super::error::OperatorError;
+
+/// How long the database may take to accept a connection.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Whether a command only reports what it would change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DryRun {
+    /// Report what would change, and change nothing.
+    Yes,
+    /// Change it.
+    No,
+}
+
+/// A point in time, as an operator writes it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Moment {
+    /// This time.
+    At(OffsetDateTime),
+    /// This long before now.
+    Ago(Duration),
+}
+
+/// A person who inspects or repairs the database of one service.
+#[derive(Debug, Clone)]
+pub struct Operator {
+    pub(crate) db: PgPool,
+    pub(crate) who: String,
+    pub(crate) setting: String,
+}
+
+impl Operator {
+    /// `setting` names the database in error messages, and `who` is the name on record.
+    pub fn new(db: PgPool, setting: &str, who: &str) -> Self {
+        Self { db, who: who.to_owned(), setting: setting.to_owned() }
+    }
+
+    /// The name on record.
+    pub fn who(&self) -> &str {
+        &self.who
+    }
+
+    /// The same for another person on record.
+    pub fn named(self, who: &str) -> Self {
+        Self { who: who.to_owned(), ..self }
+    }
+
+    /// Makes sure that the database answers and has an outbox.
+    pub async fn check(&self) -> Result<(), OperatorError> {
+        let check = async {
+            // Not through the pool, which reports every failure to connect as a timeout.
+            self.db.connect_options().connect().await?.close().await?;
+            let sql = format!("SELECT to_regclass('outbox_events') IS NOT NULL, {}", crate::schema::HAS_OLD_SCHEMA);
+            sqlx::query_as(sqlx::AssertSqlSafe(sql)).fetch_one(&self.db).await
+        };
+        match timeout(CONNECT_TIMEOUT, check).await.unwrap_or_else(|_elapsed| Err(timeout_error())) {
+            Ok((true, false)) => Ok(()),
+            Ok((true, true)) => Err(self.name(OperatorError::OldSchema)),
+            Ok((false, _)) => Err(self.name(OperatorError::NoOutbox)),
+            Err(error) => Err(self.name(error)),
+        }
+    }
+
+    /// Adds to an error of a database that it is this one.
+    pub fn name(&self, error: impl Into<OperatorError>) -> OperatorError {
+        match error.into() {
+            error @ (OperatorError::Database(_)
+            | OperatorError::NoOutbox
+            | OperatorError::OldSchema
+            | OperatorError::NoSource) => {
+                let database = format!("{}: {}", self.setting, place(&self.db.connect_options()));
+                OperatorError::NamedDatabase { database, reason: error.to_string() }
+            }
+            error => error,
+        }
+    }
+
+    /// Makes sure that `other` leads to another service. Two different addresses may lead to one.
+    ///
+    /// # Errors
+    /// [`OperatorError::SameService`], and the errors of [`Operator::source`].
+    pub async fn differs_from(&self, other: &Self) -> Result<(), OperatorError> {
+        let (source, others) = (self.source().await?, other.source().await?);
+        if source != others {
+            return Ok(());
+        }
+        let service = source.service().to_owned();
+        Err(OperatorError::SameService { one: self.setting.clone(), other: other.setting.clone(), service })
+    }
+
+    /// The stream that this database's service publishes to.
+    ///
+    /// # Errors
+    /// [`OperatorError::NoSource`] if the service has never started on this database.
+    pub async fn source(&self) -> Result<StreamSpec, OperatorError> {
+        let source = crate::source(&self.db).await.map_err(|error| self.name(error))?;
+        source.ok_or_else(|| self.name(OperatorError::NoSource))
+    }
+
+    /// The time of `moment` by the database's clock.
+    pub async fn at(&self, moment: Moment) -> Result<OffsetDateTime, OperatorError> {
+        match moment {
+            Moment::At(time) => Ok(time),
+            Moment::Ago(age) => {
+                let query = sqlx::query_scalar("SELECT now() - $1::interval").bind(interval(age));
+                Ok(query.fetch_one(&self.db).await?)
+            }
+        }
+    }
+}
+
+/// A database as people name it.
+fn place(options: &PgConnectOptions) -> String {
+    let database = options.get_database().unwrap_or_else(|| options.get_username());
+    match options.get_socket() {
+        Some(socket) => format!("database {database} at {}", socket.display()),
+        None => format!("database {database} at {}:{}", options.get_host(), options.get_port()),
+    }
+}

@@ -1,0 +1,152 @@
+//! Finds the published events of an outbox, in the order in which they are published again.
+
+use std::time::Duration;
+
+use crate::StoredEvent;
+use crate::interval;
+use sqlx::FromRow;
+use sqlx::Postgres;
+use sqlx::postgres::PgArguments;
+use sqlx::query::QueryAs;
+use uuid::Uuid;
+
+use super::error::OperatorError;
+use super::incidents::is_in_accepted_purge;
+use super::operator::Operator;
+use super::scope::{Scope, count_selected, fetch_scope};
+use super::selection::{Selection, selected};
+
+/// A place in the order of the outbox: aggregate by aggregate, then by sequence.
+#[derive(Debug, Clone, FromRow)]
+pub(crate) struct Position {
+    aggregate_type: String,
+    aggregate_id: String,
+    aggregate_sequence: i64,
+}
+
+impl Position {
+    /// Before every event.
+    pub(crate) fn start() -> Self {
+        Self { aggregate_type: String::new(), aggregate_id: String::new(), aggregate_sequence: 0 }
+    }
+
+    pub(crate) fn of(event: &StoredEvent) -> Self {
+        Self {
+            aggregate_type: event.aggregate.kind.clone(),
+            aggregate_id: event.aggregate.key.clone(),
+            aggregate_sequence: event.sequence,
+        }
+    }
+
+    /// Binds $6 to $8, as [`published_after`] expects them.
+    fn bind_to<T>(self, query: QueryAs<'_, Postgres, T, PgArguments>) -> QueryAs<'_, Postgres, T, PgArguments> {
+        query.bind(self.aggregate_type).bind(self.aggregate_id).bind(self.aggregate_sequence)
+    }
+}
+
+/// The selected published events; with `after`, only those after that event.
+pub async fn published(
+    operator: &Operator,
+    selection: &Selection,
+    after: Option<Uuid>,
+) -> Result<Scope, OperatorError> {
+    let query = position(operator, after).await?.bind_to(selection.query(PUBLISHED_SCOPE));
+    Ok(fetch_scope(query, &mut *operator.db.acquire().await?).await?)
+}
+
+/// The events that were selected by id and are not published.
+pub async fn not_published(operator: &Operator, selection: &Selection) -> Result<Vec<Uuid>, OperatorError> {
+    let query = sqlx::query_scalar(PUBLISHED_OF).bind(selection.ids.as_deref().unwrap_or_default());
+    let published: Vec<Uuid> = query.fetch_all(&operator.db).await?;
+    Ok(selection.missing(&published))
+}
+
+pub(crate) async fn count_published(
+    operator: &Operator,
+    selection: &Selection,
+    after: Position,
+) -> Result<i64, sqlx::Error> {
+    let (count,) = after.bind_to(selection.query(COUNT_PUBLISHED)).fetch_one(&operator.db).await?;
+    Ok(count)
+}
+
+/// The events that were published to `stream` within `max_age`, in the order of the stream.
+pub(crate) async fn all_published(
+    operator: &Operator,
+    stream: &str,
+    max_age: Option<Duration>,
+) -> Result<Vec<Uuid>, sqlx::Error> {
+    sqlx::query_scalar(ALL_PUBLISHED).bind(max_age.map(interval)).bind(stream).fetch_all(&operator.db).await
+}
+
+/// The place of the event `after`, or the start.
+pub(crate) async fn position(operator: &Operator, after: Option<Uuid>) -> Result<Position, OperatorError> {
+    let Some(event) = after else { return Ok(Position::start()) };
+    let found = sqlx::query_as(POSITION).bind(event).fetch_optional(&operator.db).await?;
+    found.ok_or(OperatorError::NoEvent(event))
+}
+
+/// The next `limit` selected events after a position that were published before the action began.
+pub(crate) async fn next_published(
+    operator: &Operator,
+    selection: &Selection,
+    action: Uuid,
+    after: &Position,
+    limit: usize,
+) -> Result<Vec<StoredEvent>, sqlx::Error> {
+    let query = after.clone().bind_to(selection.query(NEXT_PUBLISHED)).bind(action).bind(limit as i64);
+    query.fetch_all(&operator.db).await
+}
+
+/// What of a [`Selection`] is published and stands after a [`Position`].
+macro_rules! published_after {
+    () => {
+        selected!(
+            "delivery.published_at IS NOT NULL
+  AND (event.aggregate_type, event.aggregate_id, event.aggregate_sequence) > ($6, $7, $8)"
+        )
+    };
+}
+
+const PUBLISHED_SCOPE: &str = count_selected!(published_after!());
+
+const COUNT_PUBLISHED: &str = concat!("SELECT count(*)", published_after!());
+
+const PUBLISHED_OF: &str = "
+SELECT event_id
+FROM outbox_deliveries
+WHERE event_id = ANY ($1)
+  AND published_at IS NOT NULL";
+
+/// An operator has accepted the loss of what a purge removed.
+const ALL_PUBLISHED: &str = concat!(
+    "
+SELECT event_id
+FROM outbox_deliveries delivery
+WHERE published_at > coalesce(now() - $1::interval, '-infinity')
+  AND NOT ",
+    is_in_accepted_purge!("$2"),
+    "
+ORDER BY stream_sequence, created_at"
+);
+
+const POSITION: &str = "
+SELECT aggregate_type, aggregate_id, aggregate_sequence
+FROM outbox_events
+WHERE event_id = $1";
+
+/// Only what was published before the action began, so that the action ends however fast events come. The unique
+/// index on aggregate and sequence yields this order, and lets the next page start where this one ends.
+const NEXT_PUBLISHED: &str = concat!(
+    "
+SELECT event.event_id, event.aggregate_type, event.aggregate_id, event.aggregate_sequence,
+       event.event_type, event.event_version,
+       event.payload::text AS payload,
+       event.headers,
+       to_char(event.created_at AT TIME ZONE 'UTC', 'YYYY-MM-DD\"T\"HH24:MI:SS.US\"Z\"') AS time",
+    published_after!(),
+    "
+  AND delivery.published_at <= (SELECT begun_at FROM operator_actions WHERE action_id = $9)
+ORDER BY event.aggregate_type, event.aggregate_id, event.aggregate_sequence
+LIMIT $10"
+);

@@ -1,0 +1,54 @@
+//! Removes published events that are older than an age, as retention does.
+
+use std::time::Duration;
+
+use crate::interval;
+use serde_json::json;
+use tokio_util::sync::CancellationToken;
+
+use super::error::OperatorError;
+use super::operator::Operator;
+use super::scope::{Scope, count_selected, fetch_scope};
+use super::selection::{Selection, selected};
+
+/// The events that `purge` would remove.
+pub async fn purgeable(operator: &Operator, age: Duration) -> Result<Scope, OperatorError> {
+    let all = Selection::default();
+    let query = all.query(COUNT_PURGEABLE).bind(interval(age));
+    Ok(fetch_scope(query, &mut *operator.db.acquire().await?).await?)
+}
+
+/// Removes events that were published longer than `age` ago, in small batches that block no writer. Returns
+/// the number of removed events, also if `stop` ended it early.
+///
+/// # Errors
+/// [`OperatorError::Database`]. The batches before the error are removed and on record.
+pub async fn purge(
+    operator: &Operator,
+    age: Duration,
+    stop: &CancellationToken,
+    mut progress: impl FnMut(u64),
+) -> Result<u64, OperatorError> {
+    let older_than = humantime::format_duration(age).to_string();
+    let action = super::action::begin(operator, "purge", json!({"asked": {"older_than": older_than}})).await?;
+    let mut removed = 0;
+    while !stop.is_cancelled() {
+        let delete =
+            sqlx::query(crate::retention::DELETE_PUBLISHED).bind(interval(age)).bind(crate::retention::BATCH_SIZE);
+        let batch = delete.execute(&operator.db).await?.rows_affected();
+        removed += batch;
+        // The audit reads this time, and does not report the loss of events published before it.
+        let cutoff: String = sqlx::query_scalar(CUTOFF).bind(interval(age)).fetch_one(&operator.db).await?;
+        action.advance(batch as usize, json!({"cutoff": cutoff})).await?;
+        progress(removed);
+        if batch == 0 {
+            action.end().await?;
+            break;
+        }
+    }
+    Ok(removed)
+}
+
+const COUNT_PURGEABLE: &str = count_selected!(selected!("delivery.published_at < now() - $6::interval"));
+
+const CUTOFF: &str = "SELECT to_json(now() - $1::interval) #>> '{}'";

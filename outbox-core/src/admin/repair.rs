@@ -1,0 +1,141 @@
+//! Repairs of the outbox: requeues failed events, and releases the leases of a dead worker.
+//!
+//! A dry run is the same transaction, rolled back.
+
+use crate::notify_relays;
+use serde::Serialize;
+use serde_json::json;
+use sqlx::{FromRow, PgConnection};
+use uuid::Uuid;
+
+use super::error::OperatorError;
+use super::operator::{DryRun, Operator};
+use super::scope::{Scope, scope_of};
+use super::selection::{Selection, selected};
+
+/// What a repair changed, or would change.
+#[derive(Debug, Clone, Serialize)]
+pub struct Repaired {
+    /// The repaired events.
+    pub scope: Scope,
+    /// The number of events that waited behind these and are due again.
+    pub followers: usize,
+    /// Events that were selected by id and do not need this repair.
+    pub refused: Vec<Uuid>,
+}
+
+/// Makes failed events due again with no attempts counted, and makes the events that wait behind them due.
+/// The last error stays readable until the next one.
+pub async fn requeue(operator: &Operator, selection: &Selection, dry_run: DryRun) -> Result<Repaired, OperatorError> {
+    let mut tx = operator.db.begin().await?;
+    let selected: Vec<(Uuid,)> = selection.query(SELECT_FAILED).fetch_all(&mut *tx).await?;
+    let selected = selected.into_iter().map(|(event_id,)| event_id).collect();
+    let locked = lock_failed_and_followers(&mut tx, selected).await?;
+    let scope = scope_of(&mut tx, locked.failed.clone()).await?;
+    let refused = selection.missing(&locked.failed);
+    let repaired = Repaired { scope, followers: locked.followers.len(), refused };
+    if dry_run == DryRun::No && !locked.failed.is_empty() {
+        sqlx::query(REQUEUE).bind(&locked.failed).execute(&mut *tx).await?;
+        sqlx::query(MAKE_DUE).bind(&locked.followers).execute(&mut *tx).await?;
+        let details = json!({"asked": selection.as_json(), "touched": repaired, "event_ids": locked.failed});
+        super::action::record(operator, &mut tx, "requeue", locked.failed.len(), details).await?;
+        tx.commit().await?;
+        notify_relays(&operator.db).await?;
+    }
+    Ok(repaired)
+}
+
+/// Clears the leases of `worker`, so that any relay may claim its events at once. If the worker is alive
+/// after all, it can no longer mark them, and another relay publishes them again.
+pub async fn release(operator: &Operator, worker: &str, dry_run: DryRun) -> Result<Repaired, OperatorError> {
+    let mut tx = operator.db.begin().await?;
+    let leased: Vec<Uuid> = sqlx::query_scalar(LOCK_LEASED).bind(worker).fetch_all(&mut *tx).await?;
+    let scope = scope_of(&mut tx, leased.clone()).await?;
+    let repaired = Repaired { scope, followers: 0, refused: Vec::new() };
+    if dry_run == DryRun::No && !leased.is_empty() {
+        sqlx::query(RELEASE).bind(&leased).execute(&mut *tx).await?;
+        let details = json!({"asked": {"worker": worker}, "touched": repaired, "event_ids": leased});
+        super::action::record(operator, &mut tx, "release", leased.len(), details).await?;
+        tx.commit().await?;
+        notify_relays(&operator.db).await?;
+    }
+    Ok(repaired)
+}
+
+#[derive(FromRow)]
+struct LockedDelivery {
+    event_id: Uuid,
+    is_failed: bool,
+}
+
+struct Locked {
+    failed: Vec<Uuid>,
+    followers: Vec<Uuid>,
+}
+
+/// Locks the selected events that are still failed, and the events that wait behind them.
+async fn lock_failed_and_followers(tx: &mut PgConnection, selected: Vec<Uuid>) -> Result<Locked, sqlx::Error> {
+    let rows: Vec<LockedDelivery> = sqlx::query_as(LOCK_FAILED_AND_FOLLOWERS).bind(selected).fetch_all(tx).await?;
+    let (failed, followers): (Vec<_>, Vec<_>) = rows.into_iter().partition(|row| row.is_failed);
+    let ids = |rows: Vec<LockedDelivery>| rows.into_iter().map(|row| row.event_id).collect();
+    Ok(Locked { failed: ids(failed), followers: ids(followers) })
+}
+
+const SELECT_FAILED: &str =
+    concat!("SELECT delivery.event_id", selected!("delivery.published_at IS NULL AND delivery.failed_at IS NOT NULL"));
+
+/// The last WHERE judges each row again under its lock: another operator may have requeued it, or a relay may
+/// have failed it, since the first read. The order is by event_id, as in every statement that locks many
+/// deliveries, so that no two of them deadlock.
+const LOCK_FAILED_AND_FOLLOWERS: &str = "
+WITH failed AS (
+    SELECT event_id, aggregate_type, aggregate_id, aggregate_sequence
+    FROM outbox_deliveries
+    WHERE event_id = ANY ($1)
+      AND published_at IS NULL
+      AND failed_at IS NOT NULL
+), touched AS (
+    SELECT event_id, true AS is_failed
+    FROM failed
+    UNION
+    SELECT follower.event_id, false
+    FROM failed
+    JOIN outbox_deliveries follower
+      ON follower.aggregate_type = failed.aggregate_type
+     AND follower.aggregate_id = failed.aggregate_id
+     AND follower.aggregate_sequence > failed.aggregate_sequence
+    WHERE follower.published_at IS NULL
+      AND follower.failed_at IS NULL
+)
+SELECT delivery.event_id, touched.is_failed
+FROM outbox_deliveries delivery
+JOIN touched USING (event_id)
+WHERE delivery.published_at IS NULL
+  AND (delivery.failed_at IS NOT NULL) = touched.is_failed
+ORDER BY delivery.event_id
+FOR UPDATE OF delivery";
+
+/// Attempts start at 0 because the operator has repaired the cause.
+const REQUEUE: &str = "
+UPDATE outbox_deliveries
+SET failed_at = NULL, attempts = 0, retries = 0, next_attempt_at = now()
+WHERE event_id = ANY ($1)";
+
+const MAKE_DUE: &str = "
+UPDATE outbox_deliveries
+SET next_attempt_at = now()
+WHERE event_id = ANY ($1)
+  AND next_attempt_at > now()";
+
+const LOCK_LEASED: &str = "
+SELECT event_id
+FROM outbox_deliveries
+WHERE published_at IS NULL
+  AND locked_by = $1
+ORDER BY event_id
+FOR UPDATE";
+
+const RELEASE: &str = "
+UPDATE outbox_deliveries
+SET locked_by = NULL, lease_id = NULL, lock_until = NULL
+WHERE event_id = ANY ($1)";

@@ -1,0 +1,127 @@
+//! Has the relay publish retained events again: those that their stream lacks, and those that a consumer has missed.
+
+use std::time::Duration;
+
+use serde::Serialize;
+use serde_json::json;
+use time::OffsetDateTime;
+use uuid::Uuid;
+
+use super::action;
+use super::error::OperatorError;
+use super::operator::{DryRun, Moment, Operator};
+use super::published::all_published;
+use super::stream_messages::event_ids;
+use crate::broker::{Broker, BrokerError};
+use crate::recovery::stream;
+use crate::stream::max_age;
+use crate::wakeup::notify_relays;
+
+/// How many events one statement requeues.
+const BATCH_SIZE: usize = 10_000;
+
+/// What was requeued, or would be.
+#[derive(Debug, Clone, Default, Serialize)]
+pub struct Republished {
+    /// The number of events.
+    pub events: usize,
+    /// Why incidents stay open.
+    pub unrepaired: Vec<String>,
+}
+
+/// Requeues the unexpired events that the stream of `operator` lacks, which resolves `stream_purged`. Also repairs each
+/// `messages_missed` between `operator` and `peers`, from the outbox of the producer. After an error, run it again.
+pub async fn republish(
+    operator: &Operator,
+    peers: &[&Operator],
+    broker: &Broker,
+    dry_run: DryRun,
+) -> Result<Republished, OperatorError> {
+    let mut result = Republished::default();
+    let others = peers.iter().copied().filter(|peer| peer.setting != operator.setting);
+    let services: Vec<&Operator> = std::iter::once(operator).chain(others).collect();
+    let mut streams = Vec::new();
+    for service in &services {
+        streams.push(crate::source::source(&service.db).await?.map(|spec| spec.name));
+    }
+    let mut requeued = Vec::new();
+    if let Some(name) = &streams[0] {
+        requeued = missing_in_stream(operator, broker, name, dry_run).await?;
+        requeue(operator, name, &requeued, dry_run).await?;
+        if dry_run == DryRun::No {
+            crate::incidents::resolve(&operator.db, crate::incidents::IncidentKind::StreamPurged, name).await?;
+        }
+    }
+    for consumer in &services {
+        let incidents: Vec<(Uuid, String, i64, i64)> = sqlx::query_as(MISSED).fetch_all(&consumer.db).await?;
+        for (id, name, first, last) in incidents {
+            let Some(index) = streams.iter().position(|stream| stream.as_ref() == Some(&name)) else {
+                result
+                    .unrepaired
+                    .push(format!("{name} {first} to {last}: name the database of its producer as the peer"));
+                continue;
+            };
+            let producer = services[index];
+            let missed = sqlx::query_scalar(IN_RANGE).bind(first).bind(last).fetch_all(&producer.db).await?;
+            requeue(producer, &name, &missed, dry_run).await?;
+            requeued.extend(missed);
+            let deleted = stream::retention_watermark(&producer.db).await?;
+            if deleted >= first {
+                result
+                    .unrepaired
+                    .push(format!("{name} {first} to {}: retention has deleted these events", deleted.min(last)));
+            } else if dry_run == DryRun::No {
+                sqlx::query(RESOLVE).bind(id).bind(last).execute(&consumer.db).await?;
+            }
+        }
+    }
+    result.events = requeued.iter().collect::<std::collections::HashSet<_>>().len();
+    Ok(result)
+}
+
+async fn missing_in_stream(
+    operator: &Operator,
+    broker: &Broker,
+    name: &str,
+    dry_run: DryRun,
+) -> Result<Vec<Uuid>, OperatorError> {
+    let stream = match broker.stream(name).await {
+        Err(BrokerError::NoStream(_)) => return Ok(all_published(operator, name, None).await?),
+        stream => stream?,
+    };
+    if dry_run == DryRun::No {
+        // Afterwards nothing shows that there was a purge.
+        stream::report_purge(&operator.db, &stream).await?;
+    }
+    // The oldest messages may expire during the scan.
+    let unexpired = Some(max_age(&stream)).filter(|age| *age != Duration::MAX).map(|age| age.mul_f64(0.99));
+    // The outbox first: what it has marked, the stream has had before.
+    let mut missing = all_published(operator, name, unexpired).await?;
+    let stored = event_ids(broker, name).await?;
+    missing.retain(|id| stored.binary_search(id).is_err());
+    Ok(missing)
+}
+
+async fn requeue(producer: &Operator, name: &str, ids: &[Uuid], dry_run: DryRun) -> Result<(), OperatorError> {
+    if dry_run == DryRun::Yes || ids.is_empty() {
+        return Ok(());
+    }
+    let now: OffsetDateTime = producer.at(Moment::Ago(Duration::ZERO)).await?;
+    let action = action::begin(producer, "republish", json!({"asked": {"stream": name}})).await?;
+    for batch in ids.chunks(BATCH_SIZE) {
+        action.advance(stream::republish(&producer.db, batch, now).await? as usize, json!({})).await?;
+    }
+    action.end().await?;
+    Ok(notify_relays(&producer.db).await?)
+}
+
+const MISSED: &str = "
+    SELECT incident_id, stream, first_sequence, last_sequence FROM data_loss_incidents
+    WHERE kind = 'messages_missed' AND resolved_at IS NULL";
+
+const IN_RANGE: &str =
+    "SELECT event_id FROM outbox_deliveries WHERE stream_sequence BETWEEN $1 AND $2 ORDER BY stream_sequence";
+
+/// An incident that has grown meanwhile stays open.
+const RESOLVE: &str =
+    "UPDATE data_loss_incidents SET resolved_at = now() WHERE incident_id = $1 AND last_sequence = $2";

@@ -1,0 +1,150 @@
+//! Retries or discards dead letters and parked events.
+//!
+//! Each aggregate has its own transaction, under the lock that consumers take. A dry run rolls it back.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::Serialize;
+use serde_json::{Value, json};
+use sqlx::{Connection, PgConnection};
+use uuid::Uuid;
+
+use super::action::record;
+use super::dead_letters::{DeadLetter, Queue, StoredDeadLetter, read_messages};
+use super::error::OperatorError;
+use super::operator::{DryRun, Operator};
+use super::selection::Selection;
+use crate::consumer::inbox::{self, Delivery};
+use crate::consumer::parking;
+
+/// What an operator does with an event.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Resolution {
+    /// The event is due now, with no attempts counted.
+    Retry,
+    /// The event never takes effect, and its aggregate continues. The record keeps its message.
+    Discard,
+}
+
+/// What happened to the selected events, or would happen.
+#[derive(Debug, Clone, Default, Serialize)]
+pub struct Resolved {
+    /// The command, such as `dead-letters retry`.
+    #[serde(skip)]
+    pub command: String,
+    /// The events that were retried or discarded.
+    pub resolved: Vec<DeadLetter>,
+    /// The events that could not be, and why.
+    pub refused: Vec<(DeadLetter, String)>,
+    /// Selected ids that are not in the queue.
+    pub unknown: Vec<Uuid>,
+    /// Sequences that never arrived and are discarded too: the aggregate as `type/key`, the first and the last.
+    pub given_up: Vec<(String, i64, i64)>,
+}
+
+/// Retries or discards the selected events. After an error, the aggregates before it stay resolved.
+pub async fn resolve(
+    operator: &Operator,
+    queue: Queue,
+    resolution: Resolution,
+    selection: &Selection,
+    dry_run: DryRun,
+) -> Result<Resolved, OperatorError> {
+    let messages = read_messages(operator, queue, selection).await?;
+    let ids: Vec<Uuid> =
+        messages.iter().flat_map(|m| [Some(m.letter.dead_letter_id), m.letter.event_id]).flatten().collect();
+    let (noun, delete) = match queue {
+        Queue::DeadLetters => ("dead-letters", DELETE_DEAD_LETTER),
+        Queue::Parked => ("parked", DELETE_PARKED),
+    };
+    let command = format!("{noun} {}", crate::stream::enum_name(resolution));
+    let mut result = Resolved { command, unknown: selection.missing(&ids), ..Resolved::default() };
+    for messages in messages.chunk_by(|a, b| aggregate_of(&a.letter) == aggregate_of(&b.letter)) {
+        let mut tx = operator.db.begin().await?;
+        let mut rows = Vec::new();
+        let mut given_up = Vec::new();
+        for stored in messages {
+            let letter = &stored.letter;
+            let mut savepoint = tx.begin().await?;
+            let last_sequence = match stored.envelope() {
+                Ok(event) => parking::lock(&mut savepoint, &letter.consumer, &event).await?.last_sequence,
+                Err(_) => 0,
+            };
+            let delete = sqlx::query_scalar::<_, Value>(delete).bind(&letter.consumer).bind(letter.dead_letter_id);
+            // Another operator or a consumer may have been faster.
+            let Some(row) = delete.fetch_optional(&mut *savepoint).await? else { continue };
+            match resolve_one(&mut savepoint, stored, resolution, last_sequence, &mut given_up).await? {
+                Ok(()) => {
+                    savepoint.commit().await?;
+                    rows.push(row);
+                    result.resolved.push(letter.clone());
+                }
+                Err(reason) => result.refused.push((letter.clone(), reason)),
+            }
+        }
+        if dry_run == DryRun::No && !rows.is_empty() {
+            let details = json!({"asked": selection.as_json(), "letters": rows, "given_up": given_up});
+            record(operator, &mut tx, &result.command, rows.len(), details).await?;
+            tx.commit().await?;
+        }
+        result.given_up.extend(given_up);
+    }
+    Ok(result)
+}
+
+fn aggregate_of(letter: &DeadLetter) -> impl PartialEq {
+    (&letter.consumer, &letter.source, &letter.aggregate_type, &letter.aggregate_id)
+}
+
+/// The inner error is the reason for a refusal.
+async fn resolve_one(
+    tx: &mut PgConnection,
+    stored: &StoredDeadLetter,
+    resolution: Resolution,
+    last: i64,
+    given_up: &mut Vec<(String, i64, i64)>,
+) -> sqlx::Result<Result<(), String>> {
+    let consumer = &stored.letter.consumer;
+    match (resolution, stored.envelope()) {
+        (Resolution::Retry, Err(error)) => return Ok(Err(format!("{error}; it can only be discarded"))),
+        (Resolution::Retry, Ok(event)) if event.sequence <= last => {
+            return Ok(Err(format!("its aggregate is already at sequence {last}; it can only be discarded")));
+        }
+        (Resolution::Retry, Ok(event)) => {
+            let delivery = Delivery { message: stored.message.clone(), event: Arc::new(event), parked: None };
+            parking::park(tx, consumer, &delivery, 0, Duration::ZERO, Some(&stored.letter.reason)).await?;
+        }
+        // A malformed message blocks no aggregate.
+        (Resolution::Discard, Err(_)) => {}
+        // Another event has this sequence. Without this row, the next delivery would conflict again.
+        (Resolution::Discard, Ok(event)) if event.sequence <= last => {
+            let sql = "INSERT INTO processed_events (consumer, event_id) VALUES ($1, $2) ON CONFLICT DO NOTHING";
+            sqlx::query(sql).bind(consumer).bind(event.id).execute(tx).await?;
+        }
+        (Resolution::Discard, Ok(event)) => {
+            if parking::has_earlier_event(tx, consumer, &event).await? {
+                return Ok(Err(
+                    "an earlier event of its aggregate is parked or a dead letter: that one comes first".into()
+                ));
+            }
+            parking::set_last_sequence(tx, consumer, &event, event.sequence).await?;
+            inbox::unpark(tx, consumer, &[&event]).await?;
+            if event.sequence > last + 1 {
+                given_up.push((
+                    format!("{}/{}", event.aggregate.kind, event.aggregate.key),
+                    last + 1,
+                    event.sequence - 1,
+                ));
+            }
+        }
+    }
+    Ok(Ok(()))
+}
+
+/// JSON has the payload in hexadecimal, so that the record loses nothing.
+const DELETE_DEAD_LETTER: &str =
+    "DELETE FROM dead_letters WHERE consumer = $1 AND dead_letter_id = $2 RETURNING to_jsonb(dead_letters)";
+
+const DELETE_PARKED: &str =
+    "DELETE FROM parked_events WHERE consumer = $1 AND event_id = $2 RETURNING to_jsonb(parked_events)";

@@ -1,0 +1,83 @@
+//! The events that an operator selects.
+
+use serde_json::{Value, json};
+use sqlx::postgres::{PgArguments, PgRow};
+use sqlx::query::QueryAs;
+use sqlx::{FromRow, Postgres};
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
+use uuid::Uuid;
+
+/// A selection of events. An event must match every field that is set.
+#[derive(Debug, Clone, Default)]
+pub struct Selection {
+    /// These, by event_id.
+    pub ids: Option<Vec<Uuid>>,
+    /// Events of the aggregate `type/key`, or of all aggregates with this key.
+    pub aggregate: Option<String>,
+    /// Events of this type.
+    pub event_type: Option<String>,
+    /// Events appended at this time or later.
+    pub since: Option<OffsetDateTime>,
+    /// Events appended before this time.
+    pub until: Option<OffsetDateTime>,
+}
+
+impl Selection {
+    /// These events and no others.
+    pub fn of(ids: Vec<Uuid>) -> Self {
+        Self { ids: Some(ids), ..Self::default() }
+    }
+
+    /// `sql` with this selection as $1 to $5, as [`selected`] expects it.
+    pub(crate) fn query<T>(&self, sql: &'static str) -> QueryAs<'_, Postgres, T, PgArguments>
+    where
+        T: for<'r> FromRow<'r, PgRow>,
+    {
+        sqlx::query_as(sql)
+            .bind(&self.ids)
+            .bind(&self.aggregate)
+            .bind(&self.event_type)
+            .bind(self.since)
+            .bind(self.until)
+    }
+
+    /// The selected ids that are not among `found`.
+    pub(crate) fn missing(&self, found: &[Uuid]) -> Vec<Uuid> {
+        self.ids.iter().flatten().filter(|id| !found.contains(id)).copied().collect()
+    }
+
+    /// The selection as it goes on record.
+    pub(crate) fn as_json(&self) -> Value {
+        let time = |time: Option<OffsetDateTime>| time.and_then(|time| time.format(&Rfc3339).ok());
+        json!({
+            "ids": self.ids,
+            "aggregate": self.aggregate,
+            "type": self.event_type,
+            "since": time(self.since),
+            "until": time(self.until),
+        })
+    }
+}
+
+/// The deliveries, with their events, that match `$state` and a [`Selection`] in $1 to $5. The planner drops
+/// the condition of a field that is not set.
+macro_rules! selected {
+    ($state:literal) => {
+        concat!(
+            "
+FROM outbox_deliveries delivery
+JOIN outbox_events event USING (event_id)
+WHERE ",
+            $state,
+            "
+  AND ($1::uuid[] IS NULL OR delivery.event_id = ANY ($1))
+  AND ($2::text IS NULL OR $2 IN (event.aggregate_id, event.aggregate_type || '/' || event.aggregate_id))
+  AND ($3::text IS NULL OR event.event_type = $3)
+  AND ($4::timestamptz IS NULL OR delivery.created_at >= $4)
+  AND ($5::timestamptz IS NULL OR delivery.created_at < $5)
+"
+        )
+    };
+}
+pub(crate) use selected;

@@ -1,0 +1,268 @@
+//! The flow of events at a glance, as far as the database knows it.
+
+use std::collections::BTreeMap;
+
+use crate::gauges::{OldTransaction, oldest_transaction};
+use crate::states::with_states;
+use serde::Serialize;
+use sqlx::FromRow;
+use uuid::Uuid;
+
+use super::error::OperatorError;
+use super::hooks;
+use super::incidents::{Incident, LOSSES};
+use super::operator::Operator;
+
+/// The age at which a transaction is reported.
+const OLD_SECONDS: f64 = 60.0;
+
+/// How events move, and what holds them back.
+#[derive(Debug, Clone, Serialize)]
+pub struct Status {
+    /// The service whose outbox and inbox these are.
+    pub service: String,
+    /// Its stream.
+    pub stream: String,
+    /// What it consumes: the names of its durable consumers, each with its stream.
+    pub subscriptions: Vec<(String, String)>,
+    /// Unpublished events by state.
+    pub states: BTreeMap<String, i64>,
+    /// Age of the oldest unpublished event.
+    pub oldest_unpublished_seconds: Option<f64>,
+    /// Age of the oldest unpublished event that does not wait for an operator.
+    pub oldest_waiting_seconds: Option<f64>,
+    /// Events that the broker did not take and the relay retries.
+    pub retrying: i64,
+    /// Time since the last publication; `None` if the outbox has no published event.
+    pub last_publication_seconds: Option<f64>,
+    /// Events appended in the last minute.
+    pub appended_last_minute: i64,
+    /// Events published in the last minute.
+    pub published_last_minute: i64,
+    /// Events of other services that took effect in the last minute.
+    pub processed_last_minute: i64,
+    /// The leases of each worker.
+    pub leases: Vec<Lease>,
+    /// Aggregates that a failed event holds up; the twenty that it has held up for longest.
+    pub blocked: Vec<BlockedAggregate>,
+    /// Parked events by consumer and reason.
+    pub parked: Vec<ParkedCount>,
+    /// The number of dead letters.
+    pub dead_letters: i64,
+    /// What a store lost although it had acknowledged it: every open loss, and the resolved ones of the last day.
+    pub losses: Vec<Incident>,
+    /// The lines of the service's SQL function `outboxctl_problems()`.
+    pub domain_problems: Vec<String>,
+    /// How a relay reads the write-ahead log; `None` if none ever has.
+    pub log: Option<LogReading>,
+    /// The oldest transaction that keeps vacuum from cleaning up, if it is older than a minute.
+    pub old_transaction: Option<OldTransaction>,
+}
+
+/// How a relay reads the write-ahead log. Without a reader, every value is `None`, and all relays poll.
+#[derive(Debug, Clone, Serialize, FromRow)]
+pub struct LogReading {
+    /// The process of PostgreSQL that sends the log to the reader.
+    pub pid: Option<i32>,
+    /// Log that the reader has not read.
+    pub unread_bytes: Option<i64>,
+    /// Log that PostgreSQL keeps for the reader.
+    pub kept_bytes: Option<i64>,
+}
+
+/// The leases of one worker.
+#[derive(Debug, Clone, Serialize, FromRow)]
+#[allow(missing_docs)]
+pub struct Lease {
+    pub worker: String,
+    pub events: i64,
+    pub expired: i64,
+    /// The time until the last of them expires; negative if all have expired.
+    pub seconds_left: f64,
+}
+
+/// An aggregate that a failed event holds up.
+#[derive(Debug, Clone, Serialize, FromRow)]
+#[allow(missing_docs)]
+pub struct BlockedAggregate {
+    pub aggregate_type: String,
+    pub aggregate_id: String,
+    pub failed_event_id: Uuid,
+    pub event_type: String,
+    pub failed_at: String,
+    pub last_error: Option<String>,
+    pub followers: i64,
+}
+
+/// The parked events of one consumer and reason.
+#[derive(Debug, Clone, Serialize, FromRow)]
+#[allow(missing_docs)]
+pub struct ParkedCount {
+    pub consumer: String,
+    pub reason: String,
+    pub events: i64,
+    pub due: i64,
+    /// Events that have been due for more than ten seconds.
+    pub overdue: i64,
+    pub oldest_seconds: f64,
+}
+
+#[derive(FromRow)]
+struct Flow {
+    retrying: i64,
+    oldest_unpublished_seconds: Option<f64>,
+    last_publication_seconds: Option<f64>,
+    appended_last_minute: i64,
+    published_last_minute: i64,
+    processed_last_minute: i64,
+    dead_letters: i64,
+}
+
+#[derive(FromRow)]
+struct StateCount {
+    state: String,
+    events: i64,
+    oldest_seconds: f64,
+}
+
+/// Reads the state of outbox and inbox. It scans the backlog, never the retained events.
+pub async fn status(operator: &Operator) -> Result<Status, OperatorError> {
+    let db = &operator.db;
+    let name = operator.source().await?;
+    let flow: Flow = sqlx::query_as(FLOW).fetch_one(db).await?;
+    let states: Vec<StateCount> = sqlx::query_as(STATES).fetch_all(db).await?;
+    let waiting = states.iter().filter(|count| !matches!(count.state.as_str(), "failed" | "blocked"));
+    Ok(Status {
+        service: name.service().to_owned(),
+        stream: name.name,
+        subscriptions: crate::source::subscriptions(db).await?,
+        oldest_unpublished_seconds: flow.oldest_unpublished_seconds,
+        oldest_waiting_seconds: waiting.map(|count| count.oldest_seconds).reduce(f64::max),
+        states: states.into_iter().map(|count| (count.state, count.events)).collect(),
+        last_publication_seconds: flow.last_publication_seconds,
+        appended_last_minute: flow.appended_last_minute,
+        published_last_minute: flow.published_last_minute,
+        processed_last_minute: flow.processed_last_minute,
+        retrying: flow.retrying,
+        dead_letters: flow.dead_letters,
+        domain_problems: hooks::problems(db).await?,
+        leases: sqlx::query_as(LEASES).fetch_all(db).await?,
+        blocked: sqlx::query_as(BLOCKED).bind(BLOCKED_SHOWN).fetch_all(db).await?,
+        parked: sqlx::query_as(PARKED).fetch_all(db).await?,
+        losses: sqlx::query_as(LOSSES).fetch_all(db).await?,
+        log: sqlx::query_as(LOG).fetch_optional(db).await?,
+        old_transaction: oldest_transaction(db).await?.filter(|oldest| oldest.age_seconds > OLD_SECONDS),
+    })
+}
+
+/// The maximum number of blocked aggregates.
+const BLOCKED_SHOWN: i64 = 20;
+
+/// Each count reads an index that contains little more than the counted rows.
+const FLOW: &str = "
+SELECT (
+    SELECT extract(epoch FROM clock_timestamp() - min(created_at))::float8
+    FROM outbox_deliveries
+    WHERE published_at IS NULL
+) AS oldest_unpublished_seconds, (
+    SELECT extract(epoch FROM clock_timestamp() - max(published_at))::float8
+    FROM outbox_deliveries
+    WHERE published_at IS NOT NULL
+) AS last_publication_seconds, (
+    SELECT count(*)
+    FROM outbox_deliveries
+    WHERE published_at IS NULL AND created_at > now() - interval '1 minute'
+) + (
+    SELECT count(*)
+    FROM outbox_deliveries
+    WHERE published_at > now() - interval '1 minute' AND created_at > now() - interval '1 minute'
+) AS appended_last_minute, (
+    SELECT count(*)
+    FROM outbox_deliveries
+    WHERE published_at > now() - interval '1 minute'
+) AS published_last_minute, (
+    SELECT count(*)
+    FROM processed_events
+    WHERE processed_at > now() - interval '1 minute'
+) AS processed_last_minute, (
+    SELECT count(*)
+    FROM dead_letters
+) AS dead_letters, (
+        SELECT count(*)
+        FROM outbox_deliveries
+        WHERE published_at IS NULL AND failed_at IS NULL AND retries > 0
+    ) AS retrying";
+
+const STATES: &str = concat!(
+    "
+WITH unpublished AS (",
+    with_states!("outbox_deliveries WHERE published_at IS NULL"),
+    "
+)
+SELECT state,
+       count(*) AS events,
+       extract(epoch FROM clock_timestamp() - min(created_at))::float8 AS oldest_seconds
+FROM unpublished
+GROUP BY state"
+);
+
+const LEASES: &str = "
+SELECT locked_by AS worker,
+       count(*) AS events,
+       count(*) FILTER (WHERE lock_until < now()) AS expired,
+       extract(epoch FROM max(lock_until) - now())::float8 AS seconds_left
+FROM outbox_deliveries
+WHERE published_at IS NULL AND locked_by IS NOT NULL
+GROUP BY locked_by
+ORDER BY locked_by";
+
+/// The first failed event of each aggregate, because it holds up all events behind it.
+const BLOCKED: &str = "
+WITH heads AS (
+    SELECT DISTINCT ON (aggregate_type, aggregate_id) *
+    FROM outbox_deliveries
+    WHERE published_at IS NULL AND failed_at IS NOT NULL
+    ORDER BY aggregate_type, aggregate_id, aggregate_sequence
+), shown AS (
+    SELECT *
+    FROM heads
+    ORDER BY failed_at
+    LIMIT $1
+)
+SELECT shown.aggregate_type, shown.aggregate_id,
+       shown.event_id AS failed_event_id, event.event_type,
+       to_json(shown.failed_at) #>> '{}' AS failed_at,
+       shown.last_error,
+       followers.count AS followers
+FROM shown
+JOIN outbox_events event USING (event_id)
+CROSS JOIN LATERAL (
+    SELECT count(*)
+    FROM outbox_deliveries later
+    WHERE later.published_at IS NULL
+      AND later.aggregate_type = shown.aggregate_type
+      AND later.aggregate_id = shown.aggregate_id
+      AND later.aggregate_sequence > shown.aggregate_sequence
+) followers
+ORDER BY shown.failed_at";
+
+const PARKED: &str = "
+SELECT consumer, reason,
+       count(*) AS events,
+       count(*) FILTER (WHERE next_attempt_at <= now()) AS due,
+       count(*) FILTER (WHERE next_attempt_at <= now() - interval '10 seconds') AS overdue,
+       extract(epoch FROM now() - min(parked_at))::float8 AS oldest_seconds
+FROM parked_events
+GROUP BY consumer, reason
+ORDER BY consumer, reason";
+
+/// The first relay that reads the log creates the publication. A standby has it too, and writes no log.
+const LOG: &str = "
+SELECT slot.active_pid AS pid,
+       pg_wal_lsn_diff(pg_current_wal_lsn(), slot.confirmed_flush_lsn)::bigint AS unread_bytes,
+       pg_wal_lsn_diff(pg_current_wal_lsn(), slot.restart_lsn)::bigint AS kept_bytes
+FROM pg_publication publication
+JOIN pg_database ON datname = current_database()
+LEFT JOIN pg_replication_slots slot
+       ON slot.slot_name = 'outbox_' || pg_database.oid AND slot.confirmed_flush_lsn IS NOT NULL
+WHERE publication.pubname = 'outbox_events' AND NOT pg_is_in_recovery()";

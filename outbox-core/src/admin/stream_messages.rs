@@ -1,0 +1,151 @@
+//! Reads the headers of the messages in a stream.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use crate::StoredMessage;
+use crate::{Broker, BrokerError, EVENT_ID};
+use async_nats::jetstream::consumer::{AckPolicy, DeliverPolicy, PullConsumer, pull};
+use async_nats::jetstream::stream::Stream;
+use futures::StreamExt;
+use serde::Serialize;
+use time::format_description::well_known::Rfc3339;
+use tokio::time::timeout;
+use uuid::Uuid;
+
+use super::list::EventRow;
+
+/// How many messages a reader requests at once, and the maximum wait for the next one.
+const PAGE: usize = 1_000;
+const NEXT_MESSAGE_WITHIN: Duration = Duration::from_secs(10);
+
+/// How many messages are read one by one after a message that the client cannot read.
+const STORED_PAGE: usize = 100;
+
+/// The broker deletes a reader that has been gone for this long.
+const READER_DELETED_AFTER: Duration = Duration::from_secs(30);
+
+/// The place of an event in a stream.
+#[derive(Debug, Clone, Serialize)]
+#[allow(missing_docs)]
+pub struct MessagePlace {
+    pub stream: String,
+    pub sequence: u64,
+    pub stored_at: String,
+}
+
+impl MessagePlace {
+    /// Where `stream` has this message.
+    pub fn of(stored: &StoredMessage, stream: &str) -> Self {
+        // RFC 3339 has no form for years after 9999.
+        let stored_at = stored.stored_at.format(&Rfc3339).unwrap_or_else(|_| stored.stored_at.to_string());
+        Self { stream: stream.to_owned(), sequence: stored.sequence, stored_at }
+    }
+}
+
+/// The message of an event; `None` if the event is not published, or if the stream no longer has it.
+pub async fn message_of(broker: &Broker, stream: &str, event: &EventRow) -> Result<Option<StoredMessage>, BrokerError> {
+    let Some(sequence) = event.stream_sequence else { return Ok(None) };
+    let stored = broker.message_at(stream, sequence as u64).await?;
+    // Another message may have its place, if the broker forgot this one.
+    Ok(stored.filter(|stored| event_id(stored) == Some(event.event_id)))
+}
+
+fn event_id(stored: &StoredMessage) -> Option<Uuid> {
+    stored.message.headers.get(EVENT_ID)?.parse().ok()
+}
+
+/// The sorted ids of all events that are in a stream now; none if the stream does not exist. It skips what is published
+/// meanwhile, so that it ends however fast events come.
+pub(crate) async fn event_ids(broker: &Broker, name: &str) -> Result<Vec<Uuid>, BrokerError> {
+    let stream = match broker.stream(name).await {
+        Err(BrokerError::NoStream(_)) => return Ok(Vec::new()),
+        stream => stream?,
+    };
+    let end = stream.cached_info().state.last_sequence;
+    let mut ids = Vec::new();
+    let mut reader = Reader::create(broker, &stream, DeliverPolicy::All).await?;
+    let mut next = reader.consumer.cached_info().delivered.stream_sequence + 1;
+    while next <= end {
+        let mut page = reader.read_page(broker).await;
+        if page.is_empty() {
+            // Either there is no further message, or the client cannot read the next one.
+            page = read_stored(broker, name, next).await?;
+            let Some(last) = page.last() else { break };
+            let start_sequence = last.sequence + 1;
+            reader = Reader::create(broker, &stream, DeliverPolicy::ByStartSequence { start_sequence }).await?;
+        }
+        ids.extend(page.iter().take_while(|head| head.sequence <= end).filter_map(|head| head.event_id));
+        next = page.last().map_or(next, |head| head.sequence + 1);
+    }
+    ids.sort_unstable();
+    ids.dedup();
+    Ok(ids)
+}
+
+/// What of a message says which event it carries.
+struct Head {
+    event_id: Option<Uuid>,
+    sequence: u64,
+}
+
+/// A consumer without a durable name, so that the broker deletes it afterwards.
+struct Reader {
+    consumer: PullConsumer,
+    /// How many messages it has delivered to us.
+    seen: u64,
+}
+
+impl Reader {
+    async fn create(broker: &Broker, stream: &Stream, start: DeliverPolicy) -> Result<Self, BrokerError> {
+        let config = pull::Config {
+            deliver_policy: start,
+            headers_only: true,
+            ack_policy: AckPolicy::None,
+            inactive_threshold: READER_DELETED_AFTER,
+            memory_storage: true,
+            num_replicas: 1,
+            ..pull::Config::default()
+        };
+        let creating = broker.repeat_if_lost(|| stream.create_consumer(config.clone()));
+        let consumer = creating.await.map_err(BrokerError::request)?;
+        Ok(Self { consumer, seen: 0 })
+    }
+
+    /// The next messages, up to the first that the client cannot read: the client ends its connection or its request
+    /// over it, and the broker delivers nothing twice to this reader.
+    async fn read_page(&mut self, broker: &Broker) -> Vec<Head> {
+        let mut page = Vec::new();
+        let mut broken = pin!(broker.connected_after(broker.connections()));
+        let Ok(mut messages) = self.consumer.fetch().max_messages(PAGE).messages().await else { return page };
+        loop {
+            let message = tokio::select! {
+                biased;
+                message = timeout(NEXT_MESSAGE_WITHIN, messages.next()) => message,
+                () = &mut broken => return page,
+            };
+            let Ok(Some(Ok(message))) = message else { return page };
+            let Ok(info) = message.info() else { return page };
+            if info.consumer_sequence != self.seen + 1 {
+                return page;
+            }
+            self.seen += 1;
+            page.push(Head {
+                event_id: message.headers.as_ref().and_then(|headers| headers.get(EVENT_ID)?.as_str().parse().ok()),
+                sequence: info.stream_sequence,
+            });
+        }
+    }
+}
+
+/// The next messages, read one by one in a form that the client always understands.
+async fn read_stored(broker: &Broker, name: &str, mut next: u64) -> Result<Vec<Head>, BrokerError> {
+    let mut page = Vec::new();
+    while page.len() < STORED_PAGE
+        && let Some(stored) = broker.next_message(name, ">", next).await?
+    {
+        page.push(Head { event_id: event_id(&stored), sequence: stored.sequence });
+        next = stored.sequence + 1;
+    }
+    Ok(page)
+}

@@ -1,0 +1,101 @@
+//! What the broker knows of streams and their durable consumers.
+
+use crate::{Broker, BrokerError};
+use async_nats::jetstream::consumer::Info;
+use async_nats::jetstream::context::ConsumerInfoErrorKind;
+use futures::TryStreamExt;
+use futures::future::try_join_all;
+use serde::Serialize;
+use time::OffsetDateTime;
+
+/// A stream, as the broker describes it.
+#[derive(Debug, Clone, Serialize)]
+#[allow(missing_docs)]
+pub struct StreamStatus {
+    pub name: String,
+    pub messages: u64,
+    pub bytes: u64,
+    pub first_sequence: u64,
+    pub last_sequence: u64,
+    /// `None` if the stream keeps messages without limit of age.
+    pub max_age_seconds: Option<f64>,
+    pub consumers: Vec<ConsumerStatus>,
+}
+
+/// A durable consumer, as the broker describes it.
+#[derive(Debug, Clone, Serialize)]
+#[allow(missing_docs)]
+pub struct ConsumerStatus {
+    pub stream: String,
+    pub name: String,
+    /// Messages that the broker has not delivered to it yet: its lag.
+    pub pending: u64,
+    /// Messages that it received and has not acknowledged.
+    pub ack_pending: u64,
+    pub redelivered: u64,
+    /// The stream sequence of the last message that it received.
+    pub delivered_up_to: u64,
+    /// The stream sequence up to which it has acknowledged every message.
+    pub acknowledged_up_to: u64,
+    /// The time since it last made progress, by this machine's clock: it acknowledged a message, or one arrived that it has not
+    /// acknowledged.
+    pub idle_seconds: f64,
+    /// An administrator has paused it.
+    pub is_paused: bool,
+}
+
+impl ConsumerStatus {
+    async fn of(broker: &Broker, info: Info) -> Result<Self, BrokerError> {
+        let mut waits_since = None;
+        if info.num_pending > 0 || info.num_ack_pending > 0 {
+            let next = info.ack_floor.stream_sequence + 1;
+            waits_since = broker.next_message(&info.stream_name, ">", next).await?.map(|stored| stored.stored_at);
+        }
+        // Not the time of the last delivery, because each redelivery renews it.
+        let moves = [Some(info.created), info.ack_floor.last_active, waits_since];
+        let idle = moves.into_iter().flatten().max().map(|last_move| OffsetDateTime::now_utc() - last_move);
+        Ok(Self {
+            stream: info.stream_name,
+            name: info.name,
+            pending: info.num_pending,
+            ack_pending: info.num_ack_pending as u64,
+            redelivered: info.num_redelivered as u64,
+            delivered_up_to: info.delivered.stream_sequence,
+            acknowledged_up_to: info.ack_floor.stream_sequence,
+            idle_seconds: idle.map_or(0.0, |idle| idle.as_seconds_f64().max(0.0)),
+            is_paused: info.paused,
+        })
+    }
+}
+
+/// The status of a stream and its durable consumers.
+pub async fn stream_status(broker: &Broker, name: &str) -> Result<StreamStatus, BrokerError> {
+    let stream = broker.stream(name).await?;
+    let info = stream.cached_info();
+    let max_age = info.config.max_age;
+    let consumers: Vec<Info> = stream.consumers().try_collect().await.map_err(BrokerError::request)?;
+    let durable = consumers.into_iter().filter(|info| info.config.durable_name.is_some());
+    let consumers = try_join_all(durable.map(|info| ConsumerStatus::of(broker, info))).await?;
+    Ok(StreamStatus {
+        name: info.config.name.clone(),
+        messages: info.state.messages,
+        bytes: info.state.bytes,
+        first_sequence: info.state.first_sequence,
+        last_sequence: info.state.last_sequence,
+        max_age_seconds: (!max_age.is_zero()).then_some(max_age.as_secs_f64()),
+        consumers,
+    })
+}
+
+/// The status of a durable consumer; `None` if the broker has no such consumer.
+pub async fn consumer_status(
+    broker: &Broker,
+    stream: &str,
+    durable: &str,
+) -> Result<Option<ConsumerStatus>, BrokerError> {
+    match broker.stream(stream).await?.consumer_info(durable).await {
+        Ok(info) => Ok(Some(ConsumerStatus::of(broker, info).await?)),
+        Err(error) if matches!(error.kind(), ConsumerInfoErrorKind::NotFound) => Ok(None),
+        Err(error) => Err(BrokerError::request(error)),
+    }
+}

@@ -1,0 +1,216 @@
+//! Publishes events as the write-ahead log reports them.
+//!
+//! No event is claimed here, and no failure is recorded. The table stays the truth: if this relay does not publish
+//! and mark an event, polling does.
+
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use futures::future::{join, join_all};
+use sqlx::postgres::PgConnectOptions;
+use tokio::time::timeout_at;
+use tokio_util::sync::CancellationToken;
+
+use super::error::WalError;
+use super::event::WalEvent;
+use super::marks::{AckBuffer, StreamState, read_stream_state};
+use super::reader::WalReader;
+use super::sequences::SequenceTracker;
+use super::slot::{SlotStatus, is_standby};
+use crate::crash_point;
+use crate::database::with_db_timeout;
+use crate::measure;
+use crate::relay::Relay;
+use crate::relay::publish::{PUBLISHING, Progress};
+use crate::relay::stored::StoredEvent;
+
+/// How often the follower looks how much log PostgreSQL keeps for it.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How a relay reads the write-ahead log.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct WalConfig {
+    /// Leads to the outbox's database, as a role with the right to replicate.
+    pub replication: PgConnectOptions,
+    /// Polling leaves younger events to the log.
+    pub fallback_delay: Duration,
+    /// Stop reading the log if PostgreSQL keeps more bytes of it for this relay.
+    pub max_kept: i64,
+}
+
+impl WalConfig {
+    /// Reads the log through `replication`, with defaults for everything else.
+    pub fn new(replication: PgConnectOptions) -> Self {
+        Self { replication, fallback_delay: Duration::from_secs(2), max_kept: 1 << 30 }
+    }
+}
+
+/// Follows the write-ahead log of one outbox.
+#[derive(Debug)]
+pub struct WalFollower<'a> {
+    relay: &'a Relay,
+    wal: &'a WalConfig,
+    reader: WalReader,
+    sequences: SequenceTracker,
+    marks: AckBuffer,
+    slot: SlotStatus,
+    checked_at: Instant,
+    /// The highest age of an event since then.
+    lag: Duration,
+    stream_state: StreamState,
+    /// The verification of the stream after which the follower read `stream_state`; `None` if it must read it again.
+    verification: Option<u64>,
+    /// Batches in a row of which the broker took nothing.
+    outages: u32,
+    paused_until: Instant,
+}
+
+impl<'a> WalFollower<'a> {
+    /// Creates the replication slot and starts to read. The error names what is missing.
+    pub async fn open(relay: &'a Relay, wal: &'a WalConfig) -> Result<Self, WalError> {
+        let reader = WalReader::open(&relay.outbox.db, &wal.replication, relay.config.batch).await?;
+        let slot = reader.slot().status(&relay.outbox.db).await?.ok_or(WalError::SlotGone)?;
+        let now = Instant::now();
+        Ok(Self {
+            relay,
+            wal,
+            reader,
+            sequences: SequenceTracker::default(),
+            marks: AckBuffer::default(),
+            slot,
+            checked_at: now,
+            lag: Duration::ZERO,
+            stream_state: StreamState::default(),
+            verification: None,
+            outages: 0,
+            paused_until: now,
+        })
+    }
+
+    /// Reads the events that have committed, publishes them and marks what is due. Returns the number of events that
+    /// it published; 0 if it only had something to mark, or left all events to polling.
+    ///
+    /// # Errors
+    /// [`WalError`]; follow the log again. Polling publishes what this follower has read and not marked.
+    pub async fn run_once(&mut self) -> Result<usize, WalError> {
+        let events = self.read().await?;
+        self.publish(events).await
+    }
+
+    pub(crate) async fn run(&mut self, shutdown: &CancellationToken) -> Result<(), WalError> {
+        while let Some(events) = shutdown.run_until_cancelled(self.read()).await {
+            self.publish(events?).await?;
+        }
+        Ok(())
+    }
+
+    /// Marks what is published and not marked.
+    pub async fn finish(mut self) {
+        self.marks.write(&self.relay.outbox.db).await;
+    }
+
+    /// Waits for events, but not longer than until something else is due.
+    async fn read(&mut self) -> Result<Vec<WalEvent>, WalError> {
+        let check = self.checked_at + CHECK_INTERVAL;
+        let until = self.marks.due().map_or(check, |due| due.min(check));
+        let reading = self.reader.read(self.relay.config.batch);
+        timeout_at(until.into(), reading).await.unwrap_or_else(|_elapsed| Ok(Vec::new()))
+    }
+
+    async fn publish(&mut self, events: Vec<WalEvent>) -> Result<usize, WalError> {
+        self.check_slot().await?;
+        let read = events.len();
+        self.lag = events.iter().filter_map(|logged| logged.age).fold(self.lag, Duration::max);
+        let young = self.skip_old_events(events);
+        let runs = if young.is_empty() || !self.may_publish().await? {
+            Vec::new()
+        } else {
+            crash_point!("wal.after_read");
+            self.sequences.publishable(&self.relay.outbox.db, young, self.slot.is_synchronous).await?
+        };
+        let (relay, high_watermark, started_at) = (self.relay, self.stream_state.high_watermark, Instant::now());
+        // The follower does not read meanwhile, so PostgreSQL keeps its log.
+        let may_begin = &|| started_at.elapsed() <= relay.config.publish_timeout;
+        let publishing =
+            join_all(runs.iter().map(|run| relay.publisher.publish_in_order(run, high_watermark, may_begin)));
+        let (outcomes, is_current) = join(publishing, self.marks.write_due(&relay.outbox.db)).await;
+        let published = self.record_acks(&outcomes);
+        if !is_current {
+            self.verification = None;
+        }
+        if published < read {
+            // Otherwise the next events of their aggregates would wait for the fallback delay too.
+            relay.schedule.is_forced.store(true, Ordering::Relaxed);
+            relay.schedule.forced.notify();
+        }
+        Ok(published)
+    }
+
+    /// Remembers what the stream has now. Returns how many events that is.
+    fn record_acks(&mut self, outcomes: &[Progress<'_>]) -> usize {
+        let mut published = 0;
+        for outcome in outcomes {
+            for (claimed, ack) in std::iter::zip(outcome.events, &outcome.acks) {
+                published += 1;
+                self.sequences.record(&claimed.event);
+                self.marks.add(&claimed.event, ack.stream_sequence, self.stream_state.epoch);
+            }
+        }
+        let acks = outcomes.iter().flat_map(|outcome| &outcome.acks).map(|ack| ack.stream_sequence);
+        self.stream_state.high_watermark = acks.fold(self.stream_state.high_watermark, i64::max);
+        if published > 0 {
+            self.outages = 0;
+            self.relay.outbox.health.recover(PUBLISHING);
+        } else if outcomes
+            .iter()
+            .filter_map(|outcome| outcome.failure.as_ref())
+            .any(|failure| failure.kind.is_transient())
+        {
+            self.outages = self.outages.saturating_add(1);
+            self.paused_until = Instant::now() + self.relay.config.backoff.pause(self.outages);
+        }
+        published
+    }
+
+    /// Finds out whether the slot still exists, and how much log it keeps.
+    async fn check_slot(&mut self) -> Result<(), WalError> {
+        if self.checked_at.elapsed() < CHECK_INTERVAL {
+            return Ok(());
+        }
+        self.slot = self.reader.slot().status(&self.relay.outbox.db).await?.ok_or(WalError::SlotGone)?;
+        self.checked_at = Instant::now();
+        let (kept, limit) = (self.slot.kept, self.wal.max_kept);
+        metrics::gauge!(measure::WAL_KEPT_BYTES).set(kept as f64);
+        metrics::gauge!(measure::WAL_UNREAD_BYTES).set(self.slot.unread as f64);
+        metrics::gauge!(measure::WAL_LAG_SECONDS).set(std::mem::take(&mut self.lag));
+        if kept > limit {
+            return Err(WalError::KeepsTooMuch { kept, limit });
+        }
+        if with_db_timeout(is_standby(&self.relay.outbox.db)).await? { Err(WalError::Standby) } else { Ok(()) }
+    }
+
+    /// Leaves out the events that are as old as those that polling takes. So a follower that has fallen behind catches
+    /// up, and does not publish a second time what polling has published.
+    fn skip_old_events(&self, events: Vec<WalEvent>) -> Vec<StoredEvent> {
+        let is_young = |logged: &WalEvent| logged.age.is_some_and(|age| age < self.wal.fallback_delay);
+        events.into_iter().filter(is_young).map(|logged| logged.event).collect()
+    }
+
+    /// Returns false while the broker fails or the stream is not verified. The follower then leaves all events to polling and
+    /// reads on, so that PostgreSQL retains no WAL for it.
+    async fn may_publish(&mut self) -> Result<bool, WalError> {
+        let fence = &self.relay.publisher.fence;
+        if !fence.is_open() || self.paused_until > Instant::now() {
+            return Ok(false);
+        }
+        let verification = Some(fence.state().verifications);
+        if self.verification != verification {
+            // The reconciler may have requeued events.
+            self.sequences.clear();
+            self.verification = verification;
+            self.stream_state = read_stream_state(&self.relay.outbox.db).await?;
+        }
+        Ok(true)
+    }
+}

@@ -1,0 +1,158 @@
+//! Marks the events that were published from the write-ahead log, many with one statement.
+
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+use sqlx::{FromRow, PgPool};
+use uuid::Uuid;
+
+use crate::crash_point;
+use crate::database::{column, with_db_timeout};
+use crate::health::error_chain;
+use crate::measure;
+use crate::relay::stored::StoredEvent;
+
+/// Marks gather for this time, because a statement for many events costs little more than one for one event.
+const LINGER: Duration = Duration::from_millis(100);
+
+/// The follower stops trying to mark an event after this time, because polling publishes it again.
+const MARK_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// An event that the stream has and whose delivery is not marked.
+#[derive(Debug)]
+struct Mark {
+    id: Uuid,
+    event_type: String,
+    stream_sequence: i64,
+    /// The stream epoch before the event was sent.
+    epoch: i64,
+    at: Instant,
+}
+
+/// The events that are to be marked.
+#[derive(Debug, Default)]
+pub(crate) struct AckBuffer {
+    marks: Vec<Mark>,
+    /// When the next statement is due; `None` while no event waits.
+    due: Option<Instant>,
+}
+
+#[derive(Debug, FromRow)]
+struct Marked {
+    epoch: i64,
+    event_id: Option<Uuid>,
+    /// `None` if another relay has marked the event.
+    seconds: Option<f64>,
+}
+
+impl AckBuffer {
+    /// The stream has this event.
+    pub fn add(&mut self, event: &StoredEvent, stream_sequence: i64, epoch: i64) {
+        let (now, event_type) = (Instant::now(), event.event_type.clone());
+        self.marks.push(Mark { id: event.id, event_type, stream_sequence, epoch, at: now });
+        self.due.get_or_insert(now + LINGER);
+    }
+
+    /// When [`AckBuffer::write_due`] has work; `None` while no event waits.
+    pub fn due(&self) -> Option<Instant> {
+        self.due
+    }
+
+    /// Writes the marks if they have gathered for long enough. Returns `false` if the stream epoch has changed since
+    /// some of the events were sent.
+    pub async fn write_due(&mut self, db: &PgPool) -> bool {
+        if self.due.is_some_and(|due| due <= Instant::now()) { self.write(db).await } else { true }
+    }
+
+    /// Writes all marks now, as [`AckBuffer::write_due`] does. It keeps those that it cannot write yet: their commits are not
+    /// visible to other sessions, or another relay has a lease on the events.
+    pub async fn write(&mut self, db: &PgPool) -> bool {
+        if self.marks.is_empty() {
+            return true;
+        }
+        crash_point!("wal.after_ack");
+        let mut is_current = true;
+        match with_db_timeout(mark(db, &self.marks)).await {
+            Ok(marked) => {
+                crash_point!("wal.after_mark");
+                if let Some(Marked { epoch, .. }) = marked.first() {
+                    let before = self.marks.len();
+                    self.marks.retain(|mark| mark.epoch == *epoch);
+                    is_current = self.marks.len() == before;
+                }
+                self.remove(&marked);
+            }
+            Err(error) => tracing::debug!(error = error_chain(&error), "events were not marked; trying again"),
+        }
+        self.marks.retain(|mark| mark.at.elapsed() < MARK_TIMEOUT);
+        self.due = (!self.marks.is_empty()).then(|| Instant::now() + LINGER);
+        is_current
+    }
+
+    fn remove(&mut self, marked: &[Marked]) {
+        let marked: HashMap<Uuid, Option<f64>> =
+            marked.iter().filter_map(|marked| Some((marked.event_id?, marked.seconds))).collect();
+        self.marks.retain(|mark| {
+            if let Some(Some(seconds)) = marked.get(&mark.id) {
+                measure::published(&mark.event_type, 1, *seconds);
+                metrics::counter!(measure::WAL_PUBLISHED).increment(1);
+            }
+            !marked.contains_key(&mark.id)
+        });
+    }
+}
+
+async fn mark(db: &PgPool, marks: &[Mark]) -> Result<Vec<Marked>, sqlx::Error> {
+    sqlx::query_as(MARK)
+        .bind(column(marks, |mark| mark.id))
+        .bind(column(marks, |mark| mark.stream_sequence))
+        .bind(column(marks, |mark| mark.epoch))
+        .fetch_all(db)
+        .await
+}
+
+/// current: a mark counts only if the stream epoch has not changed since the event was sent, because the broker may have
+///   lost the event. The lock makes a change of the epoch wait for this statement, or the reverse.
+/// mine: locks the deliveries in the order of their ids, as every statement that touches many of them does. It leaves
+///   out an event that another relay has leased: that relay publishes it too, and marks it or records its failure.
+/// marked: the stream has the event, so that an earlier failure no longer counts.
+const MARK: &str = "
+WITH current AS MATERIALIZED (
+    SELECT epoch FROM outbox_stream_epoch FOR SHARE
+), mine AS MATERIALIZED (
+    SELECT delivery.event_id, ack.stream_sequence, delivery.published_at IS NULL AS is_unmarked
+    FROM outbox_deliveries delivery
+    JOIN unnest($1::uuid[], $2::bigint[], $3::bigint[]) AS ack (event_id, stream_sequence, epoch) USING (event_id)
+    WHERE ack.epoch = (SELECT epoch FROM current)
+      AND (delivery.lock_until IS NULL OR delivery.lock_until < now())
+    ORDER BY delivery.event_id
+    FOR UPDATE OF delivery
+), marked AS (
+    UPDATE outbox_deliveries delivery
+    SET published_at = now(), stream_sequence = mine.stream_sequence, failed_at = NULL,
+        locked_by = NULL, lease_id = NULL, lock_until = NULL
+    FROM mine
+    WHERE delivery.event_id = mine.event_id AND mine.is_unmarked
+    RETURNING delivery.event_id, greatest(0, extract(epoch FROM now() - delivery.created_at))::float8 AS seconds
+)
+SELECT current.epoch, mine.event_id, marked.seconds
+FROM current
+LEFT JOIN (mine LEFT JOIN marked USING (event_id)) ON true";
+
+/// What the outbox knows of the stream.
+#[derive(Debug, Clone, Copy, Default, FromRow)]
+pub(crate) struct StreamState {
+    /// The stream epoch.
+    pub epoch: i64,
+    /// The highest stream sequence of a published event; 0 before the first.
+    pub high_watermark: i64,
+}
+
+pub(crate) async fn read_stream_state(db: &PgPool) -> Result<StreamState, sqlx::Error> {
+    with_db_timeout(sqlx::query_as(STREAM_STATE).fetch_one(db)).await
+}
+
+const STREAM_STATE: &str = "
+SELECT epoch,
+       coalesce((SELECT max(stream_sequence) FROM outbox_deliveries), 0) AS high_watermark
+FROM outbox_stream_epoch";

@@ -1,0 +1,23 @@
+//! Change data capture: publishes events as PostgreSQL's write-ahead log (WAL) reports them.
+//!
+//! The log is the fast way, and the table is the truth. The relay publishes an event as soon as the log reports its
+//! commit. Polling takes every event that is older than the fallback delay and has no mark, and it takes all events at once
+//! while no relay reads the log.
+
+mod decode;
+mod error;
+mod event;
+mod follow;
+mod follower;
+mod marks;
+mod reader;
+mod sequences;
+mod slot;
+
+pub use self::decode::DecodeError;
+pub use self::error::WalError;
+pub use self::event::WalEvent;
+pub use self::follow::follow;
+pub use self::follower::{WalConfig, WalFollower};
+pub use self::reader::WalReader;
+pub use self::slot::{Slot, SlotStatus};

@@ -1,0 +1,192 @@
+//! Reads the events of an outbox from the write-ahead log, as their transactions commit.
+//!
+//! PostgreSQL keeps its log for as long as a replication slot needs it. This slot is temporary: it ends with the
+//! reader's connection. And the reader confirms each position as soon as it has read it. So a relay that dies,
+//! freezes or is stopped for a night keeps no log for longer than `SILENCE_LIMIT`. The price is that no reader resumes
+//! where another ended: polling finds what lies between.
+
+use std::path::PathBuf;
+use std::pin::Pin;
+use std::time::Duration;
+
+use futures::{FutureExt, Stream, StreamExt, stream};
+use percent_encoding::percent_decode_str;
+use pgwire_replication::{PgWireError, ReplicationClient, ReplicationConfig, ReplicationEvent, SslMode, TlsConfig};
+use sqlx::postgres::{PgConnectOptions, PgSslMode};
+use sqlx::{ConnectOptions, PgPool};
+use tokio::task::unconstrained;
+use tokio::time::timeout;
+
+use super::decode::{Decoder, TABLE};
+use super::error::WalError;
+use super::event::WalEvent;
+use super::slot::{APPLICATION, CREATE_PUBLICATION, Slot, create_slot, find_outbox, is_standby};
+use crate::database::{timeout_error, with_db_timeout};
+
+/// A new slot waits for the transactions that are older than it, and keeps log meanwhile. PostgreSQL gives up after
+/// this time.
+const CREATION_LIMIT: Duration = Duration::from_secs(5);
+
+/// PostgreSQL ends the connection, and the slot with it, after this time without a sign of the reader.
+const SILENCE_LIMIT: Duration = Duration::from_secs(10);
+
+/// How often the reader gives a sign and confirms what it has read.
+const STATUS_PERIOD: Duration = Duration::from_secs(1);
+
+/// Maximum time to connect, to create the slot and to start the stream.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Maximum size of one message: no broker takes a larger event.
+const MAX_MESSAGE: usize = 64 * 1024 * 1024;
+
+/// A batch ends when its messages have this size.
+const MAX_BATCH: usize = 16 * 1024 * 1024;
+
+type Messages = Pin<Box<dyn Stream<Item = Result<ReplicationEvent, PgWireError>> + Send>>;
+
+/// Reads the events of one outbox from PostgreSQL's write-ahead log.
+pub struct WalReader {
+    messages: Messages,
+    decoder: Decoder,
+    slot: Slot,
+}
+
+impl std::fmt::Debug for WalReader {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("WalReader").field("slot", &self.slot).finish_non_exhaustive()
+    }
+}
+
+impl WalReader {
+    /// Begins to read the outbox in `db`. `replication` leads to the same database, as a role with the right to
+    /// replicate. Up to `batch` messages wait in memory.
+    ///
+    /// # Errors
+    /// [`WalError`] says what is missing.
+    pub async fn open(db: &PgPool, replication: &PgConnectOptions, batch: usize) -> Result<Self, WalError> {
+        let name = prepare(db).await?;
+        let config = replication_config(replication, &name).with_buffer_size(batch);
+        let opening = timeout(OPEN_TIMEOUT, start(config, &name)).await;
+        let (client, pid) = opening.unwrap_or_else(|_elapsed| Err(timeout_error().into()))?;
+        let slot = Slot { name, pid };
+        slot.status(db).await?.ok_or(WalError::OtherDatabase)?;
+        Ok(Self { messages: Box::pin(messages(client)), decoder: Decoder::default(), slot })
+    }
+
+    /// The slot through which it reads.
+    pub fn slot(&self) -> &Slot {
+        &self.slot
+    }
+
+    /// Waits for the next event. Returns it with those that have arrived behind it, at most `batch`.
+    ///
+    /// # Errors
+    /// [`WalError`]; open a new reader.
+    pub async fn read(&mut self, batch: usize) -> Result<Vec<WalEvent>, WalError> {
+        let (mut events, mut size) = (Vec::new(), 0);
+        while events.len() < batch && size < MAX_BATCH {
+            // Unconstrained, because Tokio would otherwise end each batch after 128 messages.
+            let next = unconstrained(self.messages.next());
+            let message = if events.is_empty() { Some(next.await) } else { next.now_or_never() };
+            let Some(message) = message else { break };
+            if let ReplicationEvent::XLogData { data, server_time_micros, .. } = message.ok_or_else(ended)?? {
+                size += data.len();
+                if let Some(values) = self.decoder.decode(data)? {
+                    events.push(WalEvent::new(&values, server_time_micros)?);
+                }
+            }
+        }
+        Ok(events)
+    }
+}
+
+/// Names the slot of this outbox, and creates the publication unless it exists.
+async fn prepare(db: &PgPool) -> Result<String, WalError> {
+    let outbox = with_db_timeout(find_outbox(db)).await?;
+    if outbox.is_taken {
+        return Err(WalError::Taken);
+    }
+    if with_db_timeout(is_standby(db)).await? {
+        return Err(WalError::Standby);
+    }
+    if !outbox.is_published {
+        let creating = with_db_timeout(sqlx::raw_sql(CREATE_PUBLICATION).execute(db)).await;
+        creating.map_err(|source| WalError::NoPublication { statement: CREATE_PUBLICATION, source })?;
+        tracing::info!("created the publication outbox_events");
+    }
+    Ok(outbox.slot)
+}
+
+fn ended() -> PgWireError {
+    PgWireError::Protocol("PostgreSQL ended the stream".to_owned())
+}
+
+fn replication_config(replication: &PgConnectOptions, slot: &str) -> ReplicationConfig {
+    let user = replication.get_username();
+    let socket = replication.get_socket().map(|path| path.display().to_string());
+    // sqlx gives out the password and the files for TLS only as parts of a URL, and writes "file: " before a path.
+    let url = replication.clone().username("relay").to_url_lossy();
+    let password = percent_decode_str(url.password().unwrap_or_default()).decode_utf8_lossy().into_owned();
+    let file = |name: &str| {
+        let (_, value) = url.query_pairs().find(|(key, _)| key == name)?;
+        Some(PathBuf::from(value.trim_start_matches("file: ")))
+    };
+    // Without the feature `wal-tls`, the client refuses to connect in any mode but the first.
+    let mode = match replication.get_ssl_mode() {
+        PgSslMode::Disable => SslMode::Disable,
+        PgSslMode::Allow | PgSslMode::Prefer if cfg!(not(feature = "wal-tls")) => SslMode::Disable,
+        PgSslMode::Allow | PgSslMode::Prefer => SslMode::Prefer,
+        PgSslMode::Require => SslMode::Require,
+        PgSslMode::VerifyCa => SslMode::VerifyCa,
+        PgSslMode::VerifyFull => SslMode::VerifyFull,
+    };
+    let tls = TlsConfig {
+        mode,
+        ca_pem_path: file("sslrootcert"),
+        sni_hostname: None,
+        client_cert_pem_path: file("sslcert"),
+        client_key_pem_path: file("sslkey"),
+    };
+    ReplicationConfig::new(
+        socket.unwrap_or_else(|| replication.get_host().to_owned()),
+        user,
+        password,
+        replication.get_database().unwrap_or(user),
+        slot,
+        TABLE,
+    )
+    .with_port(replication.get_port())
+    .with_tls(tls)
+    .with_binary(true)
+    .with_max_message_size(MAX_MESSAGE)
+    .with_status_interval(STATUS_PERIOD)
+    .with_wakeup_interval(STATUS_PERIOD)
+    .with_application_name(APPLICATION)
+    // `idle_session_timeout` ends a frozen reader that has its slot and does not stream yet.
+    .with_options(format!("-c idle_session_timeout={0}ms -c wal_sender_timeout={0}ms", SILENCE_LIMIT.as_millis()))
+}
+
+/// Returns the client, and the process id of its connection at the server.
+async fn start(config: ReplicationConfig, slot: &str) -> Result<(ReplicationClient, i32), WalError> {
+    let mut client = ReplicationClient::connect_gated(config).await?;
+    client.simple_query(&format!("SET statement_timeout = {}", CREATION_LIMIT.as_millis())).await?;
+    let rows = client.simple_query(&create_slot(slot)).await?;
+    let pid = rows.first().and_then(|row| std::str::from_utf8(row.first()?.as_ref()?).ok()?.parse().ok());
+    client.simple_query("SET statement_timeout = 0").await?;
+    client.start().await?;
+    client.wait_started().await?;
+    Ok((client, pid.ok_or_else(ended)?))
+}
+
+/// What `client` receives. Confirms each position as soon as it is read.
+fn messages(client: ReplicationClient) -> impl Stream<Item = Result<ReplicationEvent, PgWireError>> {
+    stream::unfold(client, async |mut client| {
+        let message = client.recv().await.transpose()?;
+        match message {
+            Ok(ReplicationEvent::Commit { end_lsn, .. }) => client.update_applied_lsn(end_lsn),
+            Ok(ReplicationEvent::KeepAlive { wal_end, .. }) => client.update_applied_lsn(wal_end),
+            _ => {}
+        }
+        Some((message, client))
+    })
+}

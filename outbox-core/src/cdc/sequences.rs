@@ -1,0 +1,118 @@
+//! Which events from the write-ahead log may be published now: those whose earlier events are published.
+
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+use sqlx::PgPool;
+use tokio::time::sleep;
+use uuid::Uuid;
+
+use crate::database::with_db_timeout;
+use crate::event::AggregateId;
+use crate::relay::store::ClaimedEvent;
+use crate::relay::stored::StoredEvent;
+
+/// The relay forgets what it knows at this number of aggregates, because the database knows it too.
+const MAX_KNOWN: usize = 100_000;
+
+/// How long to wait for the end of a commit that the log already contains.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The last event of each aggregate for which this relay has an ack.
+#[derive(Debug, Default)]
+pub(crate) struct SequenceTracker(HashMap<AggregateId, i64>);
+
+impl SequenceTracker {
+    /// Returns, for each aggregate, the events that may be published one after the other. It leaves out an event
+    /// if an earlier one of its aggregate may be unpublished.
+    ///
+    /// With `is_synchronous`, it also leaves out an event whose commit still waits for a standby, because a
+    /// failover would undo that commit.
+    pub async fn publishable(
+        &self,
+        db: &PgPool,
+        events: Vec<StoredEvent>,
+        is_synchronous: bool,
+    ) -> Result<Vec<Vec<ClaimedEvent>>, sqlx::Error> {
+        let is_free = |run: &Vec<ClaimedEvent>| !is_synchronous && self.is_next(&run[0].event);
+        let (mut free, asked): (Vec<_>, Vec<_>) = runs(events).into_iter().partition(is_free);
+        if asked.is_empty() {
+            return Ok(free);
+        }
+        let ids: Vec<Uuid> = asked.iter().flatten().map(|claimed| claimed.event.id).collect();
+        let committed = find_committed(db, &ids).await?;
+        for run in asked {
+            let first = &run[0].event;
+            if committed.get(&first.id).is_some_and(|is_next| *is_next || self.is_next(first)) {
+                free.push(run.into_iter().take_while(|claimed| committed.contains_key(&claimed.event.id)).collect());
+            }
+        }
+        Ok(free)
+    }
+
+    fn is_next(&self, event: &StoredEvent) -> bool {
+        event.sequence == 1 || self.0.get(&event.aggregate) == Some(&(event.sequence - 1))
+    }
+
+    /// The stream has `event`, and every earlier event of its aggregate.
+    pub fn record(&mut self, event: &StoredEvent) {
+        if self.0.len() >= MAX_KNOWN {
+            self.0.clear();
+        }
+        self.0.insert(event.aggregate.clone(), event.sequence);
+    }
+
+    /// Forgets everything, so that the database decides.
+    pub fn clear(&mut self) {
+        self.0.clear();
+    }
+}
+
+/// Groups events into runs without a gap, each of one aggregate.
+fn runs(mut events: Vec<StoredEvent>) -> Vec<Vec<ClaimedEvent>> {
+    events.sort_by(|a, b| (&a.aggregate, a.sequence).cmp(&(&b.aggregate, b.sequence)));
+    let mut runs: Vec<Vec<ClaimedEvent>> = Vec::new();
+    for event in events {
+        let is_before =
+            |last: &ClaimedEvent| last.event.aggregate == event.aggregate && last.event.sequence + 1 == event.sequence;
+        match runs.last_mut() {
+            Some(run) if run.last().is_some_and(is_before) => run.push(untried(event)),
+            _ => runs.push(vec![untried(event)]),
+        }
+    }
+    runs
+}
+
+/// An event that no relay has claimed.
+fn untried(event: StoredEvent) -> ClaimedEvent {
+    ClaimedEvent { event, attempts: 0, retries: 0, republished: 0 }
+}
+
+/// Finds those of `ids` whose commit is complete. `true` if every earlier event of the aggregate is published.
+///
+/// PostgreSQL may send a commit a moment before other sessions see it, and with a synchronous standby that moment
+/// is long.
+async fn find_committed(db: &PgPool, ids: &[Uuid]) -> Result<HashMap<Uuid, bool>, sqlx::Error> {
+    let (started_at, mut pause) = (Instant::now(), Duration::from_millis(1));
+    loop {
+        let found: Vec<(Uuid, bool)> = with_db_timeout(sqlx::query_as(FIND_COMMITTED).bind(ids).fetch_all(db)).await?;
+        if found.len() == ids.len() || started_at.elapsed() > COMMIT_TIMEOUT {
+            return Ok(found.into_iter().collect());
+        }
+        sleep(pause).await;
+        pause *= 2;
+    }
+}
+
+/// The answer is sound only because the statement also sees the event itself: then it sees every earlier event of
+/// the aggregate too, because an aggregate's events commit in order.
+const FIND_COMMITTED: &str = "
+SELECT event_id, NOT EXISTS (
+    SELECT FROM outbox_deliveries earlier
+    WHERE earlier.published_at IS NULL
+      AND earlier.aggregate_type = delivery.aggregate_type
+      AND earlier.aggregate_id = delivery.aggregate_id
+      AND earlier.aggregate_sequence < delivery.aggregate_sequence
+)
+FROM outbox_deliveries delivery
+WHERE event_id = ANY ($1)";

@@ -1,0 +1,80 @@
+//! The transaction that records events in the inbox and applies their effects.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use super::inbox::{self, Delivery};
+use super::registry::{Called, Handlers, Route};
+use crate::barrier::Writer;
+use crate::database::column;
+use crate::handler::HandlerError;
+use crate::outbox::Outbox;
+use crate::wakeup::Wakeup;
+use crate::{crash_point, derived};
+
+/// An event whose external call, if it has one, has returned.
+#[derive(Clone)]
+pub struct Ready {
+    pub delivery: Arc<Delivery>,
+    /// `None` if its type has no handler.
+    pub effect: Option<(Arc<Route>, Called)>,
+}
+
+/// The inbox of one subscription, and its handlers.
+pub struct Committer {
+    pub outbox: Outbox,
+    pub consumer: String,
+    pub handlers: Handlers,
+    /// Notified when a commit makes a parked event due.
+    pub parked_due: Wakeup,
+}
+
+impl Committer {
+    /// Applies `batch` in one transaction. Returns for each event whether it was applied; if not, it is no longer the next one
+    /// of its aggregate.
+    pub async fn commit(&self, batch: &[Ready]) -> Result<Vec<bool>, HandlerError> {
+        let mut ids = HashSet::new();
+        if !batch.iter().all(|ready| ids.insert(ready.delivery.event.id)) {
+            return Err("an event cannot share a transaction with its duplicate".into());
+        }
+        let mut tx = self.outbox.begin_as(Writer::Handler).await?;
+        let recorded = inbox::record(&mut tx, &self.consumer, &column(batch, |ready| &*ready.delivery)).await?;
+        let is_recorded = |ready: &Ready| recorded.event_ids.contains(&ready.delivery.event.id);
+        let applied: Vec<&Ready> = batch.iter().filter(|ready| is_recorded(ready)).collect();
+        let events = column(&applied, |ready| &*ready.delivery.event);
+        crash_point!("consumer.after_record");
+
+        let prior = derived::PriorEffects::load(&mut tx, if recorded.follows_restore { &events } else { &[] }).await?;
+        for route in &self.handlers.0 {
+            let called: Vec<&Called> = applied
+                .iter()
+                .filter(|ready| !prior.is_resolved(&ready.delivery.event))
+                .filter_map(|ready| ready.effect.as_ref().filter(|(own, _)| Arc::ptr_eq(own, route)))
+                .map(|(_, called)| called)
+                .collect();
+            if !called.is_empty() {
+                route.handler.handle(&mut tx, called, batch.len() > 1).await.map_err(|error| match error {
+                    HandlerError::Reject(_) | HandlerError::Retry(_) if !prior.is_empty() => diverged(),
+                    error => error,
+                })?;
+            }
+        }
+        if !prior.matches(tx.events.iter().map(|event| (event.id_seed, event.id))) {
+            return Err(diverged());
+        }
+        crash_point!("consumer.after_effect");
+
+        // This also fails if a handler ignored a failed statement. COMMIT alone would roll back and report success.
+        let has_successor = inbox::unpark(&mut tx, &self.consumer, &events).await?;
+        tx.commit().await?;
+        crash_point!("consumer.after_commit");
+        if has_successor {
+            self.parked_due.notify();
+        }
+        Ok(batch.iter().map(is_recorded).collect())
+    }
+}
+
+fn diverged() -> HandlerError {
+    HandlerError::InDoubt("the event took effect before a restore, and its handler cannot repeat that effect: see outboxctl incidents list".into())
+}

@@ -1,0 +1,162 @@
+//! The handlers of a consumer, by event type and version.
+
+use std::any::Any;
+use std::marker::PhantomData;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use serde::de::DeserializeOwned;
+use tokio::sync::Semaphore;
+
+use super::breaker::CircuitBreaker;
+use crate::config::{ConfigError, ensure};
+use crate::event::{DomainEvent, Envelope};
+use crate::handler::{ExternalHandler, Handler, HandlerError, Received};
+use crate::outbox::{Transaction, ensure_open};
+
+/// The handlers of one subscription.
+///
+/// An event of another type takes its place in its aggregate's order and has no effect. An unknown version of a registered type
+/// becomes a dead letter, and so does a payload that cannot be deserialised.
+#[derive(Default)]
+#[must_use]
+pub struct Handlers(pub(super) Vec<Arc<Route>>);
+
+impl Handlers {
+    /// No handlers yet.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Registers the handler of `E`.
+    pub fn on<E: DomainEvent + DeserializeOwned + Send + Sync + 'static>(self, handler: impl Handler<E>) -> Self {
+        self.on_external(WithoutCall(handler), &CallLimits::new(Duration::MAX, usize::MAX))
+    }
+
+    /// Registers a handler of `E` that calls another system.
+    pub fn on_external<E>(mut self, handler: impl ExternalHandler<E>, limits: &CallLimits) -> Self
+    where
+        E: DomainEvent + DeserializeOwned + Send + Sync + 'static,
+    {
+        self.0.push(Arc::new(Route {
+            event_type: E::TYPE,
+            version: E::VERSION,
+            handler: Box::new(Typed(handler, PhantomData)),
+            limits: limits.clone(),
+            breaker: CircuitBreaker::default(),
+        }));
+        self
+    }
+
+    /// For an unknown version it returns any route of the type, which then rejects the event.
+    pub(super) fn find(&self, event: &Envelope) -> Option<&Arc<Route>> {
+        self.0
+            .iter()
+            .filter(|route| route.event_type == event.event_type)
+            .max_by_key(|route| route.version == event.version)
+    }
+
+    pub(super) fn check(&self) -> Result<(), ConfigError> {
+        let mut seen = std::collections::HashSet::new();
+        self.0.iter().try_for_each(|route| {
+            let Route { event_type, version, .. } = **route;
+            ensure(seen.insert((event_type, version)), &format!("version {version} of {event_type} has two handlers"))
+        })
+    }
+}
+
+/// The limits of calls to one external system. Handlers that are registered with the same value share its concurrency.
+#[derive(Debug, Clone)]
+pub struct CallLimits {
+    pub(super) timeout: Duration,
+    pub(super) permits: Arc<Semaphore>,
+}
+
+impl CallLimits {
+    /// Up to `concurrency` calls (at least 1) run at once in this process. A call is cancelled after `timeout`, and is then
+    /// [in doubt](HandlerError::InDoubt).
+    pub fn new(timeout: Duration, concurrency: usize) -> Self {
+        Self { timeout, permits: Arc::new(Semaphore::new(concurrency.clamp(1, Semaphore::MAX_PERMITS))) }
+    }
+}
+
+pub(super) struct Route {
+    pub event_type: &'static str,
+    version: u32,
+    pub handler: Box<dyn ErasedHandler>,
+    pub limits: CallLimits,
+    pub breaker: CircuitBreaker,
+}
+
+/// A decoded event and the output of its call.
+pub(super) type Called = Arc<dyn Any + Send + Sync>;
+
+type HandlerFuture<'a, T> = BoxFuture<'a, Result<T, HandlerError>>;
+
+/// [`ExternalHandler`] without its type parameters. It turns panics into errors.
+pub(super) trait ErasedHandler: Send + Sync {
+    fn call(&self, envelope: Arc<Envelope>) -> HandlerFuture<'_, Called>;
+    fn handle<'a>(&'a self, tx: &'a mut Transaction, events: Vec<&'a Called>, is_shared: bool)
+    -> HandlerFuture<'a, ()>;
+}
+
+struct Typed<H, E>(H, PhantomData<E>);
+
+impl<E: DomainEvent + DeserializeOwned + Send + Sync + 'static, H: ExternalHandler<E>> ErasedHandler for Typed<H, E> {
+    fn call(&self, envelope: Arc<Envelope>) -> HandlerFuture<'_, Called> {
+        catch_panic(async move {
+            let data: E = envelope.payload(E::VERSION).map_err(|error| HandlerError::Reject(error.to_string()))?;
+            let event = Received { envelope, data };
+            let output = self.0.call(&event).await?;
+            Ok(Arc::new((event, output)) as Called)
+        })
+    }
+
+    fn handle<'a>(
+        &'a self,
+        tx: &'a mut Transaction,
+        events: Vec<&'a Called>,
+        is_shared: bool,
+    ) -> HandlerFuture<'a, ()> {
+        let downcast =
+            |called: &'a Called| called.downcast_ref::<(Received<E>, H::Output)>().map(|(e, output)| (e, output));
+        let events: Option<Vec<_>> = events.into_iter().map(downcast).collect();
+        catch_panic(async move {
+            tx.context = None;
+            match &*events.ok_or("the event was decoded for another handler")? {
+                [(event, output)] if !is_shared => {
+                    self.0.handle(tx.with_context(&event.envelope.context), event, output).await?
+                }
+                events => self.0.handle_batch(tx, events).await?,
+            }
+            Ok(ensure_open(tx)?)
+        })
+    }
+}
+
+fn catch_panic<'a, T>(work: impl Future<Output = Result<T, HandlerError>> + Send + 'a) -> HandlerFuture<'a, T> {
+    AssertUnwindSafe(work).catch_unwind().map(|result| result.map_err(|_| "the handler panicked")?).boxed()
+}
+
+/// A [`Handler`] as an [`ExternalHandler`] whose call does nothing.
+struct WithoutCall<H>(H);
+
+impl<E: Sync, H: Handler<E>> ExternalHandler<E> for WithoutCall<H> {
+    type Output = ();
+
+    async fn call(&self, _: &Received<E>) -> Result<(), HandlerError> {
+        Ok(())
+    }
+
+    async fn handle(&self, tx: &mut Transaction, event: &Received<E>, (): &()) -> Result<(), HandlerError> {
+        self.0.handle(tx, event).await
+    }
+
+    async fn handle_batch(&self, tx: &mut Transaction, events: &[(&Received<E>, &())]) -> Result<(), HandlerError> {
+        let events: Vec<_> = events.iter().map(|(event, ())| *event).collect();
+        self.0.handle_batch(tx, &events).await
+    }
+}

@@ -1,0 +1,56 @@
+//! Classifies database errors by their cause.
+
+use std::error::Error;
+
+/// The cause of a database error.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DbErrorClass {
+    /// A type or a constraint refuses the values.
+    Data,
+    /// A table, a privilege, a cached plan or a setting is missing or stale, perhaps only in this session.
+    Session,
+    /// A lock or a statement timed out, or the transaction was a deadlock's victim.
+    Contention,
+    /// The server is unreachable, read-only or out of resources.
+    Unavailable,
+    /// The write barrier is closed after a restore.
+    WriteBarrier,
+    /// Anything else, such as the exception of a trigger.
+    Other,
+}
+
+impl DbErrorClass {
+    /// Classifies the first `sqlx::Error` among `error` and its sources.
+    pub fn of(error: &(dyn Error + 'static)) -> Option<Self> {
+        use sqlx::Error as E;
+        let mut chain = std::iter::successors(Some(error), |error| (*error).source());
+        Some(match chain.find_map(|error| error.downcast_ref())? {
+            E::Database(error) => Self::of_sqlstate(&error.code().unwrap_or_default()),
+            E::RowNotFound | E::Encode(_) => Self::Data,
+            E::Io(_) | E::Tls(_) | E::Protocol(_) | E::PoolTimedOut | E::PoolClosed | E::WorkerCrashed => {
+                Self::Unavailable
+            }
+            _ => Self::Other,
+        })
+    }
+
+    /// Returns true if the database is known to be at fault, and not the work that it was given.
+    pub fn is_transient(self) -> bool {
+        !matches!(self, Self::Data | Self::Other)
+    }
+
+    /// <https://www.postgresql.org/docs/current/errcodes-appendix.html>
+    fn of_sqlstate(code: &str) -> Self {
+        match (code, code.get(..2).unwrap_or_default()) {
+            // not_null_violation: a newer migration may have added the column.
+            ("23502", _) => Self::Other,
+            // in_failed_sql_transaction: the caller ignored a failed statement.
+            ("25P02", _) | (_, "22" | "23") => Self::Data,
+            ("57014", _) | (_, "40" | "55") => Self::Contention,
+            ("25006", _) | (_, "08" | "53" | "57" | "58") => Self::Unavailable,
+            (_, "0A" | "0L" | "0P" | "25" | "26" | "28" | "34" | "3D" | "3F" | "42" | "XX") => Self::Session,
+            (_, "OB") => Self::WriteBarrier,
+            _ => Self::Other,
+        }
+    }
+}

@@ -1,0 +1,196 @@
+//! Gauges that the process counts in the database and at the broker, every few seconds.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicI32, Ordering};
+use std::time::Duration;
+
+use futures::future::join_all;
+use serde::Serialize;
+use sqlx::{FromRow, PgPool};
+
+use crate::broker::{Broker, BrokerError};
+use crate::consumer::Subscription;
+use crate::database::{column, with_db_timeout};
+use crate::health::Health;
+use crate::incidents::IncidentKind;
+use crate::measure;
+use crate::states::with_states;
+
+/// How often the process counts.
+const INTERVAL: Duration = Duration::from_secs(5);
+
+/// The log names a transaction that is older.
+const OLD_SECONDS: f64 = 300.0;
+
+/// Counts the waiting events in the outbox and the inbox of one service.
+#[derive(Debug)]
+pub struct Gauges {
+    db: PgPool,
+    pools: Vec<(&'static str, PgPool)>,
+    consumers: Vec<(Broker, Subscription)>,
+    /// The database process whose old transaction the log named last; 0 for none.
+    named: AtomicI32,
+}
+
+impl Gauges {
+    /// The gauges of the outbox in `db`.
+    pub fn new(db: PgPool) -> Self {
+        Self { db, pools: Vec::new(), consumers: Vec::new(), named: AtomicI32::new(0) }
+    }
+
+    /// Counts the connections of these named pools too.
+    #[must_use]
+    pub fn with_pools(self, pools: Vec<(&'static str, PgPool)>) -> Self {
+        Self { pools, ..self }
+    }
+
+    /// Counts the inbox of a consumer too, and the consumer's lag at the broker. Several consumers add up.
+    #[must_use]
+    pub fn with_consumer(mut self, broker: Broker, subscription: Subscription) -> Self {
+        self.consumers.push((broker, subscription));
+        self
+    }
+
+    /// Counts once.
+    ///
+    /// # Errors
+    /// The error of the database. If the broker is unreachable, its gauges keep their values.
+    pub async fn run_once(&self) -> Result<(), sqlx::Error> {
+        // First, because the alert on the lag matters most while the database does not reply.
+        self.count_lag().await;
+        for (name, pool) in &self.pools {
+            let idle = pool.num_idle() as f64;
+            metrics::gauge!(measure::POOL, "pool" => *name, "state" => "used").set(f64::from(pool.size()) - idle);
+            metrics::gauge!(measure::POOL, "pool" => *name, "state" => "idle").set(idle);
+        }
+        let states: Vec<(String, i64, f64)> = sqlx::query_as(COUNT_UNPUBLISHED).fetch_all(&self.db).await?;
+        let waiting = states.iter().filter(|(state, ..)| state != "failed" && state != "blocked");
+        metrics::gauge!(measure::OLDEST_UNPUBLISHED).set(waiting.map(|(.., age)| *age).fold(0.0, f64::max));
+        for name in ["ready", "scheduled", "leased", "blocked", "failed"] {
+            let count = states.iter().find(|(state, ..)| state == name).map_or(0, |(_, count, _)| *count);
+            metrics::gauge!(measure::EVENTS, "state" => name).set(count as f64);
+        }
+        let losses: HashMap<String, i64> =
+            sqlx::query_as(COUNT_INCIDENTS).fetch_all(&self.db).await?.into_iter().collect();
+        for kind in IncidentKind::ALL.map(IncidentKind::as_str) {
+            metrics::gauge!(measure::LOSSES, "kind" => kind).set(losses.get(kind).copied().unwrap_or_default() as f64);
+        }
+        self.report_old_transaction().await?;
+        if !self.consumers.is_empty() {
+            self.count_inbox().await?;
+        }
+        Ok(())
+    }
+
+    async fn count_inbox(&self) -> Result<(), sqlx::Error> {
+        let query =
+            sqlx::query_as(COUNT_INBOX).bind(column(&self.consumers, |(_, subscription)| &subscription.durable));
+        let (gap, retry, dead): (i64, i64, i64) = query.fetch_one(&self.db).await?;
+        metrics::gauge!(measure::PARKED, "reason" => "gap").set(gap as f64);
+        metrics::gauge!(measure::PARKED, "reason" => "retry").set(retry as f64);
+        metrics::gauge!(measure::DEAD_LETTERS).set(dead as f64);
+        Ok(())
+    }
+
+    async fn count_lag(&self) {
+        join_all(self.consumers.iter().map(async |(broker, subscription)| {
+            let (pending, ack_pending) = match subscription.lag(broker).await {
+                // The other service has not made its stream yet.
+                Err(BrokerError::NoStream(_)) => (0, 0),
+                Ok(lag) => lag,
+                Err(_) => return,
+            };
+            let consumer = &subscription.durable;
+            metrics::gauge!(measure::PENDING, "consumer" => consumer.clone()).set(pending as f64);
+            metrics::gauge!(measure::ACK_PENDING, "consumer" => consumer.clone()).set(ack_pending as f64);
+        }))
+        .await;
+    }
+
+    /// Logs the transaction that keeps vacuum from removing dead rows of the outbox, because claims grow slow.
+    async fn report_old_transaction(&self) -> Result<(), sqlx::Error> {
+        let oldest = oldest_transaction(&self.db).await?;
+        metrics::gauge!(measure::SNAPSHOT_AGE).set(oldest.as_ref().map_or(0.0, |oldest| oldest.age_seconds));
+        let old = oldest.filter(|oldest| oldest.age_seconds > OLD_SECONDS);
+        let pid = old.as_ref().map_or(0, |old| old.pid);
+        // Only once for each transaction.
+        if self.named.swap(pid, Ordering::Relaxed) != pid
+            && let Some(old) = old
+        {
+            tracing::warn!(
+                pid,
+                application = old.application,
+                database_user = old.database_user,
+                state = old.state,
+                age_seconds = old.age_seconds,
+                "an old transaction keeps vacuum from cleaning the outbox"
+            );
+        }
+        Ok(())
+    }
+
+    /// Counts every few seconds, and reports to `health` whether it can. If it cannot, the gauges stay as they are.
+    pub async fn run(self, health: Health) {
+        loop {
+            health.report("gauges", &with_db_timeout(self.run_once()).await);
+            tokio::time::sleep(INTERVAL).await;
+        }
+    }
+}
+
+/// Reads at most 100,000 events through the partial index, so that a backlog costs little.
+const COUNT_UNPUBLISHED: &str = concat!(
+    "SELECT state, count(*), extract(epoch FROM clock_timestamp() - min(created_at))::float8 FROM (",
+    with_states!(
+        "(SELECT * FROM outbox_deliveries WHERE published_at IS NULL ORDER BY created_at LIMIT 100000) oldest"
+    ),
+    ") states GROUP BY state"
+);
+
+const COUNT_INBOX: &str = "
+    SELECT (SELECT count(*) FROM parked_events WHERE consumer = ANY ($1) AND reason = 'gap'),
+           (SELECT count(*) FROM parked_events WHERE consumer = ANY ($1) AND reason = 'retry'),
+           (SELECT count(*) FROM dead_letters WHERE consumer = ANY ($1))";
+
+/// A repaired incident still counts for an hour, so that an alert shows it.
+const COUNT_INCIDENTS: &str = "
+    SELECT kind, count(*) FROM data_loss_incidents
+    WHERE resolved_at IS NULL OR noticed_at > now() - interval '1 hour'
+    GROUP BY kind";
+
+/// A transaction that keeps vacuum from removing dead rows of the outbox.
+#[derive(Debug, Clone, Serialize, FromRow)]
+#[allow(missing_docs)]
+pub struct OldTransaction {
+    pub pid: i32,
+    pub application: String,
+    pub database_user: String,
+    pub state: String,
+    pub age_seconds: f64,
+    /// Number of transactions that have begun since.
+    pub transactions_since: i32,
+}
+
+/// The transaction that holds back vacuum the most, if one does.
+pub async fn oldest_transaction(db: &PgPool) -> Result<Option<OldTransaction>, sqlx::Error> {
+    sqlx::query_as(OLDEST_TRANSACTION).fetch_optional(db).await
+}
+
+/// A transaction holds back vacuum by its snapshot, or by its own changes: a session that has written and then
+/// idles has no snapshot.
+///
+/// Without pg_read_all_stats, the query sees only the sessions of its own role. That is enough for the most
+/// common cause, a forgotten transaction of the service itself. Some processes of the server have no user. A running vacuum
+/// holds back no other.
+const OLDEST_TRANSACTION: &str = "
+SELECT pid, application_name AS application, coalesce(usename::text, backend_type) AS database_user,
+       coalesce(state, '') AS state,
+       greatest(0, extract(epoch FROM clock_timestamp() - xact_start))::float8 AS age_seconds,
+       greatest(age(backend_xmin), age(backend_xid)) AS transactions_since
+FROM pg_stat_activity
+WHERE datname = current_database() AND pid <> pg_backend_pid()
+  AND (backend_xmin IS NOT NULL OR backend_xid IS NOT NULL)
+  AND xact_start IS NOT NULL
+  AND pid NOT IN (SELECT pid FROM pg_stat_progress_vacuum)
+ORDER BY transactions_since DESC, xact_start
+LIMIT 1";

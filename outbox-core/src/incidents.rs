@@ -1,0 +1,115 @@
+//! The log of data-loss incidents.
+
+use sqlx::{FromRow, PgExecutor};
+use uuid::Uuid;
+
+/// The kind of data loss.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum IncidentKind {
+    /// The stream lost events that it had acknowledged. The relay republishes them.
+    StreamTruncated,
+    /// The stream lost events that retention had deleted from the outbox.
+    StreamUnrecoverable,
+    /// An administrator removed events from the stream before they expired. An operator decides.
+    StreamPurged,
+    /// A restore lost the effects of acknowledged messages. The consumer applies them again.
+    InboxRolledBack,
+    /// The stream removed messages that the inbox lacks. An operator has their producer republish them.
+    MessagesMissed,
+    /// A restore lost published changes. Handlers repeat theirs, and an operator decides on the others.
+    OutboxRolledBack,
+    /// Two events have the same sequence of one aggregate. An operator decides.
+    EventConflict,
+}
+
+impl IncidentKind {
+    /// Every kind.
+    pub const ALL: [Self; 7] = [
+        Self::StreamTruncated,
+        Self::StreamUnrecoverable,
+        Self::StreamPurged,
+        Self::InboxRolledBack,
+        Self::MessagesMissed,
+        Self::OutboxRolledBack,
+        Self::EventConflict,
+    ];
+
+    /// The name in the database, in metrics and in logs.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::StreamTruncated => "stream_truncated",
+            Self::StreamUnrecoverable => "stream_unrecoverable",
+            Self::StreamPurged => "stream_purged",
+            Self::InboxRolledBack => "inbox_rolled_back",
+            Self::MessagesMissed => "messages_missed",
+            Self::OutboxRolledBack => "outbox_rolled_back",
+            Self::EventConflict => "event_conflict",
+        }
+    }
+}
+
+/// The part of a stream that a loss concerns.
+#[derive(Debug, Clone, Copy, FromRow)]
+pub(crate) struct LostRange {
+    pub first_sequence: i64,
+    pub last_sequence: i64,
+    /// Number of events.
+    pub events: i64,
+}
+
+impl LostRange {
+    /// Every message from `first_sequence` to `last_sequence`.
+    pub fn new(first_sequence: i64, last_sequence: i64) -> Self {
+        Self { first_sequence, last_sequence, events: last_sequence - first_sequence + 1 }
+    }
+}
+
+/// Records a loss and logs it. If a loss of the same kind and stream is open, extends that one instead, because
+/// every instance of a service notices the same loss.
+pub(crate) async fn open(
+    db: impl PgExecutor<'_>,
+    kind: IncidentKind,
+    stream: &str,
+    lost: LostRange,
+) -> Result<(), sqlx::Error> {
+    let LostRange { first_sequence, last_sequence, events } = lost;
+    let is_new: bool = sqlx::query_scalar(RECORD)
+        .bind(Uuid::now_v7())
+        .bind(kind.as_str())
+        .bind(stream)
+        .bind(first_sequence)
+        .bind(last_sequence)
+        .bind(events)
+        .fetch_one(db)
+        .await?;
+    if is_new {
+        let kind = kind.as_str();
+        tracing::error!(kind, stream, first_sequence, last_sequence, events, "data loss detected");
+    }
+    Ok(())
+}
+
+/// Two instances count the same events, so the larger count is the right one. noticed_at tells up to when events are part of
+/// the loss, so it follows a loss that grows. xmax is 0 only in a row that this statement inserted.
+const RECORD: &str = "
+INSERT INTO data_loss_incidents AS loss (incident_id, kind, stream, first_sequence, last_sequence, events)
+VALUES ($1, $2, $3, $4, $5, $6)
+ON CONFLICT (kind, stream) WHERE resolved_at IS NULL DO UPDATE
+SET first_sequence = least(loss.first_sequence, excluded.first_sequence),
+    last_sequence = greatest(loss.last_sequence, excluded.last_sequence),
+    events = greatest(loss.events, excluded.events),
+    noticed_at = CASE WHEN excluded.last_sequence > loss.last_sequence THEN now() ELSE loss.noticed_at END
+RETURNING xmax = 0 AS is_new";
+
+/// Marks the open loss of this kind and stream as resolved.
+pub(crate) async fn resolve(db: impl PgExecutor<'_>, kind: IncidentKind, stream: &str) -> Result<(), sqlx::Error> {
+    if sqlx::query(RESOLVE).bind(kind.as_str()).bind(stream).execute(db).await?.rows_affected() > 0 {
+        tracing::info!(kind = kind.as_str(), stream, "the loss is resolved");
+    }
+    Ok(())
+}
+
+const RESOLVE: &str = "
+UPDATE data_loss_incidents SET resolved_at = now()
+WHERE kind = $1 AND stream = $2 AND resolved_at IS NULL";

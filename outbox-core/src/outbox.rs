@@ -1,0 +1,285 @@
+//! The producer's side: a transaction that commits a change together with its events.
+
+use std::ops::{Deref, DerefMut};
+
+use serde::Serialize;
+use sqlx::{Connection, PgConnection, PgPool, PgTransaction};
+use uuid::Uuid;
+
+use crate::barrier::{WriteBarrier, Writer};
+use crate::database::column;
+use crate::event::{AggregateId, DomainEvent, EventContext};
+use crate::health::Health;
+use crate::trace::TraceLink;
+use crate::wakeup::Wakeup;
+use crate::wire::is_token;
+use crate::{crash_point, derived, measure};
+
+/// A handle to the outbox in one database. Create one for each process, and clone it.
+#[derive(Debug, Clone)]
+pub struct Outbox {
+    pub(crate) db: PgPool,
+    pub(crate) wakeup: Wakeup,
+    pub(crate) barrier: WriteBarrier,
+    pub(crate) health: Health,
+    pub(crate) trace_link: TraceLink,
+}
+
+impl Outbox {
+    /// The outbox behind the application's own pool. [`migrate`](crate::migrate) creates its tables.
+    pub fn new(db: PgPool) -> Self {
+        Self {
+            db,
+            wakeup: Wakeup::default(),
+            barrier: WriteBarrier::default(),
+            health: Health::default(),
+            trace_link: TraceLink::default(),
+        }
+    }
+
+    /// The same outbox through another pool, so that one kind of work cannot starve another.
+    #[must_use]
+    pub fn with_pool(&self, db: PgPool) -> Self {
+        Self { db, ..self.clone() }
+    }
+
+    /// Makes the background tasks report failures to `health`, and join their spans to traces through `trace_link`.
+    #[must_use]
+    pub fn with_telemetry(self, health: Health, trace_link: TraceLink) -> Self {
+        Self { health, trace_link, ..self }
+    }
+
+    /// The pool of this handle.
+    pub fn pool(&self) -> &PgPool {
+        &self.db
+    }
+
+    /// Wakes the relay. Only callers of the free function [`append`] need it.
+    pub fn wakeup(&self) -> Wakeup {
+        self.wakeup.clone()
+    }
+
+    /// Begins a transaction whose events carry `context`.
+    ///
+    /// # Errors
+    /// An error of class [`WriteBarrier`](crate::DbErrorClass::WriteBarrier) while the database lacks changes that a restore
+    /// lost. Retry later.
+    pub async fn begin(&self, context: &EventContext) -> sqlx::Result<Transaction> {
+        let mut tx = self.begin_as(Writer::Application).await?;
+        tx.with_context(context);
+        Ok(tx)
+    }
+
+    pub(crate) async fn begin_as(&self, writer: Writer) -> sqlx::Result<Transaction> {
+        let inner = self.barrier.begin(&self.db, writer).await?;
+        Ok(Transaction { inner, context: None, events: Vec::new(), wakeup: self.wakeup.clone() })
+    }
+}
+
+/// A database transaction that can append events. It dereferences to its connection, and rolls back when dropped.
+#[derive(Debug)]
+pub struct Transaction {
+    inner: PgTransaction<'static>,
+    pub(crate) context: Option<EventContext>,
+    /// Buffered until the commit, so that one statement inserts them all.
+    pub(crate) events: Vec<NewEvent>,
+    wakeup: Wakeup,
+}
+
+impl Transaction {
+    /// Appends `event` to the aggregate with this key, and returns the event id.
+    ///
+    /// `sequence` starts at 1 and rises by one with each event of the aggregate, usually as the version column of a row that this
+    /// transaction has locked. Never delete that row: a new one would start at 1 again.
+    pub fn append<E: DomainEvent + Serialize>(
+        &mut self,
+        key: impl ToString,
+        sequence: i64,
+        event: &E,
+    ) -> Result<Uuid, AppendError> {
+        let context = self.context.as_ref().ok_or(AppendError::NoContext)?;
+        let event = NewEvent::new(key, sequence, event, context)?;
+        let id = event.id;
+        self.events.push(event);
+        Ok(id)
+    }
+
+    /// Like [`append`](Self::append), but the library assigns the sequence and locks the aggregate until the commit. It suits a
+    /// table without a version column, or one whose versions did not start with its events. Use only one form for an aggregate.
+    pub async fn append_next<E: DomainEvent + Serialize>(
+        &mut self,
+        key: impl ToString,
+        event: &E,
+    ) -> Result<Uuid, AppendError> {
+        // An invalid event must not use up a sequence.
+        let key = NewEvent::new(key, 1, event, self.context.as_ref().ok_or(AppendError::NoContext)?)?.aggregate.key;
+        let query = sqlx::query_scalar("SELECT outbox_next_sequence($1, $2)").bind(E::AGGREGATE).bind(&key);
+        let sequence = query.fetch_one(&mut **self).await?;
+        self.append(key, sequence, event)
+    }
+
+    /// Sets the context of the following events, in a transaction that serves several requests or consumed events.
+    pub fn with_context(&mut self, context: &EventContext) -> &mut Self {
+        self.context = Some(context.clone());
+        self
+    }
+
+    /// Stores the events, commits, and wakes the relay.
+    ///
+    /// # Errors
+    /// [`AppendError::Database`], for example if a sequence is taken. After an I/O error the commit may have succeeded.
+    pub async fn commit(mut self) -> Result<(), AppendError> {
+        insert(&mut self.inner, &self.events).await?;
+        crash_point!("outbox.after_append");
+        self.inner.commit().await?;
+        if !self.events.is_empty() {
+            self.wakeup.notify();
+        }
+        Ok(())
+    }
+
+    /// Stores the events and rolls back, for a readiness probe.
+    pub async fn dry_run(mut self) -> Result<(), AppendError> {
+        insert(&mut self.inner, &self.events).await?;
+        Ok(self.inner.rollback().await?)
+    }
+}
+
+impl Deref for Transaction {
+    type Target = PgConnection;
+
+    fn deref(&self) -> &PgConnection {
+        &self.inner
+    }
+}
+
+impl DerefMut for Transaction {
+    fn deref_mut(&mut self) -> &mut PgConnection {
+        &mut self.inner
+    }
+}
+
+/// [`Transaction::append`] for a caller that owns a sqlx transaction. The relay finds the event at its next poll, or after
+/// [`Outbox::wakeup`]. Event and change must commit together, so a plain connection does not compile:
+///
+/// ```compile_fail,E0308
+/// # use outbox_core::{DomainEvent, EventContext, append};
+/// # async fn example(event: &(impl DomainEvent + serde::Serialize), context: &EventContext, pool: sqlx::PgPool) {
+/// let mut connection = pool.acquire().await.unwrap();
+/// append(&mut connection, "ABC-1", 1, event, context).await;
+/// # }
+/// ```
+pub async fn append<E: DomainEvent + Serialize>(
+    tx: &mut PgTransaction<'_>,
+    key: impl ToString,
+    sequence: i64,
+    event: &E,
+    context: &EventContext,
+) -> Result<Uuid, AppendError> {
+    let event = NewEvent::new(key, sequence, event, context)?;
+    sqlx::query("SELECT outbox_write_barrier()").execute(&mut **tx).await?;
+    insert(tx, std::slice::from_ref(&event)).await?;
+    Ok(event.id)
+}
+
+/// Why an event was not appended. Roll the transaction back.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+#[allow(missing_docs, reason = "the messages describe the variants")]
+pub enum AppendError {
+    #[error("aggregate type and key must be 1 to 255 bytes without control characters")]
+    InvalidAggregate,
+    #[error("the event cannot be serialised")]
+    Serialize(#[from] serde_json::Error),
+    #[error("a batch handler must call Transaction::with_context before it appends")]
+    NoContext,
+    #[error("the handler appended two events of one type and sequence")]
+    DuplicateEvent,
+    #[error("a nested transaction did not begin, which has ended the outer one")]
+    TransactionEnded,
+    #[error("the transaction failed")]
+    Database(#[from] sqlx::Error),
+}
+
+#[derive(Debug)]
+pub(crate) struct NewEvent {
+    pub id: Uuid,
+    pub id_seed: Option<Uuid>,
+    aggregate: AggregateId,
+    sequence: i64,
+    event_type: &'static str,
+    version: u32,
+    payload: String,
+    headers: String,
+}
+
+impl NewEvent {
+    fn new<E: DomainEvent + Serialize>(
+        key: impl ToString,
+        sequence: i64,
+        event: &E,
+        context: &EventContext,
+    ) -> Result<Self, AppendError> {
+        const { assert!(is_token(E::TYPE), "DomainEvent::TYPE must be one token of a subject, such as OrderCreated") };
+        let aggregate = AggregateId::new(E::AGGREGATE, key);
+        if !aggregate.is_valid() {
+            return Err(AppendError::InvalidAggregate);
+        }
+        Ok(Self {
+            id: context
+                .id_seed
+                .map_or_else(Uuid::now_v7, |seed| derived::event_id(seed, E::TYPE, &aggregate, sequence)),
+            id_seed: context.id_seed,
+            aggregate,
+            sequence,
+            event_type: E::TYPE,
+            version: E::VERSION,
+            payload: serde_json::to_string(event)?,
+            headers: serde_json::to_string(context)?,
+        })
+    }
+}
+
+/// sqlx 0.9.0 rolls a transaction back if a nested one is cancelled while it begins. Each later statement would then commit alone.
+pub(crate) fn ensure_open(tx: &PgConnection) -> Result<(), AppendError> {
+    if tx.is_in_transaction() { Ok(()) } else { Err(AppendError::TransactionEnded) }
+}
+
+async fn insert(tx: &mut PgConnection, events: &[NewEvent]) -> Result<(), AppendError> {
+    ensure_open(tx)?;
+    if events.is_empty() {
+        return Ok(());
+    }
+    let ids = column(events, |e| e.id);
+    let inserted = sqlx::query(APPEND)
+        .bind(&ids)
+        .bind(column(events, |e| &e.aggregate.kind))
+        .bind(column(events, |e| &e.aggregate.key))
+        .bind(column(events, |e| e.sequence))
+        .bind(column(events, |e| e.event_type))
+        .bind(column(events, |e| e.version as i32))
+        .bind(column(events, |e| &e.payload))
+        .bind(column(events, |e| &e.headers))
+        .execute(&mut *tx)
+        .await?;
+    let existing = events.len() as u64 - inserted.rows_affected();
+    if existing > 0 && derived::resolve_recovered(tx, &ids).await? < existing {
+        return Err(AppendError::DuplicateEvent);
+    }
+    events.iter().for_each(|event| measure::count(measure::APPENDED, event.event_type));
+    Ok(())
+}
+
+/// One statement for both tables, so that no event exists without its delivery. An id exists already only if a handler runs
+/// again after a restore.
+const APPEND: &str = "
+    WITH appended AS (
+        INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence,
+                                   event_type, event_version, payload, headers)
+        SELECT * FROM unnest($1::uuid[], $2::text[], $3::text[], $4::bigint[],
+                             $5::text[], $6::int[], $7::text[]::jsonb[], $8::text[]::jsonb[])
+        ON CONFLICT (event_id) DO NOTHING
+        RETURNING event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at
+    )
+    INSERT INTO outbox_deliveries (event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at)
+    SELECT * FROM appended";

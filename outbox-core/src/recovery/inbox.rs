@@ -1,0 +1,191 @@
+//! Finds messages that the broker will not deliver although the inbox lacks them: a restore removed their effects, the stream
+//! expired them, or the NATS client cannot parse them.
+
+use async_nats::jetstream::consumer::Info;
+use futures::TryStreamExt;
+
+use super::check::{Check, ReconcileError, scan};
+use super::checkpoint::{Checkpoint, Checkpoints};
+use crate::broker::{Broker, BrokerError, REQUEST_TIMEOUT};
+use crate::consumer::Consumer;
+use crate::consumer::inbox::{self, Verdict};
+use crate::database::{column, with_db_timeout};
+use crate::event::{Envelope, WireMessage};
+use crate::incidents::{self, IncidentKind, LostRange};
+use crate::outbox::Outbox;
+
+/// Compares a consumer's inbox with its stream and its durable consumer.
+pub struct InboxCheck {
+    outbox: Outbox,
+    consumer: Consumer,
+    checkpoints: Checkpoints,
+    /// The database epoch and the broker connection of the last pass.
+    seen: Option<(String, u64)>,
+    /// Messages up to this one were delivered before that epoch or connection, so their acks prove nothing.
+    unverified_up_to: u64,
+    deliveries: u64,
+}
+
+impl InboxCheck {
+    /// The check of `consumer`, whose inbox is in the database of `outbox`.
+    pub fn new(outbox: Outbox, broker: Broker, consumer: Consumer) -> Self {
+        let subscription = consumer.subscription().clone();
+        let checkpoints = Checkpoints {
+            db: outbox.db.clone(),
+            broker,
+            reader: subscription.durable,
+            stream: subscription.stream.name,
+        };
+        Self { outbox, consumer, checkpoints, seen: None, unverified_up_to: 0, deliveries: 0 }
+    }
+
+    /// Opens an incident if the stream has removed messages after the checkpoint that the inbox does not have.
+    async fn report_missed(
+        &self,
+        checkpoint: Option<&Checkpoint>,
+        last_removed: u64,
+        created: time::OffsetDateTime,
+    ) -> sqlx::Result<()> {
+        let Checkpoints { db, reader, stream, .. } = &self.checkpoints;
+        let missed = sqlx::query_as(MISSED)
+            .bind(reader)
+            .bind(checkpoint.map_or(0, |checkpoint| checkpoint.sequence as i64))
+            .bind(last_removed as i64)
+            .bind(checkpoint.map(|checkpoint| checkpoint.recorded_at))
+            .bind(created);
+        let Some(lost) = missed.fetch_optional(db).await? else { return Ok(()) };
+        incidents::open(db, IncidentKind::MessagesMissed, stream, lost).await
+    }
+
+    /// Delivers the messages from `first` to `last` again. The inbox drops those that it knows.
+    async fn replay(&self, first: u64, last: u64, durable: &Info, connection: u64) -> Result<(), ReconcileError> {
+        let Checkpoints { db, broker, reader, stream } = &self.checkpoints;
+        let ack_floor = durable.ack_floor.stream_sequence as i64;
+        let mut chunks = scan(broker, stream, first..=last);
+        let mut events = 0;
+        while let Some(mut messages) = chunks.try_next().await? {
+            messages.retain(|message| self.consumer.subscription().stream.has_subject(&message.subject));
+            // Only acknowledged messages count as lost; the others may still be in flight.
+            let mut lost = self.unknown_sequences(&messages).await?;
+            lost.retain(|sequence| *sequence <= ack_floor);
+            if let (Some(first), Some(last)) = (lost.first(), lost.last()) {
+                events += lost.len() as i64;
+                let lost = LostRange { events, ..LostRange::new(*first, *last) };
+                with_db_timeout(incidents::open(db, IncidentKind::InboxRolledBack, stream, lost)).await?;
+            }
+            self.consumer.deliver(&messages).await?;
+            // The client drops its connection over a message that it cannot parse, so only this ack ends its redeliveries.
+            let unacked = messages.iter().filter_map(|message| message.stream_sequence).filter(|at| *at > ack_floor);
+            for at in unacked.take_while(|_| broker.connections() == connection).collect::<Vec<_>>() {
+                let subject = format!("$JS.ACK.{stream}.{reader}.1.{at}.{}.0.0", durable.delivered.consumer_sequence);
+                broker.client.publish(subject, "+ACK".into()).await.map_err(BrokerError::request)?;
+            }
+        }
+        Ok(with_db_timeout(incidents::resolve(db, IncidentKind::InboxRolledBack, stream)).await?)
+    }
+
+    async fn unknown_sequences(&self, messages: &[WireMessage]) -> sqlx::Result<Vec<i64>> {
+        let events: Vec<_> = messages.iter().filter_map(|m| Envelope::read(m).ok().zip(m.stream_sequence)).collect();
+        let states =
+            with_db_timeout(inbox::load(&self.outbox.db, &self.checkpoints.reader, &column(&events, |e| &e.0))).await?;
+        let unknown = std::iter::zip(events, states)
+            .filter(|((event, _), state)| !state.is_parked && !matches!(state.verdict(event), Verdict::Recorded(_)));
+        Ok(unknown.map(|((_, sequence), _)| sequence).collect())
+    }
+
+    /// To a pull, a paused or blocked durable consumer looks like an idle stream.
+    fn report_stall(&mut self, durable: &Info) {
+        let component = format!("deliveries to {}", self.consumer.subscription().component());
+        let has_moved = std::mem::replace(&mut self.deliveries, durable.delivered.consumer_sequence) != self.deliveries;
+        if durable.paused {
+            self.outbox.health.fail(&component, "an administrator has paused the consumer at the broker");
+        } else if !has_moved && self.consumer.is_idle() && durable.num_pending > 0 && durable.num_waiting > 0 {
+            self.outbox
+                .health
+                .fail(&component, format!("the broker delivers none of {} messages", durable.num_pending));
+        } else {
+            self.outbox.health.recover(&component);
+        }
+    }
+}
+
+impl Check for InboxCheck {
+    fn component(&self) -> String {
+        format!("reconciliation of {}", self.consumer.subscription().component())
+    }
+
+    async fn run_once(&mut self, epoch: &str) -> Result<(), ReconcileError> {
+        let broker = self.checkpoints.broker.clone();
+        let connection = broker.connections();
+        let now = Some((epoch.to_owned(), connection));
+        // Acks that are on their way must arrive before the ack floor is read.
+        broker.flush().await;
+        let durable = match self.consumer.subscription().info(&broker).await {
+            Err(BrokerError::NoStream(_)) => return self.checkpoints.record(0, epoch).await,
+            result => result?,
+        };
+        self.report_stall(&durable);
+        let (checkpoint, stream) = self.checkpoints.last_valid().await?;
+        let delivered = durable.delivered.stream_sequence;
+        if delivered > stream.state.last_sequence {
+            // It would skip the next messages. The consumer creates a new one, which starts at the beginning.
+            tracing::warn!(
+                stream = durable.stream_name,
+                consumer = durable.name,
+                "the durable consumer is ahead of its stream; it begins again"
+            );
+            let jetstream = broker.jetstream(REQUEST_TIMEOUT);
+            jetstream
+                .delete_consumer_from_stream(&durable.name, &durable.stream_name)
+                .await
+                .map_err(BrokerError::request)?;
+            return Ok(());
+        }
+        let verified = checkpoint.as_ref().map_or(0, |checkpoint| checkpoint.sequence);
+        let last_removed = stream.state.first_sequence.saturating_sub(1);
+        // A new subscription has not missed what was removed before it existed.
+        let is_new =
+            checkpoint.is_none() && durable.delivered.consumer_sequence <= delivered.saturating_sub(last_removed);
+        if last_removed > verified && !is_new {
+            with_db_timeout(self.report_missed(checkpoint.as_ref(), last_removed, stream.created)).await?;
+        }
+        let mut next = durable.ack_floor.stream_sequence.max(last_removed);
+        if self.seen != now {
+            self.unverified_up_to = delivered;
+            // At the start of a process, other instances have the unacknowledged messages in flight.
+            if self.seen.is_some() || connection > 1 {
+                next = next.max(delivered);
+            }
+        }
+        let first = verified.max(last_removed) + 1;
+        let last = next.min(self.unverified_up_to);
+        if first <= last {
+            self.replay(first, last, &durable, connection).await?;
+        }
+        if (next > verified || checkpoint.is_none()) && broker.connections() == connection {
+            self.checkpoints.record(next, epoch).await?;
+        }
+        self.seen = now;
+        Ok(())
+    }
+}
+
+/// The gaps between the stream sequences that the inbox has, from after $2 up to $3. Only recent rows of the current stream
+/// count. A duplicate leaves no row, so the result errs on the side of an incident.
+const MISSED: &str = "
+    WITH consumed AS (
+        SELECT stream_sequence, processed_at AS at FROM processed_events WHERE consumer = $1
+        UNION ALL SELECT stream_sequence, parked_at FROM parked_events WHERE consumer = $1
+        UNION ALL SELECT stream_sequence, dead_at FROM dead_letters WHERE consumer = $1
+    ), gaps AS (
+        SELECT lag(stream_sequence, 1, $2) OVER (ORDER BY stream_sequence) + 1 AS first, stream_sequence - 1 AS last
+        FROM (
+            SELECT stream_sequence FROM consumed
+            WHERE stream_sequence BETWEEN $2 + 1 AND $3 AND at >= greatest($4 - interval '10 minutes', $5)
+            UNION SELECT $3 + 1
+        ) known
+    )
+    SELECT min(first) AS first_sequence, max(last) AS last_sequence, sum(last - first + 1)::bigint AS events
+    FROM gaps
+    WHERE first <= last
+    HAVING count(*) > 0";

@@ -1,0 +1,97 @@
+//! Recovery from data loss: the reconciler compares this database with its streams, and repairs or reports each difference.
+//!
+//! | Difference | Check | Repair |
+//! |---|---|---|
+//! | published in the outbox, not in the stream | [`StreamCheck`] | republish |
+//! | in the own stream, not in the outbox | [`OutboxCheck`] | backfill, and block writes |
+//! | acknowledged, not in the inbox | [`InboxCheck`] | deliver again |
+//! | no longer available | each | open an incident |
+//!
+//! Nothing detects a restore for certain. So checkpoints record up to where a stream and the database are consistent. A restore
+//! rolls them back too, and the reconciler compares everything after the last valid one.
+
+mod check;
+mod checkpoint;
+mod inbox;
+mod outbox;
+pub(crate) mod stream;
+
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+pub use self::check::{Check, ReconcileError, database_epoch};
+pub use self::inbox::InboxCheck;
+pub use self::outbox::OutboxCheck;
+pub use self::stream::StreamCheck;
+use crate::broker::Broker;
+use crate::config::Backoff;
+use crate::outbox::Outbox;
+use crate::sync::resume_panic;
+
+const EPOCH_POLL_INTERVAL: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(4);
+const RETRY: Backoff = Backoff { base: Duration::from_millis(100), max: Duration::from_secs(2) };
+
+/// How long the first check waits for the broker. Writes wait with it.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Runs each check at the start, when the database epoch or the broker connection changes, and every few seconds.
+pub struct Reconciler {
+    outbox: Outbox,
+    broker: Broker,
+    epoch: watch::Sender<String>,
+    checks: Vec<BoxFuture<'static, ()>>,
+}
+
+impl Reconciler {
+    /// A reconciler without checks.
+    pub fn new(outbox: Outbox, broker: Broker) -> Self {
+        Self { outbox, broker, epoch: watch::Sender::default(), checks: Vec::new() }
+    }
+
+    /// Adds a check. Its health component fails until it has passed once.
+    pub fn add(&mut self, mut check: impl Check) {
+        let health = self.outbox.health.clone();
+        let broker = self.broker.clone();
+        let mut epochs = self.epoch.subscribe();
+        health.fail(&check.component(), "not checked yet");
+        self.checks.push(Box::pin(async move {
+            let _ = timeout(CONNECT_TIMEOUT, broker.connected_after(0)).await;
+            let _ = epochs.changed().await;
+            let mut failures = 0;
+            loop {
+                let connection = broker.connections();
+                let epoch = epochs.borrow_and_update().clone();
+                let result = check.run_once(&epoch).await;
+                health.report(&check.component(), &result);
+                failures = if result.is_ok() { 0 } else { failures + 1 };
+                tokio::select! {
+                    _ = epochs.changed() => {}
+                    () = broker.connected_after(connection) => {}
+                    () = check.requested() => {}
+                    () = sleep(if failures == 0 { CHECK_INTERVAL } else { RETRY.delay(failures) }) => {}
+                }
+            }
+        }));
+    }
+
+    /// Runs until it is dropped. Each check is a task, so that a long repair delays no other.
+    pub async fn run(self) {
+        let mut checks: JoinSet<()> = self.checks.into_iter().collect();
+        loop {
+            let epoch = database_epoch(&self.outbox.db).await;
+            self.outbox.health.report("database epoch", &epoch);
+            if let Ok(epoch) = epoch {
+                self.epoch.send_if_modified(|known| std::mem::replace(known, epoch) != *known);
+            }
+            let _ = timeout(EPOCH_POLL_INTERVAL, self.outbox.barrier.blocked.notified()).await;
+            if let Some(check) = checks.try_join_next() {
+                resume_panic(check);
+            }
+        }
+    }
+}

@@ -1,0 +1,209 @@
+//! The relay's SQL: claim, renew, mark, release, and record a failure.
+//!
+//! Each statement after the claim names its `lease_id`, which fences a relay that has lost its lease. Statements lock deliveries
+//! in the order of their ids, so that they do not deadlock.
+
+use std::time::Duration;
+
+use futures::TryStreamExt;
+use sqlx::{FromRow, PgPool, Row};
+use uuid::Uuid;
+
+use super::stored::StoredEvent;
+use crate::database::{column, interval, replace_nul};
+
+/// A claim holds at most this many bytes of payloads in memory.
+const MAX_BYTES: usize = 16 * 1024 * 1024;
+
+#[derive(Debug, FromRow)]
+pub(crate) struct ClaimedEvent {
+    #[sqlx(flatten)]
+    pub event: StoredEvent,
+    pub attempts: i32,
+    pub retries: i32,
+    pub republished: i32,
+}
+
+/// Which events a claim may take.
+#[derive(Debug)]
+pub(crate) struct ClaimFilter {
+    pub limit: usize,
+    /// The lowest `created_at`, in PostgreSQL's text form.
+    pub from: String,
+    pub min_age: Duration,
+    pub include_retries: bool,
+}
+
+#[derive(Debug)]
+pub(crate) struct Claim {
+    pub lease_id: Uuid,
+    /// Sorted by aggregate and sequence.
+    pub events: Vec<ClaimedEvent>,
+    /// Leased events beyond [`MAX_BYTES`].
+    pub overflow: Vec<Uuid>,
+    /// More events may be due.
+    pub is_full: bool,
+    pub stats: ClaimStats,
+}
+
+#[derive(Debug, FromRow)]
+pub(crate) struct ClaimStats {
+    pub candidates: i64,
+    /// Candidates whose previous lease expired.
+    pub expired: i64,
+    /// The stream epoch.
+    pub epoch: i64,
+    /// The highest stream sequence of a published event.
+    pub high_watermark: i64,
+    pub before_oldest: Option<String>,
+    pub after_newest: Option<String>,
+}
+
+const CLAIM: &str = include_str!("claim.sql");
+
+pub(crate) async fn claim(db: &PgPool, worker: &str, lease: Duration, filter: &ClaimFilter) -> sqlx::Result<Claim> {
+    let lease_id = Uuid::now_v7();
+    let mut rows = sqlx::query(CLAIM)
+        .bind(worker)
+        .bind(lease_id)
+        .bind(interval(lease))
+        .bind(filter.limit as i64)
+        .bind(&filter.from)
+        .bind(interval(filter.min_age))
+        .bind(filter.include_retries)
+        .fetch(db);
+    let mut next = rows.try_next().await?;
+    let stats = ClaimStats::from_row(next.as_ref().ok_or(sqlx::Error::RowNotFound)?)?;
+    let is_full = stats.candidates as usize == filter.limit;
+    let mut claim = Claim { lease_id, events: Vec::new(), overflow: Vec::new(), is_full, stats };
+    let mut bytes = 0;
+    while let Some(row) = next {
+        match row.try_get("event_id")? {
+            None => {}
+            Some(id) if bytes > MAX_BYTES => claim.overflow.push(id),
+            Some(_) => {
+                let claimed = ClaimedEvent::from_row(&row)?;
+                bytes += claimed.event.payload.len();
+                claim.events.push(claimed);
+            }
+        }
+        next = rows.try_next().await?;
+    }
+    Ok(claim)
+}
+
+/// Makes the lease of these events last `lease` from now. Returns how many of them were still under it.
+pub(crate) async fn renew(db: &PgPool, lease_id: Uuid, lease: Duration, ids: &[Uuid]) -> Result<usize, sqlx::Error> {
+    let done = sqlx::query(RENEW).bind(ids).bind(lease_id).bind(interval(lease)).execute(db).await?;
+    Ok(done.rows_affected() as usize)
+}
+
+/// mine: here and below, locks the deliveries in the order of their ids before it changes them.
+const RENEW: &str = "
+WITH mine AS (
+    SELECT event_id FROM outbox_deliveries
+    WHERE event_id = ANY ($1) AND lease_id = $2
+    ORDER BY event_id
+    FOR UPDATE
+)
+UPDATE outbox_deliveries delivery
+SET lock_until = now() + $3
+FROM mine
+WHERE delivery.event_id = mine.event_id";
+
+/// Records that the stream has these events, and where. Returns those that were still under this lease, each with
+/// the seconds from its append to now; none if the stream epoch is no longer `epoch`.
+pub(crate) async fn mark_published(
+    db: &PgPool,
+    lease_id: Uuid,
+    epoch: i64,
+    acks: &[(Uuid, i64)],
+) -> Result<Vec<(Uuid, f64)>, sqlx::Error> {
+    sqlx::query_as(MARK_PUBLISHED)
+        .bind(column(acks, |ack| ack.0))
+        .bind(lease_id)
+        .bind(column(acks, |ack| ack.1))
+        .bind(epoch)
+        .fetch_all(db)
+        .await
+}
+
+/// current: the lock makes a change of the epoch wait for this statement, or the reverse.
+/// ack: in the order of the ids, so that the update locks the deliveries in this order. To lock them before the update, as
+///   the other statements do, would cost a tenth of the relay's speed. If PostgreSQL chooses another order, a renewal may
+///   deadlock with this statement, and the relay repeats it.
+/// Both times are the database's, so that no other clock distorts the seconds.
+const MARK_PUBLISHED: &str = "
+WITH current AS MATERIALIZED (
+    SELECT FROM outbox_stream_epoch WHERE epoch = $4 FOR SHARE
+)
+UPDATE outbox_deliveries delivery
+SET published_at = now(), stream_sequence = ack.stream_sequence, locked_by = NULL, lease_id = NULL, lock_until = NULL
+FROM (
+    SELECT event_id, stream_sequence FROM unnest($1::uuid[], $3::bigint[]) AS ack (event_id, stream_sequence)
+    ORDER BY event_id
+) ack
+WHERE delivery.event_id = ack.event_id AND lease_id = $2 AND EXISTS (SELECT FROM current)
+RETURNING delivery.event_id, greatest(0, extract(epoch FROM now() - delivery.created_at))::float8";
+
+/// Ends the lease of events that the relay did not try: any relay may claim
+/// them at once. Returns how many were still under this lease.
+pub(crate) async fn release(db: &PgPool, lease_id: Uuid, ids: &[Uuid]) -> Result<usize, sqlx::Error> {
+    let done = sqlx::query(RELEASE).bind(ids).bind(lease_id).execute(db).await?;
+    Ok(done.rows_affected() as usize)
+}
+
+const RELEASE: &str = "
+WITH mine AS (
+    SELECT event_id FROM outbox_deliveries
+    WHERE event_id = ANY ($1) AND lease_id = $2
+    ORDER BY event_id
+    FOR UPDATE
+)
+UPDATE outbox_deliveries delivery
+SET locked_by = NULL, lease_id = NULL, lock_until = NULL
+FROM mine
+WHERE delivery.event_id = mine.event_id";
+
+/// A failed attempt to publish an event.
+#[derive(Debug)]
+pub(crate) struct Failure {
+    pub id: Uuid,
+    pub error: String,
+    pub attempts: i32,
+    /// How long until the next attempt; `None` if only an operator can help.
+    pub retry_in: Option<Duration>,
+}
+
+/// Records failures: the relay tries the event again after its wait, or the event is failed. Returns how many
+/// were still under this lease.
+pub(crate) async fn record_failures(db: &PgPool, lease_id: Uuid, failures: &[Failure]) -> Result<usize, sqlx::Error> {
+    let done = sqlx::query(RECORD_FAILURES)
+        .bind(column(failures, |f| f.id))
+        .bind(lease_id)
+        .bind(column(failures, |f| replace_nul(&f.error)))
+        .bind(column(failures, |f| f.retry_in.map(interval)))
+        .bind(column(failures, |f| f.attempts))
+        .execute(db)
+        .await?;
+    Ok(done.rows_affected() as usize)
+}
+
+/// A failure without a wait is final: failed_at takes the event out of every later claim.
+const RECORD_FAILURES: &str = "
+WITH mine AS (
+    SELECT event_id, failure.error, failure.retry_in, failure.attempts
+    FROM outbox_deliveries
+    JOIN unnest($1::uuid[], $3::text[], $4::interval[], $5::int[]) AS failure (event_id, error, retry_in, attempts)
+            USING (event_id)
+    WHERE lease_id = $2
+    ORDER BY event_id
+    FOR UPDATE OF outbox_deliveries
+)
+UPDATE outbox_deliveries delivery
+SET attempts = mine.attempts, retries = retries + 1, last_error = mine.error, scheduled_at = now(),
+    next_attempt_at = coalesce(now() + mine.retry_in, next_attempt_at),
+    failed_at = CASE WHEN mine.retry_in IS NULL THEN now() END,
+    locked_by = NULL, lease_id = NULL, lock_until = NULL
+FROM mine
+WHERE delivery.event_id = mine.event_id";

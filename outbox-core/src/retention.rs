@@ -1,0 +1,141 @@
+//! Retention: removes old rows of finished work. It never touches a pending, failed or blocked event.
+
+use std::time::Duration;
+
+use sqlx::{AssertSqlSafe, PgPool};
+use tokio::time::Instant;
+
+use crate::config::RetentionConfig;
+use crate::database::{interval, with_db_timeout};
+use crate::health::Health;
+use crate::measure;
+
+/// How often retention looks for old rows in a table that had none, and measures its lag.
+const INTERVAL: Duration = Duration::from_secs(60);
+
+/// How long retention waits after a failure.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// Maximum number of rows that one statement removes: it takes milliseconds, and vacuum keeps up.
+pub(crate) const BATCH_SIZE: i64 = 1_000;
+
+/// Removes old rows in small batches. Any number of instances may share a database: each skips rows that
+/// another one has locked, so that no instance waits and none can deadlock.
+#[derive(Debug)]
+pub struct Retention {
+    db: PgPool,
+    tables: Vec<Table>,
+}
+
+/// A table whose old rows retention removes.
+#[derive(Debug, Clone)]
+pub struct Table {
+    /// Its name.
+    pub name: &'static str,
+    /// The column that says since when a row is old. It has an index.
+    pub since: &'static str,
+    /// The statement that removes up to `$2` rows whose column `since` is older than `$1`.
+    pub delete: &'static str,
+    /// How long a row stays.
+    pub age: Duration,
+}
+
+impl Retention {
+    /// Keeps published events and processed ids as long as `config` says.
+    pub fn new(db: PgPool, config: &RetentionConfig) -> Self {
+        let published =
+            Table { name: "outbox_deliveries", since: "published_at", delete: DELETE_PUBLISHED, age: config.outbox };
+        let processed =
+            Table { name: "processed_events", since: "processed_at", delete: DELETE_PROCESSED, age: config.inbox };
+        Self { db, tables: vec![published, processed] }
+    }
+
+    /// Removes the old rows of one more table.
+    #[must_use]
+    pub fn with_table(mut self, table: Table) -> Self {
+        self.tables.push(table);
+        self
+    }
+
+    /// Measures the lag: for how long the oldest row of each table has been due.
+    pub async fn measure(&self) -> Result<(), sqlx::Error> {
+        for Table { name, since, age, .. } in &self.tables {
+            // The index has the oldest row at its end.
+            let lag = format!("SELECT extract(epoch FROM now() - $1::interval - min({since}))::float8 FROM {name}");
+            let query = sqlx::query_scalar(AssertSqlSafe(lag)).bind(interval(*age)).fetch_one(&self.db);
+            let lag: Option<f64> = with_db_timeout(query).await?;
+            metrics::gauge!(measure::RETENTION_LAG, "table" => *name).set(lag.unwrap_or_default().max(0.0));
+        }
+        Ok(())
+    }
+
+    /// Removes up to one batch from each table. Returns the largest number of rows removed from one table.
+    pub async fn run_once(&self) -> Result<u64, sqlx::Error> {
+        let mut largest = 0;
+        for table in &self.tables {
+            let delete = sqlx::query(table.delete).bind(interval(table.age)).bind(BATCH_SIZE).execute(&self.db);
+            let removed = with_db_timeout(delete).await?.rows_affected();
+            if removed > 0 {
+                tracing::debug!(table = table.name, removed, "retention removed old rows");
+            }
+            largest = largest.max(removed);
+        }
+        Ok(largest)
+    }
+
+    /// Removes old rows, and reports to `health` whether it can.
+    pub async fn run(self, health: Health) {
+        let mut next_measurement = Instant::now();
+        loop {
+            let removed = self.measure_and_remove(&mut next_measurement).await;
+            health.report("retention", &removed);
+            match removed {
+                Ok(removed) if removed == BATCH_SIZE as u64 => tokio::task::yield_now().await,
+                Ok(_) => tokio::time::sleep(INTERVAL).await,
+                Err(_) => tokio::time::sleep(RETRY_DELAY).await,
+            }
+        }
+    }
+
+    async fn measure_and_remove(&self, next_measurement: &mut Instant) -> Result<u64, sqlx::Error> {
+        if *next_measurement <= Instant::now() {
+            self.measure().await?;
+            *next_measurement = Instant::now() + INTERVAL;
+        }
+        self.run_once().await
+    }
+}
+
+/// Removes published events only, each together with its delivery. Records the highest removed sequence, because the
+/// relay cannot publish these events again if the stream loses them. Recovered events stay until they are resolved.
+pub(crate) const DELETE_PUBLISHED: &str = "
+WITH old AS (
+    SELECT event_id, stream_sequence FROM outbox_deliveries
+    WHERE published_at < now() - $1::interval
+      AND NOT EXISTS (
+          SELECT FROM recovered_events recovered
+          WHERE recovered.event_id = outbox_deliveries.event_id AND resolved_at IS NULL
+      )
+    ORDER BY published_at
+    LIMIT $2
+    FOR UPDATE SKIP LOCKED
+), deliveries AS (
+    DELETE FROM outbox_deliveries USING old WHERE outbox_deliveries.event_id = old.event_id
+), recovered AS (
+        DELETE FROM recovered_events USING old WHERE recovered_events.event_id = old.event_id
+    ), watermark AS (
+    UPDATE outbox_retention_watermark SET stream_sequence = latest.stream_sequence
+    FROM (SELECT max(stream_sequence) AS stream_sequence FROM old) latest
+    WHERE outbox_retention_watermark.stream_sequence < latest.stream_sequence
+)
+DELETE FROM outbox_events USING old WHERE outbox_events.event_id = old.event_id";
+
+const DELETE_PROCESSED: &str = "
+DELETE FROM processed_events USING (
+    SELECT consumer, event_id FROM processed_events
+    WHERE processed_at < now() - $1::interval
+    ORDER BY processed_at
+    LIMIT $2
+    FOR UPDATE SKIP LOCKED
+) old
+WHERE processed_events.consumer = old.consumer AND processed_events.event_id = old.event_id";

@@ -1,0 +1,205 @@
+//! The entry point: runs relay, consumers, recovery and retention together, or refuses with a reason.
+
+use std::collections::HashSet;
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use sqlx::PgPool;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::broker::Broker;
+use crate::config::{ConsumerConfig, RelayConfig, StreamConfig, ensure};
+use crate::consumer::{Consumer, Handlers, Subscription};
+use crate::database::{column, with_db_timeout};
+use crate::event::StreamSpec;
+use crate::gauges::Gauges;
+use crate::health::Health;
+use crate::outbox::Outbox;
+use crate::recovery::{InboxCheck, OutboxCheck, Reconciler, StreamCheck};
+use crate::relay::Relay;
+use crate::retention::{Retention, Table};
+use crate::schema::{SetupError, ensure_migrated, migrations, preflight};
+use crate::source::{write_source, write_subscriptions};
+use crate::stream::OutboxStream;
+use crate::wakeup::forward_wakeups;
+
+/// Pools are recycled at most once in this time, because new connections may fail in the same way.
+const RECYCLE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How the outbox is published.
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub enum RelayMode {
+    /// This process polls, and each commit wakes it.
+    #[default]
+    Polling,
+    /// This process reads the WAL, and polls for what it misses.
+    #[cfg(feature = "cdc")]
+    Cdc(Box<crate::cdc::WalConfig>),
+    /// Another process runs the relay, and commits wake it through `NOTIFY`.
+    External,
+}
+
+/// The settings of a [`Runtime`].
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct RuntimeConfig {
+    /// Where and how the relay runs.
+    pub mode: RelayMode,
+    /// The relay.
+    pub relay: RelayConfig,
+    /// The service's own stream.
+    pub stream: StreamConfig,
+    /// The consumers, and retention.
+    pub consumer: ConsumerConfig,
+    /// Separate connections for relay and reconciler, so that handlers cannot starve them.
+    pub relay_pool: Option<PgPool>,
+    /// The application's other pools, by name. They get gauges, and new connections when a migration makes theirs stale.
+    pub other_pools: Vec<(&'static str, PgPool)>,
+    /// Tables of the application that retention cleans too.
+    pub tables: Vec<Table>,
+    /// Leaves retention and the restore check to another process, for a relay whose role may not insert or delete events.
+    pub skip_maintenance: bool,
+}
+
+/// The background work of one process. Each instance of a service runs its own.
+#[must_use]
+pub struct Runtime {
+    outbox: Outbox,
+    broker: Broker,
+    config: RuntimeConfig,
+    stream: Option<StreamSpec>,
+    subscriptions: Vec<(Subscription, Handlers)>,
+}
+
+/// A named task that ends only after the shutdown.
+pub type Task = (&'static str, BoxFuture<'static, ()>);
+
+impl Runtime {
+    /// A runtime that neither publishes nor consumes yet.
+    pub fn new(outbox: Outbox, broker: Broker, config: RuntimeConfig) -> Self {
+        Self { outbox, broker, config, stream: None, subscriptions: Vec::new() }
+    }
+
+    /// Publishes the outbox to `stream`. From now on, [`Outbox::begin`] waits for the restore check of the running runtime.
+    pub fn publish(self, stream: StreamSpec) -> Self {
+        if !self.config.skip_maintenance {
+            self.outbox.barrier.close();
+        }
+        Self { stream: Some(stream), ..self }
+    }
+
+    /// Consumes a stream. Each subscription needs a durable name of its own.
+    pub fn subscribe(mut self, subscription: Subscription, handlers: Handlers) -> Self {
+        self.subscriptions.push((subscription, handlers));
+        self
+    }
+
+    /// Runs until `shutdown`, and then finishes the work in flight. Once started, it outlasts failures of database and broker,
+    /// and reports them to the outbox's [`Health`].
+    ///
+    /// # Errors
+    /// Only at the start: the database is unreachable, unsupported or not migrated, or the settings are invalid.
+    ///
+    /// # Panics
+    /// If one of its tasks panics. A panic of a handler only fails its event.
+    pub async fn run(self, shutdown: CancellationToken) -> Result<(), SetupError> {
+        with_db_timeout(preflight(&self.outbox.db, self.stream.as_ref())).await?;
+        self.register().await?;
+        let tasks: JoinSet<()> = self.into_tasks(&shutdown)?.into_iter().map(|(_, task)| task).collect();
+        tasks.join_all().await;
+        Ok(())
+    }
+
+    /// Checks that the migrations have run, and records what the service publishes and consumes.
+    pub async fn register(&self) -> Result<(), SetupError> {
+        let db = &self.outbox.db;
+        with_db_timeout(async {
+            ensure_migrated(db, &migrations()).await?;
+            if let Some(stream) = &self.stream {
+                write_source(db, stream).await?;
+            }
+            Ok(write_subscriptions(db, &column(&self.subscriptions, |(s, _)| (&*s.durable, &*s.stream.name))).await?)
+        })
+        .await
+    }
+
+    /// The tasks of [`run`](Self::run), for a program with its own supervisor. Call [`preflight`] and [`register`](Self::register) first.
+    pub fn into_tasks(self, shutdown: &CancellationToken) -> Result<Vec<Task>, crate::ConfigError> {
+        let Self { outbox, broker, config, stream, subscriptions } = self;
+        let Outbox { db, health, .. } = &outbox;
+        let relay_outbox = outbox.with_pool(config.relay_pool.clone().unwrap_or_else(|| db.clone()));
+        let mut reconciler = Reconciler::new(relay_outbox.clone(), broker.clone());
+        let mut tasks = Vec::new();
+
+        if let Some(stream) = stream {
+            config.stream.check()?;
+            let stream = OutboxStream::new(broker.clone(), stream, config.stream, config.relay.publish_timeout);
+            if !config.skip_maintenance {
+                reconciler.add(OutboxCheck::new(relay_outbox.clone(), &stream, config.relay.lease));
+            }
+            let relay = Relay::new(relay_outbox.clone(), stream.clone(), config.relay)?;
+            let local = (!matches!(config.mode, RelayMode::External)).then(|| relay.clone());
+            reconciler.add(StreamCheck::new(relay_outbox.db, stream, local));
+            tasks.push(relay_task(relay, config.mode, shutdown.clone()));
+        }
+
+        let mut pools = config.other_pools;
+        pools.push(("work", db.clone()));
+        pools.extend(config.relay_pool.map(|pool| ("relay", pool)));
+        let mut gauges = Gauges::new(db.clone()).with_pools(pools.clone());
+        let mut durables = HashSet::new();
+        for (subscription, handlers) in subscriptions {
+            let durable = &subscription.durable;
+            ensure(durables.insert(durable.clone()), &format!("two consumers have the durable name {durable}"))?;
+            gauges = gauges.with_consumer(broker.clone(), subscription.clone());
+            let consumer = Consumer::new(outbox.clone(), subscription, handlers, config.consumer.clone())?;
+            reconciler.add(InboxCheck::new(outbox.clone(), broker.clone(), consumer.clone()));
+            tasks.push(("consumer", consumer.run(broker.clone(), shutdown.clone()).boxed()));
+        }
+
+        let mut add_loop = |name, work: BoxFuture<'static, ()>| {
+            tasks.push((name, shutdown.clone().run_until_cancelled_owned(work).map(drop).boxed()));
+        };
+        if !config.skip_maintenance {
+            let retention = Retention::new(db.clone(), &config.consumer.retention);
+            add_loop(
+                "retention",
+                config.tables.into_iter().fold(retention, Retention::with_table).run(health.clone()).boxed(),
+            );
+        }
+        add_loop("reconciler", reconciler.run().boxed());
+        add_loop("gauges", gauges.run(health.clone()).boxed());
+        add_loop("pools", recycle_stale_connections(pools, health.clone()).boxed());
+        Ok(tasks)
+    }
+}
+
+fn relay_task(relay: Relay, mode: RelayMode, shutdown: CancellationToken) -> Task {
+    match mode {
+        RelayMode::Polling => ("relay", relay.run(shutdown).boxed()),
+        #[cfg(feature = "cdc")]
+        RelayMode::Cdc(wal) => {
+            let polling = relay.clone().run(shutdown.clone());
+            ("relay", async move { _ = tokio::join!(polling, crate::cdc::follow(&relay, &wal, &shutdown)) }.boxed())
+        }
+        RelayMode::External => ("wakeups", forward_wakeups(relay.outbox.db, relay.outbox.wakeup, shutdown).boxed()),
+    }
+}
+
+/// After a migration has changed a column's type, a cached statement fails for as long as its connection lives.
+async fn recycle_stale_connections(pools: Vec<(&str, PgPool)>, health: Health) {
+    let mut errors = health.session_errors.subscribe();
+    while errors.changed().await.is_ok() {
+        for (_, pool) in &pools {
+            // A pool hands out its idle connections in turn.
+            for _ in 0..pool.size() {
+                let _ = timeout(RECYCLE_INTERVAL, async { pool.acquire().await?.close().await }).await;
+            }
+        }
+        sleep(RECYCLE_INTERVAL).await;
+    }
+}

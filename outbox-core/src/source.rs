@@ -1,0 +1,45 @@
+//! What the service of a database publishes and consumes, for other programs such as `outbox-relay` and `outboxctl`.
+
+use sqlx::PgPool;
+
+use crate::database::column;
+use crate::event::StreamSpec;
+
+/// Records the stream of the outbox. The first service to do so owns the outbox, and [`preflight`](crate::preflight) refuses others.
+pub async fn write_source(db: &PgPool, stream: &StreamSpec) -> sqlx::Result<()> {
+    sqlx::query(WRITE_SOURCE).bind(&stream.name).bind(&stream.subject_prefix).bind(&stream.source).execute(db).await?;
+    Ok(())
+}
+
+/// An update, because a later release of the service may have another stream. The row of another service stays.
+const WRITE_SOURCE: &str = "
+INSERT INTO outbox_source (stream, subject_prefix, source) VALUES ($1, $2, $3)
+ON CONFLICT (only_row) DO UPDATE
+SET stream = excluded.stream, subject_prefix = excluded.subject_prefix
+WHERE outbox_source.source = excluded.source";
+
+/// Reads which stream the outbox in `db` belongs to; `None` until its service has started once.
+pub async fn source(db: &PgPool) -> Result<Option<StreamSpec>, sqlx::Error> {
+    sqlx::query_as("SELECT stream, subject_prefix, source FROM outbox_source").fetch_optional(db).await
+}
+
+/// Replaces the recorded subscriptions with these pairs of durable name and stream.
+pub(crate) async fn write_subscriptions(db: &PgPool, pairs: &[(&str, &str)]) -> sqlx::Result<()> {
+    sqlx::query(WRITE_SUBSCRIPTIONS).bind(column(pairs, |p| p.0)).bind(column(pairs, |p| p.1)).execute(db).await?;
+    Ok(())
+}
+
+const WRITE_SUBSCRIPTIONS: &str = "
+WITH current AS (
+    SELECT * FROM unnest($1::text[], $2::text[]) AS subscription (consumer, stream)
+), ended AS (
+    DELETE FROM inbox_subscriptions WHERE (consumer, stream) NOT IN (SELECT consumer, stream FROM current)
+)
+INSERT INTO inbox_subscriptions (consumer, stream)
+SELECT consumer, stream FROM current
+ON CONFLICT DO NOTHING";
+
+/// Reads what the service consumes: the names of its durable consumers, each with its stream.
+pub(crate) async fn subscriptions(db: &PgPool) -> Result<Vec<(String, String)>, sqlx::Error> {
+    sqlx::query_as("SELECT consumer, stream FROM inbox_subscriptions ORDER BY consumer, stream").fetch_all(db).await
+}

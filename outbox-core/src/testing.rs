@@ -1,0 +1,75 @@
+//! Tests handlers against a real database, without NATS.
+//!
+//! ```no_run
+//! # use outbox_core::{DomainEvent, Handlers, Outcome, testing::TestInbox};
+//! # async fn example(db: sqlx::PgPool, handlers: Handlers, event: impl DomainEvent + serde::Serialize) -> anyhow::Result<()> {
+//! let inbox = TestInbox::new(db, handlers).await?;
+//! assert_eq!(inbox.deliver("ABC-1", 1, &event).await?, Outcome::Applied);
+//! assert_eq!(inbox.deliver("ABC-1", 1, &event).await?, Outcome::Duplicate);
+//! # Ok(()) }
+//! ```
+
+use serde::Serialize;
+use sqlx::PgPool;
+use uuid::Uuid;
+
+use crate::config::ConsumerConfig;
+use crate::consumer::{Consumer, Handlers, Outcome, Subscription};
+use crate::event::{AggregateId, DomainEvent, Envelope, EventContext, StreamSpec};
+use crate::outbox::Outbox;
+
+/// A consumer to which a test delivers events itself.
+pub struct TestInbox {
+    consumer: Consumer,
+    db: PgPool,
+}
+
+impl TestInbox {
+    /// Creates the library's tables in `db` if they are missing.
+    pub async fn new(db: PgPool, handlers: Handlers) -> anyhow::Result<Self> {
+        crate::schema::migrations().run(&db).await?;
+        let stream = StreamSpec { name: "TEST".into(), subject_prefix: "test".into(), source: "/test".into() };
+        let subscription = Subscription::new(stream, "test");
+        Ok(Self {
+            consumer: Consumer::new(Outbox::new(db.clone()), subscription, handlers, ConsumerConfig::default())?,
+            db,
+        })
+    }
+
+    /// Delivers `event` as number `sequence` of the aggregate `key`. The same key and sequence make a duplicate.
+    pub async fn deliver<E: DomainEvent + Serialize>(
+        &self,
+        key: impl ToString,
+        sequence: i64,
+        event: &E,
+    ) -> anyhow::Result<Outcome> {
+        let aggregate = AggregateId::new(E::AGGREGATE, key);
+        let envelope = Envelope {
+            id: crate::derived::event_id(Uuid::nil(), E::TYPE, &aggregate, sequence),
+            source: "/test".to_owned(),
+            event_type: E::TYPE.to_owned(),
+            version: E::VERSION,
+            aggregate,
+            sequence,
+            time: String::new(),
+            context: EventContext::new("test"),
+            payload: serde_json::to_vec(event)?.into(),
+        };
+        Ok(self.consumer.deliver(&[envelope.to_message("test")?]).await?[0])
+    }
+
+    /// Processes each parked event once, without waiting for its backoff.
+    pub async fn retry_parked(&self) -> anyhow::Result<()> {
+        sqlx::query("UPDATE parked_events SET next_attempt_at = now() WHERE consumer = 'test'")
+            .execute(&self.db)
+            .await?;
+        self.consumer.deliver_parked().await?;
+        Ok(())
+    }
+
+    /// The errors of the parked events, and the reasons of the dead letters.
+    pub async fn errors(&self) -> sqlx::Result<Vec<String>> {
+        let sql = "SELECT last_error FROM parked_events WHERE last_error IS NOT NULL UNION ALL SELECT reason FROM dead_letters";
+        sqlx::query_scalar(sql).fetch_all(&self.db).await
+    }
+}

@@ -1,0 +1,188 @@
+//! An outbox whose database came back from a backup, behind its own stream.
+
+use outbox_core::recovery::{Check, OutboxCheck, database_epoch};
+use outbox_core::testing::TestInbox;
+use outbox_core::{
+    AppendError, DbErrorClass, EventContext, Handler, HandlerError, Handlers, Outcome, Received, Transaction, admin,
+    append,
+};
+use serde_json::json;
+use uuid::Uuid;
+
+use test_support::things::{Outbox, ThingHappened, context, drain, replay, run};
+
+#[tokio::test]
+async fn two_events_with_one_sequence_are_an_error_in_a_handler_too() {
+    let outbox = Outbox::new().await;
+
+    let context = EventContext { id_seed: Some(Uuid::now_v7()), ..context() };
+    let mut tx = outbox.db.begin().await.unwrap();
+    append(&mut tx, "key", 1, &ThingHappened(json!("one")), &context).await.unwrap();
+    let second = append(&mut tx, "key", 1, &ThingHappened(json!("two")), &context).await;
+    assert!(matches!(second, Err(AppendError::DuplicateEvent)), "{second:?}");
+}
+
+fn check(outbox: &Outbox) -> OutboxCheck {
+    OutboxCheck::new(outbox_core::Outbox::new(outbox.db.clone()), &outbox.stream(), test_support::things::SOON)
+}
+
+/// What a process does at its start.
+async fn reconcile(outbox: &Outbox) {
+    check(outbox).run_once(&database_epoch(&outbox.db).await.unwrap()).await.unwrap();
+}
+
+async fn unresolved(outbox: &Outbox) -> i64 {
+    sqlx::query_scalar("SELECT count(*) FROM recovered_events WHERE resolved_at IS NULL")
+        .fetch_one(&outbox.db)
+        .await
+        .unwrap()
+}
+
+/// Removes an event as a restored backup would.
+async fn forget(outbox: &Outbox, event: Uuid) {
+    for table in ["outbox_deliveries", "outbox_events"] {
+        let forget = format!("DELETE FROM {table} WHERE event_id = $1");
+        sqlx::query(sqlx::AssertSqlSafe(forget)).bind(event).execute(&outbox.db).await.unwrap();
+    }
+}
+
+/// Appends one event to the aggregate that the payload names.
+struct Echo;
+
+impl Handler<ThingHappened> for Echo {
+    async fn handle(&self, tx: &mut Transaction, event: &Received<ThingHappened>) -> Result<(), HandlerError> {
+        tx.append_next(event.data.0.as_str().unwrap(), &event.data).await?;
+        Ok(())
+    }
+}
+
+#[tokio::test]
+async fn a_handler_never_publishes_a_change_twice_after_a_restore() {
+    let outbox = Outbox::new().await;
+    let handle = outbox_core::Outbox::new(outbox.db.clone());
+    let inbox = TestInbox::new(outbox.db.clone(), Handlers::new().on(Echo)).await.unwrap();
+    let deliver = async |key| inbox.deliver(key, 1, &ThingHappened(json!(key))).await.unwrap();
+    let background_task = async || {
+        let mut tx = handle.begin(&context()).await?;
+        tx.append_next("shared", &ThingHappened(json!("task"))).await?;
+        tx.commit().await
+    };
+    background_task().await.unwrap();
+    assert_eq!([deliver("shared").await, deliver("own").await], [Outcome::Applied; 2]);
+    drain(&outbox.relay()).await;
+
+    run(&outbox.db, "TRUNCATE outbox_events, outbox_deliveries, outbox_sequences, processed_events, inbox_sequences")
+        .await;
+    reconcile(&outbox).await;
+    assert_eq!(unresolved(&outbox).await, 3);
+    assert_eq!(DbErrorClass::of(&background_task().await.unwrap_err()), Some(DbErrorClass::WriteBarrier));
+    let from_sql =
+        sqlx::query("SELECT outbox_append('thing', 'new', 1, 'ThingHappened', '{}')").execute(&outbox.db).await;
+    assert_eq!(DbErrorClass::of(&from_sql.unwrap_err()), Some(DbErrorClass::WriteBarrier));
+    // The handler repeats the change that was its own alone. The other one follows a change that is still lost.
+    assert_eq!([deliver("shared").await, deliver("own").await], [Outcome::Parked, Outcome::Applied]);
+    assert_eq!(unresolved(&outbox).await, 2);
+
+    // The runbook: repair the row by hand, then resolve the incident. The handler is retried after each step.
+    run(&outbox.db, "INSERT INTO outbox_sequences VALUES ('thing', 'shared', 2)").await;
+    inbox.retry_parked().await.unwrap();
+    let operator = admin::Operator::new(outbox.db.clone(), "test", "test");
+    admin::resolve_incidents(&operator, "outbox_rolled_back", admin::DryRun::No).await.unwrap();
+    inbox.retry_parked().await.unwrap();
+    assert_eq!(deliver("shared").await, Outcome::Duplicate);
+    assert_eq!(drain(&outbox.relay()).await.published, 0);
+
+    background_task().await.unwrap();
+    drain(&outbox.relay()).await;
+    assert_eq!(outbox.published().await.pop().unwrap().sequence, 3);
+}
+
+#[tokio::test]
+async fn a_forgotten_event_comes_back_although_it_is_in_the_stream_twice() {
+    let outbox = Outbox::new().await;
+
+    outbox.append(Uuid::now_v7(), 1).await;
+    drain(&outbox.relay()).await;
+    reconcile(&outbox).await;
+    // Its payload is as hard to store as it can be.
+    let aggregate = Uuid::now_v7();
+    outbox.append_payload(aggregate, 1, json!(r"\u0000")).await;
+    drain(&outbox.relay()).await;
+    replay(&outbox, 2, 20).await;
+    let event = sqlx::query_scalar("SELECT event_id FROM outbox_events WHERE aggregate_id = $1::text").bind(aggregate);
+    forget(&outbox, event.fetch_one(&outbox.db).await.unwrap()).await;
+    reconcile(&outbox).await;
+    assert_eq!(unresolved(&outbox).await, 1);
+}
+
+#[tokio::test]
+async fn events_that_retention_removed_are_not_forgotten() {
+    let outbox = Outbox::new().await;
+
+    reconcile(&outbox).await;
+    let event = outbox.append(Uuid::now_v7(), 1).await;
+    drain(&outbox.relay()).await;
+    forget(&outbox, event).await;
+    sqlx::query("UPDATE outbox_retention_watermark SET stream_sequence = 1").execute(&outbox.db).await.unwrap();
+    reconcile(&outbox).await;
+    assert_eq!(unresolved(&outbox).await, 0);
+}
+
+/// A relay may still publish what it claimed before the restore.
+#[tokio::test]
+async fn every_instance_keeps_scanning_after_a_possible_restore() {
+    let outbox = Outbox::new().await;
+    outbox.append(Uuid::now_v7(), 1).await;
+    drain(&outbox.relay()).await;
+    reconcile(&outbox).await;
+    sqlx::query("UPDATE stream_checkpoints SET epoch = 'before'").execute(&outbox.db).await.unwrap();
+    let epoch = database_epoch(&outbox.db).await.unwrap();
+    for expected in [1, 2] {
+        let mut check = check(&outbox);
+        check.run_once(&epoch).await.unwrap();
+        let aggregate = Uuid::now_v7();
+        outbox.insert(aggregate, 1..=1, "ThingHappened").await;
+        drain(&outbox.relay()).await;
+        forget(&outbox, outbox.published().await.pop().unwrap().id).await;
+        check.run_once(&epoch).await.unwrap();
+        assert_eq!(unresolved(&outbox).await, expected);
+    }
+}
+
+/// What was read of the stream before the database went back says nothing about it now.
+#[tokio::test]
+async fn a_checkpoint_of_an_earlier_epoch_is_not_recorded() {
+    let outbox = Outbox::new().await;
+
+    outbox.append(Uuid::now_v7(), 1).await;
+    drain(&outbox.relay()).await;
+
+    for (epoch, expected) in [("before".to_owned(), 0), (database_epoch(&outbox.db).await.unwrap(), 1)] {
+        check(&outbox).run_once(&epoch).await.unwrap();
+        let recorded: i64 =
+            sqlx::query_scalar("SELECT count(*) FROM stream_checkpoints").fetch_one(&outbox.db).await.unwrap();
+        assert_eq!(recorded, expected);
+    }
+}
+
+/// A new stream counts from 1 again, so a place in the old one says nothing about it.
+#[tokio::test]
+async fn a_forgotten_event_of_a_new_stream_is_not_taken_for_a_removed_one() {
+    let outbox = Outbox::new().await;
+    for _ in 0..3 {
+        let event = outbox.append(Uuid::now_v7(), 1).await;
+        drain(&outbox.relay()).await;
+        forget(&outbox, event).await;
+    }
+    sqlx::query("UPDATE outbox_retention_watermark SET stream_sequence = 3").execute(&outbox.db).await.unwrap();
+    outbox.jetstream.delete_stream(&outbox.name.name).await.unwrap();
+    outbox.stream().ensure().await.unwrap();
+    outbox.relay().verify().await;
+
+    reconcile(&outbox).await;
+    let event = outbox.append(Uuid::now_v7(), 1).await;
+    drain(&outbox.relay()).await;
+    forget(&outbox, event).await;
+    reconcile(&outbox).await;
+    assert_eq!(unresolved(&outbox).await, 1);
+}

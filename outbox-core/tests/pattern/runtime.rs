@@ -1,0 +1,72 @@
+//! The library gives its guarantees by itself, on an application's own pool.
+
+use std::time::Duration;
+
+use outbox_core::{DbErrorClass, Runtime, RuntimeConfig};
+use serde_json::json;
+use sqlx::PgPool;
+use test_support::things::{Outbox, SOON, ThingHappened, context, drain, replication, run};
+use test_support::{eventually, new_database};
+use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
+
+use crate::consumer::Running;
+
+fn runtime(fixture: &Outbox, db: &PgPool) -> (outbox_core::Outbox, Runtime) {
+    let outbox = outbox_core::Outbox::new(db.clone());
+    let mut config = RuntimeConfig::default();
+    config.relay.poll_min = Duration::from_hours(1);
+    config.relay.poll_max = Duration::from_hours(1);
+    (outbox.clone(), Runtime::new(outbox, fixture.stream().broker().clone(), config).publish(fixture.name.clone()))
+}
+
+#[tokio::test]
+async fn commits_are_durable_and_wake_the_relay_on_an_asynchronous_pool() {
+    let fixture = Outbox::new().await;
+    run(&fixture.db, "ALTER TABLE outbox_events ADD CHECK (current_setting('synchronous_commit') = 'on')").await;
+    let db = PgPool::connect_lazy_with(replication(&fixture.db).options([("synchronous_commit", "off")]));
+    run(&db, "SELECT outbox_append('thing', 'key', 1, 'ThingHappened', '{}')").await;
+    let (outbox, runtime) = runtime(&fixture, &db);
+    let running = Running::start(runtime);
+    for sequence in 2..=4 {
+        let mut tx = eventually(SOON, "the restore check is done", async || outbox.begin(&context()).await).await;
+        tx.append("key", sequence, &ThingHappened(json!({}))).unwrap();
+        tx.commit().await.unwrap();
+        fixture.all_are_published().await;
+    }
+    running.stop().await;
+}
+
+#[tokio::test]
+async fn the_runtime_runs_retention_and_the_restore_check() {
+    let fixture = Outbox::new().await;
+    fixture.append(Uuid::now_v7(), 1).await;
+    drain(&fixture.relay()).await;
+    run(&fixture.db, "TRUNCATE outbox_events, outbox_deliveries").await;
+    test_support::rows::insert_published(&mut fixture.db.acquire().await.unwrap(), 3, "30 days").await;
+
+    let (outbox, runtime) = runtime(&fixture, &fixture.db);
+    let running = Running::start(runtime);
+    assert_eq!(DbErrorClass::of(&outbox.begin(&context()).await.unwrap_err()), Some(DbErrorClass::WriteBarrier));
+    eventually(SOON, "only the recovered event is left", async || {
+        match (fixture.count("true").await, fixture.count("stream_sequence = 1").await) {
+            (1, 1) => Ok(()),
+            counts => Err(counts),
+        }
+    })
+    .await;
+    running.stop().await;
+}
+
+#[tokio::test]
+async fn an_unusable_database_is_refused_with_a_reason() {
+    let fixture = Outbox::new().await;
+    let serializable = PgPool::connect_lazy_with(
+        replication(&fixture.db).options([("default_transaction_isolation", "serializable")]),
+    );
+    let empty = PgPool::connect(&new_database("empty").await.unwrap()).await.unwrap();
+    for (db, reason) in [(serializable, "must be read committed"), (empty, "the migration 0001 (outbox) has not run")] {
+        let error = runtime(&fixture, &db).1.run(CancellationToken::new()).await.unwrap_err();
+        assert!(error.to_string().contains(reason), "{error}");
+    }
+}

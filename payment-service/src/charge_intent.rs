@@ -1,0 +1,143 @@
+//! Charge intents: a durable record of each charge, written before the gateway is called.
+//!
+//! The transaction that stores the payment deletes the intent. If that never happens, `compensation` refunds the charge.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use outbox_core::{Batcher, Envelope, HandlerError, with_db_timeout};
+use sqlx::{PgConnection, PgPool};
+use uuid::Uuid;
+
+use crate::gateway::Charge;
+
+const SECOND_PAYMENT: &str = "the order has a payment already";
+
+/// A charge, and the event that requests it.
+type Intent = (Charge, Arc<Envelope>);
+
+pub(crate) struct ChargeIntents {
+    db: PgPool,
+    /// Concurrent intents share a commit, which would otherwise cost more than the rest of a payment.
+    batcher: Batcher<Intent, Option<Uuid>>,
+}
+
+impl ChargeIntents {
+    pub fn new(db: PgPool) -> Self {
+        let shared = db.clone();
+        let batcher = Batcher::spawn(move |intents: Vec<Intent>| {
+            let db = shared.clone();
+            async move {
+                // After an error, `record` repeats the statement for each intent and reports it.
+                let keys = with_db_timeout(insert(&db, &intents)).await.unwrap_or_default();
+                intents.iter().map(|(charge, _)| keys.get(&charge.payment_id).copied()).collect()
+            }
+        });
+        Self { db, batcher }
+    }
+
+    /// Commits the intent, and returns the idempotency key of the charge.
+    pub async fn record(&self, charge: &Charge, event: &Arc<Envelope>) -> Result<Uuid, HandlerError> {
+        let intent = || (charge.clone(), Arc::clone(event));
+        if let Some(Some(key)) = self.batcher.submit(intent()).await {
+            return Ok(key);
+        }
+        insert(&self.db, &[intent()]).await.map_err(reject_second_payment)?;
+        let stored = sqlx::query!(
+            "SELECT charge_key, abandoned_at FROM charge_intents WHERE payment_id = $1",
+            charge.payment_id
+        )
+        .fetch_optional(&self.db)
+        .await?;
+        match stored {
+            Some(stored) if stored.abandoned_at.is_none() => Ok(stored.charge_key),
+            Some(_) => Err(HandlerError::Reject("the money of this event is being refunded; retry it later".into())),
+            None => Err(HandlerError::Reject(SECOND_PAYMENT.into())),
+        }
+    }
+}
+
+/// Returns the idempotency keys by payment. A charge without one was recorded by an earlier attempt, or its order has
+/// another payment. An error records none of them.
+///
+/// Another event may store its payment of the order while this statement runs. Then there are two charges, and the one
+/// of this event is refunded.
+async fn insert(db: &PgPool, charges: &[Intent]) -> sqlx::Result<HashMap<Uuid, Uuid>> {
+    let payment_ids: Vec<Uuid> = charges.iter().map(|(charge, _)| charge.payment_id).collect();
+    let order_ids: Vec<Uuid> = charges.iter().map(|(charge, _)| charge.order_id).collect();
+    let amounts: Vec<i64> = charges.iter().map(|(charge, _)| charge.amount).collect();
+    let currencies: Vec<String> = charges.iter().map(|(charge, _)| charge.currency.clone()).collect();
+    let aggregate_ids: Vec<String> = charges.iter().map(|(_, event)| event.aggregate.key.clone()).collect();
+    let sequences: Vec<i64> = charges.iter().map(|(_, event)| event.sequence).collect();
+    // The first key is the event's id. After a refund or a rejection, that key would only bring back the old answer. Each
+    //   later key comes from the charge key before it alone, so that a database from a backup repeats the same keys, and no
+    //   money moves again.
+    let query = sqlx::query!(
+        r#"
+        INSERT INTO charge_intents AS charge
+            (payment_id, order_id, amount, currency, aggregate_id, aggregate_sequence, charge_key, refund_key)
+        SELECT payment_id, order_id, amount, currency, aggregate_id, aggregate_sequence, payment_id,
+               md5(payment_id::text)::uuid
+        FROM unnest($1::uuid[], $2::uuid[], $3::bigint[], $4::text[], $5::text[], $6::bigint[])
+             AS new (payment_id, order_id, amount, currency, aggregate_id, aggregate_sequence)
+        WHERE NOT EXISTS (SELECT FROM payments WHERE payments.order_id = new.order_id AND id <> payment_id)
+        ON CONFLICT (payment_id) DO UPDATE
+        SET charge_key = md5('next' || charge.charge_key)::uuid,
+            refund_key = md5(md5('next' || charge.charge_key)::uuid::text)::uuid,
+            abandoned_at = NULL, refunded_at = NULL, last_error = NULL
+        WHERE charge.refunded_at IS NOT NULL
+        RETURNING payment_id, charge_key
+        "#,
+        &payment_ids,
+        &order_ids,
+        &amounts,
+        &currencies,
+        &aggregate_ids,
+        &sequences,
+    );
+    let recorded = query.fetch_all(db).await?;
+    Ok(recorded.into_iter().map(|row| (row.payment_id, row.charge_key)).collect())
+}
+
+/// A second event for one order is its sender's mistake, which no retry repairs.
+pub(crate) fn reject_second_payment(error: sqlx::Error) -> HandlerError {
+    match error.as_database_error().and_then(|error| error.constraint()) {
+        Some("charge_intents_one_per_order" | "payments_one_per_order") => HandlerError::Reject(SECOND_PAYMENT.into()),
+        _ => error.into(),
+    }
+}
+
+/// Closes a charge for which the gateway took no money. The row stays, because the next attempt needs another key.
+pub(crate) async fn close(db: &PgPool, payment_id: Uuid, charge_key: Uuid) -> Result<(), sqlx::Error> {
+    let query = sqlx::query!(
+        r#"
+        UPDATE charge_intents
+        SET abandoned_at = coalesce(abandoned_at, now()), refunded_at = now(), last_error = NULL
+        WHERE payment_id = $1 AND charge_key = $2 AND refunded_at IS NULL
+        "#,
+        payment_id,
+        charge_key,
+    );
+    query.execute(db).await?;
+    Ok(())
+}
+
+/// Deletes the intents of payments that this transaction stores, each with the idempotency key that the gateway answered.
+/// Returns false if a charge is abandoned, or has another key by now: then the money of this answer goes back.
+pub(crate) async fn complete(
+    tx: &mut PgConnection,
+    payment_ids: &[Uuid],
+    charge_keys: &[Uuid],
+) -> Result<bool, sqlx::Error> {
+    let query = sqlx::query_scalar!(
+        r#"
+        DELETE FROM charge_intents charge
+        USING unnest($1::uuid[], $2::uuid[]) AS answered (payment_id, charge_key)
+        WHERE charge.payment_id = answered.payment_id
+        RETURNING abandoned_at IS NULL AND charge.charge_key = answered.charge_key AS "is_current!"
+        "#,
+        payment_ids,
+        charge_keys,
+    );
+    Ok(query.fetch_all(tx).await?.into_iter().all(|is_current| is_current))
+}

@@ -1,0 +1,46 @@
+//! The readiness probe. A load balancer sends no requests to a service that is not ready, so the service must find out by itself
+//! when they would succeed again.
+
+use std::time::Duration;
+
+use outbox_core::{BoxError, DbErrorClass, Health, error_chain, with_db_timeout};
+use sqlx::PgPool;
+
+use crate::process::START;
+
+/// Health components: HTTP requests, and the connections that they need.
+pub(crate) const REQUESTS: &str = "requests";
+pub(crate) const CONNECTIONS: &str = "connections for requests";
+
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// Runs `probe` once after the start, and again while requests fail.
+pub(crate) async fn probe_loop<F>(probe: impl Fn() -> F, reads: PgPool, writes: PgPool, health: Health)
+where
+    F: Future<Output = Result<(), BoxError>>,
+{
+    let mut has_run = false;
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        if health.is_failing(START) || has_run && !health.is_failing(REQUESTS) {
+            continue;
+        }
+        has_run = true;
+        let result = with_db_timeout(async {
+            // The probe rolls back. This message makes a commit wait for the disk and for standbys, as that of a request does.
+            sqlx::query("SELECT pg_logical_emit_message(true, 'probe', '')").execute(&writes).await?;
+            sqlx::query("SELECT").execute(&reads).await?;
+            probe().await
+        });
+        let failure = result.await.err().map(|error| (error_chain(&*error), DbErrorClass::of(&*error)));
+        match &failure {
+            Some((reason, Some(DbErrorClass::Unavailable))) => health.report_failure(CONNECTIONS, reason, None),
+            _ => health.recover(CONNECTIONS),
+        }
+        match failure {
+            // Behind the write barrier the service still serves reads.
+            None | Some((_, Some(DbErrorClass::WriteBarrier))) => health.recover(REQUESTS),
+            Some((reason, class)) => health.report_failure(REQUESTS, reason, class),
+        }
+    }
+}
