@@ -161,7 +161,7 @@ impl Scene {
         insert_published(&mut forgotten, 3, "30 days").await;
         // It has no snapshot between two statements: what it has written holds back clean-up.
         sqlx::query("BEGIN").execute(&mut forgotten).await.unwrap();
-        let locking = "SELECT FROM outbox_deliveries WHERE published_at < now() - interval '7 days' FOR UPDATE";
+        let locking = "SELECT FROM outbox_deliveries WHERE published_at < now() - interval '14 days' FOR UPDATE";
         let locked = sqlx::query(locking).fetch_all(&mut forgotten).await.unwrap().len();
         assert_eq!(locked, 3, "retention was not faster");
         forgotten

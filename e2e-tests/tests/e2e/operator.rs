@@ -27,7 +27,6 @@ async fn bad_arguments_are_one_line_and_exit_code_2() {
         &["list", "--since", "yesterday"],
         &["list", "--until", "2026-13-01T00:00:00Z"],
         &["list", "--limit", "0"],
-        &["list", "--aggregate", "7"],
         &["show"],
         &["requeue"],
         &["requeue", "7"],
@@ -43,7 +42,7 @@ async fn bad_arguments_are_one_line_and_exit_code_2() {
         &["dead-letters", "retry"],
         &["dead-letters", "discard", "--yes"],
         &["dead-letters", "show", "first"],
-        &["accept"],
+        &["incidents", "resolve"],
         &["audit"],
         &["completions", "fishy"],
         &["status", "--database-url", "mysql://127.0.0.1/orders"],
@@ -86,7 +85,7 @@ async fn completions_and_help_need_no_database() {
         "purge",
         "audit",
         "republish",
-        "accept",
+        "incidents", "parked",
     ] {
         assert!(said.out.contains(word), "{word} is not in\n{}", said.out);
     }

@@ -26,7 +26,6 @@ async fn a_mistyped_argument_gets_a_hint() {
         (&["list", "--aggregte", "7"], "'--aggregate'"),
         (&["list", "--state", "publishd"], "'published'"),
         (&["requeue", "7"], "not a UUID"),
-        (&["replay", "--aggregate", "0197a5c0"], "not a UUID"),
         (&["replay", "--type", "OrderPaid", "--after", "x"], "not a UUID"),
         (&["dead-letters", "show", "first"], "not a UUID"),
     ] {

@@ -122,25 +122,27 @@ async fn dead_letters_are(pair: &Pair, expected: i64) {
 }
 
 #[tokio::test]
-async fn dead_letters_are_settled_in_order_and_illegible_ones_only_discarded() {
-    let pair = Pair::start().await;
+async fn dead_letters_are_resolved_in_order_and_malformed_ones_only_discarded() {
+    let pair = Pair::builder().payment_setting("CONSUMER_GAP_DEADLINE", "1s").start().await;
     let ctl = Ctl::of_payments(&pair);
     let jetstream = pair.nats.jetstream().await.unwrap();
     jetstream.publish("orders.Rubbish", "\u{0}\u{1}not an event".into()).await.unwrap().await.unwrap();
-    // Unknown versions: dead, though legible; the second behind the first.
+    // The second event outlasts its gap deadline. Both have an unknown version.
     let (order, first, second) = (Uuid::now_v7(), Uuid::now_v7(), Uuid::now_v7());
-    publish_order_event(&pair, first, order, 1, "9").await;
     publish_order_event(&pair, second, order, 2, "9").await;
+    dead_letters_are(&pair, 2).await;
+    publish_order_event(&pair, first, order, 1, "9").await;
     dead_letters_are(&pair, 3).await;
 
     let (first, second) = (first.to_string(), second.to_string());
     let early = ctl.run(&["dead-letters", "discard", &second, "--yes"]).await;
     assert_eq!(early.code, 1);
     assert!(early.out.contains("that one comes first"), "{early:?}");
-    let all = ctl.run(&["dead-letters", "retry", "--all", "--yes", "--json"]).await;
+    let all = ctl.run(&["dead-letters", "retry", "--all", "--json"]).await;
     assert_eq!((all.code, all.json()["result"]["resolved"].as_array().unwrap().len()), (1, 2), "{all:?}");
     assert!(all.out.contains("it can only be discarded"), "{all:?}");
-    // Nothing has changed for the two, so they die again.
+    // Its cause remains, so it becomes a dead letter again.
+    ctl.json(&["dead-letters", "retry", &first, "--yes"]).await;
     dead_letters_are(&pair, 3).await;
 
     let discarded = ctl.json(&["dead-letters", "discard", "--all", "--yes"]).await;
@@ -168,7 +170,7 @@ async fn a_dead_letter_behind_missing_events_is_discarded_with_them() {
     // Its consumer looks at the follower again and again, so that the tables never stand still.
     let discard = ["dead-letters", "discard", &late.to_string()];
     for discard in [&discard[..], &[&discard[..], &["--yes"]].concat()] {
-        assert_eq!(ctl.json(discard).await["result"]["given_up"], json!([[order, 1, 2]]));
+        assert_eq!(ctl.json(discard).await["result"]["given_up"], json!([[format!("order/{order}"), 1, 2]]));
     }
     is_processed(&pair, follower).await;
 }

@@ -136,8 +136,8 @@ async fn purge_removes_only_old_published_events() {
         outbox.append(aggregate, 1).await;
     }
     fail(&outbox, failed, 1).await;
-    let aged = "UPDATE outbox_deliveries SET created_at = created_at - interval '8 days',
-                published_at = published_at - interval '8 days' WHERE aggregate_sequence < 3 OR published_at IS NULL";
+    let aged = "UPDATE outbox_deliveries SET created_at = created_at - interval '15 days',
+                published_at = published_at - interval '15 days' WHERE aggregate_sequence < 3 OR published_at IS NULL";
     sqlx::query(aged).execute(&outbox.db).await.unwrap();
 
     let longer = ctl.command(&["purge", "--json"]).await.env("OUTBOX_RETENTION", "30d").output().await.unwrap();
@@ -159,7 +159,7 @@ async fn operators_release_and_purge_at_once_beside_retention_and_a_relay() {
     const OLD: i64 = 5_000;
     let outbox = Outbox::new().await;
     let ctl = Ctl::of(&outbox).await;
-    insert_published(&mut outbox.db.acquire().await.unwrap(), OLD, "8 days").await;
+    insert_published(&mut outbox.db.acquire().await.unwrap(), OLD, "15 days").await;
     let held: Vec<Uuid> = (0..50).map(|_| Uuid::now_v7()).collect();
     for aggregate in &held {
         outbox.append(*aggregate, 1).await;

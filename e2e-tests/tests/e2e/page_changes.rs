@@ -102,13 +102,13 @@ async fn a_database_that_refuses_to_answer_hides_no_other_service() {
 }
 
 #[tokio::test]
-async fn recover_shows_every_loss_that_it_closes() {
+async fn resolve_shows_the_incidents_that_it_closes() {
     let (outbox, ctl) = failed_event().await;
     let loss = "INSERT INTO data_loss_incidents (incident_id, kind, stream, first_sequence, last_sequence, events)
                 VALUES (gen_random_uuid(), 'messages_missed', 'OTHERS', 3, 7, 5)";
     sqlx::query(loss).execute(&outbox.db).await.unwrap();
     let page = PageServer::start(&ctl, &WITH_TOKEN).await;
-    let question = http_client().get(page.url("/change?service=things&repair=recover")).send().await.unwrap();
+    let question = http_client().get(page.url("/change?service=things&repair=resolve&subject=messages_missed")).send().await.unwrap();
     let question = question.text().await.unwrap();
     assert!(question.contains("messages_missed") && question.contains("OTHERS"), "{question}");
 }

@@ -16,13 +16,13 @@ async fn count(db: &mut PgConnection, sql: &'static str) -> i64 {
 async fn retention_removes_old_finished_rows_and_never_unfinished_ones() {
     let (service, database) = start_without_broker("order-service", &[]).await;
     let mut db = PgConnection::connect(&database).await.unwrap();
-    // Each state, thirty days old: published is the only one that may go, and only past its seven days.
+    // Each state, thirty days old: published is the only one that may go, and only past its 14 days.
     insert_published(&mut db, 3, "30 days").await;
     insert_published(&mut db, 1, "31 days").await;
     let undecided = "INSERT INTO recovered_events (event_id)
                      SELECT event_id FROM outbox_deliveries WHERE published_at < now() - interval '30.5 days'";
     sqlx::query(undecided).execute(&mut db).await.unwrap();
-    insert_published(&mut db, 2, "6 days").await;
+    insert_published(&mut db, 2, "13 days").await;
     insert_events(&mut db, 1, "30 days", "next_attempt_at", "now()").await;
     insert_events(&mut db, 1, "30 days", "next_attempt_at, attempts, last_error", "now() + interval '1 hour', 9, 'x'")
         .await;
@@ -40,9 +40,9 @@ async fn retention_removes_old_finished_rows_and_never_unfinished_ones() {
         INSERT INTO outbox_deliveries (event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at)
         SELECT event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at FROM event";
     sqlx::query(follower).execute(&mut db).await.unwrap();
-    insert_processed(&mut db, 3, "16 days").await;
-    insert_processed(&mut db, 2, "14 days").await;
-    let sequence = "INSERT INTO inbox_sequences VALUES ('test', '/things', gen_random_uuid(), 1)";
+    insert_processed(&mut db, 3, "23 days").await;
+    insert_processed(&mut db, 2, "21 days").await;
+    let sequence = "INSERT INTO inbox_sequences VALUES ('test', '/things', 'thing', gen_random_uuid(), 1)";
     sqlx::query(sequence).execute(&mut db).await.unwrap();
     for key in ["old", "young"] {
         let order = http_client().post(service.url("/orders")).header("idempotency-key", key);
@@ -55,8 +55,8 @@ async fn retention_removes_old_finished_rows_and_never_unfinished_ones() {
     service.kill().await.unwrap();
     service.start_again().await.unwrap();
 
-    let left = "SELECT (SELECT count(*) FROM outbox_deliveries WHERE published_at < now() - interval '7 days') - 1
-                     + (SELECT count(*) FROM processed_events WHERE processed_at < now() - interval '15 days')
+    let left = "SELECT (SELECT count(*) FROM outbox_deliveries WHERE published_at < now() - interval '14 days') - 1
+                     + (SELECT count(*) FROM processed_events WHERE processed_at < now() - interval '22 days')
                      + (SELECT count(*) FROM idempotency_keys WHERE created_at < now() - interval '1 day')";
     eventually(SOON, "what is old is gone", async || match count(&mut db, left).await {
         0 => Ok(()),
@@ -78,7 +78,7 @@ async fn retention_removes_old_finished_rows_and_never_unfinished_ones() {
 async fn a_row_the_database_refuses_to_remove_is_logged_and_measured() {
     let (service, database) = start_without_broker("order-service", &[]).await;
     let mut db = PgConnection::connect(&database).await.unwrap();
-    insert_processed(&mut db, 1, "16 days").await;
+    insert_processed(&mut db, 1, "23 days").await;
     let refuse = "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS
                       'BEGIN RAISE EXCEPTION ''no row may be deleted here''; END';
                   CREATE TRIGGER refuse BEFORE DELETE ON processed_events FOR EACH ROW EXECUTE FUNCTION refuse()";
@@ -95,5 +95,5 @@ async fn a_row_the_database_refuses_to_remove_is_logged_and_measured() {
     let page = http_client().get(service.admin_url("/metrics")).send().await.unwrap().text().await.unwrap();
     let lag = page.lines().find_map(|line| line.strip_prefix("retention_lag_seconds{table=\"processed_events\"} "));
     let lag: f64 = lag.unwrap_or_else(|| panic!("{page}")).parse().unwrap();
-    assert!((86_400.0..86_500.0).contains(&lag), "a day past its fifteen: {lag}");
+    assert!((86_400.0..86_500.0).contains(&lag), "a day past its retention: {lag}");
 }

@@ -188,7 +188,7 @@ async fn an_inbox_retention_shorter_than_the_streams_is_refused() {
     };
     jetstream.create_stream(payments).await.unwrap();
     let service = order_service(&nats, &[]).await;
-    is_refused_with(&service, "INBOX_RETENTION is 15days, which is shorter than max_age of stream PAYMENTS").await;
+    is_refused_with(&service, "INBOX_RETENTION is 22days, which is shorter than max_age of stream PAYMENTS").await;
     assert!(
         jetstream.get_consumer_from_stream::<consumer::pull::Config, _, _>("order-service", "PAYMENTS").await.is_err()
     );

@@ -43,7 +43,7 @@ async fn several_cleaners_remove_everything_once_beside_a_relay_and_writers() {
     const OLD: i64 = 20_000;
     let outbox = Outbox::new().await;
     let mut db = outbox.db.acquire().await.unwrap().detach();
-    insert_published(&mut db, OLD, "8 days").await;
+    insert_published(&mut db, OLD, "15 days").await;
     let clean = async || {
         let cleaner = retention(&outbox.db);
         let mut removed = 0;
@@ -70,7 +70,7 @@ async fn several_cleaners_remove_everything_once_beside_a_relay_and_writers() {
     assert_eq!(outbox.count("true").await, 400);
     assert_eq!(count(&mut db, "SELECT count(*) FROM outbox_events").await, 400, "an event goes with its delivery");
 
-    insert_processed(&mut db, OLD, "16 days").await;
+    insert_processed(&mut db, OLD, "23 days").await;
     let removed = try_join_all((0..4).map(|_| clean())).await;
     assert_eq!(removed.expect("no deadlock, no wait for a lock").iter().sum::<i64>(), OLD);
     assert_eq!(count(&mut db, "SELECT count(*) FROM processed_events").await, 0);
@@ -80,7 +80,7 @@ async fn several_cleaners_remove_everything_once_beside_a_relay_and_writers() {
 async fn writers_do_not_wait_while_many_events_are_removed() {
     let outbox = Outbox::new().await;
     let mut db = outbox.db.acquire().await.unwrap().detach();
-    insert_published(&mut db, 20_000, "8 days").await;
+    insert_published(&mut db, 20_000, "15 days").await;
     insert_events(&mut db, 100, "1 minute", "next_attempt_at", "now()").await;
     raw_sql("ANALYZE outbox_deliveries").execute(&mut db).await.unwrap();
     assert_gauges_leave_retained_events_alone(&outbox.db).await;

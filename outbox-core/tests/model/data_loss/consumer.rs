@@ -1,25 +1,25 @@
-//! A consumer's database that goes back, under a broker that may forget the tail of its stream.
+//! `InboxCheck`: a consumer's database is restored, and the broker may lose the tail of its stream.
 //!
-//! A worker takes one message at a time. Order, parking and dead letters are left out: the model beside
-//! this folder has them.
+//! Each worker consumes one message at a time, while its reconciler runs concurrently. Ordering, parking and dead letters are
+//! in the model beside this folder.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use stateright::{Model, Property};
 
-/// What the consumer does so that nothing is forgotten. Each rule can be taken away.
+/// The rules of the reconciler. Each can be removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rule {
-    /// On each connection, before anything is consumed, what is on record is compared with the broker.
-    Notice,
-    /// Each message above the recorded floor is looked up in the inbox, and not only the numbers compared.
-    LookUpEachMessage,
-    /// The messages are looked up as far as they were delivered, and not only as far as the floor.
-    LookUpToTheDelivered,
-    /// What a worker has still to acknowledge is out before it checks.
-    AcknowledgeBeforeTheCheck,
-    /// The recorded floor is void where the stream holds another message there.
-    CompareTheMessage,
+    /// In a new epoch, the messages after the checkpoint are delivered again.
+    Replay,
+    /// That includes the delivered messages above the ack floor.
+    ReplayUpToDelivered,
+    /// A checkpoint is recorded only in the epoch in which it was established.
+    FenceCheckpoints,
+    /// A message is acknowledged only on the connection that fetched it.
+    FenceAcks,
+    /// A checkpoint is invalid if the stream has another message at its sequence.
+    ValidateCheckpoints,
 }
 
 #[derive(Debug, Clone)]
@@ -27,48 +27,41 @@ pub struct Consumers {
     pub events: usize,
     pub workers: usize,
     pub crashes: u8,
-    /// How often the database goes back.
     pub restores: u8,
-    /// How often the broker goes back.
-    pub forgets: u8,
+    pub truncations: u8,
     pub without: Vec<Rule>,
 }
 
-/// What a worker recorded with its last round.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-struct Row {
-    /// The floor that it had seen before, and the event there.
-    floor: usize,
-    event: Option<usize>,
-    position: usize,
-}
+/// An event, and the number of truncations left when it was stored, which stands for the broker's timestamp.
+type Message = (usize, u8);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 struct Database {
     processed: BTreeSet<usize>,
-    rows: BTreeMap<usize, Row>,
+    checkpoints: BTreeMap<usize, Message>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 struct Worker {
-    /// The floor as last seen, the event there, and what is missing above: from the check on this
-    /// connection on.
-    check: Option<(usize, Option<usize>, BTreeSet<usize>)>,
-    hand: Option<Hand>,
+    in_flight: Option<InFlight>,
+    /// `None` until the first check in this epoch and on this connection.
+    unverified_up_to: Option<usize>,
+    has_checked: bool,
+    pending_checkpoint: Option<(usize, Message)>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-struct Hand {
-    position: usize,
+struct InFlight {
+    sequence: usize,
     event: usize,
     is_committed: bool,
+    connection: u8,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct State {
-    /// The events by position, from 1.
-    stream: Vec<usize>,
-    floor: usize,
+    /// Sequences start at 1.
+    stream: Vec<Message>,
     delivered: usize,
     acknowledged: BTreeSet<usize>,
     database: Database,
@@ -76,26 +69,22 @@ pub struct State {
     workers: Vec<Worker>,
     crashes: u8,
     restores: u8,
-    forgets: u8,
+    truncations: u8,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
-    /// The producer publishes an event that the stream does not hold.
-    Store(usize),
+    Publish(usize),
     Check(usize),
-    /// Applies a message that the check has missed, apart from the durable.
-    CatchUp(usize),
+    RecordCheckpoint(usize),
     Deliver(usize, usize),
     Commit(usize),
     Acknowledge(usize),
     Crash(usize),
-    /// The database is saved …
-    Save,
-    /// … and comes back as it was then.
+    BackUp,
     Restore,
-    /// The broker comes back with a stream that ends here.
-    Forget(usize),
+    /// The broker restarts with a stream that ends here.
+    Truncate(usize),
 }
 
 impl Consumers {
@@ -104,60 +93,37 @@ impl Consumers {
     }
 
     fn check(&self, state: &mut State, n: usize) {
-        state.workers[n].hand.take_if(|hand| !hand.is_committed);
-        let is_valid = |row: &&Row| {
-            let is_same = row.floor == 0 || state.event_at(row.floor) == row.event;
-            (is_same || !self.keeps(Rule::CompareTheMessage)) && row.floor <= state.stream.len()
-        };
-        let proven = state.database.rows.values().filter(is_valid).map(|row| row.floor).max().unwrap_or_default();
-        let highest = state.database.rows.values().map(|row| row.position).max().unwrap_or_default();
-        let to = if self.keeps(Rule::LookUpToTheDelivered) { state.delivered } else { state.floor };
-        let is_missing = |event: &usize| !state.database.processed.contains(event);
-        let seems_well = state.floor <= highest && !self.keeps(Rule::LookUpEachMessage);
-        let missing = (proven + 1..=to).filter(|_| !seems_well).filter_map(|position| state.event_at(position));
-        let missing = missing.filter(is_missing).collect();
-        state.workers[n].check = Some((state.floor, state.event_at(state.floor), missing));
-    }
-
-    fn commit(&self, state: &mut State, n: usize) {
-        let Worker { check, hand: Some(hand) } = &mut state.workers[n] else { return };
-        hand.is_committed = true;
-        state.database.processed.insert(hand.event);
-        let (floor, event) = check.as_ref().map_or((0, None), |(floor, event, _)| (*floor, *event));
-        state.database.rows.insert(n, Row { floor, event, position: hand.position });
-    }
-
-    fn may_consume(&self, worker: &Worker) -> bool {
-        let has_caught_up = worker.check.as_ref().is_some_and(|(_, _, missing)| missing.is_empty());
-        has_caught_up || !self.keeps(Rule::Notice)
-    }
-}
-
-impl State {
-    fn event_at(&self, position: usize) -> Option<usize> {
-        self.stream.get(position.checked_sub(1)?).copied()
-    }
-
-    /// The broker takes it for whatever it has delivered under this position.
-    fn acknowledge(&mut self, position: usize) {
-        if position <= self.delivered {
-            self.acknowledged.insert(position);
+        let State { stream, database, .. } = state;
+        database.checkpoints.retain(|sequence, message| {
+            stream.get(sequence - 1).is_some_and(|now| now == message || !self.keeps(Rule::ValidateCheckpoints))
+        });
+        let verified = database.checkpoints.keys().copied().max().unwrap_or(0);
+        let ack_floor = (1..).take_while(|sequence| state.acknowledged.contains(sequence)).count();
+        let delivered = if self.keeps(Rule::ReplayUpToDelivered) { state.delivered } else { ack_floor };
+        let worker = &mut state.workers[n];
+        let next = if worker.has_checked && worker.unverified_up_to.is_none() { delivered } else { ack_floor };
+        let last = next.min(*worker.unverified_up_to.get_or_insert(delivered));
+        if self.keeps(Rule::Replay) {
+            database.processed.extend((verified..last).map(|index| stream[index].0));
         }
-        while self.acknowledged.contains(&(self.floor + 1)) {
-            self.floor += 1;
+        worker.has_checked = true;
+        worker.pending_checkpoint = (next > verified).then(|| (next, stream[next - 1]));
+    }
+
+    fn start_epoch(&self, state: &mut State) {
+        for worker in &mut state.workers {
+            worker.unverified_up_to = None;
+            worker.pending_checkpoint.take_if(|_| self.keeps(Rule::FenceCheckpoints));
         }
     }
 
-    fn forget(&mut self, last: usize) {
-        self.stream.truncate(last);
-        self.floor = self.floor.min(last);
-        self.delivered = self.delivered.min(last);
-        self.acknowledged.retain(|position| *position <= last);
-        self.reconnect();
-    }
-
-    fn reconnect(&mut self) {
-        self.workers.iter_mut().for_each(|worker| worker.check = None);
+    fn is_at_rest(&self, state: &State) -> bool {
+        let mut actions = Vec::new();
+        self.actions(state, &mut actions);
+        actions.into_iter().all(|action| {
+            matches!(action, Action::Crash(_) | Action::BackUp | Action::Restore | Action::Truncate(_))
+                || self.next_state(state, action).as_ref() == Some(state)
+        })
     }
 }
 
@@ -166,85 +132,72 @@ impl Model for Consumers {
     type Action = Action;
 
     fn init_states(&self) -> Vec<State> {
-        vec![State {
-            stream: Vec::new(),
-            floor: 0,
-            delivered: 0,
-            acknowledged: BTreeSet::new(),
-            database: Database::default(),
-            backup: None,
-            workers: vec![Worker::default(); self.workers],
-            crashes: self.crashes,
-            restores: self.restores,
-            forgets: self.forgets,
-        }]
+        let Self { crashes, restores, truncations, .. } = *self;
+        vec![State { workers: vec![Worker::default(); self.workers], crashes, restores, truncations, ..State::default() }]
     }
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
-        actions.extend((0..self.events).filter(|event| !state.stream.contains(event)).map(Action::Store));
-        let waits = |position: &usize| *position > state.floor && !state.acknowledged.contains(position);
+        let is_unpublished = |event: &usize| state.stream.iter().all(|message| message.0 != *event);
+        actions.extend((0..self.events).filter(is_unpublished).map(Action::Publish));
+        let deliverable = (1..=state.stream.len().min(state.delivered + 1)).filter(|at| !state.acknowledged.contains(at));
         for (n, worker) in state.workers.iter().enumerate() {
-            let must_check = worker.check.is_none() && self.keeps(Rule::Notice);
-            match &worker.hand {
-                Some(Hand { is_committed: true, .. }) => actions.push(Action::Acknowledge(n)),
-                Some(_) if self.may_consume(worker) => actions.push(Action::Commit(n)),
-                None if self.may_consume(worker) => {
-                    let was_delivered = (1..=state.delivered).filter(waits);
-                    let next = state.delivered + 1..=state.stream.len().min(state.delivered + 1);
-                    actions.extend(was_delivered.chain(next).map(|position| Action::Deliver(n, position)));
-                }
-                _ if must_check => {}
-                _ => actions.push(Action::CatchUp(n)),
+            match &worker.in_flight {
+                Some(InFlight { is_committed: true, .. }) => actions.push(Action::Acknowledge(n)),
+                Some(_) => actions.push(Action::Commit(n)),
+                None => actions.extend(deliverable.clone().map(|sequence| Action::Deliver(n, sequence))),
             }
-            let owes = worker.hand.as_ref().is_some_and(|hand| hand.is_committed);
-            if must_check && !(owes && self.keeps(Rule::AcknowledgeBeforeTheCheck)) {
-                actions.push(Action::Check(n));
-            }
+            actions.push(if worker.pending_checkpoint.is_some() { Action::RecordCheckpoint(n) } else { Action::Check(n) });
+            actions.extend((state.crashes > 0).then_some(Action::Crash(n)));
         }
-        actions.extend((state.backup.is_none() && state.restores > 0).then_some(Action::Save));
-        if state.crashes > 0 {
-            actions.extend((0..self.workers).filter(|n| state.workers[*n].hand.is_some()).map(Action::Crash));
+        if state.restores > 0 {
+            actions.push(if state.backup.is_some() { Action::Restore } else { Action::BackUp });
         }
-        actions.extend((state.restores > 0 && state.backup.is_some()).then_some(Action::Restore));
-        actions.extend((0..state.stream.len()).filter(|_| state.forgets > 0).map(Action::Forget));
+        actions.extend((0..state.stream.len()).filter(|_| state.truncations > 0).map(Action::Truncate));
     }
 
     fn next_state(&self, before: &State, action: Action) -> Option<State> {
         let mut state = before.clone();
+        let connection = state.truncations;
         match action {
-            Action::Store(event) => state.stream.push(event),
+            Action::Publish(event) => state.stream.push((event, state.truncations)),
             Action::Check(n) => self.check(&mut state, n),
-            Action::CatchUp(n) => {
-                let event = state.workers[n].check.as_mut()?.2.pop_first()?;
-                state.database.processed.insert(event);
+            Action::RecordCheckpoint(n) => {
+                let (sequence, message) = state.workers[n].pending_checkpoint.take()?;
+                state.database.checkpoints.entry(sequence).or_insert(message);
             }
-            Action::Deliver(n, position) => {
-                state.delivered = state.delivered.max(position);
-                let event = state.event_at(position)?;
-                let (floor, at_floor) = (state.floor, state.event_at(state.floor));
-                if let Some(check) = &mut state.workers[n].check {
-                    (check.0, check.1) = (floor, at_floor);
-                }
-                state.workers[n].hand = Some(Hand { position, event, is_committed: false });
+            Action::Deliver(n, sequence) => {
+                state.delivered = state.delivered.max(sequence);
+                let event = state.stream[sequence - 1].0;
+                state.workers[n].in_flight = Some(InFlight { sequence, event, is_committed: false, connection });
             }
-            Action::Commit(n) => self.commit(&mut state, n),
+            Action::Commit(n) => {
+                let message = state.workers[n].in_flight.as_mut()?;
+                message.is_committed = true;
+                state.database.processed.insert(message.event);
+            }
             Action::Acknowledge(n) => {
-                let hand = state.workers[n].hand.take()?;
-                state.acknowledge(hand.position);
+                let message = state.workers[n].in_flight.take()?;
+                // The broker applies an ack to whatever it has delivered under this sequence.
+                if message.sequence <= state.delivered && (message.connection == connection || !self.keeps(Rule::FenceAcks)) {
+                    state.acknowledged.insert(message.sequence);
+                }
             }
             Action::Crash(n) => {
                 state.crashes -= 1;
                 state.workers[n] = Worker::default();
             }
-            Action::Save => state.backup = Some(state.database.clone()),
+            Action::BackUp => state.backup = Some(state.database.clone()),
             Action::Restore => {
                 state.restores -= 1;
-                state.database = state.backup.clone()?;
-                state.reconnect();
+                state.database = state.backup.take_if(|_| state.restores == 0).or(state.backup.clone())?;
+                self.start_epoch(&mut state);
             }
-            Action::Forget(last) => {
-                state.forgets -= 1;
-                state.forget(last);
+            Action::Truncate(last) => {
+                state.truncations -= 1;
+                state.stream.truncate(last);
+                state.delivered = state.delivered.min(last);
+                state.acknowledged.retain(|sequence| *sequence <= last);
+                self.start_epoch(&mut state);
             }
         }
         Some(state)
@@ -252,14 +205,7 @@ impl Model for Consumers {
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![Property::always(super::ALL_IN_EFFECT, |model: &Self, state: &State| {
-            let mut steps = Vec::new();
-            model.actions(state, &mut steps);
-            let is_at_rest = steps.iter().all(is_fault);
-            !is_at_rest || (0..model.events).all(|event| state.database.processed.contains(&event))
+            state.database.processed.len() == model.events || !model.is_at_rest(state)
         })]
     }
-}
-
-fn is_fault(action: &Action) -> bool {
-    matches!(action, Action::Crash(_) | Action::Save | Action::Restore | Action::Forget(_))
 }

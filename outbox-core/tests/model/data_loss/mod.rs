@@ -21,6 +21,7 @@ const ALL_HELD: &str = "the stream holds every event when nothing moves any more
 const ALL_IN_EFFECT: &str = "every event is in effect when nothing moves any more";
 const NOTHING_PASSED_OVER: &str = "no event passes as a duplicate of another";
 const ALL_KNOWN: &str = "the outbox knows all of its stream when nothing moves any more";
+const PUBLISHED_ONCE: &str = "no effect is published under two ids";
 const NO_CONFLICT: &str = "no event takes the sequence of another";
 
 fn assert_kept<M>(model: M)
@@ -52,7 +53,7 @@ fn relays(faults: u8, without: &[relay::Rule]) -> Relays {
 }
 
 fn consumers(without: &[consumer::Rule]) -> Consumers {
-    Consumers { events: 2, workers: 2, crashes: 0, restores: 1, forgets: 0, without: without.to_vec() }
+    Consumers { events: 2, workers: 2, crashes: 0, restores: 1, truncations: 0, without: without.to_vec() }
 }
 
 fn producer(without: &[producer::Rule]) -> Producer {
@@ -99,39 +100,41 @@ fn consumers_read_again_what_their_database_forgot() {
 
 #[test]
 fn consumers_read_again_what_their_database_and_their_broker_forgot() {
-    assert_kept(Consumers { forgets: 1, ..consumers(&[]) });
-    assert_kept(Consumers { events: 3, workers: 1, forgets: 1, ..consumers(&[]) });
-    assert_kept(Consumers { restores: 0, forgets: 1, crashes: 1, ..consumers(&[]) });
+    assert_kept(Consumers { truncations: 1, ..consumers(&[]) });
+    assert_kept(Consumers { events: 3, workers: 1, truncations: 1, ..consumers(&[]) });
+    assert_kept(Consumers { restores: 0, truncations: 1, crashes: 1, ..consumers(&[]) });
 }
 
 #[test]
-fn consumers_that_do_not_notice_lose_what_their_database_forgot() {
-    assert_broken(ALL_IN_EFFECT, consumers(&[consumer::Rule::Notice]));
-}
-
-/// A later message was committed before the backup, and an earlier one after it.
-#[test]
-fn consumers_that_compare_the_floor_with_the_last_position_lose_what_was_late() {
-    assert_broken(ALL_IN_EFFECT, consumers(&[consumer::Rule::LookUpEachMessage]));
-}
-
-/// A worker's acknowledgement is still on its way when another worker checks.
-#[test]
-fn consumers_that_look_no_further_than_the_floor_lose_what_is_acknowledged_late() {
-    assert_broken(ALL_IN_EFFECT, consumers(&[consumer::Rule::LookUpToTheDelivered]));
-}
-
-/// The broker takes it for the message that it delivers under the same position now.
-#[test]
-fn an_acknowledgement_after_the_check_may_be_of_another_message() {
-    let protocol = consumers(&[consumer::Rule::AcknowledgeBeforeTheCheck]);
-    assert_broken(ALL_IN_EFFECT, Consumers { forgets: 1, ..protocol });
+fn without_a_replay_a_restore_loses_effects() {
+    assert_broken(ALL_IN_EFFECT, consumers(&[consumer::Rule::Replay]));
 }
 
 #[test]
-fn consumers_that_believe_a_floor_of_another_stream_skip_what_took_the_positions() {
-    let protocol = consumers(&[consumer::Rule::CompareTheMessage]);
-    assert_broken(ALL_IN_EFFECT, Consumers { events: 3, workers: 1, forgets: 1, ..protocol });
+fn a_checkpoint_from_before_a_restore_hides_its_loss() {
+    assert_broken(ALL_IN_EFFECT, consumers(&[consumer::Rule::FenceCheckpoints]));
+}
+
+#[test]
+fn a_replay_up_to_the_ack_floor_misses_a_late_ack() {
+    assert_broken(ALL_IN_EFFECT, consumers(&[consumer::Rule::ReplayUpToDelivered]));
+}
+
+#[test]
+fn an_ack_on_a_new_connection_may_acknowledge_another_message() {
+    let protocol = consumers(&[consumer::Rule::FenceAcks]);
+    assert_broken(ALL_IN_EFFECT, Consumers { restores: 0, truncations: 1, crashes: 1, ..protocol });
+}
+
+#[test]
+fn a_checkpoint_of_a_truncated_stream_skips_new_messages() {
+    let protocol = consumers(&[consumer::Rule::ValidateCheckpoints]);
+    assert_broken(ALL_IN_EFFECT, Consumers { workers: 1, truncations: 1, ..protocol });
+}
+
+#[test]
+fn a_handler_that_ignores_its_prior_effect_publishes_it_twice() {
+    assert_broken(PUBLISHED_ONCE, producer(&[producer::Rule::PriorEffects]));
 }
 
 #[test]

@@ -16,6 +16,8 @@ pub enum Rule {
     GuardSequences,
     /// Clients are refused while the stream holds what the outbox never had.
     Refuse,
+    /// A handler does not run if an operator has restored its effect.
+    PriorEffects,
 }
 
 #[derive(Debug, Clone)]
@@ -37,6 +39,7 @@ pub enum Id {
 struct Database {
     events: Vec<Id>,
     published: usize,
+    is_confirmation_processed: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -66,7 +69,7 @@ pub enum Action {
     Deliver,
     Save,
     Restore,
-    /// `outboxctl recover`: the stream's events become the outbox's.
+    /// `outboxctl incidents resolve`: the stream's events become the outbox's.
     Adopt,
 }
 
@@ -130,8 +133,8 @@ impl Model for Producer {
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
         let accepts = state.knows_all() || !self.keeps(Rule::Refuse);
         let is_guarded = |id: Id| state.taken().is_some_and(|taken| taken != id) && self.keeps(Rule::GuardSequences);
-        let (is_paid, is_cancelled) =
-            (state.has(|id| matches!(id, Id::Paid(_))), state.has(|id| matches!(id, Id::Cancelled(_))));
+        let is_paid = state.database.is_confirmation_processed || (self.keeps(Rule::PriorEffects) && state.has(|id| matches!(id, Id::Paid(_))));
+let is_cancelled = state.has(|id| matches!(id, Id::Cancelled(_)));
         actions.extend((!is_paid && !is_guarded(self.paid(state))).then_some(Action::Pay));
         actions.extend((accepts && !is_cancelled && state.clients > 0).then_some(Action::Cancel));
         actions.extend((state.database.published < state.database.events.len()).then_some(Action::Publish));
@@ -147,6 +150,7 @@ impl Model for Producer {
         match action {
             Action::Pay => {
                 let id = self.paid(&state);
+state.database.is_confirmation_processed = true;
                 state.attempts += 1;
                 state.database.events.push(id);
             }
@@ -167,8 +171,7 @@ impl Model for Producer {
                 state.database = state.backup.clone()?;
             }
             Action::Adopt => {
-                let id = state.taken()?;
-                state.database.events.push(id);
+                while let Some(id) = state.taken() { state.database.events.push(id); }
                 state.database.published = state.database.events.len();
             }
         }
@@ -179,7 +182,9 @@ impl Model for Producer {
         vec![
             Property::always(super::NOTHING_PASSED_OVER, |_, state: &State| state.passed_over.is_empty()),
             Property::always(super::NO_CONFLICT, |_, state: &State| state.dead.is_empty()),
-            Property::always(super::ALL_KNOWN, |model: &Self, state: &State| {
+            Property::always(super::PUBLISHED_ONCE, |_, state: &State| {
+state.stream.iter().filter(|(_, id)| matches!(id, Id::Paid(_))).collect::<BTreeSet<_>>().len() <= 1 }),
+Property::always(super::ALL_KNOWN, |model: &Self, state: &State| {
                 let mut steps = Vec::new();
                 model.actions(state, &mut steps);
                 let is_at_rest =
