@@ -3,7 +3,7 @@
 use std::error::Error;
 use std::str::FromStr;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_nats::connection::State;
@@ -17,6 +17,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::health::error_chain;
+use crate::sync::lock;
 
 mod message;
 
@@ -82,9 +83,6 @@ pub struct Broker {
 impl Broker {
     /// Starts to connect to `url` as `service`, and returns at once: the broker may be unreachable. The
     /// subjects of the broker's replies contain the name.
-    ///
-    /// # Errors
-    /// [`BrokerError::Setting`] if `url` has an address that cannot be understood.
     pub async fn connect(url: &str, service: &str) -> Result<Self, BrokerError> {
         // TLS panics if the build has two providers of cryptography and nobody has chosen one.
         let _ = async_nats::rustls::crypto::ring::default_provider().install_default();
@@ -136,7 +134,7 @@ impl Broker {
     /// Waits for the first connection, at most [`REQUEST_TIMEOUT`].
     pub async fn connected(&self) -> Result<(), BrokerError> {
         timeout(REQUEST_TIMEOUT, self.connected_after(0)).await.map_err(|_elapsed| {
-            let last_report = self.last_report.lock().unwrap_or_else(PoisonError::into_inner);
+            let last_report = lock(&self.last_report);
             let reason = match last_report.trim_start_matches("client error: nats: ") {
                 "" => "no reply",
                 report => report,
@@ -210,9 +208,6 @@ impl Broker {
 }
 
 /// The servers that `NATS_URL` names.
-///
-/// # Errors
-/// [`BrokerError::Setting`] if one of them cannot be understood.
 pub fn servers(url: &str) -> Result<Vec<ServerAddr>, BrokerError> {
     let servers = url.split(',').map(ServerAddr::from_str).collect::<Result<_, _>>();
     servers.map_err(|error| BrokerError::Setting(error.into()))
@@ -237,7 +232,7 @@ fn report_events(
 ) -> impl Fn(async_nats::Event) -> std::future::Ready<()> + Send + Sync {
     move |event| {
         let report = event.to_string();
-        let mut last = last.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = lock(&last);
         let changed = *last != report;
         match event {
             async_nats::Event::Connected => {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use serde::Serialize;
 use sqlx::{FromRow, PgPool};
+use strum::VariantNames;
 
 use crate::broker::{Broker, BrokerError};
 use crate::consumer::Subscription;
@@ -72,7 +73,7 @@ impl Gauges {
         }
         let losses: HashMap<String, i64> =
             sqlx::query_as(COUNT_INCIDENTS).fetch_all(&self.db).await?.into_iter().collect();
-        for kind in IncidentKind::ALL.map(IncidentKind::as_str) {
+        for &kind in IncidentKind::VARIANTS {
             metrics::gauge!(measure::LOSSES, "kind" => kind).set(losses.get(kind).copied().unwrap_or_default() as f64);
         }
         self.report_old_transaction().await?;

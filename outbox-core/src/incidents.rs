@@ -4,7 +4,8 @@ use sqlx::{FromRow, PgExecutor};
 use uuid::Uuid;
 
 /// The kind of data loss.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::AsRefStr, strum::VariantNames)]
+#[strum(serialize_all = "snake_case")]
 #[non_exhaustive]
 pub enum IncidentKind {
     /// The stream lost events that it had acknowledged. The relay republishes them.
@@ -21,32 +22,6 @@ pub enum IncidentKind {
     OutboxRolledBack,
     /// Two events have the same sequence of one aggregate. An operator decides.
     EventConflict,
-}
-
-impl IncidentKind {
-    /// Every kind.
-    pub const ALL: [Self; 7] = [
-        Self::StreamTruncated,
-        Self::StreamUnrecoverable,
-        Self::StreamPurged,
-        Self::InboxRolledBack,
-        Self::MessagesMissed,
-        Self::OutboxRolledBack,
-        Self::EventConflict,
-    ];
-
-    /// The name in the database, in metrics and in logs.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::StreamTruncated => "stream_truncated",
-            Self::StreamUnrecoverable => "stream_unrecoverable",
-            Self::StreamPurged => "stream_purged",
-            Self::InboxRolledBack => "inbox_rolled_back",
-            Self::MessagesMissed => "messages_missed",
-            Self::OutboxRolledBack => "outbox_rolled_back",
-            Self::EventConflict => "event_conflict",
-        }
-    }
 }
 
 /// The part of a stream that a loss concerns.
@@ -76,7 +51,7 @@ pub(crate) async fn open(
     let LostRange { first_sequence, last_sequence, events } = lost;
     let is_new: bool = sqlx::query_scalar(RECORD)
         .bind(Uuid::now_v7())
-        .bind(kind.as_str())
+        .bind(kind.as_ref())
         .bind(stream)
         .bind(first_sequence)
         .bind(last_sequence)
@@ -84,7 +59,7 @@ pub(crate) async fn open(
         .fetch_one(db)
         .await?;
     if is_new {
-        let kind = kind.as_str();
+        let kind = kind.as_ref();
         tracing::error!(kind, stream, first_sequence, last_sequence, events, "data loss detected");
     }
     Ok(())
@@ -104,8 +79,8 @@ RETURNING xmax = 0 AS is_new";
 
 /// Marks the open loss of this kind and stream as resolved.
 pub(crate) async fn resolve(db: impl PgExecutor<'_>, kind: IncidentKind, stream: &str) -> Result<(), sqlx::Error> {
-    if sqlx::query(RESOLVE).bind(kind.as_str()).bind(stream).execute(db).await?.rows_affected() > 0 {
-        tracing::info!(kind = kind.as_str(), stream, "the loss is resolved");
+    if sqlx::query(RESOLVE).bind(kind.as_ref()).bind(stream).execute(db).await?.rows_affected() > 0 {
+        tracing::info!(kind = kind.as_ref(), stream, "the loss is resolved");
     }
     Ok(())
 }

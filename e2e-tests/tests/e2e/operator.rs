@@ -85,7 +85,8 @@ async fn completions_and_help_need_no_database() {
         "purge",
         "audit",
         "republish",
-        "incidents", "parked",
+        "incidents",
+        "parked",
     ] {
         assert!(said.out.contains(word), "{word} is not in\n{}", said.out);
     }

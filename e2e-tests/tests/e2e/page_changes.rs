@@ -108,7 +108,8 @@ async fn resolve_shows_the_incidents_that_it_closes() {
                 VALUES (gen_random_uuid(), 'messages_missed', 'OTHERS', 3, 7, 5)";
     sqlx::query(loss).execute(&outbox.db).await.unwrap();
     let page = PageServer::start(&ctl, &WITH_TOKEN).await;
-    let question = http_client().get(page.url("/change?service=things&repair=resolve&subject=messages_missed")).send().await.unwrap();
+    let question =
+        http_client().get(page.url("/change?service=things&repair=resolve&of=messages_missed")).send().await.unwrap();
     let question = question.text().await.unwrap();
     assert!(question.contains("messages_missed") && question.contains("OTHERS"), "{question}");
 }

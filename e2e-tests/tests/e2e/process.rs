@@ -102,7 +102,7 @@ async fn an_invalid_setting_is_one_line_that_names_it() {
     for name in PROGRAMS {
         let of_services: &[_] = if name == "outbox-relay" { &[] } else { &services };
         let of_payments: &[_] = if name == "payment-service" { &payments } else { &[] };
-        for (variable, value) in [&everywhere, of_services].concat() {
+        for (variable, value) in [&everywhere, of_services, of_payments].concat() {
             let line = refusal(name, &[NOWHERE, (variable, value)]).await;
             assert!(line.contains(variable), "{name} {variable}={value}: {line}");
         }

@@ -7,24 +7,19 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
-use crate::Broker;
-
 use super::audit_flow::compare_flow;
 use super::audit_rows::compare_rows;
 use super::audit_side::Side;
 use super::error::OperatorError;
 use super::finding::Audit;
 use super::operator::Operator;
+use crate::Broker;
 
 /// The maximum time for one check: a database that loses its network never replies.
 const CHECK_WITHIN: Duration = Duration::from_secs(30 * 60);
 
 /// Compares two services, in both directions. The services keep published events for `outbox_retention`.
 /// Findings are checked again after one, two and three times `recheck_delay`.
-///
-/// # Errors
-/// [`OperatorError::SameService`] if both are one service; any other [`OperatorError`]. Then the audit has no
-/// result.
 pub async fn audit(
     services: [&Operator; 2],
     outbox_retention: Duration,

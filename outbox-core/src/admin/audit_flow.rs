@@ -3,11 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::source::subscriptions;
-use crate::states::with_states;
-use crate::{Broker, BrokerError, interval};
 use futures::TryStreamExt;
-use sqlx::{FromRow, PgPool};
+use sqlx::FromRow;
 use time::OffsetDateTime;
 use uuid::Uuid;
 
@@ -17,6 +14,9 @@ use super::finding::{Audit, FindingKind};
 use super::incidents::is_in_accepted_purge;
 use super::stream_messages::event_ids;
 use super::stream_status::stream_status;
+use crate::source::subscriptions;
+use crate::states::with_states;
+use crate::{Broker, BrokerError, interval};
 
 /// Compares the events of `producer` with its stream, and with the effects at `consumer`.
 pub(crate) async fn compare_flow(
@@ -234,7 +234,7 @@ async fn explain_missing_effects(
     durable: &str,
     mut missing: BTreeMap<Uuid, Event>,
 ) -> Result<(), sqlx::Error> {
-    for id in discarded(consumer.db).await? {
+    for id in sqlx::query_scalar::<_, Uuid>(DISCARDED).fetch_all(consumer.db).await? {
         missing.remove(&id);
     }
     let given_up: Vec<GivenUp> = sqlx::query_as(GIVEN_UP).fetch_all(consumer.db).await?;
@@ -258,10 +258,6 @@ UNION ALL
 SELECT event_id, 'dead letter, ' || reason
 FROM dead_letters
 WHERE consumer = $1 AND event_id = ANY ($2)";
-
-async fn discarded(db: &PgPool) -> Result<Vec<Uuid>, sqlx::Error> {
-    sqlx::query_scalar(DISCARDED).fetch_all(db).await
-}
 
 const DISCARDED: &str = "
 SELECT (letter ->> 'event_id')::uuid

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use crate::{StreamSpec, interval};
 use sqlx::PgPool;
 use time::OffsetDateTime;
 
 use super::error::OperatorError;
 use super::operator::Operator;
+use crate::{StreamSpec, interval};
 
 /// How much the clocks of a service and of its database may differ.
 pub(crate) const CLOCK_SKEW: Duration = Duration::from_secs(300);

@@ -2,8 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use crate::database::column;
-use crate::{Envelope, WireError, WireMessage};
 use serde::Serialize;
 use sqlx::FromRow;
 use uuid::Uuid;
@@ -11,6 +9,8 @@ use uuid::Uuid;
 use super::error::OperatorError;
 use super::operator::Operator;
 use super::selection::Selection;
+use crate::database::column;
+use crate::{Envelope, WireError, WireMessage};
 
 /// A dead letter without its contents. The identity is missing if the message had none that can be read.
 #[derive(Debug, Clone, Serialize, FromRow)]

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use crate::{BrokerError, PublishFailure, WireError, error_chain};
 use uuid::Uuid;
+
+use crate::{BrokerError, PublishFailure, WireError, error_chain};
 
 /// Why something could not be shown or done.
 #[derive(Debug, thiserror::Error)]

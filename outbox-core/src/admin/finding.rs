@@ -27,19 +27,9 @@ pub enum FindingKind {
     DoubleEffect,
 }
 
-impl FindingKind {
-    /// The kind in words.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::RowWithoutEvent => "row without event",
-            Self::EventWithoutRow => "event without row",
-            Self::SequenceGap => "sequence gap",
-            Self::EventWithoutPublication => "event without publication",
-            Self::PublicationWithoutEvent => "publication without event",
-            Self::PublicationWithoutEffect => "publication without effect",
-            Self::EffectWithoutEvent => "effect without event",
-            Self::DoubleEffect => "double effect",
-        }
+impl std::fmt::Display for FindingKind {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.pad(&crate::stream::enum_name(self).replace('_', " "))
     }
 }
 

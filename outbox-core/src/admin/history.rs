@@ -1,6 +1,5 @@
 //! All that one service's database knows of an event, an aggregate or a request.
 
-use crate::states::with_states;
 use serde::Serialize;
 use sqlx::FromRow;
 use uuid::Uuid;
@@ -8,6 +7,7 @@ use uuid::Uuid;
 use super::error::OperatorError;
 use super::list::{EventRow, event_columns};
 use super::operator::Operator;
+use crate::states::with_states;
 
 /// What one service's database knows.
 #[derive(Debug, Clone, Serialize)]

@@ -1,16 +1,17 @@
 //! Lists the events of an outbox that match a filter.
 
-use crate::states::with_states;
 use serde::Serialize;
 use sqlx::FromRow;
-use time::OffsetDateTime;
 use uuid::Uuid;
 
 use super::error::OperatorError;
 use super::operator::Operator;
+use super::selection::{Selection, selected};
+use crate::states::with_states;
 
 /// The state of an event in its outbox.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display, strum::EnumString, strum::VariantNames)]
+#[strum(serialize_all = "snake_case")]
 pub enum State {
     /// A relay may claim it now.
     Ready,
@@ -26,42 +27,13 @@ pub enum State {
     Published,
 }
 
-impl State {
-    /// Every state.
-    pub const ALL: [Self; 6] =
-        [Self::Ready, Self::Scheduled, Self::Leased, Self::Blocked, Self::Failed, Self::Published];
-
-    /// The state with this name.
-    pub fn parse(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|state| state.as_str() == name)
-    }
-
-    /// The name of the state in SQL and on the command line.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Ready => "ready",
-            Self::Scheduled => "scheduled",
-            Self::Leased => "leased",
-            Self::Blocked => "blocked",
-            Self::Failed => "failed",
-            Self::Published => "published",
-        }
-    }
-}
-
 /// Which events to list. An event must match every field that is set.
 #[derive(Debug, Clone, Default)]
 pub struct Filter {
     /// Events in this state.
     pub state: Option<State>,
-    /// Events of this type.
-    pub event_type: Option<String>,
-    /// Events of the aggregate `type/key`, or of all aggregates with this key.
-    pub aggregate: Option<String>,
-    /// Events appended at this time or later.
-    pub since: Option<OffsetDateTime>,
-    /// Events appended before this time.
-    pub until: Option<OffsetDateTime>,
+    /// Events of this selection.
+    pub selection: Selection,
     /// Events whose last error contains this text; case does not matter.
     pub error: Option<String>,
     /// The maximum number of events.
@@ -99,14 +71,8 @@ pub struct EventRow {
 
 /// Lists events, newest first.
 pub async fn list(operator: &Operator, filter: &Filter) -> Result<Vec<EventRow>, OperatorError> {
-    let query = sqlx::query_as(LIST)
-        .bind(filter.state.map(State::as_str))
-        .bind(&filter.event_type)
-        .bind(&filter.aggregate)
-        .bind(filter.since)
-        .bind(filter.until)
-        .bind(&filter.error)
-        .bind(filter.limit);
+    let state = filter.state.map(|state| state.to_string());
+    let query = filter.selection.query(LIST).bind(state).bind(&filter.error).bind(filter.limit);
     Ok(query.fetch_all(&operator.db).await?)
 }
 
@@ -130,51 +96,22 @@ macro_rules! event_columns {
 }
 pub(crate) use event_columns;
 
-/// The conditions of a [`Filter`] except the state. The planner drops the condition of a field that is not set.
-macro_rules! matches_filter {
-    () => {
-        "
-      AND ($2::text IS NULL OR event.event_type = $2)
-      AND ($3::text IS NULL OR $3 IN (event.aggregate_id, event.aggregate_type || '/' || event.aggregate_id))
-      AND ($4::timestamptz IS NULL OR delivery.created_at >= $4)
-      AND ($5::timestamptz IS NULL OR delivery.created_at < $5)
-      AND ($6::text IS NULL OR strpos(lower(delivery.last_error), lower($6)) > 0)"
-    };
-}
-
 /// Two halves, because each has an index that yields its newest rows first: unpublished events by the time of
 /// their append, published events by the time of their publication.
 const LIST: &str = concat!(
-    "
-WITH unpublished AS (",
+    "WITH unpublished AS (",
     with_states!("outbox_deliveries WHERE published_at IS NULL"),
-    "
-), found AS (
-    (SELECT ",
+    ") (SELECT delivery.state, event.created_at AS appended_at, ",
     event_columns!(),
-    ", delivery.state, event.created_at AS appended_at
-    FROM unpublished delivery
-    JOIN outbox_events event USING (event_id)
-    WHERE ($1::text IS NULL OR delivery.state = $1)",
-    matches_filter!(),
-    "
-    ORDER BY delivery.created_at DESC
-    LIMIT $7)
+    selected!("unpublished", "($6::text IS NULL OR delivery.state = $6)"),
+    "AND ($7::text IS NULL OR strpos(lower(delivery.last_error), lower($7)) > 0)
+    ORDER BY delivery.created_at DESC LIMIT $8)
     UNION ALL
-    (SELECT ",
+    (SELECT 'published', event.created_at, ",
     event_columns!(),
-    ", 'published' AS state, event.created_at AS appended_at
-    FROM outbox_deliveries delivery
-    JOIN outbox_events event USING (event_id)
-    WHERE delivery.published_at IS NOT NULL
-      AND ($1::text IS NULL OR $1 = 'published')",
-    matches_filter!(),
-    "
-    ORDER BY delivery.published_at DESC
-    LIMIT $7)
-)
-SELECT *
-FROM found
-ORDER BY appended_at DESC, aggregate_sequence DESC
-LIMIT $7"
+    selected!("delivery.published_at IS NOT NULL AND ($6 IS NULL OR $6 = 'published')"),
+    "AND ($7 IS NULL OR strpos(lower(delivery.last_error), lower($7)) > 0)
+    ORDER BY delivery.published_at DESC LIMIT $8)
+    ORDER BY appended_at DESC, aggregate_sequence DESC
+    LIMIT $8"
 );

@@ -2,14 +2,13 @@
 
 use std::time::Duration;
 
-use crate::{StreamSpec, interval, timeout_error};
-use sqlx::ConnectOptions;
 use sqlx::postgres::PgConnectOptions;
-use sqlx::{Connection, PgPool};
+use sqlx::{ConnectOptions, Connection, PgPool};
 use time::OffsetDateTime;
 use tokio::time::timeout;
 
 use super::error::OperatorError;
+use crate::{StreamSpec, interval, timeout_error};
 
 /// How long the database may take to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -87,9 +86,6 @@ impl Operator {
     }
 
     /// Makes sure that `other` leads to another service. Two different addresses may lead to one.
-    ///
-    /// # Errors
-    /// [`OperatorError::SameService`], and the errors of [`Operator::source`].
     pub async fn differs_from(&self, other: &Self) -> Result<(), OperatorError> {
         let (source, others) = (self.source().await?, other.source().await?);
         if source != others {
@@ -100,9 +96,6 @@ impl Operator {
     }
 
     /// The stream that this database's service publishes to.
-    ///
-    /// # Errors
-    /// [`OperatorError::NoSource`] if the service has never started on this database.
     pub async fn source(&self) -> Result<StreamSpec, OperatorError> {
         let source = crate::source(&self.db).await.map_err(|error| self.name(error))?;
         source.ok_or_else(|| self.name(OperatorError::NoSource))

@@ -2,12 +2,9 @@
 
 use std::time::Duration;
 
-use crate::StoredEvent;
-use crate::interval;
-use sqlx::FromRow;
-use sqlx::Postgres;
 use sqlx::postgres::PgArguments;
 use sqlx::query::QueryAs;
+use sqlx::{FromRow, Postgres};
 use uuid::Uuid;
 
 use super::error::OperatorError;
@@ -15,6 +12,7 @@ use super::incidents::is_in_accepted_purge;
 use super::operator::Operator;
 use super::scope::{Scope, count_selected, fetch_scope};
 use super::selection::{Selection, selected};
+use crate::{StoredEvent, interval};
 
 /// A place in the order of the outbox: aggregate by aggregate, then by sequence.
 #[derive(Debug, Clone, FromRow)]

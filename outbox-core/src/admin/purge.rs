@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use crate::interval;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
@@ -10,6 +9,7 @@ use super::error::OperatorError;
 use super::operator::Operator;
 use super::scope::{Scope, count_selected, fetch_scope};
 use super::selection::{Selection, selected};
+use crate::interval;
 
 /// The events that `purge` would remove.
 pub async fn purgeable(operator: &Operator, age: Duration) -> Result<Scope, OperatorError> {

@@ -2,16 +2,15 @@
 //!
 //! A dry run is the same transaction, rolled back.
 
-use crate::notify_relays;
 use serde::Serialize;
 use serde_json::json;
-use sqlx::{FromRow, PgConnection};
 use uuid::Uuid;
 
 use super::error::OperatorError;
 use super::operator::{DryRun, Operator};
 use super::scope::{Scope, scope_of};
 use super::selection::{Selection, selected};
+use crate::notify_relays;
 
 /// What a repair changed, or would change.
 #[derive(Debug, Clone, Serialize)]
@@ -29,16 +28,19 @@ pub struct Repaired {
 pub async fn requeue(operator: &Operator, selection: &Selection, dry_run: DryRun) -> Result<Repaired, OperatorError> {
     let mut tx = operator.db.begin().await?;
     let selected: Vec<(Uuid,)> = selection.query(SELECT_FAILED).fetch_all(&mut *tx).await?;
-    let selected = selected.into_iter().map(|(event_id,)| event_id).collect();
-    let locked = lock_failed_and_followers(&mut tx, selected).await?;
-    let scope = scope_of(&mut tx, locked.failed.clone()).await?;
-    let refused = selection.missing(&locked.failed);
-    let repaired = Repaired { scope, followers: locked.followers.len(), refused };
-    if dry_run == DryRun::No && !locked.failed.is_empty() {
-        sqlx::query(REQUEUE).bind(&locked.failed).execute(&mut *tx).await?;
-        sqlx::query(MAKE_DUE).bind(&locked.followers).execute(&mut *tx).await?;
-        let details = json!({"asked": selection.as_json(), "touched": repaired, "event_ids": locked.failed});
-        super::action::record(operator, &mut tx, "requeue", locked.failed.len(), details).await?;
+    let selected: Vec<Uuid> = selected.into_iter().map(|(event_id,)| event_id).collect();
+    let locked: Vec<(Uuid, bool)> =
+        sqlx::query_as(LOCK_FAILED_AND_FOLLOWERS).bind(selected).fetch_all(&mut *tx).await?;
+    let ids = |is_failed| locked.iter().filter(|row| row.1 == is_failed).map(|row| row.0).collect::<Vec<_>>();
+    let (failed, followers) = (ids(true), ids(false));
+    let scope = scope_of(&mut tx, failed.clone()).await?;
+    let refused = selection.missing(&failed);
+    let repaired = Repaired { scope, followers: followers.len(), refused };
+    if dry_run == DryRun::No && !failed.is_empty() {
+        sqlx::query(REQUEUE).bind(&failed).execute(&mut *tx).await?;
+        sqlx::query(MAKE_DUE).bind(&followers).execute(&mut *tx).await?;
+        let details = json!({"asked": selection.as_json(), "touched": repaired, "event_ids": failed});
+        super::action::record(operator, &mut tx, "requeue", failed.len(), details).await?;
         tx.commit().await?;
         notify_relays(&operator.db).await?;
     }
@@ -60,25 +62,6 @@ pub async fn release(operator: &Operator, worker: &str, dry_run: DryRun) -> Resu
         notify_relays(&operator.db).await?;
     }
     Ok(repaired)
-}
-
-#[derive(FromRow)]
-struct LockedDelivery {
-    event_id: Uuid,
-    is_failed: bool,
-}
-
-struct Locked {
-    failed: Vec<Uuid>,
-    followers: Vec<Uuid>,
-}
-
-/// Locks the selected events that are still failed, and the events that wait behind them.
-async fn lock_failed_and_followers(tx: &mut PgConnection, selected: Vec<Uuid>) -> Result<Locked, sqlx::Error> {
-    let rows: Vec<LockedDelivery> = sqlx::query_as(LOCK_FAILED_AND_FOLLOWERS).bind(selected).fetch_all(tx).await?;
-    let (failed, followers): (Vec<_>, Vec<_>) = rows.into_iter().partition(|row| row.is_failed);
-    let ids = |rows: Vec<LockedDelivery>| rows.into_iter().map(|row| row.event_id).collect();
-    Ok(Locked { failed: ids(failed), followers: ids(followers) })
 }
 
 const SELECT_FAILED: &str =

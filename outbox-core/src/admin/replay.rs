@@ -4,8 +4,6 @@
 
 use std::time::{Duration, Instant};
 
-use crate::StoredEvent;
-use crate::{Backoff, MESSAGE_ID, OutboxStream};
 use futures::future::join_all;
 use serde::Serialize;
 use serde_json::json;
@@ -16,6 +14,7 @@ use super::error::OperatorError;
 use super::operator::Operator;
 use super::published::Position;
 use super::selection::Selection;
+use crate::{Backoff, MESSAGE_ID, OutboxStream, StoredEvent};
 
 /// The maximum number of events in flight.
 const PAGE: usize = 2_000;
@@ -61,73 +60,44 @@ pub async fn replay(
     let page_size = (rate as usize / 10).clamp(1, PAGE);
     let started = Instant::now();
     let mut resent = Resent { sent: 0, last: None, broken_off: None };
-    loop {
-        if stop.is_cancelled() {
-            resent.broken_off = Some("stopped by a signal".to_owned());
-            break;
+    let send = async {
+        while !stop.is_cancelled() {
+            let page = super::published::next_published(operator, selection, action.id, &position, page_size).await?;
+            let Some(last) = page.last() else { return Ok(true) };
+            position = Position::of(last);
+            let (sent, result) = send_page(stream, &page, action.id).await;
+            resent.sent += sent;
+            resent.last = page[..sent].last().map(|event| event.id).or(resent.last);
+            let recorded = action.advance(sent, json!({"last": resent.last})).await;
+            progress(resent.sent, of);
+            result?;
+            recorded?;
+            let next = started + Duration::from_secs_f64(resent.sent as f64 / f64::from(rate));
+            stop.run_until_cancelled(tokio::time::sleep_until(next.into())).await;
         }
-        let page = match super::published::next_published(operator, selection, action.id, &position, page_size).await {
-            Ok(page) => page,
-            Err(error) => {
-                resent.broken_off = Some(crate::error_chain(&error));
-                break;
-            }
-        };
-        let Some(last) = page.last() else { break };
-        let last_of_page = last.id;
-        position = Position::of(last);
-
-        let sent = send_page(stream, &page, action.id).await;
-        resent.sent += sent.sent;
-        match sent.error {
-            None => resent.last = Some(last_of_page),
-            Some(error) => {
-                resent.broken_off = Some(crate::error_chain(&error));
-                resent.last = page[..sent.sent].last().map(|event| event.id).or(resent.last);
-            }
-        }
-        if let Err(error) = action.advance(sent.sent, json!({"last": resent.last})).await {
-            resent.broken_off.get_or_insert_with(|| crate::error_chain(&error));
-        }
-        progress(resent.sent, of);
-        if resent.broken_off.is_some() {
-            break;
-        }
-        let next = started + Duration::from_secs_f64(resent.sent as f64 / f64::from(rate));
-        stop.run_until_cancelled(tokio::time::sleep_until(next.into())).await;
-    }
-    if resent.broken_off.is_none() {
-        action.end().await?;
+        Ok::<_, OperatorError>(false)
+    };
+    match send.await {
+        Ok(true) => action.end().await?,
+        Ok(false) => resent.broken_off = Some("stopped by a signal".to_owned()),
+        Err(error) => resent.broken_off = Some(crate::error_chain(&error)),
     }
     Ok(resent)
 }
 
-/// The first `sent` events of a page are sent. The error is why the next one is not.
-struct SentPage {
-    sent: usize,
-    error: Option<OperatorError>,
-}
-
-async fn send_page(stream: &OutboxStream, events: &[StoredEvent], action: Uuid) -> SentPage {
-    let sending = events.chunk_by(|a, b| a.aggregate == b.aggregate).map(async |events| {
-        for (sent, event) in events.iter().enumerate() {
+/// Returns how many of the first events are sent, and why the next one is not.
+async fn send_page(stream: &OutboxStream, events: &[StoredEvent], action: Uuid) -> (usize, Result<(), OperatorError>) {
+    let aggregates = events.chunk_by(|a, b| a.aggregate == b.aggregate).map(async |events| {
+        for event in events {
             // The broker accepts the event again, but only once for each action.
-            let message_id = format!("{}:{action}", event.id);
-            if let Err(error) = send_one(stream, event, message_id).await {
-                return SentPage { sent, error: Some(error) };
-            }
+            send_one(stream, event, format!("{}:{action}", event.id)).await.map_err(|error| (event.id, error))?;
         }
-        SentPage { sent: events.len(), error: None }
+        Ok(())
     });
-    let mut page = SentPage { sent: 0, error: None };
-    for aggregate in join_all(sending).await {
-        page.sent += aggregate.sent;
-        if aggregate.error.is_some() {
-            page.error = aggregate.error;
-            break;
-        }
+    match join_all(aggregates).await.into_iter().find_map(Result::err) {
+        Some((id, error)) => (events.iter().take_while(|event| event.id != id).count(), Err(error)),
+        None => (events.len(), Ok(())),
     }
-    page
 }
 
 async fn send_one(stream: &OutboxStream, event: &StoredEvent, message_id: String) -> Result<(), OperatorError> {

@@ -1,10 +1,10 @@
 //! Finds all events of a request, in the outboxes of both services.
 
-use crate::derived::derived_id_range;
 use uuid::Uuid;
 
 use super::error::OperatorError;
 use super::operator::Operator;
+use crate::derived::derived_id_range;
 
 /// Adds the events of the same requests, in all outboxes.
 pub async fn with_followers(operators: &[&Operator], mut ids: Vec<Uuid>) -> Result<Vec<Uuid>, OperatorError> {

@@ -64,11 +64,11 @@ impl Selection {
 /// the condition of a field that is not set.
 macro_rules! selected {
     ($state:literal) => {
+        selected!("outbox_deliveries", $state)
+    };
+    ($deliveries:literal, $state:literal) => {
         concat!(
-            "
-FROM outbox_deliveries delivery
-JOIN outbox_events event USING (event_id)
-WHERE ",
+            concat!(" FROM ", $deliveries, " delivery JOIN outbox_events event USING (event_id) WHERE "),
             $state,
             "
   AND ($1::uuid[] IS NULL OR delivery.event_id = ANY ($1))

@@ -2,8 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use crate::gauges::{OldTransaction, oldest_transaction};
-use crate::states::with_states;
 use serde::Serialize;
 use sqlx::FromRow;
 use uuid::Uuid;
@@ -12,6 +10,8 @@ use super::error::OperatorError;
 use super::hooks;
 use super::incidents::{Incident, LOSSES};
 use super::operator::Operator;
+use crate::gauges::{OldTransaction, oldest_transaction};
+use crate::states::with_states;
 
 /// The age at which a transaction is reported.
 const OLD_SECONDS: f64 = 60.0;
@@ -188,10 +188,10 @@ SELECT (
     SELECT count(*)
     FROM dead_letters
 ) AS dead_letters, (
-        SELECT count(*)
-        FROM outbox_deliveries
-        WHERE published_at IS NULL AND failed_at IS NULL AND retries > 0
-    ) AS retrying";
+    SELECT count(*)
+    FROM outbox_deliveries
+    WHERE published_at IS NULL AND failed_at IS NULL AND retries > 0
+) AS retrying";
 
 const STATES: &str = concat!(
     "

@@ -3,8 +3,6 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use crate::StoredMessage;
-use crate::{Broker, BrokerError, EVENT_ID};
 use async_nats::jetstream::consumer::{AckPolicy, DeliverPolicy, PullConsumer, pull};
 use async_nats::jetstream::stream::Stream;
 use futures::StreamExt;
@@ -14,6 +12,7 @@ use tokio::time::timeout;
 use uuid::Uuid;
 
 use super::list::EventRow;
+use crate::{Broker, BrokerError, EVENT_ID, StoredMessage};
 
 /// How many messages a reader requests at once, and the maximum wait for the next one.
 const PAGE: usize = 1_000;

@@ -1,12 +1,13 @@
 //! What the broker knows of streams and their durable consumers.
 
-use crate::{Broker, BrokerError};
 use async_nats::jetstream::consumer::Info;
 use async_nats::jetstream::context::ConsumerInfoErrorKind;
 use futures::TryStreamExt;
 use futures::future::try_join_all;
 use serde::Serialize;
 use time::OffsetDateTime;
+
+use crate::{Broker, BrokerError};
 
 /// A stream, as the broker describes it.
 #[derive(Debug, Clone, Serialize)]

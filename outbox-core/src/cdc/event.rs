@@ -28,7 +28,6 @@ impl WalEvent {
         let created_at = integer(created_at)?;
         let event = StoredEvent {
             id: uuid(id)?,
-
             aggregate: AggregateId { kind: text(aggregate_type)?, key: text(aggregate_id)? },
             sequence: integer(sequence)?,
             event_type: text(event_type)?,

@@ -17,12 +17,11 @@ use super::marks::{AckBuffer, StreamState, read_stream_state};
 use super::reader::WalReader;
 use super::sequences::SequenceTracker;
 use super::slot::{SlotStatus, is_standby};
-use crate::crash_point;
 use crate::database::with_db_timeout;
-use crate::measure;
 use crate::relay::Relay;
 use crate::relay::publish::{PUBLISHING, Progress};
 use crate::relay::stored::StoredEvent;
+use crate::{crash_point, measure};
 
 /// How often the follower looks how much log PostgreSQL keeps for it.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);

@@ -6,11 +6,10 @@ use std::time::{Duration, Instant};
 use sqlx::{FromRow, PgPool};
 use uuid::Uuid;
 
-use crate::crash_point;
 use crate::database::{column, with_db_timeout};
 use crate::health::error_chain;
-use crate::measure;
 use crate::relay::stored::StoredEvent;
+use crate::{crash_point, measure};
 
 /// Marks gather for this time, because a statement for many events costs little more than one for one event.
 const LINGER: Duration = Duration::from_millis(100);

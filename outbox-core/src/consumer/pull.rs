@@ -26,6 +26,7 @@ pub struct Pull<'a> {
     context: jetstream::Context,
     replies: Subscriber,
     remaining: usize,
+    is_headers_only: bool,
 }
 
 impl<'a> Pull<'a> {
@@ -46,19 +47,26 @@ impl<'a> Pull<'a> {
             .publish_with_reply(subject, inbox, request.to_string().into())
             .await
             .map_err(BrokerError::request)?;
-        Ok(Self { broker, stream, context: broker.jetstream(REQUEST_TIMEOUT), replies, remaining: limit })
+        Ok(Self {
+            broker,
+            stream,
+            context: broker.jetstream(REQUEST_TIMEOUT),
+            replies,
+            remaining: limit,
+            is_headers_only: false,
+        })
     }
 
     /// The next message, and its handle for acks; `None` at the end of the request.
     pub async fn next(&mut self) -> Result<Option<(WireMessage, jetstream::Message)>, BrokerError> {
         if self.remaining == 0 {
-            return Ok(None);
+            return self.end();
         }
         let message = timeout(EXPIRES + REQUEST_TIMEOUT, self.replies.next()).await.ok().flatten();
         let message = message.ok_or_else(|| BrokerError::request("the pull timed out"))?;
         if message.reply.is_none() {
             return match (message.status.unwrap_or_default(), message.description.as_deref().unwrap_or_default()) {
-                (StatusCode::TIMEOUT | StatusCode::NOT_FOUND, _) | (_, "Message Size Exceeds MaxBytes") => Ok(None),
+                (StatusCode::TIMEOUT | StatusCode::NOT_FOUND, _) | (_, "Message Size Exceeds MaxBytes") => self.end(),
                 (status, reason) => Err(BrokerError::request(format!("the broker ended the pull: {status} {reason}"))),
             };
         }
@@ -71,8 +79,14 @@ impl<'a> Pull<'a> {
             && let Some(sequence) = message.stream_sequence
             && let Some(stored) = self.broker.message_at(self.stream, sequence as u64).await?
         {
+            self.is_headers_only |= !stored.message.payload.is_empty();
             message = stored.message;
         }
         Ok(Some((message, handle)))
+    }
+
+    /// An error makes the consumer restore the settings of its durable.
+    fn end<T>(&self) -> Result<Option<T>, BrokerError> {
+        if self.is_headers_only { Err(BrokerError::request("the durable consumer has headers_only")) } else { Ok(None) }
     }
 }

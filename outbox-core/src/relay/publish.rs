@@ -75,7 +75,7 @@ impl Publisher {
             Ok(ack) if ack.duplicate => metrics::counter!(measure::BROKER_DUPLICATES).increment(1),
             Ok(_) => {}
             Err(failure) => {
-                let (event_type, kind) = (claimed.event.event_type.clone(), failure.kind.as_str());
+                let (event_type, kind) = (claimed.event.event_type.clone(), failure.kind.to_string());
                 metrics::counter!(measure::PUBLISH_FAILURES, "event_type" => event_type, "kind" => kind).increment(1);
             }
         }

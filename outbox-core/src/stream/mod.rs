@@ -172,7 +172,8 @@ pub struct PublishFailure {
 }
 
 /// Whether another attempt to publish a message helps.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display)]
+#[strum(serialize_all = "snake_case")]
 #[non_exhaustive]
 pub enum FailureKind {
     /// No ack in time; another attempt may help.
@@ -189,15 +190,6 @@ impl FailureKind {
     /// Returns true if the broker is the cause, and not the message.
     pub fn is_transient(self) -> bool {
         matches!(self, Self::Timeout | Self::Transient)
-    }
-
-    pub(crate) fn as_str(self) -> &'static str {
-        match self {
-            Self::Timeout => "timeout",
-            Self::Transient => "transient",
-            Self::Permanent => "permanent",
-            Self::Unrecognised => "unrecognised",
-        }
     }
 }
 

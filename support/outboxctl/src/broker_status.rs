@@ -1,9 +1,8 @@
 //! What the broker knows of a service: its stream, and the consumers that matter to it.
 
+use outbox_core::admin::{ConsumerStatus, StreamStatus, consumer_status, stream_status};
 use outbox_core::{BrokerError, OutboxStream, error_chain};
 use serde::Serialize;
-
-use outbox_core::admin::{ConsumerStatus, StreamStatus, consumer_status, stream_status};
 
 /// The stream of a service, and the consumers that matter to it.
 #[derive(Debug, Default, Serialize)]

@@ -1,16 +1,11 @@
 //! The history of an event, an aggregate or a request, from all databases and the broker.
 
-use outbox_core::admin;
-use outbox_core::{Broker, error_chain};
+use outbox_core::admin::{
+    ConsumerStatus, EventRow, MessagePlace, Operator, OperatorError, ServiceHistory, message_of, stream_status,
+};
+use outbox_core::{Broker, admin, error_chain};
 use serde::Serialize;
 use uuid::Uuid;
-
-use outbox_core::admin::EventRow;
-use outbox_core::admin::Operator;
-use outbox_core::admin::OperatorError;
-use outbox_core::admin::ServiceHistory;
-use outbox_core::admin::{ConsumerStatus, stream_status};
-use outbox_core::admin::{MessagePlace, message_of};
 
 /// What the services' databases and the broker know of an event, an aggregate or a request.
 #[derive(Debug, Serialize)]

@@ -2,16 +2,13 @@
 
 use std::time::Duration;
 
-use outbox_core::admin;
-use outbox_core::{Broker, OutboxStream, REQUEST_TIMEOUT};
+use outbox_core::admin::{Operator, OperatorError, Status};
+use outbox_core::{Broker, OutboxStream, REQUEST_TIMEOUT, admin};
 use serde::Serialize;
 use tokio::time::timeout;
 
 use crate::broker_status::BrokerStatus;
 use crate::problems::problems;
-use outbox_core::admin::Operator;
-use outbox_core::admin::OperatorError;
-use outbox_core::admin::Status;
 
 /// The status of a service and of what it uses at the broker.
 #[derive(Debug, Serialize)]

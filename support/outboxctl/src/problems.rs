@@ -1,9 +1,9 @@
 //! Decides what of a status needs an operator.
 
+use outbox_core::admin::{ConsumerStatus, ParkedCount, Status};
+
 use crate::broker_status::BrokerStatus;
 use crate::readable::{counted, duration, events};
-use outbox_core::admin::ConsumerStatus;
-use outbox_core::admin::{ParkedCount, Status};
 
 /// A healthy service moves all that waits within this time. Under load the wait may be longer, but something moves.
 const STILL_SECONDS: f64 = 10.0;

@@ -3,20 +3,14 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use outbox_core::Broker;
-use outbox_core::admin;
+use outbox_core::admin::{EventRow, InboxRecord, Operator, OperatorError, ServiceHistory, message_of, with_followers};
+use outbox_core::{Broker, admin};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use tokio::time::timeout;
 use uuid::Uuid;
 
 use crate::full_history::find_everywhere;
-use outbox_core::admin::EventRow;
-use outbox_core::admin::Operator;
-use outbox_core::admin::OperatorError;
-use outbox_core::admin::message_of;
-use outbox_core::admin::with_followers;
-use outbox_core::admin::{InboxRecord, ServiceHistory};
 
 /// The broker is asked for one message after the other, so that a story has an end.
 const MESSAGES: usize = 200;

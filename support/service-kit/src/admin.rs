@@ -10,9 +10,8 @@ use axum::response::IntoResponse;
 use axum::routing::get;
 use axum::{Json, Router};
 use metrics_exporter_prometheus::PrometheusHandle;
-use sqlx::PgPool;
-
 use outbox_core::{Broker, Health, error_chain};
+use sqlx::PgPool;
 
 use crate::database::takes_writes;
 use crate::measure;
@@ -41,7 +40,6 @@ struct Admin {
     health: Health,
     db: PgPool,
     broker: Arc<OnceLock<Broker>>,
-
     metrics: PrometheusHandle,
 }
 

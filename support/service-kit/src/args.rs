@@ -248,9 +248,6 @@ pub enum LogFormat {
 }
 
 /// Reads `250ms`, `30s`, `7d`. Refuses zero, because no setting can use it.
-///
-/// # Errors
-/// Why the text is no such duration.
 pub fn duration(text: &str) -> Result<Duration, String> {
     let duration = humantime::parse_duration(text).map_err(|error| error.to_string())?;
     let longest = Duration::from_secs(100 * 365 * 24 * 60 * 60);

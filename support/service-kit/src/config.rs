@@ -66,9 +66,6 @@ pub enum Command {
 
 impl ServiceConfig {
     /// Finds settings that contradict each other.
-    ///
-    /// # Errors
-    /// The first contradiction.
     pub fn check(&self) -> Result<(), ConfigError> {
         self.relaying.config().check()?;
         self.stream.config().check()?;

@@ -2,12 +2,11 @@
 
 use std::time::Duration;
 
+use outbox_core::{error_chain, timeout_error};
 use sqlx::migrate::{MigrateError, Migrator};
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{Connection, PgConnection, PgExecutor, PgPool, Row};
 use tokio::time::{sleep, timeout};
-
-use outbox_core::{error_chain, timeout_error};
 
 use crate::config::DatabaseArgs;
 use crate::connection::ConnectionSettings;
@@ -44,9 +43,6 @@ pub struct Pools {
 
 impl Pools {
     /// Connections to the database of `service`.
-    ///
-    /// # Errors
-    /// [`StartError::Setting`] if the URL is malformed.
     pub fn new(config: &DatabaseArgs, service: &str) -> Result<Self, StartError> {
         let sessions = sessions(config, service)?;
         let fifth = (config.database_pool / 5).max(1);
@@ -60,9 +56,6 @@ impl Pools {
 }
 
 /// At most `database_pool` connections for a relay.
-///
-/// # Errors
-/// [`StartError::Setting`] if the URL is malformed.
 pub fn relay_pool(config: &DatabaseArgs, service: &str) -> Result<PgPool, StartError> {
     let sessions = sessions(config, service)?;
     Ok(pool(config.database_pool, for_a_relay(sessions)))

@@ -8,14 +8,13 @@ use axum::extract::{MatchedPath, Request, State};
 use axum::http::{HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::middleware::{Next, from_fn_with_state, map_request};
 use axum::response::{IntoResponse, Response};
+use outbox_core::{EventContext, Health, TRACE};
 use tokio::time::timeout;
 use tower_http::catch_panic::CatchPanicLayer;
 use tower_http::request_id::{MakeRequestId, PropagateRequestIdLayer, RequestId, SetRequestIdLayer};
 use tracing::field::Empty;
 use tracing::{Instrument, Span};
 use uuid::Uuid;
-
-use outbox_core::{EventContext, Health, TRACE};
 
 use crate::http::{RESPONSE_TIMEOUT, is_visible_ascii, single};
 use crate::probe::{CONNECTIONS, REQUESTS};

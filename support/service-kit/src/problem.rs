@@ -7,10 +7,9 @@ use axum::Json;
 use axum::extract::rejection::QueryRejection;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use outbox_core::{DbErrorClass, error_chain};
 use serde::Serialize;
 use utoipa::ToSchema;
-
-use outbox_core::{DbErrorClass, error_chain};
 
 /// An error as the client sees it. It never shows an internal text.
 #[derive(Debug)]

@@ -5,13 +5,12 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use axum::Router;
+use outbox_core::Health;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::net::TcpListener;
 use tokio::task::{Id, JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-
-use outbox_core::Health;
 
 use crate::config::ProcessArgs;
 use crate::measure;

@@ -142,9 +142,6 @@ impl Service {
     }
 
     /// Runs until SIGTERM, SIGINT or the end of a task, or runs the command that the settings name.
-    ///
-    /// # Errors
-    /// [`StartError`]: the service cannot work with its settings.
     pub async fn run(self) -> Result<ExitCode, StartError> {
         self.config.check()?;
         let _telemetry = telemetry::start(&self.config.process, self.name)?;

@@ -4,13 +4,12 @@ use std::io::{IsTerminal, Write};
 use std::time::Duration;
 
 use opentelemetry_sdk::trace::SdkTracerProvider;
+use outbox_core::TRACE;
 use tracing::{Dispatch, Level};
 use tracing_subscriber::filter::{EnvFilter, ParseError, Targets};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Layer, fmt};
-
-use outbox_core::TRACE;
 
 use crate::config::{LogFormat, ProcessArgs};
 use crate::start::StartError;
@@ -34,9 +33,6 @@ impl Drop for Telemetry {
 
 /// Starts the log of the process and, if an endpoint is set, the export of its spans under the name
 /// `service`. A second call in one process changes nothing.
-///
-/// # Errors
-/// [`StartError::Setting`] for the log's filter or the endpoint.
 pub fn start(config: &ProcessArgs, service: &str) -> Result<Telemetry, StartError> {
     let (subscriber, provider) = subscriber(config, service)?;
     if subscriber.try_init().is_ok() {

@@ -62,10 +62,10 @@ async fn an_operator_decides(services: Services) {
     let [ctl, _] = drill.operators();
     status_names(&ctl, "outbox_rolled_back").await;
     // The consumer keeps retrying parked events, so the tables cannot be compared around the dry run.
-let dry = ctl.json(&["incidents", "resolve", "outbox_rolled_back"]).await;
-assert_eq!(send(http_client().post(service.url("/orders")).json(&order)).await.status, 503);
-assert!(ctl.actions().await.is_empty());
-ctl.json(&["incidents", "resolve", "outbox_rolled_back", "--yes"]).await;
+    let dry = ctl.json(&["incidents", "resolve", "outbox_rolled_back"]).await;
+    assert_eq!(send(http_client().post(service.url("/orders")).json(&order)).await.status, 503);
+    assert!(ctl.actions().await.is_empty());
+    ctl.json(&["incidents", "resolve", "outbox_rolled_back", "--yes"]).await;
     let listed = dry.to_string();
     for order in &forgotten {
         assert!(listed.contains(&order.to_string()), "{order} is behind: {listed}");

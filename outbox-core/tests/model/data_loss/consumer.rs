@@ -133,20 +133,31 @@ impl Model for Consumers {
 
     fn init_states(&self) -> Vec<State> {
         let Self { crashes, restores, truncations, .. } = *self;
-        vec![State { workers: vec![Worker::default(); self.workers], crashes, restores, truncations, ..State::default() }]
+        vec![State {
+            workers: vec![Worker::default(); self.workers],
+            crashes,
+            restores,
+            truncations,
+            ..State::default()
+        }]
     }
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
         let is_unpublished = |event: &usize| state.stream.iter().all(|message| message.0 != *event);
         actions.extend((0..self.events).filter(is_unpublished).map(Action::Publish));
-        let deliverable = (1..=state.stream.len().min(state.delivered + 1)).filter(|at| !state.acknowledged.contains(at));
+        let deliverable =
+            (1..=state.stream.len().min(state.delivered + 1)).filter(|at| !state.acknowledged.contains(at));
         for (n, worker) in state.workers.iter().enumerate() {
             match &worker.in_flight {
                 Some(InFlight { is_committed: true, .. }) => actions.push(Action::Acknowledge(n)),
                 Some(_) => actions.push(Action::Commit(n)),
                 None => actions.extend(deliverable.clone().map(|sequence| Action::Deliver(n, sequence))),
             }
-            actions.push(if worker.pending_checkpoint.is_some() { Action::RecordCheckpoint(n) } else { Action::Check(n) });
+            actions.push(if worker.pending_checkpoint.is_some() {
+                Action::RecordCheckpoint(n)
+            } else {
+                Action::Check(n)
+            });
             actions.extend((state.crashes > 0).then_some(Action::Crash(n)));
         }
         if state.restores > 0 {
@@ -178,7 +189,9 @@ impl Model for Consumers {
             Action::Acknowledge(n) => {
                 let message = state.workers[n].in_flight.take()?;
                 // The broker applies an ack to whatever it has delivered under this sequence.
-                if message.sequence <= state.delivered && (message.connection == connection || !self.keeps(Rule::FenceAcks)) {
+                if message.sequence <= state.delivered
+                    && (message.connection == connection || !self.keeps(Rule::FenceAcks))
+                {
                     state.acknowledged.insert(message.sequence);
                 }
             }

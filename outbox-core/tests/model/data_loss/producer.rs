@@ -133,8 +133,9 @@ impl Model for Producer {
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
         let accepts = state.knows_all() || !self.keeps(Rule::Refuse);
         let is_guarded = |id: Id| state.taken().is_some_and(|taken| taken != id) && self.keeps(Rule::GuardSequences);
-        let is_paid = state.database.is_confirmation_processed || (self.keeps(Rule::PriorEffects) && state.has(|id| matches!(id, Id::Paid(_))));
-let is_cancelled = state.has(|id| matches!(id, Id::Cancelled(_)));
+        let is_paid = state.database.is_confirmation_processed
+            || (self.keeps(Rule::PriorEffects) && state.has(|id| matches!(id, Id::Paid(_))));
+        let is_cancelled = state.has(|id| matches!(id, Id::Cancelled(_)));
         actions.extend((!is_paid && !is_guarded(self.paid(state))).then_some(Action::Pay));
         actions.extend((accepts && !is_cancelled && state.clients > 0).then_some(Action::Cancel));
         actions.extend((state.database.published < state.database.events.len()).then_some(Action::Publish));
@@ -150,7 +151,7 @@ let is_cancelled = state.has(|id| matches!(id, Id::Cancelled(_)));
         match action {
             Action::Pay => {
                 let id = self.paid(&state);
-state.database.is_confirmation_processed = true;
+                state.database.is_confirmation_processed = true;
                 state.attempts += 1;
                 state.database.events.push(id);
             }
@@ -171,7 +172,9 @@ state.database.is_confirmation_processed = true;
                 state.database = state.backup.clone()?;
             }
             Action::Adopt => {
-                while let Some(id) = state.taken() { state.database.events.push(id); }
+                while let Some(id) = state.taken() {
+                    state.database.events.push(id);
+                }
                 state.database.published = state.database.events.len();
             }
         }
@@ -183,8 +186,9 @@ state.database.is_confirmation_processed = true;
             Property::always(super::NOTHING_PASSED_OVER, |_, state: &State| state.passed_over.is_empty()),
             Property::always(super::NO_CONFLICT, |_, state: &State| state.dead.is_empty()),
             Property::always(super::PUBLISHED_ONCE, |_, state: &State| {
-state.stream.iter().filter(|(_, id)| matches!(id, Id::Paid(_))).collect::<BTreeSet<_>>().len() <= 1 }),
-Property::always(super::ALL_KNOWN, |model: &Self, state: &State| {
+                state.stream.iter().filter(|(_, id)| matches!(id, Id::Paid(_))).collect::<BTreeSet<_>>().len() <= 1
+            }),
+            Property::always(super::ALL_KNOWN, |model: &Self, state: &State| {
                 let mut steps = Vec::new();
                 model.actions(state, &mut steps);
                 let is_at_rest =

@@ -100,11 +100,11 @@ impl Demo {
 }
 
 async fn show(State(page): State<Page>, Extension(demo): Extension<Arc<Demo>>, visit: Visit) -> Response {
-    page.live(visit, "Try to lose an order", move |page| view::render(page, Arc::clone(&demo))).await
+    visit.live(page, "Try to lose an order", move |page| view::render(page, Arc::clone(&demo))).await
 }
 
 async fn mistakes(State(page): State<Page>, visit: Visit) -> Response {
-    page.live(visit, "Mistakes", async |_| anyhow::Ok(mistakes::page())).await
+    visit.live(page, "Mistakes", async |_| anyhow::Ok(mistakes::page())).await
 }
 
 #[derive(Deserialize)]

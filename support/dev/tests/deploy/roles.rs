@@ -50,7 +50,7 @@ async fn execute(db: &mut PgConnection, sql: String) -> sqlx::Result<()> {
 }
 
 /// What a task could do with the rights of another one.
-const REFUSED: [(&str, &str); 12] = [
+const REFUSED: [(&str, &str); 10] = [
     ("run", "CREATE TABLE more ()"),
     ("run", "ALTER TABLE parcels ADD more int"),
     ("run", "DELETE FROM operator_actions"),
@@ -72,7 +72,9 @@ const OPERATE: [&str; 12] = [
     "purge --older-than 1ms --yes",
     "dead-letters retry --type SampleTaken --yes",
     "dead-letters discard --type SampleTaken --yes",
-    "parked retry --all --yes", "parked discard --all --yes", "incidents resolve outbox_rolled_back --yes",
+    "parked retry --all --yes",
+    "parked discard --all --yes",
+    "incidents resolve outbox_rolled_back --yes",
     "republish --yes",
     "incidents resolve stream_purged --yes",
 ];

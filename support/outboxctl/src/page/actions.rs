@@ -3,17 +3,16 @@
 use axum::extract::State;
 use axum::response::Response;
 use maud::{Markup, html};
+use outbox_core::admin;
+use outbox_core::admin::{OperatorError, RecordedAction};
 
 use super::parts::{ago, missing, table, visible};
 use super::{Page, Visit};
-use outbox_core::admin;
-use outbox_core::admin::OperatorError;
-use outbox_core::admin::RecordedAction;
 
 const LIMIT: i64 = 100;
 
 pub(super) async fn page(State(page): State<Page>, visit: Visit) -> Response {
-    page.live(visit, "Actions", render).await
+    visit.live(page, "Actions", render).await
 }
 
 async fn render(page: Page) -> Result<Markup, OperatorError> {

@@ -6,6 +6,7 @@ use axum::extract::{Form, FromRequest, Query, Request, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use maud::{Markup, html};
+use outbox_core::admin::{DryRun, Operator, OperatorError};
 use outbox_core::error_chain;
 use serde::{Deserialize, Serialize};
 use subtle::ConstantTimeEq;
@@ -14,8 +15,6 @@ use uuid::Uuid;
 
 use super::repair::{Effect, Repair};
 use super::{Page, shell};
-use outbox_core::admin::OperatorError;
-use outbox_core::admin::{DryRun, Operator};
 
 /// How long a client may take to send its form.
 const SENT_WITHIN: Duration = Duration::from_secs(10);
@@ -49,36 +48,29 @@ pub(super) struct Confirmed {
 #[derive(Debug, Clone)]
 pub(super) struct Permission {
     /// What a person must know; `None` for a page without secrets.
-    token: Option<String>,
+    pub(super) token: Option<String>,
 }
 
-impl Page {
-    /// With changes, for people who know the token. Without a token, everyone who reaches the page may change things.
-    pub fn with_changes(self, token: Option<String>) -> Self {
-        Self { permission: Some(Permission { token }), ..self }
-    }
-
-    /// A button that leads to a change, if the page has changes. Without `of`, the change is of everything.
-    pub(super) fn offer(&self, service: &str, repair: Repair, of: impl ToString) -> Markup {
-        let of = of.to_string();
-        html! {
-            @if self.permission.is_some() {
-                form.offer action="/change" {
-                    input type="hidden" name="service" value=(service);
-                    input type="hidden" name="repair" value=(repair.name());
-                    input type="hidden" name="of" value=(of);
-                    button { (repair.verb()) @if of.is_empty() { " all" } "…" }
-                }
+/// A button that leads to a change, if the page has changes. Without `of`, the change is of everything.
+pub(super) fn offer(page: &Page, service: &str, repair: Repair, of: impl ToString) -> Markup {
+    let of = of.to_string();
+    html! {
+        @if page.permission.is_some() {
+            form.offer action="/change" {
+                input type="hidden" name="service" value=(service);
+                input type="hidden" name="repair" value=(repair);
+                input type="hidden" name="of" value=(of);
+                button { (repair.verb()) @if of.is_empty() { " all" } "…" }
             }
         }
     }
+}
 
-    async fn service(&self, name: &str) -> Result<Operator, OperatorError> {
-        let (answering, silent) = self.answering().await;
-        match answering.into_iter().find(|(_, service)| service == name) {
-            Some((operator, _)) => Ok(operator.clone()),
-            None => Err(silent.into_iter().next().unwrap_or(OperatorError::NoSource)),
-        }
+async fn find_service(page: &Page, name: &str) -> Result<Operator, OperatorError> {
+    let (answering, silent) = page.answering().await;
+    match answering.into_iter().find(|(_, service)| service == name) {
+        Some((operator, _)) => Ok(operator.clone()),
+        None => Err(silent.into_iter().next().unwrap_or(OperatorError::NoSource)),
     }
 }
 
@@ -104,7 +96,7 @@ pub(super) async fn confirm(State(page): State<Page>, request: Request) -> Respo
         return answer(&page, StatusCode::FORBIDDEN, content);
     }
     let content = async {
-        let operator = page.service(&change.service).await?.named(who.trim());
+        let operator = find_service(&page, &change.service).await?.named(who.trim());
         if change.repair.run(&operator, &page.services, &page.broker, &change.of, DryRun::Yes).await?.count > shown {
             let reason = "Nothing was changed: the data has changed since you saw it. Look again.";
             return ask(&page, &change, Some(reason)).await;
@@ -128,7 +120,7 @@ fn answer(page: &Page, status: StatusCode, content: Result<Markup, OperatorError
 
 /// The question, with all that the change would touch.
 async fn ask(page: &Page, change: &Change, warning: Option<&str>) -> Result<Markup, OperatorError> {
-    let operator = page.service(&change.service).await?;
+    let operator = find_service(page, &change.service).await?;
     let Effect { count, facts } =
         change.repair.run(&operator, &page.services, &page.broker, &change.of, DryRun::Yes).await?;
     let needs_token = page.permission.as_ref().is_some_and(|permission| permission.token.is_some());
@@ -142,7 +134,7 @@ async fn ask(page: &Page, change: &Change, warning: Option<&str>) -> Result<Mark
         } @else {
             form.confirm method="post" action="/change" {
                 input type="hidden" name="service" value=(change.service);
-                input type="hidden" name="repair" value=(change.repair.name());
+                input type="hidden" name="repair" value=(change.repair);
                 input type="hidden" name="of" value=(change.of);
                 input type="hidden" name="shown" value=(count);
                 label { "Your name, for the record" input name="who" value=(operator.who()) required maxlength="100" data-remember; }

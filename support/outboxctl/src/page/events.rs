@@ -5,14 +5,13 @@ use std::time::Duration;
 use axum::extract::{Query, State};
 use axum::response::Response;
 use maud::{Markup, html};
+use outbox_core::admin;
+use outbox_core::admin::{EventRow, Filter, Moment, OperatorError, Selection, State as EventState};
 use serde::Deserialize;
+use strum::VariantNames;
 
 use super::parts::{aggregate_link, ago, error, event_link, missing, state, table, visible};
 use super::{Page, Visit};
-use outbox_core::admin;
-use outbox_core::admin::Moment;
-use outbox_core::admin::OperatorError;
-use outbox_core::admin::{EventRow, Filter, State as EventState};
 
 const LIMIT: i64 = 100;
 
@@ -29,7 +28,7 @@ pub(super) struct Wanted {
 }
 
 pub(super) async fn page(State(page): State<Page>, Query(wanted): Query<Wanted>, visit: Visit) -> Response {
-    page.live(visit, "Events", move |page| render(page, wanted.clone())).await
+    visit.live(page, "Events", move |page| render(page, wanted.clone())).await
 }
 
 async fn render(page: Page, wanted: Wanted) -> Result<Markup, OperatorError> {
@@ -42,7 +41,7 @@ async fn render(page: Page, wanted: Wanted) -> Result<Markup, OperatorError> {
                 Some(age) => Some(operator.at(Moment::Ago(age)).await?),
                 None => None,
             };
-            let filter = Filter { since, ..wanted.filter() };
+            let filter = wanted.filter(since);
             let of_service = admin::list(operator, &filter).await.map_err(|error| silent.push(operator.name(error)));
             found.extend(of_service.unwrap_or_default());
         }
@@ -84,7 +83,7 @@ fn list(events: &[EventRow]) -> Markup {
 }
 
 fn form(wanted: &Wanted, services: &[String]) -> Markup {
-    let states: Vec<&str> = EventState::ALL.iter().map(|state| state.as_str()).collect();
+    let states: Vec<&str> = EventState::VARIANTS.to_vec();
     let field = |name: &str, label: &str, value: &str, hint: &str| {
         html! { label { (label) input name=(name) value=(value) placeholder=(hint) autocomplete="off" spellcheck="false"; } }
     };
@@ -124,22 +123,17 @@ impl Wanted {
     }
 
     fn state(&self) -> Option<EventState> {
-        EventState::parse(&self.state)
+        self.state.parse().ok()
     }
 
     fn since(&self) -> Option<Duration> {
         humantime::parse_duration(&self.since).ok()
     }
 
-    fn filter(&self) -> Filter {
+    fn filter(&self, since: Option<time::OffsetDateTime>) -> Filter {
         let text = |text: &str| (!text.trim().is_empty()).then(|| text.trim().to_owned());
-        Filter {
-            state: self.state(),
-            event_type: text(&self.r#type),
-            aggregate: Some(self.aggregate.clone()).filter(|name| !name.is_empty()),
-            error: text(&self.error),
-            limit: LIMIT,
-            ..Filter::default()
-        }
+        let aggregate = Some(self.aggregate.clone()).filter(|name| !name.is_empty());
+        let selection = Selection { aggregate, event_type: text(&self.r#type), since, ..Selection::default() };
+        Filter { selection, state: self.state(), error: text(&self.error), limit: LIMIT }
     }
 }

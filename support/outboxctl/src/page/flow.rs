@@ -6,6 +6,7 @@ use axum::extract::State;
 use axum::response::Response;
 use futures::future::join_all;
 use maud::{Markup, html};
+use outbox_core::admin::{ConsumerStatus, OperatorError, Status};
 
 use super::held::{held_up, leases, losses};
 use super::parts::{figure, missing, visible};
@@ -13,15 +14,12 @@ use super::stations::{Mood, Station, line};
 use super::{Page, Visit};
 use crate::full_status::FullStatus;
 use crate::readable::{duration, size};
-use outbox_core::admin::ConsumerStatus;
-use outbox_core::admin::OperatorError;
-use outbox_core::admin::Status;
 
 /// A page that waited for longer would look dead.
 const BROKER_ANSWERS_WITHIN: Duration = Duration::from_secs(1);
 
 pub(super) async fn page(State(page): State<Page>, visit: Visit) -> Response {
-    page.live(visit, "Flow", render).await
+    visit.live(page, "Flow", render).await
 }
 
 async fn render(page: Page) -> Result<Markup, OperatorError> {

@@ -1,12 +1,13 @@
 //! What holds events back, with its repair.
 
 use maud::{Markup, html};
+use outbox_core::admin::Status;
 
 use super::Page;
+use super::change::offer;
 use super::parts::{aggregate_link, ago, error, event_link, table, visible};
 use super::repair::Repair;
 use crate::readable::duration;
-use outbox_core::admin::Status;
 
 /// The aggregates that a failed event holds up.
 pub(super) fn held_up(page: &Page, status: &Status) -> Markup {
@@ -20,9 +21,9 @@ pub(super) fn held_up(page: &Page, status: &Status) -> Markup {
                     ago(&held.failed_at),
                     html! { (held.followers) },
                     error(held.last_error.as_deref()),
-                    page.offer(&status.service, Repair::Requeue, held.failed_event_id),
+                    offer(page, &status.service, Repair::Requeue, held.failed_event_id),
                 ])))
-                (page.offer(&status.service, Repair::Requeue, ""))
+                (offer(page, &status.service, Repair::Requeue, ""))
             }
         }
     }
@@ -44,7 +45,7 @@ pub(super) fn losses(page: &Page, status: &Status) -> Markup {
                     html! { (loss.events) },
                     ago(&loss.noticed_at),
                     html! { @if loss.resolved_at.is_some() { "repaired" } @else { "open" } },
-                    html! { @if loss.resolved_at.is_none() { (page.offer(&status.service, repair(&loss.kind), &loss.kind)) } },
+                    html! { @if loss.resolved_at.is_none() { (offer(page, &status.service, repair(&loss.kind), &loss.kind)) } },
                 ])))
             }
         }
@@ -64,7 +65,7 @@ pub(super) fn leases(page: &Page, status: &Status) -> Markup {
                     html! { (lease.events) },
                     html! { (lease.expired) },
                     html! { (duration(lease.seconds_left)) },
-                    page.offer(&status.service, Repair::Release, &lease.worker),
+                    offer(page, &status.service, Repair::Release, &lease.worker),
                 ])))
             }
         }

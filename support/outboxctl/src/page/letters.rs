@@ -3,21 +3,19 @@
 use axum::extract::{Path, State};
 use axum::response::Response;
 use maud::{Markup, html};
+use outbox_core::admin;
+use outbox_core::admin::{DeadLetter, DeadLetterContents, OperatorError, ParkedEvent, Selection};
 use uuid::Uuid;
 
+use super::change::offer;
 use super::parts::{aggregate_link, ago, error, event_link, missing, table, visible};
 use super::repair::Repair;
 use super::{Page, Visit};
-use outbox_core::admin;
-use outbox_core::admin::OperatorError;
-use outbox_core::admin::ParkedEvent;
-use outbox_core::admin::Selection;
-use outbox_core::admin::{DeadLetter, DeadLetterContents};
 
 const LIMIT: i64 = 100;
 
 pub(super) async fn page(State(page): State<Page>, visit: Visit) -> Response {
-    page.live(visit, "Dead letters", render).await
+    visit.live(page, "Dead letters", render).await
 }
 
 async fn render(page: Page) -> Result<Markup, OperatorError> {
@@ -73,14 +71,14 @@ fn waiting(page: &Page, parked: &[(String, ParkedEvent)]) -> Markup {
                 html! { (waits_for) },
                 ago(&parked.parked_at),
                 error(parked.last_error.as_deref()),
-html! { @for repair in [Repair::RetryParked, Repair::DiscardParked] { (page.offer(service, repair, parked.event_id)) " " } },
+html! { @for repair in [Repair::RetryParked, Repair::DiscardParked] { (offer(page, service, repair, parked.event_id)) " " } },
             ]
         }),
     )
 }
 
 pub(super) async fn one(State(page): State<Page>, Path(id): Path<Uuid>, visit: Visit) -> Response {
-    page.live(visit, "Dead letter", move |page| render_one(page, id)).await
+    visit.live(page, "Dead letter", move |page| render_one(page, id)).await
 }
 
 async fn render_one(page: Page, id: Uuid) -> Result<Markup, OperatorError> {
@@ -89,7 +87,7 @@ async fn render_one(page: Page, id: Uuid) -> Result<Markup, OperatorError> {
         let found = admin::open_dead_letters(operator, &Selection::of(vec![id])).await;
         let found = found.map_err(|error| silent.push(operator.name(error)));
         if let Some((letter, contents)) = found.unwrap_or_default().first() {
-            let offer = |repair| page.offer(&service, repair, letter.dead_letter_id);
+            let offer = |repair| offer(&page, &service, repair, letter.dead_letter_id);
             return Ok(html! { (letter_page(letter, contents)) (offer(Repair::Retry)) " " (offer(Repair::Discard)) });
         }
     }

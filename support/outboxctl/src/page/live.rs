@@ -38,23 +38,23 @@ impl<S: Sync> FromRequestParts<S> for Visit {
     }
 }
 
-impl Page {
+impl Visit {
     /// Answers with what `render` makes, now and, if the script asks for it, whenever it has changed.
     pub async fn live<R, E>(
         self,
-        visit: Visit,
+        page: Page,
         title: &str,
-        render: impl Fn(Self) -> R + Send + Sync + 'static,
+        render: impl Fn(Page) -> R + Send + Sync + 'static,
     ) -> Response
     where
         R: Future<Output = Result<Markup, E>> + Send + 'static,
         E: Into<Box<dyn Error + Send + Sync>> + 'static,
     {
-        if visit.wants_changes {
-            return Sse::new(changes(self, render)).keep_alive(KeepAlive::default()).into_response();
+        if self.wants_changes {
+            return Sse::new(changes(page, render)).keep_alive(KeepAlive::default()).into_response();
         }
-        let content = content(render(self.clone()).await);
-        shell::page(&self, &visit.path, title, true, &content).into_response()
+        let content = content(render(page.clone()).await);
+        shell::page(&page, &self.path, title, true, &content).into_response()
     }
 }
 

@@ -69,6 +69,11 @@ impl Page {
         Self { name, ..self }
     }
 
+    /// With changes, for people who know the token. Without a token, everyone who reaches the page may change things.
+    pub fn with_changes(self, token: Option<String>) -> Self {
+        Self { permission: Some(Permission { token }), ..self }
+    }
+
     /// The services.
     pub fn services(&self) -> Vec<&Operator> {
         self.services.iter().collect()

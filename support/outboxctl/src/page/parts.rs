@@ -1,6 +1,7 @@
 //! The small parts of which the pages consist.
 
 use maud::{Markup, html};
+use outbox_core::admin::OperatorError;
 use outbox_core::error_chain;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use time::OffsetDateTime;
@@ -8,7 +9,6 @@ use time::macros::format_description;
 use uuid::Uuid;
 
 use crate::readable::{age, time};
-use outbox_core::admin::OperatorError;
 
 /// How much of a text a page shows.
 const SHOWN: usize = 20_000;

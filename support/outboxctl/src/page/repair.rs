@@ -3,27 +3,23 @@
 use std::time::Duration;
 
 use maud::{Markup, html};
-use outbox_core::admin;
-use outbox_core::{Broker, OutboxStream};
+use outbox_core::admin::{
+    DryRun, Incident, Operator, OperatorError, Queue, Repaired, Resolution, Resolved, Scope, Selection,
+};
+use outbox_core::{Broker, OutboxStream, admin};
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use super::parts::{table, visible};
-use outbox_core::admin::Incident;
-use outbox_core::admin::OperatorError;
-use outbox_core::admin::Repaired;
-use outbox_core::admin::Scope;
-use outbox_core::admin::Selection;
-use outbox_core::admin::{DryRun, Operator};
-use outbox_core::admin::{Queue, Resolution, Resolved};
 
 /// The maximum wait for the ack of one event, and the maximum number of events a second.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(5);
 const RATE: u32 = 500;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, Serialize, strum::Display)]
 #[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
 pub(super) enum Repair {
     Requeue,
     Release,
@@ -43,20 +39,6 @@ pub(super) struct Effect {
 }
 
 impl Repair {
-    pub(super) fn name(self) -> &'static str {
-        match self {
-            Self::Requeue => "requeue",
-            Self::Release => "release",
-            Self::Replay => "replay",
-            Self::Retry => "retry",
-            Self::Discard => "discard",
-            Self::RetryParked => "retry-parked",
-            Self::DiscardParked => "discard-parked",
-            Self::Republish => "republish",
-            Self::Resolve => "resolve",
-        }
-    }
-
     pub(super) fn verb(self) -> &'static str {
         match self {
             Self::Requeue => "Requeue",

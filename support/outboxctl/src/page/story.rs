@@ -3,15 +3,14 @@
 use axum::extract::{Query, State};
 use axum::response::Response;
 use maud::{Markup, html};
+use outbox_core::admin::{EventRow, Operator, OperatorError};
 use serde::Deserialize;
 
+use super::change::offer;
 use super::parts::{clock, event_link, missing, state, visible};
 use super::repair::Repair;
 use super::{Page, Visit};
 use crate::story::{Place, Step, Story};
-use outbox_core::admin::EventRow;
-use outbox_core::admin::Operator;
-use outbox_core::admin::OperatorError;
 
 #[derive(Debug, Clone, Deserialize)]
 pub(super) struct Wanted {
@@ -20,7 +19,7 @@ pub(super) struct Wanted {
 }
 
 pub(super) async fn page(State(page): State<Page>, Query(wanted): Query<Wanted>, visit: Visit) -> Response {
-    page.live(visit, "Story", move |page| render(page, wanted.of.trim().to_owned())).await
+    visit.live(page, "Story", move |page| render(page, wanted.of.trim().to_owned())).await
 }
 
 async fn render(page: Page, subject: String) -> Result<Markup, OperatorError> {
@@ -78,8 +77,8 @@ fn place(step: &Step) -> String {
 
 fn payload(page: &Page, service: &str, event: &EventRow) -> Markup {
     let offer = match event.state.as_str() {
-        "failed" => page.offer(service, Repair::Requeue, event.event_id),
-        "published" => page.offer(service, Repair::Replay, event.event_id),
+        "failed" => offer(page, service, Repair::Requeue, event.event_id),
+        "published" => offer(page, service, Repair::Replay, event.event_id),
         _ => Markup::default(),
     };
     html! {

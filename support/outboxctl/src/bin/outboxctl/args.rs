@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::{Parser, Subcommand};
 use outboxctl::DryRun;
 use service_kit::config::{RetentionArgs, duration};
+use strum::VariantNames;
 use uuid::Uuid;
 
 use crate::selecting::{DeadLetterFilter, ListArgs, ReplayArgs, RequeueArgs, ResolveArgs, id};
@@ -119,7 +120,7 @@ pub(crate) enum IncidentsCommand {
     /// Close an incident that you have repaired by hand, or accept.
     Resolve {
         /// Kind of incident, as the list shows it.
-        #[arg(value_parser = outboxctl::IncidentKind::ALL.map(outboxctl::IncidentKind::as_str), hide_possible_values = true)]
+        #[arg(value_parser = outboxctl::IncidentKind::VARIANTS.to_vec(), hide_possible_values = true)]
         kind: String,
         #[command(flatten)]
         yes: Yes,

@@ -53,7 +53,7 @@ fn describe_success(audit: &Audit) -> String {
 }
 
 fn describe_kind(findings: &[Finding]) -> String {
-    let kind = findings.first().map_or("", |finding| finding.kind.as_str());
+    let kind = findings.first().map(|finding| finding.kind.to_string()).unwrap_or_default();
     let mut table = Table::new(["id", "service"]);
     for finding in findings.iter().take(SHOWN) {
         table.row([(&finding.id).into(), (&finding.service).into()]);

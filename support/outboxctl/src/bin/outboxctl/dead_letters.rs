@@ -50,7 +50,7 @@ async fn list_parked(operator: &Operator, limit: u32) -> Result<Answer, Operator
 }
 
 async fn list(operator: &Operator, filter: &DeadLetterFilter) -> Result<Answer, OperatorError> {
-    let letters = admin::dead_letters(operator, &filter.selection()).await?;
+    let letters = admin::dead_letters(operator, &filter.matching.selection()).await?;
     let text = match (letters.is_empty(), filter.wide) {
         (true, _) => "no dead letters\n".to_owned(),
         (false, true) => wide_table(&letters).wide().to_string(),
@@ -139,7 +139,7 @@ async fn resolve(
     args: &ResolveArgs,
 ) -> Result<Answer, OperatorError> {
     let dry_run = args.yes.dry_run();
-    let result = admin::resolve(operator, queue, resolution, &args.these.selection(), dry_run).await?;
+    let result = admin::resolve(operator, queue, resolution, &args.selector.selection(), dry_run).await?;
     let noun = if queue == Queue::Parked { "parked event" } else { "dead letter" };
     let (what, done) = match resolution {
         Resolution::Retry => ("retry", "returned to the consumer:"),

@@ -11,13 +11,9 @@ use crate::table::{Table, optional, state};
 use crate::text::{age, counted, time};
 
 pub(crate) async fn list(operator: &Operator, args: &ListArgs) -> Result<Answer, OperatorError> {
-    let (since, until) = args.range.resolve(operator).await?;
     let filter = Filter {
-        state: args.state.as_deref().and_then(admin::State::parse),
-        event_type: args.event_type.clone(),
-        aggregate: args.aggregate.clone(),
-        since,
-        until,
+        selection: args.range.limit(operator, args.matching.selection()).await?,
+        state: args.state.as_ref().and_then(|state| state.parse().ok()),
         error: args.error.clone(),
         limit: args.limit.into(),
     };

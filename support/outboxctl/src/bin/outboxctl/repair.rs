@@ -13,7 +13,7 @@ use crate::text::{bad, events, warning};
 
 pub(crate) async fn requeue(operator: &Operator, args: &RequeueArgs) -> Result<Answer, OperatorError> {
     let dry_run = args.yes.dry_run();
-    let repaired = admin::requeue(operator, &args.these.selection(), dry_run).await?;
+    let repaired = admin::requeue(operator, &args.selector.selection(), dry_run).await?;
     Ok(answer("requeue", "requeued", &repaired, dry_run))
 }
 

@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use outbox_core::admin;
-use outbox_core::{Broker, OutboxStream};
+use outbox_core::{Broker, OutboxStream, admin};
 use outboxctl::{DryRun, Operator, OperatorError, Resent, Scope};
 use serde_json::json;
 use uuid::Uuid;
@@ -19,7 +18,7 @@ use crate::text::{bad, events, warning};
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) async fn replay(operator: &Operator, broker: Broker, args: &ReplayArgs) -> Result<Answer, OperatorError> {
-    let selection = args.selection(operator).await?;
+    let selection = args.range.limit(operator, args.selector.selection()).await?;
     let refused = admin::not_published(operator, &selection).await?;
     let has_refused = !refused.is_empty();
     if args.yes.dry_run() == DryRun::Yes {

@@ -3,7 +3,8 @@
 use std::num::NonZeroU32;
 
 use clap::Args;
-use outboxctl::{Operator, OperatorError, Selection, State};
+use outboxctl::{Selection, State};
+use strum::VariantNames;
 use uuid::Uuid;
 
 use crate::args::Yes;
@@ -12,14 +13,10 @@ use crate::time_range::TimeRange;
 #[derive(Debug, Args)]
 pub(crate) struct ListArgs {
     /// Events in this state.
-    #[arg(long, value_parser = State::ALL.map(State::as_str))]
+    #[arg(long, value_parser = State::VARIANTS.to_vec())]
     pub(crate) state: Option<String>,
-    /// Events of this type.
-    #[arg(long = "type", value_name = "TYPE")]
-    pub(crate) event_type: Option<String>,
-    /// Events of this aggregate.
-    #[arg(long, value_name = "[TYPE/]KEY")]
-    pub(crate) aggregate: Option<String>,
+    #[command(flatten)]
+    pub(crate) matching: Matching,
     #[command(flatten)]
     pub(crate) range: TimeRange,
     /// Events whose last error contains this text.
@@ -37,7 +34,7 @@ pub(crate) struct ListArgs {
 #[group(id = "which", required = true, multiple = true, args = ["ids", "aggregate", "event_type", "all_failed"])]
 pub(crate) struct RequeueArgs {
     #[command(flatten)]
-    pub(crate) these: These,
+    pub(crate) selector: Selector,
     /// All failed events.
     #[arg(long, conflicts_with_all = ["ids", "aggregate", "event_type"])]
     all_failed: bool,
@@ -45,13 +42,9 @@ pub(crate) struct RequeueArgs {
     pub(crate) yes: Yes,
 }
 
-/// By id, or by aggregate and type.
 #[derive(Debug, Args)]
 #[group(skip)]
-pub(crate) struct These {
-    /// These events.
-    #[arg(value_name = "EVENT_ID", value_parser = id, conflicts_with_all = ["aggregate", "event_type"])]
-    ids: Vec<Uuid>,
+pub(crate) struct Matching {
     /// Events of this aggregate.
     #[arg(long, value_name = "[TYPE/]KEY")]
     aggregate: Option<String>,
@@ -60,31 +53,36 @@ pub(crate) struct These {
     event_type: Option<String>,
 }
 
-impl These {
+impl Matching {
     pub(crate) fn selection(&self) -> Selection {
-        Selection {
-            ids: some_ids(&self.ids),
-            aggregate: self.aggregate.clone(),
-            event_type: self.event_type.clone(),
-            ..Selection::default()
-        }
+        Selection { aggregate: self.aggregate.clone(), event_type: self.event_type.clone(), ..Selection::default() }
+    }
+}
+
+#[derive(Debug, Args)]
+#[group(skip)]
+pub(crate) struct Selector {
+    /// These events.
+    #[arg(value_name = "EVENT_ID", value_parser = id, conflicts_with_all = ["aggregate", "event_type"])]
+    ids: Vec<Uuid>,
+    #[command(flatten)]
+    matching: Matching,
+}
+
+impl Selector {
+    pub(crate) fn selection(&self) -> Selection {
+        Selection { ids: (!self.ids.is_empty()).then(|| self.ids.clone()), ..self.matching.selection() }
     }
 }
 
 #[derive(Debug, Args)]
 #[group(id = "which", required = true, multiple = true, args = ["ids", "aggregate", "event_type", "since", "until"])]
+#[command(mut_arg("ids", |ids| ids.conflicts_with_all(["since", "until"])))]
 pub(crate) struct ReplayArgs {
-    /// These events.
-    #[arg(value_name = "EVENT_ID", value_parser = id, conflicts_with_all = ["aggregate", "event_type", "since", "until"])]
-    ids: Vec<Uuid>,
-    /// Events of this aggregate.
-    #[arg(long, value_name = "[TYPE/]KEY")]
-    aggregate: Option<String>,
-    /// Events of this type.
-    #[arg(long = "type", value_name = "TYPE")]
-    event_type: Option<String>,
     #[command(flatten)]
-    range: TimeRange,
+    pub(crate) selector: Selector,
+    #[command(flatten)]
+    pub(crate) range: TimeRange,
     /// Maximum number of events a second.
     #[arg(long, value_name = "N", default_value = "500")]
     pub(crate) rate: NonZeroU32,
@@ -95,38 +93,20 @@ pub(crate) struct ReplayArgs {
     pub(crate) yes: Yes,
 }
 
-impl ReplayArgs {
-    pub(crate) async fn selection(&self, operator: &Operator) -> Result<Selection, OperatorError> {
-        let (since, until) = self.range.resolve(operator).await?;
-        let event_type = self.event_type.clone();
-        Ok(Selection { ids: some_ids(&self.ids), aggregate: self.aggregate.clone(), event_type, since, until })
-    }
-}
-
 #[derive(Debug, Args)]
 pub(crate) struct DeadLetterFilter {
-    /// Dead letters of this aggregate.
-    #[arg(long, value_name = "[TYPE/]KEY")]
-    aggregate: Option<String>,
-    /// Dead letters of this type.
-    #[arg(long = "type", value_name = "TYPE")]
-    event_type: Option<String>,
+    #[command(flatten)]
+    pub(crate) matching: Matching,
     /// Show all columns; needs a wide terminal.
     #[arg(long)]
     pub(crate) wide: bool,
-}
-
-impl DeadLetterFilter {
-    pub(crate) fn selection(&self) -> Selection {
-        Selection { aggregate: self.aggregate.clone(), event_type: self.event_type.clone(), ..Selection::default() }
-    }
 }
 
 #[derive(Debug, Args)]
 #[group(id = "which", required = true, multiple = true, args = ["ids", "aggregate", "event_type", "all"])]
 pub(crate) struct ResolveArgs {
     #[command(flatten)]
-    pub(crate) these: These,
+    pub(crate) selector: Selector,
     /// All of them.
     #[arg(long, conflicts_with_all = ["ids", "aggregate", "event_type"])]
     all: bool,
@@ -137,8 +117,4 @@ pub(crate) struct ResolveArgs {
 /// Reads an id from the command line.
 pub(crate) fn id(text: &str) -> Result<Uuid, &'static str> {
     Uuid::parse_str(text).map_err(|_| "not a UUID")
-}
-
-fn some_ids(ids: &[Uuid]) -> Option<Vec<Uuid>> {
-    (!ids.is_empty()).then(|| ids.to_vec())
 }

@@ -5,6 +5,7 @@ use std::fmt::Display;
 use anstyle::{AnsiColor, Style};
 pub(crate) use outboxctl::readable::{age, counted, duration, events, printable, size, time};
 use serde_json::Value;
+use textwrap::WordSplitter;
 
 pub(crate) const BOLD: Style = Style::new().bold();
 pub(crate) const DIM: Style = Style::new().dimmed();
@@ -67,24 +68,8 @@ pub(crate) fn payload(text: &str) -> String {
 
 /// `text` in lines of at most 80 columns. A longer word, such as a URL, keeps a line of its own.
 fn wrapped(text: impl Display, first_indent: &str, indent: &str) -> String {
-    let text = printable(text);
-    let mut lines = String::new();
-    let mut line = first_indent.to_owned();
-    let mut is_empty = true;
-    for word in text.split_whitespace() {
-        if !is_empty && line.chars().count() + 1 + word.chars().count() > COLUMNS {
-            lines += &line;
-            lines.push('\n');
-            line = indent.to_owned();
-            is_empty = true;
-        }
-        if !is_empty {
-            line.push(' ');
-        }
-        line += word;
-        is_empty = false;
-    }
-    lines + line.trim_end() + "\n"
+    let options = textwrap::Options::new(COLUMNS).initial_indent(first_indent).subsequent_indent(indent);
+    textwrap::fill(&printable(text), options.break_words(false).word_splitter(WordSplitter::NoHyphenation)) + "\n"
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! The options `--since` and `--until`.
 
 use clap::Args;
-use outboxctl::{Moment, Operator, OperatorError};
+use outboxctl::{Moment, Operator, OperatorError, Selection};
 use service_kit::config::duration;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
@@ -18,16 +18,13 @@ pub(crate) struct TimeRange {
 }
 
 impl TimeRange {
-    /// Both ends, by the database's clock.
-    pub(crate) async fn resolve(
-        &self,
-        operator: &Operator,
-    ) -> Result<(Option<OffsetDateTime>, Option<OffsetDateTime>), OperatorError> {
+    /// Limits `selection` to this range, by the database's clock.
+    pub(crate) async fn limit(&self, operator: &Operator, selection: Selection) -> Result<Selection, OperatorError> {
         let resolve = async |moment: Option<Moment>| match moment {
             Some(moment) => operator.at(moment).await.map(Some),
             None => Ok(None),
         };
-        Ok((resolve(self.since).await?, resolve(self.until).await?))
+        Ok(Selection { since: resolve(self.since).await?, until: resolve(self.until).await?, ..selection })
     }
 }
 
