@@ -122,8 +122,8 @@ WITH old AS (
 ), deliveries AS (
     DELETE FROM outbox_deliveries USING old WHERE outbox_deliveries.event_id = old.event_id
 ), recovered AS (
-        DELETE FROM recovered_events USING old WHERE recovered_events.event_id = old.event_id
-    ), watermark AS (
+    DELETE FROM recovered_events USING old WHERE recovered_events.event_id = old.event_id
+), watermark AS (
     UPDATE outbox_retention_watermark SET stream_sequence = latest.stream_sequence
     FROM (SELECT max(stream_sequence) AS stream_sequence FROM old) latest
     WHERE outbox_retention_watermark.stream_sequence < latest.stream_sequence

@@ -549,9 +549,13 @@ async fn more_poison_than_a_batch_holds_does_not_stop_the_good_ones() {
         if effects == [1, 2].repeat(20) { Ok(()) } else { Err(effects) }
     })
     .await;
+    // Aggregates have no order, so some poison events may come after the good ones.
+    eventually(SOON, "all poison events are parked", async || {
+        sqlx::query("SELECT FROM parked_events HAVING count(*) = 100").fetch_one(&inbox.db).await
+    })
+    .await;
     running.stop().await;
-    let parked: i64 = sqlx::query_scalar("SELECT count(*) FROM parked_events").fetch_one(&inbox.db).await.unwrap();
-    assert_eq!((parked, inbox.dead_letters().await), (100, vec![]));
+    assert_eq!(inbox.dead_letters().await, []);
 
     let consumer = inbox.consumer_with(|config| {
         config.prefetch = 8;
