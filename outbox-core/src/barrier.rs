@@ -4,10 +4,11 @@
 
 use std::time::Duration;
 
-use sqlx::{AssertSqlSafe, PgPool, PgTransaction};
+use sqlx::{PgPool, PgTransaction};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+use crate::database::begin_cancel_safe;
 use crate::wakeup::Wakeup;
 
 /// How long a transaction waits for the reconciler before it fails.
@@ -44,7 +45,7 @@ impl WriteBarrier {
         let mut epoch = self.epoch.subscribe();
         loop {
             let sql = begin_sql(epoch.borrow_and_update().as_deref(), writer);
-            match db.begin_with(AssertSqlSafe(sql)).await {
+            match begin_cancel_safe(db, sql).await {
                 Err(sqlx::Error::Database(error)) if error.code().as_deref() == Some(NEW_EPOCH) => {
                     self.blocked.notify();
                     if timeout(RECONCILE_TIMEOUT, epoch.changed()).await.is_err() {

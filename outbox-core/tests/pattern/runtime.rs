@@ -70,3 +70,20 @@ async fn an_unusable_database_is_refused_with_a_reason() {
         assert!(error.to_string().contains(reason), "{error}");
     }
 }
+
+#[tokio::test]
+async fn a_cancelled_begin_leaves_no_transaction_in_the_pool() {
+    let fixture = Outbox::new().await;
+    let db = sqlx::postgres::PgPoolOptions::new().max_connections(1).connect_lazy_with(replication(&fixture.db));
+    let outbox = outbox_core::Outbox::new(db.clone());
+    let lock = fixture.db.begin_with("BEGIN; LOCK recovered_events").await.unwrap();
+    let blocked = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'";
+    let context = context();
+    tokio::select! {
+        _ = outbox.begin(&context) => panic!("the write barrier reads the locked table"),
+        _ = eventually(SOON, "BEGIN is in flight", async || sqlx::query(blocked).fetch_one(&fixture.db).await) => {}
+    }
+    lock.rollback().await.unwrap();
+    run(&db, "SELECT outbox_append('thing', 'key', 1, 'ThingHappened', '{}')").await;
+    assert_eq!(fixture.count("true").await, 1);
+}
