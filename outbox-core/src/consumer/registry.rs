@@ -1,4 +1,4 @@
-//! The handlers of a consumer, by event type and version.
+//! The handlers of a consumer, by aggregate type, event type and version.
 
 use std::any::Any;
 use std::marker::PhantomData;
@@ -19,8 +19,8 @@ use crate::outbox::{Transaction, ensure_open};
 
 /// The handlers of one subscription.
 ///
-/// An event of another type takes its place in its aggregate's order and has no effect. An unknown version of a registered type
-/// becomes a dead letter, and so does a payload that cannot be deserialised.
+/// An event of another type takes its place in its aggregate's order and has no effect. An event of a registered type
+/// becomes a dead letter if no handler has its aggregate type and version, or if its payload cannot be deserialised.
 #[derive(Default)]
 #[must_use]
 pub struct Handlers(pub(super) Vec<Arc<Route>>);
@@ -42,6 +42,7 @@ impl Handlers {
         E: DomainEvent + DeserializeOwned + Send + Sync + 'static,
     {
         self.0.push(Arc::new(Route {
+            aggregate_type: E::AGGREGATE,
             event_type: E::TYPE,
             version: E::VERSION,
             handler: Box::new(Typed(handler, PhantomData)),
@@ -51,19 +52,22 @@ impl Handlers {
         self
     }
 
-    /// For an unknown version it returns any route of the type, which then rejects the event.
+    /// Without an exact match it returns any route of the type, which then rejects the event.
     pub(super) fn find(&self, event: &Envelope) -> Option<&Arc<Route>> {
         self.0
             .iter()
             .filter(|route| route.event_type == event.event_type)
-            .max_by_key(|route| route.version == event.version)
+            .max_by_key(|route| (route.aggregate_type == event.aggregate.kind, route.version == event.version))
     }
 
     pub(super) fn check(&self) -> Result<(), ConfigError> {
         let mut seen = std::collections::HashSet::new();
         self.0.iter().try_for_each(|route| {
-            let Route { event_type, version, .. } = **route;
-            ensure(seen.insert((event_type, version)), &format!("version {version} of {event_type} has two handlers"))
+            let Route { aggregate_type, event_type, version, .. } = **route;
+            ensure(
+                seen.insert((aggregate_type, event_type, version)),
+                &format!("version {version} of {event_type} has two handlers"),
+            )
         })
     }
 }
@@ -84,6 +88,7 @@ impl CallLimits {
 }
 
 pub(super) struct Route {
+    aggregate_type: &'static str,
     pub event_type: &'static str,
     version: u32,
     pub handler: Box<dyn ErasedHandler>,
@@ -108,6 +113,10 @@ struct Typed<H, E>(H, PhantomData<E>);
 impl<E: DomainEvent + DeserializeOwned + Send + Sync + 'static, H: ExternalHandler<E>> ErasedHandler for Typed<H, E> {
     fn call(&self, envelope: Arc<Envelope>) -> HandlerFuture<'_, Called> {
         catch_panic(async move {
+            if envelope.aggregate.kind != E::AGGREGATE {
+                let kind = &envelope.aggregate.kind;
+                return Err(HandlerError::Reject(format!("{} has no handler for the aggregate type {kind}", E::TYPE)));
+            }
             let data: E = envelope.payload(E::VERSION).map_err(|error| HandlerError::Reject(error.to_string()))?;
             let event = Received { envelope, data };
             let output = self.0.call(&event).await?;

@@ -1067,14 +1067,37 @@ async fn the_backlog_of_a_stuck_aggregate_does_not_fill_the_prefetch_window() {
     running.stop().await;
 }
 
+#[derive(serde::Serialize, serde::Deserialize)]
+struct Updated<const IS_STOCK: bool>;
+
+impl<const IS_STOCK: bool> DomainEvent for Updated<IS_STOCK> {
+    const AGGREGATE: &'static str = if IS_STOCK { "stock" } else { "product" };
+    const TYPE: &'static str = "Updated";
+}
+
+impl<const IS_STOCK: bool> outbox_core::Handler<Updated<IS_STOCK>> for Recorder {
+    async fn handle(&self, tx: &mut Transaction, event: &Received<Updated<IS_STOCK>>) -> Result<(), HandlerError> {
+        let event = Received { envelope: event.envelope.clone(), data: Instruction::Apply };
+        ExternalHandler::handle(self, tx, &event, &()).await
+    }
+}
+
+#[tokio::test]
+async fn a_handler_gets_no_event_of_another_aggregate_type() {
+    let inbox = Inbox::new().await;
+    let message = with_header(message(Uuid::now_v7(), 1, "apply"), "ce-aggregatetype", Some("quote"));
+    inbox.consumer().deliver(&[message]).await.unwrap();
+    assert_eq!(inbox.dead_letters().await, [("ThingHappened has no handler for the aggregate type quote".into(), 1)]);
+}
+
 #[tokio::test]
 async fn aggregates_of_two_types_may_share_a_key() {
     let inbox = Inbox::new().await;
     let key = Uuid::now_v7();
-    let batch = [("product", 1), ("product", 2), ("stock", 1)]
-        .map(|(kind, sequence)| with_header(message(key, sequence, "apply"), "ce-aggregatetype", Some(kind)));
-    for message in batch {
-        assert_eq!(inbox.consumer().deliver(&[message]).await.unwrap(), [Applied]);
-    }
+    let handlers = Handlers::new().on::<Updated<false>>(Recorder::default()).on::<Updated<true>>(Recorder::default());
+    let consumer = outbox_core::testing::TestInbox::new(inbox.db.clone(), handlers).await.unwrap();
+    assert_eq!(consumer.deliver(key, 1, &Updated::<false>).await.unwrap(), Applied);
+    assert_eq!(consumer.deliver(key, 2, &Updated::<false>).await.unwrap(), Applied);
+    assert_eq!(consumer.deliver(key, 1, &Updated::<true>).await.unwrap(), Applied);
     assert_eq!(inbox.effects(key).await, [1, 2, 1]);
 }

@@ -233,13 +233,24 @@ fn consumed(event: &str) -> anyhow::Result<Scope> {
         };
         Some(Scope::of([("sample_id", name.clone()), ("uuid::Uuid", kind.to_owned())]))
     });
-    let words = words(event);
-    let mut scope = Scope::of([
-        ("SampleTaken", event.to_owned()),
-        ("\"sample\"", format!("{:?}", words[..words.len() - 1].join("_"))),
-    ]);
+    let mut scope =
+        Scope::of([("SampleTaken", event.to_owned()), ("\"sample\"", format!("{:?}", aggregate_type(event)?))]);
     scope.regions.insert("for each field", fields.collect());
     Ok(scope)
+}
+
+/// The aggregate type of an event, from its producer's contract. Without one, `OrderPaid` is taken to belong to `order`.
+fn aggregate_type(event: &str) -> anyhow::Result<String> {
+    for path in files_below("docs/contracts")?.iter().filter(|path| path.ends_with(".asyncapi.json")) {
+        let contract: Value = serde_json::from_slice(&std::fs::read(workspace().join(path))?)?;
+        let messages = contract["components"]["messages"].as_object().into_iter().flatten();
+        let mut headers = messages.map(|(_, message)| &message["examples"][0]["headers"]);
+        if let Some(kind) = headers.find(|h| h["ce-type"] == event).and_then(|h| h["ce-aggregatetype"].as_str()) {
+            return Ok(kind.to_owned());
+        }
+    }
+    let words = words(event);
+    Ok(words[..words.len() - 1].join("_"))
 }
 
 /// The service that publishes to a stream.

@@ -112,13 +112,14 @@ mod consumed {
 
     use super::*;
 
-    /// Each consumed event with its golden file.
-    fn events() -> Vec<(Subscription, &'static str, &'static str)> {
+    /// Each consumed event with its aggregate type and its golden file.
+    fn events() -> Vec<(Subscription, &'static str, &'static str, &'static str)> {
         vec![
             // dev: for each consumed stream
             // dev: for each consumed event
             (
                 template_service::samples::subscription(),
+                "sample",
                 "SampleTaken",
                 include_str!("../../../docs/contracts/SampleTaken.v1.json"),
             ),
@@ -128,14 +129,19 @@ mod consumed {
     }
 
     /// Publishes an event twice, as a relay does that missed the first ack. The broker takes the second one too.
-    async fn publish_twice(stream: &OutboxStream, event_type: &str, payload: &'static str) -> Uuid {
+    async fn publish_twice(
+        stream: &OutboxStream,
+        aggregate_type: &str,
+        event_type: &str,
+        payload: &'static str,
+    ) -> Uuid {
         let [id, key] = [Uuid::now_v7(), Uuid::now_v7()];
         let event = Envelope {
             id,
             source: stream.name().source.clone(),
             event_type: event_type.to_owned(),
             version: 1,
-            aggregate: AggregateId::new("aggregate", key),
+            aggregate: AggregateId::new(aggregate_type, key),
             sequence: 1,
             time: String::new(),
             context: EventContext::new("a-test"),
@@ -182,13 +188,13 @@ mod consumed {
         let service = Running::start(&nats).await;
         service.put(Uuid::now_v7()).await;
         sqlx::raw_sql(COUNT_EFFECTS).execute(&service.db).await.unwrap();
-        for (subscription, event_type, payload) in events() {
+        for (subscription, aggregate_type, event_type, payload) in events() {
             let broker = Broker::connect(nats.url(), subscription.stream.service()).await.unwrap();
             broker.connected().await.unwrap();
             let name = subscription.stream.clone();
             let stream = OutboxStream::new(broker.clone(), name, StreamConfig::default(), SOON);
             stream.ensure().await.unwrap();
-            let one = publish_twice(&stream, event_type, payload).await;
+            let one = publish_twice(&stream, aggregate_type, event_type, payload).await;
             eventually(SOON, "both messages are acknowledged", async || match subscription.lag(&broker).await {
                 Ok((0, 0)) => Ok(()),
                 lag => Err(format!("{lag:?}")),
