@@ -38,6 +38,7 @@ pub struct Delivery {
 #[derive(Debug, Clone, Copy, Default, FromRow)]
 pub struct ParkedState {
     pub attempts: i32,
+    pub age_seconds: f64,
     /// It has waited for an earlier event until the gap deadline.
     pub is_overdue: bool,
 }

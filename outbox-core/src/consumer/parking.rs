@@ -33,7 +33,7 @@ pub async fn park_or_dead_letter(
     failure: Option<Disposition>,
 ) -> sqlx::Result<Option<Outcome>> {
     let Delivery { message, event, parked } = delivery;
-    let ParkedState { attempts, is_overdue } = parked.unwrap_or_default();
+    let ParkedState { attempts, is_overdue, .. } = parked.unwrap_or_default();
     let consumer = &subscription.durable;
     let state = lock(tx, consumer, event).await?;
     let disposition = match (state.verdict(event), failure) {
@@ -238,6 +238,7 @@ pub async fn claim_due(
 const CLAIM_DUE: &str = "
     WITH due AS (
         SELECT event_id, stream_sequence, subject, headers, payload, attempts::int, aggregate_sequence,
+               greatest(0, extract(epoch FROM now() - parked_at))::float8 AS age_seconds,
                reason = 'gap' AND next_attempt_at > now() - interval '1 minute' AND parked_at <= now() - $4::interval
                    AS is_overdue
         FROM parked_events

@@ -2,7 +2,7 @@
 //! failure policy.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
@@ -28,6 +28,9 @@ use crate::{crash_point, derived, measure};
 
 /// How many events use a connection of their own at once, so that a failed batch does not flood the pool.
 const MAX_UNBATCHED: usize = 4;
+
+/// After an outage, every parked event is retried within this time.
+const MAX_UNCOUNTED_DELAY: Duration = Duration::from_secs(30);
 
 /// Why a message has no outcome. Deliver it again.
 #[derive(Debug, thiserror::Error)]
@@ -126,8 +129,11 @@ impl Processor {
         let route = self.committer.handlers.find(&delivery.event);
         let mut ready = Ready { delivery: Arc::clone(delivery), effect: None };
         if let Some(route) = route {
-            let _permit =
-                self.stopped.run_until_cancelled(route.limits.permits.acquire()).await.ok_or(ConsumerError::Stopped)?;
+            let _permit = self
+                .stopped
+                .run_until_cancelled(route.limits.acquire(lane(delivery)))
+                .await
+                .ok_or(ConsumerError::Stopped)?;
             if let Err(error) = route.breaker.check(lane(delivery)) {
                 return Ok(Attempt::Failed(self.retry_uncounted(delivery, route.breaker.failures(), error)));
             }
@@ -151,7 +157,8 @@ impl Processor {
         })
     }
 
-    /// Shares a commit with the other events that are ready. If that fails, the event gets its own transaction.
+    /// Shares a commit with the other events that are ready, in [`commit_batch`]. If that fails, the event gets its own
+    /// transaction. Returns false if it is no longer the next event of its aggregate.
     async fn commit(&self, ready: Ready) -> Result<bool, HandlerError> {
         // An event that has failed before would probably fail the others too.
         if ready.delivery.parked.is_none_or(|parked| parked.attempts == 0)
@@ -198,8 +205,11 @@ impl Processor {
     }
 
     fn retry_uncounted(&self, delivery: &Delivery, failures: u32, error: String) -> Disposition {
-        let attempts = delivery.parked.unwrap_or_default().attempts;
-        Disposition::Retry { attempts, delay: self.config.backoff.pause(failures), error }
+        let ParkedState { attempts, age_seconds, .. } = delivery.parked.unwrap_or_default();
+        // Any success resets `failures`, so an event that fails alone backs off with its age.
+        let own_delay =
+            Duration::from_secs_f64(age_seconds / 4.0).min(MAX_UNCOUNTED_DELAY).min(self.config.backoff.max);
+        Disposition::Retry { attempts, delay: self.config.backoff.pause(failures).max(own_delay), error }
     }
 
     async fn park_or_dead_letter(

@@ -11,7 +11,7 @@ use futures::future::BoxFuture;
 use serde::de::DeserializeOwned;
 use tokio::sync::Semaphore;
 
-use super::breaker::CircuitBreaker;
+use super::breaker::{CircuitBreaker, Lane};
 use crate::config::{ConfigError, ensure};
 use crate::event::{DomainEvent, Envelope};
 use crate::handler::{ExternalHandler, Handler, HandlerError, Received};
@@ -72,18 +72,30 @@ impl Handlers {
     }
 }
 
-/// The limits of calls to one external system. Handlers that are registered with the same value share its concurrency.
+/// The limits of calls to one external system. Handlers that are registered with one instance or its clones share its
+/// concurrency. Retries get at most half of it, so that calls which always hang cannot starve new events.
 #[derive(Debug, Clone)]
 pub struct CallLimits {
     pub(super) timeout: Duration,
-    pub(super) permits: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
+    retry_permits: Arc<Semaphore>,
 }
 
 impl CallLimits {
     /// Up to `concurrency` calls (at least 1) run at once in this process. A call is cancelled after `timeout`, and is then
     /// [in doubt](HandlerError::InDoubt).
     pub fn new(timeout: Duration, concurrency: usize) -> Self {
-        Self { timeout, permits: Arc::new(Semaphore::new(concurrency.clamp(1, Semaphore::MAX_PERMITS))) }
+        let semaphore = |permits: usize| Arc::new(Semaphore::new(permits.clamp(1, Semaphore::MAX_PERMITS)));
+        Self { timeout, permits: semaphore(concurrency), retry_permits: semaphore(concurrency / 2) }
+    }
+
+    /// Waits until a call may start. The call counts until the result is dropped.
+    pub(super) async fn acquire(&self, lane: Lane) -> impl Send {
+        let retry = match lane {
+            Lane::Retry => self.retry_permits.acquire().await.ok(),
+            Lane::New => None,
+        };
+        (retry, self.permits.acquire().await)
     }
 }
 

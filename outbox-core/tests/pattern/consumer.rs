@@ -1101,3 +1101,26 @@ async fn aggregates_of_two_types_may_share_a_key() {
     assert_eq!(consumer.deliver(key, 1, &Updated::<true>).await.unwrap(), Applied);
     assert_eq!(inbox.effects(key).await, [1, 2, 1]);
 }
+
+#[tokio::test]
+async fn retries_that_hang_leave_room_for_new_events() {
+    let inbox = Inbox { limits: CallLimits::new(Duration::from_hours(1), 2), ..Inbox::new().await };
+    let hanging = [(); 3].map(|()| message(Uuid::now_v7(), 1, "prepare_until_released"));
+    inbox.handler.is_dependency_down.store(1, Ordering::SeqCst);
+    assert_eq!(inbox.consumer().deliver(&hanging).await.unwrap(), [Parked; 3]);
+    inbox.handler.is_dependency_down.store(0, Ordering::SeqCst);
+    sqlx::query("UPDATE parked_events SET next_attempt_at = now()").execute(&inbox.db).await.unwrap();
+
+    let consumer = inbox.consumer();
+    let new_event = async {
+        eventually(SOON, "a retry hangs", async || {
+            (inbox.handler.prepared.load(Ordering::SeqCst) > 3).then_some(()).ok_or(())
+        })
+        .await;
+        tokio::time::timeout(SOON, consumer.deliver(&[message(Uuid::now_v7(), 1, "apply")])).await
+    };
+    tokio::select! {
+        _ = consumer.deliver_parked() => panic!("the retries hang"),
+        outcomes = new_event => assert_eq!(outcomes.unwrap().unwrap(), [Applied]),
+    }
+}
