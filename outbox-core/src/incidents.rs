@@ -10,7 +10,7 @@ use uuid::Uuid;
 pub enum IncidentKind {
     /// The stream lost events that it had acknowledged. The relay republishes them.
     StreamTruncated,
-    /// The stream lost events that retention had deleted from the outbox.
+    /// Events are gone from the stream, and retention or a restore has removed them from the outbox.
     StreamUnrecoverable,
     /// An administrator removed events from the stream before they expired. An operator decides.
     StreamPurged,

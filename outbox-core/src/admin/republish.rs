@@ -1,5 +1,6 @@
 //! Has the relay publish retained events again: those that their stream lacks, and those that a consumer has missed.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use serde::Serialize;
@@ -44,17 +45,14 @@ pub async fn republish(
     for service in &services {
         streams.push(crate::source::source(&service.db).await?.map(|spec| spec.name));
     }
-    let mut requeued = Vec::new();
-    if let Some(name) = &streams[0] {
-        requeued = missing_in_stream(operator, broker, name, dry_run).await?;
-        requeue(operator, name, &requeued, dry_run).await?;
-        if dry_run == DryRun::No {
-            crate::incidents::resolve(&operator.db, crate::incidents::IncidentKind::StreamPurged, name).await?;
-        }
-    }
+    let mut missing = match &streams[0] {
+        Some(name) => missing_in_stream(operator, broker, name, dry_run).await?,
+        None => Vec::new(),
+    };
+    let mut requeued = HashSet::new();
     for consumer in &services {
-        let incidents: Vec<(Uuid, String, i64, i64)> = sqlx::query_as(MISSED).fetch_all(&consumer.db).await?;
-        for (id, name, first, last) in incidents {
+        let incidents: Vec<(Uuid, String, i64, i64, i64)> = sqlx::query_as(MISSED).fetch_all(&consumer.db).await?;
+        for (id, name, first, last, events) in incidents {
             let Some(index) = streams.iter().position(|stream| stream.as_ref() == Some(&name)) else {
                 result
                     .unrepaired
@@ -64,18 +62,31 @@ pub async fn republish(
             let producer = services[index];
             let missed = sqlx::query_scalar(IN_RANGE).bind(first).bind(last).fetch_all(&producer.db).await?;
             requeue(producer, &name, &missed, dry_run).await?;
+            let absent = events - missed.len() as i64;
+            let is_deleted = stream::retention_watermark(&producer.db).await? >= first;
             requeued.extend(missed);
-            let deleted = stream::retention_watermark(&producer.db).await?;
-            if deleted >= first {
+            if absent > 0 || is_deleted {
+                let cause = if is_deleted {
+                    "retention has deleted them"
+                } else {
+                    "they were duplicates, or a restore lost them"
+                };
                 result
                     .unrepaired
-                    .push(format!("{name} {first} to {}: retention has deleted these events", deleted.min(last)));
+                    .push(format!("{name} {first} to {last}: the outbox lacks some of these events; {cause}"));
             } else if dry_run == DryRun::No {
                 sqlx::query(RESOLVE).bind(id).bind(last).execute(&consumer.db).await?;
             }
         }
     }
-    result.events = requeued.iter().collect::<std::collections::HashSet<_>>().len();
+    if let Some(name) = &streams[0] {
+        missing.retain(|id| !requeued.contains(id));
+        requeue(operator, name, &missing, dry_run).await?;
+        if dry_run == DryRun::No {
+            crate::incidents::resolve(&operator.db, crate::incidents::IncidentKind::StreamPurged, name).await?;
+        }
+    }
+    result.events = requeued.len() + missing.len();
     Ok(result)
 }
 
@@ -116,7 +127,7 @@ async fn requeue(producer: &Operator, name: &str, ids: &[Uuid], dry_run: DryRun)
 }
 
 const MISSED: &str = "
-    SELECT incident_id, stream, first_sequence, last_sequence FROM data_loss_incidents
+    SELECT incident_id, stream, first_sequence, last_sequence, events FROM data_loss_incidents
     WHERE kind = 'messages_missed' AND resolved_at IS NULL";
 
 const IN_RANGE: &str =

@@ -11,7 +11,7 @@ use sqlx::types::Json;
 
 use super::check::{Check, ReconcileError, scan, while_connected};
 use super::checkpoint::Checkpoints;
-use super::stream::retention_watermark;
+use super::stream::{last_published, retention_watermark};
 use crate::broker::BrokerError;
 use crate::database::{begin_cancel_safe, column, with_db_timeout};
 use crate::event::{Envelope, WireMessage};
@@ -57,6 +57,9 @@ impl OutboxCheck {
         if must_scan {
             // What retention has deleted is not lost.
             let after = checkpoint.max(retention_watermark(db).await? as u64);
+            if Instant::now() < self.scan_until {
+                self.report_expired(after as i64, info.state.first_sequence as i64 - 1).await?;
+            }
             let mut chunks = scan(broker, stream, info.state.first_sequence.max(after + 1)..=info.state.last_sequence);
             let mut total = 0;
             while let Some(messages) = chunks.try_next().await? {
@@ -67,6 +70,22 @@ impl OutboxCheck {
             self.checkpoints.record(info.state.last_sequence, epoch).await?;
         }
         Ok(())
+    }
+
+    /// Opens an incident if the restored outbox ends before the stream begins.
+    async fn report_expired(&self, verified: i64, last_removed: i64) -> sqlx::Result<()> {
+        let Checkpoints { db, stream, .. } = &self.checkpoints;
+        let known = last_published(db, last_removed).await?.map_or(0, |(sequence, _)| sequence).max(verified);
+        if known >= last_removed {
+            return Ok(());
+        }
+        with_db_timeout(incidents::open(
+            db,
+            IncidentKind::StreamUnrecoverable,
+            stream,
+            LostRange::new(known + 1, last_removed),
+        ))
+        .await
     }
 
     /// Returns how many of the messages the outbox lacked.

@@ -139,7 +139,7 @@ impl Check for StreamCheck {
 }
 
 /// The published event with the highest stream sequence up to `sequence`; the older one if two share it.
-async fn last_published(db: &PgPool, sequence: i64) -> sqlx::Result<Option<(i64, Uuid)>> {
+pub(super) async fn last_published(db: &PgPool, sequence: i64) -> sqlx::Result<Option<(i64, Uuid)>> {
     let sql = "SELECT stream_sequence, event_id FROM outbox_deliveries WHERE stream_sequence <= $1
                ORDER BY stream_sequence DESC, published_at LIMIT 1";
     with_db_timeout(sqlx::query_as(sql).bind(sequence).fetch_optional(db)).await

@@ -186,3 +186,31 @@ async fn a_forgotten_event_of_a_new_stream_is_not_taken_for_a_removed_one() {
     reconcile(&outbox).await;
     assert_eq!(unresolved(&outbox).await, 1);
 }
+
+#[tokio::test]
+async fn an_event_that_outbox_and_stream_both_lost_stays_an_incident() {
+    let outbox = Outbox::new().await;
+    outbox.append(Uuid::now_v7(), 1).await;
+    drain(&outbox.relay()).await;
+    reconcile(&outbox).await;
+    let lost = outbox.append(Uuid::now_v7(), 1).await;
+    drain(&outbox.relay()).await;
+    forget(&outbox, lost).await;
+    run(&outbox.db, "UPDATE stream_checkpoints SET epoch = 'before the restore'").await;
+    let broker = outbox.stream().broker().clone();
+    broker.stream(&outbox.name.name).await.unwrap().purge().await.unwrap();
+    reconcile(&outbox).await;
+
+    // A consumer has missed the same range.
+    let missed = "INSERT INTO data_loss_incidents (incident_id, kind, stream, first_sequence, last_sequence, events)
+                  SELECT gen_random_uuid(), 'messages_missed', stream, 2, 2, 1 FROM data_loss_incidents";
+    run(&outbox.db, missed).await;
+    outbox_core::write_source(&outbox.db, &outbox.name).await.unwrap();
+    let operator = admin::Operator::new(outbox.db.clone(), "DATABASE_URL", "test");
+    let result = admin::republish(&operator, &[], &broker, admin::DryRun::No).await.unwrap();
+    assert!(result.unrepaired[0].contains("a restore lost them"), "{result:?}");
+    let open = "SELECT concat_ws(' ', kind, first_sequence, last_sequence) FROM data_loss_incidents
+                WHERE resolved_at IS NULL ORDER BY kind";
+    let open: Vec<String> = sqlx::query_scalar(open).fetch_all(&outbox.db).await.unwrap();
+    assert_eq!(open, ["messages_missed 2 2", "stream_unrecoverable 2 2"]);
+}
