@@ -71,8 +71,7 @@ pub async fn find(operator: &Operator, subject: &str) -> Result<Vec<Uuid>, Opera
 /// What this database knows of the events `ids`, which may belong to another outbox, and of the aggregate
 /// or the correlation id `subject`.
 pub async fn history(operator: &Operator, subject: &str, ids: &[Uuid]) -> Result<ServiceHistory, OperatorError> {
-    let service = operator.source().await?.service().to_owned();
-
+    let service = operator.service().await?;
     let ids: Vec<Uuid> = ids.iter().copied().chain(Uuid::parse_str(subject).ok()).collect();
     let inbox = sqlx::query_as(INBOX).bind(&ids).bind(subject).bind(&service);
     let sequences = sqlx::query_as(SEQUENCES).bind(subject).bind(&service);

@@ -101,6 +101,15 @@ impl Operator {
         source.ok_or_else(|| self.name(OperatorError::NoSource))
     }
 
+    /// The name of the service. One that only consumes is known by its first subscription.
+    pub async fn service(&self) -> Result<String, OperatorError> {
+        if let Some(stream) = crate::source(&self.db).await.map_err(|error| self.name(error))? {
+            return Ok(stream.service().to_owned());
+        }
+        let first = crate::source::subscriptions(&self.db).await?.into_iter().next();
+        first.map(|(durable, _)| durable).ok_or_else(|| self.name(OperatorError::NoSource))
+    }
+
     /// The time of `moment` by the database's clock.
     pub async fn at(&self, moment: Moment) -> Result<OffsetDateTime, OperatorError> {
         match moment {

@@ -21,8 +21,8 @@ const OLD_SECONDS: f64 = 60.0;
 pub struct Status {
     /// The service whose outbox and inbox these are.
     pub service: String,
-    /// Its stream.
-    pub stream: String,
+    /// Its stream; `None` if it only consumes.
+    pub stream: Option<String>,
     /// What it consumes: the names of its durable consumers, each with its stream.
     pub subscriptions: Vec<(String, String)>,
     /// Unpublished events by state.
@@ -128,13 +128,13 @@ struct StateCount {
 /// Reads the state of outbox and inbox. It scans the backlog, never the retained events.
 pub async fn status(operator: &Operator) -> Result<Status, OperatorError> {
     let db = &operator.db;
-    let name = operator.source().await?;
+    let service = operator.service().await?;
     let flow: Flow = sqlx::query_as(FLOW).fetch_one(db).await?;
     let states: Vec<StateCount> = sqlx::query_as(STATES).fetch_all(db).await?;
     let waiting = states.iter().filter(|count| !matches!(count.state.as_str(), "failed" | "blocked"));
     Ok(Status {
-        service: name.service().to_owned(),
-        stream: name.name,
+        service,
+        stream: crate::source(db).await?.map(|stream| stream.name),
         subscriptions: crate::source::subscriptions(db).await?,
         oldest_unpublished_seconds: flow.oldest_unpublished_seconds,
         oldest_waiting_seconds: waiting.map(|count| count.oldest_seconds).reduce(f64::max),

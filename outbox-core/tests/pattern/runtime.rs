@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use outbox_core::{DbErrorClass, Runtime, RuntimeConfig};
+use outbox_core::{DbErrorClass, Runtime, RuntimeConfig, admin};
 use serde_json::json;
 use sqlx::PgPool;
 use test_support::things::{Outbox, SOON, ThingHappened, context, drain, replication, run};
-use test_support::{eventually, new_database};
+use test_support::{Postgres, eventually, new_database};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use crate::consumer::Running;
+use crate::consumer::{Inbox, Running};
 
 fn runtime(fixture: &Outbox, db: &PgPool) -> (outbox_core::Outbox, Runtime) {
     let outbox = outbox_core::Outbox::new(db.clone());
@@ -86,4 +86,21 @@ async fn a_cancelled_begin_leaves_no_transaction_in_the_pool() {
     lock.rollback().await.unwrap();
     run(&db, "SELECT outbox_append('thing', 'key', 1, 'ThingHappened', '{}')").await;
     assert_eq!(fixture.count("true").await, 1);
+}
+
+#[tokio::test]
+async fn an_operator_sees_a_service_that_only_consumes() {
+    let producer = Outbox::new().await;
+    producer.append_payload(Uuid::now_v7(), 1, json!("reject_when_applied")).await;
+    drain(&producer.relay()).await;
+    let inbox = Inbox::of(producer.name.clone(), Postgres::shared().await.unwrap()).await;
+    let running = inbox.run(|_| ()).await;
+    let operator = admin::Operator::new(inbox.db.clone(), "DATABASE_URL", "test");
+    let status = eventually(SOON, "the status has the dead letter", async || match admin::status(&operator).await {
+        Ok(status) if status.dead_letters == 1 => Ok(status),
+        other => Err(format!("{other:?}")),
+    })
+    .await;
+    assert_eq!((&*status.service, status.stream), ("test-service", None));
+    running.stop().await;
 }

@@ -1,7 +1,7 @@
 //! What the broker knows of a service: its stream, and the consumers that matter to it.
 
 use outbox_core::admin::{ConsumerStatus, StreamStatus, consumer_status, stream_status};
-use outbox_core::{BrokerError, OutboxStream, error_chain};
+use outbox_core::{Broker, BrokerError, OutboxStream, REQUEST_TIMEOUT, StreamSpec, error_chain};
 use serde::Serialize;
 
 /// The stream of a service, and the consumers that matter to it.
@@ -27,8 +27,8 @@ impl BrokerStatus {
     }
 
     /// Asks the broker about the stream of a service, and about what the service consumes.
-    pub(crate) async fn ask(stream: &OutboxStream, subscriptions: &[(String, String)]) -> Self {
-        let (broker, mut answer) = (stream.broker(), Self::default());
+    pub(crate) async fn ask(broker: &Broker, stream: Option<StreamSpec>, subscriptions: &[(String, String)]) -> Self {
+        let mut answer = Self::default();
         if let Err(error) = broker.connected().await {
             answer.faults.push(error_chain(&error));
             return answer;
@@ -36,13 +36,16 @@ impl BrokerStatus {
         if !broker.is_connected() {
             return Self::silent();
         }
-        // The relay does not use a stream that would break the promise.
-        if let Err(BrokerError::Misconfigured(reason)) = stream.ensure().await {
-            answer.faults.push(reason);
-        }
-        match stream_status(broker, &stream.name().name).await {
-            Ok(stream) => answer.stream = Some(stream),
-            Err(error) => answer.faults.push(error_chain(&error)),
+        if let Some(stream) = stream {
+            let stream = OutboxStream::existing(broker.clone(), stream, REQUEST_TIMEOUT);
+            // The relay does not use a stream that would break the promise.
+            if let Err(BrokerError::Misconfigured(reason)) = stream.ensure().await {
+                answer.faults.push(reason);
+            }
+            match stream_status(broker, &stream.name().name).await {
+                Ok(stream) => answer.stream = Some(stream),
+                Err(error) => answer.faults.push(error_chain(&error)),
+            }
         }
         for (durable, stream) in subscriptions {
             match consumer_status(broker, stream, durable).await {

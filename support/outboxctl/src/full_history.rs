@@ -75,7 +75,7 @@ async fn find_messages(
     events: &[EventRow],
 ) -> Result<Vec<EventMessage>, OperatorError> {
     let mut messages = Vec::new();
-    if events.is_empty() {
+    if events.iter().all(|event| event.stream_sequence.is_none()) {
         return Ok(messages);
     }
     broker.connected().await?;

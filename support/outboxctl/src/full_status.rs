@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use outbox_core::admin::{Operator, OperatorError, Status};
-use outbox_core::{Broker, OutboxStream, REQUEST_TIMEOUT, admin};
+use outbox_core::{Broker, admin};
 use serde::Serialize;
 use tokio::time::timeout;
 
@@ -29,8 +29,8 @@ pub async fn full_status(
     patience: Duration,
 ) -> Result<FullStatus, OperatorError> {
     let database = admin::status(operator).await?;
-    let stream = OutboxStream::existing(broker.clone(), operator.source().await?, REQUEST_TIMEOUT);
-    let asking = timeout(patience, BrokerStatus::ask(&stream, &database.subscriptions));
+    let stream = if database.stream.is_some() { Some(operator.source().await?) } else { None };
+    let asking = timeout(patience, BrokerStatus::ask(broker, stream, &database.subscriptions));
     let broker = asking.await.unwrap_or_else(|_elapsed| BrokerStatus::silent());
     let problems = problems(&database, &broker);
     Ok(FullStatus { database, broker, problems })

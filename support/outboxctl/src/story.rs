@@ -113,9 +113,14 @@ impl Story {
             return Ok(false);
         }
         for operator in operators {
+            let name = operator.service().await?;
+            let published =
+                self.events.iter().filter(|(service, event)| *service == name && event.stream_sequence.is_some());
+            if published.clone().next().is_none() {
+                continue;
+            }
             let source = operator.source().await?;
-            let of_service = self.events.iter().filter(|(service, _)| service == source.service());
-            for (_, event) in of_service.take(MESSAGES) {
+            for (_, event) in published.take(MESSAGES) {
                 let Ok(stored) = message_of(broker, &source.name, event).await else { return Ok(false) };
                 self.steps.extend(stored.map(|stored| Step {
                     at: Some(stored.stored_at),

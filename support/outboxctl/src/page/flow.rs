@@ -64,6 +64,7 @@ fn problems(services: &[FullStatus], silent: &[OperatorError]) -> Markup {
 
 /// From the service's outbox to everyone who reads its stream.
 fn stations(of: &FullStatus, services: &[FullStatus]) -> Vec<Station> {
+    let Some(name) = &of.database.stream else { return vec![outbox(&of.database)] };
     let mut stations = vec![outbox(&of.database), relay(&of.database)];
     stations.push(match &of.broker.stream {
         Some(stream) => Station {
@@ -73,7 +74,7 @@ fn stations(of: &FullStatus, services: &[FullStatus]) -> Vec<Station> {
             mood: Mood::Well,
         },
         None => Station {
-            name: format!("Stream {}", of.database.stream),
+            name: format!("Stream {name}"),
             figure: html! { "unreachable" },
             details: vec![],
             mood: Mood::Stuck,
@@ -141,7 +142,9 @@ fn inbox(consumer: &ConsumerStatus, services: &[FullStatus]) -> Station {
 
 /// Streams that the service reads and whose own service this page does not know.
 fn foreign_streams(service: &FullStatus, services: &[FullStatus]) -> Markup {
-    let is_foreign = |consumer: &&ConsumerStatus| services.iter().all(|other| other.database.stream != consumer.stream);
+    let is_foreign = |consumer: &&ConsumerStatus| {
+        services.iter().all(|other| other.database.stream.as_ref() != Some(&consumer.stream))
+    };
     html! {
         @for consumer in service.broker.consumes.iter().filter(is_foreign) {
             section {

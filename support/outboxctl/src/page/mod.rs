@@ -87,13 +87,13 @@ impl Page {
     /// The services whose databases answer, each with its name, and why the others do not.
     async fn answering(&self) -> (Vec<(&Operator, String)>, Vec<OperatorError>) {
         let asking = self.services.iter().map(async |operator| {
-            let source = timeout(ANSWERS_WITHIN, operator.source()).await;
+            let source = timeout(ANSWERS_WITHIN, operator.service()).await;
             source.unwrap_or_else(|_elapsed| Err(operator.name(timeout_error())))
         });
         let (mut answering, mut silent) = (Vec::new(), Vec::new());
         for (operator, source) in std::iter::zip(self.services.iter(), join_all(asking).await) {
             match source {
-                Ok(source) => answering.push((operator, source.service().to_owned())),
+                Ok(service) => answering.push((operator, service)),
                 Err(error) => silent.push(error),
             }
         }

@@ -24,7 +24,8 @@ pub(crate) async fn status(operator: &Operator, broker: &Broker) -> Result<Answe
 
 fn describe(status: &FullStatus) -> String {
     let FullStatus { database, broker, problems } = status;
-    let mut text = heading(format!("{} → stream {}", database.service, database.stream));
+    let stream = database.stream.as_ref().map(|stream| format!(" → stream {stream}")).unwrap_or_default();
+    let mut text = heading(format!("{}{stream}", database.service));
     text += &describe_flow(database);
     text += &database.log.as_ref().map(describe_log).unwrap_or_default();
     let tables = [
