@@ -54,8 +54,9 @@ pub async fn resolve(
     let messages = read_messages(operator, queue, selection).await?;
     let ids: Vec<Uuid> =
         messages.iter().flat_map(|m| [Some(m.letter.dead_letter_id), m.letter.event_id]).flatten().collect();
-    let (noun, delete) = match queue {
+    let (noun, sql) = match queue {
         Queue::DeadLetters => ("dead-letters", DELETE_DEAD_LETTER),
+        Queue::Parked if resolution == Resolution::Retry => ("parked", MAKE_PARKED_DUE),
         Queue::Parked => ("parked", DELETE_PARKED),
     };
     let command = format!("{noun} {}", crate::stream::enum_name(resolution));
@@ -71,10 +72,10 @@ pub async fn resolve(
                 Ok(event) => parking::lock(&mut savepoint, &letter.consumer, &event).await?.last_sequence,
                 Err(_) => 0,
             };
-            let delete = sqlx::query_scalar::<_, Value>(delete).bind(&letter.consumer).bind(letter.dead_letter_id);
+            let query = sqlx::query_scalar::<_, Value>(sql).bind(&letter.consumer).bind(letter.dead_letter_id);
             // Another operator or a consumer may have been faster.
-            let Some(row) = delete.fetch_optional(&mut *savepoint).await? else { continue };
-            match resolve_one(&mut savepoint, stored, resolution, last_sequence, &mut given_up).await? {
+            let Some(row) = query.fetch_optional(&mut *savepoint).await? else { continue };
+            match resolve_one(&mut savepoint, stored, queue, resolution, last_sequence, &mut given_up).await? {
                 Ok(()) => {
                     savepoint.commit().await?;
                     rows.push(row);
@@ -101,12 +102,14 @@ fn aggregate_of(letter: &DeadLetter) -> impl PartialEq {
 async fn resolve_one(
     tx: &mut PgConnection,
     stored: &StoredDeadLetter,
+    queue: Queue,
     resolution: Resolution,
     last: i64,
     given_up: &mut Vec<(String, i64, i64)>,
 ) -> sqlx::Result<Result<(), String>> {
     let consumer = &stored.letter.consumer;
     match (resolution, stored.envelope()) {
+        (Resolution::Retry, _) if queue == Queue::Parked => {}
         (Resolution::Retry, Err(error)) => return Ok(Err(format!("{error}; it can only be discarded"))),
         (Resolution::Retry, Ok(event)) if event.sequence <= last => {
             return Ok(Err(format!("its aggregate is already at sequence {last}; it can only be discarded")));
@@ -148,3 +151,8 @@ const DELETE_DEAD_LETTER: &str =
 
 const DELETE_PARKED: &str =
     "DELETE FROM parked_events WHERE consumer = $1 AND event_id = $2 RETURNING to_jsonb(parked_events)";
+
+const MAKE_PARKED_DUE: &str = "
+    UPDATE parked_events SET next_attempt_at = now(), attempts = 0
+    WHERE consumer = $1 AND event_id = $2
+    RETURNING to_jsonb(parked_events)";
