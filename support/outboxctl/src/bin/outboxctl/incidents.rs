@@ -9,7 +9,7 @@ use crate::answer::Answer;
 use crate::args::IncidentsCommand;
 use crate::scope::nothing_changed;
 use crate::table::Table;
-use crate::text::bad;
+use crate::text::{bad, warning};
 
 pub(crate) async fn republish(
     operator: &Operator,
@@ -57,7 +57,9 @@ fn describe(report: &IncidentReport) -> String {
         let sequences = format!("{} to {}", row.first_sequence, row.last_sequence);
         [(&row.aggregate_type).into(), (&row.aggregate_id).into(), sequences.into(), row.events.len().into()]
     });
-    format!("{text}\nchanges that a restore lost:\n{rows}")
+    let advice =
+        warning("Resolving repairs no row. Make these changes by hand first, as the runbook shows, then audit.");
+    format!("{text}\nchanges that a restore lost:\n{rows}{advice}")
 }
 
 /// The losses of a service; empty if it has none.
