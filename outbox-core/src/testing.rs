@@ -36,7 +36,7 @@ impl TestInbox {
         })
     }
 
-    /// Delivers `event` as number `sequence` of the aggregate `key`. The same key and sequence make a duplicate.
+    /// Delivers `event` as number `sequence` of the aggregate `key`. The same type, key and sequence make a duplicate.
     pub async fn deliver<E: DomainEvent + Serialize>(
         &self,
         key: impl ToString,
@@ -51,7 +51,7 @@ impl TestInbox {
             version: E::VERSION,
             aggregate,
             sequence,
-            time: String::new(),
+            time: time::OffsetDateTime::now_utc().format(&time::format_description::well_known::Rfc3339)?,
             context: EventContext::new("test"),
             payload: serde_json::to_vec(event)?.into(),
         };
