@@ -91,7 +91,8 @@ pub type BoxError = Box<dyn Error + Send + Sync>;
 
 /// Why a handler failed, which decides what becomes of the event.
 ///
-/// `?` converts any error, `anyhow::Error` included, to `Retry`; or to `Unavailable` if the database is at fault.
+/// `?` converts any error, `anyhow::Error` included, to `Retry`; or to `Unavailable` if the database is at fault. That
+/// includes a missing table, column or privilege, which a migration repairs.
 #[derive(Debug)]
 pub enum HandlerError {
     /// Counts as an attempt, as a panic does. After the last attempt the event is a dead letter.

@@ -63,7 +63,7 @@ impl Outbox {
     ///
     /// # Errors
     /// An error of class [`WriteBarrier`](crate::DbErrorClass::WriteBarrier) while the database lacks changes that a restore
-    /// lost. Retry later.
+    /// lost, or if the [`Runtime`](crate::Runtime) does not finish its restore check within 3 s. Retry later.
     pub async fn begin(&self, context: &EventContext) -> sqlx::Result<Transaction> {
         let mut tx = self.begin_as(Writer::Application).await?;
         tx.with_context(context);
@@ -91,6 +91,8 @@ impl Transaction {
     ///
     /// `sequence` starts at 1 and rises by one with each event of the aggregate, usually as the version column of a row that this
     /// transaction has locked. Never delete that row: a new one would start at 1 again.
+    ///
+    /// The event is buffered until the commit, so a rollback to a savepoint does not remove it.
     pub fn append<E: DomainEvent + Serialize>(
         &mut self,
         key: impl ToString,

@@ -84,7 +84,7 @@ impl Runtime {
         Self { outbox, broker, config, stream: None, subscriptions: Vec::new() }
     }
 
-    /// Publishes the outbox to `stream`. From now on, [`Outbox::begin`] waits for the restore check of the running runtime.
+    /// Publishes the outbox to `stream`. From now on, [`Outbox::begin`] succeeds only once the runtime runs.
     pub fn publish(self, stream: StreamSpec) -> Self {
         if !self.config.skip_maintenance {
             self.outbox.barrier.close();

@@ -11,7 +11,7 @@ pub async fn write_source(db: &PgPool, stream: &StreamSpec) -> sqlx::Result<()> 
     Ok(())
 }
 
-/// An update, because a later release of the service may have another stream. The row of another service stays.
+/// The row of another service stays.
 const WRITE_SOURCE: &str = "
 INSERT INTO outbox_source (stream, subject_prefix, source) VALUES ($1, $2, $3)
 ON CONFLICT (only_row) DO UPDATE

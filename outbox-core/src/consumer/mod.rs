@@ -1,6 +1,6 @@
 //! The consumer: gives each event of a stream its effect once, in the order of its aggregate.
 //!
-//! Each message is a task that waits only for the previous event of its aggregate, as in the key ordering of Confluent's
+//! Each message is a task that is ordered only behind the previous event of its aggregate, as in the key ordering of Confluent's
 //! Parallel Consumer. This file fetches and acknowledges; `process` has the steps between.
 
 mod breaker;
