@@ -18,10 +18,6 @@ async fn retention_removes_old_finished_rows_and_never_unfinished_ones() {
     let mut db = PgConnection::connect(&database).await.unwrap();
     // Each state, thirty days old: published is the only one that may go, and only past its 14 days.
     insert_published(&mut db, 3, "30 days").await;
-    insert_published(&mut db, 1, "31 days").await;
-    let undecided = "INSERT INTO recovered_events (event_id)
-                     SELECT event_id FROM outbox_deliveries WHERE published_at < now() - interval '30.5 days'";
-    sqlx::query(undecided).execute(&mut db).await.unwrap();
     insert_published(&mut db, 2, "13 days").await;
     insert_events(&mut db, 1, "30 days", "next_attempt_at", "now()").await;
     insert_events(&mut db, 1, "30 days", "next_attempt_at, attempts, last_error", "now() + interval '1 hour', 9, 'x'")
@@ -48,6 +44,11 @@ async fn retention_removes_old_finished_rows_and_never_unfinished_ones() {
         let order = http_client().post(service.url("/orders")).header("idempotency-key", key);
         assert_eq!(order.json(&order_of(Uuid::new_v4())).send().await.unwrap().status(), 201);
     }
+    // An unresolved event closes the write barrier, so it comes after the orders.
+    insert_published(&mut db, 1, "31 days").await;
+    let undecided = "INSERT INTO recovered_events (event_id)
+                     SELECT event_id FROM outbox_deliveries WHERE published_at < now() - interval '30.5 days'";
+    sqlx::query(undecided).execute(&mut db).await.unwrap();
     let age_key = "UPDATE idempotency_keys SET created_at = now() - interval '25 hours' WHERE key = 'old'";
     sqlx::query(age_key).execute(&mut db).await.unwrap();
 

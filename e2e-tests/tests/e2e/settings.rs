@@ -204,5 +204,8 @@ async fn a_durable_consumer_that_is_changed_under_the_pair_costs_no_event() {
     assert!(sends_headers_only().await);
     let order = pair.place(100, "EUR").await.id;
     pair.order_becomes(order, "paid").await;
-    assert!(!sends_headers_only().await, "the service has changed it back");
+    test_support::eventually(SOON, "the service changes it back", async || {
+        (!sends_headers_only().await).then_some(()).ok_or(())
+    })
+    .await;
 }

@@ -29,7 +29,7 @@ pub enum FindingKind {
 
 impl std::fmt::Display for FindingKind {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.pad(&crate::stream::enum_name(self).replace('_', " "))
+        f.pad(&serde_json::json!(self).as_str().unwrap_or_default().replace('_', " "))
     }
 }
 

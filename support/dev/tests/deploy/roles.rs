@@ -58,7 +58,7 @@ const REFUSED: [(&str, &str); 10] = [
     ("relay", "DELETE FROM outbox_events"),
     ("relay", "INSERT INTO outbox_source (stream, subject_prefix, source) VALUES ('A', 'a', '/a')"),
     ("operate", "DELETE FROM parcels"),
-    ("operate", "INSERT INTO parcels (id, correlation_id) VALUES (gen_random_uuid(), '')"),
+    ("operate", "INSERT INTO parcels (id) VALUES (gen_random_uuid())"),
     ("operate", "DELETE FROM operator_actions"),
     ("migrate", "CREATE ROLE more"),
 ];
