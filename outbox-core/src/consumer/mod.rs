@@ -13,7 +13,6 @@ mod pull;
 mod registry;
 mod subscription;
 
-use std::collections::HashSet;
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -26,6 +25,7 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
 
 use self::breaker::Lane;
 pub use self::inbox::Outcome;
@@ -110,7 +110,7 @@ impl Consumer {
 
     /// The single step for parked events: processes up to 100 that are due, and returns their number.
     pub async fn deliver_parked(&self) -> Result<usize, ConsumerError> {
-        let due = self.claim_parked(MAX_PARKED_IN_FLIGHT).await?;
+        let due = self.claim_parked(&[]).await?;
         let outcomes = join_all(due.into_iter().map(|due| self.processor.submit(due.message, Some(due.state)))).await;
         Ok(outcomes.into_iter().collect::<Result<Vec<_>, _>>()?.len())
     }
@@ -218,15 +218,14 @@ impl Consumer {
     async fn parked_loop(&self) {
         let Processor { committer, config, stopped, .. } = &*self.processor;
         let mut tasks = FuturesUnordered::new();
-        let mut in_flight = HashSet::new();
+        let mut in_flight = Vec::new();
         while !stopped.is_cancelled() {
-            let room = MAX_PARKED_IN_FLIGHT - tasks.len();
-            let claimed = self.claim_parked(room).await;
+            let claimed = self.claim_parked(&in_flight).await;
             self.report("parked events", &claimed);
             let claimed = claimed.unwrap_or_default();
-            let has_more = claimed.len() == room;
-            // An event that outlasts its lease is claimed again, which renews the lease.
-            for due in claimed.into_iter().filter(|due| in_flight.insert(due.event_id)) {
+            let has_more = in_flight.len() + claimed.len() == MAX_PARKED_IN_FLIGHT;
+            for due in claimed {
+                in_flight.push(due.event_id);
                 let work = self.processor.submit(due.message, Some(due.state));
                 tasks.push(tokio::spawn(async move { (due.event_id, work.await) }));
             }
@@ -238,7 +237,7 @@ impl Consumer {
                 tokio::select! { Some(task) = tasks.next() => Some(task), _ = &mut next_poll => None }
             {
                 let (event_id, result) = resume_panic(task);
-                in_flight.remove(&event_id);
+                in_flight.retain(|id| *id != event_id);
                 self.report("inbox", &result);
                 // Only progress shortens the wait, so that an outage does not cause a busy loop.
                 if has_more && tasks.len() <= MAX_PARKED_IN_FLIGHT / 2 && matches!(result, Ok(Outcome::Applied)) {
@@ -249,7 +248,7 @@ impl Consumer {
         tasks.count().await;
     }
 
-    async fn claim_parked(&self, limit: usize) -> Result<Vec<parking::Due>, ConsumerError> {
+    async fn claim_parked(&self, in_flight: &[Uuid]) -> Result<Vec<parking::Due>, ConsumerError> {
         let Processor { committer, config, .. } = &*self.processor;
         let open = committer.handlers.0.iter().filter(|route| route.breaker.check(Lane::Retry).is_err());
         let paused_types: Vec<&str> = open.map(|route| route.event_type).collect();
@@ -257,8 +256,9 @@ impl Consumer {
             &committer.outbox.db,
             &committer.consumer,
             config,
-            limit,
+            MAX_PARKED_IN_FLIGHT - in_flight.len(),
             &paused_types,
+            in_flight,
         ))
         .await?;
         if lock(&self.interrupted_at).is_some_and(|at| at.elapsed() < config.gap_deadline) {

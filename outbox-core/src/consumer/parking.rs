@@ -215,13 +215,14 @@ pub struct Due {
     pub state: ParkedState,
 }
 
-/// Leases up to `limit` due events for the ack wait, except those of `paused_types`.
+/// Leases up to `limit` due events for the ack wait, except those of `paused_types` and those that are still `in_flight`.
 pub async fn claim_due(
     db: &PgPool,
     consumer: &str,
     config: &ConsumerConfig,
     limit: usize,
     paused_types: &[&str],
+    in_flight: &[Uuid],
 ) -> sqlx::Result<Vec<Due>> {
     sqlx::query_as(CLAIM_DUE)
         .bind(consumer)
@@ -229,6 +230,7 @@ pub async fn claim_due(
         .bind(interval(config.ack_wait))
         .bind(interval(config.gap_deadline))
         .bind(paused_types)
+        .bind(in_flight)
         .fetch_all(db)
         .await
 }
@@ -242,7 +244,7 @@ const CLAIM_DUE: &str = "
                reason = 'gap' AND next_attempt_at > now() - interval '1 minute' AND parked_at <= now() - $4::interval
                    AS is_overdue
         FROM parked_events
-        WHERE consumer = $1 AND event_type <> ALL ($5)
+        WHERE consumer = $1 AND event_type <> ALL ($5) AND event_id <> ALL ($6)
           AND (next_attempt_at <= now() OR scheduled_at > now() + interval '1 minute')
         ORDER BY next_attempt_at
         LIMIT $2
