@@ -104,7 +104,9 @@ impl Relay {
                 let shutdown = shutdown.clone();
                 in_flight.spawn(async move {
                     let _permit = permit;
-                    relay.batch(claim, lease).run(&shutdown).await
+                    let report = relay.batch(claim, lease).run(&shutdown).await;
+                    relay.schedule.batch_finished.notify();
+                    report
                 });
             }
             while let Some(batch) =

@@ -28,6 +28,7 @@ pub(crate) struct PollSchedule {
     /// Makes the next claim ignore `min_age`.
     pub is_forced: AtomicBool,
     pub forced: Wakeup,
+    pub batch_finished: Wakeup,
 }
 
 #[derive(Debug)]
@@ -38,6 +39,8 @@ struct State {
     limit: usize,
     idle_interval: Duration,
     next: Wait,
+    /// The last claim left events that may wait for a batch in flight.
+    has_blocked: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -55,6 +58,7 @@ impl PollSchedule {
             limit: config.batch,
             idle_interval: config.poll_min,
             next: Wait::None,
+            has_blocked: false,
         };
         Self {
             state: Mutex::new(state),
@@ -62,6 +66,7 @@ impl PollSchedule {
             min_age: Mutex::default(),
             is_forced: AtomicBool::new(false),
             forced: Wakeup::default(),
+            batch_finished: Wakeup::default(),
         }
     }
 
@@ -89,6 +94,7 @@ impl PollSchedule {
             state.cursor.clone_from(&claim.stats.before_oldest);
         }
         state.idle_interval = if claimed > 0 { config.poll_min } else { config.poll_max.min(2 * state.idle_interval) };
+        state.has_blocked = claim.stats.candidates as usize > claimed;
         state.next = match claimed {
             _ if claim.is_full => Wait::None,
             LINGER_THRESHOLD.. => Wait::Linger,
@@ -98,12 +104,15 @@ impl PollSchedule {
 
     /// Waits until the next claim is due.
     pub async fn wait(&self) {
-        let next = lock(&self.state).next;
+        let State { next, has_blocked, .. } = *lock(&self.state);
         let wakeup = if lock(&self.min_age).is_zero() { &self.committed } else { &self.forced };
         match next {
             Wait::None => {}
             Wait::Linger => sleep(LINGER).await,
-            Wait::Idle(interval) => drop(timeout(interval, wakeup.notified()).await),
+            Wait::Idle(interval) => tokio::select! {
+                _ = timeout(interval, wakeup.notified()) => {}
+                () = self.batch_finished.notified(), if has_blocked => {}
+            },
         }
     }
 }
