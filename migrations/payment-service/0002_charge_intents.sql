@@ -31,3 +31,15 @@ WITH (autovacuum_vacuum_scale_factor = 0.02, autovacuum_vacuum_cost_delay = 1);
 
 -- Two events for one order cannot both ask for its money.
 CREATE UNIQUE INDEX charge_intents_one_per_order ON charge_intents (order_id) WHERE abandoned_at IS NULL;
+
+-- Another event may replace its intent with a payment after the snapshot of the INSERT. A trigger has a newer snapshot.
+CREATE FUNCTION refuse_intent_for_paid_order() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+    IF EXISTS (SELECT FROM inserted WHERE payment_id <> (SELECT id FROM payments WHERE order_id = inserted.order_id)) THEN
+        RAISE unique_violation USING CONSTRAINT = 'payments_one_per_order', MESSAGE = 'the order has a payment already';
+    END IF;
+    RETURN NULL;
+END $$;
+
+CREATE TRIGGER refuse_intent_for_paid_order AFTER INSERT ON charge_intents
+REFERENCING NEW TABLE AS inserted FOR EACH STATEMENT EXECUTE FUNCTION refuse_intent_for_paid_order();

@@ -59,9 +59,6 @@ impl ChargeIntents {
 
 /// Returns the idempotency keys by payment. A charge without one was recorded by an earlier attempt, or its order has
 /// another payment. An error records none of them.
-///
-/// Another event may store its payment of the order while this statement runs. Then there are two charges, and the one
-/// of this event is refunded.
 async fn insert(db: &PgPool, charges: &[Intent]) -> sqlx::Result<HashMap<Uuid, Uuid>> {
     let payment_ids: Vec<Uuid> = charges.iter().map(|(charge, _)| charge.payment_id).collect();
     let order_ids: Vec<Uuid> = charges.iter().map(|(charge, _)| charge.order_id).collect();
