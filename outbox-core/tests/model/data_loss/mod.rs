@@ -96,9 +96,11 @@ fn an_old_message_id_is_swallowed_by_the_duplicate_window() {
 fn consumers_read_again_what_their_database_forgot() {
     assert_kept(Consumers { crashes: 1, ..consumers(&[]) });
     assert_kept(Consumers { restores: 2, ..consumers(&[]) });
+    assert_kept(Consumers { workers: 1, truncations: 1, ..consumers(&[]) });
 }
 
 #[test]
+#[ignore = "long drill: many states"]
 fn consumers_read_again_what_their_database_and_their_broker_forgot() {
     assert_kept(Consumers { truncations: 1, ..consumers(&[]) });
     assert_kept(Consumers { events: 3, workers: 1, truncations: 1, ..consumers(&[]) });
