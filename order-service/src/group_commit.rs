@@ -55,6 +55,7 @@ async fn place_batch(outbox: &Outbox, requests: &[Request]) -> Result<HashMap<Uu
         Err(error) if DbErrorClass::of(&error) == Some(DbErrorClass::Unavailable) => return Err(error.into()),
         Err(_) => return Ok(orders),
     };
+    outbox_core::crash_point!("order.after_update");
     for request in requests {
         let Some(created_at) = inserted.get(&request.id) else { continue };
         let order = Order::new(request.id, &request.order, *created_at);
