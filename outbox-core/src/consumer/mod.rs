@@ -119,6 +119,12 @@ impl Consumer {
         &self.processor.subscription
     }
 
+    /// The health components that only a processed event can clear.
+    pub(crate) fn event_components(&self) -> Vec<String> {
+        let handlers = self.processor.committer.handlers.0.iter().map(|route| self.processor.component(route));
+        handlers.chain([format!("inbox of {}", self.subscription().component())]).collect()
+    }
+
     pub(crate) fn is_idle(&self) -> bool {
         self.processor.queues.is_empty()
     }

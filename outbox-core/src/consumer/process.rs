@@ -241,7 +241,7 @@ impl Processor {
         Ok(Outcome::Dead)
     }
 
-    fn component(&self, route: &Route) -> String {
+    pub fn component(&self, route: &Route) -> String {
         format!("{} handler of {}", route.event_type, self.subscription.component())
     }
 

@@ -3,12 +3,15 @@
 use std::ops::RangeInclusive;
 
 use futures::{Stream, StreamExt, TryStreamExt};
-use sqlx::PgPool;
+use sqlx::postgres::PgArguments;
+use sqlx::query::Query;
+use sqlx::{PgPool, Postgres};
 
 use crate::broker::{Broker, BrokerError};
 use crate::consumer::ConsumerError;
 use crate::database::with_db_timeout;
 use crate::event::WireMessage;
+use crate::outbox::Outbox;
 
 /// How many messages a scan requests at once.
 const SCAN_CONCURRENCY: usize = 128;
@@ -42,6 +45,19 @@ pub enum ReconcileError {
 /// An opaque value that changes whenever the database may have been restored. Within an epoch, every commit stays.
 pub async fn database_epoch(db: &PgPool) -> sqlx::Result<String> {
     with_db_timeout(sqlx::query_scalar("SELECT database_epoch()").fetch_one(db)).await
+}
+
+/// Clears the failures of `components` if `pending` finds no row: another instance or an operator has finished their work.
+pub(super) async fn clear_stale_failures(
+    outbox: &Outbox,
+    components: &[impl AsRef<str>],
+    pending: Query<'_, Postgres, PgArguments>,
+) -> sqlx::Result<()> {
+    let is_failing = components.iter().any(|component| outbox.health.is_failing(component.as_ref()));
+    if is_failing && with_db_timeout(pending.fetch_optional(&outbox.db)).await?.is_none() {
+        components.iter().for_each(|component| outbox.health.recover(component.as_ref()));
+    }
+    Ok(())
 }
 
 /// Runs `work`, but fails as soon as the broker is not connected.

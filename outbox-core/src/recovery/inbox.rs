@@ -4,7 +4,7 @@
 use async_nats::jetstream::consumer::Info;
 use futures::TryStreamExt;
 
-use super::check::{Check, ReconcileError, scan};
+use super::check::{Check, ReconcileError, clear_stale_failures, scan};
 use super::checkpoint::{Checkpoint, Checkpoints};
 use crate::broker::{Broker, BrokerError, REQUEST_TIMEOUT};
 use crate::consumer::Consumer;
@@ -125,6 +125,10 @@ impl Check for InboxCheck {
             result => result?,
         };
         self.report_stall(&durable);
+        if durable.num_ack_pending == 0 {
+            let parked = sqlx::query("SELECT FROM parked_events WHERE consumer = $1 LIMIT 1").bind(&durable.name);
+            clear_stale_failures(&self.outbox, &self.consumer.event_components(), parked).await?;
+        }
         let (checkpoint, stream) = self.checkpoints.last_valid().await?;
         let delivered = durable.delivered.stream_sequence;
         if delivered > stream.state.last_sequence {

@@ -10,11 +10,12 @@ use sqlx::PgPool;
 use time::OffsetDateTime;
 use uuid::Uuid;
 
-use super::check::{Check, ReconcileError, while_connected};
+use super::check::{Check, ReconcileError, clear_stale_failures, while_connected};
 use crate::broker::BrokerError;
 use crate::database::{column, interval, with_db_timeout};
 use crate::incidents::{self, IncidentKind, LostRange};
 use crate::relay::Relay;
+use crate::relay::publish::PUBLISHING;
 use crate::stream::{OutboxStream, max_age};
 use crate::wire::EVENT_ID;
 
@@ -65,7 +66,8 @@ impl StreamCheck {
         report_purge(db, &stream).await?;
         with_db_timeout(sqlx::query(RESOLVE_TRUNCATION).execute(db)).await?;
         relay.publisher.fence.open(fence, connection);
-        Ok(())
+        let pending = sqlx::query("SELECT FROM outbox_deliveries WHERE published_at IS NULL LIMIT 1");
+        Ok(clear_stale_failures(&relay.outbox, &[PUBLISHING, "marking"], pending).await?)
     }
 
     /// An expired or purged message counts as contained.

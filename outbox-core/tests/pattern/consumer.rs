@@ -1124,3 +1124,32 @@ async fn retries_that_hang_leave_room_for_new_events() {
         outcomes = new_event => assert_eq!(outcomes.unwrap().unwrap(), [Applied]),
     }
 }
+
+#[tokio::test]
+async fn a_handler_is_healthy_again_when_another_instance_has_finished_its_event() {
+    use outbox_core::recovery::{Check, InboxCheck, database_epoch};
+
+    let producer = Outbox::new().await;
+    let key = Uuid::now_v7();
+    let inbox = Inbox::of(producer.name.clone(), Postgres::shared().await.unwrap()).await;
+    let broker = producer.stream().broker().clone();
+    let running = inbox.run(|_| ()).await;
+    eventually(SOON, "the durable exists", async || inbox.subscription.lag(&broker).await).await;
+    running.stop().await;
+
+    let health = outbox_core::Health::default();
+    let outbox = outbox_core::Outbox::new(inbox.db.clone()).with_telemetry(health.clone(), Default::default());
+    let consumer = Consumer::new(outbox.clone(), inbox.subscription.clone(), inbox.handlers(), quick(|_| ())).unwrap();
+    inbox.handler.is_dependency_down.store(1, Ordering::SeqCst);
+    consumer.deliver(&[message(key, 1, "apply")]).await.unwrap();
+    let mut check = InboxCheck::new(outbox, broker, consumer);
+    let epoch = database_epoch(&inbox.db).await.unwrap();
+    let component = format!("ThingHappened handler of consumer test-service of {}", producer.name.name);
+    check.run_once(&epoch).await.unwrap();
+    assert!(health.is_failing(&component));
+
+    inbox.handler.is_dependency_down.store(0, Ordering::SeqCst);
+    effects_become(&inbox, &inbox.consumer(), key, &[1]).await;
+    check.run_once(&epoch).await.unwrap();
+    assert!(!health.is_failing(&component));
+}
