@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 const MAX_BATCH: usize = 250;
@@ -23,13 +24,16 @@ pub struct Batcher<T, R> {
 }
 
 impl<T: Send + 'static, R: Send + 'static> Batcher<T, R> {
-    /// Spawns a task that ends with the batcher. `work` returns one result for each item, in the same order.
+    /// Spawns a task. Dropping the batcher cancels it and its batches, so that no transaction stays open.
+    ///
+    /// `work` returns one result for each item, in the same order.
     pub fn spawn<F>(work: impl Fn(Vec<T>) -> F + Send + 'static) -> Self
     where
         F: Future<Output = Vec<R>> + Send + 'static,
     {
         let (queue, mut receiver) = mpsc::channel(MAX_QUEUED);
         tokio::spawn(async move {
+            let mut batches = JoinSet::new();
             let slots = Arc::new(Semaphore::new(MAX_CONCURRENCY));
             while let Ok(slot) = Arc::clone(&slots).acquire_owned().await
                 && let Some(first) = receiver.recv().await
@@ -39,7 +43,8 @@ impl<T: Send + 'static, R: Send + 'static> Batcher<T, R> {
                 let batch = std::iter::once(first).chain(std::iter::from_fn(|| receiver.try_recv().ok()));
                 let (items, replies): (Vec<T>, Vec<oneshot::Sender<R>>) = batch.take(MAX_BATCH).unzip();
                 let results = work(items);
-                tokio::spawn(async move {
+                while batches.try_join_next().is_some() {}
+                batches.spawn(async move {
                     let mut batch = pin!(async {
                         std::iter::zip(replies, results.await).for_each(|(reply, result)| drop(reply.send(result)));
                     });
@@ -77,6 +82,15 @@ mod tests {
         let batcher = Batcher::spawn(async |items: Vec<usize>| items.iter().map(|item| (*item, items.len())).collect());
         let results = join_all((0..20).map(|item| batcher.submit(item))).await;
         assert_eq!(results, (0..20).map(|item| Some((item, 20))).collect::<Vec<_>>());
+    }
+
+    #[tokio::test]
+    async fn dropping_the_batcher_cancels_its_batches() {
+        let batcher = Batcher::<_, ()>::spawn(async |_held: Vec<oneshot::Sender<()>>| std::future::pending().await);
+        let (item, dropped) = oneshot::channel();
+        assert!(timeout(SLOW_BATCH, batcher.submit(item)).await.is_err());
+        drop(batcher);
+        assert!(timeout(Duration::from_secs(30), dropped).await.is_ok());
     }
 
     #[tokio::test]

@@ -18,9 +18,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use async_nats::jetstream::{self, AckKind};
-use futures::StreamExt;
 use futures::future::join_all;
-use futures::stream::FuturesUnordered;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -223,7 +221,7 @@ impl Consumer {
 
     async fn parked_loop(&self) {
         let Processor { committer, config, stopped, .. } = &*self.processor;
-        let mut tasks = FuturesUnordered::new();
+        let mut tasks = JoinSet::new();
         let mut in_flight = Vec::new();
         while !stopped.is_cancelled() {
             let claimed = self.claim_parked(&in_flight).await;
@@ -233,14 +231,14 @@ impl Consumer {
             for due in claimed {
                 in_flight.push(due.event_id);
                 let work = self.processor.submit(due.message, Some(due.state));
-                tasks.push(tokio::spawn(async move { (due.event_id, work.await) }));
+                tasks.spawn(async move { (due.event_id, work.await) });
             }
             let mut next_poll = pin!(stopped.run_until_cancelled(timeout(
                 PARKED_POLL_INTERVAL.min(config.backoff.max),
                 committer.parked_due.notified()
             )));
             while let Some(task) =
-                tokio::select! { Some(task) = tasks.next() => Some(task), _ = &mut next_poll => None }
+                tokio::select! { Some(task) = tasks.join_next() => Some(task), _ = &mut next_poll => None }
             {
                 let (event_id, result) = resume_panic(task);
                 in_flight.retain(|id| *id != event_id);
@@ -251,7 +249,7 @@ impl Consumer {
                 }
             }
         }
-        tasks.count().await;
+        tasks.join_all().await;
     }
 
     async fn claim_parked(&self, in_flight: &[Uuid]) -> Result<Vec<parking::Due>, ConsumerError> {
