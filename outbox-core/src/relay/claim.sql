@@ -20,14 +20,19 @@ WITH candidates AS (
 -- suffices, because an aggregate's events commit in order. MATERIALIZED, or a long aggregate would take quadratic time.
 blockers AS MATERIALIZED (
     SELECT aggregate_type, aggregate_id, blocker.aggregate_sequence,
-           CASE WHEN failed_at IS NULL THEN greatest(next_attempt_at, now()) ELSE now() + interval '1 minute' END AS until
+           CASE WHEN failed_at IS NULL THEN greatest(next_attempt_at, now())
+                -- Read again under a lock, or this claim could postpone the followers that a requeue has just made due.
+                WHEN (SELECT failed_at IS NOT NULL FROM outbox_deliveries WHERE event_id = blocker.event_id FOR SHARE SKIP LOCKED)
+                THEN now() + interval '1 minute'
+                ELSE now()
+           END AS until
     FROM (
         SELECT aggregate_type, aggregate_id, max(aggregate_sequence) AS last_sequence
         FROM candidates
         GROUP BY aggregate_type, aggregate_id
     ) aggregate
     CROSS JOIN LATERAL (
-        SELECT aggregate_sequence, failed_at, next_attempt_at
+        SELECT event_id, aggregate_sequence, failed_at, next_attempt_at
         FROM outbox_deliveries other
         WHERE other.published_at IS NULL
           AND other.aggregate_type = aggregate.aggregate_type AND other.aggregate_id = aggregate.aggregate_id

@@ -654,3 +654,24 @@ async fn the_claim_runs_in_psql_as_its_comment_says() {
     let rows = sqlx::raw_sql(sql).fetch_all(&outbox.db).await.unwrap();
     assert_eq!(sqlx::Row::get::<Uuid, _>(&rows[0], "event_id"), id);
 }
+
+#[tokio::test]
+async fn a_claim_during_a_requeue_does_not_postpone_the_followers() {
+    let outbox = Outbox::new().await;
+    let id = Uuid::now_v7();
+    outbox.insert(id, 1..=3, THING).await;
+    let set_failed = |is_failed: bool| {
+        sqlx::query("UPDATE outbox_deliveries SET failed_at = CASE WHEN $1 THEN now() END WHERE aggregate_sequence = 1")
+            .bind(is_failed)
+    };
+    set_failed(true).execute(&outbox.db).await.unwrap();
+    let relay = outbox.relay();
+
+    let mut requeue = outbox.db.begin().await.unwrap();
+    set_failed(false).execute(&mut *requeue).await.unwrap();
+    assert_eq!(relay.run_once().await.unwrap().claimed, 0);
+    requeue.commit().await.unwrap();
+
+    drain(&relay).await;
+    assert_eq!(outbox.published_of(id).await, [1, 2, 3]);
+}
