@@ -76,7 +76,7 @@ services:
       postgres: { condition: service_healthy }
 
   nats:
-    image: nats:2.14-alpine
+    image: nats:2.15-alpine
     restart: unless-stopped
     command: [sh, /etc/broker/start.sh]
     volumes:

@@ -21,9 +21,9 @@ use crate::wait::wait_until;
 static KIND: Kind = Kind {
     url_variable: "E2E_NATS_URL",
     #[cfg(feature = "docker")]
-    image: Image { name: "nats", tag: "2.14-alpine", port: 4222 },
+    image: Image { name: "nats", tag: "2.15-alpine", port: 4222 },
     installed: Installed { name: "nats-server", oldest: (2, 12), companions: &[], elsewhere: &[] },
-    download: Download { folder: "nats-2.14.6", script: include_str!("../download/nats.sh") },
+    download: Download { folder: "nats-2.15.1", script: include_str!("../download/nats.sh") },
     source: OnceCell::const_new(),
 };
 
