@@ -6,7 +6,8 @@
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use futures::future::{join, join_all};
+use futures::StreamExt;
+use futures::future::join;
 use sqlx::postgres::PgConnectOptions;
 use tokio::time::timeout_at;
 use tokio_util::sync::CancellationToken;
@@ -17,7 +18,7 @@ use super::marks::{AckBuffer, StreamState, read_stream_state};
 use super::reader::WalReader;
 use super::sequences::SequenceTracker;
 use super::slot::{SlotStatus, is_standby};
-use crate::database::with_db_timeout;
+use crate::database::{column, with_db_timeout};
 use crate::relay::Relay;
 use crate::relay::publish::{PUBLISHING, Progress};
 use crate::relay::stored::StoredEvent;
@@ -131,8 +132,14 @@ impl<'a> WalFollower<'a> {
         let (relay, high_watermark, started_at) = (self.relay, self.stream_state.high_watermark, Instant::now());
         // The follower does not read meanwhile, so PostgreSQL keeps its log.
         let may_begin = &|| started_at.elapsed() <= relay.config.publish_timeout;
-        let publishing =
-            join_all(runs.iter().map(|run| relay.publisher.publish_in_order(run, high_watermark, may_begin)));
+        let publishing = async {
+            relay
+                .publisher
+                .publish_all(column(&runs, Vec::as_slice), high_watermark, may_begin)
+                .await
+                .collect::<Vec<_>>()
+                .await
+        };
         let (outcomes, is_current) = join(publishing, self.marks.write_due(&relay.outbox.db)).await;
         let published = self.record_acks(&outcomes);
         if !is_current {

@@ -4,7 +4,6 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use futures::StreamExt;
-use futures::stream::FuturesUnordered;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
@@ -80,10 +79,8 @@ impl Batch<'_> {
         let Claim { events, stats, .. } = &self.claim;
         // A publish must end within the lease, or another relay would repeat it.
         let may_begin = &|| !shutdown.is_cancelled() && self.lease.remaining() >= self.config.publish_timeout;
-        let mut in_flight: FuturesUnordered<_> = events
-            .chunk_by(|one, next| one.event.aggregate == next.event.aggregate)
-            .map(|events| self.publisher.publish_in_order(events, stats.high_watermark, may_begin))
-            .collect();
+        let aggregates = events.chunk_by(|one, next| one.event.aggregate == next.event.aggregate).collect();
+        let mut in_flight = self.publisher.publish_all(aggregates, stats.high_watermark, may_begin).await;
         let mut report =
             BatchReport { seen: stats.candidates as usize, claimed: events.len(), ..BatchReport::default() };
         while !in_flight.is_empty() {

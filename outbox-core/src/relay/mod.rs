@@ -3,6 +3,7 @@
 //! It claims events under a lease, publishes them outside any transaction, and marks them. If it dies between two steps, another
 //! relay claims the events when the lease expires, and publishes them, perhaps again.
 
+mod atomic;
 mod batch;
 pub(crate) mod fence;
 mod lease;

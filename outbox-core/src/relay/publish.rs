@@ -1,17 +1,19 @@
 //! Publishes the events of an aggregate in order, and measures and traces each attempt.
 
+use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
+use futures::stream::FuturesUnordered;
 use tokio::time::timeout;
 use tracing::{Instrument, Span};
 
+use super::atomic;
 use super::fence::StreamFence;
 use super::store::ClaimedEvent;
-use crate::event::{StreamSpec, WireMessage};
+use crate::database::column;
 use crate::measure;
 use crate::stream::{Ack, FailureKind, OutboxStream, PublishFailure};
 use crate::trace::{TRACE, TraceLink};
-use crate::wire::{MESSAGE_ID, WireError};
 
 /// Health component.
 pub(crate) const PUBLISHING: &str = "publishing";
@@ -36,35 +38,52 @@ pub(crate) struct Publisher {
 }
 
 impl Publisher {
-    /// Publishes the events of one aggregate, each after the ack of the one before it, while `may_begin` allows the next.
+    /// Publishes the events of each aggregate in order, and the aggregates concurrently, while `may_begin` allows it.
     /// `high_watermark` is the highest stream sequence of a published event, from before the first publish.
-    pub(crate) async fn publish_in_order<'a>(
+    pub async fn publish_all<'a>(
         &self,
-        events: &'a [ClaimedEvent],
+        aggregates: Vec<&'a [ClaimedEvent]>,
+        high_watermark: i64,
+        may_begin: impl Fn() -> bool + Copy,
+    ) -> FuturesUnordered<impl Future<Output = Progress<'a>>> {
+        let mut batch_acks = HashMap::new();
+        if let Some(events) = atomic::select(&self.stream, &aggregates)
+            && may_begin()
+        {
+            let _spans = column(&events, |claimed| self.span(claimed));
+            batch_acks = atomic::publish(&self.stream, &events).await;
+            batch_acks.retain(|_, ack| self.fence.validate_ack(ack, high_watermark));
+        }
+        let publish_rest = |events: &'a [ClaimedEvent]| {
+            let acks = events.iter().map_while(|claimed| batch_acks.remove(&claimed.event.id)).collect();
+            self.publish_in_order(Progress { events, acks, failure: None }, high_watermark, may_begin)
+        };
+        aggregates.into_iter().map(publish_rest).collect()
+    }
+
+    /// Publishes each event that has no ack yet, after the ack of the one before it.
+    async fn publish_in_order<'a>(
+        &self,
+        mut progress: Progress<'a>,
         high_watermark: i64,
         may_begin: impl Fn() -> bool,
     ) -> Progress<'a> {
-        let mut outcome = Progress { events, acks: Vec::with_capacity(events.len()), failure: None };
-        for claimed in events {
-            if !may_begin() {
-                break;
-            }
+        while let Some(claimed) = progress.events.get(progress.acks.len())
+            && may_begin()
+        {
             match self.publish(claimed).await {
-                Ok(ack) if self.fence.validate_ack(&ack, high_watermark) => outcome.acks.push(ack),
+                Ok(ack) if self.fence.validate_ack(&ack, high_watermark) => progress.acks.push(ack),
                 Ok(_) => break,
-                Err(failure) => {
-                    outcome.failure = Some(failure);
-                    break;
-                }
+                Err(failure) => return Progress { failure: Some(failure), ..progress },
             }
         }
-        outcome
+        progress
     }
 
     /// Publishes an event and waits for its ack.
     async fn publish(&self, claimed: &ClaimedEvent) -> Result<Ack, PublishFailure> {
         let started = Instant::now();
-        let result = match message_of(claimed, self.stream.name()) {
+        let result = match claimed.to_message(self.stream.name()) {
             Ok(message) => timeout(self.timeout, self.stream.publish(message).instrument(self.span(claimed)))
                 .await
                 .unwrap_or_else(|_| Err(PublishFailure::new(FailureKind::Timeout, "no ack in time"))),
@@ -92,14 +111,4 @@ impl Publisher {
         );
         self.trace_link.caused_by(span, event.context.as_ref().and_then(|context| context.traceparent.as_deref()))
     }
-}
-
-/// The message of a claimed event. Its message id is the event id, until the event is published again: the broker may
-/// still know that id, and would drop the message.
-fn message_of(claimed: &ClaimedEvent, stream: &StreamSpec) -> Result<WireMessage, WireError> {
-    let mut message = claimed.event.to_message(stream)?;
-    if claimed.republished > 0 {
-        message.headers.insert(MESSAGE_ID.to_owned(), format!("{}:{}", claimed.event.id, claimed.republished));
-    }
-    Ok(message)
 }

@@ -11,6 +11,8 @@ use uuid::Uuid;
 
 use super::stored::StoredEvent;
 use crate::database::{column, interval, replace_nul};
+use crate::event::{StreamSpec, WireMessage};
+use crate::wire::{MESSAGE_ID, WireError};
 
 /// A claim holds at most this many bytes of payloads in memory.
 const MAX_BYTES: usize = 16 * 1024 * 1024;
@@ -22,6 +24,17 @@ pub(crate) struct ClaimedEvent {
     pub attempts: i32,
     pub retries: i32,
     pub republished: i32,
+}
+
+impl ClaimedEvent {
+    /// The message id is the event id, until the event is republished: the broker may still know that id, and would drop it.
+    pub fn to_message(&self, stream: &StreamSpec) -> Result<WireMessage, WireError> {
+        let mut message = self.event.to_message(stream)?;
+        if self.republished > 0 {
+            message.headers.insert(MESSAGE_ID.to_owned(), format!("{}:{}", self.event.id, self.republished));
+        }
+        Ok(message)
+    }
 }
 
 /// Which events a claim may take.

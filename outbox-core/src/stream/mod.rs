@@ -4,6 +4,8 @@ mod validate;
 
 use std::error::Error;
 use std::str::FromStr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_nats::jetstream::context::{Context as JetStream, CreateStreamErrorKind, PublishError, PublishErrorKind};
@@ -21,22 +23,24 @@ use crate::health::error_chain;
 #[derive(Debug, Clone)]
 pub struct OutboxStream {
     broker: Broker,
-    jetstream: JetStream,
+    pub(crate) jetstream: JetStream,
     name: StreamSpec,
     /// `None` if this process must not make the stream.
     config: Option<StreamConfig>,
+    /// The stream had `allow_atomic` at its last check, and no batch has failed since.
+    pub(crate) takes_batches: Arc<AtomicBool>,
 }
 
 impl OutboxStream {
     /// The stream `name`. [`OutboxStream::ensure`] makes it with `config` if it does not exist. A publish waits
     /// `publish_timeout` for its ack.
     pub fn new(broker: Broker, name: StreamSpec, config: StreamConfig, publish_timeout: Duration) -> Self {
-        Self { jetstream: broker.jetstream(publish_timeout), broker, name, config: Some(config) }
+        Self { config: Some(config), ..Self::existing(broker, name, publish_timeout) }
     }
 
     /// The stream `name`, which must exist.
     pub fn existing(broker: Broker, name: StreamSpec, publish_timeout: Duration) -> Self {
-        Self { jetstream: broker.jetstream(publish_timeout), broker, name, config: None }
+        Self { jetstream: broker.jetstream(publish_timeout), broker, name, config: None, takes_batches: Arc::default() }
     }
 
     /// The stream's names.
@@ -63,9 +67,9 @@ impl OutboxStream {
         let Some(config) = &self.config else { return Err(BrokerError::NoStream(self.name.name.clone())) };
         let made = self.broker.jetstream(REQUEST_TIMEOUT).create_stream(self.settings(config)).await;
         match made.map_err(|error| (error.kind(), error)) {
-            Ok(_) => {
+            Ok(stream) => {
                 tracing::info!(stream = self.name.name, "made the stream");
-                Ok(())
+                self.check(&stream)
             }
             // Another replica was faster, with other settings. Check those.
             Err((CreateStreamErrorKind::JetStream(cause), _)) if cause.error_code() == ErrorCode::STREAM_NAME_EXIST => {
@@ -87,6 +91,7 @@ impl OutboxStream {
             max_bytes: config.max_bytes.unwrap_or(-1),
             duplicate_window: config.duplicate_window,
             num_replicas: config.replicas,
+            allow_atomic_publish: true,
             ..Default::default()
         }
     }
@@ -94,6 +99,7 @@ impl OutboxStream {
     fn check(&self, stream: &stream::Stream) -> Result<(), BrokerError> {
         let (name, config) = (&self.name.name, &stream.cached_info().config);
         let misconfigured = |problem: String| BrokerError::Misconfigured(format!("stream {name}: {problem}"));
+        self.takes_batches.store(config.allow_atomic_publish, Ordering::Relaxed);
         validate::check(config).map_err(misconfigured)?;
         let subjects = self.name.subjects();
         if !config.subjects.contains(&subjects) {
@@ -138,7 +144,7 @@ pub(crate) fn max_age(stream: &stream::Stream) -> Duration {
     if max_age.is_zero() { Duration::MAX } else { max_age }
 }
 
-fn wire_headers(message: &WireMessage) -> Result<HeaderMap, PublishFailure> {
+pub(crate) fn wire_headers(message: &WireMessage) -> Result<HeaderMap, PublishFailure> {
     let mut headers = HeaderMap::new();
     for (name, value) in &message.headers {
         let refused =

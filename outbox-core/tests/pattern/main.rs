@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used)] // a helper of tests fails its test
 
 mod any_message;
+mod atomic_publish;
 mod clock;
 mod consumer;
 mod data_loss;
