@@ -106,7 +106,7 @@ impl Relay {
                 in_flight.spawn(async move {
                     let _permit = permit;
                     let report = relay.batch(claim, lease).run(&shutdown).await;
-                    relay.schedule.batch_finished.notify();
+                    relay.schedule.finish_batch();
                     report
                 });
             }

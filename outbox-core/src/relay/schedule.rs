@@ -28,7 +28,7 @@ pub(crate) struct PollSchedule {
     /// Makes the next claim ignore `min_age`.
     pub is_forced: AtomicBool,
     pub forced: Wakeup,
-    pub batch_finished: Wakeup,
+    batch_finished: Wakeup,
 }
 
 #[derive(Debug)]
@@ -41,6 +41,11 @@ struct State {
     next: Wait,
     /// The last claim left events that may wait for a batch in flight.
     has_blocked: bool,
+    /// The cursor has stepped past blocked events.
+    has_skipped: bool,
+    /// A batch has finished since, so one claim looks at them again.
+    must_look_back: bool,
+    is_looking_back: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -59,6 +64,9 @@ impl PollSchedule {
             idle_interval: config.poll_min,
             next: Wait::None,
             has_blocked: false,
+            has_skipped: false,
+            must_look_back: false,
+            is_looking_back: false,
         };
         Self {
             state: Mutex::new(state),
@@ -74,9 +82,13 @@ impl PollSchedule {
         let mut state = lock(&self.state);
         if state.cursor_reset_at.elapsed() > CURSOR_RESET_INTERVAL {
             state.cursor = None;
+            state.has_skipped = false;
             state.cursor_reset_at = Instant::now();
         }
-        let from = state.cursor.as_deref().unwrap_or("-infinity").to_owned();
+        // Never twice in a row, so that the cursor still reaches the aggregates behind a long one.
+        state.is_looking_back =
+            !state.is_looking_back && std::mem::take(&mut state.must_look_back) && state.has_skipped;
+        let from = state.cursor.as_deref().filter(|_| !state.is_looking_back).unwrap_or("-infinity").to_owned();
         let min_age = if self.is_forced.swap(false, Ordering::Relaxed) { Duration::ZERO } else { *lock(&self.min_age) };
         ClaimFilter { limit: state.limit, from, min_age, include_retries }
     }
@@ -85,21 +97,32 @@ impl PollSchedule {
         let mut state = lock(&self.state);
         let claimed = claim.events.len();
         state.limit = if claim.overflow.is_empty() { config.batch.min(2 * state.limit) } else { claimed };
+        if state.is_looking_back {
+            state.next = Wait::None;
+            return;
+        }
         if claim.is_full && (claimed + claim.overflow.len()) * 10 <= claim.stats.candidates as usize {
             // Nearly all of the oldest events are blocked: step past them.
             state.cursor.clone_from(&claim.stats.after_newest);
+            state.has_skipped = true;
             state.cursor_reset_at = Instant::now();
-        } else if claim.stats.candidates > 0 {
+        } else if claim.stats.candidates > 0 && !state.has_skipped {
             // The index keeps the entries of published events until a vacuum.
             state.cursor.clone_from(&claim.stats.before_oldest);
         }
         state.idle_interval = if claimed > 0 { config.poll_min } else { config.poll_max.min(2 * state.idle_interval) };
-        state.has_blocked = claim.stats.candidates as usize > claimed;
+        state.has_blocked = state.has_skipped || claim.stats.candidates as usize > claimed;
         state.next = match claimed {
             _ if claim.is_full => Wait::None,
             LINGER_THRESHOLD.. => Wait::Linger,
             _ => Wait::Idle(state.idle_interval),
         };
+    }
+
+    /// A finished batch may unblock later events of its aggregates.
+    pub fn finish_batch(&self) {
+        lock(&self.state).must_look_back = true;
+        self.batch_finished.notify();
     }
 
     /// Waits until the next claim is due.
