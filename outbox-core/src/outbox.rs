@@ -250,6 +250,8 @@ pub(crate) fn ensure_open(tx: &PgConnection) -> Result<(), AppendError> {
 async fn insert(tx: &mut PgConnection, events: &[NewEvent]) -> Result<(), AppendError> {
     ensure_open(tx)?;
     if events.is_empty() {
+        // Fails if the caller has ignored a failed statement. COMMIT alone would roll back and report success.
+        sqlx::query("SELECT").execute(tx).await?;
         return Ok(());
     }
     let ids = column(events, |e| e.id);

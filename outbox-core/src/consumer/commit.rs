@@ -64,11 +64,9 @@ impl Committer {
         }
         crash_point!("consumer.after_effect");
 
-        // This also fails if a handler ignored a failed statement. COMMIT alone would roll back and report success.
-        let has_successor = inbox::unpark(&mut tx, &self.consumer, &events).await?;
         tx.commit().await?;
         crash_point!("consumer.after_commit");
-        if has_successor {
+        if recorded.has_successor {
             self.parked_due.notify();
         }
         Ok(batch.iter().map(is_recorded).collect())

@@ -137,6 +137,8 @@ pub struct Recorded {
     pub event_ids: HashSet<Uuid>,
     /// The outbox has events that a restore had lost, and that a handler of these events may have appended.
     pub follows_restore: bool,
+    /// A parked event is now the next one of its aggregate.
+    pub has_successor: bool,
 }
 
 /// Records as processed each event that is still the next one of its aggregate. This statement is what makes a concurrent
@@ -148,7 +150,11 @@ pub async fn record(tx: &mut PgConnection, consumer: &str, deliveries: &[&Delive
         .bind(deliveries.iter().map(|d| crate::derived::derived_id_range(d.event.id).0).min())
         .fetch_one(tx)
         .await?;
-    Ok(Recorded { event_ids: row.try_get::<Vec<Uuid>, _>(0)?.into_iter().collect(), follows_restore: row.try_get(1)? })
+    Ok(Recorded {
+        event_ids: row.try_get::<Vec<Uuid>, _>(0)?.into_iter().collect(),
+        follows_restore: row.try_get(1)?,
+        has_successor: row.try_get(2)?,
+    })
 }
 
 /// Only sequence 1 creates an aggregate's row. Rows are locked in key order, so that two batches cannot deadlock.
@@ -175,27 +181,12 @@ const RECORD: &str = r#"
         SELECT $1, advanced.*, ($8::bigint[])[array_position($2, last_event_id)] FROM advanced
         RETURNING event_id
     )
-    SELECT ARRAY(SELECT event_id FROM processed), EXISTS (SELECT FROM recovered_events WHERE event_id >= $9)"#;
+    SELECT ARRAY(SELECT event_id FROM processed), EXISTS (SELECT FROM recovered_events WHERE event_id >= $9),
+           inbox_unpark($1, array_agg(last_event_id), array_agg(source), array_agg(aggregate_type),
+                        array_agg(aggregate_id), array_agg(last_sequence))
+    FROM advanced"#;
 
-/// Deletes the parked copies of these events, and makes their parked successors due. Returns true if there is a successor.
-///
-/// The caller holds the locks on the aggregates, so a successor is either parked before this statement or sees that it is next.
-pub async fn unpark(tx: &mut PgConnection, consumer: &str, events: &[&Envelope]) -> sqlx::Result<bool> {
-    Ok(batch_query(UNPARK, consumer, events).execute(tx).await?.rows_affected() > 0)
+/// Deletes the parked copies of these events, and makes their parked successors due. The caller has locked their aggregates.
+pub async fn unpark(tx: &mut PgConnection, consumer: &str, events: &[&Envelope]) -> sqlx::Result<()> {
+    batch_query("SELECT inbox_unpark($1, $2, $3, $4, $5, $6)", consumer, events).execute(tx).await.map(drop)
 }
-
-const UNPARK: &str = "
-    WITH finished AS (
-        DELETE FROM parked_events WHERE consumer = $1 AND event_id = ANY ($2)
-    )
-    UPDATE parked_events SET next_attempt_at = now()
-    WHERE consumer = $1 AND event_id = ANY (ARRAY(
-        SELECT next.event_id
-        FROM unnest($3::text[], $4::text[], $5::text[], $6::bigint[]) AS event (source, type, key, sequence)
-        CROSS JOIN LATERAL (
-            SELECT event_id FROM parked_events
-            WHERE (consumer, source, aggregate_type, aggregate_id) = ($1, event.source, event.type, event.key)
-              AND aggregate_sequence = event.sequence + 1
-            LIMIT 1
-        ) next
-    ))";
