@@ -2,7 +2,6 @@
 //!
 //! Each aggregate has its own transaction, under the lock that consumers take. A dry run rolls it back.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use serde::Serialize;
@@ -115,7 +114,7 @@ async fn resolve_one(
             return Ok(Err(format!("its aggregate is already at sequence {last}; it can only be discarded")));
         }
         (Resolution::Retry, Ok(event)) => {
-            let delivery = Delivery { message: stored.message.clone(), event: Arc::new(event), parked: None };
+            let delivery = Delivery::new(consumer, stored.message.clone(), event, None);
             parking::park(tx, consumer, &delivery, 0, Duration::ZERO, Some(&stored.letter.reason)).await?;
         }
         // A malformed message blocks no aggregate.

@@ -3,6 +3,7 @@
 use std::cmp::Ordering;
 use std::collections::HashSet;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use sqlx::postgres::PgArguments;
 use sqlx::query::Query;
@@ -11,6 +12,7 @@ use time::OffsetDateTime;
 use uuid::Uuid;
 
 use crate::database::column;
+use crate::derived;
 use crate::event::{Envelope, WireMessage};
 
 /// What became of a message. Each outcome is committed, so the message may be acknowledged.
@@ -33,6 +35,15 @@ pub struct Delivery {
     pub event: Arc<Envelope>,
     /// Set if it came from `parked_events` and not from the broker.
     pub parked: Option<ParkedState>,
+    /// It took effect in a run.
+    pub is_applied: AtomicBool,
+}
+
+impl Delivery {
+    pub fn new(consumer: &str, message: WireMessage, mut event: Envelope, parked: Option<ParkedState>) -> Self {
+        event.context.id_seed = Some(derived::derive_id(event.id, consumer));
+        Self { message, event: Arc::new(event), parked, is_applied: AtomicBool::new(false) }
+    }
 }
 
 #[derive(Debug, Clone, Copy, Default, FromRow)]
@@ -107,6 +118,18 @@ fn batch_query<'q>(sql: &'static str, consumer: &str, events: &[&Envelope]) -> Q
         .bind(column(events, |e| e.sequence))
 }
 
+/// Also binds the times and stream sequences as $7 and $8, and the lowest id that a handler can append as $9.
+pub fn record_query<'q>(
+    sql: &'static str,
+    consumer: &str,
+    deliveries: &[&Delivery],
+) -> Query<'q, Postgres, PgArguments> {
+    batch_query(sql, consumer, &column(deliveries, |d| &*d.event))
+        .bind(column(deliveries, |d| d.event.appended_at()))
+        .bind(column(deliveries, |d| d.message.stream_sequence))
+        .bind(deliveries.iter().map(|d| derived::derived_id_range(d.event.id).0).min())
+}
+
 /// Reads the state of each event, in the order of `events`. It takes no lock.
 pub async fn load(db: impl PgExecutor<'_>, consumer: &str, events: &[&Envelope]) -> sqlx::Result<Vec<State>> {
     batch_query(LOAD, consumer, events).try_map(|row| State::from_row(&row)).fetch_all(db).await
@@ -144,12 +167,7 @@ pub struct Recorded {
 /// Records as processed each event that is still the next one of its aggregate. This statement is what makes a concurrent
 /// duplicate harmless: it locks the aggregate's row, and only one transaction finds the previous sequence there.
 pub async fn record(tx: &mut PgConnection, consumer: &str, deliveries: &[&Delivery]) -> sqlx::Result<Recorded> {
-    let row = batch_query(RECORD, consumer, &column(deliveries, |d| &*d.event))
-        .bind(column(deliveries, |d| d.event.appended_at()))
-        .bind(column(deliveries, |d| d.message.stream_sequence))
-        .bind(deliveries.iter().map(|d| crate::derived::derived_id_range(d.event.id).0).min())
-        .fetch_one(tx)
-        .await?;
+    let row = record_query(RECORD, consumer, deliveries).fetch_one(tx).await?;
     Ok(Recorded {
         event_ids: row.try_get::<Vec<Uuid>, _>(0)?.into_iter().collect(),
         follows_restore: row.try_get(1)?,

@@ -11,6 +11,7 @@ pub(crate) mod parking;
 mod process;
 mod pull;
 mod registry;
+mod runs;
 mod subscription;
 
 use std::pin::pin;

@@ -2,36 +2,48 @@
 //!
 //! This only saves work. The inbox enforces the order, also between instances, by parking an event that comes too early.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
+use super::inbox::Delivery;
 use crate::event::AggregateId;
 use crate::sync::lock;
 
 /// After this time an event goes on and is parked, so that the backlog of one slow aggregate cannot fill the prefetch window.
 const MAX_WAIT: Duration = Duration::from_secs(3);
 
-/// The completion signal of the last event in flight, for each aggregate.
+/// The events in flight of one aggregate, each with its completion signal.
+type Queue = VecDeque<(Arc<Delivery>, CancellationToken)>;
+
 #[derive(Debug, Clone, Default)]
-pub struct AggregateQueues(Arc<Mutex<HashMap<AggregateId, Arc<CancellationToken>>>>);
+pub struct AggregateQueues(Arc<Mutex<HashMap<AggregateId, Queue>>>);
 
 /// A place in the queue of an aggregate. Dropping it admits the next event.
 pub struct Ticket {
+    pub delivery: Arc<Delivery>,
     queues: AggregateQueues,
-    aggregate: AggregateId,
-    previous: Option<Arc<CancellationToken>>,
-    done: Arc<CancellationToken>,
+    previous: Option<CancellationToken>,
 }
 
 impl AggregateQueues {
-    pub fn enqueue(&self, aggregate: &AggregateId) -> Ticket {
-        let done = Arc::default();
-        let previous = lock(&self.0).insert(aggregate.clone(), Arc::clone(&done));
-        Ticket { queues: self.clone(), aggregate: aggregate.clone(), previous, done }
+    pub fn enqueue(&self, delivery: Delivery) -> Ticket {
+        let delivery = Arc::new(delivery);
+        let mut queues = lock(&self.0);
+        let queue = queues.entry(delivery.event.aggregate.clone()).or_default();
+        // A parked event goes before later ones, which cannot take effect without it.
+        let later = |_| queue.iter().position(|(other, _)| other.event.sequence > delivery.event.sequence);
+        let place = delivery.parked.and_then(later).unwrap_or(queue.len());
+        let previous = queue.range(..place).next_back().map(|(_, done)| done.clone());
+        queue.insert(place, (Arc::clone(&delivery), CancellationToken::new()));
+        Ticket { delivery, queues: self.clone(), previous }
+    }
+
+    pub fn waiting(&self, aggregate: &AggregateId) -> Vec<Arc<Delivery>> {
+        lock(&self.0).get(aggregate).into_iter().flatten().map(|(delivery, _)| Arc::clone(delivery)).collect()
     }
 
     pub fn is_empty(&self) -> bool {
@@ -49,10 +61,15 @@ impl Ticket {
 
 impl Drop for Ticket {
     fn drop(&mut self) {
-        self.done.cancel();
+        let aggregate = &self.delivery.event.aggregate;
         let mut queues = lock(&self.queues.0);
-        if queues.get(&self.aggregate).is_some_and(|last| Arc::ptr_eq(last, &self.done)) {
-            queues.remove(&self.aggregate);
+        let Some(queue) = queues.get_mut(aggregate) else { return };
+        let place = queue.iter().position(|(delivery, _)| Arc::ptr_eq(delivery, &self.delivery));
+        if let Some((_, done)) = place.and_then(|place| queue.remove(place)) {
+            done.cancel();
+        }
+        if queue.is_empty() {
+            queues.remove(aggregate);
         }
     }
 }

@@ -32,7 +32,7 @@ pub async fn park_or_dead_letter(
     delivery: &Delivery,
     failure: Option<Disposition>,
 ) -> sqlx::Result<Option<Outcome>> {
-    let Delivery { message, event, parked } = delivery;
+    let Delivery { message, event, parked, .. } = delivery;
     let ParkedState { attempts, is_overdue, .. } = parked.unwrap_or_default();
     let consumer = &subscription.durable;
     let state = lock(tx, consumer, event).await?;
@@ -76,7 +76,7 @@ pub async fn park_or_dead_letter(
 }
 
 /// Binds the consumer and the event's source, aggregate type and key as $1 to $4.
-fn aggregate_query<'q>(sql: &'static str, consumer: &str, event: &Envelope) -> Query<'q, Postgres, PgArguments> {
+pub fn aggregate_query<'q>(sql: &'static str, consumer: &str, event: &Envelope) -> Query<'q, Postgres, PgArguments> {
     sqlx::query(sql).bind(consumer).bind(&event.source).bind(&event.aggregate.kind).bind(&event.aggregate.key)
 }
 

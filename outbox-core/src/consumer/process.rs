@@ -2,6 +2,7 @@
 //! failure policy.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use tokio::sync::Semaphore;
@@ -15,6 +16,7 @@ use super::inbox::{self, Delivery, Outcome, ParkedState, State, Verdict};
 use super::ordering::AggregateQueues;
 use super::parking::{self, Disposition};
 use super::registry::{Handlers, Route};
+use super::runs::Runs;
 use super::subscription::Subscription;
 use crate::barrier::Writer;
 use crate::batcher::Batcher;
@@ -24,7 +26,7 @@ use crate::event::{Envelope, WireMessage};
 use crate::handler::HandlerError;
 use crate::health::error_chain;
 use crate::outbox::{AppendError, Outbox};
-use crate::{crash_point, derived, measure};
+use crate::{crash_point, measure};
 
 /// How many events use a connection of their own at once, so that a failed batch does not flood the pool.
 const MAX_UNBATCHED: usize = 4;
@@ -58,6 +60,7 @@ pub(super) struct Processor {
     pub stopped: CancellationToken,
     lookups: Batcher<Arc<Envelope>, State>,
     commits: Batcher<Ready, Result<bool, HandlerError>>,
+    runs: Runs,
     unbatched: Semaphore,
 }
 
@@ -65,13 +68,15 @@ impl Processor {
     pub fn new(outbox: Outbox, subscription: Subscription, handlers: Handlers, config: ConsumerConfig) -> Self {
         let consumer = subscription.durable.clone();
         let committer = Arc::new(Committer { outbox, consumer, handlers, parked_due: Default::default() });
+        let stopped = CancellationToken::new();
         let [reader, writer] = [Arc::clone(&committer), Arc::clone(&committer)];
         Self {
             subscription,
             config,
+            runs: Runs::new(Arc::clone(&committer), stopped.clone()),
             committer,
             queues: AggregateQueues::default(),
-            stopped: CancellationToken::new(),
+            stopped,
             lookups: Batcher::spawn(move |events| look_up_batch(Arc::clone(&reader), events)),
             commits: Batcher::spawn(move |batch| commit_batch(Arc::clone(&writer), batch)),
             unbatched: Semaphore::new(MAX_UNBATCHED),
@@ -85,47 +90,57 @@ impl Processor {
         parked: Option<ParkedState>,
     ) -> impl Future<Output = Result<Outcome, ConsumerError>> + Send + use<> {
         let this = Arc::clone(self);
-        let queued = Envelope::read(&message).map(|event| (self.queues.enqueue(&event.aggregate), event));
+        let Committer { outbox, consumer, .. } = &*self.committer;
+        let queued = match Envelope::read(&message) {
+            Ok(mut event) => {
+                let span = outbox.trace_link.process(consumer, &mut event);
+                Ok((self.queues.enqueue(Delivery::new(consumer, message, event, parked)), span))
+            }
+            Err(error) => Err((message, error.to_string())),
+        };
         Box::pin(async move {
-            let Committer { outbox, consumer, .. } = &*this.committer;
-            let (ticket, mut event) = match queued {
+            let (ticket, span) = match queued {
                 Ok(queued) => queued,
-                Err(error) => return Box::pin(this.dead_letter_malformed(&message, &error.to_string())).await,
+                Err((message, error)) => return Box::pin(this.dead_letter_malformed(&message, &error)).await,
             };
-            event.context.id_seed = Some(derived::derive_id(event.id, consumer));
-            let span = outbox.trace_link.process(consumer, &mut event);
-            let delivery = Arc::new(Delivery { message, event: Arc::new(event), parked });
             ticket.wait().await;
-            let outcome = this.process(&delivery).instrument(span).await?;
-            this.count(outcome, Some(&delivery.event));
-            Ok(outcome)
+            this.process(&ticket.delivery).instrument(span).await
         })
     }
 
     /// The loop repeats only if another instance changed the aggregate between two steps.
     async fn process(&self, delivery: &Arc<Delivery>) -> Result<Outcome, ConsumerError> {
+        if delivery.is_applied.load(Ordering::Relaxed) {
+            return Ok(Outcome::Applied);
+        }
         let is_from_broker = delivery.parked.is_none();
-        loop {
+        let outcome = loop {
             // If the lookup fails, `park_or_dead_letter` repeats it and reports the error.
             let state = self.lookups.submit(Arc::clone(&delivery.event)).await;
             let failure = match state.map(|state| (state.verdict(&delivery.event), state.is_parked)) {
-                Some((Verdict::Recorded(outcome), _)) if is_from_broker => return Ok(outcome),
+                Some((Verdict::Recorded(outcome), _)) if is_from_broker => break outcome,
                 // A redelivery does not bring the next attempt forward.
-                Some((_, true)) if is_from_broker => return Ok(Outcome::Parked),
+                Some((_, true)) if is_from_broker => break Outcome::Parked,
                 Some((Verdict::Next, _)) => match self.handle(delivery).await? {
-                    Attempt::Applied => return Ok(Outcome::Applied),
+                    Attempt::Applied => break Outcome::Applied,
                     Attempt::Overtaken => None,
                     Attempt::Failed(disposition) => Some(disposition),
                 },
                 _ => None,
             };
             if let Some(outcome) = Box::pin(self.park_or_dead_letter(delivery, failure)).await? {
-                return Ok(outcome);
+                break outcome;
             }
-        }
+        };
+        self.count(outcome, Some(&delivery.event));
+        Ok(outcome)
     }
 
     async fn handle(&self, delivery: &Arc<Delivery>) -> Result<Attempt, ConsumerError> {
+        if let [_, followers @ ..] = &*self.runs.apply(delivery, &self.queues).await {
+            followers.iter().for_each(|follower| self.count(Outcome::Applied, Some(&follower.event)));
+            return Ok(Attempt::Applied);
+        }
         let route = self.committer.handlers.find(&delivery.event);
         let mut ready = Ready { delivery: Arc::clone(delivery), effect: None };
         if let Some(route) = route {

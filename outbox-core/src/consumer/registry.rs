@@ -33,11 +33,18 @@ impl Handlers {
 
     /// Registers the handler of `E`.
     pub fn on<E: DomainEvent + DeserializeOwned + Send + Sync + 'static>(self, handler: impl Handler<E>) -> Self {
-        self.on_external(WithoutCall(handler), &CallLimits::new(Duration::MAX, usize::MAX))
+        self.add(WithoutCall(handler), None)
     }
 
     /// Registers a handler of `E` that calls another system.
-    pub fn on_external<E>(mut self, handler: impl ExternalHandler<E>, limits: &CallLimits) -> Self
+    pub fn on_external<E>(self, handler: impl ExternalHandler<E>, limits: &CallLimits) -> Self
+    where
+        E: DomainEvent + DeserializeOwned + Send + Sync + 'static,
+    {
+        self.add(handler, Some(limits.clone()))
+    }
+
+    fn add<E>(mut self, handler: impl ExternalHandler<E>, limits: Option<CallLimits>) -> Self
     where
         E: DomainEvent + DeserializeOwned + Send + Sync + 'static,
     {
@@ -46,7 +53,8 @@ impl Handlers {
             event_type: E::TYPE,
             version: E::VERSION,
             handler: Box::new(Typed(handler, PhantomData)),
-            limits: limits.clone(),
+            is_external: limits.is_some(),
+            limits: limits.unwrap_or_else(|| CallLimits::new(Duration::MAX, usize::MAX)),
             breaker: CircuitBreaker::default(),
         }));
         self
@@ -104,6 +112,7 @@ pub(super) struct Route {
     pub event_type: &'static str,
     version: u32,
     pub handler: Box<dyn ErasedHandler>,
+    pub is_external: bool,
     pub limits: CallLimits,
     pub breaker: CircuitBreaker,
 }

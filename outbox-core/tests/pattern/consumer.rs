@@ -119,7 +119,7 @@ impl ExternalHandler<Instruction> for Recorder {
 
 pub struct Inbox {
     pub db: PgPool,
-    subscription: Subscription,
+    pub subscription: Subscription,
     handler: Recorder,
     limits: CallLimits,
 }

@@ -11,6 +11,7 @@ mod interruptions;
 mod outbox;
 mod relay;
 mod restore;
+mod runs;
 mod runtime;
 mod subscriptions;
 mod versions;

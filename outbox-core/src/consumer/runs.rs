@@ -1,0 +1,167 @@
+//! Runs, an optimisation for a busy aggregate: consecutive events without an external call share one transaction.
+//!
+//! A run that fails changes nothing. Its events then take the usual path one by one, where the failure policy applies.
+
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use sqlx::{PgConnection, Row};
+use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
+
+use super::commit::Committer;
+use super::inbox::{self, Delivery, ParkedState, Verdict};
+use super::ordering::AggregateQueues;
+use super::parking;
+use crate::barrier::Writer;
+use crate::crash_point;
+use crate::database::{column, with_db_timeout};
+use crate::event::{Envelope, WireMessage};
+use crate::handler::HandlerError;
+use crate::sync::lock;
+
+/// Fewer events are faster in the commits that aggregates share.
+const MIN_EVENTS: usize = 16;
+const MAX_EVENTS: usize = 250;
+
+/// A run commits what it has applied after this time, well before others give up waiting for its locks.
+const MAX_DURATION: Duration = Duration::from_millis(250);
+
+/// Without a pause, each event before a bad one would start a run that fails.
+const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(1);
+
+pub struct Runs {
+    committer: Arc<Committer>,
+    /// One run at a time, which leaves the other connections to other aggregates.
+    slot: Semaphore,
+    paused_until: Mutex<Instant>,
+    stopped: CancellationToken,
+}
+
+impl Runs {
+    pub fn new(committer: Arc<Committer>, stopped: CancellationToken) -> Self {
+        Self { committer, slot: Semaphore::new(1), paused_until: Mutex::new(Instant::now()), stopped }
+    }
+
+    /// Applies `first` together with the events that wait behind it, if there are enough. Marks and returns those that it applied.
+    pub async fn apply(&self, first: &Arc<Delivery>, queues: &AggregateQueues) -> Vec<Arc<Delivery>> {
+        let may_run =
+            self.may_join(first) && *lock(&self.paused_until) <= Instant::now() && !self.stopped.is_cancelled();
+        let Some(_slot) = self.slot.try_acquire().ok().filter(|_| may_run) else { return Vec::new() };
+        let result = Box::pin(with_db_timeout(async {
+            let mut waiting = queues.waiting(&first.event.aggregate);
+            if first.parked.is_some() {
+                waiting.extend(self.parked_after(&first.event).await?);
+            }
+            let run = self.select(first, waiting);
+            if run.len() < MIN_EVENTS { Ok(Vec::new()) } else { self.commit(run).await }
+        }));
+        result.await.unwrap_or_else(|error| {
+            tracing::debug!(
+                ?error,
+                aggregate_id = first.event.aggregate.key,
+                "a run failed; its events are applied singly"
+            );
+            *lock(&self.paused_until) = Instant::now() + PAUSE_AFTER_FAILURE;
+            Vec::new()
+        })
+    }
+
+    fn may_join(&self, delivery: &Delivery) -> bool {
+        delivery.parked.is_none_or(|parked| parked.attempts == 0)
+            && self
+                .committer
+                .handlers
+                .find(&delivery.event)
+                .is_none_or(|route| !route.is_external && route.breaker.failures() == 0)
+    }
+
+    /// `first`, and its successors up to the first gap.
+    fn select(&self, first: &Arc<Delivery>, mut waiting: Vec<Arc<Delivery>>) -> Vec<Arc<Delivery>> {
+        waiting.sort_by_key(|delivery| delivery.event.sequence);
+        let mut run = vec![Arc::clone(first)];
+        for next in waiting {
+            let is_next = next.event.source == first.event.source
+                && next.event.sequence - first.event.sequence == run.len() as i64;
+            if is_next && run.len() < MAX_EVENTS && self.may_join(&next) {
+                run.push(next);
+            }
+        }
+        run
+    }
+
+    async fn parked_after(&self, event: &Envelope) -> sqlx::Result<Vec<Arc<Delivery>>> {
+        let Committer { outbox, consumer, .. } = &*self.committer;
+        let query =
+            parking::aggregate_query(PARKED_AFTER, consumer, event).bind(event.sequence).bind(MAX_EVENTS as i64);
+        let messages: Vec<WireMessage> =
+            query.try_map(|row| sqlx::FromRow::from_row(&row)).fetch_all(&outbox.db).await?;
+        let read = |message| {
+            let event = Envelope::read(&message).ok()?;
+            Some(Arc::new(Delivery::new(consumer, message, event, Some(ParkedState::default()))))
+        };
+        Ok(messages.into_iter().filter_map(read).collect())
+    }
+
+    async fn commit(&self, mut run: Vec<Arc<Delivery>>) -> Result<Vec<Arc<Delivery>>, HandlerError> {
+        let Committer { outbox, consumer, handlers, parked_due } = &*self.committer;
+        let mut tx = outbox.begin_as(Writer::Handler).await?;
+        if !matches!(parking::lock(&mut tx, consumer, &run[0].event).await?.verdict(&run[0].event), Verdict::Next) {
+            return Ok(Vec::new());
+        }
+        let states = inbox::load(&mut *tx, consumer, &column(&run, |delivery| &*delivery.event)).await?;
+        let started_at = Instant::now();
+        let mut applied = 0;
+        for (delivery, state) in std::iter::zip(&run, states) {
+            if matches!(state.verdict(&delivery.event), Verdict::Recorded(_)) || started_at.elapsed() > MAX_DURATION {
+                break;
+            }
+            if let Some(route) = handlers.find(&delivery.event) {
+                let decoded = route.handler.call(Arc::clone(&delivery.event)).await?;
+                route.handler.handle(&mut tx, vec![&decoded], true).await?;
+            }
+            applied += 1;
+        }
+        run.truncate(applied);
+        record(&mut tx, consumer, &run).await?;
+        crash_point!("consumer.after_effect");
+        tx.commit().await?;
+        crash_point!("consumer.after_commit");
+        run.iter().for_each(|delivery| delivery.is_applied.store(true, Ordering::Relaxed));
+        parked_due.notify();
+        Ok(run)
+    }
+}
+
+async fn record(tx: &mut PgConnection, consumer: &str, run: &[Arc<Delivery>]) -> Result<(), HandlerError> {
+    let row = inbox::record_query(RECORD_RUN, consumer, &column(run, |delivery| &**delivery)).fetch_one(tx).await?;
+    if row.try_get("follows_restore")? {
+        Err("the events may have taken effect before a restore".into())
+    } else {
+        Ok(())
+    }
+}
+
+/// The limit on the payload bounds the memory of a run.
+const PARKED_AFTER: &str = "
+    SELECT stream_sequence, subject, headers, payload FROM parked_events
+    WHERE (consumer, source, aggregate_type, aggregate_id) = ($1, $2, $3, $4)
+      AND aggregate_sequence > $5 AND aggregate_sequence < $5 + $6
+      AND reason = 'gap' AND octet_length(payload) < 65536";
+
+const RECORD_RUN: &str = "
+    WITH run AS (
+        SELECT * FROM unnest($2::uuid[], $3::text[], $4::text[], $5::text[], $6::bigint[], $7::timestamptz[], $8::bigint[])
+            AS event (id, source, type, key, sequence, time, stream_sequence)
+    ), advanced AS (
+        UPDATE inbox_sequences
+        SET (last_sequence, last_event_id, last_event_time) = (SELECT sequence, id, time FROM run ORDER BY sequence DESC LIMIT 1)
+        WHERE (consumer, source, aggregate_type, aggregate_id) = ($1, $3[1], $4[1], $5[1])
+    ), processed AS (
+        INSERT INTO processed_events
+            (consumer, event_id, source, aggregate_type, aggregate_id, aggregate_sequence, stream_sequence)
+        SELECT $1, id, source, type, key, sequence, stream_sequence FROM run
+    )
+    SELECT inbox_unpark($1, $2, $3, $4, $5, $6),
+           EXISTS (SELECT FROM recovered_events WHERE event_id >= $9) AS follows_restore";
