@@ -20,7 +20,7 @@ pub struct Config {
     /// How long the service waits for an answer of the gateway.
     #[arg(help_heading = "Gateway", long, env, default_value = "5s", value_parser = duration)]
     pub gateway_timeout: Duration,
-    /// Maximum number of concurrent charges and refunds of one instance. The sandbox has no limit.
+    /// Maximum number of concurrent charges and refunds of one instance, up to CONSUMER_PREFETCH. The sandbox has no limit.
     #[arg(help_heading = "Gateway", long, env, default_value = "32")]
     pub gateway_concurrency: std::num::NonZeroUsize,
     /// Maximum wait between two searches for charges to refund. It doubles while refunds fail, up to 12 times this value.

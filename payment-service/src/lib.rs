@@ -35,12 +35,17 @@ pub async fn run(config: Config) -> Result<ExitCode, StartError> {
     let concurrency = config.payment_gateway_url.as_ref().map_or(usize::MAX, |_| config.gateway_concurrency.get());
     // A call writes its intent and makes up to two requests.
     let limits = CallLimits::new(2 * config.gateway_timeout + Duration::from_secs(10), concurrency);
+    let prefetch = config.service.consumer.config().prefetch;
+    let exceeds_prefetch = config.payment_gateway_url.is_some() && concurrency > prefetch;
     let refund_gateway = gateway.clone();
     Service::new(SERVICE, config.service)
         .with_migrations(sqlx::migrate!("../migrations/payment-service"))
         .with_stream(events::stream())
         .with_consumer(Subscription::new(handler::stream(), SERVICE), move |kit| {
             gateway.warn_if_sandbox();
+            if exceeds_prefetch {
+                tracing::warn!(concurrency, prefetch, "CONSUMER_PREFETCH limits GATEWAY_CONCURRENCY; raise it");
+            }
             handler::handlers(kit.work.clone(), gateway, &limits)
         })
         .with_task("refunds", move |kit, shutdown| {

@@ -92,6 +92,8 @@ impl Subscription {
             ack_wait: config.ack_wait,
             // The inbox, not the broker, decides when to give up.
             max_deliver: -1,
+            // Each instance has its prefetch window. The broker's default of 1,000 would cap the calls of all together.
+            max_ack_pending: -1,
             ..Default::default()
         }
     }
