@@ -190,7 +190,8 @@ fn relay_task(relay: Relay, mode: RelayMode, shutdown: CancellationToken) -> Tas
     }
 }
 
-/// After a migration has changed a column's type, a cached statement fails for as long as its connection lives.
+/// After a migration has changed a column's type, a cached statement fails for as long as its connection lives. So
+/// does a write in a session that a failover has left on a read-only server.
 async fn recycle_stale_connections(pools: Vec<(&str, PgPool)>, health: Health) {
     let mut errors = health.session_errors.subscribe();
     while errors.changed().await.is_ok() {

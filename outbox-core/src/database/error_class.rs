@@ -7,11 +7,11 @@ use std::error::Error;
 pub enum DbErrorClass {
     /// A type or a constraint refuses the values.
     Data,
-    /// A table, a privilege, a cached plan or a setting is missing or stale, perhaps only in this session.
+    /// A table, a privilege, a cached plan or a setting is missing or stale, or writes are off: perhaps only in this session.
     Session,
     /// A lock or a statement timed out, or the transaction was a deadlock's victim.
     Contention,
-    /// The server is unreachable, read-only or out of resources.
+    /// The server is unreachable or out of resources.
     Unavailable,
     /// The write barrier is closed after a restore.
     WriteBarrier,
@@ -47,7 +47,7 @@ impl DbErrorClass {
             // in_failed_sql_transaction: the caller ignored a failed statement.
             ("25P02", _) | (_, "22" | "23") => Self::Data,
             ("57014", _) | (_, "40" | "55") => Self::Contention,
-            ("25006", _) | (_, "08" | "53" | "57" | "58") => Self::Unavailable,
+            (_, "08" | "53" | "57" | "58") => Self::Unavailable,
             (_, "0A" | "0L" | "0P" | "25" | "26" | "28" | "34" | "3D" | "3F" | "42" | "XX") => Self::Session,
             (_, "OB") => Self::WriteBarrier,
             _ => Self::Other,

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures::FutureExt;
 use outbox_core::{error_chain, timeout_error};
 use sqlx::migrate::{MigrateError, Migrator};
 use sqlx::postgres::PgPoolOptions;
@@ -21,9 +22,10 @@ const MIGRATION_RETRY: Duration = Duration::from_secs(1);
 /// How long an idle connection may take to answer a ping.
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// For this time after its last answer, the pool uses a connection without a ping. A ping before every use
-/// costs too much; without pings, many requests wait for a database that has fallen silent.
-const PING_AFTER_IDLE: Duration = Duration::from_millis(50);
+/// A connection that was idle for longer is checked before its next use, which costs a round trip. A client would see the error of
+/// a dead connection, so requests check sooner. The other value is that of HikariCP.
+const CHECK_REQUESTS_AFTER: Duration = Duration::from_millis(50);
+const CHECK_BACKGROUND_AFTER: Duration = Duration::from_millis(500);
 
 /// The connections of a service, at most `database_pool` in all. The pools connect when a connection is
 /// needed, because the database may be unreachable at start. Relay and consumer have their own connections, so that
@@ -47,10 +49,10 @@ impl Pools {
         let sessions = sessions(config, service)?;
         let fifth = (config.database_pool / 5).max(1);
         Ok(Self {
-            reads: pool(fifth, sessions.clone()),
-            writes: pool(config.database_pool - 3 * fifth, sessions.clone()),
-            work: pool(fifth, sessions.clone()),
-            relay: pool(fifth, for_a_relay(sessions)),
+            reads: request_pool(fifth, sessions.clone()),
+            writes: request_pool(config.database_pool - 3 * fifth, sessions.clone()),
+            work: background_pool(fifth, sessions.clone()),
+            relay: background_pool(fifth, for_a_relay(sessions)),
         })
     }
 }
@@ -58,7 +60,7 @@ impl Pools {
 /// At most `database_pool` connections for a relay.
 pub fn relay_pool(config: &DatabaseArgs, service: &str) -> Result<PgPool, StartError> {
     let sessions = sessions(config, service)?;
-    Ok(pool(config.database_pool, for_a_relay(sessions)))
+    Ok(background_pool(config.database_pool, for_a_relay(sessions)))
 }
 
 fn sessions(config: &DatabaseArgs, service: &str) -> Result<ConnectionSettings, StartError> {
@@ -78,19 +80,34 @@ fn for_a_relay(sessions: ConnectionSettings) -> ConnectionSettings {
     ])
 }
 
-fn pool(connections: u32, sessions: ConnectionSettings) -> PgPool {
-    let pool = PgPoolOptions::new()
-        .max_connections(connections)
-        .acquire_timeout(Duration::from_secs(3))
-        // These pings replace the pool's own, which wait for an answer for ever. They also drop a session
-        // that a failover has left on a server that takes no writes.
-        .test_before_acquire(false)
+/// The hooks of each pool replace sqlx's check before an acquire and precede its ping after a release, because both lack a timeout.
+fn pool_options(connections: u32) -> PgPoolOptions {
+    PgPoolOptions::new().max_connections(connections).acquire_timeout(Duration::from_secs(3)).test_before_acquire(false)
+}
+
+/// It also drops a session that a failover has left on a read-only server.
+fn request_pool(connections: u32, sessions: ConnectionSettings) -> PgPool {
+    let pool = pool_options(connections)
         .before_acquire(|connection, usage| {
-            let is_fresh = usage.idle_for < PING_AFTER_IDLE;
+            let is_fresh = usage.idle_for < CHECK_REQUESTS_AFTER;
             Box::pin(async move { Ok(is_fresh || with_ping_timeout(takes_writes(connection)).await?) })
         })
-        // The pool pings too, and would wait for the answer for ever.
         .after_release(|connection, _| Box::pin(with_ping_timeout(has_no_transaction(connection))));
+    sessions.pool(pool)
+}
+
+/// Background tasks retry, and no client cancels them. So this pool runs no statement of its own on a healthy connection.
+fn background_pool(connections: u32, sessions: ConnectionSettings) -> PgPool {
+    let pool = pool_options(connections)
+        .before_acquire(|connection, usage| {
+            let is_fresh = usage.idle_for < CHECK_BACKGROUND_AFTER;
+            Box::pin(with_ping_timeout(async move { Ok(is_fresh || connection.ping().await.map(|()| true)?) }))
+        })
+        .after_release(|connection, _| {
+            // `flush` completes at once unless a response is outstanding, as after a timeout or a rollback.
+            let is_idle = matches!(connection.flush().now_or_never(), Some(Ok(())));
+            Box::pin(async move { Ok(is_idle || with_ping_timeout(has_no_transaction(connection)).await?) })
+        });
     sessions.pool(pool)
 }
 

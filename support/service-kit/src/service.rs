@@ -38,7 +38,8 @@ pub struct Resources {
     pub reads: PgPool,
     /// Begins the transactions that change data and append events.
     pub outbox: Outbox,
-    /// Connections for everything that runs by itself.
+    /// Connections for background tasks. Begin their transactions with [`Outbox::with_pool`], because sqlx's own `begin` is not
+    /// cancel safe.
     pub work: PgPool,
     /// Runs writes to their end: see [`crate::http::run_detached`].
     pub tasks: TaskTracker,
