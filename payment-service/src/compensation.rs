@@ -41,7 +41,7 @@ impl Compensator {
                     Ok(_) => failures += 1,
                     Err(error) => tracing::debug!(error = error_chain(&error), "refunds wait for the database"),
                 }
-                tokio::time::sleep(backoff.delay(failures + 1)).await;
+                tokio::time::sleep(backoff.delay(failures + 1).max(interval)).await;
             }
         };
         shutdown.run_until_cancelled(work).await;

@@ -23,7 +23,7 @@ pub struct Config {
     /// Maximum number of concurrent charges and refunds of one instance, up to CONSUMER_PREFETCH. The sandbox has no limit.
     #[arg(help_heading = "Gateway", long, env, default_value = "32")]
     pub gateway_concurrency: std::num::NonZeroUsize,
-    /// Maximum wait between two searches for charges to refund. It doubles while refunds fail, up to 12 times this value.
+    /// Wait between two searches for charges to refund. It doubles while refunds fail, up to 12 times this value.
     #[arg(help_heading = "Gateway", long, env, default_value = "5s", value_parser = duration)]
     pub refund_interval: Duration,
     #[command(subcommand)]

@@ -32,8 +32,7 @@ use crate::config::Backoff;
 use crate::outbox::Outbox;
 use crate::sync::resume_panic;
 
-const EPOCH_POLL_INTERVAL: Duration = Duration::from_secs(1);
-const CHECK_INTERVAL: Duration = Duration::from_secs(4);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const RETRY: Backoff = Backoff { base: Duration::from_millis(100), max: Duration::from_secs(2) };
 
 /// How long the first check waits for the broker. Writes wait with it.
@@ -85,10 +84,12 @@ impl Reconciler {
         loop {
             let epoch = database_epoch(&self.outbox.db).await;
             self.outbox.health.report("database epoch", &epoch);
+            let interval = if epoch.is_ok() { CHECK_INTERVAL } else { RETRY.max / 2 };
             if let Ok(epoch) = epoch {
                 self.epoch.send_if_modified(|known| std::mem::replace(known, epoch) != *known);
             }
-            let _ = timeout(EPOCH_POLL_INTERVAL, self.outbox.barrier.blocked.notified()).await;
+            // The first transaction in a new epoch ends this wait.
+            let _ = timeout(interval, self.outbox.barrier.blocked.notified()).await;
             if let Some(check) = checks.try_join_next() {
                 resume_panic(check);
             }
