@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use outbox_core::{Batcher, Envelope, HandlerError, with_db_timeout};
-use sqlx::{PgConnection, PgPool};
+use sqlx::PgPool;
 use uuid::Uuid;
 
 use crate::gateway::Charge;
@@ -117,24 +117,4 @@ pub(crate) async fn close(db: &PgPool, payment_id: Uuid, charge_key: Uuid) -> Re
     );
     query.execute(db).await?;
     Ok(())
-}
-
-/// Deletes the intents of payments that this transaction stores, each with the idempotency key that the gateway answered.
-/// Returns false if a charge is abandoned, or has another key by now: then the money of this answer goes back.
-pub(crate) async fn complete(
-    tx: &mut PgConnection,
-    payment_ids: &[Uuid],
-    charge_keys: &[Uuid],
-) -> Result<bool, sqlx::Error> {
-    let query = sqlx::query_scalar!(
-        r#"
-        DELETE FROM charge_intents charge
-        USING unnest($1::uuid[], $2::uuid[]) AS answered (payment_id, charge_key)
-        WHERE charge.payment_id = answered.payment_id
-        RETURNING abandoned_at IS NULL AND charge.charge_key = answered.charge_key AS "is_current!"
-        "#,
-        payment_ids,
-        charge_keys,
-    );
-    Ok(query.fetch_all(tx).await?.into_iter().all(|is_current| is_current))
 }

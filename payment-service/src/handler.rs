@@ -103,12 +103,10 @@ impl ExternalHandler<OrderCreated> for ChargeHandler {
         tx: &mut Transaction,
         events: &[(&Received<OrderCreated>, &Charged)],
     ) -> Result<(), HandlerError> {
-        let (ids, keys): (Vec<_>, Vec<_>) = events.iter().map(|(_, c)| (c.charge.payment_id, c.key)).unzip();
-        if !charge_intent::complete(tx, &ids, &keys).await? {
+        let payments: Vec<_> = events.iter().map(|(_, c)| (&c.charge, c.key, &c.outcome)).collect();
+        if !store::insert(tx, &payments).await.map_err(charge_intent::reject_second_payment)? {
             return Err("the charge was abandoned meanwhile, and its money is refunded".into());
         }
-        let payments: Vec<_> = events.iter().map(|(_, c)| (&c.charge, &c.outcome)).collect();
-        store::insert(tx, &payments).await.map_err(charge_intent::reject_second_payment)?;
         for (event, charged) in events {
             let Charge { payment_id, order_id, .. } = charged.charge;
             let amount = event.data.total.clone();

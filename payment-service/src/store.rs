@@ -40,32 +40,41 @@ impl From<Row> for Payment {
     }
 }
 
-/// Inserts new payments, at version 1. The constraint `payments_one_per_order` refuses a second one for an order.
-pub(crate) async fn insert(tx: &mut PgConnection, payments: &[(&Charge, &ChargeOutcome)]) -> sqlx::Result<()> {
+/// Replaces charge intents with payments at version 1. Each comes with the idempotency key that the gateway responded to. Returns
+/// false if an intent was abandoned or has another key by now: then that money is refunded.
+///
+/// The constraint `payments_one_per_order` refuses a second payment for an order.
+pub(crate) async fn insert(tx: &mut PgConnection, payments: &[(&Charge, Uuid, &ChargeOutcome)]) -> sqlx::Result<bool> {
     let (charge_ids, reasons): (Vec<_>, Vec<_>) = payments
         .iter()
-        .map(|(_, outcome)| match outcome {
+        .map(|(.., outcome)| match outcome {
             ChargeOutcome::Captured { charge_id } => (Some(charge_id), None),
             ChargeOutcome::Declined { reason } => (None, Some(reason)),
         })
         .unzip();
-    sqlx::query!(
+    let inserted = sqlx::query!(
         r#"
+        WITH completed AS (
+            DELETE FROM charge_intents WHERE payment_id = ANY ($1)
+            RETURNING abandoned_at IS NOT NULL OR charge_key <> ALL ($7::uuid[]) AS is_stale
+        )
         INSERT INTO payments (id, order_id, amount, currency, charge_id, reason, status, version)
         SELECT *, CASE WHEN charge_id IS NULL THEN 'declined' ELSE 'captured' END, 1
         FROM unnest($1::uuid[], $2::uuid[], $3::bigint[], $4::text[], $5::text[], $6::text[])
             AS new (id, order_id, amount, currency, charge_id, reason)
+        WHERE NOT EXISTS (SELECT FROM completed WHERE is_stale)
         "#,
-        &payments.iter().map(|(charge, _)| charge.payment_id).collect::<Vec<_>>(),
-        &payments.iter().map(|(charge, _)| charge.order_id).collect::<Vec<_>>(),
-        &payments.iter().map(|(charge, _)| charge.amount).collect::<Vec<_>>(),
-        &payments.iter().map(|(charge, _)| charge.currency.clone()).collect::<Vec<_>>(),
+        &payments.iter().map(|(charge, ..)| charge.payment_id).collect::<Vec<_>>(),
+        &payments.iter().map(|(charge, ..)| charge.order_id).collect::<Vec<_>>(),
+        &payments.iter().map(|(charge, ..)| charge.amount).collect::<Vec<_>>(),
+        &payments.iter().map(|(charge, ..)| charge.currency.clone()).collect::<Vec<_>>(),
         &charge_ids as _,
         &reasons as _,
+        &payments.iter().map(|(_, key, _)| *key).collect::<Vec<_>>(),
     )
     .execute(tx)
     .await?;
-    Ok(())
+    Ok(inserted.rows_affected() > 0)
 }
 
 /// Marks a payment as refunded, and returns its new version; `None` unless it was captured.
