@@ -3,7 +3,6 @@
 
 use std::collections::HashMap;
 
-use axum::http::StatusCode;
 use outbox_core::{AppendError, Batcher, DbErrorClass, Outbox, Transaction, with_db_timeout};
 use service_kit::http::Problem;
 use sqlx::types::Json;
@@ -34,11 +33,7 @@ impl GroupCommit {
     }
 
     pub async fn place_order(&self, request: Request) -> Result<Placed, Problem> {
-        let overloaded = || Problem::new(StatusCode::SERVICE_UNAVAILABLE, "the service is overloaded; retry later");
-        if self.batcher.is_full() {
-            return Err(overloaded());
-        }
-        match self.batcher.submit(request.clone()).await.ok_or_else(overloaded)?? {
+        match self.batcher.submit(request.clone()).await.ok_or(sqlx::Error::WorkerCrashed)?? {
             Some(order) => Ok(Placed::New(order)),
             None => Ok(place_order(&self.outbox, &request).await?),
         }

@@ -64,11 +64,6 @@ impl<T: Send + 'static, R: Send + 'static> Batcher<T, R> {
         self.queue.send((item, reply)).await.ok()?;
         result.await.ok()
     }
-
-    /// Returns true if [`submit`](Self::submit) would wait for room in the queue.
-    pub fn is_full(&self) -> bool {
-        self.queue.capacity() == 0
-    }
 }
 
 #[cfg(test)]

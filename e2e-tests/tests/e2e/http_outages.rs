@@ -9,6 +9,7 @@ use outbox_core::append;
 use serde_json::{Value, json};
 use sqlx::{Connection, PgConnection};
 use test_support::{eventually, http_client};
+use tokio::task::JoinSet;
 use uuid::Uuid;
 
 use crate::support::SOON;
@@ -254,4 +255,29 @@ async fn clients_that_give_up_on_a_locked_table_turn_readiness_red() {
         if ready.json()["reasons"]["requests"].is_null() { Ok(()) } else { Err(ready.body) }
     })
     .await;
+}
+
+#[tokio::test]
+async fn an_overloaded_service_sheds_requests_and_stores_exactly_the_accepted_orders() {
+    // Two connections for writes, so 32 writes in flight.
+    let (service, database) = start_without_broker("order-service", &[("DATABASE_POOL", "5")]).await;
+    let mut db = PgConnection::connect(&database).await.unwrap();
+    let mut held = db.begin().await.unwrap();
+    sqlx::query("LOCK TABLE orders").execute(&mut *held).await.unwrap();
+    let http = http_client();
+    let mut requests: JoinSet<Answer> =
+        (0..100).map(|_| send(http.post(service.url("/orders")).json(&order_of(Uuid::new_v4())))).collect();
+    let mut responses = vec![requests.join_next().await.unwrap().unwrap()];
+    held.rollback().await.unwrap();
+    responses.extend(requests.join_all().await);
+
+    let (accepted, rejected): (Vec<_>, Vec<_>) = responses.into_iter().partition(|response| response.status == 201);
+    assert!(rejected.iter().all(|response| response.status == 503 && response.header("retry-after").is_some()));
+    assert!(rejected.iter().any(|response| response.json()["detail"] == "the service is overloaded; retry later"));
+    let mut accepted: Vec<Uuid> =
+        accepted.iter().map(|order| order.json()["id"].as_str().unwrap().parse().unwrap()).collect();
+    accepted.sort();
+    let sql = "SELECT id FROM orders JOIN outbox_events ON aggregate_id = id::text ORDER BY id";
+    assert_eq!(sqlx::query_scalar::<_, Uuid>(sql).fetch_all(&mut db).await.unwrap(), accepted);
+    assert!(!accepted.is_empty());
 }

@@ -3,13 +3,16 @@
 use std::time::Duration;
 
 use axum::extract::{FromRequestParts, Query};
+use futures::FutureExt;
 use serde::Deserialize;
+use tokio::time::{Instant, timeout_at};
 use tokio_util::task::TaskTracker;
 
 use outbox_core::{timeout_error, with_db_timeout};
 
 pub use crate::body::json_body;
 pub use crate::headers::{is_visible_ascii, single};
+use crate::load_shed::LoadShed;
 pub use crate::problem::Problem;
 
 /// How long a client waits for the database before it gets 503. The pool does not ping a connection that was just used, so a
@@ -23,20 +26,28 @@ pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(8);
 #[serde(deny_unknown_fields)]
 pub struct NoParameters {}
 
+/// The writes in flight: see [`run_detached`].
+#[derive(Debug, Clone)]
+pub struct WriteTasks {
+    pub(crate) tracker: TaskTracker,
+    pub(crate) limit: LoadShed,
+}
+
 /// Runs a write to its end even if the client hangs up. The shutdown of the process waits for it.
 ///
 /// # Errors
-/// The error of the write; 500 if it panicked; 503 after 8 s, when it may still commit.
-pub async fn run_detached<T, E, F>(tasks: &TaskTracker, write: F) -> Result<T, Problem>
+/// The error of the write; 500 if it panicked; 503 after 8 s, when it may still commit; 503 without an attempt if the
+/// service is overloaded.
+pub async fn run_detached<T, E, F>(tasks: &WriteTasks, write: F) -> Result<T, Problem>
 where
     F: Future<Output = Result<T, E>> + Send + 'static,
     T: Send + 'static,
     E: From<sqlx::Error> + Into<Problem> + Send + 'static,
 {
-    match tokio::time::timeout(RESPONSE_TIMEOUT, tasks.spawn(with_db_timeout(write)))
-        .await
-        .map_err(|_| timeout_error())?
-    {
+    let deadline = Instant::now() + RESPONSE_TIMEOUT;
+    let permit = tasks.limit.admit().await?;
+    let task = tasks.tracker.spawn(with_db_timeout(write).inspect(|_| drop(permit)));
+    match timeout_at(deadline, task).await.map_err(|_| timeout_error())? {
         Ok(result) => result.map_err(E::into),
         Err(panicked) => Err(Problem::internal(&panicked)),
     }

@@ -9,6 +9,7 @@ use axum::http::{HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::middleware::{Next, from_fn_with_state, map_request};
 use axum::response::{IntoResponse, Response};
 use outbox_core::{EventContext, Health, TRACE};
+use sqlx::PgPool;
 use tokio::time::timeout;
 use tower_http::catch_panic::CatchPanicLayer;
 use tower_http::request_id::{MakeRequestId, PropagateRequestIdLayer, RequestId, SetRequestIdLayer};
@@ -17,6 +18,7 @@ use tracing::{Instrument, Span};
 use uuid::Uuid;
 
 use crate::http::{RESPONSE_TIMEOUT, is_visible_ascii, single};
+use crate::load_shed::LoadShed;
 use crate::probe::{CONNECTIONS, REQUESTS};
 use crate::problem::{Cause, Problem};
 use crate::process::{START, STOP};
@@ -31,7 +33,7 @@ const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 /// Adds to a service's routes what all services share: problems for unknown paths and methods, the
 /// [`EventContext`] of each request as an extension, and one log line for each failure. `health` says whether the
 /// process has started and whether it stops.
-pub fn with_layers(routes: Router, health: Health) -> Router {
+pub fn with_layers(routes: Router, health: Health, reads: &PgPool) -> Router {
     routes
         .fallback(|| async { Problem::not_found("there is no such resource") })
         .method_not_allowed_fallback(|| async {
@@ -45,6 +47,7 @@ pub fn with_layers(routes: Router, health: Health) -> Router {
             from_fn_with_state(health.clone(), observe),
             CatchPanicLayer::custom(after_panic),
             from_fn_with_state(health, admission_control),
+            from_fn_with_state(LoadShed::new(reads), limit_reads),
         ))
 }
 
@@ -186,6 +189,12 @@ async fn admission_control(State(health): State<Health>, request: Request, next:
     response
 }
 
+/// Writes are limited in `run_detached`, after their body has arrived, so that a slow client holds no permit.
+async fn limit_reads(State(limit): State<LoadShed>, request: Request, next: Next) -> Result<Response, Problem> {
+    let _permit = if request.method().is_safe() { Some(limit.admit().await?) } else { None };
+    Ok(next.run(request).await)
+}
+
 #[cfg(test)]
 mod tests {
     use axum::routing::get;
@@ -205,7 +214,7 @@ mod tests {
         let listener = bind("HTTP_ADDR", ([127, 0, 0, 1], 0).into()).await.unwrap();
         let address = listener.local_addr().unwrap();
         let routes = Router::new().route("/fails", get(fails)).route("/works", get(|| async { "it works" }));
-        let router = with_layers(routes, Health::default());
+        let router = with_layers(routes, Health::default(), &PgPool::connect_lazy("postgres://").unwrap());
         tokio::spawn(serve(listener, router, Limits::default(), CancellationToken::new()));
 
         let mut client = TcpStream::connect(address).await.unwrap();

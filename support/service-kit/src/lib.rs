@@ -17,6 +17,7 @@ mod database;
 mod headers;
 mod health_command;
 mod layers;
+mod load_shed;
 mod openapi;
 mod prepare;
 mod probe;

@@ -12,14 +12,15 @@ use outbox_core::{
 use sqlx::PgPool;
 use sqlx::migrate::Migrator;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 use utoipa_axum::router::OpenApiRouter;
 
 use crate::admin::admin;
 use crate::config::{Command, ServiceConfig, Switch};
 use crate::database::Pools;
 use crate::health_command::check_health;
+use crate::http::WriteTasks;
 use crate::layers::with_layers;
+use crate::load_shed::LoadShed;
 use crate::measure::{self, Metric};
 use crate::openapi::with_openapi;
 use crate::prepare::{prepare_schema, retry_setup};
@@ -42,7 +43,7 @@ pub struct Resources {
     /// cancel safe.
     pub work: PgPool,
     /// Runs writes to their end: see [`crate::http::run_detached`].
-    pub tasks: TaskTracker,
+    pub tasks: WriteTasks,
 }
 
 type Factory<T> = Box<dyn FnOnce(&Resources) -> T + Send>;
@@ -174,14 +175,18 @@ impl Service {
         let mut process = Process::new(&config.process);
         self.metrics.iter().for_each(measure::describe);
         let outbox = Outbox::new(work.clone()).with_telemetry(process.health(), trace_link());
-        let resources =
-            Resources { reads: reads.clone(), outbox: outbox.with_pool(writes.clone()), work, tasks: process.writes() };
+        let resources = Resources {
+            reads: reads.clone(),
+            outbox: outbox.with_pool(writes.clone()),
+            work,
+            tasks: WriteTasks { tracker: process.writes(), limit: LoadShed::new(&writes) },
+        };
 
         // The health routes use the relay's pool, because handlers may hold the others for seconds.
         let admin_routes = admin(process.health(), relay, Arc::new(broker.clone().into()));
         process.serve_admin(bind("ADMIN_ADDR", config.admin_addr).await?, admin_routes);
         if let Some(routes) = self.routes {
-            let router = with_layers(with_openapi(routes(&resources)), process.health());
+            let router = with_layers(with_openapi(routes(&resources)), process.health(), &reads);
             process.serve("http", bind("HTTP_ADDR", config.http_addr).await?, router, config.shutdown_drain);
             let resources = resources.clone();
             process.supervise_loop(
