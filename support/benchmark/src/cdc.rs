@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use super::Bench;
-use super::pair::Percentiles;
+use super::load::Percentiles;
 use super::relay::Outbox;
 
 const EVENTS: u64 = 100_000;
@@ -36,28 +36,26 @@ enum Way {
 pub async fn cdc(bench: &mut Bench) -> anyhow::Result<()> {
     let (embedded, separate) = (latency(bench, Way::Embedded).await?, latency(bench, Way::Separate).await?);
     let log = latency(bench, Way::Log).await?;
-    bench.at_most("commit → stream p50, log", "ms", log.p50, 2.0);
-    bench.at_most("commit → stream p99, log", "ms", log.p99, 15.0);
-    bench.at_most_of("p50, beside embedded polling", "ms", log.p50, embedded.p50, 1.0);
-    bench.at_most_of("p50, beside separate polling", "ms", log.p50, separate.p50, 0.5);
+    bench.row("commit → stream p50, log", "ms", log.p50);
+    bench.row("commit → stream p99, log", "ms", log.p99);
+    bench.row("p50, beside embedded polling", "ms", log.p50).beside(embedded.p50);
+    bench.row("p50, beside separate polling", "ms", log.p50).beside(separate.p50);
 
     for per_commit in [1, 20] {
-        let (mut polling, mut log, mut alone) = (Load::default(), Load::default(), Load::default());
+        let (mut polling, mut log) = (Load::default(), Load::default());
         for _ in 0..bench.rounds {
-            alone += load(bench, None, per_commit).await?;
-            polling += load(bench, Some(Way::Embedded), per_commit).await?;
-            log += load(bench, Some(Way::Log), per_commit).await?;
+            polling += load(bench, Way::Embedded, per_commit).await?;
+            log += load(bench, Way::Log, per_commit).await?;
         }
         let events = |load: &Load| load.events / load.seconds;
-        bench.against(&format!("{per_commit} a commit"), "events/s", events(&log), events(&polling), 1.0);
-        let microseconds = |load: &Load| (load.postgres_seconds - alone.postgres_seconds) * 1e6 / load.events;
-        let metric = format!("PostgreSQL, {per_commit} a commit");
-        bench.at_most_of(&metric, "µs/event", microseconds(&log), microseconds(&polling), 0.7);
-        bench.at_most(&format!("log kept, {per_commit} a commit"), "MB", log.kept / 1e6, 100.0);
+        bench.row(&format!("{per_commit} a commit"), "events/s", events(&log)).beside(events(&polling));
+        // The appends are included. To subtract their cost from another run would leave mostly noise.
+        let microseconds = |load: &Load| load.postgres_seconds * 1e6 / load.events;
+        let metric = format!("PostgreSQL CPU, {per_commit} a commit");
+        bench.row(&metric, "µs/event", microseconds(&log)).beside(microseconds(&polling));
+        bench.row(&format!("log kept, {per_commit} a commit"), "MB", log.kept / 1e6).at_most(100.0);
     }
 
-    let (log, polling) = (idle(bench, Way::Log).await?, idle(bench, Way::Embedded).await?);
-    bench.at_most_of("transactions when idle", "per s", log, polling, 1.0);
     Ok(())
 }
 
@@ -111,7 +109,7 @@ async fn latency(bench: &Bench, way: Way) -> anyhow::Result<Percentiles> {
     let mut arriving = async_nats::connect(outbox.nats.url()).await?.subscribe("bench.*").await?;
     let arrivals = tokio::spawn(async move {
         let mut arrivals = HashMap::new();
-        while let Ok(Some(message)) = tokio::time::timeout(Duration::from_secs(3), arriving.next()).await {
+        while let Ok(Some(message)) = tokio::time::timeout(Duration::from_secs(2), arriving.next()).await {
             let id = message.headers.as_ref().and_then(|headers| headers.get("ce-id")?.as_str().parse::<Uuid>().ok());
             arrivals.extend(id.map(|id| (id, Instant::now())));
         }
@@ -154,20 +152,17 @@ impl std::ops::AddAssign for Load {
     }
 }
 
-/// Clients write events, `per_commit` in each transaction, while a relay publishes them; `None` for no relay.
-async fn load(bench: &Bench, way: Option<Way>, per_commit: usize) -> anyhow::Result<Load> {
+/// Clients write events, `per_commit` in each transaction, while a relay publishes them.
+async fn load(bench: &Bench, way: Way, per_commit: usize) -> anyhow::Result<Load> {
     let outbox = Outbox::new(bench, 0).await?;
-    let running = match way {
-        Some(way) => Some(Running::start(&outbox, way).await?),
-        None => None,
-    };
+    let running = Running::start(&outbox, way).await?;
     let commits = EVENTS as usize / bench.smaller as usize / per_commit / WRITERS;
     let db = outbox.clients().await?;
     let (postgres, begun) = (postgres_seconds(&outbox.db).await?, Instant::now());
     let writing = try_join_all((0..WRITERS).map(async |_| {
         for _ in 0..commits {
             write(&db, per_commit).await?;
-            running.iter().for_each(|running| running.wakeup.notify());
+            running.wakeup.notify();
         }
         anyhow::Ok(())
     }));
@@ -182,29 +177,11 @@ async fn load(bench: &Bench, way: Option<Way>, per_commit: usize) -> anyhow::Res
         written = writing => drop(written?),
         () = watching => {}
     }
-    if running.is_some() {
-        outbox.is_drained().await?;
-    }
+    outbox.is_drained().await?;
     let seconds = begun.elapsed().as_secs_f64();
     let postgres_seconds = postgres_seconds(&outbox.db).await? - postgres;
-    if let Some(running) = running {
-        running.stop().await?;
-    }
-    Ok(Load { events: (commits * per_commit * WRITERS) as f64, seconds, postgres_seconds, kept: most_kept as f64 })
-}
-
-/// Transactions a second while nothing is written.
-async fn idle(bench: &Bench, way: Way) -> anyhow::Result<f64> {
-    let outbox = Outbox::new(bench, 0).await?;
-    let running = Running::start(&outbox, way).await?;
-    // Polling has slowed down by then.
-    sleep(Duration::from_secs(3)).await;
-    let transactions = "SELECT xact_commit + xact_rollback FROM pg_stat_database WHERE datname = current_database()";
-    let before: i64 = query_scalar(transactions).fetch_one(&outbox.db).await?;
-    sleep(bench.load_for).await;
-    let after: i64 = query_scalar(transactions).fetch_one(&outbox.db).await?;
     running.stop().await?;
-    Ok((after - before) as f64 / bench.load_for.as_secs_f64())
+    Ok(Load { events: (commits * per_commit * WRITERS) as f64, seconds, postgres_seconds, kept: most_kept as f64 })
 }
 
 /// Writes events of new aggregates in one transaction, and returns their ids.

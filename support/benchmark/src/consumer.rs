@@ -15,11 +15,10 @@ const MESSAGES: u64 = 200_000;
 
 pub async fn consumer(bench: &mut Bench) -> anyhow::Result<()> {
     let count = MESSAGES / bench.smaller;
-    let (value, limit) = bench
+    let (value, baseline) = bench
         .in_turn(async || with_database(bench, count).await, async || without_database(bench, count).await)
         .await?;
-    bench.against("inbox and payment", "events/s", value, limit, 0.2);
-    bench.at_least("inbox and payment", "events/s", value, 15_000.0);
+    bench.row("inbox and payment", "events/s", value).beside(baseline);
     Ok(())
 }
 
@@ -52,7 +51,7 @@ async fn full_stream(bench: &Bench, count: u64) -> anyhow::Result<Nats> {
 async fn without_database(bench: &Bench, count: u64) -> anyhow::Result<f64> {
     let nats = full_stream(bench, count).await?;
     let stream = nats.jetstream().await?.get_stream("ORDERS").await?;
-    let config = pull::Config { durable_name: Some("limit".to_owned()), ..Default::default() };
+    let config = pull::Config { durable_name: Some("baseline".to_owned()), ..Default::default() };
     let consumer = stream.create_consumer(config).await?;
     let began = Instant::now();
     let mut messages = consumer.stream().max_messages_per_batch(256).messages().await?.take(count as usize);

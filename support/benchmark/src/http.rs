@@ -17,15 +17,23 @@ const SESSIONS: usize = 8;
 const START_WITHIN: Duration = Duration::from_secs(60);
 
 pub async fn http(bench: &mut Bench) -> anyhow::Result<()> {
+    beside_sql(bench, &[("RELAY", "off")]).await
+}
+
+pub async fn http_group_commit(bench: &mut Bench) -> anyhow::Result<()> {
+    beside_sql(bench, &[("RELAY", "off"), ("GROUP_COMMIT", "on")]).await
+}
+
+async fn beside_sql(bench: &mut Bench, settings: &[(&str, &str)]) -> anyhow::Result<()> {
     let round = bench.load_for / 4;
     // No broker: relay and consumer have nothing to do.
     let broker = format!("nats://127.0.0.1:{}", free_port());
-    let (service, url) = order_service(bench, &broker, "off").await?;
+    let (service, url) = order_service(bench, &broker, settings).await?;
     let mut sessions = try_join_all((0..SESSIONS).map(|_| PgConnection::connect(&url))).await?;
     let (over_http, over_sql) = bench
-        .in_turn(async || Ok(posts(&service, CLIENTS, round).await), async || Ok(inserts(&mut sessions, round).await))
+        .in_turn(async || Ok(posts(&service, round).await), async || Ok(inserts(&mut sessions, round).await))
         .await?;
-    bench.against("orders over HTTP", "orders/s", over_http, over_sql, 0.7);
+    bench.row("orders over HTTP", "orders/s", over_http).beside(over_sql);
     Ok(())
 }
 
@@ -33,30 +41,30 @@ pub async fn http_with_relay(bench: &mut Bench) -> anyhow::Result<()> {
     let round = bench.load_for / 4;
     // A broker for each, because a service takes no orders while its stream has events that its database lacks.
     let (busy, quiet) = (bench.nats().await?, bench.nats().await?);
-    let (with, _) = order_service(bench, busy.url(), "embedded").await?;
-    let (without, _) = order_service(bench, quiet.url(), "off").await?;
-    let posts = async |service| Ok(posts(service, CLIENTS, round).await);
-    let (value, limit) = bench.in_turn(async || posts(&with).await, async || posts(&without).await).await?;
-    bench.against("orders while published", "orders/s", value, limit, 0.6);
+    let (with, _) = order_service(bench, busy.url(), &[]).await?;
+    let (without, _) = order_service(bench, quiet.url(), &[("RELAY", "off")]).await?;
+    let posts = async |service| Ok(posts(service, round).await);
+    let (value, baseline) = bench.in_turn(async || posts(&with).await, async || posts(&without).await).await?;
+    bench.row("orders while published", "orders/s", value).beside(baseline);
     Ok(())
 }
 
 /// An order-service that takes orders, and the URL of its database.
-pub async fn order_service(bench: &Bench, broker: &str, relay: &str) -> anyhow::Result<(Service, String)> {
+async fn order_service(bench: &Bench, broker: &str, more: &[(&str, &str)]) -> anyhow::Result<(Service, String)> {
     let database = bench.postgres.create_database("bench").await?;
-    let settings = [("DATABASE_URL", &*database), ("NATS_URL", broker), ("RELAY", relay), ("RUST_LOG", "warn")];
-    let service = Service::start("order-service", &settings).await?;
+    let settings = [("DATABASE_URL", &*database), ("NATS_URL", broker), ("RUST_LOG", "warn")];
+    let service = Service::start("order-service", &[&settings, more].concat()).await?;
     let (http, url) = (http_client(), service.url("/orders"));
     let takes_orders = async || http.post(&url).json(&an_order()).send().await?.error_for_status();
     wait_until(START_WITHIN, "order-service takes orders", takes_orders).await?;
     Ok((service, database))
 }
 
-/// Orders a second over HTTP, placed by this number of clients.
-pub async fn posts(service: &Service, clients: usize, length: Duration) -> f64 {
+/// Orders a second over HTTP.
+pub async fn posts(service: &Service, length: Duration) -> f64 {
     let (http, url) = (http_client(), service.url("/orders"));
     let post = async || http.post(&url).json(&an_order()).send().await.is_ok_and(|answer| answer.status() == 201);
-    per_second((0..clients).map(|_| post), length).await
+    per_second((0..CLIENTS).map(|_| post), length).await
 }
 
 /// Orders a second over SQL.

@@ -1,14 +1,19 @@
-//! `cargo dev bench`: how fast it is, beside the limit of what it stands on, in the same run.
+//! `cargo dev bench`: throughput and latency, each beside a baseline from the same run.
 
 mod against;
+mod busy_aggregate;
 mod cdc;
 mod consumer;
+mod gateway;
 mod http;
+mod load;
+mod orders;
+mod overload;
 mod pair;
-mod plots;
 mod relay;
+mod usage;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -21,7 +26,7 @@ use uuid::Uuid;
 
 use test_support::screen::{BOLD, DIM, GREEN, PLAIN, YELLOW, exit_code, print_line, step, step_of};
 
-/// Measure the speed and the physical limit, in a release build
+/// Measure throughput and latency, in a release build
 #[derive(Debug, Parser)]
 #[command(bin_name = "cargo dev bench")]
 struct Options {
@@ -39,9 +44,6 @@ struct Options {
     /// Build this git revision aside, and measure both in turn
     #[arg(long, value_name = "REVISION")]
     against: Option<String>,
-    /// Draw how cost grows with the load, as SVG files in this folder
-    #[arg(long, value_name = "FOLDER", conflicts_with_all = ["parts", "json", "quick", "smoke", "against"])]
-    plot: Option<PathBuf>,
     /// Divide the documented amounts by this
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
     smaller: u64,
@@ -69,8 +71,20 @@ impl Options {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 #[value(rename_all = "snake_case")]
 enum Part {
+    /// One aggregate, beside many
+    BusyAggregate,
+    /// A backlog, and a gateway that takes 300 ms
+    GatewayBacklog,
+    /// The same gateway, with and without outliers
+    GatewayLatency,
+    /// Placed to paid, the database 12 ms away
+    RemoteDatabase,
+    /// Three times the orders that it can take
+    Overload,
     /// POST /orders, beside two inserts over SQL
     Http,
+    /// The same with GROUP_COMMIT=on
+    HttpGroupCommit,
     /// The same while an embedded relay publishes
     HttpWithRelay,
     /// A relay drains the outbox, beside a publisher
@@ -93,9 +107,9 @@ enum Part {
     Consumer,
     /// Order to paid, everything on this machine
     Loop,
-    /// Commit to consumer, and POST to paid
+    /// POST to paid, at a steady rate
     Latency,
-    /// A night's backlog, released at once
+    /// A backlog, beside a broker without sync
     Backlog,
     /// What it costs when nothing happens
     Idle,
@@ -114,8 +128,9 @@ struct Row {
     metric: String,
     value: f64,
     unit: String,
-    limit: Option<f64>,
+    baseline: Option<f64>,
     ratio: Option<f64>,
+    /// Of the ratio if there is one, or else of the value. Empty if there is none.
     target: String,
     met: bool,
 }
@@ -135,49 +150,43 @@ struct Bench {
     rows: Vec<Row>,
 }
 
+impl Row {
+    fn beside(&mut self, baseline: f64) -> &mut Self {
+        self.baseline = Some(baseline);
+        self.ratio = Some(self.value / baseline);
+        self
+    }
+
+    fn at_least(&mut self, target: f64) {
+        self.target = format!("≥ {target}");
+        self.met = self.ratio.unwrap_or(self.value) >= target;
+    }
+
+    fn at_most(&mut self, target: f64) {
+        self.target = format!("≤ {target}");
+        self.met = self.ratio.unwrap_or(self.value) <= target;
+    }
+}
+
 impl Bench {
-    /// A figure that is measured by its part of a limit.
-    fn against(&mut self, metric: &str, unit: &'static str, value: f64, limit: f64, least: f64) {
-        let ratio = value / limit;
-        self.row(metric, unit, value, Some((limit, ratio)), format!("≥ {least} of the limit"), ratio >= least);
-    }
-
-    /// A figure that must reach a number.
-    fn at_least(&mut self, metric: &str, unit: &'static str, value: f64, least: f64) {
-        self.row(metric, unit, value, None, format!("≥ {least}"), value >= least);
-    }
-
-    /// A figure that must stay below a number.
-    fn at_most(&mut self, metric: &str, unit: &'static str, value: f64, most: f64) {
-        self.row(metric, unit, value, None, format!("≤ {most}"), value <= most);
-    }
-
-    /// A cost that is measured by another.
-    fn at_most_of(&mut self, metric: &str, unit: &'static str, value: f64, other: f64, most: f64) {
-        let ratio = value / other;
-        self.row(metric, unit, value, Some((other, ratio)), format!("≤ {most} of the limit"), ratio <= most);
-    }
-
-    fn row(
-        &mut self,
-        metric: &str,
-        unit: &'static str,
-        value: f64,
-        limit: Option<(f64, f64)>,
-        target: String,
-        met: bool,
-    ) {
-        let (limit, ratio) = limit.unzip();
+    /// Adds a figure of the current part.
+    fn row(&mut self, metric: &str, unit: &str, value: f64) -> &mut Row {
+        let index = self.rows.len();
         self.rows.push(Row {
             part: self.part.clone(),
             metric: metric.to_owned(),
             value,
             unit: unit.to_owned(),
-            limit,
-            ratio,
-            target,
-            met,
+            baseline: None,
+            ratio: None,
+            target: String::new(),
+            met: true,
         });
+        &mut self.rows[index]
+    }
+
+    fn memory(&mut self, megabytes: f64) {
+        self.row("peak memory of a process", "MB", megabytes).at_most(100.0);
     }
 
     /// Measures two rates in turn, so that a machine that slows down slows both. Returns the mean of each.
@@ -194,9 +203,11 @@ impl Bench {
         Ok((ones / f64::from(self.rounds), others / f64::from(self.rounds)))
     }
 
-    /// A broker with nothing in it.
+    /// An empty broker that syncs as that of docker compose does.
     async fn nats(&self) -> anyhow::Result<Nats> {
-        Nats::start().await
+        let shipped = include_str!("../../../deploy/nats/broker.conf");
+        let sync = shipped.lines().find(|line| line.trim().starts_with("sync_interval")).unwrap_or_default();
+        Nats::start_with(&format!("jetstream {{\n{sync}\n}}")).await
     }
 }
 
@@ -226,14 +237,15 @@ async fn bench(options: Options) -> anyhow::Result<()> {
         postgres: step("PostgreSQL", Postgres::start()).await?,
         smaller: options.smaller(),
         rate: options.rate,
-        load_for: Duration::from_secs(if is_short { 4 } else { 20 }),
+        load_for: Duration::from_secs(match (options.smoke, options.quick) {
+            (true, _) => 1,
+            (_, true) => 4,
+            _ => 20,
+        }),
         rounds: if is_short { 1 } else { 3 },
         part: String::new(),
         rows: Vec::new(),
     };
-    if let Some(folder) = &options.plot {
-        return plots::plot(&bench, folder).await;
-    }
     let parts = options.parts();
     for (done, part) in parts.iter().enumerate() {
         bench.part = part.name();
@@ -261,6 +273,12 @@ fn release(folder: &Path) -> tokio::process::Command {
 
 async fn measure(part: Part, bench: &mut Bench) -> anyhow::Result<()> {
     match part {
+        Part::BusyAggregate => busy_aggregate::busy_aggregate(bench).await,
+        Part::GatewayBacklog => gateway::gateway_backlog(bench).await,
+        Part::GatewayLatency => gateway::gateway_latency(bench).await,
+        Part::RemoteDatabase => orders::remote_database(bench).await,
+        Part::Overload => overload::overload(bench).await,
+        Part::HttpGroupCommit => http::http_group_commit(bench).await,
         Part::Http => http::http(bench).await,
         Part::HttpWithRelay => http::http_with_relay(bench).await,
         Part::Relay => relay::relay(bench).await,
@@ -271,37 +289,41 @@ async fn measure(part: Part, bench: &mut Bench) -> anyhow::Result<()> {
         Part::Relays4 => relay::several(bench, 4).await,
         Part::Cdc => cdc::cdc(bench).await,
         Part::Consumer => consumer::consumer(bench).await,
-        Part::Loop => pair::whole_loop(bench).await,
-        Part::Latency => pair::latency(bench).await,
-        Part::Backlog => pair::backlog(bench).await,
-        Part::Idle => pair::idle(bench).await,
+        Part::Loop => orders::whole_loop(bench).await,
+        Part::Latency => orders::latency(bench).await,
+        Part::Backlog => orders::backlog(bench).await,
+        Part::Idle => orders::idle(bench).await,
     }
 }
 
 fn show(rows: &[Row]) {
     print_line!(
-        "{BOLD}{:<32}{:>8} {:<8}{:>8}{:>6}  {:<15}{PLAIN}",
+        "{BOLD}{:<32}{:>8} {:<8}{:>9}{:>6}  {}{PLAIN}",
         "part and metric",
         "value",
         "unit",
-        "limit",
+        "baseline",
         "ratio",
         "target"
     );
     let mut shown_part = "";
-    for Row { part, metric, value, unit, limit, ratio, target, met } in rows {
+    for Row { part, metric, value, unit, baseline, ratio, target, met } in rows {
         if part != shown_part {
             print_line!("{BOLD}{part}{PLAIN}");
             shown_part = part;
         }
         let number = |number: &Option<f64>, digits| number.map_or(String::new(), |number| format!("{number:.digits$}"));
-        let (colour, verdict) = if *met { (GREEN, "✓") } else { (YELLOW, "missed") };
+        let (colour, verdict) = if target.is_empty() {
+            (DIM, "")
+        } else if *met {
+            (GREEN, "✓")
+        } else {
+            (YELLOW, "missed")
+        };
         let digits = if *value < 100.0 { 2 } else { 0 };
-        let (limit, ratio) = (number(limit, 0), number(ratio, 2));
-        // The column `ratio` shows that the target is relative.
-        let target = target.trim_end_matches(" of the limit");
+        let (baseline, ratio) = (number(baseline, digits), number(ratio, 2));
         print_line!(
-            "  {metric:<30}{value:>8.digits$} {DIM}{unit:<8}{limit:>8}{PLAIN}{ratio:>6}  {target:<8} {colour}{verdict}{PLAIN}"
+            "  {metric:<30}{value:>8.digits$} {DIM}{unit:<8}{baseline:>9}{PLAIN}{ratio:>6}  {target:<8} {colour}{verdict}{PLAIN}"
         );
     }
 }

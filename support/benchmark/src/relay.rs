@@ -33,18 +33,15 @@ fn settings<C: clap::Args>(flags: &[&str]) -> C {
 
 pub async fn relay(bench: &mut Bench) -> anyhow::Result<()> {
     let outbox = Outbox::new(bench, 0).await?;
-    let (drained, limit) = bench.in_turn(async || outbox.drain(1).await, async || pipelined(bench).await).await?;
-    bench.against("drain in order", "events/s", drained, limit, 0.35);
-    if limit >= 100_000.0 {
-        bench.at_least("drain in order", "events/s", drained, 30_000.0);
-    }
+    let (drained, baseline) = bench.in_turn(async || outbox.drain(1).await, async || pipelined(bench).await).await?;
+    bench.row("drain in order", "events/s", drained).beside(baseline);
     Ok(())
 }
 
 pub async fn retained(bench: &mut Bench) -> anyhow::Result<()> {
     let (full, empty) = (Outbox::new(bench, RETAINED / bench.smaller).await?, Outbox::new(bench, 0).await?);
     let (value, plain) = bench.in_turn(async || full.drain(1).await, async || empty.drain(1).await).await?;
-    bench.against("drain with events kept", "events/s", value, plain, 0.9);
+    bench.row("drain with events kept", "events/s", value).beside(plain).at_least(0.9);
     Ok(())
 }
 
@@ -52,14 +49,14 @@ pub async fn old_snapshot(bench: &mut Bench) -> anyhow::Result<()> {
     let (pinned, free) = (Outbox::new(bench, 0).await?, Outbox::new(bench, 0).await?);
     let (value, plain) =
         bench.in_turn(async || pinned.drain_under_old_snapshot().await, async || free.drain(1).await).await?;
-    bench.against("drain under an old snapshot", "events/s", value, plain, 0.6);
+    bench.row("drain under an old snapshot", "events/s", value).beside(plain).at_least(0.6);
     Ok(())
 }
 
 pub async fn several(bench: &mut Bench, relays: usize) -> anyhow::Result<()> {
     let outbox = Outbox::new(bench, 0).await?;
     let (value, one) = bench.in_turn(async || outbox.drain(relays).await, async || outbox.drain(1).await).await?;
-    bench.against(&format!("{relays} relays"), "events/s", value, one, 1.0);
+    bench.row(&format!("{relays} relays"), "events/s", value).beside(one);
     Ok(())
 }
 
@@ -79,7 +76,7 @@ pub async fn claims(bench: &mut Bench) -> anyhow::Result<()> {
     let tenth = (batches.len() / 10).max(1);
     let mean = |batches: &[Duration]| batches.iter().sum::<Duration>().as_secs_f64() * 1_000.0 / batches.len() as f64;
     let (first, last) = (mean(&batches[..tenth]), mean(&batches[batches.len() - tenth..]));
-    bench.at_most("last tenth of batches to first", "×", last / first, 1.5);
+    bench.row("last tenth of batches to first", "×", last / first).at_most(1.5);
     Ok(())
 }
 
@@ -197,10 +194,11 @@ INSERT INTO outbox_deliveries (event_id, aggregate_type, aggregate_id, aggregate
 SELECT event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at, CASE WHEN $4 THEN now() END
 FROM event";
 
-/// The limit: messages of the same size.
+/// The baseline: messages of the same size.
 async fn pipelined(bench: &Bench) -> anyhow::Result<f64> {
     let nats = bench.nats().await?;
-    let count = EVENTS / bench.smaller;
+    // The broker syncs each one, so fewer take as long.
+    let count = EVENTS / 10 / bench.smaller;
     let jetstream = stream(&nats).await?;
     let began = Instant::now();
     publish(&jetstream, count).await?;

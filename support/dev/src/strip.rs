@@ -32,7 +32,6 @@ const REMOVED: &[&str] = &[
     "docs/gateway.md",
     "docs/mistakes.md",
     "docs/page.png",
-    "docs/scaling",
     "docs/scaling.md",
     "deploy/prometheus/rules_test.yml",
 ];

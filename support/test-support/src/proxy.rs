@@ -133,6 +133,8 @@ async fn connect(mut client: TcpStream, server: SocketAddr, number: u64, weather
         let _ = client.set_zero_linger();
         return;
     };
+    // Nagle's algorithm would add a delay that nobody asked for.
+    let _ = (client.set_nodelay(true), server.set_nodelay(true));
     let mut to_be_cut = weather.clone();
     let is_cut = {
         let (from_client, to_client) = client.split();

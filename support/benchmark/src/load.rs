@@ -1,0 +1,60 @@
+//! An open-loop load: requests leave at a fixed rate, however slow the responses are.
+
+use std::time::{Duration, Instant};
+
+use test_support::{Service, http_client};
+use tokio::task::JoinSet;
+use uuid::Uuid;
+
+use crate::an_order;
+
+#[derive(Default)]
+pub struct Responses {
+    /// The orders that got 201.
+    pub accepted: Vec<Uuid>,
+    /// The latency in milliseconds of each 503 with `Retry-After`.
+    pub rejected: Vec<f64>,
+    pub failed: usize,
+}
+
+/// Places `rate` orders a second.
+pub async fn place_orders(service: &Service, rate: u64, length: Duration) -> Responses {
+    let http = http_client();
+    let mut requests = JoinSet::new();
+    let started_at = Instant::now();
+    for n in 0..(rate as f64 * length.as_secs_f64()) as u32 {
+        let due = started_at + Duration::from_secs(n.into()) / rate as u32;
+        if due > Instant::now() {
+            tokio::time::sleep_until(due.into()).await;
+        }
+        let request = http.post(service.url("/orders")).json(&an_order()).send();
+        requests.spawn(async move {
+            let response = request.await.ok()?;
+            let is_rejected = response.status() == 503 && response.headers().contains_key("retry-after");
+            let body: serde_json::Value = response.json().await.ok()?;
+            Some(if is_rejected { Err(due.elapsed()) } else { Ok(body["id"].as_str()?.parse().ok()?) })
+        });
+    }
+    let mut responses = Responses::default();
+    for response in requests.join_all().await {
+        match response {
+            Some(Ok(id)) => responses.accepted.push(id),
+            Some(Err(latency)) => responses.rejected.push(latency.as_secs_f64() * 1e3),
+            None => responses.failed += 1,
+        }
+    }
+    responses
+}
+
+pub struct Percentiles {
+    pub p50: f64,
+    pub p99: f64,
+}
+
+impl Percentiles {
+    pub fn of(mut values: Vec<f64>) -> Self {
+        values.sort_by(f64::total_cmp);
+        let at = |part: f64| values.get((values.len() as f64 * part) as usize).copied().unwrap_or(f64::NAN);
+        Self { p50: at(0.5), p99: at(0.99) }
+    }
+}

@@ -1,0 +1,114 @@
+//! From placed to paid with the sandbox gateway, and the cost of doing nothing.
+
+use std::time::{Duration, Instant};
+
+use sqlx::{Connection, PgConnection};
+use test_support::{Nats, Proxy};
+use tokio::time::sleep;
+
+use crate::Bench;
+use crate::http::posts;
+use crate::load::Percentiles;
+use crate::pair::Pair;
+use crate::usage::cpu_seconds;
+
+const BACKLOG: u64 = 300_000;
+
+/// In each direction. The timer adds about 1 ms.
+const NETWORK_DELAY: Duration = Duration::from_millis(5);
+
+/// Clients place orders as fast as they can. The time until the last one is paid counts too.
+pub async fn whole_loop(bench: &mut Bench) -> anyhow::Result<()> {
+    let pair = Pair::start(bench, &[]).await?;
+    let started_at = Instant::now();
+    let orders = posts(&pair.orders, bench.load_for).await * started_at.elapsed().as_secs_f64();
+    pair.wait_until_paid().await?;
+    bench.row("orders paid, sustained", "orders/s", orders / started_at.elapsed().as_secs_f64());
+    Ok(())
+}
+
+pub async fn latency(bench: &mut Bench) -> anyhow::Result<()> {
+    let pair = Pair::start(bench, &[]).await?;
+    let rate = bench.rate;
+    let latency = pair.placed_to_paid(&pair.pay(rate, bench.load_for).await?).await?;
+    bench.row(&format!("POST → paid p50 at {rate}/s"), "ms", latency.p50);
+    bench.row(&format!("POST → paid p99 at {rate}/s"), "ms", latency.p99);
+    Ok(())
+}
+
+/// The baseline is a broker with NATS's default, which syncs every two minutes.
+pub async fn backlog(bench: &mut Bench) -> anyhow::Result<()> {
+    let orders = BACKLOG / bench.smaller;
+    let shipped = Pair::start(bench, &[]).await?;
+    let unsynced = Pair::start_on(bench, Nats::start().await?, &[], async |url| Ok(url.to_owned())).await?;
+    let (rate, baseline) =
+        bench.in_turn(async || shipped.pay_backlog(orders).await, async || unsynced.pay_backlog(orders).await).await?;
+    bench.row("orders of a backlog paid", "orders/s", rate).beside(baseline).at_least(0.7);
+    bench.memory(shipped.peak_megabytes().await);
+    Ok(())
+}
+
+/// The baseline is one round trip.
+pub async fn remote_database(bench: &mut Bench) -> anyhow::Result<()> {
+    let mut proxies = Vec::new();
+    let through_proxy = async |url: &str| {
+        let (url, proxy) = Proxy::of(url).await?;
+        proxy.delay(NETWORK_DELAY);
+        proxies.push((url.clone(), proxy));
+        Ok(url)
+    };
+    let pair = Pair::start_on(bench, bench.nats().await?, &[], through_proxy).await?;
+    let mut connection = PgConnection::connect(&proxies[0].0).await?;
+    for rate in [10, 1] {
+        let mut round_trips = Vec::new();
+        let ping = async {
+            loop {
+                let started_at = Instant::now();
+                if let Err(error) = connection.ping().await {
+                    break error;
+                }
+                round_trips.push(started_at.elapsed().as_secs_f64() * 1e3);
+            }
+        };
+        let orders = tokio::select! {
+            orders = pair.pay(rate, bench.load_for) => orders?,
+            error = ping => return Err(error.into()),
+        };
+        let latency = pair.placed_to_paid(&orders).await?;
+        bench
+            .row(&format!("placed to paid p50 at {rate}/s"), "ms", latency.p50)
+            .beside(Percentiles::of(round_trips).p50)
+            .at_most(16.0);
+    }
+    bench.memory(pair.peak_megabytes().await);
+    Ok(())
+}
+
+pub async fn idle(bench: &mut Bench) -> anyhow::Result<()> {
+    let pair = Pair::start(bench, &[]).await?;
+    // Another database, so that the measurement does not count itself.
+    let mut observer = PgConnection::connect(&bench.postgres.create_database("observer").await?).await?;
+    let mut sample = async || {
+        let mut samples = Vec::new();
+        for (service, db) in [(&pair.orders, &pair.orders_db), (&pair.payments, &pair.payments_db)] {
+            let sql = "SELECT (xact_commit + xact_rollback)::float8 FROM pg_stat_database WHERE datname = $1";
+            let transactions: f64 =
+                sqlx::query_scalar(sql).bind(db.connect_options().get_database()).fetch_one(&mut observer).await?;
+            samples.push((service.name(), transactions, cpu_seconds(service.pid().await)));
+        }
+        anyhow::Ok(samples)
+    };
+    // A session reports its statistics up to 10 s late.
+    sleep(Duration::from_secs(12).min(3 * bench.load_for)).await;
+    let before = sample().await?;
+    let length = bench.load_for * 5 / 2;
+    sleep(length).await;
+    for ((name, transactions, cpu), before) in std::iter::zip(sample().await?, before) {
+        bench
+            .row(&format!("{name}, transactions"), "per s", (transactions - before.1) / length.as_secs_f64())
+            .at_most(5.0);
+        bench.row(&format!("{name}, of a core"), "%", (cpu - before.2) / length.as_secs_f64() * 100.0).at_most(1.0);
+    }
+    bench.memory(pair.peak_megabytes().await);
+    Ok(())
+}
