@@ -27,6 +27,9 @@ const PING_TIMEOUT: Duration = Duration::from_secs(1);
 const CHECK_REQUESTS_AFTER: Duration = Duration::from_millis(50);
 const CHECK_BACKGROUND_AFTER: Duration = Duration::from_millis(500);
 
+/// A cached plan that was made for a small table would scan it for each event of a burst, until autovacuum has analysed it again.
+const PREFER_INDEXES: (&str, &str) = ("enable_seqscan", "off");
+
 /// The connections of a service, at most `database_pool` in all. The pools connect when a connection is
 /// needed, because the database may be unreachable at start. Relay and consumer have their own connections, so that
 /// a flood of requests does not stop them. Reads have their own, so that they do not wait for writes that wait
@@ -50,8 +53,8 @@ impl Pools {
         let fifth = (config.database_pool / 5).max(1);
         Ok(Self {
             reads: request_pool(fifth, sessions.clone()),
-            writes: request_pool(config.database_pool - 3 * fifth, sessions.clone()),
-            work: background_pool(fifth, sessions.clone()),
+            writes: request_pool(config.database_pool - 3 * fifth, sessions.clone().with([PREFER_INDEXES])),
+            work: background_pool(fifth, sessions.clone().with([PREFER_INDEXES])),
             relay: background_pool(fifth, for_a_relay(sessions)),
         })
     }
@@ -73,9 +76,7 @@ fn for_a_relay(sessions: ConnectionSettings) -> ConnectionSettings {
         // If a crash of the database loses a claim or a mark, the relay publishes the event again. The crash
         // loses all later ones too, so that the order holds.
         ("synchronous_commit", "off"),
-        // PostgreSQL plans with the statistics of an empty outbox until it has analysed the backlog. Each claim would then
-        // read the whole backlog.
-        ("enable_seqscan", "off"),
+        PREFER_INDEXES,
         ("enable_bitmapscan", "off"),
     ])
 }
@@ -134,7 +135,8 @@ pub async fn migrate(db: &PgPool, service: &Migrator) -> Result<(), MigrateError
         let mut connection = db.acquire().await?.detach();
         // The idle timeout releases the lock if the network drops the connection. A change of a table waits for its
         // readers, and all later statements wait for the change. So it gives up soon, and lets them pass.
-        let settings = "SET statement_timeout = '15min'; SET idle_session_timeout = '1min'; SET lock_timeout = '1s'";
+        let settings = "SET statement_timeout = '15min'; SET idle_session_timeout = '1min'; SET lock_timeout = '1s';
+                        RESET enable_seqscan";
         sqlx::raw_sql(settings).execute(&mut connection).await?;
         for migrations in [&outbox_core::migrations(), service] {
             while let Err(error) = migrations.run(&mut connection).await {
