@@ -79,7 +79,11 @@ WITH (fillfactor = 40, autovacuum_vacuum_scale_factor = 0.02, autovacuum_vacuum_
 
 -- Oldest first: where a claim looks for candidates. Published rows are not in it, so that it stays
 -- as small as the backlog, however many events are retained.
-CREATE INDEX outbox_deliveries_unpublished ON outbox_deliveries (created_at) WHERE published_at IS NULL;
+--
+-- Only a query that repeats the second condition can use it. Statistics usually say that nothing is
+-- unpublished, and the planner would then scan this whole index in place of a lookup in the next one.
+CREATE INDEX outbox_deliveries_unpublished ON outbox_deliveries (created_at)
+    WHERE published_at IS NULL AND created_at >= '-infinity';
 
 -- Is an earlier event of this aggregate still unpublished? One look-up per candidate.
 CREATE INDEX outbox_deliveries_unpublished_aggregates

@@ -143,7 +143,8 @@ impl Gauges {
 const COUNT_UNPUBLISHED: &str = concat!(
     "SELECT state, count(*), extract(epoch FROM clock_timestamp() - min(created_at))::float8 FROM (",
     with_states!(
-        "(SELECT * FROM outbox_deliveries WHERE published_at IS NULL ORDER BY created_at LIMIT 100000) oldest"
+        "(SELECT * FROM outbox_deliveries WHERE published_at IS NULL AND created_at >= '-infinity'
+          ORDER BY created_at LIMIT 100000) oldest"
     ),
     ") states GROUP BY state"
 );

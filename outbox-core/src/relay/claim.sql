@@ -7,7 +7,8 @@
 WITH candidates AS (
     SELECT event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at, lock_until
     FROM outbox_deliveries
-    WHERE published_at IS NULL AND failed_at IS NULL
+    WHERE published_at IS NULL AND created_at >= '-infinity' -- the condition of the index
+      AND failed_at IS NULL
       AND (greatest(next_attempt_at, lock_until) <= now() OR scheduled_at > now() + interval '1 minute')
       AND created_at >= $5::text::timestamptz
       AND created_at NOT BETWEEN now() - $6::interval AND now()
@@ -71,10 +72,12 @@ stats AS (
            (max(created_at) + interval '1 microsecond')::text AS after_newest
     FROM candidates
 )
-SELECT stats.*, event_id, aggregate_type, aggregate_id, aggregate_sequence,
+SELECT stats.*, event.event_id, aggregate_type, aggregate_id, aggregate_sequence,
        event_type, event_version::int, payload::text, headers,
        to_char(created_at AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"') AS time,
        attempts::int, retries, republished
 FROM stats
-LEFT JOIN (claimed JOIN outbox_events USING (event_id)) ON eligible
+LEFT JOIN claimed ON eligible
+-- LIMIT keeps this a lookup, even in a plan that was made for a tiny table.
+LEFT JOIN LATERAL (SELECT * FROM outbox_events WHERE event_id = claimed.event_id LIMIT 1) event ON true
 ORDER BY aggregate_type, aggregate_id, aggregate_sequence;

@@ -108,6 +108,16 @@ async fn writers_do_not_wait_while_many_events_are_removed() {
 
 #[tokio::test]
 async fn a_claim_does_not_read_the_whole_backlog_even_before_there_are_statistics() {
+    assert_claim_reads_few_rows(None).await;
+}
+
+#[tokio::test]
+async fn a_claim_does_not_read_a_backlog_that_the_statistics_do_not_know() {
+    assert_claim_reads_few_rows(Some(2_000)).await;
+}
+
+/// `analysed_at` is the number of events, all published, that the outbox had at its last `ANALYZE`.
+async fn assert_claim_reads_few_rows(analysed_at: Option<i64>) {
     let outbox = Outbox::new().await;
     let database_url = outbox.db.connect_options().to_url_lossy().to_string();
     let db = relay_pool(
@@ -124,7 +134,17 @@ async fn a_claim_does_not_read_the_whole_backlog_even_before_there_are_statistic
     let mut connection = outbox.db.acquire().await.unwrap();
     let unanalysed = "ALTER TABLE outbox_deliveries SET (autovacuum_enabled = off)";
     sqlx::query(unanalysed).execute(&mut *connection).await.unwrap();
+    if let Some(events) = analysed_at {
+        insert_published(&mut connection, events, "1 hour").await;
+        raw_sql("VACUUM ANALYZE outbox_deliveries, outbox_events").execute(&mut *connection).await.unwrap();
+        // PostgreSQL caches a plan after five executions.
+        for _ in 0..6 {
+            relay.run_once().await.unwrap();
+        }
+    }
     insert_events(&mut connection, 50_000, "0 s", "next_attempt_at", "now()").await;
+    // Or the reads of that insert could be reported during the claim.
+    raw_sql("SELECT pg_stat_force_next_flush()").execute(&mut *connection).await.unwrap();
     let before = rows_read(&db).await;
     assert_eq!(relay.run_once().await.unwrap().published, 100);
     let read = rows_read(&db).await - before;
