@@ -29,9 +29,9 @@ struct Span {
     attributes: BTreeSet<String>,
 }
 
-type Spans = Arc<Mutex<BTreeMap<String, Span>>>;
+type Spans = Arc<Mutex<BTreeMap<String, Vec<Span>>>>;
 
-/// A receiver of OTLP over HTTP that keeps each span by its name.
+/// A receiver of OTLP over HTTP that keeps the spans by name. A duplicate delivery has a span of its own.
 async fn receiver() -> (String, Spans) {
     let spans = Spans::default();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -57,7 +57,7 @@ async fn receive(State(spans): State<Spans>, body: Bytes) {
                 id: span.span_id,
                 parent: span.parent_span_id,
             };
-            spans.lock().unwrap().insert(span.name, received);
+            spans.lock().unwrap().entry(span.name).or_default().push(received);
         }
     }
 }
@@ -94,20 +94,22 @@ async fn one_trace_leads_from_the_request_through_both_services_and_back() {
         ("publish OrderPaid", "order-service", SpanKind::Producer, "process PaymentCaptured"),
         ("process OrderPaid", "payment-service", SpanKind::Consumer, "process PaymentCaptured"),
     ];
-    let spans = eventually(SOON, "all spans are exported", async || {
-        let spans = spans.lock().unwrap().clone();
-        let is_there = expected.iter().all(|(name, ..)| spans.contains_key(*name));
-        if is_there { Ok(spans) } else { Err(spans.into_keys().collect::<Vec<_>>()) }
-    })
-    .await;
     let trace: Vec<u8> = 0x4bf9_2f35_77b3_4da6_a3ce_929d_0e0e_4736_u128.to_be_bytes().into();
     let request: Vec<u8> = 0x00f0_67aa_0ba9_02b7_u64.to_be_bytes().into();
     for (name, service, kind, cause) in expected {
-        let span = &spans[name];
-        let cause = if cause.is_empty() { &request } else { &spans[cause].id };
-        assert_eq!((&*span.service, span.kind, &span.trace, &span.parent), (service, kind, &trace, cause), "{name}");
+        let span = eventually(SOON, &format!("{name} is exported as a child of {cause:?}"), async || {
+            let spans = spans.lock().unwrap().clone();
+            let named = |name| spans.get(name).into_iter().flatten();
+            let is_child = |span: &Span| match cause {
+                "" => span.parent == request,
+                _ => named(cause).any(|cause| cause.id == span.parent),
+            };
+            named(name).next().filter(|_| named(name).all(is_child)).cloned().ok_or_else(|| spans.clone())
+        })
+        .await;
+        assert_eq!((&*span.service, span.kind, &span.trace), (service, kind, &trace), "{name}");
         if matches!(kind, SpanKind::Producer | SpanKind::Consumer) {
-            assert_eq!(span.links, std::slice::from_ref(cause), "{name} is linked to its cause");
+            assert_eq!(span.links, std::slice::from_ref(&span.parent), "{name} is linked to its cause");
             for attribute in ["messaging.system", "messaging.operation.name", "messaging.message.id"] {
                 assert!(span.attributes.contains(attribute), "{attribute} is not in {span:?}");
             }
