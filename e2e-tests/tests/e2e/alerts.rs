@@ -103,8 +103,8 @@ impl Scene {
         let log_relay = format!("127.0.0.1:{}", free_port());
         let targets = [("order-service", &pair.orders[0]), ("payment-service", &pair.payments[0]), ("lone", &lone)]
             .map(|(label, service)| target(label, service));
-        let unborn =
-            Target { job: "outbox-relay".to_owned(), service: "log-relay".to_owned(), address: log_relay.clone() };
+        // LoopDown does not watch a job of this name, or it would fire until the relay starts.
+        let unborn = Target { job: "unborn".to_owned(), service: "log-relay".to_owned(), address: log_relay.clone() };
         let targets: Vec<Target> = targets.into_iter().chain([unborn]).collect();
         let rules = hurried(&read("deploy/prometheus/rules.yml"));
         let prometheus = Prometheus::start(&targets, &rules).await.unwrap();
@@ -192,6 +192,9 @@ impl Scene {
 
     /// The lone service dies while it publishes, and comes back.
     async fn a_relay_dies(&self) {
+        // Marks wait for this new epoch and are void after it, so the relay keeps what it claims.
+        let mut new_epoch = self.lone_db.begin().await.unwrap();
+        sqlx::query("UPDATE outbox_stream_epoch SET epoch = epoch + 1").execute(&mut *new_epoch).await.unwrap();
         insert(&self.lone_db, 1, 1..=5_000, "OrderPaid").await;
         eventually(SOON, "its relay holds events", async || {
             let leased = "SELECT count(*) FROM outbox_deliveries WHERE lease_id IS NOT NULL";
@@ -200,6 +203,7 @@ impl Scene {
         })
         .await;
         self.lone.kill().await.unwrap();
+        new_epoch.commit().await.unwrap();
         self.fires("LoopDown", "lone").await;
         self.lone.start_again().await.unwrap();
         self.fires("OutboxLeasesExpiring", "lone").await;
@@ -268,8 +272,12 @@ impl Scene {
 
     async fn dashboard_shows_something_everywhere(&self) {
         for query in dashboard_queries() {
-            let found = self.prometheus.query(&without_variables(&query)).await.unwrap();
-            assert!(!found.is_empty(), "nothing to show: {query}");
+            // A scrape that times out hides the series of its target until the next one.
+            eventually(SOON, &query, async || {
+                let found = self.prometheus.query(&without_variables(&query)).await.unwrap();
+                if found.is_empty() { Err("nothing to show") } else { Ok(()) }
+            })
+            .await;
         }
     }
 }

@@ -19,7 +19,13 @@ const QUIET: Duration = Duration::from_secs(1);
 async fn a_cluster_whose_leaders_die_under_load_loses_and_doubles_nothing() {
     let nodes = Nats::cluster(3).await.expect("a cluster starts");
     let urls: Vec<&str> = nodes.iter().map(Nats::url).collect();
-    let pair = unforgiving().setting("NATS_URL", &urls.join(",")).setting("STREAM_REPLICAS", "3").start().await;
+    let pair = unforgiving()
+        .setting("NATS_URL", &urls.join(","))
+        .setting("STREAM_REPLICAS", "3")
+        // A delivery that is lost during an election is repeated after this time.
+        .setting("CONSUMER_ACK_WAIT", "5s")
+        .start()
+        .await;
 
     let mut without_a_leader = Vec::new();
     let (mut placed, ()) = while_orders_come(&pair, async {

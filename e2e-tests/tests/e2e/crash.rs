@@ -1,6 +1,7 @@
 //! A process dies at each point where it matters, under a stream of orders, and is started again. The
 //! table in docs/architecture.md says what each point leaves behind.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::os::unix::process::ExitStatusExt;
 use std::time::Duration;
@@ -12,6 +13,7 @@ use test_support::{eventually, http_client, relay_is_cdc};
 use tokio::process::Command;
 use uuid::Uuid;
 
+use crate::cdc::reads_the_log;
 use crate::support::SOON;
 use test_support::things::messages;
 
@@ -92,27 +94,41 @@ async fn nothing_is_lost_or_doubled(dies: Dies, point: &str, again: Again) {
     }
     .start()
     .await;
+    if is_cdc {
+        // A relay is ready, and polls, before it has its slot.
+        reads_the_log(&pair.orders[0], 1).await;
+    }
 
     let orders_url = pair.orders[0].url("/orders");
     let orders_db = pair.orders_db.clone();
-    let clients = join_all((0..20).map(|n| client(&orders_url, n)));
+    let has_died = Cell::new(false);
+    let clients = async {
+        let mut answers = join_all((0..20).map(|n| client(&orders_url, n))).await;
+        // These orders may share fewer than three batches.
+        while !has_died.get() {
+            answers.push(client(&orders_url, 5).await);
+        }
+        answers
+    };
     let victim = match dies {
         Dies::OrderService => &mut pair.orders[0],
         Dies::PaymentService => &mut pair.payments[0],
     };
     let crash = async {
         let died = tokio::time::timeout(SOON, victim.wait_for_end()).await.expect("the point is reached").unwrap();
+        has_died.set(true);
         assert_eq!(died.signal(), Some(SIGABRT), "it died of its crash point");
         let marked = "SELECT event_id FROM outbox_deliveries WHERE published_at IS NOT NULL";
         let marked: Vec<Uuid> = sqlx::query_scalar(marked).fetch_all(&orders_db).await.unwrap();
         victim.start_again_for_good().await.unwrap();
+        crate::support::http::answers(victim).await;
         marked
     };
     let (answers, marked) = futures::join!(clients, crash);
 
     let replayed = answers.iter().filter(|(_, is_replayed)| *is_replayed).count();
-    let orders: BTreeSet<Uuid> = answers.into_iter().map(|(order, _)| order).collect();
-    assert_eq!(orders.len(), 20, "every client has an order of its own");
+    let orders: BTreeSet<Uuid> = answers.iter().map(|(order, _)| *order).collect();
+    assert_eq!(orders.len(), answers.len(), "every client has an order of its own");
     let counts = pair.all_is_well(&orders).await;
     let gateway = pair.checker().await.check_gateway(&provider).await.unwrap();
     assert!(gateway.is_empty(), "{gateway:#?}");

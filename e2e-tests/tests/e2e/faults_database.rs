@@ -67,9 +67,12 @@ async fn after_a_failover_to_a_server_without_writes_no_session_to_it_is_kept() 
     assert!(placed.turned_away > 0);
 
     // More at once than there are sessions: none of them takes no writes.
-    let orders = join_all((0..50).map(|_| pair.place(100, "EUR"))).await;
+    // In rounds, because a request that waits 3 s for a session gets 503.
     let mut placed = placed;
-    placed.orders.extend(orders.into_iter().map(|order| order.id));
+    for _ in 0..5 {
+        let orders = join_all((0..11).map(|_| pair.place(100, "EUR"))).await;
+        placed.orders.extend(orders.into_iter().map(|order| order.id));
+    }
     pair.all_is_well(&placed.orders).await;
     no_event_is_blamed(&pair).await;
 }

@@ -419,10 +419,12 @@ async fn a_write_runs_to_its_end_though_its_client_has_hung_up() {
     let mut stream = connect(orders.service()).await;
     let request = format!("POST /orders/{id}/cancel HTTP/1.1\r\nhost: test\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
+    // Other tests' requests wait for locks in this database too.
+    let holder: i32 = sqlx::query_scalar("SELECT pg_backend_pid()").fetch_one(&mut *tx).await.unwrap();
     eventually(SOON, "the cancellation waits for the lock", async || {
-        let waiting = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database()
-                       AND wait_event_type = 'Lock' AND query LIKE '%FOR UPDATE%'";
-        let waiting: i64 = sqlx::query_scalar(waiting).fetch_one(&mut orders.db().await).await.unwrap();
+        let waiting = "SELECT count(*) FROM pg_stat_activity
+                       WHERE datname = current_database() AND $1 = ANY (pg_blocking_pids(pid))";
+        let waiting: i64 = sqlx::query_scalar(waiting).bind(holder).fetch_one(&mut orders.db().await).await.unwrap();
         if waiting > 0 { Ok(()) } else { Err(waiting) }
     })
     .await;

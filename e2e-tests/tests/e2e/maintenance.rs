@@ -11,7 +11,7 @@ use uuid::Uuid;
 
 use crate::support::SOON;
 use crate::support::health::{becomes_ready, becomes_unready};
-use crate::support::http::{order_of, send, try_send};
+use crate::support::http::{answers, order_of, send, try_send};
 use crate::support::load::{no_event_is_blamed, unforgiving, while_orders_come};
 use crate::support::role::start_as_services;
 use test_support::rows::run;
@@ -251,6 +251,7 @@ async fn readiness_names_why_the_broker_delivers_or_takes_nothing() {
     stream.create_consumer(other).await.unwrap();
     let settings = [("DATABASE_URL", &*database), ("NATS_URL", nats.url())];
     let service = Service::start("payment-service", &settings).await.unwrap();
+    answers(&service).await;
     is_red_with(&service, "maximum consumers limit reached").await;
     stream.delete_consumer("other").await.unwrap();
     service.wait_until_ready(SOON).await.unwrap();

@@ -60,10 +60,17 @@ fn fulfilled(gateway: &Provider, order: Uuid) -> (Vec<Call>, Vec<Call>) {
     calls.filter(|call| call.json()["order_id"] == json!(order)).partition(|call| !call.is_refund())
 }
 
-async fn is_refunded(gateway: &Provider, order: Uuid) {
+async fn is_refunded(pair: &Pair, gateway: &Provider, order: Uuid) {
     eventually(SOON, "the money is returned", async || {
         let (charges, refunds) = fulfilled(gateway, order);
         if charges.len() == refunds.len() { Ok(()) } else { Err((charges, refunds)) }
+    })
+    .await;
+    // Until then, the service rejects a retry of the event.
+    eventually(SOON, "the refund is recorded", async || {
+        let open = "SELECT count(*) FROM charge_intents WHERE order_id = $1 AND refunded_at IS NULL";
+        let open: i64 = sqlx::query_scalar(open).bind(order).fetch_one(&pair.payments_db).await.unwrap();
+        if open == 0 { Ok(()) } else { Err(open) }
     })
     .await;
 }
@@ -128,7 +135,7 @@ async fn a_charge_whose_payment_is_refused_is_refunded() {
     let neighbour = paid(&pair).await.id;
     let created = event_of(&pair, order, "OrderCreated").await;
     is_dead(&pair, created).await;
-    is_refunded(&gateway, order).await;
+    is_refunded(&pair, &gateway, order).await;
 
     let (charges, refunds) = fulfilled(&gateway, order);
     assert_eq!(charges[0].key, created.to_string());
@@ -155,7 +162,7 @@ async fn no_order_is_paid_with_money_that_went_back() {
     let order = pair.place(777, "EUR").await.id;
     let created = event_of(&pair, order, "OrderCreated").await;
     is_dead(&pair, created).await;
-    is_refunded(&gateway, order).await;
+    is_refunded(&pair, &gateway, order).await;
 
     sqlx::query("ALTER TABLE payments DROP CONSTRAINT refused").execute(&pair.payments_db).await.unwrap();
     let ctl = Ctl::of_payments(&pair);
@@ -201,7 +208,7 @@ async fn a_crash_between_a_charge_and_its_refusal_keeps_no_money() {
     sqlx::query(payment).bind(order).execute(&pair.payments_db).await.unwrap();
     pair.payments[0].start_again_for_good().await.unwrap();
     is_dead(&pair, event_of(&pair, order, "OrderCreated").await).await;
-    is_refunded(&gateway, order).await;
+    is_refunded(&pair, &gateway, order).await;
 }
 
 #[tokio::test]
@@ -225,7 +232,7 @@ async fn a_charge_that_cannot_be_refunded_is_a_problem_until_it_is() {
 
     let charges = gateway.calls_of(&created.to_string()).len();
     refuses.store(false, Ordering::Relaxed);
-    is_refunded(&gateway, order).await;
+    is_refunded(&pair, &gateway, order).await;
     let charges_later = gateway.calls_of(&created.to_string()).len();
     assert_eq!(charges, charges_later, "the service knows the charge, and does not ask for it again");
     ctl.json(&["dead-letters", "discard", &created.to_string(), "--yes"]).await;
@@ -306,7 +313,7 @@ async fn no_order_is_paid_with_money_that_went_back_before_a_restore() {
     let order = pair.place(777, "EUR").await.id;
     let created = event_of(&pair, order, "OrderCreated").await;
     is_dead(&pair, created).await;
-    is_refunded(&gateway, order).await;
+    is_refunded(&pair, &gateway, order).await;
 
     postgres.restore_database(&point).await.unwrap();
     assert_eq!(is_dead(&pair, created).await, "the gateway has refunded this charge already");

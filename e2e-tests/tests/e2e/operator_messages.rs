@@ -50,9 +50,14 @@ async fn any_message_can_be_listed_shown_settled_and_audited() {
     let neighbour = paid(&pair).await.id;
 
     let ctl = Ctl::of_payments(&pair);
-    let letters = ctl.json(&["dead-letters", "list"]).await;
+    // The neighbour may have overtaken them.
+    let letters = eventually(SOON, "many are dead letters", async || {
+        let letters = ctl.json(&["dead-letters", "list"]).await;
+        let count = letters.as_array().unwrap().len();
+        if count > ODD / 10 { Ok(letters) } else { Err(count) }
+    })
+    .await;
     let ids: Vec<&str> = letters.as_array().unwrap().iter().map(|l| l["dead_letter_id"].as_str().unwrap()).collect();
-    assert!(ids.len() > ODD / 10, "{}", ids.len());
     for arguments in [&["dead-letters", "list"][..], &["dead-letters", "list", "--wide"], &["status"]] {
         let said = ctl.run(arguments).await;
         assert!(said.err.is_empty() && !said.out.is_empty(), "{said:?}");

@@ -106,11 +106,12 @@ async fn a_dead_workers_leases_are_released_while_relays_run() {
     outbox.lease_to_a_frozen_relay(held, 1, "1h").await;
     let stop = CancellationToken::new();
     let relay = tokio::spawn(outbox.quick_relay().run(stop.clone()));
-    eventually(SOON, "the others flow", async || match outbox.published_of(free).await.as_slice() {
-        [1, 2] => Ok(()),
-        published => Err(published.to_vec()),
+    eventually(SOON, "the others flow", async || match outbox.count("published_at IS NOT NULL").await {
+        2 => Ok(()),
+        marked => Err(marked),
     })
     .await;
+    assert_eq!(outbox.published_of(free).await, [1, 2]);
 
     let status = ctl.run(&["status", "--json"]).await.json();
     assert_eq!((&status["leases"][0]["worker"], &status["leases"][0]["events"]), (&json!("frozen"), &json!(1)));

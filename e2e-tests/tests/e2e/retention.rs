@@ -79,12 +79,13 @@ async fn retention_removes_old_finished_rows_and_never_unfinished_ones() {
 async fn a_row_the_database_refuses_to_remove_is_logged_and_measured() {
     let (service, database) = start_without_broker("order-service", &[]).await;
     let mut db = PgConnection::connect(&database).await.unwrap();
-    insert_processed(&mut db, 1, "23 days").await;
+    // Its first pass may still run, and must not see the row.
+    service.kill().await.unwrap();
     let refuse = "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS
                       'BEGIN RAISE EXCEPTION ''no row may be deleted here''; END';
                   CREATE TRIGGER refuse BEFORE DELETE ON processed_events FOR EACH ROW EXECUTE FUNCTION refuse()";
     sqlx::raw_sql(refuse).execute(&mut db).await.unwrap();
-    service.kill().await.unwrap();
+    insert_processed(&mut db, 1, "23 days").await;
     service.start_again().await.unwrap();
 
     eventually(SOON, "the log says so", async || {

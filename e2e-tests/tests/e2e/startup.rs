@@ -164,7 +164,10 @@ async fn the_stream_of_the_other_service_is_waited_for() {
         service
     };
     let payments = start("payment-service", &settings).await;
-    assert!(payments.log().contains("stream ORDERS does not exist"), "{}", payments.last_words());
+    eventually(SOON, "the log names the missing stream", async || {
+        if payments.log().contains("stream ORDERS does not exist") { Ok(()) } else { Err(payments.last_words()) }
+    })
+    .await;
     settings[0].1 = postgres.create_database("orders").await.unwrap();
     let orders = start("order-service", &settings).await;
     let api = Api::new(&orders, &payments);

@@ -851,9 +851,10 @@ async fn a_consumer_applies_again_what_its_database_has_forgotten() {
     for _ in 0..2 {
         let running = inbox.run(|_| ()).await;
         eventually(SOON, "all took effect, and no loss is open", async || {
+            // The effects first, because no loss is open before the repair either.
+            let effects = inbox.effects(id).await;
             let open = "SELECT count(*) FROM data_loss_incidents WHERE resolved_at IS NULL";
             let open: i64 = sqlx::query_scalar(open).fetch_one(&inbox.db).await.unwrap();
-            let effects = inbox.effects(id).await;
             if effects == [1, 2, 3, 4, 5] && open == 0 { Ok(()) } else { Err((effects, open)) }
         })
         .await;

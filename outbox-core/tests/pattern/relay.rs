@@ -91,11 +91,11 @@ async fn a_dead_relay_is_replaced_when_its_lease_expires_and_not_before() {
 async fn a_relay_that_lost_its_lease_changes_nothing() {
     let nats = Nats::start().await.unwrap();
     let outbox = Outbox::on(&nats).await;
-    // One to be marked, one to be failed, and one to be released.
-    let (sound, broken) = (Uuid::now_v7(), Uuid::now_v7());
-    outbox.append(sound, 1).await;
-    outbox.insert(broken, 1..=1, UNSENDABLE).await;
-    outbox.append(broken, 2).await;
+    // One to be marked, one to be failed, and one to be released. One aggregate, so that all wait for the broker.
+    let id = Uuid::now_v7();
+    outbox.append(id, 1).await;
+    outbox.insert(id, 2..=2, UNSENDABLE).await;
+    outbox.append(id, 3).await;
     let relay = outbox.relay_with(|config| {
         config.lease = Duration::from_secs(8);
         config.publish_timeout = Duration::from_secs(6);
@@ -113,7 +113,7 @@ async fn a_relay_that_lost_its_lease_changes_nothing() {
     let open: i64 = sqlx::query_scalar(open).fetch_one(&outbox.db).await.unwrap();
     assert_eq!(open, 0, "no transaction waits for the broker");
     // As if its lease had run out and another relay had taken them.
-    for (id, sequence) in [(sound, 1), (broken, 1), (broken, 2)] {
+    for sequence in 1..=3 {
         outbox.lease_to_a_frozen_relay(id, sequence, "1h").await;
     }
     let held = outbox.rows().await;
@@ -123,7 +123,7 @@ async fn a_relay_that_lost_its_lease_changes_nothing() {
 
     let batch = batch.await.unwrap();
     assert_eq!((batch.claimed, batch.published, batch.failed, batch.released, batch.lost), (3, 0, 0, 0, 3));
-    assert_eq!(outbox.published_of(sound).await, [1], "there was something to be marked");
+    assert_eq!(outbox.published_of(id).await, [1], "there was something to be marked");
     assert_eq!(outbox.rows().await, held);
 }
 
@@ -422,6 +422,8 @@ async fn a_batch_that_outlives_its_lease_renews_it_and_loses_nothing() {
         nats.freeze().await.unwrap();
         tokio::time::sleep(Duration::from_millis(700)).await;
         nats.thaw().await.unwrap();
+        // The broker must have run before it freezes again, or the freezes add up to a timeout.
+        outbox.jetstream.get_stream(&outbox.name.name).await.unwrap();
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     let (batch, took) = batch.await.unwrap();
@@ -437,9 +439,10 @@ async fn a_stopped_relay_releases_unsent_events() {
     outbox.insert(id, 1..=10_000, THING).await;
     let stop = CancellationToken::new();
     let running = tokio::spawn(outbox.relay_with(|config| config.batch = 10_000).run(stop.clone()));
-    eventually(SOON, "the first is published", async || {
+    // The first 1,000 are an atomic batch, which the stream may store although its ack comes too late.
+    eventually(SOON, "the relay has an ack", async || {
         let mut stream = outbox.jetstream.get_stream(&outbox.name.name).await.unwrap();
-        if stream.info().await.unwrap().state.messages > 0 { Ok(()) } else { Err(()) }
+        if stream.info().await.unwrap().state.messages > 1_000 { Ok(()) } else { Err(()) }
     })
     .await;
     stop.cancel();

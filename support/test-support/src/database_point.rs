@@ -48,6 +48,10 @@ impl Postgres {
 /// Refuses new connections to a database, and ends those that are there.
 async fn close(admin: &mut PgConnection, database: &str) -> anyhow::Result<()> {
     execute(admin, format!(r#"ALTER DATABASE "{database}" ALLOW_CONNECTIONS false"#)).await?;
+    // A session that is still starting is not in pg_stat_activity yet. It holds a lock on its database until it is.
+    let starting = "SELECT pg_terminate_backend(pid, $2) FROM pg_locks JOIN pg_database ON objid = oid
+                    WHERE classid = 'pg_database'::regclass AND datname = $1";
+    sqlx::query(starting).bind(database).bind(ENDED_WITHIN_MS).execute(&mut *admin).await?;
     sqlx::query("SELECT pg_terminate_backend(pid, $2) FROM pg_stat_activity WHERE datname = $1")
         .bind(database)
         .bind(ENDED_WITHIN_MS)

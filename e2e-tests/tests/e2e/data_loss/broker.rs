@@ -119,7 +119,9 @@ async fn a_purge_is_reported_and_republish_undoes_it_at_once() {
 #[tokio::test]
 async fn a_purge_is_a_problem_until_an_operator_decides() {
     let drill = Drill::start().await;
-    drill.place_paid(3).await;
+    let orders = drill.place_paid(3).await;
+    // Otherwise the purge could remove an OrderPaid that is not consumed or not marked yet.
+    drill.pair.all_is_well(&orders).await;
     drill.pair.nats.purge_stream("ORDERS").await.unwrap();
     let [ctl, _] = drill.operators();
     status_names(&ctl, "stream_purged").await;

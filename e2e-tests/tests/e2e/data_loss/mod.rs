@@ -19,6 +19,7 @@ use uuid::Uuid;
 
 use crate::support::SOON;
 use crate::support::health::becomes_ready;
+use crate::support::http::answers;
 use crate::support::outboxctl::Ctl;
 use test_support::rows::count;
 
@@ -122,6 +123,9 @@ impl Drill {
         bringing.await.unwrap();
         if services == Services::AreStopped {
             try_join_all(all().map(|service| service.start_again())).await.unwrap();
+            for service in all() {
+                answers(service).await;
+            }
         }
     }
 

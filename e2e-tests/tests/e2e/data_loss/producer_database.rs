@@ -130,6 +130,7 @@ async fn another_event_under_a_known_sequence_is_a_dead_letter() {
     let drill = Drill::start().await;
     let order = *drill.place_paid(1).await.first().expect("an order");
     let first = crate::support::orders::event_of(&drill.pair, order, "OrderPaid").await;
+    crate::support::orders::is_processed(&drill.pair, first).await;
     let other = Uuid::now_v7();
     crate::support::orders::publish_order_event(&drill.pair, other, order, 2, "1").await;
     let reason: String = eventually(SOON, "a dead letter", async || {

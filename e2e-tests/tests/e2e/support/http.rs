@@ -86,6 +86,15 @@ pub async fn start_without_broker(name: &str, more: &[(&str, &str)]) -> (Service
     settings.extend(more);
     let service = Service::start(name, &settings).await.expect("the service starts");
     answers(&service).await;
+    eventually(SOON, "the write barrier is open", async || {
+        let status = send(http_client().get(service.admin_url("/health/status"))).await;
+        if status.json()["reasons"]["reconciliation of the outbox"] == "not checked yet" {
+            Err(status.body)
+        } else {
+            Ok(())
+        }
+    })
+    .await;
     (service, database)
 }
 

@@ -25,11 +25,12 @@ pub async fn dies(shop: &Shop, parts: &Parts) -> Result<()> {
 pub async fn freezes(shop: &Shop, parts: &Parts) -> Result<()> {
     parts.place(shop, 1..=2).await?;
     shop.settle().await?;
+    let (before, _) = shop.deliveries().await?;
     let frozen = &shop.billing;
     frozen.database_network.hold(true);
     parts.place(shop, 3..=3).await?;
     wait_until(SOON, "billing has order 3 in hand", async || match shop.deliveries().await {
-        Ok((3, _)) => Ok(()),
+        Ok((delivered, _)) if delivered > before => Ok(()),
         deliveries => Err(deliveries),
     })
     .await?;

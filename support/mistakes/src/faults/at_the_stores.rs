@@ -15,7 +15,8 @@ pub async fn empty_broker(shop: &Shop, parts: &Parts) -> Result<()> {
     shop.billing.broker_network.hold(true);
     parts.place(shop, 1..=6).await?;
     let is_complete = async || match shop.messages().await {
-        Ok(6) => Ok(()),
+        // A late ack makes a relay publish twice.
+        Ok(6..) => Ok(()),
         messages => Err(messages),
     };
     wait_until(SOON, "the stream holds every event", is_complete).await?;
