@@ -42,7 +42,10 @@ pub async fn republish(
     let others = peers.iter().copied().filter(|peer| peer.setting != operator.setting);
     let services: Vec<&Operator> = std::iter::once(operator).chain(others).collect();
     let mut streams = Vec::new();
+    // What a relay republishes from now on is no longer missing.
+    let mut cutoffs = Vec::new();
     for service in &services {
+        cutoffs.push(service.at(Moment::Ago(Duration::ZERO)).await?);
         streams.push(crate::source::source(&service.db).await?.map(|spec| spec.name));
     }
     let mut missing = match &streams[0] {
@@ -61,7 +64,7 @@ pub async fn republish(
             };
             let producer = services[index];
             let missed = sqlx::query_scalar(IN_RANGE).bind(first).bind(last).fetch_all(&producer.db).await?;
-            requeue(producer, &name, &missed, dry_run).await?;
+            requeue(producer, &name, &missed, cutoffs[index], dry_run).await?;
             let absent = events - missed.len() as i64;
             let is_deleted = stream::retention_watermark(&producer.db).await? >= first;
             requeued.extend(missed);
@@ -81,7 +84,7 @@ pub async fn republish(
     }
     if let Some(name) = &streams[0] {
         missing.retain(|id| !requeued.contains(id));
-        requeue(operator, name, &missing, dry_run).await?;
+        requeue(operator, name, &missing, cutoffs[0], dry_run).await?;
         if dry_run == DryRun::No {
             crate::incidents::resolve(&operator.db, crate::incidents::IncidentKind::StreamPurged, name).await?;
         }
@@ -113,14 +116,19 @@ async fn missing_in_stream(
     Ok(missing)
 }
 
-async fn requeue(producer: &Operator, name: &str, ids: &[Uuid], dry_run: DryRun) -> Result<(), OperatorError> {
+async fn requeue(
+    producer: &Operator,
+    name: &str,
+    ids: &[Uuid],
+    cutoff: OffsetDateTime,
+    dry_run: DryRun,
+) -> Result<(), OperatorError> {
     if dry_run == DryRun::Yes || ids.is_empty() {
         return Ok(());
     }
-    let now: OffsetDateTime = producer.at(Moment::Ago(Duration::ZERO)).await?;
     let action = action::begin(producer, "republish", json!({"asked": {"stream": name}})).await?;
     for batch in ids.chunks(BATCH_SIZE) {
-        action.advance(stream::republish(&producer.db, batch, now).await? as usize, json!({})).await?;
+        action.advance(stream::republish(&producer.db, batch, cutoff).await? as usize, json!({})).await?;
     }
     action.end().await?;
     Ok(notify_relays(&producer.db).await?)
