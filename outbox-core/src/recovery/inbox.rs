@@ -154,14 +154,16 @@ impl Check for InboxCheck {
             with_db_timeout(self.report_missed(checkpoint.as_ref(), last_removed, stream.created)).await?;
         }
         let mut next = durable.ack_floor.stream_sequence.max(last_removed);
+        let mut first = verified.max(last_removed) + 1;
         if self.seen != now {
+            // The acks of the last replay may have been lost with their connection.
+            first = first.min(next + 1);
             self.unverified_up_to = delivered;
             // At the start of a process, other instances have the unacknowledged messages in flight.
             if self.seen.is_some() || connection > 1 {
                 next = next.max(delivered);
             }
         }
-        let first = verified.max(last_removed) + 1;
         let last = next.min(self.unverified_up_to);
         if first <= last {
             self.replay(first, last, &durable, connection).await?;
