@@ -107,7 +107,7 @@ const POOLER_PROBES: usize = 5;
 async fn has_transaction_pooler(db: &PgPool) -> Result<bool, sqlx::Error> {
     const SESSION: &str = "pg_backend_pid()";
     let options = db.connect_options();
-    let (mut one, mut other) = (options.connect().await?, options.connect().await?);
+    let (mut one, mut other) = tokio::try_join!(options.connect(), options.connect())?;
     for _ in 0..POOLER_PROBES {
         if evaluate(&mut one, SESSION).await? == evaluate(&mut other, SESSION).await? {
             return Ok(true);
