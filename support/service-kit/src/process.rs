@@ -64,9 +64,10 @@ impl Process {
         process.health.fail(START, "still starting");
         allow_many_connections();
         // Listen from now on, so that no signal is lost during the start.
+        let received = stop_signal();
         let signal = process.signal.clone();
         tokio::spawn(async move {
-            stop_signal().await;
+            received.await;
             signal.cancel();
         });
         // This installs the recorder, which must exist before the first metric is counted.
