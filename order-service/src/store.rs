@@ -57,13 +57,14 @@ pub(crate) async fn update(tx: &mut PgConnection, orders: &[Order]) -> Result<Of
     let ids: Vec<Uuid> = orders.iter().map(|order| order.id).collect();
     let statuses: Vec<Status> = orders.iter().map(|order| order.status).collect();
     let versions: Vec<i64> = orders.iter().map(|order| order.version).collect();
+    // No join, whose cached plan could read the whole table.
     let updated_at = sqlx::query_scalar!(
         r#"
         WITH saved AS (
             UPDATE orders
-            SET status = new.status, version = new.version, updated_at = now()
-            FROM unnest($1::uuid[], $2::text[], $3::bigint[]) AS new (id, status, version)
-            WHERE orders.id = new.id AND orders.version < new.version
+            SET status = ($2::text[])[array_position($1, id)], version = $3[array_position($1, id)],
+                updated_at = now()
+            WHERE id = ANY ($1::uuid[]) AND version < ($3::bigint[])[array_position($1, id)]
         )
         SELECT now() AS "updated_at!"
         "#,

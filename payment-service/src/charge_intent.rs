@@ -77,7 +77,7 @@ async fn insert(db: &PgPool, charges: &[Intent]) -> sqlx::Result<HashMap<Uuid, U
                md5(payment_id::text)::uuid
         FROM unnest($1::uuid[], $2::uuid[], $3::bigint[], $4::text[], $5::text[], $6::bigint[])
              AS new (payment_id, order_id, amount, currency, aggregate_id, aggregate_sequence)
-        WHERE NOT EXISTS (SELECT FROM payments WHERE payments.order_id = new.order_id AND id <> payment_id)
+        WHERE payment_id = coalesce((SELECT id FROM payments WHERE order_id = new.order_id), payment_id)
         ON CONFLICT (payment_id) DO UPDATE
         SET charge_key = md5('next' || charge.charge_key)::uuid,
             refund_key = md5(md5('next' || charge.charge_key)::uuid::text)::uuid,

@@ -142,21 +142,17 @@ pub(crate) async fn mark_published(
 }
 
 /// current: the lock makes a change of the epoch wait for this statement, or the reverse.
-/// ack: in the order of the ids, so that the update locks the deliveries in this order. To lock them before the update, as
-///   the other statements do, would cost a tenth of the relay's speed. If PostgreSQL chooses another order, a renewal may
-///   deadlock with this statement, and the relay repeats it.
+/// A join would read the whole table under stale statistics. An index scan locks in the order of the ids; if PostgreSQL
+/// chooses another order, a renewal may deadlock with this statement, and the relay repeats it.
 /// Both times are the database's, so that no other clock distorts the seconds.
 const MARK_PUBLISHED: &str = "
 WITH current AS MATERIALIZED (
     SELECT FROM outbox_stream_epoch WHERE epoch = $4 FOR SHARE
 )
 UPDATE outbox_deliveries delivery
-SET published_at = now(), stream_sequence = ack.stream_sequence, locked_by = NULL, lease_id = NULL, lock_until = NULL
-FROM (
-    SELECT event_id, stream_sequence FROM unnest($1::uuid[], $3::bigint[]) AS ack (event_id, stream_sequence)
-    ORDER BY event_id
-) ack
-WHERE delivery.event_id = ack.event_id AND lease_id = $2 AND EXISTS (SELECT FROM current)
+SET published_at = now(), stream_sequence = ($3::bigint[])[array_position($1::uuid[], event_id)],
+    locked_by = NULL, lease_id = NULL, lock_until = NULL
+WHERE event_id = ANY ($1) AND lease_id = $2 AND EXISTS (SELECT FROM current)
 RETURNING delivery.event_id, greatest(0, extract(epoch FROM now() - delivery.created_at))::float8";
 
 /// Ends the lease of events that the relay did not try: any relay may claim
