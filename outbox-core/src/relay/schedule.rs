@@ -11,10 +11,10 @@ use crate::config::RelayConfig;
 use crate::sync::lock;
 use crate::wakeup::Wakeup;
 
-/// After a claim of `LINGER_THRESHOLD` events the relay ignores wake-ups for this time. Fuller batches raise the throughput of a
-/// busy machine by 50 %.
+/// After a claim of `LINGER_THRESHOLD` events the relay ignores wake-ups for this time. Fuller batches cost less for each
+/// event, and share one sync of the broker.
 const LINGER: Duration = Duration::from_millis(25);
-const LINGER_THRESHOLD: usize = 25;
+const LINGER_THRESHOLD: usize = 8;
 
 /// The scan cursor is reset at this interval, to pick up retries and late commits.
 const CURSOR_RESET_INTERVAL: Duration = Duration::from_secs(1);
