@@ -52,9 +52,14 @@ impl Compensator {
     /// # Errors
     /// The database's. Call it again: the gateway refunds no charge twice.
     pub async fn run_once(&self) -> Result<usize, sqlx::Error> {
-        with_db_timeout(abandon(&self.db)).await?;
-        let abandoned = with_db_timeout(abandoned(&self.db)).await?;
-        let refunds: Vec<_> = abandoned.iter().map(|abandoned| self.refund(abandoned)).collect();
+        // Usually there is none, and one statement suffices.
+        let any = sqlx::query_scalar!("SELECT payment_id FROM charge_intents WHERE refunded_at IS NULL LIMIT 1");
+        let mut charges = Vec::new();
+        if with_db_timeout(any.fetch_optional(&self.db)).await?.is_some() {
+            with_db_timeout(abandon(&self.db)).await?;
+            charges = with_db_timeout(abandoned(&self.db)).await?;
+        }
+        let refunds: Vec<_> = charges.iter().map(|charge| self.refund(charge)).collect();
         let is_refunded: Vec<bool> = stream::iter(refunds).buffer_unordered(MAX_CONCURRENCY).try_collect().await?;
         let left = is_refunded.iter().filter(|is_refunded| !**is_refunded).count();
         metrics::gauge!(crate::metrics::UNREFUNDED_CHARGES).set(left as f64);

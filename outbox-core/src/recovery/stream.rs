@@ -49,7 +49,7 @@ impl StreamCheck {
         if fence.suspect > 0 {
             probes.push(last_published(db, fence.suspect).await?);
         }
-        let deleted = retention_watermark(db).await?;
+        let (deleted, is_truncated): (i64, bool) = with_db_timeout(sqlx::query_as(STATE).fetch_one(db)).await?;
         let stream = self.stream.broker().stream(name).await?;
         for event in probes.into_iter().flatten() {
             if !self.contains(&stream, event).await? {
@@ -64,7 +64,9 @@ impl StreamCheck {
             with_db_timeout(lower.execute(db)).await?;
         }
         report_purge(db, &stream).await?;
-        with_db_timeout(sqlx::query(RESOLVE_TRUNCATION).execute(db)).await?;
+        if is_truncated {
+            with_db_timeout(sqlx::query(RESOLVE_TRUNCATION).execute(db)).await?;
+        }
         relay.publisher.fence.open(fence, connection);
         let pending = sqlx::query("SELECT FROM outbox_deliveries WHERE published_at IS NULL LIMIT 1");
         Ok(clear_stale_failures(&relay.outbox, &[PUBLISHING, "marking"], pending).await?)
@@ -197,11 +199,14 @@ const REPUBLISH: &str = "
     FROM locked
     WHERE delivery.event_id = locked.event_id";
 
-/// CASE, so that the backlog is scanned only while an incident is open.
+const STATE: &str = "
+    SELECT stream_sequence, EXISTS (SELECT FROM data_loss_incidents WHERE kind = 'stream_truncated' AND resolved_at IS NULL)
+    FROM outbox_retention_watermark";
+
 const RESOLVE_TRUNCATION: &str = "
     UPDATE data_loss_incidents SET resolved_at = now()
-    WHERE CASE WHEN kind = 'stream_truncated' AND resolved_at IS NULL
-               THEN NOT EXISTS (SELECT FROM outbox_deliveries WHERE published_at IS NULL AND republished > 0) END";
+    WHERE kind = 'stream_truncated' AND resolved_at IS NULL
+      AND NOT EXISTS (SELECT FROM outbox_deliveries WHERE published_at IS NULL AND republished > 0)";
 
 /// Opens an incident if events left the stream before they expired. A purge is not undone, because it may have had a reason.
 pub(crate) async fn report_purge(db: &PgPool, stream: &Stream) -> sqlx::Result<()> {
