@@ -36,8 +36,8 @@ enum Way {
 pub async fn cdc(bench: &mut Bench) -> anyhow::Result<()> {
     let (embedded, separate) = (latency(bench, Way::Embedded).await?, latency(bench, Way::Separate).await?);
     let log = latency(bench, Way::Log).await?;
-    bench.row("commit → stream p50, log", "ms", log.p50);
-    bench.row("commit → stream p99, log", "ms", log.p99);
+    bench.row("commit → broker p50, log", "ms", log.p50);
+    bench.row("commit → broker p99, log", "ms", log.p99);
     bench.row("p50, beside embedded polling", "ms", log.p50).beside(embedded.p50);
     bench.row("p50, beside separate polling", "ms", log.p50).beside(separate.p50);
 
@@ -107,9 +107,12 @@ async fn latency(bench: &Bench, way: Way) -> anyhow::Result<Percentiles> {
     let outbox = Outbox::new(bench, 0).await?;
     let running = Running::start(&outbox, way).await?;
     let mut arriving = async_nats::connect(outbox.nats.url()).await?.subscribe("bench.*").await?;
+    let events = (bench.rate * bench.load_for.as_secs()) as usize;
     let arrivals = tokio::spawn(async move {
         let mut arrivals = HashMap::new();
-        while let Ok(Some(message)) = tokio::time::timeout(Duration::from_secs(2), arriving.next()).await {
+        while arrivals.len() < events
+            && let Ok(Some(message)) = tokio::time::timeout(READY_WITHIN, arriving.next()).await
+        {
             let id = message.headers.as_ref().and_then(|headers| headers.get("ce-id")?.as_str().parse::<Uuid>().ok());
             arrivals.extend(id.map(|id| (id, Instant::now())));
         }
@@ -117,7 +120,7 @@ async fn latency(bench: &Bench, way: Way) -> anyhow::Result<Percentiles> {
     });
     let db = outbox.clients().await?;
     let (mut commits, begun) = (Vec::new(), Instant::now());
-    while begun.elapsed() < bench.load_for {
+    while commits.len() < events {
         let ids = write(&db, 1).await?;
         commits.push((ids[0], Instant::now()));
         running.wakeup.notify();
@@ -126,6 +129,7 @@ async fn latency(bench: &Bench, way: Way) -> anyhow::Result<Percentiles> {
     }
     let arrivals = arrivals.await?;
     running.stop().await?;
+    anyhow::ensure!(arrivals.len() == commits.len(), "events did not arrive");
     // An event may arrive before its client has the answer to the commit.
     let took = |(id, at): &(Uuid, Instant)| Some(arrivals.get(id)?.saturating_duration_since(*at).as_secs_f64() * 1e3);
     Ok(Percentiles::of(commits.iter().filter_map(took).collect()))

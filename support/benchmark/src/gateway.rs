@@ -48,7 +48,8 @@ async fn measure_latency(bench: &Bench, has_outliers: bool) -> anyhow::Result<(P
     let pair = Pair::start(bench, &[("PAYMENT_GATEWAY_URL", &url)]).await?;
     let orders = pair.pay(RATE, bench.load_for).await?;
     let sql = "SELECT order_id FROM payments WHERE order_id = ANY ($1) AND charge_id LIKE 'normal-%'";
-    let others: Vec<Uuid> = sqlx::query_scalar(sql).bind(orders).fetch_all(&pair.payments_db).await?;
+    let others: Vec<Uuid> = sqlx::query_scalar(sql).bind(&orders).fetch_all(&pair.payments_db).await?;
+    anyhow::ensure!((others.len() < orders.len()) == has_outliers, "the load was too short for an outlier");
     Ok((pair.placed_to_paid(&others).await?, pair.peak_megabytes().await))
 }
 
@@ -58,7 +59,7 @@ async fn serve(has_outliers: bool) -> anyhow::Result<(String, AbortOnDropHandle<
     let charge = async move |_request: String| {
         let n = calls.fetch_add(1, Ordering::Relaxed);
         let (kind, latency) =
-            if has_outliers && n % 100 == 50 { ("outlier", OUTLIER_LATENCY) } else { ("normal", LATENCY) };
+            if has_outliers && n % 100 == 99 { ("outlier", OUTLIER_LATENCY) } else { ("normal", LATENCY) };
         tokio::time::sleep(latency).await;
         Json(json!({"id": format!("{kind}-{n}"), "status": "captured"}))
     };

@@ -17,7 +17,7 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use clap::{Parser, ValueEnum};
 use serde::{Deserialize, Serialize};
 use test_support::{Nats, Postgres};
@@ -45,7 +45,7 @@ struct Options {
     #[arg(long, value_name = "REVISION")]
     against: Option<String>,
     /// Divide the documented amounts by this
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, default_value_t = 1, conflicts_with_all = ["quick", "smoke"], value_parser = clap::value_parser!(u64).range(1..))]
     smaller: u64,
     /// Orders a second for the part `latency`
     #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u64).range(1..))]
@@ -81,7 +81,7 @@ enum Part {
     RemoteDatabase,
     /// Three times the orders that it can take
     Overload,
-    /// POST /orders, beside two inserts over SQL
+    /// POST /orders, beside one SQL statement
     Http,
     /// The same with GROUP_COMMIT=on
     HttpGroupCommit,
@@ -206,7 +206,10 @@ impl Bench {
     /// An empty broker that syncs as that of docker compose does.
     async fn nats(&self) -> anyhow::Result<Nats> {
         let shipped = include_str!("../../../deploy/nats/broker.conf");
-        let sync = shipped.lines().find(|line| line.trim().starts_with("sync_interval")).unwrap_or_default();
+        let sync = shipped
+            .lines()
+            .find(|line| line.trim().starts_with("sync_interval"))
+            .context("broker.conf has no sync_interval")?;
         Nats::start_with(&format!("jetstream {{\n{sync}\n}}")).await
     }
 }
@@ -236,7 +239,7 @@ async fn bench(options: Options) -> anyhow::Result<()> {
     let mut bench = Bench {
         postgres: step("PostgreSQL", Postgres::start()).await?,
         smaller: options.smaller(),
-        rate: options.rate,
+        rate: if options.smoke { 20 } else { options.rate },
         load_for: Duration::from_secs(match (options.smoke, options.quick) {
             (true, _) => 1,
             (_, true) => 4,

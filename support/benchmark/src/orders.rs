@@ -109,6 +109,8 @@ pub async fn idle(bench: &mut Bench) -> anyhow::Result<()> {
             .at_most(5.0);
         bench.row(&format!("{name}, of a core"), "%", (cpu - before.2) / length.as_secs_f64() * 100.0).at_most(1.0);
     }
+    // A service that has stopped would be idle too.
+    pair.pay(1, Duration::from_secs(1)).await?;
     bench.memory(pair.peak_megabytes().await);
     Ok(())
 }

@@ -21,8 +21,9 @@ pub async fn overload(bench: &mut Bench) -> anyhow::Result<()> {
         .beside(capacity)
         .at_least(0.8);
     let rejected = Percentiles::of(responses.rejected);
+    // Without a rejection these are NaN, which misses the target.
     bench.row("503 with Retry-After, p50", "ms", rejected.p50);
-    bench.row("503 with Retry-After, p99", "ms", rejected.p99);
+    bench.row("503 with Retry-After, p99", "ms", rejected.p99).at_most(100.0);
     bench.row("any other response", "requests", responses.failed as f64).at_most(0.0);
 
     pair.wait_until_paid().await?;

@@ -8,7 +8,7 @@ use test_support::{Nats, Service, wait_until};
 use uuid::Uuid;
 
 use crate::Bench;
-use crate::load::{Percentiles, place_orders};
+use crate::load::{Percentiles, Responses, place_orders};
 use crate::usage::peak_megabytes;
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -57,8 +57,8 @@ impl Pair {
 
     pub async fn wait_until_paid(&self) -> anyhow::Result<()> {
         wait_until(PAYMENT_TIMEOUT, "all orders are paid", async || {
-            let sql = "SELECT EXISTS (SELECT FROM orders WHERE status = 'pending')";
-            ensure!(!sqlx::query_scalar::<_, bool>(sql).fetch_one(&self.orders_db).await?, "some are pending");
+            let sql = "SELECT EXISTS (SELECT FROM orders WHERE status IN ('pending', 'declined'))";
+            ensure!(!sqlx::query_scalar::<_, bool>(sql).fetch_one(&self.orders_db).await?, "some are not paid");
             Ok(())
         })
         .await
@@ -66,7 +66,8 @@ impl Pair {
 
     /// Places `rate` orders a second, and returns them when all are paid.
     pub async fn pay(&self, rate: u64, length: Duration) -> anyhow::Result<Vec<Uuid>> {
-        let orders = place_orders(&self.orders, rate, length).await.accepted;
+        let Responses { accepted: orders, rejected, failed } = place_orders(&self.orders, rate, length).await;
+        ensure!(rejected.len() + failed == 0, "order-service cannot take {rate} orders a second");
         self.wait_until_paid().await?;
         Ok(orders)
     }
