@@ -25,7 +25,8 @@ pub struct Received<E> {
 
 /// Handles events of type `E` whose whole effect is in the database. Register it with [`Handlers::on`](crate::Handlers::on).
 pub trait Handler<E: Sync>: Send + Sync + 'static {
-    /// Applies the event. `tx` also records it in the inbox, so that the two commit together.
+    /// Applies the event. `tx` also records it in the inbox, so that the two commit together. Other events may share it,
+    /// also earlier ones of the same aggregate.
     ///
     /// The consumer may roll back and call this again, also after a restore. So change nothing outside `tx`, and derive new ids
     /// from the event. A statement waits at most 1 s for a lock; then the event is retried.

@@ -35,14 +35,14 @@ pub struct Delivery {
     pub event: Arc<Envelope>,
     /// Set if it came from `parked_events` and not from the broker.
     pub parked: Option<ParkedState>,
-    /// It took effect in a run.
-    pub is_applied: AtomicBool,
+    /// It took effect in the transaction of an earlier event: see `runs`.
+    pub is_applied_in_run: AtomicBool,
 }
 
 impl Delivery {
     pub fn new(consumer: &str, message: WireMessage, mut event: Envelope, parked: Option<ParkedState>) -> Self {
         event.context.id_seed = Some(derived::derive_id(event.id, consumer));
-        Self { message, event: Arc::new(event), parked, is_applied: AtomicBool::new(false) }
+        Self { message, event: Arc::new(event), parked, is_applied_in_run: AtomicBool::new(false) }
     }
 }
 

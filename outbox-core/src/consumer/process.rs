@@ -1,5 +1,5 @@
 //! The path of one event: look it up in the inbox, make its external call, commit its effect. After a failure, apply the
-//! failure policy.
+//! failure policy. `runs` is a shortcut for a busy aggregate, which you can skip.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -110,7 +110,7 @@ impl Processor {
 
     /// The loop repeats only if another instance changed the aggregate between two steps.
     async fn process(&self, delivery: &Arc<Delivery>) -> Result<Outcome, ConsumerError> {
-        if delivery.is_applied.load(Ordering::Relaxed) {
+        if delivery.is_applied_in_run.load(Ordering::Relaxed) {
             return Ok(Outcome::Applied);
         }
         let is_from_broker = delivery.parked.is_none();
@@ -121,6 +121,7 @@ impl Processor {
                 Some((Verdict::Recorded(outcome), _)) if is_from_broker => break outcome,
                 // A redelivery does not bring the next attempt forward.
                 Some((_, true)) if is_from_broker => break Outcome::Parked,
+                Some((Verdict::Next, _)) if self.try_run(delivery).await => break Outcome::Applied,
                 Some((Verdict::Next, _)) => match self.handle(delivery).await? {
                     Attempt::Applied => break Outcome::Applied,
                     Attempt::Overtaken => None,
@@ -137,10 +138,6 @@ impl Processor {
     }
 
     async fn handle(&self, delivery: &Arc<Delivery>) -> Result<Attempt, ConsumerError> {
-        if let [_, followers @ ..] = &*self.runs.apply(delivery, &self.queues).await {
-            followers.iter().for_each(|follower| self.count(Outcome::Applied, Some(&follower.event)));
-            return Ok(Attempt::Applied);
-        }
         let route = self.committer.handlers.find(&delivery.event);
         let mut ready = Ready { delivery: Arc::clone(delivery), effect: None };
         if let Some(route) = route {
@@ -246,6 +243,13 @@ impl Processor {
             metrics::counter!(measure::PARKED_TOTAL, "event_type" => event_type, "reason" => reason).increment(1);
         }
         Ok(outcome)
+    }
+
+    /// Returns true if the event took effect together with those that wait behind it.
+    async fn try_run(&self, delivery: &Arc<Delivery>) -> bool {
+        let run = self.runs.apply(delivery, &self.queues).await;
+        run.iter().skip(1).for_each(|follower| self.count(Outcome::Applied, Some(&follower.event)));
+        !run.is_empty()
     }
 
     async fn dead_letter_malformed(&self, message: &WireMessage, reason: &str) -> Result<Outcome, ConsumerError> {

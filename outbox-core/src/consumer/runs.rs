@@ -128,7 +128,7 @@ impl Runs {
         crash_point!("consumer.after_effect");
         tx.commit().await?;
         crash_point!("consumer.after_commit");
-        run.iter().for_each(|delivery| delivery.is_applied.store(true, Ordering::Relaxed));
+        run.iter().for_each(|delivery| delivery.is_applied_in_run.store(true, Ordering::Relaxed));
         parked_due.notify();
         Ok(run)
     }
