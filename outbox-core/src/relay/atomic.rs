@@ -41,7 +41,7 @@ pub(super) async fn publish(stream: &OutboxStream, events: &[&ClaimedEvent]) -> 
             events.iter().map(|claimed| claimed.event.id).zip(acks).collect()
         }
         Err(error) => {
-            tracing::debug!(%error, events = events.len(), "an atomic batch failed; its events are published singly");
+            tracing::info!(%error, events = events.len(), "an atomic batch failed; its events are published singly");
             stream.takes_batches.store(false, Ordering::Relaxed);
             HashMap::new()
         }
