@@ -27,6 +27,9 @@ const PING_TIMEOUT: Duration = Duration::from_secs(1);
 const CHECK_REQUESTS_AFTER: Duration = Duration::from_millis(50);
 const CHECK_BACKGROUND_AFTER: Duration = Duration::from_millis(500);
 
+/// During a failover, a new connection may lead to a read-only server. It is checked for that up to this age.
+const NEW_CONNECTION: Duration = Duration::from_secs(5);
+
 /// A cached plan that was made for a small table would scan it for each event of a burst, until autovacuum has analysed it again.
 const PREFER_INDEXES: (&str, &str) = ("enable_seqscan", "off");
 
@@ -97,17 +100,20 @@ fn request_pool(connections: u32, sessions: ConnectionSettings) -> PgPool {
     sessions.pool(pool)
 }
 
-/// Background tasks retry, and no client cancels them. So this pool runs no statement of its own on a healthy connection.
+/// Background tasks retry, and no client cancels them. So this pool runs no statement of its own on an established connection.
 fn background_pool(connections: u32, sessions: ConnectionSettings) -> PgPool {
     let pool = pool_options(connections)
         .before_acquire(|connection, usage| {
             let is_fresh = usage.idle_for < CHECK_BACKGROUND_AFTER;
             Box::pin(with_ping_timeout(async move { Ok(is_fresh || connection.ping().await.map(|()| true)?) }))
         })
-        .after_release(|connection, _| {
-            // `flush` completes at once unless a response is outstanding, as after a timeout or a rollback.
-            let is_idle = matches!(connection.flush().now_or_never(), Some(Ok(())));
-            Box::pin(async move { Ok(is_idle || with_ping_timeout(has_no_transaction(connection)).await?) })
+        .after_release(|connection, usage| {
+            Box::pin(with_ping_timeout(async move {
+                // `flush` completes at once unless a response is outstanding, as after a timeout or a rollback.
+                let is_clean =
+                    matches!(connection.flush().now_or_never(), Some(Ok(()))) || has_no_transaction(connection).await?;
+                Ok(is_clean && (usage.age > NEW_CONNECTION || takes_writes(connection).await?))
+            }))
         });
     sessions.pool(pool)
 }
