@@ -6,7 +6,7 @@ use std::time::Duration;
 use opentelemetry_sdk::trace::SdkTracerProvider;
 use outbox_core::TRACE;
 use tracing::{Dispatch, Level};
-use tracing_subscriber::filter::{EnvFilter, ParseError, Targets};
+use tracing_subscriber::filter::{EnvFilter, ParseError, Targets, filter_fn};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Layer, fmt};
@@ -43,25 +43,20 @@ pub fn start(config: &ProcessArgs, service: &str) -> Result<Telemetry, StartErro
 
 fn subscriber(config: &ProcessArgs, service: &str) -> Result<(Dispatch, Option<SdkTracerProvider>), StartError> {
     let complaint = |error: ParseError| StartError::setting("RUST_LOG", error);
-    // The log does not show spans.
-    let no_spans = format!("{TRACE}=off").parse().map_err(complaint)?;
-    let filter = EnvFilter::try_new(&config.rust_log).map_err(complaint)?.add_directive(no_spans);
+    let export = config.otel_exporter_otlp_endpoint.as_deref().filter(|endpoint| !endpoint.is_empty());
+    let spans = format!("{TRACE}={}", if export.is_some() { "trace" } else { "off" }).parse().map_err(complaint)?;
+    let filter = EnvFilter::try_new(&config.rust_log).map_err(complaint)?.add_directive(spans);
     let log = fmt::layer().with_ansi(std::io::stderr().is_terminal()).with_writer(|| Stderr);
     let log = match config.log_format {
         LogFormat::Pretty => log.boxed(),
         LogFormat::Json => log.json().flatten_event(true).boxed(),
     };
-    let export = config.otel_exporter_otlp_endpoint.as_deref().filter(|endpoint| !endpoint.is_empty());
     let (provider, tracer) = export.map(|endpoint| trace::exporter(endpoint, service)).transpose()?.unzip();
-    let log = tracing_subscriber::registry().with(log.with_filter(filter));
-    // An optional layer would not do: a missing one counts as a layer that wants every span.
-    let subscriber = match tracer {
-        None => log.into(),
-        Some(tracer) => {
-            let only_spans = Targets::new().with_target(TRACE, Level::TRACE);
-            log.with(tracing_opentelemetry::layer().with_tracer(tracer).with_filter(only_spans)).into()
-        }
-    };
+    let only_spans = Targets::new().with_target(TRACE, Level::TRACE);
+    let exporter = tracer.map(|tracer| tracing_opentelemetry::layer().with_tracer(tracer).with_filter(only_spans));
+    let log = log.with_filter(filter_fn(|metadata| metadata.target() != TRACE));
+    // RUST_LOG is a global filter. A layer's own filter drops the next event after sqlx has asked it about a disabled level.
+    let subscriber = tracing_subscriber::registry().with(log).with(exporter).with(filter).into();
     Ok((subscriber, provider))
 }
 
@@ -69,18 +64,31 @@ fn subscriber(config: &ProcessArgs, service: &str) -> Result<(Dispatch, Option<S
 mod tests {
     use super::*;
 
-    /// Whether the process makes a span if it exports to `endpoint` and logs everything.
-    fn makes_spans(endpoint: Option<&str>) -> bool {
+    fn dispatch(rust_log: &str, endpoint: Option<&str>) -> Dispatch {
         let config = ProcessArgs {
             log_format: LogFormat::Json,
-            rust_log: "trace".to_owned(),
+            rust_log: rust_log.to_owned(),
             otel_exporter_otlp_endpoint: endpoint.map(str::to_owned),
             shutdown_grace: Duration::from_secs(1),
         };
-        let (subscriber, _provider) = subscriber(&config, "a-test").expect("the settings are good");
-        tracing::dispatcher::with_default(&subscriber, || {
+        subscriber(&config, "a-test").expect("the settings are good").0
+    }
+
+    /// Whether the process makes a span if it exports to `endpoint` and logs everything.
+    fn makes_spans(endpoint: Option<&str>) -> bool {
+        tracing::dispatcher::with_default(&dispatch("trace", endpoint), || {
             !tracing::trace_span!(target: TRACE, "publish", otel.kind = "producer").is_disabled()
         })
+    }
+
+    #[test]
+    fn a_disabled_level_is_refused_before_it_reaches_a_layer() {
+        let notice = tracing::dispatcher::with_default(&dispatch("info", None), || {
+            tracing::info_span!(target: "sqlx", "notice").metadata()
+        });
+        for endpoint in [None, Some("http://127.0.0.1:1")] {
+            assert!(!dispatch("info,sqlx=error", endpoint).enabled(notice.expect("the span is enabled")));
+        }
     }
 
     #[test]
