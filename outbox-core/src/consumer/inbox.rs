@@ -2,8 +2,7 @@
 
 use std::cmp::Ordering;
 use std::collections::HashSet;
-use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
 
 use sqlx::postgres::PgArguments;
 use sqlx::query::Query;
@@ -35,14 +34,14 @@ pub struct Delivery {
     pub event: Arc<Envelope>,
     /// Set if it came from `parked_events` and not from the broker.
     pub parked: Option<ParkedState>,
-    /// It took effect in the transaction of an earlier event: see `runs`.
-    pub is_applied_in_run: AtomicBool,
+    /// Set if the transaction of an earlier event has dealt with it: see `runs`.
+    pub run_outcome: OnceLock<Outcome>,
 }
 
 impl Delivery {
     pub fn new(consumer: &str, message: WireMessage, mut event: Envelope, parked: Option<ParkedState>) -> Self {
         event.context.id_seed = Some(derived::derive_id(event.id, consumer));
-        Self { message, event: Arc::new(event), parked, is_applied_in_run: AtomicBool::new(false) }
+        Self { message, event: Arc::new(event), parked, run_outcome: OnceLock::new() }
     }
 }
 

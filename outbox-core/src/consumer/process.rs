@@ -2,7 +2,6 @@
 //! failure policy. `runs` is a shortcut for a busy aggregate, which you can skip.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use tokio::sync::Semaphore;
@@ -16,7 +15,7 @@ use super::inbox::{self, Delivery, Outcome, ParkedState, State, Verdict};
 use super::ordering::AggregateQueues;
 use super::parking::{self, Disposition};
 use super::registry::{Handlers, Route};
-use super::runs::Runs;
+use super::runs::{self, Runs};
 use super::subscription::Subscription;
 use crate::barrier::Writer;
 use crate::batcher::Batcher;
@@ -110,8 +109,8 @@ impl Processor {
 
     /// The loop repeats only if another instance changed the aggregate between two steps.
     async fn process(&self, delivery: &Arc<Delivery>) -> Result<Outcome, ConsumerError> {
-        if delivery.is_applied_in_run.load(Ordering::Relaxed) {
-            return Ok(Outcome::Applied);
+        if let Some(outcome) = delivery.run_outcome.get() {
+            return Ok(*outcome);
         }
         let is_from_broker = delivery.parked.is_none();
         let outcome = loop {
@@ -235,12 +234,27 @@ impl Processor {
             let mut tx = self.committer.outbox.begin_as(Writer::Handler).await?;
             let outcome =
                 parking::park_or_dead_letter(&mut tx, &self.subscription, &self.config, delivery, failure).await?;
-            tx.commit().await.map(|()| outcome)
+            let mut followers = Vec::new();
+            if outcome == Some(Outcome::Parked) {
+                followers = runs::park_followers(
+                    &mut tx,
+                    &self.committer.consumer,
+                    &delivery.event,
+                    &self.queues,
+                    self.config.gap_deadline,
+                )
+                .await?;
+            }
+            tx.commit().await.map(|()| (outcome, followers))
         });
-        let outcome = outcome.await.map_err(|error: AppendError| ConsumerError::Database(error.into()))?;
+        let (outcome, followers) = outcome.await.map_err(|error: AppendError| ConsumerError::Database(error.into()))?;
         if outcome == Some(Outcome::Parked) {
-            let event_type = self.type_label(&delivery.event);
-            metrics::counter!(measure::PARKED_TOTAL, "event_type" => event_type, "reason" => reason).increment(1);
+            self.count_parked(&delivery.event, reason);
+        }
+        for follower in followers {
+            let _ = follower.run_outcome.set(Outcome::Parked);
+            self.count_parked(&follower.event, "gap");
+            self.count(Outcome::Parked, Some(&follower.event));
         }
         Ok(outcome)
     }
@@ -267,6 +281,11 @@ impl Processor {
     /// Publishers choose the type, so only registered ones become label values.
     fn type_label(&self, event: &Envelope) -> &'static str {
         self.committer.handlers.find(event).map_or("other", |route| route.event_type)
+    }
+
+    fn count_parked(&self, event: &Envelope, reason: &'static str) {
+        metrics::counter!(measure::PARKED_TOTAL, "event_type" => self.type_label(event), "reason" => reason)
+            .increment(1);
     }
 
     fn count(&self, outcome: Outcome, event: Option<&Envelope>) {

@@ -1,8 +1,8 @@
-//! Runs, an optimisation for a busy aggregate: consecutive events without an external call share one transaction.
+//! Runs, an optimisation for a busy aggregate: consecutive events without an external call share one transaction. So do
+//! events that are parked behind the same one.
 //!
 //! A run that fails changes nothing. Its events then take the usual path one by one, where the failure policy applies.
 
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -11,7 +11,7 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use super::commit::Committer;
-use super::inbox::{self, Delivery, ParkedState, Verdict};
+use super::inbox::{self, Delivery, Outcome, ParkedState, Verdict};
 use super::ordering::AggregateQueues;
 use super::parking;
 use crate::barrier::Writer;
@@ -128,10 +128,40 @@ impl Runs {
         crash_point!("consumer.after_effect");
         tx.commit().await?;
         crash_point!("consumer.after_commit");
-        run.iter().for_each(|delivery| delivery.is_applied_in_run.store(true, Ordering::Relaxed));
+        run.iter().for_each(|delivery| _ = delivery.run_outcome.set(Outcome::Applied));
         parked_due.notify();
         Ok(run)
     }
+}
+
+/// Parks the events that wait behind `parked`, if there are many, in the transaction that has locked their aggregate. One by one
+/// they would fill the prefetch window and delay other aggregates. Returns them.
+pub async fn park_followers(
+    tx: &mut PgConnection,
+    consumer: &str,
+    parked: &Envelope,
+    queues: &AggregateQueues,
+    gap_deadline: Duration,
+) -> sqlx::Result<Vec<Arc<Delivery>>> {
+    let mut waiting = queues.waiting(&parked.aggregate);
+    waiting.retain(|next| {
+        next.event.source == parked.source && next.event.sequence > parked.sequence && next.parked.is_none()
+    });
+    let mut followers = Vec::new();
+    if waiting.len() >= MIN_EVENTS {
+        let states = inbox::load(&mut *tx, consumer, &column(&waiting, |delivery| &*delivery.event)).await?;
+        let started_at = Instant::now();
+        for (next, state) in std::iter::zip(waiting, states) {
+            if matches!(state.verdict(&next.event), Verdict::OutOfOrder)
+                && !state.is_parked
+                && started_at.elapsed() < MAX_DURATION
+            {
+                parking::park(tx, consumer, &next, 0, gap_deadline, None).await?;
+                followers.push(next);
+            }
+        }
+    }
+    Ok(followers)
 }
 
 async fn record(tx: &mut PgConnection, consumer: &str, run: &[Arc<Delivery>]) -> Result<(), HandlerError> {

@@ -102,3 +102,11 @@ async fn two_instances_with_the_same_run_apply_it_once() {
     one.deliver(&events).await.unwrap();
     effects_become(&inbox, &one, id, &Vec::from_iter(1..=60)).await;
 }
+
+#[tokio::test]
+async fn events_behind_a_gap_are_parked_together() {
+    let inbox = Inbox::new().await;
+    assert_eq!(inbox.consumer().deliver(&messages(Uuid::now_v7(), 2..=41)).await.unwrap(), [Parked; 40]);
+    assert_eq!(count(&inbox, "SELECT count(*) FROM parked_events WHERE reason = 'gap'").await, 40);
+    assert!(count(&inbox, "SELECT count(DISTINCT xmin::text) FROM parked_events").await < 40);
+}
