@@ -160,7 +160,8 @@ impl Consumer {
                 error => self.health.report(&component, &error),
             }
             failures += 1;
-            sleep(RECONNECT.delay(failures)).await;
+            // Never at once: the broker reports the deletion of a durable before it has removed its files.
+            sleep(RECONNECT.base + RECONNECT.delay(failures)).await;
         }
     }
 

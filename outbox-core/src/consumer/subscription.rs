@@ -1,6 +1,6 @@
 //! The durable consumer at the broker: its name and its settings.
 
-use async_nats::jetstream::consumer::{self, AckPolicy, DeliverPolicy, pull};
+use async_nats::jetstream::consumer::{self, AckPolicy, DeliverPolicy, IntoConsumerConfig, pull};
 use async_nats::jetstream::context::ConsumerInfoErrorKind;
 use async_nats::jetstream::stream::ConsumerErrorKind;
 
@@ -71,8 +71,12 @@ impl Subscription {
             Err((ConsumerErrorKind::JetStream(refusal), _)) => refusal,
             Err((_, error)) => return Err(BrokerError::request(error)),
         };
-        // The broker changes every setting but these two, for which an operator must delete the consumer.
         let found = stream.consumer_info(&self.durable).await.map(|found| found.config);
+        // The broker cannot update a durable whose files an earlier deletion has removed, but it still delivers from it.
+        if found.as_ref().is_ok_and(|found| self.is_up_to_date(found, config)) {
+            return Ok(());
+        }
+        // The broker changes every setting but these two, for which an operator must delete the consumer.
         let found = found.map(|config| (enum_name(config.deliver_policy), enum_name(config.ack_policy)));
         let reason = match found {
             Ok((deliver, _)) if deliver != "all" => format!("deliver_policy is {deliver}, must be all"),
@@ -81,6 +85,12 @@ impl Subscription {
             _ => refusal.to_string(),
         };
         Err(BrokerError::Misconfigured(format!("consumer {} of stream {}: {reason}", self.durable, self.stream.name)))
+    }
+
+    fn is_up_to_date(&self, found: &consumer::Config, config: &ConsumerConfig) -> bool {
+        // The broker fills these in.
+        let consumer::Config { name, max_waiting, metadata, .. } = found.clone();
+        *found == consumer::Config { name, max_waiting, metadata, ..self.settings(config).into_consumer_config() }
     }
 
     fn settings(&self, config: &ConsumerConfig) -> pull::Config {

@@ -154,6 +154,11 @@ impl Nats {
         self.server.shell(&format!("echo '{script}' >hook")).await
     }
 
+    /// Removes the files of a durable from the running server, as a deletion does that races with its creation.
+    pub async fn remove_durable_files(&self, stream: &str, durable: &str) -> anyhow::Result<()> {
+        self.server.shell(&format!("mv store/jetstream/*/streams/{stream}/obs/{durable} removed")).await
+    }
+
     /// Stops it as a crash would.
     pub async fn stop_at_once(&self) -> anyhow::Result<()> {
         self.server.stop(Signal::KILL).await

@@ -49,3 +49,15 @@ async fn durables_set_beyond_the_end_of_their_stream_skip_nothing() {
     orders.extend(drill.place(5).await);
     drill.ends_well(&orders).await;
 }
+
+#[tokio::test]
+async fn a_durable_that_has_lost_its_files_is_still_used() {
+    let drill = Drill::start().await;
+    let mut orders = drill.place_paid(1).await;
+    let payments = &drill.pair.payments[0];
+    payments.terminate(SOON).await.unwrap();
+    drill.pair.nats.remove_durable_files("ORDERS", "payment-service").await.unwrap();
+    payments.start_again().await.unwrap();
+    orders.extend(drill.place_paid(3).await);
+    drill.ends_well(&orders).await;
+}
