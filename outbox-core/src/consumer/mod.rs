@@ -47,6 +47,10 @@ const BYTES_PER_SLOT: usize = 64 * 1024;
 
 const PARKED_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The interval if this instance has parked nothing for `QUIET_PERIOD`. Others and operators may still make an event due.
+const QUIET_POLL_INTERVAL: Duration = Duration::from_secs(4);
+const QUIET_PERIOD: Duration = Duration::from_secs(60);
+
 /// How many parked events are in flight at once.
 const MAX_PARKED_IN_FLIGHT: usize = 100;
 
@@ -62,6 +66,8 @@ pub struct Consumer {
     health: Health,
     /// When the broker or the database last failed. A missing event cannot arrive then, so the gap deadline restarts.
     interrupted_at: Arc<Mutex<Option<Instant>>>,
+    /// When this instance last parked an event, claimed one, or failed to.
+    parked_at: Arc<Mutex<Option<Instant>>>,
 }
 
 impl Consumer {
@@ -76,7 +82,7 @@ impl Consumer {
         handlers.check()?;
         let health = outbox.health.clone();
         let processor = Arc::new(Processor::new(outbox, subscription, handlers, config));
-        Ok(Self { processor, health, interrupted_at: Arc::default() })
+        Ok(Self { processor, health, interrupted_at: Arc::default(), parked_at: Arc::default() })
     }
 
     /// Consumes until `shutdown`, and retries after every failure. Then it finishes the calls in flight and returns the other
@@ -208,6 +214,9 @@ impl Consumer {
                 Err(_) => drop(handle.ack_with(AckKind::Progress).await),
             }
         };
+        if matches!(result, Ok(Outcome::Parked)) && is_quiet(lock(&self.parked_at).replace(Instant::now())) {
+            self.processor.committer.parked_due.notify();
+        }
         let ack = match &result {
             // A restarted broker may have another message at this sequence.
             Ok(_) if connection() == fetched_on => AckKind::Ack,
@@ -228,6 +237,10 @@ impl Consumer {
         while !stopped.is_cancelled() {
             let claimed = self.claim_parked(&in_flight).await;
             self.report("parked events", &claimed);
+            if !claimed.as_ref().is_ok_and(Vec::is_empty) {
+                *lock(&self.parked_at) = Some(Instant::now());
+            }
+            let interval = if is_quiet(*lock(&self.parked_at)) { QUIET_POLL_INTERVAL } else { PARKED_POLL_INTERVAL };
             let claimed = claimed.unwrap_or_default();
             let has_more = in_flight.len() + claimed.len() == MAX_PARKED_IN_FLIGHT;
             for due in claimed {
@@ -235,10 +248,9 @@ impl Consumer {
                 let work = self.processor.submit(due.message, Some(due.state));
                 tasks.spawn(async move { (due.event_id, work.await) });
             }
-            let mut next_poll = pin!(stopped.run_until_cancelled(timeout(
-                PARKED_POLL_INTERVAL.min(config.backoff.max),
-                committer.parked_due.notified()
-            )));
+            let mut next_poll = pin!(
+                stopped.run_until_cancelled(timeout(interval.min(config.backoff.max), committer.parked_due.notified()))
+            );
             while let Some(task) =
                 tokio::select! { Some(task) = tasks.join_next() => Some(task), _ = &mut next_poll => None }
             {
@@ -279,4 +291,8 @@ impl Consumer {
             *lock(&self.interrupted_at) = Some(Instant::now());
         }
     }
+}
+
+fn is_quiet(parked_at: Option<Instant>) -> bool {
+    parked_at.is_none_or(|at| at.elapsed() > QUIET_PERIOD)
 }
