@@ -42,17 +42,31 @@ impl ChargeIntents {
         if let Some(Some(key)) = self.batcher.submit(intent()).await {
             return Ok(key);
         }
-        insert(&self.db, &[intent()]).await.map_err(reject_second_payment)?;
+        // A concurrent duplicate of this very event can violate the constraint too, so the query below decides.
+        if let Err(error) = insert(&self.db, &[intent()]).await
+            && !violates_one_per_order(&error)
+        {
+            return Err(error.into());
+        }
         let stored = sqlx::query!(
-            "SELECT charge_key, abandoned_at FROM charge_intents WHERE payment_id = $1",
-            charge.payment_id
+            r#"
+            SELECT (SELECT charge_key FROM charge_intents WHERE payment_id = $1 AND abandoned_at IS NULL) AS charge_key,
+                   EXISTS (SELECT FROM charge_intents WHERE payment_id = $1 AND refunded_at IS NULL) AS "is_open!",
+                   EXISTS (SELECT FROM charge_intents WHERE order_id = $2 AND abandoned_at IS NULL)
+                       OR EXISTS (SELECT FROM payments WHERE order_id = $2) AS "is_taken!"
+            "#,
+            charge.payment_id,
+            charge.order_id,
         )
-        .fetch_optional(&self.db)
+        .fetch_one(&self.db)
         .await?;
-        match stored {
-            Some(stored) if stored.abandoned_at.is_none() => Ok(stored.charge_key),
-            Some(_) => Err(HandlerError::Reject("the money of this event is being refunded; retry it later".into())),
-            None => Err(HandlerError::Reject(SECOND_PAYMENT.into())),
+        match stored.charge_key {
+            Some(key) => Ok(key),
+            None if stored.is_open => {
+                Err(HandlerError::Reject("the money of this event is being refunded; retry it later".into()))
+            }
+            None if stored.is_taken => Err(HandlerError::Reject(SECOND_PAYMENT.into())),
+            None => Err("the charge intent was closed meanwhile".into()),
         }
     }
 }
@@ -98,10 +112,12 @@ async fn insert(db: &PgPool, charges: &[Intent]) -> sqlx::Result<HashMap<Uuid, U
 
 /// A second event for one order is its sender's mistake, which no retry repairs.
 pub(crate) fn reject_second_payment(error: sqlx::Error) -> HandlerError {
-    match error.as_database_error().and_then(|error| error.constraint()) {
-        Some("charge_intents_one_per_order" | "payments_one_per_order") => HandlerError::Reject(SECOND_PAYMENT.into()),
-        _ => error.into(),
-    }
+    if violates_one_per_order(&error) { HandlerError::Reject(SECOND_PAYMENT.into()) } else { error.into() }
+}
+
+fn violates_one_per_order(error: &sqlx::Error) -> bool {
+    let constraint = error.as_database_error().and_then(|error| error.constraint());
+    matches!(constraint, Some("charge_intents_one_per_order" | "payments_one_per_order"))
 }
 
 /// Closes a charge for which the gateway took no money. The row stays, because the next attempt needs another key.

@@ -246,6 +246,17 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_collision_without_another_payment_is_no_reason_for_a_dead_letter() {
+        let (db, inbox, created) = inbox().await;
+        // The error that one of two instances can get when both insert the same intent.
+        let collide = "CREATE FUNCTION collide() RETURNS trigger LANGUAGE plpgsql AS
+                           $$ BEGIN RAISE unique_violation USING CONSTRAINT = 'charge_intents_one_per_order'; END $$;
+                       CREATE TRIGGER collide BEFORE INSERT ON charge_intents EXECUTE FUNCTION collide()";
+        run(&db, collide).await;
+        assert_eq!(inbox.deliver(created.order_id, 1, &created).await.unwrap(), Outcome::Parked);
+    }
+
+    #[tokio::test]
     async fn the_charge_intent_commits_synchronously() {
         let (db, inbox, created) = inbox().await;
         run(&db, "ALTER TABLE charge_intents ADD CHECK (current_setting('synchronous_commit') <> 'off')").await;
