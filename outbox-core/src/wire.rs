@@ -99,7 +99,8 @@ impl Envelope {
             (TYPE, encode(&self.event_type)),
             (TIME, encode(&self.time)),
             (AGGREGATE_ID, encode(&self.aggregate.key)),
-            (SEQUENCE, self.sequence.to_string()),
+            // The sequence extension of CloudEvents is compared as a string.
+            (SEQUENCE, format!("{:019}", self.sequence)),
             (AGGREGATE_TYPE, encode(&self.aggregate.kind)),
             (VERSION, self.version.to_string()),
             (CORRELATION_ID, encode(&self.context.correlation_id)),

@@ -82,7 +82,11 @@ pub(crate) fn headers() -> Value {
         "ce-type": text("What happened. The last part of the subject."),
         "ce-time": {"type": "string", "format": "date-time", "description": "When the event was recorded."},
         "ce-subject": text("The key of the aggregate."),
-        "ce-sequence": number("The place of the event among those of its aggregate."),
+        "ce-sequence": {
+            "type": "string",
+            "pattern": "^[0-9]{19}$",
+            "description": "The position in the aggregate, from 1. Leading zeros make it sort as a string.",
+        },
         "ce-aggregatetype": text("The kind of the aggregate."),
         "ce-dataschemaversion": number("The version of the payload's shape."),
         "ce-correlationid": text("Names the request that led to the event."),
