@@ -14,7 +14,7 @@ use uuid::Uuid;
 pub trait DomainEvent {
     /// The kind of aggregate, such as `order`.
     const AGGREGATE: &'static str;
-    /// The name of the fact, such as `OrderCreated`; the last token of the subject.
+    /// The name of the fact, such as `OrderCreated` or `com.example.order.created`.
     const TYPE: &'static str;
     /// The version that a reader must know to read the payload. A new field does not raise it, because readers ignore
     /// fields that they do not know.

@@ -12,7 +12,7 @@ use crate::event::{AggregateId, DomainEvent, EventContext};
 use crate::health::Health;
 use crate::trace::TraceLink;
 use crate::wakeup::Wakeup;
-use crate::wire::is_token;
+use crate::wire::is_event_type;
 use crate::{crash_point, derived, measure};
 
 /// A handle to the outbox in one database. Create one for each process, and clone it.
@@ -222,7 +222,7 @@ impl NewEvent {
         event: &E,
         context: &EventContext,
     ) -> Result<Self, AppendError> {
-        const { assert!(is_token(E::TYPE), "DomainEvent::TYPE must be one token of a subject, such as OrderCreated") };
+        const { assert!(is_event_type(E::TYPE), "DomainEvent::TYPE must be visible ASCII without * and >") };
         let aggregate = AggregateId::new(E::AGGREGATE, key);
         if !aggregate.is_valid() {
             return Err(AppendError::InvalidAggregate);

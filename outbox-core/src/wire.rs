@@ -24,7 +24,7 @@ pub enum WireError {
         /// What is wrong with it.
         problem: &'static str,
     },
-    /// The event type is not one token of a subject.
+    /// The event type has a wildcard, or is not 1 to 255 visible ASCII characters.
     #[error("event type {0:?} cannot be part of a subject")]
     Subject(String),
     /// The payload is not the JSON that the consumer expects of this type and version.
@@ -64,11 +64,11 @@ const VERSION: &str = "ce-dataschemaversion";
 const TRACEPARENT: &str = "ce-traceparent";
 const CORRELATION_ID: &str = "ce-correlationid";
 
-/// Returns true if `text` can be one token of a subject. Iterators are not available in a `const fn`.
-pub(crate) const fn is_token(text: &str) -> bool {
+/// Returns true if `text` can be an event type. Iterators are not available in a `const fn`.
+pub(crate) const fn is_event_type(text: &str) -> bool {
     let mut rest = text.as_bytes();
     while let [byte, after @ ..] = rest {
-        if !byte.is_ascii_graphic() || matches!(byte, b'.' | b'*' | b'>') {
+        if !byte.is_ascii_graphic() || matches!(byte, b'*' | b'>') {
             return false;
         }
         rest = after;
@@ -83,12 +83,10 @@ impl Envelope {
         OffsetDateTime::parse(&self.time, &Rfc3339).ok()?.checked_to_offset(UtcOffset::UTC)
     }
 
-    /// The message that carries this event on `<subject_prefix>.<event type>`.
-    ///
-    /// # Errors
-    /// [`WireError::Subject`] if the event type cannot be the last token of a subject.
+    /// The message that carries this event on `<subject_prefix>.<event type>`. In the subject, `_` stands for each dot of the
+    /// type, so that `<subject_prefix>.*` matches every event.
     pub fn to_message(&self, subject_prefix: &str) -> Result<WireMessage, WireError> {
-        if !is_token(&self.event_type) {
+        if !is_event_type(&self.event_type) {
             return Err(WireError::Subject(self.event_type.clone()));
         }
         let id = self.id.to_string();
@@ -114,7 +112,7 @@ impl Envelope {
             headers.insert(TRACEPARENT.to_owned(), encode(traceparent));
         }
         Ok(WireMessage {
-            subject: format!("{subject_prefix}.{}", self.event_type),
+            subject: format!("{subject_prefix}.{}", self.event_type.replace('.', "_")),
             headers,
             payload: self.payload.clone(),
             stream_sequence: None,

@@ -137,7 +137,7 @@ async fn invalid_keys_and_types_are_refused_at_append() {
             assert_eq!(sqlstate(kind, key, event_type).await, "22023", "{text:?}");
         }
     }
-    for event_type in ["a.b", "a b", "*", ">", "naïve"] {
+    for event_type in ["a b", "*", ">", "naïve"] {
         assert_eq!(sqlstate("thing", "1", event_type).await, "22023", "{event_type}");
     }
 }

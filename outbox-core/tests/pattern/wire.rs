@@ -38,8 +38,8 @@ fn header_values_are_visible_ascii_on_the_wire() {
 }
 
 #[test]
-fn a_type_that_is_not_one_subject_token_cannot_be_sent() {
-    for event_type in ["", "a.b", "a b", "*", ">", "naïve", "a\0"] {
+fn a_type_that_cannot_be_part_of_a_subject_is_refused() {
+    for event_type in ["", "a b", "*", ">", "naïve", "a\0"] {
         let event = Envelope { event_type: event_type.into(), ..envelope() };
         assert!(matches!(event.to_message("things"), Err(WireError::Subject(refused)) if refused == event_type));
     }

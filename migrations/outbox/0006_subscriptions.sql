@@ -1,0 +1,48 @@
+-- Replaces the function of 0001: event types may have dots, and headers may have CloudEvents extensions.
+CREATE OR REPLACE FUNCTION outbox_append(
+    aggregate_type     text,
+    -- Stored as text: a UUID, a number or a string.
+    aggregate_id       anycompatible,
+    -- NULL lets the library assign the next one.
+    aggregate_sequence bigint,
+    event_type         text,
+    payload            jsonb,
+    -- The correlation id (correlationid) and the trace context (traceparent).
+    headers            jsonb DEFAULT '{}',
+    event_version      int   DEFAULT 1,
+    event_id           uuid  DEFAULT NULL
+)
+RETURNS uuid
+LANGUAGE plpgsql -- which keeps the plans of both statements for as long as the session lives
+AS $$
+DECLARE
+    -- The time in milliseconds, the version of the UUID, and random digits.
+    id       uuid := coalesce(event_id, (
+                  lpad(to_hex(floor(extract(epoch FROM clock_timestamp()) * 1000)::bigint), 12, '0') || '7'
+                  || right(replace(gen_random_uuid()::text, '-', ''), 19))::uuid);
+    key      text := aggregate_id::text;
+    sequence bigint;
+    appended timestamptz;
+BEGIN
+    -- The same rules as in Rust.
+    IF (octet_length($1) BETWEEN 1 AND 255 AND octet_length(key) BETWEEN 1 AND 255
+        AND $1 || key !~ E'[\\x01-\\x1f\\x7f]') IS NOT TRUE THEN
+        RAISE invalid_parameter_value USING MESSAGE = 'aggregate type and key must be 1 to 255 bytes without control characters';
+    END IF;
+    IF (length($4) <= 255 AND $4 ~ '^[!-~]+$' AND $4 !~ '[*>]') IS NOT TRUE THEN
+        RAISE invalid_parameter_value USING MESSAGE = 'event type must be 1 to 255 visible ASCII characters without * and >';
+    END IF;
+    PERFORM outbox_write_barrier();
+    sequence := coalesce($3, outbox_next_sequence($1, key));
+
+    INSERT INTO outbox_events AS event
+        (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, event_version, payload, headers)
+    VALUES (id, $1, key, sequence, $4, $7, $5, $6)
+    RETURNING event.created_at INTO appended;
+
+    INSERT INTO outbox_deliveries (event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at)
+    VALUES (id, $1, key, sequence, appended);
+
+    RETURN id;
+END
+$$;
