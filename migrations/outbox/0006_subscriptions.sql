@@ -7,7 +7,7 @@ CREATE OR REPLACE FUNCTION outbox_append(
     aggregate_sequence bigint,
     event_type         text,
     payload            jsonb,
-    -- The correlation id (correlationid) and the trace context (traceparent).
+    -- CloudEvents extensions, such as correlationid, traceparent and tenantid.
     headers            jsonb DEFAULT '{}',
     event_version      int   DEFAULT 1,
     event_id           uuid  DEFAULT NULL
@@ -32,6 +32,19 @@ BEGIN
     IF (length($4) <= 255 AND $4 ~ '^[!-~]+$' AND $4 !~ '[*>]') IS NOT TRUE THEN
         RAISE invalid_parameter_value USING MESSAGE = 'event type must be 1 to 255 visible ASCII characters without * and >';
     END IF;
+    IF jsonb_typeof(headers) IS DISTINCT FROM 'object' THEN
+        RAISE invalid_parameter_value USING MESSAGE = 'headers must be a JSON object';
+    END IF;
+    IF (SELECT count(*) FILTER (WHERE name NOT IN ('correlationid', 'traceparent')) > 16 OR bool_or(
+            name !~ '^[a-z0-9]{1,64}$' OR jsonb_typeof(headers -> name) IN ('object', 'array') OR octet_length(value) > 1000
+            OR name IN ('specversion', 'id', 'source', 'type', 'time', 'subject', 'data', 'datacontenttype',
+                        'sequence', 'aggregatetype', 'dataschemaversion'))
+        FROM jsonb_each_text(headers) AS header (name, value)) THEN
+        RAISE invalid_parameter_value USING MESSAGE =
+            'an event has up to 16 extensions, each with an unreserved name of a-z and 0-9 and a scalar of up to 1,000 bytes';
+    END IF;
+    SELECT coalesce(jsonb_object_agg(name, value), '{}') INTO headers
+    FROM jsonb_each_text(headers) AS header (name, value) WHERE value IS NOT NULL;
     PERFORM outbox_write_barrier();
     sequence := coalesce($3, outbox_next_sequence($1, key));
 

@@ -1,4 +1,4 @@
-//! The vocabulary: an event as a service records it, as a broker carries it, and as a consumer reads it.
+//! An event as a service appends it, as a broker carries it, and as a consumer reads it.
 
 use std::collections::BTreeMap;
 
@@ -53,6 +53,9 @@ pub struct EventContext {
     /// W3C trace context of the span that appended the event, if the process traced it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub traceparent: Option<String>,
+    /// CloudEvents extensions, such as `tenantid`. The events that a handler appends inherit them.
+    #[serde(flatten)]
+    pub extensions: BTreeMap<String, String>,
     /// Set by the consumer. Event ids are derived from it, so that a handler that runs again after a restore appends the
     /// same events.
     #[serde(skip)]
@@ -62,7 +65,14 @@ pub struct EventContext {
 impl EventContext {
     /// The context of a request without a trace.
     pub fn new(correlation_id: impl Into<String>) -> Self {
-        Self { correlation_id: correlation_id.into(), traceparent: None, id_seed: None }
+        Self { correlation_id: correlation_id.into(), traceparent: None, extensions: BTreeMap::new(), id_seed: None }
+    }
+
+    /// Adds an extension. Its name consists of a-z and 0-9, and its value has up to 1,000 bytes.
+    #[must_use]
+    pub fn with_extension(mut self, name: &str, value: impl ToString) -> Self {
+        self.extensions.insert(name.to_owned(), value.to_string());
+        self
     }
 
     /// The trace's id, for the log.
@@ -74,7 +84,7 @@ impl EventContext {
 /// An event as its consumer sees it: the attributes are read, the payload is still bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Envelope {
-    /// The event id: the same for each delivery of the event, on any path.
+    /// The same in each delivery. For another producer's CloudEvent it is a hash of source and id.
     pub id: Uuid,
     /// The service that published the event, such as `/order-service`.
     pub source: String,
@@ -82,7 +92,7 @@ pub struct Envelope {
     pub event_type: String,
     /// [`DomainEvent::VERSION`].
     pub version: u32,
-    /// The aggregate that changed.
+    /// The aggregate that changed. An unordered event is an aggregate of its own, whose key is the event's subject.
     pub aggregate: AggregateId,
     /// The position among the aggregate's events: 1, 2, 3, without gaps.
     pub sequence: i64,
@@ -90,6 +100,8 @@ pub struct Envelope {
     pub time: String,
     /// Correlation id and trace context of the cause.
     pub context: EventContext,
+    /// All CloudEvents attributes as received, by names such as `id` and `tenantid`. Publishing does not use them.
+    pub attributes: BTreeMap<String, String>,
     /// The payload, JSON.
     pub payload: Bytes,
 }
@@ -125,12 +137,6 @@ impl StreamSpec {
     /// All of the stream's subjects.
     pub fn subjects(&self) -> String {
         format!("{}.*", self.subject_prefix)
-    }
-
-    /// Returns true if `subject` matches [`StreamSpec::subjects`].
-    pub(crate) fn has_subject(&self, subject: &str) -> bool {
-        let event_type = subject.strip_prefix(&self.subject_prefix).and_then(|rest| rest.strip_prefix('.'));
-        event_type.is_some_and(|event_type| !event_type.contains('.'))
     }
 
     /// The name of the service that owns the stream.

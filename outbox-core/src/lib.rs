@@ -23,6 +23,7 @@ pub mod measure;
 mod schema;
 mod source;
 mod stream;
+mod subject;
 mod sync;
 mod trace;
 mod wakeup;

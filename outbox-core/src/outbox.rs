@@ -12,7 +12,7 @@ use crate::event::{AggregateId, DomainEvent, EventContext};
 use crate::health::Health;
 use crate::trace::TraceLink;
 use crate::wakeup::Wakeup;
-use crate::wire::is_event_type;
+use crate::wire::{WireError, check_extensions, is_event_type};
 use crate::{crash_point, derived, measure};
 
 /// A handle to the outbox in one database. Create one for each process, and clone it.
@@ -191,6 +191,8 @@ pub async fn append<E: DomainEvent + Serialize>(
 pub enum AppendError {
     #[error("aggregate type and key must be 1 to 255 bytes without control characters")]
     InvalidAggregate,
+    #[error(transparent)]
+    InvalidAttribute(#[from] WireError),
     #[error("the event cannot be serialised")]
     Serialize(#[from] serde_json::Error),
     #[error("a batch handler must call Transaction::with_context before it appends")]
@@ -227,6 +229,7 @@ impl NewEvent {
         if !aggregate.is_valid() {
             return Err(AppendError::InvalidAggregate);
         }
+        check_extensions(context)?;
         Ok(Self {
             id: context
                 .id_seed

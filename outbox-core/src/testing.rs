@@ -53,6 +53,7 @@ impl TestInbox {
             sequence,
             time: time::OffsetDateTime::now_utc().format(&time::format_description::well_known::Rfc3339)?,
             context: EventContext::new("test"),
+            attributes: Default::default(),
             payload: serde_json::to_vec(event)?.into(),
         };
         Ok(self.consumer.deliver(&[envelope.to_message("test")?]).await?[0])

@@ -1,14 +1,18 @@
-//! The form of an event on the wire: CloudEvents 1.0, NATS binding, binary mode.
+//! Events on the wire: CloudEvents 1.0 with the NATS binding.
 //!
-//! The binding is the working draft of the CloudEvents project, because release 1.0.2 knows structured mode
-//! only. Attributes travel as `ce-` headers, percent-encoded, and the payload travels as it is.
+//! The relay sends binary mode, from the binding's working draft: attributes are percent-encoded `ce-` headers, and the payload is
+//! the data. Consumers also read structured mode, where the payload is a JSON object with both.
 
 use std::collections::BTreeMap;
 
+use base64::prelude::{BASE64_STANDARD, Engine};
+use bytes::Bytes;
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 use serde::de::DeserializeOwned;
+use serde_json::value::RawValue;
 use time::format_description::well_known::Rfc3339;
 use time::{OffsetDateTime, UtcOffset};
+use uuid::Uuid;
 
 use crate::event::{AggregateId, Envelope, EventContext, WireMessage};
 
@@ -27,12 +31,17 @@ pub enum WireError {
     /// The event type has a wildcard, or is not 1 to 255 visible ASCII characters.
     #[error("event type {0:?} cannot be part of a subject")]
     Subject(String),
+    /// The extension of this name cannot be sent.
+    #[error(
+        "extension {0:?}: an event has up to 16, each with an unreserved name of a-z and 0-9 and up to 1,000 bytes"
+    )]
+    Extension(String),
     /// The payload is not the JSON that the consumer expects of this type and version.
     #[error("payload is not a valid {event_type}: {source}")]
     Payload {
         /// The event's type.
         event_type: String,
-        /// The parser's complaint, which does not quote the payload.
+        /// The parser's error.
         source: serde_json::Error,
     },
     /// The consumer knows the type, and not this version of it.
@@ -53,16 +62,34 @@ pub const EVENT_ID: &str = "ce-id";
 /// The header that carries the message id. The broker drops a message if it saw the id within the stream's
 /// duplicate window.
 pub const MESSAGE_ID: &str = "Nats-Msg-Id";
-const SPEC_VERSION: &str = "ce-specversion";
-const SOURCE: &str = "ce-source";
-const TYPE: &str = "ce-type";
-const TIME: &str = "ce-time";
-const AGGREGATE_ID: &str = "ce-subject";
-const SEQUENCE: &str = "ce-sequence";
-const AGGREGATE_TYPE: &str = "ce-aggregatetype";
-const VERSION: &str = "ce-dataschemaversion";
-const TRACEPARENT: &str = "ce-traceparent";
-const CORRELATION_ID: &str = "ce-correlationid";
+/// Marks a message of an unordered subscription, so that its parked copy or dead letter is read in the same way.
+pub(crate) const UNORDERED: &str = "Outbox-Unordered";
+/// The aggregate type of an unordered event is this prefix and its id.
+pub(crate) const UNORDERED_PREFIX: &str = "unordered:";
+
+/// Names that no extension may have. The SQL function `outbox_append` has the same rules.
+const RESERVED: &str = "specversion id source type time subject data datacontenttype \
+                        sequence aggregatetype dataschemaversion correlationid traceparent";
+/// Keeps the headers under the broker's limit of 64 KiB.
+const MAX_EXTENSIONS: usize = 16;
+/// The maximum length of an attribute in bytes. PostgreSQL cannot index a much longer text.
+const MAX_LENGTH: usize = 1_000;
+
+fn is_extension(name: &str, value: &str) -> bool {
+    let is_name = (1..=64).contains(&name.len()) && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9'));
+    is_name
+        && !RESERVED.split(' ').any(|reserved| reserved == name)
+        && value.len() <= MAX_LENGTH
+        && !value.contains('\0')
+}
+
+pub(crate) fn check_extensions(context: &EventContext) -> Result<(), WireError> {
+    let mut extensions = context.extensions.iter().enumerate();
+    match extensions.find(|(index, (name, value))| *index >= MAX_EXTENSIONS || !is_extension(name, value)) {
+        Some((_, (name, _))) => Err(WireError::Extension(name.clone())),
+        None => Ok(()),
+    }
+}
 
 /// Returns true if `text` can be an event type. Iterators are not available in a `const fn`.
 pub(crate) const fn is_event_type(text: &str) -> bool {
@@ -89,28 +116,31 @@ impl Envelope {
         if !is_event_type(&self.event_type) {
             return Err(WireError::Subject(self.event_type.clone()));
         }
+        check_extensions(&self.context)?;
         let id = self.id.to_string();
-        let mut headers: BTreeMap<String, String> = [
-            (SPEC_VERSION, "1.0".to_owned()),
-            (EVENT_ID, id.clone()),
-            (SOURCE, encode(&self.source)),
-            (TYPE, encode(&self.event_type)),
-            (TIME, encode(&self.time)),
-            (AGGREGATE_ID, encode(&self.aggregate.key)),
-            // The sequence extension of CloudEvents is compared as a string.
-            (SEQUENCE, format!("{:019}", self.sequence)),
-            (AGGREGATE_TYPE, encode(&self.aggregate.kind)),
-            (VERSION, self.version.to_string()),
-            (CORRELATION_ID, encode(&self.context.correlation_id)),
-            ("ce-datacontenttype", "application/json".to_owned()),
-            ("content-type", "application/json".to_owned()),
-            (MESSAGE_ID, id),
-        ]
-        .map(|(name, value)| (name.to_owned(), value))
-        .into();
-        if let Some(traceparent) = &self.context.traceparent {
-            headers.insert(TRACEPARENT.to_owned(), encode(traceparent));
-        }
+        // The sequence extension of CloudEvents is compared as a string.
+        let sequence = format!("{:019}", self.sequence);
+        let version = self.version.to_string();
+        let attributes = [
+            ("specversion", "1.0"),
+            ("id", &id),
+            ("source", &self.source),
+            ("type", &self.event_type),
+            ("time", &self.time),
+            ("subject", &self.aggregate.key),
+            ("datacontenttype", "application/json"),
+            ("sequence", &sequence),
+            ("aggregatetype", &self.aggregate.kind),
+            ("dataschemaversion", &version),
+            ("correlationid", &self.context.correlation_id),
+        ];
+        let headers = attributes
+            .into_iter()
+            .chain(self.context.traceparent.as_deref().map(|value| ("traceparent", value)))
+            .chain(self.context.extensions.iter().map(|(name, value)| (&**name, &**value)))
+            .map(|(name, value)| (format!("ce-{name}"), utf8_percent_encode(value, ENCODED).to_string()))
+            .chain([("content-type".to_owned(), "application/json".to_owned()), (MESSAGE_ID.to_owned(), id.clone())])
+            .collect();
         Ok(WireMessage {
             subject: format!("{subject_prefix}.{}", self.event_type.replace('.', "_")),
             headers,
@@ -119,45 +149,31 @@ impl Envelope {
         })
     }
 
-    /// Reads the attributes of a message. It ignores the message id and every header that it does not know.
+    /// Reads a message in binary or structured mode.
     ///
     /// # Errors
     /// [`WireError::Header`] names the first attribute that is missing or malformed.
     pub fn read(message: &WireMessage) -> Result<Self, WireError> {
-        let attributes = Attributes(&message.headers);
-        if attributes.text(SPEC_VERSION)? != "1.0" {
-            return Err(malformed(SPEC_VERSION, "not 1.0"));
+        let event = CloudEvent::read(message);
+        if event.required("specversion")? != "1.0" {
+            return Err(invalid("specversion", "not 1.0"));
         }
-        let sequence: i64 = attributes.parsed(SEQUENCE, "not a number")?;
-        if sequence < 1 {
-            return Err(malformed(SEQUENCE, "below 1"));
-        }
-        // The inbox computes the next one.
-        if sequence == i64::MAX {
-            return Err(malformed(SEQUENCE, "too large"));
-        }
-        let aggregate = AggregateId { kind: attributes.text(AGGREGATE_TYPE)?, key: attributes.text(AGGREGATE_ID)? };
-        if !aggregate.is_valid() {
-            return Err(malformed("ce-subject or ce-aggregatetype", "too long, or has control characters"));
-        }
+        let is_unordered = message.headers.contains_key(UNORDERED);
+        let (id, aggregate, sequence) = if is_unordered { event.unordered_identity()? } else { event.identity()? };
         Ok(Self {
-            id: attributes.parsed(EVENT_ID, "not a UUID")?,
-            source: attributes.text(SOURCE)?,
-            event_type: attributes.text(TYPE)?,
-            version: attributes.parsed(VERSION, "not a number")?,
+            id,
+            source: event.required("source")?.to_owned(),
+            event_type: event.required("type")?.to_owned(),
+            version: match event.optional("dataschemaversion")? {
+                None if is_unordered => 1,
+                _ => event.parsed("dataschemaversion", "not a number")?,
+            },
             aggregate,
             sequence,
-            time: attributes.optional(TIME)?.unwrap_or_default(),
-            context: EventContext {
-                // Without a usable correlation id, the event correlates with itself. No context is worth a dead letter.
-                correlation_id: match attributes.optional(CORRELATION_ID) {
-                    Ok(Some(id)) if !id.is_empty() => id,
-                    _ => attributes.text(EVENT_ID)?,
-                },
-                traceparent: attributes.optional(TRACEPARENT).unwrap_or_default(),
-                id_seed: None,
-            },
-            payload: message.payload.clone(),
+            time: event.optional("time")?.unwrap_or_default().to_owned(),
+            context: event.context()?,
+            attributes: event.attributes.into_iter().filter_map(|(name, value)| Some((name, value?))).collect(),
+            payload: event.data,
         })
     }
 
@@ -170,44 +186,116 @@ impl Envelope {
         if self.version != version {
             return Err(WireError::UnknownVersion { event_type: self.event_type.clone(), version: self.version });
         }
-        serde_json::from_slice(&self.payload)
+        // A CloudEvent may have no data.
+        serde_json::from_slice(if self.payload.is_empty() { b"null" } else { &self.payload })
             .map_err(|source| WireError::Payload { event_type: self.event_type.clone(), source })
     }
 }
 
-/// Maximum length of an attribute in bytes. PostgreSQL cannot index a much longer text, and the events that this
-/// one causes carry its context: they must not become too large for the broker.
-const MAX_LENGTH: usize = 1_000;
+/// A message before its attributes are checked.
+struct CloudEvent {
+    /// `None` for a value that is not UTF-8.
+    attributes: BTreeMap<String, Option<String>>,
+    data: Bytes,
+}
 
-struct Attributes<'a>(&'a BTreeMap<String, String>);
+impl CloudEvent {
+    /// Release 1.0.2 of the binding sends structured mode without any header.
+    fn read(message: &WireMessage) -> Self {
+        let mut binary = Self { attributes: BTreeMap::new(), data: message.payload.clone() };
+        let mut is_structured = false;
+        for (name, value) in &message.headers {
+            let name = name.to_ascii_lowercase();
+            is_structured |= name == "content-type" && value.starts_with("application/cloudevents");
+            if let Some(name) = name.strip_prefix("ce-") {
+                binary
+                    .attributes
+                    .insert(name.to_owned(), percent_decode_str(value).decode_utf8().ok().map(String::from));
+            }
+        }
+        if is_structured || !binary.attributes.contains_key("specversion") {
+            return Self::structured(&message.payload).unwrap_or(binary);
+        }
+        binary
+    }
 
-impl Attributes<'_> {
-    fn optional(&self, name: &str) -> Result<Option<String>, WireError> {
-        let Some(value) = self.0.get(name) else { return Ok(None) };
-        let decoded = percent_decode_str(value).decode_utf8();
-        match decoded {
-            Ok(text) if text.len() > MAX_LENGTH => Err(malformed(name, "too long")),
+    fn structured(payload: &[u8]) -> Option<Self> {
+        let mut event = Self { attributes: BTreeMap::new(), data: Bytes::new() };
+        for (name, value) in serde_json::from_slice::<BTreeMap<String, Option<&RawValue>>>(payload).ok()? {
+            let Some(json) = value.map(RawValue::get) else { continue };
+            let text = || serde_json::from_str::<String>(json).unwrap_or_else(|_| json.to_owned());
+            match &*name {
+                "data" => event.data = json.to_owned().into(),
+                "data_base64" => event.data = BASE64_STANDARD.decode(text()).ok()?.into(),
+                _ => _ = event.attributes.insert(name, Some(text())),
+            }
+        }
+        Some(event)
+    }
+
+    /// The id, aggregate and sequence of an event from an outbox.
+    fn identity(&self) -> Result<(Uuid, AggregateId, i64), WireError> {
+        let sequence = match self.parsed("sequence", "not a number")? {
+            ..1 => return Err(invalid("sequence", "below 1")),
+            // The inbox computes the next one.
+            i64::MAX => return Err(invalid("sequence", "too large")),
+            sequence => sequence,
+        };
+        let aggregate = AggregateId::new(self.required("aggregatetype")?, self.required("subject")?);
+        if !aggregate.is_valid() {
+            return Err(malformed("ce-subject or ce-aggregatetype", "too long, or has control characters"));
+        }
+        Ok((self.parsed("id", "not a UUID")?, aggregate, sequence))
+    }
+
+    /// The only event of an aggregate of its own, so that the inbox needs no second rule. CloudEvents makes an id unique only
+    /// within its source.
+    fn unordered_identity(&self) -> Result<(Uuid, AggregateId, i64), WireError> {
+        let source = Uuid::new_v5(&Uuid::NAMESPACE_URL, self.required("source")?.as_bytes());
+        let own_id = self.required("id")?;
+        let id = self.identity().map_or_else(|_| Uuid::new_v5(&source, own_id.as_bytes()), |(id, ..)| id);
+        Ok((id, AggregateId::new(&format!("{UNORDERED_PREFIX}{id}"), self.optional("subject")?.unwrap_or(own_id)), 1))
+    }
+
+    /// What the events that this one causes inherit. Another producer's extensions may describe only its own event.
+    fn context(&self) -> Result<EventContext, WireError> {
+        let is_from_outbox = self.attributes.contains_key("aggregatetype");
+        let extensions = self.attributes.iter().filter_map(|(name, value)| {
+            let value = value.as_ref().filter(|value| is_from_outbox && is_extension(name, value))?;
+            Some((name.clone(), value.clone()))
+        });
+        Ok(EventContext {
+            correlation_id: self.required("correlationid").or_else(|_| self.required("id"))?.to_owned(),
+            traceparent: self.required("traceparent").ok().map(str::to_owned),
+            extensions: extensions.take(MAX_EXTENSIONS).collect(),
+            id_seed: None,
+        })
+    }
+
+    fn optional(&self, name: &str) -> Result<Option<&str>, WireError> {
+        match self.attributes.get(name) {
+            None => Ok(None),
+            Some(Some(text)) if text.len() > MAX_LENGTH => Err(invalid(name, "too long")),
             // PostgreSQL stores no NUL in a text.
-            Ok(text) if !text.contains('\0') => Ok(Some(text.into_owned())),
-            _ => Err(malformed(name, "not percent-encoded UTF-8")),
+            Some(Some(text)) if !text.contains('\0') => Ok(Some(text)),
+            Some(_) => Err(invalid(name, "not percent-encoded UTF-8")),
         }
     }
 
-    fn text(&self, name: &str) -> Result<String, WireError> {
+    fn required(&self, name: &str) -> Result<&str, WireError> {
         match self.optional(name)? {
-            Some(text) if text.is_empty() => Err(malformed(name, "empty")),
-            Some(text) => Ok(text),
-            None => Err(malformed(name, "missing")),
+            Some("") => Err(invalid(name, "empty")),
+            text => text.ok_or_else(|| invalid(name, "missing")),
         }
     }
 
     fn parsed<T: std::str::FromStr>(&self, name: &str, problem: &'static str) -> Result<T, WireError> {
-        self.text(name)?.parse().map_err(|_| malformed(name, problem))
+        self.required(name)?.parse().map_err(|_| invalid(name, problem))
     }
 }
 
-fn encode(value: &str) -> String {
-    utf8_percent_encode(value, ENCODED).to_string()
+fn invalid(attribute: &str, problem: &'static str) -> WireError {
+    malformed(&format!("ce-{attribute}"), problem)
 }
 
 pub(crate) fn malformed(name: &str, problem: &'static str) -> WireError {

@@ -64,7 +64,9 @@ impl InboxCheck {
         let mut chunks = scan(broker, stream, first..=last);
         let mut events = 0;
         while let Some(mut messages) = chunks.try_next().await? {
-            messages.retain(|message| self.consumer.subscription().stream.has_subject(&message.subject));
+            messages.retain(|message| {
+                crate::subject::covers(&self.consumer.subscription().stream.subjects(), &message.subject)
+            });
             // Only acknowledged messages count as lost; the others may still be in flight.
             let mut lost = self.unknown_sequences(&messages).await?;
             lost.retain(|sequence| *sequence <= ack_floor);

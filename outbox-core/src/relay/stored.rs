@@ -37,8 +37,7 @@ impl StoredEvent {
     /// # Errors
     /// [`WireError`] if a column cannot be sent.
     pub fn to_message(&self, stream: &StreamSpec) -> Result<WireMessage, WireError> {
-        let mut context =
-            self.context.clone().ok_or_else(|| malformed("headers", "without a legible correlation id"))?;
+        let mut context = self.context.clone().ok_or_else(|| malformed("headers", "not an object of strings"))?;
         if context.correlation_id.is_empty() {
             // As a reader does.
             context.correlation_id = self.id.to_string();
@@ -53,6 +52,7 @@ impl StoredEvent {
             sequence: self.sequence,
             time: self.time.clone().ok_or_else(|| malformed("created_at", "not a date"))?,
             context,
+            attributes: Default::default(),
             payload: self.payload.clone().into(),
         };
         envelope.to_message(&stream.subject_prefix)

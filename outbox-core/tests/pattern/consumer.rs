@@ -239,6 +239,7 @@ fn message_with(id: Uuid, aggregate: Uuid, sequence: i64, payload: Value) -> Wir
         sequence,
         time: "2026-01-02T03:04:05Z".into(),
         context: context(),
+        attributes: Default::default(),
         payload: payload.to_string().into(),
     };
     envelope.to_message("things").unwrap()

@@ -16,8 +16,10 @@ fn envelope() -> Envelope {
         context: EventContext {
             correlation_id: "käse \"50%\"".into(),
             traceparent: Some("00-1-2-01".into()),
+            extensions: [("tenantid".into(), "ä b".into())].into(),
             id_seed: None,
         },
+        attributes: Default::default(),
         payload: Bytes::from_static(b"{}"),
     }
 }
@@ -27,7 +29,8 @@ fn an_event_reads_back_as_it_was_written() {
     let written = envelope();
     let message = written.to_message("things").unwrap();
     assert_eq!(message.subject, "things.ThingHappened");
-    assert_eq!(Envelope::read(&message).unwrap(), written);
+    assert_eq!(message.headers["ce-sequence"], "0000000000000000007");
+    assert_eq!(Envelope { attributes: Default::default(), ..Envelope::read(&message).unwrap() }, written);
 }
 
 #[test]

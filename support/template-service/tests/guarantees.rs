@@ -145,6 +145,7 @@ mod consumed {
             sequence: 1,
             time: String::new(),
             context: EventContext::new("a-test"),
+            attributes: Default::default(),
             payload: payload.into(),
         };
         for message_id in [Uuid::now_v7(), Uuid::now_v7()] {

@@ -30,6 +30,7 @@ async fn publish_sample_taken(nats: &Nats, event: Uuid, sample: Uuid) -> anyhow:
         sequence: 1,
         time: String::new(),
         context: EventContext::new("a-test"),
+        attributes: Default::default(),
         payload: json!({"sample_id": sample}).to_string().into(),
     };
     let mut message = envelope.to_message("samples")?;

@@ -42,10 +42,10 @@ impl Event {
             sequence: 1,
             time: "2026-11-30T18:13:53.477843Z".to_owned(),
             context: EventContext {
-                correlation_id: "0199c0de-0000-7000-8000-00000000000c".to_owned(),
                 traceparent: Some("00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01".to_owned()),
-                id_seed: None,
+                ..EventContext::new("0199c0de-0000-7000-8000-00000000000c")
             },
+            attributes: Default::default(),
             payload: self.payload.to_string().into(),
         };
         json!(envelope.to_message(&stream.subject_prefix).unwrap().headers)
