@@ -68,7 +68,10 @@ async fn the_order_is_published(jetstream: &jetstream::Context) {
 #[tokio::test]
 async fn a_stream_that_would_lose_events_is_refused_until_it_is_mended() {
     let unfit = [
-        (stream::Config { discard: stream::DiscardPolicy::Old, ..orders_stream() }, "discard is old, must be new"),
+        (
+            stream::Config { discard: stream::DiscardPolicy::Old, max_messages: 1000, ..orders_stream() },
+            "discard is old, must be new",
+        ),
         (
             stream::Config { max_age: Duration::from_secs(3600), ..orders_stream() },
             "max_age is 1h, which is shorter than STREAM_MAX_AGE (7days)",
@@ -140,7 +143,7 @@ async fn a_stream_that_becomes_unfit_is_refused_at_the_next_connection() {
     let service = order_service(&nats, &[]).await;
     service.wait_until_ready(SOON).await.unwrap();
     let jetstream = nats.jetstream().await.unwrap();
-    let spoilt = stream::Config { discard: stream::DiscardPolicy::Old, ..orders_stream() };
+    let spoilt = stream::Config { discard: stream::DiscardPolicy::Old, max_messages: 1000, ..orders_stream() };
     jetstream.update_stream(spoilt).await.unwrap();
     nats.stop().await.unwrap();
     nats.start_again().await.unwrap();

@@ -15,9 +15,9 @@ use async_nats::{HeaderMap, HeaderName, HeaderValue};
 pub(crate) use self::validate::enum_name;
 use crate::broker::{Broker, BrokerError, REQUEST_TIMEOUT};
 use crate::config::{StreamConfig, at_least};
-use crate::crash_point;
 use crate::event::{StreamSpec, WireMessage};
 use crate::health::error_chain;
+use crate::{crash_point, subject};
 
 /// The stream that a service owns and publishes to.
 #[derive(Debug, Clone)]
@@ -102,7 +102,7 @@ impl OutboxStream {
         self.takes_batches.store(config.allow_atomic_publish, Ordering::Relaxed);
         validate::check(config).map_err(misconfigured)?;
         let subjects = self.name.subjects();
-        if !config.subjects.contains(&subjects) {
+        if !config.subjects.iter().any(|filter| subject::covers(filter, &subjects)) {
             return Err(misconfigured(format!("subjects are {:?}, must contain {subjects}", config.subjects)));
         }
         let Some(settings) = &self.config else { return Ok(()) };

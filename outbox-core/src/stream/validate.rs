@@ -1,6 +1,6 @@
 //! Which settings of a stream would break the guarantees.
 
-use async_nats::jetstream::stream::Config;
+use async_nats::jetstream::stream::{Config, DiscardPolicy};
 
 /// A choice as the broker writes it.
 pub(crate) fn enum_name(choice: impl std::fmt::Debug) -> String {
@@ -15,7 +15,6 @@ pub(super) fn check(config: &Config) -> Result<(), String> {
     let is_set = |is_set: bool| if is_set { "set" } else { "unset" }.to_owned();
     let sources = config.sources.as_ref().is_some_and(|sources| !sources.is_empty());
     for (setting, value, must_be, because) in [
-        ("discard", enum_name(config.discard), "new", LOSES),
         ("retention", enum_name(config.retention), "limits", LOSES),
         ("storage", enum_name(config.storage), "file", LOSES),
         ("persist_mode", config.persist_mode.map_or("default".to_owned(), enum_name), "default", LOSES),
@@ -34,6 +33,9 @@ pub(super) fn check(config: &Config) -> Result<(), String> {
         if value != must_be {
             return Err(format!("{setting} is {value}, must be {must_be}: {because}"));
         }
+    }
+    if config.discard == DiscardPolicy::Old && (config.max_bytes > 0 || config.max_messages > 0) {
+        return Err(format!("discard is old, must be new: at max_bytes or max_msgs {LOSES}"));
     }
     if config.max_messages_per_subject > 0 {
         let because = if config.discard_new_per_subject { "a full subject would hold up the others" } else { LOSES };
