@@ -59,3 +59,18 @@ BEGIN
     RETURN id;
 END
 $$;
+
+-- When a subscription that starts "now" first ran.
+CREATE TABLE inbox_starts (
+    consumer   text        PRIMARY KEY,
+    start_time timestamptz NOT NULL
+);
+
+-- What outboxctl must know about a subscription.
+ALTER TABLE inbox_subscriptions
+    ADD filter             text    NOT NULL DEFAULT '>',
+    ADD is_ordered         boolean NOT NULL DEFAULT true,
+    -- NULL for the beginning.
+    ADD start_time         timestamptz,
+    ADD has_external_calls boolean NOT NULL DEFAULT false,
+    ADD projection_tables  text[]  NOT NULL DEFAULT '{}';

@@ -95,10 +95,7 @@ pub struct ConsumerConfig {
     pub backoff: Backoff,
     /// How long an event waits for a missing earlier one before it becomes a dead letter.
     pub gap_deadline: Duration,
-    /// The stream had removed its first events before this consumer joined: an aggregate may begin with an event that
-    /// has waited for `gap_deadline`.
-    pub allow_initial_gap: bool,
-    /// How long finished work is kept; the inbox must remember longer than the stream can redeliver.
+    /// How long finished work is kept.
     pub retention: RetentionConfig,
 }
 
@@ -110,7 +107,7 @@ impl Default for ConsumerConfig {
             max_attempts: 25,
             backoff: Backoff { base: seconds(1), max: seconds(1800) },
             gap_deadline: seconds(600),
-            allow_initial_gap: false,
+
             retention: RetentionConfig::default(),
         }
     }
@@ -131,7 +128,7 @@ pub struct RetentionConfig {
     /// How long a published event stays in the outbox, where an operator can republish it. Keep it longer than
     /// the stream's `max_age`, so that a message that expired unconsumed can be repaired.
     pub outbox: Duration,
-    /// How long the inbox remembers the ids of processed events.
+    /// How long the inbox keeps the ids of processed events. After that, their sequences identify duplicates.
     pub inbox: Duration,
 }
 

@@ -42,7 +42,7 @@ pub mod testing;
 pub use batcher::Batcher;
 pub use broker::{Broker, BrokerError, REQUEST_TIMEOUT, StoredMessage, servers};
 pub use config::{Backoff, ConfigError, ConsumerConfig, RelayConfig, RetentionConfig, StreamConfig};
-pub use consumer::{CallLimits, Consumer, ConsumerError, Handlers, Outcome, Subscription};
+pub use consumer::{CallLimits, Consumer, ConsumerError, Handlers, Outcome, Start, Subscription};
 pub use database::{DbErrorClass, interval, timeout_error, with_db_timeout};
 pub use event::{AggregateId, DomainEvent, Envelope, EventContext, StreamSpec, WireMessage};
 pub use gauges::Gauges;

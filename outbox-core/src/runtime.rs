@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use crate::broker::Broker;
 use crate::config::{ConsumerConfig, RelayConfig, StreamConfig, ensure};
 use crate::consumer::{Consumer, Handlers, Subscription};
-use crate::database::{column, with_db_timeout};
+use crate::database::with_db_timeout;
 use crate::event::StreamSpec;
 use crate::gauges::Gauges;
 use crate::health::Health;
@@ -122,7 +122,7 @@ impl Runtime {
             if let Some(stream) = &self.stream {
                 write_source(db, stream).await?;
             }
-            Ok(write_subscriptions(db, &column(&self.subscriptions, |(s, _)| (&*s.durable, &*s.stream.name))).await?)
+            Ok(write_subscriptions(db, &self.subscriptions).await?)
         })
         .await
     }

@@ -2,6 +2,7 @@
 
 use sqlx::PgPool;
 
+use crate::consumer::{Handlers, Subscription};
 use crate::database::column;
 use crate::event::StreamSpec;
 
@@ -23,21 +24,33 @@ pub async fn source(db: &PgPool) -> Result<Option<StreamSpec>, sqlx::Error> {
     sqlx::query_as("SELECT stream, subject_prefix, source FROM outbox_source").fetch_optional(db).await
 }
 
-/// Replaces the recorded subscriptions with these pairs of durable name and stream.
-pub(crate) async fn write_subscriptions(db: &PgPool, pairs: &[(&str, &str)]) -> sqlx::Result<()> {
-    sqlx::query(WRITE_SUBSCRIPTIONS).bind(column(pairs, |p| p.0)).bind(column(pairs, |p| p.1)).execute(db).await?;
-    Ok(())
+/// Replaces the recorded subscriptions.
+pub(crate) async fn write_subscriptions(db: &PgPool, subscriptions: &[(Subscription, Handlers)]) -> sqlx::Result<()> {
+    for (subscription, handlers) in subscriptions {
+        let start_time = subscription.start_time(db).await?;
+        sqlx::query(WRITE_SUBSCRIPTION)
+            .bind(&subscription.durable)
+            .bind(&subscription.stream.name)
+            .bind(&subscription.filter)
+            .bind(subscription.is_ordered)
+            .bind(start_time)
+            .bind(handlers.has_external_calls())
+            .bind(&subscription.projection_tables)
+            .execute(db)
+            .await?;
+    }
+    sqlx::query("DELETE FROM inbox_subscriptions WHERE (consumer, stream) NOT IN (SELECT * FROM unnest($1::text[], $2::text[]))")
+        .bind(column(subscriptions, |(subscription, _)| &subscription.durable))
+        .bind(column(subscriptions, |(subscription, _)| &subscription.stream.name))
+        .execute(db)
+        .await
+        .map(drop)
 }
 
-const WRITE_SUBSCRIPTIONS: &str = "
-WITH current AS (
-    SELECT * FROM unnest($1::text[], $2::text[]) AS subscription (consumer, stream)
-), ended AS (
-    DELETE FROM inbox_subscriptions WHERE (consumer, stream) NOT IN (SELECT consumer, stream FROM current)
-)
-INSERT INTO inbox_subscriptions (consumer, stream)
-SELECT consumer, stream FROM current
-ON CONFLICT DO NOTHING";
+const WRITE_SUBSCRIPTION: &str = "
+    INSERT INTO inbox_subscriptions VALUES ($1, $2, $3, $4, $5, $6, $7)
+    ON CONFLICT (consumer, stream) DO UPDATE
+    SET (filter, is_ordered, start_time, has_external_calls, projection_tables) = ($3, $4, $5, $6, $7)";
 
 /// Reads what the service consumes: the names of its durable consumers, each with its stream.
 pub(crate) async fn subscriptions(db: &PgPool) -> Result<Vec<(String, String)>, sqlx::Error> {

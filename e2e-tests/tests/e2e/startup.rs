@@ -183,25 +183,7 @@ async fn the_stream_of_the_other_service_is_waited_for() {
 }
 
 #[tokio::test]
-async fn an_inbox_retention_shorter_than_the_streams_is_refused() {
-    let nats = Nats::start().await.unwrap();
-    let jetstream = nats.jetstream().await.unwrap();
-    let payments = stream::Config {
-        name: "PAYMENTS".into(),
-        subjects: vec!["payments.*".into()],
-        max_age: Duration::from_secs(30 * 86_400),
-        ..orders_stream()
-    };
-    jetstream.create_stream(payments).await.unwrap();
-    let service = order_service(&nats, &[]).await;
-    is_refused_with(&service, "INBOX_RETENTION is 22days, which is shorter than max_age of stream PAYMENTS").await;
-    assert!(
-        jetstream.get_consumer_from_stream::<consumer::pull::Config, _, _>("order-service", "PAYMENTS").await.is_err()
-    );
-}
-
-#[tokio::test]
-async fn a_consumer_whose_settings_the_broker_changes_is_brought_up_to_date() {
+async fn the_services_own_durable_is_brought_up_to_date() {
     let nats = Nats::start().await.unwrap();
     let jetstream = nats.jetstream().await.unwrap();
     let payments = stream::Config { name: "PAYMENTS".into(), subjects: vec!["payments.*".into()], ..orders_stream() };
@@ -209,11 +191,11 @@ async fn a_consumer_whose_settings_the_broker_changes_is_brought_up_to_date() {
     let other = consumer::pull::Config {
         durable_name: Some("order-service".into()),
         ack_wait: Duration::from_secs(1),
+        metadata: [("outbox-core.managed".into(), "true".into())].into(),
         max_deliver: 3,
         filter_subject: "payments.PaymentCaptured".into(),
         // Each of these would keep events or their contents from the service.
         headers_only: true,
-        max_ack_pending: 1,
         max_batch: 1,
         max_bytes: 1,
         max_expires: Duration::from_millis(1),
@@ -231,32 +213,4 @@ async fn a_consumer_whose_settings_the_broker_changes_is_brought_up_to_date() {
         if found == (45, -1, "payments.*".to_owned(), false) { Ok(()) } else { Err(found) }
     })
     .await;
-}
-
-#[tokio::test]
-async fn an_unchangeable_durable_consumer_is_refused_until_deleted() {
-    let unfit = [
-        (
-            consumer::pull::Config { deliver_policy: consumer::DeliverPolicy::New, ..Default::default() },
-            "deliver_policy is new, must be all",
-        ),
-        (
-            consumer::pull::Config { ack_policy: consumer::AckPolicy::None, ..Default::default() },
-            "ack_policy is none, must be explicit",
-        ),
-        (consumer::pull::Config { max_waiting: 7, ..Default::default() }, "max waiting can not be updated"),
-    ];
-    for (config, line) in unfit {
-        let nats = Nats::start().await.unwrap();
-        let jetstream = nats.jetstream().await.unwrap();
-        let payments =
-            stream::Config { name: "PAYMENTS".into(), subjects: vec!["payments.*".into()], ..orders_stream() };
-        let stream = jetstream.create_stream(payments).await.unwrap();
-        let other = consumer::pull::Config { durable_name: Some("order-service".into()), ..config };
-        stream.create_consumer(other).await.unwrap();
-        let service = order_service(&nats, &[]).await;
-        is_refused_with(&service, &format!("consumer order-service of stream PAYMENTS: {line}")).await;
-        stream.delete_consumer("order-service").await.unwrap();
-        service.wait_until_ready(SOON).await.unwrap();
-    }
 }

@@ -5,6 +5,7 @@
 
 mod breaker;
 mod commit;
+pub(crate) mod durable;
 pub(crate) mod inbox;
 mod ordering;
 pub(crate) mod parking;
@@ -32,15 +33,16 @@ pub use self::process::ConsumerError;
 use self::process::Processor;
 use self::pull::Pull;
 pub use self::registry::{CallLimits, Handlers};
-pub use self::subscription::Subscription;
+pub use self::subscription::{Start, Subscription};
 use crate::broker::{Broker, BrokerError};
-use crate::config::{Backoff, ConfigError, ConsumerConfig, MAX_PAUSE};
+use crate::config::{Backoff, ConfigError, ConsumerConfig, MAX_PAUSE, ensure};
 use crate::crash_point;
 use crate::database::with_db_timeout;
 use crate::event::WireMessage;
 use crate::health::Health;
 use crate::outbox::Outbox;
 use crate::sync::{lock, resume_panic};
+use crate::wakeup::Wakeup;
 
 /// A message takes one more slot of the prefetch window for each multiple of this size, which bounds memory.
 const BYTES_PER_SLOT: usize = 64 * 1024;
@@ -68,6 +70,8 @@ pub struct Consumer {
     interrupted_at: Arc<Mutex<Option<Instant>>>,
     /// When this instance last parked an event, claimed one, or failed to.
     parked_at: Arc<Mutex<Option<Instant>>>,
+    /// Notified after the ack of a parked event.
+    pub(crate) parked: Wakeup,
 }
 
 impl Consumer {
@@ -80,9 +84,17 @@ impl Consumer {
     ) -> Result<Self, ConfigError> {
         config.check()?;
         handlers.check()?;
+        let is_complete = subscription.projection_tables.is_empty() || subscription.start == Start::Beginning;
+        ensure(is_complete, "a projection must start at the beginning")?;
         let health = outbox.health.clone();
         let processor = Arc::new(Processor::new(outbox, subscription, handlers, config));
-        Ok(Self { processor, health, interrupted_at: Arc::default(), parked_at: Arc::default() })
+        Ok(Self {
+            processor,
+            health,
+            interrupted_at: Arc::default(),
+            parked_at: Arc::default(),
+            parked: Wakeup::default(),
+        })
     }
 
     /// Consumes until `shutdown`, and retries after every failure. Then it finishes the calls in flight and returns the other
@@ -134,17 +146,26 @@ impl Consumer {
         self.processor.queues.is_empty()
     }
 
+    pub(crate) fn restart_gap_deadline(&self) {
+        *lock(&self.interrupted_at) = Some(Instant::now());
+    }
+
+    pub(crate) fn wake_parked_loop(&self) {
+        self.processor.committer.parked_due.notify();
+    }
+
     async fn fetch_loop(&self, broker: &Broker, tasks: &mut JoinSet<()>) {
         let window = Arc::new(Semaphore::new(self.processor.config.prefetch));
         let component = self.subscription().component();
         let mut failures = 0;
         while !self.processor.stopped.is_cancelled() {
-            *lock(&self.interrupted_at) = Some(Instant::now());
+            self.restart_gap_deadline();
             let connection = broker.connections().max(1);
             let fetch = async {
-                self.subscription().ensure_durable(broker, &self.processor.config).await?;
+                let Processor { committer, subscription, config, .. } = &*self.processor;
+                let durable = durable::ensure(&committer.outbox.db, broker, subscription, config).await?;
                 while !self.processor.stopped.is_cancelled() {
-                    self.fetch(broker, &window, tasks).await?;
+                    self.fetch(broker, &durable, &window, tasks).await?;
                     self.health.recover(&component);
                     failures = 0;
                 }
@@ -175,18 +196,25 @@ impl Consumer {
     async fn fetch(
         &self,
         broker: &Broker,
+        durable: &jetstream::consumer::Config,
         window: &Arc<Semaphore>,
         tasks: &mut JoinSet<()>,
     ) -> Result<(), BrokerError> {
         let prefetch = self.processor.config.prefetch;
         drop(window.acquire().await);
         let mut pull =
-            Pull::request(broker, self.subscription(), window.available_permits().min(prefetch.div_ceil(2))).await?;
+            Pull::request(broker, self.subscription(), durable, window.available_permits().min(prefetch.div_ceil(2)))
+                .await?;
         while let Some((message, handle)) = pull.next().await? {
+            // Somebody else's durable may have a wider filter.
+            if !self.subscription().matches(&message) {
+                handle.ack().await.map_err(BrokerError::request)?;
+                continue;
+            }
             crash_point!("consumer.after_fetch");
             let slots = prefetch.min(1 + message.payload.len() / BYTES_PER_SLOT);
             let permit = Arc::clone(window).acquire_many_owned(slots as u32).await;
-            let work = self.clone().acknowledge_after(self.processor.submit(message, None), handle);
+            let work = self.clone().acknowledge_after(self.processor.submit(message, None), handle, durable.ack_wait);
             tasks.spawn(async move {
                 work.await;
                 drop(permit);
@@ -203,19 +231,20 @@ impl Consumer {
         self,
         work: impl Future<Output = Result<Outcome, ConsumerError>>,
         handle: jetstream::Message,
+        ack_wait: Duration,
     ) {
         let statistics = handle.context.client().statistics();
         let connection = || statistics.connects.load(std::sync::atomic::Ordering::Relaxed);
         let fetched_on = connection();
         let mut work = pin!(work);
         let result = loop {
-            match timeout(self.processor.config.ack_wait / 3, &mut work).await {
+            match timeout(ack_wait / 3, &mut work).await {
                 Ok(result) => break result,
                 Err(_) => drop(handle.ack_with(AckKind::Progress).await),
             }
         };
         if matches!(result, Ok(Outcome::Parked)) && is_quiet(lock(&self.parked_at).replace(Instant::now())) {
-            self.processor.committer.parked_due.notify();
+            self.wake_parked_loop();
         }
         let ack = match &result {
             // A restarted broker may have another message at this sequence.
@@ -226,6 +255,9 @@ impl Consumer {
         self.report("inbox", &result);
         if let Err(error) = handle.ack_with(ack).await {
             tracing::debug!(%error, "an ack was not sent; the broker redelivers the message");
+        }
+        if matches!(result, Ok(Outcome::Parked)) {
+            self.parked.notify();
         }
         crash_point!("consumer.after_acknowledge");
     }
@@ -288,7 +320,7 @@ impl Consumer {
     fn report<T>(&self, component: &str, result: &Result<T, ConsumerError>) {
         self.health.report(&format!("{component} of {}", self.subscription().component()), result);
         if result.is_err() {
-            *lock(&self.interrupted_at) = Some(Instant::now());
+            self.restart_gap_deadline();
         }
     }
 }

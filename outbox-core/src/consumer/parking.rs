@@ -52,10 +52,6 @@ pub async fn park_or_dead_letter(
         (Verdict::OutOfOrder, _) if !is_overdue || has_earlier_event(tx, consumer, event).await? => {
             Disposition::WaitForGap
         }
-        (Verdict::OutOfOrder, _) if config.allow_initial_gap && state.last_sequence == 0 => {
-            set_last_sequence(tx, consumer, event, event.sequence - 1).await?;
-            return Ok(None);
-        }
         (Verdict::OutOfOrder, _) => {
             let reason = format!("event {} of its aggregate is missing", state.last_sequence + 1);
             Disposition::DeadLetter { attempts, reason }

@@ -85,11 +85,12 @@ impl Processor {
     /// Queues the message behind the others of its aggregate, and returns the future that processes it.
     pub fn submit(
         self: &Arc<Self>,
-        message: WireMessage,
+        mut message: WireMessage,
         parked: Option<ParkedState>,
     ) -> impl Future<Output = Result<Outcome, ConsumerError>> + Send + use<> {
         let this = Arc::clone(self);
         let Committer { outbox, consumer, .. } = &*self.committer;
+        self.subscription.mark(&mut message);
         let queued = match Envelope::read(&message) {
             Ok(mut event) => {
                 let span = outbox.trace_link.process(consumer, &mut event);

@@ -33,6 +33,7 @@ impl<'a> Pull<'a> {
     pub async fn request(
         broker: &'a Broker,
         subscription: &'a Subscription,
+        durable: &jetstream::consumer::Config,
         limit: usize,
     ) -> Result<Self, BrokerError> {
         let stream = &subscription.stream.name;
@@ -40,7 +41,10 @@ impl<'a> Pull<'a> {
         let replies = broker.client.subscribe(inbox.clone()).await.map_err(BrokerError::request)?;
         // One message must always fit.
         let max_bytes = MAX_BYTES.max(2 * broker.client.server_info().max_payload);
-        let request = json!({"batch": limit, "expires": EXPIRES.as_nanos() as u64, "max_bytes": max_bytes});
+        let limit = within(limit, durable.max_batch as usize);
+        let expires = within(EXPIRES, durable.max_expires).as_nanos() as u64;
+        let request =
+            json!({"batch": limit, "expires": expires, "max_bytes": within(max_bytes, durable.max_bytes as usize)});
         let subject = format!("$JS.API.CONSUMER.MSG.NEXT.{stream}.{}", subscription.durable);
         broker
             .client
@@ -85,8 +89,13 @@ impl<'a> Pull<'a> {
         Ok(Some((message, handle)))
     }
 
-    /// An error makes the consumer restore the settings of its durable.
+    /// An error makes the consumer check its durable again.
     fn end<T>(&self) -> Result<Option<T>, BrokerError> {
         if self.is_headers_only { Err(BrokerError::request("the durable consumer has headers_only")) } else { Ok(None) }
     }
+}
+
+/// Applies a limit of the durable, where zero means none.
+fn within<T: Ord + Default>(value: T, limit: T) -> T {
+    if limit == T::default() { value } else { value.min(limit) }
 }

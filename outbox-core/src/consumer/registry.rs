@@ -16,6 +16,7 @@ use crate::config::{ConfigError, ensure};
 use crate::event::{DomainEvent, Envelope};
 use crate::handler::{ExternalHandler, Handler, HandlerError, Received};
 use crate::outbox::{Transaction, ensure_open};
+use crate::wire::UNORDERED_PREFIX;
 
 /// The handlers of one subscription.
 ///
@@ -66,6 +67,10 @@ impl Handlers {
             .iter()
             .filter(|route| route.event_type == event.event_type)
             .max_by_key(|route| (route.aggregate_type == event.aggregate.kind, route.version == event.version))
+    }
+
+    pub(crate) fn has_external_calls(&self) -> bool {
+        self.0.iter().any(|route| route.is_external)
     }
 
     pub(super) fn check(&self) -> Result<(), ConfigError> {
@@ -134,8 +139,8 @@ struct Typed<H, E>(H, PhantomData<E>);
 impl<E: DomainEvent + DeserializeOwned + Send + Sync + 'static, H: ExternalHandler<E>> ErasedHandler for Typed<H, E> {
     fn call(&self, envelope: Arc<Envelope>) -> HandlerFuture<'_, Called> {
         catch_panic(async move {
-            if envelope.aggregate.kind != E::AGGREGATE {
-                let kind = &envelope.aggregate.kind;
+            let kind = &envelope.aggregate.kind;
+            if kind != E::AGGREGATE && !kind.starts_with(UNORDERED_PREFIX) {
                 return Err(HandlerError::Reject(format!("{} has no handler for the aggregate type {kind}", E::TYPE)));
             }
             let data: E = envelope.payload(E::VERSION).map_err(|error| HandlerError::Reject(error.to_string()))?;

@@ -1,41 +1,103 @@
-//! The durable consumer at the broker: its name and its settings.
+//! What a consumer reads, from where, and under which name.
 
-use async_nats::jetstream::consumer::{self, AckPolicy, DeliverPolicy, IntoConsumerConfig, pull};
+use std::str::FromStr;
+
+use async_nats::jetstream::consumer;
 use async_nats::jetstream::context::ConsumerInfoErrorKind;
-use async_nats::jetstream::stream::ConsumerErrorKind;
+use sqlx::PgPool;
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
 
 use crate::broker::{Broker, BrokerError, REQUEST_TIMEOUT};
-use crate::config::{ConsumerConfig, at_least};
-use crate::event::StreamSpec;
-use crate::stream::{enum_name, max_age};
+use crate::event::{StreamSpec, WireMessage};
+use crate::subject;
+use crate::wire::UNORDERED;
 
 /// Which stream a consumer reads, and under which name.
 ///
-/// The name keys all that the inbox stores. Two subscriptions of one database must not share it, because each
-/// would take the other's parked events. So a service that consumes one stream uses its own name, and gives
-/// every other subscription a [suffix](Subscription::with_suffix). Two databases at one broker must not share it either,
-/// because each would get only a part of the events. Changing the name later means an empty inbox:
-/// every event of the stream would take effect once more.
+/// The name keys the durable consumer and the inbox. It must be unique in its database and among the consumers of its stream.
+/// Never change it: under a new name, every event takes effect again.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Subscription {
-    /// The stream to read.
+    /// The stream to read. An unordered subscription has only its name.
     pub stream: StreamSpec,
     /// The name of the durable consumer, and of the consumer in the inbox.
     pub durable: String,
+    pub(crate) filter: String,
+    pub(crate) is_ordered: bool,
+    pub(crate) start: Start,
+    pub(crate) projection_tables: Vec<String>,
+}
+
+/// Where a new subscription starts. Later it resumes where it stopped.
+///
+/// With `Now` and `At`, an aggregate begins with its first event after that time, whatever its sequence.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Start {
+    /// The subscription needs every event. If the stream has removed some, it opens a data-loss incident.
+    #[default]
+    Beginning,
+    /// When the subscription first runs.
+    Now,
+    /// What the broker has stored since this time, and still has.
+    At(OffsetDateTime),
+}
+
+impl FromStr for Start {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        match text {
+            "beginning" => Ok(Self::Beginning),
+            "now" => Ok(Self::Now),
+            time => OffsetDateTime::parse(time, &Rfc3339)
+                .map(Self::At)
+                .or(Err("expected beginning, now or a time such as 2026-01-31T12:00:00Z")),
+        }
+    }
 }
 
 impl Subscription {
-    /// `stream`, under the name of the consuming service.
+    /// The events of another outbox in the order of each aggregate, under the name of the consuming service.
     pub fn new(stream: StreamSpec, service: impl Into<String>) -> Self {
-        Self { stream, durable: service.into() }
+        let filter = stream.subjects();
+        Self {
+            stream,
+            durable: service.into(),
+            filter,
+            is_ordered: true,
+            start: Start::Beginning,
+            projection_tables: Vec::new(),
+        }
+    }
+
+    /// The CloudEvents of any producer whose subjects match `filter`, such as `crm.customer.>`.
+    ///
+    /// Each pair of source and id takes effect once, in no particular order, and keeps one row in `inbox_sequences`. Handlers are
+    /// chosen by type and version, and the data must be JSON.
+    pub fn unordered(stream: &str, filter: &str, service: impl Into<String>) -> Self {
+        let stream = StreamSpec { name: stream.to_owned(), subject_prefix: String::new(), source: String::new() };
+        Self { filter: filter.to_owned(), is_ordered: false, ..Self::new(stream, service) }
     }
 
     /// Appends `-<suffix>` to the name, for a second subscription of the same service.
     #[must_use]
-    pub fn with_suffix(mut self, suffix: &str) -> Self {
-        self.durable = format!("{}-{suffix}", self.durable);
-        self
+    pub fn with_suffix(self, suffix: &str) -> Self {
+        Self { durable: format!("{}-{suffix}", self.durable), ..self }
+    }
+
+    /// Sets the start position.
+    #[must_use]
+    pub fn starting_at(self, start: Start) -> Self {
+        Self { start, ..self }
+    }
+
+    /// Declares that the handlers derive these tables from the stream, so that `outboxctl rebuild` may empty them, in this order,
+    /// and apply every event again. The handlers must write no other table, and they cannot append events.
+    #[must_use]
+    pub fn projecting_to(self, tables: &[&str]) -> Self {
+        Self { projection_tables: tables.iter().map(|table| (*table).to_owned()).collect(), ..self }
     }
 
     /// How many messages the broker has not delivered yet, and how many deliveries the consumer has not
@@ -59,52 +121,26 @@ impl Subscription {
         format!("consumer {} of {}", self.durable, self.stream.name)
     }
 
-    /// Creates or updates the durable consumer. Refuses an inbox retention that ends while an event can still be delivered.
-    pub(crate) async fn ensure_durable(&self, broker: &Broker, config: &ConsumerConfig) -> Result<(), BrokerError> {
-        let stream = broker.stream(&self.stream.name).await?;
-        let longest = max_age(&stream).saturating_add(config.retention.outbox);
-        let bound = format!("max_age of stream {} plus OUTBOX_RETENTION", self.stream.name);
-        at_least("INBOX_RETENTION", config.retention.inbox, &bound, longest)
-            .map_err(|error| BrokerError::Misconfigured(error.to_string()))?;
-        let refusal = match stream.create_consumer(self.settings(config)).await.map_err(|error| (error.kind(), error)) {
-            Ok(_) => return Ok(()),
-            Err((ConsumerErrorKind::JetStream(refusal), _)) => refusal,
-            Err((_, error)) => return Err(BrokerError::request(error)),
-        };
-        let found = stream.consumer_info(&self.durable).await.map(|found| found.config);
-        // The broker cannot update a durable whose files an earlier deletion has removed, but it still delivers from it.
-        if found.as_ref().is_ok_and(|found| self.is_up_to_date(found, config)) {
-            return Ok(());
+    pub(crate) fn matches(&self, message: &WireMessage) -> bool {
+        subject::covers(&self.filter, &message.subject)
+    }
+
+    /// Marks `message` so that it is read as this subscription reads it, whatever its publisher wrote.
+    pub(crate) fn mark(&self, message: &mut WireMessage) {
+        if self.is_ordered {
+            message.headers.remove(UNORDERED);
+        } else {
+            message.headers.insert(UNORDERED.to_owned(), "true".to_owned());
         }
-        // The broker changes every setting but these two, for which an operator must delete the consumer.
-        let found = found.map(|config| (enum_name(config.deliver_policy), enum_name(config.ack_policy)));
-        let reason = match found {
-            Ok((deliver, _)) if deliver != "all" => format!("deliver_policy is {deliver}, must be all"),
-            Ok((_, ack)) if ack != "explicit" => format!("ack_policy is {ack}, must be explicit"),
-            // Also if the consumer does not exist, because the broker refused to make it.
-            _ => refusal.to_string(),
-        };
-        Err(BrokerError::Misconfigured(format!("consumer {} of stream {}: {reason}", self.durable, self.stream.name)))
     }
 
-    fn is_up_to_date(&self, found: &consumer::Config, config: &ConsumerConfig) -> bool {
-        // The broker fills these in.
-        let consumer::Config { name, max_waiting, metadata, .. } = found.clone();
-        *found == consumer::Config { name, max_waiting, metadata, ..self.settings(config).into_consumer_config() }
-    }
-
-    fn settings(&self, config: &ConsumerConfig) -> pull::Config {
-        pull::Config {
-            durable_name: Some(self.durable.clone()),
-            filter_subject: self.stream.subjects(),
-            deliver_policy: DeliverPolicy::All,
-            ack_policy: AckPolicy::Explicit,
-            ack_wait: config.ack_wait,
-            // The inbox, not the broker, decides when to give up.
-            max_deliver: -1,
-            // Each instance has its prefetch window. The broker's default of 1,000 would cap the calls of all together.
-            max_ack_pending: -1,
-            ..Default::default()
+    /// The first call stores what `Now` means, so that a durable that is created late, or again, skips nothing.
+    pub(crate) async fn start_time(&self, db: &PgPool) -> sqlx::Result<Option<OffsetDateTime>> {
+        let sql = "INSERT INTO inbox_starts VALUES ($1, now()) ON CONFLICT (consumer) DO UPDATE SET consumer = $1 RETURNING start_time";
+        match self.start {
+            Start::Beginning => Ok(None),
+            Start::Now => sqlx::query_scalar(sql).bind(&self.durable).fetch_one(db).await,
+            Start::At(time) => Ok(Some(time)),
         }
     }
 }

@@ -1,18 +1,24 @@
 //! Finds messages that the broker will not deliver although the inbox lacks them: a restore removed their effects, the stream
 //! expired them, or the NATS client cannot parse them.
 
+use std::time::Duration;
+
 use async_nats::jetstream::consumer::Info;
 use futures::TryStreamExt;
 
 use super::check::{Check, ReconcileError, clear_stale_failures, scan};
 use super::checkpoint::{Checkpoint, Checkpoints};
+use super::start::{admit_first_events, last_before_start};
 use crate::broker::{Broker, BrokerError, REQUEST_TIMEOUT};
-use crate::consumer::Consumer;
 use crate::consumer::inbox::{self, Verdict};
+use crate::consumer::{Consumer, Start, durable};
 use crate::database::{column, with_db_timeout};
 use crate::event::{Envelope, WireMessage};
 use crate::incidents::{self, IncidentKind, LostRange};
 use crate::outbox::Outbox;
+
+/// After an event is parked, the check waits this long for the acks of earlier messages.
+const ACK_LINGER: Duration = Duration::from_millis(250);
 
 /// Compares a consumer's inbox with its stream and its durable consumer.
 pub struct InboxCheck {
@@ -24,6 +30,8 @@ pub struct InboxCheck {
     /// Messages up to this one were delivered before that epoch or connection, so their acks prove nothing.
     unverified_up_to: u64,
     deliveries: u64,
+    /// The end of the stream in the last pass.
+    stream_end: u64,
 }
 
 impl InboxCheck {
@@ -36,7 +44,7 @@ impl InboxCheck {
             reader: subscription.durable,
             stream: subscription.stream.name,
         };
-        Self { outbox, consumer, checkpoints, seen: None, unverified_up_to: 0, deliveries: 0 }
+        Self { outbox, consumer, checkpoints, seen: None, unverified_up_to: 0, deliveries: 0, stream_end: 0 }
     }
 
     /// Opens an incident if the stream has removed messages after the checkpoint that the inbox does not have.
@@ -64,9 +72,8 @@ impl InboxCheck {
         let mut chunks = scan(broker, stream, first..=last);
         let mut events = 0;
         while let Some(mut messages) = chunks.try_next().await? {
-            messages.retain(|message| {
-                crate::subject::covers(&self.consumer.subscription().stream.subjects(), &message.subject)
-            });
+            messages.retain(|message| self.consumer.subscription().matches(message));
+            messages.iter_mut().for_each(|message| self.consumer.subscription().mark(message));
             // Only acknowledged messages count as lost; the others may still be in flight.
             let mut lost = self.unknown_sequences(&messages).await?;
             lost.retain(|sequence| *sequence <= ack_floor);
@@ -93,6 +100,27 @@ impl InboxCheck {
         let unknown = std::iter::zip(events, states)
             .filter(|((event, _), state)| !state.is_parked && !matches!(state.verdict(event), Verdict::Recorded(_)));
         Ok(unknown.map(|((_, sequence), _)| sequence).collect())
+    }
+
+    /// A durable that is ahead of its stream would skip the next messages. The consumer creates a new one.
+    async fn delete_durable(&self, info: &Info) -> Result<(), BrokerError> {
+        let Checkpoints { broker, reader, stream, .. } = &self.checkpoints;
+        if !durable::is_managed(info) {
+            return Err(BrokerError::Misconfigured(format!(
+                "consumer {reader} is ahead of stream {stream}: its owner must recreate it"
+            )));
+        }
+        tracing::warn!(stream, consumer = reader, "the durable consumer is ahead of its stream; it begins again");
+        broker
+            .jetstream(REQUEST_TIMEOUT)
+            .delete_consumer_from_stream(reader, stream)
+            .await
+            .map(drop)
+            .map_err(BrokerError::request)
+    }
+
+    fn starts_midway(&self) -> bool {
+        self.consumer.subscription().start != Start::Beginning
     }
 
     /// To a pull, a paused or blocked durable consumer looks like an idle stream.
@@ -127,6 +155,8 @@ impl Check for InboxCheck {
             result => result?,
         };
         self.report_stall(&durable);
+        // A checkpoint would pass what such a durable skips.
+        durable::check(&durable, self.consumer.subscription(), &broker).map_err(BrokerError::Misconfigured)?;
         if durable.num_ack_pending == 0 {
             let parked = sqlx::query("SELECT FROM parked_events WHERE consumer = $1 LIMIT 1").bind(&durable.name);
             clear_stale_failures(&self.outbox, &self.consumer.event_components(), parked).await?;
@@ -134,29 +164,32 @@ impl Check for InboxCheck {
         let (checkpoint, stream) = self.checkpoints.last_valid().await?;
         let delivered = durable.delivered.stream_sequence;
         if delivered > stream.state.last_sequence {
-            // It would skip the next messages. The consumer creates a new one, which starts at the beginning.
-            tracing::warn!(
-                stream = durable.stream_name,
-                consumer = durable.name,
-                "the durable consumer is ahead of its stream; it begins again"
-            );
-            let jetstream = broker.jetstream(REQUEST_TIMEOUT);
-            jetstream
-                .delete_consumer_from_stream(&durable.name, &durable.stream_name)
-                .await
-                .map_err(BrokerError::request)?;
-            return Ok(());
+            return Ok(self.delete_durable(&durable).await?);
         }
         let verified = checkpoint.as_ref().map_or(0, |checkpoint| checkpoint.sequence);
         let last_removed = stream.state.first_sequence.saturating_sub(1);
-        // A new subscription has not missed what was removed before it existed.
+        let mut skipped = last_removed;
+        if self.starts_midway() && (self.seen != now || verified == 0) {
+            skipped = skipped.max(last_before_start(&broker, &durable, stream.state.last_sequence).await?);
+        }
+        // A subscription has not missed what was removed before its start.
         let is_new =
             checkpoint.is_none() && durable.delivered.consumer_sequence <= delivered.saturating_sub(last_removed);
-        if last_removed > verified && !is_new {
+        if last_removed > verified && skipped == last_removed && !(is_new && self.starts_midway()) {
             with_db_timeout(self.report_missed(checkpoint.as_ref(), last_removed, stream.created)).await?;
         }
-        let mut next = durable.ack_floor.stream_sequence.max(last_removed);
-        let mut first = verified.max(last_removed) + 1;
+
+        let mut next = durable.ack_floor.stream_sequence.max(skipped);
+        let mut first = verified.max(skipped) + 1;
+        // The ack floor does not pass messages outside the filter, which would count as missed when they expire.
+        let earlier_end = std::mem::replace(&mut self.stream_end, stream.state.last_sequence);
+        if self.seen == now
+            && durable.num_pending == 0
+            && durable.num_ack_pending == 0
+            && earlier_end <= self.stream_end
+        {
+            next = next.max(earlier_end);
+        }
         if self.seen != now {
             // The acks of the last replay may have been lost with their connection.
             first = first.min(next + 1);
@@ -174,7 +207,18 @@ impl Check for InboxCheck {
             self.checkpoints.record(next, epoch).await?;
         }
         self.seen = now;
+        if self.starts_midway() && admit_first_events(&self.checkpoints, next.max(verified), epoch).await? {
+            self.consumer.wake_parked_loop();
+        }
         Ok(())
+    }
+
+    async fn requested(&self) {
+        if !self.starts_midway() {
+            return std::future::pending().await;
+        }
+        self.consumer.parked.notified().await;
+        tokio::time::sleep(ACK_LINGER).await;
     }
 }
 

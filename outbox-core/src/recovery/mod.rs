@@ -14,6 +14,7 @@ mod check;
 mod checkpoint;
 mod inbox;
 mod outbox;
+mod start;
 pub(crate) mod stream;
 
 use std::time::Duration;

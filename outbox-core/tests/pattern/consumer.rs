@@ -385,25 +385,6 @@ async fn a_clock_step_neither_ends_nor_prolongs_the_wait_for_a_gap() {
 }
 
 #[tokio::test]
-async fn a_late_consumer_accepts_the_lowest_parked_event_as_the_first() {
-    let inbox = Inbox::new().await;
-    let settings = |config: &mut ConsumerConfig| {
-        config.gap_deadline = Duration::from_millis(100);
-        config.allow_initial_gap = true;
-    };
-    let consumer = inbox.consumer_with(settings);
-    let id = Uuid::now_v7();
-    consumer.deliver(&[message(id, 8, "apply"), message(id, 7, "apply")]).await.unwrap();
-    eventually(SOON, "both took effect", async || {
-        consumer.deliver_parked().await.unwrap();
-        let effects = inbox.effects(id).await;
-        if effects == [7, 8] { Ok(()) } else { Err(effects) }
-    })
-    .await;
-    assert_eq!(inbox.dead_letters().await, []);
-}
-
-#[tokio::test]
 async fn an_unknown_type_takes_its_place_in_the_order_and_has_no_effect() {
     let inbox = Inbox::new().await;
     let id = Uuid::now_v7();

@@ -196,10 +196,9 @@ pub struct ConsumerArgs {
     /// How long an event waits for a missing earlier event before it becomes a dead letter.
     #[arg(long, env, default_value = "10m", value_parser = duration)]
     pub consumer_gap_deadline: Duration,
-    /// Turn this on if the stream had already deleted old events when this service first read it. If the first events
-    /// of an aggregate are missing, the consumer waits for the gap deadline and then begins with a later one.
-    #[arg(long, env, default_value = "off")]
-    pub consumer_allow_initial_gap: Switch,
+    /// Where new subscriptions start: beginning, now or an RFC 3339 time. Overrides the code's choice.
+    #[arg(long, env)]
+    pub consumer_start: Option<outbox_core::Start>,
     /// How long outbox and inbox keep finished work.
     #[command(flatten)]
     pub retention: RetentionArgs,
@@ -214,7 +213,6 @@ impl ConsumerArgs {
         config.max_attempts = self.consumer_max_attempts;
         config.backoff = Backoff { base: self.consumer_backoff_base, max: self.consumer_backoff_max };
         config.gap_deadline = self.consumer_gap_deadline;
-        config.allow_initial_gap = self.consumer_allow_initial_gap == Switch::On;
         config.retention = self.retention.config();
         config
     }

@@ -1,0 +1,125 @@
+//! The durable consumer at the broker. One that somebody else made is checked, and never changed.
+
+use async_nats::jetstream::consumer::{AckPolicy, Config, DeliverPolicy, Info, PriorityPolicy};
+use async_nats::jetstream::context::ConsumerInfoErrorKind;
+use async_nats::jetstream::stream::Stream;
+use sqlx::PgPool;
+use time::OffsetDateTime;
+
+use super::subscription::{Start, Subscription};
+use crate::broker::{Broker, BrokerError};
+use crate::config::ConsumerConfig;
+use crate::database::with_db_timeout;
+use crate::stream::enum_name;
+use crate::subject;
+
+/// The metadata key of a durable that this library has created.
+const MANAGED: &str = "outbox-core.managed";
+
+pub fn is_managed(durable: &Info) -> bool {
+    durable.config.metadata.contains_key(MANAGED)
+}
+
+/// Creates the durable if it is missing, and returns its settings.
+pub async fn ensure(
+    db: &PgPool,
+    broker: &Broker,
+    subscription: &Subscription,
+    config: &ConsumerConfig,
+) -> Result<Config, BrokerError> {
+    let name = &subscription.durable;
+    let misconfigured = |reason| {
+        BrokerError::Misconfigured(format!("consumer {name} of stream {}: {reason}", subscription.stream.name))
+    };
+    let stream = broker.stream(&subscription.stream.name).await?;
+    check_subscription(&stream, subscription).map_err(misconfigured)?;
+    let wanted = Config {
+        durable_name: Some(name.clone()),
+        filter_subject: subscription.filter.clone(),
+        ack_wait: config.ack_wait,
+        // The inbox, not the broker, decides when to give up.
+        max_deliver: -1,
+        // Each instance has its prefetch window. The broker's default of 1,000 would cap the calls of all together.
+        max_ack_pending: -1,
+        metadata: [(MANAGED.to_owned(), "true".to_owned())].into(),
+        ..Config::default()
+    };
+    let found = match stream.consumer_info(name).await {
+        Ok(found)
+            if is_managed(&found)
+                && (found.config.ack_wait != wanted.ack_wait || check(&found, subscription, broker).is_err()) =>
+        {
+            let Config { deliver_policy, max_ack_pending, metadata, .. } = found.config.clone();
+            let update = Config { deliver_policy, max_ack_pending, metadata, ..wanted };
+            stream.update_consumer(update).await.map_err(BrokerError::request)?.cached_info().clone()
+        }
+        Ok(found) => found,
+        Err(error) if error.kind() == ConsumerInfoErrorKind::NotFound => {
+            let start = with_db_timeout(subscription.start_time(db)).await.map_err(BrokerError::request)?;
+            let deliver_policy =
+                start.map_or(DeliverPolicy::All, |start_time| DeliverPolicy::ByStartTime { start_time });
+            let created = stream.create_consumer_strict(Config { deliver_policy, ..wanted }).await;
+            created.map_err(BrokerError::request)?.cached_info().clone()
+        }
+        Err(error) => return Err(BrokerError::request(error)),
+    };
+    check(&found, subscription, broker).map_err(misconfigured)?;
+    if found.config.ack_wait != config.ack_wait {
+        tracing::info!(consumer = name, ack_wait = ?found.config.ack_wait, "the durable's ack_wait overrides CONSUMER_ACK_WAIT");
+    }
+    Ok(found.config)
+}
+
+/// The broker accepts both mistakes, and then delivers nothing or starts at once.
+fn check_subscription(stream: &Stream, Subscription { filter, start, .. }: &Subscription) -> Result<(), String> {
+    let config = &stream.cached_info().config;
+    let has_other_subjects = config.mirror.is_some() || config.sources.is_some() || config.subject_transform.is_some();
+    if !has_other_subjects && !config.subjects.iter().any(|subjects| subject::overlaps(filter, subjects)) {
+        return Err(format!("the filter {filter} matches none of the subjects {:?}", config.subjects));
+    }
+    match start {
+        Start::At(time) if *time > OffsetDateTime::now_utc() => Err(format!("it waits for its start at {time}")),
+        _ => Ok(()),
+    }
+}
+
+/// Finds a setting under which an event would not arrive.
+pub fn check(durable: &Info, subscription: &Subscription, broker: &Broker) -> Result<(), String> {
+    let max_payload = broker.client.server_info().max_payload as i64;
+    let config = &durable.config;
+    let filters: Vec<&str> =
+        config.filter_subjects.iter().chain([&config.filter_subject]).map(String::as_str).collect();
+    let has_all_subjects =
+        filters == [""] || filters.iter().any(|filter| subject::covers(filter, &subscription.filter));
+    let policy = config.deliver_policy;
+    let starts_at_beginning =
+        matches!(policy, DeliverPolicy::All | DeliverPolicy::ByStartSequence { start_sequence: 1 });
+    let starts_at_time = matches!(policy, DeliverPolicy::New | DeliverPolicy::ByStartTime { .. });
+    let is_under_way = durable.delivered.consumer_sequence > 0 && (starts_at_beginning || starts_at_time);
+    let (is_start_valid, start) = match subscription.start {
+        Start::Beginning => (starts_at_beginning, "all".to_owned()),
+        Start::Now => (is_under_way || starts_at_time, "new".to_owned()),
+        Start::At(start_time) => {
+            (is_under_way || policy == DeliverPolicy::ByStartTime { start_time }, format!("by_start_time {start_time}"))
+        }
+    };
+    let rules = [
+        (config.deliver_subject.is_none(), "deliver_subject", "set".to_owned(), "unset"),
+        (is_start_valid, "deliver_policy", enum_name(policy), &start),
+        (config.ack_policy == AckPolicy::Explicit, "ack_policy", enum_name(config.ack_policy), "explicit"),
+        (config.max_deliver <= 0, "max_deliver", config.max_deliver.to_string(), "-1"),
+        (has_all_subjects, "filter_subject", filters.join(" "), &subscription.filter),
+        (!config.headers_only, "headers_only", "true".to_owned(), "false"),
+        (config.priority_policy == PriorityPolicy::None, "priority_policy", enum_name(&config.priority_policy), "none"),
+        (
+            !(1..2 * max_payload).contains(&config.max_bytes),
+            "max_bytes",
+            config.max_bytes.to_string(),
+            "0, or at least twice max_payload",
+        ),
+    ];
+    match rules.into_iter().find(|(is_valid, ..)| !is_valid) {
+        Some((_, field, value, needed)) => Err(format!("{field} is {value}, must be {needed}")),
+        None => Ok(()),
+    }
+}
