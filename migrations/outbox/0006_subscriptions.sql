@@ -74,3 +74,18 @@ ALTER TABLE inbox_subscriptions
     ADD start_time         timestamptz,
     ADD has_external_calls boolean NOT NULL DEFAULT false,
     ADD projection_tables  text[]  NOT NULL DEFAULT '{}';
+
+-- Messages that a service has scheduled for itself. A row stays until its handler commits, so that it can still be cancelled.
+CREATE TABLE timeouts (
+    event_type text        NOT NULL,
+    key        text        COLLATE "C" NOT NULL,
+    event_id   uuid        NOT NULL UNIQUE,
+    due_at     timestamptz NOT NULL,
+    -- NULL once the message has moved to parked_events.
+    headers    jsonb,
+    payload    bytea,
+
+    PRIMARY KEY (key, event_type)
+);
+
+CREATE INDEX timeouts_due ON timeouts (due_at) WHERE payload IS NOT NULL;

@@ -11,7 +11,7 @@ use strum::VariantNames;
 
 use crate::broker::{Broker, BrokerError};
 use crate::consumer::Subscription;
-use crate::database::{column, with_db_timeout};
+use crate::database::with_db_timeout;
 use crate::health::Health;
 use crate::incidents::IncidentKind;
 use crate::measure;
@@ -29,6 +29,7 @@ pub struct Gauges {
     db: PgPool,
     pools: Vec<(&'static str, PgPool)>,
     consumers: Vec<(Broker, Subscription)>,
+    inboxes: Vec<String>,
     /// The database process whose old transaction the log named last; 0 for none.
     named: AtomicI32,
 }
@@ -36,7 +37,7 @@ pub struct Gauges {
 impl Gauges {
     /// The gauges of the outbox in `db`.
     pub fn new(db: PgPool) -> Self {
-        Self { db, pools: Vec::new(), consumers: Vec::new(), named: AtomicI32::new(0) }
+        Self { db, pools: Vec::new(), consumers: Vec::new(), inboxes: Vec::new(), named: AtomicI32::new(0) }
     }
 
     /// Counts the connections of these named pools too.
@@ -48,7 +49,12 @@ impl Gauges {
     /// Counts the inbox of a consumer too, and the consumer's lag at the broker. Several consumers add up.
     #[must_use]
     pub fn with_consumer(mut self, broker: Broker, subscription: Subscription) -> Self {
-        self.consumers.push((broker, subscription));
+        self.consumers.push((broker, subscription.clone()));
+        self.with_inbox(&subscription.durable)
+    }
+
+    pub(crate) fn with_inbox(mut self, consumer: &str) -> Self {
+        self.inboxes.push(consumer.to_owned());
         self
     }
 
@@ -77,15 +83,14 @@ impl Gauges {
             metrics::gauge!(measure::LOSSES, "kind" => kind).set(losses.get(kind).copied().unwrap_or_default() as f64);
         }
         self.report_old_transaction().await?;
-        if !self.consumers.is_empty() {
+        if !self.inboxes.is_empty() {
             self.count_inbox().await?;
         }
         Ok(())
     }
 
     async fn count_inbox(&self) -> Result<(), sqlx::Error> {
-        let query =
-            sqlx::query_as(COUNT_INBOX).bind(column(&self.consumers, |(_, subscription)| &subscription.durable));
+        let query = sqlx::query_as(COUNT_INBOX).bind(&self.inboxes);
         let (gap, retry, dead): (i64, i64, i64) = query.fetch_one(&self.db).await?;
         metrics::gauge!(measure::PARKED, "reason" => "gap").set(gap as f64);
         metrics::gauge!(measure::PARKED, "reason" => "retry").set(retry as f64);

@@ -38,6 +38,7 @@ pub mod recovery;
 mod retention;
 mod states;
 pub mod testing;
+pub mod timeouts;
 
 pub use batcher::Batcher;
 pub use broker::{Broker, BrokerError, REQUEST_TIMEOUT, StoredMessage, servers};

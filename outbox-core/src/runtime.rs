@@ -24,6 +24,7 @@ use crate::retention::{Retention, Table};
 use crate::schema::{SetupError, ensure_migrated, migrations, preflight};
 use crate::source::{write_source, write_subscriptions};
 use crate::stream::OutboxStream;
+use crate::timeouts;
 use crate::wakeup::forward_wakeups;
 
 /// Pools are recycled at most once in this time, because new connections may fail in the same way.
@@ -73,6 +74,7 @@ pub struct Runtime {
     config: RuntimeConfig,
     stream: Option<StreamSpec>,
     subscriptions: Vec<(Subscription, Handlers)>,
+    timeouts: Vec<Handlers>,
 }
 
 /// A named task that ends only after the shutdown.
@@ -81,7 +83,7 @@ pub type Task = (&'static str, BoxFuture<'static, ()>);
 impl Runtime {
     /// A runtime that neither publishes nor consumes yet.
     pub fn new(outbox: Outbox, broker: Broker, config: RuntimeConfig) -> Self {
-        Self { outbox, broker, config, stream: None, subscriptions: Vec::new() }
+        Self { outbox, broker, config, stream: None, subscriptions: Vec::new(), timeouts: Vec::new() }
     }
 
     /// Publishes the outbox to `stream`. From now on, [`Outbox::begin`] succeeds only once the runtime runs.
@@ -95,6 +97,12 @@ impl Runtime {
     /// Consumes a stream. Each subscription needs a durable name of its own.
     pub fn subscribe(mut self, subscription: Subscription, handlers: Handlers) -> Self {
         self.subscriptions.push((subscription, handlers));
+        self
+    }
+
+    /// Handles the service's [`timeouts`]. Call it once, with all their handlers.
+    pub fn timeouts(mut self, handlers: Handlers) -> Self {
+        self.timeouts.push(handlers);
         self
     }
 
@@ -129,7 +137,7 @@ impl Runtime {
 
     /// The tasks of [`run`](Self::run), for a program with its own supervisor. Call [`preflight`] and [`register`](Self::register) first.
     pub fn into_tasks(self, shutdown: &CancellationToken) -> Result<Vec<Task>, crate::ConfigError> {
-        let Self { outbox, broker, config, stream, subscriptions } = self;
+        let Self { outbox, broker, config, stream, subscriptions, timeouts } = self;
         let Outbox { db, health, .. } = &outbox;
         let relay_outbox = outbox.with_pool(config.relay_pool.clone().unwrap_or_else(|| db.clone()));
         let mut reconciler = Reconciler::new(relay_outbox.clone(), broker.clone());
@@ -152,6 +160,12 @@ impl Runtime {
         pools.extend(config.relay_pool.map(|pool| ("relay", pool)));
         let mut gauges = Gauges::new(db.clone()).with_pools(pools.clone());
         let mut durables = HashSet::new();
+        for handlers in timeouts {
+            ensure(durables.insert(timeouts::NAME.to_owned()), "register all timeout handlers together")?;
+            let dispatcher = timeouts::Dispatcher::new(outbox.clone(), handlers, config.consumer.clone())?;
+            gauges = gauges.with_inbox(timeouts::NAME);
+            tasks.push(("timeouts", dispatcher.run(shutdown.clone()).boxed()));
+        }
         for (subscription, handlers) in subscriptions {
             let durable = &subscription.durable;
             ensure(durables.insert(durable.clone()), &format!("two consumers have the durable name {durable}"))?;

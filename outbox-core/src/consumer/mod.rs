@@ -11,7 +11,7 @@ mod ordering;
 pub(crate) mod parking;
 mod process;
 mod pull;
-mod registry;
+pub(crate) mod registry;
 mod runs;
 mod subscription;
 
@@ -20,6 +20,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use async_nats::jetstream::{self, AckKind};
+use futures::FutureExt;
 use futures::future::join_all;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -103,7 +104,6 @@ impl Consumer {
         let mut tasks = JoinSet::new();
         let stop = async {
             shutdown.cancelled().await;
-            self.processor.stopped.cancel();
             // A message that is sent to an abandoned pull is redelivered only after the ack wait.
             sleep(2 * pull::EXPIRES).await;
         };
@@ -114,7 +114,7 @@ impl Consumer {
                 () = self.fetch_loop(&broker, &mut tasks) => {}
             }
         };
-        tokio::join!(fetch, self.parked_loop());
+        tokio::join!(self.run_parked(&shutdown), fetch);
         tasks.join_all().await;
         broker.flush().await;
     }
@@ -260,6 +260,11 @@ impl Consumer {
             self.parked.notify();
         }
         crash_point!("consumer.after_acknowledge");
+    }
+
+    /// Processes parked events until `shutdown`, which also stops the processor.
+    pub(crate) async fn run_parked(&self, shutdown: &CancellationToken) {
+        tokio::join!(shutdown.cancelled().map(|()| self.processor.stopped.cancel()), self.parked_loop());
     }
 
     async fn parked_loop(&self) {

@@ -69,6 +69,17 @@ impl Handlers {
             .max_by_key(|route| (route.aggregate_type == event.aggregate.kind, route.version == event.version))
     }
 
+    /// Decorates each handler.
+    pub(crate) fn wrap(self, wrap: impl Fn(Box<dyn ErasedHandler>) -> Box<dyn ErasedHandler>) -> Self {
+        // Only a consumer shares its routes.
+        let routes = self.0.into_iter().filter_map(Arc::into_inner);
+        Self(routes.map(|route| Arc::new(Route { handler: wrap(route.handler), ..route })).collect())
+    }
+
+    pub(crate) fn event_types(&self) -> Vec<&'static str> {
+        self.0.iter().map(|route| route.event_type).collect()
+    }
+
     pub(crate) fn has_external_calls(&self) -> bool {
         self.0.iter().any(|route| route.is_external)
     }
@@ -123,12 +134,12 @@ pub(super) struct Route {
 }
 
 /// A decoded event and the output of its call.
-pub(super) type Called = Arc<dyn Any + Send + Sync>;
+pub(crate) type Called = Arc<dyn Any + Send + Sync>;
 
-type HandlerFuture<'a, T> = BoxFuture<'a, Result<T, HandlerError>>;
+pub(crate) type HandlerFuture<'a, T> = BoxFuture<'a, Result<T, HandlerError>>;
 
 /// [`ExternalHandler`] without its type parameters. It turns panics into errors.
-pub(super) trait ErasedHandler: Send + Sync {
+pub(crate) trait ErasedHandler: Send + Sync {
     fn call(&self, envelope: Arc<Envelope>) -> HandlerFuture<'_, Called>;
     fn handle<'a>(&'a self, tx: &'a mut Transaction, events: Vec<&'a Called>, is_shared: bool)
     -> HandlerFuture<'a, ()>;
