@@ -89,3 +89,11 @@ CREATE TABLE timeouts (
 );
 
 CREATE INDEX timeouts_due ON timeouts (due_at) WHERE payload IS NOT NULL;
+
+-- A projection that outboxctl has emptied, until its service has applied the stream again.
+CREATE TABLE inbox_rebuilds (
+    consumer      text   PRIMARY KEY,
+    -- Fences the progress of an earlier rebuild.
+    rebuild_id    uuid   NOT NULL DEFAULT gen_random_uuid(),
+    next_sequence bigint NOT NULL
+);

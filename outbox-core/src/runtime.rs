@@ -18,6 +18,7 @@ use crate::event::StreamSpec;
 use crate::gauges::Gauges;
 use crate::health::Health;
 use crate::outbox::Outbox;
+use crate::recovery::projection::{RebuildCheck, WithoutEvents};
 use crate::recovery::{InboxCheck, OutboxCheck, Reconciler, StreamCheck};
 use crate::relay::Relay;
 use crate::retention::{Retention, Table};
@@ -170,7 +171,12 @@ impl Runtime {
             let durable = &subscription.durable;
             ensure(durables.insert(durable.clone()), &format!("two consumers have the durable name {durable}"))?;
             gauges = gauges.with_consumer(broker.clone(), subscription.clone());
+            let is_projection = !subscription.projection_tables.is_empty();
+            let handlers = if is_projection { handlers.wrap(|inner| Box::new(WithoutEvents(inner))) } else { handlers };
             let consumer = Consumer::new(outbox.clone(), subscription, handlers, config.consumer.clone())?;
+            if is_projection {
+                reconciler.add(RebuildCheck { db: db.clone(), broker: broker.clone(), consumer: consumer.clone() });
+            }
             reconciler.add(InboxCheck::new(outbox.clone(), broker.clone(), consumer.clone()));
             tasks.push(("consumer", consumer.run(broker.clone(), shutdown.clone()).boxed()));
         }

@@ -14,6 +14,7 @@ mod check;
 mod checkpoint;
 mod inbox;
 mod outbox;
+pub(crate) mod projection;
 mod start;
 pub(crate) mod stream;
 
