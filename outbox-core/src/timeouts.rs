@@ -21,7 +21,7 @@ use crate::database::{interval, with_db_timeout};
 use crate::derived;
 use crate::event::{AggregateId, DomainEvent, Envelope};
 use crate::outbox::{AppendError, Outbox, Transaction};
-use crate::wire::{UNORDERED, UNORDERED_PREFIX};
+use crate::wire::UNORDERED_PREFIX;
 
 /// The name of the subscription, and the source of its messages.
 pub(crate) const NAME: &str = "timeouts";
@@ -51,14 +51,14 @@ pub async fn schedule<E: DomainEvent + Serialize>(
         attributes: Default::default(),
         payload: serde_json::to_vec(message)?.into(),
     };
-    let mut headers = envelope.to_message(NAME)?.headers;
-    headers.insert(UNORDERED.to_owned(), "true".to_owned());
+    let mut message = envelope.to_message(NAME)?;
+    message.set_ordered(false);
     sqlx::query(SCHEDULE)
         .bind(E::TYPE)
         .bind(&envelope.aggregate.key)
         .bind(envelope.id)
         .bind(interval(delay))
-        .bind(Json(headers))
+        .bind(Json(message.headers))
         .bind(&*envelope.payload)
         .execute(&mut **tx)
         .await?;

@@ -63,7 +63,7 @@ pub const EVENT_ID: &str = "ce-id";
 /// duplicate window.
 pub const MESSAGE_ID: &str = "Nats-Msg-Id";
 /// Marks a message of an unordered subscription, so that its parked copy or dead letter is read in the same way.
-pub(crate) const UNORDERED: &str = "Outbox-Unordered";
+const UNORDERED: &str = "Outbox-Unordered";
 /// The aggregate type of an unordered event is this prefix and its id.
 pub(crate) const UNORDERED_PREFIX: &str = "unordered:";
 
@@ -101,6 +101,17 @@ pub(crate) const fn is_event_type(text: &str) -> bool {
         rest = after;
     }
     !text.is_empty() && text.len() <= 255
+}
+
+impl WireMessage {
+    /// Decides how [`Envelope::read`] reads the message, whatever its publisher wrote.
+    pub(crate) fn set_ordered(&mut self, is_ordered: bool) {
+        if is_ordered {
+            self.headers.remove(UNORDERED);
+        } else {
+            self.headers.insert(UNORDERED.to_owned(), "true".to_owned());
+        }
+    }
 }
 
 impl Envelope {

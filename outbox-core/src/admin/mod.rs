@@ -56,3 +56,6 @@ pub use stream_status::{ConsumerStatus, StreamStatus, consumer_status, stream_st
 
 pub use crate::gauges::OldTransaction;
 pub use crate::incidents::IncidentKind;
+
+mod rebuild;
+pub use rebuild::{Rebuild, rebuild};

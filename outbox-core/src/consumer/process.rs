@@ -90,7 +90,7 @@ impl Processor {
     ) -> impl Future<Output = Result<Outcome, ConsumerError>> + Send + use<> {
         let this = Arc::clone(self);
         let Committer { outbox, consumer, .. } = &*self.committer;
-        self.subscription.mark(&mut message);
+        message.set_ordered(self.subscription.is_ordered);
         let queued = match Envelope::read(&message) {
             Ok(mut event) => {
                 let span = outbox.trace_link.process(consumer, &mut event);

@@ -11,7 +11,6 @@ use time::format_description::well_known::Rfc3339;
 use crate::broker::{Broker, BrokerError, REQUEST_TIMEOUT};
 use crate::event::{StreamSpec, WireMessage};
 use crate::subject;
-use crate::wire::UNORDERED;
 
 /// Which stream a consumer reads, and under which name.
 ///
@@ -123,15 +122,6 @@ impl Subscription {
 
     pub(crate) fn matches(&self, message: &WireMessage) -> bool {
         subject::covers(&self.filter, &message.subject)
-    }
-
-    /// Marks `message` so that it is read as this subscription reads it, whatever its publisher wrote.
-    pub(crate) fn mark(&self, message: &mut WireMessage) {
-        if self.is_ordered {
-            message.headers.remove(UNORDERED);
-        } else {
-            message.headers.insert(UNORDERED.to_owned(), "true".to_owned());
-        }
     }
 
     /// The first call stores what `Now` means, so that a durable that is created late, or again, skips nothing.

@@ -73,7 +73,7 @@ pub(super) async fn while_connected(
 }
 
 /// Reads the messages that the stream still has in this range, in order and in chunks, without a consumer.
-pub(super) fn scan<'a>(
+pub(crate) fn scan<'a>(
     broker: &'a Broker,
     stream: &'a str,
     range: RangeInclusive<u64>,

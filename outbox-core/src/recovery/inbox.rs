@@ -73,7 +73,7 @@ impl InboxCheck {
         let mut events = 0;
         while let Some(mut messages) = chunks.try_next().await? {
             messages.retain(|message| self.consumer.subscription().matches(message));
-            messages.iter_mut().for_each(|message| self.consumer.subscription().mark(message));
+            messages.iter_mut().for_each(|message| message.set_ordered(self.consumer.subscription().is_ordered));
             // Only acknowledged messages count as lost; the others may still be in flight.
             let mut lost = self.unknown_sequences(&messages).await?;
             lost.retain(|sequence| *sequence <= ack_floor);

@@ -10,7 +10,7 @@
 //! Nothing detects a restore for certain. So checkpoints record up to where a stream and the database are consistent. A restore
 //! rolls them back too, and the reconciler compares everything after the last valid one.
 
-mod check;
+pub(crate) mod check;
 mod checkpoint;
 mod inbox;
 mod outbox;

@@ -1,0 +1,148 @@
+//! Rebuilds a projection: empties its tables and its inbox, after which its service applies the stream again.
+
+use std::collections::{BTreeSet, HashMap};
+
+use futures::TryStreamExt;
+use serde::Serialize;
+use serde_json::json;
+use sqlx::{AssertSqlSafe, FromRow};
+
+use super::action;
+use super::error::OperatorError;
+use super::operator::{DryRun, Operator};
+use crate::broker::Broker;
+use crate::event::{AggregateId, Envelope};
+use crate::recovery::check::scan;
+use crate::subject;
+
+/// What a rebuild does, or why it cannot.
+#[derive(Debug, Default, Serialize)]
+#[non_exhaustive]
+pub struct Rebuild {
+    /// The tables that it empties.
+    pub tables: Vec<String>,
+    /// The number of events that the service applies again.
+    pub events: usize,
+    /// A handler calls another system, and will do so again for each event.
+    pub has_external_calls: bool,
+    /// If this is set, nothing has changed.
+    pub refusal: Option<String>,
+}
+
+#[derive(FromRow)]
+struct Projection {
+    stream: String,
+    filter: String,
+    is_ordered: bool,
+    has_external_calls: bool,
+    projection_tables: Vec<String>,
+}
+
+/// The sequences in the stream, by source and aggregate.
+type History = HashMap<(String, AggregateId), BTreeSet<i64>>;
+
+/// Starts the rebuild of a subscription that [projects to tables](crate::Subscription::projecting_to). They are incomplete until
+/// the service has finished, and its other consumers wait while they are emptied.
+pub async fn rebuild(
+    operator: &Operator,
+    broker: &Broker,
+    subscription: &str,
+    dry_run: DryRun,
+) -> Result<Rebuild, OperatorError> {
+    let db = &operator.db;
+    let refuse = |reason| Ok(Rebuild { refusal: Some(reason), ..Rebuild::default() });
+    let projection = sqlx::query_as("SELECT * FROM inbox_subscriptions WHERE consumer = $1").bind(subscription);
+    let projection: Projection = match projection.fetch_optional(db).await? {
+        Some(projection) => projection,
+        None => return refuse(format!("this service has no subscription {subscription}")),
+    };
+    if projection.projection_tables.is_empty() {
+        return refuse(format!(
+            "{subscription} is not a projection: declare its tables with Subscription::projecting_to"
+        ));
+    }
+    // The inbox before the stream, which only grows meanwhile.
+    let applied: Vec<(String, String, String, i64)> = sqlx::query_as(APPLIED).bind(subscription).fetch_all(db).await?;
+    let state = broker.stream(&projection.stream).await?.cached_info().state.clone();
+    let first = state.first_sequence.max(1);
+    let is_missing: bool = sqlx::query_scalar(IS_MISSING).bind(&projection.stream).fetch_one(db).await?;
+    if is_missing || (first > 1 && applied.is_empty()) {
+        return refuse(format!("the history is gone: stream {} begins at message {first}", projection.stream));
+    }
+    let history = read_history(broker, &projection, first..=state.last_sequence).await?;
+    let applied = applied.into_iter().map(|(source, kind, key, last)| ((source, AggregateId { kind, key }), last));
+    let streamed = history.iter().filter_map(|(aggregate, sequences)| Some((aggregate.clone(), *sequences.last()?)));
+    for (aggregate, last) in applied.chain(streamed) {
+        if let Some(missing) =
+            (1..=last).find(|sequence| !history.get(&aggregate).is_some_and(|found| found.contains(sequence)))
+        {
+            let AggregateId { kind, key } = aggregate.1;
+            return refuse(format!(
+                "the history is gone: stream {} lacks event {missing} of {kind} {key}",
+                projection.stream
+            ));
+        }
+    }
+
+    let Projection { projection_tables: tables, has_external_calls, .. } = projection;
+    let plan = Rebuild { tables, events: history.values().map(BTreeSet::len).sum(), has_external_calls, refusal: None };
+    if dry_run == DryRun::No {
+        reset(operator, subscription, &plan, first as i64).await?;
+    }
+    Ok(plan)
+}
+
+const APPLIED: &str =
+    "SELECT source, aggregate_type, aggregate_id, last_sequence FROM inbox_sequences WHERE consumer = $1";
+const IS_MISSING: &str = "SELECT EXISTS (SELECT FROM data_loss_incidents WHERE kind = 'messages_missed' AND stream = $1 AND resolved_at IS NULL)";
+
+async fn read_history(
+    broker: &Broker,
+    projection: &Projection,
+    range: std::ops::RangeInclusive<u64>,
+) -> Result<History, OperatorError> {
+    let mut history = History::new();
+    let mut chunks = scan(broker, &projection.stream, range);
+    while let Some(messages) = chunks.try_next().await? {
+        for mut message in messages.into_iter().filter(|message| subject::covers(&projection.filter, &message.subject))
+        {
+            message.set_ordered(projection.is_ordered);
+            if let Ok(event) = Envelope::read(&message) {
+                history.entry((event.source, event.aggregate)).or_default().insert(event.sequence);
+            }
+        }
+    }
+    Ok(history)
+}
+
+async fn reset(operator: &Operator, subscription: &str, plan: &Rebuild, first: i64) -> sqlx::Result<()> {
+    let mut tx = operator.db.begin().await?;
+    // Every handler's transaction writes this table first, so none is half done and none can begin.
+    sqlx::raw_sql("LOCK inbox_sequences IN EXCLUSIVE MODE").execute(&mut *tx).await?;
+    // With a policy that hides rows, fail and do not leave them.
+    sqlx::raw_sql("SET LOCAL row_security = off").execute(&mut *tx).await?;
+    for table in &plan.tables {
+        let quoted: String = sqlx::query_scalar("SELECT $1::regclass::text").bind(table).fetch_one(&mut *tx).await?;
+        sqlx::query(AssertSqlSafe(format!("DELETE FROM {quoted}"))).execute(&mut *tx).await?;
+    }
+    for table in ["inbox_sequences", "processed_events", "parked_events", "dead_letters", "inbox_rebuilds"] {
+        sqlx::query(AssertSqlSafe(format!("DELETE FROM {table} WHERE consumer = $1")))
+            .bind(subscription)
+            .execute(&mut *tx)
+            .await?;
+    }
+    sqlx::query("INSERT INTO inbox_rebuilds VALUES ($1, DEFAULT, $2)")
+        .bind(subscription)
+        .bind(first)
+        .execute(&mut *tx)
+        .await?;
+    action::record(
+        operator,
+        &mut tx,
+        "rebuild",
+        plan.events,
+        json!({"subscription": subscription, "tables": plan.tables}),
+    )
+    .await?;
+    tx.commit().await
+}
