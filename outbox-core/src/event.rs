@@ -134,6 +134,15 @@ pub struct StreamSpec {
 }
 
 impl StreamSpec {
+    /// The stream whose name is `subject_prefix` in upper case.
+    pub fn new(subject_prefix: &str, source: &str) -> Self {
+        Self {
+            name: subject_prefix.to_uppercase(),
+            subject_prefix: subject_prefix.to_owned(),
+            source: source.to_owned(),
+        }
+    }
+
     /// All of the stream's subjects.
     pub fn subjects(&self) -> String {
         format!("{}.*", self.subject_prefix)

@@ -74,7 +74,7 @@ pub use python::python_packages;
 pub use screen::say;
 pub use service::{Service, relay_is_cdc};
 pub use stop::Stop;
-pub use wait::{eventually, wait_until};
+pub use wait::{await_rows, eventually, wait_until};
 
 /// Whether this build can start containers.
 pub const SUPPORTS_DOCKER: bool = cfg!(feature = "docker");

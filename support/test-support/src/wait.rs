@@ -45,3 +45,21 @@ pub async fn eventually<T, Seen: Debug>(
         Err(reason) => panic!("{reason}"),
     }
 }
+
+/// Polls a query for up to 30 s until it returns these rows, with commas between their columns.
+pub async fn await_rows(db: &sqlx::PgPool, query: &str, expected: &[&str]) {
+    let sql = format!("SELECT btrim(found::text, '()') FROM ({query}) found");
+    eventually(Duration::from_secs(30), &format!("{query} returns {expected:?}"), async || match sqlx::query_scalar::<
+        _,
+        String,
+    >(
+        sqlx::AssertSqlSafe(&*sql),
+    )
+    .fetch_all(db)
+    .await
+    {
+        Ok(rows) if rows == expected => Ok(()),
+        other => Err(other),
+    })
+    .await;
+}
