@@ -28,7 +28,7 @@ impl TestInbox {
     /// Creates the library's tables in `db` if they are missing.
     pub async fn new(db: PgPool, handlers: Handlers) -> anyhow::Result<Self> {
         crate::schema::migrations().run(&db).await?;
-        let stream = StreamSpec { name: "TEST".into(), subject_prefix: "test".into(), source: "/test".into() };
+        let stream = StreamSpec::new("test", "/test");
         let subscription = Subscription::new(stream, "test");
         Ok(Self {
             consumer: Consumer::new(Outbox::new(db.clone()), subscription, handlers, ConsumerConfig::default())?,
@@ -43,20 +43,7 @@ impl TestInbox {
         sequence: i64,
         event: &E,
     ) -> anyhow::Result<Outcome> {
-        let aggregate = AggregateId::new(E::AGGREGATE, key);
-        let envelope = Envelope {
-            id: crate::derived::event_id(Uuid::nil(), E::TYPE, &aggregate, sequence),
-            source: "/test".to_owned(),
-            event_type: E::TYPE.to_owned(),
-            version: E::VERSION,
-            aggregate,
-            sequence,
-            time: time::OffsetDateTime::now_utc().format(&time::format_description::well_known::Rfc3339)?,
-            context: EventContext::new("test"),
-            attributes: Default::default(),
-            payload: serde_json::to_vec(event)?.into(),
-        };
-        Ok(self.consumer.deliver(&[envelope.to_message("test")?]).await?[0])
+        Ok(self.consumer.deliver(&[envelope(key, sequence, event)?.to_message("test")?]).await?[0])
     }
 
     /// Processes each parked event once, without waiting for its backoff.
@@ -73,4 +60,21 @@ impl TestInbox {
         let sql = "SELECT last_error FROM parked_events WHERE last_error IS NOT NULL UNION ALL SELECT reason FROM dead_letters";
         sqlx::query_scalar(sql).fetch_all(&self.db).await
     }
+}
+
+/// `event` as number `sequence` of the aggregate `key`, from the source `/test`. Its id follows from type, key and sequence.
+pub fn envelope<E: DomainEvent + Serialize>(key: impl ToString, sequence: i64, event: &E) -> anyhow::Result<Envelope> {
+    let aggregate = AggregateId::new(E::AGGREGATE, key);
+    Ok(Envelope {
+        id: crate::derived::event_id(Uuid::nil(), E::TYPE, &aggregate, sequence),
+        source: "/test".to_owned(),
+        event_type: E::TYPE.to_owned(),
+        version: E::VERSION,
+        aggregate,
+        sequence,
+        time: time::OffsetDateTime::now_utc().format(&time::format_description::well_known::Rfc3339)?,
+        context: EventContext::new("test"),
+        attributes: Default::default(),
+        payload: serde_json::to_vec(event)?.into(),
+    })
 }
