@@ -108,7 +108,7 @@ pub fn check(durable: &Info, subscription: &Subscription, broker: &Broker) -> Re
         (is_start_valid, "deliver_policy", enum_name(policy), &start),
         (config.ack_policy == AckPolicy::Explicit, "ack_policy", enum_name(config.ack_policy), "explicit"),
         (config.max_deliver <= 0, "max_deliver", config.max_deliver.to_string(), "-1"),
-        (has_all_subjects, "filter_subject", filters.join(" "), &subscription.filter),
+        (has_all_subjects, "filter_subject", filters.join(" ").trim().to_owned(), &subscription.filter),
         (!config.headers_only, "headers_only", "true".to_owned(), "false"),
         (config.priority_policy == PriorityPolicy::None, "priority_policy", enum_name(&config.priority_policy), "none"),
         (

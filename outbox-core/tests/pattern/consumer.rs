@@ -28,11 +28,11 @@ use test_support::things::{Outbox, SOON, broker, context, database, drain, repli
 /// Writes a row for each event it is given, and fails where the event says so.
 #[derive(Default, Clone)]
 pub struct Recorder {
-    prepared: Arc<AtomicUsize>,
+    pub prepared: Arc<AtomicUsize>,
     /// While this is set, preparing fails for everybody.
     is_dependency_down: Arc<AtomicUsize>,
     /// Ends the wait of one event that is prepared until then.
-    released: Arc<Notify>,
+    pub released: Arc<Notify>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -120,7 +120,8 @@ impl ExternalHandler<Instruction> for Recorder {
 pub struct Inbox {
     pub db: PgPool,
     pub subscription: Subscription,
-    handler: Recorder,
+    pub handler: Recorder,
+    pub health: outbox_core::Health,
     limits: CallLimits,
 }
 
@@ -140,7 +141,13 @@ impl Inbox {
             "CREATE TABLE effects (place bigserial PRIMARY KEY, event_id uuid, aggregate_id uuid, sequence bigint)";
         sqlx::query(table).execute(&db).await.unwrap();
         let subscription = Subscription::new(stream, "test-service");
-        Self { db, subscription, handler: Recorder::default(), limits: CallLimits::new(Duration::from_hours(1), 100) }
+        Self {
+            db,
+            subscription,
+            health: Default::default(),
+            handler: Recorder::default(),
+            limits: CallLimits::new(Duration::from_hours(1), 100),
+        }
     }
 
     pub fn consumer(&self) -> Consumer {
@@ -157,7 +164,7 @@ impl Inbox {
         .unwrap()
     }
 
-    fn handlers(&self) -> Handlers {
+    pub fn handlers(&self) -> Handlers {
         Handlers::new().on_external(self.handler.clone(), &self.limits)
     }
 
@@ -167,8 +174,12 @@ impl Inbox {
         config.consumer = quick(settings);
         let broker = broker(Nats::shared().await.unwrap(), "test-service").await;
         Running::start(
-            Runtime::new(outbox_core::Outbox::new(self.db.clone()), broker, config)
-                .subscribe(self.subscription.clone(), self.handlers()),
+            Runtime::new(
+                outbox_core::Outbox::new(self.db.clone()).with_telemetry(self.health.clone(), Default::default()),
+                broker,
+                config,
+            )
+            .subscribe(self.subscription.clone(), self.handlers()),
         )
     }
 
@@ -176,6 +187,11 @@ impl Inbox {
     pub async fn effects(&self, aggregate: Uuid) -> Vec<i64> {
         let query = sqlx::query_scalar("SELECT sequence FROM effects WHERE aggregate_id = $1 ORDER BY place");
         query.bind(aggregate).fetch_all(&self.db).await.unwrap()
+    }
+
+    /// Waits until exactly these sequences have taken effect, in this order.
+    pub async fn await_effects(&self, sequences: &[&str]) {
+        test_support::await_rows(&self.db, "SELECT sequence FROM effects ORDER BY place", sequences).await;
     }
 
     /// Reason and attempts of each dead letter, oldest first.
@@ -222,7 +238,7 @@ pub async fn effects_become(inbox: &Inbox, consumer: &Consumer, aggregate: Uuid,
 }
 
 /// The default settings with waits short enough for a test.
-fn quick(settings: impl FnOnce(&mut ConsumerConfig)) -> ConsumerConfig {
+pub fn quick(settings: impl FnOnce(&mut ConsumerConfig)) -> ConsumerConfig {
     let mut config = ConsumerConfig::default();
     config.backoff = Backoff { base: Duration::from_millis(10), max: Duration::from_millis(50) };
     settings(&mut config);

@@ -5,6 +5,7 @@
 mod any_message;
 mod atomic_publish;
 mod clock;
+mod cloudevents;
 mod consumer;
 mod data_loss;
 mod interruptions;
@@ -14,6 +15,7 @@ mod restore;
 mod runs;
 mod runtime;
 mod subscriptions;
+mod timeouts;
 mod versions;
 mod wal;
 mod wal_outages;

@@ -1,16 +1,24 @@
-//! A service's way to consume: handlers in the easy form, and any number of streams.
+//! Subscriptions: several in one service, start positions, foreign durables and projections.
 
+use std::time::Duration;
+
+use async_nats::jetstream::consumer::{AckPolicy, Config, DeliverPolicy};
+use async_nats::jetstream::stream::Stream;
+use futures::StreamExt;
+use outbox_core::admin::{self, DryRun, Operator};
 use outbox_core::{
-    Consumer, ConsumerConfig, Handler, HandlerError, Handlers, Health, Outcome, Received, Subscription, Transaction,
+    Consumer, ConsumerConfig, Handler, HandlerError, Handlers, Outcome, Received, Start, Subscription, Transaction,
 };
 use serde_json::json;
 use sqlx::PgPool;
 use test_support::things::ThingHappened;
-use test_support::{Nats, Postgres, eventually};
+use test_support::{Nats, Postgres, await_rows, eventually};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use test_support::things::{Outbox, SOON, broker, database, drain, messages};
+use test_support::things::{Outbox, SOON, broker, database, drain, messages, run};
+
+use crate::consumer::Inbox;
 
 /// Writes down what each event says, and rejects one that says nothing.
 struct Diary(&'static str);
@@ -118,37 +126,137 @@ async fn two_subscriptions_share_one_process_and_one_database() {
     }
 }
 
+/// A stream that has events 1 and 2 of the aggregate 1, and an inbox that has not run yet.
+async fn with_history(start: Start) -> (Outbox, Stream, Inbox) {
+    let outbox = Outbox::new().await;
+    publish(&outbox, 1, 1..=2).await;
+    let stream = outbox.jetstream.get_stream(&outbox.name.name).await.unwrap();
+    let mut inbox = Inbox::of(outbox.name.clone(), Postgres::shared().await.unwrap()).await;
+    inbox.subscription = inbox.subscription.starting_at(start);
+    (outbox, stream, inbox)
+}
+
+async fn publish(outbox: &Outbox, aggregate: u128, sequences: impl IntoIterator<Item = i64>) {
+    for sequence in sequences {
+        outbox.append_payload(Uuid::from_u128(aggregate), sequence, json!("apply")).await;
+    }
+    drain(&outbox.relay()).await;
+}
+
+fn durable() -> Config {
+    Config { durable_name: Some("test-service".into()), ..Config::default() }
+}
+
 #[tokio::test]
-async fn each_subscription_has_its_own_part_in_health() {
-    let outboxes = [Outbox::new().await, Outbox::new().await];
-    let db = database_with_diaries().await;
-    let (health, stop) = (Health::default(), CancellationToken::new());
-    let broker = broker(Nats::shared().await.unwrap(), "reader").await;
-    let mut running = Vec::new();
-    let mut parts = Vec::new();
-    for (outbox, suffix) in std::iter::zip(&outboxes, ["one", "two"]) {
-        let mut config = ConsumerConfig::default();
-        // Shorter than the stream keeps an event.
-        config.retention.inbox = std::time::Duration::from_secs(1);
-        let subscription = Subscription::new(outbox.name.clone(), "reader").with_suffix(suffix);
-        let consumer = Consumer::new(
-            outbox_core::Outbox::new(db.clone()).with_telemetry(health.clone(), Default::default()),
-            subscription,
-            Handlers::new(),
-            config,
-        )
+async fn now_skips_the_history_and_nothing_later_even_if_the_durable_is_lost() {
+    let (outbox, stream, inbox) = with_history(Start::Now).await;
+    let running = inbox.run(|_| ()).await;
+    await_rows(&inbox.db, "SELECT sequence FROM stream_checkpoints", &["2"]).await;
+    running.stop().await;
+    stream.delete_consumer("test-service").await.unwrap();
+    publish(&outbox, 1, 3..=4).await;
+    let running = inbox.run(|_| ()).await;
+    inbox.await_effects(&["3", "4"]).await;
+    await_rows(&inbox.db, "SELECT kind FROM data_loss_incidents", &[]).await;
+    running.stop().await;
+}
+
+#[tokio::test]
+async fn a_first_event_in_flight_at_another_instance_holds_back_only_its_own_aggregate() {
+    let (outbox, stream, inbox) = with_history(Start::Now).await;
+    stream
+        .create_consumer(Config { deliver_policy: DeliverPolicy::New, ack_wait: Duration::from_hours(1), ..durable() })
+        .await
         .unwrap();
-        running.push(tokio::spawn(consumer.run(broker.clone(), stop.clone())));
-        parts.push(format!("consumer reader-{suffix} of {}", outbox.name.name));
+    let other: async_nats::jetstream::consumer::PullConsumer = stream.get_consumer("test-service").await.unwrap();
+    publish(&outbox, 1, 3..=4).await;
+    let in_flight = other.batch().max_messages(1).messages().await.unwrap().next().await.unwrap().unwrap();
+    let running = inbox.run(|_| ()).await;
+    await_rows(&inbox.db, "SELECT aggregate_sequence FROM parked_events", &["4"]).await;
+    publish(&outbox, 2, [9]).await;
+    inbox.await_effects(&["9"]).await;
+    in_flight.ack_with(async_nats::jetstream::AckKind::Nak(None)).await.unwrap();
+    inbox.await_effects(&["9", "3", "4"]).await;
+    running.stop().await;
+}
+
+#[tokio::test]
+async fn missing_history_is_an_incident_only_for_a_subscription_that_needs_it() {
+    let (outbox, stream, mut inbox) = with_history(Start::Beginning).await;
+    publish(&outbox, 1, [3]).await;
+    stream.purge().sequence(2).await.unwrap();
+    let complete = inbox.subscription.clone();
+    inbox.subscription =
+        complete.clone().with_suffix("late").starting_at(Start::At(stream.get_raw_message(3).await.unwrap().time));
+    for incidents in [&[][..], &["messages_missed,1"]] {
+        let running = inbox.run(|_| ()).await;
+        inbox.await_effects(&["3"]).await;
+        await_rows(&inbox.db, "SELECT kind, events FROM data_loss_incidents", incidents).await;
+        running.stop().await;
+        inbox.subscription = complete.clone();
     }
-    parts.sort();
-    eventually(SOON, "both say why they wait", async || {
-        let reasons: Vec<String> = health.reasons().into_keys().collect();
-        if reasons == parts { Ok(()) } else { Err(reasons) }
-    })
+}
+
+#[tokio::test]
+async fn a_foreign_durable_is_used_or_refused_and_never_changed() {
+    let limits = Config {
+        max_ack_pending: 5000,
+        max_batch: 1,
+        max_waiting: 7,
+        max_expires: Duration::from_millis(200),
+        ..durable()
+    };
+    let cases = [
+        (limits, ""),
+        (Config { deliver_policy: DeliverPolicy::New, ..durable() }, "deliver_policy is new, must be all"),
+        (Config { ack_policy: AckPolicy::None, ..durable() }, "ack_policy is none, must be explicit"),
+        (Config { max_deliver: 3, ..durable() }, "max_deliver is 3, must be -1"),
+        (Config { filter_subject: "*.Other".into(), ..durable() }, "filter_subject is *.Other, must be t"),
+    ];
+    futures::future::join_all(cases.map(async |(config, refusal)| {
+        let (outbox, stream, inbox) = with_history(Start::Beginning).await;
+        let before = stream.create_consumer(config).await.unwrap().cached_info().config.clone();
+        let running = inbox.run(|_| ()).await;
+        if refusal.is_empty() {
+            inbox.await_effects(&["1", "2"]).await;
+        } else {
+            eventually(SOON, refusal, async || {
+                match inbox.health.reasons().remove(&format!("consumer test-service of {}", outbox.name.name)) {
+                    Some(reason) if reason.contains(refusal) => Ok(()),
+                    other => Err(other),
+                }
+            })
+            .await;
+        }
+        assert_eq!(stream.consumer_info("test-service").await.unwrap().config, before);
+        stream.delete_consumer("test-service").await.unwrap();
+        inbox.await_effects(&["1", "2"]).await;
+        running.stop().await;
+    }))
     .await;
-    stop.cancel();
-    for consumer in running {
-        consumer.await.unwrap();
-    }
+}
+
+#[tokio::test]
+async fn a_projection_is_rebuilt_beside_new_events_unless_its_history_is_gone() {
+    let (outbox, stream, mut inbox) = with_history(Start::Beginning).await;
+    inbox.subscription = inbox.subscription.projecting_to(&["effects"]);
+    let instances = [inbox.run(|_| ()).await, inbox.run(|_| ()).await];
+    inbox.await_effects(&["1", "2"]).await;
+    run(&inbox.db, "UPDATE effects SET sequence = 0").await;
+    let operator = Operator::new(inbox.db.clone(), "DATABASE_URL", "test");
+    let rebuild =
+        async |dry_run| admin::rebuild(&operator, outbox.stream().broker(), "test-service", dry_run).await.unwrap();
+
+    let plan = rebuild(DryRun::Yes).await;
+    assert_eq!((plan.events, plan.has_external_calls, plan.refusal), (2, true, None));
+    inbox.await_effects(&["0", "0"]).await;
+    rebuild(DryRun::No).await;
+    publish(&outbox, 1, [3]).await;
+    await_rows(&inbox.db, "TABLE inbox_rebuilds", &[]).await;
+    inbox.await_effects(&["1", "2", "3"]).await;
+    futures::future::join_all(instances.map(|instance| instance.stop())).await;
+
+    stream.delete_message(2).await.unwrap();
+    assert!(rebuild(DryRun::No).await.refusal.unwrap().contains("lacks event 2 of thing"));
+    inbox.await_effects(&["1", "2", "3"]).await;
 }

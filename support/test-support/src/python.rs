@@ -10,7 +10,8 @@ use crate::place::stack_folder;
 
 /// schemathesis with the library that makes its requests, so that a seed always means the same requests; and the schemas of
 /// Kubernetes.
-const PACKAGES: [&str; 3] = ["schemathesis==4.32.5", "hypothesis==6.175.0", "kubernetes-validate==1.37.0"];
+const PACKAGES: [&str; 4] =
+    ["cloudevents==2.2.0", "schemathesis==4.32.5", "hypothesis==6.175.0", "kubernetes-validate==1.37.0"];
 
 /// The folder with these packages, which other Python programs do not see. The first call installs them.
 pub async fn python_packages() -> anyhow::Result<PathBuf> {
