@@ -6,6 +6,7 @@ use std::process::Stdio;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use clap::Args;
+use outbox_core::Start;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 use test_support::{TEMPLATE, cargo, service_folder, services, workspace};
@@ -29,6 +30,12 @@ pub struct NewService {
     #[arg(long, value_name = "EVENT", value_delimiter = ',', value_parser = event_type)]
     #[arg(required_unless_present = "consumes")]
     publishes: Vec<String>,
+    /// Where its subscriptions start: beginning, now or an RFC 3339 time
+    #[arg(long, default_value = "beginning", requires = "consumes")]
+    start: Start,
+    /// The name of its own stream [default: the plural of what its events are about]
+    #[arg(long, value_parser = stream_name)]
+    stream: Option<String>,
 }
 
 /// Makes the service.
@@ -39,11 +46,9 @@ pub async fn new_service(new: &NewService) -> anyhow::Result<()> {
         ensure!(!workspace().join(golden(event)).exists(), "another service publishes {event}");
     }
     // A stream belongs to one service, which may alone write to it.
-    let stream = plural(&new.entity());
-    if !new.publishes.is_empty()
-        && let Ok(owner) = producer(&stream)
-    {
-        bail!("{owner} owns the stream {stream}: let the event begin with another word than {}", new.publishes[0]);
+    let stream = new.stream();
+    if let Ok(owner) = producer(&stream) {
+        bail!("{owner} owns the stream {stream}: choose another one with --stream");
     }
     let scope = new.scope(&service)?;
     let files = files(&scope)?;
@@ -143,10 +148,21 @@ impl NewService {
         }
     }
 
+    fn stream(&self) -> String {
+        self.stream.clone().unwrap_or_else(|| plural(&self.entity()))
+    }
+
     /// What the words and regions of the template become.
     fn scope(&self, service: &str) -> anyhow::Result<Scope> {
         let one = self.entity();
-        let many = plural(&one);
+        let stream = self.stream();
+        let start = match self.start {
+            Start::At(time) => {
+                let time = time.to_utc();
+                format!("Start::At(time::macros::datetime!({} {} UTC))", time.date(), time.time())
+            }
+            start => format!("Start::{start:?}"),
+        };
         let port = free_documented_port()?;
         let mut scope = Scope::of([
             ("support/template-service/deploy/prometheus.yml", format!("deploy/prometheus/targets/{service}.yml")),
@@ -162,8 +178,11 @@ impl NewService {
             ("parcel", one.clone()),
             ("Parcel", pascal(&one)),
             ("PARCEL", one.to_uppercase()),
-            ("parcels", many.clone()),
-            ("PARCELS", many.to_uppercase()),
+            ("parcels", plural(&one)),
+            ("PARCELS", stream.to_uppercase()),
+            ("subject_prefix: \"parcels\"", format!("subject_prefix: {stream:?}")),
+            ("\"parcels.*\"", format!("\"{stream}.*\"")),
+            ("Start::Beginning", start),
             ("8079", port.to_string()),
             ("9079", (port + 1000).to_string()),
         ]);
@@ -316,6 +335,13 @@ fn service_name(name: &str) -> anyhow::Result<String> {
     Ok(name.to_owned())
 }
 
+fn stream_name(name: &str) -> anyhow::Result<String> {
+    let name = name.to_lowercase();
+    let is_word = |word: &str| word.starts_with(|c: char| c.is_ascii_lowercase()) && word.chars().all(is_name_part);
+    ensure!(name.split('_').all(is_word), "a stream has a name such as inventory or gift_cards");
+    Ok(name)
+}
+
 fn is_name_part(c: char) -> bool {
     c.is_ascii_lowercase() || c.is_ascii_digit()
 }
@@ -329,7 +355,7 @@ fn event_type(event: &str) -> anyhow::Result<String> {
 
 fn consumed_event(event: &str) -> anyhow::Result<(String, String)> {
     match event.split_once('/') {
-        Some((stream, event)) => Ok((stream.to_owned(), event_type(event)?)),
+        Some((stream, event)) => Ok((stream_name(stream)?, event_type(event)?)),
         None => bail!("an event of another service has its stream, such as orders/OrderPaid"),
     }
 }

@@ -1,6 +1,8 @@
 //! The events of sample-service that matter here, and their effect.
 
-use outbox_core::{DomainEvent, Handler, HandlerError, Handlers, Received, StreamSpec, Subscription, Transaction};
+use outbox_core::{
+    DomainEvent, Handler, HandlerError, Handlers, Received, Start, StreamSpec, Subscription, Transaction,
+};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -8,9 +10,8 @@ use crate::{SERVICE, parcel};
 
 /// What the service reads: the stream to which sample-service publishes its events.
 pub fn subscription() -> Subscription {
-    let (name, prefix, source) = ("SAMPLES", "samples", "/sample-service");
-    let stream = StreamSpec { name: name.to_owned(), subject_prefix: prefix.to_owned(), source: source.to_owned() };
-    Subscription::new(stream, SERVICE)
+    let stream = StreamSpec::new("samples", "/sample-service");
+    Subscription::new(stream, SERVICE).starting_at(Start::Beginning)
 }
 
 /// One handler for each event type. A handler that calls another system is an `ExternalHandler`, registered with `on_external`.
