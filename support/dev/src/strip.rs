@@ -30,7 +30,8 @@ const REMOVED: &[&str] = &[
     "deploy/prometheus/targets/order-service.yml",
     "deploy/prometheus/targets/payment-service.yml",
     "docs/gateway.md",
-    "docs/mistakes.md",
+    "docs/tour.md",
+    "docs/api.md",
     "docs/page.png",
     "docs/scaling.md",
     "deploy/prometheus/rules_test.yml",
@@ -52,6 +53,8 @@ const EVENTS: [&str; 8] = [
 const CHANGED: &[&str] = &[
     ".ci/docker",
     ".ci/run",
+    "docs/README.md",
+    "docs/add-a-service.md",
     "docs/architecture.md",
     "docs/CONTRIBUTING.md",
     "Cargo.toml",

@@ -75,7 +75,7 @@ pub struct Comparison {
 }
 
 impl Mistake {
-    /// Every mistake, in the order of `docs/mistakes.md`.
+    /// Every mistake.
     pub fn all() -> &'static [Self] {
         Self::value_variants()
     }

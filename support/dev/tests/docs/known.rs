@@ -65,6 +65,13 @@ impl Known {
         files.any(|file| forms.iter().any(|form| file.text.contains(form)))
     }
 
+    pub fn has_code(&self, block: &str) -> bool {
+        of_extension(&self.files, "rs").any(|file| {
+            let mut lines = file.text.lines();
+            block.lines().all(|quoted| lines.any(|line| line.trim() == quoted.trim()))
+        })
+    }
+
     /// Whether the code has a string that starts with this text.
     pub fn has_message(&self, text: &str) -> bool {
         let literal = format!("\"{text}");

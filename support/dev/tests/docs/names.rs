@@ -14,8 +14,14 @@ fn complaints(page: &File, known: &Known) -> Vec<String> {
     let missing_spans = spans.iter().filter_map(|span| missing(page, span, known));
     let missing_links = links.iter().filter_map(|link| broken(page, link, known));
     let missing_variables = page::block_lines(page).into_iter().filter_map(|line| unknown_variable(line, known));
-    let all = missing_spans.chain(missing_links).chain(missing_variables);
+    let all = missing_spans.chain(missing_links).chain(missing_variables).chain(stale_code(page, known));
     all.map(|complaint| format!("{}: {complaint}", page.path)).collect()
+}
+
+/// A `rust` block quotes lines of one source file, in their order. A `rust,no_run` block is a doctest.
+fn stale_code(page: &File, known: &Known) -> impl Iterator<Item = String> {
+    let blocks = page.text.split("```rust\n").skip(1).filter_map(|rest| rest.split("```").next());
+    blocks.filter(|block| !known.has_code(block)).map(|block| format!("no source file has:\n{block}"))
 }
 
 /// Says what kind of name a code span is, if it names something that does not exist.
@@ -128,6 +134,7 @@ fn a_name_that_does_not_exist_is_reported() {
     for wrong in [
         "`outbox_oldest_unpublished_seconds`",
         "`RELAY_SPEED`",
+        "```rust\nno_such_call();\n```",
         "`RELAY_MODE=off`",
         "`relay::no_such_test`",
         "`no-such-crate/src`",
