@@ -61,7 +61,12 @@ struct PaymentEventHandler;
 
 impl Handler<PaymentCaptured> for PaymentEventHandler {
     async fn handle(&self, tx: &mut Transaction, event: &Received<PaymentCaptured>) -> Result<(), HandlerError> {
-        change(tx, event.data.order_id, |order| order.pay(event.data.payment_id)).await
+        let mut order = lock(tx, event.data.order_id).await?;
+        if let Some(paid) = order.pay(event.data.payment_id) {
+            tx.append(order.id, order.version, &paid)?;
+            store::update(tx, &[order]).await?;
+        }
+        Ok(())
     }
 
     /// Optional: two statements for any number of payments.
@@ -86,28 +91,28 @@ impl Handler<PaymentCaptured> for PaymentEventHandler {
 
 impl Handler<PaymentDeclined> for PaymentEventHandler {
     async fn handle(&self, tx: &mut Transaction, event: &Received<PaymentDeclined>) -> Result<(), HandlerError> {
-        change(tx, event.data.order_id, |order| order.decline(event.data.payment_id, event.data.reason.clone())).await
+        let mut order = lock(tx, event.data.order_id).await?;
+        if let Some(declined) = order.decline(event.data.payment_id, event.data.reason.clone()) {
+            tx.append(order.id, order.version, &declined)?;
+            store::update(tx, &[order]).await?;
+        }
+        Ok(())
     }
 }
 
 impl Handler<PaymentRefunded> for PaymentEventHandler {
     async fn handle(&self, tx: &mut Transaction, event: &Received<PaymentRefunded>) -> Result<(), HandlerError> {
-        change(tx, event.data.order_id, |order| order.refund(event.data.payment_id)).await
+        let mut order = lock(tx, event.data.order_id).await?;
+        if let Some(refunded) = order.refund(event.data.payment_id) {
+            tx.append(order.id, order.version, &refunded)?;
+            store::update(tx, &[order]).await?;
+        }
+        Ok(())
     }
 }
 
-/// Locks the order, applies `transition`, and saves the change with its event.
-async fn change<E: DomainEvent + Serialize>(
-    tx: &mut Transaction,
-    id: Uuid,
-    transition: impl FnOnce(&mut Order) -> Option<E>,
-) -> Result<(), HandlerError> {
-    let mut order = store::lock(tx, &[id]).await?.pop().ok_or_else(|| not_found(id))?;
-    if let Some(event) = transition(&mut order) {
-        tx.append(order.id, order.version, &event)?;
-        store::update(tx, &[order]).await?;
-    }
-    Ok(())
+async fn lock(tx: &mut Transaction, id: Uuid) -> Result<Order, HandlerError> {
+    store::lock(tx, &[id]).await?.pop().ok_or_else(|| not_found(id))
 }
 
 fn not_found(id: Uuid) -> HandlerError {
