@@ -1,4 +1,4 @@
-//! README's walk through the services, walked.
+//! Runs the console blocks of README and docs/api.md.
 
 use std::process::Command;
 
@@ -45,7 +45,8 @@ fn walk_through(readme: &str) -> Vec<(String, String)> {
 
 #[tokio::test]
 async fn the_readme_walk_through_works_as_written() {
-    let readme = std::fs::read_to_string(workspace().join("README.md")).unwrap();
+    let readme =
+        ["README.md", "docs/api.md"].map(|page| std::fs::read_to_string(workspace().join(page)).unwrap()).concat();
     let pair = Pair::start().await;
     let local = |text: &str| {
         let orders = pair.orders[0].url("").replace("http://", "");
