@@ -78,3 +78,7 @@ pub use wait::{await_rows, eventually, wait_until};
 
 /// Whether this build can start containers.
 pub const SUPPORTS_DOCKER: bool = cfg!(feature = "docker");
+
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/handlers.md")]
+struct HandlersPage;
