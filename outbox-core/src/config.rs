@@ -1,4 +1,4 @@
-//! The settings of relay, stream and consumer: their defaults, and which of them contradict each other.
+//! Settings, their defaults and their validation.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ const fn days(days: u64) -> Duration {
     Duration::from_secs(days * 24 * 60 * 60)
 }
 
-/// How a relay works.
+/// Relay settings.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct RelayConfig {
@@ -24,7 +24,7 @@ pub struct RelayConfig {
     pub poll_min: Duration,
     /// Maximum wait between two claims while the outbox is empty.
     pub poll_max: Duration,
-    /// Waits after failures.
+    /// The retry backoff.
     pub backoff: Backoff,
     /// After this number of attempts, an event that the broker refuses for an unrecognised reason is failed.
     pub max_attempts: u32,
@@ -45,16 +45,16 @@ impl Default for RelayConfig {
 }
 
 impl RelayConfig {
-    /// Finds settings that contradict each other.
+    /// Validates the settings.
     pub fn check(&self) -> Result<(), ConfigError> {
         ensure(self.batch > 0, "RELAY_BATCH must be at least 1")?;
-        longer("RELAY_LEASE", self.lease, "RELAY_PUBLISH_TIMEOUT", self.publish_timeout)?;
+        longer_than("RELAY_LEASE", self.lease, "RELAY_PUBLISH_TIMEOUT", self.publish_timeout)?;
         at_least("RELAY_POLL_MAX", self.poll_max, "RELAY_POLL_MIN", self.poll_min)?;
         at_least("RELAY_BACKOFF_MAX", self.backoff.max, "RELAY_BACKOFF_BASE", self.backoff.base)
     }
 }
 
-/// How a service's own stream is made.
+/// Settings for creating a service's stream.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct StreamConfig {
@@ -75,13 +75,13 @@ impl Default for StreamConfig {
 }
 
 impl StreamConfig {
-    /// Finds settings that contradict each other.
+    /// Validates the settings.
     pub fn check(&self) -> Result<(), ConfigError> {
         at_least("STREAM_MAX_AGE", self.max_age, "STREAM_DUPLICATE_WINDOW", self.duplicate_window)
     }
 }
 
-/// How a consumer works.
+/// Consumer settings.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct ConsumerConfig {
@@ -91,11 +91,11 @@ pub struct ConsumerConfig {
     pub ack_wait: Duration,
     /// An event becomes a dead letter after this many attempts. With the defaults they span 3.5 hours on average.
     pub max_attempts: u32,
-    /// Waits after failures.
+    /// The retry backoff.
     pub backoff: Backoff,
     /// How long an event waits for a missing earlier one before it becomes a dead letter.
     pub gap_deadline: Duration,
-    /// How long finished work is kept.
+    /// Retention periods.
     pub retention: RetentionConfig,
 }
 
@@ -114,14 +114,14 @@ impl Default for ConsumerConfig {
 }
 
 impl ConsumerConfig {
-    /// Finds settings that contradict each other.
+    /// Validates the settings.
     pub fn check(&self) -> Result<(), ConfigError> {
         ensure(self.prefetch > 0, "CONSUMER_PREFETCH must be at least 1")?;
         at_least("CONSUMER_BACKOFF_MAX", self.backoff.max, "CONSUMER_BACKOFF_BASE", self.backoff.base)
     }
 }
 
-/// How long finished work is kept.
+/// Retention periods.
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
 pub struct RetentionConfig {
@@ -141,14 +141,13 @@ impl Default for RetentionConfig {
 /// However long an outage lasts, relay and consumer notice its end within this time.
 pub(crate) const MAX_PAUSE: Duration = Duration::from_secs(5);
 
-/// Exponential backoff with full jitter: before attempt n+1, wait a random time from zero to `base · 2^(n-1)`,
-/// at most `max`. Because the jitter covers the whole span, callers that failed together do not come back
-/// together.
+/// Exponential backoff with full jitter: the delay after failure n is random between zero and
+/// `min(base · 2^(n-1), max)`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Backoff {
-    /// The span before the second attempt.
+    /// Maximum delay after the first failure.
     pub base: Duration,
-    /// Maximum span.
+    /// Maximum delay.
     pub max: Duration,
 }
 
@@ -188,7 +187,7 @@ pub(crate) fn at_least(setting: &str, value: Duration, other: &str, bound: Durat
     ensure(value >= bound, &format!("{setting} is {}, which is shorter than {other} ({})", text(value), text(bound)))
 }
 
-fn longer(setting: &str, value: Duration, other: &str, bound: Duration) -> Result<(), ConfigError> {
+fn longer_than(setting: &str, value: Duration, other: &str, bound: Duration) -> Result<(), ConfigError> {
     at_least(setting, value, other, bound)?;
     ensure(value > bound, &format!("{setting} is {}, which is not longer than {other} ({})", text(value), text(bound)))
 }

@@ -1,9 +1,7 @@
-//! Places where a test can make the process die, to see what its death leaves behind.
+//! Crash points for fault injection, compiled only with the feature `crash-points`.
 //!
-//! They exist in builds with the feature `crash-points` only: elsewhere `crash_point!` is nothing.
-//! With `CRASH_AT=relay.after_ack` the process aborts when it comes there for the first time, with
-//! `CRASH_AT=relay.after_ack:5` for the fifth. With `CRASH_AT=relay.after_ack:5:panic` it panics instead, and
-//! with `CRASH_AT=relay.after_ack:5:freeze` it is stopped there, until it gets a SIGCONT.
+//! `CRASH_AT=relay.after_ack` aborts the process on the first hit, and `relay.after_ack:5` on the fifth. A further
+//! `:panic` panics instead, and `:freeze` stops the process until SIGCONT.
 
 /// Aborts the process here if `CRASH_AT` says so; nothing without the feature `crash-points`.
 #[macro_export]
@@ -31,15 +29,15 @@ pub fn reached(name: &str) {
         let at = std::env::var("CRASH_AT").ok()?;
         let mut parts = at.split(':');
         let point = parts.next()?.to_owned();
-        let time = parts.next().and_then(|time| time.parse().ok()).unwrap_or(1);
-        Some((point, time, parts.next().unwrap_or("abort").to_owned()))
+        let hit = parts.next().and_then(|hit| hit.parse().ok()).unwrap_or(1);
+        Some((point, hit, parts.next().unwrap_or("abort").to_owned()))
     });
-    static TIMES: AtomicU32 = AtomicU32::new(0);
-    if let Some((point, time, how)) = &*CRASH_AT
+    static HITS: AtomicU32 = AtomicU32::new(0);
+    if let Some((point, hit, action)) = &*CRASH_AT
         && point == name
-        && TIMES.fetch_add(1, Ordering::SeqCst) + 1 == *time
+        && HITS.fetch_add(1, Ordering::SeqCst) + 1 == *hit
     {
-        match how.as_str() {
+        match action.as_str() {
             "panic" => panic!("told to panic at {name}"),
             "freeze" => {
                 let stop = std::process::Command::new("kill").args(["-STOP", &std::process::id().to_string()]).status();

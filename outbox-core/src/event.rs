@@ -1,4 +1,4 @@
-//! An event as a service appends it, as a broker carries it, and as a consumer reads it.
+//! Events, envelopes and messages.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use uuid::Uuid;
 pub trait DomainEvent {
     /// The kind of aggregate, such as `order`.
     const AGGREGATE: &'static str;
-    /// The name of the fact, such as `OrderCreated` or `com.example.order.created`.
+    /// The event type, such as `OrderCreated` or `com.example.order.created`.
     const TYPE: &'static str;
     /// The version that a reader must know to read the payload. A new field does not raise it, because readers ignore
     /// fields that they do not know.
@@ -44,7 +44,7 @@ impl AggregateId {
     }
 }
 
-/// What an event carries from the request that caused it to everything that follows.
+/// The context that propagates from a request to the events it causes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EventContext {
     /// Names the request; the same in every log line and event that follows from it.
@@ -81,7 +81,7 @@ impl EventContext {
     }
 }
 
-/// An event as its consumer sees it: the attributes are read, the payload is still bytes.
+/// An event with parsed attributes and a raw payload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Envelope {
     /// The same in each delivery. For another producer's CloudEvent it is a hash of source and id.
@@ -106,7 +106,7 @@ pub struct Envelope {
     pub payload: Bytes,
 }
 
-/// A message as a broker carries it: the relay sends it, and a consumer receives it.
+/// A NATS message.
 #[derive(Debug, Clone, PartialEq, Eq, FromRow)]
 pub struct WireMessage {
     /// Its subject, such as `orders.OrderCreated`.
@@ -117,7 +117,7 @@ pub struct WireMessage {
     /// The event's payload, JSON.
     #[sqlx(try_from = "Vec<u8>")]
     pub payload: Bytes,
-    /// Its place in the stream, once the broker has stored it.
+    /// Its stream sequence, once the broker has stored it.
     pub stream_sequence: Option<i64>,
 }
 
@@ -127,7 +127,7 @@ pub struct StreamSpec {
     /// The stream, such as `ORDERS`.
     #[sqlx(rename = "stream")]
     pub name: String,
-    /// What its subjects begin with, such as `orders` for `orders.*`.
+    /// The first subject token, such as `orders` for `orders.*`.
     pub subject_prefix: String,
     /// The service that publishes to it, such as `/order-service`.
     pub source: String,

@@ -1,4 +1,4 @@
-//! Gauges that the process counts in the database and at the broker, every few seconds.
+//! Gauges sampled from the database and the broker.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicI32, Ordering};
@@ -17,11 +17,10 @@ use crate::incidents::IncidentKind;
 use crate::measure;
 use crate::states::with_states;
 
-/// How often the process counts.
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// The log names a transaction that is older.
-const OLD_SECONDS: f64 = 300.0;
+/// Older transactions are logged.
+const OLD_TRANSACTION_SECONDS: f64 = 300.0;
 
 /// Counts the waiting events in the outbox and the inbox of one service.
 #[derive(Debug)]
@@ -30,14 +29,14 @@ pub struct Gauges {
     pools: Vec<(&'static str, PgPool)>,
     consumers: Vec<(Broker, Subscription)>,
     inboxes: Vec<String>,
-    /// The database process whose old transaction the log named last; 0 for none.
-    named: AtomicI32,
+    /// The backend whose old transaction was logged last; 0 for none.
+    logged_pid: AtomicI32,
 }
 
 impl Gauges {
     /// The gauges of the outbox in `db`.
     pub fn new(db: PgPool) -> Self {
-        Self { db, pools: Vec::new(), consumers: Vec::new(), inboxes: Vec::new(), named: AtomicI32::new(0) }
+        Self { db, pools: Vec::new(), consumers: Vec::new(), inboxes: Vec::new(), logged_pid: AtomicI32::new(0) }
     }
 
     /// Counts the connections of these named pools too.
@@ -58,11 +57,8 @@ impl Gauges {
         self
     }
 
-    /// Counts once.
-    ///
-    /// # Errors
-    /// The error of the database. If the broker is unreachable, its gauges keep their values.
-    pub async fn run_once(&self) -> Result<(), sqlx::Error> {
+    /// Updates the gauges once. Those of an unreachable broker keep their values.
+    pub async fn run_once(&self) -> sqlx::Result<()> {
         // First, because the alert on the lag matters most while the database does not reply.
         self.count_lag().await;
         for (name, pool) in &self.pools {
@@ -77,10 +73,11 @@ impl Gauges {
             let count = states.iter().find(|(state, ..)| state == name).map_or(0, |(_, count, _)| *count);
             metrics::gauge!(measure::EVENTS, "state" => name).set(count as f64);
         }
-        let losses: HashMap<String, i64> =
+        let incidents: HashMap<String, i64> =
             sqlx::query_as(COUNT_INCIDENTS).fetch_all(&self.db).await?.into_iter().collect();
         for &kind in IncidentKind::VARIANTS {
-            metrics::gauge!(measure::LOSSES, "kind" => kind).set(losses.get(kind).copied().unwrap_or_default() as f64);
+            metrics::gauge!(measure::LOSSES, "kind" => kind)
+                .set(incidents.get(kind).copied().unwrap_or_default() as f64);
         }
         self.report_old_transaction().await?;
         if !self.inboxes.is_empty() {
@@ -89,7 +86,7 @@ impl Gauges {
         Ok(())
     }
 
-    async fn count_inbox(&self) -> Result<(), sqlx::Error> {
+    async fn count_inbox(&self) -> sqlx::Result<()> {
         let query = sqlx::query_as(COUNT_INBOX).bind(&self.inboxes);
         let (gap, retry, dead): (i64, i64, i64) = query.fetch_one(&self.db).await?;
         metrics::gauge!(measure::PARKED, "reason" => "gap").set(gap as f64);
@@ -101,7 +98,7 @@ impl Gauges {
     async fn count_lag(&self) {
         join_all(self.consumers.iter().map(async |(broker, subscription)| {
             let (pending, ack_pending) = match subscription.lag(broker).await {
-                // The other service has not made its stream yet.
+                // The other service has not created its stream yet.
                 Err(BrokerError::NoStream(_)) => (0, 0),
                 Ok(lag) => lag,
                 Err(_) => return,
@@ -114,13 +111,13 @@ impl Gauges {
     }
 
     /// Logs the transaction that keeps vacuum from removing dead rows of the outbox, because claims grow slow.
-    async fn report_old_transaction(&self) -> Result<(), sqlx::Error> {
+    async fn report_old_transaction(&self) -> sqlx::Result<()> {
         let oldest = oldest_transaction(&self.db).await?;
         metrics::gauge!(measure::SNAPSHOT_AGE).set(oldest.as_ref().map_or(0.0, |oldest| oldest.age_seconds));
-        let old = oldest.filter(|oldest| oldest.age_seconds > OLD_SECONDS);
+        let old = oldest.filter(|oldest| oldest.age_seconds > OLD_TRANSACTION_SECONDS);
         let pid = old.as_ref().map_or(0, |old| old.pid);
         // Only once for each transaction.
-        if self.named.swap(pid, Ordering::Relaxed) != pid
+        if self.logged_pid.swap(pid, Ordering::Relaxed) != pid
             && let Some(old) = old
         {
             tracing::warn!(
@@ -135,7 +132,7 @@ impl Gauges {
         Ok(())
     }
 
-    /// Counts every few seconds, and reports to `health` whether it can. If it cannot, the gauges stay as they are.
+    /// Updates the gauges every 5 s, and reports failures to `health`.
     pub async fn run(self, health: Health) {
         loop {
             health.report("gauges", &with_db_timeout(self.run_once()).await);
@@ -179,16 +176,15 @@ pub struct OldTransaction {
 }
 
 /// The transaction that holds back vacuum the most, if one does.
-pub async fn oldest_transaction(db: &PgPool) -> Result<Option<OldTransaction>, sqlx::Error> {
+pub async fn oldest_transaction(db: &PgPool) -> sqlx::Result<Option<OldTransaction>> {
     sqlx::query_as(OLDEST_TRANSACTION).fetch_optional(db).await
 }
 
 /// A transaction holds back vacuum by its snapshot, or by its own changes: a session that has written and then
 /// idles has no snapshot.
 ///
-/// Without pg_read_all_stats, the query sees only the sessions of its own role. That is enough for the most
-/// common cause, a forgotten transaction of the service itself. Some processes of the server have no user. A running vacuum
-/// holds back no other.
+/// Without pg_read_all_stats, the query sees only its own role, which covers the usual cause: the service itself. Some
+/// server processes have no user. A running vacuum blocks no other.
 const OLDEST_TRANSACTION: &str = "
 SELECT pid, application_name AS application, coalesce(usename::text, backend_type) AS database_user,
        coalesce(state, '') AS state,

@@ -1,4 +1,4 @@
-//! Handlers: what a service does with each type of event that it consumes.
+//! Event handlers and their errors.
 
 use std::any::Any;
 use std::error::Error;

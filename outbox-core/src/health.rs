@@ -74,7 +74,7 @@ impl Health {
         lock(&self.failures).contains_key(component)
     }
 
-    /// The reasons by component; empty if all work gets done.
+    /// The failure reasons by component; empty if healthy.
     pub fn reasons(&self) -> BTreeMap<String, String> {
         let mut reasons = BTreeMap::new();
         for (component, failure) in lock(&self.failures).iter() {
@@ -100,8 +100,7 @@ impl Health {
     }
 }
 
-/// An error with its causes, on one line. It leaves out a cause that the error already quotes, and the line of
-/// PostgreSQL's own source that sqlx adds to a message.
+/// Formats an error and its sources on one line, without repetitions and without the source line that sqlx appends.
 pub fn error_chain(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
@@ -110,8 +109,8 @@ pub fn error_chain(error: &dyn Error) -> String {
         if !text.contains(&reason) {
             text = format!("{text}: {reason}");
         }
-        if let Some(refusal) = error.downcast_ref::<Box<dyn DatabaseError>>() {
-            text = text.replace(&reason, refusal.message());
+        if let Some(db_error) = error.downcast_ref::<Box<dyn DatabaseError>>() {
+            text = text.replace(&reason, db_error.message());
         }
         cause = error.source();
     }

@@ -24,12 +24,11 @@ pub enum IncidentKind {
     EventConflict,
 }
 
-/// The part of a stream that a loss concerns.
+/// The stream sequences affected by an incident.
 #[derive(Debug, Clone, Copy, FromRow)]
 pub(crate) struct LostRange {
     pub first_sequence: i64,
     pub last_sequence: i64,
-    /// Number of events.
     pub events: i64,
 }
 
@@ -40,14 +39,13 @@ impl LostRange {
     }
 }
 
-/// Records a loss and logs it. If a loss of the same kind and stream is open, extends that one instead, because
-/// every instance of a service notices the same loss.
+/// Opens and logs an incident, or extends the open one of this kind and stream: every instance detects the same loss.
 pub(crate) async fn open(
     db: impl PgExecutor<'_>,
     kind: IncidentKind,
     stream: &str,
     lost: LostRange,
-) -> Result<(), sqlx::Error> {
+) -> sqlx::Result<()> {
     let LostRange { first_sequence, last_sequence, events } = lost;
     let is_new: bool = sqlx::query_scalar(RECORD)
         .bind(Uuid::now_v7())
@@ -77,10 +75,10 @@ SET first_sequence = least(loss.first_sequence, excluded.first_sequence),
     noticed_at = CASE WHEN excluded.last_sequence > loss.last_sequence THEN now() ELSE loss.noticed_at END
 RETURNING xmax = 0 AS is_new";
 
-/// Marks the open loss of this kind and stream as resolved.
-pub(crate) async fn resolve(db: impl PgExecutor<'_>, kind: IncidentKind, stream: &str) -> Result<(), sqlx::Error> {
+/// Resolves the open incident of this kind and stream.
+pub(crate) async fn resolve(db: impl PgExecutor<'_>, kind: IncidentKind, stream: &str) -> sqlx::Result<()> {
     if sqlx::query(RESOLVE).bind(kind.as_ref()).bind(stream).execute(db).await?.rows_affected() > 0 {
-        tracing::info!(kind = kind.as_ref(), stream, "the loss is resolved");
+        tracing::info!(kind = kind.as_ref(), stream, "data-loss incident resolved");
     }
     Ok(())
 }

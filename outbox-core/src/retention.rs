@@ -10,17 +10,15 @@ use crate::database::{interval, with_db_timeout};
 use crate::health::Health;
 use crate::measure;
 
-/// How often retention looks for old rows in a table that had none, and measures its lag.
+/// The interval of idle polls and of lag measurements.
 const INTERVAL: Duration = Duration::from_secs(60);
 
-/// How long retention waits after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Maximum number of rows that one statement removes: it takes milliseconds, and vacuum keeps up.
 pub(crate) const BATCH_SIZE: i64 = 1_000;
 
-/// Removes old rows in small batches. Any number of instances may share a database: each skips rows that
-/// another one has locked, so that no instance waits and none can deadlock.
+/// Deletes old rows in small batches. It skips locked rows, so instances can share a database.
 #[derive(Debug)]
 pub struct Retention {
     db: PgPool,
@@ -32,7 +30,7 @@ pub struct Retention {
 pub struct Table {
     /// Its name.
     pub name: &'static str,
-    /// The column that says since when a row is old. It has an index.
+    /// The indexed timestamp column from which a row's age counts.
     pub since: &'static str,
     /// The statement that removes up to `$2` rows whose column `since` is older than `$1`.
     pub delete: &'static str,
@@ -58,7 +56,7 @@ impl Retention {
     }
 
     /// Measures the lag: for how long the oldest row of each table has been due.
-    pub async fn measure(&self) -> Result<(), sqlx::Error> {
+    pub async fn measure(&self) -> sqlx::Result<()> {
         for Table { name, since, age, .. } in &self.tables {
             // The index has the oldest row at its end.
             let lag = format!("SELECT extract(epoch FROM now() - $1::interval - min({since}))::float8 FROM {name}");
@@ -70,7 +68,7 @@ impl Retention {
     }
 
     /// Removes up to one batch from each table. Returns the largest number of rows removed from one table.
-    pub async fn run_once(&self) -> Result<u64, sqlx::Error> {
+    pub async fn run_once(&self) -> sqlx::Result<u64> {
         let mut largest = 0;
         for table in &self.tables {
             let delete = sqlx::query(table.delete).bind(interval(table.age)).bind(BATCH_SIZE).execute(&self.db);
@@ -83,7 +81,7 @@ impl Retention {
         Ok(largest)
     }
 
-    /// Removes old rows, and reports to `health` whether it can.
+    /// Runs until dropped, and reports failures to `health`.
     pub async fn run(self, health: Health) {
         let mut next_measurement = Instant::now();
         loop {
@@ -97,7 +95,7 @@ impl Retention {
         }
     }
 
-    async fn measure_and_remove(&self, next_measurement: &mut Instant) -> Result<u64, sqlx::Error> {
+    async fn measure_and_remove(&self, next_measurement: &mut Instant) -> sqlx::Result<u64> {
         if *next_measurement <= Instant::now() {
             self.measure().await?;
             *next_measurement = Instant::now() + INTERVAL;

@@ -20,7 +20,7 @@ SET stream = excluded.stream, subject_prefix = excluded.subject_prefix
 WHERE outbox_source.source = excluded.source";
 
 /// Reads which stream the outbox in `db` belongs to; `None` until its service has started once.
-pub async fn source(db: &PgPool) -> Result<Option<StreamSpec>, sqlx::Error> {
+pub async fn source(db: &PgPool) -> sqlx::Result<Option<StreamSpec>> {
     sqlx::query_as("SELECT stream, subject_prefix, source FROM outbox_source").fetch_optional(db).await
 }
 
@@ -53,6 +53,6 @@ const WRITE_SUBSCRIPTION: &str = "
     SET (filter, is_ordered, start_time, has_external_calls, projection_tables) = ($3, $4, $5, $6, $7)";
 
 /// Reads what the service consumes: the names of its durable consumers, each with its stream.
-pub(crate) async fn subscriptions(db: &PgPool) -> Result<Vec<(String, String)>, sqlx::Error> {
+pub(crate) async fn subscriptions(db: &PgPool) -> sqlx::Result<Vec<(String, String)>> {
     sqlx::query_as("SELECT consumer, stream FROM inbox_subscriptions ORDER BY consumer, stream").fetch_all(db).await
 }

@@ -1,8 +1,7 @@
 //! The states of unpublished events, as gauges and operators see them.
 
-/// Unpublished deliveries from `$rows`, each with the first state that fits. One pass over them, however many
-/// wait behind one another: a join with the failed ones took minutes for a backlog that grew faster than the
-/// planner's statistics.
+/// Adds a `state` to the unpublished deliveries in `$rows`. It uses one pass, because a join takes minutes under stale
+/// statistics.
 ///
 /// blocked: an earlier event of the aggregate is failed. scheduled: the event, or the first unpublished one of
 /// its aggregate, waits for its next attempt.

@@ -1,6 +1,6 @@
 //! The spans of relay and consumer, and how they join the trace of the request that caused them.
 //!
-//! This crate makes plain `tracing` spans and knows no exporter. The program that exports them passes a
+//! This crate creates plain `tracing` spans and knows no exporter. The program that exports them passes a
 //! [`TraceLink`], because only the exporter can turn a span into a `traceparent` and back.
 
 use tracing::Span;
@@ -20,7 +20,6 @@ pub struct TraceLink {
 }
 
 impl Default for TraceLink {
-    /// Joins nothing.
     fn default() -> Self {
         Self { join: |_, _| (), traceparent: |_| None }
     }

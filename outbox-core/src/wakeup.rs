@@ -29,25 +29,23 @@ impl Wakeup {
     }
 }
 
-/// The channel on which [`notify_relays`] and [`receive_wakeups`] meet.
+/// The `LISTEN`/`NOTIFY` channel.
 const CHANNEL: &str = "outbox_events";
 
 /// Minimum time between two notifications that [`forward_wakeups`] sends.
-const FORWARD_PERIOD: Duration = Duration::from_millis(10);
+const FORWARD_INTERVAL: Duration = Duration::from_millis(10);
 
 /// After this time without a notification, the network may have dropped the connection: listen on a new one.
-const MAX_SILENCE: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long the database may take to accept a LISTEN.
 const LISTEN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long to wait before listening again.
-const LISTEN_RETRY: Duration = Duration::from_secs(1);
+const LISTEN_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Wakes the relays of other processes.
 ///
 /// Not for the transaction of a business write: a NOTIFY there makes all commits queue for one lock.
-pub async fn notify_relays(db: &PgPool) -> Result<(), sqlx::Error> {
+pub async fn notify_relays(db: &PgPool) -> sqlx::Result<()> {
     sqlx::query("SELECT pg_notify($1, '')").bind(CHANNEL).execute(db).await?;
     Ok(())
 }
@@ -56,34 +54,32 @@ pub async fn notify_relays(db: &PgPool) -> Result<(), sqlx::Error> {
 pub async fn forward_wakeups(db: PgPool, wakeup: Wakeup, shutdown: CancellationToken) {
     while shutdown.run_until_cancelled(wakeup.notified()).await.is_some() {
         if let Err(error) = with_db_timeout(notify_relays(&db)).await {
-            tracing::debug!(error = error_chain(&error), "the relay was not woken; it polls");
+            tracing::debug!(error = error_chain(&error), "wake-up failed; the relay falls back to polling");
         }
-        sleep(FORWARD_PERIOD).await;
+        sleep(FORWARD_INTERVAL).await;
     }
 }
 
-/// Receives what other processes forward with [`forward_wakeups`], and wakes the relay of this process, until
-/// `shutdown`.
+/// Wakes the local relay on notifications from [`forward_wakeups`], until `shutdown`.
 pub async fn receive_wakeups(db: PgPool, wakeup: Wakeup, shutdown: CancellationToken) {
-    let receiving = async {
+    let listen_loop = async {
         loop {
             listen(&db, &wakeup).await;
-            sleep(LISTEN_RETRY).await;
+            sleep(LISTEN_RETRY_DELAY).await;
         }
     };
-    shutdown.run_until_cancelled(receiving).await;
+    shutdown.run_until_cancelled(listen_loop).await;
 }
 
 /// Listens until the connection fails or is silent for too long.
 async fn listen(db: &PgPool, wakeup: &Wakeup) {
-    // Not a connection of `db`, because no one can tell whether a silent connection still works: it must not
-    // return to the pool.
+    // A dedicated connection, because a half-open one must not return to the pool.
     let own = PgPoolOptions::new().max_connections(1).connect_lazy_with(db.connect_options().as_ref().clone());
     let Ok(mut listener) = PgListener::connect_with(&own).await else { return };
     if !matches!(timeout(LISTEN_TIMEOUT, listener.listen(CHANNEL)).await, Ok(Ok(()))) {
         return;
     }
-    while let Ok(Ok(_)) = timeout(MAX_SILENCE, listener.recv()).await {
+    while let Ok(Ok(_)) = timeout(IDLE_TIMEOUT, listener.recv()).await {
         wakeup.notify();
     }
 }

@@ -1,5 +1,4 @@
-//! Messages as the broker has them, in the vocabulary of this crate. A publisher may send any bytes in any part
-//! of a message, so everything here can be stored in PostgreSQL afterwards.
+//! Converts NATS messages, which may contain any bytes, to a form that PostgreSQL can store.
 
 use std::collections::BTreeMap;
 
@@ -33,7 +32,7 @@ fn storable_headers(headers: &HeaderMap) -> BTreeMap<String, String> {
 pub struct StoredMessage {
     /// The message, as a consumer receives it.
     pub message: WireMessage,
-    /// Its place in the stream.
+    /// Its stream sequence.
     pub sequence: u64,
     /// When the broker stored it.
     pub stored_at: OffsetDateTime,

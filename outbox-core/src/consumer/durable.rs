@@ -1,4 +1,4 @@
-//! The durable consumer at the broker. One that somebody else made is checked, and never changed.
+//! Creates and validates the durable consumer. One that is managed externally is never changed.
 
 use async_nats::jetstream::consumer::{AckPolicy, Config, DeliverPolicy, Info, PriorityPolicy};
 use async_nats::jetstream::context::ConsumerInfoErrorKind;

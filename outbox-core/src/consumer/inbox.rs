@@ -14,7 +14,7 @@ use crate::database::column;
 use crate::derived;
 use crate::event::{Envelope, WireMessage};
 
-/// What became of a message. Each outcome is committed, so the message may be acknowledged.
+/// The outcome of a message. Each outcome is committed, so the message may be acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
     /// The event took effect now.
@@ -43,6 +43,11 @@ impl Delivery {
         event.context.id_seed = Some(derived::derive_id(event.id, consumer));
         Self { message, event: Arc::new(event), parked, run_outcome: OnceLock::new() }
     }
+
+    /// An event that has failed before shares no transaction, because it would probably fail the others too.
+    pub fn has_failed(&self) -> bool {
+        self.parked.is_some_and(|parked| parked.attempts > 0)
+    }
 }
 
 #[derive(Debug, Clone, Copy, Default, FromRow)]
@@ -53,7 +58,7 @@ pub struct ParkedState {
     pub is_overdue: bool,
 }
 
-/// What the inbox knows about an event and its aggregate.
+/// The inbox state of an event and its aggregate.
 #[derive(Debug, FromRow)]
 pub struct State {
     /// 0 before the aggregate's first event.

@@ -1,4 +1,4 @@
-//! The consumer: gives each event of a stream its effect once, in the order of its aggregate.
+//! The consumer: applies each event of a stream once, in the order of its aggregate.
 //!
 //! Each message is a task that is ordered only behind the previous event of its aggregate, as in the key ordering of Confluent's
 //! Parallel Consumer. This file fetches and acknowledges; `process` has the steps between.
@@ -57,7 +57,6 @@ const QUIET_PERIOD: Duration = Duration::from_secs(60);
 /// How many parked events are in flight at once.
 const MAX_PARKED_IN_FLIGHT: usize = 100;
 
-/// The waits after a failure of the broker or the database.
 const RECONNECT: Backoff = Backoff { base: Duration::from_millis(100), max: MAX_PAUSE };
 
 /// Consumes one stream into one database. Any number of instances may share both.
@@ -105,7 +104,7 @@ impl Consumer {
         let stop = async {
             shutdown.cancelled().await;
             // A message that is sent to an abandoned pull is redelivered only after the ack wait.
-            sleep(2 * pull::EXPIRES).await;
+            sleep(2 * pull::EXPIRY).await;
         };
         let fetch = async {
             tokio::select! {

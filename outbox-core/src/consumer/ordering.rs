@@ -22,7 +22,7 @@ type Queue = VecDeque<(Arc<Delivery>, CancellationToken)>;
 #[derive(Debug, Clone, Default)]
 pub struct AggregateQueues(Arc<Mutex<HashMap<AggregateId, Queue>>>);
 
-/// A place in the queue of an aggregate. Dropping it admits the next event.
+/// A position in the queue of an aggregate. Dropping it admits the next event.
 pub struct Ticket {
     pub delivery: Arc<Delivery>,
     queues: AggregateQueues,
@@ -36,9 +36,9 @@ impl AggregateQueues {
         let queue = queues.entry(delivery.event.aggregate.clone()).or_default();
         // A parked event goes before later ones, which cannot take effect without it.
         let later = |_| queue.iter().position(|(other, _)| other.event.sequence > delivery.event.sequence);
-        let place = delivery.parked.and_then(later).unwrap_or(queue.len());
-        let previous = queue.range(..place).next_back().map(|(_, done)| done.clone());
-        queue.insert(place, (Arc::clone(&delivery), CancellationToken::new()));
+        let index = delivery.parked.and_then(later).unwrap_or(queue.len());
+        let previous = queue.range(..index).next_back().map(|(_, done)| done.clone());
+        queue.insert(index, (Arc::clone(&delivery), CancellationToken::new()));
         Ticket { delivery, queues: self.clone(), previous }
     }
 
@@ -64,8 +64,8 @@ impl Drop for Ticket {
         let aggregate = &self.delivery.event.aggregate;
         let mut queues = lock(&self.queues.0);
         let Some(queue) = queues.get_mut(aggregate) else { return };
-        let place = queue.iter().position(|(delivery, _)| Arc::ptr_eq(delivery, &self.delivery));
-        if let Some((_, done)) = place.and_then(|place| queue.remove(place)) {
+        let index = queue.iter().position(|(delivery, _)| Arc::ptr_eq(delivery, &self.delivery));
+        if let Some((_, done)) = index.and_then(|index| queue.remove(index)) {
             done.cancel();
         }
         if queue.is_empty() {

@@ -172,8 +172,7 @@ impl Processor {
     /// Shares a commit with the other events that are ready, in [`commit_batch`]. If that fails, the event gets its own
     /// transaction. Returns false if it is no longer the next event of its aggregate.
     async fn commit(&self, ready: Ready) -> Result<bool, HandlerError> {
-        // An event that has failed before would probably fail the others too.
-        if ready.delivery.parked.is_none_or(|parked| parked.attempts == 0)
+        if !ready.delivery.has_failed()
             && let Some(result) = self.commits.submit(ready.clone()).await
         {
             return result;

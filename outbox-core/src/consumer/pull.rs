@@ -15,7 +15,7 @@ use crate::broker::{Broker, BrokerError, REQUEST_TIMEOUT, received};
 use crate::event::WireMessage;
 
 /// How long the broker keeps a request. A shutdown waits for its end.
-pub const EXPIRES: Duration = Duration::from_millis(500);
+pub const EXPIRY: Duration = Duration::from_millis(500);
 
 /// The broker closes a connection when 64 MB wait for it (`max_pending`).
 const MAX_BYTES: usize = 32 * 1024 * 1024;
@@ -41,10 +41,10 @@ impl<'a> Pull<'a> {
         let replies = broker.client.subscribe(inbox.clone()).await.map_err(BrokerError::request)?;
         // One message must always fit.
         let max_bytes = MAX_BYTES.max(2 * broker.client.server_info().max_payload);
-        let limit = within(limit, durable.max_batch as usize);
-        let expires = within(EXPIRES, durable.max_expires).as_nanos() as u64;
+        let limit = cap(limit, durable.max_batch as usize);
+        let expires = cap(EXPIRY, durable.max_expires).as_nanos() as u64;
         let request =
-            json!({"batch": limit, "expires": expires, "max_bytes": within(max_bytes, durable.max_bytes as usize)});
+            json!({"batch": limit, "expires": expires, "max_bytes": cap(max_bytes, durable.max_bytes as usize)});
         let subject = format!("$JS.API.CONSUMER.MSG.NEXT.{stream}.{}", subscription.durable);
         broker
             .client
@@ -66,7 +66,7 @@ impl<'a> Pull<'a> {
         if self.remaining == 0 {
             return self.end();
         }
-        let message = timeout(EXPIRES + REQUEST_TIMEOUT, self.replies.next()).await.ok().flatten();
+        let message = timeout(EXPIRY + REQUEST_TIMEOUT, self.replies.next()).await.ok().flatten();
         let message = message.ok_or_else(|| BrokerError::request("the pull timed out"))?;
         if message.reply.is_none() {
             return match (message.status.unwrap_or_default(), message.description.as_deref().unwrap_or_default()) {
@@ -96,6 +96,6 @@ impl<'a> Pull<'a> {
 }
 
 /// Applies a limit of the durable, where zero means none.
-fn within<T: Ord + Default>(value: T, limit: T) -> T {
+fn cap<T: Ord + Default>(value: T, limit: T) -> T {
     if limit == T::default() { value } else { value.min(limit) }
 }

@@ -69,7 +69,7 @@ impl Runs {
     }
 
     fn may_join(&self, delivery: &Delivery) -> bool {
-        delivery.parked.is_none_or(|parked| parked.attempts == 0)
+        !delivery.has_failed()
             && self
                 .committer
                 .handlers

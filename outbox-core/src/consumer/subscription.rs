@@ -1,4 +1,4 @@
-//! What a consumer reads, from where, and under which name.
+//! Subscriptions and their start positions.
 
 use std::str::FromStr;
 
@@ -99,8 +99,7 @@ impl Subscription {
         Self { projection_tables: tables.iter().map(|table| (*table).to_owned()).collect(), ..self }
     }
 
-    /// How many messages the broker has not delivered yet, and how many deliveries the consumer has not
-    /// acknowledged yet.
+    /// Returns the numbers of undelivered and of unacknowledged messages.
     pub async fn lag(&self, broker: &Broker) -> Result<(u64, u64), BrokerError> {
         let info = self.info(broker).await?;
         Ok((info.num_pending, info.num_ack_pending as u64))

@@ -20,15 +20,15 @@ pub async fn with_db_timeout<T, E: From<sqlx::Error>>(work: impl Future<Output =
 
 /// The error of [`with_db_timeout`] for a dead connection.
 pub fn timeout_error() -> sqlx::Error {
-    sqlx::Error::Io(io::Error::new(io::ErrorKind::TimedOut, "no answer"))
+    sqlx::Error::Io(io::Error::new(io::ErrorKind::TimedOut, "no response"))
 }
 
-/// This text as PostgreSQL can store it: without NUL.
+/// Replaces NUL, which PostgreSQL cannot store.
 pub(crate) fn replace_nul(text: &str) -> String {
     text.replace('\0', "\u{fffd}")
 }
 
-/// A duration as a parameter of a statement. PostgreSQL has no nanoseconds: it cuts them off.
+/// Converts a duration to an interval, truncated to microseconds.
 pub fn interval(duration: Duration) -> PgInterval {
     PgInterval { months: 0, days: 0, microseconds: i64::try_from(duration.as_micros()).unwrap_or(i64::MAX) }
 }

@@ -1,4 +1,4 @@
-//! What the reconciler's checks share.
+//! The interface and helpers of the reconciler's checks.
 
 use std::ops::RangeInclusive;
 

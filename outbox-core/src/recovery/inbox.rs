@@ -110,7 +110,7 @@ impl InboxCheck {
                 "consumer {reader} is ahead of stream {stream}: its owner must recreate it"
             )));
         }
-        tracing::warn!(stream, consumer = reader, "the durable consumer is ahead of its stream; it begins again");
+        tracing::warn!(stream, consumer = reader, "the durable consumer is ahead of its stream; recreating it");
         broker
             .jetstream(REQUEST_TIMEOUT)
             .delete_consumer_from_stream(reader, stream)

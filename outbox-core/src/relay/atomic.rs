@@ -28,7 +28,7 @@ const ACK_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) fn select<'a>(stream: &OutboxStream, aggregates: &[&'a [ClaimedEvent]]) -> Option<Vec<&'a ClaimedEvent>> {
     let untried = aggregates.iter().flat_map(|events| events.iter().take_while(|claimed| claimed.retries == 0));
     let events: Vec<_> = untried.take(MAX_MESSAGES).collect();
-    (events.len() >= MIN_MESSAGES && stream.takes_batches.load(Ordering::Relaxed)).then_some(events)
+    (events.len() >= MIN_MESSAGES && stream.allows_atomic.load(Ordering::Relaxed)).then_some(events)
 }
 
 /// Returns the acks of all `events` by id, or none. A failure turns batches off until the stream's next check.
@@ -42,7 +42,7 @@ pub(super) async fn publish(stream: &OutboxStream, events: &[&ClaimedEvent]) -> 
         }
         Err(error) => {
             tracing::info!(%error, events = events.len(), "an atomic batch failed; its events are published singly");
-            stream.takes_batches.store(false, Ordering::Relaxed);
+            stream.allows_atomic.store(false, Ordering::Relaxed);
             HashMap::new()
         }
     }

@@ -26,7 +26,7 @@ const RECORD_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The longest backoff after a failure of the broker, which bounds the delay after it has recovered.
 const MAX_TRANSIENT_DELAY: Duration = Duration::from_secs(30);
 
-/// What became of one batch, in numbers of events.
+/// The outcome of one batch, in numbers of events.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BatchReport {

@@ -1,4 +1,4 @@
-//! The time that is left of a lease, and what a relay does while it lasts.
+//! Lease expiry and renewal.
 
 use std::convert::Infallible;
 use std::sync::Mutex;
@@ -14,34 +14,34 @@ use crate::sync::lock;
 /// the database; no two clocks are compared.
 #[derive(Debug)]
 pub(crate) struct Lease {
-    length: Duration,
+    duration: Duration,
     pub started_at: Instant,
-    ends: Mutex<Instant>,
+    expires_at: Mutex<Instant>,
 }
 
 impl Lease {
-    pub fn starting_now(length: Duration) -> Self {
+    pub fn starting_now(duration: Duration) -> Self {
         let started_at = Instant::now();
-        Self { length, started_at, ends: Mutex::new(started_at + length) }
+        Self { duration, started_at, expires_at: Mutex::new(started_at + duration) }
     }
 
     pub fn remaining(&self) -> Duration {
-        lock(&self.ends).saturating_duration_since(Instant::now())
+        lock(&self.expires_at).saturating_duration_since(Instant::now())
     }
 
-    /// Renews the lease while this future runs, each time half of the time is over in which a publish may still start.
-    /// `renew` says whether the database still had the lease.
+    /// Renews the lease halfway through the time in which a publish may start. `renew` returns false if the lease is
+    /// lost.
     pub async fn keep_alive<F>(&self, publish_timeout: Duration, renew: impl Fn() -> F) -> Infallible
     where
-        F: Future<Output = Result<bool, sqlx::Error>>,
+        F: Future<Output = sqlx::Result<bool>>,
     {
-        let renew_below = publish_timeout + self.length.saturating_sub(publish_timeout) / 2;
+        let renew_below = publish_timeout + self.duration.saturating_sub(publish_timeout) / 2;
         loop {
-            let wait = self.remaining().saturating_sub(renew_below).max(self.length / 20);
+            let wait = self.remaining().saturating_sub(renew_below).max(self.duration / 20);
             sleep(wait).await;
-            let ends = Instant::now() + self.length;
+            let expires_at = Instant::now() + self.duration;
             match with_db_timeout(renew()).await {
-                Ok(true) => *lock(&self.ends) = ends,
+                Ok(true) => *lock(&self.expires_at) = expires_at,
                 // Another relay took the lease over. Publishing ends by itself when the time is up.
                 Ok(false) => return std::future::pending().await,
                 Err(error) => tracing::debug!(error = error_chain(&error), "the lease was not renewed; trying again"),

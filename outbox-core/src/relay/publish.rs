@@ -18,10 +18,9 @@ use crate::trace::{TRACE, TraceLink};
 /// Health component.
 pub(crate) const PUBLISHING: &str = "publishing";
 
-/// How far the events of one aggregate have come.
+/// The publish progress of one aggregate.
 #[derive(Debug)]
 pub(crate) struct Progress<'a> {
-    /// In order.
     pub events: &'a [ClaimedEvent],
     /// One for each event that the stream has, from the first on.
     pub acks: Vec<Ack>,
@@ -82,19 +81,20 @@ impl Publisher {
 
     /// Publishes an event and waits for its ack.
     async fn publish(&self, claimed: &ClaimedEvent) -> Result<Ack, PublishFailure> {
-        let started = Instant::now();
+        let started_at = Instant::now();
         let result = match claimed.to_message(self.stream.name()) {
             Ok(message) => timeout(self.timeout, self.stream.publish(message).instrument(self.span(claimed)))
                 .await
                 .unwrap_or_else(|_| Err(PublishFailure::new(FailureKind::Timeout, "no ack in time"))),
             Err(error) => Err(PublishFailure::new(FailureKind::Permanent, error)),
         };
-        metrics::histogram!(measure::PUBLISH_SECONDS).record(started.elapsed());
+        metrics::histogram!(measure::PUBLISH_SECONDS).record(started_at.elapsed());
         match &result {
             Ok(ack) if ack.duplicate => metrics::counter!(measure::BROKER_DUPLICATES).increment(1),
             Ok(_) => {}
             Err(failure) => {
-                let (event_type, kind) = (claimed.event.event_type.clone(), failure.kind.to_string());
+                let event_type = claimed.event.event_type.clone();
+                let kind = failure.kind.to_string();
                 metrics::counter!(measure::PUBLISH_FAILURES, "event_type" => event_type, "kind" => kind).increment(1);
             }
         }

@@ -43,9 +43,9 @@ struct State {
     has_blocked: bool,
     /// The cursor has stepped past blocked events.
     has_skipped: bool,
-    /// A batch has finished since, so one claim looks at them again.
-    must_look_back: bool,
-    is_looking_back: bool,
+    /// A batch has finished since, so one claim rescans them.
+    must_rescan: bool,
+    is_rescanning: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -65,8 +65,8 @@ impl PollSchedule {
             next: Wait::None,
             has_blocked: false,
             has_skipped: false,
-            must_look_back: false,
-            is_looking_back: false,
+            must_rescan: false,
+            is_rescanning: false,
         };
         Self {
             state: Mutex::new(state),
@@ -86,9 +86,8 @@ impl PollSchedule {
             state.cursor_reset_at = Instant::now();
         }
         // Never twice in a row, so that the cursor still reaches the aggregates behind a long one.
-        state.is_looking_back =
-            !state.is_looking_back && std::mem::take(&mut state.must_look_back) && state.has_skipped;
-        let from = state.cursor.as_deref().filter(|_| !state.is_looking_back).unwrap_or("-infinity").to_owned();
+        state.is_rescanning = !state.is_rescanning && std::mem::take(&mut state.must_rescan) && state.has_skipped;
+        let from = state.cursor.as_deref().filter(|_| !state.is_rescanning).unwrap_or("-infinity").to_owned();
         let min_age = if self.is_forced.swap(false, Ordering::Relaxed) { Duration::ZERO } else { *lock(&self.min_age) };
         ClaimFilter { limit: state.limit, from, min_age, include_retries }
     }
@@ -97,7 +96,7 @@ impl PollSchedule {
         let mut state = lock(&self.state);
         let claimed = claim.events.len();
         state.limit = if claim.overflow.is_empty() { config.batch.min(2 * state.limit) } else { claimed };
-        if state.is_looking_back {
+        if state.is_rescanning {
             state.next = Wait::None;
             return;
         }
@@ -121,7 +120,7 @@ impl PollSchedule {
 
     /// A finished batch may unblock later events of its aggregates.
     pub fn finish_batch(&self) {
-        lock(&self.state).must_look_back = true;
+        lock(&self.state).must_rescan = true;
         self.batch_finished.notify();
     }
 

@@ -105,15 +105,14 @@ pub(crate) async fn claim(db: &PgPool, worker: &str, lease: Duration, filter: &C
     Ok(claim)
 }
 
-/// Makes the lease of these events last `lease` from now. Returns how many of them were still under it.
-pub(crate) async fn renew(db: &PgPool, lease_id: Uuid, lease: Duration, ids: &[Uuid]) -> Result<usize, sqlx::Error> {
-    let done = sqlx::query(RENEW).bind(ids).bind(lease_id).bind(interval(lease)).execute(db).await?;
-    Ok(done.rows_affected() as usize)
+/// Extends the lease to `lease` from now. Returns how many events were still leased.
+pub(crate) async fn renew(db: &PgPool, lease_id: Uuid, lease: Duration, ids: &[Uuid]) -> sqlx::Result<usize> {
+    let result = sqlx::query(RENEW).bind(ids).bind(lease_id).bind(interval(lease)).execute(db).await?;
+    Ok(result.rows_affected() as usize)
 }
 
-/// mine: here and below, locks the deliveries in the order of their ids before it changes them.
 const RENEW: &str = "
-WITH mine AS (
+WITH leased AS (
     SELECT event_id FROM outbox_deliveries
     WHERE event_id = ANY ($1) AND lease_id = $2
     ORDER BY event_id
@@ -121,17 +120,16 @@ WITH mine AS (
 )
 UPDATE outbox_deliveries delivery
 SET lock_until = now() + $3
-FROM mine
-WHERE delivery.event_id = mine.event_id";
+FROM leased
+WHERE delivery.event_id = leased.event_id";
 
-/// Records that the stream has these events, and where. Returns those that were still under this lease, each with
-/// the seconds from its append to now; none if the stream epoch is no longer `epoch`.
+/// Marks events as published, unless their lease or the stream epoch has changed. Returns each with its age in seconds.
 pub(crate) async fn mark_published(
     db: &PgPool,
     lease_id: Uuid,
     epoch: i64,
     acks: &[(Uuid, i64)],
-) -> Result<Vec<(Uuid, f64)>, sqlx::Error> {
+) -> sqlx::Result<Vec<(Uuid, f64)>> {
     sqlx::query_as(MARK_PUBLISHED)
         .bind(column(acks, |ack| ack.0))
         .bind(lease_id)
@@ -155,15 +153,14 @@ SET published_at = now(), stream_sequence = ($3::bigint[])[array_position($1::uu
 WHERE event_id = ANY ($1) AND lease_id = $2 AND EXISTS (SELECT FROM current)
 RETURNING delivery.event_id, greatest(0, extract(epoch FROM now() - delivery.created_at))::float8";
 
-/// Ends the lease of events that the relay did not try: any relay may claim
-/// them at once. Returns how many were still under this lease.
-pub(crate) async fn release(db: &PgPool, lease_id: Uuid, ids: &[Uuid]) -> Result<usize, sqlx::Error> {
-    let done = sqlx::query(RELEASE).bind(ids).bind(lease_id).execute(db).await?;
-    Ok(done.rows_affected() as usize)
+/// Releases events for the next claim. Returns how many were still leased.
+pub(crate) async fn release(db: &PgPool, lease_id: Uuid, ids: &[Uuid]) -> sqlx::Result<usize> {
+    let result = sqlx::query(RELEASE).bind(ids).bind(lease_id).execute(db).await?;
+    Ok(result.rows_affected() as usize)
 }
 
 const RELEASE: &str = "
-WITH mine AS (
+WITH leased AS (
     SELECT event_id FROM outbox_deliveries
     WHERE event_id = ANY ($1) AND lease_id = $2
     ORDER BY event_id
@@ -171,8 +168,8 @@ WITH mine AS (
 )
 UPDATE outbox_deliveries delivery
 SET locked_by = NULL, lease_id = NULL, lock_until = NULL
-FROM mine
-WHERE delivery.event_id = mine.event_id";
+FROM leased
+WHERE delivery.event_id = leased.event_id";
 
 /// A failed attempt to publish an event.
 #[derive(Debug)]
@@ -184,10 +181,9 @@ pub(crate) struct Failure {
     pub retry_in: Option<Duration>,
 }
 
-/// Records failures: the relay tries the event again after its wait, or the event is failed. Returns how many
-/// were still under this lease.
-pub(crate) async fn record_failures(db: &PgPool, lease_id: Uuid, failures: &[Failure]) -> Result<usize, sqlx::Error> {
-    let done = sqlx::query(RECORD_FAILURES)
+/// Schedules retries, or marks events as failed. Returns how many were still leased.
+pub(crate) async fn record_failures(db: &PgPool, lease_id: Uuid, failures: &[Failure]) -> sqlx::Result<usize> {
+    let result = sqlx::query(RECORD_FAILURES)
         .bind(column(failures, |f| f.id))
         .bind(lease_id)
         .bind(column(failures, |f| replace_nul(&f.error)))
@@ -195,12 +191,12 @@ pub(crate) async fn record_failures(db: &PgPool, lease_id: Uuid, failures: &[Fai
         .bind(column(failures, |f| f.attempts))
         .execute(db)
         .await?;
-    Ok(done.rows_affected() as usize)
+    Ok(result.rows_affected() as usize)
 }
 
 /// A failure without a wait is final: failed_at takes the event out of every later claim.
 const RECORD_FAILURES: &str = "
-WITH mine AS (
+WITH leased AS (
     SELECT event_id, failure.error, failure.retry_in, failure.attempts
     FROM outbox_deliveries
     JOIN unnest($1::uuid[], $3::text[], $4::interval[], $5::int[]) AS failure (event_id, error, retry_in, attempts)
@@ -210,9 +206,9 @@ WITH mine AS (
     FOR UPDATE OF outbox_deliveries
 )
 UPDATE outbox_deliveries delivery
-SET attempts = mine.attempts, retries = retries + 1, last_error = mine.error, scheduled_at = now(),
-    next_attempt_at = coalesce(now() + mine.retry_in, next_attempt_at),
-    failed_at = CASE WHEN mine.retry_in IS NULL THEN now() END,
+SET attempts = leased.attempts, retries = retries + 1, last_error = leased.error, scheduled_at = now(),
+    next_attempt_at = coalesce(now() + leased.retry_in, next_attempt_at),
+    failed_at = CASE WHEN leased.retry_in IS NULL THEN now() END,
     locked_by = NULL, lease_id = NULL, lock_until = NULL
-FROM mine
-WHERE delivery.event_id = mine.event_id";
+FROM leased
+WHERE delivery.event_id = leased.event_id";

@@ -8,8 +8,8 @@ use uuid::Uuid;
 use crate::event::{AggregateId, Envelope, EventContext, StreamSpec, WireMessage};
 use crate::wire::{WireError, malformed};
 
-/// An event as the outbox stores it. Nothing in it is checked yet: [`StoredEvent::to_message`] finds what
-/// cannot be sent, so that one bad row fails alone and not the whole claim.
+/// An unvalidated outbox row. [`StoredEvent::to_message`] validates it, so that a bad row does not fail its whole
+/// claim.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct StoredEvent {
@@ -19,7 +19,7 @@ pub struct StoredEvent {
     pub aggregate: AggregateId,
     /// The position among the aggregate's events.
     pub sequence: i64,
-    /// The name of the fact.
+    /// The event type.
     pub event_type: String,
     /// The version of the payload's shape.
     pub version: i32,
@@ -33,9 +33,6 @@ pub struct StoredEvent {
 
 impl StoredEvent {
     /// The message that the relay publishes for this event.
-    ///
-    /// # Errors
-    /// [`WireError`] if a column cannot be sent.
     pub fn to_message(&self, stream: &StreamSpec) -> Result<WireMessage, WireError> {
         let mut context = self.context.clone().ok_or_else(|| malformed("headers", "not an object of strings"))?;
         if context.correlation_id.is_empty() {
@@ -62,7 +59,7 @@ impl StoredEvent {
 /// Reads the columns of `outbox_events`, with `payload` and `created_at` as text; the latter as `time`. By hand
 /// and not derived, because headers of another shape must not fail the other rows.
 impl FromRow<'_, PgRow> for StoredEvent {
-    fn from_row(row: &PgRow) -> Result<Self, sqlx::Error> {
+    fn from_row(row: &PgRow) -> sqlx::Result<Self> {
         Ok(Self {
             id: row.try_get("event_id")?,
 

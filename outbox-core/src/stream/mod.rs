@@ -1,4 +1,4 @@
-//! The stream that a service owns: made, checked and published to.
+//! Creates, validates and publishes to a service's stream.
 
 mod validate;
 
@@ -25,14 +25,14 @@ pub struct OutboxStream {
     broker: Broker,
     pub(crate) jetstream: JetStream,
     name: StreamSpec,
-    /// `None` if this process must not make the stream.
+    /// `None` if this process must not create the stream.
     config: Option<StreamConfig>,
     /// The stream had `allow_atomic` at its last check, and no batch has failed since.
-    pub(crate) takes_batches: Arc<AtomicBool>,
+    pub(crate) allows_atomic: Arc<AtomicBool>,
 }
 
 impl OutboxStream {
-    /// The stream `name`. [`OutboxStream::ensure`] makes it with `config` if it does not exist. A publish waits
+    /// The stream `name`. [`OutboxStream::ensure`] creates it with `config` if it does not exist. A publish waits
     /// `publish_timeout` for its ack.
     pub fn new(broker: Broker, name: StreamSpec, config: StreamConfig, publish_timeout: Duration) -> Self {
         Self { config: Some(config), ..Self::existing(broker, name, publish_timeout) }
@@ -40,7 +40,7 @@ impl OutboxStream {
 
     /// The stream `name`, which must exist.
     pub fn existing(broker: Broker, name: StreamSpec, publish_timeout: Duration) -> Self {
-        Self { jetstream: broker.jetstream(publish_timeout), broker, name, config: None, takes_batches: Arc::default() }
+        Self { jetstream: broker.jetstream(publish_timeout), broker, name, config: None, allows_atomic: Arc::default() }
     }
 
     /// The stream's names.
@@ -53,11 +53,11 @@ impl OutboxStream {
         &self.broker
     }
 
-    /// Makes the stream if it does not exist. Leaves an existing stream as it is, and checks it.
+    /// Creates the stream if it is missing, and validates it. Never changes an existing one.
     ///
     /// # Errors
     /// [`BrokerError::Misconfigured`] if the stream would lose events; [`BrokerError::NoStream`] if it does not exist
-    /// and must not be made; [`BrokerError::Request`].
+    /// and must not be created; [`BrokerError::Request`].
     pub async fn ensure(&self) -> Result<(), BrokerError> {
         match self.broker.stream(&self.name.name).await {
             Ok(stream) => return self.check(&stream),
@@ -65,10 +65,10 @@ impl OutboxStream {
             Err(error) => return Err(error),
         }
         let Some(config) = &self.config else { return Err(BrokerError::NoStream(self.name.name.clone())) };
-        let made = self.broker.jetstream(REQUEST_TIMEOUT).create_stream(self.settings(config)).await;
-        match made.map_err(|error| (error.kind(), error)) {
+        let created = self.broker.jetstream(REQUEST_TIMEOUT).create_stream(self.settings(config)).await;
+        match created.map_err(|error| (error.kind(), error)) {
             Ok(stream) => {
-                tracing::info!(stream = self.name.name, "made the stream");
+                tracing::info!(stream = self.name.name, "created the stream");
                 self.check(&stream)
             }
             // Another replica was faster, with other settings. Check those.
@@ -97,9 +97,10 @@ impl OutboxStream {
     }
 
     fn check(&self, stream: &stream::Stream) -> Result<(), BrokerError> {
-        let (name, config) = (&self.name.name, &stream.cached_info().config);
+        let name = &self.name.name;
+        let config = &stream.cached_info().config;
         let misconfigured = |problem: String| BrokerError::Misconfigured(format!("stream {name}: {problem}"));
-        self.takes_batches.store(config.allow_atomic_publish, Ordering::Relaxed);
+        self.allows_atomic.store(config.allow_atomic_publish, Ordering::Relaxed);
         validate::check(config).map_err(misconfigured)?;
         let subjects = self.name.subjects();
         if !config.subjects.iter().any(|filter| subject::covers(filter, &subjects)) {
@@ -107,7 +108,8 @@ impl OutboxStream {
         }
         let Some(settings) = &self.config else { return Ok(()) };
         if config.num_replicas < settings.replicas {
-            let (replicas, wanted) = (config.num_replicas, settings.replicas);
+            let replicas = config.num_replicas;
+            let wanted = settings.replicas;
             return Err(misconfigured(format!(
                 "num_replicas is {replicas}, must be at least STREAM_REPLICAS ({wanted})"
             )));
@@ -118,12 +120,7 @@ impl OutboxStream {
 
     /// Publishes one message and waits for the stream's ack. Only the ack counts as published.
     ///
-    /// # Errors
-    /// [`PublishFailure`], whose kind says whether another attempt helps.
-    ///
-    /// # Cancel safety
-    /// Not safe: the broker may have stored the message. Publish it again, under the same message
-    /// id.
+    /// After an error or a cancellation the message may be stored, so retry with the same message id.
     pub async fn publish(&self, message: WireMessage) -> Result<Ack, PublishFailure> {
         let headers = wire_headers(&message)?;
         let sent = self.jetstream.publish_with_headers(message.subject, headers, message.payload).await;
@@ -157,11 +154,11 @@ pub(crate) fn wire_headers(message: &WireMessage) -> Result<HeaderMap, PublishFa
     Ok(headers)
 }
 
-/// The stream has the message.
+/// A publish acknowledgement.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Ack {
-    /// Where the stream has it.
+    /// The message's stream sequence.
     pub stream_sequence: i64,
     /// The stream had the message before, under the same message id and within its duplicate window.
     pub duplicate: bool,
@@ -188,7 +185,7 @@ pub enum FailureKind {
     Transient,
     /// The broker will never accept this message.
     Permanent,
-    /// This crate does not know whether another attempt helps.
+    /// An unknown error.
     Unrecognised,
 }
 
@@ -206,20 +203,21 @@ impl PublishFailure {
 }
 
 fn classify(error: PublishError) -> PublishFailure {
-    let refusal = error.source().and_then(|source| source.downcast_ref::<jetstream::Error>()).cloned();
+    let server_error = error.source().and_then(|source| source.downcast_ref::<jetstream::Error>()).cloned();
     let kind = match error.kind() {
         PublishErrorKind::TimedOut => FailureKind::Timeout,
         PublishErrorKind::StreamNotFound | PublishErrorKind::BrokenPipe | PublishErrorKind::MaxAckPending => {
             FailureKind::Transient
         }
         PublishErrorKind::MaxPayloadExceeded => FailureKind::Permanent,
-        _ => refusal.as_ref().map_or(FailureKind::Transient, |refusal| kind_of(refusal.error_code())),
+        _ => server_error.as_ref().map_or(FailureKind::Transient, |server_error| kind_of(server_error.error_code())),
     };
-    // JetStream's own words, where it has any, because the client's say less.
-    refusal.map_or_else(|| PublishFailure::new(kind, error), |refusal| PublishFailure::new(kind, refusal))
+    // The server's error is more specific than the client's.
+    server_error
+        .map_or_else(|| PublishFailure::new(kind, error), |server_error| PublishFailure::new(kind, server_error))
 }
 
-/// What JetStream's error codes say about another attempt. Names and numbers: nats-server's errors.json.
+/// Classifies a code from nats-server's errors.json.
 fn kind_of(code: ErrorCode) -> FailureKind {
     match code {
         // The stream is full and refuses new messages, or too many of them wait for its disk.
@@ -247,7 +245,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_stream_may_pass_and_a_message_too_large_for_it_may_not() {
+    fn a_full_stream_is_transient_and_an_oversized_message_is_permanent() {
         assert_eq!(kind_of(ErrorCode::STREAM_STORE_FAILED), FailureKind::Transient);
         assert_eq!(kind_of(ErrorCode::STREAM_TOO_MANY_REQUESTS), FailureKind::Transient);
         assert_eq!(kind_of(ErrorCode::STREAM_MESSAGE_EXCEEDS_MAXIMUM), FailureKind::Permanent);

@@ -1,14 +1,12 @@
-//! Which settings of a stream would break the guarantees.
+//! Rejects stream settings that would break the guarantees.
 
 use async_nats::jetstream::stream::{Config, DiscardPolicy};
 
-/// A choice as the broker writes it.
+/// The variant's name in lower case, as NATS writes it.
 pub(crate) fn enum_name(choice: impl std::fmt::Debug) -> String {
     format!("{choice:?}").to_lowercase()
 }
 
-/// Finds a setting under which the stream would lose events, or under which its acks, subjects or contents would not
-/// be the relay's.
 pub(super) fn check(config: &Config) -> Result<(), String> {
     const LOSES: &str = "it would lose events";
     const REFUSES: &str = "it accepts no event";
