@@ -1,4 +1,4 @@
-//! The protocol as a state machine: what is stored where, and the steps that change it.
+//! The protocol as a state machine.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -6,15 +6,15 @@ use std::fmt;
 use stateright::{Model, Property};
 
 use crate::consumer::Consumer;
-use crate::promise;
+use crate::guarantees;
 use crate::relay::Relay;
 
-/// What the protocol asks of its parts. Each rule can be taken away, to see what it is for.
+/// The protocol's rules. Each can be removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rule {
     /// An aggregate and its event are written in one transaction.
-    AppendWithTheOrder,
-    /// An event under another's lease is not claimed before the lease has run out.
+    AtomicAppend,
+    /// An event under another's lease is not claimed before the lease has expired.
     Lease,
     /// An event is claimed only if each earlier one of its aggregate is published or in the same claim.
     ClaimInOrder,
@@ -25,19 +25,19 @@ pub enum Rule {
     /// What a relay marks or releases is still under its lease.
     Fence,
     /// The third party is called before the transaction.
-    CallBeforeTheTransaction,
+    CallBeforeTransaction,
     /// The third party is given the event id as idempotency key.
-    CallUnderTheEventId,
+    IdempotencyKey,
     /// An event that is not above its aggregate's last sequence is a duplicate.
     LastSequence,
     /// An event that is not its aggregate's next is parked.
-    ParkWhatIsEarly,
-    /// Whether an event is a duplicate, or next, is judged again under the lock.
-    JudgeUnderTheLock,
+    ParkOutOfOrder,
+    /// Whether an event is a duplicate, or next, is checked again under the lock.
+    RecheckUnderLock,
     /// Inbox and effect are written in one transaction.
     ApplyInOneTransaction,
     /// A delivery is acknowledged after the commit.
-    AcknowledgeAfterTheCommit,
+    AckAfterCommit,
 }
 
 /// The protocol, within bounds that make its runs finite.
@@ -49,15 +49,13 @@ pub struct Protocol {
     pub relays: usize,
     /// With none, deliveries stay with the broker.
     pub consumers: usize,
-    /// How often something goes wrong: a crash, a lease that runs out while its relay works on, a
-    /// publish or a call without an answer. A replay and a clean-up of the inbox count as one too.
+    /// The fault budget: crashes, early lease expiries, lost responses, replays and inbox retention.
     pub faults: u8,
-    /// The rules that are taken away.
     pub without: Vec<Rule>,
 }
 
 impl Protocol {
-    pub fn keeps(&self, rule: Rule) -> bool {
+    pub fn has_rule(&self, rule: Rule) -> bool {
         !self.without.contains(&rule)
     }
 
@@ -67,8 +65,7 @@ impl Protocol {
     }
 }
 
-/// The event number `sequence` of an aggregate: A1 is the first of the first aggregate, B2 the second of
-/// the second.
+/// A1 is event 1 of aggregate A.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Event {
     pub aggregate: usize,
@@ -98,22 +95,21 @@ pub struct Delivery {
     pub lease: Option<Lease>,
 }
 
-/// `lease_id` and `lock_until`. A lease that has run out stays on the row until another replaces it.
+/// `lease_id` and `lock_until`. A lease that has expired stays on the row until another replaces it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Lease {
     pub id: u8,
-    pub has_run_out: bool,
+    pub is_expired: bool,
 }
 
 /// When a row of `parked_events` may be taken up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Parked {
     /// Once the event before it has taken effect.
-    UntilWoken,
+    OnGap,
     Due,
 }
 
-/// All there is at one moment.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct State {
     // The producer's database, and its relays.
@@ -125,7 +121,7 @@ pub struct State {
     // The broker.
     pub stream: BTreeSet<Event>,
     /// Not acknowledged yet: may be delivered at any time, to any consumer, any number of times.
-    pub owed: BTreeSet<Event>,
+    pub unacked: BTreeSet<Event>,
 
     // The consumers, their database, and the third party.
     pub consumers: Vec<Consumer>,
@@ -142,13 +138,13 @@ pub struct State {
 }
 
 impl State {
-    fn at_first(protocol: &Protocol) -> Self {
+    fn initial(protocol: &Protocol) -> Self {
         Self {
             aggregates: vec![0; protocol.aggregates.len()],
             outbox: BTreeMap::new(),
             relays: vec![Relay::default(); protocol.relays],
             stream: BTreeSet::new(),
-            owed: BTreeSet::new(),
+            unacked: BTreeSet::new(),
             consumers: vec![None; protocol.consumers],
             processed: BTreeSet::new(),
             last_sequence: vec![0; protocol.aggregates.len()],
@@ -163,14 +159,14 @@ impl State {
     /// The stream stores an event, for the first time or once more.
     pub fn store(&mut self, event: Event) {
         self.stream.insert(event);
-        self.owed.insert(event);
+        self.unacked.insert(event);
     }
 
-    pub fn is_in_effect(&self, event: Event) -> bool {
+    pub fn is_applied(&self, event: Event) -> bool {
         self.effects[event.aggregate].contains(&event.sequence)
     }
 
-    /// Relays are alike, and so are consumers: states that differ only in which is which are one.
+    /// Symmetry reduction: relays are interchangeable, and so are consumers.
     pub fn with_actors_in_order(&self) -> Self {
         let mut state = self.clone();
         state.relays.sort();
@@ -179,7 +175,7 @@ impl State {
     }
 }
 
-/// A step: one transaction, or one message that goes or arrives. A number says whose step it is.
+/// One transaction, send or receive. A `usize` identifies the relay or consumer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
     // The producer.
@@ -191,23 +187,20 @@ pub enum Action {
     // A relay.
     /// Leases some of the events that are free.
     Claim(usize, Vec<Event>),
-    /// Sends the message.
     Publish(usize, Event),
-    /// The stream has stored it, and the relay hears so.
+    /// The stream stores it and the ack arrives.
     Ack(usize, Event),
-    /// The relay hears nothing in time.
+    /// The publish times out.
     NoAck(usize, Event, Lost),
-    /// Makes what was acked published.
     Mark(usize),
-    /// Makes what was not acked free for the next claim.
     Release(usize),
     CrashRelay(usize),
-    LeaseRunsOut(u8),
+    LeaseExpires(u8),
 
     // The broker.
     /// Without relays only: an event comes into the stream.
     Store(Event),
-    /// Delivers an event that is owed.
+    /// Delivers an event that is unacknowledged.
     Deliver(usize, Event),
     /// An operator sends an event again, or creates the durable consumer again.
     Replay(Event),
@@ -215,13 +208,13 @@ pub enum Action {
     // A consumer.
     /// Takes up a parked event that is due.
     TakeDue(usize, Event),
-    /// Reads what is on record about the event, without a lock.
-    Look(usize),
+    /// Reads the inbox without a lock.
+    LookUp(usize),
     /// The third party acts for the event.
-    Prepare(usize),
-    /// The third party acts, and its answer gets lost.
-    PrepareFails(usize),
-    /// The transaction: judges again under the lock, then writes inbox and effect, or parks the event.
+    Call(usize),
+    /// The third party acts, and its response is lost.
+    CallFails(usize),
+    /// The transaction: checks again under the lock, then writes inbox and effect, or parks the event.
     Apply(usize),
     /// The effect is written, and the process dies before the inbox is.
     CrashInApply(usize),
@@ -231,11 +224,10 @@ pub enum Action {
     CleanUpProcessed,
 }
 
-/// What got lost, where a relay hears nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lost {
-    TheMessage,
-    TheAck,
+    Message,
+    Ack,
 }
 
 impl Model for Protocol {
@@ -243,7 +235,7 @@ impl Model for Protocol {
     type Action = Action;
 
     fn init_states(&self) -> Vec<State> {
-        vec![State::at_first(self)]
+        vec![State::initial(self)]
     }
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
@@ -253,7 +245,7 @@ impl Model for Protocol {
             let next = self.events().filter(|event| event.sequence == state.aggregates[event.aggregate] + 1);
             actions.extend(next.flat_map(|event| [Action::Append(event), Action::CrashInAppend(event)]));
         }
-        actions.extend(self.running_leases(state).map(Action::LeaseRunsOut));
+        actions.extend(self.active_leases(state).map(Action::LeaseExpires));
         for n in 0..self.relays {
             self.relay_actions(state, n, actions);
         }
@@ -261,7 +253,7 @@ impl Model for Protocol {
             self.consumer_actions(state, n, actions);
         }
         if self.consumers > 0 {
-            actions.extend(state.stream.difference(&state.owed).map(|event| Action::Replay(*event)));
+            actions.extend(state.stream.difference(&state.unacked).map(|event| Action::Replay(*event)));
             actions.extend((!state.processed.is_empty()).then_some(Action::CleanUpProcessed));
         }
         if state.faults_left == 0 {
@@ -278,7 +270,7 @@ impl Model for Protocol {
                 state.outbox.insert(event, Delivery::default());
             }
             Action::CrashInAppend(event) => {
-                if !self.keeps(Rule::AppendWithTheOrder) {
+                if !self.has_rule(Rule::AtomicAppend) {
                     state.aggregates[event.aggregate] = event.sequence;
                 }
             }
@@ -289,13 +281,13 @@ impl Model for Protocol {
             Action::Mark(n) => self.mark(&mut state, n),
             Action::Release(n) => self.release(&mut state, n),
             Action::CrashRelay(n) => state.relays[n] = Relay::default(),
-            Action::LeaseRunsOut(id) => self.lease_runs_out(&mut state, id),
+            Action::LeaseExpires(id) => self.expire_lease(&mut state, id),
             Action::Store(event) | Action::Replay(event) => state.store(event),
             Action::Deliver(n, event) => self.deliver(&mut state, n, event),
             Action::TakeDue(n, event) => self.take_due(&mut state, n, event),
-            Action::Look(n) => self.look(&mut state, n),
-            Action::Prepare(n) => self.prepare(&mut state, n),
-            Action::PrepareFails(n) => self.prepare_fails(&mut state, n),
+            Action::LookUp(n) => self.look_up(&mut state, n),
+            Action::Call(n) => self.call(&mut state, n),
+            Action::CallFails(n) => self.call_fails(&mut state, n),
             Action::Apply(n) => self.apply(&mut state, n),
             Action::CrashInApply(n) => self.crash_in_apply(&mut state, n),
             Action::Acknowledge(n) => self.acknowledge(&mut state, n),
@@ -306,15 +298,15 @@ impl Model for Protocol {
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
-        promise::properties(self)
+        guarantees::properties(self)
     }
 }
 
-/// That a lease runs out is a fault while its relay works on, and a matter of time after a crash.
+/// An expiry is a fault only while the lease's relay is alive.
 fn is_fault(state: &State, action: &Action) -> bool {
     match action {
-        Action::LeaseRunsOut(id) => state.relays.iter().any(|relay| relay.lease.is_some_and(|lease| lease.id == *id)),
-        Action::NoAck(..) | Action::Replay(_) | Action::PrepareFails(_) | Action::CleanUpProcessed => true,
+        Action::LeaseExpires(id) => state.relays.iter().any(|relay| relay.lease.is_some_and(|lease| lease.id == *id)),
+        Action::NoAck(..) | Action::Replay(_) | Action::CallFails(_) | Action::CleanUpProcessed => true,
         Action::CrashInAppend(_) | Action::CrashRelay(_) | Action::CrashInApply(_) | Action::CrashConsumer(_) => true,
         _ => false,
     }

@@ -4,19 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::protocol::{Action, Delivery, Event, Lease, Lost, Protocol, Rule, State};
 
-/// What a relay has in hand: nothing between two claims, nor after a crash.
+/// A relay's claim; empty between claims and after a crash.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Relay {
     pub claimed: BTreeMap<Event, Progress>,
     pub lease: Option<Lease>,
 }
 
-/// How far a relay has come with an event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Progress {
     Claimed,
-    /// On its way, and lost if the relay dies or gives up now. That it is stored all the same is
-    /// another run: one in which it was stored in time or, where it comes very late, is replayed.
+    /// Lost if the relay crashes or times out now. `Ack` and `Replay` cover a late arrival.
     Sent,
     Acked,
     NotAcked,
@@ -37,7 +35,7 @@ impl Protocol {
             }
             if progress == Progress::Sent {
                 actions.push(Action::Ack(n, event));
-                actions.extend([Lost::TheMessage, Lost::TheAck].map(|lost| Action::NoAck(n, event, lost)));
+                actions.extend([Lost::Message, Lost::Ack].map(|lost| Action::NoAck(n, event, lost)));
                 is_publishing = true;
             }
         }
@@ -53,22 +51,21 @@ impl Protocol {
         actions.push(Action::CrashRelay(n));
     }
 
-    /// What one claim may take: any of the free events. How many that are, which are not yet due, and
-    /// which another claim has locked at this moment, so that they are skipped, is left to chance.
+    /// A claim takes any subset of the free events, which covers batch size, backoff and `SKIP LOCKED`.
     fn claims(&self, state: &State) -> impl Iterator<Item = Vec<Event>> {
-        let has_no_lease = |row: &Delivery| row.lease.is_none_or(|lease| lease.has_run_out);
-        let is_free = |row: &Delivery| !row.is_published && (has_no_lease(row) || !self.keeps(Rule::Lease));
+        let has_no_lease = |row: &Delivery| row.lease.is_none_or(|lease| lease.is_expired);
+        let is_free = |row: &Delivery| !row.is_published && (has_no_lease(row) || !self.has_rule(Rule::Lease));
         let free = state.outbox.iter().filter(|(_, row)| is_free(row)).map(|(event, _)| *event);
-        subsets(free.collect()).filter(|events| !self.keeps(Rule::ClaimInOrder) || is_in_order(state, events))
+        subsets(free.collect()).filter(|events| !self.has_rule(Rule::ClaimInOrder) || is_in_order(state, events))
     }
 
     /// Leases these events, under an id that no other relay has.
     pub fn claim(&self, state: &mut State, n: usize, events: &[Event]) {
         let on_rows = state.outbox.values().filter_map(|row| row.lease);
-        let in_hands = state.relays.iter().filter_map(|relay| relay.lease);
-        let used: BTreeSet<u8> = on_rows.chain(in_hands).map(|lease| lease.id).collect();
+        let on_relays = state.relays.iter().filter_map(|relay| relay.lease);
+        let used: BTreeSet<u8> = on_rows.chain(on_relays).map(|lease| lease.id).collect();
         let id = (0..).find(|id| !used.contains(id));
-        let lease = id.map(|id| Lease { id, has_run_out: false });
+        let lease = id.map(|id| Lease { id, is_expired: false });
         for event in events {
             state.outbox.insert(*event, Delivery { is_published: false, lease });
         }
@@ -81,7 +78,7 @@ impl Protocol {
         earlier.all(|(_, progress)| match progress {
             Progress::Claimed => false,
             Progress::Acked => true,
-            Progress::Sent | Progress::NotAcked => !self.keeps(Rule::AwaitEachAck),
+            Progress::Sent | Progress::NotAcked => !self.has_rule(Rule::AwaitEachAck),
         })
     }
 
@@ -96,15 +93,14 @@ impl Protocol {
 
     pub fn no_ack(&self, state: &mut State, n: usize, event: Event, lost: Lost) {
         state.relays[n].claimed.insert(event, Progress::NotAcked);
-        if lost == Lost::TheAck {
+        if lost == Lost::Ack {
             state.store(event);
         }
     }
 
-    /// Makes what was acked published.
     pub fn mark(&self, state: &mut State, n: usize) {
         let is_done = |progress| progress == Progress::Acked || self.is_marked_early(progress);
-        self.settle(state, n, is_done, |row| *row = Delivery { is_published: true, lease: None });
+        self.update_leased(state, n, is_done, |row| *row = Delivery { is_published: true, lease: None });
         let relay = &mut state.relays[n];
         relay.claimed.retain(|_, progress| *progress != Progress::Acked);
         if relay.claimed.is_empty() {
@@ -113,38 +109,41 @@ impl Protocol {
     }
 
     fn is_marked_early(&self, progress: Progress) -> bool {
-        progress == Progress::Sent && !self.keeps(Rule::MarkAfterAck)
+        progress == Progress::Sent && !self.has_rule(Rule::MarkAfterAck)
     }
 
-    /// Makes what was not acked free for the next claim.
     pub fn release(&self, state: &mut State, n: usize) {
-        self.settle(state, n, |_| true, |row| row.lease = None);
+        self.update_leased(state, n, |_| true, |row| row.lease = None);
         state.relays[n] = Relay::default();
     }
 
-    /// Changes the rows of these events: those that are still under this relay's lease.
-    fn settle(&self, state: &mut State, n: usize, which: impl Fn(Progress) -> bool, change: impl Fn(&mut Delivery)) {
+    fn update_leased(
+        &self,
+        state: &mut State,
+        n: usize,
+        which: impl Fn(Progress) -> bool,
+        change: impl Fn(&mut Delivery),
+    ) {
         let relay = &state.relays[n];
         for (event, _) in relay.claimed.iter().filter(|(_, progress)| which(**progress)) {
             if let Some(row) = state.outbox.get_mut(event)
-                && (row.lease == relay.lease || !self.keeps(Rule::Fence))
+                && (row.lease == relay.lease || !self.has_rule(Rule::Fence))
             {
                 change(row);
             }
         }
     }
 
-    /// The ids of the leases that have not run out.
-    pub fn running_leases(&self, state: &State) -> impl Iterator<Item = u8> {
-        let leases = state.outbox.values().filter_map(|row| row.lease).filter(|lease| !lease.has_run_out);
+    pub fn active_leases(&self, state: &State) -> impl Iterator<Item = u8> {
+        let leases = state.outbox.values().filter_map(|row| row.lease).filter(|lease| !lease.is_expired);
         leases.map(|lease| lease.id).collect::<BTreeSet<u8>>().into_iter()
     }
 
-    pub fn lease_runs_out(&self, state: &mut State, id: u8) {
+    pub fn expire_lease(&self, state: &mut State, id: u8) {
         let on_rows = state.outbox.values_mut().map(|row| &mut row.lease);
-        let in_hands = state.relays.iter_mut().map(|relay| &mut relay.lease);
-        for lease in on_rows.chain(in_hands).flatten() {
-            lease.has_run_out |= lease.id == id;
+        let on_relays = state.relays.iter_mut().map(|relay| &mut relay.lease);
+        for lease in on_rows.chain(on_relays).flatten() {
+            lease.is_expired |= lease.id == id;
         }
     }
 }

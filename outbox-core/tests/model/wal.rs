@@ -1,4 +1,4 @@
-//! A relay that reads the write-ahead log, beside polling.
+//! A WAL reader with polling as its fallback.
 //!
 //! One aggregate and its events. A reader sees each event once, in the order of the commits, and it may see a commit
 //! before other sessions do. Left out: the grace time, because polling may take an event at any moment here, and
@@ -10,19 +10,19 @@ use stateright::{Checker, HasDiscoveries, Model, Property};
 
 const IN_ORDER: &str = "the events are first published in sequence";
 const MARKED: &str = "what is marked as published is in the stream";
-const ALL_PUBLISHED: &str = "the stream holds every event when nothing moves any more";
+const ALL_PUBLISHED: &str = "the stream holds every event at quiescence";
 
-/// What the relay does so that the log is only the fast way. Each rule can be taken away, to see what it is for.
+/// The WAL reader's rules. Each can be removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Rule {
-    /// An event from the log is sent only if every earlier one is known to be published.
-    KnowTheEarlier,
-    /// The database's answer about the earlier ones counts only if it sees the event itself.
-    SeeTheEvent,
+    /// An event from the WAL is sent only if every earlier one is known to be published.
+    CheckPredecessors,
+    /// The database's response about the earlier ones counts only if it sees the event itself.
+    RequireVisibility,
     /// An event is marked after its ack.
     MarkAfterAck,
     /// Polling publishes every event without a mark.
-    PollTheRest,
+    PollFallback,
 }
 
 #[derive(Debug, Clone)]
@@ -35,7 +35,7 @@ struct Wal {
 /// Events are numbers from 1, as their sequences are.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct State {
-    /// The last event that the log has, and the last one that other sessions see.
+    /// The last event that the WAL has, and the last one that other sessions see.
     logged: usize,
     visible: usize,
     marked: BTreeSet<usize>,
@@ -60,12 +60,12 @@ enum Action {
     /// Commits this number of events in one transaction.
     Commit(usize),
     /// Other sessions see what is committed.
-    Show,
-    /// The reader takes the next event from the log, and sends it or leaves it.
+    MakeVisible,
+    /// The reader takes the next event from the WAL, and sends it or leaves it.
     Read,
     Ack,
-    LoseTheMessage,
-    LoseTheAck,
+    LoseMessage,
+    LoseAck,
     Mark,
     /// The next reader begins at the present.
     CrashReader,
@@ -77,20 +77,20 @@ enum Action {
 }
 
 impl Wal {
-    fn keeps(&self, rule: Rule) -> bool {
+    fn has_rule(&self, rule: Rule) -> bool {
         self.without != Some(rule)
     }
 
     fn may_send(&self, state: &State, event: usize) -> bool {
         let earlier_are_marked = (1..event.min(state.visible + 1)).all(|earlier| state.marked.contains(&earlier));
-        let is_seen = event <= state.visible || !self.keeps(Rule::SeeTheEvent);
+        let is_seen = event <= state.visible || !self.has_rule(Rule::RequireVisibility);
         let is_next = event == 1 || state.reader.acked == event - 1 || (is_seen && earlier_are_marked);
-        is_next || !self.keeps(Rule::KnowTheEarlier)
+        is_next || !self.has_rule(Rule::CheckPredecessors)
     }
 
     /// The events that the reader may mark: other sessions must see them.
     fn markable(&self, state: &State) -> BTreeSet<usize> {
-        let early = state.reader.sent.filter(|_| !self.keeps(Rule::MarkAfterAck));
+        let early = state.reader.sent.filter(|_| !self.has_rule(Rule::MarkAfterAck));
         let events = state.reader.unmarked.iter().copied().chain(early);
         events.filter(|event| *event <= state.visible && !state.marked.contains(event)).collect()
     }
@@ -101,20 +101,23 @@ impl Model for Wal {
     type Action = Action;
 
     fn init_states(&self) -> Vec<State> {
-        let (marked, stream) = (BTreeSet::new(), BTreeSet::new());
-        let (reader, polling, faults_left) = (Reader::default(), None, self.faults);
+        let marked = BTreeSet::new();
+        let stream = BTreeSet::new();
+        let reader = Reader::default();
+        let polling = None;
+        let faults_left = self.faults;
         vec![State { logged: 0, visible: 0, marked, stream, reader, polling, faults_left }]
     }
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
         actions.extend((1..=self.events - state.logged).map(Action::Commit));
-        actions.extend((state.visible < state.logged).then_some(Action::Show));
+        actions.extend((state.visible < state.logged).then_some(Action::MakeVisible));
         match state.reader.sent {
             Some(_) => actions.push(Action::Ack),
             None => actions.extend((state.reader.read < state.logged).then_some(Action::Read)),
         }
         actions.extend((!self.markable(state).is_empty()).then_some(Action::Mark));
-        let has_unmarked = state.marked.len() < state.visible && self.keeps(Rule::PollTheRest);
+        let has_unmarked = state.marked.len() < state.visible && self.has_rule(Rule::PollFallback);
         match state.polling {
             Some(_) => actions.push(Action::Publish),
             None => actions.extend(has_unmarked.then_some(Action::Claim)),
@@ -122,7 +125,7 @@ impl Model for Wal {
         if state.faults_left > 0 {
             actions.push(Action::CrashReader);
             if state.reader.sent.is_some() {
-                actions.extend([Action::LoseTheMessage, Action::LoseTheAck]);
+                actions.extend([Action::LoseMessage, Action::LoseAck]);
             }
             actions.extend(state.polling.map(|_| Action::CrashPolling));
         }
@@ -134,7 +137,7 @@ impl Model for Wal {
         let reader = &mut state.reader;
         match action {
             Action::Commit(events) => state.logged += events,
-            Action::Show => state.visible = state.logged,
+            Action::MakeVisible => state.visible = state.logged,
             Action::Read => {
                 reader.read += 1;
                 reader.sent = Some(reader.read).filter(|event| self.may_send(before, *event));
@@ -145,8 +148,8 @@ impl Model for Wal {
                 reader.unmarked.insert(event);
                 state.stream.insert(event);
             }
-            Action::LoseTheMessage => reader.sent = None,
-            Action::LoseTheAck => state.stream.extend(reader.sent.take()),
+            Action::LoseMessage => reader.sent = None,
+            Action::LoseAck => state.stream.extend(reader.sent.take()),
             Action::Mark => {
                 let events = self.markable(before);
                 reader.unmarked.retain(|event| !events.contains(event));
@@ -180,10 +183,10 @@ impl Model for Wal {
 }
 
 fn is_fault(action: &Action) -> bool {
-    matches!(action, Action::CrashReader | Action::CrashPolling | Action::LoseTheMessage | Action::LoseTheAck)
+    matches!(action, Action::CrashReader | Action::CrashPolling | Action::LoseMessage | Action::LoseAck)
 }
 
-fn assert_broken(property: &'static str, rule: Rule) {
+fn assert_violated(property: &'static str, rule: Rule) {
     let model = Wal { events: 3, faults: 2, without: Some(rule) };
     let checker = model.checker().finish_when(HasDiscoveries::AllOf([property].into())).spawn_bfs().join();
     println!("{property}: broken by {:?}", checker.discovery(property).map(|path| path.into_actions()));
@@ -197,21 +200,21 @@ fn a_reader_beside_polling_publishes_all_events_in_order() {
 
 #[test]
 fn a_reader_without_the_order_rule_steps_over_a_lost_message() {
-    assert_broken(IN_ORDER, Rule::KnowTheEarlier);
+    assert_violated(IN_ORDER, Rule::CheckPredecessors);
 }
 
 /// Both events are of one transaction, which no other session sees yet.
 #[test]
-fn an_answer_that_does_not_see_the_event_says_nothing_of_the_earlier_ones() {
-    assert_broken(IN_ORDER, Rule::SeeTheEvent);
+fn a_predecessor_check_before_the_commit_is_visible_breaks_the_order() {
+    assert_violated(IN_ORDER, Rule::RequireVisibility);
 }
 
 #[test]
 fn a_reader_that_marks_before_the_ack_loses_an_event() {
-    assert_broken(MARKED, Rule::MarkAfterAck);
+    assert_violated(MARKED, Rule::MarkAfterAck);
 }
 
 #[test]
 fn a_reader_without_polling_loses_what_it_has_read() {
-    assert_broken(ALL_PUBLISHED, Rule::PollTheRest);
+    assert_violated(ALL_PUBLISHED, Rule::PollFallback);
 }

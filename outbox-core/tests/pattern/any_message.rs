@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use async_nats::jetstream::consumer::PullConsumer;
 use outbox_core::WireMessage;
-use test_support::{Nats, Postgres, eventually};
+use test_support::{Nats, eventually};
 use tokio::runtime::Runtime;
 use uuid::Uuid;
 
@@ -12,17 +12,15 @@ use crate::consumer::{Inbox, Running, message};
 use test_support::odd::{self, OddMessage};
 use test_support::things::{Outbox, SOON};
 
-/// A consumer of a new stream.
 async fn running(nats: &Nats) -> (Outbox, Inbox, Running) {
     let outbox = Outbox::on(nats).await;
-    let inbox = Inbox::of(outbox.name.clone(), Postgres::shared().await.unwrap()).await;
+    let inbox = Inbox::subscribed_to(&outbox).await;
     let running = inbox.run(|_| ()).await;
     (outbox, inbox, running)
 }
 
-/// Waits until every message of the stream is acknowledged.
-async fn all_are_settled(outbox: &Outbox) {
-    eventually(SOON, "every message is settled", async || {
+async fn await_all_acked(outbox: &Outbox) {
+    eventually(SOON, "every message is acknowledged", async || {
         let durable = outbox.jetstream.get_consumer_from_stream("test-service", &outbox.name.name).await;
         let mut durable: PullConsumer = durable.map_err(|error| error.to_string())?;
         let info = durable.info().await.map_err(|error| error.to_string())?;
@@ -31,7 +29,7 @@ async fn all_are_settled(outbox: &Outbox) {
     .await;
 }
 
-/// The client ends its connection over such a message, and never hands it on.
+/// The NATS client disconnects on such a message.
 #[tokio::test]
 async fn a_message_the_client_cannot_read_is_a_dead_letter() {
     let nats = Nats::shared().await.unwrap();
@@ -56,14 +54,13 @@ async fn a_message_the_client_cannot_read_is_a_dead_letter() {
         if found == (3, vec![1]) { Ok(()) } else { Err(found) }
     })
     .await;
-    all_are_settled(&outbox).await;
+    await_all_acked(&outbox).await;
     running.stop().await;
 }
 
-/// arbtest and not proptest, because it draws from plain bytes, which a message is made of, and needs two small crates.
-/// It prints the seed of a failure; `.seed(…)` repeats it.
+/// arbtest generates raw bytes. It prints the seed of a failure, which `.seed(…)` reproduces.
 #[test]
-fn any_message_is_settled_and_delays_no_other() {
+fn any_message_is_acknowledged_and_delays_no_other() {
     const ODD: usize = 100;
     let runtime = Runtime::new().unwrap();
     let nats = runtime.block_on(Nats::shared()).unwrap();
@@ -87,7 +84,7 @@ fn any_message_is_settled_and_delays_no_other() {
                 if count == neighbours.len() as i64 { Ok(()) } else { Err(count) }
             })
             .await;
-            all_are_settled(&outbox).await;
+            await_all_acked(&outbox).await;
         });
         Ok(())
     });

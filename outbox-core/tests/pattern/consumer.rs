@@ -1,7 +1,7 @@
 //! The consumer: one effect for each event, in the order of its aggregate, for any deliveries.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use async_nats::jetstream::consumer::PullConsumer;
@@ -28,10 +28,10 @@ use test_support::things::{Outbox, SOON, broker, context, database, drain, repli
 /// Writes a row for each event it is given, and fails where the event says so.
 #[derive(Default, Clone)]
 pub struct Recorder {
-    pub prepared: Arc<AtomicUsize>,
-    /// While this is set, preparing fails for everybody.
-    is_dependency_down: Arc<AtomicUsize>,
-    /// Ends the wait of one event that is prepared until then.
+    pub calls: Arc<AtomicUsize>,
+    /// Makes every call fail.
+    is_dependency_down: Arc<AtomicBool>,
+    /// Completes one `CallUntilReleased`.
     pub released: Arc<Notify>,
 }
 
@@ -40,14 +40,14 @@ pub struct Recorder {
 pub enum Instruction {
     Apply,
     FailToApply,
-    FailToPrepare,
+    FailToCall,
     RejectWhenApplied,
-    RejectWhenPrepared,
+    RejectWhenCalled,
     Panic,
-    PrepareSlowly,
-    PrepareUntilReleased,
-    AskAnAbsentDatabase,
-    GoOnAfterAFailedStatement,
+    CallSlowly,
+    CallUntilReleased,
+    QueryUnavailableDatabase,
+    IgnoreFailedStatement,
     CancelASavepoint,
 }
 
@@ -64,20 +64,20 @@ impl ExternalHandler<Instruction> for Recorder {
     type Output = ();
 
     async fn call(&self, Received { data: event, .. }: &Received<Instruction>) -> Result<(), HandlerError> {
-        self.prepared.fetch_add(1, Ordering::SeqCst);
-        if self.is_dependency_down.load(Ordering::SeqCst) == 1 {
+        self.calls.fetch_add(1, Ordering::SeqCst);
+        if self.is_dependency_down.load(Ordering::SeqCst) {
             return Err(HandlerError::Unavailable(InstructedFailure.into()));
         }
         match event {
-            Instruction::FailToPrepare => Err(outbox_core::BoxError::from(InstructedFailure).into()),
-            Instruction::RejectWhenPrepared => Err(HandlerError::Reject("rejected while it was prepared".into())),
-            Instruction::AskAnAbsentDatabase => Err(anyhow::Error::from(sqlx::Error::PoolTimedOut).into()),
-            Instruction::PrepareSlowly => {
+            Instruction::FailToCall => Err(outbox_core::BoxError::from(InstructedFailure).into()),
+            Instruction::RejectWhenCalled => Err(HandlerError::Reject("rejected by the call".into())),
+            Instruction::QueryUnavailableDatabase => Err(anyhow::Error::from(sqlx::Error::PoolTimedOut).into()),
+            Instruction::CallSlowly => {
                 // Longer than the ack deadline of the test that uses it.
                 tokio::time::sleep(Duration::from_secs(4)).await;
                 Ok(())
             }
-            Instruction::PrepareUntilReleased => {
+            Instruction::CallUntilReleased => {
                 self.released.notified().await;
                 Ok(())
             }
@@ -108,7 +108,7 @@ impl ExternalHandler<Instruction> for Recorder {
                 // As a timeout does that ends at this moment. If the reply is there already, nothing is cancelled.
                 while tx.begin().now_or_never().is_some() {}
             }
-            Instruction::GoOnAfterAFailedStatement => {
+            Instruction::IgnoreFailedStatement => {
                 let _ = sqlx::query("SELECT 1 / 0").execute(&mut **tx).await;
             }
             _ => {}
@@ -131,14 +131,18 @@ impl Inbox {
     }
 
     async fn on(postgres: &Postgres) -> Self {
-        let name = StreamSpec { name: "NONE".into(), subject_prefix: "none".into(), source: "/things".into() };
+        let name = StreamSpec::new("none", "/things");
         Self::of(name, postgres).await
     }
 
-    pub async fn of(stream: StreamSpec, postgres: &Postgres) -> Self {
+    pub async fn subscribed_to(outbox: &Outbox) -> Self {
+        Self::of(outbox.name.clone(), Postgres::shared().await.unwrap()).await
+    }
+
+    async fn of(stream: StreamSpec, postgres: &Postgres) -> Self {
         let db = database(postgres).await;
         let table =
-            "CREATE TABLE effects (place bigserial PRIMARY KEY, event_id uuid, aggregate_id uuid, sequence bigint)";
+            "CREATE TABLE effects (id bigserial PRIMARY KEY, event_id uuid, aggregate_id uuid, sequence bigint)";
         sqlx::query(table).execute(&db).await.unwrap();
         let subscription = Subscription::new(stream, "test-service");
         Self {
@@ -185,13 +189,21 @@ impl Inbox {
 
     /// The sequences of an aggregate that took effect, in the order in which they did.
     pub async fn effects(&self, aggregate: Uuid) -> Vec<i64> {
-        let query = sqlx::query_scalar("SELECT sequence FROM effects WHERE aggregate_id = $1 ORDER BY place");
+        let query = sqlx::query_scalar("SELECT sequence FROM effects WHERE aggregate_id = $1 ORDER BY id");
         query.bind(aggregate).fetch_all(&self.db).await.unwrap()
     }
 
     /// Waits until exactly these sequences have taken effect, in this order.
     pub async fn await_effects(&self, sequences: &[&str]) {
-        test_support::await_rows(&self.db, "SELECT sequence FROM effects ORDER BY place", sequences).await;
+        test_support::await_rows(&self.db, "SELECT sequence FROM effects ORDER BY id", sequences).await;
+    }
+
+    pub async fn await_effects_of(&self, aggregate: Uuid, expected: &[i64]) {
+        eventually(SOON, "the events take effect", async || {
+            let effects = self.effects(aggregate).await;
+            if effects == expected { Ok(()) } else { Err(effects) }
+        })
+        .await;
     }
 
     /// Reason and attempts of each dead letter, oldest first.
@@ -209,7 +221,6 @@ impl Inbox {
     }
 }
 
-/// A consumer that runs until it is stopped.
 pub struct Running {
     stop: CancellationToken,
     task: JoinHandle<()>,
@@ -228,11 +239,19 @@ impl Running {
 }
 
 /// Processes parked events until the aggregate has these effects.
-pub async fn effects_become(inbox: &Inbox, consumer: &Consumer, aggregate: Uuid, expected: &[i64]) {
+pub async fn retry_until_applied(inbox: &Inbox, consumer: &Consumer, aggregate: Uuid, expected: &[i64]) {
     eventually(SOON, "the events take effect", async || {
         consumer.deliver_parked().await.unwrap();
         let effects = inbox.effects(aggregate).await;
         if effects == expected { Ok(()) } else { Err(effects) }
+    })
+    .await;
+}
+
+async fn retry_until_dead(inbox: &Inbox, consumer: &Consumer) {
+    eventually(SOON, "an event is a dead letter", async || {
+        consumer.deliver_parked().await.unwrap();
+        inbox.dead_letters().await.pop().ok_or(())
     })
     .await;
 }
@@ -291,7 +310,8 @@ async fn a_second_delivery_has_no_second_effect() {
 async fn the_same_event_twice_in_one_batch_has_one_effect() {
     let inbox = Inbox::new().await;
     let id = Uuid::now_v7();
-    let (first, second) = (message(id, 1, "apply"), message(id, 2, "apply"));
+    let first = message(id, 1, "apply");
+    let second = message(id, 2, "apply");
     let batch = [first.clone(), first.clone(), second.clone(), first, second];
     assert_eq!(inbox.consumer().deliver(&batch).await.unwrap(), [Applied, Duplicate, Applied, Duplicate, Duplicate]);
     assert_eq!(inbox.effects(id).await, [1, 2]);
@@ -321,7 +341,7 @@ async fn another_event_under_a_known_sequence_is_a_dead_letter() {
     let stream: Vec<WireMessage> = events.iter().map(|(_, message)| message.clone()).collect();
     consumer.deliver(&stream).await.unwrap();
 
-    // A producer whose database went back gives sequences away a second time. The timestamp is that of the first event.
+    // A restored producer reuses sequences. The timestamp is that of the first event.
     for sequence in [3, 1] {
         let other = Uuid::now_v7();
         let event = message_with(other, aggregate, sequence, json!("apply"));
@@ -351,9 +371,9 @@ async fn events_that_come_out_of_order_take_effect_in_order() {
     assert_eq!(consumer.deliver(&events[1..2]).await.unwrap(), [Parked]);
     assert_eq!(consumer.deliver(&events[..1]).await.unwrap(), [Applied]);
     // The first closes the gap before the second at once; the third is still missing.
-    effects_become(&inbox, &consumer, id, &[1, 2]).await;
+    retry_until_applied(&inbox, &consumer, id, &[1, 2]).await;
     assert_eq!(consumer.deliver(&events[2..3]).await.unwrap(), [Applied]);
-    effects_become(&inbox, &consumer, id, &[1, 2, 3, 4, 5]).await;
+    retry_until_applied(&inbox, &consumer, id, &[1, 2, 3, 4, 5]).await;
     assert_eq!(inbox.parked(id).await, []);
 }
 
@@ -363,13 +383,8 @@ async fn a_lasting_gap_makes_a_dead_letter_naming_the_missing_event() {
     let consumer = inbox.consumer_with(|config| config.gap_deadline = Duration::from_millis(100));
     let id = Uuid::now_v7();
     consumer.deliver(&[message(id, 1, "apply"), message(id, 3, "apply"), message(id, 4, "apply")]).await.unwrap();
-    eventually(SOON, "the third is a dead letter", async || {
-        consumer.deliver_parked().await.unwrap();
-        let dead = inbox.dead_letters().await;
-        if dead.is_empty() { Err(dead) } else { Ok(()) }
-    })
-    .await;
-    // The fourth waits for the third, whose fate is in an operator's hands: its deadline stands still.
+    retry_until_dead(&inbox, &consumer).await;
+    // An event behind a dead letter has no gap deadline.
     let overdue = "UPDATE parked_events SET parked_at = now() - interval '1 day', next_attempt_at = now()";
     for _ in 0..3 {
         sqlx::query(overdue).execute(&inbox.db).await.unwrap();
@@ -393,10 +408,10 @@ async fn a_clock_step_neither_ends_nor_prolongs_the_wait_for_a_gap() {
         );
         sqlx::raw_sql(sqlx::AssertSqlSafe(stored)).execute(&inbox.db).await.unwrap();
 
-        assert_eq!(consumer.deliver_parked().await.unwrap(), 1, "it is looked at again");
+        assert_eq!(consumer.deliver_parked().await.unwrap(), 1, "it is checked again");
         assert_eq!(inbox.dead_letters().await, [], "the missing event had no time to arrive");
         assert_eq!(consumer.deliver(&[message(id, 1, "apply")]).await.unwrap(), [Applied]);
-        effects_become(&inbox, &consumer, id, &[1, 2]).await;
+        retry_until_applied(&inbox, &consumer, id, &[1, 2]).await;
     }
 }
 
@@ -448,7 +463,8 @@ async fn an_unreadable_message_is_a_whole_dead_letter_and_delays_no_other() {
 #[tokio::test]
 async fn an_unreadable_event_that_an_operator_has_discarded_stays_discarded() {
     let inbox = Inbox::new().await;
-    let (consumer, id) = (inbox.consumer(), Uuid::now_v7());
+    let consumer = inbox.consumer();
+    let id = Uuid::now_v7();
     let unreadable = with_header(message(id, 1, "apply"), "ce-dataschemaversion", Some("2"));
     assert_eq!(consumer.deliver(std::slice::from_ref(&unreadable)).await.unwrap(), [Dead]);
     let discard = "DELETE FROM dead_letters; UPDATE inbox_sequences SET last_sequence = 1";
@@ -459,10 +475,11 @@ async fn an_unreadable_event_that_an_operator_has_discarded_stays_discarded() {
 
 /// The client reports a successful commit all the same.
 #[tokio::test]
-async fn an_event_whose_handler_has_spoiled_the_transaction_is_not_lost() {
-    for instruction in ["go_on_after_a_failed_statement", "cancel_a_savepoint"] {
+async fn an_event_whose_handler_has_aborted_the_transaction_is_not_lost() {
+    for instruction in ["ignore_failed_statement", "cancel_a_savepoint"] {
         let inbox = Inbox::new().await;
-        let (consumer, id) = (inbox.consumer_with(|config| config.max_attempts = 2), Uuid::now_v7());
+        let consumer = inbox.consumer_with(|config| config.max_attempts = 2);
+        let id = Uuid::now_v7();
         assert_eq!(consumer.deliver(&[message(id, 1, instruction)]).await.unwrap(), [Parked], "{instruction}");
         eventually(SOON, "it is a dead letter", async || {
             consumer.deliver_parked().await.unwrap();
@@ -477,8 +494,9 @@ async fn an_event_whose_handler_has_spoiled_the_transaction_is_not_lost() {
 #[tokio::test]
 async fn an_event_that_needs_another_database_waits_for_it_and_delays_no_other() {
     let inbox = Inbox::new().await;
-    let (consumer, id) = (inbox.consumer_with(|config| config.max_attempts = 1), Uuid::now_v7());
-    let batch = [message(id, 1, "ask_an_absent_database"), message(Uuid::now_v7(), 1, "apply")];
+    let consumer = inbox.consumer_with(|config| config.max_attempts = 1);
+    let id = Uuid::now_v7();
+    let batch = [message(id, 1, "query_unavailable_database"), message(Uuid::now_v7(), 1, "apply")];
     assert_eq!(consumer.deliver(&batch).await.unwrap(), [Parked, Applied]);
     for _ in 0..3 {
         sqlx::query("UPDATE parked_events SET next_attempt_at = now()").execute(&inbox.db).await.unwrap();
@@ -489,28 +507,23 @@ async fn an_event_that_needs_another_database_waits_for_it_and_delays_no_other()
 
 #[tokio::test]
 async fn a_poison_event_becomes_a_dead_letter_and_delays_no_other() {
-    for instruction in ["fail_to_apply", "fail_to_prepare", "panic"] {
+    for instruction in ["fail_to_apply", "fail_to_call", "panic"] {
         let inbox = Inbox::new().await;
         let consumer = inbox.consumer_with(|config| config.max_attempts = 3);
-        let (before, poison, after) = (Uuid::now_v7(), Uuid::now_v7(), Uuid::now_v7());
+        let [before, poison, after] = [(); 3].map(|()| Uuid::now_v7());
         let poisoned = message(poison, 1, instruction);
         let batch =
             [message(before, 1, "apply"), poisoned.clone(), message(after, 1, "apply"), message(poison, 2, "apply")];
         assert_eq!(consumer.deliver(&batch).await.unwrap(), [Applied, Parked, Applied, Parked]);
         assert_eq!(inbox.parked(poison).await[0], (1, "retry".to_owned(), 1));
         // A redelivery does not hurry it.
-        let prepared = || inbox.handler.prepared.load(Ordering::SeqCst);
-        let before_it = prepared();
+        let calls = || inbox.handler.calls.load(Ordering::SeqCst);
+        let calls_before = calls();
         assert_eq!(consumer.deliver(std::slice::from_ref(&poisoned)).await.unwrap(), [Parked]);
-        assert_eq!(prepared(), before_it);
+        assert_eq!(calls(), calls_before);
         assert_eq!(inbox.parked(poison).await[0], (1, "retry".to_owned(), 1));
 
-        eventually(SOON, "it is a dead letter", async || {
-            consumer.deliver_parked().await.unwrap();
-            let dead = inbox.dead_letters().await;
-            if dead.is_empty() { Err(dead) } else { Ok(()) }
-        })
-        .await;
+        retry_until_dead(&inbox, &consumer).await;
         let [(reason, 3)] = &inbox.dead_letters().await[..] else { panic!("one dead letter after three attempts") };
         assert!(reason.starts_with("failed 3 times"), "{reason}");
         assert_eq!(inbox.effects(before).await, [1]);
@@ -525,7 +538,7 @@ async fn a_poison_event_becomes_a_dead_letter_and_delays_no_other() {
 #[ignore = "long drill: large volumes"]
 async fn more_poison_than_a_batch_holds_does_not_stop_the_good_ones() {
     let outbox = Outbox::new().await;
-    let inbox = Inbox::of(outbox.name.clone(), Postgres::shared().await.unwrap()).await;
+    let inbox = Inbox::subscribed_to(&outbox).await;
     let poison: Vec<Uuid> = (0..100).map(|_| Uuid::now_v7()).collect();
     let good: Vec<Uuid> = (0..20).map(|_| Uuid::now_v7()).collect();
     // The second of each good aggregate waits among the poison for its first.
@@ -559,7 +572,7 @@ async fn more_poison_than_a_batch_holds_does_not_stop_the_good_ones() {
         config.prefetch = 8;
         config.max_attempts = 2;
     });
-    // As they would be once the instance that had some of them in hand is gone for long.
+    // Expire the leases of the stopped instance.
     sqlx::query("UPDATE parked_events SET next_attempt_at = now()").execute(&inbox.db).await.unwrap();
     eventually(SOON, "all poison is dead", async || {
         consumer.deliver_parked().await.unwrap();
@@ -613,13 +626,13 @@ async fn a_rejected_event_is_a_dead_letter_at_once() {
     let batch = [
         message(Uuid::now_v7(), 1, "reject_when_applied"),
         message(neighbour, 1, "apply"),
-        message(Uuid::now_v7(), 1, "reject_when_prepared"),
+        message(Uuid::now_v7(), 1, "reject_when_called"),
     ];
     assert_eq!(consumer.deliver(&batch).await.unwrap(), [Dead, Applied, Dead]);
     assert_eq!(inbox.effects(neighbour).await, [1]);
     let mut reasons: Vec<String> = inbox.dead_letters().await.into_iter().map(|(reason, _)| reason).collect();
     reasons.sort();
-    assert_eq!(reasons, ["rejected while it was applied", "rejected while it was prepared"]);
+    assert_eq!(reasons, ["rejected while it was applied", "rejected by the call"]);
 }
 
 #[tokio::test]
@@ -628,18 +641,18 @@ async fn an_outage_of_the_handler_costs_no_event_an_attempt() {
     let consumer = inbox.consumer_with(|config| config.max_attempts = 2);
     let aggregates: Vec<Uuid> = (0..5).map(|_| Uuid::now_v7()).collect();
     let batch: Vec<WireMessage> = aggregates.iter().map(|id| message(*id, 1, "apply")).collect();
-    inbox.handler.is_dependency_down.store(1, Ordering::SeqCst);
+    inbox.handler.is_dependency_down.store(true, Ordering::SeqCst);
     assert_eq!(consumer.deliver(&batch).await.unwrap(), [Parked; 5]);
     eventually(SOON, "everything was tried far more often than the budget allows", async || {
         consumer.deliver_parked().await.unwrap();
-        match inbox.handler.prepared.load(Ordering::SeqCst) {
+        match inbox.handler.calls.load(Ordering::SeqCst) {
             tries if tries > 50 => Ok(()),
             tries => Err(tries),
         }
     })
     .await;
     assert_eq!(inbox.parked(aggregates[0]).await, [(1, "retry".to_owned(), 0)]);
-    inbox.handler.is_dependency_down.store(0, Ordering::SeqCst);
+    inbox.handler.is_dependency_down.store(false, Ordering::SeqCst);
     eventually(SOON, "all took effect", async || {
         consumer.deliver_parked().await.unwrap();
         let effects = join_all(aggregates.iter().map(|id| inbox.effects(*id))).await.concat();
@@ -674,7 +687,7 @@ async fn an_effect_the_database_refuses_to_all_costs_no_attempt() {
     }
     run("DROP TRIGGER refuse ON effects".into()).await;
     for id in aggregates {
-        effects_become(&inbox, &consumer, id, &[1]).await;
+        retry_until_applied(&inbox, &consumer, id, &[1]).await;
     }
 
     run(refuse("ZZ999")).await;
@@ -689,8 +702,8 @@ async fn an_effect_the_database_refuses_to_all_costs_no_attempt() {
 async fn an_event_that_fails_slowly_delays_no_other_for_ever() {
     let inbox = Inbox::new().await;
     let consumer = inbox.consumer();
-    let (locked, free) = (Uuid::now_v7(), Uuid::now_v7());
-    // As a forgotten session would: only this event waits for the lock, and then fails.
+    let [locked, free] = [(); 2].map(|()| Uuid::now_v7());
+    // As an abandoned session would: only this event waits for the lock, and then fails.
     sqlx::raw_sql("CREATE TABLE held (aggregate_id uuid PRIMARY KEY);
          CREATE FUNCTION wait() RETURNS trigger LANGUAGE plpgsql AS $$
              BEGIN SET LOCAL lock_timeout = '200ms'; PERFORM FROM held WHERE aggregate_id = NEW.aggregate_id FOR UPDATE; RETURN NEW; END $$;
@@ -704,12 +717,7 @@ async fn an_event_that_fails_slowly_delays_no_other_for_ever() {
     let batch = [message(locked, 1, "apply"), message(free, 1, "apply")];
     assert_eq!(consumer.deliver(&batch).await.unwrap(), [Parked, Applied]);
     holder.rollback().await.unwrap();
-    eventually(SOON, "it takes effect too", async || {
-        consumer.deliver_parked().await.unwrap();
-        let effects = inbox.effects(locked).await;
-        if effects == [1] { Ok(()) } else { Err(effects) }
-    })
-    .await;
+    retry_until_applied(&inbox, &consumer, locked, &[1]).await;
 }
 
 #[tokio::test]
@@ -736,7 +744,7 @@ async fn a_database_outage_costs_no_message_an_attempt() {
 async fn consume_with_three_instances(shuffled_and_doubled: bool) {
     const LENGTH: i64 = 12;
     let outbox = Outbox::new().await;
-    let inbox = Inbox::of(outbox.name.clone(), Postgres::shared().await.unwrap()).await;
+    let inbox = Inbox::subscribed_to(&outbox).await;
     let aggregates: Vec<Uuid> = (0..50).map(|_| Uuid::now_v7()).collect();
     if shuffled_and_doubled {
         let mut messages: Vec<WireMessage> = Vec::new();
@@ -783,19 +791,19 @@ async fn consume_with_three_instances(shuffled_and_doubled: bool) {
 }
 
 #[tokio::test]
-async fn three_instances_give_every_event_its_effect_once_and_in_order() {
+async fn three_instances_apply_every_event_once_and_in_order() {
     consume_with_three_instances(false).await;
 }
 
 #[tokio::test]
-async fn three_instances_bring_order_into_a_shuffled_and_doubled_stream() {
+async fn three_instances_reorder_and_deduplicate_a_shuffled_stream() {
     consume_with_three_instances(true).await;
 }
 
 #[tokio::test]
 async fn a_deleted_durable_consumer_is_recreated_without_a_second_effect() {
     let outbox = Outbox::new().await;
-    let inbox = Inbox::of(outbox.name.clone(), Postgres::shared().await.unwrap()).await;
+    let inbox = Inbox::subscribed_to(&outbox).await;
     let id = Uuid::now_v7();
     let running = inbox.run(|_| ()).await;
     let mut expected = Vec::new();
@@ -803,11 +811,7 @@ async fn a_deleted_durable_consumer_is_recreated_without_a_second_effect() {
         outbox.append_payload(id, sequence, json!("apply")).await;
         drain(&outbox.relay()).await;
         expected.push(sequence);
-        eventually(SOON, "it took effect", async || {
-            let effects = inbox.effects(id).await;
-            if effects == expected { Ok(()) } else { Err(effects) }
-        })
-        .await;
+        inbox.await_effects_of(id, &expected).await;
         outbox.jetstream.delete_consumer_from_stream("test-service", &*outbox.name.name).await.unwrap();
     }
     running.stop().await;
@@ -821,25 +825,22 @@ async fn a_new_consumer_misses_nothing_of_what_expired_before_it() {
     }
     drain(&outbox.relay()).await;
     outbox.jetstream.get_stream(&outbox.name.name).await.unwrap().purge().await.unwrap();
-    let inbox = Inbox::of(outbox.name.clone(), Postgres::shared().await.unwrap()).await;
-    let (running, id) = (inbox.run(|_| ()).await, Uuid::now_v7());
+    let inbox = Inbox::subscribed_to(&outbox).await;
+    let running = inbox.run(|_| ()).await;
+    let id = Uuid::now_v7();
     outbox.append_payload(id, 1, json!("apply")).await;
     drain(&outbox.relay()).await;
-    eventually(SOON, "it took effect", async || match inbox.effects(id).await {
-        effects if effects == [1] => Ok(()),
-        effects => Err(effects),
-    })
-    .await;
+    inbox.await_effects_of(id, &[1]).await;
     running.stop().await;
-    let losses: i64 =
+    let incidents: i64 =
         sqlx::query_scalar("SELECT count(*) FROM data_loss_incidents").fetch_one(&inbox.db).await.unwrap();
-    assert_eq!(losses, 0);
+    assert_eq!(incidents, 0);
 }
 
 #[tokio::test]
-async fn a_consumer_applies_again_what_its_database_has_forgotten() {
+async fn a_consumer_replays_events_that_a_restore_lost() {
     let outbox = Outbox::new().await;
-    let inbox = Inbox::of(outbox.name.clone(), Postgres::shared().await.unwrap()).await;
+    let inbox = Inbox::subscribed_to(&outbox).await;
     let id = Uuid::now_v7();
     for sequence in 1..=5 {
         outbox.append_payload(id, sequence, json!("apply")).await;
@@ -857,65 +858,60 @@ async fn a_consumer_applies_again_what_its_database_has_forgotten() {
         })
         .await;
         running.stop().await;
-        for forgotten in ["effects", "processed_events", "inbox_sequences", "stream_checkpoints"] {
-            let forget = format!("DELETE FROM {forgotten}");
-            sqlx::query(sqlx::AssertSqlSafe(forget)).execute(&inbox.db).await.unwrap();
+        for table in ["effects", "processed_events", "inbox_sequences", "stream_checkpoints"] {
+            sqlx::query(sqlx::AssertSqlSafe(format!("DELETE FROM {table}"))).execute(&inbox.db).await.unwrap();
         }
     }
-    let losses = "SELECT kind, events, resolved_at IS NOT NULL FROM data_loss_incidents";
-    let losses: Vec<(String, i64, bool)> = sqlx::query_as(losses).fetch_all(&inbox.db).await.unwrap();
-    assert_eq!(losses, [("inbox_rolled_back".to_owned(), 5, true)]);
+    let incidents = "SELECT kind, events, resolved_at IS NOT NULL FROM data_loss_incidents";
+    let incidents: Vec<(String, i64, bool)> = sqlx::query_as(incidents).fetch_all(&inbox.db).await.unwrap();
+    assert_eq!(incidents, [("inbox_rolled_back".to_owned(), 5, true)]);
 }
 
-/// An event that is next when it is prepared, and no longer when it would take effect.
+/// The inbox is restored between the call and the commit.
 #[tokio::test]
-async fn an_event_whose_predecessor_is_forgotten_meanwhile_waits_for_it() {
+async fn an_event_whose_predecessor_is_lost_meanwhile_waits_for_it() {
     let inbox = Inbox::new().await;
     let consumer = inbox.consumer();
     let id = Uuid::now_v7();
-    let (first, second) = (message(id, 1, "apply"), message(id, 2, "prepare_slowly"));
+    let first = message(id, 1, "apply");
+    let second = message(id, 2, "call_slowly");
     consumer.deliver(std::slice::from_ref(&first)).await.unwrap();
-    let going_back = async {
-        eventually(SOON, "the second event is being prepared", async || {
-            if inbox.handler.prepared.load(Ordering::SeqCst) == 2 { Ok(()) } else { Err("not yet") }
+    let restore = async {
+        eventually(SOON, "the second event is in its call", async || {
+            if inbox.handler.calls.load(Ordering::SeqCst) == 2 { Ok(()) } else { Err("not yet") }
         })
         .await;
-        for forgotten in ["effects", "processed_events", "inbox_sequences"] {
-            let forget = format!("DELETE FROM {forgotten}");
-            sqlx::query(sqlx::AssertSqlSafe(forget)).execute(&inbox.db).await.unwrap();
+        for table in ["effects", "processed_events", "inbox_sequences"] {
+            sqlx::query(sqlx::AssertSqlSafe(format!("DELETE FROM {table}"))).execute(&inbox.db).await.unwrap();
         }
     };
-    let (delivered, ()) = tokio::join!(consumer.deliver(std::slice::from_ref(&second)), going_back);
+    let (delivered, ()) = tokio::join!(consumer.deliver(std::slice::from_ref(&second)), restore);
     assert_eq!((delivered.unwrap(), inbox.effects(id).await), (vec![Parked], vec![]));
     assert_eq!(consumer.deliver(&[first]).await.unwrap(), [Applied]);
-    effects_become(&inbox, &consumer, id, &[1, 2]).await;
+    retry_until_applied(&inbox, &consumer, id, &[1, 2]).await;
 }
 
 #[tokio::test]
 async fn long_work_extends_its_ack_deadline() {
     let outbox = Outbox::new().await;
-    let inbox = Inbox::of(outbox.name.clone(), Postgres::shared().await.unwrap()).await;
+    let inbox = Inbox::subscribed_to(&outbox).await;
     let id = Uuid::now_v7();
-    outbox.append_payload(id, 1, json!("prepare_slowly")).await;
+    outbox.append_payload(id, 1, json!("call_slowly")).await;
     drain(&outbox.relay()).await;
     let instances = join_all((0..2).map(|_| inbox.run(|config| config.ack_wait = Duration::from_secs(3)))).await;
-    eventually(SOON, "it took effect", async || {
-        let effects = inbox.effects(id).await;
-        if effects == [1] { Ok(()) } else { Err(effects) }
-    })
-    .await;
+    inbox.await_effects_of(id, &[1]).await;
     join_all(instances.into_iter().map(Running::stop)).await;
-    assert_eq!(inbox.handler.prepared.load(Ordering::SeqCst), 1, "it was not delivered to the other instance");
+    assert_eq!(inbox.handler.calls.load(Ordering::SeqCst), 1, "it was not delivered to the other instance");
 }
 
 #[tokio::test]
 async fn a_stopped_consumer_finishes_its_calls_and_releases_the_rest() {
     let outbox = Outbox::new().await;
-    let mut inbox = Inbox::of(outbox.name.clone(), Postgres::shared().await.unwrap()).await;
+    let mut inbox = Inbox::subscribed_to(&outbox).await;
     inbox.limits = CallLimits::new(SOON, 4);
     // Four slow calls, and messages that wait for their permits.
     for n in 0..20 {
-        outbox.append_payload(Uuid::now_v7(), 1, json!(if n < 4 { "prepare_slowly" } else { "apply" })).await;
+        outbox.append_payload(Uuid::now_v7(), 1, json!(if n < 4 { "call_slowly" } else { "apply" })).await;
         drain(&outbox.relay()).await;
     }
     let settings = |config: &mut ConsumerConfig| {
@@ -934,16 +930,9 @@ async fn a_stopped_consumer_finishes_its_calls_and_releases_the_rest() {
     .await;
     running.stop().await;
 
-    // With an ack wait of an hour, another instance gets only what was handed back.
+    // With an ack wait of an hour, another instance gets only what was released.
     let running = inbox.run(settings).await;
-    eventually(SOON, "the rest took effect", async || {
-        let count = "SELECT count(*) FROM effects";
-        match sqlx::query_scalar::<_, i64>(count).fetch_one(&inbox.db).await.unwrap() {
-            20 => Ok(()),
-            count => Err(count),
-        }
-    })
-    .await;
+    test_support::await_rows(&inbox.db, "SELECT count(*) FROM effects", &["20"]).await;
     running.stop().await;
 }
 
@@ -951,10 +940,10 @@ async fn a_stopped_consumer_finishes_its_calls_and_releases_the_rest() {
 #[tokio::test]
 async fn a_locked_inbox_row_delays_only_its_own_aggregate() {
     let outbox = Outbox::new().await;
-    let mut inbox = Inbox::of(outbox.name.clone(), Postgres::shared().await.unwrap()).await;
-    let impatient = replication(&inbox.db).options([("lock_timeout", "200ms")]);
-    let holder = std::mem::replace(&mut inbox.db, PgPoolOptions::new().connect_with(impatient).await.unwrap());
-    let (held, free) = (Uuid::now_v7(), Uuid::now_v7());
+    let mut inbox = Inbox::subscribed_to(&outbox).await;
+    let options = replication(&inbox.db).options([("lock_timeout", "200ms")]);
+    let holder = std::mem::replace(&mut inbox.db, PgPoolOptions::new().connect_with(options).await.unwrap());
+    let [held, free] = [(); 2].map(|()| Uuid::now_v7());
     let running = inbox.run(|_| ()).await;
     let append_both = async |sequence| {
         for id in [held, free] {
@@ -962,48 +951,37 @@ async fn a_locked_inbox_row_delays_only_its_own_aggregate() {
         }
         drain(&outbox.relay()).await;
     };
-    let take_effect = async |id, expected: &[i64]| {
-        eventually(SOON, "its events take effect", async || {
-            let effects = inbox.effects(id).await;
-            if effects == expected { Ok(()) } else { Err(effects) }
-        })
-        .await;
-    };
     append_both(1).await;
-    take_effect(held, &[1]).await;
+    inbox.await_effects_of(held, &[1]).await;
 
     let mut tx = holder.begin().await.unwrap();
     let lock = sqlx::query("SELECT FROM inbox_sequences WHERE aggregate_id = $1::text FOR UPDATE").bind(held);
     lock.execute(&mut *tx).await.unwrap();
     append_both(2).await;
-    take_effect(free, &[1, 2]).await;
+    inbox.await_effects_of(free, &[1, 2]).await;
     assert_eq!(inbox.effects(held).await, [1]);
     tx.rollback().await.unwrap();
-    take_effect(held, &[1, 2]).await;
+    inbox.await_effects_of(held, &[1, 2]).await;
     running.stop().await;
 }
 
 #[tokio::test]
-async fn an_event_that_is_prepared_slowly_does_not_delay_another_aggregate() {
+async fn a_slow_call_does_not_delay_another_aggregate() {
     let outbox = Outbox::new().await;
-    let inbox = Inbox::of(outbox.name.clone(), Postgres::shared().await.unwrap()).await;
-    let (slow, quick) = (Uuid::now_v7(), Uuid::now_v7());
+    let inbox = Inbox::subscribed_to(&outbox).await;
+    let [slow, quick] = [(); 2].map(|()| Uuid::now_v7());
     let running = inbox.run(|_| ()).await;
-    outbox.append_payload(slow, 1, json!("prepare_until_released")).await;
+    outbox.append_payload(slow, 1, json!("call_until_released")).await;
     drain(&outbox.relay()).await;
-    eventually(SOON, "the slow one has begun", async || match inbox.handler.prepared.load(Ordering::SeqCst) {
+    eventually(SOON, "the slow one has started_at", async || match inbox.handler.calls.load(Ordering::SeqCst) {
         1 => Ok(()),
         count => Err(count),
     })
     .await;
     outbox.append_payload(quick, 1, json!("apply")).await;
     drain(&outbox.relay()).await;
-    eventually(SOON, "the quick one took effect", async || {
-        let effects = inbox.effects(quick).await;
-        if effects == [1] { Ok(()) } else { Err(effects) }
-    })
-    .await;
-    assert_eq!(inbox.effects(slow).await, [0; 0], "the slow one is still being prepared");
+    inbox.await_effects_of(quick, &[1]).await;
+    assert_eq!(inbox.effects(slow).await, [0; 0], "the slow one is still in its call");
     inbox.handler.released.notify_one();
     running.stop().await;
     assert_eq!(inbox.effects(slow).await, [1]);
@@ -1015,11 +993,8 @@ async fn calls_that_never_return_time_out_and_are_retried() {
     inbox.limits = CallLimits::new(Duration::from_millis(200), 2);
     let consumer = inbox.consumer_with(|config| config.max_attempts = 1);
     let [one, two, other] = [(); 3].map(|()| Uuid::now_v7());
-    let batch = [
-        message(one, 1, "prepare_until_released"),
-        message(two, 1, "prepare_until_released"),
-        message(other, 1, "apply"),
-    ];
+    let batch =
+        [message(one, 1, "call_until_released"), message(two, 1, "call_until_released"), message(other, 1, "apply")];
     assert_eq!(consumer.deliver(&batch).await.unwrap(), [Parked, Parked, Applied]);
     eventually(SOON, "both retries succeed", async || {
         inbox.handler.released.notify_one();
@@ -1035,20 +1010,20 @@ async fn an_open_circuit_parks_events_without_calling_their_dependency() {
     let mut inbox = Inbox::new().await;
     inbox.limits = CallLimits::new(SOON, 1);
     let consumer = inbox.consumer_with(|config| config.backoff = Backoff { base: SOON, max: SOON });
-    inbox.handler.is_dependency_down.store(1, Ordering::SeqCst);
+    inbox.handler.is_dependency_down.store(true, Ordering::SeqCst);
     let batch: Vec<_> = (0..40).map(|_| message(Uuid::now_v7(), 1, "apply")).collect();
     assert_eq!(consumer.deliver(&batch).await.unwrap(), [Parked; 40]);
-    assert!((5..20).contains(&inbox.handler.prepared.load(Ordering::SeqCst)));
+    assert!((5..20).contains(&inbox.handler.calls.load(Ordering::SeqCst)));
 }
 
 #[tokio::test]
 async fn the_backlog_of_a_stuck_aggregate_does_not_fill_the_prefetch_window() {
     let outbox = Outbox::new().await;
-    let inbox = Inbox::of(outbox.name.clone(), Postgres::shared().await.unwrap()).await;
+    let inbox = Inbox::subscribed_to(&outbox).await;
     let [stuck, other] = [Uuid::now_v7(), Uuid::now_v7()];
     for sequence in 1..=30 {
         outbox
-            .append_payload(stuck, sequence, json!(if sequence == 1 { "prepare_until_released" } else { "apply" }))
+            .append_payload(stuck, sequence, json!(if sequence == 1 { "call_until_released" } else { "apply" }))
             .await;
     }
     drain(&outbox.relay()).await;
@@ -1104,16 +1079,16 @@ async fn aggregates_of_two_types_may_share_a_key() {
 #[tokio::test]
 async fn retries_that_hang_leave_room_for_new_events() {
     let inbox = Inbox { limits: CallLimits::new(Duration::from_hours(1), 2), ..Inbox::new().await };
-    let hanging = [(); 3].map(|()| message(Uuid::now_v7(), 1, "prepare_until_released"));
-    inbox.handler.is_dependency_down.store(1, Ordering::SeqCst);
+    let hanging = [(); 3].map(|()| message(Uuid::now_v7(), 1, "call_until_released"));
+    inbox.handler.is_dependency_down.store(true, Ordering::SeqCst);
     assert_eq!(inbox.consumer().deliver(&hanging).await.unwrap(), [Parked; 3]);
-    inbox.handler.is_dependency_down.store(0, Ordering::SeqCst);
+    inbox.handler.is_dependency_down.store(false, Ordering::SeqCst);
     sqlx::query("UPDATE parked_events SET next_attempt_at = now()").execute(&inbox.db).await.unwrap();
 
     let consumer = inbox.consumer();
     let new_event = async {
         eventually(SOON, "a retry hangs", async || {
-            (inbox.handler.prepared.load(Ordering::SeqCst) > 3).then_some(()).ok_or(())
+            (inbox.handler.calls.load(Ordering::SeqCst) > 3).then_some(()).ok_or(())
         })
         .await;
         tokio::time::timeout(SOON, consumer.deliver(&[message(Uuid::now_v7(), 1, "apply")])).await
@@ -1130,7 +1105,7 @@ async fn a_handler_is_healthy_again_when_another_instance_has_finished_its_event
 
     let producer = Outbox::new().await;
     let key = Uuid::now_v7();
-    let inbox = Inbox::of(producer.name.clone(), Postgres::shared().await.unwrap()).await;
+    let inbox = Inbox::subscribed_to(&producer).await;
     let broker = producer.stream().broker().clone();
     let running = inbox.run(|_| ()).await;
     eventually(SOON, "the durable exists", async || inbox.subscription.lag(&broker).await).await;
@@ -1139,7 +1114,7 @@ async fn a_handler_is_healthy_again_when_another_instance_has_finished_its_event
     let health = outbox_core::Health::default();
     let outbox = outbox_core::Outbox::new(inbox.db.clone()).with_telemetry(health.clone(), Default::default());
     let consumer = Consumer::new(outbox.clone(), inbox.subscription.clone(), inbox.handlers(), quick(|_| ())).unwrap();
-    inbox.handler.is_dependency_down.store(1, Ordering::SeqCst);
+    inbox.handler.is_dependency_down.store(true, Ordering::SeqCst);
     consumer.deliver(&[message(key, 1, "apply")]).await.unwrap();
     let mut check = InboxCheck::new(outbox, broker, consumer);
     let epoch = database_epoch(&inbox.db).await.unwrap();
@@ -1147,8 +1122,8 @@ async fn a_handler_is_healthy_again_when_another_instance_has_finished_its_event
     check.run_once(&epoch).await.unwrap();
     assert!(health.is_failing(&component));
 
-    inbox.handler.is_dependency_down.store(0, Ordering::SeqCst);
-    effects_become(&inbox, &inbox.consumer(), key, &[1]).await;
+    inbox.handler.is_dependency_down.store(false, Ordering::SeqCst);
+    retry_until_applied(&inbox, &inbox.consumer(), key, &[1]).await;
     check.run_once(&epoch).await.unwrap();
     assert!(!health.is_failing(&component));
 }

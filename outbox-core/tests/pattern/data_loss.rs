@@ -1,4 +1,4 @@
-//! A broker forgets what it acknowledged, and the relay publishes it again.
+//! The relay republishes events that the broker lost after their ack.
 
 use std::collections::HashSet;
 
@@ -8,20 +8,22 @@ use uuid::Uuid;
 
 use test_support::things::{Outbox, SOON, drain, replay};
 
+use crate::relay::await_count;
+
 const THING: &str = "ThingHappened";
 
-/// The losses on record: kind, first and last stream sequence, number of events.
-async fn losses(outbox: &Outbox) -> Vec<(String, i64, i64, i64)> {
+/// Kind, first and last stream sequence, and event count of each incident.
+async fn incidents(outbox: &Outbox) -> Vec<(String, i64, i64, i64)> {
     let query = "SELECT kind, first_sequence, last_sequence, events FROM data_loss_incidents ORDER BY incident_id";
     sqlx::query_as(query).fetch_all(&outbox.db).await.unwrap()
 }
 
-fn loss(kind: &str, first: i64, last: i64, events: i64) -> (String, i64, i64, i64) {
+fn incident(kind: &str, first: i64, last: i64, events: i64) -> (String, i64, i64, i64) {
     (kind.to_owned(), first, last, events)
 }
 
 /// Runs a relay until the stream holds the events 1 to `last` of an aggregate. Each may be there more than once.
-async fn relay_until_held(outbox: &Outbox, aggregate: Uuid, last: i64) {
+async fn relay_until_published(outbox: &Outbox, aggregate: Uuid, last: i64) {
     let stop = CancellationToken::new();
     let running = tokio::spawn(outbox.quick_relay().run(stop.clone()));
     eventually(SOON, "the stream holds every event", async || {
@@ -48,13 +50,13 @@ async fn events_that_an_older_store_lacks_are_published_again() {
     drain(&outbox.relay()).await;
     let copy = nats.save_store().await.unwrap();
     outbox.insert(id, 4..=9, THING).await;
-    relay_until_held(&outbox, id, 9).await;
+    relay_until_published(&outbox, id, 9).await;
 
     nats.restore_store(&copy).await.unwrap();
-    // Other messages take the places, and more, so that the sequences look right.
+    // Other messages take the sequences, and more, so that the sequences look right.
     replay(&outbox, 1, 10).await;
-    relay_until_held(&outbox, id, 9).await;
-    assert_eq!(losses(&outbox).await, [loss("stream_truncated", 4, 9, 6)]);
+    relay_until_published(&outbox, id, 9).await;
+    assert_eq!(incidents(&outbox).await, [incident("stream_truncated", 4, 9, 6)]);
 }
 
 #[tokio::test]
@@ -72,34 +74,31 @@ async fn events_of_a_deleted_stream_are_published_again() {
 
     let stop = CancellationToken::new();
     let running = tokio::spawn(outbox.quick_relay().run(stop.clone()));
-    eventually(SOON, "what is left is published", async || {
-        match outbox.count("republished = 1 AND published_at IS NOT NULL").await {
-            3 => Ok(()),
-            published => Err(published),
-        }
-    })
-    .await;
+    await_count(&outbox, "republished = 1 AND published_at IS NOT NULL", 3).await;
     stop.cancel();
     running.await.unwrap();
     assert_eq!(outbox.published_of(id).await, [3, 4, 5]);
-    assert_eq!(losses(&outbox).await, [loss("stream_truncated", 3, 5, 3), loss("stream_unrecoverable", 1, 2, 2)]);
+    assert_eq!(
+        incidents(&outbox).await,
+        [incident("stream_truncated", 3, 5, 3), incident("stream_unrecoverable", 1, 2, 2)]
+    );
 }
 
 #[tokio::test]
-async fn a_purge_goes_on_record_once_and_is_not_undone() {
+async fn a_purge_is_recorded_once_and_is_not_undone() {
     let outbox = Outbox::new().await;
     outbox.insert(Uuid::now_v7(), 1..=5, THING).await;
     drain(&outbox.relay()).await;
     outbox.jetstream.get_stream(&outbox.name.name).await.unwrap().purge().await.unwrap();
     for _ in 0..2 {
         outbox.relay().verify().await;
-        assert_eq!(losses(&outbox).await, [loss("stream_purged", 1, 5, 5)]);
+        assert_eq!(incidents(&outbox).await, [incident("stream_purged", 1, 5, 5)]);
     }
     assert_eq!(outbox.count("published_at IS NULL").await, 0);
 }
 
 #[tokio::test]
-async fn a_second_purge_goes_on_record_too() {
+async fn a_second_purge_is_recorded_too() {
     let outbox = Outbox::new().await;
     outbox.insert(Uuid::now_v7(), 1..=5, THING).await;
     drain(&outbox.relay()).await;
@@ -107,11 +106,11 @@ async fn a_second_purge_goes_on_record_too() {
     for (up_to, last) in [(4, 3), (6, 5)] {
         stream.purge().sequence(up_to).await.unwrap();
         outbox.relay().verify().await;
-        assert_eq!(losses(&outbox).await, [loss("stream_purged", 1, last, last)]);
+        assert_eq!(incidents(&outbox).await, [incident("stream_purged", 1, last, last)]);
     }
     sqlx::query("UPDATE data_loss_incidents SET resolved_at = now()").execute(&outbox.db).await.unwrap();
     outbox.relay().verify().await;
-    assert_eq!(losses(&outbox).await.len(), 1, "what an operator has accepted does not come back");
+    assert_eq!(incidents(&outbox).await.len(), 1, "what an operator has accepted does not come back");
 }
 
 #[tokio::test]
@@ -123,11 +122,11 @@ async fn a_message_that_has_expired_is_no_loss() {
     sqlx::query(age).execute(&outbox.db).await.unwrap();
     outbox.jetstream.get_stream(&outbox.name.name).await.unwrap().purge().await.unwrap();
     outbox.relay().verify().await;
-    assert_eq!(losses(&outbox).await, []);
+    assert_eq!(incidents(&outbox).await, []);
 }
 
 #[tokio::test]
-async fn forgotten_events_are_published_again_after_the_database_clock_went_back() {
+async fn lost_events_are_republished_after_the_database_clock_went_back() {
     let outbox = Outbox::new().await;
     let id = Uuid::now_v7();
     outbox.insert(id, 1..=5, THING).await;
@@ -136,14 +135,15 @@ async fn forgotten_events_are_published_again_after_the_database_clock_went_back
         "UPDATE outbox_deliveries SET published_at = published_at + interval '1 hour' WHERE aggregate_sequence > 3";
     sqlx::query(ahead).execute(&outbox.db).await.unwrap();
     outbox.jetstream.delete_stream(&outbox.name.name).await.unwrap();
-    relay_until_held(&outbox, id, 5).await;
+    relay_until_published(&outbox, id, 5).await;
 }
 
 /// The stream loses its newest event while both relays stay connected.
 #[tokio::test]
 async fn a_lost_event_is_published_again_although_another_relay_has_published_past_it() {
     let outbox = Outbox::new().await;
-    let (id, name) = (Uuid::now_v7(), &*outbox.name.name);
+    let id = Uuid::now_v7();
+    let name = &*outbox.name.name;
     outbox.insert(id, 1..=3, THING).await;
     let relays = [outbox.relay(), outbox.relay()];
     for relay in &relays {
@@ -160,7 +160,7 @@ async fn a_lost_event_is_published_again_although_another_relay_has_published_pa
         sent.unwrap().await.unwrap();
     }
 
-    // One relay sees its event under a sequence that was given away before. The other one publishes past it.
+    // One relay sees its event under a sequence that was assigned before. The other one publishes past it.
     outbox.append(Uuid::now_v7(), 1).await;
     assert_eq!(relays[0].run_once().await.unwrap().published, 0);
     outbox.append(Uuid::now_v7(), 1).await;
@@ -173,7 +173,7 @@ async fn a_lost_event_is_published_again_although_another_relay_has_published_pa
 }
 
 #[tokio::test]
-async fn an_ack_from_before_a_comparison_marks_nothing() {
+async fn an_ack_from_an_earlier_stream_epoch_marks_nothing() {
     let nats = Nats::start().await.unwrap();
     let outbox = Outbox::on(&nats).await;
     let id = Uuid::now_v7();
@@ -183,11 +183,7 @@ async fn an_ack_from_before_a_comparison_marks_nothing() {
 
     nats.freeze().await.unwrap();
     let batch = tokio::spawn(async move { relay.run_once().await.unwrap() });
-    eventually(SOON, "the relay holds the event", async || match outbox.count("lease_id IS NOT NULL").await {
-        1 => Ok(()),
-        leased => Err(leased),
-    })
-    .await;
+    await_count(&outbox, "lease_id IS NOT NULL", 1).await;
     sqlx::query("UPDATE outbox_stream_epoch SET epoch = epoch + 1").execute(&outbox.db).await.unwrap();
     nats.thaw().await.unwrap();
 

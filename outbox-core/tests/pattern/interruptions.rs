@@ -1,18 +1,18 @@
-//! A consumer whose work is interrupted continues where it was, and blames no event.
+//! An interrupted consumer resumes, and counts no attempt.
 
 use std::time::Duration;
 
 use outbox_core::Outcome;
 use serde_json::json;
 use sqlx::{AssertSqlSafe, Executor};
-use test_support::{Postgres, eventually};
+use test_support::eventually;
 use uuid::Uuid;
 
-use crate::consumer::{Inbox, effects_become, message};
+use crate::consumer::{Inbox, message, retry_until_applied};
 use test_support::things::{Outbox, SOON, drain};
 
 /// Waits until the query counts this many rows.
-async fn counts(inbox: &Inbox, what: &str, sql: &'static str, expected: i64) {
+async fn await_count(inbox: &Inbox, what: &str, sql: &'static str, expected: i64) {
     eventually(SOON, what, async || {
         let count: i64 = sqlx::query_scalar(sql).fetch_one(&inbox.db).await.unwrap();
         if count == expected { Ok(()) } else { Err((count, inbox.dead_letters().await)) }
@@ -24,7 +24,7 @@ async fn counts(inbox: &Inbox, what: &str, sql: &'static str, expected: i64) {
 #[tokio::test]
 async fn a_batch_that_takes_too_long_is_applied_in_parts() {
     let outbox = Outbox::new().await;
-    let inbox = Inbox::of(outbox.name.clone(), Postgres::shared().await.unwrap()).await;
+    let inbox = Inbox::subscribed_to(&outbox).await;
     let too_long = "
         CREATE FUNCTION interrupt() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
             IF (SELECT count(*) FROM effects WHERE xmin::text = pg_current_xact_id()::text) > 1 THEN
@@ -40,7 +40,7 @@ async fn a_batch_that_takes_too_long_is_applied_in_parts() {
     drain(&outbox.relay()).await;
 
     let running = inbox.run(|_| ()).await;
-    counts(&inbox, "all took effect", "SELECT count(*) FROM effects", 100).await;
+    await_count(&inbox, "all took effect", "SELECT count(*) FROM effects", 100).await;
     running.stop().await;
     assert_eq!(inbox.dead_letters().await, []);
 }
@@ -48,7 +48,7 @@ async fn a_batch_that_takes_too_long_is_applied_in_parts() {
 #[tokio::test]
 async fn an_event_that_is_interrupted_each_time_delays_no_other() {
     let inbox = Inbox::new().await;
-    let (poison, other) = (Uuid::now_v7(), Uuid::now_v7());
+    let [poison, other] = [(); 2].map(|()| Uuid::now_v7());
     let interrupt = "CREATE FUNCTION interrupt() RETURNS trigger LANGUAGE plpgsql AS
                      $$ BEGIN RAISE EXCEPTION 'out of memory' USING ERRCODE = '53200'; END $$;
                      CREATE TRIGGER interrupt BEFORE INSERT ON effects FOR EACH ROW
@@ -60,14 +60,14 @@ async fn an_event_that_is_interrupted_each_time_delays_no_other() {
     assert_eq!(consumer.deliver(&[message(other, 2, "apply")]).await.unwrap(), [Outcome::Parked]);
     sqlx::query("UPDATE parked_events SET next_attempt_at = now()").execute(&inbox.db).await.unwrap();
     assert_eq!(consumer.deliver(&[message(other, 1, "apply")]).await.unwrap(), [Outcome::Applied]);
-    effects_become(&inbox, &consumer, other, &[1, 2]).await;
+    retry_until_applied(&inbox, &consumer, other, &[1, 2]).await;
     assert_eq!(inbox.dead_letters().await, [], "an interruption uses up no attempt");
 }
 
 #[tokio::test]
 async fn a_missing_event_gets_time_to_arrive_after_an_outage() {
     let outbox = Outbox::new().await;
-    let inbox = Inbox::of(outbox.name.clone(), Postgres::shared().await.unwrap()).await;
+    let inbox = Inbox::subscribed_to(&outbox).await;
     let running = inbox.run(|config| config.gap_deadline = Duration::from_secs(8)).await;
 
     let id = Uuid::now_v7();
@@ -75,20 +75,16 @@ async fn a_missing_event_gets_time_to_arrive_after_an_outage() {
     drain(&outbox.relay()).await;
     let overdue = "SELECT count(*) FROM away WHERE next_attempt_at <= now()";
     let waiting = "SELECT count(*) FROM parked_events WHERE next_attempt_at > now() + interval '1 second'";
-    counts(&inbox, "the event waits for the one before it", waiting, 1).await;
+    await_count(&inbox, "the event waits for the one before it", waiting, 1).await;
     // The consumer cannot read the parked events until the wait is over.
     inbox.db.execute("ALTER TABLE parked_events RENAME TO away").await.unwrap();
-    counts(&inbox, "the wait ends", overdue, 1).await;
+    await_count(&inbox, "the wait ends", overdue, 1).await;
     inbox.db.execute("ALTER TABLE away RENAME TO parked_events").await.unwrap();
-    counts(&inbox, "the event waits once more", waiting, 1).await;
+    await_count(&inbox, "the event waits once more", waiting, 1).await;
 
     outbox.append_payload(id, 1, json!("apply")).await;
     drain(&outbox.relay()).await;
-    eventually(SOON, "both took effect", async || match inbox.effects(id).await {
-        effects if effects == [1, 2] => Ok(()),
-        effects => Err(effects),
-    })
-    .await;
+    inbox.await_effects_of(id, &[1, 2]).await;
     running.stop().await;
     assert_eq!(inbox.dead_letters().await, []);
 }
@@ -107,7 +103,7 @@ async fn an_event_whose_gap_closes_before_it_is_parked_takes_effect() {
         tokio::join!(eventually(SOON, "the lock is free", async || consumer.deliver(&third).await), async {
             let waiting =
                 "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'";
-            counts(&inbox, "the consumer waits for the lock", waiting, 1).await;
+            await_count(&inbox, "the consumer waits for the lock", waiting, 1).await;
             other.commit().await.unwrap();
         });
     assert_eq!(outcomes, [Outcome::Applied]);

@@ -9,7 +9,7 @@ use test_support::things::{Outbox, ThingHappened, context, drain};
 #[tokio::test]
 async fn an_event_is_sent_if_its_transaction_commits_and_not_otherwise() {
     let outbox = Outbox::new().await;
-    let (committed, rolled_back) = (Uuid::now_v7(), Uuid::now_v7());
+    let [committed, rolled_back] = [(); 2].map(|()| Uuid::now_v7());
     sqlx::query("CREATE TABLE things (id uuid PRIMARY KEY)").execute(&outbox.db).await.unwrap();
     for id in [committed, rolled_back] {
         let mut tx = outbox.db.begin().await.unwrap();

@@ -18,7 +18,12 @@ const THING: &str = "ThingHappened";
 /// Not one token of a subject, so that it can never be published.
 const UNSENDABLE: &str = "Thing Happened";
 
-/// A stream with other limits than a service makes it with.
+/// Waits until `expected` deliveries match `condition`.
+pub async fn await_count(outbox: &Outbox, condition: &str, expected: i64) {
+    let sql = format!("SELECT count(*) FROM outbox_deliveries WHERE {condition}");
+    test_support::await_rows(&outbox.db, &sql, &[&expected.to_string()]).await;
+}
+
 async fn outbox_with_stream(limits: stream::Config) -> Outbox {
     let outbox = Outbox::without_stream(Nats::shared().await.unwrap()).await;
     let config = stream::Config {
@@ -38,7 +43,8 @@ async fn three_relays_publish_every_event_once_and_each_aggregate_in_order() {
     let stop = CancellationToken::new();
     let mut relays = Vec::new();
     for _ in 0..3 {
-        let (relay, stop) = (outbox.relay_with(|config| config.batch = 25), stop.clone());
+        let relay = outbox.relay_with(|config| config.batch = 25);
+        let stop = stop.clone();
 
         relays.push(tokio::spawn(async move {
             let mut claimed = 0;
@@ -103,16 +109,12 @@ async fn a_relay_that_lost_its_lease_changes_nothing() {
 
     nats.freeze().await.unwrap();
     let batch = tokio::spawn(async move { relay.run_once().await.unwrap() });
-    eventually(SOON, "the relay holds them", async || match outbox.count("lease_id IS NOT NULL").await {
-        3 => Ok(()),
-        leased => Err(leased),
-    })
-    .await;
+    await_count(&outbox, "lease_id IS NOT NULL", 3).await;
     let open = "SELECT count(*) FROM pg_stat_activity
                 WHERE datname = current_database() AND state LIKE 'idle in transaction%'";
     let open: i64 = sqlx::query_scalar(open).fetch_one(&outbox.db).await.unwrap();
     assert_eq!(open, 0, "no transaction waits for the broker");
-    // As if its lease had run out and another relay had taken them.
+    // As if its lease had expired and another relay had taken them.
     for sequence in 1..=3 {
         outbox.lease_to_a_frozen_relay(id, sequence, "1h").await;
     }
@@ -147,11 +149,7 @@ async fn a_relay_without_its_lease_starts_no_further_publish() {
     outbox.insert(Uuid::now_v7(), 1..=EVENTS, THING).await;
     network.delay(Duration::from_millis(50));
     let batch = tokio::spawn(async move { relay.run_once().await.unwrap() });
-    eventually(SOON, "the relay holds them", async || match outbox.count("lease_id IS NOT NULL").await {
-        EVENTS => Ok(()),
-        leased => Err(leased),
-    })
-    .await;
+    await_count(&outbox, "lease_id IS NOT NULL", EVENTS).await;
     let take_over = "UPDATE outbox_deliveries SET lease_id = gen_random_uuid(), lock_until = now() + interval '1 hour'";
     sqlx::query(take_over).execute(&outbox.db).await.unwrap();
     let batch = batch.await.unwrap();
@@ -162,7 +160,7 @@ async fn a_relay_without_its_lease_starts_no_further_publish() {
 #[tokio::test]
 async fn an_event_behind_another_relays_claim_waits_for_it() {
     let outbox = Outbox::new().await;
-    let (held, free) = (Uuid::now_v7(), Uuid::now_v7());
+    let [held, free] = [(); 2].map(|()| Uuid::now_v7());
     for id in [held, free] {
         outbox.append(id, 1).await;
         outbox.append(id, 2).await;
@@ -184,17 +182,17 @@ async fn an_event_behind_another_relays_claim_waits_for_it() {
 #[tokio::test]
 async fn a_failed_event_blocks_its_own_aggregate_and_no_other() {
     let outbox = Outbox::new().await;
-    let (broken, sound) = (Uuid::now_v7(), Uuid::now_v7());
+    let [broken, healthy] = [(); 2].map(|()| Uuid::now_v7());
     outbox.append(broken, 1).await;
     outbox.insert(broken, 2..=2, UNSENDABLE).await;
     outbox.append(broken, 3).await;
-    outbox.append(sound, 1).await;
+    outbox.append(healthy, 1).await;
 
     let total = drain(&outbox.relay()).await;
 
     assert_eq!((total.published, total.failed), (2, 1));
     assert_eq!(outbox.published_of(broken).await, [1]);
-    assert_eq!(outbox.published_of(sound).await, [1]);
+    assert_eq!(outbox.published_of(healthy).await, [1]);
     let failed = outbox.state(broken, 2).await;
     assert!(failed.is_failed && !failed.is_leased && failed.attempts == 1, "{failed:?}");
     assert!(failed.last_error.unwrap().contains(UNSENDABLE));
@@ -205,16 +203,16 @@ async fn a_failed_event_blocks_its_own_aggregate_and_no_other() {
 #[tokio::test]
 async fn ten_thousand_followers_of_a_failed_event_delay_no_other_aggregate() {
     let outbox = Outbox::new().await;
-    let (broken, sound) = (Uuid::now_v7(), Uuid::now_v7());
+    let [broken, healthy] = [(); 2].map(|()| Uuid::now_v7());
     outbox.insert(broken, 1..=1, UNSENDABLE).await;
     outbox.insert(broken, 2..=10_001, THING).await;
-    outbox.append(sound, 1).await;
+    outbox.append(healthy, 1).await;
     let relay = outbox.relay_with(|config| config.batch = 500);
     let mut batches = 0;
-    while outbox.published_of(sound).await.is_empty() {
+    while outbox.published_of(healthy).await.is_empty() {
         relay.run_once().await.unwrap();
         batches += 1;
-        assert!(batches <= 25, "the followers must be put off, not looked at again and again");
+        assert!(batches <= 25, "the followers must be postponed, not rescanned");
     }
     assert_eq!(
         outbox.count("published_at IS NULL AND next_attempt_at <= now()").await,
@@ -226,21 +224,21 @@ async fn ten_thousand_followers_of_a_failed_event_delay_no_other_aggregate() {
 #[tokio::test]
 async fn ten_thousand_blocked_followers_do_not_delay_other_aggregates() {
     let outbox = Outbox::new().await;
-    let (frozen, sound) = (Uuid::now_v7(), Uuid::now_v7());
+    let [frozen, healthy] = [(); 2].map(|()| Uuid::now_v7());
     outbox.insert(frozen, 1..=10_001, THING).await;
     outbox.lease_to_a_frozen_relay(frozen, 1, "1h").await;
-    outbox.append(sound, 1).await;
+    outbox.append(healthy, 1).await;
     let relay = outbox.relay_with(|config| config.batch = 500);
-    let begun = Instant::now();
-    while outbox.published_of(sound).await.is_empty() {
+    let started_at = Instant::now();
+    while outbox.published_of(healthy).await.is_empty() {
         relay.run_once().await.unwrap();
-        assert!(begun.elapsed() < SOON, "the search must move past the followers");
+        assert!(started_at.elapsed() < SOON, "the search must move past the followers");
     }
     assert_eq!(outbox.published_of(frozen).await, [0; 0]);
 }
 
 #[tokio::test]
-async fn a_temporary_refusal_is_retried_and_its_followers_wait() {
+async fn a_transient_error_is_retried_and_its_followers_wait() {
     // One message of each type: a second one of the same type is refused until there is room.
     let outbox = outbox_with_stream(stream::Config {
         max_messages_per_subject: 1,
@@ -248,7 +246,7 @@ async fn a_temporary_refusal_is_retried_and_its_followers_wait() {
         ..Default::default()
     })
     .await;
-    let (first, second, other) = (Uuid::now_v7(), Uuid::now_v7(), Uuid::now_v7());
+    let [first, second, other] = [(); 3].map(|()| Uuid::now_v7());
     outbox.insert(first, 1..=1, "Full").await;
     drain(&outbox.relay()).await;
     outbox.insert(second, 1..=1, "Full").await;
@@ -271,9 +269,9 @@ async fn a_temporary_refusal_is_retried_and_its_followers_wait() {
     let follower = outbox.state(second, 2).await;
     assert!(follower.attempts == 0 && !follower.is_leased, "{follower:?}");
     relay.run_once().await.unwrap();
-    assert!(!outbox.state(second, 2).await.is_due, "it is put off to when its head is tried again");
+    assert!(!outbox.state(second, 2).await.is_due, "it is postponed to when its head is tried again");
 
-    // Room, and time.
+    // Free the stream and end the backoff.
     outbox.jetstream.get_stream(&outbox.name.name).await.unwrap().purge().await.unwrap();
     sqlx::query("UPDATE outbox_deliveries SET next_attempt_at = now()").execute(&outbox.db).await.unwrap();
     assert_eq!(drain(&relay).await.published, 2);
@@ -283,10 +281,10 @@ async fn a_temporary_refusal_is_retried_and_its_followers_wait() {
 #[tokio::test]
 async fn an_oversized_event_fails_at_once_and_delays_no_other() {
     let outbox = outbox_with_stream(stream::Config { max_message_size: 2000, ..Default::default() }).await;
-    let (for_stream, for_broker, sound) = (Uuid::now_v7(), Uuid::now_v7(), Uuid::now_v7());
+    let [for_stream, for_broker, healthy] = [(); 3].map(|()| Uuid::now_v7());
     outbox.append_payload(for_stream, 1, json!("x".repeat(3000))).await;
     outbox.append_payload(for_broker, 1, json!("x".repeat(1_100_000))).await;
-    outbox.append(sound, 1).await;
+    outbox.append(healthy, 1).await;
     let total = drain(&outbox.relay()).await;
     assert_eq!((total.published, total.failed), (1, 2));
     for (id, reason) in [(for_stream, "size exceeds"), (for_broker, "payload")] {
@@ -299,7 +297,7 @@ async fn an_oversized_event_fails_at_once_and_delays_no_other() {
 #[tokio::test]
 async fn an_unsendable_row_fails_at_once_and_delays_no_other() {
     let outbox = Outbox::new().await;
-    let [no_context, no_date, large_header, long_type, sound] = [(); 5].map(|()| Uuid::now_v7());
+    let [no_context, no_date, large_header, long_type, healthy] = [(); 5].map(|()| Uuid::now_v7());
     let mut tx = outbox.db.begin().await.unwrap();
     let context = EventContext::new("x".repeat(70_000));
 
@@ -316,19 +314,20 @@ async fn an_unsendable_row_fails_at_once_and_delays_no_other() {
         RESET session_replication_role";
     let damage = damage.replace("{no_context}", &no_context.to_string()).replace("{no_date}", &no_date.to_string());
     sqlx::raw_sql(sqlx::AssertSqlSafe(damage)).execute(&outbox.db).await.unwrap();
-    outbox.append(sound, 1).await;
+    outbox.append(healthy, 1).await;
     let total = drain(&outbox.relay()).await;
     assert_eq!((total.published, total.failed), (1, 4));
     assert!(outbox.state(long_type, 1).await.is_failed);
     assert!(outbox.state(large_header, 1).await.last_error.unwrap().contains("header size exceeds"));
-    assert!(outbox.state(no_context, 1).await.last_error.unwrap().contains("correlation id"));
+    assert!(outbox.state(no_context, 1).await.last_error.unwrap().contains("not an object of strings"));
     assert!(outbox.state(no_date, 1).await.last_error.unwrap().contains("created_at"));
 }
 
 #[tokio::test]
-async fn an_unknown_refusal_counts_as_an_attempt() {
+async fn an_unknown_error_counts_as_an_attempt() {
     let outbox = Outbox::without_stream(Nats::shared().await.unwrap()).await;
-    let (name, prefix) = (&outbox.name.name, &outbox.name.subject_prefix);
+    let name = &outbox.name.name;
+    let prefix = &outbox.name.subject_prefix;
     // The ack of another stream is no ack.
     for (name, event_type) in [(name.clone(), "ThingHappened"), (format!("{name}-2"), "OddHappened")] {
         let subjects = vec![format!("{prefix}.{event_type}")];
@@ -354,7 +353,7 @@ async fn an_unknown_refusal_counts_as_an_attempt() {
 async fn an_outage_costs_no_attempt_and_all_events_follow_it() {
     let nats = Nats::start().await.unwrap();
     let outbox = Outbox::on(&nats).await;
-    let (one, two) = (Uuid::now_v7(), Uuid::now_v7());
+    let [one, two] = [(); 2].map(|()| Uuid::now_v7());
     for sequence in 1..=3 {
         outbox.append(one, sequence).await;
         outbox.append(two, sequence).await;
@@ -392,11 +391,7 @@ async fn a_missing_stream_is_recreated_and_no_waiting_event_fails() {
     assert!(relay.run_once().await.unwrap().outage);
     let stop = CancellationToken::new();
     let running = tokio::spawn(relay.run(stop.clone()));
-    eventually(SOON, "it is published", async || {
-        let state = outbox.state(id, 1).await;
-        if state.is_published { Ok(()) } else { Err(state) }
-    })
-    .await;
+    outbox.all_are_published().await;
     stop.cancel();
     running.await.unwrap();
     assert_eq!(outbox.state(id, 1).await.attempts, 0);
@@ -450,7 +445,7 @@ async fn a_stopped_relay_releases_unsent_events() {
     let published = outbox.count("published_at IS NOT NULL").await;
     assert!((1..10_000).contains(&published), "{published}");
     assert_eq!(outbox.count("lease_id IS NOT NULL").await, 0);
-    // What it gave back is there for another at once, and nothing is sent twice.
+    // Another relay claims the released events at once, and sends nothing twice.
     drain(&outbox.relay_with(|config| config.batch = 10_000)).await;
     let mut stream = outbox.jetstream.get_stream(&outbox.name.name).await.unwrap();
     assert_eq!(stream.info().await.unwrap().state.messages, 10_000);
@@ -470,18 +465,14 @@ async fn a_wakeup_starts_an_idle_relay_at_once() {
         let id = Uuid::now_v7();
         outbox.append(id, sequence).await;
         wakeup.notify();
-        eventually(SOON, "it is published without a poll", async || {
-            let state = outbox.state(id, sequence).await;
-            if state.is_published { Ok(()) } else { Err(state) }
-        })
-        .await;
+        outbox.all_are_published().await;
     }
     stop.cancel();
     running.await.unwrap();
 }
 
 #[tokio::test]
-async fn after_a_large_claim_the_relay_rests_despite_wakeups() {
+async fn after_a_large_claim_the_relay_lingers_despite_wakeups() {
     let nats = Nats::start().await.unwrap();
     let outbox = Outbox::on(&nats).await;
     let relay = outbox.relay_with(|config| {
@@ -525,11 +516,7 @@ async fn polling_finds_every_event_without_wakeups() {
     let id = Uuid::now_v7();
     for sequence in 1..=3 {
         outbox.append(id, sequence).await;
-        eventually(SOON, "it is published", async || {
-            let state = outbox.state(id, sequence).await;
-            if state.is_published { Ok(()) } else { Err(state) }
-        })
-        .await;
+        outbox.all_are_published().await;
     }
     stop.cancel();
     running.await.unwrap();
@@ -549,7 +536,7 @@ async fn a_claim_of_large_events_takes_only_some_of_them_into_memory() {
     assert!((1..EVENTS / 2).contains(&first.published), "{first:?}");
     assert_eq!(outbox.count("lease_id IS NOT NULL").await, 0, "another relay may have the others at once");
     let second = relay.run_once().await.unwrap();
-    assert_eq!((second.seen, second.published), (first.published, first.published), "it asks only for what fits");
+    assert_eq!((second.seen, second.published), (first.published, first.published), "it claims only what fits");
     assert_eq!(first.published + second.published + drain(&relay).await.published, EVENTS);
 }
 
@@ -559,7 +546,7 @@ async fn in_a_full_stream_unsendable_events_fail_and_the_rest_wait() {
     let stream = outbox.jetstream.get_stream(&outbox.name.name).await.unwrap();
     let config = stream.cached_info().config.clone();
     outbox.jetstream.update_stream(async_nats::jetstream::stream::Config { max_messages: 1, ..config }).await.unwrap();
-    let (first, good, large, unsendable) = (Uuid::now_v7(), Uuid::now_v7(), Uuid::now_v7(), Uuid::now_v7());
+    let [first, good, large, unsendable] = [(); 4].map(|()| Uuid::now_v7());
     let settings = |config: &mut RelayConfig| {
         config.max_attempts = 1;
         config.backoff.base = Duration::from_millis(1);
@@ -587,11 +574,7 @@ async fn in_a_full_stream_unsendable_events_fail_and_the_rest_wait() {
     assert_eq!(outbox.state(good, 1).await.attempts, 0);
     assert_eq!(outbox.published().await.len(), 1);
     make_room(&outbox.jetstream, &outbox.name.name).await;
-    eventually(SOON, "all that can be sent is", async || match outbox.count("published_at IS NULL").await {
-        3 => Ok(()),
-        left => Err(left),
-    })
-    .await;
+    await_count(&outbox, "published_at IS NULL", 3).await;
     stop.cancel();
     running.await.unwrap();
 
@@ -627,13 +610,7 @@ async fn events_on_a_forbidden_subject_back_off_and_delay_no_other() {
         })
         .await;
     }
-    eventually(SOON, "each refused event has its error and its backoff", async || {
-        match outbox.count("retries > 0 AND attempts = 0 AND last_error IS NOT NULL").await {
-            2000 => Ok(()),
-            count => Err(count),
-        }
-    })
-    .await;
+    await_count(&outbox, "retries > 0 AND attempts = 0 AND last_error IS NOT NULL", 2000).await;
     running.abort();
 }
 

@@ -1,4 +1,4 @@
-//! An outbox whose database came back from a backup, behind its own stream.
+//! An outbox that is restored from a backup older than its stream.
 
 use outbox_core::recovery::{Check, OutboxCheck, database_epoch};
 use outbox_core::testing::TestInbox;
@@ -39,10 +39,10 @@ async fn unresolved(outbox: &Outbox) -> i64 {
 }
 
 /// Removes an event as a restored backup would.
-async fn forget(outbox: &Outbox, event: Uuid) {
+async fn lose_event(outbox: &Outbox, event: Uuid) {
     for table in ["outbox_deliveries", "outbox_events"] {
-        let forget = format!("DELETE FROM {table} WHERE event_id = $1");
-        sqlx::query(sqlx::AssertSqlSafe(forget)).bind(event).execute(&outbox.db).await.unwrap();
+        let sql = format!("DELETE FROM {table} WHERE event_id = $1");
+        sqlx::query(sqlx::AssertSqlSafe(sql)).bind(event).execute(&outbox.db).await.unwrap();
     }
 }
 
@@ -98,7 +98,7 @@ async fn a_handler_never_publishes_a_change_twice_after_a_restore() {
 }
 
 #[tokio::test]
-async fn a_forgotten_event_comes_back_although_it_is_in_the_stream_twice() {
+async fn a_lost_event_is_backfilled_although_it_is_in_the_stream_twice() {
     let outbox = Outbox::new().await;
 
     outbox.append(Uuid::now_v7(), 1).await;
@@ -110,19 +110,19 @@ async fn a_forgotten_event_comes_back_although_it_is_in_the_stream_twice() {
     drain(&outbox.relay()).await;
     replay(&outbox, 2, 20).await;
     let event = sqlx::query_scalar("SELECT event_id FROM outbox_events WHERE aggregate_id = $1::text").bind(aggregate);
-    forget(&outbox, event.fetch_one(&outbox.db).await.unwrap()).await;
+    lose_event(&outbox, event.fetch_one(&outbox.db).await.unwrap()).await;
     reconcile(&outbox).await;
     assert_eq!(unresolved(&outbox).await, 1);
 }
 
 #[tokio::test]
-async fn events_that_retention_removed_are_not_forgotten() {
+async fn events_that_retention_removed_are_not_backfilled() {
     let outbox = Outbox::new().await;
 
     reconcile(&outbox).await;
     let event = outbox.append(Uuid::now_v7(), 1).await;
     drain(&outbox.relay()).await;
-    forget(&outbox, event).await;
+    lose_event(&outbox, event).await;
     sqlx::query("UPDATE outbox_retention_watermark SET stream_sequence = 1").execute(&outbox.db).await.unwrap();
     reconcile(&outbox).await;
     assert_eq!(unresolved(&outbox).await, 0);
@@ -143,13 +143,12 @@ async fn every_instance_keeps_scanning_after_a_possible_restore() {
         let aggregate = Uuid::now_v7();
         outbox.insert(aggregate, 1..=1, "ThingHappened").await;
         drain(&outbox.relay()).await;
-        forget(&outbox, outbox.published().await.pop().unwrap().id).await;
+        lose_event(&outbox, outbox.published().await.pop().unwrap().id).await;
         check.run_once(&epoch).await.unwrap();
         assert_eq!(unresolved(&outbox).await, expected);
     }
 }
 
-/// What was read of the stream before the database went back says nothing about it now.
 #[tokio::test]
 async fn a_checkpoint_of_an_earlier_epoch_is_not_recorded() {
     let outbox = Outbox::new().await;
@@ -165,14 +164,14 @@ async fn a_checkpoint_of_an_earlier_epoch_is_not_recorded() {
     }
 }
 
-/// A new stream counts from 1 again, so a place in the old one says nothing about it.
+/// A new stream counts from 1 again, so a sequence of the old one says nothing about it.
 #[tokio::test]
-async fn a_forgotten_event_of_a_new_stream_is_not_taken_for_a_removed_one() {
+async fn a_lost_event_of_a_new_stream_is_not_taken_for_a_removed_one() {
     let outbox = Outbox::new().await;
     for _ in 0..3 {
         let event = outbox.append(Uuid::now_v7(), 1).await;
         drain(&outbox.relay()).await;
-        forget(&outbox, event).await;
+        lose_event(&outbox, event).await;
     }
     sqlx::query("UPDATE outbox_retention_watermark SET stream_sequence = 3").execute(&outbox.db).await.unwrap();
     outbox.jetstream.delete_stream(&outbox.name.name).await.unwrap();
@@ -182,7 +181,7 @@ async fn a_forgotten_event_of_a_new_stream_is_not_taken_for_a_removed_one() {
     reconcile(&outbox).await;
     let event = outbox.append(Uuid::now_v7(), 1).await;
     drain(&outbox.relay()).await;
-    forget(&outbox, event).await;
+    lose_event(&outbox, event).await;
     reconcile(&outbox).await;
     assert_eq!(unresolved(&outbox).await, 1);
 }
@@ -195,7 +194,7 @@ async fn an_event_that_outbox_and_stream_both_lost_stays_an_incident() {
     reconcile(&outbox).await;
     let lost = outbox.append(Uuid::now_v7(), 1).await;
     drain(&outbox.relay()).await;
-    forget(&outbox, lost).await;
+    lose_event(&outbox, lost).await;
     run(&outbox.db, "UPDATE stream_checkpoints SET epoch = 'before the restore'").await;
     let broker = outbox.stream().broker().clone();
     broker.stream(&outbox.name.name).await.unwrap().purge().await.unwrap();

@@ -9,7 +9,7 @@ use outbox_core::{
 };
 use uuid::Uuid;
 
-use crate::consumer::{Inbox, Instruction, Recorder, effects_become, message};
+use crate::consumer::{Inbox, Instruction, Recorder, message, retry_until_applied};
 
 /// The recorder without its external call.
 struct Local;
@@ -47,7 +47,7 @@ async fn consecutive_events_share_transactions_and_take_effect_once() {
     let id = Uuid::now_v7();
     let events = messages(id, 1..=60);
     consumer.deliver(&events).await.unwrap();
-    effects_become(&inbox, &consumer, id, &Vec::from_iter(1..=60)).await;
+    retry_until_applied(&inbox, &consumer, id, &Vec::from_iter(1..=60)).await;
     assert!(count(&inbox, TRANSACTIONS).await < 60);
     assert_eq!(count(&inbox, "SELECT count(*) FROM processed_events").await, 60);
     assert_eq!(consumer.deliver(&events).await.unwrap(), [Duplicate; 60]);
@@ -61,20 +61,20 @@ async fn events_with_an_external_call_get_a_transaction_each() {
     let consumer = inbox.consumer();
     let id = Uuid::now_v7();
     consumer.deliver(&messages(id, 1..=20)).await.unwrap();
-    effects_become(&inbox, &consumer, id, &Vec::from_iter(1..=20)).await;
+    retry_until_applied(&inbox, &consumer, id, &Vec::from_iter(1..=20)).await;
     assert_eq!(count(&inbox, TRANSACTIONS).await, 20);
 }
 
 #[tokio::test]
 async fn a_bad_event_in_a_run_holds_back_only_the_later_ones() {
     let inbox = Inbox::new().await;
-    for instruction in ["fail_to_apply", "reject_when_applied", "panic", "go_on_after_a_failed_statement", "unknown"] {
+    for instruction in ["fail_to_apply", "reject_when_applied", "panic", "ignore_failed_statement", "unknown"] {
         let consumer = local_consumer(&inbox);
         let id = Uuid::now_v7();
         let mut events = messages(id, 1..=20);
         events[3] = message(id, 4, instruction);
         assert_eq!(consumer.deliver(&events).await.unwrap()[4..], [Parked; 16], "{instruction}");
-        effects_become(&inbox, &consumer, id, &[1, 2, 3]).await;
+        retry_until_applied(&inbox, &consumer, id, &[1, 2, 3]).await;
     }
 }
 
@@ -86,7 +86,7 @@ async fn parked_events_form_a_run_up_to_the_next_gap() {
     for sequences in [2..=40, 42..=43, 1..=1] {
         consumer.deliver(&messages(id, sequences)).await.unwrap();
     }
-    effects_become(&inbox, &consumer, id, &Vec::from_iter(1..=40)).await;
+    retry_until_applied(&inbox, &consumer, id, &Vec::from_iter(1..=40)).await;
     assert!(count(&inbox, TRANSACTIONS).await < 40);
     assert_eq!(count(&inbox, "SELECT count(*) FROM parked_events").await, 2);
 }
@@ -100,7 +100,7 @@ async fn two_instances_with_the_same_run_apply_it_once() {
     // The loser may time out on the aggregate's lock, and the broker would then redeliver.
     let _ = tokio::join!(one.deliver(&events), other.deliver(&events));
     one.deliver(&events).await.unwrap();
-    effects_become(&inbox, &one, id, &Vec::from_iter(1..=60)).await;
+    retry_until_applied(&inbox, &one, id, &Vec::from_iter(1..=60)).await;
 }
 
 #[tokio::test]

@@ -6,7 +6,7 @@ use outbox_core::{DbErrorClass, Runtime, RuntimeConfig, admin};
 use serde_json::json;
 use sqlx::PgPool;
 use test_support::things::{Outbox, SOON, ThingHappened, context, drain, replication, run};
-use test_support::{Postgres, eventually, new_database};
+use test_support::{eventually, new_database};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
@@ -93,7 +93,7 @@ async fn an_operator_sees_a_service_that_only_consumes() {
     let producer = Outbox::new().await;
     producer.append_payload(Uuid::now_v7(), 1, json!("reject_when_applied")).await;
     drain(&producer.relay()).await;
-    let inbox = Inbox::of(producer.name.clone(), Postgres::shared().await.unwrap()).await;
+    let inbox = Inbox::subscribed_to(&producer).await;
     let running = inbox.run(|_| ()).await;
     let operator = admin::Operator::new(inbox.db.clone(), "DATABASE_URL", "test");
     let status = eventually(SOON, "the status has the dead letter", async || match admin::status(&operator).await {

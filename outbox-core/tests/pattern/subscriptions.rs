@@ -20,17 +20,17 @@ use test_support::things::{Outbox, SOON, broker, database, drain, messages, run}
 
 use crate::consumer::Inbox;
 
-/// Writes down what each event says, and rejects one that says nothing.
-struct Diary(&'static str);
+/// Stores each payload, and rejects an empty one.
+struct RecordText(&'static str);
 
-impl Handler<ThingHappened> for Diary {
+impl Handler<ThingHappened> for RecordText {
     async fn handle(
         &self,
         tx: &mut Transaction,
         Received { envelope, data }: &Received<ThingHappened>,
     ) -> Result<(), HandlerError> {
         let event = data.0.as_str().unwrap();
-        let insert = sqlx::query("INSERT INTO entries (diary, aggregate_id, text) VALUES ($1, $2, $3)");
+        let insert = sqlx::query("INSERT INTO entries (handler, aggregate_id, text) VALUES ($1, $2, $3)");
         insert
             .bind(self.0)
             .bind(envelope.aggregate.key.parse::<Uuid>().unwrap())
@@ -44,38 +44,38 @@ impl Handler<ThingHappened> for Diary {
     }
 }
 
-async fn database_with_diaries() -> PgPool {
+async fn database_with_entries() -> PgPool {
     let db = database(Postgres::shared().await.unwrap()).await;
-    let table = "CREATE TABLE entries (place bigserial PRIMARY KEY, diary text, aggregate_id uuid, text text)";
+    let table = "CREATE TABLE entries (id bigserial PRIMARY KEY, handler text, aggregate_id uuid, text text)";
     sqlx::query(table).execute(&db).await.unwrap();
     db
 }
 
-async fn entries(db: &PgPool, diary: &str, aggregate: Uuid) -> Vec<String> {
-    let entries = sqlx::query_scalar("SELECT text FROM entries WHERE diary = $1 AND aggregate_id = $2 ORDER BY place");
-    entries.bind(diary).bind(aggregate).fetch_all(db).await.unwrap()
+async fn entries(db: &PgPool, handler: &str, aggregate: Uuid) -> Vec<String> {
+    let entries = sqlx::query_scalar("SELECT text FROM entries WHERE handler = $1 AND aggregate_id = $2 ORDER BY id");
+    entries.bind(handler).bind(aggregate).fetch_all(db).await.unwrap()
 }
 
-fn consumer(db: &PgPool, subscription: &Subscription, diary: &'static str) -> Consumer {
+fn consumer(db: &PgPool, subscription: &Subscription, handler: &'static str) -> Consumer {
     Consumer::new(
         outbox_core::Outbox::new(db.clone()),
         subscription.clone(),
-        Handlers::new().on(Diary(diary)),
+        Handlers::new().on(RecordText(handler)),
         ConsumerConfig::default(),
     )
     .unwrap()
 }
 
 #[tokio::test]
-async fn the_easy_form_of_a_handler_keeps_every_promise() {
+async fn a_plain_handler_applies_events_once_and_in_order() {
     let outbox = Outbox::new().await;
-    let (sound, broken) = (Uuid::now_v7(), Uuid::now_v7());
-    for (aggregate, sequence, text) in [(sound, 1, "one"), (broken, 1, ""), (sound, 2, "two")] {
+    let [healthy, broken] = [(); 2].map(|()| Uuid::now_v7());
+    for (aggregate, sequence, text) in [(healthy, 1, "one"), (broken, 1, ""), (healthy, 2, "two")] {
         outbox.append_payload(aggregate, sequence, json!(text)).await;
     }
     drain(&outbox.relay()).await;
     let batch = messages(&outbox.jetstream, &outbox.name.name).await;
-    let db = database_with_diaries().await;
+    let db = database_with_entries().await;
     let consumer = consumer(&db, &Subscription::new(outbox.name.clone(), "reader"), "mine");
 
     let mut deliveries = consumer.deliver(&batch).await.unwrap();
@@ -83,7 +83,7 @@ async fn the_easy_form_of_a_handler_keeps_every_promise() {
     assert_eq!(deliveries, [Outcome::Applied, Outcome::Applied, Outcome::Dead]);
     consumer.deliver(&batch).await.unwrap();
 
-    assert_eq!(entries(&db, "mine", sound).await, ["one", "two"]);
+    assert_eq!(entries(&db, "mine", healthy).await, ["one", "two"]);
     assert_eq!(entries(&db, "mine", broken).await, [""; 0], "a rejected event leaves no effect");
 }
 
@@ -98,7 +98,7 @@ async fn two_subscriptions_share_one_process_and_one_database() {
         }
         drain(&outbox.relay()).await;
     }
-    let db = database_with_diaries().await;
+    let db = database_with_entries().await;
     let first = Subscription::new(outboxes[0].name.clone(), "reader");
     let second = Subscription::new(outboxes[1].name.clone(), "reader").with_suffix("second");
 
@@ -110,11 +110,11 @@ async fn two_subscriptions_share_one_process_and_one_database() {
 
     let stop = CancellationToken::new();
     let broker = broker(Nats::shared().await.unwrap(), "reader").await;
-    let running = [(&first, "first"), (&second, "second")].map(|(subscription, diary)| {
-        tokio::spawn(consumer(&db, subscription, diary).run(broker.clone(), stop.clone()))
+    let running = [(&first, "first"), (&second, "second")].map(|(subscription, handler)| {
+        tokio::spawn(consumer(&db, subscription, handler).run(broker.clone(), stop.clone()))
     });
-    for diary in ["first", "second"] {
-        eventually(SOON, "each has its own effects, in order", async || match entries(&db, diary, id).await {
+    for handler in ["first", "second"] {
+        eventually(SOON, "each has its own effects, in order", async || match entries(&db, handler, id).await {
             texts if texts == ["1", "2", "3"] => Ok(()),
             texts => Err(texts),
         })
@@ -131,7 +131,7 @@ async fn with_history(start: Start) -> (Outbox, Stream, Inbox) {
     let outbox = Outbox::new().await;
     publish(&outbox, 1, 1..=2).await;
     let stream = outbox.jetstream.get_stream(&outbox.name.name).await.unwrap();
-    let mut inbox = Inbox::of(outbox.name.clone(), Postgres::shared().await.unwrap()).await;
+    let mut inbox = Inbox::subscribed_to(&outbox).await;
     inbox.subscription = inbox.subscription.starting_at(start);
     (outbox, stream, inbox)
 }

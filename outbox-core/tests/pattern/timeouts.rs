@@ -48,11 +48,11 @@ async fn a_cancellation_wins_against_a_timeout_in_flight() {
     let inbox = Inbox::new().await;
     let outbox = Outbox::new(inbox.db.clone());
     let mut tx = outbox.begin(&context()).await.unwrap();
-    schedule(&mut tx, "key", Duration::ZERO, &ThingHappened(json!("prepare_until_released"))).await.unwrap();
+    schedule(&mut tx, "key", Duration::ZERO, &ThingHappened(json!("call_until_released"))).await.unwrap();
     tx.commit().await.unwrap();
     let dispatcher = dispatcher(&inbox);
     let (processed, ()) = tokio::join!(dispatcher.run_once(), async {
-        let calls = || inbox.handler.prepared.load(std::sync::atomic::Ordering::SeqCst);
+        let calls = || inbox.handler.calls.load(std::sync::atomic::Ordering::SeqCst);
         eventually(SOON, "the call is in flight", async || (calls() == 1).then_some(()).ok_or(())).await;
         let mut tx = outbox.begin(&context()).await.unwrap();
         assert!(cancel::<ThingHappened>(&mut tx, "key").await.unwrap());

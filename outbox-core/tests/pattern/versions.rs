@@ -58,7 +58,6 @@ impl DomainEvent for WithPrice {
     const VERSION: u32 = 2;
 }
 
-/// Writes down each item that it reads.
 struct Books;
 
 const INSERT: &str = "INSERT INTO books (amount, tax) VALUES ($1, $2)";

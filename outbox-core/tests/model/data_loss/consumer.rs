@@ -88,22 +88,22 @@ pub enum Action {
 }
 
 impl Consumers {
-    fn keeps(&self, rule: Rule) -> bool {
+    fn has_rule(&self, rule: Rule) -> bool {
         !self.without.contains(&rule)
     }
 
     fn check(&self, state: &mut State, n: usize) {
         let State { stream, database, .. } = state;
         database.checkpoints.retain(|sequence, message| {
-            stream.get(sequence - 1).is_some_and(|now| now == message || !self.keeps(Rule::ValidateCheckpoints))
+            stream.get(sequence - 1).is_some_and(|now| now == message || !self.has_rule(Rule::ValidateCheckpoints))
         });
         let verified = database.checkpoints.keys().copied().max().unwrap_or(0);
         let ack_floor = (1..).take_while(|sequence| state.acknowledged.contains(sequence)).count();
-        let delivered = if self.keeps(Rule::ReplayUpToDelivered) { state.delivered } else { ack_floor };
+        let delivered = if self.has_rule(Rule::ReplayUpToDelivered) { state.delivered } else { ack_floor };
         let worker = &mut state.workers[n];
         let next = if worker.has_checked && worker.unverified_up_to.is_none() { delivered } else { ack_floor };
         let last = next.min(*worker.unverified_up_to.get_or_insert(delivered));
-        if self.keeps(Rule::Replay) {
+        if self.has_rule(Rule::Replay) {
             database.processed.extend((verified..last).map(|index| stream[index].0));
         }
         worker.has_checked = true;
@@ -113,11 +113,11 @@ impl Consumers {
     fn start_epoch(&self, state: &mut State) {
         for worker in &mut state.workers {
             worker.unverified_up_to = None;
-            worker.pending_checkpoint.take_if(|_| self.keeps(Rule::FenceCheckpoints));
+            worker.pending_checkpoint.take_if(|_| self.has_rule(Rule::FenceCheckpoints));
         }
     }
 
-    fn is_at_rest(&self, state: &State) -> bool {
+    fn is_quiescent(&self, state: &State) -> bool {
         let mut actions = Vec::new();
         self.actions(state, &mut actions);
         actions.into_iter().all(|action| {
@@ -190,7 +190,7 @@ impl Model for Consumers {
                 let message = state.workers[n].in_flight.take()?;
                 // The broker applies an ack to whatever it has delivered under this sequence.
                 if message.sequence <= state.delivered
-                    && (message.connection == connection || !self.keeps(Rule::FenceAcks))
+                    && (message.connection == connection || !self.has_rule(Rule::FenceAcks))
                 {
                     state.acknowledged.insert(message.sequence);
                 }
@@ -217,8 +217,8 @@ impl Model for Consumers {
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
-        vec![Property::always(super::ALL_IN_EFFECT, |model: &Self, state: &State| {
-            state.database.processed.len() == model.events || !model.is_at_rest(state)
+        vec![Property::always(super::ALL_APPLIED, |model: &Self, state: &State| {
+            state.database.processed.len() == model.events || !model.is_quiescent(state)
         })]
     }
 }

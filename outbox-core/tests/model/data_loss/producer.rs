@@ -1,21 +1,21 @@
-//! A producer's database that goes back behind its own stream: one aggregate, whose confirmation comes from an
-//! event that the producer consumes, and whose cancellation comes from a client.
+//! A producer's database is restored behind its stream. A consumed event pays its one aggregate, and a client cancels
+//! it.
 
 use std::collections::BTreeSet;
 
 use stateright::{Model, Property};
 
-/// What the services do so that no event is mistaken for another. Each rule can be taken away.
+/// The recovery rules. Each can be removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rule {
     /// An event under a known sequence is a duplicate only if it is the event that is known.
-    TellConflicts,
-    /// An event that is appended for another event has an id that follows from that one.
+    DetectConflicts,
+    /// A handler derives event ids from the consumed event.
     DeterministicIds,
     /// No event takes a sequence that the stream holds under another id.
     GuardSequences,
-    /// Clients are refused while the stream holds what the outbox never had.
-    Refuse,
+    /// Writes are rejected while the outbox lacks published events.
+    WriteBarrier,
     /// A handler does not run if an operator has restored its effect.
     PriorEffects,
 }
@@ -26,8 +26,7 @@ pub struct Producer {
     pub without: Vec<Rule>,
 }
 
-/// An event's id: what happened, and a number. Of an event that follows from another, that is its
-/// sequence; of any other, the attempt to append it.
+/// An event id. The number is the sequence for a derived id, or else the append attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Id {
     Paid(u8),
@@ -55,32 +54,32 @@ pub struct State {
     delivered: usize,
     inbox: Vec<Id>,
     dead: BTreeSet<Id>,
-    passed_over: BTreeSet<Id>,
+    false_duplicates: BTreeSet<Id>,
     faults_left: u8,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
-    /// The consumer of confirmations, which reads again what its database forgot, appends.
+    /// The handler appends, also during a replay.
     Pay,
-    /// A client, once answered.
+    /// A client request, which is not repeated.
     Cancel,
     Publish,
     Deliver,
-    Save,
+    BackUp,
     Restore,
     /// `outboxctl incidents resolve`: the stream's events become the outbox's.
-    Adopt,
+    Backfill,
 }
 
 impl Producer {
-    fn keeps(&self, rule: Rule) -> bool {
+    fn has_rule(&self, rule: Rule) -> bool {
         !self.without.contains(&rule)
     }
 
     fn paid(&self, state: &State) -> Id {
         let sequence = state.database.events.len() as u8 + 1;
-        Id::Paid(if self.keeps(Rule::DeterministicIds) { sequence } else { 100 + state.attempts })
+        Id::Paid(if self.has_rule(Rule::DeterministicIds) { sequence } else { 100 + state.attempts })
     }
 
     fn deliver(&self, state: &mut State) {
@@ -89,18 +88,18 @@ impl Producer {
         match state.inbox.get(sequence - 1) {
             None => state.inbox.push(id),
             Some(known) if *known == id => {}
-            Some(_) if self.keeps(Rule::TellConflicts) => drop(state.dead.insert(id)),
-            Some(_) => drop(state.passed_over.insert(id)),
+            Some(_) if self.has_rule(Rule::DetectConflicts) => drop(state.dead.insert(id)),
+            Some(_) => drop(state.false_duplicates.insert(id)),
         }
     }
 }
 
 impl State {
-    fn has(&self, is_it: impl Fn(&Id) -> bool) -> bool {
-        self.database.events.iter().any(is_it)
+    fn has(&self, predicate: impl Fn(&Id) -> bool) -> bool {
+        self.database.events.iter().any(predicate)
     }
 
-    fn knows_all(&self) -> bool {
+    fn is_reconciled(&self) -> bool {
         self.stream.iter().all(|(_, id)| self.database.events.contains(id))
     }
 
@@ -125,24 +124,24 @@ impl Model for Producer {
             delivered: 0,
             inbox: Vec::new(),
             dead: BTreeSet::new(),
-            passed_over: BTreeSet::new(),
+            false_duplicates: BTreeSet::new(),
             faults_left: self.faults,
         }]
     }
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
-        let accepts = state.knows_all() || !self.keeps(Rule::Refuse);
-        let is_guarded = |id: Id| state.taken().is_some_and(|taken| taken != id) && self.keeps(Rule::GuardSequences);
+        let accepts = state.is_reconciled() || !self.has_rule(Rule::WriteBarrier);
+        let is_guarded = |id: Id| state.taken().is_some_and(|taken| taken != id) && self.has_rule(Rule::GuardSequences);
         let is_paid = state.database.is_confirmation_processed
-            || (self.keeps(Rule::PriorEffects) && state.has(|id| matches!(id, Id::Paid(_))));
+            || (self.has_rule(Rule::PriorEffects) && state.has(|id| matches!(id, Id::Paid(_))));
         let is_cancelled = state.has(|id| matches!(id, Id::Cancelled(_)));
         actions.extend((!is_paid && !is_guarded(self.paid(state))).then_some(Action::Pay));
         actions.extend((accepts && !is_cancelled && state.clients > 0).then_some(Action::Cancel));
         actions.extend((state.database.published < state.database.events.len()).then_some(Action::Publish));
         actions.extend((state.delivered < state.stream.len()).then_some(Action::Deliver));
-        actions.extend(state.backup.is_none().then_some(Action::Save));
-        let is_client_s = |id| matches!(id, Id::Cancelled(_));
-        actions.extend(state.taken().is_some_and(is_client_s).then_some(Action::Adopt));
+        actions.extend(state.backup.is_none().then_some(Action::BackUp));
+        let is_from_client = |id| matches!(id, Id::Cancelled(_));
+        actions.extend(state.taken().is_some_and(is_from_client).then_some(Action::Backfill));
         actions.extend((state.faults_left > 0 && state.backup.is_some()).then_some(Action::Restore));
     }
 
@@ -166,12 +165,12 @@ impl Model for Producer {
                 state.stream.push((state.database.published, id));
             }
             Action::Deliver => self.deliver(&mut state),
-            Action::Save => state.backup = Some(state.database.clone()),
+            Action::BackUp => state.backup = Some(state.database.clone()),
             Action::Restore => {
                 state.faults_left -= 1;
                 state.database = state.backup.clone()?;
             }
-            Action::Adopt => {
+            Action::Backfill => {
                 while let Some(id) = state.taken() {
                     state.database.events.push(id);
                 }
@@ -183,17 +182,17 @@ impl Model for Producer {
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
-            Property::always(super::NOTHING_PASSED_OVER, |_, state: &State| state.passed_over.is_empty()),
+            Property::always(super::NO_FALSE_DUPLICATE, |_, state: &State| state.false_duplicates.is_empty()),
             Property::always(super::NO_CONFLICT, |_, state: &State| state.dead.is_empty()),
             Property::always(super::PUBLISHED_ONCE, |_, state: &State| {
                 state.stream.iter().filter(|(_, id)| matches!(id, Id::Paid(_))).collect::<BTreeSet<_>>().len() <= 1
             }),
-            Property::always(super::ALL_KNOWN, |model: &Self, state: &State| {
+            Property::always(super::RECONCILED, |model: &Self, state: &State| {
                 let mut steps = Vec::new();
                 model.actions(state, &mut steps);
-                let is_at_rest =
-                    steps.iter().all(|step| matches!(step, Action::Save | Action::Restore | Action::Cancel));
-                !is_at_rest || state.knows_all()
+                let is_quiescent =
+                    steps.iter().all(|step| matches!(step, Action::BackUp | Action::Restore | Action::Cancel));
+                !is_quiescent || state.is_reconciled()
             }),
         ]
     }

@@ -1,24 +1,23 @@
-//! A broker that forgets the tail of its stream, and the relays that notice it.
+//! `StreamCheck`: the broker loses the tail of its stream.
 //!
-//! Left out: leases that run out, the order of an aggregate, batches, the check once a minute. What a
-//! relay does on each connection has to be enough.
+//! Not modelled: lease expiry, ordering, batches and the periodic check.
 
 use std::collections::BTreeMap;
 
 use stateright::{Model, Property};
 
-/// What the relays do so that nothing is forgotten. Each rule can be taken away, to see what it is for.
+/// The recovery rules. Each can be removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rule {
-    /// On each connection, before anything is published, what was marked is compared with the stream.
-    Notice,
+    /// A relay verifies the stream on each connection before it publishes.
+    VerifyStream,
     /// The message at the highest position is compared, and not only the number.
-    CompareTheMessage,
-    /// A mark holds only if nobody has compared since the ack's connection was compared.
-    MarkUnderTheCheck,
-    /// Making an event ready ends the lease, and a mark needs the lease.
+    CompareMessage,
+    /// A mark is valid only in the stream epoch of its ack.
+    MarkInEpoch,
+    /// A requeue ends the lease, which a mark needs.
     Fence,
-    /// An event that is published again goes under a message id of its own.
+    /// A republished event gets a new message id.
     NewMessageId,
 }
 
@@ -45,11 +44,11 @@ struct Row {
 struct Relay {
     /// The check that it made on this connection.
     check: Option<u8>,
-    hand: Option<Hand>,
+    in_flight: Option<InFlight>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-struct Hand {
+struct InFlight {
     event: usize,
     republished: u8,
     /// The position that was acknowledged, and under which check it was sent.
@@ -59,7 +58,7 @@ struct Hand {
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct State {
     outbox: Vec<Row>,
-    /// How many checks were made, by any relay: kept in the database.
+    /// The stream epoch.
     checks: u8,
     relays: Vec<Relay>,
     /// By position.
@@ -79,22 +78,22 @@ pub enum Action {
     Mark(usize),
     Crash(usize),
     /// The broker comes back with a stream that ends here.
-    Forget(usize),
+    Truncate(usize),
     /// An operator sends an event once more.
     Replay(usize),
     /// An administrator empties the stream. The duplicate window stays.
     Purge,
     /// An operator has everything published again.
-    Rebuild,
+    Republish,
 }
 
 impl Relays {
-    fn keeps(&self, rule: Rule) -> bool {
+    fn has_rule(&self, rule: Rule) -> bool {
         !self.without.contains(&rule)
     }
 
     fn may_publish(&self, relay: &Relay) -> bool {
-        relay.check.is_some() || !self.keeps(Rule::Notice)
+        relay.check.is_some() || !self.has_rule(Rule::VerifyStream)
     }
 
     fn check(&self, state: &mut State, n: usize) {
@@ -102,15 +101,15 @@ impl Relays {
         state.relays[n].check = Some(state.checks);
         let positions = state.outbox.iter().enumerate().filter_map(|(event, row)| Some((row.published_at?, event)));
         let Some((position, event)) = positions.max() else { return };
-        let is_there = match self.keeps(Rule::CompareTheMessage) {
+        let is_there = match self.has_rule(Rule::CompareMessage) {
             true => position < state.first() || state.holds(position, event),
             false => position <= state.last,
         };
-        if !is_there && self.keeps(Rule::Notice) {
+        if !is_there && self.has_rule(Rule::VerifyStream) {
             for event in 0..state.outbox.len() {
-                let forgotten = |at| at >= state.first() && !state.holds(at, event);
-                if state.outbox[event].published_at.is_some_and(forgotten) {
-                    state.make_ready(event);
+                let is_lost = |at| at >= state.first() && !state.holds(at, event);
+                if state.outbox[event].published_at.is_some_and(is_lost) {
+                    state.requeue(event);
                 }
             }
         }
@@ -118,23 +117,25 @@ impl Relays {
 
     fn publish(&self, state: &mut State, n: usize) {
         let check = state.relays[n].check.unwrap_or_default();
-        let Some(hand) = &state.relays[n].hand else { return };
-        let (event, republished) = (hand.event, hand.republished);
-        let id = (event, if self.keeps(Rule::NewMessageId) { republished } else { 0 });
+        let Some(in_flight) = &state.relays[n].in_flight else { return };
+        let event = in_flight.event;
+        let republished = in_flight.republished;
+        let id = (event, if self.has_rule(Rule::NewMessageId) { republished } else { 0 });
         let known = state.window.get(&id).copied();
         let position = known.unwrap_or(state.last + 1);
         if known.is_none() {
             state.store(id);
         }
-        state.relays[n].hand = Some(Hand { event, republished, acked: Some((position, check)) });
+        state.relays[n].in_flight = Some(InFlight { event, republished, acked: Some((position, check)) });
     }
 
     fn mark(&self, state: &mut State, n: usize) {
-        let Some(Hand { event, republished, acked: Some((position, check)) }) = state.relays[n].hand.take() else {
+        let Some(InFlight { event, republished, acked: Some((position, check)) }) = state.relays[n].in_flight.take()
+        else {
             return;
         };
-        let is_leased = state.outbox[event].republished == republished || !self.keeps(Rule::Fence);
-        let is_checked = check == state.checks || !self.keeps(Rule::MarkUnderTheCheck);
+        let is_leased = state.outbox[event].republished == republished || !self.has_rule(Rule::Fence);
+        let is_checked = check == state.checks || !self.has_rule(Rule::MarkInEpoch);
         if is_leased && is_checked {
             state.outbox[event].published_at = Some(position);
         }
@@ -160,12 +161,12 @@ impl State {
         self.window.insert(id, self.last);
     }
 
-    fn make_ready(&mut self, event: usize) {
+    fn requeue(&mut self, event: usize) {
         let row = &mut self.outbox[event];
         *row = Row { published_at: None, republished: row.republished + 1 };
     }
 
-    fn forget(&mut self, last: usize) {
+    fn truncate(&mut self, last: usize) {
         self.stream.retain(|position, _| *position <= last);
         self.last = last;
         // A server that starts reads the ids of what it stores.
@@ -193,27 +194,30 @@ impl Model for Relays {
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
         for (n, relay) in state.relays.iter().enumerate() {
-            match &relay.hand {
+            match &relay.in_flight {
                 // A relay that hears nothing of a lost connection marks first.
-                Some(Hand { acked: Some(_), .. }) => actions.push(Action::Mark(n)),
-                _ if relay.check.is_none() && self.keeps(Rule::Notice) => actions.push(Action::Check(n)),
+                Some(InFlight { acked: Some(_), .. }) => actions.push(Action::Mark(n)),
+                _ if relay.check.is_none() && self.has_rule(Rule::VerifyStream) => actions.push(Action::Check(n)),
                 Some(_) => actions.push(Action::Publish(n)),
                 None if self.may_publish(relay) => {
-                    let in_hand = |event: &usize| {
-                        state.relays.iter().any(|other| other.hand.as_ref().is_some_and(|hand| hand.event == *event))
+                    let is_in_flight = |event: &usize| {
+                        state
+                            .relays
+                            .iter()
+                            .any(|other| other.in_flight.as_ref().is_some_and(|in_flight| in_flight.event == *event))
                     };
                     let free = (0..self.events).filter(|event| state.outbox[*event].published_at.is_none());
-                    actions.extend(free.filter(|event| !in_hand(event)).map(|event| Action::Claim(n, event)));
+                    actions.extend(free.filter(|event| !is_in_flight(event)).map(|event| Action::Claim(n, event)));
                 }
                 None => {}
             }
         }
         if state.is_purged {
-            actions.push(Action::Rebuild);
+            actions.push(Action::Republish);
         }
         if state.faults_left > 0 {
-            actions.extend((0..self.relays).filter(|n| state.relays[*n].hand.is_some()).map(Action::Crash));
-            actions.extend((state.first() - 1..state.last).map(Action::Forget));
+            actions.extend((0..self.relays).filter(|n| state.relays[*n].in_flight.is_some()).map(Action::Crash));
+            actions.extend((state.first() - 1..state.last).map(Action::Truncate));
             actions.extend((0..self.events).filter(|event| state.holds_anywhere(*event)).map(Action::Replay));
             actions.extend((!state.stream.is_empty() && !state.is_purged).then_some(Action::Purge));
         }
@@ -226,35 +230,35 @@ impl Model for Relays {
             Action::Check(n) => self.check(&mut state, n),
             Action::Claim(n, event) => {
                 let republished = state.outbox[event].republished;
-                state.relays[n].hand = Some(Hand { event, republished, acked: None });
+                state.relays[n].in_flight = Some(InFlight { event, republished, acked: None });
             }
             Action::Publish(n) => self.publish(&mut state, n),
             Action::Mark(n) => self.mark(&mut state, n),
             Action::Crash(n) => state.relays[n] = Relay::default(),
-            Action::Forget(last) => state.forget(last),
+            Action::Truncate(last) => state.truncate(last),
             Action::Replay(event) => state.store((event, REPLAYED + state.faults_left)),
             Action::Purge => {
                 state.stream.clear();
                 state.is_purged = true;
             }
-            Action::Rebuild => {
+            Action::Republish => {
                 state.is_purged = false;
-                (0..self.events).for_each(|event| state.make_ready(event));
+                (0..self.events).for_each(|event| state.requeue(event));
             }
         }
         Some(state)
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
-        vec![Property::always(super::ALL_HELD, |model: &Self, state: &State| {
+        vec![Property::always(super::ALL_PUBLISHED, |model: &Self, state: &State| {
             let mut steps = Vec::new();
             model.actions(state, &mut steps);
-            let is_at_rest = steps.iter().all(is_fault);
-            !is_at_rest || (0..model.events).all(|event| state.holds_anywhere(event))
+            let is_quiescent = steps.iter().all(is_fault);
+            !is_quiescent || (0..model.events).all(|event| state.holds_anywhere(event))
         })]
     }
 }
 
 fn is_fault(action: &Action) -> bool {
-    matches!(action, Action::Crash(_) | Action::Forget(_) | Action::Replay(_) | Action::Purge)
+    matches!(action, Action::Crash(_) | Action::Truncate(_) | Action::Replay(_) | Action::Purge)
 }
