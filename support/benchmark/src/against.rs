@@ -1,4 +1,4 @@
-//! An earlier revision beside this one: both measure themselves, in turn, so that a machine that slows down slows both.
+//! Compares with an earlier revision. The two alternate, so that noise affects both.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -12,12 +12,11 @@ use tokio::process::Command;
 use super::{Options, Part, Row, release};
 use test_support::screen::{BOLD, DIM, PLAIN, print_line, step, step_of};
 
-/// Each side measures each part so often.
 const ROUNDS: u32 = 2;
 
 /// One figure of both revisions.
 #[derive(Debug, Serialize)]
-struct Pair {
+struct Comparison {
     part: String,
     metric: String,
     unit: String,
@@ -29,26 +28,26 @@ struct Pair {
 pub async fn compare(revision: &str, options: &Options) -> anyhow::Result<()> {
     let earlier = check_out(revision).await?;
     let parts = options.parts();
-    let mut pairs = Vec::new();
+    let mut comparisons = Vec::new();
     for (done, part) in parts.iter().enumerate() {
-        let measuring = async {
+        let run_rounds = async {
             let mut rounds = Vec::new();
             for _ in 0..ROUNDS {
                 rounds.push((measure(&earlier, *part, options).await?, measure(&workspace(), *part, options).await?));
             }
             anyhow::Ok(rounds)
         };
-        pairs.extend(pair(&step_of(parts.len(), done, &part.name(), measuring).await?));
+        comparisons.extend(compare_means(&step_of(parts.len(), done, &part.name(), run_rounds).await?));
     }
     if options.json {
-        print_line!("{}", serde_json::to_string_pretty(&pairs)?);
+        print_line!("{}", serde_json::to_string_pretty(&comparisons)?);
     } else {
-        show(revision, &pairs);
+        show(revision, &comparisons);
     }
     Ok(())
 }
 
-/// The files of `revision`, in a folder of their own, with a build folder of their own.
+/// Extracts and builds `revision` in its own directory.
 async fn check_out(revision: &str) -> anyhow::Result<PathBuf> {
     let mut parse = Command::new("git");
     parse.args(["rev-parse", "--verify", "--end-of-options", &format!("{revision}^{{commit}}")]);
@@ -65,12 +64,11 @@ async fn check_out(revision: &str) -> anyhow::Result<PathBuf> {
     }
     let mut build = test_support::cargo();
     build.args(["build", "--quiet", "--release", "--workspace", "--bins"]).current_dir(&folder);
-    let building = async { output(build.env_remove("CARGO_TARGET_DIR")).await };
-    step(&format!("{revision} is built"), building).await?;
+    step(&format!("{revision} is built"), output(build.env_remove("CARGO_TARGET_DIR"))).await?;
     Ok(folder)
 }
 
-/// What the benchmark in `folder` says of one part.
+/// Runs one part of the benchmark in `folder`.
 async fn measure(folder: &Path, part: Part, options: &Options) -> anyhow::Result<Vec<Row>> {
     let mut run = release(folder);
     run.arg(part.name()).args(["--json", "--smaller", &options.smaller().to_string()]);
@@ -89,27 +87,27 @@ async fn output(command: &mut Command) -> anyhow::Result<String> {
 }
 
 /// The mean of each figure that both revisions have.
-fn pair(rounds: &[(Vec<Row>, Vec<Row>)]) -> Vec<Pair> {
+fn compare_means(rounds: &[(Vec<Row>, Vec<Row>)]) -> Vec<Comparison> {
     let value = |rows: &[Row], metric: &str| rows.iter().find(|row| row.metric == metric).map(|row| row.value);
     let mean = |values: Option<Vec<f64>>| values.map(|values| values.iter().sum::<f64>() / values.len() as f64);
     let Some((_, rows)) = rounds.first() else { return Vec::new() };
-    let mut pairs: Vec<Pair> = Vec::new();
+    let mut comparisons: Vec<Comparison> = Vec::new();
     for Row { part, metric, unit, .. } in rows {
         let then = mean(rounds.iter().map(|(then, _)| value(then, metric)).collect());
         let now = mean(rounds.iter().map(|(_, now)| value(now, metric)).collect());
-        let is_new = pairs.iter().all(|pair| pair.metric != *metric);
+        let is_new = comparisons.iter().all(|pair| pair.metric != *metric);
         if let (true, Some(then), Some(now)) = (is_new, then, now) {
-            pairs.push(Pair { part: part.clone(), metric: metric.clone(), unit: unit.clone(), then, now });
+            comparisons.push(Comparison { part: part.clone(), metric: metric.clone(), unit: unit.clone(), then, now });
         }
     }
-    pairs
+    comparisons
 }
 
-fn show(revision: &str, pairs: &[Pair]) {
+fn show(revision: &str, comparisons: &[Comparison]) {
     let short: String = revision.chars().take(10).collect();
     print_line!("{BOLD}{:<34}{short:>11}{:>11}  {:<8}{:>7}{PLAIN}", "part and metric", "now", "unit", "ratio");
     let mut shown_part = "";
-    for Pair { part, metric, unit, then, now } in pairs {
+    for Comparison { part, metric, unit, then, now } in comparisons {
         if part != shown_part {
             print_line!("{BOLD}{part}{PLAIN}");
             shown_part = part;

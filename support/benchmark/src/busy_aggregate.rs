@@ -1,11 +1,10 @@
-//! Events of one aggregate from append to effect, beside events of many. The library runs in this process.
+//! Events of one aggregate from append to effect, versus events of many. The library runs in this process.
 
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use outbox_core::{
-    Broker, Handler, HandlerError, Handlers, Outbox, Received, Runtime, RuntimeConfig, StreamSpec, Subscription,
-    Transaction,
+    Broker, Handler, HandlerError, Handlers, Outbox, Received, Runtime, RuntimeConfig, Subscription, Transaction,
 };
 use sqlx::PgPool;
 use test_support::things::{ThingHappened, context};
@@ -14,17 +13,17 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use crate::usage::peak_megabytes;
-use crate::{Bench, an_order, relay};
+use crate::{Bench, order_request, relay};
 
 const EVENTS: u64 = 10_000;
 const TIMEOUT: Duration = Duration::from_secs(600);
 
 pub async fn busy_aggregate(bench: &mut Bench) -> anyhow::Result<()> {
-    // Only the smoke test has fewer.
+    // Full size up to `--smaller 50`. Above that, as in the smoke test, it shrinks by one step for each 50.
     let events = EVENTS / bench.smaller.div_ceil(50);
     let (one, many) =
-        bench.in_turn(async || measure(bench, 1, events).await, async || measure(bench, events, 1).await).await?;
-    bench.row("one aggregate, in order", "events/s", one).beside(many).at_least(0.2);
+        bench.alternate(async || measure(bench, 1, events).await, async || measure(bench, events, 1).await).await?;
+    bench.row("one aggregate, in order", "events/s", one).baseline(many).at_least(0.2);
     bench.memory(peak_megabytes(std::process::id()));
     Ok(())
 }
@@ -46,7 +45,7 @@ async fn measure(bench: &Bench, aggregates: u64, events_each: u64) -> anyhow::Re
     let outbox = Outbox::new(servers.clients().await?);
     let db = outbox.pool();
     sqlx::query("CREATE TABLE effects (id bigserial, key text, sequence bigint)").execute(db).await?;
-    let stream = StreamSpec { name: "BENCH".into(), subject_prefix: "bench".into(), source: "/bench".into() };
+    let stream = relay::stream_spec();
     let mut config = RuntimeConfig::default();
     config.relay_pool = Some(servers.db.clone());
     let runtime = Runtime::new(outbox.clone(), Broker::connect(servers.nats.url(), "bench").await?, config)
@@ -64,8 +63,8 @@ async fn measure(bench: &Bench, aggregates: u64, events_each: u64) -> anyhow::Re
     let rate = (aggregates * events_each) as f64 / started_at.elapsed().as_secs_f64();
     shutdown.cancel();
     running.await??;
-    let sql = "SELECT bool_and(sequence = place)
-               FROM (SELECT sequence, row_number() OVER (PARTITION BY key ORDER BY id) AS place FROM effects) numbered";
+    let sql = "SELECT bool_and(sequence = position)
+               FROM (SELECT sequence, row_number() OVER (PARTITION BY key ORDER BY id) AS position FROM effects) numbered";
     ensure!(sqlx::query_scalar::<_, bool>(sql).fetch_one(db).await?, "events took effect out of order");
     Ok(rate)
 }
@@ -74,7 +73,7 @@ async fn append(outbox: &Outbox, aggregates: u64, events_each: u64) -> anyhow::R
     let mut tx = outbox.begin(&context()).await?;
     for key in (0..aggregates).map(|_| Uuid::now_v7()) {
         for sequence in 1..=events_each {
-            tx.append(key, sequence as i64, &ThingHappened(an_order()))?;
+            tx.append(key, sequence as i64, &ThingHappened(order_request()))?;
         }
     }
     Ok(tx.commit().await?)

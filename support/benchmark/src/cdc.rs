@@ -1,4 +1,4 @@
-//! A relay that reads the write-ahead log, beside one that polls.
+//! A relay that reads the write-ahead log, versus one that polls.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -20,46 +20,47 @@ use super::relay::Outbox;
 
 const EVENTS: u64 = 100_000;
 const WRITERS: usize = 8;
-const READY_WITHIN: Duration = Duration::from_secs(30);
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How the relay learns of events.
 #[derive(Clone, Copy, PartialEq)]
-enum Way {
+enum Mode {
     /// The service wakes the relay in its own process.
     Embedded,
     /// The service wakes the relay of another process, through the database.
     Separate,
     /// PostgreSQL sends the write-ahead log to the relay. The relay may run in any process.
-    Log,
+    Wal,
 }
 
 pub async fn cdc(bench: &mut Bench) -> anyhow::Result<()> {
-    let (embedded, separate) = (latency(bench, Way::Embedded).await?, latency(bench, Way::Separate).await?);
-    let log = latency(bench, Way::Log).await?;
-    bench.row("commit → broker p50, log", "ms", log.p50);
-    bench.row("commit → broker p99, log", "ms", log.p99);
-    bench.row("p50, beside embedded polling", "ms", log.p50).beside(embedded.p50);
-    bench.row("p50, beside separate polling", "ms", log.p50).beside(separate.p50);
+    let embedded = latency(bench, Mode::Embedded).await?;
+    let separate = latency(bench, Mode::Separate).await?;
+    let wal = latency(bench, Mode::Wal).await?;
+    bench.row("commit → broker p50, WAL", "ms", wal.p50);
+    bench.row("commit → broker p99, WAL", "ms", wal.p99);
+    bench.row("p50, versus embedded polling", "ms", wal.p50).baseline(embedded.p50);
+    bench.row("p50, versus separate polling", "ms", wal.p50).baseline(separate.p50);
 
     for per_commit in [1, 20] {
-        let (mut polling, mut log) = (Load::default(), Load::default());
+        let mut polling = Load::default();
+        let mut wal = Load::default();
         for _ in 0..bench.rounds {
-            polling += load(bench, Way::Embedded, per_commit).await?;
-            log += load(bench, Way::Log, per_commit).await?;
+            polling += load(bench, Mode::Embedded, per_commit).await?;
+            wal += load(bench, Mode::Wal, per_commit).await?;
         }
         let events = |load: &Load| load.events / load.seconds;
-        bench.row(&format!("{per_commit} a commit"), "events/s", events(&log)).beside(events(&polling));
+        bench.row(&format!("{per_commit} a commit"), "events/s", events(&wal)).baseline(events(&polling));
         // The appends are included. To subtract their cost from another run would leave mostly noise.
         let microseconds = |load: &Load| load.postgres_seconds * 1e6 / load.events;
         let metric = format!("PostgreSQL CPU, {per_commit} a commit");
-        bench.row(&metric, "µs/event", microseconds(&log)).beside(microseconds(&polling));
-        bench.row(&format!("log kept, {per_commit} a commit"), "MB", log.kept / 1e6).at_most(100.0);
+        bench.row(&metric, "µs/event", microseconds(&wal)).baseline(microseconds(&polling));
+        bench.row(&format!("WAL retained, {per_commit} a commit"), "MB", wal.retained_bytes / 1e6).at_most(100.0);
     }
 
     Ok(())
 }
 
-/// A relay that runs until it is stopped.
 struct Running {
     wakeup: Wakeup,
     stop: CancellationToken,
@@ -67,18 +68,20 @@ struct Running {
 }
 
 impl Running {
-    async fn start(outbox: &Outbox, way: Way) -> anyhow::Result<Self> {
-        let (relay, stop) = (outbox.relay().await?, CancellationToken::new());
-        let (mut wakeup, mut tasks) = (relay.outbox().wakeup(), Vec::new());
-        match way {
-            Way::Embedded => {}
-            Way::Log => {
+    async fn start(outbox: &Outbox, mode: Mode) -> anyhow::Result<Self> {
+        let relay = outbox.relay().await?;
+        let stop = CancellationToken::new();
+        let mut wakeup = relay.outbox().wakeup();
+        let mut tasks = Vec::new();
+        match mode {
+            Mode::Embedded => {}
+            Mode::Wal => {
                 let wal = WalConfig::new(outbox.db.connect_options().as_ref().clone());
                 let relay = relay.clone();
                 let stop = stop.clone();
                 tasks.push(tokio::spawn(async move { follow(&relay, &wal, &stop).await }));
             }
-            Way::Separate => {
+            Mode::Separate => {
                 tasks.push(tokio::spawn(receive_wakeups(outbox.db.clone(), wakeup, stop.clone())));
                 wakeup = Wakeup::default();
                 tasks.push(tokio::spawn(forward_wakeups(outbox.db.clone(), wakeup.clone(), stop.clone())));
@@ -86,9 +89,9 @@ impl Running {
             }
         }
         tasks.push(tokio::spawn(relay.run(stop.clone())));
-        if way == Way::Log {
-            wait_until(READY_WITHIN, "the relay reads the log", async || {
-                kept(&outbox.db).await?.ok_or_else(|| anyhow::anyhow!("not yet"))
+        if mode == Mode::Wal {
+            wait_until(READY_TIMEOUT, "the relay reads the WAL", async || {
+                retained_bytes(&outbox.db).await?.ok_or_else(|| anyhow::anyhow!("not yet"))
             })
             .await?;
         }
@@ -103,15 +106,15 @@ impl Running {
 }
 
 /// From the return of each commit until a subscriber of the stream's subjects has the event, at a steady rate.
-async fn latency(bench: &Bench, way: Way) -> anyhow::Result<Percentiles> {
+async fn latency(bench: &Bench, mode: Mode) -> anyhow::Result<Percentiles> {
     let outbox = Outbox::new(bench, 0).await?;
-    let running = Running::start(&outbox, way).await?;
-    let mut arriving = async_nats::connect(outbox.nats.url()).await?.subscribe("bench.*").await?;
-    let events = (bench.rate * bench.load_for.as_secs()) as usize;
+    let running = Running::start(&outbox, mode).await?;
+    let mut subscriber = async_nats::connect(outbox.nats.url()).await?.subscribe("bench.*").await?;
+    let events = (bench.rate * bench.load_duration.as_secs()) as usize;
     let arrivals = tokio::spawn(async move {
         let mut arrivals = HashMap::new();
         while arrivals.len() < events
-            && let Ok(Some(message)) = tokio::time::timeout(READY_WITHIN, arriving.next()).await
+            && let Ok(Some(message)) = tokio::time::timeout(READY_TIMEOUT, subscriber.next()).await
         {
             let id = message.headers.as_ref().and_then(|headers| headers.get("ce-id")?.as_str().parse::<Uuid>().ok());
             arrivals.extend(id.map(|id| (id, Instant::now())));
@@ -119,32 +122,34 @@ async fn latency(bench: &Bench, way: Way) -> anyhow::Result<Percentiles> {
         arrivals
     });
     let db = outbox.clients().await?;
-    let (mut commits, begun) = (Vec::new(), Instant::now());
+    let mut commits = Vec::new();
+    let started_at = Instant::now();
     while commits.len() < events {
         let ids = write(&db, 1).await?;
         commits.push((ids[0], Instant::now()));
         running.wakeup.notify();
-        let next = begun + Duration::from_secs(1) * commits.len() as u32 / bench.rate as u32;
+        let next = started_at + Duration::from_secs(1) * commits.len() as u32 / bench.rate as u32;
         sleep(next.saturating_duration_since(Instant::now())).await;
     }
     let arrivals = arrivals.await?;
     running.stop().await?;
     anyhow::ensure!(arrivals.len() == commits.len(), "events did not arrive");
-    // An event may arrive before its client has the answer to the commit.
-    let took = |(id, at): &(Uuid, Instant)| Some(arrivals.get(id)?.saturating_duration_since(*at).as_secs_f64() * 1e3);
-    Ok(Percentiles::of(commits.iter().filter_map(took).collect()))
+    // An event may arrive before its client has the response to the commit.
+    let elapsed =
+        |(id, at): &(Uuid, Instant)| Some(arrivals.get(id)?.saturating_duration_since(*at).as_secs_f64() * 1e3);
+    Ok(Percentiles::of(commits.iter().filter_map(elapsed).collect()))
 }
 
-/// What happened while clients wrote as fast as they could.
+/// The result of a saturating write load.
 #[derive(Default)]
 struct Load {
     events: f64,
     /// Until the last event was published.
     seconds: f64,
-    /// Processor time of PostgreSQL.
+    /// CPU time of PostgreSQL.
     postgres_seconds: f64,
-    /// The most log that PostgreSQL kept for the relay, in bytes.
-    kept: f64,
+    /// Peak retained WAL in bytes.
+    retained_bytes: f64,
 }
 
 impl std::ops::AddAssign for Load {
@@ -152,40 +157,46 @@ impl std::ops::AddAssign for Load {
         self.events += other.events;
         self.seconds += other.seconds;
         self.postgres_seconds += other.postgres_seconds;
-        self.kept = self.kept.max(other.kept);
+        self.retained_bytes = self.retained_bytes.max(other.retained_bytes);
     }
 }
 
 /// Clients write events, `per_commit` in each transaction, while a relay publishes them.
-async fn load(bench: &Bench, way: Way, per_commit: usize) -> anyhow::Result<Load> {
+async fn load(bench: &Bench, mode: Mode, per_commit: usize) -> anyhow::Result<Load> {
     let outbox = Outbox::new(bench, 0).await?;
-    let running = Running::start(&outbox, way).await?;
+    let running = Running::start(&outbox, mode).await?;
     let commits = EVENTS as usize / bench.smaller as usize / per_commit / WRITERS;
     let db = outbox.clients().await?;
-    let (postgres, begun) = (postgres_seconds(&outbox.db).await?, Instant::now());
-    let writing = try_join_all((0..WRITERS).map(async |_| {
+    let postgres = postgres_seconds(&outbox.db).await?;
+    let started_at = Instant::now();
+    let writers = try_join_all((0..WRITERS).map(async |_| {
         for _ in 0..commits {
             write(&db, per_commit).await?;
             running.wakeup.notify();
         }
         anyhow::Ok(())
     }));
-    let mut most_kept = 0;
-    let watching = async {
+    let mut peak_retained = 0;
+    let monitor = async {
         loop {
-            most_kept = kept(&outbox.db).await.ok().flatten().unwrap_or_default().max(most_kept);
+            peak_retained = retained_bytes(&outbox.db).await.ok().flatten().unwrap_or_default().max(peak_retained);
             sleep(Duration::from_millis(200)).await;
         }
     };
     tokio::select! {
-        written = writing => drop(written?),
-        () = watching => {}
+        written = writers => drop(written?),
+        () = monitor => {}
     }
-    outbox.is_drained().await?;
-    let seconds = begun.elapsed().as_secs_f64();
+    outbox.wait_until_drained().await?;
+    let seconds = started_at.elapsed().as_secs_f64();
     let postgres_seconds = postgres_seconds(&outbox.db).await? - postgres;
     running.stop().await?;
-    Ok(Load { events: (commits * per_commit * WRITERS) as f64, seconds, postgres_seconds, kept: most_kept as f64 })
+    Ok(Load {
+        events: (commits * per_commit * WRITERS) as f64,
+        seconds,
+        postgres_seconds,
+        retained_bytes: peak_retained as f64,
+    })
 }
 
 /// Writes events of new aggregates in one transaction, and returns their ids.
@@ -209,14 +220,14 @@ WITH event AS (
 INSERT INTO outbox_deliveries (event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at)
 SELECT event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at FROM event";
 
-/// The log that PostgreSQL keeps for the relay of this database, in bytes.
-async fn kept(db: &PgPool) -> anyhow::Result<Option<i64>> {
-    let kept = "SELECT pg_wal_lsn_diff(pg_current_wal_lsn(), restart_lsn)::bigint FROM pg_replication_slots
+/// The WAL retained by this database's slot, in bytes.
+async fn retained_bytes(db: &PgPool) -> anyhow::Result<Option<i64>> {
+    let retained_bytes = "SELECT pg_wal_lsn_diff(pg_current_wal_lsn(), restart_lsn)::bigint FROM pg_replication_slots
                 WHERE database = current_database() AND confirmed_flush_lsn IS NOT NULL";
-    Ok(query_scalar(kept).fetch_optional(db).await?)
+    Ok(query_scalar(retained_bytes).fetch_optional(db).await?)
 }
 
-/// Processor time that the server has used, with that of ended sessions. The kernel counts it in hundredths of a second.
+/// CPU time that the server has used, with that of ended sessions. The kernel counts it in hundredths of a second.
 async fn postgres_seconds(db: &PgPool) -> anyhow::Result<f64> {
     let pid = "SELECT split_part(pg_read_file('postmaster.pid'), E'\\n', 1)";
     let postmaster: String = query_scalar(pid).fetch_one(db).await?;

@@ -1,4 +1,4 @@
-//! payment-service consumes a full stream, beside consuming and acknowledging it without a database.
+//! payment-service consumes a full stream, versus consuming and acknowledging it without a database.
 
 use std::time::{Duration, Instant};
 
@@ -16,9 +16,9 @@ const MESSAGES: u64 = 200_000;
 pub async fn consumer(bench: &mut Bench) -> anyhow::Result<()> {
     let count = MESSAGES / bench.smaller;
     let (value, baseline) = bench
-        .in_turn(async || with_database(bench, count).await, async || without_database(bench, count).await)
+        .alternate(async || with_database(bench, count).await, async || without_database(bench, count).await)
         .await?;
-    bench.row("inbox and payment", "events/s", value).beside(baseline);
+    bench.row("inbox and payment", "events/s", value).baseline(baseline);
     Ok(())
 }
 
@@ -29,11 +29,12 @@ async fn with_database(bench: &Bench, count: u64) -> anyhow::Result<f64> {
     let service = Service::start("payment-service", &settings).await?;
     service.wait_until_ready(Duration::from_secs(60)).await?;
     let db = PgPool::connect(&database).await?;
-    let (first, began) = (processed(&db).await?, Instant::now());
+    let first = processed(&db).await?;
+    let started_at = Instant::now();
     while processed(&db).await? < count {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    Ok((count - first) as f64 / began.elapsed().as_secs_f64())
+    Ok((count - first) as f64 / started_at.elapsed().as_secs_f64())
 }
 
 async fn processed(db: &PgPool) -> anyhow::Result<u64> {
@@ -53,10 +54,10 @@ async fn without_database(bench: &Bench, count: u64) -> anyhow::Result<f64> {
     let stream = nats.jetstream().await?.get_stream("ORDERS").await?;
     let config = pull::Config { durable_name: Some("baseline".to_owned()), ..Default::default() };
     let consumer = stream.create_consumer(config).await?;
-    let began = Instant::now();
+    let started_at = Instant::now();
     let mut messages = consumer.stream().max_messages_per_batch(256).messages().await?.take(count as usize);
     while let Some(message) = messages.next().await {
         message?.ack().await.map_err(anyhow::Error::from_boxed)?;
     }
-    Ok(count as f64 / began.elapsed().as_secs_f64())
+    Ok(count as f64 / started_at.elapsed().as_secs_f64())
 }

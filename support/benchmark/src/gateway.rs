@@ -1,4 +1,4 @@
-//! The pair with an HTTP gateway that is as slow as a real one.
+//! Both services with an HTTP gateway that is as slow as a real one.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -27,8 +27,8 @@ pub async fn gateway_backlog(bench: &mut Bench) -> anyhow::Result<()> {
     let pair =
         Pair::start(bench, &[("PAYMENT_GATEWAY_URL", &url), ("GATEWAY_CONCURRENCY", &CONCURRENCY.to_string())]).await?;
     let baseline = f64::from(CONCURRENCY) / LATENCY.as_secs_f64();
-    let rate = pair.pay_backlog(2 * baseline as u64 * bench.load_for.as_secs()).await?;
-    bench.row("paid, GATEWAY_CONCURRENCY=256", "orders/s", rate).beside(baseline).at_least(0.75);
+    let rate = pair.pay_backlog(2 * baseline as u64 * bench.load_duration.as_secs()).await?;
+    bench.row("paid, GATEWAY_CONCURRENCY=256", "orders/s", rate).baseline(baseline).at_least(0.75);
     bench.memory(pair.peak_megabytes().await);
     Ok(())
 }
@@ -36,8 +36,8 @@ pub async fn gateway_backlog(bench: &mut Bench) -> anyhow::Result<()> {
 pub async fn gateway_latency(bench: &mut Bench) -> anyhow::Result<()> {
     let (steady, _) = measure_latency(bench, false).await?;
     let (others, megabytes) = measure_latency(bench, true).await?;
-    bench.row("placed to paid p50 at 50/s", "ms", steady.p50).beside(LATENCY.as_millis() as f64).at_most(1.2);
-    bench.row("p99 of others, 1 % take 4 s", "ms", others.p99).beside(steady.p99).at_most(1.25);
+    bench.row("placed to paid p50 at 50/s", "ms", steady.p50).baseline(LATENCY.as_millis() as f64).at_most(1.2);
+    bench.row("p99 of others, 1 % take 4 s", "ms", others.p99).baseline(steady.p99).at_most(1.25);
     bench.memory(megabytes);
     Ok(())
 }
@@ -46,7 +46,7 @@ pub async fn gateway_latency(bench: &mut Bench) -> anyhow::Result<()> {
 async fn measure_latency(bench: &Bench, has_outliers: bool) -> anyhow::Result<(Percentiles, f64)> {
     let (url, _gateway) = serve(has_outliers).await?;
     let pair = Pair::start(bench, &[("PAYMENT_GATEWAY_URL", &url)]).await?;
-    let orders = pair.pay(RATE, bench.load_for).await?;
+    let orders = pair.pay(RATE, bench.load_duration).await?;
     let sql = "SELECT order_id FROM payments WHERE order_id = ANY ($1) AND charge_id LIKE 'normal-%'";
     let others: Vec<Uuid> = sqlx::query_scalar(sql).bind(&orders).fetch_all(&pair.payments_db).await?;
     anyhow::ensure!((others.len() < orders.len()) == has_outliers, "the load was too short for an outlier");

@@ -1,4 +1,4 @@
-//! POST /orders, beside the same statement straight over SQL.
+//! POST /orders, versus the same statement straight over SQL.
 
 use std::time::{Duration, Instant};
 
@@ -8,44 +8,48 @@ use test_support::Service;
 use test_support::{free_port, http_client, wait_until};
 use uuid::Uuid;
 
-use super::{Bench, an_order};
+use super::{Bench, order_request};
 
-/// Connections of clients.
 const CLIENTS: usize = 32;
 /// Connections to the database at which two cores store the most orders.
 const SESSIONS: usize = 8;
-const START_WITHIN: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub async fn http(bench: &mut Bench) -> anyhow::Result<()> {
-    beside_sql(bench, &[("RELAY", "off")]).await
+    compare_with_sql(bench, &[("RELAY", "off")]).await
 }
 
 pub async fn http_group_commit(bench: &mut Bench) -> anyhow::Result<()> {
-    beside_sql(bench, &[("RELAY", "off"), ("GROUP_COMMIT", "on")]).await
+    compare_with_sql(bench, &[("RELAY", "off"), ("GROUP_COMMIT", "on")]).await
 }
 
-async fn beside_sql(bench: &mut Bench, settings: &[(&str, &str)]) -> anyhow::Result<()> {
-    let round = bench.load_for / 4;
+async fn compare_with_sql(bench: &mut Bench, settings: &[(&str, &str)]) -> anyhow::Result<()> {
+    let round = bench.load_duration / 4;
     // No broker: relay and consumer have nothing to do.
     let broker = format!("nats://127.0.0.1:{}", free_port());
     let (service, url) = order_service(bench, &broker, settings).await?;
     let mut sessions = try_join_all((0..SESSIONS).map(|_| PgConnection::connect(&url))).await?;
     let (over_http, over_sql) = bench
-        .in_turn(async || Ok(posts(&service, round).await), async || Ok(inserts(&mut sessions, round).await))
+        .alternate(
+            async || Ok(http_throughput(&service, round).await),
+            async || Ok(sql_throughput(&mut sessions, round).await),
+        )
         .await?;
-    bench.row("orders over HTTP", "orders/s", over_http).beside(over_sql);
+    bench.row("orders over HTTP", "orders/s", over_http).baseline(over_sql);
     Ok(())
 }
 
 pub async fn http_with_relay(bench: &mut Bench) -> anyhow::Result<()> {
-    let round = bench.load_for / 4;
+    let round = bench.load_duration / 4;
     // A broker for each, because a service takes no orders while its stream has events that its database lacks.
-    let (busy, quiet) = (bench.nats().await?, bench.nats().await?);
+    let busy = bench.nats().await?;
+    let quiet = bench.nats().await?;
     let (with, _) = order_service(bench, busy.url(), &[]).await?;
     let (without, _) = order_service(bench, quiet.url(), &[("RELAY", "off")]).await?;
-    let posts = async |service| Ok(posts(service, round).await);
-    let (value, baseline) = bench.in_turn(async || posts(&with).await, async || posts(&without).await).await?;
-    bench.row("orders while published", "orders/s", value).beside(baseline);
+    let http_throughput = async |service| Ok(http_throughput(service, round).await);
+    let (value, baseline) =
+        bench.alternate(async || http_throughput(&with).await, async || http_throughput(&without).await).await?;
+    bench.row("orders while published", "orders/s", value).baseline(baseline);
     Ok(())
 }
 
@@ -54,28 +58,36 @@ async fn order_service(bench: &Bench, broker: &str, more: &[(&str, &str)]) -> an
     let database = bench.postgres.create_database("bench").await?;
     let settings = [("DATABASE_URL", &*database), ("NATS_URL", broker), ("RUST_LOG", "warn")];
     let service = Service::start("order-service", &[&settings, more].concat()).await?;
-    let (http, url) = (http_client(), service.url("/orders"));
-    let takes_orders = async || http.post(&url).json(&an_order()).send().await?.error_for_status();
-    wait_until(START_WITHIN, "order-service takes orders", takes_orders).await?;
+    let http = http_client();
+    let url = service.url("/orders");
+    let takes_orders = async || http.post(&url).json(&order_request()).send().await?.error_for_status();
+    wait_until(START_TIMEOUT, "order-service takes orders", takes_orders).await?;
     Ok((service, database))
 }
 
 /// Orders a second over HTTP.
-pub async fn posts(service: &Service, length: Duration) -> f64 {
-    let (http, url) = (http_client(), service.url("/orders"));
-    let post = async || http.post(&url).json(&an_order()).send().await.is_ok_and(|answer| answer.status() == 201);
-    per_second((0..CLIENTS).map(|_| post), length).await
+pub async fn http_throughput(service: &Service, duration: Duration) -> f64 {
+    let http = http_client();
+    let url = service.url("/orders");
+    let post =
+        async || http.post(&url).json(&order_request()).send().await.is_ok_and(|response| response.status() == 201);
+    per_second((0..CLIENTS).map(|_| post), duration).await
 }
 
 /// Orders a second over SQL.
-async fn inserts(sessions: &mut [PgConnection], length: Duration) -> f64 {
-    per_second(sessions.iter_mut().map(|session| async || insert(session).await.is_ok()), length).await
+async fn sql_throughput(sessions: &mut [PgConnection], duration: Duration) -> f64 {
+    per_second(sessions.iter_mut().map(|session| async || insert(session).await.is_ok()), duration).await
 }
 
-async fn insert(session: &mut PgConnection) -> Result<(), sqlx::Error> {
+async fn insert(session: &mut PgConnection) -> sqlx::Result<()> {
     let headers = r#"{"correlationid": "bench"}"#;
-    let placing = sqlx::query(PLACE).bind(Uuid::now_v7()).bind(an_order()).bind(headers).bind(Uuid::now_v7());
-    placing.execute(session).await?;
+    sqlx::query(PLACE)
+        .bind(Uuid::now_v7())
+        .bind(order_request())
+        .bind(headers)
+        .bind(Uuid::now_v7())
+        .execute(session)
+        .await?;
     Ok(())
 }
 
@@ -87,15 +99,15 @@ WITH placed AS (
 )
 SELECT outbox_append('order', id, version, 'OrderCreated', $2, $3::text::jsonb, 1, $4) FROM placed";
 
-/// Does the work of all workers side by side, again and again. Returns how often a second it succeeded.
-async fn per_second<W: AsyncFnMut() -> bool>(workers: impl Iterator<Item = W>, length: Duration) -> f64 {
-    let began = Instant::now();
+/// Runs the workers concurrently in a loop. Returns successes per second.
+async fn per_second<W: AsyncFnMut() -> bool>(workers: impl Iterator<Item = W>, duration: Duration) -> f64 {
+    let started_at = Instant::now();
     let counts = join_all(workers.map(async |mut work| {
         let mut count = 0;
-        while began.elapsed() < length {
+        while started_at.elapsed() < duration {
             count += u64::from(work().await);
         }
         count
     }));
-    counts.await.into_iter().sum::<u64>() as f64 / began.elapsed().as_secs_f64()
+    counts.await.into_iter().sum::<u64>() as f64 / started_at.elapsed().as_secs_f64()
 }

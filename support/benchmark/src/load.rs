@@ -6,7 +6,7 @@ use test_support::{Service, http_client};
 use tokio::task::JoinSet;
 use uuid::Uuid;
 
-use crate::an_order;
+use crate::order_request;
 
 #[derive(Default)]
 pub struct Responses {
@@ -18,16 +18,16 @@ pub struct Responses {
 }
 
 /// Places `rate` orders a second.
-pub async fn place_orders(service: &Service, rate: u64, length: Duration) -> Responses {
+pub async fn place_orders(service: &Service, rate: u64, duration: Duration) -> Responses {
     let http = http_client();
     let mut requests = JoinSet::new();
     let started_at = Instant::now();
-    for n in 0..(rate as f64 * length.as_secs_f64()) as u32 {
+    for n in 0..(rate as f64 * duration.as_secs_f64()) as u32 {
         let due = started_at + Duration::from_secs(n.into()) / rate as u32;
         if due > Instant::now() {
             tokio::time::sleep_until(due.into()).await;
         }
-        let request = http.post(service.url("/orders")).json(&an_order()).send();
+        let request = http.post(service.url("/orders")).json(&order_request()).send();
         requests.spawn(async move {
             let response = request.await.ok()?;
             let is_rejected = response.status() == 503 && response.headers().contains_key("retry-after");

@@ -1,4 +1,4 @@
-//! `cargo dev bench`: throughput and latency, each beside a baseline from the same run.
+//! `cargo dev bench`: throughput and latency, each against a baseline from the same run.
 
 mod against;
 mod busy_aggregate;
@@ -38,13 +38,13 @@ struct Options {
     /// Every ratio within 5 minutes, less exact
     #[arg(long)]
     quick: bool,
-    /// Only see that each part works, in this build
+    /// Only check that each part runs, in this build
     #[arg(long, conflicts_with_all = ["quick", "against"])]
     smoke: bool,
-    /// Build this git revision aside, and measure both in turn
+    /// Compare with this git revision
     #[arg(long, value_name = "REVISION")]
     against: Option<String>,
-    /// Divide the documented amounts by this
+    /// Divide workload sizes by this
     #[arg(long, default_value_t = 1, conflicts_with_all = ["quick", "smoke"], value_parser = clap::value_parser!(u64).range(1..))]
     smaller: u64,
     /// Orders a second for the part `latency`
@@ -57,7 +57,6 @@ impl Options {
         if self.parts.is_empty() { Part::value_variants().to_vec() } else { self.parts.clone() }
     }
 
-    /// By how much the documented amounts are divided.
     fn smaller(&self) -> u64 {
         match self {
             Self { smoke: true, .. } => 1_000,
@@ -71,7 +70,7 @@ impl Options {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 #[value(rename_all = "snake_case")]
 enum Part {
-    /// One aggregate, beside many
+    /// One aggregate, versus many
     BusyAggregate,
     /// A backlog, and a gateway that takes 300 ms
     GatewayBacklog,
@@ -79,15 +78,15 @@ enum Part {
     GatewayLatency,
     /// Placed to paid, the database 12 ms away
     RemoteDatabase,
-    /// Three times the orders that it can take
+    /// Load at three times the capacity
     Overload,
-    /// POST /orders, beside one SQL statement
+    /// POST /orders, versus one SQL statement
     Http,
     /// The same with GROUP_COMMIT=on
     HttpGroupCommit,
     /// The same while an embedded relay publishes
     HttpWithRelay,
-    /// A relay drains the outbox, beside a publisher
+    /// A relay drains the outbox, versus a publisher
     Relay,
     /// The same with many published events kept
     RelayRetained,
@@ -95,23 +94,23 @@ enum Part {
     RelayOldSnapshot,
     /// The first and the last tenth of a drain
     RelayClaims,
-    /// Two relays, beside one
+    /// Two relays, versus one
     #[value(name = "relays_2")]
     Relays2,
-    /// Four relays, beside one
+    /// Four relays, versus one
     #[value(name = "relays_4")]
     Relays4,
-    /// A relay that reads the log, beside polling
+    /// A relay that reads the WAL, versus polling
     Cdc,
-    /// Inbox and payment, beside a plain consumer
+    /// Inbox and payment, versus a plain consumer
     Consumer,
     /// Order to paid, everything on this machine
     Loop,
     /// POST to paid, at a steady rate
     Latency,
-    /// A backlog, beside a broker without sync
+    /// A backlog, versus a broker without sync
     Backlog,
-    /// What it costs when nothing happens
+    /// Resource use without traffic
     Idle,
 }
 
@@ -135,23 +134,21 @@ struct Row {
     met: bool,
 }
 
-/// Where it is measured, and how much of it.
 struct Bench {
     postgres: Postgres,
-    /// Everything is this many times smaller than it is meant to be.
+    /// The divisor of all workload sizes.
     smaller: u64,
     /// Orders a second in the part `latency`.
     rate: u64,
-    /// How long a load lasts.
-    load_for: Duration,
-    /// Both sides of a comparison are measured so often.
+    load_duration: Duration,
+    /// Measurements per side of a comparison.
     rounds: u32,
     part: String,
     rows: Vec<Row>,
 }
 
 impl Row {
-    fn beside(&mut self, baseline: f64) -> &mut Self {
+    fn baseline(&mut self, baseline: f64) -> &mut Self {
         self.baseline = Some(baseline);
         self.ratio = Some(self.value / baseline);
         self
@@ -190,12 +187,13 @@ impl Bench {
     }
 
     /// Measures two rates in turn, so that a machine that slows down slows both. Returns the mean of each.
-    async fn in_turn(
+    async fn alternate(
         &self,
         mut one: impl AsyncFnMut() -> anyhow::Result<f64>,
         mut other: impl AsyncFnMut() -> anyhow::Result<f64>,
     ) -> anyhow::Result<(f64, f64)> {
-        let (mut ones, mut others) = (0.0, 0.0);
+        let mut ones = 0.0;
+        let mut others = 0.0;
         for _ in 0..self.rounds {
             ones += one().await?;
             others += other().await?;
@@ -214,8 +212,7 @@ impl Bench {
     }
 }
 
-/// What a client asks for.
-fn an_order() -> serde_json::Value {
+fn order_request() -> serde_json::Value {
     serde_json::json!({"customer_id": Uuid::new_v4(), "total": {"amount": 12500, "currency": "EUR"}})
 }
 
@@ -224,7 +221,6 @@ async fn main() -> ExitCode {
     exit_code(bench(Options::parse()).await)
 }
 
-/// Measures what `options` ask for, and shows a table or, on standard output, JSON.
 async fn bench(options: Options) -> anyhow::Result<()> {
     if let Some(revision) = &options.against {
         return against::compare(revision, &options).await;
@@ -232,7 +228,7 @@ async fn bench(options: Options) -> anyhow::Result<()> {
     if cfg!(debug_assertions) && !options.smoke {
         let mut run = release(&workspace());
         run.args(std::env::args().skip(1));
-        ensure!(run.status().await?.success(), "the benchmark did not run to its end");
+        ensure!(run.status().await?.success(), "the benchmark failed");
         return Ok(());
     }
     let is_short = options.quick || options.smoke;
@@ -240,7 +236,7 @@ async fn bench(options: Options) -> anyhow::Result<()> {
         postgres: step("PostgreSQL", Postgres::start()).await?,
         smaller: options.smaller(),
         rate: if options.smoke { 20 } else { options.rate },
-        load_for: Duration::from_secs(match (options.smoke, options.quick) {
+        load_duration: Duration::from_secs(match (options.smoke, options.quick) {
             (true, _) => 1,
             (_, true) => 4,
             _ => 20,
@@ -288,11 +284,11 @@ async fn measure(part: Part, bench: &mut Bench) -> anyhow::Result<()> {
         Part::RelayRetained => relay::retained(bench).await,
         Part::RelayOldSnapshot => relay::old_snapshot(bench).await,
         Part::RelayClaims => relay::claims(bench).await,
-        Part::Relays2 => relay::several(bench, 2).await,
-        Part::Relays4 => relay::several(bench, 4).await,
+        Part::Relays2 => relay::multiple_relays(bench, 2).await,
+        Part::Relays4 => relay::multiple_relays(bench, 4).await,
         Part::Cdc => cdc::cdc(bench).await,
         Part::Consumer => consumer::consumer(bench).await,
-        Part::Loop => orders::whole_loop(bench).await,
+        Part::Loop => orders::end_to_end(bench).await,
         Part::Latency => orders::latency(bench).await,
         Part::Backlog => orders::backlog(bench).await,
         Part::Idle => orders::idle(bench).await,
@@ -324,7 +320,8 @@ fn show(rows: &[Row]) {
             (YELLOW, "missed")
         };
         let digits = if *value < 100.0 { 2 } else { 0 };
-        let (baseline, ratio) = (number(baseline, digits), number(ratio, 2));
+        let baseline = number(baseline, digits);
+        let ratio = number(ratio, 2);
         print_line!(
             "  {metric:<30}{value:>8.digits$} {DIM}{unit:<8}{baseline:>9}{PLAIN}{ratio:>6}  {target:<8} {colour}{verdict}{PLAIN}"
         );

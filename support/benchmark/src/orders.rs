@@ -7,7 +7,7 @@ use test_support::{Nats, Proxy};
 use tokio::time::sleep;
 
 use crate::Bench;
-use crate::http::posts;
+use crate::http::http_throughput;
 use crate::load::Percentiles;
 use crate::pair::Pair;
 use crate::usage::cpu_seconds;
@@ -18,10 +18,10 @@ const BACKLOG: u64 = 300_000;
 const NETWORK_DELAY: Duration = Duration::from_millis(5);
 
 /// Clients place orders as fast as they can. The time until the last one is paid counts too.
-pub async fn whole_loop(bench: &mut Bench) -> anyhow::Result<()> {
+pub async fn end_to_end(bench: &mut Bench) -> anyhow::Result<()> {
     let pair = Pair::start(bench, &[]).await?;
     let started_at = Instant::now();
-    let orders = posts(&pair.orders, bench.load_for).await * started_at.elapsed().as_secs_f64();
+    let orders = http_throughput(&pair.orders, bench.load_duration).await * started_at.elapsed().as_secs_f64();
     pair.wait_until_paid().await?;
     bench.row("orders paid, sustained", "orders/s", orders / started_at.elapsed().as_secs_f64());
     Ok(())
@@ -30,7 +30,7 @@ pub async fn whole_loop(bench: &mut Bench) -> anyhow::Result<()> {
 pub async fn latency(bench: &mut Bench) -> anyhow::Result<()> {
     let pair = Pair::start(bench, &[]).await?;
     let rate = bench.rate;
-    let latency = pair.placed_to_paid(&pair.pay(rate, bench.load_for).await?).await?;
+    let latency = pair.placed_to_paid(&pair.pay(rate, bench.load_duration).await?).await?;
     bench.row(&format!("POST → paid p50 at {rate}/s"), "ms", latency.p50);
     bench.row(&format!("POST → paid p99 at {rate}/s"), "ms", latency.p99);
     Ok(())
@@ -41,9 +41,10 @@ pub async fn backlog(bench: &mut Bench) -> anyhow::Result<()> {
     let orders = BACKLOG / bench.smaller;
     let shipped = Pair::start(bench, &[]).await?;
     let unsynced = Pair::start_on(bench, Nats::start().await?, &[], async |url| Ok(url.to_owned())).await?;
-    let (rate, baseline) =
-        bench.in_turn(async || shipped.pay_backlog(orders).await, async || unsynced.pay_backlog(orders).await).await?;
-    bench.row("orders of a backlog paid", "orders/s", rate).beside(baseline).at_least(0.7);
+    let (rate, baseline) = bench
+        .alternate(async || shipped.pay_backlog(orders).await, async || unsynced.pay_backlog(orders).await)
+        .await?;
+    bench.row("orders of a backlog paid", "orders/s", rate).baseline(baseline).at_least(0.7);
     bench.memory(shipped.peak_megabytes().await);
     Ok(())
 }
@@ -71,13 +72,13 @@ pub async fn remote_database(bench: &mut Bench) -> anyhow::Result<()> {
             }
         };
         let orders = tokio::select! {
-            orders = pair.pay(rate, bench.load_for) => orders?,
+            orders = pair.pay(rate, bench.load_duration) => orders?,
             error = ping => return Err(error.into()),
         };
         let latency = pair.placed_to_paid(&orders).await?;
         bench
             .row(&format!("placed to paid p50 at {rate}/s"), "ms", latency.p50)
-            .beside(Percentiles::of(round_trips).p50)
+            .baseline(Percentiles::of(round_trips).p50)
             .at_most(16.0);
     }
     bench.memory(pair.peak_megabytes().await);
@@ -99,15 +100,15 @@ pub async fn idle(bench: &mut Bench) -> anyhow::Result<()> {
         anyhow::Ok(samples)
     };
     // A session reports its statistics up to 10 s late.
-    sleep(Duration::from_secs(12).min(3 * bench.load_for)).await;
+    sleep(Duration::from_secs(12).min(3 * bench.load_duration)).await;
     let before = sample().await?;
-    let length = bench.load_for * 5 / 2;
-    sleep(length).await;
+    let duration = bench.load_duration * 5 / 2;
+    sleep(duration).await;
     for ((name, transactions, cpu), before) in std::iter::zip(sample().await?, before) {
         bench
-            .row(&format!("{name}, transactions"), "per s", (transactions - before.1) / length.as_secs_f64())
+            .row(&format!("{name}, transactions"), "per s", (transactions - before.1) / duration.as_secs_f64())
             .at_most(5.0);
-        bench.row(&format!("{name}, of a core"), "%", (cpu - before.2) / length.as_secs_f64() * 100.0).at_most(1.0);
+        bench.row(&format!("{name}, of a core"), "%", (cpu - before.2) / duration.as_secs_f64() * 100.0).at_most(1.0);
     }
     // A service that has stopped would be idle too.
     pair.pay(1, Duration::from_secs(1)).await?;

@@ -3,22 +3,22 @@
 use std::time::Instant;
 
 use crate::Bench;
-use crate::http::posts;
+use crate::http::http_throughput;
 use crate::load::{Percentiles, place_orders};
 use crate::pair::Pair;
 
 /// The baseline is the capacity: the throughput of clients that each wait for their response.
 pub async fn overload(bench: &mut Bench) -> anyhow::Result<()> {
     let pair = Pair::start(bench, &[]).await?;
-    let capacity = posts(&pair.orders, bench.load_for).await;
+    let capacity = http_throughput(&pair.orders, bench.load_duration).await;
     pair.wait_until_paid().await?;
 
     let started_at = Instant::now();
-    let responses = place_orders(&pair.orders, 3 * capacity as u64, bench.load_for).await;
+    let responses = place_orders(&pair.orders, 3 * capacity as u64, bench.load_duration).await;
     let accepted = responses.accepted.len() as f64;
     bench
         .row("accepted at 3 × capacity", "orders/s", accepted / started_at.elapsed().as_secs_f64())
-        .beside(capacity)
+        .baseline(capacity)
         .at_least(0.8);
     let rejected = Percentiles::of(responses.rejected);
     // Without a rejection these are NaN, which misses the target.

@@ -51,7 +51,7 @@ impl Pair {
         for db in [&pair.orders_db, &pair.payments_db] {
             sqlx::query("ANALYZE").execute(db).await?;
         }
-        pair.pay(40, Duration::from_secs(1).min(bench.load_for / 4)).await?;
+        pair.pay(40, Duration::from_secs(1).min(bench.load_duration / 4)).await?;
         Ok(pair)
     }
 
@@ -65,8 +65,8 @@ impl Pair {
     }
 
     /// Places `rate` orders a second, and returns them when all are paid.
-    pub async fn pay(&self, rate: u64, length: Duration) -> anyhow::Result<Vec<Uuid>> {
-        let Responses { accepted: orders, rejected, failed } = place_orders(&self.orders, rate, length).await;
+    pub async fn pay(&self, rate: u64, duration: Duration) -> anyhow::Result<Vec<Uuid>> {
+        let Responses { accepted: orders, rejected, failed } = place_orders(&self.orders, rate, duration).await;
         ensure!(rejected.len() + failed == 0, "order-service cannot take {rate} orders a second");
         self.wait_until_paid().await?;
         Ok(orders)

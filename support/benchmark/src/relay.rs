@@ -1,4 +1,4 @@
-//! Relays drain an outbox, beside a pipelined publish of the same messages.
+//! Relays drain an outbox, versus a pipelined publish of the same messages.
 
 use std::time::{Duration, Instant};
 
@@ -31,32 +31,38 @@ fn settings<C: clap::Args>(flags: &[&str]) -> C {
     <Settings<C> as clap::Parser>::parse_from(["bench"].iter().chain(flags)).config
 }
 
+pub fn stream_spec() -> StreamSpec {
+    StreamSpec::new("bench", "/bench")
+}
+
 pub async fn relay(bench: &mut Bench) -> anyhow::Result<()> {
     let outbox = Outbox::new(bench, 0).await?;
-    let (drained, baseline) = bench.in_turn(async || outbox.drain(1).await, async || pipelined(bench).await).await?;
-    bench.row("drain in order", "events/s", drained).beside(baseline);
+    let (drained, baseline) = bench.alternate(async || outbox.drain(1).await, async || pipelined(bench).await).await?;
+    bench.row("drain in order", "events/s", drained).baseline(baseline);
     Ok(())
 }
 
 pub async fn retained(bench: &mut Bench) -> anyhow::Result<()> {
-    let (full, empty) = (Outbox::new(bench, RETAINED / bench.smaller).await?, Outbox::new(bench, 0).await?);
-    let (value, plain) = bench.in_turn(async || full.drain(1).await, async || empty.drain(1).await).await?;
-    bench.row("drain with events kept", "events/s", value).beside(plain).at_least(0.9);
+    let full = Outbox::new(bench, RETAINED / bench.smaller).await?;
+    let empty = Outbox::new(bench, 0).await?;
+    let (value, plain) = bench.alternate(async || full.drain(1).await, async || empty.drain(1).await).await?;
+    bench.row("drain with events kept", "events/s", value).baseline(plain).at_least(0.9);
     Ok(())
 }
 
 pub async fn old_snapshot(bench: &mut Bench) -> anyhow::Result<()> {
-    let (pinned, free) = (Outbox::new(bench, 0).await?, Outbox::new(bench, 0).await?);
+    let pinned = Outbox::new(bench, 0).await?;
+    let free = Outbox::new(bench, 0).await?;
     let (value, plain) =
-        bench.in_turn(async || pinned.drain_under_old_snapshot().await, async || free.drain(1).await).await?;
-    bench.row("drain under an old snapshot", "events/s", value).beside(plain).at_least(0.6);
+        bench.alternate(async || pinned.drain_under_old_snapshot().await, async || free.drain(1).await).await?;
+    bench.row("drain under an old snapshot", "events/s", value).baseline(plain).at_least(0.6);
     Ok(())
 }
 
-pub async fn several(bench: &mut Bench, relays: usize) -> anyhow::Result<()> {
+pub async fn multiple_relays(bench: &mut Bench, relays: usize) -> anyhow::Result<()> {
     let outbox = Outbox::new(bench, 0).await?;
-    let (value, one) = bench.in_turn(async || outbox.drain(relays).await, async || outbox.drain(1).await).await?;
-    bench.row(&format!("{relays} relays"), "events/s", value).beside(one);
+    let (value, one) = bench.alternate(async || outbox.drain(relays).await, async || outbox.drain(1).await).await?;
+    bench.row(&format!("{relays} relays"), "events/s", value).baseline(one);
     Ok(())
 }
 
@@ -67,15 +73,16 @@ pub async fn claims(bench: &mut Bench) -> anyhow::Result<()> {
     let relay = outbox.relay().await?;
     let mut batches = Vec::new();
     loop {
-        let began = Instant::now();
+        let started_at = Instant::now();
         if relay.run_once().await?.seen == 0 {
             break;
         }
-        batches.push(began.elapsed());
+        batches.push(started_at.elapsed());
     }
     let tenth = (batches.len() / 10).max(1);
     let mean = |batches: &[Duration]| batches.iter().sum::<Duration>().as_secs_f64() * 1_000.0 / batches.len() as f64;
-    let (first, last) = (mean(&batches[..tenth]), mean(&batches[batches.len() - tenth..]));
+    let first = mean(&batches[..tenth]);
+    let last = mean(&batches[batches.len() - tenth..]);
     bench.row("last tenth of batches to first", "×", last / first).at_most(1.5);
     Ok(())
 }
@@ -123,10 +130,9 @@ impl Outbox {
         Ok(rate)
     }
 
-    /// Waits until every event is published.
-    pub async fn is_drained(&self) -> anyhow::Result<()> {
-        let anything_left = "SELECT EXISTS (SELECT FROM outbox_deliveries WHERE published_at IS NULL)";
-        while sqlx::query_scalar(anything_left).fetch_one(&self.db).await? {
+    pub async fn wait_until_drained(&self) -> anyhow::Result<()> {
+        let has_pending = "SELECT EXISTS (SELECT FROM outbox_deliveries WHERE published_at IS NULL)";
+        while sqlx::query_scalar(has_pending).fetch_one(&self.db).await? {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         Ok(())
@@ -135,25 +141,23 @@ impl Outbox {
     async fn drained_by(&self, relays: usize) -> anyhow::Result<f64> {
         let mut relays = try_join_all((0..relays).map(|_| self.relay())).await?;
         let shutdown = CancellationToken::new();
-        let began = Instant::now();
+        let started_at = Instant::now();
         let running: Vec<_> = relays.drain(..).map(|relay| tokio::spawn(relay.run(shutdown.clone()))).collect();
-        self.is_drained().await?;
-        let took = began.elapsed();
+        self.wait_until_drained().await?;
+        let elapsed = started_at.elapsed();
         shutdown.cancel();
         try_join_all(running).await?;
-        Ok(self.events as f64 / took.as_secs_f64())
+        Ok(self.events as f64 / elapsed.as_secs_f64())
     }
 
     pub async fn relay(&self) -> anyhow::Result<Relay> {
-        let name = StreamSpec { name: "BENCH".into(), subject_prefix: "bench".into(), source: "/bench".into() };
         let broker = Broker::connect(self.nats.url(), "bench").await?;
-        let stream = OutboxStream::new(broker, name, StreamConfig::default(), Duration::from_secs(5));
+        let stream = OutboxStream::new(broker, stream_spec(), StreamConfig::default(), Duration::from_secs(5));
         stream.ensure().await?;
         Ok(Relay::new(outbox_core::Outbox::new(self.db.clone()), stream, RelayConfig::default())?)
     }
 
-    /// Writes events of many aggregates, shuffled together, as orders are: one each millisecond, under ids
-    /// that rise with the time, as they do in a service.
+    /// Inserts interleaved events of many aggregates, one per millisecond, with time-ordered ids.
     pub async fn fill(&self, events: u64, published: bool) -> anyhow::Result<()> {
         const CHUNK: u64 = 100_000;
         // Not one of the relay's connections, whose statements must end in time.
@@ -170,8 +174,8 @@ impl Outbox {
                 .execute(&mut db)
                 .await?;
         }
-        for tidy in ["VACUUM ANALYZE outbox_deliveries", "VACUUM ANALYZE outbox_events", "CHECKPOINT"] {
-            sqlx::raw_sql(tidy).execute(&mut db).await?;
+        for sql in ["VACUUM ANALYZE outbox_deliveries", "VACUUM ANALYZE outbox_events", "CHECKPOINT"] {
+            sqlx::raw_sql(sql).execute(&mut db).await?;
         }
         Ok(())
     }
@@ -200,19 +204,19 @@ async fn pipelined(bench: &Bench) -> anyhow::Result<f64> {
     // The broker syncs each one, so fewer take as long.
     let count = EVENTS / 10 / bench.smaller;
     let jetstream = stream(&nats).await?;
-    let began = Instant::now();
+    let started_at = Instant::now();
     publish(&jetstream, count).await?;
-    Ok(count as f64 / began.elapsed().as_secs_f64())
+    Ok(count as f64 / started_at.elapsed().as_secs_f64())
 }
 
 /// Publishes this number of messages, as many in flight as the client allows.
 pub async fn publish(jetstream: &jetstream::Context, count: u64) -> anyhow::Result<()> {
-    let publishing = |_| {
+    let publish_one = |_| {
         let (headers, payload) = message();
         let jetstream = jetstream.clone();
         async move { jetstream.publish_with_headers("orders.OrderCreated", headers, payload.into()).await?.await }
     };
-    let mut acks = futures::stream::iter(0..count).map(publishing).buffer_unordered(IN_FLIGHT);
+    let mut acks = futures::stream::iter(0..count).map(publish_one).buffer_unordered(IN_FLIGHT);
     while let Some(ack) = acks.next().await {
         ack?;
     }
@@ -235,7 +239,8 @@ pub async fn stream(nats: &Nats) -> anyhow::Result<jetstream::Context> {
 
 /// An `OrderCreated` as order-service's relay sends it.
 fn message() -> (HeaderMap, String) {
-    let (event, order) = (Uuid::now_v7().to_string(), Uuid::now_v7().to_string());
+    let event = Uuid::now_v7().to_string();
+    let order = Uuid::now_v7().to_string();
     let mut headers = HeaderMap::new();
     for (name, value) in [
         ("ce-specversion", "1.0"),
