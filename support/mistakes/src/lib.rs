@@ -1,14 +1,13 @@
-//! Watch it leak: the usual mistakes with events, each as people write it, under the fault that exposes it. The pair
-//! of this project runs beside each one under the same fault.
+//! Common mistakes with events. Each runs under the fault that exposes it, and so does a shop built on outbox-core.
 
 mod faults;
 mod mistakes;
-mod pair;
 mod parts;
 mod plain;
 mod process;
+mod report;
 mod shop;
-mod tally;
+mod with_outbox_core;
 
 use std::mem::take;
 
@@ -19,8 +18,8 @@ use test_support::Nats;
 
 use faults::Fault;
 use parts::Parts;
+pub use report::{Anomaly, Report, Row};
 use shop::Shop;
-pub use tally::{Leak, Row, Tally};
 
 /// A usual mistake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -63,15 +62,15 @@ pub enum Mistake {
     UnsupervisedRelay,
 }
 
-/// What a mistake and the pair made of the same fault.
+/// The results of both shops under the same fault.
 #[derive(Debug)]
 pub struct Comparison {
     /// The mistake.
     pub mistake: Mistake,
     /// The shop that makes it.
-    pub leaking: Tally,
-    /// The shop with the parts of this project.
-    pub pair: Tally,
+    pub with_mistake: Report,
+    /// The shop built on outbox-core.
+    pub with_outbox_core: Report,
 }
 
 impl Mistake {
@@ -129,13 +128,13 @@ impl Mistake {
         self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
     }
 
-    /// What people do.
+    /// A one-line description.
     pub fn title(self) -> String {
         let value = self.to_possible_value();
         value.and_then(|value| value.get_help().map(ToString::to_string)).unwrap_or_default()
     }
 
-    /// What happens to both shops.
+    /// A description of the fault.
     pub fn fault_title(self) -> &'static str {
         self.fault().title()
     }
@@ -145,31 +144,31 @@ impl Mistake {
         format!("support/mistakes/src/mistakes/{}.rs", self.name().replace('-', "_"))
     }
 
-    /// Lets the same fault happen to a shop with this mistake and to one with the parts of this project.
     async fn compare(self) -> anyhow::Result<Comparison> {
-        let (leaking, pair) = (self.parts(), Parts::pair());
-        let (leaking, pair) = tokio::try_join!(run(self.fault(), &leaking), run(self.fault(), &pair))?;
-        Ok(Comparison { mistake: self, leaking, pair })
+        let with_mistake = self.parts();
+        let with_outbox_core = Parts::with_outbox_core();
+        let (with_mistake, with_outbox_core) =
+            tokio::try_join!(run(self.fault(), &with_mistake), run(self.fault(), &with_outbox_core))?;
+        Ok(Comparison { mistake: self, with_mistake, with_outbox_core })
     }
 }
 
 /// How many mistakes run at once. Most of the time, they wait.
-const SIDE_BY_SIDE: usize = 9;
+const MAX_CONCURRENCY: usize = 9;
 
-/// Compares each of these mistakes with the pair. Boxed, so that the compiler translates all of this once, and not again
-/// in each program that calls it.
+/// Compares each mistake with outbox-core. The future is boxed, so that it is compiled only once.
 ///
 /// # Errors
-/// A server that does not start or does not answer.
+/// A server does not start or respond.
 pub fn compare(mistakes: &[Mistake]) -> LocalBoxFuture<'_, anyhow::Result<Vec<Comparison>>> {
-    let comparing = mistakes.iter().map(|mistake| mistake.compare().boxed_local());
-    futures::stream::iter(comparing).buffered(SIDE_BY_SIDE).try_collect().boxed_local()
+    let comparisons = mistakes.iter().map(|mistake| mistake.compare().boxed_local());
+    futures::stream::iter(comparisons).buffered(MAX_CONCURRENCY).try_collect().boxed_local()
 }
 
-async fn run(fault: Fault, parts: &Parts) -> anyhow::Result<Tally> {
+async fn run(fault: Fault, parts: &Parts) -> anyhow::Result<Report> {
     let own_nats = if fault == Fault::EmptyBroker { Some(Nats::start().await?) } else { None };
     let mut shop = Shop::open(own_nats).await?;
-    fault.cause(&mut shop, parts).await?;
+    fault.inject(&mut shop, parts).await?;
     let measured = take(&mut *shop.measured.lock().await);
-    Ok(Tally::read(&shop.db, measured).await?)
+    Ok(Report::read(&shop.db, measured).await?)
 }

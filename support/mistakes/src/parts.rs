@@ -8,7 +8,7 @@ use futures::future::LocalBoxFuture;
 
 use super::process::Process;
 use super::shop::Shop;
-use super::{pair, plain};
+use super::{plain, with_outbox_core};
 
 type Change = dyn for<'a> Fn(&'a Process, i64, &'static str) -> LocalBoxFuture<'a, Result<()>>;
 type Loop = dyn for<'a> Fn(&'a Process) -> LocalBoxFuture<'a, Result<()>>;
@@ -24,14 +24,16 @@ pub struct Parts {
 }
 
 impl Parts {
-    /// The plain parts.
     pub fn plain() -> Self {
         Self { change_order: change(plain::change_order), relay: run(plain::relay), consume: run(plain::consume) }
     }
 
-    /// The parts of this project.
-    pub fn pair() -> Self {
-        Self { change_order: change(pair::change_order), relay: run(pair::relay), consume: run(pair::consume) }
+    pub fn with_outbox_core() -> Self {
+        Self {
+            change_order: change(with_outbox_core::change_order),
+            relay: run(with_outbox_core::relay),
+            consume: run(with_outbox_core::consume),
+        }
     }
 
     /// Customers place these orders, one after the other.
@@ -42,7 +44,6 @@ impl Parts {
         Ok(())
     }
 
-    /// Replaces the part that serves customers.
     pub fn with_change_order(
         self,
         part: impl AsyncFn(&Process, i64, &'static str) -> Result<()> + Copy + 'static,
@@ -50,12 +51,10 @@ impl Parts {
         Self { change_order: change(part), ..self }
     }
 
-    /// Replaces the relay.
     pub fn with_relay(self, part: impl AsyncFn(&Process) -> Result<()> + Copy + 'static) -> Self {
         Self { relay: run(part), ..self }
     }
 
-    /// Replaces the consumer.
     pub fn with_consumer(self, part: impl AsyncFn(&Process) -> Result<()> + Copy + 'static) -> Self {
         Self { consume: run(part), ..self }
     }

@@ -1,4 +1,4 @@
-//! Three plain parts that are right as long as nothing but the mistake is wrong: each mistake replaces one of them.
+//! A minimal producer, relay and consumer. Each mistake replaces one of them.
 
 use std::time::Duration;
 
@@ -8,8 +8,7 @@ use tokio::time::sleep;
 use super::process::{Event, Process};
 use super::shop::{charge, save};
 
-/// How long a relay waits before it looks again.
-pub const POLL: Duration = Duration::from_millis(20);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Stores the change of an order and its event in one transaction.
 pub async fn change_order(process: &Process, order: i64, status: &str) -> Result<()> {
@@ -36,7 +35,7 @@ pub async fn relay(process: &Process) -> Result<()> {
             let mark = sqlx::query("UPDATE outbox SET sent = true WHERE event_id = $1").bind(&event.event_id);
             mark.execute(&process.db).await?;
         }
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 

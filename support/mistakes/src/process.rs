@@ -1,4 +1,4 @@
-//! A process of a shop, as the mistakes see it: a database, a broker, and the moment at which it dies.
+//! A simulated process with its connections and crash points.
 
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -36,7 +36,6 @@ pub struct Event {
 }
 
 impl Event {
-    /// A new event.
     pub fn new(order_id: i64, status: &str) -> Self {
         Self { event_id: uuid::Uuid::now_v7().to_string(), order_id, status: status.to_owned() }
     }
@@ -48,51 +47,47 @@ pub struct Process {
     pub db: PgPool,
     pub broker_url: String,
     pub stream: StreamSpec,
-    /// What stands between this process and the broker.
-    pub broker_network: Arc<Proxy>,
-    /// What stands between this process and the database.
-    pub database_network: Arc<Proxy>,
+    pub broker_proxy: Arc<Proxy>,
+    pub database_proxy: Arc<Proxy>,
     jetstream: jetstream::Context,
     crash: Option<Crash>,
 }
 
-/// When a process dies.
 #[derive(Clone)]
 struct Crash {
-    moment: &'static str,
+    point: &'static str,
     /// The orders at which it has died.
     orders: Arc<Mutex<HashSet<i64>>>,
     happens: Arc<Notify>,
 }
 
 impl Process {
-    /// Connects a new process.
     pub async fn start(database_url: &str, broker_url: &str, stream: StreamSpec) -> Result<Self> {
-        let (database_url, database_network) = Proxy::of(database_url).await?;
-        let (broker_url, broker_network) = Proxy::of(broker_url).await?;
+        let (database_url, database_proxy) = Proxy::of(database_url).await?;
+        let (broker_url, broker_proxy) = Proxy::of(broker_url).await?;
         let db = PgPoolOptions::new().max_connections(8).connect(&database_url).await?;
         let mut jetstream = jetstream::new(async_nats::connect(&broker_url).await?);
         jetstream.set_timeout(ACK_TIMEOUT);
-        let (broker_network, database_network) = (Arc::new(broker_network), Arc::new(database_network));
-        Ok(Self { db, broker_url, stream, broker_network, database_network, jetstream, crash: None })
+        let broker_proxy = Arc::new(broker_proxy);
+        let database_proxy = Arc::new(database_proxy);
+        Ok(Self { db, broker_url, stream, broker_proxy, database_proxy, jetstream, crash: None })
     }
 
     /// The same process, which dies once at this moment of each third order.
-    pub fn that_dies(&self, moment: &'static str) -> Self {
-        Self { crash: Some(Crash { moment, orders: Arc::default(), happens: Arc::default() }), ..self.clone() }
+    pub fn with_crash_at(&self, point: &'static str) -> Self {
+        Self { crash: Some(Crash { point, orders: Arc::default(), happens: Arc::default() }), ..self.clone() }
     }
 
-    /// A place where the process may die: then nothing after it happens.
-    pub async fn crash_point(&self, moment: &str, order: i64) {
-        let Some(crash) = self.crash.as_ref().filter(|crash| crash.moment == moment && order % 3 == 0) else { return };
+    /// Never returns if the process crashes here.
+    pub async fn crash_point(&self, point: &str, order: i64) {
+        let Some(crash) = self.crash.as_ref().filter(|crash| crash.point == point && order % 3 == 0) else { return };
         if crash.orders.lock().unwrap_or_else(PoisonError::into_inner).insert(order) {
             crash.happens.notify_one();
             std::future::pending().await
         }
     }
 
-    /// Has the process died at this order?
-    pub fn has_died_at(&self, order: i64) -> bool {
+    pub fn has_crashed_at(&self, order: i64) -> bool {
         let has_died = |crash: &Crash| crash.orders.lock().unwrap_or_else(PoisonError::into_inner).contains(&order);
         self.crash.as_ref().is_some_and(has_died)
     }
@@ -129,7 +124,6 @@ impl Process {
     }
 }
 
-/// Delivers events.
 pub struct Subscription(pull::Stream);
 
 impl Subscription {
@@ -144,12 +138,11 @@ impl Subscription {
 pub struct Message(jetstream::Message);
 
 impl Message {
-    /// Tells the broker that the message is done.
     pub async fn ack(&self) -> Result<()> {
         self.0.ack().await.map_err(Error::from_boxed)
     }
 
-    /// The same, and waits until the broker confirms it.
+    /// Acknowledges, and waits for the broker's confirmation.
     pub async fn double_ack(&self) -> Result<()> {
         self.0.double_ack().await.map_err(Error::from_boxed)
     }

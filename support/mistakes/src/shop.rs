@@ -13,23 +13,22 @@ use tokio::time::sleep;
 use uuid::Uuid;
 
 use super::process::{ACK_TIMEOUT, BILLING, Process};
-use super::tally::Row;
+use super::report::Row;
 
-/// What must happen happens within this time, however slow the machine is.
-pub const SOON: Duration = Duration::from_secs(30);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What waits will never move if it has not moved for this long.
-const STUCK: Duration = Duration::from_secs(5);
+/// Pending work is stuck after this time without progress.
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What is missing will never come if nothing has been on its way for this long.
-const OVER: Duration = Duration::from_millis(700);
+/// A missing charge is lost after this time with nothing in flight.
+const QUIET_PERIOD: Duration = Duration::from_millis(700);
 
 /// changes: what order-service has committed, the truth. charges: what billing made of it.
 /// deadline: a charge after this moment is late.
-/// orders: the version of each order, for the pair. outbox, inbox and relay_position: what the plain parts need.
+/// orders: the version of each order, for outbox-core. outbox, inbox and relay_position: what the plain parts need.
 const TABLES: &str = "
-CREATE TABLE changes (order_id bigint, status text, at timestamptz DEFAULT clock_timestamp(), place bigserial);
-CREATE TABLE charges (order_id bigint, status text, at timestamptz DEFAULT clock_timestamp(), place bigserial);
+CREATE TABLE changes (order_id bigint, status text, at timestamptz DEFAULT clock_timestamp(), position bigserial);
+CREATE TABLE charges (order_id bigint, status text, at timestamptz DEFAULT clock_timestamp(), position bigserial);
 CREATE TABLE deadline (at timestamptz DEFAULT clock_timestamp());
 CREATE TABLE orders (id bigint PRIMARY KEY, version bigint);
 CREATE TABLE outbox (id bigserial PRIMARY KEY, event_id text, order_id bigint, status text,
@@ -61,9 +60,7 @@ pub struct Shop {
     pub db: PgPool,
     /// Where requests of customers are served.
     pub service: Process,
-    /// Where the relay runs.
     pub relay: Process,
-    /// Where billing runs.
     pub billing: Process,
     /// What a fault measured itself.
     pub measured: Mutex<Vec<Row>>,
@@ -75,7 +72,6 @@ pub struct Shop {
     jetstream: jetstream::Context,
 }
 
-/// What moves while events are on their way.
 #[derive(Debug, PartialEq, FromRow)]
 struct Progress {
     charges: i64,
@@ -99,27 +95,29 @@ impl Shop {
             Some(nats) => nats,
             None => Nats::shared().await?,
         };
-        let (database_url, broker_url) = (new_database("leak").await?, nats.url().to_owned());
+        let database_url = new_database("mistakes").await?;
+        let broker_url = nats.url().to_owned();
         let db = PgPoolOptions::new().max_connections(3).connect(&database_url).await?;
         outbox_core::migrations().run(&db).await?;
         sqlx::raw_sql(TABLES).execute(&db).await?;
         let id = Uuid::new_v4().simple().to_string();
         let stream = StreamSpec { name: format!("S{id}"), subject_prefix: format!("s{id}"), source: "/orders".into() };
-        make_stream(&broker_url, &stream).await?;
+        ensure_stream(&broker_url, &stream).await?;
         let process = || Process::start(&database_url, &broker_url, stream.clone());
-        let (service, relay, billing) = (process().await?, process().await?, process().await?);
-        let (measured, jetstream) = (Mutex::default(), nats.jetstream().await?);
+        let service = process().await?;
+        let relay = process().await?;
+        let billing = process().await?;
+        let measured = Mutex::default();
+        let jetstream = nats.jetstream().await?;
         Ok(Self { db, service, relay, billing, measured, own_nats, database_url, broker_url, stream, jetstream })
     }
 
-    /// One more process.
     pub async fn process(&self) -> Result<Process> {
         Process::start(&self.database_url, &self.broker_url, self.stream.clone()).await
     }
 
-    /// Makes the stream if the broker does not have it.
-    pub async fn make_stream(&self) -> Result<()> {
-        make_stream(&self.broker_url, &self.stream).await
+    pub async fn ensure_stream(&self) -> Result<()> {
+        ensure_stream(&self.broker_url, &self.stream).await
     }
 
     /// Lets the stream accept this many messages; `None` for any number.
@@ -144,7 +142,7 @@ impl Shop {
 
     /// Waits until this query returns true.
     pub async fn wait_for(&self, what: &str, query: &'static str) -> Result<()> {
-        wait_until(SOON, what, async || self.is_true(query).await).await
+        wait_until(WAIT_TIMEOUT, what, async || self.is_true(query).await).await
     }
 
     /// Runs a query that returns true or false.
@@ -156,14 +154,15 @@ impl Shop {
     }
 
     /// From now on, a charge is late.
-    pub async fn end_patience(&self) -> Result<()> {
+    pub async fn expire_deadline(&self) -> Result<()> {
         sqlx::query("INSERT INTO deadline DEFAULT VALUES").execute(&self.db).await?;
         Ok(())
     }
 
-    /// Waits until nothing is on its way. Returns false if something is, and does not move.
-    pub async fn settle(&self) -> Result<bool> {
-        let (mut last, mut since) = (None, Instant::now());
+    /// Waits until no event is in flight. Returns false if one is stuck.
+    pub async fn wait_until_idle(&self) -> Result<bool> {
+        let mut last = None;
+        let mut since = Instant::now();
         loop {
             let mut progress: Progress = sqlx::query_as(PROGRESS).fetch_one(&self.db).await?;
             // Without a consumer, nothing is done.
@@ -171,11 +170,11 @@ impl Shop {
             if last.as_ref() != Some(&progress) {
                 since = Instant::now();
             }
-            let is_over = progress.unsent == 0 && progress.unacknowledged == 0;
-            if is_over && (progress.missing == 0 || since.elapsed() > OVER) {
+            let is_idle = progress.unsent == 0 && progress.unacknowledged == 0;
+            if is_idle && (progress.missing == 0 || since.elapsed() > QUIET_PERIOD) {
                 return Ok(true);
             }
-            if since.elapsed() > STUCK {
+            if since.elapsed() > STALL_TIMEOUT {
                 return Ok(false);
             }
             last = Some(progress);
@@ -184,7 +183,7 @@ impl Shop {
     }
 }
 
-async fn make_stream(broker_url: &str, name: &StreamSpec) -> Result<()> {
+async fn ensure_stream(broker_url: &str, name: &StreamSpec) -> Result<()> {
     let broker = Broker::connect(broker_url, "orders").await?;
     broker.connected().await?;
     Ok(OutboxStream::new(broker, name.clone(), stream_config(), ACK_TIMEOUT).ensure().await?)

@@ -1,15 +1,20 @@
-//! The usual mistakes with events, beside the pair of this project.
+//! Each mistake fails where outbox-core does not.
 
 use mistakes::{Mistake, compare};
 use test_support::workspace;
 
 #[tokio::test]
 #[ignore = "long drill"]
-async fn each_mistake_leaks_and_the_pair_does_not() {
+async fn each_mistake_causes_an_anomaly_that_outbox_core_prevents() {
     let comparisons = compare(Mistake::all()).await.unwrap();
-    let tight: Vec<_> = comparisons.iter().filter(|comparison| comparison.leaking.leaks().is_empty()).collect();
-    let leaks: Vec<_> = comparisons.iter().filter(|comparison| !comparison.pair.leaks().is_empty()).collect();
-    assert!(tight.is_empty() && leaks.is_empty(), "mistakes that do not leak: {tight:#?}\nthe pair leaks: {leaks:#?}");
+    let harmless: Vec<_> =
+        comparisons.iter().filter(|comparison| comparison.with_mistake.anomalies().is_empty()).collect();
+    let anomalies: Vec<_> =
+        comparisons.iter().filter(|comparison| !comparison.with_outbox_core.anomalies().is_empty()).collect();
+    assert!(
+        harmless.is_empty() && anomalies.is_empty(),
+        "mistakes without an anomaly: {harmless:#?}\nanomalies with outbox-core: {anomalies:#?}"
+    );
 }
 
 #[test]

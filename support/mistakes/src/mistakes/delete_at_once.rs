@@ -3,7 +3,7 @@
 use anyhow::Result;
 use tokio::time::sleep;
 
-use crate::plain::POLL;
+use crate::plain::POLL_INTERVAL;
 use crate::process::{Event, Process};
 
 pub async fn relay(process: &Process) -> Result<()> {
@@ -15,6 +15,6 @@ pub async fn relay(process: &Process) -> Result<()> {
             let delete = sqlx::query("DELETE FROM outbox WHERE event_id = $1").bind(&event.event_id);
             delete.execute(&process.db).await?;
         }
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }

@@ -1,9 +1,9 @@
-//! Keeps every event for ever, and looks for those that are not sent.
+//! Keeps every event for ever, and polls for those that are not sent.
 
 use anyhow::Result;
 use tokio::time::sleep;
 
-use crate::plain::POLL;
+use crate::plain::POLL_INTERVAL;
 use crate::process::{Event, Process};
 
 pub async fn relay(process: &Process) -> Result<()> {
@@ -15,6 +15,6 @@ pub async fn relay(process: &Process) -> Result<()> {
             let mark = sqlx::query("UPDATE outbox SET sent = true WHERE event_id = $1").bind(&event.event_id);
             mark.execute(&process.db).await?;
         }
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }

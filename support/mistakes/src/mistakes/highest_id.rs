@@ -1,9 +1,9 @@
-//! Remembers the highest id that it has sent, and looks for higher ones.
+//! Remembers the highest id that it has sent, and polls for higher ones.
 
 use anyhow::Result;
 use tokio::time::sleep;
 
-use crate::plain::POLL;
+use crate::plain::POLL_INTERVAL;
 use crate::process::{Event, Process};
 
 pub async fn relay(process: &Process) -> Result<()> {
@@ -15,6 +15,6 @@ pub async fn relay(process: &Process) -> Result<()> {
             process.publish(&Event { event_id, order_id, status }).await?;
             sqlx::query("UPDATE relay_position SET last_id = $1").bind(id).execute(&process.db).await?;
         }
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }

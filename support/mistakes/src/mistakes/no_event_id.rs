@@ -1,9 +1,9 @@
-//! Makes the id of a message when it sends the message. The event in the outbox has none of its own.
+//! Generates a message id for each publish, because the event has none.
 
 use anyhow::Result;
 use tokio::time::sleep;
 
-use crate::plain::POLL;
+use crate::plain::POLL_INTERVAL;
 use crate::process::{Event, Process};
 
 pub async fn relay(process: &Process) -> Result<()> {
@@ -14,6 +14,6 @@ pub async fn relay(process: &Process) -> Result<()> {
             process.publish(&Event::new(order, &status)).await?;
             sqlx::query("UPDATE outbox SET sent = true WHERE id = $1").bind(id).execute(&process.db).await?;
         }
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }

@@ -3,7 +3,7 @@
 use anyhow::Result;
 use tokio::time::sleep;
 
-use crate::plain::POLL;
+use crate::plain::POLL_INTERVAL;
 use crate::process::{Event, Process};
 
 pub async fn relay(process: &Process) -> Result<()> {
@@ -17,6 +17,6 @@ pub async fn relay(process: &Process) -> Result<()> {
             mark.execute(&mut *tx).await?;
         }
         tx.commit().await?;
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }

@@ -3,7 +3,7 @@
 use anyhow::{Context, Result};
 use tokio::time::sleep;
 
-use crate::plain::POLL;
+use crate::plain::POLL_INTERVAL;
 use crate::process::Process;
 use crate::shop::charge;
 
@@ -21,7 +21,7 @@ pub async fn consume(process: &Process) -> Result<()> {
             charge(&mut tx, order, status).await?;
             tx.commit().await?;
         }
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -21,7 +21,7 @@ pub async fn change_order(process: &Process, order: i64, status: &str) -> Result
         }
         sleep(attempt * Duration::from_millis(50)).await;
     }
-    // The customer waits for an answer, and the order is committed.
+    // The customer waits for a response, and the order is committed.
     tracing::error!(order, "gave up");
     Ok(())
 }

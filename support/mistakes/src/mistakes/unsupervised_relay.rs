@@ -1,4 +1,4 @@
-//! Starts one relay beside the service, and does not look at it again.
+//! Spawns a relay without supervising it.
 
 use anyhow::Result;
 

@@ -1,4 +1,4 @@
-//! What became of each order: what order-service committed beside what billing charged.
+//! Compares committed orders with their charges.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Display, Formatter};
@@ -7,29 +7,29 @@ use sqlx::PgPool;
 
 /// What can go wrong with an order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Leak {
+pub enum Anomaly {
     /// A change had no effect.
     Lost,
     /// A change had its effect twice.
-    Doubled,
+    Duplicated,
     /// An effect of a change that was never committed.
     Uncommitted,
     /// The effects came in another order than the changes.
-    Disordered,
+    OutOfOrder,
     /// The effect came only when the fault was over or an operator had helped.
     Late,
     /// Work took much longer than it has to.
     Slow,
 }
 
-impl Leak {
-    /// One word, or a few.
+impl Anomaly {
+    /// The label in reports.
     pub fn name(self) -> &'static str {
         match self {
             Self::Lost => "lost",
-            Self::Doubled => "doubled",
+            Self::Duplicated => "duplicated",
             Self::Uncommitted => "never committed",
-            Self::Disordered => "out of order",
+            Self::OutOfOrder => "out of order",
             Self::Late => "late",
             Self::Slow => "slow",
         }
@@ -44,26 +44,26 @@ pub struct Row {
     /// What the customer or the operator could expect.
     pub expected: String,
     /// What happened.
-    pub happened: String,
+    pub actual: String,
     /// What is wrong with it.
-    pub leak: Option<Leak>,
+    pub anomaly: Option<Anomaly>,
 }
 
-/// All that one run shows.
+/// The result of one run.
 #[derive(Debug)]
-pub struct Tally {
+pub struct Report {
     /// The orders, then what was measured.
     pub rows: Vec<Row>,
 }
 
-impl Tally {
+impl Report {
     /// Compares the tables of both services.
     pub async fn read(db: &PgPool, measured: Vec<Row>) -> sqlx::Result<Self> {
         let mut orders: BTreeMap<i64, [Vec<Fact>; 2]> = BTreeMap::new();
         for (side, table) in ["changes", "charges"].into_iter().enumerate() {
             let facts = format!(
                 "SELECT order_id, status, coalesce(at > (SELECT min(at) FROM deadline), false)
-                 FROM {table} AS fact (order_id, status, at, place) ORDER BY place"
+                 FROM {table} AS fact (order_id, status, at, position) ORDER BY position"
             );
             let facts: Vec<(i64, String, bool)> = sqlx::query_as(sqlx::AssertSqlSafe(facts)).fetch_all(db).await?;
             for (order, status, is_late) in facts {
@@ -73,26 +73,27 @@ impl Tally {
         let rows = orders.iter().map(|(order, [changes, charges])| Row {
             subject: format!("order {order}"),
             expected: listed(changes),
-            happened: listed(charges),
-            leak: leak(changes, charges),
+            actual: listed(charges),
+            anomaly: anomaly(changes, charges),
         });
         Ok(Self { rows: rows.chain(measured).collect() })
     }
 
-    /// How many rows have each leak.
-    pub fn leaks(&self) -> BTreeMap<Leak, usize> {
-        let mut leaks = BTreeMap::new();
-        for leak in self.rows.iter().filter_map(|row| row.leak) {
-            *leaks.entry(leak).or_default() += 1;
+    /// How many rows have each anomaly.
+    pub fn anomalies(&self) -> BTreeMap<Anomaly, usize> {
+        let mut anomalies = BTreeMap::new();
+        for anomaly in self.rows.iter().filter_map(|row| row.anomaly) {
+            *anomalies.entry(anomaly).or_default() += 1;
         }
-        leaks
+        anomalies
     }
 }
 
-impl Display for Tally {
+impl Display for Report {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        let leaks: Vec<String> = self.leaks().iter().map(|(leak, count)| format!("{count} {}", leak.name())).collect();
-        f.pad(&if leaks.is_empty() { "0".to_owned() } else { leaks.join(", ") })
+        let anomalies: Vec<String> =
+            self.anomalies().iter().map(|(anomaly, count)| format!("{count} {}", anomaly.name())).collect();
+        f.pad(&if anomalies.is_empty() { "0".to_owned() } else { anomalies.join(", ") })
     }
 }
 
@@ -109,20 +110,20 @@ fn listed(facts: &[Fact]) -> String {
     }
 }
 
-/// The worst that is wrong with an order.
-fn leak(changes: &[Fact], charges: &[Fact]) -> Option<Leak> {
+/// The most severe anomaly of an order.
+fn anomaly(changes: &[Fact], charges: &[Fact]) -> Option<Anomaly> {
     let committed: Vec<&str> = changes.iter().map(|fact| &*fact.status).collect();
     let charged: Vec<&str> = charges.iter().map(|fact| &*fact.status).collect();
     if committed.iter().any(|status| !charged.contains(status)) {
-        Some(Leak::Lost)
+        Some(Anomaly::Lost)
     } else if charged.iter().any(|status| !committed.contains(status)) {
-        Some(Leak::Uncommitted)
+        Some(Anomaly::Uncommitted)
     } else if charged.iter().collect::<BTreeSet<_>>().len() < charged.len() {
-        Some(Leak::Doubled)
+        Some(Anomaly::Duplicated)
     } else if committed != charged {
-        Some(Leak::Disordered)
+        Some(Anomaly::OutOfOrder)
     } else {
-        charges.iter().any(|fact| fact.is_late).then_some(Leak::Late)
+        charges.iter().any(|fact| fact.is_late).then_some(Anomaly::Late)
     }
 }
 
@@ -131,19 +132,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_leak_is_recognised() {
+    fn each_anomaly_is_recognised() {
         let facts = |statuses: &[&str], is_late| -> Vec<Fact> {
             statuses.iter().map(|status| Fact { status: (*status).to_owned(), is_late }).collect()
         };
         for (changes, charges, is_late, expected) in [
             (&["placed", "paid"][..], &["placed", "paid"][..], false, None),
-            (&["placed", "paid"], &["placed"], false, Some(Leak::Lost)),
-            (&["placed"], &["placed", "placed"], false, Some(Leak::Doubled)),
-            (&[], &["placed"], false, Some(Leak::Uncommitted)),
-            (&["placed", "paid"], &["paid", "placed"], false, Some(Leak::Disordered)),
-            (&["placed"], &["placed"], true, Some(Leak::Late)),
+            (&["placed", "paid"], &["placed"], false, Some(Anomaly::Lost)),
+            (&["placed"], &["placed", "placed"], false, Some(Anomaly::Duplicated)),
+            (&[], &["placed"], false, Some(Anomaly::Uncommitted)),
+            (&["placed", "paid"], &["paid", "placed"], false, Some(Anomaly::OutOfOrder)),
+            (&["placed"], &["placed"], true, Some(Anomaly::Late)),
         ] {
-            assert_eq!(leak(&facts(changes, false), &facts(charges, is_late)), expected, "{changes:?} {charges:?}");
+            assert_eq!(anomaly(&facts(changes, false), &facts(charges, is_late)), expected, "{changes:?} {charges:?}");
         }
     }
 }

@@ -6,15 +6,15 @@ use anyhow::Result;
 use test_support::wait_until;
 use tokio::time::sleep;
 
-use super::keep;
+use super::supervise;
 use crate::parts::Parts;
 use crate::process::ACK_TIMEOUT;
-use crate::shop::{SOON, Shop};
+use crate::shop::{Shop, WAIT_TIMEOUT};
 
 /// The stream is full when orders 3 and 4 come, and until any relay has tried to publish them.
 pub async fn full_stream(shop: &Shop, parts: &Parts) -> Result<()> {
     parts.place(shop, 1..=2).await?;
-    shop.settle().await?;
+    shop.wait_until_idle().await?;
     shop.limit_stream(Some(shop.messages().await?)).await?;
     parts.place(shop, 3..=4).await?;
     sleep(Duration::from_millis(1_500)).await;
@@ -27,18 +27,18 @@ pub async fn late_ack(shop: &Shop, parts: &Parts) -> Result<()> {
     for order in 1..=6 {
         let is_unlucky = order % 3 == 0;
         if is_unlucky {
-            shop.settle().await?;
-            shop.relay.broker_network.delay(ACK_TIMEOUT.mul_f32(0.6));
+            shop.wait_until_idle().await?;
+            shop.relay.broker_proxy.delay(ACK_TIMEOUT.mul_f32(0.6));
         }
         let before = shop.messages().await?;
         parts.place(shop, order..=order).await?;
         if is_unlucky {
-            wait_until(SOON, "the relay publishes twice", async || match shop.messages().await {
+            wait_until(WAIT_TIMEOUT, "the relay publishes twice", async || match shop.messages().await {
                 Ok(messages) if messages >= before + 2 => Ok(()),
                 messages => Err(messages),
             })
             .await?;
-            shop.relay.broker_network.delay(Duration::ZERO);
+            shop.relay.broker_proxy.delay(Duration::ZERO);
         }
     }
     Ok(())
@@ -49,31 +49,31 @@ pub async fn late_ack(shop: &Shop, parts: &Parts) -> Result<()> {
 pub async fn frozen(shop: &Shop, parts: &Parts) -> Result<()> {
     let frozen = &shop.relay;
     parts.place(shop, 1..=1).await?;
-    shop.settle().await?;
-    frozen.broker_network.hold(true);
+    shop.wait_until_idle().await?;
+    frozen.broker_proxy.hold(true);
     parts.place(shop, 2..=2).await?;
-    let in_hand = "SELECT EXISTS (SELECT FROM pg_stat_activity
+    let in_flight = "SELECT EXISTS (SELECT FROM pg_stat_activity
                                   WHERE datname = current_database() AND state = 'idle in transaction'
                                     AND state_change < clock_timestamp() - interval '200 ms')
                        OR EXISTS (SELECT FROM outbox_deliveries WHERE lock_until > now())";
-    shop.wait_for("a relay has order 2 in hand", in_hand).await?;
-    frozen.database_network.hold(true);
+    shop.wait_for("a relay has order 2 in flight", in_flight).await?;
+    frozen.database_proxy.hold(true);
 
     let healthy = shop.process().await?;
-    let going_on = async {
+    let scenario = async {
         (parts.change_order)(&shop.service, 2, "cancelled").await?;
         parts.place(shop, 3..=6).await?;
         // Time enough for any relay that does not wait for the frozen one.
         let all = "SELECT count(*) = 7 FROM charges";
         if wait_until(Duration::from_secs(8), "all is charged", async || shop.is_true(all).await).await.is_err() {
-            shop.end_patience().await?;
+            shop.expire_deadline().await?;
         }
-        frozen.database_network.hold(false);
-        frozen.broker_network.hold(false);
-        shop.settle().await.map(drop)
+        frozen.database_proxy.hold(false);
+        frozen.broker_proxy.hold(false);
+        shop.wait_until_idle().await.map(drop)
     };
     tokio::select! {
-        done = going_on => done,
-        never = keep(&healthy, || (parts.relay)(&healthy)) => never,
+        done = scenario => done,
+        never = supervise(&healthy, || (parts.relay)(&healthy)) => never,
     }
 }

@@ -1,4 +1,4 @@
-//! Faults of what broker and database keep.
+//! Storage and schema faults.
 
 use std::time::Duration;
 
@@ -7,27 +7,27 @@ use test_support::wait_until;
 use tokio::time::sleep;
 
 use crate::parts::Parts;
-use crate::shop::{SOON, Shop};
-use crate::tally::{Leak, Row};
+use crate::report::{Anomaly, Row};
+use crate::shop::{Shop, WAIT_TIMEOUT};
 
 /// The broker crashes and comes back without its disk. Billing has not read a message by then.
 pub async fn empty_broker(shop: &Shop, parts: &Parts) -> Result<()> {
-    shop.billing.broker_network.hold(true);
+    shop.billing.broker_proxy.hold(true);
     parts.place(shop, 1..=6).await?;
     let is_complete = async || match shop.messages().await {
         // A late ack makes a relay publish twice.
         Ok(6..) => Ok(()),
         messages => Err(messages),
     };
-    wait_until(SOON, "the stream holds every event", is_complete).await?;
+    wait_until(WAIT_TIMEOUT, "the stream holds every event", is_complete).await?;
     let all_sent = "SELECT (SELECT count(*) FROM outbox WHERE NOT sent) +
                            (SELECT count(*) FROM outbox_deliveries WHERE published_at IS NULL) = 0";
     shop.wait_for("every event is marked", all_sent).await?;
     shop.own_nats.as_ref().context("this fault needs a broker of its own")?.empty_store().await?;
-    shop.make_stream().await?;
+    shop.ensure_stream().await?;
     // Time enough for a relay that notices. The others leave the stream as it is.
     let _ = wait_until(Duration::from_secs(5), "the stream holds every event again", is_complete).await;
-    shop.billing.broker_network.hold(false);
+    shop.billing.broker_proxy.hold(false);
     Ok(())
 }
 
@@ -37,7 +37,7 @@ const HISTORY: &str = "
 INSERT INTO outbox (event_id, order_id, status, sent) SELECT gen_random_uuid(), n, 'placed', true
 FROM generate_series(1000, 999 + $1) AS n";
 
-const HISTORY_OF_THE_PAIR: &str = "
+const OUTBOX_CORE_HISTORY: &str = "
 WITH event AS (
     INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence,
                                event_type, event_version, payload, headers)
@@ -50,7 +50,7 @@ SELECT event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at, n
 
 /// Both outboxes keep what they sent long ago. PostgreSQL says how many rows the relay reads while it has nothing to do.
 pub async fn long_history(shop: &Shop, parts: &Parts) -> Result<()> {
-    for history in [HISTORY, HISTORY_OF_THE_PAIR] {
+    for history in [HISTORY, OUTBOX_CORE_HISTORY] {
         sqlx::query(history).bind(SENT).execute(&shop.db).await?;
     }
     // As autovacuum has done it long ago.
@@ -64,8 +64,8 @@ pub async fn long_history(shop: &Shop, parts: &Parts) -> Result<()> {
     shop.measured.lock().await.push(Row {
         subject: "idle relay".to_owned(),
         expected: "reads next to nothing".to_owned(),
-        happened: format!("reads {read} rows in 2 s"),
-        leak: (read > SENT).then_some(Leak::Slow),
+        actual: format!("reads {read} rows in 2 s"),
+        anomaly: (read > SENT).then_some(Anomaly::Slow),
     });
     Ok(())
 }
@@ -82,9 +82,9 @@ pub async fn renamed_column(shop: &Shop, parts: &Parts) -> Result<()> {
     ensure!(level == "logical", "PostgreSQL has wal_level = {level}, and this mistake needs logical");
     let listens = "SELECT EXISTS (SELECT FROM pg_replication_slots
                                    WHERE database = current_database() AND confirmed_flush_lsn IS NOT NULL)";
-    wait_until(SOON, "billing listens", async || {
-        let reads_log: bool = sqlx::query_scalar(listens).fetch_one(&shop.db).await?;
-        if reads_log { Ok(()) } else { shop.deliveries().await.map(drop) }
+    wait_until(WAIT_TIMEOUT, "billing listens", async || {
+        let reads_wal: bool = sqlx::query_scalar(listens).fetch_one(&shop.db).await?;
+        if reads_wal { Ok(()) } else { shop.deliveries().await.map(drop) }
     })
     .await?;
     parts.place(shop, 1..=2).await?;

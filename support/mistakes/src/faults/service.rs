@@ -7,15 +7,14 @@ use sqlx::Connection;
 use tokio::time::sleep;
 
 use crate::parts::Parts;
+use crate::report::{Anomaly, Row};
 use crate::shop::Shop;
-use crate::tally::{Leak, Row};
 
-/// Slower answers annoy a customer.
-const SLOW: Duration = Duration::from_secs(1);
+const SLOW_RESPONSE: Duration = Duration::from_secs(1);
 
 /// The process dies at this moment of each third order.
-pub async fn dies(shop: &Shop, parts: &Parts, moment: &'static str) -> Result<()> {
-    let service = shop.service.that_dies(moment);
+pub async fn dies(shop: &Shop, parts: &Parts, point: &'static str) -> Result<()> {
+    let service = shop.service.with_crash_at(point);
     for order in 1..=6 {
         service.run((parts.change_order)(&service, order, "placed")).await?;
     }
@@ -26,26 +25,26 @@ pub async fn dies(shop: &Shop, parts: &Parts, moment: &'static str) -> Result<()
 /// written waits for its client: it holds its locks and keeps vacuum from cleaning up.
 pub async fn slow_broker(shop: &Shop, parts: &Parts) -> Result<()> {
     let one_way = Duration::from_millis(600);
-    shop.service.broker_network.delay(one_way);
+    shop.service.broker_proxy.delay(one_way);
     let holds_locks = "SELECT EXISTS (SELECT FROM pg_stat_activity WHERE datname = current_database()
                                       AND state = 'idle in transaction' AND backend_xid IS NOT NULL)";
     for order in 1..=6 {
-        let serving = async {
-            let begun = Instant::now();
-            let answer = (parts.change_order)(&shop.service, order, "placed").await;
-            (if answer.is_ok() { "after" } else { "an error after" }, begun.elapsed())
+        let request = async {
+            let started_at = Instant::now();
+            let response = (parts.change_order)(&shop.service, order, "placed").await;
+            (if response.is_ok() { "after" } else { "an error after" }, started_at.elapsed())
         };
-        let looking = async {
+        let check_locks = async {
             sleep(one_way).await;
             sqlx::query_scalar(holds_locks).fetch_one(&shop.db).await
         };
-        let ((answer, took), holds_locks) = tokio::join!(serving, looking);
+        let ((response, elapsed), holds_locks) = tokio::join!(request, check_locks);
         let locks = if holds_locks? { ", locks held" } else { "" };
         shop.measured.lock().await.push(Row {
-            subject: format!("answer {order}"),
+            subject: format!("response {order}"),
             expected: "at once".to_owned(),
-            happened: format!("{answer} {} ms{locks}", took.as_millis()),
-            leak: (took > SLOW).then_some(Leak::Slow),
+            actual: format!("{response} {} ms{locks}", elapsed.as_millis()),
+            anomaly: (elapsed > SLOW_RESPONSE).then_some(Anomaly::Slow),
         });
     }
     Ok(())
@@ -63,7 +62,7 @@ pub async fn late_commit(shop: &Shop, parts: &Parts) -> Result<()> {
     parts.place(shop, 1..=2).await?;
     let mut lock = shop.db.acquire().await?;
     sqlx::query("SELECT pg_advisory_lock(3)").execute(&mut *lock).await?;
-    let overtaking = async {
+    let overtake = async {
         let waits = "SELECT count(*) = 1 FROM pg_stat_activity
                      WHERE datname = current_database() AND wait_event_type = 'Lock'";
         shop.wait_for("order 3 is about to commit", waits).await?;
@@ -72,25 +71,25 @@ pub async fn late_commit(shop: &Shop, parts: &Parts) -> Result<()> {
         sqlx::query("SELECT pg_advisory_unlock(3)").execute(&mut *lock).await?;
         anyhow::Ok(())
     };
-    tokio::try_join!(parts.place(shop, 3..=3), overtaking)?;
+    tokio::try_join!(parts.place(shop, 3..=3), overtake)?;
     parts.place(shop, 5..=6).await
 }
 
 /// Two requests change order 3. Each has read what it wants to read before one of them writes to the outbox.
 pub async fn two_at_once(shop: &Shop, parts: &Parts) -> Result<()> {
     parts.place(shop, 1..=6).await?;
-    shop.settle().await?;
+    shop.wait_until_idle().await?;
     let mut connection = shop.db.acquire().await?;
-    let mut gate = connection.begin().await?;
-    sqlx::query("LOCK TABLE outbox, outbox_events IN SHARE MODE").execute(&mut *gate).await?;
-    let opening = async {
+    let mut lock = connection.begin().await?;
+    sqlx::query("LOCK TABLE outbox, outbox_events IN SHARE MODE").execute(&mut *lock).await?;
+    let unlock = async {
         let wait = "SELECT count(*) = 2 FROM pg_stat_activity
                     WHERE datname = current_database() AND wait_event_type = 'Lock'";
         shop.wait_for("both requests are about to write", wait).await?;
-        gate.commit().await?;
+        lock.commit().await?;
         anyhow::Ok(())
     };
     let change = |status| (parts.change_order)(&shop.service, 3, status);
-    tokio::try_join!(change("paid"), change("cancelled"), opening)?;
+    tokio::try_join!(change("paid"), change("cancelled"), unlock)?;
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! The same three parts as this project makes them: append, relay and consumer of `outbox-core`.
+//! The shop built on outbox-core.
 
 use std::time::Duration;
 
