@@ -140,19 +140,20 @@ services:
 
   # dev: end
   # The web UI. It only reads.
-  page:
+  ui:
     <<: *program
     build: .
     command: [outboxctl, serve]
     depends_on: [] # operators need it during an outage
     environment:
       <<: *operator
-      PAGE_ADDR: 0.0.0.0:8000
+      UI_ADDR: 0.0.0.0:8000
+      UI_ALLOW_ANONYMOUS: "true" # the port is published on loopback only
       # One line for each service:
       DATABASE_URL_ORDER: postgres://order_service:order-secret@postgres/orders # dev: the pair
       DATABASE_URL_PAYMENT: postgres://payment_service:payment-secret@postgres/payments # dev: the pair
     ports:
-      - 127.0.0.1:${PAGE_PORT:-8000}:8000
+      - 127.0.0.1:${UI_PORT:-8000}:8000
     healthcheck: { <<: *probe, test: [CMD, outboxctl, serve, --health-check] }
 
 volumes:

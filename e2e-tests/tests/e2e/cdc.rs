@@ -6,7 +6,7 @@ use test_support::{eventually, http_client};
 use crate::support::SOON;
 use crate::support::load::{unforgiving, while_orders_come};
 use crate::support::outboxctl::Ctl;
-use crate::support::page_server::PageServer;
+use crate::support::ui_server::UiServer;
 
 /// On a server of its own, because a new slot waits for the old transactions of all other tests.
 async fn pair_without_relay() -> Pair {
@@ -41,9 +41,9 @@ async fn relays_change_to_the_log_and_back_while_orders_come() {
             let next = relay(&pair, way).await;
             if way == "cdc" {
                 reads_the_log(&next, 1).await;
-                let page = PageServer::start(&Ctl::of_orders(&pair), &[]).await;
+                let page = UiServer::start(&Ctl::of_orders(&pair), &[]).await;
                 let flow = http_client().get(page.url("/flow")).send().await.unwrap().text().await.unwrap();
-                assert!(flow.contains("reads the write-ahead log"), "{flow}");
+                assert!(flow.contains("reads the WAL"), "{flow}");
             }
             running.terminate(SOON).await.unwrap();
             running = next;

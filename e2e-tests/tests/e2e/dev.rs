@@ -11,8 +11,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use test_support::{services, wait_until};
 use tokio::sync::Mutex;
 
-use crate::page::keep;
 use crate::support::browser::Browser;
+use crate::ui::save_screenshot;
 
 /// The tests take turns, because each expects the documented ports free or taken.
 static PORTS: Mutex<()> = Mutex::const_new(());
@@ -129,31 +129,31 @@ async fn a_second_dev_uses_ports_and_logs_of_its_own_and_says_so() -> anyhow::Re
 
 #[tokio::test]
 #[ignore = "needs Chromium"]
-async fn whatever_a_visitor_of_the_page_breaks_no_order_is_lost() -> anyhow::Result<()> {
+async fn no_fault_injected_from_the_ui_loses_an_order() -> anyhow::Result<()> {
     let browser = Browser::start().await;
     let _turn = PORTS.lock().await;
     let dev = Running::start().await?;
-    browser.look(1280, "light").await;
+    browser.emulate(1280, "light").await;
     browser.open(format!("http://{}", dev.addresses()[0])).await;
     browser.click("Place an order").await;
     browser.shows("EUR, paid after").await;
     browser.finds(".line li:nth-child(2) a.id").await;
-    keep(&browser, "try-1280").await;
+    save_screenshot(&browser, "try-1280").await;
 
     browser.click("Kill the relay").await;
     browser.finds("[value=kill-relay][aria-checked=true]").await;
     browser.click("A hundred orders").await;
-    browser.shows("100 wait here").await;
+    browser.shows("100 waiting").await;
     browser.shows("EUR, pending").await;
     for (width, scheme) in [(360, "dark"), (1280, "light")] {
-        browser.look(width, scheme).await;
+        browser.emulate(width, scheme).await;
         assert!(!browser.is_too_wide().await, "the page is wider than {width} pixels");
-        keep(&browser, &format!("try-fault-{width}")).await;
+        save_screenshot(&browser, &format!("try-fault-{width}")).await;
     }
-    let picture = workspace().join("docs/page.png");
+    let picture = workspace().join("docs/ui.png");
     if !picture.exists() {
         // README shows it. Delete the file, and this test makes a new one.
-        std::fs::write(picture, browser.picture().await)?;
+        std::fs::write(picture, browser.screenshot().await)?;
     }
 
     browser.click("Kill the relay").await;
@@ -165,7 +165,7 @@ async fn whatever_a_visitor_of_the_page_breaks_no_order_is_lost() -> anyhow::Res
         "stop-broker",
         "cut-databases",
         "hold-gateway",
-        "broker-forgets",
+        "roll-back-broker",
     ] {
         let switch = format!("[value={fault}]");
         browser.click_on(&switch).await;
@@ -175,13 +175,13 @@ async fn whatever_a_visitor_of_the_page_breaks_no_order_is_lost() -> anyhow::Res
         browser.finds(&format!("{switch}[aria-checked=false]:enabled")).await;
     }
     browser.click("Deliver everything again").await;
-    browser.click("Send a poisoned message").await;
+    browser.click("Send a poison message").await;
     for done in
-        ["Deliver everything again · done", "Send a poisoned message · done", "lost\n0\npaid twice\n0\nout of order\n0"]
+        ["Deliver everything again · done", "Send a poison message · done", "lost\n0\npaid twice\n0\nout of order\n0"]
     {
         browser.shows(done).await;
     }
-    browser.shows("on their way\n0").await;
+    browser.shows("in flight\n0").await;
     browser.click("Commit the order, then publish its event").await;
     browser.finds("#dual-write").await;
     browser.close().await;

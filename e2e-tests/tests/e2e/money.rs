@@ -11,7 +11,7 @@ use uuid::Uuid;
 
 use crate::support::SOON;
 use crate::support::orders::{event_of, paid, publish_order_created};
-use crate::support::outboxctl::{Ctl, Said, kinds, said};
+use crate::support::outboxctl::{Ctl, CtlOutput, capture, kinds};
 
 fn pair(gateway: &Provider) -> PairBuilder {
     Pair::builder()
@@ -34,10 +34,10 @@ async fn refusing(status: u16, which: impl Fn(&Call) -> bool + Send + Sync + 'st
 }
 
 /// Runs `payment-service audit`.
-async fn audit_charges(pair: &Pair, gateway_url: &str, flags: &[&str]) -> Said {
+async fn audit_charges(pair: &Pair, gateway_url: &str, flags: &[&str]) -> CtlOutput {
     let mut audit = Command::new(program("payment-service").await.unwrap());
     audit.arg("audit").args(flags).env("DATABASE_URL", &pair.payments_url).env("PAYMENT_GATEWAY_URL", gateway_url);
-    said(audit.env("AUDIT_RECHECK_DELAY", "200ms").output().await.unwrap())
+    capture(audit.env("AUDIT_RECHECK_DELAY", "200ms").output().await.unwrap())
 }
 
 async fn assert_audits_pass(pair: &Pair, gateway: &Provider, charges: usize) {

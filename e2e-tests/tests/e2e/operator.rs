@@ -12,7 +12,7 @@ use uuid::Uuid;
 
 use crate::support::SOON;
 use crate::support::orders::{event_of, paid};
-use crate::support::outboxctl::{Ctl, fail, fits_80_columns, run_at_a_terminal, said, uuid};
+use crate::support::outboxctl::{Ctl, capture, fail, fits_80_columns, run_at_a_terminal, uuid};
 use test_support::things::{Outbox, drain};
 
 #[tokio::test]
@@ -44,6 +44,9 @@ async fn bad_arguments_are_one_line_and_exit_code_2() {
         &["dead-letters", "show", "first"],
         &["incidents", "resolve"],
         &["audit"],
+        &["serve", "--ui-addr", "0.0.0.0:0"],
+        &["serve", "--ui-addr", "[::]:0", "--ui-token", ""],
+        &["parked", "retry", "--yes"],
         &["completions", "fishy"],
         &["status", "--database-url", "mysql://127.0.0.1/orders"],
         &["status", "--database-url", "postgres://user:secret@127.0.0.1:port/orders"],
@@ -53,27 +56,31 @@ async fn bad_arguments_are_one_line_and_exit_code_2() {
         let has_database = arguments.contains(&"--database-url");
         let arguments = if has_database { arguments.to_vec() } else { [arguments, &database].concat() };
         let mut command = Command::new(program("outboxctl").await.unwrap());
-        let said = said(command.args(&arguments).env_clear().output().await.unwrap());
-        assert_eq!((said.code, said.out.as_str(), said.err.lines().count()), (2, "", 1), "{arguments:?}: {said:?}");
-        assert!(said.err.starts_with("outboxctl: ") && !said.err.contains("secret"), "{arguments:?}: {said:?}");
+        let output = capture(command.args(&arguments).env_clear().output().await.unwrap());
+        assert_eq!(
+            (output.code, output.out.as_str(), output.err.lines().count()),
+            (2, "", 1),
+            "{arguments:?}: {output:?}"
+        );
+        assert!(output.err.starts_with("outboxctl: ") && !output.err.contains("secret"), "{arguments:?}: {output:?}");
     }
     let mut command = Command::new(program("outboxctl").await.unwrap());
-    let said = said(command.arg("status").env_clear().output().await.unwrap());
-    assert_eq!((said.code, said.err.lines().count()), (2, 1), "{said:?}");
-    assert!(said.err.contains("DATABASE_URL"), "{said:?}");
+    let output = capture(command.arg("status").env_clear().output().await.unwrap());
+    assert_eq!((output.code, output.err.lines().count()), (2, 1), "{output:?}");
+    assert!(output.err.contains("DATABASE_URL"), "{output:?}");
 }
 
 #[tokio::test]
 async fn completions_and_help_need_no_database() {
     for shell in ["bash", "zsh", "fish"] {
         let mut command = Command::new(program("outboxctl").await.unwrap());
-        let said = said(command.args(["completions", shell]).env_clear().output().await.unwrap());
-        assert_eq!((said.code, said.err.as_str()), (0, ""));
-        assert!(said.out.contains("dead-letters") && said.out.contains("older-than"), "{shell}: {}", said.out);
+        let output = capture(command.args(["completions", shell]).env_clear().output().await.unwrap());
+        assert_eq!((output.code, output.err.as_str()), (0, ""));
+        assert!(output.out.contains("dead-letters") && output.out.contains("older-than"), "{shell}: {}", output.out);
     }
     let mut command = Command::new(program("outboxctl").await.unwrap());
-    let said = said(command.arg("--help").env_clear().output().await.unwrap());
-    assert_eq!(said.code, 0);
+    let output = capture(command.arg("--help").env_clear().output().await.unwrap());
+    assert_eq!(output.code, 0);
     for word in [
         "Exit codes",
         "status",
@@ -88,7 +95,7 @@ async fn completions_and_help_need_no_database() {
         "incidents",
         "parked",
     ] {
-        assert!(said.out.contains(word), "{word} is not in\n{}", said.out);
+        assert!(output.out.contains(word), "{word} is not in\n{}", output.out);
     }
 }
 
@@ -100,9 +107,9 @@ async fn a_reader_that_closes_the_pipe_ends_the_program_quietly() {
         let (reader, writer) = std::io::pipe().unwrap();
         drop(reader);
         let mut command = ctl.command(arguments).await;
-        let said =
-            said(command.stdout(writer).stderr(Stdio::piped()).spawn().unwrap().wait_with_output().await.unwrap());
-        assert_eq!((said.code, said.err.as_str()), (0, ""), "{arguments:?}");
+        let output =
+            capture(command.stdout(writer).stderr(Stdio::piped()).spawn().unwrap().wait_with_output().await.unwrap());
+        assert_eq!((output.code, output.err.as_str()), (0, ""), "{arguments:?}");
     }
 }
 
@@ -176,7 +183,8 @@ async fn colours_are_for_people_at_a_terminal_only() {
     outbox.append(aggregate, 1).await;
     fail(&outbox, aggregate, 1).await;
     let (list, json) = (["list", "--state", "failed"], ["list", "--json"]);
-    assert!(run_at_a_terminal(&ctl, &list).await.contains("\u{1b}[31mfailed\u{1b}[0m"), "red");
+    let colored = run_at_a_terminal(&ctl, &list).await;
+    assert!(colored.lines().any(|line| line.starts_with("\u{1b}[31m") && line.contains("failed")), "{colored:?}");
     for plain in [run_at_a_terminal(&ctl, &json).await, ctl.run(&list).await.out, ctl.run(&json).await.out] {
         assert!(plain.contains("failed") && !plain.contains('\u{1b}'), "{plain}");
     }
@@ -202,7 +210,7 @@ async fn show_traces_an_event_from_either_service_by_any_of_its_ids() {
     assert_eq!(ours["outbox"][0]["payload"]["order_id"], json!(order));
     assert_eq!((&theirs["inbox"][0]["state"], &theirs["inbox"][0]["event_id"]), (&json!("processed"), &json!(created)));
     let found = &shown["messages"][0];
-    assert_eq!((&found["message"]["stream"], &found["message"]["sequence"]), (&json!("ORDERS"), &json!(1)));
+    assert_eq!((&found["stream"], &found["sequence"]), (&json!("ORDERS"), &json!(1)));
     assert_eq!(found["consumers"], json!([{"consumer": "payment-service", "state": "acknowledged"}]));
 
     let of_aggregate = orders.json(&["show", &order.to_string()]).await;
@@ -221,7 +229,7 @@ async fn show_traces_an_event_from_either_service_by_any_of_its_ids() {
     }
     fits_80_columns(&text);
     let unknown = orders.run(&["show", "no-such-request"]).await;
-    assert_eq!((unknown.code, unknown.out.as_str()), (1, "nothing is known of no-such-request\n"));
+    assert_eq!((unknown.code, unknown.out.as_str()), (1, "no-such-request not found\n"));
 }
 
 #[tokio::test]
@@ -231,11 +239,11 @@ async fn status_of_a_healthy_pair_is_good_and_says_how_far_consumers_are() {
     pair.all_is_well(&[order].into()).await;
     let ctl = Ctl::of_orders(&pair);
     let status = eventually(SOON, "the consumers have acknowledged", async || {
-        let said = ctl.run(&["status", "--json"]).await;
-        let status = said.json();
+        let output = ctl.run(&["status", "--json"]).await;
+        let status = output.json();
         let is_done = |consumer: &Value| consumer["ack_pending"] == 0 && consumer["pending"] == 0;
         let consumers = [&status["broker"]["stream"]["consumers"][0], &status["broker"]["consumes"][0]];
-        if said.code == 0 && consumers.iter().all(|consumer| is_done(consumer)) { Ok(status) } else { Err(said) }
+        if output.code == 0 && consumers.iter().all(|consumer| is_done(consumer)) { Ok(status) } else { Err(output) }
     })
     .await;
     assert_eq!(status["broker"]["stream"]["messages"], 2);
@@ -259,9 +267,9 @@ async fn status_names_failed_events_and_the_events_they_block() {
         outbox.append(aggregate, sequence).await;
     }
     fail(&outbox, aggregate, 1).await;
-    let said = ctl.run(&["status", "--json"]).await;
-    let blocked = &said.json()["blocked"][0];
-    assert_eq!((said.code, uuid(&blocked["aggregate_id"]), &blocked["followers"]), (1, aggregate, &json!(2)));
+    let output = ctl.run(&["status", "--json"]).await;
+    let blocked = &output.json()["blocked"][0];
+    assert_eq!((output.code, uuid(&blocked["aggregate_id"]), &blocked["successors"]), (1, aggregate, &json!(2)));
     let text = ctl.run(&["status"]).await.out;
     assert!(text.contains("1 event failed: outboxctl list --state failed"), "{text}");
     assert!(text.contains("2 events blocked"), "{text}");

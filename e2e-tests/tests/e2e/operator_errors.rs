@@ -8,14 +8,14 @@ use test_support::Postgres;
 use tokio::process::Command;
 use uuid::Uuid;
 
-use crate::support::outboxctl::{Ctl, Said, fits_80_columns, published_outbox, said};
+use crate::support::outboxctl::{Ctl, CtlOutput, capture, fits_80_columns, published_outbox};
 use test_support::things::Outbox;
 
 /// Runs it on a database that no server has.
-async fn run_without_servers(arguments: &[&str]) -> Said {
+async fn run_without_servers(arguments: &[&str]) -> CtlOutput {
     let mut command = Command::new(program("outboxctl").await.unwrap());
     command.args(arguments).env_clear().env("DATABASE_URL", "postgres://stranger:secret@127.0.0.1:1/nothing");
-    said(command.output().await.unwrap())
+    capture(command.output().await.unwrap())
 }
 
 #[tokio::test]
@@ -29,21 +29,24 @@ async fn a_mistyped_argument_gets_a_hint() {
         (&["replay", "--type", "OrderPaid", "--after", "x"], "not a UUID"),
         (&["dead-letters", "show", "first"], "not a UUID"),
     ] {
-        let said = run_without_servers(arguments).await;
-        assert!(said.code == 2 && said.err.lines().count() == 1 && said.err.contains(hint), "{arguments:?}: {said:?}");
+        let output = run_without_servers(arguments).await;
+        assert!(
+            output.code == 2 && output.err.lines().count() == 1 && output.err.contains(hint),
+            "{arguments:?}: {output:?}"
+        );
     }
 }
 
 #[tokio::test]
 async fn an_unreachable_server_is_named_with_its_setting() {
     program("outboxctl").await.unwrap(); // may build it
-    let begun = Instant::now();
+    let started_at = Instant::now();
     for command in ["status", "list", "purge"] {
-        let said = run_without_servers(&[command]).await;
+        let output = run_without_servers(&[command]).await;
         let line = "outboxctl: DATABASE_URL: database nothing at 127.0.0.1:1: ";
-        assert!(said.code == 1 && said.err.starts_with(line) && said.err.contains("refused"), "{said:?}");
+        assert!(output.code == 1 && output.err.starts_with(line) && output.err.contains("refused"), "{output:?}");
     }
-    assert!(begun.elapsed() < Duration::from_secs(5), "a server that refuses needs no wait");
+    assert!(started_at.elapsed() < Duration::from_secs(5), "a server that refuses needs no wait");
 
     let ctl = Ctl::of(&Outbox::new().await).await;
     let peer = "postgres://127.0.0.1:1/other";
@@ -69,9 +72,9 @@ async fn a_database_without_an_outbox_is_called_that() {
         &["dead-letters", "list"],
         &["republish"],
     ] {
-        let said = run_without_servers(&[command, &["--database-url", &url]].concat()).await;
-        let is_one_line = said.err.lines().count() == 1;
-        assert!(said.code == 1 && is_one_line && said.err.ends_with("has no outbox\n"), "{command:?}: {said:?}");
+        let output = run_without_servers(&[command, &["--database-url", &url]].concat()).await;
+        let is_one_line = output.err.lines().count() == 1;
+        assert!(output.code == 1 && is_one_line && output.err.ends_with("has no outbox\n"), "{command:?}: {output:?}");
     }
 }
 
@@ -80,17 +83,17 @@ async fn a_refused_statement_is_shown_without_postgres_source_lines() {
     let outbox = Outbox::new().await;
     let ctl = Ctl::of(&outbox).await;
     sqlx::raw_sql("ALTER TABLE outbox_deliveries RENAME TO renamed").execute(&outbox.db).await.unwrap();
-    let said = ctl.run(&["list"]).await;
-    assert!(said.err.starts_with("outboxctl: DATABASE_URL: database things_"), "{said:?}");
-    assert!(said.err.contains(": relation \"outbox_deliveries\" does not exist (an older release"), "{said:?}");
+    let output = ctl.run(&["list"]).await;
+    assert!(output.err.starts_with("outboxctl: DATABASE_URL: database things_"), "{output:?}");
+    assert!(output.err.contains(": relation \"outbox_deliveries\" does not exist (an older release"), "{output:?}");
 }
 
 #[tokio::test]
 async fn release_of_an_unknown_worker_says_so() {
     let ctl = Ctl::of(&Outbox::new().await).await;
     for arguments in [&["release", "unknown"][..], &["release", "unknown", "--yes"]] {
-        let said = ctl.run(arguments).await;
-        assert!(said.out.starts_with("No worker unknown holds a lease."), "{said:?}");
+        let output = ctl.run(arguments).await;
+        assert!(output.out.starts_with("No worker unknown holds a lease."), "{output:?}");
     }
 }
 
@@ -101,9 +104,9 @@ async fn an_audit_refuses_two_addresses_of_one_service() {
     let url = ctl.url();
     for same in [url.clone(), url.replace("127.0.0.1", "localhost")] {
         for command in [&["audit"][..], &["show", "x"]] {
-            let said = ctl.run(&[command, &["--peer-database-url", &same]].concat()).await;
-            assert_eq!((said.code, said.out.as_str()), (2, ""), "{said:?}");
-            assert!(said.err.contains("DATABASE_URL and PEER_DATABASE_URL both lead to things"), "{said:?}");
+            let output = ctl.run(&[command, &["--peer-database-url", &same]].concat()).await;
+            assert_eq!((output.code, output.out.as_str()), (2, ""), "{output:?}");
+            assert!(output.err.contains("DATABASE_URL and PEER_DATABASE_URL both lead to things"), "{output:?}");
         }
     }
 }
@@ -112,13 +115,13 @@ async fn an_audit_refuses_two_addresses_of_one_service() {
 async fn an_audit_claims_only_what_it_compared() {
     let (empty, other) = (Outbox::new().await, Outbox::new().await);
     let peer = Ctl::of(&other).await.url();
-    let said = Ctl::of(&empty).await.with_peer(&peer).run(&["audit"]).await;
-    assert!(said.code == 0 && said.out.contains("Nothing was compared"), "{said:?}");
+    let output = Ctl::of(&empty).await.with_peer(&peer).run(&["audit"]).await;
+    assert!(output.code == 0 && output.out.contains("Nothing was compared"), "{output:?}");
 
     let (_outbox, ctl) = published_outbox(1).await;
-    let said = ctl.with_peer(&peer).run(&["audit"]).await;
-    assert!(said.code == 0 && said.out.contains("does not consume"), "{said:?}");
-    assert!(said.out.contains("not everything was") && !said.out.contains("no event is lost"), "{said:?}");
+    let output = ctl.with_peer(&peer).run(&["audit"]).await;
+    assert!(output.code == 0 && output.out.contains("does not consume"), "{output:?}");
+    assert!(output.out.contains("not everything was") && !output.out.contains("no event is lost"), "{output:?}");
 }
 
 #[tokio::test]

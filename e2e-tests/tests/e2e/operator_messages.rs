@@ -40,7 +40,7 @@ fn order_created() -> WireMessage {
 
 #[tokio::test]
 #[ignore = "long drill"]
-async fn any_message_can_be_listed_shown_settled_and_audited() {
+async fn any_message_can_be_listed_shown_resolved_and_audited() {
     let pair = Pair::start().await;
     let seed: Vec<u8> = std::iter::repeat_with(|| fastrand::u8(..)).take(500_000).collect();
     let mut u = Unstructured::new(&seed);
@@ -59,8 +59,8 @@ async fn any_message_can_be_listed_shown_settled_and_audited() {
     .await;
     let ids: Vec<&str> = letters.as_array().unwrap().iter().map(|l| l["dead_letter_id"].as_str().unwrap()).collect();
     for arguments in [&["dead-letters", "list"][..], &["dead-letters", "list", "--wide"], &["status"]] {
-        let said = ctl.run(arguments).await;
-        assert!(said.err.is_empty() && !said.out.is_empty(), "{said:?}");
+        let output = ctl.run(arguments).await;
+        assert!(output.err.is_empty() && !output.out.is_empty(), "{output:?}");
     }
     for id in ids.iter().step_by(ids.len() / 20) {
         assert_eq!(ctl.run(&["dead-letters", "show", id]).await.code, 0);

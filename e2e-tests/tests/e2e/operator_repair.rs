@@ -14,7 +14,7 @@ use test_support::rows::insert_published;
 use test_support::things::{Outbox, drain};
 
 #[tokio::test]
-async fn a_requeued_head_lets_its_followers_flow_in_order() {
+async fn a_requeued_head_lets_its_successors_flow_in_order() {
     let outbox = Outbox::new().await;
     let ctl = Ctl::of(&outbox).await;
     let (broken, other) = (Uuid::now_v7(), Uuid::now_v7());
@@ -27,11 +27,11 @@ async fn a_requeued_head_lets_its_followers_flow_in_order() {
     drain(&relay).await;
     assert!(!outbox.state(broken, 2).await.is_due, "what waits behind a failed event is put off");
 
-    let (dry, really) = ctl.dry_then_really(&["requeue", "--aggregate", &broken.to_string()]).await;
-    for answer in [dry, really] {
+    let (dry, applied) = ctl.dry_run_then_apply(&["requeue", "--aggregate", &broken.to_string()]).await;
+    for answer in [dry, applied] {
         let result = &answer["result"];
-        assert_eq!((&result["scope"]["events"], &result["followers"]), (&json!(1), &json!(3)), "{answer}");
-        assert_eq!(result["scope"]["types"][0]["event_type"], "ThingHappened");
+        assert_eq!((&result["impact"]["events"], &result["successors"]), (&json!(1), &json!(3)), "{answer}");
+        assert_eq!(result["impact"]["types"][0]["event_type"], "ThingHappened");
     }
     let state = outbox.state(broken, 1).await;
     assert!(!state.is_failed && state.is_due && state.attempts == 0, "{state:?}");
@@ -41,8 +41,8 @@ async fn a_requeued_head_lets_its_followers_flow_in_order() {
     assert_eq!(outbox.published_of(broken).await, [1, 2, 3, 4]);
 
     let again = ctl.json(&["requeue", "--all-failed", "--yes"]).await;
-    assert_eq!(again["result"]["scope"]["events"], 0);
-    assert_eq!(ctl.actions().await.len(), 1, "nothing was done, and nothing is on record");
+    assert_eq!(again["result"]["impact"]["events"], 0);
+    assert_eq!(ctl.actions().await.len(), 1, "nothing was done, and nothing is in the audit log");
 }
 
 #[tokio::test]
@@ -54,18 +54,18 @@ async fn requeue_takes_events_by_id_and_type_and_says_which_it_cannot() {
     fail(&outbox, aggregate, 1).await;
     fail(&outbox, aggregate, 2).await;
     // An event behind another failed one stays blocked, and is requeued all the same.
-    ctl.dry_then_really(&["requeue", &second.to_string()]).await;
+    ctl.dry_run_then_apply(&["requeue", &second.to_string()]).await;
     assert!(outbox.state(aggregate, 1).await.is_failed && !outbox.state(aggregate, 2).await.is_failed);
 
     let unknown = Uuid::now_v7().to_string();
-    let said = ctl.run(&["requeue", &first.to_string(), &second.to_string(), &unknown, "--yes"]).await;
-    assert_eq!(said.code, 1, "{said:?}");
-    assert!(said.out.contains("requeued 1 event") && said.out.contains(&unknown), "{said:?}");
+    let output = ctl.run(&["requeue", &first.to_string(), &second.to_string(), &unknown, "--yes"]).await;
+    assert_eq!(output.code, 1, "{output:?}");
+    assert!(output.out.contains("requeued 1 event") && output.out.contains(&unknown), "{output:?}");
     assert!(!outbox.state(aggregate, 1).await.is_failed);
 
     fail(&outbox, aggregate, 1).await;
-    assert_eq!(ctl.json(&["requeue", "--type", "Other", "--yes"]).await["result"]["scope"]["events"], 0);
-    assert_eq!(ctl.json(&["requeue", "--type", "ThingHappened", "--yes"]).await["result"]["scope"]["events"], 1);
+    assert_eq!(ctl.json(&["requeue", "--type", "Other", "--yes"]).await["result"]["impact"]["events"], 0);
+    assert_eq!(ctl.json(&["requeue", "--type", "ThingHappened", "--yes"]).await["result"]["impact"]["events"], 1);
 }
 
 #[tokio::test]
@@ -82,8 +82,8 @@ async fn two_operators_requeue_each_event_once_while_relays_run() {
     let stop = CancellationToken::new();
     let relays: Vec<_> = (0..2).map(|_| tokio::spawn(outbox.quick_relay().run(stop.clone()))).collect();
     let requeue = ["requeue", "--all-failed", "--yes"];
-    let said = join_all((0..3).map(|_| ctl.run(&requeue))).await;
-    assert!(said.iter().all(|said| said.code == 0), "{said:?}");
+    let output = join_all((0..3).map(|_| ctl.run(&requeue))).await;
+    assert!(output.iter().all(|output| output.code == 0), "{output:?}");
     let requeued: i64 = ctl.actions().await.iter().map(|(_, _, how_many, ..)| how_many).sum();
     assert_eq!(requeued, 100);
 
@@ -116,9 +116,9 @@ async fn a_dead_workers_leases_are_released_while_relays_run() {
     let status = ctl.run(&["status", "--json"]).await.json();
     assert_eq!((&status["leases"][0]["worker"], &status["leases"][0]["events"]), (&json!("frozen"), &json!(1)));
     let unknown = ctl.json(&["release", "unknown-worker", "--yes"]).await;
-    assert_eq!(unknown["result"]["scope"]["events"], 0);
-    let (dry, really) = ctl.dry_then_really(&["release", "frozen"]).await;
-    assert_eq!((&dry["result"]["scope"]["events"], &really["result"]["scope"]["events"]), (&json!(1), &json!(1)));
+    assert_eq!(unknown["result"]["impact"]["events"], 0);
+    let (dry, applied) = ctl.dry_run_then_apply(&["release", "frozen"]).await;
+    assert_eq!((&dry["result"]["impact"]["events"], &applied["result"]["impact"]["events"]), (&json!(1), &json!(1)));
     assert_eq!(ctl.last_action().await, ("alice".into(), "release".into(), 1, true));
     eventually(SOON, "they are published", async || match outbox.published_of(held).await.as_slice() {
         [1, 2] => Ok(()),
@@ -143,9 +143,9 @@ async fn purge_removes_only_old_published_events() {
 
     let longer = ctl.command(&["purge", "--json"]).await.env("OUTBOX_RETENTION", "30d").output().await.unwrap();
     assert!(String::from_utf8_lossy(&longer.stdout).contains("\"events\": 0"), "{longer:?}");
-    let (dry, really) = ctl.dry_then_really(&["purge"]).await;
-    assert_eq!(dry["result"]["scope"]["events"], 1400);
-    assert_eq!(really["result"]["removed"], 1400);
+    let (dry, applied) = ctl.dry_run_then_apply(&["purge"]).await;
+    assert_eq!(dry["result"]["impact"]["events"], 1400);
+    assert_eq!(applied["result"]["removed"], 1400);
     assert_eq!((outbox.count("published_at IS NOT NULL").await, outbox.count("published_at IS NULL").await), (700, 2));
     let (who, what, how_many, has_ended, details) = ctl.actions().await.pop().unwrap();
     assert_eq!((who.as_str(), what.as_str(), how_many, has_ended), ("alice", "purge", 1400, true));
@@ -174,10 +174,10 @@ async fn operators_release_and_purge_at_once_beside_retention_and_a_relay() {
     let retention = Retention::new(outbox.db.clone(), &RetentionConfig::default());
     let (first, second, third, fourth, cleaned) =
         futures::join!(ctl.run(&purge), ctl.run(&purge), ctl.run(&release), ctl.run(&release), retention.run_once());
-    let said = [first, second, third, fourth];
-    assert!(said.iter().all(|said| said.code == 0), "{said:?}");
-    let removed: i64 = said[..2].iter().map(|said| said.json()["result"]["removed"].as_i64().unwrap()).sum();
-    assert_eq!(removed + cleaned.unwrap() as i64, OLD, "each event once: {said:?}");
+    let output = [first, second, third, fourth];
+    assert!(output.iter().all(|output| output.code == 0), "{output:?}");
+    let removed: i64 = output[..2].iter().map(|output| output.json()["result"]["removed"].as_i64().unwrap()).sum();
+    assert_eq!(removed + cleaned.unwrap() as i64, OLD, "each event once: {output:?}");
     let done = |what: &str, actions: &[(String, String, i64, bool, Value)]| -> i64 {
         actions.iter().filter(|(_, action, ..)| action == what).map(|(_, _, how_many, ..)| how_many).sum()
     };

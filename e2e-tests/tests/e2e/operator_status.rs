@@ -17,9 +17,9 @@ use test_support::things::Outbox;
 /// Waits until status has a problem that contains `line`.
 async fn status_says(ctl: &Ctl, line: &str) {
     eventually(SOON, &format!("status says: {line}"), async || {
-        let said = ctl.run(&["status", "--json"]).await;
-        let is_said = said.code == 1 && said.json()["problems"].to_string().contains(line);
-        if is_said { Ok(()) } else { Err(said) }
+        let output = ctl.run(&["status", "--json"]).await;
+        let is_reported = output.code == 1 && output.json()["problems"].to_string().contains(line);
+        if is_reported { Ok(()) } else { Err(output) }
     })
     .await;
 }

@@ -1,4 +1,4 @@
-//! The record of what operators did: all SQL on `operator_actions`.
+//! The audit log, `operator_actions`.
 
 use serde::Serialize;
 use serde_json::Value;
@@ -9,7 +9,7 @@ use uuid::Uuid;
 use super::error::OperatorError;
 use super::operator::Operator;
 
-/// An action on record.
+/// An action in the audit log.
 #[derive(Debug, Clone, Serialize, FromRow)]
 #[allow(missing_docs)]
 pub struct RecordedAction {
@@ -24,7 +24,7 @@ pub struct RecordedAction {
     pub details: Value,
 }
 
-/// A long action, on record from its beginning.
+/// A long-running action, recorded before its first step.
 #[derive(Debug)]
 pub(crate) struct Action<'a> {
     db: &'a PgPool,
@@ -55,7 +55,6 @@ pub(crate) async fn record(
     Ok(())
 }
 
-/// Records the beginning of an action, before its first step.
 pub(crate) async fn begin<'a>(operator: &'a Operator, what: &str, details: Value) -> Result<Action<'a>, sqlx::Error> {
     let action = Action { db: &operator.db, id: Uuid::now_v7() };
     sqlx::query(BEGIN).bind(action.id).bind(&operator.who).bind(what).bind(Json(details)).execute(&operator.db).await?;
@@ -69,7 +68,6 @@ impl Action<'_> {
         Ok(())
     }
 
-    /// Records that the action is complete.
     pub(crate) async fn end(&self) -> Result<(), sqlx::Error> {
         sqlx::query(END).bind(self.id).execute(self.db).await?;
         Ok(())

@@ -13,7 +13,7 @@ pub enum OperatorError {
     /// A database is unreachable, or it refused a statement.
     #[error("{}", reason(.0))]
     Database(sqlx::Error),
-    /// The same, from [`Operator::name`](super::Operator::name).
+    /// The same, from [`Operator::context`](super::Operator::context).
     #[error("{database}: {reason}")]
     NamedDatabase {
         /// The setting, the name of the database, and its host and port.
@@ -62,8 +62,11 @@ pub enum OperatorError {
         /// The broker's reason.
         source: PublishFailure,
     },
-    /// A service stopped replying.
-    #[error("gave up after {}", humantime::format_duration(*.0))]
+    /// The input is invalid, or a precondition does not hold. Nothing was changed.
+    #[error("{0}")]
+    Refused(String),
+    /// A server stopped responding.
+    #[error("timed out after {}", humantime::format_duration(*.0))]
     TimedOut(Duration),
 }
 
@@ -75,10 +78,10 @@ impl From<sqlx::Error> for OperatorError {
 
 fn reason(error: &sqlx::Error) -> String {
     match error {
-        sqlx::Error::Database(refusal) => match refusal.code().as_deref() {
+        sqlx::Error::Database(db_error) => match db_error.code().as_deref() {
             // No such table or column.
-            Some("42P01" | "42703") => format!("{} (an older release may have migrated it)", refusal.message()),
-            _ => refusal.message().to_owned(),
+            Some("42P01" | "42703") => format!("{} (an older release may have migrated it)", db_error.message()),
+            _ => db_error.message().to_owned(),
         },
         sqlx::Error::PoolTimedOut => "no connection in time".to_owned(),
         error => error_chain(error),

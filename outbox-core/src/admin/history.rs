@@ -1,4 +1,4 @@
-//! All that one service's database knows of an event, an aggregate or a request.
+//! Looks up an event, an aggregate or a request in one database.
 
 use serde::Serialize;
 use sqlx::FromRow;
@@ -7,32 +7,34 @@ use uuid::Uuid;
 use super::error::OperatorError;
 use super::list::{EventRow, event_columns};
 use super::operator::Operator;
+use crate::derived::derived_id_range;
 use crate::states::with_states;
 
-/// What one service's database knows.
+/// The matching rows of one service.
 #[derive(Debug, Clone, Serialize)]
 pub struct ServiceHistory {
     /// The service.
     pub service: String,
     /// Its own events.
     pub outbox: Vec<EventRow>,
-    /// What it did with the events of other services.
+    /// The events that it received.
     pub inbox: Vec<InboxRecord>,
     /// The last sequence that took effect, for each aggregate of other services.
     pub sequences: Vec<SequenceRow>,
 }
 
 impl ServiceHistory {
-    /// Whether the database knows nothing.
+    /// Returns true if no row matches.
     pub fn is_empty(&self) -> bool {
         self.outbox.is_empty() && self.inbox.is_empty() && self.sequences.is_empty()
     }
 }
 
-/// What a consumer did with an event of another service.
+/// The state of an event in one subscription.
 #[derive(Debug, Clone, Serialize, FromRow)]
 #[allow(missing_docs)]
 pub struct InboxRecord {
+    pub consumer: String,
     pub event_id: Option<Uuid>,
     pub event_type: Option<String>,
     pub aggregate_id: Option<String>,
@@ -51,6 +53,7 @@ pub struct InboxRecord {
 #[derive(Debug, Clone, Serialize, FromRow)]
 #[allow(missing_docs)]
 pub struct SequenceRow {
+    pub consumer: String,
     pub source: String,
     pub aggregate_type: String,
     pub aggregate_id: String,
@@ -68,13 +71,12 @@ pub async fn find(operator: &Operator, subject: &str) -> Result<Vec<Uuid>, Opera
     Ok(sqlx::query_scalar(FIND_BY_CORRELATION_ID).bind(subject).fetch_all(&operator.db).await?)
 }
 
-/// What this database knows of the events `ids`, which may belong to another outbox, and of the aggregate
-/// or the correlation id `subject`.
+/// Reads the events `ids`, of any outbox, and those of the aggregate or correlation id `subject`.
 pub async fn history(operator: &Operator, subject: &str, ids: &[Uuid]) -> Result<ServiceHistory, OperatorError> {
     let service = operator.service().await?;
     let ids: Vec<Uuid> = ids.iter().copied().chain(Uuid::parse_str(subject).ok()).collect();
-    let inbox = sqlx::query_as(INBOX).bind(&ids).bind(subject).bind(&service);
-    let sequences = sqlx::query_as(SEQUENCES).bind(subject).bind(&service);
+    let inbox = sqlx::query_as(INBOX).bind(&ids).bind(subject);
+    let sequences = sqlx::query_as(SEQUENCES).bind(subject);
     Ok(ServiceHistory {
         outbox: sqlx::query_as(OUTBOX).bind(&ids).fetch_all(&operator.db).await?,
         inbox: inbox.fetch_all(&operator.db).await?,
@@ -102,7 +104,7 @@ WITH unpublished AS (",
 )
 SELECT ",
     event_columns!(),
-    ", coalesce(unpublished.state, 'published') AS state, event.payload
+    ", coalesce(unpublished.state, 'published') AS state, event.payload, event.headers
 FROM outbox_events event
 JOIN outbox_deliveries delivery USING (event_id)
 LEFT JOIN unpublished USING (event_id)
@@ -110,26 +112,22 @@ WHERE event.event_id = ANY ($1)
 ORDER BY event.aggregate_type, event.aggregate_id, event.aggregate_sequence"
 );
 
-/// The inbox keeps only the id of a processed event, but the whole message of a parked event or a dead letter. PostgreSQL
-/// finds a processed event fast only with its consumer.
 const INBOX: &str = "
-SELECT event_id,
-       NULL AS event_type, NULL AS aggregate_id, NULL::bigint AS aggregate_sequence,
+SELECT consumer, event_id, NULL AS event_type, aggregate_id, aggregate_sequence,
        'processed' AS state,
        to_json(processed_at) #>> '{}' AS at,
        NULL AS reason, NULL::int AS attempts, NULL::uuid AS dead_letter_id
 FROM processed_events
-WHERE consumer IN (SELECT consumer FROM inbox_subscriptions UNION SELECT $3)
-  AND event_id = ANY ($1)
+WHERE event_id = ANY ($1)
 UNION ALL
-SELECT event_id, event_type, aggregate_id, aggregate_sequence,
+SELECT consumer, event_id, event_type, aggregate_id, aggregate_sequence,
        'parked',
        to_json(parked_at) #>> '{}',
        concat_ws(': ', reason, last_error), attempts, NULL
 FROM parked_events
 WHERE event_id = ANY ($1) OR $2 IN (aggregate_id, aggregate_type || '/' || aggregate_id, headers ->> 'ce-correlationid')
 UNION ALL
-SELECT event_id, event_type, aggregate_id, aggregate_sequence,
+SELECT consumer, event_id, event_type, aggregate_id, aggregate_sequence,
        'dead letter',
        to_json(dead_at) #>> '{}',
        reason, attempts, dead_letter_id
@@ -139,9 +137,41 @@ WHERE event_id = ANY ($1) OR dead_letter_id = ANY ($1)
 ORDER BY at";
 
 const SEQUENCES: &str = "
-SELECT source, aggregate_type, aggregate_id, last_sequence
+SELECT consumer, source, aggregate_type, aggregate_id, last_sequence
 FROM inbox_sequences
-WHERE consumer IN (SELECT consumer FROM inbox_subscriptions UNION SELECT $2)
-  AND (aggregate_id = $1 OR (aggregate_type, aggregate_id) = (split_part($1, '/', 1), substr($1, strpos($1, '/') + 1)))
+WHERE (aggregate_id = $1 OR (aggregate_type, aggregate_id) = (split_part($1, '/', 1), substr($1, strpos($1, '/') + 1)))
   AND last_sequence > 0
-ORDER BY source";
+ORDER BY consumer, source";
+
+/// Adds the events of the same requests, in all outboxes.
+pub async fn with_correlated(operators: &[&Operator], mut ids: Vec<Uuid>) -> Result<Vec<Uuid>, OperatorError> {
+    let mut requests: Vec<(Uuid, String)> = Vec::new();
+    for operator in operators {
+        let query = sqlx::query_as(REQUESTS).bind(&ids);
+        requests.extend(query.fetch_all(&operator.db).await.map_err(|error| operator.context(error))?);
+    }
+    let (first, last): (Vec<Uuid>, Vec<Uuid>) = requests.iter().map(|(id, _)| derived_id_range(*id)).unzip();
+    let correlation_ids: Vec<String> = requests.into_iter().map(|(_, correlation_id)| correlation_id).collect();
+    for operator in operators {
+        let query = sqlx::query_scalar(CORRELATED).bind(&first).bind(&last).bind(&correlation_ids);
+        let found: Vec<Uuid> = query.fetch_all(&operator.db).await.map_err(|error| operator.context(error))?;
+        ids.extend(found);
+    }
+    ids.sort_unstable();
+    ids.dedup();
+    Ok(ids)
+}
+
+const REQUESTS: &str = "
+SELECT event_id, headers ->> 'correlationid'
+FROM outbox_events
+WHERE event_id = ANY ($1)
+  AND headers ->> 'correlationid' IS NOT NULL";
+
+/// Through the primary key, because the id of an event that follows from another begins with the same bytes.
+const CORRELATED: &str = "
+SELECT DISTINCT event.event_id
+FROM unnest($1::uuid[], $2::uuid[], $3::text[]) AS request (first_id, last_id, correlation_id)
+JOIN outbox_events event
+  ON event.event_id BETWEEN request.first_id AND request.last_id
+ AND event.headers ->> 'correlationid' = request.correlation_id";

@@ -7,7 +7,7 @@ use sqlx::FromRow;
 use super::error::OperatorError;
 use super::operator::{DryRun, Operator};
 
-macro_rules! loss_columns {
+macro_rules! incident_columns {
     () => {
         "kind, stream, first_sequence, last_sequence, events,
        to_json(noticed_at) #>> '{}' AS noticed_at,
@@ -32,7 +32,7 @@ macro_rules! is_in_accepted_purge {
 }
 pub(crate) use is_in_accepted_purge;
 
-/// A loss of the broker or of a database.
+/// Data loss in the broker or a database.
 #[derive(Debug, Clone, Serialize, FromRow)]
 #[allow(missing_docs)]
 pub struct Incident {
@@ -42,7 +42,7 @@ pub struct Incident {
     pub last_sequence: i64,
     pub events: i64,
     pub noticed_at: String,
-    /// `None` while the loss is open.
+    /// `None` while the incident is open.
     pub resolved_at: Option<String>,
 }
 
@@ -69,7 +69,7 @@ pub struct LostChanges {
 /// The open incidents, and the resolved ones of the last day.
 pub async fn incidents(operator: &Operator) -> Result<IncidentReport, OperatorError> {
     Ok(IncidentReport {
-        incidents: sqlx::query_as(LOSSES).fetch_all(&operator.db).await?,
+        incidents: sqlx::query_as(INCIDENTS).fetch_all(&operator.db).await?,
         lost_changes: sqlx::query_as(LOST_CHANGES).fetch_all(&operator.db).await?,
     })
 }
@@ -118,10 +118,9 @@ const RESOLVE_CHANGES: &str = "
     ON CONFLICT (aggregate_type, aggregate_id) DO UPDATE
     SET last_sequence = greatest(stored.last_sequence, excluded.last_sequence)";
 
-/// Every open loss, and the resolved ones of the last day.
-pub(crate) const LOSSES: &str = concat!(
+pub(crate) const INCIDENTS: &str = concat!(
     "SELECT ",
-    loss_columns!(),
+    incident_columns!(),
     "
 FROM data_loss_incidents
 WHERE resolved_at IS NULL OR noticed_at > now() - interval '1 day'
@@ -134,5 +133,5 @@ UPDATE data_loss_incidents
 SET resolved_at = now()
 WHERE kind = $1 AND resolved_at IS NULL
 RETURNING ",
-    loss_columns!()
+    incident_columns!()
 );

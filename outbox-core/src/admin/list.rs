@@ -1,7 +1,9 @@
 //! Lists the events of an outbox that match a filter.
 
 use serde::Serialize;
+use serde_json::value::RawValue;
 use sqlx::FromRow;
+use sqlx::types::Json;
 use uuid::Uuid;
 
 use super::error::OperatorError;
@@ -63,10 +65,13 @@ pub struct EventRow {
     pub lock_until: Option<String>,
     pub last_error: Option<String>,
     pub correlation_id: Option<String>,
-    /// Set only in `history`.
+    /// Set only in `history`. Unparsed, because parsing would round numbers and reorder keys.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[sqlx(default)]
-    pub payload: Option<serde_json::Value>,
+    pub payload: Option<Json<Box<RawValue>>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[sqlx(default)]
+    pub headers: Option<Json<Box<RawValue>>>,
 }
 
 /// Lists events, newest first.

@@ -1,4 +1,4 @@
-//! The operator: one service's database, and the name that goes on record.
+//! Administrative access to one service's database.
 
 use std::time::Duration;
 
@@ -10,7 +10,6 @@ use tokio::time::timeout;
 use super::error::OperatorError;
 use crate::{StreamSpec, interval, timeout_error};
 
-/// How long the database may take to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Whether a command only reports what it would change.
@@ -22,16 +21,16 @@ pub enum DryRun {
     No,
 }
 
-/// A point in time, as an operator writes it.
+/// An absolute or relative time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Moment {
+pub enum TimeBound {
     /// This time.
     At(OffsetDateTime),
     /// This long before now.
     Ago(Duration),
 }
 
-/// A person who inspects or repairs the database of one service.
+/// A connection pool, and the operator's name for the audit log.
 #[derive(Debug, Clone)]
 pub struct Operator {
     pub(crate) db: PgPool,
@@ -40,22 +39,22 @@ pub struct Operator {
 }
 
 impl Operator {
-    /// `setting` names the database in error messages, and `who` is the name on record.
+    /// `setting` names the database in error messages, and `who` is the name in the audit log.
     pub fn new(db: PgPool, setting: &str, who: &str) -> Self {
         Self { db, who: who.to_owned(), setting: setting.to_owned() }
     }
 
-    /// The name on record.
+    /// The name in the audit log.
     pub fn who(&self) -> &str {
         &self.who
     }
 
-    /// The same for another person on record.
+    /// Replaces the operator's name.
     pub fn named(self, who: &str) -> Self {
         Self { who: who.to_owned(), ..self }
     }
 
-    /// Makes sure that the database answers and has an outbox.
+    /// Checks that the database is reachable and has an outbox.
     pub async fn check(&self) -> Result<(), OperatorError> {
         let check = async {
             // Not through the pool, which reports every failure to connect as a timeout.
@@ -65,27 +64,27 @@ impl Operator {
         };
         match timeout(CONNECT_TIMEOUT, check).await.unwrap_or_else(|_elapsed| Err(timeout_error())) {
             Ok((true, false)) => Ok(()),
-            Ok((true, true)) => Err(self.name(OperatorError::OldSchema)),
-            Ok((false, _)) => Err(self.name(OperatorError::NoOutbox)),
-            Err(error) => Err(self.name(error)),
+            Ok((true, true)) => Err(self.context(OperatorError::OldSchema)),
+            Ok((false, _)) => Err(self.context(OperatorError::NoOutbox)),
+            Err(error) => Err(self.context(error)),
         }
     }
 
-    /// Adds to an error of a database that it is this one.
-    pub fn name(&self, error: impl Into<OperatorError>) -> OperatorError {
+    /// Adds this database's setting and address to a database error.
+    pub fn context(&self, error: impl Into<OperatorError>) -> OperatorError {
         match error.into() {
             error @ (OperatorError::Database(_)
             | OperatorError::NoOutbox
             | OperatorError::OldSchema
             | OperatorError::NoSource) => {
-                let database = format!("{}: {}", self.setting, place(&self.db.connect_options()));
+                let database = format!("{}: {}", self.setting, address(&self.db.connect_options()));
                 OperatorError::NamedDatabase { database, reason: error.to_string() }
             }
             error => error,
         }
     }
 
-    /// Makes sure that `other` leads to another service. Two different addresses may lead to one.
+    /// Fails if `other` is the same service, even at another address.
     pub async fn differs_from(&self, other: &Self) -> Result<(), OperatorError> {
         let (source, others) = (self.source().await?, other.source().await?);
         if source != others {
@@ -97,24 +96,24 @@ impl Operator {
 
     /// The stream that this database's service publishes to.
     pub async fn source(&self) -> Result<StreamSpec, OperatorError> {
-        let source = crate::source(&self.db).await.map_err(|error| self.name(error))?;
-        source.ok_or_else(|| self.name(OperatorError::NoSource))
+        let source = crate::source(&self.db).await.map_err(|error| self.context(error))?;
+        source.ok_or_else(|| self.context(OperatorError::NoSource))
     }
 
     /// The name of the service. One that only consumes is known by its first subscription.
     pub async fn service(&self) -> Result<String, OperatorError> {
-        if let Some(stream) = crate::source(&self.db).await.map_err(|error| self.name(error))? {
+        if let Some(stream) = crate::source(&self.db).await.map_err(|error| self.context(error))? {
             return Ok(stream.service().to_owned());
         }
         let first = crate::source::subscriptions(&self.db).await?.into_iter().next();
-        first.map(|(durable, _)| durable).ok_or_else(|| self.name(OperatorError::NoSource))
+        first.map(|(durable, _)| durable).ok_or_else(|| self.context(OperatorError::NoSource))
     }
 
-    /// The time of `moment` by the database's clock.
-    pub async fn at(&self, moment: Moment) -> Result<OffsetDateTime, OperatorError> {
-        match moment {
-            Moment::At(time) => Ok(time),
-            Moment::Ago(age) => {
+    /// The time of `bound` by the database's clock.
+    pub async fn at(&self, bound: TimeBound) -> Result<OffsetDateTime, OperatorError> {
+        match bound {
+            TimeBound::At(time) => Ok(time),
+            TimeBound::Ago(age) => {
                 let query = sqlx::query_scalar("SELECT now() - $1::interval").bind(interval(age));
                 Ok(query.fetch_one(&self.db).await?)
             }
@@ -122,8 +121,7 @@ impl Operator {
     }
 }
 
-/// A database as people name it.
-fn place(options: &PgConnectOptions) -> String {
+fn address(options: &PgConnectOptions) -> String {
     let database = options.get_database().unwrap_or_else(|| options.get_username());
     match options.get_socket() {
         Some(socket) => format!("database {database} at {}", socket.display()),

@@ -8,21 +8,21 @@ use sqlx::{FromRow, Postgres};
 use uuid::Uuid;
 
 use super::error::OperatorError;
+use super::impact::{Impact, count_selected, fetch_impact};
 use super::incidents::is_in_accepted_purge;
 use super::operator::Operator;
-use super::scope::{Scope, count_selected, fetch_scope};
 use super::selection::{Selection, selected};
 use crate::{StoredEvent, interval};
 
-/// A place in the order of the outbox: aggregate by aggregate, then by sequence.
+/// A keyset pagination cursor.
 #[derive(Debug, Clone, FromRow)]
-pub(crate) struct Position {
+pub(crate) struct Cursor {
     aggregate_type: String,
     aggregate_id: String,
     aggregate_sequence: i64,
 }
 
-impl Position {
+impl Cursor {
     /// Before every event.
     pub(crate) fn start() -> Self {
         Self { aggregate_type: String::new(), aggregate_id: String::new(), aggregate_sequence: 0 }
@@ -47,9 +47,9 @@ pub async fn published(
     operator: &Operator,
     selection: &Selection,
     after: Option<Uuid>,
-) -> Result<Scope, OperatorError> {
-    let query = position(operator, after).await?.bind_to(selection.query(PUBLISHED_SCOPE));
-    Ok(fetch_scope(query, &mut *operator.db.acquire().await?).await?)
+) -> Result<Impact, OperatorError> {
+    let query = position(operator, after).await?.bind_to(selection.query(PUBLISHED_IMPACT));
+    Ok(fetch_impact(query, &mut *operator.db.acquire().await?).await?)
 }
 
 /// The events that were selected by id and are not published.
@@ -62,7 +62,7 @@ pub async fn not_published(operator: &Operator, selection: &Selection) -> Result
 pub(crate) async fn count_published(
     operator: &Operator,
     selection: &Selection,
-    after: Position,
+    after: Cursor,
 ) -> Result<i64, sqlx::Error> {
     let (count,) = after.bind_to(selection.query(COUNT_PUBLISHED)).fetch_one(&operator.db).await?;
     Ok(count)
@@ -77,9 +77,8 @@ pub(crate) async fn all_published(
     sqlx::query_scalar(ALL_PUBLISHED).bind(max_age.map(interval)).bind(stream).fetch_all(&operator.db).await
 }
 
-/// The place of the event `after`, or the start.
-pub(crate) async fn position(operator: &Operator, after: Option<Uuid>) -> Result<Position, OperatorError> {
-    let Some(event) = after else { return Ok(Position::start()) };
+pub(crate) async fn position(operator: &Operator, after: Option<Uuid>) -> Result<Cursor, OperatorError> {
+    let Some(event) = after else { return Ok(Cursor::start()) };
     let found = sqlx::query_as(POSITION).bind(event).fetch_optional(&operator.db).await?;
     found.ok_or(OperatorError::NoEvent(event))
 }
@@ -89,14 +88,14 @@ pub(crate) async fn next_published(
     operator: &Operator,
     selection: &Selection,
     action: Uuid,
-    after: &Position,
+    after: &Cursor,
     limit: usize,
 ) -> Result<Vec<StoredEvent>, sqlx::Error> {
     let query = after.clone().bind_to(selection.query(NEXT_PUBLISHED)).bind(action).bind(limit as i64);
     query.fetch_all(&operator.db).await
 }
 
-/// What of a [`Selection`] is published and stands after a [`Position`].
+/// The selected published events after a [`Cursor`].
 macro_rules! published_after {
     () => {
         selected!(
@@ -106,7 +105,7 @@ macro_rules! published_after {
     };
 }
 
-const PUBLISHED_SCOPE: &str = count_selected!(published_after!());
+const PUBLISHED_IMPACT: &str = count_selected!(published_after!());
 
 const COUNT_PUBLISHED: &str = concat!("SELECT count(*)", published_after!());
 

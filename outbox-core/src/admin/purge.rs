@@ -6,23 +6,23 @@ use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
 use super::error::OperatorError;
+use super::impact::{Impact, count_selected, fetch_impact};
 use super::operator::Operator;
-use super::scope::{Scope, count_selected, fetch_scope};
 use super::selection::{Selection, selected};
 use crate::interval;
 
 /// The events that `purge` would remove.
-pub async fn purgeable(operator: &Operator, age: Duration) -> Result<Scope, OperatorError> {
+pub async fn purgeable(operator: &Operator, age: Duration) -> Result<Impact, OperatorError> {
     let all = Selection::default();
     let query = all.query(COUNT_PURGEABLE).bind(interval(age));
-    Ok(fetch_scope(query, &mut *operator.db.acquire().await?).await?)
+    Ok(fetch_impact(query, &mut *operator.db.acquire().await?).await?)
 }
 
 /// Removes events that were published longer than `age` ago, in small batches that block no writer. Returns
 /// the number of removed events, also if `stop` ended it early.
 ///
 /// # Errors
-/// [`OperatorError::Database`]. The batches before the error are removed and on record.
+/// [`OperatorError::Database`]. The batches before the error are removed and in the audit log.
 pub async fn purge(
     operator: &Operator,
     age: Duration,

@@ -7,8 +7,8 @@ use serde_json::json;
 use uuid::Uuid;
 
 use super::error::OperatorError;
+use super::impact::{Impact, impact_of};
 use super::operator::{DryRun, Operator};
-use super::scope::{Scope, scope_of};
 use super::selection::{Selection, selected};
 use crate::notify_relays;
 
@@ -16,9 +16,9 @@ use crate::notify_relays;
 #[derive(Debug, Clone, Serialize)]
 pub struct Repaired {
     /// The repaired events.
-    pub scope: Scope,
+    pub impact: Impact,
     /// The number of events that waited behind these and are due again.
-    pub followers: usize,
+    pub successors: usize,
     /// Events that were selected by id and do not need this repair.
     pub refused: Vec<Uuid>,
 }
@@ -30,15 +30,15 @@ pub async fn requeue(operator: &Operator, selection: &Selection, dry_run: DryRun
     let selected: Vec<(Uuid,)> = selection.query(SELECT_FAILED).fetch_all(&mut *tx).await?;
     let selected: Vec<Uuid> = selected.into_iter().map(|(event_id,)| event_id).collect();
     let locked: Vec<(Uuid, bool)> =
-        sqlx::query_as(LOCK_FAILED_AND_FOLLOWERS).bind(selected).fetch_all(&mut *tx).await?;
+        sqlx::query_as(LOCK_FAILED_AND_SUCCESSORS).bind(selected).fetch_all(&mut *tx).await?;
     let ids = |is_failed| locked.iter().filter(|row| row.1 == is_failed).map(|row| row.0).collect::<Vec<_>>();
-    let (failed, followers) = (ids(true), ids(false));
-    let scope = scope_of(&mut tx, failed.clone()).await?;
+    let (failed, successors) = (ids(true), ids(false));
+    let impact = impact_of(&mut tx, failed.clone()).await?;
     let refused = selection.missing(&failed);
-    let repaired = Repaired { scope, followers: followers.len(), refused };
+    let repaired = Repaired { impact, successors: successors.len(), refused };
     if dry_run == DryRun::No && !failed.is_empty() {
         sqlx::query(REQUEUE).bind(&failed).execute(&mut *tx).await?;
-        sqlx::query(MAKE_DUE).bind(&followers).execute(&mut *tx).await?;
+        sqlx::query(MAKE_DUE).bind(&successors).execute(&mut *tx).await?;
         let details = json!({"asked": selection.as_json(), "touched": repaired, "event_ids": failed});
         super::action::record(operator, &mut tx, "requeue", failed.len(), details).await?;
         tx.commit().await?;
@@ -52,8 +52,8 @@ pub async fn requeue(operator: &Operator, selection: &Selection, dry_run: DryRun
 pub async fn release(operator: &Operator, worker: &str, dry_run: DryRun) -> Result<Repaired, OperatorError> {
     let mut tx = operator.db.begin().await?;
     let leased: Vec<Uuid> = sqlx::query_scalar(LOCK_LEASED).bind(worker).fetch_all(&mut *tx).await?;
-    let scope = scope_of(&mut tx, leased.clone()).await?;
-    let repaired = Repaired { scope, followers: 0, refused: Vec::new() };
+    let impact = impact_of(&mut tx, leased.clone()).await?;
+    let repaired = Repaired { impact, successors: 0, refused: Vec::new() };
     if dry_run == DryRun::No && !leased.is_empty() {
         sqlx::query(RELEASE).bind(&leased).execute(&mut *tx).await?;
         let details = json!({"asked": {"worker": worker}, "touched": repaired, "event_ids": leased});
@@ -70,7 +70,7 @@ const SELECT_FAILED: &str =
 /// The last WHERE judges each row again under its lock: another operator may have requeued it, or a relay may
 /// have failed it, since the first read. The order is by event_id, as in every statement that locks many
 /// deliveries, so that no two of them deadlock.
-const LOCK_FAILED_AND_FOLLOWERS: &str = "
+const LOCK_FAILED_AND_SUCCESSORS: &str = "
 WITH failed AS (
     SELECT event_id, aggregate_type, aggregate_id, aggregate_sequence
     FROM outbox_deliveries
@@ -81,14 +81,14 @@ WITH failed AS (
     SELECT event_id, true AS is_failed
     FROM failed
     UNION
-    SELECT follower.event_id, false
+    SELECT successor.event_id, false
     FROM failed
-    JOIN outbox_deliveries follower
-      ON follower.aggregate_type = failed.aggregate_type
-     AND follower.aggregate_id = failed.aggregate_id
-     AND follower.aggregate_sequence > failed.aggregate_sequence
-    WHERE follower.published_at IS NULL
-      AND follower.failed_at IS NULL
+    JOIN outbox_deliveries successor
+      ON successor.aggregate_type = failed.aggregate_type
+     AND successor.aggregate_id = failed.aggregate_id
+     AND successor.aggregate_sequence > failed.aggregate_sequence
+    WHERE successor.published_at IS NULL
+      AND successor.failed_at IS NULL
 )
 SELECT delivery.event_id, touched.is_failed
 FROM outbox_deliveries delivery

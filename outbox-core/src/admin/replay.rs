@@ -12,31 +12,31 @@ use uuid::Uuid;
 
 use super::error::OperatorError;
 use super::operator::Operator;
-use super::published::Position;
+use super::published::Cursor;
 use super::selection::Selection;
-use crate::{Backoff, MESSAGE_ID, OutboxStream, StoredEvent};
+use crate::{Backoff, Broker, MESSAGE_ID, OutboxStream, StoredEvent};
 
 /// The maximum number of events in flight.
-const PAGE: usize = 2_000;
+const PAGE_SIZE: usize = 2_000;
 
-/// The maximum number of attempts for one event.
-const ATTEMPTS: u32 = 8;
+const PUBLISH_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_ATTEMPTS: u32 = 8;
 
 /// The waits between these attempts add up to half a minute.
 const RETRY: Backoff = Backoff { base: Duration::from_millis(250), max: Duration::from_secs(10) };
 
-/// What was published again.
+/// The result of a replay.
 #[derive(Debug, Clone, Serialize)]
-pub struct Resent {
+pub struct Replayed {
     /// The number of events.
     pub sent: usize,
     /// The last event, in the order of the outbox: every event before it is sent.
     pub last: Option<Uuid>,
     /// Why it stopped early, if it did.
-    pub broken_off: Option<String>,
+    pub interrupted: Option<String>,
 }
 
-/// Publishes to `stream` the selected events that were published before it began, at most `rate` a second.
+/// Publishes the selected events that were published before it began, at most `rate` a second.
 /// Every consumer receives them again, because they have message ids of their own. With `after`, it
 /// continues a replay that stopped early after that event. After each page, it tells `progress` how many events are
 /// sent, and how many there are.
@@ -45,44 +45,46 @@ pub struct Resent {
 /// [`OperatorError`] before the first event is sent. A later error ends the replay early.
 pub async fn replay(
     operator: &Operator,
-    stream: &OutboxStream,
+    broker: &Broker,
     selection: &Selection,
     after: Option<Uuid>,
     rate: u32,
     stop: &CancellationToken,
     mut progress: impl FnMut(usize, i64),
-) -> Result<Resent, OperatorError> {
+) -> Result<Replayed, OperatorError> {
+    broker.connected().await?;
+    let stream = &OutboxStream::existing(broker.clone(), operator.source().await?, PUBLISH_TIMEOUT);
     stream.ensure().await?;
     let mut position = super::published::position(operator, after).await?;
-    let of = super::published::count_published(operator, selection, position.clone()).await?;
+    let total = super::published::count_published(operator, selection, position.clone()).await?;
     let action = super::action::begin(operator, "replay", json!({"asked": selection.as_json(), "rate": rate})).await?;
     // A tenth of a second's worth of events, so that the rate is even.
-    let page_size = (rate as usize / 10).clamp(1, PAGE);
+    let page_size = (rate as usize / 10).clamp(1, PAGE_SIZE);
     let started = Instant::now();
-    let mut resent = Resent { sent: 0, last: None, broken_off: None };
+    let mut replayed = Replayed { sent: 0, last: None, interrupted: None };
     let send = async {
         while !stop.is_cancelled() {
             let page = super::published::next_published(operator, selection, action.id, &position, page_size).await?;
             let Some(last) = page.last() else { return Ok(true) };
-            position = Position::of(last);
+            position = Cursor::of(last);
             let (sent, result) = send_page(stream, &page, action.id).await;
-            resent.sent += sent;
-            resent.last = page[..sent].last().map(|event| event.id).or(resent.last);
-            let recorded = action.advance(sent, json!({"last": resent.last})).await;
-            progress(resent.sent, of);
+            replayed.sent += sent;
+            replayed.last = page[..sent].last().map(|event| event.id).or(replayed.last);
+            let recorded = action.advance(sent, json!({"last": replayed.last})).await;
+            progress(replayed.sent, total);
             result?;
             recorded?;
-            let next = started + Duration::from_secs_f64(resent.sent as f64 / f64::from(rate));
+            let next = started + Duration::from_secs_f64(replayed.sent as f64 / f64::from(rate));
             stop.run_until_cancelled(tokio::time::sleep_until(next.into())).await;
         }
         Ok::<_, OperatorError>(false)
     };
     match send.await {
         Ok(true) => action.end().await?,
-        Ok(false) => resent.broken_off = Some("stopped by a signal".to_owned()),
-        Err(error) => resent.broken_off = Some(crate::error_chain(&error)),
+        Ok(false) => replayed.interrupted = Some("stopped by a signal".to_owned()),
+        Err(error) => replayed.interrupted = Some(crate::error_chain(&error)),
     }
-    Ok(resent)
+    Ok(replayed)
 }
 
 /// Returns how many of the first events are sent, and why the next one is not.
@@ -108,7 +110,7 @@ async fn send_one(stream: &OutboxStream, event: &StoredEvent, message_id: String
     let mut attempt = 1;
     loop {
         let Err(failure) = stream.publish(message.clone()).await else { return Ok(()) };
-        if !failure.kind.is_transient() || attempt == ATTEMPTS {
+        if !failure.kind.is_transient() || attempt == MAX_ATTEMPTS {
             return Err(OperatorError::NotPublished { event_id, source: failure });
         }
         tokio::time::sleep(RETRY.delay(attempt)).await;

@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use super::action;
 use super::error::OperatorError;
-use super::operator::{DryRun, Moment, Operator};
+use super::operator::{DryRun, Operator, TimeBound};
 use super::published::all_published;
 use super::stream_messages::event_ids;
 use crate::broker::{Broker, BrokerError};
@@ -45,7 +45,7 @@ pub async fn republish(
     // What a relay republishes from now on is no longer missing.
     let mut cutoffs = Vec::new();
     for service in &services {
-        cutoffs.push(service.at(Moment::Ago(Duration::ZERO)).await?);
+        cutoffs.push(service.at(TimeBound::Ago(Duration::ZERO)).await?);
         streams.push(crate::source::source(&service.db).await?.map(|spec| spec.name));
     }
     let mut missing = match &streams[0] {

@@ -10,10 +10,10 @@ use sqlx::{Connection, PgConnection};
 use uuid::Uuid;
 
 use super::action::record;
-use super::dead_letters::{DeadLetter, Queue, StoredDeadLetter, read_messages};
 use super::error::OperatorError;
+use super::inbox::{InboxEvent, InboxFilter, InboxMessage, Queue, inbox_messages};
 use super::operator::{DryRun, Operator};
-use super::selection::Selection;
+use crate::Envelope;
 use crate::consumer::inbox::{self, Delivery};
 use crate::consumer::parking;
 
@@ -33,9 +33,9 @@ pub struct Resolved {
     #[serde(skip)]
     pub command: String,
     /// The events that were retried or discarded.
-    pub resolved: Vec<DeadLetter>,
+    pub resolved: Vec<InboxEvent>,
     /// The events that could not be, and why.
-    pub refused: Vec<(DeadLetter, String)>,
+    pub refused: Vec<(InboxEvent, String)>,
     /// Selected ids that are not in the queue.
     pub unknown: Vec<Uuid>,
     /// Sequences that never arrived and are discarded too: the aggregate as `type/key`, the first and the last.
@@ -47,44 +47,43 @@ pub async fn resolve(
     operator: &Operator,
     queue: Queue,
     resolution: Resolution,
-    selection: &Selection,
+    filter: &InboxFilter,
     dry_run: DryRun,
 ) -> Result<Resolved, OperatorError> {
-    let messages = read_messages(operator, queue, selection).await?;
-    let ids: Vec<Uuid> =
-        messages.iter().flat_map(|m| [Some(m.letter.dead_letter_id), m.letter.event_id]).flatten().collect();
-    let (noun, sql) = match queue {
-        Queue::DeadLetters => ("dead-letters", DELETE_DEAD_LETTER),
-        Queue::Parked if resolution == Resolution::Retry => ("parked", MAKE_PARKED_DUE),
-        Queue::Parked => ("parked", DELETE_PARKED),
+    let messages = inbox_messages(operator, queue, filter).await?;
+    let ids: Vec<Uuid> = messages.iter().flat_map(|m| [Some(m.event.id), m.event.event_id]).flatten().collect();
+    let sql = match queue {
+        Queue::DeadLetters => DELETE_DEAD_LETTER,
+        Queue::Parked if resolution == Resolution::Retry => MAKE_PARKED_DUE,
+        Queue::Parked => DELETE_PARKED,
     };
-    let command = format!("{noun} {}", crate::stream::enum_name(resolution));
-    let mut result = Resolved { command, unknown: selection.missing(&ids), ..Resolved::default() };
-    for messages in messages.chunk_by(|a, b| aggregate_of(&a.letter) == aggregate_of(&b.letter)) {
+    let command = format!("{queue} {}", crate::stream::enum_name(resolution));
+    let mut result = Resolved { command, unknown: filter.selection.missing(&ids), ..Resolved::default() };
+    for messages in messages.chunk_by(|a, b| aggregate_of(&a.event) == aggregate_of(&b.event)) {
         let mut tx = operator.db.begin().await?;
         let mut rows = Vec::new();
         let mut given_up = Vec::new();
         for stored in messages {
-            let letter = &stored.letter;
+            let entry = &stored.event;
             let mut savepoint = tx.begin().await?;
-            let last_sequence = match stored.envelope() {
-                Ok(event) => parking::lock(&mut savepoint, &letter.consumer, &event).await?.last_sequence,
+            let last_sequence = match Envelope::read(&stored.message) {
+                Ok(event) => parking::lock(&mut savepoint, &entry.consumer, &event).await?.last_sequence,
                 Err(_) => 0,
             };
-            let query = sqlx::query_scalar::<_, Value>(sql).bind(&letter.consumer).bind(letter.dead_letter_id);
+            let query = sqlx::query_scalar::<_, Value>(sql).bind(&entry.consumer).bind(entry.id);
             // Another operator or a consumer may have been faster.
             let Some(row) = query.fetch_optional(&mut *savepoint).await? else { continue };
             match resolve_one(&mut savepoint, stored, queue, resolution, last_sequence, &mut given_up).await? {
                 Ok(()) => {
                     savepoint.commit().await?;
                     rows.push(row);
-                    result.resolved.push(letter.clone());
+                    result.resolved.push(entry.clone());
                 }
-                Err(reason) => result.refused.push((letter.clone(), reason)),
+                Err(reason) => result.refused.push((entry.clone(), reason)),
             }
         }
         if dry_run == DryRun::No && !rows.is_empty() {
-            let details = json!({"asked": selection.as_json(), "letters": rows, "given_up": given_up});
+            let details = json!({"asked": filter.selection.as_json(), "letters": rows, "given_up": given_up});
             record(operator, &mut tx, &result.command, rows.len(), details).await?;
             tx.commit().await?;
         }
@@ -93,21 +92,21 @@ pub async fn resolve(
     Ok(result)
 }
 
-fn aggregate_of(letter: &DeadLetter) -> impl PartialEq {
-    (&letter.consumer, &letter.source, &letter.aggregate_type, &letter.aggregate_id)
+fn aggregate_of(entry: &InboxEvent) -> impl PartialEq {
+    (&entry.consumer, &entry.source, &entry.aggregate_type, &entry.aggregate_id)
 }
 
-/// The inner error is the reason for a refusal.
+/// The inner error is the reason for a db_error.
 async fn resolve_one(
     tx: &mut PgConnection,
-    stored: &StoredDeadLetter,
+    stored: &InboxMessage,
     queue: Queue,
     resolution: Resolution,
     last: i64,
     given_up: &mut Vec<(String, i64, i64)>,
 ) -> sqlx::Result<Result<(), String>> {
-    let consumer = &stored.letter.consumer;
-    match (resolution, stored.envelope()) {
+    let consumer = &stored.event.consumer;
+    match (resolution, Envelope::read(&stored.message)) {
         (Resolution::Retry, _) if queue == Queue::Parked => {}
         (Resolution::Retry, Err(error)) => return Ok(Err(format!("{error}; it can only be discarded"))),
         (Resolution::Retry, Ok(event)) if event.sequence <= last => {
@@ -115,7 +114,7 @@ async fn resolve_one(
         }
         (Resolution::Retry, Ok(event)) => {
             let delivery = Delivery::new(consumer, stored.message.clone(), event, None);
-            parking::park(tx, consumer, &delivery, 0, Duration::ZERO, Some(&stored.letter.reason)).await?;
+            parking::park(tx, consumer, &delivery, 0, Duration::ZERO, Some(&stored.event.reason)).await?;
         }
         // A malformed message blocks no aggregate.
         (Resolution::Discard, Err(_)) => {}

@@ -30,7 +30,7 @@ impl Selection {
     }
 
     /// `sql` with this selection as $1 to $5, as [`selected`] expects it.
-    pub(crate) fn query<T>(&self, sql: &'static str) -> QueryAs<'_, Postgres, T, PgArguments>
+    pub(crate) fn query<T>(&self, sql: impl sqlx::SqlSafeStr) -> QueryAs<'_, Postgres, T, PgArguments>
     where
         T: for<'r> FromRow<'r, PgRow>,
     {
@@ -47,7 +47,7 @@ impl Selection {
         self.ids.iter().flatten().filter(|id| !found.contains(id)).copied().collect()
     }
 
-    /// The selection as it goes on record.
+    /// The selection as it in the audit log.
     pub(crate) fn as_json(&self) -> Value {
         let time = |time: Option<OffsetDateTime>| time.and_then(|time| time.format(&Rfc3339).ok());
         json!({

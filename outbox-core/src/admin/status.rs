@@ -1,4 +1,4 @@
-//! The flow of events at a glance, as far as the database knows it.
+//! Outbox and inbox statistics.
 
 use std::collections::BTreeMap;
 
@@ -8,15 +8,14 @@ use uuid::Uuid;
 
 use super::error::OperatorError;
 use super::hooks;
-use super::incidents::{Incident, LOSSES};
+use super::incidents::{INCIDENTS, Incident};
 use super::operator::Operator;
 use crate::gauges::{OldTransaction, oldest_transaction};
 use crate::states::with_states;
 
-/// The age at which a transaction is reported.
-const OLD_SECONDS: f64 = 60.0;
+const OLD_TRANSACTION_SECONDS: f64 = 60.0;
 
-/// How events move, and what holds them back.
+/// The state of one service's outbox and inbox.
 #[derive(Debug, Clone, Serialize)]
 pub struct Status {
     /// The service whose outbox and inbox these are.
@@ -43,31 +42,33 @@ pub struct Status {
     pub processed_last_minute: i64,
     /// The leases of each worker.
     pub leases: Vec<Lease>,
-    /// Aggregates that a failed event holds up; the twenty that it has held up for longest.
+    /// The twenty aggregates that have been blocked longest.
     pub blocked: Vec<BlockedAggregate>,
     /// Parked events by consumer and reason.
     pub parked: Vec<ParkedCount>,
     /// The number of dead letters.
     pub dead_letters: i64,
-    /// What a store lost although it had acknowledged it: every open loss, and the resolved ones of the last day.
-    pub losses: Vec<Incident>,
+    /// Subscriptions with dead letters or recent events.
+    pub inboxes: Vec<SubscriptionCount>,
+    /// Open incidents, and the resolved ones of the last day.
+    pub incidents: Vec<Incident>,
     /// The lines of the service's SQL function `outboxctl_problems()`.
     pub domain_problems: Vec<String>,
-    /// How a relay reads the write-ahead log; `None` if none ever has.
-    pub log: Option<LogReading>,
+    /// `None` if no relay has ever used CDC.
+    pub cdc: Option<CdcStatus>,
     /// The oldest transaction that keeps vacuum from cleaning up, if it is older than a minute.
     pub old_transaction: Option<OldTransaction>,
 }
 
-/// How a relay reads the write-ahead log. Without a reader, every value is `None`, and all relays poll.
+/// The replication slot. Without a reader, every value is `None`.
 #[derive(Debug, Clone, Serialize, FromRow)]
-pub struct LogReading {
-    /// The process of PostgreSQL that sends the log to the reader.
+pub struct CdcStatus {
+    /// The walsender process.
     pub pid: Option<i32>,
-    /// Log that the reader has not read.
-    pub unread_bytes: Option<i64>,
-    /// Log that PostgreSQL keeps for the reader.
-    pub kept_bytes: Option<i64>,
+    /// WAL that the reader has not confirmed.
+    pub lag_bytes: Option<i64>,
+    /// WAL that the slot retains.
+    pub retained_bytes: Option<i64>,
 }
 
 /// The leases of one worker.
@@ -81,7 +82,7 @@ pub struct Lease {
     pub seconds_left: f64,
 }
 
-/// An aggregate that a failed event holds up.
+/// An aggregate that a failed event blocks.
 #[derive(Debug, Clone, Serialize, FromRow)]
 #[allow(missing_docs)]
 pub struct BlockedAggregate {
@@ -91,7 +92,7 @@ pub struct BlockedAggregate {
     pub event_type: String,
     pub failed_at: String,
     pub last_error: Option<String>,
-    pub followers: i64,
+    pub successors: i64,
 }
 
 /// The parked events of one consumer and reason.
@@ -107,6 +108,15 @@ pub struct ParkedCount {
     pub oldest_seconds: f64,
 }
 
+/// The inbox of one subscription.
+#[derive(Debug, Clone, Serialize, FromRow)]
+#[allow(missing_docs)]
+pub struct SubscriptionCount {
+    pub consumer: String,
+    pub processed_last_minute: i64,
+    pub dead_letters: i64,
+}
+
 #[derive(FromRow)]
 struct Flow {
     retrying: i64,
@@ -114,8 +124,6 @@ struct Flow {
     last_publication_seconds: Option<f64>,
     appended_last_minute: i64,
     published_last_minute: i64,
-    processed_last_minute: i64,
-    dead_letters: i64,
 }
 
 #[derive(FromRow)]
@@ -131,6 +139,7 @@ pub async fn status(operator: &Operator) -> Result<Status, OperatorError> {
     let service = operator.service().await?;
     let flow: Flow = sqlx::query_as(FLOW).fetch_one(db).await?;
     let states: Vec<StateCount> = sqlx::query_as(STATES).fetch_all(db).await?;
+    let inboxes: Vec<SubscriptionCount> = sqlx::query_as(INBOXES).fetch_all(db).await?;
     let waiting = states.iter().filter(|count| !matches!(count.state.as_str(), "failed" | "blocked"));
     Ok(Status {
         service,
@@ -142,21 +151,21 @@ pub async fn status(operator: &Operator) -> Result<Status, OperatorError> {
         last_publication_seconds: flow.last_publication_seconds,
         appended_last_minute: flow.appended_last_minute,
         published_last_minute: flow.published_last_minute,
-        processed_last_minute: flow.processed_last_minute,
+        processed_last_minute: inboxes.iter().map(|inbox| inbox.processed_last_minute).sum(),
         retrying: flow.retrying,
-        dead_letters: flow.dead_letters,
+        dead_letters: inboxes.iter().map(|inbox| inbox.dead_letters).sum(),
+        inboxes,
         domain_problems: hooks::problems(db).await?,
         leases: sqlx::query_as(LEASES).fetch_all(db).await?,
-        blocked: sqlx::query_as(BLOCKED).bind(BLOCKED_SHOWN).fetch_all(db).await?,
+        blocked: sqlx::query_as(BLOCKED).bind(MAX_BLOCKED).fetch_all(db).await?,
         parked: sqlx::query_as(PARKED).fetch_all(db).await?,
-        losses: sqlx::query_as(LOSSES).fetch_all(db).await?,
-        log: sqlx::query_as(LOG).fetch_optional(db).await?,
-        old_transaction: oldest_transaction(db).await?.filter(|oldest| oldest.age_seconds > OLD_SECONDS),
+        incidents: sqlx::query_as(INCIDENTS).fetch_all(db).await?,
+        cdc: sqlx::query_as(CDC).fetch_optional(db).await?,
+        old_transaction: oldest_transaction(db).await?.filter(|oldest| oldest.age_seconds > OLD_TRANSACTION_SECONDS),
     })
 }
 
-/// The maximum number of blocked aggregates.
-const BLOCKED_SHOWN: i64 = 20;
+const MAX_BLOCKED: i64 = 20;
 
 /// Each count reads an index that contains little more than the counted rows.
 const FLOW: &str = "
@@ -182,16 +191,15 @@ SELECT (
     WHERE published_at > now() - interval '1 minute'
 ) AS published_last_minute, (
     SELECT count(*)
-    FROM processed_events
-    WHERE processed_at > now() - interval '1 minute'
-) AS processed_last_minute, (
-    SELECT count(*)
-    FROM dead_letters
-) AS dead_letters, (
-    SELECT count(*)
     FROM outbox_deliveries
     WHERE published_at IS NULL AND failed_at IS NULL AND retries > 0
 ) AS retrying";
+
+const INBOXES: &str = "
+SELECT consumer, coalesce(processed.count, 0) AS processed_last_minute, coalesce(dead.count, 0) AS dead_letters
+FROM (SELECT consumer, count(*) FROM processed_events WHERE processed_at > now() - interval '1 minute' GROUP BY 1) processed
+FULL JOIN (SELECT consumer, count(*) FROM dead_letters GROUP BY 1) dead USING (consumer)
+ORDER BY consumer";
 
 const STATES: &str = concat!(
     "
@@ -216,7 +224,7 @@ WHERE published_at IS NULL AND locked_by IS NOT NULL
 GROUP BY locked_by
 ORDER BY locked_by";
 
-/// The first failed event of each aggregate, because it holds up all events behind it.
+/// The first failed event of each aggregate, because it blocks all events behind it.
 const BLOCKED: &str = "
 WITH heads AS (
     SELECT DISTINCT ON (aggregate_type, aggregate_id) *
@@ -233,7 +241,7 @@ SELECT shown.aggregate_type, shown.aggregate_id,
        shown.event_id AS failed_event_id, event.event_type,
        to_json(shown.failed_at) #>> '{}' AS failed_at,
        shown.last_error,
-       followers.count AS followers
+       successors.count AS successors
 FROM shown
 JOIN outbox_events event USING (event_id)
 CROSS JOIN LATERAL (
@@ -243,7 +251,7 @@ CROSS JOIN LATERAL (
       AND later.aggregate_type = shown.aggregate_type
       AND later.aggregate_id = shown.aggregate_id
       AND later.aggregate_sequence > shown.aggregate_sequence
-) followers
+) successors
 ORDER BY shown.failed_at";
 
 const PARKED: &str = "
@@ -257,10 +265,10 @@ GROUP BY consumer, reason
 ORDER BY consumer, reason";
 
 /// The first relay that reads the log creates the publication. A standby has it too, and writes no log.
-const LOG: &str = "
+const CDC: &str = "
 SELECT slot.active_pid AS pid,
-       pg_wal_lsn_diff(pg_current_wal_lsn(), slot.confirmed_flush_lsn)::bigint AS unread_bytes,
-       pg_wal_lsn_diff(pg_current_wal_lsn(), slot.restart_lsn)::bigint AS kept_bytes
+       pg_wal_lsn_diff(pg_current_wal_lsn(), slot.confirmed_flush_lsn)::bigint AS lag_bytes,
+       pg_wal_lsn_diff(pg_current_wal_lsn(), slot.restart_lsn)::bigint AS retained_bytes
 FROM pg_publication publication
 JOIN pg_database ON datname = current_database()
 LEFT JOIN pg_replication_slots slot

@@ -6,8 +6,6 @@ use std::time::Duration;
 use async_nats::jetstream::consumer::{AckPolicy, DeliverPolicy, PullConsumer, pull};
 use async_nats::jetstream::stream::Stream;
 use futures::StreamExt;
-use serde::Serialize;
-use time::format_description::well_known::Rfc3339;
 use tokio::time::timeout;
 use uuid::Uuid;
 
@@ -15,38 +13,20 @@ use super::list::EventRow;
 use crate::{Broker, BrokerError, EVENT_ID, StoredMessage};
 
 /// How many messages a reader requests at once, and the maximum wait for the next one.
-const PAGE: usize = 1_000;
-const NEXT_MESSAGE_WITHIN: Duration = Duration::from_secs(10);
+const PAGE_SIZE: usize = 1_000;
+const MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How many messages are read one by one after a message that the client cannot read.
-const STORED_PAGE: usize = 100;
+const FALLBACK_PAGE_SIZE: usize = 100;
 
 /// The broker deletes a reader that has been gone for this long.
-const READER_DELETED_AFTER: Duration = Duration::from_secs(30);
-
-/// The place of an event in a stream.
-#[derive(Debug, Clone, Serialize)]
-#[allow(missing_docs)]
-pub struct MessagePlace {
-    pub stream: String,
-    pub sequence: u64,
-    pub stored_at: String,
-}
-
-impl MessagePlace {
-    /// Where `stream` has this message.
-    pub fn of(stored: &StoredMessage, stream: &str) -> Self {
-        // RFC 3339 has no form for years after 9999.
-        let stored_at = stored.stored_at.format(&Rfc3339).unwrap_or_else(|_| stored.stored_at.to_string());
-        Self { stream: stream.to_owned(), sequence: stored.sequence, stored_at }
-    }
-}
+const READER_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The message of an event; `None` if the event is not published, or if the stream no longer has it.
 pub async fn message_of(broker: &Broker, stream: &str, event: &EventRow) -> Result<Option<StoredMessage>, BrokerError> {
     let Some(sequence) = event.stream_sequence else { return Ok(None) };
     let stored = broker.message_at(stream, sequence as u64).await?;
-    // Another message may have its place, if the broker forgot this one.
+    // Another message may have its place, if the stream lost this one.
     Ok(stored.filter(|stored| event_id(stored) == Some(event.event_id)))
 }
 
@@ -101,7 +81,7 @@ impl Reader {
             deliver_policy: start,
             headers_only: true,
             ack_policy: AckPolicy::None,
-            inactive_threshold: READER_DELETED_AFTER,
+            inactive_threshold: READER_IDLE_TIMEOUT,
             memory_storage: true,
             num_replicas: 1,
             ..pull::Config::default()
@@ -116,11 +96,11 @@ impl Reader {
     async fn read_page(&mut self, broker: &Broker) -> Vec<Head> {
         let mut page = Vec::new();
         let mut broken = pin!(broker.connected_after(broker.connections()));
-        let Ok(mut messages) = self.consumer.fetch().max_messages(PAGE).messages().await else { return page };
+        let Ok(mut messages) = self.consumer.fetch().max_messages(PAGE_SIZE).messages().await else { return page };
         loop {
             let message = tokio::select! {
                 biased;
-                message = timeout(NEXT_MESSAGE_WITHIN, messages.next()) => message,
+                message = timeout(MESSAGE_TIMEOUT, messages.next()) => message,
                 () = &mut broken => return page,
             };
             let Ok(Some(Ok(message))) = message else { return page };
@@ -140,7 +120,7 @@ impl Reader {
 /// The next messages, read one by one in a form that the client always understands.
 async fn read_stored(broker: &Broker, name: &str, mut next: u64) -> Result<Vec<Head>, BrokerError> {
     let mut page = Vec::new();
-    while page.len() < STORED_PAGE
+    while page.len() < FALLBACK_PAGE_SIZE
         && let Some(stored) = broker.next_message(name, ">", next).await?
     {
         page.push(Head { event_id: event_id(&stored), sequence: stored.sequence });

@@ -1,4 +1,4 @@
-//! What the broker knows of streams and their durable consumers.
+//! The state of streams and durable consumers.
 
 use async_nats::jetstream::consumer::Info;
 use async_nats::jetstream::context::ConsumerInfoErrorKind;

@@ -18,14 +18,13 @@ pub struct Options {
     length: Duration,
 }
 
-/// Runs the nemesis of this seed, or of one drawn now, for this long, and shows its report. Fails
-/// where the promise was broken.
+/// Runs the nemesis and prints its report. Fails if a guarantee was violated.
 pub async fn run(Options { seed, length }: Options) -> anyhow::Result<()> {
-    // As short as people like to copy it.
+    // Short enough to retype.
     let seed = seed.unwrap_or_else(|| fastrand::u64(..1_000_000));
     let report = run_nemesis(seed, length).await?;
     let (color, mark) = if report.findings.is_empty() { (GREEN, '✓') } else { (RED, '✗') };
     print_line!("\n{report}\n\n{color}{mark} nemesis of seed {seed}{PLAIN}");
-    ensure!(report.findings.is_empty(), "the promise was broken");
+    ensure!(report.findings.is_empty(), "a guarantee was violated");
     Ok(())
 }

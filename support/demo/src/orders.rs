@@ -1,14 +1,12 @@
 //! A handful of orders, one for each way that an order can go.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use e2e_tests::{Api, Order};
+use e2e_tests::Api;
 use uuid::Uuid;
 
-use crate::journey::{Journey, Watch, short};
+use crate::tracker::{Tracker, print_steps, short};
 use test_support::screen::{BOLD, DIM, GREEN, PLAIN, RED, print_error, print_line};
-
-const SETTLED_WITHIN: Duration = Duration::from_secs(30);
 
 /// An order to place, and the states it is expected to go through.
 struct Plan {
@@ -41,45 +39,41 @@ const PLANS: [Plan; 5] = [
 
 /// Places one order after the other and returns how many did not reach the expected state. Shows the
 /// whole path of the first order and one line for each other order; all paths if `verbose`.
-pub async fn place_all(api: &Api, watch: &mut Watch, verbose: bool) -> usize {
-    let mut astray = 0;
+pub async fn place_all(api: &Api, tracker: &Tracker, verbose: bool) -> usize {
+    let mut failures = 0;
     for (number, plan) in PLANS.iter().enumerate() {
-        let is_whole = verbose || number == 0;
+        let is_verbose = verbose || number == 0;
         if number == 1 && !verbose {
             print_line!("\n{BOLD}The other orders{PLAIN}  {DIM}(--verbose shows their whole paths){PLAIN}\n");
             print_line!("{DIM}{:>14}  {:<25}  {:<10}{:>9}  order{PLAIN}", "amount", "what", "status", "after");
         }
-        if let Err(reason) = place_and_show(plan, api, watch, is_whole).await {
+        if let Err(reason) = place_and_show(plan, api, tracker, is_verbose).await {
             print_error!("{RED}✗ the order of {}, {}:{PLAIN} {reason:#}", plan.money(), plan.what);
-            astray += 1;
+            failures += 1;
         }
     }
-    astray
+    failures
 }
 
-async fn place_and_show(plan: &Plan, api: &Api, watch: &mut Watch, is_whole: bool) -> anyhow::Result<()> {
-    let began = Instant::now();
+async fn place_and_show(plan: &Plan, api: &Api, tracker: &Tracker, is_verbose: bool) -> anyhow::Result<()> {
+    let started_at = Instant::now();
     let order = api.place(Uuid::new_v4(), plan.amount, plan.currency).await?;
-    if is_whole {
+    if is_verbose {
         print_line!("\n{BOLD}An order of {}, {}{PLAIN}\n", plan.money(), plan.what);
     }
-    settle(plan, &order, api, watch, is_whole).await?;
-    let (end, after) = (plan.end(), began.elapsed().as_millis());
-    if is_whole {
+    let mut steps = tracker.wait_for(order.id, plan.becomes).await?;
+    if let Some(status) = plan.once_cancelled {
+        api.cancel(order.id).await?;
+        steps = tracker.wait_for(order.id, status).await?;
+    }
+    let (end, after) = (plan.end(), started_at.elapsed().as_millis());
+    if is_verbose {
+        print_line!("{DIM}order {}{PLAIN}\n", order.id);
+        print_steps(&steps);
         print_line!("{:>13}{GREEN}✓ {end} after {after} ms{PLAIN}", "");
     } else {
         let (money, what, id) = (plan.money(), plan.what, short(order.id));
         print_line!("{money:>14}  {what:<25}  {GREEN}✓ {end:<8}{PLAIN}{after:>6} ms  {DIM}{id}{PLAIN}");
-    }
-    Ok(())
-}
-
-async fn settle(plan: &Plan, order: &Order, api: &Api, watch: &mut Watch, is_whole: bool) -> anyhow::Result<()> {
-    let mut journey = Journey::begin(order, is_whole)?;
-    watch.follow(&mut journey, plan.becomes, SETTLED_WITHIN).await?;
-    if let Some(end) = plan.once_cancelled {
-        api.cancel(order.id).await?;
-        watch.follow(&mut journey, end, SETTLED_WITHIN).await?;
     }
     Ok(())
 }

@@ -8,10 +8,9 @@ use test_support::{Nats, Postgres, Proxy, build};
 
 use test_support::screen::step;
 
-const READY_WITHIN: Duration = Duration::from_secs(60);
-const STOPPED_WITHIN: Duration = Duration::from_secs(15);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Everything that runs.
 pub struct Stack {
     // Before the servers they use, because fields are dropped in this order.
     pub orders: Service,
@@ -21,11 +20,10 @@ pub struct Stack {
     /// The services that the pair does not know.
     pub others: Vec<Service>,
     pub gateway: Provider,
-    /// The way of the services to their databases.
     pub to_databases: [Proxy; 2],
     pub nats: Nats,
     pub postgres: Postgres,
-    /// What each documented port that was taken is replaced by.
+    /// One note for each default port that was taken.
     pub moved: Vec<String>,
 }
 
@@ -46,7 +44,7 @@ impl Stack {
         for service in self.services() {
             // A frozen process does not see the signal to stop. One that has ended cannot be thawed.
             let _ = service.thaw().await;
-            service.terminate(STOPPED_WITHIN).await?;
+            service.terminate(STOP_TIMEOUT).await?;
         }
         Ok(())
     }
@@ -84,7 +82,7 @@ async fn start_services(postgres: Postgres, nats: Nats) -> anyhow::Result<Stack>
         others.push(start(name, &postgres, &nats, &mut moved).await?);
     }
     for service in [&orders, &relay, &payments].into_iter().chain(&others) {
-        service.wait_until_ready(READY_WITHIN).await?;
+        service.wait_until_ready(READY_TIMEOUT).await?;
     }
     Ok(Stack {
         orders,

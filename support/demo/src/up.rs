@@ -1,4 +1,4 @@
-//! The whole pair, a few orders through it, and then everything stays until Ctrl-C.
+//! Runs the pair with sample orders.
 
 use std::sync::Arc;
 
@@ -8,64 +8,61 @@ use test_support::Stop;
 use test_support::foreground::{one_that_died, show};
 use uuid::Uuid;
 
-use crate::journey::Watch;
 use crate::orders;
-use crate::page::{self, Faults};
 use crate::stack::Stack;
+use crate::tracker::Tracker;
+use crate::web::{self, Faults};
 use test_support::screen::{BOLD, CYAN, DIM, GREEN, PLAIN, YELLOW, print_error, print_line};
 
 /// The demo's command line.
 #[derive(Debug, clap::Args)]
 pub struct Options {
     /// Run the services without the demo's orders and faults
-    #[arg(long, conflicts_with_all = ["verbose", "no_page"])]
+    #[arg(long, conflicts_with_all = ["verbose", "no_ui"])]
     pub no_demo: bool,
     /// Show the whole path of every order
     #[arg(long)]
     verbose: bool,
-    /// Serve no web page
+    /// Serve no web UI
     #[arg(long)]
-    no_page: bool,
+    no_ui: bool,
 }
 
-/// Brings everything up and places the orders; then it ends, if that is asked for, or stays until a
-/// signal.
+/// Starts the stack and places the orders. Unless `once` is set, it runs until a signal.
 pub async fn up(once: bool, options: &Options) -> anyhow::Result<()> {
     let mut stop = Stop::listen()?;
     let stack = tokio::select! {
         stack = Stack::start() => Arc::new(stack?),
         () = stop.signalled() => bail!("stopped before everything was up"),
     };
-    let (faults, turns) = Faults::new();
-    let astray = tokio::select! {
-        astray = place_orders(&stack, options.verbose) => astray?,
-        died = one_that_died(stack.services(), |service| faults.explain(service)) => bail!(died),
+    let (faults, toggles) = Faults::new();
+    let failures = tokio::select! {
+        failures = place_orders(&stack, options.verbose) => failures?,
+        died = one_that_died(stack.services(), |service| faults.affects(service)) => bail!(died),
         () = stop.signalled() => bail!("stopped before the orders were settled"),
     };
     if !once {
-        let page = if options.no_page { None } else { Some(page::serve(&stack, &faults).await?) };
+        let page = if options.no_ui { None } else { Some(web::serve(&stack, &faults).await?) };
         show_addresses(&stack, page.as_deref());
         tokio::select! {
-            died = one_that_died(stack.services(), |service| faults.explain(service)) => bail!(died),
-            () = faults.follow(&stack, turns) => {}
+            died = one_that_died(stack.services(), |service| faults.affects(service)) => bail!(died),
+            () = faults.run(&stack, toggles) => {}
             () = stop.signalled() => print_error!("\n{DIM}stopping{PLAIN}"),
         }
     }
     stack.stop().await?;
-    ensure!(!once || astray == 0, "{astray} orders did not reach the expected state");
+    ensure!(!once || failures == 0, "{failures} orders did not reach the expected state");
     Ok(())
 }
 
 async fn place_orders(stack: &Stack, verbose: bool) -> anyhow::Result<usize> {
-    let (orders, payments) = (stack.postgres.url("orders"), stack.postgres.url("payments"));
-    let mut watch = Watch::open(&orders, &payments, &stack.nats).await?;
-    Ok(orders::place_all(&Api::new(&stack.orders, &stack.payments), &mut watch, verbose).await)
+    Ok(orders::place_all(&Api::new(&stack.orders, &stack.payments), &Tracker::connect(stack).await?, verbose).await)
 }
 
 fn show_addresses(stack: &Stack, page: Option<&str>) {
     print_line!("\n{GREEN}Everything is up.{PLAIN} Ctrl-C stops it and leaves nothing behind.\n");
     if let Some(page) = page {
-        print_line!("  {CYAN}{:<16}{PLAIN} {page}  {BOLD}← try to lose an order{PLAIN}", "page");
+        print_line!("  {CYAN}{:<16}{PLAIN} {page}  {BOLD}← try to lose an order{PLAIN}", "web UI");
     }
     stack.services().into_iter().for_each(show);
     print_line!("  {CYAN}{:<16}{PLAIN} {}", "PostgreSQL", stack.postgres.address());

@@ -32,7 +32,7 @@ const REMOVED: &[&str] = &[
     "docs/gateway.md",
     "docs/tour.md",
     "docs/api.md",
-    "docs/page.png",
+    "docs/ui.png",
     "docs/scaling.md",
     "deploy/prometheus/rules_test.yml",
 ];

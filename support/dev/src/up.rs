@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{bail, ensure};
 use outbox_core::Broker;
-use outboxctl::page::Page;
+use outboxctl::web::Ui;
 use test_support::{Nats, Postgres, Service, build};
 use tokio::net::TcpListener;
 
@@ -30,9 +30,9 @@ pub async fn up(once: bool) -> anyhow::Result<()> {
         () = stop.signalled() => bail!("stopped before everything was up"),
     };
     if !once {
-        let page = stack.serve_page().await?;
+        let page = stack.serve_ui().await?;
         print_line!("\n{GREEN}Everything is up.{PLAIN} Ctrl-C stops it and leaves nothing behind.\n");
-        print_line!("  {CYAN}{:<16}{PLAIN} {page}", "page");
+        print_line!("  {CYAN}{:<16}{PLAIN} {page}", "web UI");
         stack.services.iter().for_each(show);
         print_line!("  {CYAN}{:<16}{PLAIN} {}", "PostgreSQL", stack.postgres.address());
         print_line!("  {CYAN}{:<16}{PLAIN} {}", "NATS", stack.nats.url());
@@ -71,17 +71,17 @@ impl Stack {
         Ok(())
     }
 
-    /// Serves the operator's page until this process ends, and returns its address.
-    async fn serve_page(&self) -> anyhow::Result<String> {
+    /// Serves the web UI until this process ends, and returns its address.
+    async fn serve_ui(&self) -> anyhow::Result<String> {
         let operators = self.services.iter().map(|service| {
             let url = self.postgres.url(database_of(service.name()));
             outboxctl::connect(service.name(), &url, "cargo dev")
         });
         let page =
-            Page::new(operators.collect::<Result<Vec<_>, _>>()?, Broker::connect(self.nats.url(), "page").await?);
-        let listener = TcpListener::bind(address("the page", 8000, &mut vec![])).await?;
+            Ui::new(operators.collect::<Result<Vec<_>, _>>()?, Broker::connect(self.nats.url(), "web UI").await?);
+        let listener = TcpListener::bind(address("web UI", 8000, &mut vec![])).await?;
         let address = format!("http://{}", listener.local_addr()?);
-        tokio::spawn(axum::serve(listener, page.with_changes(None).routes()).into_future());
+        tokio::spawn(axum::serve(listener, page.allow_changes(true).routes()).into_future());
         Ok(address)
     }
 }

@@ -1,54 +1,82 @@
-//! Decides what of a status needs an operator.
+//! Finds the problems in a status.
 
-use outbox_core::admin::{ConsumerStatus, ParkedCount, Status};
+use outbox_core::admin::{ConsumerStatus, Incident, ParkedCount, Status};
 
-use crate::broker_status::BrokerStatus;
-use crate::readable::{counted, duration, events};
+use crate::format::{counted, duration, events, url};
 
-/// A healthy service moves all that waits within this time. Under load the wait may be longer, but something moves.
-const STILL_SECONDS: f64 = 10.0;
+/// A backlog without progress for this long is a stall.
+const STALL_SECONDS: f64 = 10.0;
 
-/// What waits longer is a problem even if other events move.
-const LONG_SECONDS: f64 = 60.0;
+/// A longer wait is a problem even if other events progress.
+const MAX_WAIT_SECONDS: f64 = 60.0;
 
-/// One line for each thing that needs an operator.
-pub(crate) fn problems(status: &Status, broker: &BrokerStatus) -> Vec<String> {
-    let mut problems = broker.faults.clone();
-    let count = |state: &str| status.states.get(state).copied().unwrap_or_default();
+/// Something that needs an operator.
+#[derive(Debug, serde::Serialize)]
+#[serde(transparent)]
+pub struct Problem {
+    pub text: String,
+    /// The web UI's list of the affected items.
+    #[serde(skip)]
+    pub link: Option<String>,
+}
+
+pub fn problems<'a>(
+    status: &Status,
+    broker_errors: &[String],
+    consumers: impl Iterator<Item = &'a ConsumerStatus>,
+) -> Vec<Problem> {
+    let unlinked = broker_errors.iter().chain(&status.domain_problems);
+    let mut problems: Vec<_> = unlinked.map(|text| Problem { text: text.clone(), link: None }).collect();
+    let mut add = |text, link| problems.push(Problem { text, link: Some(link) });
+    let service = &*status.service;
+    let list = |path, name, value| url(path, &[("service", service), (name, value)]);
     for state in ["failed", "blocked"] {
-        if count(state) > 0 {
-            problems.push(format!("{} {state}: outboxctl list --state {state}", events(count(state))));
+        if let Some(&count) = status.states.get(state) {
+            add(format!("{} {state}: outboxctl list --state {state}", events(count)), list("/events", "state", state));
         }
     }
-    problems.extend(describe_late_events(status));
+    if let Some(text) = describe_late_events(status) {
+        let state = ["scheduled", "ready"].into_iter().find(|state| status.states.contains_key(*state));
+        add(text, list("/events", "state", state.unwrap_or("leased")));
+    }
     for lease in status.leases.iter().filter(|lease| lease.expired > 0) {
         let leases = counted(lease.expired, "lease");
-        problems.push(format!("{leases} of {} expired, and no relay has taken the events over", lease.worker));
+        add(format!("{leases} of {} expired, and no relay has taken over", lease.worker), format!("#leases-{service}"));
     }
-    problems.extend(broker.consumers().filter_map(describe_stall));
-    for loss in status.losses.iter().filter(|loss| loss.resolved_at.is_none()) {
-        let outbox_core::admin::Incident { kind, stream, first_sequence, last_sequence, .. } = loss;
+    for consumer in consumers {
+        if let Some(text) = describe_stall(consumer) {
+            add(text, format!("#stream-{}", consumer.stream));
+        }
+    }
+    for incident in status.incidents.iter().filter(|incident| incident.resolved_at.is_none()) {
+        let Incident { kind, stream, first_sequence, last_sequence, .. } = incident;
         let advice = match &**kind {
             "messages_missed" | "stream_purged" => "outboxctl republish repairs it",
-            _ => "the runbook's section DataLossDetected says what to do",
+            _ => "see DataLossDetected in the runbook",
         };
-        problems.push(format!(
-            "{kind}: {} of {stream}, sequences {first_sequence} to {last_sequence}; {advice}",
-            events(loss.events)
-        ));
+        let count = events(incident.events);
+        add(
+            format!("{kind}: {count} of {stream}, sequences {first_sequence} to {last_sequence}; {advice}"),
+            format!("#incidents-{service}"),
+        );
     }
-    problems.extend(status.parked.iter().filter_map(describe_parked));
-    if status.dead_letters > 0 {
-        let letters = counted(status.dead_letters, "dead letter");
-        problems.push(format!("{letters}: outboxctl dead-letters list"));
+    for parked in &status.parked {
+        if let Some(text) = describe_parked(parked) {
+            add(format!("{text}: outboxctl parked list"), list("/parked", "subscription", &parked.consumer));
+        }
     }
-    problems.extend(status.domain_problems.iter().cloned());
+    for inbox in status.inboxes.iter().filter(|inbox| inbox.dead_letters > 0) {
+        let count = counted(inbox.dead_letters, "dead letter");
+        add(
+            format!("{count} in {}: outboxctl dead-letters list", inbox.consumer),
+            list("/dead-letters", "subscription", &inbox.consumer),
+        );
+    }
     problems
 }
 
-/// A line about events that wait for their publication, if no relay publishes or one event waits for long.
 fn describe_late_events(status: &Status) -> Option<String> {
-    let age = status.oldest_waiting_seconds.filter(|age| *age > STILL_SECONDS)?;
+    let age = status.oldest_waiting_seconds.filter(|age| *age > STALL_SECONDS)?;
     let waits = format!("an event has waited for its publication for {}", duration(age));
     if status.retrying > 0 {
         return Some(format!(
@@ -57,13 +85,12 @@ fn describe_late_events(status: &Status) -> Option<String> {
         ));
     }
     match status.last_publication_seconds {
-        Some(last) if last <= STILL_SECONDS => (age > LONG_SECONDS).then_some(waits),
+        Some(last) if last <= STALL_SECONDS => (age > MAX_WAIT_SECONDS).then_some(waits),
         Some(last) => Some(format!("{waits}, and no relay has published any for {}", duration(last))),
         None => Some(format!("{waits}, and no relay has published any")),
     }
 }
 
-/// A line about a consumer that is behind and makes no progress.
 fn describe_stall(consumer: &ConsumerStatus) -> Option<String> {
     let ConsumerStatus { name, stream, idle_seconds, .. } = consumer;
     let behind = (consumer.pending + consumer.ack_pending) as i64;
@@ -71,26 +98,21 @@ fn describe_stall(consumer: &ConsumerStatus) -> Option<String> {
         let behind = counted(behind, "message");
         return Some(format!("{name} is paused on {stream}, {behind} behind: nats consumer resume {stream} {name}"));
     }
-    if behind == 0 || *idle_seconds <= STILL_SECONDS {
+    if behind == 0 || *idle_seconds <= STALL_SECONDS {
         return None;
     }
     let (behind, idle) = (counted(behind, "message"), duration(*idle_seconds));
     Some(format!("{name} is {behind} behind on {stream} and has made no progress for {idle}"))
 }
 
-/// A line about parked events that no consumer takes, or that have waited for long.
 fn describe_parked(parked: &ParkedCount) -> Option<String> {
     let ParkedCount { consumer, reason, .. } = parked;
     if parked.overdue > 0 {
         return Some(format!("{} parked for {consumer} and due, but no consumer takes them", events(parked.overdue)));
     }
     let age = duration(parked.oldest_seconds);
-    (parked.oldest_seconds > LONG_SECONDS).then(|| {
-        format!(
-            "{} parked for {consumer} ({reason}), the oldest for {age}: outboxctl parked list",
-            events(parked.events)
-        )
-    })
+    (parked.oldest_seconds > MAX_WAIT_SECONDS)
+        .then(|| format!("{} parked for {consumer} ({reason}), the oldest for {age}", events(parked.events)))
 }
 
 #[cfg(test)]

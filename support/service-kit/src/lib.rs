@@ -38,5 +38,6 @@ pub use prepare::retry_setup;
 pub use process::Process;
 pub use server::{Limits, bind, serve};
 pub use service::{Resources, Service};
+pub use signals::stop_signal;
 pub use start::{StartError, run_program};
 pub use trace::trace_link;

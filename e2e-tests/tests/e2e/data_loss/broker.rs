@@ -126,7 +126,7 @@ async fn a_purge_is_a_problem_until_an_operator_decides() {
     let [ctl, _] = drill.operators();
     status_names(&ctl, "stream_purged").await;
 
-    ctl.dry_then_really(&["incidents", "resolve", "stream_purged"]).await;
+    ctl.dry_run_then_apply(&["incidents", "resolve", "stream_purged"]).await;
     let status = ctl.run(&["status"]).await;
     assert!(status.out.contains("resolved") && !status.out.contains("DataLossDetected"), "{status:?}");
     ctl.json(&["audit"]).await;

@@ -14,7 +14,7 @@ use test_support::{Program, eventually, free_port, http_client, wait_until, watc
 
 use super::SOON;
 
-const STARTED_WITHIN: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The driver would leave its browser behind. This shell ends all processes of its group.
 const END_ALL: &str = r#"trap 'trap - TERM; kill 0' TERM; "$@" & wait"#;
@@ -46,7 +46,7 @@ impl Browser {
         let driver = Program::spawn(command)?;
         let (http, url) = (http_client(), format!("http://127.0.0.1:{port}"));
         let status = format!("{url}/status");
-        wait_until(STARTED_WITHIN, "the driver answers", async || http.get(&status).send().await).await?;
+        wait_until(START_TIMEOUT, "the driver answers", async || http.get(&status).send().await).await?;
         // Its own sandbox does not work for root and in most containers. It opens no page but ours.
         let arguments = [
             "--headless=new",
@@ -59,13 +59,13 @@ impl Browser {
         ];
         let wanted = json!({"alwaysMatch": {"goog:chromeOptions": {"args": arguments}}});
         let mut browser = Self { http, session: format!("{url}/session"), _driver: driver };
-        let session = browser.ask(Method::POST, "", json!({"capabilities": wanted})).await?;
+        let session = browser.send(Method::POST, "", json!({"capabilities": wanted})).await?;
         browser.session += &format!("/{}", session["sessionId"].as_str().unwrap_or_default());
         Ok(browser)
     }
 
     /// Sends a command; a `null` stands for no body.
-    async fn ask(&self, method: Method, command: &str, body: Value) -> anyhow::Result<Value> {
+    async fn send(&self, method: Method, command: &str, body: Value) -> anyhow::Result<Value> {
         let request = self.http.request(method, format!("{}{command}", self.session));
         let request = if body.is_null() { request } else { request.json(&body) };
         let response = request.send().await?;
@@ -76,12 +76,12 @@ impl Browser {
     }
 
     async fn post(&self, command: &str, body: Value) -> Value {
-        self.ask(Method::POST, command, body).await.unwrap()
+        self.send(Method::POST, command, body).await.unwrap()
     }
 
     /// Closes the browser in good order, so that it leaves no files behind.
     pub async fn close(self) {
-        self.ask(Method::DELETE, "", Value::Null).await.unwrap();
+        self.send(Method::DELETE, "", Value::Null).await.unwrap();
     }
 
     pub async fn open(&self, url: impl Into<String>) {
@@ -89,7 +89,7 @@ impl Browser {
     }
 
     /// Makes the window this wide, and light or dark.
-    pub async fn look(&self, width: u32, scheme: &str) {
+    pub async fn emulate(&self, width: u32, scheme: &str) {
         let media = json!({"features": [{"name": "prefers-color-scheme", "value": scheme}]});
         self.post("/goog/cdp/execute", json!({"cmd": "Emulation.setEmulatedMedia", "params": media})).await;
         self.resize(width, 900).await;
@@ -121,7 +121,7 @@ impl Browser {
 
     /// The command for an element.
     async fn element(&self, using: &str, value: &str) -> anyhow::Result<String> {
-        let found = self.ask(Method::POST, "/element", json!({"using": using, "value": value})).await?;
+        let found = self.send(Method::POST, "/element", json!({"using": using, "value": value})).await?;
         Ok(format!("/element/{}", found[ELEMENT].as_str().unwrap_or_default()))
     }
 
@@ -139,7 +139,7 @@ impl Browser {
     async fn click_by(&self, using: &str, value: &str) {
         eventually(SOON, &format!("{value} can be clicked"), async || {
             let element = self.element(using, value).await?;
-            self.ask(Method::POST, &format!("{element}/click"), json!({})).await
+            self.send(Method::POST, &format!("{element}/click"), json!({})).await
         })
         .await;
     }
@@ -161,11 +161,11 @@ impl Browser {
     }
 
     /// The whole page as a picture.
-    pub async fn picture(&self) -> Vec<u8> {
+    pub async fn screenshot(&self) -> Vec<u8> {
         let sizes = self.run_script("return [innerWidth, document.documentElement.scrollHeight]").await;
         let size = |which: usize| sizes[which].as_u64().unwrap_or_default() as u32;
         self.resize(size(0), size(1)).await;
-        let picture = self.ask(Method::GET, "/screenshot", Value::Null).await.unwrap();
+        let picture = self.send(Method::GET, "/screenshot", Value::Null).await.unwrap();
         BASE64_STANDARD.decode(picture.as_str().unwrap_or_default()).unwrap()
     }
 }

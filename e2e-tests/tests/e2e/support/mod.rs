@@ -7,7 +7,7 @@ pub mod load;
 pub mod monitoring;
 pub mod orders;
 pub mod outboxctl;
-pub mod page_server;
 pub mod role;
+pub mod ui_server;
 
 pub use test_support::things::SOON;

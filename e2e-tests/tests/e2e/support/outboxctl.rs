@@ -23,15 +23,15 @@ pub struct Ctl {
     settings: Vec<(&'static str, String)>,
 }
 
-/// What a run of outboxctl said.
+/// The exit code and output of one run.
 #[derive(Debug)]
-pub struct Said {
+pub struct CtlOutput {
     pub code: i32,
     pub out: String,
     pub err: String,
 }
 
-impl Said {
+impl CtlOutput {
     pub fn json(&self) -> Value {
         serde_json::from_str(&self.out).unwrap_or_else(|error| panic!("{error}: {self:?}"))
     }
@@ -86,32 +86,32 @@ impl Ctl {
         command
     }
 
-    pub async fn run(&self, arguments: &[&str]) -> Said {
+    pub async fn run(&self, arguments: &[&str]) -> CtlOutput {
         let output = tokio::time::timeout(SOON * 2, self.command(arguments).await.output()).await;
-        said(output.unwrap_or_else(|_| panic!("{arguments:?} does not end")).expect("it can be started"))
+        capture(output.unwrap_or_else(|_| panic!("{arguments:?} does not end")).expect("it can be started"))
     }
 
-    /// Runs what must succeed, and returns what it says in JSON.
+    /// Asserts success and returns the JSON output.
     pub async fn json(&self, arguments: &[&str]) -> Value {
-        let said = self.run(&[arguments, &["--json"]].concat()).await;
-        assert_eq!(said.code, 0, "{arguments:?}: {said:?}");
-        said.json()
+        let output = self.run(&[arguments, &["--json"]].concat()).await;
+        assert_eq!(output.code, 0, "{arguments:?}: {output:?}");
+        output.json()
     }
 
-    /// Runs what changes something, first dry and then really. Returns what each said.
-    pub async fn dry_then_really(&self, arguments: &[&str]) -> (Value, Value) {
-        let before = everything(&self.db).await;
+    /// Runs a command without and then with `--yes`.
+    pub async fn dry_run_then_apply(&self, arguments: &[&str]) -> (Value, Value) {
+        let before = snapshot(&self.db).await;
         let dry = self.json(arguments).await;
         assert_eq!(dry["dry_run"], true);
-        assert_eq!(everything(&self.db).await, before, "{arguments:?} changes nothing without --yes");
+        assert_eq!(snapshot(&self.db).await, before, "{arguments:?} changes nothing without --yes");
         let text = self.run(arguments).await;
         assert!(text.out.contains("Nothing was changed"), "{text:?}");
-        let really = self.json(&[arguments, &["--yes"]].concat()).await;
-        assert_eq!(really["dry_run"], false);
-        (dry, really)
+        let applied = self.json(&[arguments, &["--yes"]].concat()).await;
+        assert_eq!(applied["dry_run"], false);
+        (dry, applied)
     }
 
-    /// What is on record, oldest first: who, what, how many, whether it ended, details.
+    /// What is in the audit log, oldest first: who, what, how many, whether it ended, details.
     pub async fn actions(&self) -> Vec<(String, String, i64, bool, Value)> {
         let query =
             "SELECT who, what, how_many, ended_at IS NOT NULL, details FROM operator_actions ORDER BY action_id";
@@ -119,19 +119,19 @@ impl Ctl {
     }
 
     pub async fn last_action(&self) -> (String, String, i64, bool) {
-        let (who, what, how_many, has_ended, _) = self.actions().await.pop().expect("something is on record");
+        let (who, what, how_many, has_ended, _) = self.actions().await.pop().expect("something is in the audit log");
         (who, what, how_many, has_ended)
     }
 }
 
-pub fn said(output: Output) -> Said {
+pub fn capture(output: Output) -> CtlOutput {
     let text = |bytes: Vec<u8>| String::from_utf8(bytes).expect("it writes UTF-8");
-    Said { code: output.status.code().expect("it exits"), out: text(output.stdout), err: text(output.stderr) }
+    CtlOutput { code: output.status.code().expect("it exits"), out: text(output.stdout), err: text(output.stderr) }
 }
 
-/// Asserts that text for people fits a terminal of 80 columns.
+/// Asserts that all lines fit, except stored JSON, which is never wrapped.
 pub fn fits_80_columns(text: &str) {
-    for line in text.lines() {
+    for line in text.lines().filter(|line| !line.starts_with('{')) {
         assert!(line.chars().count() <= 80, "{line}\nis too long in\n{text}");
     }
 }
@@ -155,8 +155,8 @@ pub async fn run_at_a_terminal(ctl: &Ctl, arguments: &[&str]) -> String {
 }
 
 /// All rows of all tables that an operator may change.
-pub async fn everything(db: &PgPool) -> BTreeMap<&'static str, String> {
-    let mut everything = BTreeMap::new();
+pub async fn snapshot(db: &PgPool) -> BTreeMap<&'static str, String> {
+    let mut snapshot = BTreeMap::new();
     for table in [
         "outbox_events",
         "outbox_deliveries",
@@ -168,9 +168,9 @@ pub async fn everything(db: &PgPool) -> BTreeMap<&'static str, String> {
     ] {
         let sql = format!("SELECT coalesce(string_agg(t::text, E'\\n' ORDER BY t::text), '') FROM {table} t");
         let rows: String = sqlx::query_scalar(sqlx::AssertSqlSafe(sql)).fetch_one(db).await.unwrap();
-        everything.insert(table, rows);
+        snapshot.insert(table, rows);
     }
-    everything
+    snapshot
 }
 
 pub async fn fail(outbox: &Outbox, aggregate: Uuid, sequence: i64) {

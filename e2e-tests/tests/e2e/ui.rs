@@ -1,0 +1,102 @@
+//! The web UI in a real browser.
+
+use serde_json::json;
+use sqlx::PgPool;
+use test_support::stack_folder;
+use uuid::Uuid;
+
+use crate::support::browser::Browser;
+use crate::support::orders::paid;
+use crate::support::outboxctl::Ctl;
+use crate::support::ui_server::{UiServer, WITH_CHANGES};
+use test_support::things::Outbox;
+
+use e2e_tests::Pair;
+
+const HOSTILE: &str = "<script>hacked = 1</script><img src=x onerror='hacked = 1'>\u{202e}\u{1b}[2J\r\n";
+
+#[tokio::test]
+#[ignore = "needs Chromium"]
+async fn the_ui_shows_every_step_of_an_order_and_fits_any_screen() {
+    let browser = Browser::start().await;
+    let pair = Pair::start().await;
+    let order = paid(&pair).await.id;
+    let ui = UiServer::start(&Ctl::of_orders(&pair), &[]).await;
+
+    browser.open(ui.url("/")).await;
+    browser.shows("No problems").await;
+    browser.open(ui.url(&format!("/timeline?of={order}"))).await;
+    for step in [
+        "committed OrderCreated",
+        "stored OrderCreated",
+        "took the money",
+        "applied PaymentCaptured",
+        "published OrderPaid",
+    ] {
+        browser.shows(step).await;
+    }
+    pair.cancel(order).await;
+    browser.shows("returned the money").await;
+
+    let timeline = format!("/timeline?of={order}");
+    for (width, scheme) in [(360, "dark"), (1600, "light")] {
+        for path in ["/flow", "/events", &*timeline, "/dead-letters", "/actions"] {
+            browser.emulate(width, scheme).await;
+            browser.open(ui.url(path)).await;
+            assert!(!browser.is_too_wide().await, "{path} is wider than {width} pixels");
+            save_screenshot(&browser, &format!("{}-{width}", path.split(['/', '?']).nth(1).unwrap_or_default())).await;
+        }
+    }
+    browser.close().await;
+}
+
+/// Saves a screenshot below `target`.
+pub async fn save_screenshot(browser: &Browser, name: &str) {
+    let folder = stack_folder().unwrap().join("pictures");
+    std::fs::create_dir_all(&folder).unwrap();
+    std::fs::write(folder.join(format!("{name}.png")), browser.screenshot().await).unwrap();
+}
+
+#[tokio::test]
+#[ignore = "needs Chromium"]
+async fn hostile_content_is_shown_as_text() {
+    let browser = Browser::start().await;
+    let outbox = Outbox::new().await;
+    let ctl = Ctl::of(&outbox).await;
+    let (event, letter) = hostile_rows(&outbox.db).await;
+    let ui = UiServer::start(&ctl, &WITH_CHANGES).await;
+    browser.open(ui.login_url()).await;
+
+    let timeline = format!("/timeline?of={event}");
+    let letter = format!("/dead-letters/{letter}");
+    for path in ["/flow", "/events", &timeline, "/dead-letters", &letter, "/events?state=<script>hacked=1</script>"] {
+        browser.open(ui.url(path)).await;
+        browser.shows("<script>").await;
+        let foreign = "return document.querySelectorAll('main script, main img').length + (window.hacked ?? 0)";
+        assert_eq!(browser.run_script(foreign).await, json!(0), "{path}");
+        let text = browser.text().await;
+        assert!(!text.contains(['\u{202e}', '\u{1b}']), "{path}: {text:?}");
+        assert!(text.len() < 100_000, "{path} shows a part of a huge payload");
+    }
+    browser.close().await;
+}
+
+/// A failed event and a dead letter, with markup in every text and huge payloads.
+async fn hostile_rows(db: &PgPool) -> (Uuid, Uuid) {
+    let (event, letter) = (Uuid::now_v7(), Uuid::now_v7());
+    let payload = json!({"text": HOSTILE, "huge": "x".repeat(3_000_000)});
+    let insert_event =
+        "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type,
+                                                   event_version, payload, headers)
+                        VALUES ($1, $2, $1, 1, $2, 1, $3, jsonb_build_object('correlationid', $2))";
+    sqlx::query(insert_event).bind(event).bind(HOSTILE).bind(&payload).execute(db).await.unwrap();
+    let insert_delivery = "INSERT INTO outbox_deliveries (event_id, aggregate_type, aggregate_id, aggregate_sequence,
+                                                          created_at, failed_at, last_error)
+                           VALUES ($1, $2, $1, 1, now(), now(), $2)";
+    sqlx::query(insert_delivery).bind(event).bind(HOSTILE).execute(db).await.unwrap();
+    let insert_letter =
+        "INSERT INTO dead_letters (dead_letter_id, consumer, subject, headers, payload, reason, event_type)
+                         VALUES ($1, $2, $2, jsonb_build_object($2, $2), convert_to($3::text, 'UTF8'), $2, $2)";
+    sqlx::query(insert_letter).bind(letter).bind(HOSTILE).bind(payload.to_string()).execute(db).await.unwrap();
+    (event, letter)
+}

@@ -1,0 +1,72 @@
+//! Audit results.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::Serialize;
+
+/// The kind of violation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum FindingKind {
+    /// A business row has a sequence without an event.
+    RowWithoutEvent,
+    /// An event has a sequence that its business row has not reached.
+    EventWithoutRow,
+    /// The outbox lacks an event between two others of an aggregate.
+    SequenceGap,
+    /// An event is not published, or its stream does not have it.
+    EventWithoutPublication,
+    /// A stream has an event that its outbox does not have.
+    PublicationWithoutEvent,
+    /// A published event has not taken effect at its consumer.
+    PublicationWithoutEffect,
+    /// A consumer processed an event that its producer does not have.
+    EffectWithoutEvent,
+    /// Something happened twice.
+    DoubleEffect,
+}
+
+impl std::fmt::Display for FindingKind {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.pad(&serde_json::json!(self).as_str().unwrap_or_default().replace('_', " "))
+    }
+}
+
+/// One violation of the guarantee.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub struct Finding {
+    /// What is wrong.
+    pub kind: FindingKind,
+    /// The service where it shows.
+    pub service: String,
+    /// The event or the aggregate.
+    pub id: String,
+    /// A description.
+    pub detail: String,
+}
+
+/// What an audit compared, and what it found.
+#[derive(Debug, Clone, Default, Serialize)]
+pub struct Audit {
+    /// The numbers of rows, events, messages and effects that it compared.
+    pub checked: BTreeMap<String, i64>,
+    /// What it could not compare, and why.
+    pub notes: BTreeSet<String>,
+    /// What is wrong.
+    pub findings: Vec<Finding>,
+}
+
+impl Audit {
+    pub(crate) fn find(&mut self, kind: FindingKind, service: &str, id: impl ToString, detail: String) {
+        self.findings.push(Finding { kind, service: service.to_owned(), id: id.to_string(), detail });
+    }
+
+    pub(crate) fn count(&mut self, what: String, how_many: i64) {
+        *self.checked.entry(what).or_default() += how_many;
+    }
+
+    pub(crate) fn note(&mut self, note: String) {
+        self.notes.insert(note);
+    }
+}

@@ -1,0 +1,286 @@
+//! The audit between two services: the outbox of one against its stream and against the inbox of the other.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::TryStreamExt;
+use sqlx::FromRow;
+use time::OffsetDateTime;
+use uuid::Uuid;
+
+use super::finding::{Audit, FindingKind};
+use super::service::{AuditedService, CLOCK_SKEW};
+use crate::admin::error::OperatorError;
+use crate::admin::incidents::is_in_accepted_purge;
+use crate::admin::stream_messages::event_ids;
+use crate::admin::stream_status::stream_status;
+use crate::source::subscriptions;
+use crate::states::with_states;
+use crate::{Broker, BrokerError, interval};
+
+/// Compares the events of `producer` with its stream, and with the effects at `consumer`.
+pub(crate) async fn compare_flow(
+    audit: &mut Audit,
+    producer: &AuditedService<'_>,
+    consumer: &AuditedService<'_>,
+    broker: &Broker,
+) -> Result<(), OperatorError> {
+    let horizon = producer.horizon().await.map_err(|error| producer.context(error))?;
+    let is_recent = |time: OffsetDateTime| time > horizon;
+    // Effects first, the outbox last: what the first read sees must also be in the later ones.
+    let mut inboxes = Inbox::read_all(consumer, producer).await.map_err(|error| consumer.context(error))?;
+    let stream = StreamContents::read(broker, producer).await?;
+    inboxes.retain(|inbox| inbox.knows_producer || stream.durables.contains(&inbox.durable));
+    let outbox = read_outbox(audit, producer, &stream, &mut inboxes).await;
+    let outbox = outbox.map_err(|error| producer.context(error))?;
+
+    let (service, reader, name) = (producer.service(), consumer.service(), &producer.stream.name);
+    audit.count(format!("{service}: events"), outbox.len() as i64);
+    audit.count(format!("{name}: events in the stream"), stream.ids.len() as i64);
+
+    let is_unknown = |id: &Uuid| outbox.binary_search(id).is_err();
+    for id in stream.ids.iter().filter(|id| is_unknown(id)) {
+        if created_at(*id).is_some_and(is_recent) {
+            audit.find(FindingKind::PublicationWithoutEvent, service, id, format!("in stream {name}"));
+        }
+    }
+    if inboxes.is_empty() {
+        audit.note(format!("{reader} does not consume {name}: its effects are not compared"));
+    }
+    for Inbox { durable, effects, missing, knows_others, .. } in inboxes {
+        audit.count(format!("{durable}: effects"), effects.len() as i64);
+        explain_missing_effects(audit, consumer, &durable, missing).await.map_err(|error| consumer.context(error))?;
+        if knows_others {
+            audit.note(format!("{durable} also consumes other services: its effects may belong to events of those"));
+            continue;
+        }
+        for effect in effects.iter().filter(|effect| is_unknown(&effect.event_id)) {
+            if is_recent(created_at(effect.event_id).unwrap_or(effect.processed_at)) {
+                let detail = format!("processed by {durable} at {}, unknown to {service}", effect.processed_at);
+                audit.find(FindingKind::EffectWithoutEvent, reader, effect.event_id, detail);
+            }
+        }
+    }
+    Ok(())
+}
+
+/// The time in an event_id, which is a UUID of version 7.
+fn created_at(event_id: Uuid) -> Option<OffsetDateTime> {
+    let seconds = event_id.get_timestamp()?.to_unix().0;
+    OffsetDateTime::from_unix_timestamp(i64::try_from(seconds).ok()?).ok()
+}
+
+#[derive(FromRow)]
+struct Effect {
+    event_id: Uuid,
+    processed_at: OffsetDateTime,
+}
+
+struct Inbox {
+    /// The durable consumer that reads the producer's stream.
+    durable: String,
+    /// By event_id.
+    effects: Vec<Effect>,
+    /// Published events without an effect.
+    missing: BTreeMap<Uuid, Event>,
+    knows_producer: bool,
+    knows_others: bool,
+}
+
+impl Inbox {
+    async fn read_all(consumer: &AuditedService<'_>, producer: &AuditedService<'_>) -> sqlx::Result<Vec<Self>> {
+        let mut inboxes = Vec::new();
+        for (durable, stream) in subscriptions(consumer.db).await? {
+            if stream == producer.stream.name {
+                inboxes.push(Self { knows_producer: true, ..Self::read(consumer, producer, durable).await? });
+            }
+        }
+        if inboxes.is_empty() {
+            inboxes.push(Self::read(consumer, producer, consumer.service().to_owned()).await?);
+        }
+        Ok(inboxes)
+    }
+
+    async fn read(consumer: &AuditedService<'_>, producer: &AuditedService<'_>, durable: String) -> sqlx::Result<Self> {
+        let effects = sqlx::query_as(EFFECTS).bind(&durable).fetch_all(consumer.db).await?;
+        let query = sqlx::query_as(KNOWN_SOURCES).bind(&durable).bind(&producer.stream.source);
+        let (knows_producer, knows_others): (bool, bool) = query.fetch_one(consumer.db).await?;
+        Ok(Self { durable, effects, missing: BTreeMap::new(), knows_producer, knows_others })
+    }
+
+    fn has_processed(&self, event_id: Uuid) -> bool {
+        self.effects.binary_search_by_key(&event_id, |effect| effect.event_id).is_ok()
+    }
+}
+
+const EFFECTS: &str = "
+SELECT event_id, processed_at
+FROM processed_events
+WHERE consumer = $1
+ORDER BY event_id";
+
+const KNOWN_SOURCES: &str = "
+SELECT EXISTS (SELECT FROM inbox_sequences WHERE consumer = $1 AND source = $2),
+       EXISTS (SELECT FROM inbox_sequences WHERE consumer = $1 AND source <> $2)";
+
+struct StreamContents {
+    /// Sorted.
+    ids: Vec<Uuid>,
+    max_age: Option<Duration>,
+    durables: Vec<String>,
+}
+
+impl StreamContents {
+    async fn read(broker: &Broker, producer: &AuditedService<'_>) -> Result<Self, BrokerError> {
+        let name = &producer.stream.name;
+        let ids = event_ids(broker, name).await?;
+        match stream_status(broker, name).await {
+            Ok(status) => Ok(Self {
+                ids,
+                max_age: status.max_age_seconds.map(Duration::from_secs_f64),
+                durables: status.consumers.into_iter().map(|durable| durable.name).collect(),
+            }),
+            Err(BrokerError::NoStream(_)) => Ok(Self { ids, max_age: None, durables: Vec::new() }),
+            Err(error) => Err(error),
+        }
+    }
+
+    fn has(&self, event_id: Uuid) -> bool {
+        self.ids.binary_search(&event_id).is_ok()
+    }
+}
+
+#[derive(Clone, FromRow)]
+struct Event {
+    event_id: Uuid,
+    event_type: String,
+    aggregate_type: String,
+    aggregate_id: String,
+    aggregate_sequence: i64,
+    state: String,
+    /// The stream should have its message: it is young enough, and in no purge that an operator accepted.
+    is_in_retention: bool,
+}
+
+impl Event {
+    fn described(&self) -> String {
+        format!("{} {} of {}", self.event_type, self.aggregate_sequence, self.aggregate_id)
+    }
+}
+
+/// Streams the outbox, compares each event with the stream and the inboxes, and returns the sorted ids.
+async fn read_outbox(
+    audit: &mut Audit,
+    producer: &AuditedService<'_>,
+    stream: &StreamContents,
+    inboxes: &mut [Inbox],
+) -> Result<Vec<Uuid>, sqlx::Error> {
+    let mut outbox = Vec::new();
+    let query = sqlx::query_as(EVENTS)
+        .bind(stream.max_age.map(interval))
+        .bind(interval(CLOCK_SKEW))
+        .bind(&producer.stream.name);
+    let mut events = query.fetch(producer.db);
+    while let Some(event) = events.try_next().await? {
+        let event: Event = event;
+        outbox.push(event.event_id);
+        let (is_published, is_in_stream) = (event.state == "published", stream.has(event.event_id));
+        let problem = match is_published {
+            false => Some(event.state.clone()),
+            true if !is_in_stream && event.is_in_retention => Some(format!("not in stream {}", producer.stream.name)),
+            true => None,
+        };
+        if let Some(problem) = problem {
+            let detail = format!("{}: {problem}", event.described());
+            audit.find(FindingKind::EventWithoutPublication, producer.service(), event.event_id, detail);
+        }
+        let is_sent = is_published || is_in_stream;
+        for inbox in inboxes.iter_mut().filter(|inbox| is_sent && !inbox.has_processed(event.event_id)) {
+            inbox.missing.insert(event.event_id, event.clone());
+        }
+    }
+    outbox.sort_unstable();
+    Ok(outbox)
+}
+
+/// No relay will ever publish an event without a delivery.
+const EVENTS: &str = concat!(
+    "
+WITH unpublished AS (",
+    with_states!("outbox_deliveries WHERE published_at IS NULL"),
+    "
+)
+SELECT event.event_id, event.event_type, event.aggregate_type, event.aggregate_id, event.aggregate_sequence,
+       CASE WHEN delivery.event_id IS NULL THEN 'without a delivery'
+            WHEN delivery.published_at IS NOT NULL THEN 'published'
+            ELSE unpublished.state END AS state,
+       coalesce(delivery.published_at > coalesce(now() - $1::interval, '-infinity') + $2::interval, false)
+       AND NOT ",
+    is_in_accepted_purge!("$3"),
+    " AS is_in_retention
+FROM outbox_events event
+LEFT JOIN outbox_deliveries delivery USING (event_id)
+LEFT JOIN unpublished USING (event_id)"
+);
+
+/// Reports each sent event without an effect, and where the inbox has it. An event that an operator discarded is
+/// no finding.
+async fn explain_missing_effects(
+    audit: &mut Audit,
+    consumer: &AuditedService<'_>,
+    durable: &str,
+    mut missing: BTreeMap<Uuid, Event>,
+) -> Result<(), sqlx::Error> {
+    for id in sqlx::query_scalar::<_, Uuid>(DISCARDED).bind(durable).fetch_all(consumer.db).await? {
+        missing.remove(&id);
+    }
+    let given_up: Vec<SkippedRange> = sqlx::query_as(SKIPPED).bind(durable).fetch_all(consumer.db).await?;
+    missing.retain(|_, event| !given_up.iter().any(|gap| gap.contains(event)));
+    let ids: Vec<Uuid> = missing.keys().copied().collect();
+    let query = sqlx::query_as(UNAPPLIED).bind(durable).bind(ids);
+    let held: BTreeMap<Uuid, String> = query.fetch_all(consumer.db).await?.into_iter().collect();
+    for (id, event) in missing {
+        let state = held.get(&id).map_or("not in the inbox", String::as_str);
+        let detail = format!("{} in {durable}: {state}", event.described());
+        audit.find(FindingKind::PublicationWithoutEffect, consumer.service(), id, detail);
+    }
+    Ok(())
+}
+
+const UNAPPLIED: &str = "
+SELECT event_id, 'parked, ' || concat_ws(': ', reason, last_error)
+FROM parked_events
+WHERE consumer = $1 AND event_id = ANY ($2)
+UNION ALL
+SELECT event_id, 'dead letter, ' || reason
+FROM dead_letters
+WHERE consumer = $1 AND event_id = ANY ($2)";
+
+const DISCARDED: &str = "
+SELECT (letter ->> 'event_id')::uuid
+FROM operator_actions
+CROSS JOIN jsonb_array_elements(details -> 'letters') AS letter
+WHERE what IN ('dead-letters discard', 'parked discard')
+  AND letter ->> 'consumer' = $1 AND letter ->> 'event_id' IS NOT NULL";
+
+/// Events of an aggregate that had not arrived when an operator discarded a later one.
+#[derive(FromRow)]
+struct SkippedRange {
+    /// As `type/key`.
+    aggregate: String,
+    first: i64,
+    last: i64,
+}
+
+impl SkippedRange {
+    fn contains(&self, event: &Event) -> bool {
+        self.aggregate == format!("{}/{}", event.aggregate_type, event.aggregate_id)
+            && (self.first..=self.last).contains(&event.aggregate_sequence)
+    }
+}
+
+const SKIPPED: &str = "
+SELECT gap ->> 0 AS aggregate, (gap ->> 1)::bigint AS first, (gap ->> 2)::bigint AS last
+FROM operator_actions
+CROSS JOIN jsonb_array_elements(details -> 'given_up') AS gap
+WHERE what IN ('dead-letters discard', 'parked discard') AND details #>> '{letters,0,consumer}' = $1";

@@ -1,0 +1,98 @@
+//! The audit within one database: business rows against events, gaps in sequences, and what must happen once.
+
+use sqlx::AssertSqlSafe;
+
+use super::finding::{Audit, FindingKind};
+use super::service::AuditedService;
+use crate::admin::error::OperatorError;
+use crate::admin::hooks::{self, AggregateTable};
+
+/// Inserts the identifiers of `table`, which PostgreSQL has quoted, into `template`.
+fn sql(template: &str, table: &AggregateTable) -> AssertSqlSafe<String> {
+    let column = table.unique_column.as_deref().unwrap_or("NULL");
+    let parts: Vec<String> = template.split("{table}").map(|part| part.replace("{unique_column}", column)).collect();
+    AssertSqlSafe(parts.join(&table.table))
+}
+
+/// Compares the business tables of one service with its outbox. Each query returns the id and the detail of its findings.
+pub(crate) async fn compare_rows(audit: &mut Audit, side: &AuditedService<'_>) -> Result<(), OperatorError> {
+    let service = side.service();
+    for (id, detail) in sqlx::query_as::<_, (String, String)>(SEQUENCE_GAPS).fetch_all(side.db).await? {
+        audit.find(FindingKind::SequenceGap, service, id, detail);
+    }
+    let horizon = side.horizon().await?;
+    let tables = hooks::aggregate_tables(side.db).await?;
+    if tables.is_empty() {
+        audit.note(format!("{service} defines no outboxctl_aggregates(): its rows are not compared"));
+    }
+    for table in &tables {
+        if sqlx::query_scalar("SELECT to_regclass($1) IS NULL").bind(&table.table).fetch_one(side.db).await? {
+            audit.note(format!("{service} has no table {}", table.table));
+            continue;
+        }
+        let rows = sqlx::query_scalar(sql("SELECT count(*) FROM {table}", table)).fetch_one(side.db).await?;
+        audit.count(format!("{service}: {}", table.table), rows);
+        let checks = [
+            Some((FindingKind::RowWithoutEvent, ROWS_WITHOUT_EVENTS)),
+            Some((FindingKind::EventWithoutRow, EVENTS_WITHOUT_ROWS)),
+            table.each_event_once.then_some((FindingKind::DoubleEffect, DOUBLE_CHANGES)),
+            table.unique_column.is_some().then_some((FindingKind::DoubleEffect, DOUBLE_ROWS)),
+        ];
+        for (kind, template) in checks.into_iter().flatten() {
+            let query = sqlx::query_as::<_, (String, String)>(sql(template, table));
+            let query = query.bind(&table.aggregate_type).bind(horizon).bind(&table.table).bind(&table.unique_column);
+            for (id, detail) in query.fetch_all(side.db).await? {
+                audit.find(kind, service, id, detail);
+            }
+        }
+    }
+    Ok(())
+}
+
+const SEQUENCE_GAPS: &str = "
+SELECT aggregate_id, format('sequences %s to %s are missing', previous + 1, aggregate_sequence - 1)
+FROM (
+    SELECT aggregate_id, aggregate_sequence,
+           lag(aggregate_sequence) OVER (PARTITION BY aggregate_type, aggregate_id ORDER BY aggregate_sequence)
+           AS previous
+    FROM outbox_events
+) event
+WHERE aggregate_sequence > previous + 1";
+
+/// A row that was inserted after the horizon must have all of its events; a row that only changed after it must
+/// have the last one.
+const ROWS_WITHOUT_EVENTS: &str = "
+SELECT business.id::text, format('sequence %s has no event', expected.sequence)
+FROM {table} business
+CROSS JOIN LATERAL generate_series(
+    CASE WHEN business.created_at > $2 THEN 1 ELSE business.version END,
+    business.version
+) AS expected (sequence)
+LEFT JOIN outbox_events event
+       ON event.aggregate_type = $1
+      AND event.aggregate_id = business.id::text
+      AND event.aggregate_sequence = expected.sequence
+WHERE business.updated_at > $2
+  AND event.event_id IS NULL";
+
+const EVENTS_WITHOUT_ROWS: &str = "
+SELECT event.aggregate_id,
+       format('the last event is %s, but %s is at %s', max(event.aggregate_sequence), $3, coalesce(max(business.version), 0))
+FROM outbox_events event
+LEFT JOIN {table} business ON business.id::text = event.aggregate_id
+WHERE event.aggregate_type = $1
+GROUP BY event.aggregate_id
+HAVING max(event.aggregate_sequence) > coalesce(max(business.version), 0)";
+
+const DOUBLE_CHANGES: &str = "
+SELECT aggregate_id, format('%s %s times', event_type, count(*))
+FROM outbox_events
+WHERE aggregate_type = $1
+GROUP BY aggregate_id, event_type
+HAVING count(*) > 1";
+
+const DOUBLE_ROWS: &str = "
+SELECT {unique_column}::text, format('%s %s for one %s', count(*), $3, $4)
+FROM {table}
+GROUP BY {unique_column}
+HAVING count(*) > 1";

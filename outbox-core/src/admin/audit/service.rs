@@ -1,0 +1,47 @@
+//! One of the two services of an audit.
+
+use std::time::Duration;
+
+use sqlx::PgPool;
+use time::OffsetDateTime;
+
+use crate::admin::error::OperatorError;
+use crate::admin::operator::Operator;
+use crate::{StreamSpec, interval};
+
+/// How much the clocks of a service and of its database may differ.
+pub(crate) const CLOCK_SKEW: Duration = Duration::from_secs(300);
+
+pub(crate) struct AuditedService<'a> {
+    operator: &'a Operator,
+    pub(crate) db: &'a PgPool,
+    pub(crate) stream: StreamSpec,
+    /// How long its outbox keeps published events.
+    outbox_retention: Duration,
+}
+
+impl<'a> AuditedService<'a> {
+    pub(crate) async fn of(operator: &'a Operator, outbox_retention: Duration) -> Result<Self, OperatorError> {
+        Ok(Self { operator, db: &operator.db, stream: operator.source().await?, outbox_retention })
+    }
+
+    pub(crate) fn service(&self) -> &str {
+        self.stream.service()
+    }
+
+    pub(crate) fn context(&self, error: impl Into<OperatorError>) -> OperatorError {
+        self.operator.context(error)
+    }
+
+    /// The outbox still has every event that was published after this time.
+    pub(crate) async fn horizon(&self) -> Result<OffsetDateTime, sqlx::Error> {
+        let query = sqlx::query_scalar(HORIZON).bind(interval(self.outbox_retention)).bind(interval(CLOCK_SKEW));
+        query.fetch_one(self.db).await
+    }
+}
+
+/// Later than what retention has removed, and than what an operator has purged.
+const HORIZON: &str = "
+SELECT greatest(now() - $1::interval, max((details ->> 'cutoff')::timestamptz)) + $2::interval
+FROM operator_actions
+WHERE what = 'purge'";

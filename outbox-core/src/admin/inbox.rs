@@ -1,0 +1,154 @@
+//! Reads dead letters and parked events.
+
+use serde::Serialize;
+use sqlx::FromRow;
+use sqlx::postgres::PgRow;
+use uuid::Uuid;
+
+use super::error::OperatorError;
+use super::operator::Operator;
+use super::selection::Selection;
+use crate::WireMessage;
+use crate::database::column;
+
+/// Where a subscription keeps an event that it has not applied.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display)]
+#[strum(serialize_all = "kebab-case")]
+pub enum Queue {
+    /// `dead_letters`.
+    DeadLetters,
+    /// `parked_events`.
+    Parked,
+}
+
+/// A row of either [`Queue`], without its message. A malformed message has no identity.
+#[derive(Debug, Clone, Serialize, FromRow)]
+#[allow(missing_docs)]
+pub struct InboxEvent {
+    /// The `dead_letter_id`, or the `event_id` of a parked event.
+    #[serde(skip)]
+    pub id: Uuid,
+    /// `dead_at` or `parked_at`.
+    pub since: String,
+    pub dead_letter_id: Option<Uuid>,
+    /// The name of the subscription.
+    pub consumer: String,
+    pub event_id: Option<Uuid>,
+    pub source: Option<String>,
+    pub event_type: Option<String>,
+    pub aggregate_type: Option<String>,
+    pub aggregate_id: Option<String>,
+    pub aggregate_sequence: Option<i64>,
+    pub stream: Option<String>,
+    pub stream_sequence: Option<i64>,
+    pub subject: String,
+    /// For a parked event: `gap` or `retry`, then the last error.
+    pub reason: String,
+    pub attempts: i32,
+    pub next_attempt_at: Option<String>,
+}
+
+/// An [`InboxEvent`] with its message.
+#[derive(Debug, FromRow)]
+#[allow(missing_docs)]
+pub struct InboxMessage {
+    #[sqlx(flatten)]
+    pub event: InboxEvent,
+    #[sqlx(flatten)]
+    pub message: WireMessage,
+}
+
+/// An event must match every field that is set.
+#[derive(Debug, Clone, Default)]
+pub struct InboxFilter {
+    /// Ids may also be those of dead letters. Times refer to [`InboxEvent::since`].
+    pub selection: Selection,
+    /// The name of a subscription.
+    pub subscription: Option<String>,
+    /// A case-insensitive part of [`InboxEvent::reason`].
+    pub error: Option<String>,
+    /// The maximum number of events.
+    pub limit: Option<i64>,
+}
+
+/// Lists the matching events by subscription, aggregate and sequence: the order in which they must be resolved.
+pub async fn inbox_events(
+    operator: &Operator,
+    queue: Queue,
+    filter: &InboxFilter,
+) -> Result<Vec<InboxEvent>, OperatorError> {
+    fetch(operator, queue, filter, "").await
+}
+
+/// Like [`inbox_events`], but also reads the messages, which may be large.
+pub async fn inbox_messages(
+    operator: &Operator,
+    queue: Queue,
+    filter: &InboxFilter,
+) -> Result<Vec<InboxMessage>, OperatorError> {
+    fetch(operator, queue, filter, ", headers, payload").await
+}
+
+async fn fetch<T>(
+    operator: &Operator,
+    queue: Queue,
+    filter: &InboxFilter,
+    columns: &str,
+) -> Result<Vec<T>, OperatorError>
+where
+    T: for<'r> FromRow<'r, PgRow> + Send + Unpin,
+{
+    let rows = if queue == Queue::Parked { PARKED } else { DEAD_LETTERS };
+    let sql = format!(
+        "SELECT id, dead_letter_id, consumer, event_id, source, event_type, aggregate_type, aggregate_id, aggregate_sequence,
+                stream, stream_sequence, subject, error AS reason, attempts, to_json(at) #>> '{{}}' AS since,
+                to_json(next_attempt_at) #>> '{{}}' AS next_attempt_at{columns}
+         FROM ({rows}) queue
+         WHERE ($1::uuid[] IS NULL OR id = ANY ($1) OR event_id = ANY ($1))
+           AND ($2::text IS NULL OR $2 IN (aggregate_id, aggregate_type || '/' || aggregate_id))
+           AND ($3::text IS NULL OR event_type = $3)
+           AND ($4::timestamptz IS NULL OR at >= $4)
+           AND ($5::timestamptz IS NULL OR at < $5)
+           AND ($6::text IS NULL OR consumer = $6)
+           AND ($7::text IS NULL OR strpos(lower(error), lower($7)) > 0)
+         ORDER BY consumer, source, aggregate_type, aggregate_id, aggregate_sequence, at, id
+         LIMIT $8"
+    );
+    let query = filter.selection.query(sqlx::AssertSqlSafe(sql));
+    Ok(query.bind(&filter.subscription).bind(&filter.error).bind(filter.limit).fetch_all(&operator.db).await?)
+}
+
+const DEAD_LETTERS: &str = "
+SELECT *, dead_letter_id AS id, dead_at AS at, reason AS error, NULL::timestamptz AS next_attempt_at
+FROM dead_letters";
+
+const PARKED: &str = "
+SELECT *, event_id AS id, parked_at AS at, concat_ws(': ', reason, last_error) AS error,
+       NULL::uuid AS dead_letter_id, NULL AS stream
+FROM parked_events";
+
+/// Returns for each event, given by id, aggregate and sequence, whether `subscription` will not handle it any more: it is a dead
+/// letter, or its aggregate is past it. A service that acts before an event's commit uses it to find what to compensate.
+pub async fn is_finished(
+    db: &sqlx::PgPool,
+    subscription: &crate::Subscription,
+    events: &[(Uuid, crate::AggregateId, i64)],
+) -> sqlx::Result<Vec<bool>> {
+    sqlx::query_scalar(IS_FINISHED)
+        .bind(&subscription.durable)
+        .bind(&subscription.stream.source)
+        .bind(column(events, |event| event.0))
+        .bind(column(events, |event| &event.1.kind))
+        .bind(column(events, |event| &event.1.key))
+        .bind(column(events, |event| event.2))
+        .fetch_all(db)
+        .await
+}
+
+const IS_FINISHED: &str = "
+    SELECT EXISTS (SELECT FROM dead_letters WHERE consumer = $1 AND event_id = event.id) OR coalesce((
+        SELECT last_sequence >= event.sequence FROM inbox_sequences
+        WHERE (consumer, source, aggregate_type, aggregate_id) = ($1, $2, event.type, event.key)
+    ), false)
+    FROM unnest($3::uuid[], $4::text[], $5::text[], $6::bigint[]) WITH ORDINALITY AS event (id, type, key, sequence, index)
+    ORDER BY index";

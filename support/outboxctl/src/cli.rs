@@ -1,0 +1,116 @@
+//! Parses the command line and dispatches to a command.
+
+use std::process::ExitCode;
+
+use clap::{CommandFactory, Parser, Subcommand};
+use futures::FutureExt;
+use outbox_core::admin::Queue;
+
+use crate::commands::{audit, inbox, incidents, list, purge, release, replay, republish, requeue, serve, show, status};
+use crate::connection::ConnectionArgs;
+use crate::error::Error;
+use crate::output::{Output, log};
+
+/// Inspects and repairs a service's outbox and inbox.
+///
+/// A command that changes data is a dry run until you add --yes.
+/// Changes are recorded in the table operator_actions.
+#[derive(Parser)]
+#[command(
+    name = "outboxctl",
+    version,
+    verbatim_doc_comment,
+    after_help = "Exit codes: 0 done; 1 problem found or command failed; 2 bad arguments."
+)]
+struct Cli {
+    #[command(flatten)]
+    connection: ConnectionArgs,
+    /// Print JSON.
+    #[arg(long, global = true)]
+    json: bool,
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    #[command(flatten)]
+    Service(Box<ServiceCommand>),
+    Serve(serve::Args),
+    /// Print shell completions.
+    Completions {
+        /// Shell.
+        shell: clap_complete::Shell,
+    },
+}
+
+#[derive(Subcommand)]
+enum ServiceCommand {
+    /// Show backlogs and problems; exit code 1 if an operator must act.
+    Status,
+    List(list::Args),
+    Show(show::Args),
+    Requeue(requeue::Args),
+    Release(release::Args),
+    Replay(replay::Args),
+    Purge(purge::Args),
+    /// Inspect, retry or discard dead letters.
+    #[command(subcommand)]
+    DeadLetters(inbox::Command),
+    /// Inspect, retry or discard parked events.
+    #[command(subcommand)]
+    Parked(inbox::Command),
+    Audit(audit::Args),
+    Republish(republish::Args),
+    /// List or resolve data-loss incidents.
+    #[command(subcommand)]
+    Incidents(incidents::Command),
+}
+
+/// Runs `outboxctl` with the arguments of this process.
+pub async fn run() -> ExitCode {
+    let cli: Cli = service_kit::config::read();
+    let result = match cli.command {
+        Command::Completions { shell } => Ok(completions(shell).print(cli.json)),
+        Command::Serve(args) => args.run(&cli.connection).await,
+        Command::Service(command) => dispatch(*command, &cli.connection).await.map(|output| output.print(cli.json)),
+    };
+    result.unwrap_or_else(|error| {
+        log(outbox_core::error_chain(&error));
+        error.exit_code()
+    })
+}
+
+async fn dispatch(command: ServiceCommand, connection: &ConnectionArgs) -> Result<Output, Error> {
+    let operator = &connection.database()?;
+    let peer = connection.peer()?;
+    let broker = &connection.broker().await?;
+    let output = match command {
+        ServiceCommand::Status => status::run(operator, broker).boxed(),
+        ServiceCommand::List(args) => args.run(operator).boxed(),
+        ServiceCommand::Show(args) => args.run(operator, peer.as_ref(), broker).boxed(),
+        ServiceCommand::Requeue(args) => args.run(operator).boxed(),
+        ServiceCommand::Release(args) => args.run(operator).boxed(),
+        ServiceCommand::Replay(args) => args.run(operator, broker).boxed(),
+        ServiceCommand::Purge(args) => args.run(operator).boxed(),
+        ServiceCommand::DeadLetters(command) => command.run(operator, Queue::DeadLetters).boxed(),
+        ServiceCommand::Parked(command) => command.run(operator, Queue::Parked).boxed(),
+        ServiceCommand::Audit(args) => {
+            let peer = peer.as_ref().ok_or(Error::Usage("neither PEER_DATABASE_URL nor --peer-database-url is set"))?;
+            args.run(operator, peer, broker).boxed()
+        }
+        ServiceCommand::Republish(args) => args.run(operator, peer.as_ref(), broker).boxed(),
+        ServiceCommand::Incidents(command) => command.run(operator).boxed(),
+    };
+    operator.check().await?;
+    Ok(output.await.map_err(|error| operator.context(error))?)
+}
+
+fn completions(shell: clap_complete::Shell) -> Output {
+    // Buffered, because the generator panics on a closed pipe.
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut Cli::command(), "outboxctl", &mut script);
+    let mut output = Output::new(&String::from_utf8_lossy(&script));
+    output.verbatim(script);
+    output
+}

@@ -1,0 +1,92 @@
+//! Arguments that several commands share.
+
+use outbox_core::admin::{DryRun, Operator, OperatorError, Selection, TimeBound};
+use service_kit::config::duration;
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
+use uuid::Uuid;
+
+#[derive(clap::Args)]
+pub struct Confirm {
+    /// Apply the change; the default is a dry run.
+    #[arg(long)]
+    yes: bool,
+}
+
+impl Confirm {
+    pub fn dry_run(&self) -> DryRun {
+        if self.yes { DryRun::No } else { DryRun::Yes }
+    }
+}
+
+#[derive(clap::Args)]
+pub struct Selector {
+    /// These events.
+    #[arg(value_name = "ID", value_parser = parse_id, conflicts_with_all = &Selector::ARGS[1..])]
+    ids: Vec<Uuid>,
+    /// Events of this aggregate.
+    #[arg(long, value_name = "[TYPE/]KEY")]
+    aggregate: Option<String>,
+    /// Events of this type.
+    #[arg(long = "type", value_name = "TYPE")]
+    event_type: Option<String>,
+    /// Events stored at this time or later: RFC 3339, or an age such as 2h.
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    since: Option<TimeBound>,
+    /// Events stored before this time.
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    until: Option<TimeBound>,
+}
+
+impl Selector {
+    pub const ARGS: [&str; 5] = ["ids", "aggregate", "event_type", "since", "until"];
+
+    /// Requires a selector or one of `others`, so that no command affects everything by accident.
+    pub fn required(others: &[&'static str]) -> clap::ArgGroup {
+        clap::ArgGroup::new("selection").required(true).multiple(true).args(Self::ARGS).args(others)
+    }
+
+    pub async fn resolve(self, operator: &Operator) -> Result<Selection, OperatorError> {
+        let resolve = async |bound| match bound {
+            Some(bound) => operator.at(bound).await.map(Some),
+            None => Ok(None),
+        };
+        Ok(Selection {
+            ids: (!self.ids.is_empty()).then_some(self.ids),
+            aggregate: self.aggregate,
+            event_type: self.event_type,
+            since: resolve(self.since).await?,
+            until: resolve(self.until).await?,
+        })
+    }
+}
+
+pub fn parse_id(text: &str) -> Result<Uuid, &'static str> {
+    text.parse().map_err(|_| "not a UUID")
+}
+
+fn parse_time(text: &str) -> Result<TimeBound, String> {
+    if let Ok(time) = OffsetDateTime::parse(text, &Rfc3339) {
+        return Ok(TimeBound::At(time));
+    }
+    duration(text)
+        .map(TimeBound::Ago)
+        .map_err(|_| "must be a time such as 2026-01-31T12:00:00Z, or an age such as 2h".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn a_time_is_rfc_3339_or_an_age() {
+        assert_eq!(parse_time("2h"), Ok(TimeBound::Ago(Duration::from_secs(7200))));
+        assert_eq!(parse_time("1970-01-01T00:00:00Z"), Ok(TimeBound::At(OffsetDateTime::UNIX_EPOCH)));
+        assert_eq!(parse_time("1970-01-01T01:00:00+01:00"), Ok(TimeBound::At(OffsetDateTime::UNIX_EPOCH)));
+        for wrong in ["", "yesterday", "2h ago", "-2h", "1970-01-01", "1970-01-01T00:00:00"] {
+            assert!(parse_time(wrong).is_err(), "{wrong}");
+        }
+    }
+}

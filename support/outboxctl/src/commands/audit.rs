@@ -1,0 +1,55 @@
+//! `outboxctl audit`.
+
+use std::time::Duration;
+
+use outbox_core::Broker;
+use outbox_core::admin::{self, Operator, OperatorError};
+use service_kit::config::{RetentionArgs, duration};
+
+use crate::format::counted;
+use crate::output::{Output, Row};
+
+/// Compare two services; exit code 1 if events are lost or doubled.
+#[derive(clap::Args)]
+pub struct Args {
+    /// Base delay of three rechecks, which exclude events in flight.
+    #[arg(long, env, default_value = "1s", value_parser = duration)]
+    audit_recheck_delay: Duration,
+    #[command(flatten)]
+    retention: RetentionArgs,
+}
+
+impl Args {
+    pub async fn run(self, operator: &Operator, peer: &Operator, broker: &Broker) -> Result<Output, OperatorError> {
+        const MAX_ROWS: usize = 50;
+        let audit =
+            admin::audit([operator, peer], self.retention.outbox_retention, self.audit_recheck_delay, broker).await?;
+        let mut output = Output::new(&audit);
+        audit.checked.iter().for_each(|(name, count)| output.line(format!("{name}: {count}")));
+        audit.notes.iter().for_each(|note| output.warning(note));
+        for findings in audit.findings.chunk_by(|a, b| a.kind == b.kind) {
+            output.line("");
+            output.heading(format!("{}: {}", findings[0].kind, findings.len()));
+            output.table(
+                &["id", "service"],
+                findings
+                    .iter()
+                    .take(MAX_ROWS)
+                    .map(|finding| Row::new(&[&finding.id, &finding.service]).details([&finding.detail])),
+            );
+            if findings.len() > MAX_ROWS {
+                output.line("--json prints the rest");
+            }
+        }
+        if !audit.findings.is_empty() {
+            output.problem(counted(audit.findings.len() as i64, "finding"));
+        } else if audit.checked.values().all(|count| *count == 0) {
+            output.warning("Nothing was compared: both services are empty.");
+        } else if !audit.notes.is_empty() {
+            output.warning("Nothing is wrong in what was compared, but not everything was.");
+        } else {
+            output.success("no event is lost, no effect is doubled");
+        }
+        Ok(output)
+    }
+}

@@ -1,0 +1,163 @@
+//! `outboxctl dead-letters` and `outboxctl parked`.
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use outbox_core::Envelope;
+use outbox_core::admin::{
+    self, InboxEvent, InboxFilter, InboxMessage, Operator, OperatorError, Queue, Resolution, Selection,
+};
+use serde_json::json;
+use uuid::Uuid;
+
+use super::args::{Confirm, Selector, parse_id};
+use crate::format::{age, counted};
+use crate::output::{Output, Row, optional};
+
+#[derive(clap::Subcommand)]
+pub enum Command {
+    /// List events by subscription, aggregate and sequence.
+    List {
+        #[command(flatten)]
+        filter: FilterArgs,
+        /// Maximum number of events.
+        #[arg(long, value_parser = 1..)]
+        limit: Option<i64>,
+        /// Show every field.
+        #[arg(long)]
+        wide: bool,
+    },
+    /// Show an event with its message.
+    Show {
+        /// Id of the event or the dead letter.
+        #[arg(value_parser = parse_id)]
+        id: Uuid,
+    },
+    /// Retry events now, and reset their attempts.
+    Retry(ResolveArgs),
+    /// Discard events; their aggregates continue without them.
+    Discard(ResolveArgs),
+}
+
+#[derive(clap::Args)]
+pub struct FilterArgs {
+    #[command(flatten)]
+    selector: Selector,
+    /// Events of this subscription.
+    #[arg(long, alias = "consumer", value_name = "NAME")]
+    subscription: Option<String>,
+    /// Events whose reason or last error contains this text.
+    #[arg(long, value_name = "TEXT")]
+    error: Option<String>,
+}
+
+#[derive(clap::Args)]
+#[command(group = Selector::required(&["subscription", "error", "all"]))]
+pub struct ResolveArgs {
+    #[command(flatten)]
+    filter: FilterArgs,
+    /// All events.
+    #[arg(long, conflicts_with_all = Selector::ARGS)]
+    all: bool,
+    #[command(flatten)]
+    confirm: Confirm,
+}
+
+impl FilterArgs {
+    async fn resolve(self, operator: &Operator, limit: Option<i64>) -> Result<InboxFilter, OperatorError> {
+        Ok(InboxFilter {
+            selection: self.selector.resolve(operator).await?,
+            subscription: self.subscription,
+            error: self.error,
+            limit,
+        })
+    }
+}
+
+impl Command {
+    pub async fn run(self, operator: &Operator, queue: Queue) -> Result<Output, OperatorError> {
+        match self {
+            Self::List { filter, limit, wide } => {
+                let events = admin::inbox_events(operator, queue, &filter.resolve(operator, limit).await?).await?;
+                let mut output = Output::new(&events);
+                table(&mut output, &events, wide);
+                if events.is_empty() {
+                    output.line(format!("no {}s", noun(queue)));
+                }
+                Ok(output)
+            }
+            Self::Show { id } => show(operator, queue, id).await,
+            Self::Retry(args) => resolve(operator, queue, Resolution::Retry, args).await,
+            Self::Discard(args) => resolve(operator, queue, Resolution::Discard, args).await,
+        }
+    }
+}
+
+async fn show(operator: &Operator, queue: Queue, id: Uuid) -> Result<Output, OperatorError> {
+    let filter = InboxFilter { selection: Selection::of(vec![id]), ..InboxFilter::default() };
+    let messages = admin::inbox_messages(operator, queue, &filter).await?;
+    let json = messages.iter().map(|InboxMessage { event, message }| match str::from_utf8(&message.payload) {
+        Ok(text) => (event, json!({"headers": message.headers, "payload": text})),
+        Err(_) => {
+            (event, json!({"headers": message.headers, "payload_base64": BASE64_STANDARD.encode(&message.payload)}))
+        }
+    });
+    let mut output = Output::new(&Vec::from_iter(json));
+    if messages.is_empty() {
+        output.problem(format!("no {} has the id {id}", noun(queue)));
+    }
+    for InboxMessage { event, message } in &messages {
+        output.heading(format!("{} of subscription {}", noun(queue), event.consumer));
+        output.fields(event);
+        message.headers.iter().for_each(|(name, value)| output.field("header", format!("{name}: {value}")));
+        output.line("  payload");
+        output.verbatim(&message.payload);
+        if let Err(error) = Envelope::read(message) {
+            output.warning(format!("{error}: it can only be discarded"));
+        }
+    }
+    Ok(output)
+}
+
+async fn resolve(
+    operator: &Operator,
+    queue: Queue,
+    resolution: Resolution,
+    args: ResolveArgs,
+) -> Result<Output, OperatorError> {
+    let filter = args.filter.resolve(operator, None).await?;
+    let result = admin::resolve(operator, queue, resolution, &filter, args.confirm.dry_run()).await?;
+    let mut output = Output::change(&result.command, args.confirm.dry_run(), &result);
+    let count = counted(result.resolved.len() as i64, noun(queue));
+    match resolution {
+        Resolution::Retry => output.summary("retry", "retrying", count),
+        Resolution::Discard => output.summary("discard", "discarded", count),
+    }
+    table(&mut output, &result.resolved, false);
+    for (aggregate, first, last) in result.given_up {
+        output.warning(format!("sequences {first} to {last} of {aggregate} never arrived and are skipped"));
+    }
+    for (event, reason) in result.refused {
+        output.problem(format!("{} in {}: {reason}", event.event_id.unwrap_or(event.id), event.consumer));
+    }
+    for id in result.unknown {
+        output.problem(format!("no {} has the id {id}", noun(queue)));
+    }
+    Ok(output)
+}
+
+fn table(output: &mut Output, events: &[InboxEvent], wide: bool) {
+    let rows = events.iter().map(|event| {
+        let row =
+            Row::new(&[&event.event_id.unwrap_or(event.id), &event.attempts, &age(&event.since), &event.consumer]);
+        if wide {
+            return row.all_fields(event);
+        }
+        let [name, kind, key] = [&event.event_type, &event.aggregate_type, &event.aggregate_id].map(optional);
+        row.details(event.aggregate_sequence.map(|sequence| format!("{name}, sequence {sequence} of {kind}/{key}")))
+            .details([&event.reason])
+    });
+    output.table(&["id", "attempts", "age", "subscription"], rows);
+}
+
+fn noun(queue: Queue) -> &'static str {
+    if queue == Queue::Parked { "parked event" } else { "dead letter" }
+}

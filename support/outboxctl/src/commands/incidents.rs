@@ -1,0 +1,65 @@
+//! `outboxctl incidents`.
+
+use outbox_core::admin::{self, Operator, OperatorError};
+use strum::VariantNames;
+
+use super::args::Confirm;
+use crate::format::{age, counted};
+use crate::output::{Output, Row};
+
+#[derive(clap::Subcommand)]
+pub enum Command {
+    /// List incidents, and the changes that a restore lost.
+    List,
+    /// Close an incident that you have repaired by hand, or accept.
+    Resolve {
+        /// Kind of incident, as the list shows it.
+        #[arg(value_parser = admin::IncidentKind::VARIANTS.to_vec(), hide_possible_values = true)]
+        kind: String,
+        #[command(flatten)]
+        confirm: Confirm,
+    },
+}
+
+impl Command {
+    pub async fn run(self, operator: &Operator) -> Result<Output, OperatorError> {
+        let report;
+        let mut output;
+        if let Self::Resolve { kind, confirm } = self {
+            report = admin::resolve_incidents(operator, &kind, confirm.dry_run()).await?;
+            output = Output::change("incidents resolve", confirm.dry_run(), &report);
+            output.summary("resolve", "resolved", counted(report.incidents.len() as i64, "incident"));
+        } else {
+            report = admin::incidents(operator).await?;
+            output = Output::new(&report);
+            output.line(counted(report.incidents.len() as i64, "incident"));
+        }
+        table(&mut output, &report.incidents);
+        output.table(
+            &["lost changes of", "key", "first", "last"],
+            report.lost_changes.iter().map(|row| {
+                Row::new(&[&row.aggregate_type, &row.aggregate_id, &row.first_sequence, &row.last_sequence])
+            }),
+        );
+        if !report.lost_changes.is_empty() {
+            output.warning("Resolving repairs no row. Make these changes by hand first: see the runbook.");
+        }
+        Ok(output)
+    }
+}
+
+pub fn table(output: &mut Output, incidents: &[admin::Incident]) {
+    let rows = incidents.iter().map(|row| {
+        let state = if row.resolved_at.is_some() { "resolved" } else { "open" };
+        Row::new(&[
+            &row.kind,
+            &row.stream,
+            &row.first_sequence,
+            &row.last_sequence,
+            &row.events,
+            &age(&row.noticed_at),
+            &state,
+        ])
+    });
+    output.table(&["incident", "stream", "first", "last", "events", "age", "state"], rows);
+}

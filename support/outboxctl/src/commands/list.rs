@@ -1,0 +1,63 @@
+//! `outboxctl list`.
+
+use outbox_core::admin::{self, Operator, OperatorError};
+use strum::VariantNames;
+
+use super::args::Selector;
+use crate::format::{age, counted};
+use crate::output::{Output, Row};
+
+/// List outbox events, newest first.
+#[derive(clap::Args)]
+pub struct Args {
+    #[command(flatten)]
+    selector: Selector,
+    /// Events in this state.
+    #[arg(long, value_parser = admin::State::VARIANTS.to_vec())]
+    state: Option<String>,
+    /// Events whose last error contains this text.
+    #[arg(long, value_name = "TEXT")]
+    error: Option<String>,
+    /// Maximum number of events.
+    #[arg(long, default_value_t = 50, value_parser = 1..)]
+    limit: i64,
+    /// Show every field.
+    #[arg(long)]
+    wide: bool,
+}
+
+impl Args {
+    pub async fn run(self, operator: &Operator) -> Result<Output, OperatorError> {
+        let filter = admin::Filter {
+            selection: self.selector.resolve(operator).await?,
+            state: self.state.and_then(|state| state.parse().ok()),
+            error: self.error,
+            limit: self.limit,
+        };
+        let events = admin::list(operator, &filter).await?;
+        let mut output = Output::new(&events);
+        let rows = events.iter().map(|event| {
+            let row = Row::new(&[
+                &event.event_id,
+                &event.aggregate_sequence,
+                &event.state,
+                &age(&event.created_at),
+                &event.event_type,
+            ])
+            .colored(&event.state);
+            if self.wide {
+                return row.all_fields(event);
+            }
+            row.details(
+                event.last_error.iter().map(|error| format!("{}: {error}", counted(event.attempts.into(), "attempt"))),
+            )
+        });
+        output.table(&["event", "#", "state", "age", "type"], rows);
+        if events.is_empty() {
+            output.line("no such event");
+        } else if events.len() as i64 == self.limit {
+            output.line("Raise --limit to see more.");
+        }
+        Ok(output)
+    }
+}

@@ -1,0 +1,16 @@
+//! One module for each command, with its arguments, logic and output.
+
+mod args;
+pub mod audit;
+pub mod inbox;
+pub mod incidents;
+pub mod list;
+mod progress;
+pub mod purge;
+pub mod release;
+pub mod replay;
+pub mod republish;
+pub mod requeue;
+pub mod serve;
+pub mod show;
+pub mod status;

@@ -1,0 +1,29 @@
+//! `outboxctl release`.
+
+use outbox_core::admin::{self, Operator, OperatorError};
+
+use super::args::Confirm;
+use crate::format::events;
+use crate::output::Output;
+
+/// Clear the leases of a dead worker.
+#[derive(clap::Args)]
+pub struct Args {
+    /// Worker, as status shows it.
+    worker: String,
+    #[command(flatten)]
+    confirm: Confirm,
+}
+
+impl Args {
+    pub async fn run(self, operator: &Operator) -> Result<Output, OperatorError> {
+        let result = admin::release(operator, &self.worker, self.confirm.dry_run()).await?;
+        let mut output = Output::change("release", self.confirm.dry_run(), &result);
+        match result.impact.total.events {
+            0 => output.warning(format!("No worker {} holds a lease. See outboxctl status.", self.worker)),
+            count => output.summary("release", "released", events(count)),
+        }
+        output.impact(&result.impact);
+        Ok(output)
+    }
+}

@@ -1,0 +1,58 @@
+//! `outboxctl replay`.
+
+use outbox_core::Broker;
+use outbox_core::admin::{self, DryRun, Operator, OperatorError};
+use serde_json::json;
+use uuid::Uuid;
+
+use super::args::{Confirm, Selector, parse_id};
+use super::progress::{Progress, cancel_on_signal};
+use crate::format::events;
+use crate::output::Output;
+
+/// Publish events again; every subscription receives them once more.
+#[derive(clap::Args)]
+#[command(group = Selector::required(&[]))]
+pub struct Args {
+    #[command(flatten)]
+    selector: Selector,
+    /// Maximum events per second.
+    #[arg(long, value_name = "N", default_value = "500")]
+    rate: std::num::NonZeroU32,
+    /// Resume an interrupted replay after this event.
+    #[arg(long, value_name = "EVENT_ID", value_parser = parse_id)]
+    after: Option<Uuid>,
+    #[command(flatten)]
+    confirm: Confirm,
+}
+
+impl Args {
+    pub async fn run(self, operator: &Operator, broker: &Broker) -> Result<Output, OperatorError> {
+        let selection = self.selector.resolve(operator).await?;
+        let refused = admin::not_published(operator, &selection).await?;
+        let mut output;
+        if self.confirm.dry_run() == DryRun::Yes {
+            let impact = admin::published(operator, &selection, self.after).await?;
+            output = Output::change("replay", DryRun::Yes, &json!({"impact": impact, "refused": refused}));
+            output.line(format!("would publish {} again, {} per second", events(impact.total.events), self.rate));
+            output.impact(&impact);
+        } else {
+            let mut progress = Progress::new("published again");
+            let report = |sent, total| progress.show(sent as i64, Some(total));
+            let replayed =
+                admin::replay(operator, broker, &selection, self.after, self.rate.get(), &cancel_on_signal(), report)
+                    .await?;
+            output = Output::change("replay", DryRun::No, &json!({"replayed": replayed, "refused": refused}));
+            output.line(format!("published {} again", events(replayed.sent as i64)));
+            if let Some(reason) = replayed.interrupted {
+                let after =
+                    replayed.last.or(self.after).map(|last| format!(" with --after {last}")).unwrap_or_default();
+                output.problem(format!("interrupted: {reason}; run it again{after}"));
+            }
+        }
+        for id in refused {
+            output.problem(format!("{id} is not published"));
+        }
+        Ok(output)
+    }
+}

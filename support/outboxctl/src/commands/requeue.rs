@@ -1,0 +1,34 @@
+//! `outboxctl requeue`.
+
+use outbox_core::admin::{self, Operator, OperatorError};
+
+use super::args::{Confirm, Selector};
+use crate::format::events;
+use crate::output::Output;
+
+/// Retry failed events, and unblock their aggregates.
+#[derive(clap::Args)]
+#[command(group = Selector::required(&["all_failed"]))]
+pub struct Args {
+    #[command(flatten)]
+    selector: Selector,
+    /// All failed events.
+    #[arg(long, conflicts_with_all = Selector::ARGS)]
+    all_failed: bool,
+    #[command(flatten)]
+    confirm: Confirm,
+}
+
+impl Args {
+    pub async fn run(self, operator: &Operator) -> Result<Output, OperatorError> {
+        let result = admin::requeue(operator, &self.selector.resolve(operator).await?, self.confirm.dry_run()).await?;
+        let mut output = Output::change("requeue", self.confirm.dry_run(), &result);
+        output.summary("requeue", "requeued", events(result.impact.total.events));
+        output.summary("unblock", "unblocked", events(result.successors as i64));
+        output.impact(&result.impact);
+        for id in result.refused {
+            output.problem(format!("{id} is not a failed event of this outbox"));
+        }
+        Ok(output)
+    }
+}

@@ -1,0 +1,63 @@
+//! `outboxctl serve`.
+
+use std::net::SocketAddr;
+use std::process::ExitCode;
+
+use uuid::Uuid;
+
+use super::progress::cancel_on_signal;
+use crate::connection::ConnectionArgs;
+use crate::error::Error;
+use crate::output::log;
+use crate::web::Ui;
+
+/// Serve the web UI.
+///
+/// It shows the services of DATABASE_URL, PEER_DATABASE_URL and all DATABASE_URL_* variables.
+#[derive(clap::Args)]
+pub struct Args {
+    /// Do not serve; exit with 0 if the UI at UI_ADDR responds.
+    #[arg(long)]
+    health_check: bool,
+    /// Listen address. Beyond loopback, it needs a token.
+    #[arg(long, env, value_name = "ADDRESS", default_value = "127.0.0.1:8000")]
+    ui_addr: SocketAddr,
+    /// Public host name, if the UI is behind a proxy.
+    #[arg(long, env, value_name = "NAME")]
+    ui_name: Option<String>,
+    /// Password for every request, with any user name.
+    #[arg(long, env, hide_env_values = true, value_name = "TOKEN")]
+    ui_token: Option<String>,
+    /// Allow reading without a token beyond loopback.
+    #[arg(long, env)]
+    ui_allow_anonymous: bool,
+    /// Enable repairs. Without UI_TOKEN, a token is generated and printed.
+    #[arg(long)]
+    allow_changes: bool,
+}
+
+impl Args {
+    /// Starts even if no server is reachable, because that is when operators need it.
+    pub async fn run(self, connection: &ConnectionArgs) -> Result<ExitCode, Error> {
+        if self.health_check {
+            return Ok(service_kit::check_health(self.ui_addr).await);
+        }
+        let mut token = self.ui_token.filter(|token| !token.is_empty());
+        if token.is_none() && self.allow_changes {
+            log(format!("log in with the password {}", token.insert(Uuid::new_v4().simple().to_string())));
+        }
+        if token.is_none() && !self.ui_addr.ip().is_loopback() && !self.ui_allow_anonymous {
+            return Err(Error::Usage("UI_ADDR is not a loopback address: set UI_TOKEN, or UI_ALLOW_ANONYMOUS=true"));
+        }
+        let routes = Ui::new(connection.all_databases()?, connection.broker().await?)
+            .with_name(self.ui_name)
+            .with_token(token)
+            .allow_changes(self.allow_changes)
+            .routes()
+            .route("/health/status", axum::routing::get(async || "ready"));
+        let listener = service_kit::bind("UI_ADDR", self.ui_addr).await?;
+        log(format!("the web UI is at http://{}", listener.local_addr().unwrap_or(self.ui_addr)));
+        service_kit::serve(listener, routes, service_kit::Limits::default(), cancel_on_signal()).await;
+        Ok(ExitCode::SUCCESS)
+    }
+}

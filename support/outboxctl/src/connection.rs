@@ -1,0 +1,81 @@
+//! Connection settings.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use outbox_core::Broker;
+use outbox_core::admin::Operator;
+use service_kit::{ConnectionSettings, StartError};
+use sqlx::postgres::PgPoolOptions;
+
+use crate::error::Error;
+
+const NO_DATABASE: Error = Error::Usage("neither DATABASE_URL nor --database-url is set");
+
+#[derive(clap::Args)]
+pub struct ConnectionArgs {
+    /// PostgreSQL database of the service.
+    #[arg(long, env, global = true, hide_env_values = true)]
+    database_url: Option<String>,
+    /// NATS with JetStream.
+    #[arg(
+        long,
+        env,
+        global = true,
+        hide_env_values = true,
+        value_name = "URL[,URL]",
+        default_value = "nats://127.0.0.1:4222"
+    )]
+    nats_url: String,
+    /// PostgreSQL database of the other service.
+    #[arg(long, env, global = true, hide_env_values = true)]
+    peer_database_url: Option<String>,
+    /// Your name in the audit log [default: your user name].
+    #[arg(long, env, global = true)]
+    operator: Option<String>,
+}
+
+/// No method waits for a server, so an invalid setting is reported even during an outage.
+impl ConnectionArgs {
+    pub async fn broker(&self) -> Result<Broker, Error> {
+        Ok(Broker::connect(&self.nats_url, "outboxctl").await?)
+    }
+
+    pub fn database(&self) -> Result<Operator, Error> {
+        self.connect("DATABASE_URL", self.database_url.as_ref().ok_or(NO_DATABASE)?)
+    }
+
+    pub fn peer(&self) -> Result<Option<Operator>, Error> {
+        self.peer_database_url.as_ref().map(|url| self.connect("PEER_DATABASE_URL", url)).transpose()
+    }
+
+    /// Both databases, and those of all `DATABASE_URL_*` variables.
+    pub fn all_databases(&self) -> Result<Vec<Operator>, Error> {
+        let mut databases = Vec::from_iter(self.database_url.is_some().then(|| self.database()).transpose()?);
+        databases.extend(self.peer()?);
+        for (name, url) in BTreeMap::from_iter(std::env::vars_os()) {
+            if let Some(name) = name.to_str().filter(|name| name.starts_with("DATABASE_URL_")) {
+                databases.push(self.connect(name, &url.to_string_lossy())?);
+            }
+        }
+        if databases.is_empty() { Err(NO_DATABASE) } else { Ok(databases) }
+    }
+
+    fn connect(&self, setting: &str, url: &str) -> Result<Operator, Error> {
+        let user = ["SUDO_USER", "USER", "LOGNAME"].iter().find_map(|name| std::env::var(name).ok());
+        Ok(connect(setting, url, self.operator.as_deref().or(user.as_deref()).unwrap_or("unknown"))?)
+    }
+}
+
+/// Connects to the database at `url` when it is first needed. `setting` names the URL in errors, and `who` is the name in the audit log.
+pub fn connect(setting: &str, url: &str, who: &str) -> Result<Operator, StartError> {
+    // A query over all retained events takes minutes.
+    let settings = ConnectionSettings::new(setting, url, "outboxctl")?
+        .with([("statement_timeout", "15min"), ("work_mem", "64MB")]);
+    // A session keeps a little memory for each statement that it ran.
+    let pool = PgPoolOptions::new()
+        .max_connections(4)
+        .acquire_timeout(Duration::from_secs(5))
+        .max_lifetime(Duration::from_secs(300));
+    Ok(Operator::new(settings.without_kept_plans().pool(pool), setting, who))
+}

@@ -1,0 +1,87 @@
+//! The status of a service, from its database and the broker.
+
+use std::time::Duration;
+
+use outbox_core::admin::{
+    self, ConsumerStatus, Operator, OperatorError, Status, StreamStatus, consumer_status, stream_status,
+};
+use outbox_core::{Broker, BrokerError, OutboxStream, REQUEST_TIMEOUT, StreamSpec, error_chain};
+use serde::Serialize;
+use tokio::time::timeout;
+
+use crate::problems::{Problem, problems};
+
+/// The status of one service.
+#[derive(Debug, Serialize)]
+#[allow(missing_docs)]
+pub struct ServiceStatus {
+    #[serde(flatten)]
+    pub database: Status,
+    pub broker: BrokerStatus,
+    pub problems: Vec<Problem>,
+}
+
+impl ServiceStatus {
+    /// Reads the status. An unreachable broker is one of its problems, not an error.
+    pub async fn load(operator: &Operator, broker: &Broker, broker_timeout: Duration) -> Result<Self, OperatorError> {
+        let database = admin::status(operator).await?;
+        let stream = if database.stream.is_some() { Some(operator.source().await?) } else { None };
+        let broker = timeout(broker_timeout, BrokerStatus::load(broker, stream, &database.subscriptions))
+            .await
+            .unwrap_or_else(|_| BrokerStatus::unreachable());
+        let problems = problems(&database, &broker.errors, broker.consumers());
+        Ok(Self { database, broker, problems })
+    }
+}
+
+#[derive(Debug, Default, Serialize)]
+pub struct BrokerStatus {
+    /// The stream that the service publishes to.
+    pub stream: Option<StreamStatus>,
+    /// The service's own consumers, on other services' streams.
+    pub consumes: Vec<ConsumerStatus>,
+    pub errors: Vec<String>,
+}
+
+impl BrokerStatus {
+    fn unreachable() -> Self {
+        Self { errors: vec!["the broker does not answer".to_owned()], ..Self::default() }
+    }
+
+    /// The consumers of the service's stream, and the service's own.
+    pub fn consumers(&self) -> impl Iterator<Item = &ConsumerStatus> {
+        self.stream.iter().flat_map(|stream| &stream.consumers).chain(&self.consumes)
+    }
+
+    async fn load(broker: &Broker, stream: Option<StreamSpec>, subscriptions: &[(String, String)]) -> Self {
+        let mut status = Self::default();
+        if let Err(error) = broker.connected().await {
+            status.errors.push(error_chain(&error));
+            return status;
+        }
+        if !broker.is_connected() {
+            return Self::unreachable();
+        }
+        if let Some(stream) = stream {
+            let stream = OutboxStream::existing(broker.clone(), stream, REQUEST_TIMEOUT);
+            // The relay does not use a stream that could lose events.
+            if let Err(BrokerError::Misconfigured(reason)) = stream.ensure().await {
+                status.errors.push(reason);
+            }
+            match stream_status(broker, &stream.name().name).await {
+                Ok(stream) => status.stream = Some(stream),
+                Err(error) => status.errors.push(error_chain(&error)),
+            }
+        }
+        for (durable, stream) in subscriptions {
+            match consumer_status(broker, stream, durable).await {
+                Ok(Some(consumer)) => status.consumes.push(consumer),
+                Ok(None) => status.errors.push(format!("{durable} has no consumer on {stream}, and receives nothing")),
+                Err(error) => {
+                    status.errors.push(format!("the consumer {durable} is not known: {}", error_chain(&error)))
+                }
+            }
+        }
+        status
+    }
+}

@@ -1,0 +1,89 @@
+//! Shared HTML components.
+
+use maud::{Markup, html};
+use outbox_core::admin::OperatorError;
+use outbox_core::error_chain;
+use time::OffsetDateTime;
+use time::macros::format_description;
+use uuid::Uuid;
+
+use crate::format::{self, age, time, url};
+
+const MAX_BYTES: usize = 20_000;
+
+/// Escapes untrusted text, and truncates it with a note.
+pub(super) fn escape(bytes: &(impl AsRef<[u8]> + ?Sized)) -> String {
+    let bytes = bytes.as_ref();
+    if bytes.len() <= MAX_BYTES {
+        return format::escape(bytes);
+    }
+    let end = str::from_utf8(bytes).map_or(MAX_BYTES, |text| text.floor_char_boundary(MAX_BYTES));
+    format!("{}… (truncated: the CLI shows all {} bytes)", format::escape(&bytes[..end]), bytes.len())
+}
+
+pub(super) fn text(value: impl ToString) -> Markup {
+    html! { (escape(&value.to_string())) }
+}
+
+/// The inner element keeps a leading line feed, which HTML drops after `<pre>`.
+pub(super) fn verbatim(bytes: &[u8]) -> Markup {
+    html! { pre tabindex="0" { span { (escape(bytes)) } } }
+}
+
+pub(super) fn fields(row: &impl serde::Serialize) -> Markup {
+    html! { dl { @for (name, value) in format::fields(row) { dt { (escape(&name)) } dd { (escape(&value)) } } } }
+}
+
+/// Links to an event's timeline.
+pub fn event_link(id: Uuid) -> Markup {
+    id_link(&format!("/timeline?of={id}"), &id.to_string())
+}
+
+/// Abbreviates a UUID to its end, because UUIDv7 prefixes repeat.
+pub(super) fn id_link(href: &str, id: &str) -> Markup {
+    let is_uuid = Uuid::try_parse(id).is_ok();
+    html! { a.id[is_uuid] href=(href) title=(id) { @if is_uuid { "…" (id[id.len() - 8..]) } @else { (escape(id)) } } }
+}
+
+pub(super) fn aggregate_link(kind: &str, key: &str) -> Markup {
+    html! { (escape(kind)) " " (id_link(&url("/timeline", &[("of", &format!("{kind}/{key}"))]), key)) }
+}
+
+pub(super) fn ago(at: &str) -> Markup {
+    html! { time datetime=(at) title=(time(at)) { (age(at)) " ago" } }
+}
+
+/// The time of day, to the millisecond.
+pub fn clock(at: OffsetDateTime) -> String {
+    at.format(format_description!("[hour]:[minute]:[second].[subsecond digits:3]")).unwrap_or_default()
+}
+
+pub(super) fn figure(number: impl std::fmt::Display, noun: &str) -> Markup {
+    html! { b { (number) } " " (noun) }
+}
+
+/// A table that a narrow screen shows as one block for each row.
+pub(super) fn table<const N: usize>(names: [&str; N], rows: impl IntoIterator<Item = [Markup; N]>) -> Markup {
+    html! {
+        table {
+            thead { tr { @for name in names { th scope="col" { (name) } } } }
+            tbody {
+                @for row in rows {
+                    tr { @for (name, cell) in names.iter().zip(row) { td data-name=(name) { div { (cell) } } } }
+                }
+            }
+        }
+    }
+}
+
+pub(super) fn state(state: &str) -> Markup {
+    html! { span.state data-state=(state) { (state) } }
+}
+
+pub(super) fn alerts(errors: &[OperatorError]) -> Markup {
+    html! { @for error in errors { p.error role="alert" { (error_chain(error)) } } }
+}
+
+pub(super) fn error(error: Option<&str>) -> Markup {
+    html! { @if let Some(error) = error { span.error { (escape(error)) } } }
+}

@@ -1,0 +1,80 @@
+//! The query parameters that select events, for lists and repairs alike.
+
+use maud::{Markup, html};
+use outbox_core::admin::{InboxFilter, Operator, OperatorError, Selection, State, TimeBound};
+use serde::{Deserialize, Serialize};
+use service_kit::config::duration;
+
+/// An empty field matches everything.
+#[derive(Clone, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub(super) struct Filter {
+    pub service: String,
+    pub subscription: String,
+    /// An id; for some repairs, a worker or a kind of incident.
+    pub of: String,
+    pub state: String,
+    pub r#type: String,
+    pub aggregate: String,
+    pub since: String,
+    pub error: String,
+}
+
+impl Filter {
+    pub fn of(service: &str, of: impl ToString) -> Self {
+        Self { service: service.to_owned(), of: of.to_string(), ..Self::default() }
+    }
+
+    pub fn includes(&self, service: &str) -> bool {
+        self.service.is_empty() || self.service == service
+    }
+
+    pub async fn resolve(&self, operator: &Operator) -> Result<InboxFilter, OperatorError> {
+        let given = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+        let invalid = |name, value| OperatorError::Refused(format!("invalid {name}: {value:?}"));
+        given(&self.state).map(|state| state.parse::<State>().map_err(|_| invalid("state", state))).transpose()?;
+        let id = given(&self.of).map(|id| id.parse().map_err(|_| invalid("id", id))).transpose()?;
+        let since = match given(&self.since) {
+            Some(age) => Some(operator.at(TimeBound::Ago(duration(&age).map_err(|_| invalid("age", age))?)).await?),
+            None => None,
+        };
+        let selection = Selection {
+            ids: id.map(|id| vec![id]),
+            aggregate: given(&self.aggregate),
+            event_type: given(&self.r#type),
+            since,
+            until: None,
+        };
+        Ok(InboxFilter { selection, subscription: given(&self.subscription), error: given(&self.error), limit: None })
+    }
+
+    pub fn form(&self, services: &[(&Operator, String)], extra_field: &Markup) -> Markup {
+        html! {
+            form.filter {
+                (choice("service", "Service", &self.service, services.iter().map(|(_, name)| &**name)))
+                (extra_field)
+                (input("type", "Type", &self.r#type, "any"))
+                (input("aggregate", "Aggregate", &self.aggregate, "key or type/key"))
+                (input("since", "Not older than", &self.since, "2h"))
+                (input("error", "Error contains", &self.error, ""))
+                button { "Filter" }
+            }
+        }
+    }
+}
+
+pub(super) fn input(name: &str, label: &str, value: &str, hint: &str) -> Markup {
+    html! { label { (label) input name=(name) value=(value) placeholder=(hint) autocomplete="off" spellcheck="false"; } }
+}
+
+pub(super) fn choice<'a>(name: &str, label: &str, chosen: &str, values: impl IntoIterator<Item = &'a str>) -> Markup {
+    html! {
+        label {
+            (label)
+            select name=(name) {
+                option value="" { "any" }
+                @for value in values { option selected[value == chosen] { (value) } }
+            }
+        }
+    }
+}

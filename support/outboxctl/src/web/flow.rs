@@ -1,0 +1,167 @@
+//! The overview: problems, and each service's pipeline.
+
+use std::time::Duration;
+
+use axum::extract::State;
+use axum::response::Response;
+use futures::future::join_all;
+use maud::{Markup, html};
+use outbox_core::admin::{ConsumerStatus, OperatorError, Status};
+
+use super::blocked::{blocked_aggregates, incidents, leases};
+use super::components::{alerts, escape, figure};
+use super::pipeline::{Stage, StageState, pipeline};
+use super::{LiveRequest, Ui};
+use crate::format::{counted, duration, rate, size, url};
+use crate::status::ServiceStatus;
+
+const BROKER_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub(super) async fn page(State(ui): State<Ui>, request: LiveRequest) -> Response {
+    request.live(ui, "Flow", render).await
+}
+
+async fn render(ui: Ui) -> Result<Markup, OperatorError> {
+    let (reachable, mut errors) = ui.reachable().await;
+    let queries = reachable.iter().map(async |(service, _)| {
+        ServiceStatus::load(service, &ui.broker, BROKER_TIMEOUT).await.map_err(|error| service.context(error))
+    });
+    let statuses = join_all(queries).await.into_iter();
+    let services: Vec<ServiceStatus> =
+        statuses.filter_map(|status| status.map_err(|error| errors.push(error)).ok()).collect();
+    Ok(html! {
+        (problems(&services, &errors))
+        @for service in &services {
+            section {
+                h2 id=[service.database.stream.as_ref().map(|name| format!("stream-{name}"))] { "From " (service.database.service) }
+                (pipeline(&stages(service, &services)))
+            }
+        }
+        @for service in &services { (foreign_streams(service, &services)) }
+        @for service in &services { (blocked_aggregates(&ui, &service.database)) (incidents(&ui, &service.database)) (leases(&ui, &service.database)) }
+    })
+}
+
+fn problems(services: &[ServiceStatus], errors: &[OperatorError]) -> Markup {
+    let is_healthy = errors.is_empty() && services.iter().all(|service| service.problems.is_empty());
+    html! {
+        section.notice.stuck[!is_healthy] {
+            @if is_healthy {
+                h1 { "No problems" }
+                p.quiet { "Nothing needs an operator." }
+            } @else {
+                h1 { "Action required" }
+                (alerts(errors))
+                @for ServiceStatus { database, problems, .. } in services.iter().filter(|service| !service.problems.is_empty()) {
+                    h2 { (database.service) }
+                    ul { @for problem in problems { li { a href=[&problem.link] { (escape(&problem.text)) } } } }
+                }
+            }
+        }
+    }
+}
+
+fn stages(of: &ServiceStatus, services: &[ServiceStatus]) -> Vec<Stage> {
+    let Some(name) = &of.database.stream else { return vec![outbox(&of.database)] };
+    let mut stages = vec![outbox(&of.database), relay(&of.database)];
+    stages.push(match &of.broker.stream {
+        Some(stream) => Stage {
+            name: format!("Stream {}", stream.name),
+            figure: figure(stream.messages, "messages"),
+            details: vec![html! { (size(stream.bytes)) }],
+            state: StageState::Healthy,
+        },
+        None => Stage {
+            name: format!("Stream {name}"),
+            figure: html! { "unreachable" },
+            details: vec![],
+            state: StageState::Stuck,
+        },
+    });
+    let consumers = of.broker.stream.iter().flat_map(|stream| &stream.consumers);
+    stages.extend(consumers.map(|consumer| inbox(consumer, services)));
+    stages
+}
+
+fn outbox(status: &Status) -> Stage {
+    let count = |state: &str| status.states.get(state).copied().unwrap_or_default();
+    let (stuck, all) = (count("failed") + count("blocked"), status.states.values().sum::<i64>());
+    let state = match (stuck, all) {
+        (1.., _) => StageState::Stuck,
+        (_, 1..) => StageState::Waiting,
+        _ => StageState::Healthy,
+    };
+    let states = status.states.iter().map(|(name, count)| {
+        html! { a href={ "/events?state=" (name) "&service=" (status.service) } { (count) " " (name) } }
+    });
+    let mut details = vec![html! { (rate(status.appended_last_minute)) " committed" }];
+    details.extend(states);
+    Stage { name: "Outbox".to_owned(), figure: figure(all, "unpublished"), details, state }
+}
+
+fn relay(status: &Status) -> Stage {
+    let last = status
+        .last_publication_seconds
+        .map(|last| html! { "last one " (if last < 1.0 { "just now".to_owned() } else { duration(last) + " ago" }) });
+    let log = status.cdc.as_ref().map(|log| match log.lag_bytes {
+        Some(unread) => html! { "reads the WAL, " (size(unread.unsigned_abs())) " behind" },
+        None => html! { "polling" },
+    });
+    let is_late = status.oldest_waiting_seconds.is_some_and(|age| age > 10.0);
+    Stage {
+        name: "Relay".to_owned(),
+        figure: figure(rate(status.published_last_minute), "published"),
+        details: last.into_iter().chain(log).collect(),
+        state: if is_late { StageState::Stuck } else { StageState::Healthy },
+    }
+}
+
+fn inbox(consumer: &ConsumerStatus, services: &[ServiceStatus]) -> Stage {
+    let behind = consumer.pending + consumer.ack_pending;
+    let mut state = if behind > 0 { StageState::Waiting } else { StageState::Healthy };
+    let mut details = Vec::new();
+    let subscription = (consumer.name.clone(), consumer.stream.clone());
+    if let Some(status) =
+        services.iter().map(|service| &service.database).find(|status| status.subscriptions.contains(&subscription))
+    {
+        let list = |path| url(path, &[("service", &status.service), ("subscription", &consumer.name)]);
+        let parked: i64 = status.parked.iter().filter(|row| row.consumer == consumer.name).map(|row| row.events).sum();
+        if parked > 0 {
+            details.push(html! { a href=(list("/parked")) { (parked) " parked" } });
+        }
+        if let Some(inbox) = status.inboxes.iter().find(|row| row.consumer == consumer.name) {
+            details.push(html! { (rate(inbox.processed_last_minute)) " processed" });
+            if inbox.dead_letters > 0 {
+                details.push(html! { a href=(list("/dead-letters")) { (counted(inbox.dead_letters, "dead letter")) } });
+                state = StageState::Stuck;
+            }
+        }
+    }
+    if consumer.redelivered > 0 {
+        details.push(html! { (consumer.redelivered) " redelivered" });
+    }
+    Stage { name: format!("Subscription {}", consumer.name), figure: figure(behind, "behind"), details, state }
+}
+
+/// Consumed streams whose producer is not configured.
+fn foreign_streams(service: &ServiceStatus, services: &[ServiceStatus]) -> Markup {
+    let is_foreign = |consumer: &&ConsumerStatus| {
+        services.iter().all(|other| other.database.stream.as_ref() != Some(&consumer.stream))
+    };
+    html! {
+        @for consumer in service.broker.consumes.iter().filter(is_foreign) {
+            section {
+                h2 id={ "stream-" (consumer.stream) } { "To " (service.database.service) }
+                (pipeline(&[
+                    Stage {
+                        name: format!("Stream {}", consumer.stream),
+                        figure: figure(consumer.delivered_up_to, "delivered"),
+                        details: vec![],
+                        state: StageState::Healthy,
+                    },
+                    inbox(consumer, services),
+                ]))
+            }
+        }
+    }
+}

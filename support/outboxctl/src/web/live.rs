@@ -1,0 +1,89 @@
+//! Live updates: each URL serves a page, or its changes as server-sent events.
+
+use std::convert::Infallible;
+use std::error::Error;
+use std::time::{Duration, Instant};
+
+use axum::extract::FromRequestParts;
+use axum::http::header::ACCEPT;
+use axum::http::request::Parts;
+use axum::response::sse::{Event, KeepAlive, Sse};
+use axum::response::{IntoResponse, Response};
+use futures::{Stream, stream};
+use maud::{Markup, html};
+use outbox_core::error_chain;
+use tokio::time::sleep;
+
+use super::{Ui, layout};
+
+const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Limits database load: a viewer waits this many times as long as rendering took.
+const IDLE_FACTOR: u32 = 10;
+
+/// A request for a page or for its updates.
+#[derive(Debug, Clone)]
+pub struct LiveRequest {
+    pub(super) path: String,
+    wants_changes: bool,
+}
+
+impl<S: Sync> FromRequestParts<S> for LiveRequest {
+    type Rejection = Infallible;
+
+    async fn from_request_parts(parts: &mut Parts, _state: &S) -> Result<Self, Infallible> {
+        let wants_changes = parts.headers.get(ACCEPT).is_some_and(|accept| accept == "text/event-stream");
+        Ok(Self { path: parts.uri.path().to_owned(), wants_changes })
+    }
+}
+
+impl LiveRequest {
+    /// Responds with the rendered page, or with a stream of its changes.
+    pub async fn live<R, E>(self, ui: Ui, title: &str, render: impl Fn(Ui) -> R + Send + Sync + 'static) -> Response
+    where
+        R: Future<Output = Result<Markup, E>> + Send + 'static,
+        E: Into<Box<dyn Error + Send + Sync>> + 'static,
+    {
+        if self.wants_changes {
+            return Sse::new(changes(ui, render)).keep_alive(KeepAlive::default()).into_response();
+        }
+        let content = content(render(ui.clone()).await);
+        layout::page(&ui, &self.path, title, true, &content).into_response()
+    }
+}
+
+fn changes<R, E>(
+    ui: Ui,
+    render: impl Fn(Ui) -> R + Send + Sync + 'static,
+) -> impl Stream<Item = Result<Event, Infallible>> + Send
+where
+    R: Future<Output = Result<Markup, E>> + Send + 'static,
+    E: Into<Box<dyn Error + Send + Sync>> + 'static,
+{
+    stream::unfold((ui, render, String::new(), REFRESH_INTERVAL), |(ui, render, shown, mut pause)| async move {
+        loop {
+            sleep(pause).await;
+            let started_at = Instant::now();
+            let fresh = content(render(ui.clone()).await).into_string();
+            pause = REFRESH_INTERVAL.max(started_at.elapsed() * IDLE_FACTOR);
+            if fresh != shown {
+                // As JSON, because a line break would end the event. A string always becomes JSON.
+                let event = Event::default().json_data(&fresh).unwrap_or_default();
+                return Some((Ok(event), (ui, render, fresh, pause)));
+            }
+        }
+    })
+}
+
+fn content(rendered: Result<Markup, impl Into<Box<dyn Error + Send + Sync>>>) -> Markup {
+    rendered.unwrap_or_else(|error| {
+        let error = error.into();
+        html! {
+            section.notice.stuck {
+                h1 { "Unavailable" }
+                p { (error_chain(&*error)) }
+                p.quiet { "Retrying automatically." }
+            }
+        }
+    })
+}

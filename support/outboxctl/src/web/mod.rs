@@ -1,0 +1,136 @@
+//! The operator's web UI.
+//!
+//! Pages are rendered on the server and work without JavaScript. Server-sent events keep them current.
+
+mod actions;
+mod blocked;
+mod change;
+mod components;
+mod events;
+mod filter;
+mod flow;
+mod guard;
+mod inbox;
+mod layout;
+mod live;
+mod pipeline;
+mod repair;
+mod timeline;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::http::header::CONTENT_TYPE;
+use axum::middleware::from_fn_with_state;
+use axum::response::{IntoResponse, Redirect};
+use axum::routing::get;
+use futures::future::join_all;
+use outbox_core::admin::{Operator, OperatorError, Queue};
+use outbox_core::{Broker, timeout_error};
+use tokio::time::timeout;
+
+pub use components::event_link;
+pub use live::LiveRequest;
+pub use pipeline::{Stage, StageState, pipeline};
+
+const DATABASE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The web UI for any number of services.
+#[derive(Clone)]
+pub struct Ui {
+    services: Arc<[Operator]>,
+    broker: Broker,
+    /// Path and title.
+    home: Option<(&'static str, &'static str)>,
+    access: guard::Access,
+    allow_changes: bool,
+}
+
+impl Ui {
+    /// A read-only UI without authentication.
+    pub fn new(services: impl IntoIterator<Item = Operator>, broker: Broker) -> Self {
+        Self {
+            services: services.into_iter().collect(),
+            broker,
+            home: None,
+            access: guard::Access::default(),
+            allow_changes: false,
+        }
+    }
+
+    /// Adds a navigation tab for `/`.
+    pub fn with_home(self, name: &'static str) -> Self {
+        Self { home: Some(("/", name)), ..self }
+    }
+
+    /// Accepts this host name, for use behind a proxy.
+    pub fn with_name(mut self, name: Option<String>) -> Self {
+        self.access.host_name = name;
+        self
+    }
+
+    /// Requires this token with every request, as a Basic password or a Bearer token.
+    pub fn with_token(mut self, token: Option<String>) -> Self {
+        self.access.token = token;
+        self
+    }
+
+    /// Enables repairs.
+    pub fn allow_changes(self, allow_changes: bool) -> Self {
+        Self { allow_changes, ..self }
+    }
+
+    /// The services.
+    pub fn services(&self) -> Vec<&Operator> {
+        self.services.iter().collect()
+    }
+
+    /// The broker.
+    pub fn broker(&self) -> &Broker {
+        &self.broker
+    }
+
+    /// Returns the reachable services with their names, and the errors of the others.
+    async fn reachable(&self) -> (Vec<(&Operator, String)>, Vec<OperatorError>) {
+        let queries = self.services.iter().map(async |operator| {
+            let source = timeout(DATABASE_TIMEOUT, operator.service()).await;
+            source.unwrap_or_else(|_elapsed| Err(operator.context(timeout_error())))
+        });
+        let (mut reachable, mut errors) = (Vec::new(), Vec::new());
+        for (operator, source) in std::iter::zip(self.services.iter(), join_all(queries).await) {
+            match source {
+                Ok(service) => reachable.push((operator, service)),
+                Err(error) => errors.push(error),
+            }
+        }
+        (reachable, errors)
+    }
+
+    /// All pages.
+    pub fn routes(self) -> Router {
+        self.routes_with(Router::new().route("/", get(|| async { Redirect::to("/flow") })))
+    }
+
+    /// Adds the caller's routes, behind the same access checks.
+    pub fn routes_with(self, home: Router<Self>) -> Router {
+        let changes = Router::new().route("/change", get(change::preview).post(change::confirm));
+        let changes = if self.allow_changes { changes } else { Router::new() };
+        home.merge(changes)
+            .route("/flow", get(flow::page))
+            .route("/events", get(events::page))
+            .route("/timeline", get(timeline::page))
+            .merge(inbox::routes(Queue::DeadLetters))
+            .merge(inbox::routes(Queue::Parked))
+            .route("/actions", get(actions::page))
+            .route("/style.css", get(|| file("text/css", include_str!("style.css"))))
+            .route("/script.js", get(|| file("text/javascript", include_str!("script.js"))))
+            .route("/icon.svg", get(|| file("image/svg+xml", include_str!("icon.svg"))))
+            .layer(from_fn_with_state(self.access.clone(), guard::guard))
+            .with_state(self)
+    }
+}
+
+async fn file(kind: &'static str, text: &'static str) -> impl IntoResponse {
+    ([(CONTENT_TYPE, kind)], text)
+}

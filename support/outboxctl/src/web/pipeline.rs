@@ -1,0 +1,45 @@
+//! The pipeline diagram.
+
+use maud::{Markup, html};
+
+/// The colour of a stage.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display)]
+#[strum(serialize_all = "lowercase")]
+pub enum StageState {
+    /// No backlog.
+    Healthy,
+    /// A backlog.
+    Waiting,
+    /// Needs an operator.
+    Stuck,
+    /// Not reached yet.
+    Pending,
+}
+
+/// A component that events pass.
+#[derive(Debug, Clone)]
+pub struct Stage {
+    /// Its name.
+    pub name: String,
+    /// The main number.
+    pub figure: Markup,
+    /// One line each.
+    pub details: Vec<Markup>,
+    /// Its colour.
+    pub state: StageState,
+}
+
+/// Draws the stages in order.
+pub fn pipeline(stages: &[Stage]) -> Markup {
+    html! {
+        ol.line {
+            @for Stage { name, figure, details, state } in stages {
+                li class=(state) {
+                    h3 { (name) }
+                    p.figure { (figure) }
+                    @for detail in details { p { (detail) } }
+                }
+            }
+        }
+    }
+}

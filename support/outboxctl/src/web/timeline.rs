@@ -1,0 +1,92 @@
+//! The timeline of an event, an aggregate or a request, through both services.
+
+use axum::extract::{Query, State};
+use axum::response::Response;
+use maud::{Markup, html};
+use outbox_core::admin::{EventRow, Operator, OperatorError};
+use serde::Deserialize;
+
+use super::change::repair_button;
+use super::components::{alerts, clock, escape, event_link, fields, state, verbatim};
+use super::filter::Filter;
+use super::repair::Repair;
+use super::{LiveRequest, Ui};
+use crate::timeline::Timeline;
+
+#[derive(Debug, Clone, Deserialize)]
+pub(super) struct Params {
+    /// An event_id, an aggregate id or a correlation id.
+    of: String,
+}
+
+pub(super) async fn page(State(ui): State<Ui>, Query(params): Query<Params>, request: LiveRequest) -> Response {
+    // A key may end in a space.
+    let subject = if params.of.contains('/') { params.of } else { params.of.trim().to_owned() };
+    request.live(ui, "Timeline", move |ui| render(ui, subject.clone())).await
+}
+
+async fn render(ui: Ui, subject: String) -> Result<Markup, OperatorError> {
+    let (reachable, errors) = ui.reachable().await;
+    let operators: Vec<&Operator> = reachable.into_iter().map(|(operator, _)| operator).collect();
+    let timeline = Timeline::correlated(&operators, &ui.broker, &subject).await?;
+    Ok(html! {
+        h1 { "Timeline" }
+        (alerts(&errors))
+        p.subject { code { (escape(&subject)) } }
+        @if timeline.steps.is_empty() {
+            p { "No service knows this id. It may be mistyped, or older than the retention of events." }
+        } @else {
+            (steps(&timeline))
+            h2 { "Events" }
+            @for history in &timeline.databases {
+                @for event in &history.outbox { (payload(&ui, &history.service, event)) }
+            }
+        }
+    })
+}
+
+/// The steps, each with the time since the first.
+fn steps(timeline: &Timeline) -> Markup {
+    let started_at = timeline.steps.iter().find_map(|step| step.at);
+    html! {
+        ol.steps {
+            @for step in &timeline.steps {
+                li.stuck[step.needs_operator].pending[step.at.is_none()] {
+                    @if let (Some(at), Some(started_at)) = (step.at, started_at) {
+                        time title=(at) { (clock(at)) }
+                        span.after { "+" (format!("{:.1}", (at - started_at).as_seconds_f64() * 1e3)) " ms" }
+                    } @else {
+                        span { "next" }
+                        span.after {}
+                    }
+                    b { (escape(&step.owner)) ", " (step.component) }
+                    span { (escape(&step.description)) }
+                    @if let Some(id) = step.event_id { (event_link(id)) }
+                }
+            }
+        }
+        @if let Some(reason) = &timeline.broker_error { p.quiet { "The steps of the streams are missing: " (reason) "." } }
+        p.quiet { "Clock skew may reorder close steps." }
+    }
+}
+
+fn payload(ui: &Ui, service: &str, event: &EventRow) -> Markup {
+    let repair_button = match event.state.as_str() {
+        "failed" => repair_button(ui, Repair::Requeue, &Filter::of(service, event.event_id)),
+        "published" => repair_button(ui, Repair::Replay, &Filter::of(service, event.event_id)),
+        _ => Markup::default(),
+    };
+    html! {
+        details {
+            summary {
+                b { (escape(&event.event_type)) } " " (state(&event.state)) " "
+                span.quiet { (escape(&event.aggregate_type)) " " (escape(&event.aggregate_id)) ", sequence " (event.aggregate_sequence) }
+            }
+            (fields(&EventRow { headers: None, payload: None, ..event.clone() }))
+            (repair_button)
+            @for (name, json) in [("Headers", &event.headers), ("Payload", &event.payload)] {
+                @if let Some(json) = json { h3 { (name) } (verbatim(json.get().as_bytes())) }
+            }
+        }
+    }
+}
