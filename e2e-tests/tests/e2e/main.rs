@@ -24,6 +24,7 @@ mod network;
 mod openapi;
 mod operator;
 mod operator_audit;
+mod operator_erase;
 mod operator_errors;
 mod operator_inbox;
 mod operator_messages;

@@ -15,7 +15,7 @@ use crate::support::outboxctl::{Ctl, fits_80_columns, kinds, uuid};
 
 /// A pair whose gateway rejects everything until it is fixed, with three orders whose charges are dead
 /// letters, each with a cancellation behind it.
-async fn with_dead_letters() -> (Pair, Arc<AtomicBool>, Vec<Uuid>, Provider) {
+pub async fn with_dead_letters() -> (Pair, Arc<AtomicBool>, Vec<Uuid>, Provider) {
     let is_fixed = Arc::new(AtomicBool::new(false));
     let fixed = Arc::clone(&is_fixed);
     let script = move |_: &_| if fixed.load(Ordering::SeqCst) { Reply::Done } else { Reply::Status(402) };

@@ -5,6 +5,7 @@
 
 mod action;
 mod audit;
+mod erase;
 mod error;
 mod history;
 mod hooks;
@@ -26,6 +27,7 @@ mod stream_status;
 
 pub use action::{RecordedAction, actions};
 pub use audit::{Audit, Finding, FindingKind, audit};
+pub use erase::{Erased, erase};
 pub use error::OperatorError;
 pub use history::{InboxRecord, SequenceRow, ServiceHistory, find, history, with_correlated};
 pub use hooks::{ExternalStep, external_steps};

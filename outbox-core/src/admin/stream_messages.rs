@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use uuid::Uuid;
 
 use super::list::EventRow;
-use crate::{Broker, BrokerError, EVENT_ID, StoredMessage};
+use crate::{Broker, BrokerError, EVENT_ID, StoredMessage, WireMessage};
 
 /// How many messages a reader requests at once, and the maximum wait for the next one.
 const PAGE_SIZE: usize = 1_000;
@@ -27,22 +27,34 @@ pub async fn message_of(broker: &Broker, stream: &str, event: &EventRow) -> Resu
     let Some(sequence) = event.stream_sequence else { return Ok(None) };
     let stored = broker.message_at(stream, sequence as u64).await?;
     // Another message may have its place, if the stream lost this one.
-    Ok(stored.filter(|stored| event_id(stored) == Some(event.event_id)))
+    Ok(stored.filter(|stored| event_id(&stored.message) == Some(event.event_id)))
 }
 
-fn event_id(stored: &StoredMessage) -> Option<Uuid> {
-    stored.message.headers.get(EVENT_ID)?.parse().ok()
+fn event_id(message: &WireMessage) -> Option<Uuid> {
+    message.headers.get(EVENT_ID)?.parse().ok()
 }
 
-/// The sorted ids of all events that are in a stream now; none if the stream does not exist. It skips what is published
-/// meanwhile, so that it ends however fast events come.
+/// The sorted ids of the events in a stream.
 pub(crate) async fn event_ids(broker: &Broker, name: &str) -> Result<Vec<Uuid>, BrokerError> {
+    let mut ids = scan_headers(broker, name, |_, message| event_id(message)).await?;
+    ids.sort_unstable();
+    ids.dedup();
+    Ok(ids)
+}
+
+/// Collects what `select` returns for each sequence and message, which may lack its payload. A missing stream is empty. The scan
+/// skips what is published meanwhile, so that it always ends.
+pub(crate) async fn scan_headers<T>(
+    broker: &Broker,
+    name: &str,
+    select: impl Fn(u64, &WireMessage) -> Option<T>,
+) -> Result<Vec<T>, BrokerError> {
     let stream = match broker.stream(name).await {
         Err(BrokerError::NoStream(_)) => return Ok(Vec::new()),
         stream => stream?,
     };
     let end = stream.cached_info().state.last_sequence;
-    let mut ids = Vec::new();
+    let mut selected = Vec::new();
     let mut reader = Reader::create(broker, &stream, DeliverPolicy::All).await?;
     let mut next = reader.consumer.cached_info().delivered.stream_sequence + 1;
     while next <= end {
@@ -50,22 +62,14 @@ pub(crate) async fn event_ids(broker: &Broker, name: &str) -> Result<Vec<Uuid>, 
         if page.is_empty() {
             // Either there is no further message, or the client cannot read the next one.
             page = read_stored(broker, name, next).await?;
-            let Some(last) = page.last() else { break };
-            let start_sequence = last.sequence + 1;
+            let Some((last, _)) = page.last() else { break };
+            let start_sequence = last + 1;
             reader = Reader::create(broker, &stream, DeliverPolicy::ByStartSequence { start_sequence }).await?;
         }
-        ids.extend(page.iter().take_while(|head| head.sequence <= end).filter_map(|head| head.event_id));
-        next = page.last().map_or(next, |head| head.sequence + 1);
+        selected.extend(page.iter().take_while(|(at, _)| *at <= end).filter_map(|(at, message)| select(*at, message)));
+        next = page.last().map_or(next, |(at, _)| at + 1);
     }
-    ids.sort_unstable();
-    ids.dedup();
-    Ok(ids)
-}
-
-/// What of a message says which event it carries.
-struct Head {
-    event_id: Option<Uuid>,
-    sequence: u64,
+    Ok(selected)
 }
 
 /// A consumer without a durable name, so that the broker deletes it afterwards.
@@ -93,7 +97,7 @@ impl Reader {
 
     /// The next messages, up to the first that the client cannot read: the client ends its connection or its request
     /// over it, and the broker delivers nothing twice to this reader.
-    async fn read_page(&mut self, broker: &Broker) -> Vec<Head> {
+    async fn read_page(&mut self, broker: &Broker) -> Vec<(u64, WireMessage)> {
         let mut page = Vec::new();
         let mut broken = pin!(broker.connected_after(broker.connections()));
         let Ok(mut messages) = self.consumer.fetch().max_messages(PAGE_SIZE).messages().await else { return page };
@@ -109,21 +113,18 @@ impl Reader {
                 return page;
             }
             self.seen += 1;
-            page.push(Head {
-                event_id: message.headers.as_ref().and_then(|headers| headers.get(EVENT_ID)?.as_str().parse().ok()),
-                sequence: info.stream_sequence,
-            });
+            page.push((info.stream_sequence, crate::broker::received(&message)));
         }
     }
 }
 
 /// The next messages, read one by one in a form that the client always understands.
-async fn read_stored(broker: &Broker, name: &str, mut next: u64) -> Result<Vec<Head>, BrokerError> {
+async fn read_stored(broker: &Broker, name: &str, mut next: u64) -> Result<Vec<(u64, WireMessage)>, BrokerError> {
     let mut page = Vec::new();
     while page.len() < FALLBACK_PAGE_SIZE
         && let Some(stored) = broker.next_message(name, ">", next).await?
     {
-        page.push(Head { event_id: event_id(&stored), sequence: stored.sequence });
+        page.push((stored.sequence, stored.message));
         next = stored.sequence + 1;
     }
     Ok(page)

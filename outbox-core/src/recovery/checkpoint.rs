@@ -49,9 +49,12 @@ impl Checkpoints {
         if checkpoint.sequence < state.first_sequence.max(1) {
             return Ok(true);
         }
-        let stored_at = self.stored_at(checkpoint.sequence).await?;
+        let Some(now) = self.stored_at(checkpoint.sequence).await? else {
+            // Nor can an erased one. Unlike a truncation, erasing frees no sequence.
+            return Ok(checkpoint.sequence <= state.last_sequence);
+        };
         // PostgreSQL keeps microseconds.
-        Ok(stored_at.zip(checkpoint.stored_at).is_some_and(|(now, then)| (now - then).whole_microseconds() == 0))
+        Ok(checkpoint.stored_at.is_some_and(|then| (now - then).whole_microseconds() == 0))
     }
 
     /// Records a checkpoint, unless the database epoch is no longer the one in which it was established.

@@ -6,7 +6,9 @@ use clap::{CommandFactory, Parser, Subcommand};
 use futures::FutureExt;
 use outbox_core::admin::Queue;
 
-use crate::commands::{audit, inbox, incidents, list, purge, release, replay, republish, requeue, serve, show, status};
+use crate::commands::{
+    audit, erase, inbox, incidents, list, purge, release, replay, republish, requeue, serve, show, status,
+};
 use crate::connection::ConnectionArgs;
 use crate::error::Error;
 use crate::output::{Output, log};
@@ -54,6 +56,7 @@ enum ServiceCommand {
     Release(release::Args),
     Replay(replay::Args),
     Purge(purge::Args),
+    Erase(erase::Args),
     /// Inspect, retry or discard dead letters.
     #[command(subcommand)]
     DeadLetters(inbox::Command),
@@ -93,6 +96,7 @@ async fn dispatch(command: ServiceCommand, connection: &ConnectionArgs) -> Resul
         ServiceCommand::Release(args) => args.run(operator).boxed(),
         ServiceCommand::Replay(args) => args.run(operator, broker).boxed(),
         ServiceCommand::Purge(args) => args.run(operator).boxed(),
+        ServiceCommand::Erase(args) => args.run(operator, connection.all_databases()?, broker).boxed(),
         ServiceCommand::DeadLetters(command) => command.run(operator, Queue::DeadLetters).boxed(),
         ServiceCommand::Parked(command) => command.run(operator, Queue::Parked).boxed(),
         ServiceCommand::Audit(args) => {

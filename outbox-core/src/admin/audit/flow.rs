@@ -44,6 +44,8 @@ pub(crate) async fn compare_flow(
             audit.find(FindingKind::PublicationWithoutEvent, service, id, format!("in stream {name}"));
         }
     }
+    let erased: Vec<Uuid> =
+        sqlx::query_scalar(ERASED).fetch_all(producer.db).await.map_err(|error| producer.context(error))?;
     if inboxes.is_empty() {
         audit.note(format!("{reader} does not consume {name}: its effects are not compared"));
     }
@@ -54,7 +56,10 @@ pub(crate) async fn compare_flow(
             audit.note(format!("{durable} also consumes other services: its effects may belong to events of those"));
             continue;
         }
-        for effect in effects.iter().filter(|effect| is_unknown(&effect.event_id)) {
+        for effect in effects
+            .iter()
+            .filter(|effect| is_unknown(&effect.event_id) && erased.binary_search(&effect.event_id).is_err())
+        {
             if is_recent(created_at(effect.event_id).unwrap_or(effect.processed_at)) {
                 let detail = format!("processed by {durable} at {}, unknown to {service}", effect.processed_at);
                 audit.find(FindingKind::EffectWithoutEvent, reader, effect.event_id, detail);
@@ -63,6 +68,9 @@ pub(crate) async fn compare_flow(
     }
     Ok(())
 }
+
+const ERASED: &str = "
+SELECT jsonb_array_elements_text(details -> 'event_ids')::uuid FROM operator_actions WHERE what = 'erase' ORDER BY 1";
 
 /// The time in an event_id, which is a UUID of version 7.
 fn created_at(event_id: Uuid) -> Option<OffsetDateTime> {

@@ -73,7 +73,13 @@ LEFT JOIN outbox_events event
       AND event.aggregate_id = business.id::text
       AND event.aggregate_sequence = expected.sequence
 WHERE business.updated_at > $2
-  AND event.event_id IS NULL";
+  AND event.event_id IS NULL
+  AND NOT EXISTS (
+      SELECT FROM operator_actions
+      WHERE what = 'erase' AND details #>> '{target,aggregate_type}' = $1
+        AND details #>> '{target,aggregate_id}' = business.id::text
+        AND (details #>> '{target,last_sequence}')::bigint >= expected.sequence
+  )";
 
 const EVENTS_WITHOUT_ROWS: &str = "
 SELECT event.aggregate_id,

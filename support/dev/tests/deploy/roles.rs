@@ -64,7 +64,7 @@ const REFUSED: [(&str, &str); 10] = [
 ];
 
 /// Each kind of outboxctl's statements.
-const OPERATE: [&str; 12] = [
+const OPERATE: [&str; 13] = [
     "status",
     "list",
     "requeue --all-failed --yes",
@@ -76,6 +76,7 @@ const OPERATE: [&str; 12] = [
     "parked discard --all --yes",
     "incidents resolve outbox_rolled_back --yes",
     "republish --yes",
+    "erase parcel unknown --yes",
     "incidents resolve stream_purged --yes",
 ];
 

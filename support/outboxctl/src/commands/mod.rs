@@ -2,6 +2,7 @@
 
 mod args;
 pub mod audit;
+pub mod erase;
 pub mod inbox;
 pub mod incidents;
 pub mod list;

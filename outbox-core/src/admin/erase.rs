@@ -1,0 +1,237 @@
+//! Erases one aggregate's events from the outbox, the stream, the inboxes and the audit log.
+//!
+//! The outbox rows go before the messages, so the reconciler finds nothing to republish. All checkpoints are already past the
+//! messages, so it finds nothing to backfill or to report as missed. Sequence counters stay, so later events work.
+
+use serde::Serialize;
+use serde_json::json;
+use sqlx::postgres::PgArguments;
+use sqlx::query::Query;
+use sqlx::{Postgres, Row};
+use uuid::Uuid;
+
+use super::action::record;
+use super::error::OperatorError;
+use super::operator::{DryRun, Operator};
+use super::stream_messages::scan_headers;
+use super::stream_status::stream_status;
+use crate::{AggregateId, Broker, BrokerError, Envelope};
+
+/// The number of copies that were erased, or would be.
+#[derive(Debug, Default, Serialize)]
+#[allow(missing_docs)]
+pub struct Erased {
+    pub outbox_events: usize,
+    pub messages: usize,
+    pub parked_events: u64,
+    pub dead_letters: u64,
+    pub operator_actions: u64,
+    /// Subscriptions whose database was not given, and may still have copies.
+    pub unchecked: Vec<String>,
+}
+
+/// The events of one aggregate up to a sequence. `audit` reads it from the audit log.
+#[derive(Serialize)]
+struct Target<'a> {
+    source: &'a str,
+    aggregate_type: &'a str,
+    aggregate_id: &'a str,
+    last_sequence: i64,
+}
+
+impl Target<'_> {
+    fn query(&self, sql: &'static str) -> Query<'static, Postgres, PgArguments> {
+        sqlx::query(sql).bind(self.source).bind(self.aggregate_type).bind(self.aggregate_id).bind(self.last_sequence)
+    }
+}
+
+/// Erases the events that `producer` has appended to `aggregate` so far. `services` are the databases of its subscribers.
+/// Parked events and dead letters among them never take effect. After an error, run it again.
+///
+/// Fails with [`OperatorError::Refused`] while an event is in flight, or if the stream denies deletes.
+pub async fn erase(
+    producer: &Operator,
+    services: &[Operator],
+    broker: &Broker,
+    aggregate: &AggregateId,
+    dry_run: DryRun,
+) -> Result<Erased, OperatorError> {
+    let spec = producer.source().await?;
+    broker.connected().await?;
+    let stream = broker.stream(&spec.name).await?;
+    if stream.cached_info().config.deny_delete {
+        return Err(OperatorError::Refused(format!("stream {}: deny_delete must be false", spec.name)));
+    }
+    let mut target = Target {
+        source: &spec.source,
+        aggregate_type: &aggregate.kind,
+        aggregate_id: &aggregate.key,
+        last_sequence: 0,
+    };
+    // The stream last: it then has every event that the databases had.
+    for service in services {
+        target.last_sequence = target
+            .query(LAST_IN_INBOX)
+            .fetch_one(&service.db)
+            .await
+            .map_err(|error| service.context(error))?
+            .try_get(0)?;
+    }
+    let outbox = target.query(LAST_IN_OUTBOX).fetch_one(&producer.db).await?;
+    if outbox.try_get("is_pending")? {
+        return Err(OperatorError::Refused(
+            "the aggregate has unpublished events or lost changes: see outboxctl status".into(),
+        ));
+    }
+    let messages = scan_headers(broker, &spec.name, |at, message| {
+        let event = Envelope::read(message).ok()?;
+        (event.source == spec.source && event.aggregate == *aggregate).then_some((at, event.sequence))
+    })
+    .await?;
+    target.last_sequence = messages.iter().map(|(_, sequence)| *sequence).fold(outbox.try_get(0)?, i64::max);
+    let last_message = messages.last().map_or(0, |(at, _)| *at);
+    let unchecked = ensure_consumed(producer, services, broker, &spec.name, last_message).await?;
+
+    let mut erased = Erased { messages: messages.len(), unchecked, ..Erased::default() };
+    let mut tx = producer.db.begin().await?;
+    let ids: Vec<Uuid> = target.query(DELETE_EVENTS).try_map(|row| row.try_get(0)).fetch_all(&mut *tx).await?;
+    erased.outbox_events = ids.len();
+    if dry_run == DryRun::No && ids.len() + messages.len() > 0 {
+        record(producer, &mut tx, "erase", ids.len(), json!({"target": target, "event_ids": ids})).await?;
+        tx.commit().await?;
+        for (at, _) in messages {
+            stream.delete_message(at).await.map_err(BrokerError::request)?;
+        }
+    } else {
+        tx.rollback().await?;
+    }
+    for service in services {
+        erase_inbox(service, &target, &mut erased, dry_run).await.map_err(|error| service.context(error))?;
+    }
+    Ok(erased)
+}
+
+/// Fails unless every reader is past `last_message`. Returns the durable consumers that belong to none of `services`.
+async fn ensure_consumed(
+    producer: &Operator,
+    services: &[Operator],
+    broker: &Broker,
+    stream: &str,
+    last_message: u64,
+) -> Result<Vec<String>, OperatorError> {
+    let behind = |reader: &str| {
+        OperatorError::Refused(format!(
+            "{reader} has not reached message {last_message} of {stream}: try again in a few seconds"
+        ))
+    };
+    if checkpoint(producer, stream, "").await?.is_some_and(|at| at < last_message) {
+        return Err(behind("the producer's reconciler"));
+    }
+    let mut unchecked = Vec::new();
+    for durable in stream_status(broker, stream).await?.consumers {
+        let mut verified = None;
+        for service in services {
+            verified = verified.or(checkpoint(service, stream, &durable.name).await?);
+        }
+        // A filtered consumer may be done without ever reaching the message.
+        let is_acked = durable.acknowledged_up_to >= last_message || durable.pending + durable.ack_pending == 0;
+        if !is_acked || verified.is_some_and(|at| at < last_message.min(durable.acknowledged_up_to)) {
+            return Err(behind(&durable.name));
+        }
+        if verified.is_none() {
+            unchecked.push(durable.name);
+        }
+    }
+    Ok(unchecked)
+}
+
+async fn checkpoint(service: &Operator, stream: &str, reader: &str) -> sqlx::Result<Option<u64>> {
+    let sql = "SELECT max(sequence) FROM stream_checkpoints WHERE stream = $1 AND reader = $2";
+    let sequence: Option<i64> = sqlx::query_scalar(sql).bind(stream).bind(reader).fetch_one(&service.db).await?;
+    Ok(sequence.map(i64::unsigned_abs))
+}
+
+async fn erase_inbox(
+    service: &Operator,
+    target: &Target<'_>,
+    erased: &mut Erased,
+    dry_run: DryRun,
+) -> sqlx::Result<()> {
+    let mut tx = service.db.begin().await?;
+    let skipped = target.query(SKIP_EVENTS).execute(&mut *tx).await?.rows_affected();
+    target.query(WAKE_SUCCESSOR).execute(&mut *tx).await?;
+    let mut total = 0;
+    for (sql, count) in [
+        (DELETE_PARKED, &mut erased.parked_events),
+        (DELETE_DEAD_LETTERS, &mut erased.dead_letters),
+        (REDACT_ACTIONS, &mut erased.operator_actions),
+    ] {
+        let rows = target.query(sql).execute(&mut *tx).await?.rows_affected();
+        *count += rows;
+        total += rows;
+    }
+    if dry_run == DryRun::No && skipped + total > 0 {
+        record(service, &mut tx, "erase inbox", total as usize, json!({"target": target})).await?;
+        tx.commit().await?;
+    }
+    Ok(())
+}
+
+/// An unordered subscription stores a synthetic aggregate type, so the header counts too.
+macro_rules! of_aggregate {
+    () => {
+        " source = $1 AND $2 IN (aggregate_type, headers ->> 'ce-aggregatetype') AND aggregate_id = $3 "
+    };
+}
+
+/// These rows may outlive the retention of outbox and stream.
+const LAST_IN_INBOX: &str = concat!(
+    "SELECT greatest($4, (SELECT max(aggregate_sequence) FROM parked_events WHERE",
+    of_aggregate!(),
+    "), (SELECT max(aggregate_sequence) FROM dead_letters WHERE",
+    of_aggregate!(),
+    "))"
+);
+
+const LAST_IN_OUTBOX: &str = "
+SELECT greatest($4, max(event.aggregate_sequence)),
+       count(*) FILTER (WHERE published_at IS NULL OR (found_at IS NOT NULL AND resolved_at IS NULL)) > 0 AS is_pending
+FROM outbox_events event
+LEFT JOIN outbox_deliveries USING (event_id)
+LEFT JOIN recovered_events USING (event_id)
+WHERE event.aggregate_type = $2 AND event.aggregate_id = $3";
+
+const DELETE_EVENTS: &str = "
+WITH events AS (
+    DELETE FROM outbox_events WHERE aggregate_type = $2 AND aggregate_id = $3 AND aggregate_sequence <= $4 RETURNING event_id
+), recovered AS (
+    DELETE FROM recovered_events WHERE event_id IN (TABLE events)
+)
+DELETE FROM outbox_deliveries WHERE event_id IN (TABLE events) RETURNING event_id";
+
+/// Takes the consumers' lock on the aggregate. Afterwards, a copy in flight is a duplicate and is not parked again.
+const SKIP_EVENTS: &str = "
+UPDATE inbox_sequences SET last_sequence = $4, last_event_id = NULL, last_event_time = NULL
+WHERE (source, aggregate_type, aggregate_id) = ($1, $2, $3) AND last_sequence < $4";
+
+const WAKE_SUCCESSOR: &str =
+    concat!("UPDATE parked_events SET next_attempt_at = now() WHERE aggregate_sequence = $4 + 1 AND", of_aggregate!());
+
+const DELETE_PARKED: &str = concat!("DELETE FROM parked_events WHERE aggregate_sequence <= $4 AND", of_aggregate!());
+
+const DELETE_DEAD_LETTERS: &str =
+    concat!("DELETE FROM dead_letters WHERE aggregate_sequence <= $4 AND", of_aggregate!());
+
+/// A retry or discard records the rows of one aggregate. Errors are removed too, because they may quote a payload.
+const REDACT_ACTIONS: &str = concat!(
+    "
+UPDATE operator_actions
+SET details = jsonb_set(details, '{letters}', (
+    SELECT jsonb_agg(entry - ARRAY['payload', 'headers', 'reason', 'last_error'])
+    FROM jsonb_array_elements(details -> 'letters') entry
+))
+WHERE EXISTS (
+    SELECT FROM jsonb_populate_recordset(NULL::dead_letters, details -> 'letters') WHERE payload IS NOT NULL AND",
+    of_aggregate!(),
+    ")"
+);
