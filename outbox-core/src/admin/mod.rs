@@ -1,4 +1,4 @@
-//! What an operator reads and repairs, as `outboxctl` and its web UI offer it.
+//! The queries and repairs behind `outboxctl`.
 //!
 //! Each function that changes data is safe beside running relays, consumers and other operators, and records the change in
 //! `operator_actions`.

@@ -47,7 +47,7 @@ impl Selection {
         self.ids.iter().flatten().filter(|id| !found.contains(id)).copied().collect()
     }
 
-    /// The selection as it in the audit log.
+    /// The selection for the audit log.
     pub(crate) fn as_json(&self) -> Value {
         let time = |time: Option<OffsetDateTime>| time.and_then(|time| time.format(&Rfc3339).ok());
         json!({

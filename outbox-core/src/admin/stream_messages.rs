@@ -90,8 +90,8 @@ impl Reader {
             num_replicas: 1,
             ..pull::Config::default()
         };
-        let creating = broker.repeat_if_lost(|| stream.create_consumer(config.clone()));
-        let consumer = creating.await.map_err(BrokerError::request)?;
+        let consumer =
+            broker.repeat_if_lost(|| stream.create_consumer(config.clone())).await.map_err(BrokerError::request)?;
         Ok(Self { consumer, seen: 0 })
     }
 

@@ -42,8 +42,8 @@ pub async fn up(once: bool, options: &Options) -> anyhow::Result<()> {
         () = stop.signalled() => bail!("stopped before the orders were settled"),
     };
     if !once {
-        let page = if options.no_ui { None } else { Some(web::serve(&stack, &faults).await?) };
-        show_addresses(&stack, page.as_deref());
+        let ui = if options.no_ui { None } else { Some(web::serve(&stack, &faults).await?) };
+        show_addresses(&stack, ui.as_deref());
         tokio::select! {
             died = one_that_died(stack.services(), |service| faults.affects(service)) => bail!(died),
             () = faults.run(&stack, toggles) => {}
@@ -59,10 +59,10 @@ async fn place_orders(stack: &Stack, verbose: bool) -> anyhow::Result<usize> {
     Ok(orders::place_all(&Api::new(&stack.orders, &stack.payments), &Tracker::connect(stack).await?, verbose).await)
 }
 
-fn show_addresses(stack: &Stack, page: Option<&str>) {
+fn show_addresses(stack: &Stack, ui: Option<&str>) {
     print_line!("\n{GREEN}Everything is up.{PLAIN} Ctrl-C stops it and leaves nothing behind.\n");
-    if let Some(page) = page {
-        print_line!("  {CYAN}{:<16}{PLAIN} {page}  {BOLD}← try to lose an order{PLAIN}", "web UI");
+    if let Some(ui) = ui {
+        print_line!("  {CYAN}{:<16}{PLAIN} {ui}  {BOLD}← try to lose an order{PLAIN}", "web UI");
     }
     stack.services().into_iter().for_each(show);
     print_line!("  {CYAN}{:<16}{PLAIN} {}", "PostgreSQL", stack.postgres.address());

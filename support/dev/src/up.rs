@@ -30,9 +30,9 @@ pub async fn up(once: bool) -> anyhow::Result<()> {
         () = stop.signalled() => bail!("stopped before everything was up"),
     };
     if !once {
-        let page = stack.serve_ui().await?;
+        let ui = stack.serve_ui().await?;
         print_line!("\n{GREEN}Everything is up.{PLAIN} Ctrl-C stops it and leaves nothing behind.\n");
-        print_line!("  {CYAN}{:<16}{PLAIN} {page}", "web UI");
+        print_line!("  {CYAN}{:<16}{PLAIN} {ui}", "web UI");
         stack.services.iter().for_each(show);
         print_line!("  {CYAN}{:<16}{PLAIN} {}", "PostgreSQL", stack.postgres.address());
         print_line!("  {CYAN}{:<16}{PLAIN} {}", "NATS", stack.nats.url());
@@ -77,11 +77,10 @@ impl Stack {
             let url = self.postgres.url(database_of(service.name()));
             outboxctl::connect(service.name(), &url, "cargo dev")
         });
-        let page =
-            Ui::new(operators.collect::<Result<Vec<_>, _>>()?, Broker::connect(self.nats.url(), "web UI").await?);
+        let ui = Ui::new(operators.collect::<Result<Vec<_>, _>>()?, Broker::connect(self.nats.url(), "web UI").await?);
         let listener = TcpListener::bind(address("web UI", 8000, &mut vec![])).await?;
         let address = format!("http://{}", listener.local_addr()?);
-        tokio::spawn(axum::serve(listener, page.allow_changes(true).routes()).into_future());
+        tokio::spawn(axum::serve(listener, ui.allow_changes(true).routes()).into_future());
         Ok(address)
     }
 }

@@ -38,7 +38,7 @@ struct Cli {
 enum Command {
     #[command(flatten)]
     Service(Box<ServiceCommand>),
-    Serve(serve::Args),
+    Serve(serve::ServeArgs),
     /// Print shell completions.
     Completions {
         /// Shell.
@@ -50,24 +50,24 @@ enum Command {
 enum ServiceCommand {
     /// Show backlogs and problems; exit code 1 if an operator must act.
     Status,
-    List(list::Args),
-    Show(show::Args),
-    Requeue(requeue::Args),
-    Release(release::Args),
-    Replay(replay::Args),
-    Purge(purge::Args),
-    Erase(erase::Args),
+    List(list::ListArgs),
+    Show(show::ShowArgs),
+    Requeue(requeue::RequeueArgs),
+    Release(release::ReleaseArgs),
+    Replay(replay::ReplayArgs),
+    Purge(purge::PurgeArgs),
+    Erase(erase::EraseArgs),
     /// Inspect, retry or discard dead letters.
     #[command(subcommand)]
-    DeadLetters(inbox::Command),
+    DeadLetters(inbox::InboxCommand),
     /// Inspect, retry or discard parked events.
     #[command(subcommand)]
-    Parked(inbox::Command),
-    Audit(audit::Args),
-    Republish(republish::Args),
+    Parked(inbox::InboxCommand),
+    Audit(audit::AuditArgs),
+    Republish(republish::RepublishArgs),
     /// List or resolve data-loss incidents.
     #[command(subcommand)]
-    Incidents(incidents::Command),
+    Incidents(incidents::IncidentsCommand),
 }
 
 /// Runs `outboxctl` with the arguments of this process.

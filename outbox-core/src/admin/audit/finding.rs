@@ -62,8 +62,8 @@ impl Audit {
         self.findings.push(Finding { kind, service: service.to_owned(), id: id.to_string(), detail });
     }
 
-    pub(crate) fn count(&mut self, what: String, how_many: i64) {
-        *self.checked.entry(what).or_default() += how_many;
+    pub(crate) fn count(&mut self, what: String, count: i64) {
+        *self.checked.entry(what).or_default() += count;
     }
 
     pub(crate) fn note(&mut self, note: String) {

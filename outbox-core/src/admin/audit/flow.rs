@@ -242,13 +242,13 @@ async fn explain_missing_effects(
     for id in sqlx::query_scalar::<_, Uuid>(DISCARDED).bind(durable).fetch_all(consumer.db).await? {
         missing.remove(&id);
     }
-    let given_up: Vec<SkippedRange> = sqlx::query_as(SKIPPED).bind(durable).fetch_all(consumer.db).await?;
-    missing.retain(|_, event| !given_up.iter().any(|gap| gap.contains(event)));
+    let skipped: Vec<SkippedRange> = sqlx::query_as(SKIPPED).bind(durable).fetch_all(consumer.db).await?;
+    missing.retain(|_, event| !skipped.iter().any(|gap| gap.contains(event)));
     let ids: Vec<Uuid> = missing.keys().copied().collect();
     let query = sqlx::query_as(UNAPPLIED).bind(durable).bind(ids);
-    let held: BTreeMap<Uuid, String> = query.fetch_all(consumer.db).await?.into_iter().collect();
+    let unapplied: BTreeMap<Uuid, String> = query.fetch_all(consumer.db).await?.into_iter().collect();
     for (id, event) in missing {
-        let state = held.get(&id).map_or("not in the inbox", String::as_str);
+        let state = unapplied.get(&id).map_or("not in the inbox", String::as_str);
         let detail = format!("{} in {durable}: {state}", event.described());
         audit.find(FindingKind::PublicationWithoutEffect, consumer.service(), id, detail);
     }

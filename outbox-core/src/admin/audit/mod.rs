@@ -51,7 +51,7 @@ pub async fn audit(
 }
 
 async fn check(services: [&Operator; 2], outbox_retention: Duration, broker: &Broker) -> Result<Audit, OperatorError> {
-    let checking = async {
+    let comparison = async {
         let mut audit = Audit::default();
         let one = AuditedService::of(services[0], outbox_retention).await?;
         let other = AuditedService::of(services[1], outbox_retention).await?;
@@ -62,5 +62,5 @@ async fn check(services: [&Operator; 2], outbox_retention: Duration, broker: &Br
         compare_flow(&mut audit, &other, &one, broker).await?;
         Ok(audit)
     };
-    tokio::time::timeout(CHECK_TIMEOUT, checking).await.unwrap_or(Err(OperatorError::TimedOut(CHECK_TIMEOUT)))
+    tokio::time::timeout(CHECK_TIMEOUT, comparison).await.unwrap_or(Err(OperatorError::TimedOut(CHECK_TIMEOUT)))
 }

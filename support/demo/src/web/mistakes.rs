@@ -43,7 +43,7 @@ pub fn page() -> Markup {
     let mut page = String::new();
     push_html(&mut page, Parser::new(&text).filter(|event| !is_link(event)));
     for name in mistakes().map(|mistake| mistake.name) {
-        page = ui.replace(&format!("<h2>{name}"), &format!("<h2 id=\"{name}\">{name}"));
+        page = page.replace(&format!("<h2>{name}"), &format!("<h2 id=\"{name}\">{name}"));
     }
-    html! { link rel="stylesheet" href="/try.css"; article { (PreEscaped(ui)) } }
+    html! { link rel="stylesheet" href="/try.css"; article { (PreEscaped(page)) } }
 }

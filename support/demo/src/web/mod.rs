@@ -42,7 +42,7 @@ struct Demo {
     tally: watch::Sender<Tally>,
 }
 
-/// Serves the page until this process ends, and returns its address.
+/// Serves the UI until this process ends, and returns its address.
 pub async fn serve(stack: &Arc<Stack>, faults: &Arc<Faults>) -> anyhow::Result<String> {
     let [orders, payments] = ["orders", "payments"].map(|name| stack.postgres.url(name));
     let pool = |url: &str| PgPoolOptions::new().max_connections(2).connect_lazy(url);
@@ -84,11 +84,11 @@ impl Demo {
         loop {
             let started_at = Instant::now();
             let [orders, payments] = &self.databases;
-            let patience = self.faults.time_since_fault().filter(|calm| *calm > LOSS_TIMEOUT).map(|_| LOSS_TIMEOUT);
+            let loss_timeout = self.faults.time_since_fault().filter(|calm| *calm > LOSS_TIMEOUT).map(|_| LOSS_TIMEOUT);
             let accepted = self.shop.accepted();
-            let counting = tally([orders, payments], &self.stack.gateway, &accepted, patience);
+            let result = tally([orders, payments], &self.stack.gateway, &accepted, loss_timeout);
             // On errors, keep the last result.
-            if let Ok(tally) = counting.await {
+            if let Ok(tally) = result.await {
                 self.tally.send_replace(tally);
             }
             sleep(COUNT_INTERVAL.max(started_at.elapsed() * 10)).await;

@@ -11,7 +11,7 @@ use crate::output::{Output, Row};
 
 /// Compare two services; exit code 1 if events are lost or doubled.
 #[derive(clap::Args)]
-pub struct Args {
+pub struct AuditArgs {
     /// Base delay of three rechecks, which exclude events in flight.
     #[arg(long, env, default_value = "1s", value_parser = duration)]
     audit_recheck_delay: Duration,
@@ -19,7 +19,7 @@ pub struct Args {
     retention: RetentionArgs,
 }
 
-impl Args {
+impl AuditArgs {
     pub async fn run(self, operator: &Operator, peer: &Operator, broker: &Broker) -> Result<Output, OperatorError> {
         const MAX_ROWS: usize = 50;
         let audit =

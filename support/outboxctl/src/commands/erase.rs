@@ -10,7 +10,7 @@ use crate::output::Output;
 ///
 /// DATABASE_URL is the producer. PEER_DATABASE_URL and all DATABASE_URL_* variables are its subscribers.
 #[derive(clap::Args)]
-pub struct Args {
+pub struct EraseArgs {
     /// Type of the aggregate, such as order.
     #[arg(value_name = "TYPE")]
     kind: String,
@@ -20,7 +20,7 @@ pub struct Args {
     confirm: Confirm,
 }
 
-impl Args {
+impl EraseArgs {
     pub async fn run(
         self,
         operator: &Operator,

@@ -13,7 +13,7 @@ use crate::format::{age, counted};
 use crate::output::{Output, Row, optional};
 
 #[derive(clap::Subcommand)]
-pub enum Command {
+pub enum InboxCommand {
     /// List events by subscription, aggregate and sequence.
     List {
         #[command(flatten)]
@@ -72,7 +72,7 @@ impl FilterArgs {
     }
 }
 
-impl Command {
+impl InboxCommand {
     pub async fn run(self, operator: &Operator, queue: Queue) -> Result<Output, OperatorError> {
         match self {
             Self::List { filter, limit, wide } => {

@@ -8,7 +8,7 @@ use crate::format::{age, counted};
 use crate::output::{Output, Row};
 
 #[derive(clap::Subcommand)]
-pub enum Command {
+pub enum IncidentsCommand {
     /// List incidents, and the changes that a restore lost.
     List,
     /// Close an incident that you have repaired by hand, or accept.
@@ -21,7 +21,7 @@ pub enum Command {
     },
 }
 
-impl Command {
+impl IncidentsCommand {
     pub async fn run(self, operator: &Operator) -> Result<Output, OperatorError> {
         let report;
         let mut output;

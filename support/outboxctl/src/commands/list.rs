@@ -9,7 +9,7 @@ use crate::output::{Output, Row};
 
 /// List outbox events, newest first.
 #[derive(clap::Args)]
-pub struct Args {
+pub struct ListArgs {
     #[command(flatten)]
     selector: Selector,
     /// Events in this state.
@@ -26,7 +26,7 @@ pub struct Args {
     wide: bool,
 }
 
-impl Args {
+impl ListArgs {
     pub async fn run(self, operator: &Operator) -> Result<Output, OperatorError> {
         let filter = admin::Filter {
             selection: self.selector.resolve(operator).await?,

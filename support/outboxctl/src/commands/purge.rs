@@ -13,7 +13,7 @@ use crate::output::Output;
 
 /// Remove old published events, as retention does.
 #[derive(clap::Args)]
-pub struct Args {
+pub struct PurgeArgs {
     /// Minimum time since publication.
     #[arg(long, env = "OUTBOX_RETENTION", value_name = "AGE", default_value = "14d", value_parser = duration)]
     older_than: Duration,
@@ -21,7 +21,7 @@ pub struct Args {
     confirm: Confirm,
 }
 
-impl Args {
+impl PurgeArgs {
     pub async fn run(self, operator: &Operator) -> Result<Output, OperatorError> {
         if self.confirm.dry_run() == DryRun::Yes {
             let impact = admin::purgeable(operator, self.older_than).await?;

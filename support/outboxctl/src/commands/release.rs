@@ -8,14 +8,14 @@ use crate::output::Output;
 
 /// Clear the leases of a dead worker.
 #[derive(clap::Args)]
-pub struct Args {
+pub struct ReleaseArgs {
     /// Worker, as status shows it.
     worker: String,
     #[command(flatten)]
     confirm: Confirm,
 }
 
-impl Args {
+impl ReleaseArgs {
     pub async fn run(self, operator: &Operator) -> Result<Output, OperatorError> {
         let result = admin::release(operator, &self.worker, self.confirm.dry_run()).await?;
         let mut output = Output::change("release", self.confirm.dry_run(), &result);

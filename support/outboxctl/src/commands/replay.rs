@@ -13,7 +13,7 @@ use crate::output::Output;
 /// Publish events again; every subscription receives them once more.
 #[derive(clap::Args)]
 #[command(group = Selector::required(&[]))]
-pub struct Args {
+pub struct ReplayArgs {
     #[command(flatten)]
     selector: Selector,
     /// Maximum events per second.
@@ -26,7 +26,7 @@ pub struct Args {
     confirm: Confirm,
 }
 
-impl Args {
+impl ReplayArgs {
     pub async fn run(self, operator: &Operator, broker: &Broker) -> Result<Output, OperatorError> {
         let selection = self.selector.resolve(operator).await?;
         let refused = admin::not_published(operator, &selection).await?;

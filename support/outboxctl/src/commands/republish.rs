@@ -9,12 +9,12 @@ use crate::output::Output;
 
 /// Publish events again that the stream lost or a consumer missed.
 #[derive(clap::Args)]
-pub struct Args {
+pub struct RepublishArgs {
     #[command(flatten)]
     confirm: Confirm,
 }
 
-impl Args {
+impl RepublishArgs {
     pub async fn run(
         self,
         operator: &Operator,

@@ -9,7 +9,7 @@ use crate::output::Output;
 /// Retry failed events, and unblock their aggregates.
 #[derive(clap::Args)]
 #[command(group = Selector::required(&["all_failed"]))]
-pub struct Args {
+pub struct RequeueArgs {
     #[command(flatten)]
     selector: Selector,
     /// All failed events.
@@ -19,7 +19,7 @@ pub struct Args {
     confirm: Confirm,
 }
 
-impl Args {
+impl RequeueArgs {
     pub async fn run(self, operator: &Operator) -> Result<Output, OperatorError> {
         let result = admin::requeue(operator, &self.selector.resolve(operator).await?, self.confirm.dry_run()).await?;
         let mut output = Output::change("requeue", self.confirm.dry_run(), &result);

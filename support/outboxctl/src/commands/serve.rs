@@ -15,7 +15,7 @@ use crate::web::Ui;
 ///
 /// It shows the services of DATABASE_URL, PEER_DATABASE_URL and all DATABASE_URL_* variables.
 #[derive(clap::Args)]
-pub struct Args {
+pub struct ServeArgs {
     /// Do not serve; exit with 0 if the UI at UI_ADDR responds.
     #[arg(long)]
     health_check: bool,
@@ -36,7 +36,7 @@ pub struct Args {
     allow_changes: bool,
 }
 
-impl Args {
+impl ServeArgs {
     /// Starts even if no server is reachable, because that is when operators need it.
     pub async fn run(self, connection: &ConnectionArgs) -> Result<ExitCode, Error> {
         if self.health_check {

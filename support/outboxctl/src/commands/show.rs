@@ -7,12 +7,12 @@ use crate::output::Output;
 
 /// Show the history of an event, an aggregate or a request.
 #[derive(clap::Args)]
-pub struct Args {
+pub struct ShowArgs {
     /// An event id, an aggregate (KEY or TYPE/KEY) or a correlation id.
     id: String,
 }
 
-impl Args {
+impl ShowArgs {
     pub async fn run(
         self,
         operator: &Operator,

@@ -93,7 +93,7 @@ impl Repair {
                 let rows = report
                     .lost_changes
                     .iter()
-                    .map(|row| [text(&row.aggregate_type), text(&row.aggregate_id), text(&row.events.join(", "))]);
+                    .map(|row| [text(&row.aggregate_type), text(&row.aggregate_id), text(row.events.join(", "))]);
                 let summary = html! { (incident_table(&report.incidents)) @if rows.len() > 0 { (table(["Aggregate", "Key", "Lost changes"], rows)) } };
                 Ok(Outcome { count: (report.incidents.len() + report.lost_changes.len()) as i64, summary })
             }
