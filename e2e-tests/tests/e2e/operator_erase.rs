@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use async_nats::jetstream::consumer::pull;
 use serde_json::{Value, json};
 use test_support::eventually;
-use test_support::things::{drain, messages};
+use test_support::things::drain;
 use uuid::Uuid;
 
 use crate::operator_inbox::with_dead_letters;
@@ -52,8 +52,8 @@ async fn an_erased_aggregate_stays_erased_and_its_later_events_take_effect() {
     }
     assert_eq!(producer.json(&["republish"]).await["result"]["events"], 0);
     let kept = orders[2].to_string();
-    let stream = messages(&pair.nats.jetstream().await.unwrap(), "ORDERS").await;
-    assert!(stream.len() == 3 && stream.iter().all(|message| message.headers["ce-subject"] == kept), "{stream:?}");
+    assert_eq!(producer.json(&["status"]).await["broker"]["stream"]["messages"], 3);
+    assert_eq!(producer.json(&["show", &kept]).await["messages"].as_array().unwrap().len(), 3);
     assert_eq!(producer.json(&["list"]).await.as_array().unwrap().len(), 3);
     let inbox = snapshot(&pair.payments_db).await;
     assert!(inbox["parked_events"].is_empty() && inbox["dead_letters"].is_empty());
