@@ -41,6 +41,14 @@ async fn an_audit_of_a_healthy_pair_finds_nothing_while_orders_come() {
     assert_eq!(audit["checked"]["order-service: orders"], 60, "{audit}");
     let text = payments.run(&["audit"]).await;
     assert!(text.code == 0 && text.out.contains("no event is lost, no effect is doubled"), "{text:?}");
+
+    test_support::rows::run(
+        &pair.payments_db,
+        "INSERT INTO inbox_subscriptions (consumer, stream) VALUES ('receipts', 'ORDERS')",
+    )
+    .await;
+    let second = orders.run(&["audit", "--json", "--audit-recheck-delay=1ms"]).await.out;
+    assert!(second.contains("in receipts: not in the inbox") && !second.contains("in payment-service"), "{second}");
 }
 
 #[tokio::test]

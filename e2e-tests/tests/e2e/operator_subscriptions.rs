@@ -54,9 +54,14 @@ fn assert_contains(text: &str, parts: &[&str]) {
 
 #[tokio::test]
 async fn each_subscription_is_named_filtered_and_retried_separately() {
-    let (_outbox, ctl, key) = two_subscriptions().await;
+    let (outbox, ctl, key) = two_subscriptions().await;
     let ui = UiServer::start(&ctl, &WITH_CHANGES).await;
-    assert_contains(&ctl.run(&["status"]).await.out, &["1 dead letter in email", "1 dead letter in ledger"]);
+    let status = ctl.run(&["status"]).await.out;
+    assert_eq!(
+        status.lines().filter(|line| line.starts_with("ledger  ") && line.contains(&outbox.name.name)).count(),
+        1
+    );
+    assert_contains(&status, &["1 dead letter in email", "1 dead letter in ledger"]);
     assert_contains(&ctl.run(&["show", &key]).await.out, &["subscription email", "subscription ledger"]);
     assert_contains(
         &ui.get(&format!("/timeline?of={key}")).await,

@@ -50,7 +50,9 @@ impl BrokerStatus {
 
     /// The consumers of the service's stream, and the service's own.
     pub fn consumers(&self) -> impl Iterator<Item = &ConsumerStatus> {
-        self.stream.iter().flat_map(|stream| &stream.consumers).chain(&self.consumes)
+        let of_other_streams =
+            self.consumes.iter().filter(|own| self.stream.as_ref().is_none_or(|stream| stream.name != own.stream));
+        self.stream.iter().flat_map(|stream| &stream.consumers).chain(of_other_streams)
     }
 
     async fn load(broker: &Broker, stream: Option<StreamSpec>, subscriptions: &[(String, String)]) -> Self {
