@@ -47,6 +47,7 @@ async fn bad_arguments_are_one_line_and_exit_code_2() {
         &["serve", "--ui-addr", "0.0.0.0:0"],
         &["serve", "--ui-addr", "[::]:0", "--ui-token", ""],
         &["parked", "retry", "--yes"],
+        &["parked", "discard", "--error", "", "--yes"],
         &["completions", "fishy"],
         &["status", "--database-url", "mysql://127.0.0.1/orders"],
         &["status", "--database-url", "postgres://user:secret@127.0.0.1:port/orders"],

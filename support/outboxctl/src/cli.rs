@@ -25,7 +25,7 @@ use crate::output::{Output, log};
     after_help = "Exit codes: 0 done; 1 problem found or command failed; 2 bad arguments."
 )]
 struct Cli {
-    #[command(flatten)]
+    #[command(flatten, next_help_heading = "Global options")]
     connection: ConnectionArgs,
     /// Print JSON.
     #[arg(long, global = true)]

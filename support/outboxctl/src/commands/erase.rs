@@ -6,7 +6,7 @@ use outbox_core::{AggregateId, Broker};
 use super::args::Confirm;
 use crate::output::Output;
 
-/// Erase an aggregate's events from the outbox, the stream and all inboxes.
+/// Erase an aggregate's events from outbox, stream and inboxes.
 ///
 /// DATABASE_URL is the producer. PEER_DATABASE_URL and all DATABASE_URL_* variables are its subscribers.
 #[derive(clap::Args)]

@@ -45,7 +45,7 @@ pub struct FilterArgs {
     #[arg(long, alias = "consumer", value_name = "NAME")]
     subscription: Option<String>,
     /// Events whose reason or last error contains this text.
-    #[arg(long, value_name = "TEXT")]
+    #[arg(long, value_name = "TEXT", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     error: Option<String>,
 }
 
