@@ -47,7 +47,7 @@ async fn dev_once_shows_results_in_80_columns_even_if_a_port_is_taken() -> anyho
 
 #[tokio::test]
 async fn dev_leak_shows_a_mistake_order_by_order_in_80_columns() -> anyhow::Result<()> {
-    let output = dev().await.args(["leak", "publish-first"]).output()?;
+    let output = dev().await.args(["mistakes", "publish-first"]).output()?;
 
     let (results, progress) = (String::from_utf8(output.stdout)?, String::from_utf8(output.stderr)?);
     assert!(output.status.success(), "{results}{progress}");
@@ -67,7 +67,7 @@ async fn help_fits_into_80_columns() {
         &["--help"][..],
         &["bench", "--help"],
         &["chaos", "--help"],
-        &["leak", "--help"],
+        &["mistakes", "--help"],
         &["sqlx", "--help"],
         &["new", "--help"],
     ] {

@@ -47,7 +47,7 @@ enum Command {
     },
     // dev: the pair
     /// Watch the usual mistakes lose and double events, beside the pair
-    Leak(delegate::Arguments),
+    Mistakes(delegate::Arguments),
     /// Cause random faults under load, then check every order
     Chaos(demo::chaos::Options),
     /// Measure the speed and the physical limit, in a release build
@@ -70,7 +70,7 @@ async fn run(arguments: Arguments) -> anyhow::Result<()> {
     }
     match arguments.command {
         // dev: the pair
-        Some(Command::Leak(arguments)) => delegate::exec("mistakes", arguments).await,
+        Some(Command::Mistakes(arguments)) => delegate::exec("mistakes", arguments).await,
         Some(Command::Chaos(options)) => demo::chaos::run(options).await,
         Some(Command::Bench(arguments)) => delegate::exec("benchmark", arguments).await,
         Some(Command::Strip) => strip::strip().await,

@@ -1,11 +1,11 @@
-//! `docs/mistakes.md` as a page.
+//! `docs/tour.md` as a page.
 
 use maud::{Markup, PreEscaped, html};
 use pulldown_cmark::{Event, Parser, Tag, TagEnd, html::push_html};
 
-const DOCUMENT: &str = include_str!("../../../../docs/mistakes.md");
+const DOCUMENT: &str = include_str!("../../../../docs/tour.md");
 
-/// A section of the document: `## name`, then `**title** ([code](../file))`.
+/// A section of the document: `### name`, then `**title** ([code](../file))`.
 struct Mistake {
     name: &'static str,
     title: &'static str,
@@ -13,7 +13,7 @@ struct Mistake {
 }
 
 fn mistakes() -> impl Iterator<Item = Mistake> {
-    DOCUMENT.split("\n## ").skip(1).filter_map(|section| {
+    DOCUMENT.split("\n### ").skip(1).filter_map(|section| {
         let (name, rest) = section.split_once("\n\n**")?;
         let (title, rest) = rest.split_once("** ([code](../")?;
         Some(Mistake { name, title, file: rest.split_once(')')?.0 })
@@ -24,7 +24,7 @@ fn mistakes() -> impl Iterator<Item = Mistake> {
 pub fn list() -> Markup {
     html! {
         h2 { "Simpler programs do lose orders" }
-        p { "These mistakes are usual, and each looks right. " code { "cargo dev leak" } " lets all of them happen." }
+        p { "These mistakes are usual, and each looks right. " code { "cargo dev mistakes" } " lets all of them happen." }
         ul.mistakes {
             @for mistake in mistakes() {
                 li { a href={ "/mistakes#" (mistake.name) } { (mistake.title) } }
@@ -43,7 +43,7 @@ pub fn page() -> Markup {
     let mut page = String::new();
     push_html(&mut page, Parser::new(&text).filter(|event| !is_link(event)));
     for name in mistakes().map(|mistake| mistake.name) {
-        page = page.replace(&format!("<h2>{name}"), &format!("<h2 id=\"{name}\">{name}"));
+        page = page.replace(&format!("<h3>{name}"), &format!("<h3 id=\"{name}\">{name}"));
     }
     html! { link rel="stylesheet" href="/try.css"; article { (PreEscaped(page)) } }
 }
