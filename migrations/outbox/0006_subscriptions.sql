@@ -97,3 +97,6 @@ CREATE TABLE inbox_rebuilds (
     rebuild_id    uuid   NOT NULL DEFAULT gen_random_uuid(),
     next_sequence bigint NOT NULL
 );
+
+-- An operator has erased the events up to this one, so a rebuild starts after it.
+ALTER TABLE inbox_sequences ADD erased_sequence bigint NOT NULL DEFAULT 0;

@@ -41,7 +41,7 @@ async fn an_erased_aggregate_stays_erased_and_its_later_events_take_effect() {
     // The end of the stream, its beginning, and a discarded event.
     for (order, messages, unapplied, actions) in [(newest, 2, 0, 0), (orders[0], 4, 1, 0), (orders[1], 2, 0, 1)] {
         let expected = json!({"outbox_events": 2, "messages": messages, "parked_events": unapplied,
-                              "dead_letters": unapplied, "operator_actions": actions, "unchecked": []});
+                              "dead_letters": unapplied, "operator_actions": actions, "timeouts": 0, "unchecked": []});
         assert_eq!(erase(&producer, order).await, expected);
     }
     // A start runs every check of the reconciler.

@@ -23,6 +23,7 @@ use crate::{AggregateId, Broker, BrokerError, Envelope};
 pub struct Erased {
     pub outbox_events: usize,
     pub messages: usize,
+    pub timeouts: u64,
     pub parked_events: u64,
     pub dead_letters: u64,
     pub operator_actions: u64,
@@ -162,6 +163,7 @@ async fn erase_inbox(
     target.query(WAKE_SUCCESSOR).execute(&mut *tx).await?;
     let mut total = 0;
     for (sql, count) in [
+        (DELETE_TIMEOUTS, &mut erased.timeouts),
         (DELETE_PARKED, &mut erased.parked_events),
         (DELETE_DEAD_LETTERS, &mut erased.dead_letters),
         (REDACT_ACTIONS, &mut erased.operator_actions),
@@ -180,7 +182,7 @@ async fn erase_inbox(
 /// An unordered subscription stores a synthetic aggregate type, so the header counts too.
 macro_rules! of_aggregate {
     () => {
-        " source = $1 AND $2 IN (aggregate_type, headers ->> 'ce-aggregatetype') AND aggregate_id = $3 "
+        " source IN ($1, 'timeouts') AND $2 IN (aggregate_type, headers ->> 'ce-aggregatetype') AND aggregate_id = $3 "
     };
 }
 
@@ -211,12 +213,13 @@ DELETE FROM outbox_deliveries WHERE event_id IN (TABLE events) RETURNING event_i
 
 /// Takes the consumers' lock on the aggregate. Afterwards, a copy in flight is a duplicate and is not parked again.
 const SKIP_EVENTS: &str = "
-UPDATE inbox_sequences SET last_sequence = $4, last_event_id = NULL, last_event_time = NULL
-WHERE (source, aggregate_type, aggregate_id) = ($1, $2, $3) AND last_sequence < $4";
+UPDATE inbox_sequences SET erased_sequence = $4, last_sequence = greatest(last_sequence, $4), last_event_id = NULL, last_event_time = NULL
+WHERE (source, aggregate_type, aggregate_id) = ($1, $2, $3) AND erased_sequence < $4";
 
 const WAKE_SUCCESSOR: &str =
     concat!("UPDATE parked_events SET next_attempt_at = now() WHERE aggregate_sequence = $4 + 1 AND", of_aggregate!());
 
+const DELETE_TIMEOUTS: &str = "DELETE FROM timeouts WHERE headers ->> 'ce-aggregatetype' = $2 AND key = $3";
 const DELETE_PARKED: &str = concat!("DELETE FROM parked_events WHERE aggregate_sequence <= $4 AND", of_aggregate!());
 
 const DELETE_DEAD_LETTERS: &str =

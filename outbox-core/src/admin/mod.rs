@@ -16,6 +16,7 @@ mod list;
 mod operator;
 mod published;
 mod purge;
+mod rebuild;
 mod repair;
 mod replay;
 mod republish;
@@ -38,6 +39,7 @@ pub use list::{EventRow, Filter, State, list};
 pub use operator::{DryRun, Operator, TimeBound};
 pub use published::{not_published, published};
 pub use purge::{purge, purgeable};
+pub use rebuild::{Rebuild, rebuild};
 pub use repair::{Repaired, release, requeue};
 pub use replay::{Replayed, replay};
 pub use republish::{Republished, republish};
@@ -49,6 +51,3 @@ pub use stream_status::{ConsumerStatus, StreamStatus, consumer_status, stream_st
 
 pub use crate::gauges::OldTransaction;
 pub use crate::incidents::IncidentKind;
-
-mod rebuild;
-pub use rebuild::{Rebuild, rebuild};

@@ -15,8 +15,8 @@ use crate::event::{AggregateId, Envelope};
 use crate::recovery::check::scan;
 use crate::subject;
 
-/// What a rebuild does, or why it cannot.
-#[derive(Debug, Default, Serialize)]
+/// What a rebuild does.
+#[derive(Debug, Serialize)]
 #[non_exhaustive]
 pub struct Rebuild {
     /// The tables that it empties.
@@ -25,8 +25,6 @@ pub struct Rebuild {
     pub events: usize,
     /// A handler calls another system, and will do so again for each event.
     pub has_external_calls: bool,
-    /// If this is set, nothing has changed.
-    pub refusal: Option<String>,
 }
 
 #[derive(FromRow)]
@@ -43,6 +41,8 @@ type History = HashMap<(String, AggregateId), BTreeSet<i64>>;
 
 /// Starts the rebuild of a subscription that [projects to tables](crate::Subscription::projecting_to). They are incomplete until
 /// the service has finished, and its other consumers wait while they are emptied.
+///
+/// Fails with [`OperatorError::Refused`] if the stream lacks events that were not erased.
 pub async fn rebuild(
     operator: &Operator,
     broker: &Broker,
@@ -50,7 +50,7 @@ pub async fn rebuild(
     dry_run: DryRun,
 ) -> Result<Rebuild, OperatorError> {
     let db = &operator.db;
-    let refuse = |reason| Ok(Rebuild { refusal: Some(reason), ..Rebuild::default() });
+    let refuse = |reason| Err(OperatorError::Refused(reason));
     let projection = sqlx::query_as("SELECT * FROM inbox_subscriptions WHERE consumer = $1").bind(subscription);
     let projection: Projection = match projection.fetch_optional(db).await? {
         Some(projection) => projection,
@@ -62,7 +62,8 @@ pub async fn rebuild(
         ));
     }
     // The inbox before the stream, which only grows meanwhile.
-    let applied: Vec<(String, String, String, i64)> = sqlx::query_as(APPLIED).bind(subscription).fetch_all(db).await?;
+    let applied: Vec<(String, String, String, i64, i64)> =
+        sqlx::query_as(APPLIED).bind(subscription).fetch_all(db).await?;
     let state = broker.stream(&projection.stream).await?.cached_info().state.clone();
     let first = state.first_sequence.max(1);
     let is_missing: bool = sqlx::query_scalar(IS_MISSING).bind(&projection.stream).fetch_one(db).await?;
@@ -70,13 +71,17 @@ pub async fn rebuild(
         return refuse(format!("the history is gone: stream {} begins at message {first}", projection.stream));
     }
     let history = read_history(broker, &projection, first..=state.last_sequence).await?;
-    let applied = applied.into_iter().map(|(source, kind, key, last)| ((source, AggregateId { kind, key }), last));
-    let streamed = history.iter().filter_map(|(aggregate, sequences)| Some((aggregate.clone(), *sequences.last()?)));
-    for (aggregate, last) in applied.chain(streamed) {
-        if let Some(missing) =
-            (1..=last).find(|sequence| !history.get(&aggregate).is_some_and(|found| found.contains(sequence)))
-        {
-            let AggregateId { kind, key } = aggregate.1;
+    let applied: HashMap<_, _> = applied
+        .into_iter()
+        .map(|(source, kind, key, erased, last)| ((source, AggregateId { kind, key }), (erased, last)))
+        .collect();
+    let none = BTreeSet::new();
+    for aggregate in applied.keys().chain(history.keys()) {
+        let (erased, last) = applied.get(aggregate).copied().unwrap_or_default();
+        let found = history.get(aggregate).unwrap_or(&none);
+        let last = last.max(found.last().copied().unwrap_or_default());
+        if let Some(missing) = (erased + 1..=last).find(|sequence| !found.contains(sequence)) {
+            let AggregateId { kind, key } = &aggregate.1;
             return refuse(format!(
                 "the history is gone: stream {} lacks event {missing} of {kind} {key}",
                 projection.stream
@@ -85,15 +90,14 @@ pub async fn rebuild(
     }
 
     let Projection { projection_tables: tables, has_external_calls, .. } = projection;
-    let plan = Rebuild { tables, events: history.values().map(BTreeSet::len).sum(), has_external_calls, refusal: None };
+    let plan = Rebuild { tables, events: history.values().map(BTreeSet::len).sum(), has_external_calls };
     if dry_run == DryRun::No {
         reset(operator, subscription, &plan, first as i64).await?;
     }
     Ok(plan)
 }
 
-const APPLIED: &str =
-    "SELECT source, aggregate_type, aggregate_id, last_sequence FROM inbox_sequences WHERE consumer = $1";
+const APPLIED: &str = "SELECT source, aggregate_type, aggregate_id, erased_sequence, last_sequence FROM inbox_sequences WHERE consumer = $1";
 const IS_MISSING: &str = "SELECT EXISTS (SELECT FROM data_loss_incidents WHERE kind = 'messages_missed' AND stream = $1 AND resolved_at IS NULL)";
 
 async fn read_history(
@@ -125,12 +129,13 @@ async fn reset(operator: &Operator, subscription: &str, plan: &Rebuild, first: i
         let quoted: String = sqlx::query_scalar("SELECT $1::regclass::text").bind(table).fetch_one(&mut *tx).await?;
         sqlx::query(AssertSqlSafe(format!("DELETE FROM {quoted}"))).execute(&mut *tx).await?;
     }
-    for table in ["inbox_sequences", "processed_events", "parked_events", "dead_letters", "inbox_rebuilds"] {
+    for table in ["processed_events", "parked_events", "dead_letters", "inbox_rebuilds"] {
         sqlx::query(AssertSqlSafe(format!("DELETE FROM {table} WHERE consumer = $1")))
             .bind(subscription)
             .execute(&mut *tx)
             .await?;
     }
+    sqlx::query(REWIND).bind(subscription).execute(&mut *tx).await?;
     sqlx::query("INSERT INTO inbox_rebuilds VALUES ($1, DEFAULT, $2)")
         .bind(subscription)
         .bind(first)
@@ -146,3 +151,5 @@ async fn reset(operator: &Operator, subscription: &str, plan: &Rebuild, first: i
     .await?;
     tx.commit().await
 }
+
+const REWIND: &str = "UPDATE inbox_sequences SET last_sequence = erased_sequence, last_event_id = NULL, last_event_time = NULL WHERE consumer = $1";

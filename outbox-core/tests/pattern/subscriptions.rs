@@ -244,19 +244,18 @@ async fn a_projection_is_rebuilt_beside_new_events_unless_its_history_is_gone() 
     inbox.await_effects(&["1", "2"]).await;
     run(&inbox.db, "UPDATE effects SET sequence = 0").await;
     let operator = Operator::new(inbox.db.clone(), "DATABASE_URL", "test");
-    let rebuild =
-        async |dry_run| admin::rebuild(&operator, outbox.stream().broker(), "test-service", dry_run).await.unwrap();
+    let rebuild = async |dry_run| admin::rebuild(&operator, outbox.stream().broker(), "test-service", dry_run).await;
 
-    let plan = rebuild(DryRun::Yes).await;
-    assert_eq!((plan.events, plan.has_external_calls, plan.refusal), (2, true, None));
+    let plan = rebuild(DryRun::Yes).await.unwrap();
+    assert_eq!((plan.events, plan.has_external_calls), (2, true));
     inbox.await_effects(&["0", "0"]).await;
-    rebuild(DryRun::No).await;
+    rebuild(DryRun::No).await.unwrap();
     publish(&outbox, 1, [3]).await;
     await_rows(&inbox.db, "TABLE inbox_rebuilds", &[]).await;
     inbox.await_effects(&["1", "2", "3"]).await;
     futures::future::join_all(instances.map(|instance| instance.stop())).await;
 
     stream.delete_message(2).await.unwrap();
-    assert!(rebuild(DryRun::No).await.refusal.unwrap().contains("lacks event 2 of thing"));
+    assert!(rebuild(DryRun::No).await.unwrap_err().to_string().contains("lacks event 2 of thing"));
     inbox.await_effects(&["1", "2", "3"]).await;
 }

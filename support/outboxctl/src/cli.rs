@@ -7,7 +7,7 @@ use futures::FutureExt;
 use outbox_core::admin::Queue;
 
 use crate::commands::{
-    audit, erase, inbox, incidents, list, purge, release, replay, republish, requeue, serve, show, status,
+    audit, erase, inbox, incidents, list, purge, rebuild, release, replay, republish, requeue, serve, show, status,
 };
 use crate::connection::ConnectionArgs;
 use crate::error::Error;
@@ -55,6 +55,7 @@ enum ServiceCommand {
     Requeue(requeue::RequeueArgs),
     Release(release::ReleaseArgs),
     Replay(replay::ReplayArgs),
+    Rebuild(rebuild::RebuildArgs),
     Purge(purge::PurgeArgs),
     Erase(erase::EraseArgs),
     /// Inspect, retry or discard dead letters.
@@ -95,6 +96,7 @@ async fn dispatch(command: ServiceCommand, connection: &ConnectionArgs) -> Resul
         ServiceCommand::Requeue(args) => args.run(operator).boxed(),
         ServiceCommand::Release(args) => args.run(operator).boxed(),
         ServiceCommand::Replay(args) => args.run(operator, broker).boxed(),
+        ServiceCommand::Rebuild(args) => args.run(operator, broker).boxed(),
         ServiceCommand::Purge(args) => args.run(operator).boxed(),
         ServiceCommand::Erase(args) => args.run(operator, connection.all_databases()?, broker).boxed(),
         ServiceCommand::DeadLetters(command) => command.run(operator, Queue::DeadLetters).boxed(),

@@ -32,8 +32,8 @@ impl EraseArgs {
         let mut output = Output::change("erase", self.confirm.dry_run(), &erased);
         output.summary("erase", "erased", format!("these copies of {}/{}:", aggregate.kind, aggregate.key));
         output.fields(&erased);
-        if erased.parked_events + erased.dead_letters > 0 {
-            output.warning("Erased parked events and dead letters never take effect.");
+        if erased.timeouts + erased.parked_events + erased.dead_letters > 0 {
+            output.warning("Erased timeouts, parked events and dead letters never take effect.");
         }
         for name in erased.unchecked {
             output.problem(format!("subscription {name} may have copies: run it again with that database as the peer"));

@@ -8,6 +8,7 @@ pub mod incidents;
 pub mod list;
 mod progress;
 pub mod purge;
+pub mod rebuild;
 pub mod release;
 pub mod replay;
 pub mod republish;

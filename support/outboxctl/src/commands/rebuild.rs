@@ -1,0 +1,31 @@
+//! `outboxctl rebuild`.
+
+use outbox_core::Broker;
+use outbox_core::admin::{self, Operator, OperatorError};
+
+use super::args::Confirm;
+use crate::format::events;
+use crate::output::Output;
+
+/// Empty a projection, and have its service apply the stream again.
+#[derive(clap::Args)]
+pub struct RebuildArgs {
+    /// Name of the subscription, as status shows it.
+    subscription: String,
+    #[command(flatten)]
+    confirm: Confirm,
+}
+
+impl RebuildArgs {
+    pub async fn run(self, operator: &Operator, broker: &Broker) -> Result<Output, OperatorError> {
+        broker.connected().await?;
+        let plan = admin::rebuild(operator, broker, &self.subscription, self.confirm.dry_run()).await?;
+        let mut output = Output::change("rebuild", self.confirm.dry_run(), &plan);
+        output.summary("empty", "emptied", plan.tables.join(", "));
+        output.line(format!("The service then applies {} again; see outboxctl status.", events(plan.events as i64)));
+        if plan.has_external_calls {
+            output.warning("A handler calls another system, and will repeat that call for each event.");
+        }
+        Ok(output)
+    }
+}
