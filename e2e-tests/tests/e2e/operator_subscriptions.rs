@@ -156,3 +156,21 @@ async fn a_problem_leads_to_its_list_and_a_bulk_retry_on_any_screen() {
     assert_eq!(ctl.json(&["dead-letters", "list"]).await, json!([]));
     browser.close().await;
 }
+
+#[tokio::test]
+async fn status_shows_an_unfinished_rebuild_and_an_overdue_timeout() {
+    let (outbox, ctl, _) = two_subscriptions().await;
+    assert_contains(&ctl.run(&["rebuild", "ledger", "--yes"]).await.err, &["is not a projection"]);
+    let setup = "
+        CREATE TABLE totals AS SELECT 1;
+        UPDATE inbox_subscriptions SET projection_tables = '{totals}', has_external_calls = true;
+        INSERT INTO timeouts VALUES ('Expired', 'key', gen_random_uuid(), now() - interval '1 minute', '{}', '')";
+    test_support::things::run(&outbox.db, setup).await;
+    assert_contains(
+        &ctl.run(&["rebuild", "ledger"]).await.out,
+        &["would empty totals", "3 events", "calls another system"],
+    );
+    ctl.dry_run_then_apply(&["rebuild", "ledger"]).await;
+    let expected = ["ledger is incomplete", "1 timeout of type Expired overdue", "1 dead letter in email"];
+    assert_contains(&ctl.run(&["status"]).await.out, &expected);
+}

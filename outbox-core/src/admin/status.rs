@@ -50,6 +50,10 @@ pub struct Status {
     pub dead_letters: i64,
     /// Subscriptions with dead letters or recent events.
     pub inboxes: Vec<SubscriptionCount>,
+    /// By type, the timeouts that no instance has taken ten seconds after they were due.
+    pub overdue_timeouts: Vec<(String, i64)>,
+    /// Unfinished rebuilds: the subscription, and its next stream sequence.
+    pub rebuilds: Vec<(String, i64)>,
     /// Open incidents, and the resolved ones of the last day.
     pub incidents: Vec<Incident>,
     /// The lines of the service's SQL function `outboxctl_problems()`.
@@ -159,6 +163,8 @@ pub async fn status(operator: &Operator) -> Result<Status, OperatorError> {
         leases: sqlx::query_as(LEASES).fetch_all(db).await?,
         blocked: sqlx::query_as(BLOCKED).bind(MAX_BLOCKED).fetch_all(db).await?,
         parked: sqlx::query_as(PARKED).fetch_all(db).await?,
+        overdue_timeouts: sqlx::query_as(OVERDUE_TIMEOUTS).fetch_all(db).await?,
+        rebuilds: sqlx::query_as("SELECT consumer, next_sequence FROM inbox_rebuilds").fetch_all(db).await?,
         incidents: sqlx::query_as(INCIDENTS).fetch_all(db).await?,
         cdc: sqlx::query_as(CDC).fetch_optional(db).await?,
         old_transaction: oldest_transaction(db).await?.filter(|oldest| oldest.age_seconds > OLD_TRANSACTION_SECONDS),
@@ -194,6 +200,9 @@ SELECT (
     FROM outbox_deliveries
     WHERE published_at IS NULL AND failed_at IS NULL AND retries > 0
 ) AS retrying";
+
+const OVERDUE_TIMEOUTS: &str = "
+SELECT event_type, count(*) FROM timeouts WHERE payload IS NOT NULL AND due_at < now() - interval '10 seconds' GROUP BY 1";
 
 const INBOXES: &str = "
 SELECT consumer, coalesce(processed.count, 0) AS processed_last_minute, coalesce(dead.count, 0) AS dead_letters

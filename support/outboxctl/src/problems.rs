@@ -25,8 +25,16 @@ pub fn problems<'a>(
     broker_errors: &[String],
     consumers: impl Iterator<Item = &'a ConsumerStatus>,
 ) -> Vec<Problem> {
-    let unlinked = broker_errors.iter().chain(&status.domain_problems);
-    let mut problems: Vec<_> = unlinked.map(|text| Problem { text: text.clone(), link: None }).collect();
+    let timeouts = status.overdue_timeouts.iter().map(|(event_type, count)| {
+        format!(
+            "{} of type {event_type} overdue: check that an instance with its handler runs",
+            counted(*count, "timeout")
+        )
+    });
+    let rebuilds =
+        status.rebuilds.iter().map(|(name, at)| format!("{name} is incomplete: its rebuild is at message {at}"));
+    let unlinked = broker_errors.iter().chain(&status.domain_problems).cloned().chain(timeouts).chain(rebuilds);
+    let mut problems: Vec<_> = unlinked.map(|text| Problem { text, link: None }).collect();
     let mut add = |text, link| problems.push(Problem { text, link: Some(link) });
     let service = &*status.service;
     let list = |path, name, value| url(path, &[("service", service), (name, value)]);
