@@ -1,5 +1,10 @@
 //! NATS subject filters: `*` matches one token, and `>` all that follow.
 
+/// The type is one token, so that `<prefix>.*` matches every event.
+pub(crate) fn of_event(prefix: &str, event_type: &str) -> String {
+    format!("{prefix}.{}", event_type.replace('.', "_"))
+}
+
 /// Returns true if `filter` matches every subject that `other` matches.
 pub(crate) fn covers(filter: &str, other: &str) -> bool {
     compare(filter, other, false)

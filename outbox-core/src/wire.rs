@@ -153,7 +153,7 @@ impl Envelope {
             .chain([("content-type".to_owned(), "application/json".to_owned()), (MESSAGE_ID.to_owned(), id.clone())])
             .collect();
         Ok(WireMessage {
-            subject: format!("{subject_prefix}.{}", self.event_type.replace('.', "_")),
+            subject: crate::subject::of_event(subject_prefix, &self.event_type),
             headers,
             payload: self.payload.clone(),
             stream_sequence: None,

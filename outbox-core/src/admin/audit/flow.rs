@@ -16,7 +16,7 @@ use crate::admin::stream_messages::event_ids;
 use crate::admin::stream_status::stream_status;
 use crate::source::subscriptions;
 use crate::states::with_states;
-use crate::{Broker, BrokerError, interval};
+use crate::{Broker, BrokerError, interval, subject};
 
 /// Compares the events of `producer` with its stream, and with the effects at `consumer`.
 pub(crate) async fn compare_flow(
@@ -91,6 +91,8 @@ struct Inbox {
     effects: Vec<Effect>,
     /// Published events without an effect.
     missing: BTreeMap<Uuid, Event>,
+    filter: String,
+    start_time: Option<OffsetDateTime>,
     knows_producer: bool,
     knows_others: bool,
 }
@@ -113,11 +115,16 @@ impl Inbox {
         let effects = sqlx::query_as(EFFECTS).bind(&durable).fetch_all(consumer.db).await?;
         let query = sqlx::query_as(KNOWN_SOURCES).bind(&durable).bind(&producer.stream.source);
         let (knows_producer, knows_others): (bool, bool) = query.fetch_one(consumer.db).await?;
-        Ok(Self { durable, effects, missing: BTreeMap::new(), knows_producer, knows_others })
+        let scope =
+            sqlx::query_as("SELECT filter, start_time FROM inbox_subscriptions WHERE consumer = $1").bind(&durable);
+        let (filter, start_time) = scope.fetch_optional(consumer.db).await?.unwrap_or((">".to_owned(), None));
+        Ok(Self { durable, effects, filter, start_time, missing: BTreeMap::new(), knows_producer, knows_others })
     }
 
-    fn has_processed(&self, event_id: Uuid) -> bool {
-        self.effects.binary_search_by_key(&event_id, |effect| effect.event_id).is_ok()
+    fn lacks(&self, event: &Event, subject_prefix: &str) -> bool {
+        self.effects.binary_search_by_key(&event.event_id, |effect| effect.event_id).is_err()
+            && event.created_at >= self.start_time
+            && subject::covers(&self.filter, &subject::of_event(subject_prefix, &event.event_type))
     }
 }
 
@@ -165,6 +172,7 @@ struct Event {
     aggregate_type: String,
     aggregate_id: String,
     aggregate_sequence: i64,
+    created_at: Option<OffsetDateTime>,
     state: String,
     /// The stream should have its message: it is young enough, and in no purge that an operator accepted.
     is_in_retention: bool,
@@ -203,7 +211,8 @@ async fn read_outbox(
             audit.find(FindingKind::EventWithoutPublication, producer.service(), event.event_id, detail);
         }
         let is_sent = is_published || is_in_stream;
-        for inbox in inboxes.iter_mut().filter(|inbox| is_sent && !inbox.has_processed(event.event_id)) {
+        for inbox in inboxes.iter_mut().filter(|inbox| is_sent && inbox.lacks(&event, &producer.stream.subject_prefix))
+        {
             inbox.missing.insert(event.event_id, event.clone());
         }
     }
@@ -219,6 +228,7 @@ WITH unpublished AS (",
     "
 )
 SELECT event.event_id, event.event_type, event.aggregate_type, event.aggregate_id, event.aggregate_sequence,
+       CASE WHEN isfinite(event.created_at) THEN event.created_at END AS created_at,
        CASE WHEN delivery.event_id IS NULL THEN 'without a delivery'
             WHEN delivery.published_at IS NOT NULL THEN 'published'
             ELSE unpublished.state END AS state,
