@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use e2e_tests::{program, workspace};
 use futures::future::join_all;
-use service_kit::measure::{Kind, Metric};
+use service_kit::telemetry::metrics::{Kind, Metric};
 use test_support::{Prometheus, promtool};
 use tokio::process::Command;
 

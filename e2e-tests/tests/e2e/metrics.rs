@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use e2e_tests::{Pair, Provider, Reply, Service};
-use service_kit::measure::{self, Kind, Metric};
+use service_kit::telemetry::metrics::{self, Kind, Metric};
 use sqlx::{Connection, PgConnection, raw_sql};
 use test_support::{eventually, http_client};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -164,7 +164,7 @@ async fn every_metric_appears_with_its_labels_once_its_cause_happened() {
             }
         }
         // `output` has the cause of the first one, and `alerts` those of the others.
-        let elsewhere = [measure::LOG_DROPPED, payment_service::metrics::UNREFUNDED_CHARGES];
+        let elsewhere = [metrics::LOG_DROPPED, payment_service::metrics::UNREFUNDED_CHARGES];
         let caused = all_metrics().map(|metric| metric.name).filter(|name| !elsewhere.contains(name));
         let metrics_left = caused.filter(|name| !metrics.contains(name));
         let series_left = all_of_it.into_iter().filter(|series| !seen.contains(*series));

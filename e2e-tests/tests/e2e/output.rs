@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use e2e_tests::program;
 use rustix::process::{Pid, Signal, kill_process};
-use service_kit::measure;
+use service_kit::telemetry::metrics;
 use test_support::{Postgres, eventually, free_port, http_client};
 use tokio::process::{Child, Command};
 use uuid::Uuid;
@@ -56,7 +56,7 @@ impl Loud {
             }
             let page = send(http_client().get(&self.admin)).await.body;
             let count =
-                page.lines().find_map(|line| line.strip_prefix(measure::LOG_DROPPED)?.trim().parse::<u64>().ok());
+                page.lines().find_map(|line| line.strip_prefix(metrics::LOG_DROPPED)?.trim().parse::<u64>().ok());
             count.filter(|count| *count > 0).map(drop).ok_or(count)
         })
         .await;

@@ -6,30 +6,30 @@ use std::sync::Arc;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use outbox_core::{
-    BoxError, Broker, Handlers, Outbox, Runtime, RuntimeConfig, SetupError, StreamSpec, Subscription, Table,
-    error_chain, write_source,
+    BoxError, Broker, Handlers, Outbox, Runtime, RuntimeConfig, StreamSpec, Subscription, Table, ensure_migrated,
+    preflight, with_db_timeout,
 };
 use sqlx::PgPool;
 use sqlx::migrate::Migrator;
 use tokio_util::sync::CancellationToken;
 use utoipa_axum::router::OpenApiRouter;
 
-use crate::admin::admin;
 use crate::config::{Command, ServiceConfig, Switch};
-use crate::database::Pools;
-use crate::health_command::check_health;
+use crate::db::migrate::{migrate, migrate_command};
+use crate::db::pool::Pools;
+use crate::health::check_health;
 use crate::http::WriteTasks;
-use crate::layers::with_layers;
-use crate::load_shed::LoadShed;
-use crate::measure::{self, Metric};
-use crate::openapi::with_openapi;
-use crate::prepare::{prepare_schema, retry_setup};
-use crate::probe::probe_loop;
-use crate::process::Process;
-use crate::server::bind;
-use crate::start::{StartError, failure};
+use crate::http::admin::admin;
+use crate::http::load_shed::LoadShed;
+use crate::http::middleware::with_layers;
+use crate::http::openapi::with_openapi;
+use crate::http::probe::probe_loop;
+use crate::http::server::bind;
+use crate::start::StartError;
+use crate::supervisor::{Process, retry_setup};
 use crate::telemetry;
-use crate::trace::trace_link;
+use crate::telemetry::metrics::{Metric, describe};
+use crate::telemetry::traces::trace_link;
 
 /// What a service's routes and handlers are given.
 #[derive(Debug, Clone)]
@@ -151,11 +151,7 @@ impl Service {
         match self.config.command {
             None => self.serve(pools).await,
             Some(Command::Health) => Ok(check_health(self.config.admin_addr).await),
-            Some(Command::Migrate) => match migrate_only(&pools.work, &self.migrations, self.stream.as_ref()).await {
-                Ok(()) => Ok(ExitCode::SUCCESS),
-                Err(SetupError::Unsupported(reason)) => Err(StartError::setting("DATABASE_URL", reason)),
-                Err(error) => Ok(failure(&error_chain(&error))),
-            },
+            Some(Command::Migrate) => migrate_command(&pools.work, &self.migrations, self.stream.as_ref()).await,
         }
     }
 
@@ -173,7 +169,7 @@ impl Service {
 
         let broker = Broker::connect(&config.broker.nats_url, self.name).await?;
         let mut process = Process::new(&config.process);
-        self.metrics.iter().for_each(measure::describe);
+        self.metrics.iter().for_each(describe);
         let outbox = Outbox::new(work.clone()).with_telemetry(process.health(), trace_link());
         let resources = Resources {
             reads: reads.clone(),
@@ -195,7 +191,14 @@ impl Service {
             );
         }
 
-        let schema = || prepare_schema(&resources.work, &self.migrations, config.migrate, stream.as_ref());
+        let schema = || async {
+            let db = &resources.work;
+            with_db_timeout(preflight(db, stream.as_ref())).await?;
+            match config.migrate {
+                Switch::On => Ok(migrate(db, &self.migrations).await?),
+                Switch::Off => with_db_timeout(ensure_migrated(db, &self.migrations)).await,
+            }
+        };
         let Some(()) = retry_setup(&process, schema).await? else { return Ok(ExitCode::SUCCESS) };
         let mut runtime = stream.into_iter().fold(Runtime::new(outbox, broker, settings), Runtime::publish);
         for (subscription, handlers) in self.consumers {
@@ -210,13 +213,4 @@ impl Service {
         }
         Ok(process.run().await)
     }
-}
-
-/// The `migrate` command. It also names the stream, so that an `outbox-relay` can start before the service.
-async fn migrate_only(db: &PgPool, migrations: &Migrator, stream: Option<&StreamSpec>) -> Result<(), SetupError> {
-    prepare_schema(db, migrations, Switch::On, stream).await?;
-    if let Some(stream) = stream {
-        write_source(db, stream).await?;
-    }
-    Ok(())
 }

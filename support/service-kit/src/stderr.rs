@@ -9,7 +9,7 @@ use std::sync::mpsc::{Sender, channel};
 use std::time::{Duration, Instant};
 use std::{panic, thread};
 
-use crate::measure;
+use crate::telemetry::metrics::LOG_DROPPED;
 
 /// The number of bytes that may wait for their reader.
 const QUEUE_LIMIT: usize = 1024 * 1024;
@@ -59,7 +59,7 @@ impl Write for Stderr {
 }
 
 fn count_dropped_line() {
-    metrics::counter!(measure::LOG_DROPPED).increment(1);
+    metrics::counter!(LOG_DROPPED).increment(1);
 }
 
 /// Writes the last words of a program.

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 
 use e2e_tests::workspace;
 use serde_json::Value;
-use service_kit::measure::{self, Metric};
+use service_kit::telemetry::metrics::{self, Metric};
 
 pub const RULES: &str = "deploy/prometheus/rules.yml";
 
 /// Every metric of the pair.
 pub fn all_metrics() -> impl Iterator<Item = &'static Metric> {
-    measure::all().chain(payment_service::metrics::ALL)
+    metrics::all().chain(payment_service::metrics::ALL)
 }
 
 pub fn read(path: &str) -> String {

@@ -1,23 +1,17 @@
-//! The connections of a service to its database, and its migrations.
+//! Connection pools.
 
 use std::time::Duration;
 
+use clap::Args;
 use futures::FutureExt;
-use outbox_core::{error_chain, timeout_error};
-use sqlx::migrate::{MigrateError, Migrator};
+use outbox_core::timeout_error;
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{Connection, PgConnection, PgExecutor, PgPool, Row};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
-use crate::config::DatabaseArgs;
-use crate::connection::ConnectionSettings;
+use crate::db::connection::ConnectionSettings;
 use crate::start::StartError;
-
-/// Maximum duration of all migrations. Split one that takes longer.
-const MIGRATION_TIMEOUT: Duration = Duration::from_secs(15 * 60);
-
-/// How long other statements may use a table before a migration tries again to change it.
-const MIGRATION_RETRY: Duration = Duration::from_secs(1);
+use crate::value::duration;
 
 /// How long an idle connection may take to answer a ping.
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
@@ -32,6 +26,23 @@ const NEW_CONNECTION: Duration = Duration::from_secs(5);
 
 /// A cached plan that was made for a small table would scan it for each event of a burst, until autovacuum has analysed it again.
 const PREFER_INDEXES: (&str, &str) = ("enable_seqscan", "off");
+
+/// The database.
+#[derive(Debug, Clone, Args)]
+#[command(next_help_heading = "Database")]
+pub struct DatabaseArgs {
+    /// PostgreSQL database of the service, such as postgres://user:password@host/name. Its tables are in the schema
+    /// public; add `?options[search_path]=NAME` for another schema.
+    #[arg(long, env, hide_env_values = true)]
+    pub database_url: String,
+    /// Maximum number of pooled connections. A service keeps two fifths of them for requests that write, and a
+    /// fifth each for requests that read, for the relay and for the consumers.
+    #[arg(long, env, default_value_t = 20, value_parser = clap::value_parser!(u32).range(4..))]
+    pub database_pool: u32,
+    /// How long a statement waits for a lock. No statement runs longer than 30s.
+    #[arg(long, env, default_value = "10s", value_parser = duration)]
+    pub database_lock_timeout: Duration,
+}
 
 /// The connections of a service, at most `database_pool` in all. The pools connect when a connection is
 /// needed, because the database may be unreachable at start. Relay and consumer have their own connections, so that
@@ -130,37 +141,4 @@ async fn with_ping_timeout(request: impl Future<Output = Result<bool, sqlx::Erro
 /// Asks the database whether it takes writes in this session. A standby does not.
 pub(crate) async fn takes_writes(db: impl PgExecutor<'_>) -> Result<bool, sqlx::Error> {
     sqlx::query_scalar("SELECT current_setting('transaction_read_only') = 'off'").fetch_one(db).await
-}
-
-/// Migrates the shared tables and then the service's own. Many replicas may do so at once: they queue for a
-/// lock in the database.
-pub async fn migrate(db: &PgPool, service: &Migrator) -> Result<(), MigrateError> {
-    let migrating = async {
-        // The pool does not get this connection back: it has a long timeout, and a failed migration leaves
-        // the migrator's lock on it.
-        let mut connection = db.acquire().await?.detach();
-        // The idle timeout releases the lock if the network drops the connection. A change of a table waits for its
-        // readers, and all later statements wait for the change. So it gives up soon, and lets them pass.
-        let settings = "SET statement_timeout = '15min'; SET idle_session_timeout = '1min'; SET lock_timeout = '1s';
-                        RESET enable_seqscan";
-        sqlx::raw_sql(settings).execute(&mut connection).await?;
-        for migrations in [&outbox_core::migrations(), service] {
-            while let Err(error) = migrations.run(&mut connection).await {
-                if !is_in_use(&error) {
-                    return Err(error);
-                }
-                tracing::info!(error = error_chain(&error), "a migration waits for a lock");
-                sleep(MIGRATION_RETRY).await;
-            }
-        }
-        connection.close().await?;
-        Ok(())
-    };
-    timeout(MIGRATION_TIMEOUT, migrating).await.unwrap_or_else(|_elapsed| Err(timeout_error().into()))
-}
-
-/// Did a statement wait in vain for a lock?
-fn is_in_use(error: &MigrateError) -> bool {
-    let (MigrateError::Execute(cause) | MigrateError::ExecuteMigration(cause, _)) = error else { return false };
-    cause.as_database_error().and_then(|refusal| refusal.code()).as_deref() == Some("55P03")
 }

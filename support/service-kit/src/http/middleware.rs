@@ -17,12 +17,12 @@ use tracing::field::Empty;
 use tracing::{Instrument, Span};
 use uuid::Uuid;
 
-use crate::http::{RESPONSE_TIMEOUT, is_visible_ascii, single};
-use crate::load_shed::LoadShed;
-use crate::probe::{CONNECTIONS, REQUESTS};
-use crate::problem::{Cause, Problem};
-use crate::process::{START, STOP};
-use crate::{measure, trace};
+use crate::health::{CONNECTIONS, REQUESTS, START, STOP};
+use crate::http::headers::{is_visible_ascii, single};
+use crate::http::load_shed::{LoadShed, RESPONSE_TIMEOUT};
+use crate::http::problem::{Cause, Problem};
+use crate::telemetry::metrics::HTTP_SECONDS;
+use crate::telemetry::traces;
 
 /// Maximum duration of a request: the client sends its body, and the database answers.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(50);
@@ -140,23 +140,23 @@ impl Drop for Measured {
         }
         let (route, status) = (std::mem::take(&mut self.route), self.status.to_string());
         let labels = [("method", self.method.to_owned()), ("route", route), ("status", status)];
-        metrics::histogram!(measure::HTTP_SECONDS, &labels).record(self.started.elapsed());
+        metrics::histogram!(HTTP_SECONDS, &labels).record(self.started.elapsed());
     }
 }
 
 /// What the events that follow from this request carry.
 fn event_context(request: &Request) -> EventContext {
     let correlation_id = single(request.headers(), &REQUEST_ID).ok().flatten().unwrap_or_default();
-    let traceparent = single(request.headers(), &TRACEPARENT).ok().flatten().and_then(trace::valid_traceparent);
+    let traceparent = single(request.headers(), &TRACEPARENT).ok().flatten().and_then(traces::valid_traceparent);
     EventContext { traceparent, ..EventContext::new(correlation_id) }
 }
 
 /// Makes `span` a part of the request's trace. The events that follow from the request then follow from `span`.
 fn join_trace(span: &Span, context: &mut EventContext) {
     if let Some(traceparent) = &context.traceparent {
-        trace::join(span, traceparent);
+        traces::join(span, traceparent);
     }
-    if let Some(traceparent) = trace::traceparent(span) {
+    if let Some(traceparent) = traces::traceparent(span) {
         context.traceparent = Some(traceparent);
     }
 }
@@ -203,7 +203,7 @@ mod tests {
     use tokio_util::sync::CancellationToken;
 
     use super::*;
-    use crate::server::{Limits, bind, serve};
+    use crate::http::server::{Limits, bind, serve};
 
     async fn fails() -> &'static str {
         panic!("this handler panics")

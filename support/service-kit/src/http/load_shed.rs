@@ -11,10 +11,14 @@ use sqlx::PgPool;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, timeout};
 
-use crate::problem::Problem;
+use crate::http::problem::Problem;
 
 /// Enough to fill the batches of a group commit, and few enough to get a connection before the pool's timeout.
 const IN_FLIGHT_PER_CONNECTION: usize = 16;
+
+/// How long a client waits for the database before it gets 503. The pool does not ping a connection that was just used, so a
+/// request can be the first to meet a database that no longer responds.
+pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(8);
 
 const MAX_QUEUED: usize = 512;
 const MAX_WAIT: Duration = Duration::from_secs(2);

@@ -6,25 +6,9 @@ use clap::{Args, ValueEnum};
 use outbox_core::cdc::WalConfig;
 use outbox_core::{Backoff, ConsumerConfig, RelayConfig, RetentionConfig, StreamConfig};
 
-use crate::connection::ConnectionSettings;
+use crate::db::connection::ConnectionSettings;
 use crate::start::StartError;
-
-/// The database.
-#[derive(Debug, Clone, Args)]
-#[command(next_help_heading = "Database")]
-pub struct DatabaseArgs {
-    /// PostgreSQL database of the service, such as postgres://user:password@host/name. Its tables are in the schema
-    /// public; add `?options[search_path]=NAME` for another schema.
-    #[arg(long, env, hide_env_values = true)]
-    pub database_url: String,
-    /// Maximum number of pooled connections. A service keeps two fifths of them for requests that write, and a
-    /// fifth each for requests that read, for the relay and for the consumers.
-    #[arg(long, env, default_value_t = 20, value_parser = clap::value_parser!(u32).range(4..))]
-    pub database_pool: u32,
-    /// How long a statement waits for a lock. No statement runs longer than 30s.
-    #[arg(long, env, default_value = "10s", value_parser = duration)]
-    pub database_lock_timeout: Duration,
-}
+use crate::value::duration;
 
 /// The broker.
 #[derive(Debug, Clone, Args)]
@@ -245,30 +229,7 @@ pub enum LogFormat {
     Json,
 }
 
-/// Reads `250ms`, `30s`, `7d`. Refuses zero, because no setting can use it.
-pub fn duration(text: &str) -> Result<Duration, String> {
-    let duration = humantime::parse_duration(text).map_err(|error| error.to_string())?;
-    let longest = Duration::from_secs(100 * 365 * 24 * 60 * 60);
-    let is_usable = !duration.is_zero() && duration <= longest;
-    is_usable.then_some(duration).ok_or_else(|| "must be more than zero and at most 100 years".to_owned())
-}
-
 fn batch(text: &str) -> Result<usize, String> {
     let batch: usize = text.parse().map_err(|_| "is not a number".to_owned())?;
     if (1..=10_000).contains(&batch) { Ok(batch) } else { Err("must be from 1 to 10000".to_owned()) }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn durations_are_written_with_their_unit() {
-        assert_eq!(duration("250ms"), Ok(Duration::from_millis(250)));
-        assert_eq!(duration("30s"), Ok(Duration::from_secs(30)));
-        assert_eq!(duration("7d"), Ok(Duration::from_secs(7 * 86_400)));
-        for wrong in ["", "7", "0s", "-1s", "soon", "9999999999d"] {
-            assert!(duration(wrong).is_err(), "{wrong}");
-        }
-    }
 }

@@ -9,8 +9,8 @@ use axum::http::{HeaderMap, StatusCode, header};
 use serde_json::Deserializer;
 use serde_json::value::RawValue;
 
-use crate::headers::single;
-use crate::problem::Problem;
+use crate::http::headers::single;
+use crate::http::problem::Problem;
 
 /// The largest request body, in bytes.
 const BODY_LIMIT: usize = 64 * 1024;

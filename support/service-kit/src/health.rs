@@ -1,4 +1,4 @@
-//! The `health` command: the health check of a container that has no shell and no curl.
+//! Readiness components, and the `health` command for containers without curl.
 
 use std::net::SocketAddr;
 use std::process::ExitCode;
@@ -8,6 +8,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::start::failure;
+
+pub const START: &str = "start";
+pub const STOP: &str = "stop";
+pub const REQUESTS: &str = "requests";
+pub const CONNECTIONS: &str = "connections for requests";
 
 /// Asks an admin listener whether its process is ready.
 pub async fn check_health(admin_addr: SocketAddr) -> ExitCode {

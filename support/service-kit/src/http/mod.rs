@@ -1,6 +1,14 @@
 //! What HTTP handlers share: headers, queries, bodies, problems, and writes that outlive their request.
 
-use std::time::Duration;
+pub(crate) mod admin;
+mod body;
+mod headers;
+pub(crate) mod load_shed;
+pub(crate) mod middleware;
+pub(crate) mod openapi;
+pub(crate) mod probe;
+mod problem;
+pub(crate) mod server;
 
 use axum::extract::{FromRequestParts, Query};
 use futures::FutureExt;
@@ -10,14 +18,10 @@ use tokio_util::task::TaskTracker;
 
 use outbox_core::{timeout_error, with_db_timeout};
 
-pub use crate::body::json_body;
-pub use crate::headers::{is_visible_ascii, single};
-use crate::load_shed::LoadShed;
-pub use crate::problem::Problem;
-
-/// How long a client waits for the database before it gets 503. The pool does not ping a connection that was just used, so a
-/// request can be the first to meet a database that no longer responds.
-pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(8);
+pub use self::body::json_body;
+pub use self::headers::{is_visible_ascii, single};
+use self::load_shed::{LoadShed, RESPONSE_TIMEOUT};
+pub use self::problem::Problem;
 
 /// The query of a resource without parameters: a request that has one gets 400, because the client means something
 /// by it.

@@ -12,7 +12,7 @@ use utoipa::{PartialSchema, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_swagger_ui::{Config, SwaggerUi};
 
-use crate::problem::Body;
+use crate::http::problem::Body;
 
 /// Adds the description of these routes at `/openapi.json`, and at `/docs` a page that shows it and loads nothing from
 /// elsewhere.

@@ -2,7 +2,7 @@
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 
-use crate::problem::Problem;
+use crate::http::problem::Problem;
 
 /// The value of a header that a request must not repeat.
 ///

@@ -13,10 +13,9 @@ use metrics_exporter_prometheus::PrometheusHandle;
 use outbox_core::{Broker, Health, error_chain};
 use sqlx::PgPool;
 
-use crate::database::takes_writes;
-use crate::measure;
-use crate::probe::{CONNECTIONS, REQUESTS};
-use crate::process::{START, STOP};
+use crate::db::pool::takes_writes;
+use crate::health::{CONNECTIONS, REQUESTS, START, STOP};
+use crate::telemetry::metrics;
 
 /// Health components.
 const DATABASE: &str = "database";
@@ -32,7 +31,7 @@ pub fn admin(health: Health, db: PgPool, broker: Arc<OnceLock<Broker>>) -> Route
         .route("/health/status", get(status))
         .route("/health/ready", get(ready))
         .route("/metrics", get(metrics_page))
-        .with_state(Admin { health, db, broker, metrics: measure::handle() })
+        .with_state(Admin { health, db, broker, metrics: metrics::handle() })
 }
 
 #[derive(Clone)]

@@ -1,5 +1,8 @@
 //! The log of a process, and the export of its spans.
 
+pub mod metrics;
+pub(crate) mod traces;
+
 use std::io::{IsTerminal, Write};
 use std::time::Duration;
 
@@ -14,7 +17,6 @@ use tracing_subscriber::{Layer, fmt};
 use crate::config::{LogFormat, ProcessArgs};
 use crate::start::StartError;
 use crate::stderr::{Stderr, queue_panic_messages};
-use crate::trace;
 
 /// Keeps the export of spans running. When it is dropped, it exports the last spans and writes the last lines of the log.
 #[derive(Debug)]
@@ -51,7 +53,7 @@ fn subscriber(config: &ProcessArgs, service: &str) -> Result<(Dispatch, Option<S
         LogFormat::Pretty => log.boxed(),
         LogFormat::Json => log.json().flatten_event(true).boxed(),
     };
-    let (provider, tracer) = export.map(|endpoint| trace::exporter(endpoint, service)).transpose()?.unzip();
+    let (provider, tracer) = export.map(|endpoint| traces::exporter(endpoint, service)).transpose()?.unzip();
     let only_spans = Targets::new().with_target(TRACE, Level::TRACE);
     let exporter = tracer.map(|tracer| tracing_opentelemetry::layer().with_tracer(tracer).with_filter(only_spans));
     let log = log.with_filter(filter_fn(|metadata| metadata.target() != TRACE));

@@ -1,16 +1,19 @@
 //! The settings that all services share, and how a program reads its settings.
 
+mod args;
+
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
 use outbox_core::ConfigError;
 
-pub use crate::args::{
-    BrokerArgs, ConsumerArgs, DatabaseArgs, LogFormat, ProcessArgs, RelayArgs, RelayMode, RetentionArgs, StreamArgs,
-    Switch, duration,
+pub use self::args::{
+    BrokerArgs, ConsumerArgs, LogFormat, ProcessArgs, RelayArgs, RelayMode, RetentionArgs, StreamArgs, Switch,
 };
+pub use crate::db::pool::DatabaseArgs;
 use crate::stderr::print_error;
+pub use crate::value::duration;
 
 /// The settings of any service. A service flattens them into its own `Config` and sets the two addresses'
 /// defaults there, with `mut_arg`.

@@ -5,23 +5,21 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use axum::Router;
-use outbox_core::Health;
+use outbox_core::{Health, SetupError};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::net::TcpListener;
+use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::{Id, JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::config::ProcessArgs;
-use crate::measure;
-use crate::server::{Limits, serve};
-use crate::signals::stop_signal;
+use crate::health::{START, STOP};
+use crate::http::server::{Limits, serve};
+use crate::start::StartError;
+use crate::telemetry::metrics::{TASK_UP, fold_histograms, handle};
 
-/// The part that readiness names until all tasks of the process run.
-pub(crate) const START: &str = "start";
-
-/// The part that readiness names during the shutdown.
-pub(crate) const STOP: &str = "stop";
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Raises the limit of open files as far as the system allows: many containers begin with 1,024, and each connection
 /// needs one.
@@ -71,7 +69,7 @@ impl Process {
             signal.cancel();
         });
         // This installs the recorder, which must exist before the first metric is counted.
-        process.supervise_loop("metrics", measure::fold_histograms(measure::handle()));
+        process.supervise_loop("metrics", fold_histograms(handle()));
         process
     }
 
@@ -94,7 +92,7 @@ impl Process {
     pub fn supervise(&mut self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
         let handle = self.tasks.spawn(task);
         self.names.insert(handle.id(), name);
-        metrics::gauge!(measure::TASK_UP, "task" => name).set(1.0);
+        metrics::gauge!(TASK_UP, "task" => name).set(1.0);
     }
 
     /// Starts a loop that ends only with the shutdown, which drops it wherever it waits.
@@ -115,7 +113,7 @@ impl Process {
     /// shutdown too.
     pub fn serve_admin(&self, listener: TcpListener, router: Router) {
         tokio::spawn(serve(listener, router, Limits::default(), CancellationToken::new()));
-        metrics::gauge!(measure::TASK_UP, "task" => "admin").set(1.0);
+        metrics::gauge!(TASK_UP, "task" => "admin").set(1.0);
     }
 
     /// Waits for SIGTERM or SIGINT: for the time before [`Process::run`].
@@ -166,6 +164,47 @@ impl Process {
         let task = self.names.get(&id).copied().unwrap_or("unnamed");
         tracing::error!(task, how, "a task ended unexpectedly; the process stops");
         self.health.fail(task, how);
-        metrics::gauge!(measure::TASK_UP, "task" => task).set(0.0);
+        metrics::gauge!(TASK_UP, "task" => task).set(0.0);
+    }
+}
+
+/// Repeats `setup` until it succeeds, because maintenance ends and an operator may act. Returns `None` if the process is told to
+/// stop before that, and an error if the database is unsupported.
+pub async fn retry_setup<T, F>(process: &Process, setup: impl Fn() -> F) -> Result<Option<T>, StartError>
+where
+    F: Future<Output = Result<T, SetupError>>,
+{
+    let retry = async {
+        loop {
+            let result = setup().await;
+            process.health().report("preparation of the database", &result);
+            match result {
+                Ok(value) => return Ok(Some(value)),
+                Err(SetupError::Unsupported(reason)) => return Err(StartError::setting("DATABASE_URL", reason)),
+                Err(_) => tokio::time::sleep(RETRY_DELAY).await,
+            }
+        }
+    };
+    tokio::select! {
+        result = retry => result,
+        () = process.stopped() => Ok(None),
+    }
+}
+
+/// Waits for SIGTERM or SIGINT, from this call on and not only from the first poll.
+fn stop_signal() -> impl Future<Output = ()> {
+    let [terminate, interrupt] = [SignalKind::terminate(), SignalKind::interrupt()].map(signal);
+    let wait = async |signal: std::io::Result<Signal>| match signal {
+        Ok(mut signal) => _ = signal.recv().await,
+        Err(error) => {
+            tracing::error!(%error, "the process cannot handle signals; they may kill it at once");
+            std::future::pending().await
+        }
+    };
+    async move {
+        tokio::select! {
+            () = wait(terminate) => {}
+            () = wait(interrupt) => {}
+        }
     }
 }

@@ -6,11 +6,7 @@ use std::time::Duration;
 use outbox_core::{BoxError, DbErrorClass, Health, error_chain, with_db_timeout};
 use sqlx::PgPool;
 
-use crate::process::START;
-
-/// Health components: HTTP requests, and the connections that they need.
-pub(crate) const REQUESTS: &str = "requests";
-pub(crate) const CONNECTIONS: &str = "connections for requests";
+use crate::health::{CONNECTIONS, REQUESTS, START};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 

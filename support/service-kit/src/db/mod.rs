@@ -1,0 +1,5 @@
+//! PostgreSQL connections, pools and migrations.
+
+pub mod connection;
+pub mod migrate;
+pub mod pool;

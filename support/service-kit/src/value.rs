@@ -1,0 +1,26 @@
+//! Parsers for the values of settings.
+
+use std::time::Duration;
+
+/// Reads `250ms`, `30s`, `7d`. Refuses zero, because no setting can use it.
+pub fn duration(text: &str) -> Result<Duration, String> {
+    let duration = humantime::parse_duration(text).map_err(|error| error.to_string())?;
+    let longest = Duration::from_secs(100 * 365 * 24 * 60 * 60);
+    let is_usable = !duration.is_zero() && duration <= longest;
+    is_usable.then_some(duration).ok_or_else(|| "must be more than zero and at most 100 years".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn durations_are_written_with_their_unit() {
+        assert_eq!(duration("250ms"), Ok(Duration::from_millis(250)));
+        assert_eq!(duration("30s"), Ok(Duration::from_secs(30)));
+        assert_eq!(duration("7d"), Ok(Duration::from_secs(7 * 86_400)));
+        for wrong in ["", "7", "0s", "-1s", "soon", "9999999999d"] {
+            assert!(duration(wrong).is_err(), "{wrong}");
+        }
+    }
+}
