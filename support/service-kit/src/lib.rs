@@ -12,7 +12,6 @@ mod db;
 mod health;
 mod service;
 mod start;
-mod stderr;
 mod supervisor;
 mod value;
 

@@ -1,12 +1,11 @@
 //! Why a program cannot start, and how it ends.
 
 use std::error::Error;
+use std::io::Write;
 use std::process::ExitCode;
 
 use outbox_core::{BrokerError, ConfigError};
 use tokio::runtime::Runtime;
-
-use crate::stderr::print_error;
 
 /// A program cannot work with its settings. The message is one line that names the setting.
 #[derive(Debug, thiserror::Error)]
@@ -55,4 +54,9 @@ pub fn run_program(program: &str, running: impl Future<Output = Result<ExitCode,
 pub(crate) fn failure(reason: &str) -> ExitCode {
     print_error(reason);
     ExitCode::FAILURE
+}
+
+/// Unlike `eprintln!`, it never panics.
+pub(crate) fn print_error(line: &str) {
+    let _ = writeln!(std::io::stderr(), "{line}");
 }

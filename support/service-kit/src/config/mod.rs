@@ -12,7 +12,7 @@ pub use self::args::{
     BrokerArgs, ConsumerArgs, LogFormat, ProcessArgs, RelayArgs, RelayMode, RetentionArgs, StreamArgs, Switch,
 };
 pub use crate::db::pool::DatabaseArgs;
-use crate::stderr::print_error;
+use crate::start::print_error;
 pub use crate::value::duration;
 
 /// The settings of any service. A service flattens them into its own `Config` and sets the two addresses'

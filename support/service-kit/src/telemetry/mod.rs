@@ -1,14 +1,16 @@
 //! The log of a process, and the export of its spans.
 
+mod logs;
 pub mod metrics;
 pub(crate) mod traces;
 
-use std::io::{IsTerminal, Write};
+use std::io::IsTerminal;
 use std::time::Duration;
 
 use opentelemetry_sdk::trace::SdkTracerProvider;
 use outbox_core::TRACE;
 use tracing::{Dispatch, Level};
+use tracing_appender::non_blocking::{NonBlocking, WorkerGuard};
 use tracing_subscriber::filter::{EnvFilter, ParseError, Targets, filter_fn};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
@@ -16,11 +18,10 @@ use tracing_subscriber::{Layer, fmt};
 
 use crate::config::{LogFormat, ProcessArgs};
 use crate::start::StartError;
-use crate::stderr::{Stderr, queue_panic_messages};
 
 /// Keeps the export of spans running. When it is dropped, it exports the last spans and writes the last lines of the log.
 #[derive(Debug)]
-pub struct Telemetry(Option<SdkTracerProvider>);
+pub struct Telemetry(Option<SdkTracerProvider>, Option<WorkerGuard>);
 
 impl Drop for Telemetry {
     fn drop(&mut self) {
@@ -29,26 +30,31 @@ impl Drop for Telemetry {
         {
             tracing::debug!(%error, "the exporter lost the last spans");
         }
-        let _ = Stderr.flush();
+        logs::flush(self.1.take());
     }
 }
 
 /// Starts the log of the process and, if an endpoint is set, the export of its spans under the name
 /// `service`. A second call in one process changes nothing.
 pub fn start(config: &ProcessArgs, service: &str) -> Result<Telemetry, StartError> {
-    let (subscriber, provider) = subscriber(config, service)?;
+    let (queue, guard) = logs::queue();
+    let (subscriber, provider) = subscriber(config, service, queue.clone())?;
     if subscriber.try_init().is_ok() {
-        queue_panic_messages();
+        logs::queue_panics(queue);
     }
-    Ok(Telemetry(provider))
+    Ok(Telemetry(provider, Some(guard)))
 }
 
-fn subscriber(config: &ProcessArgs, service: &str) -> Result<(Dispatch, Option<SdkTracerProvider>), StartError> {
+fn subscriber(
+    config: &ProcessArgs,
+    service: &str,
+    queue: NonBlocking,
+) -> Result<(Dispatch, Option<SdkTracerProvider>), StartError> {
     let complaint = |error: ParseError| StartError::setting("RUST_LOG", error);
     let export = config.otel_exporter_otlp_endpoint.as_deref().filter(|endpoint| !endpoint.is_empty());
     let spans = format!("{TRACE}={}", if export.is_some() { "trace" } else { "off" }).parse().map_err(complaint)?;
     let filter = EnvFilter::try_new(&config.rust_log).map_err(complaint)?.add_directive(spans);
-    let log = fmt::layer().with_ansi(std::io::stderr().is_terminal()).with_writer(|| Stderr);
+    let log = fmt::layer().with_ansi(std::io::stderr().is_terminal()).with_writer(move || logs::writer(&queue));
     let log = match config.log_format {
         LogFormat::Pretty => log.boxed(),
         LogFormat::Json => log.json().flatten_event(true).boxed(),
@@ -73,7 +79,7 @@ mod tests {
             otel_exporter_otlp_endpoint: endpoint.map(str::to_owned),
             shutdown_grace: Duration::from_secs(1),
         };
-        subscriber(&config, "a-test").expect("the settings are good").0
+        subscriber(&config, "a-test", logs::queue().0).expect("the settings are good").0
     }
 
     /// Whether the process makes a span if it exports to `endpoint` and logs everything.
