@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use futures::StreamExt;
 use futures::future::join;
 use sqlx::postgres::PgConnectOptions;
+use tokio::sync::watch;
 use tokio::time::timeout_at;
 use tokio_util::sync::CancellationToken;
 
@@ -31,8 +32,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct WalConfig {
-    /// Leads to the outbox's database, as a role with the right to replicate.
-    pub replication: PgConnectOptions,
+    /// The outbox's database, as a replication role. Send new options to rotate a password.
+    pub replication: watch::Sender<PgConnectOptions>,
     /// Polling leaves younger events to the log.
     pub fallback_delay: Duration,
     /// Stop reading the log if PostgreSQL keeps more bytes of it for this relay.
@@ -42,7 +43,7 @@ pub struct WalConfig {
 impl WalConfig {
     /// Reads the log through `replication`, with defaults for everything else.
     pub fn new(replication: PgConnectOptions) -> Self {
-        Self { replication, fallback_delay: Duration::from_secs(2), max_kept: 1 << 30 }
+        Self { replication: watch::Sender::new(replication), fallback_delay: Duration::from_secs(2), max_kept: 1 << 30 }
     }
 }
 
@@ -69,7 +70,8 @@ pub struct WalFollower<'a> {
 impl<'a> WalFollower<'a> {
     /// Creates the replication slot and starts to read. The error names what is missing.
     pub async fn open(relay: &'a Relay, wal: &'a WalConfig) -> Result<Self, WalError> {
-        let reader = WalReader::open(&relay.outbox.db, &wal.replication, relay.config.batch).await?;
+        let options = wal.replication.borrow().clone();
+        let reader = WalReader::open(&relay.outbox.db, &options, relay.config.batch).await?;
         let slot = reader.slot().status(&relay.outbox.db).await?.ok_or(WalError::SlotGone)?;
         let now = Instant::now();
         Ok(Self {

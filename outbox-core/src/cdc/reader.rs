@@ -163,7 +163,11 @@ fn replication_config(replication: &PgConnectOptions, slot: &str) -> Replication
     .with_wakeup_interval(STATUS_PERIOD)
     .with_application_name(APPLICATION)
     // `idle_session_timeout` ends a frozen reader that has its slot and does not stream yet.
-    .with_options(format!("-c idle_session_timeout={0}ms -c wal_sender_timeout={0}ms", SILENCE_LIMIT.as_millis()))
+    .with_options(format!(
+        "-c idle_session_timeout={0}ms -c wal_sender_timeout={0}ms {1}",
+        SILENCE_LIMIT.as_millis(),
+        replication.get_options().unwrap_or_default()
+    ))
 }
 
 /// Returns the client, and the process id of its connection at the server.

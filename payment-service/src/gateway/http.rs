@@ -5,6 +5,7 @@ use std::time::Duration;
 use reqwest::{StatusCode, Url};
 use serde::{Deserialize, Serialize};
 use service_kit::StartError;
+use service_kit::config::secret;
 use uuid::Uuid;
 
 use super::{Charge, ChargeOutcome, GatewayError, ListedCharge, Refund};
@@ -13,9 +14,10 @@ use super::{Charge, ChargeOutcome, GatewayError, ListedCharge, Refund};
 #[derive(Debug)]
 pub(super) struct HttpGateway {
     client: reqwest::Client,
-    charges: Url,
-    refunds: Url,
+    url: String,
 }
+
+const SETTING: &str = "PAYMENT_GATEWAY_URL";
 
 /// Maximum size of an answer, in bytes.
 const ANSWER_LIMIT: usize = 64 * 1024;
@@ -49,26 +51,16 @@ impl HttpGateway {
     /// # Errors
     /// [`StartError::Setting`] if the URL cannot be used.
     pub(super) fn new(url: &str, timeout: Duration) -> Result<Self, StartError> {
-        let setting = "PAYMENT_GATEWAY_URL";
-        let base = Url::parse(url).map_err(|error| StartError::setting(setting, error))?;
-        if !matches!(base.scheme(), "http" | "https") {
-            return Err(StartError::setting(setting, "must begin with http:// or https://"));
-        }
-        let under = |path: &str| {
-            let mut url = base.clone();
-            let path = format!("{}/{path}", base.path().trim_end_matches('/'));
-            url.set_path(&path);
-            url
-        };
+        endpoint(url, "")?;
         // The TLS of database and broker uses the same provider. A second call changes nothing.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let client = reqwest::Client::builder().timeout(timeout).redirect(reqwest::redirect::Policy::none()).build();
-        let client = client.map_err(|error| StartError::setting(setting, error))?;
-        Ok(Self { client, charges: under("charges"), refunds: under("refunds") })
+        let client = client.map_err(|error| StartError::setting(SETTING, error))?;
+        Ok(Self { client, url: url.to_owned() })
     }
 
     pub(super) async fn charge(&self, key: Uuid, charge: &Charge) -> Result<ChargeOutcome, GatewayError> {
-        let answer = self.ask(&self.charges, key, charge).await?;
+        let answer = self.ask("charges", key, charge).await?;
         // PostgreSQL stores no NUL. A reason is for people; but a refund must name the charge exactly.
         match answer {
             ChargeAnswer::Captured { id } | ChargeAnswer::Refunded { id } if id.contains('\0') => {
@@ -83,7 +75,7 @@ impl HttpGateway {
     }
 
     pub(super) async fn refund(&self, key: Uuid, refund: &Refund) -> Result<(), GatewayError> {
-        let RefundAnswer::Refunded {} = self.ask(&self.refunds, key, refund).await?;
+        let RefundAnswer::Refunded {} = self.ask("refunds", key, refund).await?;
         Ok(())
     }
 
@@ -91,7 +83,7 @@ impl HttpGateway {
         let mut charges = Vec::new();
         let mut after: Option<String> = None;
         loop {
-            let mut url = self.charges.clone();
+            let mut url = self.url("charges")?;
             if let Some(after) = &after {
                 url.query_pairs_mut().append_pair("after", after);
             }
@@ -115,13 +107,17 @@ impl HttpGateway {
         }
     }
 
+    fn url(&self, path: &str) -> Result<Url, GatewayError> {
+        endpoint(&self.url, path).map_err(|error| GatewayError::Transient(error.to_string()))
+    }
+
     async fn ask<A: for<'a> Deserialize<'a>>(
         &self,
-        url: &Url,
+        path: &str,
         key: Uuid,
         body: &impl Serialize,
     ) -> Result<A, GatewayError> {
-        let request = self.client.post(url.clone()).header("Idempotency-Key", key.to_string()).json(body);
+        let request = self.client.post(self.url(path)?).header("Idempotency-Key", key.to_string()).json(body);
         let mut response = request.send().await.map_err(|error| transport_error(&error))?;
         let status = response.status();
         if !status.is_success() {
@@ -138,6 +134,16 @@ impl HttpGateway {
         // The gateway may have moved the money: only an answer that the service understands counts.
         serde_json::from_slice(&answer).map_err(|error| GatewayError::Transient(format!("not understood: {error}")))
     }
+}
+
+/// Resolves the URL for each request, because its credentials may rotate.
+fn endpoint(base: &str, path: &str) -> Result<Url, StartError> {
+    let mut url = Url::parse(&secret(SETTING, base)?).map_err(|error| StartError::setting(SETTING, error))?;
+    if !matches!(url.scheme(), "http" | "https") {
+        return Err(StartError::setting(SETTING, "must begin with http:// or https://"));
+    }
+    url.set_path(&format!("{}/{path}", url.path().trim_end_matches('/')));
+    Ok(url)
 }
 
 /// Does this status say that the gateway took no money, and never will for this key? Every other one leaves it open. For

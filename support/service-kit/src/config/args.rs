@@ -84,7 +84,13 @@ impl RelayArgs {
             (RelayMode::Off, _) => Ok(outbox_core::RelayMode::External),
             (RelayMode::Cdc, None) => Err(StartError::setting(URL, "is missing; RELAY=cdc needs it")),
             (RelayMode::Cdc, Some(url)) => {
-                let mut wal = WalConfig::new(ConnectionSettings::new(URL, url, "outbox-relay")?.options().clone());
+                let settings = ConnectionSettings::new(URL, url, "outbox-relay")?;
+                if settings.options().get_application_name() != Some("outbox-relay") {
+                    return Err(StartError::setting(URL, "application_name must be outbox-relay"));
+                }
+                let mut wal = WalConfig::new(settings.options().clone());
+                let replication = wal.replication.clone();
+                settings.watch(move |options| drop(replication.send_replace(options)));
                 wal.fallback_delay = self.cdc_fallback_delay;
                 Ok(outbox_core::RelayMode::Cdc(Box::new(wal)))
             }

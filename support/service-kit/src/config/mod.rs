@@ -13,7 +13,7 @@ pub use self::args::{
 };
 pub use crate::db::pool::DatabaseArgs;
 use crate::start::print_error;
-pub use crate::value::duration;
+pub use crate::value::{duration, secret};
 
 /// The settings of any service. A service flattens them into its own `Config` and sets the two addresses'
 /// defaults there, with `mut_arg`.

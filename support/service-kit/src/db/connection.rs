@@ -1,43 +1,46 @@
-//! The sessions of a process at its database.
-//!
-//! Each session sets for itself what our statements rely on. So it makes no difference how an administrator has set
-//! the server, the database or the role, or whether a pooler stands before them: most poolers refuse settings in the
-//! start-up message.
+//! Connection settings. Each session runs `SET`, because most poolers refuse startup parameters.
 
-use std::str::FromStr;
 use std::time::Duration;
 
 use futures::FutureExt;
-use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
+use outbox_core::BoxError;
+use sqlx::postgres::{PgConnectOptions, PgPoolOptions, PgSslMode};
 use sqlx::{AssertSqlSafe, ConnectOptions, PgConnection, PgPool};
 
 use crate::start::StartError;
+use crate::value::secret;
 
-/// A setting of PostgreSQL, and its value.
 type Setting = (&'static str, &'static str);
 
-const SETTINGS: [Setting; 12] = [
-    // Every wait ends, even if the other side disappears.
+/// The URL may override these.
+const DEFAULTS: [Setting; 6] = [
     ("statement_timeout", "30s"),
     ("idle_in_transaction_session_timeout", "30s"),
     ("tcp_user_timeout", "15s"),
-    // The pool ends idle sessions itself.
+    // The pool closes idle connections.
     ("idle_session_timeout", "0"),
-    // After it has waited for a lock, a statement must see what the transaction before it has written.
-    ("default_transaction_isolation", "read committed"),
-    // A crash of the database must not lose a change that the service has confirmed.
-    ("synchronous_commit", "on"),
-    // An error is better than events that a policy hides.
-    ("row_security", "off"),
-    // What we read back as text.
-    ("bytea_output", "hex"),
-    ("IntervalStyle", "postgres"),
-    ("standard_conforming_strings", "on"),
-    // Every statement looks up keys, and current disks read as fast at random: prefer the indexes.
+    // Our statements are short index lookups.
     ("random_page_cost", "1.1"),
-    // Compiling a statement takes longer than any of ours runs.
     ("jit", "off"),
 ];
+
+/// The URL must not set these.
+const REQUIRED: [Setting; 5] = [
+    // After a lock wait, a statement must see the holder's writes.
+    ("default_transaction_isolation", "read committed"),
+    // A crash must not lose confirmed changes.
+    ("synchronous_commit", "on"),
+    // Text formats that we parse.
+    ("bytea_output", "hex"),
+    ("intervalstyle", "postgres"),
+    ("standard_conforming_strings", "on"),
+];
+
+/// sqlx would ignore other URL parameters.
+const PARAMETERS: &str = "host hostaddr port dbname user password application_name options \
+                          sslmode sslrootcert sslcert sslkey statement-cache-capacity";
+
+const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// From PostgreSQL 17 on, a role may end every longer transaction; older servers do not know the setting.
 const NO_TRANSACTION_TIMEOUT: &str = "
@@ -47,30 +50,44 @@ WHERE current_setting('transaction_timeout', true) IS NOT NULL";
 /// How to begin a session.
 #[derive(Debug, Clone)]
 pub struct ConnectionSettings {
+    setting: String,
+    url: String,
+    application: String,
     options: PgConnectOptions,
     settings: Vec<Setting>,
     lock_timeout: Duration,
+    cache_statements: bool,
 }
 
 impl ConnectionSettings {
-    /// Sessions of `application` at the database at `url`, which `setting` names.
-    ///
-    /// # Errors
-    /// [`StartError::Setting`] if the URL is malformed.
+    /// Parses `url`, which may be `file:PATH`. `setting` names it in errors.
     pub fn new(setting: &str, url: &str, application: &str) -> Result<Self, StartError> {
-        if !["postgres://", "postgresql://"].iter().any(|scheme| url.starts_with(scheme)) {
-            return Err(StartError::setting(setting, "must begin with postgres://"));
+        Ok(Self {
+            options: parse(&secret(setting, url)?, application).map_err(|error| StartError::setting(setting, error))?,
+            setting: setting.to_owned(),
+            url: url.to_owned(),
+            application: application.to_owned(),
+            settings: [&DEFAULTS[..], &REQUIRED].concat(),
+            lock_timeout: Duration::from_secs(10),
+            cache_statements: true,
+        })
+    }
+
+    /// If the URL is a file, keeps passing its current value to `apply`. The task cannot fail, and ends with the process.
+    pub(crate) fn watch(self, apply: impl Fn(PgConnectOptions) + Send + 'static) {
+        if !self.url.starts_with("file:") {
+            return;
         }
-        let options = PgConnectOptions::from_str(url).map_err(|error| StartError::setting(setting, error))?;
-        // A pooler would refuse the digits, and values travel in binary.
-        let options = options.application_name(application).extra_float_digits(None);
-        let mut settings = SETTINGS.to_vec();
-        // The tables may be in another schema, but only if the URL names it: a role's own search path would lead to
-        // new, empty tables as soon as somebody changes it.
-        if !options.get_options().is_some_and(|options| options.contains("search_path")) {
-            settings.push(("search_path", "public"));
-        }
-        Ok(Self { options, settings, lock_timeout: Duration::from_secs(10) })
+        tokio::spawn(async move {
+            loop {
+                tokio::time::sleep(RELOAD_INTERVAL).await;
+                match Self::new(&self.setting, &self.url, &self.application) {
+                    Ok(current) if self.cache_statements => apply(current.options),
+                    Ok(current) => apply(current.without_kept_plans().options),
+                    Err(error) => tracing::warn!(%error, "cannot reload a secret; keeping the previous value"),
+                }
+            }
+        });
     }
 
     /// Sets these too; a later value replaces an earlier one.
@@ -89,6 +106,7 @@ impl ConnectionSettings {
     /// Prepares a statement again each time it runs, because a migration can make an older plan fail.
     #[must_use]
     pub fn without_kept_plans(mut self) -> Self {
+        self.cache_statements = false;
         self.options = self.options.statement_cache_capacity(0);
         self
     }
@@ -112,14 +130,50 @@ impl ConnectionSettings {
             let query = sqlx::raw_sql(AssertSqlSafe(sql.clone()));
             async move { query.execute(connection).await.map(drop) }.boxed()
         });
-        pool.connect_lazy_with(self.options)
+        let pool = pool.connect_lazy_with(self.options.clone());
+        let handle = pool.clone();
+        self.watch(move |options| handle.set_connect_options(options));
+        pool
     }
 
     /// One round trip. The timeouts come first, because a role may have a very short one.
     fn sql(&self) -> String {
-        let set = self.settings.iter().map(|(name, value)| format!("SET {name} = '{value}'; "));
         // PostgreSQL reads 0 as "no timeout".
-        let milliseconds = self.lock_timeout.as_millis().clamp(1, i32::MAX as u128);
-        format!("SET lock_timeout = {milliseconds}; {}{NO_TRANSACTION_TIMEOUT}", set.collect::<String>())
+        let milliseconds = self.lock_timeout.as_millis().clamp(1, i32::MAX as u128).to_string();
+        std::iter::once(&("lock_timeout", &*milliseconds))
+            .chain(&self.settings)
+            .filter(|(name, _)| !url_sets(&self.options, name))
+            .map(|(name, value)| format!("SET {name} = '{value}'; "))
+            .chain((!url_sets(&self.options, "transaction_timeout")).then(|| NO_TRANSACTION_TIMEOUT.to_owned()))
+            .collect()
     }
+}
+
+fn parse(url: &str, application: &str) -> Result<PgConnectOptions, BoxError> {
+    if !["postgres://", "postgresql://"].iter().any(|scheme| url.starts_with(scheme)) {
+        return Err("must begin with postgres://".into());
+    }
+    let url = url.parse()?;
+    // Poolers refuse `extra_float_digits`, and binary values do not need it.
+    let options = PgConnectOptions::from_url(&url)?.extra_float_digits(None);
+    for (name, _) in url.query_pairs() {
+        if !name.starts_with("options[") && !PARAMETERS.split(' ').any(|known| known == name) {
+            return Err(format!("{name} is not supported; the parameters are: {PARAMETERS}").into());
+        }
+        if name == "sslrootcert" && !matches!(options.get_ssl_mode(), PgSslMode::VerifyCa | PgSslMode::VerifyFull) {
+            return Err("sslrootcert needs sslmode=verify-full or verify-ca".into());
+        }
+    }
+    if let Some((name, value)) = REQUIRED.iter().find(|(name, _)| url_sets(&options, name)) {
+        return Err(format!("remove {name}: it is always {value}").into());
+    }
+    Ok(if options.get_application_name().is_some() { options } else { options.application_name(application) })
+}
+
+/// Finds `-c name=value` or `--name=value`.
+fn url_sets(options: &PgConnectOptions, name: &str) -> bool {
+    let mut pairs = options.get_options().unwrap_or_default().split(' ').filter_map(|option| option.split_once('='));
+    pairs.any(|(key, _)| {
+        key.trim_start_matches("-c").trim_start_matches("--").replace('-', "_").eq_ignore_ascii_case(name)
+    })
 }

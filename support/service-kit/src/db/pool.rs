@@ -90,6 +90,8 @@ fn for_a_relay(sessions: ConnectionSettings) -> ConnectionSettings {
         // If a crash of the database loses a claim or a mark, the relay publishes the event again. The crash
         // loses all later ones too, so that the order holds.
         ("synchronous_commit", "off"),
+        // Fail if a policy would hide events.
+        ("row_security", "off"),
         PREFER_INDEXES,
         ("enable_bitmapscan", "off"),
     ])
