@@ -4,17 +4,18 @@
 --   CREATE DATABASE example OWNER example_migrate;
 
 SELECT current_database() AS database, current_database() || '_run' AS run, current_database() || '_relay' AS relay,
-       current_database() || '_operate' AS operate \gset
+       current_database() || '_operate' AS operate, current_schema() AS schema \gset
 
 REVOKE CONNECT, TEMPORARY ON DATABASE :"database" FROM PUBLIC;
 GRANT CONNECT ON DATABASE :"database" TO :"run", :"relay", :"operate";
+GRANT USAGE ON SCHEMA :"schema" TO :"run", :"relay", :"operate";
 
 -- The service reads and writes rows of every table, and changes no table.
-GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO :"run";
-GRANT USAGE ON ALL SEQUENCES IN SCHEMA public TO :"run";
+GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA :"schema" TO :"run";
+GRANT USAGE ON ALL SEQUENCES IN SCHEMA :"schema" TO :"run";
 -- So too those of a later migration, because the service may start right after it.
-ALTER DEFAULT PRIVILEGES IN SCHEMA public GRANT SELECT, INSERT, UPDATE, DELETE ON TABLES TO :"run";
-ALTER DEFAULT PRIVILEGES IN SCHEMA public GRANT USAGE ON SEQUENCES TO :"run";
+ALTER DEFAULT PRIVILEGES IN SCHEMA :"schema" GRANT SELECT, INSERT, UPDATE, DELETE ON TABLES TO :"run";
+ALTER DEFAULT PRIVILEGES IN SCHEMA :"schema" GRANT USAGE ON SEQUENCES TO :"run";
 REVOKE ALL ON _outbox_migrations, _sqlx_migrations, operator_actions FROM :"run";
 -- It waits until the migrations of its release have run.
 GRANT SELECT ON _outbox_migrations, _sqlx_migrations TO :"run";
@@ -25,7 +26,7 @@ GRANT SELECT, UPDATE ON outbox_deliveries, outbox_stream_epoch, outbox_retention
 GRANT SELECT, INSERT, UPDATE ON data_loss_incidents TO :"relay";
 
 -- The operator reads everything, repairs outbox and inbox on record, and writes no table of the service.
-GRANT SELECT ON ALL TABLES IN SCHEMA public TO :"operate";
+GRANT SELECT ON ALL TABLES IN SCHEMA :"schema" TO :"operate";
 GRANT INSERT, UPDATE ON operator_actions, processed_events, inbox_sequences, parked_events, outbox_retention_watermark,
     outbox_sequences, data_loss_incidents TO :"operate";
 GRANT UPDATE ON outbox_deliveries, recovered_events TO :"operate";

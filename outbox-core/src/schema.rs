@@ -82,6 +82,10 @@ pub async fn preflight(db: &PgPool, stream: Option<&StreamSpec>) -> Result<(), S
     if evaluate(db, "current_setting('default_transaction_isolation')").await? != "read committed" {
         return refuse("default_transaction_isolation must be read committed in the pool of relay and consumers");
     }
+    let problem = evaluate(db, include_str!("schema.sql")).await?;
+    if !problem.is_empty() {
+        return refuse(&problem);
+    }
     if evaluate(db, HAS_OLD_SCHEMA).await? == "true" {
         return refuse(OLD_SCHEMA);
     }

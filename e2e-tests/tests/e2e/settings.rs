@@ -56,7 +56,6 @@ fn pair_with(databases: &[String; 2], ways: &[String; 2]) -> PairBuilder {
 #[tokio::test]
 async fn the_settings_of_a_role_make_no_difference() {
     let [databases, of_role] = databases_of_a_role(&[
-        ("search_path", "elsewhere, pg_catalog"),
         ("default_transaction_isolation", "serializable"),
         ("statement_timeout", "'20ms'"),
         ("lock_timeout", "'1ms'"),
@@ -89,16 +88,28 @@ async fn the_settings_of_a_role_make_no_difference() {
 }
 
 #[tokio::test]
-async fn tables_are_where_the_url_says_and_a_new_schema_hides_none() {
-    let [databases, of_role] = databases_of_a_role(&[]).await;
-    let db = PgPool::connect(&databases[0]).await.unwrap();
-    run(&db, "CREATE SCHEMA shop; GRANT ALL ON SCHEMA shop TO PUBLIC").await;
-    let in_shop = format!("{}?options[search_path]=shop", of_role[0]);
-    let nats = Nats::shared().await.unwrap();
-    let service = order_service(&in_shop, nats).await;
-    service.wait_until_ready(SOON).await.unwrap();
-    let place = "SELECT to_regclass('shop.outbox_events') IS NOT NULL AND to_regclass('public.outbox_events') IS NULL";
-    assert!(sqlx::query_scalar::<_, bool>(place).fetch_one(&db).await.unwrap());
+async fn two_services_share_a_database_with_schemas_and_row_level_security() {
+    let [_, [orders, _]] = databases_of_a_role(&[("search_path", "shop")]).await;
+    let db = PgPool::connect(&orders).await.unwrap();
+    run(&db, "CREATE SCHEMA shop; CREATE SCHEMA billing").await;
+    let payments =
+        format!("{orders}?options[search_path]=billing&options[statement_timeout]=17s&application_name=mine");
+    let pair = Pair::builder().databases(&orders, &payments).start().await;
+    let rules = "ALTER TABLE shop.orders ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
+                 CREATE POLICY everyone ON shop.orders USING (true);
+                 ALTER TABLE billing.payments ADD CHECK (current_setting('statement_timeout') = '17s'),
+                                              ADD CHECK (current_setting('application_name') = 'mine')";
+    run(&db, rules).await;
+    orders_are_paid(&pair).await;
+
+    for (change, reason) in [
+        ("ALTER TABLE outbox_events ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY", "rows of outbox_events"),
+        ("ALTER ROLE current_user SET search_path = public", "begins with public"),
+        ("ALTER ROLE current_user SET search_path = missing", "names no schema"),
+    ] {
+        run(&db, change).await;
+        is_refused(&order_service(&orders, &pair.nats).await, reason).await;
+    }
 }
 
 async fn order_service(database: &str, nats: &Nats) -> Service {

@@ -36,7 +36,7 @@ impl Database {
         let script = std::fs::read_to_string(workspace().join("deploy/kubernetes/grants.sql"))?;
         let (_, grants) = script.split_once("\\gset").unwrap_or_default();
         let roles = ["run", "relay", "operate"];
-        let grants = grants.replace(":\"database\"", &self.name);
+        let grants = grants.replace(":\"database\"", &self.name).replace(":\"schema\"", "public");
         let grants = roles
             .iter()
             .fold(grants, |grants, role| grants.replace(&format!(":\"{role}\""), &format!("{}_{role}", self.name)));
