@@ -278,8 +278,9 @@ const CDC: &str = "
 SELECT slot.active_pid AS pid,
        pg_wal_lsn_diff(pg_current_wal_lsn(), slot.confirmed_flush_lsn)::bigint AS lag_bytes,
        pg_wal_lsn_diff(pg_current_wal_lsn(), slot.restart_lsn)::bigint AS retained_bytes
-FROM pg_publication publication
-JOIN pg_database ON datname = current_database()
+FROM outbox_cdc_names() names
 LEFT JOIN pg_replication_slots slot
-       ON slot.slot_name = 'outbox_' || pg_database.oid AND slot.confirmed_flush_lsn IS NOT NULL
-WHERE publication.pubname = 'outbox_events' AND NOT pg_is_in_recovery()";
+       ON slot.slot_name = names.slot AND slot.confirmed_flush_lsn IS NOT NULL
+WHERE NOT pg_is_in_recovery() AND (slot.active OR (names.publication, names.schema, 'outbox_events') IN (
+    SELECT pubname, schemaname, tablename FROM pg_publication_tables
+))";

@@ -4,8 +4,7 @@
 
 use bytes::{Buf, Bytes, TryGetError};
 
-/// The table whose inserts the relay reads. Its publication has the same name.
-pub(crate) const TABLE: &str = "outbox_events";
+const TABLE: &str = "outbox_events";
 
 /// Types of PostgreSQL, by their object ids, which are the same in every database. Both types of a pair have the same
 /// values, so that an administrator may change one into the other.
@@ -50,8 +49,11 @@ impl From<TryGetError> for DecodeError {
 }
 
 /// Knows the table's shape, which PostgreSQL sends before the first row and again after each change.
-#[derive(Debug, Default)]
-pub(crate) struct Decoder(Option<Relation>);
+#[derive(Debug)]
+pub(crate) struct Decoder {
+    schema: String,
+    relation: Option<Relation>,
+}
 
 #[derive(Debug)]
 struct Relation {
@@ -61,6 +63,10 @@ struct Relation {
 }
 
 impl Decoder {
+    pub fn new(schema: String) -> Self {
+        Self { schema, relation: None }
+    }
+
     /// Returns the row that `message` inserts; `None` for every other message and every other table.
     pub fn decode(&mut self, mut message: Bytes) -> Result<Option<Values>, DecodeError> {
         match message.try_get_u8()? {
@@ -68,7 +74,7 @@ impl Decoder {
                 self.read_relation(&mut message)?;
                 Ok(None)
             }
-            b'I' => match &self.0 {
+            b'I' => match &self.relation {
                 Some(shape) if message.try_get_u32()? == shape.relation => Ok(Some(shape.read(message)?)),
                 _ => Ok(None),
             },
@@ -78,8 +84,7 @@ impl Decoder {
 
     fn read_relation(&mut self, message: &mut Bytes) -> Result<(), DecodeError> {
         let relation = message.try_get_u32()?;
-        let _schema = text_until_nul(message)?;
-        if text_until_nul(message)? != TABLE {
+        if text_until_nul(message)? != self.schema || text_until_nul(message)? != TABLE {
             return Ok(());
         }
         let _replica_identity = message.try_get_u8()?;
@@ -94,7 +99,7 @@ impl Decoder {
             let found = columns.iter().position(|column| column.0 == name && types.contains(&column.1));
             *place = found.ok_or(DecodeError::Column(name))?;
         }
-        self.0 = Some(Relation { relation, places });
+        self.relation = Some(Relation { relation, places });
         Ok(())
     }
 }

@@ -22,9 +22,17 @@ pub enum WalError {
     #[error("the outbox has no publication; the owner of its tables must run: {statement}")]
     NoPublication {
         /// What creates it.
-        statement: &'static str,
+        statement: String,
         /// Why the relay cannot.
         source: sqlx::Error,
+    },
+    /// The publication would omit events.
+    #[error("publication {name}: {problem}; change it, or create another one for this table")]
+    IncompatiblePublication {
+        /// Its name.
+        name: String,
+        /// The required change.
+        problem: String,
     },
     /// The database of the outbox refused a statement, or did not answer.
     #[error("the database of the outbox cannot be read")]
@@ -56,7 +64,7 @@ impl WalError {
     pub(super) fn reason(&self) -> &'static str {
         match self {
             Self::Taken | Self::Replication { .. } | Self::SlotGone => "refused",
-            Self::NoPublication { .. } => "unpublished",
+            Self::NoPublication { .. } | Self::IncompatiblePublication { .. } => "unpublished",
             Self::Database(_) => "database",
             Self::Decode(_) => "table",
             Self::OtherDatabase => "address",

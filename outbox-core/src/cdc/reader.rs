@@ -13,14 +13,14 @@ use futures::{FutureExt, Stream, StreamExt, stream};
 use percent_encoding::percent_decode_str;
 use pgwire_replication::{PgWireError, ReplicationClient, ReplicationConfig, ReplicationEvent, SslMode, TlsConfig};
 use sqlx::postgres::{PgConnectOptions, PgSslMode};
-use sqlx::{ConnectOptions, PgPool};
+use sqlx::{AssertSqlSafe, ConnectOptions, PgPool};
 use tokio::task::unconstrained;
 use tokio::time::timeout;
 
-use super::decode::{Decoder, TABLE};
+use super::decode::Decoder;
 use super::error::WalError;
 use super::event::WalEvent;
-use super::slot::{APPLICATION, CREATE_PUBLICATION, Slot, create_slot, find_outbox, is_standby};
+use super::slot::{APPLICATION, Outbox, Slot, create_slot, find_outbox, is_standby};
 use crate::database::{timeout_error, with_db_timeout};
 
 /// A new slot waits for the transactions that are older than it, and keeps log meanwhile. PostgreSQL gives up after
@@ -64,13 +64,13 @@ impl WalReader {
     /// # Errors
     /// [`WalError`] says what is missing.
     pub async fn open(db: &PgPool, replication: &PgConnectOptions, batch: usize) -> Result<Self, WalError> {
-        let name = prepare(db).await?;
-        let config = replication_config(replication, &name).with_buffer_size(batch);
+        let Outbox { schema, slot: name, publication, .. } = prepare(db).await?;
+        let config = replication_config(replication, &name, &publication).with_buffer_size(batch);
         let opening = timeout(OPEN_TIMEOUT, start(config, &name)).await;
         let (client, pid) = opening.unwrap_or_else(|_elapsed| Err(timeout_error().into()))?;
         let slot = Slot { name, pid };
         slot.status(db).await?.ok_or(WalError::OtherDatabase)?;
-        Ok(Self { messages: Box::pin(messages(client)), decoder: Decoder::default(), slot })
+        Ok(Self { messages: Box::pin(messages(client)), decoder: Decoder::new(schema), slot })
     }
 
     /// The slot through which it reads.
@@ -101,7 +101,7 @@ impl WalReader {
 }
 
 /// Names the slot of this outbox, and creates the publication unless it exists.
-async fn prepare(db: &PgPool) -> Result<String, WalError> {
+async fn prepare(db: &PgPool) -> Result<Outbox, WalError> {
     let outbox = with_db_timeout(find_outbox(db)).await?;
     if outbox.is_taken {
         return Err(WalError::Taken);
@@ -109,19 +109,23 @@ async fn prepare(db: &PgPool) -> Result<String, WalError> {
     if with_db_timeout(is_standby(db)).await? {
         return Err(WalError::Standby);
     }
-    if !outbox.is_published {
-        let creating = with_db_timeout(sqlx::raw_sql(CREATE_PUBLICATION).execute(db)).await;
-        creating.map_err(|source| WalError::NoPublication { statement: CREATE_PUBLICATION, source })?;
-        tracing::info!("created the publication outbox_events");
+    if let Some(problem) = outbox.problem {
+        return Err(WalError::IncompatiblePublication { name: outbox.publication, problem });
     }
-    Ok(outbox.slot)
+    if let Some(statement) = outbox.create_publication.clone() {
+        with_db_timeout(sqlx::raw_sql(AssertSqlSafe(&*statement)).execute(db))
+            .await
+            .map_err(|source| WalError::NoPublication { statement, source })?;
+        tracing::info!(name = outbox.publication, "created the publication");
+    }
+    Ok(outbox)
 }
 
 fn ended() -> PgWireError {
     PgWireError::Protocol("PostgreSQL ended the stream".to_owned())
 }
 
-fn replication_config(replication: &PgConnectOptions, slot: &str) -> ReplicationConfig {
+fn replication_config(replication: &PgConnectOptions, slot: &str, publication: &str) -> ReplicationConfig {
     let user = replication.get_username();
     let socket = replication.get_socket().map(|path| path.display().to_string());
     // sqlx gives out the password and the files for TLS only as parts of a URL, and writes "file: " before a path.
@@ -153,7 +157,7 @@ fn replication_config(replication: &PgConnectOptions, slot: &str) -> Replication
         password,
         replication.get_database().unwrap_or(user),
         slot,
-        TABLE,
+        publication,
     )
     .with_port(replication.get_port())
     .with_tls(tls)

@@ -4,38 +4,20 @@ use sqlx::{FromRow, PgPool};
 
 use crate::database::with_db_timeout;
 
-/// What an outbox has before its log is read.
+/// The columns of `outbox.sql`.
 #[derive(Debug, FromRow)]
 pub(crate) struct Outbox {
-    /// The name of its slot.
+    pub schema: String,
     pub slot: String,
-    /// A reader has the slot.
     pub is_taken: bool,
-    pub is_published: bool,
+    pub publication: String,
+    pub create_publication: Option<String>,
+    pub problem: Option<String>,
 }
 
 pub(crate) async fn find_outbox(db: &PgPool) -> Result<Outbox, sqlx::Error> {
-    sqlx::query_as(FIND_OUTBOX).fetch_one(db).await
+    sqlx::query_as(include_str!("outbox.sql")).fetch_one(db).await
 }
-
-/// The name has the database's oid, because slots have one namespace for the whole server. So the name is also the
-/// lock that keeps a second relay from reading the same outbox.
-/// is_taken: a slot has this position when PostgreSQL has made it. Until then its reader reads nothing, and may fail.
-const FIND_OUTBOX: &str = "
-WITH outbox AS (
-    SELECT 'outbox_' || oid AS slot
-    FROM pg_database
-    WHERE datname = current_database()
-)
-SELECT slot,
-       EXISTS (
-           SELECT FROM pg_replication_slots WHERE slot_name = slot AND confirmed_flush_lsn IS NOT NULL
-       ) AS is_taken,
-       EXISTS (
-           SELECT FROM pg_publication, LATERAL pg_get_publication_tables(pubname) published
-           WHERE pubname = 'outbox_events' AND pubinsert AND published.relid = to_regclass('outbox_events')
-       ) AS is_published
-FROM outbox";
 
 /// Whether PostgreSQL takes a reader for a standby. It would then confirm commits that no real standby has.
 pub(crate) async fn is_standby(db: &PgPool) -> Result<bool, sqlx::Error> {
@@ -49,11 +31,6 @@ pub(crate) const APPLICATION: &str = "outbox-relay";
 const IS_STANDBY: &str = "
 SELECT strpos(names, '*') > 0 OR strpos(lower(names), $1) > 0
 FROM current_setting('synchronous_standby_names') AS names";
-
-/// Makes the publication anew: it may be there without the table, because PostgreSQL takes a dropped table out of it.
-/// Inserts only, because an update or delete of a published table would need a replica identity.
-pub(crate) const CREATE_PUBLICATION: &str = "DROP PUBLICATION IF EXISTS outbox_events; \
-CREATE PUBLICATION outbox_events FOR TABLE outbox_events WITH (publish = 'insert')";
 
 /// Creates the slot `name` on a replication connection, and returns the connection's process id. The slot is
 /// temporary: it ends with the connection.

@@ -138,13 +138,27 @@ async fn one_relay_reads_the_log_and_another_takes_over() {
 }
 
 #[tokio::test]
-async fn a_publication_that_lost_its_table_is_corrected() {
+async fn an_existing_publication_is_used_or_refused_and_never_changed() {
     let outbox = Outbox::new().await;
-    drop(reader(&outbox.db).await);
-    run(&outbox.db, "ALTER PUBLICATION outbox_events DROP TABLE outbox_events").await;
-    let mut reader = reader(&outbox.db).await;
+    let db = &outbox.db;
+    run(db, "CREATE SCHEMA legacy CREATE TABLE outbox_events (); CREATE PUBLICATION outbox_events").await;
+    for (change, reason) in [
+        ("TABLE outbox_events WHERE (event_version = 2)", "row filter"),
+        ("TABLE outbox_events (event_id)", "column list"),
+        ("(publish = 'delete')", "include insert"),
+        ("TABLE legacy.outbox_events", "include public.outbox_events"),
+    ] {
+        run(db, &format!("ALTER PUBLICATION outbox_events SET {change}")).await;
+        let error = WalReader::open(db, &replication(db), BATCH).await.unwrap_err().to_string();
+        assert!(error.contains(reason), "{error}");
+    }
+    run(db, r#"CREATE PUBLICATION "Theirs" FOR TABLE outbox_events, legacy.outbox_events"#).await;
+    let mut reader = reader(db).await;
+    run(db, "INSERT INTO legacy.outbox_events DEFAULT VALUES").await;
     outbox.append(Uuid::now_v7(), 1).await;
     assert_eq!(read(&mut reader, 1).await.len(), 1);
+    // Fails unless the table is still a member.
+    run(db, "ALTER PUBLICATION outbox_events DROP TABLE legacy.outbox_events").await;
 }
 
 #[tokio::test]
