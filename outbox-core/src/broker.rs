@@ -1,6 +1,8 @@
 //! The connection to NATS: how it is made, what it reports, and how a request on it can fail.
 
 use std::error::Error;
+use std::future::ready;
+use std::mem::replace;
 use std::str::FromStr;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
@@ -10,7 +12,7 @@ use async_nats::connection::State;
 use async_nats::jetstream::context::{Context as JetStream, ContextBuilder, GetStreamErrorKind};
 use async_nats::jetstream::response::Response;
 use async_nats::jetstream::{ErrorCode, stream};
-use async_nats::{Client, ConnectOptions, ServerAddr};
+use async_nats::{Auth, Client, ClientError, ConnectErrorKind, ConnectOptions, ServerAddr};
 use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -74,6 +76,7 @@ impl BrokerError {
 #[derive(Debug, Clone)]
 pub struct Broker {
     pub(crate) client: Client,
+    pub(crate) api_prefix: Arc<str>,
     connected: watch::Receiver<()>,
     /// Their hosts and ports, for error messages.
     servers: Arc<str>,
@@ -81,28 +84,56 @@ pub struct Broker {
 }
 
 impl Broker {
-    /// Starts to connect to `url` as `service`, and returns at once: the broker may be unreachable. The
-    /// subjects of the broker's replies contain the name.
+    /// Connects in the background, with the credentials in `url`. Replies arrive under `_INBOX_<service>`, so that
+    /// permissions can keep services apart.
     pub async fn connect(url: &str, service: &str) -> Result<Self, BrokerError> {
-        // TLS panics if the build has two providers of cryptography and nobody has chosen one.
+        let auth = url_credentials(url)?;
+        let options = ConnectOptions::with_auth_callback(move |_| ready(Ok(auth.clone())));
+        Self::connect_with(url, options.name(service).custom_inbox_prefix(format!("_INBOX_{service}"))).await
+    }
+
+    /// Connects in the background. Credentials and TLS come from `options`. It replaces their request timeout, ping
+    /// interval, reconnect limit, event callback and server selection callback.
+    pub async fn connect_with(url: &str, options: ConnectOptions) -> Result<Self, BrokerError> {
+        // rustls panics if the build has two crypto providers and no default.
         let _ = async_nats::rustls::crypto::ring::default_provider().install_default();
         let servers = servers(url)?;
         let hosts: Vec<String> = servers.iter().map(|server| format!("{}:{}", server.host(), server.port())).collect();
-        let (report, connected) = watch::channel(());
+        let (sender, connected) = watch::channel(());
         let last_report = Arc::<Mutex<String>>::default();
-        let client = with_credentials_of(&servers)
-            .name(service)
-            // NATS sends replies to subjects that it calls inboxes. With a prefix of its own for each service, the broker
-            // can forbid a service to read the replies to others.
-            .custom_inbox_prefix(format!("_INBOX_{service}"))
+        let last = last_report.clone();
+        let client = options
             .request_timeout(Some(REQUEST_TIMEOUT))
             .ping_interval(PING_INTERVAL)
             .retry_on_initial_connect()
-            .event_callback(report_events(report, last_report.clone()))
+            .max_reconnects(None)
+            .event_callback(report_events(sender, last_report.clone()))
+            // Only this callback sees the cause of an error, such as an unknown CA.
+            .reconnect_to_server_callback(move |servers, _| {
+                let error = servers.into_iter().filter_map(|server| server.last_error).collect::<Vec<_>>().join("; ");
+                if !error.is_empty() && replace(&mut *lock(&last), error.clone()) != error {
+                    tracing::warn!(error, "the broker cannot be reached");
+                }
+                ready(None)
+            })
             .connect(servers)
             .await
             .map_err(|error| BrokerError::Setting(error.into()))?;
-        Ok(Self { client, connected, servers: hosts.join(",").into(), last_report })
+        Ok(Self { client, api_prefix: "$JS.API".into(), connected, servers: hosts.join(",").into(), last_report })
+    }
+
+    /// Uses another JetStream API prefix, such as `$JS.<domain>.API`.
+    #[must_use]
+    pub fn with_api_prefix(self, prefix: &str) -> Self {
+        Self { api_prefix: prefix.into(), ..self }
+    }
+
+    /// Why the client is not connected.
+    pub fn last_error(&self) -> String {
+        match lock(&self.last_report).trim_start_matches("client error: nats: ") {
+            "" => "no reply".to_owned(),
+            report => report.to_owned(),
+        }
     }
 
     /// Returns true if the client is connected.
@@ -133,14 +164,9 @@ impl Broker {
 
     /// Waits for the first connection, at most [`REQUEST_TIMEOUT`].
     pub async fn connected(&self) -> Result<(), BrokerError> {
-        timeout(REQUEST_TIMEOUT, self.connected_after(0)).await.map_err(|_elapsed| {
-            let last_report = lock(&self.last_report);
-            let reason = match last_report.trim_start_matches("client error: nats: ") {
-                "" => "no reply",
-                report => report,
-            };
-            BrokerError::NotConnected { servers: self.servers.clone(), reason: reason.to_owned() }
-        })
+        timeout(REQUEST_TIMEOUT, self.connected_after(0))
+            .await
+            .map_err(|_elapsed| BrokerError::NotConnected { servers: self.servers.clone(), reason: self.last_error() })
     }
 
     /// Makes a request that only reads, and repeats it if its connection ends before the reply: the client may end the
@@ -166,7 +192,7 @@ impl Broker {
 
     /// The client's own JetStream API, for everything that this crate does not do.
     pub fn jetstream(&self, timeout: Duration) -> JetStream {
-        ContextBuilder::new().timeout(timeout).build(self.client.clone())
+        ContextBuilder::new().timeout(timeout).api_prefix(&*self.api_prefix).build(self.client.clone())
     }
 
     /// The stream of this name, as the broker describes it now.
@@ -207,21 +233,24 @@ impl Broker {
     }
 }
 
-/// The servers that `NATS_URL` names.
-pub fn servers(url: &str) -> Result<Vec<ServerAddr>, BrokerError> {
+fn servers(url: &str) -> Result<Vec<ServerAddr>, BrokerError> {
     let servers = url.split(',').map(ServerAddr::from_str).collect::<Result<_, _>>();
     servers.map_err(|error| BrokerError::Setting(error.into()))
 }
 
-/// Options with the user and password of the first address that has them, as in `nats://user:password@host`,
-/// because the client itself ignores them.
-fn with_credentials_of(servers: &[ServerAddr]) -> ConnectOptions {
-    let credentials = servers.iter().find_map(|server| Some((server.username()?, server.password()?)));
-    let decode = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
-    match credentials {
-        Some((user, password)) => ConnectOptions::with_user_and_password(decode(user), decode(password)),
-        None => ConnectOptions::new(),
+/// The credentials in `nats://user:password@host` or `nats://token@host`, which async-nats ignores.
+pub fn url_credentials(url: &str) -> Result<Auth, BrokerError> {
+    let decode = |text: &str| Some(percent_decode_str(text).decode_utf8_lossy().into_owned());
+    let mut auth = Auth::new();
+    match servers(url)?.iter().find_map(|server| Some((server.username()?, server.password()))) {
+        Some((user, Some(password))) => {
+            auth.username = decode(user);
+            auth.password = decode(password);
+        }
+        Some((token, None)) => auth.token = decode(token),
+        None => {}
     }
+    Ok(auth)
 }
 
 /// Reports connections and logs what the client reports. The client reports an unreachable broker at every attempt, so
@@ -242,10 +271,14 @@ fn report_events(
             async_nats::Event::Disconnected if changed => tracing::warn!("disconnected from the broker"),
             // The only place that shows a denied publish or subscription.
             async_nats::Event::ServerError(error) if changed => tracing::error!(%error, "the broker refused"),
+            // The server selection callback reports these with their cause.
+            async_nats::Event::ClientError(ClientError::Other(kind)) if kind != ConnectErrorKind::Dns.to_string() => {
+                return ready(());
+            }
             async_nats::Event::ClientError(error) if changed => tracing::warn!(%error, "the broker cannot be reached"),
             other => tracing::debug!(event = %other, "broker client"),
         }
         *last = report;
-        std::future::ready(())
+        ready(())
     }
 }

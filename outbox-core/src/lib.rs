@@ -41,7 +41,7 @@ pub mod testing;
 pub mod timeouts;
 
 pub use batcher::Batcher;
-pub use broker::{Broker, BrokerError, REQUEST_TIMEOUT, StoredMessage, servers};
+pub use broker::{Broker, BrokerError, REQUEST_TIMEOUT, StoredMessage, url_credentials};
 pub use config::{Backoff, ConfigError, ConsumerConfig, RelayConfig, RetentionConfig, StreamConfig};
 pub use consumer::{CallLimits, Consumer, ConsumerError, Handlers, Outcome, Start, Subscription};
 pub use database::{DbErrorClass, interval, timeout_error, with_db_timeout};

@@ -45,7 +45,7 @@ impl<'a> Pull<'a> {
         let expires = cap(EXPIRY, durable.max_expires).as_nanos() as u64;
         let request =
             json!({"batch": limit, "expires": expires, "max_bytes": cap(max_bytes, durable.max_bytes as usize)});
-        let subject = format!("$JS.API.CONSUMER.MSG.NEXT.{stream}.{}", subscription.durable);
+        let subject = format!("{}.CONSUMER.MSG.NEXT.{stream}.{}", broker.api_prefix, subscription.durable);
         broker
             .client
             .publish_with_reply(subject, inbox, request.to_string().into())

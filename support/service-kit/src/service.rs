@@ -6,8 +6,8 @@ use std::sync::Arc;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use outbox_core::{
-    BoxError, Broker, Handlers, Outbox, Runtime, RuntimeConfig, StreamSpec, Subscription, Table, ensure_migrated,
-    preflight, with_db_timeout,
+    BoxError, Handlers, Outbox, Runtime, RuntimeConfig, StreamSpec, Subscription, Table, ensure_migrated, preflight,
+    with_db_timeout,
 };
 use sqlx::PgPool;
 use sqlx::migrate::Migrator;
@@ -167,7 +167,7 @@ impl Service {
         settings.other_pools = vec![("reads", reads.clone()), ("writes", writes.clone())];
         settings.tables = self.tables;
 
-        let broker = Broker::connect(&config.broker.nats_url, self.name).await?;
+        let broker = config.broker.connect(self.name).await?;
         let mut process = Process::new(&config.process);
         self.metrics.iter().for_each(describe);
         let outbox = Outbox::new(work.clone()).with_telemetry(process.health(), trace_link());

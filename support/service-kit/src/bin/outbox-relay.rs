@@ -6,9 +6,7 @@ use std::process::ExitCode;
 use std::sync::{Arc, OnceLock};
 
 use clap::{Parser, Subcommand};
-use outbox_core::{
-    Broker, Outbox, Runtime, RuntimeConfig, SetupError, preflight, receive_wakeups, servers, source, with_db_timeout,
-};
+use outbox_core::{Outbox, Runtime, RuntimeConfig, SetupError, preflight, receive_wakeups, source, with_db_timeout};
 use service_kit::config::{
     BrokerArgs, DatabaseArgs, ProcessArgs, RelayArgs, RelayMode, RetentionArgs, StreamArgs, Switch,
 };
@@ -59,7 +57,7 @@ fn main() -> ExitCode {
 async fn run(config: Config) -> Result<ExitCode, StartError> {
     config.relaying.config().check()?;
     config.stream.config().check()?;
-    servers(&config.broker.nats_url)?;
+    config.broker.check()?;
     let _telemetry = service_kit::telemetry::start(&config.process, PROGRAM)?;
     if let Some(Command::Health) = config.command {
         return Ok(check_health(config.admin_addr).await);
@@ -87,7 +85,7 @@ async fn run(config: Config) -> Result<ExitCode, StartError> {
     let Some(stream) = retry_setup(&process, find_stream).await? else { return Ok(ExitCode::SUCCESS) };
 
     // Connect as the service, because the user in NATS_URL may read only the service's own replies.
-    let connection = Broker::connect(&config.broker.nats_url, stream.service()).await?;
+    let connection = config.broker.connect(stream.service()).await?;
     let connection = broker.get_or_init(|| connection).clone();
     let outbox = Outbox::new(db.clone()).with_telemetry(process.health(), trace_link());
     process.supervise("wakeups", receive_wakeups(db, outbox.wakeup(), process.shutdown()));

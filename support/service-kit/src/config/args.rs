@@ -10,15 +10,6 @@ use crate::db::connection::ConnectionSettings;
 use crate::start::StartError;
 use crate::value::duration;
 
-/// The broker.
-#[derive(Debug, Clone, Args)]
-#[command(next_help_heading = "Broker")]
-pub struct BrokerArgs {
-    /// NATS server with JetStream, such as nats://user:password@host:4222. Separate several servers with commas.
-    #[arg(long, env, hide_env_values = true, default_value = "nats://127.0.0.1:4222")]
-    pub nats_url: String,
-}
-
 /// A setting that is on or off.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Switch {

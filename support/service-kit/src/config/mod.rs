@@ -1,6 +1,7 @@
 //! The settings that all services share, and how a program reads its settings.
 
 mod args;
+mod nats;
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -8,9 +9,8 @@ use std::time::Duration;
 use clap::{Args, Parser, Subcommand};
 use outbox_core::ConfigError;
 
-pub use self::args::{
-    BrokerArgs, ConsumerArgs, LogFormat, ProcessArgs, RelayArgs, RelayMode, RetentionArgs, StreamArgs, Switch,
-};
+pub use self::args::{ConsumerArgs, LogFormat, ProcessArgs, RelayArgs, RelayMode, RetentionArgs, StreamArgs, Switch};
+pub use self::nats::BrokerArgs;
 pub use crate::db::pool::DatabaseArgs;
 use crate::start::print_error;
 pub use crate::value::{duration, secret};

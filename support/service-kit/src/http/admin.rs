@@ -60,8 +60,8 @@ async fn reasons(admin: &Admin) -> BTreeMap<String, String> {
         Ok(Err(error)) => _ = reasons.insert(DATABASE.to_owned(), error_chain(&error)),
         Err(_elapsed) => _ = reasons.insert(DATABASE.to_owned(), "no answer in 2 seconds".to_owned()),
     }
-    if admin.broker.get().is_some_and(|broker| !broker.is_connected()) {
-        reasons.insert(BROKER.to_owned(), "not connected".to_owned());
+    if let Some(broker) = admin.broker.get().filter(|broker| !broker.is_connected()) {
+        reasons.insert(BROKER.to_owned(), format!("not connected: {}", broker.last_error()));
     }
     reasons
 }

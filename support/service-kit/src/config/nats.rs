@@ -1,0 +1,149 @@
+//! The NATS connection, under the variable names of the `nats` CLI.
+
+use std::future::ready;
+use std::time::Duration;
+
+use async_nats::{Auth, AuthError, ConnectOptions};
+use clap::Args;
+use nkeys::KeyPair;
+use outbox_core::{Broker, url_credentials};
+
+use crate::start::StartError;
+use crate::value::{duration, read_file, secret};
+
+/// How to connect to NATS.
+#[derive(Debug, Clone, Args)]
+#[command(next_help_heading = "Broker")]
+pub struct BrokerArgs {
+    /// NATS servers, separated by commas.
+    #[arg(long, env, global = true, hide_env_values = true, default_value = "nats://127.0.0.1:4222")]
+    nats_url: String,
+    /// User name; a token if there is no password.
+    #[arg(long, env, global = true, hide_env_values = true)]
+    nats_user: Option<String>,
+    /// Password.
+    #[arg(long, env, global = true, hide_env_values = true)]
+    nats_password: Option<String>,
+    /// Token.
+    #[arg(long, env, global = true, hide_env_values = true)]
+    nats_token: Option<String>,
+    /// Credentials file.
+    #[arg(long, env, global = true)]
+    nats_creds: Option<String>,
+    /// NKey seed file.
+    #[arg(long, env, global = true)]
+    nats_nkey: Option<String>,
+    /// User JWT.
+    #[arg(long, env, global = true, hide_env_values = true)]
+    nats_jwt: Option<String>,
+    /// NKey seed.
+    #[arg(long, env, global = true, hide_env_values = true)]
+    nats_seed: Option<String>,
+    /// CA certificate file.
+    #[arg(long, env, global = true)]
+    nats_ca: Option<String>,
+    /// Client certificate file.
+    #[arg(long, env, global = true, requires = "nats_key")]
+    nats_cert: Option<String>,
+    /// Client key file.
+    #[arg(long, env, global = true, requires = "nats_cert")]
+    nats_key: Option<String>,
+    /// Start TLS before the server's greeting.
+    #[arg(long, env, global = true)]
+    nats_tlsfirst: bool,
+    /// Connect timeout.
+    #[arg(long, env, global = true, default_value = "5s", value_parser = duration)]
+    nats_timeout: Duration,
+    /// JetStream domain.
+    #[arg(long, env, global = true, conflicts_with = "nats_js_api_prefix")]
+    nats_js_domain: Option<String>,
+    /// JetStream API prefix.
+    #[arg(long, env, global = true)]
+    nats_js_api_prefix: Option<String>,
+    /// Reply prefix, instead of `_INBOX_` and the service's name.
+    #[arg(long, env, global = true)]
+    nats_inbox_prefix: Option<String>,
+}
+
+impl BrokerArgs {
+    /// Refuses unsupported or conflicting settings, and unreadable files.
+    pub fn check(&self) -> Result<(), StartError> {
+        for setting in ["NATS_CONTEXT", "NATS_SOCKS_PROXY"] {
+            if std::env::var_os(setting).is_some_and(|value| !value.is_empty()) {
+                return Err(StartError::setting(setting, "is not supported; unset it"));
+            }
+        }
+        for (setting, path) in
+            [("NATS_CA", &self.nats_ca), ("NATS_CERT", &self.nats_cert), ("NATS_KEY", &self.nats_key)]
+        {
+            optional_file(setting, path)?;
+        }
+        self.credentials(&[]).map(drop)
+    }
+
+    /// Connects in the background. Each attempt reads the credentials and certificates again.
+    pub async fn connect(&self, service: &str) -> Result<Broker, StartError> {
+        self.check()?;
+        let args = self.clone();
+        let mut options =
+            ConnectOptions::with_auth_callback(move |nonce| ready(args.credentials(&nonce).map_err(AuthError::new)))
+                .name(service)
+                .custom_inbox_prefix(self.nats_inbox_prefix.clone().unwrap_or(format!("_INBOX_{service}")))
+                .connection_timeout(self.nats_timeout);
+        if let Some(ca) = &self.nats_ca {
+            options = options.add_root_certificates(ca.into()).require_tls(true);
+        }
+        if let (Some(cert), Some(key)) = (&self.nats_cert, &self.nats_key) {
+            options = options.add_client_certificate(cert.into(), key.into()).require_tls(true);
+        }
+        if self.nats_tlsfirst {
+            options = options.tls_first();
+        }
+        let broker = Broker::connect_with(&secret("NATS_URL", &self.nats_url)?, options).await?;
+        let domain = self.nats_js_domain.as_ref().map(|domain| format!("$JS.{domain}.API"));
+        Ok(broker.with_api_prefix(domain.as_deref().or(self.nats_js_api_prefix.as_deref()).unwrap_or("$JS.API")))
+    }
+
+    fn credentials(&self, nonce: &[u8]) -> Result<Auth, StartError> {
+        let mut auth = url_credentials(&secret("NATS_URL", &self.nats_url)?)?;
+        let mut seed = None;
+        for (setting, path) in [("NATS_CREDS", &self.nats_creds), ("NATS_NKEY", &self.nats_nkey)] {
+            let Some(text) = optional_file(setting, path)? else { continue };
+            let find = |prefix| text.lines().find(|line| line.starts_with(prefix)).map(str::to_owned);
+            set_once(setting, &mut seed, find("SU").ok_or(StartError::setting(setting, "has no user seed"))?)?;
+            auth.jwt = find("eyJ");
+        }
+        for (setting, value, field) in [
+            ("NATS_USER", &self.nats_user, &mut auth.username),
+            ("NATS_PASSWORD", &self.nats_password, &mut auth.password),
+            ("NATS_TOKEN", &self.nats_token, &mut auth.token),
+            ("NATS_JWT", &self.nats_jwt, &mut auth.jwt),
+            ("NATS_SEED", &self.nats_seed, &mut seed),
+        ] {
+            if let Some(value) = value {
+                set_once(setting, field, secret(setting, value)?)?;
+            }
+        }
+        if auth.password.is_some() && auth.username.is_none() {
+            return Err(StartError::setting("NATS_PASSWORD", "needs NATS_USER"));
+        }
+        if let Some(token) = auth.username.take_if(|_| auth.password.is_none()) {
+            set_once("NATS_USER", &mut auth.token, token)?;
+        }
+        if let Some(seed) = seed {
+            let invalid = |error| StartError::setting("NATS_SEED, NATS_NKEY or NATS_CREDS", error);
+            let key = KeyPair::from_seed(&seed).map_err(invalid)?;
+            auth.signature = Some(key.sign(nonce).map_err(invalid)?);
+            auth.nkey = auth.jwt.is_none().then(|| key.public_key());
+        }
+        Ok(auth)
+    }
+}
+
+fn optional_file(setting: &str, path: &Option<String>) -> Result<Option<String>, StartError> {
+    path.as_ref().map(|path| read_file(setting, path)).transpose()
+}
+
+fn set_once(setting: &str, field: &mut Option<String>, value: String) -> Result<(), StartError> {
+    field.replace(value).map_or(Ok(()), |_| Err(StartError::setting(setting, "conflicts with other NATS credentials")))
+}
