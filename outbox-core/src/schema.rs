@@ -24,7 +24,7 @@ pub enum SetupError {
     #[error("the migration {0} has not run")]
     NotMigrated(String),
     /// The outbox does not name its stream.
-    #[error("no service has started with this database yet")]
+    #[error("no service has started with this database yet; without one, run: outbox-relay migrate --stream NAME")]
     NoSource,
     /// The database is unreachable, or it refused a statement.
     #[error("cannot use the database")]

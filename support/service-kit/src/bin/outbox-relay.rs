@@ -6,11 +6,16 @@ use std::process::ExitCode;
 use std::sync::{Arc, OnceLock};
 
 use clap::{Parser, Subcommand};
-use outbox_core::{Outbox, Runtime, RuntimeConfig, SetupError, preflight, receive_wakeups, source, with_db_timeout};
+use outbox_core::{
+    Outbox, Runtime, RuntimeConfig, SetupError, StreamSpec, preflight, receive_wakeups, source, with_db_timeout,
+};
 use service_kit::config::{
     BrokerArgs, DatabaseArgs, ProcessArgs, RelayArgs, RelayMode, RetentionArgs, StreamArgs, Switch,
 };
-use service_kit::{Process, StartError, admin, bind, check_health, relay_pool, retry_setup, run_program, trace_link};
+use service_kit::{
+    Process, StartError, admin, bind, check_health, migrate_command, relay_pool, retry_setup, run_program, trace_link,
+};
+use sqlx::migrate::Migrator;
 
 const PROGRAM: &str = "outbox-relay";
 
@@ -44,10 +49,24 @@ struct Config {
     relaying: RelayArgs,
 }
 
-#[derive(Debug, Clone, Copy, Subcommand)]
+#[derive(Debug, Subcommand)]
 enum Command {
     /// Exit with 0 if the relay at ADMIN_ADDR is ready, otherwise with 1.
     Health,
+    /// Create or upgrade the outbox, and exit.
+    Migrate {
+        /// Stream to publish to, such as SHOP. Needed once.
+        #[arg(long, value_parser = token)]
+        stream: Option<String>,
+        /// First token of the subjects [default: the stream in lowercase].
+        #[arg(long, requires = "stream", value_parser = token)]
+        subject_prefix: Option<String>,
+    },
+}
+
+fn token(text: &str) -> Result<String, &'static str> {
+    let is_valid = !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c));
+    is_valid.then(|| text.to_owned()).ok_or("must be letters, digits, - or _")
 }
 
 fn main() -> ExitCode {
@@ -72,6 +91,14 @@ async fn run(config: Config) -> Result<ExitCode, StartError> {
     settings.skip_maintenance = config.maintenance == Switch::Off;
 
     let db = relay_pool(&config.database, PROGRAM)?;
+    if let Some(Command::Migrate { stream, subject_prefix }) = config.command {
+        let stream = stream.map(|name| StreamSpec {
+            subject_prefix: subject_prefix.unwrap_or(name.to_lowercase()),
+            source: format!("/{}", name.to_lowercase()),
+            name,
+        });
+        return migrate_command(&db, &Migrator::with_migrations(Vec::new()), stream.as_ref()).await;
+    }
     let mut process = Process::new(&config.process);
     let broker = Arc::new(OnceLock::new());
     process
@@ -79,7 +106,13 @@ async fn run(config: Config) -> Result<ExitCode, StartError> {
     let find_stream = || {
         with_db_timeout(async {
             preflight(&db, None).await?;
-            source(&db).await?.ok_or(SetupError::NoSource)
+            match source(&db).await {
+                // undefined_table
+                Err(sqlx::Error::Database(error)) if error.code().as_deref() == Some("42P01") => {
+                    Err(SetupError::NoSource)
+                }
+                stream => stream?.ok_or(SetupError::NoSource),
+            }
         })
     };
     let Some(stream) = retry_setup(&process, find_stream).await? else { return Ok(ExitCode::SUCCESS) };

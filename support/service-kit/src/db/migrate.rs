@@ -50,6 +50,9 @@ pub async fn migrate(db: &PgPool, service: &Migrator) -> Result<(), MigrateError
                         RESET enable_seqscan";
         sqlx::raw_sql(settings).execute(&mut connection).await?;
         for migrations in [&outbox_core::migrations(), service] {
+            if migrations.iter().len() == 0 {
+                continue;
+            }
             while let Err(error) = migrations.run(&mut connection).await {
                 if !is_in_use(&error) {
                     return Err(error);
