@@ -20,6 +20,7 @@ use crate::db::pool::Pools;
 use crate::health::check_health;
 use crate::http::WriteTasks;
 use crate::http::admin::admin;
+use crate::http::auth::Issuer;
 use crate::http::load_shed::LoadShed;
 use crate::http::middleware::with_layers;
 use crate::http::openapi::with_openapi;
@@ -182,7 +183,17 @@ impl Service {
         let admin_routes = admin(process.health(), relay, Arc::new(broker.clone().into()));
         process.serve_admin(bind("ADMIN_ADDR", config.admin_addr).await?, admin_routes);
         if let Some(routes) = self.routes {
-            let router = with_layers(with_openapi(routes(&resources)), process.health(), &reads);
+            let issuer = config
+                .oidc_issuer
+                .zip(config.oidc_audience)
+                .map(|(url, audience)| Issuer::new(url, audience))
+                .transpose()?;
+            match issuer.clone() {
+                Some(issuer) => process.supervise_loop("jwks", issuer.refresh_loop(process.health())),
+                None => tracing::warn!("OIDC_ISSUER is not set: anyone can read and change all data"),
+            }
+            let router =
+                with_layers(with_openapi(routes(&resources), issuer.is_some()), process.health(), &reads, issuer);
             process.serve("http", bind("HTTP_ADDR", config.http_addr).await?, router, config.shutdown_drain);
             let resources = resources.clone();
             process.supervise_loop(

@@ -1,4 +1,7 @@
 //! The HTTP API: clients create and read parcels.
+//!
+//! With `OIDC_ISSUER`, every route needs a token. For ownership, extract [`service_kit::http::Caller`], store its `id`, and
+//! check `may_access`.
 
 use axum::Json;
 use axum::extract::rejection::PathRejection;

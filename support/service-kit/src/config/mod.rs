@@ -38,6 +38,12 @@ pub struct ServiceConfig {
     /// Where the relay runs.
     #[arg(long, env, default_value = "embedded")]
     pub relay: RelayMode,
+    /// OpenID Connect issuer. If set, every API request needs its bearer token.
+    #[arg(long, env, requires = "oidc_audience")]
+    pub oidc_issuer: Option<String>,
+    /// Required audience of tokens.
+    #[arg(long, env, requires = "oidc_issuer")]
+    pub oidc_audience: Option<String>,
     /// Log, spans, shutdown.
     #[command(flatten)]
     pub process: ProcessArgs,

@@ -1,12 +1,13 @@
 //! The layers around every route: request id, trace, metrics, log, timeout, panics.
 
 use std::any::Any;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::Router;
 use axum::extract::{MatchedPath, Request, State};
 use axum::http::{HeaderName, HeaderValue, Method, StatusCode, header};
-use axum::middleware::{Next, from_fn_with_state, map_request};
+use axum::middleware::{Next, from_fn_with_state, map_request, map_request_with_state};
 use axum::response::{IntoResponse, Response};
 use outbox_core::{EventContext, Health, TRACE};
 use sqlx::PgPool;
@@ -18,6 +19,7 @@ use tracing::{Instrument, Span};
 use uuid::Uuid;
 
 use crate::health::{CONNECTIONS, REQUESTS, START, STOP};
+use crate::http::auth::{Issuer, authenticate};
 use crate::http::headers::{is_visible_ascii, single};
 use crate::http::load_shed::{LoadShed, RESPONSE_TIMEOUT};
 use crate::http::problem::{Cause, Problem};
@@ -33,7 +35,7 @@ const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 /// Adds to a service's routes what all services share: problems for unknown paths and methods, the
 /// [`EventContext`] of each request as an extension, and one log line for each failure. `health` says whether the
 /// process has started and whether it stops.
-pub fn with_layers(routes: Router, health: Health, reads: &PgPool) -> Router {
+pub fn with_layers(routes: Router, health: Health, reads: &PgPool, issuer: Option<Arc<Issuer>>) -> Router {
     routes
         .fallback(|| async { Problem::not_found("there is no such resource") })
         .method_not_allowed_fallback(|| async {
@@ -47,6 +49,7 @@ pub fn with_layers(routes: Router, health: Health, reads: &PgPool) -> Router {
             from_fn_with_state(health.clone(), observe),
             CatchPanicLayer::custom(after_panic),
             from_fn_with_state(health, admission_control),
+            map_request_with_state(issuer, authenticate),
             from_fn_with_state(LoadShed::new(reads), limit_reads),
         ))
 }
@@ -214,7 +217,7 @@ mod tests {
         let listener = bind("HTTP_ADDR", ([127, 0, 0, 1], 0).into()).await.unwrap();
         let address = listener.local_addr().unwrap();
         let routes = Router::new().route("/fails", get(fails)).route("/works", get(|| async { "it works" }));
-        let router = with_layers(routes, Health::default(), &PgPool::connect_lazy("postgres://").unwrap());
+        let router = with_layers(routes, Health::default(), &PgPool::connect_lazy("postgres://").unwrap(), None);
         tokio::spawn(serve(listener, router, Limits::default(), CancellationToken::new()));
 
         let mut client = TcpStream::connect(address).await.unwrap();

@@ -1,6 +1,7 @@
 //! What HTTP handlers share: headers, queries, bodies, problems, and writes that outlive their request.
 
 pub(crate) mod admin;
+pub(crate) mod auth;
 mod body;
 mod headers;
 pub(crate) mod load_shed;
@@ -18,6 +19,7 @@ use tokio_util::task::TaskTracker;
 
 use outbox_core::{timeout_error, with_db_timeout};
 
+pub use self::auth::Caller;
 pub use self::body::json_body;
 pub use self::headers::{is_visible_ascii, single};
 use self::load_shed::{LoadShed, RESPONSE_TIMEOUT};

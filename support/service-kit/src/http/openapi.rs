@@ -7,6 +7,7 @@
 use axum::Router;
 use axum::http::StatusCode;
 use utoipa::openapi::path::{Operation, Parameter, ParameterBuilder, ParameterIn};
+use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityRequirement, SecurityScheme};
 use utoipa::openapi::{Content, Header, HeaderBuilder, Object, OpenApi, Ref, RefOr, Response, Type};
 use utoipa::{PartialSchema, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
@@ -16,10 +17,14 @@ use crate::http::problem::Body;
 
 /// Adds the description of these routes at `/openapi.json`, and at `/docs` a page that shows it and loads nothing from
 /// elsewhere.
-pub(crate) fn with_openapi(routes: OpenApiRouter) -> Router {
+pub(crate) fn with_openapi(routes: OpenApiRouter, needs_token: bool) -> Router {
     let (routes, mut api) = routes.split_for_parts();
     operations(&mut api).for_each(add_what_all_share);
     let components = api.components.get_or_insert_default();
+    if needs_token {
+        components.add_security_scheme("bearer", SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer)));
+        api.security = Some(vec![SecurityRequirement::new("bearer", [""; 0])]);
+    }
     components.schemas.insert(Body::name().into_owned(), Body::schema());
     for (status, description) in OF_ANY_REQUEST.into_iter().chain(OF_A_BODY) {
         let mut problem = Response::new(description);
@@ -32,7 +37,8 @@ pub(crate) fn with_openapi(routes: OpenApiRouter) -> Router {
 }
 
 /// The problems that any request can have.
-const OF_ANY_REQUEST: [(StatusCode, &str); 3] = [
+const OF_ANY_REQUEST: [(StatusCode, &str); 4] = [
+    (StatusCode::UNAUTHORIZED, "The bearer token is missing or invalid."),
     (StatusCode::BAD_REQUEST, "The request is malformed, repeats a parameter, or has one that is not described."),
     (StatusCode::INTERNAL_SERVER_ERROR, "The service failed. Its log has the cause under the request's id."),
     (StatusCode::SERVICE_UNAVAILABLE, "The service cannot answer now. Repeat the request later."),

@@ -16,8 +16,6 @@ use opentelemetry_otlp::{SpanExporter, WithExportConfig};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::{SdkTracer, SdkTracerProvider};
-
-use reqwest as _; // the exporter's client
 use tracing::Span;
 use tracing_opentelemetry::OpenTelemetrySpanExt;
 

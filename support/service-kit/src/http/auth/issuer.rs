@@ -1,0 +1,111 @@
+//! An OpenID Connect issuer and its cached keys (JWKS).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use jsonwebtoken::jwk::{Jwk, JwkSet};
+use jsonwebtoken::{DecodingKey, Validation, decode, decode_header};
+use outbox_core::{BoxError, Health, error_chain};
+use reqwest::{Client, Url};
+use serde_json::Value;
+use tokio::sync::{Notify, watch};
+use tokio::time::{sleep, timeout};
+
+use super::crypto::{ALGORITHMS, PROVIDER};
+use crate::http::problem::Problem;
+use crate::start::StartError;
+
+const COMPONENT: &str = "OIDC issuer";
+const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(300);
+/// Keeps forged key ids from flooding the issuer.
+const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+
+pub struct Issuer {
+    url: String,
+    audience: String,
+    client: Client,
+    keys: watch::Sender<JwkSet>,
+    refresh: Notify,
+}
+
+impl Issuer {
+    pub fn new(url: String, audience: String) -> Result<Arc<Self>, StartError> {
+        let _ = PROVIDER.install_default();
+        let client = client(&url).map_err(|error| StartError::setting("OIDC_ISSUER", error))?;
+        let keys = watch::Sender::new(JwkSet { keys: Vec::new() });
+        Ok(Arc::new(Self { url, audience, client, keys, refresh: Notify::new() }))
+    }
+
+    /// Returns the subject of a valid token.
+    pub async fn verify(&self, token: &str) -> Result<String, Problem> {
+        let header = decode_header(token).ok().filter(|header| ALGORITHMS.contains(&header.alg));
+        let header = header.ok_or_else(|| invalid("unsupported format or algorithm"))?;
+        let key = DecodingKey::from_jwk(&self.key(&header.kid).await?).map_err(invalid)?;
+        let mut validation = Validation::new(header.alg);
+        validation.set_issuer(&[&self.url]);
+        validation.set_audience(&[&self.audience]);
+        validation.set_required_spec_claims(&["iss", "aud", "exp"]);
+        validation.validate_nbf = true;
+        validation.leeway = 5; // seconds of clock skew
+        let claims: Value = decode(token, &key, &validation).map_err(invalid)?.claims;
+        claims["sub"].as_str().filter(|sub| !sub.is_empty()).map(str::to_owned).ok_or_else(|| invalid("no subject"))
+    }
+
+    /// An unknown id may be a new key, so it waits for a refresh.
+    async fn key(&self, id: &Option<String>) -> Result<Jwk, Problem> {
+        let mut updates = self.keys.subscribe();
+        // An issuer with one key may omit its id.
+        let find = || self.keys.borrow().keys.iter().find(|key| id.is_none() || key.common.key_id == *id).cloned();
+        if find().is_none() {
+            self.refresh.notify_one();
+            if timeout(FETCH_TIMEOUT, updates.changed()).await.is_err() {
+                return Err(Problem::new(
+                    StatusCode::SERVICE_UNAVAILABLE,
+                    "the token issuer is unavailable; retry later",
+                ));
+            }
+        }
+        find().ok_or_else(|| invalid("unknown key"))
+    }
+
+    /// Cached keys stay valid during an outage.
+    pub async fn refresh_loop(self: Arc<Self>, health: Health) {
+        loop {
+            let pause = sleep(MIN_REFRESH_INTERVAL);
+            match self.fetch().await {
+                Ok(keys) => {
+                    self.keys.send_replace(keys);
+                    health.recover(COMPONENT);
+                    let _ = timeout(REFRESH_INTERVAL, self.refresh.notified()).await;
+                }
+                Err(error) => health.report_failure(COMPONENT, error_chain(&*error), None),
+            }
+            pause.await;
+        }
+    }
+
+    /// OpenID Connect Discovery 1.0, section 4.
+    async fn fetch(&self) -> Result<JwkSet, BoxError> {
+        let url = format!("{}/.well-known/openid-configuration", self.url.trim_end_matches('/'));
+        let metadata: Value = self.client.get(url).send().await?.error_for_status()?.json().await?;
+        if metadata["issuer"] != self.url {
+            return Err(format!("OIDC_ISSUER must be {}", metadata["issuer"]).into());
+        }
+        let url = metadata["jwks_uri"].as_str().ok_or("jwks_uri is missing")?;
+        Ok(self.client.get(url).send().await?.error_for_status()?.json().await?)
+    }
+}
+
+fn client(issuer: &str) -> Result<Client, BoxError> {
+    let is_local = matches!(Url::parse(issuer)?.host_str(), Some("localhost" | "127.0.0.1" | "[::1]"));
+    if !is_local && !issuer.starts_with("https://") {
+        return Err("must begin with https://".into());
+    }
+    Ok(Client::builder().https_only(!is_local).timeout(FETCH_TIMEOUT).build()?)
+}
+
+pub fn invalid(reason: impl std::fmt::Display) -> Problem {
+    Problem::new(StatusCode::UNAUTHORIZED, format!("invalid bearer token: {reason}"))
+}

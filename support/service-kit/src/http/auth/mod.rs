@@ -1,0 +1,49 @@
+//! Optional authentication with bearer tokens (RFC 6750).
+
+mod crypto;
+mod issuer;
+
+use std::sync::Arc;
+
+use axum::extract::{Extension, FromRequestParts, MatchedPath, Request, State};
+use axum::http::header::AUTHORIZATION;
+use uuid::Uuid;
+
+pub use self::issuer::Issuer;
+use super::headers::single;
+use super::problem::Problem;
+
+/// Extracts the authenticated caller.
+#[derive(Debug, Clone, Copy, FromRequestParts)]
+#[from_request(via(Extension))]
+pub struct Caller {
+    /// The token's subject, hashed (UUIDv5) unless it is a UUID. `None` if authentication is off.
+    pub id: Option<Uuid>,
+}
+
+impl Caller {
+    /// Returns true if the caller is `owner`, or authentication is off.
+    pub fn may_access(self, owner: impl Into<Option<Uuid>>) -> bool {
+        self.id.is_none() || self.id == owner.into()
+    }
+}
+
+/// Protects every route except the API documentation.
+pub async fn authenticate(State(issuer): State<Option<Arc<Issuer>>>, mut request: Request) -> Result<Request, Problem> {
+    if let Some("/openapi.json" | "/docs" | "/docs/" | "/docs/{*rest}") =
+        request.extensions().get().map(MatchedPath::as_str)
+    {
+        return Ok(request);
+    }
+    let mut id = None;
+    if let Some(issuer) = issuer {
+        let (_, token) = single(request.headers(), &AUTHORIZATION)?
+            .and_then(|value| value.split_once(' '))
+            .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))
+            .ok_or_else(|| issuer::invalid("missing"))?;
+        let subject = issuer.verify(token.trim()).await?;
+        id = Some(subject.parse().unwrap_or_else(|_| Uuid::new_v5(&Uuid::NAMESPACE_OID, subject.as_bytes())));
+    }
+    request.extensions_mut().insert(Caller { id });
+    Ok(request)
+}
