@@ -10,7 +10,8 @@ use axum::response::{IntoResponse, Response};
 use outbox_core::{EventContext, crash_point};
 use serde::{Deserialize, Serialize};
 use service_kit::Resources;
-use service_kit::http::{NoParameters, Problem, is_visible_ascii, json_body, run_detached, single};
+use service_kit::http::{Caller, NoParameters, Problem, is_visible_ascii, json_body, run_detached, single};
+use sqlx::PgPool;
 use utoipa::{IntoParams, OpenApi, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -60,17 +61,21 @@ pub fn routes(resources: &Resources, group_commit: bool) -> OpenApiRouter {
     responses((status = CREATED, body = Order, description = "The order.", headers(
         ("location" = String, description = "The path of the order."),
         ("idempotency-replayed" = bool, description = "`true` if an earlier request with this key placed the order."),
-    ))),
+    )), (status = FORBIDDEN, description = "The customer is not the caller.")),
 )]
 async fn place(
     State(Resources { outbox, tasks, .. }): State<Resources>,
     State(group_commit): State<Option<Arc<GroupCommit>>>,
     Extension(context): Extension<EventContext>,
+    caller: Caller,
     _: NoParameters,
     request: extract::Request,
 ) -> Result<Response, Problem> {
-    let key = idempotency_key(&request)?;
+    let key = idempotency_key(&request, caller)?;
     let order = new_order(&json_body(request).await?)?;
+    if let Some(id) = caller.id.filter(|id| *id != order.customer_id) {
+        return Err(Problem::new(StatusCode::FORBIDDEN, format!("customer_id must be {id}")));
+    }
     let request = Request { id: Uuid::now_v7(), order, key, context };
     let placed = match group_commit {
         None => run_detached(&tasks, async move { place_order(&outbox, &request).await }).await?,
@@ -97,12 +102,17 @@ fn created(order: Order) -> Response {
     (status = CONFLICT, description = "The order is declined."),
 ))]
 async fn cancel(
-    State(Resources { outbox, tasks, .. }): State<Resources>,
+    State(Resources { reads, outbox, tasks, .. }): State<Resources>,
     Extension(context): Extension<EventContext>,
+    caller: Caller,
     _: NoParameters,
     id: Result<Path<Uuid>, PathRejection>,
 ) -> Result<Json<Order>, Problem> {
     let id = known(id)?;
+    // The owner never changes, so this needs no lock.
+    if caller.id.is_some() {
+        find(&reads, caller, id).await?.ok_or_else(no_such_order)?;
+    }
     Ok(Json(run_detached(&tasks, async move { cancel_order(&outbox, id, &context).await }).await?))
 }
 
@@ -113,11 +123,16 @@ async fn cancel(
 ))]
 async fn show(
     State(Resources { reads, .. }): State<Resources>,
+    caller: Caller,
     _: NoParameters,
     id: Result<Path<Uuid>, PathRejection>,
 ) -> Result<Json<Order>, Problem> {
-    let id = known(id)?;
-    store::find(&reads, id).await?.map(Json).ok_or_else(no_such_order)
+    find(&reads, caller, known(id)?).await?.map(Json).ok_or_else(no_such_order)
+}
+
+/// Hides other customers' orders.
+async fn find(db: &PgPool, caller: Caller, id: Uuid) -> sqlx::Result<Option<Order>> {
+    Ok(store::find(db, id).await?.filter(|order| caller.may_access(order.customer_id)))
 }
 
 /// An id that is not a UUID is an id that no order has.
@@ -151,19 +166,27 @@ struct List {
 
 /// List orders, the newest first.
 #[utoipa::path(get, path = "/orders", params(ListQuery), responses((status = OK, body = List, description = "A page.")))]
-async fn list(State(Resources { reads, .. }): State<Resources>, query: ListQuery) -> Result<Json<List>, Problem> {
+async fn list(
+    State(Resources { reads, .. }): State<Resources>,
+    caller: Caller,
+    query: ListQuery,
+) -> Result<Json<List>, Problem> {
     let limit = query.limit.unwrap_or(DEFAULT_LIMIT);
     if !(1..=MAX_LIMIT).contains(&limit) {
         return Err(Problem::bad_request(format!("limit must be from 1 to {MAX_LIMIT}")));
     }
     let from = match query.after {
         None => Cursor::START,
-        Some(id) => Cursor::after(&reads, id)
+        Some(id) => find(&reads, caller, id)
             .await?
+            .map(Cursor::after)
             .ok_or_else(|| Problem::bad_request("after is not a cursor of this list"))?,
     };
+    if query.customer_id.is_some_and(|id| !caller.may_access(id)) {
+        return Ok(Json(List { items: Vec::new(), next: None }));
+    }
     // One more than the client asked for shows whether a next page exists.
-    let filter = Filter { customer_id: query.customer_id, status: query.status };
+    let filter = Filter { customer_id: caller.id.or(query.customer_id), status: query.status };
     let mut items = store::list(&reads, &filter, from, limit + 1).await?;
     let has_more = items.len() as i64 > limit;
     items.truncate(limit as usize);
@@ -171,12 +194,13 @@ async fn list(State(Resources { reads, .. }): State<Resources>, query: ListQuery
     Ok(Json(List { items, next }))
 }
 
-fn idempotency_key(request: &extract::Request) -> Result<Option<String>, Problem> {
+fn idempotency_key(request: &extract::Request, caller: Caller) -> Result<Option<String>, Problem> {
     match single(request.headers(), &IDEMPOTENCY_KEY)? {
         Some(key) if !is_visible_ascii(key, 255) => {
             Err(Problem::bad_request("the Idempotency-Key must be 1 to 255 visible ASCII characters"))
         }
-        key => Ok(key.map(str::to_owned)),
+        // Scoped to the caller. Keys have no spaces, so scopes cannot collide.
+        key => Ok(key.map(|key| caller.id.map_or(key.to_owned(), |id| format!("{id} {key}")))),
     }
 }
 

@@ -124,10 +124,8 @@ impl Cursor {
     /// Before the newest order.
     pub(crate) const START: Self = Self { created_at: time::macros::datetime!(9999-12-31 0:00 UTC), id: Uuid::max() };
 
-    /// After the order `id`, if it exists.
-    pub(crate) async fn after(db: &PgPool, id: Uuid) -> Result<Option<Self>, sqlx::Error> {
-        let created_at = sqlx::query_scalar!("SELECT created_at FROM orders WHERE id = $1", id);
-        Ok(created_at.fetch_optional(db).await?.map(|created_at| Self { created_at, id }))
+    pub(crate) fn after(order: Order) -> Self {
+        Self { created_at: order.created_at, id: order.id }
     }
 }
 

@@ -32,6 +32,7 @@ pub fn handlers(db: PgPool, gateway: Gateway, limits: &CallLimits) -> Handlers {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct OrderCreated {
     pub order_id: Uuid,
+    pub customer_id: Option<Uuid>,
     #[serde(deserialize_with = "chargeable")]
     pub total: Money,
 }
@@ -104,7 +105,8 @@ impl ExternalHandler<OrderCreated> for ChargeHandler {
         events: &[(&Received<OrderCreated>, &Charged)],
     ) -> Result<(), HandlerError> {
         let payments: Vec<_> = events.iter().map(|(_, c)| (&c.charge, c.key, &c.outcome)).collect();
-        if !store::insert(tx, &payments).await.map_err(charge_intent::reject_second_payment)? {
+        let customers: Vec<_> = events.iter().map(|(event, _)| event.data.customer_id).collect();
+        if !store::insert(tx, &payments, &customers).await.map_err(charge_intent::reject_second_payment)? {
             return Err("the charge was abandoned meanwhile, and its money is refunded".into());
         }
         for (event, charged) in events {
@@ -207,7 +209,11 @@ mod tests {
         service_kit::migrate(&db, &sqlx::migrate!("../migrations/payment-service")).await.unwrap();
         let timeout = Duration::from_secs(30);
         let handlers = handlers(db.clone(), Gateway::new(None, timeout).unwrap(), &CallLimits::new(timeout, 1));
-        let created = OrderCreated { order_id: Uuid::now_v7(), total: Money { amount: 100, currency: "EUR".into() } };
+        let created = OrderCreated {
+            order_id: Uuid::now_v7(),
+            customer_id: None,
+            total: Money { amount: 100, currency: "EUR".into() },
+        };
         (db.clone(), TestInbox::new(db, handlers).await.unwrap(), created)
     }
 

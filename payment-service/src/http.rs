@@ -5,7 +5,7 @@ use axum::extract::rejection::PathRejection;
 use axum::extract::{FromRequestParts, Path, Query, State};
 use serde::Deserialize;
 use service_kit::Resources;
-use service_kit::http::{NoParameters, Problem};
+use service_kit::http::{Caller, NoParameters, Problem};
 use sqlx::PgPool;
 use utoipa::{IntoParams, OpenApi};
 use utoipa_axum::router::OpenApiRouter;
@@ -34,12 +34,13 @@ pub fn routes(resources: &Resources) -> OpenApiRouter {
 ))]
 async fn show(
     State(db): State<PgPool>,
+    caller: Caller,
     _: NoParameters,
     id: Result<Path<Uuid>, PathRejection>,
 ) -> Result<Json<Payment>, Problem> {
     // An id that is not a UUID is an id that no payment has.
     let Path(id) = id.map_err(|_| no_such_payment())?;
-    store::find(&db, id).await?.map(Json).ok_or_else(no_such_payment)
+    respond(caller, store::find(&db, id).await?)
 }
 
 #[derive(Debug, Deserialize, FromRequestParts, IntoParams)]
@@ -55,8 +56,12 @@ struct FindQuery {
     (status = OK, body = Payment, description = "The payment."),
     (status = NOT_FOUND, description = "The order has no payment, or not yet."),
 ))]
-async fn find(State(db): State<PgPool>, query: FindQuery) -> Result<Json<Payment>, Problem> {
-    store::find_by_order(&db, query.order_id).await?.map(Json).ok_or_else(no_such_payment)
+async fn find(State(db): State<PgPool>, caller: Caller, query: FindQuery) -> Result<Json<Payment>, Problem> {
+    respond(caller, store::find_by_order(&db, query.order_id).await?)
+}
+
+fn respond(caller: Caller, payment: Option<Payment>) -> Result<Json<Payment>, Problem> {
+    payment.filter(|payment| caller.may_access(payment.customer_id)).map(Json).ok_or_else(no_such_payment)
 }
 
 fn no_such_payment() -> Problem {

@@ -23,6 +23,8 @@ pub enum Status {
 pub struct Payment {
     pub id: Uuid,
     pub order_id: Uuid,
+    #[serde(skip)]
+    pub customer_id: Option<Uuid>,
     pub status: Status,
     pub amount: Money,
     /// The gateway's id of the charge, which only the gateway and this service know.

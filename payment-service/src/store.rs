@@ -12,6 +12,7 @@ use crate::payment::{Payment, Status};
 struct Row {
     id: Uuid,
     order_id: Uuid,
+    customer_id: Option<Uuid>,
     status: Status,
     amount: i64,
     currency: String,
@@ -28,6 +29,7 @@ impl From<Row> for Payment {
         Self {
             id: row.id,
             order_id: row.order_id,
+            customer_id: row.customer_id,
             status: row.status,
             amount: Money { amount: row.amount, currency: row.currency },
             charge_id: row.charge_id,
@@ -44,7 +46,11 @@ impl From<Row> for Payment {
 /// false if an intent was abandoned or has another key by now: then that money is refunded.
 ///
 /// The constraint `payments_one_per_order` refuses a second payment for an order.
-pub(crate) async fn insert(tx: &mut PgConnection, payments: &[(&Charge, Uuid, &ChargeOutcome)]) -> sqlx::Result<bool> {
+pub(crate) async fn insert(
+    tx: &mut PgConnection,
+    payments: &[(&Charge, Uuid, &ChargeOutcome)],
+    customers: &[Option<Uuid>],
+) -> sqlx::Result<bool> {
     let (charge_ids, reasons): (Vec<_>, Vec<_>) = payments
         .iter()
         .map(|(.., outcome)| match outcome {
@@ -58,10 +64,10 @@ pub(crate) async fn insert(tx: &mut PgConnection, payments: &[(&Charge, Uuid, &C
             DELETE FROM charge_intents WHERE payment_id = ANY ($1)
             RETURNING abandoned_at IS NOT NULL OR charge_key <> ALL ($7::uuid[]) AS is_stale
         )
-        INSERT INTO payments (id, order_id, amount, currency, charge_id, reason, status, version)
+        INSERT INTO payments (id, order_id, amount, currency, charge_id, reason, customer_id, status, version)
         SELECT *, CASE WHEN charge_id IS NULL THEN 'declined' ELSE 'captured' END, 1
-        FROM unnest($1::uuid[], $2::uuid[], $3::bigint[], $4::text[], $5::text[], $6::text[])
-            AS new (id, order_id, amount, currency, charge_id, reason)
+        FROM unnest($1::uuid[], $2::uuid[], $3::bigint[], $4::text[], $5::text[], $6::text[], $8::uuid[])
+            AS new (id, order_id, amount, currency, charge_id, reason, customer_id)
         WHERE NOT EXISTS (SELECT FROM completed WHERE is_stale)
         "#,
         &payments.iter().map(|(charge, ..)| charge.payment_id).collect::<Vec<_>>(),
@@ -71,6 +77,7 @@ pub(crate) async fn insert(tx: &mut PgConnection, payments: &[(&Charge, Uuid, &C
         &charge_ids as _,
         &reasons as _,
         &payments.iter().map(|(_, key, _)| *key).collect::<Vec<_>>(),
+        customers as _,
     )
     .execute(tx)
     .await?;
@@ -109,7 +116,7 @@ pub(crate) async fn find(db: &PgPool, id: Uuid) -> Result<Option<Payment>, sqlx:
         Row,
         r#"
         SELECT id, order_id, status AS "status: Status", amount, currency, charge_id, refund_key,
-               reason, version, created_at, updated_at
+               reason, version, created_at, updated_at, customer_id
         FROM payments
         WHERE id = $1
         "#,
@@ -124,7 +131,7 @@ pub(crate) async fn find_by_order(db: &PgPool, order_id: Uuid) -> Result<Option<
         Row,
         r#"
         SELECT id, order_id, status AS "status: Status", amount, currency, charge_id, refund_key,
-               reason, version, created_at, updated_at
+               reason, version, created_at, updated_at, customer_id
         FROM payments
         WHERE order_id = $1
         "#,
