@@ -9,6 +9,7 @@ COPY . .
 # cargo finds its downloads and the last build in these caches, so that a second image takes seconds.
 RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/src/target \
     cargo build --profile $PROFILE --locked $(printf ' -p %s' *-service) -p service-kit -p outboxctl \
+      --features service-kit/wal-tls \
  && mkdir /programs && built=target/$(echo $PROFILE | sed s/^dev$/debug/) \
  && for program in *-service outbox-relay outboxctl; do cp $built/$program /programs; done
 

@@ -147,7 +147,8 @@ fn replication_config(replication: &PgConnectOptions, slot: &str, publication: &
     let tls = TlsConfig {
         mode,
         ca_pem_path: file("sslrootcert"),
-        sni_hostname: None,
+        // Otherwise `verify-full` refuses IP addresses.
+        sni_hostname: Some(replication.get_host().to_owned()),
         client_cert_pem_path: file("sslcert"),
         client_key_pem_path: file("sslkey"),
     };

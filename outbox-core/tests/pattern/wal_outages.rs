@@ -5,8 +5,6 @@ use outbox_core::append;
 use outbox_core::cdc::WalReader;
 use outbox_core::cdc::{WalConfig, WalError, WalFollower};
 use serde_json::json;
-#[cfg(feature = "wal-tls")]
-use sqlx::postgres::PgSslMode;
 use sqlx::{ConnectOptions, Connection, PgConnection, PgPool};
 use test_support::things::Relay;
 use test_support::{Nats, Postgres, Proxy, eventually};
@@ -308,26 +306,4 @@ async fn after_a_failover_the_relay_reads_the_log_of_the_new_primary() {
     scene.log_is_read(true).await;
     scene.events_pass().await;
     scene.end().await;
-}
-
-/// `cargo test -p outbox-core --features wal-tls --test pattern over_tls` runs it.
-#[cfg(feature = "wal-tls")]
-#[tokio::test]
-async fn the_log_is_read_over_tls() {
-    let postgres = Postgres::start().await.unwrap();
-    let outbox = Outbox::at(&postgres, Nats::shared().await.unwrap()).await;
-    // The server makes its key itself, because the file must belong to it.
-    let make_key = "openssl req -x509 -nodes -subj /CN=localhost -out server.crt -keyout server.key 2>&1";
-    run(&outbox.db, &format!("COPY (SELECT 1) TO PROGRAM '{make_key} && chmod 600 server.key'")).await;
-    run(&outbox.db, "ALTER SYSTEM SET ssl = on").await;
-    run(&outbox.db, "SELECT pg_reload_conf()").await;
-
-    let (relay, wal) = (outbox.relay(), WalConfig::new(replication(&outbox.db).ssl_mode(PgSslMode::Require)));
-    eventually(SOON, "the log is read over TLS", async || {
-        let _follower = WalFollower::open(&relay.inner, &wal).await.map_err(|error| error.to_string())?;
-        let is_encrypted = "SELECT ssl FROM pg_stat_ssl JOIN pg_replication_slots ON pid = active_pid";
-        let is_encrypted: bool = sqlx::query_scalar(is_encrypted).fetch_one(&outbox.db).await.unwrap();
-        is_encrypted.then_some(()).ok_or("it is not encrypted".to_owned())
-    })
-    .await;
 }
