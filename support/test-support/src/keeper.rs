@@ -133,7 +133,7 @@ impl Drop for AtEnd {
 }
 
 /// A folder that is removed when this is dropped, or when this process ends.
-pub(crate) struct Folder {
+pub struct Folder {
     path: PathBuf,
     _removal: AtEnd,
 }
@@ -150,7 +150,8 @@ impl Folder {
         Ok(Self { path, _removal: removal })
     }
 
-    pub(crate) fn path(&self) -> &Path {
+    /// Its location.
+    pub fn path(&self) -> &Path {
         &self.path
     }
 }

@@ -89,6 +89,14 @@ impl Nats {
         Ok(nats)
     }
 
+    /// Starts a local server with this configuration, without waiting: it may need credentials.
+    pub async fn start_secured(config: &Path) -> anyhow::Result<Self> {
+        let port = free_port();
+        let flags = vec!["-c".to_owned(), config.display().to_string()];
+        let server = run_program(&KIND.program().await?, port, flags)?;
+        Ok(Self { url: format!("nats://127.0.0.1:{port}"), server, _only_user: None })
+    }
+
     /// Servers of one's own that are one broker, named `node-0`, `node-1` and so on.
     pub async fn cluster(size: usize) -> anyhow::Result<Vec<Self>> {
         let program = KIND.program().await?;

@@ -36,7 +36,7 @@ pub fn stack_folder() -> anyhow::Result<PathBuf> {
 }
 
 /// A new folder that only a server can read, for as long as it is needed.
-pub(crate) fn private_folder(purpose: &str) -> anyhow::Result<Folder> {
+pub fn private_folder(purpose: &str) -> anyhow::Result<Folder> {
     let name = format!("{purpose}-{}", Uuid::now_v7().simple());
     let stack = stack_folder()?;
     let parent = if server_can_enter(&stack) { stack } else { std::env::temp_dir() };

@@ -1,5 +1,6 @@
 //! What an operator relies on: upgrades, database roles and manifests. The programs are those of the workspace.
 
+mod hosted;
 mod manifests;
 mod roles;
 mod upgrade;

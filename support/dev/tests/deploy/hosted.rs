@@ -1,0 +1,115 @@
+//! Servers that are set up as hosted ones are.
+
+use anyhow::{Result, ensure};
+use sqlx::PgPool;
+use test_support::things::run;
+use test_support::{
+    Nats, Postgres, Service, eventually, free_port, http_client, new_database, node_with, private_folder, program,
+};
+use tokio::process::Command;
+
+use super::SOON;
+
+async fn succeeds(command: &mut Command) -> Result<()> {
+    let output = tokio::time::timeout(SOON, command.output()).await??;
+    ensure!(output.status.success(), "{command:?}: {output:?}");
+    Ok(())
+}
+
+async fn migrate(url: &str, stream: &str) -> Result<()> {
+    succeeds(
+        Command::new(program("outbox-relay").await?).env("DATABASE_URL", url).args(["migrate", "--stream", stream]),
+    )
+    .await
+}
+
+async fn shows(relay: &Service, path: &str, text: &str) {
+    eventually(SOON, text, async || {
+        let body = http_client().get(relay.admin_url(path)).send().await?.text().await?;
+        ensure!(body.contains(text), body);
+        Ok(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn sql_alone_publishes_from_any_schema_after_a_password_rotation() -> Result<()> {
+    let (postgres, nats) = tokio::try_join!(Postgres::start(), Nats::start())?;
+    let db = PgPool::connect(&postgres.url("postgres")).await?;
+    let folder = private_folder("secrets")?;
+    let mut relays = Vec::new();
+    for name in ["shop", "billing"] {
+        run(&db, &format!("CREATE USER {name} REPLICATION PASSWORD 'old'; CREATE SCHEMA AUTHORIZATION {name}")).await;
+        run(&db, &format!("GRANT CREATE ON DATABASE postgres TO {name}")).await;
+        let path = folder.path().join(name);
+        let store =
+            |password| std::fs::write(&path, format!("postgres://{name}:{password}@{}/postgres\n", postgres.address()));
+        store("old")?;
+        let url = format!("file:{}", path.display());
+        migrate(&url, name).await?;
+        let relay =
+            Service::start("outbox-relay", &[("DATABASE_URL", &url), ("NATS_URL", nats.url()), ("RELAY", "cdc")])
+                .await?;
+        shows(&relay, "/metrics", "\noutbox_wal_reading 1").await;
+
+        run(&db, &format!("ALTER USER {name} PASSWORD 'new'")).await;
+        run(&db, &format!("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = '{name}'")).await;
+        shows(&relay, "/metrics", "\noutbox_wal_reading 0").await;
+        store("new")?;
+        shows(&relay, "/metrics", "\noutbox_wal_reading 1").await;
+
+        run(&db, &format!("SELECT {name}.outbox_append('basket', 7, NULL, 'Filled', '[1]')")).await;
+        let message = eventually(SOON, "the event", async || {
+            anyhow::Ok(nats.jetstream().await?.get_stream(name).await?.get_raw_message(1).await?)
+        })
+        .await;
+        assert_eq!(message.subject.as_str(), format!("{name}.Filled"));
+        assert_eq!(message.payload, "[1]");
+        relays.push(relay);
+    }
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs Node.js and OpenSSL"]
+async fn every_nats_login_publishes_or_names_its_error() -> Result<()> {
+    let folder = private_folder("credentials")?;
+    let folder = folder.path();
+    let port = free_port().to_string();
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/deploy/nats.js");
+    succeeds(node_with("@nats-io/jwt@0.0.11").await?.args([script, &port]).current_dir(folder)).await?;
+    std::fs::write(folder.join("rotated"), "old")?;
+    for (config, settings, error) in [
+        ("token", "NATS_TOKEN=file:./rotated", Some("authorization violation")),
+        ("token", "NATS_USER=secret", None),
+        ("password", "NATS_USER=me NATS_PASSWORD=secret", None),
+        ("nkey", "NATS_NKEY=./seed", None),
+        ("operator", "NATS_CREDS=./creds", None),
+        ("operator", "NATS_JWT=file:./jwt NATS_SEED=file:./seed", None),
+        ("tls", "", Some("UnknownIssuer")),
+        ("tls", "NATS_CA=./ca NATS_CERT=./cert NATS_KEY=./key", None),
+        ("tlsfirst", "NATS_CA=./ca NATS_TLSFIRST=true", None),
+        ("websocket", &format!("NATS_URL=ws://127.0.0.1:{port}"), None),
+        ("domain", "NATS_USER=me NATS_PASSWORD=secret NATS_INBOX_PREFIX=mine NATS_JS_DOMAIN=hub", None),
+    ] {
+        let nats = Nats::start_secured(&folder.join(config).with_extension("conf")).await?;
+        let url = new_database("shop").await?;
+        migrate(&url, "SHOP").await?;
+        run(&PgPool::connect(&url).await?, "SELECT outbox_append('basket', 7, NULL, 'Filled', '{}')").await;
+        let extra: Vec<_> =
+            settings.split(' ').map(|setting| setting.replace("./", &format!("{}/", folder.display()))).collect();
+        let mut settings = vec![("DATABASE_URL", &*url), ("NATS_URL", nats.url())];
+        settings.extend(extra.iter().filter_map(|setting| setting.split_once('=')));
+        let relay = Service::start("outbox-relay", &settings).await?;
+        if let Some(error) = error {
+            shows(&relay, "/health/status", error).await;
+            if config != "token" {
+                continue;
+            }
+            std::fs::write(folder.join("rotated"), "secret")?;
+        }
+        shows(&relay, "/metrics", r#"outbox_published_total{event_type="Filled"} 1"#).await;
+        succeeds(Command::new(program("outboxctl").await?).envs(settings).arg("status")).await?;
+    }
+    Ok(())
+}
