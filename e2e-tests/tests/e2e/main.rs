@@ -1,6 +1,7 @@
 //! The guarantees, each tested on real servers.
 
 mod alerts;
+mod auth;
 mod cdc;
 mod cluster;
 mod crash;

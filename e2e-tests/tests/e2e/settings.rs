@@ -101,6 +101,7 @@ async fn two_services_share_a_database_with_schemas_and_row_level_security() {
                                               ADD CHECK (current_setting('application_name') = 'mine')";
     run(&db, rules).await;
     orders_are_paid(&pair).await;
+    assert_eq!(pair.orders[0].log().matches("OIDC_ISSUER is not set").count(), 1);
 
     for (change, reason) in [
         ("ALTER TABLE outbox_events ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY", "rows of outbox_events"),

@@ -1,0 +1,15 @@
+// Runs oauth2-mock-server. POST /mint?ALGORITHM signs the claims in the body, and adds a key for a new algorithm.
+const { json } = require("stream/consumers");
+const { OAuth2Issuer, OAuth2Service } = require("oauth2-mock-server");
+
+const issuer = new OAuth2Issuer();
+issuer.url = process.argv[2];
+const service = new OAuth2Service(issuer);
+
+require("http").createServer(async (request, response) => {
+  const [path, kid] = request.url.split("?");
+  if (path !== "/mint") return service.requestHandler(request, response);
+  const claims = { aud: "shop", sub: "bob", ...await json(request) };
+  if (!issuer.keys.get(kid)) await issuer.keys.generate(kid, { kid });
+  response.end(await issuer.buildToken({ kid, scopesOrTransform: (_, payload) => Object.assign(payload, claims) }));
+}).listen(new URL(issuer.url).port, "127.0.0.1");
