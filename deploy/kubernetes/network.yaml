@@ -11,4 +11,5 @@ spec:
     - { ports: [{ port: 9080 }], from: [{ namespaceSelector: { matchLabels: { kubernetes.io/metadata.name: monitoring } } }] }
   egress:
     - ports: [{ port: 5432 }, { port: 4222 }] # PostgreSQL and NATS
+    - ports: [{ port: 443 }] # the OIDC issuer
     - ports: [{ port: 53, protocol: UDP }, { port: 53, protocol: TCP }] # DNS

@@ -11,6 +11,8 @@ spec:
       terminationGracePeriodSeconds: 30
       automountServiceAccountToken: false
       securityContext: { runAsNonRoot: true, runAsUser: 65532, seccompProfile: { type: RuntimeDefault } }
+      volumes:
+        - { name: urls, secret: { secretName: urls, items: [{ key: relay, path: relay }, { key: nats, path: nats }] } }
       containers:
         - name: relay
           image: outbox-services
@@ -19,8 +21,9 @@ spec:
           env:
             - { name: ADMIN_ADDR, value: "0.0.0.0:9080" }
             - { name: MAINTENANCE, value: "off" } # the service runs retention and the restore check
-            - { name: DATABASE_URL, valueFrom: { secretKeyRef: { name: urls, key: relay } } }
-            - { name: NATS_URL, valueFrom: { secretKeyRef: { name: urls, key: nats } } }
+            - { name: DATABASE_URL, value: "file:/secrets/relay" }
+            - { name: NATS_URL, value: "file:/secrets/nats" }
+          volumeMounts: [{ name: urls, mountPath: /secrets, readOnly: true }] # files rotate without a restart
           ports: [{ name: admin, containerPort: 9080 }]
           readinessProbe: { httpGet: { path: /health/status, port: admin }, periodSeconds: 3, timeoutSeconds: 2 }
           livenessProbe: { httpGet: { path: /health/live, port: admin }, periodSeconds: 10, timeoutSeconds: 5 }

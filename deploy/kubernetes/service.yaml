@@ -11,6 +11,8 @@ spec:
       terminationGracePeriodSeconds: 30 # more than SHUTDOWN_DRAIN and SHUTDOWN_GRACE (10s) together
       automountServiceAccountToken: false
       securityContext: { runAsNonRoot: true, runAsUser: 65532, seccompProfile: { type: RuntimeDefault } }
+      volumes:
+        - { name: urls, secret: { secretName: urls, items: [{ key: run, path: run }, { key: nats, path: nats }] } }
       containers:
         - name: service
           image: outbox-services
@@ -22,8 +24,11 @@ spec:
             - { name: MIGRATE, value: "off" } # the job does it, under a role of its own
             - { name: RELAY, value: "off" } # relay.yaml
             - { name: SHUTDOWN_DRAIN, value: 10s } # until no load balancer sends requests here
-            - { name: DATABASE_URL, valueFrom: { secretKeyRef: { name: urls, key: run } } }
-            - { name: NATS_URL, valueFrom: { secretKeyRef: { name: urls, key: nats } } }
+            - { name: OIDC_ISSUER, value: "https://issuer.example" } # replace both
+            - { name: OIDC_AUDIENCE, value: example-api }
+            - { name: DATABASE_URL, value: "file:/secrets/run" }
+            - { name: NATS_URL, value: "file:/secrets/nats" }
+          volumeMounts: [{ name: urls, mountPath: /secrets, readOnly: true }] # files rotate without a restart
           ports:
             - { name: http, containerPort: 8080 }
             - { name: admin, containerPort: 9080 }
