@@ -108,7 +108,7 @@ async fn cancel(
     _: NoParameters,
     id: Result<Path<Uuid>, PathRejection>,
 ) -> Result<Json<Order>, Problem> {
-    let id = known(id)?;
+    let id = parse_id(id)?;
     // The owner never changes, so this needs no lock.
     if caller.id.is_some() {
         find(&reads, caller, id).await?.ok_or_else(no_such_order)?;
@@ -127,7 +127,7 @@ async fn show(
     _: NoParameters,
     id: Result<Path<Uuid>, PathRejection>,
 ) -> Result<Json<Order>, Problem> {
-    find(&reads, caller, known(id)?).await?.map(Json).ok_or_else(no_such_order)
+    find(&reads, caller, parse_id(id)?).await?.map(Json).ok_or_else(no_such_order)
 }
 
 /// Hides other customers' orders.
@@ -136,7 +136,7 @@ async fn find(db: &PgPool, caller: Caller, id: Uuid) -> sqlx::Result<Option<Orde
 }
 
 /// An id that is not a UUID is an id that no order has.
-fn known(id: Result<Path<Uuid>, PathRejection>) -> Result<Uuid, Problem> {
+fn parse_id(id: Result<Path<Uuid>, PathRejection>) -> Result<Uuid, Problem> {
     id.map(|Path(id)| id).map_err(|_| no_such_order())
 }
 

@@ -1,4 +1,4 @@
-//! The connection to NATS: how it is made, what it reports, and how a request on it can fail.
+//! The NATS connection.
 
 use std::error::Error;
 use std::future::ready;
@@ -29,14 +29,11 @@ pub(crate) use message::received;
 /// How long any request to the broker may take, other than a publish.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The client pings a silent broker this often. After three pings without an answer it connects again, because
-/// a network can drop a connection without a word.
+/// The client reconnects after three missed pings.
 const PING_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How often [`Broker::disconnected`] checks the client.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long [`Broker::flush`] may take.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why the broker could not be used.
@@ -72,7 +69,7 @@ impl BrokerError {
     }
 }
 
-/// A connection that the client makes in the background, and makes again whenever it breaks.
+/// A NATS connection that reconnects in the background.
 #[derive(Debug, Clone)]
 pub struct Broker {
     pub(crate) client: Client,
@@ -154,8 +151,7 @@ impl Broker {
         }
     }
 
-    /// Waits until the client has no connection. The client notices at once if the broker stops, and after some pings if
-    /// the network drops the connection without a word.
+    /// Waits for a disconnect. Detecting a half-open connection takes three pings.
     pub async fn disconnected(&self) {
         while self.is_connected() {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -253,8 +249,7 @@ pub fn url_credentials(url: &str) -> Result<Auth, BrokerError> {
     Ok(auth)
 }
 
-/// Reports connections and logs what the client reports. The client reports an unreachable broker at every attempt, so
-/// the log leaves out a report that repeats the one before.
+/// Signals connections and logs client events, without repeats.
 fn report_events(
     connected: watch::Sender<()>,
     last: Arc<Mutex<String>>,

@@ -103,11 +103,10 @@ pub async fn preflight(db: &PgPool, stream: Option<&StreamSpec>) -> Result<(), S
     Ok(())
 }
 
-/// How often to ask, because another client of the pooler may take a session in between.
+/// Another client may take the session between two probes.
 const POOLER_PROBES: usize = 5;
 
-/// Whether two connections share one session of the database. A pooler in transaction mode gives the second one the
-/// session that the first one has just used.
+/// A transaction pooler lets two connections share one backend.
 async fn has_transaction_pooler(db: &PgPool) -> Result<bool, sqlx::Error> {
     const SESSION: &str = "pg_backend_pid()";
     let options = db.connect_options();

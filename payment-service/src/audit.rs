@@ -52,16 +52,16 @@ enum AuditError {
 
 /// Prints the report. The exit code is 1 if it has a finding, or if the audit failed.
 pub async fn run(database_url: &str, gateway: &Gateway, options: &Options) -> Result<ExitCode, StartError> {
-    let sessions = ConnectionSettings::new("DATABASE_URL", database_url, SERVICE)?;
-    let is_clean = audit(&sessions, gateway, options).await.unwrap_or_else(|error| {
+    let settings = ConnectionSettings::new("DATABASE_URL", database_url, SERVICE)?;
+    let is_clean = audit(&settings, gateway, options).await.unwrap_or_else(|error| {
         let _ = writeln!(std::io::stderr(), "{SERVICE}: {}", error_chain(&error));
         false
     });
     Ok(if is_clean { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-async fn audit(sessions: &ConnectionSettings, gateway: &Gateway, options: &Options) -> Result<bool, AuditError> {
-    let mut db = with_db_timeout(sessions.begin()).await?;
+async fn audit(settings: &ConnectionSettings, gateway: &Gateway, options: &Options) -> Result<bool, AuditError> {
+    let mut db = with_db_timeout(settings.begin()).await?;
     let mut report = check(&mut db, gateway).await?;
     for round in 1..=3 {
         if report.findings.is_empty() {

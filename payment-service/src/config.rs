@@ -17,7 +17,7 @@ pub struct Config {
     /// URL of the payment gateway, such as `https://gateway.example` [default: the built-in sandbox].
     #[arg(help_heading = "Gateway", long, env, hide_env_values = true)]
     pub payment_gateway_url: Option<String>,
-    /// How long the service waits for an answer of the gateway.
+    /// How long the service waits for a response of the gateway.
     #[arg(help_heading = "Gateway", long, env, default_value = "5s", value_parser = duration)]
     pub gateway_timeout: Duration,
     /// Maximum number of concurrent charges and refunds of one instance, up to CONSUMER_PREFETCH. The sandbox has no limit.

@@ -41,7 +41,7 @@ impl Charge {
     }
 }
 
-/// The answer to a charge. A decline is an answer, not an error.
+/// The response to a charge. A decline is a response, not an error.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ChargeOutcome {
     /// The gateway took the money, under an id of its own.
@@ -68,10 +68,10 @@ pub struct ListedCharge {
     pub status: String,
 }
 
-/// Why the gateway gave no answer.
+/// Why the gateway gave no response.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum GatewayError {
-    /// The gateway may have moved the money or not. Only an answer to the same key tells.
+    /// The gateway may have moved the money or not. Only a response to the same key tells.
     #[error("the gateway gave no answer: {0}")]
     Transient(String),
     /// The gateway holds no money under this key, and never will.
@@ -108,9 +108,6 @@ enum Kind {
 impl Gateway {
     /// The gateway at `url`, which must answer within `timeout`; without a URL the built-in sandbox. The sandbox captures
     /// every charge, except amounts whose last two digits are 13.
-    ///
-    /// # Errors
-    /// [`StartError::Setting`] if the URL cannot be used.
     pub fn new(url: Option<&str>, timeout: Duration) -> Result<Self, StartError> {
         let kind = match url {
             Some(url) => Kind::Http(Box::new(HttpGateway::new(url, timeout)?)),
@@ -164,7 +161,7 @@ impl Gateway {
     }
 }
 
-/// Waits for the answer to a request, counts it by its outcome, and records a span of the trace.
+/// Waits for the response to a request, counts it by its outcome, and records a span of the trace.
 async fn measured<A>(
     call: &'static str,
     request: impl Future<Output = Result<A, GatewayError>>,

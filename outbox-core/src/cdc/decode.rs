@@ -58,8 +58,8 @@ pub(crate) struct Decoder {
 #[derive(Debug)]
 struct Relation {
     relation: u32,
-    /// The place of each of `COLUMNS` in a row.
-    places: [usize; COLUMNS.len()],
+    /// The index of each of `COLUMNS` in a row.
+    indexes: [usize; COLUMNS.len()],
 }
 
 impl Decoder {
@@ -94,12 +94,12 @@ impl Decoder {
             columns.push((text_until_nul(message)?, message.try_get_u32()?));
             let _type_modifier = message.try_get_u32()?;
         }
-        let mut places = [0; COLUMNS.len()];
-        for (place, (name, types)) in places.iter_mut().zip(COLUMNS) {
+        let mut indexes = [0; COLUMNS.len()];
+        for (index, (name, types)) in indexes.iter_mut().zip(COLUMNS) {
             let found = columns.iter().position(|column| column.0 == name && types.contains(&column.1));
-            *place = found.ok_or(DecodeError::Column(name))?;
+            *index = found.ok_or(DecodeError::Column(name))?;
         }
-        self.relation = Some(Relation { relation, places });
+        self.relation = Some(Relation { relation, indexes });
         Ok(())
     }
 }
@@ -112,8 +112,8 @@ impl Relation {
             columns.push(binary_value(&mut row)?);
         }
         let mut values = Values::default();
-        for (value, place) in values.iter_mut().zip(self.places) {
-            *value = columns.get(place).cloned().flatten().ok_or(DecodeError::Malformed)?;
+        for (value, index) in values.iter_mut().zip(self.indexes) {
+            *value = columns.get(index).cloned().flatten().ok_or(DecodeError::Malformed)?;
         }
         Ok(values)
     }

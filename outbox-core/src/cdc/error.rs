@@ -1,14 +1,14 @@
-//! Why the write-ahead log cannot be read, and what an operator can change.
+//! Why the WAL cannot be read, and what an operator can change.
 
 use pgwire_replication::PgWireError;
 
 use super::decode::DecodeError;
 
-/// Why the write-ahead log cannot be read. Polling publishes every event meanwhile.
+/// Why the WAL cannot be read. Polling publishes every event meanwhile.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum WalError {
-    /// Another relay of this outbox reads the log.
+    /// Another relay of this outbox reads the WAL.
     #[error("another relay reads the write-ahead log")]
     Taken,
     /// PostgreSQL refused the connection, the slot or the stream, or it ended the stream.
@@ -49,11 +49,11 @@ pub enum WalError {
     /// The slot of the reader is gone: PostgreSQL ends it if the relay is frozen, and a failover leaves it behind.
     #[error("the replication slot is gone: the relay was silent for too long, or PostgreSQL failed over")]
     SlotGone,
-    /// The slot kept more of the log than the settings allow.
-    #[error("the replication slot kept {kept} bytes of the write-ahead log; the limit is {limit}")]
-    KeepsTooMuch {
-        /// What the slot kept, in bytes.
-        kept: i64,
+    /// The slot retained more of the WAL than the settings allow.
+    #[error("the replication slot retained {retained} bytes of the write-ahead log; the limit is {limit}")]
+    RetentionLimit {
+        /// What the slot retained, in bytes.
+        retained: i64,
         /// The limit, in bytes.
         limit: i64,
     },
@@ -69,15 +69,15 @@ impl WalError {
             Self::Decode(_) => "table",
             Self::OtherDatabase => "address",
             Self::Standby => "standby",
-            Self::KeepsTooMuch { .. } => "size",
+            Self::RetentionLimit { .. } => "size",
         }
     }
 }
 
-/// What an operator must change, if one setting or right explains the refusal. The signs are PostgreSQL's.
-fn advice(refusal: &PgWireError) -> &'static str {
-    let refusal = refusal.to_string();
-    let advices = [
+/// The remedy for a known PostgreSQL error.
+fn advice(error: &PgWireError) -> &'static str {
+    let error = error.to_string();
+    let remedies = [
         ("wal_level", "; set wal_level = logical and restart PostgreSQL"),
         ("SQLSTATE 42501", "; run: ALTER ROLE <the role of REPLICATION_URL> REPLICATION"),
         ("SQLSTATE 53400", "; drop an unused slot or raise max_replication_slots"),
@@ -88,5 +88,5 @@ fn advice(refusal: &PgWireError) -> &'static str {
         ),
         ("SQLSTATE 57014", "; a transaction that began before the reader is still open"),
     ];
-    advices.iter().find(|(sign, _)| refusal.contains(sign)).map_or("", |(_, advice)| advice)
+    remedies.iter().find(|(sign, _)| error.contains(sign)).map_or("", |(_, advice)| advice)
 }

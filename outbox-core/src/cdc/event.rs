@@ -1,4 +1,4 @@
-//! An event as the write-ahead log has it.
+//! An event as the WAL has it.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use super::decode::{DecodeError, Values};
 use crate::event::AggregateId;
 use crate::relay::stored::StoredEvent;
 
-/// An event that the write-ahead log contains, and that is committed.
+/// An event that the WAL contains, and that is committed.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct WalEvent {

@@ -1,4 +1,4 @@
-//! Follows the write-ahead log for as long as the relay runs, and says why if that is not possible.
+//! Restarts the WAL follower after failures.
 
 use std::time::Duration;
 
@@ -12,14 +12,14 @@ use crate::measure;
 use crate::relay::Relay;
 use crate::sync::lock;
 
-/// How soon a relay notices that no other one reads the log any more.
+/// How soon a relay notices that no other one reads the WAL any more.
 const TAKEOVER_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Follows the WAL beside [`Relay::run`] until `shutdown`. After a failure it logs the reason once, and retries.
 pub async fn follow(relay: &Relay, wal: &WalConfig, shutdown: &CancellationToken) {
     register_metrics();
     let mut failures = Failures::default();
-    while let Err(error) = follow_until_it_fails(relay, wal, shutdown, &mut failures).await {
+    while let Err(error) = follow_once(relay, wal, shutdown, &mut failures).await {
         register_metrics();
         failures.report(&error);
         let wait = if let WalError::Taken = error {
@@ -34,7 +34,7 @@ pub async fn follow(relay: &Relay, wal: &WalConfig, shutdown: &CancellationToken
     }
 }
 
-/// A relay that never gets to read the log has these metrics too.
+/// A relay that never gets to read the WAL has these metrics too.
 fn register_metrics() {
     metrics::counter!(measure::WAL_PUBLISHED).increment(0);
     for gauge in [measure::WAL_READING, measure::WAL_LAG_SECONDS, measure::WAL_UNREAD_BYTES, measure::WAL_KEPT_BYTES] {
@@ -42,7 +42,7 @@ fn register_metrics() {
     }
 }
 
-async fn follow_until_it_fails(
+async fn follow_once(
     relay: &Relay,
     wal: &WalConfig,
     shutdown: &CancellationToken,
@@ -59,7 +59,7 @@ async fn follow_until_it_fails(
     followed
 }
 
-/// The failures since this relay last read the log.
+/// The failures since this relay last read the WAL.
 #[derive(Debug, Default)]
 struct Failures {
     consecutive: u32,

@@ -1,4 +1,4 @@
-//! Publishes events as the write-ahead log reports them.
+//! Publishes events as the WAL reports them.
 //!
 //! No event is claimed here, and no failure is recorded. The table stays the truth: if this relay does not publish
 //! and mark an event, polling does.
@@ -25,29 +25,33 @@ use crate::relay::publish::{PUBLISHING, Progress};
 use crate::relay::stored::StoredEvent;
 use crate::{crash_point, measure};
 
-/// How often the follower looks how much log PostgreSQL keeps for it.
+/// Interval between checks of the slot.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How a relay reads the write-ahead log.
+/// How a relay reads the WAL.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct WalConfig {
     /// The outbox's database, as a replication role. Send new options to rotate a password.
     pub replication: watch::Sender<PgConnectOptions>,
-    /// Polling leaves younger events to the log.
+    /// Polling leaves younger events to the WAL.
     pub fallback_delay: Duration,
-    /// Stop reading the log if PostgreSQL keeps more bytes of it for this relay.
-    pub max_kept: i64,
+    /// The slot is dropped if it retains more bytes.
+    pub max_retained_bytes: i64,
 }
 
 impl WalConfig {
-    /// Reads the log through `replication`, with defaults for everything else.
+    /// Reads the WAL through `replication`, with defaults for everything else.
     pub fn new(replication: PgConnectOptions) -> Self {
-        Self { replication: watch::Sender::new(replication), fallback_delay: Duration::from_secs(2), max_kept: 1 << 30 }
+        Self {
+            replication: watch::Sender::new(replication),
+            fallback_delay: Duration::from_secs(2),
+            max_retained_bytes: 1 << 30,
+        }
     }
 }
 
-/// Follows the write-ahead log of one outbox.
+/// Follows the WAL of one outbox.
 #[derive(Debug)]
 pub struct WalFollower<'a> {
     relay: &'a Relay,
@@ -62,7 +66,7 @@ pub struct WalFollower<'a> {
     stream_state: StreamState,
     /// The verification of the stream after which the follower read `stream_state`; `None` if it must read it again.
     verification: Option<u64>,
-    /// Batches in a row of which the broker took nothing.
+    /// Consecutive batches without an ack.
     outages: u32,
     paused_until: Instant,
 }
@@ -94,7 +98,7 @@ impl<'a> WalFollower<'a> {
     /// it published; 0 if it only had something to mark, or left all events to polling.
     ///
     /// # Errors
-    /// [`WalError`]; follow the log again. Polling publishes what this follower has read and not marked.
+    /// [`WalError`]; follow the WAL again. Polling publishes what this follower has read and not marked.
     pub async fn run_once(&mut self) -> Result<usize, WalError> {
         let events = self.read().await?;
         self.publish(events).await
@@ -116,8 +120,8 @@ impl<'a> WalFollower<'a> {
     async fn read(&mut self) -> Result<Vec<WalEvent>, WalError> {
         let check = self.checked_at + CHECK_INTERVAL;
         let until = self.marks.due().map_or(check, |due| due.min(check));
-        let reading = self.reader.read(self.relay.config.batch);
-        timeout_at(until.into(), reading).await.unwrap_or_else(|_elapsed| Ok(Vec::new()))
+        let next = self.reader.read(self.relay.config.batch);
+        timeout_at(until.into(), next).await.unwrap_or_else(|_elapsed| Ok(Vec::new()))
     }
 
     async fn publish(&mut self, events: Vec<WalEvent>) -> Result<usize, WalError> {
@@ -132,9 +136,9 @@ impl<'a> WalFollower<'a> {
             self.sequences.publishable(&self.relay.outbox.db, young, self.slot.is_synchronous).await?
         };
         let (relay, high_watermark, started_at) = (self.relay, self.stream_state.high_watermark, Instant::now());
-        // The follower does not read meanwhile, so PostgreSQL keeps its log.
+        // The follower does not read meanwhile, so PostgreSQL keeps its WAL.
         let may_begin = &|| started_at.elapsed() <= relay.config.publish_timeout;
-        let publishing = async {
+        let publish = async {
             relay
                 .publisher
                 .publish_all(column(&runs, Vec::as_slice), high_watermark, may_begin)
@@ -142,7 +146,7 @@ impl<'a> WalFollower<'a> {
                 .collect::<Vec<_>>()
                 .await
         };
-        let (outcomes, is_current) = join(publishing, self.marks.write_due(&relay.outbox.db)).await;
+        let (outcomes, is_current) = join(publish, self.marks.write_due(&relay.outbox.db)).await;
         let published = self.record_acks(&outcomes);
         if !is_current {
             self.verification = None;
@@ -155,7 +159,7 @@ impl<'a> WalFollower<'a> {
         Ok(published)
     }
 
-    /// Remembers what the stream has now. Returns how many events that is.
+    /// Returns the number of acknowledged events.
     fn record_acks(&mut self, outcomes: &[Progress<'_>]) -> usize {
         let mut published = 0;
         for outcome in outcomes {
@@ -181,25 +185,23 @@ impl<'a> WalFollower<'a> {
         published
     }
 
-    /// Finds out whether the slot still exists, and how much log it keeps.
     async fn check_slot(&mut self) -> Result<(), WalError> {
         if self.checked_at.elapsed() < CHECK_INTERVAL {
             return Ok(());
         }
         self.slot = self.reader.slot().status(&self.relay.outbox.db).await?.ok_or(WalError::SlotGone)?;
         self.checked_at = Instant::now();
-        let (kept, limit) = (self.slot.kept, self.wal.max_kept);
-        metrics::gauge!(measure::WAL_KEPT_BYTES).set(kept as f64);
-        metrics::gauge!(measure::WAL_UNREAD_BYTES).set(self.slot.unread as f64);
+        let (retained, limit) = (self.slot.retained, self.wal.max_retained_bytes);
+        metrics::gauge!(measure::WAL_KEPT_BYTES).set(retained as f64);
+        metrics::gauge!(measure::WAL_UNREAD_BYTES).set(self.slot.lag_bytes as f64);
         metrics::gauge!(measure::WAL_LAG_SECONDS).set(std::mem::take(&mut self.lag));
-        if kept > limit {
-            return Err(WalError::KeepsTooMuch { kept, limit });
+        if retained > limit {
+            return Err(WalError::RetentionLimit { retained, limit });
         }
         if with_db_timeout(is_standby(&self.relay.outbox.db)).await? { Err(WalError::Standby) } else { Ok(()) }
     }
 
-    /// Leaves out the events that are as old as those that polling takes. So a follower that has fallen behind catches
-    /// up, and does not publish a second time what polling has published.
+    /// Leaves old events to polling, so that a lagging follower catches up without duplicates.
     fn skip_old_events(&self, events: Vec<WalEvent>) -> Vec<StoredEvent> {
         let is_young = |logged: &WalEvent| logged.age.is_some_and(|age| age < self.wal.fallback_delay);
         events.into_iter().filter(is_young).map(|logged| logged.event).collect()

@@ -1,4 +1,4 @@
-//! Marks the events that were published from the write-ahead log, many with one statement.
+//! Marks the events that were published from the WAL, many with one statement.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};

@@ -1,8 +1,8 @@
 //! Change data capture: publishes events as PostgreSQL's write-ahead log (WAL) reports them.
 //!
-//! The log is the fast way, and the table is the truth. The relay publishes an event as soon as the log reports its
+//! The WAL is the fast way, and the table is the truth. The relay publishes an event as soon as the WAL reports its
 //! commit. Polling takes every event that is older than the fallback delay and has no mark, and it takes all events at once
-//! while no relay reads the log.
+//! while no relay reads the WAL.
 
 mod decode;
 mod error;

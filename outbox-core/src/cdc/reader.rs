@@ -1,9 +1,7 @@
-//! Reads the events of an outbox from the write-ahead log, as their transactions commit.
+//! Reads committed events from the WAL.
 //!
-//! PostgreSQL keeps its log for as long as a replication slot needs it. This slot is temporary: it ends with the
-//! reader's connection. And the reader confirms each position as soon as it has read it. So a relay that dies,
-//! freezes or is stopped for a night keeps no log for longer than `SILENCE_LIMIT`. The price is that no reader resumes
-//! where another ended: polling finds what lies between.
+//! The slot is temporary and each position is confirmed at once, so a dead or frozen relay retains no WAL beyond
+//! `WAL_SENDER_TIMEOUT`. In exchange, no reader resumes another's position: polling covers the gap.
 
 use std::path::PathBuf;
 use std::pin::Pin;
@@ -23,28 +21,24 @@ use super::event::WalEvent;
 use super::slot::{APPLICATION, Outbox, Slot, create_slot, find_outbox, is_standby};
 use crate::database::{timeout_error, with_db_timeout};
 
-/// A new slot waits for the transactions that are older than it, and keeps log meanwhile. PostgreSQL gives up after
-/// this time.
-const CREATION_LIMIT: Duration = Duration::from_secs(5);
+/// A new slot retains WAL while it waits for older transactions.
+const CREATE_SLOT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// PostgreSQL ends the connection, and the slot with it, after this time without a sign of the reader.
-const SILENCE_LIMIT: Duration = Duration::from_secs(10);
+/// PostgreSQL drops a silent reader's connection and slot.
+const WAL_SENDER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How often the reader gives a sign and confirms what it has read.
-const STATUS_PERIOD: Duration = Duration::from_secs(1);
+const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Maximum time to connect, to create the slot and to start the stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Maximum size of one message: no broker takes a larger event.
-const MAX_MESSAGE: usize = 64 * 1024 * 1024;
+const MAX_MESSAGE_BYTES: usize = 64 * 1024 * 1024;
 
-/// A batch ends when its messages have this size.
-const MAX_BATCH: usize = 16 * 1024 * 1024;
+const MAX_BATCH_BYTES: usize = 16 * 1024 * 1024;
 
 type Messages = Pin<Box<dyn Stream<Item = Result<ReplicationEvent, PgWireError>> + Send>>;
 
-/// Reads the events of one outbox from PostgreSQL's write-ahead log.
+/// Reads the events of one outbox from PostgreSQL's WAL.
 pub struct WalReader {
     messages: Messages,
     decoder: Decoder,
@@ -60,14 +54,11 @@ impl std::fmt::Debug for WalReader {
 impl WalReader {
     /// Begins to read the outbox in `db`. `replication` leads to the same database, as a role with the right to
     /// replicate. Up to `batch` messages wait in memory.
-    ///
-    /// # Errors
-    /// [`WalError`] says what is missing.
     pub async fn open(db: &PgPool, replication: &PgConnectOptions, batch: usize) -> Result<Self, WalError> {
         let Outbox { schema, slot: name, publication, .. } = prepare(db).await?;
         let config = replication_config(replication, &name, &publication).with_buffer_size(batch);
-        let opening = timeout(OPEN_TIMEOUT, start(config, &name)).await;
-        let (client, pid) = opening.unwrap_or_else(|_elapsed| Err(timeout_error().into()))?;
+        let result = timeout(OPEN_TIMEOUT, start(config, &name)).await;
+        let (client, pid) = result.unwrap_or_else(|_elapsed| Err(timeout_error().into()))?;
         let slot = Slot { name, pid };
         slot.status(db).await?.ok_or(WalError::OtherDatabase)?;
         Ok(Self { messages: Box::pin(messages(client)), decoder: Decoder::new(schema), slot })
@@ -84,7 +75,7 @@ impl WalReader {
     /// [`WalError`]; open a new reader.
     pub async fn read(&mut self, batch: usize) -> Result<Vec<WalEvent>, WalError> {
         let (mut events, mut size) = (Vec::new(), 0);
-        while events.len() < batch && size < MAX_BATCH {
+        while events.len() < batch && size < MAX_BATCH_BYTES {
             // Unconstrained, because Tokio would otherwise end each batch after 128 messages.
             let next = unconstrained(self.messages.next());
             let message = if events.is_empty() { Some(next.await) } else { next.now_or_never() };
@@ -163,14 +154,14 @@ fn replication_config(replication: &PgConnectOptions, slot: &str, publication: &
     .with_port(replication.get_port())
     .with_tls(tls)
     .with_binary(true)
-    .with_max_message_size(MAX_MESSAGE)
-    .with_status_interval(STATUS_PERIOD)
-    .with_wakeup_interval(STATUS_PERIOD)
+    .with_max_message_size(MAX_MESSAGE_BYTES)
+    .with_status_interval(STATUS_INTERVAL)
+    .with_wakeup_interval(STATUS_INTERVAL)
     .with_application_name(APPLICATION)
     // `idle_session_timeout` ends a frozen reader that has its slot and does not stream yet.
     .with_options(format!(
         "-c idle_session_timeout={0}ms -c wal_sender_timeout={0}ms {1}",
-        SILENCE_LIMIT.as_millis(),
+        WAL_SENDER_TIMEOUT.as_millis(),
         replication.get_options().unwrap_or_default()
     ))
 }
@@ -178,7 +169,7 @@ fn replication_config(replication: &PgConnectOptions, slot: &str, publication: &
 /// Returns the client, and the process id of its connection at the server.
 async fn start(config: ReplicationConfig, slot: &str) -> Result<(ReplicationClient, i32), WalError> {
     let mut client = ReplicationClient::connect_gated(config).await?;
-    client.simple_query(&format!("SET statement_timeout = {}", CREATION_LIMIT.as_millis())).await?;
+    client.simple_query(&format!("SET statement_timeout = {}", CREATE_SLOT_TIMEOUT.as_millis())).await?;
     let rows = client.simple_query(&create_slot(slot)).await?;
     let pid = rows.first().and_then(|row| std::str::from_utf8(row.first()?.as_ref()?).ok()?.parse().ok());
     client.simple_query("SET statement_timeout = 0").await?;

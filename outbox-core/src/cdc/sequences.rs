@@ -1,4 +1,4 @@
-//! Which events from the write-ahead log may be published now: those whose earlier events are published.
+//! Which events from the WAL may be published now: those whose earlier events are published.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -12,10 +12,10 @@ use crate::event::AggregateId;
 use crate::relay::store::ClaimedEvent;
 use crate::relay::stored::StoredEvent;
 
-/// The relay forgets what it knows at this number of aggregates, because the database knows it too.
-const MAX_KNOWN: usize = 100_000;
+/// The cache is cleared at this size.
+const MAX_AGGREGATES: usize = 100_000;
 
-/// How long to wait for the end of a commit that the log already contains.
+/// How long to wait for the end of a commit that the WAL already contains.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The last event of each aggregate for which this relay has an ack.
@@ -34,20 +34,20 @@ impl SequenceTracker {
         events: Vec<StoredEvent>,
         is_synchronous: bool,
     ) -> Result<Vec<Vec<ClaimedEvent>>, sqlx::Error> {
-        let is_free = |run: &Vec<ClaimedEvent>| !is_synchronous && self.is_next(&run[0].event);
-        let (mut free, asked): (Vec<_>, Vec<_>) = runs(events).into_iter().partition(is_free);
-        if asked.is_empty() {
-            return Ok(free);
+        let is_ready = |run: &Vec<ClaimedEvent>| !is_synchronous && self.is_next(&run[0].event);
+        let (mut ready, unverified): (Vec<_>, Vec<_>) = runs(events).into_iter().partition(is_ready);
+        if unverified.is_empty() {
+            return Ok(ready);
         }
-        let ids: Vec<Uuid> = asked.iter().flatten().map(|claimed| claimed.event.id).collect();
+        let ids: Vec<Uuid> = unverified.iter().flatten().map(|claimed| claimed.event.id).collect();
         let committed = find_committed(db, &ids).await?;
-        for run in asked {
+        for run in unverified {
             let first = &run[0].event;
             if committed.get(&first.id).is_some_and(|is_next| *is_next || self.is_next(first)) {
-                free.push(run.into_iter().take_while(|claimed| committed.contains_key(&claimed.event.id)).collect());
+                ready.push(run.into_iter().take_while(|claimed| committed.contains_key(&claimed.event.id)).collect());
             }
         }
-        Ok(free)
+        Ok(ready)
     }
 
     fn is_next(&self, event: &StoredEvent) -> bool {
@@ -56,13 +56,12 @@ impl SequenceTracker {
 
     /// The stream has `event`, and every earlier event of its aggregate.
     pub fn record(&mut self, event: &StoredEvent) {
-        if self.0.len() >= MAX_KNOWN {
+        if self.0.len() >= MAX_AGGREGATES {
             self.0.clear();
         }
         self.0.insert(event.aggregate.clone(), event.sequence);
     }
 
-    /// Forgets everything, so that the database decides.
     pub fn clear(&mut self) {
         self.0.clear();
     }
@@ -76,15 +75,14 @@ fn runs(mut events: Vec<StoredEvent>) -> Vec<Vec<ClaimedEvent>> {
         let is_before =
             |last: &ClaimedEvent| last.event.aggregate == event.aggregate && last.event.sequence + 1 == event.sequence;
         match runs.last_mut() {
-            Some(run) if run.last().is_some_and(is_before) => run.push(untried(event)),
-            _ => runs.push(vec![untried(event)]),
+            Some(run) if run.last().is_some_and(is_before) => run.push(unclaimed(event)),
+            _ => runs.push(vec![unclaimed(event)]),
         }
     }
     runs
 }
 
-/// An event that no relay has claimed.
-fn untried(event: StoredEvent) -> ClaimedEvent {
+fn unclaimed(event: StoredEvent) -> ClaimedEvent {
     ClaimedEvent { event, attempts: 0, retries: 0, republished: 0 }
 }
 
@@ -104,7 +102,7 @@ async fn find_committed(db: &PgPool, ids: &[Uuid]) -> Result<HashMap<Uuid, bool>
     }
 }
 
-/// The answer is sound only because the statement also sees the event itself: then it sees every earlier event of
+/// The response is sound only because the statement also sees the event itself: then it sees every earlier event of
 /// the aggregate too, because an aggregate's events commit in order.
 const FIND_COMMITTED: &str = "
 SELECT event_id, NOT EXISTS (

@@ -1,4 +1,4 @@
-//! The SQL around the replication slot of a reader: what must exist before it, and how much log it keeps.
+//! SQL for the replication slot.
 
 use sqlx::{FromRow, PgPool};
 
@@ -52,10 +52,10 @@ pub struct Slot {
 #[derive(Debug, Clone, FromRow)]
 #[non_exhaustive]
 pub struct SlotStatus {
-    /// Bytes of log that PostgreSQL keeps for it.
-    pub kept: i64,
-    /// Bytes of log that its reader has not read.
-    pub unread: i64,
+    /// Retained WAL, in bytes.
+    pub retained: i64,
+    /// Replication lag, in bytes.
+    pub lag_bytes: i64,
     /// Commits wait for a standby.
     pub is_synchronous: bool,
 }
@@ -63,14 +63,14 @@ pub struct SlotStatus {
 impl Slot {
     /// Looks for the slot in the database of the outbox. `None` if it is gone, or if it is on another server.
     pub async fn status(&self, db: &PgPool) -> Result<Option<SlotStatus>, sqlx::Error> {
-        let finding = sqlx::query_as(FIND_SLOT).bind(&self.name).bind(self.pid).fetch_optional(db);
-        with_db_timeout(finding).await
+        let query = sqlx::query_as(FIND_SLOT).bind(&self.name).bind(self.pid).fetch_optional(db);
+        with_db_timeout(query).await
     }
 }
 
 const FIND_SLOT: &str = "
-SELECT pg_wal_lsn_diff(pg_current_wal_lsn(), restart_lsn)::bigint AS kept,
-       pg_wal_lsn_diff(pg_current_wal_lsn(), confirmed_flush_lsn)::bigint AS unread,
+SELECT pg_wal_lsn_diff(pg_current_wal_lsn(), restart_lsn)::bigint AS retained,
+       pg_wal_lsn_diff(pg_current_wal_lsn(), confirmed_flush_lsn)::bigint AS lag_bytes,
        current_setting('synchronous_standby_names') <> '' AS is_synchronous
 FROM pg_replication_slots
 WHERE slot_name = $1 AND active_pid = $2 AND database = current_database() AND restart_lsn IS NOT NULL";

@@ -195,7 +195,7 @@ async fn a_reader_keeps_no_log_that_it_has_read() {
     let postgres = Postgres::start().await.unwrap();
     let outbox = Outbox::at(&postgres, Nats::shared().await.unwrap()).await;
     let mut reader = reader(&outbox.db).await;
-    let before = reader.slot().status(&outbox.db).await.unwrap().expect("the slot exists").kept;
+    let before = reader.slot().status(&outbox.db).await.unwrap().expect("the slot exists").retained;
     outbox.insert(Uuid::now_v7(), 1..=50_000, "ThingHappened").await;
     read(&mut reader, 50_000).await;
     eventually(SOON, "PostgreSQL keeps less than it wrote", async || {
@@ -203,7 +203,7 @@ async fn a_reader_keeps_no_log_that_it_has_read() {
         run(&outbox.db, "CHECKPOINT").await;
         let _ = tokio::time::timeout(SOON / 30, reader.read(BATCH)).await;
         let status = reader.slot().status(&outbox.db).await.unwrap().expect("the slot exists");
-        if status.unread < 1_000_000 && status.kept < before + 10_000_000 { Ok(()) } else { Err(status) }
+        if status.lag_bytes < 1_000_000 && status.retained < before + 10_000_000 { Ok(()) } else { Err(status) }
     })
     .await;
 }

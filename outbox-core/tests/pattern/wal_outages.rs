@@ -187,7 +187,7 @@ async fn a_reader_for_which_postgresql_keeps_too_much_log_ends() {
     let postgres = Postgres::start().await.unwrap();
     let outbox = Outbox::at(&postgres, Nats::shared().await.unwrap()).await;
     let (relay, mut wal) = (outbox.relay(), WalConfig::new(replication(&outbox.db)));
-    wal.max_kept = 16_000_000;
+    wal.max_retained_bytes = 16_000_000;
     let mut follower = WalFollower::open(&relay.inner, &wal).await.unwrap();
     let _old = open_transaction(&outbox.db).await;
     for _ in 0..3 {
@@ -202,7 +202,7 @@ async fn a_reader_for_which_postgresql_keeps_too_much_log_ends() {
         }
     };
     let error = tokio::time::timeout(SOON, ending).await.expect("it looks every few seconds");
-    assert!(matches!(error, WalError::KeepsTooMuch { .. }), "{error}");
+    assert!(matches!(error, WalError::RetentionLimit { .. }), "{error}");
 }
 
 const KEPT: &str = "SELECT pg_wal_lsn_diff(pg_current_wal_lsn(), restart_lsn)::bigint FROM pg_replication_slots";

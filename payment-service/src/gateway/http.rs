@@ -10,7 +10,6 @@ use uuid::Uuid;
 
 use super::{Charge, ChargeOutcome, GatewayError, ListedCharge, Refund};
 
-/// A gateway over HTTP.
 #[derive(Debug)]
 pub(super) struct HttpGateway {
     client: reqwest::Client,
@@ -19,15 +18,14 @@ pub(super) struct HttpGateway {
 
 const SETTING: &str = "PAYMENT_GATEWAY_URL";
 
-/// Maximum size of an answer, in bytes.
-const ANSWER_LIMIT: usize = 64 * 1024;
+const MAX_RESPONSE_BYTES: usize = 64 * 1024;
 
 /// Timeout for one page of the list of charges.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Deserialize)]
 #[serde(tag = "status", rename_all = "snake_case")]
-enum ChargeAnswer {
+enum ChargeResponse {
     Captured { id: String },
     Declined { reason: String },
     Refunded { id: String },
@@ -35,7 +33,7 @@ enum ChargeAnswer {
 
 #[derive(Debug, Deserialize)]
 #[serde(tag = "status", rename_all = "snake_case")]
-enum RefundAnswer {
+enum RefundResponse {
     Refunded {},
 }
 
@@ -46,10 +44,6 @@ struct ChargePage {
 }
 
 impl HttpGateway {
-    /// The gateway at `url`, which must answer within `timeout`.
-    ///
-    /// # Errors
-    /// [`StartError::Setting`] if the URL cannot be used.
     pub(super) fn new(url: &str, timeout: Duration) -> Result<Self, StartError> {
         endpoint(url, "")?;
         // The TLS of database and broker uses the same provider. A second call changes nothing.
@@ -60,22 +54,22 @@ impl HttpGateway {
     }
 
     pub(super) async fn charge(&self, key: Uuid, charge: &Charge) -> Result<ChargeOutcome, GatewayError> {
-        let answer = self.ask("charges", key, charge).await?;
+        let response = self.post("charges", key, charge).await?;
         // PostgreSQL stores no NUL. A reason is for people; but a refund must name the charge exactly.
-        match answer {
-            ChargeAnswer::Captured { id } | ChargeAnswer::Refunded { id } if id.contains('\0') => {
+        match response {
+            ChargeResponse::Captured { id } | ChargeResponse::Refunded { id } if id.contains('\0') => {
                 Err(GatewayError::Transient("not understood: a NUL in the id of the charge".to_owned()))
             }
-            ChargeAnswer::Captured { id } => Ok(ChargeOutcome::Captured { charge_id: id }),
-            ChargeAnswer::Refunded { id } => Err(GatewayError::AlreadyRefunded { charge_id: id }),
-            ChargeAnswer::Declined { reason } => {
+            ChargeResponse::Captured { id } => Ok(ChargeOutcome::Captured { charge_id: id }),
+            ChargeResponse::Refunded { id } => Err(GatewayError::AlreadyRefunded { charge_id: id }),
+            ChargeResponse::Declined { reason } => {
                 Ok(ChargeOutcome::Declined { reason: reason.replace('\0', "\u{fffd}") })
             }
         }
     }
 
     pub(super) async fn refund(&self, key: Uuid, refund: &Refund) -> Result<(), GatewayError> {
-        let RefundAnswer::Refunded {} = self.ask("refunds", key, refund).await?;
+        let RefundResponse::Refunded {} = self.post("refunds", key, refund).await?;
         Ok(())
     }
 
@@ -111,7 +105,7 @@ impl HttpGateway {
         endpoint(&self.url, path).map_err(|error| GatewayError::Transient(error.to_string()))
     }
 
-    async fn ask<A: for<'a> Deserialize<'a>>(
+    async fn post<A: for<'a> Deserialize<'a>>(
         &self,
         path: &str,
         key: Uuid,
@@ -121,18 +115,18 @@ impl HttpGateway {
         let mut response = request.send().await.map_err(|error| transport_error(&error))?;
         let status = response.status();
         if !status.is_success() {
-            let answer = if is_rejection(status) { GatewayError::Rejected } else { GatewayError::Transient };
-            return Err(answer(status.to_string()));
+            let error = if is_rejection(status) { GatewayError::Rejected } else { GatewayError::Transient };
+            return Err(error(status.to_string()));
         }
-        let mut answer = Vec::new();
+        let mut body = Vec::new();
         while let Some(chunk) = response.chunk().await.map_err(|error| transport_error(&error))? {
-            answer.extend_from_slice(&chunk);
-            if answer.len() > ANSWER_LIMIT {
-                return Err(GatewayError::Transient("the answer is too large".to_owned()));
+            body.extend_from_slice(&chunk);
+            if body.len() > MAX_RESPONSE_BYTES {
+                return Err(GatewayError::Transient("the response is too large".to_owned()));
             }
         }
-        // The gateway may have moved the money: only an answer that the service understands counts.
-        serde_json::from_slice(&answer).map_err(|error| GatewayError::Transient(format!("not understood: {error}")))
+        // The gateway may have moved the money: only a response that the service understands counts.
+        serde_json::from_slice(&body).map_err(|error| GatewayError::Transient(format!("not understood: {error}")))
     }
 }
 
@@ -146,8 +140,7 @@ fn endpoint(base: &str, path: &str) -> Result<Url, StartError> {
     Ok(url)
 }
 
-/// Does this status say that the gateway took no money, and never will for this key? Every other one leaves it open. For
-/// example, 401 only says that the credentials have expired, perhaps since the gateway took the money.
+/// Only these statuses prove that no money moved. A 401, for example, may follow a successful attempt.
 fn is_rejection(status: StatusCode) -> bool {
     matches!(status, StatusCode::BAD_REQUEST | StatusCode::PAYMENT_REQUIRED | StatusCode::UNPROCESSABLE_ENTITY)
 }

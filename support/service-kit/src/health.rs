@@ -19,14 +19,14 @@ pub async fn check_health(admin_addr: SocketAddr) -> ExitCode {
     let request = async {
         let mut stream = TcpStream::connect(admin_addr).await?;
         stream.write_all(b"GET /health/status HTTP/1.0\r\n\r\n").await?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await?;
-        Ok::<_, std::io::Error>(answer)
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await?;
+        Ok::<_, std::io::Error>(response)
     };
     match tokio::time::timeout(Duration::from_secs(4), request).await {
-        Ok(Ok(answer)) if answer.split(' ').nth(1) == Some("200") => ExitCode::SUCCESS,
-        Ok(Ok(answer)) => failure(answer.lines().last().unwrap_or("no answer")),
+        Ok(Ok(response)) if response.split(' ').nth(1) == Some("200") => ExitCode::SUCCESS,
+        Ok(Ok(response)) => failure(response.lines().last().unwrap_or("no response")),
         Ok(Err(error)) => failure(&format!("{admin_addr}: {error}")),
-        Err(_elapsed) => failure(&format!("{admin_addr}: no answer in 4 seconds")),
+        Err(_elapsed) => failure(&format!("{admin_addr}: no response in 4 seconds")),
     }
 }

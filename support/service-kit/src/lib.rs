@@ -1,8 +1,4 @@
-//! What a service needs around its domain and its outbox: a builder, settings, process, HTTP, admin pages,
-//! telemetry, database pools.
-//!
-//! [`Service`] puts them together. A program whose shape differs, such as `outbox-relay`, uses [`Process`] and
-//! the other parts itself.
+//! Settings, supervision, HTTP, telemetry and database pools for a service. Start with [`Service`].
 
 pub mod config;
 pub mod http;

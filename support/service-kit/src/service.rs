@@ -32,7 +32,7 @@ use crate::telemetry;
 use crate::telemetry::metrics::{Metric, describe};
 use crate::telemetry::traces::trace_link;
 
-/// What a service's routes and handlers are given.
+/// Shared by routes and handlers.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Resources {
@@ -51,8 +51,7 @@ type Factory<T> = Box<dyn FnOnce(&Resources) -> T + Send>;
 type Task = Box<dyn FnOnce(&Resources, CancellationToken) -> BoxFuture<'static, ()> + Send>;
 type Probe = Box<dyn Fn(Resources) -> BoxFuture<'static, Result<(), BoxError>> + Send + Sync>;
 
-/// A service in the making. Each part is optional: a service may only publish or only consume, and needs
-/// no HTTP API.
+/// Builds a service. Stream, consumers and routes are each optional.
 #[must_use]
 pub struct Service {
     name: &'static str,
@@ -84,8 +83,7 @@ impl Service {
         }
     }
 
-    /// Creates its own tables with `migrations`. It runs beside a newer release too, whose migrations it does not
-    /// know: they must be additive.
+    /// Adds migrations. They must be additive, because an older release ignores newer ones.
     pub fn with_migrations(self, mut migrations: Migrator) -> Self {
         migrations.set_ignore_missing(true);
         Self { migrations, ..self }
@@ -129,14 +127,13 @@ impl Service {
         self
     }
 
-    /// Serves these routes at `HTTP_ADDR`, with their description at `/openapi.json` and a page that shows it at `/docs`.
+    /// Serves these routes at `HTTP_ADDR`, with `/openapi.json` and Swagger UI at `/docs`.
     pub fn with_routes(self, routes: impl FnOnce(&Resources) -> OpenApiRouter + Send + 'static) -> Self {
         Self { routes: Some(Box::new(routes)), ..self }
     }
 
-    /// Shows whether the database lets the service answer its clients. `probe` does what a request does, and rolls it back. It runs
-    /// once after the start, and every second while requests fail. The service is not ready until it succeeds. Without one, the
-    /// service only tries to get a connection that writes.
+    /// `probe` does the work of a request and rolls back. It runs at start and every second while requests fail. The
+    /// service is unready until it succeeds.
     pub fn with_readiness_probe<F>(self, probe: impl Fn(Resources) -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = Result<(), BoxError>> + Send + 'static,

@@ -1,4 +1,4 @@
-//! Why a program cannot start, and how it ends.
+//! Startup errors and exit codes.
 
 use std::error::Error;
 use std::io::Write;
@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use outbox_core::{BrokerError, ConfigError};
 use tokio::runtime::Runtime;
 
-/// A program cannot work with its settings. The message is one line that names the setting.
+/// An invalid setting, named in a one-line message.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
@@ -34,8 +34,7 @@ impl StartError {
     }
 }
 
-/// Runs `program` to its end, and returns the exit code for `main`. After a [`StartError`] that is 2, and standard error says
-/// why.
+/// Runs a program on a new runtime. A [`StartError`] is printed and exits with 2.
 pub fn run_program(program: &str, running: impl Future<Output = Result<ExitCode, StartError>>) -> ExitCode {
     let runtime = match Runtime::new() {
         Ok(runtime) => runtime,

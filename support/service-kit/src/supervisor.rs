@@ -1,4 +1,4 @@
-//! A process: supervises its tasks and stops them within the grace period.
+//! Task supervision and graceful shutdown.
 
 use std::collections::HashMap;
 use std::process::ExitCode;
@@ -17,13 +17,12 @@ use crate::config::ProcessArgs;
 use crate::health::{START, STOP};
 use crate::http::server::{Limits, serve};
 use crate::start::StartError;
-use crate::telemetry::metrics::{TASK_UP, fold_histograms, handle};
+use crate::telemetry::metrics::{TASK_UP, handle, upkeep_loop};
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Raises the limit of open files as far as the system allows: many containers begin with 1,024, and each connection
-/// needs one.
-fn allow_many_connections() {
+/// Many containers start with 1,024 open files.
+fn raise_file_limit() {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
     if let Err(error) = setrlimit(Resource::Nofile, raised) {
@@ -31,8 +30,7 @@ fn allow_many_connections() {
     }
 }
 
-/// Tasks that run as long as the process does. If one ends by itself, the process logs it, stops the others
-/// and ends with a non-zero exit code.
+/// Supervises tasks. If one ends early, the others are stopped and the process fails.
 #[derive(Debug)]
 pub struct Process {
     tasks: JoinSet<()>,
@@ -60,7 +58,7 @@ impl Process {
             grace: config.shutdown_grace,
         };
         process.health.fail(START, "still starting");
-        allow_many_connections();
+        raise_file_limit();
         // Listen from now on, so that no signal is lost during the start.
         let received = stop_signal();
         let signal = process.signal.clone();
@@ -69,7 +67,7 @@ impl Process {
             signal.cancel();
         });
         // This installs the recorder, which must exist before the first metric is counted.
-        process.supervise_loop("metrics", fold_histograms(handle()));
+        process.supervise_loop("metrics", upkeep_loop(handle()));
         process
     }
 
@@ -78,7 +76,7 @@ impl Process {
         self.shutdown.clone()
     }
 
-    /// Writes that must run to their end, even if the client that asked for them hangs up.
+    /// Detached writes, which the shutdown waits for.
     pub fn writes(&self) -> TaskTracker {
         self.writes.clone()
     }
@@ -95,7 +93,7 @@ impl Process {
         metrics::gauge!(TASK_UP, "task" => name).set(1.0);
     }
 
-    /// Starts a loop that ends only with the shutdown, which drops it wherever it waits.
+    /// Starts a loop that the shutdown cancels.
     pub fn supervise_loop(&mut self, name: &'static str, work: impl Future<Output = ()> + Send + 'static) {
         let shutdown = self.shutdown();
         self.supervise(name, async move { _ = shutdown.run_until_cancelled(work).await });
@@ -109,8 +107,7 @@ impl Process {
         self.supervise(name, serve(listener, router, limits, self.shutdown()));
     }
 
-    /// Serves the admin listener's `router` until the process ends, because operators ask during the
-    /// shutdown too.
+    /// Serves the admin routes, also during the shutdown.
     pub fn serve_admin(&self, listener: TcpListener, router: Router) {
         tokio::spawn(serve(listener, router, Limits::default(), CancellationToken::new()));
         metrics::gauge!(TASK_UP, "task" => "admin").set(1.0);
@@ -121,8 +118,8 @@ impl Process {
         self.signal.cancelled().await;
     }
 
-    /// Runs until SIGTERM, SIGINT or the end of a task. After a signal, continues for the time to drain or until a
-    /// second signal, but is not ready. Then stops within the grace period, even if a client holds a connection open.
+    /// Runs until SIGTERM, SIGINT or the end of a task. Then it drains (a second signal skips that) and stops within the
+    /// grace period.
     pub async fn run(mut self) -> ExitCode {
         self.health.recover(START);
         let drained = async {
@@ -168,8 +165,7 @@ impl Process {
     }
 }
 
-/// Repeats `setup` until it succeeds, because maintenance ends and an operator may act. Returns `None` if the process is told to
-/// stop before that, and an error if the database is unsupported.
+/// Retries `setup` unless the database is unsupported. Returns `None` after a stop signal.
 pub async fn retry_setup<T, F>(process: &Process, setup: impl Fn() -> F) -> Result<Option<T>, StartError>
 where
     F: Future<Output = Result<T, SetupError>>,
@@ -191,7 +187,7 @@ where
     }
 }
 
-/// Waits for SIGTERM or SIGINT, from this call on and not only from the first poll.
+/// Registers for SIGTERM and SIGINT before the first poll.
 fn stop_signal() -> impl Future<Output = ()> {
     let [terminate, interrupt] = [SignalKind::terminate(), SignalKind::interrupt()].map(signal);
     let wait = async |signal: std::io::Result<Signal>| match signal {

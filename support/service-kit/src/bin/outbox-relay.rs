@@ -25,14 +25,13 @@ const PROGRAM: &str = "outbox-relay";
 struct Config {
     #[command(subcommand)]
     command: Option<Command>,
-    /// Address of the admin listener, which serves health and metrics.
+    /// Address for health and metrics.
     #[arg(long, env, default_value = "127.0.0.1:9082")]
     admin_addr: SocketAddr,
-    /// `cdc` reads the write-ahead log of PostgreSQL (change data capture) and needs REPLICATION_URL; every other
-    /// value polls.
+    /// `cdc` reads the WAL; other values poll.
     #[arg(long, env, default_value = "embedded")]
     relay: RelayMode,
-    /// Whether this process also runs retention and the restore check. Set it to `off` if the service runs them.
+    /// Run retention and the restore check, unless the service does.
     #[arg(long, env, default_value = "on")]
     maintenance: Switch,
     #[command(flatten)]

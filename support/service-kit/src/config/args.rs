@@ -13,55 +13,55 @@ use crate::value::duration;
 /// A setting that is on or off.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Switch {
-    /// The process does it.
+    /// Enabled.
     On,
-    /// The process does not.
+    /// Disabled.
     Off,
 }
 
 /// The process that runs the relay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum RelayMode {
-    /// This process runs it.
+    /// Polls in this process.
     Embedded,
-    /// This process runs it, and it reads the write-ahead log of PostgreSQL (change data capture). Needs REPLICATION_URL.
+    /// Reads the WAL in this process. Needs REPLICATION_URL.
     Cdc,
     /// An `outbox-relay` process runs it. This process wakes it after each commit.
     Off,
 }
 
-/// The settings of the relay.
+/// Relay settings.
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Relay")]
 pub struct RelayArgs {
-    /// The same database as DATABASE_URL, for a role with the right to replicate. Only RELAY=cdc uses it.
+    /// The outbox's database, as a replication role, for RELAY=cdc.
     #[arg(long, env, hide_env_values = true)]
     pub replication_url: Option<String>,
-    /// With RELAY=cdc, polling takes an event if the write-ahead log has not brought it within this time.
+    /// Age at which polling takes an event that CDC has missed.
     #[arg(long, env, default_value = "2s", value_parser = duration)]
     pub cdc_fallback_delay: Duration,
-    /// Maximum number of events that one claim takes.
+    /// Maximum events per claim.
     #[arg(long, env, default_value_t = 500, value_parser = batch)]
     pub relay_batch: usize,
-    /// How long a claimed event belongs to this relay alone.
+    /// Lease on claimed events.
     #[arg(long, env, default_value = "30s", value_parser = duration)]
     pub relay_lease: Duration,
-    /// How long a publish waits for the ack of the stream.
+    /// Timeout for a publish ack.
     #[arg(long, env, default_value = "5s", value_parser = duration)]
     pub relay_publish_timeout: Duration,
-    /// Minimum wait between two claims while the outbox is empty.
+    /// Minimum poll interval while idle.
     #[arg(long, env, default_value = "20ms", value_parser = duration)]
     pub relay_poll_min: Duration,
-    /// Maximum wait between two claims while the outbox is empty.
+    /// Maximum poll interval while idle.
     #[arg(long, env, default_value = "1s", value_parser = duration)]
     pub relay_poll_max: Duration,
-    /// Upper bound of the wait after the first failure. It doubles with each further failure.
+    /// First backoff; it doubles with each failure.
     #[arg(long, env, default_value = "1s", value_parser = duration)]
     pub relay_backoff_base: Duration,
-    /// Maximum wait after a failure.
+    /// Maximum backoff.
     #[arg(long, env, default_value = "5m", value_parser = duration)]
     pub relay_backoff_max: Duration,
-    /// After this number of attempts, an event that the broker refuses for an unrecognised reason is failed.
+    /// Attempts before an unclassified broker error fails an event.
     #[arg(long, env, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..))]
     pub relay_max_attempts: u32,
 }
@@ -106,10 +106,10 @@ impl RelayArgs {
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Retention")]
 pub struct RetentionArgs {
-    /// How long a published event stays in the outbox, where an operator can republish it. Keep it longer than STREAM_MAX_AGE.
+    /// Retention of published events. Keep it above STREAM_MAX_AGE.
     #[arg(long, env, default_value = "14d", value_parser = duration)]
     pub outbox_retention: Duration,
-    /// How long the inbox remembers the ids of processed events.
+    /// Retention of processed event ids.
     #[arg(long, env, default_value = "22d", value_parser = duration)]
     pub inbox_retention: Duration,
 }
@@ -124,21 +124,20 @@ impl RetentionArgs {
     }
 }
 
-/// The settings of the stream that the service publishes to.
+/// Settings of the service's stream.
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Stream")]
 pub struct StreamArgs {
-    /// How long a new stream keeps an event. To keep events longer in an existing stream, raise INBOX_RETENTION of each
-    /// consumer, run `nats stream edit NAME --max-age AGE`, then change this setting.
+    /// Retention of a new stream. To extend an existing one, raise its consumers' INBOX_RETENTION, then use `nats stream edit`.
     #[arg(long, env, default_value = "7d", value_parser = duration)]
     pub stream_max_age: Duration,
     /// Maximum size of the stream in bytes [default: unlimited].
     #[arg(long, env, value_parser = clap::value_parser!(i64).range(1..))]
     pub stream_max_bytes: Option<i64>,
-    /// How long the stream recognises a message id that it has already stored.
+    /// Deduplication window of the stream.
     #[arg(long, env, default_value = "2m", value_parser = duration)]
     pub stream_duplicate_window: Duration,
-    /// Number of servers of a cluster that store the stream.
+    /// Replicas of the stream.
     #[arg(long, env, default_value_t = 1)]
     pub stream_replicas: usize,
 }
@@ -155,23 +154,23 @@ impl StreamArgs {
     }
 }
 
-/// The settings of a consumer.
+/// Consumer settings.
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Consumer")]
 pub struct ConsumerArgs {
-    /// Maximum number of messages that one instance has fetched and not acknowledged.
+    /// Maximum unacknowledged messages per instance.
     #[arg(long, env, default_value_t = 500, value_parser = batch)]
     pub consumer_prefetch: usize,
-    /// How long the broker waits for an acknowledgement before it delivers a message again.
+    /// Time before the broker redelivers an unacknowledged message.
     #[arg(long, env, default_value = "30s", value_parser = duration)]
     pub consumer_ack_wait: Duration,
-    /// An event becomes a dead letter after this many attempts. With the defaults they span 3.5 hours on average.
+    /// Attempts before an event becomes a dead letter; about 3.5 hours by default.
     #[arg(long, env, default_value_t = 25, value_parser = clap::value_parser!(u32).range(1..))]
     pub consumer_max_attempts: u32,
-    /// Upper bound of the wait after the first failure. It doubles with each further failure.
+    /// First backoff; it doubles with each failure.
     #[arg(long, env, default_value = "1s", value_parser = duration)]
     pub consumer_backoff_base: Duration,
-    /// Maximum wait after a failure.
+    /// Maximum backoff.
     #[arg(long, env, default_value = "30m", value_parser = duration)]
     pub consumer_backoff_max: Duration,
     /// How long an event waits for a missing earlier event before it becomes a dead letter.
@@ -199,20 +198,20 @@ impl ConsumerArgs {
     }
 }
 
-/// The settings of every process: its log, its spans, its shutdown.
+/// Logging, tracing and shutdown.
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Process")]
 pub struct ProcessArgs {
     /// Format of the log on standard error.
     #[arg(long, env, default_value = "pretty")]
     pub log_format: LogFormat,
-    /// Filter of the log, such as `info` or `outbox_core=debug,info`.
+    /// Log filter.
     #[arg(long, env, default_value = "info,async_nats=warn,sqlx=error,pgwire_replication=off")]
     pub rust_log: String,
-    /// OTLP receiver over HTTP that gets the spans, such as http://127.0.0.1:4318 [default: no export].
+    /// OTLP/HTTP endpoint for traces, such as http://127.0.0.1:4318.
     #[arg(long, env)]
     pub otel_exporter_otlp_endpoint: Option<String>,
-    /// Maximum duration of a shutdown. SHUTDOWN_DRAIN of a service comes before it.
+    /// Shutdown timeout, after SHUTDOWN_DRAIN.
     #[arg(long, env, default_value = "10s", value_parser = duration)]
     pub shutdown_grace: Duration,
 }

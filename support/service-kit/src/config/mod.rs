@@ -25,17 +25,16 @@ pub struct ServiceConfig {
     /// Address of the HTTP API.
     #[arg(long, env, default_value = "127.0.0.1:8080")]
     pub http_addr: SocketAddr,
-    /// Address of the admin listener, which serves health and metrics.
+    /// Address for health and metrics.
     #[arg(long, env, default_value = "127.0.0.1:9080")]
     pub admin_addr: SocketAddr,
-    /// How long the service still accepts connections after the signal to stop, while readiness is red. Set it to the
-    /// time that your load balancer needs to notice.
+    /// How long to keep serving, unready, after SIGTERM, until load balancers notice.
     #[arg(long, env, default_value = "0s", value_parser = humantime::parse_duration)]
     pub shutdown_drain: Duration,
-    /// Whether the service migrates its database at start. Set it to `off` if another role migrates.
+    /// Migrate the database at start.
     #[arg(long, env, default_value = "on")]
     pub migrate: Switch,
-    /// Where the relay runs.
+    /// Where the relay runs; `off` leaves it to outbox-relay.
     #[arg(long, env, default_value = "embedded")]
     pub relay: RelayMode,
     /// OpenID Connect issuer. If set, every API request needs its bearer token.
@@ -82,8 +81,7 @@ impl ServiceConfig {
     }
 }
 
-/// Reads a program's settings from its flags and environment. Ends the process if that fails: after
-/// `--help` and `--version` with 0, otherwise with 2 and one line that names the setting.
+/// Parses flags and environment. A bad setting exits with 2 and one line that names it.
 pub fn read<C: Parser>() -> C {
     C::try_parse().unwrap_or_else(|error| {
         if !error.use_stderr() {
@@ -94,11 +92,10 @@ pub fn read<C: Parser>() -> C {
     })
 }
 
-/// clap's first paragraph says what is wrong. Tips follow it; one of them names the command or flag that was
-/// probably meant.
-fn one_line(complaint: &str) -> String {
-    let what: Vec<&str> = complaint.lines().take_while(|line| !line.is_empty()).map(str::trim).collect();
-    let tips = complaint.lines().filter_map(|line| line.trim().strip_prefix("tip: "));
+/// Keeps clap's first paragraph and its spelling suggestion.
+fn one_line(usage_error: &str) -> String {
+    let what: Vec<&str> = usage_error.lines().take_while(|line| !line.is_empty()).map(str::trim).collect();
+    let tips = usage_error.lines().filter_map(|line| line.trim().strip_prefix("tip: "));
     let tips = tips.filter(|tip| tip.contains("similar"));
     let what = what.join(" ").trim_start_matches("error: ").to_owned();
     tips.fold(what, |line, tip| format!("{line}; {tip}"))

@@ -42,12 +42,12 @@ const PARAMETERS: &str = "host hostaddr port dbname user password application_na
 
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
-/// From PostgreSQL 17 on, a role may end every longer transaction; older servers do not know the setting.
+/// The setting exists from PostgreSQL 17 on.
 const NO_TRANSACTION_TIMEOUT: &str = "
 SELECT set_config('transaction_timeout', '0', false)
 WHERE current_setting('transaction_timeout', true) IS NOT NULL";
 
-/// How to begin a session.
+/// Connection options and session settings.
 #[derive(Debug, Clone)]
 pub struct ConnectionSettings {
     setting: String,
@@ -103,7 +103,7 @@ impl ConnectionSettings {
         Self { lock_timeout, ..self }
     }
 
-    /// Prepares a statement again each time it runs, because a migration can make an older plan fail.
+    /// Disables the statement cache, because a migration can invalidate cached plans.
     #[must_use]
     pub fn without_kept_plans(mut self) -> Self {
         self.cache_statements = false;
@@ -116,14 +116,14 @@ impl ConnectionSettings {
         &self.options
     }
 
-    /// Begins one session.
+    /// Opens one connection.
     pub async fn begin(&self) -> Result<PgConnection, sqlx::Error> {
         let mut connection = self.options.connect().await?;
         sqlx::raw_sql(AssertSqlSafe(self.sql())).execute(&mut connection).await?;
         Ok(connection)
     }
 
-    /// A pool that connects when a session is needed.
+    /// A lazy pool.
     pub fn pool(self, pool: PgPoolOptions) -> PgPool {
         let sql = self.sql();
         let pool = pool.after_connect(move |connection, _| {

@@ -13,8 +13,7 @@ use crate::start::{StartError, failure};
 /// Maximum duration of all migrations. Split one that takes longer.
 const MIGRATION_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
-/// How long other statements may use a table before a migration tries again to change it.
-const MIGRATION_RETRY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The `migrate` command. It also records the stream, which `outbox-relay` needs.
 pub async fn migrate_command(
@@ -37,10 +36,9 @@ pub async fn migrate_command(
     }
 }
 
-/// Migrates the shared tables and then the service's own. Many replicas may do so at once: they queue for a
-/// lock in the database.
+/// Runs the library's migrations and then the service's, under an advisory lock.
 pub async fn migrate(db: &PgPool, service: &Migrator) -> Result<(), MigrateError> {
-    let migrating = async {
+    let run_all = async {
         // The pool does not get this connection back: it has a long timeout, and a failed migration leaves
         // the migrator's lock on it.
         let mut connection = db.acquire().await?.detach();
@@ -54,21 +52,20 @@ pub async fn migrate(db: &PgPool, service: &Migrator) -> Result<(), MigrateError
                 continue;
             }
             while let Err(error) = migrations.run(&mut connection).await {
-                if !is_in_use(&error) {
+                if !is_lock_timeout(&error) {
                     return Err(error);
                 }
                 tracing::info!(error = error_chain(&error), "a migration waits for a lock");
-                sleep(MIGRATION_RETRY).await;
+                sleep(RETRY_DELAY).await;
             }
         }
         connection.close().await?;
         Ok(())
     };
-    timeout(MIGRATION_TIMEOUT, migrating).await.unwrap_or_else(|_elapsed| Err(timeout_error().into()))
+    timeout(MIGRATION_TIMEOUT, run_all).await.unwrap_or_else(|_elapsed| Err(timeout_error().into()))
 }
 
-/// Did a statement wait in vain for a lock?
-fn is_in_use(error: &MigrateError) -> bool {
+fn is_lock_timeout(error: &MigrateError) -> bool {
     let (MigrateError::Execute(cause) | MigrateError::ExecuteMigration(cause, _)) = error else { return false };
-    cause.as_database_error().and_then(|refusal| refusal.code()).as_deref() == Some("55P03")
+    cause.as_database_error().and_then(|error| error.code()).as_deref() == Some("55P03")
 }

@@ -1,4 +1,4 @@
-//! The pages of the admin listener: `/health/live`, `/health/ready`, `/health/status`, `/metrics`.
+//! Health and metrics routes.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -13,7 +13,7 @@ use metrics_exporter_prometheus::PrometheusHandle;
 use outbox_core::{Broker, Health, error_chain};
 use sqlx::PgPool;
 
-use crate::db::pool::takes_writes;
+use crate::db::pool::is_writable;
 use crate::health::{CONNECTIONS, REQUESTS, START, STOP};
 use crate::telemetry::metrics;
 
@@ -21,16 +21,15 @@ use crate::telemetry::metrics;
 const DATABASE: &str = "database";
 const BROKER: &str = "broker";
 
-/// How long readiness waits for an answer of the database.
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The routes of the admin listener. A program that learns later which broker it needs sets `broker` then.
+/// The admin routes. `broker` may be set later.
 pub fn admin(health: Health, db: PgPool, broker: Arc<OnceLock<Broker>>) -> Router {
     Router::new()
         .route("/health/live", get(|| async { "live\n" }))
         .route("/health/status", get(status))
         .route("/health/ready", get(ready))
-        .route("/metrics", get(metrics_page))
+        .route("/metrics", get(render_metrics))
         .with_state(Admin { health, db, broker, metrics: metrics::handle() })
 }
 
@@ -49,16 +48,16 @@ async fn status(State(admin): State<Admin>) -> impl IntoResponse {
 
 /// 200 if the service can serve requests, which it can without its broker and its handlers.
 async fn ready(State(admin): State<Admin>) -> impl IntoResponse {
-    respond(for_clients(reasons(&admin).await))
+    respond(readiness_failures(reasons(&admin).await))
 }
 
 async fn reasons(admin: &Admin) -> BTreeMap<String, String> {
     let mut reasons = admin.health.reasons();
-    match tokio::time::timeout(PING_TIMEOUT, takes_writes(&admin.db)).await {
+    match tokio::time::timeout(PING_TIMEOUT, is_writable(&admin.db)).await {
         Ok(Ok(true)) => {}
         Ok(Ok(false)) => _ = reasons.insert(DATABASE.to_owned(), "takes no writes".to_owned()),
         Ok(Err(error)) => _ = reasons.insert(DATABASE.to_owned(), error_chain(&error)),
-        Err(_elapsed) => _ = reasons.insert(DATABASE.to_owned(), "no answer in 2 seconds".to_owned()),
+        Err(_elapsed) => _ = reasons.insert(DATABASE.to_owned(), "no response in 2 seconds".to_owned()),
     }
     if let Some(broker) = admin.broker.get().filter(|broker| !broker.is_connected()) {
         reasons.insert(BROKER.to_owned(), format!("not connected: {}", broker.last_error()));
@@ -66,8 +65,8 @@ async fn reasons(admin: &Admin) -> BTreeMap<String, String> {
     reasons
 }
 
-fn for_clients(mut reasons: BTreeMap<String, String>) -> BTreeMap<String, String> {
-    reasons.retain(|part, _| [START, STOP, DATABASE, REQUESTS, CONNECTIONS].contains(&part.as_str()));
+fn readiness_failures(mut reasons: BTreeMap<String, String>) -> BTreeMap<String, String> {
+    reasons.retain(|component, _| [START, STOP, DATABASE, REQUESTS, CONNECTIONS].contains(&component.as_str()));
     reasons
 }
 
@@ -79,6 +78,6 @@ fn respond(reasons: BTreeMap<String, String>) -> impl IntoResponse {
     }
 }
 
-async fn metrics_page(State(admin): State<Admin>) -> impl IntoResponse {
+async fn render_metrics(State(admin): State<Admin>) -> impl IntoResponse {
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], admin.metrics.render())
 }

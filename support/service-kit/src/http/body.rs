@@ -1,4 +1,4 @@
-//! Reads the JSON body of a request, and says what is wrong with any other body.
+//! Strict JSON bodies.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -12,10 +12,8 @@ use serde_json::value::RawValue;
 use crate::http::headers::single;
 use crate::http::problem::Problem;
 
-/// The largest request body, in bytes.
-const BODY_LIMIT: usize = 64 * 1024;
+const MAX_BODY_BYTES: usize = 64 * 1024;
 
-/// How long a client may take to send its body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Reads a JSON body of any shape. Returns its text and no parsed values, because no Rust type holds every JSON number.
@@ -25,7 +23,7 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 /// does not finish it, 400 if it is not JSON or an object in it has two fields of one name.
 pub async fn json_body(mut request: Request) -> Result<Box<RawValue>, Problem> {
     check_headers(request.headers())?;
-    DefaultBodyLimit::max(BODY_LIMIT).apply(&mut request);
+    DefaultBodyLimit::max(MAX_BODY_BYTES).apply(&mut request);
     let body = match tokio::time::timeout(BODY_TIMEOUT, Bytes::from_request(request, &())).await {
         Ok(Ok(body)) => body,
         Ok(Err(error)) if error.status() == StatusCode::PAYLOAD_TOO_LARGE => {
@@ -44,7 +42,7 @@ pub async fn json_body(mut request: Request) -> Result<Box<RawValue>, Problem> {
     }
 }
 
-/// Refuses a body that the headers announce as something else than plain JSON in UTF-8.
+/// Requires uncompressed JSON in UTF-8.
 fn check_headers(headers: &HeaderMap) -> Result<(), Problem> {
     let content_type = single(headers, &header::CONTENT_TYPE)?.unwrap_or_default();
     let (essence, parameters) = content_type.split_once(';').unwrap_or((content_type, ""));
@@ -64,7 +62,7 @@ fn check_headers(headers: &HeaderMap) -> Result<(), Problem> {
     }
 }
 
-/// Explains what no error of a JSON parser would: the body is not plain text in UTF-8.
+/// Gives clearer encoding errors than the JSON parser.
 fn text(body: &[u8]) -> Result<&str, Problem> {
     match std::str::from_utf8(body) {
         Ok(text) if text.starts_with('\u{feff}') => {
@@ -76,8 +74,7 @@ fn text(body: &[u8]) -> Result<&str, Problem> {
     }
 }
 
-/// The first field that an object anywhere in this well-formed JSON has twice. Readers differ in which of the two
-/// they take. This is a loop, because a client may nest objects deeper than the stack.
+/// Finds a duplicate key, on which parsers disagree. Iterative, because deep nesting would overflow the stack.
 fn repeated_field(json: &str) -> Option<String> {
     let mut open_objects: Vec<HashSet<String>> = Vec::new();
     let mut rest = json;

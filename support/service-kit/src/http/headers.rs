@@ -1,4 +1,4 @@
-//! What HTTP handlers ask of a header.
+//! Header validation.
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 
@@ -18,7 +18,7 @@ pub fn single<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'
     first.map(HeaderValue::to_str).transpose().map_err(malformed)
 }
 
-/// Whether `text` is 1 to `longest` visible ASCII characters.
-pub fn is_visible_ascii(text: &str, longest: usize) -> bool {
-    (1..=longest).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic())
+/// Whether `text` is 1 to `max_len` visible ASCII characters.
+pub fn is_visible_ascii(text: &str, max_len: usize) -> bool {
+    (1..=max_len).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic())
 }

@@ -51,7 +51,7 @@ impl LoadShed {
         }
         let is_overloaded = Instant::now() < *self.overloaded_until.borrow();
         if !is_overloaded
-            && let Ok(_place) = self.queue.try_acquire()
+            && let Ok(_slot) = self.queue.try_acquire()
             && let Ok(Ok(permit)) = timeout(MAX_WAIT, Arc::clone(&self.in_flight).acquire_owned()).await
         {
             return Ok(permit);

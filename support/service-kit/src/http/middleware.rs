@@ -26,15 +26,13 @@ use crate::http::problem::{Cause, Problem};
 use crate::telemetry::metrics::HTTP_SECONDS;
 use crate::telemetry::traces;
 
-/// Maximum duration of a request: the client sends its body, and the database answers.
+/// Includes reading the body.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(50);
 
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 
-/// Adds to a service's routes what all services share: problems for unknown paths and methods, the
-/// [`EventContext`] of each request as an extension, and one log line for each failure. `health` says whether the
-/// process has started and whether it stops.
+/// Adds the shared middleware and fallbacks. Handlers get an [`EventContext`] extension.
 pub fn with_layers(routes: Router, health: Health, reads: &PgPool, issuer: Option<Arc<Issuer>>) -> Router {
     routes
         .fallback(|| async { Problem::not_found("there is no such resource") })
@@ -47,15 +45,14 @@ pub fn with_layers(routes: Router, health: Health, reads: &PgPool, issuer: Optio
             SetRequestIdLayer::new(REQUEST_ID, NewRequestId),
             PropagateRequestIdLayer::new(REQUEST_ID),
             from_fn_with_state(health.clone(), observe),
-            CatchPanicLayer::custom(after_panic),
+            CatchPanicLayer::custom(panic_response),
             from_fn_with_state(health, admission_control),
             map_request_with_state(issuer, authenticate),
             from_fn_with_state(LoadShed::new(reads), limit_reads),
         ))
 }
 
-/// tower-http keeps any request id that a client sends. Only one with a bounded, visible value may enter
-/// the log and the events.
+/// tower-http would let any value into logs and events.
 async fn drop_invalid_request_id(mut request: Request) -> Request {
     if !matches!(single(request.headers(), &REQUEST_ID), Ok(Some(id)) if is_visible_ascii(id, 128)) {
         request.headers_mut().remove(REQUEST_ID);
@@ -72,7 +69,7 @@ impl MakeRequestId for NewRequestId {
     }
 }
 
-/// The method of a request, from a closed set: a client may invent methods, and each would be a new series.
+/// A closed set, to bound label cardinality.
 fn method_label(method: &Method) -> &'static str {
     match *method {
         Method::GET => "GET",
@@ -87,8 +84,7 @@ fn method_label(method: &Method) -> &'static str {
     }
 }
 
-/// Measures and traces a request, logs its failure, and ends it if it takes too long. Reports a request that the service
-/// turned away because its database refused the work.
+/// Adds metrics, a span, a timeout and failure reporting.
 async fn observe(State(health): State<Health>, mut request: Request, next: Next) -> Response {
     let (method, path) = (method_label(request.method()), request.uri().path().to_owned());
     let route = request.extensions().get::<MatchedPath>().map_or("", MatchedPath::as_str).to_owned();
@@ -100,19 +96,19 @@ async fn observe(State(health): State<Health>, mut request: Request, next: Next)
     );
     join_trace(&span, &mut context);
     request.extensions_mut().insert(context);
-    let mut measured = Measured { health, method, route, status: CLIENT_GAVE_UP, started: Instant::now() };
+    let mut timer = RequestTimer { health, method, route, status: CLIENT_CLOSED_REQUEST, started: Instant::now() };
     let limit = if request.method().is_safe() { RESPONSE_TIMEOUT } else { REQUEST_TIMEOUT };
     let handler = next.run(request).instrument(span.clone());
     let response = timeout(limit, handler).await.unwrap_or_else(|_elapsed| {
-        measured.health.report_failure(REQUESTS, "a request got no answer in time", None);
+        timer.health.report_failure(REQUESTS, "a request got no response in time", None);
         Problem::new(StatusCode::SERVICE_UNAVAILABLE, "the request timed out; retry later").into_response()
     });
-    measured.status = response.status().as_u16();
-    span.record("http.response.status_code", measured.status);
+    timer.status = response.status().as_u16();
+    span.record("http.response.status_code", timer.status);
     if let Some(Cause(cause, class)) = response.extensions().get::<Cause>() {
         if response.status() == StatusCode::SERVICE_UNAVAILABLE {
             // One line for each request would flood the log. Readiness names the cause.
-            measured.health.report_failure(REQUESTS, cause, *class);
+            timer.health.report_failure(REQUESTS, cause, *class);
             tracing::debug!(correlation_id = id, method, path, cause, "the service turned the request away");
         } else {
             tracing::error!(correlation_id = id, method, path, cause, "the request failed");
@@ -121,14 +117,14 @@ async fn observe(State(health): State<Health>, mut request: Request, next: Next)
     response
 }
 
-/// nginx's status for a client that closed its connection before it had an answer.
-const CLIENT_GAVE_UP: u16 = 499;
+/// nginx's status for a client disconnect.
+const CLIENT_CLOSED_REQUEST: u16 = 499;
 
 /// A client that gives up after this time may have waited for the database. The probe finds out.
 const SLOW_ABORT: Duration = Duration::from_secs(1);
 
 /// Records the duration of a request when it ends, even if its client gave up.
-struct Measured {
+struct RequestTimer {
     health: Health,
     method: &'static str,
     route: String,
@@ -136,10 +132,10 @@ struct Measured {
     started: Instant,
 }
 
-impl Drop for Measured {
+impl Drop for RequestTimer {
     fn drop(&mut self) {
-        if self.status == CLIENT_GAVE_UP && self.started.elapsed() > SLOW_ABORT {
-            self.health.report_failure(REQUESTS, "a client gave up before it had an answer", None);
+        if self.status == CLIENT_CLOSED_REQUEST && self.started.elapsed() > SLOW_ABORT {
+            self.health.report_failure(REQUESTS, "a client gave up before it had a response", None);
         }
         let (route, status) = (std::mem::take(&mut self.route), self.status.to_string());
         let labels = [("method", self.method.to_owned()), ("route", route), ("status", status)];
@@ -147,14 +143,13 @@ impl Drop for Measured {
     }
 }
 
-/// What the events that follow from this request carry.
 fn event_context(request: &Request) -> EventContext {
     let correlation_id = single(request.headers(), &REQUEST_ID).ok().flatten().unwrap_or_default();
     let traceparent = single(request.headers(), &TRACEPARENT).ok().flatten().and_then(traces::valid_traceparent);
     EventContext { traceparent, ..EventContext::new(correlation_id) }
 }
 
-/// Makes `span` a part of the request's trace. The events that follow from the request then follow from `span`.
+/// Continues the request's trace, and makes `span` the parent of its events.
 fn join_trace(span: &Span, context: &mut EventContext) {
     if let Some(traceparent) = &context.traceparent {
         traces::join(span, traceparent);
@@ -168,8 +163,8 @@ fn join_trace(span: &Span, context: &mut EventContext) {
 #[error("the handler panicked: {0}")]
 struct Panicked(String);
 
-/// hyper would close the connection without an answer.
-fn after_panic(panic: Box<dyn Any + Send>) -> Response {
+/// hyper would close the connection without a response.
+fn panic_response(panic: Box<dyn Any + Send>) -> Response {
     let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
     let text = text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_default();
     Problem::internal(&Panicked(text)).into_response()

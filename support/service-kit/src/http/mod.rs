@@ -1,4 +1,4 @@
-//! What HTTP handlers share: headers, queries, bodies, problems, and writes that outlive their request.
+//! Extractors, errors and helpers for HTTP handlers.
 
 pub(crate) mod admin;
 pub(crate) mod auth;
@@ -25,8 +25,7 @@ pub use self::headers::{is_visible_ascii, single};
 use self::load_shed::{LoadShed, RESPONSE_TIMEOUT};
 pub use self::problem::Problem;
 
-/// The query of a resource without parameters: a request that has one gets 400, because the client means something
-/// by it.
+/// Rejects any query parameter with 400.
 #[derive(Debug, Deserialize, FromRequestParts)]
 #[from_request(via(Query), rejection(Problem))]
 #[serde(deny_unknown_fields)]

@@ -1,8 +1,4 @@
-//! Describes the HTTP API of a service in OpenAPI 3.1. Handlers say what is their own; this module adds what all
-//! operations share.
-//!
-//! The public listener serves the description, because its readers are the clients of the API, and they do not reach
-//! the admin listener.
+//! OpenAPI 3.1: adds the responses and headers that all operations share.
 
 use axum::Router;
 use axum::http::StatusCode;
@@ -15,18 +11,17 @@ use utoipa_swagger_ui::{Config, SwaggerUi};
 
 use crate::http::problem::Body;
 
-/// Adds the description of these routes at `/openapi.json`, and at `/docs` a page that shows it and loads nothing from
-/// elsewhere.
+/// Serves `/openapi.json`, and a self-contained Swagger UI at `/docs`.
 pub(crate) fn with_openapi(routes: OpenApiRouter, needs_token: bool) -> Router {
     let (routes, mut api) = routes.split_for_parts();
-    operations(&mut api).for_each(add_what_all_share);
+    operations(&mut api).for_each(add_common_fields);
     let components = api.components.get_or_insert_default();
     if needs_token {
         components.add_security_scheme("bearer", SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer)));
         api.security = Some(vec![SecurityRequirement::new("bearer", [""; 0])]);
     }
     components.schemas.insert(Body::name().into_owned(), Body::schema());
-    for (status, description) in OF_ANY_REQUEST.into_iter().chain(OF_A_BODY) {
+    for (status, description) in COMMON_ERRORS.into_iter().chain(BODY_ERRORS) {
         let mut problem = Response::new(description);
         complete(status.as_str(), &mut problem);
         components.responses.insert(name(status), problem.into());
@@ -36,16 +31,14 @@ pub(crate) fn with_openapi(routes: OpenApiRouter, needs_token: bool) -> Router {
     routes.merge(page.url("/openapi.json", api))
 }
 
-/// The problems that any request can have.
-const OF_ANY_REQUEST: [(StatusCode, &str); 4] = [
+const COMMON_ERRORS: [(StatusCode, &str); 4] = [
     (StatusCode::UNAUTHORIZED, "The bearer token is missing or invalid."),
     (StatusCode::BAD_REQUEST, "The request is malformed, repeats a parameter, or has one that is not described."),
     (StatusCode::INTERNAL_SERVER_ERROR, "The service failed. Its log has the cause under the request's id."),
     (StatusCode::SERVICE_UNAVAILABLE, "The service cannot answer now. Repeat the request later."),
 ];
 
-/// The problems that only a request with a body can have.
-const OF_A_BODY: [(StatusCode, &str); 4] = [
+const BODY_ERRORS: [(StatusCode, &str); 4] = [
     (StatusCode::REQUEST_TIMEOUT, "The body did not arrive within 10 seconds."),
     (StatusCode::PAYLOAD_TOO_LARGE, "The body is larger than 64 KiB."),
     (StatusCode::UNSUPPORTED_MEDIA_TYPE, "The body is not plain JSON in UTF-8."),
@@ -57,15 +50,15 @@ fn operations(api: &mut OpenApi) -> impl Iterator<Item = &mut Operation> {
     items.flat_map(|item| [&mut item.get, &mut item.post, &mut item.put, &mut item.patch, &mut item.delete]).flatten()
 }
 
-fn add_what_all_share(operation: &mut Operation) {
+fn add_common_fields(operation: &mut Operation) {
     let responses = &mut operation.responses.responses;
     for (status, response) in responses.iter_mut() {
         if let RefOr::T(response) = response {
             complete(status, response);
         }
     }
-    let of_a_body = OF_A_BODY.into_iter().filter(|_| operation.request_body.is_some());
-    for (status, _) in OF_ANY_REQUEST.into_iter().chain(of_a_body) {
+    let body_errors = BODY_ERRORS.into_iter().filter(|_| operation.request_body.is_some());
+    for (status, _) in COMMON_ERRORS.into_iter().chain(body_errors) {
         let shared = || Ref::from_response_name(name(status)).into();
         responses.entry(status.as_str().to_owned()).or_insert_with(shared);
     }
@@ -77,7 +70,7 @@ fn name(status: StatusCode) -> String {
     status.canonical_reason().unwrap_or_default().replace(' ', "")
 }
 
-/// Adds what all responses share: the request's id, and from status 400 on a problem.
+/// Adds the common headers, and the problem body of errors.
 fn complete(status: &str, response: &mut Response) {
     response.headers.insert("x-request-id".to_owned(), header("The id of the request.", Type::String).into());
     if status >= "400" {

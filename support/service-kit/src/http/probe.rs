@@ -1,5 +1,4 @@
-//! The readiness probe. A load balancer sends no requests to a service that is not ready, so the service must find out by itself
-//! when they would succeed again.
+//! The readiness probe. An unready service gets no requests, so it must detect its own recovery.
 
 use std::time::Duration;
 

@@ -16,14 +16,14 @@ use tokio_util::sync::CancellationToken;
 
 use crate::start::StartError;
 
-/// How long a client may take, and the end of its connection.
+/// Connection timeouts.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
-    /// For the complete head of its next request.
+    /// For reading request headers.
     pub head: Duration,
-    /// To read some of its answer.
+    /// For a stalled response.
     pub write: Duration,
-    /// For its open request, once the server stops.
+    /// For requests in flight at shutdown.
     pub finish: Duration,
 }
 
@@ -34,31 +34,26 @@ impl Default for Limits {
     }
 }
 
-/// Maximum size of the head of a request, in bytes. Many clients may send one at the same time.
-const HEAD_LIMIT: usize = 64 * 1024;
+const MAX_HEADER_BYTES: usize = 64 * 1024;
 
 /// After the server stops accepting connections, a request may still arrive on an open one for this time.
-const LAST_REQUEST_WITHIN: Duration = Duration::from_millis(200);
+const SHUTDOWN_LINGER: Duration = Duration::from_millis(200);
 
 /// Binds an address, which `setting` names.
-///
-/// # Errors
-/// [`StartError::Setting`] if the address is taken or belongs to another machine.
 pub async fn bind(setting: &str, address: SocketAddr) -> Result<TcpListener, StartError> {
     let bound = TcpListener::bind(address).await;
     bound.map_err(|error| StartError::setting(setting, format!("{address}: {error}")))
 }
 
-/// Serves until `shutdown`, then lets open requests finish. axum's own server has no limits for a client: it could
-/// keep its connection for ever with half the head of a request, or with answers that it does not read.
+/// Serves until `shutdown`. Unlike `axum::serve`, it times out slow clients (Slowloris).
 pub async fn serve(listener: TcpListener, router: Router, limits: Limits, shutdown: CancellationToken) {
     let connections = Handle::new();
     let mut server = Server::<SocketAddr>::from_listener(listener)
-        .acceptor(WriteLimit(limits.write))
+        .acceptor(WriteTimeout(limits.write))
         .handle(connections.clone())
         .http1_only()
         .accept_error_handler(warn_once_a_second());
-    server.http_builder().http1().header_read_timeout(limits.head).max_buf_size(HEAD_LIMIT);
+    server.http_builder().http1().header_read_timeout(limits.head).max_buf_size(MAX_HEADER_BYTES);
     tokio::select! {
         biased; // accepts every client that has connected before it closes the listener
         result = server.serve(router.into_make_service()) => {
@@ -68,11 +63,11 @@ pub async fn serve(listener: TcpListener, router: Router, limits: Limits, shutdo
         }
         () = shutdown.cancelled() => {}
     }
-    if all_close_within(&connections, LAST_REQUEST_WITHIN).await {
+    if wait_for_close(&connections, SHUTDOWN_LINGER).await {
         return;
     }
     connections.graceful_shutdown(None);
-    if !all_close_within(&connections, limits.finish).await {
+    if !wait_for_close(&connections, limits.finish).await {
         tracing::warn!(
             connections = connections.connection_count(),
             "the server closes connections that are still open"
@@ -81,8 +76,7 @@ pub async fn serve(listener: TcpListener, router: Router, limits: Limits, shutdo
     }
 }
 
-/// Waits for the end of every connection, for `deadline` at most.
-async fn all_close_within(connections: &Handle<SocketAddr>, deadline: Duration) -> bool {
+async fn wait_for_close(connections: &Handle<SocketAddr>, deadline: Duration) -> bool {
     let closing = async {
         while connections.connection_count() > 0 {
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -91,11 +85,10 @@ async fn all_close_within(connections: &Handle<SocketAddr>, deadline: Duration) 
     tokio::time::timeout(deadline, closing).await.is_ok()
 }
 
-/// Ends a connection whose client reads nothing of its answers for this time.
 #[derive(Debug, Clone, Copy)]
-struct WriteLimit(Duration);
+struct WriteTimeout(Duration);
 
-impl<S> Accept<TcpStream, S> for WriteLimit {
+impl<S> Accept<TcpStream, S> for WriteTimeout {
     type Stream = Pin<Box<TimeoutWriter<TcpStream>>>;
     type Service = S;
     type Future = Ready<io::Result<(Self::Stream, S)>>;
@@ -107,7 +100,6 @@ impl<S> Accept<TcpStream, S> for WriteLimit {
     }
 }
 
-/// The server accepts again after a short wait, because clients close connections.
 fn warn_once_a_second() -> impl Fn(Option<&SocketAddr>, &io::Error) + Send + Sync + 'static {
     let (started, last_second) = (Instant::now(), AtomicU64::new(u64::MAX));
     move |_client, error| {

@@ -17,18 +17,17 @@ pub fn all() -> impl Iterator<Item = &'static Metric> {
     outbox_core::measure::ALL.iter().chain(ALL)
 }
 
-/// How often the process folds recorded values into the histograms.
-const FOLDED_EVERY: Duration = Duration::from_secs(1);
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Folds recorded values into the histograms. Otherwise a process without a scraper keeps every single value.
-pub(crate) async fn fold_histograms(metrics: PrometheusHandle) {
+/// Without upkeep, an unscraped recorder keeps every sample.
+pub(crate) async fn upkeep_loop(metrics: PrometheusHandle) {
     loop {
-        tokio::time::sleep(FOLDED_EVERY).await;
+        tokio::time::sleep(UPKEEP_INTERVAL).await;
         metrics.run_upkeep();
     }
 }
 
-/// The metrics of this process, for its page `/metrics`.
+/// Installs the recorder on first use.
 pub(crate) fn handle() -> PrometheusHandle {
     static HANDLE: OnceLock<PrometheusHandle> = OnceLock::new();
     let install = || {

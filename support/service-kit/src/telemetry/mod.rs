@@ -1,4 +1,4 @@
-//! The log of a process, and the export of its spans.
+//! Logs, traces and metrics.
 
 mod logs;
 pub mod metrics;
@@ -19,7 +19,7 @@ use tracing_subscriber::{Layer, fmt};
 use crate::config::{LogFormat, ProcessArgs};
 use crate::start::StartError;
 
-/// Keeps the export of spans running. When it is dropped, it exports the last spans and writes the last lines of the log.
+/// Flushes spans and logs on drop.
 #[derive(Debug)]
 pub struct Telemetry(Option<SdkTracerProvider>, Option<WorkerGuard>);
 
@@ -34,8 +34,7 @@ impl Drop for Telemetry {
     }
 }
 
-/// Starts the log of the process and, if an endpoint is set, the export of its spans under the name
-/// `service`. A second call in one process changes nothing.
+/// Installs logging and the optional span exporter, once per process.
 pub fn start(config: &ProcessArgs, service: &str) -> Result<Telemetry, StartError> {
     let (queue, guard) = logs::queue();
     let (subscriber, provider) = subscriber(config, service, queue.clone())?;
@@ -50,10 +49,11 @@ fn subscriber(
     service: &str,
     queue: NonBlocking,
 ) -> Result<(Dispatch, Option<SdkTracerProvider>), StartError> {
-    let complaint = |error: ParseError| StartError::setting("RUST_LOG", error);
+    let invalid_filter = |error: ParseError| StartError::setting("RUST_LOG", error);
     let export = config.otel_exporter_otlp_endpoint.as_deref().filter(|endpoint| !endpoint.is_empty());
-    let spans = format!("{TRACE}={}", if export.is_some() { "trace" } else { "off" }).parse().map_err(complaint)?;
-    let filter = EnvFilter::try_new(&config.rust_log).map_err(complaint)?.add_directive(spans);
+    let spans =
+        format!("{TRACE}={}", if export.is_some() { "trace" } else { "off" }).parse().map_err(invalid_filter)?;
+    let filter = EnvFilter::try_new(&config.rust_log).map_err(invalid_filter)?.add_directive(spans);
     let log = fmt::layer().with_ansi(std::io::stderr().is_terminal()).with_writer(move || logs::writer(&queue));
     let log = match config.log_format {
         LogFormat::Pretty => log.boxed(),

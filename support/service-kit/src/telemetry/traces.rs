@@ -1,11 +1,5 @@
-//! Traces: exports spans and joins them by `traceparent`.
-//!
-//! One trace leads from a request through outbox, stream and inbox to everything that follows from it, even
-//! minutes later, because each event carries the `traceparent` of its cause. Names and kinds of spans follow
-//! OpenTelemetry's conventions for messaging.
-//!
-//! Spans have a target of their own, which only the exporter listens to: without an exporter, the process
-//! makes no span.
+//! Exports spans with OpenTelemetry's messaging conventions. Each event carries the `traceparent` of its cause, so one
+//! trace covers request, outbox, stream and inbox. Without an exporter, no spans are created.
 
 use std::collections::HashMap;
 
