@@ -21,15 +21,3 @@ pub struct Config {
     #[arg(long, env, default_value = "off")]
     pub group_commit: Switch,
 }
-
-#[cfg(test)]
-mod tests {
-    use clap::CommandFactory;
-
-    use super::*;
-
-    #[test]
-    fn the_settings_make_sense_to_their_parser() {
-        Config::command().debug_assert();
-    }
-}

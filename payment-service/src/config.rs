@@ -38,15 +38,3 @@ pub enum Command {
     /// Set DATABASE_URL and PAYMENT_GATEWAY_URL, or give their flags before `audit`.
     Audit(crate::audit::Options),
 }
-
-#[cfg(test)]
-mod tests {
-    use clap::CommandFactory;
-
-    use super::*;
-
-    #[test]
-    fn the_settings_make_sense_to_their_parser() {
-        Config::command().debug_assert();
-    }
-}

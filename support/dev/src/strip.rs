@@ -65,6 +65,8 @@ const CHANGED: &[&str] = &[
     "docs/metrics.md",
     "docs/runbook.md",
     "docs/deploy.md",
+    "docs/settings.md",
+    "support/dev/tests/deploy/settings.rs",
     "support/dev/Cargo.toml",
     "support/dev/src/main.rs",
 ];

@@ -3,6 +3,7 @@
 mod hosted;
 mod manifests;
 mod roles;
+mod settings;
 mod upgrade;
 
 use std::time::Duration;

@@ -1,0 +1,52 @@
+//! Generates docs/settings.md from `--help`.
+
+use std::collections::HashSet;
+
+use test_support::{TEMPLATE, program, workspace};
+use tokio::process::Command;
+
+#[tokio::test]
+async fn the_reference_lists_every_setting() -> anyhow::Result<()> {
+    let path = workspace().join("docs/settings.md");
+    let mut page = std::fs::read_to_string(&path)?;
+    page.truncate(page.find("\n## ").unwrap_or(page.len()));
+    let mut seen = HashSet::new();
+    for (name, arguments, marker) in [
+        (TEMPLATE, &[][..], ""),
+        ("outbox-relay", &[], ""),
+        ("outboxctl", &["serve"], ""),
+        // dev: the pair
+        ("order-service", &[], concat!("<!-- dev", ": the pair -->\n")),
+        ("payment-service", &[], concat!("<!-- dev", ": the pair -->\n")),
+        // dev: end
+    ] {
+        let mut command = Command::new(program(name).await?);
+        let help = command.args(arguments).arg("-h").env_clear().env("DATABASE_URL", "hunter2").output().await?;
+        let help = String::from_utf8(help.stdout)?;
+        assert!(!help.contains("hunter2"), "{help}");
+        page += &format!("{marker}\n## {}\n\n", name.replace(TEMPLATE, "Every service"));
+        for (flag, line) in help.split("  --").filter_map(list_item) {
+            if seen.insert(flag.to_owned()) {
+                page += &line;
+            }
+        }
+        page += &marker.replace("the pair", "end");
+    }
+    expect_test::expect_file![path].assert_eq(&page);
+    Ok(())
+}
+
+/// Parses `flag <VALUE> Text [env: FLAG=] [default: 1]`.
+fn list_item(help: &str) -> Option<(&str, String)> {
+    let (flag, rest) = help.split_once(char::is_whitespace)?;
+    let (text, rest) = rest.split_once(" [env: ")?;
+    let (variable, details) = rest.lines().next()?.split_once(']')?;
+    let variable = variable.trim_end_matches('=');
+    assert_eq!(variable, flag.replace('-', "_").to_uppercase());
+    // Each program has its own ports.
+    let details = if flag.ends_with("-addr") { "" } else { details };
+    Some((
+        flag,
+        format!("- `{variable}`: {}{}\n", text.rsplit('>').next()?.trim(), details.replace("possible values: ", "")),
+    ))
+}
