@@ -9,7 +9,7 @@ use axum::http::{HeaderName, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use outbox_core::{EventContext, crash_point};
 use serde::{Deserialize, Serialize};
-use service_kit::Resources;
+use service_kit::AppState;
 use service_kit::http::{Caller, NoParameters, Problem, is_visible_ascii, json_body, run_detached, single};
 use sqlx::PgPool;
 use utoipa::{IntoParams, OpenApi, ToSchema};
@@ -36,18 +36,18 @@ struct Api;
 /// What the handlers share.
 #[derive(Clone, FromRef)]
 struct Shared {
-    resources: Resources,
+    state: AppState,
     group_commit: Option<Arc<GroupCommit>>,
 }
 
 /// The routes of the service.
-pub fn routes(resources: &Resources, group_commit: bool) -> OpenApiRouter {
-    let group_commit = group_commit.then(|| Arc::new(GroupCommit::new(resources.outbox.clone())));
+pub fn routes(state: &AppState, group_commit: bool) -> OpenApiRouter {
+    let group_commit = group_commit.then(|| Arc::new(GroupCommit::new(state.outbox.clone())));
     OpenApiRouter::with_openapi(Api::openapi())
         .routes(routes!(place, list))
         .routes(routes!(show))
         .routes(routes!(cancel))
-        .with_state(Shared { resources: resources.clone(), group_commit })
+        .with_state(Shared { state: state.clone(), group_commit })
 }
 
 /// Place an order.
@@ -64,7 +64,7 @@ pub fn routes(resources: &Resources, group_commit: bool) -> OpenApiRouter {
     )), (status = FORBIDDEN, description = "The customer is not the caller.")),
 )]
 async fn place(
-    State(Resources { outbox, tasks, .. }): State<Resources>,
+    State(AppState { outbox, tasks, .. }): State<AppState>,
     State(group_commit): State<Option<Arc<GroupCommit>>>,
     Extension(context): Extension<EventContext>,
     caller: Caller,
@@ -102,7 +102,7 @@ fn created(order: Order) -> Response {
     (status = CONFLICT, description = "The order is declined."),
 ))]
 async fn cancel(
-    State(Resources { reads, outbox, tasks, .. }): State<Resources>,
+    State(AppState { reads, outbox, tasks, .. }): State<AppState>,
     Extension(context): Extension<EventContext>,
     caller: Caller,
     _: NoParameters,
@@ -122,7 +122,7 @@ async fn cancel(
     (status = NOT_FOUND, description = "No order has this id."),
 ))]
 async fn show(
-    State(Resources { reads, .. }): State<Resources>,
+    State(AppState { reads, .. }): State<AppState>,
     caller: Caller,
     _: NoParameters,
     id: Result<Path<Uuid>, PathRejection>,
@@ -167,7 +167,7 @@ struct List {
 /// List orders, the newest first.
 #[utoipa::path(get, path = "/orders", params(ListQuery), responses((status = OK, body = List, description = "A page.")))]
 async fn list(
-    State(Resources { reads, .. }): State<Resources>,
+    State(AppState { reads, .. }): State<AppState>,
     caller: Caller,
     query: ListQuery,
 ) -> Result<Json<List>, Problem> {

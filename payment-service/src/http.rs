@@ -4,7 +4,7 @@ use axum::Json;
 use axum::extract::rejection::PathRejection;
 use axum::extract::{FromRequestParts, Path, Query, State};
 use serde::Deserialize;
-use service_kit::Resources;
+use service_kit::AppState;
 use service_kit::http::{Caller, NoParameters, Problem};
 use sqlx::PgPool;
 use utoipa::{IntoParams, OpenApi};
@@ -20,11 +20,11 @@ use crate::store;
 struct Api;
 
 /// The routes of the service.
-pub fn routes(resources: &Resources) -> OpenApiRouter {
+pub fn routes(state: &AppState) -> OpenApiRouter {
     OpenApiRouter::with_openapi(Api::openapi())
         .routes(routes!(find))
         .routes(routes!(show))
-        .with_state(resources.reads.clone())
+        .with_state(state.reads.clone())
 }
 
 /// Read a payment.

@@ -46,10 +46,10 @@ pub async fn run(config: Config) -> Result<ExitCode, StartError> {
             if exceeds_prefetch {
                 tracing::warn!(concurrency, prefetch, "CONSUMER_PREFETCH limits GATEWAY_CONCURRENCY; raise it");
             }
-            handler::handlers(kit.work.clone(), gateway, &limits)
+            handler::handlers(kit.background.clone(), gateway, &limits)
         })
         .with_task("refunds", move |kit, shutdown| {
-            Compensator::new(kit.work.clone(), refund_gateway).run(config.refund_interval, shutdown)
+            Compensator::new(kit.background.clone(), refund_gateway).run(config.refund_interval, shutdown)
         })
         .with_metrics(metrics::ALL)
         .with_routes(http::routes)

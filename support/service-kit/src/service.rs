@@ -22,12 +22,12 @@ use crate::http::WriteTasks;
 use crate::http::admin::admin;
 use crate::http::auth::Issuer;
 use crate::http::load_shed::LoadShed;
-use crate::http::middleware::with_layers;
+use crate::http::middleware::with_middleware;
 use crate::http::openapi::with_openapi;
 use crate::http::probe::probe_loop;
 use crate::http::server::bind;
 use crate::start::StartError;
-use crate::supervisor::{Process, retry_setup};
+use crate::supervisor::{Supervisor, retry_setup};
 use crate::telemetry;
 use crate::telemetry::metrics::{Metric, describe};
 use crate::telemetry::traces::trace_link;
@@ -35,21 +35,21 @@ use crate::telemetry::traces::trace_link;
 /// Shared by routes and handlers.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
-pub struct Resources {
+pub struct AppState {
     /// Connections for requests that only read. They never wait for a write.
     pub reads: PgPool,
     /// Begins the transactions that change data and append events.
     pub outbox: Outbox,
     /// Connections for background tasks. Begin their transactions with [`Outbox::with_pool`], because sqlx's own `begin` is not
     /// cancel safe.
-    pub work: PgPool,
+    pub background: PgPool,
     /// Runs writes to their end: see [`crate::http::run_detached`].
     pub tasks: WriteTasks,
 }
 
-type Factory<T> = Box<dyn FnOnce(&Resources) -> T + Send>;
-type Task = Box<dyn FnOnce(&Resources, CancellationToken) -> BoxFuture<'static, ()> + Send>;
-type Probe = Box<dyn Fn(Resources) -> BoxFuture<'static, Result<(), BoxError>> + Send + Sync>;
+type Factory<T> = Box<dyn FnOnce(&AppState) -> T + Send>;
+type Task = Box<dyn FnOnce(&AppState, CancellationToken) -> BoxFuture<'static, ()> + Send>;
+type Probe = Box<dyn Fn(AppState) -> BoxFuture<'static, Result<(), BoxError>> + Send + Sync>;
 
 /// Builds a service. Stream, consumers and routes are each optional.
 #[must_use]
@@ -98,7 +98,7 @@ impl Service {
     pub fn with_consumer(
         mut self,
         subscription: Subscription,
-        handlers: impl FnOnce(&Resources) -> Handlers + Send + 'static,
+        handlers: impl FnOnce(&AppState) -> Handlers + Send + 'static,
     ) -> Self {
         self.consumers.push((subscription, Box::new(handlers)));
         self
@@ -109,9 +109,9 @@ impl Service {
     pub fn with_task<F: Future<Output = ()> + Send + 'static>(
         mut self,
         name: &'static str,
-        task: impl FnOnce(&Resources, CancellationToken) -> F + Send + 'static,
+        task: impl FnOnce(&AppState, CancellationToken) -> F + Send + 'static,
     ) -> Self {
-        self.tasks.push((name, Box::new(|resources, shutdown| task(resources, shutdown).boxed())));
+        self.tasks.push((name, Box::new(|state, shutdown| task(state, shutdown).boxed())));
         self
     }
 
@@ -128,17 +128,17 @@ impl Service {
     }
 
     /// Serves these routes at `HTTP_ADDR`, with `/openapi.json` and Swagger UI at `/docs`.
-    pub fn with_routes(self, routes: impl FnOnce(&Resources) -> OpenApiRouter + Send + 'static) -> Self {
+    pub fn with_routes(self, routes: impl FnOnce(&AppState) -> OpenApiRouter + Send + 'static) -> Self {
         Self { routes: Some(Box::new(routes)), ..self }
     }
 
     /// `probe` does the work of a request and rolls back. It runs at start and every second while requests fail. The
     /// service is unready until it succeeds.
-    pub fn with_readiness_probe<F>(self, probe: impl Fn(Resources) -> F + Send + Sync + 'static) -> Self
+    pub fn with_readiness_probe<F>(self, probe: impl Fn(AppState) -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = Result<(), BoxError>> + Send + 'static,
     {
-        Self { probe: Box::new(move |resources| probe(resources).boxed()), ..self }
+        Self { probe: Box::new(move |state| probe(state).boxed()), ..self }
     }
 
     /// Runs until SIGTERM, SIGINT or the end of a task, or runs the command that the settings name.
@@ -149,13 +149,13 @@ impl Service {
         match self.config.command {
             None => self.serve(pools).await,
             Some(Command::Health) => Ok(check_health(self.config.admin_addr).await),
-            Some(Command::Migrate) => migrate_command(&pools.work, &self.migrations, self.stream.as_ref()).await,
+            Some(Command::Migrate) => migrate_command(&pools.background, &self.migrations, self.stream.as_ref()).await,
         }
     }
 
     async fn serve(self, pools: Pools) -> Result<ExitCode, StartError> {
         let Self { config, stream, .. } = self;
-        let Pools { reads, writes, work, relay } = pools;
+        let Pools { reads, writes, background, relay } = pools;
         let mut settings = RuntimeConfig::default();
         settings.mode = config.relaying.mode(config.relay)?;
         settings.relay = config.relaying.config();
@@ -166,13 +166,13 @@ impl Service {
         settings.tables = self.tables;
 
         let broker = config.broker.connect(self.name).await?;
-        let mut process = Process::new(&config.process);
+        let mut process = Supervisor::new(&config.process);
         self.metrics.iter().for_each(describe);
-        let outbox = Outbox::new(work.clone()).with_telemetry(process.health(), trace_link());
-        let resources = Resources {
+        let outbox = Outbox::new(background.clone()).with_telemetry(process.health(), trace_link());
+        let state = AppState {
             reads: reads.clone(),
             outbox: outbox.with_pool(writes.clone()),
-            work,
+            background,
             tasks: WriteTasks { tracker: process.writes(), limit: LoadShed::new(&writes) },
         };
 
@@ -190,17 +190,17 @@ impl Service {
                 None => tracing::warn!("OIDC_ISSUER is not set: anyone can read and change all data"),
             }
             let router =
-                with_layers(with_openapi(routes(&resources), issuer.is_some()), process.health(), &reads, issuer);
+                with_middleware(with_openapi(routes(&state), issuer.is_some()), process.health(), &reads, issuer);
             process.serve("http", bind("HTTP_ADDR", config.http_addr).await?, router, config.shutdown_drain);
-            let resources = resources.clone();
+            let state = state.clone();
             process.supervise_loop(
                 "probe",
-                probe_loop(move || (self.probe)(resources.clone()), reads, writes, process.health()),
+                probe_loop(move || (self.probe)(state.clone()), reads, writes, process.health()),
             );
         }
 
         let schema = || async {
-            let db = &resources.work;
+            let db = &state.background;
             with_db_timeout(preflight(db, stream.as_ref())).await?;
             match config.migrate {
                 Switch::On => Ok(migrate(db, &self.migrations).await?),
@@ -210,14 +210,14 @@ impl Service {
         let Some(()) = retry_setup(&process, schema).await? else { return Ok(ExitCode::SUCCESS) };
         let mut runtime = stream.into_iter().fold(Runtime::new(outbox, broker, settings), Runtime::publish);
         for (subscription, handlers) in self.consumers {
-            runtime = runtime.subscribe(subscription, handlers(&resources));
+            runtime = runtime.subscribe(subscription, handlers(&state));
         }
         let Some(()) = retry_setup(&process, || runtime.register()).await? else { return Ok(ExitCode::SUCCESS) };
         for (name, task) in runtime.into_tasks(&process.shutdown())? {
             process.supervise(name, task);
         }
         for (name, task) in self.tasks {
-            process.supervise(name, task(&resources, process.shutdown()));
+            process.supervise(name, task(&state, process.shutdown()));
         }
         Ok(process.run().await)
     }

@@ -32,7 +32,7 @@ fn raise_file_limit() {
 
 /// Supervises tasks. If one ends early, the others are stopped and the process fails.
 #[derive(Debug)]
-pub struct Process {
+pub struct Supervisor {
     tasks: JoinSet<()>,
     names: HashMap<Id, &'static str>,
     /// Cancelled by the first signal.
@@ -44,7 +44,7 @@ pub struct Process {
     grace: Duration,
 }
 
-impl Process {
+impl Supervisor {
     /// A process without tasks yet.
     pub fn new(config: &ProcessArgs) -> Self {
         let mut process = Self {
@@ -113,7 +113,7 @@ impl Process {
         metrics::gauge!(TASK_UP, "task" => "admin").set(1.0);
     }
 
-    /// Waits for SIGTERM or SIGINT: for the time before [`Process::run`].
+    /// Waits for SIGTERM or SIGINT: for the time before [`Supervisor::run`].
     pub async fn stopped(&self) {
         self.signal.cancelled().await;
     }
@@ -166,7 +166,7 @@ impl Process {
 }
 
 /// Retries `setup` unless the database is unsupported. Returns `None` after a stop signal.
-pub async fn retry_setup<T, F>(process: &Process, setup: impl Fn() -> F) -> Result<Option<T>, StartError>
+pub async fn retry_setup<T, F>(process: &Supervisor, setup: impl Fn() -> F) -> Result<Option<T>, StartError>
 where
     F: Future<Output = Result<T, SetupError>>,
 {

@@ -14,7 +14,7 @@ use outbox_core::{
 use serde::Serialize;
 use service_kit::config::ServiceConfig;
 use service_kit::http::Problem;
-use service_kit::{Resources, Service};
+use service_kit::{AppState, Service};
 use test_support::{Nats, eventually, free_port, http_client, new_database};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use utoipa_axum::router::OpenApiRouter;
@@ -46,12 +46,12 @@ fn publisher(name: &'static str, stream: StreamSpec, config: ServiceConfig) -> S
     Service::new(name, config).with_stream(stream).with_routes(routes)
 }
 
-fn routes(resources: &Resources) -> OpenApiRouter {
+fn routes(resources: &AppState) -> OpenApiRouter {
     OpenApiRouter::new().route("/notes", post(take_note)).with_state(resources.clone())
 }
 
 async fn take_note(
-    State(resources): State<Resources>,
+    State(resources): State<AppState>,
     Extension(context): Extension<EventContext>,
 ) -> Result<(), Problem> {
     let mut tx = resources.outbox.begin(&context).await?;

@@ -8,7 +8,7 @@ use axum::extract::rejection::PathRejection;
 use axum::extract::{Extension, Path, State};
 use axum::http::StatusCode;
 use outbox_core::EventContext;
-use service_kit::Resources;
+use service_kit::AppState;
 use service_kit::http::{NoParameters, Problem, run_detached};
 use utoipa::OpenApi;
 use utoipa_axum::router::OpenApiRouter;
@@ -22,8 +22,8 @@ use crate::parcel::{self, Parcel};
 struct Api;
 
 /// The routes of the service.
-pub fn routes(resources: &Resources) -> OpenApiRouter {
-    OpenApiRouter::with_openapi(Api::openapi()).routes(routes!(show, create)).with_state(resources.clone())
+pub fn routes(state: &AppState) -> OpenApiRouter {
+    OpenApiRouter::with_openapi(Api::openapi()).routes(routes!(show, create)).with_state(state.clone())
 }
 
 /// Create a parcel. The client chooses its id, so that it can repeat a request without an answer.
@@ -33,7 +33,7 @@ pub fn routes(resources: &Resources) -> OpenApiRouter {
     (status = NOT_FOUND, description = "The id is no UUID."),
 ))]
 async fn create(
-    State(Resources { outbox, tasks, .. }): State<Resources>,
+    State(AppState { outbox, tasks, .. }): State<AppState>,
     Extension(context): Extension<EventContext>,
     _: NoParameters,
     id: Result<Path<Uuid>, PathRejection>,
@@ -54,7 +54,7 @@ async fn create(
     (status = NOT_FOUND, description = "No parcel has this id."),
 ))]
 async fn show(
-    State(Resources { reads, .. }): State<Resources>,
+    State(AppState { reads, .. }): State<AppState>,
     _: NoParameters,
     id: Result<Path<Uuid>, PathRejection>,
 ) -> Result<Json<Parcel>, Problem> {

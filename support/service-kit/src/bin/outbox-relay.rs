@@ -13,7 +13,8 @@ use service_kit::config::{
     BrokerArgs, DatabaseArgs, ProcessArgs, RelayArgs, RelayMode, RetentionArgs, StreamArgs, Switch,
 };
 use service_kit::{
-    Process, StartError, admin, bind, check_health, migrate_command, relay_pool, retry_setup, run_program, trace_link,
+    StartError, Supervisor, admin, bind, check_health, migrate_command, relay_pool, retry_setup, run_program,
+    trace_link,
 };
 use sqlx::migrate::Migrator;
 
@@ -98,7 +99,7 @@ async fn run(config: Config) -> Result<ExitCode, StartError> {
         });
         return migrate_command(&db, &Migrator::with_migrations(Vec::new()), stream.as_ref()).await;
     }
-    let mut process = Process::new(&config.process);
+    let mut process = Supervisor::new(&config.process);
     let broker = Arc::new(OnceLock::new());
     process
         .serve_admin(bind("ADMIN_ADDR", config.admin_addr).await?, admin(process.health(), db.clone(), broker.clone()));

@@ -45,7 +45,7 @@ pub struct DatabaseArgs {
 pub struct Pools {
     pub reads: PgPool,
     pub writes: PgPool,
-    pub work: PgPool,
+    pub background: PgPool,
     pub relay: PgPool,
 }
 
@@ -56,7 +56,7 @@ impl Pools {
         Ok(Self {
             reads: request_pool(fifth, settings.clone()),
             writes: request_pool(config.database_pool - 3 * fifth, settings.clone().with([PREFER_INDEXES])),
-            work: background_pool(fifth, settings.clone().with([PREFER_INDEXES])),
+            background: background_pool(fifth, settings.clone().with([PREFER_INDEXES])),
             relay: background_pool(fifth, with_relay_settings(settings)),
         })
     }

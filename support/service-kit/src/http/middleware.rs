@@ -33,7 +33,7 @@ const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 
 /// Adds the shared middleware and fallbacks. Handlers get an [`EventContext`] extension.
-pub fn with_layers(routes: Router, health: Health, reads: &PgPool, issuer: Option<Arc<Issuer>>) -> Router {
+pub fn with_middleware(routes: Router, health: Health, reads: &PgPool, issuer: Option<Arc<Issuer>>) -> Router {
     routes
         .fallback(|| async { Problem::not_found("there is no such resource") })
         .method_not_allowed_fallback(|| async {
@@ -212,7 +212,7 @@ mod tests {
         let listener = bind("HTTP_ADDR", ([127, 0, 0, 1], 0).into()).await.unwrap();
         let address = listener.local_addr().unwrap();
         let routes = Router::new().route("/fails", get(fails)).route("/works", get(|| async { "it works" }));
-        let router = with_layers(routes, Health::default(), &PgPool::connect_lazy("postgres://").unwrap(), None);
+        let router = with_middleware(routes, Health::default(), &PgPool::connect_lazy("postgres://").unwrap(), None);
         tokio::spawn(serve(listener, router, Limits::default(), CancellationToken::new()));
 
         let mut client = TcpStream::connect(address).await.unwrap();
