@@ -64,7 +64,7 @@ groups:
 
       # Only relays with RELAY=cdc have this gauge, and one of them reads the log for all.
       - alert: OutboxLogNotRead
-        expr: max by (service) (outbox_wal_reading) == 0
+        expr: max by (service) (outbox_wal_active) == 0
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -167,7 +167,7 @@ groups:
 
       # While a service cannot reach its database, its gauges do not change. This alert shows the fault.
       - alert: RequestsFailing
-        expr: sum by (service) (rate(http_request_seconds_count{status=~"5.."}[5m])) > 0
+        expr: sum by (service) (rate(http_request_duration_seconds_count{status=~"5.."}[5m])) > 0
         for: 2m
         labels: { severity: critical }
         annotations:

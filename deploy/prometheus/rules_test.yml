@@ -303,9 +303,9 @@ tests:
   - name: server errors are told, client errors are not
     interval: 1m
     input_series:
-      - { series: 'http_request_seconds_count{service="a", status="503"}', values: 0+60x10 }
-      - { series: 'http_request_seconds_count{service="a", status="201"}', values: 0+60x10 }
-      - { series: 'http_request_seconds_count{service="b", status="422"}', values: 0+60x10 }
+      - { series: 'http_request_duration_seconds_count{service="a", status="503"}', values: 0+60x10 }
+      - { series: 'http_request_duration_seconds_count{service="a", status="201"}', values: 0+60x10 }
+      - { series: 'http_request_duration_seconds_count{service="b", status="422"}', values: 0+60x10 }
     alert_rule_test:
       - { alertname: RequestsFailing, eval_time: 2m, exp_alerts: [] }
       - alertname: RequestsFailing
@@ -319,10 +319,10 @@ tests:
   - name: a log that no relay reads fires, one that another relay reads does not
     interval: 1m
     input_series:
-      - { series: 'outbox_wal_reading{service="a", instance="1"}', values: 0x20 }
-      - { series: 'outbox_wal_reading{service="a", instance="2"}', values: 1 1 0x18 }
-      - { series: 'outbox_wal_reading{service="b", instance="1"}', values: 0x20 }
-      - { series: 'outbox_wal_reading{service="b", instance="2"}', values: 1x20 }
+      - { series: 'outbox_wal_active{service="a", instance="1"}', values: 0x20 }
+      - { series: 'outbox_wal_active{service="a", instance="2"}', values: 1 1 0x18 }
+      - { series: 'outbox_wal_active{service="b", instance="1"}', values: 0x20 }
+      - { series: 'outbox_wal_active{service="b", instance="2"}', values: 1x20 }
     alert_rule_test:
       - { alertname: OutboxLogNotRead, eval_time: 6m, exp_alerts: [] }
       - alertname: OutboxLogNotRead

@@ -55,12 +55,12 @@ metrics_table! {
     BATCH_SECONDS: Histogram "outbox_batch_seconds" [] "Duration of a batch that had events, from before its claim to its last mark.";
     PUBLISH_SECONDS: Histogram "outbox_publish_seconds" [] "From a publish to its ack or failure.";
     APPEND_TO_ACK_SECONDS: Histogram "outbox_append_to_ack_seconds" [] "From an event's append to its mark, by the database's clock.";
-    WAL_READING: Gauge "outbox_wal_reading" [] "1 while this relay reads the write-ahead log, 0 while it only polls. This and the next five exist only with RELAY=cdc.";
+    WAL_ACTIVE: Gauge "outbox_wal_active" [] "1 while this relay reads the write-ahead log, 0 while it only polls. This and the next five exist only with RELAY=cdc.";
     WAL_FAILURES: Counter "outbox_wal_failures_total" ["reason"] "Times that this relay could not read the write-ahead log; reason is refused, unpublished, database, table, address, standby or size.";
     WAL_PUBLISHED: Counter "outbox_wal_published_total" [] "Events published from the write-ahead log. Polling published the others.";
     WAL_LAG_SECONDS: Gauge "outbox_wal_lag_seconds" [] "Highest age at which PostgreSQL sent an event of the last five seconds.";
-    WAL_UNREAD_BYTES: Gauge "outbox_wal_unread_bytes" [] "Write-ahead log that this relay has not read yet.";
-    WAL_KEPT_BYTES: Gauge "outbox_wal_kept_bytes" [] "Write-ahead log that PostgreSQL keeps for this relay.";
+    WAL_LAG_BYTES: Gauge "outbox_wal_lag_bytes" [] "Write-ahead log that this relay has not read yet.";
+    WAL_RETAINED_BYTES: Gauge "outbox_wal_retained_bytes" [] "Write-ahead log that PostgreSQL keeps for this relay.";
     DELIVERIES: Counter "inbox_deliveries_total" ["consumer", "event_type", "outcome"] "Messages handled; outcome is applied, duplicate, parked or dead. Types that the service does not know are other.";
     PARKED_TOTAL: Counter "inbox_parked_total" ["event_type", "reason"] "Times an event was parked; reason is gap or retry.";
     INBOX_BATCH: Histogram "inbox_batch_events" [] "Events that share one commit.";
@@ -75,7 +75,7 @@ metrics_table! {
     ACK_PENDING: Gauge "inbox_consumer_ack_pending_messages" ["consumer"] "Messages delivered and not acknowledged yet.";
     LOSSES: Gauge "data_loss_incidents" ["kind"] "Losses of the broker or a database that are open, or were noticed within the last hour.";
     RETENTION_LAG: Gauge "retention_lag_seconds" ["table"] "For how long the table's oldest row has been due to be removed; 0 where none is.";
-    POOL: Gauge "database_pool_connections" ["pool", "state"] "Connections of this process to its database, by pool (reads, writes, work, relay): used or idle.";
+    POOL: Gauge "database_pool_connections" ["pool", "state"] "Connections of this process to its database, by pool (reads, writes, background, relay): used or idle.";
 }
 
 /// Counts one more of an event's type.

@@ -157,7 +157,7 @@ impl Runtime {
         }
 
         let mut pools = config.other_pools;
-        pools.push(("work", db.clone()));
+        pools.push(("background", db.clone()));
         pools.extend(config.relay_pool.map(|pool| ("relay", pool)));
         let mut gauges = Gauges::new(db.clone()).with_pools(pools.clone());
         let mut durables = HashSet::new();

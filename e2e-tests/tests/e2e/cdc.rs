@@ -23,7 +23,7 @@ async fn relay(pair: &Pair, way: &str) -> Service {
 
 /// Waits until the relay reads the log (1), or knows that it does not (0).
 pub async fn reads_the_log(relay: &Service, expected: u8) {
-    let expected = format!("outbox_wal_reading {expected}");
+    let expected = format!("outbox_wal_active {expected}");
     eventually(SOON, &expected, async || {
         let page = http_client().get(relay.admin_url("/metrics")).send().await?.text().await?;
         anyhow::ensure!(page.lines().any(|line| line == expected), "not yet");

@@ -144,7 +144,7 @@ async fn every_metric_appears_with_its_labels_once_its_cause_happened() {
         r#"gateway_calls_total{call="charge",outcome="rejected"}"#,
         r#"gateway_calls_total{call="charge",outcome="transient"}"#,
         r#"gateway_calls_total{call="refund",outcome="done"}"#,
-        r#"http_request_seconds_count{method="POST",route="/orders",status="201"}"#,
+        r#"http_request_duration_seconds_count{method="POST",route="/orders",status="201"}"#,
         r#"retention_lag_seconds{table="idempotency_keys"}"#,
     ];
 

@@ -37,7 +37,7 @@ pub async fn follow(relay: &Relay, wal: &WalConfig, shutdown: &CancellationToken
 /// A relay that never gets to read the WAL has these metrics too.
 fn register_metrics() {
     metrics::counter!(measure::WAL_PUBLISHED).increment(0);
-    for gauge in [measure::WAL_READING, measure::WAL_LAG_SECONDS, measure::WAL_UNREAD_BYTES, measure::WAL_KEPT_BYTES] {
+    for gauge in [measure::WAL_ACTIVE, measure::WAL_LAG_SECONDS, measure::WAL_LAG_BYTES, measure::WAL_RETAINED_BYTES] {
         metrics::gauge!(gauge).set(0);
     }
 }
@@ -52,7 +52,7 @@ async fn follow_once(
     let mut follower = follower?;
     *failures = Failures::default();
     *lock(&relay.schedule.min_age) = wal.fallback_delay;
-    metrics::gauge!(measure::WAL_READING).set(1);
+    metrics::gauge!(measure::WAL_ACTIVE).set(1);
     tracing::info!("the relay reads the write-ahead log");
     let followed = follower.run(shutdown).await;
     follower.finish().await;

@@ -192,8 +192,8 @@ impl<'a> WalFollower<'a> {
         self.slot = self.reader.slot().status(&self.relay.outbox.db).await?.ok_or(WalError::SlotGone)?;
         self.checked_at = Instant::now();
         let (retained, limit) = (self.slot.retained, self.wal.max_retained_bytes);
-        metrics::gauge!(measure::WAL_KEPT_BYTES).set(retained as f64);
-        metrics::gauge!(measure::WAL_UNREAD_BYTES).set(self.slot.lag_bytes as f64);
+        metrics::gauge!(measure::WAL_RETAINED_BYTES).set(retained as f64);
+        metrics::gauge!(measure::WAL_LAG_BYTES).set(self.slot.lag_bytes as f64);
         metrics::gauge!(measure::WAL_LAG_SECONDS).set(std::mem::take(&mut self.lag));
         if retained > limit {
             return Err(WalError::RetentionLimit { retained, limit });

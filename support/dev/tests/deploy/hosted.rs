@@ -50,13 +50,13 @@ async fn sql_alone_publishes_from_any_schema_after_a_password_rotation() -> Resu
         let relay =
             Service::start("outbox-relay", &[("DATABASE_URL", &url), ("NATS_URL", nats.url()), ("RELAY", "cdc")])
                 .await?;
-        shows(&relay, "/metrics", "\noutbox_wal_reading 1").await;
+        shows(&relay, "/metrics", "\noutbox_wal_active 1").await;
 
         run(&db, &format!("ALTER USER {name} PASSWORD 'new'")).await;
         run(&db, &format!("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = '{name}'")).await;
-        shows(&relay, "/metrics", "\noutbox_wal_reading 0").await;
+        shows(&relay, "/metrics", "\noutbox_wal_active 0").await;
         store("new")?;
-        shows(&relay, "/metrics", "\noutbox_wal_reading 1").await;
+        shows(&relay, "/metrics", "\noutbox_wal_active 1").await;
 
         run(&db, &format!("SELECT {name}.outbox_append('basket', 7, NULL, 'Filled', '[1]')")).await;
         let message = eventually(SOON, "the event", async || {
