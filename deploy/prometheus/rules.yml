@@ -63,21 +63,21 @@ groups:
           runbook_url: docs/runbook.md#outboxleasesexpiring
 
       # Only relays with RELAY=cdc have this gauge, and one of them reads the log for all.
-      - alert: OutboxLogNotRead
+      - alert: CdcReaderDown
         expr: max by (service) (outbox_wal_active) == 0
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.service }}: no relay can read the write-ahead log, so all of them poll"
-          runbook_url: docs/runbook.md#outboxlognotread
+          runbook_url: docs/runbook.md#cdcreaderdown
 
-      - alert: CleanUpBehind
+      - alert: VacuumBlocked
         expr: max by (service) (outbox_snapshot_age_seconds) > 60
         for: 15m
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.service }}: a transaction {{ $value | humanizeDuration }} old keeps vacuum from cleaning up"
-          runbook_url: docs/runbook.md#cleanupbehind
+          runbook_url: docs/runbook.md#vacuumblocked
 
       # Retention runs every minute, and each run removes every row that is due.
       - alert: RetentionBehind
@@ -154,7 +154,7 @@ groups:
     rules:
       # If a loop ends, its process ends too. A process without gauges waits for its database and has started no loop
       # yet.
-      - alert: LoopDown
+      - alert: TaskDown
         expr: |
           up{job=~".+-(service|relay)"} == 0
           or process_task_up == 0
@@ -163,7 +163,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.job }} at {{ $labels.instance }} does not run, or one of its loops does not"
-          runbook_url: docs/runbook.md#loopdown
+          runbook_url: docs/runbook.md#taskdown
 
       # While a service cannot reach its database, its gauges do not change. This alert shows the fault.
       - alert: RequestsFailing

@@ -133,14 +133,14 @@ tests:
       - { series: 'outbox_snapshot_age_seconds{service="a"}', values: 0+60x20 }
       - { series: 'outbox_snapshot_age_seconds{service="b"}', values: 20 80 3 70 20 80 3 70 20 80 3 70 20 80 3 70 20 80 3 70 20 }
     alert_rule_test:
-      - { alertname: CleanUpBehind, eval_time: 16m, exp_alerts: [] }
-      - alertname: CleanUpBehind
+      - { alertname: VacuumBlocked, eval_time: 16m, exp_alerts: [] }
+      - alertname: VacuumBlocked
         eval_time: 17m
         exp_alerts:
           - exp_labels: { service: a, severity: warning }
             exp_annotations:
               summary: "a: a transaction 17m 0s old keeps vacuum from cleaning up"
-              runbook_url: docs/runbook.md#cleanupbehind
+              runbook_url: docs/runbook.md#vacuumblocked
 
   - name: rows that stay an hour past their time fire, once for all processes; those of a long clean-up do not
     interval: 1m
@@ -283,22 +283,22 @@ tests:
       - { series: 'process_task_up{job="payment-relay", instance="well", task="gauges"}', values: 1x3 }
       - { series: 'up{job="something-else", instance="not-ours"}', values: 0x3 }
     alert_rule_test:
-      - { alertname: LoopDown, eval_time: 1m, exp_alerts: [] }
-      - alertname: LoopDown
+      - { alertname: TaskDown, eval_time: 1m, exp_alerts: [] }
+      - alertname: TaskDown
         eval_time: 2m
         exp_alerts:
           - exp_labels: { job: order-service, instance: gone, severity: critical }
             exp_annotations:
               summary: "order-service at gone does not run, or one of its loops does not"
-              runbook_url: docs/runbook.md#loopdown
+              runbook_url: docs/runbook.md#taskdown
           - exp_labels: { job: payment-service, instance: lame, task: relay, severity: critical }
             exp_annotations:
               summary: "payment-service at lame does not run, or one of its loops does not"
-              runbook_url: docs/runbook.md#loopdown
+              runbook_url: docs/runbook.md#taskdown
           - exp_labels: { job: order-relay, instance: waits, severity: critical }
             exp_annotations:
               summary: "order-relay at waits does not run, or one of its loops does not"
-              runbook_url: docs/runbook.md#loopdown
+              runbook_url: docs/runbook.md#taskdown
 
   - name: server errors are told, client errors are not
     interval: 1m
@@ -324,11 +324,11 @@ tests:
       - { series: 'outbox_wal_active{service="b", instance="1"}', values: 0x20 }
       - { series: 'outbox_wal_active{service="b", instance="2"}', values: 1x20 }
     alert_rule_test:
-      - { alertname: OutboxLogNotRead, eval_time: 6m, exp_alerts: [] }
-      - alertname: OutboxLogNotRead
+      - { alertname: CdcReaderDown, eval_time: 6m, exp_alerts: [] }
+      - alertname: CdcReaderDown
         eval_time: 7m
         exp_alerts:
           - exp_labels: { service: a, severity: warning }
             exp_annotations:
               summary: "a: no relay can read the write-ahead log, so all of them poll"
-              runbook_url: docs/runbook.md#outboxlognotread
+              runbook_url: docs/runbook.md#cdcreaderdown

@@ -103,7 +103,7 @@ impl Scene {
         let log_relay = format!("127.0.0.1:{}", free_port());
         let targets = [("order-service", &pair.orders[0]), ("payment-service", &pair.payments[0]), ("lone", &lone)]
             .map(|(label, service)| target(label, service));
-        // LoopDown does not watch a job of this name, or it would fire until the relay starts.
+        // TaskDown does not watch a job of this name, or it would fire until the relay starts.
         let unborn = Target { job: "unborn".to_owned(), service: "log-relay".to_owned(), address: log_relay.clone() };
         let targets: Vec<Target> = targets.into_iter().chain([unborn]).collect();
         let rules = hurried(&read("deploy/prometheus/rules.yml"));
@@ -204,7 +204,7 @@ impl Scene {
         .await;
         self.lone.kill().await.unwrap();
         new_epoch.commit().await.unwrap();
-        self.fires("LoopDown", "lone").await;
+        self.fires("TaskDown", "lone").await;
         self.lone.start_again().await.unwrap();
         self.fires("OutboxLeasesExpiring", "lone").await;
     }
@@ -259,7 +259,7 @@ impl Scene {
             ("REPLICATION_URL", &elsewhere),
         ];
         let relay = Service::start("outbox-relay", &settings).await.unwrap();
-        self.fires("OutboxLogNotRead", "log-relay").await;
+        self.fires("CdcReaderDown", "log-relay").await;
         relay
     }
 
@@ -301,7 +301,7 @@ async fn every_alert_fires_on_its_fault_and_none_fires_without_one() {
     scene.fires("OutboxEventsFailed", "order-service").await;
     scene.fires("InboxDeadLetters", "payment-service").await;
     scene.fires("InboxEventsParked", "payment-service").await;
-    scene.fires("CleanUpBehind", "order-service").await;
+    scene.fires("VacuumBlocked", "order-service").await;
     scene.fires("RetentionBehind", "order-service").await;
     scene.a_store_forgets().await;
     let _relay = scene.a_log_cannot_be_read().await;
