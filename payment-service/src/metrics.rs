@@ -9,7 +9,7 @@ outbox_core::metrics_table! {
 mod tests {
     #[test]
     fn the_documentation_lists_every_metric() {
-        let table = service_kit::measure::markdown_table(super::ALL);
+        let table = service_kit::telemetry::metrics::markdown_table(super::ALL);
         assert!(include_str!("../../docs/gateway.md").contains(&table), "docs/gateway.md must contain\n{table}");
     }
 }
