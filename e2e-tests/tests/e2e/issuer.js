@@ -1,10 +1,9 @@
 // Runs oauth2-mock-server. POST /mint?ALGORITHM signs the claims in the body, and adds a key for a new algorithm.
 const { json } = require("stream/consumers");
-const { OAuth2Issuer, OAuth2Service } = require("oauth2-mock-server");
+const { OAuth2Server } = require("oauth2-mock-server");
 
-const issuer = new OAuth2Issuer();
+const { issuer, service } = new OAuth2Server();
 issuer.url = process.argv[2];
-const service = new OAuth2Service(issuer);
 
 require("http").createServer(async (request, response) => {
   const [path, kid] = request.url.split("?");

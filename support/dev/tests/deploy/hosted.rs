@@ -90,6 +90,7 @@ async fn every_nats_login_publishes_or_names_its_error() -> Result<()> {
         ("tls", "NATS_CA=./ca NATS_CERT=./cert NATS_KEY=./key", None),
         ("tlsfirst", "NATS_CA=./ca NATS_TLSFIRST=true", None),
         ("websocket", &format!("NATS_URL=ws://127.0.0.1:{port}"), None),
+        ("token", "NATS_TOKEN=secret NATS_JS_DOMAIN=other", Some("request to the broker failed")),
         ("domain", "NATS_USER=me NATS_PASSWORD=secret NATS_INBOX_PREFIX=mine NATS_JS_DOMAIN=hub", None),
     ] {
         let nats = Nats::start_secured(&folder.join(config).with_extension("conf")).await?;
@@ -103,7 +104,7 @@ async fn every_nats_login_publishes_or_names_its_error() -> Result<()> {
         let relay = Service::start("outbox-relay", &settings).await?;
         if let Some(error) = error {
             shows(&relay, "/health/status", error).await;
-            if config != "token" {
+            if !extra[0].ends_with("rotated") {
                 continue;
             }
             std::fs::write(folder.join("rotated"), "secret")?;

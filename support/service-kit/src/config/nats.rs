@@ -60,7 +60,7 @@ pub struct BrokerArgs {
     /// JetStream API prefix.
     #[arg(long, env, global = true)]
     nats_js_api_prefix: Option<String>,
-    /// Reply prefix, instead of `_INBOX_` and the service's name.
+    /// Prefix of reply subjects; by default one for each service.
     #[arg(long, env, global = true)]
     nats_inbox_prefix: Option<String>,
 }

@@ -1,6 +1,6 @@
 //! A lossy log queue, so that a blocked standard error never blocks the service.
 
-use std::backtrace::Backtrace;
+use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -32,7 +32,12 @@ pub fn flush(guard: Option<WorkerGuard>) {
 /// The default hook would block.
 pub fn queue_panics(queue: NonBlocking) {
     std::panic::set_hook(Box::new(move |panic| {
-        let _ = writer(&queue).write_all(format!("{panic}\n{}\n", Backtrace::capture()).as_bytes());
+        let backtrace = Backtrace::capture();
+        let message = match backtrace.status() {
+            BacktraceStatus::Captured => format!("{panic}\n{backtrace}\n"),
+            _ => format!("{panic}\n"),
+        };
+        let _ = writer(&queue).write_all(message.as_bytes());
     }));
 }
 
