@@ -76,7 +76,7 @@ ALTER TABLE inbox_subscriptions
     ADD projection_tables  text[]  NOT NULL DEFAULT '{}';
 
 -- Messages that a service has scheduled for itself. A row stays until its handler commits, so that it can still be cancelled.
-CREATE TABLE timeouts (
+CREATE TABLE inbox_timeouts (
     event_type text        NOT NULL,
     key        text        COLLATE "C" NOT NULL,
     event_id   uuid        NOT NULL UNIQUE,
@@ -88,7 +88,7 @@ CREATE TABLE timeouts (
     PRIMARY KEY (key, event_type)
 );
 
-CREATE INDEX timeouts_due ON timeouts (due_at) WHERE payload IS NOT NULL;
+CREATE INDEX inbox_timeouts_due ON inbox_timeouts (due_at) WHERE payload IS NOT NULL;
 
 -- A projection that outboxctl has emptied, until its service has applied the stream again.
 CREATE TABLE inbox_rebuilds (

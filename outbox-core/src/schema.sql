@@ -15,7 +15,7 @@ coalesce(
      LIMIT 1),
     (SELECT format('row-level security could hide rows of %s: disable it on this table', name)
      FROM unnest('{outbox_events, outbox_deliveries, outbox_sequences, processed_events, inbox_sequences, parked_events,
-                   dead_letters, recovered_events}'::text[]) AS name
+                   dead_letters, inbox_timeouts, recovered_events}'::text[]) AS name
      WHERE row_security_active(to_regclass(name))
      LIMIT 1),
     ''

@@ -66,15 +66,16 @@ pub async fn schedule<E: DomainEvent + Serialize>(
 }
 
 const SCHEDULE: &str = "
-    INSERT INTO timeouts VALUES ($1, $2, $3, now() + $4, $5, $6)
+    INSERT INTO inbox_timeouts VALUES ($1, $2, $3, now() + $4, $5, $6)
     ON CONFLICT (key, event_type) DO UPDATE SET (event_id, due_at, headers, payload) = ($3, now() + $4, $5, $6)";
 
 /// Cancels the timeout of type `E` with this key. Returns false if there is none, or if it has taken effect.
 ///
 /// After `true` and a commit it never takes effect, although an external call may already have been made.
 pub async fn cancel<E: DomainEvent>(tx: &mut Transaction, key: impl ToString) -> sqlx::Result<bool> {
-    let delete =
-        sqlx::query("DELETE FROM timeouts WHERE event_type = $1 AND key = $2").bind(E::TYPE).bind(key.to_string());
+    let delete = sqlx::query("DELETE FROM inbox_timeouts WHERE event_type = $1 AND key = $2")
+        .bind(E::TYPE)
+        .bind(key.to_string());
     Ok(delete.execute(&mut **tx).await?.rows_affected() > 0)
 }
 
@@ -124,10 +125,10 @@ impl Dispatcher {
 
 const PARK_DUE: &str = "
     WITH due AS (
-        SELECT * FROM timeouts WHERE payload IS NOT NULL AND due_at <= now() AND event_type = ANY ($2)
+        SELECT * FROM inbox_timeouts WHERE payload IS NOT NULL AND due_at <= now() AND event_type = ANY ($2)
         ORDER BY due_at LIMIT $3 FOR UPDATE SKIP LOCKED
     ), moved AS (
-        UPDATE timeouts SET headers = NULL, payload = NULL WHERE event_id = ANY (ARRAY(SELECT event_id FROM due))
+        UPDATE inbox_timeouts SET headers = NULL, payload = NULL WHERE event_id = ANY (ARRAY(SELECT event_id FROM due))
     )
     INSERT INTO parked_events (consumer, source, subject, event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type,
                                headers, payload, reason, next_attempt_at)
@@ -143,7 +144,7 @@ struct UnlessCancelled {
 impl ErasedHandler for UnlessCancelled {
     fn call(&self, envelope: Arc<Envelope>) -> HandlerFuture<'_, Called> {
         Box::pin(async move {
-            let pending = sqlx::query("SELECT FROM timeouts WHERE event_id = $1").bind(envelope.id);
+            let pending = sqlx::query("SELECT FROM inbox_timeouts WHERE event_id = $1").bind(envelope.id);
             Ok(match with_db_timeout(pending.fetch_optional(&self.db)).await? {
                 Some(_) => Arc::new((envelope.id, self.inner.call(envelope).await?)) as Called,
                 None => Arc::new(()),
@@ -169,4 +170,4 @@ impl ErasedHandler for UnlessCancelled {
 }
 
 /// A request may lock its row and then cancel. With a lock timeout below `deadlock_timeout`, the handler gives way.
-const TAKE: &str = "DELETE FROM timeouts WHERE event_id = $1 RETURNING set_config('lock_timeout', '250ms', true)";
+const TAKE: &str = "DELETE FROM inbox_timeouts WHERE event_id = $1 RETURNING set_config('lock_timeout', '250ms', true)";

@@ -164,7 +164,7 @@ async fn status_shows_an_unfinished_rebuild_and_an_overdue_timeout() {
     let setup = "
         CREATE TABLE totals AS SELECT 1;
         UPDATE inbox_subscriptions SET projection_tables = '{totals}', has_external_calls = true;
-        INSERT INTO timeouts VALUES ('Expired', 'key', gen_random_uuid(), now() - interval '1 minute', '{}', '')";
+        INSERT INTO inbox_timeouts VALUES ('Expired', 'key', gen_random_uuid(), now() - interval '1 minute', '{}', '')";
     test_support::things::run(&outbox.db, setup).await;
     assert_contains(
         &ctl.run(&["rebuild", "ledger"]).await.out,

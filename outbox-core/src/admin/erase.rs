@@ -219,7 +219,7 @@ WHERE (source, aggregate_type, aggregate_id) = ($1, $2, $3) AND erased_sequence 
 const WAKE_SUCCESSOR: &str =
     concat!("UPDATE parked_events SET next_attempt_at = now() WHERE aggregate_sequence = $4 + 1 AND", of_aggregate!());
 
-const DELETE_TIMEOUTS: &str = "DELETE FROM timeouts WHERE headers ->> 'ce-aggregatetype' = $2 AND key = $3";
+const DELETE_TIMEOUTS: &str = "DELETE FROM inbox_timeouts WHERE headers ->> 'ce-aggregatetype' = $2 AND key = $3";
 const DELETE_PARKED: &str = concat!("DELETE FROM parked_events WHERE aggregate_sequence <= $4 AND", of_aggregate!());
 
 const DELETE_DEAD_LETTERS: &str =

@@ -202,7 +202,7 @@ SELECT (
 ) AS retrying";
 
 const OVERDUE_TIMEOUTS: &str = "
-SELECT event_type, count(*) FROM timeouts WHERE payload IS NOT NULL AND due_at < now() - interval '10 seconds' GROUP BY 1";
+SELECT event_type, count(*) FROM inbox_timeouts WHERE payload IS NOT NULL AND due_at < now() - interval '10 seconds' GROUP BY 1";
 
 const INBOXES: &str = "
 SELECT consumer, coalesce(processed.count, 0) AS processed_last_minute, coalesce(dead.count, 0) AS dead_letters
