@@ -28,7 +28,7 @@ struct Cli {
     #[command(flatten, next_help_heading = "Global options")]
     connection: ConnectionArgs,
     /// Print JSON.
-    #[arg(long, global = true)]
+    #[arg(long, global = true, help_heading = "Global options")]
     json: bool,
     #[command(subcommand)]
     command: Command,

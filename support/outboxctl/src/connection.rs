@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use outbox_core::Broker;
 use outbox_core::admin::Operator;
+use service_kit::config::BrokerArgs;
 use service_kit::{ConnectionSettings, StartError};
 use sqlx::postgres::PgPoolOptions;
 
@@ -17,28 +18,20 @@ pub struct ConnectionArgs {
     /// PostgreSQL database of the service.
     #[arg(long, env, global = true, hide_env_values = true)]
     database_url: Option<String>,
-    /// NATS with JetStream.
-    #[arg(
-        long,
-        env,
-        global = true,
-        hide_env_values = true,
-        value_name = "URL[,URL]",
-        default_value = "nats://127.0.0.1:4222"
-    )]
-    nats_url: String,
     /// PostgreSQL database of the other service.
     #[arg(long, env, global = true, hide_env_values = true)]
     peer_database_url: Option<String>,
     /// Your name in the audit log [default: your user name].
     #[arg(long, env, global = true)]
     operator: Option<String>,
+    #[command(flatten)]
+    broker: BrokerArgs,
 }
 
 /// No method waits for a server, so an invalid setting is reported even during an outage.
 impl ConnectionArgs {
     pub async fn broker(&self) -> Result<Broker, Error> {
-        Ok(Broker::connect(&self.nats_url, "outboxctl").await?)
+        Ok(self.broker.connect("outboxctl").await?)
     }
 
     pub fn database(&self) -> Result<Operator, Error> {

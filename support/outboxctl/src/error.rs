@@ -8,8 +8,7 @@ use outbox_core::admin::OperatorError;
 pub enum Error {
     #[error("{0}")]
     Usage(&'static str),
-    #[error(transparent)]
-    BrokerSetting(#[from] outbox_core::BrokerError),
+
     #[error(transparent)]
     Start(#[from] service_kit::StartError),
     #[error(transparent)]

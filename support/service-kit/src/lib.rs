@@ -19,5 +19,5 @@ pub use http::admin::admin;
 pub use http::server::{Limits, bind, serve};
 pub use service::{AppState, Service};
 pub use start::{StartError, run_program};
-pub use supervisor::{Supervisor, retry_setup};
+pub use supervisor::{Supervisor, retry_setup, stop_signal};
 pub use telemetry::traces::trace_link;

@@ -188,7 +188,7 @@ where
 }
 
 /// Registers for SIGTERM and SIGINT before the first poll.
-fn stop_signal() -> impl Future<Output = ()> {
+pub fn stop_signal() -> impl Future<Output = ()> {
     let [terminate, interrupt] = [SignalKind::terminate(), SignalKind::interrupt()].map(signal);
     let wait = async |signal: std::io::Result<Signal>| match signal {
         Ok(mut signal) => _ = signal.recv().await,

@@ -43,6 +43,7 @@ impl ServeArgs {
             return Ok(service_kit::check_health(self.ui_addr).await);
         }
         let mut token = self.ui_token.filter(|token| !token.is_empty());
+        token.as_ref().map(|token| service_kit::config::secret("UI_TOKEN", token)).transpose()?;
         if token.is_none() && self.allow_changes {
             log(format!("log in with the password {}", token.insert(Uuid::new_v4().simple().to_string())));
         }

@@ -50,7 +50,10 @@ pub(super) async fn guard(State(access): State<Access>, request: Request, next: 
 fn authenticate(request: &Request, token: &str) -> bool {
     // A browser's first request has no credentials; that is not a failed login.
     let Some(header) = request.headers().get(AUTHORIZATION) else { return false };
-    let is_valid = password(header).is_some_and(|password| password.ct_eq(token.as_bytes()).into());
+    // Read for each request, so that a token in a file can be rotated.
+    let token = service_kit::config::secret("UI_TOKEN", token).map_err(crate::output::log).unwrap_or_default();
+    let is_valid =
+        !token.is_empty() && password(header).is_some_and(|password| password.ct_eq(token.as_bytes()).into());
     if !is_valid {
         crate::output::log(format!("failed login: {} {}", request.method(), request.uri().path()));
     }
