@@ -59,6 +59,7 @@ pub struct Service {
     migrations: Migrator,
     stream: Option<StreamSpec>,
     consumers: Vec<(Subscription, Factory<Handlers>)>,
+    timeouts: Vec<Factory<Handlers>>,
     tasks: Vec<(&'static str, Task)>,
     tables: Vec<Table>,
     metrics: Vec<Metric>,
@@ -75,6 +76,7 @@ impl Service {
             migrations: Migrator::with_migrations(Vec::new()),
             stream: None,
             consumers: Vec::new(),
+            timeouts: Vec::new(),
             tasks: Vec::new(),
             tables: Vec::new(),
             metrics: Vec::new(),
@@ -100,7 +102,15 @@ impl Service {
         subscription: Subscription,
         handlers: impl FnOnce(&AppState) -> Handlers + Send + 'static,
     ) -> Self {
+        let subscription =
+            self.config.consumer.consumer_start.into_iter().fold(subscription, Subscription::starting_at);
         self.consumers.push((subscription, Box::new(handlers)));
+        self
+    }
+
+    /// Handles its [`timeouts`](outbox_core::timeouts) with these handlers.
+    pub fn with_timeouts(mut self, handlers: impl FnOnce(&AppState) -> Handlers + Send + 'static) -> Self {
+        self.timeouts.push(Box::new(handlers));
         self
     }
 
@@ -209,6 +219,9 @@ impl Service {
         };
         let Some(()) = retry_setup(&process, schema).await? else { return Ok(ExitCode::SUCCESS) };
         let mut runtime = stream.into_iter().fold(Runtime::new(outbox, broker, settings), Runtime::publish);
+        for handlers in self.timeouts {
+            runtime = runtime.timeouts(handlers(&state));
+        }
         for (subscription, handlers) in self.consumers {
             runtime = runtime.subscribe(subscription, handlers(&state));
         }
