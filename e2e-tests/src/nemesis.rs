@@ -195,10 +195,10 @@ impl Stack {
             Fault::Stop(victims) => drop(try_join_all(self.all(victims).map(|it| self.stop(it, Signal::TERM))).await?),
             Fault::Freeze(victims) => drop(try_join_all(self.all(victims).map(|it| it.service.freeze())).await?),
             Fault::Server(Server::Postgres, Outage::Stop) => self.postgres.stop().await?,
-            Fault::Server(Server::Postgres, Outage::Crash) => self.postgres.stop_at_once().await?,
+            Fault::Server(Server::Postgres, Outage::Crash) => self.postgres.kill().await?,
             Fault::Server(Server::Postgres, Outage::Freeze) => self.postgres.freeze().await?,
             Fault::Server(Server::Nats, Outage::Stop) => self.nats.stop().await?,
-            Fault::Server(Server::Nats, Outage::Crash) => self.nats.stop_at_once().await?,
+            Fault::Server(Server::Nats, Outage::Crash) => self.nats.kill().await?,
             Fault::Server(Server::Nats, Outage::Freeze) => self.nats.freeze().await?,
             Fault::Server(Server::Nats, Outage::Forget) => {
                 let copy = self.nats.save_store().await?;
@@ -226,12 +226,12 @@ impl Stack {
     async fn end(&self, fault: &Fault) -> anyhow::Result<()> {
         match fault {
             Fault::Kill(victims) | Fault::Stop(victims) => {
-                try_join_all(self.all(victims).map(|it| it.service.start_again())).await?;
+                try_join_all(self.all(victims).map(|it| it.service.restart())).await?;
             }
             Fault::Freeze(victims) => drop(try_join_all(self.all(victims).map(|it| it.service.thaw())).await?),
-            Fault::Server(Server::Postgres, Outage::Stop | Outage::Crash) => self.postgres.start_again().await?,
+            Fault::Server(Server::Postgres, Outage::Stop | Outage::Crash) => self.postgres.restart().await?,
             Fault::Server(Server::Postgres, Outage::Freeze) => self.postgres.thaw().await?,
-            Fault::Server(Server::Nats, Outage::Stop | Outage::Crash) => self.nats.start_again().await?,
+            Fault::Server(Server::Nats, Outage::Stop | Outage::Crash) => self.nats.restart().await?,
             Fault::Server(Server::Nats, Outage::Freeze) => self.nats.thaw().await?,
             Fault::Server(_, Outage::Forget) => {
                 let copy = self.store.lock().unwrap_or_else(PoisonError::into_inner).take();

@@ -167,7 +167,7 @@ impl Broker {
 
     /// Makes a request that only reads, and repeats it if its connection ends before the reply: the client may end the
     /// connection over a message that it cannot read.
-    pub async fn repeat_if_lost<T, F: Future<Output = T>>(&self, request: impl Fn() -> F) -> T {
+    pub async fn retry_on_reconnect<T, F: Future<Output = T>>(&self, request: impl Fn() -> F) -> T {
         loop {
             let connection = self.connections();
             tokio::select! {
@@ -220,7 +220,7 @@ impl Broker {
     async fn stored_message(&self, stream: &str, request: Value) -> Result<Option<StoredMessage>, BrokerError> {
         let subject = format!("STREAM.MSG.GET.{stream}");
         let jetstream = self.jetstream(REQUEST_TIMEOUT);
-        let reply = self.repeat_if_lost(|| jetstream.request(subject.clone(), &request)).await;
+        let reply = self.retry_on_reconnect(|| jetstream.request(subject.clone(), &request)).await;
         match reply.map_err(BrokerError::request)? {
             Response::Ok(response) => message::stored(response).map(Some).map_err(BrokerError::request),
             Response::Err { error } if error.error_code() == ErrorCode::NO_MESSAGE_FOUND => Ok(None),

@@ -14,7 +14,7 @@ use crate::consumer::Subscription;
 use crate::database::with_db_timeout;
 use crate::health::Health;
 use crate::incidents::IncidentKind;
-use crate::measure;
+use crate::metric;
 use crate::states::with_states;
 
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -63,20 +63,20 @@ impl Gauges {
         self.count_lag().await;
         for (name, pool) in &self.pools {
             let idle = pool.num_idle() as f64;
-            metrics::gauge!(measure::POOL, "pool" => *name, "state" => "used").set(f64::from(pool.size()) - idle);
-            metrics::gauge!(measure::POOL, "pool" => *name, "state" => "idle").set(idle);
+            metrics::gauge!(metric::POOL, "pool" => *name, "state" => "used").set(f64::from(pool.size()) - idle);
+            metrics::gauge!(metric::POOL, "pool" => *name, "state" => "idle").set(idle);
         }
         let states: Vec<(String, i64, f64)> = sqlx::query_as(COUNT_UNPUBLISHED).fetch_all(&self.db).await?;
         let waiting = states.iter().filter(|(state, ..)| state != "failed" && state != "blocked");
-        metrics::gauge!(measure::OLDEST_UNPUBLISHED).set(waiting.map(|(.., age)| *age).fold(0.0, f64::max));
+        metrics::gauge!(metric::OLDEST_UNPUBLISHED).set(waiting.map(|(.., age)| *age).fold(0.0, f64::max));
         for name in ["ready", "scheduled", "leased", "blocked", "failed"] {
             let count = states.iter().find(|(state, ..)| state == name).map_or(0, |(_, count, _)| *count);
-            metrics::gauge!(measure::EVENTS, "state" => name).set(count as f64);
+            metrics::gauge!(metric::EVENTS, "state" => name).set(count as f64);
         }
         let incidents: HashMap<String, i64> =
             sqlx::query_as(COUNT_INCIDENTS).fetch_all(&self.db).await?.into_iter().collect();
         for &kind in IncidentKind::VARIANTS {
-            metrics::gauge!(measure::LOSSES, "kind" => kind)
+            metrics::gauge!(metric::INCIDENTS, "kind" => kind)
                 .set(incidents.get(kind).copied().unwrap_or_default() as f64);
         }
         self.report_old_transaction().await?;
@@ -89,9 +89,9 @@ impl Gauges {
     async fn count_inbox(&self) -> sqlx::Result<()> {
         let query = sqlx::query_as(COUNT_INBOX).bind(&self.inboxes);
         let (gap, retry, dead): (i64, i64, i64) = query.fetch_one(&self.db).await?;
-        metrics::gauge!(measure::PARKED, "reason" => "gap").set(gap as f64);
-        metrics::gauge!(measure::PARKED, "reason" => "retry").set(retry as f64);
-        metrics::gauge!(measure::DEAD_LETTERS).set(dead as f64);
+        metrics::gauge!(metric::PARKED, "reason" => "gap").set(gap as f64);
+        metrics::gauge!(metric::PARKED, "reason" => "retry").set(retry as f64);
+        metrics::gauge!(metric::DEAD_LETTERS).set(dead as f64);
         Ok(())
     }
 
@@ -104,8 +104,8 @@ impl Gauges {
                 Err(_) => return,
             };
             let consumer = &subscription.durable;
-            metrics::gauge!(measure::PENDING, "consumer" => consumer.clone()).set(pending as f64);
-            metrics::gauge!(measure::ACK_PENDING, "consumer" => consumer.clone()).set(ack_pending as f64);
+            metrics::gauge!(metric::PENDING, "consumer" => consumer.clone()).set(pending as f64);
+            metrics::gauge!(metric::ACK_PENDING, "consumer" => consumer.clone()).set(ack_pending as f64);
         }))
         .await;
     }
@@ -113,7 +113,7 @@ impl Gauges {
     /// Logs the transaction that keeps vacuum from removing dead rows of the outbox, because claims grow slow.
     async fn report_old_transaction(&self) -> sqlx::Result<()> {
         let oldest = oldest_transaction(&self.db).await?;
-        metrics::gauge!(measure::SNAPSHOT_AGE).set(oldest.as_ref().map_or(0.0, |oldest| oldest.age_seconds));
+        metrics::gauge!(metric::SNAPSHOT_AGE).set(oldest.as_ref().map_or(0.0, |oldest| oldest.age_seconds));
         let old = oldest.filter(|oldest| oldest.age_seconds > OLD_TRANSACTION_SECONDS);
         let pid = old.as_ref().map_or(0, |old| old.pid);
         // Only once for each transaction.

@@ -19,7 +19,7 @@ mod database;
 mod derived;
 mod health;
 mod incidents;
-pub mod measure;
+pub mod metric;
 mod schema;
 mod source;
 mod stream;

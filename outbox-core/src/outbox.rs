@@ -13,7 +13,7 @@ use crate::health::Health;
 use crate::trace::TraceLink;
 use crate::wakeup::Wakeup;
 use crate::wire::{WireError, check_extensions, is_event_type};
-use crate::{crash_point, derived, measure};
+use crate::{crash_point, derived, metric};
 
 /// A handle to the outbox in one database. Create one for each process, and clone it.
 #[derive(Debug, Clone)]
@@ -273,7 +273,7 @@ async fn insert(tx: &mut PgConnection, events: &[NewEvent]) -> Result<(), Append
     if existing > 0 && derived::resolve_recovered(tx, &ids).await? < existing {
         return Err(AppendError::DuplicateEvent);
     }
-    events.iter().for_each(|event| measure::count(measure::APPENDED, event.event_type));
+    events.iter().for_each(|event| metric::count(metric::APPENDED, event.event_type));
     Ok(())
 }
 

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use crate::config::RetentionConfig;
 use crate::database::{interval, with_db_timeout};
 use crate::health::Health;
-use crate::measure;
+use crate::metric;
 
 /// The interval of idle polls and of lag measurements.
 const INTERVAL: Duration = Duration::from_secs(60);
@@ -62,7 +62,7 @@ impl Retention {
             let lag = format!("SELECT extract(epoch FROM now() - $1::interval - min({since}))::float8 FROM {name}");
             let query = sqlx::query_scalar(AssertSqlSafe(lag)).bind(interval(*age)).fetch_one(&self.db);
             let lag: Option<f64> = with_db_timeout(query).await?;
-            metrics::gauge!(measure::RETENTION_LAG, "table" => *name).set(lag.unwrap_or_default().max(0.0));
+            metrics::gauge!(metric::RETENTION_LAG, "table" => *name).set(lag.unwrap_or_default().max(0.0));
         }
         Ok(())
     }

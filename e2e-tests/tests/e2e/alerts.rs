@@ -11,7 +11,7 @@ use sqlx::{Connection, PgConnection, PgPool};
 use test_support::{Nats, Postgres, Prometheus, Proxy, Target, eventually, free_port, http_client};
 use uuid::Uuid;
 
-use crate::support::SOON;
+use crate::support::WAIT_TIMEOUT;
 use crate::support::http::order_of;
 use crate::support::monitoring::{alerts, dashboard_queries, read, without_variables};
 use test_support::rows::insert_published;
@@ -99,7 +99,7 @@ impl Scene {
         ];
         let lone = Service::start("order-service", &settings).await.unwrap();
         let pair = pair.start().await;
-        lone.wait_until_ready(SOON).await.unwrap();
+        lone.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
         let log_relay = format!("127.0.0.1:{}", free_port());
         let targets = [("order-service", &pair.orders[0]), ("payment-service", &pair.payments[0]), ("lone", &lone)]
             .map(|(label, service)| target(label, service));
@@ -146,7 +146,7 @@ impl Scene {
             (r#"sum(outbox_published_total{service="lone"})"#, "2"),
             ("count(up == 1)", "3"),
         ] {
-            eventually(SOON, query, async || {
+            eventually(WAIT_TIMEOUT, query, async || {
                 let found = self.prometheus.query(query).await.map_err(|error| error.to_string())?;
                 if found.len() == 1 && found[0]["value"][1] == expected { Ok(()) } else { Err(format!("{found:?}")) }
             })
@@ -174,7 +174,7 @@ impl Scene {
         insert(&self.pair.orders_db, 1, 2..=2, "OrderPaid").await;
         self.pair.place(REJECTED, "EUR").await;
         let to_be_seen = "SELECT (SELECT count(*) FROM parked_events) + (SELECT count(*) FROM dead_letters)";
-        eventually(SOON, "payment-service has them", async || {
+        eventually(WAIT_TIMEOUT, "payment-service has them", async || {
             let seen: i64 = sqlx::query_scalar(to_be_seen).fetch_one(&self.pair.payments_db).await.unwrap();
             if seen == 2 { Ok(()) } else { Err(seen) }
         })
@@ -196,7 +196,7 @@ impl Scene {
         let mut new_epoch = self.lone_db.begin().await.unwrap();
         sqlx::query("UPDATE outbox_stream_epoch SET epoch = epoch + 1").execute(&mut *new_epoch).await.unwrap();
         insert(&self.lone_db, 1, 1..=5_000, "OrderPaid").await;
-        eventually(SOON, "its relay holds events", async || {
+        eventually(WAIT_TIMEOUT, "its relay holds events", async || {
             let leased = "SELECT count(*) FROM outbox_deliveries WHERE lease_id IS NOT NULL";
             let leased: i64 = sqlx::query_scalar(leased).fetch_one(&self.lone_db).await.unwrap();
             if leased > 0 { Ok(()) } else { Err(leased) }
@@ -205,7 +205,7 @@ impl Scene {
         self.lone.kill().await.unwrap();
         new_epoch.commit().await.unwrap();
         self.fires("TaskDown", "lone").await;
-        self.lone.start_again().await.unwrap();
+        self.lone.restart().await.unwrap();
         self.fires("OutboxLeasesExpiring", "lone").await;
     }
 
@@ -220,7 +220,7 @@ impl Scene {
         self.fires_while("OutboxBacklogGrowing", "lone", orders_come).await;
         self.fires("OutboxEventsLate", "lone").await;
 
-        self.lone_nats.start_again().await.unwrap();
+        self.lone_nats.restart().await.unwrap();
         eventually(FIRES_WITHIN, "alerts end with their fault", async || {
             let firing = self.prometheus.firing().await.map_err(|error| error.to_string())?;
             let is_outbox =
@@ -273,7 +273,7 @@ impl Scene {
     async fn dashboard_shows_something_everywhere(&self) {
         for query in dashboard_queries() {
             // A scrape that times out hides the series of its target until the next one.
-            eventually(SOON, &query, async || {
+            eventually(WAIT_TIMEOUT, &query, async || {
                 let found = self.prometheus.query(&without_variables(&query)).await.unwrap();
                 if found.is_empty() { Err("nothing to show") } else { Ok(()) }
             })

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use test_support::{eventually, free_port, http_client, node_with};
 use uuid::Uuid;
 
-use crate::support::SOON;
+use crate::support::WAIT_TIMEOUT;
 use crate::support::health::becomes_unready;
 use crate::support::http::{order_of, send};
 
@@ -20,7 +20,7 @@ async fn customers_reach_only_their_own_data_through_key_rotation_and_an_issuer_
     let http = http_client();
     let mint = async |algorithm: &str, claims: Value| {
         let request = async || http.post(format!("{url}/mint?{algorithm}")).json(&claims).send().await?.text().await;
-        eventually(SOON, "a token", request).await
+        eventually(WAIT_TIMEOUT, "a token", request).await
     };
     let orders = pair.orders[0].url("/orders");
     let get = |url: &str, token: &str| send(http.get(url).bearer_auth(token));
@@ -40,7 +40,7 @@ async fn customers_reach_only_their_own_data_through_key_rotation_and_an_issuer_
     assert_eq!(place(Uuid::new_v5(&Uuid::NAMESPACE_OID, b"bob"), &bob).await.status, 201);
 
     let by_order = pair.payments[0].url(&format!("/payments?order_id={id}"));
-    let payment = eventually(SOON, "the payment", async || {
+    let payment = eventually(WAIT_TIMEOUT, "the payment", async || {
         get(&by_order, &alice).await.json()["id"].as_str().map(str::to_owned).ok_or(())
     })
     .await;

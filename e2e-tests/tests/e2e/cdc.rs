@@ -3,7 +3,7 @@
 use e2e_tests::{Pair, Service};
 use test_support::{eventually, http_client};
 
-use crate::support::SOON;
+use crate::support::WAIT_TIMEOUT;
 use crate::support::load::{unforgiving, while_orders_come};
 use crate::support::outboxctl::Ctl;
 use crate::support::ui_server::UiServer;
@@ -17,14 +17,14 @@ async fn pair_without_relay() -> Pair {
 async fn relay(pair: &Pair, way: &str) -> Service {
     let settings = [("DATABASE_URL", pair.orders_url.as_str()), ("NATS_URL", pair.nats.url()), ("RELAY", way)];
     let relay = Service::start("outbox-relay", &settings).await.unwrap();
-    relay.wait_until_ready(SOON).await.unwrap();
+    relay.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
     relay
 }
 
 /// Waits until the relay reads the log (1), or knows that it does not (0).
 pub async fn reads_the_log(relay: &Service, expected: u8) {
     let expected = format!("outbox_wal_active {expected}");
-    eventually(SOON, &expected, async || {
+    eventually(WAIT_TIMEOUT, &expected, async || {
         let page = http_client().get(relay.admin_url("/metrics")).send().await?.text().await?;
         anyhow::ensure!(page.lines().any(|line| line == expected), "not yet");
         Ok(())
@@ -45,7 +45,7 @@ async fn relays_change_to_the_log_and_back_while_orders_come() {
                 let flow = http_client().get(page.url("/flow")).send().await.unwrap().text().await.unwrap();
                 assert!(flow.contains("reads the WAL"), "{flow}");
             }
-            running.terminate(SOON).await.unwrap();
+            running.terminate(WAIT_TIMEOUT).await.unwrap();
             running = next;
             let order = pair.place(100, "EUR").await;
             paid.push(pair.order_becomes(order.id, "paid").await.id);

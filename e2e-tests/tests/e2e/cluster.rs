@@ -7,7 +7,7 @@ use e2e_tests::Checker;
 use futures::TryStreamExt;
 use test_support::{Nats, eventually};
 
-use crate::support::SOON;
+use crate::support::WAIT_TIMEOUT;
 use crate::support::load::{unforgiving, while_orders_come};
 use test_support::rows::count;
 
@@ -33,13 +33,14 @@ async fn a_cluster_whose_leaders_die_under_load_loses_and_doubles_nothing() {
             // Orders pass between two failures.
             tokio::time::sleep(QUIET).await;
             let leader = leader_of(&nodes, stream).await;
-            nodes[leader].stop_at_once().await.expect("a node can be killed");
+            nodes[leader].kill().await.expect("a node can be killed");
             // Without it, and without anybody's help.
             let order = pair.place(100, "EUR").await;
             pair.order_becomes(order.id, "paid").await;
             without_a_leader.push(order.id);
-            nodes[leader].start_again().await.expect("a node can be started again");
-            eventually(3 * SOON, "all nodes are up to date", async || replicas_are_current(&nodes[0]).await).await;
+            nodes[leader].restart().await.expect("a node can be started again");
+            eventually(3 * WAIT_TIMEOUT, "all nodes are up to date", async || replicas_are_current(&nodes[0]).await)
+                .await;
         }
         tokio::time::sleep(QUIET).await;
     })
@@ -48,7 +49,7 @@ async fn a_cluster_whose_leaders_die_under_load_loses_and_doubles_nothing() {
     placed.orders.extend(without_a_leader);
     let jetstream = nodes[0].jetstream().await.expect("the cluster answers");
     let checker = Checker { orders_db: &pair.orders_db, payments_db: &pair.payments_db, jetstream };
-    eventually(3 * SOON, "everything comes to its end", async || {
+    eventually(3 * WAIT_TIMEOUT, "everything comes to its end", async || {
         checker.check(&placed.orders).await.map_err(|error| vec![format!("{error:#}")])?
     })
     .await;
@@ -59,7 +60,7 @@ async fn a_cluster_whose_leaders_die_under_load_loses_and_doubles_nothing() {
 
 /// The node that leads a stream, by its number.
 async fn leader_of(nodes: &[Nats], stream: &str) -> usize {
-    let leader = eventually(SOON, "the stream has a leader", async || {
+    let leader = eventually(WAIT_TIMEOUT, "the stream has a leader", async || {
         let info = info(&nodes[0].jetstream().await.map_err(|error| error.to_string())?, stream).await?;
         info.cluster.and_then(|cluster| cluster.leader).ok_or_else(|| "it has none".to_owned())
     })

@@ -14,7 +14,7 @@ use tokio::process::Command;
 use uuid::Uuid;
 
 use crate::cdc::reads_the_log;
-use crate::support::SOON;
+use crate::support::WAIT_TIMEOUT;
 use test_support::things::messages;
 
 const SIGABRT: i32 = 6;
@@ -53,7 +53,7 @@ impl Again {
         let (checker, published_again) = (pair.checker().await, counts.duplicates);
         let sent = messages(&checker.jetstream, "ORDERS").await;
         let times_sent = |id: &Uuid| sent.iter().filter(|message| message.headers["ce-id"] == id.to_string()).count();
-        eventually(SOON, "what its death makes happen again", async || {
+        eventually(WAIT_TIMEOUT, "what its death makes happen again", async || {
             let delivered_again = checker.delivered_again().await.unwrap();
             let asked_again = provider.calls().len() - provider.effects().len();
             let is_seen = match self {
@@ -115,7 +115,8 @@ async fn nothing_is_lost_or_doubled(dies: Dies, point: &str, again: Again) {
         Dies::PaymentService => &mut pair.payments[0],
     };
     let crash = async {
-        let died = tokio::time::timeout(SOON, victim.wait_for_end()).await.expect("the point is reached").unwrap();
+        let died =
+            tokio::time::timeout(WAIT_TIMEOUT, victim.wait_for_end()).await.expect("the point is reached").unwrap();
         has_died.set(true);
         assert_eq!(died.signal(), Some(SIGABRT), "it died of its crash point");
         let marked = "SELECT event_id FROM outbox_deliveries WHERE published_at IS NOT NULL";
@@ -143,7 +144,7 @@ async fn client(orders_url: &str, n: u64) -> (Uuid, bool) {
     tokio::time::sleep(Duration::from_millis(n * 30)).await;
     let key = Uuid::new_v4().to_string();
     let body = json!({"customer_id": Uuid::new_v4(), "total": {"amount": 100, "currency": "EUR"}});
-    let (id, is_replayed) = eventually(SOON, "the order is answered", async || {
+    let (id, is_replayed) = eventually(WAIT_TIMEOUT, "the order is answered", async || {
         let answer = http.post(orders_url).header("Idempotency-Key", &key).json(&body).send().await?;
         let answer = answer.error_for_status()?;
         let is_replayed = answer.headers().contains_key("idempotency-replayed");
@@ -153,7 +154,7 @@ async fn client(orders_url: &str, n: u64) -> (Uuid, bool) {
     })
     .await;
     if n.is_multiple_of(4) {
-        eventually(SOON, "the cancellation is answered", async || {
+        eventually(WAIT_TIMEOUT, "the cancellation is answered", async || {
             http.post(format!("{orders_url}/{id}/cancel")).send().await?.error_for_status()
         })
         .await;

@@ -9,12 +9,12 @@ use e2e_tests::{Pair, PairBuilder, Provider, Reply, Service};
 use sqlx::AssertSqlSafe;
 use test_support::{eventually, http_client};
 
-use crate::support::SOON;
+use crate::support::WAIT_TIMEOUT;
 use crate::support::health::{becomes_ready, becomes_unready};
 use crate::support::http::{answers, send};
 use crate::support::load::{more_orders_are_paid, no_event_is_blamed, unforgiving, while_orders_come};
 use test_support::rows::count;
-use test_support::things::make_room;
+use test_support::things::remove_stream_limits;
 
 /// Several times the longest wait of any retry and of a publish.
 const LONG: Duration = Duration::from_secs(15);
@@ -69,7 +69,7 @@ async fn waits_in_peace(pair: &Pair, back: impl Future<Output = ()>) {
             assert!(lines <= 10, "{lines} lines in {LONG:?}\n{}", service.last_words());
             assert!(kilobytes < 4 * 1024, "{kilobytes} kB more than {}", before.kilobytes);
         }
-        eventually(SOON, "a backlog waits without leases", async || {
+        eventually(WAIT_TIMEOUT, "a backlog waits without leases", async || {
             let waiting = count(&pair.orders_db, "published_at IS NULL AND lease_id IS NULL").await;
             if waiting > 100 { Ok(()) } else { Err(waiting) }
         })
@@ -98,12 +98,12 @@ async fn a_long_broker_outage_from_the_start_costs_no_event_an_attempt() {
     }
     pair.nats.stop().await.unwrap();
     for service in services {
-        service.start_again().await.unwrap();
+        service.restart().await.unwrap();
     }
     for service in services {
         answers(service).await;
     }
-    waits_in_peace(&pair, async { pair.nats.start_again().await.unwrap() }).await;
+    waits_in_peace(&pair, async { pair.nats.restart().await.unwrap() }).await;
 }
 
 #[tokio::test]
@@ -127,7 +127,7 @@ const CONSUMERS: [(&str, &str); 2] = [("payment-service", "ORDERS"), ("order-ser
 /// acknowledged it.
 async fn all_is_acknowledged(jetstream: &jetstream::Context) {
     for (durable, stream) in CONSUMERS {
-        eventually(SOON, &format!("{durable} has acknowledged {stream}"), async || {
+        eventually(WAIT_TIMEOUT, &format!("{durable} has acknowledged {stream}"), async || {
             let messages = jetstream.get_stream(stream).await.unwrap().cached_info().state.messages;
             let consumer: Result<PullConsumer, _> = jetstream.get_consumer_from_stream(durable, stream).await;
             let info = consumer.map_err(|error| error.to_string())?.cached_info().clone();
@@ -206,7 +206,7 @@ async fn events_a_full_stream_refused_follow_in_order_when_it_has_room() {
 
     let (placed, ()) = while_orders_come(&pair, async {
         for service in [&pair.orders[0], &pair.payments[0]] {
-            eventually(SOON, "its relay takes notice", async || {
+            eventually(WAIT_TIMEOUT, "its relay takes notice", async || {
                 if service.log().contains("the broker takes no events") { Ok(()) } else { Err(service.log()) }
             })
             .await;
@@ -217,8 +217,8 @@ async fn events_a_full_stream_refused_follow_in_order_when_it_has_room() {
             assert_eq!(count(db, "failed_at IS NOT NULL").await, 0);
             assert!(count(db, "published_at IS NULL").await > 0);
         }
-        make_room(&jetstream, "PAYMENTS").await;
-        make_room(&jetstream, "ORDERS").await;
+        remove_stream_limits(&jetstream, "PAYMENTS").await;
+        remove_stream_limits(&jetstream, "ORDERS").await;
     })
     .await;
     assert_eq!(placed.turned_away, 0);

@@ -12,7 +12,7 @@ use test_support::{Postgres, Proxy, eventually};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::support::SOON;
+use crate::support::WAIT_TIMEOUT;
 use crate::support::health::{becomes_ready, becomes_unready};
 use crate::support::load::{Clients, no_event_is_blamed, unforgiving, while_orders_come};
 use crate::support::role::start_as_services;
@@ -56,7 +56,7 @@ async fn after_a_failover_to_a_server_without_writes_no_session_to_it_is_kept() 
         both_become_unready(&pair).await;
         // Who starts now waits.
         pair.payments[0].kill().await.unwrap();
-        pair.payments[0].start_again().await.unwrap();
+        pair.payments[0].restart().await.unwrap();
         becomes_unready(&pair.payments[0], "start").await;
         // The outage needs time, so that orders arrive during it.
         tokio::time::sleep(A_WHILE).await;
@@ -108,7 +108,7 @@ async fn sessions_that_are_ended_again_and_again_lose_and_double_nothing() {
     let (placed, ()) = clients
         .run(&pair, async {
             let mut rounds = 0;
-            eventually(3 * SOON, "sessions end during a request", async || {
+            eventually(3 * WAIT_TIMEOUT, "sessions end during a request", async || {
                 end_sessions(&pair).await;
                 // The sessions end at random moments.
                 tokio::time::sleep(Duration::from_millis(fastrand::u64(..100))).await;
@@ -279,7 +279,7 @@ async fn a_commit_of_unknown_outcome_is_found_or_repeated() {
             for guillotine in [&orders_guillotine, &payments_guillotine] {
                 guillotine.is_up.store(true, Ordering::SeqCst);
             }
-            eventually(3 * SOON, "commits are cut before and after they succeed", async || {
+            eventually(3 * WAIT_TIMEOUT, "commits are cut before and after they succeed", async || {
                 let commits = [&orders_guillotine, &payments_guillotine].map(|it| it.commits.load(Ordering::SeqCst));
                 let retries = [&clients.turned_away, &clients.replayed].map(|count| count.load(Ordering::Relaxed));
                 if commits.iter().all(|count| *count >= 10) && !retries.contains(&0) {

@@ -13,7 +13,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use uuid::Uuid;
 
-use crate::support::SOON;
+use crate::support::WAIT_TIMEOUT;
 use crate::support::http::{connect, order_of, raw_post, send, try_send};
 use crate::support::load::{no_event_is_blamed, unforgiving, while_orders_come};
 use test_support::rows::count;
@@ -62,7 +62,7 @@ async fn processes_whose_clocks_differ_by_twenty_minutes_keep_the_promise() {
         ];
         let needed = &needed[..if name == "payment-service" { 4 } else { 3 }];
         let service = Service::start(name, &[needed, &settings].concat()).await.unwrap();
-        service.wait_until_ready(SOON).await.unwrap();
+        service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
         if name == "order-service" { pair.orders.push(service) } else { pair.payments.push(service) }
     }
     let (placed, ()) = while_orders_come(&pair, async {
@@ -94,7 +94,7 @@ async fn a_relay_frozen_beyond_its_lease_changes_nothing_when_it_wakes() {
         let timing = [("RELAY_LEASE", "2s"), ("RELAY_PUBLISH_TIMEOUT", "1s")];
         let settings = [&timing[..], &[("DATABASE_URL", &database), ("NATS_URL", nats.url())], more].concat();
         let relay = Service::start("outbox-relay", &settings).await.unwrap();
-        relay.wait_until_ready(SOON).await.unwrap();
+        relay.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
         relay
     };
     // It freezes when it has published what it holds, and before it marks it.
@@ -102,21 +102,23 @@ async fn a_relay_frozen_beyond_its_lease_changes_nothing_when_it_wakes() {
     let id = Uuid::now_v7();
     outbox.insert(id, 1..=20, "ThingHappened").await;
     let mut stream = outbox.jetstream.get_stream(&outbox.name.name).await.unwrap();
-    eventually(SOON, "it has published them", async || match stream.info().await.unwrap().state.messages {
+    eventually(WAIT_TIMEOUT, "it has published them", async || match stream.info().await.unwrap().state.messages {
         20 => Ok(()),
         published => Err(published),
     })
     .await;
     let _other = relay(&[]).await;
-    eventually(SOON, "another relay takes them over", async || match outbox.count("published_at IS NULL").await {
-        0 => Ok(()),
-        left => Err(left),
+    eventually(WAIT_TIMEOUT, "another relay takes them over", async || {
+        match outbox.count("published_at IS NULL").await {
+            0 => Ok(()),
+            left => Err(left),
+        }
     })
     .await;
     let published = outbox.rows().await;
 
     frozen.thaw().await.unwrap();
-    eventually(SOON, "it has noticed", async || {
+    eventually(WAIT_TIMEOUT, "it has noticed", async || {
         let metrics = send(http_client().get(frozen.admin_url("/metrics"))).await.body;
         if metrics.contains("outbox_lost_leases_total 20\n") { Ok(()) } else { Err(frozen.last_words()) }
     })
@@ -163,13 +165,13 @@ async fn services_stopped_mid_work_leave_no_lease_behind() {
                 // Without them it has less time to finish, and is told to stop at another moment.
                 let held = if round % 2 == 0 { half_open_connections(service).await } else { Vec::new() };
                 let asked = Instant::now();
-                let status = service.terminate(SOON).await.unwrap();
+                let status = service.terminate(WAIT_TIMEOUT).await.unwrap();
                 assert_eq!(status.code(), Some(0), "{}", service.last_words());
                 assert!(asked.elapsed() < GRACE, "it took {:?}\n{}", asked.elapsed(), service.last_words());
                 assert_eq!(count(db, "lease_id IS NOT NULL").await, 0);
                 drop(held);
-                service.start_again().await.unwrap();
-                service.wait_until_ready(SOON).await.unwrap();
+                service.restart().await.unwrap();
+                service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
             }
         }
     })
@@ -209,7 +211,7 @@ async fn ends_when_its_loop_panics(task: &str, point: &str) {
         orders
     };
     let (orders, ()) = tokio::join!(placing, async {
-        eventually(SOON, "readiness says which loop broke", async || {
+        eventually(WAIT_TIMEOUT, "readiness says which loop broke", async || {
             let ready = send(http.get(service.admin_url("/health/status"))).await;
             let how = ready.json()["reasons"][task].as_str().unwrap_or_default().to_owned();
             if ready.status == 503 && how.contains("panic") { Ok(()) } else { Err(ready) }
@@ -224,7 +226,7 @@ async fn ends_when_its_loop_panics(task: &str, point: &str) {
     assert_eq!(service.wait_for_end().await.unwrap().code(), Some(1), "{}", service.last_words());
 
     pair.orders[0].start_again_for_good().await.unwrap();
-    pair.orders[0].wait_until_ready(SOON).await.unwrap();
+    pair.orders[0].wait_until_ready(WAIT_TIMEOUT).await.unwrap();
     let id = |answer: &Value| answer["id"].as_str().unwrap().parse().unwrap();
     let taken = orders.iter().filter(|answer| answer.status == 201).map(|answer| id(&answer.json()));
     pair.all_is_well(&taken.chain([first]).collect()).await;

@@ -10,7 +10,7 @@ use test_support::http_client;
 use test_support::{eventually, free_port};
 use uuid::Uuid;
 
-use crate::support::SOON;
+use crate::support::WAIT_TIMEOUT;
 use crate::support::health::becomes_unready;
 use crate::support::http::send;
 use crate::support::orders::{event_of, is_processed};
@@ -211,7 +211,7 @@ async fn a_gateway_outage_costs_no_order_an_attempt() {
     let pair = pair(&gateway).payment_setting("CONSUMER_MAX_ATTEMPTS", &MAX_ATTEMPTS.to_string()).start().await;
     // First no gateway listens there.
     let mut orders = place_all(&pair, 1..=5).await;
-    eventually(SOON, "payment-service has tried each", async || {
+    eventually(WAIT_TIMEOUT, "payment-service has tried each", async || {
         let parked = "SELECT count(*) FROM parked_events WHERE reason = 'retry'";
         let parked: i64 = sqlx::query_scalar(parked).fetch_one(&pair.payments_db).await.unwrap();
         if parked == 5 { Ok(()) } else { Err(parked) }
@@ -228,7 +228,7 @@ async fn a_gateway_outage_costs_no_order_an_attempt() {
     for order in &orders {
         keys.push(key_of(&pair, order.id, "OrderCreated").await);
     }
-    eventually(SOON, "each was tried far more often than any may fail", async || {
+    eventually(WAIT_TIMEOUT, "each was tried far more often than any may fail", async || {
         let tries: Vec<usize> = keys.iter().map(|key| provider.calls_of(key).len()).collect();
         if tries.iter().all(|tries| *tries >= 3 * MAX_ATTEMPTS) { Ok(()) } else { Err(tries) }
     })
@@ -263,7 +263,7 @@ async fn an_unanswered_charge_is_repeated_without_end_and_delays_no_other() {
         keys.push(key_of(&pair, order.id, "OrderCreated").await);
     }
     let mut neighbours = Vec::new();
-    eventually(SOON, "each has failed more often than an event may", async || {
+    eventually(WAIT_TIMEOUT, "each has failed more often than an event may", async || {
         neighbours.push(pair.place(100, "EUR").await);
         let fewest = keys.iter().map(|key| provider.calls_of(key).len()).min().unwrap_or_default();
         if fewest > 2 * MAX_ATTEMPTS { Ok(()) } else { Err(fewest) }
@@ -293,7 +293,8 @@ async fn a_rejected_charge_is_a_dead_letter_and_its_order_stays_pending() {
     become_all(&pair, &neighbours, "paid").await;
     for order in &rejected {
         let key = key_of(&pair, order.id, "OrderCreated").await;
-        let (reason, _) = eventually(SOON, "the charge is given up", async || dead_letter(&pair, &key).await).await;
+        let (reason, _) =
+            eventually(WAIT_TIMEOUT, "the charge is given up", async || dead_letter(&pair, &key).await).await;
         assert!(reason.contains(&order.total.amount.to_string()), "{reason}");
         assert_eq!(provider.calls_of(&key).len(), 1, "no request is repeated");
         assert_eq!(pair.order(order.id).await, *order);
@@ -303,7 +304,7 @@ async fn a_rejected_charge_is_a_dead_letter_and_its_order_stays_pending() {
     // So is a refund, and the money stays where it is.
     pair.cancel(neighbours[0].id).await;
     let key = key_of(&pair, neighbours[0].id, "OrderCancelled").await;
-    eventually(SOON, "the refund is given up", async || dead_letter(&pair, &key).await).await;
+    eventually(WAIT_TIMEOUT, "the refund is given up", async || dead_letter(&pair, &key).await).await;
     assert_eq!(provider.calls().iter().filter(|call| call.is_refund()).count(), 1, "no request is repeated");
     assert_eq!(pair.order(neighbours[0].id).await.status, "cancelled");
     assert_eq!(pair.payment_of(neighbours[0].id).await.expect("it was captured").status, "captured");
@@ -316,7 +317,7 @@ async fn no_transaction_is_open_while_the_gateway_is_asked() {
     let provider = Provider::start(|_| Reply::Done).await;
     let pair = pair(provider.url()).start().await;
     let is_asked_outside = async |calls: usize| {
-        eventually(SOON, "the gateway is asked", async || match provider.calls().len() {
+        eventually(WAIT_TIMEOUT, "the gateway is asked", async || match provider.calls().len() {
             asked if asked == calls => Ok(()),
             asked => Err(asked),
         })
@@ -347,7 +348,7 @@ async fn an_order_cancelled_while_it_is_charged_gets_its_money_back() {
     let pair = pair(provider.url()).start().await;
     provider.hold();
     let orders = place_all(&pair, [100, 700]).await;
-    eventually(SOON, "a charge is being asked for", async || {
+    eventually(WAIT_TIMEOUT, "a charge is being asked for", async || {
         if provider.calls().is_empty() { Err("no request") } else { Ok(()) }
     })
     .await;
@@ -379,9 +380,9 @@ async fn a_slow_charge_delays_no_order_that_was_fetched_with_it() {
     let delay = |call: &Call| if call.amount() == 1 { Duration::from_hours(1) } else { Duration::from_millis(300) };
     let provider = Provider::start(move |call| Reply::DoneAfter(delay(call))).await;
     let pair = pair(provider.url()).payment_setting("GATEWAY_TIMEOUT", "1h").start().await;
-    pair.payments[0].terminate(SOON).await.unwrap();
+    pair.payments[0].terminate(WAIT_TIMEOUT).await.unwrap();
     let orders = place_all(&pair, (0..30).map(|n| if n % 10 == 0 { 1 } else { 100 })).await;
-    pair.payments[0].start_again().await.unwrap();
+    pair.payments[0].restart().await.unwrap();
 
     let (slow, others): (Vec<_>, Vec<_>) = orders.into_iter().partition(|order| order.total.amount == 1);
     become_all(&pair, &others, "paid").await;
@@ -393,9 +394,9 @@ async fn without_its_gateway_the_service_starts_and_serves_reads_and_an_operator
     let port = free_port();
     let pair = pair(&format!("http://127.0.0.1:{port}")).start().await;
     let service = &pair.payments[0];
-    service.terminate(SOON).await.unwrap();
+    service.terminate(WAIT_TIMEOUT).await.unwrap();
     let orders = place_all(&pair, [100, 200]).await;
-    service.start_again().await.unwrap();
+    service.restart().await.unwrap();
     becomes_unready(service, "OrderCreated handler of consumer payment-service of ORDERS").await;
     assert_eq!(send(http_client().get(service.admin_url("/health/ready"))).await.status, 200);
     assert_eq!(pair.payment_of(orders[0].id).await, None);

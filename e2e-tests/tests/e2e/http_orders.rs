@@ -14,7 +14,7 @@ use time::format_description::well_known::Rfc3339;
 use tokio::io::AsyncWriteExt;
 use uuid::Uuid;
 
-use crate::support::SOON;
+use crate::support::WAIT_TIMEOUT;
 use crate::support::http::{Answer, Lone, connect, order_of, raw_post, send, send_raw};
 
 fn id_of(order: &Value) -> &str {
@@ -56,7 +56,7 @@ async fn a_placed_order_is_answered_whole_and_found_at_its_location() {
     assert_eq!((&order["customer_id"], &order["total"]), (&body["customer_id"], &body["total"]));
     assert_eq!((&order["status"], &order["version"]), (&json!("pending"), &json!(1)));
     let age = OffsetDateTime::now_utc() - time_of(&order, "created_at");
-    assert!(age.abs() < SOON, "{order}");
+    assert!(age.abs() < WAIT_TIMEOUT, "{order}");
     assert_eq!(order["created_at"], order["updated_at"]);
 
     let location = answer.header("location").expect("what is created has a location");
@@ -421,7 +421,7 @@ async fn a_write_runs_to_its_end_though_its_client_has_hung_up() {
     stream.write_all(request.as_bytes()).await.unwrap();
     // Other tests' requests wait for locks in this database too.
     let holder: i32 = sqlx::query_scalar("SELECT pg_backend_pid()").fetch_one(&mut *tx).await.unwrap();
-    eventually(SOON, "the cancellation waits for the lock", async || {
+    eventually(WAIT_TIMEOUT, "the cancellation waits for the lock", async || {
         let waiting = "SELECT count(*) FROM pg_stat_activity
                        WHERE datname = current_database() AND $1 = ANY (pg_blocking_pids(pid))";
         let waiting: i64 = sqlx::query_scalar(waiting).bind(holder).fetch_one(&mut orders.db().await).await.unwrap();
@@ -430,7 +430,7 @@ async fn a_write_runs_to_its_end_though_its_client_has_hung_up() {
     .await;
     drop(stream);
     tx.commit().await.unwrap();
-    eventually(SOON, "the order is cancelled all the same", async || {
+    eventually(WAIT_TIMEOUT, "the order is cancelled all the same", async || {
         let order = get(&orders, &format!("/orders/{id}")).await;
         if order["status"] == "cancelled" { Ok(()) } else { Err(order) }
     })

@@ -12,7 +12,7 @@ use test_support::{eventually, http_client};
 use tokio::task::JoinSet;
 use uuid::Uuid;
 
-use crate::support::SOON;
+use crate::support::WAIT_TIMEOUT;
 use crate::support::health::{becomes_ready, becomes_unready};
 use crate::support::http::{Answer, order_of, send, start_without_broker};
 use test_support::things::{ThingHappened, context};
@@ -58,7 +58,7 @@ async fn assert_turned_away(pair: &Pair, customer: Uuid, key: &str) {
 
 /// Asks until the service takes the order, which may then be there once only.
 async fn is_taken(pair: &Pair, customer: Uuid, key: &str) -> Value {
-    let order = eventually(SOON, "orders are taken again", async || {
+    let order = eventually(WAIT_TIMEOUT, "orders are taken again", async || {
         let answer = post(&pair.orders[0], customer, key).await;
         if answer.status == 201 { Ok(answer.json()) } else { Err(answer) }
     })
@@ -91,7 +91,7 @@ async fn without_a_database_clients_get_503_until_it_returns() {
     assert_turned_away(&pair, customer, key).await;
     becomes_unready(&pair.orders[0], "database").await;
     becomes_unready(&pair.payments[0], "database").await;
-    pair.postgres().start_again().await.unwrap();
+    pair.postgres().restart().await.unwrap();
     let order = is_taken(&pair, customer, key).await;
     becomes_paid(&pair, &order).await;
     becomes_ready(&pair).await;
@@ -113,7 +113,7 @@ async fn without_a_database_clients_get_503_until_it_returns() {
 #[tokio::test]
 async fn orders_placed_without_a_broker_are_paid_when_it_returns() {
     let pair = Pair::builder().own_servers().start().await;
-    pair.nats.stop_at_once().await.unwrap();
+    pair.nats.kill().await.unwrap();
     becomes_unready(&pair.orders[0], "broker").await;
     becomes_unready(&pair.payments[0], "broker").await;
 
@@ -125,7 +125,7 @@ async fn orders_placed_without_a_broker_are_paid_when_it_returns() {
     let missing = get(pair.payments[0].url(&format!("/payments?order_id={}", orders[0].id))).await;
     missing.problem(404);
 
-    pair.nats.start_again().await.unwrap();
+    pair.nats.restart().await.unwrap();
     for order in orders {
         pair.order_becomes(order.id, "paid").await;
     }
@@ -144,11 +144,11 @@ async fn a_service_started_without_a_database_answers_503_until_it_comes() {
     }
     pair.postgres().stop().await.unwrap();
     for service in [&pair.orders[0], &pair.payments[0]] {
-        service.start_again().await.unwrap();
+        service.restart().await.unwrap();
         becomes_unready(service, "start").await;
     }
     assert_turned_away(&pair, customer, "a-key").await;
-    pair.postgres().start_again().await.unwrap();
+    pair.postgres().restart().await.unwrap();
     becomes_ready(&pair).await;
     assert_eq!(post(&pair.orders[0], customer, "a-key").await.status, 201);
 }
@@ -172,9 +172,11 @@ async fn requests_that_pile_up_do_not_keep_the_relay_from_the_database() {
                        WHERE datname = current_database() AND wait_event_type = 'Lock'";
         sqlx::query_scalar(waiting).fetch_one(&pair.orders_db).await.unwrap()
     };
-    eventually(SOON, "requests hold all the connections that they may", async || match connections_in_wait().await {
-        CONNECTIONS_FOR_WRITES => Ok(()),
-        fewer => Err(fewer),
+    eventually(WAIT_TIMEOUT, "requests hold all the connections that they may", async || {
+        match connections_in_wait().await {
+            CONNECTIONS_FOR_WRITES => Ok(()),
+            fewer => Err(fewer),
+        }
     })
     .await;
 
@@ -183,7 +185,7 @@ async fn requests_that_pile_up_do_not_keep_the_relay_from_the_database() {
 
     let event = append(&mut tx, Uuid::now_v7(), 1, &ThingHappened(json!({})), &context()).await.unwrap();
     tx.commit().await.unwrap();
-    eventually(SOON, "the event is published and has taken effect", async || {
+    eventually(WAIT_TIMEOUT, "the event is published and has taken effect", async || {
         let processed = sqlx::query_scalar("SELECT count(*) FROM processed_events WHERE event_id = $1").bind(event);
         match processed.fetch_one(&pair.payments_db).await.unwrap() {
             1 => Ok(()),
@@ -214,7 +216,7 @@ async fn reads_are_answered_while_writes_wait_for_a_lock() {
             tokio::spawn(async move { post(&service, Uuid::new_v4(), &n.to_string()).await })
         })
         .collect();
-    eventually(SOON, "writes hold all the connections that they may", async || {
+    eventually(WAIT_TIMEOUT, "writes hold all the connections that they may", async || {
         // Background tasks wait for this lock too.
         let waiting = "SELECT count(*) FROM pg_stat_activity
                        WHERE datname = current_database() AND wait_event_type = 'Lock'
@@ -250,7 +252,7 @@ async fn clients_that_give_up_on_a_locked_table_turn_readiness_red() {
     assert!(impatient.is_err_and(|error| error.is_timeout()));
     becomes_unready(&service, "requests").await;
     held.rollback().await.unwrap();
-    eventually(SOON, "requests are answered again", async || {
+    eventually(WAIT_TIMEOUT, "requests are answered again", async || {
         let ready = get(service.admin_url("/health/status")).await;
         if ready.json()["reasons"]["requests"].is_null() { Ok(()) } else { Err(ready.body) }
     })

@@ -9,7 +9,7 @@ use sqlx::{Connection, PgConnection, PgPool};
 use test_support::{Nats, Postgres, eventually, free_port, http_client};
 use uuid::Uuid;
 
-use crate::support::SOON;
+use crate::support::WAIT_TIMEOUT;
 use crate::support::health::{becomes_ready, becomes_unready};
 use crate::support::http::{answers, order_of, send, try_send};
 use crate::support::load::{no_event_is_blamed, unforgiving, while_orders_come};
@@ -89,7 +89,7 @@ async fn an_event_that_fails_alone_is_a_dead_letter_while_others_are_paid() {
         sqlx::query_scalar("SELECT count(*) FROM dead_letters").fetch_one(&pair.payments_db).await.unwrap()
     };
 
-    eventually(SOON, "it is a dead letter", async || {
+    eventually(WAIT_TIMEOUT, "it is a dead letter", async || {
         let paid = pair.place(100, "EUR").await.id;
         pair.order_becomes(paid, "paid").await;
         match dead().await {
@@ -108,7 +108,7 @@ async fn services_recover_from_migrations_without_a_restart() {
     let place_and_pay = async || {
         // More than one session has prepared its statements. A stale one responds with 503 until it is replaced.
         for id in futures::future::join_all((0..10).map(|_| pair.place_with_retries(100))).await {
-            eventually(SOON, "the order is paid", async || {
+            eventually(WAIT_TIMEOUT, "the order is paid", async || {
                 let statuses =
                     (pair.api.order(id).await?.status, pair.api.payment_of(id).await?.map(|payment| payment.status));
                 anyhow::ensure!(statuses == ("paid".to_owned(), Some("captured".to_owned())), "{statuses:?}");
@@ -161,7 +161,7 @@ async fn services_started_during_maintenance_wait_for_its_end() {
     sqlx::raw_sql("ALTER DATABASE closed ALLOW_CONNECTIONS true").execute(&mut admin).await.unwrap();
     sqlx::raw_sql("CREATE DATABASE missing").execute(&mut admin).await.unwrap();
     for service in &services {
-        service.wait_until_ready(SOON).await.unwrap();
+        service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
     }
 }
 
@@ -198,7 +198,7 @@ async fn readiness_is_red_while_clients_cannot_place_orders() {
         place().await.problem(503);
         becomes_unready(service, "requests").await;
         run(&pair.orders_db, end).await;
-        service.wait_until_ready(SOON).await.unwrap();
+        service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
         assert_eq!(place().await.status, 201);
     }
     let errors = service.log().lines().filter(|line| line.contains("ERROR")).count();
@@ -210,7 +210,7 @@ async fn a_new_service_is_unready_while_requests_fail_and_not_after_one_failure(
     let database = Postgres::shared().await.unwrap().create_database("parcels").await.unwrap();
     let settings = [("DATABASE_URL", &*database), ("NATS_URL", Nats::shared().await.unwrap().url())];
     let service = Service::start("template-service", &settings).await.unwrap();
-    service.wait_until_ready(SOON).await.unwrap();
+    service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
     let db = PgPool::connect(&database).await.unwrap();
     let create = async || send(http_client().put(service.url(&format!("/parcels/{}", Uuid::now_v7())))).await;
     run(&db, "ALTER TABLE parcels RENAME TO away").await;
@@ -227,7 +227,7 @@ async fn a_new_service_is_unready_while_requests_fail_and_not_after_one_failure(
     create().await.problem(503);
     becomes_unready(&service, "requests").await;
     run(&db, "ALTER TABLE away RENAME TO parcels").await;
-    service.wait_until_ready(SOON).await.unwrap();
+    service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
 }
 
 #[tokio::test]
@@ -254,13 +254,13 @@ async fn readiness_names_why_the_broker_delivers_or_takes_nothing() {
     answers(&service).await;
     is_red_with(&service, "maximum consumers limit reached").await;
     stream.delete_consumer("other").await.unwrap();
-    service.wait_until_ready(SOON).await.unwrap();
+    service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
 
     let until = time::OffsetDateTime::now_utc() + Duration::from_hours(1);
     stream.pause_consumer("payment-service", until).await.unwrap();
     is_red_with(&service, "paused").await;
     stream.resume_consumer("payment-service").await.unwrap();
-    service.wait_until_ready(SOON).await.unwrap();
+    service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
 }
 
 #[tokio::test]

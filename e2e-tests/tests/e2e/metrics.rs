@@ -9,7 +9,7 @@ use test_support::{eventually, http_client};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use uuid::Uuid;
 
-use crate::support::SOON;
+use crate::support::WAIT_TIMEOUT;
 use crate::support::http::{connect, start_without_broker};
 use crate::support::monitoring::all_metrics;
 use crate::support::orders::{event_of, publish_order_event};
@@ -110,8 +110,8 @@ async fn every_metric_appears_with_its_labels_once_its_cause_happened() {
     // Retention looks when it starts, and every minute. The relay cannot read the log again, because the forgotten
     // transaction is older than its slot.
     pair.orders[0].kill().await.unwrap();
-    pair.orders[0].start_again().await.unwrap();
-    pair.orders[0].wait_until_ready(SOON).await.unwrap();
+    pair.orders[0].restart().await.unwrap();
+    pair.orders[0].wait_until_ready(WAIT_TIMEOUT).await.unwrap();
 
     for amount in [200, 300] {
         let order = pair.place(amount, "EUR").await.id;
@@ -152,7 +152,7 @@ async fn every_metric_appears_with_its_labels_once_its_cause_happened() {
     provider.hold();
     let mut metrics = BTreeSet::new();
     let mut seen = BTreeSet::new();
-    eventually(SOON * 2, "every metric has shown something else than 0", async || {
+    eventually(WAIT_TIMEOUT * 2, "every metric has shown something else than 0", async || {
         pair.place(100, "EUR").await;
         for service in pair.orders.iter().chain(&pair.payments) {
             for Series { metric, labels, text, value } in series(&page_of(service).await) {
@@ -224,7 +224,7 @@ async fn no_part_of_a_request_can_add_series_for_ever() {
     let seed = fastrand::u64(..);
     let mut random = fastrand::Rng::with_seed(seed);
     send_junk(&service, &mut random).await;
-    let before = eventually(SOON, "the gauges have values", async || {
+    let before = eventually(WAIT_TIMEOUT, "the gauges have values", async || {
         let page = page_of(&service).await;
         if page.contains("\noutbox_events{") && page.contains("\ninbox_dead_letters ") { Ok(page) } else { Err(page) }
     })

@@ -9,7 +9,7 @@ use test_support::{Postgres, eventually, http_client, program};
 use tokio::process::Command;
 use uuid::Uuid;
 
-use crate::support::SOON;
+use crate::support::WAIT_TIMEOUT;
 use crate::support::orders::{event_of, paid, publish_order_created};
 use crate::support::outboxctl::{Ctl, CtlOutput, capture, kinds};
 
@@ -47,7 +47,7 @@ async fn assert_audits_pass(pair: &Pair, gateway: &Provider, charges: usize) {
 }
 
 async fn is_dead(pair: &Pair, event: Uuid) -> String {
-    eventually(SOON, "the event is a dead letter", async || {
+    eventually(WAIT_TIMEOUT, "the event is a dead letter", async || {
         let reason = sqlx::query_scalar("SELECT reason FROM dead_letters WHERE event_id = $1").bind(event);
         reason.fetch_optional(&pair.payments_db).await.unwrap().ok_or("not yet")
     })
@@ -61,13 +61,13 @@ fn fulfilled(gateway: &Provider, order: Uuid) -> (Vec<Call>, Vec<Call>) {
 }
 
 async fn is_refunded(pair: &Pair, gateway: &Provider, order: Uuid) {
-    eventually(SOON, "the money is returned", async || {
+    eventually(WAIT_TIMEOUT, "the money is returned", async || {
         let (charges, refunds) = fulfilled(gateway, order);
         if charges.len() == refunds.len() { Ok(()) } else { Err((charges, refunds)) }
     })
     .await;
     // Until then, the service rejects a retry of the event.
-    eventually(SOON, "the refund is recorded", async || {
+    eventually(WAIT_TIMEOUT, "the refund is recorded", async || {
         let open = "SELECT count(*) FROM charge_intents WHERE order_id = $1 AND refunded_at IS NULL";
         let open: i64 = sqlx::query_scalar(open).bind(order).fetch_one(&pair.payments_db).await.unwrap();
         if open == 0 { Ok(()) } else { Err(open) }
@@ -94,10 +94,14 @@ async fn two_events_for_one_order_at_once_take_its_money_once() {
     for _ in 0..5 {
         publish_order_created(&pair, order, json!({"amount": 100, "currency": "EUR"})).await;
     }
-    eventually(SOON, "the gateway is asked", async || if gateway.calls().is_empty() { Err("not yet") } else { Ok(()) })
-        .await;
+    eventually(
+        WAIT_TIMEOUT,
+        "the gateway is asked",
+        async || if gateway.calls().is_empty() { Err("not yet") } else { Ok(()) },
+    )
+    .await;
     gateway.release();
-    eventually(SOON, "one is paid, the others are dead letters", async || {
+    eventually(WAIT_TIMEOUT, "one is paid, the others are dead letters", async || {
         let settled = "SELECT (SELECT count(*) FROM payments), (SELECT count(*) FROM dead_letters)";
         let settled: (i64, i64) = sqlx::query_as(settled).fetch_one(&pair.payments_db).await.unwrap();
         if settled == (1, 4) { Ok(()) } else { Err(settled) }
@@ -201,7 +205,7 @@ async fn a_crash_between_a_charge_and_its_refusal_keeps_no_money() {
         .start()
         .await;
     let order = pair.place(100, "EUR").await.id;
-    tokio::time::timeout(SOON, pair.payments[0].wait_for_end()).await.expect("the point is reached").unwrap();
+    tokio::time::timeout(WAIT_TIMEOUT, pair.payments[0].wait_for_end()).await.expect("the point is reached").unwrap();
     // While the service is gone, an older release stores another payment of the order.
     let payment = "INSERT INTO payments (id, order_id, status, amount, currency, charge_id, version)
                    VALUES (gen_random_uuid(), $1, 'captured', 100, 'EUR', 'another', 1)";
@@ -221,7 +225,7 @@ async fn a_charge_that_cannot_be_refunded_is_a_problem_until_it_is() {
     is_dead(&pair, created).await;
     let ctl = Ctl::of_payments(&pair);
     let charge = format!("charge {created} of 777 EUR for order {order} has no payment and is not refunded");
-    eventually(SOON, "status says so", async || {
+    eventually(WAIT_TIMEOUT, "status says so", async || {
         let status = ctl.run(&["status", "--json"]).await;
         let problems = status.json()["problems"].to_string();
         if status.code == 1 && problems.contains(&charge) && problems.contains("403") { Ok(()) } else { Err(problems) }
@@ -236,7 +240,7 @@ async fn a_charge_that_cannot_be_refunded_is_a_problem_until_it_is() {
     let charges_later = gateway.calls_of(&created.to_string()).len();
     assert_eq!(charges, charges_later, "the service knows the charge, and does not ask for it again");
     ctl.json(&["dead-letters", "discard", &created.to_string(), "--yes"]).await;
-    eventually(SOON, "no problem is left", async || {
+    eventually(WAIT_TIMEOUT, "no problem is left", async || {
         let status = ctl.run(&["status"]).await;
         if status.code == 0 { Ok(()) } else { Err(status) }
     })
@@ -291,7 +295,7 @@ async fn a_charge_whose_payment_is_stored_is_never_refunded() {
                                        charge_key, refund_key)
         SELECT id, order_id, amount, currency, order_id, 1, id, gen_random_uuid() FROM payments";
     sqlx::query(left_over).execute(&pair.payments_db).await.unwrap();
-    eventually(SOON, "the record of the charge is gone", async || {
+    eventually(WAIT_TIMEOUT, "the record of the charge is gone", async || {
         let count = sqlx::query_scalar("SELECT count(*) FROM charge_intents").fetch_one(&pair.payments_db);
         let count: i64 = count.await.unwrap();
         if count == 0 { Ok(()) } else { Err(count) }
@@ -326,6 +330,7 @@ async fn no_order_is_paid_with_money_that_went_back_before_a_restore() {
     postgres.restore_database(&point).await.unwrap();
     is_dead(&pair, created).await;
     Ctl::of_payments(&pair).json(&["dead-letters", "retry", &created.to_string(), "--yes"]).await;
-    eventually(SOON, "the payment is there again", async || pair.payment_of(order).await.ok_or("not yet")).await;
+    eventually(WAIT_TIMEOUT, "the payment is there again", async || pair.payment_of(order).await.ok_or("not yet"))
+        .await;
     assert_eq!(fulfilled(&gateway, order).0.len(), 2, "no money moves again");
 }

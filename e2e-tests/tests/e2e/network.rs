@@ -4,7 +4,7 @@ use e2e_tests::Pair;
 use test_support::rows::count;
 use test_support::{Nats, Proxy, eventually, new_database};
 
-use crate::support::SOON;
+use crate::support::WAIT_TIMEOUT;
 use crate::support::load::{more_orders_are_paid, while_orders_come};
 
 /// A request in flight may fail, or commit without a response. So clients retry under their idempotency key, and each must
@@ -16,7 +16,7 @@ async fn no_order_is_lost(pair: &Pair, fault: impl Future<Output = ()>) {
         // The load ends before the services recover, so that the backlog does not depend on how long that takes.
         let orders = async || count(&pair.orders_db, "aggregate_sequence = 1").await;
         let before = orders().await;
-        eventually(3 * SOON, "more orders are accepted", async || {
+        eventually(3 * WAIT_TIMEOUT, "more orders are accepted", async || {
             let now = orders().await;
             if now >= before + 10 { Ok(()) } else { Err(now) }
         })
@@ -45,7 +45,10 @@ async fn silently_lost_database_connections_are_replaced() {
         let mut lock = pair.payments_db.begin().await.unwrap();
         sqlx::query("LOCK TABLE payments IN SHARE MODE").execute(&mut *lock).await.unwrap();
         let blocked = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'";
-        eventually(SOON, "the consumer waits", async || sqlx::query(blocked).fetch_one(&pair.payments_db).await).await;
+        eventually(WAIT_TIMEOUT, "the consumer waits", async || {
+            sqlx::query(blocked).fetch_one(&pair.payments_db).await
+        })
+        .await;
         orders_proxy.lose();
         payments_proxy.lose();
         lock.commit().await.unwrap();

@@ -10,7 +10,7 @@ use test_support::eventually;
 use tokio::process::Command;
 use uuid::Uuid;
 
-use crate::support::SOON;
+use crate::support::WAIT_TIMEOUT;
 use crate::support::orders::{event_of, paid};
 use crate::support::outboxctl::{Ctl, capture, fail, fits_80_columns, run_at_a_terminal, uuid};
 use test_support::things::{Outbox, drain};
@@ -239,7 +239,7 @@ async fn status_of_a_healthy_pair_is_good_and_says_how_far_consumers_are() {
     let order = paid(&pair).await.id;
     pair.all_is_well(&[order].into()).await;
     let ctl = Ctl::of_orders(&pair);
-    let status = eventually(SOON, "the consumers have acknowledged", async || {
+    let status = eventually(WAIT_TIMEOUT, "the consumers have acknowledged", async || {
         let output = ctl.run(&["status", "--json"]).await;
         let status = output.json();
         let is_done = |consumer: &Value| consumer["ack_pending"] == 0 && consumer["pending"] == 0;

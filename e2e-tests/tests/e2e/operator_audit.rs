@@ -11,7 +11,7 @@ use test_support::{Nats, eventually};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use crate::support::SOON;
+use crate::support::WAIT_TIMEOUT;
 use crate::support::orders::{event_of, paid, publish_order_event};
 use crate::support::outboxctl::{Ctl, fits_80_columns, kinds};
 use test_support::rows::insert_events;
@@ -172,9 +172,11 @@ async fn an_audit_ends_in_time_on_a_large_stream_or_a_silent_broker() {
 
     let silencing = async {
         let stream = outbox.jetstream.get_stream(&outbox.name.name).await.unwrap();
-        eventually(SOON, "it reads the stream", async || match stream.get_info().await.unwrap().state.consumer_count {
-            0 => Err("no reader"),
-            _ => Ok(()),
+        eventually(WAIT_TIMEOUT, "it reads the stream", async || {
+            match stream.get_info().await.unwrap().state.consumer_count {
+                0 => Err("no reader"),
+                _ => Ok(()),
+            }
         })
         .await;
         nats.freeze().await.unwrap();

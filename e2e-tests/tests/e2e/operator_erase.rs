@@ -9,13 +9,13 @@ use test_support::things::drain;
 use uuid::Uuid;
 
 use crate::operator_inbox::with_dead_letters;
-use crate::support::SOON;
+use crate::support::WAIT_TIMEOUT;
 use crate::support::orders::{event_of, is_processed, paid};
 use crate::support::outboxctl::{Ctl, published_outbox, snapshot};
 
 async fn erase(ctl: &Ctl, order: Uuid) -> Value {
     let command = ["erase", "order", &order.to_string()];
-    eventually(SOON, "the checkpoints pass its events", async || {
+    eventually(WAIT_TIMEOUT, "the checkpoints pass its events", async || {
         let output = ctl.run(&command).await;
         if output.code == 0 { Ok(()) } else { Err(output) }
     })
@@ -47,8 +47,8 @@ async fn an_erased_aggregate_stays_erased_and_its_later_events_take_effect() {
     // A start runs every check of the reconciler.
     for service in [&pair.orders[0], &pair.payments[0]] {
         service.kill().await.unwrap();
-        service.start_again().await.unwrap();
-        service.wait_until_ready(SOON).await.unwrap();
+        service.restart().await.unwrap();
+        service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
     }
     assert_eq!(producer.json(&["republish"]).await["result"]["events"], 0);
     let kept = orders[2].to_string();

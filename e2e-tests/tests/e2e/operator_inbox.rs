@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use test_support::eventually;
 use uuid::Uuid;
 
-use crate::support::SOON;
+use crate::support::WAIT_TIMEOUT;
 use crate::support::orders::{event_of, is_processed, publish_order_event};
 use crate::support::outboxctl::{Ctl, fits_80_columns, kinds, uuid};
 
@@ -27,7 +27,7 @@ pub async fn with_dead_letters() -> (Pair, Arc<AtomicBool>, Vec<Uuid>, Provider)
         pair.cancel(order).await;
         orders.push(order);
     }
-    eventually(SOON, "they are dead, and their successors parked", async || {
+    eventually(WAIT_TIMEOUT, "they are dead, and their successors parked", async || {
         let count =
             "SELECT (SELECT count(*) FROM dead_letters), (SELECT count(*) FROM parked_events WHERE reason = 'gap')";
         let counts: (i64, i64) = sqlx::query_as(count).fetch_one(&pair.payments_db).await.unwrap();
@@ -113,7 +113,7 @@ async fn a_discarded_dead_letter_stays_in_the_audit_log_and_its_successors_conti
 }
 
 async fn dead_letters_are(pair: &Pair, expected: i64) {
-    eventually(SOON, &format!("{expected} dead letters"), async || {
+    eventually(WAIT_TIMEOUT, &format!("{expected} dead letters"), async || {
         let count = sqlx::query_scalar("SELECT count(*) FROM dead_letters").fetch_one(&pair.payments_db);
         let count: i64 = count.await.unwrap();
         if count == expected { Ok(()) } else { Err(count) }

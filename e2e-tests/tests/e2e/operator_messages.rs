@@ -9,7 +9,7 @@ use serde_json::json;
 use test_support::eventually;
 use uuid::Uuid;
 
-use crate::support::SOON;
+use crate::support::WAIT_TIMEOUT;
 use crate::support::orders::{event_of, paid};
 use crate::support::outboxctl::Ctl;
 use test_support::odd::{self, OddMessage};
@@ -51,7 +51,7 @@ async fn any_message_can_be_listed_shown_resolved_and_audited() {
 
     let ctl = Ctl::of_payments(&pair);
     // The neighbour may have overtaken them.
-    let letters = eventually(SOON, "many are dead letters", async || {
+    let letters = eventually(WAIT_TIMEOUT, "many are dead letters", async || {
         let letters = ctl.json(&["dead-letters", "list"]).await;
         let count = letters.as_array().unwrap().len();
         if count > ODD / 10 { Ok(letters) } else { Err(count) }
@@ -67,7 +67,7 @@ async fn any_message_can_be_listed_shown_resolved_and_audited() {
         assert_eq!(ctl.json(&["dead-letters", "show", id]).await.as_array().unwrap().len(), 1);
     }
     ctl.run(&["dead-letters", "retry", "--all", "--yes", "--json"]).await.json();
-    eventually(SOON, "every dead letter is discarded", async || {
+    eventually(WAIT_TIMEOUT, "every dead letter is discarded", async || {
         ctl.run(&["dead-letters", "discard", "--all", "--yes", "--json"]).await.json();
         let left = ctl.json(&["dead-letters", "list"]).await.as_array().unwrap().len();
         if left == 0 { Ok(()) } else { Err(left) }

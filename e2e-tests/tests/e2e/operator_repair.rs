@@ -8,7 +8,7 @@ use test_support::eventually;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use crate::support::SOON;
+use crate::support::WAIT_TIMEOUT;
 use crate::support::outboxctl::{Ctl, by_aggregate, fail, published_outbox};
 use test_support::rows::insert_published;
 use test_support::things::{Outbox, drain};
@@ -87,7 +87,7 @@ async fn two_operators_requeue_each_event_once_while_relays_run() {
     let requeued: i64 = ctl.actions().await.iter().map(|(_, _, how_many, ..)| how_many).sum();
     assert_eq!(requeued, 100);
 
-    outbox.all_are_published().await;
+    outbox.await_all_published().await;
     stop.cancel();
     join_all(relays).await;
     let published = by_aggregate(&outbox.published().await);
@@ -106,7 +106,7 @@ async fn a_dead_workers_leases_are_released_while_relays_run() {
     outbox.lease_to_a_frozen_relay(held, 1, "1h").await;
     let stop = CancellationToken::new();
     let relay = tokio::spawn(outbox.quick_relay().run(stop.clone()));
-    eventually(SOON, "the others flow", async || match outbox.count("published_at IS NOT NULL").await {
+    eventually(WAIT_TIMEOUT, "the others flow", async || match outbox.count("published_at IS NOT NULL").await {
         2 => Ok(()),
         marked => Err(marked),
     })
@@ -120,7 +120,7 @@ async fn a_dead_workers_leases_are_released_while_relays_run() {
     let (dry, applied) = ctl.dry_run_then_apply(&["release", "frozen"]).await;
     assert_eq!((&dry["result"]["impact"]["events"], &applied["result"]["impact"]["events"]), (&json!(1), &json!(1)));
     assert_eq!(ctl.last_action().await, ("alice".into(), "release".into(), 1, true));
-    eventually(SOON, "they are published", async || match outbox.published_of(held).await.as_slice() {
+    eventually(WAIT_TIMEOUT, "they are published", async || match outbox.published_of(held).await.as_slice() {
         [1, 2] => Ok(()),
         published => Err(published.to_vec()),
     })
@@ -184,7 +184,7 @@ async fn operators_release_and_purge_at_once_beside_retention_and_a_relay() {
     let actions = ctl.actions().await;
     assert_eq!((done("purge", &actions), done("release", &actions)), (removed, 50), "{actions:?}");
 
-    outbox.all_are_published().await;
+    outbox.await_all_published().await;
     stop.cancel();
     relay.await.unwrap();
     let published = by_aggregate(&outbox.published().await);

@@ -12,7 +12,7 @@ use test_support::eventually;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use crate::support::SOON;
+use crate::support::WAIT_TIMEOUT;
 use crate::support::orders::paid;
 use crate::support::outboxctl::{Ctl, by_aggregate, capture, published_outbox, run_at_a_terminal, snapshot};
 use test_support::things::{drain, messages};
@@ -43,7 +43,7 @@ async fn a_replay_inside_the_duplicate_window_has_no_second_effect() {
         };
         assert_eq!(others(first), others(again), "it differs in nothing else");
     }
-    eventually(SOON, "the consumer has taken them all", async || {
+    eventually(WAIT_TIMEOUT, "the consumer has taken them all", async || {
         let stream = jetstream.get_stream("ORDERS").await.unwrap();
         let consumer = stream.consumer_info("payment-service").await.unwrap();
         let acknowledged = consumer.ack_floor.stream_sequence;
@@ -88,7 +88,7 @@ async fn a_replay_that_was_stopped_can_be_resumed() {
     command.stdout(std::process::Stdio::piped()).stderr(std::process::Stdio::piped());
     let child = command.spawn().unwrap();
     let pid = Pid::from_raw(child.id().unwrap() as i32).unwrap();
-    eventually(SOON, "some are sent", async || match outbox.published().await.len() {
+    eventually(WAIT_TIMEOUT, "some are sent", async || match outbox.published().await.len() {
         sent if sent > 70 => Ok(()),
         sent => Err(sent),
     })
@@ -131,7 +131,7 @@ async fn a_lost_stream_is_republished_and_a_second_run_changes_nothing() {
     assert_eq!(ctl.last_action().await, ("alice".into(), "republish".into(), 60, true));
     let stop = CancellationToken::new();
     let relay = tokio::spawn(outbox.quick_relay().run(stop.clone()));
-    outbox.all_are_published().await;
+    outbox.await_all_published().await;
     stop.cancel();
     relay.await.unwrap();
 
@@ -193,9 +193,11 @@ async fn operators_replay_and_republish_at_once_while_a_relay_runs() {
         }
     };
     futures::join!(ctl.json(&rebuild), ctl.json(&rebuild), writing);
-    eventually(SOON, "the relay has published the rest", async || match outbox.count("published_at IS NULL").await {
-        0 => Ok(()),
-        left => Err(left),
+    eventually(WAIT_TIMEOUT, "the relay has published the rest", async || {
+        match outbox.count("published_at IS NULL").await {
+            0 => Ok(()),
+            left => Err(left),
+        }
     })
     .await;
     stop.cancel();

@@ -9,14 +9,14 @@ use test_support::{Nats, eventually, new_database};
 use time::OffsetDateTime;
 use uuid::Uuid;
 
-use crate::support::SOON;
+use crate::support::WAIT_TIMEOUT;
 use crate::support::outboxctl::Ctl;
 use test_support::rows::run;
 use test_support::things::Outbox;
 
 /// Waits until status has a problem that contains `line`.
 async fn status_says(ctl: &Ctl, line: &str) {
-    eventually(SOON, &format!("status says: {line}"), async || {
+    eventually(WAIT_TIMEOUT, &format!("status says: {line}"), async || {
         let output = ctl.run(&["status", "--json"]).await;
         let is_reported = output.code == 1 && output.json()["problems"].to_string().contains(line);
         if is_reported { Ok(()) } else { Err(output) }
@@ -52,7 +52,7 @@ async fn a_paused_consumer_is_a_problem_at_once() {
     let pair = Pair::start().await;
     let orders = pair.nats.jetstream().await.unwrap().get_stream("ORDERS").await.unwrap();
     let an_hour_later = OffsetDateTime::now_utc() + Duration::from_secs(3600);
-    eventually(SOON, "the consumer is paused", async || {
+    eventually(WAIT_TIMEOUT, "the consumer is paused", async || {
         orders.pause_consumer("payment-service", an_hour_later).await.map(drop)
     })
     .await;
@@ -92,7 +92,7 @@ async fn a_consumer_that_the_broker_refuses_is_a_problem() {
     let settings = [("DATABASE_URL", &*database), ("NATS_URL", nats.url())];
     let _payments = Service::start("payment-service", &settings).await.unwrap();
     let db = PgPool::connect(&database).await.unwrap();
-    eventually(SOON, "the service has started", async || {
+    eventually(WAIT_TIMEOUT, "the service has started", async || {
         sqlx::query("SELECT 1 / count(*) FROM inbox_subscriptions").execute(&db).await.map(drop)
     })
     .await;

@@ -11,7 +11,7 @@ use test_support::{Postgres, eventually, free_port, http_client};
 use tokio::process::{Child, Command};
 use uuid::Uuid;
 
-use crate::support::SOON;
+use crate::support::WAIT_TIMEOUT;
 use crate::support::http::{order_of, send};
 
 /// The default of the setting of this name.
@@ -35,7 +35,7 @@ impl Loud {
         let child = command.stderr(output).kill_on_drop(true).spawn().unwrap();
         let service = Self { child, http: format!("http://{http}/orders"), admin: format!("http://{admin}/metrics") };
         let serving = format!("http://{admin}/health/ready");
-        eventually(SOON, "the service takes requests", async || {
+        eventually(WAIT_TIMEOUT, "the service takes requests", async || {
             let answer = http_client().get(&serving).send().await.map_err(|error| error.to_string())?;
             if answer.status().is_success() { Ok(()) } else { Err(answer.status().to_string()) }
         })
@@ -45,7 +45,7 @@ impl Loud {
 
     /// Sends requests until lines of the log are lost.
     async fn loses_lines(&self) {
-        eventually(SOON * 2, "lost lines are counted", async || {
+        eventually(WAIT_TIMEOUT * 2, "lost lines are counted", async || {
             let http = http_client();
             let order = send(http.post(&self.http).json(&order_of(Uuid::new_v4()))).await;
             // A blocked log would give no response at all.
@@ -94,7 +94,7 @@ async fn a_log_without_a_reader_or_without_space_ends_no_service() {
 async fn run(name: &str, arguments: &[&str], output: impl Fn() -> Stdio) -> ExitStatus {
     let mut command = Command::new(program(name).await.unwrap());
     command.args(arguments).env_clear().stdout(output()).stderr(output()).kill_on_drop(true);
-    tokio::time::timeout(SOON, command.status()).await.expect("the command ends").unwrap()
+    tokio::time::timeout(WAIT_TIMEOUT, command.status()).await.expect("the command ends").unwrap()
 }
 
 #[tokio::test]

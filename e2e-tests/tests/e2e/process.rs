@@ -13,7 +13,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::Command;
 use uuid::Uuid;
 
-use crate::support::SOON;
+use crate::support::WAIT_TIMEOUT;
 use crate::support::health::becomes_unready;
 use crate::support::http::{answers, connect, order_of, raw_post, read_answer, send, send_raw, start_without_broker};
 
@@ -29,7 +29,7 @@ const NOWHERE: (&str, &str) = ("DATABASE_URL", "postgres://stranger:secret@127.0
 async fn run(name: &str, arguments: &[&str], settings: &[(&str, &str)]) -> Output {
     let mut command = Command::new(program(name).await.expect("the programs build"));
     command.args(arguments).env_clear().envs(settings.iter().copied()).kill_on_drop(true);
-    let output = tokio::time::timeout(SOON, command.output()).await;
+    let output = tokio::time::timeout(WAIT_TIMEOUT, command.output()).await;
     output.unwrap_or_else(|_| panic!("{name} does not end with {settings:?}")).expect("it can be started")
 }
 
@@ -178,7 +178,7 @@ async fn the_documented_ports_are_those_used_unless_others_are_set() {
 async fn time_to_end(service: &Service, signal: Signal) -> Duration {
     let started = Instant::now();
     service.signal(signal).await.unwrap();
-    let status = tokio::time::timeout(SOON, service.wait_for_end()).await;
+    let status = tokio::time::timeout(WAIT_TIMEOUT, service.wait_for_end()).await;
     let status = status.unwrap_or_else(|_| panic!("it does not end\n{}", service.last_words())).unwrap();
     assert_eq!(status.code(), Some(0), "{}", service.last_words());
     started.elapsed()
@@ -189,15 +189,15 @@ async fn an_idle_service_ends_soon_after_a_signal_to_stop() {
     let pair = Pair::start().await;
     let settings = [("DATABASE_URL", pair.orders_url.as_str()), ("NATS_URL", pair.nats.url())];
     let relay = Service::start("outbox-relay", &settings).await.unwrap();
-    relay.wait_until_ready(SOON).await.unwrap();
+    relay.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
     for signal in [Signal::TERM, Signal::INT] {
         for service in [&pair.orders[0], &pair.payments[0], &relay] {
             let took = time_to_end(service, signal).await;
             assert!(took < PROMPT, "it took {took:?}\n{}", service.last_words());
-            service.start_again().await.unwrap();
+            service.restart().await.unwrap();
         }
         for service in [&pair.orders[0], &pair.payments[0], &relay] {
-            service.wait_until_ready(SOON).await.unwrap();
+            service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
         }
     }
 }
@@ -208,7 +208,7 @@ async fn a_service_waiting_for_its_database_or_broker_ends_soon() {
     for name in PROGRAMS {
         let service = Service::start(name, &[NOWHERE, ("NATS_URL", &broker)]).await.unwrap();
         let (http, live) = (http_client(), service.admin_url("/health/live"));
-        eventually(SOON, "it lives", async || http.get(&live).send().await.map(drop)).await;
+        eventually(WAIT_TIMEOUT, "it lives", async || http.get(&live).send().await.map(drop)).await;
         let took = time_to_end(&service, Signal::TERM).await;
         assert!(took < PROMPT, "{name} took {took:?}\n{}", service.last_words());
     }
@@ -265,7 +265,7 @@ async fn a_running_request_is_answered_after_the_stop_signal() {
     let request = format!("POST /orders/{id}/cancel HTTP/1.1\r\nhost: test\r\n\r\n");
     client.write_all(request.as_bytes()).await.unwrap();
     let mut watch = PgConnection::connect(&database).await.unwrap();
-    eventually(SOON, "the cancellation waits for the lock", async || {
+    eventually(WAIT_TIMEOUT, "the cancellation waits for the lock", async || {
         let waiting = "SELECT count(*) FROM pg_stat_activity
                        WHERE datname = current_database() AND wait_event_type = 'Lock'";
         let waiting: i64 = sqlx::query_scalar(waiting).fetch_one(&mut watch).await.unwrap();
@@ -274,7 +274,7 @@ async fn a_running_request_is_answered_after_the_stop_signal() {
     .await;
 
     service.signal(Signal::TERM).await.unwrap();
-    eventually(SOON, "the service accepts no new connection", async || {
+    eventually(WAIT_TIMEOUT, "the service accepts no new connection", async || {
         if http_client().get(service.url("/orders")).send().await.is_err() { Ok(()) } else { Err("still open") }
     })
     .await;
@@ -330,9 +330,9 @@ async fn a_rolling_update_behind_a_load_balancer_fails_no_request() {
         for service in &pair.orders {
             service.signal(Signal::TERM).await.unwrap();
             assert_eq!(service.wait_for_end().await.unwrap().code(), Some(0), "{}", service.last_words());
-            service.start_again().await.unwrap();
-            service.wait_until_ready(SOON).await.unwrap();
-            eventually(SOON, "the load balancer sees the new instance", async || {
+            service.restart().await.unwrap();
+            service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
+            eventually(WAIT_TIMEOUT, "the load balancer sees the new instance", async || {
                 if is_ready.iter().all(|ready| ready.load(Ordering::Relaxed)) { Ok(()) } else { Err(()) }
             })
             .await;
@@ -370,7 +370,7 @@ async fn migrations_may_be_left_to_another_role() {
         // Started too early, it waits for its tables.
         let service = Service::start(name, &settings).await.unwrap();
         let (http, ready) = (http_client(), service.admin_url("/health/status"));
-        eventually(SOON, "it says that it has not started, and why", async || {
+        eventually(WAIT_TIMEOUT, "it says that it has not started, and why", async || {
             let ready = http.get(&ready).send().await.map_err(|error| error.to_string())?.text().await.unwrap();
             if ready.contains("has not run") && ready.contains("start") { Ok(()) } else { Err(ready) }
         })
@@ -399,13 +399,13 @@ async fn a_service_waits_for_the_migrations_of_its_release() {
         let ready = http_client().get(service.admin_url("/health/status")).send().await?.text().await?;
         reqwest::Result::Ok(ready.contains("the migration 0002 (charge intents) has not run"))
     };
-    eventually(SOON, "it says for what it waits", async || match is_waiting().await {
+    eventually(WAIT_TIMEOUT, "it says for what it waits", async || match is_waiting().await {
         Ok(true) => Ok(()),
         other => Err(other),
     })
     .await;
     sqlx::raw_sql("INSERT INTO _sqlx_migrations SELECT * FROM later").execute(&mut db).await.unwrap();
-    eventually(SOON, "it waits no longer", async || match is_waiting().await {
+    eventually(WAIT_TIMEOUT, "it waits no longer", async || match is_waiting().await {
         Ok(false) => Ok(()),
         other => Err(other),
     })

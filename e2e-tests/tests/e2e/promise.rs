@@ -9,7 +9,7 @@ use serde_json::json;
 use test_support::eventually;
 use uuid::Uuid;
 
-use crate::support::SOON;
+use crate::support::WAIT_TIMEOUT;
 use test_support::things::messages;
 
 /// The event types in a stream about one aggregate's order, in their order.
@@ -177,7 +177,7 @@ async fn services_that_are_killed_at_any_moment_lose_and_double_nothing() {
         tokio::time::sleep(Duration::from_millis(n * 50)).await;
         let body = json!({"customer_id": Uuid::new_v4(), "total": {"amount": 100, "currency": "EUR"}});
         let key = Uuid::new_v4().to_string();
-        eventually(SOON * 2, "the order is answered", async || {
+        eventually(WAIT_TIMEOUT * 2, "the order is answered", async || {
             let answer = http.post(&url).header("Idempotency-Key", &key).json(&body).send().await?;
             let order: serde_json::Value = answer.error_for_status()?.json().await?;
             Ok::<Uuid, reqwest::Error>(order["id"].as_str().unwrap().parse().unwrap())
@@ -190,8 +190,8 @@ async fn services_that_are_killed_at_any_moment_lose_and_double_nothing() {
                 // The kills come at random moments.
                 tokio::time::sleep(Duration::from_millis(fastrand::u64(100..500))).await;
                 service.kill().await.unwrap();
-                service.start_again().await.unwrap();
-                service.wait_until_ready(SOON).await.unwrap();
+                service.restart().await.unwrap();
+                service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
             }
         }
     };
@@ -208,11 +208,11 @@ async fn relays_in_processes_of_their_own_are_woken_by_the_service() {
     for database in [&pair.orders_url, &pair.payments_url] {
         let settings = [("DATABASE_URL", database.as_str()), ("NATS_URL", pair.nats.url())];
         let relay = Service::start("outbox-relay", &[settings, patient].concat()).await.unwrap();
-        relay.wait_until_ready(SOON).await.unwrap();
+        relay.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
         relays.push(relay);
     }
     for db in [&pair.orders_db, &pair.payments_db] {
-        eventually(SOON, "the relay listens", async || {
+        eventually(WAIT_TIMEOUT, "the relay listens", async || {
             let listening = "SELECT count(*) FROM pg_stat_activity
                              WHERE datname = current_database() AND query LIKE 'LISTEN %'";
             match sqlx::query_scalar::<_, i64>(listening).fetch_one(db).await.unwrap() {

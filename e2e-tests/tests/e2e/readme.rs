@@ -5,7 +5,7 @@ use std::process::Command;
 use e2e_tests::{Pair, workspace};
 use test_support::eventually;
 
-use crate::support::SOON;
+use crate::support::WAIT_TIMEOUT;
 
 /// Ids and times differ each time; everything else is as README shows it.
 fn without_ids_and_times(text: &str) -> String {
@@ -71,7 +71,7 @@ async fn the_readme_walk_through_works_as_written() {
         if command.contains(" -d ") || command.contains(" -X ") {
             run().await.unwrap_or_else(|shown| panic!("{command}\nshows {shown}"));
         } else {
-            eventually(SOON, &command, run).await;
+            eventually(WAIT_TIMEOUT, &command, run).await;
         }
     }
 }

@@ -5,7 +5,7 @@ use test_support::rows::{insert_events, insert_processed, insert_published};
 use test_support::{eventually, http_client};
 use uuid::Uuid;
 
-use crate::support::SOON;
+use crate::support::WAIT_TIMEOUT;
 use crate::support::http::{order_of, start_without_broker};
 
 async fn count(db: &mut PgConnection, sql: &'static str) -> i64 {
@@ -54,12 +54,12 @@ async fn retention_removes_old_finished_rows_and_never_unfinished_ones() {
 
     // It cleans when it starts, and every minute.
     service.kill().await.unwrap();
-    service.start_again().await.unwrap();
+    service.restart().await.unwrap();
 
     let left = "SELECT (SELECT count(*) FROM outbox_deliveries WHERE published_at < now() - interval '14 days') - 1
                      + (SELECT count(*) FROM processed_events WHERE processed_at < now() - interval '22 days')
                      + (SELECT count(*) FROM idempotency_keys WHERE created_at < now() - interval '1 day')";
-    eventually(SOON, "what is old is gone", async || match count(&mut db, left).await {
+    eventually(WAIT_TIMEOUT, "what is old is gone", async || match count(&mut db, left).await {
         0 => Ok(()),
         left => Err(left),
     })
@@ -86,9 +86,9 @@ async fn a_row_the_database_refuses_to_remove_is_logged_and_measured() {
                   CREATE TRIGGER refuse BEFORE DELETE ON processed_events FOR EACH ROW EXECUTE FUNCTION refuse()";
     sqlx::raw_sql(refuse).execute(&mut db).await.unwrap();
     insert_processed(&mut db, 1, "23 days").await;
-    service.start_again().await.unwrap();
+    service.restart().await.unwrap();
 
-    eventually(SOON, "the log says so", async || {
+    eventually(WAIT_TIMEOUT, "the log says so", async || {
         let log = service.log();
         let is_said = log.lines().any(|l| l.contains("retention fails") && l.contains("no row may be deleted here"));
         if is_said { Ok(()) } else { Err(log) }

@@ -11,7 +11,7 @@ use sqlx::PgPool;
 use test_support::{Nats, Pooler, Postgres, new_database};
 use uuid::Uuid;
 
-use crate::support::SOON;
+use crate::support::WAIT_TIMEOUT;
 use crate::support::outboxctl::Ctl;
 use test_support::rows::run;
 use test_support::things::Outbox;
@@ -119,7 +119,7 @@ async fn order_service(database: &str, nats: &Nats) -> Service {
 
 /// The service ends with exit code 2, and its last line names the setting and the reason.
 async fn is_refused(service: &Service, reason: &str) {
-    let ended = tokio::time::timeout(SOON, service.wait_for_end()).await.expect("it ends").unwrap();
+    let ended = tokio::time::timeout(WAIT_TIMEOUT, service.wait_for_end()).await.expect("it ends").unwrap();
     let log = service.log();
     let last = log.lines().last().unwrap_or_default();
     assert_eq!(ended.code(), Some(2), "{}", service.last_words());
@@ -197,9 +197,9 @@ async fn a_release_runs_on_a_database_that_a_newer_one_has_migrated() {
         run(db, "CREATE TABLE of_a_newer_release (id uuid PRIMARY KEY)").await;
     }
     for service in pair.orders.iter().chain(&pair.payments) {
-        service.terminate(SOON).await.unwrap();
-        service.start_again().await.unwrap();
-        service.wait_until_ready(SOON).await.unwrap();
+        service.terminate(WAIT_TIMEOUT).await.unwrap();
+        service.restart().await.unwrap();
+        service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
     }
     orders_are_paid(&pair).await;
 }
@@ -216,7 +216,7 @@ async fn a_durable_consumer_that_is_changed_under_the_pair_costs_no_event() {
     assert!(sends_headers_only().await);
     let order = pair.place(100, "EUR").await.id;
     pair.order_becomes(order, "paid").await;
-    test_support::eventually(SOON, "the service changes it back", async || {
+    test_support::eventually(WAIT_TIMEOUT, "the service changes it back", async || {
         (!sends_headers_only().await).then_some(()).ok_or(())
     })
     .await;

@@ -8,7 +8,7 @@ use e2e_tests::{Api, Service};
 use futures::future::join_all;
 use test_support::{Nats, Postgres, eventually, http_client};
 
-use crate::support::SOON;
+use crate::support::WAIT_TIMEOUT;
 
 /// order-service on a broker of its own, on which something was made before it came.
 async fn order_service(nats: &Nats, settings: &[(&str, &str)]) -> Service {
@@ -20,7 +20,7 @@ async fn order_service(nats: &Nats, settings: &[(&str, &str)]) -> Service {
 /// Waits until readiness is red with a reason that contains `line`, while orders are taken.
 async fn is_refused_with(service: &Service, line: &str) {
     let http = http_client();
-    eventually(SOON, &format!("readiness says: {line}"), async || {
+    eventually(WAIT_TIMEOUT, &format!("readiness says: {line}"), async || {
         let ready = http.get(service.admin_url("/health/status")).send().await.map_err(|error| error.to_string())?;
         let (status, text) = (ready.status().as_u16(), ready.text().await.map_err(|error| error.to_string())?);
         if status == 503 && text.contains(line) { Ok(()) } else { Err(text) }
@@ -28,7 +28,7 @@ async fn is_refused_with(service: &Service, line: &str) {
     .await;
     // On a new connection, the service first looks whether its outbox lacks an event of the stream.
     let body = serde_json::json!({"customer_id": uuid::Uuid::new_v4(), "total": {"amount": 1, "currency": "EUR"}});
-    eventually(SOON, "orders are taken", async || {
+    eventually(WAIT_TIMEOUT, "orders are taken", async || {
         let answer = http.post(service.url("/orders")).json(&body).send().await.map_err(|error| error.to_string())?;
         if answer.status() == 201 { Ok(()) } else { Err(answer.status().to_string()) }
     })
@@ -58,7 +58,7 @@ async fn nothing_is_published(jetstream: &jetstream::Context) {
 
 async fn the_order_is_published(jetstream: &jetstream::Context) {
     let mut stream = jetstream.get_stream("ORDERS").await.unwrap();
-    eventually(SOON, "the order is published", async || match stream.info().await.unwrap().state.messages {
+    eventually(WAIT_TIMEOUT, "the order is published", async || match stream.info().await.unwrap().state.messages {
         0 => Err(()),
         _ => Ok(()),
     })
@@ -131,7 +131,7 @@ async fn a_stream_that_would_lose_events_is_refused_until_it_is_mended() {
             jetstream.delete_stream("ORDERS").await.unwrap();
         }
         // The service looks at the stream again soon, even without a new connection.
-        service.wait_until_ready(SOON).await.unwrap();
+        service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
         the_order_is_published(&jetstream).await;
     }))
     .await;
@@ -141,17 +141,17 @@ async fn a_stream_that_would_lose_events_is_refused_until_it_is_mended() {
 async fn a_stream_that_becomes_unfit_is_refused_at_the_next_connection() {
     let nats = Nats::start().await.unwrap();
     let service = order_service(&nats, &[]).await;
-    service.wait_until_ready(SOON).await.unwrap();
+    service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
     let jetstream = nats.jetstream().await.unwrap();
     let spoilt = stream::Config { discard: stream::DiscardPolicy::Old, max_messages: 1000, ..orders_stream() };
     jetstream.update_stream(spoilt).await.unwrap();
     nats.stop().await.unwrap();
-    nats.start_again().await.unwrap();
+    nats.restart().await.unwrap();
     is_refused_with(&service, "discard is old, must be new").await;
     let jetstream = nats.jetstream().await.unwrap();
     nothing_is_published(&jetstream).await;
     jetstream.update_stream(orders_stream()).await.unwrap();
-    service.wait_until_ready(SOON).await.unwrap();
+    service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
     the_order_is_published(&jetstream).await;
 }
 
@@ -163,11 +163,11 @@ async fn the_stream_of_the_other_service_is_waited_for() {
     let start = async |name: &str, settings: &[(&str, String)]| {
         let settings: Vec<(&str, &str)> = settings.iter().map(|(variable, value)| (*variable, &**value)).collect();
         let service = Service::start(name, &settings).await.unwrap();
-        service.wait_until_ready(SOON).await.unwrap();
+        service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
         service
     };
     let payments = start("payment-service", &settings).await;
-    eventually(SOON, "the log names the missing stream", async || {
+    eventually(WAIT_TIMEOUT, "the log names the missing stream", async || {
         if payments.log().contains("stream ORDERS does not exist") { Ok(()) } else { Err(payments.last_words()) }
     })
     .await;
@@ -175,7 +175,7 @@ async fn the_stream_of_the_other_service_is_waited_for() {
     let orders = start("order-service", &settings).await;
     let api = Api::new(&orders, &payments);
     let order = api.place(uuid::Uuid::new_v4(), 100, "EUR").await.unwrap();
-    eventually(SOON, "it is paid", async || {
+    eventually(WAIT_TIMEOUT, "it is paid", async || {
         let order = api.order(order.id).await.map_err(|error| error.to_string())?;
         if order.status == "paid" { Ok(()) } else { Err(order.status) }
     })
@@ -206,8 +206,8 @@ async fn the_services_own_durable_is_brought_up_to_date() {
     };
     stream.create_consumer(other).await.unwrap();
     let service = order_service(&nats, &[("CONSUMER_ACK_WAIT", "45s")]).await;
-    service.wait_until_ready(SOON).await.unwrap();
-    eventually(SOON, "the consumer is as it should be", async || {
+    service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
+    eventually(WAIT_TIMEOUT, "the consumer is as it should be", async || {
         let config = stream.consumer_info("order-service").await.unwrap().config;
         let found = (config.ack_wait.as_secs(), config.max_deliver, config.filter_subject, config.headers_only);
         if found == (45, -1, "payments.*".to_owned(), false) { Ok(()) } else { Err(found) }

@@ -16,7 +16,7 @@ use test_support::{eventually, http_client};
 use tokio::net::TcpListener;
 use uuid::Uuid;
 
-use crate::support::SOON;
+use crate::support::WAIT_TIMEOUT;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Span {
@@ -77,10 +77,10 @@ async fn one_trace_leads_from_the_request_through_both_services_and_back() {
     // Another process publishes the event than the one that took the request, and later.
     pair.nats.stop().await.unwrap();
     let order = place_traced(&pair, 100, "a-request").await;
-    assert!(pair.orders[0].terminate(SOON).await.unwrap().success());
-    pair.orders[0].start_again().await.unwrap();
-    pair.nats.start_again().await.unwrap();
-    pair.orders[0].wait_until_ready(SOON).await.unwrap();
+    assert!(pair.orders[0].terminate(WAIT_TIMEOUT).await.unwrap().success());
+    pair.orders[0].restart().await.unwrap();
+    pair.nats.restart().await.unwrap();
+    pair.orders[0].wait_until_ready(WAIT_TIMEOUT).await.unwrap();
     pair.order_becomes(order.id, "paid").await;
 
     // A span, what it is, and what it was caused by.
@@ -97,7 +97,7 @@ async fn one_trace_leads_from_the_request_through_both_services_and_back() {
     let trace: Vec<u8> = 0x4bf9_2f35_77b3_4da6_a3ce_929d_0e0e_4736_u128.to_be_bytes().into();
     let request: Vec<u8> = 0x00f0_67aa_0ba9_02b7_u64.to_be_bytes().into();
     for (name, service, kind, cause) in expected {
-        let span = eventually(SOON, &format!("{name} is exported as a child of {cause:?}"), async || {
+        let span = eventually(WAIT_TIMEOUT, &format!("{name} is exported as a child of {cause:?}"), async || {
             let spans = spans.lock().unwrap().clone();
             let named = |name| spans.get(name).into_iter().flatten();
             let is_child = |span: &Span| match cause {
@@ -156,7 +156,7 @@ async fn a_failure_is_one_json_line_with_component_and_reason() {
         (payments, "rejected", rejected.id, "ERROR", 1, "402"),
         (orders, "unsendable", aggregate, "ERROR", 1, "Not a token"),
     ] {
-        let lines = eventually(SOON, "the failure is logged", async || {
+        let lines = eventually(WAIT_TIMEOUT, "the failure is logged", async || {
             let lines = lines_about(service, correlation_id);
             if lines.is_empty() { Err(service.last_words()) } else { Ok(lines) }
         })

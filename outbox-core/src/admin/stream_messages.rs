@@ -91,7 +91,7 @@ impl Reader {
             ..pull::Config::default()
         };
         let consumer =
-            broker.repeat_if_lost(|| stream.create_consumer(config.clone())).await.map_err(BrokerError::request)?;
+            broker.retry_on_reconnect(|| stream.create_consumer(config.clone())).await.map_err(BrokerError::request)?;
         Ok(Self { consumer, seen: 0 })
     }
 

@@ -8,7 +8,7 @@ use tokio_util::sync::CancellationToken;
 use super::error::WalError;
 use super::follower::{WalConfig, WalFollower};
 use crate::health::error_chain;
-use crate::measure;
+use crate::metric;
 use crate::relay::Relay;
 use crate::sync::lock;
 
@@ -36,8 +36,8 @@ pub async fn follow(relay: &Relay, wal: &WalConfig, shutdown: &CancellationToken
 
 /// A relay that never gets to read the WAL has these metrics too.
 fn register_metrics() {
-    metrics::counter!(measure::WAL_PUBLISHED).increment(0);
-    for gauge in [measure::WAL_ACTIVE, measure::WAL_LAG_SECONDS, measure::WAL_LAG_BYTES, measure::WAL_RETAINED_BYTES] {
+    metrics::counter!(metric::WAL_PUBLISHED).increment(0);
+    for gauge in [metric::WAL_ACTIVE, metric::WAL_LAG_SECONDS, metric::WAL_LAG_BYTES, metric::WAL_RETAINED_BYTES] {
         metrics::gauge!(gauge).set(0);
     }
 }
@@ -52,7 +52,7 @@ async fn follow_once(
     let mut follower = follower?;
     *failures = Failures::default();
     *lock(&relay.schedule.min_age) = wal.fallback_delay;
-    metrics::gauge!(measure::WAL_ACTIVE).set(1);
+    metrics::gauge!(metric::WAL_ACTIVE).set(1);
     tracing::info!("the relay reads the write-ahead log");
     let followed = follower.run(shutdown).await;
     follower.finish().await;
@@ -77,7 +77,7 @@ impl Failures {
             }
         } else {
             self.consecutive += 1;
-            metrics::counter!(measure::WAL_FAILURES, "reason" => error.reason()).increment(1);
+            metrics::counter!(metric::WAL_FAILURES, "reason" => error.reason()).increment(1);
             if changed {
                 tracing::warn!(reason, "the relay polls, because it cannot read the write-ahead log");
             }

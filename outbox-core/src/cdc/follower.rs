@@ -23,7 +23,7 @@ use crate::database::{column, with_db_timeout};
 use crate::relay::Relay;
 use crate::relay::publish::{PUBLISHING, Progress};
 use crate::relay::stored::StoredEvent;
-use crate::{crash_point, measure};
+use crate::{crash_point, metric};
 
 /// Interval between checks of the slot.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -192,9 +192,9 @@ impl<'a> WalFollower<'a> {
         self.slot = self.reader.slot().status(&self.relay.outbox.db).await?.ok_or(WalError::SlotGone)?;
         self.checked_at = Instant::now();
         let (retained, limit) = (self.slot.retained, self.wal.max_retained_bytes);
-        metrics::gauge!(measure::WAL_RETAINED_BYTES).set(retained as f64);
-        metrics::gauge!(measure::WAL_LAG_BYTES).set(self.slot.lag_bytes as f64);
-        metrics::gauge!(measure::WAL_LAG_SECONDS).set(std::mem::take(&mut self.lag));
+        metrics::gauge!(metric::WAL_RETAINED_BYTES).set(retained as f64);
+        metrics::gauge!(metric::WAL_LAG_BYTES).set(self.slot.lag_bytes as f64);
+        metrics::gauge!(metric::WAL_LAG_SECONDS).set(std::mem::take(&mut self.lag));
         if retained > limit {
             return Err(WalError::RetentionLimit { retained, limit });
         }

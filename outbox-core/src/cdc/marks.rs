@@ -9,7 +9,7 @@ use uuid::Uuid;
 use crate::database::{column, with_db_timeout};
 use crate::health::error_chain;
 use crate::relay::stored::StoredEvent;
-use crate::{crash_point, measure};
+use crate::{crash_point, metric};
 
 /// Marks gather for this time, because a statement for many events costs little more than one for one event.
 const LINGER: Duration = Duration::from_millis(100);
@@ -93,8 +93,8 @@ impl AckBuffer {
             marked.iter().filter_map(|marked| Some((marked.event_id?, marked.seconds))).collect();
         self.marks.retain(|mark| {
             if let Some(Some(seconds)) = marked.get(&mark.id) {
-                measure::published(&mark.event_type, 1, *seconds);
-                metrics::counter!(measure::WAL_PUBLISHED).increment(1);
+                metric::published(&mark.event_type, 1, *seconds);
+                metrics::counter!(metric::WAL_PUBLISHED).increment(1);
             }
             !marked.contains_key(&mark.id)
         });

@@ -25,7 +25,7 @@ use crate::event::{Envelope, WireMessage};
 use crate::handler::HandlerError;
 use crate::health::error_chain;
 use crate::outbox::{AppendError, Outbox};
-use crate::{crash_point, measure};
+use crate::{crash_point, metric};
 
 /// How many events use a connection of their own at once, so that a failed batch does not flood the pool.
 const MAX_UNBATCHED: usize = 4;
@@ -284,7 +284,7 @@ impl Processor {
     }
 
     fn count_parked(&self, event: &Envelope, reason: &'static str) {
-        metrics::counter!(measure::PARKED_TOTAL, "event_type" => self.type_label(event), "reason" => reason)
+        metrics::counter!(metric::PARKED_TOTAL, "event_type" => self.type_label(event), "reason" => reason)
             .increment(1);
     }
 
@@ -292,12 +292,12 @@ impl Processor {
         let consumer = self.subscription.durable.clone();
         let event_type = event.map_or("malformed", |event| self.type_label(event));
         let label = crate::stream::enum_name(outcome);
-        metrics::counter!(measure::DELIVERIES, "consumer" => consumer, "event_type" => event_type, "outcome" => label)
+        metrics::counter!(metric::DELIVERIES, "consumer" => consumer, "event_type" => event_type, "outcome" => label)
             .increment(1);
         if outcome == Outcome::Applied
-            && let Some(age) = event.and_then(Envelope::appended_at).and_then(measure::age)
+            && let Some(age) = event.and_then(Envelope::appended_at).and_then(metric::age)
         {
-            metrics::histogram!(measure::APPEND_TO_EFFECT_SECONDS).record(age);
+            metrics::histogram!(metric::APPEND_TO_EFFECT_SECONDS).record(age);
         }
     }
 }
@@ -318,8 +318,8 @@ async fn look_up_batch(committer: Arc<Committer>, events: Vec<Arc<Envelope>>) ->
 async fn commit_batch(committer: Arc<Committer>, batch: Vec<Ready>) -> Vec<Result<bool, HandlerError>> {
     let started_at = Instant::now();
     let result = with_db_timeout(committer.commit(&batch)).await;
-    metrics::histogram!(measure::INBOX_BATCH).record(batch.len() as f64);
-    metrics::histogram!(measure::INBOX_BATCH_SECONDS).record(started_at.elapsed());
+    metrics::histogram!(metric::INBOX_BATCH).record(batch.len() as f64);
+    metrics::histogram!(metric::INBOX_BATCH_SECONDS).record(started_at.elapsed());
     match result {
         Ok(applied) => applied.into_iter().map(Ok).collect(),
         Err(error) if batch.len() == 1 => vec![Err(error)],

@@ -108,7 +108,7 @@ impl Subscription {
     pub(crate) async fn info(&self, broker: &Broker) -> Result<consumer::Info, BrokerError> {
         let jetstream = broker.jetstream(REQUEST_TIMEOUT);
         let stream = jetstream.get_stream_no_info(&self.stream.name).await.map_err(BrokerError::request)?;
-        broker.repeat_if_lost(|| stream.consumer_info(&self.durable)).await.map_err(|error| match error.kind() {
+        broker.retry_on_reconnect(|| stream.consumer_info(&self.durable)).await.map_err(|error| match error.kind() {
             ConsumerInfoErrorKind::StreamNotFound => BrokerError::NoStream(self.stream.name.clone()),
             _ => BrokerError::request(error),
         })

@@ -33,7 +33,7 @@ impl Checkpoints {
     pub async fn last_valid(&self) -> Result<(Option<Checkpoint>, Info), ReconcileError> {
         loop {
             let row = with_db_timeout(self.query(LAST).fetch_optional(&self.db)).await?;
-            let info = self.broker.repeat_if_lost(|| self.broker.stream(&self.stream)).await?.cached_info().clone();
+            let info = self.broker.retry_on_reconnect(|| self.broker.stream(&self.stream)).await?.cached_info().clone();
             match row.as_ref().map(Checkpoint::from_row).transpose()? {
                 Some(last) if !self.is_valid(&last, &info.state).await? => {
                     let first_invalid = last.sequence.min(info.state.last_sequence + 1);

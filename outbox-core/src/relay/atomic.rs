@@ -13,7 +13,7 @@ use uuid::Uuid;
 
 use super::store::ClaimedEvent;
 use crate::stream::{Ack, OutboxStream, wire_headers};
-use crate::{BoxError, crash_point, measure};
+use crate::{BoxError, crash_point, metric};
 
 /// The broker stages each batch in a file, which costs more than a few single publishes.
 const MIN_MESSAGES: usize = 16;
@@ -36,7 +36,7 @@ pub(super) async fn publish(stream: &OutboxStream, events: &[&ClaimedEvent]) -> 
     let started_at = Instant::now();
     match timeout(ACK_TIMEOUT, send(stream, events)).await.unwrap_or_else(|elapsed| Err(elapsed.into())) {
         Ok(first_sequence) => {
-            metrics::histogram!(measure::PUBLISH_SECONDS).record_many(started_at.elapsed(), events.len());
+            metrics::histogram!(metric::PUBLISH_SECONDS).record_many(started_at.elapsed(), events.len());
             let acks = (first_sequence..).map(|stream_sequence| Ack { stream_sequence, duplicate: false });
             events.iter().map(|claimed| claimed.event.id).zip(acks).collect()
         }

@@ -16,7 +16,7 @@ use crate::database::{column, with_db_timeout};
 use crate::event::EventContext;
 use crate::outbox::Outbox;
 use crate::stream::{FailureKind, PublishFailure};
-use crate::{crash_point, measure};
+use crate::{crash_point, metric};
 
 /// Finished aggregates are recorded at this interval, so that they do not wait for a slow one.
 const RECORD_INTERVAL: Duration = Duration::from_millis(250);
@@ -67,10 +67,10 @@ impl Batch<'_> {
         };
         report.lost = report.claimed - report.published - report.failed - report.rescheduled - report.released;
         if report.lost > 0 {
-            metrics::counter!(measure::LOST_LEASES).increment(report.lost as u64);
+            metrics::counter!(metric::LOST_LEASES).increment(report.lost as u64);
             tracing::warn!(events = report.lost, lease_id = %self.claim.lease_id, "the relay lost its lease; another one publishes the events");
         }
-        metrics::histogram!(measure::BATCH_SECONDS).record(self.lease.started_at.elapsed());
+        metrics::histogram!(metric::BATCH_SECONDS).record(self.lease.started_at.elapsed());
         Ok(report)
     }
 
@@ -115,7 +115,7 @@ impl Batch<'_> {
             report.published += marked.len();
             for (claimed, seconds) in marked.iter().filter_map(|(id, seconds)| Some((unrecorded.remove(id)?, seconds)))
             {
-                measure::published(&claimed.event.event_type, claimed.attempts + 1, *seconds);
+                metric::published(&claimed.event.event_type, claimed.attempts + 1, *seconds);
             }
         }
         if !failures.is_empty() {
@@ -162,7 +162,7 @@ impl Batch<'_> {
         let correlation_id = event.context.as_ref().map(|context| &context.correlation_id);
         let trace_id = event.context.as_ref().and_then(EventContext::trace_id);
         if is_final {
-            measure::count(measure::FAILED, &event.event_type);
+            metric::count(metric::FAILED, &event.event_type);
             tracing::error!(event_id = %event.id, aggregate_id, correlation_id, trace_id, attempts, error, "the event cannot be published");
         } else {
             tracing::warn!(event_id = %event.id, aggregate_id, correlation_id, trace_id, attempts, error, "the event was not published yet");

@@ -31,7 +31,7 @@ use crate::database::with_db_timeout;
 use crate::outbox::Outbox;
 use crate::stream::OutboxStream;
 use crate::sync::resume_panic;
-use crate::{crash_point, measure};
+use crate::{crash_point, metric};
 
 /// While some batches wait for the broker, the relay claims and marks others.
 const MAX_IN_FLIGHT: usize = 4;
@@ -85,7 +85,7 @@ impl Relay {
     /// other events.
     pub async fn run(self, shutdown: CancellationToken) {
         // An alert on a counter needs its 0 before the first event.
-        for name in [measure::BROKER_DUPLICATES, measure::EXPIRED_LEASES, measure::LOST_LEASES] {
+        for name in [metric::BROKER_DUPLICATES, metric::EXPIRED_LEASES, metric::LOST_LEASES] {
             metrics::counter!(name).increment(0);
         }
         // Only one batch at a time has retries, so that events which time out again and again cannot occupy the relay.
@@ -141,10 +141,10 @@ impl Relay {
             with_db_timeout(store::release(db, claim.lease_id, &claim.overflow)).await?;
         }
         self.schedule.advance(&claim, &self.config);
-        metrics::histogram!(measure::CLAIM_SECONDS).record(lease.started_at.elapsed());
-        metrics::counter!(measure::EXPIRED_LEASES).increment(claim.stats.expired as u64);
+        metrics::histogram!(metric::CLAIM_SECONDS).record(lease.started_at.elapsed());
+        metrics::counter!(metric::EXPIRED_LEASES).increment(claim.stats.expired as u64);
         if !claim.events.is_empty() {
-            metrics::histogram!(measure::CLAIMED).record(claim.events.len() as f64);
+            metrics::histogram!(metric::CLAIMED).record(claim.events.len() as f64);
             crash_point!("relay.after_claim");
         }
         Ok((claim, lease))

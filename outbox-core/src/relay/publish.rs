@@ -11,7 +11,7 @@ use super::atomic;
 use super::fence::StreamFence;
 use super::store::ClaimedEvent;
 use crate::database::column;
-use crate::measure;
+use crate::metric;
 use crate::stream::{Ack, FailureKind, OutboxStream, PublishFailure};
 use crate::trace::{TRACE, TraceLink};
 
@@ -88,14 +88,14 @@ impl Publisher {
                 .unwrap_or_else(|_| Err(PublishFailure::new(FailureKind::Timeout, "no ack in time"))),
             Err(error) => Err(PublishFailure::new(FailureKind::Permanent, error)),
         };
-        metrics::histogram!(measure::PUBLISH_SECONDS).record(started_at.elapsed());
+        metrics::histogram!(metric::PUBLISH_SECONDS).record(started_at.elapsed());
         match &result {
-            Ok(ack) if ack.duplicate => metrics::counter!(measure::BROKER_DUPLICATES).increment(1),
+            Ok(ack) if ack.duplicate => metrics::counter!(metric::BROKER_DUPLICATES).increment(1),
             Ok(_) => {}
             Err(failure) => {
                 let event_type = claimed.event.event_type.clone();
                 let kind = failure.kind.to_string();
-                metrics::counter!(measure::PUBLISH_FAILURES, "event_type" => event_type, "kind" => kind).increment(1);
+                metrics::counter!(metric::PUBLISH_FAILURES, "event_type" => event_type, "kind" => kind).increment(1);
             }
         }
         result

@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use crate::consumer::{Inbox, Running, message};
 use test_support::odd::{self, OddMessage};
-use test_support::things::{Outbox, SOON};
+use test_support::things::{Outbox, WAIT_TIMEOUT};
 
 async fn running(nats: &Nats) -> (Outbox, Inbox, Running) {
     let outbox = Outbox::on(nats).await;
@@ -20,7 +20,7 @@ async fn running(nats: &Nats) -> (Outbox, Inbox, Running) {
 }
 
 async fn await_all_acked(outbox: &Outbox) {
-    eventually(SOON, "every message is acknowledged", async || {
+    eventually(WAIT_TIMEOUT, "every message is acknowledged", async || {
         let durable = outbox.jetstream.get_consumer_from_stream("test-service", &outbox.name.name).await;
         let mut durable: PullConsumer = durable.map_err(|error| error.to_string())?;
         let info = durable.info().await.map_err(|error| error.to_string())?;
@@ -49,7 +49,7 @@ async fn a_message_the_client_cannot_read_is_a_dead_letter() {
         valid,
     ];
     odd::publish(nats, &odd).await;
-    eventually(SOON, "three are dead letters, and the last took effect", async || {
+    eventually(WAIT_TIMEOUT, "three are dead letters, and the last took effect", async || {
         let found = (inbox.dead_letters().await.len(), inbox.effects(id).await);
         if found == (3, vec![1]) { Ok(()) } else { Err(found) }
     })
@@ -78,7 +78,7 @@ fn any_message_is_acknowledged_and_delays_no_other() {
         }
         runtime.block_on(async {
             odd::publish(nats, &messages).await;
-            eventually(SOON, "all neighbours took effect", async || {
+            eventually(WAIT_TIMEOUT, "all neighbours took effect", async || {
                 let query = sqlx::query_scalar("SELECT count(*) FROM effects WHERE aggregate_id = ANY ($1)");
                 let count: i64 = query.bind(&neighbours).fetch_one(&inbox.db).await.unwrap();
                 if count == neighbours.len() as i64 { Ok(()) } else { Err(count) }

@@ -3,7 +3,7 @@
 use async_nats::jetstream::stream;
 use outbox_core::RelayConfig;
 use test_support::Nats;
-use test_support::things::{Outbox, Relay, drain, make_room, run};
+use test_support::things::{Outbox, Relay, drain, remove_stream_limits, run};
 use uuid::Uuid;
 
 /// A relay that has checked its stream, and so knows whether it takes batches.
@@ -78,7 +78,7 @@ async fn a_batch_that_overflows_the_stream_marks_only_what_was_stored() {
     let aggregates = two_aggregates(&outbox).await;
     let relay = checked_relay(&outbox, |stream| stream.max_messages = 25).await;
     assert_eq!(relay.run_once().await.unwrap().published, 25);
-    make_room(&outbox.jetstream, &outbox.name.name).await;
+    remove_stream_limits(&outbox.jetstream, &outbox.name.name).await;
     run(&outbox.db, "UPDATE outbox_deliveries SET next_attempt_at = now()").await;
     drain(&relay).await;
     assert_published(&outbox, aggregates).await;

@@ -23,7 +23,7 @@ use uuid::Uuid;
 
 use outbox_core::Outcome::{Applied, Dead, Duplicate, Parked};
 
-use test_support::things::{Outbox, SOON, broker, context, database, drain, replication};
+use test_support::things::{Outbox, WAIT_TIMEOUT, broker, context, database, drain, replication};
 
 /// Writes a row for each event it is given, and fails where the event says so.
 #[derive(Default, Clone)]
@@ -199,7 +199,7 @@ impl Inbox {
     }
 
     pub async fn await_effects_of(&self, aggregate: Uuid, expected: &[i64]) {
-        eventually(SOON, "the events take effect", async || {
+        eventually(WAIT_TIMEOUT, "the events take effect", async || {
             let effects = self.effects(aggregate).await;
             if effects == expected { Ok(()) } else { Err(effects) }
         })
@@ -240,7 +240,7 @@ impl Running {
 
 /// Processes parked events until the aggregate has these effects.
 pub async fn retry_until_applied(inbox: &Inbox, consumer: &Consumer, aggregate: Uuid, expected: &[i64]) {
-    eventually(SOON, "the events take effect", async || {
+    eventually(WAIT_TIMEOUT, "the events take effect", async || {
         consumer.deliver_parked().await.unwrap();
         let effects = inbox.effects(aggregate).await;
         if effects == expected { Ok(()) } else { Err(effects) }
@@ -249,7 +249,7 @@ pub async fn retry_until_applied(inbox: &Inbox, consumer: &Consumer, aggregate: 
 }
 
 async fn retry_until_dead(inbox: &Inbox, consumer: &Consumer) {
-    eventually(SOON, "an event is a dead letter", async || {
+    eventually(WAIT_TIMEOUT, "an event is a dead letter", async || {
         consumer.deliver_parked().await.unwrap();
         inbox.dead_letters().await.pop().ok_or(())
     })
@@ -481,7 +481,7 @@ async fn an_event_whose_handler_has_aborted_the_transaction_is_not_lost() {
         let consumer = inbox.consumer_with(|config| config.max_attempts = 2);
         let id = Uuid::now_v7();
         assert_eq!(consumer.deliver(&[message(id, 1, instruction)]).await.unwrap(), [Parked], "{instruction}");
-        eventually(SOON, "it is a dead letter", async || {
+        eventually(WAIT_TIMEOUT, "it is a dead letter", async || {
             consumer.deliver_parked().await.unwrap();
             let dead = inbox.dead_letters().await;
             if dead.is_empty() { Err((instruction, inbox.parked(id).await)) } else { Ok(()) }
@@ -555,13 +555,13 @@ async fn more_poison_than_a_batch_holds_does_not_stop_the_good_ones() {
         config.max_attempts = 1_000_000;
     };
     let running = inbox.run(settings).await;
-    eventually(SOON, "all good ones took effect", async || {
+    eventually(WAIT_TIMEOUT, "all good ones took effect", async || {
         let effects = join_all(good.iter().map(|id| inbox.effects(*id))).await.concat();
         if effects == [1, 2].repeat(20) { Ok(()) } else { Err(effects) }
     })
     .await;
     // Aggregates have no order, so some poison events may come after the good ones.
-    eventually(SOON, "all poison events are parked", async || {
+    eventually(WAIT_TIMEOUT, "all poison events are parked", async || {
         sqlx::query("SELECT FROM parked_events HAVING count(*) = 100").fetch_one(&inbox.db).await
     })
     .await;
@@ -574,7 +574,7 @@ async fn more_poison_than_a_batch_holds_does_not_stop_the_good_ones() {
     });
     // Expire the leases of the stopped instance.
     sqlx::query("UPDATE parked_events SET next_attempt_at = now()").execute(&inbox.db).await.unwrap();
-    eventually(SOON, "all poison is dead", async || {
+    eventually(WAIT_TIMEOUT, "all poison is dead", async || {
         consumer.deliver_parked().await.unwrap();
         match inbox.dead_letters().await.len() {
             100 => Ok(()),
@@ -643,7 +643,7 @@ async fn an_outage_of_the_handler_costs_no_event_an_attempt() {
     let batch: Vec<WireMessage> = aggregates.iter().map(|id| message(*id, 1, "apply")).collect();
     inbox.handler.is_dependency_down.store(true, Ordering::SeqCst);
     assert_eq!(consumer.deliver(&batch).await.unwrap(), [Parked; 5]);
-    eventually(SOON, "everything was tried far more often than the budget allows", async || {
+    eventually(WAIT_TIMEOUT, "everything was tried far more often than the budget allows", async || {
         consumer.deliver_parked().await.unwrap();
         match inbox.handler.calls.load(Ordering::SeqCst) {
             tries if tries > 50 => Ok(()),
@@ -653,7 +653,7 @@ async fn an_outage_of_the_handler_costs_no_event_an_attempt() {
     .await;
     assert_eq!(inbox.parked(aggregates[0]).await, [(1, "retry".to_owned(), 0)]);
     inbox.handler.is_dependency_down.store(false, Ordering::SeqCst);
-    eventually(SOON, "all took effect", async || {
+    eventually(WAIT_TIMEOUT, "all took effect", async || {
         consumer.deliver_parked().await.unwrap();
         let effects = join_all(aggregates.iter().map(|id| inbox.effects(*id))).await.concat();
         if effects == [1; 5] { Ok(()) } else { Err(effects) }
@@ -726,12 +726,12 @@ async fn a_database_outage_costs_no_message_an_attempt() {
     let inbox = Inbox::on(&postgres).await;
     let consumer = inbox.consumer_with(|config| config.max_attempts = 1);
     let id = Uuid::now_v7();
-    postgres.stop_at_once().await.unwrap();
+    postgres.kill().await.unwrap();
     for _ in 0..3 {
         consumer.deliver(&[message(id, 1, "apply")]).await.unwrap_err();
     }
-    postgres.start_again().await.unwrap();
-    eventually(SOON, "it took effect", async || match consumer.deliver(&[message(id, 1, "apply")]).await {
+    postgres.restart().await.unwrap();
+    eventually(WAIT_TIMEOUT, "it took effect", async || match consumer.deliver(&[message(id, 1, "apply")]).await {
         Ok(_) => Ok(()),
         Err(error) => Err(error.to_string()),
     })
@@ -769,14 +769,14 @@ async fn consume_with_three_instances(shuffled_and_doubled: bool) {
     }
 
     let instances = join_all((0..3).map(|_| inbox.run(|config| config.prefetch = 16))).await;
-    eventually(SOON * 2, "all took effect", async || {
+    eventually(WAIT_TIMEOUT * 2, "all took effect", async || {
         let count: i64 = sqlx::query_scalar("SELECT count(*) FROM effects").fetch_one(&inbox.db).await.unwrap();
         if count >= LENGTH * aggregates.len() as i64 { Ok(()) } else { Err(count) }
     })
     .await;
     let mut durable: PullConsumer =
         outbox.jetstream.get_consumer_from_stream("test-service", &*outbox.name.name).await.unwrap();
-    eventually(SOON, "all is acknowledged", async || {
+    eventually(WAIT_TIMEOUT, "all is acknowledged", async || {
         let info = durable.info().await.unwrap();
         if info.num_pending + info.num_ack_pending as u64 == 0 { Ok(()) } else { Err(info.num_ack_pending) }
     })
@@ -849,7 +849,7 @@ async fn a_consumer_replays_events_that_a_restore_lost() {
     // The durable consumer is at the end of the stream each time, and delivers nothing a second time by itself.
     for _ in 0..2 {
         let running = inbox.run(|_| ()).await;
-        eventually(SOON, "all took effect, and no loss is open", async || {
+        eventually(WAIT_TIMEOUT, "all took effect, and no loss is open", async || {
             // The effects first, because no loss is open before the repair either.
             let effects = inbox.effects(id).await;
             let open = "SELECT count(*) FROM data_loss_incidents WHERE resolved_at IS NULL";
@@ -877,7 +877,7 @@ async fn an_event_whose_predecessor_is_lost_meanwhile_waits_for_it() {
     let second = message(id, 2, "call_slowly");
     consumer.deliver(std::slice::from_ref(&first)).await.unwrap();
     let restore = async {
-        eventually(SOON, "the second event is in its call", async || {
+        eventually(WAIT_TIMEOUT, "the second event is in its call", async || {
             if inbox.handler.calls.load(Ordering::SeqCst) == 2 { Ok(()) } else { Err("not yet") }
         })
         .await;
@@ -908,7 +908,7 @@ async fn long_work_extends_its_ack_deadline() {
 async fn a_stopped_consumer_finishes_its_calls_and_releases_the_rest() {
     let outbox = Outbox::new().await;
     let mut inbox = Inbox::subscribed_to(&outbox).await;
-    inbox.limits = CallLimits::new(SOON, 4);
+    inbox.limits = CallLimits::new(WAIT_TIMEOUT, 4);
     // Four slow calls, and messages that wait for their permits.
     for n in 0..20 {
         outbox.append_payload(Uuid::now_v7(), 1, json!(if n < 4 { "call_slowly" } else { "apply" })).await;
@@ -919,7 +919,7 @@ async fn a_stopped_consumer_finishes_its_calls_and_releases_the_rest() {
         config.ack_wait = Duration::from_hours(1);
     };
     let running = inbox.run(settings).await;
-    eventually(SOON, "messages wait behind the batches", async || {
+    eventually(WAIT_TIMEOUT, "messages wait behind the batches", async || {
         let durable = outbox.jetstream.get_consumer_from_stream("test-service", &outbox.name.name).await;
         let mut durable: PullConsumer = durable.map_err(|error| error.to_string())?;
         match durable.info().await.unwrap().num_ack_pending {
@@ -973,9 +973,11 @@ async fn a_slow_call_does_not_delay_another_aggregate() {
     let running = inbox.run(|_| ()).await;
     outbox.append_payload(slow, 1, json!("call_until_released")).await;
     drain(&outbox.relay()).await;
-    eventually(SOON, "the slow one has started_at", async || match inbox.handler.calls.load(Ordering::SeqCst) {
-        1 => Ok(()),
-        count => Err(count),
+    eventually(WAIT_TIMEOUT, "the slow one has started_at", async || {
+        match inbox.handler.calls.load(Ordering::SeqCst) {
+            1 => Ok(()),
+            count => Err(count),
+        }
     })
     .await;
     outbox.append_payload(quick, 1, json!("apply")).await;
@@ -996,7 +998,7 @@ async fn calls_that_never_return_time_out_and_are_retried() {
     let batch =
         [message(one, 1, "call_until_released"), message(two, 1, "call_until_released"), message(other, 1, "apply")];
     assert_eq!(consumer.deliver(&batch).await.unwrap(), [Parked, Parked, Applied]);
-    eventually(SOON, "both retries succeed", async || {
+    eventually(WAIT_TIMEOUT, "both retries succeed", async || {
         inbox.handler.released.notify_one();
         consumer.deliver_parked().await.unwrap();
         let effects = [inbox.effects(one).await, inbox.effects(two).await];
@@ -1008,8 +1010,8 @@ async fn calls_that_never_return_time_out_and_are_retried() {
 #[tokio::test]
 async fn an_open_circuit_parks_events_without_calling_their_dependency() {
     let mut inbox = Inbox::new().await;
-    inbox.limits = CallLimits::new(SOON, 1);
-    let consumer = inbox.consumer_with(|config| config.backoff = Backoff { base: SOON, max: SOON });
+    inbox.limits = CallLimits::new(WAIT_TIMEOUT, 1);
+    let consumer = inbox.consumer_with(|config| config.backoff = Backoff { base: WAIT_TIMEOUT, max: WAIT_TIMEOUT });
     inbox.handler.is_dependency_down.store(true, Ordering::SeqCst);
     let batch: Vec<_> = (0..40).map(|_| message(Uuid::now_v7(), 1, "apply")).collect();
     assert_eq!(consumer.deliver(&batch).await.unwrap(), [Parked; 40]);
@@ -1031,9 +1033,10 @@ async fn the_backlog_of_a_stuck_aggregate_does_not_fill_the_prefetch_window() {
     drain(&outbox.relay()).await;
 
     let running = inbox.run(|config| config.prefetch = 5).await;
-    eventually(SOON, "the other aggregate takes effect", async || inbox.effects(other).await.pop().ok_or(())).await;
+    eventually(WAIT_TIMEOUT, "the other aggregate takes effect", async || inbox.effects(other).await.pop().ok_or(()))
+        .await;
     inbox.handler.released.notify_one();
-    eventually(SOON, "the backlog follows in order", async || {
+    eventually(WAIT_TIMEOUT, "the backlog follows in order", async || {
         let effects = inbox.effects(stuck).await;
         if effects.iter().copied().eq(1..=30) { Ok(()) } else { Err(effects) }
     })
@@ -1087,11 +1090,11 @@ async fn retries_that_hang_leave_room_for_new_events() {
 
     let consumer = inbox.consumer();
     let new_event = async {
-        eventually(SOON, "a retry hangs", async || {
+        eventually(WAIT_TIMEOUT, "a retry hangs", async || {
             (inbox.handler.calls.load(Ordering::SeqCst) > 3).then_some(()).ok_or(())
         })
         .await;
-        tokio::time::timeout(SOON, consumer.deliver(&[message(Uuid::now_v7(), 1, "apply")])).await
+        tokio::time::timeout(WAIT_TIMEOUT, consumer.deliver(&[message(Uuid::now_v7(), 1, "apply")])).await
     };
     tokio::select! {
         _ = consumer.deliver_parked() => panic!("the retries hang"),
@@ -1108,7 +1111,7 @@ async fn a_handler_is_healthy_again_when_another_instance_has_finished_its_event
     let inbox = Inbox::subscribed_to(&producer).await;
     let broker = producer.stream().broker().clone();
     let running = inbox.run(|_| ()).await;
-    eventually(SOON, "the durable exists", async || inbox.subscription.lag(&broker).await).await;
+    eventually(WAIT_TIMEOUT, "the durable exists", async || inbox.subscription.lag(&broker).await).await;
     running.stop().await;
 
     let health = outbox_core::Health::default();

@@ -6,7 +6,7 @@ use test_support::{Nats, eventually};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use test_support::things::{Outbox, SOON, drain, replay};
+use test_support::things::{Outbox, WAIT_TIMEOUT, drain, replay};
 
 use crate::relay::await_count;
 
@@ -26,7 +26,7 @@ fn incident(kind: &str, first: i64, last: i64, events: i64) -> (String, i64, i64
 async fn relay_until_published(outbox: &Outbox, aggregate: Uuid, last: i64) {
     let stop = CancellationToken::new();
     let running = tokio::spawn(outbox.quick_relay().run(stop.clone()));
-    eventually(SOON, "the stream holds every event", async || {
+    eventually(WAIT_TIMEOUT, "the stream holds every event", async || {
         if outbox.jetstream.get_stream(&outbox.name.name).await.is_err() {
             return Err(Vec::new());
         }
@@ -36,7 +36,7 @@ async fn relay_until_published(outbox: &Outbox, aggregate: Uuid, last: i64) {
         if held.iter().copied().eq(1..=last) { Ok(()) } else { Err(held) }
     })
     .await;
-    outbox.all_are_published().await;
+    outbox.await_all_published().await;
     stop.cancel();
     running.await.unwrap();
 }

@@ -9,11 +9,11 @@ use test_support::eventually;
 use uuid::Uuid;
 
 use crate::consumer::{Inbox, message, retry_until_applied};
-use test_support::things::{Outbox, SOON, drain};
+use test_support::things::{Outbox, WAIT_TIMEOUT, drain};
 
 /// Waits until the query counts this many rows.
 async fn await_count(inbox: &Inbox, what: &str, sql: &'static str, expected: i64) {
-    eventually(SOON, what, async || {
+    eventually(WAIT_TIMEOUT, what, async || {
         let count: i64 = sqlx::query_scalar(sql).fetch_one(&inbox.db).await.unwrap();
         if count == expected { Ok(()) } else { Err((count, inbox.dead_letters().await)) }
     })
@@ -100,7 +100,7 @@ async fn an_event_whose_gap_closes_before_it_is_parked_takes_effect() {
     other.execute("UPDATE inbox_sequences SET last_sequence = 2").await.unwrap();
     let third = [message(id, 3, "apply")];
     let (outcomes, ()) =
-        tokio::join!(eventually(SOON, "the lock is free", async || consumer.deliver(&third).await), async {
+        tokio::join!(eventually(WAIT_TIMEOUT, "the lock is free", async || consumer.deliver(&third).await), async {
             let waiting =
                 "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'";
             await_count(&inbox, "the consumer waits for the lock", waiting, 1).await;

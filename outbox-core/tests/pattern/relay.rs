@@ -12,7 +12,7 @@ use test_support::{Nats, Proxy, eventually};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use test_support::things::{Outbox, SOON, ThingHappened, drain, make_room};
+use test_support::things::{Outbox, ThingHappened, WAIT_TIMEOUT, drain, remove_stream_limits};
 
 const THING: &str = "ThingHappened";
 /// Not one token of a subject, so that it can never be published.
@@ -63,7 +63,7 @@ async fn three_relays_publish_every_event_once_and_each_aggregate_in_order() {
         }
     }))
     .await;
-    outbox.all_are_published().await;
+    outbox.await_all_published().await;
     stop.cancel();
     let claimed: usize = join_all(relays).await.into_iter().map(Result::unwrap).sum();
     assert_eq!(claimed, 1_000, "no relay claims what another one has claimed");
@@ -86,7 +86,7 @@ async fn a_dead_relay_is_replaced_when_its_lease_expires_and_not_before() {
     let relay = outbox.relay();
     assert_eq!(relay.run_once().await.unwrap().claimed, 0);
     assert!(outbox.state(id, 1).await.is_leased);
-    eventually(SOON, "another relay publishes it", async || match relay.run_once().await.unwrap() {
+    eventually(WAIT_TIMEOUT, "another relay publishes it", async || match relay.run_once().await.unwrap() {
         batch if batch.published == 1 => Ok(()),
         batch => Err(batch),
     })
@@ -232,7 +232,7 @@ async fn ten_thousand_blocked_followers_do_not_delay_other_aggregates() {
     let started_at = Instant::now();
     while outbox.published_of(healthy).await.is_empty() {
         relay.run_once().await.unwrap();
-        assert!(started_at.elapsed() < SOON, "the search must move past the followers");
+        assert!(started_at.elapsed() < WAIT_TIMEOUT, "the search must move past the followers");
     }
     assert_eq!(outbox.published_of(frozen).await, [0; 0]);
 }
@@ -340,7 +340,7 @@ async fn an_unknown_error_counts_as_an_attempt() {
         config.backoff.base = Duration::from_millis(1);
         config.backoff.max = Duration::from_millis(1);
     });
-    eventually(SOON, "it is failed", async || {
+    eventually(WAIT_TIMEOUT, "it is failed", async || {
         relay.run_once().await.unwrap();
         let state = outbox.state(odd, 1).await;
         if state.is_failed { Ok(()) } else { Err(state) }
@@ -370,7 +370,7 @@ async fn an_outage_costs_no_attempt_and_all_events_follow_it() {
     let stop = CancellationToken::new();
     let running = tokio::spawn(outbox.quick_relay().run(stop.clone()));
     nats.thaw().await.unwrap();
-    outbox.all_are_published().await;
+    outbox.await_all_published().await;
     stop.cancel();
     running.await.unwrap();
     assert_eq!(outbox.count("attempts > 0").await, 0);
@@ -391,7 +391,7 @@ async fn a_missing_stream_is_recreated_and_no_waiting_event_fails() {
     assert!(relay.run_once().await.unwrap().outage);
     let stop = CancellationToken::new();
     let running = tokio::spawn(relay.run(stop.clone()));
-    outbox.all_are_published().await;
+    outbox.await_all_published().await;
     stop.cancel();
     running.await.unwrap();
     assert_eq!(outbox.state(id, 1).await.attempts, 0);
@@ -435,7 +435,7 @@ async fn a_stopped_relay_releases_unsent_events() {
     let stop = CancellationToken::new();
     let running = tokio::spawn(outbox.relay_with(|config| config.batch = 10_000).run(stop.clone()));
     // The first 1,000 are an atomic batch, which the stream may store although its ack comes too late.
-    eventually(SOON, "the relay has an ack", async || {
+    eventually(WAIT_TIMEOUT, "the relay has an ack", async || {
         let mut stream = outbox.jetstream.get_stream(&outbox.name.name).await.unwrap();
         if stream.info().await.unwrap().state.messages > 1_000 { Ok(()) } else { Err(()) }
     })
@@ -465,7 +465,7 @@ async fn a_wakeup_starts_an_idle_relay_at_once() {
         let id = Uuid::now_v7();
         outbox.append(id, sequence).await;
         wakeup.notify();
-        outbox.all_are_published().await;
+        outbox.await_all_published().await;
     }
     stop.cancel();
     running.await.unwrap();
@@ -484,14 +484,14 @@ async fn after_a_large_claim_the_relay_lingers_despite_wakeups() {
     let running = tokio::spawn(relay.run(stop.clone()));
     outbox.append(Uuid::now_v7(), 1).await;
     wakeup.notify();
-    outbox.all_are_published().await;
+    outbox.await_all_published().await;
 
     // Without acks the leases stay, which tell when each claim was.
     nats.freeze().await.unwrap();
     outbox.insert(Uuid::now_v7(), 1..=25, THING).await;
     wakeup.notify();
     let mut claims: Vec<i64> = Vec::new();
-    let until = Instant::now() + SOON;
+    let until = Instant::now() + WAIT_TIMEOUT;
     while claims.len() < 2 {
         assert!(Instant::now() < until, "{claims:?}");
         outbox.append(Uuid::now_v7(), 1).await;
@@ -503,7 +503,7 @@ async fn after_a_large_claim_the_relay_lingers_despite_wakeups() {
     assert!(claims[1] - claims[0] >= 25, "{claims:?}");
 
     nats.thaw().await.unwrap();
-    outbox.all_are_published().await;
+    outbox.await_all_published().await;
     stop.cancel();
     running.await.unwrap();
 }
@@ -516,7 +516,7 @@ async fn polling_finds_every_event_without_wakeups() {
     let id = Uuid::now_v7();
     for sequence in 1..=3 {
         outbox.append(id, sequence).await;
-        outbox.all_are_published().await;
+        outbox.await_all_published().await;
     }
     stop.cancel();
     running.await.unwrap();
@@ -566,14 +566,14 @@ async fn in_a_full_stream_unsendable_events_fail_and_the_rest_wait() {
 
     let stop = CancellationToken::new();
     let running = tokio::spawn(relay.run(stop.clone()));
-    eventually(SOON, "the unsendable one is failed", async || {
+    eventually(WAIT_TIMEOUT, "the unsendable one is failed", async || {
         let unsendable = outbox.state(unsendable, 1).await;
         if unsendable.is_failed { Ok(()) } else { Err(unsendable) }
     })
     .await;
     assert_eq!(outbox.state(good, 1).await.attempts, 0);
     assert_eq!(outbox.published().await.len(), 1);
-    make_room(&outbox.jetstream, &outbox.name.name).await;
+    remove_stream_limits(&outbox.jetstream, &outbox.name.name).await;
     await_count(&outbox, "published_at IS NULL", 3).await;
     stop.cancel();
     running.await.unwrap();
@@ -605,7 +605,7 @@ async fn events_on_a_forbidden_subject_back_off_and_delay_no_other() {
     let id = Uuid::now_v7();
     for sequence in 1..=3 {
         outbox.append(id, sequence).await;
-        eventually(SOON, "the other event is published", async || {
+        eventually(WAIT_TIMEOUT, "the other event is published", async || {
             outbox.state(id, sequence).await.is_published.then_some(()).ok_or(())
         })
         .await;

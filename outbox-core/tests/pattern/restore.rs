@@ -23,7 +23,7 @@ async fn two_events_with_one_sequence_are_an_error_in_a_handler_too() {
 }
 
 fn check(outbox: &Outbox) -> OutboxCheck {
-    OutboxCheck::new(outbox_core::Outbox::new(outbox.db.clone()), &outbox.stream(), test_support::things::SOON)
+    OutboxCheck::new(outbox_core::Outbox::new(outbox.db.clone()), &outbox.stream(), test_support::things::WAIT_TIMEOUT)
 }
 
 /// What a process does at its start.

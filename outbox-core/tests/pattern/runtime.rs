@@ -5,7 +5,7 @@ use std::time::Duration;
 use outbox_core::{DbErrorClass, Runtime, RuntimeConfig, admin};
 use serde_json::json;
 use sqlx::PgPool;
-use test_support::things::{Outbox, SOON, ThingHappened, context, drain, replication, run};
+use test_support::things::{Outbox, ThingHappened, WAIT_TIMEOUT, context, drain, replication, run};
 use test_support::{eventually, new_database};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
@@ -29,10 +29,11 @@ async fn commits_are_durable_and_wake_the_relay_on_an_asynchronous_pool() {
     let (outbox, runtime) = runtime(&fixture, &db);
     let running = Running::start(runtime);
     for sequence in 2..=4 {
-        let mut tx = eventually(SOON, "the restore check is done", async || outbox.begin(&context()).await).await;
+        let mut tx =
+            eventually(WAIT_TIMEOUT, "the restore check is done", async || outbox.begin(&context()).await).await;
         tx.append("key", sequence, &ThingHappened(json!({}))).unwrap();
         tx.commit().await.unwrap();
-        fixture.all_are_published().await;
+        fixture.await_all_published().await;
     }
     running.stop().await;
 }
@@ -48,7 +49,7 @@ async fn the_runtime_runs_retention_and_the_restore_check() {
     let (outbox, runtime) = runtime(&fixture, &fixture.db);
     let running = Running::start(runtime);
     assert_eq!(DbErrorClass::of(&outbox.begin(&context()).await.unwrap_err()), Some(DbErrorClass::WriteBarrier));
-    eventually(SOON, "only the recovered event is left", async || {
+    eventually(WAIT_TIMEOUT, "only the recovered event is left", async || {
         match (fixture.count("true").await, fixture.count("stream_sequence = 1").await) {
             (1, 1) => Ok(()),
             counts => Err(counts),
@@ -81,7 +82,7 @@ async fn a_cancelled_begin_leaves_no_transaction_in_the_pool() {
     let context = context();
     tokio::select! {
         _ = outbox.begin(&context) => panic!("the write barrier reads the locked table"),
-        _ = eventually(SOON, "BEGIN is in flight", async || sqlx::query(blocked).fetch_one(&fixture.db).await) => {}
+        _ = eventually(WAIT_TIMEOUT, "BEGIN is in flight", async || sqlx::query(blocked).fetch_one(&fixture.db).await) => {}
     }
     lock.rollback().await.unwrap();
     run(&db, "SELECT outbox_append('thing', 'key', 1, 'ThingHappened', '{}')").await;
@@ -96,11 +97,12 @@ async fn an_operator_sees_a_service_that_only_consumes() {
     let inbox = Inbox::subscribed_to(&producer).await;
     let running = inbox.run(|_| ()).await;
     let operator = admin::Operator::new(inbox.db.clone(), "DATABASE_URL", "test");
-    let status = eventually(SOON, "the status has the dead letter", async || match admin::status(&operator).await {
-        Ok(status) if status.dead_letters == 1 => Ok(status),
-        other => Err(format!("{other:?}")),
-    })
-    .await;
+    let status =
+        eventually(WAIT_TIMEOUT, "the status has the dead letter", async || match admin::status(&operator).await {
+            Ok(status) if status.dead_letters == 1 => Ok(status),
+            other => Err(format!("{other:?}")),
+        })
+        .await;
     assert_eq!((&*status.service, status.stream), ("test-service", None));
     running.stop().await;
 }

@@ -16,7 +16,7 @@ use test_support::{Nats, Postgres, await_rows, eventually};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use test_support::things::{Outbox, SOON, broker, database, drain, messages, run};
+use test_support::things::{Outbox, WAIT_TIMEOUT, broker, database, drain, messages, run};
 
 use crate::consumer::Inbox;
 
@@ -114,9 +114,11 @@ async fn two_subscriptions_share_one_process_and_one_database() {
         tokio::spawn(consumer(&db, subscription, handler).run(broker.clone(), stop.clone()))
     });
     for handler in ["first", "second"] {
-        eventually(SOON, "each has its own effects, in order", async || match entries(&db, handler, id).await {
-            texts if texts == ["1", "2", "3"] => Ok(()),
-            texts => Err(texts),
+        eventually(WAIT_TIMEOUT, "each has its own effects, in order", async || {
+            match entries(&db, handler, id).await {
+                texts if texts == ["1", "2", "3"] => Ok(()),
+                texts => Err(texts),
+            }
         })
         .await;
     }
@@ -220,7 +222,7 @@ async fn a_foreign_durable_is_used_or_refused_and_never_changed() {
         if refusal.is_empty() {
             inbox.await_effects(&["1", "2"]).await;
         } else {
-            eventually(SOON, refusal, async || {
+            eventually(WAIT_TIMEOUT, refusal, async || {
                 match inbox.health.reasons().remove(&format!("consumer test-service of {}", outbox.name.name)) {
                     Some(reason) if reason.contains(refusal) => Ok(()),
                     other => Err(other),

@@ -5,7 +5,7 @@ use std::time::Duration;
 use outbox_core::timeouts::{Dispatcher, cancel, schedule};
 use outbox_core::{Outbox, Outcome};
 use serde_json::json;
-use test_support::things::{SOON, ThingHappened, context};
+use test_support::things::{ThingHappened, WAIT_TIMEOUT, context};
 use test_support::{await_rows, eventually};
 use uuid::Uuid;
 
@@ -33,7 +33,7 @@ async fn only_a_committed_and_due_timeout_takes_effect_and_a_failing_one_holds_b
             tx.commit().await.unwrap();
         }
     }
-    eventually(SOON, "the failing one is a dead letter after its retry", async || {
+    eventually(WAIT_TIMEOUT, "the failing one is a dead letter after its retry", async || {
         let instances = [dispatcher(&inbox), dispatcher(&inbox)];
         tokio::try_join!(instances[0].run_once(), instances[1].run_once()).unwrap();
         inbox.dead_letters().await.pop().filter(|(_, attempts)| *attempts == 2).ok_or(())
@@ -53,7 +53,7 @@ async fn a_cancellation_wins_against_a_timeout_in_flight() {
     let dispatcher = dispatcher(&inbox);
     let (processed, ()) = tokio::join!(dispatcher.run_once(), async {
         let calls = || inbox.handler.calls.load(std::sync::atomic::Ordering::SeqCst);
-        eventually(SOON, "the call is in flight", async || (calls() == 1).then_some(()).ok_or(())).await;
+        eventually(WAIT_TIMEOUT, "the call is in flight", async || (calls() == 1).then_some(()).ok_or(())).await;
         let mut tx = outbox.begin(&context()).await.unwrap();
         assert!(cancel::<ThingHappened>(&mut tx, "key").await.unwrap());
         tx.commit().await.unwrap();

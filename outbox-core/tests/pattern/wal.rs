@@ -11,7 +11,7 @@ use test_support::{Nats, Postgres, eventually};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use test_support::things::{Outbox, SOON, database, drain, replication, run};
+use test_support::things::{Outbox, WAIT_TIMEOUT, database, drain, replication, run};
 
 const BATCH: usize = 500;
 
@@ -21,14 +21,14 @@ async fn reader(db: &PgPool) -> WalReader {
 
 /// Tries again, because a slot cannot be created while another test has an old transaction open.
 async fn reader_as(db: &PgPool, options: &PgConnectOptions) -> WalReader {
-    eventually(SOON, "the log can be read", async || WalReader::open(db, options, BATCH).await).await
+    eventually(WAIT_TIMEOUT, "the log can be read", async || WalReader::open(db, options, BATCH).await).await
 }
 
 /// Reads until this number of events has come.
 async fn read(reader: &mut WalReader, count: usize) -> Vec<WalEvent> {
     let mut events = Vec::new();
     while events.len() < count {
-        let reading = tokio::time::timeout(SOON, reader.read(BATCH)).await.expect("the events come soon");
+        let reading = tokio::time::timeout(WAIT_TIMEOUT, reader.read(BATCH)).await.expect("the events come soon");
         events.extend(reading.expect("the log can be read"));
     }
     events
@@ -37,9 +37,9 @@ async fn read(reader: &mut WalReader, count: usize) -> Vec<WalEvent> {
 /// Follows the log until this number of events is published.
 async fn follow(relay: &Relay, wal: &WalConfig, append: impl AsyncFnOnce(), count: usize) {
     let mut wal = wal.clone();
-    wal.fallback_delay = SOON; // no one polls here
+    wal.fallback_delay = WAIT_TIMEOUT; // no one polls here
     let mut follower =
-        eventually(SOON, "the log can be followed", async || WalFollower::open(&relay.inner, &wal).await).await;
+        eventually(WAIT_TIMEOUT, "the log can be followed", async || WalFollower::open(&relay.inner, &wal).await).await;
     append().await;
     let publishing = async {
         let mut published = 0;
@@ -47,7 +47,7 @@ async fn follow(relay: &Relay, wal: &WalConfig, append: impl AsyncFnOnce(), coun
             published += follower.run_once().await.expect("the log can be followed");
         }
     };
-    tokio::time::timeout(SOON, publishing).await.expect("the follower publishes every event");
+    tokio::time::timeout(WAIT_TIMEOUT, publishing).await.expect("the follower publishes every event");
     follower.finish().await;
 }
 
@@ -131,7 +131,7 @@ async fn one_relay_reads_the_log_and_another_takes_over() {
     let second = WalReader::open(&outbox.db, &replication(&outbox.db), BATCH).await;
     assert!(matches!(second, Err(WalError::Taken)), "{second:?}");
     drop(first);
-    eventually(SOON, "another relay reads the log", async || {
+    eventually(WAIT_TIMEOUT, "another relay reads the log", async || {
         WalReader::open(&outbox.db, &replication(&outbox.db), BATCH).await.map(drop)
     })
     .await;
@@ -168,7 +168,7 @@ async fn what_keeps_the_log_from_being_read_is_named() {
     let role = format!("reader_{}", Uuid::now_v7().simple());
     run(&outbox.db, &format!("CREATE ROLE {role} LOGIN PASSWORD 'secret'")).await;
     let is_refused = async |options: PgConnectOptions, reason: &str| {
-        eventually(SOON, reason, async || match WalReader::open(&outbox.db, &options, BATCH).await {
+        eventually(WAIT_TIMEOUT, reason, async || match WalReader::open(&outbox.db, &options, BATCH).await {
             Err(error) if error.to_string().contains(reason) => Ok(()),
             result => Err(result),
         })
@@ -198,10 +198,10 @@ async fn a_reader_keeps_no_log_that_it_has_read() {
     let before = reader.slot().status(&outbox.db).await.unwrap().expect("the slot exists").retained;
     outbox.insert(Uuid::now_v7(), 1..=50_000, "ThingHappened").await;
     read(&mut reader, 50_000).await;
-    eventually(SOON, "PostgreSQL keeps less than it wrote", async || {
+    eventually(WAIT_TIMEOUT, "PostgreSQL keeps less than it wrote", async || {
         // Writes the position from which the next decoding could start.
         run(&outbox.db, "CHECKPOINT").await;
-        let _ = tokio::time::timeout(SOON / 30, reader.read(BATCH)).await;
+        let _ = tokio::time::timeout(WAIT_TIMEOUT / 30, reader.read(BATCH)).await;
         let status = reader.slot().status(&outbox.db).await.unwrap().expect("the slot exists");
         if status.lag_bytes < 1_000_000 && status.retained < before + 10_000_000 { Ok(()) } else { Err(status) }
     })
@@ -255,11 +255,11 @@ async fn polling_publishes_what_the_log_did_not_report() {
     outbox.append(before, 1).await;
     let stop = CancellationToken::new();
     let running = tokio::spawn(outbox.relay().with_wal(WalConfig::new(replication(&outbox.db))).run(stop.clone()));
-    outbox.all_are_published().await;
+    outbox.await_all_published().await;
     for sequence in 2..=5 {
         outbox.append(before, sequence).await;
     }
-    outbox.all_are_published().await;
+    outbox.await_all_published().await;
     stop.cancel();
     running.await.unwrap();
     assert_eq!(outbox.published_of(before).await, [1, 2, 3, 4, 5]);

@@ -12,7 +12,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use test_support::things::{Outbox, SOON, ThingHappened, context, replication, run};
+use test_support::things::{Outbox, ThingHappened, WAIT_TIMEOUT, context, replication, run};
 
 /// An outbox on servers of its own, and a relay that follows its log as a role that may do nothing else.
 struct Scene {
@@ -40,7 +40,7 @@ impl Scene {
 
     /// The relay reads the log, or does not.
     async fn log_is_read(&self, expected: bool) {
-        eventually(SOON, &format!("the log is read: {expected}"), async || {
+        eventually(WAIT_TIMEOUT, &format!("the log is read: {expected}"), async || {
             let is_read: bool =
                 sqlx::query_scalar(IS_READ).fetch_one(&self.outbox.db).await.map_err(|e| e.to_string())?;
             if is_read == expected { Ok(()) } else { Err(is_read.to_string()) }
@@ -54,7 +54,7 @@ impl Scene {
         for sequence in 1..=20 {
             self.outbox.append(aggregate, sequence).await;
         }
-        self.outbox.all_are_published().await;
+        self.outbox.await_all_published().await;
     }
 
     async fn end(self) {
@@ -118,8 +118,8 @@ async fn the_relay_polls_whenever_it_cannot_read_the_log() {
     old.close().await.unwrap();
     scene.log_is_read(true).await;
 
-    postgres.stop_at_once().await.unwrap();
-    postgres.start_again().await.unwrap();
+    postgres.kill().await.unwrap();
+    postgres.restart().await.unwrap();
     scene.log_is_read(true).await;
     scene.events_pass().await;
     scene.end().await;
@@ -143,21 +143,21 @@ async fn an_outage_of_the_broker_keeps_no_log_and_loses_no_event() {
 
     nats.stop().await.unwrap();
     write_much().await;
-    eventually(SOON, "PostgreSQL keeps no log for the relay", async || {
+    eventually(WAIT_TIMEOUT, "PostgreSQL keeps no log for the relay", async || {
         scene.execute("CHECKPOINT").await;
         let kept: Option<i64> = sqlx::query_scalar(KEPT).fetch_optional(&scene.outbox.db).await.unwrap();
         if kept.is_some_and(|kept| kept < 16_000_000) { Ok(()) } else { Err(kept) }
     })
     .await;
-    nats.start_again().await.unwrap();
-    scene.outbox.all_are_published().await;
+    nats.restart().await.unwrap();
+    scene.outbox.await_all_published().await;
 
     // PostgreSQL keeps the log from the beginning of the oldest transaction, until it ends the slot.
     let old = open_transaction(&scene.outbox.db).await;
     write_much().await;
     scene.execute("CHECKPOINT").await;
     scene.log_is_read(false).await;
-    scene.outbox.all_are_published().await;
+    scene.outbox.await_all_published().await;
     old.close().await.unwrap();
     scene.log_is_read(true).await;
     scene.end().await;
@@ -170,7 +170,7 @@ async fn a_relay_that_waits_for_its_slot_does_not_read_the_log() {
     let _old = open_transaction(&outbox.db).await;
     let (db, options) = (outbox.db.clone(), replication(&outbox.db));
     let waiting = tokio::spawn(async move { WalReader::open(&db, &options, 1).await.map(drop) });
-    eventually(SOON, "it has a slot", async || {
+    eventually(WAIT_TIMEOUT, "it has a slot", async || {
         let slots: i64 =
             sqlx::query_scalar("SELECT count(*) FROM pg_replication_slots").fetch_one(&outbox.db).await.unwrap();
         if slots == 1 { Ok(()) } else { Err(slots) }
@@ -201,7 +201,7 @@ async fn a_reader_for_which_postgresql_keeps_too_much_log_ends() {
             }
         }
     };
-    let error = tokio::time::timeout(SOON, ending).await.expect("it looks every few seconds");
+    let error = tokio::time::timeout(WAIT_TIMEOUT, ending).await.expect("it looks every few seconds");
     assert!(matches!(error, WalError::RetentionLimit { .. }), "{error}");
 }
 
@@ -222,19 +222,19 @@ async fn an_event_waits_while_its_commit_waits_for_a_standby() {
         append(&mut tx, waiting, 1, &ThingHappened(json!({})), &context()).await.unwrap();
         tx.commit().await.unwrap();
     });
-    let pid = eventually(SOON, "the commit waits", async || {
+    let pid = eventually(WAIT_TIMEOUT, "the commit waits", async || {
         let waiting = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
         sqlx::query_scalar::<_, i32>(waiting).fetch_one(&scene.outbox.db).await
     })
     .await;
     scene.outbox.append(free, 1).await;
-    scene.outbox.all_are_published().await;
+    scene.outbox.await_all_published().await;
     assert_eq!((scene.outbox.published_of(waiting).await, scene.outbox.published_of(free).await), (vec![], vec![1]));
 
     // PostgreSQL then ends the wait, and the commit counts.
     sqlx::query("SELECT pg_cancel_backend($1)").bind(pid).execute(&scene.outbox.db).await.unwrap();
     committing.await.unwrap();
-    scene.outbox.all_are_published().await;
+    scene.outbox.await_all_published().await;
     scene.end().await;
 }
 
@@ -264,7 +264,7 @@ async fn a_transaction_of_many_events_passes_in_order_and_delays_no_other_until_
     sqlx::query(MANY).execute(&mut *tx).await.unwrap();
     scene.events_pass().await;
     tx.commit().await.unwrap();
-    scene.outbox.all_are_published().await;
+    scene.outbox.await_all_published().await;
     scene.events_pass().await;
     scene.end().await;
 }
@@ -292,7 +292,7 @@ async fn after_a_failover_the_relay_reads_the_log_of_the_new_primary() {
     scene.log_is_read(true).await;
     scene.events_pass().await;
 
-    eventually(SOON, "the standby has everything", async || {
+    eventually(WAIT_TIMEOUT, "the standby has everything", async || {
         let behind = "SELECT count(*) FROM pg_stat_replication WHERE replay_lsn < pg_current_wal_lsn()";
         match sqlx::query_scalar::<_, i64>(behind).fetch_one(&scene.outbox.db).await.unwrap() {
             0 => Ok(()),
@@ -300,7 +300,7 @@ async fn after_a_failover_the_relay_reads_the_log_of_the_new_primary() {
         }
     })
     .await;
-    primary.stop_at_once().await.unwrap();
+    primary.kill().await.unwrap();
     standby.promote().await.unwrap();
     way.lead_to(standby.port());
     scene.log_is_read(true).await;

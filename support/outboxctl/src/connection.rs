@@ -70,5 +70,5 @@ pub fn connect(setting: &str, url: &str, who: &str) -> Result<Operator, StartErr
         .max_connections(4)
         .acquire_timeout(Duration::from_secs(5))
         .max_lifetime(Duration::from_secs(300));
-    Ok(Operator::new(settings.without_kept_plans().pool(pool), setting, who))
+    Ok(Operator::new(settings.without_statement_cache().pool(pool), setting, who))
 }

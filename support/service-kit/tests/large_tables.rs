@@ -12,7 +12,7 @@ use sqlx::postgres::PgPoolOptions;
 use sqlx::{ConnectOptions, PgConnection, PgPool, raw_sql};
 use test_support::rows::{insert_events, insert_processed, insert_published};
 use test_support::things::Relay;
-use test_support::things::{Outbox, SOON, drain};
+use test_support::things::{Outbox, WAIT_TIMEOUT, drain};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
@@ -35,7 +35,7 @@ async fn gauges_of_a_large_backlog_are_fast_however_many_events_failed() {
     raw_sql("ANALYZE outbox_deliveries").execute(&mut db).await.unwrap();
     insert_events(&mut db, 100_000, "1 minute", "failed_at", "CASE WHEN random() < 0.2 THEN now() END").await;
     let counting = Gauges::new(outbox.db.clone());
-    tokio::time::timeout(SOON / 3, counting.run_once()).await.expect("in a moment").unwrap();
+    tokio::time::timeout(WAIT_TIMEOUT / 3, counting.run_once()).await.expect("in a moment").unwrap();
 }
 
 #[tokio::test]
@@ -95,9 +95,11 @@ async fn writers_do_not_wait_while_many_events_are_removed() {
     let clean = async { while cleaner.run_once().await.unwrap() > 0 {} };
     let write = async {
         let paused = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'advisory'";
-        test_support::eventually(SOON, "retention pauses", async || sqlx::query(paused).fetch_one(&outbox.db).await)
-            .await;
-        tokio::time::timeout(SOON, outbox.append(Uuid::now_v7(), 1))
+        test_support::eventually(WAIT_TIMEOUT, "retention pauses", async || {
+            sqlx::query(paused).fetch_one(&outbox.db).await
+        })
+        .await;
+        tokio::time::timeout(WAIT_TIMEOUT, outbox.append(Uuid::now_v7(), 1))
             .await
             .expect("no lock of retention blocks an append");
         raw_sql("SELECT pg_advisory_unlock(1)").execute(&mut db).await.unwrap();

@@ -20,7 +20,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use utoipa_axum::router::OpenApiRouter;
 use uuid::Uuid;
 
-const SOON: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Parser)]
 struct Config {
@@ -86,7 +86,7 @@ async fn config(nats: &Nats) -> (ServiceConfig, String, String) {
 
 async fn wait_until_ready(admin: &str) {
     let http = http_client();
-    eventually(SOON, "the service is ready", async || {
+    eventually(WAIT_TIMEOUT, "the service is ready", async || {
         let ready = http.get(format!("{admin}/health/status")).send().await.map_err(|error| error.to_string())?;
         let status = ready.status();
         if status.is_success() { Ok(()) } else { Err(ready.text().await.unwrap_or_default()) }
@@ -100,7 +100,7 @@ async fn post_note(http: &str) {
 }
 
 async fn next(read: &mut UnboundedReceiver<String>) -> String {
-    tokio::time::timeout(SOON, read.recv()).await.expect("an event arrives").expect("the reader runs")
+    tokio::time::timeout(WAIT_TIMEOUT, read.recv()).await.expect("an event arrives").expect("the reader runs")
 }
 
 /// Runs `scenario` while these services run.

@@ -13,7 +13,7 @@ use template_service::parcel;
 use test_support::{Nats, Service, eventually, http_client, new_database};
 use uuid::Uuid;
 
-const SOON: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 async fn migrated_database() -> PgPool {
     let db = PgPool::connect(&new_database("template").await.unwrap()).await.unwrap();
@@ -41,7 +41,7 @@ impl Running {
 
     /// Asks until the service answers, because it may still migrate its database.
     async fn put(&self, id: Uuid) -> StatusCode {
-        eventually(SOON, "the service creates a parcel", async || {
+        eventually(WAIT_TIMEOUT, "the service creates a parcel", async || {
             let answer = http_client().put(self.url(id)).send().await?;
             answer.error_for_status().map(|answer| answer.status())
         })
@@ -50,14 +50,18 @@ impl Running {
 
     /// How many events a parcel has, once it exists and they are published.
     async fn events_of(&self, id: Uuid) -> i64 {
-        eventually(SOON, "the parcel exists and its events are published", async || -> Result<i64, Box<dyn Error>> {
-            let parcel = http_client().get(self.url(id)).send().await?.error_for_status()?;
-            let parcel: Value = parcel.json().await?;
-            let published =
-                "SELECT count(*) FROM outbox_deliveries WHERE aggregate_id = $1::text AND published_at IS NOT NULL";
-            let published: i64 = sqlx::query_scalar(published).bind(id).fetch_one(&self.db).await?;
-            if parcel["version"] == published { Ok(published) } else { Err(parcel.to_string().into()) }
-        })
+        eventually(
+            WAIT_TIMEOUT,
+            "the parcel exists and its events are published",
+            async || -> Result<i64, Box<dyn Error>> {
+                let parcel = http_client().get(self.url(id)).send().await?.error_for_status()?;
+                let parcel: Value = parcel.json().await?;
+                let published =
+                    "SELECT count(*) FROM outbox_deliveries WHERE aggregate_id = $1::text AND published_at IS NOT NULL";
+                let published: i64 = sqlx::query_scalar(published).bind(id).fetch_one(&self.db).await?;
+                if parcel["version"] == published { Ok(published) } else { Err(parcel.to_string().into()) }
+            },
+        )
         .await
     }
 }
@@ -193,12 +197,14 @@ mod consumed {
             let broker = Broker::connect(nats.url(), subscription.stream.service()).await.unwrap();
             broker.connected().await.unwrap();
             let name = subscription.stream.clone();
-            let stream = OutboxStream::new(broker.clone(), name, StreamConfig::default(), SOON);
+            let stream = OutboxStream::new(broker.clone(), name, StreamConfig::default(), WAIT_TIMEOUT);
             stream.ensure().await.unwrap();
             let one = publish_twice(&stream, aggregate_type, event_type, payload).await;
-            eventually(SOON, "both messages are acknowledged", async || match subscription.lag(&broker).await {
-                Ok((0, 0)) => Ok(()),
-                lag => Err(format!("{lag:?}")),
+            eventually(WAIT_TIMEOUT, "both messages are acknowledged", async || {
+                match subscription.lag(&broker).await {
+                    Ok((0, 0)) => Ok(()),
+                    lag => Err(format!("{lag:?}")),
+                }
             })
             .await;
             let effects = "SELECT count(*) FROM effects WHERE id = $1";

@@ -85,7 +85,7 @@ impl Nats {
         let nats = Self::start().await?;
         nats.before_next_start(&format!("cat > nats.conf <<CONFIG\n{config}\nCONFIG")).await?;
         nats.stop().await?;
-        nats.start_again().await?;
+        nats.restart().await?;
         Ok(nats)
     }
 
@@ -168,7 +168,7 @@ impl Nats {
     }
 
     /// Stops it as a crash would.
-    pub async fn stop_at_once(&self) -> anyhow::Result<()> {
+    pub async fn kill(&self) -> anyhow::Result<()> {
         self.server.stop(Signal::KILL).await
     }
 
@@ -178,8 +178,8 @@ impl Nats {
     }
 
     /// Starts it after a stop, on the same port and store, and returns when it answers.
-    pub async fn start_again(&self) -> anyhow::Result<()> {
-        self.server.start_again().await?;
+    pub async fn restart(&self) -> anyhow::Result<()> {
+        self.server.restart().await?;
         self.wait_until_it_answers().await
     }
 

@@ -16,7 +16,7 @@ impl Nats {
         let copy = format!("store-{}", uuid::Uuid::now_v7().simple());
         self.before_next_start(&format!("cp -Rp store {copy}")).await?;
         self.stop().await?;
-        self.start_again().await?;
+        self.restart().await?;
         Ok(StoreCopy(copy))
     }
 
@@ -24,15 +24,15 @@ impl Nats {
     /// since is lost.
     pub async fn restore_store(&self, copy: &StoreCopy) -> anyhow::Result<()> {
         self.before_next_start(&format!("rm -r store; cp -Rp {} store", copy.0)).await?;
-        self.stop_at_once().await?;
-        self.start_again().await
+        self.kill().await?;
+        self.restart().await
     }
 
     /// Crashes it, removes all that it stored, and starts it again.
     pub async fn empty_store(&self) -> anyhow::Result<()> {
         self.before_next_start("rm -r store").await?;
-        self.stop_at_once().await?;
-        self.start_again().await
+        self.kill().await?;
+        self.restart().await
     }
 
     /// Deletes a stream with its durables.

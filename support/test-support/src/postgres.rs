@@ -165,7 +165,7 @@ impl Postgres {
     }
 
     /// Stops it as a power cut would: nothing is finished, and the next start recovers.
-    pub async fn stop_at_once(&self) -> anyhow::Result<()> {
+    pub async fn kill(&self) -> anyhow::Result<()> {
         self.server.stop(Signal::QUIT).await
     }
 
@@ -175,8 +175,8 @@ impl Postgres {
     }
 
     /// Starts it after a stop, on the same port and data, and returns when it answers.
-    pub async fn start_again(&self) -> anyhow::Result<()> {
-        self.server.start_again().await?;
+    pub async fn restart(&self) -> anyhow::Result<()> {
+        self.server.restart().await?;
         self.wait_until_it_answers().await
     }
 

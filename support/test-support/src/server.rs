@@ -61,7 +61,7 @@ impl Server {
     }
 
     /// Starts it after a stop, on the same port and data.
-    pub(crate) async fn start_again(&self) -> anyhow::Result<()> {
+    pub(crate) async fn restart(&self) -> anyhow::Result<()> {
         match self {
             Self::Given => bail!(GIVEN),
             #[cfg(feature = "docker")]

@@ -57,7 +57,7 @@ impl Service {
     }
 
     /// Starts it again, on the same ports and with the same settings.
-    pub async fn start_again(&self) -> anyhow::Result<()> {
+    pub async fn restart(&self) -> anyhow::Result<()> {
         *self.running.lock().await = spawn(&self.program, &self.settings, &self.log)?;
         Ok(())
     }
@@ -70,7 +70,7 @@ impl Service {
     /// Starts it again after it died at its crash point, where it does not die again.
     pub async fn start_again_for_good(&mut self) -> anyhow::Result<()> {
         self.settings.retain(|(variable, _)| variable != CRASH_AT);
-        self.start_again().await
+        self.restart().await
     }
 
     /// The URL of a path of its public listener.

@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 /// Something to wait for is there within this time, however slow the machine.
-pub const SOON: Duration = Duration::from_secs(30);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Serialize, serde::Deserialize)]
 pub struct ThingHappened(pub Value);
@@ -99,7 +99,8 @@ impl Outbox {
         let id = Uuid::new_v4().simple().to_string();
         let name = StreamSpec { name: format!("T{id}"), subject_prefix: format!("t{id}"), source: "/things".into() };
         let broker = broker(nats, "things").await;
-        eventually(SOON, "the broker is connected", async || broker.is_connected().then_some(()).ok_or(())).await;
+        eventually(WAIT_TIMEOUT, "the broker is connected", async || broker.is_connected().then_some(()).ok_or(()))
+            .await;
         let jetstream = nats.jetstream().await.expect("the broker answers");
         Self { db, name, jetstream, broker }
     }
@@ -211,8 +212,8 @@ impl Outbox {
         count(&self.db, condition).await
     }
 
-    pub async fn all_are_published(&self) {
-        eventually(SOON, "all are published", async || match self.count("published_at IS NULL").await {
+    pub async fn await_all_published(&self) {
+        eventually(WAIT_TIMEOUT, "all are published", async || match self.count("published_at IS NULL").await {
             0 => Ok(()),
             left => Err(left),
         })
@@ -325,7 +326,7 @@ pub async fn replay(outbox: &Outbox, sequence: u64, times: usize) {
 }
 
 /// Gives a stream room for everything.
-pub async fn make_room(jetstream: &jetstream::Context, name: &str) {
+pub async fn remove_stream_limits(jetstream: &jetstream::Context, name: &str) {
     let config = jetstream.get_stream(name).await.unwrap().cached_info().config.clone();
     jetstream.update_stream(stream::Config { max_bytes: -1, max_messages: -1, ..config }).await.unwrap();
 }

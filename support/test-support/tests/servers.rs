@@ -24,10 +24,10 @@ async fn a_stopped_server_comes_back_on_its_port_with_its_data() -> anyhow::Resu
     let mut connection = PgConnection::connect(&database).await?;
     sqlx::query("CREATE TABLE kept AS SELECT 42 AS answer").execute(&mut connection).await?;
 
-    postgres.stop_at_once().await?;
-    postgres.start_again().await?;
-    nats.stop_at_once().await?;
-    nats.start_again().await?;
+    postgres.kill().await?;
+    postgres.restart().await?;
+    nats.kill().await?;
+    nats.restart().await?;
 
     let mut connection = PgConnection::connect(&database).await?;
     let answer: i32 = sqlx::query_scalar("SELECT answer FROM kept").fetch_one(&mut connection).await?;

@@ -2,7 +2,7 @@
 
 use e2e_tests::STREAMS;
 
-use super::{Drill, SOON, Services, eventually, is_on_record, status_names};
+use super::{Drill, Services, WAIT_TIMEOUT, eventually, is_on_record, status_names};
 use crate::support::load::while_orders_come;
 
 async fn orders_are_paid_after_an_older_store(services: Services) {
@@ -74,7 +74,7 @@ async fn streams_that_are_deleted_under_load_lose_no_order() {
         for _ in 0..2 {
             drill.more_is_published().await;
             for stream in STREAMS {
-                eventually(SOON, "the stream is there again, and is deleted", async || {
+                eventually(WAIT_TIMEOUT, "the stream is there again, and is deleted", async || {
                     drill.pair.nats.delete_stream(stream).await.map_err(|error| error.to_string())
                 })
                 .await;
@@ -140,14 +140,14 @@ async fn an_order_that_expired_unconsumed_is_an_incident_that_one_command_repair
         .order_setting("STREAM_DUPLICATE_WINDOW", "1s");
     let drill = Drill::of(short).await;
     drill.place_paid(1).await;
-    eventually(SOON, "both events of the first order are consumed", async || {
+    eventually(WAIT_TIMEOUT, "both events of the first order are consumed", async || {
         sqlx::query("SELECT FROM processed_events HAVING count(*) = 2").fetch_one(&drill.pair.payments_db).await
     })
     .await;
     drill.stop_payment_service().await;
     let orders = drill.place_published_only(1).await;
     let mut stream = drill.pair.nats.jetstream().await.unwrap().get_stream("ORDERS").await.unwrap();
-    eventually(SOON, "the message expires", async || {
+    eventually(WAIT_TIMEOUT, "the message expires", async || {
         (stream.info().await.unwrap().state.messages == 0).then_some(()).ok_or(())
     })
     .await;

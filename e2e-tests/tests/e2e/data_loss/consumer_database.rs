@@ -1,13 +1,13 @@
 //! The consumer's database forgets: payment-service's comes back from a backup, behind its durable.
 
-use super::{Drill, SOON, Services, eventually, is_on_record, losses, restore, save, status_names};
+use super::{Drill, Services, WAIT_TIMEOUT, eventually, is_on_record, losses, restore, save, status_names};
 use crate::support::load::{more_orders_are_paid, while_orders_come};
 
 /// Only messages below the ack floor count as lost. The consumer applies the others again without an incident.
 async fn ack_floor_catches_up(drill: &Drill) {
     let stream = drill.pair.nats.jetstream().await.unwrap().get_stream("ORDERS").await.unwrap();
     let last = stream.cached_info().state.last_sequence;
-    eventually(3 * SOON, "payment-service acknowledges every message so far", async || {
+    eventually(3 * WAIT_TIMEOUT, "payment-service acknowledges every message so far", async || {
         let floor = stream.consumer_info("payment-service").await.unwrap().ack_floor.stream_sequence;
         if floor >= last { Ok(()) } else { Err(floor) }
     })
@@ -84,7 +84,9 @@ async fn a_range_the_stream_no_longer_holds_is_named() {
     // As the runbook says: the producer sends them again.
     orders.json(&["replay", "--since", "1h", "--yes"]).await;
     for order in lost {
-        eventually(SOON, "the payment is there again", async || drill.pair.payment_of(order).await.ok_or("no payment"))
-            .await;
+        eventually(WAIT_TIMEOUT, "the payment is there again", async || {
+            drill.pair.payment_of(order).await.ok_or("no payment")
+        })
+        .await;
     }
 }

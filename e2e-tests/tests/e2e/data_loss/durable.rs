@@ -1,7 +1,7 @@
 //! An administrator deletes a durable, or sets it back: everything is delivered once more, and nothing
 //! takes effect twice.
 
-use super::{Drill, SOON, eventually};
+use super::{Drill, WAIT_TIMEOUT, eventually};
 use crate::support::load::{more_orders_are_paid, while_orders_come};
 
 const DURABLES: [(&str, &str); 2] = [("ORDERS", "payment-service"), ("PAYMENTS", "order-service")];
@@ -15,7 +15,7 @@ async fn durables_deleted_under_load_lose_and_double_nothing() {
             more_orders_are_paid(&drill.pair).await;
             for (stream, durable) in DURABLES {
                 let delete = async || drill.pair.nats.delete_durable(stream, durable).await;
-                eventually(SOON, "the durable exists again, and is deleted", delete).await;
+                eventually(WAIT_TIMEOUT, "the durable exists again, and is deleted", delete).await;
             }
         }
     })
@@ -55,9 +55,9 @@ async fn a_durable_that_has_lost_its_files_is_still_used() {
     let drill = Drill::start().await;
     let mut orders = drill.place_paid(1).await;
     let payments = &drill.pair.payments[0];
-    payments.terminate(SOON).await.unwrap();
+    payments.terminate(WAIT_TIMEOUT).await.unwrap();
     drill.pair.nats.remove_durable_files("ORDERS", "payment-service").await.unwrap();
-    payments.start_again().await.unwrap();
+    payments.restart().await.unwrap();
     orders.extend(drill.place_paid(3).await);
     drill.ends_well(&orders).await;
 }

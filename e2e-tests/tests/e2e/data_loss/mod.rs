@@ -17,7 +17,7 @@ use sqlx::PgPool;
 use test_support::{DatabasePoint, Nats, Postgres, eventually};
 use uuid::Uuid;
 
-use crate::support::SOON;
+use crate::support::WAIT_TIMEOUT;
 use crate::support::health::becomes_ready;
 use crate::support::http::answers;
 use crate::support::outboxctl::Ctl;
@@ -75,7 +75,7 @@ impl Drill {
 
     /// Waits until both outboxes say that everything is published.
     async fn all_is_published(&self) {
-        eventually(SOON, "everything is published", async || {
+        eventually(WAIT_TIMEOUT, "everything is published", async || {
             let unpublished = "published_at IS NULL";
             match count(&self.pair.orders_db, unpublished).await + count(&self.pair.payments_db, unpublished).await {
                 0 => Ok(()),
@@ -89,9 +89,11 @@ impl Drill {
     async fn more_is_published(&self) {
         for db in [&self.pair.orders_db, &self.pair.payments_db] {
             let before = count(db, "published_at IS NOT NULL").await;
-            eventually(3 * SOON, "more is published", async || match count(db, "published_at IS NOT NULL").await {
-                now if now > before => Ok(()),
-                now => Err((before, now)),
+            eventually(3 * WAIT_TIMEOUT, "more is published", async || {
+                match count(db, "published_at IS NOT NULL").await {
+                    now if now > before => Ok(()),
+                    now => Err((before, now)),
+                }
             })
             .await;
         }
@@ -111,7 +113,7 @@ impl Drill {
     }
 
     async fn start_payment_service(&self) {
-        try_join_all(self.pair.payments.iter().map(|service| service.start_again())).await.unwrap();
+        try_join_all(self.pair.payments.iter().map(|service| service.restart())).await.unwrap();
     }
 
     /// Brings something back while the services run, or while none does.
@@ -122,7 +124,7 @@ impl Drill {
         }
         bringing.await.unwrap();
         if services == Services::AreStopped {
-            try_join_all(all().map(|service| service.start_again())).await.unwrap();
+            try_join_all(all().map(|service| service.restart())).await.unwrap();
             for service in all() {
                 answers(service).await;
             }
@@ -137,7 +139,7 @@ impl Drill {
         assert!(findings.is_empty(), "{findings:#?}");
         becomes_ready(&self.pair).await;
         for ctl in self.operators() {
-            eventually(SOON, "status finds no problem", async || {
+            eventually(WAIT_TIMEOUT, "status finds no problem", async || {
                 let status = ctl.run(&["status"]).await;
                 if status.code == 0 { Ok(()) } else { Err(status) }
             })
@@ -173,7 +175,7 @@ async fn losses(db: &PgPool) -> (BTreeSet<String>, bool) {
 
 /// Waits until this kind of loss is on record.
 async fn is_on_record(db: &PgPool, kind: &str) {
-    eventually(SOON, &format!("{kind} is on record"), async || {
+    eventually(WAIT_TIMEOUT, &format!("{kind} is on record"), async || {
         let (kinds, _) = losses(db).await;
         if kinds.contains(kind) { Ok(()) } else { Err(kinds) }
     })
@@ -182,7 +184,7 @@ async fn is_on_record(db: &PgPool, kind: &str) {
 
 /// Waits until status exits with 1 and names this kind of loss.
 async fn status_names(ctl: &Ctl, kind: &str) {
-    eventually(SOON, &format!("status names {kind}"), async || {
+    eventually(WAIT_TIMEOUT, &format!("status names {kind}"), async || {
         let status = ctl.run(&["status", "--json"]).await;
         if status.code == 1 && status.out.contains(kind) { Ok(()) } else { Err(status) }
     })

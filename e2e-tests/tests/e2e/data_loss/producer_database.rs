@@ -5,7 +5,7 @@ use test_support::http_client;
 use uuid::Uuid;
 
 use super::{Drill, Services, eventually, is_on_record, restore, save, status_names};
-use crate::support::SOON;
+use crate::support::WAIT_TIMEOUT;
 use crate::support::health::{becomes_ready, becomes_unready};
 use crate::support::http::send;
 
@@ -23,7 +23,7 @@ async fn cancelled_orders_are_refunded(services: Services) {
     becomes_ready(&drill.pair).await;
     for order in &orders {
         // Refused with 503 while the service reads again what it has forgotten.
-        eventually(2 * SOON, "the order is cancelled", async || {
+        eventually(2 * WAIT_TIMEOUT, "the order is cancelled", async || {
             drill.pair.api.cancel(*order).await.map_err(|error| error.to_string())
         })
         .await;
@@ -133,7 +133,7 @@ async fn another_event_under_a_known_sequence_is_a_dead_letter() {
     crate::support::orders::is_processed(&drill.pair, first).await;
     let other = Uuid::now_v7();
     crate::support::orders::publish_order_event(&drill.pair, other, order, 2, "1").await;
-    let reason: String = eventually(SOON, "a dead letter", async || {
+    let reason: String = eventually(WAIT_TIMEOUT, "a dead letter", async || {
         let query = sqlx::query_scalar("SELECT reason FROM dead_letters WHERE event_id = $1").bind(other);
         query.fetch_optional(&drill.pair.payments_db).await.unwrap().ok_or("none")
     })
@@ -157,7 +157,7 @@ async fn a_restart_without_the_broker_does_not_lift_the_write_block() {
 
     drill.pair.nats.stop().await.unwrap();
     service.kill().await.unwrap();
-    service.start_again().await.unwrap();
+    service.restart().await.unwrap();
     becomes_unready(service, "outbox").await;
     let order = json!({"customer_id": Uuid::new_v4(), "total": {"amount": 100, "currency": "EUR"}});
     let post = async || send(http_client().post(service.url("/orders")).json(&order)).await.status;

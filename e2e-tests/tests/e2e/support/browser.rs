@@ -12,7 +12,7 @@ use reqwest::{Client, Method};
 use serde_json::{Value, json};
 use test_support::{Program, eventually, free_port, http_client, wait_until, watched};
 
-use super::SOON;
+use super::WAIT_TIMEOUT;
 
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -107,7 +107,7 @@ impl Browser {
 
     /// Waits until the page shows this text.
     pub async fn shows(&self, text: &str) {
-        eventually(SOON, &format!("the page shows {text:?}"), async || {
+        eventually(WAIT_TIMEOUT, &format!("the page shows {text:?}"), async || {
             let shown = self.text().await;
             if shown.contains(text) { Ok(()) } else { Err(shown) }
         })
@@ -116,7 +116,7 @@ impl Browser {
 
     /// Waits until the page has an element that this CSS selector names.
     pub async fn finds(&self, selector: &str) {
-        eventually(SOON, selector, async || self.element("css selector", selector).await.map(drop)).await;
+        eventually(WAIT_TIMEOUT, selector, async || self.element("css selector", selector).await.map(drop)).await;
     }
 
     /// The command for an element.
@@ -137,7 +137,7 @@ impl Browser {
     }
 
     async fn click_by(&self, using: &str, value: &str) {
-        eventually(SOON, &format!("{value} can be clicked"), async || {
+        eventually(WAIT_TIMEOUT, &format!("{value} can be clicked"), async || {
             let element = self.element(using, value).await?;
             self.send(Method::POST, &format!("{element}/click"), json!({})).await
         })

@@ -3,12 +3,12 @@
 use e2e_tests::{Pair, Service};
 use test_support::{eventually, http_client};
 
-use super::SOON;
+use super::WAIT_TIMEOUT;
 use super::http::{send, try_send};
 
 /// Waits until the service says that it is not ready, and that it is because of `part`.
 pub async fn becomes_unready(service: &Service, part: &str) {
-    eventually(SOON, &format!("readiness is red because of {part}"), async || {
+    eventually(WAIT_TIMEOUT, &format!("readiness is red because of {part}"), async || {
         // It may have been started just now.
         let ready = try_send(http_client().get(service.admin_url("/health/status"))).await;
         let ready = ready.map_err(|error| error.to_string())?;
@@ -22,6 +22,6 @@ pub async fn becomes_unready(service: &Service, part: &str) {
 
 pub async fn becomes_ready(pair: &Pair) {
     for service in pair.orders.iter().chain(&pair.payments) {
-        service.wait_until_ready(SOON).await.unwrap();
+        service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
     }
 }

@@ -10,7 +10,7 @@ use tokio::net::TcpStream;
 use tokio::sync::OnceCell;
 use uuid::Uuid;
 
-use super::SOON;
+use super::WAIT_TIMEOUT;
 
 /// A service with a database and no broker, which its HTTP side does not need. All tests share it,
 /// each with a client of its own.
@@ -86,7 +86,7 @@ pub async fn start_without_broker(name: &str, more: &[(&str, &str)]) -> (Service
     settings.extend(more);
     let service = Service::start(name, &settings).await.expect("the service starts");
     answers(&service).await;
-    eventually(SOON, "the write barrier is open", async || {
+    eventually(WAIT_TIMEOUT, "the write barrier is open", async || {
         let status = send(http_client().get(service.admin_url("/health/status"))).await;
         if status.json()["reasons"]["reconciliation of the outbox"] == "not checked yet" {
             Err(status.body)
@@ -101,7 +101,7 @@ pub async fn start_without_broker(name: &str, more: &[(&str, &str)]) -> (Service
 /// Waits until the service has started and its public listener says that there is no such path.
 pub async fn answers(service: &Service) {
     let (http, url) = (http_client(), service.url("/"));
-    eventually(SOON, "the service answers", async || match http.get(&url).send().await {
+    eventually(WAIT_TIMEOUT, "the service answers", async || match http.get(&url).send().await {
         Ok(answer) if answer.status() == 404 => Ok(()),
         other => Err(other.map(|answer| answer.status())),
     })
@@ -204,7 +204,7 @@ pub async fn send_raw(service: &Service, request: &[u8]) -> Answer {
 pub async fn read_answer(stream: &mut TcpStream) -> Answer {
     let mut bytes = Vec::new();
     let reading = async { while stream.read_buf(&mut bytes).await.is_ok_and(|read| read > 0) {} };
-    tokio::time::timeout(SOON, reading).await.expect("the service answers and hangs up");
+    tokio::time::timeout(WAIT_TIMEOUT, reading).await.expect("the service answers and hangs up");
     parse(&bytes).unwrap_or_else(|| panic!("no answer: {:?}", String::from_utf8_lossy(&bytes)))
 }
 

@@ -12,7 +12,7 @@ use test_support::{eventually, http_client};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use uuid::Uuid;
 
-use super::SOON;
+use super::WAIT_TIMEOUT;
 use super::http::{Answer, order_of, try_send};
 use test_support::rows::count;
 
@@ -103,7 +103,7 @@ impl Clients {
 
     /// Until then the request may get 503, or no answer from a service that does not run.
     async fn until_answered(&self, status: u16, request: impl Fn() -> RequestBuilder) -> Answer {
-        eventually(3 * SOON, "a client is answered", async || {
+        eventually(3 * WAIT_TIMEOUT, "a client is answered", async || {
             let asked = Instant::now();
             let answer = try_send(request()).await.map_err(|error| error.to_string())?;
             if answer.status == status {
@@ -128,8 +128,8 @@ pub async fn more_orders_are_paid(pair: &Pair) {
             .fetch_one(&pair.orders_db)
             .await
     };
-    let before = eventually(SOON, "the database answers", paid).await;
-    eventually(3 * SOON, "more orders are paid", async || match paid().await {
+    let before = eventually(WAIT_TIMEOUT, "the database answers", paid).await;
+    eventually(3 * WAIT_TIMEOUT, "more orders are paid", async || match paid().await {
         Ok(now) if now >= before + 5 => Ok(()),
         other => Err(other),
     })

@@ -10,4 +10,4 @@ pub mod outboxctl;
 pub mod role;
 pub mod ui_server;
 
-pub use test_support::things::SOON;
+pub use test_support::things::WAIT_TIMEOUT;

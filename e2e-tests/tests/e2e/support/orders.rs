@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use test_support::eventually;
 use uuid::Uuid;
 
-use super::SOON;
+use super::WAIT_TIMEOUT;
 
 pub async fn paid(pair: &Pair) -> Order {
     let order = pair.place(100, "EUR").await;
@@ -21,7 +21,7 @@ pub async fn event_of(pair: &Pair, order: Uuid, event_type: &str) -> Uuid {
 }
 
 pub async fn is_processed(pair: &Pair, event: Uuid) {
-    eventually(SOON, "the event is processed", async || {
+    eventually(WAIT_TIMEOUT, "the event is processed", async || {
         let query = sqlx::query_scalar("SELECT count(*) FROM processed_events WHERE event_id = $1").bind(event);
         let count: i64 = query.fetch_one(&pair.payments_db).await.unwrap();
         if count == 1 { Ok(()) } else { Err("not yet") }

@@ -14,7 +14,7 @@ use test_support::Nats;
 use tokio::process::Command;
 use uuid::Uuid;
 
-use super::SOON;
+use super::WAIT_TIMEOUT;
 use test_support::things::{Outbox, drain};
 
 /// How an operator reaches one service.
@@ -87,7 +87,7 @@ impl Ctl {
     }
 
     pub async fn run(&self, arguments: &[&str]) -> CtlOutput {
-        let output = tokio::time::timeout(SOON * 2, self.command(arguments).await.output()).await;
+        let output = tokio::time::timeout(WAIT_TIMEOUT * 2, self.command(arguments).await.output()).await;
         capture(output.unwrap_or_else(|_| panic!("{arguments:?} does not end")).expect("it can be started"))
     }
 

@@ -6,7 +6,7 @@ use reqwest::{RequestBuilder, StatusCode};
 use test_support::{eventually, free_port, http_client};
 use tokio::process::Child;
 
-use super::SOON;
+use super::WAIT_TIMEOUT;
 use super::outboxctl::Ctl;
 
 pub const TOKEN: &str = "sesame";
@@ -37,7 +37,8 @@ impl UiServer {
         }
         let program = command.args(options).stderr(Stdio::piped()).spawn().unwrap();
         let ui = Self { address, program };
-        eventually(SOON, "the page answers", async || http_client().get(ui.url("/style.css")).send().await).await;
+        eventually(WAIT_TIMEOUT, "the page answers", async || http_client().get(ui.url("/style.css")).send().await)
+            .await;
         ui
     }
 

@@ -142,7 +142,7 @@ async fn begin(stack: &Stack, fault: Fault, store: &mut Option<StoreCopy>) -> an
         Fault::KillOrderService => drop(stack.orders.kill().await?),
         Fault::KillPaymentService => drop(stack.payments.kill().await?),
         Fault::FreezePaymentService => stack.payments.freeze().await?,
-        Fault::StopBroker => stack.nats.stop_at_once().await?,
+        Fault::StopBroker => stack.nats.kill().await?,
         Fault::CutDatabases => stack.to_databases.iter().for_each(|proxy| {
             proxy.refuse(true);
             proxy.cut();
@@ -157,11 +157,11 @@ async fn begin(stack: &Stack, fault: Fault, store: &mut Option<StoreCopy>) -> an
 
 async fn end(stack: &Stack, fault: Fault, store: &mut Option<StoreCopy>) -> anyhow::Result<()> {
     match fault {
-        Fault::KillRelay => stack.relay.start_again().await?,
-        Fault::KillOrderService => stack.orders.start_again().await?,
-        Fault::KillPaymentService => stack.payments.start_again().await?,
+        Fault::KillRelay => stack.relay.restart().await?,
+        Fault::KillOrderService => stack.orders.restart().await?,
+        Fault::KillPaymentService => stack.payments.restart().await?,
         Fault::FreezePaymentService => stack.payments.thaw().await?,
-        Fault::StopBroker => stack.nats.start_again().await?,
+        Fault::StopBroker => stack.nats.restart().await?,
         Fault::CutDatabases => stack.to_databases.iter().for_each(|proxy| proxy.refuse(false)),
         Fault::HoldGateway => stack.gateway.release(),
         Fault::RollBackBroker => {

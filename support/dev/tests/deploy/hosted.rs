@@ -8,10 +8,10 @@ use test_support::{
 };
 use tokio::process::Command;
 
-use super::SOON;
+use super::WAIT_TIMEOUT;
 
 async fn succeeds(command: &mut Command) -> Result<()> {
-    let output = tokio::time::timeout(SOON, command.output()).await??;
+    let output = tokio::time::timeout(WAIT_TIMEOUT, command.output()).await??;
     ensure!(output.status.success(), "{command:?}: {output:?}");
     Ok(())
 }
@@ -24,7 +24,7 @@ async fn migrate(url: &str, stream: &str) -> Result<()> {
 }
 
 async fn shows(relay: &Service, path: &str, text: &str) {
-    eventually(SOON, text, async || {
+    eventually(WAIT_TIMEOUT, text, async || {
         let body = http_client().get(relay.admin_url(path)).send().await?.text().await?;
         ensure!(body.contains(text), body);
         Ok(())
@@ -59,7 +59,7 @@ async fn sql_alone_publishes_from_any_schema_after_a_password_rotation() -> Resu
         shows(&relay, "/metrics", "\noutbox_wal_active 1").await;
 
         run(&db, &format!("SELECT {name}.outbox_append('basket', 7, NULL, 'Filled', '[1]')")).await;
-        let message = eventually(SOON, "the event", async || {
+        let message = eventually(WAIT_TIMEOUT, "the event", async || {
             anyhow::Ok(nats.jetstream().await?.get_stream(name).await?.get_raw_message(1).await?)
         })
         .await;

@@ -13,7 +13,7 @@ use serde_json::json;
 use test_support::Nats;
 use uuid::Uuid;
 
-const SOON: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Publishes the first event of a sample, as sample-service would.
 async fn publish_sample_taken(nats: &Nats, event: Uuid, sample: Uuid) -> anyhow::Result<()> {
@@ -21,7 +21,7 @@ async fn publish_sample_taken(nats: &Nats, event: Uuid, sample: Uuid) -> anyhow:
     broker.connected().await?;
     let name =
         StreamSpec { name: "SAMPLES".into(), subject_prefix: "samples".into(), source: "/sample-service".into() };
-    let stream = OutboxStream::new(broker, name, StreamConfig::default(), SOON);
+    let stream = OutboxStream::new(broker, name, StreamConfig::default(), WAIT_TIMEOUT);
     stream.ensure().await?;
     let envelope = Envelope {
         id: event,

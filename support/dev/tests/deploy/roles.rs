@@ -6,7 +6,7 @@ use test_support::{Nats, Postgres, Service, TEMPLATE, eventually, http_client, p
 use tokio::process::Command;
 use uuid::Uuid;
 
-use super::{SOON, publish_sample_taken};
+use super::{WAIT_TIMEOUT, publish_sample_taken};
 
 /// A database, and the URL by which each task reaches it.
 struct Database {
@@ -97,11 +97,11 @@ async fn each_task_has_a_role_that_can_do_its_work_and_nothing_else() -> anyhow:
     let [asked, sample] = [Uuid::now_v7(), Uuid::now_v7()];
     publish_sample_taken(&nats, Uuid::now_v7(), sample).await?;
     for program in [&service, &relay] {
-        program.wait_until_ready(SOON).await?;
+        program.wait_until_ready(WAIT_TIMEOUT).await?;
     }
     http_client().put(service.url(&format!("/parcels/{asked}"))).send().await?.error_for_status()?;
     let db = PgPool::connect(&database.admin).await?;
-    eventually(SOON, "the events of both parcels are published", async || {
+    eventually(WAIT_TIMEOUT, "the events of both parcels are published", async || {
         let published = "SELECT count(*) FROM outbox_deliveries WHERE published_at IS NOT NULL";
         let published: i64 = sqlx::query_scalar(published).fetch_one(&db).await.map_err(|error| error.to_string())?;
         if published == 2 { Ok(()) } else { Err(published.to_string()) }

@@ -5,7 +5,7 @@ use sqlx::migrate::Migrator;
 use test_support::{Nats, Service, TEMPLATE, eventually, new_database};
 use uuid::Uuid;
 
-use super::{SOON, publish_sample_taken};
+use super::{WAIT_TIMEOUT, publish_sample_taken};
 
 /// The first bytes of the checksums of the baseline migrations, which must never change.
 const BASELINE: [&str; 4] = ["32be6919", "41022850", "42694c5e", "b5b2c4db"];
@@ -51,7 +51,7 @@ async fn an_upgrade_publishes_what_was_in_flight_and_repeats_no_effect() -> anyh
         "SELECT aggregate_id::uuid, aggregate_sequence FROM outbox_deliveries WHERE published_at IS NOT NULL
                      ORDER BY aggregate_id, aggregate_sequence";
     let expected = [(parcel, 1), (parcel, 2), (parcel, 3), (new_sample, 1)];
-    eventually(SOON, "the old events and that of the new sample are published", async || {
+    eventually(WAIT_TIMEOUT, "the old events and that of the new sample are published", async || {
         let published: Vec<(Uuid, i64)> = sqlx::query_as(published).fetch_all(&db).await.map_err(|e| e.to_string())?;
         if published == expected { Ok(()) } else { Err(format!("{published:?}")) }
     })
@@ -64,7 +64,7 @@ async fn an_upgrade_publishes_what_was_in_flight_and_repeats_no_effect() -> anyh
     // An instance of the old release still runs, and appends.
     let [late, event, sample] = std::array::from_fn(|_| Uuid::now_v7());
     sqlx::query(IN_FLIGHT).bind(late).bind(event).bind(sample).execute(&db).await?;
-    eventually(SOON, "what it appends is published", async || {
+    eventually(WAIT_TIMEOUT, "what it appends is published", async || {
         let published =
             "SELECT count(*) FROM outbox_deliveries WHERE aggregate_id = $1::text AND published_at IS NOT NULL";
         match sqlx::query_scalar::<_, i64>(published).bind(late).fetch_one(&db).await {
@@ -105,7 +105,7 @@ async fn a_pre_release_schema_gets_one_clear_error_and_stays_untouched() -> anyh
             ("ADMIN_ADDR", "127.0.0.1:0"),
             ("RUST_LOG", "off"),
         ]);
-        let output = tokio::time::timeout(SOON, command.args(arguments).kill_on_drop(true).output()).await??;
+        let output = tokio::time::timeout(WAIT_TIMEOUT, command.args(arguments).kill_on_drop(true).output()).await??;
         let error = String::from_utf8(output.stderr)?;
         assert!(error.lines().count() == 1 && error.contains("pre-release outbox schema"), "{name}: {error}");
         assert_eq!(output.status.code(), Some(code), "{name}");

@@ -83,7 +83,7 @@ impl ConnectionSettings {
                 tokio::time::sleep(RELOAD_INTERVAL).await;
                 match Self::new(&self.setting, &self.url, &self.application) {
                     Ok(current) if self.cache_statements => apply(current.options),
-                    Ok(current) => apply(current.without_kept_plans().options),
+                    Ok(current) => apply(current.without_statement_cache().options),
                     Err(error) => tracing::warn!(%error, "cannot reload a secret; keeping the previous value"),
                 }
             }
@@ -105,7 +105,7 @@ impl ConnectionSettings {
 
     /// Disables the statement cache, because a migration can invalidate cached plans.
     #[must_use]
-    pub fn without_kept_plans(mut self) -> Self {
+    pub fn without_statement_cache(mut self) -> Self {
         self.cache_statements = false;
         self.options = self.options.statement_cache_capacity(0);
         self

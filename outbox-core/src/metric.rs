@@ -35,8 +35,8 @@ macro_rules! metrics_table {
     ($($constant:ident: $kind:ident $name:literal [$($label:literal),*] $help:literal;)*) => {
         $(#[doc = $help] pub const $constant: &str = $name;)*
         /// Every metric of this crate.
-        pub const ALL: &[$crate::measure::Metric] = &[$($crate::measure::Metric {
-            name: $name, kind: $crate::measure::Kind::$kind, labels: &[$($label),*], help: $help
+        pub const ALL: &[$crate::metric::Metric] = &[$($crate::metric::Metric {
+            name: $name, kind: $crate::metric::Kind::$kind, labels: &[$($label),*], help: $help
         }),*];
     };
 }
@@ -73,7 +73,7 @@ metrics_table! {
     DEAD_LETTERS: Gauge "inbox_dead_letters" [] "Dead letters, for an operator to retry or discard.";
     PENDING: Gauge "inbox_consumer_pending_messages" ["consumer"] "Messages of the stream not delivered to the consumer yet.";
     ACK_PENDING: Gauge "inbox_consumer_ack_pending_messages" ["consumer"] "Messages delivered and not acknowledged yet.";
-    LOSSES: Gauge "data_loss_incidents" ["kind"] "Losses of the broker or a database that are open, or were noticed within the last hour.";
+    INCIDENTS: Gauge "data_loss_incidents" ["kind"] "Losses of the broker or a database that are open, or were noticed within the last hour.";
     RETENTION_LAG: Gauge "retention_lag_seconds" ["table"] "For how long the table's oldest row has been due to be removed; 0 where none is.";
     POOL: Gauge "database_pool_connections" ["pool", "state"] "Connections of this process to its database, by pool (reads, writes, background, relay): used or idle.";
 }
