@@ -128,7 +128,7 @@ impl RetentionArgs {
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Stream")]
 pub struct StreamArgs {
-    /// Retention of a new stream. To extend an existing one, raise its consumers' INBOX_RETENTION, then use `nats stream edit`.
+    /// Retention of a new stream. To extend an existing one, use `nats stream edit`.
     #[arg(long, env, default_value = "7d", value_parser = duration)]
     pub stream_max_age: Duration,
     /// Maximum size of the stream in bytes [default: unlimited].
