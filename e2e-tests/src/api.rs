@@ -1,4 +1,4 @@
-//! What the two services say over HTTP.
+//! An HTTP client for both services.
 
 use anyhow::ensure;
 use reqwest::{Client, RequestBuilder, Response, StatusCode};
@@ -52,7 +52,7 @@ pub struct Api {
 }
 
 impl Api {
-    /// A client of these two.
+    /// Creates a client.
     pub fn new(orders: &Service, payments: &Service) -> Self {
         Self { http: http_client(), orders: orders.url("/orders"), payments: payments.url("/payments") }
     }
@@ -90,6 +90,6 @@ async fn read<T: DeserializeOwned>(request: RequestBuilder) -> anyhow::Result<T>
 async fn parse<T: DeserializeOwned>(response: Response) -> anyhow::Result<T> {
     let (status, url) = (response.status(), response.url().clone());
     let body = response.text().await?;
-    ensure!(status.is_success(), "{url} answers {status}: {body}");
+    ensure!(status.is_success(), "{url} responds {status}: {body}");
     Ok(serde_json::from_str(&body)?)
 }

@@ -1,4 +1,4 @@
-//! The promise, checked from outside: orders that were answered against tables and streams.
+//! Checks the guarantees by comparing accepted orders with tables and streams.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::time::Duration;
@@ -8,23 +8,23 @@ use async_nats::jetstream::{self, consumer::pull};
 use futures::StreamExt;
 use sqlx::PgPool;
 use test_support::program;
+use time::OffsetDateTime;
 use tokio::process::Command;
 use tokio::time::timeout;
 use uuid::Uuid;
 
-use crate::provider::Provider;
-use crate::tally::out_of_order;
+use crate::gateway::MockGateway;
 
-const AUDITED_WITHIN: Duration = Duration::from_secs(60);
+const AUDIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What a check counted.
+/// Totals of a successful check.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct Counts {
     /// Orders that exist.
     pub orders: usize,
     /// Events in both outboxes.
     pub events: usize,
-    /// Messages in both streams beyond one of each event: sent twice, with no second effect.
+    /// Duplicate messages in both streams.
     pub duplicates: usize,
 }
 
@@ -54,10 +54,9 @@ struct Event {
 }
 
 impl Checker<'_> {
-    /// Checks that exactly these orders exist, that each came to its end with one payment, and that
-    /// every event was published in order and took effect. Returns what breaks the promise, or the
-    /// counts. To be called when nothing moves any more; what still moves is a finding too.
-    pub async fn check(&self, answered: &BTreeSet<Uuid>) -> anyhow::Result<Result<Counts, Vec<String>>> {
+    /// Checks that exactly the `accepted` orders exist, each final with one payment, and that every event was published
+    /// and applied in order. Returns the counts or the violations, which include work in flight.
+    pub async fn check(&self, accepted: &BTreeSet<Uuid>) -> anyhow::Result<Result<Counts, Vec<String>>> {
         let mut findings = Vec::new();
         let orders: Vec<Order> =
             sqlx::query_as("SELECT id, status, version FROM orders").fetch_all(self.orders_db).await?;
@@ -65,8 +64,8 @@ impl Checker<'_> {
             sqlx::query_as("SELECT order_id, id, status, version FROM payments").fetch_all(self.payments_db).await?;
 
         let existing: BTreeSet<Uuid> = orders.iter().map(|order| order.id).collect();
-        findings.extend(answered.difference(&existing).map(|id| format!("order {id} was answered and is lost")));
-        findings.extend(existing.difference(answered).map(|id| format!("order {id} was not asked for")));
+        findings.extend(accepted.difference(&existing).map(|id| format!("order {id} was accepted and is lost")));
+        findings.extend(existing.difference(accepted).map(|id| format!("order {id} was never placed")));
         let mut by_order: HashMap<Uuid, &str> = HashMap::new();
         for (order, _, status, _) in &payments {
             if by_order.insert(*order, status).is_some() {
@@ -78,7 +77,7 @@ impl Checker<'_> {
         }
         for Order { id, status, .. } in &orders {
             let payment = by_order.get(id).copied();
-            if !have_come_to_their_end(status, payment) {
+            if !is_final_state(status, payment) {
                 findings.push(format!("order {id} is {status}, its payment is {payment:?}"));
             }
         }
@@ -101,44 +100,42 @@ impl Checker<'_> {
         Ok(if findings.is_empty() { Ok(counts) } else { Err(findings) })
     }
 
-    /// Deliveries of the broker beyond one of each message.
-    pub async fn delivered_again(&self) -> anyhow::Result<u64> {
-        let mut again = 0;
+    /// The number of redeliveries.
+    pub async fn redelivered(&self) -> anyhow::Result<u64> {
+        let mut redeliveries = 0;
         for (stream, durable) in [("ORDERS", "payment-service"), ("PAYMENTS", "order-service")] {
             let mut consumer: jetstream::consumer::PullConsumer =
                 self.jetstream.get_consumer_from_stream(durable, stream).await?;
             let delivered = consumer.info().await?.delivered;
-            again += delivered.consumer_sequence.saturating_sub(delivered.stream_sequence);
+            redeliveries += delivered.consumer_sequence.saturating_sub(delivered.stream_sequence);
         }
-        Ok(again)
+        Ok(redeliveries)
     }
 
-    /// Checks that the gateway took money once for each order and returned it once for each refunded
-    /// one, as the payments say, and that each repeated request was the same. Returns what breaks the
-    /// promise.
-    pub async fn check_gateway(&self, gateway: &Provider) -> anyhow::Result<Vec<String>> {
+    /// Checks that charges and refunds match the payments and that retries were identical. Returns the violations.
+    pub async fn check_gateway(&self, gateway: &MockGateway) -> anyhow::Result<Vec<String>> {
         let mut order_of = HashMap::new();
-        let mut ways: BTreeMap<(Uuid, &str), BTreeSet<_>> = BTreeMap::new();
-        // A rejected request moved no money. The service sends one after a restored backup, to learn why money went back.
+        let mut variants: BTreeMap<(Uuid, &str), BTreeSet<_>> = BTreeMap::new();
+        // A rejected request moved no money. The service sends one after a restored backup, to learn why it was refunded.
         for call in gateway.calls().into_iter().filter(|call| !gateway.has_rejected(&call.key)) {
             let order: Uuid = serde_json::from_value(call.json()["order_id"].take())?;
             let what = if call.is_refund() { "refund" } else { "charge" };
             order_of.insert(call.key.clone(), order);
-            ways.entry((order, what)).or_default().insert((call.key, call.body));
+            variants.entry((order, what)).or_default().insert((call.key, call.body));
         }
-        let mut findings: Vec<String> = ways
+        let mut findings: Vec<String> = variants
             .iter()
-            .filter(|(_, ways)| ways.len() > 1)
-            .map(|((order, what), ways)| {
-                format!("gateway: a {what} for order {order} was asked in {} ways", ways.len())
+            .filter(|(_, variants)| variants.len() > 1)
+            .map(|((order, what), variants)| {
+                format!("gateway: a {what} for order {order} was sent in {} variants", variants.len())
             })
             .collect();
 
         let done: BTreeSet<(Uuid, String, Option<String>)> = gateway
             .effects()
             .iter()
-            .map(|(key, answer)| {
-                let text = |field: &str| answer[field].as_str().unwrap_or_default().to_owned();
+            .map(|(key, response)| {
+                let text = |field: &str| response[field].as_str().unwrap_or_default().to_owned();
                 let status = text("status");
                 let charge = (status == "captured").then(|| text("id"));
                 (order_of[key], status, charge)
@@ -146,16 +143,17 @@ impl Checker<'_> {
             .collect();
         let payments: Vec<(Uuid, String, Option<String>)> =
             sqlx::query_as("SELECT order_id, status, charge_id FROM payments").fetch_all(self.payments_db).await?;
-        let mut known = BTreeSet::new();
+        let mut recorded = BTreeSet::new();
         for (order, status, charge) in payments {
-            let answer = if charge.is_some() { "captured" } else { "declined" };
-            known.insert((order, answer.to_owned(), charge));
+            let response = if charge.is_some() { "captured" } else { "declined" };
+            recorded.insert((order, response.to_owned(), charge));
             if status == "refunded" {
-                known.insert((order, status, None));
+                recorded.insert((order, status, None));
             }
         }
-        findings.extend(done.difference(&known).map(|effect| format!("gateway: {effect:?} is not known here")));
-        findings.extend(known.difference(&done).map(|effect| format!("gateway: {effect:?} is not known there")));
+        findings.extend(done.difference(&recorded).map(|effect| format!("gateway: {effect:?} has no payment")));
+        findings
+            .extend(recorded.difference(&done).map(|effect| format!("gateway: {effect:?} is missing at the gateway")));
         Ok(findings)
     }
 
@@ -196,10 +194,9 @@ impl Checker<'_> {
             }
         }
         counts.duplicates += messages.len() - seen.len();
-        // An event that was on its way when the broker forgot may overtake those that are published again. Its consumer
-        // parks it.
-        let forgot = "SELECT EXISTS (SELECT FROM data_loss_incidents WHERE kind = 'stream_truncated')";
-        if sqlx::query_scalar(forgot).fetch_one(producer).await? {
+        // After a truncation, an in-flight event may overtake republished ones. Its consumer parks it.
+        let truncated = "SELECT EXISTS (SELECT FROM data_loss_incidents WHERE kind = 'stream_truncated')";
+        if sqlx::query_scalar(truncated).fetch_one(producer).await? {
             first_publications.values_mut().for_each(|sequences| sequences.sort_unstable());
         }
         differences(&format!("{stream}: first publications of"), &appended, &first_publications, findings);
@@ -223,23 +220,21 @@ impl Checker<'_> {
     }
 }
 
-/// Whether an order and its payment are as they may stay.
-pub(crate) fn have_come_to_their_end(order: &str, payment: Option<&str>) -> bool {
+pub(crate) fn is_final_state(order: &str, payment: Option<&str>) -> bool {
     matches!(
         (order, payment),
         ("paid", Some("captured")) | ("declined" | "cancelled", Some("declined")) | ("refunded", Some("refunded"))
     )
 }
 
-/// Lets the operator's auditor compare both services. Fails with what it says where something is lost or
-/// doubled.
+/// Runs `outboxctl audit` on both services, and fails on any finding.
 pub async fn audit(orders_url: &str, payments_url: &str, nats_url: &str) -> anyhow::Result<()> {
     let mut command = Command::new(program("outboxctl").await?);
     let settings = [("DATABASE_URL", orders_url), ("PEER_DATABASE_URL", payments_url), ("NATS_URL", nats_url)];
     command.arg("audit").envs(settings).kill_on_drop(true);
-    let output = timeout(AUDITED_WITHIN, command.output()).await.context("outboxctl audit does not end")??;
-    let said = [output.stdout, output.stderr].concat();
-    ensure!(output.status.success(), "outboxctl audit: {}", String::from_utf8_lossy(&said));
+    let output = timeout(AUDIT_TIMEOUT, command.output()).await.context("outboxctl audit does not end")??;
+    let report = [output.stdout, output.stderr].concat();
+    ensure!(output.status.success(), "outboxctl audit: {}", String::from_utf8_lossy(&report));
     Ok(())
 }
 
@@ -257,12 +252,14 @@ async fn check_inbox(
         .await?;
     let (appended, processed) = (BTreeSet::from_iter(appended), BTreeSet::from_iter(processed));
     findings.extend(appended.difference(&processed).map(|id| format!("{name}: event {id} took no effect")));
-    findings.extend(processed.difference(&appended).map(|id| format!("{name}: event {id} took effect without being")));
+    findings.extend(
+        processed.difference(&appended).map(|id| format!("{name}: event {id} was applied but is not in the outbox")),
+    );
     for (table, what) in [("parked_events", "parked"), ("dead_letters", "dead letters")] {
         let query = sqlx::AssertSqlSafe(format!("SELECT count(*) FROM {table}"));
-        let left: i64 = sqlx::query_scalar(query).fetch_one(consumer).await?;
-        if left > 0 {
-            findings.push(format!("{name}: {left} {what}"));
+        let remaining: i64 = sqlx::query_scalar(query).fetch_one(consumer).await?;
+        if remaining > 0 {
+            findings.push(format!("{name}: {remaining} {what}"));
         }
     }
     Ok(())
@@ -276,9 +273,35 @@ fn differences(
 ) {
     let aggregates: BTreeSet<&Uuid> = expected.keys().chain(found.keys()).collect();
     for id in aggregates {
-        let (expected, found) = (expected.get(id), found.get(id));
+        let expected = expected.get(id);
+        let found = found.get(id);
         if expected != found {
             findings.push(format!("{what} {id}: {found:?} and not {expected:?}"));
         }
     }
+}
+
+/// Counts events applied before their predecessor. `processed_at` is the transaction's start time, which follows the
+/// predecessor's commit.
+pub(crate) async fn out_of_order(producer: &PgPool, consumer: &PgPool, name: &str) -> anyhow::Result<usize> {
+    let processed: HashMap<Uuid, OffsetDateTime> =
+        sqlx::query_as("SELECT event_id, processed_at FROM processed_events WHERE consumer = $1")
+            .bind(name)
+            .fetch_all(consumer)
+            .await?
+            .into_iter()
+            .collect();
+    let events: Vec<(Uuid, Uuid)> = sqlx::query_as(
+        "SELECT aggregate_id::uuid, event_id FROM outbox_events ORDER BY aggregate_id, aggregate_sequence",
+    )
+    .fetch_all(producer)
+    .await?;
+    let pairs = events.windows(2).filter(|pair| pair[0].0 == pair[1].0);
+    // An event without its predecessor is out of order, too.
+    let is_early = |pair: &&[(Uuid, Uuid)]| match (processed.get(&pair[0].1), processed.get(&pair[1].1)) {
+        (Some(first), Some(second)) => second < first,
+        (None, Some(_)) => true,
+        (_, None) => false,
+    };
+    Ok(pairs.filter(is_early).count())
 }

@@ -1,5 +1,4 @@
-//! Clients that place and cancel orders, and ask again, under the same key and wherever they like, until they are
-//! answered: those of a nemesis run, and the buttons of `cargo dev`.
+//! Clients that retry across instances under one idempotency key, for the nemesis and `cargo dev`.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -13,16 +12,15 @@ use uuid::Uuid;
 
 use crate::schedule::OrderPlan;
 
-/// A client hangs up after this time and asks again.
-const PATIENCE: Duration = Duration::from_secs(3);
-const PAUSE: Duration = Duration::from_millis(100);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// An order that was answered with 201.
+/// An order that returned 201.
 #[derive(Debug, Clone)]
 pub(crate) struct Placed {
     pub(crate) id: Uuid,
     pub(crate) amount: i64,
-    /// Its cancellation was answered with 200.
+    /// Its cancellation returned 200.
     pub(crate) is_cancelled: bool,
 }
 
@@ -31,27 +29,27 @@ pub struct Clients {
     http: Client,
     /// The `/orders` of each instance.
     instances: Vec<String>,
-    answers: Mutex<BTreeMap<String, usize>>,
+    responses: Mutex<BTreeMap<String, usize>>,
 }
 
 impl Clients {
     /// Clients of the instances with these `/orders`.
     pub fn new(instances: Vec<String>) -> Self {
-        Self { http: http_client(), instances, answers: Mutex::default() }
+        Self { http: http_client(), instances, responses: Mutex::default() }
     }
 
-    /// How many requests were answered with each status, or with nothing.
-    pub(crate) fn answers(&self) -> BTreeMap<String, usize> {
-        self.answers.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    /// Response counts by status.
+    pub(crate) fn responses(&self) -> BTreeMap<String, usize> {
+        self.responses.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Does as planned; returns what must not be where it is answered with something else than the
-    /// contract says.
-    pub(crate) async fn follow(&self, plan: &OrderPlan, begun: Instant) -> Result<Placed, String> {
-        sleep_until(begun + plan.at).await;
-        let id = if plan.is_asked_twice {
+    /// Executes the plan. Fails if a response violates the contract.
+    pub(crate) async fn execute(&self, plan: &OrderPlan, started_at: Instant) -> Result<Placed, String> {
+        sleep_until(started_at + plan.at).await;
+        let id = if plan.is_duplicated {
             let (one, other) = tokio::join!(self.place(plan, plan.instance), self.place(plan, plan.instance + 1));
-            let (one, other) = (one?, other?);
+            let one = one?;
+            let other = other?;
             if one != other {
                 return Err(format!("key {} stands for two orders, {one} and {other}", plan.key));
             }
@@ -71,51 +69,49 @@ impl Clients {
         self.order(plan.key, plan.customer, plan.amount, first).await
     }
 
-    /// Places an order at one instance after the other, beginning with number `first`. Returns its id, or what is
-    /// wrong with the answer.
+    /// Places an order and returns its id. Tries instances round-robin, from index `first`.
     pub async fn order(&self, key: Uuid, customer: Uuid, amount: i64, first: usize) -> Result<Uuid, String> {
         let body = json!({"customer_id": customer, "total": {"amount": amount, "currency": "EUR"}});
         let place = |orders: &str| self.http.post(orders).header("Idempotency-Key", key.to_string()).json(&body);
-        let (status, order) = self.until_answered(first, place).await;
-        let is_as_asked = order["total"] == body["total"] && order["customer_id"] == body["customer_id"];
+        let (status, order) = self.send_with_retries(first, place).await;
+        let matches_request = order["total"] == body["total"] && order["customer_id"] == body["customer_id"];
         match order["id"].as_str().and_then(|id| id.parse().ok()) {
-            Some(id) if status == StatusCode::CREATED && is_as_asked => Ok(id),
-            _ => Err(format!("placing {body} was answered with {status}: {order}")),
+            Some(id) if status == StatusCode::CREATED && matches_request => Ok(id),
+            _ => Err(format!("placing {body} returned {status}: {order}")),
         }
     }
 
     /// Cancels an order. Returns whether it could be cancelled, which a declined order cannot.
     pub async fn cancel(&self, id: Uuid, first: usize) -> Result<bool, String> {
         let cancel = |orders: &str| self.http.post(format!("{orders}/{id}/cancel"));
-        let (status, answer) = self.until_answered(first, cancel).await;
-        match (status, answer["status"].as_str()) {
+        let (status, response) = self.send_with_retries(first, cancel).await;
+        match (status, response["status"].as_str()) {
             (StatusCode::OK, Some("cancelled" | "refunded")) => Ok(true),
             (StatusCode::CONFLICT, _) => Ok(false),
-            _ => Err(format!("cancelling order {id} was answered with {status}: {answer}")),
+            _ => Err(format!("cancelling order {id} returned {status}: {response}")),
         }
     }
 
-    /// Asks one instance after the other. No answer, or one that says that it is the service's fault,
-    /// leaves open what has happened.
-    async fn until_answered(&self, first: usize, request: impl Fn(&str) -> RequestBuilder) -> (StatusCode, Value) {
+    /// Retries round-robin after transport errors and 5xx, whose outcome is unknown.
+    async fn send_with_retries(&self, first: usize, request: impl Fn(&str) -> RequestBuilder) -> (StatusCode, Value) {
         for instance in self.instances.iter().cycle().skip(first) {
-            let answer = read(request(instance)).await;
-            self.count(&answer);
-            match answer {
+            let response = read(request(instance)).await;
+            self.count(&response);
+            match response {
                 Ok((status, body)) if !status.is_server_error() => return (status, body),
-                _ => sleep(PAUSE).await,
+                _ => sleep(RETRY_DELAY).await,
             }
         }
-        unreachable!("the instances are asked again and again")
+        unreachable!("the instances cycle forever")
     }
 
-    fn count(&self, answer: &reqwest::Result<(StatusCode, Value)>) {
-        let name = answer.as_ref().map_or("none".to_owned(), |(status, _)| status.as_str().to_owned());
-        *self.answers.lock().unwrap_or_else(PoisonError::into_inner).entry(name).or_default() += 1;
+    fn count(&self, response: &reqwest::Result<(StatusCode, Value)>) {
+        let name = response.as_ref().map_or("none".to_owned(), |(status, _)| status.as_str().to_owned());
+        *self.responses.lock().unwrap_or_else(PoisonError::into_inner).entry(name).or_default() += 1;
     }
 }
 
 async fn read(request: RequestBuilder) -> reqwest::Result<(StatusCode, Value)> {
-    let answer = request.timeout(PATIENCE).send().await?;
-    Ok((answer.status(), answer.json().await?))
+    let response = request.timeout(REQUEST_TIMEOUT).send().await?;
+    Ok((response.status(), response.json().await?))
 }

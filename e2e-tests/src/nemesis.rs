@@ -1,5 +1,4 @@
-//! A nemesis: everything that runs is killed, cut off, frozen and restarted, at random times drawn
-//! from a seed, while clients place and cancel orders. Then all of it ends, and the promise is checked.
+//! The nemesis: injects seeded random faults under load, then checks the guarantees.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -12,7 +11,9 @@ use anyhow::{Context, bail};
 use futures::future::{join_all, try_join_all};
 use rustix::process::Signal;
 use sqlx::PgPool;
-use test_support::{DatabasePoint, Nats, Postgres, Proxy, Service, StoreCopy, new_log, relay_is_cdc, say, wait_until};
+use test_support::{
+    DatabaseBackup, Nats, Postgres, Proxy, Service, StoreBackup, new_log, print_progress, relay_is_cdc, wait_until,
+};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -20,34 +21,31 @@ use uuid::Uuid;
 
 use crate::checker::{Checker, Counts, audit};
 use crate::clients::{Clients, Placed};
-use crate::provider::{Call, Provider, Reply};
-use crate::report::{Report, listed};
-use crate::schedule::{Fault, Outage, PROCESSES, Schedule, Server, Trouble};
+use crate::gateway::{Call, MockGateway, Reply};
+use crate::report::{Report, format_counts};
+use crate::schedule::{Fault, NetworkFault, Outage, PROCESSES, Schedule, Server};
 
-const READY_WITHIN: Duration = Duration::from_secs(60);
-/// When all faults have ended, this is the time for everything to come to its end, unaided.
-const HEALS_WITHIN: Duration = Duration::from_secs(90);
-const STOPPED_WITHIN: Duration = Duration::from_secs(15);
-const CHECK_AGAIN_AFTER: Duration = Duration::from_millis(500);
-const PROGRESS_EVERY: Duration = Duration::from_secs(15);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Measured from the end of the last fault.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(90);
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(15);
 
-/// Runs the nemesis of this seed against servers, services and relays of its own.
-///
-/// # Errors
-/// Where the stack itself fails; what is wrong with the services is in the report.
+/// Runs the nemesis on a dedicated stack. Violations are in the report; an error means that the harness failed.
 pub async fn run_nemesis(seed: u64, length: Duration) -> anyhow::Result<Report> {
     let schedule = Schedule::draw(seed, length);
-    say(&format!("nemesis: seed {seed}, {} s", length.as_secs()));
+    print_progress(&format!("nemesis: seed {seed}, {} s", length.as_secs()));
     let stack = Stack::start(&schedule).await?;
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let clients = Clients::new(stack.processes[..2].iter().map(|process| process.service.url("/orders")).collect());
 
     let (placed, ended) = tokio::select! {
-        both = async { tokio::join!(stack.place(&clients, &schedule, begun), stack.rage(&schedule, begun)) } => both,
-        never = stack.tell(&clients, length, begun) => match never {},
+        both = async { tokio::join!(stack.place(&clients, &schedule, started_at), stack.inject_faults(&schedule, started_at)) } => both,
+        never = stack.report_progress(&clients, length, started_at) => match never {},
     };
     let ended = ended?;
-    stack.note("all faults have ended");
+    stack.log_event("all faults have ended");
     stack.report(&schedule, &clients, &placed, ended).await
 }
 
@@ -55,18 +53,17 @@ pub async fn run_nemesis(seed: u64, length: Duration) -> anyhow::Result<Report> 
 struct Stack {
     // Before the servers they use, because fields are dropped in this order.
     processes: Vec<Process>,
-    gateway: Provider,
+    gateway: MockGateway,
     nats: Nats,
     orders_db: PgPool,
     payments_db: PgPool,
     orders_url: String,
     payments_url: String,
     postgres: Postgres,
-    /// What the broker will know when it comes back.
-    store: Mutex<Option<StoreCopy>>,
-    /// What payment-service's database held when it was last saved.
-    saved: tokio::sync::Mutex<Option<DatabasePoint>>,
-    done: Mutex<Done>,
+    store: Mutex<Option<StoreBackup>>,
+    /// The last backup of payment-service's database.
+    saved: tokio::sync::Mutex<Option<DatabaseBackup>>,
+    progress: Mutex<Progress>,
     journal: Mutex<File>,
     logs: PathBuf,
 }
@@ -78,19 +75,19 @@ struct Process {
 }
 
 #[derive(Default)]
-struct Done {
+struct Progress {
     faults: BTreeMap<String, usize>,
     findings: Vec<String>,
 }
 
-/// Does as the amount says, so that the same order meets the same gateway in every run.
+/// Derives the reply from the amount, so that runs are reproducible.
 fn gateway_by_amount(call: &Call) -> Reply {
     let is_first = call.attempt == 1;
     match call.amount() % 100 {
         13 if !call.is_refund() => Reply::Declined("insufficient_funds"),
         20..30 if call.attempt <= 2 => Reply::Status(503),
-        30..32 if is_first => Reply::DoneInSilence,
-        40..50 if is_first => Reply::DoneWithHalfAnAnswer,
+        30..32 if is_first => Reply::DoneWithoutResponse,
+        40..50 if is_first => Reply::DoneWithTruncatedResponse,
         50..53 => Reply::DoneAfter(Duration::from_millis(300)),
         60..65 if is_first => Reply::Status(429),
         _ => Reply::Done,
@@ -99,10 +96,11 @@ fn gateway_by_amount(call: &Call) -> Reply {
 
 impl Stack {
     async fn start(schedule: &Schedule) -> anyhow::Result<Self> {
-        let (postgres, nats) = (Postgres::start().await?, Nats::start().await?);
+        let postgres = Postgres::start().await?;
+        let nats = Nats::start().await?;
         let orders_url = postgres.create_database("orders").await?;
         let payments_url = postgres.create_database("payments").await?;
-        let gateway = Provider::start(gateway_by_amount).await;
+        let gateway = MockGateway::start(gateway_by_amount).await;
         let journal = new_log("nemesis")?;
         let mut processes = Vec::new();
         for (program, relay) in PROCESSES.into_iter().zip(schedule.relays) {
@@ -111,7 +109,7 @@ impl Stack {
             processes.push(Process::start(program, relay, database, nats.url(), gateway.url(), schedule).await?);
         }
         for process in &processes {
-            process.service.wait_until_ready(READY_WITHIN).await?;
+            process.service.wait_until_ready(READY_TIMEOUT).await?;
         }
         Ok(Self {
             processes,
@@ -124,64 +122,70 @@ impl Stack {
             postgres,
             store: Mutex::default(),
             saved: tokio::sync::Mutex::default(),
-            done: Mutex::default(),
+            progress: Mutex::default(),
             logs: journal.parent().context("a log is in a folder")?.to_owned(),
             journal: Mutex::new(File::create(journal)?),
         })
     }
 
-    fn done(&self) -> MutexGuard<'_, Done> {
-        self.done.lock().unwrap_or_else(PoisonError::into_inner)
+    fn progress(&self) -> MutexGuard<'_, Progress> {
+        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Writes down what happens, with the time as the services' logs have it.
-    fn note(&self, what: &str) {
+    /// Appends a timestamped line to the journal.
+    fn log_event(&self, what: &str) {
         let now = OffsetDateTime::now_utc().format(&Rfc3339).unwrap_or_default();
         let mut journal = self.journal.lock().unwrap_or_else(PoisonError::into_inner);
-        // A journal that cannot be written is no reason to stop.
         let _ = writeln!(journal, "{now} {what}");
     }
 
-    fn find(&self, finding: String) {
-        self.note(&finding);
-        self.done().findings.push(finding);
+    fn add_finding(&self, finding: String) {
+        self.log_event(&finding);
+        self.progress().findings.push(finding);
     }
 
-    /// Says now and then how far the run is.
-    async fn tell(&self, clients: &Clients, length: Duration, begun: Instant) -> std::convert::Infallible {
+    async fn report_progress(
+        &self,
+        clients: &Clients,
+        length: Duration,
+        started_at: Instant,
+    ) -> std::convert::Infallible {
         loop {
-            sleep(PROGRESS_EVERY).await;
-            let faults: usize = self.done().faults.values().sum();
-            let (now, length) = (begun.elapsed().as_secs(), length.as_secs());
-            say(&format!("{now} of {length} s: {faults} faults, answers {}", listed(&clients.answers())));
+            sleep(PROGRESS_INTERVAL).await;
+            let faults: usize = self.progress().faults.values().sum();
+            let now = started_at.elapsed().as_secs();
+            let length = length.as_secs();
+            print_progress(&format!(
+                "{now} of {length} s: {faults} faults, responses {}",
+                format_counts(&clients.responses())
+            ));
         }
     }
 
-    /// All clients place their orders. No client may wait for ever.
-    async fn place(&self, clients: &Clients, schedule: &Schedule, begun: Instant) -> Vec<Placed> {
-        let placing = schedule.orders.iter().map(async |plan| {
-            let deadline = schedule.length + HEALS_WITHIN - begun.elapsed();
-            match timeout(deadline, clients.follow(plan, begun)).await {
+    async fn place(&self, clients: &Clients, schedule: &Schedule, started_at: Instant) -> Vec<Placed> {
+        let requests = schedule.orders.iter().map(async |plan| {
+            let deadline = schedule.length + RECOVERY_TIMEOUT - started_at.elapsed();
+            match timeout(deadline, clients.execute(plan, started_at)).await {
                 Ok(Ok(placed)) => return Some(placed),
-                Ok(Err(finding)) => self.find(finding),
-                Err(_elapsed) => self.find(format!("the order under key {} was not answered", plan.key)),
+                Ok(Err(finding)) => self.add_finding(finding),
+                Err(_elapsed) => self.add_finding(format!("the order under key {} got no response", plan.key)),
             }
             None
         });
-        join_all(placing).await.into_iter().flatten().collect()
+        join_all(requests).await.into_iter().flatten().collect()
     }
 
-    /// All lanes of the schedule side by side. Returns when they have ended.
-    async fn rage(&self, schedule: &Schedule, begun: Instant) -> anyhow::Result<Instant> {
+    /// Runs all lanes concurrently and returns their end time.
+    async fn inject_faults(&self, schedule: &Schedule, started_at: Instant) -> anyhow::Result<Instant> {
         try_join_all(schedule.lanes.iter().map(async |lane| {
             for plan in lane {
-                sleep_until(begun + plan.at).await;
-                self.note(&plan.to_string());
-                *self.done().faults.entry(plan.fault.kind()).or_default() += 1;
-                self.begin(&plan.fault).await.with_context(|| plan.to_string())?;
+                sleep_until(started_at + plan.at).await;
+                self.log_event(&plan.to_string());
+                *self.progress().faults.entry(plan.fault.kind()).or_default() += 1;
+                self.inject(&plan.fault).await.with_context(|| plan.to_string())?;
                 sleep(plan.lasts).await;
-                self.end(&plan.fault).await.with_context(|| format!("the end of: {plan}"))?;
-                self.note(&format!("ended: {plan}"));
+                self.heal(&plan.fault).await.with_context(|| format!("the end of: {plan}"))?;
+                self.log_event(&format!("ended: {plan}"));
             }
             anyhow::Ok(())
         }))
@@ -189,32 +193,38 @@ impl Stack {
         Ok(Instant::now())
     }
 
-    async fn begin(&self, fault: &Fault) -> anyhow::Result<()> {
+    async fn inject(&self, fault: &Fault) -> anyhow::Result<()> {
         match fault {
-            Fault::Kill(victims) => drop(try_join_all(self.all(victims).map(|it| self.stop(it, Signal::KILL))).await?),
-            Fault::Stop(victims) => drop(try_join_all(self.all(victims).map(|it| self.stop(it, Signal::TERM))).await?),
-            Fault::Freeze(victims) => drop(try_join_all(self.all(victims).map(|it| it.service.freeze())).await?),
+            Fault::Kill(victims) => {
+                drop(try_join_all(self.select_processes(victims).map(|it| self.stop(it, Signal::KILL))).await?)
+            }
+            Fault::Stop(victims) => {
+                drop(try_join_all(self.select_processes(victims).map(|it| self.stop(it, Signal::TERM))).await?)
+            }
+            Fault::Freeze(victims) => {
+                drop(try_join_all(self.select_processes(victims).map(|it| it.service.freeze())).await?)
+            }
             Fault::Server(Server::Postgres, Outage::Stop) => self.postgres.stop().await?,
             Fault::Server(Server::Postgres, Outage::Crash) => self.postgres.kill().await?,
             Fault::Server(Server::Postgres, Outage::Freeze) => self.postgres.freeze().await?,
             Fault::Server(Server::Nats, Outage::Stop) => self.nats.stop().await?,
             Fault::Server(Server::Nats, Outage::Crash) => self.nats.kill().await?,
             Fault::Server(Server::Nats, Outage::Freeze) => self.nats.freeze().await?,
-            Fault::Server(Server::Nats, Outage::Forget) => {
+            Fault::Server(Server::Nats, Outage::Restore) => {
                 let copy = self.nats.save_store().await?;
                 *self.store.lock().unwrap_or_else(PoisonError::into_inner) = Some(copy);
             }
-            Fault::Server(Server::Postgres, Outage::Forget) => bail!("the schedule has no such fault"),
-            Fault::Network(server, trouble, victims) => self.all(victims).for_each(|it| match trouble {
-                Trouble::Cut => it.proxy_to(*server).cut(),
-                Trouble::Lose => it.proxy_to(*server).lose(),
-                Trouble::Refuse => it.proxy_to(*server).refuse(true),
-                Trouble::Hold => it.proxy_to(*server).hold(true),
-                Trouble::Delay(delay) => it.proxy_to(*server).delay(*delay),
+            Fault::Server(Server::Postgres, Outage::Restore) => bail!("the schedule has no such fault"),
+            Fault::Network(server, kind, victims) => self.select_processes(victims).for_each(|it| match kind {
+                NetworkFault::Cut => it.proxy_to(*server).cut(),
+                NetworkFault::Blackhole => it.proxy_to(*server).blackhole(),
+                NetworkFault::Refuse => it.proxy_to(*server).refuse(true),
+                NetworkFault::Hold => it.proxy_to(*server).hold(true),
+                NetworkFault::Delay(delay) => it.proxy_to(*server).delay(*delay),
             }),
             Fault::Gateway => self.gateway.hold(),
-            Fault::DatabaseForgets => {
-                let saved = wait_until(READY_WITHIN, "the database is saved", async || {
+            Fault::DatabaseRestore => {
+                let saved = wait_until(READY_TIMEOUT, "the database is saved", async || {
                     self.postgres.save_database(&self.payments_url).await
                 });
                 *self.saved.lock().await = Some(saved.await?);
@@ -223,64 +233,65 @@ impl Stack {
         Ok(())
     }
 
-    async fn end(&self, fault: &Fault) -> anyhow::Result<()> {
+    async fn heal(&self, fault: &Fault) -> anyhow::Result<()> {
         match fault {
             Fault::Kill(victims) | Fault::Stop(victims) => {
-                try_join_all(self.all(victims).map(|it| it.service.restart())).await?;
+                try_join_all(self.select_processes(victims).map(|it| it.service.restart())).await?;
             }
-            Fault::Freeze(victims) => drop(try_join_all(self.all(victims).map(|it| it.service.thaw())).await?),
+            Fault::Freeze(victims) => {
+                drop(try_join_all(self.select_processes(victims).map(|it| it.service.thaw())).await?)
+            }
             Fault::Server(Server::Postgres, Outage::Stop | Outage::Crash) => self.postgres.restart().await?,
             Fault::Server(Server::Postgres, Outage::Freeze) => self.postgres.thaw().await?,
             Fault::Server(Server::Nats, Outage::Stop | Outage::Crash) => self.nats.restart().await?,
             Fault::Server(Server::Nats, Outage::Freeze) => self.nats.thaw().await?,
-            Fault::Server(_, Outage::Forget) => {
+            Fault::Server(_, Outage::Restore) => {
                 let copy = self.store.lock().unwrap_or_else(PoisonError::into_inner).take();
                 self.nats.restore_store(&copy.context("it was saved at the beginning")?).await?;
             }
-            Fault::Network(server, trouble, victims) => self.all(victims).for_each(|it| match trouble {
-                Trouble::Cut | Trouble::Lose => {}
-                Trouble::Refuse => it.proxy_to(*server).refuse(false),
-                Trouble::Hold => it.proxy_to(*server).hold(false),
-                Trouble::Delay(_) => it.proxy_to(*server).delay(Duration::ZERO),
+            Fault::Network(server, kind, victims) => self.select_processes(victims).for_each(|it| match kind {
+                NetworkFault::Cut | NetworkFault::Blackhole => {}
+                NetworkFault::Refuse => it.proxy_to(*server).refuse(false),
+                NetworkFault::Hold => it.proxy_to(*server).hold(false),
+                NetworkFault::Delay(_) => it.proxy_to(*server).delay(Duration::ZERO),
             }),
             Fault::Gateway => self.gateway.release(),
-            Fault::DatabaseForgets => {
+            Fault::DatabaseRestore => {
                 let saved = self.saved.lock().await.take().context("the database was saved")?;
                 // Another fault may have stopped the server, at any step.
-                let restoring = async || self.postgres.restore_database(&saved).await;
-                wait_until(READY_WITHIN, "the database is restored", restoring).await?;
+                let restore = async || self.postgres.restore_database(&saved).await;
+                wait_until(READY_TIMEOUT, "the database is restored", restore).await?;
             }
         }
         Ok(())
     }
 
-    fn all(&self, victims: &[usize]) -> impl Iterator<Item = &Process> {
+    fn select_processes(&self, victims: &[usize]) -> impl Iterator<Item = &Process> {
         victims.iter().map(|victim| &self.processes[*victim])
     }
 
-    /// Ends a process, which must be running, and must obey.
+    /// Stops a process. An earlier or unclean exit is a finding.
     async fn stop(&self, process: &Process, signal: Signal) -> anyhow::Result<()> {
-        self.find_ended(process).await?;
+        self.check_running(process).await?;
         let ended = match signal {
             Signal::KILL => process.service.kill().await?,
-            _ => process.service.terminate(STOPPED_WITHIN).await?,
+            _ => process.service.terminate(STOP_TIMEOUT).await?,
         };
-        // One that is told to stop before it listens for that has no code.
+        // There is no exit code if the signal arrives before its handler is installed.
         if ended.code().is_some_and(|code| code != 0) {
-            self.find(format!("{} was told to stop and ended with {ended}", process.service.name()));
+            self.add_finding(format!("{} was told to stop and exited with {ended}", process.service.name()));
         }
         Ok(())
     }
 
-    /// A process that has ended by itself is a finding.
-    async fn find_ended(&self, process: &Process) -> anyhow::Result<()> {
-        if let Some(status) = process.service.ended().await? {
-            self.find(format!("{} ended by itself with {status}", process.service.name()));
+    async fn check_running(&self, process: &Process) -> anyhow::Result<()> {
+        if let Some(status) = process.service.exit_status().await? {
+            self.add_finding(format!("{} exited unexpectedly with {status}", process.service.name()));
         }
         Ok(())
     }
 
-    /// Waits until everything has come to its end, and puts together what is known.
+    /// Waits for recovery and builds the report.
     async fn report(
         &self,
         schedule: &Schedule,
@@ -288,45 +299,45 @@ impl Stack {
         placed: &[Placed],
         ended: Instant,
     ) -> anyhow::Result<Report> {
-        let (counts, left) = loop {
+        let (counts, remaining) = loop {
             let checked = self.check(placed).await;
-            let is_over = ended.elapsed() > HEALS_WITHIN;
+            let is_over = ended.elapsed() > RECOVERY_TIMEOUT;
             match checked {
                 Ok(Ok(counts)) => break (counts, Vec::new()),
                 Ok(Err(findings)) if is_over => break (Counts::default(), findings),
                 Err(error) if is_over => break (Counts::default(), vec![format!("nothing can be checked: {error:#}")]),
-                _ => sleep(CHECK_AGAIN_AFTER).await,
+                _ => sleep(POLL_INTERVAL).await,
             }
         };
-        let healed_after = ended.elapsed();
+        let recovery_time = ended.elapsed();
         if let Err(reason) = audit(&self.orders_url, &self.payments_url, self.nats.url()).await {
-            self.find(format!("{reason:#}"));
+            self.add_finding(format!("{reason:#}"));
         }
         for process in &self.processes {
-            self.find_ended(process).await?;
+            self.check_running(process).await?;
             if process.service.log().contains("panicked at") {
-                self.find(format!("{} panicked", process.service.name()));
+                self.add_finding(format!("{} panicked", process.service.name()));
             }
         }
-        let answers = clients.answers();
-        if let Some(times) = answers.get("500") {
-            self.find(format!("{times} requests were answered with 500"));
+        let responses = clients.responses();
+        if let Some(times) = responses.get("500") {
+            self.add_finding(format!("{times} requests returned 500"));
         }
-        left.into_iter().for_each(|finding| self.find(finding));
-        let done = std::mem::take(&mut *self.done());
+        remaining.into_iter().for_each(|finding| self.add_finding(finding));
+        let progress = std::mem::take(&mut *self.progress());
         Ok(Report {
             seed: schedule.seed,
             length: schedule.length,
             orders: placed.len(),
             cancellations: placed.iter().filter(|placed| placed.is_cancelled).count(),
-            answers,
-            faults: done.faults,
+            responses,
+            faults: progress.faults,
             events: counts.events,
-            published_again: counts.duplicates,
-            delivered_again: self.checker().await?.delivered_again().await.unwrap_or_default(),
-            asked_again: self.gateway.calls().len() - self.gateway.effects().len(),
-            healed_after,
-            findings: done.findings,
+            republished: counts.duplicates,
+            redelivered: self.checker().await?.redelivered().await.unwrap_or_default(),
+            gateway_retries: self.gateway.calls().len() - self.gateway.effects().len(),
+            recovery_time,
+            findings: progress.findings,
             logs: self.logs.clone(),
         })
     }
@@ -336,15 +347,15 @@ impl Stack {
         Ok(Checker { orders_db: &self.orders_db, payments_db: &self.payments_db, jetstream })
     }
 
-    /// One look at the whole promise, and at each process's own word that it is well.
+    /// Checks the guarantees and readiness once.
     async fn check(&self, placed: &[Placed]) -> anyhow::Result<Result<Counts, Vec<String>>> {
         let checker = self.checker().await?;
-        let answered: BTreeSet<Uuid> = placed.iter().map(|placed| placed.id).collect();
-        let (counts, mut findings) = match checker.check(&answered).await? {
+        let accepted: BTreeSet<Uuid> = placed.iter().map(|placed| placed.id).collect();
+        let (counts, mut findings) = match checker.check(&accepted).await? {
             Ok(counts) => (counts, checker.check_gateway(&self.gateway).await?),
             Err(findings) => (Counts::default(), findings),
         };
-        findings.extend(self.unexpected_ends(placed).await?);
+        findings.extend(self.unexpected_statuses(placed).await?);
         for process in &self.processes {
             if let Err(reason) = process.service.wait_until_ready(Duration::from_secs(2)).await {
                 findings.push(format!("{} is not ready: {}", process.service.name(), reason.root_cause()));
@@ -353,8 +364,7 @@ impl Stack {
         Ok(if findings.is_empty() { Ok(counts) } else { Err(findings) })
     }
 
-    /// Orders that came to another end than their client was told or must expect.
-    async fn unexpected_ends(&self, placed: &[Placed]) -> anyhow::Result<Vec<String>> {
+    async fn unexpected_statuses(&self, placed: &[Placed]) -> anyhow::Result<Vec<String>> {
         let orders: Vec<(Uuid, String)> =
             sqlx::query_as("SELECT id, status FROM orders").fetch_all(&self.orders_db).await?;
         let status_of: BTreeMap<Uuid, String> = orders.into_iter().collect();

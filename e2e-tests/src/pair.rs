@@ -1,4 +1,4 @@
-//! Both services on servers and databases of their own: what most tests start from.
+//! The main fixture: both services, with their databases and broker.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,19 +12,19 @@ use tokio::time::timeout;
 use uuid::Uuid;
 
 use crate::api::{Api, Order, Payment};
-use crate::checker::{Checker, Counts, audit, have_come_to_their_end};
+use crate::checker::{Checker, Counts, audit, is_final_state};
 use crate::clients::Clients;
 
-const READY_WITHIN: Duration = Duration::from_secs(60);
-const SETTLED_WITHIN: Duration = Duration::from_secs(30);
-const ALL_SETTLED_WITHIN: Duration = Duration::from_secs(90);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(30);
+const COMPLETION_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The streams that the services create.
 pub const STREAMS: [&str; 2] = ["ORDERS", "PAYMENTS"];
 
 /// order-service and payment-service, ready to take orders.
 ///
-/// Its methods panic where something fails, so that the services' last words are shown.
+/// Methods panic on failure, which prints the services' log tails.
 pub struct Pair {
     /// The instances of order-service.
     pub orders: Vec<Service>,
@@ -45,7 +45,7 @@ pub struct Pair {
     own_postgres: Option<Postgres>,
 }
 
-/// How a [`Pair`] is to be; by default, one instance of each service.
+/// Configures a [`Pair`]. The default is one instance of each service.
 pub struct PairBuilder {
     orders: usize,
     payments: usize,
@@ -57,12 +57,12 @@ pub struct PairBuilder {
 }
 
 impl Pair {
-    /// One instance of each.
+    /// Starts one instance of each service.
     pub async fn start() -> Self {
         Self::builder().start().await
     }
 
-    /// To start another kind of pair.
+    /// Returns a builder.
     pub fn builder() -> PairBuilder {
         PairBuilder {
             orders: 1,
@@ -85,11 +85,11 @@ impl Pair {
         self.api.place(Uuid::new_v4(), amount, currency).await.expect("an order can be placed")
     }
 
-    /// Places an order in EUR, and retries under one idempotency key: a burst or a recovery may be answered with 503.
+    /// Places an order in EUR, and retries under one idempotency key: a burst or a recovery may return 503.
     pub async fn place_with_retries(&self, amount: i64) -> Uuid {
         let clients = Clients::new(self.orders.iter().map(|service| service.url("/orders")).collect());
         let order = clients.order(Uuid::new_v4(), Uuid::new_v4(), amount, 0);
-        timeout(ALL_SETTLED_WITHIN, order).await.expect("the service answers").expect("it accepts the order")
+        timeout(COMPLETION_TIMEOUT, order).await.expect("the service responds").expect("it accepts the order")
     }
 
     /// Reads an order.
@@ -108,40 +108,39 @@ impl Pair {
     }
 
     /// Waits until an order has this status.
-    pub async fn order_becomes(&self, id: Uuid, status: &str) -> Order {
-        eventually(SETTLED_WITHIN, &format!("order {id} is {status}"), async || {
+    pub async fn await_status(&self, id: Uuid, status: &str) -> Order {
+        eventually(STATUS_TIMEOUT, &format!("order {id} is {status}"), async || {
             let order = self.order(id).await;
             if order.status == status { Ok(order) } else { Err(order) }
         })
         .await
     }
 
-    /// What checks the promise from outside.
+    /// Returns a checker for this pair.
     pub async fn checker(&self) -> Checker<'_> {
-        let jetstream = self.nats.jetstream().await.expect("the broker answers");
+        let jetstream = self.nats.jetstream().await.expect("the broker responds");
         Checker { orders_db: &self.orders_db, payments_db: &self.payments_db, jetstream }
     }
 
-    /// Waits until exactly these orders are there and have come to their end, as promised: by the tables
-    /// and streams, by the word of the operator's auditor, and as clients see it.
-    pub async fn all_is_well(&self, orders: &BTreeSet<Uuid>) -> Counts {
+    /// Waits until exactly these orders exist and are final, according to the checker, the audit and the HTTP APIs.
+    pub async fn assert_guarantees(&self, orders: &BTreeSet<Uuid>) -> Counts {
         let checker = self.checker().await;
-        let counts = eventually(ALL_SETTLED_WITHIN, "everything comes to its end", async || {
+        let counts = eventually(COMPLETION_TIMEOUT, "all orders are final", async || {
             checker.check(orders).await.map_err(|error| vec![format!("{error:#}")])?
         })
         .await;
         let audited = audit(&self.orders_url, &self.payments_url, self.nats.url()).await;
         audited.unwrap_or_else(|reason| panic!("{reason:#}"));
-        let asking = stream::iter(orders).map(|id| self.check_as_a_client(*id)).buffer_unordered(2);
-        asking.try_collect::<()>().await.unwrap_or_else(|reason| panic!("{reason:#}"));
+        let checks = stream::iter(orders).map(|id| self.check_over_http(*id)).buffer_unordered(2);
+        checks.try_collect::<()>().await.unwrap_or_else(|reason| panic!("{reason:#}"));
         counts
     }
 
-    async fn check_as_a_client(&self, order: Uuid) -> anyhow::Result<()> {
+    async fn check_over_http(&self, order: Uuid) -> anyhow::Result<()> {
         let (order, payment) = (self.api.order(order).await?, self.api.payment_of(order).await?);
-        let is_its_end = have_come_to_their_end(&order.status, payment.as_ref().map(|payment| &*payment.status));
-        let is_its_amount = payment.as_ref().is_none_or(|payment| payment.amount == order.total);
-        ensure!(is_its_end && is_its_amount, "clients see {order:?} with {payment:?}");
+        let is_final = is_final_state(&order.status, payment.as_ref().map(|payment| &*payment.status));
+        let amount_matches = payment.as_ref().is_none_or(|payment| payment.amount == order.total);
+        ensure!(is_final && amount_matches, "clients see {order:?} with {payment:?}");
         Ok(())
     }
 }
@@ -182,8 +181,7 @@ impl PairBuilder {
         self
     }
 
-    /// Databases that are there already: of order-service, and of payment-service. A setting may tell
-    /// a service to go there by another way.
+    /// Uses existing databases. A `DATABASE_URL` setting can still route through a proxy.
     pub fn databases(mut self, orders: &str, payments: &str) -> Self {
         self.databases = Some([orders.to_owned(), payments.to_owned()]);
         self
@@ -213,7 +211,7 @@ impl PairBuilder {
         let orders = start(self.orders, "order-service", &orders_url, &nats, &self.order_settings).await?;
         let payments = start(self.payments, "payment-service", &payments_url, &nats, &self.payment_settings).await?;
         for service in orders.iter().chain(&payments) {
-            service.wait_until_ready(READY_WITHIN).await?;
+            service.wait_until_ready(READY_TIMEOUT).await?;
         }
         let first = (orders.first().context("no order-service")?, payments.first().context("no payment-service")?);
         Ok(Pair {

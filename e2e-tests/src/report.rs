@@ -1,4 +1,4 @@
-//! What a nemesis run did, and what it found.
+//! The report of a nemesis run.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Display, Formatter};
@@ -7,42 +7,42 @@ use std::time::Duration;
 
 use test_support::short_path;
 
-/// How many findings are shown: what is broken once may be so in every order.
-const SHOWN: usize = 20;
+/// Limits the output: one bug can affect every order.
+const MAX_FINDINGS: usize = 20;
 
-/// What a run did, and what it found.
+/// Statistics and findings of a run.
 #[derive(Debug)]
 pub struct Report {
-    /// All that was random follows from it.
+    /// The schedule's seed.
     pub seed: u64,
-    /// How long there were faults.
+    /// Duration of fault injection.
     pub length: Duration,
-    /// Orders that were answered with 201.
+    /// Orders that returned 201.
     pub orders: usize,
-    /// Cancellations that were answered with 200.
+    /// Cancellations that returned 200.
     pub cancellations: usize,
-    /// Requests of clients by the status of their answer; `none` where there was none.
-    pub answers: BTreeMap<String, usize>,
+    /// Response counts by status; `none` for transport errors.
+    pub responses: BTreeMap<String, usize>,
     /// Faults by their kind.
     pub faults: BTreeMap<String, usize>,
     /// Events in both outboxes.
     pub events: usize,
-    /// Messages in the streams beyond one of each event.
-    pub published_again: usize,
-    /// Deliveries of the broker beyond one of each message.
-    pub delivered_again: u64,
-    /// Requests to the gateway beyond one for each effect.
-    pub asked_again: usize,
-    /// How long after the last fault everything had come to its end.
-    pub healed_after: Duration,
-    /// What breaks the promise; nothing else does.
+    /// Duplicate messages in both streams.
+    pub republished: usize,
+    /// The number of redeliveries.
+    pub redelivered: u64,
+    /// Repeated gateway calls.
+    pub gateway_retries: usize,
+    /// Time from the last fault to full recovery.
+    pub recovery_time: Duration,
+    /// Violations of the guarantees.
     pub findings: Vec<String>,
-    /// Where the processes' logs are, and what happened when.
+    /// The folder with logs and the fault journal.
     pub logs: PathBuf,
 }
 
 /// `one 1, other 2`
-pub(crate) fn listed(counts: &BTreeMap<String, usize>) -> String {
+pub(crate) fn format_counts(counts: &BTreeMap<String, usize>) -> String {
     let each: Vec<String> = counts.iter().map(|(name, count)| format!("{name} {count}")).collect();
     each.join(", ")
 }
@@ -55,24 +55,24 @@ impl Display for Report {
             writeln!(f, "  {count:>11}  {kind}")?;
         }
         writeln!(f, "orders         {} placed, {} of them cancelled", self.orders, self.cancellations)?;
-        writeln!(f, "answers        {}", listed(&self.answers))?;
+        writeln!(f, "responses      {}", format_counts(&self.responses))?;
         writeln!(f, "events         {}", self.events)?;
-        writeln!(f, "duplicates     {} published again,", self.published_again)?;
-        writeln!(f, "               {} delivered again by the broker,", self.delivered_again)?;
-        writeln!(f, "               {} asked of the gateway again", self.asked_again)?;
+        writeln!(f, "duplicates     {} republished,", self.republished)?;
+        writeln!(f, "               {} redelivered,", self.redelivered)?;
+        writeln!(f, "               {} gateway retries", self.gateway_retries)?;
         if self.findings.is_empty() {
             return write!(
                 f,
                 "result         healed after {:.1} s; lost 0, doubled 0",
-                self.healed_after.as_secs_f32()
+                self.recovery_time.as_secs_f32()
             );
         }
         writeln!(f, "result         {} findings", self.findings.len())?;
         writeln!(f, "logs           {}", short_path(&self.logs))?;
-        for finding in self.findings.iter().take(SHOWN) {
+        for finding in self.findings.iter().take(MAX_FINDINGS) {
             writeln!(f, "  {finding}")?;
         }
-        if self.findings.len() > SHOWN {
+        if self.findings.len() > MAX_FINDINGS {
             writeln!(f, "  and so on; all of them are in the log of the nemesis")?;
         }
         write!(f, "again with     cargo dev chaos --seed {} --for {}s", self.seed, self.length.as_secs())

@@ -1,5 +1,4 @@
-//! All that a nemesis run does, drawn from its seed before it begins: the same seed, the same faults
-//! at the same times, the same orders.
+//! The faults and orders of a nemesis run, determined by its seed.
 
 use std::fmt::{self, Display, Formatter};
 use std::ops::Range;
@@ -13,24 +12,23 @@ use uuid::Uuid;
 pub(crate) const PROCESSES: [&str; 6] =
     ["order-service", "order-service", "payment-service", "payment-service", "outbox-relay", "outbox-relay"];
 
-/// Processes, as places in [`PROCESSES`].
+/// Indexes into [`PROCESSES`].
 pub(crate) type Victims = Vec<usize>;
 
-/// All that happens to the services in one run.
+/// The plan of one run.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Schedule {
     pub(crate) seed: u64,
     pub(crate) length: Duration,
-    /// What every process is told: waits so short that faults outlast them.
+    /// Shared settings, with timeouts shorter than the faults.
     pub(crate) settings: Vec<(&'static str, String)>,
-    /// How the relay of each process learns of events, as `RELAY` says it.
+    /// Each process's `RELAY` setting.
     pub(crate) relays: [&'static str; PROCESSES.len()],
     pub(crate) orders: Vec<OrderPlan>,
-    /// Lanes run side by side; the faults of one lane follow each other.
+    /// Lanes run concurrently; the faults of one lane follow each other.
     pub(crate) lanes: Vec<Vec<FaultPlan>>,
 }
 
-/// An order that a client places.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct OrderPlan {
     pub(crate) at: Duration,
@@ -38,15 +36,14 @@ pub(crate) struct OrderPlan {
     pub(crate) customer: Uuid,
     /// It also decides how the gateway behaves.
     pub(crate) amount: i64,
-    /// Which instance is asked first.
+    /// The instance to try first.
     pub(crate) instance: usize,
-    /// Another instance is asked for the same at the same time.
-    pub(crate) is_asked_twice: bool,
-    /// How long after the answer it is cancelled.
+    /// The request also goes to another instance, concurrently.
+    pub(crate) is_duplicated: bool,
+    /// How long after the response it is cancelled.
     pub(crate) cancelled_after: Option<Duration>,
 }
 
-/// A fault, when it begins, and how long it lasts.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct FaultPlan {
     pub(crate) at: Duration,
@@ -63,12 +60,11 @@ pub(crate) enum Fault {
     /// SIGSTOP, and SIGCONT at the end.
     Freeze(Victims),
     Server(Server, Outage),
-    /// What happens to the connections of some processes to a server.
-    Network(Server, Trouble, Victims),
-    /// The payment gateway lets everybody wait.
+    Network(Server, NetworkFault, Victims),
+    /// The gateway hangs.
     Gateway,
-    /// At the end, payment-service's database is as it was at the beginning.
-    DatabaseForgets,
+    /// Backs up payment-service's database, and restores it at the end.
+    DatabaseRestore,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -79,34 +75,32 @@ pub(crate) enum Server {
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) enum Outage {
-    /// It stops in good order; it starts again at the end.
+    /// Graceful shutdown.
     Stop,
-    /// It stops as in a power cut; it starts again at the end.
     Crash,
     Freeze,
-    /// It comes back as it was at the beginning. Only the broker does.
-    Forget,
+    /// Backup, then restore. Broker only.
+    Restore,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(crate) enum Trouble {
+pub(crate) enum NetworkFault {
     /// All connections are reset.
     Cut,
-    /// Nothing ever passes again through the connections that there are.
-    Lose,
+    /// Open connections silently drop all traffic.
+    Blackhole,
     /// New connections are reset.
     Refuse,
-    /// Nothing passes, until the end.
+    /// Forwarding pauses.
     Hold,
-    /// Everything takes longer.
     Delay(Duration),
 }
 
 /// Orders placed per second, on average.
 const ORDERS_PER_SECOND: u64 = 10;
 
-/// A connection that is lost in silence is missed after some time only: too late for a shorter run.
-const LONG: Duration = Duration::from_secs(60);
+/// Shorter runs end before a half-open connection is detected.
+const MIN_BLACKHOLE_RUN: Duration = Duration::from_secs(60);
 
 impl Schedule {
     /// The schedule of this seed for a run of this length.
@@ -116,17 +110,17 @@ impl Schedule {
         let orders = orders(&mut rng, length);
         let often = 500..4_000;
         let rarely = 2_000..8_000;
-        let may_lose = length >= LONG;
+        let may_lose = length >= MIN_BLACKHOLE_RUN;
         let lanes = vec![
-            lane(&mut rng, length, &often, |rng| of_a_program(rng, 0)),
-            lane(&mut rng, length, &often, |rng| of_a_program(rng, 2)),
-            lane(&mut rng, length, &often, |rng| of_a_program(rng, 4)),
-            lane(&mut rng, length, &rarely, |rng| of_a_server(rng, Server::Postgres)),
-            lane(&mut rng, length, &rarely, |rng| of_a_server(rng, Server::Nats)),
-            lane(&mut rng, length, &often, |rng| of_the_network(rng, Server::Postgres, may_lose)),
-            lane(&mut rng, length, &often, |rng| of_the_network(rng, Server::Nats, may_lose)),
+            lane(&mut rng, length, &often, |rng| process_fault(rng, 0)),
+            lane(&mut rng, length, &often, |rng| process_fault(rng, 2)),
+            lane(&mut rng, length, &often, |rng| process_fault(rng, 4)),
+            lane(&mut rng, length, &rarely, |rng| server_fault(rng, Server::Postgres)),
+            lane(&mut rng, length, &rarely, |rng| server_fault(rng, Server::Nats)),
+            lane(&mut rng, length, &often, |rng| network_fault(rng, Server::Postgres, may_lose)),
+            lane(&mut rng, length, &often, |rng| network_fault(rng, Server::Nats, may_lose)),
             lane(&mut rng, length, &rarely, |rng| (Fault::Gateway, millis(rng, 500..3_000))),
-            lane(&mut rng, length, &rarely, |rng| (Fault::DatabaseForgets, millis(rng, 500..3_000))),
+            lane(&mut rng, length, &rarely, |rng| (Fault::DatabaseRestore, millis(rng, 500..3_000))),
         ];
         let relays = PROCESSES.map(|program| match program {
             "payment-service" => "off",
@@ -179,7 +173,7 @@ fn order(rng: &mut Rng, length: Duration) -> OrderPlan {
         // The gateway declines what ends in 13.
         amount: if one_in(rng, 8) { amount / 100 * 100 + 13 } else { amount },
         instance: rng.usize(0..2),
-        is_asked_twice: one_in(rng, 6),
+        is_duplicated: one_in(rng, 6),
         // Before, while and after it is paid.
         cancelled_after: one_in(rng, 3).then(|| millis(rng, 0..2_000)),
     }
@@ -207,8 +201,8 @@ fn lane(
     }
 }
 
-/// A fault of one or both instances of the program whose first place this is.
-fn of_a_program(rng: &mut Rng, first: usize) -> (Fault, Duration) {
+/// A fault of process `first`, its replica, or both.
+fn process_fault(rng: &mut Rng, first: usize) -> (Fault, Duration) {
     let victims = if one_in(rng, 4) { vec![first, first + 1] } else { vec![first + rng.usize(0..2)] };
     match rng.u32(0..10) {
         0..5 => (Fault::Kill(victims), millis(rng, 0..2_000)),
@@ -218,33 +212,33 @@ fn of_a_program(rng: &mut Rng, first: usize) -> (Fault, Duration) {
     }
 }
 
-fn of_a_server(rng: &mut Rng, server: Server) -> (Fault, Duration) {
+fn server_fault(rng: &mut Rng, server: Server) -> (Fault, Duration) {
     let outage = match server {
         Server::Postgres => pick(rng, &[Outage::Stop, Outage::Crash, Outage::Freeze]),
-        Server::Nats => pick(rng, &[Outage::Stop, Outage::Crash, Outage::Freeze, Outage::Forget]),
+        Server::Nats => pick(rng, &[Outage::Stop, Outage::Crash, Outage::Freeze, Outage::Restore]),
     };
     (Fault::Server(server, outage), millis(rng, 0..3_000))
 }
 
-fn of_the_network(rng: &mut Rng, server: Server, may_lose: bool) -> (Fault, Duration) {
+fn network_fault(rng: &mut Rng, server: Server, may_lose: bool) -> (Fault, Duration) {
     let all = 0..PROCESSES.len();
     let victims = if one_in(rng, 3) { all.collect() } else { vec![rng.usize(all)] };
-    let (trouble, lasts) = match rng.u32(0..5) {
-        0 => (Trouble::Cut, Duration::ZERO),
-        1 if may_lose => (Trouble::Lose, Duration::ZERO),
-        2 => (Trouble::Refuse, millis(rng, 500..3_000)),
-        3 => (Trouble::Hold, millis(rng, 500..5_000)),
-        _ => (Trouble::Delay(millis(rng, 10..300)), millis(rng, 1_000..4_000)),
+    let (kind, lasts) = match rng.u32(0..5) {
+        0 => (NetworkFault::Cut, Duration::ZERO),
+        1 if may_lose => (NetworkFault::Blackhole, Duration::ZERO),
+        2 => (NetworkFault::Refuse, millis(rng, 500..3_000)),
+        3 => (NetworkFault::Hold, millis(rng, 500..5_000)),
+        _ => (NetworkFault::Delay(millis(rng, 10..300)), millis(rng, 1_000..4_000)),
     };
-    (Fault::Network(server, trouble, victims), lasts)
+    (Fault::Network(server, kind, victims), lasts)
 }
 
 fn millis(rng: &mut Rng, range: Range<u64>) -> Duration {
     Duration::from_millis(rng.u64(range))
 }
 
-fn one_in(rng: &mut Rng, many: u32) -> bool {
-    rng.u32(0..many) == 0
+fn one_in(rng: &mut Rng, n: u32) -> bool {
+    rng.u32(0..n) == 0
 }
 
 fn pick<T: Copy>(rng: &mut Rng, from: &[T]) -> T {
@@ -252,23 +246,23 @@ fn pick<T: Copy>(rng: &mut Rng, from: &[T]) -> T {
 }
 
 impl Fault {
-    /// What it is called where faults are counted.
+    /// The label in the report.
     pub(crate) fn kind(&self) -> String {
         match self {
             Self::Kill(_) => "kill -9".to_owned(),
             Self::Stop(_) => "SIGTERM".to_owned(),
             Self::Freeze(_) => "freeze".to_owned(),
             Self::Server(server, outage) => format!("{server} {outage}"),
-            Self::Network(server, trouble, _) => format!("connections to {server} {trouble}"),
+            Self::Network(server, kind, _) => format!("connections to {server} {kind}"),
             Self::Gateway => "gateway hangs".to_owned(),
-            Self::DatabaseForgets => "database forgets".to_owned(),
+            Self::DatabaseRestore => "database restore".to_owned(),
         }
     }
 
     fn victims(&self) -> &[usize] {
         match self {
             Self::Kill(victims) | Self::Stop(victims) | Self::Freeze(victims) | Self::Network(_, _, victims) => victims,
-            Self::Server(..) | Self::Gateway | Self::DatabaseForgets => &[],
+            Self::Server(..) | Self::Gateway | Self::DatabaseRestore => &[],
         }
     }
 }
@@ -288,16 +282,16 @@ impl Display for Outage {
             Self::Stop => "restart",
             Self::Crash => "crash",
             Self::Freeze => "freeze",
-            Self::Forget => "forgets",
+            Self::Restore => "restore",
         })
     }
 }
 
-impl Display for Trouble {
+impl Display for NetworkFault {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Cut => "cut",
-            Self::Lose => "lost",
+            Self::Blackhole => "lost",
             Self::Refuse => "refused",
             Self::Hold => "held",
             Self::Delay(_) => "delayed",
@@ -324,7 +318,7 @@ mod tests {
     const MINUTE: Duration = Duration::from_secs(60);
 
     #[test]
-    fn a_seed_stands_for_one_schedule() {
+    fn a_seed_determines_the_schedule() {
         assert_eq!(Schedule::draw(7, MINUTE), Schedule::draw(7, MINUTE));
         assert_ne!(Schedule::draw(7, MINUTE).lanes, Schedule::draw(8, MINUTE).lanes);
     }

@@ -8,18 +8,18 @@ use futures::TryStreamExt;
 use test_support::{Nats, eventually};
 
 use crate::support::WAIT_TIMEOUT;
-use crate::support::load::{unforgiving, while_orders_come};
+use crate::support::load::{single_attempt_pair, under_load};
 use test_support::rows::count;
 
-/// So long orders come while all servers are there, before and after each loss.
-const QUIET: Duration = Duration::from_secs(1);
+/// Load runs this long before and after each node failure.
+const HEALTHY_PERIOD: Duration = Duration::from_secs(1);
 
 #[tokio::test]
 #[ignore = "long drill: a broker cluster"]
-async fn a_cluster_whose_leaders_die_under_load_loses_and_doubles_nothing() {
+async fn a_cluster_whose_leaders_die_under_load_loses_and_duplicates_nothing() {
     let nodes = Nats::cluster(3).await.expect("a cluster starts");
     let urls: Vec<&str> = nodes.iter().map(Nats::url).collect();
-    let pair = unforgiving()
+    let pair = single_attempt_pair()
         .setting("NATS_URL", &urls.join(","))
         .setting("STREAM_REPLICAS", "3")
         // A delivery that is lost during an election is repeated after this time.
@@ -28,28 +28,28 @@ async fn a_cluster_whose_leaders_die_under_load_loses_and_doubles_nothing() {
         .await;
 
     let mut without_a_leader = Vec::new();
-    let (mut placed, ()) = while_orders_come(&pair, async {
+    let (mut placed, ()) = under_load(&pair, async {
         for stream in ["ORDERS", "PAYMENTS"] {
             // Orders pass between two failures.
-            tokio::time::sleep(QUIET).await;
+            tokio::time::sleep(HEALTHY_PERIOD).await;
             let leader = leader_of(&nodes, stream).await;
             nodes[leader].kill().await.expect("a node can be killed");
-            // Without it, and without anybody's help.
+            // The remaining nodes recover unaided.
             let order = pair.place(100, "EUR").await;
-            pair.order_becomes(order.id, "paid").await;
+            pair.await_status(order.id, "paid").await;
             without_a_leader.push(order.id);
             nodes[leader].restart().await.expect("a node can be started again");
             eventually(3 * WAIT_TIMEOUT, "all nodes are up to date", async || replicas_are_current(&nodes[0]).await)
                 .await;
         }
-        tokio::time::sleep(QUIET).await;
+        tokio::time::sleep(HEALTHY_PERIOD).await;
     })
     .await;
 
     placed.orders.extend(without_a_leader);
-    let jetstream = nodes[0].jetstream().await.expect("the cluster answers");
+    let jetstream = nodes[0].jetstream().await.expect("the cluster responds");
     let checker = Checker { orders_db: &pair.orders_db, payments_db: &pair.payments_db, jetstream };
-    eventually(3 * WAIT_TIMEOUT, "everything comes to its end", async || {
+    eventually(3 * WAIT_TIMEOUT, "all orders are final", async || {
         checker.check(&placed.orders).await.map_err(|error| vec![format!("{error:#}")])?
     })
     .await;

@@ -1,71 +1,70 @@
-//! A process dies at each point where it matters, under a stream of orders, and is started again. The
-//! table in docs/architecture.md says what each point leaves behind.
+//! Crashes and restarts a service at each crash point, under load. See the table in docs/architecture.md.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::os::unix::process::ExitStatusExt;
 use std::time::Duration;
 
-use e2e_tests::{Counts, Pair, PairBuilder, Provider, Reply, workspace};
+use e2e_tests::{Counts, MockGateway, Pair, PairBuilder, Reply, workspace};
 use futures::future::join_all;
 use serde_json::{Value, json};
 use test_support::{eventually, http_client, relay_is_cdc};
 use tokio::process::Command;
 use uuid::Uuid;
 
-use crate::cdc::reads_the_log;
+use crate::cdc::await_wal_active;
 use crate::support::WAIT_TIMEOUT;
 use test_support::things::messages;
 
 const SIGABRT: i32 = 6;
 
 #[derive(Clone, Copy, PartialEq)]
-enum Dies {
+enum Victim {
     OrderService,
     PaymentService,
 }
 
-/// What a death at this point makes happen a second time, so that the test must see it. More may happen
-/// twice, because the death interrupts the other work of the process too.
+/// The repetition that a crash must cause. Other interrupted work may repeat too.
 #[derive(Clone, Copy, PartialEq)]
-enum Again {
+enum Repeat {
     Anything,
-    /// A client is answered with the order that its first request made.
-    Answered,
+    /// A client's retry returns the original order.
+    Replayed,
     Published,
-    /// Not what was marked. Other batches were in flight, and may be.
-    MarkedIsNot,
+    /// Marked events are not republished; batches in flight may be.
+    OnlyUnmarked,
     Delivered,
-    /// And the gateway is asked for the same again.
+    /// A redelivery repeats the gateway call.
     Charged,
 }
 
-impl Again {
-    /// What is to be published again is, when its lease has run out and the broker has forgotten it.
+impl Repeat {
+    /// Short leases speed up republishing.
     fn settings(self, builder: PairBuilder) -> PairBuilder {
-        // What is not to be sent again must not outlive its lease on a busy machine.
-        let (lease, timeout) = if self == Self::MarkedIsNot { ("10s", "8s") } else { ("1s", "500ms") };
+        // A lease that expired on a busy machine would cause a false duplicate.
+        let (lease, timeout) = if self == Self::OnlyUnmarked { ("10s", "8s") } else { ("1s", "500ms") };
         builder.setting("RELAY_LEASE", lease).setting("RELAY_PUBLISH_TIMEOUT", timeout)
     }
 
-    /// What is delivered again may be so when everything else has come to its end.
-    async fn is_seen(self, pair: &Pair, provider: &Provider, counts: &Counts, replayed: usize, marked: &[Uuid]) {
-        let (checker, published_again) = (pair.checker().await, counts.duplicates);
+    /// Polls, because a redelivery can follow the last order's completion.
+    async fn is_seen(self, pair: &Pair, gateway: &MockGateway, counts: &Counts, replayed: usize, marked: &[Uuid]) {
+        let checker = pair.checker().await;
+        let republished = counts.duplicates;
         let sent = messages(&checker.jetstream, "ORDERS").await;
         let times_sent = |id: &Uuid| sent.iter().filter(|message| message.headers["ce-id"] == id.to_string()).count();
-        eventually(WAIT_TIMEOUT, "what its death makes happen again", async || {
-            let delivered_again = checker.delivered_again().await.unwrap();
-            let asked_again = provider.calls().len() - provider.effects().len();
+        eventually(WAIT_TIMEOUT, "the expected repetition", async || {
+            let redelivered = checker.redelivered().await.unwrap();
+            let gateway_retries = gateway.calls().len() - gateway.effects().len();
             let is_seen = match self {
                 Self::Anything => true,
-                Self::Answered => replayed > 0,
-                Self::Published => published_again > 0,
-                Self::MarkedIsNot => marked.len() > 2 && marked.iter().all(|id| times_sent(id) == 1),
-                Self::Delivered => delivered_again > 0,
-                Self::Charged => delivered_again > 0 && asked_again > 0,
+                Self::Replayed => replayed > 0,
+                Self::Published => republished > 0,
+                Self::OnlyUnmarked => marked.len() > 2 && marked.iter().all(|id| times_sent(id) == 1),
+                Self::Delivered => redelivered > 0,
+                Self::Charged => redelivered > 0 && gateway_retries > 0,
             };
             let seen = format!(
-                "{published_again} published, {delivered_again} delivered, {asked_again} asked, {replayed} answered"
+                "{republished} published, {redelivered} delivered, {gateway_retries} gateway retries, {replayed} replayed"
             );
             if is_seen { Ok(()) } else { Err(seen) }
         })
@@ -73,88 +72,87 @@ impl Again {
     }
 }
 
-/// Kills at the third time that `point` is reached, and expects the whole promise to hold.
-async fn nothing_is_lost_or_doubled(dies: Dies, point: &str, again: Again) {
-    let provider = Provider::start(|_| Reply::Done).await;
+/// Crashes on the third hit of `point`, then checks the guarantees.
+async fn assert_survives_crash(target: Victim, point: &str, again: Repeat) {
+    let gateway = MockGateway::start(|_| Reply::Done).await;
     let crash_at = format!("{point}:3");
     // A CDC relay rarely claims, so the points of polling need a polling relay.
     let is_cdc = point.starts_with("wal.") || (relay_is_cdc() && !point.starts_with("relay."));
     let relay = if is_cdc { "cdc" } else { "embedded" };
     let builder = again.settings(Pair::builder()).setting("RELAY", relay);
-    // On a shared server, a reader of the log waits for the transactions of other tests.
+    // On a shared server, a WAL reader waits for the transactions of other tests.
     let builder = if is_cdc { builder.own_servers() } else { builder };
     let builder = builder
         .setting("STREAM_DUPLICATE_WINDOW", "100ms")
         .setting("CONSUMER_ACK_WAIT", "2s")
         .payment_setting("GATEWAY_TIMEOUT", "1s")
-        .payment_setting("PAYMENT_GATEWAY_URL", provider.url());
-    let mut pair = match dies {
-        Dies::OrderService => builder.order_setting("CRASH_AT", &crash_at),
-        Dies::PaymentService => builder.payment_setting("CRASH_AT", &crash_at),
+        .payment_setting("PAYMENT_GATEWAY_URL", gateway.url());
+    let mut pair = match target {
+        Victim::OrderService => builder.order_setting("CRASH_AT", &crash_at),
+        Victim::PaymentService => builder.payment_setting("CRASH_AT", &crash_at),
     }
     .start()
     .await;
     if is_cdc {
         // A relay is ready, and polls, before it has its slot.
-        reads_the_log(&pair.orders[0], 1).await;
+        await_wal_active(&pair.orders[0], 1).await;
     }
 
     let orders_url = pair.orders[0].url("/orders");
     let orders_db = pair.orders_db.clone();
     let has_died = Cell::new(false);
     let clients = async {
-        let mut answers = join_all((0..20).map(|n| client(&orders_url, n))).await;
+        let mut responses = join_all((0..20).map(|n| client(&orders_url, n))).await;
         // These orders may share fewer than three batches.
         while !has_died.get() {
-            answers.push(client(&orders_url, 5).await);
+            responses.push(client(&orders_url, 5).await);
         }
-        answers
+        responses
     };
-    let victim = match dies {
-        Dies::OrderService => &mut pair.orders[0],
-        Dies::PaymentService => &mut pair.payments[0],
+    let victim = match target {
+        Victim::OrderService => &mut pair.orders[0],
+        Victim::PaymentService => &mut pair.payments[0],
     };
     let crash = async {
         let died =
-            tokio::time::timeout(WAIT_TIMEOUT, victim.wait_for_end()).await.expect("the point is reached").unwrap();
+            tokio::time::timeout(WAIT_TIMEOUT, victim.wait_for_exit()).await.expect("the point is reached").unwrap();
         has_died.set(true);
         assert_eq!(died.signal(), Some(SIGABRT), "it died of its crash point");
         let marked = "SELECT event_id FROM outbox_deliveries WHERE published_at IS NOT NULL";
         let marked: Vec<Uuid> = sqlx::query_scalar(marked).fetch_all(&orders_db).await.unwrap();
-        victim.start_again_for_good().await.unwrap();
-        crate::support::http::answers(victim).await;
+        victim.restart_without_crash_point().await.unwrap();
+        crate::support::http::await_listening(victim).await;
         marked
     };
-    let (answers, marked) = futures::join!(clients, crash);
+    let (responses, marked) = futures::join!(clients, crash);
 
-    let replayed = answers.iter().filter(|(_, is_replayed)| *is_replayed).count();
-    let orders: BTreeSet<Uuid> = answers.iter().map(|(order, _)| *order).collect();
-    assert_eq!(orders.len(), answers.len(), "every client has an order of its own");
-    let counts = pair.all_is_well(&orders).await;
-    let gateway = pair.checker().await.check_gateway(&provider).await.unwrap();
-    assert!(gateway.is_empty(), "{gateway:#?}");
-    again.is_seen(&pair, &provider, &counts, replayed, &marked).await;
+    let replayed = responses.iter().filter(|(_, is_replayed)| *is_replayed).count();
+    let orders: BTreeSet<Uuid> = responses.iter().map(|(order, _)| *order).collect();
+    assert_eq!(orders.len(), responses.len(), "every client has an order of its own");
+    let counts = pair.assert_guarantees(&orders).await;
+    let findings = pair.checker().await.check_gateway(&gateway).await.unwrap();
+    assert!(findings.is_empty(), "{findings:#?}");
+    again.is_seen(&pair, &gateway, &counts, replayed, &marked).await;
 }
 
-/// Places an order, and cancels every fourth; asks again, under the same key, until it is answered.
-/// Returns the order, and whether it was there when the answer came.
+/// Places an order with retries, cancelling every fourth. Returns its id and whether the response was replayed.
 async fn client(orders_url: &str, n: u64) -> (Uuid, bool) {
     let http = http_client();
     // The orders arrive at a steady pace.
     tokio::time::sleep(Duration::from_millis(n * 30)).await;
     let key = Uuid::new_v4().to_string();
     let body = json!({"customer_id": Uuid::new_v4(), "total": {"amount": 100, "currency": "EUR"}});
-    let (id, is_replayed) = eventually(WAIT_TIMEOUT, "the order is answered", async || {
-        let answer = http.post(orders_url).header("Idempotency-Key", &key).json(&body).send().await?;
-        let answer = answer.error_for_status()?;
-        let is_replayed = answer.headers().contains_key("idempotency-replayed");
-        let order: Value = answer.json().await?;
+    let (id, is_replayed) = eventually(WAIT_TIMEOUT, "the order gets a response", async || {
+        let response = http.post(orders_url).header("Idempotency-Key", &key).json(&body).send().await?;
+        let response = response.error_for_status()?;
+        let is_replayed = response.headers().contains_key("idempotency-replayed");
+        let order: Value = response.json().await?;
         let id: Uuid = order["id"].as_str().expect("an order has an id").parse().expect("a UUID");
         Ok::<_, reqwest::Error>((id, is_replayed))
     })
     .await;
     if n.is_multiple_of(4) {
-        eventually(WAIT_TIMEOUT, "the cancellation is answered", async || {
+        eventually(WAIT_TIMEOUT, "the cancellation gets a response", async || {
             http.post(format!("{orders_url}/{id}/cancel")).send().await?.error_for_status()
         })
         .await;
@@ -163,12 +161,12 @@ async fn client(orders_url: &str, n: u64) -> (Uuid, bool) {
 }
 
 macro_rules! crashes {
-    ($($name:ident: $dies:ident at $point:literal, again $again:ident;)*) => {
+    ($($name:ident: $target:ident at $point:literal, again $again:ident;)*) => {
         const POINTS: &[(&str, &str)] = &[$(($point, stringify!($name))),*];
 
         $(#[tokio::test]
         async fn $name() {
-            nothing_is_lost_or_doubled(Dies::$dies, $point, Again::$again).await;
+            assert_survives_crash(Victim::$target, $point, Repeat::$again).await;
         })*
     };
 }
@@ -179,7 +177,7 @@ crashes! {
     an_uncommitted_change_and_event_are_rolled_back:
         OrderService at "outbox.after_append", again Anything;
     an_unanswered_order_is_found_by_its_key:
-        OrderService at "order.after_commit", again Answered;
+        OrderService at "order.after_commit", again Replayed;
     a_dead_relays_claim_is_published_after_its_lease:
         OrderService at "relay.after_claim", again Anything;
     an_event_sent_without_an_ack_is_sent_again:
@@ -187,15 +185,15 @@ crashes! {
     an_acknowledged_and_unmarked_event_is_sent_again:
         OrderService at "relay.after_ack", again Published;
     a_marked_event_is_not_sent_again:
-        OrderService at "relay.after_mark", again MarkedIsNot;
+        OrderService at "relay.after_mark", again OnlyUnmarked;
     payments_relay_dies_between_ack_and_mark:
         PaymentService at "relay.after_ack", again Published;
-    an_event_that_was_only_read_from_the_log_is_published:
+    an_event_that_was_only_read_from_the_wal_is_published:
         OrderService at "wal.after_read", again Anything;
-    an_event_from_the_log_without_its_mark_is_sent_again:
+    an_event_from_the_wal_without_its_mark_is_sent_again:
         OrderService at "wal.after_ack", again Published;
-    an_event_from_the_log_with_its_mark_is_not_sent_again:
-        OrderService at "wal.after_mark", again MarkedIsNot;
+    an_event_from_the_wal_with_its_mark_is_not_sent_again:
+        OrderService at "wal.after_mark", again OnlyUnmarked;
     a_fetched_message_is_delivered_again:
         PaymentService at "consumer.after_fetch", again Delivered;
     a_charge_without_its_payment_is_requested_again_and_taken_once:
@@ -213,7 +211,7 @@ crashes! {
 }
 
 #[tokio::test]
-async fn every_crash_point_is_tested_and_stands_in_the_table_of_architecture() {
+async fn every_crash_point_is_tested_and_documented() {
     let mut search = Command::new("grep");
     search.args(["--recursive", "--no-filename", "--only-matching", "--extended-regexp", r#"crash_point!\("[^"]+"#]);
     let found =
@@ -226,7 +224,7 @@ async fn every_crash_point_is_tested_and_stands_in_the_table_of_architecture() {
     let architecture = std::fs::read_to_string(workspace().join("docs/architecture.md")).unwrap();
     for (point, test) in POINTS {
         let mut rows = architecture.lines().filter(|line| line.starts_with(&format!("| `{point}` |")));
-        let is_told = rows.next().is_some_and(|row| row.contains(&format!("`crash::{test}`")));
-        assert!(is_told, "{point} and {test} are not in a row of the table");
+        let is_documented = rows.next().is_some_and(|row| row.contains(&format!("`crash::{test}`")));
+        assert!(is_documented, "{point} and {test} are not in a row of the table");
     }
 }

@@ -51,7 +51,7 @@ fn metric_of(series: &str) -> Option<&'static Metric> {
     })
 }
 
-/// Checks that an expression names what there is, and returns the metrics it names.
+/// Asserts that an expression's metrics and labels exist, and returns the metrics.
 fn check(expression: &str) -> BTreeSet<&'static str> {
     let first_word = |name: &str| name.split('_').next().unwrap_or_default().to_owned();
     let ours: BTreeSet<String> = all_metrics().map(|metric| first_word(metric.name)).collect();
@@ -117,7 +117,8 @@ fn a_name_that_does_not_exist_would_be_noticed() {
 
 #[test]
 fn every_alert_has_a_severity_a_summary_and_a_runbook_section() {
-    let (rules, page) = (read(RULES), read("docs/runbook.md"));
+    let rules = read(RULES);
+    let runbook = read("docs/runbook.md");
     for alert in rules.split("- alert: ").skip(1) {
         let name = alert.lines().next().unwrap();
         let link = format!("runbook_url: docs/runbook.md#{}\n", name.to_lowercase());
@@ -126,7 +127,7 @@ fn every_alert_has_a_severity_a_summary_and_a_runbook_section() {
         assert!(alert.contains("summary: \""), "{name}");
     }
     let mut sections = BTreeSet::new();
-    for section in page.split("\n## ").skip(1) {
+    for section in runbook.split("\n## ").skip(1) {
         let name = section.lines().next().unwrap();
         for part in ["**It means**", "**Look**", "**Do**"] {
             assert!(section.contains(part), "{name} has no {part}");
@@ -139,9 +140,9 @@ fn every_alert_has_a_severity_a_summary_and_a_runbook_section() {
 
 #[test]
 fn every_panel_that_the_runbook_names_is_on_the_dashboard() {
-    let (page, dashboard) = (read("docs/runbook.md"), read("deploy/grafana/dashboard.json"));
+    let (runbook, dashboard) = (read("docs/runbook.md"), read("deploy/grafana/dashboard.json"));
     let quoted: Vec<&str> =
-        page.split('"').skip(1).step_by(2).filter(|text| text.starts_with(char::is_uppercase)).collect();
+        runbook.split('"').skip(1).step_by(2).filter(|text| text.starts_with(char::is_uppercase)).collect();
     assert!(quoted.len() > 5, "{quoted:?}");
     for title in quoted {
         let title = title.split_whitespace().collect::<Vec<_>>().join(" ");
@@ -152,10 +153,10 @@ fn every_panel_that_the_runbook_names_is_on_the_dashboard() {
 #[tokio::test]
 async fn every_outboxctl_line_of_the_runbook_can_be_run() {
     let outboxctl = program("outboxctl").await.expect("the programs build");
-    let page = read("docs/runbook.md");
-    let lines: BTreeSet<&str> = page.lines().map(str::trim).filter(|line| line.starts_with("outboxctl ")).collect();
+    let runbook = read("docs/runbook.md");
+    let lines: BTreeSet<&str> = runbook.lines().map(str::trim).filter(|line| line.starts_with("outboxctl ")).collect();
     assert!(lines.len() > 20, "{lines:?}");
-    let running = lines.into_iter().map(async |line| {
+    let commands = lines.into_iter().map(async |line| {
         // An id stands for each variable.
         let words = line.split_whitespace().skip(1).map(|word| match word.starts_with("\"$") {
             true => "0199c0de-0000-7000-8000-000000000001",
@@ -168,7 +169,7 @@ async fn every_outboxctl_line_of_the_runbook_can_be_run() {
         let output = command.env("NATS_URL", "nats://127.0.0.1:1").kill_on_drop(true).output().await.unwrap();
         assert_eq!(output.status.code(), Some(1), "{line}: {}", String::from_utf8_lossy(&output.stderr));
     });
-    join_all(running).await;
+    join_all(commands).await;
 }
 
 #[tokio::test]

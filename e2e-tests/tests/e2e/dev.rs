@@ -17,11 +17,11 @@ use crate::ui::save_screenshot;
 /// The tests take turns, because each expects the documented ports free or taken.
 static PORTS: Mutex<()> = Mutex::const_new(());
 
-const ENDS_WITHIN: Duration = Duration::from_secs(30);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[tokio::test]
 async fn dev_once_shows_results_in_80_columns_even_if_a_port_is_taken() -> anyhow::Result<()> {
-    let _turn = PORTS.lock().await;
+    let _guard = PORTS.lock().await;
     // If this fails, another program has the port: it is taken in either case.
     let _taken = TcpListener::bind("127.0.0.1:8080");
 
@@ -46,7 +46,7 @@ async fn dev_once_shows_results_in_80_columns_even_if_a_port_is_taken() -> anyho
 }
 
 #[tokio::test]
-async fn dev_leak_shows_a_mistake_order_by_order_in_80_columns() -> anyhow::Result<()> {
+async fn dev_mistakes_shows_a_mistake_order_by_order_in_80_columns() -> anyhow::Result<()> {
     let output = dev().await.args(["mistakes", "publish-first"]).output()?;
 
     let (results, progress) = (String::from_utf8(output.stdout)?, String::from_utf8(output.stderr)?);
@@ -80,7 +80,7 @@ async fn help_fits_into_80_columns() {
 #[tokio::test]
 #[ignore = "long drill"]
 async fn dev_runs_until_a_signal_and_leaves_nothing_behind() -> anyhow::Result<()> {
-    let _turn = PORTS.lock().await;
+    let _guard = PORTS.lock().await;
     let dev = Running::start().await?;
     let addresses = dev.addresses();
     let services = services()?.len();
@@ -91,13 +91,13 @@ async fn dev_runs_until_a_signal_and_leaves_nothing_behind() -> anyhow::Result<(
         dev.shown
     );
     for address in &addresses {
-        TcpStream::connect(address).with_context(|| format!("{address} is shown and does not answer"))?;
+        TcpStream::connect(address).with_context(|| format!("{address} is shown and does not respond"))?;
     }
 
     assert!(dev.stop().await?.success());
 
     for address in &addresses {
-        assert!(TcpStream::connect(address).is_err(), "{address} still answers");
+        assert!(TcpStream::connect(address).is_err(), "{address} still responds");
     }
     Ok(())
 }
@@ -105,7 +105,7 @@ async fn dev_runs_until_a_signal_and_leaves_nothing_behind() -> anyhow::Result<(
 #[tokio::test]
 #[ignore = "long drill"]
 async fn a_second_dev_uses_ports_and_logs_of_its_own_and_says_so() -> anyhow::Result<()> {
-    let _turn = PORTS.lock().await;
+    let _guard = PORTS.lock().await;
     let (first, second) = (Running::start().await?, Running::start().await?);
     assert!(second.addresses().iter().all(|address| !first.addresses().contains(address)), "{}", second.shown);
     assert!(second.shown.contains("port 8080 is taken: order-service uses "), "{}", second.shown);
@@ -131,7 +131,7 @@ async fn a_second_dev_uses_ports_and_logs_of_its_own_and_says_so() -> anyhow::Re
 #[ignore = "needs Chromium"]
 async fn no_fault_injected_from_the_ui_loses_an_order() -> anyhow::Result<()> {
     let browser = Browser::start().await;
-    let _turn = PORTS.lock().await;
+    let _guard = PORTS.lock().await;
     let dev = Running::start().await?;
     browser.emulate(1280, "light").await;
     browser.open(format!("http://{}", dev.addresses()[0])).await;
@@ -228,7 +228,7 @@ impl Running {
     async fn stop(mut self) -> anyhow::Result<ExitStatus> {
         kill_process(Pid::from_child(&self.process), Signal::TERM)?;
         let ended = async || self.process.try_wait()?.context("it still runs");
-        wait_until(ENDS_WITHIN, "the end of cargo dev", ended).await
+        wait_until(EXIT_TIMEOUT, "the end of cargo dev", ended).await
     }
 }
 

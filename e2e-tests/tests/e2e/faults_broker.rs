@@ -1,25 +1,24 @@
-//! The broker is gone for a long time, or refuses everything: the service still takes orders, and its relay
-//! publishes them when the broker returns.
+//! During a broker outage, orders are accepted. Their events are published afterwards.
 
 use std::time::{Duration, Instant};
 
 use async_nats::jetstream::consumer::PullConsumer;
 use async_nats::jetstream::{self, stream};
-use e2e_tests::{Pair, PairBuilder, Provider, Reply, Service};
+use e2e_tests::{MockGateway, Pair, PairBuilder, Reply, Service};
 use sqlx::AssertSqlSafe;
 use test_support::{eventually, http_client};
 
 use crate::support::WAIT_TIMEOUT;
-use crate::support::health::{becomes_ready, becomes_unready};
-use crate::support::http::{answers, send};
-use crate::support::load::{more_orders_are_paid, no_event_is_blamed, unforgiving, while_orders_come};
+use crate::support::health::{await_ready, await_unready};
+use crate::support::http::{await_listening, send};
+use crate::support::load::{assert_no_failed_attempts, await_more_paid_orders, single_attempt_pair, under_load};
 use test_support::rows::count;
 use test_support::things::remove_stream_limits;
 
 /// Several times the longest wait of any retry and of a publish.
-const LONG: Duration = Duration::from_secs(15);
+const OUTAGE_DURATION: Duration = Duration::from_secs(15);
 
-/// What a process has said and taken until now.
+/// Log length and memory use.
 struct Footprint {
     lines: usize,
     kilobytes: i64,
@@ -27,7 +26,7 @@ struct Footprint {
 
 impl Footprint {
     async fn of(service: &Service) -> Self {
-        // Where the system does not tell, nothing can be said of its memory.
+        // Without procfs, memory use counts as zero.
         let status = std::fs::read_to_string(format!("/proc/{}/status", service.pid().await)).unwrap_or_default();
         let resident = status.lines().find_map(|line| line.strip_prefix("RssAnon:")?.trim().strip_suffix(" kB"));
         let kilobytes = resident.map_or(0, |number| number.parse().expect("it is a number"));
@@ -36,37 +35,38 @@ impl Footprint {
 }
 
 /// Services that notice an outage soon. Small batches get their acks in time on a busy machine too.
-fn impatient() -> PairBuilder {
-    unforgiving().setting("RELAY_PUBLISH_TIMEOUT", "2s").setting("RELAY_BATCH", "50")
+fn short_timeout_pair() -> PairBuilder {
+    single_attempt_pair().setting("RELAY_PUBLISH_TIMEOUT", "2s").setting("RELAY_BATCH", "50")
 }
 
-/// The broker is away. Orders come for long, and are paid when `back` has brought it back.
-async fn waits_in_peace(pair: &Pair, back: impl Future<Output = ()>) {
+/// Runs load through an ongoing outage, which `recover` ends.
+async fn assert_survives_outage(pair: &Pair, recover: impl Future<Output = ()>) {
     let services = [&pair.orders[0], &pair.payments[0]];
-    let (placed, ()) = while_orders_come(pair, async {
+    let (placed, ()) = under_load(pair, async {
         for service in services {
-            becomes_unready(service, "broker").await;
+            await_unready(service, "broker").await;
         }
         let mut before = Vec::new();
         for service in services {
             before.push(Footprint::of(service).await);
         }
-        let begun = Instant::now();
-        while begun.elapsed() < LONG {
+        let started_at = Instant::now();
+        while started_at.elapsed() < OUTAGE_DURATION {
             for service in services {
                 let ready = send(http_client().get(service.admin_url("/health/status"))).await;
                 assert!(ready.status == 503 && ready.json()["reasons"]["broker"].is_string(), "{ready:?}");
                 let serving = send(http_client().get(service.admin_url("/health/ready"))).await;
                 assert_eq!(serving.status, 200, "a balancer keeps sending requests: {serving:?}");
             }
-            // Readiness stays red for the whole outage.
+            // Readiness fails for the whole outage.
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
         for (service, before) in services.into_iter().zip(before) {
             let now = Footprint::of(service).await;
-            let (lines, kilobytes) = (now.lines - before.lines, now.kilobytes - before.kilobytes);
+            let lines = now.lines - before.lines;
+            let kilobytes = now.kilobytes - before.kilobytes;
             println!("{}: {lines} lines, {kilobytes} kB more of {}", service.name(), now.kilobytes);
-            assert!(lines <= 10, "{lines} lines in {LONG:?}\n{}", service.last_words());
+            assert!(lines <= 10, "{lines} lines in {OUTAGE_DURATION:?}\n{}", service.log_tail());
             assert!(kilobytes < 4 * 1024, "{kilobytes} kB more than {}", before.kilobytes);
         }
         eventually(WAIT_TIMEOUT, "a backlog waits without leases", async || {
@@ -74,20 +74,20 @@ async fn waits_in_peace(pair: &Pair, back: impl Future<Output = ()>) {
             if waiting > 100 { Ok(()) } else { Err(waiting) }
         })
         .await;
-        back.await;
+        recover.await;
     })
     .await;
-    assert_eq!(placed.turned_away, 0, "the service takes orders without the broker");
-    becomes_ready(pair).await;
-    pair.all_is_well(&placed.orders).await;
-    no_event_is_blamed(pair).await;
+    assert_eq!(placed.rejections, 0, "the service takes orders without the broker");
+    await_ready(pair).await;
+    pair.assert_guarantees(&placed.orders).await;
+    assert_no_failed_attempts(pair).await;
 }
 
 #[tokio::test]
 #[ignore = "long drill"]
 async fn a_long_broker_outage_from_the_start_costs_no_event_an_attempt() {
-    let pair = impatient().own_servers().start().await;
-    // As if nothing had ever been there.
+    let pair = short_timeout_pair().own_servers().start().await;
+    // Simulate a first start.
     let services = [&pair.orders[0], &pair.payments[0]];
     for service in services {
         service.kill().await.unwrap();
@@ -101,31 +101,28 @@ async fn a_long_broker_outage_from_the_start_costs_no_event_an_attempt() {
         service.restart().await.unwrap();
     }
     for service in services {
-        answers(service).await;
+        await_listening(service).await;
     }
-    waits_in_peace(&pair, async { pair.nats.restart().await.unwrap() }).await;
+    assert_survives_outage(&pair, async { pair.nats.restart().await.unwrap() }).await;
 }
 
 #[tokio::test]
 #[ignore = "long drill"]
 async fn a_broker_that_is_silent_for_long_costs_no_event_an_attempt() {
-    let pair = impatient()
-        // What was on its way when the connection broke is delivered again after this time.
+    let pair = short_timeout_pair()
+        // In-flight messages are redelivered after this time.
         .setting("CONSUMER_ACK_WAIT", "5s")
         .own_servers()
         .start()
         .await;
     // Before the orders, because half a batch with acks is no outage for the other half.
     pair.nats.freeze().await.unwrap();
-    waits_in_peace(&pair, async { pair.nats.thaw().await.unwrap() }).await;
+    assert_survives_outage(&pair, async { pair.nats.thaw().await.unwrap() }).await;
 }
 
-/// Who consumes which stream.
 const CONSUMERS: [(&str, &str); 2] = [("payment-service", "ORDERS"), ("order-service", "PAYMENTS")];
 
-/// Waits until each consumer, which may have to be made first, was given all of its stream and has
-/// acknowledged it.
-async fn all_is_acknowledged(jetstream: &jetstream::Context) {
+async fn await_all_acked(jetstream: &jetstream::Context) {
     for (durable, stream) in CONSUMERS {
         eventually(WAIT_TIMEOUT, &format!("{durable} has acknowledged {stream}"), async || {
             let messages = jetstream.get_stream(stream).await.unwrap().cached_info().state.messages;
@@ -138,8 +135,8 @@ async fn all_is_acknowledged(jetstream: &jetstream::Context) {
     }
 }
 
-/// All that both services know, but for the ids that their inboxes have processed.
-async fn everything(pair: &Pair) -> Vec<String> {
+/// Both services' rows, except `processed_events`.
+async fn snapshot(pair: &Pair) -> Vec<String> {
     let mut rows = Vec::new();
     for (db, table) in [
         (&pair.orders_db, "orders"),
@@ -161,50 +158,51 @@ async fn everything(pair: &Pair) -> Vec<String> {
 
 #[tokio::test]
 async fn a_full_redelivery_to_cleaned_inboxes_changes_nothing() {
-    let gateway = Provider::start(|_| Reply::Done).await;
-    let pair = unforgiving().payment_setting("PAYMENT_GATEWAY_URL", gateway.url()).start().await;
+    let gateway = MockGateway::start(|_| Reply::Done).await;
+    let pair = single_attempt_pair().payment_setting("PAYMENT_GATEWAY_URL", gateway.url()).start().await;
     let jetstream = pair.nats.jetstream().await.unwrap();
-    let (placed, ()) = while_orders_come(&pair, more_orders_are_paid(&pair)).await;
-    pair.all_is_well(&placed.orders).await;
-    all_is_acknowledged(&jetstream).await;
-    let (before, calls) = (everything(&pair).await, gateway.calls().len());
+    let (placed, ()) = under_load(&pair, await_more_paid_orders(&pair)).await;
+    pair.assert_guarantees(&placed.orders).await;
+    await_all_acked(&jetstream).await;
+    let before = snapshot(&pair).await;
+    let calls = gateway.calls().len();
 
     for (db, (durable, stream)) in std::iter::zip([&pair.payments_db, &pair.orders_db], CONSUMERS) {
         let cleaned = sqlx::query("DELETE FROM processed_events").execute(db).await.unwrap();
         assert!(cleaned.rows_affected() >= placed.orders.len() as u64);
         jetstream.delete_consumer_from_stream(durable, stream).await.unwrap();
     }
-    all_is_acknowledged(&jetstream).await;
-    assert_eq!(everything(&pair).await, before);
+    await_all_acked(&jetstream).await;
+    assert_eq!(snapshot(&pair).await, before);
     assert_eq!(gateway.calls().len(), calls, "no gateway is called");
 }
 
 #[tokio::test]
-async fn streams_that_are_deleted_are_made_again_and_orders_are_paid_as_before() {
-    let pair = unforgiving().start().await;
+async fn streams_that_are_deleted_are_recreated_and_orders_are_paid_as_before() {
+    let pair = single_attempt_pair().start().await;
     let jetstream = pair.nats.jetstream().await.unwrap();
     for _ in 0..3 {
         let order = pair.place(100, "EUR").await;
-        pair.order_becomes(order.id, "paid").await;
-        all_is_acknowledged(&jetstream).await;
+        pair.await_status(order.id, "paid").await;
+        await_all_acked(&jetstream).await;
         for (_, stream) in CONSUMERS {
             jetstream.delete_stream(stream).await.unwrap();
         }
     }
     let order = pair.place(100, "EUR").await;
-    pair.order_becomes(order.id, "paid").await;
-    no_event_is_blamed(&pair).await;
+    pair.await_status(order.id, "paid").await;
+    assert_no_failed_attempts(&pair).await;
 }
 
 #[tokio::test]
 async fn events_a_full_stream_refused_follow_in_order_when_it_has_room() {
     // One is full of bytes, the other of messages.
-    let pair = unforgiving().order_setting("STREAM_MAX_BYTES", "16384").start().await;
+    let pair = single_attempt_pair().order_setting("STREAM_MAX_BYTES", "16384").start().await;
     let jetstream = pair.nats.jetstream().await.unwrap();
     let payments = jetstream.get_stream("PAYMENTS").await.unwrap().cached_info().config.clone();
     jetstream.update_stream(stream::Config { max_messages: 10, ..payments }).await.unwrap();
 
-    let (placed, ()) = while_orders_come(&pair, async {
+    let (placed, ()) = under_load(&pair, async {
         for service in [&pair.orders[0], &pair.payments[0]] {
             eventually(WAIT_TIMEOUT, "its relay takes notice", async || {
                 if service.log().contains("the broker takes no events") { Ok(()) } else { Err(service.log()) }
@@ -221,6 +219,6 @@ async fn events_a_full_stream_refused_follow_in_order_when_it_has_room() {
         remove_stream_limits(&jetstream, "ORDERS").await;
     })
     .await;
-    assert_eq!(placed.turned_away, 0);
-    pair.all_is_well(&placed.orders).await;
+    assert_eq!(placed.rejections, 0);
+    pair.assert_guarantees(&placed.orders).await;
 }

@@ -1,4 +1,4 @@
-//! Processes whose clocks are wrong, that are told to stop in the middle of everything, and that break.
+//! Clock skew, freezes, shutdown under load and panics.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -15,18 +15,17 @@ use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
 use crate::support::http::{connect, order_of, raw_post, send, try_send};
-use crate::support::load::{no_event_is_blamed, unforgiving, while_orders_come};
+use crate::support::load::{assert_no_failed_attempts, single_attempt_pair, under_load};
 use test_support::rows::count;
 use test_support::things::Outbox;
 
-/// The library that lets a process believe in another time, where it is installed.
 fn libfaketime() -> Option<PathBuf> {
     let folders = std::fs::read_dir("/usr/lib").ok()?.flatten().map(|entry| entry.path());
     let libraries = folders.map(|folder| folder.join("faketime/libfaketimeMT.so.1"));
     libraries.chain(["/usr/lib64/faketime/libfaketimeMT.so.1".into()]).find(|library| library.exists())
 }
 
-/// How far ahead of ours the clock is that gave this id.
+/// The clock skew of the process that generated `id`.
 fn minutes_ahead(id: Uuid) -> i64 {
     let (seconds, _) = id.get_timestamp().expect("it is of version 7").to_unix();
     (seconds as i64 - OffsetDateTime::now_utc().unix_timestamp()) / 60
@@ -34,7 +33,7 @@ fn minutes_ahead(id: Uuid) -> i64 {
 
 #[tokio::test]
 #[ignore = "needs faketime"]
-async fn processes_whose_clocks_differ_by_twenty_minutes_keep_the_promise() {
+async fn processes_whose_clocks_differ_by_twenty_minutes_keep_the_guarantees() {
     let libfaketime = libfaketime().expect("install the package `faketime`");
     let settings = [
         ("LD_PRELOAD", libfaketime.to_str().expect("the path is UTF-8")),
@@ -47,7 +46,7 @@ async fn processes_whose_clocks_differ_by_twenty_minutes_keep_the_promise() {
         ("CONSUMER_ACK_WAIT", "2s"),
         ("CONSUMER_PREFETCH", "10"),
     ];
-    let mut builder = unforgiving().setting("FAKETIME", "+10m");
+    let mut builder = single_attempt_pair().setting("FAKETIME", "+10m");
     for (variable, value) in settings {
         builder = builder.setting(variable, value);
     }
@@ -65,7 +64,7 @@ async fn processes_whose_clocks_differ_by_twenty_minutes_keep_the_promise() {
         service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
         if name == "order-service" { pair.orders.push(service) } else { pair.payments.push(service) }
     }
-    let (placed, ()) = while_orders_come(&pair, async {
+    let (placed, ()) = under_load(&pair, async {
         for service in pair.orders.iter().chain(&pair.payments).cycle().take(8) {
             // Longer than a lease, and what it holds is taken over.
             service.freeze().await.unwrap();
@@ -74,7 +73,7 @@ async fn processes_whose_clocks_differ_by_twenty_minutes_keep_the_promise() {
         }
     })
     .await;
-    pair.all_is_well(&placed.orders).await;
+    pair.assert_guarantees(&placed.orders).await;
     for service in pair.orders.iter().chain(&pair.payments) {
         let metrics = send(http_client().get(service.admin_url("/metrics"))).await.body;
         assert!(metrics.contains("outbox_published_total{"), "{} has had its share: {metrics}", service.name());
@@ -108,40 +107,33 @@ async fn a_relay_frozen_beyond_its_lease_changes_nothing_when_it_wakes() {
     })
     .await;
     let _other = relay(&[]).await;
-    eventually(WAIT_TIMEOUT, "another relay takes them over", async || {
-        match outbox.count("published_at IS NULL").await {
-            0 => Ok(()),
-            left => Err(left),
-        }
-    })
-    .await;
+    outbox.await_all_published().await;
     let published = outbox.rows().await;
 
     frozen.thaw().await.unwrap();
     eventually(WAIT_TIMEOUT, "it has noticed", async || {
         let metrics = send(http_client().get(frozen.admin_url("/metrics"))).await.body;
-        if metrics.contains("outbox_lost_leases_total 20\n") { Ok(()) } else { Err(frozen.last_words()) }
+        if metrics.contains("outbox_lost_leases_total 20\n") { Ok(()) } else { Err(frozen.log_tail()) }
     })
     .await;
     assert_eq!(outbox.rows().await, published);
     assert_eq!(outbox.published_of(id).await, (1..=20).collect::<Vec<_>>());
 }
 
-/// Connections on which nothing was sent, half of a request, and all but its last byte; and one whose
-/// client has hung up halfway and still listens.
+/// Opens connections with incomplete requests, one of them half-closed.
 async fn half_open_connections(service: &Service) -> Vec<TcpStream> {
     let request = raw_post(order_of(Uuid::new_v4()).to_string().as_bytes(), "");
-    let mut held = Vec::new();
+    let mut connections = Vec::new();
     for sent in [0, 40, request.len() / 2, request.len() - 1] {
         let mut stream = connect(service).await;
         stream.write_all(&request[..sent]).await.unwrap();
-        held.push(stream);
+        connections.push(stream);
     }
     let mut stream = connect(service).await;
     stream.write_all(&request[..40]).await.unwrap();
     stream.shutdown().await.unwrap();
-    held.push(stream);
-    held
+    connections.push(stream);
+    connections
 }
 
 #[tokio::test]
@@ -149,7 +141,7 @@ async fn half_open_connections(service: &Service) -> Vec<TcpStream> {
 async fn services_stopped_mid_work_leave_no_lease_behind() {
     const GRACE: Duration = Duration::from_secs(4);
     // What a stopped process held would be missed for an hour.
-    let pair = unforgiving()
+    let pair = single_attempt_pair()
         .setting("SHUTDOWN_GRACE", "4s")
         .setting("RELAY_LEASE", "1h")
         .setting("RELAY_BATCH", "20")
@@ -157,19 +149,19 @@ async fn services_stopped_mid_work_leave_no_lease_behind() {
         .setting("CONSUMER_PREFETCH", "4")
         .start()
         .await;
-    let (placed, ()) = while_orders_come(&pair, async {
+    let (placed, ()) = under_load(&pair, async {
         for round in 0..4 {
             for (service, db) in [(&pair.orders[0], &pair.orders_db), (&pair.payments[0], &pair.payments_db)] {
                 // The service stops at a random moment.
                 tokio::time::sleep(Duration::from_millis(fastrand::u64(200..1_000))).await;
                 // Without them it has less time to finish, and is told to stop at another moment.
-                let held = if round % 2 == 0 { half_open_connections(service).await } else { Vec::new() };
-                let asked = Instant::now();
+                let connections = if round % 2 == 0 { half_open_connections(service).await } else { Vec::new() };
+                let started_at = Instant::now();
                 let status = service.terminate(WAIT_TIMEOUT).await.unwrap();
-                assert_eq!(status.code(), Some(0), "{}", service.last_words());
-                assert!(asked.elapsed() < GRACE, "it took {:?}\n{}", asked.elapsed(), service.last_words());
+                assert_eq!(status.code(), Some(0), "{}", service.log_tail());
+                assert!(started_at.elapsed() < GRACE, "it took {:?}\n{}", started_at.elapsed(), service.log_tail());
                 assert_eq!(count(db, "lease_id IS NOT NULL").await, 0);
-                drop(held);
+                drop(connections);
                 service.restart().await.unwrap();
                 service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
             }
@@ -177,13 +169,12 @@ async fn services_stopped_mid_work_leave_no_lease_behind() {
     })
     .await;
     // After a minute, a consumer finds by itself what a stopped one has kept.
-    let ending = tokio::time::timeout(Duration::from_secs(45), pair.all_is_well(&placed.orders));
-    ending.await.expect("the stopped services have kept nothing");
-    no_event_is_blamed(&pair).await;
+    let check = tokio::time::timeout(Duration::from_secs(45), pair.assert_guarantees(&placed.orders));
+    check.await.expect("the stopped services have kept nothing");
+    assert_no_failed_attempts(&pair).await;
 }
 
-/// Breaks a loop of order-service, and expects the process to say so and to end.
-async fn ends_when_its_loop_panics(task: &str, point: &str) {
+async fn assert_exits_on_panic(task: &str, point: &str) {
     let crash_at = format!("{point}:panic");
     let mut pair = Pair::builder()
         .order_setting("CRASH_AT", &crash_at)
@@ -194,50 +185,50 @@ async fn ends_when_its_loop_panics(task: &str, point: &str) {
         .start()
         .await;
     let first = pair.place(100, "EUR").await.id;
-    pair.order_becomes(first, "paid").await;
+    pair.await_status(first, "paid").await;
     // A request that waits for this lock keeps the process from ending at once.
     let mut db = PgConnection::connect(&pair.orders_url).await.unwrap();
     let mut tx = db.begin().await.unwrap();
     sqlx::query("SELECT FROM orders WHERE id = $1 FOR UPDATE").bind(first).execute(&mut *tx).await.unwrap();
     let service = &pair.orders[0];
-    let cancelling = tokio::spawn(try_send(http_client().post(service.url(&format!("/orders/{first}/cancel")))));
+    let cancel = tokio::spawn(try_send(http_client().post(service.url(&format!("/orders/{first}/cancel")))));
 
     let http = http_client();
-    let placing = async {
+    let load = async {
         let mut orders = Vec::new();
-        while let Ok(answer) = try_send(http.post(service.url("/orders")).json(&order_of(Uuid::new_v4()))).await {
-            orders.push(answer);
+        while let Ok(response) = try_send(http.post(service.url("/orders")).json(&order_of(Uuid::new_v4()))).await {
+            orders.push(response);
         }
         orders
     };
-    let (orders, ()) = tokio::join!(placing, async {
+    let (orders, ()) = tokio::join!(load, async {
         eventually(WAIT_TIMEOUT, "readiness says which loop broke", async || {
             let ready = send(http.get(service.admin_url("/health/status"))).await;
-            let how = ready.json()["reasons"][task].as_str().unwrap_or_default().to_owned();
-            if ready.status == 503 && how.contains("panic") { Ok(()) } else { Err(ready) }
+            let reason = ready.json()["reasons"][task].as_str().unwrap_or_default().to_owned();
+            if ready.status == 503 && reason.contains("panic") { Ok(()) } else { Err(ready) }
         })
         .await;
         let metrics = send(http.get(service.admin_url("/metrics"))).await.body;
         assert!(metrics.contains(&format!("process_task_up{{task=\"{task}\"}} 0")), "{metrics}");
     });
     tx.commit().await.unwrap();
-    // Stopping as any other, but for the end.
-    assert_eq!(cancelling.await.unwrap().unwrap().status, 200);
-    assert_eq!(service.wait_for_end().await.unwrap().code(), Some(1), "{}", service.last_words());
+    // The shutdown is graceful, but the exit code is 1.
+    assert_eq!(cancel.await.unwrap().unwrap().status, 200);
+    assert_eq!(service.wait_for_exit().await.unwrap().code(), Some(1), "{}", service.log_tail());
 
-    pair.orders[0].start_again_for_good().await.unwrap();
+    pair.orders[0].restart_without_crash_point().await.unwrap();
     pair.orders[0].wait_until_ready(WAIT_TIMEOUT).await.unwrap();
-    let id = |answer: &Value| answer["id"].as_str().unwrap().parse().unwrap();
-    let taken = orders.iter().filter(|answer| answer.status == 201).map(|answer| id(&answer.json()));
-    pair.all_is_well(&taken.chain([first]).collect()).await;
+    let id = |response: &Value| response["id"].as_str().unwrap().parse().unwrap();
+    let accepted = orders.iter().filter(|response| response.status == 201).map(|response| id(&response.json()));
+    pair.assert_guarantees(&accepted.chain([first]).collect()).await;
 }
 
 #[tokio::test]
-async fn a_process_whose_relay_panics_turns_red_and_ends_with_a_failure() {
-    ends_when_its_loop_panics("relay", "relay.after_claim:3").await;
+async fn a_process_whose_relay_panics_becomes_unready_and_exits_with_an_error() {
+    assert_exits_on_panic("relay", "relay.after_claim:3").await;
 }
 
 #[tokio::test]
-async fn a_process_whose_consumer_panics_turns_red_and_ends_with_a_failure() {
-    ends_when_its_loop_panics("consumer", "consumer.after_fetch:2").await;
+async fn a_process_whose_consumer_panics_becomes_unready_and_exits_with_an_error() {
+    assert_exits_on_panic("consumer", "consumer.after_fetch:2").await;
 }

@@ -4,27 +4,27 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use e2e_tests::{Call, Order, Pair, PairBuilder, Provider, Reply};
+use e2e_tests::{Call, MockGateway, Order, Pair, PairBuilder, Reply};
 use serde_json::{Value, json};
 use test_support::http_client;
-use test_support::{eventually, free_port};
+use test_support::{await_rows, eventually, free_port};
 use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
-use crate::support::health::becomes_unready;
+use crate::support::health::await_unready;
 use crate::support::http::send;
-use crate::support::orders::{event_of, is_processed};
+use crate::support::orders::{await_processed, event_of};
 use crate::support::outboxctl::Ctl;
 
 /// A pair whose payments go to this gateway, and whose retries come quickly.
-fn pair(gateway: &str) -> PairBuilder {
+fn pair(url: &str) -> PairBuilder {
     Pair::builder()
-        .payment_setting("PAYMENT_GATEWAY_URL", gateway)
+        .payment_setting("PAYMENT_GATEWAY_URL", url)
         .payment_setting("CONSUMER_BACKOFF_BASE", "50ms")
         .payment_setting("CONSUMER_BACKOFF_MAX", "200ms")
 }
 
-/// The id of an order's event: the idempotency key of what it asks of the gateway.
+/// The gateway's idempotency key, which is the event id.
 async fn key_of(pair: &Pair, order: Uuid, event_type: &str) -> String {
     event_of(pair, order, event_type).await.to_string()
 }
@@ -37,17 +37,17 @@ async fn place_all(pair: &Pair, amounts: impl IntoIterator<Item = i64>) -> Vec<O
     orders
 }
 
-async fn become_all(pair: &Pair, orders: &[Order], status: &str) {
+async fn await_statuses(pair: &Pair, orders: &[Order], status: &str) {
     for order in orders {
-        pair.order_becomes(order.id, status).await;
+        pair.await_status(order.id, status).await;
     }
 }
 
-/// Why payment-service gave up on an event, and after how many failures that counted.
+/// Returns the reason and the attempts.
 async fn dead_letter(pair: &Pair, event: &str) -> Result<(String, i32), String> {
-    let letter = "SELECT reason, attempts FROM dead_letters WHERE event_id = $1::uuid";
-    let letter = sqlx::query_as(letter).bind(event).fetch_optional(&pair.payments_db).await.unwrap();
-    letter.ok_or(format!("no dead letter {event}"))
+    let row = "SELECT reason, attempts FROM dead_letters WHERE event_id = $1::uuid";
+    let row = sqlx::query_as(row).bind(event).fetch_optional(&pair.payments_db).await.unwrap();
+    row.ok_or(format!("no dead letter {event}"))
 }
 
 async fn dead_letters(pair: &Pair) -> i64 {
@@ -55,18 +55,18 @@ async fn dead_letters(pair: &Pair) -> i64 {
 }
 
 /// A key stands for one request: a repeated request has the same bytes.
-fn assert_repeated_exactly(provider: &Provider) {
-    for call in provider.calls() {
-        let first = &provider.calls_of(&call.key)[0];
+fn assert_repeated_exactly(gateway: &MockGateway) {
+    for call in gateway.calls() {
+        let first = &gateway.calls_of(&call.key)[0];
         assert_eq!((&call.resource, &call.body), (&first.resource, &first.body));
     }
 }
 
-/// The answers to the requests of a kind, by the order they were about.
-fn effects(provider: &Provider, is_refund: bool) -> Vec<(Value, Value)> {
+/// The order id and response of each charge or refund.
+fn effects(gateway: &MockGateway, is_refund: bool) -> Vec<(Value, Value)> {
     let is_wanted = |call: &Call| call.is_refund() == is_refund;
-    let effects = provider.effects().into_iter();
-    let with_call = effects.map(|(key, effect)| (provider.calls_of(&key)[0].clone(), effect));
+    let effects = gateway.effects().into_iter();
+    let with_call = effects.map(|(key, effect)| (gateway.calls_of(&key)[0].clone(), effect));
     with_call
         .filter(|(call, _)| is_wanted(call))
         .map(|(call, effect)| (call.json()["order_id"].clone(), effect))
@@ -74,14 +74,14 @@ fn effects(provider: &Provider, is_refund: bool) -> Vec<(Value, Value)> {
 }
 
 #[tokio::test]
-async fn a_charge_and_its_refund_are_asked_for_as_the_contract_says() {
-    // It answers with unknown fields, and its URL has a path.
-    let provider = Provider::start(|_| Reply::DoneAndMore).await;
-    let pair = pair(&format!("{}/v1/", provider.url())).start().await;
+async fn a_charge_and_its_refund_follow_the_gateway_contract() {
+    // It responds with unknown fields, and its URL has a path.
+    let gateway = MockGateway::start(|_| Reply::DoneWithExtraFields).await;
+    let pair = pair(&format!("{}/v1/", gateway.url())).start().await;
     let order = pair.place(12500, "CHF").await;
-    pair.order_becomes(order.id, "paid").await;
+    pair.await_status(order.id, "paid").await;
     let created = key_of(&pair, order.id, "OrderCreated").await;
-    let [charge] = &provider.calls()[..] else { panic!("one request: {:?}", provider.calls()) };
+    let [charge] = &gateway.calls()[..] else { panic!("one request: {:?}", gateway.calls()) };
     assert_eq!((charge.resource.as_str(), charge.key.as_str()), ("POST /v1/charges", created.as_str()));
     assert_eq!(charge.headers["content-type"], "application/json");
     assert_eq!(charge.headers.get_all("idempotency-key").iter().count(), 1);
@@ -89,9 +89,9 @@ async fn a_charge_and_its_refund_are_asked_for_as_the_contract_says() {
     assert_eq!(charge.json(), expected);
 
     pair.cancel(order.id).await;
-    pair.order_becomes(order.id, "refunded").await;
-    let [_, refund] = &provider.calls()[..] else { panic!("two requests: {:?}", provider.calls()) };
-    // A later release must ask with the same key, or the money would go back twice.
+    pair.await_status(order.id, "refunded").await;
+    let [_, refund] = &gateway.calls()[..] else { panic!("two requests: {:?}", gateway.calls()) };
+    // A later release must use the same key, or the money would go back twice.
     let key = Uuid::new_v5(&Uuid::NAMESPACE_OID, format!("ch-{created}").as_bytes()).to_string();
     assert_eq!((refund.resource.as_str(), refund.key.as_str()), ("POST /v1/refunds", key.as_str()));
     assert_eq!(refund.headers["content-type"], "application/json");
@@ -104,20 +104,20 @@ async fn a_charge_and_its_refund_are_asked_for_as_the_contract_says() {
 }
 
 #[tokio::test]
-async fn a_decline_is_an_answer() {
-    let provider = Provider::start(|call| match call.amount() {
+async fn a_decline_is_not_retried() {
+    let gateway = MockGateway::start(|call| match call.amount() {
         700 => Reply::Declined("card_expired"),
         _ => Reply::Done,
     });
-    let provider = provider.await;
-    let pair = pair(provider.url()).start().await;
+    let gateway = gateway.await;
+    let pair = pair(gateway.url()).start().await;
     let orders = place_all(&pair, [700, 100]).await;
-    pair.order_becomes(orders[0].id, "declined").await;
-    pair.order_becomes(orders[1].id, "paid").await;
+    pair.await_status(orders[0].id, "declined").await;
+    pair.await_status(orders[1].id, "paid").await;
     let payment = pair.payment_of(orders[0].id).await.expect("a declined payment is one");
     assert_eq!((payment.status.as_str(), payment.reason.as_deref()), ("declined", Some("card_expired")));
     let key = key_of(&pair, orders[0].id, "OrderCreated").await;
-    assert_eq!(provider.calls_of(&key).len(), 1, "no request is repeated");
+    assert_eq!(gateway.calls_of(&key).len(), 1, "no request is repeated");
     assert_eq!(dead_letters(&pair).await, 0);
 }
 
@@ -136,67 +136,67 @@ const GARBAGE: [&str; 12] = [
     r#"{"id":"ch-1","status":"captured""#,
 ];
 
-/// The fault of a first request, by its amount: the gateway does the work, and its answer is lost.
-fn lost(call: &Call) -> Reply {
+/// The amount selects how the response is lost.
+fn lose_first_response(call: &Call) -> Reply {
     if call.attempt > 1 {
         return Reply::Done;
     }
     match call.amount() {
-        1 => Reply::DoneInSilence,
-        2 => Reply::DoneWithHalfAnAnswer,
+        1 => Reply::DoneWithoutResponse,
+        2 => Reply::DoneWithTruncatedResponse,
         3 => Reply::DoneAfter(Duration::from_secs(2)),
-        4 => Reply::DoneAndSays(" ".repeat(100_000)),
+        4 => Reply::DoneWithBody(" ".repeat(100_000)),
         amount => match GARBAGE.get(amount as usize - 5) {
-            Some(text) => Reply::DoneAndSays(text.to_string()),
+            Some(text) => Reply::DoneWithBody(text.to_string()),
             None => Reply::Done,
         },
     }
 }
 
 #[tokio::test]
-async fn an_answer_that_is_lost_is_asked_for_again_and_the_money_moves_once() {
-    let provider = Provider::start(lost).await;
-    let pair = pair(provider.url()).payment_setting("GATEWAY_TIMEOUT", "500ms").start().await;
+async fn a_call_with_a_lost_response_is_retried_and_the_money_moves_once() {
+    let gateway = MockGateway::start(lose_first_response).await;
+    let pair = pair(gateway.url()).payment_setting("GATEWAY_TIMEOUT", "500ms").start().await;
     let orders = place_all(&pair, 1..=20).await;
-    become_all(&pair, &orders, "paid").await;
-    assert_eq!(effects(&provider, false).len(), orders.len(), "one charge for each order");
-    assert!(provider.calls().len() > orders.len(), "some had to be asked for again");
-    assert_repeated_exactly(&provider);
+    await_statuses(&pair, &orders, "paid").await;
+    assert_eq!(effects(&gateway, false).len(), orders.len(), "one charge for each order");
+    assert!(gateway.calls().len() > orders.len(), "some had to be retried");
+    assert_repeated_exactly(&gateway);
 
     for order in &orders {
         pair.cancel(order.id).await;
     }
-    become_all(&pair, &orders, "refunded").await;
-    let refunds = effects(&provider, true);
+    await_statuses(&pair, &orders, "refunded").await;
+    let refunds = effects(&gateway, true);
     assert_eq!(refunds.len(), orders.len(), "one refund for each order");
-    assert_repeated_exactly(&provider);
+    assert_repeated_exactly(&gateway);
     assert_eq!(dead_letters(&pair).await, 0);
 }
 
-const PASSING: [u16; 13] = [408, 409, 421, 423, 424, 425, 429, 500, 501, 502, 503, 504, 307];
+const TRANSIENT_STATUSES: [u16; 13] = [408, 409, 421, 423, 424, 425, 429, 500, 501, 502, 503, 504, 307];
 
-/// The first two requests under a key get a status that passes, each amount its own.
-fn passing(call: &Call) -> Reply {
+/// Fails twice per key. The amount selects the status.
+fn transient_errors(call: &Call) -> Reply {
     match call.attempt {
-        1 | 2 => Reply::Status(PASSING[call.amount() as usize - 1]),
+        1 | 2 => Reply::Status(TRANSIENT_STATUSES[call.amount() as usize - 1]),
         _ => Reply::Done,
     }
 }
 
 #[tokio::test]
-async fn an_error_that_passes_is_tried_again_until_it_has_passed() {
-    let provider = Provider::start(passing).await;
-    let pair = pair(provider.url()).start().await;
-    let orders = place_all(&pair, 1..=PASSING.len() as i64).await;
-    become_all(&pair, &orders, "paid").await;
+async fn transient_errors_are_retried_until_success() {
+    let gateway = MockGateway::start(transient_errors).await;
+    let pair = pair(gateway.url()).start().await;
+    let orders = place_all(&pair, 1..=TRANSIENT_STATUSES.len() as i64).await;
+    await_statuses(&pair, &orders, "paid").await;
     for order in &orders {
         pair.cancel(order.id).await;
     }
-    become_all(&pair, &orders, "refunded").await;
-    assert_repeated_exactly(&provider);
+    await_statuses(&pair, &orders, "refunded").await;
+    assert_repeated_exactly(&gateway);
     for order in &orders {
         let calls: Vec<Call> =
-            provider.calls().into_iter().filter(|call| call.json()["order_id"] == json!(order.id)).collect();
+            gateway.calls().into_iter().filter(|call| call.json()["order_id"] == json!(order.id)).collect();
         let refunds = calls.iter().filter(|call| call.is_refund()).count();
         assert_eq!((calls.len() - refunds, refunds), (3, 3));
     }
@@ -207,29 +207,24 @@ async fn an_error_that_passes_is_tried_again_until_it_has_passed() {
 async fn a_gateway_outage_costs_no_order_an_attempt() {
     const MAX_ATTEMPTS: usize = 2;
     let port = free_port();
-    let gateway = format!("http://127.0.0.1:{port}");
-    let pair = pair(&gateway).payment_setting("CONSUMER_MAX_ATTEMPTS", &MAX_ATTEMPTS.to_string()).start().await;
+    let url = format!("http://127.0.0.1:{port}");
+    let pair = pair(&url).payment_setting("CONSUMER_MAX_ATTEMPTS", &MAX_ATTEMPTS.to_string()).start().await;
     // First no gateway listens there.
     let mut orders = place_all(&pair, 1..=5).await;
-    eventually(WAIT_TIMEOUT, "payment-service has tried each", async || {
-        let parked = "SELECT count(*) FROM parked_events WHERE reason = 'retry'";
-        let parked: i64 = sqlx::query_scalar(parked).fetch_one(&pair.payments_db).await.unwrap();
-        if parked == 5 { Ok(()) } else { Err(parked) }
-    })
-    .await;
+    await_rows(&pair.payments_db, "SELECT count(*) FROM parked_events WHERE reason = 'retry'", &["5"]).await;
 
-    // Then one listens, and answers 503 to every request.
+    // Then one listens, and responds 503 to every request.
     let is_down = Arc::new(AtomicBool::new(true));
     let down = Arc::clone(&is_down);
     let script = move |_: &Call| if down.load(Ordering::Relaxed) { Reply::Status(503) } else { Reply::Done };
-    let provider = Provider::start_at(port, script).await;
+    let gateway = MockGateway::start_at(port, script).await;
     orders.extend(place_all(&pair, 6..=8).await);
     let mut keys = Vec::new();
     for order in &orders {
         keys.push(key_of(&pair, order.id, "OrderCreated").await);
     }
     eventually(WAIT_TIMEOUT, "each was tried far more often than any may fail", async || {
-        let tries: Vec<usize> = keys.iter().map(|key| provider.calls_of(key).len()).collect();
+        let tries: Vec<usize> = keys.iter().map(|key| gateway.calls_of(key).len()).collect();
         if tries.iter().all(|tries| *tries >= 3 * MAX_ATTEMPTS) { Ok(()) } else { Err(tries) }
     })
     .await;
@@ -238,155 +233,155 @@ async fn a_gateway_outage_costs_no_order_an_attempt() {
     assert_eq!(counted, (0, orders.len() as i64));
 
     is_down.store(false, Ordering::Relaxed);
-    become_all(&pair, &orders, "paid").await;
-    assert_eq!(provider.effects().len(), orders.len());
-    assert_repeated_exactly(&provider);
+    await_statuses(&pair, &orders, "paid").await;
+    assert_eq!(gateway.effects().len(), orders.len());
+    assert_repeated_exactly(&gateway);
     assert_eq!(dead_letters(&pair).await, 0);
 }
 
-/// The gateway may have taken the money, so the service never takes its silence for a refusal.
+/// The gateway may have charged, so an unknown outcome is never a rejection.
 #[tokio::test]
-async fn an_unanswered_charge_is_repeated_without_end_and_delays_no_other() {
+async fn an_unanswered_charge_is_retried_indefinitely_and_delays_no_other() {
     const MAX_ATTEMPTS: usize = 2;
     const UNANSWERED: [i64; 5] = [401, 404, 409, 425, 500];
     let is_repaired = Arc::new(AtomicBool::new(false));
     let repaired = Arc::clone(&is_repaired);
-    let provider = Provider::start(move |call| match call.amount() {
+    let gateway = MockGateway::start(move |call| match call.amount() {
         amount if UNANSWERED.contains(&amount) && !repaired.load(Ordering::Relaxed) => Reply::Status(amount as u16),
         _ => Reply::Done,
     });
-    let provider = provider.await;
-    let pair = pair(provider.url()).payment_setting("CONSUMER_MAX_ATTEMPTS", &MAX_ATTEMPTS.to_string()).start().await;
+    let gateway = gateway.await;
+    let pair = pair(gateway.url()).payment_setting("CONSUMER_MAX_ATTEMPTS", &MAX_ATTEMPTS.to_string()).start().await;
     let unanswered = place_all(&pair, UNANSWERED).await;
     let mut keys = Vec::new();
     for order in &unanswered {
         keys.push(key_of(&pair, order.id, "OrderCreated").await);
     }
-    let mut neighbours = Vec::new();
+    let mut others = Vec::new();
     eventually(WAIT_TIMEOUT, "each has failed more often than an event may", async || {
-        neighbours.push(pair.place(100, "EUR").await);
-        let fewest = keys.iter().map(|key| provider.calls_of(key).len()).min().unwrap_or_default();
+        others.push(pair.place(100, "EUR").await);
+        let fewest = keys.iter().map(|key| gateway.calls_of(key).len()).min().unwrap_or_default();
         if fewest > 2 * MAX_ATTEMPTS { Ok(()) } else { Err(fewest) }
     })
     .await;
-    become_all(&pair, &neighbours, "paid").await;
+    await_statuses(&pair, &others, "paid").await;
     assert_eq!(dead_letters(&pair).await, 0);
 
     is_repaired.store(true, Ordering::Relaxed);
-    become_all(&pair, &unanswered, "paid").await;
-    assert_repeated_exactly(&provider);
-    assert_eq!(provider.effects().len(), unanswered.len() + neighbours.len());
+    await_statuses(&pair, &unanswered, "paid").await;
+    assert_repeated_exactly(&gateway);
+    assert_eq!(gateway.effects().len(), unanswered.len() + others.len());
 }
 
 #[tokio::test]
 async fn a_rejected_charge_is_a_dead_letter_and_its_order_stays_pending() {
     const REJECTIONS: [i64; 3] = [400, 402, 422];
-    let provider = Provider::start(|call| match call.amount() {
+    let gateway = MockGateway::start(|call| match call.amount() {
         amount if REJECTIONS.contains(&amount) => Reply::Status(amount as u16),
         500 if call.is_refund() => Reply::Status(422),
         _ => Reply::Done,
     });
-    let provider = provider.await;
-    let pair = pair(provider.url()).start().await;
+    let gateway = gateway.await;
+    let pair = pair(gateway.url()).start().await;
     let rejected = place_all(&pair, REJECTIONS).await;
-    let neighbours = place_all(&pair, [500, 600]).await;
-    become_all(&pair, &neighbours, "paid").await;
+    let others = place_all(&pair, [500, 600]).await;
+    await_statuses(&pair, &others, "paid").await;
     for order in &rejected {
         let key = key_of(&pair, order.id, "OrderCreated").await;
         let (reason, _) =
             eventually(WAIT_TIMEOUT, "the charge is given up", async || dead_letter(&pair, &key).await).await;
         assert!(reason.contains(&order.total.amount.to_string()), "{reason}");
-        assert_eq!(provider.calls_of(&key).len(), 1, "no request is repeated");
+        assert_eq!(gateway.calls_of(&key).len(), 1, "no request is repeated");
         assert_eq!(pair.order(order.id).await, *order);
         assert_eq!(pair.payment_of(order.id).await, None);
     }
 
     // So is a refund, and the money stays where it is.
-    pair.cancel(neighbours[0].id).await;
-    let key = key_of(&pair, neighbours[0].id, "OrderCancelled").await;
+    pair.cancel(others[0].id).await;
+    let key = key_of(&pair, others[0].id, "OrderCancelled").await;
     eventually(WAIT_TIMEOUT, "the refund is given up", async || dead_letter(&pair, &key).await).await;
-    assert_eq!(provider.calls().iter().filter(|call| call.is_refund()).count(), 1, "no request is repeated");
-    assert_eq!(pair.order(neighbours[0].id).await.status, "cancelled");
-    assert_eq!(pair.payment_of(neighbours[0].id).await.expect("it was captured").status, "captured");
+    assert_eq!(gateway.calls().iter().filter(|call| call.is_refund()).count(), 1, "no request is repeated");
+    assert_eq!(pair.order(others[0].id).await.status, "cancelled");
+    assert_eq!(pair.payment_of(others[0].id).await.expect("it was captured").status, "captured");
     assert_eq!(dead_letters(&pair).await, rejected.len() as i64 + 1);
 }
 
 /// A call inside a transaction would hold its locks and its connection for as long as the gateway likes.
 #[tokio::test]
-async fn no_transaction_is_open_while_the_gateway_is_asked() {
-    let provider = Provider::start(|_| Reply::Done).await;
-    let pair = pair(provider.url()).start().await;
-    let is_asked_outside = async |calls: usize| {
-        eventually(WAIT_TIMEOUT, "the gateway is asked", async || match provider.calls().len() {
-            asked if asked == calls => Ok(()),
-            asked => Err(asked),
+async fn no_transaction_is_open_while_the_gateway_is_called() {
+    let gateway = MockGateway::start(|_| Reply::Done).await;
+    let pair = pair(gateway.url()).start().await;
+    let assert_no_transaction = async |calls: usize| {
+        eventually(WAIT_TIMEOUT, "the gateway is called", async || match gateway.calls().len() {
+            count if count == calls => Ok(()),
+            count => Err(count),
         })
         .await;
         let open = "SELECT count(*) FROM pg_stat_activity
                     WHERE datname = current_database() AND state LIKE 'idle in transaction%'";
         let open: i64 = sqlx::query_scalar(open).fetch_one(&pair.payments_db).await.unwrap();
         assert_eq!(open, 0);
-        provider.release();
+        gateway.release();
     };
-    provider.hold();
+    gateway.hold();
     let order = pair.place(100, "EUR").await.id;
-    is_asked_outside(1).await;
-    pair.order_becomes(order, "paid").await;
-    provider.hold();
+    assert_no_transaction(1).await;
+    pair.await_status(order, "paid").await;
+    gateway.hold();
     pair.cancel(order).await;
-    is_asked_outside(2).await;
-    pair.order_becomes(order, "refunded").await;
+    assert_no_transaction(2).await;
+    pair.await_status(order, "refunded").await;
 }
 
 #[tokio::test]
 async fn an_order_cancelled_while_it_is_charged_gets_its_money_back() {
-    let provider = Provider::start(|call| match call.amount() {
+    let gateway = MockGateway::start(|call| match call.amount() {
         700 => Reply::Declined("card_expired"),
         _ => Reply::Done,
     });
-    let provider = provider.await;
-    let pair = pair(provider.url()).start().await;
-    provider.hold();
+    let gateway = gateway.await;
+    let pair = pair(gateway.url()).start().await;
+    gateway.hold();
     let orders = place_all(&pair, [100, 700]).await;
-    eventually(WAIT_TIMEOUT, "a charge is being asked for", async || {
-        if provider.calls().is_empty() { Err("no request") } else { Ok(()) }
+    eventually(WAIT_TIMEOUT, "a charge is in flight", async || {
+        if gateway.calls().is_empty() { Err("no request") } else { Ok(()) }
     })
     .await;
     for order in &orders {
         assert_eq!(pair.cancel(order.id).await.status, "cancelled");
     }
-    provider.release();
+    gateway.release();
 
-    pair.order_becomes(orders[0].id, "refunded").await;
-    let refunds = effects(&provider, true);
+    pair.await_status(orders[0].id, "refunded").await;
+    let refunds = effects(&gateway, true);
     assert_eq!(refunds.len(), 1, "what was declined needs no refund: {refunds:?}");
     assert_eq!(refunds[0].0, json!(orders[0].id));
 
-    is_processed(&pair, event_of(&pair, orders[1].id, "OrderCancelled").await).await;
+    await_processed(&pair, event_of(&pair, orders[1].id, "OrderCancelled").await).await;
     assert_eq!(pair.order(orders[1].id).await.status, "cancelled");
-    assert_eq!(provider.effects().len(), 3);
-    let told = "SELECT event_type FROM outbox_events WHERE aggregate_id = $1::text ORDER BY aggregate_sequence";
+    assert_eq!(gateway.effects().len(), 3);
+    let events = "SELECT event_type FROM outbox_events WHERE aggregate_id = $1::text ORDER BY aggregate_sequence";
     for (order, expected) in orders
         .iter()
         .zip([&["OrderCreated", "OrderCancelled", "OrderRefunded"][..], &["OrderCreated", "OrderCancelled"]])
     {
-        let told: Vec<String> = sqlx::query_scalar(told).bind(order.id).fetch_all(&pair.orders_db).await.unwrap();
-        assert_eq!(told, expected);
+        let events: Vec<String> = sqlx::query_scalar(events).bind(order.id).fetch_all(&pair.orders_db).await.unwrap();
+        assert_eq!(events, expected);
     }
 }
 
 #[tokio::test]
 async fn a_slow_charge_delays_no_order_that_was_fetched_with_it() {
     let delay = |call: &Call| if call.amount() == 1 { Duration::from_hours(1) } else { Duration::from_millis(300) };
-    let provider = Provider::start(move |call| Reply::DoneAfter(delay(call))).await;
-    let pair = pair(provider.url()).payment_setting("GATEWAY_TIMEOUT", "1h").start().await;
+    let gateway = MockGateway::start(move |call| Reply::DoneAfter(delay(call))).await;
+    let pair = pair(gateway.url()).payment_setting("GATEWAY_TIMEOUT", "1h").start().await;
     pair.payments[0].terminate(WAIT_TIMEOUT).await.unwrap();
     let orders = place_all(&pair, (0..30).map(|n| if n % 10 == 0 { 1 } else { 100 })).await;
     pair.payments[0].restart().await.unwrap();
 
     let (slow, others): (Vec<_>, Vec<_>) = orders.into_iter().partition(|order| order.total.amount == 1);
-    become_all(&pair, &others, "paid").await;
-    become_all(&pair, &slow, "pending").await;
+    await_statuses(&pair, &others, "paid").await;
+    await_statuses(&pair, &slow, "pending").await;
 }
 
 #[tokio::test]
@@ -397,7 +392,7 @@ async fn without_its_gateway_the_service_starts_and_serves_reads_and_an_operator
     service.terminate(WAIT_TIMEOUT).await.unwrap();
     let orders = place_all(&pair, [100, 200]).await;
     service.restart().await.unwrap();
-    becomes_unready(service, "OrderCreated handler of consumer payment-service of ORDERS").await;
+    await_unready(service, "OrderCreated handler of consumer payment-service of ORDERS").await;
     assert_eq!(send(http_client().get(service.admin_url("/health/ready"))).await.status, 200);
     assert_eq!(pair.payment_of(orders[0].id).await, None);
 
@@ -407,7 +402,7 @@ async fn without_its_gateway_the_service_starts_and_serves_reads_and_an_operator
     ctl.json(&["parked", "discard", "--aggregate", &first, "--yes"]).await;
     let retried = ctl.json(&["parked", "retry", "--all", "--yes"]).await;
     assert_eq!(retried["result"]["resolved"].as_array().unwrap().len(), 1);
-    let _provider = Provider::start_at(port, |_| Reply::Done).await;
-    pair.order_becomes(orders[1].id, "paid").await;
+    let _gateway = MockGateway::start_at(port, |_| Reply::Done).await;
+    pair.await_status(orders[1].id, "paid").await;
     assert_eq!(pair.payment_of(orders[0].id).await, None);
 }

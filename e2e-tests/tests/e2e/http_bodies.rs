@@ -1,11 +1,11 @@
-//! What `POST /orders` makes of every body that is not an order.
+//! Body validation of `POST /orders`.
 
 use std::fmt::Write;
 
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use crate::support::http::{Lone, order_of, raw_post, send, send_raw};
+use crate::support::http::{SharedService, order_of, raw_post, send, send_raw};
 
 /// An order with one field, given as JSON text, in the place of the right one.
 fn order_with(customer: Uuid, field: &str, json: &str) -> String {
@@ -23,25 +23,25 @@ fn order_with(customer: Uuid, field: &str, json: &str) -> String {
     format!(r#"{{"customer_id": {customer}, "total": {{"amount": {amount}, "currency": {currency}}}}}"#)
 }
 
-async fn assert_malformed(orders: &Lone, bodies: &[&[u8]]) {
+async fn assert_malformed(orders: &SharedService, bodies: &[&[u8]]) {
     for body in bodies {
         let request = orders.post("/orders").header("content-type", "application/json").body(body.to_vec());
-        let answer = send(request).await;
-        assert_eq!(answer.status, 400, "{:?} is answered {answer:?}", String::from_utf8_lossy(body));
-        answer.problem(400);
+        let response = send(request).await;
+        assert_eq!(response.status, 400, "{:?} returned {response:?}", String::from_utf8_lossy(body));
+        response.problem(400);
     }
 }
 
-async fn assert_invalid(orders: &Lone, body: &str, fields: &[&str]) {
+async fn assert_invalid(orders: &SharedService, body: &str, fields: &[&str]) {
     let request = orders.post("/orders").header("content-type", "application/json").body(body.to_owned());
-    let answer = send(request).await;
-    assert_eq!(answer.status, 422, "{body} is answered {answer:?}");
-    answer.invalid(fields);
+    let response = send(request).await;
+    assert_eq!(response.status, 422, "{body} returned {response:?}");
+    response.invalid(fields);
 }
 
 #[tokio::test]
 async fn a_body_that_is_not_json_is_malformed() {
-    let orders = Lone::order_service().await;
+    let orders = SharedService::order_service().await;
     let customer = Uuid::new_v4();
     let whole = order_of(customer).to_string();
     let truncated = &whole.as_bytes()[..whole.len() - 1];
@@ -73,7 +73,7 @@ async fn a_body_that_is_not_json_is_malformed() {
 
 #[tokio::test]
 async fn an_amount_that_is_not_an_integer_in_range_is_invalid() {
-    let orders = Lone::order_service().await;
+    let orders = SharedService::order_service().await;
     let customer = Uuid::new_v4();
     let huge = "9".repeat(1000);
     let amounts = [
@@ -110,7 +110,7 @@ async fn an_amount_that_is_not_an_integer_in_range_is_invalid() {
 
 #[tokio::test]
 async fn a_currency_that_is_not_a_code_of_iso_4217_is_invalid() {
-    let orders = Lone::order_service().await;
+    let orders = SharedService::order_service().await;
     let customer = Uuid::new_v4();
     let currencies = [
         r#""eur""#,
@@ -142,7 +142,7 @@ async fn a_currency_that_is_not_a_code_of_iso_4217_is_invalid() {
 
 #[tokio::test]
 async fn a_customer_that_is_not_a_uuid_is_invalid() {
-    let orders = Lone::order_service().await;
+    let orders = SharedService::order_service().await;
     let id = "0199c0de-0000-7000-8000-000000000002";
     let customers = [
         json!(""),
@@ -167,8 +167,10 @@ async fn a_customer_that_is_not_a_uuid_is_invalid() {
 
 #[tokio::test]
 async fn every_invalid_field_of_a_body_is_named_at_once() {
-    let orders = Lone::order_service().await;
-    let (customer, amount, currency) = ("customer_id", "total.amount", "total.currency");
+    let orders = SharedService::order_service().await;
+    let customer = "customer_id";
+    let amount = "total.amount";
+    let currency = "total.currency";
     let id = Uuid::new_v4();
     let cases = [
         (json!({}), vec![customer, amount, currency]),
@@ -195,14 +197,14 @@ async fn every_invalid_field_of_a_body_is_named_at_once() {
 
 #[tokio::test]
 async fn unknown_fields_of_a_body_are_ignored() {
-    let orders = Lone::order_service().await;
+    let orders = SharedService::order_service().await;
     let deep = format!("{}{}", "[".repeat(5000), "]".repeat(5000));
     for more in [r#""\u0000""#, r#""\ud800""#, "1e400", "[{}]", &deep] {
         let customer = Uuid::new_v4();
         let whole = order_of(customer).to_string();
         let body = format!(r#"{{"note": {more}, "\u0000": 1, {}"#, &whole[1..]);
-        let answer = send(orders.post("/orders").header("content-type", "application/json").body(body)).await;
-        assert_eq!(answer.status, 201, "{more} beside an order is answered {answer:?}");
+        let response = send(orders.post("/orders").header("content-type", "application/json").body(body)).await;
+        assert_eq!(response.status, 201, "{more} beside an order returned {response:?}");
         assert_eq!(orders.orders_and_events_of(customer).await, (1, 1));
     }
     // Where a field is meant, its nesting is as wrong as any other type.
@@ -212,7 +214,7 @@ async fn unknown_fields_of_a_body_are_ignored() {
 
 #[tokio::test]
 async fn a_body_that_repeats_a_field_is_refused() {
-    let orders = Lone::order_service().await;
+    let orders = SharedService::order_service().await;
     let customer = Uuid::new_v4();
     let order = order_of(customer).to_string();
     let nested = order.replace(r#""amount":"#, r#""amount":1,"amount":"#);
@@ -234,7 +236,7 @@ async fn a_body_that_repeats_a_field_is_refused() {
 
 #[tokio::test]
 async fn an_amount_may_be_anything_from_one_to_the_largest_exact_integer() {
-    let orders = Lone::order_service().await;
+    let orders = SharedService::order_service().await;
     for (amount, currency) in [(1, "EUR"), (9_007_199_254_740_991_i64, "JPY"), (100, "KWD")] {
         let body = json!({"customer_id": Uuid::new_v4(), "total": {"amount": amount, "currency": currency}});
         let placed = orders.place(&body).await;
@@ -244,26 +246,26 @@ async fn an_amount_may_be_anything_from_one_to_the_largest_exact_integer() {
 
 #[tokio::test]
 async fn no_damaged_body_makes_the_service_fail() {
-    let orders = Lone::order_service().await;
+    let orders = SharedService::order_service().await;
     let seed = fastrand::u64(..);
     let mut random = fastrand::Rng::with_seed(seed);
     for _ in 0..500 {
         let mut body = order_of(Uuid::new_v4()).to_string().into_bytes();
         for _ in 0..random.usize(1..4) {
-            let (place, byte) = (random.usize(..body.len()), random.u8(..));
+            let (index, byte) = (random.usize(..body.len()), random.u8(..));
             match random.u8(..4) {
-                0 => body[place] = byte,
-                1 => body.insert(place, byte),
-                2 => drop(body.remove(place)),
-                _ => body.extend_from_within(place..),
+                0 => body[index] = byte,
+                1 => body.insert(index, byte),
+                2 => drop(body.remove(index)),
+                _ => body.extend_from_within(index..),
             }
         }
         let text = String::from_utf8_lossy(&body).into_owned();
-        let answer = send(orders.post("/orders").header("content-type", "application/json").body(body)).await;
-        match answer.status {
+        let response = send(orders.post("/orders").header("content-type", "application/json").body(body)).await;
+        match response.status {
             201 => {}
-            400 | 422 => drop(answer.problem(answer.status)),
-            _ => panic!("seed {seed}: {text:?} is answered {answer:?}"),
+            400 | 422 => drop(response.problem(response.status)),
+            _ => panic!("seed {seed}: {text:?} returned {response:?}"),
         }
     }
 }
@@ -292,12 +294,12 @@ fn raw_chunked_post(body: &[u8]) -> Vec<u8> {
 #[tokio::test]
 async fn a_body_of_64_kib_is_read_and_one_byte_more_is_too_large() {
     const LIMIT: usize = 64 * 1024;
-    let orders = Lone::order_service().await;
+    let orders = SharedService::order_service().await;
     let service = orders.service();
     let customer = Uuid::new_v4();
     for request in [raw_post(&padded(customer, LIMIT), ""), raw_chunked_post(&padded(customer, LIMIT))] {
-        let answer = send_raw(service, &request).await;
-        assert_eq!(answer.status, 201, "{answer:?}");
+        let response = send_raw(service, &request).await;
+        assert_eq!(response.status, 201, "{response:?}");
     }
     assert_eq!(orders.orders_and_events_of(customer).await, (2, 2));
 
@@ -306,7 +308,7 @@ async fn a_body_of_64_kib_is_read_and_one_byte_more_is_too_large() {
     for request in [raw_post(&padded(customer, LIMIT + 1), ""), raw_chunked_post(&padded(customer, LIMIT + 1))] {
         send_raw(service, &request).await.problem(413);
     }
-    // A client reads this answer even while it still sends, as long as the service does not hang up on it.
+    // A client reads this response even while it still sends, as long as the service does not hang up on it.
     for length in [LIMIT + 1, 2 * LIMIT, 16 * LIMIT] {
         let request = orders.post("/orders").header("content-type", "application/json");
         send(request.body(padded(customer, length))).await.problem(413);
@@ -316,15 +318,15 @@ async fn a_body_of_64_kib_is_read_and_one_byte_more_is_too_large() {
 
 #[tokio::test]
 async fn a_body_that_does_not_say_that_it_is_json_is_of_an_unsupported_type() {
-    let orders = Lone::order_service().await;
+    let orders = SharedService::order_service().await;
     let customer = Uuid::new_v4();
     let body = order_of(customer).to_string();
     send(orders.post("/orders").body(body.clone())).await.problem(415);
     for content_type in ["", "text/plain", "text/json", "application/xml", "application/jsonp", "json", "*/*"] {
         let request = orders.post("/orders").header("content-type", content_type);
-        let answer = send(request.body(body.clone())).await;
-        assert_eq!(answer.status, 415, "{content_type:?} is answered {answer:?}");
-        answer.problem(415);
+        let response = send(request.body(body.clone())).await;
+        assert_eq!(response.status, 415, "{content_type:?} returned {response:?}");
+        response.problem(415);
     }
     let twice = orders.post("/orders").header("content-type", "application/json");
     send(twice.header("content-type", "application/json").body(body.clone())).await.problem(400);
@@ -338,7 +340,7 @@ async fn a_body_that_does_not_say_that_it_is_json_is_of_an_unsupported_type() {
 
 #[tokio::test]
 async fn a_compressed_body_or_another_charset_is_unsupported() {
-    let orders = Lone::order_service().await;
+    let orders = SharedService::order_service().await;
     let body = order_of(Uuid::new_v4()).to_string();
     for (content_type, encoding) in [
         ("application/json", "gzip"),
@@ -348,9 +350,9 @@ async fn a_compressed_body_or_another_charset_is_unsupported() {
         ("application/json; version=1; Charset=\"UTF-16\"", "identity"),
     ] {
         let request = orders.post("/orders").header("content-type", content_type).header("content-encoding", encoding);
-        let answer = send(request.body(body.clone())).await;
-        assert_eq!(answer.status, 415, "{content_type} {encoding} is answered {answer:?}");
-        answer.problem(415);
+        let response = send(request.body(body.clone())).await;
+        assert_eq!(response.status, 415, "{content_type} {encoding} returned {response:?}");
+        response.problem(415);
     }
     let plain =
         orders.post("/orders").header("content-type", "application/json").header("content-encoding", "identity");
@@ -358,8 +360,8 @@ async fn a_compressed_body_or_another_charset_is_unsupported() {
 }
 
 #[tokio::test]
-async fn a_body_in_other_bytes_than_utf8_is_called_that() {
-    let orders = Lone::order_service().await;
+async fn a_body_in_other_bytes_than_utf8_gets_a_specific_error() {
+    let orders = SharedService::order_service().await;
     let order = order_of(Uuid::new_v4()).to_string();
     let utf16: Vec<u8> = order.encode_utf16().flat_map(u16::to_le_bytes).collect();
     let gzip = b"\x1f\x8b\x08\0\0\0\0\0\0\x03\xab\xae\x05\0\x43\xbf\xa6\xa3\x02\0\0\0";
@@ -378,7 +380,7 @@ async fn a_body_in_other_bytes_than_utf8_is_called_that() {
 
 #[tokio::test]
 async fn a_body_whose_end_does_not_arrive_ends_in_a_timeout() {
-    let orders = Lone::order_service().await;
+    let orders = SharedService::order_service().await;
     let request = raw_post(order_of(Uuid::new_v4()).to_string().as_bytes(), "");
     send_raw(orders.service(), &request[..request.len() - 1]).await.problem(408);
 }

@@ -1,29 +1,29 @@
-//! The Idempotency-Key: one order for one key, however often and however many at a time ask for it.
+//! One order per `Idempotency-Key`, under retries and concurrency.
 
 use futures::future::join_all;
 use reqwest::header::HeaderValue;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use crate::support::http::{Answer, Lone, order_of, send};
+use crate::support::http::{Response, SharedService, order_of, send};
 
 fn new_key() -> String {
     format!("key-{}", Uuid::new_v4())
 }
 
-async fn post(orders: &Lone, key: &str, body: &str) -> Answer {
+async fn post(orders: &SharedService, key: &str, body: &str) -> Response {
     let request = orders.post("/orders").header("idempotency-key", key).header("content-type", "application/json");
     send(request.body(body.to_owned())).await
 }
 
-async fn place(orders: &Lone, key: &str, body: &Value) -> Answer {
-    let answer = post(orders, key, &body.to_string()).await;
-    assert_eq!(answer.status, 201, "{answer:?}");
-    answer
+async fn place(orders: &SharedService, key: &str, body: &Value) -> Response {
+    let response = post(orders, key, &body.to_string()).await;
+    assert_eq!(response.status, 201, "{response:?}");
+    response
 }
 
-fn is_replayed(answer: &Answer) -> bool {
-    match answer.header("idempotency-replayed") {
+fn is_replayed(response: &Response) -> bool {
+    match response.header("idempotency-replayed") {
         None => false,
         Some("true") => true,
         Some(other) => panic!("Idempotency-Replayed is {other}"),
@@ -32,8 +32,9 @@ fn is_replayed(answer: &Answer) -> bool {
 
 #[tokio::test]
 async fn the_same_key_and_the_same_body_are_the_same_order() {
-    let orders = Lone::order_service().await;
-    let (customer, key) = (Uuid::new_v4(), new_key());
+    let orders = SharedService::order_service().await;
+    let customer = Uuid::new_v4();
+    let key = new_key();
     let first = place(&orders, &key, &order_of(customer)).await;
     assert!(!is_replayed(&first));
     for _ in 0..3 {
@@ -47,8 +48,9 @@ async fn the_same_key_and_the_same_body_are_the_same_order() {
 
 #[tokio::test]
 async fn a_replay_shows_the_order_as_it_is_now() {
-    let orders = Lone::order_service().await;
-    let (body, key) = (order_of(Uuid::new_v4()), new_key());
+    let orders = SharedService::order_service().await;
+    let body = order_of(Uuid::new_v4());
+    let key = new_key();
     let id = place(&orders, &key, &body).await.json()["id"].as_str().unwrap().to_owned();
     let cancelled = send(orders.post(&format!("/orders/{id}/cancel"))).await.json();
     let again = place(&orders, &key, &body).await;
@@ -57,9 +59,10 @@ async fn a_replay_shows_the_order_as_it_is_now() {
 }
 
 #[tokio::test]
-async fn the_same_values_written_otherwise_are_the_same_body() {
-    let orders = Lone::order_service().await;
-    let (customer, key) = (Uuid::new_v4(), new_key());
+async fn the_same_values_formatted_differently_are_the_same_body() {
+    let orders = SharedService::order_service().await;
+    let customer = Uuid::new_v4();
+    let key = new_key();
     let first = place(&orders, &key, &order_of(customer)).await;
     let upper = customer.to_string().to_uppercase();
     for body in [
@@ -72,7 +75,7 @@ async fn the_same_values_written_otherwise_are_the_same_body() {
         format!(r#"{{"customer_id":"{customer}","total":{{"amount":12500,"currency":"EUR"}},"note":null}}"#),
     ] {
         let again = post(&orders, &key, &body).await;
-        assert_eq!(again.status, 201, "{body} is answered {again:?}");
+        assert_eq!(again.status, 201, "{body} returned {again:?}");
         assert!(is_replayed(&again));
         assert_eq!(again.json(), first.json());
     }
@@ -80,8 +83,9 @@ async fn the_same_values_written_otherwise_are_the_same_body() {
 
 #[tokio::test]
 async fn the_same_key_with_another_body_is_refused_and_changes_nothing() {
-    let orders = Lone::order_service().await;
-    let (customer, key) = (Uuid::new_v4(), new_key());
+    let orders = SharedService::order_service().await;
+    let customer = Uuid::new_v4();
+    let key = new_key();
     let first = place(&orders, &key, &order_of(customer)).await;
     for other in [
         order_of(Uuid::new_v4()),
@@ -96,32 +100,35 @@ async fn the_same_key_with_another_body_is_refused_and_changes_nothing() {
 }
 
 #[tokio::test]
-async fn fifty_requests_at_once_with_one_key_are_one_order() {
-    let orders = Lone::order_service().await;
-    let (customer, key) = (Uuid::new_v4(), new_key());
-    let answers = join_all((0..50).map(|_| async { place(&orders, &key, &order_of(customer)).await })).await;
-    assert_eq!(answers.iter().filter(|answer| !is_replayed(answer)).count(), 1, "one of them made the order");
-    assert!(answers.iter().all(|answer| answer.json() == answers[0].json()));
+async fn fifty_concurrent_requests_with_one_key_are_one_order() {
+    let orders = SharedService::order_service().await;
+    let customer = Uuid::new_v4();
+    let key = new_key();
+    let responses = join_all((0..50).map(|_| async { place(&orders, &key, &order_of(customer)).await })).await;
+    assert_eq!(responses.iter().filter(|response| !is_replayed(response)).count(), 1, "one of them made the order");
+    assert!(responses.iter().all(|response| response.json() == responses[0].json()));
     assert_eq!(orders.orders_and_events_of(customer).await, (1, 1));
 }
 
 #[tokio::test]
 async fn of_many_bodies_at_once_under_one_key_one_becomes_the_order() {
-    let orders = Lone::order_service().await;
-    let (customer, key) = (Uuid::new_v4(), new_key());
+    let orders = SharedService::order_service().await;
+    let customer = Uuid::new_v4();
+    let key = new_key();
     let body = |amount: i64| json!({"customer_id": customer, "total": {"amount": amount, "currency": "EUR"}});
     let bodies: Vec<String> = (1..=20).map(|amount| body(amount).to_string()).collect();
-    let answers = join_all(bodies.iter().map(|body| post(&orders, &key, body))).await;
-    let placed: Vec<&Answer> = answers.iter().filter(|answer| answer.status == 201).collect();
-    assert_eq!(placed.len(), 1, "{answers:?}");
-    answers.iter().filter(|answer| answer.status != 201).for_each(|answer| drop(answer.problem(422)));
+    let responses = join_all(bodies.iter().map(|body| post(&orders, &key, body))).await;
+    let placed: Vec<&Response> = responses.iter().filter(|response| response.status == 201).collect();
+    assert_eq!(placed.len(), 1, "{responses:?}");
+    responses.iter().filter(|response| response.status != 201).for_each(|response| drop(response.problem(422)));
     assert_eq!(orders.orders_and_events_of(customer).await, (1, 1));
 }
 
 #[tokio::test]
 async fn a_request_that_was_refused_does_not_use_up_its_key() {
-    let orders = Lone::order_service().await;
-    let (customer, key) = (Uuid::new_v4(), new_key());
+    let orders = SharedService::order_service().await;
+    let customer = Uuid::new_v4();
+    let key = new_key();
     post(&orders, &key, "{").await.problem(400);
     post(&orders, &key, "{}").await.problem(422);
     let untyped = orders.post("/orders").header("idempotency-key", &key).body(order_of(customer).to_string());
@@ -132,7 +139,7 @@ async fn a_request_that_was_refused_does_not_use_up_its_key() {
 
 #[tokio::test]
 async fn two_keys_and_no_key_are_orders_of_their_own() {
-    let orders = Lone::order_service().await;
+    let orders = SharedService::order_service().await;
     let customer = Uuid::new_v4();
     let key = new_key();
     // Keys are compared as they are.
@@ -146,7 +153,7 @@ async fn two_keys_and_no_key_are_orders_of_their_own() {
 
 #[tokio::test]
 async fn a_key_is_one_to_255_visible_characters_sent_once() {
-    let orders = Lone::order_service().await;
+    let orders = SharedService::order_service().await;
     let tail = Uuid::new_v4().simple().to_string();
     for key in ["!".repeat(255 - 32), "a".to_owned(), "!\"#$%&'()*+,-./:;<=>?@[\\]^_`{|}~".to_owned()] {
         let key = format!("{key}{tail}");
@@ -159,9 +166,9 @@ async fn a_key_is_one_to_255_visible_characters_sent_once() {
         for key in keys {
             request = request.header("idempotency-key", HeaderValue::from_bytes(key).unwrap());
         }
-        let answer = send(request).await;
-        assert_eq!(answer.status, 400, "{keys:?} is answered {answer:?}");
-        answer.problem(400);
+        let response = send(request).await;
+        assert_eq!(response.status, 400, "{keys:?} returned {response:?}");
+        response.problem(400);
     };
     let (long, longer) = ("k".repeat(256), "k".repeat(300));
     for key in [&b""[..], b"two words", b"tab\tbed", b"caf\xc3\xa9", b"\xff\xfe", long.as_bytes(), longer.as_bytes()] {

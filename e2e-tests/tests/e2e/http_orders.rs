@@ -15,7 +15,7 @@ use tokio::io::AsyncWriteExt;
 use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
-use crate::support::http::{Answer, Lone, connect, order_of, raw_post, send, send_raw};
+use crate::support::http::{Response, SharedService, connect, order_of, raw_post, send, send_raw};
 
 fn id_of(order: &Value) -> &str {
     order["id"].as_str().expect("an order has an id")
@@ -30,26 +30,26 @@ fn time_of(order: &Value, field: &str) -> OffsetDateTime {
     OffsetDateTime::parse(text, &Rfc3339).expect("times are written as RFC 3339 has them")
 }
 
-async fn get(orders: &Lone, path: &str) -> Value {
-    let answer = send(orders.get(path)).await;
-    assert_eq!(answer.status, 200, "{path} is answered {answer:?}");
-    answer.json()
+async fn get(orders: &SharedService, path: &str) -> Value {
+    let response = send(orders.get(path)).await;
+    assert_eq!(response.status, 200, "{path} returned {response:?}");
+    response.json()
 }
 
-async fn cancel(orders: &Lone, id: &str) -> Answer {
+async fn cancel(orders: &SharedService, id: &str) -> Response {
     send(orders.post(&format!("/orders/{id}/cancel"))).await
 }
 
 #[tokio::test]
-async fn a_placed_order_is_answered_whole_and_found_at_its_location() {
-    let orders = Lone::order_service().await;
+async fn a_placed_order_is_returned_in_full_and_found_at_its_location() {
+    let orders = SharedService::order_service().await;
     let body = order_of(Uuid::new_v4());
-    let answer = send(orders.post("/orders").json(&body)).await;
-    assert_eq!(answer.status, 201, "{answer:?}");
-    assert_eq!(answer.header("content-type"), Some("application/json"));
-    assert_eq!(answer.header("idempotency-replayed"), None);
+    let response = send(orders.post("/orders").json(&body)).await;
+    assert_eq!(response.status, 201, "{response:?}");
+    assert_eq!(response.header("content-type"), Some("application/json"));
+    assert_eq!(response.header("idempotency-replayed"), None);
 
-    let order = answer.json();
+    let order = response.json();
     let fields: BTreeSet<&str> = order.as_object().expect("an order is an object").keys().map(|key| &**key).collect();
     let expected = ["created_at", "customer_id", "id", "status", "total", "updated_at", "version"];
     assert_eq!(fields, BTreeSet::from(expected));
@@ -59,14 +59,14 @@ async fn a_placed_order_is_answered_whole_and_found_at_its_location() {
     assert!(age.abs() < WAIT_TIMEOUT, "{order}");
     assert_eq!(order["created_at"], order["updated_at"]);
 
-    let location = answer.header("location").expect("what is created has a location");
+    let location = response.header("location").expect("what is created has a location");
     assert_eq!(location, format!("/orders/{}", id_of(&order)));
     assert_eq!(get(&orders, location).await, order);
 }
 
 #[tokio::test]
 async fn an_order_and_its_event_are_written_together() {
-    let orders = Lone::order_service().await;
+    let orders = SharedService::order_service().await;
     let body = order_of(Uuid::new_v4());
     let order = orders.place(&body).await;
     let event = sqlx::query_as::<_, (String, i64, String, i32, Value, bool)>(
@@ -80,7 +80,7 @@ async fn an_order_and_its_event_are_written_together() {
 
 #[tokio::test]
 async fn an_unknown_path_or_id_is_not_found() {
-    let orders = Lone::order_service().await;
+    let orders = SharedService::order_service().await;
     let unknown = Uuid::new_v4();
     for path in ["/", "/order", "/orders/", "/ORDERS", "/health/status", "/metrics", "/orders/a/b/c"] {
         send(orders.get(path)).await.problem(404);
@@ -89,16 +89,16 @@ async fn an_unknown_path_or_id_is_not_found() {
     for id in not_ids.into_iter().map(str::to_owned).chain([unknown.to_string(), "0".repeat(5000)]) {
         for (method, path) in [("GET", format!("/orders/{id}")), ("POST", format!("/orders/{id}/cancel"))] {
             let request = format!("{method} {path} HTTP/1.1\r\nhost: test\r\nconnection: close\r\n\r\n");
-            let answer = send_raw(orders.service(), request.as_bytes()).await;
-            assert_eq!(answer.status, 404, "{path} is answered {answer:?}");
-            answer.problem(404);
+            let response = send_raw(orders.service(), request.as_bytes()).await;
+            assert_eq!(response.status, 404, "{path} returned {response:?}");
+            response.problem(404);
         }
     }
 }
 
 #[tokio::test]
 async fn an_unsupported_method_is_refused_with_the_allowed_ones() {
-    let orders = Lone::order_service().await;
+    let orders = SharedService::order_service().await;
     let id = Uuid::new_v4();
     let (order, cancel) = (format!("/orders/{id}"), format!("/orders/{id}/cancel"));
     for (path, allowed) in [("/orders", "GET,HEAD,POST"), (&order, "GET,HEAD"), (&cancel, "POST")] {
@@ -107,9 +107,10 @@ async fn an_unsupported_method_is_refused_with_the_allowed_ones() {
                 continue;
             }
             let method = Method::from_bytes(method.as_bytes()).unwrap();
-            let answer = send(orders.request(method, path)).await;
-            answer.problem(405);
-            let mut allow: Vec<&str> = answer.header("allow").expect("a 405 says what is allowed").split(',').collect();
+            let response = send(orders.request(method, path)).await;
+            response.problem(405);
+            let mut allow: Vec<&str> =
+                response.header("allow").expect("a 405 says what is allowed").split(',').collect();
             allow.sort_unstable();
             assert_eq!(allow.join(","), allowed, "{path}");
         }
@@ -118,50 +119,50 @@ async fn an_unsupported_method_is_refused_with_the_allowed_ones() {
 
 #[tokio::test]
 async fn a_correlation_id_is_accepted_or_created_and_always_returned() {
-    let orders = Lone::order_service().await;
+    let orders = SharedService::order_service().await;
     for id in ["a", "request-7", "!#$%&'*+-.^_`|~/\\\"<>[]{}", &"x".repeat(128)] {
         for path in ["/orders", "/nowhere", "/orders/1", "/orders?limit=0"] {
-            let answer = send(orders.get(path).header("x-request-id", id)).await;
-            assert_eq!(answer.header("x-request-id"), Some(id));
+            let response = send(orders.get(path).header("x-request-id", id)).await;
+            assert_eq!(response.header("x-request-id"), Some(id));
         }
-        let answer = send(orders.post("/orders").header("x-request-id", id)).await;
-        assert_eq!((answer.status, answer.header("x-request-id")), (415, Some(id)));
+        let response = send(orders.post("/orders").header("x-request-id", id)).await;
+        assert_eq!((response.status, response.header("x-request-id")), (415, Some(id)));
     }
 
-    let mut made = BTreeSet::new();
+    let mut generated = BTreeSet::new();
     let long = "x".repeat(129);
     for id in [&b""[..], b"two words", b"tab\there", b"caf\xc3\xa9", b"\xff", long.as_bytes()] {
         let value = HeaderValue::from_bytes(id).unwrap();
-        let answer = send(orders.get("/orders").header("x-request-id", value)).await;
-        made.insert(answer.header("x-request-id").expect("one is made").to_owned());
+        let response = send(orders.get("/orders").header("x-request-id", value)).await;
+        generated.insert(response.header("x-request-id").expect("one is generated").to_owned());
     }
     let twice = orders.get("/orders").header("x-request-id", "one").header("x-request-id", "two");
-    made.insert(send(twice).await.header("x-request-id").expect("one is made").to_owned());
-    made.insert(send(orders.get("/nowhere")).await.header("x-request-id").expect("one is made").to_owned());
-    assert_eq!(made.len(), 8, "each request has its own: {made:?}");
-    assert!(made.iter().all(|id| id.parse::<Uuid>().is_ok()), "none is what was sent: {made:?}");
+    generated.insert(send(twice).await.header("x-request-id").expect("one is generated").to_owned());
+    generated.insert(send(orders.get("/nowhere")).await.header("x-request-id").expect("one is generated").to_owned());
+    assert_eq!(generated.len(), 8, "each request has its own: {generated:?}");
+    assert!(generated.iter().all(|id| id.parse::<Uuid>().is_ok()), "none is what was sent: {generated:?}");
 }
 
 #[tokio::test]
 async fn every_event_carries_its_requests_correlation_id_and_trace() {
-    let orders = Lone::order_service().await;
+    let orders = SharedService::order_service().await;
     let trace = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
     let place = orders.post("/orders").header("x-request-id", "placing").header("traceparent", trace);
     let order = send(place.json(&order_of(Uuid::new_v4()))).await.json();
     let cancel = orders.post(&format!("/orders/{}/cancel", id_of(&order)));
-    let answer = send(cancel.header("traceparent", "not a trace")).await;
-    let made = answer.header("x-request-id").expect("one is made");
+    let response = send(cancel.header("traceparent", "not a trace")).await;
+    let generated = response.header("x-request-id").expect("one is generated");
 
     let headers = "SELECT headers FROM outbox_events WHERE aggregate_id = $1::text ORDER BY aggregate_sequence";
     let headers = sqlx::query_scalar::<_, Value>(headers).bind(id_of(&order));
     let headers = headers.fetch_all(&mut orders.db().await).await.unwrap();
-    let expected = [json!({"correlationid": "placing", "traceparent": trace}), json!({"correlationid": made})];
+    let expected = [json!({"correlationid": "placing", "traceparent": trace}), json!({"correlationid": generated})];
     assert_eq!(headers, expected);
 }
 
 #[tokio::test]
 async fn orders_are_listed_newest_first_and_by_customer_and_status() {
-    let orders = Lone::order_service().await;
+    let orders = SharedService::order_service().await;
     let (customer, other) = (Uuid::new_v4(), Uuid::new_v4());
     let mut placed = Vec::new();
     for _ in 0..3 {
@@ -196,7 +197,7 @@ async fn orders_are_listed_newest_first_and_by_customer_and_status() {
 }
 
 /// Follows the cursors from the first page to the last. `between` runs before each page.
-async fn pages(orders: &Lone, filter: &str, mut between: impl AsyncFnMut()) -> Vec<Vec<String>> {
+async fn pages(orders: &SharedService, filter: &str, mut between: impl AsyncFnMut()) -> Vec<Vec<String>> {
     let mut pages = Vec::new();
     let mut after = String::new();
     loop {
@@ -212,7 +213,7 @@ async fn pages(orders: &Lone, filter: &str, mut between: impl AsyncFnMut()) -> V
 
 #[tokio::test]
 async fn every_order_is_on_one_page_while_new_ones_arrive() {
-    let orders = Lone::order_service().await;
+    let orders = SharedService::order_service().await;
     let customer = Uuid::new_v4();
     let mut placed = Vec::new();
     for _ in 0..17 {
@@ -232,13 +233,13 @@ async fn every_order_is_on_one_page_while_new_ones_arrive() {
 
 #[tokio::test]
 async fn orders_of_the_same_instant_are_on_one_page_each() {
-    let orders = Lone::order_service().await;
+    let orders = SharedService::order_service().await;
     let customer = Uuid::new_v4();
     let insert = "INSERT INTO orders (id, customer_id, status, amount, currency, version, created_at)
                   SELECT gen_random_uuid(), $1, 'paid', 1, 'EUR', 1, '2001-01-01' FROM generate_series(1, 7)
                   RETURNING id::text";
-    let inserting = sqlx::query_scalar::<_, String>(insert).bind(customer);
-    let mut inserted = inserting.fetch_all(&mut orders.db().await).await.unwrap();
+    let query = sqlx::query_scalar::<_, String>(insert).bind(customer);
+    let mut inserted = query.fetch_all(&mut orders.db().await).await.unwrap();
     inserted.sort_unstable_by(|one, other| other.cmp(one));
     for filter in [format!("customer_id={customer}"), format!("customer_id={customer}&status=paid")] {
         let seen = pages(&orders, &format!("{filter}&limit=2"), async || {}).await;
@@ -254,7 +255,7 @@ async fn orders_of_the_same_instant_are_on_one_page_each() {
 
 #[tokio::test]
 async fn a_page_holds_the_limit_and_a_cursor_only_if_more_orders_follow() {
-    let orders = Lone::order_service().await;
+    let orders = SharedService::order_service().await;
     let customer = Uuid::new_v4();
     join_all((0..21).map(|_| async { orders.place(&order_of(customer)).await })).await;
     for (limit, size, is_last) in [
@@ -271,7 +272,7 @@ async fn a_page_holds_the_limit_and_a_cursor_only_if_more_orders_follow() {
 
 #[tokio::test]
 async fn an_invalid_query_is_refused() {
-    let orders = Lone::order_service().await;
+    let orders = SharedService::order_service().await;
     let unknown = Uuid::new_v4();
     let after_unknown = format!("after={unknown}");
     for query in [
@@ -304,15 +305,15 @@ async fn an_invalid_query_is_refused() {
         "=",
     ] {
         let request = format!("GET /orders?{query} HTTP/1.1\r\nhost: test\r\nconnection: close\r\n\r\n");
-        let answer = send_raw(orders.service(), request.as_bytes()).await;
-        assert_eq!(answer.status, 400, "{query} is answered {answer:?}");
-        answer.problem(400);
+        let response = send_raw(orders.service(), request.as_bytes()).await;
+        assert_eq!(response.status, 400, "{query} returned {response:?}");
+        response.problem(400);
     }
 }
 
 #[tokio::test]
 async fn a_resource_without_parameters_refuses_every_parameter() {
-    let orders = Lone::order_service().await;
+    let orders = SharedService::order_service().await;
     let customer = Uuid::new_v4();
     let order = orders.place(&order_of(customer)).await;
     let path = format!("/orders/{}", id_of(&order));
@@ -330,16 +331,16 @@ async fn a_resource_without_parameters_refuses_every_parameter() {
 
 #[tokio::test]
 async fn many_simultaneous_cancellations_cancel_an_order_once() {
-    let orders = Lone::order_service().await;
+    let orders = SharedService::order_service().await;
     let placed = orders.place(&order_of(Uuid::new_v4())).await;
     let id = id_of(&placed);
-    let answers = join_all((0..20).map(|_| cancel(&orders, id))).await;
+    let responses = join_all((0..20).map(|_| cancel(&orders, id))).await;
     let again = cancel(&orders, id).await.json();
     assert_eq!((&again["status"], &again["version"]), (&json!("cancelled"), &json!(2)));
     assert!(time_of(&again, "updated_at") > time_of(&placed, "updated_at"));
     assert_eq!(again["created_at"], placed["created_at"]);
-    for answer in answers {
-        assert_eq!((answer.status, answer.json()), (200, again.clone()));
+    for response in responses {
+        assert_eq!((response.status, response.json()), (200, again.clone()));
     }
     assert_eq!(get(&orders, &format!("/orders/{id}")).await, again);
     let events = "SELECT event_type FROM outbox_events WHERE aggregate_id = $1::text ORDER BY aggregate_sequence";
@@ -354,15 +355,15 @@ async fn the_state_of_its_payment_decides_if_an_order_can_be_cancelled() {
         send(test_support::http_client().post(pair.orders[0].url(&format!("/orders/{id}/cancel")))).await
     };
     let (paid, declined) = (pair.place(12500, "EUR").await, pair.place(12513, "EUR").await);
-    pair.order_becomes(declined.id, "declined").await;
+    pair.await_status(declined.id, "declined").await;
     cancel(declined.id).await.problem(409);
     let after = pair.order(declined.id).await;
     assert_eq!((after.status.as_str(), after.version), ("declined", 2), "a refusal changes nothing");
 
-    let before = pair.order_becomes(paid.id, "paid").await;
+    let before = pair.await_status(paid.id, "paid").await;
     assert_eq!(before.version, 2);
     assert_eq!(cancel(paid.id).await.json()["version"], 3);
-    let refunded = pair.order_becomes(paid.id, "refunded").await;
+    let refunded = pair.await_status(paid.id, "refunded").await;
     assert_eq!(refunded.version, 4);
     let again = cancel(paid.id).await;
     assert_eq!(
@@ -373,7 +374,7 @@ async fn the_state_of_its_payment_decides_if_an_order_can_be_cancelled() {
 
 #[tokio::test]
 async fn half_a_request_writes_nothing_and_delays_no_other_client() {
-    let orders = Lone::order_service().await;
+    let orders = SharedService::order_service().await;
     let customer = Uuid::new_v4();
     let request = raw_post(order_of(customer).to_string().as_bytes(), "");
     let head = request.windows(4).position(|four| four == b"\r\n\r\n").expect("a request has a head") + 4;
@@ -388,7 +389,7 @@ async fn half_a_request_writes_nothing_and_delays_no_other_client() {
 
 #[tokio::test]
 async fn a_request_without_a_waiting_client_is_written_at_most_once() {
-    let orders = Lone::order_service().await;
+    let orders = SharedService::order_service().await;
     for n in 0..20 {
         let (customer, key) = (Uuid::new_v4(), Uuid::new_v4().to_string());
         let body = order_of(customer).to_string();
@@ -400,7 +401,7 @@ async fn a_request_without_a_waiting_client_is_written_at_most_once() {
 
         let written = orders.orders_and_events_of(customer).await;
         assert!(written == (0, 0) || written == (1, 1), "half a write: {written:?}");
-        // Asking again brings the order, whichever it was, and never a second one.
+        // Either way, a retry yields exactly one order.
         let again = send(orders.post("/orders").header("idempotency-key", &key).json(&order_of(customer))).await;
         assert_eq!(again.status, 201, "{again:?}");
         assert_eq!(orders.orders_and_events_of(customer).await, (1, 1));
@@ -408,8 +409,8 @@ async fn a_request_without_a_waiting_client_is_written_at_most_once() {
 }
 
 #[tokio::test]
-async fn a_write_runs_to_its_end_though_its_client_has_hung_up() {
-    let orders = Lone::order_service().await;
+async fn a_write_completes_after_its_client_disconnects() {
+    let orders = SharedService::order_service().await;
     let order = orders.place(&order_of(Uuid::new_v4())).await;
     let id = id_of(&order);
     // While this lock is held, the cancellation waits in the middle of its transaction.

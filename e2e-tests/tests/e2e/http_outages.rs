@@ -8,13 +8,13 @@ use futures::future::join_all;
 use outbox_core::append;
 use serde_json::{Value, json};
 use sqlx::{Connection, PgConnection};
-use test_support::{eventually, http_client};
+use test_support::{await_rows, eventually, http_client};
 use tokio::task::JoinSet;
 use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
-use crate::support::health::{becomes_ready, becomes_unready};
-use crate::support::http::{Answer, order_of, send, start_without_broker};
+use crate::support::health::{await_ready, await_unready};
+use crate::support::http::{Response, order_of, send, start_without_broker};
 use test_support::things::{ThingHappened, context};
 
 /// The default of the setting of this name.
@@ -24,20 +24,21 @@ const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);
 const CONNECTIONS_FOR_WRITES: i64 = 8;
 
 /// A client gets 503 within this time, with any kind of outage.
-const TURNED_AWAY_WITHIN: Duration = Duration::from_secs(10);
+const REJECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
-async fn get(url: String) -> Answer {
+async fn get(url: String) -> Response {
     send(http_client().get(url)).await
 }
 
-async fn post(service: &Service, customer: Uuid, key: &str) -> Answer {
+async fn post(service: &Service, customer: Uuid, key: &str) -> Response {
     let request = http_client().post(service.url("/orders")).header("idempotency-key", key);
     send(request.json(&order_of(customer))).await
 }
 
-/// Every kind of request to either service is turned away with a 503 that says when to come back.
-async fn assert_turned_away(pair: &Pair, customer: Uuid, key: &str) {
-    let (orders, payments) = (&pair.orders[0], &pair.payments[0]);
+/// Asserts that every endpoint returns 503 with `Retry-After`.
+async fn assert_unavailable(pair: &Pair, customer: Uuid, key: &str) {
+    let orders = &pair.orders[0];
+    let payments = &pair.payments[0];
     let started = Instant::now();
     let reads = [
         orders.url("/orders"),
@@ -48,19 +49,19 @@ async fn assert_turned_away(pair: &Pair, customer: Uuid, key: &str) {
     let writes = join_all((0..20).map(|_| post(orders, customer, key)));
     let cancel = send(http_client().post(orders.url(&format!("/orders/{customer}/cancel"))));
     let (reads, writes, cancel) = tokio::join!(join_all(reads.map(get)), writes, cancel);
-    for answer in reads.into_iter().chain(writes).chain([cancel]) {
-        answer.problem(503);
-        let seconds: u32 = answer.header("retry-after").unwrap().parse().expect("it says when, in seconds");
+    for response in reads.into_iter().chain(writes).chain([cancel]) {
+        response.problem(503);
+        let seconds: u32 = response.header("retry-after").unwrap().parse().expect("it says when, in seconds");
         assert!((1..=60).contains(&seconds));
     }
-    assert!(started.elapsed() < TURNED_AWAY_WITHIN, "it took {:?}", started.elapsed());
+    assert!(started.elapsed() < REJECTION_TIMEOUT, "it took {:?}", started.elapsed());
 }
 
-/// Asks until the service takes the order, which may then be there once only.
-async fn is_taken(pair: &Pair, customer: Uuid, key: &str) -> Value {
+/// Also asserts that the order is stored once.
+async fn place_with_retries(pair: &Pair, customer: Uuid, key: &str) -> Value {
     let order = eventually(WAIT_TIMEOUT, "orders are taken again", async || {
-        let answer = post(&pair.orders[0], customer, key).await;
-        if answer.status == 201 { Ok(answer.json()) } else { Err(answer) }
+        let response = post(&pair.orders[0], customer, key).await;
+        if response.status == 201 { Ok(response.json()) } else { Err(response) }
     })
     .await;
     let count = "SELECT count(*) FROM orders WHERE customer_id = $1";
@@ -69,53 +70,55 @@ async fn is_taken(pair: &Pair, customer: Uuid, key: &str) -> Value {
     order
 }
 
-/// After SIGTERM each service stops within its grace period, even if a server does not answer.
-async fn stop_in_good_order(pair: &Pair) {
+/// After SIGTERM each service stops within its grace period, even if a server does not respond.
+async fn assert_graceful_shutdown(pair: &Pair) {
     for service in pair.orders.iter().chain(&pair.payments) {
         let status = service.terminate(SHUTDOWN_GRACE).await.unwrap();
-        assert_eq!(status.code(), Some(0), "{}", service.last_words());
+        assert_eq!(status.code(), Some(0), "{}", service.log_tail());
     }
 }
 
-async fn becomes_paid(pair: &Pair, order: &Value) {
-    pair.order_becomes(order["id"].as_str().unwrap().parse().unwrap(), "paid").await;
+async fn await_paid(pair: &Pair, order: &Value) {
+    pair.await_status(order["id"].as_str().unwrap().parse().unwrap(), "paid").await;
 }
 
 #[tokio::test]
 #[ignore = "long drill"]
 async fn without_a_database_clients_get_503_until_it_returns() {
     let pair = Pair::builder().own_servers().start().await;
-    let (customer, key) = (Uuid::new_v4(), "while-it-is-stopped");
+    let customer = Uuid::new_v4();
+    let key = "while-it-is-stopped";
 
     pair.postgres().stop().await.unwrap();
-    assert_turned_away(&pair, customer, key).await;
-    becomes_unready(&pair.orders[0], "database").await;
-    becomes_unready(&pair.payments[0], "database").await;
+    assert_unavailable(&pair, customer, key).await;
+    await_unready(&pair.orders[0], "database").await;
+    await_unready(&pair.payments[0], "database").await;
     pair.postgres().restart().await.unwrap();
-    let order = is_taken(&pair, customer, key).await;
-    becomes_paid(&pair, &order).await;
-    becomes_ready(&pair).await;
+    let order = place_with_retries(&pair, customer, key).await;
+    await_paid(&pair, &order).await;
+    await_ready(&pair).await;
 
-    // A database that is there and does not answer is as much away.
-    let (customer, key) = (Uuid::new_v4(), "while-it-is-frozen");
+    // A frozen database is an outage too.
+    let customer = Uuid::new_v4();
+    let key = "while-it-is-frozen";
     pair.postgres().freeze().await.unwrap();
-    assert_turned_away(&pair, customer, key).await;
-    becomes_unready(&pair.orders[0], "database").await;
+    assert_unavailable(&pair, customer, key).await;
+    await_unready(&pair.orders[0], "database").await;
     pair.postgres().thaw().await.unwrap();
-    let order = is_taken(&pair, customer, key).await;
-    becomes_paid(&pair, &order).await;
-    becomes_ready(&pair).await;
+    let order = place_with_retries(&pair, customer, key).await;
+    await_paid(&pair, &order).await;
+    await_ready(&pair).await;
 
     pair.postgres().freeze().await.unwrap();
-    stop_in_good_order(&pair).await;
+    assert_graceful_shutdown(&pair).await;
 }
 
 #[tokio::test]
 async fn orders_placed_without_a_broker_are_paid_when_it_returns() {
     let pair = Pair::builder().own_servers().start().await;
     pair.nats.kill().await.unwrap();
-    becomes_unready(&pair.orders[0], "broker").await;
-    becomes_unready(&pair.payments[0], "broker").await;
+    await_unready(&pair.orders[0], "broker").await;
+    await_unready(&pair.payments[0], "broker").await;
 
     let mut orders = Vec::new();
     for _ in 0..10 {
@@ -127,16 +130,16 @@ async fn orders_placed_without_a_broker_are_paid_when_it_returns() {
 
     pair.nats.restart().await.unwrap();
     for order in orders {
-        pair.order_becomes(order.id, "paid").await;
+        pair.await_status(order.id, "paid").await;
     }
-    becomes_ready(&pair).await;
+    await_ready(&pair).await;
 
     pair.nats.freeze().await.unwrap();
-    stop_in_good_order(&pair).await;
+    assert_graceful_shutdown(&pair).await;
 }
 
 #[tokio::test]
-async fn a_service_started_without_a_database_answers_503_until_it_comes() {
+async fn a_service_started_without_a_database_returns_503_until_it_comes() {
     let pair = Pair::builder().own_servers().start().await;
     let customer = Uuid::new_v4();
     for service in [&pair.orders[0], &pair.payments[0]] {
@@ -145,11 +148,11 @@ async fn a_service_started_without_a_database_answers_503_until_it_comes() {
     pair.postgres().stop().await.unwrap();
     for service in [&pair.orders[0], &pair.payments[0]] {
         service.restart().await.unwrap();
-        becomes_unready(service, "start").await;
+        await_unready(service, "start").await;
     }
-    assert_turned_away(&pair, customer, "a-key").await;
+    assert_unavailable(&pair, customer, "a-key").await;
     pair.postgres().restart().await.unwrap();
-    becomes_ready(&pair).await;
+    await_ready(&pair).await;
     assert_eq!(post(&pair.orders[0], customer, "a-key").await.status, 201);
 }
 
@@ -157,10 +160,10 @@ async fn a_service_started_without_a_database_answers_503_until_it_comes() {
 async fn requests_that_pile_up_do_not_keep_the_relay_from_the_database() {
     let pair = Pair::builder().setting("DATABASE_POOL", "20").setting("DATABASE_LOCK_TIMEOUT", "30s").start().await;
     let paid = pair.place(100, "EUR").await;
-    pair.order_becomes(paid.id, "paid").await;
+    pair.await_status(paid.id, "paid").await;
 
-    let mut held = pair.orders_db.begin().await.unwrap();
-    sqlx::query("LOCK TABLE idempotency_keys").execute(&mut *held).await.unwrap();
+    let mut lock = pair.orders_db.begin().await.unwrap();
+    sqlx::query("LOCK TABLE idempotency_keys").execute(&mut *lock).await.unwrap();
     let requests: Vec<_> = (0..100)
         .map(|n| {
             let request = http_client().post(pair.orders[0].url("/orders")).header("idempotency-key", n.to_string());
@@ -185,16 +188,10 @@ async fn requests_that_pile_up_do_not_keep_the_relay_from_the_database() {
 
     let event = append(&mut tx, Uuid::now_v7(), 1, &ThingHappened(json!({})), &context()).await.unwrap();
     tx.commit().await.unwrap();
-    eventually(WAIT_TIMEOUT, "the event is published and has taken effect", async || {
-        let processed = sqlx::query_scalar("SELECT count(*) FROM processed_events WHERE event_id = $1").bind(event);
-        match processed.fetch_one(&pair.payments_db).await.unwrap() {
-            1 => Ok(()),
-            other => Err::<(), i64>(other),
-        }
-    })
-    .await;
+    await_rows(&pair.payments_db, &format!("SELECT count(*) FROM processed_events WHERE event_id = '{event}'"), &["1"])
+        .await;
     assert_eq!(connections_in_wait().await, CONNECTIONS_FOR_WRITES, "they do still");
-    held.rollback().await.unwrap();
+    lock.rollback().await.unwrap();
     for request in requests {
         let status = request.await.unwrap().status;
         assert!([201, 503].contains(&status), "{status}");
@@ -202,13 +199,13 @@ async fn requests_that_pile_up_do_not_keep_the_relay_from_the_database() {
 }
 
 #[tokio::test]
-async fn reads_are_answered_while_writes_wait_for_a_lock() {
+async fn reads_are_served_while_writes_wait_for_a_lock() {
     let (service, database) = start_without_broker("order-service", &[("DATABASE_LOCK_TIMEOUT", "30s")]).await;
     let order = post(&service, Uuid::new_v4(), "before").await.json();
     let mut db = PgConnection::connect(&database).await.unwrap();
     let mut watch = PgConnection::connect(&database).await.unwrap();
-    let mut held = db.begin().await.unwrap();
-    sqlx::query("LOCK TABLE outbox_events").execute(&mut *held).await.unwrap();
+    let mut lock = db.begin().await.unwrap();
+    sqlx::query("LOCK TABLE outbox_events").execute(&mut *lock).await.unwrap();
     let service = Arc::new(service);
     let writes: Vec<_> = (0..50)
         .map(|n| {
@@ -230,29 +227,29 @@ async fn reads_are_answered_while_writes_wait_for_a_lock() {
     // A read that needed one of these connections would time out with 503.
     let path = format!("/orders/{}", order["id"].as_str().unwrap());
     for path in ["/orders", &path].repeat(10) {
-        let answer = get(service.url(path)).await;
-        assert_eq!(answer.status, 200, "{answer:?}");
+        let response = get(service.url(path)).await;
+        assert_eq!(response.status, 200, "{response:?}");
     }
-    held.rollback().await.unwrap();
+    lock.rollback().await.unwrap();
     for write in writes {
         let status = write.await.unwrap().status;
         assert!([201, 503].contains(&status), "{status}");
     }
 }
 
-/// A client with less patience than the service never sees the 503 that would turn readiness red.
+/// These clients disconnect before the 503 that would fail readiness.
 #[tokio::test]
-async fn clients_that_give_up_on_a_locked_table_turn_readiness_red() {
+async fn clients_that_give_up_on_a_locked_table_fail_readiness() {
     let (service, database) = start_without_broker("order-service", &[]).await;
     let mut db = PgConnection::connect(&database).await.unwrap();
-    let mut held = db.begin().await.unwrap();
-    sqlx::query("LOCK TABLE orders").execute(&mut *held).await.unwrap();
+    let mut lock = db.begin().await.unwrap();
+    sqlx::query("LOCK TABLE orders").execute(&mut *lock).await.unwrap();
     let request = http_client().post(service.url("/orders")).json(&order_of(Uuid::new_v4()));
     let impatient = request.timeout(Duration::from_secs(2)).send().await;
     assert!(impatient.is_err_and(|error| error.is_timeout()));
-    becomes_unready(&service, "requests").await;
-    held.rollback().await.unwrap();
-    eventually(WAIT_TIMEOUT, "requests are answered again", async || {
+    await_unready(&service, "requests").await;
+    lock.rollback().await.unwrap();
+    eventually(WAIT_TIMEOUT, "requests succeed again", async || {
         let ready = get(service.admin_url("/health/status")).await;
         if ready.json()["reasons"]["requests"].is_null() { Ok(()) } else { Err(ready.body) }
     })
@@ -264,13 +261,13 @@ async fn an_overloaded_service_sheds_requests_and_stores_exactly_the_accepted_or
     // Two connections for writes, so 32 writes in flight.
     let (service, database) = start_without_broker("order-service", &[("DATABASE_POOL", "5")]).await;
     let mut db = PgConnection::connect(&database).await.unwrap();
-    let mut held = db.begin().await.unwrap();
-    sqlx::query("LOCK TABLE orders").execute(&mut *held).await.unwrap();
+    let mut lock = db.begin().await.unwrap();
+    sqlx::query("LOCK TABLE orders").execute(&mut *lock).await.unwrap();
     let http = http_client();
-    let mut requests: JoinSet<Answer> =
+    let mut requests: JoinSet<Response> =
         (0..100).map(|_| send(http.post(service.url("/orders")).json(&order_of(Uuid::new_v4())))).collect();
     let mut responses = vec![requests.join_next().await.unwrap().unwrap()];
-    held.rollback().await.unwrap();
+    lock.rollback().await.unwrap();
     responses.extend(requests.join_all().await);
 
     let (accepted, rejected): (Vec<_>, Vec<_>) = responses.into_iter().partition(|response| response.status == 201);

@@ -9,12 +9,13 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use uuid::Uuid;
 
-use crate::support::http::{Lone, send, send_raw};
+use crate::support::http::{SharedService, send, send_raw};
 use crate::support::orders::event_of;
 
 /// Reads a payment both ways, which must show the same, and checks its form.
 async fn payment_of(pair: &Pair, order: Uuid) -> Value {
-    let (http, service) = (http_client(), &pair.payments[0]);
+    let http = http_client();
+    let service = &pair.payments[0];
     let found = send(http.get(service.url(&format!("/payments?order_id={order}")))).await;
     assert_eq!((found.status, found.header("content-type")), (200, Some("application/json")), "{found:?}");
     assert!(found.header("x-request-id").is_some());
@@ -37,29 +38,29 @@ async fn a_payment_is_found_by_its_id_and_by_its_order_in_each_of_its_states() {
     let pair = Pair::start().await;
     let (order, declined) = (pair.place(12500, "EUR").await, pair.place(12513, "CHF").await);
 
-    pair.order_becomes(order.id, "paid").await;
+    pair.await_status(order.id, "paid").await;
     let payment = payment_of(&pair, order.id).await;
     assert_eq!((&payment["status"], &payment["version"]), (&json!("captured"), &json!(1)));
     assert_eq!((&payment["reason"], &payment["amount"]), (&Value::Null, &json!({"amount": 12500, "currency": "EUR"})));
-    // A payment's id is the id of the event that asked for it.
+    // A payment's id is the id of the event that requested it.
     assert_eq!(payment["id"], json!(event_of(&pair, order.id, "OrderCreated").await));
 
-    pair.order_becomes(declined.id, "declined").await;
+    pair.await_status(declined.id, "declined").await;
     let payment = payment_of(&pair, declined.id).await;
     assert_eq!((&payment["status"], &payment["version"]), (&json!("declined"), &json!(1)));
     assert_eq!(payment["reason"], "insufficient_funds");
     assert_eq!(payment["amount"], json!({"amount": 12513, "currency": "CHF"}));
 
     pair.cancel(order.id).await;
-    pair.order_becomes(order.id, "refunded").await;
+    pair.await_status(order.id, "refunded").await;
     let payment = payment_of(&pair, order.id).await;
     assert_eq!((&payment["status"], &payment["version"]), (&json!("refunded"), &json!(2)));
     assert_eq!((&payment["reason"], &payment["amount"]), (&Value::Null, &json!({"amount": 12500, "currency": "EUR"})));
 }
 
 #[tokio::test]
-async fn a_payment_that_is_not_there_is_not_found() {
-    let payments = Lone::payment_service().await;
+async fn an_unknown_payment_is_not_found() {
+    let payments = SharedService::payment_service().await;
     let unknown = Uuid::new_v4();
     send(payments.get(&format!("/payments/{unknown}"))).await.problem(404);
     send(payments.get(&format!("/payments?order_id={unknown}"))).await.problem(404);
@@ -73,8 +74,8 @@ async fn a_payment_that_is_not_there_is_not_found() {
 }
 
 #[tokio::test]
-async fn payments_are_asked_for_by_one_order_that_is_a_uuid() {
-    let payments = Lone::payment_service().await;
+async fn a_payment_query_needs_exactly_one_valid_order_id() {
+    let payments = SharedService::payment_service().await;
     let id = Uuid::new_v4();
     let (twice, more) = (format!("?order_id={id}&order_id={id}"), format!("?order_id={id}&status=captured"));
     let one = format!("/{id}?status=captured");
@@ -82,29 +83,29 @@ async fn payments_are_asked_for_by_one_order_that_is_a_uuid() {
         ["", "?", "?order=1", "?order_id=", "?order_id=1", "?order_id=%00", "?order_id=%ff", &twice, &more, &one];
     for query in wrong {
         let request = format!("GET /payments{query} HTTP/1.1\r\nhost: test\r\nconnection: close\r\n\r\n");
-        let answer = send_raw(payments.service(), request.as_bytes()).await;
-        assert_eq!(answer.status, 400, "{query} is answered {answer:?}");
-        answer.problem(400);
+        let response = send_raw(payments.service(), request.as_bytes()).await;
+        assert_eq!(response.status, 400, "{query} returned {response:?}");
+        response.problem(400);
     }
 }
 
 #[tokio::test]
 async fn payments_can_only_be_read() {
-    let payments = Lone::payment_service().await;
+    let payments = SharedService::payment_service().await;
     for path in ["/payments", &format!("/payments/{}", Uuid::new_v4())] {
         for method in ["POST", "PUT", "PATCH", "DELETE", "OPTIONS"] {
-            let answer = send(payments.request(method.parse().unwrap(), path)).await;
-            answer.problem(405);
-            assert_eq!(answer.header("allow"), Some("GET,HEAD"));
+            let response = send(payments.request(method.parse().unwrap(), path)).await;
+            response.problem(405);
+            assert_eq!(response.header("allow"), Some("GET,HEAD"));
         }
     }
 }
 
 #[tokio::test]
 async fn the_correlation_id_of_a_read_is_returned() {
-    let payments = Lone::payment_service().await;
+    let payments = SharedService::payment_service().await;
     for path in ["/payments", "/payments/1", "/nowhere"] {
-        let answer = send(payments.get(path).header("x-request-id", "mine")).await;
-        assert_eq!(answer.header("x-request-id"), Some("mine"));
+        let response = send(payments.get(path).header("x-request-id", "mine")).await;
+        assert_eq!(response.header("x-request-id"), Some("mine"));
     }
 }

@@ -1,5 +1,5 @@
-//! Administrators work on the database under running services: they move tables, revoke rights, migrate columns, close
-//! the database. Events are not blamed, clients are told to come back, and readiness says why nothing moves.
+//! Database maintenance under running services: events use up no attempts, clients get 503, and readiness gives the
+//! reason.
 
 use std::time::{Duration, Instant};
 
@@ -10,18 +10,17 @@ use test_support::{Nats, Postgres, eventually, free_port, http_client};
 use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
-use crate::support::health::{becomes_ready, becomes_unready};
-use crate::support::http::{answers, order_of, send, try_send};
-use crate::support::load::{no_event_is_blamed, unforgiving, while_orders_come};
+use crate::support::health::{await_ready, await_unready};
+use crate::support::http::{await_listening, order_of, send, try_send};
+use crate::support::load::{assert_no_failed_attempts, single_attempt_pair, under_load};
 use crate::support::role::start_as_services;
 use test_support::rows::run;
 
-/// Readiness turns red within this time while work fails.
-const RED_WITHIN: Duration = Duration::from_secs(10);
+/// Readiness fails within this time while work fails.
+const UNREADY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Waits until readiness is red with this text in one of its reasons.
-async fn is_red_with(service: &Service, text: &str) {
-    eventually(RED_WITHIN, &format!("readiness says: {text}"), async || {
+async fn await_unready_reason(service: &Service, text: &str) {
+    eventually(UNREADY_TIMEOUT, &format!("readiness says: {text}"), async || {
         // A service that has just been started may not listen yet.
         let ready = try_send(http_client().get(service.admin_url("/health/status")))
             .await
@@ -35,7 +34,7 @@ async fn is_red_with(service: &Service, text: &str) {
 #[ignore = "long drill"]
 async fn tables_and_rights_that_are_gone_for_a_while_cost_no_event_an_attempt() {
     let postgres = Postgres::start().await.unwrap();
-    let pair = start_as_services(&postgres, unforgiving()).await;
+    let pair = start_as_services(&postgres, single_attempt_pair()).await;
     let faults = [
         (&pair.payments_db, "ALTER TABLE payments RENAME TO away", "ALTER TABLE away RENAME TO payments", "away"),
         (
@@ -51,21 +50,21 @@ async fn tables_and_rights_that_are_gone_for_a_while_cost_no_event_an_attempt() 
             "permission denied",
         ),
     ];
-    let (placed, ()) = while_orders_come(&pair, async {
+    let (placed, ()) = under_load(&pair, async {
         for (db, begin, end, reason) in faults {
             let service = if std::ptr::eq(db, &pair.orders_db) { &pair.orders[0] } else { &pair.payments[0] };
             run(db, begin).await;
-            is_red_with(service, if reason == "away" { "does not exist" } else { reason }).await;
+            await_unready_reason(service, if reason == "away" { "does not exist" } else { reason }).await;
             run(db, end).await;
-            becomes_ready(&pair).await;
+            await_ready(&pair).await;
         }
     })
     .await;
-    pair.all_is_well(&placed.orders).await;
-    no_event_is_blamed(&pair).await;
+    pair.assert_guarantees(&placed.orders).await;
+    assert_no_failed_attempts(&pair).await;
     for service in [&pair.orders[0], &pair.payments[0]] {
         let lines = service.log().lines().count();
-        assert!(lines < 60, "it said {lines} lines\n{}", service.last_words());
+        assert!(lines < 60, "it logged {lines} lines\n{}", service.log_tail());
     }
 }
 
@@ -91,7 +90,7 @@ async fn an_event_that_fails_alone_is_a_dead_letter_while_others_are_paid() {
 
     eventually(WAIT_TIMEOUT, "it is a dead letter", async || {
         let paid = pair.place(100, "EUR").await.id;
-        pair.order_becomes(paid, "paid").await;
+        pair.await_status(paid, "paid").await;
         match dead().await {
             1 => Ok(()),
             dead => Err(dead),
@@ -99,12 +98,12 @@ async fn an_event_that_fails_alone_is_a_dead_letter_while_others_are_paid() {
     })
     .await;
     assert_eq!(pair.order(refused).await.status, "pending");
-    becomes_ready(&pair).await;
+    await_ready(&pair).await;
 }
 
 #[tokio::test]
 async fn services_recover_from_migrations_without_a_restart() {
-    let pair = unforgiving().start().await;
+    let pair = single_attempt_pair().start().await;
     let place_and_pay = async || {
         // More than one session has prepared its statements. A stale one responds with 503 until it is replaced.
         for id in futures::future::join_all((0..10).map(|_| pair.place_with_retries(100))).await {
@@ -136,8 +135,8 @@ async fn services_recover_from_migrations_without_a_restart() {
         run(&pair.payments_db, migration).await;
         place_and_pay().await;
     }
-    no_event_is_blamed(&pair).await;
-    becomes_ready(&pair).await;
+    assert_no_failed_attempts(&pair).await;
+    await_ready(&pair).await;
 }
 
 #[tokio::test]
@@ -156,7 +155,7 @@ async fn services_started_during_maintenance_wait_for_its_end() {
         }
     }
     for service in &services {
-        becomes_unready(service, "start").await;
+        await_unready(service, "start").await;
     }
     sqlx::raw_sql("ALTER DATABASE closed ALLOW_CONNECTIONS true").execute(&mut admin).await.unwrap();
     sqlx::raw_sql("CREATE DATABASE missing").execute(&mut admin).await.unwrap();
@@ -171,12 +170,12 @@ async fn a_program_without_any_server_is_alive_at_once() {
     let settings = [("DATABASE_URL", away("postgres")), ("NATS_URL", away("nats"))];
     let settings = settings.each_ref().map(|(variable, value)| (*variable, &**value));
     for program in ["order-service", "payment-service", "outbox-relay"] {
-        becomes_unready(&Service::start(program, &settings).await.unwrap(), "start").await;
+        await_unready(&Service::start(program, &settings).await.unwrap(), "start").await;
     }
 }
 
 #[tokio::test]
-async fn readiness_is_red_while_clients_cannot_place_orders() {
+async fn readiness_fails_while_clients_cannot_place_orders() {
     let pair = Pair::start().await;
     let service = &pair.orders[0];
     let place = async || send(http_client().post(service.url("/orders")).json(&order_of(Uuid::new_v4()))).await;
@@ -194,15 +193,15 @@ async fn readiness_is_red_while_clients_cannot_place_orders() {
         ),
     ] {
         run(&pair.orders_db, begin).await;
-        // One client is enough, and none has to come back for it to turn green.
+        // One request fails readiness. Recovery needs no further request.
         place().await.problem(503);
-        becomes_unready(service, "requests").await;
+        await_unready(service, "requests").await;
         run(&pair.orders_db, end).await;
         service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
         assert_eq!(place().await.status, 201);
     }
     let errors = service.log().lines().filter(|line| line.contains("ERROR")).count();
-    assert_eq!(errors, 0, "{}", service.last_words());
+    assert_eq!(errors, 0, "{}", service.log_tail());
 }
 
 #[tokio::test]
@@ -225,7 +224,7 @@ async fn a_new_service_is_unready_while_requests_fail_and_not_after_one_failure(
     }
     run(&db, "ALTER TABLE parcels RENAME TO away").await;
     create().await.problem(503);
-    becomes_unready(&service, "requests").await;
+    await_unready(&service, "requests").await;
     run(&db, "ALTER TABLE away RENAME TO parcels").await;
     service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
 }
@@ -251,20 +250,20 @@ async fn readiness_names_why_the_broker_delivers_or_takes_nothing() {
     stream.create_consumer(other).await.unwrap();
     let settings = [("DATABASE_URL", &*database), ("NATS_URL", nats.url())];
     let service = Service::start("payment-service", &settings).await.unwrap();
-    answers(&service).await;
-    is_red_with(&service, "maximum consumers limit reached").await;
+    await_listening(&service).await;
+    await_unready_reason(&service, "maximum consumers limit reached").await;
     stream.delete_consumer("other").await.unwrap();
     service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
 
     let until = time::OffsetDateTime::now_utc() + Duration::from_hours(1);
     stream.pause_consumer("payment-service", until).await.unwrap();
-    is_red_with(&service, "paused").await;
+    await_unready_reason(&service, "paused").await;
     stream.resume_consumer("payment-service").await.unwrap();
     service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
 }
 
 #[tokio::test]
-async fn readiness_is_red_while_a_full_stream_refuses_events() {
+async fn readiness_fails_while_a_full_stream_refuses_events() {
     let pair = Pair::builder().order_setting("STREAM_MAX_BYTES", "2000").start().await;
     let mut orders: Vec<Value> = Vec::new();
     for _ in 0..5 {
@@ -272,12 +271,12 @@ async fn readiness_is_red_while_a_full_stream_refuses_events() {
         assert_eq!(order.status, 201);
         orders.push(order.json());
     }
-    is_red_with(&pair.orders[0], "maximum bytes exceeded").await;
+    await_unready_reason(&pair.orders[0], "maximum bytes exceeded").await;
     let jetstream = pair.nats.jetstream().await.unwrap();
     let config = jetstream.get_stream("ORDERS").await.unwrap().cached_info().config.clone();
     jetstream.update_stream(async_nats::jetstream::stream::Config { max_bytes: -1, ..config }).await.unwrap();
-    becomes_ready(&pair).await;
+    await_ready(&pair).await;
     for order in orders {
-        pair.order_becomes(order["id"].as_str().unwrap().parse().unwrap(), "paid").await;
+        pair.await_status(order["id"].as_str().unwrap().parse().unwrap(), "paid").await;
     }
 }

@@ -1,8 +1,8 @@
-//! Metrics: every one is there, with its labels, once what it measures has happened.
+//! Metrics: every one exists, with its labels, once what it measures has happened.
 
 use std::collections::BTreeSet;
 
-use e2e_tests::{Pair, Provider, Reply, Service};
+use e2e_tests::{MockGateway, Pair, Reply, Service};
 use service_kit::telemetry::metrics::{self, Kind, Metric};
 use sqlx::{Connection, PgConnection, raw_sql};
 use test_support::{eventually, http_client};
@@ -14,7 +14,6 @@ use crate::support::http::{connect, start_without_broker};
 use crate::support::monitoring::all_metrics;
 use crate::support::orders::{event_of, publish_order_event};
 
-/// A line of a page of metrics.
 struct Series<'a> {
     metric: &'a Metric,
     labels: BTreeSet<&'a str>,
@@ -22,7 +21,7 @@ struct Series<'a> {
     value: f64,
 }
 
-/// The series on a page; each must be of a metric in the table, and a histogram is told by its count.
+/// Parses a scrape, panicking on undeclared metrics. `_count` represents a histogram.
 fn series(page: &str) -> Vec<Series<'_>> {
     let lines = page.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
     let read = |line| {
@@ -37,26 +36,25 @@ fn series(page: &str) -> Vec<Series<'_>> {
         // What stands between the values: `a=`, `,b=`, `}`.
         let names = labels.split('"').step_by(2).map(|between| between.trim_matches([',', '=', '}', ' ']));
         let labels = names.filter(|name| !name.is_empty() && *name != "le").collect();
-        let is_told = metric.kind != Kind::Histogram || name.ends_with("_count");
-        is_told.then(|| Series { metric, labels, text, value: value.parse().expect("a number") })
+        let is_included = metric.kind != Kind::Histogram || name.ends_with("_count");
+        is_included.then(|| Series { metric, labels, text, value: value.parse().expect("a number") })
     };
     lines.filter_map(read).collect()
 }
 
-/// A row that retention cannot remove, because a forgotten session has locked it.
-async fn forget_a_transaction(pair: &Pair) -> PgConnection {
-    let mut forgotten = PgConnection::connect(&pair.orders_url).await.unwrap();
+/// Locks an expired row, so that retention cannot delete it.
+async fn open_idle_transaction(pair: &Pair) -> PgConnection {
+    let mut idle = PgConnection::connect(&pair.orders_url).await.unwrap();
     let old = "INSERT INTO idempotency_keys (key, request, order_id, created_at)
                SELECT 'old', '{}', id, now() - interval '30 days' FROM orders LIMIT 1";
-    raw_sql(old).execute(&mut forgotten).await.unwrap();
-    raw_sql("BEGIN; SELECT FROM idempotency_keys FOR UPDATE").execute(&mut forgotten).await.unwrap();
-    forgotten
+    raw_sql(old).execute(&mut idle).await.unwrap();
+    raw_sql("BEGIN; SELECT FROM idempotency_keys FOR UPDATE").execute(&mut idle).await.unwrap();
+    idle
 }
 
-/// A loss on record, and events of which one cannot be sent, one is behind it, one waits for its time, and one's
-/// lease is taken away whenever a relay has got it.
-async fn get_events_into_trouble(pair: &Pair) {
-    let trouble = "
+/// Inserts an incident and four events: unpublishable, blocked, scheduled, and one that always loses its lease.
+async fn insert_stuck_events(pair: &Pair) {
+    let sql = "
         INSERT INTO data_loss_incidents (incident_id, kind, stream, first_sequence, last_sequence, events, resolved_at)
             VALUES (gen_random_uuid(), 'stream_purged', 'ORDERS', 1, 1, 1, now());
         CREATE FUNCTION take_the_lease() RETURNS trigger LANGUAGE plpgsql AS
@@ -76,17 +74,17 @@ async fn get_events_into_trouble(pair: &Pair) {
         SELECT event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at,
                CASE WHEN aggregate_type = 'later' THEN now() + interval '1 hour' ELSE now() END
         FROM event";
-    raw_sql(trouble).execute(&pair.orders_db).await.unwrap();
+    raw_sql(sql).execute(&pair.orders_db).await.unwrap();
 }
 
-async fn page_of(service: &Service) -> String {
+async fn scrape(service: &Service) -> String {
     http_client().get(service.admin_url("/metrics")).send().await.unwrap().text().await.unwrap()
 }
 
 #[tokio::test]
 async fn every_metric_appears_with_its_labels_once_its_cause_happened() {
-    // Asked again after an answer that passes: something is parked, and retried.
-    let provider = Provider::start(|call| match (call.attempt, call.amount()) {
+    // The transient error parks an event for a retry.
+    let gateway = MockGateway::start(|call| match (call.attempt, call.amount()) {
         (1, 300) => Reply::Status(503),
         (_, 400) => Reply::Status(402),
         (_, 500) => Reply::Declined("no"),
@@ -97,7 +95,7 @@ async fn every_metric_appears_with_its_labels_once_its_cause_happened() {
         .own_servers()
         .setting("RELAY", "cdc")
         .order_setting("RELAY_LEASE", "6s")
-        .payment_setting("PAYMENT_GATEWAY_URL", provider.url())
+        .payment_setting("PAYMENT_GATEWAY_URL", gateway.url())
         .payment_setting("GATEWAY_TIMEOUT", "10m")
         .payment_setting("CONSUMER_ACK_WAIT", "15m")
         .payment_setting("CONSUMER_PREFETCH", "10")
@@ -105,27 +103,26 @@ async fn every_metric_appears_with_its_labels_once_its_cause_happened() {
         .start()
         .await;
     let order = pair.place(200, "EUR").await.id;
-    pair.order_becomes(order, "paid").await;
-    let _forgotten = forget_a_transaction(&pair).await;
-    // Retention looks when it starts, and every minute. The relay cannot read the log again, because the forgotten
-    // transaction is older than its slot.
+    pair.await_status(order, "paid").await;
+    let _idle = open_idle_transaction(&pair).await;
+    // Retention runs at startup. CDC cannot resume, because the idle transaction blocks the new slot.
     pair.orders[0].kill().await.unwrap();
     pair.orders[0].restart().await.unwrap();
     pair.orders[0].wait_until_ready(WAIT_TIMEOUT).await.unwrap();
 
     for amount in [200, 300] {
         let order = pair.place(amount, "EUR").await.id;
-        pair.order_becomes(order, "paid").await;
+        pair.await_status(order, "paid").await;
         pair.cancel(order).await;
-        pair.order_becomes(order, "refunded").await;
+        pair.await_status(order, "refunded").await;
     }
     pair.place(400, "EUR").await;
     let declined = pair.place(500, "EUR").await.id;
-    pair.order_becomes(declined, "declined").await;
+    pair.await_status(declined, "declined").await;
     publish_order_event(&pair, event_of(&pair, order, "OrderCreated").await, order, 1, "1").await;
     publish_order_event(&pair, Uuid::now_v7(), Uuid::now_v7(), 2, "1").await;
-    get_events_into_trouble(&pair).await;
-    let all_of_it = [
+    insert_stuck_events(&pair).await;
+    let expected_series = [
         r#"outbox_events{state="failed"}"#,
         r#"outbox_events{state="blocked"}"#,
         r#"outbox_events{state="scheduled"}"#,
@@ -149,13 +146,13 @@ async fn every_metric_appears_with_its_labels_once_its_cause_happened() {
     ];
 
     // Now the consumer's handler hangs, and messages come until some are left with the broker.
-    provider.hold();
+    gateway.hold();
     let mut metrics = BTreeSet::new();
     let mut seen = BTreeSet::new();
     eventually(WAIT_TIMEOUT * 2, "every metric has shown something else than 0", async || {
         pair.place(100, "EUR").await;
         for service in pair.orders.iter().chain(&pair.payments) {
-            for Series { metric, labels, text, value } in series(&page_of(service).await) {
+            for Series { metric, labels, text, value } in series(&scrape(service).await) {
                 assert_eq!(labels, metric.labels.iter().copied().collect(), "{text}");
                 if value > 0.0 {
                     metrics.insert(metric.name);
@@ -166,10 +163,10 @@ async fn every_metric_appears_with_its_labels_once_its_cause_happened() {
         // `output` has the cause of the first one, and `alerts` those of the others.
         let elsewhere = [metrics::LOG_DROPPED, payment_service::metrics::UNREFUNDED_CHARGES];
         let caused = all_metrics().map(|metric| metric.name).filter(|name| !elsewhere.contains(name));
-        let metrics_left = caused.filter(|name| !metrics.contains(name));
-        let series_left = all_of_it.into_iter().filter(|series| !seen.contains(*series));
-        let left: Vec<&str> = metrics_left.chain(series_left).collect();
-        if left.is_empty() { Ok(()) } else { Err(format!("{left:?} of {seen:#?}")) }
+        let missing_metrics = caused.filter(|name| !metrics.contains(name));
+        let missing_series = expected_series.into_iter().filter(|series| !seen.contains(*series));
+        let remaining: Vec<&str> = missing_metrics.chain(missing_series).collect();
+        if remaining.is_empty() { Ok(()) } else { Err(format!("{remaining:?} of {seen:#?}")) }
     })
     .await;
 }
@@ -178,10 +175,10 @@ async fn every_metric_appears_with_its_labels_once_its_cause_happened() {
 async fn labels_are_route_templates_and_never_ids() {
     let pair = Pair::start().await;
     let order = pair.place(100, "EUR").await.id;
-    pair.order_becomes(order, "paid").await;
+    pair.await_status(order, "paid").await;
     let http = http_client();
     let _ = http.get(pair.orders[0].url("/no/such/path")).send().await.unwrap();
-    let text = page_of(&pair.orders[0]).await;
+    let text = scrape(&pair.orders[0]).await;
     assert!(text.contains("route=\"/orders/{id}\""), "{text}");
     assert!(!text.contains(&order.to_string()) && !text.contains("/no/such/path"));
 }
@@ -212,7 +209,7 @@ async fn send_junk(service: &Service, random: &mut fastrand::Rng) {
         for request in requests {
             let mut client = connect(service).await;
             client.write_all(request.as_bytes()).await.unwrap();
-            assert!(client.read(&mut [0; 1024]).await.unwrap() > 0, "{request} has no answer");
+            assert!(client.read(&mut [0; 1024]).await.unwrap() > 0, "{request} has no response");
         }
     }
 }
@@ -225,12 +222,12 @@ async fn no_part_of_a_request_can_add_series_for_ever() {
     let mut random = fastrand::Rng::with_seed(seed);
     send_junk(&service, &mut random).await;
     let before = eventually(WAIT_TIMEOUT, "the gauges have values", async || {
-        let page = page_of(&service).await;
+        let page = scrape(&service).await;
         if page.contains("\noutbox_events{") && page.contains("\ninbox_dead_letters ") { Ok(page) } else { Err(page) }
     })
     .await;
     send_junk(&service, &mut random).await;
-    let after = page_of(&service).await;
+    let after = scrape(&service).await;
     let texts = |page| series(page).iter().map(|series| series.text.to_owned()).collect::<BTreeSet<_>>();
     assert_eq!(texts(&after), texts(&before), "seed {seed}");
     assert!(after.contains(r#"method="_OTHER""#), "{after}");

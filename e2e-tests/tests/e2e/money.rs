@@ -1,11 +1,11 @@
-//! Money is never kept in silence: a charge has a payment, or goes back, or an operator sees it.
+//! Every charge has a payment, is refunded, or is reported.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use e2e_tests::{Call, Pair, PairBuilder, Provider, Reply};
+use e2e_tests::{Call, MockGateway, Pair, PairBuilder, Reply};
 use serde_json::{Value, json};
-use test_support::{Postgres, eventually, http_client, program};
+use test_support::{Postgres, await_rows, eventually, http_client, program};
 use tokio::process::Command;
 use uuid::Uuid;
 
@@ -13,7 +13,7 @@ use crate::support::WAIT_TIMEOUT;
 use crate::support::orders::{event_of, paid, publish_order_created};
 use crate::support::outboxctl::{Ctl, CtlOutput, capture, kinds};
 
-fn pair(gateway: &Provider) -> PairBuilder {
+fn pair(gateway: &MockGateway) -> PairBuilder {
     Pair::builder()
         .payment_setting("PAYMENT_GATEWAY_URL", gateway.url())
         .payment_setting("CONSUMER_MAX_ATTEMPTS", "2")
@@ -22,11 +22,14 @@ fn pair(gateway: &Provider) -> PairBuilder {
         .payment_setting("REFUND_INTERVAL", "200ms")
 }
 
-/// A gateway that answers some requests with `status` while the switch is on, which it is at first.
-async fn refusing(status: u16, which: impl Fn(&Call) -> bool + Send + Sync + 'static) -> (Provider, Arc<AtomicBool>) {
+/// Fails matching requests with `status` until the returned flag is cleared.
+async fn failing_gateway(
+    status: u16,
+    which: impl Fn(&Call) -> bool + Send + Sync + 'static,
+) -> (MockGateway, Arc<AtomicBool>) {
     let switch = Arc::new(AtomicBool::new(true));
     let is_on = Arc::clone(&switch);
-    let gateway = Provider::start(move |call| match is_on.load(Ordering::Relaxed) && which(call) {
+    let gateway = MockGateway::start(move |call| match is_on.load(Ordering::Relaxed) && which(call) {
         true => Reply::Status(status),
         false => Reply::Done,
     });
@@ -40,13 +43,13 @@ async fn audit_charges(pair: &Pair, gateway_url: &str, flags: &[&str]) -> CtlOut
     capture(audit.env("AUDIT_RECHECK_DELAY", "200ms").output().await.unwrap())
 }
 
-async fn assert_audits_pass(pair: &Pair, gateway: &Provider, charges: usize) {
+async fn assert_audits_pass(pair: &Pair, gateway: &MockGateway, charges: usize) {
     let audit = audit_charges(pair, gateway.url(), &["--json"]).await;
     assert_eq!((audit.code, audit.json()), (0, json!({"charges": charges, "findings": []})));
     Ctl::of_payments(pair).json(&["audit"]).await;
 }
 
-async fn is_dead(pair: &Pair, event: Uuid) -> String {
+async fn await_dead_letter(pair: &Pair, event: Uuid) -> String {
     eventually(WAIT_TIMEOUT, "the event is a dead letter", async || {
         let reason = sqlx::query_scalar("SELECT reason FROM dead_letters WHERE event_id = $1").bind(event);
         reason.fetch_optional(&pair.payments_db).await.unwrap().ok_or("not yet")
@@ -54,40 +57,40 @@ async fn is_dead(pair: &Pair, event: Uuid) -> String {
     .await
 }
 
-/// The requests for money, and the requests to return it, that the gateway fulfilled for an order.
-fn fulfilled(gateway: &Provider, order: Uuid) -> (Vec<Call>, Vec<Call>) {
+/// An order's successful charges and refunds.
+fn fulfilled(gateway: &MockGateway, order: Uuid) -> (Vec<Call>, Vec<Call>) {
     let calls = gateway.effects().into_iter().map(|(key, _)| gateway.calls_of(&key)[0].clone());
     calls.filter(|call| call.json()["order_id"] == json!(order)).partition(|call| !call.is_refund())
 }
 
-async fn is_refunded(pair: &Pair, gateway: &Provider, order: Uuid) {
+async fn await_refund(pair: &Pair, gateway: &MockGateway, order: Uuid) {
     eventually(WAIT_TIMEOUT, "the money is returned", async || {
         let (charges, refunds) = fulfilled(gateway, order);
         if charges.len() == refunds.len() { Ok(()) } else { Err((charges, refunds)) }
     })
     .await;
     // Until then, the service rejects a retry of the event.
-    eventually(WAIT_TIMEOUT, "the refund is recorded", async || {
-        let open = "SELECT count(*) FROM charge_intents WHERE order_id = $1 AND refunded_at IS NULL";
-        let open: i64 = sqlx::query_scalar(open).bind(order).fetch_one(&pair.payments_db).await.unwrap();
-        if open == 0 { Ok(()) } else { Err(open) }
-    })
+    await_rows(
+        &pair.payments_db,
+        &format!("SELECT count(*) FROM charge_intents WHERE order_id = '{order}' AND refunded_at IS NULL"),
+        &["0"],
+    )
     .await;
 }
 
 #[tokio::test]
 async fn a_second_event_for_a_paid_order_is_not_charged() {
-    let gateway = Provider::start(|_| Reply::Done).await;
+    let gateway = MockGateway::start(|_| Reply::Done).await;
     let pair = pair(&gateway).start().await;
     let order = paid(&pair).await;
     let second = publish_order_created(&pair, order.id, json!({"amount": 100, "currency": "EUR"})).await;
-    assert_eq!(is_dead(&pair, second).await, "the order has a payment already");
+    assert_eq!(await_dead_letter(&pair, second).await, "the order has a payment already");
     assert_eq!(gateway.calls().len(), 1, "{:?}", gateway.calls());
 }
 
 #[tokio::test]
 async fn two_events_for_one_order_at_once_take_its_money_once() {
-    let gateway = Provider::start(|_| Reply::Done).await;
+    let gateway = MockGateway::start(|_| Reply::Done).await;
     let pair = pair(&gateway).start().await;
     gateway.hold();
     let order = Uuid::now_v7();
@@ -96,29 +99,29 @@ async fn two_events_for_one_order_at_once_take_its_money_once() {
     }
     eventually(
         WAIT_TIMEOUT,
-        "the gateway is asked",
+        "the gateway is called",
         async || if gateway.calls().is_empty() { Err("not yet") } else { Ok(()) },
     )
     .await;
     gateway.release();
-    eventually(WAIT_TIMEOUT, "one is paid, the others are dead letters", async || {
-        let settled = "SELECT (SELECT count(*) FROM payments), (SELECT count(*) FROM dead_letters)";
-        let settled: (i64, i64) = sqlx::query_as(settled).fetch_one(&pair.payments_db).await.unwrap();
-        if settled == (1, 4) { Ok(()) } else { Err(settled) }
-    })
+    await_rows(
+        &pair.payments_db,
+        "SELECT count(*), (SELECT count(*) FROM dead_letters) AS dead FROM payments",
+        &["1,4"],
+    )
     .await;
     assert_eq!(fulfilled(&gateway, order).0.len(), 1, "{:?}", gateway.calls());
 }
 
 #[tokio::test]
 async fn a_total_that_no_payment_can_have_is_not_charged() {
-    let gateway = Provider::start(|_| Reply::Done).await;
+    let gateway = MockGateway::start(|_| Reply::Done).await;
     let pair = pair(&gateway).start().await;
     for (amount, currency) in
         [(0, "EUR"), (-1, "EUR"), (1 << 53, "EUR"), (i64::MAX, "EUR"), (1, "eur"), (1, "EU\0"), (1, "")]
     {
         let total = json!({"amount": amount, "currency": currency});
-        let reason = is_dead(&pair, publish_order_created(&pair, Uuid::now_v7(), total).await).await;
+        let reason = await_dead_letter(&pair, publish_order_created(&pair, Uuid::now_v7(), total).await).await;
         assert!(reason.starts_with("payload is not a valid OrderCreated"), "{reason}");
     }
     assert_eq!(gateway.calls(), []);
@@ -132,14 +135,14 @@ async fn refuse_payments_of(pair: &Pair, amount: i64) {
 
 #[tokio::test]
 async fn a_charge_whose_payment_is_refused_is_refunded() {
-    let gateway = Provider::start(|_| Reply::Done).await;
+    let gateway = MockGateway::start(|_| Reply::Done).await;
     let pair = pair(&gateway).start().await;
     refuse_payments_of(&pair, 777).await;
     let order = pair.place(777, "EUR").await.id;
     let neighbour = paid(&pair).await.id;
     let created = event_of(&pair, order, "OrderCreated").await;
-    is_dead(&pair, created).await;
-    is_refunded(&pair, &gateway, order).await;
+    await_dead_letter(&pair, created).await;
+    await_refund(&pair, &gateway, order).await;
 
     let (charges, refunds) = fulfilled(&gateway, order);
     assert_eq!(charges[0].key, created.to_string());
@@ -151,32 +154,32 @@ async fn a_charge_whose_payment_is_refused_is_refunded() {
     sqlx::query("ALTER TABLE payments DROP CONSTRAINT refused").execute(&pair.payments_db).await.unwrap();
     let ctl = Ctl::of_payments(&pair);
     ctl.json(&["dead-letters", "retry", &created.to_string(), "--yes"]).await;
-    pair.order_becomes(order, "paid").await;
+    pair.await_status(order, "paid").await;
     assert_eq!(fulfilled(&gateway, order).0.len(), 2);
     assert_audits_pass(&pair, &gateway, 3).await;
 }
 
-/// A gateway repeats its answer to a key. So the answer to a charge that was refunded must pay for nothing.
+/// The gateway replays responses by key, so a refunded charge must not count as payment.
 #[tokio::test]
-async fn no_order_is_paid_with_money_that_went_back() {
-    let (gateway, rejects) = refusing(402, |call| !call.is_refund()).await;
+async fn no_order_is_paid_with_a_refunded_charge() {
+    let (gateway, rejects) = failing_gateway(402, |call| !call.is_refund()).await;
     rejects.store(false, Ordering::Relaxed);
     let pair = pair(&gateway).start().await;
     refuse_payments_of(&pair, 777).await;
     let order = pair.place(777, "EUR").await.id;
     let created = event_of(&pair, order, "OrderCreated").await;
-    is_dead(&pair, created).await;
-    is_refunded(&pair, &gateway, order).await;
+    await_dead_letter(&pair, created).await;
+    await_refund(&pair, &gateway, order).await;
 
     sqlx::query("ALTER TABLE payments DROP CONSTRAINT refused").execute(&pair.payments_db).await.unwrap();
     let ctl = Ctl::of_payments(&pair);
     let retry = async || ctl.json(&["dead-letters", "retry", &created.to_string(), "--yes"]).await;
     rejects.store(true, Ordering::Relaxed);
     retry().await;
-    assert!(is_dead(&pair, created).await.contains("402"));
+    assert!(await_dead_letter(&pair, created).await.contains("402"));
     rejects.store(false, Ordering::Relaxed);
     retry().await;
-    pair.order_becomes(order, "paid").await;
+    pair.await_status(order, "paid").await;
     let (charges, refunds) = fulfilled(&gateway, order);
     assert_eq!((charges.len(), refunds.len()), (2, 1));
     assert_audits_pass(&pair, &gateway, 2).await;
@@ -184,45 +187,45 @@ async fn no_order_is_paid_with_money_that_went_back() {
 
 #[tokio::test]
 async fn a_rejected_refund_succeeds_once_its_cause_is_gone() {
-    let (gateway, rejects) = refusing(422, Call::is_refund).await;
+    let (gateway, rejects) = failing_gateway(422, Call::is_refund).await;
     let pair = pair(&gateway).start().await;
     let order = paid(&pair).await.id;
     pair.cancel(order).await;
     let cancelled = event_of(&pair, order, "OrderCancelled").await;
-    is_dead(&pair, cancelled).await;
+    await_dead_letter(&pair, cancelled).await;
     rejects.store(false, Ordering::Relaxed);
     Ctl::of_payments(&pair).json(&["dead-letters", "retry", &cancelled.to_string(), "--yes"]).await;
-    pair.order_becomes(order, "refunded").await;
+    pair.await_status(order, "refunded").await;
     assert_eq!(fulfilled(&gateway, order).1.len(), 1);
 }
 
 #[tokio::test]
 async fn a_crash_between_a_charge_and_its_refusal_keeps_no_money() {
-    let gateway = Provider::start(|_| Reply::Done).await;
+    let gateway = MockGateway::start(|_| Reply::Done).await;
     let mut pair = pair(&gateway)
         .payment_setting("CRASH_AT", "consumer.after_call:1")
         .payment_setting("CONSUMER_ACK_WAIT", "6s")
         .start()
         .await;
     let order = pair.place(100, "EUR").await.id;
-    tokio::time::timeout(WAIT_TIMEOUT, pair.payments[0].wait_for_end()).await.expect("the point is reached").unwrap();
+    tokio::time::timeout(WAIT_TIMEOUT, pair.payments[0].wait_for_exit()).await.expect("the point is reached").unwrap();
     // While the service is gone, an older release stores another payment of the order.
     let payment = "INSERT INTO payments (id, order_id, status, amount, currency, charge_id, version)
                    VALUES (gen_random_uuid(), $1, 'captured', 100, 'EUR', 'another', 1)";
     sqlx::query(payment).bind(order).execute(&pair.payments_db).await.unwrap();
-    pair.payments[0].start_again_for_good().await.unwrap();
-    is_dead(&pair, event_of(&pair, order, "OrderCreated").await).await;
-    is_refunded(&pair, &gateway, order).await;
+    pair.payments[0].restart_without_crash_point().await.unwrap();
+    await_dead_letter(&pair, event_of(&pair, order, "OrderCreated").await).await;
+    await_refund(&pair, &gateway, order).await;
 }
 
 #[tokio::test]
 async fn a_charge_that_cannot_be_refunded_is_a_problem_until_it_is() {
-    let (gateway, refuses) = refusing(403, Call::is_refund).await;
+    let (gateway, refuses) = failing_gateway(403, Call::is_refund).await;
     let pair = pair(&gateway).start().await;
     refuse_payments_of(&pair, 777).await;
     let order = pair.place(777, "EUR").await.id;
     let created = event_of(&pair, order, "OrderCreated").await;
-    is_dead(&pair, created).await;
+    await_dead_letter(&pair, created).await;
     let ctl = Ctl::of_payments(&pair);
     let charge = format!("charge {created} of 777 EUR for order {order} has no payment and is not refunded");
     eventually(WAIT_TIMEOUT, "status says so", async || {
@@ -236,9 +239,9 @@ async fn a_charge_that_cannot_be_refunded_is_a_problem_until_it_is() {
 
     let charges = gateway.calls_of(&created.to_string()).len();
     refuses.store(false, Ordering::Relaxed);
-    is_refunded(&pair, &gateway, order).await;
+    await_refund(&pair, &gateway, order).await;
     let charges_later = gateway.calls_of(&created.to_string()).len();
-    assert_eq!(charges, charges_later, "the service knows the charge, and does not ask for it again");
+    assert_eq!(charges, charges_later, "the service knows the charge, and does not request it again");
     ctl.json(&["dead-letters", "discard", &created.to_string(), "--yes"]).await;
     eventually(WAIT_TIMEOUT, "no problem is left", async || {
         let status = ctl.run(&["status"]).await;
@@ -249,19 +252,19 @@ async fn a_charge_that_cannot_be_refunded_is_a_problem_until_it_is() {
 
 #[tokio::test]
 async fn audit_compares_every_charge_with_its_payment() {
-    let gateway = Provider::start(|_| Reply::Done).await;
+    let gateway = MockGateway::start(|_| Reply::Done).await;
     let pair = pair(&gateway).start().await;
     let mut orders = Vec::new();
     for _ in 0..12 {
         orders.push(paid(&pair).await.id);
     }
     pair.cancel(orders[0]).await;
-    pair.order_becomes(orders[0], "refunded").await;
+    pair.await_status(orders[0], "refunded").await;
     assert_audits_pass(&pair, &gateway, 12).await;
 
     // A server that does not know the list.
-    let listless = audit_charges(&pair, &pair.orders[0].url(""), &[]).await;
-    assert!(listless.code == 0 && listless.out.contains("does not list its charges"), "{listless:?}");
+    let unsupported = audit_charges(&pair, &pair.orders[0].url(""), &[]).await;
+    assert!(unsupported.code == 0 && unsupported.out.contains("does not list its charges"), "{unsupported:?}");
 
     // The gateway has a charge without a payment, lacks the charge of one payment, and has another amount for a third.
     let stray = Uuid::now_v7();
@@ -284,10 +287,10 @@ async fn audit_compares_every_charge_with_its_payment() {
     assert_eq!((audit.code, json!(found)), (1, expected));
 }
 
-/// Another instance may store the payment while this one asks for the same charge.
+/// Another instance may store the payment while this one requests the same charge.
 #[tokio::test]
 async fn a_charge_whose_payment_is_stored_is_never_refunded() {
-    let gateway = Provider::start(|_| Reply::Done).await;
+    let gateway = MockGateway::start(|_| Reply::Done).await;
     let pair = pair(&gateway).start().await;
     let order = paid(&pair).await;
     let left_over = "
@@ -295,42 +298,36 @@ async fn a_charge_whose_payment_is_stored_is_never_refunded() {
                                        charge_key, refund_key)
         SELECT id, order_id, amount, currency, order_id, 1, id, gen_random_uuid() FROM payments";
     sqlx::query(left_over).execute(&pair.payments_db).await.unwrap();
-    eventually(WAIT_TIMEOUT, "the record of the charge is gone", async || {
-        let count = sqlx::query_scalar("SELECT count(*) FROM charge_intents").fetch_one(&pair.payments_db);
-        let count: i64 = count.await.unwrap();
-        if count == 0 { Ok(()) } else { Err(count) }
-    })
-    .await;
+    await_rows(&pair.payments_db, "SELECT count(*) FROM charge_intents", &["0"]).await;
     let (_, refunds) = fulfilled(&gateway, order.id);
     assert!(refunds.is_empty(), "{refunds:?}");
 }
 
-/// The database from a backup knows neither the charge nor its refund, and asks under the same key again.
+/// The restored database lacks the charge and its refund, so the key is reused.
 #[tokio::test]
-async fn no_order_is_paid_with_money_that_went_back_before_a_restore() {
-    let gateway = Provider::start(|_| Reply::Done).await;
+async fn no_order_is_paid_with_a_refunded_charge_before_a_restore() {
+    let gateway = MockGateway::start(|_| Reply::Done).await;
     let pair = pair(&gateway).start().await;
     paid(&pair).await;
     let postgres = Postgres::shared().await.unwrap();
-    let point = postgres.save_database(&pair.payments_url).await.unwrap();
+    let backup = postgres.save_database(&pair.payments_url).await.unwrap();
     refuse_payments_of(&pair, 777).await;
     let order = pair.place(777, "EUR").await.id;
     let created = event_of(&pair, order, "OrderCreated").await;
-    is_dead(&pair, created).await;
-    is_refunded(&pair, &gateway, order).await;
+    await_dead_letter(&pair, created).await;
+    await_refund(&pair, &gateway, order).await;
 
-    postgres.restore_database(&point).await.unwrap();
-    assert_eq!(is_dead(&pair, created).await, "the gateway has refunded this charge already");
+    postgres.restore_database(&backup).await.unwrap();
+    assert_eq!(await_dead_letter(&pair, created).await, "the gateway has refunded this charge already");
     Ctl::of_payments(&pair).json(&["dead-letters", "retry", &created.to_string(), "--yes"]).await;
-    pair.order_becomes(order, "paid").await;
+    pair.await_status(order, "paid").await;
     let (charges, refunds) = fulfilled(&gateway, order);
     assert_eq!((charges.len(), refunds.len()), (2, 1));
 
-    // Once more. Now the payment is forgotten too, and the same key finds it.
-    postgres.restore_database(&point).await.unwrap();
-    is_dead(&pair, created).await;
+    // Once more. Now the payment is lost too, and the same key finds it.
+    postgres.restore_database(&backup).await.unwrap();
+    await_dead_letter(&pair, created).await;
     Ctl::of_payments(&pair).json(&["dead-letters", "retry", &created.to_string(), "--yes"]).await;
-    eventually(WAIT_TIMEOUT, "the payment is there again", async || pair.payment_of(order).await.ok_or("not yet"))
-        .await;
+    eventually(WAIT_TIMEOUT, "the payment exists again", async || pair.payment_of(order).await.ok_or("not yet")).await;
     assert_eq!(fulfilled(&gateway, order).0.len(), 2, "no money moves again");
 }

@@ -5,13 +5,13 @@ use test_support::rows::count;
 use test_support::{Nats, Proxy, eventually, new_database};
 
 use crate::support::WAIT_TIMEOUT;
-use crate::support::load::{more_orders_are_paid, while_orders_come};
+use crate::support::load::{await_more_paid_orders, under_load};
 
 /// A request in flight may fail, or commit without a response. So clients retry under their idempotency key, and each must
 /// end with exactly one paid order.
 async fn no_order_is_lost(pair: &Pair, fault: impl Future<Output = ()>) {
-    let (placed, ()) = while_orders_come(pair, async {
-        more_orders_are_paid(pair).await;
+    let (placed, ()) = under_load(pair, async {
+        await_more_paid_orders(pair).await;
         fault.await;
         // The load ends before the services recover, so that the backlog does not depend on how long that takes.
         let orders = async || count(&pair.orders_db, "aggregate_sequence = 1").await;
@@ -23,7 +23,7 @@ async fn no_order_is_lost(pair: &Pair, fault: impl Future<Output = ()>) {
         .await;
     })
     .await;
-    pair.all_is_well(&placed.orders).await;
+    pair.assert_guarantees(&placed.orders).await;
 }
 
 #[tokio::test]
@@ -49,8 +49,8 @@ async fn silently_lost_database_connections_are_replaced() {
             sqlx::query(blocked).fetch_one(&pair.payments_db).await
         })
         .await;
-        orders_proxy.lose();
-        payments_proxy.lose();
+        orders_proxy.blackhole();
+        payments_proxy.blackhole();
         lock.commit().await.unwrap();
     })
     .await;
@@ -61,5 +61,5 @@ async fn silently_lost_broker_connections_are_replaced() {
     let nats = Nats::start().await.unwrap();
     let (url, proxy) = Proxy::of(nats.url()).await.unwrap();
     let pair = Pair::builder().broker(nats).setting("NATS_URL", &url).setting("CONSUMER_ACK_WAIT", "6s").start().await;
-    no_order_is_lost(&pair, async { proxy.lose() }).await;
+    no_order_is_lost(&pair, async { proxy.blackhole() }).await;
 }

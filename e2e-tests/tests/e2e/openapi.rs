@@ -1,4 +1,4 @@
-//! The description of each HTTP API, and whether the service does what it says.
+//! The OpenAPI documents.
 
 use e2e_tests::Pair;
 use serde_json::json;
@@ -9,7 +9,7 @@ use crate::support::orders::paid;
 
 #[tokio::test]
 #[ignore = "needs schemathesis"]
-async fn each_service_does_what_its_description_says() {
+async fn each_service_conforms_to_its_openapi_document() {
     let pair = Pair::start().await;
     let order = paid(&pair).await.id;
     let payment = pair.payment_of(order).await.expect("a paid order has a payment").id;
@@ -21,7 +21,7 @@ async fn each_service_does_what_its_description_says() {
 
 #[tokio::test]
 #[ignore = "needs Chromium"]
-async fn the_page_of_an_api_loads_nothing_from_elsewhere() {
+async fn the_api_docs_ui_loads_nothing_from_other_origins() {
     let browser = Browser::start().await;
     let pair = Pair::start().await;
     browser.open(pair.orders[0].url("/docs")).await;

@@ -1,5 +1,4 @@
-//! outboxctl, run as an operator runs it: what it shows, what it changes, and that it changes nothing
-//! before it is told to.
+//! outboxctl arguments, list, show and status.
 
 use std::collections::BTreeSet;
 use std::process::Stdio;
@@ -195,7 +194,7 @@ async fn colours_are_for_people_at_a_terminal_only() {
 async fn show_traces_an_event_from_either_service_by_any_of_its_ids() {
     let pair = Pair::start().await;
     let order = paid(&pair).await.id;
-    pair.all_is_well(&[order].into()).await;
+    pair.assert_guarantees(&[order].into()).await;
     let created = event_of(&pair, order, "OrderCreated").await;
     let correlation: String =
         sqlx::query_scalar("SELECT headers ->> 'correlationid' FROM outbox_events WHERE event_id = $1")
@@ -237,7 +236,7 @@ async fn show_traces_an_event_from_either_service_by_any_of_its_ids() {
 async fn status_of_a_healthy_pair_is_good_and_says_how_far_consumers_are() {
     let pair = Pair::start().await;
     let order = paid(&pair).await.id;
-    pair.all_is_well(&[order].into()).await;
+    pair.assert_guarantees(&[order].into()).await;
     let ctl = Ctl::of_orders(&pair);
     let status = eventually(WAIT_TIMEOUT, "the consumers have acknowledged", async || {
         let output = ctl.run(&["status", "--json"]).await;

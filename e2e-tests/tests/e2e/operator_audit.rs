@@ -18,10 +18,10 @@ use test_support::rows::insert_events;
 use test_support::things::{Outbox, drain, messages};
 
 #[tokio::test]
-async fn an_audit_of_a_healthy_pair_finds_nothing_while_orders_come() {
+async fn an_audit_of_a_healthy_pair_finds_nothing_under_load() {
     let pair = Pair::start().await;
     let (orders, payments) = (Ctl::of_orders(&pair), Ctl::of_payments(&pair));
-    let placing = join_all((0..60).map(async |n| {
+    let load = join_all((0..60).map(async |n| {
         // The orders arrive at a steady pace.
         tokio::time::sleep(Duration::from_millis(n * 25)).await;
         let order = pair.place(if n % 5 == 0 { 113 } else { 100 }, "EUR").await.id;
@@ -30,13 +30,13 @@ async fn an_audit_of_a_healthy_pair_finds_nothing_while_orders_come() {
         }
         order
     }));
-    let auditing = async {
+    let run_audit = async {
         for ctl in [&orders, &payments, &orders] {
             ctl.json(&["audit"]).await;
         }
     };
-    let (placed, ()) = futures::join!(placing, auditing);
-    pair.all_is_well(&placed.into_iter().collect()).await;
+    let (placed, ()) = futures::join!(load, run_audit);
+    pair.assert_guarantees(&placed.into_iter().collect()).await;
     let audit = orders.json(&["audit"]).await;
     assert_eq!(audit["checked"]["order-service: orders"], 60, "{audit}");
     let text = payments.run(&["audit"]).await;
@@ -59,20 +59,21 @@ async fn an_audit_finds_each_kind_of_damage() {
         orders.push(paid(&pair).await.id);
     }
     pair.cancel(orders[5]).await;
-    pair.order_becomes(orders[5], "refunded").await;
-    pair.all_is_well(&orders.iter().copied().collect()).await;
+    pair.await_status(orders[5], "refunded").await;
+    pair.assert_guarantees(&orders.iter().copied().collect()).await;
     // From here on no service repairs anything.
     pair.orders[0].kill().await.unwrap();
     pair.payments[0].kill().await.unwrap();
-    let (db, peer) = (&pair.orders_db, &pair.payments_db);
+    let db = &pair.orders_db;
+    let peer = &pair.payments_db;
     let run = async |db: &PgPool, sql: &'static str, id: Uuid| {
         sqlx::query(sql).bind(id).execute(db).await.unwrap();
     };
 
-    let untold = Uuid::now_v7();
+    let without_event = Uuid::now_v7();
     let insert = "INSERT INTO orders (id, customer_id, status, amount, currency, version)
                   VALUES ($1, gen_random_uuid(), 'pending', 100, 'EUR', 1)";
-    run(db, insert, untold).await;
+    run(db, insert, without_event).await;
 
     let (phantom, phantom_event) = (Uuid::now_v7(), Uuid::now_v7());
     let event = "WITH event AS (
@@ -120,7 +121,7 @@ async fn an_audit_finds_each_kind_of_damage() {
             let ids: BTreeSet<String> = ids.iter().map(Uuid::to_string).collect();
             assert!(kinds.get(kind).is_some_and(|found| ids.is_subset(found)), "{kind} {ids:?} is not in {kinds:#?}");
         };
-        found("row_without_event", &[untold, orders[5]]);
+        found("row_without_event", &[without_event, orders[5]]);
         found("event_without_row", &[phantom]);
         found("event_without_publication", &[phantom_event, unpublished]);
         found("publication_without_effect", &[without_effect]);
@@ -153,24 +154,24 @@ async fn an_audit_ends_in_time_on_a_large_stream_or_a_silent_broker() {
 
     let stop = CancellationToken::new();
     let relay = tokio::spawn(outbox.quick_relay().run(stop.clone()));
-    let writing = async {
+    let writer = async {
         while !stop.is_cancelled() {
             outbox.append(Uuid::now_v7(), 1).await;
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    let auditing = async {
+    let run_audit = async {
         let audit = ctl.json(&["audit"]).await;
         stop.cancel();
         audit
     };
-    let (audit, ()) = futures::join!(auditing, writing);
+    let (audit, ()) = futures::join!(run_audit, writer);
     relay.await.unwrap();
     let checked = |what: &str| audit["checked"][what].as_i64().unwrap();
     let in_stream = format!("{}: events in the stream", outbox.name.name);
     assert!(checked("things: events") > EVENTS && checked(&in_stream) > EVENTS, "{audit}");
 
-    let silencing = async {
+    let freeze = async {
         let stream = outbox.jetstream.get_stream(&outbox.name.name).await.unwrap();
         eventually(WAIT_TIMEOUT, "it reads the stream", async || {
             match stream.get_info().await.unwrap().state.consumer_count {
@@ -181,7 +182,7 @@ async fn an_audit_ends_in_time_on_a_large_stream_or_a_silent_broker() {
         .await;
         nats.freeze().await.unwrap();
     };
-    let (audit, ()) = futures::join!(ctl.run(&["audit"]), silencing);
+    let (audit, ()) = futures::join!(ctl.run(&["audit"]), freeze);
     nats.thaw().await.unwrap();
     assert_eq!((audit.code, audit.out.as_str(), audit.err.lines().count()), (1, "", 1), "{audit:?}");
 }

@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use crate::operator_inbox::with_dead_letters;
 use crate::support::WAIT_TIMEOUT;
-use crate::support::orders::{event_of, is_processed, paid};
+use crate::support::orders::{await_processed, event_of, paid};
 use crate::support::outboxctl::{Ctl, published_outbox, snapshot};
 
 async fn erase(ctl: &Ctl, order: Uuid) -> Value {
@@ -27,14 +27,14 @@ async fn erase(ctl: &Ctl, order: Uuid) -> Value {
 
 #[tokio::test]
 async fn an_erased_aggregate_stays_erased_and_its_later_events_take_effect() {
-    let (pair, is_fixed, orders, _provider) = with_dead_letters().await;
+    let (pair, is_fixed, orders, _gateway) = with_dead_letters().await;
     let producer = Ctl::of_orders(&pair);
     let consumer = Ctl::of_payments(&pair);
     is_fixed.store(true, Ordering::SeqCst);
     consumer.json(&["dead-letters", "discard", "--aggregate", &orders[1].to_string(), "--yes"]).await;
     consumer.json(&["dead-letters", "retry", "--aggregate", &orders[2].to_string(), "--yes"]).await;
-    is_processed(&pair, event_of(&pair, orders[1], "OrderCancelled").await).await;
-    pair.order_becomes(orders[2], "refunded").await;
+    await_processed(&pair, event_of(&pair, orders[1], "OrderCancelled").await).await;
+    pair.await_status(orders[2], "refunded").await;
     producer.json(&["replay", "--aggregate", &orders[0].to_string(), "--yes"]).await;
     let newest = paid(&pair).await.id;
 
@@ -61,10 +61,10 @@ async fn an_erased_aggregate_stays_erased_and_its_later_events_take_effect() {
     assert!(copies.len() == 1 && copies[0].contains(&kept), "{copies:?}");
 
     pair.cancel(newest).await;
-    pair.order_becomes(newest, "refunded").await;
+    pair.await_status(newest, "refunded").await;
     let after_dead_letter = "WITH changed AS (UPDATE orders SET version = 3 WHERE id = $1)
                              SELECT outbox_append('order', $1, 3, 'OrderArchived', '{}')";
-    is_processed(
+    await_processed(
         &pair,
         sqlx::query_scalar(after_dead_letter).bind(orders[0]).fetch_one(&pair.orders_db).await.unwrap(),
     )

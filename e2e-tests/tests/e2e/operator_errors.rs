@@ -1,4 +1,4 @@
-//! outboxctl names what is wrong, and claims only what it knows.
+//! outboxctl error messages.
 
 use std::time::{Duration, Instant};
 
@@ -59,7 +59,7 @@ async fn an_unreachable_server_is_named_with_its_setting() {
 }
 
 #[tokio::test]
-async fn a_database_without_an_outbox_is_called_that() {
+async fn a_database_without_an_outbox_gets_a_specific_error() {
     let url = Postgres::shared().await.unwrap().create_database("empty").await.unwrap();
     let id = Uuid::now_v7().to_string();
     for command in [

@@ -4,65 +4,64 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use e2e_tests::{Pair, Provider, Reply};
+use e2e_tests::{MockGateway, Pair, Reply};
 use serde_json::{Value, json};
-use test_support::eventually;
+use test_support::await_rows;
 use uuid::Uuid;
 
-use crate::support::WAIT_TIMEOUT;
-use crate::support::orders::{event_of, is_processed, publish_order_event};
+use crate::support::orders::{await_processed, event_of, publish_order_event};
 use crate::support::outboxctl::{Ctl, fits_80_columns, kinds, uuid};
 
 /// A pair whose gateway rejects everything until it is fixed, with three orders whose charges are dead
 /// letters, each with a cancellation behind it.
-pub async fn with_dead_letters() -> (Pair, Arc<AtomicBool>, Vec<Uuid>, Provider) {
+pub async fn with_dead_letters() -> (Pair, Arc<AtomicBool>, Vec<Uuid>, MockGateway) {
     let is_fixed = Arc::new(AtomicBool::new(false));
     let fixed = Arc::clone(&is_fixed);
     let script = move |_: &_| if fixed.load(Ordering::SeqCst) { Reply::Done } else { Reply::Status(402) };
-    let provider = Provider::start(script).await;
-    let pair = Pair::builder().payment_setting("PAYMENT_GATEWAY_URL", provider.url()).start().await;
+    let gateway = MockGateway::start(script).await;
+    let pair = Pair::builder().payment_setting("PAYMENT_GATEWAY_URL", gateway.url()).start().await;
     let mut orders = Vec::new();
     for _ in 0..3 {
         let order = pair.place(100, "EUR").await.id;
         pair.cancel(order).await;
         orders.push(order);
     }
-    eventually(WAIT_TIMEOUT, "they are dead, and their successors parked", async || {
-        let count =
-            "SELECT (SELECT count(*) FROM dead_letters), (SELECT count(*) FROM parked_events WHERE reason = 'gap')";
-        let counts: (i64, i64) = sqlx::query_as(count).fetch_one(&pair.payments_db).await.unwrap();
-        if counts == (3, 3) { Ok(()) } else { Err(counts) }
-    })
+    await_rows(
+        &pair.payments_db,
+        "SELECT count(*), (SELECT count(*) FROM dead_letters) AS dead FROM parked_events WHERE reason = 'gap'",
+        &["3,3"],
+    )
     .await;
-    (pair, is_fixed, orders, provider)
+    (pair, is_fixed, orders, gateway)
 }
 
 #[tokio::test]
 async fn a_retried_dead_letter_takes_effect_and_its_successors_after_it() {
-    let (pair, is_fixed, orders, _provider) = with_dead_letters().await;
+    let (pair, is_fixed, orders, _gateway) = with_dead_letters().await;
     let ctl = Ctl::of_payments(&pair);
     let status = ctl.run(&["status"]).await;
     assert_eq!(status.code, 1);
     assert!(status.out.contains("3 dead letters in payment-service: outboxctl dead-letters list"), "{}", status.out);
-    let letters = ctl.json(&["dead-letters", "list"]).await;
-    let aggregates: BTreeSet<Uuid> = letters.as_array().unwrap().iter().map(|l| uuid(&l["aggregate_id"])).collect();
+    let dead_letters = ctl.json(&["dead-letters", "list"]).await;
+    let aggregates: BTreeSet<Uuid> =
+        dead_letters.as_array().unwrap().iter().map(|l| uuid(&l["aggregate_id"])).collect();
     assert_eq!(aggregates, orders.iter().copied().collect());
-    let letter = &letters[0]["dead_letter_id"].as_str().unwrap();
-    let shown = ctl.json(&["dead-letters", "show", letter]).await;
+    let dead_letter = &dead_letters[0]["dead_letter_id"].as_str().unwrap();
+    let shown = ctl.json(&["dead-letters", "show", dead_letter]).await;
     assert_eq!(shown[0][1]["headers"]["ce-type"], "OrderCreated");
     assert!(shown[0][1]["payload"].as_str().unwrap().contains("EUR"), "{shown}");
-    assert!(ctl.run(&["dead-letters", "show", letter]).await.out.contains("ce-type"));
-    for arguments in [&["dead-letters", "list"][..], &["dead-letters", "show", letter], &["status"]] {
+    assert!(ctl.run(&["dead-letters", "show", dead_letter]).await.out.contains("ce-type"));
+    for arguments in [&["dead-letters", "list"][..], &["dead-letters", "show", dead_letter], &["status"]] {
         fits_80_columns(&ctl.run(arguments).await.out);
     }
 
     is_fixed.store(true, Ordering::SeqCst);
-    let (dry, applied) = ctl.dry_run_then_apply(&["dead-letters", "retry", letter]).await;
-    for answer in [dry, applied] {
-        assert_eq!(answer["result"]["resolved"].as_array().unwrap().len(), 1, "{answer}");
+    let (dry, applied) = ctl.dry_run_then_apply(&["dead-letters", "retry", dead_letter]).await;
+    for response in [dry, applied] {
+        assert_eq!(response["result"]["resolved"].as_array().unwrap().len(), 1, "{response}");
     }
     assert_eq!(ctl.last_action().await, ("alice".into(), "dead-letters retry".into(), 1, true));
-    pair.order_becomes(uuid(&letters[0]["aggregate_id"]), "refunded").await;
+    pair.await_status(uuid(&dead_letters[0]["aggregate_id"]), "refunded").await;
 
     // The others, by two operators at once.
     let retry = ["dead-letters", "retry", "--all", "--yes"];
@@ -71,16 +70,16 @@ async fn a_retried_dead_letter_takes_effect_and_its_successors_after_it() {
     let retried: i64 = ctl.actions().await.iter().map(|(_, _, how_many, ..)| how_many).sum();
     assert_eq!(retried, 3);
     for order in &orders {
-        pair.order_becomes(*order, "refunded").await;
+        pair.await_status(*order, "refunded").await;
     }
-    pair.all_is_well(&orders.into_iter().collect()).await;
+    pair.assert_guarantees(&orders.into_iter().collect()).await;
     ctl.json(&["audit"]).await;
     assert_eq!(ctl.run(&["status"]).await.code, 0);
 }
 
 #[tokio::test]
 async fn a_discarded_dead_letter_stays_in_the_audit_log_and_its_successors_continue() {
-    let (pair, _, orders, _provider) = with_dead_letters().await;
+    let (pair, _, orders, _gateway) = with_dead_letters().await;
     let ctl = Ctl::of_payments(&pair);
     let created = event_of(&pair, orders[0], "OrderCreated").await.to_string();
     let whole: Value = sqlx::query_scalar("SELECT to_jsonb(d) FROM dead_letters d WHERE event_id = $1::uuid")
@@ -94,31 +93,26 @@ async fn a_discarded_dead_letter_stays_in_the_audit_log_and_its_successors_conti
     assert_eq!((what.as_str(), how_many), ("dead-letters discard", 1));
     assert_eq!(details["letters"], json!([whole]), "nothing of it is lost");
     let cancelled = event_of(&pair, orders[0], "OrderCancelled").await;
-    is_processed(&pair, cancelled).await;
+    await_processed(&pair, cancelled).await;
     assert_eq!(pair.order(orders[0]).await.status, "cancelled");
     assert_eq!(pair.payment_of(orders[0]).await, None);
     let unknown = ctl.run(&["dead-letters", "discard", &created, "--yes"]).await;
     assert_eq!(unknown.code, 1, "{unknown:?}");
 
-    // What was given up is no loss; what still waits is.
+    // Discarded events are not findings; unresolved ones are.
     let audit = ctl.run(&["audit", "--json", "--audit-recheck-delay=200ms"]).await;
     let lost = &kinds(&audit.json())["publication_without_effect"];
     assert_eq!((audit.code, lost.len()), (1, 4), "two orders' creations, dead, and cancellations, parked: {audit:?}");
     assert!(!lost.contains(&created), "{audit:?}");
     ctl.json(&["dead-letters", "discard", "--all", "--yes"]).await;
     for order in &orders {
-        is_processed(&pair, event_of(&pair, *order, "OrderCancelled").await).await;
+        await_processed(&pair, event_of(&pair, *order, "OrderCancelled").await).await;
     }
     ctl.json(&["audit"]).await;
 }
 
-async fn dead_letters_are(pair: &Pair, expected: i64) {
-    eventually(WAIT_TIMEOUT, &format!("{expected} dead letters"), async || {
-        let count = sqlx::query_scalar("SELECT count(*) FROM dead_letters").fetch_one(&pair.payments_db);
-        let count: i64 = count.await.unwrap();
-        if count == expected { Ok(()) } else { Err(count) }
-    })
-    .await;
+async fn await_dead_letters(pair: &Pair, expected: i64) {
+    await_rows(&pair.payments_db, "SELECT count(*) FROM dead_letters", &[expected.to_string().as_str()]).await;
 }
 
 #[tokio::test]
@@ -130,11 +124,12 @@ async fn dead_letters_are_resolved_in_order_and_malformed_ones_only_discarded() 
     // The second event outlasts its gap deadline. Both have an unknown version.
     let (order, first, second) = (Uuid::now_v7(), Uuid::now_v7(), Uuid::now_v7());
     publish_order_event(&pair, second, order, 2, "9").await;
-    dead_letters_are(&pair, 2).await;
+    await_dead_letters(&pair, 2).await;
     publish_order_event(&pair, first, order, 1, "9").await;
-    dead_letters_are(&pair, 3).await;
+    await_dead_letters(&pair, 3).await;
 
-    let (first, second) = (first.to_string(), second.to_string());
+    let first = first.to_string();
+    let second = second.to_string();
     let early = ctl.run(&["dead-letters", "discard", &second, "--yes"]).await;
     assert_eq!(early.code, 1);
     assert!(early.out.contains("that one comes first"), "{early:?}");
@@ -143,11 +138,11 @@ async fn dead_letters_are_resolved_in_order_and_malformed_ones_only_discarded() 
     assert!(all.out.contains("it can only be discarded"), "{all:?}");
     // Its cause remains, so it becomes a dead letter again.
     ctl.json(&["dead-letters", "retry", &first, "--yes"]).await;
-    dead_letters_are(&pair, 3).await;
+    await_dead_letters(&pair, 3).await;
 
     let discarded = ctl.json(&["dead-letters", "discard", "--all", "--yes"]).await;
     assert_eq!(discarded["result"]["resolved"].as_array().unwrap().len(), 3, "{discarded}");
-    dead_letters_are(&pair, 0).await;
+    await_dead_letters(&pair, 0).await;
     let last: i64 = sqlx::query_scalar("SELECT last_sequence FROM inbox_sequences WHERE aggregate_id = $1::text")
         .bind(order)
         .fetch_one(&pair.payments_db)
@@ -164,13 +159,13 @@ async fn a_dead_letter_behind_missing_events_is_discarded_with_them() {
     let ctl = Ctl::of_payments(&pair);
     let (order, late, successor) = (Uuid::now_v7(), Uuid::now_v7(), Uuid::now_v7());
     publish_order_event(&pair, late, order, 3, "1").await;
-    dead_letters_are(&pair, 1).await;
+    await_dead_letters(&pair, 1).await;
     publish_order_event(&pair, successor, order, 4, "1").await;
 
-    // Its consumer looks at the successor again and again, so that the tables never stand still.
+    // The consumer keeps retrying the successor, so snapshots would differ.
     let discard = ["dead-letters", "discard", &late.to_string()];
     for discard in [&discard[..], &[&discard[..], &["--yes"]].concat()] {
         assert_eq!(ctl.json(discard).await["result"]["given_up"], json!([[format!("order/{order}"), 1, 2]]));
     }
-    is_processed(&pair, successor).await;
+    await_processed(&pair, successor).await;
 }

@@ -1,4 +1,4 @@
-//! An operator can list, show and settle any message that a publisher has sent.
+//! An operator can list, show and resolve any message that a publisher has sent.
 
 use std::collections::BTreeMap;
 
@@ -12,9 +12,9 @@ use uuid::Uuid;
 use crate::support::WAIT_TIMEOUT;
 use crate::support::orders::{event_of, paid};
 use crate::support::outboxctl::Ctl;
-use test_support::odd::{self, OddMessage};
+use test_support::malformed::{self, RawMessage};
 
-const ODD: usize = 300;
+const MALFORMED_COUNT: usize = 300;
 
 /// The creation of an order that does not exist.
 fn order_created() -> WireMessage {
@@ -44,20 +44,21 @@ async fn any_message_can_be_listed_shown_resolved_and_audited() {
     let pair = Pair::start().await;
     let seed: Vec<u8> = std::iter::repeat_with(|| fastrand::u8(..)).take(500_000).collect();
     let mut u = Unstructured::new(&seed);
-    let odd: Vec<_> = (0..ODD).map(|_| OddMessage::any(&mut u, &order_created()).unwrap()).collect();
-    odd::publish(&pair.nats, &odd).await;
+    let messages: Vec<_> = (0..MALFORMED_COUNT).map(|_| RawMessage::any(&mut u, &order_created()).unwrap()).collect();
+    malformed::publish(&pair.nats, &messages).await;
     // Behind all of them.
     let neighbour = paid(&pair).await.id;
 
     let ctl = Ctl::of_payments(&pair);
     // The neighbour may have overtaken them.
-    let letters = eventually(WAIT_TIMEOUT, "many are dead letters", async || {
-        let letters = ctl.json(&["dead-letters", "list"]).await;
-        let count = letters.as_array().unwrap().len();
-        if count > ODD / 10 { Ok(letters) } else { Err(count) }
+    let dead_letters = eventually(WAIT_TIMEOUT, "many are dead letters", async || {
+        let dead_letters = ctl.json(&["dead-letters", "list"]).await;
+        let count = dead_letters.as_array().unwrap().len();
+        if count > MALFORMED_COUNT / 10 { Ok(dead_letters) } else { Err(count) }
     })
     .await;
-    let ids: Vec<&str> = letters.as_array().unwrap().iter().map(|l| l["dead_letter_id"].as_str().unwrap()).collect();
+    let ids: Vec<&str> =
+        dead_letters.as_array().unwrap().iter().map(|l| l["dead_letter_id"].as_str().unwrap()).collect();
     for arguments in [&["dead-letters", "list"][..], &["dead-letters", "list", "--wide"], &["status"]] {
         let output = ctl.run(arguments).await;
         assert!(output.err.is_empty() && !output.out.is_empty(), "{output:?}");
@@ -69,12 +70,12 @@ async fn any_message_can_be_listed_shown_resolved_and_audited() {
     ctl.run(&["dead-letters", "retry", "--all", "--yes", "--json"]).await.json();
     eventually(WAIT_TIMEOUT, "every dead letter is discarded", async || {
         ctl.run(&["dead-letters", "discard", "--all", "--yes", "--json"]).await.json();
-        let left = ctl.json(&["dead-letters", "list"]).await.as_array().unwrap().len();
-        if left == 0 { Ok(()) } else { Err(left) }
+        let remaining = ctl.json(&["dead-letters", "list"]).await.as_array().unwrap().len();
+        if remaining == 0 { Ok(()) } else { Err(remaining) }
     })
     .await;
 
-    // Reading the whole stream works, too. The odd messages are no events of order-service, and the audit says so.
+    // Reading the whole stream works, too. The malformed messages are no events of order-service, and the audit says so.
     let ctl = Ctl::of_orders(&pair);
     let event = event_of(&pair, neighbour, "OrderCreated").await.to_string();
     ctl.json(&["show", &event]).await;

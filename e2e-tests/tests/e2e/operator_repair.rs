@@ -28,9 +28,9 @@ async fn a_requeued_head_lets_its_successors_flow_in_order() {
     assert!(!outbox.state(broken, 2).await.is_due, "what waits behind a failed event is put off");
 
     let (dry, applied) = ctl.dry_run_then_apply(&["requeue", "--aggregate", &broken.to_string()]).await;
-    for answer in [dry, applied] {
-        let result = &answer["result"];
-        assert_eq!((&result["impact"]["events"], &result["successors"]), (&json!(1), &json!(3)), "{answer}");
+    for response in [dry, applied] {
+        let result = &response["result"];
+        assert_eq!((&result["impact"]["events"], &result["successors"]), (&json!(1), &json!(3)), "{response}");
         assert_eq!(result["impact"]["types"][0]["event_type"], "ThingHappened");
     }
     let state = outbox.state(broken, 1).await;
@@ -156,7 +156,7 @@ async fn purge_removes_only_old_published_events() {
 }
 
 #[tokio::test]
-async fn operators_release_and_purge_at_once_beside_retention_and_a_relay() {
+async fn operators_release_and_purge_concurrently_with_retention_and_a_relay() {
     const OLD: i64 = 5_000;
     let outbox = Outbox::new().await;
     let ctl = Ctl::of(&outbox).await;
@@ -170,7 +170,8 @@ async fn operators_release_and_purge_at_once_beside_retention_and_a_relay() {
     let stop = CancellationToken::new();
     let relay = tokio::spawn(outbox.quick_relay().run(stop.clone()));
 
-    let (purge, release) = (["purge", "--yes", "--json"], ["release", "frozen", "--yes", "--json"]);
+    let purge = ["purge", "--yes", "--json"];
+    let release = ["release", "frozen", "--yes", "--json"];
     let retention = Retention::new(outbox.db.clone(), &RetentionConfig::default());
     let (first, second, third, fourth, cleaned) =
         futures::join!(ctl.run(&purge), ctl.run(&purge), ctl.run(&release), ctl.run(&release), retention.run_once());

@@ -21,7 +21,7 @@ use test_support::things::{drain, messages};
 async fn a_replay_inside_the_duplicate_window_has_no_second_effect() {
     let pair = Pair::start().await;
     let orders: BTreeSet<Uuid> = join_all((0..3).map(|_| paid(&pair))).await.iter().map(|order| order.id).collect();
-    let counts = pair.all_is_well(&orders).await;
+    let counts = pair.assert_guarantees(&orders).await;
     let before = snapshot(&pair.orders_db).await;
     let effects = snapshot(&pair.payments_db).await;
     let ctl = Ctl::of_orders(&pair);
@@ -53,7 +53,7 @@ async fn a_replay_inside_the_duplicate_window_has_no_second_effect() {
     assert_eq!(snapshot(&pair.payments_db).await, effects, "no second effect");
     let after = snapshot(&pair.orders_db).await;
     assert_eq!(after["outbox_deliveries"], before["outbox_deliveries"], "what is published stays as it is");
-    assert_eq!(pair.all_is_well(&orders).await, e2e_tests::Counts { duplicates: 3, ..counts });
+    assert_eq!(pair.assert_guarantees(&orders).await, e2e_tests::Counts { duplicates: 3, ..counts });
 }
 
 #[tokio::test]
@@ -106,9 +106,9 @@ async fn a_replay_that_was_stopped_can_be_resumed() {
         "how far it came is in the audit log"
     );
 
-    let go_on = [&replay[..3], &["--after", &last]].concat();
-    assert_eq!(ctl.json(&go_on).await["result"]["impact"]["events"], 60 - sent, "a dry run counts the rest");
-    let rest = ctl.json(&[&go_on[..], &["--yes"]].concat()).await;
+    let resume = [&replay[..3], &["--after", &last]].concat();
+    assert_eq!(ctl.json(&resume).await["result"]["impact"]["events"], 60 - sent, "a dry run counts the rest");
+    let rest = ctl.json(&[&resume[..], &["--yes"]].concat()).await;
     assert_eq!(rest["result"]["replayed"]["sent"], 60 - sent);
     let again = by_aggregate(&outbox.published().await[60..]);
     assert!(again.len() == 20 && again.values().all(|sequences| *sequences == [1, 2, 3]), "{again:?}");
@@ -124,7 +124,7 @@ async fn a_lost_stream_is_republished_and_a_second_run_changes_nothing() {
     outbox.jetstream.delete_stream(name).await.unwrap();
 
     let replay = ctl.run(&["replay", "--since", "1h", "--yes"]).await;
-    assert_eq!((replay.code, replay.err.lines().count()), (1, 1), "a replay does not make the stream: {replay:?}");
+    assert_eq!((replay.code, replay.err.lines().count()), (1, 1), "a replay does not create the stream: {replay:?}");
 
     let (dry, rebuilt) = ctl.dry_run_then_apply(&["republish"]).await;
     assert_eq!((&dry["result"]["events"], &rebuilt["result"]["events"]), (&json!(60), &json!(60)));
@@ -161,13 +161,13 @@ async fn operators_replay_and_republish_at_once_while_a_relay_runs() {
     let stop = CancellationToken::new();
     let relay = tokio::spawn(outbox.quick_relay().run(stop.clone()));
     let new = Uuid::now_v7();
-    let writing = async {
+    let writer = async {
         for sequence in 1..=30 {
             outbox.append(new, sequence).await;
         }
     };
     let replay = ["replay", "--until", "1ms", "--rate", "200", "--yes"];
-    let (one, other, ()) = futures::join!(ctl.json(&replay), ctl.json(&replay), writing);
+    let (one, other, ()) = futures::join!(ctl.json(&replay), ctl.json(&replay), writer);
     let sent = [&one, &other].map(|replay| replay["result"]["replayed"]["sent"].as_i64().unwrap());
     assert!(sent.iter().all(|sent| (60..=90).contains(sent)), "{sent:?}");
     // Each replay in an order of its own, under message ids of its own: event_id and action.
@@ -187,19 +187,13 @@ async fn operators_replay_and_republish_at_once_while_a_relay_runs() {
 
     outbox.jetstream.delete_stream(&outbox.name.name).await.unwrap();
     let rebuild = ["republish", "--yes"];
-    let writing = async {
+    let writer = async {
         for sequence in 31..=60 {
             outbox.append(new, sequence).await;
         }
     };
-    futures::join!(ctl.json(&rebuild), ctl.json(&rebuild), writing);
-    eventually(WAIT_TIMEOUT, "the relay has published the rest", async || {
-        match outbox.count("published_at IS NULL").await {
-            0 => Ok(()),
-            left => Err(left),
-        }
-    })
-    .await;
+    futures::join!(ctl.json(&rebuild), ctl.json(&rebuild), writer);
+    outbox.await_all_published().await;
     stop.cancel();
     relay.await.unwrap();
     let rebuilt = outbox.published().await;

@@ -15,7 +15,7 @@ use test_support::rows::run;
 use test_support::things::Outbox;
 
 /// Waits until status has a problem that contains `line`.
-async fn status_says(ctl: &Ctl, line: &str) {
+async fn await_problem(ctl: &Ctl, line: &str) {
     eventually(WAIT_TIMEOUT, &format!("status says: {line}"), async || {
         let output = ctl.run(&["status", "--json"]).await;
         let is_reported = output.code == 1 && output.json()["problems"].to_string().contains(line);
@@ -32,7 +32,7 @@ async fn events_that_no_relay_publishes_are_a_problem_within_seconds() {
     assert_eq!(ctl.run(&["status"]).await.code, 0, "it has just been appended");
     let age = "UPDATE outbox_deliveries SET created_at = created_at - interval '15 seconds'";
     sqlx::query(age).execute(&outbox.db).await.unwrap();
-    status_says(&ctl, "no relay has published any").await;
+    await_problem(&ctl, "no relay has published any").await;
 }
 
 #[tokio::test]
@@ -44,7 +44,7 @@ async fn due_parked_events_that_no_consumer_takes_are_a_problem() {
                 VALUES ('things', $1::uuid, '/others', $1, 1, 'Other', 'others.Other', '{}', '', 'retry',
                         now() - interval '15 seconds', 'other')";
     sqlx::query(park).bind(Uuid::now_v7()).execute(&outbox.db).await.unwrap();
-    status_says(&ctl, "1 event parked for things and due, but no consumer takes them").await;
+    await_problem(&ctl, "1 event parked for things and due, but no consumer takes them").await;
 }
 
 #[tokio::test]
@@ -58,7 +58,7 @@ async fn a_paused_consumer_is_a_problem_at_once() {
     .await;
     pair.place(100, "EUR").await;
     for ctl in [Ctl::of_orders(&pair), Ctl::of_payments(&pair)] {
-        status_says(&ctl, "payment-service is paused on ORDERS, 1 message behind").await;
+        await_problem(&ctl, "payment-service is paused on ORDERS, 1 message behind").await;
     }
 }
 
@@ -72,7 +72,7 @@ async fn a_consumer_whose_inbox_takes_nothing_is_a_problem() {
         CREATE TRIGGER refuse BEFORE INSERT ON parked_events EXECUTE FUNCTION refuse()";
     run(&pair.payments_db, refuse).await;
     pair.place(100, "EUR").await;
-    status_says(&Ctl::of_payments(&pair), "behind on ORDERS and has made no progress").await;
+    await_problem(&Ctl::of_payments(&pair), "behind on ORDERS and has made no progress").await;
 }
 
 #[tokio::test]
@@ -96,5 +96,5 @@ async fn a_consumer_that_the_broker_refuses_is_a_problem() {
         sqlx::query("SELECT 1 / count(*) FROM inbox_subscriptions").execute(&db).await.map(drop)
     })
     .await;
-    status_says(&Ctl::new(&db, nats.url()), "payment-service has no consumer on ORDERS").await;
+    await_problem(&Ctl::new(&db, nats.url()), "payment-service has no consumer on ORDERS").await;
 }

@@ -18,13 +18,13 @@ use crate::support::http::{order_of, send};
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);
 
 /// order-service with an output of the test's choice.
-struct Loud {
+struct LoggingService {
     child: Child,
     http: String,
     admin: String,
 }
 
-impl Loud {
+impl LoggingService {
     async fn start(output: impl Into<Stdio>) -> Self {
         let database = Postgres::shared().await.unwrap().create_database("loud").await.unwrap();
         let address = || format!("127.0.0.1:{}", free_port());
@@ -36,15 +36,15 @@ impl Loud {
         let service = Self { child, http: format!("http://{http}/orders"), admin: format!("http://{admin}/metrics") };
         let serving = format!("http://{admin}/health/ready");
         eventually(WAIT_TIMEOUT, "the service takes requests", async || {
-            let answer = http_client().get(&serving).send().await.map_err(|error| error.to_string())?;
-            if answer.status().is_success() { Ok(()) } else { Err(answer.status().to_string()) }
+            let response = http_client().get(&serving).send().await.map_err(|error| error.to_string())?;
+            if response.status().is_success() { Ok(()) } else { Err(response.status().to_string()) }
         })
         .await;
         service
     }
 
     /// Sends requests until lines of the log are lost.
-    async fn loses_lines(&self) {
+    async fn await_dropped_lines(&self) {
         eventually(WAIT_TIMEOUT * 2, "lost lines are counted", async || {
             let http = http_client();
             let order = send(http.post(&self.http).json(&order_of(Uuid::new_v4()))).await;
@@ -73,9 +73,9 @@ impl Loud {
 #[tokio::test]
 #[ignore = "long drill: large volumes"]
 async fn an_unread_log_delays_no_request_and_no_shutdown() {
-    let mut service = Loud::start(Stdio::piped()).await;
+    let mut service = LoggingService::start(Stdio::piped()).await;
     let _unread = service.child.stderr.take();
-    service.loses_lines().await;
+    service.await_dropped_lines().await;
     service.stops().await;
 }
 
@@ -84,8 +84,8 @@ async fn a_log_without_a_reader_or_without_space_ends_no_service() {
     let full = File::options().write(true).open("/dev/full").unwrap();
     let (_, closed) = std::io::pipe().unwrap();
     for output in [Stdio::from(full), closed.into()] {
-        let service = Loud::start(output).await;
-        service.loses_lines().await;
+        let service = LoggingService::start(output).await;
+        service.await_dropped_lines().await;
         service.stops().await;
     }
 }

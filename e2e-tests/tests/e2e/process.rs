@@ -1,4 +1,4 @@
-//! The programs as processes: their settings, how they start and how they end.
+//! Settings, startup and shutdown of the programs.
 
 use std::process::Output;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,18 +14,19 @@ use tokio::process::Command;
 use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
-use crate::support::health::becomes_unready;
-use crate::support::http::{answers, connect, order_of, raw_post, read_answer, send, send_raw, start_without_broker};
+use crate::support::health::await_unready;
+use crate::support::http::{
+    await_listening, connect, order_of, raw_post, read_response, send, send_raw, start_without_broker,
+};
 
 const PROGRAMS: [&str; 3] = ["order-service", "payment-service", "outbox-relay"];
 
 /// Far less than the grace period, which a process that ignores the signal would use up.
-const PROMPT: Duration = Duration::from_secs(4);
+const FAST_EXIT_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// A URL that is a good one, though nothing answers there.
-const NOWHERE: (&str, &str) = ("DATABASE_URL", "postgres://stranger:secret@127.0.0.1:1/nothing");
+const UNREACHABLE_DATABASE: (&str, &str) = ("DATABASE_URL", "postgres://stranger:secret@127.0.0.1:1/nothing");
 
-/// Runs a program that is to end by itself, with no more settings than these.
+/// Runs a program to completion with only these settings.
 async fn run(name: &str, arguments: &[&str], settings: &[(&str, &str)]) -> Output {
     let mut command = Command::new(program(name).await.expect("the programs build"));
     command.args(arguments).env_clear().envs(settings.iter().copied()).kill_on_drop(true);
@@ -34,11 +35,11 @@ async fn run(name: &str, arguments: &[&str], settings: &[(&str, &str)]) -> Outpu
 }
 
 /// Runs a program that is to refuse these settings, and returns its only line.
-async fn refusal(name: &str, settings: &[(&str, &str)]) -> String {
+async fn startup_error(name: &str, settings: &[(&str, &str)]) -> String {
     let output = run(name, &[], settings).await;
-    let (said, error) = (text(&output.stdout), text(&output.stderr));
-    assert_eq!(output.status.code(), Some(2), "{name} {settings:?}: {said}{error}");
-    assert_eq!((said.as_str(), error.lines().count()), ("", 1), "{name} {settings:?}: {said}{error}");
+    let (stdout, error) = (text(&output.stdout), text(&output.stderr));
+    assert_eq!(output.status.code(), Some(2), "{name} {settings:?}: {stdout}{error}");
+    assert_eq!((stdout.as_str(), error.lines().count()), ("", 1), "{name} {settings:?}: {stdout}{error}");
     for word in ["panicked", "secret", "Error {", "src/", "RUST_BACKTRACE"] {
         assert!(!error.contains(word), "{name} {settings:?}: {error}");
     }
@@ -111,10 +112,10 @@ async fn an_invalid_setting_is_one_line_that_names_it() {
         let of_services: &[_] = if name == "outbox-relay" { &[] } else { &services };
         let of_payments: &[_] = if name == "payment-service" { &payments } else { &[] };
         for (variable, value) in [&everywhere, of_services, of_payments].concat() {
-            let line = refusal(name, &[NOWHERE, (variable, value)]).await;
+            let line = startup_error(name, &[UNREACHABLE_DATABASE, (variable, value)]).await;
             assert!(line.contains(variable), "{name} {variable}={value}: {line}");
         }
-        let line = refusal(name, &[]).await;
+        let line = startup_error(name, &[]).await;
         assert!(line.contains("DATABASE_URL"), "{name} without a database: {line}");
     }
 }
@@ -132,7 +133,7 @@ async fn settings_that_contradict_each_other_are_one_line_that_names_both() {
     for name in PROGRAMS {
         let of_services: &[_] = if name == "outbox-relay" { &[] } else { &consumer };
         for [one, other] in [&relay, of_services].concat() {
-            let line = refusal(name, &[NOWHERE, one, other]).await;
+            let line = startup_error(name, &[UNREACHABLE_DATABASE, one, other]).await;
             for (variable, value) in [one, other] {
                 assert!(line.contains(variable) && line.contains(value), "{name} {variable}={value}: {line}");
             }
@@ -152,9 +153,9 @@ async fn a_port_that_is_taken_is_one_line_that_names_the_setting() {
             }
             let (http, admin) = (format!("127.0.0.1:{}", free_port()), format!("127.0.0.1:{}", free_port()));
             let addresses = [("HTTP_ADDR", &*http), ("ADMIN_ADDR", &*admin), (variable, &taken)];
-            // The log may report that the broker cannot be reached; this test looks at the other lines.
-            let settings = [&[NOWHERE, broker, ("RUST_LOG", "off")][..], &addresses].concat();
-            let line = refusal(name, &settings).await;
+            // The log may report that the broker cannot be reached; this test checks the other lines.
+            let settings = [&[UNREACHABLE_DATABASE, broker, ("RUST_LOG", "off")][..], &addresses].concat();
+            let line = startup_error(name, &settings).await;
             assert!(line.contains(variable) && line.contains(&taken), "{name}: {line}");
         }
     }
@@ -174,26 +175,26 @@ async fn the_documented_ports_are_those_used_unless_others_are_set() {
     }
 }
 
-/// Signals a program and returns how long it took to end, which it must do with exit code 0.
-async fn time_to_end(service: &Service, signal: Signal) -> Duration {
+/// Also asserts exit code 0.
+async fn time_to_exit(service: &Service, signal: Signal) -> Duration {
     let started = Instant::now();
     service.signal(signal).await.unwrap();
-    let status = tokio::time::timeout(WAIT_TIMEOUT, service.wait_for_end()).await;
-    let status = status.unwrap_or_else(|_| panic!("it does not end\n{}", service.last_words())).unwrap();
-    assert_eq!(status.code(), Some(0), "{}", service.last_words());
+    let status = tokio::time::timeout(WAIT_TIMEOUT, service.wait_for_exit()).await;
+    let status = status.unwrap_or_else(|_| panic!("it does not end\n{}", service.log_tail())).unwrap();
+    assert_eq!(status.code(), Some(0), "{}", service.log_tail());
     started.elapsed()
 }
 
 #[tokio::test]
-async fn an_idle_service_ends_soon_after_a_signal_to_stop() {
+async fn an_idle_service_exits_promptly_after_a_signal_to_stop() {
     let pair = Pair::start().await;
     let settings = [("DATABASE_URL", pair.orders_url.as_str()), ("NATS_URL", pair.nats.url())];
     let relay = Service::start("outbox-relay", &settings).await.unwrap();
     relay.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
     for signal in [Signal::TERM, Signal::INT] {
         for service in [&pair.orders[0], &pair.payments[0], &relay] {
-            let took = time_to_end(service, signal).await;
-            assert!(took < PROMPT, "it took {took:?}\n{}", service.last_words());
+            let took = time_to_exit(service, signal).await;
+            assert!(took < FAST_EXIT_TIMEOUT, "it took {took:?}\n{}", service.log_tail());
             service.restart().await.unwrap();
         }
         for service in [&pair.orders[0], &pair.payments[0], &relay] {
@@ -203,19 +204,20 @@ async fn an_idle_service_ends_soon_after_a_signal_to_stop() {
 }
 
 #[tokio::test]
-async fn a_service_waiting_for_its_database_or_broker_ends_soon() {
+async fn a_service_waiting_for_its_database_or_broker_exits_promptly() {
     let broker = format!("nats://127.0.0.1:{}", free_port());
     for name in PROGRAMS {
-        let service = Service::start(name, &[NOWHERE, ("NATS_URL", &broker)]).await.unwrap();
-        let (http, live) = (http_client(), service.admin_url("/health/live"));
+        let service = Service::start(name, &[UNREACHABLE_DATABASE, ("NATS_URL", &broker)]).await.unwrap();
+        let http = http_client();
+        let live = service.admin_url("/health/live");
         eventually(WAIT_TIMEOUT, "it lives", async || http.get(&live).send().await.map(drop)).await;
-        let took = time_to_end(&service, Signal::TERM).await;
-        assert!(took < PROMPT, "{name} took {took:?}\n{}", service.last_words());
+        let took = time_to_exit(&service, Signal::TERM).await;
+        assert!(took < FAST_EXIT_TIMEOUT, "{name} took {took:?}\n{}", service.log_tail());
     }
     for name in ["order-service", "payment-service"] {
         let (service, _) = start_without_broker(name, &[]).await;
-        let took = time_to_end(&service, Signal::TERM).await;
-        assert!(took < PROMPT, "{name} took {took:?}\n{}", service.last_words());
+        let took = time_to_exit(&service, Signal::TERM).await;
+        assert!(took < FAST_EXIT_TIMEOUT, "{name} took {took:?}\n{}", service.log_tail());
     }
 }
 
@@ -231,28 +233,28 @@ async fn a_service_ends_within_its_grace_despite_open_connections() {
             stream.write_all(&request[..sent]).await.unwrap();
             held.push(stream);
         }
-        // One that was answered, and is kept for the next request.
+        // An idle keep-alive connection.
         let mut kept = connect(&service).await;
         kept.write_all(b"GET /nowhere HTTP/1.1\r\nhost: test\r\n\r\n").await.unwrap();
         assert!(kept.read(&mut [0; 1024]).await.unwrap() > 0);
 
-        let took = time_to_end(&service, Signal::TERM).await;
-        assert!(took < grace, "{name} took {took:?}\n{}", service.last_words());
+        let took = time_to_exit(&service, Signal::TERM).await;
+        assert!(took < grace, "{name} took {took:?}\n{}", service.log_tail());
     }
 }
 
 #[tokio::test]
-async fn an_idle_connection_does_not_delay_the_end() {
+async fn an_idle_connection_does_not_delay_shutdown() {
     let (service, _) = start_without_broker("order-service", &[]).await;
     let mut kept = connect(&service).await;
     kept.write_all(b"GET /nowhere HTTP/1.1\r\nhost: test\r\n\r\n").await.unwrap();
     assert!(kept.read(&mut [0; 1024]).await.unwrap() > 0);
-    let took = time_to_end(&service, Signal::TERM).await;
-    assert!(took < PROMPT, "it took {took:?}\n{}", service.last_words());
+    let took = time_to_exit(&service, Signal::TERM).await;
+    assert!(took < FAST_EXIT_TIMEOUT, "it took {took:?}\n{}", service.log_tail());
 }
 
 #[tokio::test]
-async fn a_running_request_is_answered_after_the_stop_signal() {
+async fn a_running_request_completes_after_the_stop_signal() {
     let (service, database) = start_without_broker("order-service", &[]).await;
     let order = send(http_client().post(service.url("/orders")).json(&order_of(Uuid::new_v4()))).await.json();
     let id = order["id"].as_str().unwrap();
@@ -279,23 +281,23 @@ async fn a_running_request_is_answered_after_the_stop_signal() {
     })
     .await;
     tx.commit().await.unwrap();
-    let answer = read_answer(&mut client).await;
-    assert_eq!((answer.status, &answer.json()["status"]), (200, &serde_json::json!("cancelled")));
-    assert_eq!(service.wait_for_end().await.unwrap().code(), Some(0));
+    let response = read_response(&mut client).await;
+    assert_eq!((response.status, &response.json()["status"]), (200, &serde_json::json!("cancelled")));
+    assert_eq!(service.wait_for_exit().await.unwrap().code(), Some(0));
 }
 
 #[tokio::test]
 async fn a_stopping_service_takes_orders_while_it_drains() {
     let (service, _) = start_without_broker("order-service", &[("SHUTDOWN_DRAIN", "1h")]).await;
     service.signal(Signal::TERM).await.unwrap();
-    becomes_unready(&service, "stop").await;
+    await_unready(&service, "stop").await;
     let http = http_client();
     for _ in 0..2 {
-        let answer = send(http.post(service.url("/orders")).json(&order_of(Uuid::new_v4()))).await;
-        assert_eq!((answer.status, answer.header("connection")), (201, Some("close")), "{answer:?}");
+        let response = send(http.post(service.url("/orders")).json(&order_of(Uuid::new_v4()))).await;
+        assert_eq!((response.status, response.header("connection")), (201, Some("close")), "{response:?}");
     }
-    let took = time_to_end(&service, Signal::TERM).await;
-    assert!(took < PROMPT, "a second signal ends the drain; it took {took:?}");
+    let took = time_to_exit(&service, Signal::TERM).await;
+    assert!(took < FAST_EXIT_TIMEOUT, "a second signal ends the drain; it took {took:?}");
 }
 
 #[tokio::test]
@@ -304,17 +306,19 @@ async fn a_rolling_update_behind_a_load_balancer_fails_no_request() {
     let pair = Pair::builder().instances(2, 1).order_setting("SHUTDOWN_DRAIN", "5s").start().await;
     let http = http_client();
     let is_ready = [AtomicBool::new(true), AtomicBool::new(true)];
-    let watching = async {
+    let health_checks = async {
         loop {
             for (service, is_ready) in pair.orders.iter().zip(&is_ready) {
-                let answer = http.get(service.admin_url("/health/ready")).send().await;
-                is_ready.store(answer.is_ok_and(|answer| answer.status() == 200), Ordering::Relaxed);
+                let response = http.get(service.admin_url("/health/ready")).send().await;
+                is_ready.store(response.is_ok_and(|response| response.status() == 200), Ordering::Relaxed);
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
-    let asking = |first: usize| {
-        let (pair, http, is_ready) = (&pair, http.clone(), &is_ready);
+    let client = |first: usize| {
+        let pair = &pair;
+        let http = http.clone();
+        let is_ready = &is_ready;
         async move {
             for turn in first.. {
                 let ready = (turn..turn + 2).map(|n| n % 2).find(|n| is_ready[*n].load(Ordering::Relaxed));
@@ -326,10 +330,10 @@ async fn a_rolling_update_behind_a_load_balancer_fails_no_request() {
             }
         }
     };
-    let updating = async {
+    let update = async {
         for service in &pair.orders {
             service.signal(Signal::TERM).await.unwrap();
-            assert_eq!(service.wait_for_end().await.unwrap().code(), Some(0), "{}", service.last_words());
+            assert_eq!(service.wait_for_exit().await.unwrap().code(), Some(0), "{}", service.log_tail());
             service.restart().await.unwrap();
             service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
             eventually(WAIT_TIMEOUT, "the load balancer sees the new instance", async || {
@@ -339,9 +343,9 @@ async fn a_rolling_update_behind_a_load_balancer_fails_no_request() {
         }
     };
     tokio::select! {
-        () = watching => {}
-        _ = join_all((0..8).map(asking)) => {}
-        () = updating => {}
+        () = health_checks => {}
+        _ = join_all((0..8).map(client)) => {}
+        () = update => {}
     }
 }
 
@@ -354,10 +358,10 @@ async fn five_replicas_of_each_service_can_start_at_once() {
         assert_eq!(placed.status, 201, "{placed:?}");
         placed.json()["id"].as_str().unwrap().parse().unwrap()
     }));
-    pair.all_is_well(&orders.await.into_iter().collect()).await;
+    pair.assert_guarantees(&orders.await.into_iter().collect()).await;
     for service in pair.orders.iter().chain(&pair.payments) {
-        assert_eq!(service.ended().await.unwrap(), None, "{}", service.last_words());
-        assert!(!service.log().contains("ERROR"), "{}", service.last_words());
+        assert_eq!(service.exit_status().await.unwrap(), None, "{}", service.log_tail());
+        assert!(!service.log().contains("ERROR"), "{}", service.log_tail());
     }
 }
 
@@ -369,7 +373,8 @@ async fn migrations_may_be_left_to_another_role() {
         let settings = [("DATABASE_URL", database.as_str()), ("NATS_URL", &broker), ("MIGRATE", "off")];
         // Started too early, it waits for its tables.
         let service = Service::start(name, &settings).await.unwrap();
-        let (http, ready) = (http_client(), service.admin_url("/health/status"));
+        let http = http_client();
+        let ready = service.admin_url("/health/status");
         eventually(WAIT_TIMEOUT, "it says that it has not started, and why", async || {
             let ready = http.get(&ready).send().await.map_err(|error| error.to_string())?.text().await.unwrap();
             if ready.contains("has not run") && ready.contains("start") { Ok(()) } else { Err(ready) }
@@ -379,7 +384,7 @@ async fn migrations_may_be_left_to_another_role() {
             let output = run(name, &["migrate"], &settings).await;
             assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));
         }
-        answers(&service).await;
+        await_listening(&service).await;
     }
 }
 
@@ -391,9 +396,9 @@ async fn a_service_waits_for_the_migrations_of_its_release() {
     let settings = [("DATABASE_URL", database.as_str()), ("NATS_URL", &broker), ("MIGRATE", "off")];
     assert!(run("payment-service", &["migrate"], &settings).await.status.success());
     let mut db = PgConnection::connect(&database).await.unwrap();
-    let forget = "CREATE TABLE later AS SELECT * FROM _sqlx_migrations WHERE version = 2;
+    let hide_migration = "CREATE TABLE later AS SELECT * FROM _sqlx_migrations WHERE version = 2;
                   DELETE FROM _sqlx_migrations WHERE version = 2";
-    sqlx::raw_sql(forget).execute(&mut db).await.unwrap();
+    sqlx::raw_sql(hide_migration).execute(&mut db).await.unwrap();
     let service = Service::start("payment-service", &settings).await.unwrap();
     let is_waiting = async || {
         let ready = http_client().get(service.admin_url("/health/status")).send().await?.text().await?;
@@ -418,7 +423,7 @@ async fn the_health_command_says_whether_its_service_is_ready() {
     for (name, service) in [("order-service", &pair.orders[0]), ("payment-service", &pair.payments[0])] {
         let admin = service.admin_url("");
         let admin = admin.strip_prefix("http://").unwrap();
-        let health = async || run(name, &["health"], &[NOWHERE, ("ADMIN_ADDR", admin)]).await;
+        let health = async || run(name, &["health"], &[UNREACHABLE_DATABASE, ("ADMIN_ADDR", admin)]).await;
         assert_eq!(health().await.status.code(), Some(0));
         service.kill().await.unwrap();
         let output = health().await;

@@ -56,12 +56,13 @@ async fn retention_removes_old_finished_rows_and_never_unfinished_ones() {
     service.kill().await.unwrap();
     service.restart().await.unwrap();
 
-    let left = "SELECT (SELECT count(*) FROM outbox_deliveries WHERE published_at < now() - interval '14 days') - 1
+    let remaining =
+        "SELECT (SELECT count(*) FROM outbox_deliveries WHERE published_at < now() - interval '14 days') - 1
                      + (SELECT count(*) FROM processed_events WHERE processed_at < now() - interval '22 days')
                      + (SELECT count(*) FROM idempotency_keys WHERE created_at < now() - interval '1 day')";
-    eventually(WAIT_TIMEOUT, "what is old is gone", async || match count(&mut db, left).await {
+    eventually(WAIT_TIMEOUT, "what is old is gone", async || match count(&mut db, remaining).await {
         0 => Ok(()),
-        left => Err(left),
+        remaining => Err(remaining),
     })
     .await;
     let unpublished = "SELECT count(*) FROM outbox_deliveries JOIN outbox_events USING (event_id)
@@ -90,8 +91,8 @@ async fn a_row_the_database_refuses_to_remove_is_logged_and_measured() {
 
     eventually(WAIT_TIMEOUT, "the log says so", async || {
         let log = service.log();
-        let is_said = log.lines().any(|l| l.contains("retention fails") && l.contains("no row may be deleted here"));
-        if is_said { Ok(()) } else { Err(log) }
+        let is_logged = log.lines().any(|l| l.contains("retention fails") && l.contains("no row may be deleted here"));
+        if is_logged { Ok(()) } else { Err(log) }
     })
     .await;
     let page = http_client().get(service.admin_url("/metrics")).send().await.unwrap().text().await.unwrap();

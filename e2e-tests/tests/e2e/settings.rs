@@ -1,4 +1,4 @@
-//! Databases that are set up otherwise: it makes no difference, or the service refuses them by name.
+//! Unusual database configurations either work or fail with a specific error.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,9 +20,9 @@ use test_support::things::Outbox;
 async fn orders_are_paid(pair: &Pair) {
     let orders: BTreeSet<Uuid> = join_all((0..20).map(|_| pair.place(100, "EUR"))).await.iter().map(|o| o.id).collect();
     let first = *orders.first().unwrap();
-    pair.order_becomes(first, "paid").await;
+    pair.await_status(first, "paid").await;
     pair.cancel(first).await;
-    pair.all_is_well(&orders).await;
+    pair.assert_guarantees(&orders).await;
 }
 
 /// Two databases, whose owner is a role with these settings: their URLs for the tests, and for the role.
@@ -46,11 +46,11 @@ async fn databases_of_a_role(settings: &[(&str, &str)]) -> [[String; 2]; 2] {
     [of_tests.try_into().unwrap(), of_role.try_into().unwrap()]
 }
 
-fn pair_with(databases: &[String; 2], ways: &[String; 2]) -> PairBuilder {
+fn pair_with(databases: &[String; 2], urls: &[String; 2]) -> PairBuilder {
     Pair::builder()
         .databases(&databases[0], &databases[1])
-        .order_setting("DATABASE_URL", &ways[0])
-        .payment_setting("DATABASE_URL", &ways[1])
+        .order_setting("DATABASE_URL", &urls[0])
+        .payment_setting("DATABASE_URL", &urls[1])
 }
 
 #[tokio::test]
@@ -109,7 +109,7 @@ async fn two_services_share_a_database_with_schemas_and_row_level_security() {
         ("ALTER ROLE current_user SET search_path = missing", "names no schema"),
     ] {
         run(&db, change).await;
-        is_refused(&order_service(&orders, &pair.nats).await, reason).await;
+        assert_startup_error(&order_service(&orders, &pair.nats).await, reason).await;
     }
 }
 
@@ -118,36 +118,38 @@ async fn order_service(database: &str, nats: &Nats) -> Service {
 }
 
 /// The service ends with exit code 2, and its last line names the setting and the reason.
-async fn is_refused(service: &Service, reason: &str) {
-    let ended = tokio::time::timeout(WAIT_TIMEOUT, service.wait_for_end()).await.expect("it ends").unwrap();
+async fn assert_startup_error(service: &Service, reason: &str) {
+    let ended = tokio::time::timeout(WAIT_TIMEOUT, service.wait_for_exit()).await.expect("it ends").unwrap();
     let log = service.log();
     let last = log.lines().last().unwrap_or_default();
-    assert_eq!(ended.code(), Some(2), "{}", service.last_words());
-    assert!(last.contains(": DATABASE_URL: ") && last.contains(reason), "{}", service.last_words());
+    assert_eq!(ended.code(), Some(2), "{}", service.log_tail());
+    assert!(last.contains(": DATABASE_URL: ") && last.contains(reason), "{}", service.log_tail());
 }
 
 #[tokio::test]
 async fn an_encoding_that_cannot_store_every_event_is_refused() {
-    let (postgres, nats) = (Postgres::shared().await.unwrap(), Nats::shared().await.unwrap());
+    let postgres = Postgres::shared().await.unwrap();
+    let nats = Nats::shared().await.unwrap();
     let admin = PgPool::connect(&postgres.url("postgres")).await.unwrap();
     for encoding in ["LATIN1", "SQL_ASCII"] {
         let name = format!("orders_{}", Uuid::now_v7().simple());
         let options = format!("TEMPLATE template0 ENCODING '{encoding}' LOCALE 'C'");
         run(&admin, &format!("CREATE DATABASE {name} {options}")).await;
         let service = order_service(&postgres.url(&name), nats).await;
-        is_refused(&service, &format!("has the encoding {encoding}, must be UTF8")).await;
+        assert_startup_error(&service, &format!("has the encoding {encoding}, must be UTF8")).await;
     }
 }
 
 #[tokio::test]
 async fn an_outbox_of_another_service_is_refused_and_stays_as_it_is() {
-    let (outbox, nats) = (Outbox::new().await, Nats::shared().await.unwrap());
+    let outbox = Outbox::new().await;
+    let nats = Nats::shared().await.unwrap();
     write_source(&outbox.db, &outbox.name).await.unwrap();
     let url = Ctl::new(&outbox.db, nats.url()).url();
     for settings in [&[][..], &[("MIGRATE", "off")]] {
         let needed = [("DATABASE_URL", &*url), ("NATS_URL", nats.url())];
         let service = Service::start("order-service", &[&needed, settings].concat()).await.unwrap();
-        is_refused(&service, "the outbox belongs to /things, not to /order-service").await;
+        assert_startup_error(&service, "the outbox belongs to /things, not to /order-service").await;
     }
     assert_eq!(outbox_core::source(&outbox.db).await.unwrap().as_ref(), Some(&outbox.name));
     let tables = "SELECT to_regclass('orders') IS NULL";
@@ -160,11 +162,11 @@ async fn the_pair_works_through_a_pooler_in_session_mode() {
     let postgres = Postgres::shared().await.unwrap();
     let pooler = Pooler::start(postgres, "session").await.unwrap();
     let databases = [new_database("orders").await.unwrap(), new_database("payments").await.unwrap()];
-    let ways = databases.each_ref().map(|database| pooler.way_to(database).unwrap());
+    let urls = databases.each_ref().map(|database| pooler.url_for(database).unwrap());
     // PgBouncer lends 20 sessions for each database by default, and outboxctl needs some of them.
-    let pair = pair_with(&databases, &ways).setting("DATABASE_POOL", "12").start().await;
+    let pair = pair_with(&databases, &urls).setting("DATABASE_POOL", "12").start().await;
     orders_are_paid(&pair).await;
-    let ctl = Ctl::at(&ways[0], pair.nats.url()).with_peer(&ways[1]);
+    let ctl = Ctl::at(&urls[0], pair.nats.url()).with_peer(&urls[1]);
     ctl.json(&["audit"]).await;
     let timeout =
         "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND client_port IS NOT NULL";
@@ -174,14 +176,15 @@ async fn the_pair_works_through_a_pooler_in_session_mode() {
 #[tokio::test]
 #[ignore = "needs PgBouncer"]
 async fn a_pooler_in_transaction_mode_is_refused() {
-    let (postgres, nats) = (Postgres::shared().await.unwrap(), Nats::shared().await.unwrap());
+    let postgres = Postgres::shared().await.unwrap();
+    let nats = Nats::shared().await.unwrap();
     for mode in ["transaction", "statement"] {
         let pooler = Pooler::start(postgres, mode).await.unwrap();
-        let way = pooler.way_to(&new_database("orders").await.unwrap()).unwrap();
+        let url = pooler.url_for(&new_database("orders").await.unwrap()).unwrap();
         for program in ["order-service", "outbox-relay"] {
-            let settings = [("DATABASE_URL", &*way), ("NATS_URL", nats.url())];
+            let settings = [("DATABASE_URL", &*url), ("NATS_URL", nats.url())];
             let service = Service::start(program, &settings).await.unwrap();
-            is_refused(&service, "set its pool_mode to session").await;
+            assert_startup_error(&service, "set its pool_mode to session").await;
         }
     }
 }
@@ -215,7 +218,7 @@ async fn a_durable_consumer_that_is_changed_under_the_pair_costs_no_event() {
     let sends_headers_only = async || orders.consumer_info("payment-service").await.unwrap().config.headers_only;
     assert!(sends_headers_only().await);
     let order = pair.place(100, "EUR").await.id;
-    pair.order_becomes(order, "paid").await;
+    pair.await_status(order, "paid").await;
     test_support::eventually(WAIT_TIMEOUT, "the service changes it back", async || {
         (!sends_headers_only().await).then_some(()).ok_or(())
     })

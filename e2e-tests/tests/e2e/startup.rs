@@ -1,5 +1,4 @@
-//! Start-up checks of what only the broker can tell. (Settings that contradict each other are in
-//! `process`.)
+//! Startup validation of streams and durables.
 
 use std::time::{Duration, Instant};
 
@@ -10,27 +9,27 @@ use test_support::{Nats, Postgres, eventually, http_client};
 
 use crate::support::WAIT_TIMEOUT;
 
-/// order-service on a broker of its own, on which something was made before it came.
 async fn order_service(nats: &Nats, settings: &[(&str, &str)]) -> Service {
     let database = Postgres::shared().await.unwrap().create_database("orders").await.unwrap();
     let needed = [("DATABASE_URL", &*database), ("NATS_URL", nats.url())];
     Service::start("order-service", &[&needed, settings].concat()).await.unwrap()
 }
 
-/// Waits until readiness is red with a reason that contains `line`, while orders are taken.
-async fn is_refused_with(service: &Service, line: &str) {
+/// Waits until readiness fails with a reason that contains `line`, while orders are taken.
+async fn await_unready_reason(service: &Service, line: &str) {
     let http = http_client();
     eventually(WAIT_TIMEOUT, &format!("readiness says: {line}"), async || {
         let ready = http.get(service.admin_url("/health/status")).send().await.map_err(|error| error.to_string())?;
-        let (status, text) = (ready.status().as_u16(), ready.text().await.map_err(|error| error.to_string())?);
+        let status = ready.status().as_u16();
+        let text = ready.text().await.map_err(|error| error.to_string())?;
         if status == 503 && text.contains(line) { Ok(()) } else { Err(text) }
     })
     .await;
-    // On a new connection, the service first looks whether its outbox lacks an event of the stream.
+    // On a new connection, the service first checks whether its outbox lacks an event of the stream.
     let body = serde_json::json!({"customer_id": uuid::Uuid::new_v4(), "total": {"amount": 1, "currency": "EUR"}});
     eventually(WAIT_TIMEOUT, "orders are taken", async || {
-        let answer = http.post(service.url("/orders")).json(&body).send().await.map_err(|error| error.to_string())?;
-        if answer.status() == 201 { Ok(()) } else { Err(answer.status().to_string()) }
+        let response = http.post(service.url("/orders")).json(&body).send().await.map_err(|error| error.to_string())?;
+        if response.status() == 201 { Ok(()) } else { Err(response.status().to_string()) }
     })
     .await;
 }
@@ -45,11 +44,10 @@ fn orders_stream() -> stream::Config {
     }
 }
 
-/// The relay has time to publish, and does not.
 async fn nothing_is_published(jetstream: &jetstream::Context) {
     let mut stream = jetstream.get_stream("ORDERS").await.unwrap();
-    let begun = Instant::now();
-    while begun.elapsed() < Duration::from_secs(1) {
+    let started_at = Instant::now();
+    while started_at.elapsed() < Duration::from_secs(1) {
         assert_eq!(stream.info().await.unwrap().state.messages, 0, "the relay has stopped");
         // The relay has a second in which to publish, and must not.
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -66,8 +64,8 @@ async fn the_order_is_published(jetstream: &jetstream::Context) {
 }
 
 #[tokio::test]
-async fn a_stream_that_would_lose_events_is_refused_until_it_is_mended() {
-    let unfit = [
+async fn a_stream_that_would_lose_events_is_refused_until_it_is_fixed() {
+    let misconfigured = [
         (
             stream::Config { discard: stream::DiscardPolicy::Old, max_messages: 1000, ..orders_stream() },
             "discard is old, must be new",
@@ -118,19 +116,19 @@ async fn a_stream_that_would_lose_events_is_refused_until_it_is_mended() {
             "subject_delete_marker_ttl is set, must be unset",
         ),
     ];
-    join_all(unfit.map(async |(config, line)| {
+    join_all(misconfigured.map(async |(config, line)| {
         let nats = Nats::start().await.unwrap();
         let jetstream = nats.jetstream().await.unwrap();
         jetstream.create_stream(config).await.unwrap();
         let service = order_service(&nats, &[]).await;
-        is_refused_with(&service, &format!("stream ORDERS: {line}")).await;
+        await_unready_reason(&service, &format!("stream ORDERS: {line}")).await;
         nothing_is_published(&jetstream).await;
 
         // Some things the broker never changes.
         if jetstream.update_stream(orders_stream()).await.is_err() {
             jetstream.delete_stream("ORDERS").await.unwrap();
         }
-        // The service looks at the stream again soon, even without a new connection.
+        // The service checks the stream again soon, even without a new connection.
         service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
         the_order_is_published(&jetstream).await;
     }))
@@ -138,16 +136,16 @@ async fn a_stream_that_would_lose_events_is_refused_until_it_is_mended() {
 }
 
 #[tokio::test]
-async fn a_stream_that_becomes_unfit_is_refused_at_the_next_connection() {
+async fn a_stream_that_becomes_misconfigured_is_refused_at_the_next_connection() {
     let nats = Nats::start().await.unwrap();
     let service = order_service(&nats, &[]).await;
     service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
     let jetstream = nats.jetstream().await.unwrap();
-    let spoilt = stream::Config { discard: stream::DiscardPolicy::Old, max_messages: 1000, ..orders_stream() };
-    jetstream.update_stream(spoilt).await.unwrap();
+    let misconfigured = stream::Config { discard: stream::DiscardPolicy::Old, max_messages: 1000, ..orders_stream() };
+    jetstream.update_stream(misconfigured).await.unwrap();
     nats.stop().await.unwrap();
     nats.restart().await.unwrap();
-    is_refused_with(&service, "discard is old, must be new").await;
+    await_unready_reason(&service, "discard is old, must be new").await;
     let jetstream = nats.jetstream().await.unwrap();
     nothing_is_published(&jetstream).await;
     jetstream.update_stream(orders_stream()).await.unwrap();
@@ -157,7 +155,8 @@ async fn a_stream_that_becomes_unfit_is_refused_at_the_next_connection() {
 
 #[tokio::test]
 async fn the_stream_of_the_other_service_is_waited_for() {
-    let (postgres, nats) = (Postgres::shared().await.unwrap(), Nats::start().await.unwrap());
+    let postgres = Postgres::shared().await.unwrap();
+    let nats = Nats::start().await.unwrap();
     let mut settings =
         [("DATABASE_URL", postgres.create_database("payments").await.unwrap()), ("NATS_URL", nats.url().into())];
     let start = async |name: &str, settings: &[(&str, String)]| {
@@ -168,7 +167,7 @@ async fn the_stream_of_the_other_service_is_waited_for() {
     };
     let payments = start("payment-service", &settings).await;
     eventually(WAIT_TIMEOUT, "the log names the missing stream", async || {
-        if payments.log().contains("stream ORDERS does not exist") { Ok(()) } else { Err(payments.last_words()) }
+        if payments.log().contains("stream ORDERS does not exist") { Ok(()) } else { Err(payments.log_tail()) }
     })
     .await;
     settings[0].1 = postgres.create_database("orders").await.unwrap();

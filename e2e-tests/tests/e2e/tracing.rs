@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use axum::body::Bytes;
 use axum::routing::post;
 use axum::{Router, extract::State};
-use e2e_tests::{Order, Pair, Provider, Reply, Service};
+use e2e_tests::{MockGateway, Order, Pair, Reply, Service};
 use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
 use opentelemetry_proto::tonic::common::v1::any_value::Value;
 use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
@@ -81,7 +81,7 @@ async fn one_trace_leads_from_the_request_through_both_services_and_back() {
     pair.orders[0].restart().await.unwrap();
     pair.nats.restart().await.unwrap();
     pair.orders[0].wait_until_ready(WAIT_TIMEOUT).await.unwrap();
-    pair.order_becomes(order.id, "paid").await;
+    pair.await_status(order.id, "paid").await;
 
     // A span, what it is, and what it was caused by.
     let expected = [
@@ -126,7 +126,7 @@ fn lines_about(service: &Service, correlation_id: &str) -> Vec<serde_json::Value
 
 #[tokio::test]
 async fn a_failure_is_one_json_line_with_component_and_reason() {
-    let provider = Provider::start(|call| match (call.attempt, call.amount()) {
+    let gateway = MockGateway::start(|call| match (call.attempt, call.amount()) {
         (1, 300) => Reply::Status(503),
         (_, 400) => Reply::Status(402),
         _ => Reply::Done,
@@ -134,12 +134,12 @@ async fn a_failure_is_one_json_line_with_component_and_reason() {
     .await;
     let pair = Pair::builder()
         .setting("LOG_FORMAT", "json")
-        .payment_setting("PAYMENT_GATEWAY_URL", provider.url())
+        .payment_setting("PAYMENT_GATEWAY_URL", gateway.url())
         .payment_setting("CONSUMER_BACKOFF_BASE", "10ms")
         .start()
         .await;
     let retried = place_traced(&pair, 300, "retried").await;
-    pair.order_becomes(retried.id, "paid").await;
+    pair.await_status(retried.id, "paid").await;
     let rejected = place_traced(&pair, 400, "rejected").await;
     let aggregate = Uuid::new_v4();
     let unsendable = "WITH event AS (
@@ -150,7 +150,8 @@ async fn a_failure_is_one_json_line_with_component_and_reason() {
         SELECT event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at FROM event";
     sqlx::query(unsendable).bind(aggregate).execute(&pair.orders_db).await.unwrap();
 
-    let (orders, payments) = (&pair.orders[0], &pair.payments[0]);
+    let orders = &pair.orders[0];
+    let payments = &pair.payments[0];
     for (service, correlation_id, aggregate, level, attempts, error) in [
         (payments, "retried", retried.id, "WARN", 0, "503"),
         (payments, "rejected", rejected.id, "ERROR", 1, "402"),
@@ -158,7 +159,7 @@ async fn a_failure_is_one_json_line_with_component_and_reason() {
     ] {
         let lines = eventually(WAIT_TIMEOUT, "the failure is logged", async || {
             let lines = lines_about(service, correlation_id);
-            if lines.is_empty() { Err(service.last_words()) } else { Ok(lines) }
+            if lines.is_empty() { Err(service.log_tail()) } else { Ok(lines) }
         })
         .await;
         let [line] = &lines[..] else { panic!("one failure is one line: {lines:#?}") };

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 use sqlx::PgPool;
-use test_support::stack_folder;
+use test_support::cache_folder;
 use uuid::Uuid;
 
 use crate::support::browser::Browser;
@@ -52,7 +52,7 @@ async fn the_ui_shows_every_step_of_an_order_and_fits_any_screen() {
 
 /// Saves a screenshot below `target`.
 pub async fn save_screenshot(browser: &Browser, name: &str) {
-    let folder = stack_folder().unwrap().join("pictures");
+    let folder = cache_folder().unwrap().join("pictures");
     std::fs::create_dir_all(&folder).unwrap();
     std::fs::write(folder.join(format!("{name}.png")), browser.screenshot().await).unwrap();
 }
@@ -63,13 +63,15 @@ async fn hostile_content_is_shown_as_text() {
     let browser = Browser::start().await;
     let outbox = Outbox::new().await;
     let ctl = Ctl::of(&outbox).await;
-    let (event, letter) = hostile_rows(&outbox.db).await;
+    let (event, dead_letter) = hostile_rows(&outbox.db).await;
     let ui = UiServer::start(&ctl, &WITH_CHANGES).await;
     browser.open(ui.login_url()).await;
 
     let timeline = format!("/timeline?of={event}");
-    let letter = format!("/dead-letters/{letter}");
-    for path in ["/flow", "/events", &timeline, "/dead-letters", &letter, "/events?state=<script>hacked=1</script>"] {
+    let dead_letter = format!("/dead-letters/{dead_letter}");
+    for path in
+        ["/flow", "/events", &timeline, "/dead-letters", &dead_letter, "/events?state=<script>hacked=1</script>"]
+    {
         browser.open(ui.url(path)).await;
         browser.shows("<script>").await;
         let foreign = "return document.querySelectorAll('main script, main img').length + (window.hacked ?? 0)";
@@ -83,7 +85,7 @@ async fn hostile_content_is_shown_as_text() {
 
 /// A failed event and a dead letter, with markup in every text and huge payloads.
 async fn hostile_rows(db: &PgPool) -> (Uuid, Uuid) {
-    let (event, letter) = (Uuid::now_v7(), Uuid::now_v7());
+    let (event, dead_letter) = (Uuid::now_v7(), Uuid::now_v7());
     let payload = json!({"text": HOSTILE, "huge": "x".repeat(3_000_000)});
     let insert_event =
         "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type,
@@ -94,9 +96,15 @@ async fn hostile_rows(db: &PgPool) -> (Uuid, Uuid) {
                                                           created_at, failed_at, last_error)
                            VALUES ($1, $2, $1, 1, now(), now(), $2)";
     sqlx::query(insert_delivery).bind(event).bind(HOSTILE).execute(db).await.unwrap();
-    let insert_letter =
+    let insert_dead_letter =
         "INSERT INTO dead_letters (dead_letter_id, consumer, subject, headers, payload, reason, event_type)
                          VALUES ($1, $2, $2, jsonb_build_object($2, $2), convert_to($3::text, 'UTF8'), $2, $2)";
-    sqlx::query(insert_letter).bind(letter).bind(HOSTILE).bind(payload.to_string()).execute(db).await.unwrap();
-    (event, letter)
+    sqlx::query(insert_dead_letter)
+        .bind(dead_letter)
+        .bind(HOSTILE)
+        .bind(payload.to_string())
+        .execute(db)
+        .await
+        .unwrap();
+    (event, dead_letter)
 }

@@ -96,8 +96,8 @@ async fn resolve_shows_the_incidents_that_it_closes() {
                 VALUES (gen_random_uuid(), 'messages_missed', 'OTHERS', 3, 7, 5)";
     sqlx::query(loss).execute(&outbox.db).await.unwrap();
     let ui = UiServer::start(&ctl, &WITH_CHANGES).await;
-    let question = ui.get("/change?service=things&repair=resolve&of=messages_missed").await;
-    assert!(question.contains("messages_missed") && question.contains("OTHERS"), "{question}");
+    let preview = ui.get("/change?service=things&repair=resolve&of=messages_missed").await;
+    assert!(preview.contains("messages_missed") && preview.contains("OTHERS"), "{preview}");
 }
 
 #[tokio::test]

@@ -9,7 +9,7 @@ use tokio::runtime::Runtime;
 use uuid::Uuid;
 
 use crate::consumer::{Inbox, Running, message};
-use test_support::odd::{self, OddMessage};
+use test_support::malformed::{self, RawMessage};
 use test_support::things::{Outbox, WAIT_TIMEOUT};
 
 async fn running(nats: &Nats) -> (Outbox, Inbox, Running) {
@@ -37,18 +37,18 @@ async fn a_message_the_client_cannot_read_is_a_dead_letter() {
     let id = Uuid::now_v7();
     let valid =
         WireMessage { subject: format!("{}.ThingHappened", outbox.name.subject_prefix), ..message(id, 1, "apply") };
-    let valid = OddMessage::from(&valid);
+    let valid = RawMessage::from(&valid);
     let odd = [
-        OddMessage { headers: b"NATS/1.0\r\nce-id: \xff\r\n\r\n".into(), ..valid.clone() },
-        OddMessage { headers: b"NATS/1.0 503\r\n\r\n".into(), ..valid.clone() },
-        OddMessage {
+        RawMessage { headers: b"NATS/1.0\r\nce-id: \xff\r\n\r\n".into(), ..valid.clone() },
+        RawMessage { headers: b"NATS/1.0 503\r\n\r\n".into(), ..valid.clone() },
+        RawMessage {
             subject: [valid.subject.as_slice(), b"\xff"].concat(),
             headers: b"NATS/1.0\r\n\r\n".into(),
             ..valid.clone()
         },
         valid,
     ];
-    odd::publish(nats, &odd).await;
+    malformed::publish(nats, &odd).await;
     eventually(WAIT_TIMEOUT, "three are dead letters, and the last took effect", async || {
         let found = (inbox.dead_letters().await.len(), inbox.effects(id).await);
         if found == (3, vec![1]) { Ok(()) } else { Err(found) }
@@ -72,12 +72,12 @@ fn any_message_is_acknowledged_and_delays_no_other() {
         let mut messages = Vec::new();
         for neighbour in &neighbours {
             for _ in 0..10 {
-                messages.push(OddMessage::any(u, &valid(Uuid::now_v7()))?);
+                messages.push(RawMessage::any(u, &valid(Uuid::now_v7()))?);
             }
-            messages.push(OddMessage::from(&valid(*neighbour)));
+            messages.push(RawMessage::from(&valid(*neighbour)));
         }
         runtime.block_on(async {
-            odd::publish(nats, &messages).await;
+            malformed::publish(nats, &messages).await;
             eventually(WAIT_TIMEOUT, "all neighbours took effect", async || {
                 let query = sqlx::query_scalar("SELECT count(*) FROM effects WHERE aggregate_id = ANY ($1)");
                 let count: i64 = query.bind(&neighbours).fetch_one(&inbox.db).await.unwrap();

@@ -302,7 +302,7 @@ async fn after_a_failover_the_relay_reads_the_log_of_the_new_primary() {
     .await;
     primary.kill().await.unwrap();
     standby.promote().await.unwrap();
-    way.lead_to(standby.port());
+    way.redirect(standby.port());
     scene.log_is_read(true).await;
     scene.events_pass().await;
     scene.end().await;

@@ -10,7 +10,7 @@ use test_support::workspace;
 use tokio::process::Command;
 
 use super::{Options, Part, Row, release};
-use test_support::screen::{BOLD, DIM, PLAIN, print_line, step, step_of};
+use test_support::terminal::{BOLD, DIM, PLAIN, print_line, step, step_with_progress};
 
 const ROUNDS: u32 = 2;
 
@@ -37,7 +37,7 @@ pub async fn compare(revision: &str, options: &Options) -> anyhow::Result<()> {
             }
             anyhow::Ok(rounds)
         };
-        comparisons.extend(compare_means(&step_of(parts.len(), done, &part.name(), run_rounds).await?));
+        comparisons.extend(compare_means(&step_with_progress(parts.len(), done, &part.name(), run_rounds).await?));
     }
     if options.json {
         print_line!("{}", serde_json::to_string_pretty(&comparisons)?);

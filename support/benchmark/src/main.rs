@@ -24,7 +24,7 @@ use test_support::{Nats, Postgres};
 use test_support::{cargo, workspace};
 use uuid::Uuid;
 
-use test_support::screen::{BOLD, DIM, GREEN, PLAIN, YELLOW, exit_code, print_line, step, step_of};
+use test_support::terminal::{BOLD, DIM, GREEN, PLAIN, YELLOW, exit_code, print_line, step, step_with_progress};
 
 /// Measure throughput and latency, in a release build
 #[derive(Debug, Parser)]
@@ -248,7 +248,7 @@ async fn bench(options: Options) -> anyhow::Result<()> {
     let parts = options.parts();
     for (done, part) in parts.iter().enumerate() {
         bench.part = part.name();
-        step_of(parts.len(), done, &part.name(), measure(*part, &mut bench)).await?;
+        step_with_progress(parts.len(), done, &part.name(), measure(*part, &mut bench)).await?;
     }
     if options.json {
         print_line!("{}", serde_json::to_string_pretty(&bench.rows)?);

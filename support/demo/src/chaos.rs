@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use e2e_tests::run_nemesis;
 
-use test_support::screen::{GREEN, PLAIN, RED, print_line};
+use test_support::terminal::{GREEN, PLAIN, RED, print_line};
 
 /// The command line of `cargo dev chaos`.
 #[derive(Debug, clap::Args)]

@@ -6,7 +6,7 @@ use e2e_tests::Api;
 use uuid::Uuid;
 
 use crate::tracker::{Tracker, print_steps, short};
-use test_support::screen::{BOLD, DIM, GREEN, PLAIN, RED, print_error, print_line};
+use test_support::terminal::{BOLD, DIM, GREEN, PLAIN, RED, print_error, print_line};
 
 /// An order to place, and the states it is expected to go through.
 struct Plan {

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use e2e_tests::{Call, Provider, Reply, Service};
+use e2e_tests::{Call, MockGateway, Reply, Service};
 use test_support::foreground::{address, start};
 use test_support::{Nats, Postgres, Proxy, build};
 
-use test_support::screen::step;
+use test_support::terminal::step;
 
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
@@ -19,7 +19,7 @@ pub struct Stack {
     pub payments: Service,
     /// The services that the pair does not know.
     pub others: Vec<Service>,
-    pub gateway: Provider,
+    pub gateway: MockGateway,
     pub to_databases: [Proxy; 2],
     pub nats: Nats,
     pub postgres: Postgres,
@@ -51,7 +51,7 @@ impl Stack {
 }
 
 async fn start_services(postgres: Postgres, nats: Nats) -> anyhow::Result<Stack> {
-    let gateway = Provider::start(decline_what_ends_in_13).await;
+    let gateway = MockGateway::start(decline_what_ends_in_13).await;
     let (orders_url, to_orders) = Proxy::of(&postgres.ensure_database("orders").await?).await?;
     let (payments_url, to_payments) = Proxy::of(&postgres.ensure_database("payments").await?).await?;
     let mut moved = vec![];

@@ -7,7 +7,7 @@ use outbox_core::Broker;
 use outbox_core::admin::Operator;
 use outboxctl::{Component, Step, Timeline};
 use sqlx::PgPool;
-use test_support::screen::{BLUE, DIM, GREEN, MAGENTA, PLAIN, YELLOW, print_line};
+use test_support::terminal::{BLUE, DIM, GREEN, MAGENTA, PLAIN, YELLOW, print_line};
 use test_support::wait_until;
 use uuid::Uuid;
 

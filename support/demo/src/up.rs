@@ -4,15 +4,15 @@ use std::sync::Arc;
 
 use anyhow::{bail, ensure};
 use e2e_tests::Api;
-use test_support::Stop;
-use test_support::foreground::{one_that_died, show};
+use test_support::ShutdownSignal;
+use test_support::foreground::{show, wait_for_unexpected_exit};
 use uuid::Uuid;
 
 use crate::orders;
 use crate::stack::Stack;
 use crate::tracker::Tracker;
 use crate::web::{self, Faults};
-use test_support::screen::{BOLD, CYAN, DIM, GREEN, PLAIN, YELLOW, print_error, print_line};
+use test_support::terminal::{BOLD, CYAN, DIM, GREEN, PLAIN, YELLOW, print_error, print_line};
 
 /// The demo's command line.
 #[derive(Debug, clap::Args)]
@@ -30,7 +30,7 @@ pub struct Options {
 
 /// Starts the stack and places the orders. Unless `once` is set, it runs until a signal.
 pub async fn up(once: bool, options: &Options) -> anyhow::Result<()> {
-    let mut stop = Stop::listen()?;
+    let mut stop = ShutdownSignal::listen()?;
     let stack = tokio::select! {
         stack = Stack::start() => Arc::new(stack?),
         () = stop.signalled() => bail!("stopped before everything was up"),
@@ -38,14 +38,14 @@ pub async fn up(once: bool, options: &Options) -> anyhow::Result<()> {
     let (faults, toggles) = Faults::new();
     let failures = tokio::select! {
         failures = place_orders(&stack, options.verbose) => failures?,
-        died = one_that_died(stack.services(), |service| faults.affects(service)) => bail!(died),
+        died = wait_for_unexpected_exit(stack.services(), |service| faults.affects(service)) => bail!(died),
         () = stop.signalled() => bail!("stopped before the orders were settled"),
     };
     if !once {
         let ui = if options.no_ui { None } else { Some(web::serve(&stack, &faults).await?) };
         show_addresses(&stack, ui.as_deref());
         tokio::select! {
-            died = one_that_died(stack.services(), |service| faults.affects(service)) => bail!(died),
+            died = wait_for_unexpected_exit(stack.services(), |service| faults.affects(service)) => bail!(died),
             () = faults.run(&stack, toggles) => {}
             () = stop.signalled() => print_error!("\n{DIM}stopping{PLAIN}"),
         }

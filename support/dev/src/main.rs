@@ -12,7 +12,7 @@ mod up;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
-use test_support::screen::exit_code;
+use test_support::terminal::exit_code;
 
 const SERVERS: &str = "\
 PostgreSQL and NATS run in Docker if an engine answers. Otherwise local

@@ -13,9 +13,9 @@ use test_support::{TEMPLATE, cargo, service_folder, services, workspace};
 use uuid::Uuid;
 
 use crate::template::Scope;
-use test_support::Stop;
+use test_support::ShutdownSignal;
 use test_support::foreground::documented_ports;
-use test_support::screen::{BOLD, CYAN, GREEN, PLAIN, print_line, step};
+use test_support::terminal::{BOLD, CYAN, GREEN, PLAIN, print_line, step};
 
 /// The service to make.
 #[derive(Debug, Args)]
@@ -58,7 +58,7 @@ pub async fn new_service(new: &NewService) -> anyhow::Result<()> {
     let lock = read("Cargo.lock")?;
     let new_compose = crate::compose::add_service(&compose, &scope)?;
     let new_manifest = manifest.replacen("\nmembers = [", &format!("\nmembers = [\n    \"{service}\","), 1);
-    let mut stop = Stop::listen()?;
+    let mut stop = ShutdownSignal::listen()?;
     for (path, text) in &files {
         let path = workspace().join(path);
         std::fs::create_dir_all(path.parent().context("a file lies in a folder")?)?;

@@ -6,7 +6,7 @@ use anyhow::{Context, ensure};
 use sqlx::{AssertSqlSafe, Connection, PgConnection};
 use test_support::{Postgres, TEMPLATE, cargo, service_folder, services, workspace};
 
-use test_support::screen::step;
+use test_support::terminal::step;
 
 /// Writes the folder of each service and of the template, or checks that it is up to date.
 pub async fn prepare_sqlx(check: bool) -> anyhow::Result<()> {

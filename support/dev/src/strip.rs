@@ -9,7 +9,7 @@ use test_support::{cargo, services, workspace};
 
 use crate::new::files_below;
 use crate::template::Scope;
-use test_support::screen::{GREEN, PLAIN, print_line};
+use test_support::terminal::{GREEN, PLAIN, print_line};
 
 /// What only the pair needs.
 const REMOVED: &[&str] = &[

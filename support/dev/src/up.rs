@@ -8,9 +8,9 @@ use outboxctl::web::Ui;
 use test_support::{Nats, Postgres, Service, build};
 use tokio::net::TcpListener;
 
-use test_support::Stop;
-use test_support::foreground::{address, database_of, one_that_died, show, start};
-use test_support::screen::{CYAN, DIM, GREEN, PLAIN, print_error, print_line, step};
+use test_support::ShutdownSignal;
+use test_support::foreground::{address, database_of, show, start, wait_for_unexpected_exit};
+use test_support::terminal::{CYAN, DIM, GREEN, PLAIN, print_error, print_line, step};
 
 const READY_WITHIN: Duration = Duration::from_secs(60);
 const STOPPED_WITHIN: Duration = Duration::from_secs(15);
@@ -24,7 +24,7 @@ struct Stack {
 
 /// Starts everything. With `once`, ends as soon as every service is ready; otherwise stays until a signal.
 pub async fn up(once: bool) -> anyhow::Result<()> {
-    let mut stop = Stop::listen()?;
+    let mut stop = ShutdownSignal::listen()?;
     let stack = tokio::select! {
         stack = Stack::start() => stack?,
         () = stop.signalled() => bail!("stopped before everything was up"),
@@ -37,7 +37,7 @@ pub async fn up(once: bool) -> anyhow::Result<()> {
         print_line!("  {CYAN}{:<16}{PLAIN} {}", "PostgreSQL", stack.postgres.address());
         print_line!("  {CYAN}{:<16}{PLAIN} {}", "NATS", stack.nats.url());
         tokio::select! {
-            died = one_that_died(stack.services.iter().collect(), |_| false) => bail!(died),
+            died = wait_for_unexpected_exit(stack.services.iter().collect(), |_| false) => bail!(died),
             () = stop.signalled() => print_error!("\n{DIM}stopping{PLAIN}"),
         }
     }

@@ -7,7 +7,7 @@ use anyhow::ensure;
 use clap::Parser;
 use mistakes::{Comparison, Mistake, Report, compare};
 
-use test_support::screen::{BOLD, CYAN, DIM, GREEN, PLAIN, RED, exit_code, print_line, step};
+use test_support::terminal::{BOLD, CYAN, DIM, GREEN, PLAIN, RED, exit_code, print_line, step};
 
 /// Run common mistakes under faults, and compare them with outbox-core
 #[derive(Parser)]

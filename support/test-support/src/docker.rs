@@ -12,20 +12,19 @@ use testcontainers::{ContainerAsync, GenericImage, ImageExt};
 use tokio::time::timeout;
 use uuid::Uuid;
 
-use crate::keeper::AtEnd;
-use crate::screen::say;
+use crate::reaper::CleanupGuard;
+use crate::terminal::print_progress;
 use crate::wait::wait_until;
 
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
 const PULL_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Returns true if a Docker engine answers, at `DOCKER_HOST` or at a default socket.
-pub(crate) async fn engine_answers() -> bool {
+/// Returns true if a Docker engine responds, at `DOCKER_HOST` or at a default socket.
+pub(crate) async fn is_available() -> bool {
     let Ok(client) = docker_client_instance().await else { return false };
     matches!(timeout(PING_TIMEOUT, client.ping()).await, Ok(Ok(_)))
 }
 
-/// The image of a server.
 pub(crate) struct Image {
     pub(crate) name: &'static str,
     pub(crate) tag: &'static str,
@@ -37,7 +36,7 @@ impl Image {
     pub(crate) async fn pull(&self) -> anyhow::Result<()> {
         let reference = format!("{}:{}", self.name, self.tag);
         if docker_client_instance().await?.inspect_image(&reference).await.is_err() {
-            say(&format!("pulling {reference}"));
+            print_progress(&format!("pulling {reference}"));
             let _ = timeout(PULL_TIMEOUT, GenericImage::new(self.name, self.tag).pull_image()).await??;
         }
         Ok(())
@@ -51,7 +50,7 @@ impl Image {
         command: &[&str],
     ) -> anyhow::Result<Container> {
         let name = format!("outbox-e2e-{}", Uuid::now_v7().simple());
-        let reaper = AtEnd::run(r#"docker rm --force --volumes "$1""#, &name)?;
+        let reaper = CleanupGuard::run(r#"docker rm --force --volumes "$1""#, &name)?;
         let mut request = GenericImage::new(self.name, self.tag)
             .with_container_name(name)
             .with_cmd(command.iter().copied())
@@ -69,11 +68,11 @@ impl Image {
     }
 }
 
-/// A container that is removed on drop, or when this process ends.
+/// A container that is removed on drop, or when this process exits.
 pub(crate) struct Container {
     pub(crate) inner: Box<ContainerAsync<GenericImage>>,
     /// testcontainers cleans up on drop only, which misses statics and killed processes.
-    _reaper: AtEnd,
+    _reaper: CleanupGuard,
 }
 
 impl Container {

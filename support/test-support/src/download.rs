@@ -12,9 +12,9 @@ use tokio::time::timeout;
 use uuid::Uuid;
 
 use crate::find::{Installed, run};
+use crate::host::{cache_folder, server_can_enter};
 use crate::logs::short_path;
-use crate::place::{server_can_enter, stack_folder};
-use crate::screen::say;
+use crate::terminal::print_progress;
 
 const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
@@ -30,7 +30,7 @@ impl Download {
     /// Returns the path of the program, after downloading it if necessary.
     pub(crate) async fn fetch(&self, wanted: &Installed) -> anyhow::Result<PathBuf> {
         // Holds the folder of a complete download. conda's programs work only at the path where they were installed.
-        let record = stack_folder()?.join(format!("{}.path", self.folder));
+        let record = cache_folder()?.join(format!("{}.path", self.folder));
         // Tests and `cargo dev` may start at the same time.
         let lock = File::options().create(true).append(true).open(&record)?;
         let _lock = tokio::task::spawn_blocking(move || lock.lock().map(|()| lock)).await??;
@@ -38,7 +38,7 @@ impl Download {
         if !folder.symlink_metadata().is_ok_and(|found| found.uid() == geteuid().as_raw()) {
             std::fs::write(&record, "")?;
             folder = self.destination()?;
-            say(&format!("downloading {} into {}, once", wanted.name, short_path(&folder)));
+            print_progress(&format!("downloading {} into {}, once", wanted.name, short_path(&folder)));
             self.run_script(&folder).await.with_context(|| format!("cannot download {}", wanted.name))?;
             std::fs::write(&record, folder.as_os_str().as_encoded_bytes())?;
         }
@@ -48,7 +48,7 @@ impl Download {
     }
 
     fn destination(&self) -> anyhow::Result<PathBuf> {
-        let target = stack_folder()?;
+        let target = cache_folder()?;
         if server_can_enter(&target) {
             return Ok(target.join(self.folder));
         }

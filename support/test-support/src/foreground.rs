@@ -6,9 +6,9 @@ use crate::{Nats, Postgres, Service, free_port, is_free, short_path, workspace};
 use anyhow::Context;
 use tokio::time::sleep;
 
-use crate::screen::{CYAN, PLAIN, YELLOW, note, print_line};
+use crate::terminal::{CYAN, PLAIN, YELLOW, note, print_line};
 
-const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Starts a service on its documented ports, with a database that has its name. Adds to `moved` what replaces a taken port.
 pub async fn start(name: &str, postgres: &Postgres, nats: &Nats, moved: &mut Vec<String>) -> anyhow::Result<Service> {
@@ -45,7 +45,7 @@ pub fn address(service: &str, documented: u16, moved: &mut Vec<String>) -> Strin
     format!("127.0.0.1:{port}")
 }
 
-/// Shows where a service answers and writes.
+/// Prints a service's URLs and log path.
 pub fn show(service: &Service) {
     let http = if service.name() == "outbox-relay" { String::new() } else { service.url("/") };
     print_line!("  {CYAN}{:<16}{PLAIN} {http}", service.name());
@@ -53,18 +53,18 @@ pub fn show(service: &Service) {
     print_line!("  {:<16} {}", "  log", short_path(service.log_path()));
 }
 
-/// Returns when a service ends that should not, and says which and why.
-pub async fn one_that_died(services: Vec<&Service>, is_expected: impl Fn(&Service) -> bool) -> String {
+/// Waits until a service exits unexpectedly, and returns its exit status and log tail.
+pub async fn wait_for_unexpected_exit(services: Vec<&Service>, is_expected: impl Fn(&Service) -> bool) -> String {
     loop {
         for service in &services {
-            match service.ended().await {
+            match service.exit_status().await {
                 Ok(Some(status)) if !is_expected(service) => {
-                    return format!("{} ended with {status}\n{}", service.name(), service.last_words());
+                    return format!("{} exited with {status}\n{}", service.name(), service.log_tail());
                 }
                 Ok(_) => {}
                 Err(reason) => return format!("{} cannot be watched: {reason:#}", service.name()),
             }
         }
-        sleep(LOOK_AGAIN_AFTER).await;
+        sleep(POLL_INTERVAL).await;
     }
 }

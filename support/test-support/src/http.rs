@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use reqwest::Client;
 
-/// A new HTTP client. Tests do not share one, because its connections belong to the runtime that opened
-/// them, and each test has a runtime of its own.
+/// Creates an HTTP client. Tests cannot share one, because connections belong to the runtime that opened them.
 pub fn http_client() -> Client {
     // reqwest needs a provider of cryptography. An error means that another call installed one already.
     let _ = async_nats::rustls::crypto::ring::default_provider().install_default();

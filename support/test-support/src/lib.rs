@@ -10,14 +10,14 @@
 //! # }
 //! ```
 //!
-//! [`Postgres`] and [`Nats`] each try these ways in turn and use the first that works:
+//! [`Postgres`] and [`Nats`] each try these sources in turn and use the first that works:
 //! 1. a running server, named by `E2E_DATABASE_URL` (with the right to create databases) or
 //!    `E2E_NATS_URL`;
 //! 2. Docker, through testcontainers;
 //! 3. `postgres` (15 or newer) or `nats-server` (2.12 or newer) on this machine. A missing one is downloaded into `target/`
 //!    once, by the scripts in the folder `download`.
 //!
-//! `E2E_SERVERS=given`, `docker` or `local` allows one way only. A server that this crate
+//! `E2E_SERVERS=given`, `docker` or `local` allows only one source. A server that this crate
 //! starts listens on a free port of 127.0.0.1, does not run as root, and ends with the process that
 //! started it, however that process ends.
 
@@ -25,57 +25,57 @@
 pub mod contracts;
 pub mod foreground;
 #[cfg(feature = "fixtures")]
-pub mod odd;
+pub mod malformed;
 #[cfg(feature = "fixtures")]
 pub mod rows;
-pub mod screen;
+pub mod terminal;
 #[cfg(feature = "fixtures")]
 pub mod things;
 
-mod database_point;
+mod database_backup;
 #[cfg(feature = "docker")]
 mod docker;
 mod download;
 mod find;
+mod host;
 mod http;
-mod keeper;
 mod logs;
 mod nats;
 mod nats_store;
 mod node;
-mod place;
 mod pooler;
 mod postgres;
 mod programs;
 mod prometheus;
 mod proxy;
 mod python;
+mod reaper;
 mod server;
 mod service;
+mod shutdown;
 mod source;
 mod standby;
-mod stop;
 mod wait;
 
 #[doc(hidden)]
 pub use anstream;
-pub use database_point::DatabasePoint;
+pub use database_backup::DatabaseBackup;
+pub use host::{build_folder, cache_folder, free_port, is_free, private_folder, tail, target_folder};
 pub use http::http_client;
-pub use keeper::{Folder, Program, watched};
 pub use logs::{new_log, short_path};
 pub use nats::Nats;
-pub use nats_store::StoreCopy;
+pub use nats_store::StoreBackup;
 pub use node::node_with;
-pub use place::{build_folder, free_port, is_free, private_folder, stack_folder, tail, target_folder};
 pub use pooler::Pooler;
 pub use postgres::{Postgres, new_database};
 pub use programs::{TEMPLATE, build, cargo, program, service_folder, services, workspace};
 pub use prometheus::{Prometheus, Target, promtool};
 pub use proxy::Proxy;
 pub use python::python_packages;
-pub use screen::say;
+pub use reaper::{Folder, Program, reaped_command};
 pub use service::{Service, relay_is_cdc};
-pub use stop::Stop;
+pub use shutdown::ShutdownSignal;
+pub use terminal::print_progress;
 pub use wait::{await_rows, eventually, wait_until};
 
 /// Whether this build can start containers.

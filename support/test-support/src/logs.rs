@@ -1,4 +1,4 @@
-//! The files that programs write to: one for each program, in a folder of its own for each run.
+//! Log files: one per program, in one folder per run.
 
 use std::collections::BTreeSet;
 use std::fs::{File, TryLockError};
@@ -8,14 +8,14 @@ use std::sync::Mutex;
 
 use anyhow::Context;
 
-use crate::place::stack_folder;
+use crate::host::cache_folder;
 
 static RUN: Mutex<Option<Run>> = Mutex::new(None);
 
 /// The folder of this process, such as `target/e2e/logs/dev-1`, and the files in use.
 struct Run {
     folder: PathBuf,
-    /// Held until this process ends, so that no other process uses the folder.
+    /// Held until this process exits, so that no other process uses the folder.
     _lock: File,
     taken: BTreeSet<PathBuf>,
 }
@@ -32,7 +32,7 @@ pub fn new_log(name: &str) -> anyhow::Result<PathBuf> {
 impl Run {
     /// Uses the first folder of this program that no running process holds.
     fn begin() -> anyhow::Result<Self> {
-        let logs = stack_folder()?.join("logs");
+        let logs = cache_folder()?.join("logs");
         let program = program_name()?;
         for number in 1.. {
             let folder = logs.join(format!("{program}-{number}"));
@@ -69,7 +69,7 @@ fn program_name() -> anyhow::Result<String> {
     Ok(stem.split('-').next().unwrap_or(stem).to_owned())
 }
 
-/// A path as it is shown: relative to the current folder if it is below it.
+/// Formats a path relative to the current folder, if possible.
 pub fn short_path(path: &Path) -> String {
     let here = std::env::current_dir().unwrap_or_default();
     path.strip_prefix(here).unwrap_or(path).display().to_string()

@@ -12,8 +12,8 @@ use tokio::sync::{Mutex, OnceCell, OwnedMutexGuard};
 use crate::docker::Image;
 use crate::download::Download;
 use crate::find::Installed;
-use crate::keeper::watched;
-use crate::place::{free_port, private_folder};
+use crate::host::{free_port, private_folder};
+use crate::reaper::reaped_command;
 use crate::server::Server;
 use crate::source::{Kind, Source};
 use crate::wait::wait_until;
@@ -22,52 +22,51 @@ static KIND: Kind = Kind {
     url_variable: "E2E_NATS_URL",
     #[cfg(feature = "docker")]
     image: Image { name: "nats", tag: "2.15-alpine", port: 4222 },
-    installed: Installed { name: "nats-server", oldest: (2, 12), companions: &[], elsewhere: &[] },
+    installed: Installed { name: "nats-server", min_version: (2, 12), siblings: &[], search_roots: &[] },
     download: Download { folder: "nats-2.15.1", script: include_str!("../download/nats.sh") },
     source: OnceCell::const_new(),
 };
 
-const ANSWERS_WITHIN: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Starts the server in `$@`, after the script of [`Nats::before_next_start`].
 const ENTRYPOINT: &str = r#"set -e; if [ -f hook ]; then sh -e hook; rm hook; fi; if [ -f nats.conf ]; then set -- "$@" -c nats.conf; fi
        exec "$@" --jetstream --store_dir "$PWD/store""#;
 
-/// A NATS server with JetStream. Unless it was given, it and its streams are gone when this is dropped.
+/// A NATS server with JetStream. Removed on drop, unless it is external.
 pub struct Nats {
     url: String,
     server: Server,
-    _only_user: Option<OwnedMutexGuard<()>>,
+    _exclusive: Option<OwnedMutexGuard<()>>,
 }
 
 impl Nats {
-    /// The server that this process shares, started when it is first asked for.
+    /// Returns the process-wide server, starting it on first use.
     pub async fn shared() -> anyhow::Result<&'static Self> {
         static SHARED: OnceCell<Nats> = OnceCell::const_new();
         SHARED.get_or_try_init(Self::get).await
     }
 
-    /// A server got by the first way that works; it may be a given one.
+    /// Uses the configured external server, or starts one.
     pub async fn get() -> anyhow::Result<Self> {
-        match KIND.given()? {
-            Some(url) => Self::at(url, Server::Given).await,
+        match KIND.external_url()? {
+            Some(url) => Self::at(url, Server::External).await,
             None => Self::start().await,
         }
     }
 
-    /// A server that has none of these streams. A given server loses them, and this process's tests
-    /// use it one after the other.
+    /// Returns a server without these streams. On an external server, deletes them and serializes the tests.
     pub async fn without_streams(streams: &[&str]) -> anyhow::Result<Self> {
-        static GIVEN: LazyLock<Arc<Mutex<()>>> = LazyLock::new(Arc::default);
+        static EXTERNAL: LazyLock<Arc<Mutex<()>>> = LazyLock::new(Arc::default);
         let mut nats = Self::get().await?;
-        if let Server::Given = nats.server {
-            nats._only_user = Some(GIVEN.clone().lock_owned().await);
+        if let Server::External = nats.server {
+            nats._exclusive = Some(EXTERNAL.clone().lock_owned().await);
             nats.delete_streams(streams).await?;
         }
         Ok(nats)
     }
 
-    /// A server of one's own, to be stopped and frozen.
+    /// Starts a dedicated server, which tests can stop and freeze.
     pub async fn start() -> anyhow::Result<Self> {
         let port = free_port();
         let server = match KIND.source().await? {
@@ -80,7 +79,7 @@ impl Nats {
         Self::at(format!("nats://127.0.0.1:{port}"), server).await
     }
 
-    /// The same with a configuration file of this text.
+    /// Starts a dedicated server with this configuration.
     pub async fn start_with(config: &str) -> anyhow::Result<Self> {
         let nats = Self::start().await?;
         nats.before_next_start(&format!("cat > nats.conf <<CONFIG\n{config}\nCONFIG")).await?;
@@ -94,10 +93,10 @@ impl Nats {
         let port = free_port();
         let flags = vec!["-c".to_owned(), config.display().to_string()];
         let server = run_program(&KIND.program().await?, port, flags)?;
-        Ok(Self { url: format!("nats://127.0.0.1:{port}"), server, _only_user: None })
+        Ok(Self { url: format!("nats://127.0.0.1:{port}"), server, _exclusive: None })
     }
 
-    /// Servers of one's own that are one broker, named `node-0`, `node-1` and so on.
+    /// Starts a cluster with nodes `node-0`, `node-1` and so on.
     pub async fn cluster(size: usize) -> anyhow::Result<Vec<Self>> {
         let program = KIND.program().await?;
         let route = |port: &u16| format!("nats://127.0.0.1:{port}");
@@ -105,30 +104,31 @@ impl Nats {
         let routes = route_ports.iter().map(route).collect::<Vec<_>>().join(",");
         let mut nodes = Vec::new();
         for (number, route_port) in route_ports.iter().enumerate() {
-            let (name, own) = (format!("node-{number}"), route(route_port));
+            let name = format!("node-{number}");
+            let own = route(route_port);
             let flags = ["--server_name", &name, "--cluster_name", "cluster", "--cluster", &own, "--routes", &routes];
             let port = free_port();
             let server = run_program(&program, port, flags.map(str::to_owned).to_vec())?;
-            nodes.push(Self { url: format!("nats://127.0.0.1:{port}"), server, _only_user: None });
+            nodes.push(Self { url: format!("nats://127.0.0.1:{port}"), server, _exclusive: None });
         }
         for node in &nodes {
-            node.wait_until_it_answers().await?;
+            node.wait_until_ready().await?;
         }
         Ok(nodes)
     }
 
     async fn at(url: String, server: Server) -> anyhow::Result<Self> {
-        let nats = Self { url, server, _only_user: None };
-        nats.wait_until_it_answers().await?;
+        let nats = Self { url, server, _exclusive: None };
+        nats.wait_until_ready().await?;
         Ok(nats)
     }
 
-    async fn wait_until_it_answers(&self) -> anyhow::Result<()> {
-        let answers = wait_until(ANSWERS_WITHIN, "NATS answers with JetStream", async || {
+    async fn wait_until_ready(&self) -> anyhow::Result<()> {
+        let ready = wait_until(START_TIMEOUT, "NATS responds with JetStream", async || {
             self.jetstream().await?.query_account().await?;
             anyhow::Ok(())
         });
-        self.server.wait_until(answers).await
+        self.server.wait_until(ready).await
     }
 
     async fn delete_streams(&self, streams: &[&str]) -> anyhow::Result<()> {
@@ -141,19 +141,19 @@ impl Nats {
         Ok(())
     }
 
-    /// A new connection to it.
+    /// Opens a JetStream connection.
     pub async fn jetstream(&self) -> anyhow::Result<jetstream::Context> {
         Ok(jetstream::new(async_nats::connect(&self.url).await?))
     }
 
-    /// Where it listens.
+    /// The server's URL.
     pub fn url(&self) -> &str {
         &self.url
     }
 
-    /// What must be gone when this is: its folder, or the id of its container. `None` for a given one.
-    pub fn trace(&self) -> Option<String> {
-        self.server.trace()
+    /// The data folder or container id. `None` for an external server.
+    pub fn resource(&self) -> Option<String> {
+        self.server.resource()
     }
 
     /// Schedules a shell script that edits the folder `store`. It is part of the next start, because nothing can run in a
@@ -167,40 +167,40 @@ impl Nats {
         self.server.shell(&format!("mv store/jetstream/*/streams/{stream}/obs/{durable} removed")).await
     }
 
-    /// Stops it as a crash would.
+    /// Kills the server with SIGKILL.
     pub async fn kill(&self) -> anyhow::Result<()> {
         self.server.stop(Signal::KILL).await
     }
 
-    /// Stops it in good order.
+    /// Stops it gracefully.
     pub async fn stop(&self) -> anyhow::Result<()> {
         self.server.stop(Signal::INT).await
     }
 
-    /// Starts it after a stop, on the same port and store, and returns when it answers.
+    /// Restarts a stopped server with the same port and data.
     pub async fn restart(&self) -> anyhow::Result<()> {
         self.server.restart().await?;
-        self.wait_until_it_answers().await
+        self.wait_until_ready().await
     }
 
-    /// Keeps it from answering, with its connections open, until it is thawed.
+    /// Suspends the process, leaving its connections open.
     pub async fn freeze(&self) -> anyhow::Result<()> {
         self.server.freeze().await
     }
 
-    /// Lets it answer again.
+    /// Resumes the frozen process.
     pub async fn thaw(&self) -> anyhow::Result<()> {
         self.server.thaw().await
     }
 }
 
-fn run_program(nats_server: &Path, port: u16, more: Vec<String>) -> anyhow::Result<Server> {
+fn run_program(nats_server: &Path, port: u16, flags: Vec<String>) -> anyhow::Result<Server> {
     let folder = private_folder("nats")?;
     let nats_server = nats_server.to_owned();
     Server::run(folder, move || {
-        let mut command = watched(Path::new("sh"), "KILL");
+        let mut command = reaped_command(Path::new("sh"), "KILL");
         command.args(["-c", ENTRYPOINT, "sh"]).arg(&nats_server);
-        command.args(["--addr", "127.0.0.1", "--port", &port.to_string()]).args(&more);
+        command.args(["--addr", "127.0.0.1", "--port", &port.to_string()]).args(&flags);
         command
     })
 }

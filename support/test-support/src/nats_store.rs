@@ -1,34 +1,32 @@
-//! A broker that forgets: its store saved and brought back later, or emptied, and what an
-//! administrator can take away.
+//! Data loss in the broker: restores, purges and deletions.
 
 use async_nats::jetstream::response::Response;
 use serde_json::{Value, json};
 
 use crate::nats::Nats;
 
-/// What a broker had stored at one moment. Gone with its broker.
+/// A copy of a broker's store.
 #[derive(Debug, Clone)]
-pub struct StoreCopy(String);
+pub struct StoreBackup(String);
 
 impl Nats {
-    /// Stops it in good order, copies its store, and starts it again.
-    pub async fn save_store(&self) -> anyhow::Result<StoreCopy> {
+    /// Stops it gracefully, copies its store, and starts it again.
+    pub async fn save_store(&self) -> anyhow::Result<StoreBackup> {
         let copy = format!("store-{}", uuid::Uuid::now_v7().simple());
         self.before_next_start(&format!("cp -Rp store {copy}")).await?;
         self.stop().await?;
         self.restart().await?;
-        Ok(StoreCopy(copy))
+        Ok(StoreBackup(copy))
     }
 
-    /// Crashes it, puts an older copy into the place of its store, and starts it again: what it stored
-    /// since is lost.
-    pub async fn restore_store(&self, copy: &StoreCopy) -> anyhow::Result<()> {
+    /// Kills the server and restarts it from the backup.
+    pub async fn restore_store(&self, copy: &StoreBackup) -> anyhow::Result<()> {
         self.before_next_start(&format!("rm -r store; cp -Rp {} store", copy.0)).await?;
         self.kill().await?;
         self.restart().await
     }
 
-    /// Crashes it, removes all that it stored, and starts it again.
+    /// Kills the server and restarts it with an empty store.
     pub async fn empty_store(&self) -> anyhow::Result<()> {
         self.before_next_start("rm -r store").await?;
         self.kill().await?;
@@ -53,10 +51,10 @@ impl Nats {
         Ok(())
     }
 
-    /// Makes a durable begin again with this message of its stream, backwards or forwards, under whoever
-    /// is pulling from it. NATS 2.14 or newer.
+    /// Moves a durable to `start_sequence`, even while it is in use. Requires NATS 2.14.
     pub async fn reset_durable(&self, stream: &str, durable: &str, start_sequence: u64) -> anyhow::Result<()> {
-        let (subject, body) = (format!("CONSUMER.RESET.{stream}.{durable}"), json!({"seq": start_sequence}));
+        let subject = format!("CONSUMER.RESET.{stream}.{durable}");
+        let body = json!({"seq": start_sequence});
         match self.jetstream().await?.request(subject, &body).await? {
             Response::<Value>::Ok(_) => Ok(()),
             Response::Err { error } => Err(error.into()),

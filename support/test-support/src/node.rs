@@ -3,11 +3,11 @@
 use tokio::process::Command;
 
 use crate::find::run;
-use crate::place::stack_folder;
+use crate::host::cache_folder;
 
 /// Installs `package`, and returns a `node` command that can require it.
 pub async fn node_with(package: &str) -> anyhow::Result<Command> {
-    let folder = stack_folder()?.join(package.replace(['@', '/'], "-"));
+    let folder = cache_folder()?.join(package.replace(['@', '/'], "-"));
     std::fs::create_dir_all(&folder)?;
     let mut npm = std::process::Command::new("npm");
     npm.args(["install", package, "--prefix=.", "--ignore-scripts", "--no-audit", "--no-fund"]).current_dir(&folder);

@@ -16,8 +16,8 @@ use uuid::Uuid;
 use crate::docker::Image;
 use crate::download::Download;
 use crate::find::{Installed, run};
-use crate::keeper::{Folder, watched};
-use crate::place::{as_server_user, free_port, give_to_server, private_folder};
+use crate::host::{as_server_user, chown_to_server, free_port, private_folder};
+use crate::reaper::{Folder, reaped_command};
 use crate::server::Server;
 use crate::source::{Kind, Source};
 use crate::wait::wait_until;
@@ -28,15 +28,15 @@ pub(crate) static KIND: Kind = Kind {
     image: Image { name: "postgres", tag: "18-alpine", port: 5432 },
     installed: Installed {
         name: "postgres",
-        oldest: (15, 0),
-        companions: &["initdb"],
-        elsewhere: &["/usr/lib/postgresql", "/usr/local/opt", "/opt/homebrew/opt"],
+        min_version: (15, 0),
+        siblings: &["initdb"],
+        search_roots: &["/usr/lib/postgresql", "/usr/local/opt", "/opt/homebrew/opt"],
     },
     download: Download { folder: "postgresql", script: include_str!("../download/postgresql.sh") },
     source: OnceCell::const_new(),
 };
 
-const ANSWERS_WITHIN: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Every test may read the write-ahead log, and all at once. A session that a test left half open lives for a minute.
 const SETTINGS: [&str; 4] =
@@ -51,42 +51,42 @@ const INITDB_ARGUMENTS: &str = "--auth-host password --auth-local md5 --encoding
 /// Random, because any user of this machine can reach the port, and a superuser can run programs.
 static PASSWORD: LazyLock<String> = LazyLock::new(|| Uuid::new_v4().simple().to_string());
 
-/// A PostgreSQL server. Unless it was given, it and its data are gone when this is dropped.
+/// A PostgreSQL server. Removed on drop, unless it is external.
 pub struct Postgres {
     admin: Url,
     server: Server,
 }
 
 impl Postgres {
-    /// The server that this process shares, started when it is first asked for.
+    /// Returns the process-wide server, starting it on first use.
     pub async fn shared() -> anyhow::Result<&'static Self> {
         static SHARED: OnceCell<Postgres> = OnceCell::const_new();
         SHARED.get_or_try_init(|| Self::get_with(&SHARED_SETTINGS)).await
     }
 
-    /// A server got by the first way that works; it may be a given one.
+    /// Uses the configured external server, or starts one.
     pub async fn get() -> anyhow::Result<Self> {
         Self::get_with(&[]).await
     }
 
     async fn get_with(settings: &[&str]) -> anyhow::Result<Self> {
-        match KIND.given()? {
-            Some(url) => Self::at(&url, Server::Given).await,
+        match KIND.external_url()? {
+            Some(url) => Self::at(&url, Server::External).await,
             None => Self::start_with(settings).await,
         }
     }
 
-    /// A server of one's own, to be stopped and frozen.
+    /// Starts a dedicated server, which tests can stop and freeze.
     pub async fn start() -> anyhow::Result<Self> {
         Self::start_with(&[]).await
     }
 
-    /// A server of one's own with other settings, such as `wal_level=replica`.
+    /// Starts a dedicated server with settings such as `wal_level=replica`.
     pub async fn start_with(settings: &[&str]) -> anyhow::Result<Self> {
         Self::start_from(KIND.source().await?, settings).await
     }
 
-    /// A server of one's own that can have a standby. It is always a local binary.
+    /// Starts a dedicated local server, which can have a standby.
     pub async fn start_program() -> anyhow::Result<Self> {
         Self::start_from(&Source::Program(KIND.program().await?), &[]).await
     }
@@ -105,13 +105,13 @@ impl Postgres {
 
     pub(crate) async fn at(url: &str, server: Server) -> anyhow::Result<Self> {
         let postgres = Self { admin: url.parse().context("the URL of PostgreSQL")?, server };
-        postgres.wait_until_it_answers().await?;
+        postgres.wait_until_ready().await?;
         Ok(postgres)
     }
 
-    async fn wait_until_it_answers(&self) -> anyhow::Result<()> {
-        let answers = wait_until(ANSWERS_WITHIN, "PostgreSQL answers", async || self.connect().await?.ping().await);
-        self.server.wait_until(answers).await
+    async fn wait_until_ready(&self) -> anyhow::Result<()> {
+        let ready = wait_until(START_TIMEOUT, "PostgreSQL responds", async || self.connect().await?.ping().await);
+        self.server.wait_until(ready).await
     }
 
     pub(crate) async fn connect(&self) -> sqlx::Result<PgConnection> {
@@ -124,7 +124,7 @@ impl Postgres {
         self.ensure_database(&name).await
     }
 
-    /// Creates the database unless it is there, and returns its URL.
+    /// Creates the database unless it exists, and returns its URL.
     pub async fn ensure_database(&self, name: &str) -> anyhow::Result<String> {
         let mut admin = self.connect().await?;
         let find = sqlx::query("SELECT FROM pg_database WHERE datname = $1").bind(name);
@@ -145,47 +145,46 @@ impl Postgres {
         self.admin.port().unwrap_or(5432)
     }
 
-    /// The URL of one of its databases, with the right to do anything.
+    /// The superuser URL of `database`.
     pub fn url(&self, database: &str) -> String {
         let mut url = self.admin.clone();
         url.set_path(database);
         url.into()
     }
 
-    /// The URL of a copy of it at another port.
     pub(crate) fn url_at(&self, port: u16) -> anyhow::Result<String> {
         let mut url = self.admin.clone();
         url.set_port(Some(port)).ok().context("the URL can have a port")?;
         Ok(url.into())
     }
 
-    /// What must be gone when this is: its folder, or the id of its container. `None` for a given one.
-    pub fn trace(&self) -> Option<String> {
-        self.server.trace()
+    /// The data folder or container id. `None` for an external server.
+    pub fn resource(&self) -> Option<String> {
+        self.server.resource()
     }
 
-    /// Stops it as a power cut would: nothing is finished, and the next start recovers.
+    /// Stops the server immediately. The next start runs crash recovery.
     pub async fn kill(&self) -> anyhow::Result<()> {
         self.server.stop(Signal::QUIT).await
     }
 
-    /// Stops it in good order: transactions are rolled back and connections closed.
+    /// Stops it gracefully: transactions are rolled back and connections closed.
     pub async fn stop(&self) -> anyhow::Result<()> {
         self.server.stop(Signal::INT).await
     }
 
-    /// Starts it after a stop, on the same port and data, and returns when it answers.
+    /// Restarts a stopped server with the same port and data.
     pub async fn restart(&self) -> anyhow::Result<()> {
         self.server.restart().await?;
-        self.wait_until_it_answers().await
+        self.wait_until_ready().await
     }
 
-    /// Keeps it from answering, with its connections open, until it is thawed.
+    /// Suspends the process, leaving its connections open.
     pub async fn freeze(&self) -> anyhow::Result<()> {
         self.server.freeze().await
     }
 
-    /// Lets it answer again.
+    /// Resumes the frozen process.
     pub async fn thaw(&self) -> anyhow::Result<()> {
         self.server.thaw().await
     }
@@ -227,7 +226,7 @@ async fn initdb(postgres: &Path) -> anyhow::Result<Folder> {
     let data = folder.path().join("data");
     let password_file = folder.path().join("password");
     std::fs::write(&password_file, &*PASSWORD)?;
-    give_to_server(&password_file)?;
+    chown_to_server(&password_file)?;
 
     let mut initdb = Command::new(postgres.with_file_name("initdb"));
     initdb.args(["--username", "postgres"]).args(INITDB_ARGUMENTS.split(' '));
@@ -248,7 +247,7 @@ pub(crate) fn serve(
     let postgres = postgres.to_owned();
     Server::run(folder, move || {
         // QUIT is the fastest end that does not leave shared memory behind.
-        let mut command = watched(&postgres, "QUIT");
+        let mut command = reaped_command(&postgres, "QUIT");
         command.arg("-D").arg(&data).args(["-c", "listen_addresses=127.0.0.1", "-c", &format!("port={port}")]);
         command.args(["-c", "unix_socket_directories="]);
         SETTINGS.iter().for_each(|setting| _ = command.args(["-c", setting]));

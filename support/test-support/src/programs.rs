@@ -8,7 +8,7 @@ use anyhow::{Context, ensure};
 use tokio::process::Command;
 use tokio::sync::Mutex;
 
-use crate::place::{build_folder, target_folder};
+use crate::host::{build_folder, target_folder};
 
 /// The root folder of the workspace in which this process runs.
 pub fn workspace() -> PathBuf {
@@ -84,8 +84,7 @@ fn link(from: &Path, to: &Path) -> std::io::Result<()> {
     if temporary.exists() { std::fs::remove_file(temporary) } else { Ok(()) }
 }
 
-/// A cargo that is not told that another one runs us: build scripts look at the variables that cargo
-/// sets for what it runs, and would build half of the dependencies again.
+/// Returns a `cargo` command without the parent cargo's variables, which would trigger rebuilds.
 pub fn cargo() -> Command {
     let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or("cargo".into()));
     cargo.kill_on_drop(true);

@@ -9,16 +9,16 @@ use reqwest::{Client, Url};
 use serde_json::{Value, json};
 
 use crate::find::Installed;
+use crate::host::{free_port, private_folder};
 use crate::http::http_client;
-use crate::keeper::watched;
-use crate::place::{free_port, private_folder};
+use crate::reaper::reaped_command;
 use crate::server::Server;
 use crate::wait::wait_until;
 
 static INSTALLED: Installed =
-    Installed { name: "prometheus", oldest: (2, 42), companions: &["promtool"], elsewhere: &[] };
+    Installed { name: "prometheus", min_version: (2, 42), siblings: &["promtool"], search_roots: &[] };
 
-const ANSWERS_WITHIN: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A program for Prometheus to scrape.
 pub struct Target {
@@ -30,7 +30,7 @@ pub struct Target {
     pub address: String,
 }
 
-/// A Prometheus that looks every second. It and its data are gone when this is dropped.
+/// A Prometheus server that scrapes every second. Removed on drop.
 pub struct Prometheus {
     url: Url,
     http: Client,
@@ -55,50 +55,46 @@ impl Prometheus {
         let address = format!("127.0.0.1:{}", free_port());
         let url = format!("http://{address}/").parse()?;
         let server = Server::run(folder, move || {
-            let mut command = watched(&program, "KILL");
+            let mut command = reaped_command(&program, "KILL");
             command.arg("--config.file").arg(&config).arg("--storage.tsdb.path").arg(&data);
             command.args(["--web.listen-address", &address, "--log.level", "warn"]);
             command
         })?;
         let prometheus = Self { url, http: http_client(), server };
-        prometheus.wait_until_it_answers().await?;
+        prometheus.wait_until_ready().await?;
         Ok(prometheus)
     }
 
-    async fn wait_until_it_answers(&self) -> anyhow::Result<()> {
+    async fn wait_until_ready(&self) -> anyhow::Result<()> {
         let url = self.url.join("-/ready")?;
-        let answers = wait_until(ANSWERS_WITHIN, "Prometheus answers", async || {
+        let ready = wait_until(START_TIMEOUT, "Prometheus responds", async || {
             self.http.get(url.clone()).send().await?.error_for_status()?;
             reqwest::Result::Ok(())
         });
-        self.server.wait_until(answers).await
+        self.server.wait_until(ready).await
     }
 
-    /// The alerts that fire now: each with its name and the `service` it is about, which is empty where
-    /// it does not say.
+    /// Returns the name and `service` label of each firing alert.
     pub async fn firing(&self) -> anyhow::Result<BTreeSet<(String, String)>> {
-        let answer = self.ask("api/v1/alerts", &[]).await?;
-        let alerts = answer["alerts"].as_array().context("a list of alerts")?;
+        let response = self.api_get("api/v1/alerts", &[]).await?;
+        let alerts = response["alerts"].as_array().context("a list of alerts")?;
         let label = |alert: &Value, name: &str| alert["labels"][name].as_str().unwrap_or_default().to_owned();
         let firing = alerts.iter().filter(|alert| alert["state"] == "firing");
         Ok(firing.map(|alert| (label(alert, "alertname"), label(alert, "service"))).collect())
     }
 
-    /// The series that an expression finds now.
-    ///
-    /// # Errors
-    /// It does not understand the expression, among others.
+    /// Runs an instant query.
     pub async fn query(&self, expression: &str) -> anyhow::Result<Vec<Value>> {
-        let answer = self.ask("api/v1/query", &[("query", expression)]).await?;
-        Ok(answer["result"].as_array().with_context(|| format!("{expression} finds no series"))?.clone())
+        let response = self.api_get("api/v1/query", &[("query", expression)]).await?;
+        Ok(response["result"].as_array().with_context(|| format!("{expression} finds no series"))?.clone())
     }
 
-    async fn ask(&self, path: &str, query: &[(&str, &str)]) -> anyhow::Result<Value> {
+    async fn api_get(&self, path: &str, query: &[(&str, &str)]) -> anyhow::Result<Value> {
         let mut url = self.url.join(path)?;
         url.query_pairs_mut().extend_pairs(query);
-        let mut answer: Value = self.http.get(url).send().await?.json().await?;
-        ensure!(answer["status"] == "success", "Prometheus answers {answer}");
-        Ok(answer["data"].take())
+        let mut response: Value = self.http.get(url).send().await?.json().await?;
+        ensure!(response["status"] == "success", "Prometheus responds {response}");
+        Ok(response["data"].take())
     }
 }
 

@@ -1,7 +1,6 @@
-//! A TCP proxy between a service and a server, to do to their connections what networks do.
+//! A TCP proxy that injects network faults.
 //!
-//! The proxies that Rust has (noxious, tokio-netem) slow connections down and break them, but cannot
-//! keep one open while nothing passes, which is the worst fault, because neither side notices.
+//! Unlike noxious and tokio-netem, it can simulate half-open connections.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -15,26 +14,25 @@ use tokio::net::{TcpListener, TcpStream, lookup_host};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-/// Passes connections on to a server. It listens on a free port of 127.0.0.1, and is gone with all
-/// of its connections when this is dropped.
+/// Forwards connections from a free local port. Closes them on drop.
 pub struct Proxy {
     address: SocketAddr,
-    /// Connections made until now; each has the number of those before it.
-    made: Arc<AtomicU64>,
-    weather: watch::Sender<Weather>,
+    /// The id of the next connection.
+    next_id: Arc<AtomicU64>,
+    faults: watch::Sender<Faults>,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
-struct Weather {
-    /// Where new connections lead, if not to the first server.
+struct Faults {
+    /// Overrides the upstream address.
     server: Option<SocketAddr>,
     refuses: bool,
     holds: bool,
     delay: Duration,
-    /// Connections with a lower number are cut.
+    /// Connections with a lower id are reset.
     cut_below: u64,
-    /// Connections with a lower number are lost: open, and nothing ever passes again.
-    lost_below: u64,
+    /// Connections with a lower id stay open but forward nothing.
+    blackhole_below: u64,
 }
 
 impl Proxy {
@@ -46,10 +44,10 @@ impl Proxy {
     async fn to(server: SocketAddr) -> io::Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let address = listener.local_addr()?;
-        let (weather, forecast) = watch::channel(Weather::default());
-        let made = Arc::default();
-        tokio::spawn(accept(listener, server, Arc::clone(&made), forecast));
-        Ok(Self { address, made, weather })
+        let (faults, receiver) = watch::channel(Faults::default());
+        let next_id = Arc::default();
+        tokio::spawn(accept(listener, server, Arc::clone(&next_id), receiver));
+        Ok(Self { address, next_id, faults })
     }
 
     /// A proxy of the server at this URL, and the URL through the proxy.
@@ -63,87 +61,84 @@ impl Proxy {
         Ok((url.into(), proxy))
     }
 
-    /// The port to connect to in the server's place.
+    /// The listening port.
     pub fn port(&self) -> u16 {
         self.address.port()
     }
 
-    /// Leads to the server at another port of 127.0.0.1 from now on, as an address does after a failover. Resets every
-    /// connection that there is.
-    pub fn lead_to(&self, port: u16) {
-        self.weather.send_modify(|weather| weather.server = Some(([127, 0, 0, 1], port).into()));
+    /// Simulates a failover: switches to another local port and resets all connections.
+    pub fn redirect(&self, port: u16) {
+        self.faults.send_modify(|faults| faults.server = Some(([127, 0, 0, 1], port).into()));
         self.cut();
     }
 
-    /// Resets every connection that there is.
+    /// Resets all open connections.
     pub fn cut(&self) {
-        let made = self.made.load(Ordering::SeqCst);
-        self.weather.send_modify(|weather| weather.cut_below = made);
+        let next_id = self.next_id.load(Ordering::SeqCst);
+        self.faults.send_modify(|faults| faults.cut_below = next_id);
     }
 
-    /// Makes every connection that there is useless, without a word to either side. New ones work.
-    pub fn lose(&self) {
-        let made = self.made.load(Ordering::SeqCst);
-        self.weather.send_modify(|weather| weather.lost_below = made);
+    /// Silently drops all traffic on open connections. New connections work.
+    pub fn blackhole(&self) {
+        let next_id = self.next_id.load(Ordering::SeqCst);
+        self.faults.send_modify(|faults| faults.blackhole_below = next_id);
     }
 
-    /// Resets new connections at once, or no longer.
+    /// Sets whether new connections are reset.
     pub fn refuse(&self, refuses: bool) {
-        self.weather.send_modify(|weather| weather.refuses = refuses);
+        self.faults.send_modify(|faults| faults.refuses = refuses);
     }
 
-    /// Keeps everything that is sent, or passes it on from now.
+    /// Pauses or resumes forwarding.
     pub fn hold(&self, holds: bool) {
-        self.weather.send_modify(|weather| weather.holds = holds);
+        self.faults.send_modify(|faults| faults.holds = holds);
     }
 
     /// Delays everything by this time, in each direction.
     pub fn delay(&self, delay: Duration) {
-        self.weather.send_modify(|weather| weather.delay = delay);
+        self.faults.send_modify(|faults| faults.delay = delay);
     }
 }
 
-async fn accept(listener: TcpListener, server: SocketAddr, made: Arc<AtomicU64>, weather: watch::Receiver<Weather>) {
+async fn accept(listener: TcpListener, server: SocketAddr, next_id: Arc<AtomicU64>, faults: watch::Receiver<Faults>) {
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
-            () = gone(weather.clone()) => return,
+            () = dropped(faults.clone()) => return,
         };
         let Ok((client, _)) = accepted else { continue };
-        if weather.borrow().refuses {
-            // Nothing can be done about it if even this fails.
+        if faults.borrow().refuses {
             let _ = client.set_zero_linger();
             continue;
         }
-        let number = made.fetch_add(1, Ordering::SeqCst);
-        let server = weather.borrow().server.unwrap_or(server);
-        tokio::spawn(connect(client, server, number, weather.clone()));
+        let id = next_id.fetch_add(1, Ordering::SeqCst);
+        let server = faults.borrow().server.unwrap_or(server);
+        tokio::spawn(connect(client, server, id, faults.clone()));
     }
 }
 
-/// Returns when the proxy was dropped.
-async fn gone(mut weather: watch::Receiver<Weather>) {
-    while weather.changed().await.is_ok() {}
+async fn dropped(mut faults: watch::Receiver<Faults>) {
+    while faults.changed().await.is_ok() {}
 }
 
-/// Passes everything on between a client and the server until either closes the connection.
-async fn connect(mut client: TcpStream, server: SocketAddr, number: u64, weather: watch::Receiver<Weather>) {
+/// Forwards both directions until either side closes.
+async fn connect(mut client: TcpStream, server: SocketAddr, id: u64, faults: watch::Receiver<Faults>) {
     let Ok(mut server) = TcpStream::connect(server).await else {
         // The server is unreachable, so the client loses its connection too.
         let _ = client.set_zero_linger();
         return;
     };
-    // Nagle's algorithm would add a delay that nobody asked for.
+    // Disable Nagle's algorithm, which adds latency.
     let _ = (client.set_nodelay(true), server.set_nodelay(true));
-    let mut to_be_cut = weather.clone();
+    let mut cut_signal = faults.clone();
     let is_cut = {
         let (from_client, to_client) = client.split();
         let (from_server, to_server) = server.split();
         tokio::select! {
-            _ = pass_on(from_client, to_server, number, weather.clone()) => false,
-            _ = pass_on(from_server, to_client, number, weather) => false,
+            _ = forward(from_client, to_server, id, faults.clone()) => false,
+            _ = forward(from_server, to_client, id, faults) => false,
             // An error says that the proxy is gone.
-            _ = to_be_cut.wait_for(|weather| number < weather.cut_below) => true,
+            _ = cut_signal.wait_for(|faults| id < faults.cut_below) => true,
         }
     };
     if is_cut {
@@ -151,19 +146,19 @@ async fn connect(mut client: TcpStream, server: SocketAddr, number: u64, weather
     }
 }
 
-async fn pass_on(
+async fn forward(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
-    number: u64,
-    mut weather: watch::Receiver<Weather>,
+    id: u64,
+    mut faults: watch::Receiver<Faults>,
 ) -> io::Result<()> {
     let mut bytes = vec![0; 16 * 1024];
     loop {
         let length = from.read(&mut bytes).await?;
-        let delay = weather.borrow().delay;
+        let delay = faults.borrow().delay;
         sleep(delay).await;
-        let passes = |weather: &Weather| !weather.holds && number >= weather.lost_below;
-        if weather.wait_for(passes).await.is_err() || length == 0 {
+        let passes = |faults: &Faults| !faults.holds && id >= faults.blackhole_below;
+        if faults.wait_for(passes).await.is_err() || length == 0 {
             return Ok(());
         }
         to.write_all(&bytes[..length]).await?;
@@ -178,9 +173,8 @@ mod tests {
 
     use super::*;
 
-    const A_WHILE: Duration = Duration::from_millis(200);
+    const DELAY: Duration = Duration::from_millis(200);
 
-    /// A server that says what it is told.
     async fn echo() -> u16 {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
@@ -199,11 +193,11 @@ mod tests {
         TcpStream::connect(("127.0.0.1", proxy.port())).await.unwrap()
     }
 
-    async fn ask(client: &mut TcpStream) -> io::Result<()> {
+    async fn ping(client: &mut TcpStream) -> io::Result<()> {
         client.write_all(b"hello").await?;
-        let mut answer = [0; 5];
-        client.read_exact(&mut answer).await?;
-        assert_eq!(&answer, b"hello");
+        let mut response = [0; 5];
+        client.read_exact(&mut response).await?;
+        assert_eq!(&response, b"hello");
         Ok(())
     }
 
@@ -211,22 +205,22 @@ mod tests {
     async fn bytes_arrive_and_after_a_cut_a_new_connection_works() {
         let proxy = Proxy::start(echo().await).await.unwrap();
         let mut before = client(&proxy).await;
-        ask(&mut before).await.unwrap();
+        ping(&mut before).await.unwrap();
         proxy.cut();
         assert_eq!(before.read_u8().await.unwrap_err().kind(), ErrorKind::ConnectionReset);
-        ask(&mut client(&proxy).await).await.unwrap();
+        ping(&mut client(&proxy).await).await.unwrap();
     }
 
     #[tokio::test]
     async fn while_it_refuses_only_old_connections_work() {
         let proxy = Proxy::start(echo().await).await.unwrap();
         let mut before = client(&proxy).await;
-        ask(&mut before).await.unwrap();
+        ping(&mut before).await.unwrap();
         proxy.refuse(true);
-        assert!(ask(&mut client(&proxy).await).await.is_err());
-        ask(&mut before).await.unwrap();
+        assert!(ping(&mut client(&proxy).await).await.is_err());
+        ping(&mut before).await.unwrap();
         proxy.refuse(false);
-        ask(&mut client(&proxy).await).await.unwrap();
+        ping(&mut client(&proxy).await).await.unwrap();
     }
 
     #[tokio::test]
@@ -235,7 +229,7 @@ mod tests {
         let mut client = client(&proxy).await;
         proxy.hold(true);
         client.write_all(b"!").await.unwrap();
-        assert!(timeout(A_WHILE, client.read_u8()).await.is_err());
+        assert!(timeout(DELAY, client.read_u8()).await.is_err());
         proxy.hold(false);
         assert_eq!(client.read_u8().await.unwrap(), b'!');
     }
@@ -244,27 +238,28 @@ mod tests {
     async fn a_lost_connection_stays_open_and_silent_beside_a_new_one() {
         let proxy = Proxy::start(echo().await).await.unwrap();
         let mut lost = client(&proxy).await;
-        ask(&mut lost).await.unwrap();
-        proxy.lose();
-        assert!(timeout(A_WHILE, ask(&mut lost)).await.is_err());
-        ask(&mut client(&proxy).await).await.unwrap();
+        ping(&mut lost).await.unwrap();
+        proxy.blackhole();
+        assert!(timeout(DELAY, ping(&mut lost)).await.is_err());
+        ping(&mut client(&proxy).await).await.unwrap();
     }
 
     #[tokio::test]
     async fn a_delay_holds_up_both_directions() {
         let proxy = Proxy::start(echo().await).await.unwrap();
         let mut client = client(&proxy).await;
-        proxy.delay(A_WHILE);
-        let begun = Instant::now();
-        ask(&mut client).await.unwrap();
-        assert!(begun.elapsed() >= 2 * A_WHILE);
+        proxy.delay(DELAY);
+        let started_at = Instant::now();
+        ping(&mut client).await.unwrap();
+        assert!(started_at.elapsed() >= 2 * DELAY);
     }
 
     #[tokio::test]
     async fn when_it_is_dropped_its_connections_and_its_port_are_gone() {
         let proxy = Proxy::start(echo().await).await.unwrap();
-        let (mut client, port) = (client(&proxy).await, proxy.port());
-        ask(&mut client).await.unwrap();
+        let mut client = client(&proxy).await;
+        let port = proxy.port();
+        ping(&mut client).await.unwrap();
         drop(proxy);
         assert!(client.read_u8().await.is_err());
         while TcpStream::connect(("127.0.0.1", port)).await.is_ok() {

@@ -6,7 +6,7 @@ use std::process::Command;
 use tokio::sync::OnceCell;
 
 use crate::find::run;
-use crate::place::stack_folder;
+use crate::host::cache_folder;
 
 /// schemathesis with the library that makes its requests, so that a seed always means the same requests; and the schemas of
 /// Kubernetes.
@@ -20,7 +20,7 @@ pub async fn python_packages() -> anyhow::Result<PathBuf> {
 }
 
 async fn install() -> anyhow::Result<PathBuf> {
-    let folder = stack_folder()?.join(PACKAGES.join("-"));
+    let folder = cache_folder()?.join(PACKAGES.join("-"));
     let complete = folder.join("complete");
     if !complete.exists() {
         let mut pip = Command::new("python3");

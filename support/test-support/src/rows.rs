@@ -5,9 +5,8 @@ use uuid::Uuid;
 
 pub use crate::things::{count, run};
 
-/// Inserts events that were appended `age` ago, each of an aggregate of its own, with one set-based
-/// statement: past the foreign key's trigger, which would look up each of them. Their ids rise, as
-/// those of [`outbox_core::append`] do.
+/// Bulk-inserts events of this `age`, one per aggregate, skipping foreign key checks. Ids ascend, as with
+/// [`outbox_core::append`].
 pub async fn insert_events(db: &mut PgConnection, count: i64, age: &str, columns: &str, values: &str) {
     let [event_ids, aggregate_ids] = [Uuid::new_v4(), Uuid::new_v4()].map(|id| {
         let prefix = &id.to_string()[..24];

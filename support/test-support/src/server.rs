@@ -13,18 +13,17 @@ use tokio::time::sleep;
 #[cfg(feature = "docker")]
 use crate::docker::Container;
 use crate::find::run;
-use crate::keeper::{Folder, Program};
-use crate::place::{as_server_user, tail};
+use crate::host::{as_server_user, tail};
+use crate::reaper::{Folder, Program};
 
-const STOPPED_WITHIN: Duration = Duration::from_secs(30);
-const GIVEN: &str = "a given server can be neither stopped nor frozen";
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
+const EXTERNAL: &str = "an external server can be neither stopped nor frozen";
 const STOPPED: &str = "the server is stopped";
 const LOG: &str = "log";
-const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A running server; unless it was given, it and its data are gone when this is dropped.
 pub(crate) enum Server {
-    Given,
+    External,
     #[cfg(feature = "docker")]
     Container(Container),
     Process(Process),
@@ -45,25 +44,25 @@ impl Server {
         Ok(Self::Process(Process { command: Box::new(command), running, folder }))
     }
 
-    /// Stops it by a signal, and returns when it has ended.
+    /// Stops it by a signal, and returns when it has exited.
     pub(crate) async fn stop(&self, signal: Signal) -> anyhow::Result<()> {
         match self {
-            Self::Given => bail!(GIVEN),
+            Self::External => bail!(EXTERNAL),
             #[cfg(feature = "docker")]
-            Self::Container(container) => container.stop(signal, STOPPED_WITHIN).await,
+            Self::Container(container) => container.stop(signal, STOP_TIMEOUT).await,
             Self::Process(process) => {
                 let mut running = process.running.lock().await;
-                running.as_mut().context(STOPPED)?.end(signal, STOPPED_WITHIN).await?;
+                running.as_mut().context(STOPPED)?.stop(signal, STOP_TIMEOUT).await?;
                 *running = None;
                 Ok(())
             }
         }
     }
 
-    /// Starts it after a stop, on the same port and data.
+    /// Restarts a stopped server with the same port and data.
     pub(crate) async fn restart(&self) -> anyhow::Result<()> {
         match self {
-            Self::Given => bail!(GIVEN),
+            Self::External => bail!(EXTERNAL),
             #[cfg(feature = "docker")]
             Self::Container(container) => Ok(container.inner.start().await?),
             Self::Process(process) => {
@@ -73,30 +72,30 @@ impl Server {
         }
     }
 
-    /// Keeps it from running, with its connections open, until it is thawed.
+    /// Suspends the process, leaving its connections open.
     pub(crate) async fn freeze(&self) -> anyhow::Result<()> {
         match self {
-            Self::Given => bail!(GIVEN),
+            Self::External => bail!(EXTERNAL),
             #[cfg(feature = "docker")]
             Self::Container(container) => Ok(container.inner.pause().await?),
-            Self::Process(process) => process.signal_family(Signal::STOP).await,
+            Self::Process(process) => process.signal_with_children(Signal::STOP).await,
         }
     }
 
     /// Undoes [`Self::freeze`].
     pub(crate) async fn thaw(&self) -> anyhow::Result<()> {
         match self {
-            Self::Given => bail!(GIVEN),
+            Self::External => bail!(EXTERNAL),
             #[cfg(feature = "docker")]
             Self::Container(container) => Ok(container.inner.unpause().await?),
-            Self::Process(process) => process.signal_family(Signal::CONT).await,
+            Self::Process(process) => process.signal_with_children(Signal::CONT).await,
         }
     }
 
     /// Runs a shell script in the working directory of the server, as its user.
     pub(crate) async fn shell(&self, script: &str) -> anyhow::Result<()> {
         match self {
-            Self::Given => bail!(GIVEN),
+            Self::External => bail!(EXTERNAL),
             #[cfg(feature = "docker")]
             Self::Container(container) => container.shell(script).await,
             Self::Process(process) => {
@@ -107,49 +106,48 @@ impl Server {
         }
     }
 
-    /// What must be gone at the end: its folder, or the id of its container.
-    pub(crate) fn trace(&self) -> Option<String> {
+    /// The data folder or container id. `None` for an external server.
+    pub(crate) fn resource(&self) -> Option<String> {
         match self {
-            Self::Given => None,
+            Self::External => None,
             #[cfg(feature = "docker")]
             Self::Container(container) => Some(container.inner.id().to_owned()),
             Self::Process(process) => Some(process.folder.path().display().to_string()),
         }
     }
 
-    /// Waits until `it_answers`, but not for a program that has ended instead.
-    pub(crate) async fn wait_until(&self, it_answers: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
-        let Self::Process(process) = self else { return it_answers.await };
-        let answered = tokio::select! {
-            answered = it_answers => answered,
-            status = process.end() => Err(anyhow!("it ended with {status}")),
+    /// Waits for `ready`, failing early if the process exits.
+    pub(crate) async fn wait_until(&self, ready: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
+        let Self::Process(process) = self else { return ready.await };
+        let result = tokio::select! {
+            result = ready => result,
+            status = process.wait_for_exit() => Err(anyhow!("it exited with {status}")),
         };
-        answered.with_context(|| tail(&process.folder.path().join(LOG)))
+        result.with_context(|| tail(&process.folder.path().join(LOG)))
     }
 }
 
 impl Process {
-    async fn end(&self) -> ExitStatus {
+    async fn wait_for_exit(&self) -> ExitStatus {
         loop {
-            if let Some(Ok(Some(status))) = self.running.lock().await.as_mut().map(Program::ended) {
+            if let Some(Ok(Some(status))) = self.running.lock().await.as_mut().map(Program::exit_status) {
                 return status;
             }
-            sleep(LOOK_AGAIN_AFTER).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Signals the server and the processes that it started.
-    async fn signal_family(&self, signal: Signal) -> anyhow::Result<()> {
-        let head = self.running.lock().await.as_ref().context(STOPPED)?.pid();
+    async fn signal_with_children(&self, signal: Signal) -> anyhow::Result<()> {
+        let leader = self.running.lock().await.as_ref().context(STOPPED)?.pid();
         let mut list = Command::new("ps");
         list.args(["-A", "-o", "pid=,ppid="]);
-        // The head first, so that it starts no other process meanwhile.
-        kill_process(head, signal)?;
+        // The parent first, so that it forks no more children.
+        kill_process(leader, signal)?;
         let processes = run(list).await?;
         for line in String::from_utf8(processes.stdout)?.lines() {
             let ids: Vec<_> = line.split_whitespace().flat_map(str::parse).map(Pid::from_raw).collect();
             if let [Some(process), Some(parent)] = ids[..]
-                && parent == head
+                && parent == leader
             {
                 // It may have ended since it was listed.
                 let _ = kill_process(process, signal);

@@ -8,22 +8,21 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, ensure};
 use rustix::process::Signal;
 
+use crate::host::{free_port, tail};
 use crate::http::http_client;
-use crate::keeper::{Program, watched};
 use crate::logs::new_log;
-use crate::place::{free_port, tail};
 use crate::programs::program;
+use crate::reaper::{Program, reaped_command};
 use crate::wait::wait_until;
 
-const KILLED_WITHIN: Duration = Duration::from_secs(10);
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The crash point at which a program dies; see `outbox_core::crash`.
 const CRASH_AT: &str = "CRASH_AT";
-const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// One running program of the workspace, such as `order-service`.
 ///
-/// It is killed when this is dropped, and when this process ends. What it writes goes to a file in
-/// `target/e2e/logs`, whose end is shown where a test panics.
+/// It is killed on drop, or when this process exits. It logs to `target/e2e/logs`; a panicking test prints the tail.
 pub struct Service {
     name: String,
     program: PathBuf,
@@ -67,8 +66,8 @@ impl Service {
         &self.name
     }
 
-    /// Starts it again after it died at its crash point, where it does not die again.
-    pub async fn start_again_for_good(&mut self) -> anyhow::Result<()> {
+    /// Restarts the service without `CRASH_AT`.
+    pub async fn restart_without_crash_point(&mut self) -> anyhow::Result<()> {
         self.settings.retain(|(variable, _)| variable != CRASH_AT);
         self.restart().await
     }
@@ -83,9 +82,10 @@ impl Service {
         format!("http://{}{path}", self.admin)
     }
 
-    /// Waits until it says that it is ready; fails at once if it ends instead.
+    /// Waits for readiness, failing early if the process exits.
     pub async fn wait_until_ready(&self, deadline: Duration) -> anyhow::Result<()> {
-        let (http, url) = (http_client(), self.admin_url("/health/status"));
+        let http = http_client();
+        let url = self.admin_url("/health/status");
         let what = format!("{} is ready", self.name);
         let ready = wait_until(deadline, &what, async || {
             let response = http.get(&url).send().await?;
@@ -94,35 +94,35 @@ impl Service {
         });
         let ready = tokio::select! {
             ready = ready => ready,
-            ended = self.wait_for_end() => Err(anyhow!("{} ended with {}", self.name, ended?)),
+            ended = self.wait_for_exit() => Err(anyhow!("{} exited with {}", self.name, ended?)),
         };
-        ready.with_context(|| self.last_words())
+        ready.with_context(|| self.log_tail())
     }
 
-    /// Its exit status, if it has ended.
-    pub async fn ended(&self) -> anyhow::Result<Option<ExitStatus>> {
-        Ok(self.running.lock().await.ended()?)
+    /// Its exit status, if it has exited.
+    pub async fn exit_status(&self) -> anyhow::Result<Option<ExitStatus>> {
+        Ok(self.running.lock().await.exit_status()?)
     }
 
-    /// Waits for its end.
-    pub async fn wait_for_end(&self) -> anyhow::Result<ExitStatus> {
+    /// Waits for the process to exit.
+    pub async fn wait_for_exit(&self) -> anyhow::Result<ExitStatus> {
         loop {
-            if let Some(status) = self.ended().await? {
+            if let Some(status) = self.exit_status().await? {
                 return Ok(status);
             }
-            tokio::time::sleep(LOOK_AGAIN_AFTER).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Ends it as a crash would (`kill -9`).
+    /// Kills the process with SIGKILL.
     pub async fn kill(&self) -> anyhow::Result<ExitStatus> {
-        self.running.lock().await.end(Signal::KILL, KILLED_WITHIN).await
+        self.running.lock().await.stop(Signal::KILL, KILL_TIMEOUT).await
     }
 
-    /// Asks it to end (SIGTERM), and waits for its exit status.
+    /// Sends SIGTERM and waits for the exit.
     pub async fn terminate(&self, deadline: Duration) -> anyhow::Result<ExitStatus> {
-        let ended = self.running.lock().await.end(Signal::TERM, deadline).await;
-        ended.with_context(|| self.last_words())
+        let ended = self.running.lock().await.stop(Signal::TERM, deadline).await;
+        ended.with_context(|| self.log_tail())
     }
 
     /// Its process id.
@@ -135,36 +135,36 @@ impl Service {
         Ok(self.running.lock().await.signal(signal)?)
     }
 
-    /// Keeps it from running, with its connections open, until it is thawed.
+    /// Suspends the process, leaving its connections open.
     pub async fn freeze(&self) -> anyhow::Result<()> {
         self.signal(Signal::STOP).await
     }
 
-    /// Lets it run again.
+    /// Resumes the frozen process.
     pub async fn thaw(&self) -> anyhow::Result<()> {
         self.signal(Signal::CONT).await
     }
 
-    /// All that it has written.
+    /// Reads the whole log.
     pub fn log(&self) -> String {
         std::fs::read_to_string(&self.log).unwrap_or_default()
     }
 
-    /// The file that it writes to.
+    /// The log file's path.
     pub fn log_path(&self) -> &Path {
         &self.log
     }
 
-    /// The end of all that it has written.
-    pub fn last_words(&self) -> String {
-        format!("{} wrote last (all of it: {}):\n{}", self.name, self.log.display(), tail(&self.log))
+    /// The log's path and last lines, for error messages.
+    pub fn log_tail(&self) -> String {
+        format!("{} log tail ({}):\n{}", self.name, self.log.display(), tail(&self.log))
     }
 }
 
 impl Drop for Service {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!("{}", self.last_words());
+            eprintln!("{}", self.log_tail());
         }
     }
 }
@@ -174,8 +174,7 @@ pub fn relay_is_cdc() -> bool {
     std::env::var("E2E_RELAY").as_deref() == Ok("cdc")
 }
 
-/// With `E2E_RELAY=cdc`, every relay reads the write-ahead log, unless its test chooses a way itself. A relay that reads
-/// the log does so as the role of `DATABASE_URL`, unless its test names another.
+/// Applies defaults: `RELAY=cdc` if `E2E_RELAY=cdc`, and for CDC `REPLICATION_URL` from `DATABASE_URL`.
 fn choose_relay(settings: &mut Vec<(String, String)>) {
     // Of two settings with one name, the last one counts.
     let value = |settings: &[(String, String)], variable: &str| {
@@ -202,7 +201,7 @@ fn address(settings: &mut Vec<(String, String)>, variable: &str) -> String {
 
 fn spawn(program: &Path, settings: &[(String, String)], log: &Path) -> anyhow::Result<Program> {
     let log = File::options().create(true).append(true).open(log)?;
-    let mut command = watched(program, "KILL");
+    let mut command = reaped_command(program, "KILL");
     command.envs(settings.iter().cloned()).stdout(log.try_clone()?).stderr(log);
     Program::spawn(command).with_context(|| format!("starting {}", program.display()))
 }

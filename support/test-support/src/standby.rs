@@ -5,7 +5,7 @@ use std::process::Command;
 use sqlx::Connection;
 
 use crate::find::run;
-use crate::place::{as_server_user, free_port, private_folder};
+use crate::host::{as_server_user, free_port, private_folder};
 use crate::postgres::{KIND, Postgres, serve};
 
 impl Postgres {
@@ -23,7 +23,7 @@ impl Postgres {
         Self::at(&self.url_at(port)?, serve(&postgres, folder, data, port, Vec::new())?).await
     }
 
-    /// Makes this standby a server that takes writes, with all that it has replayed.
+    /// Promotes this standby to primary.
     pub async fn promote(&self) -> anyhow::Result<()> {
         let mut connection = self.connect().await?;
         sqlx::query("SELECT pg_promote()").execute(&mut connection).await?;

@@ -1,4 +1,4 @@
-//! A domain without meaning, in which things happen: its outbox and its stream, on real servers.
+//! A dummy domain with an outbox and a stream, on real servers.
 
 #![allow(missing_docs, reason = "a fixture")]
 
@@ -22,7 +22,7 @@ use sqlx::{PgPool, Row};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-/// Something to wait for is there within this time, however slow the machine.
+/// The default polling timeout, generous enough for slow machines.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Serialize, serde::Deserialize)]
@@ -43,7 +43,7 @@ pub async fn broker(nats: &Nats, name: &str) -> Broker {
 
 /// A database with the shared tables, and nothing else.
 pub async fn database(postgres: &Postgres) -> PgPool {
-    let url = postgres.create_database("things").await.expect("a database can be made");
+    let url = postgres.create_database("things").await.expect("a database can be created");
     let db = PgPoolOptions::new()
         .max_connections(20)
         .acquire_timeout(Duration::from_secs(3))
@@ -54,12 +54,12 @@ pub async fn database(postgres: &Postgres) -> PgPool {
     db
 }
 
-/// How to read the write-ahead log of the database: as the owner of everything.
+/// Superuser options for a replication connection.
 pub fn replication(db: &PgPool) -> PgConnectOptions {
     db.connect_options().as_ref().clone()
 }
 
-/// An outbox of its own, and a stream of its own on a server that may be shared.
+/// An isolated outbox and stream.
 pub struct Outbox {
     pub db: PgPool,
     pub name: StreamSpec,
@@ -67,7 +67,7 @@ pub struct Outbox {
     broker: Broker,
 }
 
-/// What the outbox knows of an event's delivery.
+/// An event's delivery state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct State {
     pub is_published: bool,
@@ -85,7 +85,7 @@ impl Outbox {
 
     pub async fn on(nats: &Nats) -> Self {
         let outbox = Self::without_stream(nats).await;
-        outbox.stream().ensure().await.expect("the stream can be made");
+        outbox.stream().ensure().await.expect("the stream can be created");
         outbox
     }
 
@@ -101,7 +101,7 @@ impl Outbox {
         let broker = broker(nats, "things").await;
         eventually(WAIT_TIMEOUT, "the broker is connected", async || broker.is_connected().then_some(()).ok_or(()))
             .await;
-        let jetstream = nats.jetstream().await.expect("the broker answers");
+        let jetstream = nats.jetstream().await.expect("the broker responds");
         Self { db, name, jetstream, broker }
     }
 
@@ -114,7 +114,7 @@ impl Outbox {
         self.relay_with(|_| ())
     }
 
-    /// A relay that finds new events soon, although no code notifies it.
+    /// A relay with a short poll interval.
     pub fn quick_relay(&self) -> Relay {
         self.relay_with(|config| config.poll_max = Duration::from_millis(50))
     }
@@ -139,7 +139,7 @@ impl Outbox {
         id
     }
 
-    /// Writes events that no [`append`] would: with any type, as a faulty producer could.
+    /// Inserts events without the validation of [`append`].
     pub async fn insert(&self, aggregate: Uuid, sequences: RangeInclusive<i64>, event_type: &str) {
         let insert = "
             WITH event AS (
@@ -152,11 +152,11 @@ impl Outbox {
             INSERT INTO outbox_deliveries (event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at)
             SELECT event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at FROM event";
         let (first, last) = sequences.into_inner();
-        let inserting = sqlx::query(insert).bind(aggregate).bind(first).bind(last).bind(event_type);
-        inserting.execute(&self.db).await.unwrap();
+        let query = sqlx::query(insert).bind(aggregate).bind(first).bind(last).bind(event_type);
+        query.execute(&self.db).await.unwrap();
     }
 
-    /// Makes a relay that never comes back hold this event.
+    /// Leases an event to a worker that never releases it.
     pub async fn lease_to_a_frozen_relay(&self, aggregate: Uuid, sequence: i64, lease: &str) {
         let leased = sqlx::query(
             "UPDATE outbox_deliveries SET locked_by = 'frozen', lease_id = gen_random_uuid(), lock_until = now() + $3::text::interval
@@ -165,12 +165,11 @@ impl Outbox {
         leased.bind(aggregate).bind(sequence).bind(lease).execute(&self.db).await.unwrap();
     }
 
-    /// Everything in the stream, in its order.
     pub async fn messages(&self) -> Vec<WireMessage> {
         messages(&self.jetstream, &self.name.name).await
     }
 
-    /// The same, as its consumers read it.
+    /// The stream's messages, decoded.
     pub async fn published(&self) -> Vec<Envelope> {
         self.messages()
             .await
@@ -202,7 +201,7 @@ impl Outbox {
         }
     }
 
-    /// All that the outbox knows of every delivery.
+    /// Every delivery row, as text.
     pub async fn rows(&self) -> Vec<String> {
         let rows = sqlx::query_scalar("SELECT delivery::text FROM outbox_deliveries delivery ORDER BY event_id");
         rows.fetch_all(&self.db).await.unwrap()
@@ -215,7 +214,7 @@ impl Outbox {
     pub async fn await_all_published(&self) {
         eventually(WAIT_TIMEOUT, "all are published", async || match self.count("published_at IS NULL").await {
             0 => Ok(()),
-            left => Err(left),
+            remaining => Err(remaining),
         })
         .await;
     }
@@ -266,22 +265,22 @@ impl Relay {
     }
 }
 
-/// Runs statements that the test knows to be right.
+/// Executes SQL, panicking on error.
 pub async fn run(db: &PgPool, sql: &str) {
     sqlx::raw_sql(sqlx::AssertSqlSafe(sql)).execute(db).await.unwrap_or_else(|error| panic!("{sql}: {error}"));
 }
 
-/// How many deliveries there are of which this is true.
+/// Counts the deliveries that match `condition`.
 pub async fn count(db: &PgPool, condition: &'static str) -> i64 {
     let sql = format!("SELECT count(*) FROM outbox_deliveries WHERE {condition}");
-    sqlx::query_scalar(sqlx::AssertSqlSafe(sql)).fetch_one(db).await.expect("the database answers")
+    sqlx::query_scalar(sqlx::AssertSqlSafe(sql)).fetch_one(db).await.expect("the database responds")
 }
 
-/// Publishes batches until one has nothing to do, and adds up what became of them.
+/// Publishes until a batch is empty, and sums the reports.
 pub async fn drain(relay: &Relay) -> BatchReport {
     let mut total = BatchReport::default();
     loop {
-        let batch = relay.run_once().await.expect("the database answers");
+        let batch = relay.run_once().await.expect("the database responds");
         total.seen += batch.seen;
         total.published += batch.published;
         total.failed += batch.failed;
@@ -290,14 +289,14 @@ pub async fn drain(relay: &Relay) -> BatchReport {
         if batch.seen == 0 {
             return total;
         }
-        assert!(!batch.outage, "the broker is there");
+        assert!(!batch.outage, "the broker is available");
     }
 }
 
 /// The messages of a stream, in its order.
 pub async fn messages(jetstream: &jetstream::Context, name: &str) -> Vec<WireMessage> {
-    let mut stream = jetstream.get_stream(name).await.expect("the stream is there");
-    let state = stream.info().await.expect("the broker answers").state.clone();
+    let mut stream = jetstream.get_stream(name).await.expect("the stream exists");
+    let state = stream.info().await.expect("the broker responds").state.clone();
     let mut messages = Vec::new();
     for sequence in state.first_sequence.max(1)..=state.last_sequence {
         let raw = stream.get_raw_message(sequence).await.expect("nothing is deleted from it");
@@ -313,7 +312,7 @@ pub async fn messages(jetstream: &jetstream::Context, name: &str) -> Vec<WireMes
     messages
 }
 
-/// Sends the event at this place of the stream again, as a replay does.
+/// Republishes the message at `sequence` with new message ids.
 pub async fn replay(outbox: &Outbox, sequence: u64, times: usize) {
     let stream = outbox.jetstream.get_stream(&outbox.name.name).await.unwrap();
     let event = stream.get_raw_message(sequence).await.unwrap();
@@ -325,7 +324,6 @@ pub async fn replay(outbox: &Outbox, sequence: u64, times: usize) {
     }
 }
 
-/// Gives a stream room for everything.
 pub async fn remove_stream_limits(jetstream: &jetstream::Context, name: &str) {
     let config = jetstream.get_stream(name).await.unwrap().cached_info().config.clone();
     jetstream.update_stream(stream::Config { max_bytes: -1, max_messages: -1, ..config }).await.unwrap();

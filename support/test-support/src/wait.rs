@@ -1,4 +1,4 @@
-//! Waiting for a state: look again and again until it is there or a deadline has passed.
+//! Polling with a timeout.
 
 use std::fmt::Debug;
 use std::time::Duration;
@@ -9,18 +9,17 @@ use tokio::time::{Instant, sleep, timeout_at};
 const MIN_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Calls `look` until it returns `Ok`, and fails after `deadline` with `what` was awaited and what
-/// `look` saw last.
+/// Polls `check` until it returns `Ok`. After `deadline`, fails with `what` and the last error.
 pub async fn wait_until<T, Seen: Debug>(
     deadline: Duration,
     what: &str,
-    mut look: impl AsyncFnMut() -> Result<T, Seen>,
+    mut check: impl AsyncFnMut() -> Result<T, Seen>,
 ) -> anyhow::Result<T> {
     let end = Instant::now() + deadline;
     let mut last_seen = None;
     let mut interval = MIN_INTERVAL;
     while Instant::now() < end {
-        match timeout_at(end, look()).await {
+        match timeout_at(end, check()).await {
             Ok(Ok(found)) => return Ok(found),
             Ok(Err(seen)) => last_seen = Some(seen),
             Err(_) => break,
@@ -38,9 +37,9 @@ pub async fn wait_until<T, Seen: Debug>(
 pub async fn eventually<T, Seen: Debug>(
     deadline: Duration,
     what: &str,
-    look: impl AsyncFnMut() -> Result<T, Seen>,
+    check: impl AsyncFnMut() -> Result<T, Seen>,
 ) -> T {
-    match wait_until(deadline, what, look).await {
+    match wait_until(deadline, what, check).await {
         Ok(found) => found,
         Err(reason) => panic!("{reason}"),
     }
@@ -49,17 +48,12 @@ pub async fn eventually<T, Seen: Debug>(
 /// Polls a query for up to 30 s until it returns these rows, with commas between their columns.
 pub async fn await_rows(db: &sqlx::PgPool, query: &str, expected: &[&str]) {
     let sql = format!("SELECT btrim(found::text, '()') FROM ({query}) found");
-    eventually(Duration::from_secs(30), &format!("{query} returns {expected:?}"), async || match sqlx::query_scalar::<
-        _,
-        String,
-    >(
-        sqlx::AssertSqlSafe(&*sql),
-    )
-    .fetch_all(db)
-    .await
-    {
-        Ok(rows) if rows == expected => Ok(()),
-        other => Err(other),
+    eventually(Duration::from_secs(30), &format!("{query} returns {expected:?}"), async || {
+        let rows = sqlx::query_scalar::<_, String>(sqlx::AssertSqlSafe(&*sql)).fetch_all(db).await;
+        match rows {
+            Ok(rows) if rows == expected => Ok(()),
+            other => Err(other),
+        }
     })
     .await;
 }

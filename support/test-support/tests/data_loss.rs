@@ -1,4 +1,4 @@
-//! A broker and a database that come back from an older copy know nothing of what came after it.
+//! Restoring a backup discards later writes.
 
 use sqlx::{Connection, PgConnection};
 use test_support::{Nats, Postgres};
@@ -13,7 +13,7 @@ async fn publish(nats: &Nats) -> anyhow::Result<()> {
 }
 
 #[tokio::test]
-async fn a_broker_forgets_what_came_after_the_copy_and_then_everything() -> anyhow::Result<()> {
+async fn a_broker_loses_what_came_after_the_copy_and_then_everything() -> anyhow::Result<()> {
     let nats = Nats::start().await?;
     let config = async_nats::jetstream::stream::Config {
         name: "THINGS".to_owned(),
@@ -36,7 +36,7 @@ async fn a_broker_forgets_what_came_after_the_copy_and_then_everything() -> anyh
 }
 
 #[tokio::test]
-async fn a_database_forgets_what_came_after_the_point() -> anyhow::Result<()> {
+async fn a_database_loses_what_came_after_the_backup() -> anyhow::Result<()> {
     let postgres = Postgres::start().await?;
     let url = postgres.create_database("things").await?;
     let execute = async |sql: &'static str| -> anyhow::Result<()> {
@@ -46,12 +46,12 @@ async fn a_database_forgets_what_came_after_the_point() -> anyhow::Result<()> {
     execute("CREATE TABLE things AS SELECT 1 AS thing").await?;
     // In use, as by a service that runs.
     let mut used = PgConnection::connect(&url).await?;
-    let point = postgres.save_database(&url).await?;
+    let backup = postgres.save_database(&url).await?;
     assert!(used.ping().await.is_err(), "its connections are cut");
     for _ in 0..2 {
         execute("INSERT INTO things VALUES (2)").await?;
         let mut used = PgConnection::connect(&url).await?;
-        postgres.restore_database(&point).await?;
+        postgres.restore_database(&backup).await?;
         assert!(used.ping().await.is_err(), "its connections are cut");
         let mut anew = PgConnection::connect(&url).await?;
         let things: Vec<i32> = sqlx::query_scalar("SELECT thing FROM things").fetch_all(&mut anew).await?;

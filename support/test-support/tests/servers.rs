@@ -11,13 +11,13 @@ use rustix::process::{Pid, Signal, kill_process};
 use sqlx::{Connection, PgConnection};
 use test_support::{Nats, Postgres, eventually};
 
-const GONE_WITHIN: Duration = Duration::from_secs(20);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Tells the processes that are started to see what they leave behind how they will end.
+/// Tells a child process how to exit.
 const END: &str = "E2E_END";
 
 #[tokio::test]
-async fn a_stopped_server_comes_back_on_its_port_with_its_data() -> anyhow::Result<()> {
+async fn a_stopped_server_restarts_on_its_port_with_its_data() -> anyhow::Result<()> {
     let postgres = Postgres::start().await?;
     let nats = Nats::start().await?;
     let database = postgres.create_database("kept").await?;
@@ -30,20 +30,20 @@ async fn a_stopped_server_comes_back_on_its_port_with_its_data() -> anyhow::Resu
     nats.restart().await?;
 
     let mut connection = PgConnection::connect(&database).await?;
-    let answer: i32 = sqlx::query_scalar("SELECT answer FROM kept").fetch_one(&mut connection).await?;
-    assert_eq!(answer, 42);
+    let value: i32 = sqlx::query_scalar("SELECT answer FROM kept").fetch_one(&mut connection).await?;
+    assert_eq!(value, 42);
     Ok(())
 }
 
 #[tokio::test]
-async fn a_frozen_server_does_not_answer_until_it_is_thawed() -> anyhow::Result<()> {
+async fn a_frozen_server_does_not_respond_until_it_is_thawed() -> anyhow::Result<()> {
     let postgres = Postgres::start().await?;
     let mut connection = PgConnection::connect(&postgres.url("postgres")).await?;
 
     postgres.freeze().await?;
     let mut ping = Box::pin(connection.ping());
-    let answer = tokio::time::timeout(Duration::from_millis(300), &mut ping).await;
-    assert!(answer.is_err(), "a frozen server answers: {answer:?}");
+    let value = tokio::time::timeout(Duration::from_millis(300), &mut ping).await;
+    assert!(value.is_err(), "a frozen server responds: {value:?}");
 
     postgres.thaw().await?;
     ping.await?;
@@ -59,9 +59,9 @@ async fn servers_and_folders_end_with_the_process_that_started_them() -> anyhow:
     let processes =
         ["SIGKILL", "SIGINT", "SIGTERM", "panic", "return"].map(|end| (end, start_process_with_servers(end)));
     for (end, mut process) in processes {
-        let traces = traces_of(&mut process);
-        for trace in &traces {
-            assert!(is_there(trace), "{trace} is not there while the process that has it runs");
+        let resources = read_resources(&mut process);
+        for resource in &resources {
+            assert!(resource_exists(resource), "{resource} is not there while the process that has it runs");
         }
         let pid = Pid::from_child(&process);
         match end {
@@ -71,9 +71,9 @@ async fn servers_and_folders_end_with_the_process_that_started_them() -> anyhow:
             _ => drop(process.stdin.take()),
         }
         process.wait()?;
-        for trace in &traces {
-            eventually(GONE_WITHIN, &format!("{trace} is gone after {end}"), async || {
-                if is_there(trace) { Err("still there") } else { Ok(()) }
+        for resource in &resources {
+            eventually(CLEANUP_TIMEOUT, &format!("{resource} is gone after {end}"), async || {
+                if resource_exists(resource) { Err("still there") } else { Ok(()) }
             })
             .await;
         }
@@ -93,23 +93,23 @@ fn start_process_with_servers(end: &str) -> Child {
         .expect("this program can be started again")
 }
 
-/// What the process will have to take away, when it has it all.
-fn traces_of(process: &mut Child) -> Vec<String> {
+fn read_resources(process: &mut Child) -> Vec<String> {
     let lines = BufReader::new(process.stdout.take().expect("its output is piped")).lines().map_while(Result::ok);
-    let traces: Vec<String> = lines
+    let resources: Vec<String> = lines
         .take_while(|line| line != "ready")
         .filter_map(|line| Some(line.strip_prefix("trace ")?.to_owned()))
         .collect();
-    assert_eq!(traces.len(), 6, "the process has three servers, each with a folder or container and an address");
-    traces
+    assert_eq!(resources.len(), 6, "the process has three servers, each with a folder or container and an address");
+    resources
 }
 
 async fn hold_servers(end: &str) -> anyhow::Result<()> {
     // One in a static, which never drops, and two that do.
     let postgres = Postgres::shared().await?;
-    let (own, nats) = (Postgres::start().await?, Nats::start().await?);
-    for trace in [postgres.trace(), own.trace(), nats.trace()] {
-        println!("trace {}", trace.expect("none of these servers was given"));
+    let own = Postgres::start().await?;
+    let nats = Nats::start().await?;
+    for resource in [postgres.resource(), own.resource(), nats.resource()] {
+        println!("trace {}", resource.expect("none of these servers is external"));
     }
     for url in [postgres.url(""), own.url(""), nats.url().to_owned()] {
         let address = url.trim_end_matches('/').rsplit(['@', '/']).next().expect("a URL has an address");
@@ -121,10 +121,10 @@ async fn hold_servers(end: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Whether a folder, a listener or a container is there.
-fn is_there(trace: &str) -> bool {
-    let is_container = || Command::new("docker").args(["container", "inspect", trace]).output();
-    Path::new(trace).exists()
-        || TcpStream::connect(trace).is_ok()
+/// Whether a folder, a listener or a container exists.
+fn resource_exists(resource: &str) -> bool {
+    let is_container = || Command::new("docker").args(["container", "inspect", resource]).output();
+    Path::new(resource).exists()
+        || TcpStream::connect(resource).is_ok()
         || is_container().is_ok_and(|inspected| inspected.status.success())
 }

@@ -1,9 +1,9 @@
-//! The broker forgets: an older copy of its store, a stream that is gone, an empty store, a purge.
+//! The broker loses data: a restored or empty store, a deleted or purged stream.
 
 use e2e_tests::STREAMS;
 
-use super::{Drill, Services, WAIT_TIMEOUT, eventually, is_on_record, status_names};
-use crate::support::load::while_orders_come;
+use super::{Drill, Services, WAIT_TIMEOUT, await_incident, await_problem, eventually};
+use crate::support::load::under_load;
 
 async fn orders_are_paid_after_an_older_store(services: Services) {
     let drill = Drill::start().await;
@@ -11,43 +11,43 @@ async fn orders_are_paid_after_an_older_store(services: Services) {
     drill.stop_payment_service().await;
     let copy = drill.pair.nats.save_store().await.unwrap();
     orders.extend(drill.place_published_only(10).await);
-    drill.bring_back(services, drill.pair.nats.restore_store(&copy)).await;
-    if services == Services::Run {
+    drill.run_restore(services, drill.pair.nats.restore_store(&copy)).await;
+    if services == Services::Running {
         drill.start_payment_service().await;
     }
-    drill.ends_well(&orders).await;
-    is_on_record(&drill.pair.orders_db, "stream_truncated").await;
+    drill.assert_recovered(&orders).await;
+    await_incident(&drill.pair.orders_db, "stream_truncated").await;
 }
 
 #[tokio::test]
-async fn orders_in_an_older_store_s_lost_tail_are_paid() {
-    orders_are_paid_after_an_older_store(Services::Run).await;
+async fn orders_in_a_truncated_stream_are_paid() {
+    orders_are_paid_after_an_older_store(Services::Running).await;
 }
 
 #[tokio::test]
 #[ignore = "long drill"]
 async fn orders_in_a_tail_lost_while_services_are_stopped_are_paid() {
-    orders_are_paid_after_an_older_store(Services::AreStopped).await;
+    orders_are_paid_after_an_older_store(Services::Stopped).await;
 }
 
 #[tokio::test]
 #[ignore = "long drill"]
 async fn an_older_store_under_load_loses_no_order() {
-    let drill = Drill::with_several().await;
+    let drill = Drill::with_replicas().await;
     let nats = &drill.pair.nats;
-    let (placed, ()) = while_orders_come(&drill.pair, async {
-        drill.more_is_published().await;
+    let (placed, ()) = under_load(&drill.pair, async {
+        drill.await_more_published().await;
         let copy = nats.save_store().await.unwrap();
         for _ in 0..2 {
-            drill.more_is_published().await;
+            drill.await_more_published().await;
             nats.restore_store(&copy).await.unwrap();
         }
-        drill.more_is_published().await;
+        drill.await_more_published().await;
     })
     .await;
-    drill.ends_well(&placed.orders).await;
-    is_on_record(&drill.pair.orders_db, "stream_truncated").await;
-    is_on_record(&drill.pair.payments_db, "stream_truncated").await;
+    drill.assert_recovered(&placed.orders).await;
+    await_incident(&drill.pair.orders_db, "stream_truncated").await;
+    await_incident(&drill.pair.payments_db, "stream_truncated").await;
 }
 
 #[tokio::test]
@@ -61,41 +61,41 @@ async fn orders_in_a_deleted_stream_are_paid() {
         drill.pair.nats.delete_stream(stream).await.unwrap();
     }
     drill.start_payment_service().await;
-    // The relay makes the stream when it next publishes, and must not wait for that.
-    drill.ends_well(&orders).await;
-    is_on_record(&drill.pair.orders_db, "stream_truncated").await;
+    // The relay creates the stream when it next publishes, and must not wait for that.
+    drill.assert_recovered(&orders).await;
+    await_incident(&drill.pair.orders_db, "stream_truncated").await;
 }
 
 #[tokio::test]
 #[ignore = "long drill"]
 async fn streams_that_are_deleted_under_load_lose_no_order() {
-    let drill = Drill::with_several().await;
-    let (placed, ()) = while_orders_come(&drill.pair, async {
+    let drill = Drill::with_replicas().await;
+    let (placed, ()) = under_load(&drill.pair, async {
         for _ in 0..2 {
-            drill.more_is_published().await;
+            drill.await_more_published().await;
             for stream in STREAMS {
-                eventually(WAIT_TIMEOUT, "the stream is there again, and is deleted", async || {
+                eventually(WAIT_TIMEOUT, "the stream exists again, and is deleted", async || {
                     drill.pair.nats.delete_stream(stream).await.map_err(|error| error.to_string())
                 })
                 .await;
             }
         }
-        drill.more_is_published().await;
+        drill.await_more_published().await;
     })
     .await;
-    drill.ends_well(&placed.orders).await;
+    drill.assert_recovered(&placed.orders).await;
 }
 
 #[tokio::test]
 async fn orders_in_an_emptied_store_are_paid() {
-    let drill = Drill::with_several().await;
+    let drill = Drill::with_replicas().await;
     let mut orders = drill.place_paid(3).await;
     drill.stop_payment_service().await;
     orders.extend(drill.place_published_only(10).await);
     drill.pair.nats.empty_store().await.unwrap();
     drill.start_payment_service().await;
-    drill.ends_well(&orders).await;
-    is_on_record(&drill.pair.orders_db, "stream_truncated").await;
+    drill.assert_recovered(&orders).await;
+    await_incident(&drill.pair.orders_db, "stream_truncated").await;
 }
 
 #[tokio::test]
@@ -109,11 +109,11 @@ async fn a_purge_is_reported_and_republish_undoes_it_at_once() {
 
     // Inside the duplicate window, which still knows the ids.
     drill.start_payment_service().await;
-    status_names(&drill.operators()[1], "messages_missed").await;
+    await_problem(&drill.operators()[1], "messages_missed").await;
     ctl.json(&["republish", "--yes"]).await;
-    drill.all_become(&orders, "paid").await;
-    drill.ends_well(&orders).await;
-    is_on_record(&drill.pair.orders_db, "stream_purged").await;
+    drill.await_statuses(&orders, "paid").await;
+    drill.assert_recovered(&orders).await;
+    await_incident(&drill.pair.orders_db, "stream_purged").await;
 }
 
 #[tokio::test]
@@ -121,10 +121,10 @@ async fn a_purge_is_a_problem_until_an_operator_decides() {
     let drill = Drill::start().await;
     let orders = drill.place_paid(3).await;
     // Otherwise the purge could remove an OrderPaid that is not consumed or not marked yet.
-    drill.pair.all_is_well(&orders).await;
+    drill.pair.assert_guarantees(&orders).await;
     drill.pair.nats.purge_stream("ORDERS").await.unwrap();
     let [ctl, _] = drill.operators();
-    status_names(&ctl, "stream_purged").await;
+    await_problem(&ctl, "stream_purged").await;
 
     ctl.dry_run_then_apply(&["incidents", "resolve", "stream_purged"]).await;
     let status = ctl.run(&["status"]).await;
@@ -154,9 +154,9 @@ async fn an_order_that_expired_unconsumed_is_an_incident_that_one_command_repair
 
     drill.start_payment_service().await;
     let [_, ctl] = drill.operators();
-    status_names(&ctl, "messages_missed: 1 event of ORDERS, sequences 3 to 3").await;
+    await_problem(&ctl, "messages_missed: 1 event of ORDERS, sequences 3 to 3").await;
     assert_eq!(ctl.json(&["republish"]).await["result"]["events"], 1);
     ctl.json(&["republish", "--yes"]).await;
-    drill.all_become(&orders, "paid").await;
-    assert!(super::losses(&drill.pair.payments_db).await.1, "the incident is resolved");
+    drill.await_statuses(&orders, "paid").await;
+    assert!(super::incidents(&drill.pair.payments_db).await.1, "the incident is resolved");
 }

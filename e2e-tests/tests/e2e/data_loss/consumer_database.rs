@@ -1,10 +1,10 @@
-//! The consumer's database forgets: payment-service's comes back from a backup, behind its durable.
+//! payment-service's database is restored to a point behind its durable.
 
-use super::{Drill, Services, WAIT_TIMEOUT, eventually, is_on_record, losses, restore, save, status_names};
-use crate::support::load::{more_orders_are_paid, while_orders_come};
+use super::{Drill, Services, WAIT_TIMEOUT, await_incident, await_problem, eventually, incidents, restore, save};
+use crate::support::load::{await_more_paid_orders, under_load};
 
 /// Only messages below the ack floor count as lost. The consumer applies the others again without an incident.
-async fn ack_floor_catches_up(drill: &Drill) {
+async fn await_ack_floor(drill: &Drill) {
     let stream = drill.pair.nats.jetstream().await.unwrap().get_stream("ORDERS").await.unwrap();
     let last = stream.cached_info().state.last_sequence;
     eventually(3 * WAIT_TIMEOUT, "payment-service acknowledges every message so far", async || {
@@ -14,77 +14,77 @@ async fn ack_floor_catches_up(drill: &Drill) {
     .await;
 }
 
-async fn payments_come_back(services: Services) {
+async fn assert_payments_recover(services: Services) {
     let drill = Drill::start().await;
     let mut orders = drill.place_paid(3).await;
-    let point = save(&drill.pair.payments_url).await;
+    let backup = save(&drill.pair.payments_url).await;
     orders.extend(drill.place_paid(10).await);
-    ack_floor_catches_up(&drill).await;
-    drill.bring_back(services, restore(&point)).await;
-    drill.ends_well(&orders).await;
-    is_on_record(&drill.pair.payments_db, "inbox_rolled_back").await;
-    assert!(losses(&drill.pair.payments_db).await.1, "what was read again is resolved");
+    await_ack_floor(&drill).await;
+    drill.run_restore(services, restore(&backup)).await;
+    drill.assert_recovered(&orders).await;
+    await_incident(&drill.pair.payments_db, "inbox_rolled_back").await;
+    assert!(incidents(&drill.pair.payments_db).await.1, "what was read again is resolved");
 }
 
 #[tokio::test]
-async fn payments_lost_under_running_services_come_back() {
-    payments_come_back(Services::Run).await;
+async fn payments_lost_under_running_services_are_restored() {
+    assert_payments_recover(Services::Running).await;
 }
 
 #[tokio::test]
-async fn payments_lost_while_services_are_stopped_come_back() {
-    payments_come_back(Services::AreStopped).await;
+async fn payments_lost_while_services_are_stopped_are_restored() {
+    assert_payments_recover(Services::Stopped).await;
 }
 
 #[tokio::test]
-async fn refunds_lost_with_a_database_come_back_once() {
+async fn refunds_lost_with_a_database_are_restored_once() {
     let drill = Drill::start().await;
     let orders = drill.place_paid(5).await;
-    let point = save(&drill.pair.payments_url).await;
+    let backup = save(&drill.pair.payments_url).await;
     for order in &orders {
         drill.pair.cancel(*order).await;
     }
-    drill.all_become(&orders, "refunded").await;
-    drill.bring_back(Services::Run, restore(&point)).await;
-    drill.ends_well(&orders).await;
+    drill.await_statuses(&orders, "refunded").await;
+    drill.run_restore(Services::Running, restore(&backup)).await;
+    drill.assert_recovered(&orders).await;
 }
 
 #[tokio::test]
 #[ignore = "long drill"]
-async fn a_consumer_s_database_restored_under_load_loses_no_payment() {
-    let drill = Drill::with_several().await;
-    let (placed, ()) = while_orders_come(&drill.pair, async {
-        more_orders_are_paid(&drill.pair).await;
-        let point = save(&drill.pair.payments_url).await;
+async fn a_consumer_database_restored_under_load_loses_no_payment() {
+    let drill = Drill::with_replicas().await;
+    let (placed, ()) = under_load(&drill.pair, async {
+        await_more_paid_orders(&drill.pair).await;
+        let backup = save(&drill.pair.payments_url).await;
         for _ in 0..2 {
-            more_orders_are_paid(&drill.pair).await;
-            ack_floor_catches_up(&drill).await;
-            restore(&point).await.unwrap();
+            await_more_paid_orders(&drill.pair).await;
+            await_ack_floor(&drill).await;
+            restore(&backup).await.unwrap();
         }
-        more_orders_are_paid(&drill.pair).await;
+        await_more_paid_orders(&drill.pair).await;
     })
     .await;
-    drill.ends_well(&placed.orders).await;
-    is_on_record(&drill.pair.payments_db, "inbox_rolled_back").await;
+    drill.assert_recovered(&placed.orders).await;
+    await_incident(&drill.pair.payments_db, "inbox_rolled_back").await;
 }
 
 #[tokio::test]
 async fn a_range_the_stream_no_longer_holds_is_named() {
     let drill = Drill::start().await;
     drill.place_paid(3).await;
-    let point = save(&drill.pair.payments_url).await;
+    let backup = save(&drill.pair.payments_url).await;
     let lost = drill.place_paid(10).await;
     drill.stop_payment_service().await;
     drill.pair.nats.purge_stream("ORDERS").await.unwrap();
-    restore(&point).await.unwrap();
+    restore(&backup).await.unwrap();
     drill.start_payment_service().await;
     let [orders, payments] = drill.operators();
-    status_names(&payments, "messages_missed").await;
+    await_problem(&payments, "messages_missed").await;
 
     // As the runbook says: the producer sends them again.
     orders.json(&["replay", "--since", "1h", "--yes"]).await;
     for order in lost {
-        eventually(WAIT_TIMEOUT, "the payment is there again", async || {
+        eventually(WAIT_TIMEOUT, "the payment exists again", async || {
             drill.pair.payment_of(order).await.ok_or("no payment")
         })
         .await;

@@ -1,39 +1,38 @@
-//! Drills for stores that forget: the broker, the consumer's database, the producer's database.
+//! Data loss drills for the broker and both databases.
 //!
-//! Each drill ends in the same way: every order comes to its end, the gateway took and returned each
-//! order's money once, the audit finds nothing, and the loss is on record.
+//! Afterwards every order is final, money has moved once, the audit passes and the incident is recorded.
 
+mod all_stores;
 mod broker;
 mod consumer_database;
 mod durable;
 mod producer_database;
-mod together;
 
 use std::collections::BTreeSet;
 
-use e2e_tests::{Pair, PairBuilder, Provider, Reply};
+use e2e_tests::{MockGateway, Pair, PairBuilder, Reply};
 use futures::future::{join_all, try_join_all};
 use sqlx::PgPool;
-use test_support::{DatabasePoint, Nats, Postgres, eventually};
+use test_support::{DatabaseBackup, Nats, Postgres, eventually};
 use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
-use crate::support::health::becomes_ready;
-use crate::support::http::answers;
+use crate::support::health::await_ready;
+use crate::support::http::await_listening;
 use crate::support::outboxctl::Ctl;
 use test_support::rows::count;
 
 /// Whether the services run while a store is brought back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Services {
-    Run,
-    AreStopped,
+    Running,
+    Stopped,
 }
 
 /// A pair, and the gateway that it pays with.
 struct Drill {
     pair: Pair,
-    gateway: Provider,
+    gateway: MockGateway,
 }
 
 impl Drill {
@@ -42,12 +41,12 @@ impl Drill {
     }
 
     /// With two instances of each service, so that several relays and consumers meet the loss.
-    async fn with_several() -> Self {
+    async fn with_replicas() -> Self {
         Self::of(Pair::builder().instances(2, 2)).await
     }
 
     async fn of(builder: PairBuilder) -> Self {
-        let gateway = Provider::start(|_| Reply::Done).await;
+        let gateway = MockGateway::start(|_| Reply::Done).await;
         let quick = builder
             .broker(Nats::start().await.unwrap())
             .setting("CONSUMER_ACK_WAIT", "5s")
@@ -57,36 +56,33 @@ impl Drill {
         Self { pair: quick.start().await, gateway }
     }
 
-    /// Places orders that nobody has paid yet.
     async fn place(&self, count: usize) -> BTreeSet<Uuid> {
         join_all((0..count).map(async |_| self.pair.place_with_retries(100).await)).await.into_iter().collect()
     }
 
-    /// Waits until each of these orders has this status.
-    async fn all_become(&self, orders: &BTreeSet<Uuid>, status: &str) {
-        join_all(orders.iter().map(|id| self.pair.order_becomes(*id, status))).await;
+    async fn await_statuses(&self, orders: &BTreeSet<Uuid>, status: &str) {
+        join_all(orders.iter().map(|id| self.pair.await_status(*id, status))).await;
     }
 
     async fn place_paid(&self, count: usize) -> BTreeSet<Uuid> {
         let orders = self.place(count).await;
-        self.all_become(&orders, "paid").await;
+        self.await_statuses(&orders, "paid").await;
         orders
     }
 
-    /// Waits until both outboxes say that everything is published.
-    async fn all_is_published(&self) {
+    async fn await_all_published(&self) {
         eventually(WAIT_TIMEOUT, "everything is published", async || {
             let unpublished = "published_at IS NULL";
             match count(&self.pair.orders_db, unpublished).await + count(&self.pair.payments_db, unpublished).await {
                 0 => Ok(()),
-                left => Err(left),
+                remaining => Err(remaining),
             }
         })
         .await;
     }
 
     /// Waits until both services have published more than now, after all that was lost.
-    async fn more_is_published(&self) {
+    async fn await_more_published(&self) {
         for db in [&self.pair.orders_db, &self.pair.payments_db] {
             let before = count(db, "published_at IS NOT NULL").await;
             eventually(3 * WAIT_TIMEOUT, "more is published", async || {
@@ -102,13 +98,13 @@ impl Drill {
     /// Places orders while payment-service is down: published, and read by nobody.
     async fn place_published_only(&self, count: usize) -> BTreeSet<Uuid> {
         let orders = self.place(count).await;
-        self.all_is_published().await;
+        self.await_all_published().await;
         orders
     }
 
     /// Kills it once its relay has marked what it published.
     async fn stop_payment_service(&self) {
-        self.all_is_published().await;
+        self.await_all_published().await;
         try_join_all(self.pair.payments.iter().map(|service| service.kill())).await.unwrap();
     }
 
@@ -116,28 +112,26 @@ impl Drill {
         try_join_all(self.pair.payments.iter().map(|service| service.restart())).await.unwrap();
     }
 
-    /// Brings something back while the services run, or while none does.
-    async fn bring_back<T>(&self, services: Services, bringing: impl Future<Output = anyhow::Result<T>>) {
+    async fn run_restore<T>(&self, services: Services, operation: impl Future<Output = anyhow::Result<T>>) {
         let all = || self.pair.orders.iter().chain(&self.pair.payments);
-        if services == Services::AreStopped {
+        if services == Services::Stopped {
             try_join_all(all().map(|service| service.kill())).await.unwrap();
         }
-        bringing.await.unwrap();
-        if services == Services::AreStopped {
+        operation.await.unwrap();
+        if services == Services::Stopped {
             try_join_all(all().map(|service| service.restart())).await.unwrap();
             for service in all() {
-                answers(service).await;
+                await_listening(service).await;
             }
         }
     }
 
-    /// Everything came to its end: exactly these orders are there, with one payment each, the gateway
-    /// acted once for each, the audit finds nothing, and nothing is left for an operator.
-    async fn ends_well(&self, orders: &BTreeSet<Uuid>) {
-        self.pair.all_is_well(orders).await;
+    /// Checks the guarantees, the gateway's ledger, readiness and `outboxctl status`.
+    async fn assert_recovered(&self, orders: &BTreeSet<Uuid>) {
+        self.pair.assert_guarantees(orders).await;
         let findings = self.pair.checker().await.check_gateway(&self.gateway).await.unwrap();
         assert!(findings.is_empty(), "{findings:#?}");
-        becomes_ready(&self.pair).await;
+        await_ready(&self.pair).await;
         for ctl in self.operators() {
             eventually(WAIT_TIMEOUT, "status finds no problem", async || {
                 let status = ctl.run(&["status"]).await;
@@ -147,7 +141,7 @@ impl Drill {
         }
     }
 
-    /// How an operator reaches order-service, and payment-service.
+    /// outboxctl for order-service and payment-service.
     fn operators(&self) -> [Ctl; 2] {
         [Ctl::of_orders(&self.pair), Ctl::of_payments(&self.pair)]
     }
@@ -157,33 +151,32 @@ async fn shared_postgres() -> &'static Postgres {
     Postgres::shared().await.unwrap()
 }
 
-async fn save(url: &str) -> DatabasePoint {
+async fn save(url: &str) -> DatabaseBackup {
     shared_postgres().await.save_database(url).await.unwrap()
 }
 
-async fn restore(point: &DatabasePoint) -> anyhow::Result<()> {
-    shared_postgres().await.restore_database(point).await
+async fn restore(backup: &DatabaseBackup) -> anyhow::Result<()> {
+    shared_postgres().await.restore_database(backup).await
 }
 
-/// The kinds of losses that are on record in a service's database, and whether all are resolved.
-async fn losses(db: &PgPool) -> (BTreeSet<String>, bool) {
+/// The recorded incident kinds, and whether all are resolved.
+async fn incidents(db: &PgPool) -> (BTreeSet<String>, bool) {
     let query = "SELECT kind, resolved_at IS NOT NULL FROM data_loss_incidents";
     let rows: Vec<(String, bool)> = sqlx::query_as(query).fetch_all(db).await.expect("data_loss_incidents can be read");
     let all_resolved = rows.iter().all(|(_, is_resolved)| *is_resolved);
     (rows.into_iter().map(|(kind, _)| kind).collect(), all_resolved)
 }
 
-/// Waits until this kind of loss is on record.
-async fn is_on_record(db: &PgPool, kind: &str) {
-    eventually(WAIT_TIMEOUT, &format!("{kind} is on record"), async || {
-        let (kinds, _) = losses(db).await;
+async fn await_incident(db: &PgPool, kind: &str) {
+    eventually(WAIT_TIMEOUT, &format!("{kind} is recorded"), async || {
+        let (kinds, _) = incidents(db).await;
         if kinds.contains(kind) { Ok(()) } else { Err(kinds) }
     })
     .await;
 }
 
 /// Waits until status exits with 1 and names this kind of loss.
-async fn status_names(ctl: &Ctl, kind: &str) {
+async fn await_problem(ctl: &Ctl, kind: &str) {
     eventually(WAIT_TIMEOUT, &format!("status names {kind}"), async || {
         let status = ctl.run(&["status", "--json"]).await;
         if status.code == 1 && status.out.contains(kind) { Ok(()) } else { Err(status) }

@@ -1,7 +1,7 @@
 //! A real browser: Chromium without a window, driven by the WebDriver protocol.
 //!
 //! thirtyfour would make serde_json keep the order of fields in every program of the workspace, and the services would
-//! answer differently here than in production. The licence of fantoccini's parts is not one of ours.
+//! respond differently here than in production. The licence of fantoccini's parts is not one of ours.
 
 use std::path::Path;
 use std::time::Duration;
@@ -10,19 +10,19 @@ use anyhow::ensure;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use reqwest::{Client, Method};
 use serde_json::{Value, json};
-use test_support::{Program, eventually, free_port, http_client, wait_until, watched};
+use test_support::{Program, eventually, free_port, http_client, reaped_command, wait_until};
 
 use super::WAIT_TIMEOUT;
 
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The driver would leave its browser behind. This shell ends all processes of its group.
-const END_ALL: &str = r#"trap 'trap - TERM; kill 0' TERM; "$@" & wait"#;
+const KILL_GROUP: &str = r#"trap 'trap - TERM; kill 0' TERM; "$@" & wait"#;
 
 /// The key under which the protocol names an element.
 const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
 
-/// A window of a browser. Everything ends when this is dropped.
+/// A window of a browser. Everything ends on drop.
 pub struct Browser {
     http: Client,
     /// The URL of the session.
@@ -41,12 +41,12 @@ impl Browser {
 
     async fn run(program: &Path) -> anyhow::Result<Self> {
         let port = free_port();
-        let mut command = watched(Path::new("sh"), "TERM");
-        command.args(["-c", END_ALL, "sh"]).arg(program).args([&format!("--port={port}"), "--silent"]);
+        let mut command = reaped_command(Path::new("sh"), "TERM");
+        command.args(["-c", KILL_GROUP, "sh"]).arg(program).args([&format!("--port={port}"), "--silent"]);
         let driver = Program::spawn(command)?;
         let (http, url) = (http_client(), format!("http://127.0.0.1:{port}"));
         let status = format!("{url}/status");
-        wait_until(START_TIMEOUT, "the driver answers", async || http.get(&status).send().await).await?;
+        wait_until(START_TIMEOUT, "the driver responds", async || http.get(&status).send().await).await?;
         // Its own sandbox does not work for root and in most containers. It opens no page but ours.
         let arguments = [
             "--headless=new",
@@ -70,16 +70,16 @@ impl Browser {
         let request = if body.is_null() { request } else { request.json(&body) };
         let response = request.send().await?;
         let status = response.status();
-        let mut answer: Value = response.json().await?;
-        ensure!(status.is_success(), "{command}: {}", answer["value"]["message"]);
-        Ok(answer["value"].take())
+        let mut reply: Value = response.json().await?;
+        ensure!(status.is_success(), "{command}: {}", reply["value"]["message"]);
+        Ok(reply["value"].take())
     }
 
     async fn post(&self, command: &str, body: Value) -> Value {
         self.send(Method::POST, command, body).await.unwrap()
     }
 
-    /// Closes the browser in good order, so that it leaves no files behind.
+    /// Closes the browser gracefully, so that it leaves no files behind.
     pub async fn close(self) {
         self.send(Method::DELETE, "", Value::Null).await.unwrap();
     }
@@ -144,7 +144,7 @@ impl Browser {
         .await;
     }
 
-    /// Writes into the field of this name, in the place of what it has.
+    /// Replaces the text of a form field.
     pub async fn write(&self, field: &str, text: &str) {
         let field = self.element("css selector", &format!("[name={field}]")).await.unwrap();
         self.post(&format!("{field}/clear"), json!({})).await;
@@ -160,7 +160,6 @@ impl Browser {
         self.run_script("return document.documentElement.scrollWidth > innerWidth").await == true
     }
 
-    /// The whole page as a picture.
     pub async fn screenshot(&self) -> Vec<u8> {
         let sizes = self.run_script("return [innerWidth, document.documentElement.scrollHeight]").await;
         let size = |which: usize| sizes[which].as_u64().unwrap_or_default() as u32;

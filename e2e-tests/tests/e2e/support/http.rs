@@ -1,4 +1,4 @@
-//! What the tests of the HTTP contract share: a service, requests, and answers as they are on the wire.
+//! HTTP test helpers.
 
 use e2e_tests::Service;
 use reqwest::{Client, Method, RequestBuilder, header::HeaderMap};
@@ -12,15 +12,14 @@ use uuid::Uuid;
 
 use super::WAIT_TIMEOUT;
 
-/// A service with a database and no broker, which its HTTP side does not need. All tests share it,
-/// each with a client of its own.
-pub struct Lone {
+/// A service without a broker, shared by all HTTP tests.
+pub struct SharedService {
     http: Client,
     service: &'static Service,
     database: &'static str,
 }
 
-impl Lone {
+impl SharedService {
     pub async fn order_service() -> Self {
         static SHARED: OnceCell<(Service, String)> = OnceCell::const_new();
         let (service, database) = SHARED.get_or_init(|| start_without_broker("order-service", &[])).await;
@@ -51,16 +50,15 @@ impl Lone {
 
     /// Places an order, which must succeed.
     pub async fn place(&self, body: &Value) -> Value {
-        let answer = send(self.post("/orders").json(body)).await;
-        assert_eq!(answer.status, 201, "{answer:?}");
-        answer.json()
+        let response = send(self.post("/orders").json(body)).await;
+        assert_eq!(response.status, 201, "{response:?}");
+        response.json()
     }
 
     pub async fn db(&self) -> PgConnection {
-        PgConnection::connect(self.database).await.expect("the service's database answers")
+        PgConnection::connect(self.database).await.expect("the service's database responds")
     }
 
-    /// How many orders this customer has, and how many events tell of one.
     pub async fn orders_and_events_of(&self, customer: Uuid) -> (i64, i64) {
         let count = "SELECT (SELECT count(*) FROM orders WHERE customer_id = $1),
                             (SELECT count(*) FROM outbox_events WHERE payload ->> 'customer_id' = $1::text)";
@@ -68,24 +66,24 @@ impl Lone {
     }
 }
 
-impl Drop for Lone {
+impl Drop for SharedService {
     fn drop(&mut self) {
-        // A service in a static does not end with the test, and so does not show its last words.
+        // A static service is never dropped, so print its log here.
         if std::thread::panicking() {
-            eprintln!("{}", self.service.last_words());
+            eprintln!("{}", self.service.log_tail());
         }
     }
 }
 
-/// Starts a service on a new database and waits until it answers. Returns the database's URL beside it.
+/// Starts a service on a new database, and also returns that database's URL.
 pub async fn start_without_broker(name: &str, more: &[(&str, &str)]) -> (Service, String) {
     let postgres = Postgres::shared().await.expect("there is a database");
-    let database = postgres.create_database("lone").await.expect("a database can be made");
+    let database = postgres.create_database("lone").await.expect("a database can be created");
     let broker = format!("nats://127.0.0.1:{}", free_port());
     let mut settings = vec![("DATABASE_URL", database.as_str()), ("NATS_URL", &broker)];
     settings.extend(more);
     let service = Service::start(name, &settings).await.expect("the service starts");
-    answers(&service).await;
+    await_listening(&service).await;
     eventually(WAIT_TIMEOUT, "the write barrier is open", async || {
         let status = send(http_client().get(service.admin_url("/health/status"))).await;
         if status.json()["reasons"]["reconciliation of the outbox"] == "not checked yet" {
@@ -98,29 +96,30 @@ pub async fn start_without_broker(name: &str, more: &[(&str, &str)]) -> (Service
     (service, database)
 }
 
-/// Waits until the service has started and its public listener says that there is no such path.
-pub async fn answers(service: &Service) {
-    let (http, url) = (http_client(), service.url("/"));
-    eventually(WAIT_TIMEOUT, "the service answers", async || match http.get(&url).send().await {
-        Ok(answer) if answer.status() == 404 => Ok(()),
-        other => Err(other.map(|answer| answer.status())),
+/// Waits until startup completes and `/` returns 404.
+pub async fn await_listening(service: &Service) {
+    let http = http_client();
+    let url = service.url("/");
+    eventually(WAIT_TIMEOUT, "the service responds", async || match http.get(&url).send().await {
+        Ok(response) if response.status() == 404 => Ok(()),
+        other => Err(other.map(|response| response.status())),
     })
     .await;
 }
 
-/// What a client is to send to place an order.
+/// A valid `POST /orders` body.
 pub fn order_of(customer: Uuid) -> Value {
     json!({"customer_id": customer, "total": {"amount": 12500, "currency": "EUR"}})
 }
 
 #[derive(Debug)]
-pub struct Answer {
+pub struct Response {
     pub status: u16,
     pub headers: HeaderMap,
     pub body: String,
 }
 
-impl Answer {
+impl Response {
     pub fn json(&self) -> Value {
         serde_json::from_str(&self.body).unwrap_or_else(|error| panic!("{error}: {self:?}"))
     }
@@ -129,7 +128,7 @@ impl Answer {
         self.headers.get(name).map(|value| value.to_str().expect("the header is ASCII"))
     }
 
-    /// Checks that this is an error as every error is to be, and returns its body.
+    /// Asserts a well-formed problem details response, and returns its body.
     #[track_caller]
     pub fn problem(&self, status: u16) -> Value {
         assert_eq!(self.status, status, "{self:?}");
@@ -148,7 +147,7 @@ impl Answer {
         problem
     }
 
-    /// Checks that this says which fields are wrong, and that it says it of these alone.
+    /// Asserts a 422 that names exactly these fields.
     #[track_caller]
     pub fn invalid(&self, fields: &[&str]) {
         let problem = self.problem(422);
@@ -161,7 +160,7 @@ impl Answer {
         assert!(errors.values().all(|error| error.as_str().is_some_and(|text| !text.is_empty())), "{self:?}");
     }
 
-    /// No word of what the service is made of.
+    /// Asserts that no implementation details leak.
     #[track_caller]
     fn assert_is_not_internal(&self) {
         let body = self.body.to_lowercase();
@@ -171,18 +170,16 @@ impl Answer {
     }
 }
 
-/// Sends a request.
 #[track_caller]
-pub fn send(request: RequestBuilder) -> impl Future<Output = Answer> {
+pub fn send(request: RequestBuilder) -> impl Future<Output = Response> {
     let caller = std::panic::Location::caller();
-    async move { try_send(request).await.unwrap_or_else(|error| panic!("no answer, {caller}: {error:?}")) }
+    async move { try_send(request).await.unwrap_or_else(|error| panic!("no response, {caller}: {error:?}")) }
 }
 
-/// Sends a request to a service that may be away.
-pub async fn try_send(request: RequestBuilder) -> reqwest::Result<Answer> {
+pub async fn try_send(request: RequestBuilder) -> reqwest::Result<Response> {
     let response = request.send().await?;
     let (status, headers) = (response.status().as_u16(), response.headers().clone());
-    Ok(Answer { status, headers, body: response.text().await? })
+    Ok(Response { status, headers, body: response.text().await? })
 }
 
 /// A connection to the service's public listener.
@@ -192,25 +189,24 @@ pub async fn connect(service: &Service) -> TcpStream {
     TcpStream::connect(address).await.expect("the service listens")
 }
 
-/// Sends bytes that no polite client would, and reads the answer until the service hangs up.
-pub async fn send_raw(service: &Service, request: &[u8]) -> Answer {
+/// Sends raw bytes and reads the response until EOF.
+pub async fn send_raw(service: &Service, request: &[u8]) -> Response {
     let mut stream = connect(service).await;
-    // A service that has seen enough may answer and hang up before everything is sent.
+    // A service that has seen enough may respond and hang up before everything is sent.
     let _ = stream.write_all(request).await;
-    read_answer(&mut stream).await
+    read_response(&mut stream).await
 }
 
-/// Reads an answer until the service hangs up.
-pub async fn read_answer(stream: &mut TcpStream) -> Answer {
+pub async fn read_response(stream: &mut TcpStream) -> Response {
     let mut bytes = Vec::new();
-    let reading = async { while stream.read_buf(&mut bytes).await.is_ok_and(|read| read > 0) {} };
-    tokio::time::timeout(WAIT_TIMEOUT, reading).await.expect("the service answers and hangs up");
-    parse(&bytes).unwrap_or_else(|| panic!("no answer: {:?}", String::from_utf8_lossy(&bytes)))
+    let read_all = async { while stream.read_buf(&mut bytes).await.is_ok_and(|read| read > 0) {} };
+    tokio::time::timeout(WAIT_TIMEOUT, read_all).await.expect("the service responds and hangs up");
+    parse(&bytes).unwrap_or_else(|| panic!("no response: {:?}", String::from_utf8_lossy(&bytes)))
 }
 
-fn parse(answer: &[u8]) -> Option<Answer> {
-    let answer = std::str::from_utf8(answer).ok()?;
-    let (head, body) = answer.split_once("\r\n\r\n")?;
+fn parse(bytes: &[u8]) -> Option<Response> {
+    let response = std::str::from_utf8(bytes).ok()?;
+    let (head, body) = response.split_once("\r\n\r\n")?;
     let mut lines = head.lines();
     let status = lines.next()?.split(' ').nth(1)?.parse().ok()?;
     let mut headers = HeaderMap::new();
@@ -218,10 +214,10 @@ fn parse(answer: &[u8]) -> Option<Answer> {
         let (name, value) = line.split_once(": ")?;
         headers.append(name.parse::<reqwest::header::HeaderName>().ok()?, value.parse().ok()?);
     }
-    Some(Answer { status, headers, body: body.to_owned() })
+    Some(Response { status, headers, body: body.to_owned() })
 }
 
-/// A request to place an order, with a body of any bytes, after whose answer the service hangs up.
+/// A raw `POST /orders` with `connection: close`.
 pub fn raw_post(body: &[u8], more_headers: &str) -> Vec<u8> {
     let length = body.len();
     let head = format!(

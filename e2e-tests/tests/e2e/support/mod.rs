@@ -1,4 +1,4 @@
-//! What tests share; no test stands here.
+//! Test helpers.
 
 pub mod browser;
 pub mod health;

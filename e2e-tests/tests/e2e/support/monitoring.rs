@@ -31,7 +31,7 @@ pub fn dashboard_queries() -> Vec<String> {
     targets.map(|target| target["expr"].as_str().expect("a target has an expression").to_owned()).collect()
 }
 
-/// An expression of the dashboard as Prometheus is to be asked: with what Grafana puts in.
+/// Substitutes Grafana's variables.
 pub fn without_variables(query: &str) -> String {
     query.replace("$service", ".*").replace("$__rate_interval", "1m")
 }

@@ -3,30 +3,23 @@
 use async_nats::HeaderMap;
 use e2e_tests::{Order, Pair};
 use serde_json::{Value, json};
-use test_support::eventually;
+use test_support::await_rows;
 use uuid::Uuid;
-
-use super::WAIT_TIMEOUT;
 
 pub async fn paid(pair: &Pair) -> Order {
     let order = pair.place(100, "EUR").await;
-    pair.order_becomes(order.id, "paid").await
+    pair.await_status(order.id, "paid").await
 }
 
-/// The event_id of an order's event.
 pub async fn event_of(pair: &Pair, order: Uuid, event_type: &str) -> Uuid {
     let query =
         sqlx::query_scalar("SELECT event_id FROM outbox_events WHERE aggregate_id = $1::text AND event_type = $2");
     query.bind(order).bind(event_type).fetch_one(&pair.orders_db).await.unwrap()
 }
 
-pub async fn is_processed(pair: &Pair, event: Uuid) {
-    eventually(WAIT_TIMEOUT, "the event is processed", async || {
-        let query = sqlx::query_scalar("SELECT count(*) FROM processed_events WHERE event_id = $1").bind(event);
-        let count: i64 = query.fetch_one(&pair.payments_db).await.unwrap();
-        if count == 1 { Ok(()) } else { Err("not yet") }
-    })
-    .await;
+pub async fn await_processed(pair: &Pair, event: Uuid) {
+    await_rows(&pair.payments_db, &format!("SELECT count(*) FROM processed_events WHERE event_id = '{event}'"), &["1"])
+        .await;
 }
 
 /// Publishes a cancellation that order-service knows nothing of.

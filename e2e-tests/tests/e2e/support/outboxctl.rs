@@ -1,4 +1,4 @@
-//! outboxctl as an operator runs it, and what it may change.
+//! Helpers to run outboxctl.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -17,7 +17,7 @@ use uuid::Uuid;
 use super::WAIT_TIMEOUT;
 use test_support::things::{Outbox, drain};
 
-/// How an operator reaches one service.
+/// outboxctl, configured for one service.
 pub struct Ctl {
     pub db: PgPool,
     settings: Vec<(&'static str, String)>,
@@ -136,7 +136,7 @@ pub fn fits_80_columns(text: &str) {
     }
 }
 
-/// Runs it at a terminal, and returns what that is sent.
+/// Runs outboxctl on a pseudo-terminal and returns its output.
 pub async fn run_at_a_terminal(ctl: &Ctl, arguments: &[&str]) -> String {
     let screen = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).unwrap();
     grantpt(&screen).unwrap();
@@ -174,9 +174,9 @@ pub async fn snapshot(db: &PgPool) -> BTreeMap<&'static str, String> {
 }
 
 pub async fn fail(outbox: &Outbox, aggregate: Uuid, sequence: i64) {
-    let failing = "UPDATE outbox_deliveries SET failed_at = now(), attempts = 10, last_error = 'refused by the Broker'
+    let sql = "UPDATE outbox_deliveries SET failed_at = now(), attempts = 10, last_error = 'refused by the Broker'
                    WHERE aggregate_id = $1::text AND aggregate_sequence = $2";
-    sqlx::query(failing).bind(aggregate).bind(sequence).execute(&outbox.db).await.unwrap();
+    sqlx::query(sql).bind(aggregate).bind(sequence).execute(&outbox.db).await.unwrap();
 }
 
 pub fn uuid(value: &Value) -> Uuid {

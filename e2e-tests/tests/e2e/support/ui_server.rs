@@ -19,7 +19,7 @@ pub struct UiServer {
 }
 
 impl UiServer {
-    /// Starts the page of one service, or of two if `ctl` has a peer.
+    /// Starts the web UI of one service, or of two if `ctl` has a peer.
     pub async fn start(ctl: &Ctl, options: &[&str]) -> Self {
         let address = format!("127.0.0.1:{}", free_port());
         let mut command = ctl.command(&["serve"]).await;
@@ -37,7 +37,7 @@ impl UiServer {
         }
         let program = command.args(options).stderr(Stdio::piped()).spawn().unwrap();
         let ui = Self { address, program };
-        eventually(WAIT_TIMEOUT, "the page answers", async || http_client().get(ui.url("/style.css")).send().await)
+        eventually(WAIT_TIMEOUT, "the web UI responds", async || http_client().get(ui.url("/style.css")).send().await)
             .await;
         ui
     }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use e2e_tests::Service;
-use test_support::StoreCopy;
+use test_support::StoreBackup;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use super::injections::{deliver_again, send_poison};
@@ -136,7 +136,7 @@ pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-async fn begin(stack: &Stack, fault: Fault, store: &mut Option<StoreCopy>) -> anyhow::Result<()> {
+async fn begin(stack: &Stack, fault: Fault, store: &mut Option<StoreBackup>) -> anyhow::Result<()> {
     match fault {
         Fault::KillRelay => drop(stack.relay.kill().await?),
         Fault::KillOrderService => drop(stack.orders.kill().await?),
@@ -155,7 +155,7 @@ async fn begin(stack: &Stack, fault: Fault, store: &mut Option<StoreCopy>) -> an
     Ok(())
 }
 
-async fn end(stack: &Stack, fault: Fault, store: &mut Option<StoreCopy>) -> anyhow::Result<()> {
+async fn end(stack: &Stack, fault: Fault, store: &mut Option<StoreBackup>) -> anyhow::Result<()> {
     match fault {
         Fault::KillRelay => stack.relay.restart().await?,
         Fault::KillOrderService => stack.orders.restart().await?,

@@ -70,10 +70,10 @@ fn buttons(newest: Option<Newest>) -> Markup {
 }
 
 fn verdict(tally: &Tally) -> Markup {
-    let Tally { orders, on_their_way, lost, charged_twice, out_of_order } = *tally;
+    let Tally { orders, in_flight, lost, charged_twice, out_of_order } = *tally;
     let figures = [
         ("orders", orders, false),
-        ("in flight", on_their_way, false),
+        ("in flight", in_flight, false),
         ("lost", lost, true),
         ("paid twice", charged_twice, true),
         ("out of order", out_of_order, true),

@@ -2,13 +2,13 @@
 
 use std::process::{Command, Output};
 
-use test_support::{TEMPLATE, python_packages, service_folder, services, stack_folder, workspace};
+use test_support::{TEMPLATE, cache_folder, python_packages, service_folder, services, workspace};
 
 #[tokio::test]
 #[ignore = "needs kubectl"]
 async fn the_kubernetes_example_of_each_service_is_valid() {
     let packages = python_packages().await.unwrap();
-    let file = stack_folder().unwrap().join("manifests.yaml");
+    let file = cache_folder().unwrap().join("manifests.yaml");
     for service in services().unwrap().iter().map(String::as_str).chain([TEMPLATE]) {
         let example = workspace().join(service_folder(service)).join("deploy/kubernetes");
         let manifests = succeed(Command::new("kubectl").arg("kustomize").arg(example));

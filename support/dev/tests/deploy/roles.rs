@@ -115,7 +115,7 @@ async fn each_task_has_a_role_that_can_do_its_work_and_nothing_else() -> anyhow:
         assert!(output.status.success(), "{command}: {said}");
     }
     for program in [&service, &relay] {
-        assert!(!program.log().contains("permission denied"), "{}", program.last_words());
+        assert!(!program.log().contains("permission denied"), "{}", program.log_tail());
     }
 
     // A later migration adds a table, and the service uses it before the next grant.

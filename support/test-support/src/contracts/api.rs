@@ -6,9 +6,8 @@ use crate::{Service, python_packages};
 use serde_json::Value;
 use tokio::process::Command;
 
-/// Sends the service hundreds of valid and invalid requests, which schemathesis derives from `/openapi.json`, and fails
-/// unless each answer is as described. Where a valid request has a parameter with a name of `known_ids`, it gets this
-/// value, because schemathesis cannot know which ids exist.
+/// Fuzzes the service with schemathesis and checks each response against `/openapi.json`. `known_ids` maps parameter
+/// names to existing ids.
 pub async fn assert_api(service: &Service, known_ids: Value) {
     let packages = python_packages().await.unwrap();
     let mut schemathesis = Command::new("python3");

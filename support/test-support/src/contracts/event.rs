@@ -20,14 +20,15 @@ pub struct Event {
 }
 
 impl Event {
-    /// The kind of this example.
+    /// Describes the event type of `example`.
     pub fn of<E: serde::Serialize + DomainEvent + ToSchema>(example: &E) -> Self {
         let name = E::name().into_owned();
         let mut schemas = Vec::new();
         E::schemas(&mut schemas);
         schemas.push((name.clone(), E::schema()));
         let schemas = schemas.into_iter().map(|(name, schema)| (name, json!(schema))).collect();
-        let (payload, golden) = (json!(example), golden(E::TYPE, E::VERSION));
+        let payload = json!(example);
+        let golden = golden(E::TYPE, E::VERSION);
         Self { name, kind: E::TYPE, version: E::VERSION, aggregate: E::AGGREGATE, payload, golden, schemas }
     }
 
@@ -54,7 +55,7 @@ impl Event {
     /// Fails if a field of the golden file has another name or value now.
     pub(crate) fn assert_golden(&self) {
         assert!(
-            has_all_of(&self.payload, &self.golden),
+            is_superset(&self.payload, &self.golden),
             "{} {} is not {} and more",
             self.kind,
             self.payload,
@@ -63,9 +64,9 @@ impl Event {
     }
 }
 
-fn has_all_of(new: &Value, old: &Value) -> bool {
+fn is_superset(new: &Value, old: &Value) -> bool {
     match old.as_object() {
-        Some(fields) => fields.iter().all(|(name, value)| new.get(name).is_some_and(|new| has_all_of(new, value))),
+        Some(fields) => fields.iter().all(|(name, value)| new.get(name).is_some_and(|new| is_superset(new, value))),
         None => new == old,
     }
 }

@@ -1,4 +1,4 @@
-//! The tests of a service use this module to hold it to its contracts.
+//! Contract tests for a service.
 //!
 //! [`assert_api`] compares a running service with the description of its HTTP API.
 //!
@@ -21,8 +21,7 @@ use serde_json::Value;
 pub use api::assert_api;
 pub use event::Event;
 
-/// Fails unless the document of this stream is what the event types say, and each event is written as its golden file
-/// has it. An event may have more fields than its golden file, because readers ignore those that they do not know.
+/// Asserts that the AsyncAPI document is current and that each event matches its golden file. Extra fields are allowed.
 pub fn assert_document(stream: &StreamSpec, events: &[Event]) {
     for event in events {
         event.assert_golden();

@@ -1,12 +1,12 @@
-//! Makes payloads from a schema.
+//! Generates payloads from a schema.
 
 use serde_json::{Value, json};
 
 /// Valid values of a schema: the first one is ordinary, each other one differs from it in one place.
 pub(crate) fn valid(document: &Value, schema: &Value) -> Vec<Value> {
     if let Some(reference) = schema["$ref"].as_str() {
-        let place = reference.trim_start_matches('#');
-        return valid(document, document.pointer(place).unwrap_or_else(|| panic!("{reference} is nowhere")));
+        let pointer = reference.trim_start_matches('#');
+        return valid(document, document.pointer(pointer).unwrap_or_else(|| panic!("{reference} is nowhere")));
     }
     if let Some(values) = schema["enum"].as_array() {
         return values.clone();

@@ -1,16 +1,16 @@
-//! The signals that end a run.
+//! Shutdown signals.
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// Listens for the signals that end a run.
-pub struct Stop {
+/// Listens for SIGINT, SIGTERM and SIGHUP.
+pub struct ShutdownSignal {
     interrupt: Signal,
     terminate: Signal,
     hang_up: Signal,
 }
 
-impl Stop {
-    /// From now on, no signal ends the process by itself.
+impl ShutdownSignal {
+    /// Installs the signal handlers.
     pub fn listen() -> std::io::Result<Self> {
         Ok(Self {
             interrupt: signal(SignalKind::interrupt())?,
@@ -19,7 +19,7 @@ impl Stop {
         })
     }
 
-    /// Returns when one of them arrives.
+    /// Waits for a signal.
     pub async fn signalled(&mut self) {
         tokio::select! {
             _ = self.interrupt.recv() => {}

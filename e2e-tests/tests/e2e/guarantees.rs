@@ -1,9 +1,9 @@
-//! The promise, kept by whole services: the points of README, in its order.
+//! README's guarantees, tested on both services.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use e2e_tests::{Counts, Pair, Provider, Reply, Service};
+use e2e_tests::{Counts, MockGateway, Pair, Reply, Service};
 use futures::future::join_all;
 use serde_json::json;
 use test_support::eventually;
@@ -12,8 +12,7 @@ use uuid::Uuid;
 use crate::support::WAIT_TIMEOUT;
 use test_support::things::messages;
 
-/// The event types in a stream about one aggregate's order, in their order.
-async fn told(pair: &Pair, stream: &str, order: Uuid) -> Vec<String> {
+async fn event_types(pair: &Pair, stream: &str, order: Uuid) -> Vec<String> {
     let jetstream = pair.nats.jetstream().await.unwrap();
     let about =
         |payload: &[u8]| serde_json::from_slice::<serde_json::Value>(payload).unwrap()["order_id"] == json!(order);
@@ -27,41 +26,46 @@ async fn each_order_outcome_is_published_in_order_by_both_services() {
     let paid = pair.place(12_500, "EUR").await.id;
     let declined = pair.place(12_513, "EUR").await.id;
     let refunded = pair.place(99, "JPY").await.id;
-    pair.order_becomes(paid, "paid").await;
-    pair.order_becomes(declined, "declined").await;
-    pair.order_becomes(refunded, "paid").await;
+    pair.await_status(paid, "paid").await;
+    pair.await_status(declined, "declined").await;
+    pair.await_status(refunded, "paid").await;
     assert_eq!(pair.cancel(refunded).await.status, "cancelled");
-    pair.order_becomes(refunded, "refunded").await;
+    pair.await_status(refunded, "refunded").await;
 
-    let counts = pair.all_is_well(&[paid, declined, refunded].into()).await;
+    let counts = pair.assert_guarantees(&[paid, declined, refunded].into()).await;
     assert_eq!(counts, Counts { orders: 3, events: 8 + 4, duplicates: 0 });
-    assert_eq!(told(&pair, "ORDERS", paid).await, ["OrderCreated", "OrderPaid"]);
-    assert_eq!(told(&pair, "PAYMENTS", paid).await, ["PaymentCaptured"]);
-    assert_eq!(told(&pair, "ORDERS", declined).await, ["OrderCreated", "OrderDeclined"]);
-    assert_eq!(told(&pair, "PAYMENTS", declined).await, ["PaymentDeclined"]);
-    assert_eq!(told(&pair, "ORDERS", refunded).await, ["OrderCreated", "OrderPaid", "OrderCancelled", "OrderRefunded"]);
-    assert_eq!(told(&pair, "PAYMENTS", refunded).await, ["PaymentCaptured", "PaymentRefunded"]);
+    assert_eq!(event_types(&pair, "ORDERS", paid).await, ["OrderCreated", "OrderPaid"]);
+    assert_eq!(event_types(&pair, "PAYMENTS", paid).await, ["PaymentCaptured"]);
+    assert_eq!(event_types(&pair, "ORDERS", declined).await, ["OrderCreated", "OrderDeclined"]);
+    assert_eq!(event_types(&pair, "PAYMENTS", declined).await, ["PaymentDeclined"]);
+    assert_eq!(
+        event_types(&pair, "ORDERS", refunded).await,
+        ["OrderCreated", "OrderPaid", "OrderCancelled", "OrderRefunded"]
+    );
+    assert_eq!(event_types(&pair, "PAYMENTS", refunded).await, ["PaymentCaptured", "PaymentRefunded"]);
     let payment = pair.payment_of(declined).await.unwrap();
     assert_eq!((payment.status.as_str(), payment.reason.as_deref()), ("declined", Some("insufficient_funds")));
 }
 
 #[tokio::test]
-async fn the_checker_finds_each_way_to_break_the_promise() {
-    let gateway = Provider::start(|_| Reply::Done).await;
+async fn the_checker_finds_every_kind_of_violation() {
+    let gateway = MockGateway::start(|_| Reply::Done).await;
     let pair = Pair::builder().payment_setting("PAYMENT_GATEWAY_URL", gateway.url()).start().await;
     let mut orders = Vec::new();
     for _ in 0..6 {
         orders.push(pair.place(100, "EUR").await.id);
     }
-    pair.all_is_well(&orders.iter().copied().collect()).await;
+    pair.assert_guarantees(&orders.iter().copied().collect()).await;
     let checker = pair.checker().await;
     assert_eq!(checker.check_gateway(&gateway).await.unwrap(), [""; 0]);
     for service in [&pair.orders[0], &pair.payments[0]] {
         service.kill().await.unwrap();
     }
 
-    let (unknown, lost) = (orders.pop().unwrap(), Uuid::now_v7());
-    let (db, peer) = (&pair.orders_db, &pair.payments_db);
+    let unknown = orders.pop().unwrap();
+    let lost = Uuid::now_v7();
+    let db = &pair.orders_db;
+    let peer = &pair.payments_db;
     sqlx::query("ALTER TABLE payments DROP CONSTRAINT payments_one_per_order").execute(peer).await.unwrap();
     for (db, damage, about) in [
         (db, "UPDATE orders SET status = 'declined' WHERE id = $1", orders[0]),
@@ -97,16 +101,16 @@ async fn the_checker_finds_each_way_to_break_the_promise() {
     let first = stream.info().await.unwrap().state.first_sequence;
     stream.delete_message(first).await.unwrap();
 
-    let answered = orders.iter().copied().chain([lost]).collect();
-    let findings = checker.check(&answered).await.unwrap().unwrap_err();
+    let accepted = orders.iter().copied().chain([lost]).collect();
+    let findings = checker.check(&accepted).await.unwrap().unwrap_err();
     for expected in [
-        format!("order {lost} was answered and is lost"),
-        format!("order {unknown} was not asked for"),
+        format!("order {lost} was accepted and is lost"),
+        format!("order {unknown} was never placed"),
         format!("order {} is declined, its payment is Some(\"captured\")", orders[0]),
         format!("ORDERS: events of {}", orders[1]),
         "is not published".to_owned(),
         "took no effect".to_owned(),
-        format!("event {lost} took effect without being"),
+        format!("event {lost} was applied but is not in the outbox"),
         format!("order {} has a second payment", orders[4]),
         format!("there is a payment for order {lost}, which does not exist"),
         "payment-service: 1 parked".to_owned(),
@@ -119,10 +123,10 @@ async fn the_checker_finds_each_way_to_break_the_promise() {
 
     // A second charge for an order, which payment-service does not know.
     let charge = json!({"payment_id": lost, "order_id": orders[0], "amount": 100, "currency": "EUR"});
-    let charging = test_support::http_client().post(format!("{}/charges", gateway.url()));
-    charging.header("Idempotency-Key", "another").json(&charge).send().await.unwrap();
+    let request = test_support::http_client().post(format!("{}/charges", gateway.url()));
+    request.header("Idempotency-Key", "another").json(&charge).send().await.unwrap();
     let findings = checker.check_gateway(&gateway).await.unwrap();
-    for expected in ["was asked in 2 ways", "is not known here", "is not known there"] {
+    for expected in ["was sent in 2 variants", "has no payment", "is missing at the gateway"] {
         assert!(findings.iter().any(|finding| finding.contains(expected)), "{expected}: {findings:#?}");
     }
 }
@@ -131,7 +135,7 @@ async fn the_checker_finds_each_way_to_break_the_promise() {
 async fn everything_that_follows_from_a_request_carries_its_correlation_id() {
     let pair = Pair::start().await;
     let order = pair.place(100, "EUR").await.id;
-    pair.all_is_well(&[order].into()).await;
+    pair.assert_guarantees(&[order].into()).await;
     let jetstream = pair.nats.jetstream().await.unwrap();
     let mut ids = BTreeSet::new();
     for stream in ["ORDERS", "PAYMENTS"] {
@@ -141,7 +145,7 @@ async fn everything_that_follows_from_a_request_carries_its_correlation_id() {
 }
 
 #[tokio::test]
-async fn three_instances_of_each_service_keep_the_promise_together() {
+async fn three_instances_of_each_service_keep_the_guarantees_together() {
     // Each also has a small batch, so that they really share the work, and all start at once on
     // empty databases.
     let pair =
@@ -156,12 +160,12 @@ async fn three_instances_of_each_service_keep_the_promise_together() {
         order
     }))
     .await;
-    let counts = pair.all_is_well(&orders.into_iter().collect()).await;
+    let counts = pair.assert_guarantees(&orders.into_iter().collect()).await;
     assert_eq!(counts.orders, 150);
 }
 
 #[tokio::test]
-async fn services_that_are_killed_at_any_moment_lose_and_double_nothing() {
+async fn services_that_are_killed_at_any_moment_lose_and_duplicate_nothing() {
     let pair = Pair::builder()
         .setting("RELAY_LEASE", "1s")
         .setting("RELAY_PUBLISH_TIMEOUT", "500ms")
@@ -171,15 +175,15 @@ async fn services_that_are_killed_at_any_moment_lose_and_double_nothing() {
         .await;
     let url = pair.orders[0].url("/orders");
     let http = test_support::http_client();
-    // Clients ask again, under the same key, until they are answered.
+    // Clients retry, under the same key, until they succeed.
     let clients = join_all((0..60).map(async |n| {
         // The orders arrive at a steady pace.
         tokio::time::sleep(Duration::from_millis(n * 50)).await;
         let body = json!({"customer_id": Uuid::new_v4(), "total": {"amount": 100, "currency": "EUR"}});
         let key = Uuid::new_v4().to_string();
-        eventually(WAIT_TIMEOUT * 2, "the order is answered", async || {
-            let answer = http.post(&url).header("Idempotency-Key", &key).json(&body).send().await?;
-            let order: serde_json::Value = answer.error_for_status()?.json().await?;
+        eventually(WAIT_TIMEOUT * 2, "the order gets a response", async || {
+            let response = http.post(&url).header("Idempotency-Key", &key).json(&body).send().await?;
+            let order: serde_json::Value = response.error_for_status()?.json().await?;
             Ok::<Uuid, reqwest::Error>(order["id"].as_str().unwrap().parse().unwrap())
         })
         .await
@@ -196,26 +200,26 @@ async fn services_that_are_killed_at_any_moment_lose_and_double_nothing() {
         }
     };
     let (orders, ()) = futures::join!(clients, killer);
-    let counts = pair.all_is_well(&orders.into_iter().collect()).await;
+    let counts = pair.assert_guarantees(&orders.into_iter().collect()).await;
     assert_eq!(counts.orders, 60);
 }
 
 #[tokio::test]
 async fn relays_in_processes_of_their_own_are_woken_by_the_service() {
-    let patient = [("RELAY_POLL_MIN", "1h"), ("RELAY_POLL_MAX", "1h")];
+    let no_polling = [("RELAY_POLL_MIN", "1h"), ("RELAY_POLL_MAX", "1h")];
     let pair = Pair::builder().setting("RELAY", "off").start().await;
     let mut relays = Vec::new();
     for database in [&pair.orders_url, &pair.payments_url] {
         let settings = [("DATABASE_URL", database.as_str()), ("NATS_URL", pair.nats.url())];
-        let relay = Service::start("outbox-relay", &[settings, patient].concat()).await.unwrap();
+        let relay = Service::start("outbox-relay", &[settings, no_polling].concat()).await.unwrap();
         relay.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
         relays.push(relay);
     }
     for db in [&pair.orders_db, &pair.payments_db] {
         eventually(WAIT_TIMEOUT, "the relay listens", async || {
-            let listening = "SELECT count(*) FROM pg_stat_activity
+            let sql = "SELECT count(*) FROM pg_stat_activity
                              WHERE datname = current_database() AND query LIKE 'LISTEN %'";
-            match sqlx::query_scalar::<_, i64>(listening).fetch_one(db).await.unwrap() {
+            match sqlx::query_scalar::<_, i64>(sql).fetch_one(db).await.unwrap() {
                 0 => Err("not yet"),
                 _ => Ok(()),
             }
@@ -225,10 +229,10 @@ async fn relays_in_processes_of_their_own_are_woken_by_the_service() {
     let mut orders = BTreeSet::new();
     for _ in 0..3 {
         let order = pair.place(100, "EUR").await.id;
-        pair.order_becomes(order, "paid").await;
+        pair.await_status(order, "paid").await;
         orders.insert(order);
     }
-    pair.all_is_well(&orders).await;
+    pair.assert_guarantees(&orders).await;
     for relay in &relays {
         assert!(relay.terminate(Duration::from_secs(5)).await.unwrap().success());
     }

@@ -1,4 +1,4 @@
-//! Messages that no event becomes, but that a broker takes: any bytes in any part of them.
+//! Generates malformed messages that the broker accepts.
 
 #![allow(missing_docs, reason = "a fixture")]
 
@@ -11,9 +11,9 @@ use outbox_core::WireMessage;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// A message as a publisher writes it to its connection.
+/// A message in wire format.
 #[derive(Debug, Clone)]
-pub struct OddMessage {
+pub struct RawMessage {
     pub subject: Vec<u8>,
     pub headers: Vec<u8>,
     pub payload: Vec<u8>,
@@ -93,25 +93,25 @@ const PAYLOADS: [&str; 12] = [
     "{\"a\":",
 ];
 
-impl OddMessage {
-    /// Any message. Many are as `valid` in all but one part, because those come the furthest.
+impl RawMessage {
+    /// Mutates `valid` at random. Small mutations reach the most code.
     pub fn any(u: &mut Unstructured<'_>, valid: &WireMessage) -> Result<Self> {
-        let is_odd = |u: &mut Unstructured<'_>| u.ratio(1, 4);
+        let should_mutate = |u: &mut Unstructured<'_>| u.ratio(1, 4);
         let mut message = Self::from(valid);
-        if is_odd(u)? {
+        if should_mutate(u)? {
             let prefix = valid.subject.split('.').next().unwrap_or_default();
             message.subject = [prefix.as_bytes(), b".", &any_token(u)?].concat();
         }
-        let version = if is_odd(u)? { u.choose(&VERSIONS)? } else { &b"NATS/1.0"[..] };
+        let version = if should_mutate(u)? { u.choose(&VERSIONS)? } else { &b"NATS/1.0"[..] };
         message.headers = [version, b"\r\n", &any_headers(u, &valid.headers)?, b"\r\n"].concat();
-        if is_odd(u)? {
+        if should_mutate(u)? {
             message.payload = any_payload(u)?;
         }
         Ok(message)
     }
 }
 
-impl From<&WireMessage> for OddMessage {
+impl From<&WireMessage> for RawMessage {
     fn from(message: &WireMessage) -> Self {
         let lines = message.headers.iter().map(|(name, value)| format!("{name}: {value}\r\n"));
         let headers = format!("NATS/1.0\r\n{}\r\n", lines.collect::<String>());
@@ -133,7 +133,8 @@ fn any_token(u: &mut Unstructured<'_>) -> Result<Vec<u8>> {
 fn any_headers(u: &mut Unstructured<'_>, valid: &BTreeMap<String, String>) -> Result<Vec<u8>> {
     let mut lines = Vec::new();
     for (name, value) in valid {
-        let (name, value) = (name.as_bytes(), value.as_bytes());
+        let name = name.as_bytes();
+        let value = value.as_bytes();
         match u.int_in_range(0..=40)? {
             0 => {}
             1 => lines.push([name, b":", &any_value(u)?].concat()),
@@ -169,25 +170,25 @@ fn any_payload(u: &mut Unstructured<'_>) -> Result<Vec<u8>> {
     })
 }
 
-fn any_bytes(u: &mut Unstructured<'_>, most: usize) -> Result<Vec<u8>> {
-    let length = u.int_in_range(0..=most)?;
+fn any_bytes(u: &mut Unstructured<'_>, max_len: usize) -> Result<Vec<u8>> {
+    let length = u.int_in_range(0..=max_len)?;
     Ok(u.bytes(length)?.to_vec())
 }
 
-/// Publishes messages as they are, which no client would. Returns when the broker has them.
-pub async fn publish(nats: &Nats, messages: &[OddMessage]) {
+/// Publishes over raw TCP, bypassing client validation, and flushes.
+pub async fn publish(nats: &Nats, messages: &[RawMessage]) {
     let address: ServerAddr = nats.url().parse().unwrap();
     let mut server = TcpStream::connect((address.host(), address.port())).await.unwrap();
     let mut bytes = b"CONNECT {\"headers\":true,\"verbose\":false}\r\n".to_vec();
-    for OddMessage { subject, headers, payload } in messages {
+    for RawMessage { subject, headers, payload } in messages {
         let lengths = format!(" {} {}\r\n", headers.len(), headers.len() + payload.len());
         bytes.extend([b"HPUB ", &subject[..], lengths.as_bytes(), headers, payload, b"\r\n"].concat());
     }
     bytes.extend(b"PING\r\n");
     server.write_all(&bytes).await.unwrap();
-    let mut answers = Vec::new();
-    while !answers.ends_with(b"PONG\r\n") {
-        let read = server.read_buf(&mut answers).await.unwrap();
-        assert!(read > 0, "the server hangs up: {}", String::from_utf8_lossy(&answers));
+    let mut responses = Vec::new();
+    while !responses.ends_with(b"PONG\r\n") {
+        let read = server.read_buf(&mut responses).await.unwrap();
+        assert!(read > 0, "the server hangs up: {}", String::from_utf8_lossy(&responses));
     }
 }

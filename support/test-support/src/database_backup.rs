@@ -1,42 +1,40 @@
-//! A database that forgets: its state saved, and brought back later as a restored backup would.
+//! Database backup and restore.
 
 use sqlx::{AssertSqlSafe, Connection, PgConnection};
 use uuid::Uuid;
 
 use crate::postgres::Postgres;
 
-/// What a database held at one moment, as a database of its own on the same server.
+/// A copy of a database, on the same server.
 #[derive(Debug, Clone)]
-pub struct DatabasePoint {
+pub struct DatabaseBackup {
     database: String,
     copy: String,
 }
 
-/// How long a session that is told to end may take.
-const ENDED_WITHIN_MS: i64 = 10_000;
+const TERMINATE_TIMEOUT_MS: i64 = 10_000;
 
 impl Postgres {
     /// Copies the database of this URL. Its connections are cut, and new ones refused meanwhile.
-    pub async fn save_database(&self, url: &str) -> anyhow::Result<DatabasePoint> {
-        let database = name_in(url)?;
+    pub async fn save_database(&self, url: &str) -> anyhow::Result<DatabaseBackup> {
+        let database = database_name(url)?;
         let copy = format!("point_{}", Uuid::now_v7().simple());
         let mut admin = self.connect().await?;
         close(&mut admin, &database).await?;
         let copied = copy_database(&mut admin, &database, &copy).await;
         open(&mut admin, &database).await?;
         copied?;
-        Ok(DatabasePoint { database, copy })
+        Ok(DatabaseBackup { database, copy })
     }
 
-    /// Puts the saved state into the database's place: what was committed since is lost. Its
-    /// connections are cut, and new ones refused meanwhile. A point can be brought back again.
-    pub async fn restore_database(&self, point: &DatabasePoint) -> anyhow::Result<()> {
-        let DatabasePoint { database, copy } = point;
+    /// Replaces the database with the backup, closing its connections. The backup stays usable.
+    pub async fn restore_database(&self, backup: &DatabaseBackup) -> anyhow::Result<()> {
+        let DatabaseBackup { database, copy } = backup;
         let [restored, replaced] = ["restored", "replaced"].map(|what| format!("{what}_{}", Uuid::now_v7().simple()));
         let mut admin = self.connect().await?;
         copy_database(&mut admin, copy, &restored).await?;
         close(&mut admin, database).await?;
-        // At once, so that nobody ever finds no database of that name.
+        // Swap atomically, so that the database name always exists.
         let mut tx = admin.begin().await?;
         rename(&mut tx, database, &replaced).await?;
         rename(&mut tx, &restored, database).await?;
@@ -51,10 +49,10 @@ async fn close(admin: &mut PgConnection, database: &str) -> anyhow::Result<()> {
     // A session that is still starting is not in pg_stat_activity yet. It holds a lock on its database until it is.
     let starting = "SELECT pg_terminate_backend(pid, $2) FROM pg_locks JOIN pg_database ON objid = oid
                     WHERE classid = 'pg_database'::regclass AND datname = $1";
-    sqlx::query(starting).bind(database).bind(ENDED_WITHIN_MS).execute(&mut *admin).await?;
+    sqlx::query(starting).bind(database).bind(TERMINATE_TIMEOUT_MS).execute(&mut *admin).await?;
     sqlx::query("SELECT pg_terminate_backend(pid, $2) FROM pg_stat_activity WHERE datname = $1")
         .bind(database)
-        .bind(ENDED_WITHIN_MS)
+        .bind(TERMINATE_TIMEOUT_MS)
         .execute(admin)
         .await?;
     Ok(())
@@ -77,6 +75,6 @@ async fn execute(admin: &mut PgConnection, sql: String) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn name_in(url: &str) -> anyhow::Result<String> {
+fn database_name(url: &str) -> anyhow::Result<String> {
     Ok(url.parse::<reqwest::Url>()?.path().trim_start_matches('/').to_owned())
 }

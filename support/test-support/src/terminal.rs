@@ -1,4 +1,4 @@
-//! What a terminal shows: progress on standard error, with a spinner while a step takes its time.
+//! Terminal styles and progress output.
 //!
 //! Where standard error is not a terminal, or `NO_COLOR` is set, the same lines come without colour.
 
@@ -12,13 +12,13 @@ use indicatif::{ProgressBar, ProgressStyle};
 
 /// For titles.
 pub const BOLD: Style = Style::new().bold();
-/// For what matters less.
+/// For secondary text.
 pub const DIM: Style = Style::new().dimmed();
-/// For what went wrong.
+/// For errors.
 pub const RED: Style = AnsiColor::Red.on_default().bold();
-/// For what went well.
+/// For success.
 pub const GREEN: Style = AnsiColor::Green.on_default().bold();
-/// For what a reader should notice.
+/// For warnings.
 pub const YELLOW: Style = AnsiColor::Yellow.on_default();
 /// For an inbox.
 pub const BLUE: Style = AnsiColor::Blue.on_default();
@@ -38,7 +38,7 @@ macro_rules! print_line {
     }};
 }
 
-/// The same on standard error.
+/// Prints a line on standard error, ignoring write errors.
 #[macro_export]
 macro_rules! print_error {
     ($($text:tt)*) => {{
@@ -49,14 +49,13 @@ macro_rules! print_error {
 
 pub use {print_error, print_line};
 
-/// No line is wider.
 const COLUMNS: usize = 80;
 
 /// The spinner of the step that runs now.
 static SPINNER: Mutex<Option<ProgressBar>> = Mutex::new(None);
 
 /// Reports progress on standard error. The test harness does not capture it.
-pub fn say(text: &str) {
+pub fn print_progress(text: &str) {
     note(DIM, text);
 }
 
@@ -84,43 +83,43 @@ pub fn note(style: Style, text: &str) {
     }
 }
 
-/// Shows that `work` is being done, and how long it took.
+/// Runs `work` with a spinner, then prints its duration.
 pub async fn step<T>(title: &str, work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
-    step_of(1, 0, title, work).await
+    step_with_progress(1, 0, title, work).await
 }
 
-/// The same for one step after the other, with a bar of how many are done.
-pub async fn step_of<T>(
-    all: usize,
+/// Like [`step`], with a progress bar.
+pub async fn step_with_progress<T>(
+    total: usize,
     done: usize,
     title: &str,
     work: impl Future<Output = anyhow::Result<T>>,
 ) -> anyhow::Result<T> {
-    let began = Instant::now();
-    let spinner = std::io::stderr().is_terminal().then(|| spinner(all, done, title));
+    let started_at = Instant::now();
+    let spinner = std::io::stderr().is_terminal().then(|| spinner(total, done, title));
     if spinner.is_none() {
         print_error!("… {title}");
     }
-    set(spinner);
+    set_spinner(spinner);
     let result = work.await;
-    set(None);
+    set_spinner(None);
     if result.is_ok() {
-        print_error!("{GREEN}✓{PLAIN} {title} {DIM}{:.1} s{PLAIN}", began.elapsed().as_secs_f32());
+        print_error!("{GREEN}✓{PLAIN} {title} {DIM}{:.1} s{PLAIN}", started_at.elapsed().as_secs_f32());
     }
     result
 }
 
-fn spinner(all: usize, done: usize, title: &str) -> ProgressBar {
-    let bar = if all > 1 { "{bar:26.cyan/dim} {pos}/{len} " } else { "" };
+fn spinner(total: usize, done: usize, title: &str) -> ProgressBar {
+    let bar = if total > 1 { "{bar:26.cyan/dim} {pos}/{len} " } else { "" };
     let template = format!("{{spinner:.cyan}} {bar}{{msg}} {{elapsed:.dim}}");
     let style = ProgressStyle::with_template(&template).expect("the template is valid");
-    let spinner = ProgressBar::new(all as u64).with_style(style).with_message(title.to_owned());
+    let spinner = ProgressBar::new(total as u64).with_style(style).with_message(title.to_owned());
     spinner.set_position(done as u64);
     spinner.enable_steady_tick(Duration::from_millis(80));
     spinner
 }
 
-fn set(spinner: Option<ProgressBar>) {
+fn set_spinner(spinner: Option<ProgressBar>) {
     let before = std::mem::replace(&mut *SPINNER.lock().expect("nothing panics under this lock"), spinner);
     if let Some(before) = before {
         before.finish_and_clear();

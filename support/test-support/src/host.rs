@@ -1,4 +1,4 @@
-//! Where servers and programs put their files, and as whom servers run.
+//! Host resources for servers: folders, ports and the user account.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::os::unix::fs::{PermissionsExt, chown};
@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use anyhow::Context;
 use uuid::Uuid;
 
-use crate::keeper::Folder;
+use crate::reaper::Folder;
 
 /// The folder of the running build's programs, such as `target/debug`.
 pub fn build_folder() -> anyhow::Result<PathBuf> {
@@ -26,8 +26,8 @@ pub fn target_folder() -> anyhow::Result<PathBuf> {
     Ok(build_folder()?.parent().context("the build has no target folder")?.to_owned())
 }
 
-/// The folder for files that stay when the process ends: downloaded servers and logs.
-pub fn stack_folder() -> anyhow::Result<PathBuf> {
+/// The folder for downloads and logs, which outlive the process.
+pub fn cache_folder() -> anyhow::Result<PathBuf> {
     let folder = target_folder()?.join("e2e");
     std::fs::create_dir_all(&folder)?;
     // With any umask, because servers that run as another user must pass through.
@@ -35,14 +35,14 @@ pub fn stack_folder() -> anyhow::Result<PathBuf> {
     Ok(folder)
 }
 
-/// A new folder that only a server can read, for as long as it is needed.
+/// Creates a temporary folder owned by the server user.
 pub fn private_folder(purpose: &str) -> anyhow::Result<Folder> {
     let name = format!("{purpose}-{}", Uuid::now_v7().simple());
-    let stack = stack_folder()?;
-    let parent = if server_can_enter(&stack) { stack } else { std::env::temp_dir() };
+    let cache = cache_folder()?;
+    let parent = if server_can_enter(&cache) { cache } else { std::env::temp_dir() };
     let folder = Folder::create(parent.join(name))?;
     std::fs::set_permissions(folder.path(), PermissionsExt::from_mode(0o700))?;
-    give_to_server(folder.path())?;
+    chown_to_server(folder.path())?;
     Ok(folder)
 }
 
@@ -64,7 +64,6 @@ static SERVER_USER: LazyLock<Option<User>> = LazyLock::new(|| {
     unprivileged.or(Some(User { uid: 65534, gid: 65534 }))
 });
 
-/// Makes `command` run as the user that servers run as.
 pub(crate) fn as_server_user(command: &mut Command) -> &mut Command {
     match &*SERVER_USER {
         Some(user) => command.uid(user.uid).gid(user.gid),
@@ -72,8 +71,7 @@ pub(crate) fn as_server_user(command: &mut Command) -> &mut Command {
     }
 }
 
-/// Makes `path` belong to the user that servers run as.
-pub(crate) fn give_to_server(path: &Path) -> std::io::Result<()> {
+pub(crate) fn chown_to_server(path: &Path) -> std::io::Result<()> {
     match &*SERVER_USER {
         Some(user) => chown(path, Some(user.uid), Some(user.gid)),
         None => Ok(()),
@@ -82,15 +80,14 @@ pub(crate) fn give_to_server(path: &Path) -> std::io::Result<()> {
 
 /// Whether a server may use `folder`: a clone in root's home is closed to it.
 pub(crate) fn server_can_enter(folder: &Path) -> bool {
-    let mut nothing = Command::new("true");
-    nothing.current_dir(folder).stdin(Stdio::null());
-    as_server_user(&mut nothing).status().is_ok_and(|status| status.success())
+    let mut probe = Command::new("true");
+    probe.current_dir(folder).stdin(Stdio::null());
+    as_server_user(&mut probe).status().is_ok_and(|status| status.success())
 }
 
 /// A port of 127.0.0.1 that nothing listens on, and that is not handed out twice.
 pub fn free_port() -> u16 {
-    // Below the ports that the system gives to outgoing connections, which could take one of ours
-    // between this check and its use.
+    // Below the ephemeral range, where an outgoing connection could take the port first.
     const PORTS: std::ops::Range<u16> = 15_000..32_000;
     static NEXT: LazyLock<AtomicU16> = LazyLock::new(|| AtomicU16::new(fastrand::u16(..)));
     loop {
