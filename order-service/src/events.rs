@@ -1,4 +1,4 @@
-//! The events of order-service. Each shape is a contract with its consumers, which `docs/contracts` keeps.
+//! The events of order-service. Their contracts are in `docs/contracts`.
 
 use outbox_core::{DomainEvent, StreamSpec};
 use serde::{Deserialize, Serialize};
@@ -7,7 +7,7 @@ use uuid::Uuid;
 
 const AGGREGATE: &str = "order";
 
-/// The stream to which the service publishes its events.
+/// The service's own stream.
 pub fn stream() -> StreamSpec {
     StreamSpec { name: "ORDERS".to_owned(), subject_prefix: "orders".to_owned(), source: "/order-service".to_owned() }
 }
@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_contract_says_what_the_service_publishes() {
+    fn events_match_the_contract() {
         let order_id = uuid!("0199c0de-0000-7000-8000-000000000001");
         let customer_id = uuid!("0199c0de-0000-7000-8000-000000000002");
         let payment_id = uuid!("0199c0de-0000-7000-8000-000000000003");

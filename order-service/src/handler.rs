@@ -7,13 +7,9 @@ use uuid::Uuid;
 use crate::order::Order;
 use crate::store;
 
-/// The stream to which payment-service publishes its events.
+/// The stream of payment-service.
 pub fn stream() -> StreamSpec {
-    StreamSpec {
-        name: "PAYMENTS".to_owned(),
-        subject_prefix: "payments".to_owned(),
-        source: "/payment-service".to_owned(),
-    }
+    StreamSpec::new("payments", "/payment-service")
 }
 
 pub fn handlers() -> Handlers {

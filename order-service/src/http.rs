@@ -33,14 +33,12 @@ const MAX_LIMIT: i64 = 100;
 #[openapi(info(description = "Place, read, list and cancel orders."))]
 struct Api;
 
-/// What the handlers share.
 #[derive(Clone, FromRef)]
 struct Shared {
     state: AppState,
     group_commit: Option<Arc<GroupCommit>>,
 }
 
-/// The routes of the service.
 pub fn routes(state: &AppState, group_commit: bool) -> OpenApiRouter {
     let group_commit = group_commit.then(|| Arc::new(GroupCommit::new(state.outbox.clone())));
     OpenApiRouter::with_openapi(Api::openapi())
@@ -135,7 +133,7 @@ async fn find(db: &PgPool, caller: Caller, id: Uuid) -> sqlx::Result<Option<Orde
     Ok(store::find(db, id).await?.filter(|order| caller.may_access(order.customer_id)))
 }
 
-/// An id that is not a UUID is an id that no order has.
+/// A malformed id is a 404 too.
 fn parse_id(id: Result<Path<Uuid>, PathRejection>) -> Result<Uuid, Problem> {
     id.map(|Path(id)| id).map_err(|_| no_such_order())
 }
@@ -185,7 +183,7 @@ async fn list(
     if query.customer_id.is_some_and(|id| !caller.may_access(id)) {
         return Ok(Json(List { items: Vec::new(), next: None }));
     }
-    // One more than the client asked for shows whether a next page exists.
+    // An extra row shows whether a next page exists.
     let filter = Filter { customer_id: caller.id.or(query.customer_id), status: query.status };
     let mut items = store::list(&reads, &filter, from, limit + 1).await?;
     let has_more = items.len() as i64 > limit;

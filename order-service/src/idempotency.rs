@@ -1,4 +1,4 @@
-//! Idempotency keys: which order a client's request has placed before.
+//! Idempotency keys, which make `POST /orders` safe to retry.
 
 use std::time::Duration;
 
@@ -11,15 +11,20 @@ use crate::order::{NewOrder, Order};
 use crate::store;
 
 /// The first use of a key.
-pub(crate) struct Earlier {
+pub(crate) struct PreviousUse {
     pub order: Order,
-    /// It came with the same request.
+    /// Whether both requests are equal.
     pub matches: bool,
 }
 
 /// Stores `key` for the order `id`, or returns its earlier use. It waits for a concurrent transaction with the same key, so that
 /// only one of them places an order.
-pub(crate) async fn claim(tx: &mut PgConnection, key: &str, id: Uuid, new: &NewOrder) -> sqlx::Result<Option<Earlier>> {
+pub(crate) async fn claim(
+    tx: &mut PgConnection,
+    key: &str,
+    id: Uuid,
+    new: &NewOrder,
+) -> sqlx::Result<Option<PreviousUse>> {
     // DO NOTHING would return no row. A null field equals a missing one, because another release may not know it.
     let stored = sqlx::query!(
         r#"
@@ -37,10 +42,10 @@ pub(crate) async fn claim(tx: &mut PgConnection, key: &str, id: Uuid, new: &NewO
         return Ok(None);
     }
     let order = store::find(tx, stored.order_id).await?.ok_or(sqlx::Error::RowNotFound)?;
-    Ok(Some(Earlier { order, matches: stored.matches }))
+    Ok(Some(PreviousUse { order, matches: stored.matches }))
 }
 
-/// Retention: after this a request with the same key places a new order.
+/// Deletes keys after `age`. A retry then places a new order.
 pub(crate) fn old_keys(age: Duration) -> Table {
     Table { name: "idempotency_keys", since: "created_at", delete: DELETE_OLD_KEYS, age }
 }

@@ -1,5 +1,4 @@
-//! order-service: takes orders, publishes their events through its outbox, and learns through its inbox
-//! whether they are paid.
+//! order-service: takes orders, publishes their events, and consumes payment events.
 
 mod commands;
 mod config;
@@ -22,19 +21,18 @@ use service_kit::{Service, StartError};
 
 use crate::config::Config;
 
-/// The service's name, also at the broker and in its inbox. Never change it: under a new name, every event that the stream
-/// still holds takes effect again.
+/// Also the durable consumer's name. Never change it: every retained event would be applied again.
 pub const SERVICE: &str = "order-service";
 
-/// Runs the service, or the command that its settings name. Fails if it cannot work with its settings.
+/// Runs the service or a subcommand. Fails on invalid settings.
 pub async fn run(config: Config) -> Result<ExitCode, StartError> {
     Service::new(SERVICE, config.service)
         .with_migrations(sqlx::migrate!("../migrations/order-service"))
         .with_stream(events::stream())
         .with_consumer(Subscription::new(handler::stream(), SERVICE), |_| handler::handlers())
         .with_retention(idempotency::old_keys(config.idempotency_retention))
-        .with_routes(move |kit| http::routes(kit, config.group_commit == Switch::On))
-        .with_readiness_probe(|kit| commands::probe(kit.outbox))
+        .with_routes(move |state| http::routes(state, config.group_commit == Switch::On))
+        .with_readiness_probe(|state| commands::probe(state.outbox))
         .run()
         .await
 }

@@ -11,7 +11,7 @@ use uuid::Uuid;
 use crate::events::Money;
 use crate::order::NewOrder;
 
-/// 2^53 - 1: the largest integer that every JSON reader takes exactly.
+/// The largest integer that every JSON parser represents exactly.
 const MAX_AMOUNT: i64 = (1 << 53) - 1;
 
 /// Reads an order from well-formed JSON.
@@ -28,7 +28,6 @@ pub(crate) fn new_order(body: &RawValue) -> Result<NewOrder, Problem> {
     }
 }
 
-/// The text of a field, if the body has the field.
 type Field<'a, 'b> = Option<&'b &'a RawValue>;
 
 /// The fields of an object. Any other value has none.

@@ -7,7 +7,6 @@ use uuid::Uuid;
 use crate::events::Money;
 use crate::order::{NewOrder, Order, Status};
 
-/// A row of `orders`.
 struct Row {
     id: Uuid,
     customer_id: Uuid,
@@ -52,13 +51,13 @@ pub(crate) async fn insert(tx: &mut PgConnection, id: Uuid, new: &NewOrder) -> s
     Ok(Order::new(id, new, created_at))
 }
 
-/// Saves those of the locked orders that have changed. Returns the time of the change.
-pub(crate) async fn update(tx: &mut PgConnection, orders: &[Order]) -> Result<OffsetDateTime, sqlx::Error> {
+/// Saves the locked orders that changed, and returns `updated_at`.
+pub(crate) async fn update(tx: &mut PgConnection, orders: &[Order]) -> sqlx::Result<OffsetDateTime> {
     let ids: Vec<Uuid> = orders.iter().map(|order| order.id).collect();
     let statuses: Vec<Status> = orders.iter().map(|order| order.status).collect();
     let versions: Vec<i64> = orders.iter().map(|order| order.version).collect();
     // No join, whose cached plan could read the whole table.
-    let updated_at = sqlx::query_scalar!(
+    sqlx::query_scalar!(
         r#"
         WITH saved AS (
             UPDATE orders
@@ -71,13 +70,13 @@ pub(crate) async fn update(tx: &mut PgConnection, orders: &[Order]) -> Result<Of
         &ids,
         &statuses as &[Status],
         &versions,
-    );
-    updated_at.fetch_one(tx).await
+    )
+    .fetch_one(tx)
+    .await
 }
 
-/// Finds an order.
-pub(crate) async fn find(db: impl PgExecutor<'_>, id: Uuid) -> Result<Option<Order>, sqlx::Error> {
-    let row = sqlx::query_as!(
+pub(crate) async fn find(db: impl PgExecutor<'_>, id: Uuid) -> sqlx::Result<Option<Order>> {
+    sqlx::query_as!(
         Row,
         r#"
         SELECT id, customer_id, status AS "status: Status", amount, currency, version, created_at, updated_at
@@ -85,14 +84,15 @@ pub(crate) async fn find(db: impl PgExecutor<'_>, id: Uuid) -> Result<Option<Ord
         WHERE id = $1
         "#,
         id,
-    );
-    row.map(Order::from).fetch_optional(db).await
+    )
+    .map(Order::from)
+    .fetch_optional(db)
+    .await
 }
 
-/// Locks those of these orders that exist, until the end of the transaction. In the order of their ids: two transactions that
-/// lock several take turns and cannot deadlock.
-pub(crate) async fn lock(tx: &mut PgConnection, ids: &[Uuid]) -> Result<Vec<Order>, sqlx::Error> {
-    let rows = sqlx::query_as!(
+/// Locks the orders that exist, in id order to prevent deadlocks.
+pub(crate) async fn lock(tx: &mut PgConnection, ids: &[Uuid]) -> sqlx::Result<Vec<Order>> {
+    sqlx::query_as!(
         Row,
         r#"
         SELECT id, customer_id, status AS "status: Status", amount, currency, version, created_at, updated_at
@@ -102,18 +102,19 @@ pub(crate) async fn lock(tx: &mut PgConnection, ids: &[Uuid]) -> Result<Vec<Orde
         FOR UPDATE
         "#,
         ids,
-    );
-    rows.map(Order::from).fetch_all(tx).await
+    )
+    .map(Order::from)
+    .fetch_all(tx)
+    .await
 }
 
-/// Which orders a list shows.
 #[derive(Debug)]
 pub(crate) struct Filter {
     pub(crate) customer_id: Option<Uuid>,
     pub(crate) status: Option<Status>,
 }
 
-/// The place in a list, newest first, after which a page begins.
+/// A keyset pagination cursor.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Cursor {
     created_at: OffsetDateTime,
@@ -129,12 +130,11 @@ impl Cursor {
     }
 }
 
-/// Lists up to `limit` orders after the cursor, newest first. One query for each index, so that PostgreSQL plans
-/// each query for its index.
-pub(crate) async fn list(db: &PgPool, filter: &Filter, from: Cursor, limit: i64) -> Result<Vec<Order>, sqlx::Error> {
+/// Lists orders after the cursor, newest first. Each index has its own query, and so its own plan.
+pub(crate) async fn list(db: &PgPool, filter: &Filter, from: Cursor, limit: i64) -> sqlx::Result<Vec<Order>> {
     match (filter.customer_id, filter.status) {
         (Some(customer_id), status) => {
-            let rows = sqlx::query_as!(
+            sqlx::query_as!(
                 Row,
                 r#"
                 SELECT id, customer_id, status AS "status: Status", amount, currency, version, created_at, updated_at
@@ -148,11 +148,13 @@ pub(crate) async fn list(db: &PgPool, filter: &Filter, from: Cursor, limit: i64)
                 from.created_at,
                 from.id,
                 limit,
-            );
-            rows.map(Order::from).fetch_all(db).await
+            )
+            .map(Order::from)
+            .fetch_all(db)
+            .await
         }
         (None, Some(status)) => {
-            let rows = sqlx::query_as!(
+            sqlx::query_as!(
                 Row,
                 r#"
                 SELECT id, customer_id, status AS "status: Status", amount, currency, version, created_at, updated_at
@@ -165,11 +167,13 @@ pub(crate) async fn list(db: &PgPool, filter: &Filter, from: Cursor, limit: i64)
                 from.created_at,
                 from.id,
                 limit,
-            );
-            rows.map(Order::from).fetch_all(db).await
+            )
+            .map(Order::from)
+            .fetch_all(db)
+            .await
         }
         (None, None) => {
-            let rows = sqlx::query_as!(
+            sqlx::query_as!(
                 Row,
                 r#"
                 SELECT id, customer_id, status AS "status: Status", amount, currency, version, created_at, updated_at
@@ -181,8 +185,10 @@ pub(crate) async fn list(db: &PgPool, filter: &Filter, from: Cursor, limit: i64)
                 from.created_at,
                 from.id,
                 limit,
-            );
-            rows.map(Order::from).fetch_all(db).await
+            )
+            .map(Order::from)
+            .fetch_all(db)
+            .await
         }
     }
 }

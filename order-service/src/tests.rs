@@ -52,7 +52,7 @@ fn each_transition_has_one_version_and_one_event() {
 }
 
 #[test]
-fn every_payload_that_the_contract_allows_is_read() {
+fn every_valid_payload_deserializes() {
     assert_reads::<PaymentCaptured>(&handler::stream());
     assert_reads::<PaymentDeclined>(&handler::stream());
     assert_reads::<PaymentRefunded>(&handler::stream());
@@ -95,13 +95,13 @@ async fn a_group_shares_its_commit_but_not_its_keys_or_its_errors() {
 async fn a_group_without_a_connection_fails_as_one_and_does_not_queue_again() {
     let options = database().await.connect_options().as_ref().clone();
     let db = PgPoolOptions::new().max_connections(1).acquire_timeout(Duration::from_secs(3)).connect_lazy_with(options);
-    let held = db.acquire().await.unwrap();
+    let connection = db.acquire().await.unwrap();
     let group = std::sync::Arc::new(GroupCommit::new(Outbox::new(db)));
     let place = |group: std::sync::Arc<GroupCommit>| async move { group.place_order(request(1, None)).await };
     let requests: JoinSet<_> = std::iter::repeat_n(group, 20).map(place).collect();
     // An order that queued for the pool again would get this connection.
     tokio::time::sleep(Duration::from_secs(4)).await;
-    drop(held);
+    drop(connection);
     for result in requests.join_all().await {
         assert_eq!(result.unwrap_err().into_response().status(), 503);
     }

@@ -83,7 +83,7 @@ async fn check(db: &mut PgConnection, gateway: &Gateway) -> Result<Report, Audit
     for row in with_db_timeout(query.fetch_all(&mut *db)).await? {
         report.findings.push(Finding { kind: "charge_not_refunded", id: row.id, detail: row.detail });
     }
-    // The gateway first: the database knows a charge before the gateway does.
+    // Read the gateway first: every charge that it lists already has an intent or a payment.
     if let Some(charges) = gateway.list_charges().await? {
         report.charges = Some(charges.len());
         report.findings.extend(with_db_timeout(compare(db, charges)).await?);

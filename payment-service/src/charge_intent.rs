@@ -80,9 +80,8 @@ async fn insert(db: &PgPool, charges: &[Intent]) -> sqlx::Result<HashMap<Uuid, U
     let currencies: Vec<String> = charges.iter().map(|(charge, _)| charge.currency.clone()).collect();
     let aggregate_ids: Vec<String> = charges.iter().map(|(_, event)| event.aggregate.key.clone()).collect();
     let sequences: Vec<i64> = charges.iter().map(|(_, event)| event.sequence).collect();
-    // The first key is the event's id. After a refund or a rejection, that key would only bring back the old answer. Each
-    //   later key comes from the charge key before it alone, so that a database from a backup repeats the same keys, and no
-    //   money moves again.
+    // The first key is the event id. After a refund or rejection it would replay the old response, so a retry needs
+    // a new key. That key derives from the previous one, so a restored database repeats it and charges nothing twice.
     let query = sqlx::query!(
         r#"
         INSERT INTO charge_intents AS charge
@@ -110,7 +109,7 @@ async fn insert(db: &PgPool, charges: &[Intent]) -> sqlx::Result<HashMap<Uuid, U
     Ok(recorded.into_iter().map(|row| (row.payment_id, row.charge_key)).collect())
 }
 
-/// A second event for one order is its sender's mistake, which no retry repairs.
+/// A second `OrderCreated` for an order is a producer bug, so it is not retried.
 pub(crate) fn reject_second_payment(error: sqlx::Error) -> HandlerError {
     if violates_one_per_order(&error) { HandlerError::Reject(SECOND_PAYMENT.into()) } else { error.into() }
 }
@@ -121,8 +120,8 @@ fn violates_one_per_order(error: &sqlx::Error) -> bool {
 }
 
 /// Closes a charge for which the gateway took no money. The row stays, because the next attempt needs another key.
-pub(crate) async fn close(db: &PgPool, payment_id: Uuid, charge_key: Uuid) -> Result<(), sqlx::Error> {
-    let query = sqlx::query!(
+pub(crate) async fn close(db: &PgPool, payment_id: Uuid, charge_key: Uuid) -> sqlx::Result<()> {
+    sqlx::query!(
         r#"
         UPDATE charge_intents
         SET abandoned_at = coalesce(abandoned_at, now()), refunded_at = now(), last_error = NULL
@@ -130,7 +129,8 @@ pub(crate) async fn close(db: &PgPool, payment_id: Uuid, charge_key: Uuid) -> Re
         "#,
         payment_id,
         charge_key,
-    );
-    query.execute(db).await?;
+    )
+    .execute(db)
+    .await?;
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Compensation: returns the money of charges that have no payment.
+//! Compensation: refunds charges that have no payment.
 
 use std::time::Duration;
 
@@ -12,7 +12,6 @@ use crate::gateway::{Charge, ChargeOutcome, Gateway, GatewayError};
 use crate::handler::{self, OrderCreated};
 use crate::{SERVICE, charge_intent};
 
-/// How many charges are refunded concurrently.
 const MAX_CONCURRENCY: usize = 16;
 
 /// Refunds every charge whose event will not take effect.
@@ -25,12 +24,11 @@ pub struct Compensator {
 }
 
 impl Compensator {
-    /// Refunds the charges in `db` through `gateway`.
     pub fn new(db: PgPool, gateway: Gateway) -> Self {
         Self { db, gateway }
     }
 
-    /// Refunds until `shutdown`. A charge that cannot be refunded stays on record, and is tried again.
+    /// Runs until `shutdown`, and retries failed refunds with backoff.
     pub async fn run(self, interval: Duration, shutdown: CancellationToken) {
         let backoff = Backoff { base: interval, max: 12 * interval };
         let work = async {
@@ -39,7 +37,10 @@ impl Compensator {
                 match self.run_once().await {
                     Ok(0) => failures = 0,
                     Ok(_) => failures += 1,
-                    Err(error) => tracing::debug!(error = error_chain(&error), "refunds wait for the database"),
+                    Err(error) => tracing::debug!(
+                        error = error_chain(&error),
+                        "compensation failed on a database error; retrying"
+                    ),
                 }
                 tokio::time::sleep(backoff.delay(failures + 1).max(interval)).await;
             }
@@ -47,11 +48,8 @@ impl Compensator {
         shutdown.run_until_cancelled(work).await;
     }
 
-    /// Tries to refund each abandoned charge once. Returns how many are left.
-    ///
-    /// # Errors
-    /// The database's. Call it again: the gateway refunds no charge twice.
-    pub async fn run_once(&self) -> Result<usize, sqlx::Error> {
+    /// Tries to refund each abandoned charge once, and returns the number of failures. Idempotent.
+    pub async fn run_once(&self) -> sqlx::Result<usize> {
         // Usually there is none, and one statement suffices.
         let any = sqlx::query_scalar!("SELECT payment_id FROM charge_intents WHERE refunded_at IS NULL LIMIT 1");
         let mut charges = Vec::new();
@@ -61,22 +59,23 @@ impl Compensator {
         }
         let refunds: Vec<_> = charges.iter().map(|charge| self.refund(charge)).collect();
         let is_refunded: Vec<bool> = stream::iter(refunds).buffer_unordered(MAX_CONCURRENCY).try_collect().await?;
-        let left = is_refunded.iter().filter(|is_refunded| !**is_refunded).count();
-        metrics::gauge!(crate::metrics::UNREFUNDED_CHARGES).set(left as f64);
-        Ok(left)
+        let unrefunded = is_refunded.iter().filter(|is_refunded| !**is_refunded).count();
+        metrics::gauge!(crate::metrics::UNREFUNDED_CHARGES).set(unrefunded as f64);
+        Ok(unrefunded)
     }
 
-    /// Returns whether the gateway holds no money of this charge any more.
-    async fn refund(&self, abandoned: &AbandonedCharge) -> Result<bool, sqlx::Error> {
+    /// Returns true if nothing remains to refund.
+    async fn refund(&self, abandoned: &AbandonedCharge) -> sqlx::Result<bool> {
         let AbandonedCharge { charge, charge_key, refund_key, .. } = abandoned;
-        let (payment_id, order_id) = (charge.payment_id, charge.order_id);
+        let payment_id = charge.payment_id;
+        let order_id = charge.order_id;
         let refunded = match self.find_charge(abandoned).await {
             Ok(None) => {
                 with_db_timeout(charge_intent::close(&self.db, payment_id, *charge_key)).await?;
                 return Ok(true);
             }
             Ok(Some(charge_id)) => {
-                if !with_db_timeout(keep_charge_id(&self.db, *charge_key, &charge_id)).await? {
+                if !with_db_timeout(save_charge_id(&self.db, *charge_key, &charge_id)).await? {
                     return Ok(true);
                 }
                 self.gateway.refund(*refund_key, &charge.refund(charge_id)).await
@@ -84,22 +83,22 @@ impl Compensator {
             Err(error) => Err(error),
         };
         match &refunded {
-            Ok(()) => tracing::warn!(event_id = %payment_id, %order_id, "a charge without a payment is refunded"),
+            Ok(()) => tracing::warn!(event_id = %payment_id, %order_id, "refunded a charge without a payment"),
             Err(error) => tracing::error!(
                 event_id = %payment_id, %order_id, error = error_chain(error),
-                "a charge without a payment is not refunded yet; the service tries again"
+                "cannot refund a charge without a payment; retrying"
             ),
         }
         with_db_timeout(record_refund(&self.db, *refund_key, refunded.as_ref().err())).await?;
         Ok(refunded.is_ok())
     }
 
-    /// The gateway's id of the charge; `None` if it holds no money of it.
+    /// Returns the gateway's charge id, or `None` if there is nothing to refund.
     async fn find_charge(&self, abandoned: &AbandonedCharge) -> Result<Option<String>, GatewayError> {
         if abandoned.charge_id.is_some() {
             return Ok(abandoned.charge_id.clone());
         }
-        // The service may have died before it learned whether there is a charge, and its id. The same key tells.
+        // The response may have been lost. The same key replays it.
         match self.gateway.charge(abandoned.charge_key, &abandoned.charge).await {
             Ok(ChargeOutcome::Captured { charge_id }) => Ok(Some(charge_id)),
             Ok(ChargeOutcome::Declined { .. }) => Ok(None),
@@ -153,7 +152,7 @@ async fn abandon(db: &PgPool) -> sqlx::Result<()> {
 }
 
 /// The abandoned charges that are not refunded. The newest come first, because the others have failed before.
-async fn abandoned(db: &PgPool) -> Result<Vec<AbandonedCharge>, sqlx::Error> {
+async fn abandoned(db: &PgPool) -> sqlx::Result<Vec<AbandonedCharge>> {
     let query = sqlx::query!(
         r#"
         SELECT payment_id, order_id, amount, currency, charge_key, charge_id, refund_key
@@ -178,9 +177,8 @@ async fn abandoned(db: &PgPool) -> Result<Vec<AbandonedCharge>, sqlx::Error> {
     Ok(charges.collect())
 }
 
-/// Keeps the gateway's id of an abandoned charge, so that the service never has to ask for the charge again. Returns false if
-/// the charge was closed meanwhile, by another instance or by hand.
-async fn keep_charge_id(db: &PgPool, charge_key: Uuid, charge_id: &str) -> Result<bool, sqlx::Error> {
+/// Saves the id, so that retries skip the charge request. Returns false if the intent was closed meanwhile.
+async fn save_charge_id(db: &PgPool, charge_key: Uuid, charge_id: &str) -> sqlx::Result<bool> {
     let query = sqlx::query!(
         r#"
         UPDATE charge_intents
@@ -193,9 +191,9 @@ async fn keep_charge_id(db: &PgPool, charge_key: Uuid, charge_id: &str) -> Resul
     Ok(query.execute(db).await?.rows_affected() == 1)
 }
 
-/// Records that the money of a charge is returned, or why it is not. A rejected refund gets another key.
-async fn record_refund(db: &PgPool, refund_key: Uuid, error: Option<&GatewayError>) -> Result<(), sqlx::Error> {
-    let query = sqlx::query!(
+/// Records the outcome of a refund. A rejected refund gets a new key.
+async fn record_refund(db: &PgPool, refund_key: Uuid, error: Option<&GatewayError>) -> sqlx::Result<()> {
+    sqlx::query!(
         r#"
         UPDATE charge_intents
         SET refunded_at = CASE WHEN $2::text IS NULL THEN now() END, last_error = $2,
@@ -205,7 +203,8 @@ async fn record_refund(db: &PgPool, refund_key: Uuid, error: Option<&GatewayErro
         refund_key,
         error.map(GatewayError::to_string),
         matches!(error, Some(GatewayError::Rejected(_))),
-    );
-    query.execute(db).await?;
+    )
+    .execute(db)
+    .await?;
     Ok(())
 }

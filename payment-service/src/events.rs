@@ -1,4 +1,4 @@
-//! The events of payment-service. Each shape is a contract with its consumers, which `docs/contracts` keeps.
+//! The events of payment-service. Their contracts are in `docs/contracts`.
 
 use outbox_core::{DomainEvent, StreamSpec};
 use serde::{Deserialize, Serialize};
@@ -7,7 +7,7 @@ use uuid::Uuid;
 
 const AGGREGATE: &str = "payment";
 
-/// The stream to which the service publishes its events.
+/// The service's own stream.
 pub fn stream() -> StreamSpec {
     StreamSpec {
         name: "PAYMENTS".to_owned(),
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_contract_says_what_the_service_publishes() {
+    fn events_match_the_contract() {
         let order_id = uuid!("0199c0de-0000-7000-8000-000000000001");
         let payment_id = uuid!("0199c0de-0000-7000-8000-000000000003");
         let amount = || Money { amount: 12500, currency: "EUR".to_owned() };

@@ -1,5 +1,4 @@
-//! The payment gateway: moves money, which no transaction can roll back. The same idempotency key gets the same
-//! answer, so that a retry is safe.
+//! The payment gateway client. Its calls cannot be rolled back; idempotency keys make them safe to retry.
 
 mod http;
 
@@ -14,7 +13,6 @@ use uuid::Uuid;
 
 use self::http::HttpGateway;
 
-/// A request for money of a customer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Charge {
     pub payment_id: Uuid,
@@ -23,7 +21,6 @@ pub struct Charge {
     pub currency: String,
 }
 
-/// A request to return the money of a charge.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Refund {
     pub payment_id: Uuid,
@@ -34,7 +31,7 @@ pub struct Refund {
 }
 
 impl Charge {
-    /// The request to return all its money.
+    /// Builds a full refund.
     pub(crate) fn refund(&self, charge_id: String) -> Refund {
         let Self { payment_id, order_id, amount, currency } = self.clone();
         Refund { payment_id, order_id, charge_id, amount, currency }
@@ -44,16 +41,8 @@ impl Charge {
 /// The response to a charge. A decline is a response, not an error.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ChargeOutcome {
-    /// The gateway took the money, under an id of its own.
-    Captured {
-        /// The gateway's id of the charge.
-        charge_id: String,
-    },
-    /// The gateway did not take the money.
-    Declined {
-        /// The gateway's reason.
-        reason: String,
-    },
+    Captured { charge_id: String },
+    Declined { reason: String },
 }
 
 /// A charge in the gateway's list.
@@ -68,21 +57,17 @@ pub struct ListedCharge {
     pub status: String,
 }
 
-/// Why the gateway gave no response.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum GatewayError {
-    /// The gateway may have moved the money or not. Only a response to the same key tells.
-    #[error("the gateway gave no answer: {0}")]
+    /// The outcome is in doubt. Retry with the same key.
+    #[error("the gateway call failed: {0}")]
     Transient(String),
     /// The gateway holds no money under this key, and never will.
     #[error("the gateway rejected the request: {0}")]
     Rejected(String),
-    /// The gateway took the money under this key, and has returned it since.
+    /// The charge under this key was captured and later refunded.
     #[error("the gateway has refunded this charge already")]
-    AlreadyRefunded {
-        /// The gateway's id of the charge.
-        charge_id: String,
-    },
+    AlreadyRefunded { charge_id: String },
 }
 
 impl GatewayError {
@@ -95,7 +80,7 @@ impl GatewayError {
     }
 }
 
-/// The gateway that the settings name. It counts and traces each request. A clone is the same gateway.
+/// Counts and traces each request. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Gateway(Arc<Kind>);
 
@@ -106,8 +91,7 @@ enum Kind {
 }
 
 impl Gateway {
-    /// The gateway at `url`, which must answer within `timeout`; without a URL the built-in sandbox. The sandbox captures
-    /// every charge, except amounts whose last two digits are 13.
+    /// Without `url`, uses the built-in sandbox, which declines only amounts that end in 13.
     pub fn new(url: Option<&str>, timeout: Duration) -> Result<Self, StartError> {
         let kind = match url {
             Some(url) => Kind::Http(Box::new(HttpGateway::new(url, timeout)?)),
@@ -116,14 +100,13 @@ impl Gateway {
         Ok(Self(Arc::new(kind)))
     }
 
-    /// Warns in the log that no money moves, because orders are paid all the same.
     pub fn warn_if_sandbox(&self) {
         if let Kind::Sandbox = *self.0 {
             tracing::warn!("PAYMENT_GATEWAY_URL is not set: the built-in sandbox approves payments and moves no money");
         }
     }
 
-    /// Takes money. `key` is the idempotency key.
+    /// `key` is the idempotency key.
     pub async fn charge(&self, key: Uuid, charge: &Charge) -> Result<ChargeOutcome, GatewayError> {
         let request = async {
             match &*self.0 {
@@ -134,14 +117,14 @@ impl Gateway {
                 Kind::Sandbox => Ok(ChargeOutcome::Captured { charge_id: format!("sandbox-{key}") }),
             }
         };
-        measured("charge", request, |charged| match charged {
+        instrumented("charge", request, |charged| match charged {
             ChargeOutcome::Captured { .. } => "done",
             ChargeOutcome::Declined { .. } => "declined",
         })
         .await
     }
 
-    /// Returns money. `key` is the idempotency key.
+    /// `key` is the idempotency key.
     pub async fn refund(&self, key: Uuid, refund: &Refund) -> Result<(), GatewayError> {
         let request = async {
             match &*self.0 {
@@ -149,7 +132,7 @@ impl Gateway {
                 Kind::Sandbox => Ok(()),
             }
         };
-        measured("refund", request, |()| "done").await
+        instrumented("refund", request, |()| "done").await
     }
 
     /// All charges that took money; `None` if the gateway has no such list.
@@ -161,19 +144,19 @@ impl Gateway {
     }
 }
 
-/// Waits for the response to a request, counts it by its outcome, and records a span of the trace.
-async fn measured<A>(
+/// Runs `request` in a span, and counts its outcome.
+async fn instrumented<A>(
     call: &'static str,
     request: impl Future<Output = Result<A, GatewayError>>,
     outcome: impl Fn(&A) -> &'static str,
 ) -> Result<A, GatewayError> {
     let span = tracing::trace_span!(target: TRACE, "gateway", otel.name = call, otel.kind = "client");
-    let answer = request.instrument(span).await;
-    let outcome = match &answer {
-        Ok(answer) => outcome(answer),
+    let response = request.instrument(span).await;
+    let outcome = match &response {
+        Ok(response) => outcome(response),
         Err(error) if error.is_final() => "rejected",
         Err(_) => "transient",
     };
     metrics::counter!(crate::metrics::GATEWAY_CALLS, "call" => call, "outcome" => outcome).increment(1);
-    answer
+    response
 }

@@ -17,9 +17,9 @@ use crate::gateway::{Charge, ChargeOutcome, Gateway, GatewayError, Refund};
 use crate::payment::cancellation_key;
 use crate::store;
 
-/// The stream to which order-service publishes its events.
+/// The stream of order-service.
 pub fn stream() -> StreamSpec {
-    StreamSpec { name: "ORDERS".to_owned(), subject_prefix: "orders".to_owned(), source: "/order-service".to_owned() }
+    StreamSpec::new("orders", "/order-service")
 }
 
 pub fn handlers(db: PgPool, gateway: Gateway, limits: &CallLimits) -> Handlers {
@@ -74,7 +74,7 @@ impl ExternalHandler<OrderCreated> for ChargeHandler {
         let key = self.intents.record(&charge, &event.envelope).await?;
         let outcome = match self.gateway.charge(key, &charge).await {
             Ok(outcome) => outcome,
-            // A restore lost this payment. It comes back, and its cancellation follows.
+            // A restore lost this payment. Recreate it; its cancellation follows.
             Err(GatewayError::AlreadyRefunded { charge_id })
                 if was_cancelled(&self.gateway, &charge, &charge_id).await? =>
             {
@@ -164,7 +164,7 @@ impl ExternalHandler<OrderCancelled> for RefundHandler {
     }
 }
 
-/// Without a final response the money may have moved, so the event is retried until the gateway tells.
+/// Without a final response the money may have moved, so the event is retried indefinitely.
 fn classify(error: GatewayError) -> HandlerError {
     if error.is_final() { HandlerError::Reject(error.to_string()) } else { HandlerError::InDoubt(error.into()) }
 }
@@ -178,7 +178,7 @@ async fn was_cancelled(gateway: &Gateway, charge: &Charge, charge_id: &str) -> R
     }
 }
 
-/// Refuses an amount that no payment can have, before the gateway is asked for it.
+/// Validates the total before any gateway call.
 fn chargeable<'de, D: Deserializer<'de>>(total: D) -> Result<Money, D::Error> {
     let total = Money::deserialize(total)?;
     if !(1..=MAX_AMOUNT).contains(&total.amount) {
@@ -190,7 +190,7 @@ fn chargeable<'de, D: Deserializer<'de>>(total: D) -> Result<Money, D::Error> {
     Ok(total)
 }
 
-/// The largest integer that every JSON reader keeps exact. The table `payments` has the same limit.
+/// The largest safe JSON integer, and the limit in `payments`.
 const MAX_AMOUNT: i64 = (1 << 53) - 1;
 
 #[cfg(test)]
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_collision_without_another_payment_is_no_reason_for_a_dead_letter() {
+    async fn a_collision_without_another_payment_is_retried() {
         let (db, inbox, created) = inbox().await;
         // The error that one of two instances can get when both insert the same intent.
         let collide = "CREATE FUNCTION collide() RETURNS trigger LANGUAGE plpgsql AS
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn every_payload_that_the_contract_allows_is_read() {
+    fn every_valid_payload_deserializes() {
         assert_reads::<OrderCreated>(&stream());
         assert_reads::<OrderCancelled>(&stream());
     }

@@ -19,7 +19,6 @@ use crate::store;
 #[openapi(info(description = "Payments of orders. A payment begins with the event of an order, not with a request."))]
 struct Api;
 
-/// The routes of the service.
 pub fn routes(state: &AppState) -> OpenApiRouter {
     OpenApiRouter::with_openapi(Api::openapi())
         .routes(routes!(find))
@@ -38,7 +37,7 @@ async fn show(
     _: NoParameters,
     id: Result<Path<Uuid>, PathRejection>,
 ) -> Result<Json<Payment>, Problem> {
-    // An id that is not a UUID is an id that no payment has.
+    // A malformed id is a 404 too.
     let Path(id) = id.map_err(|_| no_such_payment())?;
     respond(caller, store::find(&db, id).await?)
 }

@@ -22,11 +22,10 @@ use crate::compensation::Compensator;
 use crate::config::{Command, Config};
 use crate::gateway::Gateway;
 
-/// The service's name, also at the broker and in its inbox. Never change it: under a new name, every event that the stream
-/// still holds takes effect again.
+/// Also the durable consumer's name. Never change it: every retained event would be applied again.
 pub const SERVICE: &str = "payment-service";
 
-/// Runs the service, or the command that its settings name. Fails if it cannot work with its settings.
+/// Runs the service or a subcommand. Fails on invalid settings.
 pub async fn run(config: Config) -> Result<ExitCode, StartError> {
     let gateway = Gateway::new(config.payment_gateway_url.as_deref(), config.gateway_timeout)?;
     if let Some(Command::Audit(options)) = &config.command {
@@ -41,19 +40,19 @@ pub async fn run(config: Config) -> Result<ExitCode, StartError> {
     Service::new(SERVICE, config.service)
         .with_migrations(sqlx::migrate!("../migrations/payment-service"))
         .with_stream(events::stream())
-        .with_consumer(Subscription::new(handler::stream(), SERVICE), move |kit| {
+        .with_consumer(Subscription::new(handler::stream(), SERVICE), move |state| {
             gateway.warn_if_sandbox();
             if exceeds_prefetch {
                 tracing::warn!(concurrency, prefetch, "CONSUMER_PREFETCH limits GATEWAY_CONCURRENCY; raise it");
             }
-            handler::handlers(kit.background.clone(), gateway, &limits)
+            handler::handlers(state.background.clone(), gateway, &limits)
         })
-        .with_task("refunds", move |kit, shutdown| {
-            Compensator::new(kit.background.clone(), refund_gateway).run(config.refund_interval, shutdown)
+        .with_task("refunds", move |state, shutdown| {
+            Compensator::new(state.background.clone(), refund_gateway).run(config.refund_interval, shutdown)
         })
         .with_metrics(metrics::ALL)
         .with_routes(http::routes)
-        .with_readiness_probe(|kit| async move { Ok(store::find(&kit.reads, uuid::Uuid::nil()).await.map(drop)?) })
+        .with_readiness_probe(|state| async move { Ok(store::find(&state.reads, uuid::Uuid::nil()).await.map(drop)?) })
         .run()
         .await
 }

@@ -41,8 +41,7 @@ pub struct Payment {
 }
 
 impl Payment {
-    /// The idempotency key and the refund to request from the gateway; `None` if the gateway holds no money for the
-    /// payment.
+    /// Returns the idempotency key and the request, or `None` unless the payment is captured.
     pub fn refund_request(&self) -> Option<(Uuid, Refund)> {
         let charge_id = self.charge_id.clone().filter(|_| self.status == Status::Captured)?;
         let Money { amount, currency } = self.amount.clone();
@@ -51,8 +50,7 @@ impl Payment {
     }
 }
 
-/// The idempotency key under which the money of a charge goes back when its order is cancelled. It follows from the charge, so
-/// that the service can ask the gateway later whether it was so.
+/// The refund's idempotency key. It derives from the charge id, so it survives a database restore.
 pub(crate) fn cancellation_key(charge_id: &str) -> Uuid {
     Uuid::new_v5(&Uuid::NAMESPACE_OID, charge_id.as_bytes())
 }

@@ -8,7 +8,6 @@ use crate::events::Money;
 use crate::gateway::{Charge, ChargeOutcome};
 use crate::payment::{Payment, Status};
 
-/// A row of `payments`.
 struct Row {
     id: Uuid,
     order_id: Uuid,
@@ -110,9 +109,8 @@ pub(crate) async fn replace_refund_key(db: &PgPool, id: Uuid, rejected: Uuid) ->
     Ok(())
 }
 
-/// Finds a payment.
-pub(crate) async fn find(db: &PgPool, id: Uuid) -> Result<Option<Payment>, sqlx::Error> {
-    let row = sqlx::query_as!(
+pub(crate) async fn find(db: &PgPool, id: Uuid) -> sqlx::Result<Option<Payment>> {
+    sqlx::query_as!(
         Row,
         r#"
         SELECT id, order_id, status AS "status: Status", amount, currency, charge_id, refund_key,
@@ -121,13 +119,14 @@ pub(crate) async fn find(db: &PgPool, id: Uuid) -> Result<Option<Payment>, sqlx:
         WHERE id = $1
         "#,
         id,
-    );
-    row.map(Payment::from).fetch_optional(db).await
+    )
+    .map(Payment::from)
+    .fetch_optional(db)
+    .await
 }
 
-/// Finds the payment of an order.
-pub(crate) async fn find_by_order(db: &PgPool, order_id: Uuid) -> Result<Option<Payment>, sqlx::Error> {
-    let row = sqlx::query_as!(
+pub(crate) async fn find_by_order(db: &PgPool, order_id: Uuid) -> sqlx::Result<Option<Payment>> {
+    sqlx::query_as!(
         Row,
         r#"
         SELECT id, order_id, status AS "status: Status", amount, currency, charge_id, refund_key,
@@ -136,6 +135,8 @@ pub(crate) async fn find_by_order(db: &PgPool, order_id: Uuid) -> Result<Option<
         WHERE order_id = $1
         "#,
         order_id,
-    );
-    row.map(Payment::from).fetch_optional(db).await
+    )
+    .map(Payment::from)
+    .fetch_optional(db)
+    .await
 }

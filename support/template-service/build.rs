@@ -1,4 +1,4 @@
-//! Builds again after a new migration, because the compiler only knows the files that it has read.
+//! Triggers a rebuild when a migration is added.
 
 fn main() {
     println!("cargo:rerun-if-changed=../../migrations/template-service");

@@ -55,10 +55,10 @@ impl HttpGateway {
 
     pub(super) async fn charge(&self, key: Uuid, charge: &Charge) -> Result<ChargeOutcome, GatewayError> {
         let response = self.post("charges", key, charge).await?;
-        // PostgreSQL stores no NUL. A reason is for people; but a refund must name the charge exactly.
+        // PostgreSQL cannot store NUL. A reason may be altered, but a charge id must stay exact.
         match response {
             ChargeResponse::Captured { id } | ChargeResponse::Refunded { id } if id.contains('\0') => {
-                Err(GatewayError::Transient("not understood: a NUL in the id of the charge".to_owned()))
+                Err(GatewayError::Transient("invalid response: a NUL in the id of the charge".to_owned()))
             }
             ChargeResponse::Captured { id } => Ok(ChargeOutcome::Captured { charge_id: id }),
             ChargeResponse::Refunded { id } => Err(GatewayError::AlreadyRefunded { charge_id: id }),
@@ -125,8 +125,8 @@ impl HttpGateway {
                 return Err(GatewayError::Transient("the response is too large".to_owned()));
             }
         }
-        // The gateway may have moved the money: only a response that the service understands counts.
-        serde_json::from_slice(&body).map_err(|error| GatewayError::Transient(format!("not understood: {error}")))
+        // An invalid response leaves the outcome in doubt.
+        serde_json::from_slice(&body).map_err(|error| GatewayError::Transient(format!("invalid response: {error}")))
     }
 }
 

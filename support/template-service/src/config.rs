@@ -21,7 +21,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_settings_make_sense_to_their_parser() {
+    fn the_clap_definition_is_valid() {
         Config::command().debug_assert();
     }
 }

@@ -1,8 +1,8 @@
-//! The events of template-service. Each shape is a contract with its consumers, which `docs/contracts` keeps.
+//! The events of template-service. Their contracts are in `docs/contracts`.
 
 use outbox_core::StreamSpec;
 
-/// The stream to which the service publishes its events.
+/// The service's own stream.
 pub fn stream() -> StreamSpec {
     StreamSpec {
         name: "PARCELS".to_owned(),
@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_contract_says_what_the_service_publishes() {
+    fn events_match_the_contract() {
         let parcel_id = uuid!("0199c0de-0000-7000-8000-000000000001");
         let events = [
             // dev: for each published event

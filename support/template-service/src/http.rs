@@ -62,7 +62,7 @@ async fn show(
     parcel::find(&reads, id).await?.map(Json).ok_or_else(no_such_parcel)
 }
 
-/// An id that is not a UUID is an id that no parcel has.
+/// A malformed id is a 404 too.
 fn no_such_parcel() -> Problem {
     Problem::not_found("there is no such parcel")
 }

@@ -18,11 +18,10 @@ use service_kit::{Service, StartError};
 
 use crate::config::Config;
 
-/// The service's name, also at the broker and in its inbox. Never change it: under a new name, every event that the stream
-/// still holds takes effect again.
+/// Also the durable consumer's name. Never change it: every retained event would be applied again.
 pub const SERVICE: &str = "template-service";
 
-/// Runs the service, or the command that its settings name. Fails if it cannot work with its settings.
+/// Runs the service or a subcommand. Fails on invalid settings.
 pub async fn run(config: Config) -> Result<ExitCode, StartError> {
     Service::new(SERVICE, config.service)
         .with_migrations(sqlx::migrate!("../../migrations/template-service"))
@@ -31,7 +30,7 @@ pub async fn run(config: Config) -> Result<ExitCode, StartError> {
         .with_consumer(samples::subscription(), |_| samples::handlers())
         // dev: end
         .with_routes(http::routes)
-        .with_readiness_probe(|kit| parcel::probe(kit.outbox))
+        .with_readiness_probe(|state| parcel::probe(state.outbox))
         .run()
         .await
 }

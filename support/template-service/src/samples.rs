@@ -1,4 +1,4 @@
-//! The events of sample-service that matter here, and their effect.
+//! Handlers for the events of sample-service.
 
 use outbox_core::{
     DomainEvent, Handler, HandlerError, Handlers, Received, Start, StreamSpec, Subscription, Transaction,
@@ -8,7 +8,7 @@ use uuid::Uuid;
 
 use crate::{SERVICE, parcel};
 
-/// What the service reads: the stream to which sample-service publishes its events.
+/// Subscribes to the stream of sample-service.
 pub fn subscription() -> Subscription {
     let stream = StreamSpec::new("samples", "/sample-service");
     Subscription::new(stream, SERVICE).starting_at(Start::Beginning)

@@ -1,6 +1,6 @@
 //! The guarantees of template-service, on real servers.
 
-#![allow(clippy::unwrap_used)] // a helper of tests fails its test
+#![allow(clippy::unwrap_used)] // test helpers may panic
 
 use std::error::Error;
 use std::time::Duration;
@@ -21,13 +21,13 @@ async fn migrated_database() -> PgPool {
     db
 }
 
-/// The service as a running program, with a database of its own.
-struct Running {
+/// A service process with its own database.
+struct Fixture {
     db: PgPool,
     service: Service,
 }
 
-impl Running {
+impl Fixture {
     async fn start(nats: &Nats) -> Self {
         let database = new_database("template").await.unwrap();
         let settings = [("DATABASE_URL", database.as_str()), ("NATS_URL", nats.url())];
@@ -39,11 +39,11 @@ impl Running {
         self.service.url(&format!("/parcels/{id}"))
     }
 
-    /// Asks until the service answers, because it may still migrate its database.
+    /// Retries, because the service may still be migrating.
     async fn put(&self, id: Uuid) -> StatusCode {
         eventually(WAIT_TIMEOUT, "the service creates a parcel", async || {
-            let answer = http_client().put(self.url(id)).send().await?;
-            answer.error_for_status().map(|answer| answer.status())
+            let response = http_client().put(self.url(id)).send().await?;
+            response.error_for_status().map(|response| response.status())
         })
         .await
     }
@@ -67,9 +67,9 @@ impl Running {
 }
 
 #[tokio::test]
-async fn a_repeated_request_makes_one_parcel() {
+async fn a_repeated_request_creates_one_parcel() {
     let nats = Nats::start().await.unwrap();
-    let service = Running::start(&nats).await;
+    let service = Fixture::start(&nats).await;
     let [one, other] = [Uuid::now_v7(), Uuid::now_v7()];
     assert_eq!([service.put(one).await, service.put(one).await], [StatusCode::CREATED, StatusCode::NO_CONTENT]);
     assert_eq!(service.put(other).await, StatusCode::CREATED);
@@ -81,15 +81,15 @@ async fn a_parcel_cannot_be_deleted() {
     let db = migrated_database().await;
     let mut tx = Outbox::new(db.clone()).begin(&EventContext::new("a-test")).await.unwrap();
     parcel::create(&mut tx, Uuid::now_v7()).await.unwrap();
-    let refused = sqlx::query("DELETE FROM parcels").execute(&mut *tx).await.unwrap_err();
-    assert_eq!(refused.as_database_error().unwrap().code().as_deref(), Some("23001"));
+    let error = sqlx::query("DELETE FROM parcels").execute(&mut *tx).await.unwrap_err();
+    assert_eq!(error.as_database_error().unwrap().code().as_deref(), Some("23001"));
 }
 
 #[tokio::test]
 #[ignore = "needs schemathesis"]
-async fn every_answer_is_as_the_service_describes_it() {
+async fn responses_match_the_openapi_document() {
     let nats = Nats::start().await.unwrap();
-    let service = Running::start(&nats).await;
+    let service = Fixture::start(&nats).await;
     service.put(Uuid::now_v7()).await;
     test_support::contracts::assert_api(&service.service, json!({})).await;
 }
@@ -107,7 +107,6 @@ async fn a_parcel_and_its_events_commit_together() {
 }
 
 // dev: if it consumes
-/// What other services publish.
 mod consumed {
     use outbox_core::testing::TestInbox;
     use outbox_core::{
@@ -132,7 +131,7 @@ mod consumed {
         ]
     }
 
-    /// Publishes an event twice, as a relay does that missed the first ack. The broker takes the second one too.
+    /// Publishes an event twice, bypassing the broker's deduplication.
     async fn publish_twice(
         stream: &OutboxStream,
         aggregate_type: &str,
@@ -190,7 +189,7 @@ mod consumed {
     #[tokio::test]
     async fn an_event_that_arrives_twice_has_one_effect() {
         let nats = Nats::start().await.unwrap();
-        let service = Running::start(&nats).await;
+        let service = Fixture::start(&nats).await;
         service.put(Uuid::now_v7()).await;
         sqlx::raw_sql(COUNT_EFFECTS).execute(&service.db).await.unwrap();
         for (subscription, aggregate_type, event_type, payload) in events() {
