@@ -17,7 +17,7 @@ const INSERTIONS: [(&str, &str); 3] = [
     ("  # The web UI.", concat!(include_str!("compose.yml"), "{comment}")),
 ];
 
-/// Returns `compose` with the service that `scope` names. Fails if a comment that marks a place is missing.
+/// Returns `compose` with the service that `scope` names. Fails if a marker comment is missing.
 pub fn add_service(compose: &str, scope: &Scope) -> anyhow::Result<String> {
     INSERTIONS.iter().try_fold(compose.to_owned(), |compose, (comment, replacement)| {
         ensure!(

@@ -17,7 +17,7 @@ pub fn rebuild_if_needed() -> anyhow::Result<()> {
     Err(cargo.exec()).context("running cargo")
 }
 
-/// Probes the places where testcontainers looks for an engine.
+/// Probes the sockets that testcontainers uses.
 fn has_engine() -> bool {
     let home = env::home_dir().unwrap_or_default();
     let sockets = ["/var/run/docker.sock", ".docker/run/docker.sock", ".docker/desktop/docker.sock"];

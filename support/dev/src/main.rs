@@ -15,7 +15,7 @@ use clap::{Parser, Subcommand};
 use test_support::terminal::exit_code;
 
 const SERVERS: &str = "\
-PostgreSQL and NATS run in Docker if an engine answers. Otherwise local
+PostgreSQL and NATS run in Docker if it is available. Otherwise local
 binaries run, and missing ones are downloaded into target/. E2E_DATABASE_URL
 and E2E_NATS_URL name running servers instead. E2E_SERVERS=given, docker or
 local allows only that source.";
@@ -46,11 +46,11 @@ enum Command {
         check: bool,
     },
     // dev: the pair
-    /// Watch the usual mistakes lose and double events, beside the pair
+    /// Show how common mistakes lose and duplicate events
     Mistakes(delegate::Arguments),
     /// Cause random faults under load, then check every order
     Chaos(demo::chaos::Options),
-    /// Measure the speed and the physical limit, in a release build
+    /// Measure throughput and latency in a release build
     Bench(delegate::Arguments),
     /// Remove order-service, payment-service and all that depends on them
     Strip,

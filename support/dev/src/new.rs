@@ -1,4 +1,4 @@
-//! `cargo dev new`: a service of one's own, as a copy of `template-service`.
+//! `cargo dev new`: generates a service from `template-service`.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -17,7 +17,7 @@ use test_support::ShutdownSignal;
 use test_support::foreground::documented_ports;
 use test_support::terminal::{BOLD, CYAN, GREEN, PLAIN, print_line, step};
 
-/// The service to make.
+/// The service to generate.
 #[derive(Debug, Args)]
 pub struct NewService {
     /// Name, such as shipping for the folder shipping-service
@@ -38,14 +38,14 @@ pub struct NewService {
     stream: Option<String>,
 }
 
-/// Makes the service.
+/// Generates and builds the service. A failed build undoes the changes.
 pub async fn new_service(new: &NewService) -> anyhow::Result<()> {
     let service = format!("{}-service", new.name);
     ensure!(!workspace().join(service_folder(&service)).exists(), "{service} exists");
     for event in &new.publishes {
         ensure!(!workspace().join(golden(event)).exists(), "another service publishes {event}");
     }
-    // A stream belongs to one service, which may alone write to it.
+    // A stream has one producer.
     let stream = new.stream();
     if let Ok(owner) = producer(&stream) {
         bail!("{owner} owns the stream {stream}: choose another one with --stream");
@@ -61,7 +61,7 @@ pub async fn new_service(new: &NewService) -> anyhow::Result<()> {
     let mut stop = ShutdownSignal::listen()?;
     for (path, text) in &files {
         let path = workspace().join(path);
-        std::fs::create_dir_all(path.parent().context("a file lies in a folder")?)?;
+        std::fs::create_dir_all(path.parent().context("the path has no parent")?)?;
         std::fs::write(path, text)?;
     }
     std::fs::write(workspace().join("docker-compose.yml"), new_compose)?;
@@ -71,7 +71,7 @@ pub async fn new_service(new: &NewService) -> anyhow::Result<()> {
         () = stop.signalled() => Err(anyhow!("stopped")),
     };
     if let Err(error) = built {
-        // Not all of them exist: a name may have given two files one path, and the description comes last.
+        // Some files may not exist.
         let description = format!("docs/contracts/{service}.asyncapi.json");
         for path in files.iter().map(|(path, _)| path).chain([&description]) {
             let _ = std::fs::remove_file(workspace().join(path));
@@ -91,9 +91,9 @@ pub async fn new_service(new: &NewService) -> anyhow::Result<()> {
 }
 
 async fn build(service: &str) -> anyhow::Result<()> {
-    // The new names have other lengths and another order.
+    // Renaming changes line lengths and import order.
     run(&["fmt", "--package", service]).await?;
-    // The first build writes the new package into Cargo.lock, and this test writes the description of the events.
+    // The first build writes the new package into Cargo.lock, and this test writes the AsyncAPI document.
     let describe = ["test", "--quiet", "--package", service, "--lib"];
     step(&format!("building {service} for the first time"), run(&describe)).await
 }
@@ -121,7 +121,7 @@ fn files(scope: &Scope) -> anyhow::Result<Vec<(String, String)>> {
             let once = vec![Scope::default()];
             for part in repeated.map_or(&once, |region| &scope.regions[region]) {
                 let scope = part.within(scope);
-                let text = if text.starts_with('{') { scope.rename(&text) } else { scope.fill(&text) };
+                let text = if text.starts_with('{') { scope.rename(&text) } else { scope.render(&text) };
                 files.push((scope.rename(&path), text));
             }
         }
@@ -140,7 +140,7 @@ fn files(scope: &Scope) -> anyhow::Result<Vec<(String, String)>> {
 }
 
 impl NewService {
-    /// What the service is about. The events of an aggregate begin with its name.
+    /// The aggregate's name: the first event type without its last word.
     fn entity(&self) -> String {
         match self.publishes.first().map(|event| words(event)) {
             Some(words) => words[..words.len() - 1].join("_"),
@@ -152,7 +152,7 @@ impl NewService {
         self.stream.clone().unwrap_or_else(|| plural(&self.entity()))
     }
 
-    /// What the words and regions of the template become.
+    /// The template's substitutions and regions.
     fn scope(&self, service: &str) -> anyhow::Result<Scope> {
         let one = self.entity();
         let stream = self.stream();
@@ -331,14 +331,14 @@ fn plural(word: &str) -> String {
 fn service_name(name: &str) -> anyhow::Result<String> {
     let name = name.trim_end_matches("-service");
     let is_word = |word: &str| word.starts_with(|c: char| c.is_ascii_lowercase()) && word.chars().all(is_name_part);
-    ensure!(name.split('-').all(is_word), "a name has small letters, such as shipping or gift-cards");
+    ensure!(name.split('-').all(is_word), "expected a lowercase name, such as shipping or gift-cards");
     Ok(name.to_owned())
 }
 
 fn stream_name(name: &str) -> anyhow::Result<String> {
     let name = name.to_lowercase();
     let is_word = |word: &str| word.starts_with(|c: char| c.is_ascii_lowercase()) && word.chars().all(is_name_part);
-    ensure!(name.split('_').all(is_word), "a stream has a name such as inventory or gift_cards");
+    ensure!(name.split('_').all(is_word), "expected a name such as inventory or gift_cards");
     Ok(name)
 }
 
@@ -349,13 +349,13 @@ fn is_name_part(c: char) -> bool {
 fn event_type(event: &str) -> anyhow::Result<String> {
     let is_letter = |c: char| c.is_ascii_alphanumeric();
     let is_type = event.starts_with(|c: char| c.is_ascii_uppercase()) && event.chars().all(is_letter);
-    ensure!(is_type && words(event).len() > 1, "an event says what happened to what, such as ShipmentRequested");
+    ensure!(is_type && words(event).len() > 1, "expected a noun and a verb in PascalCase, such as ShipmentRequested");
     Ok(event.to_owned())
 }
 
 fn consumed_event(event: &str) -> anyhow::Result<(String, String)> {
     match event.split_once('/') {
         Some((stream, event)) => Ok((stream_name(stream)?, event_type(event)?)),
-        None => bail!("an event of another service has its stream, such as orders/OrderPaid"),
+        None => bail!("expected STREAM/EVENT, such as orders/OrderPaid"),
     }
 }

@@ -1,4 +1,4 @@
-//! `cargo dev strip`: removes order-service, payment-service and all that knows them.
+//! `cargo dev strip`: removes order-service, payment-service and their dependents.
 
 use std::io::{self, ErrorKind};
 use std::process::Stdio;
@@ -11,7 +11,7 @@ use crate::new::files_below;
 use crate::template::Scope;
 use test_support::terminal::{GREEN, PLAIN, print_line};
 
-/// What only the pair needs.
+/// Paths that only the pair needs.
 const REMOVED: &[&str] = &[
     "order-service",
     "payment-service",
@@ -37,7 +37,7 @@ const REMOVED: &[&str] = &[
     "deploy/prometheus/rules_test.yml",
 ];
 
-/// The events of the pair. One goes with it unless another service consumes it.
+/// The events of the pair. Each is removed unless another service consumes it.
 const EVENTS: [&str; 8] = [
     "docs/contracts/OrderCancelled.v1.json",
     "docs/contracts/OrderCreated.v1.json",
@@ -49,7 +49,7 @@ const EVENTS: [&str; 8] = [
     "docs/contracts/PaymentRefunded.v1.json",
 ];
 
-/// What has parts that only the pair needs, in regions named `the pair`.
+/// Files with regions named `the pair`.
 const CHANGED: &[&str] = &[
     ".ci/docker",
     ".ci/run",
@@ -71,23 +71,22 @@ const CHANGED: &[&str] = &[
     "support/dev/src/main.rs",
 ];
 
-/// In place of the README of the pair.
 const README: &str = include_str!("../without-the-pair.md");
 
 const CHANGELOG: &str = "# Changelog\n\n## Unreleased\n";
 
-/// Removes it. What git has committed, git can bring back.
+/// Removes the pair from the working tree.
 pub async fn strip() -> anyhow::Result<()> {
     for path in REMOVED.iter().map(|path| workspace().join(path)) {
         let removed = if path.is_dir() { std::fs::remove_dir_all(&path) } else { std::fs::remove_file(&path) };
-        if_there(removed).with_context(|| path.display().to_string())?;
+        ignore_not_found(removed).with_context(|| path.display().to_string())?;
     }
-    for path in unread_events()? {
-        if_there(std::fs::remove_file(workspace().join(path)))?;
+    for path in unconsumed_events()? {
+        ignore_not_found(std::fs::remove_file(workspace().join(path)))?;
     }
     for path in CHANGED {
         let path = workspace().join(path);
-        let text = if_there(std::fs::read_to_string(&path)).with_context(|| path.display().to_string())?;
+        let text = ignore_not_found(std::fs::read_to_string(&path)).with_context(|| path.display().to_string())?;
         if let Some(text) = text {
             std::fs::write(path, without_the_pair(&text))?;
         }
@@ -101,8 +100,8 @@ pub async fn strip() -> anyhow::Result<()> {
     // This removes the packages from Cargo.lock.
     let mut metadata = cargo();
     metadata.args(["metadata", "--format-version", "1"]).current_dir(workspace()).stdout(Stdio::null());
-    ensure!(metadata.status().await?.success(), "what is left is no workspace");
-    print_line!("{GREEN}✓{PLAIN} the pair is gone; `cargo dev new --help` says how to make a service");
+    ensure!(metadata.status().await?.success(), "the remaining workspace is invalid");
+    print_line!("{GREEN}✓{PLAIN} the pair is gone; `cargo dev new --help` says how to create a service");
     print_line!("  If it ran in Docker, remove its data: docker compose down --volumes --remove-orphans");
     Ok(())
 }
@@ -110,7 +109,7 @@ pub async fn strip() -> anyhow::Result<()> {
 /// JSON has no comments that could mark them.
 fn remove_gateway_panels() -> anyhow::Result<()> {
     let path = workspace().join("deploy/grafana/dashboard.json");
-    let Some(text) = if_there(std::fs::read_to_string(&path))? else { return Ok(()) };
+    let Some(text) = ignore_not_found(std::fs::read_to_string(&path))? else { return Ok(()) };
     let mut dashboard: Value = serde_json::from_str(&text.replace("Gateway and HTTP", "HTTP"))?;
     let panels = dashboard["panels"].as_array_mut().context("the dashboard has no panels")?;
     panels.retain(|panel| !panel["targets"].to_string().contains("gateway_"));
@@ -118,15 +117,15 @@ fn remove_gateway_panels() -> anyhow::Result<()> {
 }
 
 /// The user may have removed a file before.
-fn if_there<T>(done: io::Result<T>) -> io::Result<Option<T>> {
-    match done {
+fn ignore_not_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        done => done.map(Some),
+        result => result.map(Some),
     }
 }
 
 /// The events of the pair that no other service consumes. The tests of a consumer read the file.
-fn unread_events() -> anyhow::Result<Vec<&'static str>> {
+fn unconsumed_events() -> anyhow::Result<Vec<&'static str>> {
     let mut code = String::new();
     for service in &services()? {
         for path in files_below(service)?.iter().filter(|path| path.ends_with(".rs")) {
@@ -137,8 +136,8 @@ fn unread_events() -> anyhow::Result<Vec<&'static str>> {
 }
 
 fn without_the_pair(text: &str) -> String {
-    // The regions have no scope, so that they go.
-    Scope::default().fill(text)
+    // A region without a scope is removed.
+    Scope::default().render(text)
 }
 
 #[cfg(test)]
@@ -146,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_page_loses_what_is_about_the_pair() {
+    fn marked_regions_are_removed_from_markdown() {
         let page = "# Title\n<!-- dev: the pair -->\nOrders.\n<!-- dev: end -->\nServices.\n";
         assert_eq!(without_the_pair(page), "# Title\nServices.\n");
         let table = "| one | two |\n| orders | paid <!-- dev: the pair --> |\n";

@@ -1,4 +1,4 @@
-//! Living text from which `cargo dev` makes other text: it replaces words, and repeats or removes marked regions.
+//! A template engine for compilable source. It replaces words, and repeats or removes marked regions.
 //!
 //! A comment line `dev: NAME` begins a region, and `dev: end` ends it. At the end of a line, the comment marks this line
 //! alone.
@@ -6,22 +6,20 @@
 use std::collections::BTreeMap;
 use std::str::Lines;
 
-/// How a text, or a region of it, is filled.
+/// The substitutions for a template or a region.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Scope {
-    /// What each word becomes.
     pub(crate) words: BTreeMap<String, String>,
-    /// Each region comes once for each of its scopes.
+    /// Each region is rendered once for each of its scopes.
     pub(crate) regions: BTreeMap<&'static str, Vec<Scope>>,
 }
 
 impl Scope {
-    /// A scope with these words only.
     pub(crate) fn of<const N: usize>(words: [(&str, String); N]) -> Self {
         Self { words: words.map(|(old, new)| (old.to_owned(), new)).into(), regions: BTreeMap::new() }
     }
 
-    /// This scope within `outer`, whose words and regions it has too.
+    /// Inherits the words and regions of `outer`.
     pub(crate) fn within(&self, outer: &Self) -> Self {
         let mut both = outer.clone();
         both.words.extend(self.words.clone());
@@ -29,29 +27,31 @@ impl Scope {
         both
     }
 
-    /// The text with other words and without markers.
-    pub(crate) fn fill(&self, text: &str) -> String {
-        let (mut filled, mut lines) = (String::new(), text.lines());
+    /// Expands the regions and substitutes the words.
+    pub(crate) fn render(&self, text: &str) -> String {
+        let mut rendered = String::new();
+        let mut lines = text.lines();
         while let Some(line) = lines.next() {
             let Some((code, name)) = marker(line) else {
-                filled += &self.rename(line);
-                filled.push('\n');
+                rendered += &self.rename(line);
+                rendered.push('\n');
                 continue;
             };
             let region = if code.trim().is_empty() { rest_of_region(&mut lines) } else { code.trim_end().to_owned() };
             for scope in self.regions.get(name).into_iter().flatten() {
-                filled += &scope.within(self).fill(&region);
+                rendered += &scope.within(self).render(&region);
             }
         }
-        filled
+        rendered
     }
 
-    /// The text with other words. At each place, the longest word that fits counts.
+    /// Substitutes the words. The longest match wins.
     pub(crate) fn rename(&self, text: &str) -> String {
-        let (mut renamed, mut rest) = (String::new(), text);
+        let mut renamed = String::new();
+        let mut rest = text;
         while let Some(first) = rest.chars().next() {
-            let fitting = self.words.iter().filter(|(old, _)| rest.starts_with(old.as_str()));
-            let length = match fitting.max_by_key(|(old, _)| old.len()) {
+            let matches = self.words.iter().filter(|(old, _)| rest.starts_with(old.as_str()));
+            let length = match matches.max_by_key(|(old, _)| old.len()) {
                 Some((old, new)) => {
                     renamed += new;
                     old.len()
@@ -74,7 +74,8 @@ fn marker(line: &str) -> Option<(&str, &str)> {
 }
 
 fn rest_of_region(lines: &mut Lines<'_>) -> String {
-    let (mut region, mut depth) = (String::new(), 1);
+    let mut region = String::new();
+    let mut depth = 1;
     for line in lines {
         match marker(line) {
             Some((_, "end")) => depth -= 1,
@@ -107,11 +108,11 @@ the end
     fn regions_are_repeated_or_left_out() {
         let event = |name: &str| Scope::of([("Packed", name.to_owned())]);
         let mut scope = Scope::of([("parcel", "box".to_owned()), ("Parcel", "Box".to_owned())]);
-        assert_eq!(scope.fill(TEXT), "a box\nthe end\n");
+        assert_eq!(scope.render(TEXT), "a box\nthe end\n");
         scope.regions.insert("for each event", vec![event("Made"), event("Sent")]);
-        assert_eq!(scope.fill(TEXT), "a box\n  a Box was Made\n  a Box was Sent\nthe end\n");
+        assert_eq!(scope.render(TEXT), "a box\n  a Box was Made\n  a Box was Sent\nthe end\n");
         scope.regions.insert("if it is loud", vec![Scope::default()]);
-        assert_eq!(scope.fill(TEXT), "a box\n  Made\n  a Box was Made\n  Sent\n  a Box was Sent\nthe end\n");
+        assert_eq!(scope.render(TEXT), "a box\n  Made\n  a Box was Made\n  Sent\n  a Box was Sent\nthe end\n");
     }
 
     #[test]

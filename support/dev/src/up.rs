@@ -12,8 +12,8 @@ use test_support::ShutdownSignal;
 use test_support::foreground::{address, database_of, show, start, wait_for_unexpected_exit};
 use test_support::terminal::{CYAN, DIM, GREEN, PLAIN, print_error, print_line, step};
 
-const READY_WITHIN: Duration = Duration::from_secs(60);
-const STOPPED_WITHIN: Duration = Duration::from_secs(15);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Everything that runs. Fields are dropped in this order, so that the services end before their servers.
 struct Stack {
@@ -42,7 +42,7 @@ pub async fn up(once: bool) -> anyhow::Result<()> {
         }
     }
     for service in &stack.services {
-        service.terminate(STOPPED_WITHIN).await?;
+        service.terminate(SHUTDOWN_TIMEOUT).await?;
     }
     Ok(())
 }
@@ -50,7 +50,7 @@ pub async fn up(once: bool) -> anyhow::Result<()> {
 impl Stack {
     async fn start() -> anyhow::Result<Self> {
         let names = test_support::services()?;
-        ensure!(!names.is_empty(), "no service yet: `cargo dev new --help` says how to make one");
+        ensure!(!names.is_empty(), "no service yet: `cargo dev new --help` says how to create one");
         let mut stack = Self {
             services: vec![],
             postgres: step("PostgreSQL", Postgres::get()).await?,
@@ -66,7 +66,7 @@ impl Stack {
             self.services.push(start(name, &self.postgres, &self.nats, &mut vec![]).await?);
         }
         for service in &self.services {
-            service.wait_until_ready(READY_WITHIN).await?;
+            service.wait_until_ready(READY_TIMEOUT).await?;
         }
         Ok(())
     }

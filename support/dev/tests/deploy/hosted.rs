@@ -1,4 +1,4 @@
-//! Servers that are set up as hosted ones are.
+//! Managed servers: custom schemas, rotating credentials and NATS authentication.
 
 use anyhow::{Result, ensure};
 use sqlx::PgPool;
@@ -23,7 +23,7 @@ async fn migrate(url: &str, stream: &str) -> Result<()> {
     .await
 }
 
-async fn shows(relay: &Service, path: &str, text: &str) {
+async fn await_text(relay: &Service, path: &str, text: &str) {
     eventually(WAIT_TIMEOUT, text, async || {
         let body = http_client().get(relay.admin_url(path)).send().await?.text().await?;
         ensure!(body.contains(text), body);
@@ -50,13 +50,13 @@ async fn sql_alone_publishes_from_any_schema_after_a_password_rotation() -> Resu
         let relay =
             Service::start("outbox-relay", &[("DATABASE_URL", &url), ("NATS_URL", nats.url()), ("RELAY", "cdc")])
                 .await?;
-        shows(&relay, "/metrics", "\noutbox_wal_active 1").await;
+        await_text(&relay, "/metrics", "\noutbox_wal_active 1").await;
 
         run(&db, &format!("ALTER USER {name} PASSWORD 'new'")).await;
         run(&db, &format!("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = '{name}'")).await;
-        shows(&relay, "/metrics", "\noutbox_wal_active 0").await;
+        await_text(&relay, "/metrics", "\noutbox_wal_active 0").await;
         store("new")?;
-        shows(&relay, "/metrics", "\noutbox_wal_active 1").await;
+        await_text(&relay, "/metrics", "\noutbox_wal_active 1").await;
 
         run(&db, &format!("SELECT {name}.outbox_append('basket', 7, NULL, 'Filled', '[1]')")).await;
         let message = eventually(WAIT_TIMEOUT, "the event", async || {
@@ -103,13 +103,13 @@ async fn every_nats_login_publishes_or_names_its_error() -> Result<()> {
         settings.extend(extra.iter().filter_map(|setting| setting.split_once('=')));
         let relay = Service::start("outbox-relay", &settings).await?;
         if let Some(error) = error {
-            shows(&relay, "/health/status", error).await;
+            await_text(&relay, "/health/status", error).await;
             if !extra[0].ends_with("rotated") {
                 continue;
             }
             std::fs::write(folder.join("rotated"), "secret")?;
         }
-        shows(&relay, "/metrics", r#"outbox_published_total{event_type="Filled"} 1"#).await;
+        await_text(&relay, "/metrics", r#"outbox_published_total{event_type="Filled"} 1"#).await;
         succeeds(Command::new(program("outboxctl").await?).envs(settings).arg("status")).await?;
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! What an operator relies on: upgrades, database roles and manifests. The programs are those of the workspace.
+//! Deployment tests: upgrades, database roles and manifests.
 
 mod hosted;
 mod manifests;
@@ -19,8 +19,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 async fn publish_sample_taken(nats: &Nats, event: Uuid, sample: Uuid) -> anyhow::Result<()> {
     let broker = Broker::connect(nats.url(), "sample-service").await?;
     broker.connected().await?;
-    let name =
-        StreamSpec { name: "SAMPLES".into(), subject_prefix: "samples".into(), source: "/sample-service".into() };
+    let name = StreamSpec::new("samples", "/sample-service");
     let stream = OutboxStream::new(broker, name, StreamConfig::default(), WAIT_TIMEOUT);
     stream.ensure().await?;
     let envelope = Envelope {
@@ -36,7 +35,7 @@ async fn publish_sample_taken(nats: &Nats, event: Uuid, sample: Uuid) -> anyhow:
         payload: json!({"sample_id": sample}).to_string().into(),
     };
     let mut message = envelope.to_message("samples")?;
-    // The broker takes the same event again.
+    // Bypass the broker's deduplication.
     message.headers.insert(MESSAGE_ID.to_owned(), Uuid::now_v7().to_string());
     stream.publish(message).await?;
     Ok(())

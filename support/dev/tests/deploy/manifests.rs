@@ -14,9 +14,9 @@ async fn the_kubernetes_example_of_each_service_is_valid() {
         let manifests = succeed(Command::new("kubectl").arg("kustomize").arg(example));
         std::fs::write(&file, manifests.stdout).unwrap();
         let validate = ["-m", "kubernetes_validate", "--strict"];
-        let said = succeed(Command::new("python3").env("PYTHONPATH", &packages).args(validate).arg(&file));
-        let said = String::from_utf8_lossy(&said.stdout) + String::from_utf8_lossy(&said.stderr);
-        assert!(said.contains(&format!("deployment/{service}")), "{said}");
+        let text = succeed(Command::new("python3").env("PYTHONPATH", &packages).args(validate).arg(&file));
+        let text = String::from_utf8_lossy(&text.stdout) + String::from_utf8_lossy(&text.stderr);
+        assert!(text.contains(&format!("deployment/{service}")), "{text}");
     }
 }
 

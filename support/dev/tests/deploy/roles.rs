@@ -2,7 +2,7 @@
 
 use anyhow::ensure;
 use sqlx::{AssertSqlSafe, Connection, PgConnection, PgPool};
-use test_support::{Nats, Postgres, Service, TEMPLATE, eventually, http_client, program, workspace};
+use test_support::{Nats, Postgres, Service, TEMPLATE, await_rows, http_client, program, workspace};
 use tokio::process::Command;
 use uuid::Uuid;
 
@@ -49,8 +49,8 @@ async fn execute(db: &mut PgConnection, sql: String) -> sqlx::Result<()> {
     sqlx::raw_sql(AssertSqlSafe(sql)).execute(db).await.map(drop)
 }
 
-/// What a task could do with the rights of another one.
-const REFUSED: [(&str, &str); 10] = [
+/// Statements that each role must be denied.
+const DENIED: [(&str, &str); 10] = [
     ("run", "CREATE TABLE more ()"),
     ("run", "ALTER TABLE parcels ADD more int"),
     ("run", "DELETE FROM operator_actions"),
@@ -82,7 +82,8 @@ const OPERATE: [&str; 13] = [
 
 #[tokio::test]
 async fn each_task_has_a_role_that_can_do_its_work_and_nothing_else() -> anyhow::Result<()> {
-    let (nats, database) = (Nats::start().await?, Database::new().await?);
+    let nats = Nats::start().await?;
+    let database = Database::new().await?;
     let mut migrate = Command::new(program(TEMPLATE).await?);
     let migrated = migrate.arg("migrate").env("DATABASE_URL", database.url("migrate")).output().await?;
     ensure!(migrated.status.success(), "{}", String::from_utf8_lossy(&migrated.stderr));
@@ -94,25 +95,20 @@ async fn each_task_has_a_role_that_can_do_its_work_and_nothing_else() -> anyhow:
     let relay =
         Service::start("outbox-relay", &[("DATABASE_URL", &relay), ("MAINTENANCE", "off"), ("NATS_URL", nats.url())])
             .await?;
-    let [asked, sample] = [Uuid::now_v7(), Uuid::now_v7()];
+    let [parcel, sample] = [Uuid::now_v7(), Uuid::now_v7()];
     publish_sample_taken(&nats, Uuid::now_v7(), sample).await?;
     for program in [&service, &relay] {
         program.wait_until_ready(WAIT_TIMEOUT).await?;
     }
-    http_client().put(service.url(&format!("/parcels/{asked}"))).send().await?.error_for_status()?;
+    http_client().put(service.url(&format!("/parcels/{parcel}"))).send().await?.error_for_status()?;
     let db = PgPool::connect(&database.admin).await?;
-    eventually(WAIT_TIMEOUT, "the events of both parcels are published", async || {
-        let published = "SELECT count(*) FROM outbox_deliveries WHERE published_at IS NOT NULL";
-        let published: i64 = sqlx::query_scalar(published).fetch_one(&db).await.map_err(|error| error.to_string())?;
-        if published == 2 { Ok(()) } else { Err(published.to_string()) }
-    })
-    .await;
+    await_rows(&db, "SELECT count(*) FROM outbox_deliveries WHERE published_at IS NOT NULL", &["2"]).await;
     for command in OPERATE {
         let mut outboxctl = Command::new(program("outboxctl").await?);
         outboxctl.env("DATABASE_URL", database.url("operate")).env("NATS_URL", nats.url());
         let output = outboxctl.args(command.split(' ')).output().await?;
-        let said = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "{command}: {said}");
+        let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "{command}: {text}");
     }
     for program in [&service, &relay] {
         assert!(!program.log().contains("permission denied"), "{}", program.log_tail());
@@ -124,7 +120,7 @@ async fn each_task_has_a_role_that_can_do_its_work_and_nothing_else() -> anyhow:
     {
         execute(&mut PgConnection::connect(&database.url(task)).await?, statement.to_owned()).await?;
     }
-    for (task, statement) in REFUSED {
+    for (task, statement) in DENIED {
         let mut db = PgConnection::connect(&database.url(task)).await?;
         let refused = execute(&mut db, statement.to_owned()).await.err();
         let code = refused.as_ref().and_then(|error| error.as_database_error()?.code().map(|code| code.into_owned()));

@@ -2,7 +2,7 @@
 
 use sqlx::PgPool;
 use sqlx::migrate::Migrator;
-use test_support::{Nats, Service, TEMPLATE, eventually, new_database};
+use test_support::{Nats, Service, TEMPLATE, await_rows, eventually, new_database};
 use uuid::Uuid;
 
 use super::{WAIT_TIMEOUT, publish_sample_taken};
@@ -20,7 +20,7 @@ WITH event AS (
     RETURNING *
 ), inbox AS (
     INSERT INTO processed_events (consumer, event_id) VALUES ('template-service', $2)
-), place AS (
+), last_applied AS (
     INSERT INTO inbox_sequences (consumer, source, aggregate_type, aggregate_id, last_sequence)
     VALUES ('template-service', '/sample-service', 'sample', $3, 1)
 )
@@ -35,7 +35,8 @@ FROM event";
 
 #[tokio::test]
 async fn an_upgrade_publishes_what_was_in_flight_and_repeats_no_effect() -> anyhow::Result<()> {
-    let (url, nats) = (new_database("old").await?, Nats::start().await?);
+    let url = new_database("old").await?;
+    let nats = Nats::start().await?;
     let db = PgPool::connect(&url).await?;
     let mut old = Migrator::with_migrations(outbox_core::migrations().iter().take(BASELINE.len()).cloned().collect());
     old.dangerous_set_table_name("_outbox_migrations");
@@ -64,15 +65,8 @@ async fn an_upgrade_publishes_what_was_in_flight_and_repeats_no_effect() -> anyh
     // An instance of the old release still runs, and appends.
     let [late, event, sample] = std::array::from_fn(|_| Uuid::now_v7());
     sqlx::query(IN_FLIGHT).bind(late).bind(event).bind(sample).execute(&db).await?;
-    eventually(WAIT_TIMEOUT, "what it appends is published", async || {
-        let published =
-            "SELECT count(*) FROM outbox_deliveries WHERE aggregate_id = $1::text AND published_at IS NOT NULL";
-        match sqlx::query_scalar::<_, i64>(published).bind(late).fetch_one(&db).await {
-            Ok(3) => Ok(()),
-            other => Err(other),
-        }
-    })
-    .await;
+    let published = format!("SELECT count(published_at) FROM outbox_deliveries WHERE aggregate_id = '{late}'");
+    await_rows(&db, &published, &["3"]).await;
     Ok(())
 }
 

@@ -1,5 +1,5 @@
 // Reads AsyncAPI documents with the parser of the AsyncAPI project, and compares each message's examples with its
-// schemas. Fails if it has a complaint.
+// schemas. Fails if it has a problem.
 const { readFileSync } = require("node:fs");
 const { Parser } = require("@asyncapi/parser");
 const ajv = new (require("ajv"))({ strict: false, allErrors: true, logger: false });
@@ -7,7 +7,7 @@ require("ajv-formats")(ajv);
 
 const IS_ERROR_OR_WARNING = ({ severity }) => severity < 2;
 
-async function complaints(file) {
+async function problems(file) {
   const { document, diagnostics } = await new Parser().parse(readFileSync(file, "utf8"));
   const all = diagnostics.filter(IS_ERROR_OR_WARNING).map(({ path, message }) => `${path.join(".")}: ${message}`);
   for (const message of document?.messages() ?? []) {
@@ -25,8 +25,8 @@ async function complaints(file) {
 
 (async () => {
   for (const file of process.argv.slice(2)) {
-    for (const complaint of await complaints(file)) {
-      console.log(`${file}: ${complaint}`);
+    for (const problem of await problems(file)) {
+      console.log(`${file}: ${problem}`);
       process.exitCode = 1;
     }
   }

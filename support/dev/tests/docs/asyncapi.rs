@@ -13,6 +13,6 @@ async fn every_document_and_its_examples_are_valid() {
     let mut node = node_with(PARSER).await.unwrap();
     node.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/docs/asyncapi.js")).args(&documents);
     let output = node.output().await.unwrap();
-    let said = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{said}");
+    let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{text}");
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use crate::tree::{self, File};
 
-/// Folders that a build makes and git ignores.
+/// Build output, which git ignores.
 const IGNORED: [&str; 1] = ["target/"];
 
 /// Everything that a page may name.
@@ -40,7 +40,6 @@ impl Known {
         of_extension(&self.files, "md")
     }
 
-    /// The file at a path.
     pub fn file(&self, path: &str) -> Option<&File> {
         self.files.iter().find(|file| file.path == path)
     }

@@ -7,15 +7,15 @@ use crate::tree::File;
 /// Programs whose commands a page quotes beside log messages.
 const PROGRAMS: [&str; 4] = ["cargo", "docker", "nats", "outboxctl"];
 
-/// What a page names and the repository does not have, one line each.
-fn complaints(page: &File, known: &Known) -> Vec<String> {
+/// Returns one line for each broken reference.
+fn problems(page: &File, known: &Known) -> Vec<String> {
     let spans = page::spans(page);
     let links = page::links(page);
     let missing_spans = spans.iter().filter_map(|span| missing(page, span, known));
     let missing_links = links.iter().filter_map(|link| broken(page, link, known));
     let missing_variables = page::block_lines(page).into_iter().filter_map(|line| unknown_variable(line, known));
     let all = missing_spans.chain(missing_links).chain(missing_variables).chain(stale_code(page, known));
-    all.map(|complaint| format!("{}: {complaint}", page.path)).collect()
+    all.map(|problem| format!("{}: {problem}", page.path)).collect()
 }
 
 /// A `rust` block quotes lines of one source file, in their order. A `rust,no_run` block is a doctest.
@@ -76,7 +76,7 @@ fn is_like_a_metric(span: &str, known: &Known) -> bool {
     first.is_some() && span.chars().all(is_part) && known.metrics.iter().any(|metric| first_word(metric) == first)
 }
 
-/// Three words or more, in small letters only.
+/// Three words or more, all lowercase.
 fn is_log_message(span: &str) -> bool {
     let words: Vec<&str> = span.split(' ').collect();
     let is_word = |word: &&str| word.chars().all(|c| c.is_ascii_lowercase());
@@ -85,7 +85,7 @@ fn is_log_message(span: &str) -> bool {
 
 /// A link leads to a file or folder, to a heading that the page has, and from code to a file with that code.
 fn broken(page: &File, link: &Link<'_>, known: &Known) -> Option<String> {
-    let path = if link.path.is_empty() { page.path.clone() } else { beside(&page.path, link.path) };
+    let path = if link.path.is_empty() { page.path.clone() } else { resolve_link(&page.path, link.path) };
     if !known.has_path(&path) {
         return Some(format!("a link leads to {path}, which does not exist"));
     }
@@ -99,8 +99,7 @@ fn broken(page: &File, link: &Link<'_>, known: &Known) -> Option<String> {
     (is_code && !file.text.contains(name)).then(|| format!("{path} has no {code}"))
 }
 
-/// The path that a page's relative link leads to.
-fn beside(page: &str, link: &str) -> String {
+fn resolve_link(page: &str, link: &str) -> String {
     let mut folders: Vec<&str> = page.split('/').collect();
     folders.pop();
     for part in link.split('/') {
@@ -123,8 +122,8 @@ fn unknown_variable(line: &str, known: &Known) -> Option<String> {
 #[test]
 fn everything_that_a_page_names_exists() {
     let known = Known::new();
-    let complaints: Vec<String> = known.pages().flat_map(|page| complaints(page, &known)).collect();
-    assert!(complaints.is_empty(), "\n{}", complaints.join("\n"));
+    let problems: Vec<String> = known.pages().flat_map(|page| problems(page, &known)).collect();
+    assert!(problems.is_empty(), "\n{}", problems.join("\n"));
 }
 
 #[test]
@@ -147,10 +146,10 @@ fn a_name_that_does_not_exist_is_reported() {
         "[`no_such_function`](../support/dev/tests/docs/tree.rs)",
         "```sh\nexport NO_SUCH_SETTING=1\n```",
     ] {
-        assert_eq!(complaints(&page(wrong), &known).len(), 1, "{wrong}: {:?}", complaints(&page(wrong), &known));
+        assert_eq!(problems(&page(wrong), &known).len(), 1, "{wrong}: {:?}", problems(&page(wrong), &known));
     }
     for right in ["`outbox_failed_total`", "`outbox_deliveries`", "`RELAY=off`", "`/metrics`", "`DELETE`", "`target/`"]
     {
-        assert_eq!(complaints(&page(right), &known), Vec::<String>::new(), "{right}");
+        assert_eq!(problems(&page(right), &known), Vec::<String>::new(), "{right}");
     }
 }

@@ -5,7 +5,6 @@ use crate::tree::File;
 /// A link to another part of the repository.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Link<'a> {
-    /// What the reader sees.
     pub text: &'a str,
     /// The path, relative to the page; empty for the page itself.
     pub path: &'a str,

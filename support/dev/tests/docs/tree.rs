@@ -3,11 +3,10 @@
 use std::path::Path;
 use std::process::Command;
 
-/// A file of the repository.
 pub struct File {
     /// Its path from the repository's root, with `/`.
     pub path: String,
-    /// Its text; empty for a file that is no text.
+    /// Its text; empty for a binary file.
     pub text: String,
 }
 
