@@ -2,18 +2,18 @@
 
 FROM rust:1.95-slim-bookworm AS build
 WORKDIR /src
-# CI sets `dev`, which builds in a third of the time.
+# CI sets `dev`, which builds three times faster.
 ARG PROFILE=release
 ENV SQLX_OFFLINE=true CARGO_INCREMENTAL=0
 COPY . .
-# cargo finds its downloads and the last build in these caches, so that a second image takes seconds.
+# The cache mounts make rebuilds incremental.
 RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/src/target \
     cargo build --profile $PROFILE --locked $(printf ' -p %s' *-service) -p service-kit -p outboxctl \
       --features service-kit/wal-tls \
  && mkdir /programs && built=target/$(echo $PROFILE | sed s/^dev$/debug/) \
  && for program in *-service outbox-relay outboxctl; do cp $built/$program /programs; done
 
-# No shell, no package manager, and a user without rights.
+# No shell, no package manager, and an unprivileged user.
 FROM gcr.io/distroless/cc-debian12:nonroot
 COPY --from=build /programs /usr/local/bin
 ENV LOG_FORMAT=json

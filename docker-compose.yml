@@ -7,7 +7,7 @@
 include: [deploy/observability.yml] # only with --profile observability
 
 x-program: &program
-  image: outbox-services # all programs; `page` builds it, so run `docker compose build` before starting one alone
+  image: outbox-services # all programs; `ui` builds it, so run `docker compose build` before starting one alone
   pull_policy: never
   restart: unless-stopped
   stop_grace_period: 20s # more than SHUTDOWN_DRAIN and SHUTDOWN_GRACE (10s) together
@@ -56,7 +56,7 @@ services:
       - postgres:/var/lib/postgresql
     ports:
       - 127.0.0.1:${POSTGRES_PORT:-5433}:5432 # a local PostgreSQL usually has 5432
-    # Over TCP, because the socket already answers while the image initialises the volume.
+    # Over TCP, because the socket accepts connections while the image initialises the volume.
     healthcheck: { <<: *probe, test: [CMD, pg_isready, -h, 127.0.0.1, -U, postgres] }
 
   # Creates the missing databases and roles, and exits.

@@ -1,4 +1,4 @@
-# One pull request a week for each kind of dependency, so that one run of the gate checks them together.
+# One pull request a week for each kind of dependency, so that one CI run checks them together.
 version: 2
 updates:
   - package-ecosystem: cargo

@@ -1,4 +1,4 @@
--- What each task may do in the database of a service. The role that migrates owns the tables, and runs this after each
+-- The privileges of each role in a service's database. The role that migrates owns the tables, and runs this after each
 -- migration. An administrator creates the roles and the database once:
 --   CREATE ROLE example_migrate LOGIN PASSWORD '…'; -- and example_run, example_relay, example_operate
 --   CREATE DATABASE example OWNER example_migrate;
@@ -13,19 +13,19 @@ GRANT USAGE ON SCHEMA :"schema" TO :"run", :"relay", :"operate";
 -- The service reads and writes rows of every table, and changes no table.
 GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA :"schema" TO :"run";
 GRANT USAGE ON ALL SEQUENCES IN SCHEMA :"schema" TO :"run";
--- So too those of a later migration, because the service may start right after it.
+-- Also for future tables, because the service may start right after it.
 ALTER DEFAULT PRIVILEGES IN SCHEMA :"schema" GRANT SELECT, INSERT, UPDATE, DELETE ON TABLES TO :"run";
 ALTER DEFAULT PRIVILEGES IN SCHEMA :"schema" GRANT USAGE ON SEQUENCES TO :"run";
 REVOKE ALL ON _outbox_migrations, _sqlx_migrations, operator_actions FROM :"run";
 -- It waits until the migrations of its release have run.
 GRANT SELECT ON _outbox_migrations, _sqlx_migrations TO :"run";
 
--- The relay reads events and writes what became of their delivery. It appends none, and reads no table of the service.
+-- The relay reads events and updates their deliveries. It appends none, and reads no table of the service.
 GRANT SELECT ON outbox_events, outbox_source TO :"relay";
 GRANT SELECT, UPDATE ON outbox_deliveries, outbox_stream_epoch, outbox_retention_watermark TO :"relay";
 GRANT SELECT, INSERT, UPDATE ON data_loss_incidents TO :"relay";
 
--- The operator reads everything, repairs outbox and inbox on record, and writes no table of the service.
+-- The operator reads everything, repairs outbox and inbox with an audit log, and writes no table of the service.
 GRANT SELECT ON ALL TABLES IN SCHEMA :"schema" TO :"operate";
 GRANT INSERT, UPDATE ON operator_actions, processed_events, inbox_sequences, parked_events, outbox_retention_watermark,
     outbox_sequences, data_loss_incidents TO :"operate";

@@ -1,4 +1,4 @@
-# Migrates the database, then gives the other roles their rights. Kubernetes removes the job afterwards, because a job cannot
+# Migrates the database, then grants the other roles' privileges. Kubernetes removes the job afterwards, because a job cannot
 # change: the next release applies a new one. The service waits for its tables meanwhile.
 apiVersion: batch/v1
 kind: Job

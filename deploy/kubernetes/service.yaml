@@ -32,7 +32,7 @@ spec:
           ports:
             - { name: http, containerPort: 8080 }
             - { name: admin, containerPort: 9080 }
-          # A migration may take a quarter of an hour.
+          # A migration may take 15 minutes.
           startupProbe: { httpGet: { path: /health/ready, port: admin }, periodSeconds: 3, timeoutSeconds: 2, failureThreshold: 600 }
           readinessProbe: { httpGet: { path: /health/ready, port: admin }, periodSeconds: 3, timeoutSeconds: 2 }
           livenessProbe: { httpGet: { path: /health/live, port: admin }, periodSeconds: 10, timeoutSeconds: 5 }

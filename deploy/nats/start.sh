@@ -1,7 +1,7 @@
 #!/bin/sh
 # Starts the broker with the users of all services: each service's deploy/nats.conf is one of /etc/users.
 #
-# A request to the JetStream API is a publish, and its reply arrives in the inbox of the user who asked. So each user has
+# A request to the JetStream API is a publish, and its reply arrives in the requester's inbox. So each user has
 # an inbox prefix of its own, and no user can read another user's replies and messages.
 {
   cat /etc/broker/broker.conf

@@ -1,7 +1,7 @@
 # Alerts. Each has a section in docs/runbook.md and a unit test in rules_test.yml, and
 # e2e-tests/tests/e2e/alerts.rs causes the fault that makes it fire.
 #
-# critical: customers notice, now or soon. warning: nothing is lost, and an operator must look today.
+# critical: customers notice, now or soon. warning: nothing is lost, and an operator must act today.
 #
 # Every process of a service counts the same database, so rules take `max` of these gauges. They take `sum` of what each
 # process counts itself.
@@ -30,7 +30,7 @@ groups:
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.service }}: {{ $value }} events wait to be published, and the number rises"
+          summary: "{{ $labels.service }}: {{ $value }} events are unpublished, and the backlog is growing"
           runbook_url: docs/runbook.md#outboxbackloggrowing
 
       - alert: OutboxNotPublishing
@@ -62,7 +62,7 @@ groups:
           summary: "{{ $labels.service }}: relays lost the leases of {{ $value | humanize }} events"
           runbook_url: docs/runbook.md#outboxleasesexpiring
 
-      # Only relays with RELAY=cdc have this gauge, and one of them reads the log for all.
+      # Only relays with RELAY=cdc have this gauge, and one of them reads the WAL for all.
       - alert: CdcReaderDown
         expr: max by (service) (outbox_wal_active) == 0
         for: 5m
@@ -76,7 +76,7 @@ groups:
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.service }}: a transaction {{ $value | humanizeDuration }} old keeps vacuum from cleaning up"
+          summary: "{{ $labels.service }}: a transaction {{ $value | humanizeDuration }} old blocks vacuum"
           runbook_url: docs/runbook.md#vacuumblocked
 
       # Retention runs every minute, and each run removes every row that is due.
@@ -129,31 +129,29 @@ groups:
           runbook_url: docs/runbook.md#inboxeventsparked
 
       # dev: the pair
-      # The service refunds within seconds. It tries again for as long as the gateway refuses.
+      # The service refunds within seconds. It retries indefinitely.
       - alert: ChargesNotRefunded
         expr: max by (service) (gateway_unrefunded_charges) > 0
         for: 2m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.service }}: the gateway keeps the money of {{ $value }} charges without a payment"
+          summary: "{{ $labels.service }}: {{ $value }} charges without a payment are not refunded"
           runbook_url: docs/runbook.md#chargesnotrefunded
       # dev: end
 
   - name: stores
     rules:
-      # The gauge keeps a loss for an hour after it was noticed: programs repair some losses within a second, and an
-      # operator must still learn that a store forgets.
+      # The gauge reports an incident for at least an hour, so that operators also see repaired ones.
       - alert: DataLossDetected
         expr: max by (service, kind) (data_loss_incidents) > 0
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.service }}: a store lost what it had acknowledged ({{ $labels.kind }})"
+          summary: "{{ $labels.service }}: acknowledged data was lost ({{ $labels.kind }})"
           runbook_url: docs/runbook.md#datalossdetected
 
   - name: process
     rules:
-      # If a loop ends, its process ends too. A process without gauges waits for its database and has started no loop
-      # yet.
+      # A process exits when a task ends. Without the gauges task, it is still waiting for its database.
       - alert: TaskDown
         expr: |
           up{job=~".+-(service|relay)"} == 0
@@ -162,7 +160,7 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.job }} at {{ $labels.instance }} does not run, or one of its loops does not"
+          summary: "{{ $labels.job }} at {{ $labels.instance }} or one of its tasks is down"
           runbook_url: docs/runbook.md#taskdown
 
       # While a service cannot reach its database, its gauges do not change. This alert shows the fault.

@@ -42,11 +42,11 @@ tests:
         exp_alerts:
           - exp_labels: { service: grows, severity: critical }
             exp_annotations:
-              summary: "grows: 2400 events wait to be published, and the number rises"
+              summary: "grows: 2400 events are unpublished, and the backlog is growing"
               runbook_url: docs/runbook.md#outboxbackloggrowing
           - exp_labels: { service: full, severity: critical }
             exp_annotations:
-              summary: "full: 100000 events wait to be published, and the number rises"
+              summary: "full: 100000 events are unpublished, and the backlog is growing"
               runbook_url: docs/runbook.md#outboxbackloggrowing
 
   - name: appends without a publish fire, appends with publishes and silence do not
@@ -109,7 +109,7 @@ tests:
               summary: "a: 5 events are failed, or blocked behind a failed one"
               runbook_url: docs/runbook.md#outboxeventsfailed
 
-  - name: an expired lease fires at once and for a quarter of an hour
+  - name: an expired lease fires at once and for 15 minutes
     interval: 1m
     input_series:
       - { series: 'outbox_expired_leases_total{service="a"}', values: 0 0 5x30 }
@@ -127,7 +127,7 @@ tests:
               runbook_url: docs/runbook.md#outboxleasesexpiring
       - { alertname: OutboxLeasesExpiring, eval_time: 20m, exp_alerts: [] }
 
-  - name: a transaction that stays open holds back clean-up, many short ones do not
+  - name: a transaction that stays open blocks vacuum, many short ones do not
     interval: 1m
     input_series:
       - { series: 'outbox_snapshot_age_seconds{service="a"}', values: 0+60x20 }
@@ -139,10 +139,10 @@ tests:
         exp_alerts:
           - exp_labels: { service: a, severity: warning }
             exp_annotations:
-              summary: "a: a transaction 17m 0s old keeps vacuum from cleaning up"
+              summary: "a: a transaction 17m 0s old blocks vacuum"
               runbook_url: docs/runbook.md#vacuumblocked
 
-  - name: rows that stay an hour past their time fire, once for all processes; those of a long clean-up do not
+  - name: rows an hour overdue fire, once for all processes; those of a long clean-up do not
     interval: 1m
     input_series:
       - { series: 'retention_lag_seconds{service="a", instance="1", table="outbox_deliveries"}', values: 3000+60x40 }
@@ -221,7 +221,7 @@ tests:
               runbook_url: docs/runbook.md#inboxdeadletters
       - { alertname: InboxDeadLetters, eval_time: 4m, exp_alerts: [] }
 
-  - name: money without a payment fires if the gateway keeps it
+  - name: a charge without a payment fires until it is refunded
     interval: 1m
     input_series:
       - { series: 'gateway_unrefunded_charges{service="a"}', values: 0 1 0 2 2 2 0 }
@@ -233,7 +233,7 @@ tests:
         exp_alerts:
           - exp_labels: { service: a, severity: critical }
             exp_annotations:
-              summary: "a: the gateway keeps the money of 2 charges without a payment"
+              summary: "a: 2 charges without a payment are not refunded"
               runbook_url: docs/runbook.md#chargesnotrefunded
       - { alertname: ChargesNotRefunded, eval_time: 6m, exp_alerts: [] }
 
@@ -265,11 +265,11 @@ tests:
         exp_alerts:
           - exp_labels: { service: a, kind: stream_truncated, severity: critical }
             exp_annotations:
-              summary: "a: a store lost what it had acknowledged (stream_truncated)"
+              summary: "a: acknowledged data was lost (stream_truncated)"
               runbook_url: docs/runbook.md#datalossdetected
       - { alertname: DataLossDetected, eval_time: 3m, exp_alerts: [] }
 
-  - name: a process that does not run fires, and so does a loop, and a process that has not started its loops
+  - name: a stopped process, a stopped task and an unfinished startup fire
     interval: 1m
     input_series:
       - { series: 'up{job="order-service", instance="gone"}', values: 1 0 0 0 }
@@ -289,18 +289,18 @@ tests:
         exp_alerts:
           - exp_labels: { job: order-service, instance: gone, severity: critical }
             exp_annotations:
-              summary: "order-service at gone does not run, or one of its loops does not"
+              summary: "order-service at gone or one of its tasks is down"
               runbook_url: docs/runbook.md#taskdown
           - exp_labels: { job: payment-service, instance: lame, task: relay, severity: critical }
             exp_annotations:
-              summary: "payment-service at lame does not run, or one of its loops does not"
+              summary: "payment-service at lame or one of its tasks is down"
               runbook_url: docs/runbook.md#taskdown
           - exp_labels: { job: order-relay, instance: waits, severity: critical }
             exp_annotations:
-              summary: "order-relay at waits does not run, or one of its loops does not"
+              summary: "order-relay at waits or one of its tasks is down"
               runbook_url: docs/runbook.md#taskdown
 
-  - name: server errors are told, client errors are not
+  - name: server errors fire, client errors do not
     interval: 1m
     input_series:
       - { series: 'http_request_duration_seconds_count{service="a", status="503"}', values: 0+60x10 }
@@ -316,7 +316,7 @@ tests:
               summary: "a: clients get errors, 1 a second"
               runbook_url: docs/runbook.md#requestsfailing
 
-  - name: a log that no relay reads fires, one that another relay reads does not
+  - name: CDC fires only if no relay reads the WAL
     interval: 1m
     input_series:
       - { series: 'outbox_wal_active{service="a", instance="1"}', values: 0x20 }

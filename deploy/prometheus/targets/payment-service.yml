@@ -1,3 +1,3 @@
-# Where Prometheus finds the metrics of payment-service. The rules and the dashboard group by `service`.
+# The scrape target of payment-service. The rules and the dashboard group by `service`.
 - targets: ["payment-service:9080"]
   labels: { service: payment-service }

@@ -1,5 +1,5 @@
-name: An event was lost, doubled or out of order
-description: The promise of README did not hold.
+name: An event was lost, duplicated or out of order
+description: A guarantee in README did not hold.
 body:
   - type: textarea
     attributes:
@@ -12,7 +12,7 @@ body:
   - type: textarea
     attributes:
       label: The output of `outboxctl show` for one such event
-      description: It has the event's way through both services. Remove what is confidential from the payload.
+      description: It shows the event's timeline in both services. Remove what is confidential from the payload.
       render: text
   - type: textarea
     attributes:
