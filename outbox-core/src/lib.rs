@@ -8,7 +8,7 @@ mod outbox;
 mod relay;
 mod runtime;
 
-// What it rests on.
+// Shared infrastructure.
 mod barrier;
 mod batcher;
 mod broker;
@@ -29,7 +29,7 @@ mod trace;
 mod wakeup;
 mod wire;
 
-// Beside it. Relay and consumer import none of these.
+// Optional features. Relay and consumer import none of these.
 pub mod admin;
 #[cfg(feature = "cdc")]
 pub mod cdc;

@@ -7,7 +7,7 @@ use crate::config::ConfigError;
 use crate::event::StreamSpec;
 use crate::source::source;
 
-/// Why the library does not start.
+/// A startup error.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SetupError {
@@ -26,7 +26,7 @@ pub enum SetupError {
     /// The outbox does not name its stream.
     #[error("no service has started with this database yet; without one, run: outbox-relay migrate --stream NAME")]
     NoSource,
-    /// The database is unreachable, or it refused a statement.
+    /// The database is unreachable, or a statement failed.
     #[error("cannot use the database")]
     Database(#[from] sqlx::Error),
 }
@@ -119,7 +119,7 @@ async fn has_transaction_pooler(db: &PgPool) -> Result<bool, sqlx::Error> {
     Ok(false)
 }
 
-/// Reads one text without a prepared statement, which such a pooler would lose.
+/// Avoids prepared statements, which a transaction pooler would lose.
 async fn evaluate(db: impl PgExecutor<'_>, expression: &'static str) -> Result<String, sqlx::Error> {
     sqlx::raw_sql(sqlx::AssertSqlSafe(format!("SELECT ({expression})::text"))).fetch_one(db).await?.try_get(0)
 }

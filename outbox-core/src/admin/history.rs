@@ -90,7 +90,7 @@ SELECT event_id
 FROM outbox_events
 WHERE event_id = $1 OR $2 IN (aggregate_id, aggregate_type || '/' || aggregate_id)";
 
-/// Without an index: operators ask rarely, and every append would pay for it.
+/// Without an index: this query is rare, and every append would pay for it.
 const FIND_BY_CORRELATION_ID: &str = "
 SELECT event_id
 FROM outbox_events

@@ -86,7 +86,8 @@ impl Operator {
 
     /// Fails if `other` is the same service, even at another address.
     pub async fn differs_from(&self, other: &Self) -> Result<(), OperatorError> {
-        let (source, others) = (self.source().await?, other.source().await?);
+        let source = self.source().await?;
+        let others = other.source().await?;
         if source != others {
             return Ok(());
         }

@@ -38,7 +38,7 @@ pub struct Replayed {
 
 /// Publishes the selected events that were published before it began, at most `rate` a second.
 /// Every consumer receives them again, because they have message ids of their own. With `after`, it
-/// continues a replay that stopped early after that event. After each page, it tells `progress` how many events are
+/// continues a replay that stopped early after that event. After each page, it reports to `progress` how many events are
 /// sent, and how many there are.
 ///
 /// # Errors

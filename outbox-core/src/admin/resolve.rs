@@ -96,7 +96,7 @@ fn aggregate_of(entry: &InboxEvent) -> impl PartialEq {
     (&entry.consumer, &entry.source, &entry.aggregate_type, &entry.aggregate_id)
 }
 
-/// The inner error is the reason for a refusal.
+/// The inner error is the reason for a rejection.
 async fn resolve_one(
     tx: &mut PgConnection,
     stored: &InboxMessage,

@@ -273,7 +273,7 @@ FROM parked_events
 GROUP BY consumer, reason
 ORDER BY consumer, reason";
 
-/// The first relay that reads the log creates the publication. A standby has it too, and writes no log.
+/// The first relay that reads the WAL creates the publication. A standby has it too, and writes no WAL.
 const CDC: &str = "
 SELECT slot.active_pid AS pid,
        pg_wal_lsn_diff(pg_current_wal_lsn(), slot.confirmed_flush_lsn)::bigint AS lag_bytes,

@@ -11,22 +11,21 @@ use time::OffsetDateTime;
 use crate::database::replace_nul;
 use crate::event::WireMessage;
 
-/// A message that the client has read.
 pub(crate) fn received(message: &jetstream::Message) -> WireMessage {
     WireMessage {
         subject: replace_nul(&message.subject),
-        headers: message.headers.as_ref().map(storable_headers).unwrap_or_default(),
+        headers: message.headers.as_ref().map(sanitize_headers).unwrap_or_default(),
         payload: message.payload.clone(),
         stream_sequence: message.info().ok().map(|info| info.stream_sequence as i64),
     }
 }
 
 /// The first value of each header.
-fn storable_headers(headers: &HeaderMap) -> BTreeMap<String, String> {
+fn sanitize_headers(headers: &HeaderMap) -> BTreeMap<String, String> {
     headers.iter().filter_map(|(name, values)| Some(header(name.as_ref(), values.first()?.as_str()))).collect()
 }
 
-/// A message that a stream holds.
+/// A message stored in a stream.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct StoredMessage {
@@ -47,7 +46,7 @@ pub(super) struct GetResponse {
 pub(super) fn stored(GetResponse { message: raw }: GetResponse) -> Result<StoredMessage, base64::DecodeError> {
     let message = WireMessage {
         subject: replace_nul(&raw.subject),
-        headers: read_headers(&BASE64_STANDARD.decode(raw.headers.unwrap_or_default())?),
+        headers: parse_headers(&BASE64_STANDARD.decode(raw.headers.unwrap_or_default())?),
         payload: BASE64_STANDARD.decode(raw.payload)?.into(),
         stream_sequence: Some(raw.sequence as i64),
     };
@@ -55,7 +54,7 @@ pub(super) fn stored(GetResponse { message: raw }: GetResponse) -> Result<Stored
 }
 
 /// The first value of each header, as [`received`] takes it. U+FFFD stands for bytes that are not UTF-8.
-fn read_headers(bytes: &[u8]) -> BTreeMap<String, String> {
+fn parse_headers(bytes: &[u8]) -> BTreeMap<String, String> {
     let text = String::from_utf8_lossy(bytes);
     let mut headers = BTreeMap::new();
     // The first line is the version of the protocol.
@@ -76,10 +75,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn headers_are_read_whatever_they_are() {
-        let headers = read_headers(b"NATS/1.0 503 odd\r\na: 1\r\na: 2\r\nno value\r\n:\r\n\xff\0: \xfe \r\n\r\n");
+    fn malformed_headers_are_parsed() {
+        let headers = parse_headers(b"NATS/1.0 503 odd\r\na: 1\r\na: 2\r\nno value\r\n:\r\n\xff\0: \xfe \r\n\r\n");
         let expected = [("a", "1"), ("no value", ""), ("", ""), ("\u{fffd}\u{fffd}", "\u{fffd}")];
         assert_eq!(headers, expected.map(|(name, value)| (name.to_owned(), value.to_owned())).into());
-        assert_eq!(read_headers(b""), BTreeMap::new());
+        assert_eq!(parse_headers(b""), BTreeMap::new());
     }
 }

@@ -34,7 +34,7 @@ pub enum WalError {
         /// The required change.
         problem: String,
     },
-    /// The database of the outbox refused a statement, or did not answer.
+    /// A query failed or timed out.
     #[error("the database of the outbox cannot be read")]
     Database(#[from] sqlx::Error),
     /// A message about the outbox cannot be decoded.

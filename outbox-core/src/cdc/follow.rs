@@ -12,7 +12,7 @@ use crate::metric;
 use crate::relay::Relay;
 use crate::sync::lock;
 
-/// How soon a relay notices that no other one reads the WAL any more.
+/// Interval between attempts to take over as the WAL reader.
 const TAKEOVER_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Follows the WAL beside [`Relay::run`] until `shutdown`. After a failure it logs the reason once, and retries.

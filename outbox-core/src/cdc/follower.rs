@@ -135,7 +135,9 @@ impl<'a> WalFollower<'a> {
             crash_point!("wal.after_read");
             self.sequences.publishable(&self.relay.outbox.db, young, self.slot.is_synchronous).await?
         };
-        let (relay, high_watermark, started_at) = (self.relay, self.stream_state.high_watermark, Instant::now());
+        let relay = self.relay;
+        let high_watermark = self.stream_state.high_watermark;
+        let started_at = Instant::now();
         // The follower does not read meanwhile, so PostgreSQL keeps its WAL.
         let may_begin = &|| started_at.elapsed() <= relay.config.publish_timeout;
         let publish = async {
@@ -191,7 +193,8 @@ impl<'a> WalFollower<'a> {
         }
         self.slot = self.reader.slot().status(&self.relay.outbox.db).await?.ok_or(WalError::SlotGone)?;
         self.checked_at = Instant::now();
-        let (retained, limit) = (self.slot.retained, self.wal.max_retained_bytes);
+        let retained = self.slot.retained;
+        let limit = self.wal.max_retained_bytes;
         metrics::gauge!(metric::WAL_RETAINED_BYTES).set(retained as f64);
         metrics::gauge!(metric::WAL_LAG_BYTES).set(self.slot.lag_bytes as f64);
         metrics::gauge!(metric::WAL_LAG_SECONDS).set(std::mem::take(&mut self.lag));

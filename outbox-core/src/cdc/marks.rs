@@ -47,7 +47,8 @@ struct Marked {
 impl AckBuffer {
     /// The stream has this event.
     pub fn add(&mut self, event: &StoredEvent, stream_sequence: i64, epoch: i64) {
-        let (now, event_type) = (Instant::now(), event.event_type.clone());
+        let now = Instant::now();
+        let event_type = event.event_type.clone();
         self.marks.push(Mark { id: event.id, event_type, stream_sequence, epoch, at: now });
         self.due.get_or_insert(now + LINGER);
     }

@@ -74,7 +74,8 @@ impl WalReader {
     /// # Errors
     /// [`WalError`]; open a new reader.
     pub async fn read(&mut self, batch: usize) -> Result<Vec<WalEvent>, WalError> {
-        let (mut events, mut size) = (Vec::new(), 0);
+        let mut events = Vec::new();
+        let mut size = 0;
         while events.len() < batch && size < MAX_BATCH_BYTES {
             // Unconstrained, because Tokio would otherwise end each batch after 128 messages.
             let next = unconstrained(self.messages.next());

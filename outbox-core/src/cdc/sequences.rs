@@ -91,7 +91,8 @@ fn unclaimed(event: StoredEvent) -> ClaimedEvent {
 /// PostgreSQL may send a commit a moment before other sessions see it, and with a synchronous standby that moment
 /// is long.
 async fn find_committed(db: &PgPool, ids: &[Uuid]) -> Result<HashMap<Uuid, bool>, sqlx::Error> {
-    let (started_at, mut pause) = (Instant::now(), Duration::from_millis(1));
+    let started_at = Instant::now();
+    let mut pause = Duration::from_millis(1);
     loop {
         let found: Vec<(Uuid, bool)> = with_db_timeout(sqlx::query_as(FIND_COMMITTED).bind(ids).fetch_all(db)).await?;
         if found.len() == ids.len() || started_at.elapsed() > COMMIT_TIMEOUT {

@@ -61,7 +61,7 @@ pub struct SlotStatus {
 }
 
 impl Slot {
-    /// Looks for the slot in the database of the outbox. `None` if it is gone, or if it is on another server.
+    /// Queries the slot in the database of the outbox. `None` if it is gone, or if it is on another server.
     pub async fn status(&self, db: &PgPool) -> Result<Option<SlotStatus>, sqlx::Error> {
         let query = sqlx::query_as(FIND_SLOT).bind(&self.name).bind(self.pid).fetch_optional(db);
         with_db_timeout(query).await

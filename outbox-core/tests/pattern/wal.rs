@@ -1,17 +1,15 @@
-//! The write-ahead log shows the events of an outbox, nothing else, and is no burden for PostgreSQL.
+//! CDC reads only the outbox's events, and retains little WAL.
 
 use futures::future::join_all;
-use outbox_core::cdc::{WalConfig, WalError, WalFollower};
-use outbox_core::cdc::{WalEvent, WalReader};
+use outbox_core::cdc::{WalConfig, WalError, WalEvent, WalFollower, WalReader};
 use serde_json::json;
 use sqlx::PgPool;
 use sqlx::postgres::{PgConnectOptions, PgSslMode};
-use test_support::things::Relay;
 use test_support::{Nats, Postgres, eventually};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use test_support::things::{Outbox, WAIT_TIMEOUT, database, drain, replication, run};
+use test_support::things::{Outbox, Relay, WAIT_TIMEOUT, database, drain, replication, run};
 
 const BATCH: usize = 500;
 
@@ -21,38 +19,37 @@ async fn reader(db: &PgPool) -> WalReader {
 
 /// Tries again, because a slot cannot be created while another test has an old transaction open.
 async fn reader_as(db: &PgPool, options: &PgConnectOptions) -> WalReader {
-    eventually(WAIT_TIMEOUT, "the log can be read", async || WalReader::open(db, options, BATCH).await).await
+    eventually(WAIT_TIMEOUT, "the WAL can be read", async || WalReader::open(db, options, BATCH).await).await
 }
 
-/// Reads until this number of events has come.
 async fn read(reader: &mut WalReader, count: usize) -> Vec<WalEvent> {
     let mut events = Vec::new();
     while events.len() < count {
-        let reading = tokio::time::timeout(WAIT_TIMEOUT, reader.read(BATCH)).await.expect("the events come soon");
-        events.extend(reading.expect("the log can be read"));
+        let batch = tokio::time::timeout(WAIT_TIMEOUT, reader.read(BATCH)).await.expect("events arrive");
+        events.extend(batch.expect("the WAL can be read"));
     }
     events
 }
 
-/// Follows the log until this number of events is published.
+/// Follows the WAL until this number of events is published.
 async fn follow(relay: &Relay, wal: &WalConfig, append: impl AsyncFnOnce(), count: usize) {
     let mut wal = wal.clone();
     wal.fallback_delay = WAIT_TIMEOUT; // no one polls here
     let mut follower =
-        eventually(WAIT_TIMEOUT, "the log can be followed", async || WalFollower::open(&relay.inner, &wal).await).await;
+        eventually(WAIT_TIMEOUT, "the WAL can be followed", async || WalFollower::open(&relay.inner, &wal).await).await;
     append().await;
-    let publishing = async {
+    let publish = async {
         let mut published = 0;
         while published < count {
-            published += follower.run_once().await.expect("the log can be followed");
+            published += follower.run_once().await.expect("the WAL can be followed");
         }
     };
-    tokio::time::timeout(WAIT_TIMEOUT, publishing).await.expect("the follower publishes every event");
+    tokio::time::timeout(WAIT_TIMEOUT, publish).await.expect("the follower publishes every event");
     follower.finish().await;
 }
 
 #[tokio::test]
-async fn the_log_shows_committed_events_and_no_other_table() {
+async fn the_wal_shows_committed_events_and_no_other_table() {
     let outbox = Outbox::new().await;
     run(&outbox.db, "CREATE TABLE accounts (id int, secret text)").await;
     let mut reader = reader(&outbox.db).await;
@@ -67,24 +64,24 @@ async fn the_log_shows_committed_events_and_no_other_table() {
     let id = outbox.append_payload(Uuid::now_v7(), 1, json!({"text": "naïve \u{1f642}", "number": 1.50})).await;
 
     let events = read(&mut reader, 1).await;
-    assert_eq!(events.iter().map(|logged| logged.event.id).collect::<Vec<_>>(), [id]);
+    assert_eq!(events.iter().map(|decoded| decoded.event.id).collect::<Vec<_>>(), [id]);
 }
 
 #[tokio::test]
-async fn an_event_has_the_same_form_on_both_ways() {
+async fn cdc_and_polling_produce_identical_messages() {
     let outbox = Outbox::new().await;
     let mut reader = reader(&outbox.db).await;
     // One of ten times ends with a zero, which PostgreSQL's text form leaves out.
     for _ in 0..30 {
         outbox.append_payload(Uuid::now_v7(), 1, json!({"z": 1, "a": "naïve \"\u{1f642}\"", "number": 1.50})).await;
     }
-    let mut logged: Vec<_> = read(&mut reader, 30).await;
-    logged.sort_by_key(|logged| logged.event.id);
+    let mut decoded: Vec<_> = read(&mut reader, 30).await;
+    decoded.sort_by_key(|decoded| decoded.event.id);
     drain(&outbox.relay()).await;
     let mut polled = outbox.messages().await;
     polled.sort_by(|a, b| a.headers["ce-id"].cmp(&b.headers["ce-id"]));
-    let logged: Vec<_> = logged.iter().map(|logged| logged.event.to_message(&outbox.name).unwrap()).collect();
-    assert_eq!(logged, polled);
+    let decoded: Vec<_> = decoded.iter().map(|decoded| decoded.event.to_message(&outbox.name).unwrap()).collect();
+    assert_eq!(decoded, polled);
 }
 
 #[tokio::test]
@@ -96,15 +93,15 @@ async fn a_large_transaction_is_read_in_bounded_batches() {
     while sequence < 50_000 {
         let events = reader.read(BATCH).await.unwrap();
         assert!(events.len() <= BATCH);
-        for logged in events {
+        for decoded in events {
             sequence += 1;
-            assert_eq!(logged.event.sequence, sequence);
+            assert_eq!(decoded.event.sequence, sequence);
         }
     }
 }
 
 #[tokio::test]
-async fn a_changed_outbox_changes_nothing_and_a_lost_column_is_named() {
+async fn schema_changes_are_tolerated_and_a_missing_column_is_reported() {
     let outbox = Outbox::new().await;
     let mut reader = reader(&outbox.db).await;
     outbox.append(Uuid::now_v7(), 1).await;
@@ -125,13 +122,13 @@ async fn a_changed_outbox_changes_nothing_and_a_lost_column_is_named() {
 }
 
 #[tokio::test]
-async fn one_relay_reads_the_log_and_another_takes_over() {
+async fn one_relay_reads_the_wal_and_another_takes_over() {
     let outbox = Outbox::new().await;
     let first = reader(&outbox.db).await;
     let second = WalReader::open(&outbox.db, &replication(&outbox.db), BATCH).await;
     assert!(matches!(second, Err(WalError::Taken)), "{second:?}");
     drop(first);
-    eventually(WAIT_TIMEOUT, "another relay reads the log", async || {
+    eventually(WAIT_TIMEOUT, "another relay reads the WAL", async || {
         WalReader::open(&outbox.db, &replication(&outbox.db), BATCH).await.map(drop)
     })
     .await;
@@ -162,21 +159,21 @@ async fn an_existing_publication_is_used_or_refused_and_never_changed() {
 }
 
 #[tokio::test]
-async fn what_keeps_the_log_from_being_read_is_named() {
+async fn a_misconfiguration_is_reported_with_its_remedy() {
     let outbox = Outbox::new().await;
     let name: String = sqlx::query_scalar("SELECT current_database()::text").fetch_one(&outbox.db).await.unwrap();
     let role = format!("reader_{}", Uuid::now_v7().simple());
     run(&outbox.db, &format!("CREATE ROLE {role} LOGIN PASSWORD 'secret'")).await;
-    let is_refused = async |options: PgConnectOptions, reason: &str| {
+    let assert_fails = async |options: PgConnectOptions, reason: &str| {
         eventually(WAIT_TIMEOUT, reason, async || match WalReader::open(&outbox.db, &options, BATCH).await {
             Err(error) if error.to_string().contains(reason) => Ok(()),
             result => Err(result),
         })
         .await;
     };
-    is_refused(replication(&outbox.db).username(&role).password("secret"), "ALTER ROLE").await;
-    is_refused(replication(&outbox.db).ssl_mode(PgSslMode::Require), "TLS").await;
-    is_refused(replication(&outbox.db).database("postgres"), "REPLICATION_URL does not lead to").await;
+    assert_fails(replication(&outbox.db).username(&role).password("secret"), "ALTER ROLE").await;
+    assert_fails(replication(&outbox.db).ssl_mode(PgSslMode::Require), "TLS").await;
+    assert_fails(replication(&outbox.db).database("postgres"), "REPLICATION_URL does not lead to").await;
 
     // A role that may replicate, and nothing else, is enough.
     run(&outbox.db, &format!("ALTER ROLE {role} REPLICATION; REVOKE ALL ON DATABASE \"{name}\" FROM PUBLIC; GRANT CONNECT ON DATABASE \"{name}\" TO {role}")).await;
@@ -190,8 +187,8 @@ async fn what_keeps_the_log_from_being_read_is_named() {
 
 #[tokio::test]
 #[ignore = "long drill: large volumes"]
-async fn a_reader_keeps_no_log_that_it_has_read() {
-    // A server of its own, because PostgreSQL also keeps the log for the open transactions of other databases.
+async fn a_reader_retains_no_wal_that_it_has_read() {
+    // A server of its own, because PostgreSQL also keeps the WAL for the open transactions of other databases.
     let postgres = Postgres::start().await.unwrap();
     let outbox = Outbox::at(&postgres, Nats::shared().await.unwrap()).await;
     let mut reader = reader(&outbox.db).await;
@@ -209,9 +206,10 @@ async fn a_reader_keeps_no_log_that_it_has_read() {
 }
 
 #[tokio::test]
-async fn the_log_is_published_in_order_and_marked() {
+async fn the_wal_is_published_in_order_and_marked() {
     let outbox = Outbox::new().await;
-    let (relay, wal) = (outbox.relay(), WalConfig::new(replication(&outbox.db)));
+    let relay = outbox.relay();
+    let wal = WalConfig::new(replication(&outbox.db));
     drain(&relay).await;
     let aggregates: Vec<Uuid> = (0..20).map(|_| Uuid::now_v7()).collect();
     let append = async || {
@@ -232,35 +230,36 @@ async fn the_log_is_published_in_order_and_marked() {
 #[tokio::test]
 async fn an_event_behind_an_unpublished_one_is_left_to_polling() {
     let outbox = Outbox::new().await;
-    let (relay, wal) = (outbox.relay(), WalConfig::new(replication(&outbox.db)));
+    let relay = outbox.relay();
+    let wal = WalConfig::new(replication(&outbox.db));
     drain(&relay).await;
-    let (held_up, free) = (Uuid::now_v7(), Uuid::now_v7());
-    outbox.append(held_up, 1).await;
+    let (blocked, free) = (Uuid::now_v7(), Uuid::now_v7());
+    outbox.append(blocked, 1).await;
     let append = async || {
-        outbox.append(held_up, 2).await;
+        outbox.append(blocked, 2).await;
         outbox.append(free, 1).await;
     };
     follow(&relay, &wal, append, 1).await;
-    assert_eq!((outbox.published_of(held_up).await, outbox.published_of(free).await), (vec![], vec![1]));
+    assert_eq!((outbox.published_of(blocked).await, outbox.published_of(free).await), (vec![], vec![1]));
 
     drain(&relay).await;
-    follow(&relay, &wal, async || _ = outbox.append(held_up, 3).await, 1).await;
-    assert_eq!(outbox.published_of(held_up).await, [1, 2, 3]);
+    follow(&relay, &wal, async || _ = outbox.append(blocked, 3).await, 1).await;
+    assert_eq!(outbox.published_of(blocked).await, [1, 2, 3]);
 }
 
 #[tokio::test]
-async fn polling_publishes_what_the_log_did_not_report() {
+async fn polling_publishes_what_the_wal_did_not_report() {
     let outbox = Outbox::new().await;
     let before = Uuid::now_v7();
     outbox.append(before, 1).await;
     let stop = CancellationToken::new();
-    let running = tokio::spawn(outbox.relay().with_wal(WalConfig::new(replication(&outbox.db))).run(stop.clone()));
+    let task = tokio::spawn(outbox.relay().with_wal(WalConfig::new(replication(&outbox.db))).run(stop.clone()));
     outbox.await_all_published().await;
     for sequence in 2..=5 {
         outbox.append(before, sequence).await;
     }
     outbox.await_all_published().await;
     stop.cancel();
-    running.await.unwrap();
+    task.await.unwrap();
     assert_eq!(outbox.published_of(before).await, [1, 2, 3, 4, 5]);
 }

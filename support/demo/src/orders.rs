@@ -66,13 +66,16 @@ async fn place_and_show(plan: &Plan, api: &Api, tracker: &Tracker, is_verbose: b
         api.cancel(order.id).await?;
         steps = tracker.wait_for(order.id, status).await?;
     }
-    let (end, after) = (plan.end(), started_at.elapsed().as_millis());
+    let end = plan.end();
+    let after = started_at.elapsed().as_millis();
     if is_verbose {
         print_line!("{DIM}order {}{PLAIN}\n", order.id);
         print_steps(&steps);
         print_line!("{:>13}{GREEN}✓ {end} after {after} ms{PLAIN}", "");
     } else {
-        let (money, what, id) = (plan.money(), plan.what, short(order.id));
+        let money = plan.money();
+        let what = plan.what;
+        let id = short(order.id);
         print_line!("{money:>14}  {what:<25}  {GREEN}✓ {end:<8}{PLAIN}{after:>6} ms  {DIM}{id}{PLAIN}");
     }
     Ok(())

@@ -38,8 +38,8 @@ pub async fn up(once: bool, options: &Options) -> anyhow::Result<()> {
     let (faults, toggles) = Faults::new();
     let failures = tokio::select! {
         failures = place_orders(&stack, options.verbose) => failures?,
-        died = wait_for_unexpected_exit(stack.services(), |service| faults.affects(service)) => bail!(died),
-        () = stop.signalled() => bail!("stopped before the orders were settled"),
+        died = one_that_died(stack.services(), |service| faults.affects(service)) => bail!(died),
+        () = stop.signalled() => bail!("stopped before the orders completed"),
     };
     if !once {
         let ui = if options.no_ui { None } else { Some(web::serve(&stack, &faults).await?) };
@@ -96,7 +96,7 @@ fn show_client_commands(stack: &Stack) {
 }
 
 fn show_operator_commands(stack: &Stack) {
-    print_line!("\n{BOLD}Look at it as an operator does (docs/runbook.md):{PLAIN}\n");
+    print_line!("\n{BOLD}Inspect it with outboxctl (docs/runbook.md):{PLAIN}\n");
     let (orders, payments) = (stack.postgres.url("orders"), stack.postgres.url("payments"));
     if let Some(server) = orders.strip_suffix("/orders") {
         // The whole URLs would be too wide.

@@ -109,7 +109,8 @@ fn describe_stall(consumer: &ConsumerStatus) -> Option<String> {
     if behind == 0 || *idle_seconds <= STALL_SECONDS {
         return None;
     }
-    let (behind, idle) = (counted(behind, "message"), duration(*idle_seconds));
+    let behind = counted(behind, "message");
+    let idle = duration(*idle_seconds);
     Some(format!("{name} is {behind} behind on {stream} and has made no progress for {idle}"))
 }
 

@@ -14,7 +14,7 @@ pub const STOP: &str = "stop";
 pub const REQUESTS: &str = "requests";
 pub const CONNECTIONS: &str = "connections for requests";
 
-/// Asks an admin listener whether its process is ready.
+/// Queries an admin listener for readiness.
 pub async fn check_health(admin_addr: SocketAddr) -> ExitCode {
     let request = async {
         let mut stream = TcpStream::connect(admin_addr).await?;

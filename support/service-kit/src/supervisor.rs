@@ -138,7 +138,7 @@ impl Supervisor {
         };
         self.shutdown.cancel();
         self.writes.close();
-        let stopping = async {
+        let join_tasks = async {
             while let Some(ended) = self.tasks.join_next().await {
                 if let Err(error) = ended {
                     tracing::error!(%error, "a task panicked during the shutdown");
@@ -147,7 +147,7 @@ impl Supervisor {
             self.writes.wait().await;
         };
         // The rest of the grace period is a reserve for the end of the process itself.
-        if tokio::time::timeout(self.grace.mul_f64(0.9), stopping).await.is_err() {
+        if tokio::time::timeout(self.grace.mul_f64(0.9), join_tasks).await.is_err() {
             tracing::warn!(grace_seconds = self.grace.as_secs_f64(), "the grace period is over; the process ends");
         }
         code

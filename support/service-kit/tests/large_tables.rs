@@ -1,6 +1,6 @@
 //! Retention, gauges and claims on large tables: they block no writer and read few rows.
 
-#![allow(clippy::unwrap_used)] // a helper of tests fails its test
+#![allow(clippy::unwrap_used)] // test helpers may panic
 
 use std::time::Duration;
 
@@ -11,8 +11,7 @@ use service_kit::relay_pool;
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{ConnectOptions, PgConnection, PgPool, raw_sql};
 use test_support::rows::{insert_events, insert_processed, insert_published};
-use test_support::things::Relay;
-use test_support::things::{Outbox, WAIT_TIMEOUT, drain};
+use test_support::things::{Outbox, Relay, WAIT_TIMEOUT, drain};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
@@ -34,12 +33,12 @@ async fn gauges_of_a_large_backlog_are_fast_however_many_events_failed() {
     insert_published(&mut db, 1_000, "1 hour").await;
     raw_sql("ANALYZE outbox_deliveries").execute(&mut db).await.unwrap();
     insert_events(&mut db, 100_000, "1 minute", "failed_at", "CASE WHEN random() < 0.2 THEN now() END").await;
-    let counting = Gauges::new(outbox.db.clone());
-    tokio::time::timeout(WAIT_TIMEOUT / 3, counting.run_once()).await.expect("in a moment").unwrap();
+    let gauges = Gauges::new(outbox.db.clone());
+    tokio::time::timeout(WAIT_TIMEOUT / 3, gauges.run_once()).await.expect("the gauges are fast").unwrap();
 }
 
 #[tokio::test]
-async fn several_cleaners_remove_everything_once_beside_a_relay_and_writers() {
+async fn concurrent_retention_deletes_each_row_once_under_load() {
     const OLD: i64 = 20_000;
     let outbox = Outbox::new().await;
     let mut db = outbox.db.acquire().await.unwrap().detach();
@@ -56,13 +55,13 @@ async fn several_cleaners_remove_everything_once_beside_a_relay_and_writers() {
     };
     let stop = CancellationToken::new();
     let relay = tokio::spawn(outbox.quick_relay().run(stop.clone()));
-    let writing = join_all((0..4).map(async |_| {
+    let writers = join_all((0..4).map(async |_| {
         let aggregate = Uuid::now_v7();
         for sequence in 1..=100 {
             outbox.append(aggregate, sequence).await;
         }
     }));
-    let (removed, _) = tokio::join!(try_join_all((0..4).map(|_| clean())), writing);
+    let (removed, _) = tokio::join!(try_join_all((0..4).map(|_| clean())), writers);
     assert_eq!(removed.expect("no deadlock, no wait for a lock").iter().sum::<i64>(), OLD);
     stop.cancel();
     relay.await.unwrap();
@@ -83,7 +82,7 @@ async fn writers_do_not_wait_while_many_events_are_removed() {
     insert_published(&mut db, 20_000, "15 days").await;
     insert_events(&mut db, 100, "1 minute", "next_attempt_at", "now()").await;
     raw_sql("ANALYZE outbox_deliveries").execute(&mut db).await.unwrap();
-    assert_gauges_leave_retained_events_alone(&outbox.db).await;
+    assert_gauges_skip_retained_events(&outbox.db).await;
 
     // Retention stops at the end of its statement, with all its locks.
     let pause = "
@@ -153,25 +152,25 @@ async fn assert_claim_reads_few_rows(analysed_at: Option<i64>) {
     assert!(read < 5_000, "it read {read} rows to publish 100 events");
 }
 
-/// Counting for the gauges reads the hundred events that wait, and none of those that are retained.
-async fn assert_gauges_leave_retained_events_alone(db: &PgPool) {
-    let alone = PgPoolOptions::new().max_connections(1).connect_with(db.connect_options().as_ref().clone());
-    let alone = alone.await.unwrap();
-    let before = rows_read(&alone).await;
-    Gauges::new(alone.clone()).run_once().await.unwrap();
-    let read = rows_read(&alone).await - before;
+/// The gauges read only the 100 unpublished events.
+async fn assert_gauges_skip_retained_events(db: &PgPool) {
+    let pool = PgPoolOptions::new().max_connections(1).connect_with(db.connect_options().as_ref().clone());
+    let pool = pool.await.unwrap();
+    let before = rows_read(&pool).await;
+    Gauges::new(pool.clone()).run_once().await.unwrap();
+    let read = rows_read(&pool).await - before;
     assert!((100..1_000).contains(&read), "{read} rows read for the gauges");
 
-    // The tip of each index.
-    retention(&alone).measure().await.unwrap();
-    let read = rows_read(&alone).await - before - read;
+    // One entry of each index.
+    retention(&pool).measure().await.unwrap();
+    let read = rows_read(&pool).await - before - read;
     assert!(read < 100, "{read} rows read for retention's lag");
 }
 
-/// All rows that have been read in this database, on the way of an index or not.
-async fn rows_read(alone: &PgPool) -> i64 {
-    let mut db = alone.acquire().await.unwrap();
-    // A session reports its reads late, unless it is asked to.
+/// Rows read in this database, by sequential and index scans.
+async fn rows_read(pool: &PgPool) -> i64 {
+    let mut db = pool.acquire().await.unwrap();
+    // Statistics are flushed lazily.
     sqlx::query("SELECT pg_stat_force_next_flush()").execute(&mut *db).await.unwrap();
     let read = "SELECT sum(seq_tup_read + coalesce(idx_tup_fetch, 0))::bigint FROM pg_stat_user_tables";
     count(&mut db, read).await

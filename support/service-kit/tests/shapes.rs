@@ -1,6 +1,6 @@
-//! Services of every shape: one that only publishes, one that only consumes, and one that consumes two streams.
+//! A service may only publish, only consume, or consume two streams.
 
-#![allow(clippy::unwrap_used, clippy::expect_used)] // a helper of tests fails its test
+#![allow(clippy::unwrap_used, clippy::expect_used)] // test helpers may panic
 
 use std::time::Duration;
 
@@ -41,26 +41,21 @@ fn stream(name: &str) -> StreamSpec {
     StreamSpec { name: name.to_owned(), source: format!("/{prefix}"), subject_prefix: prefix }
 }
 
-/// A whole service that only publishes.
 fn publisher(name: &'static str, stream: StreamSpec, config: ServiceConfig) -> Service {
     Service::new(name, config).with_stream(stream).with_routes(routes)
 }
 
-fn routes(resources: &AppState) -> OpenApiRouter {
-    OpenApiRouter::new().route("/notes", post(take_note)).with_state(resources.clone())
+fn routes(state: &AppState) -> OpenApiRouter {
+    OpenApiRouter::new().route("/notes", post(take_note)).with_state(state.clone())
 }
 
-async fn take_note(
-    State(resources): State<AppState>,
-    Extension(context): Extension<EventContext>,
-) -> Result<(), Problem> {
-    let mut tx = resources.outbox.begin(&context).await?;
+async fn take_note(State(state): State<AppState>, Extension(context): Extension<EventContext>) -> Result<(), Problem> {
+    let mut tx = state.outbox.begin(&context).await?;
     tx.append(Uuid::now_v7(), 1, &NoteTaken)?;
     tx.commit().await?;
     Ok(())
 }
 
-/// A whole service that only consumes.
 fn reader(config: ServiceConfig, read: UnboundedSender<String>) -> Service {
     let notes = Subscription::new(stream("NOTES"), "reader");
     Service::new("reader", config).with_consumer(notes, |_| Handlers::new().on(Reader(read)))
@@ -95,8 +90,8 @@ async fn wait_until_ready(admin: &str) {
 }
 
 async fn post_note(http: &str) {
-    let answer = http_client().post(format!("{http}/notes")).send().await.unwrap();
-    assert!(answer.status().is_success(), "{answer:?}");
+    let response = http_client().post(format!("{http}/notes")).send().await.unwrap();
+    assert!(response.status().is_success(), "{response:?}");
 }
 
 async fn next(read: &mut UnboundedReceiver<String>) -> String {
@@ -105,9 +100,9 @@ async fn next(read: &mut UnboundedReceiver<String>) -> String {
 
 /// Runs `scenario` while these services run.
 async fn with_running(services: Vec<Service>, scenario: impl Future<Output = ()>) {
-    let running = join_all(services.into_iter().map(Service::run));
+    let tasks = join_all(services.into_iter().map(Service::run));
     tokio::select! {
-        ended = running => panic!("a service ended: {ended:?}"),
+        ended = tasks => panic!("a service ended: {ended:?}"),
         () = scenario => {}
     }
 }
@@ -116,9 +111,9 @@ async fn with_running(services: Vec<Service>, scenario: impl Future<Output = ()>
 async fn a_service_may_only_publish_and_another_only_consume() {
     let nats = Nats::start().await.unwrap();
     let (notes, http, admin) = config(&nats).await;
-    let (reading, no_http, reader_admin) = config(&nats).await;
+    let (reader_config, no_http, reader_admin) = config(&nats).await;
     let (sender, mut read) = unbounded_channel();
-    let services = vec![publisher("notes", stream("NOTES"), notes), reader(reading, sender)];
+    let services = vec![publisher("notes", stream("NOTES"), notes), reader(reader_config, sender)];
     with_running(services, async {
         wait_until_ready(&admin).await;
         post_note(&http).await;
@@ -133,13 +128,16 @@ async fn a_service_may_only_publish_and_another_only_consume() {
 async fn a_service_may_consume_two_streams() {
     let nats = Nats::start().await.unwrap();
     let (notes, notes_http, notes_admin) = config(&nats).await;
-    let (writing, letters_http, letters_admin) = config(&nats).await;
-    let (reading, _, _) = config(&nats).await;
+    let (letters_config, letters_http, letters_admin) = config(&nats).await;
+    let (reader_config, _, _) = config(&nats).await;
     let (sender, mut read) = unbounded_channel();
     let letters = Subscription::new(stream("LETTERS"), "reader").with_suffix("letters");
-    let reader = reader(reading, sender.clone()).with_consumer(letters, |_| Handlers::new().on(Reader(sender)));
-    let services =
-        vec![publisher("notes", stream("NOTES"), notes), publisher("letters", stream("LETTERS"), writing), reader];
+    let reader = reader(reader_config, sender.clone()).with_consumer(letters, |_| Handlers::new().on(Reader(sender)));
+    let services = vec![
+        publisher("notes", stream("NOTES"), notes),
+        publisher("letters", stream("LETTERS"), letters_config),
+        reader,
+    ];
     with_running(services, async {
         for (http, admin) in [(notes_http, notes_admin), (letters_http, letters_admin)] {
             wait_until_ready(&admin).await;

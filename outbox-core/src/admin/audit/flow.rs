@@ -34,7 +34,9 @@ pub(crate) async fn compare_flow(
     let outbox = read_outbox(audit, producer, &stream, &mut inboxes).await;
     let outbox = outbox.map_err(|error| producer.context(error))?;
 
-    let (service, reader, name) = (producer.service(), consumer.service(), &producer.stream.name);
+    let service = producer.service();
+    let reader = consumer.service();
+    let name = &producer.stream.name;
     audit.count(format!("{service}: events"), outbox.len() as i64);
     audit.count(format!("{name}: events in the stream"), stream.ids.len() as i64);
 
@@ -200,7 +202,8 @@ async fn read_outbox(
     while let Some(event) = events.try_next().await? {
         let event: Event = event;
         outbox.push(event.event_id);
-        let (is_published, is_in_stream) = (event.state == "published", stream.has(event.event_id));
+        let is_published = event.state == "published";
+        let is_in_stream = stream.has(event.event_id);
         let problem = match is_published {
             false => Some(event.state.clone()),
             true if !is_in_stream && event.is_in_retention => Some(format!("not in stream {}", producer.stream.name)),

@@ -45,7 +45,7 @@ impl Fault {
             Self::FreezePaymentService => ("Freeze payment-service", "It hangs with open connections."),
             Self::StopBroker => ("Stop the message broker", "Orders are still accepted."),
             Self::CutDatabases => ("Cut the databases off", "No service reaches its data, and none takes orders."),
-            Self::HoldGateway => ("Stall the gateway", "The payment gateway does not answer."),
+            Self::HoldGateway => ("Stall the gateway", "The payment gateway does not respond."),
             Self::RollBackBroker => {
                 ("Roll the broker back", "Toggle it on, place orders, turn it off: the broker has lost their messages.")
             }

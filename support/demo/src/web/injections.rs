@@ -16,7 +16,8 @@ pub async fn deliver_again(stack: &Stack) -> anyhow::Result<()> {
     let broker = Broker::connect(stack.nats.url(), "cargo-dev").await?;
     for database in ["orders", "payments"] {
         let operator = outboxctl::connect(database, &stack.postgres.url(database), "cargo dev")?;
-        let (all, never) = (Selection::default(), CancellationToken::new());
+        let all = Selection::default();
+        let never = CancellationToken::new();
         admin::replay(&operator, &broker, &all, None, REPLAY_RATE, &never, |_, _| {}).await?;
     }
     Ok(())

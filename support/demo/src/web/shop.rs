@@ -21,7 +21,7 @@ pub enum OrderAction {
 #[derive(Debug, Clone, Copy)]
 pub struct Newest {
     pub amount: i64,
-    /// `None` until order-service has answered.
+    /// `None` until order-service has responded.
     pub id: Option<Uuid>,
     key: Uuid,
 }
@@ -62,7 +62,8 @@ impl Shop {
     }
 
     fn order(self: &Arc<Self>, amount: i64) {
-        let (shop, key) = (Arc::clone(self), Uuid::new_v4());
+        let shop = Arc::clone(self);
+        let key = Uuid::new_v4();
         *lock(&self.newest) = Some(Newest { amount, id: None, key });
         tokio::spawn(async move {
             // The UI shows a failed order without an id.

@@ -91,7 +91,7 @@ fn heading(newest: Option<Newest>, status: Option<&str>, timeline: &Timeline) ->
     let Some(Newest { amount, id, .. }) = newest else { return html! { h2 { "The path of an order" } } };
     let time = |component, owner| find(timeline, component, owner).and_then(|step| step.at);
     let times = time(Component::Outbox, "order-service").zip(time(Component::Inbox, "order-service"));
-    let took = times.map(|(placed, settled)| (settled - placed).whole_milliseconds());
+    let took = times.map(|(placed, completed)| (completed - placed).whole_milliseconds());
     html! {
         h2 {
             "The newest order: " (amount / 100) "." (format!("{:02}", amount % 100)) " EUR, "

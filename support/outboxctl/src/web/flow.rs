@@ -85,7 +85,8 @@ fn stages(of: &ServiceStatus, services: &[ServiceStatus]) -> Vec<Stage> {
 
 fn outbox(status: &Status) -> Stage {
     let count = |state: &str| status.states.get(state).copied().unwrap_or_default();
-    let (stuck, all) = (count("failed") + count("blocked"), status.states.values().sum::<i64>());
+    let stuck = count("failed") + count("blocked");
+    let all = status.states.values().sum::<i64>();
     let state = match (stuck, all) {
         (1.., _) => StageState::Stuck,
         (_, 1..) => StageState::Waiting,

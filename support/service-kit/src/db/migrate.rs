@@ -43,7 +43,7 @@ pub async fn migrate(db: &PgPool, service: &Migrator) -> Result<(), MigrateError
         // the migrator's lock on it.
         let mut connection = db.acquire().await?.detach();
         // The idle timeout releases the lock if the network drops the connection. A change of a table waits for its
-        // readers, and all later statements wait for the change. So it gives up soon, and lets them pass.
+        // readers, and all later statements wait for the change. A short lock timeout unblocks them.
         let settings = "SET statement_timeout = '15min'; SET idle_session_timeout = '1min'; SET lock_timeout = '1s';
                         RESET enable_seqscan";
         sqlx::raw_sql(settings).execute(&mut connection).await?;

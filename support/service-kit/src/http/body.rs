@@ -33,8 +33,8 @@ pub async fn json_body(mut request: Request) -> Result<Box<RawValue>, Problem> {
         Err(_elapsed) => return Err(Problem::new(StatusCode::REQUEST_TIMEOUT, "the body did not arrive in time")),
     };
     let json: Box<RawValue> = serde_json::from_str(text(&body)?).map_err(|error| {
-        let place = format!("line {}, column {}", error.line(), error.column());
-        Problem::bad_request(format!("the body is not valid JSON at {place}"))
+        let location = format!("line {}, column {}", error.line(), error.column());
+        Problem::bad_request(format!("the body is not valid JSON at {location}"))
     })?;
     match repeated_field(json.get()) {
         Some(field) => Err(Problem::bad_request(format!("the body repeats the field {field}"))),

@@ -86,7 +86,8 @@ fn method_label(method: &Method) -> &'static str {
 
 /// Adds metrics, a span, a timeout and failure reporting.
 async fn observe(State(health): State<Health>, mut request: Request, next: Next) -> Response {
-    let (method, path) = (method_label(request.method()), request.uri().path().to_owned());
+    let method = method_label(request.method());
+    let path = request.uri().path().to_owned();
     let route = request.extensions().get::<MatchedPath>().map_or("", MatchedPath::as_str).to_owned();
     let mut context = event_context(&request);
     let id = context.correlation_id.clone();
@@ -137,7 +138,8 @@ impl Drop for RequestTimer {
         if self.status == CLIENT_CLOSED_REQUEST && self.started.elapsed() > SLOW_ABORT {
             self.health.report_failure(REQUESTS, "a client gave up before it had a response", None);
         }
-        let (route, status) = (std::mem::take(&mut self.route), self.status.to_string());
+        let route = std::mem::take(&mut self.route);
+        let status = self.status.to_string();
         let labels = [("method", self.method.to_owned()), ("route", route), ("status", status)];
         metrics::histogram!(HTTP_SECONDS, &labels).record(self.started.elapsed());
     }
@@ -216,12 +218,12 @@ mod tests {
         tokio::spawn(serve(listener, router, Limits::default(), CancellationToken::new()));
 
         let mut client = TcpStream::connect(address).await.unwrap();
-        let mut answers = String::new();
+        let mut responses = String::new();
         client.write_all(b"GET /fails HTTP/1.1\r\nhost: test\r\nx-request-id: seven\r\n\r\n").await.unwrap();
         client.write_all(b"GET /works HTTP/1.1\r\nhost: test\r\nconnection: close\r\n\r\n").await.unwrap();
-        client.read_to_string(&mut answers).await.unwrap();
+        client.read_to_string(&mut responses).await.unwrap();
 
-        let (failed, worked) = answers.split_once("HTTP/1.1 200 OK").unwrap_or_else(|| panic!("{answers}"));
+        let (failed, worked) = responses.split_once("HTTP/1.1 200 OK").unwrap_or_else(|| panic!("{responses}"));
         assert!(failed.starts_with("HTTP/1.1 500 "), "{failed}");
         assert!(failed.contains("content-type: application/problem+json"), "{failed}");
         assert!(failed.contains("x-request-id: seven"), "{failed}");

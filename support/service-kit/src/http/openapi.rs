@@ -26,7 +26,7 @@ pub(crate) fn with_openapi(routes: OpenApiRouter, needs_token: bool) -> Router {
         complete(status.as_str(), &mut problem);
         components.responses.insert(name(status), problem.into());
     }
-    // Without this setting, the page asks a validator on the internet.
+    // Without this setting, Swagger UI calls a validator on the internet.
     let page = SwaggerUi::new("/docs").config(Config::default().validator_url("none"));
     routes.merge(page.url("/openapi.json", api))
 }

@@ -77,12 +77,12 @@ pub async fn serve(listener: TcpListener, router: Router, limits: Limits, shutdo
 }
 
 async fn wait_for_close(connections: &Handle<SocketAddr>, deadline: Duration) -> bool {
-    let closing = async {
+    let close = async {
         while connections.connection_count() > 0 {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(deadline, closing).await.is_ok()
+    tokio::time::timeout(deadline, close).await.is_ok()
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -101,7 +101,8 @@ impl<S> Accept<TcpStream, S> for WriteTimeout {
 }
 
 fn warn_once_a_second() -> impl Fn(Option<&SocketAddr>, &io::Error) + Send + Sync + 'static {
-    let (started, last_second) = (Instant::now(), AtomicU64::new(u64::MAX));
+    let started = Instant::now();
+    let last_second = AtomicU64::new(u64::MAX);
     move |_client, error| {
         let second = started.elapsed().as_secs();
         if error.kind() != ErrorKind::ConnectionAborted && last_second.swap(second, Ordering::Relaxed) != second {
@@ -135,11 +136,11 @@ mod tests {
         let read_all = async |request: &[u8]| {
             let mut client = TcpStream::connect(address).await.unwrap();
             client.write_all(request).await.unwrap();
-            let mut answer = String::new();
-            let reading = client.read_to_string(&mut answer);
+            let mut response = String::new();
+            let read = client.read_to_string(&mut response);
             // Cut off with or without a reset.
-            let _ = tokio::time::timeout(60 * SHORT, reading).await.expect("the connection ends");
-            answer
+            let _ = tokio::time::timeout(60 * SHORT, read).await.expect("the connection ends");
+            response
         };
         let (silent, half, whole) = tokio::join!(
             read_all(b""),
@@ -155,12 +156,12 @@ mod tests {
         let address = start(CancellationToken::new()).await;
         let mut client = TcpStream::connect(address).await.unwrap();
         let requests = "GET / HTTP/1.1\r\nhost: test\r\n\r\n".repeat(1_000);
-        let sending = async { while client.write_all(requests.as_bytes()).await.is_ok() {} };
-        tokio::time::timeout(60 * SHORT, sending).await.expect("the connection ends");
+        let send = async { while client.write_all(requests.as_bytes()).await.is_ok() {} };
+        tokio::time::timeout(60 * SHORT, send).await.expect("the connection ends");
     }
 
     #[tokio::test]
-    async fn clients_that_have_connected_before_the_shutdown_are_answered() {
+    async fn clients_that_have_connected_before_the_shutdown_are_served() {
         let shutdown = CancellationToken::new();
         let address = start(shutdown.clone()).await;
         let mut clients = Vec::new();
@@ -172,9 +173,9 @@ mod tests {
             client.write_all(b"GET / HTTP/1.1\r\nhost: test\r\n\r\n").await.unwrap();
         }
         for mut client in clients {
-            let mut answer = String::new();
-            client.read_to_string(&mut answer).await.unwrap();
-            assert!(answer.ends_with("hello"), "{answer}");
+            let mut response = String::new();
+            client.read_to_string(&mut response).await.unwrap();
+            assert!(response.ends_with("hello"), "{response}");
         }
         assert!(TcpStream::connect(address).await.is_err(), "the listener is closed");
     }

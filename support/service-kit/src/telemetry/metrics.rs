@@ -7,8 +7,8 @@ use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 pub use outbox_core::metric::*;
 
 outbox_core::metrics_table! {
-    HTTP_SECONDS: Histogram "http_request_duration_seconds" ["method", "route", "status"] "Duration of HTTP requests, by route template. Status 499: the client gave up before it had an answer.";
-    LOG_DROPPED: Counter "log_dropped_lines_total" [] "Log lines lost because standard error did not take them: its reader hangs, or its disk is full.";
+    HTTP_SECONDS: Histogram "http_request_duration_seconds" ["method", "route", "status"] "Duration of HTTP requests, by route template. Status 499: the client disconnected first.";
+    LOG_DROPPED: Counter "log_dropped_lines_total" [] "Log lines dropped because standard error was blocked or failed.";
     TASK_UP: Gauge "process_task_up" ["task"] "1 while a supervised task runs, 0 when it has ended.";
 }
 
