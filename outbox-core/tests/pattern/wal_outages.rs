@@ -296,7 +296,7 @@ async fn after_a_failover_the_relay_reads_the_wal_of_the_new_primary() {
     await_rows(&fixture.outbox.db, lagging, &["0"]).await;
     primary.kill().await.unwrap();
     standby.promote().await.unwrap();
-    proxy.lead_to(standby.port());
+    proxy.redirect(standby.port());
     fixture.await_cdc_active(true).await;
     fixture.assert_publishes().await;
     fixture.stop_and_assert_order().await;

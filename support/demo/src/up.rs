@@ -38,7 +38,7 @@ pub async fn up(once: bool, options: &Options) -> anyhow::Result<()> {
     let (faults, toggles) = Faults::new();
     let failures = tokio::select! {
         failures = place_orders(&stack, options.verbose) => failures?,
-        died = one_that_died(stack.services(), |service| faults.affects(service)) => bail!(died),
+        died = wait_for_unexpected_exit(stack.services(), |service| faults.affects(service)) => bail!(died),
         () = stop.signalled() => bail!("stopped before the orders completed"),
     };
     if !once {
