@@ -8,7 +8,7 @@ use sqlx::{PgPool, PgTransaction};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::database::begin_cancel_safe;
+use crate::database::with_db_timeout;
 use crate::wakeup::Wakeup;
 
 /// How long a transaction waits for the reconciler before it fails.
@@ -45,7 +45,7 @@ impl WriteBarrier {
         let mut epoch = self.epoch.subscribe();
         loop {
             let sql = begin_sql(epoch.borrow_and_update().as_deref(), writer);
-            match begin_cancel_safe(db, sql).await {
+            match with_db_timeout(db.begin_with(sqlx::AssertSqlSafe(sql))).await {
                 Err(sqlx::Error::Database(error)) if error.code().as_deref() == Some(NEW_EPOCH) => {
                     self.blocked.notify();
                     if timeout(RECONCILE_TIMEOUT, epoch.changed()).await.is_err() {

@@ -3,7 +3,7 @@
 use std::ops::{Deref, DerefMut};
 
 use serde::Serialize;
-use sqlx::{Connection, PgConnection, PgPool, PgTransaction};
+use sqlx::{PgConnection, PgPool, PgTransaction};
 use uuid::Uuid;
 
 use crate::barrier::{WriteBarrier, Writer};
@@ -199,8 +199,6 @@ pub enum AppendError {
     NoContext,
     #[error("the handler appended two events of one type and sequence")]
     DuplicateEvent,
-    #[error("a nested transaction did not begin, which has ended the outer one")]
-    TransactionEnded,
     #[error("the transaction failed")]
     Database(#[from] sqlx::Error),
 }
@@ -245,13 +243,7 @@ impl NewEvent {
     }
 }
 
-/// sqlx 0.9.0 rolls a transaction back if a nested one is cancelled while it begins. Each later statement would then commit alone.
-pub(crate) fn ensure_open(tx: &PgConnection) -> Result<(), AppendError> {
-    if tx.is_in_transaction() { Ok(()) } else { Err(AppendError::TransactionEnded) }
-}
-
 async fn insert(tx: &mut PgConnection, events: &[NewEvent]) -> Result<(), AppendError> {
-    ensure_open(tx)?;
     if events.is_empty() {
         // Fails if the caller has ignored a failed statement. COMMIT alone would roll back and report success.
         sqlx::query("SELECT").execute(tx).await?;

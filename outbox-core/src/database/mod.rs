@@ -37,11 +37,3 @@ pub fn interval(duration: Duration) -> PgInterval {
 pub(crate) fn column<'a, R, T>(rows: &'a [R], field: impl Fn(&'a R) -> T) -> Vec<T> {
     rows.iter().map(field).collect()
 }
-
-/// Begins a transaction with `sql`, in a task. If sqlx's own `begin` is cancelled, the connection returns to its pool with the
-/// transaction open, and the next user's statements are never committed.
-pub(crate) async fn begin_cancel_safe(db: &sqlx::PgPool, sql: String) -> sqlx::Result<sqlx::PgTransaction<'static>> {
-    let db = db.clone();
-    let task = tokio::spawn(async move { with_db_timeout(db.begin_with(sqlx::AssertSqlSafe(sql))).await });
-    task.await.unwrap_or(Err(sqlx::Error::WorkerCrashed))
-}

@@ -13,7 +13,7 @@ use super::check::{Check, ReconcileError, scan, while_connected};
 use super::checkpoint::Checkpoints;
 use super::stream::{last_published, retention_watermark};
 use crate::broker::BrokerError;
-use crate::database::{begin_cancel_safe, column, with_db_timeout};
+use crate::database::{column, with_db_timeout};
 use crate::event::{Envelope, WireMessage};
 use crate::incidents::{self, IncidentKind, LostRange};
 use crate::outbox::Outbox;
@@ -93,7 +93,7 @@ impl OutboxCheck {
         let events = messages.iter().filter_map(|message| Envelope::read(message).ok().zip(message.stream_sequence));
         let events: Vec<_> =
             events.filter(|(event, _)| event.source == self.source && is_storable(&event.payload)).collect();
-        let mut tx = begin_cancel_safe(&self.outbox.db, "BEGIN".to_owned()).await?;
+        let mut tx = self.outbox.db.begin().await?;
         let lost: Option<LostRange> = sqlx::query_as(BACKFILL)
             .bind(column(&events, |(e, _)| e.id))
             .bind(column(&events, |(e, _)| &e.aggregate.kind))

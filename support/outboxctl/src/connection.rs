@@ -65,10 +65,6 @@ pub fn connect(setting: &str, url: &str, who: &str) -> Result<Operator, StartErr
     // A query over all retained events takes minutes.
     let settings = ConnectionSettings::new(setting, url, "outboxctl")?
         .with([("statement_timeout", "15min"), ("work_mem", "64MB")]);
-    // A session keeps a little memory for each statement that it ran.
-    let pool = PgPoolOptions::new()
-        .max_connections(4)
-        .acquire_timeout(Duration::from_secs(5))
-        .max_lifetime(Duration::from_secs(300));
+    let pool = PgPoolOptions::new().max_connections(4).acquire_timeout(Duration::from_secs(5));
     Ok(Operator::new(settings.without_statement_cache().pool(pool), setting, who))
 }

@@ -40,8 +40,7 @@ pub struct AppState {
     pub reads: PgPool,
     /// Begins the transactions that change data and append events.
     pub outbox: Outbox,
-    /// Connections for background tasks. Begin their transactions with [`Outbox::with_pool`], because sqlx's own `begin` is not
-    /// cancel safe.
+    /// Connections for background tasks.
     pub background: PgPool,
     /// Runs writes to their end: see [`crate::http::run_detached`].
     pub tasks: WriteTasks,

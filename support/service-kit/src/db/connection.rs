@@ -73,9 +73,10 @@ impl ConnectionSettings {
         })
     }
 
-    /// If the URL is a file, keeps passing its current value to `apply`. The task cannot fail, and ends with the process.
+    /// If the URL is a file or names a certificate, keeps passing its current value to `apply`. The task cannot fail, and ends with the process.
     pub(crate) fn watch(self, apply: impl Fn(PgConnectOptions) + Send + 'static) {
-        if !self.url.starts_with("file:") {
+        // sqlx caches the certificates of each set of options.
+        if !self.url.starts_with("file:") && !self.url.contains("cert=") {
             return;
         }
         tokio::spawn(async move {

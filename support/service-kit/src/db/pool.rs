@@ -6,7 +6,7 @@ use clap::Args;
 use futures::FutureExt;
 use outbox_core::timeout_error;
 use sqlx::postgres::PgPoolOptions;
-use sqlx::{Connection, PgConnection, PgExecutor, PgPool, Row};
+use sqlx::{Connection, PgConnection, PgExecutor, PgPool};
 use tokio::time::timeout;
 
 use crate::db::connection::ConnectionSettings;
@@ -97,7 +97,7 @@ fn request_pool(connections: u32, settings: ConnectionSettings) -> PgPool {
             let is_fresh = usage.idle_for < CHECK_REQUESTS_AFTER;
             Box::pin(async move { Ok(is_fresh || with_ping_timeout(is_writable(connection)).await?) })
         })
-        .after_release(|connection, _| Box::pin(with_ping_timeout(has_no_transaction(connection))));
+        .after_release(|connection, _| Box::pin(with_ping_timeout(ping(connection))));
     settings.pool(pool)
 }
 
@@ -106,22 +106,20 @@ fn background_pool(connections: u32, settings: ConnectionSettings) -> PgPool {
     let pool = pool_options(connections)
         .before_acquire(|connection, usage| {
             let is_fresh = usage.idle_for < CHECK_BACKGROUND_AFTER;
-            Box::pin(with_ping_timeout(async move { Ok(is_fresh || connection.ping().await.map(|()| true)?) }))
+            Box::pin(with_ping_timeout(async move { Ok(is_fresh || ping(connection).await?) }))
         })
         .after_release(|connection, usage| {
             Box::pin(with_ping_timeout(async move {
                 // `flush` completes at once unless a response is outstanding, as after a timeout or a rollback.
-                let is_clean =
-                    matches!(connection.flush().now_or_never(), Some(Ok(()))) || has_no_transaction(connection).await?;
+                let is_clean = matches!(connection.flush().now_or_never(), Some(Ok(()))) || ping(connection).await?;
                 Ok(is_clean && (usage.age > NEW_CONNECTION_AGE || is_writable(connection).await?))
             }))
         });
     settings.pool(pool)
 }
 
-/// A transaction whose begin was cancelled may still be open, and would swallow the next statement.
-async fn has_no_transaction(connection: &mut PgConnection) -> Result<bool, sqlx::Error> {
-    sqlx::raw_sql("SELECT now() = statement_timestamp()").fetch_one(connection).await?.try_get(0)
+async fn ping(connection: &mut PgConnection) -> sqlx::Result<bool> {
+    connection.ping().await.map(|()| true)
 }
 
 async fn with_ping_timeout(request: impl Future<Output = Result<bool, sqlx::Error>>) -> Result<bool, sqlx::Error> {
