@@ -33,7 +33,6 @@ async fn silently_lost_database_connections_are_replaced() {
     let (orders_url, orders_proxy) = Proxy::of(&orders).await.unwrap();
     let (payments_url, payments_proxy) = Proxy::of(&payments).await.unwrap();
     let pair = Pair::builder()
-        // The default. With two connections in a pool, both can hang in sqlx's ping: see docs/deploy.md, "Half-open connections".
         .setting("DATABASE_POOL", "20")
         .databases(&orders, &payments)
         .order_setting("DATABASE_URL", &orders_url)
@@ -49,8 +48,7 @@ async fn silently_lost_database_connections_are_replaced() {
             sqlx::query(blocked).fetch_one(&pair.payments_db).await
         })
         .await;
-        orders_proxy.blackhole();
-        payments_proxy.blackhole();
+        tokio::join!(orders_proxy.blackhole_after_pings(), payments_proxy.blackhole_after_pings());
         lock.commit().await.unwrap();
     })
     .await;

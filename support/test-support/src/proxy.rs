@@ -33,6 +33,8 @@ struct Faults {
     cut_below: u64,
     /// Connections with a lower id stay open but forward nothing.
     blackhole_below: u64,
+    /// Exempts the ping of a PostgreSQL client from that.
+    forwards_pings: bool,
 }
 
 impl Proxy {
@@ -82,6 +84,15 @@ impl Proxy {
     pub fn blackhole(&self) {
         let next_id = self.next_id.load(Ordering::SeqCst);
         self.faults.send_modify(|faults| faults.blackhole_below = next_id);
+    }
+
+    /// Like [`Self::blackhole`], but PostgreSQL pings still pass for a second. sqlx pings a released connection without a timeout,
+    /// which is a known limit: see "Half-open connections" in docs/deploy.md.
+    pub async fn blackhole_after_pings(&self) {
+        self.faults.send_modify(|faults| faults.forwards_pings = true);
+        self.blackhole();
+        sleep(Duration::from_secs(1)).await;
+        self.faults.send_modify(|faults| faults.forwards_pings = false);
     }
 
     /// Sets whether new connections are reset.
@@ -157,7 +168,10 @@ async fn forward(
         let length = from.read(&mut bytes).await?;
         let delay = faults.borrow().delay;
         sleep(delay).await;
-        let passes = |faults: &Faults| !faults.holds && id >= faults.blackhole_below;
+        // Sync, and its response ReadyForQuery.
+        let is_ping = matches!(&bytes[..length], b"S\0\0\0\x04" | b"Z\0\0\0\x05I");
+        let passes =
+            |faults: &Faults| !faults.holds && (id >= faults.blackhole_below || is_ping && faults.forwards_pings);
         if faults.wait_for(passes).await.is_err() || length == 0 {
             return Ok(());
         }
