@@ -116,7 +116,7 @@ async fn a_stream_that_would_lose_events_is_refused_until_it_is_fixed() {
             "subject_delete_marker_ttl is set, must be unset",
         ),
     ];
-    join_all(misconfigured.map(async |(config, line)| {
+    join_all(misconfigured.into_iter().map(async |(config, line)| {
         let nats = Nats::start().await.unwrap();
         let jetstream = nats.jetstream().await.unwrap();
         jetstream.create_stream(config).await.unwrap();

@@ -101,7 +101,7 @@ impl ExternalHandler<Instruction> for Recorder {
         match event {
             Instruction::FailToApply => return Err(InstructedFailure.into()),
             Instruction::RejectWhenApplied => {
-                return Err(HandlerError::Reject("rejected while it was applied".into()));
+                return Err(HandlerError::Reject("rejected by the handler".into()));
             }
             Instruction::Panic => panic!("told to panic"),
             Instruction::CancelASavepoint => {
@@ -634,7 +634,7 @@ async fn a_rejected_event_is_a_dead_letter_at_once() {
     assert_eq!(inbox.effects(neighbour).await, [1]);
     let mut reasons: Vec<String> = inbox.dead_letters().await.into_iter().map(|(reason, _)| reason).collect();
     reasons.sort();
-    assert_eq!(reasons, ["rejected while it was applied", "rejected by the call"]);
+    assert_eq!(reasons, ["rejected by the call", "rejected by the handler"]);
 }
 
 #[tokio::test]

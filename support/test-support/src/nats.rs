@@ -143,7 +143,7 @@ impl Nats {
 
     /// Opens a JetStream connection.
     pub async fn jetstream(&self) -> anyhow::Result<jetstream::Context> {
-        Ok(jetstream::new(async_nats::connect(&self.url).await?))
+        Ok(jetstream::new(Box::pin(async_nats::connect(&self.url)).await?))
     }
 
     /// The server's URL.
