@@ -92,6 +92,8 @@ async fn two_services_share_a_database_with_schemas_and_row_level_security() {
     let [_, [orders, _]] = databases_of_a_role(&[("search_path", "shop")]).await;
     let db = PgPool::connect(&orders).await.unwrap();
     run(&db, "CREATE SCHEMA shop; CREATE SCHEMA billing").await;
+    // Once a role owns an outbox, only a URL can name the schema of another one.
+    outbox_core::migrate(&db).await.unwrap();
     let payments =
         format!("{orders}?options[search_path]=billing&options[statement_timeout]=17s&application_name=mine");
     let pair = Pair::builder().databases(&orders, &payments).start().await;
