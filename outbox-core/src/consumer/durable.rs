@@ -20,6 +20,15 @@ pub fn is_managed(durable: &Info) -> bool {
     durable.config.metadata.contains_key(MANAGED)
 }
 
+/// `None` for the beginning.
+pub fn start_time(durable: &Info) -> Option<OffsetDateTime> {
+    match durable.config.deliver_policy {
+        DeliverPolicy::ByStartTime { start_time } => Some(start_time),
+        DeliverPolicy::New => Some(durable.created),
+        _ => None,
+    }
+}
+
 /// Creates the durable if it is missing, and returns its settings.
 pub async fn ensure(
     db: &PgPool,

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use async_nats::jetstream::consumer::Info;
 use futures::TryStreamExt;
+use time::OffsetDateTime;
 
 use super::check::{Check, ReconcileError, clear_stale_failures, scan};
 use super::checkpoint::{Checkpoint, Checkpoints};
@@ -25,8 +26,10 @@ pub struct InboxCheck {
     outbox: Outbox,
     consumer: Consumer,
     checkpoints: Checkpoints,
-    /// The database epoch and the broker connection of the last pass.
-    seen: Option<(String, u64)>,
+    /// The database epoch and the broker connection of the last pass. Also the start of the durable, which skips messages if
+    /// its owner recreates it with a later one.
+    seen: Option<(String, u64, Option<OffsetDateTime>)>,
+    start_time: Option<OffsetDateTime>,
     /// Messages up to this one were delivered before that epoch or connection, so their acks prove nothing.
     unverified_up_to: u64,
     deliveries: u64,
@@ -44,7 +47,16 @@ impl InboxCheck {
             reader: subscription.durable,
             stream: subscription.stream.name,
         };
-        Self { outbox, consumer, checkpoints, seen: None, unverified_up_to: 0, deliveries: 0, stream_end: 0 }
+        Self {
+            outbox,
+            consumer,
+            checkpoints,
+            seen: None,
+            start_time: None,
+            unverified_up_to: 0,
+            deliveries: 0,
+            stream_end: 0,
+        }
     }
 
     /// Opens an incident if the stream has removed messages after the checkpoint that the inbox does not have.
@@ -52,7 +64,7 @@ impl InboxCheck {
         &self,
         checkpoint: Option<&Checkpoint>,
         last_removed: u64,
-        created: time::OffsetDateTime,
+        created: OffsetDateTime,
     ) -> sqlx::Result<()> {
         let Checkpoints { db, reader, stream, .. } = &self.checkpoints;
         let missed = sqlx::query_as(MISSED)
@@ -147,7 +159,6 @@ impl Check for InboxCheck {
     async fn run_once(&mut self, epoch: &str) -> Result<(), ReconcileError> {
         let broker = self.checkpoints.broker.clone();
         let connection = broker.connections();
-        let now = Some((epoch.to_owned(), connection));
         // Acks that are on their way must arrive before the ack floor is read.
         broker.flush().await;
         let durable = match self.consumer.subscription().info(&broker).await {
@@ -161,6 +172,11 @@ impl Check for InboxCheck {
             let parked = sqlx::query("SELECT FROM parked_events WHERE consumer = $1 LIMIT 1").bind(&durable.name);
             clear_stale_failures(&self.outbox, &self.consumer.event_components(), parked).await?;
         }
+        let now = Some((epoch.to_owned(), connection, durable::start_time(&durable)));
+        if self.seen != now {
+            let subscribed_at = with_db_timeout(self.consumer.subscription().start_time(&self.outbox.db)).await?;
+            self.start_time = subscribed_at.min(durable::start_time(&durable));
+        }
         let (checkpoint, stream) = self.checkpoints.last_valid().await?;
         let delivered = durable.delivered.stream_sequence;
         if delivered > stream.state.last_sequence {
@@ -169,8 +185,9 @@ impl Check for InboxCheck {
         let verified = checkpoint.as_ref().map_or(0, |checkpoint| checkpoint.sequence);
         let last_removed = stream.state.first_sequence.saturating_sub(1);
         let mut skipped = last_removed;
-        if self.starts_midway() && (self.seen != now || verified == 0) {
-            skipped = skipped.max(last_before_start(&broker, &durable, stream.state.last_sequence).await?);
+        if let Some(start) = self.start_time.filter(|_| self.seen != now || verified == 0) {
+            skipped =
+                skipped.max(last_before_start(&broker, &durable.stream_name, start, stream.state.last_sequence).await?);
         }
         // A subscription has not missed what was removed before its start.
         let is_new =

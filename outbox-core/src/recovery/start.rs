@@ -5,8 +5,8 @@
 
 use std::collections::HashMap;
 
-use async_nats::jetstream::consumer::{DeliverPolicy, Info};
 use futures::TryStreamExt;
+use time::OffsetDateTime;
 
 use super::check::{ReconcileError, scan};
 use super::checkpoint::Checkpoints;
@@ -17,17 +17,17 @@ use crate::event::Envelope;
 /// How many messages after the checkpoint are read, so that a slow event there delays no other aggregate.
 const MAX_LOOKAHEAD: u64 = 2_000;
 
-/// The last message before the start of `durable`, by a binary search up to `last`; 0 if the stream has none.
-pub(super) async fn last_before_start(broker: &Broker, durable: &Info, mut last: u64) -> Result<u64, BrokerError> {
-    let start = match durable.config.deliver_policy {
-        DeliverPolicy::ByStartTime { start_time } => start_time,
-        DeliverPolicy::New => durable.created,
-        _ => return Ok(0),
-    };
+/// The last message before `start`, by a binary search up to `last`; 0 if the stream has none.
+pub(super) async fn last_before_start(
+    broker: &Broker,
+    stream: &str,
+    start: OffsetDateTime,
+    mut last: u64,
+) -> Result<u64, BrokerError> {
     let mut found = 0;
     while found < last {
         let middle = found.midpoint(last) + 1;
-        match broker.next_message(&durable.stream_name, ">", middle).await? {
+        match broker.next_message(stream, ">", middle).await? {
             Some(message) if message.stored_at < start => found = message.sequence,
             _ => last = middle - 1,
         }

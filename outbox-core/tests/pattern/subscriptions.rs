@@ -161,6 +161,14 @@ async fn now_skips_the_history_and_nothing_later_even_if_the_durable_is_lost() {
     inbox.await_effects(&["3", "4"]).await;
     await_rows(&inbox.db, "SELECT kind FROM data_loss_incidents", &[]).await;
     running.stop().await;
+
+    // Another team recreates the durable, with a later start.
+    publish(&outbox, 1, [5]).await;
+    stream.delete_consumer("test-service").await.unwrap();
+    stream.create_consumer(Config { deliver_policy: DeliverPolicy::New, ..durable() }).await.unwrap();
+    let running = inbox.run(|_| ()).await;
+    inbox.await_effects(&["3", "4", "5"]).await;
+    running.stop().await;
 }
 
 #[tokio::test]
