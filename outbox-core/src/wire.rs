@@ -104,6 +104,13 @@ pub(crate) const fn is_event_type(text: &str) -> bool {
 }
 
 impl WireMessage {
+    /// Returns true if an outbox has sent this event again, and appended it before `time`. Only the first message has the
+    /// event's id as its own.
+    pub(crate) fn is_copy_from_before(&self, time: OffsetDateTime) -> bool {
+        self.headers.get(MESSAGE_ID).is_some_and(|id| Some(id) != self.headers.get(EVENT_ID))
+            && Envelope::read(self).is_ok_and(|event| event.appended_at().is_some_and(|at| at < time))
+    }
+
     /// Decides how [`Envelope::read`] reads the message, whatever its publisher wrote.
     pub(crate) fn set_ordered(&mut self, is_ordered: bool) {
         if is_ordered {

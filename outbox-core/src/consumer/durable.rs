@@ -16,6 +16,13 @@ use crate::subject;
 /// The metadata key of a durable that this library has created.
 const MANAGED: &str = "outbox-core.managed";
 
+/// What a pull needs to know.
+pub struct Durable {
+    pub config: Config,
+    /// The start of the subscription or of its durable, whichever is earlier.
+    pub start_time: Option<OffsetDateTime>,
+}
+
 pub fn is_managed(durable: &Info) -> bool {
     durable.config.metadata.contains_key(MANAGED)
 }
@@ -29,19 +36,20 @@ pub fn start_time(durable: &Info) -> Option<OffsetDateTime> {
     }
 }
 
-/// Creates the durable if it is missing, and returns its settings.
+/// Creates the durable if it is missing.
 pub async fn ensure(
     db: &PgPool,
     broker: &Broker,
     subscription: &Subscription,
     config: &ConsumerConfig,
-) -> Result<Config, BrokerError> {
+) -> Result<Durable, BrokerError> {
     let name = &subscription.durable;
     let misconfigured = |reason| {
         BrokerError::Misconfigured(format!("consumer {name} of stream {}: {reason}", subscription.stream.name))
     };
     let stream = broker.stream(&subscription.stream.name).await?;
     check_subscription(&stream, subscription).map_err(misconfigured)?;
+    let start = with_db_timeout(subscription.start_time(db)).await.map_err(BrokerError::request)?;
     let wanted = Config {
         durable_name: Some(name.clone()),
         filter_subject: subscription.filter.clone(),
@@ -64,7 +72,6 @@ pub async fn ensure(
         }
         Ok(found) => found,
         Err(error) if error.kind() == ConsumerInfoErrorKind::NotFound => {
-            let start = with_db_timeout(subscription.start_time(db)).await.map_err(BrokerError::request)?;
             let deliver_policy =
                 start.map_or(DeliverPolicy::All, |start_time| DeliverPolicy::ByStartTime { start_time });
             let created = stream.create_consumer_strict(Config { deliver_policy, ..wanted }).await;
@@ -76,7 +83,7 @@ pub async fn ensure(
     if found.config.ack_wait != config.ack_wait {
         tracing::info!(consumer = name, ack_wait = ?found.config.ack_wait, "the durable's ack_wait overrides CONSUMER_ACK_WAIT");
     }
-    Ok(found.config)
+    Ok(Durable { start_time: start.min(start_time(&found)), config: found.config })
 }
 
 /// The broker accepts both mistakes, and then delivers nothing or starts at once.

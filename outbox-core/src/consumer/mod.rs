@@ -195,25 +195,29 @@ impl Consumer {
     async fn fetch(
         &self,
         broker: &Broker,
-        durable: &jetstream::consumer::Config,
+        durable: &durable::Durable,
         window: &Arc<Semaphore>,
         tasks: &mut JoinSet<()>,
     ) -> Result<(), BrokerError> {
         let prefetch = self.processor.config.prefetch;
         drop(window.acquire().await);
-        let mut pull =
-            Pull::request(broker, self.subscription(), durable, window.available_permits().min(prefetch.div_ceil(2)))
-                .await?;
+        let mut pull = Pull::request(
+            broker,
+            self.subscription(),
+            &durable.config,
+            window.available_permits().min(prefetch.div_ceil(2)),
+        )
+        .await?;
         while let Some((message, handle)) = pull.next().await? {
-            // Somebody else's durable may have a wider filter.
-            if !self.subscription().matches(&message) {
+            if !self.subscription().matches(&message, durable.start_time) {
                 handle.ack().await.map_err(BrokerError::request)?;
                 continue;
             }
             crash_point!("consumer.after_fetch");
             let slots = prefetch.min(1 + message.payload.len() / BYTES_PER_SLOT);
             let permit = Arc::clone(window).acquire_many_owned(slots as u32).await;
-            let work = self.clone().acknowledge_after(self.processor.submit(message, None), handle, durable.ack_wait);
+            let work =
+                self.clone().acknowledge_after(self.processor.submit(message, None), handle, durable.config.ack_wait);
             tasks.spawn(async move {
                 work.await;
                 drop(permit);

@@ -119,8 +119,10 @@ impl Subscription {
         format!("consumer {} of {}", self.durable, self.stream.name)
     }
 
-    pub(crate) fn matches(&self, message: &WireMessage) -> bool {
+    /// Returns false outside the filter, and for an event from before `start_time` that was replayed or republished since.
+    pub(crate) fn matches(&self, message: &WireMessage, start_time: Option<OffsetDateTime>) -> bool {
         subject::covers(&self.filter, &message.subject)
+            && !start_time.is_some_and(|start| message.is_copy_from_before(start))
     }
 
     /// The first call stores what `Now` means, so that a durable that is created late, or again, skips nothing.

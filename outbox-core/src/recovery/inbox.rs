@@ -84,7 +84,7 @@ impl InboxCheck {
         let mut chunks = scan(broker, stream, first..=last);
         let mut events = 0;
         while let Some(mut messages) = chunks.try_next().await? {
-            messages.retain(|message| self.consumer.subscription().matches(message));
+            messages.retain(|message| self.consumer.subscription().matches(message, self.start_time));
             messages.iter_mut().for_each(|message| message.set_ordered(self.consumer.subscription().is_ordered));
             // Only acknowledged messages count as lost; the others may still be in flight.
             let mut lost = self.unknown_sequences(&messages).await?;

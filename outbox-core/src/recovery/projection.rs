@@ -54,7 +54,7 @@ impl Check for RebuildCheck {
                 ))
                 .await?;
             }
-            messages.retain(|message| subscription.matches(message));
+            messages.retain(|message| subscription.matches(message, None));
             consumer.deliver(&messages).await?;
             let query = sqlx::query(if last == end { FINISH } else { ADVANCE }).bind(id).bind(epoch).bind(last + 1);
             with_db_timeout(query.execute(db)).await?;

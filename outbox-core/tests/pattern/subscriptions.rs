@@ -156,6 +156,7 @@ async fn now_skips_the_history_and_nothing_later_even_if_the_durable_is_lost() {
     await_rows(&inbox.db, "SELECT sequence FROM stream_checkpoints", &["2"]).await;
     running.stop().await;
     stream.delete_consumer("test-service").await.unwrap();
+    test_support::things::replay(&outbox, 1, 1).await;
     publish(&outbox, 1, 3..=4).await;
     let running = inbox.run(|_| ()).await;
     inbox.await_effects(&["3", "4"]).await;
