@@ -86,11 +86,11 @@ pub async fn erase(
     }
     let messages = scan_headers(broker, &spec.name, |at, message| {
         let event = Envelope::read(message).ok()?;
-        (event.source == spec.source && event.aggregate == *aggregate).then_some((at, event.sequence))
+        (event.source == spec.source && event.aggregate == *aggregate).then_some((at, event.sequence, event.id))
     })
     .await?;
-    target.last_sequence = messages.iter().map(|(_, sequence)| *sequence).fold(outbox.try_get(0)?, i64::max);
-    let last_message = messages.last().map_or(0, |(at, _)| *at);
+    target.last_sequence = messages.iter().map(|(_, sequence, _)| *sequence).fold(outbox.try_get(0)?, i64::max);
+    let last_message = messages.last().map_or(0, |(at, ..)| *at);
     let unchecked = ensure_consumed(producer, services, broker, &spec.name, last_message).await?;
 
     let mut erased = Erased { messages: messages.len(), unchecked, ..Erased::default() };
@@ -100,14 +100,15 @@ pub async fn erase(
     if dry_run == DryRun::No && ids.len() + messages.len() > 0 {
         record(producer, &mut tx, "erase", ids.len(), json!({"target": target, "event_ids": ids})).await?;
         tx.commit().await?;
-        for (at, _) in messages {
+        for &(at, ..) in &messages {
             stream.delete_message(at).await.map_err(BrokerError::request)?;
         }
     } else {
         tx.rollback().await?;
     }
+    let ids: Vec<Uuid> = messages.iter().map(|(.., id)| *id).chain(ids).collect();
     for service in services {
-        erase_inbox(service, &target, &mut erased, dry_run).await.map_err(|error| service.context(error))?;
+        erase_inbox(service, &target, &ids, &mut erased, dry_run).await.map_err(|error| service.context(error))?;
     }
     Ok(erased)
 }
@@ -155,11 +156,13 @@ async fn checkpoint(service: &Operator, stream: &str, reader: &str) -> sqlx::Res
 async fn erase_inbox(
     service: &Operator,
     target: &Target<'_>,
+    ids: &[Uuid],
     erased: &mut Erased,
     dry_run: DryRun,
 ) -> sqlx::Result<()> {
     let mut tx = service.db.begin().await?;
     let skipped = target.query(SKIP_EVENTS).execute(&mut *tx).await?.rows_affected();
+    let skipped = skipped + target.query(SKIP_UNORDERED).bind(ids).execute(&mut *tx).await?.rows_affected();
     target.query(WAKE_SUCCESSOR).execute(&mut *tx).await?;
     let mut total = 0;
     for (sql, count) in [
@@ -216,10 +219,22 @@ const SKIP_EVENTS: &str = "
 UPDATE inbox_sequences SET erased_sequence = $4, last_sequence = greatest(last_sequence, $4), last_event_id = NULL, last_event_time = NULL
 WHERE (source, aggregate_type, aggregate_id) = ($1, $2, $3) AND erased_sequence < $4";
 
+const SKIP_UNORDERED: &str = "
+UPDATE inbox_sequences SET erased_sequence = 1, last_sequence = 1
+WHERE source = $1 AND aggregate_id = $3 AND aggregate_type IN (SELECT 'unordered:' || unnest($5::uuid[]))";
+
 const WAKE_SUCCESSOR: &str =
     concat!("UPDATE parked_events SET next_attempt_at = now() WHERE aggregate_sequence = $4 + 1 AND", of_aggregate!());
 
-const DELETE_TIMEOUTS: &str = "DELETE FROM inbox_timeouts WHERE headers ->> 'ce-aggregatetype' = $2 AND key = $3";
+/// A due timeout has its headers in one of the two queues.
+const DELETE_TIMEOUTS: &str = concat!(
+    "DELETE FROM inbox_timeouts WHERE key = $3 AND (headers ->> 'ce-aggregatetype' = $2 OR event_id IN (
+         SELECT event_id FROM parked_events WHERE",
+    of_aggregate!(),
+    "UNION SELECT event_id FROM dead_letters WHERE",
+    of_aggregate!(),
+    "))"
+);
 const DELETE_PARKED: &str = concat!("DELETE FROM parked_events WHERE aggregate_sequence <= $4 AND", of_aggregate!());
 
 const DELETE_DEAD_LETTERS: &str =

@@ -72,7 +72,7 @@ pub async fn republish(
                 let cause = if is_deleted {
                     "retention has deleted them"
                 } else {
-                    "they were duplicates, or a restore lost them"
+                    "they were duplicates or erased, or a restore lost them"
                 };
                 result
                     .unrepaired

@@ -130,6 +130,7 @@ async fn resolve_one(
                 ));
             }
             parking::set_last_sequence(tx, consumer, &event, event.sequence).await?;
+            sqlx::query("DELETE FROM inbox_timeouts WHERE event_id = $1").bind(event.id).execute(&mut *tx).await?;
             inbox::unpark(tx, consumer, &[&event]).await?;
             if event.sequence > last + 1 {
                 given_up.push((

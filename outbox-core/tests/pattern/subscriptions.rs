@@ -270,3 +270,28 @@ async fn a_projection_is_rebuilt_beside_new_events_unless_its_history_is_gone() 
     assert!(rebuild(DryRun::No).await.unwrap_err().to_string().contains("lacks event 2 of thing"));
     inbox.await_effects(&["1", "2", "3"]).await;
 }
+
+#[tokio::test]
+async fn a_rebuild_leaves_out_an_erased_aggregate() {
+    futures::future::join_all([true, false].into_iter().map(async |is_ordered| {
+        let (outbox, _, mut inbox) = with_history(Start::Beginning).await;
+        publish(&outbox, 2, [1]).await;
+        outbox_core::write_source(&outbox.db, &outbox.name).await.unwrap();
+        let unordered = Subscription::unordered(&outbox.name.name, &outbox.name.subjects(), "test-service");
+        inbox.subscription = if is_ordered { inbox.subscription } else { unordered }.projecting_to(&["effects"]);
+        let running = inbox.run(|_| ()).await;
+        await_rows(&inbox.db, "SELECT max(sequence) FROM stream_checkpoints", &["3"]).await;
+        running.stop().await;
+
+        let services = [&outbox.db, &inbox.db].map(|db| Operator::new(db.clone(), "DATABASE_URL", "test"));
+        let broker = outbox.stream().broker().clone();
+        let erased = outbox_core::AggregateId::new("thing", Uuid::from_u128(1));
+        admin::erase(&services[0], &services, &broker, &erased, DryRun::No).await.unwrap();
+        admin::rebuild(&services[1], &broker, "test-service", DryRun::No).await.unwrap();
+        publish(&outbox, 1, [3]).await;
+        let running = inbox.run(|_| ()).await;
+        await_rows(&inbox.db, "SELECT right(aggregate_id::text, 1) FROM effects ORDER BY 1", &["1", "2"]).await;
+        running.stop().await;
+    }))
+    .await;
+}

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use outbox_core::timeouts::{Dispatcher, cancel, schedule};
-use outbox_core::{Outbox, Outcome};
+use outbox_core::{Outbox, Outcome, admin};
 use serde_json::json;
 use test_support::things::{ThingHappened, WAIT_TIMEOUT, context};
 use test_support::{await_rows, eventually};
@@ -41,6 +41,18 @@ async fn only_a_committed_and_due_timeout_takes_effect_and_a_failing_one_holds_b
     .await;
     await_rows(&inbox.db, "SELECT aggregate_id FROM effects", &[&due.to_string()]).await;
     assert_eq!(inbox.consumer().deliver(&[message(failing, 1, "apply")]).await.unwrap(), [Outcome::Applied]);
+
+    let operator = admin::Operator::new(inbox.db.clone(), "DATABASE_URL", "test");
+    admin::resolve(
+        &operator,
+        admin::Queue::DeadLetters,
+        admin::Resolution::Discard,
+        &Default::default(),
+        admin::DryRun::No,
+    )
+    .await
+    .unwrap();
+    await_rows(&inbox.db, "SELECT key FROM inbox_timeouts", &[&replaced.to_string()]).await;
 }
 
 #[tokio::test]

@@ -35,6 +35,10 @@ impl EraseArgs {
         if erased.timeouts + erased.parked_events + erased.dead_letters > 0 {
             output.warning("Erased timeouts, parked events and dead letters never take effect.");
         }
+        if erased.outbox_events + erased.messages == 0 {
+            output
+                .warning("Outbox and stream have no event of this aggregate. Check its type with outboxctl show KEY.");
+        }
         for name in erased.unchecked {
             output.problem(format!("subscription {name} may have copies: run it again with that database as the peer"));
         }
