@@ -51,7 +51,7 @@ pub fn routes(state: &AppState, group_commit: bool) -> OpenApiRouter {
 /// Place an order.
 ///
 /// The order is `pending` until its payment is captured or declined. To repeat a request safely, send the same
-/// idempotency key: the service answers with the order that the first request placed. A key that came with another
+/// idempotency key: the service responds with the order that the first request placed. A key that came with another
 /// order is refused with 422.
 #[utoipa::path(
     post, path = "/orders", request_body = NewOrder,

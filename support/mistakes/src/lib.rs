@@ -58,7 +58,7 @@ pub enum Mistake {
     DeleteNever,
     /// Read another service's tables through CDC
     ReadTables,
-    /// Start one relay and forget it
+    /// Start a relay without a supervisor
     UnsupervisedRelay,
 }
 

@@ -45,7 +45,7 @@ pub struct BrokerStatus {
 
 impl BrokerStatus {
     fn unreachable() -> Self {
-        Self { errors: vec!["the broker does not answer".to_owned()], ..Self::default() }
+        Self { errors: vec!["the broker does not respond".to_owned()], ..Self::default() }
     }
 
     /// The consumers of the service's stream, and the service's own.

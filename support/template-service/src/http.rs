@@ -26,7 +26,7 @@ pub fn routes(state: &AppState) -> OpenApiRouter {
     OpenApiRouter::with_openapi(Api::openapi()).routes(routes!(show, create)).with_state(state.clone())
 }
 
-/// Create a parcel. The client chooses its id, so that it can repeat a request without an answer.
+/// Create a parcel. The client chooses its id, so that it can repeat a request without a response.
 #[utoipa::path(put, path = "/parcels/{id}", params(("id" = Uuid, Path)), responses(
     (status = CREATED, description = "The parcel is new."),
     (status = NO_CONTENT, description = "The parcel exists. Nothing changed."),

@@ -101,7 +101,7 @@ fn heading(newest: Option<Newest>, status: Option<&str>, timeline: &Timeline) ->
                     @if let Some(took) = took.filter(|_| matches!(status, "paid" | "declined")) { span.quiet { "after " (took) " ms " } }
                     a href={ "/timeline?of=" (id) } { "every step" }
                 }
-                _ => { b { "order-service does not answer, and the customer tries again" } }
+                _ => { b { "order-service does not respond, and the customer tries again" } }
             }
         }
     }

@@ -69,7 +69,7 @@ pub(super) async fn confirm(State(ui): State<Ui>, Query(change): Query<Change>, 
     let content = async {
         let operator = find_service(&ui, &change.filter.service).await?.named(who.trim());
         if change.repair.run(&operator, &ui.services, &ui.broker, &change.filter, DryRun::Yes).await?.count > shown {
-            let reason = "Nothing was changed: the data has changed since you saw it. Look again.";
+            let reason = "Nothing was changed: the data has changed since you saw it. Reload the page.";
             return confirmation(&ui, &change, Some(reason)).await;
         }
         let outcome = change.repair.run(&operator, &ui.services, &ui.broker, &change.filter, DryRun::No).await?;

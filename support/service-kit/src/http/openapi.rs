@@ -35,7 +35,7 @@ const COMMON_ERRORS: [(StatusCode, &str); 4] = [
     (StatusCode::UNAUTHORIZED, "The bearer token is missing or invalid."),
     (StatusCode::BAD_REQUEST, "The request is malformed, repeats a parameter, or has one that is not described."),
     (StatusCode::INTERNAL_SERVER_ERROR, "The service failed. Its log has the cause under the request's id."),
-    (StatusCode::SERVICE_UNAVAILABLE, "The service cannot answer now. Repeat the request later."),
+    (StatusCode::SERVICE_UNAVAILABLE, "The service cannot respond now. Repeat the request later."),
 ];
 
 const BODY_ERRORS: [(StatusCode, &str); 4] = [
