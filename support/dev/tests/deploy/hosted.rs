@@ -83,6 +83,7 @@ async fn every_nats_login_publishes_or_names_its_error() -> Result<()> {
         ("token", "NATS_TOKEN=file:./rotated", Some("authorization violation")),
         ("token", "NATS_USER=secret", None),
         ("password", "NATS_USER=me NATS_PASSWORD=secret", None),
+        ("password", "NATS_CONTEXT=./context", None),
         ("nkey", "NATS_NKEY=./seed", None),
         ("operator", "NATS_CREDS=./creds", None),
         ("operator", "NATS_JWT=file:./jwt NATS_SEED=file:./seed", None),

@@ -15,9 +15,12 @@ use crate::value::{duration, read_file, secret};
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Broker")]
 pub struct BrokerArgs {
-    /// NATS servers, separated by commas.
-    #[arg(long, env, global = true, hide_env_values = true, default_value = "nats://127.0.0.1:4222")]
-    nats_url: String,
+    /// NATS servers, separated by commas [default: nats://127.0.0.1:4222].
+    #[arg(long, env, global = true, hide_env_values = true)]
+    nats_url: Option<String>,
+    /// Name or file of a context of the nats CLI.
+    #[arg(long, env, global = true)]
+    nats_context: Option<String>,
     /// User name; a token if there is no password.
     #[arg(long, env, global = true, hide_env_values = true)]
     nats_user: Option<String>,
@@ -68,10 +71,11 @@ pub struct BrokerArgs {
 impl BrokerArgs {
     /// Refuses unsupported or conflicting settings, and unreadable files.
     pub fn check(&self) -> Result<(), StartError> {
-        for setting in ["NATS_CONTEXT", "NATS_SOCKS_PROXY"] {
-            if std::env::var_os(setting).is_some_and(|value| !value.is_empty()) {
-                return Err(StartError::setting(setting, "is not supported; unset it"));
-            }
+        if std::env::var_os("NATS_SOCKS_PROXY").is_some_and(|value| !value.is_empty()) {
+            return Err(StartError::setting("NATS_SOCKS_PROXY", "is not supported; unset it"));
+        }
+        if self.nats_context.is_some() {
+            return self.with_context()?.check();
         }
         for (setting, path) in
             [("NATS_CA", &self.nats_ca), ("NATS_CERT", &self.nats_cert), ("NATS_KEY", &self.nats_key)]
@@ -84,28 +88,70 @@ impl BrokerArgs {
     /// Connects in the background. Each attempt reads the credentials and certificates again.
     pub async fn connect(&self, service: &str) -> Result<Broker, StartError> {
         self.check()?;
-        let args = self.clone();
-        let mut options =
-            ConnectOptions::with_auth_callback(move |nonce| ready(args.credentials(&nonce).map_err(AuthError::new)))
-                .name(service)
-                .custom_inbox_prefix(self.nats_inbox_prefix.clone().unwrap_or(format!("_INBOX_{service}")))
-                .connection_timeout(self.nats_timeout);
-        if let Some(ca) = &self.nats_ca {
+        let args = self.with_context()?;
+        let this = self.clone();
+        let mut options = ConnectOptions::with_auth_callback(move |nonce| {
+            ready(this.with_context().and_then(|args| args.credentials(&nonce)).map_err(AuthError::new))
+        })
+        .name(service)
+        .custom_inbox_prefix(args.nats_inbox_prefix.clone().unwrap_or(format!("_INBOX_{service}")))
+        .connection_timeout(args.nats_timeout);
+        if let Some(ca) = &args.nats_ca {
             options = options.add_root_certificates(ca.into()).require_tls(true);
         }
-        if let (Some(cert), Some(key)) = (&self.nats_cert, &self.nats_key) {
+        if let (Some(cert), Some(key)) = (&args.nats_cert, &args.nats_key) {
             options = options.add_client_certificate(cert.into(), key.into()).require_tls(true);
         }
-        if self.nats_tlsfirst {
+        if args.nats_tlsfirst {
             options = options.tls_first();
         }
-        let broker = Broker::connect_with(&secret("NATS_URL", &self.nats_url)?, options).await?;
-        let domain = self.nats_js_domain.as_ref().map(|domain| format!("$JS.{domain}.API"));
-        Ok(broker.with_api_prefix(domain.as_deref().or(self.nats_js_api_prefix.as_deref()).unwrap_or("$JS.API")))
+        let broker = Broker::connect_with(&args.url()?, options).await?;
+        let domain = args.nats_js_domain.as_ref().map(|domain| format!("$JS.{domain}.API"));
+        Ok(broker.with_api_prefix(domain.as_deref().or(args.nats_js_api_prefix.as_deref()).unwrap_or("$JS.API")))
+    }
+
+    /// Takes each unset value from the context. A context has the same settings under other names.
+    fn with_context(&self) -> Result<Self, StartError> {
+        const SETTING: &str = "NATS_CONTEXT";
+        let mut args = self.clone();
+        let Some(name) = args.nats_context.take() else { return Ok(args) };
+        let home = std::env::var("HOME").unwrap_or_default();
+        let config = std::env::var("XDG_CONFIG_HOME").unwrap_or(format!("{home}/.config"));
+        let path = if name.contains('/') { name } else { format!("{config}/nats/context/{name}.json") };
+        let context: serde_json::Map<_, _> =
+            serde_json::from_str(&read_file(SETTING, &path)?).map_err(|error| StartError::setting(SETTING, error))?;
+        args.nats_tlsfirst |= context.get("tls_first").is_some_and(|value| value == true);
+        for (key, value) in &context {
+            let Some(value) = value.as_str().filter(|value| !value.is_empty()) else { continue };
+            let field = match key.as_str() {
+                "url" => &mut args.nats_url,
+                "user" => &mut args.nats_user,
+                "password" => &mut args.nats_password,
+                "token" => &mut args.nats_token,
+                "creds" => &mut args.nats_creds,
+                "nkey" => &mut args.nats_nkey,
+                "user_jwt" => &mut args.nats_jwt,
+                "user_seed" => &mut args.nats_seed,
+                "ca" => &mut args.nats_ca,
+                "cert" => &mut args.nats_cert,
+                "key" => &mut args.nats_key,
+                "jetstream_domain" => &mut args.nats_js_domain,
+                "jetstream_api_prefix" => &mut args.nats_js_api_prefix,
+                "inbox_prefix" => &mut args.nats_inbox_prefix,
+                "name" | "description" | "color_scheme" | "jetstream_event_prefix" => continue,
+                _ => return Err(StartError::setting(SETTING, format!("{key} is not supported"))),
+            };
+            field.get_or_insert(value.strip_prefix("~/").map_or(value.to_owned(), |path| format!("{home}/{path}")));
+        }
+        Ok(args)
+    }
+
+    fn url(&self) -> Result<String, StartError> {
+        secret("NATS_URL", self.nats_url.as_deref().unwrap_or("nats://127.0.0.1:4222"))
     }
 
     fn credentials(&self, nonce: &[u8]) -> Result<Auth, StartError> {
-        let mut auth = url_credentials(&secret("NATS_URL", &self.nats_url)?)?;
+        let mut auth = url_credentials(&self.url()?)?;
         let mut seed = None;
         for (setting, path) in [("NATS_CREDS", &self.nats_creds), ("NATS_NKEY", &self.nats_nkey)] {
             let Some(text) = optional_file(setting, path)? else { continue };
