@@ -53,7 +53,7 @@ impl ChargeIntents {
             SELECT (SELECT charge_key FROM charge_intents WHERE payment_id = $1 AND abandoned_at IS NULL) AS charge_key,
                    EXISTS (SELECT FROM charge_intents WHERE payment_id = $1 AND refunded_at IS NULL) AS "is_open!",
                    EXISTS (SELECT FROM charge_intents WHERE order_id = $2 AND abandoned_at IS NULL)
-                       OR EXISTS (SELECT FROM payments WHERE order_id = $2) AS "is_taken!"
+                       OR EXISTS (SELECT FROM payments WHERE order_id = $2 AND id <> $1) AS "is_taken!"
             "#,
             charge.payment_id,
             charge.order_id,

@@ -262,6 +262,18 @@ mod tests {
         assert_eq!(inbox.deliver(created.order_id, 1, &created).await.unwrap(), Outcome::Parked);
     }
 
+    /// Another instance completes the intent between two statements, and a restore then removes its inbox record.
+    #[tokio::test]
+    async fn an_events_own_payment_is_not_a_second_payment() {
+        let (db, inbox, created) = inbox().await;
+        inbox.deliver(created.order_id, 1, &created).await.unwrap();
+        let race = "TRUNCATE processed_events, inbox_sequences;
+                    CREATE FUNCTION skip() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';
+                    CREATE TRIGGER skip BEFORE INSERT ON charge_intents FOR EACH ROW EXECUTE FUNCTION skip()";
+        run(&db, race).await;
+        assert_eq!(inbox.deliver(created.order_id, 1, &created).await.unwrap(), Outcome::Parked);
+    }
+
     #[tokio::test]
     async fn the_charge_intent_commits_synchronously() {
         let (db, inbox, created) = inbox().await;
