@@ -30,10 +30,10 @@ pub struct NewService {
     #[arg(long, value_name = "EVENT", value_delimiter = ',', value_parser = event_type)]
     #[arg(required_unless_present = "consumes")]
     publishes: Vec<String>,
-    /// Where its subscriptions start: beginning, now or an RFC 3339 time
-    #[arg(long, default_value = "beginning", requires = "consumes")]
+    /// beginning (default), now or an RFC 3339 time
+    #[arg(long, default_value = "beginning", hide_default_value = true, requires = "consumes")]
     start: Start,
-    /// The name of its own stream [default: the plural of what its events are about]
+    /// Name of its own stream, such as shipments
     #[arg(long, value_parser = stream_name)]
     stream: Option<String>,
 }

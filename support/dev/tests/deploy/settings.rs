@@ -12,6 +12,7 @@ async fn the_reference_lists_every_setting() -> anyhow::Result<()> {
     page.truncate(page.find("\n## ").unwrap_or(page.len()));
     let mut seen = HashSet::new();
     for (name, arguments, marker) in [
+        // A setting is listed under the first program that has it.
         (TEMPLATE, &[][..], ""),
         ("outbox-relay", &[], ""),
         ("outboxctl", &["serve"], ""),
