@@ -105,9 +105,15 @@ async fn prepare(db: &PgPool) -> Result<Outbox, WalError> {
         return Err(WalError::IncompatiblePublication { name: outbox.publication, problem });
     }
     if let Some(statement) = outbox.create_publication.clone() {
-        with_db_timeout(sqlx::raw_sql(AssertSqlSafe(&*statement)).execute(db))
-            .await
-            .map_err(|source| WalError::NoPublication { statement, source })?;
+        with_db_timeout(sqlx::raw_sql(AssertSqlSafe(&*statement)).execute(db)).await.map_err(|source| match source
+            .as_database_error()
+            .and_then(|error| error.code())
+            .as_deref()
+        {
+            // Another relay has just created it.
+            Some("42710" | "23505") => WalError::Taken,
+            _ => WalError::NoPublication { statement, source },
+        })?;
         tracing::info!(name = outbox.publication, "created the publication");
     }
     Ok(outbox)
