@@ -9,7 +9,7 @@ use tokio::time::timeout;
 
 use crate::database::DbErrorClass;
 use crate::event::Envelope;
-use crate::outbox::Transaction;
+use crate::outbox::{Transaction, ensure_open};
 
 /// An event that takes longer in a shared transaction gets one of its own.
 const SHARED_TIMEOUT: Duration = Duration::from_secs(1);
@@ -46,6 +46,7 @@ pub trait Handler<E: Sync>: Send + Sync + 'static {
         async move {
             for event in events {
                 timeout(SHARED_TIMEOUT, self.handle(tx.with_context(&event.envelope.context), event)).await??;
+                ensure_open(tx)?;
             }
             Ok(())
         }
@@ -79,6 +80,7 @@ pub trait ExternalHandler<E: Sync>: Send + Sync + 'static {
         async move {
             for (event, output) in events {
                 timeout(SHARED_TIMEOUT, self.handle(tx.with_context(&event.envelope.context), event, output)).await??;
+                ensure_open(tx)?;
             }
             Ok(())
         }

@@ -3,7 +3,7 @@
 use std::ops::{Deref, DerefMut};
 
 use serde::Serialize;
-use sqlx::{PgConnection, PgPool, PgTransaction};
+use sqlx::{Connection, PgConnection, PgPool, PgTransaction};
 use uuid::Uuid;
 
 use crate::barrier::{WriteBarrier, Writer};
@@ -199,6 +199,8 @@ pub enum AppendError {
     NoContext,
     #[error("the handler appended two events of one type and sequence")]
     DuplicateEvent,
+    #[error("a nested transaction did not begin, which has ended the outer one")]
+    TransactionEnded,
     #[error("the transaction failed")]
     Database(#[from] sqlx::Error),
 }
@@ -243,7 +245,14 @@ impl NewEvent {
     }
 }
 
+/// If a nested `begin` is cancelled, sqlx 0.9 rolls back twice, which ends the outer transaction. Each later statement would then
+/// commit alone, and `commit` would report success.
+pub(crate) fn ensure_open(tx: &PgConnection) -> Result<(), AppendError> {
+    if tx.is_in_transaction() { Ok(()) } else { Err(AppendError::TransactionEnded) }
+}
+
 async fn insert(tx: &mut PgConnection, events: &[NewEvent]) -> Result<(), AppendError> {
+    ensure_open(tx)?;
     if events.is_empty() {
         // Fails if the caller has ignored a failed statement. COMMIT alone would roll back and report success.
         sqlx::query("SELECT").execute(tx).await?;

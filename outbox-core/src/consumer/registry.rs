@@ -15,7 +15,7 @@ use super::breaker::{CircuitBreaker, Lane};
 use crate::config::{ConfigError, ensure};
 use crate::event::{DomainEvent, Envelope};
 use crate::handler::{ExternalHandler, Handler, HandlerError, Received};
-use crate::outbox::Transaction;
+use crate::outbox::{Transaction, ensure_open};
 use crate::wire::UNORDERED_PREFIX;
 
 /// The handlers of one subscription.
@@ -178,7 +178,7 @@ impl<E: DomainEvent + DeserializeOwned + Send + Sync + 'static, H: ExternalHandl
                 }
                 events => self.0.handle_batch(tx, events).await?,
             }
-            Ok(())
+            Ok(ensure_open(tx)?)
         })
     }
 }

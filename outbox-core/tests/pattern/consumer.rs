@@ -476,21 +476,19 @@ async fn an_unreadable_event_that_an_operator_has_discarded_stays_discarded() {
 /// The client reports a successful commit all the same.
 #[tokio::test]
 async fn an_event_whose_handler_has_aborted_the_transaction_is_not_lost() {
-    let inbox = Inbox::new().await;
-    let consumer = inbox.consumer_with(|config| config.max_attempts = 2);
-    let id = Uuid::now_v7();
-    assert_eq!(consumer.deliver(&[message(id, 1, "ignore_failed_statement")]).await.unwrap(), [Parked]);
-    eventually(WAIT_TIMEOUT, "it is a dead letter", async || {
-        consumer.deliver_parked().await.unwrap();
-        let dead = inbox.dead_letters().await;
-        if dead.is_empty() { Err(inbox.parked(id).await) } else { Ok(()) }
-    })
-    .await;
-    assert_eq!(inbox.effects(id).await, [0; 0]);
-
-    // Before sqlx 0.9.1, this ended the outer transaction.
-    assert_eq!(consumer.deliver(&[message(Uuid::now_v7(), 1, "cancel_a_savepoint")]).await.unwrap(), [Applied]);
-    inbox.await_effects(&["1"]).await;
+    for instruction in ["ignore_failed_statement", "cancel_a_savepoint"] {
+        let inbox = Inbox::new().await;
+        let consumer = inbox.consumer_with(|config| config.max_attempts = 2);
+        let id = Uuid::now_v7();
+        assert_eq!(consumer.deliver(&[message(id, 1, instruction)]).await.unwrap(), [Parked], "{instruction}");
+        eventually(WAIT_TIMEOUT, "it is a dead letter", async || {
+            consumer.deliver_parked().await.unwrap();
+            let dead = inbox.dead_letters().await;
+            if dead.is_empty() { Err((instruction, inbox.parked(id).await)) } else { Ok(()) }
+        })
+        .await;
+        assert_eq!(inbox.effects(id).await, [0; 0]);
+    }
 }
 
 #[tokio::test]
