@@ -88,7 +88,8 @@ async fn read<T: DeserializeOwned>(request: RequestBuilder) -> anyhow::Result<T>
 }
 
 async fn parse<T: DeserializeOwned>(response: Response) -> anyhow::Result<T> {
-    let (status, url) = (response.status(), response.url().clone());
+    let status = response.status();
+    let url = response.url().clone();
     let body = response.text().await?;
     ensure!(status.is_success(), "{url} responds {status}: {body}");
     Ok(serde_json::from_str(&body)?)

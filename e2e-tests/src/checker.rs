@@ -250,7 +250,8 @@ async fn check_inbox(
         .bind(name)
         .fetch_all(consumer)
         .await?;
-    let (appended, processed) = (BTreeSet::from_iter(appended), BTreeSet::from_iter(processed));
+    let appended = BTreeSet::from_iter(appended);
+    let processed = BTreeSet::from_iter(processed);
     findings.extend(appended.difference(&processed).map(|id| format!("{name}: event {id} took no effect")));
     findings.extend(
         processed.difference(&appended).map(|id| format!("{name}: event {id} was applied but is not in the outbox")),

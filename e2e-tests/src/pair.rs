@@ -136,8 +136,9 @@ impl Pair {
         counts
     }
 
-    async fn check_over_http(&self, order: Uuid) -> anyhow::Result<()> {
-        let (order, payment) = (self.api.order(order).await?, self.api.payment_of(order).await?);
+    async fn check_over_http(&self, id: Uuid) -> anyhow::Result<()> {
+        let order = self.api.order(id).await?;
+        let payment = self.api.payment_of(id).await?;
         let is_final = is_final_state(&order.status, payment.as_ref().map(|payment| &*payment.status));
         let amount_matches = payment.as_ref().is_none_or(|payment| payment.amount == order.total);
         ensure!(is_final && amount_matches, "clients see {order:?} with {payment:?}");

@@ -17,7 +17,9 @@ const ADDED_LABELS: [&str; 4] = ["job", "instance", "service", "le"];
 fn words(expression: &str) -> Vec<(&str, bool)> {
     let mut words = Vec::new();
     let is_word = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | ':' | '$');
-    let (mut in_braces, mut in_quotes, mut in_labels) = (false, false, false);
+    let mut in_braces = false;
+    let mut in_quotes = false;
+    let mut in_labels = false;
     let mut rest = expression;
     while let Some(c) = rest.chars().next() {
         let length = rest.find(|c| !is_word(c)).unwrap_or(rest.len());
@@ -140,7 +142,8 @@ fn every_alert_has_a_severity_a_summary_and_a_runbook_section() {
 
 #[test]
 fn every_panel_that_the_runbook_names_is_on_the_dashboard() {
-    let (runbook, dashboard) = (read("docs/runbook.md"), read("deploy/grafana/dashboard.json"));
+    let runbook = read("docs/runbook.md");
+    let dashboard = read("deploy/grafana/dashboard.json");
     let quoted: Vec<&str> =
         runbook.split('"').skip(1).step_by(2).filter(|text| text.starts_with(char::is_uppercase)).collect();
     assert!(quoted.len() > 5, "{quoted:?}");

@@ -27,7 +27,8 @@ async fn dev_once_shows_results_in_80_columns_even_if_a_port_is_taken() -> anyho
 
     let output = dev().await.arg("--once").output()?;
 
-    let (results, progress) = (String::from_utf8(output.stdout)?, String::from_utf8(output.stderr)?);
+    let results = String::from_utf8(output.stdout)?;
+    let progress = String::from_utf8(output.stderr)?;
     assert!(output.status.success(), "{results}{progress}");
     assert!(progress.contains("port 8080 is taken: order-service uses "), "{progress}");
     for end in ["✓ paid", "✓ declined", "✓ refunded"] {
@@ -49,7 +50,8 @@ async fn dev_once_shows_results_in_80_columns_even_if_a_port_is_taken() -> anyho
 async fn dev_mistakes_shows_a_mistake_order_by_order_in_80_columns() -> anyhow::Result<()> {
     let output = dev().await.args(["mistakes", "publish-first"]).output()?;
 
-    let (results, progress) = (String::from_utf8(output.stdout)?, String::from_utf8(output.stderr)?);
+    let results = String::from_utf8(output.stdout)?;
+    let progress = String::from_utf8(output.stderr)?;
     assert!(output.status.success(), "{results}{progress}");
     let wrong: Vec<&str> = results.lines().filter(|line| line.ends_with("never committed")).collect();
     assert!(wrong.len() == 3 && wrong[1].starts_with("  order 3 "), "a summary and two orders:\n{results}");
@@ -106,7 +108,8 @@ async fn dev_runs_until_a_signal_and_leaves_nothing_behind() -> anyhow::Result<(
 #[ignore = "long drill"]
 async fn a_second_dev_uses_ports_and_logs_of_its_own_and_says_so() -> anyhow::Result<()> {
     let _guard = PORTS.lock().await;
-    let (first, second) = (Running::start().await?, Running::start().await?);
+    let first = Running::start().await?;
+    let second = Running::start().await?;
     assert!(second.addresses().iter().all(|address| !first.addresses().contains(address)), "{}", second.shown);
     assert!(second.shown.contains("port 8080 is taken: order-service uses "), "{}", second.shown);
     let orders = second.addresses()[1].clone();

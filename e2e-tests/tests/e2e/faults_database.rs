@@ -206,11 +206,13 @@ impl CommitCutter {
         let server = ("127.0.0.1", url.port().expect("the URL names a port"));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         url.set_port(Some(listener.local_addr().unwrap().port())).unwrap();
-        let (is_enabled, commits) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+        let is_enabled = Arc::new(AtomicBool::new(false));
+        let commits = Arc::new(AtomicUsize::new(0));
         let proxy = Self { is_enabled: Arc::clone(&is_enabled), commits: Arc::clone(&commits) };
         tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
-                let (is_enabled, commits) = (Arc::clone(&is_enabled), Arc::clone(&commits));
+                let is_enabled = Arc::clone(&is_enabled);
+                let commits = Arc::clone(&commits);
                 tokio::spawn(
                     async move { forward(client, TcpStream::connect(server).await?, &is_enabled, &commits).await },
                 );
@@ -226,7 +228,8 @@ async fn forward(
     is_enabled: &AtomicBool,
     commits: &AtomicUsize,
 ) -> std::io::Result<()> {
-    let (mut request, mut response) = (vec![0; 16 * 1024], vec![0; 16 * 1024]);
+    let mut request = vec![0; 16 * 1024];
+    let mut response = vec![0; 16 * 1024];
     loop {
         tokio::select! {
             length = client.read(&mut request) => {

@@ -252,7 +252,8 @@ async fn no_damaged_body_makes_the_service_fail() {
     for _ in 0..500 {
         let mut body = order_of(Uuid::new_v4()).to_string().into_bytes();
         for _ in 0..random.usize(1..4) {
-            let (index, byte) = (random.usize(..body.len()), random.u8(..));
+            let index = random.usize(..body.len());
+            let byte = random.u8(..);
             match random.u8(..4) {
                 0 => body[index] = byte,
                 1 => body.insert(index, byte),

@@ -170,7 +170,8 @@ async fn a_key_is_one_to_255_visible_characters_sent_once() {
         assert_eq!(response.status, 400, "{keys:?} returned {response:?}");
         response.problem(400);
     };
-    let (long, longer) = ("k".repeat(256), "k".repeat(300));
+    let long = "k".repeat(256);
+    let longer = "k".repeat(300);
     for key in [&b""[..], b"two words", b"tab\tbed", b"caf\xc3\xa9", b"\xff\xfe", long.as_bytes(), longer.as_bytes()] {
         refuse(&[key]).await;
     }

@@ -100,7 +100,8 @@ async fn an_unknown_path_or_id_is_not_found() {
 async fn an_unsupported_method_is_refused_with_the_allowed_ones() {
     let orders = SharedService::order_service().await;
     let id = Uuid::new_v4();
-    let (order, cancel) = (format!("/orders/{id}"), format!("/orders/{id}/cancel"));
+    let order = format!("/orders/{id}");
+    let cancel = format!("/orders/{id}/cancel");
     for (path, allowed) in [("/orders", "GET,HEAD,POST"), (&order, "GET,HEAD"), (&cancel, "POST")] {
         for method in ["GET", "POST", "PUT", "PATCH", "DELETE", "OPTIONS", "PURGE"] {
             if allowed.contains(method) {
@@ -163,7 +164,8 @@ async fn every_event_carries_its_requests_correlation_id_and_trace() {
 #[tokio::test]
 async fn orders_are_listed_newest_first_and_by_customer_and_status() {
     let orders = SharedService::order_service().await;
-    let (customer, other) = (Uuid::new_v4(), Uuid::new_v4());
+    let customer = Uuid::new_v4();
+    let other = Uuid::new_v4();
     let mut placed = Vec::new();
     for _ in 0..3 {
         placed.push(orders.place(&order_of(customer)).await);
@@ -354,7 +356,8 @@ async fn the_state_of_its_payment_decides_if_an_order_can_be_cancelled() {
     let cancel = async |id: Uuid| {
         send(test_support::http_client().post(pair.orders[0].url(&format!("/orders/{id}/cancel")))).await
     };
-    let (paid, declined) = (pair.place(12500, "EUR").await, pair.place(12513, "EUR").await);
+    let paid = pair.place(12500, "EUR").await;
+    let declined = pair.place(12513, "EUR").await;
     pair.await_status(declined.id, "declined").await;
     cancel(declined.id).await.problem(409);
     let after = pair.order(declined.id).await;
@@ -391,7 +394,8 @@ async fn half_a_request_writes_nothing_and_delays_no_other_client() {
 async fn a_request_without_a_waiting_client_is_written_at_most_once() {
     let orders = SharedService::order_service().await;
     for n in 0..20 {
-        let (customer, key) = (Uuid::new_v4(), Uuid::new_v4().to_string());
+        let customer = Uuid::new_v4();
+        let key = Uuid::new_v4().to_string();
         let body = order_of(customer).to_string();
         let mut stream = connect(orders.service()).await;
         stream.write_all(&raw_post(body.as_bytes(), &format!("idempotency-key: {key}\r\n"))).await.unwrap();

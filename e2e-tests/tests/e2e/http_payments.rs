@@ -36,7 +36,8 @@ async fn payment_of(pair: &Pair, order: Uuid) -> Value {
 #[tokio::test]
 async fn a_payment_is_found_by_its_id_and_by_its_order_in_each_of_its_states() {
     let pair = Pair::start().await;
-    let (order, declined) = (pair.place(12500, "EUR").await, pair.place(12513, "CHF").await);
+    let order = pair.place(12500, "EUR").await;
+    let declined = pair.place(12513, "CHF").await;
 
     pair.await_status(order.id, "paid").await;
     let payment = payment_of(&pair, order.id).await;
@@ -77,7 +78,8 @@ async fn an_unknown_payment_is_not_found() {
 async fn a_payment_query_needs_exactly_one_valid_order_id() {
     let payments = SharedService::payment_service().await;
     let id = Uuid::new_v4();
-    let (twice, more) = (format!("?order_id={id}&order_id={id}"), format!("?order_id={id}&status=captured"));
+    let twice = format!("?order_id={id}&order_id={id}");
+    let more = format!("?order_id={id}&status=captured");
     let one = format!("/{id}?status=captured");
     let wrong =
         ["", "?", "?order=1", "?order_id=", "?order_id=1", "?order_id=%00", "?order_id=%ff", &twice, &more, &one];

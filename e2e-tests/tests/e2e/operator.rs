@@ -182,7 +182,8 @@ async fn colours_are_for_people_at_a_terminal_only() {
     let aggregate = Uuid::now_v7();
     outbox.append(aggregate, 1).await;
     fail(&outbox, aggregate, 1).await;
-    let (list, json) = (["list", "--state", "failed"], ["list", "--json"]);
+    let list = ["list", "--state", "failed"];
+    let json = ["list", "--json"];
     let colored = run_at_a_terminal(&ctl, &list).await;
     assert!(colored.lines().any(|line| line.starts_with("\u{1b}[31m") && line.contains("failed")), "{colored:?}");
     for plain in [run_at_a_terminal(&ctl, &json).await, ctl.run(&list).await.out, ctl.run(&json).await.out] {

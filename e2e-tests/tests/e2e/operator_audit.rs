@@ -20,7 +20,8 @@ use test_support::things::{Outbox, drain, messages};
 #[tokio::test]
 async fn an_audit_of_a_healthy_pair_finds_nothing_under_load() {
     let pair = Pair::start().await;
-    let (orders, payments) = (Ctl::of_orders(&pair), Ctl::of_payments(&pair));
+    let orders = Ctl::of_orders(&pair);
+    let payments = Ctl::of_payments(&pair);
     let load = join_all((0..60).map(async |n| {
         // The orders arrive at a steady pace.
         tokio::time::sleep(Duration::from_millis(n * 25)).await;
@@ -75,7 +76,8 @@ async fn an_audit_finds_each_kind_of_damage() {
                   VALUES ($1, gen_random_uuid(), 'pending', 100, 'EUR', 1)";
     run(db, insert, without_event).await;
 
-    let (phantom, phantom_event) = (Uuid::now_v7(), Uuid::now_v7());
+    let phantom = Uuid::now_v7();
+    let phantom_event = Uuid::now_v7();
     let event = "WITH event AS (
                      INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type,
                                                 event_version, payload, headers)
@@ -143,7 +145,8 @@ async fn an_audit_finds_each_kind_of_damage() {
 async fn an_audit_ends_in_time_on_a_large_stream_or_a_silent_broker() {
     const EVENTS: i64 = 50_000;
     let nats = Nats::start().await.unwrap();
-    let (outbox, other) = (Outbox::on(&nats).await, Outbox::on(&nats).await);
+    let outbox = Outbox::on(&nats).await;
+    let other = Outbox::on(&nats).await;
     for outbox in [&outbox, &other] {
         write_source(&outbox.db, &outbox.name).await.unwrap();
     }

@@ -113,7 +113,8 @@ async fn an_audit_refuses_two_addresses_of_one_service() {
 
 #[tokio::test]
 async fn an_audit_claims_only_what_it_compared() {
-    let (empty, other) = (Outbox::new().await, Outbox::new().await);
+    let empty = Outbox::new().await;
+    let other = Outbox::new().await;
     let peer = Ctl::of(&other).await.url();
     let output = Ctl::of(&empty).await.with_peer(&peer).run(&["audit"]).await;
     assert!(output.code == 0 && output.out.contains("Nothing was compared"), "{output:?}");

@@ -122,7 +122,9 @@ async fn dead_letters_are_resolved_in_order_and_malformed_ones_only_discarded() 
     let jetstream = pair.nats.jetstream().await.unwrap();
     jetstream.publish("orders.Rubbish", "\u{0}\u{1}not an event".into()).await.unwrap().await.unwrap();
     // The second event outlasts its gap deadline. Both have an unknown version.
-    let (order, first, second) = (Uuid::now_v7(), Uuid::now_v7(), Uuid::now_v7());
+    let order = Uuid::now_v7();
+    let first = Uuid::now_v7();
+    let second = Uuid::now_v7();
     publish_order_event(&pair, second, order, 2, "9").await;
     await_dead_letters(&pair, 2).await;
     publish_order_event(&pair, first, order, 1, "9").await;
@@ -157,7 +159,9 @@ async fn dead_letters_are_resolved_in_order_and_malformed_ones_only_discarded() 
 async fn a_dead_letter_behind_missing_events_is_discarded_with_them() {
     let pair = Pair::builder().payment_setting("CONSUMER_GAP_DEADLINE", "1s").start().await;
     let ctl = Ctl::of_payments(&pair);
-    let (order, late, successor) = (Uuid::now_v7(), Uuid::now_v7(), Uuid::now_v7());
+    let order = Uuid::now_v7();
+    let late = Uuid::now_v7();
+    let successor = Uuid::now_v7();
     publish_order_event(&pair, late, order, 3, "1").await;
     await_dead_letters(&pair, 1).await;
     publish_order_event(&pair, successor, order, 4, "1").await;

@@ -18,7 +18,8 @@ const MALFORMED_COUNT: usize = 300;
 
 /// The creation of an order that does not exist.
 fn order_created() -> WireMessage {
-    let (event, order) = (Uuid::now_v7().to_string(), Uuid::now_v7());
+    let event = Uuid::now_v7().to_string();
+    let order = Uuid::now_v7();
     let headers = [
         ("Nats-Msg-Id", event.as_str()),
         ("ce-aggregatetype", "order"),

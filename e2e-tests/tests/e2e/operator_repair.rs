@@ -17,7 +17,8 @@ use test_support::things::{Outbox, drain};
 async fn a_requeued_head_lets_its_successors_flow_in_order() {
     let outbox = Outbox::new().await;
     let ctl = Ctl::of(&outbox).await;
-    let (broken, other) = (Uuid::now_v7(), Uuid::now_v7());
+    let broken = Uuid::now_v7();
+    let other = Uuid::now_v7();
     for sequence in 1..=4 {
         outbox.append(broken, sequence).await;
     }
@@ -50,7 +51,8 @@ async fn requeue_takes_events_by_id_and_type_and_says_which_it_cannot() {
     let outbox = Outbox::new().await;
     let ctl = Ctl::of(&outbox).await;
     let aggregate = Uuid::now_v7();
-    let (first, second) = (outbox.append(aggregate, 1).await, outbox.append(aggregate, 2).await);
+    let first = outbox.append(aggregate, 1).await;
+    let second = outbox.append(aggregate, 2).await;
     fail(&outbox, aggregate, 1).await;
     fail(&outbox, aggregate, 2).await;
     // An event behind another failed one stays blocked, and is requeued all the same.
@@ -98,7 +100,8 @@ async fn two_operators_requeue_each_event_once_while_relays_run() {
 async fn a_dead_workers_leases_are_released_while_relays_run() {
     let outbox = Outbox::new().await;
     let ctl = Ctl::of(&outbox).await;
-    let (held, free) = (Uuid::now_v7(), Uuid::now_v7());
+    let held = Uuid::now_v7();
+    let free = Uuid::now_v7();
     for aggregate in [held, free] {
         outbox.append(aggregate, 1).await;
         outbox.append(aggregate, 2).await;

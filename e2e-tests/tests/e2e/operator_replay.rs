@@ -97,7 +97,8 @@ async fn a_replay_that_was_stopped_can_be_resumed() {
     let stopped = capture(child.wait_with_output().await.unwrap());
     assert_eq!(stopped.code, 1, "{stopped:?}");
     let replayed = stopped.json()["result"]["replayed"].clone();
-    let (sent, last) = (replayed["sent"].as_i64().unwrap(), replayed["last"].as_str().unwrap().to_owned());
+    let sent = replayed["sent"].as_i64().unwrap();
+    let last = replayed["last"].as_str().unwrap().to_owned();
     assert!((10..60).contains(&sent), "{replayed}");
     let (_, _, recorded, has_ended, details) = ctl.actions().await.pop().unwrap();
     assert_eq!(

@@ -28,7 +28,8 @@ impl LoggingService {
     async fn start(output: impl Into<Stdio>) -> Self {
         let database = Postgres::shared().await.unwrap().create_database("loud").await.unwrap();
         let address = || format!("127.0.0.1:{}", free_port());
-        let (http, admin) = (address(), address());
+        let http = address();
+        let admin = address();
         let mut command = Command::new(program("order-service").await.unwrap());
         command.env("DATABASE_URL", database).env("NATS_URL", "nats://127.0.0.1:1").env("RUST_LOG", "trace");
         command.env("HTTP_ADDR", &http).env("ADMIN_ADDR", &admin);

@@ -37,7 +37,8 @@ async fn run(name: &str, arguments: &[&str], settings: &[(&str, &str)]) -> Outpu
 /// Runs a program that is to refuse these settings, and returns its only line.
 async fn startup_error(name: &str, settings: &[(&str, &str)]) -> String {
     let output = run(name, &[], settings).await;
-    let (stdout, error) = (text(&output.stdout), text(&output.stderr));
+    let stdout = text(&output.stdout);
+    let error = text(&output.stderr);
     assert_eq!(output.status.code(), Some(2), "{name} {settings:?}: {stdout}{error}");
     assert_eq!((stdout.as_str(), error.lines().count()), ("", 1), "{name} {settings:?}: {stdout}{error}");
     for word in ["panicked", "secret", "Error {", "src/", "RUST_BACKTRACE"] {
@@ -151,7 +152,8 @@ async fn a_port_that_is_taken_is_one_line_that_names_the_setting() {
             if (name, variable) == ("outbox-relay", "HTTP_ADDR") {
                 continue;
             }
-            let (http, admin) = (format!("127.0.0.1:{}", free_port()), format!("127.0.0.1:{}", free_port()));
+            let http = format!("127.0.0.1:{}", free_port());
+            let admin = format!("127.0.0.1:{}", free_port());
             let addresses = [("HTTP_ADDR", &*http), ("ADMIN_ADDR", &*admin), (variable, &taken)];
             // The log may report that the broker cannot be reached; this test checks the other lines.
             let settings = [&[UNREACHABLE_DATABASE, broker, ("RUST_LOG", "off")][..], &addresses].concat();

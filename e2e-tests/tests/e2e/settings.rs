@@ -34,7 +34,8 @@ async fn databases_of_a_role(settings: &[(&str, &str)]) -> [[String; 2]; 2] {
     for (name, value) in settings {
         run(&admin, &format!("ALTER ROLE {role} SET {name} = {value}")).await;
     }
-    let (mut of_tests, mut of_role) = (Vec::new(), Vec::new());
+    let mut of_tests = Vec::new();
+    let mut of_role = Vec::new();
     for name in ["orders", "payments"] {
         let mut url: reqwest::Url = postgres.create_database(name).await.unwrap().parse().unwrap();
         of_tests.push(url.to_string());

@@ -85,7 +85,8 @@ async fn hostile_content_is_shown_as_text() {
 
 /// A failed event and a dead letter, with markup in every text and huge payloads.
 async fn hostile_rows(db: &PgPool) -> (Uuid, Uuid) {
-    let (event, dead_letter) = (Uuid::now_v7(), Uuid::now_v7());
+    let event = Uuid::now_v7();
+    let dead_letter = Uuid::now_v7();
     let payload = json!({"text": HOSTILE, "huge": "x".repeat(3_000_000)});
     let insert_event =
         "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type,

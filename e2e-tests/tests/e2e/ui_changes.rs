@@ -45,7 +45,8 @@ async fn a_change_is_previewed_confirmed_and_recorded() {
 #[tokio::test]
 async fn the_ui_refuses_other_sites_and_changes_nothing_unless_allowed() {
     let (_outbox, ctl) = failed_event().await;
-    let (closed, open) = (UiServer::start(&ctl, &[]).await, UiServer::start(&ctl, &WITH_CHANGES).await);
+    let closed = UiServer::start(&ctl, &[]).await;
+    let open = UiServer::start(&ctl, &WITH_CHANGES).await;
     let before = snapshot(&ctl.db).await;
     let post = |ui: &UiServer, token| ui.confirm("service=things&repair=requeue", 1).basic_auth("eve", Some(token));
     assert_eq!(UiServer::status(post(&closed, TOKEN)).await, StatusCode::NOT_FOUND);

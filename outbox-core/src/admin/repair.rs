@@ -32,7 +32,8 @@ pub async fn requeue(operator: &Operator, selection: &Selection, dry_run: DryRun
     let locked: Vec<(Uuid, bool)> =
         sqlx::query_as(LOCK_FAILED_AND_SUCCESSORS).bind(selected).fetch_all(&mut *tx).await?;
     let ids = |is_failed| locked.iter().filter(|row| row.1 == is_failed).map(|row| row.0).collect::<Vec<_>>();
-    let (failed, successors) = (ids(true), ids(false));
+    let failed = ids(true);
+    let successors = ids(false);
     let impact = impact_of(&mut tx, failed.clone()).await?;
     let refused = selection.missing(&failed);
     let repaired = Repaired { impact, successors: successors.len(), refused };

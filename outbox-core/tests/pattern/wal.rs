@@ -233,7 +233,8 @@ async fn an_event_behind_an_unpublished_one_is_left_to_polling() {
     let relay = outbox.relay();
     let wal = WalConfig::new(replication(&outbox.db));
     drain(&relay).await;
-    let (blocked, free) = (Uuid::now_v7(), Uuid::now_v7());
+    let blocked = Uuid::now_v7();
+    let free = Uuid::now_v7();
     outbox.append(blocked, 1).await;
     let append = async || {
         outbox.append(blocked, 2).await;

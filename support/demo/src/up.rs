@@ -97,7 +97,8 @@ fn show_client_commands(stack: &Stack) {
 
 fn show_operator_commands(stack: &Stack) {
     print_line!("\n{BOLD}Inspect it with outboxctl (docs/runbook.md):{PLAIN}\n");
-    let (orders, payments) = (stack.postgres.url("orders"), stack.postgres.url("payments"));
+    let orders = stack.postgres.url("orders");
+    let payments = stack.postgres.url("payments");
     if let Some(server) = orders.strip_suffix("/orders") {
         // The whole URLs would be too wide.
         print_line!("  SERVER={server}");

@@ -73,7 +73,8 @@ impl Handler<NoteTaken> for Reader {
 async fn config(nats: &Nats) -> (ServiceConfig, String, String) {
     let database = new_database("shapes").await.unwrap();
     let address = || format!("127.0.0.1:{}", free_port());
-    let (http, admin) = (address(), address());
+    let http = address();
+    let admin = address();
     let flags = ["service", "--database-url", &database, "--nats-url", nats.url(), "--http-addr", &http];
     let config = Config::parse_from(flags.into_iter().chain(["--admin-addr", &admin, "--rust-log", "off"]));
     (config.service, format!("http://{http}"), format!("http://{admin}"))

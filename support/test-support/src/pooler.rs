@@ -28,7 +28,8 @@ impl Pooler {
     pub async fn start(postgres: &Postgres, pool_mode: &str) -> anyhow::Result<Self> {
         let program = INSTALLED.find().context("install the package `pgbouncer`")?;
         let database: Url = postgres.url("postgres").parse()?;
-        let (host, port) = (database.host_str().context("a host")?, database.port().unwrap_or(5432));
+        let host = database.host_str().context("a host")?;
+        let port = database.port().unwrap_or(5432);
         let folder = private_folder("pgbouncer")?;
         let own_port = free_port();
         let [config, users] = ["pgbouncer.ini", "users"].map(|name| folder.path().join(name));

@@ -183,7 +183,8 @@ fn choose_relay(settings: &mut Vec<(String, String)>) {
     if relay_is_cdc() && value(settings, "RELAY").is_none() {
         settings.push(("RELAY".to_owned(), "cdc".to_owned()));
     }
-    let (relay, given) = (value(settings, "RELAY"), value(settings, "REPLICATION_URL"));
+    let relay = value(settings, "RELAY");
+    let given = value(settings, "REPLICATION_URL");
     if let (Some("cdc"), None, Some(url)) = (relay.as_deref(), given, value(settings, "DATABASE_URL")) {
         settings.push(("REPLICATION_URL".to_owned(), url));
     }

@@ -44,7 +44,8 @@ impl Browser {
         let mut command = reaped_command(Path::new("sh"), "TERM");
         command.args(["-c", KILL_GROUP, "sh"]).arg(program).args([&format!("--port={port}"), "--silent"]);
         let driver = Program::spawn(command)?;
-        let (http, url) = (http_client(), format!("http://127.0.0.1:{port}"));
+        let http = http_client();
+        let url = format!("http://127.0.0.1:{port}");
         let status = format!("{url}/status");
         wait_until(START_TIMEOUT, "the driver responds", async || http.get(&status).send().await).await?;
         // Its own sandbox does not work for root and in most containers. It opens no page but ours.

@@ -178,7 +178,8 @@ pub fn send(request: RequestBuilder) -> impl Future<Output = Response> {
 
 pub async fn try_send(request: RequestBuilder) -> reqwest::Result<Response> {
     let response = request.send().await?;
-    let (status, headers) = (response.status().as_u16(), response.headers().clone());
+    let status = response.status().as_u16();
+    let headers = response.headers().clone();
     Ok(Response { status, headers, body: response.text().await? })
 }
 

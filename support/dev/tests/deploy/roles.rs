@@ -89,7 +89,8 @@ async fn each_task_has_a_role_that_can_do_its_work_and_nothing_else() -> anyhow:
     ensure!(migrated.status.success(), "{}", String::from_utf8_lossy(&migrated.stderr));
     database.grant().await?;
 
-    let (run, relay) = (database.url("run"), database.url("relay"));
+    let run = database.url("run");
+    let relay = database.url("relay");
     let settings = [("DATABASE_URL", &*run), ("NATS_URL", nats.url()), ("MIGRATE", "off"), ("RELAY", "off")];
     let service = Service::start(TEMPLATE, &settings).await?;
     let relay =

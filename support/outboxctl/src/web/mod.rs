@@ -97,7 +97,8 @@ impl Ui {
             let source = timeout(DATABASE_TIMEOUT, operator.service()).await;
             source.unwrap_or_else(|_elapsed| Err(operator.context(timeout_error())))
         });
-        let (mut reachable, mut errors) = (Vec::new(), Vec::new());
+        let mut reachable = Vec::new();
+        let mut errors = Vec::new();
         for (operator, source) in std::iter::zip(self.services.iter(), join_all(queries).await) {
             match source {
                 Ok(service) => reachable.push((operator, service)),
