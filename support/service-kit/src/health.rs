@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use outbox_core::error_chain;
+use reqwest::Client;
 
 use crate::start::failure;
 
@@ -14,19 +14,20 @@ pub const STOP: &str = "stop";
 pub const REQUESTS: &str = "requests";
 pub const CONNECTIONS: &str = "connections for requests";
 
-/// Queries an admin listener for readiness.
+const TIMEOUT: Duration = Duration::from_secs(4);
+
+/// Requests `/health/status` from an admin listener. Unless it is healthy, prints the reasons and returns exit code 1.
 pub async fn check_health(admin_addr: SocketAddr) -> ExitCode {
+    // The client needs a crypto provider even without TLS.
+    let _ = async_nats::rustls::crypto::ring::default_provider().install_default();
     let request = async {
-        let mut stream = TcpStream::connect(admin_addr).await?;
-        stream.write_all(b"GET /health/status HTTP/1.0\r\n\r\n").await?;
-        let mut response = String::new();
-        stream.read_to_string(&mut response).await?;
-        Ok::<_, std::io::Error>(response)
+        let client = Client::builder().no_proxy().tls_certs_only([]).timeout(TIMEOUT).build()?;
+        let response = client.get(format!("http://{admin_addr}/health/status")).send().await?;
+        reqwest::Result::Ok((response.status(), response.text().await?))
     };
-    match tokio::time::timeout(Duration::from_secs(4), request).await {
-        Ok(Ok(response)) if response.split(' ').nth(1) == Some("200") => ExitCode::SUCCESS,
-        Ok(Ok(response)) => failure(response.lines().last().unwrap_or("no response")),
-        Ok(Err(error)) => failure(&format!("{admin_addr}: {error}")),
-        Err(_elapsed) => failure(&format!("{admin_addr}: no response in 4 seconds")),
+    match request.await {
+        Ok((status, _)) if status.is_success() => ExitCode::SUCCESS,
+        Ok((_, reasons)) => failure(&reasons),
+        Err(error) => failure(&error_chain(&error)),
     }
 }
