@@ -169,7 +169,7 @@ async fn a_dead_letter_behind_missing_events_is_discarded_with_them() {
     // The consumer keeps retrying the successor, so snapshots would differ.
     let discard = ["dead-letters", "discard", &late.to_string()];
     for discard in [&discard[..], &[&discard[..], &["--yes"]].concat()] {
-        assert_eq!(ctl.json(discard).await["result"]["given_up"], json!([[format!("order/{order}"), 1, 2]]));
+        assert_eq!(ctl.json(discard).await["result"]["skipped"], json!([[format!("order/{order}"), 1, 2]]));
     }
     await_processed(&pair, successor).await;
 }

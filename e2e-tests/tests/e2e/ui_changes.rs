@@ -31,7 +31,7 @@ async fn a_change_is_previewed_confirmed_and_recorded() {
     browser.click("Requeue…").await;
     browser.shows("Requeue in things?").await;
     browser.shows("This unblocks 1 event.").await;
-    browser.write("who", "bob").await;
+    browser.write("name", "bob").await;
     assert_eq!(snapshot(&ctl.db).await, before, "nothing has changed yet");
 
     browser.click("Requeue 1").await;

@@ -14,10 +14,11 @@ use super::operator::Operator;
 #[allow(missing_docs)]
 pub struct RecordedAction {
     pub action_id: Uuid,
-    pub who: String,
-    pub what: String,
-    pub how_many: i64,
-    pub begun_at: String,
+    pub operator: String,
+    pub command: String,
+    /// The number of affected events.
+    pub count: i64,
+    pub started_at: String,
     /// `None` while it runs, and for ever if it was killed.
     pub ended_at: Option<String>,
     /// What was requested, and what it changed.
@@ -40,31 +41,41 @@ pub async fn actions(operator: &Operator, limit: i64) -> Result<Vec<RecordedActi
 pub(crate) async fn record(
     operator: &Operator,
     tx: &mut PgConnection,
-    what: &str,
-    how_many: usize,
+    command: &str,
+    count: usize,
     details: Value,
 ) -> Result<(), sqlx::Error> {
     sqlx::query(RECORD)
         .bind(Uuid::now_v7())
-        .bind(&operator.who)
-        .bind(what)
-        .bind(how_many as i64)
+        .bind(&operator.name)
+        .bind(command)
+        .bind(count as i64)
         .bind(Json(details))
         .execute(tx)
         .await?;
     Ok(())
 }
 
-pub(crate) async fn begin<'a>(operator: &'a Operator, what: &str, details: Value) -> Result<Action<'a>, sqlx::Error> {
+pub(crate) async fn begin<'a>(
+    operator: &'a Operator,
+    command: &str,
+    details: Value,
+) -> Result<Action<'a>, sqlx::Error> {
     let action = Action { db: &operator.db, id: Uuid::now_v7() };
-    sqlx::query(BEGIN).bind(action.id).bind(&operator.who).bind(what).bind(Json(details)).execute(&operator.db).await?;
+    sqlx::query(BEGIN)
+        .bind(action.id)
+        .bind(&operator.name)
+        .bind(command)
+        .bind(Json(details))
+        .execute(&operator.db)
+        .await?;
     Ok(action)
 }
 
 impl Action<'_> {
-    /// Adds `how_many` to the count, and `details` to the record.
-    pub(crate) async fn advance(&self, how_many: usize, details: Value) -> Result<(), sqlx::Error> {
-        sqlx::query(ADVANCE).bind(self.id).bind(how_many as i64).bind(Json(details)).execute(self.db).await?;
+    /// Adds `count` and `details` to the record.
+    pub(crate) async fn advance(&self, count: usize, details: Value) -> Result<(), sqlx::Error> {
+        sqlx::query(ADVANCE).bind(self.id).bind(count as i64).bind(Json(details)).execute(self.db).await?;
         Ok(())
     }
 
@@ -75,8 +86,8 @@ impl Action<'_> {
 }
 
 const NEWEST: &str = "
-SELECT action_id, who, what, how_many,
-       to_json(begun_at) #>> '{}' AS begun_at,
+SELECT action_id, who AS operator, what AS command, how_many AS count,
+       to_json(begun_at) #>> '{}' AS started_at,
        to_json(ended_at) #>> '{}' AS ended_at,
        details
 FROM operator_actions

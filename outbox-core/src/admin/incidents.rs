@@ -91,7 +91,7 @@ pub async fn resolve_incidents(
     }
     let count = report.incidents.len() + report.lost_changes.len();
     if dry_run == DryRun::No && count > 0 {
-        let details = json!({"asked": {"kind": kind}, "touched": report});
+        let details = json!({"request": {"kind": kind}, "result": report});
         super::action::record(operator, &mut tx, "incidents resolve", count, details).await?;
         tx.commit().await?;
     }

@@ -34,24 +34,24 @@ pub enum TimeBound {
 #[derive(Debug, Clone)]
 pub struct Operator {
     pub(crate) db: PgPool,
-    pub(crate) who: String,
+    pub(crate) name: String,
     pub(crate) setting: String,
 }
 
 impl Operator {
-    /// `setting` names the database in error messages, and `who` is the name in the audit log.
-    pub fn new(db: PgPool, setting: &str, who: &str) -> Self {
-        Self { db, who: who.to_owned(), setting: setting.to_owned() }
+    /// `setting` names the database in error messages, and `name` is the name in the audit log.
+    pub fn new(db: PgPool, setting: &str, name: &str) -> Self {
+        Self { db, name: name.to_owned(), setting: setting.to_owned() }
     }
 
     /// The name in the audit log.
-    pub fn who(&self) -> &str {
-        &self.who
+    pub fn name(&self) -> &str {
+        &self.name
     }
 
     /// Replaces the operator's name.
-    pub fn named(self, who: &str) -> Self {
-        Self { who: who.to_owned(), ..self }
+    pub fn with_name(self, name: &str) -> Self {
+        Self { name: name.to_owned(), ..self }
     }
 
     /// Checks that the database is reachable and has an outbox.

@@ -30,7 +30,7 @@ pub async fn purge(
     mut progress: impl FnMut(u64),
 ) -> Result<u64, OperatorError> {
     let older_than = humantime::format_duration(age).to_string();
-    let action = super::action::begin(operator, "purge", json!({"asked": {"older_than": older_than}})).await?;
+    let action = super::action::begin(operator, "purge", json!({"request": {"older_than": older_than}})).await?;
     let mut removed = 0;
     while !stop.is_cancelled() {
         let delete =

@@ -40,7 +40,7 @@ pub async fn requeue(operator: &Operator, selection: &Selection, dry_run: DryRun
     if dry_run == DryRun::No && !failed.is_empty() {
         sqlx::query(REQUEUE).bind(&failed).execute(&mut *tx).await?;
         sqlx::query(MAKE_DUE).bind(&successors).execute(&mut *tx).await?;
-        let details = json!({"asked": selection.as_json(), "touched": repaired, "event_ids": failed});
+        let details = json!({"request": selection.as_json(), "result": repaired, "event_ids": failed});
         super::action::record(operator, &mut tx, "requeue", failed.len(), details).await?;
         tx.commit().await?;
         notify_relays(&operator.db).await?;
@@ -57,7 +57,7 @@ pub async fn release(operator: &Operator, worker: &str, dry_run: DryRun) -> Resu
     let repaired = Repaired { impact, successors: 0, refused: Vec::new() };
     if dry_run == DryRun::No && !leased.is_empty() {
         sqlx::query(RELEASE).bind(&leased).execute(&mut *tx).await?;
-        let details = json!({"asked": {"worker": worker}, "touched": repaired, "event_ids": leased});
+        let details = json!({"request": {"worker": worker}, "result": repaired, "event_ids": leased});
         super::action::record(operator, &mut tx, "release", leased.len(), details).await?;
         tx.commit().await?;
         notify_relays(&operator.db).await?;

@@ -57,7 +57,8 @@ pub async fn replay(
     stream.ensure().await?;
     let mut position = super::published::position(operator, after).await?;
     let total = super::published::count_published(operator, selection, position.clone()).await?;
-    let action = super::action::begin(operator, "replay", json!({"asked": selection.as_json(), "rate": rate})).await?;
+    let action =
+        super::action::begin(operator, "replay", json!({"request": selection.as_json(), "rate": rate})).await?;
     // A tenth of a second's worth of events, so that the rate is even.
     let page_size = (rate as usize / 10).clamp(1, PAGE_SIZE);
     let started = Instant::now();

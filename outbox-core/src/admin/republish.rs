@@ -126,7 +126,7 @@ async fn requeue(
     if dry_run == DryRun::Yes || ids.is_empty() {
         return Ok(());
     }
-    let action = action::begin(producer, "republish", json!({"asked": {"stream": name}})).await?;
+    let action = action::begin(producer, "republish", json!({"request": {"stream": name}})).await?;
     for batch in ids.chunks(BATCH_SIZE) {
         action.advance(stream::republish(&producer.db, batch, cutoff).await? as usize, json!({})).await?;
     }

@@ -39,7 +39,7 @@ pub struct Resolved {
     /// Selected ids that are not in the queue.
     pub unknown: Vec<Uuid>,
     /// Sequences that never arrived and are discarded too: the aggregate as `type/key`, the first and the last.
-    pub given_up: Vec<(String, i64, i64)>,
+    pub skipped: Vec<(String, i64, i64)>,
 }
 
 /// Retries or discards the selected events. After an error, the aggregates before it stay resolved.
@@ -62,7 +62,7 @@ pub async fn resolve(
     for messages in messages.chunk_by(|a, b| aggregate_of(&a.event) == aggregate_of(&b.event)) {
         let mut tx = operator.db.begin().await?;
         let mut rows = Vec::new();
-        let mut given_up = Vec::new();
+        let mut skipped = Vec::new();
         for stored in messages {
             let entry = &stored.event;
             let mut savepoint = tx.begin().await?;
@@ -73,7 +73,7 @@ pub async fn resolve(
             let query = sqlx::query_scalar::<_, Value>(sql).bind(&entry.consumer).bind(entry.id);
             // Another operator or a consumer may have been faster.
             let Some(row) = query.fetch_optional(&mut *savepoint).await? else { continue };
-            match resolve_one(&mut savepoint, stored, queue, resolution, last_sequence, &mut given_up).await? {
+            match resolve_one(&mut savepoint, stored, queue, resolution, last_sequence, &mut skipped).await? {
                 Ok(()) => {
                     savepoint.commit().await?;
                     rows.push(row);
@@ -83,11 +83,12 @@ pub async fn resolve(
             }
         }
         if dry_run == DryRun::No && !rows.is_empty() {
-            let details = json!({"asked": filter.selection.as_json(), "letters": rows, "given_up": given_up});
+            // `audit` and `erase` read these keys, also in the records of earlier releases.
+            let details = json!({"request": filter.selection.as_json(), "letters": rows, "given_up": skipped});
             record(operator, &mut tx, &result.command, rows.len(), details).await?;
             tx.commit().await?;
         }
-        result.given_up.extend(given_up);
+        result.skipped.extend(skipped);
     }
     Ok(result)
 }
@@ -103,7 +104,7 @@ async fn resolve_one(
     queue: Queue,
     resolution: Resolution,
     last: i64,
-    given_up: &mut Vec<(String, i64, i64)>,
+    skipped: &mut Vec<(String, i64, i64)>,
 ) -> sqlx::Result<Result<(), String>> {
     let consumer = &stored.event.consumer;
     match (resolution, Envelope::read(&stored.message)) {
@@ -133,7 +134,7 @@ async fn resolve_one(
             sqlx::query("DELETE FROM inbox_timeouts WHERE event_id = $1").bind(event.id).execute(&mut *tx).await?;
             inbox::unpark(tx, consumer, &[&event]).await?;
             if event.sequence > last + 1 {
-                given_up.push((
+                skipped.push((
                     format!("{}/{}", event.aggregate.kind, event.aggregate.key),
                     last + 1,
                     event.sequence - 1,

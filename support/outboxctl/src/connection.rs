@@ -60,11 +60,11 @@ impl ConnectionArgs {
     }
 }
 
-/// Connects to the database at `url` when it is first needed. `setting` names the URL in errors, and `who` is the name in the audit log.
-pub fn connect(setting: &str, url: &str, who: &str) -> Result<Operator, StartError> {
+/// Connects to the database at `url` when it is first needed. `setting` names the URL in errors, and `name` is the name in the audit log.
+pub fn connect(setting: &str, url: &str, name: &str) -> Result<Operator, StartError> {
     // A query over all retained events takes minutes.
     let settings = ConnectionSettings::new(setting, url, "outboxctl")?
         .with([("statement_timeout", "15min"), ("work_mem", "64MB")]);
     let pool = PgPoolOptions::new().max_connections(4).acquire_timeout(Duration::from_secs(5));
-    Ok(Operator::new(settings.without_statement_cache().pool(pool), setting, who))
+    Ok(Operator::new(settings.without_statement_cache().pool(pool), setting, name))
 }

@@ -60,7 +60,7 @@ impl UiServer {
         http_client()
             .post(self.url(&format!("/change?{query}")))
             .header("content-type", "application/x-www-form-urlencoded")
-            .body(format!("shown={shown}&who=eve"))
+            .body(format!("shown={shown}&name=eve"))
     }
 
     /// Stops the server and returns its standard error.

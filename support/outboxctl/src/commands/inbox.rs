@@ -132,7 +132,7 @@ async fn resolve(
         Resolution::Discard => output.summary("discard", "discarded", count),
     }
     table(&mut output, &result.resolved, false);
-    for (aggregate, first, last) in result.given_up {
+    for (aggregate, first, last) in result.skipped {
         output.warning(format!("sequences {first} to {last} of {aggregate} never arrived and are skipped"));
     }
     for (event, reason) in result.refused {

@@ -22,11 +22,11 @@ async fn render(ui: Ui) -> Result<Markup, OperatorError> {
         let of_service = admin::actions(operator, LIMIT).await.map_err(|error| errors.push(operator.context(error)));
         actions.extend(of_service.unwrap_or_default().into_iter().map(|action| (service.clone(), action)));
     }
-    actions.sort_by(|(_, a), (_, b)| b.begun_at.cmp(&a.begun_at));
+    actions.sort_by(|(_, a), (_, b)| b.started_at.cmp(&a.started_at));
     Ok(html! {
         h1 { "Actions" }
         (alerts(&errors))
-        p.quiet { "Every change that an operator made with outboxctl or with this page." }
+        p.quiet { "Every change that an operator made with outboxctl or with the web UI." }
         @if actions.is_empty() { p { "No operator has changed anything." } } @else { (list(&actions)) }
     })
 }
@@ -34,11 +34,11 @@ async fn render(ui: Ui) -> Result<Markup, OperatorError> {
 fn list(actions: &[(String, RecordedAction)]) -> Markup {
     table(["Time", "Operator", "Command", "Service", "Count", "Details"], actions.iter().map(|(service, action)| {
         [
-            ago(&action.begun_at),
-            text(&action.who),
-            html! { (escape(&action.what)) @if action.ended_at.is_none() { " (not finished)" } },
+            ago(&action.started_at),
+            text(&action.operator),
+            html! { (escape(&action.command)) @if action.ended_at.is_none() { " (not finished)" } },
             text(service),
-            text(action.how_many),
+            text(action.count),
             html! { details { summary { "show" } pre tabindex="0" { (escape(&format!("{:#}", action.details))) } } },
         ]
     }))

@@ -30,7 +30,7 @@ pub(super) struct Change {
 struct Confirmation {
     /// The count in the preview.
     shown: i64,
-    who: String,
+    name: String,
 }
 
 /// Opens the preview of a repair, if changes are allowed.
@@ -61,13 +61,13 @@ pub(super) async fn preview(State(ui): State<Ui>, Query(change): Query<Change>) 
 /// Runs the repair, unless it affects more than the preview showed.
 pub(super) async fn confirm(State(ui): State<Ui>, Query(change): Query<Change>, request: Request) -> Response {
     // Not the change itself, which may take minutes.
-    let Confirmation { shown, who } = match timeout(FORM_TIMEOUT, Form::from_request(request, &())).await {
+    let Confirmation { shown, name } = match timeout(FORM_TIMEOUT, Form::from_request(request, &())).await {
         Ok(Ok(Form(confirmed))) => confirmed,
         Ok(Err(rejection)) => return rejection.into_response(),
         Err(_elapsed) => return StatusCode::REQUEST_TIMEOUT.into_response(),
     };
     let content = async {
-        let operator = find_service(&ui, &change.filter.service).await?.named(who.trim());
+        let operator = find_service(&ui, &change.filter.service).await?.with_name(name.trim());
         if change.repair.run(&operator, &ui.services, &ui.broker, &change.filter, DryRun::Yes).await?.count > shown {
             let reason = "Nothing was changed: the data has changed since you saw it. Reload the page.";
             return confirmation(&ui, &change, Some(reason)).await;
@@ -103,7 +103,7 @@ async fn confirmation(ui: &Ui, change: &Change, warning: Option<&str>) -> Result
         } @else {
             form.confirm method="post" {
                 input type="hidden" name="shown" value=(count);
-                label { "Your name, for the audit log" input name="who" value=(operator.who()) required maxlength="100" data-remember; }
+                label { "Your name, for the audit log" input name="name" value=(operator.name()) required maxlength="100" data-remember; }
                 button.danger { (change.repair.verb()) " " (count) }
             }
         }

@@ -80,7 +80,7 @@ impl Repair {
             Self::DiscardParked => resolve(Queue::Parked, Resolution::Discard).await,
             Self::Replay => replay(operator, broker, filter, dry_run).await,
             Self::Republish => {
-                let peers: Vec<_> = services.iter().map(|service| service.clone().named(operator.who())).collect();
+                let peers: Vec<_> = services.iter().map(|service| service.clone().with_name(operator.name())).collect();
                 let result = admin::republish(operator, &peers.iter().collect::<Vec<_>>(), broker, dry_run).await?;
                 let summary = html! {
                     p { (result.events) " events that the stream lost or a consumer missed." }
@@ -144,7 +144,7 @@ impl From<Resolved> for Outcome {
         let summary = html! {
             (table(["Type", "Event", "Subscription", "Reason"], rows))
             @for (event, reason) in &result.refused { p.error { (event.id) ": " (escape(reason)) } }
-            @for (aggregate, first, last) in &result.given_up {
+            @for (aggregate, first, last) in &result.skipped {
                 p.error { "The sequences " (first) " to " (last) " of " (escape(aggregate)) " never arrived and are skipped." }
             }
         };
