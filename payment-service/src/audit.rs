@@ -61,7 +61,7 @@ pub async fn run(database_url: &str, gateway: &Gateway, options: &Options) -> Re
 }
 
 async fn audit(settings: &ConnectionSettings, gateway: &Gateway, options: &Options) -> Result<bool, AuditError> {
-    let mut db = with_db_timeout(settings.begin()).await?;
+    let mut db = with_db_timeout(settings.connect()).await?;
     let mut report = check(&mut db, gateway).await?;
     for round in 1..=3 {
         if report.findings.is_empty() {

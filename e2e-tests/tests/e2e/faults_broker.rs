@@ -55,8 +55,8 @@ async fn assert_survives_outage(pair: &Pair, recover: impl Future<Output = ()>) 
             for service in services {
                 let ready = send(http_client().get(service.admin_url("/health/status"))).await;
                 assert!(ready.status == 503 && ready.json()["reasons"]["broker"].is_string(), "{ready:?}");
-                let serving = send(http_client().get(service.admin_url("/health/ready"))).await;
-                assert_eq!(serving.status, 200, "a balancer keeps sending requests: {serving:?}");
+                let ready = send(http_client().get(service.admin_url("/health/ready"))).await;
+                assert_eq!(ready.status, 200, "a balancer keeps sending requests: {ready:?}");
             }
             // Readiness fails for the whole outage.
             tokio::time::sleep(Duration::from_millis(200)).await;

@@ -241,20 +241,22 @@ async fn a_gateway_outage_costs_no_order_an_attempt() {
 
 /// The gateway may have charged, so an unknown outcome is never a rejection.
 #[tokio::test]
-async fn an_unanswered_charge_is_retried_indefinitely_and_delays_no_other() {
+async fn a_charge_in_doubt_is_retried_indefinitely_and_delays_no_other() {
     const MAX_ATTEMPTS: usize = 2;
-    const UNANSWERED: [i64; 5] = [401, 404, 409, 425, 500];
+    const IN_DOUBT_STATUSES: [i64; 5] = [401, 404, 409, 425, 500];
     let is_repaired = Arc::new(AtomicBool::new(false));
     let repaired = Arc::clone(&is_repaired);
     let gateway = MockGateway::start(move |call| match call.amount() {
-        amount if UNANSWERED.contains(&amount) && !repaired.load(Ordering::Relaxed) => Reply::Status(amount as u16),
+        amount if IN_DOUBT_STATUSES.contains(&amount) && !repaired.load(Ordering::Relaxed) => {
+            Reply::Status(amount as u16)
+        }
         _ => Reply::Done,
     });
     let gateway = gateway.await;
     let pair = pair(gateway.url()).payment_setting("CONSUMER_MAX_ATTEMPTS", &MAX_ATTEMPTS.to_string()).start().await;
-    let unanswered = place_all(&pair, UNANSWERED).await;
+    let in_doubt = place_all(&pair, IN_DOUBT_STATUSES).await;
     let mut keys = Vec::new();
-    for order in &unanswered {
+    for order in &in_doubt {
         keys.push(key_of(&pair, order.id, "OrderCreated").await);
     }
     let mut others = Vec::new();
@@ -268,9 +270,9 @@ async fn an_unanswered_charge_is_retried_indefinitely_and_delays_no_other() {
     assert_eq!(dead_letters(&pair).await, 0);
 
     is_repaired.store(true, Ordering::Relaxed);
-    await_statuses(&pair, &unanswered, "paid").await;
+    await_statuses(&pair, &in_doubt, "paid").await;
     assert_repeated_exactly(&gateway);
-    assert_eq!(gateway.effects().len(), unanswered.len() + others.len());
+    assert_eq!(gateway.effects().len(), in_doubt.len() + others.len());
 }
 
 #[tokio::test]

@@ -139,7 +139,7 @@ async fn a_charge_whose_payment_is_refused_is_refunded() {
     let pair = pair(&gateway).start().await;
     refuse_payments_of(&pair, 777).await;
     let order = pair.place(777, "EUR").await.id;
-    let neighbour = paid(&pair).await.id;
+    let other_order = paid(&pair).await.id;
     let created = event_of(&pair, order, "OrderCreated").await;
     await_dead_letter(&pair, created).await;
     await_refund(&pair, &gateway, order).await;
@@ -148,7 +148,7 @@ async fn a_charge_whose_payment_is_refused_is_refunded() {
     assert_eq!(charges[0].key, created.to_string());
     assert_ne!(refunds[0].key, charges[0].key, "a refund has a key of its own");
     assert_eq!(refunds[0].json()["charge_id"], json!(format!("ch-{created}")));
-    assert_eq!(fulfilled(&gateway, neighbour).1.len(), 0);
+    assert_eq!(fulfilled(&gateway, other_order).1.len(), 0);
 
     // The cause is gone, and an operator tries again: the order is charged again.
     sqlx::query("ALTER TABLE payments DROP CONSTRAINT refused").execute(&pair.payments_db).await.unwrap();
@@ -200,7 +200,7 @@ async fn a_rejected_refund_succeeds_once_its_cause_is_gone() {
 }
 
 #[tokio::test]
-async fn a_crash_between_a_charge_and_its_refusal_keeps_no_money() {
+async fn a_crash_between_a_charge_and_its_abandonment_keeps_no_money() {
     let gateway = MockGateway::start(|_| Reply::Done).await;
     let mut pair = pair(&gateway)
         .payment_setting("CRASH_AT", "consumer.after_call:1")

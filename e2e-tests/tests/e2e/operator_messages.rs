@@ -48,10 +48,10 @@ async fn any_message_can_be_listed_shown_resolved_and_audited() {
     let messages: Vec<_> = (0..MALFORMED_COUNT).map(|_| RawMessage::any(&mut u, &order_created()).unwrap()).collect();
     malformed::publish(&pair.nats, &messages).await;
     // Behind all of them.
-    let neighbour = paid(&pair).await.id;
+    let other_order = paid(&pair).await.id;
 
     let ctl = Ctl::of_payments(&pair);
-    // The neighbour may have overtaken them.
+    // The other order may have overtaken them.
     let dead_letters = eventually(WAIT_TIMEOUT, "many are dead letters", async || {
         let dead_letters = ctl.json(&["dead-letters", "list"]).await;
         let count = dead_letters.as_array().unwrap().len();
@@ -78,7 +78,7 @@ async fn any_message_can_be_listed_shown_resolved_and_audited() {
 
     // Reading the whole stream works, too. The malformed messages are no events of order-service, and the audit says so.
     let ctl = Ctl::of_orders(&pair);
-    let event = event_of(&pair, neighbour, "OrderCreated").await.to_string();
+    let event = event_of(&pair, other_order, "OrderCreated").await.to_string();
     ctl.json(&["show", &event]).await;
     ctl.json(&["replay", &event, "--yes"]).await;
     assert_eq!(ctl.json(&["republish"]).await["dry_run"], true);

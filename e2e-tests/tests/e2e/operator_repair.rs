@@ -160,10 +160,10 @@ async fn purge_removes_only_old_published_events() {
 
 #[tokio::test]
 async fn operators_release_and_purge_concurrently_with_retention_and_a_relay() {
-    const OLD: i64 = 5_000;
+    const EXPIRED_EVENTS: i64 = 5_000;
     let outbox = Outbox::new().await;
     let ctl = Ctl::of(&outbox).await;
-    insert_published(&mut outbox.db.acquire().await.unwrap(), OLD, "15 days").await;
+    insert_published(&mut outbox.db.acquire().await.unwrap(), EXPIRED_EVENTS, "15 days").await;
     let held: Vec<Uuid> = (0..50).map(|_| Uuid::now_v7()).collect();
     for aggregate in &held {
         outbox.append(*aggregate, 1).await;
@@ -181,7 +181,7 @@ async fn operators_release_and_purge_concurrently_with_retention_and_a_relay() {
     let output = [first, second, third, fourth];
     assert!(output.iter().all(|output| output.code == 0), "{output:?}");
     let removed: i64 = output[..2].iter().map(|output| output.json()["result"]["removed"].as_i64().unwrap()).sum();
-    assert_eq!(removed + cleaned.unwrap() as i64, OLD, "each event once: {output:?}");
+    assert_eq!(removed + cleaned.unwrap() as i64, EXPIRED_EVENTS, "each event once: {output:?}");
     let done = |what: &str, actions: &[(String, String, i64, bool, Value)]| -> i64 {
         actions.iter().filter(|(_, action, ..)| action == what).map(|(_, _, how_many, ..)| how_many).sum()
     };

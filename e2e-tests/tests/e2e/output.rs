@@ -35,9 +35,9 @@ impl LoggingService {
         command.env("HTTP_ADDR", &http).env("ADMIN_ADDR", &admin);
         let child = command.stderr(output).kill_on_drop(true).spawn().unwrap();
         let service = Self { child, http: format!("http://{http}/orders"), admin: format!("http://{admin}/metrics") };
-        let serving = format!("http://{admin}/health/ready");
+        let ready_url = format!("http://{admin}/health/ready");
         eventually(WAIT_TIMEOUT, "the service takes requests", async || {
-            let response = http_client().get(&serving).send().await.map_err(|error| error.to_string())?;
+            let response = http_client().get(&ready_url).send().await.map_err(|error| error.to_string())?;
             if response.status().is_success() { Ok(()) } else { Err(response.status().to_string()) }
         })
         .await;

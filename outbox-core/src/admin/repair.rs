@@ -68,7 +68,7 @@ pub async fn release(operator: &Operator, worker: &str, dry_run: DryRun) -> Resu
 const SELECT_FAILED: &str =
     concat!("SELECT delivery.event_id", selected!("delivery.published_at IS NULL AND delivery.failed_at IS NOT NULL"));
 
-/// The last WHERE judges each row again under its lock: another operator may have requeued it, or a relay may
+/// The last WHERE checks each row again under its lock: another operator may have requeued it, or a relay may
 /// have failed it, since the first read. The order is by event_id, as in every statement that locks many
 /// deliveries, so that no two of them deadlock.
 const LOCK_FAILED_AND_SUCCESSORS: &str = "

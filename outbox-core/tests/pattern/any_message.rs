@@ -61,27 +61,27 @@ async fn a_message_the_client_cannot_read_is_a_dead_letter() {
 /// arbtest generates raw bytes. It prints the seed of a failure, which `.seed(…)` reproduces.
 #[test]
 fn any_message_is_acknowledged_and_delays_no_other() {
-    const ODD: usize = 100;
+    const MALFORMED_MESSAGES: usize = 100;
     let runtime = Runtime::new().unwrap();
     let nats = runtime.block_on(Nats::shared()).unwrap();
     let (outbox, inbox, running) = runtime.block_on(running(nats));
     let subject = format!("{}.ThingHappened", outbox.name.subject_prefix);
     let valid = |id| WireMessage { subject: subject.clone(), ..message(id, 1, "apply") };
     let test = arbtest::arbtest(|u| {
-        let neighbours: Vec<Uuid> = (0..ODD / 10).map(|_| Uuid::now_v7()).collect();
+        let others: Vec<Uuid> = (0..MALFORMED_MESSAGES / 10).map(|_| Uuid::now_v7()).collect();
         let mut messages = Vec::new();
-        for neighbour in &neighbours {
+        for other in &others {
             for _ in 0..10 {
                 messages.push(RawMessage::any(u, &valid(Uuid::now_v7()))?);
             }
-            messages.push(RawMessage::from(&valid(*neighbour)));
+            messages.push(RawMessage::from(&valid(*other)));
         }
         runtime.block_on(async {
             malformed::publish(nats, &messages).await;
-            eventually(WAIT_TIMEOUT, "all neighbours took effect", async || {
+            eventually(WAIT_TIMEOUT, "all others took effect", async || {
                 let query = sqlx::query_scalar("SELECT count(*) FROM effects WHERE aggregate_id = ANY ($1)");
-                let count: i64 = query.bind(&neighbours).fetch_one(&inbox.db).await.unwrap();
-                if count == neighbours.len() as i64 { Ok(()) } else { Err(count) }
+                let count: i64 = query.bind(&others).fetch_one(&inbox.db).await.unwrap();
+                if count == others.len() as i64 { Ok(()) } else { Err(count) }
             })
             .await;
             await_all_acked(&outbox).await;

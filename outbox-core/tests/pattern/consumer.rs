@@ -608,12 +608,12 @@ async fn no_message_content_keeps_other_messages_from_being_stored() {
         messages.push(with_header(other(1), &name, Some(&format!("{value}%00"))));
     }
     for message in messages {
-        let neighbour = Uuid::now_v7();
-        let batch = [message.clone(), self::message(neighbour, 1, "apply"), self::message(neighbour, 3, "apply")];
+        let other = Uuid::now_v7();
+        let batch = [message.clone(), self::message(other, 1, "apply"), self::message(other, 3, "apply")];
         for _ in 0..2 {
             consumer.deliver(&batch).await.unwrap_or_else(|error| panic!("{error:?}: {message:?}"));
         }
-        assert_eq!(inbox.effects(neighbour).await, [1]);
+        assert_eq!(inbox.effects(other).await, [1]);
     }
     while consumer.deliver_parked().await.unwrap() > 0 {}
 }
@@ -622,14 +622,14 @@ async fn no_message_content_keeps_other_messages_from_being_stored() {
 async fn a_rejected_event_is_a_dead_letter_at_once() {
     let inbox = Inbox::new().await;
     let consumer = inbox.consumer();
-    let neighbour = Uuid::now_v7();
+    let other = Uuid::now_v7();
     let batch = [
         message(Uuid::now_v7(), 1, "reject_when_applied"),
-        message(neighbour, 1, "apply"),
+        message(other, 1, "apply"),
         message(Uuid::now_v7(), 1, "reject_when_called"),
     ];
     assert_eq!(consumer.deliver(&batch).await.unwrap(), [Dead, Applied, Dead]);
-    assert_eq!(inbox.effects(neighbour).await, [1]);
+    assert_eq!(inbox.effects(other).await, [1]);
     let mut reasons: Vec<String> = inbox.dead_letters().await.into_iter().map(|(reason, _)| reason).collect();
     reasons.sort();
     assert_eq!(reasons, ["rejected by the call", "rejected by the handler"]);

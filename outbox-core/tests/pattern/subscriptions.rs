@@ -224,16 +224,16 @@ async fn a_foreign_durable_is_used_or_refused_and_never_changed() {
         (Config { max_deliver: 3, ..durable() }, "max_deliver is 3, must be -1"),
         (Config { filter_subject: "*.Other".into(), ..durable() }, "filter_subject is *.Other, must be t"),
     ];
-    futures::future::join_all(cases.into_iter().map(async |(config, refusal)| {
+    futures::future::join_all(cases.into_iter().map(async |(config, error)| {
         let (outbox, stream, inbox) = with_history(Start::Beginning).await;
         let before = stream.create_consumer(config).await.unwrap().cached_info().config.clone();
         let running = inbox.run(|_| ()).await;
-        if refusal.is_empty() {
+        if error.is_empty() {
             inbox.await_effects(&["1", "2"]).await;
         } else {
-            eventually(WAIT_TIMEOUT, refusal, async || {
+            eventually(WAIT_TIMEOUT, error, async || {
                 match inbox.health.reasons().remove(&format!("consumer test-service of {}", outbox.name.name)) {
-                    Some(reason) if reason.contains(refusal) => Ok(()),
+                    Some(reason) if reason.contains(error) => Ok(()),
                     other => Err(other),
                 }
             })

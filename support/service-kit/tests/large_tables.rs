@@ -39,10 +39,10 @@ async fn gauges_of_a_large_backlog_are_fast_however_many_events_failed() {
 
 #[tokio::test]
 async fn concurrent_retention_deletes_each_row_once_under_load() {
-    const OLD: i64 = 20_000;
+    const EXPIRED_EVENTS: i64 = 20_000;
     let outbox = Outbox::new().await;
     let mut db = outbox.db.acquire().await.unwrap().detach();
-    insert_published(&mut db, OLD, "15 days").await;
+    insert_published(&mut db, EXPIRED_EVENTS, "15 days").await;
     let clean = async || {
         let cleaner = retention(&outbox.db);
         let mut removed = 0;
@@ -62,16 +62,16 @@ async fn concurrent_retention_deletes_each_row_once_under_load() {
         }
     }));
     let (removed, _) = tokio::join!(try_join_all((0..4).map(|_| clean())), writers);
-    assert_eq!(removed.expect("no deadlock, no wait for a lock").iter().sum::<i64>(), OLD);
+    assert_eq!(removed.expect("no deadlock, no wait for a lock").iter().sum::<i64>(), EXPIRED_EVENTS);
     stop.cancel();
     relay.await.unwrap();
     drain(&outbox.relay()).await;
     assert_eq!(outbox.count("true").await, 400);
     assert_eq!(count(&mut db, "SELECT count(*) FROM outbox_events").await, 400, "an event goes with its delivery");
 
-    insert_processed(&mut db, OLD, "23 days").await;
+    insert_processed(&mut db, EXPIRED_EVENTS, "23 days").await;
     let removed = try_join_all((0..4).map(|_| clean())).await;
-    assert_eq!(removed.expect("no deadlock, no wait for a lock").iter().sum::<i64>(), OLD);
+    assert_eq!(removed.expect("no deadlock, no wait for a lock").iter().sum::<i64>(), EXPIRED_EVENTS);
     assert_eq!(count(&mut db, "SELECT count(*) FROM processed_events").await, 0);
 }
 

@@ -26,7 +26,7 @@ pub fn new_log(name: &str) -> anyhow::Result<PathBuf> {
     if run.is_none() {
         *run = Some(Run::begin()?);
     }
-    run.as_mut().context("the run has begun")?.new_log(name)
+    run.as_mut().context("the run has started")?.new_log(name)
 }
 
 impl Run {

@@ -53,8 +53,8 @@ async fn a_database_loses_what_came_after_the_backup() -> anyhow::Result<()> {
         let mut used = PgConnection::connect(&url).await?;
         postgres.restore_database(&backup).await?;
         assert!(used.ping().await.is_err(), "its connections are cut");
-        let mut anew = PgConnection::connect(&url).await?;
-        let things: Vec<i32> = sqlx::query_scalar("SELECT thing FROM things").fetch_all(&mut anew).await?;
+        let mut restored = PgConnection::connect(&url).await?;
+        let things: Vec<i32> = sqlx::query_scalar("SELECT thing FROM things").fetch_all(&mut restored).await?;
         assert_eq!(things, [1]);
     }
     Ok(())

@@ -112,19 +112,19 @@ impl ConnectionSettings {
         self
     }
 
-    /// The address.
+    /// The parsed URL.
     pub fn options(&self) -> &PgConnectOptions {
         &self.options
     }
 
     /// Opens one connection.
-    pub async fn begin(&self) -> Result<PgConnection, sqlx::Error> {
+    pub async fn connect(&self) -> Result<PgConnection, sqlx::Error> {
         let mut connection = self.options.connect().await?;
         sqlx::raw_sql(AssertSqlSafe(self.sql())).execute(&mut connection).await?;
         Ok(connection)
     }
 
-    /// A lazy pool.
+    /// A pool that connects on first use.
     pub fn pool(self, pool: PgPoolOptions) -> PgPool {
         let sql = self.sql();
         let pool = pool.after_connect(move |connection, _| {

@@ -119,14 +119,14 @@ mod tests {
 
     use super::*;
 
-    const SHORT: Duration = Duration::from_millis(500);
+    const TIMEOUT: Duration = Duration::from_millis(500);
 
     /// Serves `hello` with short limits.
     async fn start(shutdown: CancellationToken) -> SocketAddr {
         let listener = bind("HTTP_ADDR", ([127, 0, 0, 1], 0).into()).await.unwrap();
         let address = listener.local_addr().unwrap();
         let router = Router::new().route("/", get(|| async { "hello" }));
-        tokio::spawn(serve(listener, router, Limits { head: SHORT, write: SHORT, finish: SHORT }, shutdown));
+        tokio::spawn(serve(listener, router, Limits { head: TIMEOUT, write: TIMEOUT, finish: TIMEOUT }, shutdown));
         address
     }
 
@@ -139,7 +139,7 @@ mod tests {
             let mut response = String::new();
             let read = client.read_to_string(&mut response);
             // Cut off with or without a reset.
-            let _ = tokio::time::timeout(60 * SHORT, read).await.expect("the connection ends");
+            let _ = tokio::time::timeout(60 * TIMEOUT, read).await.expect("the connection ends");
             response
         };
         let (silent, half, whole) = tokio::join!(
@@ -157,7 +157,7 @@ mod tests {
         let mut client = TcpStream::connect(address).await.unwrap();
         let requests = "GET / HTTP/1.1\r\nhost: test\r\n\r\n".repeat(1_000);
         let send = async { while client.write_all(requests.as_bytes()).await.is_ok() {} };
-        tokio::time::timeout(60 * SHORT, send).await.expect("the connection ends");
+        tokio::time::timeout(60 * TIMEOUT, send).await.expect("the connection ends");
     }
 
     #[tokio::test]
