@@ -818,26 +818,6 @@ async fn a_deleted_durable_consumer_is_recreated_without_a_second_effect() {
 }
 
 #[tokio::test]
-async fn a_new_consumer_misses_nothing_of_what_expired_before_it() {
-    let outbox = Outbox::new().await;
-    for sequence in 1..=5 {
-        outbox.append_payload(Uuid::now_v7(), sequence, json!("apply")).await;
-    }
-    drain(&outbox.relay()).await;
-    outbox.jetstream.get_stream(&outbox.name.name).await.unwrap().purge().await.unwrap();
-    let inbox = Inbox::subscribed_to(&outbox).await;
-    let running = inbox.run(|_| ()).await;
-    let id = Uuid::now_v7();
-    outbox.append_payload(id, 1, json!("apply")).await;
-    drain(&outbox.relay()).await;
-    inbox.await_effects_of(id, &[1]).await;
-    running.stop().await;
-    let incidents: i64 =
-        sqlx::query_scalar("SELECT count(*) FROM data_loss_incidents").fetch_one(&inbox.db).await.unwrap();
-    assert_eq!(incidents, 0);
-}
-
-#[tokio::test]
 async fn a_consumer_replays_events_that_a_restore_lost() {
     let outbox = Outbox::new().await;
     let inbox = Inbox::subscribed_to(&outbox).await;

@@ -209,6 +209,19 @@ async fn missing_history_is_an_incident_only_for_a_subscription_that_needs_it() 
 }
 
 #[tokio::test]
+async fn a_start_time_accepts_that_later_events_have_expired() {
+    let (outbox, stream, inbox) = with_history(Start::At(time::macros::datetime!(2020-01-01 0:00 UTC))).await;
+    stream.purge().await.unwrap();
+    let running = inbox.run(|_| ()).await;
+    publish(&outbox, 1, [3]).await;
+    inbox.await_effects(&["3"]).await;
+    // An incident would precede this checkpoint.
+    await_rows(&inbox.db, "SELECT max(sequence) FROM stream_checkpoints", &["3"]).await;
+    await_rows(&inbox.db, "SELECT kind FROM data_loss_incidents", &[]).await;
+    running.stop().await;
+}
+
+#[tokio::test]
 async fn a_foreign_durable_is_used_or_refused_and_never_changed() {
     let limits = Config {
         max_ack_pending: 5000,
