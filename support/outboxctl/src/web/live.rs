@@ -16,7 +16,8 @@ use tokio::time::sleep;
 
 use super::{Ui, layout};
 
-const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
+const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(500);
+const MAX_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Limits database load: a viewer waits this many times as long as rendering took.
 const IDLE_FACTOR: u32 = 10;
@@ -60,12 +61,12 @@ where
     R: Future<Output = Result<Markup, E>> + Send + 'static,
     E: Into<Box<dyn Error + Send + Sync>> + 'static,
 {
-    stream::unfold((ui, render, String::new(), REFRESH_INTERVAL), |(ui, render, shown, mut pause)| async move {
+    stream::unfold((ui, render, String::new(), MIN_REFRESH_INTERVAL), |(ui, render, shown, mut pause)| async move {
         loop {
             sleep(pause).await;
             let started_at = Instant::now();
             let fresh = content(render(ui.clone()).await).into_string();
-            pause = REFRESH_INTERVAL.max(started_at.elapsed() * IDLE_FACTOR);
+            pause = (started_at.elapsed() * IDLE_FACTOR).clamp(MIN_REFRESH_INTERVAL, MAX_REFRESH_INTERVAL);
             if fresh != shown {
                 // As JSON, because a line break would end the event. A string always becomes JSON.
                 let event = Event::default().json_data(&fresh).unwrap_or_default();
