@@ -44,23 +44,23 @@ impl LoggingService {
         service
     }
 
-    /// Sends requests until lines of the log are lost.
+    /// Sends requests until log lines are dropped. Each read logs its statement, so 10,000 overflow the queue at any speed.
     async fn await_dropped_lines(&self) {
-        eventually(WAIT_TIMEOUT * 2, "lost lines are counted", async || {
-            let http = http_client();
+        let http = http_client();
+        for _ in 0..100 {
             let order = send(http.post(&self.http).json(&order_of(Uuid::new_v4()))).await;
             // A blocked log would give no response at all.
             assert!([201, 503].contains(&order.status), "{order:?}");
-            // Each read logs its statement. Concurrent orders would share a commit, and log little.
             for _ in 0..100 {
                 assert_eq!(send(http.get(format!("{}?limit=1", self.http))).await.status, 200);
             }
-            let page = send(http_client().get(&self.admin)).await.body;
-            let count =
-                page.lines().find_map(|line| line.strip_prefix(metrics::LOG_DROPPED)?.trim().parse::<u64>().ok());
-            count.filter(|count| *count > 0).map(drop).ok_or(count)
-        })
-        .await;
+            let page = send(http.get(&self.admin)).await.body;
+            let count = page.lines().find_map(|line| line.strip_prefix(metrics::LOG_DROPPED));
+            if count.is_some_and(|count| count.trim() != "0") {
+                return;
+            }
+        }
+        panic!("no dropped line was counted");
     }
 
     async fn stops(mut self) {
