@@ -1,10 +1,12 @@
 //! Managed servers: custom schemas, rotating credentials and NATS authentication.
 
 use anyhow::{Result, ensure};
+use async_nats::jetstream::stream;
 use sqlx::PgPool;
 use test_support::things::run;
 use test_support::{
-    Nats, Postgres, Service, eventually, free_port, http_client, new_database, node_with, private_folder, program,
+    Nats, Postgres, Service, await_rows, eventually, free_port, http_client, new_database, node_with, private_folder,
+    program,
 };
 use tokio::process::Command;
 
@@ -67,6 +69,52 @@ async fn sql_alone_publishes_from_any_schema_after_a_password_rotation() -> Resu
         assert_eq!(message.payload, "[1]");
         relays.push(relay);
     }
+    Ok(())
+}
+
+/// Clients without a login are the broker's team. The relays can neither create nor change a stream.
+const LEAST_RIGHTS: &str = r#"
+no_auth_user: team
+accounts: {shared: {
+  jetstream: enabled
+  users: [
+    {user: team, password: team}
+    {user: relay, password: relay, permissions: {
+      publish: ["shop.*", "billing.*", "$JS.API.STREAM.INFO.EVENTS", "$JS.API.STREAM.MSG.GET.EVENTS"]
+    }}
+  ]
+}}"#;
+
+#[tokio::test]
+async fn two_outboxes_share_another_teams_stream_with_the_least_rights() -> Result<()> {
+    let folder = private_folder("broker")?;
+    let config = folder.path().join("nats.conf");
+    std::fs::write(&config, LEAST_RIGHTS)?;
+    let nats = Nats::start_secured(&config).await?;
+    let config = stream::Config {
+        name: "EVENTS".into(),
+        subjects: vec!["shop.>".into(), "billing.>".into()],
+        ..Default::default()
+    };
+    let create = async || anyhow::Ok(nats.jetstream().await?.create_stream(config.clone()).await?);
+    let mut stream = eventually(WAIT_TIMEOUT, "the stream", create).await;
+    let before = stream.cached_info().config.clone();
+
+    for (prefix, stream_sequence) in [("billing", "1"), ("shop", "2")] {
+        let url = new_database(prefix).await?;
+        let migrate = ["migrate", "--stream", "EVENTS", "--subject-prefix", prefix];
+        succeeds(Command::new(program("outbox-relay").await?).env("DATABASE_URL", &url).args(migrate)).await?;
+        let settings =
+            [("DATABASE_URL", &*url), ("NATS_URL", nats.url()), ("NATS_USER", "relay"), ("NATS_PASSWORD", "relay")];
+        let relay = Service::start("outbox-relay", &settings).await?;
+        relay.wait_until_ready(WAIT_TIMEOUT).await?;
+        let db = PgPool::connect(&url).await?;
+        run(&db, "SELECT outbox_append('customer', 1, NULL, 'Created', '{}')").await;
+        await_rows(&db, "SELECT stream_sequence FROM outbox_deliveries", &[stream_sequence]).await;
+        await_rows(&db, "SELECT max(sequence) FROM stream_checkpoints", &[stream_sequence]).await;
+        await_rows(&db, "SELECT kind FROM data_loss_incidents", &[]).await;
+    }
+    assert_eq!(stream.info().await?.config, before);
     Ok(())
 }
 

@@ -58,7 +58,7 @@ enum Command {
         /// Stream to publish to, such as SHOP. Needed once.
         #[arg(long, value_parser = token)]
         stream: Option<String>,
-        /// First token of the subjects [default: the stream in lowercase].
+        /// First token of the subjects, and the source [default: the stream in lowercase].
         #[arg(long, requires = "stream", value_parser = token)]
         subject_prefix: Option<String>,
     },
@@ -92,10 +92,10 @@ async fn run(config: Config) -> Result<ExitCode, StartError> {
 
     let db = relay_pool(&config.database, PROGRAM)?;
     if let Some(Command::Migrate { stream, subject_prefix }) = config.command {
-        let stream = stream.map(|name| StreamSpec {
-            subject_prefix: subject_prefix.unwrap_or(name.to_lowercase()),
-            source: format!("/{}", name.to_lowercase()),
-            name,
+        let stream = stream.map(|name| {
+            let subject_prefix = subject_prefix.unwrap_or(name.to_lowercase());
+            // The source identifies an outbox, and several outboxes may share a stream.
+            StreamSpec { name, source: format!("/{subject_prefix}"), subject_prefix }
         });
         return migrate_command(&db, &Migrator::with_migrations(Vec::new()), stream.as_ref()).await;
     }
