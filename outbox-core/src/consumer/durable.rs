@@ -2,7 +2,7 @@
 
 use async_nats::jetstream::consumer::{AckPolicy, Config, DeliverPolicy, Info, PriorityPolicy};
 use async_nats::jetstream::context::ConsumerInfoErrorKind;
-use async_nats::jetstream::stream::Stream;
+use async_nats::jetstream::stream::{RetentionPolicy, Stream};
 use sqlx::PgPool;
 use time::OffsetDateTime;
 
@@ -86,12 +86,19 @@ pub async fn ensure(
     Ok(Durable { start_time: start.min(start_time(&found)), config: found.config })
 }
 
-/// The broker accepts both mistakes, and then delivers nothing or starts at once.
+/// The broker accepts all of these mistakes.
 fn check_subscription(stream: &Stream, Subscription { filter, start, .. }: &Subscription) -> Result<(), String> {
     let config = &stream.cached_info().config;
     let has_other_subjects = config.mirror.is_some() || config.sources.is_some() || config.subject_transform.is_some();
     if !has_other_subjects && !config.subjects.iter().any(|subjects| subject::overlaps(filter, subjects)) {
         return Err(format!("the filter {filter} matches none of the subjects {:?}", config.subjects));
+    }
+    // The reconciler cannot tell whether a message that these settings remove was consumed.
+    if config.retention != RetentionPolicy::Limits {
+        return Err(format!("the stream's retention is {}, must be limits", enum_name(config.retention)));
+    }
+    if config.max_messages_per_subject > 0 && !config.discard_new_per_subject {
+        return Err(format!("the stream's max_msgs_per_subject is {}, must be -1", config.max_messages_per_subject));
     }
     match start {
         Start::At(time) if *time > OffsetDateTime::now_utc() => Err(format!("it waits for its start at {time}")),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use async_nats::jetstream::consumer::{AckPolicy, Config, DeliverPolicy};
-use async_nats::jetstream::stream::Stream;
+use async_nats::jetstream::stream::{self, RetentionPolicy, Stream};
 use futures::StreamExt;
 use outbox_core::admin::{self, DryRun, Operator};
 use outbox_core::{
@@ -145,6 +145,15 @@ async fn publish(outbox: &Outbox, aggregate: u128, sequences: impl IntoIterator<
     drain(&outbox.relay()).await;
 }
 
+async fn await_failure(inbox: &Inbox, error: &str) {
+    let component = format!("consumer test-service of {}", inbox.subscription.stream.name);
+    eventually(WAIT_TIMEOUT, error, async || match inbox.health.reasons().remove(&component) {
+        Some(reason) if reason.contains(error) => Ok(()),
+        other => Err(other),
+    })
+    .await;
+}
+
 fn durable() -> Config {
     Config { durable_name: Some("test-service".into()), ..Config::default() }
 }
@@ -238,19 +247,13 @@ async fn a_foreign_durable_is_used_or_refused_and_never_changed() {
         (Config { filter_subject: "*.Other".into(), ..durable() }, "filter_subject is *.Other, must be t"),
     ];
     futures::future::join_all(cases.into_iter().map(async |(config, error)| {
-        let (outbox, stream, inbox) = with_history(Start::Beginning).await;
+        let (_outbox, stream, inbox) = with_history(Start::Beginning).await;
         let before = stream.create_consumer(config).await.unwrap().cached_info().config.clone();
         let running = inbox.run(|_| ()).await;
         if error.is_empty() {
             inbox.await_effects(&["1", "2"]).await;
         } else {
-            eventually(WAIT_TIMEOUT, error, async || {
-                match inbox.health.reasons().remove(&format!("consumer test-service of {}", outbox.name.name)) {
-                    Some(reason) if reason.contains(error) => Ok(()),
-                    other => Err(other),
-                }
-            })
-            .await;
+            await_failure(&inbox, error).await;
         }
         assert_eq!(stream.consumer_info("test-service").await.unwrap().config, before);
         stream.delete_consumer("test-service").await.unwrap();
@@ -258,6 +261,24 @@ async fn a_foreign_durable_is_used_or_refused_and_never_changed() {
         running.stop().await;
     }))
     .await;
+}
+
+#[tokio::test]
+async fn a_consumed_stream_that_would_lose_events_unnoticed_is_refused() {
+    let jetstream = Nats::shared().await.unwrap().jetstream().await.unwrap();
+    for (retention, max_messages_per_subject, error) in [
+        (RetentionPolicy::Interest, -1, "retention is interest, must be limits"),
+        (RetentionPolicy::Limits, 1, "max_msgs_per_subject is 1, must be -1"),
+    ] {
+        let name = format!("crm{}", Uuid::now_v7().simple());
+        let config = stream::Config { name: name.clone(), retention, max_messages_per_subject, ..Default::default() };
+        jetstream.create_stream(config).await.unwrap();
+        let mut inbox = Inbox::new().await;
+        inbox.subscription = Subscription::unordered(&name, ">", "test-service");
+        let running = inbox.run(|_| ()).await;
+        await_failure(&inbox, error).await;
+        running.stop().await;
+    }
 }
 
 #[tokio::test]
