@@ -75,6 +75,9 @@ ALTER TABLE inbox_subscriptions
     ADD has_external_calls boolean NOT NULL DEFAULT false,
     ADD projection_tables  text[]  NOT NULL DEFAULT '{}';
 
+-- The subscriptions that lack events. Empty if the incident concerns the whole stream.
+ALTER TABLE data_loss_incidents ADD subscriptions text[] NOT NULL DEFAULT '{}';
+
 -- Messages that a service has scheduled for itself. A row stays until its handler commits, so that it can still be cancelled.
 CREATE TABLE inbox_timeouts (
     event_type text        NOT NULL,

@@ -44,6 +44,7 @@ pub(crate) async fn open(
     db: impl PgExecutor<'_>,
     kind: IncidentKind,
     stream: &str,
+    subscription: Option<&str>,
     lost: LostRange,
 ) -> sqlx::Result<()> {
     let LostRange { first_sequence, last_sequence, events } = lost;
@@ -54,11 +55,12 @@ pub(crate) async fn open(
         .bind(first_sequence)
         .bind(last_sequence)
         .bind(events)
+        .bind(subscription.as_slice())
         .fetch_one(db)
         .await?;
     if is_new {
         let kind = kind.as_ref();
-        tracing::error!(kind, stream, first_sequence, last_sequence, events, "data loss detected");
+        tracing::error!(kind, stream, subscription, first_sequence, last_sequence, events, "data loss detected");
     }
     Ok(())
 }
@@ -66,12 +68,13 @@ pub(crate) async fn open(
 /// Two instances count the same events, so the larger count is the right one. noticed_at tells up to when events are part of
 /// the loss, so it follows a loss that grows. xmax is 0 only in a row that this statement inserted.
 const RECORD: &str = "
-INSERT INTO data_loss_incidents AS loss (incident_id, kind, stream, first_sequence, last_sequence, events)
-VALUES ($1, $2, $3, $4, $5, $6)
+INSERT INTO data_loss_incidents AS loss (incident_id, kind, stream, first_sequence, last_sequence, events, subscriptions)
+VALUES ($1, $2, $3, $4, $5, $6, $7)
 ON CONFLICT (kind, stream) WHERE resolved_at IS NULL DO UPDATE
 SET first_sequence = least(loss.first_sequence, excluded.first_sequence),
     last_sequence = greatest(loss.last_sequence, excluded.last_sequence),
     events = greatest(loss.events, excluded.events),
+    subscriptions = ARRAY(SELECT DISTINCT unnest(loss.subscriptions || excluded.subscriptions) ORDER BY 1),
     noticed_at = CASE WHEN excluded.last_sequence > loss.last_sequence THEN now() ELSE loss.noticed_at END
 RETURNING xmax = 0 AS is_new";
 

@@ -9,7 +9,7 @@ use super::operator::{DryRun, Operator};
 
 macro_rules! incident_columns {
     () => {
-        "kind, stream, first_sequence, last_sequence, events,
+        "kind, stream, subscriptions, first_sequence, last_sequence, events,
        to_json(noticed_at) #>> '{}' AS noticed_at,
        to_json(resolved_at) #>> '{}' AS resolved_at"
     };
@@ -38,6 +38,8 @@ pub(crate) use is_in_accepted_purge;
 pub struct Incident {
     pub kind: String,
     pub stream: String,
+    /// The subscriptions that lack events; empty if it concerns the whole stream.
+    pub subscriptions: Vec<String>,
     pub first_sequence: i64,
     pub last_sequence: i64,
     pub events: i64,

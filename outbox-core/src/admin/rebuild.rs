@@ -66,7 +66,7 @@ pub async fn rebuild(
         sqlx::query_as(APPLIED).bind(subscription).fetch_all(db).await?;
     let state = broker.stream(&projection.stream).await?.cached_info().state.clone();
     let first = state.first_sequence.max(1);
-    let is_missing: bool = sqlx::query_scalar(IS_MISSING).bind(&projection.stream).fetch_one(db).await?;
+    let is_missing: bool = sqlx::query_scalar(IS_MISSING).bind(subscription).fetch_one(db).await?;
     if is_missing || (first > 1 && applied.is_empty()) {
         return refuse(format!("the history is gone: stream {} begins at message {first}", projection.stream));
     }
@@ -98,7 +98,7 @@ pub async fn rebuild(
 }
 
 const APPLIED: &str = "SELECT source, aggregate_type, aggregate_id, erased_sequence, last_sequence FROM inbox_sequences WHERE consumer = $1";
-const IS_MISSING: &str = "SELECT EXISTS (SELECT FROM data_loss_incidents WHERE kind = 'messages_missed' AND stream = $1 AND resolved_at IS NULL)";
+const IS_MISSING: &str = "SELECT EXISTS (SELECT FROM data_loss_incidents WHERE kind = 'messages_missed' AND $1 = ANY (subscriptions) AND resolved_at IS NULL)";
 
 async fn read_history(
     broker: &Broker,

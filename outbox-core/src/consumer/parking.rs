@@ -45,7 +45,8 @@ pub async fn park_or_dead_letter(
         }
         (Verdict::Conflict(reason), _) => {
             let at = message.stream_sequence.unwrap_or_default();
-            incidents::open(&mut *tx, IncidentKind::EventConflict, &subscription.stream.name, LostRange::new(at, at))
+            let stream = &subscription.stream.name;
+            incidents::open(&mut *tx, IncidentKind::EventConflict, stream, Some(consumer), LostRange::new(at, at))
                 .await?;
             Disposition::DeadLetter { attempts, reason }
         }

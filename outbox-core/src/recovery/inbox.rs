@@ -74,7 +74,7 @@ impl InboxCheck {
             .bind(checkpoint.map(|checkpoint| checkpoint.recorded_at))
             .bind(created);
         let Some(lost) = missed.fetch_optional(db).await? else { return Ok(()) };
-        incidents::open(db, IncidentKind::MessagesMissed, stream, lost).await
+        incidents::open(db, IncidentKind::MessagesMissed, stream, Some(reader), lost).await
     }
 
     /// Delivers the messages from `first` to `last` again. The inbox drops those that it knows.
@@ -92,7 +92,7 @@ impl InboxCheck {
             if let (Some(first), Some(last)) = (lost.first(), lost.last()) {
                 events += lost.len() as i64;
                 let lost = LostRange { events, ..LostRange::new(*first, *last) };
-                with_db_timeout(incidents::open(db, IncidentKind::InboxRolledBack, stream, lost)).await?;
+                with_db_timeout(incidents::open(db, IncidentKind::InboxRolledBack, stream, Some(reader), lost)).await?;
             }
             self.consumer.deliver(&messages).await?;
             // The client drops its connection over a message that it cannot parse, so only this ack ends its redeliveries.

@@ -79,13 +79,8 @@ impl OutboxCheck {
         if known >= last_removed {
             return Ok(());
         }
-        with_db_timeout(incidents::open(
-            db,
-            IncidentKind::StreamUnrecoverable,
-            stream,
-            LostRange::new(known + 1, last_removed),
-        ))
-        .await
+        let lost = LostRange::new(known + 1, last_removed);
+        with_db_timeout(incidents::open(db, IncidentKind::StreamUnrecoverable, stream, None, lost)).await
     }
 
     /// Returns how many of the messages the outbox lacked.
@@ -109,7 +104,7 @@ impl OutboxCheck {
             .await?;
         let Some(lost) = lost else { return Ok(0) };
         let total = LostRange { events: found_before + lost.events, ..lost };
-        incidents::open(&mut *tx, IncidentKind::OutboxRolledBack, &self.checkpoints.stream, total).await?;
+        incidents::open(&mut *tx, IncidentKind::OutboxRolledBack, &self.checkpoints.stream, None, total).await?;
         tx.commit().await?;
         Ok(lost.events)
     }

@@ -46,13 +46,9 @@ impl Check for RebuildCheck {
             let mut messages = scan(broker, stream, first as u64..=last as u64).try_concat().await?;
             let last_removed = last.min(broker.stream(stream).await?.cached_info().state.first_sequence as i64 - 1);
             if last_removed >= first {
-                with_db_timeout(incidents::open(
-                    db,
-                    IncidentKind::MessagesMissed,
-                    stream,
-                    LostRange::new(first, last_removed),
-                ))
-                .await?;
+                let lost = LostRange::new(first, last_removed);
+                let name = Some(&*subscription.durable);
+                with_db_timeout(incidents::open(db, IncidentKind::MessagesMissed, stream, name, lost)).await?;
             }
             messages.retain(|message| subscription.matches(message, None));
             consumer.deliver(&messages).await?;

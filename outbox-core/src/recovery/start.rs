@@ -52,7 +52,7 @@ pub(super) async fn admit_first_events(
         }
     }
     let first_events: Vec<_> = first_events.into_values().collect();
-    let admit = sqlx::query(ADMIT).bind(reader).bind(checkpoint as i64).bind(first_events).bind(epoch).bind(stream);
+    let admit = sqlx::query(ADMIT).bind(reader).bind(checkpoint as i64).bind(first_events).bind(epoch);
     Ok(with_db_timeout(admit.execute(db)).await?.rows_affected() > 0)
 }
 
@@ -67,7 +67,9 @@ const ADMIT: &str = "
         FROM parked_events event JOIN inbox_sequences USING (consumer, source, aggregate_type, aggregate_id)
         WHERE consumer = $1 AND reason = 'gap' AND last_sequence = 0 AND (stream_sequence <= $2 OR event_id = ANY ($3))
           AND database_epoch() = $4
-          AND NOT EXISTS (SELECT FROM data_loss_incidents WHERE kind = 'messages_missed' AND stream = $5 AND resolved_at IS NULL)
+          AND NOT EXISTS (
+              SELECT FROM data_loss_incidents WHERE kind = 'messages_missed' AND $1 = ANY (subscriptions) AND resolved_at IS NULL
+          )
           AND NOT EXISTS (
               SELECT FROM (
                   SELECT consumer, source, aggregate_type, aggregate_id, aggregate_sequence FROM parked_events UNION ALL

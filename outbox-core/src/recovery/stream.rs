@@ -103,7 +103,7 @@ impl StreamCheck {
             return Ok(());
         };
         let open = |kind, first, last| {
-            with_db_timeout(incidents::open(db, kind, &info.config.name, LostRange::new(first, last)))
+            with_db_timeout(incidents::open(db, kind, &info.config.name, None, LostRange::new(first, last)))
         };
         open(IncidentKind::StreamTruncated, lost, last).await?;
         // If the first retained event would have expired, so would those that retention has deleted.
@@ -217,7 +217,7 @@ pub(crate) async fn report_purge(db: &PgPool, stream: &Stream) -> sqlx::Result<(
     let query =
         sqlx::query_as(PURGED).bind(info.state.first_sequence as i64).bind(interval(unexpired)).bind(&info.config.name);
     let Some(lost) = with_db_timeout(query.fetch_optional(db)).await? else { return Ok(()) };
-    with_db_timeout(incidents::open(db, IncidentKind::StreamPurged, &info.config.name, lost)).await
+    with_db_timeout(incidents::open(db, IncidentKind::StreamPurged, &info.config.name, None, lost)).await
 }
 
 /// A stream may keep messages for ever, and PostgreSQL has no time that long ago.

@@ -205,16 +205,18 @@ async fn missing_history_is_an_incident_only_for_a_subscription_that_needs_it() 
     let (outbox, stream, mut inbox) = with_history(Start::Beginning).await;
     publish(&outbox, 1, [3]).await;
     stream.purge().sequence(2).await.unwrap();
-    let complete = inbox.subscription.clone();
-    inbox.subscription =
-        complete.clone().with_suffix("late").starting_at(Start::At(stream.get_raw_message(3).await.unwrap().time));
-    for incidents in [&[][..], &["messages_missed,1"]] {
-        let running = inbox.run(|_| ()).await;
-        inbox.await_effects(&["3"]).await;
-        await_rows(&inbox.db, "SELECT kind, events FROM data_loss_incidents", incidents).await;
-        running.stop().await;
-        inbox.subscription = complete.clone();
-    }
+    let incidents = "SELECT kind, events, subscriptions FROM data_loss_incidents";
+    let expected = ["messages_missed,1,{test-service}"];
+    let running = inbox.run(|_| ()).await;
+    await_rows(&inbox.db, incidents, &expected).await;
+    running.stop().await;
+
+    let start = Start::At(stream.get_raw_message(3).await.unwrap().time);
+    inbox.subscription = inbox.subscription.with_suffix("late").starting_at(start);
+    let running = inbox.run(|_| ()).await;
+    inbox.await_effects(&["3"]).await;
+    await_rows(&inbox.db, incidents, &expected).await;
+    running.stop().await;
 }
 
 #[tokio::test]

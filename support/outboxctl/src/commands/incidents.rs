@@ -60,6 +60,7 @@ pub fn table(output: &mut Output, incidents: &[admin::Incident]) {
             &age(&row.noticed_at),
             &state,
         ])
+        .details(row.subscriptions.iter().map(|name| format!("subscription {name}")))
     });
     output.table(&["incident", "stream", "first", "last", "events", "age", "state"], rows);
 }

@@ -38,9 +38,10 @@ pub(super) fn incidents(ui: &Ui, status: &Status) -> Markup {
         @if !status.incidents.is_empty() {
             section {
                 h2 id={ "incidents-" (status.service) } { "Incidents in " (status.service) }
-                (table(["Incident", "Stream", "Events", "Noticed", "State", ""], status.incidents.iter().map(|incident| [
+                (table(["Incident", "Stream", "Subscriptions", "Events", "Detected", "State", ""], status.incidents.iter().map(|incident| [
                     text(&incident.kind),
                     text(&incident.stream),
+                    text(incident.subscriptions.join(", ")),
                     text(incident.events),
                     ago(&incident.noticed_at),
                     html! { @if incident.resolved_at.is_some() { "resolved" } @else { "open" } },
