@@ -3,6 +3,8 @@
 //! The outbox rows go before the messages, so the reconciler finds nothing to republish. All checkpoints are already past the
 //! messages, so it finds nothing to backfill or to report as missed. Sequence counters stay, so later events work.
 
+use std::collections::BTreeSet;
+
 use serde::Serialize;
 use serde_json::json;
 use sqlx::postgres::PgArguments;
@@ -69,6 +71,10 @@ pub async fn erase(
         aggregate_id: &aggregate.key,
         last_sequence: 0,
     };
+    // An earlier run has deleted the events, and may have missed an inbox.
+    let earlier = target.query(ERASED_EARLIER).fetch_one(&producer.db).await?;
+    target.last_sequence = earlier.try_get(0)?;
+    let mut ids: BTreeSet<Uuid> = earlier.try_get::<Vec<Uuid>, _>(1)?.into_iter().collect();
     // The stream last: it then has every event that the databases had.
     for service in services {
         target.last_sequence = target
@@ -95,10 +101,12 @@ pub async fn erase(
 
     let mut erased = Erased { messages: messages.len(), unchecked, ..Erased::default() };
     let mut tx = producer.db.begin().await?;
-    let ids: Vec<Uuid> = target.query(DELETE_EVENTS).try_map(|row| row.try_get(0)).fetch_all(&mut *tx).await?;
-    erased.outbox_events = ids.len();
-    if dry_run == DryRun::No && ids.len() + messages.len() > 0 {
-        record(producer, &mut tx, "erase", ids.len(), json!({"target": target, "event_ids": ids})).await?;
+    let deleted: Vec<Uuid> = target.query(DELETE_EVENTS).try_map(|row| row.try_get(0)).fetch_all(&mut *tx).await?;
+    erased.outbox_events = deleted.len();
+    ids.extend(messages.iter().map(|(.., id)| *id).chain(deleted));
+    let ids = Vec::from_iter(ids);
+    if dry_run == DryRun::No && erased.outbox_events + erased.messages > 0 {
+        record(producer, &mut tx, "erase", erased.outbox_events, json!({"target": target, "event_ids": ids})).await?;
         tx.commit().await?;
         for &(at, ..) in &messages {
             stream.delete_message(at).await.map_err(BrokerError::request)?;
@@ -106,7 +114,6 @@ pub async fn erase(
     } else {
         tx.rollback().await?;
     }
-    let ids: Vec<Uuid> = messages.iter().map(|(.., id)| *id).chain(ids).collect();
     for service in services {
         erase_inbox(service, &target, &ids, &mut erased, dry_run).await.map_err(|error| service.context(error))?;
     }
@@ -189,6 +196,13 @@ macro_rules! of_aggregate {
     };
 }
 
+const ERASED_EARLIER: &str = "
+SELECT greatest($4, max((details #>> '{target,last_sequence}')::bigint)),
+       coalesce(array_remove(array_agg(id::uuid), NULL), '{}')
+FROM operator_actions
+LEFT JOIN jsonb_array_elements_text(details -> 'event_ids') id ON true
+WHERE what = 'erase' AND details -> 'target' @> jsonb_build_object('source', $1, 'aggregate_type', $2, 'aggregate_id', $3)";
+
 /// These rows may outlive the retention of outbox and stream.
 const LAST_IN_INBOX: &str = concat!(
     "SELECT greatest($4, (SELECT max(aggregate_sequence) FROM parked_events WHERE",
@@ -221,7 +235,8 @@ WHERE (source, aggregate_type, aggregate_id) = ($1, $2, $3) AND erased_sequence 
 
 const SKIP_UNORDERED: &str = "
 UPDATE inbox_sequences SET erased_sequence = 1, last_sequence = 1
-WHERE source = $1 AND aggregate_id = $3 AND aggregate_type IN (SELECT 'unordered:' || unnest($5::uuid[]))";
+WHERE source = $1 AND aggregate_id = $3 AND aggregate_type IN (SELECT 'unordered:' || unnest($5::uuid[]))
+  AND erased_sequence = 0";
 
 const WAKE_SUCCESSOR: &str =
     concat!("UPDATE parked_events SET next_attempt_at = now() WHERE aggregate_sequence = $4 + 1 AND", of_aggregate!());

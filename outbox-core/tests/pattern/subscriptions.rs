@@ -322,7 +322,10 @@ async fn a_rebuild_leaves_out_an_erased_aggregate() {
         let services = [&outbox.db, &inbox.db].map(|db| Operator::new(db.clone(), "DATABASE_URL", "test"));
         let broker = outbox.stream().broker().clone();
         let erased = outbox_core::AggregateId::new("thing", Uuid::from_u128(1));
-        admin::erase(&services[0], &services, &broker, &erased, DryRun::No).await.unwrap();
+        // The operator names the subscriber's database only at the second try.
+        for given in [&services[..1], &services] {
+            admin::erase(&services[0], given, &broker, &erased, DryRun::No).await.unwrap();
+        }
         admin::rebuild(&services[1], &broker, "test-service", DryRun::No).await.unwrap();
         publish(&outbox, 1, [3]).await;
         let running = inbox.run(|_| ()).await;
