@@ -125,7 +125,9 @@ SELECT consumer, event_id, event_type, aggregate_id, aggregate_sequence,
        to_json(parked_at) #>> '{}',
        concat_ws(': ', reason, last_error), attempts, NULL
 FROM parked_events
-WHERE event_id = ANY ($1) OR $2 IN (aggregate_id, aggregate_type || '/' || aggregate_id, headers ->> 'ce-correlationid')
+WHERE event_id = ANY ($1)
+   OR $2 IN (aggregate_id, aggregate_type || '/' || aggregate_id, (headers ->> 'ce-aggregatetype') || '/' || aggregate_id,
+             headers ->> 'ce-correlationid')
 UNION ALL
 SELECT consumer, event_id, event_type, aggregate_id, aggregate_sequence,
        'dead letter',
@@ -133,7 +135,8 @@ SELECT consumer, event_id, event_type, aggregate_id, aggregate_sequence,
        reason, attempts, dead_letter_id
 FROM dead_letters
 WHERE event_id = ANY ($1) OR dead_letter_id = ANY ($1)
-   OR $2 IN (aggregate_id, aggregate_type || '/' || aggregate_id, headers ->> 'ce-correlationid')
+   OR $2 IN (aggregate_id, aggregate_type || '/' || aggregate_id, (headers ->> 'ce-aggregatetype') || '/' || aggregate_id,
+             headers ->> 'ce-correlationid')
 ORDER BY at";
 
 const SEQUENCES: &str = "

@@ -105,7 +105,8 @@ where
                 to_json(next_attempt_at) #>> '{{}}' AS next_attempt_at{columns}
          FROM ({rows}) queue
          WHERE ($1::uuid[] IS NULL OR id = ANY ($1) OR event_id = ANY ($1))
-           AND ($2::text IS NULL OR $2 IN (aggregate_id, aggregate_type || '/' || aggregate_id))
+           AND ($2::text IS NULL OR $2 IN (aggregate_id, aggregate_type || '/' || aggregate_id,
+                                           (headers ->> 'ce-aggregatetype') || '/' || aggregate_id))
            AND ($3::text IS NULL OR event_type = $3)
            AND ($4::timestamptz IS NULL OR at >= $4)
            AND ($5::timestamptz IS NULL OR at < $5)

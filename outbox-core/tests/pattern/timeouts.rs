@@ -43,15 +43,11 @@ async fn only_a_committed_and_due_timeout_takes_effect_and_a_failing_one_holds_b
     assert_eq!(inbox.consumer().deliver(&[message(failing, 1, "apply")]).await.unwrap(), [Outcome::Applied]);
 
     let operator = admin::Operator::new(inbox.db.clone(), "DATABASE_URL", "test");
-    admin::resolve(
-        &operator,
-        admin::Queue::DeadLetters,
-        admin::Resolution::Discard,
-        &Default::default(),
-        admin::DryRun::No,
-    )
-    .await
-    .unwrap();
+    let mut filter = admin::InboxFilter::default();
+    filter.selection.aggregate = Some(format!("thing/{failing}"));
+    admin::resolve(&operator, admin::Queue::DeadLetters, admin::Resolution::Discard, &filter, admin::DryRun::No)
+        .await
+        .unwrap();
     await_rows(&inbox.db, "SELECT key FROM inbox_timeouts", &[&replaced.to_string()]).await;
 }
 
