@@ -126,9 +126,15 @@ pub fn check(durable: &Info, subscription: &Subscription, broker: &Broker) -> Re
             (is_under_way || policy == DeliverPolicy::ByStartTime { start_time }, format!("by_start_time {start_time}"))
         }
     };
+    if !is_start_valid && is_managed(durable) {
+        return Err(
+            "it was created with another start position: restore that one, in the code or CONSUMER_START".into()
+        );
+    }
+    let policy_name = serde_json::json!(policy)["deliver_policy"].as_str().unwrap_or_default().to_owned();
     let rules = [
         (config.deliver_subject.is_none(), "deliver_subject", "set".to_owned(), "unset"),
-        (is_start_valid, "deliver_policy", enum_name(policy), &start),
+        (is_start_valid, "deliver_policy", policy_name, &start),
         (config.ack_policy == AckPolicy::Explicit, "ack_policy", enum_name(config.ack_policy), "explicit"),
         (config.max_deliver <= 0, "max_deliver", config.max_deliver.to_string(), "-1"),
         (has_all_subjects, "filter_subject", filters.join(" ").trim().to_owned(), &subscription.filter),

@@ -5,12 +5,13 @@ use async_nats::jetstream::stream;
 use sqlx::PgPool;
 use test_support::things::run;
 use test_support::{
-    Nats, Postgres, Service, await_rows, eventually, free_port, http_client, new_database, node_with, private_folder,
-    program,
+    Nats, Postgres, Service, TEMPLATE, await_rows, eventually, free_port, http_client, new_database, node_with,
+    private_folder, program,
 };
 use tokio::process::Command;
+use uuid::Uuid;
 
-use super::WAIT_TIMEOUT;
+use super::{WAIT_TIMEOUT, publish_sample_taken};
 
 async fn succeeds(command: &mut Command) -> Result<()> {
     let output = tokio::time::timeout(WAIT_TIMEOUT, command.output()).await??;
@@ -69,6 +70,26 @@ async fn sql_alone_publishes_from_any_schema_after_a_password_rotation() -> Resu
         assert_eq!(message.payload, "[1]");
         relays.push(relay);
     }
+    Ok(())
+}
+
+#[tokio::test]
+async fn consumer_start_skips_earlier_events_and_must_stay_set() -> Result<()> {
+    let nats = Nats::start().await?;
+    let url = new_database("late").await?;
+    let db = PgPool::connect(&url).await?;
+    let [earlier, later] = [(); 2].map(|()| Uuid::now_v7());
+    publish_sample_taken(&nats, earlier, earlier).await?;
+    let settings = [("DATABASE_URL", &*url), ("NATS_URL", nats.url()), ("CONSUMER_START", "now")];
+    let service = Service::start(TEMPLATE, &settings).await?;
+    service.wait_until_ready(WAIT_TIMEOUT).await?;
+    publish_sample_taken(&nats, later, later).await?;
+    await_rows(&db, "SELECT id FROM parcels", &[&later.to_string()]).await;
+    service.kill().await?;
+
+    let service = Service::start(TEMPLATE, &settings[..2]).await?;
+    await_text(&service, "/health/status", "created with another start position").await;
+    await_rows(&db, "SELECT id FROM parcels", &[&later.to_string()]).await;
     Ok(())
 }
 

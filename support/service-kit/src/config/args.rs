@@ -176,7 +176,7 @@ pub struct ConsumerArgs {
     /// How long an event waits for a missing earlier event before it becomes a dead letter.
     #[arg(long, env, default_value = "10m", value_parser = duration)]
     pub consumer_gap_deadline: Duration,
-    /// Where new subscriptions start: beginning, now or an RFC 3339 time. Overrides the code's choice.
+    /// Start position: beginning, now or an RFC 3339 time. Overrides the code's choice, and must stay set.
     #[arg(long, env)]
     pub consumer_start: Option<outbox_core::Start>,
     /// How long outbox and inbox keep finished work.
