@@ -93,7 +93,7 @@ impl Subscription {
     }
 
     /// Declares that the handlers derive these tables from the stream, so that `outboxctl rebuild` may empty them, in this order,
-    /// and apply every event again. The handlers must write no other table, and they cannot append events.
+    /// and apply every event again. The handlers must write no other table and schedule no timeout, and cannot append events.
     #[must_use]
     pub fn projecting_to(self, tables: &[&str]) -> Self {
         Self { projection_tables: tables.iter().map(|table| (*table).to_owned()).collect(), ..self }
