@@ -174,6 +174,8 @@ impl NewService {
             ("template-service", service.to_owned()),
             ("template_service", service.replace('-', "_")),
             ("template", self.name.clone()),
+            // A field of Kubernetes.
+            ("/spec/template/", "/spec/template/".to_owned()),
             ("TEMPLATE", self.name.replace('-', "_").to_uppercase()),
             ("parcel", one.clone()),
             ("Parcel", pascal(&one)),
