@@ -26,7 +26,7 @@ pub fn routes(state: &AppState) -> OpenApiRouter {
     OpenApiRouter::with_openapi(Api::openapi()).routes(routes!(show, create)).with_state(state.clone())
 }
 
-/// Create a parcel. The client chooses its id, so that it can repeat a request without a response.
+/// Create one parcel. The client chooses its id, so that it can repeat a request without a response.
 #[utoipa::path(put, path = "/parcels/{id}", params(("id" = Uuid, Path)), responses(
     (status = CREATED, description = "The parcel is new."),
     (status = NO_CONTENT, description = "The parcel exists. Nothing changed."),
@@ -48,7 +48,7 @@ async fn create(
     Ok(if is_new { StatusCode::CREATED } else { StatusCode::NO_CONTENT })
 }
 
-/// Read a parcel.
+/// Read one parcel.
 #[utoipa::path(get, path = "/parcels/{id}", params(("id" = Uuid, Path)), responses(
     (status = OK, body = Parcel, description = "The parcel."),
     (status = NOT_FOUND, description = "No parcel has this id."),

@@ -1,4 +1,4 @@
-//! template-service: creates parcels and publishes their events through its outbox.
+//! template-service: a service for parcels, with an outbox and an inbox.
 
 // dev: only in the template
 // A comment that begins with `dev:` tells `cargo dev new` which lines to repeat or to leave out. sample-service and

@@ -7,7 +7,7 @@ use time::OffsetDateTime;
 use utoipa::ToSchema;
 use uuid::Uuid;
 
-/// A parcel as the service stores and shows it.
+/// The parcel as the service stores and shows it.
 #[derive(Debug, Serialize, ToSchema)]
 #[allow(missing_docs)]
 pub struct Parcel {
@@ -17,7 +17,7 @@ pub struct Parcel {
     pub created_at: OffsetDateTime,
 }
 
-/// Creates a parcel. Returns `false`, and changes nothing, if it exists.
+/// Creates the parcel. Returns `false`, and changes nothing, if it exists.
 pub async fn create(tx: &mut Transaction, id: Uuid) -> Result<bool, AppendError> {
     let query = sqlx::query!("INSERT INTO parcels (id) VALUES ($1) ON CONFLICT (id) DO NOTHING", id);
     if query.execute(&mut **tx).await?.rows_affected() == 0 {
@@ -29,7 +29,7 @@ pub async fn create(tx: &mut Transaction, id: Uuid) -> Result<bool, AppendError>
     Ok(true)
 }
 
-/// The readiness probe: creates a parcel as a request does, and rolls back.
+/// The readiness probe: creates one parcel as a request does, and rolls back.
 pub(crate) async fn probe(outbox: Outbox) -> Result<(), BoxError> {
     let mut tx = outbox.begin(&EventContext::new("probe")).await?;
     create(&mut tx, Uuid::now_v7()).await?;
@@ -37,7 +37,7 @@ pub(crate) async fn probe(outbox: Outbox) -> Result<(), BoxError> {
 }
 
 // dev: if it publishes
-/// Raises the version of a parcel, and appends the event under it. The row lock makes the events of a parcel commit in
+/// Raises the version of the parcel, and appends the event under it. The row lock makes the events of each parcel commit in
 /// sequence. For a table without a version column, use `Transaction::append_next`.
 pub async fn record<E: outbox_core::DomainEvent + Serialize>(
     tx: &mut Transaction,
@@ -51,7 +51,7 @@ pub async fn record<E: outbox_core::DomainEvent + Serialize>(
 }
 
 // dev: end
-/// Finds a parcel.
+/// Finds the parcel.
 pub async fn find(db: &PgPool, id: Uuid) -> Result<Option<Parcel>, sqlx::Error> {
     let query = sqlx::query_as!(Parcel, "SELECT id, version, created_at FROM parcels WHERE id = $1", id);
     query.fetch_optional(db).await

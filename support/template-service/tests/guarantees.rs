@@ -41,14 +41,14 @@ impl Fixture {
 
     /// Retries, because the service may still be migrating.
     async fn put(&self, id: Uuid) -> StatusCode {
-        eventually(WAIT_TIMEOUT, "the service creates a parcel", async || {
+        eventually(WAIT_TIMEOUT, "the service creates the parcel", async || {
             let response = http_client().put(self.url(id)).send().await?;
             response.error_for_status().map(|response| response.status())
         })
         .await
     }
 
-    /// How many events a parcel has, once it exists and they are published.
+    /// How many events the parcel has, once it exists and they are published.
     async fn events_of(&self, id: Uuid) -> i64 {
         eventually(
             WAIT_TIMEOUT,
@@ -77,7 +77,7 @@ async fn a_repeated_request_creates_one_parcel() {
 }
 
 #[tokio::test]
-async fn a_parcel_cannot_be_deleted() {
+async fn no_parcel_can_be_deleted() {
     let db = migrated_database().await;
     let mut tx = Outbox::new(db.clone()).begin(&EventContext::new("a-test")).await.unwrap();
     parcel::create(&mut tx, Uuid::now_v7()).await.unwrap();
@@ -94,8 +94,9 @@ async fn responses_match_the_openapi_document() {
     test_support::contracts::assert_api(&service.service, json!({})).await;
 }
 
+// dev: if it publishes
 #[tokio::test]
-async fn a_parcel_and_its_events_commit_together() {
+async fn each_parcel_and_its_events_commit_together() {
     let db = migrated_database().await;
 
     let id = Uuid::now_v7();
@@ -106,6 +107,7 @@ async fn a_parcel_and_its_events_commit_together() {
     assert_eq!((parcel::find(&db, id).await.unwrap().is_none(), events), (true, 0));
 }
 
+// dev: end
 // dev: if it consumes
 mod consumed {
     use outbox_core::testing::TestInbox;
@@ -179,7 +181,7 @@ mod consumed {
         // dev: end
     }
 
-    /// Counts each attempt to create a parcel, also if the parcel exists and nothing changes.
+    /// Counts each attempt to create the parcel, also if the parcel exists and nothing changes.
     const COUNT_EFFECTS: &str = "
     CREATE TABLE effects (id uuid);
     CREATE FUNCTION count_effect() RETURNS trigger LANGUAGE plpgsql AS
