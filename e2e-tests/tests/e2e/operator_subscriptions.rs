@@ -100,6 +100,17 @@ async fn each_subscription_is_named_filtered_and_retried_separately() {
 }
 
 #[tokio::test]
+async fn status_mentions_events_that_were_just_parked() {
+    let (outbox, ctl, _) = two_subscriptions().await;
+    run(&outbox.db, "UPDATE parked_events SET next_attempt_at = 'infinity'; DELETE FROM dead_letters").await;
+    for name in ["email", "ledger"] {
+        outbox.jetstream.delete_consumer_from_stream(name, &outbox.name.name).await.unwrap();
+    }
+    run(&outbox.db, "DELETE FROM inbox_subscriptions").await;
+    assert_contains(&ctl.run(&["status"]).await.out, &["no action needed yet: 1 event parked"]);
+}
+
+#[tokio::test]
 async fn payloads_are_shown_as_stored() {
     let outbox = Outbox::new().await;
     let ctl = Ctl::of(&outbox).await;

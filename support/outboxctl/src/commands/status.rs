@@ -5,7 +5,7 @@ use std::time::Duration;
 use outbox_core::Broker;
 use outbox_core::admin::{self, Operator, OperatorError};
 
-use crate::format::{age, duration, rate, size};
+use crate::format::{age, duration, events, rate, size};
 use crate::output::{Output, Row};
 use crate::status::ServiceStatus;
 
@@ -24,7 +24,10 @@ pub async fn run(operator: &Operator, broker: &Broker) -> Result<Output, Operato
         output.fields(transaction);
     }
     if status.problems.is_empty() {
-        output.success("no problem");
+        match status.database.parked.iter().map(|parked| parked.events).sum() {
+            0 => output.success("no problem"),
+            parked => output.warning(format!("no action needed yet: {} parked for less than a minute", events(parked))),
+        }
     }
     status.problems.iter().for_each(|problem| output.problem(&problem.text));
     Ok(output)
