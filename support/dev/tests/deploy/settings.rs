@@ -16,6 +16,7 @@ async fn the_reference_lists_every_setting() -> anyhow::Result<()> {
         (TEMPLATE, &[][..], ""),
         ("outbox-relay", &[], ""),
         ("outboxctl", &["serve"], ""),
+        ("outboxctl", &["audit"], ""),
         // dev: the pair
         ("order-service", &[], concat!("<!-- dev", ": the pair -->\n")),
         ("payment-service", &[], concat!("<!-- dev", ": the pair -->\n")),
@@ -25,7 +26,8 @@ async fn the_reference_lists_every_setting() -> anyhow::Result<()> {
         let help = command.args(arguments).arg("-h").env_clear().env("DATABASE_URL", "hunter2").output().await?;
         let help = String::from_utf8(help.stdout)?;
         assert!(!help.contains("hunter2"), "{help}");
-        page += &format!("{marker}\n## {}\n\n", name.replace(TEMPLATE, "Every service"));
+        let title = [&[name], arguments].concat().join(" ").replace(TEMPLATE, "Every service");
+        page += &format!("{marker}\n## {title}\n\n");
         for (flag, line) in help.split("  --").filter_map(list_item) {
             if seen.insert(flag.to_owned()) {
                 page += &line;
