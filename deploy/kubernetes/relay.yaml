@@ -20,7 +20,7 @@ spec:
           command: [outbox-relay]
           env:
             - { name: ADMIN_ADDR, value: "0.0.0.0:9080" }
-            - { name: MAINTENANCE, value: "off" } # the service runs retention and the restore check
+            - { name: MAINTENANCE, value: "off" } # the service runs retention and reconciliation
             - { name: DATABASE_URL, value: "file:/secrets/relay" }
             - { name: NATS_URL, value: "file:/secrets/nats" }
           volumeMounts: [{ name: urls, mountPath: /secrets, readOnly: true }] # files rotate without a restart

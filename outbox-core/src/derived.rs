@@ -65,7 +65,7 @@ impl PriorEffects {
     }
 
     /// Returns true if an operator has made the event's changes by hand, or has given them up. Its handler must not run.
-    pub fn is_resolved(&self, consumed: &Envelope) -> bool {
+    pub fn is_resolved_by_operator(&self, consumed: &Envelope) -> bool {
         self.0.get(&consumed.context.id_seed).is_some_and(|events| events.iter().any(|event| event.is_resolved))
     }
 

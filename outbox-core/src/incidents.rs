@@ -65,8 +65,8 @@ pub(crate) async fn open(
     Ok(())
 }
 
-/// Two instances count the same events, so the larger count is the right one. noticed_at tells up to when events are part of
-/// the loss, so it follows a loss that grows. xmax is 0 only in a row that this statement inserted.
+/// Two instances count the same events, so the larger count is the right one. noticed_at is the end of the loss,
+/// and advances while it grows. xmax is 0 only in a row that this statement inserted.
 const RECORD: &str = "
 INSERT INTO data_loss_incidents AS loss (incident_id, kind, stream, first_sequence, last_sequence, events, subscriptions)
 VALUES ($1, $2, $3, $4, $5, $6, $7)

@@ -63,7 +63,7 @@ impl Outbox {
     ///
     /// # Errors
     /// An error of class [`WriteBarrier`](crate::DbErrorClass::WriteBarrier) while the database lacks changes that a restore
-    /// lost, or if the [`Runtime`](crate::Runtime) does not finish its restore check within 3 s. Retry later.
+    /// lost, or if the [`Runtime`](crate::Runtime) does not reconcile the outbox within 3 s. Retry later.
     pub async fn begin(&self, context: &EventContext) -> sqlx::Result<Transaction> {
         let mut tx = self.begin_as(Writer::Application).await?;
         tx.with_context(context);

@@ -18,7 +18,7 @@ use crate::event::StreamSpec;
 use crate::gauges::Gauges;
 use crate::health::Health;
 use crate::outbox::Outbox;
-use crate::recovery::projection::{RebuildCheck, WithoutEvents};
+use crate::recovery::rebuild::{RebuildCheck, WithoutEvents};
 use crate::recovery::{InboxCheck, OutboxCheck, Reconciler, StreamCheck};
 use crate::relay::Relay;
 use crate::retention::{Retention, Table};
@@ -63,7 +63,7 @@ pub struct RuntimeConfig {
     pub other_pools: Vec<(&'static str, PgPool)>,
     /// Tables of the application that retention cleans too.
     pub tables: Vec<Table>,
-    /// Leaves retention and the restore check to another process, for a relay whose role may not insert or delete events.
+    /// Leaves retention and the reconciliation of the outbox to another process, for a relay whose role may not insert or delete events.
     pub skip_maintenance: bool,
 }
 

@@ -97,7 +97,7 @@ impl Dispatcher {
         Ok(Self { outbox, consumer, event_types })
     }
 
-    /// The single step: processes up to 100 due timeouts, and returns their number.
+    /// Processes up to 100 due timeouts, and returns their number.
     pub async fn run_once(&self) -> Result<usize, ConsumerError> {
         self.park_due().await?;
         self.consumer.deliver_parked().await

@@ -18,7 +18,7 @@ pub struct ServiceHistory {
     /// Its own events.
     pub outbox: Vec<EventRow>,
     /// The events that it received.
-    pub inbox: Vec<InboxRecord>,
+    pub inbox: Vec<InboxState>,
     /// The last sequence that took effect, for each aggregate of other services.
     pub sequences: Vec<SequenceRow>,
 }
@@ -33,7 +33,7 @@ impl ServiceHistory {
 /// The state of an event in one subscription.
 #[derive(Debug, Clone, Serialize, FromRow)]
 #[allow(missing_docs)]
-pub struct InboxRecord {
+pub struct InboxState {
     pub consumer: String,
     pub event_id: Option<Uuid>,
     pub event_type: Option<String>,

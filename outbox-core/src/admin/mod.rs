@@ -30,7 +30,7 @@ pub use action::{RecordedAction, actions};
 pub use audit::{Audit, Finding, FindingKind, audit};
 pub use erase::{Erased, erase};
 pub use error::OperatorError;
-pub use history::{InboxRecord, SequenceRow, ServiceHistory, find, history, with_correlated};
+pub use history::{InboxState, SequenceRow, ServiceHistory, find, history, with_correlated};
 pub use hooks::{ExternalStep, external_steps};
 pub use impact::{Impact, TypeImpact};
 pub use inbox::{InboxEvent, InboxFilter, InboxMessage, Queue, inbox_events, inbox_messages, is_finished};

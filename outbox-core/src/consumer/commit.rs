@@ -48,7 +48,7 @@ impl Committer {
         for route in &self.handlers.0 {
             let called: Vec<&Called> = applied
                 .iter()
-                .filter(|ready| !prior.is_resolved(&ready.delivery.event))
+                .filter(|ready| !prior.is_resolved_by_operator(&ready.delivery.event))
                 .filter_map(|ready| ready.effect.as_ref().filter(|(own, _)| Arc::ptr_eq(own, route)))
                 .map(|(_, called)| called)
                 .collect();

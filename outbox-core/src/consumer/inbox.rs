@@ -112,7 +112,7 @@ impl State {
 }
 
 /// Binds the consumer as $1, and the ids, sources, aggregate types, keys and sequences of `events` as the arrays $2 to $6.
-fn batch_query<'q>(sql: &'static str, consumer: &str, events: &[&Envelope]) -> Query<'q, Postgres, PgArguments> {
+fn bind_events<'q>(sql: &'static str, consumer: &str, events: &[&Envelope]) -> Query<'q, Postgres, PgArguments> {
     sqlx::query(sql)
         .bind(consumer)
         .bind(column(events, |e| e.id))
@@ -128,7 +128,7 @@ pub fn record_query<'q>(
     consumer: &str,
     deliveries: &[&Delivery],
 ) -> Query<'q, Postgres, PgArguments> {
-    batch_query(sql, consumer, &column(deliveries, |d| &*d.event))
+    bind_events(sql, consumer, &column(deliveries, |d| &*d.event))
         .bind(column(deliveries, |d| d.event.appended_at()))
         .bind(column(deliveries, |d| d.message.stream_sequence))
         .bind(deliveries.iter().map(|d| derived::derived_id_range(d.event.id).0).min())
@@ -136,7 +136,7 @@ pub fn record_query<'q>(
 
 /// Reads the state of each event, in the order of `events`. It takes no lock.
 pub async fn load(db: impl PgExecutor<'_>, consumer: &str, events: &[&Envelope]) -> sqlx::Result<Vec<State>> {
-    batch_query(LOAD, consumer, events).try_map(|row| State::from_row(&row)).fetch_all(db).await
+    bind_events(LOAD, consumer, events).try_map(|row| State::from_row(&row)).fetch_all(db).await
 }
 
 /// Subqueries and not joins, here and below: they use the index even while a table has no statistics.
@@ -210,5 +210,5 @@ const RECORD: &str = r#"
 
 /// Deletes the parked copies of these events, and makes their parked successors due. The caller has locked their aggregates.
 pub async fn unpark(tx: &mut PgConnection, consumer: &str, events: &[&Envelope]) -> sqlx::Result<()> {
-    batch_query("SELECT inbox_unpark($1, $2, $3, $4, $5, $6)", consumer, events).execute(tx).await.map(drop)
+    bind_events("SELECT inbox_unpark($1, $2, $3, $4, $5, $6)", consumer, events).execute(tx).await.map(drop)
 }

@@ -118,13 +118,13 @@ impl Consumer {
         broker.flush().await;
     }
 
-    /// The single step: processes messages as if the broker had delivered them, and returns their outcomes in the same order.
+    /// Processes messages as if the broker had delivered them, and returns their outcomes in the same order.
     pub async fn deliver(&self, messages: &[WireMessage]) -> Result<Vec<Outcome>, ConsumerError> {
         let work: Vec<_> = messages.iter().map(|message| self.processor.submit(message.clone(), None)).collect();
         join_all(work).await.into_iter().collect()
     }
 
-    /// The single step for parked events: processes up to 100 that are due, and returns their number.
+    /// Processes up to 100 parked events that are due, and returns their number.
     pub async fn deliver_parked(&self) -> Result<usize, ConsumerError> {
         let due = self.claim_parked(&[]).await?;
         let outcomes = join_all(due.into_iter().map(|due| self.processor.submit(due.message, Some(due.state)))).await;

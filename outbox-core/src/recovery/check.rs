@@ -21,7 +21,7 @@ pub trait Check: Send + 'static {
     /// Its name in health reports.
     fn component(&self) -> String;
 
-    /// The single step: compares and repairs. `epoch` is the current [`database_epoch`].
+    /// Compares and repairs once. `epoch` is the current [`database_epoch`].
     fn run_once(&mut self, epoch: &str) -> impl Future<Output = Result<(), ReconcileError>> + Send;
 
     /// Completes when the check must run at once.

@@ -14,7 +14,7 @@ pub(crate) mod check;
 mod checkpoint;
 mod inbox;
 mod outbox;
-pub(crate) mod projection;
+pub(crate) mod rebuild;
 mod start;
 pub(crate) mod stream;
 

@@ -74,7 +74,7 @@ impl Relay {
         &self.outbox
     }
 
-    /// The single step: claims, publishes and marks one batch. After an error, the events are claimed again when their lease
+    /// Claims, publishes and marks one batch. After an error, the events are claimed again when their lease
     /// expires.
     pub async fn run_once(&self) -> sqlx::Result<BatchReport> {
         let (claim, lease) = self.claim(true).await?;

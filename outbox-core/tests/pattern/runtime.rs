@@ -30,7 +30,7 @@ async fn commits_are_durable_and_wake_the_relay_on_an_asynchronous_pool() {
     let running = Running::start(runtime);
     for sequence in 2..=4 {
         let mut tx =
-            eventually(WAIT_TIMEOUT, "the restore check is done", async || outbox.begin(&context()).await).await;
+            eventually(WAIT_TIMEOUT, "the outbox is reconciled", async || outbox.begin(&context()).await).await;
         tx.append("key", sequence, &ThingHappened(json!({}))).unwrap();
         tx.commit().await.unwrap();
         fixture.await_all_published().await;
@@ -39,7 +39,7 @@ async fn commits_are_durable_and_wake_the_relay_on_an_asynchronous_pool() {
 }
 
 #[tokio::test]
-async fn the_runtime_runs_retention_and_the_restore_check() {
+async fn the_runtime_runs_retention_and_reconciliation() {
     let fixture = Outbox::new().await;
     fixture.append(Uuid::now_v7(), 1).await;
     drain(&fixture.relay()).await;

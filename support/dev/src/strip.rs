@@ -101,7 +101,7 @@ pub async fn strip() -> anyhow::Result<()> {
     let mut metadata = cargo();
     metadata.args(["metadata", "--format-version", "1"]).current_dir(workspace()).stdout(Stdio::null());
     ensure!(metadata.status().await?.success(), "the remaining workspace is invalid");
-    print_line!("{GREEN}✓{PLAIN} the pair is gone; `cargo dev new --help` says how to create a service");
+    print_line!("{GREEN}✓{PLAIN} the example services are removed; create yours with `cargo dev new`");
     print_line!("  If it ran in Docker, remove its data: docker compose down --volumes --remove-orphans");
     Ok(())
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use outbox_core::admin::{self, EventRow, InboxRecord, Operator, OperatorError, ServiceHistory};
+use outbox_core::admin::{self, EventRow, InboxState, Operator, OperatorError, ServiceHistory};
 use outbox_core::{Broker, error_chain};
 use serde::Serialize;
 use time::OffsetDateTime;
@@ -198,7 +198,7 @@ fn outbox_steps(event: &EventRow, service: &str) -> [Step; 2] {
     ]
 }
 
-fn inbox_step(record: &InboxRecord, databases: &[ServiceHistory]) -> Step {
+fn inbox_step(record: &InboxState, databases: &[ServiceHistory]) -> Step {
     // Only the outbox has the type of a processed event.
     let event =
         databases.iter().flat_map(|history| &history.outbox).find(|event| Some(event.event_id) == record.event_id);

@@ -32,7 +32,7 @@ struct Config {
     /// `cdc` reads the WAL; other values poll.
     #[arg(long, env, default_value = "embedded")]
     relay: RelayMode,
-    /// Run retention and the restore check, unless the service does.
+    /// Run retention and reconciliation, unless the service does.
     #[arg(long, env, default_value = "on")]
     maintenance: Switch,
     #[command(flatten)]
