@@ -35,11 +35,12 @@ async fn cdc_publishes_over_tls_with_a_private_ca() -> Result<()> {
     std::fs::write(&ca, certificate)?;
 
     let admin = format!("127.0.0.1:{}", free_port());
+    let url = format!("{}?sslmode=verify-full&sslrootcert=/ca.crt", postgres.url(&name));
     let container = Container(name.clone());
     let status = Command::new("docker")
         .args(["run", "--detach", "--network=host", "--env=RELAY=cdc", "--name", &container.0])
         .arg(format!("--volume={}:/ca.crt:ro", ca.display()))
-        .arg(format!("--env=DATABASE_URL={}?sslmode=verify-full&sslrootcert=/ca.crt", postgres.url(&name)))
+        .args([format!("--env=DATABASE_URL={url}"), format!("--env=REPLICATION_URL={url}")])
         .arg(format!("--env=NATS_URL={}", nats.url()))
         .args(["outbox-services", "outbox-relay", "--admin-addr", &admin])
         .status()?;
