@@ -55,7 +55,7 @@ async fn dev_mistakes_shows_a_mistake_order_by_order_in_80_columns() -> anyhow::
     assert!(output.status.success(), "{results}{progress}");
     let wrong: Vec<&str> = results.lines().filter(|line| line.ends_with("never committed")).collect();
     assert!(wrong.len() == 3 && wrong[1].starts_with("  order 3 "), "a summary and two orders:\n{results}");
-    assert!(results.contains("With outbox-core: 0"), "{results}");
+    assert!(results.contains("With outbox-core: no anomaly"), "{results}");
     assert!(results.ends_with("docs/tour.md#publish-first\n"), "{results}");
     assert_narrow(&results);
     assert_narrow(&progress);

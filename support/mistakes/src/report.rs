@@ -93,7 +93,7 @@ impl Display for Report {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         let anomalies: Vec<String> =
             self.anomalies().iter().map(|(anomaly, count)| format!("{count} {}", anomaly.name())).collect();
-        f.pad(&if anomalies.is_empty() { "0".to_owned() } else { anomalies.join(", ") })
+        f.pad(&if anomalies.is_empty() { "no anomaly".to_owned() } else { anomalies.join(", ") })
     }
 }
 
