@@ -148,6 +148,7 @@ async fn no_fault_injected_from_the_ui_loses_an_order() -> anyhow::Result<()> {
     browser.click("A hundred orders").await;
     browser.shows("100 waiting").await;
     browser.shows("EUR, pending").await;
+    browser.shows("in flight\n100").await;
     for (width, scheme) in [(360, "dark"), (1280, "light")] {
         browser.emulate(width, scheme).await;
         assert!(!browser.is_too_wide().await, "the page is wider than {width} pixels");
