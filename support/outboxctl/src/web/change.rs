@@ -54,8 +54,7 @@ async fn find_service(ui: &Ui, name: &str) -> Result<Operator, OperatorError> {
 }
 
 pub(super) async fn preview(State(ui): State<Ui>, Query(change): Query<Change>) -> Response {
-    let content = confirmation(&ui, &change, None).await;
-    respond(&ui, StatusCode::OK, content)
+    respond(&ui, confirmation(&ui, &change, None).await)
 }
 
 /// Runs the repair, unless it affects more than the preview showed.
@@ -75,12 +74,12 @@ pub(super) async fn confirm(State(ui): State<Ui>, Query(change): Query<Change>, 
         let outcome = change.repair.run(&operator, &ui.services, &ui.broker, &change.filter, DryRun::No).await?;
         Ok(done(&change, &outcome))
     };
-    respond(&ui, StatusCode::OK, content.await)
+    respond(&ui, content.await)
 }
 
-fn respond(ui: &Ui, status: StatusCode, content: Result<Markup, OperatorError>) -> Response {
+fn respond(ui: &Ui, content: Result<Markup, OperatorError>) -> Response {
     let (status, content) = match content {
-        Ok(content) => (status, content),
+        Ok(content) => (StatusCode::OK, content),
         Err(error) => {
             let content = html! { h1 { "Failed" } p.error { (error_chain(&error)) } };
             (StatusCode::BAD_GATEWAY, content)
