@@ -5,7 +5,7 @@ use outbox_core::admin::{ConsumerStatus, Incident, ParkedCount, Status};
 use crate::format::{counted, duration, events, url};
 
 /// A backlog without progress for this long is a stall.
-const STALL_SECONDS: f64 = 10.0;
+pub const STALL_SECONDS: f64 = 10.0;
 
 /// A longer wait is a problem even if other events progress.
 const MAX_WAIT_SECONDS: f64 = 60.0;

@@ -13,6 +13,7 @@ use super::components::{alerts, escape, figure};
 use super::pipeline::{Stage, StageState, pipeline};
 use super::{LiveRequest, Ui};
 use crate::format::{counted, duration, rate, size, url};
+use crate::problems::STALL_SECONDS;
 use crate::status::ServiceStatus;
 
 const BROKER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -104,15 +105,15 @@ fn relay(status: &Status) -> Stage {
     let last = status
         .last_publication_seconds
         .map(|last| html! { "last one " (if last < 1.0 { "just now".to_owned() } else { duration(last) + " ago" }) });
-    let log = status.cdc.as_ref().map(|log| match log.lag_bytes {
-        Some(unread) => html! { "reads the WAL, " (size(unread.unsigned_abs())) " behind" },
+    let cdc = status.cdc.as_ref().map(|cdc| match cdc.lag_bytes {
+        Some(lag) => html! { "reads the WAL, " (size(lag.unsigned_abs())) " behind" },
         None => html! { "polling" },
     });
-    let is_late = status.oldest_waiting_seconds.is_some_and(|age| age > 10.0);
+    let is_late = status.oldest_waiting_seconds.is_some_and(|age| age > STALL_SECONDS);
     Stage {
         name: "Relay".to_owned(),
         figure: figure(rate(status.published_last_minute), "published"),
-        details: last.into_iter().chain(log).collect(),
+        details: last.into_iter().chain(cdc).collect(),
         state: if is_late { StageState::Stuck } else { StageState::Healthy },
     }
 }
