@@ -5,6 +5,7 @@ use sqlx::FromRow;
 use uuid::Uuid;
 
 use super::error::OperatorError;
+use super::inbox::aggregate_names;
 use super::list::{EventRow, event_columns};
 use super::operator::Operator;
 use crate::derived::derived_id_range;
@@ -112,7 +113,8 @@ WHERE event.event_id = ANY ($1)
 ORDER BY event.aggregate_type, event.aggregate_id, event.aggregate_sequence"
 );
 
-const INBOX: &str = "
+const INBOX: &str = concat!(
+    "
 SELECT consumer, event_id, NULL AS event_type, aggregate_id, aggregate_sequence,
        'processed' AS state,
        to_json(processed_at) #>> '{}' AS at,
@@ -126,8 +128,9 @@ SELECT consumer, event_id, event_type, aggregate_id, aggregate_sequence,
        concat_ws(': ', reason, last_error), attempts, NULL
 FROM parked_events
 WHERE event_id = ANY ($1)
-   OR $2 IN (aggregate_id, aggregate_type || '/' || aggregate_id, (headers ->> 'ce-aggregatetype') || '/' || aggregate_id,
-             headers ->> 'ce-correlationid')
+   OR $2 IN (headers ->> 'ce-correlationid', ",
+    aggregate_names!(),
+    ")
 UNION ALL
 SELECT consumer, event_id, event_type, aggregate_id, aggregate_sequence,
        'dead letter',
@@ -135,9 +138,11 @@ SELECT consumer, event_id, event_type, aggregate_id, aggregate_sequence,
        reason, attempts, dead_letter_id
 FROM dead_letters
 WHERE event_id = ANY ($1) OR dead_letter_id = ANY ($1)
-   OR $2 IN (aggregate_id, aggregate_type || '/' || aggregate_id, (headers ->> 'ce-aggregatetype') || '/' || aggregate_id,
-             headers ->> 'ce-correlationid')
-ORDER BY at";
+   OR $2 IN (headers ->> 'ce-correlationid', ",
+    aggregate_names!(),
+    ")
+ORDER BY at"
+);
 
 const SEQUENCES: &str = "
 SELECT consumer, source, aggregate_type, aggregate_id, last_sequence

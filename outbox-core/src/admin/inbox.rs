@@ -11,6 +11,15 @@ use super::selection::Selection;
 use crate::WireMessage;
 use crate::database::column;
 
+/// The names by which an operator selects the aggregate of a parked event or dead letter: `key` and `type/key`. An unordered
+/// event has a synthetic type, so its header counts too.
+macro_rules! aggregate_names {
+    () => {
+        "aggregate_id, aggregate_type || '/' || aggregate_id, (headers ->> 'ce-aggregatetype') || '/' || aggregate_id"
+    };
+}
+pub(super) use aggregate_names;
+
 /// Where a subscription keeps an event that it has not applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display)]
 #[strum(serialize_all = "kebab-case")]
@@ -99,14 +108,14 @@ where
     T: for<'r> FromRow<'r, PgRow> + Send + Unpin,
 {
     let rows = if queue == Queue::Parked { PARKED } else { DEAD_LETTERS };
+    let aggregate_names = aggregate_names!();
     let sql = format!(
         "SELECT id, dead_letter_id, consumer, event_id, source, event_type, aggregate_type, aggregate_id, aggregate_sequence,
                 stream, stream_sequence, subject, error AS reason, attempts, to_json(at) #>> '{{}}' AS since,
                 to_json(next_attempt_at) #>> '{{}}' AS next_attempt_at{columns}
          FROM ({rows}) queue
          WHERE ($1::uuid[] IS NULL OR id = ANY ($1) OR event_id = ANY ($1))
-           AND ($2::text IS NULL OR $2 IN (aggregate_id, aggregate_type || '/' || aggregate_id,
-                                           (headers ->> 'ce-aggregatetype') || '/' || aggregate_id))
+           AND ($2::text IS NULL OR $2 IN ({aggregate_names}))
            AND ($3::text IS NULL OR event_type = $3)
            AND ($4::timestamptz IS NULL OR at >= $4)
            AND ($5::timestamptz IS NULL OR at < $5)
