@@ -2,7 +2,8 @@
 
 use std::ops::RangeInclusive;
 
-use futures::{Stream, StreamExt, TryStreamExt};
+use futures::future::try_join_all;
+use futures::{Stream, StreamExt};
 use sqlx::postgres::PgArguments;
 use sqlx::query::Query;
 use sqlx::{PgPool, Postgres};
@@ -13,8 +14,12 @@ use crate::database::with_db_timeout;
 use crate::event::WireMessage;
 use crate::outbox::Outbox;
 
-/// How many messages a scan requests at once.
-const SCAN_CONCURRENCY: usize = 128;
+/// How many messages a scan requests at once. Their sizes are unknown, and each may have a megabyte.
+const SCAN_CONCURRENCY: usize = 16;
+
+/// A chunk of a scan ends when it has this many messages or bytes.
+const CHUNK_MESSAGES: usize = 128;
+const CHUNK_BYTES: usize = 2 * 1024 * 1024;
 
 /// One comparison of the database with a stream.
 pub trait Check: Send + 'static {
@@ -78,9 +83,30 @@ pub(crate) fn scan<'a>(
     stream: &'a str,
     range: RangeInclusive<u64>,
 ) -> impl Stream<Item = Result<Vec<WireMessage>, BrokerError>> + Send + Unpin + 'a {
-    futures::stream::iter(range)
-        .chunks(SCAN_CONCURRENCY)
-        .then(move |chunk| futures::future::try_join_all(chunk.into_iter().map(|at| broker.message_at(stream, at))))
-        .map_ok(|chunk| chunk.into_iter().flatten().map(|stored| stored.message).collect())
-        .boxed()
+    futures::stream::try_unfold(range, move |mut range| async move {
+        if range.is_empty() {
+            return Ok(None);
+        }
+        let chunk = read_chunk(broker, stream, &mut range).await?;
+        Ok(Some((chunk, range)))
+    })
+    .boxed()
+}
+
+/// Reads messages from the start of `range`, and removes their sequences from it.
+async fn read_chunk(
+    broker: &Broker,
+    stream: &str,
+    range: &mut RangeInclusive<u64>,
+) -> Result<Vec<WireMessage>, BrokerError> {
+    let mut chunk = Vec::new();
+    let mut bytes = 0;
+    while !range.is_empty() && chunk.len() < CHUNK_MESSAGES && bytes < CHUNK_BYTES {
+        let requests = range.take(SCAN_CONCURRENCY).map(|sequence| broker.message_at(stream, sequence));
+        for stored in try_join_all(requests).await?.into_iter().flatten() {
+            bytes += stored.message.payload.len();
+            chunk.push(stored.message);
+        }
+    }
+    Ok(chunk)
 }
