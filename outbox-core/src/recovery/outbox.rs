@@ -22,6 +22,9 @@ use crate::stream::OutboxStream;
 /// Health component that fails while lost changes are unresolved.
 const OUTBOX: &str = "outbox";
 
+/// A network can deliver a message long after the lease of its relay has expired.
+const MIN_SCAN_PERIOD: Duration = Duration::from_secs(60);
+
 /// Compares the outbox with its stream in each database epoch.
 pub struct OutboxCheck {
     outbox: Outbox,
@@ -130,7 +133,7 @@ impl Check for OutboxCheck {
         let is_new_epoch = self.reconciled_epoch.as_deref() != Some(epoch);
         let may_be_restored = is_new_epoch && self.checkpoints.span_epochs(epoch).await?;
         if may_be_restored {
-            self.scan_until = Instant::now() + 2 * self.lease;
+            self.scan_until = Instant::now() + MIN_SCAN_PERIOD.max(2 * self.lease);
         }
         let broker = &self.checkpoints.broker;
         let result =
