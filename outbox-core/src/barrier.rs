@@ -21,7 +21,10 @@ const NEW_EPOCH: &str = "OB001";
 pub(crate) enum Writer {
     Application,
     /// May write while lost changes are unresolved, because it repeats them.
-    Handler,
+    Handler {
+        /// How long one of its statements waits for a lock.
+        lock_timeout: Duration,
+    },
 }
 
 #[derive(Debug, Clone, Default)]
@@ -65,7 +68,9 @@ fn begin_sql(epoch: Option<&str>, writer: Writer) -> String {
     let epoch = epoch.map_or("NULL".to_owned(), |epoch| format!("'{epoch}'"));
     match writer {
         Writer::Application => format!("SELECT outbox_write_barrier({epoch}); BEGIN"),
-        // Other events share the transaction and the pool, so an event that meets a long lock is retried later.
-        Writer::Handler => format!("SET LOCAL lock_timeout = '1s'; SELECT outbox_write_barrier({epoch}, true); BEGIN"),
+        Writer::Handler { lock_timeout } => {
+            let milliseconds = lock_timeout.as_millis();
+            format!("SET LOCAL lock_timeout = {milliseconds}; SELECT outbox_write_barrier({epoch}, true); BEGIN")
+        }
     }
 }

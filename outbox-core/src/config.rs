@@ -16,7 +16,8 @@ const fn days(days: u64) -> Duration {
 pub struct RelayConfig {
     /// Maximum number of events that one claim takes.
     pub batch: usize,
-    /// How long a claimed event belongs to this relay alone.
+    /// How long a claimed event belongs to this relay alone. A working relay renews it, so this is the delay that a
+    /// crash causes, and no limit for a batch.
     pub lease: Duration,
     /// How long a publish waits for the stream's ack.
     pub publish_timeout: Duration,
@@ -34,7 +35,7 @@ impl Default for RelayConfig {
     fn default() -> Self {
         Self {
             batch: 500,
-            lease: seconds(30),
+            lease: seconds(8),
             publish_timeout: seconds(5),
             poll_min: Duration::from_millis(20),
             poll_max: seconds(1),
@@ -87,14 +88,13 @@ impl StreamConfig {
 pub struct ConsumerConfig {
     /// Maximum number of messages that one instance has fetched and not acknowledged.
     pub prefetch: usize,
-    /// How long the broker waits for an acknowledgement before it delivers a message again.
+    /// How long the broker waits for an acknowledgement before it delivers a message again; also the lease on a parked
+    /// event. A working consumer extends both, so this is the delay that a crash causes, and no limit for a handler.
     pub ack_wait: Duration,
     /// An event becomes a dead letter after this many attempts. With the defaults they span 3.5 hours on average.
     pub max_attempts: u32,
     /// The retry backoff.
     pub backoff: Backoff,
-    /// How long an event waits for a missing earlier one before it becomes a dead letter.
-    pub gap_deadline: Duration,
     /// Retention periods.
     pub retention: RetentionConfig,
 }
@@ -103,11 +103,9 @@ impl Default for ConsumerConfig {
     fn default() -> Self {
         Self {
             prefetch: 500,
-            ack_wait: seconds(30),
+            ack_wait: seconds(8),
             max_attempts: 25,
             backoff: Backoff { base: seconds(1), max: seconds(1800) },
-            gap_deadline: seconds(600),
-
             retention: RetentionConfig::default(),
         }
     }

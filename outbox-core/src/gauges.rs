@@ -11,6 +11,7 @@ use strum::VariantNames;
 
 use crate::broker::{Broker, BrokerError};
 use crate::consumer::Subscription;
+use crate::consumer::parking::Reason;
 use crate::database::with_db_timeout;
 use crate::health::Health;
 use crate::incidents::IncidentKind;
@@ -87,10 +88,13 @@ impl Gauges {
     }
 
     async fn count_inbox(&self) -> sqlx::Result<()> {
-        let query = sqlx::query_as(COUNT_INBOX).bind(&self.inboxes);
-        let (gap, retry, dead): (i64, i64, i64) = query.fetch_one(&self.db).await?;
-        metrics::gauge!(metric::PARKED, "reason" => "gap").set(gap as f64);
-        metrics::gauge!(metric::PARKED, "reason" => "retry").set(retry as f64);
+        let parked: Vec<(String, i64)> =
+            sqlx::query_as(COUNT_PARKED).bind(&self.inboxes).bind(Reason::VARIANTS).fetch_all(&self.db).await?;
+        for (reason, count) in parked {
+            metrics::gauge!(metric::PARKED, "reason" => reason).set(count as f64);
+        }
+        let (gaps, dead): (i64, i64) = sqlx::query_as(COUNT_STUCK).bind(&self.inboxes).fetch_one(&self.db).await?;
+        metrics::gauge!(metric::GAPS).set(gaps as f64);
         metrics::gauge!(metric::DEAD_LETTERS).set(dead as f64);
         Ok(())
     }
@@ -151,10 +155,22 @@ const COUNT_UNPUBLISHED: &str = concat!(
     ") states GROUP BY state"
 );
 
-const COUNT_INBOX: &str = "
-    SELECT (SELECT count(*) FROM parked_events WHERE consumer = ANY ($1) AND reason = 'gap'),
-           (SELECT count(*) FROM parked_events WHERE consumer = ANY ($1) AND reason = 'retry'),
-           (SELECT count(*) FROM dead_letters WHERE consumer = ANY ($1))";
+/// Each count stops at 10,000, because it runs on the handlers' pool and every alert fires long before. The order makes it
+/// use the index, so that it does not read the events of other reasons.
+const COUNT_PARKED: &str = "
+    SELECT wanted.reason, sum(counted.count)::bigint
+    FROM unnest($1::text[]) AS inbox (consumer)
+    CROSS JOIN unnest($2::text[]) AS wanted (reason)
+    CROSS JOIN LATERAL (
+        SELECT count(*) FROM (
+            SELECT FROM parked_events WHERE consumer = inbox.consumer AND reason = wanted.reason ORDER BY parked_at LIMIT 10000
+        ) capped
+    ) counted
+    GROUP BY wanted.reason";
+
+const COUNT_STUCK: &str = "
+    SELECT (SELECT count(*) FROM (SELECT FROM inbox_gaps WHERE consumer = ANY ($1) LIMIT 10000) capped),
+           (SELECT count(*) FROM (SELECT FROM dead_letters WHERE consumer = ANY ($1) LIMIT 10000) capped)";
 
 /// A repaired incident still counts for an hour, so that an alert shows it.
 const COUNT_INCIDENTS: &str = "

@@ -29,7 +29,7 @@ pub trait Handler<E: Sync>: Send + Sync + 'static {
     /// also earlier ones of the same aggregate.
     ///
     /// The consumer may roll back and call this again, also after a restore. So change nothing outside `tx`, and derive new ids
-    /// from the event. A statement waits at most 1 s for a lock; then the event is retried.
+    /// from the event. A statement waits at most 250 ms for a lock; then the event is retried.
     fn handle(
         &self,
         tx: &mut Transaction,
@@ -98,8 +98,12 @@ pub type BoxError = Box<dyn Error + Send + Sync>;
 pub enum HandlerError {
     /// Counts as an attempt, as a panic does. After the last attempt the event is a dead letter.
     Retry(BoxError),
-    /// A dependency is down. No attempt counts, and the event is retried behind the circuit breaker.
+    /// A dependency is down. No attempt counts, and the event is retried with backoff, within the retry budget of its
+    /// [`CallLimits`](crate::CallLimits).
     Unavailable(BoxError),
+    /// The other system has said when to come back, as with HTTP's `Retry-After`. No attempt counts. For this time, up to
+    /// an hour, this process starts no call of the handlers that share the [`CallLimits`](crate::CallLimits).
+    RetryAfter(Duration, BoxError),
     /// The other system may have acted, and only its response can tell. Retried like `Unavailable`.
     InDoubt(BoxError),
     /// The event can never succeed. It becomes a dead letter with this reason.

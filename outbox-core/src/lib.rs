@@ -12,6 +12,7 @@ mod runtime;
 mod barrier;
 mod batcher;
 mod broker;
+mod bulkhead;
 mod config;
 #[doc(hidden)]
 pub mod crash;
@@ -35,6 +36,7 @@ pub mod admin;
 pub mod cdc;
 mod gauges;
 pub mod recovery;
+mod registration;
 mod retention;
 mod states;
 pub mod testing;

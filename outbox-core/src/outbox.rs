@@ -7,6 +7,7 @@ use sqlx::{Connection, PgConnection, PgPool, PgTransaction};
 use uuid::Uuid;
 
 use crate::barrier::{WriteBarrier, Writer};
+use crate::bulkhead::Bulkhead;
 use crate::database::column;
 use crate::event::{AggregateId, DomainEvent, EventContext};
 use crate::health::Health;
@@ -19,6 +20,8 @@ use crate::{crash_point, derived, metric};
 #[derive(Debug, Clone)]
 pub struct Outbox {
     pub(crate) db: PgPool,
+    /// The connections of `db` that consumers may use for single events. All subscriptions share it, as they share the pool.
+    pub(crate) single_event_connections: Bulkhead,
     pub(crate) wakeup: Wakeup,
     pub(crate) barrier: WriteBarrier,
     pub(crate) health: Health,
@@ -29,6 +32,7 @@ impl Outbox {
     /// The outbox behind the application's own pool. [`migrate`](crate::migrate) creates its tables.
     pub fn new(db: PgPool) -> Self {
         Self {
+            single_event_connections: single_event_connections(&db),
             db,
             wakeup: Wakeup::default(),
             barrier: WriteBarrier::default(),
@@ -40,7 +44,7 @@ impl Outbox {
     /// The same outbox through another pool, so that one kind of work cannot starve another.
     #[must_use]
     pub fn with_pool(&self, db: PgPool) -> Self {
-        Self { db, ..self.clone() }
+        Self { single_event_connections: single_event_connections(&db), db, ..self.clone() }
     }
 
     /// Makes the background tasks report failures to `health`, and join their spans to traces through `trace_link`.
@@ -74,6 +78,13 @@ impl Outbox {
         let inner = self.barrier.begin(&self.db, writer).await?;
         Ok(Transaction { inner, context: None, events: Vec::new(), wakeup: self.wakeup.clone() })
     }
+}
+
+/// One connection stays free for lookups and shared commits, and half of the pool for first attempts. Of a large pool,
+/// which the application uses too, only ten connections count.
+fn single_event_connections(db: &PgPool) -> Bulkhead {
+    let connections = db.options().get_max_connections().clamp(1, 10) as usize;
+    Bulkhead::new(connections - 1, connections / 2)
 }
 
 /// A database transaction that can append events. It dereferences to its connection, and rolls back when dropped.

@@ -20,10 +20,11 @@ use crate::health::Health;
 use crate::outbox::Outbox;
 use crate::recovery::rebuild::{RebuildCheck, WithoutEvents};
 use crate::recovery::{InboxCheck, OutboxCheck, Reconciler, StreamCheck};
+use crate::registration::Registrations;
 use crate::relay::Relay;
 use crate::retention::{Retention, Table};
 use crate::schema::{SetupError, ensure_migrated, migrations, preflight};
-use crate::source::{write_source, write_subscriptions};
+use crate::source::write_source;
 use crate::stream::OutboxStream;
 use crate::timeouts;
 use crate::wakeup::forward_wakeups;
@@ -131,7 +132,7 @@ impl Runtime {
             if let Some(stream) = &self.stream {
                 write_source(db, stream).await?;
             }
-            Ok(write_subscriptions(db, &self.subscriptions).await?)
+            Ok(Registrations::new(db.clone(), &self.subscriptions).run_once().await?)
         })
         .await
     }
@@ -160,6 +161,7 @@ impl Runtime {
         pools.push(("background", db.clone()));
         pools.extend(config.relay_pool.map(|pool| ("relay", pool)));
         let mut gauges = Gauges::new(db.clone()).with_pools(pools.clone());
+        let registrations = Registrations::new(db.clone(), &subscriptions);
         let mut durables = HashSet::new();
         for handlers in timeouts {
             ensure(durables.insert(timeouts::NAME.to_owned()), "register all timeout handlers together")?;
@@ -172,7 +174,8 @@ impl Runtime {
             ensure(durables.insert(durable.clone()), &format!("two consumers have the durable name {durable}"))?;
             gauges = gauges.with_consumer(broker.clone(), subscription.clone());
             let is_projection = !subscription.projection_tables.is_empty();
-            let handlers = if is_projection { handlers.wrap(|inner| Box::new(WithoutEvents(inner))) } else { handlers };
+            let handlers =
+                if is_projection { handlers.wrap(|inner, _| Box::new(WithoutEvents(inner))) } else { handlers };
             let consumer = Consumer::new(outbox.clone(), subscription, handlers, config.consumer.clone())?;
             if is_projection {
                 reconciler.add(RebuildCheck { db: db.clone(), broker: broker.clone(), consumer: consumer.clone() });
@@ -191,6 +194,7 @@ impl Runtime {
                 config.tables.into_iter().fold(retention, Retention::with_table).run(health.clone()).boxed(),
             );
         }
+        add_loop("registration", registrations.run(health.clone()).boxed());
         add_loop("reconciler", reconciler.run().boxed());
         add_loop("gauges", gauges.run(health.clone()).boxed());
         add_loop("pools", recycle_stale_connections(pools, health.clone()).boxed());

@@ -15,6 +15,21 @@ pub(crate) fn overlaps(filter: &str, other: &str) -> bool {
     compare(filter, other, true)
 }
 
+/// A filter that matches all subjects of both, and perhaps more. An empty filter matches everything.
+pub(crate) fn union(filter: &str, other: &str) -> String {
+    if filter.is_empty() || covers(filter, other) {
+        return filter.to_owned();
+    }
+    if covers(other, filter) {
+        return other.to_owned();
+    }
+    // `>` stands for at least one token, so the last token of each filter is never part of the prefix.
+    let prefixes = [filter, other].map(|filter| filter.split_inclusive('.').filter(|token| token.ends_with('.')));
+    let [one, other] = prefixes;
+    let common: String = one.zip(other).take_while(|(one, other)| one == other).map(|(token, _)| token).collect();
+    format!("{common}>")
+}
+
 fn compare(filter: &str, other: &str, other_may_be_wider: bool) -> bool {
     let mut others = other.split('.');
     for token in filter.split('.') {
@@ -39,5 +54,19 @@ fn wildcards_match_as_at_the_broker() {
         ("a.>", "a", (false, false)),
     ] {
         assert_eq!((covers(filter, other), overlaps(filter, other)), expected, "{filter} {other}");
+    }
+}
+
+#[test]
+fn a_union_covers_both_filters() {
+    for (filter, other, expected) in [
+        ("a.b", "a.*", "a.*"),
+        ("a.>", "a.b", "a.>"),
+        ("a.b.c", "a.b.d", "a.b.>"),
+        ("a.b", "a.b.c", "a.>"),
+        ("a.b", "c.b", ">"),
+        ("", "a.b", ""),
+    ] {
+        assert_eq!(union(filter, other), expected, "{filter} {other}");
     }
 }

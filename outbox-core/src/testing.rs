@@ -46,9 +46,9 @@ impl TestInbox {
         Ok(self.consumer.deliver(&[envelope(key, sequence, event)?.to_message("test")?]).await?[0])
     }
 
-    /// Processes each parked event once, without waiting for its backoff.
+    /// Processes each parked event that waits for an attempt once, without waiting for its backoff.
     pub async fn retry_parked(&self) -> anyhow::Result<()> {
-        sqlx::query("UPDATE parked_events SET next_attempt_at = now() WHERE consumer = 'test'")
+        sqlx::query("UPDATE parked_events SET next_attempt_at = now() WHERE consumer = 'test' AND reason <> 'gap'")
             .execute(&self.db)
             .await?;
         self.consumer.deliver_parked().await?;

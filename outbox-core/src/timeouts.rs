@@ -28,7 +28,9 @@ pub(crate) const NAME: &str = "timeouts";
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const BATCH_SIZE: i64 = 1_000;
 
-/// Schedules `message` for `delay` from now, on the database's clock. It replaces a pending timeout of the same type and key.
+/// Schedules `message` for `delay` from now, on the database's clock. It replaces a timeout of the same type and key
+/// that could still be [cancelled](cancel).
+///
 /// The handler finds the key in `envelope.aggregate.key`.
 pub async fn schedule<E: DomainEvent + Serialize>(
     tx: &mut Transaction,
@@ -67,13 +69,15 @@ pub async fn schedule<E: DomainEvent + Serialize>(
 
 const SCHEDULE: &str = "
     INSERT INTO inbox_timeouts VALUES ($1, $2, $3, now() + $4, $5, $6)
-    ON CONFLICT (key, event_type) DO UPDATE SET (event_id, due_at, headers, payload) = ($3, now() + $4, $5, $6)";
+    ON CONFLICT (key, event_type) WHERE NOT is_started
+    DO UPDATE SET (event_id, due_at, headers, payload) = ($3, now() + $4, $5, $6)";
 
-/// Cancels the timeout of type `E` with this key. Returns false if there is none, or if it has taken effect.
+/// Cancels the timeout of type `E` with this key. After `true` and a commit, it makes no call and has no effect.
 ///
-/// After `true` and a commit it never takes effect, although an external call may already have been made.
+/// Returns false if there is none, if it has taken effect, or if its external call has started. The other system may then
+/// have acted, so the timeout completes, with retries if it needs them.
 pub async fn cancel<E: DomainEvent>(tx: &mut Transaction, key: impl ToString) -> sqlx::Result<bool> {
-    let delete = sqlx::query("DELETE FROM inbox_timeouts WHERE event_type = $1 AND key = $2")
+    let delete = sqlx::query("DELETE FROM inbox_timeouts WHERE event_type = $1 AND key = $2 AND NOT is_started")
         .bind(E::TYPE)
         .bind(key.to_string());
     Ok(delete.execute(&mut **tx).await?.rows_affected() > 0)
@@ -83,21 +87,24 @@ pub async fn cancel<E: DomainEvent>(tx: &mut Transaction, key: impl ToString) ->
 pub struct Dispatcher {
     outbox: Outbox,
     consumer: Consumer,
-    /// Other types stay scheduled, for a newer release or until `outboxctl status` reports them.
-    event_types: Vec<&'static str>,
+    /// Other types and versions stay scheduled, for another release or until `outboxctl status` reports them.
+    handler_keys: Vec<String>,
 }
 
 impl Dispatcher {
     /// Call it inside a Tokio runtime.
     pub fn new(outbox: Outbox, handlers: Handlers, config: ConsumerConfig) -> Result<Self, ConfigError> {
-        let event_types = handlers.event_types();
-        let handlers = handlers.wrap(|inner| Box::new(UnlessCancelled { db: outbox.db.clone(), inner }));
-        let consumer =
-            Consumer::new(outbox.clone(), Subscription::unordered("this service", ">", NAME), handlers, config)?;
-        Ok(Self { outbox, consumer, event_types })
+        let handler_keys = handlers.keys();
+        let handlers =
+            handlers.wrap(|inner, is_external| Box::new(UnlessCancelled { db: outbox.db.clone(), inner, is_external }));
+        // Only this service schedules timeouts, so each of them is meant for a handler.
+        let subscription =
+            Subscription { keeps_unknown_types: true, ..Subscription::unordered("this service", ">", NAME) };
+        let consumer = Consumer::new(outbox.clone(), subscription, handlers, config)?;
+        Ok(Self { outbox, consumer, handler_keys })
     }
 
-    /// Processes up to 100 due timeouts, and returns their number.
+    /// Processes one batch of due timeouts, and returns their number.
     pub async fn run_once(&self) -> Result<usize, ConsumerError> {
         self.park_due().await?;
         self.consumer.deliver_parked().await
@@ -108,43 +115,50 @@ impl Dispatcher {
             loop {
                 let parked = self.park_due().await;
                 self.outbox.health.report(NAME, &parked);
-                if parked.is_ok_and(|count| count > 0) {
+                let count = parked.unwrap_or_default();
+                if count > 0 {
                     self.consumer.wake_parked_loop();
                 }
-                tokio::time::sleep(POLL_INTERVAL).await;
+                if count < BATCH_SIZE as u64 {
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                }
             }
         };
         tokio::join!(shutdown.run_until_cancelled(poll), self.consumer.run_parked(&shutdown));
     }
 
     async fn park_due(&self) -> sqlx::Result<u64> {
-        let query = sqlx::query(PARK_DUE).bind(NAME).bind(&self.event_types).bind(BATCH_SIZE).bind(UNORDERED_PREFIX);
+        let query = sqlx::query(PARK_DUE).bind(NAME).bind(&self.handler_keys).bind(BATCH_SIZE).bind(UNORDERED_PREFIX);
         Ok(with_db_timeout(query.execute(&self.outbox.db)).await?.rows_affected())
     }
 }
 
 const PARK_DUE: &str = "
     WITH due AS (
-        SELECT * FROM inbox_timeouts WHERE payload IS NOT NULL AND due_at <= now() AND event_type = ANY ($2)
+        SELECT *, (headers ->> 'ce-dataschemaversion')::bigint AS event_version FROM inbox_timeouts
+        WHERE payload IS NOT NULL AND due_at <= now()
+          AND event_type || ' v' || (headers ->> 'ce-dataschemaversion') = ANY ($2)
         ORDER BY due_at LIMIT $3 FOR UPDATE SKIP LOCKED
     ), moved AS (
         UPDATE inbox_timeouts SET headers = NULL, payload = NULL WHERE event_id = ANY (ARRAY(SELECT event_id FROM due))
     )
     INSERT INTO parked_events (consumer, source, subject, event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type,
-                               headers, payload, reason, next_attempt_at)
-    SELECT $1, $1, $1, event_id, $4 || event_id, key, 1, event_type, headers, payload, 'retry', due_at FROM due
+                               event_version, headers, payload, reason, next_attempt_at)
+    SELECT $1, $1, $1, event_id, $4 || event_id, key, 1, event_type, event_version, headers, payload, 'ready', due_at FROM due
     ON CONFLICT DO NOTHING";
 
 /// Runs a handler only in the transaction that deletes its timeout, so that either the handler or a cancellation wins.
 struct UnlessCancelled {
     db: PgPool,
     inner: Box<dyn ErasedHandler>,
+    /// A call cannot be rolled back, so such a timeout wins as soon as its call starts.
+    is_external: bool,
 }
 
 impl ErasedHandler for UnlessCancelled {
     fn call(&self, envelope: Arc<Envelope>) -> HandlerFuture<'_, Called> {
         Box::pin(async move {
-            let pending = sqlx::query("SELECT FROM inbox_timeouts WHERE event_id = $1").bind(envelope.id);
+            let pending = sqlx::query(if self.is_external { START } else { FIND }).bind(envelope.id);
             Ok(match with_db_timeout(pending.fetch_optional(&self.db)).await? {
                 Some(_) => Arc::new((envelope.id, self.inner.call(envelope).await?)) as Called,
                 None => Arc::new(()),
@@ -169,5 +183,9 @@ impl ErasedHandler for UnlessCancelled {
     }
 }
 
-/// A request may lock its row and then cancel. With a lock timeout below `deadlock_timeout`, the handler gives way.
-const TAKE: &str = "DELETE FROM inbox_timeouts WHERE event_id = $1 RETURNING set_config('lock_timeout', '250ms', true)";
+const FIND: &str = "SELECT FROM inbox_timeouts WHERE event_id = $1";
+
+/// It waits for a cancellation that has not committed yet, and then finds no row.
+const START: &str = "UPDATE inbox_timeouts SET is_started = true WHERE event_id = $1 RETURNING true";
+
+const TAKE: &str = "DELETE FROM inbox_timeouts WHERE event_id = $1 RETURNING true";

@@ -117,33 +117,37 @@ async fn await_dead_letters(pair: &Pair, expected: i64) {
 
 #[tokio::test]
 async fn dead_letters_are_resolved_in_order_and_malformed_ones_only_discarded() {
-    let pair = Pair::builder().payment_setting("CONSUMER_GAP_DEADLINE", "1s").start().await;
+    let pair = Pair::start().await;
     let ctl = Ctl::of_payments(&pair);
     let jetstream = pair.nats.jetstream().await.unwrap();
     jetstream.publish("orders.Rubbish", "\u{0}\u{1}not an event".into()).await.unwrap().await.unwrap();
-    // The second event outlasts its gap deadline. Both have an unknown version.
+    // Both have an unknown version, and the second waits behind the first.
     let order = Uuid::now_v7();
     let first = Uuid::now_v7();
     let second = Uuid::now_v7();
     publish_order_event(&pair, second, order, 2, "9").await;
-    await_dead_letters(&pair, 2).await;
     publish_order_event(&pair, first, order, 1, "9").await;
-    await_dead_letters(&pair, 3).await;
+    await_dead_letters(&pair, 2).await;
+    await_rows(&pair.payments_db, "SELECT aggregate_sequence FROM parked_events", &["2"]).await;
+    // Until then the reconciler may deliver the malformed message again, which has no id to be recognised by.
+    await_rows(&pair.payments_db, "SELECT max(sequence) FROM stream_checkpoints WHERE stream = 'ORDERS'", &["3"]).await;
 
     let first = first.to_string();
     let second = second.to_string();
-    let early = ctl.run(&["dead-letters", "discard", &second, "--yes"]).await;
+    let early = ctl.run(&["parked", "discard", &second, "--yes"]).await;
     assert_eq!(early.code, 1);
     assert!(early.out.contains("that one comes first"), "{early:?}");
     let all = ctl.run(&["dead-letters", "retry", "--all", "--json"]).await;
-    assert_eq!((all.code, all.json()["result"]["resolved"].as_array().unwrap().len()), (1, 2), "{all:?}");
+    assert_eq!((all.code, all.json()["result"]["resolved"].as_array().unwrap().len()), (1, 1), "{all:?}");
     assert!(all.out.contains("it can only be discarded"), "{all:?}");
     // Its cause remains, so it becomes a dead letter again.
     ctl.json(&["dead-letters", "retry", &first, "--yes"]).await;
-    await_dead_letters(&pair, 3).await;
+    await_dead_letters(&pair, 2).await;
 
     let discarded = ctl.json(&["dead-letters", "discard", "--all", "--yes"]).await;
-    assert_eq!(discarded["result"]["resolved"].as_array().unwrap().len(), 3, "{discarded}");
+    assert_eq!(discarded["result"]["resolved"].as_array().unwrap().len(), 2, "{discarded}");
+    await_rows(&pair.payments_db, "SELECT event_id FROM dead_letters", &[&second]).await;
+    ctl.json(&["dead-letters", "discard", &second, "--yes"]).await;
     await_dead_letters(&pair, 0).await;
     let last: i64 = sqlx::query_scalar("SELECT last_sequence FROM inbox_sequences WHERE aggregate_id = $1::text")
         .bind(order)
@@ -152,22 +156,21 @@ async fn dead_letters_are_resolved_in_order_and_malformed_ones_only_discarded() 
         .unwrap();
     assert_eq!(last, 2);
     let events = ctl.actions().await.iter().filter(|(_, what, ..)| what == "dead-letters discard").count();
-    assert_eq!(events, 2, "one of the aggregate, one of what says nothing: {first} {second}");
+    assert_eq!(events, 3, "two of the aggregate, one of what says nothing: {first} {second}");
 }
 
 #[tokio::test]
-async fn a_dead_letter_behind_missing_events_is_discarded_with_them() {
-    let pair = Pair::builder().payment_setting("CONSUMER_GAP_DEADLINE", "1s").start().await;
+async fn a_parked_event_behind_missing_events_is_discarded_with_them() {
+    let pair = Pair::start().await;
     let ctl = Ctl::of_payments(&pair);
     let order = Uuid::now_v7();
     let late = Uuid::now_v7();
     let successor = Uuid::now_v7();
     publish_order_event(&pair, late, order, 3, "1").await;
-    await_dead_letters(&pair, 1).await;
     publish_order_event(&pair, successor, order, 4, "1").await;
+    await_rows(&pair.payments_db, "SELECT count(*) FROM parked_events", &["2"]).await;
 
-    // The consumer keeps retrying the successor, so snapshots would differ.
-    let discard = ["dead-letters", "discard", &late.to_string()];
+    let discard = ["parked", "discard", &late.to_string()];
     for discard in [&discard[..], &[&discard[..], &["--yes"]].concat()] {
         assert_eq!(ctl.json(discard).await["result"]["skipped"], json!([[format!("order/{order}"), 1, 2]]));
     }

@@ -99,7 +99,7 @@ async fn an_invalid_setting_is_one_line_that_names_it() {
         ("CONSUMER_MAX_ATTEMPTS", "0"),
         ("CONSUMER_BACKOFF_BASE", "fast"),
         ("CONSUMER_BACKOFF_MAX", "0s"),
-        ("CONSUMER_GAP_DEADLINE", "never"),
+        ("CONSUMER_BACKOFF_MAX", "never"),
         ("OUTBOX_RETENTION", "7"),
         ("INBOX_RETENTION", "long"),
     ];

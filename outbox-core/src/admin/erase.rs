@@ -239,7 +239,9 @@ WHERE source = $1 AND aggregate_id = $3 AND aggregate_type IN (SELECT 'unordered
   AND erased_sequence = 0";
 
 const WAKE_SUCCESSOR: &str =
-    concat!("UPDATE parked_events SET next_attempt_at = now() WHERE aggregate_sequence = $4 + 1 AND", of_aggregate!());
+    concat!(
+    "UPDATE parked_events SET reason = 'ready', is_predecessor_missing = false, next_attempt_at = now(), scheduled_at = now()
+     WHERE reason = 'gap' AND aggregate_sequence = $4 + 1 AND", of_aggregate!());
 
 /// A due timeout has its headers in one of the two queues.
 const DELETE_TIMEOUTS: &str = concat!(

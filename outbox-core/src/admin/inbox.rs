@@ -51,9 +51,10 @@ pub struct InboxEvent {
     pub stream: Option<String>,
     pub stream_sequence: Option<i64>,
     pub subject: String,
-    /// For a parked event: `gap` or `retry`, then the last error.
+    /// For a parked event: `gap`, `ready` or `retry`, then the last error.
     pub reason: String,
     pub attempts: i32,
+    /// `None` for a dead letter, and for an event that waits for an earlier one.
     pub next_attempt_at: Option<String>,
 }
 

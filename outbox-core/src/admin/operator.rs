@@ -106,7 +106,7 @@ impl Operator {
         if let Some(stream) = crate::source(&self.db).await.map_err(|error| self.context(error))? {
             return Ok(stream.service().to_owned());
         }
-        let first = crate::source::subscriptions(&self.db).await?.into_iter().next();
+        let first = crate::registration::subscriptions(&self.db).await?.into_iter().next();
         first.map(|(durable, _)| durable).ok_or_else(|| self.context(OperatorError::NoSource))
     }
 

@@ -42,7 +42,8 @@ type History = HashMap<(String, AggregateId), BTreeSet<i64>>;
 /// Starts the rebuild of a subscription that [projects to tables](crate::Subscription::projecting_to). They are incomplete until
 /// the service has finished, and its other consumers wait while they are emptied.
 ///
-/// Fails with [`OperatorError::Refused`] if the stream lacks events that were not erased.
+/// Fails with [`OperatorError::Refused`] if the stream lacks events that were not erased, and during a deploy that changes
+/// the subscription.
 pub async fn rebuild(
     operator: &Operator,
     broker: &Broker,
@@ -52,10 +53,16 @@ pub async fn rebuild(
     let db = &operator.db;
     let refuse = |reason| Err(OperatorError::Refused(reason));
     let projection = sqlx::query_as("SELECT * FROM inbox_subscriptions WHERE consumer = $1").bind(subscription);
-    let projection: Projection = match projection.fetch_optional(db).await? {
-        Some(projection) => projection,
-        None => return refuse(format!("this service has no subscription {subscription}")),
+    let mut releases: Vec<Projection> = projection.fetch_all(db).await?;
+    let Some(projection) = releases.pop() else {
+        return refuse(format!("this service has no subscription {subscription}"));
     };
+    // An old instance would take part in the rebuild, and leave the tables of the new release incomplete.
+    if !releases.is_empty() {
+        return refuse(format!(
+            "two releases declare {subscription} differently: try again when only one has run for a minute"
+        ));
+    }
     if projection.projection_tables.is_empty() {
         return refuse(format!(
             "{subscription} is not a projection: declare its tables with Subscription::projecting_to"

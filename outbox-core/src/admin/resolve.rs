@@ -14,7 +14,7 @@ use super::error::OperatorError;
 use super::inbox::{InboxEvent, InboxFilter, InboxMessage, Queue, inbox_messages};
 use super::operator::{DryRun, Operator};
 use crate::Envelope;
-use crate::consumer::inbox::{self, Delivery};
+use crate::consumer::inbox::{self, Delivery, ParkedState};
 use crate::consumer::parking;
 
 /// What an operator does with an event.
@@ -115,7 +115,8 @@ async fn resolve_one(
         }
         (Resolution::Retry, Ok(event)) => {
             let delivery = Delivery::new(consumer, stored.message.clone(), event, None);
-            parking::park(tx, consumer, &delivery, 0, Duration::ZERO, Some(&stored.event.reason)).await?;
+            let state = ParkedState { failures: 1, ..ParkedState::default() };
+            parking::park(tx, consumer, &delivery, state, Some(Duration::ZERO), Some(&stored.event.reason)).await?;
         }
         // A malformed message blocks no aggregate.
         (Resolution::Discard, Err(_)) => {}
@@ -152,7 +153,8 @@ const DELETE_DEAD_LETTER: &str =
 const DELETE_PARKED: &str =
     "DELETE FROM parked_events WHERE consumer = $1 AND event_id = $2 RETURNING to_jsonb(parked_events)";
 
+/// With one failure, the event is the first of the retries.
 const MAKE_PARKED_DUE: &str = "
-    UPDATE parked_events SET next_attempt_at = now(), attempts = 0
+    UPDATE parked_events SET next_attempt_at = now(), scheduled_at = now(), attempts = 0, failures = least(failures, 1)
     WHERE consumer = $1 AND event_id = $2
     RETURNING to_jsonb(parked_events)";

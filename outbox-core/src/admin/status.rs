@@ -46,6 +46,8 @@ pub struct Status {
     pub blocked: Vec<BlockedAggregate>,
     /// Parked events by consumer and reason.
     pub parked: Vec<ParkedCount>,
+    /// The twenty oldest gaps that nothing explains.
+    pub gaps: Vec<Gap>,
     /// The number of dead letters.
     pub dead_letters: i64,
     /// Subscriptions with dead letters or recent events.
@@ -110,6 +112,23 @@ pub struct ParkedCount {
     /// Events that have been due for more than ten seconds.
     pub overdue: i64,
     pub oldest_seconds: f64,
+    /// The time since a consumer last parked or claimed one of them.
+    pub idle_seconds: f64,
+}
+
+/// Events of an aggregate that have not arrived, although a later one has.
+#[derive(Debug, Clone, Serialize, FromRow)]
+#[allow(missing_docs)]
+pub struct Gap {
+    pub consumer: String,
+    /// The producer.
+    pub source: String,
+    pub aggregate_type: String,
+    pub aggregate_id: String,
+    pub first_missing_sequence: i64,
+    pub last_missing_sequence: i64,
+    /// How long the later event has waited.
+    pub age_seconds: f64,
 }
 
 /// The inbox of one subscription.
@@ -148,7 +167,7 @@ pub async fn status(operator: &Operator) -> Result<Status, OperatorError> {
     Ok(Status {
         service,
         stream: crate::source(db).await?.map(|stream| stream.name),
-        subscriptions: crate::source::subscriptions(db).await?,
+        subscriptions: crate::registration::subscriptions(db).await?,
         oldest_unpublished_seconds: flow.oldest_unpublished_seconds,
         oldest_waiting_seconds: waiting.map(|count| count.oldest_seconds).reduce(f64::max),
         states: states.into_iter().map(|count| (count.state, count.events)).collect(),
@@ -163,6 +182,7 @@ pub async fn status(operator: &Operator) -> Result<Status, OperatorError> {
         leases: sqlx::query_as(LEASES).fetch_all(db).await?,
         blocked: sqlx::query_as(BLOCKED).bind(MAX_BLOCKED).fetch_all(db).await?,
         parked: sqlx::query_as(PARKED).fetch_all(db).await?,
+        gaps: sqlx::query_as(GAPS).fetch_all(db).await?,
         overdue_timeouts: sqlx::query_as(OVERDUE_TIMEOUTS).fetch_all(db).await?,
         rebuilds: sqlx::query_as("SELECT consumer, next_sequence FROM inbox_rebuilds").fetch_all(db).await?,
         incidents: sqlx::query_as(INCIDENTS).fetch_all(db).await?,
@@ -268,10 +288,28 @@ SELECT consumer, reason,
        count(*) AS events,
        count(*) FILTER (WHERE next_attempt_at <= now()) AS due,
        count(*) FILTER (WHERE next_attempt_at <= now() - interval '10 seconds') AS overdue,
-       extract(epoch FROM now() - min(parked_at))::float8 AS oldest_seconds
+       extract(epoch FROM now() - min(parked_at))::float8 AS oldest_seconds,
+       extract(epoch FROM now() - max(scheduled_at))::float8 AS idle_seconds
 FROM parked_events
 GROUP BY consumer, reason
 ORDER BY consumer, reason";
+
+/// A gap begins after the last earlier event that the inbox has in any form.
+const GAPS: &str = "
+SELECT consumer, source, aggregate_type, aggregate_id,
+       coalesce((
+           SELECT max(sequence) FROM (
+               SELECT consumer, source, aggregate_type, aggregate_id, last_sequence AS sequence FROM inbox_sequences
+               UNION ALL SELECT consumer, source, aggregate_type, aggregate_id, aggregate_sequence FROM parked_events
+               UNION ALL SELECT consumer, source, aggregate_type, aggregate_id, aggregate_sequence FROM dead_letters
+           ) known
+           WHERE (consumer, source, aggregate_type, aggregate_id) = (gap.consumer, gap.source, gap.aggregate_type, gap.aggregate_id)
+             AND sequence < gap.aggregate_sequence
+       ), 0) + 1 AS first_missing_sequence,
+       aggregate_sequence - 1 AS last_missing_sequence,
+       extract(epoch FROM now() - parked_at)::float8 AS age_seconds
+FROM (SELECT * FROM inbox_gaps ORDER BY parked_at LIMIT 20) gap
+ORDER BY parked_at";
 
 /// The first relay that reads the WAL creates the publication. A standby has it too, and writes no WAL.
 const CDC: &str = "

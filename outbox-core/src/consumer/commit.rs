@@ -2,6 +2,7 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::inbox::{self, Delivery};
 use super::registry::{Called, Handlers, Route};
@@ -11,6 +12,11 @@ use crate::handler::HandlerError;
 use crate::outbox::Outbox;
 use crate::wakeup::Wakeup;
 use crate::{crash_point, derived};
+
+/// How long a handler's statement waits for a lock. Other events wait with it, for its transaction or its connection,
+/// so an event that meets a longer lock is retried later. It is below PostgreSQL's `deadlock_timeout`, so in a deadlock
+/// with a request the handler gives way.
+pub const LOCK_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// An event whose external call, if it has one, has returned.
 #[derive(Clone)]
@@ -25,19 +31,19 @@ pub struct Committer {
     pub outbox: Outbox,
     pub consumer: String,
     pub handlers: Handlers,
-    /// Notified when a commit makes a parked event due.
+    /// Notified when this instance has made a parked event due, or has scheduled one.
     pub parked_due: Wakeup,
 }
 
 impl Committer {
     /// Applies `batch` in one transaction. Returns for each event whether it was applied; if not, it is no longer the next one
     /// of its aggregate.
-    pub async fn commit(&self, batch: &[Ready]) -> Result<Vec<bool>, HandlerError> {
+    pub async fn commit(&self, batch: &[Ready], lock_timeout: Duration) -> Result<Vec<bool>, HandlerError> {
         let mut ids = HashSet::new();
         if !batch.iter().all(|ready| ids.insert(ready.delivery.event.id)) {
             return Err("an event cannot share a transaction with its duplicate".into());
         }
-        let mut tx = self.outbox.begin_as(Writer::Handler).await?;
+        let mut tx = self.outbox.begin_as(Writer::Handler { lock_timeout }).await?;
         let recorded = inbox::record(&mut tx, &self.consumer, &column(batch, |ready| &*ready.delivery)).await?;
         let is_recorded = |ready: &Ready| recorded.event_ids.contains(&ready.delivery.event.id);
         let applied: Vec<&Ready> = batch.iter().filter(|ready| is_recorded(ready)).collect();

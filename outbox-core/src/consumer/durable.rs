@@ -67,7 +67,9 @@ pub async fn ensure(
                 && (found.config.ack_wait != wanted.ack_wait || check(&found, subscription, broker).is_err()) =>
         {
             let Config { deliver_policy, max_ack_pending, metadata, .. } = found.config.clone();
-            let update = Config { deliver_policy, max_ack_pending, metadata, ..wanted };
+            // The filter only widens. Another release may need the present one, and the broker would skip its messages.
+            let filter_subject = subject::union(&found.config.filter_subject, &subscription.filter);
+            let update = Config { deliver_policy, max_ack_pending, metadata, filter_subject, ..wanted };
             stream.update_consumer(update).await.map_err(BrokerError::request)?.cached_info().clone()
         }
         Ok(found) => found,

@@ -44,18 +44,28 @@ impl Delivery {
         Self { message, event: Arc::new(event), parked, run_outcome: OnceLock::new() }
     }
 
-    /// An event that has failed before shares no transaction, because it would probably fail the others too.
-    pub fn has_failed(&self) -> bool {
-        self.parked.is_some_and(|parked| parked.attempts > 0)
+    /// An event from the broker has not failed yet.
+    pub fn state(&self) -> ParkedState {
+        self.parked.unwrap_or_default()
     }
+
+    pub fn is_retry(&self) -> bool {
+        self.state().failures > 0
+    }
+}
+
+/// Names a handler in `inbox_subscriptions`. Statements that compare a stored event with it build the same text.
+pub fn handler_key(event_type: &str, version: u32) -> String {
+    format!("{event_type} v{version}")
 }
 
 #[derive(Debug, Clone, Copy, Default, FromRow)]
 pub struct ParkedState {
+    /// The failures that count towards a dead letter.
     pub attempts: i32,
+    /// All failures, including those of an outage.
+    pub failures: i32,
     pub age_seconds: f64,
-    /// It has waited for an earlier event until the gap deadline.
-    pub is_overdue: bool,
 }
 
 /// The inbox state of an event and its aggregate.
@@ -70,6 +80,8 @@ pub struct State {
     is_processed: bool,
     is_dead: bool,
     pub is_parked: bool,
+    /// Some running release has a handler for the event's type and version.
+    pub has_handler: bool,
 }
 
 #[derive(Debug)]
@@ -136,7 +148,11 @@ pub fn record_query<'q>(
 
 /// Reads the state of each event, in the order of `events`. It takes no lock.
 pub async fn load(db: impl PgExecutor<'_>, consumer: &str, events: &[&Envelope]) -> sqlx::Result<Vec<State>> {
-    bind_events(LOAD, consumer, events).try_map(|row| State::from_row(&row)).fetch_all(db).await
+    bind_events(LOAD, consumer, events)
+        .bind(column(events, |e| handler_key(&e.event_type, e.version)))
+        .try_map(|row| State::from_row(&row))
+        .fetch_all(db)
+        .await
 }
 
 /// Subqueries and not joins, here and below: they use the index even while a table has no statistics.
@@ -150,9 +166,10 @@ const LOAD: &str = "
            ) END AS sequence_owner,
            (SELECT 1 FROM processed_events WHERE consumer = $1 AND event_id = event.id) IS NOT NULL AS is_processed,
            (SELECT 1 FROM dead_letters WHERE consumer = $1 AND event_id = event.id) IS NOT NULL AS is_dead,
-           (SELECT 1 FROM parked_events WHERE consumer = $1 AND event_id = event.id) IS NOT NULL AS is_parked
-    FROM unnest($2::uuid[], $3::text[], $4::text[], $5::text[], $6::bigint[])
-        WITH ORDINALITY AS event (id, source, type, key, sequence, index)
+           (SELECT 1 FROM parked_events WHERE consumer = $1 AND event_id = event.id) IS NOT NULL AS is_parked,
+           event.handler = ANY (ARRAY(SELECT unnest(handlers) FROM inbox_subscriptions WHERE consumer = $1)) AS has_handler
+    FROM unnest($2::uuid[], $3::text[], $4::text[], $5::text[], $6::bigint[], $7::text[])
+        WITH ORDINALITY AS event (id, source, type, key, sequence, handler, index)
     LEFT JOIN LATERAL (
         SELECT * FROM inbox_sequences
         WHERE (consumer, source, aggregate_type, aggregate_id) = ($1, event.source, event.type, event.key) LIMIT 1

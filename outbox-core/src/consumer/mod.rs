@@ -2,22 +2,37 @@
 //!
 //! Each message is a task that is ordered only behind the previous event of its aggregate, as in the key ordering of Confluent's
 //! Parallel Consumer. This file fetches and acknowledges; `process` has the steps between.
+//!
+//! ```text
+//! broker --> fetch loop ---+                                +--> processed_events, and the effect
+//!                          +--> a task for each event ------+--> dead_letters
+//!      +---> parked loop --+    look up, call, commit       +--> parked_events --+
+//!      |                                                                         |
+//!      +------- when its backoff ends, or its predecessor wakes it --------------+
+//! ```
+//!
+//! Each of the three outcomes is a commit, and the broker gets its ack after it. An event that must wait therefore holds
+//! no memory, no connection and no place in the prefetch window.
 
-mod breaker;
 mod commit;
 pub(crate) mod durable;
+pub(crate) mod filter;
 pub(crate) mod inbox;
+mod limits;
 mod ordering;
+mod parked_loop;
 pub(crate) mod parking;
+mod policy;
 mod process;
 mod pull;
+mod queues;
 pub(crate) mod registry;
 mod runs;
 mod subscription;
 
 use std::pin::pin;
-use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Duration;
 
 use async_nats::jetstream::{self, AckKind};
 use futures::FutureExt;
@@ -26,36 +41,27 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use uuid::Uuid;
 
-use self::breaker::Lane;
+use self::filter::MessageFilter;
 pub use self::inbox::Outcome;
+pub use self::limits::CallLimits;
+use self::parked_loop::ParkedLoop;
 pub use self::process::ConsumerError;
 use self::process::Processor;
 use self::pull::Pull;
-pub use self::registry::{CallLimits, Handlers};
+pub use self::registry::Handlers;
 pub use self::subscription::{Start, Subscription};
 use crate::broker::{Broker, BrokerError};
 use crate::config::{Backoff, ConfigError, ConsumerConfig, MAX_PAUSE, ensure};
 use crate::crash_point;
-use crate::database::with_db_timeout;
 use crate::event::WireMessage;
 use crate::health::Health;
 use crate::outbox::Outbox;
-use crate::sync::{lock, resume_panic};
+use crate::sync::resume_panic;
 use crate::wakeup::Wakeup;
 
 /// A message takes one more slot of the prefetch window for each multiple of this size, which bounds memory.
 const BYTES_PER_SLOT: usize = 64 * 1024;
-
-const PARKED_POLL_INTERVAL: Duration = Duration::from_secs(1);
-
-/// The interval if this instance has parked nothing for `QUIET_PERIOD`. Others and operators may still make an event due.
-const QUIET_POLL_INTERVAL: Duration = Duration::from_secs(4);
-const QUIET_PERIOD: Duration = Duration::from_secs(60);
-
-/// How many parked events are in flight at once.
-const MAX_PARKED_IN_FLIGHT: usize = 100;
 
 const RECONNECT: Backoff = Backoff { base: Duration::from_millis(100), max: MAX_PAUSE };
 
@@ -66,10 +72,6 @@ const RECONNECT: Backoff = Backoff { base: Duration::from_millis(100), max: MAX_
 pub struct Consumer {
     processor: Arc<Processor>,
     health: Health,
-    /// When the broker or the database last failed. A missing event cannot arrive then, so the gap deadline restarts.
-    interrupted_at: Arc<Mutex<Option<Instant>>>,
-    /// When this instance last parked an event, claimed one, or failed to.
-    parked_at: Arc<Mutex<Option<Instant>>>,
     /// Notified after the ack of a parked event.
     pub(crate) parked: Wakeup,
 }
@@ -88,13 +90,7 @@ impl Consumer {
         ensure(is_complete, "a projection must start at the beginning")?;
         let health = outbox.health.clone();
         let processor = Arc::new(Processor::new(outbox, subscription, handlers, config));
-        Ok(Self {
-            processor,
-            health,
-            interrupted_at: Arc::default(),
-            parked_at: Arc::default(),
-            parked: Wakeup::default(),
-        })
+        Ok(Self { processor, health, parked: Wakeup::default() })
     }
 
     /// Consumes until `shutdown`, and retries after every failure. Then it finishes the calls in flight and returns the other
@@ -124,11 +120,10 @@ impl Consumer {
         join_all(work).await.into_iter().collect()
     }
 
-    /// Processes up to 100 parked events that are due, and returns their number.
+    /// Processes one batch of the parked events that are due, and returns their number. The caller
+    /// sets the pace, so retries need no token of the retry budget.
     pub async fn deliver_parked(&self) -> Result<usize, ConsumerError> {
-        let due = self.claim_parked(&[]).await?;
-        let outcomes = join_all(due.into_iter().map(|due| self.processor.submit(due.message, Some(due.state)))).await;
-        Ok(outcomes.into_iter().collect::<Result<Vec<_>, _>>()?.len())
+        ParkedLoop::new(Arc::clone(&self.processor)).run_once().await
     }
 
     pub(crate) fn subscription(&self) -> &Subscription {
@@ -137,16 +132,11 @@ impl Consumer {
 
     /// The health components that only a processed event can clear.
     pub(crate) fn event_components(&self) -> Vec<String> {
-        let handlers = self.processor.committer.handlers.0.iter().map(|route| self.processor.component(route));
-        handlers.chain([format!("inbox of {}", self.subscription().component())]).collect()
+        self.processor.event_components()
     }
 
     pub(crate) fn is_idle(&self) -> bool {
         self.processor.queues.is_empty()
-    }
-
-    pub(crate) fn restart_gap_deadline(&self) {
-        *lock(&self.interrupted_at) = Some(Instant::now());
     }
 
     pub(crate) fn wake_parked_loop(&self) {
@@ -158,7 +148,6 @@ impl Consumer {
         let component = self.subscription().component();
         let mut failures = 0;
         while !self.processor.stopped.is_cancelled() {
-            self.restart_gap_deadline();
             let connection = broker.connections().max(1);
             let fetch = async {
                 let Processor { committer, subscription, config, .. } = &*self.processor;
@@ -208,8 +197,10 @@ impl Consumer {
             window.available_permits().min(prefetch.div_ceil(2)),
         )
         .await?;
+        let mut filter =
+            MessageFilter::new(&self.processor.committer.outbox.db, self.subscription(), durable.start_time);
         while let Some((message, handle)) = pull.next().await? {
-            if !self.subscription().matches(&message, durable.start_time) {
+            if !filter.matches(&message).await.map_err(BrokerError::request)? {
                 handle.ack().await.map_err(BrokerError::request)?;
                 continue;
             }
@@ -246,16 +237,13 @@ impl Consumer {
                 Err(_) => drop(handle.ack_with(AckKind::Progress).await),
             }
         };
-        if matches!(result, Ok(Outcome::Parked)) && is_quiet(lock(&self.parked_at).replace(Instant::now())) {
-            self.wake_parked_loop();
-        }
         let ack = match &result {
             // A restarted broker may have another message at this sequence.
             Ok(_) if connection() == fetched_on => AckKind::Ack,
             Ok(_) | Err(ConsumerError::Stopped) => AckKind::Nak(None),
             Err(_) => AckKind::Nak(Some(RECONNECT.delay(handle.info().map_or(1, |info| info.delivered as u32)))),
         };
-        self.report("inbox", &result);
+        self.processor.report("inbox", &result);
         if let Err(error) = handle.ack_with(ack).await {
             tracing::debug!(%error, "an ack was not sent; the broker redelivers the message");
         }
@@ -267,72 +255,7 @@ impl Consumer {
 
     /// Processes parked events until `shutdown`, which also stops the processor.
     pub(crate) async fn run_parked(&self, shutdown: &CancellationToken) {
-        tokio::join!(shutdown.cancelled().map(|()| self.processor.stopped.cancel()), self.parked_loop());
+        let stop = shutdown.cancelled().map(|()| self.processor.stopped.cancel());
+        tokio::join!(stop, ParkedLoop::new(Arc::clone(&self.processor)).run());
     }
-
-    async fn parked_loop(&self) {
-        let Processor { committer, config, stopped, .. } = &*self.processor;
-        let mut tasks = JoinSet::new();
-        let mut in_flight = Vec::new();
-        while !stopped.is_cancelled() {
-            let claimed = self.claim_parked(&in_flight).await;
-            self.report("parked events", &claimed);
-            if !claimed.as_ref().is_ok_and(Vec::is_empty) {
-                *lock(&self.parked_at) = Some(Instant::now());
-            }
-            let interval = if is_quiet(*lock(&self.parked_at)) { QUIET_POLL_INTERVAL } else { PARKED_POLL_INTERVAL };
-            let claimed = claimed.unwrap_or_default();
-            let has_more = in_flight.len() + claimed.len() == MAX_PARKED_IN_FLIGHT;
-            for due in claimed {
-                in_flight.push(due.event_id);
-                let work = self.processor.submit(due.message, Some(due.state));
-                tasks.spawn(async move { (due.event_id, work.await) });
-            }
-            let mut next_poll = pin!(
-                stopped.run_until_cancelled(timeout(interval.min(config.backoff.max), committer.parked_due.notified()))
-            );
-            while let Some(task) =
-                tokio::select! { Some(task) = tasks.join_next() => Some(task), _ = &mut next_poll => None }
-            {
-                let (event_id, result) = resume_panic(task);
-                in_flight.retain(|id| *id != event_id);
-                self.report("inbox", &result);
-                // Only progress shortens the wait, so that an outage does not cause a busy loop.
-                if has_more && tasks.len() <= MAX_PARKED_IN_FLIGHT / 2 && matches!(result, Ok(Outcome::Applied)) {
-                    break;
-                }
-            }
-        }
-        tasks.join_all().await;
-    }
-
-    async fn claim_parked(&self, in_flight: &[Uuid]) -> Result<Vec<parking::Due>, ConsumerError> {
-        let Processor { committer, config, .. } = &*self.processor;
-        let open = committer.handlers.0.iter().filter(|route| route.breaker.check(Lane::Retry).is_err());
-        let paused_types: Vec<&str> = open.map(|route| route.event_type).collect();
-        let mut due = with_db_timeout(parking::claim_due(
-            &committer.outbox.db,
-            &committer.consumer,
-            config,
-            MAX_PARKED_IN_FLIGHT - in_flight.len(),
-            &paused_types,
-            in_flight,
-        ))
-        .await?;
-        if lock(&self.interrupted_at).is_some_and(|at| at.elapsed() < config.gap_deadline) {
-            due.iter_mut().for_each(|due| due.state.is_overdue = false);
-        }
-        Ok(due)
-    }
-
-    fn report<T>(&self, component: &str, result: &Result<T, ConsumerError>) {
-        self.health.report(&format!("{component} of {}", self.subscription().component()), result);
-        if result.is_err() {
-            self.restart_gap_deadline();
-        }
-    }
-}
-
-fn is_quiet(parked_at: Option<Instant>) -> bool {
-    parked_at.is_none_or(|at| at.elapsed() > QUIET_PERIOD)
 }

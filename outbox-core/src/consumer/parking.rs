@@ -5,71 +5,98 @@ use std::time::Duration;
 use sqlx::postgres::PgArguments;
 use sqlx::query::Query;
 use sqlx::types::Json;
-use sqlx::{FromRow, PgConnection, PgExecutor, PgPool, Postgres, Row};
+use sqlx::{PgConnection, PgExecutor, Postgres, Row};
 use uuid::Uuid;
 
 use super::inbox::{self, Delivery, Outcome, ParkedState, State, Verdict};
 use super::subscription::Subscription;
-use crate::config::ConsumerConfig;
 use crate::database::{interval, replace_nul};
 use crate::event::{Envelope, WireMessage};
 use crate::incidents::{self, IncidentKind, LostRange};
 
-/// What to store about an event that was not applied.
+/// What becomes of an event that is the next one of its aggregate, and was not applied.
 #[derive(Debug)]
 pub enum Disposition {
-    Retry { attempts: i32, delay: Duration, error: String },
-    WaitForGap,
-    DeadLetter { attempts: i32, reason: String },
+    /// Its handler has failed.
+    Retry {
+        attempts: i32,
+        delay: Duration,
+        error: String,
+    },
+    /// Its handler was not called: it is paused, or another release has it.
+    Postpone(Duration),
+    DeadLetter {
+        attempts: i32,
+        reason: String,
+    },
 }
 
-/// Parks the event or makes it a dead letter. It decides under the aggregate's lock, because another instance may have applied
-/// this event or its predecessor meanwhile. Returns `None` if the event can now be handled.
+/// Why an event is parked: the column `reason`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr, strum::VariantNames)]
+#[strum(serialize_all = "lowercase")]
+pub enum Reason {
+    /// It waits for an earlier event of its aggregate.
+    Gap,
+    /// It waits for its first attempt.
+    Ready,
+    /// It waits for its next attempt.
+    Retry,
+}
+
+/// What [`park_or_dead_letter`] has done.
+#[derive(Debug, Clone, Copy)]
+pub enum Stored {
+    Parked(Reason),
+    /// The event is a duplicate or a dead letter.
+    Finished(Outcome),
+    /// Nothing, because the event can now be handled.
+    Nothing,
+}
+
+/// Parks the event or makes it a dead letter. `disposition` is `None` if the event did not look like the next one.
+///
+/// It decides under the aggregate's lock. Otherwise another instance could apply the predecessor and find no successor
+/// to wake, just before this one parks the successor, which would then wait for ever.
 pub async fn park_or_dead_letter(
     tx: &mut PgConnection,
     subscription: &Subscription,
-    config: &ConsumerConfig,
     delivery: &Delivery,
-    failure: Option<Disposition>,
-) -> sqlx::Result<Option<Outcome>> {
-    let Delivery { message, event, parked, .. } = delivery;
-    let ParkedState { attempts, is_overdue, .. } = parked.unwrap_or_default();
+    disposition: Option<Disposition>,
+) -> sqlx::Result<Stored> {
+    let Delivery { message, event, .. } = delivery;
     let consumer = &subscription.durable;
-    let state = lock(tx, consumer, event).await?;
-    let disposition = match (state.verdict(event), failure) {
-        (Verdict::Next, None) => return Ok(None),
-        (Verdict::Next, Some(failure)) => failure,
+    let state = delivery.state();
+    let disposition = match (lock(tx, consumer, event).await?.verdict(event), disposition) {
+        (Verdict::Next, None) => return Ok(Stored::Nothing),
+        (Verdict::Next, Some(disposition)) => disposition,
         (Verdict::Recorded(outcome), _) => {
             delete(tx, consumer, event.id).await?;
-            return Ok(Some(outcome));
+            return Ok(Stored::Finished(outcome));
         }
+        (Verdict::OutOfOrder, _) => return park(tx, consumer, delivery, state, None, None).await.map(Stored::Parked),
         (Verdict::Conflict(reason), _) => {
             let at = message.stream_sequence.unwrap_or_default();
             let stream = &subscription.stream.name;
             incidents::open(&mut *tx, IncidentKind::EventConflict, stream, Some(consumer), LostRange::new(at, at))
                 .await?;
-            Disposition::DeadLetter { attempts, reason }
-        }
-        (Verdict::OutOfOrder, _) if !is_overdue || has_earlier_event(tx, consumer, event).await? => {
-            Disposition::WaitForGap
-        }
-        (Verdict::OutOfOrder, _) => {
-            let reason = format!("event {} of its aggregate is missing", state.last_sequence + 1);
-            Disposition::DeadLetter { attempts, reason }
+            Disposition::DeadLetter { attempts: state.attempts, reason }
         }
     };
     match disposition {
-        Disposition::WaitForGap => park(tx, consumer, delivery, attempts, config.gap_deadline, None).await?,
         Disposition::Retry { attempts, delay, error } => {
-            park(tx, consumer, delivery, attempts, delay, Some(&error)).await?
+            let state = ParkedState { attempts, failures: state.failures + 1, ..state };
+            park(tx, consumer, delivery, state, Some(delay), Some(&error)).await.map(Stored::Parked)
+        }
+        Disposition::Postpone(delay) => {
+            park(tx, consumer, delivery, state, Some(delay), None).await.map(Stored::Parked)
         }
         Disposition::DeadLetter { attempts, reason } => {
             dead_letter(&mut *tx, subscription, message, Some(event), attempts, &reason).await?;
             delete(tx, consumer, event.id).await?;
-            return Ok(Some(Outcome::Dead));
+            explain_gap(tx, consumer, event).await?;
+            Ok(Stored::Finished(Outcome::Dead))
         }
     }
-    Ok(Some(Outcome::Parked))
 }
 
 /// Binds the consumer and the event's source, aggregate type and key as $1 to $4.
@@ -100,7 +127,7 @@ const SET_LAST_SEQUENCE: &str = "
     SET last_sequence = $5, last_event_id = NULL, last_event_time = NULL
     WHERE stored.last_sequence < $5";
 
-/// Returns true if an earlier event of the aggregate is parked or a dead letter. A retry or an operator will then close the gap.
+/// Returns true if an earlier event of the aggregate is parked or a dead letter.
 pub async fn has_earlier_event(tx: &mut PgConnection, consumer: &str, event: &Envelope) -> sqlx::Result<bool> {
     aggregate_query(HAS_EARLIER_EVENT, consumer, event).bind(event.sequence).fetch_one(tx).await?.try_get(0)
 }
@@ -114,41 +141,78 @@ const HAS_EARLIER_EVENT: &str = "
         WHERE (consumer, source, aggregate_type, aggregate_id) = ($1, $2, $3, $4) AND aggregate_sequence < $5
     )";
 
-/// Parks an event for `delay`: for a retry after `error`, or else for a gap. Its attempts never fall.
+/// Parks an event for `delay`, or without one until its predecessor wakes it. The caller has locked its aggregate.
 pub async fn park(
     tx: &mut PgConnection,
     consumer: &str,
     delivery: &Delivery,
-    attempts: i32,
-    delay: Duration,
+    state: ParkedState,
+    delay: Option<Duration>,
     error: Option<&str>,
-) -> sqlx::Result<()> {
+) -> sqlx::Result<Reason> {
     let Delivery { message, event, .. } = delivery;
+    let reason = match delay {
+        None => Reason::Gap,
+        Some(_) if state.failures == 0 => Reason::Ready,
+        Some(_) => Reason::Retry,
+    };
     aggregate_query(PARK, consumer, event)
         .bind(event.sequence)
         .bind(event.id)
         .bind(&event.event_type)
+        .bind(i64::from(event.version))
         .bind(message.stream_sequence)
         .bind(&message.subject)
         .bind(Json(&message.headers))
         .bind(&*message.payload)
-        .bind(if error.is_some() { "retry" } else { "gap" })
-        .bind(attempts)
-        .bind(interval(delay))
+        .bind(<&str>::from(reason))
+        .bind(state.attempts)
+        .bind(state.failures)
+        .bind(delay.map(interval))
         .bind(error.map(replace_nul))
-        .execute(tx)
-        .await
-        .map(drop)
+        .execute(&mut *tx)
+        .await?;
+    // A parked event has done this when it was first parked.
+    if delivery.parked.is_none() {
+        explain_gap(tx, consumer, event).await?;
+    }
+    Ok(reason)
 }
 
+/// The counts never fall, because a redelivery from the broker does not know them.
 const PARK: &str = "
     INSERT INTO parked_events AS stored
-        (consumer, source, aggregate_type, aggregate_id, aggregate_sequence, event_id, event_type,
-         stream_sequence, subject, headers, payload, reason, attempts, next_attempt_at, last_error)
-    VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, now() + $14, $15)
+        (consumer, source, aggregate_type, aggregate_id, aggregate_sequence, event_id, event_type, event_version,
+         stream_sequence, subject, headers, payload, reason, attempts, failures, next_attempt_at, last_error,
+         is_predecessor_missing)
+    VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, now() + $16, $17,
+            $13 = 'gap' AND NOT EXISTS (
+                SELECT FROM (
+                    SELECT consumer, source, aggregate_type FROM parked_events
+                    WHERE aggregate_id = $4 AND aggregate_sequence = $5 - 1
+                    UNION ALL
+                    SELECT consumer, source, aggregate_type FROM dead_letters
+                    WHERE aggregate_id = $4 AND aggregate_sequence = $5 - 1
+                    OFFSET 0
+                ) predecessor
+                WHERE (consumer, source, aggregate_type) = ($1, $2, $3)
+            ))
     ON CONFLICT (consumer, event_id) DO UPDATE
-    SET reason = $12, attempts = greatest(stored.attempts, $13), next_attempt_at = now() + $14,
-        scheduled_at = now(), parked_at = least(stored.parked_at, now()), last_error = coalesce($15, stored.last_error)";
+    SET reason = $13, event_version = $8, is_predecessor_missing = excluded.is_predecessor_missing,
+        attempts = greatest(stored.attempts, $14), failures = greatest(stored.failures, $15),
+        next_attempt_at = now() + $16, scheduled_at = now(), lease_id = NULL,
+        parked_at = least(stored.parked_at, now()), last_error = coalesce($17, stored.last_error)";
+
+/// Notes that the event has arrived. If its successor was parked before it, that one waits on, but not for a missing event.
+async fn explain_gap(tx: &mut PgConnection, consumer: &str, event: &Envelope) -> sqlx::Result<()> {
+    aggregate_query(EXPLAIN_GAP, consumer, event).bind(event.sequence.saturating_add(1)).execute(tx).await?;
+    Ok(())
+}
+
+const EXPLAIN_GAP: &str = "
+    UPDATE parked_events SET is_predecessor_missing = false
+    WHERE (consumer, source, aggregate_type, aggregate_id) = ($1, $2, $3, $4) AND aggregate_sequence = $5
+      AND is_predecessor_missing";
 
 pub async fn delete(tx: &mut PgConnection, consumer: &str, event_id: Uuid) -> sqlx::Result<()> {
     let sql = "DELETE FROM parked_events WHERE consumer = $1 AND event_id = $2";
@@ -202,52 +266,3 @@ const DEAD_LETTER: &str = "
                               event_type, stream, stream_sequence, subject, headers, payload, reason, attempts)
     VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15)
     ON CONFLICT DO NOTHING";
-
-#[derive(Debug, FromRow)]
-pub struct Due {
-    pub event_id: Uuid,
-    #[sqlx(flatten)]
-    pub message: WireMessage,
-    #[sqlx(flatten)]
-    pub state: ParkedState,
-}
-
-/// Leases up to `limit` due events for the ack wait, except those of `paused_types` and those that are still `in_flight`.
-pub async fn claim_due(
-    db: &PgPool,
-    consumer: &str,
-    config: &ConsumerConfig,
-    limit: usize,
-    paused_types: &[&str],
-    in_flight: &[Uuid],
-) -> sqlx::Result<Vec<Due>> {
-    sqlx::query_as(CLAIM_DUE)
-        .bind(consumer)
-        .bind(limit as i64)
-        .bind(interval(config.ack_wait))
-        .bind(interval(config.gap_deadline))
-        .bind(paused_types)
-        .bind(in_flight)
-        .fetch_all(db)
-        .await
-}
-
-/// A gap is overdue only if it is found soon after its deadline. Otherwise the clock jumped or no consumer ran, and the missing
-/// event has had no time to arrive.
-const CLAIM_DUE: &str = "
-    WITH due AS (
-        SELECT event_id, stream_sequence, subject, headers, payload, attempts::int, aggregate_sequence,
-               greatest(0, extract(epoch FROM now() - parked_at))::float8 AS age_seconds,
-               reason = 'gap' AND next_attempt_at > now() - interval '1 minute' AND parked_at <= now() - $4::interval
-                   AS is_overdue
-        FROM parked_events
-        WHERE consumer = $1 AND event_type <> ALL ($5) AND event_id <> ALL ($6)
-          AND (next_attempt_at <= now() OR scheduled_at > now() + interval '1 minute')
-        ORDER BY next_attempt_at
-        LIMIT $2
-        FOR UPDATE SKIP LOCKED
-    ), leased AS (
-        UPDATE parked_events SET next_attempt_at = now() + $3, scheduled_at = now()
-        WHERE consumer = $1 AND event_id = ANY (ARRAY(SELECT event_id FROM due))
-    )
-    SELECT * FROM due ORDER BY aggregate_sequence";

@@ -1,37 +1,37 @@
-//! The path of one event: look it up in the inbox, make its external call, commit its effect. After a failure, apply the
-//! failure policy. `runs` is a shortcut for a busy aggregate, which you can skip.
+//! The path of one event: look it up in the inbox, make its external call, commit its effect. An event that cannot take
+//! effect now is parked. `runs` is a shortcut for a busy aggregate, which you can skip.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
-use super::breaker::Lane;
-use super::commit::{Committer, Ready};
+use super::commit::{Committer, LOCK_TIMEOUT, Ready};
 use super::inbox::{self, Delivery, Outcome, ParkedState, State, Verdict};
 use super::ordering::AggregateQueues;
-use super::parking::{self, Disposition};
+use super::parking::{self, Disposition, Reason, Stored};
+use super::policy::{self, FailurePolicy};
 use super::registry::{Handlers, Route};
 use super::runs::{self, Runs};
 use super::subscription::Subscription;
 use crate::barrier::Writer;
 use crate::batcher::Batcher;
+use crate::bulkhead::Bulkhead;
 use crate::config::ConsumerConfig;
-use crate::database::{DbErrorClass, column, with_db_timeout};
+use crate::database::{column, with_db_timeout};
 use crate::event::{Envelope, WireMessage};
 use crate::handler::HandlerError;
-use crate::health::error_chain;
 use crate::outbox::{AppendError, Outbox};
 use crate::{crash_point, metric};
 
-/// How many events use a connection of their own at once, so that a failed batch does not flood the pool.
-const MAX_UNBATCHED: usize = 4;
+/// The lock timeout of an event whose shared commit has failed. That commit has already waited. If a hundred of its
+/// events had locked rows and each waited as long again, the others would queue behind them for many seconds.
+const LOCK_TIMEOUT_AFTER_SHARED_COMMIT: Duration = Duration::from_millis(20);
 
-/// After an outage, every parked event is retried within this time.
-const MAX_UNCOUNTED_DELAY: Duration = Duration::from_secs(30);
+/// Parking waits only for the aggregate's row in the inbox, which another commit may hold for some time.
+const PARKING_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why a message has no outcome. Deliver it again.
 #[derive(Debug, thiserror::Error)]
@@ -57,15 +57,16 @@ pub(super) struct Processor {
     pub committer: Arc<Committer>,
     pub queues: AggregateQueues,
     pub stopped: CancellationToken,
+    policy: FailurePolicy,
     lookups: Batcher<Arc<Envelope>, State>,
     commits: Batcher<Ready, Result<bool, HandlerError>>,
     runs: Runs,
-    unbatched: Semaphore,
 }
 
 impl Processor {
     pub fn new(outbox: Outbox, subscription: Subscription, handlers: Handlers, config: ConsumerConfig) -> Self {
         let consumer = subscription.durable.clone();
+        let policy = FailurePolicy::new(&config, outbox.health.clone(), subscription.component());
         let committer = Arc::new(Committer { outbox, consumer, handlers, parked_due: Default::default() });
         let stopped = CancellationToken::new();
         let [reader, writer] = [Arc::clone(&committer), Arc::clone(&committer)];
@@ -76,9 +77,9 @@ impl Processor {
             committer,
             queues: AggregateQueues::default(),
             stopped,
+            policy,
             lookups: Batcher::spawn(move |events| look_up_batch(Arc::clone(&reader), events)),
             commits: Batcher::spawn(move |batch| commit_batch(Arc::clone(&writer), batch)),
-            unbatched: Semaphore::new(MAX_UNBATCHED),
         }
     }
 
@@ -108,155 +109,159 @@ impl Processor {
         })
     }
 
-    /// The loop repeats only if another instance changed the aggregate between two steps.
     async fn process(&self, delivery: &Arc<Delivery>) -> Result<Outcome, ConsumerError> {
         if let Some(outcome) = delivery.run_outcome.get() {
             return Ok(*outcome);
         }
-        let is_from_broker = delivery.parked.is_none();
-        let outcome = loop {
-            // If the lookup fails, `park_or_dead_letter` repeats it and reports the error.
-            let state = self.lookups.submit(Arc::clone(&delivery.event)).await;
-            let failure = match state.map(|state| (state.verdict(&delivery.event), state.is_parked)) {
-                Some((Verdict::Recorded(outcome), _)) if is_from_broker => break outcome,
-                // A redelivery does not bring the next attempt forward.
-                Some((_, true)) if is_from_broker => break Outcome::Parked,
-                Some((Verdict::Next, _)) if self.try_run(delivery).await => break Outcome::Applied,
-                Some((Verdict::Next, _)) => match self.handle(delivery).await? {
-                    Attempt::Applied => break Outcome::Applied,
-                    Attempt::Overtaken => None,
-                    Attempt::Failed(disposition) => Some(disposition),
-                },
-                _ => None,
+        // This repeats only if another instance changed the aggregate between two steps.
+        loop {
+            let outcome = match self.attempt(delivery).await? {
+                Attempt::Done(outcome) => Some(outcome),
+                Attempt::NotNext => Box::pin(self.park_or_dead_letter(delivery, None)).await?,
+                Attempt::NotApplied(disposition) => {
+                    Box::pin(self.park_or_dead_letter(delivery, Some(disposition))).await?
+                }
             };
-            if let Some(outcome) = Box::pin(self.park_or_dead_letter(delivery, failure)).await? {
-                break outcome;
+            if let Some(outcome) = outcome {
+                self.count(outcome, Some(&delivery.event));
+                return Ok(outcome);
             }
+        }
+    }
+
+    /// Looks the event up, and applies it if it is the next one of its aggregate.
+    async fn attempt(&self, delivery: &Arc<Delivery>) -> Result<Attempt, ConsumerError> {
+        let event = &delivery.event;
+        // If the lookup fails, `park_or_dead_letter` repeats it and reports the error.
+        let Some(state) = self.lookups.submit(Arc::clone(event)).await else { return Ok(Attempt::NotNext) };
+        let verdict = state.verdict(event);
+        if delivery.parked.is_none() {
+            if let Verdict::Recorded(outcome) = verdict {
+                return Ok(Attempt::Done(outcome));
+            }
+            // A redelivery does not bring the next attempt forward.
+            if state.is_parked {
+                return Ok(Attempt::Done(Outcome::Parked));
+            }
+        }
+        if !matches!(verdict, Verdict::Next) {
+            return Ok(Attempt::NotNext);
+        }
+        if self.committer.handlers.leaves_to_others(event, &state) {
+            return Ok(Attempt::NotApplied(Disposition::Postpone(Duration::ZERO)));
+        }
+        if self.try_run(delivery).await {
+            return Ok(Attempt::Done(Outcome::Applied));
+        }
+        match self.committer.handlers.find(event) {
+            Some(route) => self.handle(route, delivery).await,
+            None => Ok(self.pass_over(delivery).await),
+        }
+    }
+
+    /// Makes the external call, and commits the effect.
+    async fn handle(&self, route: &Arc<Route>, delivery: &Arc<Delivery>) -> Result<Attempt, ConsumerError> {
+        let failed = |error| Attempt::NotApplied(self.policy.on_failure(route, delivery, error));
+        let permit = self.stopped.run_until_cancelled(route.limits.acquire(delivery.is_retry())).await;
+        let permit = match permit.ok_or(ConsumerError::Stopped)? {
+            Ok(permit) => permit,
+            Err(pause) => return Ok(Attempt::NotApplied(Disposition::Postpone(pause))),
         };
-        self.count(outcome, Some(&delivery.event));
-        Ok(outcome)
-    }
+        let called = match timeout(route.limits.timeout, route.handler.call(Arc::clone(&delivery.event))).await {
+            Ok(Ok(called)) => called,
+            // The permit is still held, so a pause begins before the next call can start.
+            Ok(Err(error)) => return Ok(failed(error)),
+            Err(_elapsed) => return Ok(failed(HandlerError::InDoubt("the call timed out".into()))),
+        };
+        drop(permit);
+        crash_point!("consumer.after_call");
 
-    async fn handle(&self, delivery: &Arc<Delivery>) -> Result<Attempt, ConsumerError> {
-        let route = self.committer.handlers.find(&delivery.event);
-        let mut ready = Ready { delivery: Arc::clone(delivery), effect: None };
-        if let Some(route) = route {
-            let _permit = self
-                .stopped
-                .run_until_cancelled(route.limits.acquire(lane(delivery)))
-                .await
-                .ok_or(ConsumerError::Stopped)?;
-            if let Err(error) = route.breaker.check(lane(delivery)) {
-                return Ok(Attempt::Failed(self.retry_uncounted(delivery, route.breaker.failures(), error)));
-            }
-            let called = timeout(route.limits.timeout, route.handler.call(Arc::clone(&delivery.event))).await;
-            match called.unwrap_or_else(|_| Err(HandlerError::InDoubt("the call timed out".into()))) {
-                Ok(called) => ready.effect = Some((Arc::clone(route), called)),
-                Err(error) => return Ok(Attempt::Failed(self.classify_failure(delivery, error))),
-            }
-            crash_point!("consumer.after_call");
-        }
-        Ok(match self.commit(ready).await {
+        let ready = Ready { delivery: Arc::clone(delivery), effect: Some((Arc::clone(route), called)) };
+        match self.commit(ready).await {
             Ok(true) => {
-                if let Some(route) = route.filter(|route| route.breaker.failures() > 0) {
-                    route.breaker.record_success();
-                    self.committer.outbox.health.recover(&self.component(route));
-                }
-                Attempt::Applied
+                self.policy.on_success(route);
+                Ok(Attempt::Done(Outcome::Applied))
             }
-            Ok(false) => Attempt::Overtaken,
-            Err(error) => Attempt::Failed(self.classify_failure(delivery, error)),
-        })
+            Ok(false) => Ok(Attempt::NotNext),
+            Err(error) => Ok(failed(error)),
+        }
     }
 
-    /// Shares a commit with the other events that are ready, in [`commit_batch`]. If that fails, the event gets its own
-    /// transaction. Returns false if it is no longer the next event of its aggregate.
+    /// An event without a handler only takes its place in the order of its aggregate.
+    async fn pass_over(&self, delivery: &Arc<Delivery>) -> Attempt {
+        // A handler has begun with this event, and a rollback has removed it since. Its call may have acted.
+        if delivery.is_retry() {
+            let reason = format!("no running release has a handler for {}", delivery.event.event_type);
+            return Attempt::NotApplied(Disposition::DeadLetter { attempts: delivery.state().attempts, reason });
+        }
+        match self.commit(Ready { delivery: Arc::clone(delivery), effect: None }).await {
+            Ok(true) => Attempt::Done(Outcome::Applied),
+            Ok(false) => Attempt::NotNext,
+            Err(error) => Attempt::NotApplied(policy::on_inbox_failure(delivery, &error)),
+        }
+    }
+
+    /// Shares a commit with the other events that are ready, in [`commit_batch`]. Returns false if the event is no longer
+    /// the next one of its aggregate.
     async fn commit(&self, ready: Ready) -> Result<bool, HandlerError> {
-        if !ready.delivery.has_failed()
-            && let Some(result) = self.commits.submit(ready.clone()).await
-        {
-            return result;
+        // An event that has failed would probably fail the others too.
+        if ready.delivery.is_retry() {
+            return self.commit_alone(ready, LOCK_TIMEOUT).await;
         }
-        let _permit = self.unbatched.acquire().await;
-        Ok(Box::pin(with_db_timeout(self.committer.commit(&[ready]))).await? == [true])
-    }
-
-    /// The failure policy.
-    fn classify_failure(&self, delivery: &Delivery, error: HandlerError) -> Disposition {
-        let attempts = delivery.parked.unwrap_or_default().attempts + 1;
-        match error {
-            HandlerError::Reject(reason) => Disposition::DeadLetter { attempts, reason },
-            HandlerError::Retry(error) if attempts as u32 >= self.config.max_attempts => Disposition::DeadLetter {
-                attempts,
-                reason: format!("failed {attempts} times: {}", error_chain(&*error)),
-            },
-            HandlerError::Retry(error) => {
-                let error = error_chain(&*error);
-                log_failure(&delivery.event, attempts, &error);
-                Disposition::Retry { attempts, delay: self.config.backoff.delay(attempts as u32), error }
-            }
-            HandlerError::Unavailable(cause) | HandlerError::InDoubt(cause) => {
-                let error = error_chain(&*cause);
-                let mut failures = 1;
-                if let Some(route) = self.committer.handlers.find(&delivery.event) {
-                    route.breaker.record_failure(lane(delivery), &error, &self.config.backoff);
-                    self.committer.outbox.health.report_failure(
-                        &self.component(route),
-                        &error,
-                        DbErrorClass::of(&*cause),
-                    );
-                    failures = route.breaker.failures();
-                    if failures == 1 {
-                        log_failure(&delivery.event, attempts - 1, &error);
-                    }
-                }
-                self.retry_uncounted(delivery, failures, error)
-            }
+        match self.commits.submit(ready.clone()).await {
+            Some(result) => result,
+            None => self.commit_alone(ready, LOCK_TIMEOUT_AFTER_SHARED_COMMIT).await,
         }
     }
 
-    fn retry_uncounted(&self, delivery: &Delivery, failures: u32, error: String) -> Disposition {
-        let ParkedState { attempts, age_seconds, .. } = delivery.parked.unwrap_or_default();
-        // Any success resets `failures`, so an event that fails alone backs off with its age.
-        let own_delay =
-            Duration::from_secs_f64(age_seconds / 4.0).min(MAX_UNCOUNTED_DELAY).min(self.config.backoff.max);
-        Disposition::Retry { attempts, delay: self.config.backoff.pause(failures).max(own_delay), error }
+    async fn commit_alone(&self, ready: Ready, lock_timeout: Duration) -> Result<bool, HandlerError> {
+        let _permit = self.connections().acquire(ready.delivery.is_retry()).await;
+        Ok(Box::pin(with_db_timeout(self.committer.commit(&[ready], lock_timeout))).await? == [true])
     }
 
+    /// Returns `None` if the event has become the next one of its aggregate.
     async fn park_or_dead_letter(
         &self,
         delivery: &Delivery,
-        failure: Option<Disposition>,
+        disposition: Option<Disposition>,
     ) -> Result<Option<Outcome>, ConsumerError> {
-        let _permit = self.stopped.run_until_cancelled(self.unbatched.acquire()).await.ok_or(ConsumerError::Stopped)?;
-        let reason = if failure.is_some() { "retry" } else { "gap" };
-        let outcome = with_db_timeout(async {
-            let mut tx = self.committer.outbox.begin_as(Writer::Handler).await?;
-            let outcome =
-                parking::park_or_dead_letter(&mut tx, &self.subscription, &self.config, delivery, failure).await?;
-            let mut followers = Vec::new();
-            if outcome == Some(Outcome::Parked) {
-                followers = runs::park_followers(
-                    &mut tx,
-                    &self.committer.consumer,
-                    &delivery.event,
-                    &self.queues,
-                    self.config.gap_deadline,
-                )
-                .await?;
-            }
-            tx.commit().await.map(|()| (outcome, followers))
-        });
-        let (outcome, followers) = outcome.await.map_err(|error: AppendError| ConsumerError::Database(error.into()))?;
-        if outcome == Some(Outcome::Parked) {
-            self.count_parked(&delivery.event, reason);
-        }
+        let permit = self.connections().acquire(delivery.is_retry());
+        let _permit = self.stopped.run_until_cancelled(permit).await.ok_or(ConsumerError::Stopped)?;
+        let result = with_db_timeout(self.store(delivery, disposition)).await;
+        let (stored, followers) = result.map_err(|error| ConsumerError::Database(error.into()))?;
         for follower in followers {
             let _ = follower.run_outcome.set(Outcome::Parked);
-            self.count_parked(&follower.event, "gap");
+            self.count_parked(&follower.event, Reason::Gap);
             self.count(Outcome::Parked, Some(&follower.event));
         }
-        Ok(outcome)
+        match stored {
+            Stored::Parked(reason) => {
+                self.count_parked(&delivery.event, reason);
+                if reason != Reason::Gap {
+                    self.committer.parked_due.notify();
+                }
+                Ok(Some(Outcome::Parked))
+            }
+            Stored::Finished(outcome) => Ok(Some(outcome)),
+            Stored::Nothing => Ok(None),
+        }
+    }
+
+    /// The transaction of [`Self::park_or_dead_letter`]. Also returns the events that it has parked behind this one.
+    async fn store(
+        &self,
+        delivery: &Delivery,
+        disposition: Option<Disposition>,
+    ) -> Result<(Stored, Vec<Arc<Delivery>>), AppendError> {
+        let Committer { outbox, consumer, .. } = &*self.committer;
+        let mut tx = outbox.begin_as(Writer::Handler { lock_timeout: PARKING_LOCK_TIMEOUT }).await?;
+        let stored = parking::park_or_dead_letter(&mut tx, &self.subscription, delivery, disposition).await?;
+        let followers = match stored {
+            Stored::Parked(_) => runs::park_followers(&mut tx, consumer, &delivery.event, &self.queues).await?,
+            _ => Vec::new(),
+        };
+        tx.commit().await?;
+        Ok((stored, followers))
     }
 
     /// Returns true if the event took effect together with those that wait behind it.
@@ -267,15 +272,26 @@ impl Processor {
     }
 
     async fn dead_letter_malformed(&self, message: &WireMessage, reason: &str) -> Result<Outcome, ConsumerError> {
-        let _permit = self.unbatched.acquire().await;
+        let _permit = self.connections().acquire(false).await;
         with_db_timeout(parking::dead_letter(&self.committer.outbox.db, &self.subscription, message, None, 0, reason))
             .await?;
         self.count(Outcome::Dead, None);
         Ok(Outcome::Dead)
     }
 
-    pub fn component(&self, route: &Route) -> String {
-        format!("{} handler of {}", route.event_type, self.subscription.component())
+    fn connections(&self) -> &Bulkhead {
+        &self.committer.outbox.single_event_connections
+    }
+
+    /// Reports the result of one part of the subscription, such as its inbox.
+    pub fn report<T>(&self, part: &str, result: &Result<T, ConsumerError>) {
+        self.committer.outbox.health.report(&format!("{part} of {}", self.subscription.component()), result);
+    }
+
+    /// The health components that only a processed event can clear.
+    pub fn event_components(&self) -> Vec<String> {
+        let handlers = self.committer.handlers.0.iter().map(|route| self.policy.component(route));
+        handlers.chain([format!("inbox of {}", self.subscription.component())]).collect()
     }
 
     /// Publishers choose the type, so only registered ones become label values.
@@ -283,7 +299,8 @@ impl Processor {
         self.committer.handlers.find(event).map_or("other", |route| route.event_type)
     }
 
-    fn count_parked(&self, event: &Envelope, reason: &'static str) {
+    fn count_parked(&self, event: &Envelope, reason: Reason) {
+        let reason: &str = reason.into();
         metrics::counter!(metric::PARKED_TOTAL, "event_type" => self.type_label(event), "reason" => reason)
             .increment(1);
     }
@@ -303,10 +320,11 @@ impl Processor {
 }
 
 enum Attempt {
-    Applied,
-    /// Another transaction changed the aggregate after the lookup.
-    Overtaken,
-    Failed(Disposition),
+    /// The outcome is committed.
+    Done(Outcome),
+    /// The event did not look like the next one of its aggregate. Only a look under the aggregate's lock is certain.
+    NotNext,
+    NotApplied(Disposition),
 }
 
 async fn look_up_batch(committer: Arc<Committer>, events: Vec<Arc<Envelope>>) -> Vec<State> {
@@ -317,7 +335,7 @@ async fn look_up_batch(committer: Arc<Committer>, events: Vec<Arc<Envelope>>) ->
 /// Returns no results if a shared transaction fails, because the error does not say which event caused it.
 async fn commit_batch(committer: Arc<Committer>, batch: Vec<Ready>) -> Vec<Result<bool, HandlerError>> {
     let started_at = Instant::now();
-    let result = with_db_timeout(committer.commit(&batch)).await;
+    let result = with_db_timeout(committer.commit(&batch, LOCK_TIMEOUT)).await;
     metrics::histogram!(metric::INBOX_BATCH).record(batch.len() as f64);
     metrics::histogram!(metric::INBOX_BATCH_SECONDS).record(started_at.elapsed());
     match result {
@@ -332,16 +350,4 @@ async fn commit_batch(committer: Arc<Committer>, batch: Vec<Ready>) -> Vec<Resul
             Vec::new()
         }
     }
-}
-
-fn lane(delivery: &Delivery) -> Lane {
-    if delivery.parked.is_some() { Lane::Retry } else { Lane::New }
-}
-
-fn log_failure(event: &Envelope, attempts: i32, error: &str) {
-    tracing::warn!(
-        event_id = %event.id, aggregate_id = event.aggregate.key,
-        correlation_id = event.context.correlation_id, trace_id = event.context.trace_id(),
-        attempts, error, "the handler failed; the event waits for its next attempt"
-    );
 }

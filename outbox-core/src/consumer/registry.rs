@@ -4,14 +4,15 @@ use std::any::Any;
 use std::marker::PhantomData;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use serde::de::DeserializeOwned;
-use tokio::sync::Semaphore;
 
-use super::breaker::{CircuitBreaker, Lane};
+use super::inbox::{State, handler_key};
+use super::limits::CallLimits;
 use crate::config::{ConfigError, ensure};
 use crate::event::{DomainEvent, Envelope};
 use crate::handler::{ExternalHandler, Handler, HandlerError, Received};
@@ -22,6 +23,8 @@ use crate::wire::UNORDERED_PREFIX;
 ///
 /// An event of another type takes its place in its aggregate's order and has no effect. An event of a registered type
 /// becomes a dead letter if no handler has its aggregate type and version, or if its payload cannot be deserialised.
+///
+/// While another release of the service runs that has a handler for an event's type and version, the event waits for it.
 #[derive(Default)]
 #[must_use]
 pub struct Handlers(pub(super) Vec<Arc<Route>>);
@@ -56,7 +59,7 @@ impl Handlers {
             handler: Box::new(Typed(handler, PhantomData)),
             is_external: limits.is_some(),
             limits: limits.unwrap_or_else(|| CallLimits::new(Duration::MAX, usize::MAX)),
-            breaker: CircuitBreaker::default(),
+            is_failing: AtomicBool::new(false),
         }));
         self
     }
@@ -69,15 +72,27 @@ impl Handlers {
             .max_by_key(|route| (route.aggregate_type == event.aggregate.kind, route.version == event.version))
     }
 
-    /// Decorates each handler.
-    pub(crate) fn wrap(self, wrap: impl Fn(Box<dyn ErasedHandler>) -> Box<dyn ErasedHandler>) -> Self {
-        // Only a consumer shares its routes.
-        let routes = self.0.into_iter().filter_map(Arc::into_inner);
-        Self(routes.map(|route| Arc::new(Route { handler: wrap(route.handler), ..route })).collect())
+    pub(super) fn find_version(&self, event_type: &str, version: u32) -> Option<&Arc<Route>> {
+        self.0.iter().find(|route| route.event_type == event_type && route.version == version)
     }
 
-    pub(crate) fn event_types(&self) -> Vec<&'static str> {
-        self.0.iter().map(|route| route.event_type).collect()
+    /// Returns true if only another running release can handle the event.
+    pub(super) fn leaves_to_others(&self, event: &Envelope, state: &State) -> bool {
+        state.has_handler && self.find_version(&event.event_type, event.version).is_none()
+    }
+
+    /// Decorates each handler. The second argument of `wrap` is true for an external one.
+    pub(crate) fn wrap(self, wrap: impl Fn(Box<dyn ErasedHandler>, bool) -> Box<dyn ErasedHandler>) -> Self {
+        // Only a consumer shares its routes.
+        let routes = self.0.into_iter().filter_map(Arc::into_inner);
+        Self(routes.map(|route| Arc::new(Route { handler: wrap(route.handler, route.is_external), ..route })).collect())
+    }
+
+    /// The [`handler_key`] of each handler, sorted.
+    pub(crate) fn keys(&self) -> Vec<String> {
+        let mut keys: Vec<String> = self.0.iter().map(|route| handler_key(route.event_type, route.version)).collect();
+        keys.sort();
+        keys
     }
 
     pub(crate) fn has_external_calls(&self) -> bool {
@@ -96,33 +111,6 @@ impl Handlers {
     }
 }
 
-/// The limits of calls to one external system. Handlers that are registered with one instance or its clones share its
-/// concurrency. Retries get at most half of it, so that calls which always hang cannot starve new events.
-#[derive(Debug, Clone)]
-pub struct CallLimits {
-    pub(super) timeout: Duration,
-    permits: Arc<Semaphore>,
-    retry_permits: Arc<Semaphore>,
-}
-
-impl CallLimits {
-    /// Up to `concurrency` calls (at least 1) run at once in this process. A call is cancelled after `timeout`, and is then
-    /// [in doubt](HandlerError::InDoubt).
-    pub fn new(timeout: Duration, concurrency: usize) -> Self {
-        let semaphore = |permits: usize| Arc::new(Semaphore::new(permits.clamp(1, Semaphore::MAX_PERMITS)));
-        Self { timeout, permits: semaphore(concurrency), retry_permits: semaphore(concurrency / 2) }
-    }
-
-    /// Waits until a call may start. The call counts until the result is dropped.
-    pub(super) async fn acquire(&self, lane: Lane) -> impl Send {
-        let retry = match lane {
-            Lane::Retry => self.retry_permits.acquire().await.ok(),
-            Lane::New => None,
-        };
-        (retry, self.permits.acquire().await)
-    }
-}
-
 pub(super) struct Route {
     aggregate_type: &'static str,
     pub event_type: &'static str,
@@ -130,7 +118,8 @@ pub(super) struct Route {
     pub handler: Box<dyn ErasedHandler>,
     pub is_external: bool,
     pub limits: CallLimits,
-    pub breaker: CircuitBreaker,
+    /// A dependency has failed since the last success.
+    pub is_failing: AtomicBool,
 }
 
 /// A decoded event and the output of its call.
@@ -184,7 +173,13 @@ impl<E: DomainEvent + DeserializeOwned + Send + Sync + 'static, H: ExternalHandl
 }
 
 fn catch_panic<'a, T>(work: impl Future<Output = Result<T, HandlerError>> + Send + 'a) -> HandlerFuture<'a, T> {
-    AssertUnwindSafe(work).catch_unwind().map(|result| result.map_err(|_| "the handler panicked")?).boxed()
+    AssertUnwindSafe(work).catch_unwind().map(|result| result.map_err(|panic| describe_panic(&*panic))?).boxed()
+}
+
+/// `panic!` has a `&str` if its message is a literal, and a `String` otherwise.
+fn describe_panic(panic: &(dyn Any + Send)) -> String {
+    let message = panic.downcast_ref::<&str>().copied().or(panic.downcast_ref::<String>().map(String::as_str));
+    format!("the handler panicked: {}", message.unwrap_or("no message"))
 }
 
 /// A [`Handler`] as an [`ExternalHandler`] whose call does nothing.

@@ -10,7 +10,7 @@ use sqlx::{PgConnection, Row};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use super::commit::Committer;
+use super::commit::{Committer, LOCK_TIMEOUT};
 use super::inbox::{self, Delivery, Outcome, ParkedState, Verdict};
 use super::ordering::AggregateQueues;
 use super::parking;
@@ -69,12 +69,8 @@ impl Runs {
     }
 
     fn may_join(&self, delivery: &Delivery) -> bool {
-        !delivery.has_failed()
-            && self
-                .committer
-                .handlers
-                .find(&delivery.event)
-                .is_none_or(|route| !route.is_external && route.breaker.failures() == 0)
+        let route = self.committer.handlers.find(&delivery.event);
+        !delivery.is_retry() && route.is_none_or(|route| !route.is_external && route.limits.remaining_pause().is_none())
     }
 
     /// `first`, and its successors up to the first gap.
@@ -106,7 +102,7 @@ impl Runs {
 
     async fn commit(&self, mut run: Vec<Arc<Delivery>>) -> Result<Vec<Arc<Delivery>>, HandlerError> {
         let Committer { outbox, consumer, handlers, parked_due } = &*self.committer;
-        let mut tx = outbox.begin_as(Writer::Handler).await?;
+        let mut tx = outbox.begin_as(Writer::Handler { lock_timeout: LOCK_TIMEOUT }).await?;
         if !matches!(parking::lock(&mut tx, consumer, &run[0].event).await?.verdict(&run[0].event), Verdict::Next) {
             return Ok(Vec::new());
         }
@@ -114,7 +110,9 @@ impl Runs {
         let started_at = Instant::now();
         let mut applied = 0;
         for (delivery, state) in std::iter::zip(&run, states) {
-            if matches!(state.verdict(&delivery.event), Verdict::Recorded(_)) || started_at.elapsed() > MAX_DURATION {
+            let is_recorded = matches!(state.verdict(&delivery.event), Verdict::Recorded(_));
+            if is_recorded || handlers.leaves_to_others(&delivery.event, &state) || started_at.elapsed() > MAX_DURATION
+            {
                 break;
             }
             if let Some(route) = handlers.find(&delivery.event) {
@@ -141,7 +139,6 @@ pub async fn park_followers(
     consumer: &str,
     parked: &Envelope,
     queues: &AggregateQueues,
-    gap_deadline: Duration,
 ) -> sqlx::Result<Vec<Arc<Delivery>>> {
     let mut waiting = queues.waiting(&parked.aggregate);
     waiting.retain(|next| {
@@ -156,7 +153,7 @@ pub async fn park_followers(
                 && !state.is_parked
                 && started_at.elapsed() < MAX_DURATION
             {
-                parking::park(tx, consumer, &next, 0, gap_deadline, None).await?;
+                parking::park(tx, consumer, &next, ParkedState::default(), None, None).await?;
                 followers.push(next);
             }
         }

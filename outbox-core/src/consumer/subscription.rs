@@ -9,8 +9,7 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 use crate::broker::{Broker, BrokerError, REQUEST_TIMEOUT};
-use crate::event::{StreamSpec, WireMessage};
-use crate::subject;
+use crate::event::StreamSpec;
 
 /// Which stream a consumer reads, and under which name.
 ///
@@ -27,6 +26,8 @@ pub struct Subscription {
     pub(crate) is_ordered: bool,
     pub(crate) start: Start,
     pub(crate) projection_tables: Vec<String>,
+    /// A parked event without a handler waits for one, and is not passed over.
+    pub(crate) keeps_unknown_types: bool,
 }
 
 /// Where a new subscription starts. Later it resumes where it stopped.
@@ -68,6 +69,7 @@ impl Subscription {
             is_ordered: true,
             start: Start::Beginning,
             projection_tables: Vec::new(),
+            keeps_unknown_types: false,
         }
     }
 
@@ -117,12 +119,6 @@ impl Subscription {
     /// The name of this subscription in health reports.
     pub(crate) fn component(&self) -> String {
         format!("consumer {} of {}", self.durable, self.stream.name)
-    }
-
-    /// Returns false outside the filter, and for an event from before `start_time` that was replayed or republished since.
-    pub(crate) fn matches(&self, message: &WireMessage, start_time: Option<OffsetDateTime>) -> bool {
-        subject::covers(&self.filter, &message.subject)
-            && !start_time.is_some_and(|start| message.is_copy_from_before(start))
     }
 
     /// The first call stores what `Now` means, so that a durable that is created late, or again, skips nothing.

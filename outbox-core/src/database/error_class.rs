@@ -2,6 +2,8 @@
 
 use std::error::Error;
 
+use sqlx::postgres::PgDatabaseError;
+
 /// The cause of a database error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DbErrorClass {
@@ -23,8 +25,7 @@ impl DbErrorClass {
     /// Classifies the first `sqlx::Error` among `error` and its sources.
     pub fn of(error: &(dyn Error + 'static)) -> Option<Self> {
         use sqlx::Error as E;
-        let mut chain = std::iter::successors(Some(error), |error| (*error).source());
-        Some(match chain.find_map(|error| error.downcast_ref())? {
+        Some(match find_sqlx_error(error)? {
             E::Database(error) => Self::of_sqlstate(&error.code().unwrap_or_default()),
             E::RowNotFound | E::Encode(_) => Self::Data,
             E::Io(_) | E::Tls(_) | E::Protocol(_) | E::PoolTimedOut | E::PoolClosed | E::WorkerCrashed => {
@@ -53,4 +54,15 @@ impl DbErrorClass {
             _ => Self::Other,
         }
     }
+}
+
+/// Returns true if a migration has changed the result type of a prepared statement. It then fails for as long as its
+/// connection lives. The SQLSTATE is only `feature_not_supported`, so this goes by the routine, as pgjdbc does.
+pub(crate) fn is_stale_plan(error: &(dyn Error + 'static)) -> bool {
+    let Some(sqlx::Error::Database(error)) = find_sqlx_error(error) else { return false };
+    error.try_downcast_ref::<PgDatabaseError>().is_some_and(|error| error.routine() == Some("RevalidateCachedQuery"))
+}
+
+fn find_sqlx_error<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a sqlx::Error> {
+    std::iter::successors(Some(error), |error| (*error).source()).find_map(|error| error.downcast_ref())
 }

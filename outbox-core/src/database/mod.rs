@@ -9,6 +9,7 @@ use sqlx::postgres::types::PgInterval;
 use tokio::time::timeout;
 
 pub use self::error_class::DbErrorClass;
+pub(crate) use self::error_class::is_stale_plan;
 
 /// Longer than any `statement_timeout` that we set: if no reply has arrived by now, the connection is dead.
 const DB_TIMEOUT: Duration = Duration::from_secs(35);

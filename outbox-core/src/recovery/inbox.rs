@@ -11,6 +11,7 @@ use super::check::{Check, ReconcileError, clear_stale_failures, scan};
 use super::checkpoint::{Checkpoint, Checkpoints};
 use super::start::{admit_first_events, last_before_start};
 use crate::broker::{Broker, BrokerError, REQUEST_TIMEOUT};
+use crate::consumer::filter::MessageFilter;
 use crate::consumer::inbox::{self, Verdict};
 use crate::consumer::{Consumer, Start, durable};
 use crate::database::{column, with_db_timeout};
@@ -83,8 +84,9 @@ impl InboxCheck {
         let ack_floor = durable.ack_floor.stream_sequence as i64;
         let mut chunks = scan(broker, stream, first..=last);
         let mut events = 0;
-        while let Some(mut messages) = chunks.try_next().await? {
-            messages.retain(|message| self.consumer.subscription().matches(message, self.start_time));
+        while let Some(messages) = chunks.try_next().await? {
+            let mut messages =
+                MessageFilter::new(db, self.consumer.subscription(), self.start_time).select(messages).await?;
             messages.iter_mut().for_each(|message| message.set_ordered(self.consumer.subscription().is_ordered));
             // Only acknowledged messages count as lost; the others may still be in flight.
             let mut lost = self.unknown_sequences(&messages).await?;
@@ -169,7 +171,7 @@ impl Check for InboxCheck {
         // A checkpoint would pass what such a durable skips.
         durable::check(&durable, self.consumer.subscription(), &broker).map_err(BrokerError::Misconfigured)?;
         if durable.num_ack_pending == 0 {
-            let parked = sqlx::query("SELECT FROM parked_events WHERE consumer = $1 LIMIT 1").bind(&durable.name);
+            let parked = sqlx::query(ANY_RETRY).bind(&durable.name);
             clear_stale_failures(&self.outbox, &self.consumer.event_components(), parked).await?;
         }
         let now = Some((epoch.to_owned(), connection, durable::start_time(&durable)));
@@ -238,6 +240,8 @@ impl Check for InboxCheck {
         tokio::time::sleep(ACK_LINGER).await;
     }
 }
+
+const ANY_RETRY: &str = "SELECT FROM parked_events WHERE consumer = $1 AND reason = 'retry' ORDER BY parked_at LIMIT 1";
 
 /// The gaps between the stream sequences that the inbox has, from after $2 up to $3. Only recent rows of the current stream
 /// count. A duplicate leaves no row, so the result errs on the side of an incident.

@@ -12,6 +12,7 @@ use uuid::Uuid;
 use super::check::{Check, ReconcileError, scan};
 use crate::broker::Broker;
 use crate::consumer::Consumer;
+use crate::consumer::filter::MessageFilter;
 use crate::consumer::registry::{Called, ErasedHandler, HandlerFuture};
 use crate::database::with_db_timeout;
 use crate::event::Envelope;
@@ -40,18 +41,18 @@ impl Check for RebuildCheck {
         let progress =
             || sqlx::query_as::<_, (Uuid, i64)>(PROGRESS).bind(&subscription.durable).bind(epoch).fetch_optional(db);
         while let Some((id, first)) = with_db_timeout(progress()).await? {
-            consumer.restart_gap_deadline();
             let end = broker.stream(stream).await?.cached_info().state.last_sequence as i64;
             let last = end.min(first + BATCH_SIZE - 1);
-            let mut messages = scan(broker, stream, first as u64..=last as u64).try_concat().await?;
+            let mut chunks = scan(broker, stream, first as u64..=last as u64);
+            while let Some(messages) = chunks.try_next().await? {
+                consumer.deliver(&MessageFilter::new(db, subscription, None).select(messages).await?).await?;
+            }
             let last_removed = last.min(broker.stream(stream).await?.cached_info().state.first_sequence as i64 - 1);
             if last_removed >= first {
                 let lost = LostRange::new(first, last_removed);
                 let name = Some(&*subscription.durable);
                 with_db_timeout(incidents::open(db, IncidentKind::MessagesMissed, stream, name, lost)).await?;
             }
-            messages.retain(|message| subscription.matches(message, None));
-            consumer.deliver(&messages).await?;
             let query = sqlx::query(if last == end { FINISH } else { ADVANCE }).bind(id).bind(epoch).bind(last + 1);
             with_db_timeout(query.execute(db)).await?;
         }

@@ -58,14 +58,14 @@ pub(super) async fn admit_first_events(
 
 const LAST_WAITING: &str = "
     SELECT max(stream_sequence) FROM parked_events JOIN inbox_sequences USING (consumer, source, aggregate_type, aggregate_id)
-    WHERE consumer = $1 AND reason = 'gap' AND last_sequence = 0";
+    WHERE consumer = $1 AND is_predecessor_missing AND last_sequence = 0";
 
 /// After a restore, or while messages are missing, the predecessor may be among the lost ones.
 const ADMIT: &str = "
     WITH first AS (
         SELECT event_id, source, aggregate_type, aggregate_id, aggregate_sequence
         FROM parked_events event JOIN inbox_sequences USING (consumer, source, aggregate_type, aggregate_id)
-        WHERE consumer = $1 AND reason = 'gap' AND last_sequence = 0 AND (stream_sequence <= $2 OR event_id = ANY ($3))
+        WHERE consumer = $1 AND is_predecessor_missing AND last_sequence = 0 AND (stream_sequence <= $2 OR event_id = ANY ($3))
           AND database_epoch() = $4
           AND NOT EXISTS (
               SELECT FROM data_loss_incidents WHERE kind = 'messages_missed' AND $1 = ANY (subscriptions) AND resolved_at IS NULL
@@ -83,4 +83,5 @@ const ADMIT: &str = "
         UPDATE inbox_sequences stored SET last_sequence = aggregate_sequence - 1 FROM first
         WHERE (consumer, stored.source, stored.aggregate_type, stored.aggregate_id) = ($1, first.source, first.aggregate_type, first.aggregate_id)
     )
-    UPDATE parked_events SET next_attempt_at = now() WHERE consumer = $1 AND event_id IN (SELECT event_id FROM first)";
+    UPDATE parked_events SET reason = 'ready', is_predecessor_missing = false, next_attempt_at = now(), scheduled_at = now()
+    WHERE consumer = $1 AND event_id IN (SELECT event_id FROM first)";

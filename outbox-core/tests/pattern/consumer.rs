@@ -30,7 +30,7 @@ use test_support::things::{Outbox, WAIT_TIMEOUT, broker, context, database, drai
 pub struct Recorder {
     pub calls: Arc<AtomicUsize>,
     /// Makes every call fail.
-    is_dependency_down: Arc<AtomicBool>,
+    pub is_dependency_down: Arc<AtomicBool>,
     /// Completes one `CallUntilReleased`.
     pub released: Arc<Notify>,
 }
@@ -45,6 +45,7 @@ pub enum Instruction {
     RejectWhenCalled,
     Panic,
     CallSlowly,
+    AskForAPause,
     CallUntilReleased,
     QueryUnavailableDatabase,
     IgnoreFailedStatement,
@@ -64,6 +65,8 @@ impl ExternalHandler<Instruction> for Recorder {
     type Output = ();
 
     async fn call(&self, Received { data: event, .. }: &Received<Instruction>) -> Result<(), HandlerError> {
+        // Before the count, so that a test which has seen the call can release it.
+        let released = self.released.notified();
         self.calls.fetch_add(1, Ordering::SeqCst);
         if self.is_dependency_down.load(Ordering::SeqCst) {
             return Err(HandlerError::Unavailable(InstructedFailure.into()));
@@ -72,13 +75,16 @@ impl ExternalHandler<Instruction> for Recorder {
             Instruction::FailToCall => Err(outbox_core::BoxError::from(InstructedFailure).into()),
             Instruction::RejectWhenCalled => Err(HandlerError::Reject("rejected by the call".into())),
             Instruction::QueryUnavailableDatabase => Err(anyhow::Error::from(sqlx::Error::PoolTimedOut).into()),
+            Instruction::AskForAPause => {
+                Err(HandlerError::RetryAfter(Duration::from_mins(10), InstructedFailure.into()))
+            }
             Instruction::CallSlowly => {
                 // Longer than the ack deadline of the test that uses it.
                 tokio::time::sleep(Duration::from_secs(4)).await;
                 Ok(())
             }
             Instruction::CallUntilReleased => {
-                self.released.notified().await;
+                released.await;
                 Ok(())
             }
             _ => Ok(()),
@@ -122,7 +128,7 @@ pub struct Inbox {
     pub subscription: Subscription,
     pub handler: Recorder,
     pub health: outbox_core::Health,
-    limits: CallLimits,
+    pub limits: CallLimits,
 }
 
 impl Inbox {
@@ -174,17 +180,28 @@ impl Inbox {
 
     /// Runs a consumer of the stream, with its reconciler, at the broker that all tests share.
     pub async fn run(&self, settings: impl FnOnce(&mut ConsumerConfig)) -> Running {
+        Running::start(self.runtime(settings).await.subscribe(self.subscription.clone(), self.handlers()))
+    }
+
+    /// An instance that consumes nothing yet.
+    pub async fn runtime(&self, settings: impl FnOnce(&mut ConsumerConfig)) -> Runtime {
         let mut config = RuntimeConfig::default();
         config.consumer = quick(settings);
         let broker = broker(Nats::shared().await.unwrap(), "test-service").await;
-        Running::start(
-            Runtime::new(
-                outbox_core::Outbox::new(self.db.clone()).with_telemetry(self.health.clone(), Default::default()),
-                broker,
-                config,
-            )
-            .subscribe(self.subscription.clone(), self.handlers()),
-        )
+        let outbox = outbox_core::Outbox::new(self.db.clone()).with_telemetry(self.health.clone(), Default::default());
+        Runtime::new(outbox, broker, config)
+    }
+
+    pub fn calls(&self) -> usize {
+        self.handler.calls.load(Ordering::SeqCst)
+    }
+
+    pub async fn await_calls(&self, expected: usize) {
+        eventually(WAIT_TIMEOUT, &format!("{expected} calls have started"), async || match self.calls() {
+            calls if calls == expected => Ok(()),
+            calls => Err(calls),
+        })
+        .await;
     }
 
     /// The sequences of an aggregate that took effect, in the order in which they did.
@@ -213,7 +230,7 @@ impl Inbox {
     }
 
     /// Aggregate's parked sequences with their reason and attempts.
-    async fn parked(&self, aggregate: Uuid) -> Vec<(i64, String, i32)> {
+    pub async fn parked(&self, aggregate: Uuid) -> Vec<(i64, String, i32)> {
         let query = sqlx::query_as(
             "SELECT aggregate_sequence, reason, attempts FROM parked_events WHERE aggregate_id = $1::text ORDER BY 1",
         );
@@ -284,7 +301,7 @@ pub fn message(aggregate: Uuid, sequence: i64, instruction: &str) -> WireMessage
     message_with(Uuid::now_v7(), aggregate, sequence, json!(instruction))
 }
 
-fn with_header(mut message: WireMessage, name: &str, value: Option<&str>) -> WireMessage {
+pub fn with_header(mut message: WireMessage, name: &str, value: Option<&str>) -> WireMessage {
     message.headers.remove(name);
     if let Some(value) = value {
         message.headers.insert(name.into(), value.into());
@@ -378,41 +395,17 @@ async fn events_that_come_out_of_order_take_effect_in_order() {
 }
 
 #[tokio::test]
-async fn a_lasting_gap_makes_a_dead_letter_naming_the_missing_event() {
-    let inbox = Inbox::new().await;
-    let consumer = inbox.consumer_with(|config| config.gap_deadline = Duration::from_millis(100));
-    let id = Uuid::now_v7();
-    consumer.deliver(&[message(id, 1, "apply"), message(id, 3, "apply"), message(id, 4, "apply")]).await.unwrap();
-    retry_until_dead(&inbox, &consumer).await;
-    // An event behind a dead letter has no gap deadline.
-    let overdue = "UPDATE parked_events SET parked_at = now() - interval '1 day', next_attempt_at = now()";
-    for _ in 0..3 {
-        sqlx::query(overdue).execute(&inbox.db).await.unwrap();
-        assert_eq!(consumer.deliver_parked().await.unwrap(), 1);
-    }
-    assert_eq!(inbox.dead_letters().await, [("event 2 of its aggregate is missing".to_owned(), 0)]);
-    assert_eq!(inbox.parked(id).await, [(4, "gap".to_owned(), 0)]);
-    assert_eq!(inbox.effects(id).await, [1]);
-}
-
-#[tokio::test]
-async fn a_clock_step_neither_ends_nor_prolongs_the_wait_for_a_gap() {
+async fn a_clock_that_is_set_back_does_not_prolong_a_backoff() {
     let inbox = Inbox::new().await;
     let consumer = inbox.consumer();
-    let [ahead, back] = [(); 2].map(|()| Uuid::now_v7());
-    for (id, step) in [(ahead, "- interval '15 minutes'"), (back, "+ interval '3 hours'")] {
-        consumer.deliver(&[message(Uuid::now_v7(), 1, "apply"), message(id, 2, "apply")]).await.unwrap();
-        let stored = format!(
-            "UPDATE parked_events SET parked_at = parked_at {step}, next_attempt_at = next_attempt_at {step};
-             UPDATE parked_events SET scheduled_at = scheduled_at {step}"
-        );
-        sqlx::raw_sql(sqlx::AssertSqlSafe(stored)).execute(&inbox.db).await.unwrap();
-
-        assert_eq!(consumer.deliver_parked().await.unwrap(), 1, "it is checked again");
-        assert_eq!(inbox.dead_letters().await, [], "the missing event had no time to arrive");
-        assert_eq!(consumer.deliver(&[message(id, 1, "apply")]).await.unwrap(), [Applied]);
-        retry_until_applied(&inbox, &consumer, id, &[1, 2]).await;
-    }
+    let id = Uuid::now_v7();
+    inbox.handler.is_dependency_down.store(true, Ordering::SeqCst);
+    assert_eq!(consumer.deliver(&[message(id, 1, "apply"), message(id, 2, "apply")]).await.unwrap(), [Parked; 2]);
+    let step = "UPDATE parked_events SET parked_at = parked_at + interval '3 hours',
+                    next_attempt_at = next_attempt_at + interval '3 hours', scheduled_at = scheduled_at + interval '3 hours'";
+    sqlx::query(step).execute(&inbox.db).await.unwrap();
+    inbox.handler.is_dependency_down.store(false, Ordering::SeqCst);
+    retry_until_applied(&inbox, &consumer, id, &[1, 2]).await;
 }
 
 #[tokio::test]
@@ -525,7 +518,9 @@ async fn a_poison_event_becomes_a_dead_letter_and_delays_no_other() {
 
         retry_until_dead(&inbox, &consumer).await;
         let [(reason, 3)] = &inbox.dead_letters().await[..] else { panic!("one dead letter after three attempts") };
-        assert!(reason.starts_with("failed 3 times"), "{reason}");
+        let cause =
+            if instruction == "panic" { "the handler panicked: told to panic" } else { "the instruction says: fail" };
+        assert_eq!(*reason, format!("failed 3 times: {cause}"));
         assert_eq!(inbox.effects(before).await, [1]);
         assert_eq!(inbox.effects(after).await, [1]);
         assert_eq!(inbox.effects(poison).await, [0; 0]);
@@ -587,7 +582,7 @@ async fn more_poison_than_a_batch_holds_does_not_stop_the_good_ones() {
 #[tokio::test]
 async fn no_message_content_keeps_other_messages_from_being_stored() {
     let inbox = Inbox::new().await;
-    let consumer = inbox.consumer_with(|config| config.gap_deadline = Duration::from_millis(1));
+    let consumer = inbox.consumer();
     let other = |sequence| message(Uuid::now_v7(), sequence, "apply");
     // Too long for an index, and nothing that could be compressed.
     let long: String = std::iter::repeat_with(fastrand::alphanumeric).take(20_000).collect();
@@ -681,8 +676,7 @@ async fn an_effect_the_database_refuses_to_all_costs_no_attempt() {
         run(refuse(code)).await;
         assert_eq!(consumer.deliver(&batch).await.unwrap(), [Parked; 5]);
         sqlx::query("UPDATE parked_events SET next_attempt_at = now()").execute(&inbox.db).await.unwrap();
-        // A new consumer, whose circuit breaker is closed.
-        assert_eq!(inbox.consumer_with(|config| config.max_attempts = 1).deliver_parked().await.unwrap(), 5);
+        assert_eq!(consumer.deliver_parked().await.unwrap(), 5);
         assert_eq!(inbox.dead_letters().await, [], "{code}");
     }
     run("DROP TRIGGER refuse ON effects".into()).await;
@@ -985,17 +979,6 @@ async fn calls_that_never_return_time_out_and_are_retried() {
         if effects == [[1], [1]] { Ok(()) } else { Err(effects) }
     })
     .await;
-}
-
-#[tokio::test]
-async fn an_open_circuit_parks_events_without_calling_their_dependency() {
-    let mut inbox = Inbox::new().await;
-    inbox.limits = CallLimits::new(WAIT_TIMEOUT, 1);
-    let consumer = inbox.consumer_with(|config| config.backoff = Backoff { base: WAIT_TIMEOUT, max: WAIT_TIMEOUT });
-    inbox.handler.is_dependency_down.store(true, Ordering::SeqCst);
-    let batch: Vec<_> = (0..40).map(|_| message(Uuid::now_v7(), 1, "apply")).collect();
-    assert_eq!(consumer.deliver(&batch).await.unwrap(), [Parked; 40]);
-    assert!((5..20).contains(&inbox.handler.calls.load(Ordering::SeqCst)));
 }
 
 #[tokio::test]

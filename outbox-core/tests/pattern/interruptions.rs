@@ -1,7 +1,5 @@
 //! An interrupted consumer resumes, and counts no attempt.
 
-use std::time::Duration;
-
 use outbox_core::Outcome;
 use serde_json::json;
 use sqlx::{AssertSqlSafe, Executor};
@@ -62,31 +60,6 @@ async fn an_event_that_is_interrupted_each_time_delays_no_other() {
     assert_eq!(consumer.deliver(&[message(other, 1, "apply")]).await.unwrap(), [Outcome::Applied]);
     retry_until_applied(&inbox, &consumer, other, &[1, 2]).await;
     assert_eq!(inbox.dead_letters().await, [], "an interruption uses up no attempt");
-}
-
-#[tokio::test]
-async fn a_missing_event_gets_time_to_arrive_after_an_outage() {
-    let outbox = Outbox::new().await;
-    let inbox = Inbox::subscribed_to(&outbox).await;
-    let running = inbox.run(|config| config.gap_deadline = Duration::from_secs(8)).await;
-
-    let id = Uuid::now_v7();
-    outbox.append_payload(id, 2, json!("apply")).await;
-    drain(&outbox.relay()).await;
-    let overdue = "SELECT count(*) FROM away WHERE next_attempt_at <= now()";
-    let waiting = "SELECT count(*) FROM parked_events WHERE next_attempt_at > now() + interval '1 second'";
-    await_count(&inbox, "the event waits for the one before it", waiting, 1).await;
-    // The consumer cannot read the parked events until the wait is over.
-    inbox.db.execute("ALTER TABLE parked_events RENAME TO away").await.unwrap();
-    await_count(&inbox, "the wait ends", overdue, 1).await;
-    inbox.db.execute("ALTER TABLE away RENAME TO parked_events").await.unwrap();
-    await_count(&inbox, "the event waits once more", waiting, 1).await;
-
-    outbox.append_payload(id, 1, json!("apply")).await;
-    drain(&outbox.relay()).await;
-    inbox.await_effects_of(id, &[1, 2]).await;
-    running.stop().await;
-    assert_eq!(inbox.dead_letters().await, []);
 }
 
 /// Another instance closes the gap after this one has found its event out of order.

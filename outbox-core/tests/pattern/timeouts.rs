@@ -1,15 +1,16 @@
 //! Timeouts take effect once, unless they are cancelled.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use outbox_core::timeouts::{Dispatcher, cancel, schedule};
-use outbox_core::{Outbox, Outcome, admin};
+use outbox_core::{CallLimits, Outbox, Outcome, admin};
 use serde_json::json;
 use test_support::things::{ThingHappened, WAIT_TIMEOUT, context};
 use test_support::{await_rows, eventually};
 use uuid::Uuid;
 
-use crate::consumer::{Inbox, message, quick};
+use crate::consumer::{Inbox, Running, message, quick};
 
 fn dispatcher(inbox: &Inbox) -> Dispatcher {
     Dispatcher::new(Outbox::new(inbox.db.clone()), inbox.handlers(), quick(|config| config.max_attempts = 2)).unwrap()
@@ -51,22 +52,94 @@ async fn only_a_committed_and_due_timeout_takes_effect_and_a_failing_one_holds_b
     await_rows(&inbox.db, "SELECT key FROM inbox_timeouts", &[&replaced.to_string()]).await;
 }
 
-#[tokio::test]
-async fn a_cancellation_wins_against_a_timeout_in_flight() {
-    let inbox = Inbox::new().await;
-    let outbox = Outbox::new(inbox.db.clone());
-    let mut tx = outbox.begin(&context()).await.unwrap();
-    schedule(&mut tx, "key", Duration::ZERO, &ThingHappened(json!("call_until_released"))).await.unwrap();
+async fn schedule_due(inbox: &Inbox, keys: impl IntoIterator<Item = impl ToString>, instruction: &str) {
+    let mut tx = Outbox::new(inbox.db.clone()).begin(&context()).await.unwrap();
+    for key in keys {
+        schedule(&mut tx, key, Duration::ZERO, &ThingHappened(json!(instruction))).await.unwrap();
+    }
     tx.commit().await.unwrap();
+}
+
+async fn try_cancel(inbox: &Inbox, key: &str) -> bool {
+    let mut tx = Outbox::new(inbox.db.clone()).begin(&context()).await.unwrap();
+    let is_cancelled = cancel::<ThingHappened>(&mut tx, key).await.unwrap();
+    tx.commit().await.unwrap();
+    is_cancelled
+}
+
+#[tokio::test]
+async fn a_timeout_whose_call_is_in_flight_is_neither_cancelled_nor_replaced() {
+    let inbox = Inbox::new().await;
+    schedule_due(&inbox, ["key"], "call_until_released").await;
     let dispatcher = dispatcher(&inbox);
     let (processed, ()) = tokio::join!(dispatcher.run_once(), async {
-        let calls = || inbox.handler.calls.load(std::sync::atomic::Ordering::SeqCst);
-        eventually(WAIT_TIMEOUT, "the call is in flight", async || (calls() == 1).then_some(()).ok_or(())).await;
-        let mut tx = outbox.begin(&context()).await.unwrap();
-        assert!(cancel::<ThingHappened>(&mut tx, "key").await.unwrap());
-        tx.commit().await.unwrap();
+        inbox.await_calls(1).await;
+        assert!(!try_cancel(&inbox, "key").await);
+        // The key is free for another timeout.
+        schedule_due(&inbox, ["key"], "apply").await;
+        assert!(try_cancel(&inbox, "key").await);
         inbox.handler.released.notify_one();
     });
     assert_eq!(processed.unwrap(), 1);
-    await_rows(&inbox.db, "SELECT event_id FROM effects UNION SELECT event_id FROM parked_events", &[]).await;
+    inbox.await_effects(&["1"]).await;
+    await_rows(&inbox.db, "SELECT event_id FROM inbox_timeouts UNION SELECT event_id FROM parked_events", &[]).await;
+}
+
+#[tokio::test]
+async fn a_timeout_whose_call_has_failed_is_not_cancelled() {
+    let inbox = Inbox::new().await;
+    schedule_due(&inbox, ["key"], "apply").await;
+    let dispatcher = dispatcher(&inbox);
+    inbox.handler.is_dependency_down.store(true, Ordering::SeqCst);
+    assert_eq!(dispatcher.run_once().await.unwrap(), 1);
+    assert!(!try_cancel(&inbox, "key").await, "the call may have acted");
+    inbox.handler.is_dependency_down.store(false, Ordering::SeqCst);
+    eventually(WAIT_TIMEOUT, "it is retried", async || {
+        (dispatcher.run_once().await.unwrap() == 1).then_some(()).ok_or(())
+    })
+    .await;
+    inbox.await_effects(&["1"]).await;
+}
+
+#[tokio::test]
+async fn a_due_timeout_that_waits_for_its_call_is_cancelled() {
+    let inbox = Inbox { limits: CallLimits::new(WAIT_TIMEOUT, 1), ..Inbox::new().await };
+    schedule_due(&inbox, ["one", "other"], "call_until_released").await;
+    let dispatcher = dispatcher(&inbox);
+    let (processed, ()) = tokio::join!(dispatcher.run_once(), async {
+        inbox.await_calls(1).await;
+        assert_ne!(try_cancel(&inbox, "one").await, try_cancel(&inbox, "other").await);
+        inbox.handler.released.notify_one();
+    });
+    assert_eq!(processed.unwrap(), 2);
+    assert_eq!(inbox.calls(), 1);
+    inbox.await_effects(&["1"]).await;
+}
+
+#[tokio::test]
+async fn due_timeouts_are_first_attempts_and_use_the_whole_concurrency() {
+    let inbox = Inbox { limits: CallLimits::new(Duration::from_hours(1), 4), ..Inbox::new().await };
+    schedule_due(&inbox, 0..100, "call_until_released").await;
+    let running = Running::start(inbox.runtime(|_| ()).await.timeouts(inbox.handlers()));
+    for calls in (4..=100).step_by(4) {
+        inbox.await_calls(calls).await;
+        await_rows(&inbox.db, "SELECT DISTINCT reason FROM parked_events", &["ready"]).await;
+        inbox.handler.released.notify_waiters();
+    }
+    await_rows(&inbox.db, "SELECT count(*) FROM effects", &["100"]).await;
+    running.stop().await;
+}
+
+#[tokio::test]
+async fn a_call_that_outlasts_the_lease_is_not_repeated_by_another_instance() {
+    let inbox = Inbox::new().await;
+    schedule_due(&inbox, ["key"], "call_slowly").await;
+    let mut instances = Vec::new();
+    for _ in 0..2 {
+        let runtime = inbox.runtime(|config| config.ack_wait = Duration::from_secs(3)).await;
+        instances.push(Running::start(runtime.timeouts(inbox.handlers())));
+    }
+    inbox.await_effects(&["1"]).await;
+    futures::future::join_all(instances.into_iter().map(Running::stop)).await;
+    assert_eq!(inbox.calls(), 1);
 }

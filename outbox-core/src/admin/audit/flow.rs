@@ -14,7 +14,7 @@ use crate::admin::error::OperatorError;
 use crate::admin::incidents::is_in_accepted_purge;
 use crate::admin::stream_messages::event_ids;
 use crate::admin::stream_status::stream_status;
-use crate::source::subscriptions;
+use crate::registration::subscriptions;
 use crate::states::with_states;
 use crate::{Broker, BrokerError, interval, subject};
 
@@ -117,8 +117,7 @@ impl Inbox {
         let effects = sqlx::query_as(EFFECTS).bind(&durable).fetch_all(consumer.db).await?;
         let query = sqlx::query_as(KNOWN_SOURCES).bind(&durable).bind(&producer.stream.source);
         let (knows_producer, knows_others): (bool, bool) = query.fetch_one(consumer.db).await?;
-        let scope =
-            sqlx::query_as("SELECT filter, start_time FROM inbox_subscriptions WHERE consumer = $1").bind(&durable);
+        let scope = sqlx::query_as(SCOPE).bind(&durable);
         let (filter, start_time) = scope.fetch_optional(consumer.db).await?.unwrap_or((">".to_owned(), None));
         Ok(Self { durable, effects, filter, start_time, missing: BTreeMap::new(), knows_producer, knows_others })
     }
@@ -305,3 +304,7 @@ SELECT gap ->> 0 AS aggregate, (gap ->> 1)::bigint AS first, (gap ->> 2)::bigint
 FROM operator_actions
 CROSS JOIN jsonb_array_elements(details -> 'given_up') AS gap
 WHERE what IN ('dead-letters discard', 'parked discard') AND details #>> '{letters,0,consumer}' = $1";
+
+/// Of two releases, the one that has run longer: the other may have a wider filter than most events have met.
+const SCOPE: &str =
+    "SELECT filter, start_time FROM inbox_subscriptions WHERE consumer = $1 ORDER BY running_since LIMIT 1";

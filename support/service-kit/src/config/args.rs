@@ -43,8 +43,8 @@ pub struct RelayArgs {
     /// Maximum events per claim.
     #[arg(long, env, default_value_t = 500, value_parser = batch)]
     pub relay_batch: usize,
-    /// Lease on claimed events.
-    #[arg(long, env, default_value = "30s", value_parser = duration)]
+    /// Lease on claimed events: how long they wait if their relay dies.
+    #[arg(long, env, default_value = "8s", value_parser = duration)]
     pub relay_lease: Duration,
     /// Timeout for a publish ack.
     #[arg(long, env, default_value = "5s", value_parser = duration)]
@@ -161,8 +161,8 @@ pub struct ConsumerArgs {
     /// Maximum unacknowledged messages per instance.
     #[arg(long, env, default_value_t = 500, value_parser = batch)]
     pub consumer_prefetch: usize,
-    /// Time before the broker redelivers an unacknowledged message.
-    #[arg(long, env, default_value = "30s", value_parser = duration)]
+    /// How long an event in flight waits if its instance dies. A working instance extends it.
+    #[arg(long, env, default_value = "8s", value_parser = duration)]
     pub consumer_ack_wait: Duration,
     /// Attempts before an event becomes a dead letter; about 3.5 hours by default.
     #[arg(long, env, default_value_t = 25, value_parser = clap::value_parser!(u32).range(1..))]
@@ -173,9 +173,6 @@ pub struct ConsumerArgs {
     /// Maximum backoff.
     #[arg(long, env, default_value = "30m", value_parser = duration)]
     pub consumer_backoff_max: Duration,
-    /// How long an event waits for a missing earlier event before it becomes a dead letter.
-    #[arg(long, env, default_value = "10m", value_parser = duration)]
-    pub consumer_gap_deadline: Duration,
     /// Start position: beginning, now or an RFC 3339 time. Overrides the code's choice, and must stay set.
     #[arg(long, env)]
     pub consumer_start: Option<outbox_core::Start>,
@@ -192,7 +189,6 @@ impl ConsumerArgs {
         config.ack_wait = self.consumer_ack_wait;
         config.max_attempts = self.consumer_max_attempts;
         config.backoff = Backoff { base: self.consumer_backoff_base, max: self.consumer_backoff_max };
-        config.gap_deadline = self.consumer_gap_deadline;
         config.retention = self.retention.config();
         config
     }

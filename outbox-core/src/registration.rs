@@ -1,0 +1,101 @@
+//! What each running release of a service consumes, in `inbox_subscriptions`.
+//!
+//! During a deploy or a rollback, the instances of two releases share each durable consumer. Without this table:
+//!
+//! 1. The new release adds a handler for `OrderPaid`.
+//! 2. The broker sends an `OrderPaid` to an old instance.
+//! 3. That has no handler, records the event as processed, and the new handler never sees it.
+//!
+//! So a release registers its filter and handlers before it consumes, and an instance parks what only another release
+//! knows. A registration expires a minute after the last instance of its release has stopped. `outboxctl` reads the
+//! table too.
+
+use std::time::Duration;
+
+use sqlx::PgPool;
+
+use crate::consumer::{Handlers, Subscription};
+use crate::database::with_db_timeout;
+use crate::health::Health;
+
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The subscriptions of this process.
+pub(crate) struct Registrations {
+    db: PgPool,
+    declarations: Vec<Declaration>,
+}
+
+struct Declaration {
+    subscription: Subscription,
+    handlers: Vec<String>,
+    has_external_calls: bool,
+}
+
+impl Registrations {
+    pub fn new(db: PgPool, subscriptions: &[(Subscription, Handlers)]) -> Self {
+        let declarations = subscriptions.iter().map(|(subscription, handlers)| Declaration {
+            subscription: subscription.clone(),
+            handlers: handlers.keys(),
+            has_external_calls: handlers.has_external_calls(),
+        });
+        Self { db, declarations: declarations.collect() }
+    }
+
+    /// Sends one heartbeat, and deletes the registrations of releases that have stopped.
+    pub async fn run_once(&self) -> sqlx::Result<()> {
+        let mut may_expire_others = false;
+        for Declaration { subscription, handlers, has_external_calls } in &self.declarations {
+            may_expire_others = sqlx::query_scalar(HEARTBEAT)
+                .bind(&subscription.durable)
+                .bind(&subscription.stream.name)
+                .bind(&subscription.filter)
+                .bind(subscription.is_ordered)
+                .bind(subscription.start_time(&self.db).await?)
+                .bind(has_external_calls)
+                .bind(&subscription.projection_tables)
+                .bind(handlers)
+                .fetch_one(&self.db)
+                .await?;
+        }
+        if !may_expire_others {
+            return Ok(());
+        }
+        let expired: Vec<(String, Vec<String>)> = sqlx::query_as(EXPIRE).fetch_all(&self.db).await?;
+        for (subscription, handlers) in expired {
+            tracing::info!(subscription, ?handlers, "another release has stopped; no event is kept for it any more");
+        }
+        Ok(())
+    }
+
+    /// Runs until dropped, and reports failures to `health`.
+    pub async fn run(self, health: Health) {
+        let mut interval = HEARTBEAT_INTERVAL;
+        loop {
+            tokio::time::sleep(interval).await;
+            let result = with_db_timeout(self.run_once()).await;
+            health.report("registration", &result);
+            interval = if result.is_ok() { HEARTBEAT_INTERVAL } else { Duration::from_secs(1) };
+        }
+    }
+}
+
+/// Returns true if this release has sent its heartbeats for a minute without a break. Only then does the silence of
+/// another one prove that it has stopped: after an outage of the database, every heartbeat is old.
+const HEARTBEAT: &str = "
+    INSERT INTO inbox_subscriptions AS stored
+        (consumer, stream, filter, is_ordered, start_time, has_external_calls, projection_tables, handlers, declaration)
+    VALUES ($1, $2, $3, $4, $5, $6, $7, $8, md5(ROW($3, $4, extract(epoch FROM $5), $6, $7, $8)::text))
+    ON CONFLICT (consumer, stream, declaration) DO UPDATE
+    SET heartbeat_at = now(),
+        running_since = CASE WHEN stored.heartbeat_at > now() - interval '30 seconds' THEN stored.running_since ELSE now() END
+    RETURNING running_since < now() - interval '1 minute'";
+
+const EXPIRE: &str =
+    "DELETE FROM inbox_subscriptions WHERE heartbeat_at < now() - interval '1 minute' RETURNING consumer, handlers";
+
+/// Reads what the service consumes: the names of its durable consumers, each with its stream.
+pub(crate) async fn subscriptions(db: &PgPool) -> sqlx::Result<Vec<(String, String)>> {
+    let sql = "SELECT DISTINCT consumer, stream FROM inbox_subscriptions ORDER BY consumer, stream";
+    sqlx::query_as(sql).fetch_all(db).await
+}
