@@ -23,6 +23,9 @@ pub struct Config {
     /// Maximum number of concurrent charges and refunds of one instance, up to CONSUMER_PREFETCH. The sandbox has no limit.
     #[arg(help_heading = "Gateway", long, env, default_value = "32")]
     pub gateway_concurrency: std::num::NonZeroUsize,
+    /// Maximum number of charges and refunds that one instance starts in a second [default: unlimited].
+    #[arg(help_heading = "Gateway", long, env)]
+    pub gateway_rate: Option<std::num::NonZeroU32>,
     /// Wait between two searches for charges to refund. It doubles while refunds fail, up to 12 times this value.
     #[arg(help_heading = "Gateway", long, env, default_value = "5s", value_parser = duration)]
     pub refund_interval: Duration,

@@ -62,6 +62,9 @@ pub enum GatewayError {
     /// The outcome is in doubt. Retry with the same key.
     #[error("the gateway call failed: {0}")]
     Transient(String),
+    /// As `Transient`, and the gateway wants no request for this time.
+    #[error("the gateway responded with {status}, and asks to wait for {} s", delay.as_secs())]
+    RetryAfter { status: String, delay: Duration },
     /// The gateway holds no money under this key, and never will.
     #[error("the gateway rejected the request: {0}")]
     Rejected(String),
@@ -75,7 +78,7 @@ impl GatewayError {
     pub(crate) fn is_final(&self) -> bool {
         match self {
             Self::Rejected(_) | Self::AlreadyRefunded { .. } => true,
-            Self::Transient(_) => false,
+            Self::Transient(_) | Self::RetryAfter { .. } => false,
         }
     }
 }

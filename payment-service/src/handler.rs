@@ -166,7 +166,11 @@ impl ExternalHandler<OrderCancelled> for RefundHandler {
 
 /// Without a final response the money may have moved, so the event is retried indefinitely.
 fn classify(error: GatewayError) -> HandlerError {
-    if error.is_final() { HandlerError::Reject(error.to_string()) } else { HandlerError::InDoubt(error.into()) }
+    match error {
+        GatewayError::Rejected(_) | GatewayError::AlreadyRefunded { .. } => HandlerError::Reject(error.to_string()),
+        GatewayError::RetryAfter { delay, .. } => HandlerError::RetryAfter(delay, error.into()),
+        GatewayError::Transient(_) => HandlerError::InDoubt(error.into()),
+    }
 }
 
 /// Returns true if the charge was refunded for a cancellation. The gateway then knows that key and repeats its response.

@@ -33,7 +33,10 @@ pub async fn run(config: Config) -> Result<ExitCode, StartError> {
     }
     let concurrency = config.payment_gateway_url.as_ref().map_or(usize::MAX, |_| config.gateway_concurrency.get());
     // A call writes its intent and makes up to two requests.
-    let limits = CallLimits::new(2 * config.gateway_timeout + Duration::from_secs(10), concurrency);
+    let mut limits = CallLimits::new(2 * config.gateway_timeout + Duration::from_secs(10), concurrency);
+    if let Some(rate) = config.gateway_rate {
+        limits = limits.with_rate(rate);
+    }
     let prefetch = config.service.consumer.config().prefetch;
     let exceeds_prefetch = config.payment_gateway_url.is_some() && concurrency > prefetch;
     let refund_gateway = gateway.clone();

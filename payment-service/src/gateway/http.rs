@@ -1,7 +1,8 @@
 //! A payment gateway over HTTP. docs/gateway.md is its contract.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
+use reqwest::header::{HeaderMap, RETRY_AFTER};
 use reqwest::{StatusCode, Url};
 use serde::{Deserialize, Serialize};
 use service_kit::StartError;
@@ -114,6 +115,9 @@ impl HttpGateway {
         let request = self.client.post(self.url(path)?).header("Idempotency-Key", key.to_string()).json(body);
         let mut response = request.send().await.map_err(|error| transport_error(&error))?;
         let status = response.status();
+        if let Some(delay) = retry_after(status, response.headers()) {
+            return Err(GatewayError::RetryAfter { status: status.to_string(), delay });
+        }
         if !status.is_success() {
             let error = if is_rejection(status) { GatewayError::Rejected } else { GatewayError::Transient };
             return Err(error(status.to_string()));
@@ -145,6 +149,19 @@ fn is_rejection(status: StatusCode) -> bool {
     matches!(status, StatusCode::BAD_REQUEST | StatusCode::PAYMENT_REQUIRED | StatusCode::UNPROCESSABLE_ENTITY)
 }
 
+/// The wait that a 429 or a 503 announces, in seconds or as a date (RFC 9110, section 10.2.3).
+fn retry_after(status: StatusCode, headers: &HeaderMap) -> Option<Duration> {
+    if !matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE) {
+        return None;
+    }
+    let value = headers.get(RETRY_AFTER)?.to_str().ok()?;
+    match value.parse() {
+        Ok(0) => None,
+        Ok(seconds) => Some(Duration::from_secs(seconds)),
+        Err(_) => httpdate::parse_http_date(value).ok()?.duration_since(SystemTime::now()).ok(),
+    }
+}
+
 /// Leaves out the URL, because it may hold a secret.
 fn transport_error(error: &reqwest::Error) -> GatewayError {
     let kind = match error {
@@ -153,4 +170,25 @@ fn transport_error(error: &reqwest::Error) -> GatewayError {
         _ => "the connection broke",
     };
     GatewayError::Transient(kind.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retry_after_is_a_number_of_seconds_or_a_date_in_the_future() {
+        let seconds = |status: u16, value: &str| {
+            let headers = HeaderMap::from_iter([(RETRY_AFTER, value.parse().unwrap())]);
+            retry_after(status.try_into().unwrap(), &headers).map(|delay| delay.as_secs())
+        };
+        assert_eq!(seconds(429, "7"), Some(7));
+        assert_eq!(seconds(503, "7"), Some(7));
+        assert_eq!(seconds(402, "7"), None);
+        let in_an_hour = httpdate::fmt_http_date(SystemTime::now() + Duration::from_hours(1));
+        assert!(matches!(seconds(429, &in_an_hour), Some(3_500..=3_600)));
+        for value in ["0", "-1", "soon", "Sun, 06 Nov 1994 08:49:37 GMT"] {
+            assert_eq!(seconds(429, value), None, "{value}");
+        }
+    }
 }
