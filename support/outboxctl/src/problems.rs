@@ -1,6 +1,6 @@
 //! Finds the problems in a status.
 
-use outbox_core::admin::{ConsumerStatus, Incident, ParkedCount, Status};
+use outbox_core::admin::{ConsumerStatus, Gap, Incident, ParkedCount, Status};
 
 use crate::format::{counted, duration, events, url};
 
@@ -37,7 +37,7 @@ pub fn problems<'a>(
     let mut problems: Vec<_> = unlinked.map(|text| Problem { text, link: None }).collect();
     let mut add = |text, link| problems.push(Problem { text, link: Some(link) });
     let service = &*status.service;
-    let list = |path, name, value| url(path, &[("service", service), (name, value)]);
+    let list = |path, name, value: &str| url(path, &[("service", service), (name, value)]);
     for state in ["failed", "blocked"] {
         if let Some(&count) = status.states.get(state) {
             add(format!("{} {state}: outboxctl list --state {state}", events(count)), list("/events", "state", state));
@@ -67,6 +67,9 @@ pub fn problems<'a>(
             format!("{kind}: {count} of {stream}, sequences {first_sequence} to {last_sequence}; {advice}"),
             format!("#incidents-{service}"),
         );
+    }
+    for gap in &status.gaps {
+        add(describe_gap(gap), list("/parked", "aggregate", &format!("{}/{}", gap.aggregate_type, gap.aggregate_id)));
     }
     for parked in &status.parked {
         if let Some(text) = describe_parked(parked) {
@@ -114,9 +117,30 @@ fn describe_stall(consumer: &ConsumerStatus) -> Option<String> {
     Some(format!("{name} is {behind} behind on {stream} and has made no progress for {idle}"))
 }
 
+fn describe_gap(gap: &Gap) -> String {
+    let Gap { consumer, source, aggregate_type, aggregate_id, .. } = gap;
+    let missing = match (gap.first_missing_sequence, gap.last_missing_sequence) {
+        (first, last) if first < last => format!("events {first} to {last} of {aggregate_type} {aggregate_id} are"),
+        (_, last) => format!("event {last} of {aggregate_type} {aggregate_id} is"),
+    };
+    format!(
+        "{missing} missing in {consumer}; with the database of {source}: outboxctl replay --aggregate {}",
+        shell_word(&format!("{aggregate_type}/{aggregate_id}"))
+    )
+}
+
+/// Publishers choose types and keys, and an operator pastes the command into a shell.
+fn shell_word(text: &str) -> String {
+    if text.chars().all(|c| c.is_ascii_alphanumeric() || "-_./".contains(c)) {
+        return text.to_owned();
+    }
+    format!("'{}'", text.replace('\'', r"'\''"))
+}
+
 fn describe_parked(parked: &ParkedCount) -> Option<String> {
     let ParkedCount { consumer, reason, .. } = parked;
-    if parked.overdue > 0 {
+    // Due events alone prove nothing: they may wait for the retry budget, or for a free slot.
+    if parked.overdue > 0 && parked.idle_seconds > STALL_SECONDS {
         return Some(format!("{} parked for {consumer} and due, but no consumer takes them", events(parked.overdue)));
     }
     let age = duration(parked.oldest_seconds);
