@@ -13,7 +13,7 @@ groups:
       - record: service:outbox_waiting_events:max
         expr: max by (service) (sum by (service, job, instance) (outbox_events{state=~"ready|scheduled|leased"}))
 
-      # Milliseconds are normal. The death of a relay costs its lease, 30 s; this threshold is twice that.
+      # Milliseconds are normal. The death of a relay costs its lease, 8 s, and a restart of the broker some more.
       - alert: OutboxEventsLate
         expr: max by (service) (outbox_oldest_unpublished_age_seconds) > 60
         for: 1m
@@ -118,8 +118,24 @@ groups:
           summary: "{{ $labels.service }}: {{ $value }} dead letters wait for a decision"
           runbook_url: docs/runbook.md#inboxdeadletters
 
-      # A retry ends after ten attempts, a gap after its deadline of ten minutes. An event that stays parked longer
-      # needs an operator.
+      # While a dependency is down, the consumer parks and acknowledges each message, so the broker shows no lag.
+      - alert: InboxBacklog
+        expr: sum by (service) (max by (service, reason) (inbox_parked_events{reason=~"ready|retry"})) > 100
+        for: 3m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.service }}: {{ $value }} events wait for their handler"
+          runbook_url: docs/runbook.md#inboxbacklog
+
+      - alert: InboxEventsMissing
+        expr: max by (service) (inbox_gaps) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.service }}: {{ $value }} events wait for one that has not arrived; outboxctl status names it and its repair"
+          runbook_url: docs/runbook.md#inboxeventsmissing
+
+      # Also for a few events, which the alerts above do not show.
       - alert: InboxEventsParked
         expr: max by (service, reason) (inbox_parked_events) > 0
         for: 15m

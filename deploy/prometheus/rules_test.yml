@@ -237,6 +237,39 @@ tests:
               runbook_url: docs/runbook.md#chargesnotrefunded
       - { alertname: ChargesNotRefunded, eval_time: 6m, exp_alerts: [] }
 
+  - name: an outage that parks many events is critical within five minutes, and a short one or a long gap is not
+    interval: 1m
+    input_series:
+      - { series: 'inbox_parked_events{service="a", instance="1", reason="retry"}', values: 0 1400x10 }
+      - { series: 'inbox_parked_events{service="a", instance="2", reason="retry"}', values: 0 1400x10 }
+      - { series: 'inbox_parked_events{service="a", instance="1", reason="ready"}', values: 0 100x10 }
+      - { series: 'inbox_parked_events{service="b", instance="1", reason="retry"}', values: 0 1500 1500 0x8 }
+      - { series: 'inbox_parked_events{service="b", instance="1", reason="gap"}', values: 6000x10 }
+    alert_rule_test:
+      - { alertname: InboxBacklog, eval_time: 3m, exp_alerts: [] }
+      - alertname: InboxBacklog
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: { service: a, severity: critical }
+            exp_annotations:
+              summary: "a: 1500 events wait for their handler"
+              runbook_url: docs/runbook.md#inboxbacklog
+
+  - name: a missing event fires until it arrives
+    interval: 1m
+    input_series:
+      - { series: 'inbox_gaps{service="a"}', values: 0 2 2 0 }
+    alert_rule_test:
+      - { alertname: InboxEventsMissing, eval_time: 1m, exp_alerts: [] }
+      - alertname: InboxEventsMissing
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: { service: a, severity: warning }
+            exp_annotations:
+              summary: "a: 2 events wait for one that has not arrived; outboxctl status names it and its repair"
+              runbook_url: docs/runbook.md#inboxeventsmissing
+      - { alertname: InboxEventsMissing, eval_time: 3m, exp_alerts: [] }
+
   - name: events fire if they stay parked
     interval: 1m
     input_series:

@@ -22,6 +22,9 @@ const ALERT_TIMEOUT: Duration = Duration::from_secs(240);
 /// An amount that the gateway rejects.
 const REJECTED: i64 = 400;
 
+/// An amount for which the gateway is down.
+const UNAVAILABLE: i64 = 503;
+
 /// The rules with two seconds in place of each minute. Thresholds stay.
 fn accelerate(rules: &str) -> String {
     let words = rules.split_inclusive(|c: char| !c.is_ascii_alphanumeric());
@@ -74,6 +77,7 @@ impl Fixture {
     async fn start() -> Self {
         let gateway = MockGateway::start(|call| match call.amount() {
             REJECTED => Reply::Status(402),
+            UNAVAILABLE => Reply::Status(503),
             _ if call.is_refund() => Reply::Status(403),
             _ => Reply::Done,
         })
@@ -187,6 +191,14 @@ impl Fixture {
         await_rows(&self.pair.payments_db, sql, &["2"]).await;
     }
 
+    /// The consumer parks and acknowledges each of these orders, so that the broker shows no lag.
+    async fn fail_charges(&self) {
+        for _ in 0..150 {
+            self.pair.place(UNAVAILABLE, "EUR").await;
+        }
+        self.fires("InboxBacklog", "payment-service").await;
+    }
+
     /// A charge has no payment, and the gateway does not return the money.
     async fn reject_refund(&self) {
         let refused = "INSERT INTO charge_intents (payment_id, order_id, amount, currency, aggregate_id,
@@ -298,6 +310,8 @@ async fn every_alert_fires_on_its_fault_and_none_fires_without_one() {
 
     let _idle = fixture.open_idle_transaction().await;
     fixture.insert_stuck_events().await;
+    fixture.fires("InboxEventsMissing", "payment-service").await;
+    fixture.fail_charges().await;
     fixture.reject_refund().await;
     fixture.kill_relay().await;
     tokio::join!(fixture.stop_broker(), fixture.stall_consumer());
