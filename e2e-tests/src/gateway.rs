@@ -33,6 +33,8 @@ pub enum Reply {
     Declined(&'static str),
     /// Does nothing and responds with this status.
     Status(u16),
+    /// Does nothing, and responds with 429 and a wait of this many seconds.
+    RetryAfter(u32),
 }
 
 /// A recorded request.
@@ -200,6 +202,9 @@ async fn handle(State(state): State<AppState>, uri: Uri, request: Request) -> Re
                 lock(&state.ledger).rejected.insert(call.key, status);
             }
             status.into_response()
+        }
+        Reply::RetryAfter(seconds) => {
+            (StatusCode::TOO_MANY_REQUESTS, [("retry-after", seconds.to_string())]).into_response()
         }
         Reply::Declined(reason) => Json(
             state.apply_once(&call, json!({"id": format!("no-{}", call.key), "status": "declined", "reason": reason})),
