@@ -19,6 +19,16 @@ pub struct Responses {
 
 /// Places `rate` orders a second.
 pub async fn place_orders(service: &Service, rate: u64, duration: Duration) -> Responses {
+    place_orders_with(&[service], rate, duration, order_request).await
+}
+
+/// The same at several replicas in turn, with the bodies that `order` returns.
+pub async fn place_orders_with(
+    replicas: &[&Service],
+    rate: u64,
+    duration: Duration,
+    order: impl Fn() -> serde_json::Value,
+) -> Responses {
     let http = http_client();
     let mut requests = JoinSet::new();
     let started_at = Instant::now();
@@ -27,7 +37,8 @@ pub async fn place_orders(service: &Service, rate: u64, duration: Duration) -> R
         if due > Instant::now() {
             tokio::time::sleep_until(due.into()).await;
         }
-        let request = http.post(service.url("/orders")).json(&order_request()).send();
+        let replica = replicas[n as usize % replicas.len()];
+        let request = http.post(replica.url("/orders")).json(&order()).send();
         requests.spawn(async move {
             let response = request.await.ok()?;
             let is_rejected = response.status() == 503 && response.headers().contains_key("retry-after");
@@ -49,12 +60,13 @@ pub async fn place_orders(service: &Service, rate: u64, duration: Duration) -> R
 pub struct Percentiles {
     pub p50: f64,
     pub p99: f64,
+    pub max: f64,
 }
 
 impl Percentiles {
     pub fn of(mut values: Vec<f64>) -> Self {
         values.sort_by(f64::total_cmp);
         let at = |part: f64| values.get((values.len() as f64 * part) as usize).copied().unwrap_or(f64::NAN);
-        Self { p50: at(0.5), p99: at(0.99) }
+        Self { p50: at(0.5), p99: at(0.99), max: values.last().copied().unwrap_or(f64::NAN) }
     }
 }

@@ -3,7 +3,9 @@
 mod against;
 mod busy_aggregate;
 mod cdc;
+mod cluster;
 mod consumer;
+mod faults;
 mod gateway;
 mod http;
 mod load;
@@ -76,6 +78,20 @@ enum Part {
     GatewayBacklog,
     /// The same gateway, with and without outliers
     GatewayLatency,
+    /// Three replicas; half of the orders fail
+    FailingOrders,
+    /// The same; the gateway is down for a minute
+    GatewayOutage,
+    /// The same; kill -9 of an instance, of a relay
+    Kill,
+    /// The same; each process restarts in turn
+    RollingDeploy,
+    /// The same; an old transaction stays open
+    OpenSnapshot,
+    /// The same; 400,000 events are parked
+    ParkedEvents,
+    /// The same; reconciling events of 900 kB
+    LargeEvents,
     /// Placed to paid, the database 12 ms away
     RemoteDatabase,
     /// Load at three times the capacity
@@ -275,6 +291,13 @@ async fn measure(part: Part, bench: &mut Bench) -> anyhow::Result<()> {
         Part::BusyAggregate => busy_aggregate::busy_aggregate(bench).await,
         Part::GatewayBacklog => gateway::gateway_backlog(bench).await,
         Part::GatewayLatency => gateway::gateway_latency(bench).await,
+        Part::FailingOrders => faults::failing_orders(bench).await,
+        Part::GatewayOutage => faults::gateway_outage(bench).await,
+        Part::Kill => faults::kill(bench).await,
+        Part::RollingDeploy => faults::rolling_deploy(bench).await,
+        Part::OpenSnapshot => faults::open_snapshot(bench).await,
+        Part::ParkedEvents => faults::parked_events(bench).await,
+        Part::LargeEvents => faults::large_events(bench).await,
         Part::RemoteDatabase => orders::remote_database(bench).await,
         Part::Overload => overload::overload(bench).await,
         Part::HttpGroupCommit => http::http_group_commit(bench).await,

@@ -72,12 +72,8 @@ impl Pair {
         Ok(orders)
     }
 
-    /// Milliseconds from the `BEGIN` of each order to the append of its `OrderPaid`, on the database's clock.
     pub async fn placed_to_paid(&self, orders: &[Uuid]) -> anyhow::Result<Percentiles> {
-        let sql = "SELECT extract(epoch FROM paid.created_at - orders.created_at)::float8 * 1000
-                   FROM orders JOIN outbox_events paid ON aggregate_id = id::text AND event_type = 'OrderPaid'
-                   WHERE id = ANY ($1)";
-        Ok(Percentiles::of(sqlx::query_scalar(sql).bind(orders).fetch_all(&self.orders_db).await?))
+        placed_to_paid(&self.orders_db, orders).await
     }
 
     /// Commits this number of orders at once. Returns how many a second were paid.
@@ -98,6 +94,14 @@ impl Pair {
     pub async fn peak_megabytes(&self) -> f64 {
         peak_megabytes(self.orders.pid().await).max(peak_megabytes(self.payments.pid().await))
     }
+}
+
+/// Milliseconds from the `BEGIN` of each paid order to the append of its `OrderPaid`, on the database's clock.
+pub async fn placed_to_paid(orders_db: &PgPool, orders: &[Uuid]) -> anyhow::Result<Percentiles> {
+    let sql = "SELECT extract(epoch FROM paid.created_at - orders.created_at)::float8 * 1000
+               FROM orders JOIN outbox_events paid ON aggregate_id = id::text AND event_type = 'OrderPaid'
+               WHERE id = ANY ($1)";
+    Ok(Percentiles::of(sqlx::query_scalar(sql).bind(orders).fetch_all(orders_db).await?))
 }
 
 const INSERT_BACKLOG: &str = "
