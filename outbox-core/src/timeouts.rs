@@ -185,7 +185,11 @@ impl ErasedHandler for UnlessCancelled {
 
 const FIND: &str = "SELECT FROM inbox_timeouts WHERE event_id = $1";
 
-/// It waits for a cancellation that has not committed yet, and then finds no row.
-const START: &str = "UPDATE inbox_timeouts SET is_started = true WHERE event_id = $1 RETURNING true";
+/// A locked row belongs to a cancellation that has not committed yet. To wait for it would hold a connection for as
+/// long as that transaction likes, so the timeout fails and is retried.
+const START: &str = "
+    UPDATE inbox_timeouts SET is_started = true
+    WHERE event_id = (SELECT event_id FROM inbox_timeouts WHERE event_id = $1 FOR UPDATE NOWAIT)
+    RETURNING true";
 
 const TAKE: &str = "DELETE FROM inbox_timeouts WHERE event_id = $1 RETURNING true";

@@ -117,6 +117,29 @@ async fn a_due_timeout_that_waits_for_its_call_is_cancelled() {
 }
 
 #[tokio::test]
+async fn a_timeout_does_not_wait_for_an_open_cancellation() {
+    let inbox = Inbox { limits: CallLimits::new(Duration::from_hours(1), 1), ..Inbox::new().await };
+    schedule_due(&inbox, ["one", "other"], "call_until_released").await;
+    let dispatcher = dispatcher(&inbox);
+    let mut tx = Outbox::new(inbox.db.clone()).begin(&context()).await.unwrap();
+    let (processed, ()) = tokio::join!(dispatcher.run_once(), async {
+        inbox.await_calls(1).await;
+        for key in ["one", "other"] {
+            cancel::<ThingHappened>(&mut tx, key).await.unwrap();
+        }
+        inbox.handler.released.notify_one();
+    });
+    assert_eq!(processed.unwrap(), 2);
+    await_rows(&inbox.db, "SELECT last_error LIKE '%could not obtain lock%' FROM parked_events", &["t"]).await;
+    tx.commit().await.unwrap();
+    eventually(WAIT_TIMEOUT, "it is retried", async || {
+        (dispatcher.run_once().await.unwrap() == 1).then_some(()).ok_or(())
+    })
+    .await;
+    assert_eq!(inbox.calls(), 1);
+}
+
+#[tokio::test]
 async fn due_timeouts_are_first_attempts_and_use_the_whole_concurrency() {
     let inbox = Inbox { limits: CallLimits::new(Duration::from_hours(1), 4), ..Inbox::new().await };
     schedule_due(&inbox, 0..100, "call_until_released").await;
