@@ -19,6 +19,7 @@ ALTER TABLE parked_events
     ADD is_predecessor_missing boolean NOT NULL DEFAULT false;
 
 UPDATE parked_events SET failures = greatest(attempts, 1) WHERE reason = 'retry';
+UPDATE parked_events SET event_version = (headers ->> 'ce-dataschemaversion')::bigint WHERE consumer = 'timeouts';
 
 -- One range of this index is one queue of the parked loop, which therefore never reads past events that it cannot take.
 DROP INDEX parked_events_due;
