@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::task::JoinSet;
-use tokio::time::sleep_until;
+use tokio::time::{sleep_until, timeout};
 use uuid::Uuid;
 
 use super::inbox::Outcome;
@@ -67,14 +67,21 @@ impl ParkedLoop {
         Self { processor, lease, renewed_at: Instant::now(), tasks: JoinSet::new(), in_flight: HashMap::new() }
     }
 
-    /// Runs until the processor stops, and then finishes the events in flight.
+    /// Runs until the processor stops, and then finishes the events in flight, under their lease.
     pub async fn run(mut self) {
         while !self.processor.stopped.is_cancelled() {
             let next_poll = self.poll().await;
             self.processor.report("parked events", &next_poll);
             self.wait(next_poll.unwrap_or(ERROR_POLL_INTERVAL)).await;
         }
-        self.tasks.join_all().await;
+        while !self.tasks.is_empty() {
+            let renewed = self.renew_lease().await.map_err(ConsumerError::from);
+            self.processor.report("parked events", &renewed);
+            if let Ok(Some(task)) = timeout(self.max_interval(), self.tasks.join_next()).await {
+                let (event_id, _) = resume_panic(task);
+                self.in_flight.remove(&event_id);
+            }
+        }
     }
 
     /// Processes the due events of each queue, up to one window, and returns their number. The caller sets the pace,
