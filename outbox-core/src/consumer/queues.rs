@@ -106,8 +106,8 @@ pub struct Claimed {
 /// Leases due events of `queue`, except those that are `in_flight`: an operator may have made one due again.
 ///
 /// First attempts start in the order in which they became due. Retries start with the newest: if thousands of events
-/// have failed once and wait for the retry budget, an event that fails now must not queue behind them all. None
-/// starves, because each failure moves an event to a queue of lower priority.
+/// have failed once and wait for the retry budget, an event that fails now must not queue behind them all. Each
+/// failure moves an event to a queue of lower priority, so the older ones follow when the newer ones have had their turn.
 pub async fn claim(
     db: &PgPool,
     consumer: &str,
