@@ -15,7 +15,7 @@ use crate::event::WireMessage;
 use crate::outbox::Outbox;
 
 /// How many messages a scan requests at once. Their sizes are unknown, and each may have a megabyte.
-const SCAN_CONCURRENCY: usize = 16;
+const SCAN_CONCURRENCY: usize = 8;
 
 /// A chunk of a scan ends when it has this many messages or bytes.
 const CHUNK_MESSAGES: usize = 128;
