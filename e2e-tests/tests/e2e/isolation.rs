@@ -201,6 +201,7 @@ impl Scenario {
         self.await_number(quiet, 0).await;
         let started_at = Instant::now();
         let retries_before = self.retries();
+        let failures_before = self.number(FAILURES).await;
         let statements_before = self.number(STATEMENTS).await;
         eventually(COMPLETION_TIMEOUT, "retries go on", async || match self.retries() - retries_before {
             50.. => Ok(()),
@@ -209,10 +210,13 @@ impl Scenario {
         .await;
         let retries = self.retries() - retries_before;
         let statements = self.number(STATEMENTS).await - statements_before;
+        // Most statements of a retry follow its call, and that of a locked aggregate may have been made before the count began.
+        let finished = self.number(FAILURES).await - failures_before;
+        println!("{statements} statements; {retries} retries started and {finished} finished");
         let instance_seconds = INSTANCES * (started_at.elapsed().as_secs() as usize + 3);
         assert!(retries <= 5 * instance_seconds, "{retries} retries");
         // Ten polls a second. A retry needs a claim, its own statements and one more poll.
-        assert!(statements <= 11 * instance_seconds + 7 * retries, "{statements} statements for {retries} retries");
+        assert!(statements <= 11 * instance_seconds + 7 * retries.max(finished));
     }
 
     async fn repair(&self) {
@@ -225,6 +229,7 @@ impl Scenario {
 }
 
 const COMPLETE: &str = "SELECT count(*) FROM counters WHERE applied = '{1,2,3}'";
+const FAILURES: &str = "SELECT sum(failures) FROM parked_events";
 const STATEMENTS: &str = "SELECT last_value FROM statements";
 
 async fn assert_isolation(seed: u64, aggregates: usize) {
