@@ -80,7 +80,7 @@ impl ExternalHandler<Counted> for Dependency {
 
 /// The triggers count in sequences, which a rollback does not undo.
 const SCHEMA: &str = "
-    CREATE TABLE counters (id int PRIMARY KEY, fault text, applied bigint[] NOT NULL DEFAULT '{}');
+    CREATE TABLE counters (id int PRIMARY KEY, fault text, applied bigint[] NOT NULL DEFAULT '{}') WITH (fillfactor = 20);
     CREATE SEQUENCE statements;
     CREATE SEQUENCE polled_gaps;
     CREATE FUNCTION tally() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM nextval(TG_ARGV[0]); RETURN NULL; END';

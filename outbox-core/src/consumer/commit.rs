@@ -18,6 +18,10 @@ use crate::{crash_point, derived};
 /// with a request the handler gives way.
 pub const LOCK_TIMEOUT: Duration = Duration::from_millis(250);
 
+/// How long the inbox waits for the row of an aggregate. Another instance locks it while it parks a later event, which is
+/// no reason to fail this one and repeat its call.
+pub const INBOX_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// An event whose external call, if it has one, has returned.
 #[derive(Clone)]
 pub struct Ready {
@@ -37,14 +41,15 @@ pub struct Committer {
 
 impl Committer {
     /// Applies `batch` in one transaction. Returns for each event whether it was applied; if not, it is no longer the next one
-    /// of its aggregate.
+    /// of its aggregate. `lock_timeout` is that of the handlers' statements.
     pub async fn commit(&self, batch: &[Ready], lock_timeout: Duration) -> Result<Vec<bool>, HandlerError> {
         let mut ids = HashSet::new();
         if !batch.iter().all(|ready| ids.insert(ready.delivery.event.id)) {
             return Err("an event cannot share a transaction with its duplicate".into());
         }
-        let mut tx = self.outbox.begin_as(Writer::Handler { lock_timeout }).await?;
-        let recorded = inbox::record(&mut tx, &self.consumer, &column(batch, |ready| &*ready.delivery)).await?;
+        let mut tx = self.outbox.begin_as(Writer::Handler { lock_timeout: INBOX_LOCK_TIMEOUT }).await?;
+        let recorded =
+            inbox::record(&mut tx, &self.consumer, &column(batch, |ready| &*ready.delivery), lock_timeout).await?;
         let is_recorded = |ready: &Ready| recorded.event_ids.contains(&ready.delivery.event.id);
         let applied: Vec<&Ready> = batch.iter().filter(|ready| is_recorded(ready)).collect();
         let events = column(&applied, |ready| &*ready.delivery.event);

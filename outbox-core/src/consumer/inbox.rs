@@ -3,6 +3,7 @@
 use std::cmp::Ordering;
 use std::collections::HashSet;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use sqlx::postgres::PgArguments;
 use sqlx::query::Query;
@@ -187,8 +188,16 @@ pub struct Recorded {
 
 /// Records as processed each event that is still the next one of its aggregate. This statement is what makes a concurrent
 /// duplicate harmless: it locks the aggregate's row, and only one transaction finds the previous sequence there.
-pub async fn record(tx: &mut PgConnection, consumer: &str, deliveries: &[&Delivery]) -> sqlx::Result<Recorded> {
-    let row = record_query(RECORD, consumer, deliveries).fetch_one(tx).await?;
+///
+/// Once it has those locks, it sets `lock_timeout` for the rest of the transaction, which saves a round trip.
+pub async fn record(
+    tx: &mut PgConnection,
+    consumer: &str,
+    deliveries: &[&Delivery],
+    lock_timeout: Duration,
+) -> sqlx::Result<Recorded> {
+    let row =
+        record_query(RECORD, consumer, deliveries).bind(lock_timeout.as_millis().to_string()).fetch_one(tx).await?;
     Ok(Recorded {
         event_ids: row.try_get::<Vec<Uuid>, _>(0)?.into_iter().collect(),
         follows_restore: row.try_get(1)?,
@@ -222,7 +231,8 @@ const RECORD: &str = r#"
     )
     SELECT ARRAY(SELECT event_id FROM processed), EXISTS (SELECT FROM recovered_events WHERE event_id >= $9),
            inbox_unpark($1, array_agg(last_event_id), array_agg(source), array_agg(aggregate_type),
-                        array_agg(aggregate_id), array_agg(last_sequence))
+                        array_agg(aggregate_id), array_agg(last_sequence)),
+           set_config('lock_timeout', $10, true)
     FROM advanced"#;
 
 /// Deletes the parked copies of these events, and makes their parked successors due. The caller has locked their aggregates.

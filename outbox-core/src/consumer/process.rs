@@ -8,7 +8,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
-use super::commit::{Committer, LOCK_TIMEOUT, Ready};
+use super::commit::{Committer, INBOX_LOCK_TIMEOUT, LOCK_TIMEOUT, Ready};
 use super::inbox::{self, Delivery, Outcome, ParkedState, State, Verdict};
 use super::ordering::AggregateQueues;
 use super::parking::{self, Disposition, Reason, Stored};
@@ -29,9 +29,6 @@ use crate::{crash_point, metric};
 /// The lock timeout of an event whose shared commit has failed. That commit has already waited. If a hundred of its
 /// events had locked rows and each waited as long again, the others would queue behind them for many seconds.
 const LOCK_TIMEOUT_AFTER_SHARED_COMMIT: Duration = Duration::from_millis(20);
-
-/// Parking waits only for the aggregate's row in the inbox, which another commit may hold for some time.
-const PARKING_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why a message has no outcome. Deliver it again.
 #[derive(Debug, thiserror::Error)]
@@ -254,7 +251,7 @@ impl Processor {
         disposition: Option<Disposition>,
     ) -> Result<(Stored, Vec<Arc<Delivery>>), AppendError> {
         let Committer { outbox, consumer, .. } = &*self.committer;
-        let mut tx = outbox.begin_as(Writer::Handler { lock_timeout: PARKING_LOCK_TIMEOUT }).await?;
+        let mut tx = outbox.begin_as(Writer::Handler { lock_timeout: INBOX_LOCK_TIMEOUT }).await?;
         let stored = parking::park_or_dead_letter(&mut tx, &self.subscription, delivery, disposition).await?;
         let followers = match stored {
             Stored::Parked(_) => runs::park_followers(&mut tx, consumer, &delivery.event, &self.queues).await?,
