@@ -68,7 +68,7 @@ stats AS (
     SELECT count(*) AS candidates, count(lock_until) AS expired,
            (SELECT epoch FROM outbox_stream_epoch) AS epoch,
            coalesce((SELECT max(stream_sequence) FROM outbox_deliveries), 0) AS high_watermark,
-           (min(created_at) - interval '5 seconds')::text AS before_oldest,
+           (coalesce(min(created_at), now() - $6::interval) - interval '5 seconds')::text AS before_oldest,
            (max(created_at) + interval '1 microsecond')::text AS after_newest
     FROM candidates
 )

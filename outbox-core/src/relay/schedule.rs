@@ -35,6 +35,8 @@ pub(crate) struct PollSchedule {
 struct State {
     cursor: Option<String>,
     cursor_reset_at: Instant,
+    /// The highest stream sequence of a published event, at the last claim.
+    high_watermark: Option<i64>,
     /// Below the batch size after a claim of large events.
     limit: usize,
     idle_interval: Duration,
@@ -60,6 +62,7 @@ impl PollSchedule {
         let state = State {
             cursor: None,
             cursor_reset_at: Instant::now(),
+            high_watermark: None,
             limit: config.batch,
             idle_interval: config.poll_min,
             next: Wait::None,
@@ -100,13 +103,18 @@ impl PollSchedule {
             state.next = Wait::None;
             return;
         }
+        let previous_watermark = state.high_watermark.replace(claim.stats.high_watermark);
+        let has_traffic =
+            claim.stats.candidates > 0 || previous_watermark.is_some_and(|seen| seen < claim.stats.high_watermark);
         if claim.is_full && (claimed + claim.overflow.len()) * 10 <= claim.stats.candidates as usize {
             // Nearly all of the oldest events are blocked: step past them.
             state.cursor.clone_from(&claim.stats.after_newest);
             state.has_skipped = true;
             state.cursor_reset_at = Instant::now();
-        } else if claim.stats.candidates > 0 && !state.has_skipped {
-            // The index keeps the entries of published events until a vacuum.
+        } else if has_traffic && !state.has_skipped {
+            // The index keeps the entries of published events until a vacuum, which an open snapshot prevents. A scan
+            // from the start is then slow, and loses each new event to a relay that has a cursor. So the traffic of
+            // other relays moves the cursor too, or this one would stay slow for ever.
             state.cursor.clone_from(&claim.stats.before_oldest);
         }
         state.idle_interval = if claimed > 0 { config.poll_min } else { config.poll_max.min(2 * state.idle_interval) };
