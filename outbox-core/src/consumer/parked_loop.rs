@@ -29,6 +29,10 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// instance or an operator has made due.
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(4);
 
+/// After a success the loop waits this long for more of them. A poll for each event would cost as much as the event,
+/// and events that are claimed together also share their lookups.
+const REFILL_LINGER: Duration = Duration::from_millis(50);
+
 const ERROR_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The payloads that one window holds in memory.
@@ -122,7 +126,7 @@ impl ParkedLoop {
 
     /// Returns after `interval`, or earlier if there may be more to claim.
     async fn wait(&mut self, interval: Duration) {
-        let deadline = tokio::time::Instant::now() + interval;
+        let mut deadline = tokio::time::Instant::now() + interval;
         loop {
             let task = tokio::select! {
                 Some(task) = self.tasks.join_next() => task,
@@ -131,9 +135,13 @@ impl ParkedLoop {
                 () = sleep_until(deadline) => break,
             };
             // A success frees room and refills the budget. After an error, polling at once would be a busy loop.
-            if self.finish(resume_panic(task)) {
+            if !self.finish(resume_panic(task)) {
+                continue;
+            }
+            if self.tasks.is_empty() {
                 break;
             }
+            deadline = deadline.min(tokio::time::Instant::now() + REFILL_LINGER);
         }
         while let Some(task) = self.tasks.try_join_next() {
             self.finish(resume_panic(task));
