@@ -75,6 +75,16 @@ impl EventContext {
         self
     }
 
+    /// Derives the ids of appended events from `seed`, and not from the consumed event.
+    ///
+    /// Use it where different handlers can make the same change, such as an event's handler and a timeout. After a
+    /// restore, whichever runs first then repeats the event that was published, under its former id. Schedule no timeout
+    /// with this context, because each would get the same id.
+    #[must_use]
+    pub fn with_id_seed(self, seed: Uuid) -> Self {
+        Self { id_seed: Some(seed), ..self }
+    }
+
     /// The trace's id, for the log.
     pub fn trace_id(&self) -> Option<&str> {
         Some(self.traceparent.as_deref()?.split('-').nth(1).unwrap_or_default())

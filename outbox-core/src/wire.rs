@@ -123,7 +123,7 @@ impl WireMessage {
 
 impl Envelope {
     /// [`Envelope::time`], if the producer wrote one.
-    pub(crate) fn appended_at(&self) -> Option<OffsetDateTime> {
+    pub fn appended_at(&self) -> Option<OffsetDateTime> {
         // In UTC, a time at the end of the year 9999 may be out of range.
         OffsetDateTime::parse(&self.time, &Rfc3339).ok()?.checked_to_offset(UtcOffset::UTC)
     }
