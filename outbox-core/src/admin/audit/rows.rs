@@ -60,12 +60,12 @@ FROM (
 WHERE aggregate_sequence > previous + 1";
 
 /// A row that was inserted after the horizon must have all of its events; a row that only changed after it must
-/// have the last one.
+/// have the last one. A row at version 0 has no event yet.
 const ROWS_WITHOUT_EVENTS: &str = "
 SELECT business.id::text, format('sequence %s has no event', expected.sequence)
 FROM {table} business
 CROSS JOIN LATERAL generate_series(
-    CASE WHEN business.created_at > $2 THEN 1 ELSE business.version END,
+    CASE WHEN business.created_at > $2 THEN 1 ELSE greatest(business.version, 1) END,
     business.version
 ) AS expected (sequence)
 LEFT JOIN outbox_events event
