@@ -28,11 +28,11 @@ impl Caller {
     }
 }
 
-/// Protects every route except the API documentation.
+/// Protects every route except the API documentation and those below `/webhooks/`. The sender of a webhook has no token,
+/// so its handler must verify a signature instead.
 pub async fn authenticate(State(issuer): State<Option<Arc<Issuer>>>, mut request: Request) -> Result<Request, Problem> {
-    if let Some("/openapi.json" | "/docs" | "/docs/" | "/docs/{*rest}") =
-        request.extensions().get().map(MatchedPath::as_str)
-    {
+    let route = request.extensions().get().map_or("", MatchedPath::as_str);
+    if matches!(route, "/openapi.json" | "/docs" | "/docs/" | "/docs/{*rest}") || route.starts_with("/webhooks/") {
         return Ok(request);
     }
     let mut id = None;
