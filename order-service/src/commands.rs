@@ -15,7 +15,7 @@ pub async fn place_order(outbox: &Outbox, request: &Request) -> Result<Placed, O
         return if earlier.matches { Ok(Placed::Replayed(earlier.order)) } else { Err(OrderError::KeyMismatch) };
     }
     let order = store::insert(&mut tx, request.id, &request.order).await?;
-    tx.append(order.id, order.version, &order.created())?;
+    tx.append(order.id, order.version, &order.created(&request.order))?;
     tx.commit().await?;
     Ok(Placed::New(order))
 }
@@ -70,11 +70,12 @@ pub enum OrderError {
 /// The readiness probe: runs the statements of both commands, and rolls back.
 pub async fn probe(outbox: Outbox) -> Result<(), BoxError> {
     let id = Uuid::now_v7();
-    let new = NewOrder { customer_id: Uuid::nil(), total: Money { amount: 1, currency: "EUR".to_owned() } };
+    let total = Money { amount: 1, currency: "EUR".to_owned() };
+    let new = NewOrder { customer_id: Uuid::nil(), total, payment_method: None };
     let mut tx = outbox.begin(&EventContext::new("probe")).await?;
     idempotency::claim(&mut tx, &id.to_string(), id, &new).await?;
     let order = store::insert(&mut tx, id, &new).await?;
-    tx.append(order.id, order.version, &order.created())?;
+    tx.append(order.id, order.version, &order.created(&new))?;
     store::update(&mut tx, &[Order { version: 2, ..order }]).await?;
     Ok(tx.dry_run().await?)
 }

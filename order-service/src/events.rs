@@ -1,5 +1,7 @@
 //! The events of order-service. Their contracts are in `docs/contracts`.
 
+use std::fmt;
+
 use outbox_core::{DomainEvent, StreamSpec};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -23,12 +25,28 @@ pub struct Money {
     pub currency: String,
 }
 
+/// The payment provider's token for a card or an account.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[schema(pattern = "^[!-~]{1,255}$", examples("pm_card_visa"))]
+pub struct PaymentMethod(pub String);
+
+/// Hides the token, so that it reaches no log.
+impl fmt::Debug for PaymentMethod {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("PaymentMethod(..)")
+    }
+}
+
 /// A client placed an order. Always the first event of its order.
 #[derive(Debug, Clone, Serialize, ToSchema)]
 pub struct OrderCreated {
     pub order_id: Uuid,
     pub customer_id: Uuid,
     pub total: Money,
+    /// Missing if the client has sent none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub payment_method: Option<PaymentMethod>,
 }
 
 impl DomainEvent for OrderCreated {
@@ -72,7 +90,7 @@ impl DomainEvent for OrderCancelled {
     const TYPE: &'static str = "OrderCancelled";
 }
 
-/// The payment of a cancelled order was refunded.
+/// The order's payment was refunded: after a cancellation, or by the payment provider on its own.
 #[derive(Debug, Clone, Serialize, ToSchema)]
 pub struct OrderRefunded {
     pub order_id: Uuid,
@@ -99,7 +117,7 @@ mod tests {
         let total = Money { amount: 12500, currency: "EUR".to_owned() };
         let reason = "insufficient_funds".to_owned();
         let events = [
-            Event::of(&OrderCreated { order_id, customer_id, total }),
+            Event::of(&OrderCreated { order_id, customer_id, total, payment_method: None }),
             Event::of(&OrderPaid { order_id, payment_id }),
             Event::of(&OrderDeclined { order_id, payment_id, reason }),
             Event::of(&OrderCancelled { order_id }),

@@ -54,7 +54,7 @@ async fn place_batch(outbox: &Outbox, requests: &[Request]) -> Result<HashMap<Uu
     for request in requests {
         let Some(created_at) = inserted.get(&request.id) else { continue };
         let order = Order::new(request.id, &request.order, *created_at);
-        tx.with_context(&request.context).append(order.id, order.version, &order.created())?;
+        tx.with_context(&request.context).append(order.id, order.version, &order.created(&request.order))?;
         orders.insert(order.id, order);
     }
     tx.commit().await?;

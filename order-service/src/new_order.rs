@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, HashMap};
 use iso_currency::Currency;
 use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
-use service_kit::http::Problem;
+use service_kit::http::{Problem, is_visible_ascii};
 use uuid::Uuid;
 
-use crate::events::Money;
+use crate::events::{Money, PaymentMethod};
 use crate::order::NewOrder;
 
 /// The largest integer that every JSON parser represents exactly.
@@ -22,8 +22,11 @@ pub(crate) fn new_order(body: &RawValue) -> Result<NewOrder, Problem> {
     let customer_id = uuid(body.get("customer_id")).map_err(|error| errors.insert("customer_id", error));
     let amount = amount(total.get("amount")).map_err(|error| errors.insert("total.amount", error));
     let currency = currency(total.get("currency")).map_err(|error| errors.insert("total.currency", error));
-    match (customer_id, amount, currency) {
-        (Ok(customer_id), Ok(amount), Ok(currency)) => Ok(NewOrder { customer_id, total: Money { amount, currency } }),
+    let method = payment_method(body.get("payment_method")).map_err(|error| errors.insert("payment_method", error));
+    match (customer_id, amount, currency, method) {
+        (Ok(customer_id), Ok(amount), Ok(currency), Ok(payment_method)) => {
+            Ok(NewOrder { customer_id, total: Money { amount, currency }, payment_method })
+        }
         _ => Err(Problem::invalid(errors)),
     }
 }
@@ -53,6 +56,14 @@ fn amount(field: Field<'_, '_>) -> Result<i64, String> {
 fn currency(field: Field<'_, '_>) -> Result<String, String> {
     let code = read(field).filter(|code: &String| Currency::from_code(code).is_some());
     code.ok_or_else(|| missing_or(field, "must be an ISO 4217 currency code"))
+}
+
+fn payment_method(field: Field<'_, '_>) -> Result<Option<PaymentMethod>, String> {
+    if field.is_none_or(|field| field.get() == "null") {
+        return Ok(None);
+    }
+    let token = read(field).filter(|token: &String| is_visible_ascii(token, 255));
+    Ok(Some(PaymentMethod(token.ok_or("must be 1 to 255 visible ASCII characters")?)))
 }
 
 fn missing_or(field: Field<'_, '_>, problem: &str) -> String {

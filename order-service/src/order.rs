@@ -5,16 +5,19 @@ use time::OffsetDateTime;
 use utoipa::ToSchema;
 use uuid::Uuid;
 
-use crate::events::{Money, OrderCancelled, OrderCreated, OrderDeclined, OrderPaid, OrderRefunded};
+use crate::events::{Money, OrderCancelled, OrderCreated, OrderDeclined, OrderPaid, OrderRefunded, PaymentMethod};
 
 /// What a client asks for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct NewOrder {
     pub customer_id: Uuid,
     pub total: Money,
+    /// Only payment-service needs it, so it is in `OrderCreated` and not in the order.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub payment_method: Option<PaymentMethod>,
 }
 
-/// `pending` → `paid` | `declined`; `pending` or `paid` → `cancelled` → `refunded`.
+/// `pending` → `paid` | `declined`; `pending` or `paid` → `cancelled`; `cancelled` or `paid` → `refunded`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema, sqlx::Type)]
 #[serde(rename_all = "snake_case")]
 #[sqlx(type_name = "text", rename_all = "snake_case")]
@@ -42,13 +45,14 @@ pub struct Order {
 
 impl Order {
     pub fn new(id: Uuid, new: &NewOrder, created_at: OffsetDateTime) -> Self {
-        let NewOrder { customer_id, total } = new.clone();
+        let NewOrder { customer_id, total, .. } = new.clone();
         Self { id, customer_id, status: Status::Pending, total, version: 1, created_at, updated_at: created_at }
     }
 
     /// The event of version 1.
-    pub fn created(&self) -> OrderCreated {
-        OrderCreated { order_id: self.id, customer_id: self.customer_id, total: self.total.clone() }
+    pub fn created(&self, new: &NewOrder) -> OrderCreated {
+        let NewOrder { customer_id, total, payment_method } = new.clone();
+        OrderCreated { order_id: self.id, customer_id, total, payment_method }
     }
 
     /// A cancelled order stays cancelled, and payment-service refunds the payment.
@@ -67,9 +71,14 @@ impl Order {
         self.transition(&[Status::Pending, Status::Paid], Status::Cancelled, OrderCancelled { order_id: self.id })
     }
 
+    /// A provider can also return the money of an order that nobody has cancelled. That order is no longer paid.
     #[must_use]
     pub fn refund(&mut self, payment_id: Uuid) -> Option<OrderRefunded> {
-        self.transition(&[Status::Cancelled], Status::Refunded, OrderRefunded { order_id: self.id, payment_id })
+        self.transition(
+            &[Status::Cancelled, Status::Paid],
+            Status::Refunded,
+            OrderRefunded { order_id: self.id, payment_id },
+        )
     }
 
     /// Changes nothing unless the order is in one of the states `from`.

@@ -21,7 +21,8 @@ use crate::order::{NewOrder, Order};
 use crate::store;
 
 fn request(amount: i64, key: Option<&str>) -> Request {
-    let order = NewOrder { customer_id: Uuid::nil(), total: Money { amount, currency: "EUR".into() } };
+    let order =
+        NewOrder { customer_id: Uuid::nil(), total: Money { amount, currency: "EUR".into() }, payment_method: None };
     Request { id: Uuid::now_v7(), order, key: key.map(str::to_owned), context: EventContext::new("test") }
 }
 
@@ -48,7 +49,7 @@ fn each_transition_has_one_version_and_one_event() {
     assert_eq!(after(|order| order.pay(Uuid::nil())), [Paid, Paid, Declined, Cancelled, Refunded]);
     assert_eq!(after(|order| order.decline(Uuid::nil(), "no".into())), [Declined, Paid, Declined, Cancelled, Refunded]);
     assert_eq!(after(Order::cancel), [Cancelled, Cancelled, Declined, Cancelled, Refunded]);
-    assert_eq!(after(|order| order.refund(Uuid::nil())), [Pending, Paid, Declined, Refunded, Refunded]);
+    assert_eq!(after(|order| order.refund(Uuid::nil())), [Pending, Refunded, Declined, Refunded, Refunded]);
 }
 
 #[test]
