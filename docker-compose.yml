@@ -122,6 +122,7 @@ services:
       DATABASE_URL: postgres://payment_service:payment-secret@postgres/payments
       REPLICATION_URL: postgres://payment_service_reader:reader-secret@postgres/payments # for RELAY=cdc
       NATS_URL: nats://payment-service:payment-secret@nats
+      PAYMENT_GATEWAY_URL: ${PAYMENT_GATEWAY_URL:-sandbox} # moves no money
     ports:
       - 127.0.0.1:${PAYMENT_PORT:-8081}:8080
       - 127.0.0.1:${PAYMENT_ADMIN_PORT:-9081}:9080

@@ -151,7 +151,7 @@ groups:
         for: 2m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.service }}: {{ $value }} charges without a payment are not refunded"
+          summary: "{{ $labels.service }}: {{ $value }} charges are not refunded"
           runbook_url: docs/runbook.md#chargesnotrefunded
       # dev: end
 

@@ -233,7 +233,7 @@ tests:
         exp_alerts:
           - exp_labels: { service: a, severity: critical }
             exp_annotations:
-              summary: "a: 2 charges without a payment are not refunded"
+              summary: "a: 2 charges are not refunded"
               runbook_url: docs/runbook.md#chargesnotrefunded
       - { alertname: ChargesNotRefunded, eval_time: 6m, exp_alerts: [] }
 

@@ -59,7 +59,19 @@ impl Api {
 
     /// Places an order.
     pub async fn place(&self, customer: Uuid, amount: i64, currency: &str) -> anyhow::Result<Order> {
-        let body = json!({"customer_id": customer, "total": {"amount": amount, "currency": currency}});
+        self.place_with(customer, amount, currency, None).await
+    }
+
+    /// Places an order with a payment method.
+    pub async fn place_with(
+        &self,
+        customer: Uuid,
+        amount: i64,
+        currency: &str,
+        payment_method: Option<&str>,
+    ) -> anyhow::Result<Order> {
+        let total = json!({"amount": amount, "currency": currency});
+        let body = json!({"customer_id": customer, "total": total, "payment_method": payment_method});
         read(self.http.post(&self.orders).json(&body)).await
     }
 

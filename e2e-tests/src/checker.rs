@@ -14,6 +14,7 @@ use tokio::time::timeout;
 use uuid::Uuid;
 
 use crate::gateway::MockGateway;
+use crate::ledger::LedgerCharge;
 
 const AUDIT_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -112,48 +113,39 @@ impl Checker<'_> {
         Ok(redeliveries)
     }
 
-    /// Checks that charges and refunds match the payments and that retries were identical. Returns the violations.
+    /// Compares the gateway's ledger with the orders and their payments. Returns the violations.
     pub async fn check_gateway(&self, gateway: &MockGateway) -> anyhow::Result<Vec<String>> {
-        let mut order_of = HashMap::new();
-        let mut variants: BTreeMap<(Uuid, &str), BTreeSet<_>> = BTreeMap::new();
-        // A rejected request moved no money. The service sends one after a restored backup, to learn why it was refunded.
-        for call in gateway.calls().into_iter().filter(|call| !gateway.has_rejected(&call.key)) {
-            let order: Uuid = serde_json::from_value(call.json()["order_id"].take())?;
-            let what = if call.is_refund() { "refund" } else { "charge" };
-            order_of.insert(call.key.clone(), order);
-            variants.entry((order, what)).or_default().insert((call.key, call.body));
+        let mut findings = differing_charge_requests(gateway);
+        let orders: Vec<(Uuid, String, i64)> =
+            sqlx::query_as("SELECT id, status, amount FROM orders").fetch_all(self.orders_db).await?;
+        let payments: Vec<(Uuid, Option<String>)> =
+            sqlx::query_as("SELECT order_id, charge_id FROM payments").fetch_all(self.payments_db).await?;
+        let charge_ids: HashMap<Uuid, Option<String>> = payments.into_iter().collect();
+        let mut ledger: HashMap<Uuid, Vec<LedgerCharge>> = HashMap::new();
+        for charge in gateway.charges() {
+            ledger.entry(charge.order_id).or_default().push(charge);
         }
-        let mut findings: Vec<String> = variants
-            .iter()
-            .filter(|(_, variants)| variants.len() > 1)
-            .map(|((order, what), variants)| {
-                format!("gateway: a {what} for order {order} was sent in {} variants", variants.len())
-            })
-            .collect();
 
-        let done: BTreeSet<(Uuid, String, Option<String>)> = gateway
-            .effects()
-            .iter()
-            .map(|(key, response)| {
-                let text = |field: &str| response[field].as_str().unwrap_or_default().to_owned();
-                let status = text("status");
-                let charge = (status == "captured").then(|| text("id"));
-                (order_of[key], status, charge)
-            })
-            .collect();
-        let payments: Vec<(Uuid, String, Option<String>)> =
-            sqlx::query_as("SELECT order_id, status, charge_id FROM payments").fetch_all(self.payments_db).await?;
-        let mut recorded = BTreeSet::new();
-        for (order, status, charge) in payments {
-            let response = if charge.is_some() { "captured" } else { "declined" };
-            recorded.insert((order, response.to_owned(), charge));
-            if status == "refunded" {
-                recorded.insert((order, status, None));
+        for (order, status, amount) in orders {
+            let charges = ledger.remove(&order).unwrap_or_default();
+            if charges.iter().filter(|charge| charge.took_money()).count() > 1 {
+                findings.push(format!("gateway: order {order} was charged twice"));
             }
+            let own_id = charge_ids.get(&order).cloned().flatten();
+            let own = charges.iter().find(|charge| Some(&charge.id) == own_id.as_ref());
+            let paying =
+                own.filter(|charge| status == "paid" && charge.status == "captured" && charge.amount == amount);
+            if status == "paid" && paying.is_none() {
+                findings.push(format!("gateway: order {order} is paid without money"));
+            }
+            if status == "refunded" && own.is_none_or(|charge| charge.status != "refunded") {
+                findings.push(format!("gateway: order {order} is refunded, its charge is {own:?}"));
+            }
+            let kept = charges.iter().filter(|charge| charge.may_hold_money() && Some(*charge) != paying);
+            findings.extend(kept.map(|charge| format!("gateway: money is kept without a paid order: {charge:?}")));
         }
-        findings.extend(done.difference(&recorded).map(|effect| format!("gateway: {effect:?} has no payment")));
-        findings
-            .extend(recorded.difference(&done).map(|effect| format!("gateway: {effect:?} is missing at the gateway")));
+        let strays = ledger.values().flatten().filter(|charge| charge.may_hold_money());
+        findings.extend(strays.map(|charge| format!("gateway: money is kept without a paid order: {charge:?}")));
         Ok(findings)
     }
 
@@ -218,6 +210,18 @@ impl Checker<'_> {
         }
         Ok(found)
     }
+}
+
+/// A key protects only a request that is repeated byte for byte.
+fn differing_charge_requests(gateway: &MockGateway) -> Vec<String> {
+    let mut variants: BTreeMap<String, BTreeSet<_>> = BTreeMap::new();
+    for call in gateway.calls().into_iter().filter(|call| !call.is_refund()) {
+        variants.entry(call.json()["order_id"].to_string()).or_default().insert((call.key, call.body));
+    }
+    let differing = variants.iter().filter(|(_, variants)| variants.len() > 1);
+    differing
+        .map(|(order, all)| format!("gateway: a charge for order {order} was sent in {} variants", all.len()))
+        .collect()
 }
 
 pub(crate) fn is_final_state(order: &str, payment: Option<&str>) -> bool {

@@ -1,43 +1,62 @@
-//! A scriptable mock of the payment gateway.
+//! A fake payment gateway that behaves as real providers document, and fails as a script says.
+//!
+//! - It replays the first response to an idempotency key, even an error, and even if the charge has changed since.
+//! - It forgets a key after a while. The same request then charges again.
+//! - It rejects a request with 422 while another one with the same key is in flight.
+//! - Charges and refunds can be pending, and a charge can change without a request.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use axum::body::{Body, Bytes};
-use axum::extract::{Request, State};
+use axum::extract::{Query, State};
 use axum::http::{HeaderMap, Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::{Json, Router};
+use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
 
-/// How the gateway handles a request.
+use crate::ledger::{Ledger, LedgerCharge, Outcome};
+
+/// How the gateway handles a request with a new key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reply {
     /// Charges or refunds, and responds normally.
     Done,
     /// As [`Reply::Done`], with unknown fields.
     DoneWithExtraFields,
-    /// As [`Reply::Done`], after this time.
+    /// Succeeds at once, and responds after this time.
     DoneAfter(Duration),
+    /// Is in flight for this time, even if the client hangs up. Only then does it succeed, and show in a look-up.
+    InFlightFor(Duration),
     /// Succeeds, but never responds.
     DoneWithoutResponse,
     /// Succeeds, but disconnects mid-response.
     DoneWithTruncatedResponse,
     /// Succeeds, but responds with this body.
     DoneWithBody(String),
-    /// Declines, for this reason.
+    /// Succeeds, but responds with this status, and replays it.
+    DoneWithStatus(u16),
+    /// Is pending for this time, and then succeeds.
+    Pending(Duration),
+    /// Is pending for this time, and then fails.
+    PendingThenDeclined(Duration),
+    /// Declines a charge or fails a refund, for this reason.
     Declined(&'static str),
-    /// Does nothing and responds with this status.
+    /// Does nothing, responds with 400 and this reason, and replays that.
+    Rejected(&'static str),
+    /// Does nothing, and responds with this status. It replays 400, 402 and 422.
     Status(u16),
     /// Does nothing, and responds with 429 and a wait of this many seconds.
     RetryAfter(u32),
 }
 
-/// A recorded request.
+/// A recorded charge or refund request.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Call {
     /// The method and the path, such as `POST /charges`.
@@ -48,7 +67,7 @@ pub struct Call {
     pub body: Bytes,
     /// The idempotency key.
     pub key: String,
-    /// How many times this key was sent, this time included.
+    /// How many times this payment's charge, or its refund, was requested, this time included.
     pub attempt: usize,
 }
 
@@ -69,34 +88,10 @@ impl Call {
     }
 }
 
-#[derive(Default)]
-struct Ledger {
-    calls: Vec<Call>,
-    /// The first response for each key, in order.
-    effects: Vec<(String, Value)>,
-    attempts: HashMap<String, usize>,
-    /// The keys that were rejected, and how.
-    rejected: HashMap<String, StatusCode>,
-    /// The orders whose money was taken.
-    charged: HashSet<String>,
-    /// The ids of the charges that were refunded.
-    refunded: HashSet<String>,
-}
-
-type Script = dyn Fn(&Call) -> Reply + Send + Sync;
-
-#[derive(Clone)]
-struct AppState {
-    ledger: Arc<Mutex<Ledger>>,
-    script: Arc<Script>,
-    is_held: watch::Receiver<bool>,
-}
-
 /// A local payment gateway that records calls and effects. Stops on drop.
 pub struct MockGateway {
     url: String,
-    ledger: Arc<Mutex<Ledger>>,
-    is_held: watch::Sender<bool>,
+    server: Arc<Server>,
     stop: CancellationToken,
 }
 
@@ -110,14 +105,21 @@ impl MockGateway {
     pub async fn start_at(port: u16, script: impl Fn(&Call) -> Reply + Send + Sync + 'static) -> Self {
         let listener = TcpListener::bind(("127.0.0.1", port)).await.expect("the port is free");
         let url = format!("http://{}", listener.local_addr().expect("a listener has an address"));
-        let ledger = Arc::default();
         let stop = CancellationToken::new();
-        let (is_held, hold) = watch::channel(false);
-        let state = AppState { ledger: Arc::clone(&ledger), script: Arc::new(script), is_held: hold };
-        let router = Router::new().fallback(handle).with_state(state);
-        let server = axum::serve(listener, router).with_graceful_shutdown(stop.clone().cancelled_owned());
-        tokio::spawn(server.into_future());
-        Self { url, ledger, is_held, stop }
+        let books = Books { key_lifetime: Duration::from_hours(24), ..Books::default() };
+        let server = Arc::new(Server { books: books.into(), script: Box::new(script), is_held: Default::default() });
+        let router = Router::new().fallback(handle).with_state(Arc::clone(&server));
+        tokio::spawn(
+            axum::serve(listener, router).with_graceful_shutdown(stop.clone().cancelled_owned()).into_future(),
+        );
+        Self { url, server, stop }
+    }
+
+    /// Forgets each idempotency key this long after its response. The default is 24 hours, as at Stripe.
+    #[must_use]
+    pub fn with_key_lifetime(self, lifetime: Duration) -> Self {
+        self.server.books().key_lifetime = lifetime;
+        self
     }
 
     /// The server's URL.
@@ -127,17 +129,22 @@ impl MockGateway {
 
     /// Blocks requests, unprocessed, until [`Self::release`].
     pub fn hold(&self) {
-        self.is_held.send_replace(true);
+        self.server.is_held.send_replace(true);
     }
 
     /// Undoes [`Self::hold`].
     pub fn release(&self) {
-        self.is_held.send_replace(false);
+        self.server.is_held.send_replace(false);
     }
 
-    /// Every request, in the order they came.
+    /// Changes the charges of an order without a request, as a bank or a person in the provider's dashboard does.
+    pub fn set_status(&self, order_id: Uuid, status: &'static str) {
+        self.server.books().ledger.set_status(order_id, status);
+    }
+
+    /// Every charge and refund request, in the order they came.
     pub fn calls(&self) -> Vec<Call> {
-        lock(&self.ledger).calls.clone()
+        self.server.books().calls.clone()
     }
 
     /// Every request under this key.
@@ -145,21 +152,39 @@ impl MockGateway {
         self.calls().into_iter().filter(|call| call.key == key).collect()
     }
 
-    /// Each processed idempotency key, with its response.
-    pub fn effects(&self) -> Vec<(String, Value)> {
-        lock(&self.ledger).effects.clone()
+    /// The payment id of each look-up.
+    pub fn look_ups(&self) -> Vec<Uuid> {
+        self.server.books().look_ups.clone()
     }
 
-    /// Whether this key was permanently rejected.
-    pub fn has_rejected(&self, key: &str) -> bool {
-        lock(&self.ledger).rejected.contains_key(key)
+    /// The number of requests that repeat an earlier one, or look one up.
+    pub fn repeats(&self) -> usize {
+        let books = self.server.books();
+        books.calls.iter().filter(|call| call.attempt > 1).count() + books.look_ups.len()
+    }
+
+    /// The idempotency key and the response of each request that had an effect.
+    pub fn effects(&self) -> Vec<(String, Value)> {
+        self.server.books().effects.clone()
+    }
+
+    /// Every charge in its current state, oldest first.
+    pub fn charges(&self) -> Vec<LedgerCharge> {
+        self.server.books().ledger.charges().to_vec()
+    }
+
+    /// The status of each charge of an order, oldest first.
+    pub fn statuses_of(&self, order_id: Uuid) -> Vec<&'static str> {
+        self.charges().iter().filter(|charge| charge.order_id == order_id).map(|charge| charge.status).collect()
     }
 
     /// How many orders were charged more than once.
     pub fn charged_twice(&self) -> usize {
-        let ledger = lock(&self.ledger);
-        let charges = ledger.effects.iter().filter(|(_, response)| response["status"] == "captured").count();
-        charges - ledger.charged.len()
+        let mut counts: HashMap<Uuid, usize> = HashMap::new();
+        for charge in self.charges().iter().filter(|charge| charge.took_money()) {
+            *counts.entry(charge.order_id).or_default() += 1;
+        }
+        counts.values().filter(|count| **count > 1).count()
     }
 }
 
@@ -169,138 +194,175 @@ impl Drop for MockGateway {
     }
 }
 
-fn lock(ledger: &Mutex<Ledger>) -> MutexGuard<'_, Ledger> {
-    ledger.lock().unwrap_or_else(PoisonError::into_inner)
+struct Server {
+    books: Mutex<Books>,
+    script: Box<dyn Fn(&Call) -> Reply + Send + Sync>,
+    is_held: watch::Sender<bool>,
 }
 
-async fn handle(State(state): State<AppState>, uri: Uri, request: Request) -> Response {
-    if request.method() == Method::GET {
-        return Json(state.list(&uri)).into_response();
+#[derive(Default)]
+struct Books {
+    ledger: Ledger,
+    keys: HashMap<String, Key>,
+    key_lifetime: Duration,
+    calls: Vec<Call>,
+    attempts: HashMap<(String, bool), usize>,
+    look_ups: Vec<Uuid>,
+    effects: Vec<(String, Value)>,
+}
+
+enum Key {
+    InFlight,
+    Used { response: Stored, at: Instant },
+}
+
+type Stored = (StatusCode, Json<Value>);
+
+#[derive(Deserialize)]
+struct Parameters {
+    payment_id: Option<Uuid>,
+    after: Option<String>,
+}
+
+async fn handle(
+    State(server): State<Arc<Server>>,
+    method: Method,
+    uri: Uri,
+    Query(parameters): Query<Parameters>,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Response {
+    if method == Method::GET {
+        return Json(server.read(parameters).await).into_response();
     }
-    let resource = format!("{} {}", request.method(), uri);
-    let headers = request.headers().clone();
-    let Ok(body) = axum::body::to_bytes(request.into_body(), usize::MAX).await else {
-        return StatusCode::BAD_REQUEST.into_response();
-    };
     let key = headers.get("idempotency-key").and_then(|key| key.to_str().ok()).unwrap_or_default().to_owned();
-    let call = state.record(Call { resource, headers, body, key, attempt: 0 });
-    // Fails only if the gateway was dropped.
-    let _ = state.is_held.clone().wait_for(|is_held| !is_held).await;
-    if let Some(status) = lock(&state.ledger).rejected.get(&call.key) {
-        return status.into_response();
+    let call = server.books().record(Call { resource: format!("{method} {uri}"), headers, body, key, attempt: 0 });
+    server.wait_while_held().await;
+    if let Some(replay) = server.books().begin(&call.key) {
+        return replay.into_response();
     }
-    if state.is_second_refund(&call) {
-        let status = StatusCode::UNPROCESSABLE_ENTITY;
-        lock(&state.ledger).rejected.insert(call.key, status);
-        return status.into_response();
+    let reply = (server.script)(&call);
+    server.reply(call, reply).await
+}
+
+impl Server {
+    fn books(&self) -> MutexGuard<'_, Books> {
+        self.books.lock().unwrap_or_else(PoisonError::into_inner)
     }
-    match (state.script)(&call) {
-        Reply::Status(status) => {
-            let status = StatusCode::from_u16(status).expect("it is a status");
-            // These rejections are permanent for the key.
-            if [400, 402, 422].contains(&status.as_u16()) {
-                lock(&state.ledger).rejected.insert(call.key, status);
+
+    async fn wait_while_held(&self) {
+        let _ = self.is_held.subscribe().wait_for(|is_held| !is_held).await;
+    }
+
+    async fn read(&self, parameters: Parameters) -> Value {
+        let Some(payment_id) = parameters.payment_id else {
+            return self.books().ledger.list(parameters.after.as_deref());
+        };
+        self.wait_while_held().await;
+        let mut books = self.books();
+        books.look_ups.push(payment_id);
+        books.ledger.look_up(payment_id)
+    }
+
+    async fn reply(self: Arc<Self>, call: Call, reply: Reply) -> Response {
+        let apply = |outcome| self.books().apply(&call, outcome);
+        let status = |code| StatusCode::from_u16(code).expect("it is a status");
+        match reply {
+            Reply::Done => apply(Outcome::Success).into_response(),
+            Reply::Declined(reason) => apply(Outcome::Declined(reason)).into_response(),
+            Reply::Pending(time) => apply(Outcome::Pending(time)).into_response(),
+            Reply::PendingThenDeclined(time) => apply(Outcome::PendingThenDeclined(time)).into_response(),
+            Reply::Rejected(reason) => {
+                self.books().store(&call.key, StatusCode::BAD_REQUEST, json!({"reason": reason})).into_response()
             }
-            status.into_response()
-        }
-        Reply::RetryAfter(seconds) => {
-            (StatusCode::TOO_MANY_REQUESTS, [("retry-after", seconds.to_string())]).into_response()
-        }
-        Reply::Declined(reason) => Json(
-            state.apply_once(&call, json!({"id": format!("no-{}", call.key), "status": "declined", "reason": reason})),
-        )
-        .into_response(),
-        Reply::Done => Json(state.succeed(&call)).into_response(),
-        Reply::DoneWithExtraFields => {
-            let mut response = state.succeed(&call);
-            response["fee"] = json!({"amount": 1.5e300, "of": [null]});
-            Json(response).into_response()
-        }
-        Reply::DoneAfter(time) => {
-            let response = state.succeed(&call);
-            tokio::time::sleep(time).await;
-            Json(response).into_response()
-        }
-        Reply::DoneWithoutResponse => {
-            state.succeed(&call);
-            std::future::pending().await
-        }
-        Reply::DoneWithTruncatedResponse => {
-            let whole = state.succeed(&call).to_string();
-            let half = Bytes::from(whole).slice(..10);
-            let broken = futures::stream::iter([Ok(half), Err(std::io::Error::other("broken on purpose"))]);
-            Body::from_stream(broken).into_response()
-        }
-        Reply::DoneWithBody(text) => {
-            state.succeed(&call);
-            text.into_response()
+            Reply::Status(code @ (400 | 402 | 422)) => {
+                self.books().store(&call.key, status(code), json!({})).into_response()
+            }
+            Reply::Status(code) => {
+                self.books().keys.remove(&call.key);
+                status(code).into_response()
+            }
+            Reply::RetryAfter(seconds) => {
+                self.books().keys.remove(&call.key);
+                (StatusCode::TOO_MANY_REQUESTS, [("retry-after", seconds.to_string())]).into_response()
+            }
+            Reply::DoneWithExtraFields => {
+                let mut response = apply(Outcome::Success);
+                response.1["fee"] = json!({"amount": 1.5e300, "of": [null]});
+                response.into_response()
+            }
+            Reply::DoneAfter(time) => {
+                let response = apply(Outcome::Success);
+                tokio::time::sleep(time).await;
+                response.into_response()
+            }
+            Reply::InFlightFor(time) => {
+                let work = tokio::spawn(async move {
+                    tokio::time::sleep(time).await;
+                    self.books().apply(&call, Outcome::Success)
+                });
+                work.await.expect("the ledger does not panic").into_response()
+            }
+            Reply::DoneWithoutResponse => {
+                let _ = apply(Outcome::Success);
+                std::future::pending().await
+            }
+            Reply::DoneWithTruncatedResponse => {
+                let start = Bytes::from(apply(Outcome::Success).1.to_string()).slice(..10);
+                let broken = futures::stream::iter([Ok(start), Err(std::io::Error::other("broken on purpose"))]);
+                Body::from_stream(broken).into_response()
+            }
+            Reply::DoneWithBody(text) => {
+                let _ = apply(Outcome::Success);
+                text.into_response()
+            }
+            Reply::DoneWithStatus(code) => {
+                let _ = apply(Outcome::Success);
+                self.books().store(&call.key, status(code), json!({})).into_response()
+            }
         }
     }
 }
 
-const PAGE_SIZE: usize = 10;
-
-impl AppState {
-    /// The captured charges after the one that the query names, as the contract says.
-    fn list(&self, uri: &Uri) -> Value {
-        let ledger = lock(&self.ledger);
-        let captured = ledger.effects.iter().filter(|(_, response)| response["status"] == "captured");
-        let charges = captured.map(|(key, response)| {
-            let mut charge = ledger.calls.iter().find(|call| call.key == *key).map(Call::json).unwrap_or_default();
-            charge["id"] = response["id"].clone();
-            let is_refunded = ledger.refunded.contains(&response["id"].to_string());
-            charge["status"] = json!(if is_refunded { "refunded" } else { "captured" });
-            charge
-        });
-        let after = uri.query().and_then(|query| query.strip_prefix("after="));
-        let mut rest = charges.skip_while(|charge| after.is_some_and(|after| charge["id"] != after)).peekable();
-        if after.is_some() {
-            rest.next();
-        }
-        let page: Vec<Value> = rest.by_ref().take(PAGE_SIZE).collect();
-        let next = rest.peek().and(page.last()).map(|last| last["id"].clone());
-        json!({"charges": page, "next": next})
-    }
-
-    fn record(&self, mut call: Call) -> Call {
-        let mut ledger = lock(&self.ledger);
-        let attempt = ledger.attempts.entry(call.key.clone()).or_default();
+impl Books {
+    fn record(&mut self, mut call: Call) -> Call {
+        let attempt = self.attempts.entry((call.json()["payment_id"].to_string(), call.is_refund())).or_default();
         *attempt += 1;
         call.attempt = *attempt;
-        ledger.calls.push(call.clone());
+        self.calls.push(call.clone());
         call
     }
 
-    /// Whether the charge was already refunded under another key.
-    fn is_second_refund(&self, call: &Call) -> bool {
-        let ledger = lock(&self.ledger);
-        call.is_refund()
-            && ledger.refunded.contains(&call.json()["charge_id"].to_string())
-            && !ledger.effects.iter().any(|(key, _)| *key == call.key)
-    }
-
-    fn succeed(&self, call: &Call) -> Value {
-        let (prefix, status) = if call.is_refund() { ("re", "refunded") } else { ("ch", "captured") };
-        self.apply_once(call, json!({"id": format!("{prefix}-{}", call.key), "status": status}))
-    }
-
-    /// Applies `effect` once per key. A retry returns its current status.
-    fn apply_once(&self, call: &Call, effect: Value) -> Value {
-        let mut ledger = lock(&self.ledger);
-        if let Some((_, before)) = ledger.effects.iter().find(|(key, _)| *key == call.key) {
-            let mut response = before.clone();
-            if ledger.refunded.contains(&response["id"].to_string()) {
-                response["status"] = json!("refunded");
+    /// Marks a new key as in flight. For a known one, returns the response.
+    fn begin(&mut self, key: &str) -> Option<Stored> {
+        match self.keys.get(key) {
+            Some(Key::InFlight) => Some((StatusCode::UNPROCESSABLE_ENTITY, Json(json!({"reason": "in_flight"})))),
+            Some(Key::Used { response, at }) if at.elapsed() < self.key_lifetime => Some(response.clone()),
+            _ => {
+                self.keys.insert(key.to_owned(), Key::InFlight);
+                None
             }
-            return response;
         }
-        if effect["status"] == "captured" {
-            ledger.charged.insert(call.json()["order_id"].to_string());
+    }
+
+    fn apply(&mut self, call: &Call, outcome: Outcome) -> Stored {
+        let response = if call.is_refund() {
+            self.ledger.refund(&call.key, &call.json(), outcome)
+        } else {
+            Ok(self.ledger.charge(&call.key, &call.json(), outcome))
+        };
+        match response {
+            Ok(body) => {
+                self.effects.push((call.key.clone(), body.clone()));
+                self.store(&call.key, StatusCode::OK, body)
+            }
+            Err(reason) => self.store(&call.key, StatusCode::UNPROCESSABLE_ENTITY, json!({"reason": reason})),
         }
-        if effect["status"] == "refunded" {
-            ledger.refunded.insert(call.json()["charge_id"].to_string());
-        }
-        ledger.effects.push((call.key.clone(), effect.clone()));
-        effect
+    }
+
+    fn store(&mut self, key: &str, status: StatusCode, body: Value) -> Stored {
+        let response = (status, Json(body));
+        self.keys.insert(key.to_owned(), Key::Used { response: response.clone(), at: Instant::now() });
+        response
     }
 }

@@ -80,17 +80,43 @@ struct Progress {
     findings: Vec<String>,
 }
 
-/// Derives the reply from the amount, so that runs are reproducible.
+/// Longer than any pause of a process: a key must outlive the attempt that has sent it.
+const KEY_LIFETIME: Duration = Duration::from_secs(15);
+
+/// Derives the reply from the amount, which is random, so that a seed reproduces it.
 fn gateway_by_amount(call: &Call) -> Reply {
     let is_first = call.attempt == 1;
+    let is_refund = call.is_refund();
     match call.amount() % 100 {
-        13 if !call.is_refund() => Reply::Declined("insufficient_funds"),
+        13 if !is_refund => Reply::Declined("insufficient_funds"),
+        15 if is_first => Reply::Status(503),
+        14 | 15 => Reply::Rejected("amount_too_small"),
+        16 if !is_refund => Reply::PendingThenDeclined(Duration::from_secs(1)),
+        17 if !is_refund => Reply::Pending(Duration::from_hours(1)),
         20..30 if call.attempt <= 2 => Reply::Status(503),
         30..32 if is_first => Reply::DoneWithoutResponse,
+        32..36 if is_first => Reply::DoneWithStatus(500),
+        36..40 if is_first => Reply::InFlightFor(Duration::from_millis(2_500)),
         40..50 if is_first => Reply::DoneWithTruncatedResponse,
         50..53 => Reply::DoneAfter(Duration::from_millis(300)),
         60..65 if is_first => Reply::Status(429),
+        65..67 if is_first => Reply::Status(401),
+        70..78 => Reply::Pending(Duration::from_secs(1)),
+        80..84 if is_first && is_refund => Reply::Declined("bank_unavailable"),
+        84..88 if is_first && is_refund => Reply::PendingThenDeclined(Duration::ZERO),
         _ => Reply::Done,
+    }
+}
+
+/// The statuses in which an order of this amount may end.
+fn expected_statuses(amount: i64, is_cancelled: bool) -> &'static [&'static str] {
+    match (amount % 100, is_cancelled) {
+        (13..=17, false) => &["declined"],
+        (13..=17, true) => &["cancelled"],
+        (_, false) => &["paid"],
+        // The cancellation may have found the payment pending.
+        (70..78, true) => &["cancelled", "refunded"],
+        (_, true) => &["refunded"],
     }
 }
 
@@ -100,7 +126,7 @@ impl Stack {
         let nats = Nats::start().await?;
         let orders_url = postgres.create_database("orders").await?;
         let payments_url = postgres.create_database("payments").await?;
-        let gateway = MockGateway::start(gateway_by_amount).await;
+        let gateway = MockGateway::start(gateway_by_amount).await.with_key_lifetime(KEY_LIFETIME);
         let journal = new_log("nemesis")?;
         let mut processes = Vec::new();
         for (program, relay) in PROCESSES.into_iter().zip(schedule.relays) {
@@ -335,7 +361,7 @@ impl Stack {
             events: counts.events,
             republished: counts.duplicates,
             redelivered: self.checker().await?.redelivered().await.unwrap_or_default(),
-            gateway_retries: self.gateway.calls().len() - self.gateway.effects().len(),
+            gateway_retries: self.gateway.repeats(),
             recovery_time,
             findings: progress.findings,
             logs: self.logs.clone(),
@@ -370,13 +396,9 @@ impl Stack {
         let status_of: BTreeMap<Uuid, String> = orders.into_iter().collect();
         let unexpected = placed.iter().filter_map(|order| {
             let status = status_of.get(&order.id).map(String::as_str);
-            let expected = match (order.amount % 100, order.is_cancelled) {
-                (13, false) => "declined",
-                (13, true) => "cancelled",
-                (_, false) => "paid",
-                (_, true) => "refunded",
-            };
-            (status != Some(expected)).then(|| format!("order {} is {status:?} and not {expected}", order.id))
+            let expected = expected_statuses(order.amount, order.is_cancelled);
+            let is_expected = status.is_some_and(|status| expected.contains(&status));
+            (!is_expected).then(|| format!("order {} is {status:?} and not {expected:?}", order.id))
         });
         Ok(unexpected.collect())
     }

@@ -31,7 +31,7 @@ pub struct Report {
     pub republished: usize,
     /// The number of redeliveries.
     pub redelivered: u64,
-    /// Repeated gateway calls.
+    /// Repeated gateway calls, and look-ups.
     pub gateway_retries: usize,
     /// Time from the last fault to full recovery.
     pub recovery_time: Duration,

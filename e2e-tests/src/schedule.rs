@@ -144,6 +144,8 @@ fn settings(rng: &mut Rng) -> Vec<(&'static str, String)> {
         ("CONSUMER_BACKOFF_BASE", "100ms"),
         ("CONSUMER_BACKOFF_MAX", "2s"),
         ("GATEWAY_TIMEOUT", "1s"),
+        ("GATEWAY_PROCESSING_TIME", "4s"),
+        ("PAYMENT_DEADLINE", "6s"),
         ("SHUTDOWN_GRACE", "3s"),
     ];
     let mut settings = vec![

@@ -1,7 +1,9 @@
--- Money that the gateway may have taken and that belongs to no payment yet. The row is committed before the gateway is
--- asked, and the transaction that stores the payment deletes it. So no crash and no refusal in between can make the
--- service forget the money.
-
+-- Money that the gateway may have taken, and that belongs to no payment yet. The row is committed before the gateway is
+-- called, and the transaction that stores the payment deletes it. So no crash in between can hide a call.
+--
+--   open --(the payment is stored)--> deleted
+--   open --(the event is a dead letter)--> abandoned --(the gateway holds no money)--> closed --(retention)--> deleted
+--   closed --(an operator retries the event)--> open
 CREATE TABLE charge_intents (
     -- The id that the payment will have: the event_id of the OrderCreated that asked for it.
     payment_id         uuid        PRIMARY KEY,
@@ -12,19 +14,24 @@ CREATE TABLE charge_intents (
     -- The place of the event in its aggregate. Once the inbox is past it, the event will not take effect any more.
     aggregate_id       text        NOT NULL,
     aggregate_sequence bigint      NOT NULL,
-    -- The idempotency keys of the charge and of its refund.
-    charge_key         uuid        NOT NULL,
-    refund_key         uuid        NOT NULL,
-    requested_at       timestamptz NOT NULL DEFAULT now(),
-    -- Set when no payment will follow. From then on the charge can only be refunded.
-    abandoned_at       timestamptz,
-    -- The gateway's id of an abandoned charge. While a refund fails for days, the charge's idempotency key may expire.
+    -- The gateway may have had an earlier call for this payment.
+    is_repeat          boolean     NOT NULL DEFAULT false,
+    -- A charge that the gateway has created, and that a second call confirms.
     charge_id          text,
-    refunded_at        timestamptz,
-    -- Why the last attempt to refund failed.
+    -- The charges that compensation has undone. A retry ignores them, and makes a new one.
+    closed_charges     text[]      NOT NULL DEFAULT '{}',
+    -- The start of the last attempt.
+    requested_at       timestamptz NOT NULL DEFAULT now(),
+    -- When the gateway first rejected the request.
+    rejected_at        timestamptz,
+    abandoned_at       timestamptz,
+    -- The gateway has accepted compensation's refund, and has not completed it.
+    is_refund_pending  boolean     NOT NULL DEFAULT false,
+    -- Why compensation's last attempt failed.
     last_error         text,
+    closed_at          timestamptz,
 
-    CONSTRAINT charge_intents_refunded_if_abandoned CHECK (refunded_at IS NULL OR abandoned_at IS NOT NULL)
+    CONSTRAINT charge_intents_closed_if_abandoned CHECK (closed_at IS NULL OR abandoned_at IS NOT NULL)
 )
 -- Nearly every row is deleted within milliseconds.
 WITH (autovacuum_vacuum_scale_factor = 0.02, autovacuum_vacuum_cost_delay = 1);
@@ -32,10 +39,14 @@ WITH (autovacuum_vacuum_scale_factor = 0.02, autovacuum_vacuum_cost_delay = 1);
 -- Two events for one order cannot both ask for its money.
 CREATE UNIQUE INDEX charge_intents_one_per_order ON charge_intents (order_id) WHERE abandoned_at IS NULL;
 
--- Another event may replace its intent with a payment after the snapshot of the INSERT. A trigger has a newer snapshot.
+-- For retention.
+CREATE INDEX charge_intents_closed ON charge_intents (closed_at) WHERE closed_at IS NOT NULL;
+
+-- Another instance may replace its intent with a payment after the snapshot of this INSERT. The new intent would then
+-- look like the first, and its call would skip the look-up. A trigger has a newer snapshot.
 CREATE FUNCTION refuse_intent_for_paid_order() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
-    IF EXISTS (SELECT FROM inserted WHERE payment_id <> (SELECT id FROM payments WHERE order_id = inserted.order_id)) THEN
+    IF EXISTS (SELECT FROM inserted WHERE (SELECT true FROM payments WHERE order_id = inserted.order_id)) THEN
         RAISE unique_violation USING CONSTRAINT = 'payments_one_per_order', MESSAGE = 'the order has a payment already';
     END IF;
     RETURN NULL;
@@ -43,3 +54,23 @@ END $$;
 
 CREATE TRIGGER refuse_intent_for_paid_order AFTER INSERT ON charge_intents
 REFERENCING NEW TABLE AS inserted FOR EACH STATEMENT EXECUTE FUNCTION refuse_intent_for_paid_order();
+
+-- A restored backup lacks the intents of later calls, so their events look like first attempts. But each of those events
+-- is older than the restore, and a restore changes database_epoch(). So does a restart, which costs a few look-ups.
+CREATE TABLE database_epochs (
+    epoch         text        PRIMARY KEY DEFAULT database_epoch(),
+    first_seen_at timestamptz NOT NULL DEFAULT now()
+);
+INSERT INTO database_epochs DEFAULT VALUES;
+
+-- The database has a record of every gateway call for an event that is younger than this time.
+CREATE FUNCTION epoch_first_seen_at() RETURNS timestamptz LANGUAGE plpgsql AS $$
+DECLARE
+    current_epoch text := database_epoch();
+    seen_at timestamptz := (SELECT first_seen_at FROM database_epochs WHERE epoch = current_epoch);
+BEGIN
+    IF seen_at IS NULL THEN
+        INSERT INTO database_epochs DEFAULT VALUES ON CONFLICT DO NOTHING;
+    END IF;
+    RETURN coalesce(seen_at, now());
+END $$;

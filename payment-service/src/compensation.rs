@@ -1,121 +1,178 @@
-//! Compensation: refunds charges that have no payment.
+//! Compensation: refunds charges that have no payment, because their event became a dead letter or was discarded.
 
 use std::time::Duration;
 
 use futures::stream::{self, StreamExt, TryStreamExt};
 use outbox_core::{AggregateId, Backoff, DomainEvent, Subscription, admin, error_chain, with_db_timeout};
 use sqlx::PgPool;
+use time::OffsetDateTime;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use crate::gateway::{Charge, ChargeOutcome, Gateway, GatewayError};
-use crate::handler::{self, OrderCreated};
-use crate::{SERVICE, charge_intent};
+use crate::SERVICE;
+use crate::gateway::{Charge, ChargeStatus, GatewayError, RefundRequest};
+use crate::orders::{self, OrderCreated};
+use crate::settlement::{Settlement, refund_key};
 
 const MAX_CONCURRENCY: usize = 16;
 
 /// Refunds every charge whose event will not take effect.
 ///
-/// Several instances may refund the same charge: they use the same keys, so that the gateway refunds it once.
-#[derive(Debug)]
-pub struct Compensator {
-    db: PgPool,
-    gateway: Gateway,
+/// Several instances may refund the same charge. They use the same key, and the gateway refunds it once.
+pub struct Compensator(pub Settlement);
+
+/// Where the money of an abandoned intent is.
+enum Progress {
+    /// The gateway holds none, and never will.
+    Done,
+    /// The gateway is still at work.
+    Waiting {
+        is_refund_pending: bool,
+    },
+    Failed {
+        error: String,
+        is_refund_pending: bool,
+    },
 }
 
 impl Compensator {
-    pub fn new(db: PgPool, gateway: Gateway) -> Self {
-        Self { db, gateway }
-    }
-
-    /// Runs until `shutdown`, and retries failed refunds with backoff.
+    /// Runs until `shutdown`, with backoff while any money is outstanding.
     pub async fn run(self, interval: Duration, shutdown: CancellationToken) {
         let backoff = Backoff { base: interval, max: 12 * interval };
         let work = async {
-            let mut failures = 0;
+            let mut rounds = 0;
             loop {
                 match self.run_once().await {
-                    Ok(0) => failures = 0,
-                    Ok(_) => failures += 1,
+                    Ok(0) => rounds = 0,
+                    Ok(_) => rounds += 1,
                     Err(error) => tracing::debug!(
                         error = error_chain(&error),
                         "compensation failed on a database error; retrying"
                     ),
                 }
-                tokio::time::sleep(backoff.delay(failures + 1).max(interval)).await;
+                tokio::time::sleep(backoff.delay(rounds + 1).max(interval)).await;
             }
         };
         shutdown.run_until_cancelled(work).await;
     }
 
-    /// Tries to refund each abandoned charge once, and returns the number of failures. Idempotent.
+    /// Takes one step for each abandoned intent, and returns how many stay open. Idempotent.
     pub async fn run_once(&self) -> sqlx::Result<usize> {
-        // Usually there is none, and one statement suffices.
-        let any = sqlx::query_scalar!("SELECT payment_id FROM charge_intents WHERE refunded_at IS NULL LIMIT 1");
-        let mut charges = Vec::new();
-        if with_db_timeout(any.fetch_optional(&self.db)).await?.is_some() {
-            with_db_timeout(abandon(&self.db)).await?;
-            charges = with_db_timeout(abandoned(&self.db)).await?;
+        let db = &self.0.db;
+        let survey = sqlx::query!(
+            r#"
+            SELECT EXISTS (SELECT FROM charge_intents WHERE closed_at IS NULL) AS "has_intents!",
+                   (SELECT count(*) FROM outboxctl_problems()) AS "unrefunded!"
+            "#
+        );
+        let survey = with_db_timeout(survey.fetch_one(db)).await?;
+        metrics::gauge!(crate::metrics::UNREFUNDED_CHARGES).set(survey.unrefunded as f64);
+        if !survey.has_intents {
+            return Ok(0);
         }
-        let refunds: Vec<_> = charges.iter().map(|charge| self.refund(charge)).collect();
-        let is_refunded: Vec<bool> = stream::iter(refunds).buffer_unordered(MAX_CONCURRENCY).try_collect().await?;
-        let unrefunded = is_refunded.iter().filter(|is_refunded| !**is_refunded).count();
-        metrics::gauge!(crate::metrics::UNREFUNDED_CHARGES).set(unrefunded as f64);
-        Ok(unrefunded)
+        with_db_timeout(abandon(db)).await?;
+        let intents = with_db_timeout(abandoned(db)).await?;
+        let steps: Vec<_> = intents.iter().map(|intent| self.compensate(intent)).collect();
+        let is_closed: Vec<bool> = stream::iter(steps).buffer_unordered(MAX_CONCURRENCY).try_collect().await?;
+        Ok(is_closed.iter().filter(|is_closed| !**is_closed).count())
     }
 
-    /// Returns true if nothing remains to refund.
-    async fn refund(&self, abandoned: &AbandonedCharge) -> sqlx::Result<bool> {
-        let AbandonedCharge { charge, charge_key, refund_key, .. } = abandoned;
-        let payment_id = charge.payment_id;
-        let order_id = charge.order_id;
-        let refunded = match self.find_charge(abandoned).await {
-            Ok(None) => {
-                with_db_timeout(charge_intent::close(&self.db, payment_id, *charge_key)).await?;
+    /// Returns true if the intent is closed.
+    async fn compensate(&self, intent: &AbandonedIntent) -> sqlx::Result<bool> {
+        let Settlement { db, gateway, processing_time, .. } = &self.0;
+        let mut charges = match gateway.look_up(intent.payment_id, intent.charge_id.as_deref()).await {
+            Ok(charges) => charges,
+            Err(error) => return self.record(intent, &[], intent.failed(&error)).await,
+        };
+        charges.retain(|charge| !intent.closed_charges.contains(&charge.id));
+        // While the look-up ran, another instance may have closed the intent, and an operator may have retried the
+        // event. The charge that was found would then pay for an order.
+        if !with_db_timeout(is_unchanged(db, intent)).await? {
+            return Ok(true);
+        }
+        let progress = match charges.iter().find(|charge| charge.status.may_hold_money()) {
+            Some(charge) => self.refund(intent, charge).await,
+            // The last call may still be in flight.
+            None if charges.is_empty() && intent.age_of(intent.requested_at) < *processing_time => {
+                Progress::Waiting { is_refund_pending: false }
+            }
+            None => Progress::Done,
+        };
+        self.record(intent, &charges, progress).await
+    }
+
+    /// Never returns [`Progress::Done`]: the next look-up confirms the refund, and finds any further charge.
+    async fn refund(&self, intent: &AbandonedIntent, charge: &Charge) -> Progress {
+        let age = intent.age_of(intent.abandoned_at);
+        // Not every gateway shows a pending refund on its charge.
+        let may_be_pending = intent.is_refund_pending
+            && age < self.0.deadline
+            && !matches!(charge.status, ChargeStatus::RefundFailed(_));
+        if charge.status == ChargeStatus::RefundPending || may_be_pending {
+            return Progress::Waiting { is_refund_pending: true };
+        }
+        let request = RefundRequest {
+            key: refund_key(&charge.id, age, self.0.processing_time),
+            payment_id: intent.payment_id,
+            order_id: intent.order_id,
+            charge_id: charge.id.clone(),
+            amount: intent.amount,
+            currency: intent.currency.clone(),
+        };
+        match self.0.gateway.refund(&request).await {
+            Ok(ChargeStatus::RefundFailed(error)) => Progress::Failed { error, is_refund_pending: false },
+            Ok(status) => Progress::Waiting { is_refund_pending: status == ChargeStatus::RefundPending },
+            Err(error) => intent.failed(&error),
+        }
+    }
+
+    /// Returns true if the intent is closed.
+    async fn record(&self, intent: &AbandonedIntent, charges: &[Charge], progress: Progress) -> sqlx::Result<bool> {
+        let AbandonedIntent { payment_id, order_id, .. } = intent;
+        let db = &self.0.db;
+        match progress {
+            Progress::Done => {
+                if !charges.is_empty() {
+                    tracing::warn!(event_id = %payment_id, %order_id, "compensation has undone a charge without a payment");
+                }
+                with_db_timeout(close(db, intent, charges)).await?;
                 return Ok(true);
             }
-            Ok(Some(charge_id)) => {
-                if !with_db_timeout(save_charge_id(&self.db, *charge_key, &charge_id)).await? {
-                    return Ok(true);
-                }
-                self.gateway.refund(*refund_key, &charge.refund(charge_id)).await
+            Progress::Waiting { is_refund_pending } => {
+                with_db_timeout(save_progress(db, intent, is_refund_pending, None)).await?;
             }
-            Err(error) => Err(error),
-        };
-        match &refunded {
-            Ok(()) => tracing::warn!(event_id = %payment_id, %order_id, "refunded a charge without a payment"),
-            Err(error) => tracing::error!(
-                event_id = %payment_id, %order_id, error = error_chain(error),
-                "cannot refund a charge without a payment; retrying"
-            ),
+            Progress::Failed { error, is_refund_pending } => {
+                tracing::error!(event_id = %payment_id, %order_id, error, "cannot refund a charge without a payment; retrying");
+                with_db_timeout(save_progress(db, intent, is_refund_pending, Some(&error))).await?;
+            }
         }
-        with_db_timeout(record_refund(&self.db, *refund_key, refunded.as_ref().err())).await?;
-        Ok(refunded.is_ok())
-    }
-
-    /// Returns the gateway's charge id, or `None` if there is nothing to refund.
-    async fn find_charge(&self, abandoned: &AbandonedCharge) -> Result<Option<String>, GatewayError> {
-        if abandoned.charge_id.is_some() {
-            return Ok(abandoned.charge_id.clone());
-        }
-        // The response may have been lost. The same key replays it.
-        match self.gateway.charge(abandoned.charge_key, &abandoned.charge).await {
-            Ok(ChargeOutcome::Captured { charge_id }) => Ok(Some(charge_id)),
-            Ok(ChargeOutcome::Declined { .. }) => Ok(None),
-            Err(error) if error.is_final() => Ok(None),
-            Err(error) => Err(error),
-        }
+        Ok(false)
     }
 }
 
-/// An abandoned charge that is not refunded yet.
-#[derive(Debug)]
-struct AbandonedCharge {
-    charge: Charge,
-    charge_key: Uuid,
-    /// The gateway's id of the charge, if an earlier attempt has learned it.
+/// An abandoned intent that is not closed yet. Its migration explains the columns.
+struct AbandonedIntent {
+    payment_id: Uuid,
+    order_id: Uuid,
+    amount: i64,
+    currency: String,
     charge_id: Option<String>,
-    refund_key: Uuid,
+    closed_charges: Vec<String>,
+    is_refund_pending: bool,
+    requested_at: OffsetDateTime,
+    /// Also identifies this abandonment, because a retry clears it.
+    abandoned_at: OffsetDateTime,
+    read_at: OffsetDateTime,
+}
+
+impl AbandonedIntent {
+    fn age_of(&self, time: OffsetDateTime) -> Duration {
+        (self.read_at - time).try_into().unwrap_or_default()
+    }
+
+    fn failed(&self, error: &GatewayError) -> Progress {
+        Progress::Failed { error: error.to_string(), is_refund_pending: self.is_refund_pending }
+    }
 }
 
 /// Abandons each intent whose event will not take effect: it is a dead letter, or an operator discarded it.
@@ -129,7 +186,7 @@ async fn abandon(db: &PgPool) -> sqlx::Result<()> {
     if open.is_empty() {
         return Ok(());
     }
-    let is_finished = admin::is_finished(db, &Subscription::new(handler::stream(), SERVICE), &open).await?;
+    let is_finished = admin::is_finished(db, &Subscription::new(orders::stream(), SERVICE), &open).await?;
     let ids: Vec<Uuid> =
         std::iter::zip(open, is_finished).filter_map(|(intent, is_finished)| is_finished.then_some(intent.0)).collect();
     // An intent with a payment is left over from a concurrent duplicate. A locked one is being completed.
@@ -139,7 +196,7 @@ async fn abandon(db: &PgPool) -> sqlx::Result<()> {
             DELETE FROM charge_intents USING payments
             WHERE payments.id = payment_id AND payment_id = ANY ($1) AND abandoned_at IS NULL
         )
-        UPDATE charge_intents SET abandoned_at = now(), charge_id = NULL
+        UPDATE charge_intents SET abandoned_at = now()
         WHERE payment_id IN (
             SELECT payment_id FROM charge_intents
             WHERE payment_id = ANY ($1) AND abandoned_at IS NULL AND NOT EXISTS (SELECT FROM payments WHERE id = payment_id)
@@ -147,62 +204,76 @@ async fn abandon(db: &PgPool) -> sqlx::Result<()> {
         )
         "#,
         &ids,
-    ).execute(db).await?;
+    )
+    .execute(db)
+    .await?;
     Ok(())
 }
 
-/// The abandoned charges that are not refunded. The newest come first, because the others have failed before.
-async fn abandoned(db: &PgPool) -> sqlx::Result<Vec<AbandonedCharge>> {
-    let query = sqlx::query!(
+/// The newest come first, because the others have failed before.
+async fn abandoned(db: &PgPool) -> sqlx::Result<Vec<AbandonedIntent>> {
+    sqlx::query_as!(
+        AbandonedIntent,
         r#"
-        SELECT payment_id, order_id, amount, currency, charge_key, charge_id, refund_key
+        SELECT payment_id, order_id, amount, currency, charge_id, closed_charges, is_refund_pending, requested_at,
+               abandoned_at AS "abandoned_at!", now() AS "read_at!"
         FROM charge_intents
-        WHERE abandoned_at IS NOT NULL AND refunded_at IS NULL
+        WHERE abandoned_at IS NOT NULL AND closed_at IS NULL
         ORDER BY abandoned_at DESC
         LIMIT 1000
         "#,
-    );
-    let rows = query.fetch_all(db).await?;
-    let charges = rows.into_iter().map(|row| AbandonedCharge {
-        charge: Charge {
-            payment_id: row.payment_id,
-            order_id: row.order_id,
-            amount: row.amount,
-            currency: row.currency,
-        },
-        charge_key: row.charge_key,
-        charge_id: row.charge_id,
-        refund_key: row.refund_key,
-    });
-    Ok(charges.collect())
+    )
+    .fetch_all(db)
+    .await
 }
 
-/// Saves the id, so that retries skip the charge request. Returns false if the intent was closed meanwhile.
-async fn save_charge_id(db: &PgPool, charge_key: Uuid, charge_id: &str) -> sqlx::Result<bool> {
-    let query = sqlx::query!(
+async fn is_unchanged(db: &PgPool, intent: &AbandonedIntent) -> sqlx::Result<bool> {
+    sqlx::query_scalar!(
         r#"
-        UPDATE charge_intents
-        SET charge_id = $2
-        WHERE charge_key = $1 AND abandoned_at IS NOT NULL AND refunded_at IS NULL
+        SELECT EXISTS (SELECT FROM charge_intents WHERE payment_id = $1 AND abandoned_at = $2 AND closed_at IS NULL)
+            AS "is_unchanged!"
         "#,
-        charge_key,
-        charge_id,
-    );
-    Ok(query.execute(db).await?.rows_affected() == 1)
+        intent.payment_id,
+        intent.abandoned_at,
+    )
+    .fetch_one(db)
+    .await
 }
 
-/// Records the outcome of a refund. A rejected refund gets a new key.
-async fn record_refund(db: &PgPool, refund_key: Uuid, error: Option<&GatewayError>) -> sqlx::Result<()> {
+async fn save_progress(
+    db: &PgPool,
+    intent: &AbandonedIntent,
+    is_refund_pending: bool,
+    error: Option<&str>,
+) -> sqlx::Result<()> {
+    sqlx::query!(
+        r#"
+        UPDATE charge_intents SET is_refund_pending = $3, last_error = $4
+        WHERE payment_id = $1 AND abandoned_at = $2 AND closed_at IS NULL
+        "#,
+        intent.payment_id,
+        intent.abandoned_at,
+        is_refund_pending,
+        error,
+    )
+    .execute(db)
+    .await?;
+    Ok(())
+}
+
+/// The row stays, because a retry of the event must know these charges.
+async fn close(db: &PgPool, intent: &AbandonedIntent, charges: &[Charge]) -> sqlx::Result<()> {
+    let charge_ids: Vec<String> = charges.iter().map(|charge| charge.id.clone()).collect();
     sqlx::query!(
         r#"
         UPDATE charge_intents
-        SET refunded_at = CASE WHEN $2::text IS NULL THEN now() END, last_error = $2,
-            refund_key = CASE WHEN $3 THEN md5(refund_key::text)::uuid ELSE refund_key END
-        WHERE refund_key = $1 AND refunded_at IS NULL
+        SET closed_at = now(), closed_charges = closed_charges || $3::text[],
+            charge_id = NULL, rejected_at = NULL, is_refund_pending = false, last_error = NULL
+        WHERE payment_id = $1 AND abandoned_at = $2 AND closed_at IS NULL
         "#,
-        refund_key,
-        error.map(GatewayError::to_string),
-        matches!(error, Some(GatewayError::Rejected(_))),
+        intent.payment_id,
+        intent.abandoned_at,
+        &charge_ids,
     )
     .execute(db)
     .await?;

@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use clap::{Parser, Subcommand};
+use service_kit::StartError;
 use service_kit::config::{ServiceConfig, duration};
+
+use crate::gateway::GatewayConfig;
 
 /// Charges for orders and publishes an event for each change. Every setting is a flag and an environment variable.
 #[derive(Debug, Parser)]
@@ -14,29 +17,58 @@ pub struct Config {
     /// The settings that all services share.
     #[command(flatten)]
     pub service: ServiceConfig,
-    /// URL of the payment gateway, such as `https://gateway.example` [default: the built-in sandbox].
+    /// The payment gateway: `https://gateway.example`, `stripe+https://api.stripe.com`, or `sandbox`, which moves no money. Required.
     #[arg(help_heading = "Gateway", long, env, hide_env_values = true)]
     pub payment_gateway_url: Option<String>,
+    /// The gateway's API key, sent as a bearer token.
+    #[arg(help_heading = "Gateway", long, env, hide_env_values = true)]
+    pub gateway_api_key: Option<String>,
+    /// The secret with which the gateway signs its webhooks. Without it, the service accepts none.
+    #[arg(help_heading = "Gateway", long, env, hide_env_values = true)]
+    pub gateway_webhook_secret: Option<String>,
     /// How long the service waits for a response of the gateway.
     #[arg(help_heading = "Gateway", long, env, default_value = "5s", value_parser = duration)]
     pub gateway_timeout: Duration,
-    /// Maximum number of concurrent charges and refunds of one instance, up to CONSUMER_PREFETCH. The sandbox has no limit.
+    /// How long the gateway may work on a request that has timed out here. Until then, the rejection of a repeat declines nothing.
+    #[arg(help_heading = "Gateway", long, env, default_value = "1m", value_parser = duration)]
+    pub gateway_processing_time: Duration,
+    /// How long a charge may be pending. Then the service cancels it, and declines the order.
+    #[arg(help_heading = "Gateway", long, env, default_value = "24h", value_parser = duration)]
+    pub payment_deadline: Duration,
+    /// Maximum number of concurrent charges, look-ups and refunds of one instance, up to CONSUMER_PREFETCH. The sandbox has no limit.
     #[arg(help_heading = "Gateway", long, env, default_value = "32")]
     pub gateway_concurrency: std::num::NonZeroUsize,
-    /// Maximum number of charges and refunds that one instance starts in a second [default: unlimited].
+    /// Maximum number of attempts that one instance starts in a second. A repeat makes two requests [default: unlimited].
     #[arg(help_heading = "Gateway", long, env)]
     pub gateway_rate: Option<std::num::NonZeroU32>,
-    /// Wait between two searches for charges to refund. It doubles while refunds fail, up to 12 times this value.
+    /// Wait between two searches for charges without a payment. It doubles while any is outstanding, up to 12 times this value.
     #[arg(help_heading = "Gateway", long, env, default_value = "5s", value_parser = duration)]
     pub refund_interval: Duration,
     #[command(subcommand)]
     pub command: Option<Command>,
 }
 
+impl Config {
+    /// # Errors
+    /// `PAYMENT_GATEWAY_URL` is not set. It has no default, because the sandbox would mark real orders as paid.
+    pub fn gateway(&self) -> Result<GatewayConfig, StartError> {
+        let Some(url) = self.payment_gateway_url.clone().filter(|url| !url.is_empty()) else {
+            let problem = "is required: the URL of your gateway, or `sandbox` for one that moves no money";
+            return Err(StartError::setting("PAYMENT_GATEWAY_URL", problem));
+        };
+        Ok(GatewayConfig {
+            url,
+            api_key: self.gateway_api_key.clone(),
+            webhook_secret: self.gateway_webhook_secret.clone(),
+            timeout: self.gateway_timeout,
+        })
+    }
+}
+
 /// The commands that only this service has.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Compare the gateway's charges with the payments. Exit with 1 if they differ or cannot be read.
+    /// Compare the gateway's charges with the payments. Exit with 1 if they differ or cannot be compared.
     ///
     /// Set DATABASE_URL and PAYMENT_GATEWAY_URL, or give their flags before `audit`.
     Audit(crate::audit::Options),

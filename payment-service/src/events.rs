@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use uuid::Uuid;
 
-const AGGREGATE: &str = "payment";
+pub const AGGREGATE: &str = "payment";
 
 /// The service's own stream.
 pub fn stream() -> StreamSpec {
@@ -40,7 +40,7 @@ impl DomainEvent for PaymentCaptured {
     const TYPE: &'static str = "PaymentCaptured";
 }
 
-/// The gateway declined the charge. Always the first event of its payment.
+/// The gateway declined the charge, or the service cancelled it while it was pending. Always the first event of its payment.
 #[derive(Debug, Clone, Serialize, ToSchema)]
 pub struct PaymentDeclined {
     pub payment_id: Uuid,
@@ -54,7 +54,7 @@ impl DomainEvent for PaymentDeclined {
     const TYPE: &'static str = "PaymentDeclined";
 }
 
-/// The gateway refunded the payment.
+/// The gateway refunded the payment: because its order was cancelled, or on its own.
 #[derive(Debug, Clone, Serialize, ToSchema)]
 pub struct PaymentRefunded {
     pub payment_id: Uuid,

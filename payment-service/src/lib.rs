@@ -1,61 +1,115 @@
 //! payment-service: charges for the orders in its inbox, and publishes its payments through its outbox.
+//!
+//! Read `charge` first, then `refund` and `settlement`. [`gateway`] has the providers.
 
 mod audit;
+mod charge;
 mod charge_intent;
 mod compensation;
 mod config;
 mod events;
-mod gateway;
-mod handler;
+pub mod gateway;
 mod http;
 pub mod metrics;
+mod orders;
 mod payment;
+mod publish;
+mod refund;
+mod restore;
+mod settlement;
 mod store;
+#[cfg(test)]
+mod tests;
+mod webhook;
 
 use std::process::ExitCode;
+use std::sync::Arc;
 use std::time::Duration;
 
-use outbox_core::{CallLimits, Subscription};
-use service_kit::{Service, StartError};
+use outbox_core::{CallLimits, Handlers, Subscription};
+use service_kit::config::secret;
+use service_kit::{AppState, Service, StartError};
 
+use crate::charge::ChargeHandler;
 use crate::compensation::Compensator;
 use crate::config::{Command, Config};
-use crate::gateway::Gateway;
+use crate::orders::{OrderCancelled, OrderCreated};
+use crate::refund::RefundHandler;
+use crate::settlement::{CheckPayment, Settlement};
 
 /// Also the durable consumer's name. Never change it: every retained event would be applied again.
 pub const SERVICE: &str = "payment-service";
 
 /// Runs the service or a subcommand. Fails on invalid settings.
 pub async fn run(config: Config) -> Result<ExitCode, StartError> {
-    let gateway = Gateway::new(config.payment_gateway_url.as_deref(), config.gateway_timeout)?;
-    if let Some(Command::Audit(options)) = &config.command {
-        return audit::run(&config.service.database.database_url, &gateway, options).await;
-    }
-    let concurrency = config.payment_gateway_url.as_ref().map_or(usize::MAX, |_| config.gateway_concurrency.get());
-    // A call writes its intent and makes up to two requests.
-    let mut limits = CallLimits::new(2 * config.gateway_timeout + Duration::from_secs(10), concurrency);
-    if let Some(rate) = config.gateway_rate {
-        limits = limits.with_rate(rate);
-    }
-    let prefetch = config.service.consumer.config().prefetch;
-    let exceeds_prefetch = config.payment_gateway_url.is_some() && concurrency > prefetch;
-    let refund_gateway = gateway.clone();
-    Service::new(SERVICE, config.service)
+    let service = Service::new(SERVICE, config.service.clone())
         .with_migrations(sqlx::migrate!("../migrations/payment-service"))
-        .with_stream(events::stream())
-        .with_consumer(Subscription::new(handler::stream(), SERVICE), move |state| {
-            gateway.warn_if_sandbox();
-            if exceeds_prefetch {
-                tracing::warn!(concurrency, prefetch, "CONSUMER_PREFETCH limits GATEWAY_CONCURRENCY; raise it");
-            }
-            handler::handlers(state.background.clone(), gateway, &limits)
+        .with_stream(events::stream());
+    // `migrate` and `health` need no gateway.
+    if config.service.command.is_some() {
+        return service.run().await;
+    }
+    let gateway_config = config.gateway()?;
+    let gateway = gateway::connect(&gateway_config)?;
+    if let Some(Command::Audit(options)) = &config.command {
+        return audit::run(&config.service.database.database_url, &*gateway, options).await;
+    }
+
+    let is_sandbox = secret("PAYMENT_GATEWAY_URL", &gateway_config.url)? == gateway::SANDBOX;
+    let limits = call_limits(&config, is_sandbox);
+    let settlement = {
+        let gateway = Arc::clone(&gateway);
+        move |state: &AppState| Settlement {
+            db: state.background.clone(),
+            gateway,
+            processing_time: config.gateway_processing_time,
+            deadline: config.payment_deadline,
+        }
+    };
+    let consumer = config.service.consumer.config();
+    service
+        .with_timeouts({
+            let settlement = settlement.clone();
+            let limits = limits.clone();
+            move |state| Handlers::new().on_external::<CheckPayment>(settlement(state), &limits)
         })
-        .with_task("refunds", move |state, shutdown| {
-            Compensator::new(state.background.clone(), refund_gateway).run(config.refund_interval, shutdown)
+        .with_task("refunds", {
+            let settlement = settlement.clone();
+            move |state, shutdown| Compensator(settlement(state)).run(config.refund_interval, shutdown)
         })
+        .with_consumer(Subscription::new(orders::stream(), SERVICE), move |state| {
+            warn_about_settings(is_sandbox, config.gateway_concurrency.get(), consumer.prefetch);
+            handlers(settlement(state), &limits)
+        })
+        .with_retention(charge_intent::closed_intents(consumer.retention.inbox))
         .with_metrics(metrics::ALL)
-        .with_routes(http::routes)
+        .with_routes(move |state| http::routes(state).merge(webhook::routes(state, gateway)))
         .with_readiness_probe(|state| async move { Ok(store::find(&state.reads, uuid::Uuid::nil()).await.map(drop)?) })
         .run()
         .await
+}
+
+fn handlers(settlement: Settlement, limits: &CallLimits) -> Handlers {
+    Handlers::new()
+        .on_external::<OrderCreated>(ChargeHandler::new(settlement.clone()), limits)
+        .on_external::<OrderCancelled>(RefundHandler(settlement), limits)
+}
+
+/// The handlers and the timeouts share these limits.
+fn call_limits(config: &Config, is_sandbox: bool) -> CallLimits {
+    // An attempt writes its intent, and then makes several requests: a look-up, a charge, perhaps a confirmation.
+    let timeout = 4 * config.gateway_timeout + Duration::from_secs(30);
+    let limits = CallLimits::new(timeout, if is_sandbox { usize::MAX } else { config.gateway_concurrency.get() });
+    match config.gateway_rate {
+        Some(rate) => limits.with_rate(rate),
+        None => limits,
+    }
+}
+
+fn warn_about_settings(is_sandbox: bool, concurrency: usize, prefetch: usize) {
+    if is_sandbox {
+        tracing::warn!("PAYMENT_GATEWAY_URL is sandbox: it approves payments and moves no money");
+    } else if concurrency > prefetch {
+        tracing::warn!(concurrency, prefetch, "CONSUMER_PREFETCH limits GATEWAY_CONCURRENCY; raise it");
+    }
 }

@@ -1,8 +1,8 @@
 //! The metrics of the payment gateway.
 
 outbox_core::metrics_table! {
-    GATEWAY_CALLS: Counter "gateway_calls_total" ["call", "outcome"] "Requests to the payment gateway: charge or refund; outcome is done, declined, rejected or transient.";
-    UNREFUNDED_CHARGES: Gauge "gateway_unrefunded_charges" [] "Charges without a payment whose money the gateway has not returned yet.";
+    GATEWAY_CALLS: Counter "gateway_calls_total" ["call", "outcome"] "Requests to the payment gateway: charge, look_up or refund; outcome is done, declined, rejected or transient.";
+    UNREFUNDED_CHARGES: Gauge "gateway_unrefunded_charges" [] "Charges whose money must go back, and whose refund has failed or is overdue.";
 }
 
 #[cfg(test)]

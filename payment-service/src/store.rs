@@ -4,8 +4,8 @@ use sqlx::{PgConnection, PgPool};
 use time::OffsetDateTime;
 use uuid::Uuid;
 
+use crate::charge_intent::Intent;
 use crate::events::Money;
-use crate::gateway::{Charge, ChargeOutcome};
 use crate::payment::{Payment, Status};
 
 struct Row {
@@ -16,11 +16,13 @@ struct Row {
     amount: i64,
     currency: String,
     charge_id: Option<String>,
-    refund_key: Option<Uuid>,
     reason: Option<String>,
+    refund_requested_at: Option<OffsetDateTime>,
+    refund_error: Option<String>,
     version: i64,
     created_at: OffsetDateTime,
     updated_at: OffsetDateTime,
+    read_at: OffsetDateTime,
 }
 
 impl From<Row> for Payment {
@@ -32,89 +34,167 @@ impl From<Row> for Payment {
             status: row.status,
             amount: Money { amount: row.amount, currency: row.currency },
             charge_id: row.charge_id,
-            refund_key: row.refund_key,
             reason: row.reason,
+            refund_requested_at: row.refund_requested_at,
+            refund_error: row.refund_error,
             version: row.version,
             created_at: row.created_at,
             updated_at: row.updated_at,
+            read_at: row.read_at,
         }
     }
 }
 
-/// Replaces charge intents with payments at version 1. Each comes with the idempotency key that the gateway responded to. Returns
-/// false if an intent was abandoned or has another key by now: then that money is refunded.
+/// Replaces a charge intent with its payment. Returns false if compensation has taken the intent since the call began:
+/// that money is refunded, and must pay for nothing.
 ///
 /// The constraint `payments_one_per_order` refuses a second payment for an order.
-pub(crate) async fn insert(
-    tx: &mut PgConnection,
-    payments: &[(&Charge, Uuid, &ChargeOutcome)],
-    customers: &[Option<Uuid>],
-) -> sqlx::Result<bool> {
-    let (charge_ids, reasons): (Vec<_>, Vec<_>) = payments
-        .iter()
-        .map(|(.., outcome)| match outcome {
-            ChargeOutcome::Captured { charge_id } => (Some(charge_id), None),
-            ChargeOutcome::Declined { reason } => (None, Some(reason)),
-        })
-        .unzip();
+pub async fn insert(tx: &mut PgConnection, payment: &Payment, intent: &Intent) -> sqlx::Result<bool> {
     let inserted = sqlx::query!(
         r#"
-        WITH completed AS (
-            DELETE FROM charge_intents WHERE payment_id = ANY ($1)
-            RETURNING abandoned_at IS NOT NULL OR charge_key <> ALL ($7::uuid[]) AS is_stale
+        WITH intent AS (
+            DELETE FROM charge_intents WHERE payment_id = $1
+            RETURNING abandoned_at IS NOT NULL OR closed_charges <> $10 AS is_stale
         )
-        INSERT INTO payments (id, order_id, amount, currency, charge_id, reason, customer_id, status, version)
-        SELECT *, CASE WHEN charge_id IS NULL THEN 'declined' ELSE 'captured' END, 1
-        FROM unnest($1::uuid[], $2::uuid[], $3::bigint[], $4::text[], $5::text[], $6::text[], $8::uuid[])
-            AS new (id, order_id, amount, currency, charge_id, reason, customer_id)
-        WHERE NOT EXISTS (SELECT FROM completed WHERE is_stale)
+        INSERT INTO payments (id, order_id, customer_id, status, amount, currency, charge_id, reason, version)
+        SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9
+        WHERE NOT EXISTS (SELECT FROM intent WHERE is_stale)
         "#,
-        &payments.iter().map(|(charge, ..)| charge.payment_id).collect::<Vec<_>>(),
-        &payments.iter().map(|(charge, ..)| charge.order_id).collect::<Vec<_>>(),
-        &payments.iter().map(|(charge, ..)| charge.amount).collect::<Vec<_>>(),
-        &payments.iter().map(|(charge, ..)| charge.currency.clone()).collect::<Vec<_>>(),
-        &charge_ids as _,
-        &reasons as _,
-        &payments.iter().map(|(_, key, _)| *key).collect::<Vec<_>>(),
-        customers as _,
+        payment.id,
+        payment.order_id,
+        payment.customer_id,
+        payment.status as _,
+        payment.amount.amount,
+        payment.amount.currency,
+        payment.charge_id,
+        payment.reason,
+        payment.version,
+        &intent.closed_charges,
     )
     .execute(tx)
     .await?;
     Ok(inserted.rows_affected() > 0)
 }
 
-/// Marks a payment as refunded, and returns its new version; `None` unless it was captured.
-pub(crate) async fn mark_refunded(tx: &mut PgConnection, id: Uuid) -> sqlx::Result<Option<i64>> {
-    sqlx::query_scalar!(
+/// As [`insert`], for the payments of first attempts. Returns false if any of their intents is stale.
+pub async fn insert_batch(tx: &mut PgConnection, payments: &[Payment]) -> sqlx::Result<bool> {
+    fn column<'a, T>(payments: &'a [Payment], field: impl Fn(&'a Payment) -> T) -> Vec<T> {
+        payments.iter().map(field).collect()
+    }
+    let inserted = sqlx::query!(
         r#"
-        UPDATE payments SET status = 'refunded', version = version + 1, updated_at = now()
-        WHERE id = $1 AND status = 'captured'
-        RETURNING version
+        WITH intents AS (
+            DELETE FROM charge_intents WHERE payment_id = ANY ($1)
+            RETURNING abandoned_at IS NOT NULL OR closed_charges <> '{}' AS is_stale
+        )
+        INSERT INTO payments (id, order_id, customer_id, status, amount, currency, charge_id, reason, version)
+        SELECT * FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::text[], $5::bigint[], $6::text[], $7::text[],
+                             $8::text[], $9::bigint[])
+        WHERE NOT EXISTS (SELECT FROM intents WHERE is_stale)
         "#,
-        id,
+        &column(payments, |payment| payment.id),
+        &column(payments, |payment| payment.order_id),
+        &column(payments, |payment| payment.customer_id) as _,
+        &column(payments, |payment| payment.status) as _,
+        &column(payments, |payment| payment.amount.amount),
+        &column(payments, |payment| &*payment.amount.currency) as _,
+        &column(payments, |payment| payment.charge_id.as_deref()) as _,
+        &column(payments, |payment| payment.reason.as_deref()) as _,
+        &column(payments, |payment| payment.version),
     )
-    .fetch_optional(tx)
-    .await
+    .execute(tx)
+    .await?;
+    Ok(inserted.rows_affected() > 0)
 }
 
-/// Gives a payment another key for its refund, because the gateway repeats its response to the rejected one.
-pub(crate) async fn replace_refund_key(db: &PgPool, id: Uuid, rejected: Uuid) -> sqlx::Result<()> {
+/// Stores a payment that [`lock`] has returned. A look-up that has found nothing new leaves the row as it is.
+pub async fn update(tx: &mut PgConnection, payment: &Payment) -> sqlx::Result<()> {
     sqlx::query!(
-        "UPDATE payments SET refund_key = md5($2::uuid::text)::uuid WHERE id = $1 AND coalesce(refund_key, $2) = $2",
-        id,
-        rejected,
+        r#"
+        UPDATE payments
+        SET status = $2, charge_id = $3, reason = $4, refund_error = $5, version = $6, updated_at = now()
+        WHERE id = $1 AND (status, charge_id, reason, refund_error, version) IS DISTINCT FROM ($2, $3, $4, $5, $6)
+        "#,
+        payment.id,
+        payment.status as _,
+        payment.charge_id,
+        payment.reason,
+        payment.refund_error,
+        payment.version,
     )
-    .execute(db)
+    .execute(tx)
     .await?;
     Ok(())
 }
 
-pub(crate) async fn find(db: &PgPool, id: Uuid) -> sqlx::Result<Option<Payment>> {
+/// Records that the order is cancelled, and that its money must go back. Returns `None` if it has no payment that
+/// holds money.
+///
+/// The flag is true if the gateway may have had a refund request before: from another attempt, or before a restore.
+pub async fn request_refund(
+    db: &PgPool,
+    order_id: Uuid,
+    cancelled_at: Option<OffsetDateTime>,
+) -> sqlx::Result<Option<(Payment, bool)>> {
+    let is_first = sqlx::query_scalar!(
+        r#"
+        UPDATE payments
+        SET refund_requested_at = now(), reason = CASE status WHEN 'pending' THEN 'cancelled' END
+        WHERE order_id = $1 AND status IN ('pending', 'captured') AND refund_requested_at IS NULL
+        RETURNING $2 > epoch_first_seen_at()
+        "#,
+        order_id,
+        cancelled_at,
+    )
+    .fetch_optional(db)
+    .await?;
+    let is_repeat = is_first != Some(Some(true));
+    let payment = find_by_order(db, order_id).await?;
+    let open = payment.filter(|payment| !matches!(payment.status, Status::Declined | Status::Refunded));
+    Ok(open.map(|payment| (payment, is_repeat)))
+}
+
+/// Records that money must go back although nobody has cancelled the order: the payment is past its deadline, or it
+/// is final and the gateway still has the money. Returns false if its status has changed since it was read.
+pub async fn expire(db: &PgPool, payment: &Payment) -> sqlx::Result<bool> {
+    let updated = sqlx::query!(
+        r#"
+        UPDATE payments
+        SET refund_requested_at = coalesce(refund_requested_at, now()),
+            reason = coalesce(reason, CASE status WHEN 'pending' THEN 'expired' END)
+        WHERE id = $1 AND status = $2
+        "#,
+        payment.id,
+        payment.status as _,
+    )
+    .execute(db)
+    .await?;
+    Ok(updated.rows_affected() > 0)
+}
+
+pub async fn lock(tx: &mut PgConnection, id: Uuid) -> sqlx::Result<Payment> {
     sqlx::query_as!(
         Row,
         r#"
-        SELECT id, order_id, status AS "status: Status", amount, currency, charge_id, refund_key,
-               reason, version, created_at, updated_at, customer_id
+        SELECT id, order_id, customer_id, status AS "status: Status", amount, currency, charge_id, reason,
+               refund_requested_at, refund_error, version, created_at, updated_at, now() AS "read_at!"
+        FROM payments
+        WHERE id = $1
+        FOR UPDATE
+        "#,
+        id,
+    )
+    .map(Payment::from)
+    .fetch_one(tx)
+    .await
+}
+
+pub async fn find(db: &PgPool, id: Uuid) -> sqlx::Result<Option<Payment>> {
+    sqlx::query_as!(
+        Row,
+        r#"
+        SELECT id, order_id, customer_id, status AS "status: Status", amount, currency, charge_id, reason,
+               refund_requested_at, refund_error, version, created_at, updated_at, now() AS "read_at!"
         FROM payments
         WHERE id = $1
         "#,
@@ -125,12 +205,12 @@ pub(crate) async fn find(db: &PgPool, id: Uuid) -> sqlx::Result<Option<Payment>>
     .await
 }
 
-pub(crate) async fn find_by_order(db: &PgPool, order_id: Uuid) -> sqlx::Result<Option<Payment>> {
+pub async fn find_by_order(db: &PgPool, order_id: Uuid) -> sqlx::Result<Option<Payment>> {
     sqlx::query_as!(
         Row,
         r#"
-        SELECT id, order_id, status AS "status: Status", amount, currency, charge_id, refund_key,
-               reason, version, created_at, updated_at, customer_id
+        SELECT id, order_id, customer_id, status AS "status: Status", amount, currency, charge_id, reason,
+               refund_requested_at, refund_error, version, created_at, updated_at, now() AS "read_at!"
         FROM payments
         WHERE order_id = $1
         "#,

@@ -14,13 +14,11 @@ use uuid::Uuid;
 use crate::support::WAIT_TIMEOUT;
 use crate::support::http::order_of;
 use crate::support::monitoring::{alerts, dashboard_queries, read, without_variables};
+use crate::support::orders::publish_order_created;
 use test_support::rows::insert_published;
 
 /// The slowest alerts have an age threshold of one minute.
 const ALERT_TIMEOUT: Duration = Duration::from_secs(240);
-
-/// An amount that the gateway rejects.
-const REJECTED: i64 = 400;
 
 /// An amount for which the gateway is down.
 const UNAVAILABLE: i64 = 503;
@@ -76,9 +74,8 @@ struct Fixture {
 impl Fixture {
     async fn start() -> Self {
         let gateway = MockGateway::start(|call| match call.amount() {
-            REJECTED => Reply::Status(402),
             UNAVAILABLE => Reply::Status(503),
-            _ if call.is_refund() => Reply::Status(403),
+            _ if call.is_refund() => Reply::Rejected("account_closed"),
             _ => Reply::Done,
         })
         .await;
@@ -181,12 +178,12 @@ impl Fixture {
         idle
     }
 
-    /// One event that can never be published and its follower, one that the gateway rejects, one whose
+    /// One event that can never be published and its follower, one that its consumer rejects, one whose
     /// predecessor never comes: none of them in another's way.
     async fn insert_stuck_events(&self) {
         insert(&self.pair.orders_db, 1, 1..=2, "Not a token").await;
         insert(&self.pair.orders_db, 1, 2..=2, "OrderPaid").await;
-        self.pair.place(REJECTED, "EUR").await;
+        publish_order_created(&self.pair, Uuid::now_v7(), serde_json::json!({"amount": 0, "currency": "EUR"})).await;
         let sql = "SELECT (SELECT count(*) FROM parked_events) + (SELECT count(*) FROM dead_letters)";
         await_rows(&self.pair.payments_db, sql, &["2"]).await;
     }
@@ -199,12 +196,10 @@ impl Fixture {
         self.fires("InboxBacklog", "payment-service").await;
     }
 
-    /// A charge has no payment, and the gateway does not return the money.
+    /// An order is cancelled, and the gateway does not return its money.
     async fn reject_refund(&self) {
-        let refused = "INSERT INTO charge_intents (payment_id, order_id, amount, currency, aggregate_id,
-                                                      aggregate_sequence, charge_key, refund_key, abandoned_at)
-                       SELECT id, id, 100, 'EUR', id, 1, id, gen_random_uuid(), now() FROM gen_random_uuid() AS id";
-        sqlx::query(refused).execute(&self.pair.payments_db).await.unwrap();
+        let order = self.pair.place(100, "EUR").await.id;
+        self.pair.cancel(order).await;
         self.fires("ChargesNotRefunded", "payment-service").await;
     }
 

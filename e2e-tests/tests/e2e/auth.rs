@@ -79,6 +79,8 @@ async fn customers_reach_only_their_own_data_through_key_rotation_and_an_issuer_
     }
     assert_eq!(get(&pair.orders[0].url("/openapi.json"), "").await.json()["security"], json!([{"bearer": []}]));
     assert_eq!(get(&pair.orders[0].url("/docs/index.html"), "").await.status, 200);
+    // The sandbox has no webhooks, but the route asks for no token.
+    send(http.post(pair.payments[0].url("/webhooks/gateway"))).await.problem(404);
 
     issuer.kill().await.unwrap();
     get(&orders, &unsigned("RS256")).await.problem(503);

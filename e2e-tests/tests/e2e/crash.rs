@@ -34,7 +34,7 @@ enum Repeat {
     /// Marked events are not republished; batches in flight may be.
     OnlyUnmarked,
     Delivered,
-    /// A redelivery repeats the gateway call.
+    /// A redelivery looks the charge up.
     Charged,
 }
 
@@ -54,7 +54,7 @@ impl Repeat {
         let times_sent = |id: &Uuid| sent.iter().filter(|message| message.headers["ce-id"] == id.to_string()).count();
         eventually(WAIT_TIMEOUT, "the expected repetition", async || {
             let redelivered = checker.redelivered().await.unwrap();
-            let gateway_retries = gateway.calls().len() - gateway.effects().len();
+            let gateway_retries = gateway.repeats();
             let is_seen = match self {
                 Self::Anything => true,
                 Self::Replayed => replayed > 0,
@@ -196,7 +196,7 @@ crashes! {
         OrderService at "wal.after_mark", again OnlyUnmarked;
     a_fetched_message_is_delivered_again:
         PaymentService at "consumer.after_fetch", again Delivered;
-    a_charge_without_its_payment_is_requested_again_and_taken_once:
+    a_charge_without_its_payment_is_looked_up_and_taken_once:
         PaymentService at "consumer.after_call", again Charged;
     an_inbox_record_without_its_effect_is_rolled_back:
         PaymentService at "consumer.after_record", again Delivered;

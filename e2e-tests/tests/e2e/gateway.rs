@@ -43,13 +43,6 @@ async fn await_statuses(pair: &Pair, orders: &[Order], status: &str) {
     }
 }
 
-/// Returns the reason and the attempts.
-async fn dead_letter(pair: &Pair, event: &str) -> Result<(String, i32), String> {
-    let row = "SELECT reason, attempts FROM dead_letters WHERE event_id = $1::uuid";
-    let row = sqlx::query_as(row).bind(event).fetch_optional(&pair.payments_db).await.unwrap();
-    row.ok_or(format!("no dead letter {event}"))
-}
-
 async fn dead_letters(pair: &Pair) -> i64 {
     sqlx::query_scalar("SELECT count(*) FROM dead_letters").fetch_one(&pair.payments_db).await.unwrap()
 }
@@ -85,13 +78,15 @@ async fn a_charge_and_its_refund_follow_the_gateway_contract() {
     assert_eq!((charge.resource.as_str(), charge.key.as_str()), ("POST /v1/charges", created.as_str()));
     assert_eq!(charge.headers["content-type"], "application/json");
     assert_eq!(charge.headers.get_all("idempotency-key").iter().count(), 1);
-    let expected = json!({"payment_id": created, "order_id": order.id, "amount": 12500, "currency": "CHF"});
+    let expected = json!({
+        "payment_id": created, "order_id": order.id, "customer_id": order.customer_id, "amount": 12500, "currency": "CHF"
+    });
     assert_eq!(charge.json(), expected);
 
     pair.cancel(order.id).await;
     pair.await_status(order.id, "refunded").await;
     let [_, refund] = &gateway.calls()[..] else { panic!("two requests: {:?}", gateway.calls()) };
-    // A later release must use the same key, or the money would go back twice.
+    // The key follows from the charge, so a restored database sends the same one.
     let key = Uuid::new_v5(&Uuid::NAMESPACE_OID, format!("ch-{created}").as_bytes()).to_string();
     assert_eq!((refund.resource.as_str(), refund.key.as_str()), ("POST /v1/refunds", key.as_str()));
     assert_eq!(refund.headers["content-type"], "application/json");
@@ -101,6 +96,7 @@ async fn a_charge_and_its_refund_follow_the_gateway_contract() {
         "payment_id": created, "order_id": order.id, "charge_id": charge_id, "amount": 12500, "currency": "CHF"
     });
     assert_eq!(refund.json(), expected);
+    assert_eq!(gateway.repeats(), 0, "without a fault, each is one request");
 }
 
 #[tokio::test]
@@ -154,13 +150,13 @@ fn lose_first_response(call: &Call) -> Reply {
 }
 
 #[tokio::test]
-async fn a_call_with_a_lost_response_is_retried_and_the_money_moves_once() {
+async fn a_call_with_a_lost_response_is_looked_up_and_the_money_moves_once() {
     let gateway = MockGateway::start(lose_first_response).await;
     let pair = pair(gateway.url()).payment_setting("GATEWAY_TIMEOUT", "500ms").start().await;
     let orders = place_all(&pair, 1..=20).await;
     await_statuses(&pair, &orders, "paid").await;
     assert_eq!(effects(&gateway, false).len(), orders.len(), "one charge for each order");
-    assert!(gateway.calls().len() > orders.len(), "some had to be retried");
+    assert!(gateway.look_ups().len() >= 4 + GARBAGE.len(), "each lost response needs a look-up");
     assert_repeated_exactly(&gateway);
 
     for order in &orders {
@@ -276,36 +272,18 @@ async fn a_charge_in_doubt_is_retried_indefinitely_and_delays_no_other() {
 }
 
 #[tokio::test]
-async fn a_rejected_charge_is_a_dead_letter_and_its_order_stays_pending() {
+async fn a_rejected_charge_declines_its_order() {
     const REJECTIONS: [i64; 3] = [400, 402, 422];
-    let gateway = MockGateway::start(|call| match call.amount() {
-        amount if REJECTIONS.contains(&amount) => Reply::Status(amount as u16),
-        500 if call.is_refund() => Reply::Status(422),
-        _ => Reply::Done,
-    });
-    let gateway = gateway.await;
+    let gateway = MockGateway::start(|call| Reply::Status(call.amount() as u16)).await;
     let pair = pair(gateway.url()).start().await;
-    let rejected = place_all(&pair, REJECTIONS).await;
-    let others = place_all(&pair, [500, 600]).await;
-    await_statuses(&pair, &others, "paid").await;
-    for order in &rejected {
-        let key = key_of(&pair, order.id, "OrderCreated").await;
-        let (reason, _) =
-            eventually(WAIT_TIMEOUT, "the charge is given up", async || dead_letter(&pair, &key).await).await;
+    let orders = place_all(&pair, REJECTIONS).await;
+    await_statuses(&pair, &orders, "declined").await;
+    for order in &orders {
+        let reason = pair.payment_of(order.id).await.and_then(|payment| payment.reason).unwrap();
         assert!(reason.contains(&order.total.amount.to_string()), "{reason}");
-        assert_eq!(gateway.calls_of(&key).len(), 1, "no request is repeated");
-        assert_eq!(pair.order(order.id).await, *order);
-        assert_eq!(pair.payment_of(order.id).await, None);
     }
-
-    // So is a refund, and the money stays where it is.
-    pair.cancel(others[0].id).await;
-    let key = key_of(&pair, others[0].id, "OrderCancelled").await;
-    eventually(WAIT_TIMEOUT, "the refund is given up", async || dead_letter(&pair, &key).await).await;
-    assert_eq!(gateway.calls().iter().filter(|call| call.is_refund()).count(), 1, "no request is repeated");
-    assert_eq!(pair.order(others[0].id).await.status, "cancelled");
-    assert_eq!(pair.payment_of(others[0].id).await.expect("it was captured").status, "captured");
-    assert_eq!(dead_letters(&pair).await, rejected.len() as i64 + 1);
+    assert_eq!(gateway.repeats(), 0);
+    assert_eq!(dead_letters(&pair).await, 0);
 }
 
 /// A call inside a transaction would hold its locks and its connection for as long as the gateway likes.

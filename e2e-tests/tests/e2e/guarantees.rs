@@ -125,8 +125,9 @@ async fn the_checker_finds_every_kind_of_violation() {
     let charge = json!({"payment_id": lost, "order_id": orders[0], "amount": 100, "currency": "EUR"});
     let request = test_support::http_client().post(format!("{}/charges", gateway.url()));
     request.header("Idempotency-Key", "another").json(&charge).send().await.unwrap();
+    gateway.set_status(orders[1], "declined");
     let findings = checker.check_gateway(&gateway).await.unwrap();
-    for expected in ["was sent in 2 variants", "has no payment", "is missing at the gateway"] {
+    for expected in ["was sent in 2 variants", "was charged twice", "is paid without money", "money is kept"] {
         assert!(findings.iter().any(|finding| finding.contains(expected)), "{expected}: {findings:#?}");
     }
 }

@@ -12,7 +12,7 @@ use uuid::Uuid;
 use crate::support::WAIT_TIMEOUT;
 use crate::support::http::{connect, start_without_broker};
 use crate::support::monitoring::all_metrics;
-use crate::support::orders::{event_of, publish_order_event};
+use crate::support::orders::{event_of, publish_order_created, publish_order_event};
 
 struct Series<'a> {
     metric: &'a Metric,
@@ -117,6 +117,7 @@ async fn every_metric_appears_with_its_labels_once_its_cause_happened() {
         pair.await_status(order, "refunded").await;
     }
     pair.place(400, "EUR").await;
+    publish_order_created(&pair, Uuid::now_v7(), serde_json::json!({"amount": 0, "currency": "EUR"})).await;
     let declined = pair.place(500, "EUR").await.id;
     pair.await_status(declined, "declined").await;
     publish_order_event(&pair, event_of(&pair, order, "OrderCreated").await, order, 1, "1").await;
@@ -140,6 +141,7 @@ async fn every_metric_appears_with_its_labels_once_its_cause_happened() {
         r#"gateway_calls_total{call="charge",outcome="declined"}"#,
         r#"gateway_calls_total{call="charge",outcome="rejected"}"#,
         r#"gateway_calls_total{call="charge",outcome="transient"}"#,
+        r#"gateway_calls_total{call="look_up",outcome="done"}"#,
         r#"gateway_calls_total{call="refund",outcome="done"}"#,
         r#"http_request_duration_seconds_count{method="POST",route="/orders",status="201"}"#,
         r#"retention_lag_seconds{table="idempotency_keys"}"#,

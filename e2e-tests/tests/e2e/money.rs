@@ -20,6 +20,7 @@ fn pair(gateway: &MockGateway) -> PairBuilder {
         .payment_setting("CONSUMER_BACKOFF_BASE", "50ms")
         .payment_setting("CONSUMER_BACKOFF_MAX", "200ms")
         .payment_setting("REFUND_INTERVAL", "200ms")
+        .payment_setting("GATEWAY_PROCESSING_TIME", "1s")
 }
 
 /// Fails matching requests with `status` until the returned flag is cleared.
@@ -37,10 +38,14 @@ async fn failing_gateway(
 }
 
 /// Runs `payment-service audit`.
-async fn audit_charges(pair: &Pair, gateway_url: &str, flags: &[&str]) -> CtlOutput {
+pub async fn audit_with(pair: &Pair, settings: &[(&str, &str)], flags: &[&str]) -> CtlOutput {
     let mut audit = Command::new(program("payment-service").await.unwrap());
-    audit.arg("audit").args(flags).env("DATABASE_URL", &pair.payments_url).env("PAYMENT_GATEWAY_URL", gateway_url);
+    audit.arg("audit").args(flags).env("DATABASE_URL", &pair.payments_url).envs(settings.iter().copied());
     capture(audit.env("AUDIT_RECHECK_DELAY", "200ms").output().await.unwrap())
+}
+
+pub async fn audit_charges(pair: &Pair, gateway_url: &str, flags: &[&str]) -> CtlOutput {
+    audit_with(pair, &[("PAYMENT_GATEWAY_URL", gateway_url)], flags).await
 }
 
 async fn assert_audits_pass(pair: &Pair, gateway: &MockGateway, charges: usize) {
@@ -69,10 +74,10 @@ async fn await_refund(pair: &Pair, gateway: &MockGateway, order: Uuid) {
         if charges.len() == refunds.len() { Ok(()) } else { Err((charges, refunds)) }
     })
     .await;
-    // Until then, the service rejects a retry of the event.
+    // Until then, a retry of the event waits.
     await_rows(
         &pair.payments_db,
-        &format!("SELECT count(*) FROM charge_intents WHERE order_id = '{order}' AND refunded_at IS NULL"),
+        &format!("SELECT count(*) FROM charge_intents WHERE order_id = '{order}' AND closed_at IS NULL"),
         &["0"],
     )
     .await;
@@ -97,12 +102,7 @@ async fn two_events_for_one_order_at_once_take_its_money_once() {
     for _ in 0..5 {
         publish_order_created(&pair, order, json!({"amount": 100, "currency": "EUR"})).await;
     }
-    eventually(
-        WAIT_TIMEOUT,
-        "the gateway is called",
-        async || if gateway.calls().is_empty() { Err("not yet") } else { Ok(()) },
-    )
-    .await;
+    await_rows(&pair.payments_db, "SELECT count(*) FROM charge_intents", &["1"]).await;
     gateway.release();
     await_rows(
         &pair.payments_db,
@@ -172,31 +172,53 @@ async fn no_order_is_paid_with_a_refunded_charge() {
     await_refund(&pair, &gateway, order).await;
 
     sqlx::query("ALTER TABLE payments DROP CONSTRAINT refused").execute(&pair.payments_db).await.unwrap();
-    let ctl = Ctl::of_payments(&pair);
-    let retry = async || ctl.json(&["dead-letters", "retry", &created.to_string(), "--yes"]).await;
     rejects.store(true, Ordering::Relaxed);
-    retry().await;
-    assert!(await_dead_letter(&pair, created).await.contains("402"));
-    rejects.store(false, Ordering::Relaxed);
-    retry().await;
-    pair.await_status(order, "paid").await;
-    let (charges, refunds) = fulfilled(&gateway, order);
-    assert_eq!((charges.len(), refunds.len()), (2, 1));
-    assert_audits_pass(&pair, &gateway, 2).await;
+    Ctl::of_payments(&pair).json(&["dead-letters", "retry", &created.to_string(), "--yes"]).await;
+    pair.await_status(order, "declined").await;
+    assert_eq!(gateway.statuses_of(order), ["refunded"]);
+    assert_audits_pass(&pair, &gateway, 1).await;
 }
 
 #[tokio::test]
-async fn a_rejected_refund_succeeds_once_its_cause_is_gone() {
+async fn a_rejected_refund_is_a_problem_and_succeeds_once_its_cause_is_gone() {
     let (gateway, rejects) = failing_gateway(422, Call::is_refund).await;
     let pair = pair(&gateway).start().await;
     let order = paid(&pair).await.id;
     pair.cancel(order).await;
-    let cancelled = event_of(&pair, order, "OrderCancelled").await;
-    await_dead_letter(&pair, cancelled).await;
+    let ctl = Ctl::of_payments(&pair);
+    await_problem(&ctl, &format!("for order {order} is not refunded: 422")).await;
+    assert_eq!(pair.order(order).await.status, "cancelled");
+    assert_eq!(pair.payment_of(order).await.expect("it was captured").status, "captured");
+
     rejects.store(false, Ordering::Relaxed);
-    Ctl::of_payments(&pair).json(&["dead-letters", "retry", &cancelled.to_string(), "--yes"]).await;
     pair.await_status(order, "refunded").await;
     assert_eq!(fulfilled(&gateway, order).1.len(), 1);
+    ctl.json(&["status"]).await;
+}
+
+async fn await_problem(ctl: &Ctl, text: &str) {
+    eventually(WAIT_TIMEOUT, "status reports it", async || {
+        let status = ctl.run(&["status", "--json"]).await;
+        let problems = status.json()["problems"].to_string();
+        if status.code == 1 && problems.contains(text) { Ok(()) } else { Err(problems) }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn retention_deletes_only_closed_charge_intents() {
+    let gateway = MockGateway::start(|_| Reply::Done).await;
+    gateway.hold();
+    let pair = pair(&gateway).start().await;
+    let old = "
+        INSERT INTO charge_intents (payment_id, order_id, amount, currency, aggregate_id, aggregate_sequence, abandoned_at, closed_at)
+        SELECT gen_random_uuid(), gen_random_uuid(), amount, 'EUR', 'order', 1, now() - interval '1 year', closed_at
+        FROM (VALUES (1, NULL), (2, now()), (3, now() - interval '1 year')) AS intent (amount, closed_at)";
+    sqlx::query(old).execute(&pair.payments_db).await.unwrap();
+    // Retention runs at the start.
+    pair.payments[0].kill().await.unwrap();
+    pair.payments[0].restart().await.unwrap();
+    await_rows(&pair.payments_db, "SELECT amount FROM charge_intents ORDER BY amount", &["1", "2"]).await;
 }
 
 #[tokio::test]
@@ -228,12 +250,7 @@ async fn a_charge_that_cannot_be_refunded_is_a_problem_until_it_is() {
     await_dead_letter(&pair, created).await;
     let ctl = Ctl::of_payments(&pair);
     let charge = format!("charge {created} of 777 EUR for order {order} has no payment and is not refunded");
-    eventually(WAIT_TIMEOUT, "status says so", async || {
-        let status = ctl.run(&["status", "--json"]).await;
-        let problems = status.json()["problems"].to_string();
-        if status.code == 1 && problems.contains(&charge) && problems.contains("403") { Ok(()) } else { Err(problems) }
-    })
-    .await;
+    await_problem(&ctl, &format!("{charge}: the gateway call failed: 403")).await;
     let audit = audit_charges(&pair, gateway.url(), &["--json"]).await;
     assert_eq!((audit.code, &kinds(&audit.json())["charge_not_refunded"]), (1, &[created.to_string()].into()));
 
@@ -262,9 +279,11 @@ async fn audit_compares_every_charge_with_its_payment() {
     pair.await_status(orders[0], "refunded").await;
     assert_audits_pass(&pair, &gateway, 12).await;
 
-    // A server that does not know the list.
-    let unsupported = audit_charges(&pair, &pair.orders[0].url(""), &[]).await;
-    assert!(unsupported.code == 0 && unsupported.out.contains("does not list its charges"), "{unsupported:?}");
+    // Gateways without a list.
+    for url in [&pair.orders[0].url(""), "sandbox"] {
+        let unsupported = audit_charges(&pair, url, &[]).await;
+        assert!(unsupported.code == 1 && unsupported.out.contains("does not list its charges"), "{unsupported:?}");
+    }
 
     // The gateway has a charge without a payment, lacks the charge of one payment, and has another amount for a third.
     let stray = Uuid::now_v7();
@@ -293,17 +312,18 @@ async fn a_charge_whose_payment_is_stored_is_never_refunded() {
     let gateway = MockGateway::start(|_| Reply::Done).await;
     let pair = pair(&gateway).start().await;
     let order = paid(&pair).await;
+    // The trigger prevents this, except in a race.
     let left_over = "
-        INSERT INTO charge_intents (payment_id, order_id, amount, currency, aggregate_id, aggregate_sequence,
-                                       charge_key, refund_key)
-        SELECT id, order_id, amount, currency, order_id, 1, id, gen_random_uuid() FROM payments";
-    sqlx::query(left_over).execute(&pair.payments_db).await.unwrap();
+        ALTER TABLE charge_intents DISABLE TRIGGER USER;
+        INSERT INTO charge_intents (payment_id, order_id, amount, currency, aggregate_id, aggregate_sequence)
+        SELECT id, order_id, amount, currency, order_id, 1 FROM payments";
+    sqlx::raw_sql(left_over).execute(&pair.payments_db).await.unwrap();
     await_rows(&pair.payments_db, "SELECT count(*) FROM charge_intents", &["0"]).await;
     let (_, refunds) = fulfilled(&gateway, order.id);
     assert!(refunds.is_empty(), "{refunds:?}");
 }
 
-/// The restored database lacks the charge and its refund, so the key is reused.
+/// The restored database lacks the charge and its refund.
 #[tokio::test]
 async fn no_order_is_paid_with_a_refunded_charge_before_a_restore() {
     let gateway = MockGateway::start(|_| Reply::Done).await;
@@ -318,16 +338,7 @@ async fn no_order_is_paid_with_a_refunded_charge_before_a_restore() {
     await_refund(&pair, &gateway, order).await;
 
     postgres.restore_database(&backup).await.unwrap();
-    assert_eq!(await_dead_letter(&pair, created).await, "the gateway has refunded this charge already");
-    Ctl::of_payments(&pair).json(&["dead-letters", "retry", &created.to_string(), "--yes"]).await;
-    pair.await_status(order, "paid").await;
-    let (charges, refunds) = fulfilled(&gateway, order);
-    assert_eq!((charges.len(), refunds.len()), (2, 1));
-
-    // Once more. Now the payment is lost too, and the same key finds it.
-    postgres.restore_database(&backup).await.unwrap();
-    await_dead_letter(&pair, created).await;
-    Ctl::of_payments(&pair).json(&["dead-letters", "retry", &created.to_string(), "--yes"]).await;
-    eventually(WAIT_TIMEOUT, "the payment exists again", async || pair.payment_of(order).await.ok_or("not yet")).await;
-    assert_eq!(fulfilled(&gateway, order).0.len(), 2, "no money moves again");
+    pair.await_status(order, "declined").await;
+    assert_eq!(gateway.statuses_of(order), ["refunded"]);
+    assert_audits_pass(&pair, &gateway, 2).await;
 }

@@ -1,7 +1,5 @@
 //! outboxctl erase, as the runbook describes it.
 
-use std::sync::atomic::Ordering;
-
 use async_nats::jetstream::consumer::pull;
 use serde_json::{Value, json};
 use test_support::eventually;
@@ -10,6 +8,7 @@ use uuid::Uuid;
 
 use crate::operator_inbox::with_dead_letters;
 use crate::support::WAIT_TIMEOUT;
+use crate::support::orders::allow_charges;
 use crate::support::orders::{await_processed, event_of, paid};
 use crate::support::outboxctl::{Ctl, published_outbox, snapshot};
 
@@ -27,10 +26,10 @@ async fn erase(ctl: &Ctl, order: Uuid) -> Value {
 
 #[tokio::test]
 async fn an_erased_aggregate_stays_erased_and_its_later_events_take_effect() {
-    let (pair, is_fixed, orders, _gateway) = with_dead_letters().await;
+    let (pair, orders) = with_dead_letters().await;
     let producer = Ctl::of_orders(&pair);
     let consumer = Ctl::of_payments(&pair);
-    is_fixed.store(true, Ordering::SeqCst);
+    allow_charges(&pair).await;
     consumer.json(&["dead-letters", "discard", "--aggregate", &orders[1].to_string(), "--yes"]).await;
     consumer.json(&["dead-letters", "retry", "--aggregate", &orders[2].to_string(), "--yes"]).await;
     await_processed(&pair, event_of(&pair, orders[1], "OrderCancelled").await).await;

@@ -1,28 +1,24 @@
 //! outboxctl dead-letters.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
-use e2e_tests::{MockGateway, Pair, Reply};
+use e2e_tests::Pair;
 use serde_json::{Value, json};
 use test_support::await_rows;
 use uuid::Uuid;
 
+use crate::support::orders::{allow_charges, refuse_charges_of};
 use crate::support::orders::{await_processed, event_of, publish_order_event};
 use crate::support::outboxctl::{Ctl, fits_80_columns, kinds, uuid};
 
-/// A pair whose gateway rejects everything until it is fixed, with three orders whose charges are dead
-/// letters, each with a cancellation behind it.
-pub async fn with_dead_letters() -> (Pair, Arc<AtomicBool>, Vec<Uuid>, MockGateway) {
-    let is_fixed = Arc::new(AtomicBool::new(false));
-    let fixed = Arc::clone(&is_fixed);
-    let script = move |_: &_| if fixed.load(Ordering::SeqCst) { Reply::Done } else { Reply::Status(402) };
-    let gateway = MockGateway::start(script).await;
-    let pair = Pair::builder().payment_setting("PAYMENT_GATEWAY_URL", gateway.url()).start().await;
+/// A pair that cannot charge until [`allow_charges`], with three orders whose charges are dead letters, each with a
+/// cancellation behind it.
+pub async fn with_dead_letters() -> (Pair, Vec<Uuid>) {
+    let pair = Pair::builder().payment_setting("CONSUMER_MAX_ATTEMPTS", "1").start().await;
+    refuse_charges_of(&pair, 402).await;
     let mut orders = Vec::new();
     for _ in 0..3 {
-        let order = pair.place(100, "EUR").await.id;
+        let order = pair.place(402, "EUR").await.id;
         pair.cancel(order).await;
         orders.push(order);
     }
@@ -32,12 +28,12 @@ pub async fn with_dead_letters() -> (Pair, Arc<AtomicBool>, Vec<Uuid>, MockGatew
         &["3,3"],
     )
     .await;
-    (pair, is_fixed, orders, gateway)
+    (pair, orders)
 }
 
 #[tokio::test]
 async fn a_retried_dead_letter_takes_effect_and_its_successors_after_it() {
-    let (pair, is_fixed, orders, _gateway) = with_dead_letters().await;
+    let (pair, orders) = with_dead_letters().await;
     let ctl = Ctl::of_payments(&pair);
     let status = ctl.run(&["status"]).await;
     assert_eq!(status.code, 1);
@@ -55,7 +51,7 @@ async fn a_retried_dead_letter_takes_effect_and_its_successors_after_it() {
         fits_80_columns(&ctl.run(arguments).await.out);
     }
 
-    is_fixed.store(true, Ordering::SeqCst);
+    allow_charges(&pair).await;
     let (dry, applied) = ctl.dry_run_then_apply(&["dead-letters", "retry", dead_letter]).await;
     for response in [dry, applied] {
         assert_eq!(response["result"]["resolved"].as_array().unwrap().len(), 1, "{response}");
@@ -79,7 +75,7 @@ async fn a_retried_dead_letter_takes_effect_and_its_successors_after_it() {
 
 #[tokio::test]
 async fn a_discarded_dead_letter_stays_in_the_audit_log_and_its_successors_continue() {
-    let (pair, _, orders, _gateway) = with_dead_letters().await;
+    let (pair, orders) = with_dead_letters().await;
     let ctl = Ctl::of_payments(&pair);
     let created = event_of(&pair, orders[0], "OrderCreated").await.to_string();
     let whole: Value = sqlx::query_scalar("SELECT to_jsonb(d) FROM dead_letters d WHERE event_id = $1::uuid")

@@ -36,7 +36,7 @@ async fn run(name: &str, arguments: &[&str], settings: &[(&str, &str)]) -> Outpu
 
 /// Runs a program that is to refuse these settings, and returns its only line.
 async fn startup_error(name: &str, settings: &[(&str, &str)]) -> String {
-    let output = run(name, &[], settings).await;
+    let output = run(name, &[], &[&[("PAYMENT_GATEWAY_URL", "sandbox")], settings].concat()).await;
     let stdout = text(&output.stdout);
     let error = text(&output.stderr);
     assert_eq!(output.status.code(), Some(2), "{name} {settings:?}: {stdout}{error}");
@@ -108,6 +108,8 @@ async fn an_invalid_setting_is_one_line_that_names_it() {
         ("PAYMENT_GATEWAY_URL", "gateway.example"),
         ("PAYMENT_GATEWAY_URL", "ftp://user:secret@gateway.example"),
         ("PAYMENT_GATEWAY_URL", "http://"),
+        ("PAYMENT_GATEWAY_URL", ""),
+        ("PAYMENT_DEADLINE", "0s"),
     ];
     for name in PROGRAMS {
         let of_services: &[_] = if name == "outbox-relay" { &[] } else { &services };
@@ -119,6 +121,17 @@ async fn an_invalid_setting_is_one_line_that_names_it() {
         let line = startup_error(name, &[]).await;
         assert!(line.contains("DATABASE_URL"), "{name} without a database: {line}");
     }
+}
+
+/// With the sandbox as its default, a deployment that forgot the setting would mark real orders as paid.
+#[tokio::test]
+async fn payment_service_does_not_start_without_a_gateway() {
+    let output = run("payment-service", &[], &[UNREACHABLE_DATABASE]).await;
+    assert_eq!(output.status.code(), Some(2));
+    assert!(text(&output.stderr).contains("PAYMENT_GATEWAY_URL: is required"), "{output:?}");
+
+    let stripe = ("PAYMENT_GATEWAY_URL", "stripe+https://api.stripe.com");
+    assert!(startup_error("payment-service", &[UNREACHABLE_DATABASE, stripe]).await.contains("GATEWAY_API_KEY"));
 }
 
 #[tokio::test]

@@ -17,6 +17,7 @@ use tokio::net::TcpListener;
 use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
+use crate::support::orders::refuse_charges_of;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Span {
@@ -128,7 +129,6 @@ fn lines_about(service: &Service, correlation_id: &str) -> Vec<serde_json::Value
 async fn a_failure_is_one_json_line_with_component_and_reason() {
     let gateway = MockGateway::start(|call| match (call.attempt, call.amount()) {
         (1, 300) => Reply::Status(503),
-        (_, 400) => Reply::Status(402),
         _ => Reply::Done,
     })
     .await;
@@ -136,8 +136,10 @@ async fn a_failure_is_one_json_line_with_component_and_reason() {
         .setting("LOG_FORMAT", "json")
         .payment_setting("PAYMENT_GATEWAY_URL", gateway.url())
         .payment_setting("CONSUMER_BACKOFF_BASE", "10ms")
+        .payment_setting("CONSUMER_MAX_ATTEMPTS", "1")
         .start()
         .await;
+    refuse_charges_of(&pair, 400).await;
     let retried = place_traced(&pair, 300, "retried").await;
     pair.await_status(retried.id, "paid").await;
     let rejected = place_traced(&pair, 400, "rejected").await;
@@ -154,7 +156,7 @@ async fn a_failure_is_one_json_line_with_component_and_reason() {
     let payments = &pair.payments[0];
     for (service, correlation_id, aggregate, level, attempts, error) in [
         (payments, "retried", retried.id, "WARN", 0, "503"),
-        (payments, "rejected", rejected.id, "ERROR", 1, "402"),
+        (payments, "rejected", rejected.id, "ERROR", 1, "refused"),
         (orders, "unsendable", aggregate, "ERROR", 1, "Not a token"),
     ] {
         let lines = eventually(WAIT_TIMEOUT, "the failure is logged", async || {

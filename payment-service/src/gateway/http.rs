@@ -1,99 +1,95 @@
-//! A payment gateway over HTTP. docs/gateway.md is its contract.
+//! A provider that speaks the protocol of docs/gateway.md, itself or through an adapter of yours.
 
-use std::time::{Duration, SystemTime};
-
-use reqwest::header::{HeaderMap, RETRY_AFTER};
-use reqwest::{StatusCode, Url};
-use serde::{Deserialize, Serialize};
+use async_trait::async_trait;
+use reqwest::{Method, StatusCode};
+use serde::Deserialize;
+use serde_json::{Value, json};
 use service_kit::StartError;
-use service_kit::config::secret;
 use uuid::Uuid;
 
-use super::{Charge, ChargeOutcome, GatewayError, ListedCharge, Refund};
+use super::client::{Client, Response, fetch_page, send};
+use super::{Charge, ChargeRequest, ChargeStatus, Gateway, GatewayConfig, GatewayError, ListedCharge, RefundRequest};
 
-#[derive(Debug)]
-pub(super) struct HttpGateway {
-    client: reqwest::Client,
-    url: String,
+/// A reason is stored, logged and published, so it must stay small.
+const MAX_REASON_CHARS: usize = 200;
+
+pub struct HttpGateway {
+    client: Client,
 }
 
-const SETTING: &str = "PAYMENT_GATEWAY_URL";
-
-const MAX_RESPONSE_BYTES: usize = 64 * 1024;
-
-/// Timeout for one page of the list of charges.
-const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
-
-#[derive(Debug, Deserialize)]
-#[serde(tag = "status", rename_all = "snake_case")]
-enum ChargeResponse {
-    Captured { id: String },
-    Declined { reason: String },
-    Refunded { id: String },
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(tag = "status", rename_all = "snake_case")]
-enum RefundResponse {
-    Refunded {},
-}
-
-#[derive(Debug, Deserialize)]
-struct ChargePage {
-    charges: Vec<ListedCharge>,
-    next: Option<String>,
-}
-
-impl HttpGateway {
-    pub(super) fn new(url: &str, timeout: Duration) -> Result<Self, StartError> {
-        endpoint(url, "")?;
-        // The TLS of database and broker uses the same provider. A second call changes nothing.
-        let _ = rustls::crypto::ring::default_provider().install_default();
-        let client = reqwest::Client::builder().timeout(timeout).redirect(reqwest::redirect::Policy::none()).build();
-        let client = client.map_err(|error| StartError::setting(SETTING, error))?;
-        Ok(Self { client, url: url.to_owned() })
-    }
-
-    pub(super) async fn charge(&self, key: Uuid, charge: &Charge) -> Result<ChargeOutcome, GatewayError> {
-        let response = self.post("charges", key, charge).await?;
-        // PostgreSQL cannot store NUL. A reason may be altered, but a charge id must stay exact.
-        match response {
-            ChargeResponse::Captured { id } | ChargeResponse::Refunded { id } if id.contains('\0') => {
-                Err(GatewayError::Transient("invalid response: a NUL in the id of the charge".to_owned()))
-            }
-            ChargeResponse::Captured { id } => Ok(ChargeOutcome::Captured { charge_id: id }),
-            ChargeResponse::Refunded { id } => Err(GatewayError::AlreadyRefunded { charge_id: id }),
-            ChargeResponse::Declined { reason } => {
-                Ok(ChargeOutcome::Declined { reason: reason.replace('\0', "\u{fffd}") })
-            }
+#[async_trait]
+impl Gateway for HttpGateway {
+    async fn charge(&self, request: &ChargeRequest) -> Result<Charge, GatewayError> {
+        let mut body = json!({
+            "payment_id": request.payment_id,
+            "order_id": request.order_id,
+            "customer_id": request.customer_id,
+            "amount": request.amount,
+            "currency": request.currency,
+        });
+        let token = request.payment_method.as_ref().map(|method| &*method.0);
+        if let Some(token) = token {
+            body["payment_method"] = token.into();
         }
+        let response = self.post("charges", request.key, &body).await?;
+        if let Some(reason) = rejection(&response) {
+            return Err(GatewayError::Rejected(sanitize(&reason, token)));
+        }
+        response.json::<ChargeBody>()?.into_charge(token)
     }
 
-    pub(super) async fn refund(&self, key: Uuid, refund: &Refund) -> Result<(), GatewayError> {
-        let RefundResponse::Refunded {} = self.post("refunds", key, refund).await?;
-        Ok(())
+    async fn look_up(&self, payment_id: Uuid, _charge_id: Option<&str>) -> Result<Vec<Charge>, GatewayError> {
+        let request = self.client.request(Method::GET, &["charges"], &[("payment_id", &payment_id.to_string())])?;
+        let page: Page = send(request).await?.json()?;
+        // Such a gateway has sent the first page of its list, and the charge may be on a later one.
+        if page.charges.iter().any(|entry| entry.payment_id != payment_id) {
+            return Err(GatewayError::in_doubt("GET /charges ignores its parameter payment_id"));
+        }
+        page.charges.into_iter().map(|entry| entry.charge.into_charge(None)).collect()
     }
 
-    pub(super) async fn list_charges(&self) -> Result<Option<Vec<ListedCharge>>, GatewayError> {
+    async fn refund(&self, request: &RefundRequest) -> Result<ChargeStatus, GatewayError> {
+        let body = json!({
+            "payment_id": request.payment_id,
+            "order_id": request.order_id,
+            "charge_id": request.charge_id,
+            "amount": request.amount,
+            "currency": request.currency,
+        });
+        let response = self.post("refunds", request.key, &body).await?;
+        if let Some(reason) = rejection(&response) {
+            return Err(GatewayError::Rejected(sanitize(&reason, None)));
+        }
+        Ok(match response.json()? {
+            RefundBody::Refunded {} => ChargeStatus::Refunded,
+            RefundBody::Pending {} => ChargeStatus::RefundPending,
+            RefundBody::Failed { reason } => {
+                ChargeStatus::RefundFailed(sanitize(reason.as_deref().unwrap_or("failed"), None))
+            }
+        })
+    }
+
+    async fn list(&self) -> Result<Option<Vec<ListedCharge>>, GatewayError> {
         let mut charges = Vec::new();
         let mut after: Option<String> = None;
         loop {
-            let mut url = self.url("charges")?;
-            if let Some(after) = &after {
-                url.query_pairs_mut().append_pair("after", after);
+            let cursor = after.as_deref().map(|after| ("after", after));
+            let response = fetch_page(self.client.request(Method::GET, &["charges"], cursor.as_slice())?).await?;
+            if let StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED | StatusCode::NOT_IMPLEMENTED =
+                response.status
+            {
+                return Ok(None);
             }
-            let response =
-                self.client.get(url).timeout(PAGE_TIMEOUT).send().await.map_err(|error| transport_error(&error))?;
-            let page: ChargePage = match response.status() {
-                StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED | StatusCode::NOT_IMPLEMENTED => {
-                    return Ok(None);
-                }
-                status if status.is_success() => {
-                    response.json().await.map_err(|error| GatewayError::Transient(error.without_url().to_string()))?
-                }
-                status => return Err(GatewayError::Transient(status.to_string())),
-            };
-            charges.extend(page.charges);
+            let page: Page = response.json()?;
+            for Entry { charge, payment_id, order_id, amount, currency } in page.charges {
+                charges.push(ListedCharge {
+                    charge: charge.into_charge(None)?,
+                    payment_id,
+                    order_id,
+                    amount,
+                    currency,
+                });
+            }
             // A repeated cursor would never end.
             if page.next.is_none() || page.next == after {
                 return Ok(Some(charges));
@@ -101,94 +97,94 @@ impl HttpGateway {
             after = page.next;
         }
     }
+}
 
-    fn url(&self, path: &str) -> Result<Url, GatewayError> {
-        endpoint(&self.url, path).map_err(|error| GatewayError::Transient(error.to_string()))
+impl HttpGateway {
+    pub fn new(config: &GatewayConfig) -> Result<Self, StartError> {
+        Ok(Self { client: Client::new(config)? })
     }
 
-    async fn post<A: for<'a> Deserialize<'a>>(
-        &self,
-        path: &str,
-        key: Uuid,
-        body: &impl Serialize,
-    ) -> Result<A, GatewayError> {
-        let request = self.client.post(self.url(path)?).header("Idempotency-Key", key.to_string()).json(body);
-        let mut response = request.send().await.map_err(|error| transport_error(&error))?;
-        let status = response.status();
-        if let Some(delay) = retry_after(status, response.headers()) {
-            return Err(GatewayError::RetryAfter { status: status.to_string(), delay });
-        }
-        if !status.is_success() {
-            let error = if is_rejection(status) { GatewayError::Rejected } else { GatewayError::Transient };
-            return Err(error(status.to_string()));
-        }
-        let mut body = Vec::new();
-        while let Some(chunk) = response.chunk().await.map_err(|error| transport_error(&error))? {
-            body.extend_from_slice(&chunk);
-            if body.len() > MAX_RESPONSE_BYTES {
-                return Err(GatewayError::Transient("the response is too large".to_owned()));
-            }
-        }
-        // An invalid response leaves the outcome in doubt.
-        serde_json::from_slice(&body).map_err(|error| GatewayError::Transient(format!("invalid response: {error}")))
+    async fn post(&self, path: &str, key: Uuid, body: &Value) -> Result<Response, GatewayError> {
+        let request = self.client.request(Method::POST, &[path], &[])?;
+        send(request.header("Idempotency-Key", key.to_string()).json(body)).await
     }
 }
 
-/// Resolves the URL for each request, because its credentials may rotate.
-fn endpoint(base: &str, path: &str) -> Result<Url, StartError> {
-    let mut url = Url::parse(&secret(SETTING, base)?).map_err(|error| StartError::setting(SETTING, error))?;
-    if !matches!(url.scheme(), "http" | "https") {
-        return Err(StartError::setting(SETTING, "must begin with http:// or https://"));
-    }
-    url.set_path(&format!("{}/{path}", url.path().trim_end_matches('/')));
-    Ok(url)
-}
-
-/// Only these statuses prove that no money moved. A 401, for example, may follow a successful attempt.
-fn is_rejection(status: StatusCode) -> bool {
-    matches!(status, StatusCode::BAD_REQUEST | StatusCode::PAYMENT_REQUIRED | StatusCode::UNPROCESSABLE_ENTITY)
-}
-
-/// The wait that a 429 or a 503 announces, in seconds or as a date (RFC 9110, section 10.2.3).
-fn retry_after(status: StatusCode, headers: &HeaderMap) -> Option<Duration> {
-    if !matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE) {
+/// Returns the reason if the gateway refuses the request itself. A 401 or a 404 is a fault of our settings, and must not
+/// decline an order.
+fn rejection(response: &Response) -> Option<String> {
+    use StatusCode as Code;
+    if !matches!(response.status, Code::BAD_REQUEST | Code::PAYMENT_REQUIRED | Code::UNPROCESSABLE_ENTITY) {
         return None;
     }
-    let value = headers.get(RETRY_AFTER)?.to_str().ok()?;
-    match value.parse() {
-        Ok(0) => None,
-        Ok(seconds) => Some(Duration::from_secs(seconds)),
-        Err(_) => httpdate::parse_http_date(value).ok()?.duration_since(SystemTime::now()).ok(),
-    }
+    // An adapter may pass its provider's error on, so the usual places of a reason are accepted too.
+    let body: Value = serde_json::from_slice(&response.body).unwrap_or_default();
+    let places = ["/reason", "/error/code", "/error/message", "/error", "/code", "/message"];
+    let reason = places.iter().find_map(|place| body.pointer(place)?.as_str());
+    Some(reason.map_or_else(|| response.status.to_string(), str::to_owned))
 }
 
-/// Leaves out the URL, because it may hold a secret.
-fn transport_error(error: &reqwest::Error) -> GatewayError {
-    let kind = match error {
-        error if error.is_timeout() => "timeout",
-        error if error.is_connect() => "no connection",
-        _ => "the connection broke",
+/// Providers quote the payment method in their messages, and PostgreSQL cannot store NUL.
+fn sanitize(reason: &str, token: Option<&str>) -> String {
+    let reason = match token {
+        Some(token) => reason.replace(token, "…"),
+        None => reason.to_owned(),
     };
-    GatewayError::Transient(kind.to_owned())
+    reason.replace('\0', "\u{fffd}").chars().take(MAX_REASON_CHARS).collect()
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+#[derive(Deserialize)]
+struct ChargeBody {
+    id: String,
+    status: Status,
+    reason: Option<String>,
+}
 
-    #[test]
-    fn retry_after_is_a_number_of_seconds_or_a_date_in_the_future() {
-        let seconds = |status: u16, value: &str| {
-            let headers = HeaderMap::from_iter([(RETRY_AFTER, value.parse().unwrap())]);
-            retry_after(status.try_into().unwrap(), &headers).map(|delay| delay.as_secs())
-        };
-        assert_eq!(seconds(429, "7"), Some(7));
-        assert_eq!(seconds(503, "7"), Some(7));
-        assert_eq!(seconds(402, "7"), None);
-        let in_an_hour = httpdate::fmt_http_date(SystemTime::now() + Duration::from_hours(1));
-        assert!(matches!(seconds(429, &in_an_hour), Some(3_500..=3_600)));
-        for value in ["0", "-1", "soon", "Sun, 06 Nov 1994 08:49:37 GMT"] {
-            assert_eq!(seconds(429, value), None, "{value}");
+#[derive(Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Status {
+    Pending,
+    Captured,
+    Declined,
+    Refunded,
+}
+
+impl ChargeBody {
+    fn into_charge(self, token: Option<&str>) -> Result<Charge, GatewayError> {
+        // A reason may be altered, but an id must stay exact.
+        if self.id.contains('\0') {
+            return Err(GatewayError::in_doubt("invalid response: a NUL in the id of the charge"));
         }
+        let status = match self.status {
+            Status::Pending => ChargeStatus::Pending,
+            Status::Captured => ChargeStatus::Captured,
+            Status::Declined => ChargeStatus::Declined(sanitize(self.reason.as_deref().unwrap_or("declined"), token)),
+            Status::Refunded => ChargeStatus::Refunded,
+        };
+        Ok(Charge { id: self.id, status })
     }
+}
+
+#[derive(Deserialize)]
+#[serde(tag = "status", rename_all = "snake_case")]
+enum RefundBody {
+    Refunded {},
+    Pending {},
+    Failed { reason: Option<String> },
+}
+
+#[derive(Deserialize)]
+struct Page {
+    charges: Vec<Entry>,
+    next: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct Entry {
+    #[serde(flatten)]
+    charge: ChargeBody,
+    payment_id: Uuid,
+    order_id: Uuid,
+    amount: i64,
+    currency: String,
 }

@@ -131,11 +131,13 @@ impl Cluster {
 }
 
 fn gateway(is_down: Arc<AtomicBool>) -> Router {
-    Router::new().fallback(async move |Json(charge): Json<Value>| {
+    Router::new().fallback(async move |charge: Option<Json<Value>>| {
         tokio::time::sleep(GATEWAY_LATENCY).await;
-        if is_down.load(Ordering::Relaxed) || charge["amount"] == BAD_AMOUNT {
+        if is_down.load(Ordering::Relaxed) || charge.as_ref().is_some_and(|charge| charge["amount"] == BAD_AMOUNT) {
             return Err(StatusCode::SERVICE_UNAVAILABLE);
         }
+        // A look-up. It keeps no ledger, so the service charges again.
+        let Some(Json(charge)) = charge else { return Ok(Json(json!({"charges": []}))) };
         Ok(Json(json!({"id": charge["payment_id"], "status": "captured"})))
     })
 }

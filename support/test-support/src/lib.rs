@@ -71,7 +71,7 @@ pub use postgres::{Postgres, new_database};
 pub use programs::{TEMPLATE, build, cargo, program, service_folder, services, workspace};
 pub use prometheus::{Prometheus, Target, promtool};
 pub use proxy::Proxy;
-pub use python::python_packages;
+pub use python::{install_python_packages, python_packages};
 pub use reaper::{Folder, Program, reaped_command};
 pub use service::{Service, relay_is_cdc};
 pub use shutdown::ShutdownSignal;

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use tokio::sync::OnceCell;
+use tokio::sync::Mutex;
 
 use crate::find::run;
 use crate::host::cache_folder;
@@ -15,17 +15,19 @@ const PACKAGES: [&str; 4] =
 
 /// The folder with these packages, which other Python programs do not see. The first call installs them.
 pub async fn python_packages() -> anyhow::Result<PathBuf> {
-    static INSTALLED: OnceCell<PathBuf> = OnceCell::const_new();
-    INSTALLED.get_or_try_init(install).await.cloned()
+    install_python_packages(&PACKAGES).await
 }
 
-async fn install() -> anyhow::Result<PathBuf> {
-    let folder = cache_folder()?.join(PACKAGES.join("-"));
+/// Returns a folder with `packages`, for `PYTHONPATH`. It installs them unless an earlier call has.
+pub async fn install_python_packages(packages: &[&str]) -> anyhow::Result<PathBuf> {
+    static ONE_AT_A_TIME: Mutex<()> = Mutex::const_new(());
+    let _guard = ONE_AT_A_TIME.lock().await;
+    let folder = cache_folder()?.join(packages.join("-"));
     let complete = folder.join("complete");
     if !complete.exists() {
         let mut pip = Command::new("python3");
         pip.args("-m pip install --quiet --disable-pip-version-check --upgrade --target".split(' '));
-        pip.arg(&folder).args(PACKAGES);
+        pip.arg(&folder).args(packages);
         run(pip).await?;
         std::fs::write(complete, "")?;
     }

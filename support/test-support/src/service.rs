@@ -47,6 +47,10 @@ impl Service {
         let name = program.file_name().context("a program has a name")?.to_string_lossy().into_owned();
         let mut settings: Vec<(String, String)> =
             settings.iter().map(|(variable, value)| (variable.to_string(), value.to_string())).collect();
+        // dev: the pair
+        // First, because the last setting of a name counts. It also keeps a real gateway in the environment from tests.
+        settings.insert(0, ("PAYMENT_GATEWAY_URL".to_owned(), "sandbox".to_owned()));
+        // dev: end
         choose_relay(&mut settings);
         let http = address(&mut settings, "HTTP_ADDR");
         let admin = address(&mut settings, "ADMIN_ADDR");

@@ -63,3 +63,14 @@ async fn publish_event(
     let sent = jetstream.publish_with_headers(subject, headers, payload.to_string().into()).await.unwrap();
     sent.await.unwrap();
 }
+
+/// Makes each attempt to charge this amount fail before the gateway is called, as a bug in a release would.
+pub async fn refuse_charges_of(pair: &Pair, amount: i64) {
+    let constraint = format!("ALTER TABLE charge_intents ADD CONSTRAINT refused CHECK (amount <> {amount})");
+    sqlx::query(sqlx::AssertSqlSafe(constraint)).execute(&pair.payments_db).await.unwrap();
+}
+
+/// Undoes [`refuse_charges_of`].
+pub async fn allow_charges(pair: &Pair) {
+    sqlx::query("ALTER TABLE charge_intents DROP CONSTRAINT refused").execute(&pair.payments_db).await.unwrap();
+}

@@ -1,0 +1,168 @@
+//! The HTTP client that the providers share: credentials, timeouts, size limits, and failures that need no provider to
+//! interpret them.
+
+use std::time::{Duration, SystemTime};
+
+use reqwest::header::{HeaderMap, RETRY_AFTER};
+use reqwest::{Method, RequestBuilder, StatusCode, Url};
+use serde::de::DeserializeOwned;
+use service_kit::StartError;
+use service_kit::config::secret;
+
+use super::{GatewayConfig, GatewayError, URL_SETTING};
+
+pub const API_KEY_SETTING: &str = "GATEWAY_API_KEY";
+
+const MAX_RESPONSE_BYTES: usize = 256 * 1024;
+
+/// The limits of one page of a list.
+const MAX_PAGE_BYTES: usize = 64 * 1024 * 1024;
+const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
+
+pub struct Client {
+    http: reqwest::Client,
+    url: String,
+    api_key: Option<String>,
+}
+
+impl Client {
+    pub fn new(config: &GatewayConfig) -> Result<Self, StartError> {
+        // The TLS of database and broker uses the same provider. A second call changes nothing.
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        let http = reqwest::Client::builder()
+            .timeout(config.timeout)
+            .redirect(reqwest::redirect::Policy::none())
+            .build()
+            .map_err(|error| StartError::setting(URL_SETTING, error))?;
+        let client = Self { http, url: config.url.clone(), api_key: config.api_key.clone() };
+        client.base_url()?;
+        client.api_key()?;
+        Ok(client)
+    }
+
+    /// Read for each request, because the credentials in it may rotate. Of `stripe+https`, only `https` remains.
+    pub fn base_url(&self) -> Result<Url, StartError> {
+        let url = secret(URL_SETTING, &self.url)?;
+        let scheme = url.split(':').next().unwrap_or_default();
+        let start = scheme.find('+').map_or(0, |plus| plus + 1);
+        Url::parse(&url[start..]).map_err(|error| StartError::setting(URL_SETTING, error))
+    }
+
+    pub fn api_key(&self) -> Result<Option<String>, StartError> {
+        optional_secret(API_KEY_SETTING, self.api_key.as_deref())
+    }
+
+    /// Builds a request for the path with these segments.
+    pub fn request(
+        &self,
+        method: Method,
+        path: &[&str],
+        query: &[(&str, &str)],
+    ) -> Result<RequestBuilder, GatewayError> {
+        let not_sent = |error: StartError| GatewayError::Unavailable { reason: error.to_string(), retry_after: None };
+        let mut url = self.base_url().map_err(not_sent)?;
+        if let Ok(mut segments) = url.path_segments_mut() {
+            segments.pop_if_empty().extend(path);
+        }
+        if !query.is_empty() {
+            url.query_pairs_mut().extend_pairs(query);
+        }
+        let request = self.http.request(method, url);
+        Ok(match self.api_key().map_err(not_sent)? {
+            Some(key) => request.bearer_auth(key),
+            None => request,
+        })
+    }
+}
+
+/// An empty secret counts as none.
+pub fn optional_secret(setting: &str, value: Option<&str>) -> Result<Option<String>, StartError> {
+    let secret = value.map(|value| secret(setting, value)).transpose()?;
+    Ok(secret.filter(|secret| !secret.is_empty()))
+}
+
+pub struct Response {
+    pub status: StatusCode,
+    pub body: Vec<u8>,
+}
+
+impl Response {
+    /// Parses the body of a success. Any other response leaves the outcome in doubt.
+    pub fn json<T: DeserializeOwned>(&self) -> Result<T, GatewayError> {
+        if !self.status.is_success() {
+            return Err(GatewayError::in_doubt(self.status));
+        }
+        // serde's own message quotes the body, which may repeat the payment method.
+        serde_json::from_slice(&self.body).map_err(|error| {
+            GatewayError::in_doubt(format!("invalid response at line {}, column {}", error.line(), error.column()))
+        })
+    }
+}
+
+/// Sends a request, and reads the whole response.
+pub async fn send(request: RequestBuilder) -> Result<Response, GatewayError> {
+    send_up_to(request, MAX_RESPONSE_BYTES).await
+}
+
+/// As [`send`], for a page of a list.
+pub async fn fetch_page(request: RequestBuilder) -> Result<Response, GatewayError> {
+    send_up_to(request.timeout(PAGE_TIMEOUT), MAX_PAGE_BYTES).await
+}
+
+async fn send_up_to(request: RequestBuilder, max_bytes: usize) -> Result<Response, GatewayError> {
+    let mut response = request.send().await.map_err(|error| transport_error(&error))?;
+    let status = response.status();
+    let retry_after = retry_after(response.headers());
+    if status == StatusCode::TOO_MANY_REQUESTS {
+        return Err(GatewayError::Unavailable { reason: status.to_string(), retry_after });
+    }
+    // A proxy also sends 503 when it has lost the response of the server behind it.
+    if status == StatusCode::SERVICE_UNAVAILABLE {
+        return Err(GatewayError::InDoubt { reason: status.to_string(), retry_after });
+    }
+    let mut body = Vec::new();
+    while let Some(chunk) = response.chunk().await.map_err(|error| transport_error(&error))? {
+        body.extend_from_slice(&chunk);
+        if body.len() > max_bytes {
+            return Err(GatewayError::in_doubt("the response is too large"));
+        }
+    }
+    Ok(Response { status, body })
+}
+
+/// The wait that a response announces, in seconds or as a date (RFC 9110, section 10.2.3).
+fn retry_after(headers: &HeaderMap) -> Option<Duration> {
+    let value = headers.get(RETRY_AFTER)?.to_str().ok()?;
+    match value.parse() {
+        Ok(0) => None,
+        Ok(seconds) => Some(Duration::from_secs(seconds)),
+        Err(_) => httpdate::parse_http_date(value).ok()?.duration_since(SystemTime::now()).ok(),
+    }
+}
+
+/// Leaves out the URL, because it may hold a secret.
+fn transport_error(error: &reqwest::Error) -> GatewayError {
+    if error.is_connect() {
+        return GatewayError::Unavailable { reason: "no connection".to_owned(), retry_after: None };
+    }
+    GatewayError::in_doubt(if error.is_timeout() { "timeout" } else { "the connection broke" })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retry_after_is_a_number_of_seconds_or_a_date_in_the_future() {
+        let seconds = |value: &str| {
+            let headers = HeaderMap::from_iter([(RETRY_AFTER, value.parse().unwrap())]);
+            retry_after(&headers).map(|delay| delay.as_secs())
+        };
+        assert_eq!(seconds("7"), Some(7));
+        let in_an_hour = httpdate::fmt_http_date(SystemTime::now() + Duration::from_hours(1));
+        assert!(matches!(seconds(&in_an_hour), Some(3_500..=3_600)));
+        for value in ["0", "-1", "soon", "Sun, 06 Nov 1994 08:49:37 GMT"] {
+            assert_eq!(seconds(value), None, "{value}");
+        }
+    }
+}

@@ -1,0 +1,59 @@
+//! Gives each call to any provider a span and a count.
+
+use async_trait::async_trait;
+use axum::http::HeaderMap;
+use outbox_core::TRACE;
+use tracing::Instrument;
+use uuid::Uuid;
+
+use super::{Charge, ChargeRequest, ChargeStatus, Gateway, GatewayError, ListedCharge, RefundRequest, WebhookError};
+use crate::metrics::GATEWAY_CALLS;
+
+pub struct Instrumented(pub Box<dyn Gateway>);
+
+#[async_trait]
+impl Gateway for Instrumented {
+    async fn charge(&self, request: &ChargeRequest) -> Result<Charge, GatewayError> {
+        observe("charge", self.0.charge(request), |charge| match charge.status {
+            ChargeStatus::Declined(_) => "declined",
+            _ => "done",
+        })
+        .await
+    }
+
+    async fn look_up(&self, payment_id: Uuid, charge_id: Option<&str>) -> Result<Vec<Charge>, GatewayError> {
+        observe("look_up", self.0.look_up(payment_id, charge_id), |_| "done").await
+    }
+
+    async fn refund(&self, request: &RefundRequest) -> Result<ChargeStatus, GatewayError> {
+        observe("refund", self.0.refund(request), |status| match status {
+            ChargeStatus::RefundFailed(_) => "rejected",
+            _ => "done",
+        })
+        .await
+    }
+
+    async fn list(&self) -> Result<Option<Vec<ListedCharge>>, GatewayError> {
+        self.0.list().await
+    }
+
+    fn verify_webhook(&self, headers: &HeaderMap, body: &[u8]) -> Result<Option<Uuid>, WebhookError> {
+        self.0.verify_webhook(headers, body)
+    }
+}
+
+async fn observe<T>(
+    call: &'static str,
+    request: impl Future<Output = Result<T, GatewayError>>,
+    outcome: impl Fn(&T) -> &'static str,
+) -> Result<T, GatewayError> {
+    let span = tracing::trace_span!(target: TRACE, "gateway", otel.name = call, otel.kind = "client");
+    let response = request.instrument(span).await;
+    let outcome = match &response {
+        Ok(response) => outcome(response),
+        Err(GatewayError::Rejected(_)) => "rejected",
+        Err(_) => "transient",
+    };
+    metrics::counter!(GATEWAY_CALLS, "call" => call, "outcome" => outcome).increment(1);
+    response
+}

@@ -1,0 +1,94 @@
+//! A provider for development, which moves no money. The amount chooses the outcome.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use async_trait::async_trait;
+use hashlink::LruCache;
+use uuid::Uuid;
+
+use super::{Charge, ChargeRequest, ChargeStatus, Gateway, GatewayError, RefundRequest};
+
+/// Amounts that end in these digits are declined.
+const DECLINED_ENDING: i64 = 13;
+
+/// This amount is pending for [`PENDING_TIME`], and then captured.
+const PENDING_AMOUNT: i64 = 1414;
+const PENDING_TIME: Duration = Duration::from_secs(3);
+
+const ID_PREFIX: &str = "sandbox-";
+
+/// The sandbox remembers this many charges. An older one, or one of another process, counts as captured.
+const CAPACITY: usize = 10_000;
+
+pub struct Sandbox {
+    charges: Mutex<LruCache<Uuid, Entry>>,
+}
+
+struct Entry {
+    status: ChargeStatus,
+    created_at: Instant,
+}
+
+#[async_trait]
+impl Gateway for Sandbox {
+    async fn charge(&self, request: &ChargeRequest) -> Result<Charge, GatewayError> {
+        if let Some(charge) = self.find(request.payment_id).filter(|charge| charge.status.may_hold_money()) {
+            return Ok(charge);
+        }
+        let status = match request.amount {
+            PENDING_AMOUNT => ChargeStatus::Pending,
+            amount if amount % 100 == DECLINED_ENDING => ChargeStatus::Declined("insufficient_funds".to_owned()),
+            _ => ChargeStatus::Captured,
+        };
+        self.store(request.payment_id, &status);
+        Ok(Charge { id: id_of(request.payment_id), status })
+    }
+
+    async fn look_up(&self, payment_id: Uuid, charge_id: Option<&str>) -> Result<Vec<Charge>, GatewayError> {
+        let id = id_of(payment_id);
+        let forgotten = (charge_id == Some(&id)).then_some(Charge { id, status: ChargeStatus::Captured });
+        Ok(self.find(payment_id).or(forgotten).into_iter().collect())
+    }
+
+    async fn refund(&self, request: &RefundRequest) -> Result<ChargeStatus, GatewayError> {
+        // Otherwise the order would be refunded while a real provider keeps its money.
+        if request.charge_id != id_of(request.payment_id) {
+            return Err(GatewayError::Rejected("the sandbox did not make this charge".to_owned()));
+        }
+        let status = match self.find(request.payment_id).map(|charge| charge.status) {
+            Some(ChargeStatus::Pending) => ChargeStatus::Declined("cancelled".to_owned()),
+            Some(declined @ ChargeStatus::Declined(_)) => declined,
+            _ => ChargeStatus::Refunded,
+        };
+        self.store(request.payment_id, &status);
+        Ok(status)
+    }
+}
+
+impl Sandbox {
+    pub fn new() -> Self {
+        Self { charges: Mutex::new(LruCache::new(CAPACITY)) }
+    }
+
+    fn find(&self, payment_id: Uuid) -> Option<Charge> {
+        let mut charges = self.charges();
+        let entry = charges.get_mut(&payment_id)?;
+        if entry.status == ChargeStatus::Pending && entry.created_at.elapsed() >= PENDING_TIME {
+            entry.status = ChargeStatus::Captured;
+        }
+        Some(Charge { id: id_of(payment_id), status: entry.status.clone() })
+    }
+
+    fn store(&self, payment_id: Uuid, status: &ChargeStatus) {
+        self.charges().insert(payment_id, Entry { status: status.clone(), created_at: Instant::now() });
+    }
+
+    fn charges(&self) -> MutexGuard<'_, LruCache<Uuid, Entry>> {
+        self.charges.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn id_of(payment_id: Uuid) -> String {
+    format!("{ID_PREFIX}{payment_id}")
+}
