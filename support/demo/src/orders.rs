@@ -5,6 +5,7 @@ use std::time::Instant;
 use e2e_tests::Api;
 use uuid::Uuid;
 
+use crate::stack::PENDING_AMOUNT;
 use crate::tracker::{Tracker, print_steps, short};
 use test_support::terminal::{BOLD, DIM, GREEN, PLAIN, RED, print_error, print_line};
 
@@ -17,7 +18,7 @@ struct Plan {
     once_cancelled: Option<&'static str>,
 }
 
-const PLANS: [Plan; 5] = [
+const PLANS: [Plan; 6] = [
     Plan { what: "to be paid", amount: 12_500, currency: "EUR", becomes: "paid", once_cancelled: None },
     Plan { what: "in another currency", amount: 999, currency: "USD", becomes: "paid", once_cancelled: None },
     Plan {
@@ -33,6 +34,13 @@ const PLANS: [Plan; 5] = [
         currency: "EUR",
         becomes: "paid",
         once_cancelled: Some("refunded"),
+    },
+    Plan {
+        what: "pending at the gateway",
+        amount: PENDING_AMOUNT,
+        currency: "EUR",
+        becomes: "paid",
+        once_cancelled: None,
     },
     Plan { what: "a large one", amount: 129_900_000, currency: "GBP", becomes: "paid", once_cancelled: None },
 ];

@@ -8,6 +8,9 @@ use test_support::{Nats, Postgres, Proxy, build};
 
 use test_support::terminal::step;
 
+/// The gateway keeps a charge of this amount pending for a few seconds.
+pub const PENDING_AMOUNT: i64 = 1_414;
+
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -51,7 +54,7 @@ impl Stack {
 }
 
 async fn start_services(postgres: Postgres, nats: Nats) -> anyhow::Result<Stack> {
-    let gateway = MockGateway::start(decline_what_ends_in_13).await;
+    let gateway = MockGateway::start(reply_as_the_sandbox).await;
     let (orders_url, to_orders) = Proxy::of(&postgres.ensure_database("orders").await?).await?;
     let (payments_url, to_payments) = Proxy::of(&postgres.ensure_database("payments").await?).await?;
     let mut moved = vec![];
@@ -97,7 +100,12 @@ async fn start_services(postgres: Postgres, nats: Nats) -> anyhow::Result<Stack>
     })
 }
 
-/// As the services' own sandbox does.
-fn decline_what_ends_in_13(call: &Call) -> Reply {
-    if !call.is_refund() && call.amount() % 100 == 13 { Reply::Declined("insufficient_funds") } else { Reply::Done }
+/// The demo stalls its gateway and reads its ledger, which the built-in sandbox does not allow.
+fn reply_as_the_sandbox(call: &Call) -> Reply {
+    match call.amount() {
+        _ if call.is_refund() => Reply::Done,
+        PENDING_AMOUNT => Reply::Pending(Duration::from_secs(3)),
+        amount if amount % 100 == 13 => Reply::Declined("insufficient_funds"),
+        _ => Reply::Done,
+    }
 }

@@ -7,6 +7,8 @@ use e2e_tests::{Clients, Service};
 use serde::Deserialize;
 use uuid::Uuid;
 
+use crate::stack::PENDING_AMOUNT;
+
 use super::faults::lock;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
@@ -15,6 +17,7 @@ pub enum OrderAction {
     One,
     Hundred,
     Declined,
+    Pending,
     Cancel,
 }
 
@@ -56,6 +59,7 @@ impl Shop {
             OrderAction::One => self.order(fastrand::i64(10..1_000) * 100),
             // The sandbox declines amounts that end in 13.
             OrderAction::Declined => self.order(fastrand::i64(10..1_000) * 100 + 13),
+            OrderAction::Pending => self.order(PENDING_AMOUNT),
             OrderAction::Hundred => (0..100).for_each(|_| self.order(fastrand::i64(10..1_000) * 100)),
             OrderAction::Cancel => self.cancel(),
         }

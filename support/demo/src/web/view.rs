@@ -64,6 +64,7 @@ fn buttons(newest: Option<Newest>) -> Markup {
             button.first name="order" value="one" { "Place an order" }
             button name="order" value="hundred" { "A hundred orders" }
             button name="order" value="declined" { "One that the gateway declines" }
+            button name="order" value="pending" { "One that stays pending" }
             button name="order" value="cancel" disabled[!can_cancel] { "Cancel the newest" }
         }
     }
