@@ -74,3 +74,13 @@ BEGIN
     END IF;
     RETURN coalesce(seen_at, now());
 END $$;
+
+-- A restore can bring back an abandoned intent whose event was retried later, and has paid its order. Compensation must
+-- not refund that charge. The reconciler has copied the payment's event from the stream back into the outbox.
+CREATE FUNCTION capture_is_published(payment_id uuid) RETURNS boolean LANGUAGE sql STABLE AS $$
+    SELECT EXISTS (
+        SELECT FROM outbox_events
+        WHERE aggregate_type = 'payment' AND aggregate_id = payment_id::text AND aggregate_sequence = 1
+          AND event_type = 'PaymentCaptured'
+    )
+$$;

@@ -10,7 +10,7 @@
 use outbox_core::{ExternalHandler, HandlerError, Received, Transaction};
 
 use crate::charge_intent::{self, ChargeIntents, Intent, NewIntent};
-use crate::gateway::{Charge, ChargeRequest, ChargeStatus, GatewayError};
+use crate::gateway::{Charge, ChargeRequest, ChargeStatus, GatewayError, Known};
 use crate::orders::OrderCreated;
 use crate::payment::Payment;
 use crate::settlement::Settlement;
@@ -50,7 +50,7 @@ impl ExternalHandler<OrderCreated> for ChargeHandler {
             currency: event.data.total.currency.clone(),
             charge_id: intent.charge_id.clone(),
         };
-        let existing = if intent.is_repeat { self.look_up(&intent).await? } else { None };
+        let existing = if intent.is_repeat { self.look_up(&intent, event).await? } else { None };
         let mut response = match existing {
             Some(charge) => Ok(charge),
             None => self.settlement.gateway.charge(&request).await,
@@ -124,12 +124,18 @@ const ABANDONED: &str = "the charge was abandoned meanwhile, and its money is re
 
 impl ChargeHandler {
     pub fn new(settlement: Settlement) -> Self {
-        Self { intents: ChargeIntents::new(settlement.db.clone()), settlement }
+        Self { intents: ChargeIntents::new(settlement.db.clone(), settlement.retention), settlement }
     }
 
     /// Returns the charge that an earlier call has made.
-    async fn look_up(&self, intent: &Intent) -> Result<Option<Charge>, HandlerError> {
-        let look_up = self.settlement.gateway.look_up(intent.payment_id, intent.charge_id.as_deref());
+    async fn look_up(&self, intent: &Intent, event: &Received<OrderCreated>) -> Result<Option<Charge>, HandlerError> {
+        let is_on_record = event.envelope.appended_at().is_some_and(|time| time > intent.complete_since);
+        let known = match &intent.charge_id {
+            Some(id) => Known::Id(id),
+            None if is_on_record => Known::Unconfirmed,
+            None => Known::Nothing,
+        };
+        let look_up = self.settlement.gateway.look_up(intent.payment_id, known);
         let mut charges = look_up.await.map_err(GatewayError::retry)?;
         charges.retain(|charge| !intent.closed_charges.contains(&charge.id));
         Ok(Charge::furthest(charges))

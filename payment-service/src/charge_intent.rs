@@ -46,6 +46,9 @@ pub struct Intent {
     pub is_repeat: bool,
     pub charge_id: Option<String>,
     pub closed_charges: Vec<String>,
+    /// The database has a record of every call for an event that is younger than this. The record of an older one may
+    /// be lost to a restore, or deleted by retention.
+    pub complete_since: OffsetDateTime,
 }
 
 impl Intent {
@@ -60,22 +63,23 @@ impl Intent {
 
 pub struct ChargeIntents {
     db: PgPool,
+    retention: Duration,
     /// Concurrent intents share a commit, which would otherwise cost more than the rest of a payment.
     batcher: Batcher<NewIntent, Option<Intent>>,
 }
 
 impl ChargeIntents {
-    pub fn new(db: PgPool) -> Self {
+    pub fn new(db: PgPool, retention: Duration) -> Self {
         let shared = db.clone();
         let batcher = Batcher::spawn(move |new: Vec<NewIntent>| {
             let db = shared.clone();
             async move {
                 // After an error, `record` repeats the statement for each intent and reports it.
-                let mut intents = with_db_timeout(upsert(&db, &new)).await.unwrap_or_default();
+                let mut intents = with_db_timeout(upsert(&db, &new, retention)).await.unwrap_or_default();
                 new.iter().map(|new| intents.remove(&new.payment_id)).collect()
             }
         });
-        Self { db, batcher }
+        Self { db, retention, batcher }
     }
 
     /// Commits the intent. Returns `None` if its payment is stored already.
@@ -83,7 +87,7 @@ impl ChargeIntents {
         if let Some(Some(intent)) = self.batcher.submit(new.clone()).await {
             return Ok(Some(intent));
         }
-        match upsert(&self.db, std::slice::from_ref(&new)).await {
+        match upsert(&self.db, std::slice::from_ref(&new), self.retention).await {
             Ok(mut intents) if !intents.is_empty() => return Ok(intents.remove(&new.payment_id)),
             Err(error) if !violates_one_per_order(&error) => return Err(error.into()),
             // A concurrent duplicate of this very event can violate the constraint too, so the query below decides.
@@ -161,7 +165,7 @@ impl ChargeIntents {
 
 /// Returns the open intents by payment. It leaves out those whose order has a payment, and those that compensation is
 /// refunding. An error records none of them.
-async fn upsert(db: &PgPool, new: &[NewIntent]) -> sqlx::Result<HashMap<Uuid, Intent>> {
+async fn upsert(db: &PgPool, new: &[NewIntent], retention: Duration) -> sqlx::Result<HashMap<Uuid, Intent>> {
     let payment_ids: Vec<Uuid> = new.iter().map(|new| new.payment_id).collect();
     let order_ids: Vec<Uuid> = new.iter().map(|new| new.order_id).collect();
     let amounts: Vec<i64> = new.iter().map(|new| new.total.amount).collect();
@@ -172,17 +176,19 @@ async fn upsert(db: &PgPool, new: &[NewIntent]) -> sqlx::Result<HashMap<Uuid, In
     let intents = sqlx::query_as!(
         Intent,
         r#"
+        WITH records AS (SELECT greatest(epoch_first_seen_at(), now() - make_interval(secs => $8)) AS complete_since)
         INSERT INTO charge_intents AS intent
             (payment_id, order_id, amount, currency, aggregate_id, aggregate_sequence, is_repeat)
         SELECT payment_id, order_id, amount, currency, aggregate_id, aggregate_sequence,
-               coalesce(ordered_at <= (SELECT epoch_first_seen_at()), true)
+               coalesce(ordered_at <= (SELECT complete_since FROM records), true)
         FROM unnest($1::uuid[], $2::uuid[], $3::bigint[], $4::text[], $5::text[], $6::bigint[], $7::timestamptz[])
              AS new (payment_id, order_id, amount, currency, aggregate_id, aggregate_sequence, ordered_at)
         WHERE (SELECT id FROM payments WHERE order_id = new.order_id) IS NULL
         ON CONFLICT (payment_id) DO UPDATE
-        SET is_repeat = true, requested_at = now(), abandoned_at = NULL, closed_at = NULL
-        WHERE intent.abandoned_at IS NULL OR intent.closed_at IS NOT NULL
-        RETURNING payment_id, is_repeat, charge_id, closed_charges
+        SET is_repeat = true, requested_at = now(), abandoned_at = NULL, closed_at = NULL,
+            charge_id = CASE WHEN intent.abandoned_at IS NULL THEN intent.charge_id END
+        WHERE intent.abandoned_at IS NULL OR intent.closed_at IS NOT NULL OR capture_is_published(intent.payment_id)
+        RETURNING payment_id, is_repeat, charge_id, closed_charges, (SELECT complete_since FROM records) AS "complete_since!"
         "#,
         &payment_ids,
         &order_ids,
@@ -191,6 +197,7 @@ async fn upsert(db: &PgPool, new: &[NewIntent]) -> sqlx::Result<HashMap<Uuid, In
         &aggregate_ids,
         &sequences,
         &times as _,
+        retention.as_secs_f64(),
     )
     .fetch_all(db)
     .await?;

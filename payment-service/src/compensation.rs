@@ -3,14 +3,16 @@
 use std::time::Duration;
 
 use futures::stream::{self, StreamExt, TryStreamExt};
-use outbox_core::{AggregateId, Backoff, DomainEvent, Subscription, admin, error_chain, with_db_timeout};
+use outbox_core::{
+    AggregateId, Backoff, DomainEvent, EventContext, Outbox, Subscription, admin, error_chain, with_db_timeout,
+};
 use sqlx::PgPool;
 use time::OffsetDateTime;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use crate::SERVICE;
-use crate::gateway::{Charge, ChargeStatus, GatewayError, RefundRequest};
+use crate::gateway::{Charge, ChargeStatus, GatewayError, Known, RefundRequest};
 use crate::orders::{self, OrderCreated};
 use crate::settlement::{Settlement, refund_key};
 
@@ -19,7 +21,10 @@ const MAX_CONCURRENCY: usize = 16;
 /// Refunds every charge whose event will not take effect.
 ///
 /// Several instances may refund the same charge. They use the same key, and the gateway refunds it once.
-pub struct Compensator(pub Settlement);
+pub struct Compensator {
+    pub settlement: Settlement,
+    pub outbox: Outbox,
+}
 
 /// Where the money of an abandoned intent is.
 enum Progress {
@@ -58,7 +63,7 @@ impl Compensator {
 
     /// Takes one step for each abandoned intent, and returns how many stay open. Idempotent.
     pub async fn run_once(&self) -> sqlx::Result<usize> {
-        let db = &self.0.db;
+        let db = &self.settlement.db;
         let survey = sqlx::query!(
             r#"
             SELECT EXISTS (SELECT FROM charge_intents WHERE closed_at IS NULL) AS "has_intents!",
@@ -77,17 +82,18 @@ impl Compensator {
         Ok(is_closed.iter().filter(|is_closed| !**is_closed).count())
     }
 
-    /// Returns true if the intent is closed.
+    /// Returns true if nothing remains to do.
     async fn compensate(&self, intent: &AbandonedIntent) -> sqlx::Result<bool> {
-        let Settlement { db, gateway, processing_time, .. } = &self.0;
-        let mut charges = match gateway.look_up(intent.payment_id, intent.charge_id.as_deref()).await {
+        let Settlement { gateway, processing_time, .. } = &self.settlement;
+        let mut charges = match gateway
+            .look_up(intent.payment_id, intent.charge_id.as_deref().map_or(Known::Nothing, Known::Id))
+            .await
+        {
             Ok(charges) => charges,
             Err(error) => return self.record(intent, &[], intent.failed(&error)).await,
         };
         charges.retain(|charge| !intent.closed_charges.contains(&charge.id));
-        // While the look-up ran, another instance may have closed the intent, and an operator may have retried the
-        // event. The charge that was found would then pay for an order.
-        if !with_db_timeout(is_unchanged(db, intent)).await? {
+        if !with_db_timeout(may_refund(&self.outbox, intent)).await? {
             return Ok(true);
         }
         let progress = match charges.iter().find(|charge| charge.status.may_hold_money()) {
@@ -106,20 +112,20 @@ impl Compensator {
         let age = intent.age_of(intent.abandoned_at);
         // Not every gateway shows a pending refund on its charge.
         let may_be_pending = intent.is_refund_pending
-            && age < self.0.deadline
+            && age < self.settlement.deadline
             && !matches!(charge.status, ChargeStatus::RefundFailed(_));
         if charge.status == ChargeStatus::RefundPending || may_be_pending {
             return Progress::Waiting { is_refund_pending: true };
         }
         let request = RefundRequest {
-            key: refund_key(&charge.id, age, self.0.processing_time),
+            key: refund_key(&charge.id, age, self.settlement.processing_time),
             payment_id: intent.payment_id,
             order_id: intent.order_id,
             charge_id: charge.id.clone(),
             amount: intent.amount,
             currency: intent.currency.clone(),
         };
-        match self.0.gateway.refund(&request).await {
+        match self.settlement.gateway.refund(&request).await {
             Ok(ChargeStatus::RefundFailed(error)) => Progress::Failed { error, is_refund_pending: false },
             Ok(status) => Progress::Waiting { is_refund_pending: status == ChargeStatus::RefundPending },
             Err(error) => intent.failed(&error),
@@ -129,7 +135,7 @@ impl Compensator {
     /// Returns true if the intent is closed.
     async fn record(&self, intent: &AbandonedIntent, charges: &[Charge], progress: Progress) -> sqlx::Result<bool> {
         let AbandonedIntent { payment_id, order_id, .. } = intent;
-        let db = &self.0.db;
+        let db = &self.settlement.db;
         match progress {
             Progress::Done => {
                 if !charges.is_empty() {
@@ -227,16 +233,22 @@ async fn abandoned(db: &PgPool) -> sqlx::Result<Vec<AbandonedIntent>> {
     .await
 }
 
-async fn is_unchanged(db: &PgPool, intent: &AbandonedIntent) -> sqlx::Result<bool> {
+/// Returns false if the charge that a look-up has found may pay for an order:
+///
+/// - While the look-up ran, another instance has closed the intent, and an operator has retried the event.
+/// - The same happened before a restore. Only the stream knows that, so this passes the outbox's write barrier, which
+///   stays closed until the database is reconciled with it.
+async fn may_refund(outbox: &Outbox, intent: &AbandonedIntent) -> sqlx::Result<bool> {
+    let mut tx = outbox.begin(&EventContext::new("compensation")).await?;
     sqlx::query_scalar!(
         r#"
         SELECT EXISTS (SELECT FROM charge_intents WHERE payment_id = $1 AND abandoned_at = $2 AND closed_at IS NULL)
-            AS "is_unchanged!"
+               AND NOT capture_is_published($1) AS "may_refund!"
         "#,
         intent.payment_id,
         intent.abandoned_at,
     )
-    .fetch_one(db)
+    .fetch_one(&mut *tx)
     .await
 }
 

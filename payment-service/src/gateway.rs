@@ -44,9 +44,9 @@ pub trait Gateway: Send + Sync {
     /// with [`ChargeRequest::charge_id`].
     async fn charge(&self, request: &ChargeRequest) -> Result<Charge, GatewayError>;
 
-    /// Returns the charges of a payment in their current state, and moves no money. If the service knows `charge_id`,
-    /// that charge alone suffices. After a restored backup it knows none.
-    async fn look_up(&self, payment_id: Uuid, charge_id: Option<&str>) -> Result<Vec<Charge>, GatewayError>;
+    /// Returns the charges of a payment in their current state, and moves no money. A provider that can search by
+    /// `payment_id` may ignore `known`.
+    async fn look_up(&self, payment_id: Uuid, known: Known<'_>) -> Result<Vec<Charge>, GatewayError>;
 
     /// Returns all the money of a charge, or cancels the charge if it is pending. Returns its new status.
     ///
@@ -124,6 +124,17 @@ impl fmt::Debug for PaymentMethod {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str("PaymentMethod(..)")
     }
+}
+
+/// What the service knows about the charge that it looks up.
+#[derive(Debug, Clone, Copy)]
+pub enum Known<'a> {
+    /// Its id. That charge alone suffices.
+    Id(&'a str),
+    /// The service has never stored an id, so it has confirmed no [created](ChargeStatus::Created) charge.
+    Unconfirmed,
+    /// Nothing: a restored backup may have lost the id.
+    Nothing,
 }
 
 /// A request to return the whole amount of a charge.

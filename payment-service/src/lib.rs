@@ -57,6 +57,8 @@ pub async fn run(config: Config) -> Result<ExitCode, StartError> {
 
     let is_sandbox = secret("PAYMENT_GATEWAY_URL", &gateway_config.url)? == gateway::SANDBOX;
     let limits = call_limits(&config, is_sandbox);
+    let prefetch = config.service.consumer.config().prefetch;
+    let retention = config.service.consumer.config().retention.inbox;
     let settlement = {
         let gateway = Arc::clone(&gateway);
         move |state: &AppState| Settlement {
@@ -64,9 +66,9 @@ pub async fn run(config: Config) -> Result<ExitCode, StartError> {
             gateway,
             processing_time: config.gateway_processing_time,
             deadline: config.payment_deadline,
+            retention,
         }
     };
-    let consumer = config.service.consumer.config();
     service
         .with_timeouts({
             let settlement = settlement.clone();
@@ -75,13 +77,16 @@ pub async fn run(config: Config) -> Result<ExitCode, StartError> {
         })
         .with_task("refunds", {
             let settlement = settlement.clone();
-            move |state, shutdown| Compensator(settlement(state)).run(config.refund_interval, shutdown)
+            move |state, shutdown| {
+                let compensator = Compensator { settlement: settlement(state), outbox: state.outbox.clone() };
+                compensator.run(config.refund_interval, shutdown)
+            }
         })
         .with_consumer(Subscription::new(orders::stream(), SERVICE), move |state| {
-            warn_about_settings(is_sandbox, config.gateway_concurrency.get(), consumer.prefetch);
+            warn_about_settings(is_sandbox, config.gateway_concurrency.get(), prefetch);
             handlers(settlement(state), &limits)
         })
-        .with_retention(charge_intent::closed_intents(consumer.retention.inbox))
+        .with_retention(charge_intent::closed_intents(retention))
         .with_metrics(metrics::ALL)
         .with_routes(move |state| http::routes(state).merge(webhook::routes(state, gateway)))
         .with_readiness_probe(|state| async move { Ok(store::find(&state.reads, uuid::Uuid::nil()).await.map(drop)?) })

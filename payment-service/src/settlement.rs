@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use sqlx::PgPool;
 use uuid::Uuid;
 
-use crate::gateway::{Charge, ChargeStatus, Gateway, GatewayError, RefundRequest};
+use crate::gateway::{Charge, ChargeStatus, Gateway, GatewayError, Known, RefundRequest};
 use crate::payment::{Payment, Status};
 use crate::{events, publish, restore, store};
 
@@ -35,6 +35,8 @@ pub struct Settlement {
     pub processing_time: Duration,
     /// `PAYMENT_DEADLINE`.
     pub deadline: Duration,
+    /// How long a closed charge intent is kept.
+    pub retention: Duration,
 }
 
 /// What the gateway has said about a payment.
@@ -71,7 +73,8 @@ impl ExternalHandler<CheckPayment> for Settlement {
 impl Settlement {
     /// Looks the charge up, and refunds it if its money must go back.
     pub async fn check(&self, payment: &Payment) -> Result<Report, HandlerError> {
-        let look_up = self.gateway.look_up(payment.id, payment.charge_id.as_deref());
+        let look_up =
+            self.gateway.look_up(payment.id, payment.charge_id.as_deref().map_or(Known::Unconfirmed, Known::Id));
         let mut charges = look_up.await.map_err(GatewayError::retry)?;
         charges.retain(|charge| payment.charge_id.as_ref().is_none_or(|id| *id == charge.id));
         let charge = Charge::furthest(charges);

@@ -21,7 +21,8 @@ async fn inbox() -> (PgPool, TestInbox, OrderCreated) {
     let timeout = Duration::from_secs(30);
     let config = GatewayConfig { url: gateway::SANDBOX.to_owned(), api_key: None, webhook_secret: None, timeout };
     let gateway = gateway::connect(&config).unwrap();
-    let settlement = Settlement { db: db.clone(), gateway, processing_time: timeout, deadline: timeout };
+    let settlement =
+        Settlement { db: db.clone(), gateway, processing_time: timeout, deadline: timeout, retention: timeout };
     let handlers = handlers(settlement, &CallLimits::new(timeout, 1));
     let created = OrderCreated {
         order_id: Uuid::now_v7(),

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use e2e_tests::{MockGateway, Reply};
 use payment_service::gateway::{
-    self, Charge, ChargeRequest, ChargeStatus, Gateway, GatewayConfig, GatewayError, PaymentMethod, RefundRequest,
+    self, Charge, ChargeRequest, ChargeStatus, Gateway, GatewayConfig, GatewayError, Known, PaymentMethod,
+    RefundRequest,
 };
 use uuid::Uuid;
 
@@ -52,7 +53,7 @@ pub fn config(url: &str, api_key: Option<&str>) -> GatewayConfig {
 
 async fn assert_contract(config: &GatewayConfig, inputs: Inputs<'_>) {
     let gateway = &*gateway::connect(config).unwrap();
-    assert_eq!(gateway.look_up(Uuid::now_v7(), None).await, Ok(vec![]), "an unknown payment has no charge");
+    assert_eq!(gateway.look_up(Uuid::now_v7(), Known::Nothing).await, Ok(vec![]), "an unknown payment has no charge");
 
     let (request, captured) = charge(gateway, inputs.captured).await;
     assert_eq!(captured.status, ChargeStatus::Captured);
@@ -81,7 +82,7 @@ async fn assert_contract(config: &GatewayConfig, inputs: Inputs<'_>) {
     assert_eq!(pending.status, ChargeStatus::Pending);
     assert_current(gateway, &request, &pending).await;
     assert!(!refund(gateway, &request, &pending.id).await.unwrap().may_hold_money(), "a refund cancels it");
-    let cancelled = gateway.look_up(request.payment_id, Some(&pending.id)).await.unwrap();
+    let cancelled = gateway.look_up(request.payment_id, Known::Id(&pending.id)).await.unwrap();
     assert!(matches!(&cancelled[..], [charge] if !charge.status.may_hold_money()), "{cancelled:?}");
 }
 
@@ -120,7 +121,7 @@ pub async fn refund(gateway: &dyn Gateway, charge: &ChargeRequest, id: &str) -> 
 
 /// A look-up finds exactly this charge: by its id, and by the payment alone, as after a restore.
 async fn assert_current(gateway: &dyn Gateway, request: &ChargeRequest, charge: &Charge) {
-    for id in [Some(&*charge.id), None] {
-        assert_eq!(gateway.look_up(request.payment_id, id).await, Ok(vec![charge.clone()]), "by {id:?}");
+    for known in [Known::Id(&charge.id), Known::Nothing] {
+        assert_eq!(gateway.look_up(request.payment_id, known).await, Ok(vec![charge.clone()]), "{known:?}");
     }
 }

@@ -342,3 +342,52 @@ async fn no_order_is_paid_with_a_refunded_charge_before_a_restore() {
     assert_eq!(gateway.statuses_of(order), ["refunded"]);
     assert_audits_pass(&pair, &gateway, 2).await;
 }
+
+#[tokio::test]
+async fn compensation_after_a_restore_refunds_no_charge_that_has_paid_an_order() {
+    let (gateway, refuses) = failing_gateway(403, Call::is_refund).await;
+    let pair = pair(&gateway).start().await;
+    paid(&pair).await;
+    refuse_payments_of(&pair, 777).await;
+    let order = pair.place(777, "EUR").await.id;
+    let created = event_of(&pair, order, "OrderCreated").await;
+    await_rows(&pair.payments_db, "SELECT count(last_error) FROM charge_intents", &["1"]).await;
+    sqlx::query("ALTER TABLE payments DROP CONSTRAINT refused").execute(&pair.payments_db).await.unwrap();
+    let postgres = Postgres::shared().await.unwrap();
+    let backup = postgres.save_database(&pair.payments_url).await.unwrap();
+    refuses.store(false, Ordering::Relaxed);
+    let retry = async || Ctl::of_payments(&pair).json(&["dead-letters", "retry", &created.to_string(), "--yes"]).await;
+    retry().await;
+    pair.await_status(order, "paid").await;
+
+    let look_ups = gateway.look_ups().len();
+    postgres.restore_database(&backup).await.unwrap();
+    eventually(WAIT_TIMEOUT, "compensation has seen the second charge twice", async || {
+        if gateway.look_ups().len() >= look_ups + 2 { Ok(()) } else { Err("not yet") }
+    })
+    .await;
+    retry().await;
+    await_rows(&pair.payments_db, "SELECT status FROM payments WHERE amount = 777", &["captured"]).await;
+    assert_eq!(gateway.statuses_of(order), ["refunded", "captured"]);
+    assert_audits_pass(&pair, &gateway, 3).await;
+}
+
+/// The gateway still replays its first response, which says `captured`.
+#[tokio::test]
+async fn a_retry_after_the_retention_of_its_intent_pays_no_order_with_a_refunded_charge() {
+    let gateway = MockGateway::start(|_| Reply::Done).await;
+    let pair = pair(&gateway).payment_setting("INBOX_RETENTION", "1s").start().await;
+    refuse_payments_of(&pair, 777).await;
+    let order = pair.place(777, "EUR").await.id;
+    let created = event_of(&pair, order, "OrderCreated").await;
+    // Retention runs rarely, so the test does its work.
+    eventually(WAIT_TIMEOUT, "the closed intent is deleted", async || {
+        let delete = sqlx::query("DELETE FROM charge_intents WHERE closed_at < now() - interval '1s' RETURNING true");
+        delete.fetch_one(&pair.payments_db).await
+    })
+    .await;
+    sqlx::query("ALTER TABLE payments DROP CONSTRAINT refused").execute(&pair.payments_db).await.unwrap();
+    Ctl::of_payments(&pair).json(&["dead-letters", "retry", &created.to_string(), "--yes"]).await;
+    pair.await_status(order, "declined").await;
+    assert_eq!(gateway.statuses_of(order), ["refunded"]);
+}

@@ -5,7 +5,7 @@ use std::time::SystemTime;
 use axum::http::{StatusCode, Uri};
 use axum::{Json, Router};
 use e2e_tests::{LocalStripe, Pair};
-use payment_service::gateway::{self, Charge, ChargeStatus, Gateway, GatewayError};
+use payment_service::gateway::{self, Charge, ChargeStatus, Gateway, GatewayError, Known};
 use ring::hmac;
 use serde_json::{Value, json};
 use test_support::{Postgres, await_rows, eventually, http_client};
@@ -246,6 +246,8 @@ async fn only_the_customers_input_declines_an_order() {
     };
     let too_small = json!({"type": "invalid_request_error", "code": "amount_too_small", "param": "amount"});
     assert_eq!(create(400, too_small).await, GatewayError::Rejected("amount_too_small".to_owned()));
+    let used = json!({"type": "invalid_request_error", "message": "This PaymentMethod was previously used without …"});
+    assert_eq!(create(400, used).await, GatewayError::Rejected("payment_method_already_used".to_owned()));
     for (status, error) in [
         (401, json!({"type": "invalid_request_error", "message": "Invalid API Key provided: sk_test_***pted"})),
         (400, json!({"type": "invalid_request_error", "code": "testmode_charges_only"})),
@@ -297,7 +299,7 @@ async fn an_intent_that_the_search_lacks_is_found_in_the_list() {
                 _ => (500, json!({})),
             }
         });
-        let found = stripe.await.look_up(payment_id, None).await;
+        let found = stripe.await.look_up(payment_id, Known::Nothing).await;
         assert_eq!(found, Ok(vec![Charge { id: "pi_wanted".to_owned(), status: ChargeStatus::Captured }]));
     }
 }

@@ -8,7 +8,9 @@ use service_kit::StartError;
 use uuid::Uuid;
 
 use super::client::{Client, Response, fetch_page, send};
-use super::{Charge, ChargeRequest, ChargeStatus, Gateway, GatewayConfig, GatewayError, ListedCharge, RefundRequest};
+use super::{
+    Charge, ChargeRequest, ChargeStatus, Gateway, GatewayConfig, GatewayError, Known, ListedCharge, RefundRequest,
+};
 
 /// A reason is stored, logged and published, so it must stay small.
 const MAX_REASON_CHARS: usize = 200;
@@ -32,20 +34,19 @@ impl Gateway for HttpGateway {
             body["payment_method"] = token.into();
         }
         let response = self.post("charges", request.key, &body).await?;
-        if let Some(reason) = rejection(&response) {
-            return Err(GatewayError::Rejected(sanitize(&reason, token)));
-        }
-        response.json::<ChargeBody>()?.into_charge(token)
+        let clean = |reason: &str| Some(redact(reason, token));
+        check_rejection(&response, clean)?;
+        response.json::<ChargeBody>()?.into_charge(clean)
     }
 
-    async fn look_up(&self, payment_id: Uuid, _charge_id: Option<&str>) -> Result<Vec<Charge>, GatewayError> {
+    async fn look_up(&self, payment_id: Uuid, _: Known<'_>) -> Result<Vec<Charge>, GatewayError> {
         let request = self.client.request(Method::GET, &["charges"], &[("payment_id", &payment_id.to_string())])?;
         let page: Page = send(request).await?.json()?;
         // Such a gateway has sent the first page of its list, and the charge may be on a later one.
         if page.charges.iter().any(|entry| entry.payment_id != payment_id) {
             return Err(GatewayError::in_doubt("GET /charges ignores its parameter payment_id"));
         }
-        page.charges.into_iter().map(|entry| entry.charge.into_charge(None)).collect()
+        page.charges.into_iter().map(|entry| entry.charge.into_charge(only_code)).collect()
     }
 
     async fn refund(&self, request: &RefundRequest) -> Result<ChargeStatus, GatewayError> {
@@ -57,14 +58,12 @@ impl Gateway for HttpGateway {
             "currency": request.currency,
         });
         let response = self.post("refunds", request.key, &body).await?;
-        if let Some(reason) = rejection(&response) {
-            return Err(GatewayError::Rejected(sanitize(&reason, None)));
-        }
+        check_rejection(&response, only_code)?;
         Ok(match response.json()? {
             RefundBody::Refunded {} => ChargeStatus::Refunded,
             RefundBody::Pending {} => ChargeStatus::RefundPending,
             RefundBody::Failed { reason } => {
-                ChargeStatus::RefundFailed(sanitize(reason.as_deref().unwrap_or("failed"), None))
+                ChargeStatus::RefundFailed(reason.as_deref().and_then(only_code).unwrap_or("failed".to_owned()))
             }
         })
     }
@@ -83,7 +82,7 @@ impl Gateway for HttpGateway {
             let page: Page = response.json()?;
             for Entry { charge, payment_id, order_id, amount, currency } in page.charges {
                 charges.push(ListedCharge {
-                    charge: charge.into_charge(None)?,
+                    charge: charge.into_charge(only_code)?,
                     payment_id,
                     order_id,
                     amount,
@@ -110,22 +109,22 @@ impl HttpGateway {
     }
 }
 
-/// Returns the reason if the gateway refuses the request itself. A 401 or a 404 is a fault of our settings, and must not
+/// Fails if the gateway refuses the request itself. A 401 or a 404 is a fault of our settings, and must not
 /// decline an order.
-fn rejection(response: &Response) -> Option<String> {
+fn check_rejection(response: &Response, clean: impl Fn(&str) -> Option<String>) -> Result<(), GatewayError> {
     use StatusCode as Code;
     if !matches!(response.status, Code::BAD_REQUEST | Code::PAYMENT_REQUIRED | Code::UNPROCESSABLE_ENTITY) {
-        return None;
+        return Ok(());
     }
     // An adapter may pass its provider's error on, so the usual places of a reason are accepted too.
     let body: Value = serde_json::from_slice(&response.body).unwrap_or_default();
     let places = ["/reason", "/error/code", "/error/message", "/error", "/code", "/message"];
-    let reason = places.iter().find_map(|place| body.pointer(place)?.as_str());
-    Some(reason.map_or_else(|| response.status.to_string(), str::to_owned))
+    let reason = places.iter().find_map(|place| clean(body.pointer(place)?.as_str()?));
+    Err(GatewayError::Rejected(reason.unwrap_or_else(|| response.status.to_string())))
 }
 
 /// Providers quote the payment method in their messages, and PostgreSQL cannot store NUL.
-fn sanitize(reason: &str, token: Option<&str>) -> String {
+fn redact(reason: &str, token: Option<&str>) -> String {
     let reason = match token {
         Some(token) => reason.replace(token, "…"),
         None => reason.to_owned(),
@@ -133,11 +132,19 @@ fn sanitize(reason: &str, token: Option<&str>) -> String {
     reason.replace('\0', "\u{fffd}").chars().take(MAX_REASON_CHARS).collect()
 }
 
+/// For responses to requests without the payment method, which therefore cannot be redacted. Only a code such as
+/// `card_expired` passes.
+fn only_code(reason: &str) -> Option<String> {
+    let is_code = reason.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');
+    (is_code && (1..=MAX_REASON_CHARS).contains(&reason.len())).then(|| reason.to_owned())
+}
+
 #[derive(Deserialize)]
 struct ChargeBody {
     id: String,
     status: Status,
     reason: Option<String>,
+    refund_pending: Option<bool>,
 }
 
 #[derive(Deserialize)]
@@ -150,15 +157,18 @@ enum Status {
 }
 
 impl ChargeBody {
-    fn into_charge(self, token: Option<&str>) -> Result<Charge, GatewayError> {
+    fn into_charge(self, clean: impl Fn(&str) -> Option<String>) -> Result<Charge, GatewayError> {
         // A reason may be altered, but an id must stay exact.
         if self.id.contains('\0') {
             return Err(GatewayError::in_doubt("invalid response: a NUL in the id of the charge"));
         }
         let status = match self.status {
             Status::Pending => ChargeStatus::Pending,
+            Status::Captured if self.refund_pending == Some(true) => ChargeStatus::RefundPending,
             Status::Captured => ChargeStatus::Captured,
-            Status::Declined => ChargeStatus::Declined(sanitize(self.reason.as_deref().unwrap_or("declined"), token)),
+            Status::Declined => {
+                ChargeStatus::Declined(self.reason.as_deref().and_then(clean).unwrap_or("declined".to_owned()))
+            }
             Status::Refunded => ChargeStatus::Refunded,
         };
         Ok(Charge { id: self.id, status })
@@ -187,4 +197,27 @@ struct Entry {
     order_id: Uuid,
     amount: i64,
     currency: String,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn looked_up(body: Value) -> ChargeStatus {
+        ChargeBody::deserialize(body).unwrap().into_charge(only_code).unwrap().status
+    }
+
+    #[test]
+    fn a_look_up_passes_on_no_text_that_could_quote_the_payment_method() {
+        for (reason, expected) in [("card_expired", "card_expired"), ("card tok_secret is closed", "declined")] {
+            let status = looked_up(json!({"id": "ch", "status": "declined", "reason": reason}));
+            assert_eq!(status, ChargeStatus::Declined(expected.to_owned()));
+        }
+    }
+
+    #[test]
+    fn a_look_up_can_show_a_pending_refund() {
+        let status = looked_up(json!({"id": "ch", "status": "captured", "refund_pending": true}));
+        assert_eq!(status, ChargeStatus::RefundPending);
+    }
 }

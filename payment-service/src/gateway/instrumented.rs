@@ -6,7 +6,9 @@ use outbox_core::TRACE;
 use tracing::Instrument;
 use uuid::Uuid;
 
-use super::{Charge, ChargeRequest, ChargeStatus, Gateway, GatewayError, ListedCharge, RefundRequest, WebhookError};
+use super::{
+    Charge, ChargeRequest, ChargeStatus, Gateway, GatewayError, Known, ListedCharge, RefundRequest, WebhookError,
+};
 use crate::metrics::GATEWAY_CALLS;
 
 pub struct Instrumented(pub Box<dyn Gateway>);
@@ -21,8 +23,8 @@ impl Gateway for Instrumented {
         .await
     }
 
-    async fn look_up(&self, payment_id: Uuid, charge_id: Option<&str>) -> Result<Vec<Charge>, GatewayError> {
-        observe("look_up", self.0.look_up(payment_id, charge_id), |_| "done").await
+    async fn look_up(&self, payment_id: Uuid, known: Known<'_>) -> Result<Vec<Charge>, GatewayError> {
+        observe("look_up", self.0.look_up(payment_id, known), |_| "done").await
     }
 
     async fn refund(&self, request: &RefundRequest) -> Result<ChargeStatus, GatewayError> {

@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use hashlink::LruCache;
 use uuid::Uuid;
 
-use super::{Charge, ChargeRequest, ChargeStatus, Gateway, GatewayError, RefundRequest};
+use super::{Charge, ChargeRequest, ChargeStatus, Gateway, GatewayError, Known, RefundRequest};
 
 /// Amounts that end in these digits are declined.
 const DECLINED_ENDING: i64 = 13;
@@ -45,9 +45,10 @@ impl Gateway for Sandbox {
         Ok(Charge { id: id_of(request.payment_id), status })
     }
 
-    async fn look_up(&self, payment_id: Uuid, charge_id: Option<&str>) -> Result<Vec<Charge>, GatewayError> {
+    async fn look_up(&self, payment_id: Uuid, known: Known<'_>) -> Result<Vec<Charge>, GatewayError> {
         let id = id_of(payment_id);
-        let forgotten = (charge_id == Some(&id)).then_some(Charge { id, status: ChargeStatus::Captured });
+        let forgotten =
+            matches!(known, Known::Id(known) if known == id).then_some(Charge { id, status: ChargeStatus::Captured });
         Ok(self.find(payment_id).or(forgotten).into_iter().collect())
     }
 

@@ -20,7 +20,7 @@ use uuid::Uuid;
 
 use super::client::{API_KEY_SETTING, Client, Response, fetch_page, optional_secret, send};
 use super::{
-    Charge, ChargeRequest, ChargeStatus, Gateway, GatewayConfig, GatewayError, ListedCharge, RefundRequest,
+    Charge, ChargeRequest, ChargeStatus, Gateway, GatewayConfig, GatewayError, Known, ListedCharge, RefundRequest,
     URL_SETTING, WebhookError,
 };
 
@@ -57,10 +57,12 @@ impl Gateway for Stripe {
         intent.to_charge()
     }
 
-    async fn look_up(&self, payment_id: Uuid, charge_id: Option<&str>) -> Result<Vec<Charge>, GatewayError> {
-        let ids = match charge_id {
-            Some(id) => vec![id.to_owned()],
-            None => self.find_ids(payment_id).await?,
+    async fn look_up(&self, payment_id: Uuid, known: Known<'_>) -> Result<Vec<Charge>, GatewayError> {
+        let ids = match known {
+            Known::Id(id) => vec![id.to_owned()],
+            // There may be an intent, but it will never move money. Finding it would take many requests.
+            Known::Unconfirmed => Vec::new(),
+            Known::Nothing => self.find_ids(payment_id).await?,
         };
         let mut charges = Vec::new();
         for id in ids {
@@ -346,7 +348,7 @@ struct Refund {
     failure_reason: Option<String>,
 }
 
-/// <https://docs.stripe.com/api/errors>. Its message is left out, because it can quote the payment method or the key.
+/// <https://docs.stripe.com/api/errors>. Its message is never passed on, because it can quote the payment method or the key.
 #[derive(Deserialize)]
 struct ApiError {
     #[serde(rename = "type")]
@@ -354,6 +356,7 @@ struct ApiError {
     code: Option<String>,
     decline_code: Option<String>,
     param: Option<String>,
+    message: Option<String>,
 }
 
 impl ApiError {
@@ -374,9 +377,18 @@ impl ApiError {
         self.kind.as_deref() == Some("card_error")
             || matches!(self.param.as_deref(), Some("amount" | "currency" | "payment_method"))
             || matches!(self.code.as_deref(), Some("amount_too_small" | "amount_too_large"))
+            || self.is_used_payment_method()
+    }
+
+    /// A payment method without a Stripe customer pays only once. That error has no code, and names no parameter.
+    fn is_used_payment_method(&self) -> bool {
+        self.message.as_deref().is_some_and(|text| text.contains("PaymentMethod") && text.contains("previously used"))
     }
 
     fn reason(&self) -> &str {
+        if self.is_used_payment_method() {
+            return "payment_method_already_used";
+        }
         let candidates = [&self.decline_code, &self.code, &self.kind];
         candidates.into_iter().find_map(Option::as_deref).unwrap_or("declined")
     }
