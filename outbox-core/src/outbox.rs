@@ -23,6 +23,8 @@ pub struct Outbox {
     /// The connections of `db` that consumers may use for single events. All subscriptions share it, as they share the pool.
     pub(crate) single_event_connections: Bulkhead,
     pub(crate) wakeup: Wakeup,
+    /// Notified by each commit that has scheduled a timeout.
+    pub(crate) timeout_scheduled: Wakeup,
     pub(crate) barrier: WriteBarrier,
     pub(crate) health: Health,
     pub(crate) trace_link: TraceLink,
@@ -35,6 +37,7 @@ impl Outbox {
             single_event_connections: single_event_connections(&db),
             db,
             wakeup: Wakeup::default(),
+            timeout_scheduled: Wakeup::default(),
             barrier: WriteBarrier::default(),
             health: Health::default(),
             trace_link: TraceLink::default(),
@@ -76,7 +79,14 @@ impl Outbox {
 
     pub(crate) async fn begin_as(&self, writer: Writer) -> sqlx::Result<Transaction> {
         let inner = self.barrier.begin(&self.db, writer).await?;
-        Ok(Transaction { inner, context: None, events: Vec::new(), wakeup: self.wakeup.clone() })
+        Ok(Transaction {
+            inner,
+            context: None,
+            events: Vec::new(),
+            has_timeout: false,
+            wakeup: self.wakeup.clone(),
+            timeout_scheduled: self.timeout_scheduled.clone(),
+        })
     }
 }
 
@@ -94,7 +104,9 @@ pub struct Transaction {
     pub(crate) context: Option<EventContext>,
     /// Buffered until the commit, so that one statement inserts them all.
     pub(crate) events: Vec<NewEvent>,
+    pub(crate) has_timeout: bool,
     wakeup: Wakeup,
+    timeout_scheduled: Wakeup,
 }
 
 impl Transaction {
@@ -147,6 +159,9 @@ impl Transaction {
         self.inner.commit().await?;
         if !self.events.is_empty() {
             self.wakeup.notify();
+        }
+        if self.has_timeout {
+            self.timeout_scheduled.notify();
         }
         Ok(())
     }

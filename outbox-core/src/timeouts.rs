@@ -1,7 +1,8 @@
 //! Timeouts: messages that a service schedules for itself, such as "release this reservation in 15 minutes".
 //!
 //! A timeout commits with the change that schedules it, and takes effect once, about a second after it is due. Register its handler
-//! with [`Runtime::timeouts`](crate::Runtime::timeouts). It is ordered behind no event, and holds back none.
+//! with [`Runtime::timeouts`](crate::Runtime::timeouts). It is ordered behind no event, and holds back none. If the process that
+//! schedules it has no such handler or dies, a short one can take up to ten seconds.
 //!
 //! A due timeout becomes a parked event of the subscription `timeouts`, which gives it the inbox's retries and dead letters.
 
@@ -26,6 +27,8 @@ use crate::wire::UNORDERED_PREFIX;
 /// The name of the subscription, and the source of its messages.
 pub(crate) const NAME: &str = "timeouts";
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval while no timeout is due within it. A commit of this process ends that wait.
+const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 const BATCH_SIZE: i64 = 1_000;
 
 /// Schedules `message` for `delay` from now, on the database's clock. It replaces a timeout of the same type and key
@@ -64,6 +67,7 @@ pub async fn schedule<E: DomainEvent + Serialize>(
         .bind(&*envelope.payload)
         .execute(&mut **tx)
         .await?;
+    tx.has_timeout = true;
     Ok(())
 }
 
@@ -115,21 +119,27 @@ impl Dispatcher {
             loop {
                 let parked = self.park_due().await;
                 self.outbox.health.report(NAME, &parked);
-                let count = parked.unwrap_or_default();
+                let (count, is_idle) = parked.unwrap_or_default();
                 if count > 0 {
                     self.consumer.wake_parked_loop();
                 }
-                if count < BATCH_SIZE as u64 {
+                if count < BATCH_SIZE {
                     tokio::time::sleep(POLL_INTERVAL).await;
+                }
+                if is_idle {
+                    let scheduled = self.outbox.timeout_scheduled.notified();
+                    let _ = tokio::time::timeout(IDLE_INTERVAL - POLL_INTERVAL, scheduled).await;
                 }
             }
         };
         tokio::join!(shutdown.run_until_cancelled(poll), self.consumer.run_parked(&shutdown));
     }
 
-    async fn park_due(&self) -> sqlx::Result<u64> {
-        let query = sqlx::query(PARK_DUE).bind(NAME).bind(&self.handler_keys).bind(BATCH_SIZE).bind(UNORDERED_PREFIX);
-        Ok(with_db_timeout(query.execute(&self.outbox.db)).await?.rows_affected())
+    /// Returns the number of due timeouts, and true if there is none within [`IDLE_INTERVAL`].
+    async fn park_due(&self) -> sqlx::Result<(i64, bool)> {
+        let query =
+            sqlx::query_as(PARK_DUE).bind(NAME).bind(&self.handler_keys).bind(BATCH_SIZE).bind(UNORDERED_PREFIX);
+        with_db_timeout(query.bind(interval(IDLE_INTERVAL)).fetch_one(&self.outbox.db)).await
     }
 }
 
@@ -141,11 +151,14 @@ const PARK_DUE: &str = "
         ORDER BY due_at LIMIT $3 FOR UPDATE SKIP LOCKED
     ), moved AS (
         UPDATE inbox_timeouts SET headers = NULL, payload = NULL WHERE event_id = ANY (ARRAY(SELECT event_id FROM due))
+    ), parked AS (
+        INSERT INTO parked_events (consumer, source, subject, event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type,
+                                   event_version, headers, payload, reason, next_attempt_at)
+        SELECT $1, $1, $1, event_id, $4 || event_id, key, 1, event_type, event_version, headers, payload, 'ready', due_at FROM due
+        ON CONFLICT DO NOTHING
     )
-    INSERT INTO parked_events (consumer, source, subject, event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type,
-                               event_version, headers, payload, reason, next_attempt_at)
-    SELECT $1, $1, $1, event_id, $4 || event_id, key, 1, event_type, event_version, headers, payload, 'ready', due_at FROM due
-    ON CONFLICT DO NOTHING";
+    SELECT count(*), coalesce((SELECT min(due_at) FROM inbox_timeouts WHERE payload IS NOT NULL) > now() + $5, true)
+    FROM due";
 
 /// Runs a handler only in the transaction that deletes its timeout, so that either the handler or a cancellation wins.
 struct UnlessCancelled {
