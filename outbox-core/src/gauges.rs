@@ -18,7 +18,7 @@ use crate::incidents::IncidentKind;
 use crate::metric;
 use crate::states::with_states;
 
-const INTERVAL: Duration = Duration::from_secs(5);
+const INTERVAL: Duration = Duration::from_secs(10);
 
 /// Older transactions are logged.
 const OLD_TRANSACTION_SECONDS: f64 = 300.0;
@@ -88,14 +88,16 @@ impl Gauges {
     }
 
     async fn count_inbox(&self) -> sqlx::Result<()> {
-        let parked: Vec<(String, i64)> =
-            sqlx::query_as(COUNT_PARKED).bind(&self.inboxes).bind(Reason::VARIANTS).fetch_all(&self.db).await?;
-        for (reason, count) in parked {
-            metrics::gauge!(metric::PARKED, "reason" => reason).set(count as f64);
+        let counts: Vec<(String, i64)> =
+            sqlx::query_as(COUNT_INBOX).bind(&self.inboxes).bind(Reason::VARIANTS).fetch_all(&self.db).await?;
+        for (what, count) in counts {
+            let gauge = match &*what {
+                "missing" => metrics::gauge!(metric::GAPS),
+                "dead" => metrics::gauge!(metric::DEAD_LETTERS),
+                _ => metrics::gauge!(metric::PARKED, "reason" => what),
+            };
+            gauge.set(count as f64);
         }
-        let (gaps, dead): (i64, i64) = sqlx::query_as(COUNT_STUCK).bind(&self.inboxes).fetch_one(&self.db).await?;
-        metrics::gauge!(metric::GAPS).set(gaps as f64);
-        metrics::gauge!(metric::DEAD_LETTERS).set(dead as f64);
         Ok(())
     }
 
@@ -136,7 +138,7 @@ impl Gauges {
         Ok(())
     }
 
-    /// Updates the gauges every 5 s, and reports failures to `health`.
+    /// Updates the gauges every 10 s, and reports failures to `health`.
     pub async fn run(self, health: Health) {
         loop {
             health.report("gauges", &with_db_timeout(self.run_once()).await);
@@ -157,7 +159,7 @@ const COUNT_UNPUBLISHED: &str = concat!(
 
 /// Each count stops at 10,000, because it runs on the handlers' pool and every alert fires long before. The order makes it
 /// use the index, so that it does not read the events of other reasons.
-const COUNT_PARKED: &str = "
+const COUNT_INBOX: &str = "
     SELECT wanted.reason, sum(counted.count)::bigint
     FROM unnest($1::text[]) AS inbox (consumer)
     CROSS JOIN unnest($2::text[]) AS wanted (reason)
@@ -166,11 +168,11 @@ const COUNT_PARKED: &str = "
             SELECT FROM parked_events WHERE consumer = inbox.consumer AND reason = wanted.reason ORDER BY parked_at LIMIT 10000
         ) capped
     ) counted
-    GROUP BY wanted.reason";
-
-const COUNT_STUCK: &str = "
-    SELECT (SELECT count(*) FROM (SELECT FROM inbox_gaps WHERE consumer = ANY ($1) LIMIT 10000) capped),
-           (SELECT count(*) FROM (SELECT FROM dead_letters WHERE consumer = ANY ($1) LIMIT 10000) capped)";
+    GROUP BY wanted.reason
+    UNION ALL
+    SELECT 'missing', count(*) FROM (SELECT FROM inbox_gaps WHERE consumer = ANY ($1) LIMIT 10000) capped
+    UNION ALL
+    SELECT 'dead', count(*) FROM (SELECT FROM dead_letters WHERE consumer = ANY ($1) LIMIT 10000) capped";
 
 /// A repaired incident still counts for an hour, so that an alert shows it.
 const COUNT_INCIDENTS: &str = "
