@@ -97,7 +97,7 @@ impl ExternalHandler<OrderCreated> for ChargeHandler {
         }
     }
 
-    /// Optional: one statement for all first attempts that are final at once, which nearly all are.
+    /// Optional: one statement for all payments that are final at once, which nearly all are.
     async fn handle_batch(
         &self,
         tx: &mut Transaction,
@@ -171,9 +171,13 @@ impl Outcome {
 
 impl Charged {
     /// `None` if the payment needs more than a row and an event.
+    ///
+    /// A repeat qualifies too, because after a restart of the database the whole backlog consists of them. If a restore
+    /// makes its event differ from the published one, the outbox refuses it, and each event goes to `handle`.
     fn to_final_payment(&self) -> Option<Payment> {
+        let is_in_doubt = self.intent.is_repeat && matches!(self.outcome, Outcome::Rejected(_));
         let mut payment = Payment::new(&self.request);
         let has_event = self.outcome.apply_to(&mut payment);
-        (has_event && !self.intent.is_repeat).then_some(payment)
+        (has_event && !is_in_doubt && self.intent.closed_charges.is_empty()).then_some(payment)
     }
 }

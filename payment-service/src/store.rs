@@ -76,7 +76,7 @@ pub async fn insert(tx: &mut PgConnection, payment: &Payment, intent: &Intent) -
     Ok(inserted.rows_affected() > 0)
 }
 
-/// As [`insert`], for the payments of first attempts. Returns false if any of their intents is stale.
+/// As [`insert`], for payments whose intents have no closed charges. Returns false if any of their intents is stale.
 pub async fn insert_batch(tx: &mut PgConnection, payments: &[Payment]) -> sqlx::Result<bool> {
     fn column<'a, T>(payments: &'a [Payment], field: impl Fn(&'a Payment) -> T) -> Vec<T> {
         payments.iter().map(field).collect()
