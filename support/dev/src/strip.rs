@@ -58,6 +58,8 @@ const CHANGED: &[&str] = &[
     "docs/architecture.md",
     "docs/CONTRIBUTING.md",
     "Cargo.toml",
+    "support/test-support/src/foreground.rs",
+    "support/test-support/src/service.rs",
     "deploy/prometheus/prometheus.yml",
     "deploy/prometheus/rules.yml",
     "docker-compose.yml",
