@@ -131,7 +131,8 @@ impl fmt::Debug for PaymentMethod {
 pub enum Known<'a> {
     /// Its id. That charge alone suffices.
     Id(&'a str),
-    /// The service has never stored an id, so it has confirmed no [created](ChargeStatus::Created) charge.
+    /// The service has never stored an id, so it has confirmed no [created](ChargeStatus::Created) charge. Only a
+    /// provider with two steps may skip its search. With one step, the call whose response was lost has taken the money.
     Unconfirmed,
     /// Nothing: a restored backup may have lost the id.
     Nothing,

@@ -7,9 +7,11 @@ use payment_service::gateway::{
     self, Charge, ChargeRequest, ChargeStatus, Gateway, GatewayConfig, GatewayError, Known, PaymentMethod,
     RefundRequest,
 };
+use test_support::eventually;
 use uuid::Uuid;
 
 use crate::stripe::{AUTHENTICATION_CARD, DECLINED_CARD, StripeAccount, VISA};
+use crate::support::WAIT_TIMEOUT;
 
 /// An amount and a payment method for each outcome.
 struct Inputs<'a> {
@@ -61,7 +63,18 @@ async fn assert_contract(config: &GatewayConfig, inputs: Inputs<'_>) {
     assert_eq!(gateway.charge(&request).await.as_ref(), Ok(&captured), "a repeat makes no second charge");
     assert_current(gateway, &request, &captured).await;
 
-    assert_eq!(refund(gateway, &request, &captured.id).await, Ok(ChargeStatus::Refunded));
+    // A provider with one step must find a charge whose response was lost.
+    if request.charge_id.is_none() {
+        assert_eq!(gateway.look_up(request.payment_id, Known::Unconfirmed).await, Ok(vec![captured.clone()]));
+    }
+
+    let accepted = refund(gateway, &request, &captured.id).await;
+    assert!(matches!(accepted, Ok(ChargeStatus::Refunded | ChargeStatus::RefundPending)), "{accepted:?}");
+    eventually(WAIT_TIMEOUT, "the refund completes", async || {
+        let charges = gateway.look_up(request.payment_id, Known::Id(&captured.id)).await.unwrap();
+        if charges[0].status == ChargeStatus::Refunded { Ok(()) } else { Err(charges) }
+    })
+    .await;
     let again = refund(gateway, &request, &captured.id).await;
     assert!(matches!(again, Ok(ChargeStatus::Refunded) | Err(GatewayError::Rejected(_))), "{again:?}");
     let refunded = Charge { status: ChargeStatus::Refunded, ..captured };
