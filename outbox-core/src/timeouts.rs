@@ -143,6 +143,13 @@ impl Dispatcher {
     }
 }
 
+/// The two deletions are for a restore, which could otherwise drop a timeout:
+///
+/// 1. The timeout is in flight while the database returns to a time before it was scheduled.
+/// 2. Its row is missing, so it counts as cancelled, and the inbox records its id.
+/// 3. The handler that scheduled it runs again, and derives the same id. The inbox would take that for a duplicate.
+///
+/// A timeout that still has its row has not taken effect, so any record of it is such a leftover.
 const PARK_DUE: &str = "
     WITH due AS (
         SELECT *, (headers ->> 'ce-dataschemaversion')::bigint AS event_version FROM inbox_timeouts
@@ -151,6 +158,14 @@ const PARK_DUE: &str = "
         ORDER BY due_at LIMIT $3 FOR UPDATE SKIP LOCKED
     ), moved AS (
         UPDATE inbox_timeouts SET headers = NULL, payload = NULL WHERE event_id = ANY (ARRAY(SELECT event_id FROM due))
+    ), stale_ids AS (
+        DELETE FROM processed_events WHERE consumer = $1 AND event_id = ANY (ARRAY(SELECT event_id FROM due))
+    ), stale_sequences AS (
+        DELETE FROM inbox_sequences WHERE ctid = ANY (ARRAY(
+            SELECT (SELECT ctid FROM inbox_sequences
+                    WHERE (consumer, source, aggregate_type, aggregate_id) = ($1, $1, $4 || due.event_id, due.key))
+            FROM due
+        ))
     ), parked AS (
         INSERT INTO parked_events (consumer, source, subject, event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type,
                                    event_version, headers, payload, reason, next_attempt_at)
@@ -172,10 +187,12 @@ impl ErasedHandler for UnlessCancelled {
     fn call(&self, envelope: Arc<Envelope>) -> HandlerFuture<'_, Called> {
         Box::pin(async move {
             let pending = sqlx::query(if self.is_external { START } else { FIND }).bind(envelope.id);
-            Ok(match with_db_timeout(pending.fetch_optional(&self.db)).await? {
-                Some(_) => Arc::new((envelope.id, self.inner.call(envelope).await?)) as Called,
-                None => Arc::new(()),
-            })
+            let id = envelope.id;
+            let called = match with_db_timeout(pending.fetch_optional(&self.db)).await? {
+                Some(_) => Some(self.inner.call(envelope).await?),
+                None => None,
+            };
+            Ok(Arc::new((id, called)) as Called)
         })
     }
 
@@ -186,10 +203,14 @@ impl ErasedHandler for UnlessCancelled {
         is_shared: bool,
     ) -> HandlerFuture<'a, ()> {
         Box::pin(async move {
-            for (id, called) in events.into_iter().filter_map(|called| called.downcast_ref::<(Uuid, Called)>()) {
-                if sqlx::query(TAKE).bind(id).fetch_optional(&mut **tx).await?.is_some() {
-                    self.inner.handle(tx, vec![called], is_shared).await?;
+            for (id, called) in events.into_iter().filter_map(|called| called.downcast_ref::<(Uuid, Option<Called>)>())
+            {
+                if sqlx::query(TAKE).bind(id).fetch_optional(&mut **tx).await?.is_none() {
+                    continue;
                 }
+                // It looked cancelled, and has been scheduled again since: see `PARK_DUE`.
+                let called = called.as_ref().ok_or("the timeout was scheduled again after a restore")?;
+                self.inner.handle(tx, vec![called], is_shared).await?;
             }
             Ok(())
         })

@@ -52,6 +52,21 @@ async fn only_a_committed_and_due_timeout_takes_effect_and_a_failing_one_holds_b
     await_rows(&inbox.db, "SELECT key FROM inbox_timeouts", &[&replaced.to_string()]).await;
 }
 
+/// A timeout that is in flight during a restore can leave its record in a database that has not scheduled it yet.
+#[tokio::test]
+async fn a_timeout_that_is_scheduled_again_after_a_restore_is_no_duplicate() {
+    let inbox = Inbox::new().await;
+    let key = Uuid::from_u128(1);
+    for _ in 0..2 {
+        let mut tx = Outbox::new(inbox.db.clone()).begin(&context().with_id_seed(key)).await.unwrap();
+        schedule(&mut tx, key, Duration::ZERO, &ThingHappened(json!("apply"))).await.unwrap();
+        tx.commit().await.unwrap();
+        dispatcher(&inbox).run_once().await.unwrap();
+        let effects = sqlx::query("DELETE FROM effects").execute(&inbox.db).await.unwrap();
+        assert_eq!(effects.rows_affected(), 1);
+    }
+}
+
 async fn schedule_due(inbox: &Inbox, keys: impl IntoIterator<Item = impl ToString>, instruction: &str) {
     let mut tx = Outbox::new(inbox.db.clone()).begin(&context()).await.unwrap();
     for key in keys {
