@@ -29,9 +29,6 @@ impl ExternalHandler<OrderCancelled> for RefundHandler {
         event: &Received<OrderCancelled>,
         report: &Option<Report>,
     ) -> Result<(), HandlerError> {
-        match report {
-            Some(report) => self.0.store(tx, &event.envelope.context, report).await,
-            None => Ok(()),
-        }
+        self.0.store(tx, &event.envelope.context, report.as_ref()).await
     }
 }

@@ -63,10 +63,7 @@ impl ExternalHandler<CheckPayment> for Settlement {
         timeout: &Received<CheckPayment>,
         report: &Option<Report>,
     ) -> Result<(), HandlerError> {
-        match report {
-            Some(report) => self.store(tx, &timeout.envelope.context, report).await,
-            None => Ok(()),
-        }
+        self.store(tx, &timeout.envelope.context, report.as_ref()).await
     }
 }
 
@@ -108,13 +105,14 @@ impl Settlement {
         Ok(Report { payment_id: payment.id, charge: Some(Charge { id: request.charge_id, status }) })
     }
 
-    /// Makes the payment follow the report, and appends its event.
+    /// Makes the payment follow the report, and appends its event. Without a report there was no payment to ask about.
     pub async fn store(
         &self,
         tx: &mut Transaction,
         context: &EventContext,
-        report: &Report,
+        report: Option<&Report>,
     ) -> Result<(), HandlerError> {
+        let Some(report) = report else { return Ok(()) };
         let mut payment = store::lock(tx, report.payment_id).await?;
         let had_failed = payment.refund_error.is_some();
         if payment.status == Status::Pending {
