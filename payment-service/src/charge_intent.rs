@@ -133,7 +133,7 @@ impl ChargeIntents {
     }
 
     /// Returns how long the gateway has been rejecting the request. It also refreshes `is_repeat`: another instance
-    /// may have begun the same charge since, and its call may be the one that is in flight.
+    /// may have started the same charge since, and its call may be the one that is in flight.
     pub async fn record_rejection(&self, intent: &mut Intent) -> Result<Duration, HandlerError> {
         let row = sqlx::query!(
             r#"

@@ -123,7 +123,7 @@ async fn an_invalid_setting_is_one_line_that_names_it() {
     }
 }
 
-/// With the sandbox as its default, a deployment that forgot the setting would mark real orders as paid.
+/// With the sandbox as its default, a deployment without the setting would mark real orders as paid.
 #[tokio::test]
 async fn payment_service_does_not_start_without_a_gateway() {
     let output = run("payment-service", &[], &[UNREACHABLE_DATABASE]).await;

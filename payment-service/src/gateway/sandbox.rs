@@ -47,9 +47,9 @@ impl Gateway for Sandbox {
 
     async fn look_up(&self, payment_id: Uuid, known: Known<'_>) -> Result<Vec<Charge>, GatewayError> {
         let id = id_of(payment_id);
-        let forgotten =
+        let uncached =
             matches!(known, Known::Id(known) if known == id).then_some(Charge { id, status: ChargeStatus::Captured });
-        Ok(self.find(payment_id).or(forgotten).into_iter().collect())
+        Ok(self.find(payment_id).or(uncached).into_iter().collect())
     }
 
     async fn refund(&self, request: &RefundRequest) -> Result<ChargeStatus, GatewayError> {
