@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use bytes::Buf;
 use time::format_description::BorrowedFormatItem;
-use time::macros::{datetime, format_description};
+use time::macros::format_description;
 use uuid::Uuid;
 
 use super::decode::{DecodeError, Values};
+use crate::database::Timestamp;
 use crate::event::AggregateId;
 use crate::relay::stored::StoredEvent;
 
@@ -63,6 +64,6 @@ fn json(value: &[u8]) -> Result<&[u8], DecodeError> {
 fn rfc3339(microseconds_since_2000: i64) -> Option<String> {
     const FORMAT: &[BorrowedFormatItem<'_>] =
         format_description!("[year]-[month]-[day]T[hour]:[minute]:[second].[subsecond digits:6]Z");
-    let since_2000 = time::Duration::microseconds(microseconds_since_2000);
-    datetime!(2000-01-01 00:00 UTC).checked_add(since_2000)?.format(FORMAT).ok()
+    let Timestamp(time) = Timestamp::from_microseconds(microseconds_since_2000)?;
+    time.format(FORMAT).ok()
 }
