@@ -42,11 +42,31 @@ CREATE UNIQUE INDEX charge_intents_one_per_order ON charge_intents (order_id) WH
 -- For retention.
 CREATE INDEX charge_intents_closed ON charge_intents (closed_at) WHERE closed_at IS NOT NULL;
 
+-- A function, so that it can insist on the index. A plan that was cached while the table was empty would scan it for each
+-- event of a burst.
+CREATE FUNCTION order_has_payment(order_id uuid) RETURNS boolean
+LANGUAGE plpgsql STABLE SET enable_seqscan = off SET jit = off AS $$
+BEGIN
+    RETURN EXISTS (SELECT FROM payments WHERE payments.order_id = order_has_payment.order_id);
+END $$;
+
+-- A crash of the database must not lose the record of a call, whatever the role's or the pooler's session has set.
+CREATE FUNCTION commit_synchronously() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+    IF current_setting('synchronous_commit') = 'off' THEN
+        PERFORM set_config('synchronous_commit', 'on', true);
+    END IF;
+    RETURN NULL;
+END $$;
+
+CREATE TRIGGER commit_synchronously BEFORE INSERT OR UPDATE ON charge_intents
+FOR EACH STATEMENT EXECUTE FUNCTION commit_synchronously();
+
 -- Another instance may replace its intent with a payment after the snapshot of this INSERT. The new intent would then
 -- look like the first, and its call would skip the look-up. A trigger has a newer snapshot.
 CREATE FUNCTION refuse_intent_for_paid_order() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
-    IF EXISTS (SELECT FROM inserted WHERE (SELECT true FROM payments WHERE order_id = inserted.order_id)) THEN
+    IF EXISTS (SELECT FROM inserted WHERE order_has_payment(order_id)) THEN
         RAISE unique_violation USING CONSTRAINT = 'payments_one_per_order', MESSAGE = 'the order has a payment already';
     END IF;
     RETURN NULL;
@@ -77,7 +97,8 @@ END $$;
 
 -- A restore can bring back an abandoned intent whose event was retried later, and has paid its order. Compensation must
 -- not refund that charge. The reconciler has copied the payment's event from the stream back into the outbox.
-CREATE FUNCTION capture_is_published(payment_id uuid) RETURNS boolean LANGUAGE sql STABLE AS $$
+CREATE FUNCTION capture_is_published(payment_id uuid) RETURNS boolean
+LANGUAGE sql STABLE SET enable_seqscan = off SET jit = off AS $$
     SELECT EXISTS (
         SELECT FROM outbox_events
         WHERE aggregate_type = 'payment' AND aggregate_id = payment_id::text AND aggregate_sequence = 1

@@ -18,7 +18,7 @@ use uuid::Uuid;
 use crate::config::{ConfigError, ConsumerConfig};
 use crate::consumer::registry::{Called, ErasedHandler, HandlerFuture};
 use crate::consumer::{Consumer, ConsumerError, Handlers, Subscription};
-use crate::database::{interval, with_db_timeout};
+use crate::database::{begin_indexed, interval, with_db_timeout};
 use crate::derived;
 use crate::event::{AggregateId, DomainEvent, Envelope};
 use crate::outbox::{AppendError, Outbox, Transaction};
@@ -137,9 +137,20 @@ impl Dispatcher {
 
     /// Returns the number of due timeouts, and true if there is none within [`IDLE_INTERVAL`].
     async fn park_due(&self) -> sqlx::Result<(i64, bool)> {
-        let query =
-            sqlx::query_as(PARK_DUE).bind(NAME).bind(&self.handler_keys).bind(BATCH_SIZE).bind(UNORDERED_PREFIX);
-        with_db_timeout(query.bind(interval(IDLE_INTERVAL)).fetch_one(&self.outbox.db)).await
+        with_db_timeout(async {
+            let mut tx = begin_indexed(&self.outbox.db).await?;
+            let result = sqlx::query_as(PARK_DUE)
+                .bind(NAME)
+                .bind(&self.handler_keys)
+                .bind(BATCH_SIZE)
+                .bind(UNORDERED_PREFIX)
+                .bind(interval(IDLE_INTERVAL))
+                .fetch_one(&mut *tx)
+                .await?;
+            tx.commit().await?;
+            Ok(result)
+        })
+        .await
     }
 }
 

@@ -11,6 +11,7 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use crate::database::pooler::is_direct;
 use crate::database::with_db_timeout;
 use crate::health::error_chain;
 
@@ -61,14 +62,32 @@ pub async fn forward_wakeups(db: PgPool, wakeup: Wakeup, shutdown: CancellationT
 }
 
 /// Wakes the local relay on notifications from [`forward_wakeups`], until `shutdown`.
+///
+/// `LISTEN` needs a session. If `db` leads to a pooler, it logs that once, and the relay only polls.
 pub async fn receive_wakeups(db: PgPool, wakeup: Wakeup, shutdown: CancellationToken) {
     let listen_loop = async {
+        if is_behind_pooler(&db).await {
+            tracing::warn!(
+                "LISTEN needs a direct connection; behind this pooler, events wait for the relay's next poll"
+            );
+            return std::future::pending::<()>().await;
+        }
         loop {
             listen(&db, &wakeup).await;
             sleep(LISTEN_RETRY_DELAY).await;
         }
     };
     shutdown.run_until_cancelled(listen_loop).await;
+}
+
+async fn is_behind_pooler(db: &PgPool) -> bool {
+    loop {
+        match with_db_timeout(is_direct(db)).await {
+            Ok(is_direct) => return !is_direct,
+            // The relay reports the outage.
+            Err(_) => sleep(LISTEN_RETRY_DELAY).await,
+        }
+    }
 }
 
 /// Listens until the connection fails or is silent for too long.

@@ -183,7 +183,7 @@ async fn upsert(db: &PgPool, new: &[NewIntent], retention: Duration) -> sqlx::Re
                coalesce(ordered_at <= (SELECT complete_since FROM records), true)
         FROM unnest($1::uuid[], $2::uuid[], $3::bigint[], $4::text[], $5::text[], $6::bigint[], $7::timestamptz[])
              AS new (payment_id, order_id, amount, currency, aggregate_id, aggregate_sequence, ordered_at)
-        WHERE (SELECT id FROM payments WHERE order_id = new.order_id) IS NULL
+        WHERE NOT order_has_payment(new.order_id)
         ON CONFLICT (payment_id) DO UPDATE
         SET is_repeat = true, requested_at = now(), abandoned_at = NULL, closed_at = NULL,
             charge_id = CASE WHEN intent.abandoned_at IS NULL THEN intent.charge_id END

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use sqlx::{FromRow, PgPool};
 use uuid::Uuid;
 
-use crate::database::{column, with_db_timeout};
+use crate::database::{begin_indexed, column, with_db_timeout};
 use crate::health::error_chain;
 use crate::relay::stored::StoredEvent;
 use crate::{crash_point, metric};
@@ -103,12 +103,15 @@ impl AckBuffer {
 }
 
 async fn mark(db: &PgPool, marks: &[Mark]) -> Result<Vec<Marked>, sqlx::Error> {
-    sqlx::query_as(MARK)
+    let mut tx = begin_indexed(db).await?;
+    let marked = sqlx::query_as(MARK)
         .bind(column(marks, |mark| mark.id))
         .bind(column(marks, |mark| mark.stream_sequence))
         .bind(column(marks, |mark| mark.epoch))
-        .fetch_all(db)
-        .await
+        .fetch_all(&mut *tx)
+        .await?;
+    tx.commit().await?;
+    Ok(marked)
 }
 
 /// current: a mark counts only if the stream epoch has not changed since the event was sent, because the broker may have

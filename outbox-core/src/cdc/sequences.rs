@@ -7,7 +7,7 @@ use sqlx::PgPool;
 use tokio::time::sleep;
 use uuid::Uuid;
 
-use crate::database::with_db_timeout;
+use crate::database::{begin_indexed, with_db_timeout};
 use crate::event::AggregateId;
 use crate::relay::store::ClaimedEvent;
 use crate::relay::stored::StoredEvent;
@@ -94,13 +94,20 @@ async fn find_committed(db: &PgPool, ids: &[Uuid]) -> Result<HashMap<Uuid, bool>
     let started_at = Instant::now();
     let mut pause = Duration::from_millis(1);
     loop {
-        let found: Vec<(Uuid, bool)> = with_db_timeout(sqlx::query_as(FIND_COMMITTED).bind(ids).fetch_all(db)).await?;
+        let found = with_db_timeout(look_up(db, ids)).await?;
         if found.len() == ids.len() || started_at.elapsed() > COMMIT_TIMEOUT {
             return Ok(found.into_iter().collect());
         }
         sleep(pause).await;
         pause *= 2;
     }
+}
+
+async fn look_up(db: &PgPool, ids: &[Uuid]) -> sqlx::Result<Vec<(Uuid, bool)>> {
+    let mut tx = begin_indexed(db).await?;
+    let found = sqlx::query_as(FIND_COMMITTED).bind(ids).fetch_all(&mut *tx).await?;
+    tx.commit().await?;
+    Ok(found)
 }
 
 /// The response is sound only because the statement also sees the event itself: then it sees every earlier event of

@@ -8,10 +8,9 @@ use std::time::Duration;
 use sqlx::postgres::PgArguments;
 use sqlx::query::Query;
 use sqlx::{FromRow, PgConnection, PgExecutor, Postgres, Row};
-use time::OffsetDateTime;
 use uuid::Uuid;
 
-use crate::database::column;
+use crate::database::{Timestamp, column};
 use crate::derived;
 use crate::event::{Envelope, WireMessage};
 
@@ -75,7 +74,7 @@ pub struct State {
     /// 0 before the aggregate's first event.
     pub last_sequence: i64,
     last_event_id: Option<Uuid>,
-    last_event_time: Option<OffsetDateTime>,
+    last_event_time: Option<Timestamp>,
     /// The processed event that has this event's sequence, until retention deletes it.
     sequence_owner: Option<Uuid>,
     is_processed: bool,
@@ -115,9 +114,10 @@ impl State {
         let problem = match self.sequence_owner.or(self.last_event_id.filter(|_| *sequence == self.last_sequence)) {
             Some(owner) if owner != *id => format!("which event {owner} has taken"),
             // The timestamps of an aggregate's events rise with their sequences.
-            None if *sequence < self.last_sequence && event.appended_at()? > self.last_event_time? => {
-                format!("and is newer than event {} with sequence {}", self.last_event_id?, self.last_sequence)
-            }
+            None if Timestamp(event.appended_at()?) > self.last_event_time? => match self.last_event_id {
+                Some(last) => format!("and is newer than event {last} with sequence {}", self.last_sequence),
+                None => format!("and is newer than the erasure up to sequence {}", self.last_sequence),
+            },
             _ => return None,
         };
         Some(format!("event {id} has sequence {sequence} of {} {}, {problem}", aggregate.kind, aggregate.key))
@@ -142,40 +142,19 @@ pub fn record_query<'q>(
     deliveries: &[&Delivery],
 ) -> Query<'q, Postgres, PgArguments> {
     bind_events(sql, consumer, &column(deliveries, |d| &*d.event))
-        .bind(column(deliveries, |d| d.event.appended_at()))
+        .bind(column(deliveries, |d| d.event.appended_at().map(Timestamp)))
         .bind(column(deliveries, |d| d.message.stream_sequence))
         .bind(deliveries.iter().map(|d| derived::derived_id_range(d.event.id).0).min())
 }
 
 /// Reads the state of each event, in the order of `events`. It takes no lock.
 pub async fn load(db: impl PgExecutor<'_>, consumer: &str, events: &[&Envelope]) -> sqlx::Result<Vec<State>> {
-    bind_events(LOAD, consumer, events)
+    bind_events("SELECT * FROM inbox_load($1, $2, $3, $4, $5, $6, $7)", consumer, events)
         .bind(column(events, |e| handler_key(&e.event_type, e.version)))
         .try_map(|row| State::from_row(&row))
         .fetch_all(db)
         .await
 }
-
-/// Subqueries and not joins, here and below: they use the index even while a table has no statistics.
-const LOAD: &str = "
-    SELECT coalesce(last_sequence, 0) AS last_sequence, last_event_id, last_event_time,
-           CASE WHEN event.sequence < last_sequence THEN (
-               SELECT event_id FROM processed_events
-               WHERE (consumer, source, aggregate_type, aggregate_id) = ($1, event.source, event.type, event.key)
-                 AND aggregate_sequence = event.sequence
-               LIMIT 1
-           ) END AS sequence_owner,
-           (SELECT 1 FROM processed_events WHERE consumer = $1 AND event_id = event.id) IS NOT NULL AS is_processed,
-           (SELECT 1 FROM dead_letters WHERE consumer = $1 AND event_id = event.id) IS NOT NULL AS is_dead,
-           (SELECT 1 FROM parked_events WHERE consumer = $1 AND event_id = event.id) IS NOT NULL AS is_parked,
-           event.handler = ANY (ARRAY(SELECT unnest(handlers) FROM inbox_subscriptions WHERE consumer = $1)) AS has_handler
-    FROM unnest($2::uuid[], $3::text[], $4::text[], $5::text[], $6::bigint[], $7::text[])
-        WITH ORDINALITY AS event (id, source, type, key, sequence, handler, index)
-    LEFT JOIN LATERAL (
-        SELECT * FROM inbox_sequences
-        WHERE (consumer, source, aggregate_type, aggregate_id) = ($1, event.source, event.type, event.key) LIMIT 1
-    ) aggregate ON true
-    ORDER BY event.index";
 
 pub struct Recorded {
     /// The events that may take effect in this transaction.

@@ -10,7 +10,7 @@ use sqlx::{FromRow, PgPool};
 use uuid::Uuid;
 
 use super::inbox::ParkedState;
-use crate::database::interval;
+use crate::database::{begin_indexed, interval};
 use crate::event::WireMessage;
 
 #[derive(Debug, FromRow)]
@@ -30,7 +30,10 @@ pub struct Queue {
 
 /// Lists the queues that are not empty, those with the fewest failures first.
 pub async fn list(db: &PgPool, consumer: &str) -> sqlx::Result<Vec<Queue>> {
-    sqlx::query_as(LIST).bind(consumer).fetch_all(db).await
+    let mut tx = begin_indexed(db).await?;
+    let queues = sqlx::query_as(LIST).bind(consumer).fetch_all(&mut *tx).await?;
+    tx.commit().await?;
+    Ok(queues)
 }
 
 /// `heads` is a loose index scan: it jumps from the first entry of each queue to that of the next.
@@ -116,7 +119,8 @@ pub async fn claim(
     lease: &Lease,
     in_flight: &[Uuid],
 ) -> sqlx::Result<Vec<Claimed>> {
-    sqlx::query_as(if queue.failures == 0 { claim_sql!("ASC") } else { claim_sql!("DESC") })
+    let mut tx = begin_indexed(db).await?;
+    let claimed = sqlx::query_as(if queue.failures == 0 { claim_sql!("ASC") } else { claim_sql!("DESC") })
         .bind(consumer)
         .bind(&queue.event_type)
         .bind(i64::from(queue.event_version))
@@ -126,8 +130,10 @@ pub async fn claim(
         .bind(capacity.bytes as i64)
         .bind(lease.id)
         .bind(interval(lease.duration))
-        .fetch_all(db)
-        .await
+        .fetch_all(&mut *tx)
+        .await?;
+    tx.commit().await?;
+    Ok(claimed)
 }
 
 macro_rules! claim_sql {
@@ -157,8 +163,15 @@ use claim_sql;
 
 /// Extends the lease on these events. Without it, another instance would repeat each call that takes long.
 pub async fn renew(db: &PgPool, consumer: &str, lease: &Lease, event_ids: &[Uuid]) -> sqlx::Result<()> {
-    sqlx::query(RENEW).bind(consumer).bind(event_ids).bind(lease.id).bind(interval(lease.duration)).execute(db).await?;
-    Ok(())
+    let mut tx = begin_indexed(db).await?;
+    sqlx::query(RENEW)
+        .bind(consumer)
+        .bind(event_ids)
+        .bind(lease.id)
+        .bind(interval(lease.duration))
+        .execute(&mut *tx)
+        .await?;
+    tx.commit().await
 }
 
 /// Parking an event again clears its `lease_id`, so a late renewal cannot overwrite its backoff.

@@ -9,6 +9,7 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 use crate::broker::{Broker, BrokerError, REQUEST_TIMEOUT};
+use crate::database::Timestamp;
 use crate::event::StreamSpec;
 
 /// Which stream a consumer reads, and under which name.
@@ -126,7 +127,10 @@ impl Subscription {
         let sql = "INSERT INTO inbox_starts VALUES ($1, now()) ON CONFLICT (consumer) DO UPDATE SET consumer = $1 RETURNING start_time";
         match self.start {
             Start::Beginning => Ok(None),
-            Start::Now => sqlx::query_scalar(sql).bind(&self.durable).fetch_one(db).await,
+            Start::Now => {
+                let Timestamp(time) = sqlx::query_scalar(sql).bind(&self.durable).fetch_one(db).await?;
+                Ok(Some(time))
+            }
             Start::At(time) => Ok(Some(time)),
         }
     }

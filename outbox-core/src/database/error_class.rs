@@ -7,7 +7,7 @@ use sqlx::postgres::PgDatabaseError;
 /// The cause of a database error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DbErrorClass {
-    /// A type or a constraint refuses the values.
+    /// A type or a constraint refuses the values, or a row cannot be decoded.
     Data,
     /// A table, a privilege, a cached plan or a setting is missing or stale, or writes are off: perhaps only in this session.
     Session,
@@ -27,7 +27,7 @@ impl DbErrorClass {
         use sqlx::Error as E;
         Some(match find_sqlx_error(error)? {
             E::Database(error) => Self::of_sqlstate(&error.code().unwrap_or_default()),
-            E::RowNotFound | E::Encode(_) => Self::Data,
+            E::RowNotFound | E::Encode(_) | E::Decode(_) | E::ColumnDecode { .. } => Self::Data,
             E::Io(_) | E::Tls(_) | E::Protocol(_) | E::PoolTimedOut | E::PoolClosed | E::WorkerCrashed => {
                 Self::Unavailable
             }
@@ -38,6 +38,16 @@ impl DbErrorClass {
     /// Returns true if the database is known to be at fault, and not the work that it was given.
     pub fn is_transient(self) -> bool {
         !matches!(self, Self::Data | Self::Other)
+    }
+
+    /// Returns true if the server has closed the connection, so that another one may work.
+    pub fn is_closed_connection(error: &(dyn Error + 'static)) -> bool {
+        match find_sqlx_error(error) {
+            Some(sqlx::Error::Io(error)) => error.kind() != std::io::ErrorKind::TimedOut,
+            // Shutdown, crash of another session, idle_session_timeout.
+            Some(sqlx::Error::Database(error)) => matches!(error.code().as_deref(), Some("57P01" | "57P02" | "57P05")),
+            _ => false,
+        }
     }
 
     /// <https://www.postgresql.org/docs/current/errcodes-appendix.html>

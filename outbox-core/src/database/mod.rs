@@ -1,15 +1,19 @@
 //! Helpers for statements: timeouts, parameters and error classes.
 
 mod error_class;
+pub(crate) mod pooler;
+mod timestamp;
 
 use std::io;
 use std::time::Duration;
 
 use sqlx::postgres::types::PgInterval;
+use sqlx::{PgPool, PgTransaction};
 use tokio::time::timeout;
 
 pub use self::error_class::DbErrorClass;
 pub(crate) use self::error_class::is_stale_plan;
+pub(crate) use self::timestamp::Timestamp;
 
 /// Longer than any `statement_timeout` that we set: if no reply has arrived by now, the connection is dead.
 const DB_TIMEOUT: Duration = Duration::from_secs(35);
@@ -22,6 +26,18 @@ pub async fn with_db_timeout<T, E: From<sqlx::Error>>(work: impl Future<Output =
 /// The error of [`with_db_timeout`] for a dead connection.
 pub fn timeout_error() -> sqlx::Error {
     sqlx::Error::Io(io::Error::new(io::ErrorKind::TimedOut, "no response"))
+}
+
+/// Begins a transaction for one statement of a background task, which must use an index.
+///
+/// A plan that PostgreSQL has cached for an empty table would scan that table throughout a burst. Statements on the main
+/// path are SQL functions with the same settings instead, which saves two round trips.
+pub(crate) async fn begin_indexed(db: &PgPool) -> sqlx::Result<PgTransaction<'static>> {
+    // The timeout releases the row locks of a frozen process.
+    db.begin_with(
+        "BEGIN; SET LOCAL enable_seqscan = off; SET LOCAL jit = off; SET LOCAL idle_in_transaction_session_timeout = '5s'",
+    )
+    .await
 }
 
 /// Replaces NUL, which PostgreSQL cannot store.

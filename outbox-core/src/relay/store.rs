@@ -6,11 +6,13 @@
 use std::time::Duration;
 
 use futures::TryStreamExt;
-use sqlx::{FromRow, PgPool, Row};
+use sqlx::postgres::PgArguments;
+use sqlx::query::Query;
+use sqlx::{FromRow, PgPool, Postgres, Row};
 use uuid::Uuid;
 
 use super::stored::StoredEvent;
-use crate::database::{column, interval, replace_nul};
+use crate::database::{begin_indexed, column, interval, replace_nul};
 use crate::event::{StreamSpec, WireMessage};
 use crate::wire::{MESSAGE_ID, WireError};
 
@@ -72,11 +74,10 @@ pub(crate) struct ClaimStats {
     pub after_newest: Option<String>,
 }
 
-const CLAIM: &str = include_str!("claim.sql");
-
+/// Leases the oldest events that may be published now. The SQL function `outbox_claim` has the rules.
 pub(crate) async fn claim(db: &PgPool, worker: &str, lease: Duration, filter: &ClaimFilter) -> sqlx::Result<Claim> {
     let lease_id = Uuid::now_v7();
-    let mut rows = sqlx::query(CLAIM)
+    let mut rows = sqlx::query("SELECT * FROM outbox_claim($1, $2, $3, $4, $5, $6, $7)")
         .bind(worker)
         .bind(lease_id)
         .bind(interval(lease))
@@ -107,8 +108,7 @@ pub(crate) async fn claim(db: &PgPool, worker: &str, lease: Duration, filter: &C
 
 /// Extends the lease to `lease` from now. Returns how many events were still leased.
 pub(crate) async fn renew(db: &PgPool, lease_id: Uuid, lease: Duration, ids: &[Uuid]) -> sqlx::Result<usize> {
-    let result = sqlx::query(RENEW).bind(ids).bind(lease_id).bind(interval(lease)).execute(db).await?;
-    Ok(result.rows_affected() as usize)
+    update(db, sqlx::query(RENEW).bind(ids).bind(lease_id).bind(interval(lease))).await
 }
 
 const RENEW: &str = "
@@ -130,7 +130,7 @@ pub(crate) async fn mark_published(
     epoch: i64,
     acks: &[(Uuid, i64)],
 ) -> sqlx::Result<Vec<(Uuid, f64)>> {
-    sqlx::query_as(MARK_PUBLISHED)
+    sqlx::query_as("SELECT * FROM outbox_mark_published($1, $2, $3, $4)")
         .bind(column(acks, |ack| ack.0))
         .bind(lease_id)
         .bind(column(acks, |ack| ack.1))
@@ -139,24 +139,9 @@ pub(crate) async fn mark_published(
         .await
 }
 
-/// current: the lock makes a change of the epoch wait for this statement, or the reverse.
-/// A join would read the whole table under stale statistics. An index scan locks in the order of the ids; if PostgreSQL
-/// chooses another order, a renewal may deadlock with this statement, and the relay repeats it.
-/// Both times are the database's, so that no other clock distorts the seconds.
-const MARK_PUBLISHED: &str = "
-WITH current AS MATERIALIZED (
-    SELECT FROM outbox_stream_epoch WHERE epoch = $4 FOR SHARE
-)
-UPDATE outbox_deliveries delivery
-SET published_at = now(), stream_sequence = ($3::bigint[])[array_position($1::uuid[], event_id)],
-    locked_by = NULL, lease_id = NULL, lock_until = NULL
-WHERE event_id = ANY ($1) AND lease_id = $2 AND EXISTS (SELECT FROM current)
-RETURNING delivery.event_id, greatest(0, extract(epoch FROM now() - delivery.created_at))::float8";
-
 /// Releases events for the next claim. Returns how many were still leased.
 pub(crate) async fn release(db: &PgPool, lease_id: Uuid, ids: &[Uuid]) -> sqlx::Result<usize> {
-    let result = sqlx::query(RELEASE).bind(ids).bind(lease_id).execute(db).await?;
-    Ok(result.rows_affected() as usize)
+    update(db, sqlx::query(RELEASE).bind(ids).bind(lease_id)).await
 }
 
 const RELEASE: &str = "
@@ -183,15 +168,13 @@ pub(crate) struct Failure {
 
 /// Schedules retries, or marks events as failed. Returns how many were still leased.
 pub(crate) async fn record_failures(db: &PgPool, lease_id: Uuid, failures: &[Failure]) -> sqlx::Result<usize> {
-    let result = sqlx::query(RECORD_FAILURES)
+    let query = sqlx::query(RECORD_FAILURES)
         .bind(column(failures, |f| f.id))
         .bind(lease_id)
         .bind(column(failures, |f| replace_nul(&f.error)))
         .bind(column(failures, |f| f.retry_in.map(interval)))
-        .bind(column(failures, |f| f.attempts))
-        .execute(db)
-        .await?;
-    Ok(result.rows_affected() as usize)
+        .bind(column(failures, |f| f.attempts));
+    update(db, query).await
 }
 
 /// A failure without a wait is final: failed_at takes the event out of every later claim.
@@ -212,3 +195,11 @@ SET attempts = leased.attempts, retries = retries + 1, last_error = leased.error
     locked_by = NULL, lease_id = NULL, lock_until = NULL
 FROM leased
 WHERE delivery.event_id = leased.event_id";
+
+/// Returns the number of changed rows.
+async fn update(db: &PgPool, query: Query<'_, Postgres, PgArguments>) -> sqlx::Result<usize> {
+    let mut tx = begin_indexed(db).await?;
+    let result = query.execute(&mut *tx).await?;
+    tx.commit().await?;
+    Ok(result.rows_affected() as usize)
+}

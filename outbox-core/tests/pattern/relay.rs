@@ -628,9 +628,8 @@ async fn invalid_settings_are_refused_before_the_relay_runs() {
 async fn the_claim_runs_in_psql_as_its_comment_says() {
     let outbox = Outbox::new().await;
     let id = outbox.append(Uuid::now_v7(), 1).await;
-    let claim = include_str!("../../src/relay/claim.sql");
-    let around: Vec<&str> = claim.lines().filter_map(|line| line.strip_prefix("--     ")).collect();
-    let sql = sqlx::AssertSqlSafe([around[0], claim, around[1]].join("\n"));
+    let claim = include_str!("../../migrations/0011_claim.sql");
+    let sql = claim.lines().find_map(|line| line.strip_prefix("--     ")).unwrap();
     let rows = sqlx::raw_sql(sql).fetch_all(&outbox.db).await.unwrap();
     assert_eq!(sqlx::Row::get::<Uuid, _>(&rows[0], "event_id"), id);
 }

@@ -2,16 +2,13 @@
 
 #![allow(clippy::unwrap_used)] // test helpers may panic
 
-use std::time::Duration;
-
 use futures::future::{join_all, try_join_all};
-use outbox_core::{Gauges, RelayConfig, Retention, RetentionConfig};
-use service_kit::config::DatabaseArgs;
-use service_kit::relay_pool;
+use outbox_core::testing::TestInbox;
+use outbox_core::{Gauges, Handlers, RelayConfig, Retention, RetentionConfig};
 use sqlx::postgres::PgPoolOptions;
-use sqlx::{ConnectOptions, PgConnection, PgPool, raw_sql};
+use sqlx::{PgConnection, PgPool, raw_sql};
 use test_support::rows::{insert_events, insert_processed, insert_published};
-use test_support::things::{Outbox, Relay, WAIT_TIMEOUT, drain};
+use test_support::things::{Outbox, Relay, ThingHappened, WAIT_TIMEOUT, drain};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
@@ -117,15 +114,38 @@ async fn a_claim_does_not_read_a_backlog_that_the_statistics_do_not_know() {
     assert_claim_reads_few_rows(Some(2_000)).await;
 }
 
+/// One session without any setting, as an application may give it to the library.
+fn plain_pool(outbox: &Outbox) -> PgPool {
+    PgPoolOptions::new().max_connections(1).connect_lazy_with(outbox.db.connect_options().as_ref().clone())
+}
+
+#[tokio::test]
+async fn a_claim_does_not_use_a_plan_for_an_empty_table() {
+    assert_claim_reads_few_rows(Some(1)).await;
+}
+
+#[tokio::test]
+async fn the_inbox_does_not_use_a_plan_for_an_empty_table() {
+    let outbox = Outbox::new().await;
+    let db = plain_pool(&outbox);
+    let inbox = TestInbox::new(db.clone(), Handlers::new()).await.unwrap();
+    let deliver = async || inbox.deliver(Uuid::now_v7(), 1, &ThingHappened(().into())).await.unwrap();
+    raw_sql("ALTER TABLE processed_events SET (autovacuum_enabled = off); ANALYZE").execute(&db).await.unwrap();
+    // PostgreSQL caches a plan after five executions.
+    for _ in 0..10 {
+        deliver().await;
+    }
+    insert_processed(&mut db.acquire().await.unwrap(), 20_000, "1 minute").await;
+    let before = rows_read(&db).await;
+    deliver().await;
+    let read = rows_read(&db).await - before;
+    assert!(read < 100, "it read {read} rows for one event");
+}
+
 /// `analysed_at` is the number of events, all published, that the outbox had at its last `ANALYZE`.
 async fn assert_claim_reads_few_rows(analysed_at: Option<i64>) {
     let outbox = Outbox::new().await;
-    let database_url = outbox.db.connect_options().to_url_lossy().to_string();
-    let db = relay_pool(
-        &DatabaseArgs { database_url, database_pool: 1, database_lock_timeout: Duration::from_secs(10) },
-        "test",
-    )
-    .unwrap();
+    let db = plain_pool(&outbox);
     let mut config = RelayConfig::default();
     config.batch = 100;
     let relay = Relay::new(db.clone(), outbox.stream(), config);

@@ -6,28 +6,38 @@ use anyhow::Context;
 use reqwest::Url;
 use sqlx::{ConnectOptions, Connection, PgConnection};
 
+use crate::download::Download;
 use crate::find::Installed;
 use crate::host::{chown_to_server, free_port, private_folder};
-use crate::postgres::Postgres;
 use crate::reaper::reaped_command;
 use crate::server::Server;
 use crate::wait::wait_until;
 
-static INSTALLED: Installed = Installed { name: "pgbouncer", min_version: (1, 18), siblings: &[], search_roots: &[] };
+/// 1.21 is the first that pools prepared statements.
+static INSTALLED: Installed = Installed { name: "pgbouncer", min_version: (1, 21), siblings: &[], search_roots: &[] };
+static DOWNLOAD: Download = Download { folder: "pgbouncer", script: include_str!("../download/pgbouncer.sh") };
 
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A PgBouncer with default settings except for its `pool_mode`. Stops on drop.
+/// A PgBouncer. Stops on drop.
 pub struct Pooler {
     port: u16,
     server: Server,
 }
 
 impl Pooler {
-    /// Starts the installed PgBouncer for `postgres`.
-    pub async fn start(postgres: &Postgres, pool_mode: &str) -> anyhow::Result<Self> {
-        let program = INSTALLED.find().context("install the package `pgbouncer`")?;
-        let database: Url = postgres.url("postgres").parse()?;
+    /// Starts a PgBouncer in transaction mode, for the server and the role of the URL `database`.
+    pub async fn start(database: &str) -> anyhow::Result<Self> {
+        Self::start_with(database, "").await
+    }
+
+    /// Like [`start`](Self::start), with further lines for `pgbouncer.ini`.
+    pub async fn start_with(database: &str, more_settings: &str) -> anyhow::Result<Self> {
+        let program = match INSTALLED.find() {
+            Ok(program) => program,
+            Err(_) => DOWNLOAD.fetch(&INSTALLED).await?,
+        };
+        let database: Url = database.parse()?;
         let host = database.host_str().context("a host")?;
         let port = database.port().unwrap_or(5432);
         let folder = private_folder("pgbouncer")?;
@@ -36,7 +46,8 @@ impl Pooler {
         std::fs::write(&users, format!("{:?} {:?}\n", database.username(), database.password().unwrap_or_default()))?;
         let settings = format!(
             "[databases]\n* = host={host} port={port}\n[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {own_port}\n\
-             unix_socket_dir =\nauth_type = trust\nauth_file = {}\npool_mode = {pool_mode}\n",
+             unix_socket_dir =\nauth_type = trust\nauth_file = {}\npool_mode = transaction\n\
+             max_prepared_statements = 200\nserver_login_retry = 1\n{more_settings}\n",
             users.display()
         );
         std::fs::write(&config, settings)?;

@@ -5,7 +5,7 @@ use uuid::Uuid;
 
 pub use crate::things::{count, run};
 
-/// Bulk-inserts events of this `age`, one per aggregate, skipping foreign key checks. Ids ascend, as with
+/// Bulk-inserts events of this `age`, one per aggregate. Ids ascend, as with
 /// [`outbox_core::append`].
 pub async fn insert_events(db: &mut PgConnection, count: i64, age: &str, columns: &str, values: &str) {
     let [event_ids, aggregate_ids] = [Uuid::new_v4(), Uuid::new_v4()].map(|id| {
@@ -13,8 +13,7 @@ pub async fn insert_events(db: &mut PgConnection, count: i64, age: &str, columns
         format!("('{prefix}' || lpad(to_hex(n), 12, '0'))::uuid")
     });
     let insert = format!(
-        "SET session_replication_role = replica;
-         WITH event AS (
+        "WITH event AS (
              INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type,
                                         event_version, payload, headers, created_at)
              SELECT {event_ids}, 'thing', {aggregate_ids}, 1, 'ThingHappened', 1, '{{\"amount\": 12500}}',
@@ -23,8 +22,7 @@ pub async fn insert_events(db: &mut PgConnection, count: i64, age: &str, columns
              RETURNING event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at
          )
          INSERT INTO outbox_deliveries (event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at, {columns})
-         SELECT event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at, {values} FROM event;
-         RESET session_replication_role"
+         SELECT event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at, {values} FROM event"
     );
     sqlx::raw_sql(AssertSqlSafe(insert)).execute(db).await.unwrap();
 }

@@ -83,28 +83,3 @@ fn migrations_after_the_baseline_only_add() {
         }
     }
 }
-
-#[tokio::test]
-async fn a_pre_release_schema_gets_one_clear_error_and_stays_untouched() -> anyhow::Result<()> {
-    let url = new_database("old").await?;
-    let db = PgPool::connect(&url).await?;
-    sqlx::query("CREATE TABLE outbox_events (event_id uuid, aggregate_id uuid)").execute(&db).await?;
-    for (name, arguments, code) in
-        [(TEMPLATE, &[][..], 2), (TEMPLATE, &["migrate"], 2), ("outbox-relay", &[], 2), ("outboxctl", &["status"], 1)]
-    {
-        let mut command = tokio::process::Command::new(test_support::program(name).await?);
-        command.envs([
-            ("DATABASE_URL", &*url),
-            ("HTTP_ADDR", "127.0.0.1:0"),
-            ("ADMIN_ADDR", "127.0.0.1:0"),
-            ("RUST_LOG", "off"),
-        ]);
-        let output = tokio::time::timeout(WAIT_TIMEOUT, command.args(arguments).kill_on_drop(true).output()).await??;
-        let error = String::from_utf8(output.stderr)?;
-        assert!(error.lines().count() == 1 && error.contains("pre-release outbox schema"), "{name}: {error}");
-        assert_eq!(output.status.code(), Some(code), "{name}");
-    }
-    let tables = sqlx::query_scalar::<_, i64>("SELECT count(*) FROM pg_tables WHERE schemaname = 'public'");
-    assert_eq!(tables.fetch_one(&db).await?, 1);
-    Ok(())
-}

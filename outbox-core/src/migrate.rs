@@ -1,0 +1,142 @@
+//! Runs migrations, also through a pooler in transaction mode.
+//!
+//! sqlx's migrator takes an advisory lock for its session. A pooler would run the unlock in another session, and every
+//! later migrator would wait for ever. So each migration runs in a transaction that holds the lock itself.
+
+use std::time::Duration;
+
+use sqlx::migrate::{Migrate, MigrateError, Migration, Migrator};
+use sqlx::{AssertSqlSafe, Connection, PgConnection, PgPool};
+use tokio::time::{sleep, timeout};
+
+use crate::database::pooler::is_direct;
+use crate::database::timeout_error;
+use crate::health::error_chain;
+use crate::schema::{SetupError, preflight};
+
+/// Maximum duration of all migrations. Split one that takes longer.
+const MIGRATION_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+const SETTINGS: [&str; 3] = [
+    "statement_timeout = '15min'",
+    // A change of a table waits for its readers, and all later statements wait for the change. A short timeout unblocks them.
+    "lock_timeout = '1s'",
+    // This releases the locks if the network drops the connection.
+    "idle_in_transaction_session_timeout = '1min'",
+];
+
+const LOCK: &str = "SELECT pg_advisory_xact_lock(hashtext('outbox-core migrations'))";
+
+/// Checks the database, then creates or upgrades the library's tables. Any number of processes may call it at once.
+///
+/// # Errors
+/// [`SetupError::Unsupported`] before any change, for example if the application has a table with one of the library's names.
+pub async fn migrate(db: &PgPool) -> Result<(), SetupError> {
+    preflight(db, None).await?;
+    run_migrations(db, &migrations()).await
+}
+
+/// The migrations of the outbox and inbox tables. sqlx records them in a table of their own, so that a service's
+/// migrations can have the same numbers.
+pub fn migrations() -> Migrator {
+    let mut migrator = sqlx::migrate!("./migrations");
+    migrator.dangerous_set_table_name("_outbox_migrations");
+    // A newer release may have migrated the database. Migrations are additive, so this release runs on.
+    migrator.set_ignore_missing(true);
+    migrator
+}
+
+/// Runs those of `migrations` that have not run, and ignores the applied migrations of newer releases.
+///
+/// # Errors
+/// [`SetupError::Unsupported`] if a migration is marked `no-transaction` and `db` leads to a pooler.
+pub async fn run_migrations(db: &PgPool, migrations: &Migrator) -> Result<(), SetupError> {
+    let run_all = async {
+        // The pool does not get this connection back, because a migration may have changed its settings.
+        let mut connection = db.acquire().await?.detach();
+        loop {
+            match run_next(&mut connection, migrations).await {
+                Ok(true) => {}
+                Ok(false) => return Ok(connection.close().await?),
+                Err(error) if is_lock_timeout(&error) => {
+                    // This sends the rollback, which releases the locks.
+                    connection.ping().await?;
+                    tracing::info!(error = error_chain(&error), "a migration waits for a lock");
+                    sleep(RETRY_DELAY).await;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    };
+    timeout(MIGRATION_TIMEOUT, run_all).await.unwrap_or_else(|_elapsed| Err(timeout_error().into()))
+}
+
+/// Runs the first pending migration. Returns false if there is none.
+async fn run_next(connection: &mut PgConnection, all: &Migrator) -> Result<bool, SetupError> {
+    let mut tx = connection.begin().await?;
+    sqlx::raw_sql(AssertSqlSafe(set_all("SET LOCAL") + LOCK)).execute(&mut *tx).await?;
+    let next = first_pending(&mut tx, all).await?;
+
+    // With the earlier migrations, whose checksums sqlx verifies.
+    let up_to_next = all.iter().filter(|migration| next.is_none_or(|next| migration.version <= next.version));
+    let mut migrator = Migrator::with_migrations(up_to_next.cloned().collect());
+    migrator.dangerous_set_table_name(all.table_name.clone());
+    migrator.set_ignore_missing(true);
+
+    if let Some(next) = next.filter(|next| next.no_tx) {
+        tx.rollback().await?;
+        if !is_direct(&mut *connection).await? {
+            return Err(SetupError::Unsupported(format!(
+                "the migration {} runs outside a transaction, which needs a direct connection and not a pooler",
+                name(next)
+            )));
+        }
+        sqlx::raw_sql(AssertSqlSafe(set_all("SET"))).execute(&mut *connection).await?;
+        migrator.run_direct(None, connection, false).await?;
+        return Ok(true);
+    }
+    migrator.set_locking(false);
+    migrator.run_direct(None, &mut *tx, false).await?;
+    tx.commit().await?;
+    Ok(next.is_some())
+}
+
+fn set_all(command: &str) -> String {
+    SETTINGS.map(|setting| format!("{command} {setting}; ")).concat()
+}
+
+/// Fails unless each of `migrations` has run.
+pub async fn ensure_migrated(db: &PgPool, migrations: &Migrator) -> Result<(), SetupError> {
+    match first_pending(&mut *db.acquire().await?, migrations).await? {
+        Some(missing) => Err(SetupError::NotMigrated(name(missing))),
+        None => Ok(()),
+    }
+}
+
+async fn first_pending<'a>(
+    connection: &mut PgConnection,
+    migrations: &'a Migrator,
+) -> Result<Option<&'a Migration>, SetupError> {
+    let has_table = sqlx::query_scalar("SELECT to_regclass($1) IS NOT NULL")
+        .bind(&*migrations.table_name)
+        .fetch_one(&mut *connection)
+        .await?;
+    let applied =
+        if has_table { connection.list_applied_migrations(&migrations.table_name).await? } else { Vec::new() };
+    Ok(migrations.iter().find(|migration| applied.iter().all(|applied| applied.version != migration.version)))
+}
+
+fn name(migration: &Migration) -> String {
+    format!("{:04} ({})", migration.version, migration.description)
+}
+
+fn is_lock_timeout(error: &SetupError) -> bool {
+    let (SetupError::Database(cause)
+    | SetupError::Migrate(MigrateError::Execute(cause) | MigrateError::ExecuteMigration(cause, _))) = error
+    else {
+        return false;
+    };
+    cause.as_database_error().and_then(|error| error.code()).as_deref() == Some("55P03")
+}
