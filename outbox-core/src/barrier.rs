@@ -8,7 +8,7 @@ use sqlx::{PgPool, PgTransaction};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::database::with_db_timeout;
+use crate::database::{DbErrorClass, Timestamp, with_db_timeout};
 use crate::wakeup::Wakeup;
 
 /// How long a transaction waits for the reconciler before it fails.
@@ -37,17 +37,28 @@ pub(crate) struct WriteBarrier {
 
 impl WriteBarrier {
     pub fn close(&self) {
-        self.open_for("");
+        self.set_epoch("");
     }
 
-    pub fn open_for(&self, epoch: &str) {
+    /// Lets the writers of all processes pass for as long as the database is in `epoch`. Returns the database's time.
+    pub async fn open(&self, db: &PgPool, epoch: &str) -> sqlx::Result<Timestamp> {
+        let now = with_db_timeout(sqlx::query_scalar(OPEN).bind(epoch).fetch_one(db)).await?;
+        self.set_epoch(epoch);
+        Ok(now)
+    }
+
+    fn set_epoch(&self, epoch: &str) {
         self.epoch.send_if_modified(|open| open.replace(epoch.to_owned()).as_deref() != Some(epoch));
     }
 
-    pub async fn begin(&self, db: &PgPool, writer: Writer) -> sqlx::Result<PgTransaction<'static>> {
+    /// Begins a transaction with these `SET LOCAL` statements, once the barrier is open.
+    pub async fn begin(&self, db: &PgPool, settings: &str, writer: Writer) -> sqlx::Result<PgTransaction<'static>> {
         let mut epoch = self.epoch.subscribe();
+        // After a restart of the database, each idle connection fails once. A ping before every transaction would find
+        // that out too, at the price of a round trip.
+        let mut stale_connections = db.num_idle();
         loop {
-            let sql = begin_sql(epoch.borrow_and_update().as_deref(), writer);
+            let sql = begin_sql(settings, epoch.borrow_and_update().as_deref(), writer);
             match with_db_timeout(db.begin_with(sqlx::AssertSqlSafe(sql))).await {
                 Err(sqlx::Error::Database(error)) if error.code().as_deref() == Some(NEW_EPOCH) => {
                     self.blocked.notify();
@@ -55,22 +66,34 @@ impl WriteBarrier {
                         return Err(sqlx::Error::Database(error));
                     }
                 }
+                Err(error) if DbErrorClass::is_closed_connection(&error) && stale_connections > 0 => {
+                    stale_connections -= 1
+                }
                 result => return result,
             }
         }
     }
 }
 
+/// A slow instance must not replace the current epoch with an earlier one.
+const OPEN: &str = "
+    WITH opened AS (
+        UPDATE outbox_reconciled_epoch SET epoch = $1 WHERE epoch IS DISTINCT FROM $1 AND database_epoch() = $1
+    )
+    SELECT now()";
+
 /// `BEGIN` comes last, so that an error leaves no transaction open. It adopts the statements before it:
 /// <https://www.postgresql.org/docs/current/protocol-flow.html#PROTOCOL-FLOW-MULTI-STATEMENT>
-fn begin_sql(epoch: Option<&str>, writer: Writer) -> String {
+fn begin_sql(settings: &str, epoch: Option<&str>, writer: Writer) -> String {
     // An epoch consists of numbers.
     let epoch = epoch.map_or("NULL".to_owned(), |epoch| format!("'{epoch}'"));
     match writer {
-        Writer::Application => format!("SELECT outbox_write_barrier({epoch}); BEGIN"),
-        Writer::Handler { lock_timeout } => {
-            let milliseconds = lock_timeout.as_millis();
-            format!("SET LOCAL lock_timeout = {milliseconds}; SELECT outbox_write_barrier({epoch}, true); BEGIN")
-        }
+        Writer::Application => format!("{settings}SELECT outbox_write_barrier({epoch}); BEGIN"),
+        // A burst of events follows a quiet time, in which PostgreSQL has cached sequential scans of the small tables.
+        Writer::Handler { lock_timeout } => format!(
+            "{settings}SET LOCAL lock_timeout = {}; SET LOCAL enable_seqscan = off; SET LOCAL jit = off; \
+             SELECT outbox_write_barrier({epoch}, true); BEGIN",
+            lock_timeout.as_millis()
+        ),
     }
 }

@@ -1,9 +1,12 @@
 //! The producer's side: a transaction that commits a change together with its events.
 
 use std::ops::{Deref, DerefMut};
+use std::sync::Arc;
 
 use serde::Serialize;
 use sqlx::{Connection, PgConnection, PgPool, PgTransaction};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::timeout;
 use uuid::Uuid;
 
 use crate::barrier::{WriteBarrier, Writer};
@@ -22,6 +25,10 @@ pub struct Outbox {
     pub(crate) db: PgPool,
     /// The connections of `db` that consumers may use for single events. All subscriptions share it, as they share the pool.
     pub(crate) single_event_connections: Bulkhead,
+    /// One permit for each transaction that this handle and its clones may have open.
+    transactions: Arc<Semaphore>,
+    /// `SET LOCAL` statements that precede each transaction.
+    settings: Arc<str>,
     pub(crate) wakeup: Wakeup,
     /// Notified by each commit that has scheduled a timeout.
     pub(crate) timeout_scheduled: Wakeup,
@@ -34,7 +41,9 @@ impl Outbox {
     /// The outbox behind the application's own pool. [`migrate`](crate::migrate) creates its tables.
     pub fn new(db: PgPool) -> Self {
         Self {
-            single_event_connections: single_event_connections(&db),
+            single_event_connections: single_event_connections(db.options().get_max_connections()),
+            transactions: Arc::new(Semaphore::new(Semaphore::MAX_PERMITS)),
+            settings: Arc::default(),
             db,
             wakeup: Wakeup::default(),
             timeout_scheduled: Wakeup::default(),
@@ -44,10 +53,29 @@ impl Outbox {
         }
     }
 
-    /// The same outbox through another pool, so that one kind of work cannot starve another.
+    /// The same outbox through another pool.
+    pub(crate) fn with_pool(&self, db: PgPool) -> Self {
+        Self { db, ..self.clone() }
+    }
+
+    /// The same outbox with a bulkhead of its own: the new handle and its clones hold at most `connections` transactions.
+    /// So requests that wait for a lock cannot take the connections of the consumers, nor the reverse.
     #[must_use]
-    pub fn with_pool(&self, db: PgPool) -> Self {
-        Self { single_event_connections: single_event_connections(&db), db, ..self.clone() }
+    pub fn with_connection_limit(&self, connections: u32) -> Self {
+        Self {
+            single_event_connections: single_event_connections(connections),
+            transactions: Arc::new(Semaphore::new(connections as usize)),
+            ..self.clone()
+        }
+    }
+
+    /// Gives each transaction these PostgreSQL settings, such as `("lock_timeout", "10s")`. They share the round trip of
+    /// `BEGIN` and end with the transaction, so they also work through a pooler.
+    #[must_use]
+    pub fn with_settings<'a>(self, settings: impl IntoIterator<Item = (&'static str, &'a str)>) -> Self {
+        let statements =
+            settings.into_iter().map(|(name, value)| format!("SET LOCAL {name} = '{}'; ", value.replace('\'', "''")));
+        Self { settings: statements.collect::<String>().into(), ..self }
     }
 
     /// Makes the background tasks report failures to `health`, and join their spans to traces through `trace_link`.
@@ -78,9 +106,12 @@ impl Outbox {
     }
 
     pub(crate) async fn begin_as(&self, writer: Writer) -> sqlx::Result<Transaction> {
-        let inner = self.barrier.begin(&self.db, writer).await?;
+        let permit = timeout(self.db.options().get_acquire_timeout(), Arc::clone(&self.transactions).acquire_owned());
+        let Ok(Ok(permit)) = permit.await else { return Err(sqlx::Error::PoolTimedOut) };
+        let inner = self.barrier.begin(&self.db, &self.settings, writer).await?;
         Ok(Transaction {
             inner,
+            _permit: permit,
             context: None,
             events: Vec::new(),
             has_timeout: false,
@@ -92,8 +123,8 @@ impl Outbox {
 
 /// One connection stays free for lookups and shared commits, and half of the pool for first attempts. Of a large pool,
 /// which the application uses too, only ten connections count.
-fn single_event_connections(db: &PgPool) -> Bulkhead {
-    let connections = db.options().get_max_connections().clamp(1, 10) as usize;
+fn single_event_connections(connections: u32) -> Bulkhead {
+    let connections = connections.clamp(1, 10) as usize;
     Bulkhead::new(connections - 1, connections / 2)
 }
 
@@ -101,6 +132,7 @@ fn single_event_connections(db: &PgPool) -> Bulkhead {
 #[derive(Debug)]
 pub struct Transaction {
     inner: PgTransaction<'static>,
+    _permit: OwnedSemaphorePermit,
     pub(crate) context: Option<EventContext>,
     /// Buffered until the commit, so that one statement inserts them all.
     pub(crate) events: Vec<NewEvent>,
@@ -136,11 +168,15 @@ impl Transaction {
         key: impl ToString,
         event: &E,
     ) -> Result<Uuid, AppendError> {
-        // An invalid event must not use up a sequence.
-        let key = NewEvent::new(key, 1, event, self.context.as_ref().ok_or(AppendError::NoContext)?)?.aggregate.key;
-        let query = sqlx::query_scalar("SELECT outbox_next_sequence($1, $2)").bind(E::AGGREGATE).bind(&key);
-        let sequence = query.fetch_one(&mut **self).await?;
+        let key = key.to_string();
+        let context = self.context.as_ref().ok_or(AppendError::NoContext)?;
+        let sequence = next_sequence(&mut self.inner, &key, event, context).await?;
         self.append(key, sequence, event)
+    }
+
+    /// The sqlx transaction inside, for functions that take `&mut sqlx::Transaction`.
+    pub fn as_sqlx(&mut self) -> &mut PgTransaction<'static> {
+        &mut self.inner
     }
 
     /// Sets the context of the following events, in a transaction that serves several requests or consumed events.
@@ -187,8 +223,13 @@ impl DerefMut for Transaction {
     }
 }
 
-/// [`Transaction::append`] for a caller that owns a sqlx transaction. The relay finds the event at its next poll, or after
-/// [`Outbox::wakeup`]. Event and change must commit together, so a plain connection does not compile:
+/// [`Transaction::append`] for a caller that owns a sqlx transaction, with the same guarantees. The relay finds the event
+/// at its next poll, or after [`Outbox::wakeup`].
+///
+/// After a restart or a restore of the database, it waits up to ten seconds for a [`Runtime`](crate::Runtime) in any
+/// process to reconcile the outbox. Then it fails as [`Outbox::begin`] does.
+///
+/// Event and change must commit together, so a plain connection does not compile:
 ///
 /// ```compile_fail,E0308
 /// # use outbox_core::{DomainEvent, EventContext, append};
@@ -208,6 +249,34 @@ pub async fn append<E: DomainEvent + Serialize>(
     sqlx::query("SELECT outbox_write_barrier()").execute(&mut **tx).await?;
     insert(tx, std::slice::from_ref(&event)).await?;
     Ok(event.id)
+}
+
+/// [`Transaction::append_next`] for a caller that owns a sqlx transaction: see [`append`].
+pub async fn append_next<E: DomainEvent + Serialize>(
+    tx: &mut PgTransaction<'_>,
+    key: impl ToString,
+    event: &E,
+    context: &EventContext,
+) -> Result<Uuid, AppendError> {
+    let key = key.to_string();
+    // The barrier first, because a restore rolls the sequences back too.
+    sqlx::query("SELECT outbox_write_barrier()").execute(&mut **tx).await?;
+    let sequence = next_sequence(tx, &key, event, context).await?;
+    let event = NewEvent::new(key, sequence, event, context)?;
+    insert(tx, std::slice::from_ref(&event)).await?;
+    Ok(event.id)
+}
+
+/// Assigns the aggregate's next sequence, and locks the aggregate until the commit.
+async fn next_sequence<E: DomainEvent + Serialize>(
+    tx: &mut PgConnection,
+    key: &str,
+    event: &E,
+    context: &EventContext,
+) -> Result<i64, AppendError> {
+    // An invalid event must not use up a sequence.
+    NewEvent::new(key, 1, event, context)?;
+    Ok(sqlx::query_scalar("SELECT outbox_next_sequence($1, $2)").bind(E::AGGREGATE).bind(key).fetch_one(tx).await?)
 }
 
 /// Why an event was not appended. Roll the transaction back.

@@ -27,7 +27,7 @@ pub struct TestInbox {
 impl TestInbox {
     /// Creates the library's tables in `db` if they are missing.
     pub async fn new(db: PgPool, handlers: Handlers) -> anyhow::Result<Self> {
-        crate::schema::migrations().run(&db).await?;
+        crate::migrate::run_migrations(&db, &crate::migrate::migrations()).await?;
         let stream = StreamSpec::new("test", "/test");
         let subscription = Subscription::new(stream, "test");
         Ok(Self {

@@ -4,7 +4,7 @@ use outbox_core::recovery::{Check, OutboxCheck, database_epoch};
 use outbox_core::testing::TestInbox;
 use outbox_core::{
     AppendError, DbErrorClass, EventContext, Handler, HandlerError, Handlers, Outcome, Received, Transaction, admin,
-    append,
+    append, append_next,
 };
 use serde_json::json;
 use uuid::Uuid;
@@ -20,6 +20,36 @@ async fn two_events_with_one_sequence_are_an_error_in_a_handler_too() {
     append(&mut tx, "key", 1, &ThingHappened(json!("one")), &context).await.unwrap();
     let second = append(&mut tx, "key", 1, &ThingHappened(json!("two")), &context).await;
     assert!(matches!(second, Err(AppendError::DuplicateEvent)), "{second:?}");
+}
+
+#[tokio::test]
+async fn every_way_to_append_waits_for_the_reconciler_after_a_restore() {
+    let outbox = Outbox::new().await;
+    reconcile(&outbox).await;
+    let append_in_rust = async || {
+        let mut tx = outbox.db.begin().await?;
+        append_next(&mut tx, "key", &ThingHappened(json!({})), &context()).await?;
+        Ok::<_, AppendError>(tx.commit().await?)
+    };
+    let append_in_sql =
+        || sqlx::query("SELECT outbox_append('thing', 'key', NULL, 'ThingHappened', '{}')").execute(&outbox.db);
+    append_in_rust().await.unwrap();
+    append_in_sql().await.unwrap();
+    drain(&outbox.relay()).await;
+    assert_eq!(outbox.published().await.iter().map(|event| event.sequence).collect::<Vec<_>>(), [1, 2]);
+
+    let restore = "TRUNCATE outbox_events, outbox_deliveries, outbox_sequences; UPDATE outbox_reconciled_epoch SET epoch = 'before'";
+    run(&outbox.db, restore).await;
+    let reconcile_later = async {
+        let waiting =
+            "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'";
+        test_support::await_rows(&outbox.db, waiting, &["2"]).await;
+        reconcile(&outbox).await;
+    };
+    let (in_rust, in_sql, ()) = tokio::join!(append_in_rust(), append_in_sql(), reconcile_later);
+    assert_eq!(DbErrorClass::of(&in_rust.unwrap_err()), Some(DbErrorClass::WriteBarrier));
+    assert_eq!(DbErrorClass::of(&in_sql.unwrap_err()), Some(DbErrorClass::WriteBarrier));
+    assert_eq!(unresolved(&outbox).await, 2);
 }
 
 fn check(outbox: &Outbox) -> OutboxCheck {
@@ -138,10 +168,9 @@ async fn every_instance_keeps_scanning_after_a_possible_restore() {
     sqlx::query("UPDATE stream_checkpoints SET epoch = 'before'").execute(&outbox.db).await.unwrap();
     let epoch = database_epoch(&outbox.db).await.unwrap();
     for expected in [1, 2] {
+        outbox.insert(Uuid::now_v7(), 1..=1, "ThingHappened").await;
         let mut check = check(&outbox);
         check.run_once(&epoch).await.unwrap();
-        let aggregate = Uuid::now_v7();
-        outbox.insert(aggregate, 1..=1, "ThingHappened").await;
         drain(&outbox.relay()).await;
         lose_event(&outbox, outbox.published().await.pop().unwrap().id).await;
         check.run_once(&epoch).await.unwrap();
