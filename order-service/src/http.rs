@@ -100,7 +100,7 @@ fn created(order: Order) -> Response {
     (status = CONFLICT, description = "The order is declined."),
 ))]
 async fn cancel(
-    State(AppState { reads, outbox, tasks, .. }): State<AppState>,
+    State(AppState { db, outbox, tasks, .. }): State<AppState>,
     Extension(context): Extension<EventContext>,
     caller: Caller,
     _: NoParameters,
@@ -109,7 +109,7 @@ async fn cancel(
     let id = parse_id(id)?;
     // The owner never changes, so this needs no lock.
     if caller.id.is_some() {
-        find(&reads, caller, id).await?.ok_or_else(no_such_order)?;
+        find(&db, caller, id).await?.ok_or_else(no_such_order)?;
     }
     Ok(Json(run_detached(&tasks, async move { cancel_order(&outbox, id, &context).await }).await?))
 }
@@ -120,12 +120,12 @@ async fn cancel(
     (status = NOT_FOUND, description = "No order has this id."),
 ))]
 async fn show(
-    State(AppState { reads, .. }): State<AppState>,
+    State(AppState { db, .. }): State<AppState>,
     caller: Caller,
     _: NoParameters,
     id: Result<Path<Uuid>, PathRejection>,
 ) -> Result<Json<Order>, Problem> {
-    find(&reads, caller, parse_id(id)?).await?.map(Json).ok_or_else(no_such_order)
+    find(&db, caller, parse_id(id)?).await?.map(Json).ok_or_else(no_such_order)
 }
 
 /// Hides other customers' orders.
@@ -165,7 +165,7 @@ struct List {
 /// List orders, the newest first.
 #[utoipa::path(get, path = "/orders", params(ListQuery), responses((status = OK, body = List, description = "A page.")))]
 async fn list(
-    State(AppState { reads, .. }): State<AppState>,
+    State(AppState { db, .. }): State<AppState>,
     caller: Caller,
     query: ListQuery,
 ) -> Result<Json<List>, Problem> {
@@ -175,7 +175,7 @@ async fn list(
     }
     let from = match query.after {
         None => Cursor::START,
-        Some(id) => find(&reads, caller, id)
+        Some(id) => find(&db, caller, id)
             .await?
             .map(Cursor::after)
             .ok_or_else(|| Problem::bad_request("after is not a cursor of this list"))?,
@@ -185,7 +185,7 @@ async fn list(
     }
     // An extra row shows whether a next page exists.
     let filter = Filter { customer_id: caller.id.or(query.customer_id), status: query.status };
-    let mut items = store::list(&reads, &filter, from, limit + 1).await?;
+    let mut items = store::list(&db, &filter, from, limit + 1).await?;
     let has_more = items.len() as i64 > limit;
     items.truncate(limit as usize);
     let next = items.last().filter(|_| has_more).map(|order| order.id);

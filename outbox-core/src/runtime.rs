@@ -17,15 +17,18 @@ use crate::database::with_db_timeout;
 use crate::event::StreamSpec;
 use crate::gauges::Gauges;
 use crate::health::Health;
+use crate::migrate::{ensure_migrated, migrations};
 use crate::outbox::Outbox;
 use crate::recovery::rebuild::{RebuildCheck, WithoutEvents};
+use crate::recovery::shared::DatabaseState;
 use crate::recovery::{InboxCheck, OutboxCheck, Reconciler, StreamCheck};
 use crate::registration::Registrations;
 use crate::relay::Relay;
 use crate::retention::{Retention, Table};
-use crate::schema::{SetupError, ensure_migrated, migrations, preflight};
+use crate::schema::{SetupError, preflight};
 use crate::source::write_source;
 use crate::stream::OutboxStream;
+use crate::sync::resume_panic;
 use crate::timeouts;
 use crate::wakeup::forward_wakeups;
 
@@ -58,10 +61,8 @@ pub struct RuntimeConfig {
     pub stream: StreamConfig,
     /// The consumers, and retention.
     pub consumer: ConsumerConfig,
-    /// Separate connections for relay and reconciler, so that handlers cannot starve them.
-    pub relay_pool: Option<PgPool>,
-    /// The application's other pools, by name. They get gauges, and new connections when a migration makes theirs stale.
-    pub other_pools: Vec<(&'static str, PgPool)>,
+    /// Separate connections for the relay and the periodic tasks, so that handlers cannot starve them. Two suffice.
+    pub background_pool: Option<PgPool>,
     /// Tables of the application that retention cleans too.
     pub tables: Vec<Table>,
     /// Leaves retention and the reconciliation of the outbox to another process, for a relay whose role may not insert or delete events.
@@ -79,7 +80,7 @@ pub struct Runtime {
     timeouts: Vec<Handlers>,
 }
 
-/// A named task that ends only after the shutdown.
+/// A named task. If one ends before the shutdown, it has logged why, and the others must stop too.
 pub type Task = (&'static str, BoxFuture<'static, ()>);
 
 impl Runtime {
@@ -112,15 +113,25 @@ impl Runtime {
     /// and reports them to the outbox's [`Health`].
     ///
     /// # Errors
-    /// Only at the start: the database is unreachable, unsupported or not migrated, or the settings are invalid.
+    /// At the start: the database is unreachable, unsupported or not migrated, or the settings are invalid. Later only
+    /// if the database turns out to be a copy that uses the broker of its original.
     ///
     /// # Panics
     /// If one of its tasks panics. A panic of a handler only fails its event.
     pub async fn run(self, shutdown: CancellationToken) -> Result<(), SetupError> {
         with_db_timeout(preflight(&self.outbox.db, self.stream.as_ref())).await?;
         self.register().await?;
-        let tasks: JoinSet<()> = self.into_tasks(&shutdown)?.into_iter().map(|(_, task)| task).collect();
+        let stop = shutdown.child_token();
+        let mut tasks: JoinSet<()> = self.into_tasks(&stop)?.into_iter().map(|(_, task)| task).collect();
+        tasks.join_next().await.map(resume_panic);
+        let is_early = !stop.is_cancelled();
+        stop.cancel();
         tasks.join_all().await;
+        if is_early {
+            return Err(SetupError::Unsupported(
+                "the database is a copy that shares a stream with its original".into(),
+            ));
+        }
         Ok(())
     }
 
@@ -129,6 +140,7 @@ impl Runtime {
         let db = &self.outbox.db;
         with_db_timeout(async {
             ensure_migrated(db, &migrations()).await?;
+            DatabaseState::read(db).await?.ensure_original()?;
             if let Some(stream) = &self.stream {
                 write_source(db, stream).await?;
             }
@@ -141,27 +153,26 @@ impl Runtime {
     pub fn into_tasks(self, shutdown: &CancellationToken) -> Result<Vec<Task>, crate::ConfigError> {
         let Self { outbox, broker, config, stream, subscriptions, timeouts } = self;
         let Outbox { db, health, .. } = &outbox;
-        let relay_outbox = outbox.with_pool(config.relay_pool.clone().unwrap_or_else(|| db.clone()));
-        let mut reconciler = Reconciler::new(relay_outbox.clone(), broker.clone());
+        let background = outbox.with_pool(config.background_pool.clone().unwrap_or_else(|| db.clone()));
+        let mut reconciler = Reconciler::new(background.clone(), broker.clone());
         let mut tasks = Vec::new();
 
         if let Some(stream) = stream {
             config.stream.check()?;
             let stream = OutboxStream::new(broker.clone(), stream, config.stream, config.relay.publish_timeout);
             if !config.skip_maintenance {
-                reconciler.add(OutboxCheck::new(relay_outbox.clone(), &stream, config.relay.lease));
+                reconciler.add(OutboxCheck::new(background.clone(), &stream, config.relay.lease));
             }
-            let relay = Relay::new(relay_outbox.clone(), stream.clone(), config.relay)?;
+            let relay = Relay::new(background.clone(), stream.clone(), config.relay)?;
             let local = (!matches!(config.mode, RelayMode::External)).then(|| relay.clone());
-            reconciler.add(StreamCheck::new(relay_outbox.db, stream, local));
+            reconciler.add(StreamCheck::new(background.db.clone(), stream, local));
             tasks.push(relay_task(relay, config.mode, shutdown.clone()));
         }
 
-        let mut pools = config.other_pools;
-        pools.push(("background", db.clone()));
-        pools.extend(config.relay_pool.map(|pool| ("relay", pool)));
-        let mut gauges = Gauges::new(db.clone()).with_pools(pools.clone());
-        let registrations = Registrations::new(db.clone(), &subscriptions);
+        let mut pools = vec![("shared", db.clone())];
+        pools.extend(config.background_pool.map(|pool| ("background", pool)));
+        let mut gauges = Gauges::new(background.db.clone()).with_pools(pools.clone());
+        let registrations = Registrations::new(background.db.clone(), &subscriptions);
         let mut durables = HashSet::new();
         for handlers in timeouts {
             ensure(durables.insert(timeouts::NAME.to_owned()), "register all timeout handlers together")?;
@@ -178,9 +189,13 @@ impl Runtime {
                 if is_projection { handlers.wrap(|inner, _| Box::new(WithoutEvents(inner))) } else { handlers };
             let consumer = Consumer::new(outbox.clone(), subscription, handlers, config.consumer.clone())?;
             if is_projection {
-                reconciler.add(RebuildCheck { db: db.clone(), broker: broker.clone(), consumer: consumer.clone() });
+                reconciler.add(RebuildCheck {
+                    db: background.db.clone(),
+                    broker: broker.clone(),
+                    consumer: consumer.clone(),
+                });
             }
-            reconciler.add(InboxCheck::new(outbox.clone(), broker.clone(), consumer.clone()));
+            reconciler.add(InboxCheck::new(background.clone(), broker.clone(), consumer.clone()));
             tasks.push(("consumer", consumer.run(broker.clone(), shutdown.clone()).boxed()));
         }
 
@@ -188,14 +203,17 @@ impl Runtime {
             tasks.push((name, shutdown.clone().run_until_cancelled_owned(work).map(drop).boxed()));
         };
         if !config.skip_maintenance {
-            let retention = Retention::new(db.clone(), &config.consumer.retention);
+            let retention = Retention::new(background.db.clone(), &config.consumer.retention);
             add_loop(
                 "retention",
                 config.tables.into_iter().fold(retention, Retention::with_table).run(health.clone()).boxed(),
             );
         }
         add_loop("registration", registrations.run(health.clone()).boxed());
-        add_loop("reconciler", reconciler.run().boxed());
+        add_loop(
+            "reconciler",
+            reconciler.run().map(|error| tracing::error!(%error, "the reconciler stops the process")).boxed(),
+        );
         add_loop("gauges", gauges.run(health.clone()).boxed());
         add_loop("pools", recycle_stale_connections(pools, health.clone()).boxed());
         Ok(tasks)

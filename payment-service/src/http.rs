@@ -20,10 +20,7 @@ use crate::store;
 struct Api;
 
 pub fn routes(state: &AppState) -> OpenApiRouter {
-    OpenApiRouter::with_openapi(Api::openapi())
-        .routes(routes!(find))
-        .routes(routes!(show))
-        .with_state(state.reads.clone())
+    OpenApiRouter::with_openapi(Api::openapi()).routes(routes!(find)).routes(routes!(show)).with_state(state.db.clone())
 }
 
 /// Read a payment.

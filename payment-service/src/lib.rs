@@ -62,7 +62,7 @@ pub async fn run(config: Config) -> Result<ExitCode, StartError> {
     let settlement = {
         let gateway = Arc::clone(&gateway);
         move |state: &AppState| Settlement {
-            db: state.background.clone(),
+            db: state.db.clone(),
             gateway,
             processing_time: config.gateway_processing_time,
             deadline: config.payment_deadline,
@@ -89,7 +89,7 @@ pub async fn run(config: Config) -> Result<ExitCode, StartError> {
         .with_retention(charge_intent::closed_intents(retention))
         .with_metrics(metrics::ALL)
         .with_routes(move |state| http::routes(state).merge(webhook::routes(state, gateway)))
-        .with_readiness_probe(|state| async move { Ok(store::find(&state.reads, uuid::Uuid::nil()).await.map(drop)?) })
+        .with_readiness_probe(|state| async move { Ok(store::find(&state.db, uuid::Uuid::nil()).await.map(drop)?) })
         .run()
         .await
 }

@@ -99,5 +99,9 @@ async fn the_sandbox_refunds_no_charge_of_another_gateway() {
 async fn the_charge_intent_commits_synchronously() {
     let (db, inbox, created) = inbox().await;
     run(&db, "ALTER TABLE charge_intents ADD CHECK (current_setting('synchronous_commit') <> 'off')").await;
+    db.set_connect_options(db.connect_options().as_ref().clone().options([("synchronous_commit", "off")]));
+    while db.size() > 0 {
+        db.acquire().await.unwrap().close().await.unwrap();
+    }
     assert_eq!(inbox.deliver(created.order_id, 1, &created).await.unwrap(), Outcome::Applied);
 }

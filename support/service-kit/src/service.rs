@@ -17,6 +17,7 @@ use utoipa_axum::router::OpenApiRouter;
 use crate::config::{Command, ServiceConfig, Switch};
 use crate::db::migrate::{migrate, migrate_command};
 use crate::db::pool::Pools;
+use crate::db::shrink::shrink_loop;
 use crate::health::check_health;
 use crate::http::WriteTasks;
 use crate::http::admin::admin;
@@ -36,12 +37,10 @@ use crate::telemetry::traces::trace_link;
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct AppState {
-    /// Connections for requests that only read. They never wait for a write.
-    pub reads: PgPool,
+    /// The pool for reads, and for single statements of handlers.
+    pub db: PgPool,
     /// Begins the transactions that change data and append events.
     pub outbox: Outbox,
-    /// Connections for background tasks.
-    pub background: PgPool,
     /// Runs writes to their end: see [`crate::http::run_detached`].
     pub tasks: WriteTasks,
 }
@@ -164,29 +163,31 @@ impl Service {
 
     async fn serve(self, pools: Pools) -> Result<ExitCode, StartError> {
         let Self { config, stream, .. } = self;
-        let Pools { reads, writes, background, relay } = pools;
         let mut settings = RuntimeConfig::default();
         settings.mode = config.relaying.mode(config.relay)?;
         settings.relay = config.relaying.config();
         settings.stream = config.stream.config();
         settings.consumer = config.consumer.config();
-        settings.relay_pool = Some(relay.clone());
-        settings.other_pools = vec![("reads", reads.clone()), ("writes", writes.clone())];
+        settings.background_pool = Some(pools.background.clone());
         settings.tables = self.tables;
 
         let broker = config.broker.connect(self.name).await?;
         let mut process = Supervisor::new(&config.process);
         self.metrics.iter().for_each(describe);
-        let outbox = Outbox::new(background.clone()).with_telemetry(process.health(), trace_link());
+        let outbox = pools.outbox().with_telemetry(process.health(), trace_link());
         let state = AppState {
-            reads: reads.clone(),
-            outbox: outbox.with_pool(writes.clone()),
-            background,
-            tasks: WriteTasks { tracker: process.writes(), limit: LoadShed::new(&writes) },
+            db: pools.shared.clone(),
+            outbox: outbox.with_connection_limit(pools.limits.writes),
+            tasks: WriteTasks {
+                tracker: process.writes(),
+                limit: LoadShed::new(pools.limits.writes),
+                response_timeout: config.http.http_response_timeout,
+            },
         };
+        let outbox = outbox.with_connection_limit(pools.limits.handlers);
+        process.supervise_loop("connections", shrink_loop(pools.clone()));
 
-        // The health routes use the relay's pool, because handlers may hold the others for seconds.
-        let admin_routes = admin(process.health(), relay, Arc::new(broker.clone().into()));
+        let admin_routes = admin(process.health(), pools.shared.clone(), Arc::new(broker.clone().into()));
         process.serve_admin(bind("ADMIN_ADDR", config.admin_addr).await?, admin_routes);
         if let Some(routes) = self.routes {
             let issuer = config
@@ -198,21 +199,23 @@ impl Service {
                 Some(issuer) => process.supervise_loop("jwks", issuer.refresh_loop(process.health())),
                 None => tracing::warn!("OIDC_ISSUER is not set: anyone can read and change all data"),
             }
+            let router = with_openapi(routes(&state), issuer.is_some());
             let router =
-                with_middleware(with_openapi(routes(&state), issuer.is_some()), process.health(), &reads, issuer);
-            process.serve("http", bind("HTTP_ADDR", config.http_addr).await?, router, config.shutdown_drain);
+                with_middleware(router, process.health(), &config.http, state.db.clone(), pools.limits.reads, issuer);
+            let listener = bind("HTTP_ADDR", config.http_addr).await?;
+            process.serve("http", listener, router, config.shutdown_drain, config.http.http_idle_timeout);
             let state = state.clone();
             process.supervise_loop(
                 "probe",
-                probe_loop(move || (self.probe)(state.clone()), reads, writes, process.health()),
+                probe_loop(move || (self.probe)(state.clone()), pools.shared, process.health()),
             );
         }
 
         let schema = || async {
-            let db = &state.background;
+            let db = &state.db;
             with_db_timeout(preflight(db, stream.as_ref())).await?;
             match config.migrate {
-                Switch::On => Ok(migrate(db, &self.migrations).await?),
+                Switch::On => migrate(db, &self.migrations).await,
                 Switch::Off => with_db_timeout(ensure_migrated(db, &self.migrations)).await,
             }
         };

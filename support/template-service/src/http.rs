@@ -54,12 +54,12 @@ async fn create(
     (status = NOT_FOUND, description = "No parcel has this id."),
 ))]
 async fn show(
-    State(AppState { reads, .. }): State<AppState>,
+    State(AppState { db, .. }): State<AppState>,
     _: NoParameters,
     id: Result<Path<Uuid>, PathRejection>,
 ) -> Result<Json<Parcel>, Problem> {
     let Path(id) = id.map_err(|_| no_such_parcel())?;
-    parcel::find(&reads, id).await?.map(Json).ok_or_else(no_such_parcel)
+    parcel::find(&db, id).await?.map(Json).ok_or_else(no_such_parcel)
 }
 
 /// A malformed id is a 404 too.

@@ -1,9 +1,13 @@
-//! Connection settings. Each session runs `SET`, because most poolers refuse startup parameters.
+//! Connection settings.
+//!
+//! A direct connection gets them for its session. Behind a pooler that would change the sessions of other clients, so there
+//! the role's settings apply, and each transaction of the outbox sets its own timeouts.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::FutureExt;
-use outbox_core::BoxError;
+use outbox_core::{BoxError, IS_DIRECT_SESSION};
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions, PgSslMode};
 use sqlx::{AssertSqlSafe, ConnectOptions, PgConnection, PgPool};
 
@@ -13,10 +17,12 @@ use crate::value::secret;
 type Setting = (&'static str, &'static str);
 
 /// The URL may override these.
-const DEFAULTS: [Setting; 6] = [
+const DEFAULTS: [Setting; 7] = [
     ("statement_timeout", "30s"),
     ("idle_in_transaction_session_timeout", "30s"),
     ("tcp_user_timeout", "15s"),
+    // It exists from PostgreSQL 17 on.
+    ("transaction_timeout", "0"),
     // The pool closes idle connections.
     ("idle_session_timeout", "0"),
     // Our statements are short index lookups.
@@ -42,10 +48,8 @@ const PARAMETERS: &str = "host hostaddr port dbname user password application_na
 
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The setting exists from PostgreSQL 17 on.
-const NO_TRANSACTION_TIMEOUT: &str = "
-SELECT set_config('transaction_timeout', '0', false)
-WHERE current_setting('transaction_timeout', true) IS NOT NULL";
+/// Those that a transaction repeats. A frozen process would otherwise keep its locks for ever.
+const TRANSACTION_TIMEOUTS: [&str; 3] = ["lock_timeout", "statement_timeout", "idle_in_transaction_session_timeout"];
 
 /// Connection options and session settings.
 #[derive(Debug, Clone)]
@@ -137,16 +141,31 @@ impl ConnectionSettings {
         pool
     }
 
-    /// One round trip. The timeouts come first, because a role may have a very short one.
-    fn sql(&self) -> String {
+    /// The timeouts for [`Outbox::with_settings`](outbox_core::Outbox::with_settings).
+    pub(crate) fn transaction_timeouts(&self) -> BTreeMap<&'static str, String> {
+        let mut timeouts = self.values();
+        timeouts.retain(|name, _| TRANSACTION_TIMEOUTS.contains(name));
+        timeouts
+    }
+
+    /// The settings that the URL does not override.
+    fn values(&self) -> BTreeMap<&'static str, String> {
+        let mut values: BTreeMap<_, _> = self.settings.iter().map(|(name, value)| (*name, value.to_string())).collect();
         // PostgreSQL reads 0 as "no timeout".
-        let milliseconds = self.lock_timeout.as_millis().clamp(1, i32::MAX as u128).to_string();
-        std::iter::once(&("lock_timeout", &*milliseconds))
-            .chain(&self.settings)
-            .filter(|(name, _)| !url_sets(&self.options, name))
-            .map(|(name, value)| format!("SET {name} = '{value}'; "))
-            .chain((!url_sets(&self.options, "transaction_timeout")).then(|| NO_TRANSACTION_TIMEOUT.to_owned()))
-            .collect()
+        values.insert("lock_timeout", self.lock_timeout.as_millis().clamp(1, i32::MAX as u128).to_string());
+        values.retain(|name, _| !url_sets(&self.options, name));
+        values
+    }
+
+    /// One round trip. The first statement is there because a role may have a very short timeout.
+    fn sql(&self) -> String {
+        let rows: Vec<String> = self.values().iter().map(|(name, value)| format!("('{name}', '{value}')")).collect();
+        format!(
+            "SET LOCAL statement_timeout = '30s';
+             SELECT set_config(name, value, false) FROM (VALUES {}) AS setting (name, value)
+             WHERE current_setting(name, true) IS NOT NULL AND {IS_DIRECT_SESSION}",
+            rows.join(", ")
+        )
     }
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use futures::FutureExt;
-use outbox_core::timeout_error;
+use outbox_core::{Outbox, timeout_error};
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{Connection, PgConnection, PgExecutor, PgPool};
 use tokio::time::timeout;
@@ -15,24 +15,26 @@ use crate::value::duration;
 
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Idle time after which a connection is checked. Requests check sooner, because clients would see the error.
-const CHECK_REQUESTS_AFTER: Duration = Duration::from_millis(50);
-const CHECK_BACKGROUND_AFTER: Duration = Duration::from_millis(500);
+/// A connection that was idle for this long gets a ping before it is used, because the network may have dropped it. From
+/// one order a second on, none is idle that long.
+const PING_AFTER: Duration = Duration::from_secs(3);
 
 /// During a failover, a new connection may lead to a read-only server. It is checked for that up to this age.
 const NEW_CONNECTION_AGE: Duration = Duration::from_secs(5);
 
-/// A cached plan that was made for a small table would scan it for each event of a burst, until autovacuum has analysed it again.
-const PREFER_INDEXES: (&str, &str) = ("enable_seqscan", "off");
+/// The size of the background pool. One connection claims while the other marks.
+const BACKGROUND_CONNECTIONS: u32 = 2;
+
+const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The database.
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Database")]
 pub struct DatabaseArgs {
-    /// PostgreSQL URL. The tables are in the first schema of `search_path`.
+    /// PostgreSQL URL, direct or through a pooler. The tables are in the first schema of `search_path`.
     #[arg(long, env, hide_env_values = true)]
     pub database_url: String,
-    /// Maximum connections: 40% for writes, 20% each for reads, relay and consumers.
+    /// Maximum connections. Writes may hold 40% of them, and reads and handlers 20% each.
     #[arg(long, env, default_value_t = 20, value_parser = clap::value_parser!(u32).range(4..))]
     pub database_pool: u32,
     /// Lock timeout of a statement.
@@ -40,13 +42,24 @@ pub struct DatabaseArgs {
     pub database_lock_timeout: Duration,
 }
 
-/// Separate lazy pools (bulkheads): a flood of requests cannot starve relay and consumers, nor blocked writes the reads.
+/// The two lazy pools of a service.
 #[derive(Debug, Clone)]
 pub struct Pools {
-    pub reads: PgPool,
-    pub writes: PgPool,
+    /// For requests and handlers. They share the connections, and `limits` keeps each kind from taking all.
+    pub shared: PgPool,
+    /// For the relay and the periodic tasks. sqlx opens a connection whenever none is idle, so in the large pool their
+    /// coinciding polls would keep an idle service's connections high.
     pub background: PgPool,
-    pub relay: PgPool,
+    pub limits: ConnectionLimits,
+    settings: ConnectionSettings,
+}
+
+/// Bulkheads: a flood of requests cannot starve the handlers, nor blocked writes the reads.
+#[derive(Debug, Clone, Copy)]
+pub struct ConnectionLimits {
+    pub reads: u32,
+    pub writes: u32,
+    pub handlers: u32,
 }
 
 impl Pools {
@@ -54,18 +67,26 @@ impl Pools {
         let settings = settings(config, service)?;
         let fifth = (config.database_pool / 5).max(1);
         Ok(Self {
-            reads: request_pool(fifth, settings.clone()),
-            writes: request_pool(config.database_pool - 3 * fifth, settings.clone().with([PREFER_INDEXES])),
-            background: background_pool(fifth, settings.clone().with([PREFER_INDEXES])),
-            relay: background_pool(fifth, with_relay_settings(settings)),
+            shared: pool(config.database_pool - BACKGROUND_CONNECTIONS, settings.clone()),
+            background: pool(BACKGROUND_CONNECTIONS, settings.clone()),
+            limits: ConnectionLimits { reads: fifth, writes: config.database_pool - 3 * fifth, handlers: fifth },
+            settings,
         })
+    }
+
+    /// The outbox on the shared pool.
+    pub fn outbox(&self) -> Outbox {
+        let timeouts = self.settings.transaction_timeouts();
+        let timeouts = timeouts.iter().map(|(name, value)| (*name, value.as_str()));
+        // A plan that was cached for a small table would scan it throughout a burst of requests.
+        let plans = [("enable_seqscan", "off"), ("jit", "off")];
+        Outbox::new(self.shared.clone()).with_settings(timeouts.chain(plans))
     }
 }
 
-/// At most `database_pool` connections for a relay.
+/// The pool of a process that only relays. With the connection that listens for wake-ups, it holds at most four.
 pub fn relay_pool(config: &DatabaseArgs, service: &str) -> Result<PgPool, StartError> {
-    let settings = settings(config, service)?;
-    Ok(background_pool(config.database_pool, with_relay_settings(settings)))
+    Ok(pool(config.database_pool.min(BACKGROUND_CONNECTIONS + 1), settings(config, service)?))
 }
 
 fn settings(config: &DatabaseArgs, service: &str) -> Result<ConnectionSettings, StartError> {
@@ -73,39 +94,14 @@ fn settings(config: &DatabaseArgs, service: &str) -> Result<ConnectionSettings, 
         .with_lock_timeout(config.database_lock_timeout))
 }
 
-fn with_relay_settings(settings: ConnectionSettings) -> ConnectionSettings {
-    settings.with([
-        // If a crash of the database loses a claim or a mark, the relay publishes the event again. The crash
-        // loses all later ones too, so that the order holds.
-        ("synchronous_commit", "off"),
-        // Fail if a policy would hide events.
-        ("row_security", "off"),
-        PREFER_INDEXES,
-        ("enable_bitmapscan", "off"),
-    ])
-}
-
-/// The hooks of each pool replace sqlx's check before an acquire and precede its ping after a release, because both lack a timeout.
-fn pool_options(connections: u32) -> PgPoolOptions {
-    PgPoolOptions::new().max_connections(connections).acquire_timeout(Duration::from_secs(3)).test_before_acquire(false)
-}
-
-/// It also drops a session that a failover has left on a read-only server.
-fn request_pool(connections: u32, settings: ConnectionSettings) -> PgPool {
-    let pool = pool_options(connections)
+/// The hooks replace sqlx's check before an acquire and precede its ping after a release, because both lack a timeout.
+fn pool(connections: u32, settings: ConnectionSettings) -> PgPool {
+    let pool = PgPoolOptions::new()
+        .max_connections(connections)
+        .acquire_timeout(ACQUIRE_TIMEOUT)
+        .test_before_acquire(false)
         .before_acquire(|connection, usage| {
-            let is_fresh = usage.idle_for < CHECK_REQUESTS_AFTER;
-            Box::pin(async move { Ok(is_fresh || with_ping_timeout(is_writable(connection)).await?) })
-        })
-        .after_release(|connection, _| Box::pin(with_ping_timeout(ping(connection))));
-    settings.pool(pool)
-}
-
-/// Background tasks retry, and no client cancels them. So this pool runs no statement of its own on an established connection.
-fn background_pool(connections: u32, settings: ConnectionSettings) -> PgPool {
-    let pool = pool_options(connections)
-        .before_acquire(|connection, usage| {
-            let is_fresh = usage.idle_for < CHECK_BACKGROUND_AFTER;
+            let is_fresh = usage.idle_for < PING_AFTER;
             Box::pin(with_ping_timeout(async move { Ok(is_fresh || ping(connection).await?) }))
         })
         .after_release(|connection, usage| {

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::StatusCode;
-use sqlx::PgPool;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, timeout};
 
@@ -16,17 +15,13 @@ use crate::http::problem::Problem;
 /// Enough to fill the batches of a group commit, and few enough to get a connection before the pool's timeout.
 const IN_FLIGHT_PER_CONNECTION: usize = 16;
 
-/// How long a client waits for the database before it gets 503. The pool does not ping a connection that was just used, so a
-/// request can be the first to meet a database that no longer responds.
-pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(8);
-
 const MAX_QUEUED: usize = 512;
 const MAX_WAIT: Duration = Duration::from_secs(2);
 
 /// After a rejection, no request is queued for this time.
 const OVERLOAD_PERIOD: Duration = Duration::from_secs(1);
 
-/// Limits the requests in flight that use one pool.
+/// Limits the requests in flight that share some connections.
 #[derive(Debug, Clone)]
 pub(crate) struct LoadShed {
     in_flight: Arc<Semaphore>,
@@ -35,8 +30,8 @@ pub(crate) struct LoadShed {
 }
 
 impl LoadShed {
-    pub fn new(pool: &PgPool) -> Self {
-        let limit = IN_FLIGHT_PER_CONNECTION * pool.options().get_max_connections() as usize;
+    pub fn new(connections: u32) -> Self {
+        let limit = IN_FLIGHT_PER_CONNECTION * connections as usize;
         Self {
             in_flight: Arc::new(Semaphore::new(limit)),
             queue: Arc::new(Semaphore::new(MAX_QUEUED)),
@@ -65,13 +60,12 @@ impl LoadShed {
 mod tests {
     use futures::future::join_all;
     use futures::{FutureExt, poll};
-    use sqlx::postgres::PgPoolOptions;
 
     use super::*;
 
     #[tokio::test]
     async fn a_burst_waits_and_overload_is_rejected_without_waiting() {
-        let limit = LoadShed::new(&PgPoolOptions::new().max_connections(1).connect_lazy("postgres://").unwrap());
+        let limit = LoadShed::new(1);
         let mut in_flight = join_all((0..IN_FLIGHT_PER_CONNECTION).map(|_| limit.admit())).await;
 
         let mut queued = limit.admit().boxed();

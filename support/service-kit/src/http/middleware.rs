@@ -5,12 +5,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::Router;
+use axum::body::Body;
 use axum::extract::{MatchedPath, Request, State};
 use axum::http::{HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::middleware::{Next, from_fn_with_state, map_request, map_request_with_state};
 use axum::response::{IntoResponse, Response};
 use outbox_core::{EventContext, Health, TRACE};
 use sqlx::PgPool;
+use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tower_http::catch_panic::CatchPanicLayer;
 use tower_http::request_id::{MakeRequestId, PropagateRequestIdLayer, RequestId, SetRequestIdLayer};
@@ -18,22 +20,34 @@ use tracing::field::Empty;
 use tracing::{Instrument, Span};
 use uuid::Uuid;
 
+use crate::config::HttpArgs;
 use crate::health::{CONNECTIONS, REQUESTS, START, STOP};
 use crate::http::auth::{Issuer, authenticate};
 use crate::http::headers::{is_visible_ascii, single};
-use crate::http::load_shed::{LoadShed, RESPONSE_TIMEOUT};
+use crate::http::load_shed::LoadShed;
 use crate::http::problem::{Cause, Problem};
 use crate::telemetry::metrics::HTTP_SECONDS;
 use crate::telemetry::traces;
 
-/// Includes reading the body.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(50);
+/// How long a read waits for its turn at the connections.
+const READ_QUEUE_TIMEOUT: Duration = Duration::from_secs(3);
 
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 
 /// Adds the shared middleware and fallbacks. Handlers get an [`EventContext`] extension.
-pub fn with_middleware(routes: Router, health: Health, reads: &PgPool, issuer: Option<Arc<Issuer>>) -> Router {
+pub fn with_middleware(
+    routes: Router,
+    health: Health,
+    timeouts: &HttpArgs,
+    db: PgPool,
+    read_connections: u32,
+    issuer: Option<Arc<Issuer>>,
+) -> Router {
+    let reads = ReadLimits {
+        load: LoadShed::new(read_connections),
+        connections: Arc::new(Semaphore::new(read_connections as usize)),
+    };
     routes
         .fallback(|| async { Problem::not_found("there is no such resource") })
         .method_not_allowed_fallback(|| async {
@@ -44,11 +58,12 @@ pub fn with_middleware(routes: Router, health: Health, reads: &PgPool, issuer: O
             map_request(drop_invalid_request_id),
             SetRequestIdLayer::new(REQUEST_ID, NewRequestId),
             PropagateRequestIdLayer::new(REQUEST_ID),
-            from_fn_with_state(health.clone(), observe),
+            from_fn_with_state((health.clone(), timeouts.clone()), observe),
             CatchPanicLayer::custom(panic_response),
             from_fn_with_state(health, admission_control),
             map_request_with_state(issuer, authenticate),
-            from_fn_with_state(LoadShed::new(reads), limit_reads),
+            from_fn_with_state(reads, limit_reads),
+            from_fn_with_state(db, retry_reads),
         ))
 }
 
@@ -85,7 +100,7 @@ fn method_label(method: &Method) -> &'static str {
 }
 
 /// Adds metrics, a span, a timeout and failure reporting.
-async fn observe(State(health): State<Health>, mut request: Request, next: Next) -> Response {
+async fn observe(State((health, timeouts)): State<(Health, HttpArgs)>, mut request: Request, next: Next) -> Response {
     let method = method_label(request.method());
     let path = request.uri().path().to_owned();
     let route = request.extensions().get::<MatchedPath>().map_or("", MatchedPath::as_str).to_owned();
@@ -98,7 +113,7 @@ async fn observe(State(health): State<Health>, mut request: Request, next: Next)
     join_trace(&span, &mut context);
     request.extensions_mut().insert(context);
     let mut timer = RequestTimer { health, method, route, status: CLIENT_CLOSED_REQUEST, started: Instant::now() };
-    let limit = if request.method().is_safe() { RESPONSE_TIMEOUT } else { REQUEST_TIMEOUT };
+    let limit = if request.method().is_safe() { timeouts.http_response_timeout } else { timeouts.http_request_timeout };
     let handler = next.run(request).instrument(span.clone());
     let response = timeout(limit, handler).await.unwrap_or_else(|_elapsed| {
         timer.health.report_failure(REQUESTS, "a request got no response in time", None);
@@ -106,7 +121,7 @@ async fn observe(State(health): State<Health>, mut request: Request, next: Next)
     });
     timer.status = response.status().as_u16();
     span.record("http.response.status_code", timer.status);
-    if let Some(Cause(cause, class)) = response.extensions().get::<Cause>() {
+    if let Some(Cause { message: cause, class, .. }) = response.extensions().get::<Cause>() {
         if response.status() == StatusCode::SERVICE_UNAVAILABLE {
             // One line for each request would flood the log. Readiness names the cause.
             timer.health.report_failure(REQUESTS, cause, *class);
@@ -189,10 +204,41 @@ async fn admission_control(State(health): State<Health>, request: Request, next:
     response
 }
 
+#[derive(Debug, Clone)]
+struct ReadLimits {
+    load: LoadShed,
+    /// Slow reads must leave the other connections of the pool to writes and handlers.
+    connections: Arc<Semaphore>,
+}
+
 /// Writes are limited in `run_detached`, after their body has arrived, so that a slow client holds no permit.
-async fn limit_reads(State(limit): State<LoadShed>, request: Request, next: Next) -> Result<Response, Problem> {
-    let _permit = if request.method().is_safe() { Some(limit.admit().await?) } else { None };
+async fn limit_reads(State(limits): State<ReadLimits>, request: Request, next: Next) -> Result<Response, Problem> {
+    if !request.method().is_safe() {
+        return Ok(next.run(request).await);
+    }
+    let _admitted = limits.load.admit().await?;
+    let Ok(_connection) = timeout(READ_QUEUE_TIMEOUT, limits.connections.acquire()).await else {
+        return Err(sqlx::Error::PoolTimedOut.into());
+    };
     Ok(next.run(request).await)
+}
+
+/// After the server has ended its sessions, each idle connection of the pool fails once. A read has no effect, so it
+/// just tries the next one. `Outbox::begin` does the same for writes.
+async fn retry_reads(State(db): State<PgPool>, request: Request, next: Next) -> Response {
+    if !request.method().is_safe() {
+        return next.run(request).await;
+    }
+    let (head, _body) = request.into_parts();
+    let mut stale_connections = db.num_idle();
+    loop {
+        let response = next.clone().run(Request::from_parts(head.clone(), Body::empty())).await;
+        let is_stale = response.extensions().get::<Cause>().is_some_and(|cause| cause.is_closed_connection);
+        if !is_stale || stale_connections == 0 {
+            return response;
+        }
+        stale_connections -= 1;
+    }
 }
 
 #[cfg(test)]
@@ -214,7 +260,17 @@ mod tests {
         let listener = bind("HTTP_ADDR", ([127, 0, 0, 1], 0).into()).await.unwrap();
         let address = listener.local_addr().unwrap();
         let routes = Router::new().route("/fails", get(fails)).route("/works", get(|| async { "it works" }));
-        let router = with_middleware(routes, Health::default(), &PgPool::connect_lazy("postgres://").unwrap(), None);
+        let timeout = Duration::from_secs(30);
+        let timeouts =
+            HttpArgs { http_response_timeout: timeout, http_request_timeout: timeout, http_idle_timeout: timeout };
+        let router = with_middleware(
+            routes,
+            Health::default(),
+            &timeouts,
+            PgPool::connect_lazy("postgres://unused").unwrap(),
+            1,
+            None,
+        );
         tokio::spawn(serve(listener, router, Limits::default(), CancellationToken::new()));
 
         let mut client = TcpStream::connect(address).await.unwrap();

@@ -11,6 +11,8 @@ pub(crate) mod probe;
 mod problem;
 pub(crate) mod server;
 
+use std::time::Duration;
+
 use axum::extract::{FromRequestParts, Query};
 use futures::FutureExt;
 use serde::Deserialize;
@@ -22,7 +24,7 @@ use outbox_core::{timeout_error, with_db_timeout};
 pub use self::auth::Caller;
 pub use self::body::json_body;
 pub use self::headers::{is_visible_ascii, single};
-use self::load_shed::{LoadShed, RESPONSE_TIMEOUT};
+use self::load_shed::LoadShed;
 pub use self::problem::Problem;
 
 /// Rejects any query parameter with 400.
@@ -36,12 +38,13 @@ pub struct NoParameters {}
 pub struct WriteTasks {
     pub(crate) tracker: TaskTracker,
     pub(crate) limit: LoadShed,
+    pub(crate) response_timeout: Duration,
 }
 
 /// Runs a write to its end even if the client hangs up. The shutdown of the process waits for it.
 ///
 /// # Errors
-/// The error of the write; 500 if it panicked; 503 after 8 s, when it may still commit; 503 without an attempt if the
+/// The error of the write; 500 if it panicked; 503 after `HTTP_RESPONSE_TIMEOUT`, when it may still commit; 503 without an attempt if the
 /// service is overloaded.
 pub async fn run_detached<T, E, F>(tasks: &WriteTasks, write: F) -> Result<T, Problem>
 where
@@ -49,7 +52,7 @@ where
     T: Send + 'static,
     E: From<sqlx::Error> + Into<Problem> + Send + 'static,
 {
-    let deadline = Instant::now() + RESPONSE_TIMEOUT;
+    let deadline = Instant::now() + tasks.response_timeout;
     let permit = tasks.limit.admit().await?;
     let task = tasks.tracker.spawn(with_db_timeout(write).inspect(|_| drop(permit)));
     match timeout_at(deadline, task).await.map_err(|_| timeout_error())? {

@@ -10,7 +10,7 @@ use crate::health::{CONNECTIONS, REQUESTS, START};
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs `probe` once after the start, and again while requests fail.
-pub(crate) async fn probe_loop<F>(probe: impl Fn() -> F, reads: PgPool, writes: PgPool, health: Health)
+pub(crate) async fn probe_loop<F>(probe: impl Fn() -> F, db: PgPool, health: Health)
 where
     F: Future<Output = Result<(), BoxError>>,
 {
@@ -23,8 +23,7 @@ where
         has_run = true;
         let result = with_db_timeout(async {
             // The probe rolls back. This message makes a commit wait for the disk and for standbys, as that of a request does.
-            sqlx::query("SELECT pg_logical_emit_message(true, 'probe', '')").execute(&writes).await?;
-            sqlx::query("SELECT").execute(&reads).await?;
+            sqlx::query("SELECT pg_logical_emit_message(true, 'probe', '')").execute(&db).await?;
             probe().await
         });
         let failure = result.await.err().map(|error| (error_chain(&*error), DbErrorClass::of(&*error)));
