@@ -79,7 +79,7 @@ async fn an_invalid_setting_is_one_line_that_names_it() {
         ("RELAY_PUBLISH_TIMEOUT", "soon"),
         ("RELAY_POLL_MIN", "5"),
         ("RELAY_POLL_MAX", "0s"),
-        ("RELAY_BACKOFF_BASE", ""),
+        ("RELAY_BACKOFF_BASE", "-1s"),
         ("RELAY_BACKOFF_MAX", "1"),
         ("RELAY_MAX_ATTEMPTS", "0"),
         ("STREAM_MAX_AGE", "week"),

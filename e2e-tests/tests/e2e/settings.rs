@@ -8,16 +8,18 @@ use e2e_tests::{Pair, PairBuilder, Service};
 use futures::future::join_all;
 use outbox_core::write_source;
 use sqlx::PgPool;
-use test_support::{Nats, Pooler, Postgres, new_database};
+use test_support::{Nats, Postgres, await_rows, eventually, http_client, new_database};
+use tokio::io::AsyncReadExt;
 use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
+use crate::support::http::{connect, order_of, send, start_without_broker};
 use crate::support::outboxctl::Ctl;
 use test_support::rows::run;
 use test_support::things::Outbox;
 
 /// Some orders are paid, and one is refunded.
-async fn orders_are_paid(pair: &Pair) {
+pub async fn orders_are_paid(pair: &Pair) {
     let orders: BTreeSet<Uuid> = join_all((0..20).map(|_| pair.place(100, "EUR"))).await.iter().map(|o| o.id).collect();
     let first = *orders.first().unwrap();
     pair.await_status(first, "paid").await;
@@ -26,7 +28,7 @@ async fn orders_are_paid(pair: &Pair) {
 }
 
 /// Two databases, whose owner is a role with these settings: their URLs for the tests, and for the role.
-async fn databases_of_a_role(settings: &[(&str, &str)]) -> [[String; 2]; 2] {
+pub async fn databases_of_a_role(settings: &[(&str, &str)]) -> [[String; 2]; 2] {
     let postgres = Postgres::shared().await.unwrap();
     let role = format!("role_{}", Uuid::now_v7().simple());
     let admin = PgPool::connect(&postgres.url("postgres")).await.unwrap();
@@ -47,7 +49,7 @@ async fn databases_of_a_role(settings: &[(&str, &str)]) -> [[String; 2]; 2] {
     [of_tests.try_into().unwrap(), of_role.try_into().unwrap()]
 }
 
-fn pair_with(databases: &[String; 2], urls: &[String; 2]) -> PairBuilder {
+pub fn pair_with(databases: &[String; 2], urls: &[String; 2]) -> PairBuilder {
     Pair::builder()
         .databases(&databases[0], &databases[1])
         .order_setting("DATABASE_URL", &urls[0])
@@ -121,7 +123,7 @@ async fn order_service(database: &str, nats: &Nats) -> Service {
 }
 
 /// The service ends with exit code 2, and its last line names the setting and the reason.
-async fn assert_startup_error(service: &Service, reason: &str) {
+pub async fn assert_startup_error(service: &Service, reason: &str) {
     let ended = tokio::time::timeout(WAIT_TIMEOUT, service.wait_for_exit()).await.expect("it ends").unwrap();
     let log = service.log();
     let last = log.lines().last().unwrap_or_default();
@@ -160,36 +162,70 @@ async fn an_outbox_of_another_service_is_refused_and_stays_as_it_is() {
 }
 
 #[tokio::test]
-#[ignore = "needs PgBouncer"]
-async fn the_pair_works_through_a_pooler_in_session_mode() {
-    let postgres = Postgres::shared().await.unwrap();
-    let pooler = Pooler::start(postgres, "session").await.unwrap();
-    let databases = [new_database("orders").await.unwrap(), new_database("payments").await.unwrap()];
-    let urls = databases.each_ref().map(|database| pooler.url_for(database).unwrap());
-    // PgBouncer lends 20 sessions for each database by default, and outboxctl needs some of them.
-    let pair = pair_with(&databases, &urls).setting("DATABASE_POOL", "12").start().await;
-    orders_are_paid(&pair).await;
-    let ctl = Ctl::at(&urls[0], pair.nats.url()).with_peer(&urls[1]);
-    ctl.json(&["audit"]).await;
-    let timeout =
-        "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND client_port IS NOT NULL";
-    assert!(sqlx::query_scalar::<_, i64>(timeout).fetch_one(&pair.orders_db).await.unwrap() > 1);
+async fn a_table_of_the_application_with_a_name_of_the_library_is_refused_before_any_change() {
+    let nats = Nats::shared().await.unwrap();
+    let url = new_database("orders").await.unwrap();
+    let db = PgPool::connect(&url).await.unwrap();
+    run(&db, "CREATE TABLE processed_events (id int)").await;
+    assert_startup_error(&order_service(&url, nats).await, "call your table public.processed_events").await;
+    await_rows(&db, "SELECT relname FROM pg_class WHERE relnamespace = 'public'::regnamespace", &["processed_events"])
+        .await;
+
+    // The way out that the error names.
+    run(&db, "CREATE SCHEMA outbox").await;
+    let moved = PgPool::connect(&format!("{url}?options[search_path]=outbox,public")).await.unwrap();
+    outbox_core::migrate(&moved).await.unwrap();
+
+    // Every other name is refused too.
+    let names = "SELECT relname::text FROM pg_class
+                 WHERE relnamespace = 'outbox'::regnamespace AND relkind IN ('r', 'v') AND relname <> '_outbox_migrations'";
+    let other = PgPool::connect(&new_database("other").await.unwrap()).await.unwrap();
+    for name in sqlx::query_scalar::<_, String>(names).fetch_all(&db).await.unwrap() {
+        run(&other, &format!("CREATE TABLE {name} ()")).await;
+        let error = outbox_core::migrate(&other).await.unwrap_err().to_string();
+        assert!(error.contains(&format!("needs the name {name} ")), "{error}");
+        run(&other, &format!("DROP TABLE {name}")).await;
+    }
 }
 
 #[tokio::test]
-#[ignore = "needs PgBouncer"]
-async fn a_pooler_in_transaction_mode_is_refused() {
-    let postgres = Postgres::shared().await.unwrap();
-    let nats = Nats::shared().await.unwrap();
-    for mode in ["transaction", "statement"] {
-        let pooler = Pooler::start(postgres, mode).await.unwrap();
-        let url = pooler.url_for(&new_database("orders").await.unwrap()).unwrap();
-        for program in ["order-service", "outbox-relay"] {
-            let settings = [("DATABASE_URL", &*url), ("NATS_URL", nats.url())];
-            let service = Service::start(program, &settings).await.unwrap();
-            assert_startup_error(&service, "set its pool_mode to session").await;
-        }
-    }
+async fn an_empty_variable_counts_as_unset() {
+    let empty = ["RUST_LOG", "DATABASE_POOL", "OIDC_ISSUER", "RELAY", "NATS_TLSFIRST", "HTTP_IDLE_TIMEOUT"];
+    let (service, _) = start_without_broker("order-service", &empty.map(|name| (name, ""))).await;
+    eventually(WAIT_TIMEOUT, "warnings are logged", async || {
+        service.log().contains("OIDC_ISSUER is not set").then_some(()).ok_or(service.log_tail())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn the_http_timeouts_are_settings() {
+    let settings = [("HTTP_RESPONSE_TIMEOUT", "2s"), ("HTTP_IDLE_TIMEOUT", "3s"), ("DATABASE_LOCK_TIMEOUT", "10m")];
+    let (service, database) = start_without_broker("order-service", &settings).await;
+    let db = PgPool::connect(&database).await.unwrap();
+    let _lock = db.begin_with("BEGIN; LOCK orders").await.unwrap();
+    // The defaults are 8 s and 75 s.
+    let request = http_client().get(service.url("/orders")).timeout(Duration::from_secs(7));
+    let mut idle = connect(&service).await;
+    send(request).await.problem(503);
+    let closed = tokio::time::timeout(WAIT_TIMEOUT, idle.read_to_end(&mut Vec::new())).await;
+    assert!(closed.is_ok());
+}
+
+#[tokio::test]
+async fn a_row_of_a_newer_release_is_a_500_that_is_logged_once() {
+    let (service, database) = start_without_broker("order-service", &[]).await;
+    let order = send(http_client().post(service.url("/orders")).json(&order_of(Uuid::new_v4()))).await.json();
+    let newer = "ALTER TABLE orders DROP CONSTRAINT orders_status_is_known; UPDATE orders SET status = 'shipped'";
+    run(&PgPool::connect(&database).await.unwrap(), newer).await;
+    let path = format!("/orders/{}", order["id"].as_str().unwrap());
+    let problem = send(http_client().get(service.url(&path))).await.problem(500);
+    assert!(!problem.to_string().contains("shipped"), "{problem}");
+    eventually(WAIT_TIMEOUT, "one line names the value", async || match service.log().matches("shipped").count() {
+        1 => Ok(()),
+        lines => Err(lines),
+    })
+    .await;
 }
 
 #[tokio::test]

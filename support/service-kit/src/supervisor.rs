@@ -101,9 +101,17 @@ impl Supervisor {
 
     /// Serves `router` until the shutdown, then lets open requests finish for half the grace period. The shutdown
     /// begins `drain` after the signal, so that a load balancer sees red readiness while connections are still accepted.
-    pub fn serve(&mut self, name: &'static str, listener: TcpListener, router: Router, drain: Duration) {
+    /// A connection without a request is closed after `idle`.
+    pub fn serve(
+        &mut self,
+        name: &'static str,
+        listener: TcpListener,
+        router: Router,
+        drain: Duration,
+        idle: Duration,
+    ) {
         self.drain = self.drain.max(drain);
-        let limits = Limits { finish: self.grace / 2, ..Limits::default() };
+        let limits = Limits { head: idle, finish: self.grace / 2, ..Limits::default() };
         self.supervise(name, serve(listener, router, limits, self.shutdown()));
     }
 

@@ -194,6 +194,21 @@ impl ConsumerArgs {
     }
 }
 
+/// The timeouts that must fit those of a load balancer.
+#[derive(Debug, Clone, Args)]
+#[command(next_help_heading = "HTTP")]
+pub struct HttpArgs {
+    /// How long a request waits for the database before it gets 503. Keep it below the load balancer's response timeout.
+    #[arg(long, env, default_value = "8s", value_parser = duration)]
+    pub http_response_timeout: Duration,
+    /// Timeout of a request that changes data, including the upload of its body.
+    #[arg(long, env, default_value = "50s", value_parser = duration)]
+    pub http_request_timeout: Duration,
+    /// How long a connection stays open without a request. Keep it above the load balancer's idle timeout, or clients get 502.
+    #[arg(long, env, default_value = "75s", value_parser = duration)]
+    pub http_idle_timeout: Duration,
+}
+
 /// Logging, tracing and shutdown.
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Process")]

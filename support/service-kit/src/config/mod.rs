@@ -6,10 +6,12 @@ mod nats;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use clap::{Args, Parser, Subcommand};
+use clap::{Arg, Args, Parser, Subcommand};
 use outbox_core::ConfigError;
 
-pub use self::args::{ConsumerArgs, LogFormat, ProcessArgs, RelayArgs, RelayMode, RetentionArgs, StreamArgs, Switch};
+pub use self::args::{
+    ConsumerArgs, HttpArgs, LogFormat, ProcessArgs, RelayArgs, RelayMode, RetentionArgs, StreamArgs, Switch,
+};
 pub use self::nats::BrokerArgs;
 pub use crate::db::pool::DatabaseArgs;
 use crate::start::print_error;
@@ -43,6 +45,9 @@ pub struct ServiceConfig {
     /// Required audience of tokens.
     #[arg(long, env, requires = "oidc_issuer")]
     pub oidc_audience: Option<String>,
+    /// The HTTP API.
+    #[command(flatten)]
+    pub http: HttpArgs,
     /// Log, spans, shutdown.
     #[command(flatten)]
     pub process: ProcessArgs,
@@ -81,15 +86,22 @@ impl ServiceConfig {
     }
 }
 
-/// Parses flags and environment. A bad setting exits with 2 and one line that names it.
+/// Parses flags and environment. An empty variable counts as unset. A bad setting exits with 2 and one line that names it.
 pub fn read<C: Parser>() -> C {
-    C::try_parse().unwrap_or_else(|error| {
+    let matches = ignore_empty_variables(C::command()).try_get_matches();
+    matches.and_then(|matches| C::from_arg_matches(&matches)).unwrap_or_else(|error| {
         if !error.use_stderr() {
             error.exit();
         }
         print_error(&format!("{}: {}", C::command().get_name(), one_line(&error.to_string())));
         std::process::exit(2)
     })
+}
+
+/// Compose and Helm turn a missing value into an empty variable. As a value, `RUST_LOG=` would hide every warning.
+fn ignore_empty_variables(command: clap::Command) -> clap::Command {
+    let is_empty = |arg: &Arg| arg.get_env().and_then(std::env::var_os).is_some_and(|value| value.is_empty());
+    command.mut_args(|arg| if is_empty(&arg) { arg.env(None) } else { arg }).mut_subcommands(ignore_empty_variables)
 }
 
 /// Keeps clap's first paragraph and its spelling suggestion.

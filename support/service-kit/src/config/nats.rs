@@ -88,6 +88,8 @@ impl BrokerArgs {
     /// Connects in the background. Each attempt reads the credentials and certificates again.
     pub async fn connect(&self, service: &str) -> Result<Broker, StartError> {
         self.check()?;
+        // rustls panics if the build has two crypto providers and no default, as it has with the feature wal-tls.
+        let _ = async_nats::rustls::crypto::ring::default_provider().install_default();
         let args = self.with_context()?;
         let this = self.clone();
         let mut options = ConnectOptions::with_auth_callback(move |nonce| {
@@ -116,7 +118,8 @@ impl BrokerArgs {
         let mut args = self.clone();
         let Some(name) = args.nats_context.take() else { return Ok(args) };
         let home = std::env::var("HOME").unwrap_or_default();
-        let config = std::env::var("XDG_CONFIG_HOME").unwrap_or(format!("{home}/.config"));
+        let config =
+            std::env::var("XDG_CONFIG_HOME").ok().filter(|path| !path.is_empty()).unwrap_or(format!("{home}/.config"));
         let path = if name.contains('/') { name } else { format!("{config}/nats/context/{name}.json") };
         let context: serde_json::Map<_, _> =
             serde_json::from_str(&read_file(SETTING, &path)?).map_err(|error| StartError::setting(SETTING, error))?;

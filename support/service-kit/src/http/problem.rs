@@ -63,7 +63,11 @@ impl Problem {
             status,
             detail: detail.to_owned(),
             errors: BTreeMap::new(),
-            cause: Some(Cause(error_chain(cause), class)),
+            cause: Some(Cause {
+                message: error_chain(cause),
+                class,
+                is_closed_connection: DbErrorClass::is_closed_connection(cause),
+            }),
         }
     }
 }
@@ -91,7 +95,11 @@ impl From<QueryRejection> for Problem {
 
 /// Why a response is an error, for the log.
 #[derive(Debug, Clone)]
-pub(crate) struct Cause(pub(crate) String, pub(crate) Option<DbErrorClass>);
+pub(crate) struct Cause {
+    pub message: String,
+    pub class: Option<DbErrorClass>,
+    pub is_closed_connection: bool,
+}
 
 /// Why the service did not do what the request asks for (RFC 9457).
 #[derive(Debug, Serialize, ToSchema)]
