@@ -91,9 +91,10 @@ impl Broker {
 
     /// Connects in the background. Credentials and TLS come from `options`. It replaces their request timeout, ping
     /// interval, reconnect limit, event callback and server selection callback.
+    ///
+    /// TLS uses the application's rustls provider. Enable the feature `ring` or `aws-lc-rs` of async-nats, or install a
+    /// default provider.
     pub async fn connect_with(url: &str, options: ConnectOptions) -> Result<Self, BrokerError> {
-        // rustls panics if the build has two crypto providers and no default.
-        let _ = async_nats::rustls::crypto::ring::default_provider().install_default();
         let servers = servers(url)?;
         let hosts: Vec<String> = servers.iter().map(|server| format!("{}:{}", server.host(), server.port())).collect();
         let (sender, connected) = watch::channel(());

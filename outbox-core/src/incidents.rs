@@ -22,6 +22,8 @@ pub enum IncidentKind {
     OutboxRolledBack,
     /// Two events have the same sequence of one aggregate. An operator decides.
     EventConflict,
+    /// Another database publishes or consumes under the same name, such as a staging copy. An operator decides.
+    StreamShared,
 }
 
 /// The stream sequences affected by an incident.

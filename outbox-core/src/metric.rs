@@ -76,7 +76,7 @@ metrics_table! {
     ACK_PENDING: Gauge "inbox_consumer_ack_pending_messages" ["consumer"] "Messages delivered and not acknowledged yet.";
     INCIDENTS: Gauge "data_loss_incidents" ["kind"] "Incidents that are open, or were detected within the last hour.";
     RETENTION_LAG: Gauge "retention_lag_seconds" ["table"] "How long the table's oldest row is overdue for deletion; 0 if none.";
-    POOL: Gauge "database_pool_connections" ["pool", "state"] "Connections of this process to its database, by pool (reads, writes, background, relay): used or idle.";
+    POOL: Gauge "database_pool_connections" ["pool", "state"] "Connections of this process to its database, by pool (shared, background): used or idle.";
 }
 
 /// Increments a counter that is labelled by event type.

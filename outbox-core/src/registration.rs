@@ -15,7 +15,7 @@ use std::time::Duration;
 use sqlx::PgPool;
 
 use crate::consumer::{Handlers, Subscription};
-use crate::database::with_db_timeout;
+use crate::database::{Timestamp, with_db_timeout};
 use crate::health::Health;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
@@ -51,7 +51,7 @@ impl Registrations {
                 .bind(&subscription.stream.name)
                 .bind(&subscription.filter)
                 .bind(subscription.is_ordered)
-                .bind(subscription.start_time(&self.db).await?)
+                .bind(subscription.start_time(&self.db).await?.map(Timestamp))
                 .bind(has_external_calls)
                 .bind(&subscription.projection_tables)
                 .bind(handlers)

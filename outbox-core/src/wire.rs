@@ -111,6 +111,12 @@ impl WireMessage {
             && Envelope::read(self).is_ok_and(|event| event.appended_at().is_some_and(|at| at < time))
     }
 
+    /// Returns true if `outboxctl replay` has sent this message. Its id is that of the event and that of the action.
+    pub(crate) fn is_replay(&self) -> bool {
+        let suffix = self.headers.get(MESSAGE_ID).and_then(|id| id.split_once(':'));
+        suffix.is_some_and(|(_, action)| action.parse::<uuid::Uuid>().is_ok())
+    }
+
     /// Decides how [`Envelope::read`] reads the message, whatever its publisher wrote.
     pub(crate) fn set_ordered(&mut self, is_ordered: bool) {
         if is_ordered {

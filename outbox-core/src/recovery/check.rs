@@ -1,6 +1,6 @@
 //! The interface and helpers of the reconciler's checks.
 
-use std::ops::RangeInclusive;
+use std::iter::Peekable;
 
 use futures::future::try_join_all;
 use futures::{Stream, StreamExt};
@@ -77,32 +77,32 @@ pub(super) async fn while_connected(
     }
 }
 
-/// Reads the messages that the stream still has in this range, in order and in chunks, without a consumer.
+/// Reads those messages with these sequences that the stream still has, in order and in chunks, without a consumer.
 pub(crate) fn scan<'a>(
     broker: &'a Broker,
     stream: &'a str,
-    range: RangeInclusive<u64>,
+    sequences: impl Iterator<Item = u64> + Send + 'a,
 ) -> impl Stream<Item = Result<Vec<WireMessage>, BrokerError>> + Send + Unpin + 'a {
-    futures::stream::try_unfold(range, move |mut range| async move {
-        if range.is_empty() {
+    futures::stream::try_unfold(sequences.peekable(), move |mut sequences| async move {
+        if sequences.peek().is_none() {
             return Ok(None);
         }
-        let chunk = read_chunk(broker, stream, &mut range).await?;
-        Ok(Some((chunk, range)))
+        let chunk = read_chunk(broker, stream, &mut sequences).await?;
+        Ok(Some((chunk, sequences)))
     })
     .boxed()
 }
 
-/// Reads messages from the start of `range`, and removes their sequences from it.
+/// Reads the messages of the next few `sequences`.
 async fn read_chunk(
     broker: &Broker,
     stream: &str,
-    range: &mut RangeInclusive<u64>,
+    sequences: &mut Peekable<impl Iterator<Item = u64>>,
 ) -> Result<Vec<WireMessage>, BrokerError> {
     let mut chunk = Vec::new();
     let mut bytes = 0;
-    while !range.is_empty() && chunk.len() < CHUNK_MESSAGES && bytes < CHUNK_BYTES {
-        let requests = range.take(SCAN_CONCURRENCY).map(|sequence| broker.message_at(stream, sequence));
+    while sequences.peek().is_some() && chunk.len() < CHUNK_MESSAGES && bytes < CHUNK_BYTES {
+        let requests = sequences.take(SCAN_CONCURRENCY).map(|sequence| broker.message_at(stream, sequence));
         for stored in try_join_all(requests).await?.into_iter().flatten() {
             bytes += stored.message.payload.len();
             chunk.push(stored.message);

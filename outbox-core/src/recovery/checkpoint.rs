@@ -8,7 +8,7 @@ use time::OffsetDateTime;
 
 use super::check::ReconcileError;
 use crate::broker::Broker;
-use crate::database::with_db_timeout;
+use crate::database::{Timestamp, with_db_timeout};
 
 /// The checkpoints of one reader of one stream.
 pub(super) struct Checkpoints {
@@ -22,8 +22,8 @@ pub(super) struct Checkpoints {
 pub(super) struct Checkpoint {
     #[sqlx(try_from = "i64")]
     pub sequence: u64,
-    pub recorded_at: OffsetDateTime,
-    stored_at: Option<OffsetDateTime>,
+    pub recorded_at: Timestamp,
+    stored_at: Option<Timestamp>,
 }
 
 impl Checkpoints {
@@ -54,12 +54,12 @@ impl Checkpoints {
             return Ok(checkpoint.sequence <= state.last_sequence);
         };
         // PostgreSQL keeps microseconds.
-        Ok(checkpoint.stored_at.is_some_and(|then| (now - then).whole_microseconds() == 0))
+        Ok(checkpoint.stored_at.is_some_and(|Timestamp(then)| (now - then).whole_microseconds() == 0))
     }
 
     /// Records a checkpoint, unless the database epoch is no longer the one in which it was established.
     pub async fn record(&self, sequence: u64, epoch: &str) -> Result<(), ReconcileError> {
-        let stored_at = if sequence == 0 { None } else { self.stored_at(sequence).await? };
+        let stored_at = if sequence == 0 { None } else { self.stored_at(sequence).await?.map(Timestamp) };
         with_db_timeout(self.query(RECORD).bind(sequence as i64).bind(stored_at).bind(epoch).execute(&self.db)).await?;
         Ok(())
     }

@@ -1,6 +1,7 @@
 //! Finds messages that the broker will not deliver although the inbox lacks them: a restore removed their effects, the stream
 //! expired them, or the NATS client cannot parse them.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use async_nats::jetstream::consumer::Info;
@@ -14,13 +15,17 @@ use crate::broker::{Broker, BrokerError, REQUEST_TIMEOUT};
 use crate::consumer::filter::MessageFilter;
 use crate::consumer::inbox::{self, Verdict};
 use crate::consumer::{Consumer, Start, durable};
-use crate::database::{column, with_db_timeout};
+use crate::database::{Timestamp, column, with_db_timeout};
 use crate::event::{Envelope, WireMessage};
 use crate::incidents::{self, IncidentKind, LostRange};
 use crate::outbox::Outbox;
+use crate::subject;
 
 /// After an event is parked, the check waits this long for the acks of earlier messages.
 const ACK_LINGER: Duration = Duration::from_millis(250);
+
+/// How many acknowledged messages one pass looks up. Another database takes about half of them, so a sample finds it.
+const SAMPLE_SIZE: usize = 32;
 
 /// Compares a consumer's inbox with its stream and its durable consumer.
 pub struct InboxCheck {
@@ -73,7 +78,7 @@ impl InboxCheck {
             .bind(checkpoint.map_or(0, |checkpoint| checkpoint.sequence as i64))
             .bind(last_removed as i64)
             .bind(checkpoint.map(|checkpoint| checkpoint.recorded_at))
-            .bind(created);
+            .bind(Timestamp(created));
         let Some(lost) = missed.fetch_optional(db).await? else { return Ok(()) };
         incidents::open(db, IncidentKind::MessagesMissed, stream, Some(reader), lost).await
     }
@@ -105,6 +110,37 @@ impl InboxCheck {
             }
         }
         Ok(with_db_timeout(incidents::resolve(db, IncidentKind::InboxRolledBack, stream)).await?)
+    }
+
+    /// Opens an incident if another database has acknowledged messages of this range: see `shared`.
+    async fn report_foreign_acks(&self, range: RangeInclusive<u64>, epoch: &str) -> Result<(), ReconcileError> {
+        let Checkpoints { db, broker, reader, stream } = &self.checkpoints;
+        let subscription = self.consumer.subscription();
+        let mut sample = fastrand::choose_multiple(range, SAMPLE_SIZE);
+        sample.sort_unstable();
+        let mut chunks = scan(broker, stream, sample.into_iter());
+        let mut unknown = Vec::new();
+        while let Some(messages) = chunks.try_next().await? {
+            let mut messages = MessageFilter::new(db, subscription, self.start_time).select(messages).await?;
+            messages.iter_mut().for_each(|message| message.set_ordered(subscription.is_ordered));
+            let sequences = self.unknown_sequences(&messages).await?;
+            let messages = messages.into_iter().filter_map(|message| Some((message.stream_sequence?, message.subject)));
+            unknown.extend(messages.filter(|(sequence, _)| sequences.contains(sequence)));
+        }
+        if unknown.is_empty() {
+            return Ok(());
+        }
+
+        // The broker skips a subject until a new release has widened the filter, so only those of every release count.
+        let filters = sqlx::query_scalar(FILTERS_IF_COMPARABLE).bind(reader).bind(epoch).fetch_optional(db);
+        let Some(filters): Option<Vec<String>> = with_db_timeout(filters).await? else { return Ok(()) };
+        unknown.retain(|(_, name)| filters.iter().all(|filter| subject::covers(filter, name)));
+        if let (Some((first, _)), Some((last, _))) = (unknown.first(), unknown.last()) {
+            let taken = LostRange { events: unknown.len() as i64, ..LostRange::new(*first, *last) };
+            with_db_timeout(incidents::open(db, IncidentKind::StreamShared, stream, Some(reader), taken)).await?;
+            self.outbox.barrier.blocked.notify();
+        }
+        Ok(())
     }
 
     async fn unknown_sequences(&self, messages: &[WireMessage]) -> sqlx::Result<Vec<i64>> {
@@ -222,6 +258,9 @@ impl Check for InboxCheck {
         if first <= last {
             self.replay(first, last, &durable, connection).await?;
         }
+        if self.seen == now {
+            self.report_foreign_acks(first.max(self.unverified_up_to + 1)..=next, epoch).await?;
+        }
         if (next > verified || checkpoint.is_none()) && broker.connections() == connection {
             self.checkpoints.record(next, epoch).await?;
         }
@@ -240,6 +279,11 @@ impl Check for InboxCheck {
         tokio::time::sleep(ACK_LINGER).await;
     }
 }
+
+/// No row if a restore or a rebuild explains why the inbox lacks messages.
+const FILTERS_IF_COMPARABLE: &str = "
+    SELECT ARRAY(SELECT filter FROM inbox_subscriptions WHERE consumer = $1)
+    WHERE database_epoch() = $2 AND NOT EXISTS (SELECT FROM inbox_rebuilds WHERE consumer = $1)";
 
 const ANY_RETRY: &str = "SELECT FROM parked_events WHERE consumer = $1 AND reason = 'retry' ORDER BY parked_at LIMIT 1";
 

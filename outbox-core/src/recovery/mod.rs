@@ -5,6 +5,7 @@
 //! | published in the outbox, not in the stream | [`StreamCheck`] | republish |
 //! | in the own stream, not in the outbox | [`OutboxCheck`] | backfill, and block writes |
 //! | acknowledged, not in the inbox | [`InboxCheck`] | deliver again |
+//! | either of the last two, without a restore | the same | open an incident, and stop a copied database |
 //! | no longer available | each | open an incident |
 //!
 //! Nothing detects a restore for certain. So checkpoints record up to where a stream and the database are consistent. A restore
@@ -15,6 +16,7 @@ mod checkpoint;
 mod inbox;
 mod outbox;
 pub(crate) mod rebuild;
+pub(crate) mod shared;
 mod start;
 pub(crate) mod stream;
 
@@ -28,10 +30,12 @@ use tokio::time::{sleep, timeout};
 pub use self::check::{Check, ReconcileError, database_epoch};
 pub use self::inbox::InboxCheck;
 pub use self::outbox::OutboxCheck;
+use self::shared::DatabaseState;
 pub use self::stream::StreamCheck;
 use crate::broker::Broker;
 use crate::config::Backoff;
 use crate::outbox::Outbox;
+use crate::schema::SetupError;
 use crate::sync::resume_panic;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -81,16 +85,22 @@ impl Reconciler {
     }
 
     /// Runs until it is dropped. Each check is a task, so that a long repair delays no other.
-    pub async fn run(self) {
+    ///
+    /// It returns only if the database is a copy that shares a stream with its original. Stop relay and consumers then.
+    pub async fn run(self) -> SetupError {
         let mut checks: JoinSet<()> = self.checks.into_iter().collect();
         loop {
-            let epoch = database_epoch(&self.outbox.db).await;
-            self.outbox.health.report("database epoch", &epoch);
-            let interval = if epoch.is_ok() { CHECK_INTERVAL } else { RETRY.max / 2 };
-            if let Ok(epoch) = epoch {
-                self.epoch.send_if_modified(|known| std::mem::replace(known, epoch) != *known);
+            let state = DatabaseState::read(&self.outbox.db).await;
+            self.outbox.health.report("database epoch", &state);
+            let interval = if state.is_ok() { CHECK_INTERVAL } else { RETRY.max / 2 };
+            if let Ok(state) = state {
+                state.report(&self.outbox.health);
+                if let Err(error) = state.ensure_original() {
+                    return error;
+                }
+                self.epoch.send_if_modified(|known| std::mem::replace(known, state.epoch) != *known);
             }
-            // The first transaction in a new epoch ends this wait.
+            // The first transaction in a new epoch ends this wait, and so does a check that finds a shared stream.
             let _ = timeout(interval, self.outbox.barrier.blocked.notified()).await;
             if let Some(check) = checks.try_join_next() {
                 resume_panic(check);

@@ -1,19 +1,23 @@
-//! Finds events in the service's own stream that a restore has removed from its outbox, and backfills them.
+//! Finds events in the service's own stream that its outbox lacks.
 //!
-//! The outbox's unique constraint then protects their sequences, and the write barrier stays closed until their changes are
-//! repeated by a handler or resolved by an operator.
+//! After a restore it backfills them. The outbox's unique constraint then protects their sequences, and the write barrier
+//! stays closed until their changes are repeated by a handler or resolved by an operator. At any other time such an event
+//! comes from another database: see `shared`.
 
+use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
+use async_nats::jetstream::stream::State;
 use futures::TryStreamExt;
 use serde::de::IgnoredAny;
 use sqlx::types::Json;
+use tokio::time::sleep;
 
 use super::check::{Check, ReconcileError, scan, while_connected};
 use super::checkpoint::Checkpoints;
 use super::stream::{last_published, retention_watermark};
 use crate::broker::BrokerError;
-use crate::database::{column, with_db_timeout};
+use crate::database::{Timestamp, column, with_db_timeout};
 use crate::event::{Envelope, WireMessage};
 use crate::incidents::{self, IncidentKind, LostRange};
 use crate::outbox::Outbox;
@@ -25,13 +29,17 @@ const OUTBOX: &str = "outbox";
 /// A network can deliver a message long after the lease of its relay has expired.
 const MIN_SCAN_PERIOD: Duration = Duration::from_secs(60);
 
-/// Compares the outbox with its stream in each database epoch.
+/// The time for relays to mark what the stream has just acknowledged. Only messages without a mark are read.
+const MARK_DELAY: Duration = Duration::from_millis(500);
+
+/// Compares the outbox with its stream.
 pub struct OutboxCheck {
     outbox: Outbox,
     source: String,
     checkpoints: Checkpoints,
     lease: Duration,
-    reconciled_epoch: Option<String>,
+    /// The last epoch that was compared in full, and when that comparison ended.
+    reconciled: Option<(String, Timestamp)>,
     /// A relay may still publish an event that it claimed before the restore, so the scan goes on until its lease has expired.
     scan_until: Instant,
 }
@@ -47,32 +55,91 @@ impl OutboxCheck {
             reader: String::new(),
             stream: spec.name,
         };
-        Self { outbox, source: spec.source, checkpoints, lease, reconciled_epoch: None, scan_until: Instant::now() }
+        Self { outbox, source: spec.source, checkpoints, lease, reconciled: None, scan_until: Instant::now() }
     }
 
-    async fn compare(&self, epoch: &str, must_scan: bool) -> Result<(), ReconcileError> {
-        let Checkpoints { db, broker, stream, .. } = &self.checkpoints;
+    async fn compare(&self, epoch: &str) -> Result<(), ReconcileError> {
         let (checkpoint, info) = match self.checkpoints.last_valid().await {
             Err(ReconcileError::Broker(BrokerError::NoStream(_))) => return Ok(()),
             result => result?,
         };
         let checkpoint = checkpoint.map_or(0, |checkpoint| checkpoint.sequence);
-        if must_scan {
+        let State { first_sequence, last_sequence, .. } = info.state;
+        let may_be_restored = Instant::now() < self.scan_until;
+        let reconciled_at = self.reconciled_at(epoch);
+        if reconciled_at.is_none() || may_be_restored {
             // What retention has deleted is not lost.
-            let after = checkpoint.max(retention_watermark(db).await? as u64);
-            if Instant::now() < self.scan_until {
-                self.report_expired(after as i64, info.state.first_sequence as i64 - 1).await?;
+            let after = checkpoint.max(retention_watermark(&self.outbox.db).await? as u64);
+            if may_be_restored {
+                self.report_expired(after as i64, first_sequence as i64 - 1).await?;
             }
-            let mut chunks = scan(broker, stream, info.state.first_sequence.max(after + 1)..=info.state.last_sequence);
-            let mut total = 0;
-            while let Some(messages) = chunks.try_next().await? {
-                total += with_db_timeout(self.backfill(&messages, total)).await?;
-            }
+            self.backfill_range(first_sequence.max(after + 1)..=last_sequence, reconciled_at).await?;
         }
-        if info.state.last_sequence > checkpoint {
-            self.checkpoints.record(info.state.last_sequence, epoch).await?;
+        if last_sequence <= checkpoint {
+            return Ok(());
+        }
+        if reconciled_at.is_some() {
+            self.report_foreign_events(first_sequence.max(checkpoint + 1), last_sequence, epoch).await?;
+        }
+        self.checkpoints.record(last_sequence, epoch).await
+    }
+
+    fn reconciled_at(&self, epoch: &str) -> Option<Timestamp> {
+        self.reconciled.as_ref().filter(|(reconciled, _)| reconciled == epoch).map(|(_, at)| *at)
+    }
+
+    /// A restore cannot have lost an event that was appended after `reconciled_at`.
+    async fn backfill_range(
+        &self,
+        range: RangeInclusive<u64>,
+        reconciled_at: Option<Timestamp>,
+    ) -> Result<(), ReconcileError> {
+        let Checkpoints { broker, stream, .. } = &self.checkpoints;
+        let mut chunks = scan(broker, stream, range);
+        let mut total = 0;
+        while let Some(messages) = chunks.try_next().await? {
+            let mut events = self.own_events(&messages);
+            if let Some(Timestamp(reconciled_at)) = reconciled_at {
+                events.retain(|(event, _)| event.appended_at() <= Some(reconciled_at));
+            }
+            total += with_db_timeout(self.backfill(&events, total)).await?;
         }
         Ok(())
+    }
+
+    /// Opens an incident if this range has events with the outbox's source that another database has appended.
+    async fn report_foreign_events(&self, first: u64, last: u64, epoch: &str) -> Result<(), ReconcileError> {
+        let Checkpoints { db, broker, stream, .. } = &self.checkpoints;
+        sleep(MARK_DELAY).await;
+        let unmarked = sqlx::query_scalar(UNMARKED).bind(first as i64).bind(last as i64).fetch_all(db);
+        let unmarked: Vec<i64> = with_db_timeout(unmarked).await?;
+        let mut chunks = scan(broker, stream, unmarked.into_iter().map(i64::unsigned_abs));
+        while let Some(messages) = chunks.try_next().await? {
+            let events = self.own_events(&messages);
+            let foreign = sqlx::query_as(FOREIGN)
+                .bind(column(&events, |(event, _)| event.id))
+                .bind(column(&events, |(_, stream_sequence)| *stream_sequence))
+                .bind(stream)
+                .bind(epoch)
+                .fetch_optional(db);
+            if let Some(foreign) = with_db_timeout(foreign).await? {
+                with_db_timeout(incidents::open(db, IncidentKind::StreamShared, stream, None, foreign)).await?;
+                self.outbox.barrier.blocked.notify();
+            }
+        }
+        Ok(())
+    }
+
+    /// The events that this outbox could have published, each with its stream sequence.
+    ///
+    /// A replay does not count. It leaves no mark, so nothing shows later that retention has deleted its event.
+    fn own_events(&self, messages: &[WireMessage]) -> Vec<(Envelope, i64)> {
+        messages
+            .iter()
+            .filter(|message| !message.is_replay())
+            .filter_map(|message| Envelope::read(message).ok().zip(message.stream_sequence))
+            .filter(|(event, _)| event.source == self.source && is_storable(&event.payload))
+            .collect()
     }
 
     /// Opens an incident if the restored outbox ends before the stream begins.
@@ -86,23 +153,20 @@ impl OutboxCheck {
         with_db_timeout(incidents::open(db, IncidentKind::StreamUnrecoverable, stream, None, lost)).await
     }
 
-    /// Returns how many of the messages the outbox lacked.
-    async fn backfill(&self, messages: &[WireMessage], found_before: i64) -> sqlx::Result<i64> {
-        let events = messages.iter().filter_map(|message| Envelope::read(message).ok().zip(message.stream_sequence));
-        let events: Vec<_> =
-            events.filter(|(event, _)| event.source == self.source && is_storable(&event.payload)).collect();
+    /// Returns how many of the events the outbox lacked.
+    async fn backfill(&self, events: &[(Envelope, i64)], found_before: i64) -> sqlx::Result<i64> {
         let mut tx = self.outbox.db.begin().await?;
         let lost: Option<LostRange> = sqlx::query_as(BACKFILL)
-            .bind(column(&events, |(e, _)| e.id))
-            .bind(column(&events, |(e, _)| &e.aggregate.kind))
-            .bind(column(&events, |(e, _)| &e.aggregate.key))
-            .bind(column(&events, |(e, _)| e.sequence))
-            .bind(column(&events, |(e, _)| &e.event_type))
-            .bind(column(&events, |(e, _)| (e.version as i32).max(1)))
-            .bind(column(&events, |(e, _)| String::from_utf8_lossy(&e.payload).into_owned()))
-            .bind(column(&events, |(e, _)| Json(&e.context)))
-            .bind(column(&events, |(e, _)| e.appended_at()))
-            .bind(column(&events, |(_, stream_sequence)| *stream_sequence))
+            .bind(column(events, |(e, _)| e.id))
+            .bind(column(events, |(e, _)| &e.aggregate.kind))
+            .bind(column(events, |(e, _)| &e.aggregate.key))
+            .bind(column(events, |(e, _)| e.sequence))
+            .bind(column(events, |(e, _)| &e.event_type))
+            .bind(column(events, |(e, _)| (e.version as i32).max(1)))
+            .bind(column(events, |(e, _)| String::from_utf8_lossy(&e.payload).into_owned()))
+            .bind(column(events, |(e, _)| Json(&e.context)))
+            .bind(column(events, |(e, _)| e.appended_at().map(Timestamp)))
+            .bind(column(events, |(_, stream_sequence)| *stream_sequence))
             .fetch_optional(&mut *tx)
             .await?;
         let Some(lost) = lost else { return Ok(0) };
@@ -130,25 +194,45 @@ impl Check for OutboxCheck {
     }
 
     async fn run_once(&mut self, epoch: &str) -> Result<(), ReconcileError> {
-        let is_new_epoch = self.reconciled_epoch.as_deref() != Some(epoch);
+        let is_new_epoch = self.reconciled_at(epoch).is_none();
         let may_be_restored = is_new_epoch && self.checkpoints.span_epochs(epoch).await?;
         if may_be_restored {
             self.scan_until = Instant::now() + MIN_SCAN_PERIOD.max(2 * self.lease);
         }
         let broker = &self.checkpoints.broker;
-        let result =
-            while_connected(broker, self.compare(epoch, is_new_epoch || Instant::now() < self.scan_until)).await;
+        let result = while_connected(broker, self.compare(epoch)).await;
         // Accepting writes without the broker is what an outbox is for. The comparison follows when it is back.
-        if result.is_ok() || !may_be_restored || !broker.is_connected() {
-            self.outbox.barrier.open_for(epoch);
-        }
-        if result.is_ok() {
-            self.reconciled_epoch = Some(epoch.to_owned());
+        let may_open = result.is_ok() || !may_be_restored || !broker.is_connected();
+        if is_new_epoch && may_open {
+            let now = self.outbox.barrier.open(&self.outbox.db, epoch).await?;
+            if result.is_ok() {
+                self.reconciled = Some((epoch.to_owned(), now));
+            }
         }
         self.report_unresolved().await?;
         result
     }
 }
+
+/// The sequences of a range that no delivery has: duplicates, replays, events in flight, and those of other outboxes. The
+/// limit bounds the cost on a stream that several outboxes share.
+const UNMARKED: &str = "
+    SELECT generate_series($1::bigint, $2::bigint) AS sequence
+    EXCEPT
+    SELECT stream_sequence FROM outbox_deliveries WHERE stream_sequence BETWEEN $1 AND $2
+    ORDER BY sequence
+    LIMIT 1000";
+
+/// The range of those events that the outbox lacks. Since they were read, retention may have deleted some, another instance
+/// may have passed them so that an operator could erase them, or the database may have been restored.
+const FOREIGN: &str = "
+    SELECT min(stream_sequence) AS first_sequence, max(stream_sequence) AS last_sequence, count(*) AS events
+    FROM unnest($1::uuid[], $2::bigint[]) AS message (event_id, stream_sequence)
+    WHERE (SELECT true FROM outbox_events event WHERE event.event_id = message.event_id) IS NULL
+      AND stream_sequence > (SELECT stream_sequence FROM outbox_retention_watermark)
+      AND stream_sequence > (SELECT coalesce(max(sequence), 0) FROM stream_checkpoints WHERE reader = '' AND stream = $3)
+      AND database_epoch() = $4
+    HAVING count(*) > 0";
 
 /// An event whose sequence another one has taken since stays out, and its consumers report the conflict.
 const BACKFILL: &str = "

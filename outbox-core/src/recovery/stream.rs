@@ -7,12 +7,11 @@ use std::time::Duration;
 
 use async_nats::jetstream::stream::Stream;
 use sqlx::PgPool;
-use time::OffsetDateTime;
 use uuid::Uuid;
 
 use super::check::{Check, ReconcileError, clear_stale_failures, while_connected};
 use crate::broker::BrokerError;
-use crate::database::{column, interval, with_db_timeout};
+use crate::database::{Timestamp, column, interval, with_db_timeout};
 use crate::incidents::{self, IncidentKind, LostRange};
 use crate::relay::Relay;
 use crate::relay::publish::PUBLISHING;
@@ -150,7 +149,7 @@ pub(super) async fn last_published(db: &PgPool, sequence: i64) -> sqlx::Result<O
 }
 
 /// Starts a new stream epoch. Returns a time after every mark of the old one, even if the clock went back.
-async fn bump_epoch(db: &PgPool) -> sqlx::Result<OffsetDateTime> {
+async fn bump_epoch(db: &PgPool) -> sqlx::Result<Timestamp> {
     let sql = "UPDATE outbox_stream_epoch SET epoch = epoch + 1
                RETURNING greatest(clock_timestamp(), (SELECT max(published_at) FROM outbox_deliveries))";
     with_db_timeout(sqlx::query_scalar(sql).fetch_one(db)).await
@@ -171,7 +170,7 @@ const LOST_RANGE: &str = "
     LIMIT 1";
 
 /// Requeues the events of a range of the stream that were published up to `cutoff`, in batches. Returns their number.
-async fn republish_range(db: &PgPool, mut first: i64, last: i64, cutoff: OffsetDateTime) -> sqlx::Result<u64> {
+async fn republish_range(db: &PgPool, mut first: i64, last: i64, cutoff: Timestamp) -> sqlx::Result<u64> {
     let sql = "SELECT stream_sequence, event_id FROM outbox_deliveries
                WHERE stream_sequence BETWEEN $1 AND $2 AND published_at <= $3 ORDER BY stream_sequence LIMIT 10000";
     let mut total = 0;
@@ -185,7 +184,7 @@ async fn republish_range(db: &PgPool, mut first: i64, last: i64, cutoff: OffsetD
 }
 
 /// Requeues those of these events that were published up to `cutoff`: a relay may have republished others already.
-pub(crate) async fn republish(db: &PgPool, event_ids: &[Uuid], cutoff: OffsetDateTime) -> sqlx::Result<u64> {
+pub(crate) async fn republish(db: &PgPool, event_ids: &[Uuid], cutoff: Timestamp) -> sqlx::Result<u64> {
     Ok(with_db_timeout(sqlx::query(REPUBLISH).bind(event_ids).bind(cutoff).execute(db)).await?.rows_affected())
 }
 
@@ -213,9 +212,12 @@ pub(crate) async fn report_purge(db: &PgPool, stream: &Stream) -> sqlx::Result<(
     let info = stream.cached_info();
     // A repeated publish gets the ack of the first message, so a mark can be a duplicate window younger than its message.
     // The minute covers the mark itself and clock skew.
-    let unexpired = max_age(stream).min(CENTURY).saturating_sub(info.config.duplicate_window + Duration::from_secs(60));
-    let query =
-        sqlx::query_as(PURGED).bind(info.state.first_sequence as i64).bind(interval(unexpired)).bind(&info.config.name);
+    let margin = info.config.duplicate_window + Duration::from_secs(60);
+    let query = sqlx::query_as(PURGED)
+        .bind(info.state.first_sequence as i64)
+        .bind(interval(max_age(stream).min(CENTURY)))
+        .bind(&info.config.name)
+        .bind(interval(margin));
     let Some(lost) = with_db_timeout(query.fetch_optional(db)).await? else { return Ok(()) };
     with_db_timeout(incidents::open(db, IncidentKind::StreamPurged, &info.config.name, None, lost)).await
 }
@@ -223,11 +225,21 @@ pub(crate) async fn report_purge(db: &PgPool, stream: &Stream) -> sqlx::Result<(
 /// A stream may keep messages for ever, and PostgreSQL has no time that long ago.
 const CENTURY: Duration = Duration::from_hours(24 * 36_525);
 
+/// expired: remembers what has expired under the current max_age. It writes twice a minute, which the margin covers.
 /// recorded: the purges that are known. An event is part of one if it was published before someone noticed the purge.
 /// latest: the last event before the stream's first one. If it had expired, all before it had.
 /// earliest: the first event that is young enough, but behind the purges that an operator has accepted.
 const PURGED: &str = "
-WITH recorded AS (
+WITH expired AS (
+    UPDATE outbox_retention_watermark SET expired_before = now() - $2
+    WHERE only_row = (
+        SELECT only_row FROM outbox_retention_watermark
+        WHERE expired_before NOT BETWEEN now() - $2 - interval '30 seconds' AND now()
+        FOR UPDATE SKIP LOCKED
+    )
+), unexpired AS (
+    SELECT greatest(now() - $2, expired_before) + $4 AS since FROM outbox_retention_watermark
+), recorded AS (
     SELECT last_sequence, noticed_at, resolved_at FROM data_loss_incidents
     WHERE kind = 'stream_purged' AND stream = $3
 ), latest AS (
@@ -241,13 +253,13 @@ SELECT latest.stream_sequence - earliest.stream_sequence + 1 AS events,
 FROM latest
 CROSS JOIN LATERAL (
     SELECT least(latest.stream_sequence, greatest(
-        (SELECT stream_sequence FROM outbox_deliveries WHERE published_at > now() - $2
+        (SELECT stream_sequence FROM outbox_deliveries WHERE published_at > (SELECT since FROM unexpired)
          ORDER BY published_at, stream_sequence LIMIT 1),
         (SELECT max(last_sequence) + 1 FROM recorded
          WHERE resolved_at IS NOT NULL AND last_sequence < latest.stream_sequence)
     )) AS stream_sequence
 ) earliest
-WHERE latest.published_at > now() - $2
+WHERE latest.published_at > (SELECT since FROM unexpired)
   AND NOT EXISTS (
       SELECT FROM recorded
       WHERE last_sequence >= latest.stream_sequence AND noticed_at >= latest.published_at

@@ -12,6 +12,13 @@ pub struct DatabaseBackup {
     copy: String,
 }
 
+impl DatabaseBackup {
+    /// The name of the copy, which is a database of its own.
+    pub fn name(&self) -> &str {
+        &self.copy
+    }
+}
+
 const TERMINATE_TIMEOUT_MS: i64 = 10_000;
 
 impl Postgres {

@@ -7,6 +7,7 @@ mod broker;
 mod consumer_database;
 mod durable;
 mod producer_database;
+mod staging_copy;
 
 use std::collections::BTreeSet;
 
