@@ -1,9 +1,13 @@
 //! outboxctl erase, as the runbook describes it.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use async_nats::jetstream::consumer::pull;
+use e2e_tests::{Call, MockGateway, Pair, Reply};
 use serde_json::{Value, json};
-use test_support::eventually;
 use test_support::things::drain;
+use test_support::{await_rows, eventually};
 use uuid::Uuid;
 
 use crate::operator_inbox::with_dead_letters;
@@ -24,6 +28,48 @@ async fn erase(ctl: &Ctl, order: Uuid) -> Value {
     applied["result"].clone()
 }
 
+async fn assert_refused(ctl: &Ctl, kind: &str, key: Uuid, reason: &str) {
+    eventually(WAIT_TIMEOUT, "erase names the unfinished work", async || {
+        let output = ctl.run(&["erase", kind, &key.to_string(), "--yes"]).await;
+        assert_eq!(output.code, 1, "{output:?}");
+        if output.err.contains(reason) { Ok(()) } else { Err(output) }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn erase_refuses_while_a_refund_is_retried_and_a_new_event_under_the_key_conflicts() {
+    let is_down = Arc::new(AtomicBool::new(true));
+    let script = {
+        let is_down = Arc::clone(&is_down);
+        move |call: &Call| {
+            if call.is_refund() && is_down.load(Ordering::Relaxed) { Reply::Status(503) } else { Reply::Done }
+        }
+    };
+    let gateway = MockGateway::start(script).await;
+    let pair = Pair::builder().payment_setting("PAYMENT_GATEWAY_URL", gateway.url()).start().await;
+    let ctl = Ctl::of_orders(&pair);
+    let order = paid(&pair).await.id;
+    let single = Uuid::now_v7();
+    let append = |key: Uuid| sqlx::query("SELECT outbox_append('order', $1, 1, 'OrderArchived', '{}')").bind(key);
+    append(single).execute(&pair.orders_db).await.unwrap();
+    pair.cancel(order).await;
+    assert_refused(&ctl, "order", order, "OrderCancelled is parked in payment-service").await;
+
+    is_down.store(false, Ordering::Relaxed);
+    pair.await_status(order, "refunded").await;
+    for key in [order, single] {
+        erase(&ctl, key).await;
+    }
+    // Also after retention has deleted the ids.
+    test_support::rows::run(&pair.payments_db, "DELETE FROM processed_events").await;
+    for key in [order, single] {
+        append(key).execute(&pair.orders_db).await.unwrap();
+    }
+    await_rows(&pair.payments_db, "SELECT count(*) FROM dead_letters WHERE reason LIKE '%has sequence 1%'", &["2"])
+        .await;
+}
+
 #[tokio::test]
 async fn an_erased_aggregate_stays_erased_and_its_later_events_take_effect() {
     let (pair, orders) = with_dead_letters().await;
@@ -37,10 +83,13 @@ async fn an_erased_aggregate_stays_erased_and_its_later_events_take_effect() {
     producer.json(&["replay", "--aggregate", &orders[0].to_string(), "--yes"]).await;
     let newest = paid(&pair).await.id;
 
+    assert_refused(&producer, "order", orders[0], "OrderCreated is a dead letter in payment-service").await;
+    consumer.json(&["dead-letters", "discard", "--aggregate", &orders[0].to_string(), "--yes"]).await;
+    await_processed(&pair, event_of(&pair, orders[0], "OrderCancelled").await).await;
+
     // The end of the stream, its beginning, and a discarded event.
-    for (order, messages, unapplied, actions) in [(newest, 2, 0, 0), (orders[0], 4, 1, 0), (orders[1], 2, 0, 1)] {
-        let expected = json!({"outbox_events": 2, "messages": messages, "parked_events": unapplied,
-                              "dead_letters": unapplied, "operator_actions": actions, "timeouts": 0, "unchecked": []});
+    for (order, messages, actions) in [(newest, 2, 0), (orders[0], 4, 1), (orders[1], 2, 1)] {
+        let expected = json!({"outbox_events": 2, "messages": messages, "operator_actions": actions, "unchecked": []});
         assert_eq!(erase(&producer, order).await, expected);
     }
     // A start runs every check of the reconciler.

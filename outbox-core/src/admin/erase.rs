@@ -4,6 +4,7 @@
 //! messages, so it finds nothing to backfill or to report as missed. Sequence counters stay, so later events work.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use serde::Serialize;
 use serde_json::json;
@@ -14,9 +15,10 @@ use uuid::Uuid;
 
 use super::action::record;
 use super::error::OperatorError;
-use super::operator::{DryRun, Operator};
+use super::operator::{DryRun, Operator, TimeBound};
 use super::stream_messages::scan_headers;
 use super::stream_status::stream_status;
+use crate::database::Timestamp;
 use crate::{AggregateId, Broker, BrokerError, Envelope};
 
 /// The number of copies that were erased, or would be.
@@ -25,9 +27,6 @@ use crate::{AggregateId, Broker, BrokerError, Envelope};
 pub struct Erased {
     pub outbox_events: usize,
     pub messages: usize,
-    pub timeouts: u64,
-    pub parked_events: u64,
-    pub dead_letters: u64,
     pub operator_actions: u64,
     /// Subscriptions whose database was not given, and may still have copies.
     pub unchecked: Vec<String>,
@@ -49,9 +48,10 @@ impl Target<'_> {
 }
 
 /// Erases the events that `producer` has appended to `aggregate` so far. `services` are the databases of its subscribers.
-/// Parked events and dead letters among them never take effect. After an error, run it again.
+/// After an error, run it again.
 ///
-/// Fails with [`OperatorError::Refused`] while an event is in flight, or if the stream denies deletes.
+/// Fails with [`OperatorError::Refused`] if the stream denies deletes, and while the aggregate has unfinished work: an event
+/// that is in flight, parked or a dead letter, or a timeout. To erase a cancellation would also erase its refund.
 pub async fn erase(
     producer: &Operator,
     services: &[Operator],
@@ -75,15 +75,6 @@ pub async fn erase(
     let earlier = target.query(ERASED_EARLIER).fetch_one(&producer.db).await?;
     target.last_sequence = earlier.try_get(0)?;
     let mut ids: BTreeSet<Uuid> = earlier.try_get::<Vec<Uuid>, _>(1)?.into_iter().collect();
-    // The stream last: it then has every event that the databases had.
-    for service in services {
-        target.last_sequence = target
-            .query(LAST_IN_INBOX)
-            .fetch_one(&service.db)
-            .await
-            .map_err(|error| service.context(error))?
-            .try_get(0)?;
-    }
     let outbox = target.query(LAST_IN_OUTBOX).fetch_one(&producer.db).await?;
     if outbox.try_get("is_pending")? {
         return Err(OperatorError::Refused(
@@ -98,6 +89,12 @@ pub async fn erase(
     target.last_sequence = messages.iter().map(|(_, sequence, _)| *sequence).fold(outbox.try_get(0)?, i64::max);
     let last_message = messages.last().map_or(0, |(at, ..)| *at);
     let unchecked = ensure_consumed(producer, services, broker, &spec.name, last_message).await?;
+
+    // After the acknowledgements, so that each message has left its row.
+    for service in services {
+        ensure_finished(service, &target).await.map_err(|error| service.context(error))?;
+    }
+    let erased_at = producer.at(TimeBound::Ago(Duration::ZERO)).await?;
 
     let mut erased = Erased { messages: messages.len(), unchecked, ..Erased::default() };
     let mut tx = producer.db.begin().await?;
@@ -115,7 +112,8 @@ pub async fn erase(
         tx.rollback().await?;
     }
     for service in services {
-        erase_inbox(service, &target, &ids, &mut erased, dry_run).await.map_err(|error| service.context(error))?;
+        let redacted = erase_inbox(service, &target, &ids, Timestamp(erased_at), dry_run).await;
+        erased.operator_actions += redacted.map_err(|error| service.context(error))?;
     }
     Ok(erased)
 }
@@ -160,33 +158,35 @@ async fn checkpoint(service: &Operator, stream: &str, reader: &str) -> sqlx::Res
     Ok(sequence.map(i64::unsigned_abs))
 }
 
+async fn ensure_finished(service: &Operator, target: &Target<'_>) -> Result<(), OperatorError> {
+    let unfinished: Vec<String> = target.query(UNFINISHED).try_map(|row| row.try_get(0)).fetch_all(&service.db).await?;
+    if unfinished.is_empty() {
+        return Ok(());
+    }
+    Err(OperatorError::Refused(format!(
+        "{} has not finished with this aggregate ({}): wait, or retry or discard these events first",
+        service.setting,
+        unfinished.join("; ")
+    )))
+}
+
+/// Returns the number of redacted operator actions.
 async fn erase_inbox(
     service: &Operator,
     target: &Target<'_>,
     ids: &[Uuid],
-    erased: &mut Erased,
+    erased_at: Timestamp,
     dry_run: DryRun,
-) -> sqlx::Result<()> {
+) -> sqlx::Result<u64> {
     let mut tx = service.db.begin().await?;
-    let skipped = target.query(SKIP_EVENTS).execute(&mut *tx).await?.rows_affected();
-    let skipped = skipped + target.query(SKIP_UNORDERED).bind(ids).execute(&mut *tx).await?.rows_affected();
-    target.query(WAKE_SUCCESSOR).execute(&mut *tx).await?;
-    let mut total = 0;
-    for (sql, count) in [
-        (DELETE_TIMEOUTS, &mut erased.timeouts),
-        (DELETE_PARKED, &mut erased.parked_events),
-        (DELETE_DEAD_LETTERS, &mut erased.dead_letters),
-        (REDACT_ACTIONS, &mut erased.operator_actions),
-    ] {
-        let rows = target.query(sql).execute(&mut *tx).await?.rows_affected();
-        *count += rows;
-        total += rows;
-    }
-    if dry_run == DryRun::No && skipped + total > 0 {
-        record(service, &mut tx, "erase inbox", total as usize, json!({"target": target})).await?;
+    let ordered = target.query(SKIP_EVENTS).bind(erased_at).execute(&mut *tx).await?.rows_affected();
+    let unordered = target.query(SKIP_UNORDERED).bind(ids).execute(&mut *tx).await?.rows_affected();
+    let redacted = target.query(REDACT_ACTIONS).execute(&mut *tx).await?.rows_affected();
+    if dry_run == DryRun::No && ordered + unordered + redacted > 0 {
+        record(service, &mut tx, "erase inbox", redacted as usize, json!({"target": target})).await?;
         tx.commit().await?;
     }
-    Ok(())
+    Ok(redacted)
 }
 
 /// An unordered subscription stores a synthetic aggregate type, so the header counts too.
@@ -203,13 +203,15 @@ FROM operator_actions
 LEFT JOIN jsonb_array_elements_text(details -> 'event_ids') id ON true
 WHERE what = 'erase' AND details -> 'target' @> jsonb_build_object('source', $1, 'aggregate_type', $2, 'aggregate_id', $3)";
 
-/// These rows may outlive the retention of outbox and stream.
-const LAST_IN_INBOX: &str = concat!(
-    "SELECT greatest($4, (SELECT max(aggregate_sequence) FROM parked_events WHERE",
+/// A timeout that is due has its headers in one of the two queues.
+const UNFINISHED: &str = concat!(
+    "SELECT format('%s is parked in %s', event_type, consumer) FROM parked_events WHERE",
     of_aggregate!(),
-    "), (SELECT max(aggregate_sequence) FROM dead_letters WHERE",
+    "UNION SELECT format('%s is a dead letter in %s', event_type, consumer) FROM dead_letters WHERE",
     of_aggregate!(),
-    "))"
+    "UNION SELECT format('the timeout %s is due at %s', event_type, date_trunc('second', due_at))
+     FROM inbox_timeouts WHERE key = $3 AND headers ->> 'ce-aggregatetype' = $2
+     ORDER BY 1"
 );
 
 const LAST_IN_OUTBOX: &str = "
@@ -228,34 +230,19 @@ WITH events AS (
 )
 DELETE FROM outbox_deliveries WHERE event_id IN (TABLE events) RETURNING event_id";
 
-/// Takes the consumers' lock on the aggregate. Afterwards, a copy in flight is a duplicate and is not parked again.
+/// Afterwards, a copy of an erased event is a duplicate. A new event under one of their sequences is a conflict, because it
+/// has another id than the last one, or is younger than the erasure at $5.
 const SKIP_EVENTS: &str = "
-UPDATE inbox_sequences SET erased_sequence = $4, last_sequence = greatest(last_sequence, $4), last_event_id = NULL, last_event_time = NULL
+UPDATE inbox_sequences
+SET erased_sequence = $4, last_sequence = greatest(last_sequence, $4),
+    last_event_id = CASE WHEN last_sequence >= $4 THEN last_event_id END,
+    last_event_time = CASE WHEN last_sequence >= $4 AND last_event_id IS NOT NULL THEN last_event_time ELSE $5 END
 WHERE (source, aggregate_type, aggregate_id) = ($1, $2, $3) AND erased_sequence < $4";
 
 const SKIP_UNORDERED: &str = "
 UPDATE inbox_sequences SET erased_sequence = 1, last_sequence = 1
 WHERE source = $1 AND aggregate_id = $3 AND aggregate_type IN (SELECT 'unordered:' || unnest($5::uuid[]))
   AND erased_sequence = 0";
-
-const WAKE_SUCCESSOR: &str =
-    concat!(
-    "UPDATE parked_events SET reason = 'ready', is_predecessor_missing = false, next_attempt_at = now(), scheduled_at = now()
-     WHERE reason = 'gap' AND aggregate_sequence = $4 + 1 AND", of_aggregate!());
-
-/// A due timeout has its headers in one of the two queues.
-const DELETE_TIMEOUTS: &str = concat!(
-    "DELETE FROM inbox_timeouts WHERE key = $3 AND (headers ->> 'ce-aggregatetype' = $2 OR event_id IN (
-         SELECT event_id FROM parked_events WHERE",
-    of_aggregate!(),
-    "UNION SELECT event_id FROM dead_letters WHERE",
-    of_aggregate!(),
-    "))"
-);
-const DELETE_PARKED: &str = concat!("DELETE FROM parked_events WHERE aggregate_sequence <= $4 AND", of_aggregate!());
-
-const DELETE_DEAD_LETTERS: &str =
-    concat!("DELETE FROM dead_letters WHERE aggregate_sequence <= $4 AND", of_aggregate!());
 
 /// A retry or discard records the rows of one aggregate. Errors are removed too, because they may quote a payload.
 const REDACT_ACTIONS: &str = concat!(

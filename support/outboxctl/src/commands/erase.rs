@@ -32,9 +32,6 @@ impl EraseArgs {
         let mut output = Output::change("erase", self.confirm.dry_run(), &erased);
         output.summary("erase", "erased", format!("these copies of {}/{}:", aggregate.kind, aggregate.key));
         output.fields(&erased);
-        if erased.timeouts + erased.parked_events + erased.dead_letters > 0 {
-            output.warning("Erased timeouts, parked events and dead letters never take effect.");
-        }
         if erased.outbox_events + erased.messages == 0 {
             output
                 .warning("Outbox and stream have no event of this aggregate. Check its type with outboxctl show KEY.");
