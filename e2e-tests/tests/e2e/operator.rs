@@ -42,7 +42,6 @@ async fn bad_arguments_are_one_line_and_exit_code_2() {
         &["dead-letters", "discard", "--yes"],
         &["dead-letters", "show", "first"],
         &["incidents", "resolve"],
-        &["audit"],
         &["serve", "--ui-addr", "0.0.0.0:0"],
         &["serve", "--ui-addr", "[::]:0", "--ui-token", ""],
         &["parked", "retry", "--yes"],

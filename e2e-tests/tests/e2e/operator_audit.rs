@@ -5,9 +5,12 @@ use std::time::Duration;
 
 use e2e_tests::Pair;
 use futures::future::join_all;
-use outbox_core::write_source;
+use outbox_core::{
+    Broker, DomainEvent, Handler, HandlerError, Handlers, Received, Runtime, RuntimeConfig, StreamSpec, Subscription,
+    Transaction, write_source,
+};
 use sqlx::{ConnectOptions, PgPool};
-use test_support::{Nats, eventually};
+use test_support::{Nats, await_rows, eventually, new_database};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
@@ -50,6 +53,58 @@ async fn an_audit_of_a_healthy_pair_finds_nothing_under_load() {
     .await;
     let second = orders.run(&["audit", "--json", "--audit-recheck-delay=1ms"]).await.out;
     assert!(second.contains("in receipts: not in the inbox") && !second.contains("in payment-service"), "{second}");
+}
+
+/// Rejects every order.
+struct Refuse;
+
+#[derive(serde::Deserialize)]
+struct OrderCreated {}
+
+impl DomainEvent for OrderCreated {
+    const AGGREGATE: &'static str = "order";
+    const TYPE: &'static str = "OrderCreated";
+}
+
+impl Handler<OrderCreated> for Refuse {
+    async fn handle(&self, _: &mut Transaction, _: &Received<OrderCreated>) -> Result<(), HandlerError> {
+        Err(HandlerError::Reject("no address".into()))
+    }
+}
+
+#[tokio::test]
+async fn an_audit_compares_a_third_service_or_names_it() {
+    let pair = Pair::start().await;
+    let url = new_database("shipping").await.unwrap();
+    let db = PgPool::connect(&url).await.unwrap();
+    outbox_core::migrate(&db).await.unwrap();
+    let broker = Broker::connect(pair.nats.url(), "shipping").await.unwrap();
+    let subscription = Subscription::new(StreamSpec::new("orders", "/order-service"), "shipping");
+    let runtime = Runtime::new(outbox_core::Outbox::new(db.clone()), broker, RuntimeConfig::default());
+    tokio::spawn(runtime.subscribe(subscription, Handlers::new().on(Refuse)).run(CancellationToken::new()));
+    let order = paid(&pair).await.id;
+    await_rows(&db, "SELECT count(*), (SELECT count(*) FROM parked_events) AS parked FROM dead_letters", &["1,1"])
+        .await;
+
+    let two = Ctl::of_orders(&pair).run(&["audit"]).await;
+    assert!(
+        two.out.contains("shipping consumes ORDERS and is not compared") && !two.out.contains("no event is lost"),
+        "{two:?}"
+    );
+    let all = Ctl::of_orders(&pair).with_setting("DATABASE_URL_SHIPPING", &url);
+    let all = all.with_setting("DATABASE_URL_PAYMENT", &pair.payments_url);
+    let three = all.run(&["audit", "--json", "--audit-recheck-delay=1ms"]).await;
+    assert!(three.code == 1 && three.out.contains("in shipping: dead letter, no address"), "{three:?}");
+    assert!(!three.out.contains("is not compared"), "{three:?}");
+
+    let shipping = Ctl::at(&url, pair.nats.url());
+    let typo = shipping.run(&["dead-letters", "list", "--subscription", "shiping"]).await;
+    assert!(typo.code == 1 && typo.err.contains("no subscription shiping; it has: shipping"), "{typo:?}");
+    let dry_run = shipping.run(&["dead-letters", "retry", "--aggregate", &order.to_string()]).await;
+    assert!(
+        dry_run.out.contains("1 parked event behind them will follow") && dry_run.out.contains("OrderPaid"),
+        "{dry_run:?}"
+    );
 }
 
 #[tokio::test]

@@ -82,10 +82,10 @@ async fn a_database_without_an_outbox_gets_a_specific_error() {
 async fn a_refused_statement_is_shown_without_postgres_source_lines() {
     let outbox = Outbox::new().await;
     let ctl = Ctl::of(&outbox).await;
-    sqlx::raw_sql("ALTER TABLE outbox_deliveries RENAME TO renamed").execute(&outbox.db).await.unwrap();
+    sqlx::raw_sql("ALTER TABLE outbox_events RENAME TO renamed").execute(&outbox.db).await.unwrap();
     let output = ctl.run(&["list"]).await;
     assert!(output.err.starts_with("outboxctl: DATABASE_URL: database things_"), "{output:?}");
-    assert!(output.err.contains(": relation \"outbox_deliveries\" does not exist (an older release"), "{output:?}");
+    assert!(output.err.contains(": relation \"outbox_events\" does not exist (an older release"), "{output:?}");
 }
 
 #[tokio::test]
@@ -121,7 +121,7 @@ async fn an_audit_claims_only_what_it_compared() {
 
     let (_outbox, ctl) = published_outbox(1).await;
     let output = ctl.with_peer(&peer).run(&["audit"]).await;
-    assert!(output.code == 0 && output.out.contains("does not consume"), "{output:?}");
+    assert!(output.code == 0 && output.out.contains("its rows are not compared"), "{output:?}");
     assert!(output.out.contains("not everything was") && !output.out.contains("no event is lost"), "{output:?}");
 }
 

@@ -37,9 +37,9 @@ pub enum OperatorError {
     /// No service has migrated this database.
     #[error("it has no outbox")]
     NoOutbox,
-    /// The schema is from before the first release.
-    #[error("{}", crate::schema::OLD_SCHEMA)]
-    OldSchema,
+    /// The URL leads to a pooler through which results could be false.
+    #[error("{}", crate::database::pooler::UNSUPPORTED_POOLER)]
+    UnsupportedPooler,
     /// No service that publishes has ever run on this database.
     #[error("it does not name its service: no service that publishes has started on it")]
     NoSource,

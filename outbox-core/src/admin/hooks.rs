@@ -5,6 +5,7 @@ use time::OffsetDateTime;
 use uuid::Uuid;
 
 use super::operator::Operator;
+use crate::database::Timestamp;
 
 /// A table with one row for each aggregate, and the columns `id`, `version`, `created_at` and `updated_at`.
 #[derive(Debug, FromRow)]
@@ -23,6 +24,7 @@ pub(crate) struct AggregateTable {
 #[allow(missing_docs)]
 pub struct ExternalStep {
     pub event_id: Uuid,
+    #[sqlx(try_from = "Timestamp")]
     pub at: OffsetDateTime,
     pub actor: String,
     pub description: String,

@@ -108,12 +108,13 @@ async fn fetch<T>(
 where
     T: for<'r> FromRow<'r, PgRow> + Send + Unpin,
 {
+    if let Some(subscription) = &filter.subscription {
+        ensure_known(operator, subscription).await?;
+    }
     let rows = if queue == Queue::Parked { PARKED } else { DEAD_LETTERS };
     let aggregate_names = aggregate_names!();
     let sql = format!(
-        "SELECT id, dead_letter_id, consumer, event_id, source, event_type, aggregate_type, aggregate_id, aggregate_sequence,
-                stream, stream_sequence, subject, error AS reason, attempts, to_json(at) #>> '{{}}' AS since,
-                to_json(next_attempt_at) #>> '{{}}' AS next_attempt_at{columns}
+        "SELECT {COLUMNS}{columns}
          FROM ({rows}) queue
          WHERE ($1::uuid[] IS NULL OR id = ANY ($1) OR event_id = ANY ($1))
            AND ($2::text IS NULL OR $2 IN ({aggregate_names}))
@@ -128,6 +129,52 @@ where
     let query = filter.selection.query(sqlx::AssertSqlSafe(sql));
     Ok(query.bind(&filter.subscription).bind(&filter.error).bind(filter.limit).fetch_all(&operator.db).await?)
 }
+
+/// A mistyped name would match nothing, which looks like "no problem".
+async fn ensure_known(operator: &Operator, subscription: &str) -> Result<(), OperatorError> {
+    let known: Vec<String> = sqlx::query_scalar(SUBSCRIPTIONS).fetch_all(&operator.db).await?;
+    if subscription == crate::timeouts::NAME || known.iter().any(|name| name == subscription) {
+        return Ok(());
+    }
+    let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
+    Err(OperatorError::Refused(format!("this service has no subscription {subscription}; it has: {known}")))
+}
+
+/// A subscription that no release has any more may have left events.
+const SUBSCRIPTIONS: &str = "
+SELECT consumer FROM inbox_subscriptions
+UNION SELECT consumer FROM dead_letters
+UNION SELECT consumer FROM parked_events
+ORDER BY consumer";
+
+/// The parked events that wait behind any of `events`, and will follow them.
+pub(super) async fn waiting_behind(operator: &Operator, events: &[InboxEvent]) -> sqlx::Result<Vec<InboxEvent>> {
+    let sql = format!(
+        "SELECT {COLUMNS} FROM ({PARKED}) queue
+         WHERE queue.reason = 'gap' AND id <> ALL ($1) AND EXISTS (
+             SELECT FROM unnest($2::text[], $3::text[], $4::text[], $5::text[], $6::bigint[])
+                 AS earlier (consumer, source, type, key, sequence)
+             WHERE (earlier.consumer, earlier.source, type, key) = (queue.consumer, queue.source, aggregate_type, aggregate_id)
+               AND sequence < aggregate_sequence
+         )
+         ORDER BY consumer, source, aggregate_type, aggregate_id, aggregate_sequence"
+    );
+    sqlx::query_as(sqlx::AssertSqlSafe(sql))
+        .bind(column(events, |event| event.id))
+        .bind(column(events, |event| &event.consumer))
+        .bind(column(events, |event| &event.source))
+        .bind(column(events, |event| &event.aggregate_type))
+        .bind(column(events, |event| &event.aggregate_id))
+        .bind(column(events, |event| event.aggregate_sequence))
+        .fetch_all(&operator.db)
+        .await
+}
+
+/// Those of an [`InboxEvent`].
+const COLUMNS: &str = "
+id, dead_letter_id, consumer, event_id, source, event_type, aggregate_type, aggregate_id, aggregate_sequence, stream,
+stream_sequence, subject, error AS reason, attempts, to_json(at) #>> '{}' AS since,
+to_json(next_attempt_at) #>> '{}' AS next_attempt_at";
 
 const DEAD_LETTERS: &str = "
 SELECT *, dead_letter_id AS id, dead_at AS at, reason AS error, NULL::timestamptz AS next_attempt_at

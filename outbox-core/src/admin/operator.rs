@@ -8,6 +8,7 @@ use time::OffsetDateTime;
 use tokio::time::timeout;
 
 use super::error::OperatorError;
+use crate::database::{Timestamp, pooler};
 use crate::{StreamSpec, interval, timeout_error};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -58,16 +59,18 @@ impl Operator {
     pub async fn check(&self) -> Result<(), OperatorError> {
         let check = async {
             // Not through the pool, which reports every failure to connect as a timeout.
-            self.db.connect_options().connect().await?.close().await?;
-            let sql = format!("SELECT to_regclass('outbox_events') IS NOT NULL, {}", crate::schema::HAS_OLD_SCHEMA);
-            sqlx::query_as(sqlx::AssertSqlSafe(sql)).fetch_one(&self.db).await
+            let options = self.db.connect_options();
+            let mut connection = options.connect().await?;
+            if !pooler::is_supported(&mut connection, &options).await? {
+                return Err(OperatorError::UnsupportedPooler);
+            }
+            connection.close().await?;
+            let has_outbox =
+                sqlx::query_scalar("SELECT to_regclass('outbox_deliveries') IS NOT NULL").fetch_one(&self.db).await?;
+            if has_outbox { Ok(()) } else { Err(OperatorError::NoOutbox) }
         };
-        match timeout(CONNECT_TIMEOUT, check).await.unwrap_or_else(|_elapsed| Err(timeout_error())) {
-            Ok((true, false)) => Ok(()),
-            Ok((true, true)) => Err(self.context(OperatorError::OldSchema)),
-            Ok((false, _)) => Err(self.context(OperatorError::NoOutbox)),
-            Err(error) => Err(self.context(error)),
-        }
+        let result = timeout(CONNECT_TIMEOUT, check).await.unwrap_or_else(|_elapsed| Err(timeout_error().into()));
+        result.map_err(|error| self.context(error))
     }
 
     /// Adds this database's setting and address to a database error.
@@ -75,7 +78,7 @@ impl Operator {
         match error.into() {
             error @ (OperatorError::Database(_)
             | OperatorError::NoOutbox
-            | OperatorError::OldSchema
+            | OperatorError::UnsupportedPooler
             | OperatorError::NoSource) => {
                 let database = format!("{}: {}", self.setting, address(&self.db.connect_options()));
                 OperatorError::NamedDatabase { database, reason: error.to_string() }
@@ -86,13 +89,16 @@ impl Operator {
 
     /// Fails if `other` is the same service, even at another address.
     pub async fn differs_from(&self, other: &Self) -> Result<(), OperatorError> {
-        let source = self.source().await?;
-        let others = other.source().await?;
-        if source != others {
+        let service = self.service().await?;
+        // Several outboxes may have the same name, and publish to streams of their own.
+        if service != other.service().await? || crate::source(&self.db).await? != crate::source(&other.db).await? {
             return Ok(());
         }
-        let service = source.service().to_owned();
         Err(OperatorError::SameService { one: self.setting.clone(), other: other.setting.clone(), service })
+    }
+
+    pub(crate) fn has_same_url(&self, other: &Self) -> bool {
+        self.db.connect_options().to_url_lossy() == other.db.connect_options().to_url_lossy()
     }
 
     /// The stream that this database's service publishes to.
@@ -115,8 +121,9 @@ impl Operator {
         match bound {
             TimeBound::At(time) => Ok(time),
             TimeBound::Ago(age) => {
-                let query = sqlx::query_scalar("SELECT now() - $1::interval").bind(interval(age));
-                Ok(query.fetch_one(&self.db).await?)
+                let Timestamp(time) =
+                    sqlx::query_scalar("SELECT now() - $1::interval").bind(interval(age)).fetch_one(&self.db).await?;
+                Ok(time)
             }
         }
     }

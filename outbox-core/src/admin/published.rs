@@ -120,7 +120,7 @@ const ALL_PUBLISHED: &str = concat!(
     "
 SELECT event_id
 FROM outbox_deliveries delivery
-WHERE published_at > coalesce(now() - $1::interval, '-infinity')
+WHERE published_at > greatest(now() - $1::interval, (SELECT expired_before FROM outbox_retention_watermark))
   AND NOT ",
     is_in_accepted_purge!("$2"),
     "

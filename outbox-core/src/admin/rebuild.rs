@@ -159,4 +159,7 @@ async fn reset(operator: &Operator, subscription: &str, plan: &Rebuild, first: i
     tx.commit().await
 }
 
-const REWIND: &str = "UPDATE inbox_sequences SET last_sequence = erased_sequence, last_event_id = NULL, last_event_time = NULL WHERE consumer = $1";
+/// An aggregate whose events are all erased keeps what identifies the last one, so that a new event under its key conflicts.
+const REWIND: &str = "
+    UPDATE inbox_sequences SET last_sequence = erased_sequence, last_event_id = NULL, last_event_time = NULL
+    WHERE consumer = $1 AND last_sequence > erased_sequence";

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use serde::Serialize;
 use serde_json::json;
-use time::OffsetDateTime;
 use uuid::Uuid;
 
 use super::action;
@@ -14,6 +13,7 @@ use super::operator::{DryRun, Operator, TimeBound};
 use super::published::all_published;
 use super::stream_messages::event_ids;
 use crate::broker::{Broker, BrokerError};
+use crate::database::Timestamp;
 use crate::recovery::stream;
 use crate::stream::max_age;
 use crate::wakeup::notify_relays;
@@ -45,7 +45,7 @@ pub async fn republish(
     // What a relay republishes from now on is no longer missing.
     let mut cutoffs = Vec::new();
     for service in &services {
-        cutoffs.push(service.at(TimeBound::Ago(Duration::ZERO)).await?);
+        cutoffs.push(Timestamp(service.at(TimeBound::Ago(Duration::ZERO)).await?));
         streams.push(crate::source::source(&service.db).await?.map(|spec| spec.name));
     }
     let mut missing = match &streams[0] {
@@ -120,7 +120,7 @@ async fn requeue(
     producer: &Operator,
     name: &str,
     ids: &[Uuid],
-    cutoff: OffsetDateTime,
+    cutoff: Timestamp,
     dry_run: DryRun,
 ) -> Result<(), OperatorError> {
     if dry_run == DryRun::Yes || ids.is_empty() {

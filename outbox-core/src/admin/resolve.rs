@@ -11,7 +11,7 @@ use uuid::Uuid;
 
 use super::action::record;
 use super::error::OperatorError;
-use super::inbox::{InboxEvent, InboxFilter, InboxMessage, Queue, inbox_messages};
+use super::inbox::{InboxEvent, InboxFilter, InboxMessage, Queue, inbox_messages, waiting_behind};
 use super::operator::{DryRun, Operator};
 use crate::Envelope;
 use crate::consumer::inbox::{self, Delivery, ParkedState};
@@ -34,6 +34,8 @@ pub struct Resolved {
     pub command: String,
     /// The events that were retried or discarded.
     pub resolved: Vec<InboxEvent>,
+    /// The parked events behind them, which take effect next. Only a dry run lists them.
+    pub waiting: Vec<InboxEvent>,
     /// The events that could not be, and why.
     pub refused: Vec<(InboxEvent, String)>,
     /// Selected ids that are not in the queue.
@@ -89,6 +91,9 @@ pub async fn resolve(
             tx.commit().await?;
         }
         result.skipped.extend(skipped);
+    }
+    if dry_run == DryRun::Yes {
+        result.waiting = waiting_behind(operator, &result.resolved).await?;
     }
     Ok(result)
 }

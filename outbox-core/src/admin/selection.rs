@@ -8,6 +8,8 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use uuid::Uuid;
 
+use crate::database::Timestamp;
+
 /// A selection of events. An event must match every field that is set.
 #[derive(Debug, Clone, Default)]
 pub struct Selection {
@@ -38,8 +40,8 @@ impl Selection {
             .bind(&self.ids)
             .bind(&self.aggregate)
             .bind(&self.event_type)
-            .bind(self.since)
-            .bind(self.until)
+            .bind(self.since.map(Timestamp))
+            .bind(self.until.map(Timestamp))
     }
 
     /// The selected ids that are not among `found`.

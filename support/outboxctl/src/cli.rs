@@ -101,10 +101,7 @@ async fn dispatch(command: ServiceCommand, connection: &ConnectionArgs) -> Resul
         ServiceCommand::Erase(args) => args.run(operator, connection.all_databases()?, broker).boxed(),
         ServiceCommand::DeadLetters(command) => command.run(operator, Queue::DeadLetters).boxed(),
         ServiceCommand::Parked(command) => command.run(operator, Queue::Parked).boxed(),
-        ServiceCommand::Audit(args) => {
-            let peer = peer.as_ref().ok_or(Error::Usage("neither PEER_DATABASE_URL nor --peer-database-url is set"))?;
-            args.run(operator, peer, broker).boxed()
-        }
+        ServiceCommand::Audit(args) => args.run(connection.all_databases()?, broker).boxed(),
         ServiceCommand::Republish(args) => args.run(operator, peer.as_ref(), broker).boxed(),
         ServiceCommand::Incidents(command) => command.run(operator).boxed(),
     };

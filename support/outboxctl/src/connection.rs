@@ -47,7 +47,7 @@ impl ConnectionArgs {
         let mut databases = Vec::from_iter(self.database_url.is_some().then(|| self.database()).transpose()?);
         databases.extend(self.peer()?);
         for (name, url) in BTreeMap::from_iter(std::env::vars_os()) {
-            if let Some(name) = name.to_str().filter(|name| name.starts_with("DATABASE_URL_")) {
+            if let Some(name) = name.to_str().filter(|name| name.starts_with("DATABASE_URL_") && !url.is_empty()) {
                 databases.push(self.connect(name, &url.to_string_lossy())?);
             }
         }
@@ -55,7 +55,9 @@ impl ConnectionArgs {
     }
 
     fn connect(&self, setting: &str, url: &str) -> Result<Operator, Error> {
-        let user = ["SUDO_USER", "USER", "LOGNAME"].iter().find_map(|name| std::env::var(name).ok());
+        let user = ["SUDO_USER", "USER", "LOGNAME"]
+            .iter()
+            .find_map(|name| std::env::var(name).ok().filter(|user| !user.is_empty()));
         Ok(connect(setting, url, self.operator.as_deref().or(user.as_deref()).unwrap_or("unknown"))?)
     }
 }

@@ -64,8 +64,12 @@ impl Ctl {
         Self::new(&pair.payments_db, pair.nats.url()).with_peer(&pair.orders_url)
     }
 
-    pub fn with_peer(mut self, url: &str) -> Self {
-        self.settings.push(("PEER_DATABASE_URL", url.to_owned()));
+    pub fn with_peer(self, url: &str) -> Self {
+        self.with_setting("PEER_DATABASE_URL", url)
+    }
+
+    pub fn with_setting(mut self, name: &'static str, value: &str) -> Self {
+        self.settings.push((name, value.to_owned()));
         self
     }
 

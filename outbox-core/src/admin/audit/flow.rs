@@ -1,4 +1,4 @@
-//! The audit between two services: the outbox of one against its stream and against the inbox of the other.
+//! The audit of one stream: its producer's outbox against the stream, and against the inbox of each subscriber.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,31 +14,38 @@ use crate::admin::error::OperatorError;
 use crate::admin::incidents::is_in_accepted_purge;
 use crate::admin::stream_messages::event_ids;
 use crate::admin::stream_status::stream_status;
-use crate::registration::subscriptions;
+use crate::database::Timestamp;
 use crate::states::with_states;
-use crate::{Broker, BrokerError, interval, subject};
+use crate::{Broker, BrokerError, StreamSpec, interval, subject};
 
-/// Compares the events of `producer` with its stream, and with the effects at `consumer`.
+/// Compares the events of `producer` with its stream, and with their effects in those `services` that consume it.
 pub(crate) async fn compare_flow(
     audit: &mut Audit,
     producer: &AuditedService<'_>,
-    consumer: &AuditedService<'_>,
+    spec: &StreamSpec,
+    services: &[AuditedService<'_>],
     broker: &Broker,
 ) -> Result<(), OperatorError> {
     let horizon = producer.horizon().await.map_err(|error| producer.context(error))?;
     let is_recent = |time: OffsetDateTime| time > horizon;
     // Effects first, the outbox last: what the first read sees must also be in the later ones.
-    let mut inboxes = Inbox::read_all(consumer, producer).await.map_err(|error| consumer.context(error))?;
-    let stream = StreamContents::read(broker, producer).await?;
-    inboxes.retain(|inbox| inbox.knows_producer || stream.durables.contains(&inbox.durable));
-    let outbox = read_outbox(audit, producer, &stream, &mut inboxes).await;
+    let mut inboxes = Vec::new();
+    for consumer in services {
+        inboxes.extend(Inbox::read_all(consumer, spec).await.map_err(|error| consumer.context(error))?);
+    }
+    let stream = StreamContents::read(broker, &spec.name).await?;
+    let outbox = read_outbox(audit, producer, spec, &stream, &mut inboxes).await;
     let outbox = outbox.map_err(|error| producer.context(error))?;
 
-    let service = producer.service();
-    let reader = consumer.service();
-    let name = &producer.stream.name;
+    let service = &producer.name;
+    let name = &spec.name;
     audit.count(format!("{service}: events"), outbox.len() as i64);
     audit.count(format!("{name}: events in the stream"), stream.ids.len() as i64);
+    for durable in stream.durables.iter().filter(|durable| inboxes.iter().all(|inbox| inbox.durable != **durable)) {
+        audit.note(format!(
+            "{durable} consumes {name} and is not compared: name its database in a variable DATABASE_URL_*"
+        ));
+    }
 
     let is_unknown = |id: &Uuid| outbox.binary_search(id).is_err();
     for id in stream.ids.iter().filter(|id| is_unknown(id)) {
@@ -48,10 +55,7 @@ pub(crate) async fn compare_flow(
     }
     let erased: Vec<Uuid> =
         sqlx::query_scalar(ERASED).fetch_all(producer.db).await.map_err(|error| producer.context(error))?;
-    if inboxes.is_empty() {
-        audit.note(format!("{reader} does not consume {name}: its effects are not compared"));
-    }
-    for Inbox { durable, effects, missing, knows_others, .. } in inboxes {
+    for Inbox { consumer, durable, effects, missing, knows_others, .. } in inboxes {
         audit.count(format!("{durable}: effects"), effects.len() as i64);
         explain_missing_effects(audit, consumer, &durable, missing).await.map_err(|error| consumer.context(error))?;
         if knows_others {
@@ -64,7 +68,7 @@ pub(crate) async fn compare_flow(
         {
             if is_recent(created_at(effect.event_id).unwrap_or(effect.processed_at)) {
                 let detail = format!("processed by {durable} at {}, unknown to {service}", effect.processed_at);
-                audit.find(FindingKind::EffectWithoutEvent, reader, effect.event_id, detail);
+                audit.find(FindingKind::EffectWithoutEvent, &consumer.name, effect.event_id, detail);
             }
         }
     }
@@ -83,10 +87,12 @@ fn created_at(event_id: Uuid) -> Option<OffsetDateTime> {
 #[derive(FromRow)]
 struct Effect {
     event_id: Uuid,
+    #[sqlx(try_from = "Timestamp")]
     processed_at: OffsetDateTime,
 }
 
-struct Inbox {
+struct Inbox<'a> {
+    consumer: &'a AuditedService<'a>,
     /// The durable consumer that reads the producer's stream.
     durable: String,
     /// By event_id.
@@ -94,32 +100,32 @@ struct Inbox {
     /// Published events without an effect.
     missing: BTreeMap<Uuid, Event>,
     filter: String,
-    start_time: Option<OffsetDateTime>,
-    knows_producer: bool,
+    start_time: Option<Timestamp>,
     knows_others: bool,
 }
 
-impl Inbox {
-    async fn read_all(consumer: &AuditedService<'_>, producer: &AuditedService<'_>) -> sqlx::Result<Vec<Self>> {
+impl<'a> Inbox<'a> {
+    /// The inbox of each subscription that `consumer` has to this stream.
+    async fn read_all(consumer: &'a AuditedService<'a>, spec: &StreamSpec) -> sqlx::Result<Vec<Self>> {
         let mut inboxes = Vec::new();
-        for (durable, stream) in subscriptions(consumer.db).await? {
-            if stream == producer.stream.name {
-                inboxes.push(Self { knows_producer: true, ..Self::read(consumer, producer, durable).await? });
-            }
-        }
-        if inboxes.is_empty() {
-            inboxes.push(Self::read(consumer, producer, consumer.service().to_owned()).await?);
+        for (durable, _) in consumer.subscriptions.iter().filter(|(_, stream)| *stream == spec.name) {
+            let db = consumer.db;
+            let effects = sqlx::query_as(EFFECTS).bind(durable).fetch_all(db).await?;
+            let knows_others =
+                sqlx::query_scalar(HAS_OTHER_SOURCES).bind(durable).bind(&spec.source).fetch_one(db).await?;
+            let (filter, start_time) = sqlx::query_as(SCOPE).bind(durable).fetch_one(db).await?;
+            let durable = durable.clone();
+            inboxes.push(Self {
+                consumer,
+                durable,
+                effects,
+                filter,
+                start_time,
+                missing: BTreeMap::new(),
+                knows_others,
+            });
         }
         Ok(inboxes)
-    }
-
-    async fn read(consumer: &AuditedService<'_>, producer: &AuditedService<'_>, durable: String) -> sqlx::Result<Self> {
-        let effects = sqlx::query_as(EFFECTS).bind(&durable).fetch_all(consumer.db).await?;
-        let query = sqlx::query_as(KNOWN_SOURCES).bind(&durable).bind(&producer.stream.source);
-        let (knows_producer, knows_others): (bool, bool) = query.fetch_one(consumer.db).await?;
-        let scope = sqlx::query_as(SCOPE).bind(&durable);
-        let (filter, start_time) = scope.fetch_optional(consumer.db).await?.unwrap_or((">".to_owned(), None));
-        Ok(Self { durable, effects, filter, start_time, missing: BTreeMap::new(), knows_producer, knows_others })
     }
 
     fn lacks(&self, event: &Event, subject_prefix: &str) -> bool {
@@ -135,9 +141,7 @@ FROM processed_events
 WHERE consumer = $1
 ORDER BY event_id";
 
-const KNOWN_SOURCES: &str = "
-SELECT EXISTS (SELECT FROM inbox_sequences WHERE consumer = $1 AND source = $2),
-       EXISTS (SELECT FROM inbox_sequences WHERE consumer = $1 AND source <> $2)";
+const HAS_OTHER_SOURCES: &str = "SELECT EXISTS (SELECT FROM inbox_sequences WHERE consumer = $1 AND source <> $2)";
 
 struct StreamContents {
     /// Sorted.
@@ -147,8 +151,7 @@ struct StreamContents {
 }
 
 impl StreamContents {
-    async fn read(broker: &Broker, producer: &AuditedService<'_>) -> Result<Self, BrokerError> {
-        let name = &producer.stream.name;
+    async fn read(broker: &Broker, name: &str) -> Result<Self, BrokerError> {
         let ids = event_ids(broker, name).await?;
         match stream_status(broker, name).await {
             Ok(status) => Ok(Self {
@@ -173,7 +176,7 @@ struct Event {
     aggregate_type: String,
     aggregate_id: String,
     aggregate_sequence: i64,
-    created_at: Option<OffsetDateTime>,
+    created_at: Option<Timestamp>,
     state: String,
     /// The stream should have its message: it is young enough, and in no purge that an operator accepted.
     is_in_retention: bool,
@@ -189,14 +192,12 @@ impl Event {
 async fn read_outbox(
     audit: &mut Audit,
     producer: &AuditedService<'_>,
+    spec: &StreamSpec,
     stream: &StreamContents,
-    inboxes: &mut [Inbox],
+    inboxes: &mut [Inbox<'_>],
 ) -> Result<Vec<Uuid>, sqlx::Error> {
     let mut outbox = Vec::new();
-    let query = sqlx::query_as(EVENTS)
-        .bind(stream.max_age.map(interval))
-        .bind(interval(CLOCK_SKEW))
-        .bind(&producer.stream.name);
+    let query = sqlx::query_as(EVENTS).bind(stream.max_age.map(interval)).bind(interval(CLOCK_SKEW)).bind(&spec.name);
     let mut events = query.fetch(producer.db);
     while let Some(event) = events.try_next().await? {
         let event: Event = event;
@@ -205,16 +206,15 @@ async fn read_outbox(
         let is_in_stream = stream.has(event.event_id);
         let problem = match is_published {
             false => Some(event.state.clone()),
-            true if !is_in_stream && event.is_in_retention => Some(format!("not in stream {}", producer.stream.name)),
+            true if !is_in_stream && event.is_in_retention => Some(format!("not in stream {}", spec.name)),
             true => None,
         };
         if let Some(problem) = problem {
             let detail = format!("{}: {problem}", event.described());
-            audit.find(FindingKind::EventWithoutPublication, producer.service(), event.event_id, detail);
+            audit.find(FindingKind::EventWithoutPublication, &producer.name, event.event_id, detail);
         }
         let is_sent = is_published || is_in_stream;
-        for inbox in inboxes.iter_mut().filter(|inbox| is_sent && inbox.lacks(&event, &producer.stream.subject_prefix))
-        {
+        for inbox in inboxes.iter_mut().filter(|inbox| is_sent && inbox.lacks(&event, &spec.subject_prefix)) {
             inbox.missing.insert(event.event_id, event.clone());
         }
     }
@@ -234,7 +234,8 @@ SELECT event.event_id, event.event_type, event.aggregate_type, event.aggregate_i
        CASE WHEN delivery.event_id IS NULL THEN 'without a delivery'
             WHEN delivery.published_at IS NOT NULL THEN 'published'
             ELSE unpublished.state END AS state,
-       coalesce(delivery.published_at > coalesce(now() - $1::interval, '-infinity') + $2::interval, false)
+       coalesce(delivery.published_at > $2::interval
+                    + greatest(now() - $1::interval, (SELECT expired_before FROM outbox_retention_watermark)), false)
        AND NOT ",
     is_in_accepted_purge!("$3"),
     " AS is_in_retention
@@ -262,7 +263,7 @@ async fn explain_missing_effects(
     for (id, event) in missing {
         let state = unapplied.get(&id).map_or("not in the inbox", String::as_str);
         let detail = format!("{} in {durable}: {state}", event.described());
-        audit.find(FindingKind::PublicationWithoutEffect, consumer.service(), id, detail);
+        audit.find(FindingKind::PublicationWithoutEffect, &consumer.name, id, detail);
     }
     Ok(())
 }

@@ -6,6 +6,7 @@ use super::finding::{Audit, FindingKind};
 use super::service::AuditedService;
 use crate::admin::error::OperatorError;
 use crate::admin::hooks::{self, AggregateTable};
+use crate::database::Timestamp;
 
 /// Inserts the identifiers of `table`, which PostgreSQL has quoted, into `template`.
 fn sql(template: &str, table: &AggregateTable) -> AssertSqlSafe<String> {
@@ -16,13 +17,13 @@ fn sql(template: &str, table: &AggregateTable) -> AssertSqlSafe<String> {
 
 /// Compares the business tables of one service with its outbox. Each query returns the id and the detail of its findings.
 pub(crate) async fn compare_rows(audit: &mut Audit, side: &AuditedService<'_>) -> Result<(), OperatorError> {
-    let service = side.service();
+    let service = &side.name;
     for (id, detail) in sqlx::query_as::<_, (String, String)>(SEQUENCE_GAPS).fetch_all(side.db).await? {
         audit.find(FindingKind::SequenceGap, service, id, detail);
     }
-    let horizon = side.horizon().await?;
+    let horizon = Timestamp(side.horizon().await?);
     let tables = hooks::aggregate_tables(side.db).await?;
-    if tables.is_empty() {
+    if tables.is_empty() && side.stream.is_some() {
         audit.note(format!("{service} defines no outboxctl_aggregates(): its rows are not compared"));
     }
     for table in &tables {

@@ -1,4 +1,4 @@
-//! One of the two services of an audit.
+//! One of the services of an audit.
 
 use std::time::Duration;
 
@@ -7,7 +7,9 @@ use time::OffsetDateTime;
 
 use crate::admin::error::OperatorError;
 use crate::admin::operator::Operator;
-use crate::{StreamSpec, interval};
+use crate::database::Timestamp;
+use crate::registration::subscriptions;
+use crate::{StreamSpec, interval, source};
 
 /// How much the clocks of a service and of its database may differ.
 pub(crate) const CLOCK_SKEW: Duration = Duration::from_secs(300);
@@ -15,18 +17,26 @@ pub(crate) const CLOCK_SKEW: Duration = Duration::from_secs(300);
 pub(crate) struct AuditedService<'a> {
     operator: &'a Operator,
     pub(crate) db: &'a PgPool,
-    pub(crate) stream: StreamSpec,
+    pub(crate) name: String,
+    /// `None` if it only consumes.
+    pub(crate) stream: Option<StreamSpec>,
+    /// The names of its durable consumers, each with its stream.
+    pub(crate) subscriptions: Vec<(String, String)>,
     /// How long its outbox keeps published events.
     outbox_retention: Duration,
 }
 
 impl<'a> AuditedService<'a> {
     pub(crate) async fn of(operator: &'a Operator, outbox_retention: Duration) -> Result<Self, OperatorError> {
-        Ok(Self { operator, db: &operator.db, stream: operator.source().await?, outbox_retention })
-    }
-
-    pub(crate) fn service(&self) -> &str {
-        self.stream.service()
+        let db = &operator.db;
+        Ok(Self {
+            operator,
+            db,
+            name: operator.service().await?,
+            stream: source(db).await.map_err(|error| operator.context(error))?,
+            subscriptions: subscriptions(db).await.map_err(|error| operator.context(error))?,
+            outbox_retention,
+        })
     }
 
     pub(crate) fn context(&self, error: impl Into<OperatorError>) -> OperatorError {
@@ -36,7 +46,8 @@ impl<'a> AuditedService<'a> {
     /// The outbox still has every event that was published after this time.
     pub(crate) async fn horizon(&self) -> Result<OffsetDateTime, sqlx::Error> {
         let query = sqlx::query_scalar(HORIZON).bind(interval(self.outbox_retention)).bind(interval(CLOCK_SKEW));
-        query.fetch_one(self.db).await
+        let Timestamp(horizon) = query.fetch_one(self.db).await?;
+        Ok(horizon)
     }
 }
 

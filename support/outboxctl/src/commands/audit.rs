@@ -9,7 +9,9 @@ use service_kit::config::{RetentionArgs, duration};
 use crate::format::counted;
 use crate::output::{Output, Row};
 
-/// Compare two services; exit code 1 if events are lost or doubled.
+/// Compare services; exit code 1 if events are lost or doubled.
+///
+/// It reads DATABASE_URL, PEER_DATABASE_URL and all DATABASE_URL_* variables.
 #[derive(clap::Args)]
 pub struct AuditArgs {
     /// Base delay of three rechecks, which exclude events in flight.
@@ -20,10 +22,9 @@ pub struct AuditArgs {
 }
 
 impl AuditArgs {
-    pub async fn run(self, operator: &Operator, peer: &Operator, broker: &Broker) -> Result<Output, OperatorError> {
+    pub async fn run(self, services: Vec<Operator>, broker: &Broker) -> Result<Output, OperatorError> {
         const MAX_ROWS: usize = 50;
-        let audit =
-            admin::audit([operator, peer], self.retention.outbox_retention, self.audit_recheck_delay, broker).await?;
+        let audit = admin::audit(&services, self.retention.outbox_retention, self.audit_recheck_delay, broker).await?;
         let mut output = Output::new(&audit);
         audit.checked.iter().for_each(|(name, count)| output.line(format!("{name}: {count}")));
         audit.notes.iter().for_each(|note| output.warning(note));
@@ -44,7 +45,7 @@ impl AuditArgs {
         if !audit.findings.is_empty() {
             output.problem(counted(audit.findings.len() as i64, "finding"));
         } else if audit.checked.values().all(|count| *count == 0) {
-            output.warning("Nothing was compared: both services are empty.");
+            output.warning("Nothing was compared: the services are empty.");
         } else if !audit.notes.is_empty() {
             output.warning("Nothing is wrong in what was compared, but not everything was.");
         } else {

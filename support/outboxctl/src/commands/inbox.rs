@@ -132,6 +132,11 @@ async fn resolve(
         Resolution::Discard => output.summary("discard", "discarded", count),
     }
     table(&mut output, &result.resolved, false);
+    if !result.waiting.is_empty() {
+        output.line("");
+        output.heading(format!("{} behind them will follow:", counted(result.waiting.len() as i64, "parked event")));
+        table(&mut output, &result.waiting, false);
+    }
     for (aggregate, first, last) in result.skipped {
         output.warning(format!("sequences {first} to {last} of {aggregate} never arrived and are skipped"));
     }

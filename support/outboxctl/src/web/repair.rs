@@ -1,7 +1,9 @@
 //! The repairs of the web UI.
 
 use maud::{Markup, html};
-use outbox_core::admin::{DryRun, Impact, Incident, Operator, OperatorError, Queue, Repaired, Resolution, Resolved};
+use outbox_core::admin::{
+    DryRun, Impact, InboxEvent, Incident, Operator, OperatorError, Queue, Repaired, Resolution, Resolved,
+};
 use outbox_core::{Broker, admin};
 use serde::Deserialize;
 use tokio_util::sync::CancellationToken;
@@ -133,16 +135,21 @@ impl From<Repaired> for Outcome {
 
 impl From<Resolved> for Outcome {
     fn from(result: Resolved) -> Self {
-        let rows = result.resolved.iter().map(|event| {
+        let row = |event: &InboxEvent| {
             [
                 text(event.event_type.as_deref().unwrap_or("malformed")),
                 text(event.event_id.unwrap_or(event.id)),
                 text(&event.consumer),
                 text(&event.reason),
             ]
-        });
+        };
+        let columns = ["Type", "Event", "Subscription", "Reason"];
         let summary = html! {
-            (table(["Type", "Event", "Subscription", "Reason"], rows))
+            (table(columns, result.resolved.iter().map(row)))
+            @if !result.waiting.is_empty() {
+                p { "These events wait behind them, and will follow:" }
+                (table(columns, result.waiting.iter().map(row)))
+            }
             @for (event, reason) in &result.refused { p.error { (event.id) ": " (escape(reason)) } }
             @for (aggregate, first, last) in &result.skipped {
                 p.error { "The sequences " (first) " to " (last) " of " (escape(aggregate)) " never arrived and are skipped." }
