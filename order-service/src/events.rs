@@ -11,7 +11,7 @@ const AGGREGATE: &str = "order";
 
 /// The service's own stream.
 pub fn stream() -> StreamSpec {
-    StreamSpec { name: "ORDERS".to_owned(), subject_prefix: "orders".to_owned(), source: "/order-service".to_owned() }
+    StreamSpec::new("orders", "/order-service")
 }
 
 /// An amount in integer minor units of a currency.

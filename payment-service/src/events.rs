@@ -9,11 +9,7 @@ pub const AGGREGATE: &str = "payment";
 
 /// The service's own stream.
 pub fn stream() -> StreamSpec {
-    StreamSpec {
-        name: "PAYMENTS".to_owned(),
-        subject_prefix: "payments".to_owned(),
-        source: "/payment-service".to_owned(),
-    }
+    StreamSpec::new("payments", "/payment-service")
 }
 
 /// An amount in integer minor units of a currency.

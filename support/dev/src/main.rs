@@ -8,6 +8,7 @@ mod prepare;
 mod strip; // dev: the pair
 mod template;
 mod up;
+mod view;
 
 use std::process::ExitCode;
 

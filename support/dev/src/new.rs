@@ -6,14 +6,16 @@ use std::process::Stdio;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use clap::Args;
-use outbox_core::Start;
+use heck::{ToSnakeCase, ToUpperCamelCase};
+use outbox_core::{Start, StreamSpec};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 use test_support::{TEMPLATE, cargo, service_folder, services, workspace};
-use uuid::Uuid;
 
 use crate::template::Scope;
+use crate::view::Views;
 use test_support::ShutdownSignal;
+use test_support::catalog::Contract;
 use test_support::foreground::documented_ports;
 use test_support::terminal::{BOLD, CYAN, GREEN, PLAIN, print_line, step};
 
@@ -47,8 +49,8 @@ pub async fn new_service(new: &NewService) -> anyhow::Result<()> {
     }
     // A stream has one producer.
     let stream = new.stream();
-    if let Ok(owner) = producer(&stream) {
-        bail!("{owner} owns the stream {stream}: choose another one with --stream");
+    if let Some(owner) = producer(&stream)? {
+        bail!("{} owns the stream {stream}: choose another one with --stream", owner.stream.service());
     }
     let scope = new.scope(&service)?;
     let files = files(&scope)?;
@@ -178,11 +180,11 @@ impl NewService {
             ("/spec/template/", "/spec/template/".to_owned()),
             ("TEMPLATE", self.name.replace('-', "_").to_uppercase()),
             ("parcel", one.clone()),
-            ("Parcel", pascal(&one)),
+            ("Parcel", one.to_upper_camel_case()),
             ("PARCEL", one.to_uppercase()),
             ("parcels", plural(&one)),
             ("PARCELS", stream.to_uppercase()),
-            ("subject_prefix: \"parcels\"", format!("subject_prefix: {stream:?}")),
+            ("StreamSpec::new(\"parcels\"", format!("StreamSpec::new({stream:?}")),
             ("\"parcels.*\"", format!("\"{stream}.*\"")),
             ("Start::Beginning", start),
             ("8079", port.to_string()),
@@ -193,40 +195,56 @@ impl NewService {
             .publishes
             .iter()
             .map(|event| Scope::of([("ParcelPacked", event.clone()), ("parcel packed", words(event).join(" "))]));
+        let (streams, needs_serde_json) = self.streams(service)?;
+        if needs_serde_json {
+            scope
+                .words
+                .insert("service-kit.workspace".into(), "serde_json.workspace = true\nservice-kit.workspace".into());
+        }
         scope.regions = [
             ("if it publishes", if_any(!self.publishes.is_empty())),
             ("if it consumes", if_any(!self.consumes.is_empty())),
             ("for each published event", published.collect()),
-            ("for each consumed stream", self.streams(service)?),
+            ("for each consumed stream", streams),
         ]
         .into();
         Ok(scope)
     }
 
-    /// The consumed streams, each with its events.
-    fn streams(&self, service: &str) -> anyhow::Result<Vec<Scope>> {
+    /// The consumed streams, each with its events. Also returns whether a view has a field of any JSON.
+    fn streams(&self, service: &str) -> anyhow::Result<(Vec<Scope>, bool)> {
         let names: BTreeSet<&String> = self.consumes.iter().map(|(stream, _)| stream).collect();
         let mut streams = Vec::new();
+        let mut needs_serde_json = false;
         for name in names {
             // The first consumer has the name of its service, and each other one a suffix.
             let (suffix, call) = match streams.len() {
                 0 => (String::new(), String::new()),
                 _ => (format!("-{name}"), format!(".with_suffix(\"{name}\")")),
             };
+            let contract = producer(name)?
+                .with_context(|| format!("no contract in docs/contracts describes the stream {name}"))?;
             let upper = name.to_uppercase();
             let mut stream = Scope::of([
                 ("samples", name.clone()),
-                ("Samples", pascal(name)),
-                ("sample-service", producer(name)?),
+                ("Samples", name.to_upper_camel_case()),
+                ("sample-service", contract.stream.service().to_owned()),
+                ("StreamSpec::new(\"samples\", \"/sample-service\")", constructor(&contract.stream)),
                 ("SAMPLES.template-service", format!("{upper}.{service}{suffix}")),
                 ("SAMPLES", upper),
                 ("Subscription::new(stream, SERVICE)", format!("Subscription::new(stream, SERVICE){call}")),
             ]);
-            let events = self.consumes.iter().filter(|(stream, _)| stream == name).map(|(_, event)| consumed(event));
-            stream.regions.insert("for each consumed event", events.collect::<anyhow::Result<_>>()?);
+            let mut views = Views::new(&contract);
+            let mut events = Vec::new();
+            for (_, event) in self.consumes.iter().filter(|(stream, _)| stream == name) {
+                events.push(consumed(&contract, &mut views, event)?);
+            }
+            needs_serde_json |= views.needs_serde_json;
+            stream.regions.insert("for each consumed event", events);
+            stream.regions.insert("for each nested type", views.into_nested());
             streams.push(stream);
         }
-        Ok(streams)
+        Ok((streams, needs_serde_json))
     }
 
     fn report(&self, service: &str, files: &[(String, String)]) {
@@ -237,50 +255,38 @@ impl NewService {
     }
 }
 
-/// A consumed event, with the fields that its golden file shows.
-fn consumed(event: &str) -> anyhow::Result<Scope> {
-    let path = golden(event);
-    let text = std::fs::read_to_string(workspace().join(&path));
-    let text = text.with_context(|| format!("{path} should show the payload of {event}"))?;
-    let payload: serde_json::Map<String, Value> = serde_json::from_str(&text).with_context(|| path.clone())?;
-    let fields = payload.iter().filter_map(|(name, value)| {
-        let kind = match value {
-            Value::String(text) if text.parse::<Uuid>().is_ok() => "uuid::Uuid",
-            Value::String(_) => "String",
-            Value::Bool(_) => "bool",
-            Value::Number(number) if number.is_i64() => "i64",
-            // The rest needs a type of its own.
-            _ => return None,
-        };
-        Some(Scope::of([("sample_id", name.clone()), ("uuid::Uuid", kind.to_owned())]))
-    });
-    let mut scope =
-        Scope::of([("SampleTaken", event.to_owned()), ("\"sample\"", format!("{:?}", aggregate_type(event)?))]);
-    scope.regions.insert("for each field", fields.collect());
+/// A consumed event in its latest version, with every field of its payload.
+fn consumed(contract: &Contract, views: &mut Views<'_>, event: &str) -> anyhow::Result<Scope> {
+    let versions = contract.messages().filter(|message| message.event_type == event);
+    let Some(message) = versions.max_by_key(|message| message.version) else {
+        let known: Vec<&str> = contract.messages().map(|message| message.event_type).collect();
+        bail!("{} does not publish {event}; it publishes: {}", contract.stream.service(), known.join(", "));
+    };
+    let version = message.version;
+    let mut scope = Scope::of([
+        ("SampleTaken", event.to_owned()),
+        ("SampleTaken.v1", format!("{event}.v{version}")),
+        ("VERSION: u32 = 1", format!("VERSION: u32 = {version}")),
+        ("\"sample\"", format!("{:?}", message.aggregate_type)),
+    ]);
+    scope.regions.insert("for each field", views.fields(event, message.schema));
     Ok(scope)
 }
 
-/// The aggregate type of an event, from its producer's contract. Without one, `OrderPaid` is taken to belong to `order`.
-fn aggregate_type(event: &str) -> anyhow::Result<String> {
-    for path in files_below("docs/contracts")?.iter().filter(|path| path.ends_with(".asyncapi.json")) {
-        let contract: Value = serde_json::from_slice(&std::fs::read(workspace().join(path))?)?;
-        let messages = contract["components"]["messages"].as_object().into_iter().flatten();
-        let mut headers = messages.map(|(_, message)| &message["examples"][0]["headers"]);
-        if let Some(kind) = headers.find(|h| h["ce-type"] == event).and_then(|h| h["ce-aggregatetype"].as_str()) {
-            return Ok(kind.to_owned());
-        }
-    }
-    let words = words(event);
-    Ok(words[..words.len() - 1].join("_"))
+/// The contract of the service that publishes to a stream.
+fn producer(stream: &str) -> anyhow::Result<Option<Contract>> {
+    Ok(Contract::all()?.into_iter().find(|contract| contract.stream.name.eq_ignore_ascii_case(stream)))
 }
 
-/// The service that publishes to a stream.
-fn producer(stream: &str) -> anyhow::Result<String> {
-    let is_producer = |service: &String| {
-        let events = std::fs::read_to_string(workspace().join(service).join("src/events.rs")).unwrap_or_default();
-        events.contains(&format!("subject_prefix: \"{stream}\""))
-    };
-    services()?.into_iter().find(is_producer).with_context(|| format!("no service publishes to the stream {stream}"))
+/// The Rust expression for `stream`.
+fn constructor(stream: &StreamSpec) -> String {
+    let StreamSpec { name, subject_prefix, source } = stream;
+    let usual = format!("StreamSpec::new({subject_prefix:?}, {source:?})");
+    if *name == subject_prefix.to_uppercase() {
+        usual
+    } else {
+        format!("StreamSpec {{ name: {name:?}.to_owned(), ..{usual} }}")
+    }
 }
 
 /// The first port after those of the other services. 9082 is outbox-relay's.
@@ -306,19 +312,7 @@ pub(crate) fn files_below(folder: &str) -> anyhow::Result<Vec<String>> {
 
 /// `ShipmentRequested` as `shipment`, `requested`.
 fn words(event: &str) -> Vec<String> {
-    let mut words: Vec<String> = Vec::new();
-    for c in event.chars() {
-        match words.last_mut() {
-            Some(word) if !c.is_uppercase() => word.push(c),
-            _ => words.push(c.to_lowercase().collect()),
-        }
-    }
-    words
-}
-
-/// `line_item` as `LineItem`.
-fn pascal(name: &str) -> String {
-    name.split(['_', '-']).map(|word| word[..1].to_uppercase() + &word[1..]).collect()
+    event.to_snake_case().split('_').map(str::to_owned).collect()
 }
 
 fn plural(word: &str) -> String {

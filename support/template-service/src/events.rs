@@ -4,11 +4,7 @@ use outbox_core::StreamSpec;
 
 /// The service's own stream.
 pub fn stream() -> StreamSpec {
-    StreamSpec {
-        name: "PARCELS".to_owned(),
-        subject_prefix: "parcels".to_owned(),
-        source: "/template-service".to_owned(),
-    }
+    StreamSpec::new("parcels", "/template-service")
 }
 
 // dev: for each published event
@@ -25,23 +21,22 @@ impl outbox_core::DomainEvent for ParcelPacked {
 }
 
 // dev: end
-// dev: if it publishes
 #[cfg(test)]
 mod tests {
     use test_support::contracts::{Event, assert_document};
-    use uuid::uuid;
 
     use super::*;
 
     #[test]
     fn events_match_the_contract() {
-        let parcel_id = uuid!("0199c0de-0000-7000-8000-000000000001");
-        let events = [
+        // dev: if it publishes
+        let parcel_id = uuid::uuid!("0199c0de-0000-7000-8000-000000000001");
+        // dev: end
+        let events: &[Event] = &[
             // dev: for each published event
             Event::of(&ParcelPacked { parcel_id }),
             // dev: end
         ];
-        assert_document(&stream(), &events);
+        assert_document(&stream(), events);
     }
 }
-// dev: end

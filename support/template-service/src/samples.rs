@@ -37,6 +37,7 @@ pub struct SampleTaken {
 impl DomainEvent for SampleTaken {
     const AGGREGATE: &'static str = "sample";
     const TYPE: &'static str = "SampleTaken";
+    const VERSION: u32 = 1;
 }
 
 impl Handler<SampleTaken> for SamplesHandler {
@@ -45,6 +46,17 @@ impl Handler<SampleTaken> for SamplesHandler {
         parcel::create(tx, id_for(&event.envelope.aggregate.key)).await?;
         Ok(())
     }
+}
+
+// dev: end
+// dev: for each nested type
+/// A part of the events above.
+#[derive(Debug, Serialize, Deserialize)]
+#[allow(missing_docs)]
+pub struct SamplePart {
+    // dev: for each field
+    pub sample_id: uuid::Uuid,
+    // dev: end
 }
 
 // dev: end

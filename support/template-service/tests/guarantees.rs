@@ -117,8 +117,8 @@ mod consumed {
 
     use super::*;
 
-    /// Each consumed event with its aggregate type and its golden file.
-    fn events() -> Vec<(Subscription, &'static str, &'static str, &'static str)> {
+    /// Each consumed event with its aggregate type, its version and its golden file.
+    fn events() -> Vec<(Subscription, &'static str, &'static str, u32, &'static str)> {
         vec![
             // dev: for each consumed stream
             // dev: for each consumed event
@@ -126,6 +126,7 @@ mod consumed {
                 template_service::samples::subscription(),
                 "sample",
                 "SampleTaken",
+                <template_service::samples::SampleTaken as outbox_core::DomainEvent>::VERSION,
                 include_str!("../../../docs/contracts/SampleTaken.v1.json"),
             ),
             // dev: end
@@ -138,6 +139,7 @@ mod consumed {
         stream: &OutboxStream,
         aggregate_type: &str,
         event_type: &str,
+        version: u32,
         payload: &'static str,
     ) -> Uuid {
         let [id, key] = [Uuid::now_v7(), Uuid::now_v7()];
@@ -145,7 +147,7 @@ mod consumed {
             id,
             source: stream.name().source.clone(),
             event_type: event_type.to_owned(),
-            version: 1,
+            version,
             aggregate: AggregateId::new(aggregate_type, key),
             sequence: 1,
             time: String::new(),
@@ -194,13 +196,13 @@ mod consumed {
         let service = Fixture::start(&nats).await;
         service.put(Uuid::now_v7()).await;
         sqlx::raw_sql(COUNT_EFFECTS).execute(&service.db).await.unwrap();
-        for (subscription, aggregate_type, event_type, payload) in events() {
+        for (subscription, aggregate_type, event_type, version, payload) in events() {
             let broker = Broker::connect(nats.url(), subscription.stream.service()).await.unwrap();
             broker.connected().await.unwrap();
             let name = subscription.stream.clone();
             let stream = OutboxStream::new(broker.clone(), name, StreamConfig::default(), WAIT_TIMEOUT);
             stream.ensure().await.unwrap();
-            let one = publish_twice(&stream, aggregate_type, event_type, payload).await;
+            let one = publish_twice(&stream, aggregate_type, event_type, version, payload).await;
             eventually(WAIT_TIMEOUT, "both messages are acknowledged", async || {
                 match subscription.lag(&broker).await {
                     Ok((0, 0)) => Ok(()),

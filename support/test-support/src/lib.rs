@@ -21,6 +21,7 @@
 //! starts listens on a free port of 127.0.0.1, does not run as root, and ends with the process that
 //! started it, however that process ends.
 
+pub mod catalog;
 #[cfg(feature = "fixtures")]
 pub mod contracts;
 pub mod foreground;
@@ -42,6 +43,7 @@ mod http;
 mod logs;
 mod nats;
 mod nats_store;
+mod neighbours; // dev: the pair
 mod node;
 mod pooler;
 mod postgres;

@@ -11,6 +11,7 @@ use rustix::process::Signal;
 use crate::host::{free_port, tail};
 use crate::http::http_client;
 use crate::logs::new_log;
+use crate::pooler::Pooler;
 use crate::programs::program;
 use crate::reaper::{Program, reaped_command};
 use crate::wait::wait_until;
@@ -31,13 +32,29 @@ pub struct Service {
     admin: String,
     log: PathBuf,
     running: tokio::sync::Mutex<Program>,
+    /// Its own PgBouncer, if `E2E_POOLER` asks for one.
+    pooler: Option<Pooler>,
+    neighbours: tokio::task::JoinSet<()>, // dev: the pair
 }
 
 impl Service {
     /// Starts a program with the environment's settings and these; it listens on free ports, unless
     /// `HTTP_ADDR` and `ADMIN_ADDR` are among them.
     pub async fn start(name: &str, settings: &[(&str, &str)]) -> anyhow::Result<Self> {
-        Self::start_program(program(name).await?, settings)
+        let setting = |variable| settings.iter().rfind(|(name, _)| *name == variable).map(|(_, value)| *value);
+        let mut settings = settings.to_vec();
+        let mut pooler = None;
+        let pooled_url;
+        if let Some(database) = setting("DATABASE_URL").filter(|_| uses_pooler()) {
+            pooled_url = pooler.insert(Pooler::start(database).await?).url_for(database)?;
+            settings.extend([("DATABASE_URL", &*pooled_url)]);
+            // CDC needs a direct connection.
+            settings.insert(0, ("REPLICATION_URL", database));
+        }
+        let mut service = Self::start_program(program(name).await?, &settings)?;
+        service.pooler = pooler;
+        service.neighbours = crate::neighbours::provide_streams(name, setting("NATS_URL"))?; // dev: the pair
+        Ok(service)
     }
 
     /// Starts this program, which [`Service::start`] would build first. The tests of a service's own package know it as
@@ -56,7 +73,17 @@ impl Service {
         let admin = address(&mut settings, "ADMIN_ADDR");
         let log = new_log(&name)?;
         let running = spawn(&program, &settings, &log)?.into();
-        Ok(Self { name, program, settings, http, admin, log, running })
+        Ok(Self {
+            name,
+            program,
+            settings,
+            http,
+            admin,
+            log,
+            running,
+            pooler: None,
+            neighbours: tokio::task::JoinSet::new(), // dev: the pair
+        })
     }
 
     /// Starts it again, on the same ports and with the same settings.
@@ -176,6 +203,11 @@ impl Drop for Service {
 /// Returns true if `E2E_RELAY=cdc` asks the tests to use the CDC relay.
 pub fn relay_is_cdc() -> bool {
     std::env::var("E2E_RELAY").as_deref() == Ok("cdc")
+}
+
+/// Returns true if `E2E_POOLER=transaction` asks the tests to put PgBouncer between each program and its database.
+fn uses_pooler() -> bool {
+    std::env::var("E2E_POOLER").as_deref() == Ok("transaction")
 }
 
 /// Applies defaults: `RELAY=cdc` if `E2E_RELAY=cdc`, and for CDC `REPLICATION_URL` from `DATABASE_URL`.

@@ -30,6 +30,7 @@ pub(crate) fn of(stream: &StreamSpec, events: &[Event]) -> Value {
             "title": format!("Events of {}", stream.service()),
             "version": "1.0.0",
             "description": DESCRIPTION,
+            "x-stream": {"name": stream.name, "subjectPrefix": stream.subject_prefix, "source": stream.source},
         },
         "defaultContentType": "application/json",
         "channels": by_name(&|event| json!({

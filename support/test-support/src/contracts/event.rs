@@ -22,13 +22,16 @@ pub struct Event {
 impl Event {
     /// Describes the event type of `example`.
     pub fn of<E: serde::Serialize + DomainEvent + ToSchema>(example: &E) -> Self {
+        Self::with_golden(example, golden(E::TYPE, E::VERSION))
+    }
+
+    pub(crate) fn with_golden<E: serde::Serialize + DomainEvent + ToSchema>(example: &E, golden: Value) -> Self {
         let name = E::name().into_owned();
         let mut schemas = Vec::new();
         E::schemas(&mut schemas);
         schemas.push((name.clone(), E::schema()));
         let schemas = schemas.into_iter().map(|(name, schema)| (name, json!(schema))).collect();
         let payload = json!(example);
-        let golden = golden(E::TYPE, E::VERSION);
         Self { name, kind: E::TYPE, version: E::VERSION, aggregate: E::AGGREGATE, payload, golden, schemas }
     }
 
@@ -71,7 +74,7 @@ fn is_superset(new: &Value, old: &Value) -> bool {
     }
 }
 
-fn golden(kind: &str, version: u32) -> Value {
+pub(crate) fn golden(kind: &str, version: u32) -> Value {
     let file = format!("docs/contracts/{kind}.v{version}.json");
     let golden = std::fs::read_to_string(workspace().join(&file)).unwrap_or_else(|error| panic!("{file}: {error}"));
     serde_json::from_str(&golden).unwrap_or_else(|error| panic!("{file}: {error}"))

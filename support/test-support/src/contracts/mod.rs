@@ -3,25 +3,25 @@
 //! [`assert_api`] compares a running service with the description of its HTTP API.
 //!
 //! `docs/contracts/<service>.asyncapi.json` says what a service publishes. [`assert_document`] compares it with the event types
-//! of the service; run the test with `UPDATE_EXPECT=1` to write it again. Its consumers read each of the
-//! [`valid_payloads`].
+//! of the service; run the test with `UPDATE_EXPECT=1` to write it again. Its consumers check their views with
+//! [`assert_reads`].
 
 mod api;
 mod document;
 mod event;
 mod payloads;
 
-use std::path::PathBuf;
-
-use crate::workspace;
 use expect_test::expect_file;
-use outbox_core::StreamSpec;
-use serde_json::Value;
+use outbox_core::{DomainEvent, StreamSpec};
+use serde::de::DeserializeOwned;
 
-pub use api::assert_api;
-pub use event::Event;
+pub use self::api::assert_api;
+pub use self::event::Event;
+use self::payloads::Validator;
+use crate::catalog::Contract;
 
-/// Asserts that the AsyncAPI document is current and that each event matches its golden file. Extra fields are allowed.
+/// Asserts that the AsyncAPI document is current, that each event matches its golden file, and that both match its schema.
+/// An event may have more fields than its golden file.
 pub fn assert_document(stream: &StreamSpec, events: &[Event]) {
     for event in events {
         event.assert_golden();
@@ -30,54 +30,121 @@ pub fn assert_document(stream: &StreamSpec, events: &[Event]) {
             assert!(is_described, "the document does not describe the header {header}");
         }
     }
-    let text = format!("{}\n", serde_json::to_string_pretty(&document::of(stream, events)).unwrap());
-    expect_file![path(stream)].assert_eq(&text);
+    let contract = Contract::parse(document::of(stream, events)).unwrap();
+    for message in contract.messages() {
+        let validator = Validator::new(&contract, &message);
+        for example in &message.examples {
+            validator.check(example).unwrap_or_else(|error| panic!("{} {example}: {error}", message.event_type));
+        }
+    }
+    let text = format!("{}\n", serde_json::to_string_pretty(&contract.document).unwrap());
+    expect_file![Contract::path(stream.service())].assert_eq(&text);
 }
 
-/// Payloads that the document of this stream allows for an event: each value at its limits, each optional field left
-/// out, and fields that no reader knows.
-pub fn valid_payloads(stream: &StreamSpec, event: &str) -> Vec<Value> {
-    let document: Value = serde_json::from_str(&std::fs::read_to_string(path(stream)).unwrap()).unwrap();
-    payloads::valid(&document, &document["components"]["schemas"][event])
+/// Asserts that a consumer's view `E` reads the payloads of its type and version: the producer's examples, and those with a
+/// field missing, null, unknown or at a limit that the schema allows.
+///
+/// While a version is being introduced or retired, the producer does not publish it. `E` must then read its golden file.
+pub fn assert_reads<E: DomainEvent + DeserializeOwned>(stream: &StreamSpec) {
+    assert_reads_contract::<E>(&Contract::of(stream.service()).unwrap());
 }
 
-fn path(stream: &StreamSpec) -> PathBuf {
-    workspace().join(format!("docs/contracts/{}.asyncapi.json", stream.service()))
-}
-
-/// Asserts that a consumer's view `E` reads every payload that the producer's contract allows, also with an unknown field.
-pub fn assert_reads<E: outbox_core::DomainEvent + serde::de::DeserializeOwned>(stream: &StreamSpec) {
-    for mut payload in valid_payloads(stream, E::TYPE) {
-        payload["from_the_future"] = serde_json::json!({"nested": [1, 2, 3]});
+fn assert_reads_contract<E: DomainEvent + DeserializeOwned>(contract: &Contract) {
+    let message = contract.messages().find(|message| (message.event_type, message.version) == (E::TYPE, E::VERSION));
+    let payloads = match message {
+        Some(message) => payloads::valid(contract, &message),
+        None => vec![event::golden(E::TYPE, E::VERSION)],
+    };
+    for payload in payloads {
         E::deserialize(&payload).unwrap_or_else(|error| panic!("{} {payload}: {error}", E::TYPE));
     }
 }
 
 #[cfg(test)]
+#[allow(dead_code, reason = "the views are only deserialised")]
 mod tests {
-    use serde_json::json;
+    use serde::{Deserialize, Serialize};
+    use utoipa::ToSchema;
 
     use super::*;
 
+    #[derive(Serialize, Deserialize, ToSchema)]
+    struct Address {
+        lines: Vec<String>,
+    }
+
+    #[derive(Serialize, Deserialize, ToSchema)]
+    enum Speed {
+        Standard,
+        Express,
+    }
+
+    /// Version 2 of the template's event, whose version 1 has a golden file.
+    #[derive(Serialize, Deserialize, ToSchema)]
+    struct Packed {
+        is_gift: bool,
+        kilograms: f64,
+        speed: Speed,
+        address: Option<Address>,
+    }
+
+    #[derive(Deserialize)]
+    struct Version1 {
+        parcel_id: uuid::Uuid,
+    }
+
+    #[derive(Deserialize)]
+    struct NeedsAddress {
+        address: Address,
+    }
+
+    #[derive(Deserialize)]
+    enum OnlyStandard {
+        Standard,
+    }
+
+    #[derive(Deserialize)]
+    struct KnowsOneSpeed {
+        speed: OnlyStandard,
+    }
+
+    macro_rules! views {
+        ($($view:ty: $version:literal),*) => {$(
+            impl DomainEvent for $view {
+                const AGGREGATE: &'static str = "parcel";
+                const TYPE: &'static str = "ParcelPacked";
+                const VERSION: u32 = $version;
+            }
+        )*};
+    }
+    views!(Packed: 2, Version1: 1, NeedsAddress: 2, KnowsOneSpeed: 2);
+
+    fn contract() -> Contract {
+        let address = Some(Address { lines: vec!["1 Main Street".to_owned()] });
+        let example = Packed { is_gift: true, kilograms: 0.5, speed: Speed::Standard, address };
+        let event = Event::with_golden(&example, serde_json::json!(example));
+        Contract::parse(document::of(&StreamSpec::new("parcels", "/test"), &[event])).unwrap()
+    }
+
     #[test]
-    fn each_payload_differs_from_an_ordinary_one_in_one_place() {
-        let document = json!({"name": {"type": "string", "enum": ["a", "b"]}});
-        let schema = json!({
-            "type": "object",
-            "required": ["count", "name"],
-            "properties": {
-                "count": {"type": "integer", "minimum": 1, "maximum": 9},
-                "name": {"$ref": "#/name"},
-                "note": {"type": "null"},
-            },
-        });
-        let expected = [
-            json!({"count": 1, "name": "a", "note": null}),
-            json!({"count": 1, "name": "a", "note": null, "from_the_future": {"nested": [1, 2, 3]}}),
-            json!({"count": 9, "name": "a", "note": null}),
-            json!({"count": 1, "name": "b", "note": null}),
-            json!({"count": 1, "name": "a"}),
-        ];
-        assert_eq!(payloads::valid(&document, &schema), expected);
+    fn a_view_reads_booleans_floats_arrays_and_optional_structs() {
+        assert_reads_contract::<Packed>(&contract());
+    }
+
+    #[test]
+    fn a_view_of_a_retired_version_reads_its_golden_file() {
+        assert_reads_contract::<Version1>(&contract());
+    }
+
+    #[test]
+    #[should_panic(expected = "missing field `address`")]
+    fn a_view_must_not_require_an_optional_field() {
+        assert_reads_contract::<NeedsAddress>(&contract());
+    }
+
+    #[test]
+    #[should_panic(expected = "unknown variant `Express`")]
+    fn a_view_must_know_every_variant() {
+        assert_reads_contract::<KnowsOneSpeed>(&contract());
     }
 }

@@ -1,57 +1,79 @@
-//! Generates payloads from a schema.
+//! The payloads that a consumer must read: the producer's examples, and their variations that the schema allows.
+//!
+//! The variations are guesses, such as "without this field". A JSON Schema library decides which of them are valid, so
+//! any schema works.
 
+use boon::{Compiler, SchemaIndex, Schemas};
 use serde_json::{Value, json};
 
-/// Valid values of a schema: the first one is ordinary, each other one differs from it in one place.
-pub(crate) fn valid(document: &Value, schema: &Value) -> Vec<Value> {
-    if let Some(reference) = schema["$ref"].as_str() {
-        let pointer = reference.trim_start_matches('#');
-        return valid(document, document.pointer(pointer).unwrap_or_else(|| panic!("{reference} is nowhere")));
-    }
-    if let Some(values) = schema["enum"].as_array() {
-        return values.clone();
-    }
-    let kinds = match &schema["type"] {
-        Value::Array(kinds) => kinds.clone(),
-        kind => vec![kind.clone()],
-    };
-    kinds.iter().flat_map(|kind| of_kind(document, schema, kind.as_str().unwrap_or_default())).collect()
+use crate::catalog::{Contract, Message};
+
+/// The library knows each document by a URL.
+const DOCUMENT: &str = "urn:contract";
+
+pub(crate) struct Validator {
+    schemas: Schemas,
+    index: SchemaIndex,
 }
 
-fn of_kind(document: &Value, schema: &Value, kind: &str) -> Vec<Value> {
-    match (kind, schema["format"].as_str()) {
-        ("object", _) => objects(document, schema),
-        ("integer", _) => {
-            let limit = |name: &str, default: i64| schema[name].as_i64().unwrap_or(default);
-            vec![json!(limit("minimum", i64::MIN)), json!(limit("maximum", i64::MAX))]
-        }
-        ("string", Some("uuid")) => {
-            vec![json!("0199c0de-0000-7000-8000-000000000001"), json!("ffffffff-ffff-ffff-ffff-ffffffffffff")]
-        }
-        ("string", _) if schema["pattern"].is_string() => schema["examples"].as_array().cloned().unwrap_or_default(),
-        ("string", None) => vec![json!(""), json!("\" \\ \u{202e} \u{1f642}"), json!("long ".repeat(1_000))],
-        ("null", _) => vec![Value::Null],
-        _ => panic!("no rule makes a value of {schema}"),
+impl Validator {
+    pub fn new(contract: &Contract, message: &Message<'_>) -> Self {
+        let mut compiler = Compiler::new();
+        compiler.enable_format_assertions();
+        compiler.add_resource(DOCUMENT, contract.document.clone()).unwrap();
+        let mut schemas = Schemas::new();
+        let location = format!("{DOCUMENT}{}", message.schema["$ref"].as_str().unwrap());
+        let index = compiler.compile(&location, &mut schemas).unwrap_or_else(|error| panic!("{error:#}"));
+        Self { schemas, index }
+    }
+
+    pub fn check(&self, payload: &Value) -> Result<(), String> {
+        self.schemas.validate(payload, self.index).map_err(|error| format!("{error:#}"))
     }
 }
 
-fn objects(document: &Value, schema: &Value) -> Vec<Value> {
-    let properties = schema["properties"].as_object().cloned().unwrap_or_default();
-    let values = |name: &str| valid(document, &properties[name]);
-    let ordinary: Value = properties.keys().map(|name| (name.clone(), values(name).swap_remove(0))).collect();
-    let with = |name: &str, value: Value| {
-        let mut changed = ordinary.clone();
-        changed[name] = value;
-        changed
-    };
-    let mut all = vec![ordinary.clone(), with("from_the_future", json!({"nested": [1, 2, 3]}))];
-    for name in properties.keys() {
-        all.extend(values(name).into_iter().skip(1).map(|value| with(name, value)));
-        if !schema["required"].as_array().is_some_and(|required| required.contains(&json!(name))) {
-            let mut without = ordinary.clone();
-            without.as_object_mut().unwrap().remove(name);
-            all.push(without);
+/// The examples of `message`, and each valid payload that differs from an example in one field.
+pub(crate) fn valid(contract: &Contract, message: &Message<'_>) -> Vec<Value> {
+    let validator = Validator::new(contract, message);
+    let mut payloads = Vec::new();
+    for &example in &message.examples {
+        payloads.push(example.clone());
+        payloads.extend(variations(contract, example).into_iter().filter(|payload| validator.check(payload).is_ok()));
+    }
+    payloads
+}
+
+fn variations(contract: &Contract, value: &Value) -> Vec<Value> {
+    let mut all = Vec::new();
+    if let Some(fields) = value.as_object() {
+        for (name, field) in fields {
+            let mut without = fields.clone();
+            without.remove(name);
+            all.push(without.into());
+            for other in guesses(contract, name).into_iter().chain(variations(contract, field)) {
+                let mut changed = value.clone();
+                changed[name] = other;
+                all.push(changed);
+            }
         }
+        let mut extended = value.clone();
+        extended["from_the_future"] = json!({"nested": [1, 2, 3]});
+        all.push(extended);
+    }
+    if let Some(first) = value.as_array().and_then(|items| items.first()) {
+        all.extend(variations(contract, first).into_iter().map(|item| json!([item])));
     }
     all
+}
+
+/// Values that a field of this name may have: some extremes, and the limits and variants that its schemas name.
+fn guesses(contract: &Contract, name: &str) -> Vec<Value> {
+    let mut values =
+        vec![Value::Null, json!([]), json!(""), json!("\" \\ \u{202e} \u{1f642}"), json!("long ".repeat(1_000))];
+    for (_, schema) in contract.document["components"]["schemas"].as_object().into_iter().flatten() {
+        values.extend(schema["enum"].as_array().into_iter().flatten().cloned());
+        let field = contract.resolve(&schema["properties"][name]);
+        values.extend(["minimum", "maximum"].iter().filter_map(|limit| field.get(limit)).cloned());
+    }
+    values
 }
