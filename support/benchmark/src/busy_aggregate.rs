@@ -47,7 +47,7 @@ async fn measure(bench: &Bench, aggregates: u64, events_each: u64) -> anyhow::Re
     sqlx::query("CREATE TABLE effects (id bigserial, key text, sequence bigint)").execute(db).await?;
     let stream = relay::stream_spec();
     let mut config = RuntimeConfig::default();
-    config.relay_pool = Some(servers.db.clone());
+    config.background_pool = Some(servers.db.clone());
     let runtime = Runtime::new(outbox.clone(), Broker::connect(servers.nats.url(), "bench").await?, config)
         .publish(stream.clone())
         .subscribe(Subscription::new(stream, "bench"), Handlers::new().on(InsertRow));

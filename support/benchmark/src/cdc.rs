@@ -61,6 +61,38 @@ pub async fn cdc(bench: &mut Bench) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// A backlog that was there before the relay, and one that a single transaction commits while it runs.
+pub async fn backlog(bench: &mut Bench) -> anyhow::Result<()> {
+    for (metric, is_running) in [("drain after a start", false), ("drain of one large commit", true)] {
+        let (wal, polling) = bench
+            .alternate(
+                async || drain(bench, Mode::Wal, is_running).await,
+                async || drain(bench, Mode::Embedded, is_running).await,
+            )
+            .await?;
+        bench.row(metric, "events/s", wal).baseline(polling).at_least(0.7);
+    }
+    Ok(())
+}
+
+/// Returns events a second.
+async fn drain(bench: &Bench, mode: Mode, is_running: bool) -> anyhow::Result<f64> {
+    let outbox = Outbox::new(bench, 0).await?;
+    let events = 3 * EVENTS / bench.smaller;
+    let running = if is_running { Some(Running::start(&outbox, mode).await?) } else { None };
+    write(&outbox.clients().await?, events as usize).await?;
+    let started_at = Instant::now();
+    let running = match running {
+        Some(running) => running,
+        None => Running::start(&outbox, mode).await?,
+    };
+    running.wakeup.notify();
+    outbox.wait_until_drained().await?;
+    let elapsed = started_at.elapsed();
+    running.stop().await?;
+    Ok(events as f64 / elapsed.as_secs_f64())
+}
+
 struct Running {
     wakeup: Wakeup,
     stop: CancellationToken,

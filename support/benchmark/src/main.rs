@@ -1,6 +1,6 @@
 //! `cargo dev bench`: throughput and latency, each against a baseline from the same run.
 
-mod against;
+mod append;
 mod busy_aggregate;
 mod cdc;
 mod cluster;
@@ -15,13 +15,12 @@ mod pair;
 mod relay;
 mod usage;
 
-use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use clap::{Parser, ValueEnum};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use test_support::{Nats, Postgres};
 use test_support::{cargo, workspace};
 use uuid::Uuid;
@@ -37,15 +36,12 @@ struct Options {
     /// Print JSON instead of a table
     #[arg(long)]
     json: bool,
-    /// Every ratio within 5 minutes, less exact
+    /// Every ratio within 10 minutes, less exact
     #[arg(long)]
     quick: bool,
     /// Only check that each part runs, in this build
-    #[arg(long, conflicts_with_all = ["quick", "against"])]
+    #[arg(long, conflicts_with = "quick")]
     smoke: bool,
-    /// Compare with this git revision
-    #[arg(long, value_name = "REVISION")]
-    against: Option<String>,
     /// Divide workload sizes by this
     #[arg(long, default_value_t = 1, conflicts_with_all = ["quick", "smoke"], value_parser = clap::value_parser!(u64).range(1..))]
     smaller: u64,
@@ -118,10 +114,16 @@ enum Part {
     Relays4,
     /// A relay that reads the WAL, versus polling
     Cdc,
+    /// The same for a backlog
+    CdcBacklog,
+    /// outbox_append, versus a plain INSERT
+    SqlAppend,
     /// Inbox and payment, versus a plain consumer
     Consumer,
     /// Order to paid, everything on this machine
     Loop,
+    /// The same through PgBouncer
+    Pooler,
     /// POST to paid, at a steady rate
     Latency,
     /// A backlog, versus a broker without sync
@@ -137,7 +139,7 @@ impl Part {
 }
 
 /// One figure.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize)]
 struct Row {
     part: String,
     metric: String,
@@ -147,7 +149,8 @@ struct Row {
     ratio: Option<f64>,
     /// Of the ratio if there is one, or else of the value. Empty if there is none.
     target: String,
-    met: bool,
+    /// `None` without a target.
+    met: Option<bool>,
 }
 
 struct Bench {
@@ -172,12 +175,12 @@ impl Row {
 
     fn at_least(&mut self, target: f64) {
         self.target = format!("≥ {target}");
-        self.met = self.ratio.unwrap_or(self.value) >= target;
+        self.met = Some(self.ratio.unwrap_or(self.value) >= target);
     }
 
     fn at_most(&mut self, target: f64) {
         self.target = format!("≤ {target}");
-        self.met = self.ratio.unwrap_or(self.value) <= target;
+        self.met = Some(self.ratio.unwrap_or(self.value) <= target);
     }
 }
 
@@ -193,7 +196,7 @@ impl Bench {
             baseline: None,
             ratio: None,
             target: String::new(),
-            met: true,
+            met: None,
         });
         &mut self.rows[index]
     }
@@ -238,11 +241,10 @@ async fn main() -> ExitCode {
 }
 
 async fn bench(options: Options) -> anyhow::Result<()> {
-    if let Some(revision) = &options.against {
-        return against::compare(revision, &options).await;
-    }
     if cfg!(debug_assertions) && !options.smoke {
-        let mut run = release(&workspace());
+        // The figures of another build mean nothing.
+        let mut run = cargo();
+        run.args(["run", "--release", "--bin", "benchmark", "--"]).current_dir(workspace());
         run.args(std::env::args().skip(1));
         ensure!(run.status().await?.success(), "the benchmark failed");
         return Ok(());
@@ -276,16 +278,6 @@ async fn bench(options: Options) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The benchmark of the checkout in `folder`, optimised, because figures of another build mean nothing.
-fn release(folder: &Path) -> tokio::process::Command {
-    // Older revisions have the benchmark in e2e-tests.
-    let target: &[&str] =
-        if folder.join("support/benchmark").exists() { &["benchmark", "--"] } else { &["demo", "--", "bench"] };
-    let mut run = cargo();
-    run.args(["run", "--release", "--bin"]).args(target).current_dir(folder);
-    run
-}
-
 async fn measure(part: Part, bench: &mut Bench) -> anyhow::Result<()> {
     match part {
         Part::BusyAggregate => busy_aggregate::busy_aggregate(bench).await,
@@ -310,8 +302,11 @@ async fn measure(part: Part, bench: &mut Bench) -> anyhow::Result<()> {
         Part::Relays2 => relay::multiple_relays(bench, 2).await,
         Part::Relays4 => relay::multiple_relays(bench, 4).await,
         Part::Cdc => cdc::cdc(bench).await,
+        Part::CdcBacklog => cdc::backlog(bench).await,
+        Part::SqlAppend => append::sql_append(bench).await,
         Part::Consumer => consumer::consumer(bench).await,
         Part::Loop => orders::end_to_end(bench).await,
+        Part::Pooler => orders::through_pooler(bench).await,
         Part::Latency => orders::latency(bench).await,
         Part::Backlog => orders::backlog(bench).await,
         Part::Idle => orders::idle(bench).await,
@@ -335,12 +330,10 @@ fn show(rows: &[Row]) {
             shown_part = part;
         }
         let number = |number: &Option<f64>, digits| number.map_or(String::new(), |number| format!("{number:.digits$}"));
-        let (colour, verdict) = if target.is_empty() {
-            (DIM, "")
-        } else if *met {
-            (GREEN, "✓")
-        } else {
-            (YELLOW, "missed")
+        let (colour, verdict) = match met {
+            None => (DIM, ""),
+            Some(true) => (GREEN, "✓"),
+            Some(false) => (YELLOW, "missed"),
         };
         let digits = if *value < 100.0 { 2 } else { 0 };
         let baseline = number(baseline, digits);

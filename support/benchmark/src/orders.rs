@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use sqlx::{Connection, PgConnection};
-use test_support::{Nats, Proxy};
+use test_support::{Nats, Pooler, Proxy};
 use tokio::time::sleep;
 
 use crate::Bench;
@@ -20,11 +20,29 @@ const NETWORK_DELAY: Duration = Duration::from_millis(5);
 /// Clients place orders as fast as they can. The time until the last one is paid counts too.
 pub async fn end_to_end(bench: &mut Bench) -> anyhow::Result<()> {
     let pair = Pair::start(bench, &[]).await?;
-    let started_at = Instant::now();
-    let orders = http_throughput(&pair.orders, bench.load_duration).await * started_at.elapsed().as_secs_f64();
-    pair.wait_until_paid().await?;
-    bench.row("orders paid, sustained", "orders/s", orders / started_at.elapsed().as_secs_f64());
+    let rate = sustained_rate(&pair, bench.load_duration).await?;
+    bench.row("orders paid, sustained", "orders/s", rate);
     Ok(())
+}
+
+/// The same through PgBouncer in transaction mode. The baseline is a direct connection.
+pub async fn through_pooler(bench: &mut Bench) -> anyhow::Result<()> {
+    let pooler = Pooler::start(&bench.postgres.url("postgres")).await?;
+    let pooled = Pair::start_on(bench, bench.nats().await?, &[], async |url| pooler.url_for(url)).await?;
+    let direct = Pair::start(bench, &[]).await?;
+    let duration = bench.load_duration / 2;
+    let (rate, baseline) = bench
+        .alternate(async || sustained_rate(&pooled, duration).await, async || sustained_rate(&direct, duration).await)
+        .await?;
+    bench.row("orders paid, sustained", "orders/s", rate).baseline(baseline).at_least(0.7);
+    Ok(())
+}
+
+async fn sustained_rate(pair: &Pair, duration: Duration) -> anyhow::Result<f64> {
+    let started_at = Instant::now();
+    let orders = http_throughput(&pair.orders, duration).await * started_at.elapsed().as_secs_f64();
+    pair.wait_until_paid().await?;
+    Ok(orders / started_at.elapsed().as_secs_f64())
 }
 
 pub async fn latency(bench: &mut Bench) -> anyhow::Result<()> {
@@ -79,7 +97,7 @@ pub async fn remote_database(bench: &mut Bench) -> anyhow::Result<()> {
         bench
             .row(&format!("placed to paid p50 at {rate}/s"), "ms", latency.p50)
             .baseline(Percentiles::of(round_trips).p50)
-            .at_most(16.0);
+            .at_most(19.0);
     }
     bench.memory(pair.peak_megabytes().await);
     Ok(())

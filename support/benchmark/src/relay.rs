@@ -31,6 +31,11 @@ fn settings<C: clap::Args>(flags: &[&str]) -> C {
     <Settings<C> as clap::Parser>::parse_from(["bench"].iter().chain(flags)).config
 }
 
+/// The pool of one relay.
+fn pool(url: &str) -> anyhow::Result<PgPool> {
+    Ok(relay_pool(&settings::<DatabaseArgs>(&["--database-url", url]), "bench")?)
+}
+
 pub fn stream_spec() -> StreamSpec {
     StreamSpec::new("bench", "/bench")
 }
@@ -100,15 +105,14 @@ impl Outbox {
     pub async fn new(bench: &Bench, retained: u64) -> anyhow::Result<Self> {
         let nats = bench.nats().await?;
         let url = bench.postgres.create_database("relay").await?;
-        let config = settings::<DatabaseArgs>(&["--database-url", &url, "--database-pool", "20"]);
-        let db = relay_pool(&config, "bench").map_err(anyhow::Error::msg)?;
+        let db = pool(&url)?;
         migrate(&db, &Migrator::with_migrations(vec![])).await?;
         let outbox = Self { url, db, nats, events: EVENTS / bench.smaller };
         outbox.fill(retained, true).await?;
         Ok(outbox)
     }
 
-    /// Connections as a service has them. Those of a relay do not wait for the disk when they commit.
+    /// Connections for concurrent writers.
     pub async fn clients(&self) -> anyhow::Result<PgPool> {
         Ok(PgPool::connect(&self.url).await?)
     }
@@ -154,7 +158,7 @@ impl Outbox {
         let broker = Broker::connect(self.nats.url(), "bench").await?;
         let stream = OutboxStream::new(broker, stream_spec(), StreamConfig::default(), Duration::from_secs(5));
         stream.ensure().await?;
-        Ok(Relay::new(outbox_core::Outbox::new(self.db.clone()), stream, RelayConfig::default())?)
+        Ok(Relay::new(outbox_core::Outbox::new(pool(&self.url)?), stream, RelayConfig::default())?)
     }
 
     /// Inserts interleaved events of many aggregates, one per millisecond, with time-ordered ids.
