@@ -21,7 +21,7 @@ REVOKE ALL ON _outbox_migrations, _sqlx_migrations, operator_actions FROM :"run"
 GRANT SELECT ON _outbox_migrations, _sqlx_migrations TO :"run";
 
 -- The relay reads events and updates their deliveries. It appends none, and reads no table of the service.
-GRANT SELECT ON outbox_events, outbox_source, stream_checkpoints TO :"relay";
+GRANT SELECT ON _outbox_migrations, outbox_events, outbox_source, stream_checkpoints TO :"relay";
 GRANT SELECT, UPDATE ON outbox_deliveries, outbox_stream_epoch, outbox_retention_watermark TO :"relay";
 GRANT SELECT, INSERT, UPDATE ON data_loss_incidents TO :"relay";
 

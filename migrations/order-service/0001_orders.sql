@@ -18,17 +18,17 @@ CREATE TABLE orders (
 )
 WITH (fillfactor = 85);
 
--- The three ways the list is read, each newest first.
+-- One for each filter of GET /orders.
 CREATE INDEX orders_newest ON orders (created_at DESC, id DESC);
 CREATE INDEX orders_newest_by_customer ON orders (customer_id, created_at DESC, id DESC);
 CREATE INDEX orders_newest_by_status ON orders (status, created_at DESC, id DESC);
 
--- What a client's Idempotency-Key stood for when it was first used.
+-- The first request with each Idempotency-Key.
 CREATE TABLE idempotency_keys (
     key        text        PRIMARY KEY,
     -- The parsed request, so that a key is bound to values and not to bytes.
     request    jsonb       NOT NULL,
-    -- Deferred: the key is taken before its order is written, so that one of many requests writes it.
+    -- Deferred, because the key comes first: of concurrent requests, only its winner inserts an order.
     order_id   uuid        NOT NULL REFERENCES orders DEFERRABLE INITIALLY DEFERRED,
     created_at timestamptz NOT NULL DEFAULT now()
 );

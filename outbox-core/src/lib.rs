@@ -53,7 +53,7 @@ pub use event::{AggregateId, DomainEvent, Envelope, EventContext, StreamSpec, Wi
 pub use gauges::Gauges;
 pub use handler::{BoxError, ExternalHandler, Handler, HandlerError, Received};
 pub use health::{Health, error_chain};
-pub use migrate::{ensure_migrated, migrate, migrations, run_migrations};
+pub use migrate::{check_migrations, ensure_migrated, migrate, migrations, run_migrations};
 pub use outbox::{AppendError, Outbox, Transaction, append, append_next};
 pub use relay::stored::StoredEvent;
 pub use relay::{BatchReport, Relay};

@@ -51,7 +51,7 @@ pub fn migrations() -> Migrator {
 /// Runs those of `migrations` that have not run, and ignores the applied migrations of newer releases.
 ///
 /// # Errors
-/// [`SetupError::Unsupported`] if a migration is marked `no-transaction` and `db` leads to a pooler.
+/// [`SetupError::Unsupported`] if an applied migration has changed, or if one is marked `no-transaction` and `db` leads to a pooler.
 pub async fn run_migrations(db: &PgPool, migrations: &Migrator) -> Result<(), SetupError> {
     let run_all = async {
         // The pool does not get this connection back, because a migration may have changed its settings.
@@ -77,15 +77,16 @@ pub async fn run_migrations(db: &PgPool, migrations: &Migrator) -> Result<(), Se
 async fn run_next(connection: &mut PgConnection, all: &Migrator) -> Result<bool, SetupError> {
     let mut tx = connection.begin().await?;
     sqlx::raw_sql(AssertSqlSafe(set_all("SET LOCAL") + LOCK)).execute(&mut *tx).await?;
-    let next = first_pending(&mut tx, all).await?;
+    let Some(next) = first_pending(&mut tx, all).await? else {
+        tx.rollback().await?;
+        return Ok(false);
+    };
 
-    // With the earlier migrations, whose checksums sqlx verifies.
-    let up_to_next = all.iter().filter(|migration| next.is_none_or(|next| migration.version <= next.version));
-    let mut migrator = Migrator::with_migrations(up_to_next.cloned().collect());
+    let mut migrator = Migrator::with_migrations(vec![next.clone()]);
     migrator.dangerous_set_table_name(all.table_name.clone());
     migrator.set_ignore_missing(true);
 
-    if let Some(next) = next.filter(|next| next.no_tx) {
+    if next.no_tx {
         tx.rollback().await?;
         if !is_direct(&mut *connection).await? {
             return Err(SetupError::Unsupported(format!(
@@ -100,11 +101,17 @@ async fn run_next(connection: &mut PgConnection, all: &Migrator) -> Result<bool,
     migrator.set_locking(false);
     migrator.run_direct(None, &mut *tx, false).await?;
     tx.commit().await?;
-    Ok(next.is_some())
+    Ok(true)
 }
 
 fn set_all(command: &str) -> String {
     SETTINGS.map(|setting| format!("{command} {setting}; ")).concat()
+}
+
+/// Fails with [`SetupError::Unsupported`] if the database has other migrations under the same numbers. It writes nothing.
+pub async fn check_migrations(db: &PgPool, migrations: &Migrator) -> Result<(), SetupError> {
+    first_pending(&mut *db.acquire().await?, migrations).await?;
+    Ok(())
 }
 
 /// Fails unless each of `migrations` has run.
@@ -115,6 +122,7 @@ pub async fn ensure_migrated(db: &PgPool, migrations: &Migrator) -> Result<(), S
     }
 }
 
+/// Fails if the database has run a migration with the number of one of `migrations` and another text.
 async fn first_pending<'a>(
     connection: &mut PgConnection,
     migrations: &'a Migrator,
@@ -123,9 +131,25 @@ async fn first_pending<'a>(
         .bind(&*migrations.table_name)
         .fetch_one(&mut *connection)
         .await?;
-    let applied =
-        if has_table { connection.list_applied_migrations(&migrations.table_name).await? } else { Vec::new() };
-    Ok(migrations.iter().find(|migration| applied.iter().all(|applied| applied.version != migration.version)))
+    if !has_table {
+        return Ok(migrations.iter().next());
+    }
+    let applied = connection.list_applied_migrations(&migrations.table_name).await?;
+    let mut pending = None;
+    for migration in migrations.iter() {
+        match applied.iter().find(|applied| applied.version == migration.version) {
+            None => pending = pending.or(Some(migration)),
+            Some(applied) if applied.checksum == migration.checksum => {}
+            Some(_) => {
+                return Err(SetupError::Unsupported(format!(
+                    "the database has other migrations than this program: {} in {} differs; use a new database",
+                    name(migration),
+                    migrations.table_name
+                )));
+            }
+        }
+    }
+    Ok(pending)
 }
 
 fn name(migration: &Migration) -> String {

@@ -87,7 +87,7 @@ async fn a_discarded_dead_letter_stays_in_the_audit_log_and_its_successors_conti
     ctl.dry_run_then_apply(&["dead-letters", "discard", &created]).await;
     let (_, what, how_many, _, details) = ctl.actions().await.pop().unwrap();
     assert_eq!((what.as_str(), how_many), ("dead-letters discard", 1));
-    assert_eq!(details["letters"], json!([whole]), "nothing of it is lost");
+    assert_eq!(details["events"], json!([whole]), "nothing of it is lost");
     let cancelled = event_of(&pair, orders[0], "OrderCancelled").await;
     await_processed(&pair, cancelled).await;
     assert_eq!(pair.order(orders[0]).await.status, "cancelled");

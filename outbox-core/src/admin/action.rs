@@ -86,25 +86,25 @@ impl Action<'_> {
 }
 
 const NEWEST: &str = "
-SELECT action_id, who AS operator, what AS command, how_many AS count,
-       to_json(begun_at) #>> '{}' AS started_at,
+SELECT action_id, operator, command, event_count AS count,
+       to_json(started_at) #>> '{}' AS started_at,
        to_json(ended_at) #>> '{}' AS ended_at,
        details
 FROM operator_actions
-ORDER BY begun_at DESC
+ORDER BY started_at DESC
 LIMIT $1";
 
 const RECORD: &str = "
-INSERT INTO operator_actions (action_id, who, what, how_many, details, ended_at)
+INSERT INTO operator_actions (action_id, operator, command, event_count, details, ended_at)
 VALUES ($1, $2, $3, $4, $5, now())";
 
 const BEGIN: &str = "
-INSERT INTO operator_actions (action_id, who, what, details)
+INSERT INTO operator_actions (action_id, operator, command, details)
 VALUES ($1, $2, $3, $4)";
 
 const ADVANCE: &str = "
 UPDATE operator_actions
-SET how_many = how_many + $2,
+SET event_count = event_count + $2,
     details = details || $3
 WHERE action_id = $1";
 

@@ -201,7 +201,7 @@ SELECT greatest($4, max((details #>> '{target,last_sequence}')::bigint)),
        coalesce(array_remove(array_agg(id::uuid), NULL), '{}')
 FROM operator_actions
 LEFT JOIN jsonb_array_elements_text(details -> 'event_ids') id ON true
-WHERE what = 'erase' AND details -> 'target' @> jsonb_build_object('source', $1, 'aggregate_type', $2, 'aggregate_id', $3)";
+WHERE command = 'erase' AND details -> 'target' @> jsonb_build_object('source', $1, 'aggregate_type', $2, 'aggregate_id', $3)";
 
 /// A timeout that is due has its headers in one of the two queues.
 const UNFINISHED: &str = concat!(
@@ -248,12 +248,12 @@ WHERE source = $1 AND aggregate_id = $3 AND aggregate_type IN (SELECT 'unordered
 const REDACT_ACTIONS: &str = concat!(
     "
 UPDATE operator_actions
-SET details = jsonb_set(details, '{letters}', (
+SET details = jsonb_set(details, '{events}', (
     SELECT jsonb_agg(entry - ARRAY['payload', 'headers', 'reason', 'last_error'])
-    FROM jsonb_array_elements(details -> 'letters') entry
+    FROM jsonb_array_elements(details -> 'events') entry
 ))
 WHERE EXISTS (
-    SELECT FROM jsonb_populate_recordset(NULL::dead_letters, details -> 'letters') WHERE payload IS NOT NULL AND",
+    SELECT FROM jsonb_populate_recordset(NULL::dead_letters, details -> 'events') WHERE payload IS NOT NULL AND",
     of_aggregate!(),
     ")"
 );

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
-use crate::{BrokerError, PublishFailure, WireError, error_chain};
+use crate::{BrokerError, PublishFailure, SetupError, WireError, error_chain};
 
 /// Why something could not be shown or done.
 #[derive(Debug, thiserror::Error)]
@@ -37,9 +37,9 @@ pub enum OperatorError {
     /// No service has migrated this database.
     #[error("it has no outbox")]
     NoOutbox,
-    /// The URL leads to a pooler through which results could be false.
-    #[error("{}", crate::database::pooler::UNSUPPORTED_POOLER)]
-    UnsupportedPooler,
+    /// Results could be false: the database has other migrations, or its pooler loses prepared statements.
+    #[error("{0}")]
+    Unsupported(String),
     /// No service that publishes has ever run on this database.
     #[error("it does not name its service: no service that publishes has started on it")]
     NoSource,
@@ -73,6 +73,15 @@ pub enum OperatorError {
 impl From<sqlx::Error> for OperatorError {
     fn from(error: sqlx::Error) -> Self {
         Self::Database(error)
+    }
+}
+
+impl From<SetupError> for OperatorError {
+    fn from(error: SetupError) -> Self {
+        match error {
+            SetupError::Database(error) => Self::Database(error),
+            error => Self::Unsupported(error_chain(&error)),
+        }
     }
 }
 

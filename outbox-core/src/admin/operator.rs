@@ -62,9 +62,10 @@ impl Operator {
             let options = self.db.connect_options();
             let mut connection = options.connect().await?;
             if !pooler::is_supported(&mut connection, &options).await? {
-                return Err(OperatorError::UnsupportedPooler);
+                return Err(OperatorError::Unsupported(pooler::UNSUPPORTED_POOLER.to_owned()));
             }
             connection.close().await?;
+            crate::migrate::check_migrations(&self.db, &crate::migrate::migrations()).await?;
             let has_outbox =
                 sqlx::query_scalar("SELECT to_regclass('outbox_deliveries') IS NOT NULL").fetch_one(&self.db).await?;
             if has_outbox { Ok(()) } else { Err(OperatorError::NoOutbox) }
@@ -78,7 +79,7 @@ impl Operator {
         match error.into() {
             error @ (OperatorError::Database(_)
             | OperatorError::NoOutbox
-            | OperatorError::UnsupportedPooler
+            | OperatorError::Unsupported(_)
             | OperatorError::NoSource) => {
                 let database = format!("{}: {}", self.setting, address(&self.db.connect_options()));
                 OperatorError::NamedDatabase { database, reason: error.to_string() }

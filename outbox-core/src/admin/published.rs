@@ -143,7 +143,7 @@ SELECT event.event_id, event.aggregate_type, event.aggregate_id, event.aggregate
        to_char(event.created_at AT TIME ZONE 'UTC', 'YYYY-MM-DD\"T\"HH24:MI:SS.US\"Z\"') AS time",
     published_after!(),
     "
-  AND delivery.published_at <= (SELECT begun_at FROM operator_actions WHERE action_id = $9)
+  AND delivery.published_at <= (SELECT started_at FROM operator_actions WHERE action_id = $9)
 ORDER BY event.aggregate_type, event.aggregate_id, event.aggregate_sequence
 LIMIT $10"
 );

@@ -85,8 +85,8 @@ pub async fn resolve(
             }
         }
         if dry_run == DryRun::No && !rows.is_empty() {
-            // `audit` and `erase` read these keys, also in the records of earlier releases.
-            let details = json!({"request": filter.selection.as_json(), "letters": rows, "given_up": skipped});
+            // `audit` and `erase` read these keys.
+            let details = json!({"request": filter.selection.as_json(), "events": rows, "skipped": skipped});
             record(operator, &mut tx, &result.command, rows.len(), details).await?;
             tx.commit().await?;
         }

@@ -628,7 +628,7 @@ async fn invalid_settings_are_refused_before_the_relay_runs() {
 async fn the_claim_runs_in_psql_as_its_comment_says() {
     let outbox = Outbox::new().await;
     let id = outbox.append(Uuid::now_v7(), 1).await;
-    let claim = include_str!("../../migrations/0011_claim.sql");
+    let claim = include_str!("../../migrations/0002_relay.sql");
     let sql = claim.lines().find_map(|line| line.strip_prefix("--     ")).unwrap();
     let rows = sqlx::raw_sql(sql).fetch_all(&outbox.db).await.unwrap();
     assert_eq!(sqlx::Row::get::<Uuid, _>(&rows[0], "event_id"), id);

@@ -76,7 +76,7 @@ pub(crate) async fn compare_flow(
 }
 
 const ERASED: &str = "
-SELECT jsonb_array_elements_text(details -> 'event_ids')::uuid FROM operator_actions WHERE what = 'erase' ORDER BY 1";
+SELECT jsonb_array_elements_text(details -> 'event_ids')::uuid FROM operator_actions WHERE command = 'erase' ORDER BY 1";
 
 /// The time in an event_id, which is a UUID of version 7.
 fn created_at(event_id: Uuid) -> Option<OffsetDateTime> {
@@ -278,11 +278,11 @@ FROM dead_letters
 WHERE consumer = $1 AND event_id = ANY ($2)";
 
 const DISCARDED: &str = "
-SELECT (letter ->> 'event_id')::uuid
+SELECT (event ->> 'event_id')::uuid
 FROM operator_actions
-CROSS JOIN jsonb_array_elements(details -> 'letters') AS letter
-WHERE what IN ('dead-letters discard', 'parked discard')
-  AND letter ->> 'consumer' = $1 AND letter ->> 'event_id' IS NOT NULL";
+CROSS JOIN jsonb_array_elements(details -> 'events') AS event
+WHERE command IN ('dead-letters discard', 'parked discard')
+  AND event ->> 'consumer' = $1 AND event ->> 'event_id' IS NOT NULL";
 
 /// Events of an aggregate that had not arrived when an operator discarded a later one.
 #[derive(FromRow)]
@@ -303,8 +303,8 @@ impl SkippedRange {
 const SKIPPED: &str = "
 SELECT gap ->> 0 AS aggregate, (gap ->> 1)::bigint AS first, (gap ->> 2)::bigint AS last
 FROM operator_actions
-CROSS JOIN jsonb_array_elements(details -> 'given_up') AS gap
-WHERE what IN ('dead-letters discard', 'parked discard') AND details #>> '{letters,0,consumer}' = $1";
+CROSS JOIN jsonb_array_elements(details -> 'skipped') AS gap
+WHERE command IN ('dead-letters discard', 'parked discard') AND details #>> '{events,0,consumer}' = $1";
 
 /// Of two releases, the one that has run longer: the other may have a wider filter than most events have met.
 const SCOPE: &str =

@@ -77,7 +77,7 @@ WHERE business.updated_at > $2
   AND event.event_id IS NULL
   AND NOT EXISTS (
       SELECT FROM operator_actions
-      WHERE what = 'erase' AND details #>> '{target,aggregate_type}' = $1
+      WHERE command = 'erase' AND details #>> '{target,aggregate_type}' = $1
         AND details #>> '{target,aggregate_id}' = business.id::text
         AND (details #>> '{target,last_sequence}')::bigint >= expected.sequence
   )";

@@ -55,4 +55,4 @@ impl<'a> AuditedService<'a> {
 const HORIZON: &str = "
 SELECT greatest(now() - $1::interval, max((details ->> 'cutoff')::timestamptz)) + $2::interval
 FROM operator_actions
-WHERE what = 'purge'";
+WHERE command = 'purge'";

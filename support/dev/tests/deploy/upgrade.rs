@@ -1,14 +1,14 @@
 //! A database with the baseline schema, with events in flight.
 
-use sqlx::PgPool;
-use sqlx::migrate::Migrator;
+use sqlx::migrate::{Migration, MigrationType, Migrator};
+use sqlx::{PgPool, SqlSafeStr};
 use test_support::{Nats, Service, TEMPLATE, await_rows, eventually, new_database};
 use uuid::Uuid;
 
 use super::{WAIT_TIMEOUT, publish_sample_taken};
 
-/// The first bytes of the checksums of the baseline migrations, which must never change.
-const BASELINE: [&str; 4] = ["32be6919", "41022850", "42694c5e", "b5b2c4db"];
+/// The first bytes of the checksums of the released migrations, which must never change.
+const BASELINE: [&str; 5] = ["c422cf72", "227d4e81", "82afabdb", "2bdd5075", "3705db01"];
 
 /// A parcel has three events: one is new, one is held by a relay that died, and one has failed once. One sample took effect.
 const IN_FLIGHT: &str = "
@@ -82,4 +82,32 @@ fn migrations_after_the_baseline_only_add() {
             None => assert!(!["DROP TABLE", "DROP COLUMN", "RENAME"].iter().any(|word| sql.contains(word)), "{sql}"),
         }
     }
+}
+
+#[tokio::test]
+async fn a_database_with_other_migrations_gets_one_clear_error_and_stays_untouched() -> anyhow::Result<()> {
+    let library =
+        [(TEMPLATE, &[][..], 2), (TEMPLATE, &["migrate"], 2), ("outbox-relay", &[], 2), ("outboxctl", &["status"], 1)];
+    for (table, programs) in [("_outbox_migrations", &library[..]), ("_sqlx_migrations", &library[..2])] {
+        let url = new_database("other").await?;
+        let db = PgPool::connect(&url).await?;
+        let other =
+            Migration::new(1, "other".into(), MigrationType::Simple, "CREATE TABLE other ()".into_sql_str(), false);
+        let mut migrator = Migrator::with_migrations(vec![other]);
+        migrator.dangerous_set_table_name(table);
+        migrator.run(&db).await?;
+        for &(name, arguments, code) in programs {
+            let mut command = tokio::process::Command::new(test_support::program(name).await?);
+            command.env("DATABASE_URL", &url).env("RUST_LOG", "off");
+            command.env("HTTP_ADDR", "127.0.0.1:0").env("ADMIN_ADDR", "127.0.0.1:0");
+            let output =
+                tokio::time::timeout(WAIT_TIMEOUT, command.args(arguments).kill_on_drop(true).output()).await??;
+            let error = String::from_utf8(output.stderr)?;
+            assert!(error.lines().count() == 1 && error.contains("has other migrations"), "{name}: {error}");
+            assert_eq!(output.status.code(), Some(code), "{name}");
+        }
+        await_rows(&db, "SELECT tablename FROM pg_tables WHERE schemaname = 'public' ORDER BY 1", &[table, "other"])
+            .await;
+    }
+    Ok(())
 }

@@ -106,6 +106,7 @@ async fn run(config: Config) -> Result<ExitCode, StartError> {
     let find_stream = || {
         with_db_timeout(async {
             preflight(&db, None).await?;
+            outbox_core::check_migrations(&db, &outbox_core::migrations()).await?;
             match source(&db).await {
                 // undefined_table
                 Err(sqlx::Error::Database(error)) if error.code().as_deref() == Some("42P01") => {

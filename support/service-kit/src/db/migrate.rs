@@ -2,7 +2,9 @@
 
 use std::process::ExitCode;
 
-use outbox_core::{SetupError, StreamSpec, error_chain, preflight, run_migrations, with_db_timeout, write_source};
+use outbox_core::{
+    SetupError, StreamSpec, check_migrations, error_chain, preflight, run_migrations, with_db_timeout, write_source,
+};
 use sqlx::PgPool;
 use sqlx::migrate::Migrator;
 
@@ -31,6 +33,8 @@ pub async fn migrate_command(
 
 /// Runs the library's migrations and then the service's.
 pub async fn migrate(db: &PgPool, service: &Migrator) -> Result<(), SetupError> {
+    // Otherwise the library's migrations would change a database that the service's then refuse.
+    check_migrations(db, service).await?;
     run_migrations(db, &outbox_core::migrations()).await?;
     if service.iter().len() > 0 {
         run_migrations(db, service).await?;

@@ -62,22 +62,52 @@ CREATE TABLE outbox_stream_epoch (
 );
 INSERT INTO outbox_stream_epoch DEFAULT VALUES;
 
--- The highest stream sequence that retention has deleted. A table of its own, so that retention never waits for a relay.
+-- What is gone for a good reason. A table of its own, so that retention never waits for a relay.
 CREATE TABLE outbox_retention_watermark (
-    only_row        boolean PRIMARY KEY DEFAULT true CHECK (only_row),
-    stream_sequence bigint  NOT NULL DEFAULT 0
+    only_row        boolean     PRIMARY KEY DEFAULT true CHECK (only_row),
+    -- The highest stream sequence that retention has deleted from the outbox.
+    stream_sequence bigint      NOT NULL DEFAULT 0,
+    -- Events that were published before this time may have expired from the stream. Without it,
+    -- they would look purged as soon as an administrator extends the stream's max_age.
+    expired_before  timestamptz NOT NULL DEFAULT '-infinity'
 );
 INSERT INTO outbox_retention_watermark DEFAULT VALUES;
 
--- Runs in every transaction that appends or consumes. It makes the commit durable, and refuses writes after a restore.
--- Handlers may write, because they repeat the lost changes.
+-- The last database epoch in which the outbox was compared with its stream. NULL until a reconciler has run.
+CREATE TABLE outbox_reconciled_epoch (
+    only_row boolean PRIMARY KEY DEFAULT true CHECK (only_row),
+    epoch    text
+);
+INSERT INTO outbox_reconciled_epoch DEFAULT VALUES;
+
+-- Runs in every transaction that appends or consumes. Without it:
+--
+-- 1. A restore loses event 3 of an aggregate, which consumers have applied.
+-- 2. The application changes the aggregate, and appends another event 3.
+--
+-- So it refuses writes until the reconciler has compared the outbox with its stream, and then for as long as published
+-- changes are missing. Handlers may write in that second period, because they repeat the lost changes.
+--
+-- A process with a reconciler of its own passes the epoch that it has reconciled, and retries by itself.
 CREATE FUNCTION outbox_write_barrier(reconciled_epoch text DEFAULT NULL, is_handler boolean DEFAULT false)
 RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    is_unreconciled  boolean;
+    has_lost_changes boolean;
 BEGIN
-    IF reconciled_epoch IS NOT NULL AND reconciled_epoch <> database_epoch() THEN
-        RAISE SQLSTATE 'OB001' USING MESSAGE = 'the database is not reconciled with its stream yet';
+    -- A restart of PostgreSQL starts a new epoch too. The reconciler needs a few seconds to notice it.
+    FOR attempt IN 1..100 LOOP
+        SELECT coalesce(reconciled_epoch, (SELECT epoch FROM outbox_reconciled_epoch)) <> database_epoch(),
+               EXISTS (SELECT FROM recovered_events WHERE resolved_at IS NULL)
+        INTO is_unreconciled, has_lost_changes;
+        EXIT WHEN is_unreconciled IS NOT TRUE OR reconciled_epoch IS NOT NULL;
+        PERFORM pg_sleep(0.1);
+    END LOOP;
+    IF is_unreconciled THEN
+        RAISE SQLSTATE 'OB001' USING MESSAGE = 'the database is not reconciled with its stream yet',
+            HINT = 'It has restarted or was restored. Start the service or outbox-relay, and retry.';
     END IF;
-    IF NOT is_handler AND EXISTS (SELECT FROM recovered_events WHERE resolved_at IS NULL) THEN
+    IF has_lost_changes AND NOT is_handler THEN
         RAISE SQLSTATE 'OB002' USING MESSAGE = 'a restore lost published changes: see outboxctl incidents list';
     END IF;
     -- Otherwise a crash could remove a commit whose event is published, or whose message is acknowledged.
@@ -86,3 +116,16 @@ BEGIN
     END IF;
 END
 $$;
+
+-- The parked events whose predecessor is missing for no known reason.
+CREATE VIEW inbox_gaps WITH (security_invoker) AS
+SELECT consumer, source, aggregate_type, aggregate_id, aggregate_sequence, parked_at
+FROM parked_events event
+WHERE is_predecessor_missing
+  AND parked_at < now() - interval '10 seconds'
+  -- Beyond the checkpoint, the predecessor may be in flight, however long its call has waited for a slot.
+  AND NOT EXISTS (
+      SELECT FROM stream_checkpoints WHERE reader = event.consumer HAVING max(sequence) < event.stream_sequence
+  )
+  -- A rebuild is about to deliver it.
+  AND consumer NOT IN (SELECT consumer FROM inbox_rebuilds);
