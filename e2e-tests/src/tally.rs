@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
-use outbox_core::interval;
+use outbox_core::internal::interval;
 use sqlx::PgPool;
 use uuid::Uuid;
 

@@ -3,7 +3,8 @@
 
 use std::collections::HashMap;
 
-use outbox_core::{AppendError, Batcher, DbErrorClass, Outbox, Transaction, with_db_timeout};
+use outbox_core::db::{Batcher, DbErrorClass, with_db_timeout};
+use outbox_core::{AppendError, Outbox, Transaction};
 use service_kit::http::Problem;
 use sqlx::types::Json;
 use time::OffsetDateTime;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use outbox_core::Table;
+use outbox_core::config::Table;
 use sqlx::PgConnection;
 use sqlx::types::Json;
 use uuid::Uuid;

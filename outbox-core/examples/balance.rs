@@ -4,9 +4,11 @@ use std::time::Duration;
 
 use anyhow::Result;
 use outbox_core::admin::{self, DryRun, Operator};
+use outbox_core::config::StreamConfig;
+use outbox_core::nats::{MESSAGE_ID, OutboxStream};
 use outbox_core::{
-    Broker, DomainEvent, Handler, HandlerError, Handlers, MESSAGE_ID, Outbox, OutboxStream, Received, Runtime,
-    RuntimeConfig, StreamConfig, StreamSpec, Subscription, Transaction, testing,
+    Broker, DomainEvent, Handler, HandlerError, Handlers, Outbox, Received, Runtime, RuntimeConfig, StreamSpec,
+    Subscription, Transaction, testing,
 };
 use test_support::await_rows;
 

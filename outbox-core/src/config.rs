@@ -2,12 +2,28 @@
 
 use std::time::Duration;
 
+pub use crate::retention::Table;
+
 const fn seconds(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }
 
 const fn days(days: u64) -> Duration {
     Duration::from_secs(days * 24 * 60 * 60)
+}
+
+/// How the outbox is published.
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub enum RelayMode {
+    /// This process polls, and each commit wakes it.
+    #[default]
+    Polling,
+    /// This process reads the WAL, and polls for what it misses.
+    #[cfg(feature = "cdc")]
+    Cdc(Box<crate::cdc::WalConfig>),
+    /// Another process runs the relay, and commits wake it through `NOTIFY`.
+    External,
 }
 
 /// Relay settings.
@@ -95,8 +111,6 @@ pub struct ConsumerConfig {
     pub max_attempts: u32,
     /// The retry backoff.
     pub backoff: Backoff,
-    /// Retention periods.
-    pub retention: RetentionConfig,
 }
 
 impl Default for ConsumerConfig {
@@ -106,7 +120,6 @@ impl Default for ConsumerConfig {
             ack_wait: seconds(8),
             max_attempts: 25,
             backoff: Backoff { base: seconds(1), max: seconds(1800) },
-            retention: RetentionConfig::default(),
         }
     }
 }
@@ -155,7 +168,7 @@ impl Backoff {
         self.span(failures).mul_f64(fastrand::f64())
     }
 
-    /// The same for the pause of a whole loop: at most [`MAX_PAUSE`].
+    /// The same for the pause of a whole loop: at most `MAX_PAUSE`.
     pub(crate) fn pause(&self, failures: u32) -> Duration {
         self.delay_up_to(MAX_PAUSE, failures)
     }

@@ -59,13 +59,19 @@ pub struct EventContext {
     /// Set by the consumer. Event ids are derived from it, so that a handler that runs again after a restore appends the
     /// same events.
     #[serde(skip)]
-    pub id_seed: Option<Uuid>,
+    pub(crate) id_seed: Option<Uuid>,
 }
 
 impl EventContext {
     /// The context of a request without a trace.
     pub fn new(correlation_id: impl Into<String>) -> Self {
         Self { correlation_id: correlation_id.into(), traceparent: None, extensions: BTreeMap::new(), id_seed: None }
+    }
+
+    /// Continues the trace of this W3C `traceparent`.
+    #[must_use]
+    pub fn with_traceparent(self, traceparent: Option<String>) -> Self {
+        Self { traceparent, ..self }
     }
 
     /// Adds an extension. Its name consists of a-z and 0-9, and its value has up to 1,000 bytes.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use crate::database::DbErrorClass;
+use crate::db::DbErrorClass;
 use crate::event::Envelope;
 use crate::outbox::{Transaction, ensure_open};
 

@@ -6,9 +6,9 @@ use sqlx::{AssertSqlSafe, PgPool};
 use tokio::time::Instant;
 
 use crate::config::RetentionConfig;
-use crate::database::{interval, with_db_timeout};
-use crate::health::Health;
-use crate::metric;
+use crate::db::{interval, with_db_timeout};
+use crate::telemetry::health::Health;
+use crate::telemetry::metric;
 
 /// The interval of idle polls and of lag measurements.
 const INTERVAL: Duration = Duration::from_secs(60);

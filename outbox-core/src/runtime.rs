@@ -10,44 +10,33 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::broker::Broker;
-use crate::config::{ConsumerConfig, RelayConfig, StreamConfig, ensure};
+use crate::config::{ConsumerConfig, RelayConfig, RelayMode, RetentionConfig, StreamConfig, ensure};
+use crate::consumer::registration::Registrations;
 use crate::consumer::{Consumer, Handlers, Subscription};
-use crate::database::with_db_timeout;
+use crate::db::migrate::{ensure_migrated, migrations};
+use crate::db::preflight::{SetupError, preflight};
+use crate::db::source::write_source;
+use crate::db::with_db_timeout;
 use crate::event::StreamSpec;
-use crate::gauges::Gauges;
-use crate::health::Health;
-use crate::migrate::{ensure_migrated, migrations};
+use crate::nats::broker::Broker;
+use crate::nats::stream::OutboxStream;
 use crate::outbox::Outbox;
+use crate::recovery::Reconciler;
+use crate::recovery::inbox::InboxCheck;
+use crate::recovery::outbox::OutboxCheck;
 use crate::recovery::rebuild::{RebuildCheck, WithoutEvents};
 use crate::recovery::shared::DatabaseState;
-use crate::recovery::{InboxCheck, OutboxCheck, Reconciler, StreamCheck};
-use crate::registration::Registrations;
+use crate::recovery::stream::StreamCheck;
 use crate::relay::Relay;
+use crate::relay::wakeup::forward_wakeups;
 use crate::retention::{Retention, Table};
-use crate::schema::{SetupError, preflight};
-use crate::source::write_source;
-use crate::stream::OutboxStream;
-use crate::sync::resume_panic;
+use crate::telemetry::gauges::Gauges;
+use crate::telemetry::health::Health;
 use crate::timeouts;
-use crate::wakeup::forward_wakeups;
+use crate::util::sync::resume_panic;
 
 /// Pools are recycled at most once in this time, because new connections may fail in the same way.
 const RECYCLE_INTERVAL: Duration = Duration::from_secs(1);
-
-/// How the outbox is published.
-#[derive(Debug, Clone, Default)]
-#[non_exhaustive]
-pub enum RelayMode {
-    /// This process polls, and each commit wakes it.
-    #[default]
-    Polling,
-    /// This process reads the WAL, and polls for what it misses.
-    #[cfg(feature = "cdc")]
-    Cdc(Box<crate::cdc::WalConfig>),
-    /// Another process runs the relay, and commits wake it through `NOTIFY`.
-    External,
-}
 
 /// The settings of a [`Runtime`].
 #[derive(Debug, Clone, Default)]
@@ -59,8 +48,10 @@ pub struct RuntimeConfig {
     pub relay: RelayConfig,
     /// The service's own stream.
     pub stream: StreamConfig,
-    /// The consumers, and retention.
+    /// The consumers.
     pub consumer: ConsumerConfig,
+    /// How long outbox and inbox keep finished work.
+    pub retention: RetentionConfig,
     /// Separate connections for the relay and the periodic tasks, so that handlers cannot starve them. Two suffice.
     pub background_pool: Option<PgPool>,
     /// Tables of the application that retention cleans too.
@@ -150,7 +141,7 @@ impl Runtime {
     }
 
     /// The tasks of [`run`](Self::run), for a program with its own supervisor. Call [`preflight`] and [`register`](Self::register) first.
-    pub fn into_tasks(self, shutdown: &CancellationToken) -> Result<Vec<Task>, crate::ConfigError> {
+    pub fn into_tasks(self, shutdown: &CancellationToken) -> Result<Vec<Task>, crate::config::ConfigError> {
         let Self { outbox, broker, config, stream, subscriptions, timeouts } = self;
         let Outbox { db, health, .. } = &outbox;
         let background = outbox.with_pool(config.background_pool.clone().unwrap_or_else(|| db.clone()));
@@ -203,7 +194,7 @@ impl Runtime {
             tasks.push((name, shutdown.clone().run_until_cancelled_owned(work).map(drop).boxed()));
         };
         if !config.skip_maintenance {
-            let retention = Retention::new(background.db.clone(), &config.consumer.retention);
+            let retention = Retention::new(background.db.clone(), &config.retention);
             add_loop(
                 "retention",
                 config.tables.into_iter().fold(retention, Retention::with_table).run(health.clone()).boxed(),
@@ -226,7 +217,10 @@ fn relay_task(relay: Relay, mode: RelayMode, shutdown: CancellationToken) -> Tas
         #[cfg(feature = "cdc")]
         RelayMode::Cdc(wal) => {
             let polling = relay.clone().run(shutdown.clone());
-            ("relay", async move { _ = tokio::join!(polling, crate::cdc::follow(&relay, &wal, &shutdown)) }.boxed())
+            (
+                "relay",
+                async move { _ = tokio::join!(polling, crate::cdc::follower::follow(&relay, &wal, &shutdown)) }.boxed(),
+            )
         }
         RelayMode::External => ("wakeups", forward_wakeups(relay.outbox.db, relay.outbox.wakeup, shutdown).boxed()),
     }

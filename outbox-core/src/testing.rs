@@ -27,7 +27,7 @@ pub struct TestInbox {
 impl TestInbox {
     /// Creates the library's tables in `db` if they are missing.
     pub async fn new(db: PgPool, handlers: Handlers) -> anyhow::Result<Self> {
-        crate::migrate::run_migrations(&db, &crate::migrate::migrations()).await?;
+        crate::db::migrate::run_migrations(&db, &crate::db::migrate::migrations()).await?;
         let stream = StreamSpec::new("test", "/test");
         let subscription = Subscription::new(stream, "test");
         Ok(Self {
@@ -66,7 +66,7 @@ impl TestInbox {
 pub fn envelope<E: DomainEvent + Serialize>(key: impl ToString, sequence: i64, event: &E) -> anyhow::Result<Envelope> {
     let aggregate = AggregateId::new(E::AGGREGATE, key);
     Ok(Envelope {
-        id: crate::derived::event_id(Uuid::nil(), E::TYPE, &aggregate, sequence),
+        id: crate::outbox::derived::event_id(Uuid::nil(), E::TYPE, &aggregate, sequence),
         source: "/test".to_owned(),
         event_type: E::TYPE.to_owned(),
         version: E::VERSION,

@@ -18,11 +18,11 @@ use uuid::Uuid;
 use crate::config::{ConfigError, ConsumerConfig};
 use crate::consumer::registry::{Called, ErasedHandler, HandlerFuture};
 use crate::consumer::{Consumer, ConsumerError, Handlers, Subscription};
-use crate::database::{begin_indexed, interval, with_db_timeout};
-use crate::derived;
+use crate::db::{begin_indexed, interval, with_db_timeout};
 use crate::event::{AggregateId, DomainEvent, Envelope};
+use crate::nats::wire::UNORDERED_PREFIX;
+use crate::outbox::derived;
 use crate::outbox::{AppendError, Outbox, Transaction};
-use crate::wire::UNORDERED_PREFIX;
 
 /// The name of the subscription, and the source of its messages.
 pub(crate) const NAME: &str = "timeouts";

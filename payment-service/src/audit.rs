@@ -5,7 +5,8 @@ use std::io::Write;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use outbox_core::{error_chain, with_db_timeout};
+use outbox_core::db::with_db_timeout;
+use outbox_core::telemetry::error_chain;
 use serde::Serialize;
 use service_kit::config::duration;
 use service_kit::{ConnectionSettings, StartError};

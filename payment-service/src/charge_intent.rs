@@ -5,7 +5,9 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use outbox_core::{Batcher, HandlerError, Received, Table, with_db_timeout};
+use outbox_core::config::Table;
+use outbox_core::db::{Batcher, with_db_timeout};
+use outbox_core::{HandlerError, Received};
 use sqlx::PgPool;
 use time::OffsetDateTime;
 use uuid::Uuid;

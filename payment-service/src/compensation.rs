@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use futures::stream::{self, StreamExt, TryStreamExt};
-use outbox_core::{
-    AggregateId, Backoff, DomainEvent, EventContext, Outbox, Subscription, admin, error_chain, with_db_timeout,
-};
+use outbox_core::config::Backoff;
+use outbox_core::db::with_db_timeout;
+use outbox_core::telemetry::error_chain;
+use outbox_core::{AggregateId, DomainEvent, EventContext, Outbox, Subscription};
 use sqlx::PgPool;
 use time::OffsetDateTime;
 use tokio_util::sync::CancellationToken;
@@ -192,7 +193,7 @@ async fn abandon(db: &PgPool) -> sqlx::Result<()> {
     if open.is_empty() {
         return Ok(());
     }
-    let is_finished = admin::is_finished(db, &Subscription::new(orders::stream(), SERVICE), &open).await?;
+    let is_finished = Subscription::new(orders::stream(), SERVICE).is_finished(db, &open).await?;
     let ids: Vec<Uuid> =
         std::iter::zip(open, is_finished).filter_map(|(intent, is_finished)| is_finished.then_some(intent.0)).collect();
     // An intent with a payment is left over from a concurrent duplicate. A locked one is being completed.

@@ -58,7 +58,7 @@ pub async fn run(config: Config) -> Result<ExitCode, StartError> {
     let is_sandbox = secret("PAYMENT_GATEWAY_URL", &gateway_config.url)? == gateway::SANDBOX;
     let limits = call_limits(&config, is_sandbox);
     let prefetch = config.service.consumer.config().prefetch;
-    let retention = config.service.consumer.config().retention.inbox;
+    let retention = config.service.consumer.retention.inbox_retention;
     let settlement = {
         let gateway = Arc::clone(&gateway);
         move |state: &AppState| Settlement {

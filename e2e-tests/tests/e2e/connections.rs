@@ -92,7 +92,7 @@ async fn a_request_does_not_fail_on_a_connection_that_the_database_has_closed() 
     run(&pair.orders_db, &terminate).await;
     let order = pair.place(100, "EUR").await;
     run(&pair.orders_db, &terminate).await;
-    pair.order(order).await;
+    pair.order(order.id).await;
 }
 
 #[tokio::test]

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use e2e_tests::Pair;
 use futures::future::join_all;
+use outbox_core::internal::write_source;
 use outbox_core::{
     Broker, DomainEvent, Handler, HandlerError, Handlers, Received, Runtime, RuntimeConfig, StreamSpec, Subscription,
-    Transaction, write_source,
+    Transaction,
 };
 use sqlx::{ConnectOptions, PgPool};
 use test_support::{Nats, await_rows, eventually, new_database};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use arbitrary::Unstructured;
 use e2e_tests::Pair;
-use outbox_core::WireMessage;
+use outbox_core::nats::WireMessage;
 use serde_json::json;
 use test_support::eventually;
 use uuid::Uuid;

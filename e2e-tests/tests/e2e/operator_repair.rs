@@ -1,8 +1,8 @@
 //! outboxctl requeue, release and purge.
 
 use futures::future::join_all;
-use outbox_core::Retention;
-use outbox_core::RetentionConfig;
+use outbox_core::config::RetentionConfig;
+use outbox_core::internal::Retention;
 use serde_json::{Value, json};
 use test_support::eventually;
 use tokio_util::sync::CancellationToken;

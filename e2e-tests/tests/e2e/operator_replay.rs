@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use e2e_tests::Pair;
 use futures::future::join_all;
-use outbox_core::MESSAGE_ID;
+use outbox_core::nats::MESSAGE_ID;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 use test_support::eventually;
@@ -36,7 +36,7 @@ async fn a_replay_inside_the_duplicate_window_has_no_second_effect() {
     for again in &sent[6..] {
         let first = sent[..6].iter().find(|first| first.headers["ce-id"] == again.headers["ce-id"]).unwrap();
         assert_ne!(first.headers[MESSAGE_ID], again.headers[MESSAGE_ID]);
-        let others = |message: &outbox_core::WireMessage| {
+        let others = |message: &outbox_core::nats::WireMessage| {
             let mut headers = message.headers.clone();
             headers.remove(MESSAGE_ID);
             (headers, message.payload.clone())

@@ -6,7 +6,7 @@ use std::time::Duration;
 use async_nats::jetstream::consumer::{FromConsumer, pull};
 use e2e_tests::{Pair, PairBuilder, Service};
 use futures::future::join_all;
-use outbox_core::write_source;
+use outbox_core::internal::write_source;
 use sqlx::PgPool;
 use test_support::{Nats, Postgres, await_rows, eventually, http_client, new_database};
 use tokio::io::AsyncReadExt;
@@ -156,7 +156,7 @@ async fn an_outbox_of_another_service_is_refused_and_stays_as_it_is() {
         let service = Service::start("order-service", &[&needed, settings].concat()).await.unwrap();
         assert_startup_error(&service, "the outbox belongs to /things, not to /order-service").await;
     }
-    assert_eq!(outbox_core::source(&outbox.db).await.unwrap().as_ref(), Some(&outbox.name));
+    assert_eq!(outbox_core::internal::source(&outbox.db).await.unwrap().as_ref(), Some(&outbox.name));
     let tables = "SELECT to_regclass('orders') IS NULL";
     assert!(sqlx::query_scalar::<_, bool>(tables).fetch_one(&outbox.db).await.unwrap(), "it created no table");
 }

@@ -18,8 +18,9 @@ use super::error::OperatorError;
 use super::operator::{DryRun, Operator, TimeBound};
 use super::stream_messages::scan_headers;
 use super::stream_status::stream_status;
-use crate::database::Timestamp;
-use crate::{AggregateId, Broker, BrokerError, Envelope};
+use crate::db::Timestamp;
+use crate::event::{AggregateId, Envelope};
+use crate::nats::broker::{Broker, BrokerError};
 
 /// The number of copies that were erased, or would be.
 #[derive(Debug, Default, Serialize)]

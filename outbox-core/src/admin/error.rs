@@ -4,7 +4,11 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
-use crate::{BrokerError, PublishFailure, SetupError, WireError, error_chain};
+use crate::db::preflight::SetupError;
+use crate::nats::broker::BrokerError;
+use crate::nats::stream::PublishFailure;
+use crate::nats::wire::WireError;
+use crate::telemetry::health::error_chain;
 
 /// Why something could not be shown or done.
 #[derive(Debug, thiserror::Error)]

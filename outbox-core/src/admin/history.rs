@@ -8,8 +8,8 @@ use super::error::OperatorError;
 use super::inbox::aggregate_names;
 use super::list::{EventRow, event_columns};
 use super::operator::Operator;
-use crate::derived::derived_id_range;
-use crate::states::with_states;
+use crate::outbox::derived::derived_id_range;
+use crate::outbox::states::with_states;
 
 /// The matching rows of one service.
 #[derive(Debug, Clone, Serialize)]

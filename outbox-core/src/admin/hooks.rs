@@ -5,7 +5,7 @@ use time::OffsetDateTime;
 use uuid::Uuid;
 
 use super::operator::Operator;
-use crate::database::Timestamp;
+use crate::db::Timestamp;
 
 /// A table with one row for each aggregate, and the columns `id`, `version`, `created_at` and `updated_at`.
 #[derive(Debug, FromRow)]

@@ -8,8 +8,8 @@ use uuid::Uuid;
 use super::error::OperatorError;
 use super::operator::Operator;
 use super::selection::Selection;
-use crate::WireMessage;
-use crate::database::column;
+use crate::db::column;
+use crate::event::WireMessage;
 
 /// The names by which an operator selects the aggregate of a parked event or dead letter: `key` and `type/key`. An unordered
 /// event has a synthetic type, so its header counts too.
@@ -184,29 +184,3 @@ const PARKED: &str = "
 SELECT *, event_id AS id, parked_at AS at, concat_ws(': ', reason, last_error) AS error,
        NULL::uuid AS dead_letter_id, NULL AS stream
 FROM parked_events";
-
-/// Returns for each event, given by id, aggregate and sequence, whether `subscription` will not handle it any more: it is a dead
-/// letter, or its aggregate is past it. A service that acts before an event's commit uses it to find what to compensate.
-pub async fn is_finished(
-    db: &sqlx::PgPool,
-    subscription: &crate::Subscription,
-    events: &[(Uuid, crate::AggregateId, i64)],
-) -> sqlx::Result<Vec<bool>> {
-    sqlx::query_scalar(IS_FINISHED)
-        .bind(&subscription.durable)
-        .bind(&subscription.stream.source)
-        .bind(column(events, |event| event.0))
-        .bind(column(events, |event| &event.1.kind))
-        .bind(column(events, |event| &event.1.key))
-        .bind(column(events, |event| event.2))
-        .fetch_all(db)
-        .await
-}
-
-const IS_FINISHED: &str = "
-    SELECT EXISTS (SELECT FROM dead_letters WHERE consumer = $1 AND event_id = event.id) OR coalesce((
-        SELECT last_sequence >= event.sequence FROM inbox_sequences
-        WHERE (consumer, source, aggregate_type, aggregate_id) = ($1, $2, event.type, event.key)
-    ), false)
-    FROM unnest($3::uuid[], $4::text[], $5::text[], $6::bigint[]) WITH ORDINALITY AS event (id, type, key, sequence, index)
-    ORDER BY index";

@@ -9,7 +9,7 @@ use uuid::Uuid;
 use super::error::OperatorError;
 use super::operator::Operator;
 use super::selection::{Selection, selected};
-use crate::states::with_states;
+use crate::outbox::states::with_states;
 
 /// The state of an event in its outbox.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display, strum::EnumString, strum::VariantNames)]

@@ -33,7 +33,7 @@ pub use error::OperatorError;
 pub use history::{InboxState, SequenceRow, ServiceHistory, find, history, with_correlated};
 pub use hooks::{ExternalStep, external_steps};
 pub use impact::{Impact, TypeImpact};
-pub use inbox::{InboxEvent, InboxFilter, InboxMessage, Queue, inbox_events, inbox_messages, is_finished};
+pub use inbox::{InboxEvent, InboxFilter, InboxMessage, Queue, inbox_events, inbox_messages};
 pub use incidents::{Incident, IncidentReport, LostChanges, incidents, resolve_incidents};
 pub use list::{EventRow, Filter, State, list};
 pub use operator::{DryRun, Operator, TimeBound};
@@ -49,5 +49,5 @@ pub use status::{BlockedAggregate, CdcStatus, Gap, Lease, ParkedCount, Status, S
 pub use stream_messages::message_of;
 pub use stream_status::{ConsumerStatus, StreamStatus, consumer_status, stream_status};
 
-pub use crate::gauges::OldTransaction;
-pub use crate::incidents::IncidentKind;
+pub use crate::recovery::incidents::IncidentKind;
+pub use crate::telemetry::gauges::OldTransaction;

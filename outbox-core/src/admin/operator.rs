@@ -8,8 +8,9 @@ use time::OffsetDateTime;
 use tokio::time::timeout;
 
 use super::error::OperatorError;
-use crate::database::{Timestamp, pooler};
-use crate::{StreamSpec, interval, timeout_error};
+use crate::db::{Timestamp, pooler};
+use crate::db::{interval, timeout_error};
+use crate::event::StreamSpec;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -65,7 +66,7 @@ impl Operator {
                 return Err(OperatorError::Unsupported(pooler::UNSUPPORTED_POOLER.to_owned()));
             }
             connection.close().await?;
-            crate::migrate::check_migrations(&self.db, &crate::migrate::migrations()).await?;
+            crate::db::migrate::check_migrations(&self.db, &crate::db::migrate::migrations()).await?;
             let has_outbox =
                 sqlx::query_scalar("SELECT to_regclass('outbox_deliveries') IS NOT NULL").fetch_one(&self.db).await?;
             if has_outbox { Ok(()) } else { Err(OperatorError::NoOutbox) }
@@ -92,7 +93,9 @@ impl Operator {
     pub async fn differs_from(&self, other: &Self) -> Result<(), OperatorError> {
         let service = self.service().await?;
         // Several outboxes may have the same name, and publish to streams of their own.
-        if service != other.service().await? || crate::source(&self.db).await? != crate::source(&other.db).await? {
+        if service != other.service().await?
+            || crate::db::source::source(&self.db).await? != crate::db::source::source(&other.db).await?
+        {
             return Ok(());
         }
         Err(OperatorError::SameService { one: self.setting.clone(), other: other.setting.clone(), service })
@@ -104,16 +107,16 @@ impl Operator {
 
     /// The stream that this database's service publishes to.
     pub async fn source(&self) -> Result<StreamSpec, OperatorError> {
-        let source = crate::source(&self.db).await.map_err(|error| self.context(error))?;
+        let source = crate::db::source::source(&self.db).await.map_err(|error| self.context(error))?;
         source.ok_or_else(|| self.context(OperatorError::NoSource))
     }
 
     /// The name of the service. One that only consumes is known by its first subscription.
     pub async fn service(&self) -> Result<String, OperatorError> {
-        if let Some(stream) = crate::source(&self.db).await.map_err(|error| self.context(error))? {
+        if let Some(stream) = crate::db::source::source(&self.db).await.map_err(|error| self.context(error))? {
             return Ok(stream.service().to_owned());
         }
-        let first = crate::registration::subscriptions(&self.db).await?.into_iter().next();
+        let first = crate::consumer::registration::subscriptions(&self.db).await?.into_iter().next();
         first.map(|(durable, _)| durable).ok_or_else(|| self.context(OperatorError::NoSource))
     }
 

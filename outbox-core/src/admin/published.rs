@@ -12,7 +12,8 @@ use super::impact::{Impact, count_selected, fetch_impact};
 use super::incidents::is_in_accepted_purge;
 use super::operator::Operator;
 use super::selection::{Selection, selected};
-use crate::{StoredEvent, interval};
+use crate::db::interval;
+use crate::relay::stored::StoredEvent;
 
 /// A keyset pagination cursor.
 #[derive(Debug, Clone, FromRow)]

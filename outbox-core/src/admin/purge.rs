@@ -9,7 +9,7 @@ use super::error::OperatorError;
 use super::impact::{Impact, count_selected, fetch_impact};
 use super::operator::Operator;
 use super::selection::{Selection, selected};
-use crate::interval;
+use crate::db::interval;
 
 /// The events that `purge` would remove.
 pub async fn purgeable(operator: &Operator, age: Duration) -> Result<Impact, OperatorError> {

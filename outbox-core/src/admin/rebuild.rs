@@ -10,10 +10,10 @@ use sqlx::{AssertSqlSafe, FromRow};
 use super::action;
 use super::error::OperatorError;
 use super::operator::{DryRun, Operator};
-use crate::broker::Broker;
 use crate::event::{AggregateId, Envelope};
+use crate::nats::broker::Broker;
+use crate::nats::subject;
 use crate::recovery::check::scan;
-use crate::subject;
 
 /// What a rebuild does.
 #[derive(Debug, Serialize)]

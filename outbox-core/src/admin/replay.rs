@@ -14,7 +14,11 @@ use super::error::OperatorError;
 use super::operator::Operator;
 use super::published::Cursor;
 use super::selection::Selection;
-use crate::{Backoff, Broker, MESSAGE_ID, OutboxStream, StoredEvent};
+use crate::config::Backoff;
+use crate::nats::broker::Broker;
+use crate::nats::stream::OutboxStream;
+use crate::nats::wire::MESSAGE_ID;
+use crate::relay::stored::StoredEvent;
 
 /// The maximum number of events in flight.
 const PAGE_SIZE: usize = 2_000;
@@ -83,7 +87,7 @@ pub async fn replay(
     match send.await {
         Ok(true) => action.end().await?,
         Ok(false) => replayed.interrupted = Some("stopped by a signal".to_owned()),
-        Err(error) => replayed.interrupted = Some(crate::error_chain(&error)),
+        Err(error) => replayed.interrupted = Some(crate::telemetry::health::error_chain(&error)),
     }
     Ok(replayed)
 }

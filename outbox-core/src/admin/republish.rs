@@ -12,11 +12,11 @@ use super::error::OperatorError;
 use super::operator::{DryRun, Operator, TimeBound};
 use super::published::all_published;
 use super::stream_messages::event_ids;
-use crate::broker::{Broker, BrokerError};
-use crate::database::Timestamp;
+use crate::db::Timestamp;
+use crate::nats::broker::{Broker, BrokerError};
+use crate::nats::stream::max_age;
 use crate::recovery::stream;
-use crate::stream::max_age;
-use crate::wakeup::notify_relays;
+use crate::relay::wakeup::notify_relays;
 
 /// How many events one statement requeues.
 const BATCH_SIZE: usize = 10_000;
@@ -46,7 +46,7 @@ pub async fn republish(
     let mut cutoffs = Vec::new();
     for service in &services {
         cutoffs.push(Timestamp(service.at(TimeBound::Ago(Duration::ZERO)).await?));
-        streams.push(crate::source::source(&service.db).await?.map(|spec| spec.name));
+        streams.push(crate::db::source::source(&service.db).await?.map(|spec| spec.name));
     }
     let mut missing = match &streams[0] {
         Some(name) => missing_in_stream(operator, broker, name, dry_run).await?,
@@ -86,7 +86,12 @@ pub async fn republish(
         missing.retain(|id| !requeued.contains(id));
         requeue(operator, name, &missing, cutoffs[0], dry_run).await?;
         if dry_run == DryRun::No {
-            crate::incidents::resolve(&operator.db, crate::incidents::IncidentKind::StreamPurged, name).await?;
+            crate::recovery::incidents::resolve(
+                &operator.db,
+                crate::recovery::incidents::IncidentKind::StreamPurged,
+                name,
+            )
+            .await?;
         }
     }
     result.events = requeued.len() + missing.len();

@@ -13,9 +13,9 @@ use super::action::record;
 use super::error::OperatorError;
 use super::inbox::{InboxEvent, InboxFilter, InboxMessage, Queue, inbox_messages, waiting_behind};
 use super::operator::{DryRun, Operator};
-use crate::Envelope;
 use crate::consumer::inbox::{self, Delivery, ParkedState};
 use crate::consumer::parking;
+use crate::event::Envelope;
 
 /// What an operator does with an event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -59,7 +59,7 @@ pub async fn resolve(
         Queue::Parked if resolution == Resolution::Retry => MAKE_PARKED_DUE,
         Queue::Parked => DELETE_PARKED,
     };
-    let command = format!("{queue} {}", crate::stream::enum_name(resolution));
+    let command = format!("{queue} {}", crate::nats::stream::enum_name(resolution));
     let mut result = Resolved { command, unknown: filter.selection.missing(&ids), ..Resolved::default() };
     for messages in messages.chunk_by(|a, b| aggregate_of(&a.event) == aggregate_of(&b.event)) {
         let mut tx = operator.db.begin().await?;

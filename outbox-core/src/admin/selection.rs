@@ -8,7 +8,7 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use uuid::Uuid;
 
-use crate::database::Timestamp;
+use crate::db::Timestamp;
 
 /// A selection of events. An event must match every field that is set.
 #[derive(Debug, Clone, Default)]

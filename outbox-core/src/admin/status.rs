@@ -10,8 +10,8 @@ use super::error::OperatorError;
 use super::hooks;
 use super::incidents::{INCIDENTS, Incident};
 use super::operator::Operator;
-use crate::gauges::{OldTransaction, oldest_transaction};
-use crate::states::with_states;
+use crate::outbox::states::with_states;
+use crate::telemetry::gauges::{OldTransaction, oldest_transaction};
 
 const OLD_TRANSACTION_SECONDS: f64 = 60.0;
 
@@ -166,8 +166,8 @@ pub async fn status(operator: &Operator) -> Result<Status, OperatorError> {
     let waiting = states.iter().filter(|count| !matches!(count.state.as_str(), "failed" | "blocked"));
     Ok(Status {
         service,
-        stream: crate::source(db).await?.map(|stream| stream.name),
-        subscriptions: crate::registration::subscriptions(db).await?,
+        stream: crate::db::source::source(db).await?.map(|stream| stream.name),
+        subscriptions: crate::consumer::registration::subscriptions(db).await?,
         oldest_unpublished_seconds: flow.oldest_unpublished_seconds,
         oldest_waiting_seconds: waiting.map(|count| count.oldest_seconds).reduce(f64::max),
         states: states.into_iter().map(|count| (count.state, count.events)).collect(),

@@ -10,7 +10,10 @@ use tokio::time::timeout;
 use uuid::Uuid;
 
 use super::list::EventRow;
-use crate::{Broker, BrokerError, EVENT_ID, StoredMessage, WireMessage};
+use crate::event::WireMessage;
+use crate::nats::broker::{Broker, BrokerError};
+use crate::nats::message::StoredMessage;
+use crate::nats::wire::EVENT_ID;
 
 /// How many messages a reader requests at once, and the maximum wait for the next one.
 const PAGE_SIZE: usize = 1_000;
@@ -113,7 +116,7 @@ impl Reader {
                 return page;
             }
             self.seen += 1;
-            page.push((info.stream_sequence, crate::broker::received(&message)));
+            page.push((info.stream_sequence, crate::nats::message::received(&message)));
         }
     }
 }

@@ -7,7 +7,7 @@ use futures::future::try_join_all;
 use serde::Serialize;
 use time::OffsetDateTime;
 
-use crate::{Broker, BrokerError};
+use crate::nats::broker::{Broker, BrokerError};
 
 /// A stream, as the broker describes it.
 #[derive(Debug, Clone, Serialize)]

@@ -8,7 +8,7 @@ use time::macros::format_description;
 use uuid::Uuid;
 
 use super::decode::{DecodeError, Values};
-use crate::database::Timestamp;
+use crate::db::Timestamp;
 use crate::event::AggregateId;
 use crate::relay::stored::StoredEvent;
 

@@ -6,10 +6,11 @@ use std::time::{Duration, Instant};
 use sqlx::{FromRow, PgPool};
 use uuid::Uuid;
 
-use crate::database::{begin_indexed, column, with_db_timeout};
-use crate::health::error_chain;
+use crate::crash_point;
+use crate::db::{begin_indexed, column, with_db_timeout};
 use crate::relay::stored::StoredEvent;
-use crate::{crash_point, metric};
+use crate::telemetry::health::error_chain;
+use crate::telemetry::metric;
 
 /// Marks gather for this time, because a statement for many events costs little more than one for one event.
 const LINGER: Duration = Duration::from_millis(100);

@@ -4,20 +4,13 @@
 //! commit. Polling takes every event that is older than the fallback delay and has no mark, and it takes all events at once
 //! while no relay reads the WAL.
 
-mod decode;
-mod error;
-mod event;
-mod follow;
-mod follower;
+pub(crate) mod decode;
+pub(crate) mod error;
+pub(crate) mod event;
+pub(crate) mod follower;
 mod marks;
-mod reader;
+pub(crate) mod reader;
 mod sequences;
-mod slot;
+pub(crate) mod slot;
 
-pub use self::decode::DecodeError;
-pub use self::error::WalError;
-pub use self::event::WalEvent;
-pub use self::follow::follow;
-pub use self::follower::{WalConfig, WalFollower};
-pub use self::reader::WalReader;
-pub use self::slot::{Slot, SlotStatus};
+pub use self::follower::WalConfig;

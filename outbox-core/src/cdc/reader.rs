@@ -19,7 +19,7 @@ use super::decode::Decoder;
 use super::error::WalError;
 use super::event::WalEvent;
 use super::slot::{APPLICATION, Outbox, Slot, create_slot, find_outbox, is_standby};
-use crate::database::{timeout_error, with_db_timeout};
+use crate::db::{timeout_error, with_db_timeout};
 
 /// A new slot retains WAL while it waits for older transactions.
 const CREATE_SLOT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -7,7 +7,7 @@ use sqlx::PgPool;
 use tokio::time::sleep;
 use uuid::Uuid;
 
-use crate::database::{begin_indexed, with_db_timeout};
+use crate::db::{begin_indexed, with_db_timeout};
 use crate::event::AggregateId;
 use crate::relay::store::ClaimedEvent;
 use crate::relay::stored::StoredEvent;

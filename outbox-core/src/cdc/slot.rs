@@ -2,7 +2,7 @@
 
 use sqlx::{FromRow, PgPool};
 
-use crate::database::with_db_timeout;
+use crate::db::with_db_timeout;
 
 /// The columns of `outbox.sql`.
 #[derive(Debug, FromRow)]

@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use super::inbox::{self, Delivery};
 use super::registry::{Called, Handlers, Route};
-use crate::barrier::Writer;
-use crate::database::column;
+use crate::crash_point;
+use crate::db::column;
 use crate::handler::HandlerError;
 use crate::outbox::Outbox;
-use crate::wakeup::Wakeup;
-use crate::{crash_point, derived};
+use crate::outbox::barrier::Writer;
+use crate::outbox::derived;
+use crate::relay::wakeup::Wakeup;
 
 /// How long a handler's statement waits for a lock. Other events wait with it, for its transaction or its connection,
 /// so an event that meets a longer lock is retried later. It is below PostgreSQL's `deadlock_timeout`, so in a deadlock

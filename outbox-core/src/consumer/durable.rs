@@ -7,11 +7,11 @@ use sqlx::PgPool;
 use time::OffsetDateTime;
 
 use super::subscription::{Start, Subscription};
-use crate::broker::{Broker, BrokerError};
 use crate::config::ConsumerConfig;
-use crate::database::with_db_timeout;
-use crate::stream::enum_name;
-use crate::subject;
+use crate::db::with_db_timeout;
+use crate::nats::broker::{Broker, BrokerError};
+use crate::nats::stream::enum_name;
+use crate::nats::subject;
 
 /// The metadata key of a durable that this library has created.
 const MANAGED: &str = "outbox-core.managed";

@@ -4,9 +4,9 @@ use sqlx::PgPool;
 use time::OffsetDateTime;
 
 use super::subscription::Subscription;
-use crate::database::with_db_timeout;
+use crate::db::with_db_timeout;
 use crate::event::WireMessage;
-use crate::subject;
+use crate::nats::subject;
 
 /// Selects messages by subject and start position. It caches what it has read, so use one for a single pull or scan.
 pub(crate) struct MessageFilter<'a> {

@@ -10,9 +10,9 @@ use sqlx::query::Query;
 use sqlx::{FromRow, PgConnection, PgExecutor, Postgres, Row};
 use uuid::Uuid;
 
-use crate::database::{Timestamp, column};
-use crate::derived;
+use crate::db::{Timestamp, column};
 use crate::event::{Envelope, WireMessage};
+use crate::outbox::derived;
 
 /// The outcome of a message. Each outcome is committed, so the message may be acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
 use tower::retry::budget::{Budget, TpsBudget};
 
-use crate::bulkhead::Bulkhead;
-use crate::sync::lock;
+use crate::util::bulkhead::Bulkhead;
+use crate::util::sync::lock;
 
 /// Four retries a second are allowed without any success. They notice the end of an outage.
 const MIN_RETRY_RATE: Quota = Quota::per_second(NonZeroU32::MIN.saturating_add(3));

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::inbox::Delivery;
 use crate::event::AggregateId;
-use crate::sync::lock;
+use crate::util::sync::lock;
 
 /// After this time an event goes on and is parked, so that the backlog of one slow aggregate cannot fill the prefetch window.
 const MAX_WAIT: Duration = Duration::from_secs(3);

@@ -19,8 +19,8 @@ use super::inbox::Outcome;
 use super::process::{ConsumerError, Processor};
 use super::queues::{self, Capacity, Lease, Queue};
 use super::registry::Route;
-use crate::database::with_db_timeout;
-use crate::sync::resume_panic;
+use crate::db::with_db_timeout;
+use crate::util::sync::resume_panic;
 
 /// The interval while due events wait for the retry budget or for room in their window.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(100);

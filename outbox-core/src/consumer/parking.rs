@@ -10,9 +10,9 @@ use uuid::Uuid;
 
 use super::inbox::{self, Delivery, Outcome, ParkedState, State, Verdict};
 use super::subscription::Subscription;
-use crate::database::{interval, replace_nul};
+use crate::db::{interval, replace_nul};
 use crate::event::{Envelope, WireMessage};
-use crate::incidents::{self, IncidentKind, LostRange};
+use crate::recovery::incidents::{self, IncidentKind, LostRange};
 
 /// What becomes of an event that is the next one of its aggregate, and was not applied.
 #[derive(Debug)]

@@ -7,7 +7,7 @@
 //! | `Unavailable`, `InDoubt` | no | backs off, without a limit |
 //! | `RetryAfter` | no | waits for the delay, and its handler pauses |
 //!
-//! The policy decides only when a retry is due. The retry budget of [`CallLimits`](super::CallLimits) decides how many
+//! The policy decides only when a retry is due. The retry budget of [`CallLimits`](crate::CallLimits) decides how many
 //! of the due ones start.
 
 use std::sync::atomic::Ordering;
@@ -17,9 +17,9 @@ use super::inbox::Delivery;
 use super::parking::Disposition;
 use super::registry::Route;
 use crate::config::{Backoff, ConsumerConfig, MAX_PAUSE};
-use crate::database::{DbErrorClass, is_stale_plan};
+use crate::db::{DbErrorClass, is_stale_plan};
 use crate::handler::{BoxError, HandlerError};
-use crate::health::{Health, error_chain};
+use crate::telemetry::health::{Health, error_chain};
 
 /// However long an outage has lasted, every event is due this long after its end.
 const MAX_OUTAGE_BACKOFF: Duration = Duration::from_secs(30);

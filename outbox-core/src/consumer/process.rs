@@ -16,15 +16,16 @@ use super::policy::{self, FailurePolicy};
 use super::registry::{Handlers, Route};
 use super::runs::{self, Runs};
 use super::subscription::Subscription;
-use crate::barrier::Writer;
-use crate::batcher::Batcher;
-use crate::bulkhead::Bulkhead;
 use crate::config::ConsumerConfig;
-use crate::database::{column, with_db_timeout};
+use crate::crash_point;
+use crate::db::batcher::Batcher;
+use crate::db::{column, with_db_timeout};
 use crate::event::{Envelope, WireMessage};
 use crate::handler::HandlerError;
+use crate::outbox::barrier::Writer;
 use crate::outbox::{AppendError, Outbox};
-use crate::{crash_point, metric};
+use crate::telemetry::metric;
+use crate::util::bulkhead::Bulkhead;
 
 /// The lock timeout of an event whose shared commit has failed. That commit has already waited. If a hundred of its
 /// events had locked rows and each waited as long again, the others would queue behind them for many seconds.
@@ -36,7 +37,7 @@ const LOCK_TIMEOUT_AFTER_SHARED_COMMIT: Duration = Duration::from_millis(20);
 pub enum ConsumerError {
     /// The database is unreachable, or it refused a statement of the inbox.
     #[error("the inbox cannot be read or written")]
-    Database(#[source] crate::BoxError),
+    Database(#[source] crate::handler::BoxError),
     /// The shutdown began before the handler was called.
     #[error("the consumer is shutting down")]
     Stopped,
@@ -305,7 +306,7 @@ impl Processor {
     fn count(&self, outcome: Outcome, event: Option<&Envelope>) {
         let consumer = self.subscription.durable.clone();
         let event_type = event.map_or("malformed", |event| self.type_label(event));
-        let label = crate::stream::enum_name(outcome);
+        let label = crate::nats::stream::enum_name(outcome);
         metrics::counter!(metric::DELIVERIES, "consumer" => consumer, "event_type" => event_type, "outcome" => label)
             .increment(1);
         if outcome == Outcome::Applied

@@ -11,8 +11,9 @@ use serde_json::json;
 use tokio::time::timeout;
 
 use super::subscription::Subscription;
-use crate::broker::{Broker, BrokerError, REQUEST_TIMEOUT, received};
 use crate::event::WireMessage;
+use crate::nats::broker::{Broker, BrokerError, REQUEST_TIMEOUT};
+use crate::nats::message::received;
 
 /// How long the broker keeps a request. A shutdown waits for its end.
 pub const EXPIRY: Duration = Duration::from_millis(500);

@@ -10,7 +10,7 @@ use sqlx::{FromRow, PgPool};
 use uuid::Uuid;
 
 use super::inbox::ParkedState;
-use crate::database::{begin_indexed, interval};
+use crate::db::{begin_indexed, interval};
 use crate::event::WireMessage;
 
 #[derive(Debug, FromRow)]

@@ -16,8 +16,8 @@ use super::limits::CallLimits;
 use crate::config::{ConfigError, ensure};
 use crate::event::{DomainEvent, Envelope};
 use crate::handler::{ExternalHandler, Handler, HandlerError, Received};
+use crate::nats::wire::UNORDERED_PREFIX;
 use crate::outbox::{Transaction, ensure_open};
-use crate::wire::UNORDERED_PREFIX;
 
 /// The handlers of one subscription.
 ///

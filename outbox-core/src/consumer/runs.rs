@@ -14,12 +14,12 @@ use super::commit::{Committer, LOCK_TIMEOUT};
 use super::inbox::{self, Delivery, Outcome, ParkedState, Verdict};
 use super::ordering::AggregateQueues;
 use super::parking;
-use crate::barrier::Writer;
 use crate::crash_point;
-use crate::database::{column, with_db_timeout};
+use crate::db::{column, with_db_timeout};
 use crate::event::{Envelope, WireMessage};
 use crate::handler::HandlerError;
-use crate::sync::lock;
+use crate::outbox::barrier::Writer;
+use crate::util::sync::lock;
 
 /// Fewer events are faster in the commits that aggregates share.
 const MIN_EVENTS: usize = 16;

@@ -7,10 +7,11 @@ use async_nats::jetstream::context::ConsumerInfoErrorKind;
 use sqlx::PgPool;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
+use uuid::Uuid;
 
-use crate::broker::{Broker, BrokerError, REQUEST_TIMEOUT};
-use crate::database::Timestamp;
-use crate::event::StreamSpec;
+use crate::db::{Timestamp, column};
+use crate::event::{AggregateId, StreamSpec};
+use crate::nats::broker::{Broker, BrokerError, REQUEST_TIMEOUT};
 
 /// Which stream a consumer reads, and under which name.
 ///
@@ -108,6 +109,20 @@ impl Subscription {
         Ok((info.num_pending, info.num_ack_pending as u64))
     }
 
+    /// Returns for each event, given by id, aggregate and sequence, whether this subscription will not handle it any more: it is
+    /// a dead letter, or its aggregate is past it. A service that acts before an event's commit finds what to compensate with it.
+    pub async fn is_finished(&self, db: &PgPool, events: &[(Uuid, AggregateId, i64)]) -> sqlx::Result<Vec<bool>> {
+        sqlx::query_scalar(IS_FINISHED)
+            .bind(&self.durable)
+            .bind(&self.stream.source)
+            .bind(column(events, |(id, _, _)| *id))
+            .bind(column(events, |(_, aggregate, _)| &aggregate.kind))
+            .bind(column(events, |(_, aggregate, _)| &aggregate.key))
+            .bind(column(events, |(_, _, sequence)| *sequence))
+            .fetch_all(db)
+            .await
+    }
+
     pub(crate) async fn info(&self, broker: &Broker) -> Result<consumer::Info, BrokerError> {
         let jetstream = broker.jetstream(REQUEST_TIMEOUT);
         let stream = jetstream.get_stream_no_info(&self.stream.name).await.map_err(BrokerError::request)?;
@@ -135,3 +150,11 @@ impl Subscription {
         }
     }
 }
+
+const IS_FINISHED: &str = "
+    SELECT EXISTS (SELECT FROM dead_letters WHERE consumer = $1 AND event_id = event.id) OR coalesce((
+        SELECT last_sequence >= event.sequence FROM inbox_sequences
+        WHERE (consumer, source, aggregate_type, aggregate_id) = ($1, $2, event.type, event.key)
+    ), false)
+    FROM unnest($3::uuid[], $4::text[], $5::text[], $6::bigint[]) WITH ORDINALITY AS event (id, type, key, sequence, index)
+    ORDER BY index";

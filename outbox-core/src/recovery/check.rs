@@ -8,10 +8,10 @@ use sqlx::postgres::PgArguments;
 use sqlx::query::Query;
 use sqlx::{PgPool, Postgres};
 
-use crate::broker::{Broker, BrokerError};
 use crate::consumer::ConsumerError;
-use crate::database::with_db_timeout;
+use crate::db::with_db_timeout;
 use crate::event::WireMessage;
+use crate::nats::broker::{Broker, BrokerError};
 use crate::outbox::Outbox;
 
 /// How many messages a scan requests at once. Their sizes are unknown, and each may have a megabyte.

@@ -7,8 +7,8 @@ use sqlx::{FromRow, PgPool, Postgres, Row};
 use time::OffsetDateTime;
 
 use super::check::ReconcileError;
-use crate::broker::Broker;
-use crate::database::{Timestamp, with_db_timeout};
+use crate::db::{Timestamp, with_db_timeout};
+use crate::nats::broker::Broker;
 
 /// The checkpoints of one reader of one stream.
 pub(super) struct Checkpoints {

@@ -11,15 +11,15 @@ use time::OffsetDateTime;
 use super::check::{Check, ReconcileError, clear_stale_failures, scan};
 use super::checkpoint::{Checkpoint, Checkpoints};
 use super::start::{admit_first_events, last_before_start};
-use crate::broker::{Broker, BrokerError, REQUEST_TIMEOUT};
 use crate::consumer::filter::MessageFilter;
 use crate::consumer::inbox::{self, Verdict};
 use crate::consumer::{Consumer, Start, durable};
-use crate::database::{Timestamp, column, with_db_timeout};
+use crate::db::{Timestamp, column, with_db_timeout};
 use crate::event::{Envelope, WireMessage};
-use crate::incidents::{self, IncidentKind, LostRange};
+use crate::nats::broker::{Broker, BrokerError, REQUEST_TIMEOUT};
+use crate::nats::subject;
 use crate::outbox::Outbox;
-use crate::subject;
+use crate::recovery::incidents::{self, IncidentKind, LostRange};
 
 /// After an event is parked, the check waits this long for the acks of earlier messages.
 const ACK_LINGER: Duration = Duration::from_millis(250);

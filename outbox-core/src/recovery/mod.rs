@@ -2,9 +2,9 @@
 //!
 //! | Difference | Check | Repair |
 //! |---|---|---|
-//! | published in the outbox, not in the stream | [`StreamCheck`] | republish |
-//! | in the own stream, not in the outbox | [`OutboxCheck`] | backfill, and block writes |
-//! | acknowledged, not in the inbox | [`InboxCheck`] | deliver again |
+//! | published in the outbox, not in the stream | `StreamCheck` | republish |
+//! | in the own stream, not in the outbox | `OutboxCheck` | backfill, and block writes |
+//! | acknowledged, not in the inbox | `InboxCheck` | deliver again |
 //! | either of the last two, without a restore | the same | open an incident, and stop a copied database |
 //! | no longer available | each | open an incident |
 //!
@@ -13,8 +13,9 @@
 
 pub(crate) mod check;
 mod checkpoint;
-mod inbox;
-mod outbox;
+pub(crate) mod inbox;
+pub(crate) mod incidents;
+pub(crate) mod outbox;
 pub(crate) mod rebuild;
 pub(crate) mod shared;
 mod start;
@@ -27,16 +28,13 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-pub use self::check::{Check, ReconcileError, database_epoch};
-pub use self::inbox::InboxCheck;
-pub use self::outbox::OutboxCheck;
+use self::check::Check;
 use self::shared::DatabaseState;
-pub use self::stream::StreamCheck;
-use crate::broker::Broker;
 use crate::config::Backoff;
+use crate::db::preflight::SetupError;
+use crate::nats::broker::Broker;
 use crate::outbox::Outbox;
-use crate::schema::SetupError;
-use crate::sync::resume_panic;
+use crate::util::sync::resume_panic;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const RETRY: Backoff = Backoff { base: Duration::from_millis(100), max: Duration::from_secs(2) };
@@ -45,7 +43,7 @@ const RETRY: Backoff = Backoff { base: Duration::from_millis(100), max: Duration
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs each check at the start, when the database epoch or the broker connection changes, and every few seconds.
-pub struct Reconciler {
+pub(crate) struct Reconciler {
     outbox: Outbox,
     broker: Broker,
     epoch: watch::Sender<String>,

@@ -16,12 +16,12 @@ use tokio::time::sleep;
 use super::check::{Check, ReconcileError, scan, while_connected};
 use super::checkpoint::Checkpoints;
 use super::stream::{last_published, retention_watermark};
-use crate::broker::BrokerError;
-use crate::database::{Timestamp, column, with_db_timeout};
+use crate::db::{Timestamp, column, with_db_timeout};
 use crate::event::{Envelope, WireMessage};
-use crate::incidents::{self, IncidentKind, LostRange};
+use crate::nats::broker::BrokerError;
+use crate::nats::stream::OutboxStream;
 use crate::outbox::Outbox;
-use crate::stream::OutboxStream;
+use crate::recovery::incidents::{self, IncidentKind, LostRange};
 
 /// Health component that fails while lost changes are unresolved.
 const OUTBOX: &str = "outbox";

@@ -10,15 +10,15 @@ use sqlx::PgPool;
 use uuid::Uuid;
 
 use super::check::{Check, ReconcileError, scan};
-use crate::broker::Broker;
 use crate::consumer::Consumer;
 use crate::consumer::filter::MessageFilter;
 use crate::consumer::registry::{Called, ErasedHandler, HandlerFuture};
-use crate::database::with_db_timeout;
+use crate::db::with_db_timeout;
 use crate::event::Envelope;
 use crate::handler::HandlerError;
-use crate::incidents::{self, IncidentKind, LostRange};
+use crate::nats::broker::Broker;
 use crate::outbox::Transaction;
+use crate::recovery::incidents::{self, IncidentKind, LostRange};
 
 /// Progress is stored after this many messages.
 const BATCH_SIZE: i64 = 256;

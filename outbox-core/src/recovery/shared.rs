@@ -10,9 +10,9 @@
 
 use sqlx::{FromRow, PgPool};
 
-use crate::database::with_db_timeout;
-use crate::health::Health;
-use crate::schema::SetupError;
+use crate::db::preflight::SetupError;
+use crate::db::with_db_timeout;
+use crate::telemetry::health::Health;
 
 const COMPONENT: &str = "shared stream";
 

@@ -10,9 +10,9 @@ use time::OffsetDateTime;
 
 use super::check::{ReconcileError, scan};
 use super::checkpoint::Checkpoints;
-use crate::broker::{Broker, BrokerError};
-use crate::database::with_db_timeout;
+use crate::db::with_db_timeout;
 use crate::event::Envelope;
+use crate::nats::broker::{Broker, BrokerError};
 
 /// How many messages after the checkpoint are read, so that a slow event there delays no other aggregate.
 const MAX_LOOKAHEAD: u64 = 2_000;

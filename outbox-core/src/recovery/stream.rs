@@ -10,13 +10,13 @@ use sqlx::PgPool;
 use uuid::Uuid;
 
 use super::check::{Check, ReconcileError, clear_stale_failures, while_connected};
-use crate::broker::BrokerError;
-use crate::database::{Timestamp, column, interval, with_db_timeout};
-use crate::incidents::{self, IncidentKind, LostRange};
+use crate::db::{Timestamp, column, interval, with_db_timeout};
+use crate::nats::broker::BrokerError;
+use crate::nats::stream::{OutboxStream, max_age};
+use crate::nats::wire::EVENT_ID;
+use crate::recovery::incidents::{self, IncidentKind, LostRange};
 use crate::relay::Relay;
 use crate::relay::publish::PUBLISHING;
-use crate::stream::{OutboxStream, max_age};
-use crate::wire::EVENT_ID;
 
 /// Creates the service's stream, validates its settings, and verifies its contents for a relay.
 pub struct StreamCheck {

@@ -12,8 +12,10 @@ use tokio::time::timeout;
 use uuid::Uuid;
 
 use super::store::ClaimedEvent;
-use crate::stream::{Ack, OutboxStream, wire_headers};
-use crate::{BoxError, crash_point, metric};
+use crate::crash_point;
+use crate::handler::BoxError;
+use crate::nats::stream::{Ack, OutboxStream, wire_headers};
+use crate::telemetry::metric;
 
 /// The broker stages each batch in a file, which costs more than a few single publishes.
 const MIN_MESSAGES: usize = 16;

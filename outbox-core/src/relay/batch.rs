@@ -12,11 +12,12 @@ use super::lease::Lease;
 use super::publish::{PUBLISHING, Progress, Publisher};
 use super::store::{self, Claim, ClaimedEvent, Failure};
 use crate::config::RelayConfig;
-use crate::database::{column, with_db_timeout};
+use crate::crash_point;
+use crate::db::{column, with_db_timeout};
 use crate::event::EventContext;
+use crate::nats::stream::{FailureKind, PublishFailure};
 use crate::outbox::Outbox;
-use crate::stream::{FailureKind, PublishFailure};
-use crate::{crash_point, metric};
+use crate::telemetry::metric;
 
 /// Finished aggregates are recorded at this interval, so that they do not wait for a slow one.
 const RECORD_INTERVAL: Duration = Duration::from_millis(250);

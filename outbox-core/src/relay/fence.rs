@@ -2,9 +2,9 @@
 
 use tokio::sync::watch;
 
-use crate::broker::Broker;
-use crate::stream::Ack;
-use crate::wakeup::Wakeup;
+use crate::nats::broker::Broker;
+use crate::nats::stream::Ack;
+use crate::relay::wakeup::Wakeup;
 
 #[derive(Debug)]
 pub(crate) struct StreamFence {

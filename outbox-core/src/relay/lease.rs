@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use tokio::time::sleep;
 
-use crate::database::with_db_timeout;
-use crate::health::error_chain;
-use crate::sync::lock;
+use crate::db::with_db_timeout;
+use crate::telemetry::health::error_chain;
+use crate::util::sync::lock;
 
 /// A lease, by this process's clock. It starts before the claim is sent, so that it ends here no later than in
 /// the database; no two clocks are compared.

@@ -11,6 +11,7 @@ pub(crate) mod publish;
 mod schedule;
 pub(crate) mod store;
 pub(crate) mod stored;
+pub(crate) mod wakeup;
 
 use std::sync::Arc;
 
@@ -26,12 +27,14 @@ use self::lease::Lease;
 use self::publish::Publisher;
 use self::schedule::PollSchedule;
 use self::store::Claim;
+pub use self::wakeup::Wakeup;
 use crate::config::{ConfigError, RelayConfig};
-use crate::database::with_db_timeout;
+use crate::crash_point;
+use crate::db::with_db_timeout;
+use crate::nats::stream::OutboxStream;
 use crate::outbox::Outbox;
-use crate::stream::OutboxStream;
-use crate::sync::resume_panic;
-use crate::{crash_point, metric};
+use crate::telemetry::metric;
+use crate::util::sync::resume_panic;
 
 /// While some batches wait for the broker, the relay claims and marks others.
 const MAX_IN_FLIGHT: usize = 4;

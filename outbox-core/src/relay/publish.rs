@@ -10,10 +10,10 @@ use tracing::{Instrument, Span};
 use super::atomic;
 use super::fence::StreamFence;
 use super::store::ClaimedEvent;
-use crate::database::column;
-use crate::metric;
-use crate::stream::{Ack, FailureKind, OutboxStream, PublishFailure};
-use crate::trace::{TRACE, TraceLink};
+use crate::db::column;
+use crate::nats::stream::{Ack, FailureKind, OutboxStream, PublishFailure};
+use crate::telemetry::metric;
+use crate::telemetry::trace::{TRACE, TraceLink};
 
 /// Health component.
 pub(crate) const PUBLISHING: &str = "publishing";

@@ -8,8 +8,8 @@ use tokio::time::{sleep, timeout};
 
 use super::store::{Claim, ClaimFilter};
 use crate::config::RelayConfig;
-use crate::sync::lock;
-use crate::wakeup::Wakeup;
+use crate::relay::wakeup::Wakeup;
+use crate::util::sync::lock;
 
 /// After a claim of `LINGER_THRESHOLD` events the relay ignores wake-ups for this time. Fuller batches cost less for each
 /// event, and share one sync of the broker.

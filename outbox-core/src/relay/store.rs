@@ -12,9 +12,9 @@ use sqlx::{FromRow, PgPool, Postgres, Row};
 use uuid::Uuid;
 
 use super::stored::StoredEvent;
-use crate::database::{begin_indexed, column, interval, replace_nul};
+use crate::db::{begin_indexed, column, interval, replace_nul};
 use crate::event::{StreamSpec, WireMessage};
-use crate::wire::{MESSAGE_ID, WireError};
+use crate::nats::wire::{MESSAGE_ID, WireError};
 
 /// A claim holds at most this many bytes of payloads in memory.
 const MAX_BYTES: usize = 16 * 1024 * 1024;

@@ -6,7 +6,7 @@ use sqlx::{FromRow, Row};
 use uuid::Uuid;
 
 use crate::event::{AggregateId, Envelope, EventContext, StreamSpec, WireMessage};
-use crate::wire::{WireError, malformed};
+use crate::nats::wire::{WireError, malformed};
 
 /// An unvalidated outbox row. [`StoredEvent::to_message`] validates it, so that a bad row does not fail its whole
 /// claim.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use async_nats::jetstream::consumer::PullConsumer;
-use outbox_core::WireMessage;
+use outbox_core::nats::WireMessage;
 use test_support::{Nats, eventually};
 use tokio::runtime::Runtime;
 use uuid::Uuid;

@@ -1,7 +1,7 @@
 //! Atomic batch publish, and its fallback to single publishes.
 
 use async_nats::jetstream::stream;
-use outbox_core::RelayConfig;
+use outbox_core::config::RelayConfig;
 use test_support::Nats;
 use test_support::things::{Outbox, Relay, drain, remove_stream_limits, run};
 use uuid::Uuid;

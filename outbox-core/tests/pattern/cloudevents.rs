@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 
 use async_nats::jetstream::stream;
-use outbox_core::{
-    Consumer, DomainEvent, Handler, HandlerError, Handlers, Received, Runtime, Subscription, Transaction,
-};
+use outbox_core::consumer::Consumer;
+use outbox_core::{DomainEvent, Handler, HandlerError, Handlers, Received, Runtime, Subscription, Transaction};
 use serde_json::{Value, json};
 use test_support::things::{Outbox, context, drain, run};
 use test_support::{Nats, await_rows, python_packages};

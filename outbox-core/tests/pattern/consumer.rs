@@ -7,9 +7,12 @@ use std::time::Duration;
 use async_nats::jetstream::consumer::PullConsumer;
 use futures::FutureExt;
 use futures::future::join_all;
+use outbox_core::config::{Backoff, ConsumerConfig};
+use outbox_core::consumer::Consumer;
+use outbox_core::nats::{MESSAGE_ID, WireMessage};
 use outbox_core::{
-    AggregateId, Backoff, CallLimits, Consumer, ConsumerConfig, DomainEvent, Envelope, ExternalHandler, HandlerError,
-    Handlers, MESSAGE_ID, Received, Runtime, RuntimeConfig, StreamSpec, Subscription, Transaction, WireMessage,
+    AggregateId, CallLimits, DomainEvent, Envelope, ExternalHandler, HandlerError, Handlers, Received, Runtime,
+    RuntimeConfig, StreamSpec, Subscription, Transaction,
 };
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -127,7 +130,7 @@ pub struct Inbox {
     pub db: PgPool,
     pub subscription: Subscription,
     pub handler: Recorder,
-    pub health: outbox_core::Health,
+    pub health: outbox_core::telemetry::Health,
     pub limits: CallLimits,
 }
 
@@ -1067,7 +1070,7 @@ async fn retries_that_hang_leave_room_for_new_events() {
 
 #[tokio::test]
 async fn a_handler_is_healthy_again_when_another_instance_has_finished_its_event() {
-    use outbox_core::recovery::{Check, InboxCheck, database_epoch};
+    use outbox_core::internal::{Check, InboxCheck, database_epoch};
 
     let producer = Outbox::new().await;
     let key = Uuid::now_v7();
@@ -1077,7 +1080,7 @@ async fn a_handler_is_healthy_again_when_another_instance_has_finished_its_event
     eventually(WAIT_TIMEOUT, "the durable exists", async || inbox.subscription.lag(&broker).await).await;
     running.stop().await;
 
-    let health = outbox_core::Health::default();
+    let health = outbox_core::telemetry::Health::default();
     let outbox = outbox_core::Outbox::new(inbox.db.clone()).with_telemetry(health.clone(), Default::default());
     let consumer = Consumer::new(outbox.clone(), inbox.subscription.clone(), inbox.handlers(), quick(|_| ())).unwrap();
     inbox.handler.is_dependency_down.store(true, Ordering::SeqCst);

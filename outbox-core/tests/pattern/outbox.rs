@@ -88,10 +88,8 @@ async fn two_events_of_one_aggregate_cannot_share_a_sequence() {
 async fn an_event_is_published_with_the_context_it_was_appended_in() {
     let outbox = Outbox::new().await;
     let traceparent = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
-    let context = EventContext {
-        traceparent: Some(traceparent.into()),
-        ..EventContext::new("käse 1").with_extension("tenantid", "acme")
-    };
+    let context =
+        EventContext::new("käse 1").with_extension("tenantid", "acme").with_traceparent(Some(traceparent.into()));
     let id = Uuid::now_v7();
     let mut tx = outbox.db.begin().await.unwrap();
     let event_id = append(&mut tx, id, 1, &ThingHappened(json!({"a": [1, "ü"]})), &context).await.unwrap();

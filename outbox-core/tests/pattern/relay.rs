@@ -5,7 +5,9 @@ use std::time::{Duration, Instant};
 
 use async_nats::jetstream::stream;
 use futures::future::join_all;
-use outbox_core::{Broker, EventContext, OutboxStream, RelayConfig, StreamConfig, append};
+use outbox_core::config::{RelayConfig, StreamConfig};
+use outbox_core::nats::OutboxStream;
+use outbox_core::{Broker, EventContext, append};
 use serde_json::json;
 use test_support::things::Relay;
 use test_support::{Nats, Proxy, eventually};
@@ -619,8 +621,8 @@ async fn invalid_settings_are_refused_before_the_relay_runs() {
     let outbox = Outbox::new().await;
     let mut config = RelayConfig::default();
     config.lease = config.publish_timeout;
-    let error =
-        outbox_core::Relay::new(outbox_core::Outbox::new(outbox.db.clone()), outbox.stream(), config).unwrap_err();
+    let error = outbox_core::relay::Relay::new(outbox_core::Outbox::new(outbox.db.clone()), outbox.stream(), config)
+        .unwrap_err();
     assert!(error.to_string().starts_with("RELAY_LEASE is 5s"), "{error}");
 }
 

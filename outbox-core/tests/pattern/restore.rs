@@ -1,10 +1,10 @@
 //! An outbox that is restored from a backup older than its stream.
 
-use outbox_core::recovery::{Check, OutboxCheck, database_epoch};
+use outbox_core::db::DbErrorClass;
+use outbox_core::internal::{Check, OutboxCheck, database_epoch};
 use outbox_core::testing::TestInbox;
 use outbox_core::{
-    AppendError, DbErrorClass, EventContext, Handler, HandlerError, Handlers, Outcome, Received, Transaction, admin,
-    append, append_next,
+    AppendError, Handler, HandlerError, Handlers, Outcome, Received, Transaction, admin, append, append_next,
 };
 use serde_json::json;
 use uuid::Uuid;
@@ -15,7 +15,7 @@ use test_support::things::{Outbox, ThingHappened, context, drain, replay, run};
 async fn two_events_with_one_sequence_are_an_error_in_a_handler_too() {
     let outbox = Outbox::new().await;
 
-    let context = EventContext { id_seed: Some(Uuid::now_v7()), ..context() };
+    let context = context().with_id_seed(Uuid::now_v7());
     let mut tx = outbox.db.begin().await.unwrap();
     append(&mut tx, "key", 1, &ThingHappened(json!("one")), &context).await.unwrap();
     let second = append(&mut tx, "key", 1, &ThingHappened(json!("two")), &context).await;
@@ -233,7 +233,7 @@ async fn an_event_that_outbox_and_stream_both_lost_stays_an_incident() {
     let missed = "INSERT INTO data_loss_incidents (incident_id, kind, stream, first_sequence, last_sequence, events)
                   SELECT gen_random_uuid(), 'messages_missed', stream, 2, 2, 1 FROM data_loss_incidents";
     run(&outbox.db, missed).await;
-    outbox_core::write_source(&outbox.db, &outbox.name).await.unwrap();
+    outbox_core::internal::write_source(&outbox.db, &outbox.name).await.unwrap();
     let operator = admin::Operator::new(outbox.db.clone(), "DATABASE_URL", "test");
     let result = admin::republish(&operator, &[], &broker, admin::DryRun::No).await.unwrap();
     assert!(result.unrepaired[0].contains("a restore lost them"), "{result:?}");

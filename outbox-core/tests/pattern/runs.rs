@@ -3,10 +3,10 @@
 use std::ops::RangeInclusive;
 
 use outbox_core::Outcome::{Applied, Dead, Duplicate, Parked};
-use outbox_core::{
-    Consumer, ConsumerConfig, ExternalHandler, Handler, HandlerError, Handlers, Outbox, Received, Transaction,
-    WireMessage,
-};
+use outbox_core::config::ConsumerConfig;
+use outbox_core::consumer::Consumer;
+use outbox_core::nats::WireMessage;
+use outbox_core::{ExternalHandler, Handler, HandlerError, Handlers, Outbox, Received, Transaction};
 use uuid::Uuid;
 
 use crate::consumer::{Inbox, Instruction, Recorder, message, retry_until_applied};

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use outbox_core::{DbErrorClass, Runtime, RuntimeConfig, admin};
+use outbox_core::db::DbErrorClass;
+use outbox_core::{Runtime, RuntimeConfig, admin};
 use serde_json::json;
 use sqlx::PgPool;
 use test_support::things::{Outbox, ThingHappened, WAIT_TIMEOUT, context, drain, replication, run};

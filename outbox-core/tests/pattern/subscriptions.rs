@@ -6,9 +6,9 @@ use async_nats::jetstream::consumer::{AckPolicy, Config, DeliverPolicy};
 use async_nats::jetstream::stream::{self, RetentionPolicy, Stream};
 use futures::StreamExt;
 use outbox_core::admin::{self, DryRun, Operator};
-use outbox_core::{
-    Consumer, ConsumerConfig, Handler, HandlerError, Handlers, Outcome, Received, Start, Subscription, Transaction,
-};
+use outbox_core::config::ConsumerConfig;
+use outbox_core::consumer::Consumer;
+use outbox_core::{Handler, HandlerError, Handlers, Outcome, Received, Start, Subscription, Transaction};
 use serde_json::json;
 use sqlx::PgPool;
 use test_support::things::ThingHappened;
@@ -312,7 +312,7 @@ async fn a_rebuild_leaves_out_an_erased_aggregate() {
     futures::future::join_all([true, false].into_iter().map(async |is_ordered| {
         let (outbox, _, mut inbox) = with_history(Start::Beginning).await;
         publish(&outbox, 2, [1]).await;
-        outbox_core::write_source(&outbox.db, &outbox.name).await.unwrap();
+        outbox_core::internal::write_source(&outbox.db, &outbox.name).await.unwrap();
         let unordered = Subscription::unordered(&outbox.name.name, &outbox.name.subjects(), "test-service");
         inbox.subscription = if is_ordered { inbox.subscription } else { unordered }.projecting_to(&["effects"]);
         let running = inbox.run(|_| ()).await;

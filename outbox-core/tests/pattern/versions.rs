@@ -2,10 +2,9 @@
 //!
 //! Version 1 of `ItemListed` has a total. Version 2 has a price, which names the tax.
 
-use outbox_core::{
-    Consumer, ConsumerConfig, DomainEvent, Handler, HandlerError, Handlers, Outcome, Received, Subscription,
-    Transaction, append,
-};
+use outbox_core::config::ConsumerConfig;
+use outbox_core::consumer::Consumer;
+use outbox_core::{DomainEvent, Handler, HandlerError, Handlers, Outcome, Received, Subscription, Transaction, append};
 use serde::{Deserialize, Serialize};
 use test_support::Postgres;
 use uuid::Uuid;

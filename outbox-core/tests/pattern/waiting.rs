@@ -4,9 +4,10 @@ use std::num::NonZeroU32;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use outbox_core::CallLimits;
 use outbox_core::Outcome::{Applied, Dead, Parked};
 use outbox_core::admin::{self, Operator};
-use outbox_core::{CallLimits, WireMessage};
+use outbox_core::nats::WireMessage;
 use serde_json::json;
 use sqlx::postgres::PgPoolOptions;
 use test_support::things::{Outbox, WAIT_TIMEOUT, drain, replication, run};

@@ -1,7 +1,8 @@
 //! CDC reads only the outbox's events, and retains little WAL.
 
 use futures::future::join_all;
-use outbox_core::cdc::{WalConfig, WalError, WalEvent, WalFollower, WalReader};
+use outbox_core::cdc::WalConfig;
+use outbox_core::internal::{WalError, WalEvent, WalFollower, WalReader};
 use serde_json::json;
 use sqlx::PgPool;
 use sqlx::postgres::{PgConnectOptions, PgSslMode};

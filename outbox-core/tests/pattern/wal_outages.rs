@@ -1,7 +1,8 @@
 //! When CDC fails, the relay still publishes every event, and PostgreSQL retains no WAL.
 
 use outbox_core::append;
-use outbox_core::cdc::{WalConfig, WalError, WalFollower, WalReader};
+use outbox_core::cdc::WalConfig;
+use outbox_core::internal::{WalError, WalFollower, WalReader};
 use serde_json::json;
 use sqlx::{ConnectOptions, Connection, PgConnection, PgPool};
 use test_support::{Nats, Postgres, Proxy, await_rows, eventually};

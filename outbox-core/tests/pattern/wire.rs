@@ -1,10 +1,13 @@
 //! The wire form of events, seen from outside the crate.
 
 use bytes::Bytes;
-use outbox_core::{AggregateId, Envelope, EventContext, WireError};
+use outbox_core::nats::WireError;
+use outbox_core::{AggregateId, Envelope, EventContext};
 use uuid::Uuid;
 
 fn envelope() -> Envelope {
+    let mut context = EventContext::new("käse \"50%\"").with_traceparent(Some("00-1-2-01".into()));
+    context.extensions.insert("tenantid".into(), "ä b".into());
     Envelope {
         id: Uuid::now_v7(),
         source: "/tests".into(),
@@ -13,12 +16,7 @@ fn envelope() -> Envelope {
         aggregate: AggregateId::new("thing", Uuid::now_v7()),
         sequence: 7,
         time: "2026-01-02T03:04:05.000006Z".into(),
-        context: EventContext {
-            correlation_id: "käse \"50%\"".into(),
-            traceparent: Some("00-1-2-01".into()),
-            extensions: [("tenantid".into(), "ä b".into())].into(),
-            id_seed: None,
-        },
+        context,
         attributes: Default::default(),
         payload: Bytes::from_static(b"{}"),
     }

@@ -2,7 +2,7 @@
 
 use async_trait::async_trait;
 use axum::http::HeaderMap;
-use outbox_core::TRACE;
+use outbox_core::telemetry::TRACE;
 use tracing::Instrument;
 use uuid::Uuid;
 

@@ -5,8 +5,10 @@ use std::time::{Duration, Instant};
 
 use futures::StreamExt;
 use futures::future::try_join_all;
-use outbox_core::cdc::{WalConfig, follow};
-use outbox_core::{Wakeup, forward_wakeups, notify_relays, receive_wakeups};
+use outbox_core::cdc::WalConfig;
+use outbox_core::internal::follow;
+use outbox_core::internal::{forward_wakeups, notify_relays, receive_wakeups};
+use outbox_core::relay::Wakeup;
 use sqlx::{PgPool, query_scalar};
 use test_support::wait_until;
 use tokio::task::JoinHandle;

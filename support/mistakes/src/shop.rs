@@ -4,7 +4,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use async_nats::jetstream;
-use outbox_core::{Broker, OutboxStream, StreamConfig, StreamSpec};
+use outbox_core::config::StreamConfig;
+use outbox_core::nats::OutboxStream;
+use outbox_core::{Broker, StreamSpec};
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{FromRow, PgConnection, PgPool};
 use test_support::{Nats, new_database, wait_until};
@@ -98,7 +100,7 @@ impl Shop {
         let database_url = new_database("mistakes").await?;
         let broker_url = nats.url().to_owned();
         let db = PgPoolOptions::new().max_connections(3).connect(&database_url).await?;
-        outbox_core::migrations().run(&db).await?;
+        outbox_core::db::migrations().run(&db).await?;
         sqlx::raw_sql(TABLES).execute(&db).await?;
         let id = Uuid::new_v4().simple().to_string();
         let stream = StreamSpec { name: format!("S{id}"), subject_prefix: format!("s{id}"), source: "/orders".into() };

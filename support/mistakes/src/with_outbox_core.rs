@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use anyhow::Result;
+use outbox_core::config::Backoff;
 use outbox_core::{
-    Backoff, Broker, DomainEvent, EventContext, Handler, HandlerError, Handlers, Outbox, Received, Runtime,
-    RuntimeConfig, Subscription, Transaction,
+    Broker, DomainEvent, EventContext, Handler, HandlerError, Handlers, Outbox, Received, Runtime, RuntimeConfig,
+    Subscription, Transaction,
 };
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;

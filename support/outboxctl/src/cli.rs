@@ -80,7 +80,7 @@ pub async fn run() -> ExitCode {
         Command::Service(command) => dispatch(*command, &cli.connection).await.map(|output| output.print(cli.json)),
     };
     result.unwrap_or_else(|error| {
-        log(outbox_core::error_chain(&error));
+        log(outbox_core::telemetry::error_chain(&error));
         error.exit_code()
     })
 }

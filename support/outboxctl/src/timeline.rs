@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use outbox_core::Broker;
 use outbox_core::admin::{self, EventRow, InboxState, Operator, OperatorError, ServiceHistory};
-use outbox_core::{Broker, error_chain};
+use outbox_core::telemetry::error_chain;
 use serde::Serialize;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
@@ -121,7 +122,7 @@ impl Timeline {
         broker.connected().await?;
         let stream = admin::stream_status(broker, &operator.source().await?.name).await?;
         for event in events {
-            let Some(outbox_core::StoredMessage { sequence, stored_at, .. }) =
+            let Some(outbox_core::nats::StoredMessage { sequence, stored_at, .. }) =
                 admin::message_of(broker, &stream.name, event).await?
             else {
                 continue;

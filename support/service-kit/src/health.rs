@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use outbox_core::error_chain;
+use outbox_core::telemetry::error_chain;
 use reqwest::Client;
 
 use crate::start::failure;

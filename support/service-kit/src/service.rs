@@ -5,10 +5,9 @@ use std::sync::Arc;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use outbox_core::{
-    BoxError, Handlers, Outbox, Runtime, RuntimeConfig, StreamSpec, Subscription, Table, ensure_migrated, preflight,
-    with_db_timeout,
-};
+use outbox_core::config::Table;
+use outbox_core::db::{ensure_migrated, preflight, with_db_timeout};
+use outbox_core::{BoxError, Handlers, Outbox, Runtime, RuntimeConfig, StreamSpec, Subscription};
 use sqlx::PgPool;
 use sqlx::migrate::Migrator;
 use tokio_util::sync::CancellationToken;
@@ -169,6 +168,7 @@ impl Service {
         settings.stream = config.stream.config();
         settings.consumer = config.consumer.config();
         settings.background_pool = Some(pools.background.clone());
+        settings.retention = config.consumer.retention.config();
         settings.tables = self.tables;
 
         let broker = config.broker.connect(self.name).await?;

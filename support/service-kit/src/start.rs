@@ -4,7 +4,8 @@ use std::error::Error;
 use std::io::Write;
 use std::process::ExitCode;
 
-use outbox_core::{BrokerError, ConfigError};
+use outbox_core::config::ConfigError;
+use outbox_core::nats::BrokerError;
 use tokio::runtime::Runtime;
 
 /// An invalid setting, named in a one-line message.

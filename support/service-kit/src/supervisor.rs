@@ -5,7 +5,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use axum::Router;
-use outbox_core::{Health, SetupError};
+use outbox_core::SetupError;
+use outbox_core::telemetry::Health;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};

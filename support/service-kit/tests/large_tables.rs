@@ -3,8 +3,10 @@
 #![allow(clippy::unwrap_used)] // test helpers may panic
 
 use futures::future::{join_all, try_join_all};
+use outbox_core::Handlers;
+use outbox_core::config::{RelayConfig, RetentionConfig};
+use outbox_core::internal::{Gauges, Retention};
 use outbox_core::testing::TestInbox;
-use outbox_core::{Gauges, Handlers, RelayConfig, Retention, RetentionConfig};
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{PgConnection, PgPool, raw_sql};
 use test_support::rows::{insert_events, insert_processed, insert_published};

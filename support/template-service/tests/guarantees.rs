@@ -110,10 +110,10 @@ async fn each_parcel_and_its_events_commit_together() {
 // dev: end
 // dev: if it consumes
 mod consumed {
+    use outbox_core::config::StreamConfig;
+    use outbox_core::nats::{MESSAGE_ID, OutboxStream};
     use outbox_core::testing::TestInbox;
-    use outbox_core::{
-        AggregateId, Broker, Envelope, EventContext, MESSAGE_ID, OutboxStream, Outcome, StreamConfig, Subscription,
-    };
+    use outbox_core::{AggregateId, Broker, Envelope, EventContext, Outcome, Subscription};
 
     use super::*;
 

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use crate::Nats;
 use arbitrary::{Result, Unstructured};
 use async_nats::ServerAddr;
-use outbox_core::WireMessage;
+use outbox_core::nats::WireMessage;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 

@@ -4,7 +4,9 @@
 
 use std::time::Duration;
 
-use outbox_core::{Broker, OutboxStream, StreamConfig};
+use outbox_core::Broker;
+use outbox_core::config::StreamConfig;
+use outbox_core::nats::OutboxStream;
 use tokio::task::JoinSet;
 
 use crate::catalog::Contract;

@@ -17,7 +17,7 @@ use crate::reaper::{Program, reaped_command};
 use crate::wait::wait_until;
 
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
-/// The crash point at which a program dies; see `outbox_core::crash`.
+/// The crash point at which a program dies; see `outbox_core::internal`.
 const CRASH_AT: &str = "CRASH_AT";
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 

@@ -10,11 +10,11 @@ use std::time::Duration;
 use crate::{Nats, Postgres, eventually};
 use async_nats::jetstream::{self, stream};
 use outbox_core::cdc::WalConfig;
-use outbox_core::recovery::StreamCheck;
-use outbox_core::{
-    BatchReport, Broker, DomainEvent, Envelope, EventContext, OutboxStream, RelayConfig, RelayMode, Runtime,
-    RuntimeConfig, StreamConfig, StreamSpec, Wakeup, WireMessage, append,
-};
+use outbox_core::config::{RelayConfig, RelayMode, StreamConfig};
+use outbox_core::internal::StreamCheck;
+use outbox_core::nats::{OutboxStream, WireMessage};
+use outbox_core::relay::{BatchReport, Wakeup};
+use outbox_core::{Broker, DomainEvent, Envelope, EventContext, Runtime, RuntimeConfig, StreamSpec, append};
 use serde::Serialize;
 use serde_json::{Value, json};
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
@@ -50,7 +50,7 @@ pub async fn database(postgres: &Postgres) -> PgPool {
         .connect(&url)
         .await
         .expect("it can be connected to");
-    outbox_core::migrations().run(&db).await.expect("it can be migrated");
+    outbox_core::db::migrations().run(&db).await.expect("it can be migrated");
     db
 }
 
@@ -222,7 +222,7 @@ impl Outbox {
 
 /// A relay that a test either steps or runs.
 pub struct Relay {
-    pub inner: outbox_core::Relay,
+    pub inner: outbox_core::relay::Relay,
     stream: OutboxStream,
     config: RuntimeConfig,
     check: OnceLock<StreamCheck>,
@@ -230,7 +230,8 @@ pub struct Relay {
 
 impl Relay {
     pub fn new(db: PgPool, stream: OutboxStream, relay: RelayConfig) -> Self {
-        let inner = outbox_core::Relay::new(outbox_core::Outbox::new(db), stream.clone(), relay.clone()).unwrap();
+        let inner =
+            outbox_core::relay::Relay::new(outbox_core::Outbox::new(db), stream.clone(), relay.clone()).unwrap();
         let mut config = RuntimeConfig::default();
         config.relay = relay;
         config.skip_maintenance = true;
@@ -318,7 +319,7 @@ pub async fn replay(outbox: &Outbox, sequence: u64, times: usize) {
     let event = stream.get_raw_message(sequence).await.unwrap();
     for _ in 0..times {
         let mut headers = event.headers.clone();
-        headers.insert(outbox_core::MESSAGE_ID, Uuid::new_v4().to_string());
+        headers.insert(outbox_core::nats::MESSAGE_ID, Uuid::new_v4().to_string());
         let sent = outbox.jetstream.publish_with_headers(event.subject.clone(), headers, event.payload.clone()).await;
         sent.unwrap().await.unwrap();
     }

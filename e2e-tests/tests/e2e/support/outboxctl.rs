@@ -6,7 +6,7 @@ use std::io::Read;
 use std::process::Output;
 
 use e2e_tests::{Pair, program};
-use outbox_core::write_source;
+use outbox_core::internal::write_source;
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use serde_json::Value;
 use sqlx::{ConnectOptions, PgPool};

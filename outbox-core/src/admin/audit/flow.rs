@@ -14,9 +14,12 @@ use crate::admin::error::OperatorError;
 use crate::admin::incidents::is_in_accepted_purge;
 use crate::admin::stream_messages::event_ids;
 use crate::admin::stream_status::stream_status;
-use crate::database::Timestamp;
-use crate::states::with_states;
-use crate::{Broker, BrokerError, StreamSpec, interval, subject};
+use crate::db::Timestamp;
+use crate::db::interval;
+use crate::event::StreamSpec;
+use crate::nats::broker::{Broker, BrokerError};
+use crate::nats::subject;
+use crate::outbox::states::with_states;
 
 /// Compares the events of `producer` with its stream, and with their effects in those `services` that consume it.
 pub(crate) async fn compare_flow(

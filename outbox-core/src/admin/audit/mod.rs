@@ -16,9 +16,9 @@ pub use self::finding::{Audit, Finding, FindingKind};
 use self::flow::compare_flow;
 use self::rows::compare_rows;
 use self::service::AuditedService;
-use crate::Broker;
 use crate::admin::error::OperatorError;
 use crate::admin::operator::Operator;
+use crate::nats::broker::Broker;
 
 /// The maximum time for one check: a database that loses its network never replies.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(30 * 60);

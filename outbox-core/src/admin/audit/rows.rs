@@ -6,7 +6,7 @@ use super::finding::{Audit, FindingKind};
 use super::service::AuditedService;
 use crate::admin::error::OperatorError;
 use crate::admin::hooks::{self, AggregateTable};
-use crate::database::Timestamp;
+use crate::db::Timestamp;
 
 /// Inserts the identifiers of `table`, which PostgreSQL has quoted, into `template`.
 fn sql(template: &str, table: &AggregateTable) -> AssertSqlSafe<String> {

@@ -7,9 +7,11 @@ use time::OffsetDateTime;
 
 use crate::admin::error::OperatorError;
 use crate::admin::operator::Operator;
-use crate::database::Timestamp;
-use crate::registration::subscriptions;
-use crate::{StreamSpec, interval, source};
+use crate::consumer::registration::subscriptions;
+use crate::db::Timestamp;
+use crate::db::interval;
+use crate::db::source::source;
+use crate::event::StreamSpec;
 
 /// How much the clocks of a service and of its database may differ.
 pub(crate) const CLOCK_SKEW: Duration = Duration::from_secs(300);

@@ -8,7 +8,9 @@ mod upgrade;
 
 use std::time::Duration;
 
-use outbox_core::{AggregateId, Broker, Envelope, EventContext, MESSAGE_ID, OutboxStream, StreamConfig, StreamSpec};
+use outbox_core::config::StreamConfig;
+use outbox_core::nats::{MESSAGE_ID, OutboxStream};
+use outbox_core::{AggregateId, Broker, Envelope, EventContext, StreamSpec};
 use serde_json::json;
 use test_support::Nats;
 use uuid::Uuid;

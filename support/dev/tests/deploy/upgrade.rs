@@ -38,7 +38,8 @@ async fn an_upgrade_publishes_what_was_in_flight_and_repeats_no_effect() -> anyh
     let url = new_database("old").await?;
     let nats = Nats::start().await?;
     let db = PgPool::connect(&url).await?;
-    let mut old = Migrator::with_migrations(outbox_core::migrations().iter().take(BASELINE.len()).cloned().collect());
+    let mut old =
+        Migrator::with_migrations(outbox_core::db::migrations().iter().take(BASELINE.len()).cloned().collect());
     old.dangerous_set_table_name("_outbox_migrations");
     old.run(&db).await?;
     let [parcel, event, old_sample, new_sample] = std::array::from_fn(|_| Uuid::now_v7());
@@ -72,7 +73,7 @@ async fn an_upgrade_publishes_what_was_in_flight_and_repeats_no_effect() -> anyh
 
 #[test]
 fn migrations_after_the_baseline_only_add() {
-    for (index, migration) in outbox_core::migrations().iter().enumerate() {
+    for (index, migration) in outbox_core::db::migrations().iter().enumerate() {
         let checksum: String = migration.checksum[..4].iter().map(|byte| format!("{byte:02x}")).collect();
         let sql = migration.sql.as_str().to_uppercase();
         match BASELINE.get(index) {

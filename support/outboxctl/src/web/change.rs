@@ -7,7 +7,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use maud::{Markup, html};
 use outbox_core::admin::{DryRun, Operator, OperatorError};
-use outbox_core::error_chain;
+use outbox_core::telemetry::error_chain;
 use serde::Deserialize;
 use tokio::time::timeout;
 use uuid::Uuid;

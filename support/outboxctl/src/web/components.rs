@@ -2,7 +2,7 @@
 
 use maud::{Markup, html};
 use outbox_core::admin::OperatorError;
-use outbox_core::error_chain;
+use outbox_core::telemetry::error_chain;
 use time::OffsetDateTime;
 use time::macros::format_description;
 use uuid::Uuid;

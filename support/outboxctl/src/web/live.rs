@@ -11,7 +11,7 @@ use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use futures::{Stream, stream};
 use maud::{Markup, html};
-use outbox_core::error_chain;
+use outbox_core::telemetry::error_chain;
 use tokio::time::sleep;
 
 use super::{Ui, layout};

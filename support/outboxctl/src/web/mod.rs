@@ -26,8 +26,9 @@ use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Redirect};
 use axum::routing::get;
 use futures::future::join_all;
+use outbox_core::Broker;
 use outbox_core::admin::{Operator, OperatorError, Queue};
-use outbox_core::{Broker, timeout_error};
+use outbox_core::internal::timeout_error;
 use tokio::time::timeout;
 
 pub use components::event_link;

@@ -6,9 +6,9 @@ use std::process::ExitCode;
 use std::sync::{Arc, OnceLock};
 
 use clap::{Parser, Subcommand};
-use outbox_core::{
-    Outbox, Runtime, RuntimeConfig, SetupError, StreamSpec, preflight, receive_wakeups, source, with_db_timeout,
-};
+use outbox_core::db::{preflight, with_db_timeout};
+use outbox_core::internal::{receive_wakeups, source};
+use outbox_core::{Outbox, Runtime, RuntimeConfig, SetupError, StreamSpec};
 use service_kit::config::{
     BrokerArgs, DatabaseArgs, ProcessArgs, RelayArgs, RelayMode, RetentionArgs, StreamArgs, Switch,
 };
@@ -87,7 +87,7 @@ async fn run(config: Config) -> Result<ExitCode, StartError> {
     }
     settings.relay = config.relaying.config();
     settings.stream = config.stream.config();
-    settings.consumer.retention = config.retention.config();
+    settings.retention = config.retention.config();
     settings.skip_maintenance = config.maintenance == Switch::Off;
 
     let db = relay_pool(&config.database, PROGRAM)?;
@@ -106,7 +106,7 @@ async fn run(config: Config) -> Result<ExitCode, StartError> {
     let find_stream = || {
         with_db_timeout(async {
             preflight(&db, None).await?;
-            outbox_core::check_migrations(&db, &outbox_core::migrations()).await?;
+            outbox_core::db::check_migrations(&db, &outbox_core::db::migrations()).await?;
             match source(&db).await {
                 // undefined_table
                 Err(sqlx::Error::Database(error)) if error.code().as_deref() == Some("42P01") => {

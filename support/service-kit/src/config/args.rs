@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use outbox_core::cdc::WalConfig;
-use outbox_core::{Backoff, ConsumerConfig, RelayConfig, RetentionConfig, StreamConfig};
+use outbox_core::config::{Backoff, ConsumerConfig, RelayConfig, RetentionConfig, StreamConfig};
 
 use crate::db::connection::ConnectionSettings;
 use crate::start::StartError;
@@ -68,11 +68,11 @@ pub struct RelayArgs {
 
 impl RelayArgs {
     /// The library's form of `mode`. Fails if `cdc` has no usable `REPLICATION_URL`.
-    pub fn mode(&self, mode: RelayMode) -> Result<outbox_core::RelayMode, StartError> {
+    pub fn mode(&self, mode: RelayMode) -> Result<outbox_core::config::RelayMode, StartError> {
         const URL: &str = "REPLICATION_URL";
         match (mode, &self.replication_url) {
-            (RelayMode::Embedded, _) => Ok(outbox_core::RelayMode::Polling),
-            (RelayMode::Off, _) => Ok(outbox_core::RelayMode::External),
+            (RelayMode::Embedded, _) => Ok(outbox_core::config::RelayMode::Polling),
+            (RelayMode::Off, _) => Ok(outbox_core::config::RelayMode::External),
             (RelayMode::Cdc, None) => Err(StartError::setting(URL, "is missing; RELAY=cdc needs it")),
             (RelayMode::Cdc, Some(url)) => {
                 let settings = ConnectionSettings::new(URL, url, "outbox-relay")?;
@@ -83,7 +83,7 @@ impl RelayArgs {
                 let replication = wal.replication.clone();
                 settings.watch(move |options| drop(replication.send_replace(options)));
                 wal.fallback_delay = self.cdc_fallback_delay;
-                Ok(outbox_core::RelayMode::Cdc(Box::new(wal)))
+                Ok(outbox_core::config::RelayMode::Cdc(Box::new(wal)))
             }
         }
     }
@@ -189,7 +189,6 @@ impl ConsumerArgs {
         config.ack_wait = self.consumer_ack_wait;
         config.max_attempts = self.consumer_max_attempts;
         config.backoff = Backoff { base: self.consumer_backoff_base, max: self.consumer_backoff_max };
-        config.retention = self.retention.config();
         config
     }
 }

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use clap::{Arg, Args, Parser, Subcommand};
-use outbox_core::ConfigError;
+use outbox_core::config::ConfigError;
 
 pub use self::args::{
     ConsumerArgs, HttpArgs, LogFormat, ProcessArgs, RelayArgs, RelayMode, RetentionArgs, StreamArgs, Switch,

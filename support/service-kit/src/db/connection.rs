@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::FutureExt;
-use outbox_core::{BoxError, IS_DIRECT_SESSION};
+use outbox_core::BoxError;
+use outbox_core::internal::IS_DIRECT_SESSION;
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions, PgSslMode};
 use sqlx::{AssertSqlSafe, ConnectOptions, PgConnection, PgPool};
 

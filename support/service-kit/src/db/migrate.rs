@@ -2,9 +2,10 @@
 
 use std::process::ExitCode;
 
-use outbox_core::{
-    SetupError, StreamSpec, check_migrations, error_chain, preflight, run_migrations, with_db_timeout, write_source,
-};
+use outbox_core::db::{check_migrations, preflight, run_migrations, with_db_timeout};
+use outbox_core::internal::write_source;
+use outbox_core::telemetry::error_chain;
+use outbox_core::{SetupError, StreamSpec};
 use sqlx::PgPool;
 use sqlx::migrate::Migrator;
 
@@ -35,7 +36,7 @@ pub async fn migrate_command(
 pub async fn migrate(db: &PgPool, service: &Migrator) -> Result<(), SetupError> {
     // Otherwise the library's migrations would change a database that the service's then refuse.
     check_migrations(db, service).await?;
-    run_migrations(db, &outbox_core::migrations()).await?;
+    run_migrations(db, &outbox_core::db::migrations()).await?;
     if service.iter().len() > 0 {
         run_migrations(db, service).await?;
     }

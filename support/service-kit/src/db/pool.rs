@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use clap::Args;
 use futures::FutureExt;
-use outbox_core::{Outbox, timeout_error};
+use outbox_core::Outbox;
+use outbox_core::internal::timeout_error;
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{Connection, PgConnection, PgExecutor, PgPool};
 use tokio::time::timeout;

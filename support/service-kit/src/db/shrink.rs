@@ -10,7 +10,7 @@
 
 use std::time::Duration;
 
-use outbox_core::error_chain;
+use outbox_core::telemetry::error_chain;
 use sqlx::{ConnectOptions, Connection, PgPool};
 use tokio::time::{Instant, sleep, timeout};
 

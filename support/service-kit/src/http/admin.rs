@@ -10,7 +10,8 @@ use axum::response::IntoResponse;
 use axum::routing::get;
 use axum::{Json, Router};
 use metrics_exporter_prometheus::PrometheusHandle;
-use outbox_core::{Broker, Health, error_chain};
+use outbox_core::Broker;
+use outbox_core::telemetry::{Health, error_chain};
 use sqlx::PgPool;
 
 use crate::db::pool::is_writable;

@@ -10,7 +10,8 @@ use axum::extract::{MatchedPath, Request, State};
 use axum::http::{HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::middleware::{Next, from_fn_with_state, map_request, map_request_with_state};
 use axum::response::{IntoResponse, Response};
-use outbox_core::{EventContext, Health, TRACE};
+use outbox_core::EventContext;
+use outbox_core::telemetry::{Health, TRACE};
 use sqlx::PgPool;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
@@ -163,7 +164,7 @@ impl Drop for RequestTimer {
 fn event_context(request: &Request) -> EventContext {
     let correlation_id = single(request.headers(), &REQUEST_ID).ok().flatten().unwrap_or_default();
     let traceparent = single(request.headers(), &TRACEPARENT).ok().flatten().and_then(traces::valid_traceparent);
-    EventContext { traceparent, ..EventContext::new(correlation_id) }
+    EventContext::new(correlation_id).with_traceparent(traceparent)
 }
 
 /// Continues the request's trace, and makes `span` the parent of its events.

@@ -19,7 +19,8 @@ use serde::Deserialize;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::task::TaskTracker;
 
-use outbox_core::{timeout_error, with_db_timeout};
+use outbox_core::db::with_db_timeout;
+use outbox_core::internal::timeout_error;
 
 pub use self::auth::Caller;
 pub use self::body::json_body;

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use outbox_core::{BoxError, DbErrorClass, Health, error_chain, with_db_timeout};
+use outbox_core::BoxError;
+use outbox_core::db::{DbErrorClass, with_db_timeout};
+use outbox_core::telemetry::{Health, error_chain};
 use sqlx::PgPool;
 
 use crate::health::{CONNECTIONS, REQUESTS, START};

@@ -7,7 +7,8 @@ use axum::Json;
 use axum::extract::rejection::QueryRejection;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use outbox_core::{DbErrorClass, error_chain};
+use outbox_core::db::DbErrorClass;
+use outbox_core::telemetry::error_chain;
 use serde::Serialize;
 use utoipa::ToSchema;
 

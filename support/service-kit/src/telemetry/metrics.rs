@@ -4,7 +4,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
-pub use outbox_core::metric::*;
+pub use outbox_core::telemetry::metric::*;
 
 outbox_core::metrics_table! {
     HTTP_SECONDS: Histogram "http_request_duration_seconds" ["method", "route", "status"] "Duration of HTTP requests, by route template. Status 499: the client disconnected first.";
@@ -14,7 +14,7 @@ outbox_core::metrics_table! {
 
 /// The metrics that all services share.
 pub fn all() -> impl Iterator<Item = &'static Metric> {
-    outbox_core::metric::ALL.iter().chain(ALL)
+    outbox_core::telemetry::metric::ALL.iter().chain(ALL)
 }
 
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);

@@ -8,7 +8,7 @@ use std::io::IsTerminal;
 use std::time::Duration;
 
 use opentelemetry_sdk::trace::SdkTracerProvider;
-use outbox_core::TRACE;
+use outbox_core::telemetry::TRACE;
 use tracing::{Dispatch, Level};
 use tracing_appender::non_blocking::{NonBlocking, WorkerGuard};
 use tracing_subscriber::filter::{EnvFilter, ParseError, Targets, filter_fn};

@@ -13,7 +13,7 @@ use opentelemetry_sdk::trace::{SdkTracer, SdkTracerProvider};
 use tracing::Span;
 use tracing_opentelemetry::OpenTelemetrySpanExt;
 
-use outbox_core::TraceLink;
+use outbox_core::telemetry::TraceLink;
 
 use crate::start::StartError;
 

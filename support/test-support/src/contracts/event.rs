@@ -45,10 +45,8 @@ impl Event {
             aggregate: AggregateId::new(self.aggregate, uuid!("0199c0de-0000-7000-8000-000000000001")),
             sequence: 1,
             time: "2026-11-30T18:13:53.477843Z".to_owned(),
-            context: EventContext {
-                traceparent: Some("00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01".to_owned()),
-                ..EventContext::new("0199c0de-0000-7000-8000-00000000000c")
-            },
+            context: EventContext::new("0199c0de-0000-7000-8000-00000000000c")
+                .with_traceparent(Some("00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01".to_owned())),
             attributes: Default::default(),
             payload: self.payload.to_string().into(),
         };

@@ -15,8 +15,8 @@ use std::time::Duration;
 use sqlx::PgPool;
 
 use crate::consumer::{Handlers, Subscription};
-use crate::database::{Timestamp, with_db_timeout};
-use crate::health::Health;
+use crate::db::{Timestamp, with_db_timeout};
+use crate::telemetry::health::Health;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 

@@ -1,7 +1,11 @@
-//! Helpers for statements: timeouts, parameters and error classes.
+//! PostgreSQL: migrations, the checks before them, timeouts, error classes and group commit.
 
+pub(crate) mod batcher;
 mod error_class;
+pub(crate) mod migrate;
 pub(crate) mod pooler;
+pub(crate) mod preflight;
+pub(crate) mod source;
 mod timestamp;
 
 use std::io;
@@ -11,8 +15,11 @@ use sqlx::postgres::types::PgInterval;
 use sqlx::{PgPool, PgTransaction};
 use tokio::time::timeout;
 
+pub use self::batcher::Batcher;
 pub use self::error_class::DbErrorClass;
 pub(crate) use self::error_class::is_stale_plan;
+pub use self::migrate::{check_migrations, ensure_migrated, migrations, run_migrations};
+pub use self::preflight::preflight;
 pub(crate) use self::timestamp::Timestamp;
 
 /// Longer than any `statement_timeout` that we set: if no reply has arrived by now, the connection is dead.

@@ -11,9 +11,9 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::database::pooler::is_direct;
-use crate::database::with_db_timeout;
-use crate::health::error_chain;
+use crate::db::pooler::is_direct;
+use crate::db::with_db_timeout;
+use crate::telemetry::health::error_chain;
 
 /// Wakes a task that polls, such as the relay.
 #[derive(Debug, Clone, Default)]

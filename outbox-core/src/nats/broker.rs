@@ -18,13 +18,10 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::health::error_chain;
-use crate::sync::lock;
+use crate::telemetry::health::error_chain;
+use crate::util::sync::lock;
 
-mod message;
-
-pub use message::StoredMessage;
-pub(crate) use message::received;
+use super::message::{self, StoredMessage};
 
 /// How long any request to the broker may take, other than a publish.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);

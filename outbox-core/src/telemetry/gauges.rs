@@ -9,14 +9,14 @@ use serde::Serialize;
 use sqlx::{FromRow, PgPool};
 use strum::VariantNames;
 
-use crate::broker::{Broker, BrokerError};
 use crate::consumer::Subscription;
 use crate::consumer::parking::Reason;
-use crate::database::with_db_timeout;
-use crate::health::Health;
-use crate::incidents::IncidentKind;
-use crate::metric;
-use crate::states::with_states;
+use crate::db::with_db_timeout;
+use crate::nats::broker::{Broker, BrokerError};
+use crate::outbox::states::with_states;
+use crate::recovery::incidents::IncidentKind;
+use crate::telemetry::health::Health;
+use crate::telemetry::metric;
 
 const INTERVAL: Duration = Duration::from_secs(10);
 

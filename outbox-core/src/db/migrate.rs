@@ -9,10 +9,10 @@ use sqlx::migrate::{Migrate, MigrateError, Migration, Migrator};
 use sqlx::{AssertSqlSafe, Connection, PgConnection, PgPool};
 use tokio::time::{sleep, timeout};
 
-use crate::database::pooler::is_direct;
-use crate::database::timeout_error;
-use crate::health::error_chain;
-use crate::schema::{SetupError, preflight};
+use crate::db::pooler::is_direct;
+use crate::db::preflight::{SetupError, preflight};
+use crate::db::timeout_error;
+use crate::telemetry::health::error_chain;
 
 /// Maximum duration of all migrations. Split one that takes longer.
 const MIGRATION_TIMEOUT: Duration = Duration::from_secs(15 * 60);
@@ -127,7 +127,7 @@ async fn first_pending<'a>(
     connection: &mut PgConnection,
     migrations: &'a Migrator,
 ) -> Result<Option<&'a Migration>, SetupError> {
-    let has_table = sqlx::query_scalar("SELECT to_regclass($1) IS NOT NULL")
+    let has_table: bool = sqlx::query_scalar("SELECT to_regclass($1) IS NOT NULL")
         .bind(&*migrations.table_name)
         .fetch_one(&mut *connection)
         .await?;

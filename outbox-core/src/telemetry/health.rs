@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use sqlx::error::DatabaseError;
 use tokio::sync::watch;
 
-use crate::database::DbErrorClass;
-use crate::sync::lock;
+use crate::db::DbErrorClass;
+use crate::util::sync::lock;
 
 /// A shorter failure is not shown, because a retry repairs most failures.
 const GRACE_PERIOD: Duration = Duration::from_secs(3);

@@ -1,5 +1,9 @@
 //! The producer's side: a transaction that commits a change together with its events.
 
+pub(crate) mod barrier;
+pub(crate) mod derived;
+pub(crate) mod states;
+
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
@@ -9,15 +13,16 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 use uuid::Uuid;
 
-use crate::barrier::{WriteBarrier, Writer};
-use crate::bulkhead::Bulkhead;
-use crate::database::column;
+use crate::crash_point;
+use crate::db::column;
 use crate::event::{AggregateId, DomainEvent, EventContext};
-use crate::health::Health;
-use crate::trace::TraceLink;
-use crate::wakeup::Wakeup;
-use crate::wire::{WireError, check_extensions, is_event_type};
-use crate::{crash_point, derived, metric};
+use crate::nats::wire::{WireError, check_extensions, is_event_type};
+use crate::outbox::barrier::{WriteBarrier, Writer};
+use crate::relay::wakeup::Wakeup;
+use crate::telemetry::health::Health;
+use crate::telemetry::metric;
+use crate::telemetry::trace::TraceLink;
+use crate::util::bulkhead::Bulkhead;
 
 /// A handle to the outbox in one database. Create one for each process, and clone it.
 #[derive(Debug, Clone)]
@@ -97,7 +102,7 @@ impl Outbox {
     /// Begins a transaction whose events carry `context`.
     ///
     /// # Errors
-    /// An error of class [`WriteBarrier`](crate::DbErrorClass::WriteBarrier) while the database lacks changes that a restore
+    /// An error of class [`WriteBarrier`](crate::db::DbErrorClass::WriteBarrier) while the database lacks changes that a restore
     /// lost, or if the [`Runtime`](crate::Runtime) does not reconcile the outbox within 3 s. Retry later.
     pub async fn begin(&self, context: &EventContext) -> sqlx::Result<Transaction> {
         let mut tx = self.begin_as(Writer::Application).await?;

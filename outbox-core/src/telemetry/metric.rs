@@ -30,13 +30,14 @@ pub enum Kind {
 
 /// Defines a constant for each metric, and the table `ALL` of them.
 #[doc(hidden)]
+#[doc(hidden)]
 #[macro_export]
 macro_rules! metrics_table {
     ($($constant:ident: $kind:ident $name:literal [$($label:literal),*] $help:literal;)*) => {
         $(#[doc = $help] pub const $constant: &str = $name;)*
         /// Every metric of this crate.
-        pub const ALL: &[$crate::metric::Metric] = &[$($crate::metric::Metric {
-            name: $name, kind: $crate::metric::Kind::$kind, labels: &[$($label),*], help: $help
+        pub const ALL: &[$crate::telemetry::metric::Metric] = &[$($crate::telemetry::metric::Metric {
+            name: $name, kind: $crate::telemetry::metric::Kind::$kind, labels: &[$($label),*], help: $help
         }),*];
     };
 }

@@ -4,9 +4,9 @@ use sqlx::migrate::MigrateError;
 use sqlx::{ConnectOptions, Connection, PgPool};
 
 use crate::config::ConfigError;
-use crate::database::pooler;
+use crate::db::pooler;
+use crate::db::source::source;
 use crate::event::StreamSpec;
-use crate::source::source;
 
 /// A startup error.
 #[derive(Debug, thiserror::Error)]
@@ -43,7 +43,7 @@ pub async fn preflight(db: &PgPool, stream: Option<&StreamSpec>) -> Result<(), S
     }
     connection.close().await?;
 
-    let problem: Option<String> = sqlx::query_scalar(include_str!("schema.sql")).fetch_one(db).await?;
+    let problem: Option<String> = sqlx::query_scalar(include_str!("preflight.sql")).fetch_one(db).await?;
     if let Some(problem) = problem {
         return refuse(&problem);
     }

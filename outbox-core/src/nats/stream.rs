@@ -1,7 +1,5 @@
 //! Creates, validates and publishes to a service's stream.
 
-mod validate;
-
 use std::error::Error;
 use std::str::FromStr;
 use std::sync::Arc;
@@ -12,12 +10,14 @@ use async_nats::jetstream::context::{Context as JetStream, CreateStreamErrorKind
 use async_nats::jetstream::{self, ErrorCode, stream};
 use async_nats::{HeaderMap, HeaderName, HeaderValue};
 
-pub(crate) use self::validate::enum_name;
-use crate::broker::{Broker, BrokerError, REQUEST_TIMEOUT};
+use super::validate;
+pub(crate) use super::validate::enum_name;
 use crate::config::{StreamConfig, at_least};
+use crate::crash_point;
 use crate::event::{StreamSpec, WireMessage};
-use crate::health::error_chain;
-use crate::{crash_point, subject};
+use crate::nats::broker::{Broker, BrokerError, REQUEST_TIMEOUT};
+use crate::nats::subject;
+use crate::telemetry::health::error_chain;
 
 /// The stream that a service owns and publishes to.
 #[derive(Debug, Clone)]

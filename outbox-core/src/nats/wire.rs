@@ -166,7 +166,7 @@ impl Envelope {
             .chain([("content-type".to_owned(), "application/json".to_owned()), (MESSAGE_ID.to_owned(), id.clone())])
             .collect();
         Ok(WireMessage {
-            subject: crate::subject::of_event(subject_prefix, &self.event_type),
+            subject: crate::nats::subject::of_event(subject_prefix, &self.event_type),
             headers,
             payload: self.payload.clone(),
             stream_sequence: None,

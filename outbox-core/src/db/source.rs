@@ -4,7 +4,7 @@ use sqlx::PgPool;
 
 use crate::event::StreamSpec;
 
-/// Records the stream of the outbox. The first service to do so owns the outbox, and [`preflight`](crate::preflight) refuses others.
+/// Records the stream of the outbox. The first service to do so owns the outbox, and [`preflight`](crate::db::preflight) refuses others.
 pub async fn write_source(db: &PgPool, stream: &StreamSpec) -> sqlx::Result<()> {
     sqlx::query(WRITE_SOURCE).bind(&stream.name).bind(&stream.subject_prefix).bind(&stream.source).execute(db).await?;
     Ok(())

@@ -8,8 +8,8 @@ use sqlx::{PgPool, PgTransaction};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::database::{DbErrorClass, Timestamp, with_db_timeout};
-use crate::wakeup::Wakeup;
+use crate::db::{DbErrorClass, Timestamp, with_db_timeout};
+use crate::relay::wakeup::Wakeup;
 
 /// How long a transaction waits for the reconciler before it fails.
 const RECONCILE_TIMEOUT: Duration = Duration::from_secs(3);

@@ -8,7 +8,7 @@ use async_nats::jetstream::stream::RawMessage;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use time::OffsetDateTime;
 
-use crate::database::replace_nul;
+use crate::db::replace_nul;
 use crate::event::WireMessage;
 
 pub(crate) fn received(message: &jetstream::Message) -> WireMessage {

@@ -4,15 +4,17 @@
 //! `:panic` panics instead, and `:freeze` stops the process until SIGCONT.
 
 /// Aborts the process here if `CRASH_AT` says so; nothing without the feature `crash-points`.
+#[doc(hidden)]
 #[macro_export]
 #[cfg(feature = "crash-points")]
 macro_rules! crash_point {
     ($name:literal) => {
-        $crate::crash::reached($name)
+        $crate::internal::reached($name)
     };
 }
 
 /// Aborts the process here if `CRASH_AT` says so; nothing without the feature `crash-points`.
+#[doc(hidden)]
 #[macro_export]
 #[cfg(not(feature = "crash-points"))]
 macro_rules! crash_point {

@@ -1,0 +1,9 @@
+//! Health, metrics and traces. The library records them, and the application exports them.
+
+pub(crate) mod gauges;
+pub(crate) mod health;
+pub mod metric;
+pub(crate) mod trace;
+
+pub use self::health::{Health, error_chain};
+pub use self::trace::{TRACE, TraceLink};

@@ -1,0 +1,5 @@
+//! Small tools that know nothing of events.
+
+pub(crate) mod bulkhead;
+pub(crate) mod crash;
+pub(crate) mod sync;
