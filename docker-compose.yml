@@ -2,7 +2,7 @@
 # docker compose down -v              removes them with their data
 #
 # With RELAY=cdc, the relays read the WAL (docs/cdc.md). Ports are open to this machine only, and the passwords are for
-# development. `cargo dev strip` removes what is marked as the pair.
+# development. `cargo dev strip` removes what is marked as the example.
 
 include: [deploy/observability.yml] # only with --profile observability
 
@@ -68,8 +68,8 @@ services:
       PGUSER: postgres
       PGPASSWORD: postgres
       # One line for each service:
-      DATABASE_URL_ORDER: postgres://order_service:order-secret@postgres/orders # dev: the pair
-      DATABASE_URL_PAYMENT: postgres://payment_service:payment-secret@postgres/payments # dev: the pair
+      DATABASE_URL_ORDER: postgres://order_service:order-secret@postgres/orders # dev: example
+      DATABASE_URL_PAYMENT: postgres://payment_service:payment-secret@postgres/payments # dev: example
     volumes:
       - ./deploy/postgres:/databases:ro
     depends_on:
@@ -83,13 +83,13 @@ services:
       - nats:/data
       - ./deploy/nats:/etc/broker:ro
       # One user for each service:
-      - ./order-service/deploy/nats.conf:/etc/users/order-service.conf:ro # dev: the pair
-      - ./payment-service/deploy/nats.conf:/etc/users/payment-service.conf:ro # dev: the pair
+      - ./order-service/deploy/nats.conf:/etc/users/order-service.conf:ro # dev: example
+      - ./payment-service/deploy/nats.conf:/etc/users/payment-service.conf:ro # dev: example
     ports:
       - 127.0.0.1:${NATS_PORT:-4222}:4222
     healthcheck: { <<: *probe, test: [CMD, wget, -q, -O-, "http://127.0.0.1:8222/healthz?js-enabled-only=true"] }
 
-  # dev: the pair
+  # dev: example
   order-service:
     <<: *program
     command: [order-service]
@@ -151,8 +151,8 @@ services:
       UI_ADDR: 0.0.0.0:8000
       UI_ALLOW_ANONYMOUS: "true" # the port is published on loopback only
       # One line for each service:
-      DATABASE_URL_ORDER: postgres://order_service:order-secret@postgres/orders # dev: the pair
-      DATABASE_URL_PAYMENT: postgres://payment_service:payment-secret@postgres/payments # dev: the pair
+      DATABASE_URL_ORDER: postgres://order_service:order-secret@postgres/orders # dev: example
+      DATABASE_URL_PAYMENT: postgres://payment_service:payment-secret@postgres/payments # dev: example
     ports:
       - 127.0.0.1:${UI_PORT:-8000}:8000
     healthcheck: { <<: *probe, test: [CMD, outboxctl, serve, --health-check] }

@@ -14,7 +14,7 @@ scrape_configs:
     file_sd_configs: [{ files: [targets/*.yml] }]
     relabel_configs: [{ source_labels: [service], target_label: job }]
 
-  # dev: the pair
+  # dev: example
   # Only profile `relay` starts it, and a name that does not resolve is no target. (If a relay that should run is gone,
   # OutboxNotPublishing fires.)
   - job_name: relays

@@ -144,7 +144,7 @@ groups:
           summary: "{{ $labels.service }}: {{ $value }} events stay parked ({{ $labels.reason }})"
           runbook_url: docs/runbook.md#inboxeventsparked
 
-      # dev: the pair
+      # dev: example
       # The service refunds within seconds. It retries indefinitely.
       - alert: ChargesNotRefunded
         expr: max by (service) (gateway_unrefunded_charges) > 0

@@ -17,7 +17,7 @@ use crate::support::WAIT_TIMEOUT;
 use crate::support::http::{connect, order_of, raw_post, send, try_send};
 use crate::support::load::{assert_no_failed_attempts, single_attempt_pair, under_load};
 use test_support::rows::count;
-use test_support::things::Outbox;
+use test_support::things::TestOutbox;
 
 fn libfaketime() -> Option<PathBuf> {
     let folders = std::fs::read_dir("/usr/lib").ok()?.flatten().map(|entry| entry.path());
@@ -86,7 +86,7 @@ async fn processes_whose_clocks_differ_by_twenty_minutes_keep_the_guarantees() {
 #[tokio::test]
 async fn a_relay_frozen_beyond_its_lease_changes_nothing_when_it_wakes() {
     let nats = Nats::start().await.unwrap();
-    let outbox = Outbox::on(&nats).await;
+    let outbox = TestOutbox::on(&nats).await;
     write_source(&outbox.db, &outbox.name).await.unwrap();
     let database = outbox.db.connect_options().to_url_lossy().to_string();
     let relay = async |more: &[(&str, &str)]| {

@@ -14,7 +14,7 @@ use outbox_core::{
 use serde::{Deserialize, Serialize};
 use sqlx::PgPool;
 use sqlx::postgres::PgPoolOptions;
-use test_support::things::{Outbox, broker, context, database, drain, replication, run};
+use test_support::things::{TestOutbox, broker, context, database, drain, replication, run};
 use test_support::{Nats, Postgres, eventually};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -91,7 +91,7 @@ const SCHEMA: &str = "
 struct Scenario {
     /// The index is the counter's id.
     faults: Vec<Fault>,
-    producer: Outbox,
+    producer: TestOutbox,
     db: PgPool,
     dependency: Dependency,
 }
@@ -112,7 +112,7 @@ impl Scenario {
         .execute(&db)
         .await
         .unwrap();
-        Self { faults, producer: Outbox::new().await, db, dependency: Dependency::default() }
+        Self { faults, producer: TestOutbox::new().await, db, dependency: Dependency::default() }
     }
 
     /// Each instance has the four connections that a service gives to its consumers.

@@ -12,7 +12,7 @@ use uuid::Uuid;
 use crate::support::WAIT_TIMEOUT;
 use crate::support::orders::{event_of, paid};
 use crate::support::outboxctl::{Ctl, capture, fail, fits_80_columns, run_at_a_terminal, uuid};
-use test_support::things::{Outbox, drain};
+use test_support::things::{TestOutbox, drain};
 
 #[tokio::test]
 async fn bad_arguments_are_one_line_and_exit_code_2() {
@@ -100,7 +100,7 @@ async fn completions_and_help_need_no_database() {
 
 #[tokio::test]
 async fn a_reader_that_closes_the_pipe_ends_the_program_quietly() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let ctl = Ctl::of(&outbox).await;
     for arguments in [&["completions", "bash"][..], &["list"], &["list", "--json"], &["--help"]] {
         let (reader, writer) = std::io::pipe().unwrap();
@@ -114,7 +114,7 @@ async fn a_reader_that_closes_the_pipe_ends_the_program_quietly() {
 
 #[tokio::test]
 async fn an_unreachable_database_or_broker_is_one_line_and_exit_code_1() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let ctl = Ctl::of(&outbox).await;
     let away = ctl.run(&["list", "--database-url", "postgres://stranger:secret@127.0.0.1:1/nothing"]).await;
     assert_eq!((away.code, away.out.as_str(), away.err.lines().count()), (1, "", 1), "{away:?}");
@@ -131,7 +131,7 @@ async fn an_unreachable_database_or_broker_is_one_line_and_exit_code_1() {
 
 #[tokio::test]
 async fn events_are_listed_by_state_type_aggregate_time_and_error() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let ctl = Ctl::of(&outbox).await;
     let [published, failed, backoff, leased, ready] = std::array::from_fn(|_| Uuid::now_v7());
     outbox.append(published, 1).await;
@@ -176,7 +176,7 @@ async fn events_are_listed_by_state_type_aggregate_time_and_error() {
 
 #[tokio::test]
 async fn colours_are_for_people_at_a_terminal_only() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let ctl = Ctl::of(&outbox).await;
     let aggregate = Uuid::now_v7();
     outbox.append(aggregate, 1).await;
@@ -260,7 +260,7 @@ async fn status_of_a_healthy_pair_is_good_and_says_how_far_consumers_are() {
 
 #[tokio::test]
 async fn status_names_failed_events_and_the_events_they_block() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let ctl = Ctl::of(&outbox).await;
     let aggregate = Uuid::now_v7();
     for sequence in 1..=3 {

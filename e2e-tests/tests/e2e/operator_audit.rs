@@ -19,7 +19,7 @@ use crate::support::WAIT_TIMEOUT;
 use crate::support::orders::{event_of, paid, publish_order_event};
 use crate::support::outboxctl::{Ctl, fits_80_columns, kinds};
 use test_support::rows::insert_events;
-use test_support::things::{Outbox, drain, messages};
+use test_support::things::{TestOutbox, drain, messages};
 
 #[tokio::test]
 async fn an_audit_of_a_healthy_pair_finds_nothing_under_load() {
@@ -201,8 +201,8 @@ async fn an_audit_finds_each_kind_of_damage() {
 async fn an_audit_ends_in_time_on_a_large_stream_or_a_silent_broker() {
     const EVENTS: i64 = 50_000;
     let nats = Nats::start().await.unwrap();
-    let outbox = Outbox::on(&nats).await;
-    let other = Outbox::on(&nats).await;
+    let outbox = TestOutbox::on(&nats).await;
+    let other = TestOutbox::on(&nats).await;
     for outbox in [&outbox, &other] {
         write_source(&outbox.db, &outbox.name).await.unwrap();
     }

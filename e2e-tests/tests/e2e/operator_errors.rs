@@ -9,7 +9,7 @@ use tokio::process::Command;
 use uuid::Uuid;
 
 use crate::support::outboxctl::{Ctl, CtlOutput, capture, fits_80_columns, published_outbox};
-use test_support::things::Outbox;
+use test_support::things::TestOutbox;
 
 /// Runs it on a database that no server has.
 async fn run_without_servers(arguments: &[&str]) -> CtlOutput {
@@ -48,7 +48,7 @@ async fn an_unreachable_server_is_named_with_its_setting() {
     }
     assert!(started_at.elapsed() < Duration::from_secs(5), "a server that refuses needs no wait");
 
-    let ctl = Ctl::of(&Outbox::new().await).await;
+    let ctl = Ctl::of(&TestOutbox::new().await).await;
     let peer = "postgres://127.0.0.1:1/other";
     let audit = ctl.run(&["audit", "--peer-database-url", peer]).await;
     let line = "outboxctl: PEER_DATABASE_URL: database other at 127.0.0.1:1: ";
@@ -80,7 +80,7 @@ async fn a_database_without_an_outbox_gets_a_specific_error() {
 
 #[tokio::test]
 async fn a_refused_statement_is_shown_without_postgres_source_lines() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let ctl = Ctl::of(&outbox).await;
     sqlx::raw_sql("ALTER TABLE outbox_events RENAME TO renamed").execute(&outbox.db).await.unwrap();
     let output = ctl.run(&["list"]).await;
@@ -90,7 +90,7 @@ async fn a_refused_statement_is_shown_without_postgres_source_lines() {
 
 #[tokio::test]
 async fn release_of_an_unknown_worker_says_so() {
-    let ctl = Ctl::of(&Outbox::new().await).await;
+    let ctl = Ctl::of(&TestOutbox::new().await).await;
     for arguments in [&["release", "unknown"][..], &["release", "unknown", "--yes"]] {
         let output = ctl.run(arguments).await;
         assert!(output.out.starts_with("No worker unknown holds a lease."), "{output:?}");
@@ -99,7 +99,7 @@ async fn release_of_an_unknown_worker_says_so() {
 
 #[tokio::test]
 async fn an_audit_refuses_two_addresses_of_one_service() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let ctl = Ctl::of(&outbox).await;
     let url = ctl.url();
     for same in [url.clone(), url.replace("127.0.0.1", "localhost")] {
@@ -113,8 +113,8 @@ async fn an_audit_refuses_two_addresses_of_one_service() {
 
 #[tokio::test]
 async fn an_audit_claims_only_what_it_compared() {
-    let empty = Outbox::new().await;
-    let other = Outbox::new().await;
+    let empty = TestOutbox::new().await;
+    let other = TestOutbox::new().await;
     let peer = Ctl::of(&other).await.url();
     let output = Ctl::of(&empty).await.with_peer(&peer).run(&["audit"]).await;
     assert!(output.code == 0 && output.out.contains("Nothing was compared"), "{output:?}");

@@ -11,11 +11,11 @@ use uuid::Uuid;
 use crate::support::WAIT_TIMEOUT;
 use crate::support::outboxctl::{Ctl, by_aggregate, fail, published_outbox};
 use test_support::rows::insert_published;
-use test_support::things::{Outbox, drain};
+use test_support::things::{TestOutbox, drain};
 
 #[tokio::test]
 async fn a_requeued_head_lets_its_successors_flow_in_order() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let ctl = Ctl::of(&outbox).await;
     let broken = Uuid::now_v7();
     let other = Uuid::now_v7();
@@ -48,7 +48,7 @@ async fn a_requeued_head_lets_its_successors_flow_in_order() {
 
 #[tokio::test]
 async fn requeue_takes_events_by_id_and_type_and_says_which_it_cannot() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let ctl = Ctl::of(&outbox).await;
     let aggregate = Uuid::now_v7();
     let first = outbox.append(aggregate, 1).await;
@@ -72,7 +72,7 @@ async fn requeue_takes_events_by_id_and_type_and_says_which_it_cannot() {
 
 #[tokio::test]
 async fn two_operators_requeue_each_event_once_while_relays_run() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let ctl = Ctl::of(&outbox).await;
     let aggregates: Vec<Uuid> = (0..100).map(|_| Uuid::now_v7()).collect();
     for aggregate in &aggregates {
@@ -98,7 +98,7 @@ async fn two_operators_requeue_each_event_once_while_relays_run() {
 
 #[tokio::test]
 async fn a_dead_workers_leases_are_released_while_relays_run() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let ctl = Ctl::of(&outbox).await;
     let held = Uuid::now_v7();
     let free = Uuid::now_v7();
@@ -161,7 +161,7 @@ async fn purge_removes_only_old_published_events() {
 #[tokio::test]
 async fn operators_release_and_purge_concurrently_with_retention_and_a_relay() {
     const EXPIRED_EVENTS: i64 = 5_000;
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let ctl = Ctl::of(&outbox).await;
     insert_published(&mut outbox.db.acquire().await.unwrap(), EXPIRED_EVENTS, "15 days").await;
     let held: Vec<Uuid> = (0..50).map(|_| Uuid::now_v7()).collect();

@@ -12,7 +12,7 @@ use uuid::Uuid;
 use crate::support::WAIT_TIMEOUT;
 use crate::support::outboxctl::Ctl;
 use test_support::rows::run;
-use test_support::things::Outbox;
+use test_support::things::TestOutbox;
 
 /// Waits until status has a problem that contains `line`.
 async fn await_problem(ctl: &Ctl, line: &str) {
@@ -26,7 +26,7 @@ async fn await_problem(ctl: &Ctl, line: &str) {
 
 #[tokio::test]
 async fn events_that_no_relay_publishes_are_a_problem_within_seconds() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let ctl = Ctl::of(&outbox).await;
     outbox.append(Uuid::now_v7(), 1).await;
     assert_eq!(ctl.run(&["status"]).await.code, 0, "it has just been appended");
@@ -37,7 +37,7 @@ async fn events_that_no_relay_publishes_are_a_problem_within_seconds() {
 
 #[tokio::test]
 async fn due_parked_events_that_no_consumer_takes_are_a_problem() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let ctl = Ctl::of(&outbox).await;
     let park = "INSERT INTO parked_events (consumer, event_id, source, aggregate_id, aggregate_sequence, event_type,
                                            subject, headers, payload, reason, next_attempt_at, aggregate_type)

@@ -3,7 +3,7 @@
 use async_nats::jetstream::consumer::pull;
 use serde_json::json;
 use test_support::rows::run;
-use test_support::things::{Outbox, drain, messages};
+use test_support::things::{TestOutbox, drain, messages};
 use uuid::Uuid;
 
 use crate::support::browser::Browser;
@@ -12,7 +12,7 @@ use crate::support::ui_server::{TOKEN, UiServer, WITH_CHANGES};
 use crate::ui::save_screenshot;
 
 /// Of one aggregate, `email` and `ledger` have applied event 1, and have event 2 as a dead letter. `email` has parked event 3.
-async fn two_subscriptions() -> (Outbox, Ctl, String) {
+async fn two_subscriptions() -> (TestOutbox, Ctl, String) {
     let (outbox, ctl) = published_outbox(1).await;
     let stream = &outbox.name.name;
     let messages = messages(&outbox.jetstream, stream).await;
@@ -112,7 +112,7 @@ async fn status_mentions_events_that_were_just_parked() {
 
 #[tokio::test]
 async fn payloads_are_shown_as_stored() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let ctl = Ctl::of(&outbox).await;
     let ui = UiServer::start(&ctl, &[]).await;
     let stored = r#"{"z": 123456789012345678901234567890.10, "aa": "two  spaces"}"#;

@@ -16,7 +16,7 @@ use crate::support::WAIT_TIMEOUT;
 use crate::support::http::{connect, order_of, send, start_without_broker};
 use crate::support::outboxctl::Ctl;
 use test_support::rows::run;
-use test_support::things::Outbox;
+use test_support::things::TestOutbox;
 
 /// Some orders are paid, and one is refunded.
 pub async fn orders_are_paid(pair: &Pair) {
@@ -147,7 +147,7 @@ async fn an_encoding_that_cannot_store_every_event_is_refused() {
 
 #[tokio::test]
 async fn an_outbox_of_another_service_is_refused_and_stays_as_it_is() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let nats = Nats::shared().await.unwrap();
     write_source(&outbox.db, &outbox.name).await.unwrap();
     let url = Ctl::new(&outbox.db, nats.url()).url();

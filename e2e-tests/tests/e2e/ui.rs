@@ -9,7 +9,7 @@ use crate::support::browser::Browser;
 use crate::support::orders::paid;
 use crate::support::outboxctl::Ctl;
 use crate::support::ui_server::{UiServer, WITH_CHANGES};
-use test_support::things::Outbox;
+use test_support::things::TestOutbox;
 
 use e2e_tests::Pair;
 
@@ -61,7 +61,7 @@ pub async fn save_screenshot(browser: &Browser, name: &str) {
 #[ignore = "needs Chromium"]
 async fn hostile_content_is_shown_as_text() {
     let browser = Browser::start().await;
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let ctl = Ctl::of(&outbox).await;
     let (event, dead_letter) = hostile_rows(&outbox.db).await;
     let ui = UiServer::start(&ctl, &WITH_CHANGES).await;

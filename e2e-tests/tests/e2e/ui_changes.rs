@@ -7,10 +7,10 @@ use uuid::Uuid;
 use crate::support::browser::Browser;
 use crate::support::outboxctl::{Ctl, fail, snapshot};
 use crate::support::ui_server::{TOKEN, UiServer, WITH_CHANGES};
-use test_support::things::Outbox;
+use test_support::things::TestOutbox;
 
-async fn failed_event() -> (Outbox, Ctl) {
-    let outbox = Outbox::new().await;
+async fn failed_event() -> (TestOutbox, Ctl) {
+    let outbox = TestOutbox::new().await;
     let ctl = Ctl::of(&outbox).await;
     let aggregate = Uuid::now_v7();
     outbox.append(aggregate, 1).await;

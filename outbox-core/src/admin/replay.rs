@@ -109,7 +109,7 @@ async fn send_page(stream: &OutboxStream, events: &[StoredEvent], action: Uuid) 
 
 async fn send_one(stream: &OutboxStream, event: &StoredEvent, message_id: String) -> Result<(), OperatorError> {
     let event_id = event.id;
-    let message = event.to_message(stream.name());
+    let message = event.to_message(stream.spec());
     let mut message = message.map_err(|source| OperatorError::Unsendable { event_id, source })?;
     message.headers.insert(MESSAGE_ID.to_owned(), message_id);
     let mut attempt = 1;

@@ -13,7 +13,7 @@ use super::action::record;
 use super::error::OperatorError;
 use super::inbox::{InboxEvent, InboxFilter, InboxMessage, Queue, inbox_messages, waiting_behind};
 use super::operator::{DryRun, Operator};
-use crate::consumer::inbox::{self, Delivery, ParkedState};
+use crate::consumer::inbox::{self, InFlight, ParkedState};
 use crate::consumer::parking;
 use crate::event::Envelope;
 
@@ -119,9 +119,9 @@ async fn resolve_one(
             return Ok(Err(format!("its aggregate is already at sequence {last}; it can only be discarded")));
         }
         (Resolution::Retry, Ok(event)) => {
-            let delivery = Delivery::new(consumer, stored.message.clone(), event, None);
+            let in_flight = InFlight::new(consumer, stored.message.clone(), event, None);
             let state = ParkedState { failures: 1, ..ParkedState::default() };
-            parking::park(tx, consumer, &delivery, state, Some(Duration::ZERO), Some(&stored.event.reason)).await?;
+            parking::park(tx, consumer, &in_flight, state, Some(Duration::ZERO), Some(&stored.event.reason)).await?;
         }
         // A malformed message blocks no aggregate.
         (Resolution::Discard, Err(_)) => {}

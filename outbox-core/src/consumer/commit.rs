@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::inbox::{self, Delivery};
+use super::inbox::{self, InFlight};
 use super::registry::{Called, Handlers, Route};
 use crate::crash_point;
 use crate::db::column;
@@ -26,7 +26,7 @@ pub const INBOX_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 /// An event whose external call, if it has one, has returned.
 #[derive(Clone)]
 pub struct Ready {
-    pub delivery: Arc<Delivery>,
+    pub in_flight: Arc<InFlight>,
     /// `None` if its type has no handler.
     pub effect: Option<(Arc<Route>, Called)>,
 }
@@ -45,22 +45,22 @@ impl Committer {
     /// of its aggregate. `lock_timeout` is that of the handlers' statements.
     pub async fn commit(&self, batch: &[Ready], lock_timeout: Duration) -> Result<Vec<bool>, HandlerError> {
         let mut ids = HashSet::new();
-        if !batch.iter().all(|ready| ids.insert(ready.delivery.event.id)) {
+        if !batch.iter().all(|ready| ids.insert(ready.in_flight.event.id)) {
             return Err("an event cannot share a transaction with its duplicate".into());
         }
         let mut tx = self.outbox.begin_as(Writer::Handler { lock_timeout: INBOX_LOCK_TIMEOUT }).await?;
         let recorded =
-            inbox::record(&mut tx, &self.consumer, &column(batch, |ready| &*ready.delivery), lock_timeout).await?;
-        let is_recorded = |ready: &Ready| recorded.event_ids.contains(&ready.delivery.event.id);
+            inbox::record(&mut tx, &self.consumer, &column(batch, |ready| &*ready.in_flight), lock_timeout).await?;
+        let is_recorded = |ready: &Ready| recorded.event_ids.contains(&ready.in_flight.event.id);
         let applied: Vec<&Ready> = batch.iter().filter(|ready| is_recorded(ready)).collect();
-        let events = column(&applied, |ready| &*ready.delivery.event);
+        let events = column(&applied, |ready| &*ready.in_flight.event);
         crash_point!("consumer.after_record");
 
         let prior = derived::PriorEffects::load(&mut tx, if recorded.follows_restore { &events } else { &[] }).await?;
         for route in &self.handlers.0 {
             let called: Vec<&Called> = applied
                 .iter()
-                .filter(|ready| !prior.is_resolved_by_operator(&ready.delivery.event))
+                .filter(|ready| !prior.is_resolved_by_operator(&ready.in_flight.event))
                 .filter_map(|ready| ready.effect.as_ref().filter(|(own, _)| Arc::ptr_eq(own, route)))
                 .map(|(_, called)| called)
                 .collect();

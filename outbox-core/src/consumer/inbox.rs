@@ -29,19 +29,19 @@ pub enum Outcome {
 
 /// An event in flight.
 #[derive(Debug)]
-pub struct Delivery {
+pub struct InFlight {
     pub message: WireMessage,
     pub event: Arc<Envelope>,
     /// Set if it came from `parked_events` and not from the broker.
     pub parked: Option<ParkedState>,
-    /// Set if the transaction of an earlier event has dealt with it: see `runs`.
-    pub run_outcome: OnceLock<Outcome>,
+    /// Set if the transaction of an earlier event has dealt with it: see `aggregate_batch`.
+    pub batch_outcome: OnceLock<Outcome>,
 }
 
-impl Delivery {
+impl InFlight {
     pub fn new(consumer: &str, message: WireMessage, mut event: Envelope, parked: Option<ParkedState>) -> Self {
         event.context.id_seed = Some(derived::derive_id(event.id, consumer));
-        Self { message, event: Arc::new(event), parked, run_outcome: OnceLock::new() }
+        Self { message, event: Arc::new(event), parked, batch_outcome: OnceLock::new() }
     }
 
     /// An event from the broker has not failed yet.
@@ -136,15 +136,11 @@ fn bind_events<'q>(sql: &'static str, consumer: &str, events: &[&Envelope]) -> Q
 }
 
 /// Also binds the times and stream sequences as $7 and $8, and the lowest id that a handler can append as $9.
-pub fn record_query<'q>(
-    sql: &'static str,
-    consumer: &str,
-    deliveries: &[&Delivery],
-) -> Query<'q, Postgres, PgArguments> {
-    bind_events(sql, consumer, &column(deliveries, |d| &*d.event))
-        .bind(column(deliveries, |d| d.event.appended_at().map(Timestamp)))
-        .bind(column(deliveries, |d| d.message.stream_sequence))
-        .bind(deliveries.iter().map(|d| derived::derived_id_range(d.event.id).0).min())
+pub fn record_query<'q>(sql: &'static str, consumer: &str, events: &[&InFlight]) -> Query<'q, Postgres, PgArguments> {
+    bind_events(sql, consumer, &column(events, |d| &*d.event))
+        .bind(column(events, |d| d.event.appended_at().map(Timestamp)))
+        .bind(column(events, |d| d.message.stream_sequence))
+        .bind(events.iter().map(|d| derived::derived_id_range(d.event.id).0).min())
 }
 
 /// Reads the state of each event, in the order of `events`. It takes no lock.
@@ -172,11 +168,10 @@ pub struct Recorded {
 pub async fn record(
     tx: &mut PgConnection,
     consumer: &str,
-    deliveries: &[&Delivery],
+    events: &[&InFlight],
     lock_timeout: Duration,
 ) -> sqlx::Result<Recorded> {
-    let row =
-        record_query(RECORD, consumer, deliveries).bind(lock_timeout.as_millis().to_string()).fetch_one(tx).await?;
+    let row = record_query(RECORD, consumer, events).bind(lock_timeout.as_millis().to_string()).fetch_one(tx).await?;
     Ok(Recorded {
         event_ids: row.try_get::<Vec<Uuid>, _>(0)?.into_iter().collect(),
         follows_restore: row.try_get(1)?,

@@ -14,6 +14,7 @@
 //! Each of the three outcomes is a commit, and the broker gets its ack after it. An event that must wait therefore holds
 //! no memory, no connection and no place in the prefetch window.
 
+mod aggregate_batch;
 mod commit;
 pub(crate) mod durable;
 pub(crate) mod filter;
@@ -28,7 +29,6 @@ mod pull;
 mod queues;
 pub(crate) mod registration;
 pub(crate) mod registry;
-mod runs;
 pub(crate) mod subscription;
 
 use std::pin::pin;

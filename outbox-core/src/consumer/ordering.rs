@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::inbox::Delivery;
+use super::inbox::InFlight;
 use crate::event::AggregateId;
 use crate::util::sync::lock;
 
@@ -17,33 +17,33 @@ use crate::util::sync::lock;
 const MAX_WAIT: Duration = Duration::from_secs(3);
 
 /// The events in flight of one aggregate, each with its completion signal.
-type Queue = VecDeque<(Arc<Delivery>, CancellationToken)>;
+type Queue = VecDeque<(Arc<InFlight>, CancellationToken)>;
 
 #[derive(Debug, Clone, Default)]
 pub struct AggregateQueues(Arc<Mutex<HashMap<AggregateId, Queue>>>);
 
 /// A position in the queue of an aggregate. Dropping it admits the next event.
 pub struct Ticket {
-    pub delivery: Arc<Delivery>,
+    pub in_flight: Arc<InFlight>,
     queues: AggregateQueues,
     previous: Option<CancellationToken>,
 }
 
 impl AggregateQueues {
-    pub fn enqueue(&self, delivery: Delivery) -> Ticket {
-        let delivery = Arc::new(delivery);
+    pub fn enqueue(&self, in_flight: InFlight) -> Ticket {
+        let in_flight = Arc::new(in_flight);
         let mut queues = lock(&self.0);
-        let queue = queues.entry(delivery.event.aggregate.clone()).or_default();
+        let queue = queues.entry(in_flight.event.aggregate.clone()).or_default();
         // A parked event goes before later ones, which cannot take effect without it.
-        let later = |_| queue.iter().position(|(other, _)| other.event.sequence > delivery.event.sequence);
-        let index = delivery.parked.and_then(later).unwrap_or(queue.len());
+        let later = |_| queue.iter().position(|(other, _)| other.event.sequence > in_flight.event.sequence);
+        let index = in_flight.parked.and_then(later).unwrap_or(queue.len());
         let previous = queue.range(..index).next_back().map(|(_, done)| done.clone());
-        queue.insert(index, (Arc::clone(&delivery), CancellationToken::new()));
-        Ticket { delivery, queues: self.clone(), previous }
+        queue.insert(index, (Arc::clone(&in_flight), CancellationToken::new()));
+        Ticket { in_flight, queues: self.clone(), previous }
     }
 
-    pub fn waiting(&self, aggregate: &AggregateId) -> Vec<Arc<Delivery>> {
-        lock(&self.0).get(aggregate).into_iter().flatten().map(|(delivery, _)| Arc::clone(delivery)).collect()
+    pub fn waiting(&self, aggregate: &AggregateId) -> Vec<Arc<InFlight>> {
+        lock(&self.0).get(aggregate).into_iter().flatten().map(|(in_flight, _)| Arc::clone(in_flight)).collect()
     }
 
     pub fn is_empty(&self) -> bool {
@@ -61,10 +61,10 @@ impl Ticket {
 
 impl Drop for Ticket {
     fn drop(&mut self) {
-        let aggregate = &self.delivery.event.aggregate;
+        let aggregate = &self.in_flight.event.aggregate;
         let mut queues = lock(&self.queues.0);
         let Some(queue) = queues.get_mut(aggregate) else { return };
-        let index = queue.iter().position(|(delivery, _)| Arc::ptr_eq(delivery, &self.delivery));
+        let index = queue.iter().position(|(in_flight, _)| Arc::ptr_eq(in_flight, &self.in_flight));
         if let Some((_, done)) = index.and_then(|index| queue.remove(index)) {
             done.cancel();
         }

@@ -46,12 +46,12 @@ pub(super) struct ParkedLoop {
     lease: Lease,
     renewed_at: Instant,
     tasks: JoinSet<Finished>,
-    in_flight: HashMap<Uuid, InFlight>,
+    in_flight: HashMap<Uuid, WindowSlot>,
 }
 
 type Finished = (Uuid, Result<Outcome, ConsumerError>);
 
-struct InFlight {
+struct WindowSlot {
     window: Window,
     bytes: usize,
 }
@@ -204,7 +204,7 @@ impl ParkedLoop {
         let window = self.window(queue);
         for claimed in with_db_timeout(claim).await? {
             let bytes = claimed.message.payload.len();
-            self.in_flight.insert(claimed.event_id, InFlight { window: window.clone(), bytes });
+            self.in_flight.insert(claimed.event_id, WindowSlot { window: window.clone(), bytes });
             let work = self.processor.submit(claimed.message, Some(claimed.state));
             self.tasks.spawn(async move { (claimed.event_id, work.await) });
         }

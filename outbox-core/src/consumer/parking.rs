@@ -8,7 +8,7 @@ use sqlx::types::Json;
 use sqlx::{PgConnection, PgExecutor, Postgres, Row};
 use uuid::Uuid;
 
-use super::inbox::{self, Delivery, Outcome, ParkedState, State, Verdict};
+use super::inbox::{self, InFlight, Outcome, ParkedState, State, Verdict};
 use super::subscription::Subscription;
 use crate::db::{interval, replace_nul};
 use crate::event::{Envelope, WireMessage};
@@ -60,12 +60,12 @@ pub enum Stored {
 pub async fn park_or_dead_letter(
     tx: &mut PgConnection,
     subscription: &Subscription,
-    delivery: &Delivery,
+    in_flight: &InFlight,
     disposition: Option<Disposition>,
 ) -> sqlx::Result<Stored> {
-    let Delivery { message, event, .. } = delivery;
+    let InFlight { message, event, .. } = in_flight;
     let consumer = &subscription.durable;
-    let state = delivery.state();
+    let state = in_flight.state();
     let disposition = match (lock(tx, consumer, event).await?.verdict(event), disposition) {
         (Verdict::Next, None) => return Ok(Stored::Nothing),
         (Verdict::Next, Some(disposition)) => disposition,
@@ -73,7 +73,7 @@ pub async fn park_or_dead_letter(
             delete(tx, consumer, event.id).await?;
             return Ok(Stored::Finished(outcome));
         }
-        (Verdict::OutOfOrder, _) => return park(tx, consumer, delivery, state, None, None).await.map(Stored::Parked),
+        (Verdict::OutOfOrder, _) => return park(tx, consumer, in_flight, state, None, None).await.map(Stored::Parked),
         (Verdict::Conflict(reason), _) => {
             let at = message.stream_sequence.unwrap_or_default();
             let stream = &subscription.stream.name;
@@ -85,10 +85,10 @@ pub async fn park_or_dead_letter(
     match disposition {
         Disposition::Retry { attempts, delay, error } => {
             let state = ParkedState { attempts, failures: state.failures + 1, ..state };
-            park(tx, consumer, delivery, state, Some(delay), Some(&error)).await.map(Stored::Parked)
+            park(tx, consumer, in_flight, state, Some(delay), Some(&error)).await.map(Stored::Parked)
         }
         Disposition::Postpone(delay) => {
-            park(tx, consumer, delivery, state, Some(delay), None).await.map(Stored::Parked)
+            park(tx, consumer, in_flight, state, Some(delay), None).await.map(Stored::Parked)
         }
         Disposition::DeadLetter { attempts, reason } => {
             dead_letter(&mut *tx, subscription, message, Some(event), attempts, &reason).await?;
@@ -145,12 +145,12 @@ const HAS_EARLIER_EVENT: &str = "
 pub async fn park(
     tx: &mut PgConnection,
     consumer: &str,
-    delivery: &Delivery,
+    in_flight: &InFlight,
     state: ParkedState,
     delay: Option<Duration>,
     error: Option<&str>,
 ) -> sqlx::Result<Reason> {
-    let Delivery { message, event, .. } = delivery;
+    let InFlight { message, event, .. } = in_flight;
     let reason = match delay {
         None => Reason::Gap,
         Some(_) if state.failures == 0 => Reason::Ready,
@@ -173,7 +173,7 @@ pub async fn park(
         .execute(&mut *tx)
         .await?;
     // A parked event has done this when it was first parked.
-    if delivery.parked.is_none() {
+    if in_flight.parked.is_none() {
         explain_gap(tx, consumer, event).await?;
     }
     Ok(reason)

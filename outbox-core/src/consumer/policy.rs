@@ -13,7 +13,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::inbox::Delivery;
+use super::inbox::InFlight;
 use super::parking::Disposition;
 use super::registry::Route;
 use crate::config::{Backoff, ConsumerConfig, MAX_PAUSE};
@@ -52,33 +52,35 @@ impl FailurePolicy {
         }
     }
 
-    pub fn on_failure(&self, route: &Route, delivery: &Delivery, error: HandlerError) -> Disposition {
+    pub fn on_failure(&self, route: &Route, in_flight: &InFlight, error: HandlerError) -> Disposition {
         match error {
-            HandlerError::Reject(reason) => Disposition::DeadLetter { attempts: delivery.state().attempts + 1, reason },
-            HandlerError::Retry(cause) => self.count_attempt(delivery, &cause),
-            HandlerError::Unavailable(cause) | HandlerError::InDoubt(cause) => self.back_off(route, delivery, &cause),
-            HandlerError::RetryAfter(delay, cause) => self.pause(route, delivery, delay.min(MAX_RETRY_AFTER), &cause),
+            HandlerError::Reject(reason) => {
+                Disposition::DeadLetter { attempts: in_flight.state().attempts + 1, reason }
+            }
+            HandlerError::Retry(cause) => self.count_attempt(in_flight, &cause),
+            HandlerError::Unavailable(cause) | HandlerError::InDoubt(cause) => self.back_off(route, in_flight, &cause),
+            HandlerError::RetryAfter(delay, cause) => self.pause(route, in_flight, delay.min(MAX_RETRY_AFTER), &cause),
         }
     }
 
     /// The event itself may be at fault, so it gets a limited number of attempts.
-    fn count_attempt(&self, delivery: &Delivery, cause: &BoxError) -> Disposition {
-        let attempts = delivery.state().attempts + 1;
+    fn count_attempt(&self, in_flight: &InFlight, cause: &BoxError) -> Disposition {
+        let attempts = in_flight.state().attempts + 1;
         let error = error_chain(&**cause);
         if attempts as u32 >= self.max_attempts {
             return Disposition::DeadLetter { attempts, reason: format!("failed {attempts} times: {error}") };
         }
-        log_failure(delivery, attempts, &error);
+        log_failure(in_flight, attempts, &error);
         Disposition::Retry { attempts, delay: self.backoff.delay(attempts as u32), error }
     }
 
     /// A dependency is at fault. If this counted, a long outage would turn every event into a dead letter.
-    fn back_off(&self, route: &Route, delivery: &Delivery, cause: &BoxError) -> Disposition {
-        let state = delivery.state();
+    fn back_off(&self, route: &Route, in_flight: &InFlight, cause: &BoxError) -> Disposition {
+        let state = in_flight.state();
         let error = error_chain(&**cause);
         // An outage is logged once, and not for each of its events.
         if !route.is_failing.swap(true, Ordering::Relaxed) {
-            log_failure(delivery, state.attempts, &error);
+            log_failure(in_flight, state.attempts, &error);
         }
         // With this class, the runtime replaces all connections. Any other SQL error may be this event's alone, and
         // would then replace them on each retry.
@@ -92,7 +94,7 @@ impl FailurePolicy {
     }
 
     /// The other system has said when to come back.
-    fn pause(&self, route: &Route, delivery: &Delivery, delay: Duration, cause: &BoxError) -> Disposition {
+    fn pause(&self, route: &Route, in_flight: &InFlight, delay: Duration, cause: &BoxError) -> Disposition {
         let error = error_chain(&**cause);
         let is_new_pause = route.limits.pause(delay);
         let was_failing = route.is_failing.swap(true, Ordering::Relaxed);
@@ -102,22 +104,22 @@ impl FailurePolicy {
         }
         if is_new_pause {
             tracing::info!(
-                event_id = %delivery.event.id, aggregate_id = delivery.event.aggregate.key,
-                correlation_id = delivery.event.context.correlation_id, delay_seconds = delay.as_secs_f64(), error,
+                event_id = %in_flight.event.id, aggregate_id = in_flight.event.aggregate.key,
+                correlation_id = in_flight.event.context.correlation_id, delay_seconds = delay.as_secs_f64(), error,
                 "{} pauses, as its dependency has asked", self.component(route)
             );
         }
-        Disposition::Retry { attempts: delivery.state().attempts, delay, error }
+        Disposition::Retry { attempts: in_flight.state().attempts, delay, error }
     }
 }
 
 /// For an event that has no handler. Only the inbox can have failed, so the event does not count as failed.
-pub(super) fn on_inbox_failure(delivery: &Delivery, error: &HandlerError) -> Disposition {
-    log_failure(delivery, 0, &format!("{error:?}"));
+pub(super) fn on_inbox_failure(in_flight: &InFlight, error: &HandlerError) -> Disposition {
+    log_failure(in_flight, 0, &format!("{error:?}"));
     Disposition::Postpone(MAX_PAUSE)
 }
 
-fn log_failure(Delivery { event, .. }: &Delivery, attempts: i32, error: &str) {
+fn log_failure(InFlight { event, .. }: &InFlight, attempts: i32, error: &str) {
     tracing::warn!(
         event_id = %event.id, aggregate_id = event.aggregate.key,
         correlation_id = event.context.correlation_id, trace_id = event.context.trace_id(),

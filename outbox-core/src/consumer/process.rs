@@ -1,5 +1,5 @@
 //! The path of one event: look it up in the inbox, make its external call, commit its effect. An event that cannot take
-//! effect now is parked. `runs` is a shortcut for a busy aggregate, which you can skip.
+//! effect now is parked. `aggregate_batch` is a shortcut for a busy aggregate, which you can skip.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -8,13 +8,13 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
+use super::aggregate_batch::{self, AggregateBatches};
 use super::commit::{Committer, INBOX_LOCK_TIMEOUT, LOCK_TIMEOUT, Ready};
-use super::inbox::{self, Delivery, Outcome, ParkedState, State, Verdict};
+use super::inbox::{self, InFlight, Outcome, ParkedState, State, Verdict};
 use super::ordering::AggregateQueues;
 use super::parking::{self, Disposition, Reason, Stored};
 use super::policy::{self, FailurePolicy};
 use super::registry::{Handlers, Route};
-use super::runs::{self, Runs};
 use super::subscription::Subscription;
 use crate::config::ConsumerConfig;
 use crate::crash_point;
@@ -58,7 +58,7 @@ pub(super) struct Processor {
     policy: FailurePolicy,
     lookups: Batcher<Arc<Envelope>, State>,
     commits: Batcher<Ready, Result<bool, HandlerError>>,
-    runs: Runs,
+    aggregate_batches: AggregateBatches,
 }
 
 impl Processor {
@@ -71,7 +71,7 @@ impl Processor {
         Self {
             subscription,
             config,
-            runs: Runs::new(Arc::clone(&committer), stopped.clone()),
+            aggregate_batches: AggregateBatches::new(Arc::clone(&committer), stopped.clone()),
             committer,
             queues: AggregateQueues::default(),
             stopped,
@@ -93,7 +93,7 @@ impl Processor {
         let queued = match Envelope::read(&message) {
             Ok(mut event) => {
                 let span = outbox.trace_link.process(consumer, &mut event);
-                Ok((self.queues.enqueue(Delivery::new(consumer, message, event, parked)), span))
+                Ok((self.queues.enqueue(InFlight::new(consumer, message, event, parked)), span))
             }
             Err(error) => Err((message, error.to_string())),
         };
@@ -103,37 +103,37 @@ impl Processor {
                 Err((message, error)) => return Box::pin(this.dead_letter_malformed(&message, &error)).await,
             };
             ticket.wait().await;
-            this.process(&ticket.delivery).instrument(span).await
+            this.process(&ticket.in_flight).instrument(span).await
         })
     }
 
-    async fn process(&self, delivery: &Arc<Delivery>) -> Result<Outcome, ConsumerError> {
-        if let Some(outcome) = delivery.run_outcome.get() {
+    async fn process(&self, in_flight: &Arc<InFlight>) -> Result<Outcome, ConsumerError> {
+        if let Some(outcome) = in_flight.batch_outcome.get() {
             return Ok(*outcome);
         }
         // This repeats only if another instance changed the aggregate between two steps.
         loop {
-            let outcome = match self.attempt(delivery).await? {
+            let outcome = match self.attempt(in_flight).await? {
                 Attempt::Done(outcome) => Some(outcome),
-                Attempt::NotNext => Box::pin(self.park_or_dead_letter(delivery, None)).await?,
+                Attempt::NotNext => Box::pin(self.park_or_dead_letter(in_flight, None)).await?,
                 Attempt::NotApplied(disposition) => {
-                    Box::pin(self.park_or_dead_letter(delivery, Some(disposition))).await?
+                    Box::pin(self.park_or_dead_letter(in_flight, Some(disposition))).await?
                 }
             };
             if let Some(outcome) = outcome {
-                self.count(outcome, Some(&delivery.event));
+                self.count(outcome, Some(&in_flight.event));
                 return Ok(outcome);
             }
         }
     }
 
     /// Looks the event up, and applies it if it is the next one of its aggregate.
-    async fn attempt(&self, delivery: &Arc<Delivery>) -> Result<Attempt, ConsumerError> {
-        let event = &delivery.event;
+    async fn attempt(&self, in_flight: &Arc<InFlight>) -> Result<Attempt, ConsumerError> {
+        let event = &in_flight.event;
         // If the lookup fails, `park_or_dead_letter` repeats it and reports the error.
         let Some(state) = self.lookups.submit(Arc::clone(event)).await else { return Ok(Attempt::NotNext) };
         let verdict = state.verdict(event);
-        if delivery.parked.is_none() {
+        if in_flight.parked.is_none() {
             if let Verdict::Recorded(outcome) = verdict {
                 return Ok(Attempt::Done(outcome));
             }
@@ -148,24 +148,24 @@ impl Processor {
         if self.committer.handlers.leaves_to_others(event, &state) {
             return Ok(Attempt::NotApplied(Disposition::Postpone(Duration::ZERO)));
         }
-        if self.try_run(delivery).await {
+        if self.try_aggregate_batch(in_flight).await {
             return Ok(Attempt::Done(Outcome::Applied));
         }
         match self.committer.handlers.find(event) {
-            Some(route) => self.handle(route, delivery).await,
-            None => Ok(self.pass_over(delivery).await),
+            Some(route) => self.handle(route, in_flight).await,
+            None => Ok(self.pass_over(in_flight).await),
         }
     }
 
     /// Makes the external call, and commits the effect.
-    async fn handle(&self, route: &Arc<Route>, delivery: &Arc<Delivery>) -> Result<Attempt, ConsumerError> {
-        let failed = |error| Attempt::NotApplied(self.policy.on_failure(route, delivery, error));
-        let permit = self.stopped.run_until_cancelled(route.limits.acquire(delivery.is_retry())).await;
+    async fn handle(&self, route: &Arc<Route>, in_flight: &Arc<InFlight>) -> Result<Attempt, ConsumerError> {
+        let failed = |error| Attempt::NotApplied(self.policy.on_failure(route, in_flight, error));
+        let permit = self.stopped.run_until_cancelled(route.limits.acquire(in_flight.is_retry())).await;
         let permit = match permit.ok_or(ConsumerError::Stopped)? {
             Ok(permit) => permit,
             Err(pause) => return Ok(Attempt::NotApplied(Disposition::Postpone(pause))),
         };
-        let called = match timeout(route.limits.timeout, route.handler.call(Arc::clone(&delivery.event))).await {
+        let called = match timeout(route.limits.timeout, route.handler.call(Arc::clone(&in_flight.event))).await {
             Ok(Ok(called)) => called,
             // The permit is still held, so a pause begins before the next call can start.
             Ok(Err(error)) => return Ok(failed(error)),
@@ -174,7 +174,7 @@ impl Processor {
         drop(permit);
         crash_point!("consumer.after_call");
 
-        let ready = Ready { delivery: Arc::clone(delivery), effect: Some((Arc::clone(route), called)) };
+        let ready = Ready { in_flight: Arc::clone(in_flight), effect: Some((Arc::clone(route), called)) };
         match self.commit(ready).await {
             Ok(true) => {
                 self.policy.on_success(route);
@@ -186,16 +186,16 @@ impl Processor {
     }
 
     /// An event without a handler only takes its place in the order of its aggregate.
-    async fn pass_over(&self, delivery: &Arc<Delivery>) -> Attempt {
+    async fn pass_over(&self, in_flight: &Arc<InFlight>) -> Attempt {
         // A handler has begun with this event, and a rollback has removed it since. Its call may have acted.
-        if delivery.is_retry() {
-            let reason = format!("no running release has a handler for {}", delivery.event.event_type);
-            return Attempt::NotApplied(Disposition::DeadLetter { attempts: delivery.state().attempts, reason });
+        if in_flight.is_retry() {
+            let reason = format!("no running release has a handler for {}", in_flight.event.event_type);
+            return Attempt::NotApplied(Disposition::DeadLetter { attempts: in_flight.state().attempts, reason });
         }
-        match self.commit(Ready { delivery: Arc::clone(delivery), effect: None }).await {
+        match self.commit(Ready { in_flight: Arc::clone(in_flight), effect: None }).await {
             Ok(true) => Attempt::Done(Outcome::Applied),
             Ok(false) => Attempt::NotNext,
-            Err(error) => Attempt::NotApplied(policy::on_inbox_failure(delivery, &error)),
+            Err(error) => Attempt::NotApplied(policy::on_inbox_failure(in_flight, &error)),
         }
     }
 
@@ -203,7 +203,7 @@ impl Processor {
     /// the next one of its aggregate.
     async fn commit(&self, ready: Ready) -> Result<bool, HandlerError> {
         // An event that has failed would probably fail the others too.
-        if ready.delivery.is_retry() {
+        if ready.in_flight.is_retry() {
             return self.commit_alone(ready, LOCK_TIMEOUT).await;
         }
         match self.commits.submit(ready.clone()).await {
@@ -213,28 +213,28 @@ impl Processor {
     }
 
     async fn commit_alone(&self, ready: Ready, lock_timeout: Duration) -> Result<bool, HandlerError> {
-        let _permit = self.connections().acquire(ready.delivery.is_retry()).await;
+        let _permit = self.connections().acquire(ready.in_flight.is_retry()).await;
         Ok(Box::pin(with_db_timeout(self.committer.commit(&[ready], lock_timeout))).await? == [true])
     }
 
     /// Returns `None` if the event has become the next one of its aggregate.
     async fn park_or_dead_letter(
         &self,
-        delivery: &Delivery,
+        in_flight: &InFlight,
         disposition: Option<Disposition>,
     ) -> Result<Option<Outcome>, ConsumerError> {
-        let permit = self.connections().acquire(delivery.is_retry());
+        let permit = self.connections().acquire(in_flight.is_retry());
         let _permit = self.stopped.run_until_cancelled(permit).await.ok_or(ConsumerError::Stopped)?;
-        let result = with_db_timeout(self.store(delivery, disposition)).await;
+        let result = with_db_timeout(self.store(in_flight, disposition)).await;
         let (stored, followers) = result.map_err(|error| ConsumerError::Database(error.into()))?;
         for follower in followers {
-            let _ = follower.run_outcome.set(Outcome::Parked);
+            let _ = follower.batch_outcome.set(Outcome::Parked);
             self.count_parked(&follower.event, Reason::Gap);
             self.count(Outcome::Parked, Some(&follower.event));
         }
         match stored {
             Stored::Parked(reason) => {
-                self.count_parked(&delivery.event, reason);
+                self.count_parked(&in_flight.event, reason);
                 if reason != Reason::Gap {
                     self.committer.parked_due.notify();
                 }
@@ -248,14 +248,16 @@ impl Processor {
     /// The transaction of [`Self::park_or_dead_letter`]. Also returns the events that it has parked behind this one.
     async fn store(
         &self,
-        delivery: &Delivery,
+        in_flight: &InFlight,
         disposition: Option<Disposition>,
-    ) -> Result<(Stored, Vec<Arc<Delivery>>), AppendError> {
+    ) -> Result<(Stored, Vec<Arc<InFlight>>), AppendError> {
         let Committer { outbox, consumer, .. } = &*self.committer;
         let mut tx = outbox.begin_as(Writer::Handler { lock_timeout: INBOX_LOCK_TIMEOUT }).await?;
-        let stored = parking::park_or_dead_letter(&mut tx, &self.subscription, delivery, disposition).await?;
+        let stored = parking::park_or_dead_letter(&mut tx, &self.subscription, in_flight, disposition).await?;
         let followers = match stored {
-            Stored::Parked(_) => runs::park_followers(&mut tx, consumer, &delivery.event, &self.queues).await?,
+            Stored::Parked(_) => {
+                aggregate_batch::park_followers(&mut tx, consumer, &in_flight.event, &self.queues).await?
+            }
             _ => Vec::new(),
         };
         tx.commit().await?;
@@ -263,10 +265,10 @@ impl Processor {
     }
 
     /// Returns true if the event took effect together with those that wait behind it.
-    async fn try_run(&self, delivery: &Arc<Delivery>) -> bool {
-        let run = self.runs.apply(delivery, &self.queues).await;
-        run.iter().skip(1).for_each(|follower| self.count(Outcome::Applied, Some(&follower.event)));
-        !run.is_empty()
+    async fn try_aggregate_batch(&self, in_flight: &Arc<InFlight>) -> bool {
+        let batch = self.aggregate_batches.apply(in_flight, &self.queues).await;
+        batch.iter().skip(1).for_each(|follower| self.count(Outcome::Applied, Some(&follower.event)));
+        !batch.is_empty()
     }
 
     async fn dead_letter_malformed(&self, message: &WireMessage, reason: &str) -> Result<Outcome, ConsumerError> {

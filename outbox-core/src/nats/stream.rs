@@ -24,7 +24,7 @@ use crate::telemetry::health::error_chain;
 pub struct OutboxStream {
     broker: Broker,
     pub(crate) jetstream: JetStream,
-    name: StreamSpec,
+    spec: StreamSpec,
     /// `None` if this process must not create the stream.
     config: Option<StreamConfig>,
     /// The stream had `allow_atomic` at its last check, and no batch has failed since.
@@ -32,20 +32,20 @@ pub struct OutboxStream {
 }
 
 impl OutboxStream {
-    /// The stream `name`. [`OutboxStream::ensure`] creates it with `config` if it does not exist. A publish waits
+    /// The stream of `spec`. [`OutboxStream::ensure`] creates it with `config` if it does not exist. A publish waits
     /// `publish_timeout` for its ack.
-    pub fn new(broker: Broker, name: StreamSpec, config: StreamConfig, publish_timeout: Duration) -> Self {
-        Self { config: Some(config), ..Self::existing(broker, name, publish_timeout) }
+    pub fn new(broker: Broker, spec: StreamSpec, config: StreamConfig, publish_timeout: Duration) -> Self {
+        Self { config: Some(config), ..Self::existing(broker, spec, publish_timeout) }
     }
 
-    /// The stream `name`, which must exist.
-    pub fn existing(broker: Broker, name: StreamSpec, publish_timeout: Duration) -> Self {
-        Self { jetstream: broker.jetstream(publish_timeout), broker, name, config: None, allows_atomic: Arc::default() }
+    /// The stream of `spec`, which must exist.
+    pub fn existing(broker: Broker, spec: StreamSpec, publish_timeout: Duration) -> Self {
+        Self { jetstream: broker.jetstream(publish_timeout), broker, spec, config: None, allows_atomic: Arc::default() }
     }
 
     /// The stream's names.
-    pub fn name(&self) -> &StreamSpec {
-        &self.name
+    pub fn spec(&self) -> &StreamSpec {
+        &self.spec
     }
 
     /// The connection to the stream's broker.
@@ -59,21 +59,21 @@ impl OutboxStream {
     /// [`BrokerError::Misconfigured`] if the stream would lose events; [`BrokerError::NoStream`] if it does not exist
     /// and must not be created; [`BrokerError::Request`].
     pub async fn ensure(&self) -> Result<(), BrokerError> {
-        match self.broker.stream(&self.name.name).await {
+        match self.broker.stream(&self.spec.name).await {
             Ok(stream) => return self.check(&stream),
             Err(BrokerError::NoStream(_)) => {}
             Err(error) => return Err(error),
         }
-        let Some(config) = &self.config else { return Err(BrokerError::NoStream(self.name.name.clone())) };
+        let Some(config) = &self.config else { return Err(BrokerError::NoStream(self.spec.name.clone())) };
         let created = self.broker.jetstream(REQUEST_TIMEOUT).create_stream(self.settings(config)).await;
         match created.map_err(|error| (error.kind(), error)) {
             Ok(stream) => {
-                tracing::info!(stream = self.name.name, "created the stream");
+                tracing::info!(stream = self.spec.name, "created the stream");
                 self.check(&stream)
             }
             // Another replica was faster, with other settings. Check those.
             Err((CreateStreamErrorKind::JetStream(cause), _)) if cause.error_code() == ErrorCode::STREAM_NAME_EXIST => {
-                self.check(&self.broker.stream(&self.name.name).await?)
+                self.check(&self.broker.stream(&self.spec.name).await?)
             }
             Err((_, error)) => Err(BrokerError::request(error)),
         }
@@ -81,8 +81,8 @@ impl OutboxStream {
 
     fn settings(&self, config: &StreamConfig) -> stream::Config {
         stream::Config {
-            name: self.name.name.clone(),
-            subjects: vec![self.name.subjects()],
+            name: self.spec.name.clone(),
+            subjects: vec![self.spec.subjects()],
             storage: stream::StorageType::File,
             retention: stream::RetentionPolicy::Limits,
             // Refuse new events rather than drop old ones: a refused event stays in the outbox.
@@ -97,12 +97,12 @@ impl OutboxStream {
     }
 
     fn check(&self, stream: &stream::Stream) -> Result<(), BrokerError> {
-        let name = &self.name.name;
+        let name = &self.spec.name;
         let config = &stream.cached_info().config;
         let misconfigured = |problem: String| BrokerError::Misconfigured(format!("stream {name}: {problem}"));
         self.allows_atomic.store(config.allow_atomic_publish, Ordering::Relaxed);
         validate::check(config).map_err(misconfigured)?;
-        let subjects = self.name.subjects();
+        let subjects = self.spec.subjects();
         if !config.subjects.iter().any(|filter| subject::covers(filter, &subjects)) {
             return Err(misconfigured(format!("subjects are {:?}, must contain {subjects}", config.subjects)));
         }
@@ -127,7 +127,7 @@ impl OutboxStream {
         let ack = sent.map_err(classify)?;
         crash_point!("relay.after_publish");
         let ack = ack.await.map_err(classify)?;
-        if ack.stream != self.name.name {
+        if ack.stream != self.spec.name {
             let problem = format!("acknowledged by stream {}", ack.stream);
             return Err(PublishFailure::new(FailureKind::Unrecognised, problem));
         }

@@ -84,7 +84,7 @@ impl InboxCheck {
     }
 
     /// Delivers the messages from `first` to `last` again. The inbox drops those that it knows.
-    async fn replay(&self, first: u64, last: u64, durable: &Info, connection: u64) -> Result<(), ReconcileError> {
+    async fn redeliver(&self, first: u64, last: u64, durable: &Info, connection: u64) -> Result<(), ReconcileError> {
         let Checkpoints { db, broker, reader, stream } = &self.checkpoints;
         let ack_floor = durable.ack_floor.stream_sequence as i64;
         let mut chunks = scan(broker, stream, first..=last);
@@ -246,7 +246,7 @@ impl Check for InboxCheck {
             next = next.max(earlier_end);
         }
         if self.seen != now {
-            // The acks of the last replay may have been lost with their connection.
+            // The acks of the last redelivery may have been lost with their connection.
             first = first.min(next + 1);
             self.unverified_up_to = delivered;
             // At the start of a process, other instances have the unacknowledged messages in flight.
@@ -256,7 +256,7 @@ impl Check for InboxCheck {
         }
         let last = next.min(self.unverified_up_to);
         if first <= last {
-            self.replay(first, last, &durable, connection).await?;
+            self.redeliver(first, last, &durable, connection).await?;
         }
         if self.seen == now {
             self.report_foreign_acks(first.max(self.unverified_up_to + 1)..=next, epoch).await?;

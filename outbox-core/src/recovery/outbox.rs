@@ -48,7 +48,7 @@ impl OutboxCheck {
     /// Closes the write barrier of `outbox` until the check has run. `lease` is that of the outbox's relays.
     pub fn new(outbox: Outbox, stream: &OutboxStream, lease: Duration) -> Self {
         outbox.barrier.close();
-        let spec = stream.name().clone();
+        let spec = stream.spec().clone();
         let checkpoints = Checkpoints {
             db: outbox.db.clone(),
             broker: stream.broker().clone(),

@@ -36,7 +36,7 @@ impl StreamCheck {
     pub async fn verify(&self) -> Result<(), ReconcileError> {
         let Some(relay) = &self.relay else { return Ok(()) };
         let db = &self.db;
-        let name = &self.stream.name().name;
+        let name = &self.stream.spec().name;
         let connection = self.stream.broker().connections();
         let fence = relay.publisher.fence.state();
         // A new epoch voids the claims of all relays, whose acks may be for lost messages.
@@ -73,7 +73,7 @@ impl StreamCheck {
 
     /// An expired or purged message counts as contained.
     async fn contains(&self, stream: &Stream, (sequence, event_id): (i64, Uuid)) -> Result<bool, BrokerError> {
-        let name = &self.stream.name().name;
+        let name = &self.stream.spec().name;
         if (sequence as u64) < stream.cached_info().state.first_sequence {
             return Ok(true);
         }

@@ -55,7 +55,7 @@ async fn send(stream: &OutboxStream, events: &[&ClaimedEvent]) -> Result<i64, Bo
     let batch_id = Uuid::now_v7().to_string();
     let mut messages = Vec::with_capacity(events.len());
     for claimed in events {
-        let message = claimed.to_message(stream.name())?;
+        let message = claimed.to_message(stream.spec())?;
         let mut headers = wire_headers(&message)?;
         headers.insert(NATS_BATCH_ID, &*batch_id);
         headers.insert(NATS_BATCH_SEQUENCE, (messages.len() + 1).to_string());
@@ -69,7 +69,7 @@ async fn send(stream: &OutboxStream, events: &[&ClaimedEvent]) -> Result<i64, Bo
     let ack = stream.jetstream.publish_with_headers(subject, headers, payload).await?;
     crash_point!("relay.after_publish");
     let ack = ack.await?;
-    if ack.stream != stream.name().name || ack.batch_size != Some(events.len() as u64) {
+    if ack.stream != stream.spec().name || ack.batch_size != Some(events.len() as u64) {
         return Err(format!("the ack is not for the whole batch: {ack:?}").into());
     }
     Ok(ack.sequence as i64 + 1 - events.len() as i64)

@@ -82,7 +82,7 @@ impl Publisher {
     /// Publishes an event and waits for its ack.
     async fn publish(&self, claimed: &ClaimedEvent) -> Result<Ack, PublishFailure> {
         let started_at = Instant::now();
-        let result = match claimed.to_message(self.stream.name()) {
+        let result = match claimed.to_message(self.stream.spec()) {
             Ok(message) => timeout(self.timeout, self.stream.publish(message).instrument(self.span(claimed)))
                 .await
                 .unwrap_or_else(|_| Err(PublishFailure::new(FailureKind::Timeout, "no ack in time"))),
@@ -106,7 +106,7 @@ impl Publisher {
         let span = tracing::trace_span!(
             target: TRACE, "publish", otel.name = format!("publish {}", event.event_type), otel.kind = "producer",
             messaging.system = "nats", messaging.operation.name = "publish", messaging.operation.type = "send",
-            messaging.destination.name = self.stream.name().name, messaging.message.id = %event.id,
+            messaging.destination.name = self.stream.spec().name, messaging.message.id = %event.id,
             aggregate_id = event.aggregate.key, attempt = claimed.attempts + 1,
         );
         self.trace_link.caused_by(span, event.context.as_ref().and_then(|context| context.traceparent.as_deref()))

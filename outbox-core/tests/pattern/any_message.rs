@@ -10,16 +10,16 @@ use uuid::Uuid;
 
 use crate::consumer::{Inbox, Running, message};
 use test_support::malformed::{self, RawMessage};
-use test_support::things::{Outbox, WAIT_TIMEOUT};
+use test_support::things::{TestOutbox, WAIT_TIMEOUT};
 
-async fn running(nats: &Nats) -> (Outbox, Inbox, Running) {
-    let outbox = Outbox::on(nats).await;
+async fn running(nats: &Nats) -> (TestOutbox, Inbox, Running) {
+    let outbox = TestOutbox::on(nats).await;
     let inbox = Inbox::subscribed_to(&outbox).await;
     let running = inbox.run(|_| ()).await;
     (outbox, inbox, running)
 }
 
-async fn await_all_acked(outbox: &Outbox) {
+async fn await_all_acked(outbox: &TestOutbox) {
     eventually(WAIT_TIMEOUT, "every message is acknowledged", async || {
         let durable = outbox.jetstream.get_consumer_from_stream("test-service", &outbox.name.name).await;
         let mut durable: PullConsumer = durable.map_err(|error| error.to_string())?;

@@ -3,21 +3,21 @@
 use async_nats::jetstream::stream;
 use outbox_core::config::RelayConfig;
 use test_support::Nats;
-use test_support::things::{Outbox, Relay, drain, remove_stream_limits, run};
+use test_support::things::{TestOutbox, TestRelay, drain, remove_stream_limits, run};
 use uuid::Uuid;
 
 /// A relay that has checked its stream, and so knows whether it takes batches.
-async fn checked_relay(outbox: &Outbox, settings: impl FnOnce(&mut stream::Config)) -> Relay {
+async fn checked_relay(outbox: &TestOutbox, settings: impl FnOnce(&mut stream::Config)) -> TestRelay {
     let mut config = outbox.jetstream.get_stream(&outbox.name.name).await.unwrap().cached_info().config.clone();
     settings(&mut config);
     outbox.jetstream.update_stream(config).await.unwrap();
     let stream = outbox.stream();
     stream.ensure().await.unwrap();
-    Relay::new(outbox.db.clone(), stream, RelayConfig::default())
+    TestRelay::new(outbox.db.clone(), stream, RelayConfig::default())
 }
 
 /// Appends 20 events to each of two aggregates.
-async fn two_aggregates(outbox: &Outbox) -> [Uuid; 2] {
+async fn two_aggregates(outbox: &TestOutbox) -> [Uuid; 2] {
     let ids = [Uuid::now_v7(), Uuid::now_v7()];
     for id in ids {
         outbox.insert(id, 1..=20, "ThingHappened").await;
@@ -26,7 +26,7 @@ async fn two_aggregates(outbox: &Outbox) -> [Uuid; 2] {
 }
 
 /// The stream has each of these events once and in order, at the sequence that the outbox has recorded.
-async fn assert_published(outbox: &Outbox, aggregates: [Uuid; 2]) {
+async fn assert_published(outbox: &TestOutbox, aggregates: [Uuid; 2]) {
     for id in aggregates {
         assert_eq!(outbox.published_of(id).await, Vec::from_iter(1..=20));
     }
@@ -38,7 +38,7 @@ async fn assert_published(outbox: &Outbox, aggregates: [Uuid; 2]) {
 #[tokio::test]
 async fn a_claim_is_one_batch_if_the_stream_allows_it() {
     for is_allowed in [true, false] {
-        let outbox = Outbox::new().await;
+        let outbox = TestOutbox::new().await;
         let aggregates = two_aggregates(&outbox).await;
         drain(&checked_relay(&outbox, |stream| stream.allow_atomic_publish &= is_allowed).await).await;
         assert_published(&outbox, aggregates).await;
@@ -50,7 +50,7 @@ async fn a_claim_is_one_batch_if_the_stream_allows_it() {
 
 #[tokio::test]
 async fn a_batch_with_a_known_message_id_is_published_singly() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let relay = checked_relay(&outbox, |_| ()).await;
     let unmarked = two_aggregates(&outbox).await;
     drain(&relay).await;
@@ -63,7 +63,7 @@ async fn a_batch_with_a_known_message_id_is_published_singly() {
 
 #[tokio::test]
 async fn an_oversized_event_in_a_batch_fails_alone() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let aggregates = two_aggregates(&outbox).await;
     outbox.append_payload(aggregates[0], 21, "x".repeat(3000).into()).await;
     outbox.append(aggregates[0], 22).await;
@@ -74,7 +74,7 @@ async fn an_oversized_event_in_a_batch_fails_alone() {
 
 #[tokio::test]
 async fn a_batch_that_overflows_the_stream_marks_only_what_was_stored() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let aggregates = two_aggregates(&outbox).await;
     let relay = checked_relay(&outbox, |stream| stream.max_messages = 25).await;
     assert_eq!(relay.run_once().await.unwrap().published, 25);
@@ -88,7 +88,7 @@ async fn a_batch_that_overflows_the_stream_marks_only_what_was_stored() {
 async fn a_batch_that_gets_no_response_is_published_singly() {
     let user = r#"{user: test, password: test, permissions: {publish: {deny: "*.Forbidden"}}}"#;
     let nats = Nats::start_with(&format!("no_auth_user: test\nauthorization {{ users: [{user}] }}")).await.unwrap();
-    let outbox = Outbox::on(&nats).await;
+    let outbox = TestOutbox::on(&nats).await;
     let aggregates = two_aggregates(&outbox).await;
     // The last message of a batch carries its commit.
     outbox.insert(Uuid::max(), 1..=1, "Forbidden").await;

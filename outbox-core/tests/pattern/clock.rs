@@ -2,11 +2,11 @@
 
 use uuid::Uuid;
 
-use test_support::things::{Outbox, drain};
+use test_support::things::{TestOutbox, drain};
 
 #[tokio::test]
 async fn after_the_clock_is_set_back_no_event_waits_for_the_old_time() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let [leased, scheduled, new] = [(); 3].map(|()| Uuid::now_v7());
     for id in [leased, scheduled, new] {
         outbox.append(id, 1).await;

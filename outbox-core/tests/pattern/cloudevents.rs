@@ -6,7 +6,7 @@ use async_nats::jetstream::stream;
 use outbox_core::consumer::Consumer;
 use outbox_core::{DomainEvent, Handler, HandlerError, Handlers, Received, Runtime, Subscription, Transaction};
 use serde_json::{Value, json};
-use test_support::things::{Outbox, context, drain, run};
+use test_support::things::{TestOutbox, context, drain, run};
 use test_support::{Nats, await_rows, python_packages};
 
 use crate::consumer::Running;
@@ -39,8 +39,8 @@ impl Handler<CustomerCreated> for Store {
 const APPEND: &str =
     r#"SELECT outbox_append('customer', 'käse', 1, 'com.example.customer.created', '{"name": "Ada"}', $1)"#;
 
-async fn with_one_event(nats: &Nats) -> Outbox {
-    let outbox = Outbox::on(nats).await;
+async fn with_one_event(nats: &Nats) -> TestOutbox {
+    let outbox = TestOutbox::on(nats).await;
     run(&outbox.db, "CREATE TABLE customers (row text)").await;
     sqlx::query(APPEND).bind(json!({"tenantid": "acme", "rank": 7})).execute(&outbox.db).await.unwrap();
     drain(&outbox.relay()).await;

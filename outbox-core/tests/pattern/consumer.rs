@@ -26,7 +26,7 @@ use uuid::Uuid;
 
 use outbox_core::Outcome::{Applied, Dead, Duplicate, Parked};
 
-use test_support::things::{Outbox, WAIT_TIMEOUT, broker, context, database, drain, replication};
+use test_support::things::{TestOutbox, WAIT_TIMEOUT, broker, context, database, drain, replication};
 
 /// Writes a row for each event it is given, and fails where the event says so.
 #[derive(Default, Clone)]
@@ -144,7 +144,7 @@ impl Inbox {
         Self::of(name, postgres).await
     }
 
-    pub async fn subscribed_to(outbox: &Outbox) -> Self {
+    pub async fn subscribed_to(outbox: &TestOutbox) -> Self {
         Self::of(outbox.name.clone(), Postgres::shared().await.unwrap()).await
     }
 
@@ -535,7 +535,7 @@ async fn a_poison_event_becomes_a_dead_letter_and_delays_no_other() {
 #[tokio::test]
 #[ignore = "long drill: large volumes"]
 async fn more_poison_than_a_batch_holds_does_not_stop_the_good_ones() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let inbox = Inbox::subscribed_to(&outbox).await;
     let poison: Vec<Uuid> = (0..100).map(|_| Uuid::now_v7()).collect();
     let good: Vec<Uuid> = (0..20).map(|_| Uuid::now_v7()).collect();
@@ -740,7 +740,7 @@ async fn a_database_outage_costs_no_message_an_attempt() {
 /// Publishes the events of many aggregates, and runs instances until all took effect.
 async fn consume_with_three_instances(shuffled_and_doubled: bool) {
     const LENGTH: i64 = 12;
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let inbox = Inbox::subscribed_to(&outbox).await;
     let aggregates: Vec<Uuid> = (0..50).map(|_| Uuid::now_v7()).collect();
     if shuffled_and_doubled {
@@ -799,7 +799,7 @@ async fn three_instances_reorder_and_deduplicate_a_shuffled_stream() {
 
 #[tokio::test]
 async fn a_deleted_durable_consumer_is_recreated_without_a_second_effect() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let inbox = Inbox::subscribed_to(&outbox).await;
     let id = Uuid::now_v7();
     let running = inbox.run(|_| ()).await;
@@ -816,7 +816,7 @@ async fn a_deleted_durable_consumer_is_recreated_without_a_second_effect() {
 
 #[tokio::test]
 async fn a_consumer_replays_events_that_a_restore_lost() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let inbox = Inbox::subscribed_to(&outbox).await;
     let id = Uuid::now_v7();
     for sequence in 1..=5 {
@@ -870,7 +870,7 @@ async fn an_event_whose_predecessor_is_lost_meanwhile_waits_for_it() {
 
 #[tokio::test]
 async fn long_work_extends_its_ack_deadline() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let inbox = Inbox::subscribed_to(&outbox).await;
     let id = Uuid::now_v7();
     outbox.append_payload(id, 1, json!("call_slowly")).await;
@@ -883,7 +883,7 @@ async fn long_work_extends_its_ack_deadline() {
 
 #[tokio::test]
 async fn a_stopped_consumer_finishes_its_calls_and_releases_the_rest() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let mut inbox = Inbox::subscribed_to(&outbox).await;
     inbox.limits = CallLimits::new(WAIT_TIMEOUT, 4);
     // Four slow calls, and messages that wait for their permits.
@@ -916,7 +916,7 @@ async fn a_stopped_consumer_finishes_its_calls_and_releases_the_rest() {
 /// An administrator's transaction, or a session whose client is gone, may hold a row for minutes.
 #[tokio::test]
 async fn a_locked_inbox_row_delays_only_its_own_aggregate() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let mut inbox = Inbox::subscribed_to(&outbox).await;
     let options = replication(&inbox.db).options([("lock_timeout", "200ms")]);
     let holder = std::mem::replace(&mut inbox.db, PgPoolOptions::new().connect_with(options).await.unwrap());
@@ -944,7 +944,7 @@ async fn a_locked_inbox_row_delays_only_its_own_aggregate() {
 
 #[tokio::test]
 async fn a_slow_call_does_not_delay_another_aggregate() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let inbox = Inbox::subscribed_to(&outbox).await;
     let [slow, quick] = [(); 2].map(|()| Uuid::now_v7());
     let running = inbox.run(|_| ()).await;
@@ -986,7 +986,7 @@ async fn calls_that_never_return_time_out_and_are_retried() {
 
 #[tokio::test]
 async fn the_backlog_of_a_stuck_aggregate_does_not_fill_the_prefetch_window() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let inbox = Inbox::subscribed_to(&outbox).await;
     let [stuck, other] = [Uuid::now_v7(), Uuid::now_v7()];
     for sequence in 1..=30 {
@@ -1072,7 +1072,7 @@ async fn retries_that_hang_leave_room_for_new_events() {
 async fn a_handler_is_healthy_again_when_another_instance_has_finished_its_event() {
     use outbox_core::internal::{Check, InboxCheck, database_epoch};
 
-    let producer = Outbox::new().await;
+    let producer = TestOutbox::new().await;
     let key = Uuid::now_v7();
     let inbox = Inbox::subscribed_to(&producer).await;
     let broker = producer.stream().broker().clone();

@@ -6,14 +6,14 @@ use test_support::{Nats, eventually};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use test_support::things::{Outbox, WAIT_TIMEOUT, drain, replay};
+use test_support::things::{TestOutbox, WAIT_TIMEOUT, drain, replay};
 
 use crate::relay::await_count;
 
 const THING: &str = "ThingHappened";
 
 /// Kind, first and last stream sequence, and event count of each incident.
-async fn incidents(outbox: &Outbox) -> Vec<(String, i64, i64, i64)> {
+async fn incidents(outbox: &TestOutbox) -> Vec<(String, i64, i64, i64)> {
     let query = "SELECT kind, first_sequence, last_sequence, events FROM data_loss_incidents ORDER BY incident_id";
     sqlx::query_as(query).fetch_all(&outbox.db).await.unwrap()
 }
@@ -23,7 +23,7 @@ fn incident(kind: &str, first: i64, last: i64, events: i64) -> (String, i64, i64
 }
 
 /// Runs a relay until the stream holds the events 1 to `last` of an aggregate. Each may be there more than once.
-async fn relay_until_published(outbox: &Outbox, aggregate: Uuid, last: i64) {
+async fn relay_until_published(outbox: &TestOutbox, aggregate: Uuid, last: i64) {
     let stop = CancellationToken::new();
     let running = tokio::spawn(outbox.quick_relay().run(stop.clone()));
     eventually(WAIT_TIMEOUT, "the stream holds every event", async || {
@@ -44,7 +44,7 @@ async fn relay_until_published(outbox: &Outbox, aggregate: Uuid, last: i64) {
 #[tokio::test]
 async fn events_that_an_older_store_lacks_are_published_again() {
     let nats = Nats::start().await.unwrap();
-    let outbox = Outbox::on(&nats).await;
+    let outbox = TestOutbox::on(&nats).await;
     let id = Uuid::now_v7();
     outbox.insert(id, 1..=3, THING).await;
     drain(&outbox.relay()).await;
@@ -61,7 +61,7 @@ async fn events_that_an_older_store_lacks_are_published_again() {
 
 #[tokio::test]
 async fn events_of_a_deleted_stream_are_published_again() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let id = Uuid::now_v7();
     outbox.insert(id, 1..=5, THING).await;
     drain(&outbox.relay()).await;
@@ -86,7 +86,7 @@ async fn events_of_a_deleted_stream_are_published_again() {
 
 #[tokio::test]
 async fn a_purge_is_recorded_once_and_is_not_undone() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     outbox.insert(Uuid::now_v7(), 1..=5, THING).await;
     drain(&outbox.relay()).await;
     outbox.jetstream.get_stream(&outbox.name.name).await.unwrap().purge().await.unwrap();
@@ -99,7 +99,7 @@ async fn a_purge_is_recorded_once_and_is_not_undone() {
 
 #[tokio::test]
 async fn a_second_purge_is_recorded_too() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     outbox.insert(Uuid::now_v7(), 1..=5, THING).await;
     drain(&outbox.relay()).await;
     let stream = outbox.jetstream.get_stream(&outbox.name.name).await.unwrap();
@@ -115,7 +115,7 @@ async fn a_second_purge_is_recorded_too() {
 
 #[tokio::test]
 async fn a_message_that_has_expired_is_no_loss() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     outbox.insert(Uuid::now_v7(), 1..=5, THING).await;
     drain(&outbox.relay()).await;
     let age = "UPDATE outbox_deliveries SET published_at = published_at - interval '8 days'";
@@ -127,7 +127,7 @@ async fn a_message_that_has_expired_is_no_loss() {
 
 #[tokio::test]
 async fn lost_events_are_republished_after_the_database_clock_went_back() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let id = Uuid::now_v7();
     outbox.insert(id, 1..=5, THING).await;
     drain(&outbox.relay()).await;
@@ -141,7 +141,7 @@ async fn lost_events_are_republished_after_the_database_clock_went_back() {
 /// The stream loses its newest event while both relays stay connected.
 #[tokio::test]
 async fn a_lost_event_is_published_again_although_another_relay_has_published_past_it() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let id = Uuid::now_v7();
     let name = &*outbox.name.name;
     outbox.insert(id, 1..=3, THING).await;
@@ -175,7 +175,7 @@ async fn a_lost_event_is_published_again_although_another_relay_has_published_pa
 #[tokio::test]
 async fn an_ack_from_an_earlier_stream_epoch_marks_nothing() {
     let nats = Nats::start().await.unwrap();
-    let outbox = Outbox::on(&nats).await;
+    let outbox = TestOutbox::on(&nats).await;
     let id = Uuid::now_v7();
     let relay = outbox.relay();
     relay.run_once().await.unwrap();

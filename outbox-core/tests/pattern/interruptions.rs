@@ -7,7 +7,7 @@ use test_support::eventually;
 use uuid::Uuid;
 
 use crate::consumer::{Inbox, message, retry_until_applied};
-use test_support::things::{Outbox, WAIT_TIMEOUT, drain};
+use test_support::things::{TestOutbox, WAIT_TIMEOUT, drain};
 
 /// Waits until the query counts this many rows.
 async fn await_count(inbox: &Inbox, what: &str, sql: &'static str, expected: i64) {
@@ -21,7 +21,7 @@ async fn await_count(inbox: &Inbox, what: &str, sql: &'static str, expected: i64
 /// A slow disk is enough for that. Here a trigger interrupts every transaction with more than one effect.
 #[tokio::test]
 async fn a_batch_that_takes_too_long_is_applied_in_parts() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let inbox = Inbox::subscribed_to(&outbox).await;
     let too_long = "
         CREATE FUNCTION interrupt() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN

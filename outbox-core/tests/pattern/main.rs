@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used)] // a helper of tests fails its test
 
+mod aggregate_batch;
 mod any_message;
 mod atomic_publish;
 mod clock;
@@ -13,7 +14,6 @@ mod outbox;
 mod relay;
 mod releases;
 mod restore;
-mod runs;
 mod runtime;
 mod subscriptions;
 mod timeouts;

@@ -4,11 +4,11 @@ use outbox_core::{AggregateId, AppendError, EventContext, append};
 use serde_json::json;
 use uuid::Uuid;
 
-use test_support::things::{Outbox, ThingHappened, context, drain};
+use test_support::things::{TestOutbox, ThingHappened, context, drain};
 
 #[tokio::test]
 async fn an_event_is_sent_if_its_transaction_commits_and_not_otherwise() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let [committed, rolled_back] = [(); 2].map(|()| Uuid::now_v7());
     sqlx::query("CREATE TABLE things (id uuid PRIMARY KEY)").execute(&outbox.db).await.unwrap();
     for id in [committed, rolled_back] {
@@ -31,7 +31,7 @@ async fn a_change_and_its_event_can_be_one_statement_in_any_language() {
     const CHANGE: &str = r#"
         WITH thing AS (INSERT INTO things VALUES ($1) RETURNING id)
         SELECT outbox_append('thing', id, 1, 'ThingHappened', '{"a": 1}', '{"correlationid": "psql"}') FROM thing"#;
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     sqlx::query("CREATE TABLE things (id uuid PRIMARY KEY)").execute(&outbox.db).await.unwrap();
     let id = Uuid::now_v7();
     let event_id: Uuid = sqlx::query_scalar(CHANGE).bind(id).fetch_one(&outbox.db).await.unwrap();
@@ -57,7 +57,7 @@ async fn a_change_and_its_event_can_be_one_statement_in_any_language() {
 
 #[tokio::test]
 async fn an_open_transaction_sends_nothing() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let mut tx = outbox.db.begin().await.unwrap();
     append(&mut tx, Uuid::now_v7(), 1, &ThingHappened(json!({})), &context()).await.unwrap();
     assert_eq!(drain(&outbox.relay()).await.seen, 0);
@@ -67,7 +67,7 @@ async fn an_open_transaction_sends_nothing() {
 
 #[tokio::test]
 async fn an_event_cannot_be_changed_once_it_is_appended() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     outbox.append(Uuid::now_v7(), 1).await;
     let update = sqlx::query("UPDATE outbox_events SET payload = '{}'").execute(&outbox.db).await;
     assert!(update.unwrap_err().to_string().contains("must not be changed"));
@@ -75,7 +75,7 @@ async fn an_event_cannot_be_changed_once_it_is_appended() {
 
 #[tokio::test]
 async fn two_events_of_one_aggregate_cannot_share_a_sequence() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let id = Uuid::now_v7();
     outbox.append(id, 1).await;
     let mut tx = outbox.db.begin().await.unwrap();
@@ -86,7 +86,7 @@ async fn two_events_of_one_aggregate_cannot_share_a_sequence() {
 
 #[tokio::test]
 async fn an_event_is_published_with_the_context_it_was_appended_in() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let traceparent = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
     let context =
         EventContext::new("käse 1").with_extension("tenantid", "acme").with_traceparent(Some(traceparent.into()));
@@ -105,7 +105,7 @@ async fn an_event_is_published_with_the_context_it_was_appended_in() {
 
 #[tokio::test]
 async fn keys_are_text_and_the_library_can_assign_their_sequences() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let handle = outbox_core::Outbox::new(outbox.db.clone());
     let keys = ["42", "ABC-1", " käse/50% *.> "];
     futures::future::join_all(keys.repeat(3).into_iter().map(async |key| {
@@ -125,7 +125,7 @@ async fn keys_are_text_and_the_library_can_assign_their_sequences() {
 
 #[tokio::test]
 async fn invalid_keys_and_types_are_refused_at_append() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let mut tx = outbox_core::Outbox::new(outbox.db.clone()).begin(&context()).await.unwrap();
     let sqlstate = async |kind: &str, key: &str, event_type: &str| {
         let query = sqlx::query("SELECT outbox_append($1, $2, 1, $3, '{}')").bind(kind).bind(key).bind(event_type);

@@ -9,25 +9,25 @@ use outbox_core::config::{RelayConfig, StreamConfig};
 use outbox_core::nats::OutboxStream;
 use outbox_core::{Broker, EventContext, append};
 use serde_json::json;
-use test_support::things::Relay;
+use test_support::things::TestRelay;
 use test_support::{Nats, Proxy, eventually};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use test_support::things::{Outbox, ThingHappened, WAIT_TIMEOUT, drain, remove_stream_limits};
+use test_support::things::{TestOutbox, ThingHappened, WAIT_TIMEOUT, drain, remove_stream_limits};
 
 const THING: &str = "ThingHappened";
 /// Not one token of a subject, so that it can never be published.
 const UNSENDABLE: &str = "Thing Happened";
 
 /// Waits until `expected` deliveries match `condition`.
-pub async fn await_count(outbox: &Outbox, condition: &str, expected: i64) {
+pub async fn await_count(outbox: &TestOutbox, condition: &str, expected: i64) {
     let sql = format!("SELECT count(*) FROM outbox_deliveries WHERE {condition}");
     test_support::await_rows(&outbox.db, &sql, &[&expected.to_string()]).await;
 }
 
-async fn outbox_with_stream(limits: stream::Config) -> Outbox {
-    let outbox = Outbox::without_stream(Nats::shared().await.unwrap()).await;
+async fn outbox_with_stream(limits: stream::Config) -> TestOutbox {
+    let outbox = TestOutbox::without_stream(Nats::shared().await.unwrap()).await;
     let config = stream::Config {
         name: outbox.name.name.clone(),
         subjects: vec![outbox.name.subjects()],
@@ -40,7 +40,7 @@ async fn outbox_with_stream(limits: stream::Config) -> Outbox {
 
 #[tokio::test]
 async fn three_relays_publish_every_event_once_and_each_aggregate_in_order() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let aggregates: Vec<Uuid> = (0..40).map(|_| Uuid::now_v7()).collect();
     let stop = CancellationToken::new();
     let mut relays = Vec::new();
@@ -81,7 +81,7 @@ async fn three_relays_publish_every_event_once_and_each_aggregate_in_order() {
 
 #[tokio::test]
 async fn a_dead_relay_is_replaced_when_its_lease_expires_and_not_before() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let id = Uuid::now_v7();
     outbox.append(id, 1).await;
     outbox.lease_to_a_frozen_relay(id, 1, "4s").await;
@@ -98,7 +98,7 @@ async fn a_dead_relay_is_replaced_when_its_lease_expires_and_not_before() {
 #[tokio::test]
 async fn a_relay_that_lost_its_lease_changes_nothing() {
     let nats = Nats::start().await.unwrap();
-    let outbox = Outbox::on(&nats).await;
+    let outbox = TestOutbox::on(&nats).await;
     // One to be marked, one to be failed, and one to be released. One aggregate, so that all wait for the broker.
     let id = Uuid::now_v7();
     outbox.append(id, 1).await;
@@ -135,7 +135,7 @@ async fn a_relay_that_lost_its_lease_changes_nothing() {
 async fn a_relay_without_its_lease_starts_no_further_publish() {
     const EVENTS: i64 = 200;
     let nats = Nats::shared().await.unwrap();
-    let outbox = Outbox::on(nats).await;
+    let outbox = TestOutbox::on(nats).await;
     let (url, network) = Proxy::of(nats.url()).await.unwrap();
     let broker = Broker::connect(&url, "things").await.unwrap();
     broker.connected().await.unwrap();
@@ -144,7 +144,7 @@ async fn a_relay_without_its_lease_starts_no_further_publish() {
     let mut config = RelayConfig::default();
     config.lease = Duration::from_secs(4);
     config.publish_timeout = Duration::from_secs(2);
-    let relay = Relay::new(outbox.db.clone(), stream, config);
+    let relay = TestRelay::new(outbox.db.clone(), stream, config);
     relay.run_once().await.unwrap();
 
     // One after the other, they would take 20 seconds.
@@ -161,7 +161,7 @@ async fn a_relay_without_its_lease_starts_no_further_publish() {
 
 #[tokio::test]
 async fn an_event_behind_another_relays_claim_waits_for_it() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let [held, free] = [(); 2].map(|()| Uuid::now_v7());
     for id in [held, free] {
         outbox.append(id, 1).await;
@@ -183,7 +183,7 @@ async fn an_event_behind_another_relays_claim_waits_for_it() {
 
 #[tokio::test]
 async fn a_failed_event_blocks_its_own_aggregate_and_no_other() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let [broken, healthy] = [(); 2].map(|()| Uuid::now_v7());
     outbox.append(broken, 1).await;
     outbox.insert(broken, 2..=2, UNSENDABLE).await;
@@ -204,7 +204,7 @@ async fn a_failed_event_blocks_its_own_aggregate_and_no_other() {
 
 #[tokio::test]
 async fn ten_thousand_followers_of_a_failed_event_delay_no_other_aggregate() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let [broken, healthy] = [(); 2].map(|()| Uuid::now_v7());
     outbox.insert(broken, 1..=1, UNSENDABLE).await;
     outbox.insert(broken, 2..=10_001, THING).await;
@@ -225,7 +225,7 @@ async fn ten_thousand_followers_of_a_failed_event_delay_no_other_aggregate() {
 
 #[tokio::test]
 async fn ten_thousand_blocked_followers_do_not_delay_other_aggregates() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let [frozen, healthy] = [(); 2].map(|()| Uuid::now_v7());
     outbox.insert(frozen, 1..=10_001, THING).await;
     outbox.lease_to_a_frozen_relay(frozen, 1, "1h").await;
@@ -298,7 +298,7 @@ async fn an_oversized_event_fails_at_once_and_delays_no_other() {
 
 #[tokio::test]
 async fn an_unsendable_row_fails_at_once_and_delays_no_other() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let [no_context, no_date, large_header, long_type, healthy] = [(); 5].map(|()| Uuid::now_v7());
     let mut tx = outbox.db.begin().await.unwrap();
     let context = EventContext::new("x".repeat(70_000));
@@ -327,7 +327,7 @@ async fn an_unsendable_row_fails_at_once_and_delays_no_other() {
 
 #[tokio::test]
 async fn an_unknown_error_counts_as_an_attempt() {
-    let outbox = Outbox::without_stream(Nats::shared().await.unwrap()).await;
+    let outbox = TestOutbox::without_stream(Nats::shared().await.unwrap()).await;
     let name = &outbox.name.name;
     let prefix = &outbox.name.subject_prefix;
     // The ack of another stream is no ack.
@@ -354,7 +354,7 @@ async fn an_unknown_error_counts_as_an_attempt() {
 #[tokio::test]
 async fn an_outage_costs_no_attempt_and_all_events_follow_it() {
     let nats = Nats::start().await.unwrap();
-    let outbox = Outbox::on(&nats).await;
+    let outbox = TestOutbox::on(&nats).await;
     let [one, two] = [(); 2].map(|()| Uuid::now_v7());
     for sequence in 1..=3 {
         outbox.append(one, sequence).await;
@@ -386,7 +386,7 @@ async fn an_outage_costs_no_attempt_and_all_events_follow_it() {
 
 #[tokio::test]
 async fn a_missing_stream_is_recreated_and_no_waiting_event_fails() {
-    let outbox = Outbox::without_stream(Nats::shared().await.unwrap()).await;
+    let outbox = TestOutbox::without_stream(Nats::shared().await.unwrap()).await;
     let id = Uuid::now_v7();
     outbox.append(id, 1).await;
     let relay = outbox.relay_with(|config| config.backoff.base = Duration::from_millis(10));
@@ -403,7 +403,7 @@ async fn a_missing_stream_is_recreated_and_no_waiting_event_fails() {
 #[ignore = "long drill"]
 async fn a_batch_that_outlives_its_lease_renews_it_and_loses_nothing() {
     let nats = Nats::start().await.unwrap();
-    let outbox = Outbox::on(&nats).await;
+    let outbox = TestOutbox::on(&nats).await;
     // One aggregate, so that each event waits for the ack of the one before, on a broker that stutters.
     let id = Uuid::now_v7();
     outbox.insert(id, 1..=10_000, THING).await;
@@ -431,7 +431,7 @@ async fn a_batch_that_outlives_its_lease_renews_it_and_loses_nothing() {
 #[tokio::test]
 #[ignore = "long drill: large volumes"]
 async fn a_stopped_relay_releases_unsent_events() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let id = Uuid::now_v7();
     outbox.insert(id, 1..=10_000, THING).await;
     let stop = CancellationToken::new();
@@ -455,7 +455,7 @@ async fn a_stopped_relay_releases_unsent_events() {
 
 #[tokio::test]
 async fn a_wakeup_starts_an_idle_relay_at_once() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let relay = outbox.relay_with(|config| {
         config.poll_min = Duration::from_hours(1);
         config.poll_max = Duration::from_hours(1);
@@ -476,7 +476,7 @@ async fn a_wakeup_starts_an_idle_relay_at_once() {
 #[tokio::test]
 async fn after_a_large_claim_the_relay_lingers_despite_wakeups() {
     let nats = Nats::start().await.unwrap();
-    let outbox = Outbox::on(&nats).await;
+    let outbox = TestOutbox::on(&nats).await;
     let relay = outbox.relay_with(|config| {
         config.poll_min = Duration::from_hours(1);
         config.poll_max = Duration::from_hours(1);
@@ -512,7 +512,7 @@ async fn after_a_large_claim_the_relay_lingers_despite_wakeups() {
 
 #[tokio::test]
 async fn polling_finds_every_event_without_wakeups() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let stop = CancellationToken::new();
     let running = tokio::spawn(outbox.quick_relay().run(stop.clone()));
     let id = Uuid::now_v7();
@@ -528,7 +528,7 @@ async fn polling_finds_every_event_without_wakeups() {
 #[ignore = "long drill: large volumes"]
 async fn a_claim_of_large_events_takes_only_some_of_them_into_memory() {
     const EVENTS: usize = 60;
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let large = "x".repeat(900_000);
     for _ in 0..EVENTS {
         outbox.append_payload(Uuid::now_v7(), 1, json!(large)).await;
@@ -544,7 +544,7 @@ async fn a_claim_of_large_events_takes_only_some_of_them_into_memory() {
 
 #[tokio::test]
 async fn in_a_full_stream_unsendable_events_fail_and_the_rest_wait() {
-    let outbox = Outbox::on(Nats::shared().await.unwrap()).await;
+    let outbox = TestOutbox::on(Nats::shared().await.unwrap()).await;
     let stream = outbox.jetstream.get_stream(&outbox.name.name).await.unwrap();
     let config = stream.cached_info().config.clone();
     outbox.jetstream.update_stream(async_nats::jetstream::stream::Config { max_messages: 1, ..config }).await.unwrap();
@@ -590,7 +590,7 @@ async fn in_a_full_stream_unsendable_events_fail_and_the_rest_wait() {
 
 #[tokio::test]
 async fn events_on_a_forbidden_subject_back_off_and_delay_no_other() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let deny = format!("{}.Forbidden", outbox.name.subject_prefix);
     let nats = Nats::start_with(&format!("no_auth_user: test\nauthorization {{ users: [{{user: test, password: test, permissions: {{publish: {{deny: \"{deny}\"}}}}}}] }}")).await.unwrap();
     let stream = OutboxStream::new(
@@ -602,7 +602,7 @@ async fn events_on_a_forbidden_subject_back_off_and_delay_no_other() {
     let forbidden = "SELECT outbox_append('thing', n, 1, 'Forbidden', '{}') FROM generate_series(1, 2000) n";
     sqlx::query(forbidden).execute(&outbox.db).await.unwrap();
     let stop = CancellationToken::new();
-    let running = tokio::spawn(Relay::new(outbox.db.clone(), stream, RelayConfig::default()).run(stop.clone()));
+    let running = tokio::spawn(TestRelay::new(outbox.db.clone(), stream, RelayConfig::default()).run(stop.clone()));
 
     let id = Uuid::now_v7();
     for sequence in 1..=3 {
@@ -618,7 +618,7 @@ async fn events_on_a_forbidden_subject_back_off_and_delay_no_other() {
 
 #[tokio::test]
 async fn invalid_settings_are_refused_before_the_relay_runs() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let mut config = RelayConfig::default();
     config.lease = config.publish_timeout;
     let error = outbox_core::relay::Relay::new(outbox_core::Outbox::new(outbox.db.clone()), outbox.stream(), config)
@@ -628,7 +628,7 @@ async fn invalid_settings_are_refused_before_the_relay_runs() {
 
 #[tokio::test]
 async fn the_claim_runs_in_psql_as_its_comment_says() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let id = outbox.append(Uuid::now_v7(), 1).await;
     let claim = include_str!("../../migrations/0002_relay.sql");
     let sql = claim.lines().find_map(|line| line.strip_prefix("--     ")).unwrap();
@@ -638,7 +638,7 @@ async fn the_claim_runs_in_psql_as_its_comment_says() {
 
 #[tokio::test]
 async fn a_claim_during_a_requeue_does_not_postpone_the_followers() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let id = Uuid::now_v7();
     outbox.insert(id, 1..=3, THING).await;
     let set_failed = |is_failed: bool| {

@@ -10,7 +10,7 @@ use outbox_core::{
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use test_support::await_rows;
-use test_support::things::{Outbox, context, drain, run};
+use test_support::things::{TestOutbox, context, drain, run};
 use uuid::Uuid;
 
 use crate::consumer::{Inbox, Running};
@@ -60,7 +60,7 @@ async fn run_new_release(inbox: &Inbox, subscription: &Subscription) -> Running 
     Running::start(inbox.runtime(|_| ()).await.subscribe(subscription.clone(), new_handlers(inbox)))
 }
 
-async fn publish(outbox: &Outbox, key: Uuid, sequence: i64, event: &(impl DomainEvent + Serialize)) {
+async fn publish(outbox: &TestOutbox, key: Uuid, sequence: i64, event: &(impl DomainEvent + Serialize)) {
     let mut tx = outbox.db.begin().await.unwrap();
     append(&mut tx, key, sequence, event, &context()).await.unwrap();
     tx.commit().await.unwrap();
@@ -95,7 +95,7 @@ async fn timeouts_that_only_the_new_release_knows_all_run() {
 
 #[tokio::test]
 async fn an_old_instance_keeps_new_types_and_versions_for_the_new_release_and_their_order() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let inbox = Inbox::subscribed_to(&outbox).await;
     register_new_release(&inbox, &inbox.subscription).await;
     let id = Uuid::now_v7();
@@ -120,7 +120,7 @@ async fn an_old_instance_keeps_new_types_and_versions_for_the_new_release_and_th
 
 #[tokio::test]
 async fn an_old_instance_neither_drops_the_messages_of_another_filter_nor_narrows_the_durable() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let mut inbox = Inbox::subscribed_to(&outbox).await;
     let only = |event_type| {
         let filter = format!("{}.{event_type}", outbox.name.subject_prefix);
@@ -147,7 +147,7 @@ async fn an_old_instance_neither_drops_the_messages_of_another_filter_nor_narrow
 
 #[tokio::test]
 async fn an_old_instance_keeps_the_registrations_of_the_new_release_and_takes_no_part_in_its_rebuild() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let inbox = Inbox::subscribed_to(&outbox).await;
     register_new_release(&inbox, &inbox.subscription.clone().projecting_to(&["effects"])).await;
     register_new_release(&inbox, &inbox.subscription.clone().with_suffix("new")).await;
@@ -170,7 +170,7 @@ async fn an_old_instance_keeps_the_registrations_of_the_new_release_and_takes_no
 
 #[tokio::test]
 async fn after_a_rollback_new_types_hold_back_nothing_and_a_failed_one_is_a_dead_letter() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let inbox = Inbox::subscribed_to(&outbox).await;
     let [failed, untried] = [(); 2].map(|()| Uuid::now_v7());
     run(&inbox.db, "ALTER TABLE effects RENAME TO away").await;

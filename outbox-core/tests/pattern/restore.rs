@@ -9,11 +9,11 @@ use outbox_core::{
 use serde_json::json;
 use uuid::Uuid;
 
-use test_support::things::{Outbox, ThingHappened, context, drain, replay, run};
+use test_support::things::{TestOutbox, ThingHappened, context, drain, replay, run};
 
 #[tokio::test]
 async fn two_events_with_one_sequence_are_an_error_in_a_handler_too() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
 
     let context = context().with_id_seed(Uuid::now_v7());
     let mut tx = outbox.db.begin().await.unwrap();
@@ -24,7 +24,7 @@ async fn two_events_with_one_sequence_are_an_error_in_a_handler_too() {
 
 #[tokio::test]
 async fn every_way_to_append_waits_for_the_reconciler_after_a_restore() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     reconcile(&outbox).await;
     let append_in_rust = async || {
         let mut tx = outbox.db.begin().await?;
@@ -52,16 +52,16 @@ async fn every_way_to_append_waits_for_the_reconciler_after_a_restore() {
     assert_eq!(unresolved(&outbox).await, 2);
 }
 
-fn check(outbox: &Outbox) -> OutboxCheck {
+fn check(outbox: &TestOutbox) -> OutboxCheck {
     OutboxCheck::new(outbox_core::Outbox::new(outbox.db.clone()), &outbox.stream(), test_support::things::WAIT_TIMEOUT)
 }
 
 /// What a process does at its start.
-async fn reconcile(outbox: &Outbox) {
+async fn reconcile(outbox: &TestOutbox) {
     check(outbox).run_once(&database_epoch(&outbox.db).await.unwrap()).await.unwrap();
 }
 
-async fn unresolved(outbox: &Outbox) -> i64 {
+async fn unresolved(outbox: &TestOutbox) -> i64 {
     sqlx::query_scalar("SELECT count(*) FROM recovered_events WHERE resolved_at IS NULL")
         .fetch_one(&outbox.db)
         .await
@@ -69,7 +69,7 @@ async fn unresolved(outbox: &Outbox) -> i64 {
 }
 
 /// Removes an event as a restored backup would.
-async fn lose_event(outbox: &Outbox, event: Uuid) {
+async fn lose_event(outbox: &TestOutbox, event: Uuid) {
     for table in ["outbox_deliveries", "outbox_events"] {
         let sql = format!("DELETE FROM {table} WHERE event_id = $1");
         sqlx::query(sqlx::AssertSqlSafe(sql)).bind(event).execute(&outbox.db).await.unwrap();
@@ -88,7 +88,7 @@ impl Handler<ThingHappened> for Echo {
 
 #[tokio::test]
 async fn a_handler_never_publishes_a_change_twice_after_a_restore() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let handle = outbox_core::Outbox::new(outbox.db.clone());
     let inbox = TestInbox::new(outbox.db.clone(), Handlers::new().on(Echo)).await.unwrap();
     let deliver = async |key| inbox.deliver(key, 1, &ThingHappened(json!(key))).await.unwrap();
@@ -129,7 +129,7 @@ async fn a_handler_never_publishes_a_change_twice_after_a_restore() {
 
 #[tokio::test]
 async fn a_lost_event_is_backfilled_although_it_is_in_the_stream_twice() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
 
     outbox.append(Uuid::now_v7(), 1).await;
     drain(&outbox.relay()).await;
@@ -147,7 +147,7 @@ async fn a_lost_event_is_backfilled_although_it_is_in_the_stream_twice() {
 
 #[tokio::test]
 async fn events_that_retention_removed_are_not_backfilled() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
 
     reconcile(&outbox).await;
     let event = outbox.append(Uuid::now_v7(), 1).await;
@@ -161,7 +161,7 @@ async fn events_that_retention_removed_are_not_backfilled() {
 /// A relay may still publish what it claimed before the restore.
 #[tokio::test]
 async fn every_instance_keeps_scanning_after_a_possible_restore() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     outbox.append(Uuid::now_v7(), 1).await;
     drain(&outbox.relay()).await;
     reconcile(&outbox).await;
@@ -180,7 +180,7 @@ async fn every_instance_keeps_scanning_after_a_possible_restore() {
 
 #[tokio::test]
 async fn a_checkpoint_of_an_earlier_epoch_is_not_recorded() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
 
     outbox.append(Uuid::now_v7(), 1).await;
     drain(&outbox.relay()).await;
@@ -196,7 +196,7 @@ async fn a_checkpoint_of_an_earlier_epoch_is_not_recorded() {
 /// A new stream counts from 1 again, so a sequence of the old one says nothing about it.
 #[tokio::test]
 async fn a_lost_event_of_a_new_stream_is_not_taken_for_a_removed_one() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     for _ in 0..3 {
         let event = outbox.append(Uuid::now_v7(), 1).await;
         drain(&outbox.relay()).await;
@@ -217,7 +217,7 @@ async fn a_lost_event_of_a_new_stream_is_not_taken_for_a_removed_one() {
 
 #[tokio::test]
 async fn an_event_that_outbox_and_stream_both_lost_stays_an_incident() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     outbox.append(Uuid::now_v7(), 1).await;
     drain(&outbox.relay()).await;
     reconcile(&outbox).await;

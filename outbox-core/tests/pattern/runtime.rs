@@ -6,14 +6,14 @@ use outbox_core::db::DbErrorClass;
 use outbox_core::{Runtime, RuntimeConfig, admin};
 use serde_json::json;
 use sqlx::PgPool;
-use test_support::things::{Outbox, ThingHappened, WAIT_TIMEOUT, context, drain, replication, run};
+use test_support::things::{TestOutbox, ThingHappened, WAIT_TIMEOUT, context, drain, replication, run};
 use test_support::{eventually, new_database};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use crate::consumer::{Inbox, Running};
 
-fn runtime(fixture: &Outbox, db: &PgPool) -> (outbox_core::Outbox, Runtime) {
+fn runtime(fixture: &TestOutbox, db: &PgPool) -> (outbox_core::Outbox, Runtime) {
     let outbox = outbox_core::Outbox::new(db.clone());
     let mut config = RuntimeConfig::default();
     config.relay.poll_min = Duration::from_hours(1);
@@ -23,7 +23,7 @@ fn runtime(fixture: &Outbox, db: &PgPool) -> (outbox_core::Outbox, Runtime) {
 
 #[tokio::test]
 async fn commits_are_durable_and_wake_the_relay_on_an_asynchronous_pool() {
-    let fixture = Outbox::new().await;
+    let fixture = TestOutbox::new().await;
     run(&fixture.db, "ALTER TABLE outbox_events ADD CHECK (current_setting('synchronous_commit') = 'on')").await;
     let db = PgPool::connect_lazy_with(replication(&fixture.db).options([("synchronous_commit", "off")]));
     run(&db, "SELECT outbox_append('thing', 'key', 1, 'ThingHappened', '{}')").await;
@@ -41,7 +41,7 @@ async fn commits_are_durable_and_wake_the_relay_on_an_asynchronous_pool() {
 
 #[tokio::test]
 async fn the_runtime_runs_retention_and_reconciliation() {
-    let fixture = Outbox::new().await;
+    let fixture = TestOutbox::new().await;
     fixture.append(Uuid::now_v7(), 1).await;
     drain(&fixture.relay()).await;
     run(&fixture.db, "TRUNCATE outbox_events, outbox_deliveries").await;
@@ -62,7 +62,7 @@ async fn the_runtime_runs_retention_and_reconciliation() {
 
 #[tokio::test]
 async fn an_unusable_database_is_refused_with_a_reason() {
-    let fixture = Outbox::new().await;
+    let fixture = TestOutbox::new().await;
     let serializable = PgPool::connect_lazy_with(
         replication(&fixture.db).options([("default_transaction_isolation", "serializable")]),
     );
@@ -75,7 +75,7 @@ async fn an_unusable_database_is_refused_with_a_reason() {
 
 #[tokio::test]
 async fn a_cancelled_begin_leaves_no_transaction_in_the_pool() {
-    let fixture = Outbox::new().await;
+    let fixture = TestOutbox::new().await;
     let db = sqlx::postgres::PgPoolOptions::new().max_connections(1).connect_lazy_with(replication(&fixture.db));
     let outbox = outbox_core::Outbox::new(db.clone());
     let lock = fixture.db.begin_with("BEGIN; LOCK recovered_events").await.unwrap();
@@ -92,7 +92,7 @@ async fn a_cancelled_begin_leaves_no_transaction_in_the_pool() {
 
 #[tokio::test]
 async fn an_operator_sees_a_service_that_only_consumes() {
-    let producer = Outbox::new().await;
+    let producer = TestOutbox::new().await;
     producer.append_payload(Uuid::now_v7(), 1, json!("reject_when_applied")).await;
     drain(&producer.relay()).await;
     let inbox = Inbox::subscribed_to(&producer).await;

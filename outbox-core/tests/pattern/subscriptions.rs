@@ -16,7 +16,7 @@ use test_support::{Nats, Postgres, await_rows, eventually};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use test_support::things::{Outbox, WAIT_TIMEOUT, broker, database, drain, messages, run};
+use test_support::things::{TestOutbox, WAIT_TIMEOUT, broker, database, drain, messages, run};
 
 use crate::consumer::Inbox;
 
@@ -68,7 +68,7 @@ fn consumer(db: &PgPool, subscription: &Subscription, handler: &'static str) -> 
 
 #[tokio::test]
 async fn a_plain_handler_applies_events_once_and_in_order() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let [healthy, broken] = [(); 2].map(|()| Uuid::now_v7());
     for (aggregate, sequence, text) in [(healthy, 1, "one"), (broken, 1, ""), (healthy, 2, "two")] {
         outbox.append_payload(aggregate, sequence, json!(text)).await;
@@ -89,7 +89,7 @@ async fn a_plain_handler_applies_events_once_and_in_order() {
 
 #[tokio::test]
 async fn two_subscriptions_share_one_process_and_one_database() {
-    let outboxes = [Outbox::new().await, Outbox::new().await];
+    let outboxes = [TestOutbox::new().await, TestOutbox::new().await];
     // The same source and the same aggregate, so that only the subscription's name tells the events apart.
     let id = Uuid::now_v7();
     for outbox in &outboxes {
@@ -129,8 +129,8 @@ async fn two_subscriptions_share_one_process_and_one_database() {
 }
 
 /// A stream that has events 1 and 2 of the aggregate 1, and an inbox that has not run yet.
-async fn with_history(start: Start) -> (Outbox, Stream, Inbox) {
-    let outbox = Outbox::new().await;
+async fn with_history(start: Start) -> (TestOutbox, Stream, Inbox) {
+    let outbox = TestOutbox::new().await;
     publish(&outbox, 1, 1..=2).await;
     let stream = outbox.jetstream.get_stream(&outbox.name.name).await.unwrap();
     let mut inbox = Inbox::subscribed_to(&outbox).await;
@@ -138,7 +138,7 @@ async fn with_history(start: Start) -> (Outbox, Stream, Inbox) {
     (outbox, stream, inbox)
 }
 
-async fn publish(outbox: &Outbox, aggregate: u128, sequences: impl IntoIterator<Item = i64>) {
+async fn publish(outbox: &TestOutbox, aggregate: u128, sequences: impl IntoIterator<Item = i64>) {
     for sequence in sequences {
         outbox.append_payload(Uuid::from_u128(aggregate), sequence, json!("apply")).await;
     }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use test_support::Postgres;
 use uuid::Uuid;
 
-use test_support::things::{Outbox, context, database, drain, messages};
+use test_support::things::{TestOutbox, context, database, drain, messages};
 
 #[derive(Serialize, Deserialize)]
 struct Total {
@@ -84,7 +84,7 @@ fn knows_1_and_2() -> Handlers {
     knows_1().on::<WithPrice>(Books)
 }
 
-async fn publish(outbox: &Outbox, event: &(impl DomainEvent + Serialize)) {
+async fn publish(outbox: &TestOutbox, event: &(impl DomainEvent + Serialize)) {
     let mut tx = outbox.db.begin().await.unwrap();
 
     append(&mut tx, Uuid::now_v7(), 1, event, &context()).await.unwrap();
@@ -93,7 +93,7 @@ async fn publish(outbox: &Outbox, event: &(impl DomainEvent + Serialize)) {
 }
 
 /// Delivers the whole stream to a new service that reads like this. Returns what became of each event, and the books.
-async fn consume(outbox: &Outbox, handlers: fn() -> Handlers) -> (Vec<Outcome>, Vec<(i64, Option<i64>)>) {
+async fn consume(outbox: &TestOutbox, handlers: fn() -> Handlers) -> (Vec<Outcome>, Vec<(i64, Option<i64>)>) {
     let db = database(Postgres::shared().await.unwrap()).await;
     let table = "CREATE TABLE books (line bigserial PRIMARY KEY, amount bigint, tax bigint)";
     sqlx::query(table).execute(&db).await.unwrap();
@@ -108,7 +108,7 @@ async fn consume(outbox: &Outbox, handlers: fn() -> Handlers) -> (Vec<Outcome>, 
 
 #[tokio::test]
 async fn producer_and_readers_move_to_a_new_version_in_any_order() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     publish(&outbox, &WithTotal { total: Total { amount: 119 } }).await;
     publish(&outbox, &WithBoth { total: Total { amount: 119 }, price: Price { net: 100, tax: 19 } }).await;
     let applied = || vec![Outcome::Applied; 2];
@@ -118,7 +118,7 @@ async fn producer_and_readers_move_to_a_new_version_in_any_order() {
 
 #[tokio::test]
 async fn the_new_version_alone_is_kept_for_a_reader_that_is_too_old() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     publish(&outbox, &WithPrice { price: Price { net: 100, tax: 19 } }).await;
     assert_eq!(consume(&outbox, knows_1).await, (vec![Outcome::Dead], vec![]));
     assert_eq!(consume(&outbox, knows_1_and_2).await, (vec![Outcome::Applied], vec![(119, Some(19))]));

@@ -10,7 +10,7 @@ use outbox_core::admin::{self, Operator};
 use outbox_core::nats::WireMessage;
 use serde_json::json;
 use sqlx::postgres::PgPoolOptions;
-use test_support::things::{Outbox, WAIT_TIMEOUT, drain, replication, run};
+use test_support::things::{TestOutbox, WAIT_TIMEOUT, drain, replication, run};
 use test_support::{await_rows, eventually};
 use uuid::Uuid;
 
@@ -110,7 +110,7 @@ async fn thousands_of_events_behind_a_dead_letter_are_not_touched_by_another_ret
 #[tokio::test]
 async fn in_an_outage_each_event_gets_its_first_call_and_retries_stay_within_the_budget() {
     const EVENTS: usize = 300;
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let inbox = Inbox::subscribed_to(&outbox).await;
     inbox.handler.is_dependency_down.store(true, Ordering::SeqCst);
     assert_eq!(inbox.consumer().deliver(&first_events(EVENTS, "apply")).await.unwrap(), [Parked; EVENTS]);
@@ -135,7 +135,7 @@ async fn in_an_outage_each_event_gets_its_first_call_and_retries_stay_within_the
 #[tokio::test]
 async fn an_event_that_fails_once_is_retried_before_hundreds_that_always_fail() {
     const BAD_EVENTS: usize = 600;
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let inbox = Inbox::subscribed_to(&outbox).await;
     let consumer = inbox.consumer();
     consumer.deliver(&first_events(BAD_EVENTS, "query_unavailable_database")).await.unwrap();
@@ -213,7 +213,7 @@ async fn retries_commit_alone_and_leave_connections_to_new_events() {
 
 #[tokio::test]
 async fn the_sql_error_of_one_event_closes_no_connection() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let inbox = Inbox::subscribed_to(&outbox).await;
     // In turn: undefined table, privilege, unsupported feature, read-only transaction, internal error.
     let fail = "CREATE SEQUENCE failures;

@@ -10,7 +10,7 @@ use test_support::{Nats, Postgres, eventually};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use test_support::things::{Outbox, Relay, WAIT_TIMEOUT, database, drain, replication, run};
+use test_support::things::{TestOutbox, TestRelay, WAIT_TIMEOUT, database, drain, replication, run};
 
 const BATCH: usize = 500;
 
@@ -33,7 +33,7 @@ async fn read(reader: &mut WalReader, count: usize) -> Vec<WalEvent> {
 }
 
 /// Follows the WAL until this number of events is published.
-async fn follow(relay: &Relay, wal: &WalConfig, append: impl AsyncFnOnce(), count: usize) {
+async fn follow(relay: &TestRelay, wal: &WalConfig, append: impl AsyncFnOnce(), count: usize) {
     let mut wal = wal.clone();
     wal.fallback_delay = WAIT_TIMEOUT; // no one polls here
     let mut follower =
@@ -51,7 +51,7 @@ async fn follow(relay: &Relay, wal: &WalConfig, append: impl AsyncFnOnce(), coun
 
 #[tokio::test]
 async fn the_wal_shows_committed_events_and_no_other_table() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     run(&outbox.db, "CREATE TABLE accounts (id int, secret text)").await;
     let mut reader = reader(&outbox.db).await;
 
@@ -70,7 +70,7 @@ async fn the_wal_shows_committed_events_and_no_other_table() {
 
 #[tokio::test]
 async fn cdc_and_polling_produce_identical_messages() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let mut reader = reader(&outbox.db).await;
     // One of ten times ends with a zero, which PostgreSQL's text form leaves out.
     for _ in 0..30 {
@@ -87,7 +87,7 @@ async fn cdc_and_polling_produce_identical_messages() {
 
 #[tokio::test]
 async fn a_large_transaction_is_read_in_bounded_batches() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let mut reader = reader(&outbox.db).await;
     outbox.insert(Uuid::now_v7(), 1..=50_000, "ThingHappened").await;
     let mut sequence = 0;
@@ -103,7 +103,7 @@ async fn a_large_transaction_is_read_in_bounded_batches() {
 
 #[tokio::test]
 async fn schema_changes_are_tolerated_and_a_missing_column_is_reported() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let mut reader = reader(&outbox.db).await;
     outbox.append(Uuid::now_v7(), 1).await;
     run(
@@ -124,7 +124,7 @@ async fn schema_changes_are_tolerated_and_a_missing_column_is_reported() {
 
 #[tokio::test]
 async fn one_relay_reads_the_wal_and_another_takes_over() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let first = reader(&outbox.db).await;
     let second = WalReader::open(&outbox.db, &replication(&outbox.db), BATCH).await;
     assert!(matches!(second, Err(WalError::Taken)), "{second:?}");
@@ -137,7 +137,7 @@ async fn one_relay_reads_the_wal_and_another_takes_over() {
 
 #[tokio::test]
 async fn an_existing_publication_is_used_or_refused_and_never_changed() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let db = &outbox.db;
     run(db, "CREATE SCHEMA legacy CREATE TABLE outbox_events (); CREATE PUBLICATION outbox_events").await;
     for (change, reason) in [
@@ -161,7 +161,7 @@ async fn an_existing_publication_is_used_or_refused_and_never_changed() {
 
 #[tokio::test]
 async fn a_misconfiguration_is_reported_with_its_remedy() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let name: String = sqlx::query_scalar("SELECT current_database()::text").fetch_one(&outbox.db).await.unwrap();
     let role = format!("reader_{}", Uuid::now_v7().simple());
     run(&outbox.db, &format!("CREATE ROLE {role} LOGIN PASSWORD 'secret'")).await;
@@ -191,7 +191,7 @@ async fn a_misconfiguration_is_reported_with_its_remedy() {
 async fn a_reader_retains_no_wal_that_it_has_read() {
     // A server of its own, because PostgreSQL also keeps the WAL for the open transactions of other databases.
     let postgres = Postgres::start().await.unwrap();
-    let outbox = Outbox::at(&postgres, Nats::shared().await.unwrap()).await;
+    let outbox = TestOutbox::at(&postgres, Nats::shared().await.unwrap()).await;
     let mut reader = reader(&outbox.db).await;
     let before = reader.slot().status(&outbox.db).await.unwrap().expect("the slot exists").retained;
     outbox.insert(Uuid::now_v7(), 1..=50_000, "ThingHappened").await;
@@ -208,7 +208,7 @@ async fn a_reader_retains_no_wal_that_it_has_read() {
 
 #[tokio::test]
 async fn the_wal_is_published_in_order_and_marked() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let relay = outbox.relay();
     let wal = WalConfig::new(replication(&outbox.db));
     drain(&relay).await;
@@ -230,7 +230,7 @@ async fn the_wal_is_published_in_order_and_marked() {
 
 #[tokio::test]
 async fn an_event_behind_an_unpublished_one_is_left_to_polling() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let relay = outbox.relay();
     let wal = WalConfig::new(replication(&outbox.db));
     drain(&relay).await;
@@ -251,7 +251,7 @@ async fn an_event_behind_an_unpublished_one_is_left_to_polling() {
 
 #[tokio::test]
 async fn polling_publishes_what_the_wal_did_not_report() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let before = Uuid::now_v7();
     outbox.append(before, 1).await;
     let stop = CancellationToken::new();

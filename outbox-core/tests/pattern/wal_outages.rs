@@ -10,21 +10,21 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use test_support::things::{Outbox, Relay, ThingHappened, WAIT_TIMEOUT, context, replication, run};
+use test_support::things::{TestOutbox, TestRelay, ThingHappened, WAIT_TIMEOUT, context, replication, run};
 
 /// An outbox, and a CDC relay whose role may only replicate.
 struct Fixture {
-    outbox: Outbox,
+    outbox: TestOutbox,
     stop: CancellationToken,
     task: JoinHandle<()>,
 }
 
 impl Fixture {
     async fn start(postgres: &Postgres, nats: &Nats) -> Self {
-        Self::with_outbox(Outbox::at(postgres, nats).await).await
+        Self::with_outbox(TestOutbox::at(postgres, nats).await).await
     }
 
-    async fn with_outbox(outbox: Outbox) -> Self {
+    async fn with_outbox(outbox: TestOutbox) -> Self {
         outbox.stream().ensure().await.unwrap();
         let relay = follower(&outbox);
         let stop = CancellationToken::new();
@@ -75,7 +75,7 @@ SELECT count(*) FROM (
 ) delivery
 WHERE is_late";
 
-fn follower(outbox: &Outbox) -> Relay {
+fn follower(outbox: &TestOutbox) -> TestRelay {
     outbox.quick_relay().with_wal(WalConfig::new(replication(&outbox.db).username("reader").password("secret")))
 }
 
@@ -88,7 +88,7 @@ async fn open_transaction(db: &PgPool) -> PgConnection {
 #[tokio::test]
 async fn the_relay_polls_whenever_it_cannot_read_the_wal() {
     let postgres = Postgres::start_with(&["max_replication_slots=1"]).await.unwrap();
-    let taken = Outbox::at(&postgres, Nats::shared().await.unwrap()).await;
+    let taken = TestOutbox::at(&postgres, Nats::shared().await.unwrap()).await;
     let take = "SELECT pg_create_physical_replication_slot('taken')";
     sqlx::query(take).execute(&taken.db).await.unwrap();
 
@@ -164,7 +164,7 @@ async fn an_outage_of_the_broker_retains_no_wal_and_loses_no_event() {
 #[tokio::test]
 async fn a_relay_that_waits_for_its_slot_does_not_read_the_wal() {
     let postgres = Postgres::start().await.unwrap();
-    let outbox = Outbox::at(&postgres, Nats::shared().await.unwrap()).await;
+    let outbox = TestOutbox::at(&postgres, Nats::shared().await.unwrap()).await;
     let _old = open_transaction(&outbox.db).await;
     let db = outbox.db.clone();
     let options = replication(&outbox.db);
@@ -179,7 +179,7 @@ async fn a_relay_that_waits_for_its_slot_does_not_read_the_wal() {
 #[ignore = "long drill: large volumes"]
 async fn a_reader_stops_at_the_wal_retention_limit() {
     let postgres = Postgres::start().await.unwrap();
-    let outbox = Outbox::at(&postgres, Nats::shared().await.unwrap()).await;
+    let outbox = TestOutbox::at(&postgres, Nats::shared().await.unwrap()).await;
     let relay = outbox.relay();
     let mut wal = WalConfig::new(replication(&outbox.db));
     wal.max_retained_bytes = 16_000_000;
@@ -286,7 +286,7 @@ SELECT event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at FR
 async fn after_a_failover_the_relay_reads_the_wal_of_the_new_primary() {
     let primary = Postgres::start_program().await.unwrap();
     let standby = primary.start_standby().await.unwrap();
-    let mut outbox = Outbox::at(&primary, Nats::shared().await.unwrap()).await;
+    let mut outbox = TestOutbox::at(&primary, Nats::shared().await.unwrap()).await;
     let (address, proxy) = Proxy::of(outbox.db.connect_options().to_url_lossy().as_str()).await.unwrap();
     outbox.db = PgPool::connect(&address).await.unwrap();
     let fixture = Fixture::with_outbox(outbox).await;

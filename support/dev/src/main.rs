@@ -1,11 +1,11 @@
 //! `cargo dev`: the developer tool.
 
 mod compose;
-mod delegate; // dev: the pair
+mod delegate; // dev: example
 mod docker;
 mod new;
 mod prepare;
-mod strip; // dev: the pair
+mod strip; // dev: example
 mod template;
 mod up;
 mod view;
@@ -28,7 +28,7 @@ struct Arguments {
     /// Check that everything works, then exit
     #[arg(long)]
     once: bool,
-    // dev: the pair
+    // dev: example
     #[command(flatten)]
     demo: demo::Options,
     // dev: end
@@ -46,7 +46,7 @@ enum Command {
         #[arg(long)]
         check: bool,
     },
-    // dev: the pair
+    // dev: example
     /// Show how common mistakes lose and duplicate events
     Mistakes(delegate::Arguments),
     /// Cause random faults under load, then check every order
@@ -66,11 +66,11 @@ async fn main() -> ExitCode {
 async fn run(arguments: Arguments) -> anyhow::Result<()> {
     match arguments.command {
         None | Some(Command::Sqlx { .. }) => docker::rebuild_if_needed()?,
-        Some(Command::Chaos(_)) => docker::rebuild_if_needed()?, // dev: the pair
+        Some(Command::Chaos(_)) => docker::rebuild_if_needed()?, // dev: example
         Some(_) => {}
     }
     match arguments.command {
-        // dev: the pair
+        // dev: example
         Some(Command::Mistakes(arguments)) => delegate::exec("mistakes", arguments).await,
         Some(Command::Chaos(options)) => demo::chaos::run(options).await,
         Some(Command::Bench(arguments)) => delegate::exec("benchmark", arguments).await,

@@ -50,7 +50,7 @@ const EVENTS: [&str; 8] = [
     "docs/contracts/PaymentRefunded.v1.json",
 ];
 
-/// Files with regions named `the pair`.
+/// Files with regions named `example`.
 const CHANGED: &[&str] = &[
     ".ci/docker",
     ".ci/run",
@@ -150,9 +150,9 @@ mod tests {
 
     #[test]
     fn marked_regions_are_removed_from_markdown() {
-        let page = "# Title\n<!-- dev: the pair -->\nOrders.\n<!-- dev: end -->\nServices.\n";
+        let page = "# Title\n<!-- dev: example -->\nOrders.\n<!-- dev: end -->\nServices.\n";
         assert_eq!(without_the_pair(page), "# Title\nServices.\n");
-        let table = "| one | two |\n| orders | paid <!-- dev: the pair --> |\n";
+        let table = "| one | two |\n| orders | paid <!-- dev: example --> |\n";
         assert_eq!(without_the_pair(table), "| one | two |\n");
     }
 }

@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use anyhow::{Result, ensure};
-use test_support::things::{Outbox, WAIT_TIMEOUT, run};
+use test_support::things::{TestOutbox, WAIT_TIMEOUT, run};
 use test_support::{Nats, Postgres, await_rows, eventually, free_port, http_client, private_folder};
 use uuid::Uuid;
 
@@ -19,7 +19,7 @@ impl Drop for Container {
 #[tokio::test]
 async fn cdc_publishes_over_tls_with_a_private_ca() -> Result<()> {
     let (postgres, nats) = tokio::try_join!(Postgres::start_program(), Nats::start())?;
-    let outbox = Outbox::at(&postgres, &nats).await;
+    let outbox = TestOutbox::at(&postgres, &nats).await;
     let db = &outbox.db;
     outbox_core::internal::write_source(db, &outbox.name).await?;
     // The server creates its key, because it must own the file.

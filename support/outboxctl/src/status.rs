@@ -73,7 +73,7 @@ impl BrokerStatus {
             if let Err(BrokerError::Misconfigured(reason)) = stream.ensure().await {
                 status.errors.push(reason);
             }
-            match stream_status(broker, &stream.name().name).await {
+            match stream_status(broker, &stream.spec().name).await {
                 Ok(stream) => status.stream = Some(stream),
                 Err(error) => status.errors.push(error_chain(&error)),
             }

@@ -10,7 +10,7 @@ use outbox_core::testing::TestInbox;
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{PgConnection, PgPool, raw_sql};
 use test_support::rows::{insert_events, insert_processed, insert_published};
-use test_support::things::{Outbox, Relay, ThingHappened, WAIT_TIMEOUT, drain};
+use test_support::things::{TestOutbox, TestRelay, ThingHappened, WAIT_TIMEOUT, drain};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
@@ -25,7 +25,7 @@ fn retention(db: &PgPool) -> Retention {
 #[tokio::test]
 #[ignore = "long drill"]
 async fn gauges_of_a_large_backlog_are_fast_however_many_events_failed() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let mut db = outbox.db.acquire().await.unwrap().detach();
     // As in an outage that has just begun: the planner knows nothing of the backlog.
     raw_sql("ALTER TABLE outbox_deliveries SET (autovacuum_enabled = off)").execute(&mut db).await.unwrap();
@@ -39,7 +39,7 @@ async fn gauges_of_a_large_backlog_are_fast_however_many_events_failed() {
 #[tokio::test]
 async fn concurrent_retention_deletes_each_row_once_under_load() {
     const EXPIRED_EVENTS: i64 = 20_000;
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let mut db = outbox.db.acquire().await.unwrap().detach();
     insert_published(&mut db, EXPIRED_EVENTS, "15 days").await;
     let clean = async || {
@@ -76,7 +76,7 @@ async fn concurrent_retention_deletes_each_row_once_under_load() {
 
 #[tokio::test]
 async fn writers_do_not_wait_while_many_events_are_removed() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let mut db = outbox.db.acquire().await.unwrap().detach();
     insert_published(&mut db, 20_000, "15 days").await;
     insert_events(&mut db, 100, "1 minute", "next_attempt_at", "now()").await;
@@ -117,7 +117,7 @@ async fn a_claim_does_not_read_a_backlog_that_the_statistics_do_not_know() {
 }
 
 /// One session without any setting, as an application may give it to the library.
-fn plain_pool(outbox: &Outbox) -> PgPool {
+fn plain_pool(outbox: &TestOutbox) -> PgPool {
     PgPoolOptions::new().max_connections(1).connect_lazy_with(outbox.db.connect_options().as_ref().clone())
 }
 
@@ -128,7 +128,7 @@ async fn a_claim_does_not_use_a_plan_for_an_empty_table() {
 
 #[tokio::test]
 async fn the_inbox_does_not_use_a_plan_for_an_empty_table() {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let db = plain_pool(&outbox);
     let inbox = TestInbox::new(db.clone(), Handlers::new()).await.unwrap();
     let deliver = async || inbox.deliver(Uuid::now_v7(), 1, &ThingHappened(().into())).await.unwrap();
@@ -146,11 +146,11 @@ async fn the_inbox_does_not_use_a_plan_for_an_empty_table() {
 
 /// `analysed_at` is the number of events, all published, that the outbox had at its last `ANALYZE`.
 async fn assert_claim_reads_few_rows(analysed_at: Option<i64>) {
-    let outbox = Outbox::new().await;
+    let outbox = TestOutbox::new().await;
     let db = plain_pool(&outbox);
     let mut config = RelayConfig::default();
     config.batch = 100;
-    let relay = Relay::new(db.clone(), outbox.stream(), config);
+    let relay = TestRelay::new(db.clone(), outbox.stream(), config);
     outbox.append(Uuid::new_v4(), 1).await;
     assert_eq!(relay.run_once().await.unwrap().published, 1);
 

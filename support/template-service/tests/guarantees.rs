@@ -145,7 +145,7 @@ mod consumed {
         let [id, key] = [Uuid::now_v7(), Uuid::now_v7()];
         let event = Envelope {
             id,
-            source: stream.name().source.clone(),
+            source: stream.spec().source.clone(),
             event_type: event_type.to_owned(),
             version,
             aggregate: AggregateId::new(aggregate_type, key),
@@ -156,7 +156,7 @@ mod consumed {
             payload: payload.into(),
         };
         for message_id in [Uuid::now_v7(), Uuid::now_v7()] {
-            let mut message = event.to_message(&stream.name().subject_prefix).unwrap();
+            let mut message = event.to_message(&stream.spec().subject_prefix).unwrap();
             message.headers.insert(MESSAGE_ID.to_owned(), message_id.to_string());
             stream.publish(message).await.unwrap();
         }

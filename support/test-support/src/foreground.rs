@@ -16,7 +16,7 @@ pub async fn start(name: &str, postgres: &Postgres, nats: &Nats, moved: &mut Vec
     let database = postgres.ensure_database(database_of(name)).await?;
     let settings =
         [("HTTP_ADDR", &*http), ("ADMIN_ADDR", &admin), ("DATABASE_URL", &database), ("NATS_URL", nats.url())];
-    // dev: the pair
+    // dev: example
     let gateway = std::env::var("PAYMENT_GATEWAY_URL").ok();
     let settings = [&settings[..], gateway.as_deref().map(|url| ("PAYMENT_GATEWAY_URL", url)).as_slice()].concat();
     // dev: end

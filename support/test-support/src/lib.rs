@@ -43,7 +43,7 @@ mod http;
 mod logs;
 mod nats;
 mod nats_store;
-mod neighbours; // dev: the pair
+mod neighbours; // dev: example
 mod node;
 mod pooler;
 mod postgres;

@@ -34,7 +34,7 @@ pub struct Service {
     running: tokio::sync::Mutex<Program>,
     /// Its own PgBouncer, if `E2E_POOLER` asks for one.
     pooler: Option<Pooler>,
-    neighbours: tokio::task::JoinSet<()>, // dev: the pair
+    neighbours: tokio::task::JoinSet<()>, // dev: example
 }
 
 impl Service {
@@ -53,7 +53,7 @@ impl Service {
         }
         let mut service = Self::start_program(program(name).await?, &settings)?;
         service.pooler = pooler;
-        service.neighbours = crate::neighbours::provide_streams(name, setting("NATS_URL"))?; // dev: the pair
+        service.neighbours = crate::neighbours::provide_streams(name, setting("NATS_URL"))?; // dev: example
         Ok(service)
     }
 
@@ -64,7 +64,7 @@ impl Service {
         let name = program.file_name().context("a program has a name")?.to_string_lossy().into_owned();
         let mut settings: Vec<(String, String)> =
             settings.iter().map(|(variable, value)| (variable.to_string(), value.to_string())).collect();
-        // dev: the pair
+        // dev: example
         // First, because the last setting of a name counts. It also keeps a real gateway in the environment from tests.
         settings.insert(0, ("PAYMENT_GATEWAY_URL".to_owned(), "sandbox".to_owned()));
         // dev: end
@@ -82,7 +82,7 @@ impl Service {
             log,
             running,
             pooler: None,
-            neighbours: tokio::task::JoinSet::new(), // dev: the pair
+            neighbours: tokio::task::JoinSet::new(), // dev: example
         })
     }
 

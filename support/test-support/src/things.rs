@@ -60,7 +60,7 @@ pub fn replication(db: &PgPool) -> PgConnectOptions {
 }
 
 /// An isolated outbox and stream.
-pub struct Outbox {
+pub struct TestOutbox {
     pub db: PgPool,
     pub name: StreamSpec,
     pub jetstream: jetstream::Context,
@@ -78,7 +78,7 @@ pub struct State {
     pub last_error: Option<String>,
 }
 
-impl Outbox {
+impl TestOutbox {
     pub async fn new() -> Self {
         Self::on(Nats::shared().await.expect("there is a broker")).await
     }
@@ -110,19 +110,19 @@ impl Outbox {
         OutboxStream::new(self.broker.clone(), self.name.clone(), StreamConfig::default(), timeout)
     }
 
-    pub fn relay(&self) -> Relay {
+    pub fn relay(&self) -> TestRelay {
         self.relay_with(|_| ())
     }
 
     /// A relay with a short poll interval.
-    pub fn quick_relay(&self) -> Relay {
+    pub fn quick_relay(&self) -> TestRelay {
         self.relay_with(|config| config.poll_max = Duration::from_millis(50))
     }
 
-    pub fn relay_with(&self, settings: impl FnOnce(&mut RelayConfig)) -> Relay {
+    pub fn relay_with(&self, settings: impl FnOnce(&mut RelayConfig)) -> TestRelay {
         let mut config = RelayConfig::default();
         settings(&mut config);
-        let relay = Relay::new(self.db.clone(), self.stream(), config);
+        let relay = TestRelay::new(self.db.clone(), self.stream(), config);
         if crate::relay_is_cdc() { relay.with_wal(WalConfig::new(replication(&self.db))) } else { relay }
     }
 
@@ -221,14 +221,14 @@ impl Outbox {
 }
 
 /// A relay that a test either steps or runs.
-pub struct Relay {
+pub struct TestRelay {
     pub inner: outbox_core::relay::Relay,
     stream: OutboxStream,
     config: RuntimeConfig,
     check: OnceLock<StreamCheck>,
 }
 
-impl Relay {
+impl TestRelay {
     pub fn new(db: PgPool, stream: OutboxStream, relay: RelayConfig) -> Self {
         let inner =
             outbox_core::relay::Relay::new(outbox_core::Outbox::new(db), stream.clone(), relay.clone()).unwrap();
@@ -261,7 +261,7 @@ impl Relay {
     /// Runs it with its reconciler.
     pub async fn run(self, stop: CancellationToken) {
         let runtime = Runtime::new(self.inner.outbox().clone(), self.stream.broker().clone(), self.config);
-        let tasks = runtime.publish(self.stream.name().clone()).into_tasks(&stop).unwrap();
+        let tasks = runtime.publish(self.stream.spec().clone()).into_tasks(&stop).unwrap();
         tasks.into_iter().map(|(_, task)| task).collect::<tokio::task::JoinSet<()>>().join_all().await;
     }
 }
@@ -278,7 +278,7 @@ pub async fn count(db: &PgPool, condition: &'static str) -> i64 {
 }
 
 /// Publishes until a batch is empty, and sums the reports.
-pub async fn drain(relay: &Relay) -> BatchReport {
+pub async fn drain(relay: &TestRelay) -> BatchReport {
     let mut total = BatchReport::default();
     loop {
         let batch = relay.run_once().await.expect("the database responds");
@@ -314,7 +314,7 @@ pub async fn messages(jetstream: &jetstream::Context, name: &str) -> Vec<WireMes
 }
 
 /// Republishes the message at `sequence` with new message ids.
-pub async fn replay(outbox: &Outbox, sequence: u64, times: usize) {
+pub async fn replay(outbox: &TestOutbox, sequence: u64, times: usize) {
     let stream = outbox.jetstream.get_stream(&outbox.name.name).await.unwrap();
     let event = stream.get_raw_message(sequence).await.unwrap();
     for _ in 0..times {

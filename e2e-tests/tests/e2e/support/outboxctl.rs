@@ -15,7 +15,7 @@ use tokio::process::Command;
 use uuid::Uuid;
 
 use super::WAIT_TIMEOUT;
-use test_support::things::{Outbox, drain};
+use test_support::things::{TestOutbox, drain};
 
 /// outboxctl, configured for one service.
 pub struct Ctl {
@@ -51,7 +51,7 @@ impl Ctl {
         ctl
     }
 
-    pub async fn of(outbox: &Outbox) -> Self {
+    pub async fn of(outbox: &TestOutbox) -> Self {
         write_source(&outbox.db, &outbox.name).await.unwrap();
         Self::new(&outbox.db, Nats::shared().await.unwrap().url())
     }
@@ -176,7 +176,7 @@ pub async fn snapshot(db: &PgPool) -> BTreeMap<&'static str, String> {
     snapshot
 }
 
-pub async fn fail(outbox: &Outbox, aggregate: Uuid, sequence: i64) {
+pub async fn fail(outbox: &TestOutbox, aggregate: Uuid, sequence: i64) {
     let sql = "UPDATE outbox_deliveries SET failed_at = now(), attempts = 10, last_error = 'refused by the Broker'
                    WHERE aggregate_id = $1::text AND aggregate_sequence = $2";
     sqlx::query(sql).bind(aggregate).bind(sequence).execute(&outbox.db).await.unwrap();
@@ -187,8 +187,8 @@ pub fn uuid(value: &Value) -> Uuid {
 }
 
 /// A published outbox of `aggregates` with three events each.
-pub async fn published_outbox(aggregates: usize) -> (Outbox, Ctl) {
-    let outbox = Outbox::new().await;
+pub async fn published_outbox(aggregates: usize) -> (TestOutbox, Ctl) {
+    let outbox = TestOutbox::new().await;
     let ctl = Ctl::of(&outbox).await;
     for _ in 0..aggregates {
         let aggregate = Uuid::now_v7();

@@ -17,7 +17,7 @@ async fn the_reference_lists_every_setting() -> anyhow::Result<()> {
         ("outbox-relay", &[], ""),
         ("outboxctl", &["serve"], ""),
         ("outboxctl", &["audit"], ""),
-        // dev: the pair
+        // dev: example
         ("order-service", &[], concat!("<!-- dev", ": the pair -->\n")),
         ("payment-service", &[], concat!("<!-- dev", ": the pair -->\n")),
         // dev: end

@@ -10,7 +10,7 @@ use outbox_core::db::{preflight, with_db_timeout};
 use outbox_core::internal::{receive_wakeups, source};
 use outbox_core::{Outbox, Runtime, RuntimeConfig, SetupError, StreamSpec};
 use service_kit::config::{
-    BrokerArgs, DatabaseArgs, ProcessArgs, RelayArgs, RelayMode, RetentionArgs, StreamArgs, Switch,
+    BrokerArgs, DatabaseArgs, ProcessArgs, RelayArgs, RelaySetting, RetentionArgs, StreamArgs, Switch,
 };
 use service_kit::{
     StartError, Supervisor, admin, bind, check_health, migrate_command, relay_pool, retry_setup, run_program,
@@ -31,7 +31,7 @@ struct Config {
     admin_addr: SocketAddr,
     /// `cdc` reads the WAL; other values poll.
     #[arg(long, env, default_value = "embedded")]
-    relay: RelayMode,
+    relay: RelaySetting,
     /// Run retention and reconciliation, unless the service does.
     #[arg(long, env, default_value = "on")]
     maintenance: Switch,
@@ -82,7 +82,7 @@ async fn run(config: Config) -> Result<ExitCode, StartError> {
         return Ok(check_health(config.admin_addr).await);
     }
     let mut settings = RuntimeConfig::default();
-    if config.relay == RelayMode::Cdc {
+    if config.relay == RelaySetting::Cdc {
         settings.mode = config.relaying.mode(config.relay)?;
     }
     settings.relay = config.relaying.config();

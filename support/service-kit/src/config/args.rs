@@ -21,7 +21,7 @@ pub enum Switch {
 
 /// The process that runs the relay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum RelayMode {
+pub enum RelaySetting {
     /// Polls in this process.
     Embedded,
     /// Reads the WAL in this process. Needs REPLICATION_URL.
@@ -68,13 +68,13 @@ pub struct RelayArgs {
 
 impl RelayArgs {
     /// The library's form of `mode`. Fails if `cdc` has no usable `REPLICATION_URL`.
-    pub fn mode(&self, mode: RelayMode) -> Result<outbox_core::config::RelayMode, StartError> {
+    pub fn mode(&self, mode: RelaySetting) -> Result<outbox_core::config::RelayMode, StartError> {
         const URL: &str = "REPLICATION_URL";
         match (mode, &self.replication_url) {
-            (RelayMode::Embedded, _) => Ok(outbox_core::config::RelayMode::Polling),
-            (RelayMode::Off, _) => Ok(outbox_core::config::RelayMode::External),
-            (RelayMode::Cdc, None) => Err(StartError::setting(URL, "is missing; RELAY=cdc needs it")),
-            (RelayMode::Cdc, Some(url)) => {
+            (RelaySetting::Embedded, _) => Ok(outbox_core::config::RelayMode::Polling),
+            (RelaySetting::Off, _) => Ok(outbox_core::config::RelayMode::External),
+            (RelaySetting::Cdc, None) => Err(StartError::setting(URL, "is missing; RELAY=cdc needs it")),
+            (RelaySetting::Cdc, Some(url)) => {
                 let settings = ConnectionSettings::new(URL, url, "outbox-relay")?;
                 if settings.options().get_application_name() != Some("outbox-relay") {
                     return Err(StartError::setting(URL, "application_name must be outbox-relay"));

@@ -10,7 +10,7 @@ use clap::{Arg, Args, Parser, Subcommand};
 use outbox_core::config::ConfigError;
 
 pub use self::args::{
-    ConsumerArgs, HttpArgs, LogFormat, ProcessArgs, RelayArgs, RelayMode, RetentionArgs, StreamArgs, Switch,
+    ConsumerArgs, HttpArgs, LogFormat, ProcessArgs, RelayArgs, RelaySetting, RetentionArgs, StreamArgs, Switch,
 };
 pub use self::nats::BrokerArgs;
 pub use crate::db::pool::DatabaseArgs;
@@ -38,7 +38,7 @@ pub struct ServiceConfig {
     pub migrate: Switch,
     /// Where the relay runs; `off` leaves it to outbox-relay.
     #[arg(long, env, default_value = "embedded")]
-    pub relay: RelayMode,
+    pub relay: RelaySetting,
     /// OpenID Connect issuer. If set, every API request needs its bearer token.
     #[arg(long, env, requires = "oidc_audience")]
     pub oidc_issuer: Option<String>,

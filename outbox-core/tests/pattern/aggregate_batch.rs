@@ -1,4 +1,4 @@
-//! Runs: consecutive events of one aggregate in one transaction.
+//! Aggregate batches: consecutive events of one aggregate in one transaction.
 
 use std::ops::RangeInclusive;
 
@@ -66,7 +66,7 @@ async fn events_with_an_external_call_get_a_transaction_each() {
 }
 
 #[tokio::test]
-async fn a_bad_event_in_a_run_holds_back_only_the_later_ones() {
+async fn a_bad_event_in_a_batch_holds_back_only_the_later_ones() {
     let inbox = Inbox::new().await;
     for instruction in ["fail_to_apply", "reject_when_applied", "panic", "ignore_failed_statement", "unknown"] {
         let consumer = local_consumer(&inbox);
@@ -79,7 +79,7 @@ async fn a_bad_event_in_a_run_holds_back_only_the_later_ones() {
 }
 
 #[tokio::test]
-async fn parked_events_form_a_run_up_to_the_next_gap() {
+async fn parked_events_form_a_batch_up_to_the_next_gap() {
     let inbox = Inbox::new().await;
     let consumer = local_consumer(&inbox);
     let id = Uuid::now_v7();

@@ -1,7 +1,7 @@
-//! Runs, an optimisation for a busy aggregate: consecutive events without an external call share one transaction. So do
+//! Aggregate batches, an optimisation for a busy aggregate: consecutive events without an external call share one transaction. So do
 //! events that are parked behind the same one.
 //!
-//! A run that fails changes nothing. Its events then take the usual path one by one, where the failure policy applies.
+//! A batch that fails changes nothing. Its events then take the usual path one by one, where the failure policy applies.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use super::commit::{Committer, LOCK_TIMEOUT};
-use super::inbox::{self, Delivery, Outcome, ParkedState, Verdict};
+use super::inbox::{self, InFlight, Outcome, ParkedState, Verdict};
 use super::ordering::AggregateQueues;
 use super::parking;
 use crate::crash_point;
@@ -25,69 +25,70 @@ use crate::util::sync::lock;
 const MIN_EVENTS: usize = 16;
 const MAX_EVENTS: usize = 250;
 
-/// A run commits what it has applied after this time, well before others give up waiting for its locks.
+/// A batch commits what it has applied after this time, well before others give up waiting for its locks.
 const MAX_DURATION: Duration = Duration::from_millis(250);
 
-/// Without a pause, each event before a bad one would start a run that fails.
+/// Without a pause, each event before a bad one would start a batch that fails.
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(1);
 
-pub struct Runs {
+pub struct AggregateBatches {
     committer: Arc<Committer>,
-    /// One run at a time, which leaves the other connections to other aggregates.
+    /// One batch at a time, which leaves the other connections to other aggregates.
     slot: Semaphore,
     paused_until: Mutex<Instant>,
     stopped: CancellationToken,
 }
 
-impl Runs {
+impl AggregateBatches {
     pub fn new(committer: Arc<Committer>, stopped: CancellationToken) -> Self {
         Self { committer, slot: Semaphore::new(1), paused_until: Mutex::new(Instant::now()), stopped }
     }
 
     /// Applies `first` together with the events that wait behind it, if there are enough. Marks and returns those that it applied.
-    pub async fn apply(&self, first: &Arc<Delivery>, queues: &AggregateQueues) -> Vec<Arc<Delivery>> {
-        let may_run =
+    pub async fn apply(&self, first: &Arc<InFlight>, queues: &AggregateQueues) -> Vec<Arc<InFlight>> {
+        let may_start =
             self.may_join(first) && *lock(&self.paused_until) <= Instant::now() && !self.stopped.is_cancelled();
-        let Some(_slot) = self.slot.try_acquire().ok().filter(|_| may_run) else { return Vec::new() };
+        let Some(_slot) = self.slot.try_acquire().ok().filter(|_| may_start) else { return Vec::new() };
         let result = Box::pin(with_db_timeout(async {
             let mut waiting = queues.waiting(&first.event.aggregate);
             if first.parked.is_some() {
                 waiting.extend(self.parked_after(&first.event).await?);
             }
-            let run = self.select(first, waiting);
-            if run.len() < MIN_EVENTS { Ok(Vec::new()) } else { self.commit(run).await }
+            let batch = self.select(first, waiting);
+            if batch.len() < MIN_EVENTS { Ok(Vec::new()) } else { self.commit(batch).await }
         }));
         result.await.unwrap_or_else(|error| {
             tracing::debug!(
                 ?error,
                 aggregate_id = first.event.aggregate.key,
-                "a run failed; its events are applied singly"
+                "a batch failed; its events are applied singly"
             );
             *lock(&self.paused_until) = Instant::now() + PAUSE_AFTER_FAILURE;
             Vec::new()
         })
     }
 
-    fn may_join(&self, delivery: &Delivery) -> bool {
-        let route = self.committer.handlers.find(&delivery.event);
-        !delivery.is_retry() && route.is_none_or(|route| !route.is_external && route.limits.remaining_pause().is_none())
+    fn may_join(&self, in_flight: &InFlight) -> bool {
+        let route = self.committer.handlers.find(&in_flight.event);
+        !in_flight.is_retry()
+            && route.is_none_or(|route| !route.is_external && route.limits.remaining_pause().is_none())
     }
 
     /// `first`, and its successors up to the first gap.
-    fn select(&self, first: &Arc<Delivery>, mut waiting: Vec<Arc<Delivery>>) -> Vec<Arc<Delivery>> {
-        waiting.sort_by_key(|delivery| delivery.event.sequence);
-        let mut run = vec![Arc::clone(first)];
+    fn select(&self, first: &Arc<InFlight>, mut waiting: Vec<Arc<InFlight>>) -> Vec<Arc<InFlight>> {
+        waiting.sort_by_key(|in_flight| in_flight.event.sequence);
+        let mut batch = vec![Arc::clone(first)];
         for next in waiting {
             let is_next = next.event.source == first.event.source
-                && next.event.sequence - first.event.sequence == run.len() as i64;
-            if is_next && run.len() < MAX_EVENTS && self.may_join(&next) {
-                run.push(next);
+                && next.event.sequence - first.event.sequence == batch.len() as i64;
+            if is_next && batch.len() < MAX_EVENTS && self.may_join(&next) {
+                batch.push(next);
             }
         }
-        run
+        batch
     }
 
-    async fn parked_after(&self, event: &Envelope) -> sqlx::Result<Vec<Arc<Delivery>>> {
+    async fn parked_after(&self, event: &Envelope) -> sqlx::Result<Vec<Arc<InFlight>>> {
         let Committer { outbox, consumer, .. } = &*self.committer;
         let query =
             parking::aggregate_query(PARKED_AFTER, consumer, event).bind(event.sequence).bind(MAX_EVENTS as i64);
@@ -95,40 +96,40 @@ impl Runs {
             query.try_map(|row| sqlx::FromRow::from_row(&row)).fetch_all(&outbox.db).await?;
         let read = |message| {
             let event = Envelope::read(&message).ok()?;
-            Some(Arc::new(Delivery::new(consumer, message, event, Some(ParkedState::default()))))
+            Some(Arc::new(InFlight::new(consumer, message, event, Some(ParkedState::default()))))
         };
         Ok(messages.into_iter().filter_map(read).collect())
     }
 
-    async fn commit(&self, mut run: Vec<Arc<Delivery>>) -> Result<Vec<Arc<Delivery>>, HandlerError> {
+    async fn commit(&self, mut batch: Vec<Arc<InFlight>>) -> Result<Vec<Arc<InFlight>>, HandlerError> {
         let Committer { outbox, consumer, handlers, parked_due } = &*self.committer;
         let mut tx = outbox.begin_as(Writer::Handler { lock_timeout: LOCK_TIMEOUT }).await?;
-        if !matches!(parking::lock(&mut tx, consumer, &run[0].event).await?.verdict(&run[0].event), Verdict::Next) {
+        if !matches!(parking::lock(&mut tx, consumer, &batch[0].event).await?.verdict(&batch[0].event), Verdict::Next) {
             return Ok(Vec::new());
         }
-        let states = inbox::load(&mut *tx, consumer, &column(&run, |delivery| &*delivery.event)).await?;
+        let states = inbox::load(&mut *tx, consumer, &column(&batch, |in_flight| &*in_flight.event)).await?;
         let started_at = Instant::now();
         let mut applied = 0;
-        for (delivery, state) in std::iter::zip(&run, states) {
-            let is_recorded = matches!(state.verdict(&delivery.event), Verdict::Recorded(_));
-            if is_recorded || handlers.leaves_to_others(&delivery.event, &state) || started_at.elapsed() > MAX_DURATION
+        for (in_flight, state) in std::iter::zip(&batch, states) {
+            let is_recorded = matches!(state.verdict(&in_flight.event), Verdict::Recorded(_));
+            if is_recorded || handlers.leaves_to_others(&in_flight.event, &state) || started_at.elapsed() > MAX_DURATION
             {
                 break;
             }
-            if let Some(route) = handlers.find(&delivery.event) {
-                let decoded = route.handler.call(Arc::clone(&delivery.event)).await?;
+            if let Some(route) = handlers.find(&in_flight.event) {
+                let decoded = route.handler.call(Arc::clone(&in_flight.event)).await?;
                 route.handler.handle(&mut tx, vec![&decoded], true).await?;
             }
             applied += 1;
         }
-        run.truncate(applied);
-        record(&mut tx, consumer, &run).await?;
+        batch.truncate(applied);
+        record(&mut tx, consumer, &batch).await?;
         crash_point!("consumer.after_effect");
         tx.commit().await?;
         crash_point!("consumer.after_commit");
-        run.iter().for_each(|delivery| _ = delivery.run_outcome.set(Outcome::Applied));
+        batch.iter().for_each(|in_flight| _ = in_flight.batch_outcome.set(Outcome::Applied));
         parked_due.notify();
-        Ok(run)
+        Ok(batch)
     }
 }
 
@@ -139,14 +140,14 @@ pub async fn park_followers(
     consumer: &str,
     parked: &Envelope,
     queues: &AggregateQueues,
-) -> sqlx::Result<Vec<Arc<Delivery>>> {
+) -> sqlx::Result<Vec<Arc<InFlight>>> {
     let mut waiting = queues.waiting(&parked.aggregate);
     waiting.retain(|next| {
         next.event.source == parked.source && next.event.sequence > parked.sequence && next.parked.is_none()
     });
     let mut followers = Vec::new();
     if waiting.len() >= MIN_EVENTS {
-        let states = inbox::load(&mut *tx, consumer, &column(&waiting, |delivery| &*delivery.event)).await?;
+        let states = inbox::load(&mut *tx, consumer, &column(&waiting, |in_flight| &*in_flight.event)).await?;
         let started_at = Instant::now();
         for (next, state) in std::iter::zip(waiting, states) {
             if matches!(state.verdict(&next.event), Verdict::OutOfOrder)
@@ -161,8 +162,9 @@ pub async fn park_followers(
     Ok(followers)
 }
 
-async fn record(tx: &mut PgConnection, consumer: &str, run: &[Arc<Delivery>]) -> Result<(), HandlerError> {
-    let row = inbox::record_query(RECORD_RUN, consumer, &column(run, |delivery| &**delivery)).fetch_one(tx).await?;
+async fn record(tx: &mut PgConnection, consumer: &str, batch: &[Arc<InFlight>]) -> Result<(), HandlerError> {
+    let row =
+        inbox::record_query(RECORD_BATCH, consumer, &column(batch, |in_flight| &**in_flight)).fetch_one(tx).await?;
     if row.try_get("follows_restore")? {
         Err("the events may have taken effect before a restore".into())
     } else {
@@ -170,25 +172,25 @@ async fn record(tx: &mut PgConnection, consumer: &str, run: &[Arc<Delivery>]) ->
     }
 }
 
-/// The limit on the payload bounds the memory of a run.
+/// The limit on the payload bounds the memory of a batch.
 const PARKED_AFTER: &str = "
     SELECT stream_sequence, subject, headers, payload FROM parked_events
     WHERE (consumer, source, aggregate_type, aggregate_id) = ($1, $2, $3, $4)
       AND aggregate_sequence > $5 AND aggregate_sequence < $5 + $6
       AND reason = 'gap' AND octet_length(payload) < 65536";
 
-const RECORD_RUN: &str = "
-    WITH run AS (
+const RECORD_BATCH: &str = "
+    WITH batch AS (
         SELECT * FROM unnest($2::uuid[], $3::text[], $4::text[], $5::text[], $6::bigint[], $7::timestamptz[], $8::bigint[])
             AS event (id, source, type, key, sequence, time, stream_sequence)
     ), advanced AS (
         UPDATE inbox_sequences
-        SET (last_sequence, last_event_id, last_event_time) = (SELECT sequence, id, time FROM run ORDER BY sequence DESC LIMIT 1)
+        SET (last_sequence, last_event_id, last_event_time) = (SELECT sequence, id, time FROM batch ORDER BY sequence DESC LIMIT 1)
         WHERE (consumer, source, aggregate_type, aggregate_id) = ($1, $3[1], $4[1], $5[1])
     ), processed AS (
         INSERT INTO processed_events
             (consumer, event_id, source, aggregate_type, aggregate_id, aggregate_sequence, stream_sequence)
-        SELECT $1, id, source, type, key, sequence, stream_sequence FROM run
+        SELECT $1, id, source, type, key, sequence, stream_sequence FROM batch
     )
     SELECT inbox_unpark($1, $2, $3, $4, $5, $6),
            EXISTS (SELECT FROM recovered_events WHERE event_id >= $9) AS follows_restore";
