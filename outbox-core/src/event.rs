@@ -11,6 +11,20 @@ use uuid::Uuid;
 ///
 /// A producer implements it with `Serialize`, and a consumer with `Deserialize` for its own view of the payload.
 /// The constants are the contract with consumers: never change a name. `docs/events.md` says how a payload may change.
+///
+/// # Examples
+///
+/// ```
+/// #[derive(serde::Serialize)]
+/// struct OrderPaid {
+///     order_id: i64,
+/// }
+///
+/// impl outbox_core::DomainEvent for OrderPaid {
+///     const AGGREGATE: &'static str = "order";
+///     const TYPE: &'static str = "OrderPaid";
+/// }
+/// ```
 pub trait DomainEvent {
     /// The kind of aggregate, such as `order`.
     const AGGREGATE: &'static str;
@@ -45,6 +59,13 @@ impl AggregateId {
 }
 
 /// The context that propagates from a request to the events it causes.
+///
+/// # Examples
+///
+/// ```
+/// let context = outbox_core::EventContext::new("request-1").with_extension("tenantid", "acme");
+/// assert_eq!(context.extensions["tenantid"], "acme");
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EventContext {
     /// Names the request; the same in every log line and event that follows from it.
@@ -138,6 +159,14 @@ pub struct WireMessage {
 }
 
 /// The names of a service's stream: the contract with its consumers.
+///
+/// # Examples
+///
+/// ```
+/// let stream = outbox_core::StreamSpec::new("orders", "/order-service");
+/// assert_eq!(stream.name, "ORDERS");
+/// assert_eq!(stream.subjects(), "orders.*");
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq, FromRow)]
 pub struct StreamSpec {
     /// The stream, such as `ORDERS`.

@@ -24,6 +24,35 @@ pub struct Received<E> {
 }
 
 /// Handles events of type `E` whose whole effect is in the database. Register it with [`Handlers::on`](crate::Handlers::on).
+///
+/// # Examples
+///
+/// ```
+/// # #[derive(serde::Serialize, serde::Deserialize)]
+/// # struct OrderPaid { order_id: i64 }
+/// # impl outbox_core::DomainEvent for OrderPaid {
+/// #     const AGGREGATE: &'static str = "order";
+/// #     const TYPE: &'static str = "OrderPaid";
+/// # }
+/// use outbox_core::{Handler, HandlerError, Received, Transaction};
+///
+/// struct Invoices;
+///
+/// impl Handler<OrderPaid> for Invoices {
+///     async fn handle(
+///         &self,
+///         tx: &mut Transaction,
+///         event: &Received<OrderPaid>,
+///     ) -> Result<(), HandlerError> {
+///         // No check for a duplicate: one never gets here.
+///         sqlx::query("INSERT INTO invoices (order_id) VALUES ($1)")
+///             .bind(event.data.order_id)
+///             .execute(&mut **tx)
+///             .await?;
+///         Ok(())
+///     }
+/// }
+/// ```
 pub trait Handler<E: Sync>: Send + Sync + 'static {
     /// Applies the event. `tx` also records it in the inbox, so that the two commit together. Other events may share it,
     /// also earlier ones of the same aggregate.
@@ -55,6 +84,47 @@ pub trait Handler<E: Sync>: Send + Sync + 'static {
 
 /// Handles events of type `E` in two steps: a call to another system, then its effect in the database. Register it with
 /// [`Handlers::on_external`](crate::Handlers::on_external).
+///
+/// # Examples
+///
+/// ```
+/// # #[derive(serde::Serialize, serde::Deserialize)]
+/// # struct OrderPaid { order_id: i64 }
+/// # impl outbox_core::DomainEvent for OrderPaid {
+/// #     const AGGREGATE: &'static str = "order";
+/// #     const TYPE: &'static str = "OrderPaid";
+/// # }
+/// # async fn send_mail(_: uuid::Uuid, _: i64) -> std::io::Result<String> { Ok(String::new()) }
+/// use outbox_core::{ExternalHandler, HandlerError, Received, Transaction};
+///
+/// struct Receipts;
+///
+/// impl ExternalHandler<OrderPaid> for Receipts {
+///     /// The mail's id.
+///     type Output = String;
+///
+///     async fn call(&self, event: &Received<OrderPaid>) -> Result<String, HandlerError> {
+///         let idempotency_key = event.envelope.id;
+///         send_mail(idempotency_key, event.data.order_id)
+///             .await
+///             .map_err(|error| HandlerError::InDoubt(error.into()))
+///     }
+///
+///     async fn handle(
+///         &self,
+///         tx: &mut Transaction,
+///         event: &Received<OrderPaid>,
+///         mail_id: &String,
+///     ) -> Result<(), HandlerError> {
+///         sqlx::query("INSERT INTO receipts (order_id, mail_id) VALUES ($1, $2)")
+///             .bind(event.data.order_id)
+///             .bind(mail_id)
+///             .execute(&mut **tx)
+///             .await?;
+///         Ok(())
+///     }
+/// }
+/// ```
 pub trait ExternalHandler<E: Sync>: Send + Sync + 'static {
     /// The result of the call.
     type Output: Send + Sync + 'static;
@@ -94,6 +164,19 @@ pub type BoxError = Box<dyn Error + Send + Sync>;
 ///
 /// `?` converts any error, `anyhow::Error` included, to `Retry`; or to `Unavailable` if the database is at fault. That
 /// includes a missing table, column or privilege, which a migration repairs.
+///
+/// # Examples
+///
+/// ```
+/// use outbox_core::HandlerError;
+///
+/// fn classify(status: u16) -> HandlerError {
+///     match status {
+///         400..500 => HandlerError::Reject(format!("the carrier refuses it with {status}")),
+///         _ => HandlerError::Unavailable(format!("the carrier responds with {status}").into()),
+///     }
+/// }
+/// ```
 #[derive(Debug)]
 pub enum HandlerError {
     /// Counts as an attempt, as a panic does. After the last attempt the event is a dead letter.

@@ -61,6 +61,24 @@ pub struct RuntimeConfig {
 }
 
 /// The background work of one process. Each instance of a service runs its own.
+///
+/// # Examples
+///
+/// ```
+/// use outbox_core::{Broker, Handlers, Outbox, Runtime, RuntimeConfig, StreamSpec, Subscription};
+/// use tokio_util::sync::CancellationToken;
+///
+/// async fn run(outbox: Outbox, handlers: Handlers, shutdown: CancellationToken) -> anyhow::Result<()> {
+///     let broker = Broker::connect("nats://localhost:4222", "shipping").await?;
+///     let orders = StreamSpec::new("orders", "/order-service");
+///     Runtime::new(outbox, broker, RuntimeConfig::default())
+///         .publish(StreamSpec::new("parcels", "/shipping"))
+///         .subscribe(Subscription::new(orders, "shipping"), handlers)
+///         .run(shutdown)
+///         .await?;
+///     Ok(())
+/// }
+/// ```
 #[must_use]
 pub struct Runtime {
     outbox: Outbox,
@@ -194,11 +212,11 @@ impl Runtime {
             tasks.push((name, shutdown.clone().run_until_cancelled_owned(work).map(drop).boxed()));
         };
         if !config.skip_maintenance {
-            let retention = Retention::new(background.db.clone(), &config.retention);
-            add_loop(
-                "retention",
-                config.tables.into_iter().fold(retention, Retention::with_table).run(health.clone()).boxed(),
-            );
+            let mut retention = Retention::new(background.db.clone(), &config.retention);
+            for table in config.tables {
+                retention = retention.with_table(table);
+            }
+            add_loop("retention", retention.run(health.clone()).boxed());
         }
         add_loop("registration", registrations.run(health.clone()).boxed());
         add_loop(

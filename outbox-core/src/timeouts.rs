@@ -5,6 +5,32 @@
 //! schedules it has no such handler or dies, a short one can take up to ten seconds.
 //!
 //! A due timeout becomes a parked event of the subscription `timeouts`, which gives it the inbox's retries and dead letters.
+//!
+//! # Examples
+//!
+//! ```
+//! use std::time::Duration;
+//!
+//! use outbox_core::{DomainEvent, Transaction, timeouts};
+//!
+//! #[derive(serde::Serialize, serde::Deserialize)]
+//! struct ReservationExpired;
+//!
+//! impl DomainEvent for ReservationExpired {
+//!     const AGGREGATE: &'static str = "reservation";
+//!     const TYPE: &'static str = "ReservationExpired";
+//! }
+//!
+//! async fn reserve(tx: &mut Transaction, id: &str) -> anyhow::Result<()> {
+//!     timeouts::schedule(tx, id, Duration::from_secs(15 * 60), &ReservationExpired).await?;
+//!     Ok(())
+//! }
+//!
+//! /// Returns false if it is too late.
+//! async fn confirm(tx: &mut Transaction, id: &str) -> sqlx::Result<bool> {
+//!     timeouts::cancel::<ReservationExpired>(tx, id).await
+//! }
+//! ```
 
 use std::sync::Arc;
 use std::time::Duration;

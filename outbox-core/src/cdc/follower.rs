@@ -3,7 +3,6 @@
 //! No event is claimed here, and no failure is recorded. The table stays the truth: if this relay does not publish
 //! and mark an event, polling does.
 
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures::StreamExt;
@@ -26,7 +25,6 @@ use crate::relay::publish::{PUBLISHING, Progress};
 use crate::relay::stored::StoredEvent;
 use crate::telemetry::health::error_chain;
 use crate::telemetry::metric;
-use crate::util::sync::lock;
 
 /// Interval between checks of the slot.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -161,8 +159,7 @@ impl<'a> WalFollower<'a> {
         }
         if published < read {
             // Otherwise the next events of their aggregates would wait for the fallback delay too.
-            relay.schedule.is_forced.store(true, Ordering::Relaxed);
-            relay.schedule.forced.notify();
+            relay.schedule.force_claim();
         }
         Ok(published)
     }
@@ -242,11 +239,10 @@ pub async fn follow(relay: &Relay, wal: &WalConfig, shutdown: &CancellationToken
         register_metrics();
         failures.report(&error);
         let wait = if let WalError::Taken = error {
-            *lock(&relay.schedule.min_age) = wal.fallback_delay;
+            relay.schedule.leave_to_cdc(wal.fallback_delay);
             TAKEOVER_INTERVAL
         } else {
-            *lock(&relay.schedule.min_age) = Duration::ZERO;
-            relay.schedule.forced.notify();
+            relay.schedule.leave_to_cdc(Duration::ZERO);
             relay.config.backoff.pause(failures.consecutive)
         };
         shutdown.run_until_cancelled(sleep(wait)).await;
@@ -270,7 +266,7 @@ async fn follow_once(
     let Some(follower) = shutdown.run_until_cancelled(WalFollower::open(relay, wal)).await else { return Ok(()) };
     let mut follower = follower?;
     *failures = Failures::default();
-    *lock(&relay.schedule.min_age) = wal.fallback_delay;
+    relay.schedule.leave_to_cdc(wal.fallback_delay);
     metrics::gauge!(metric::WAL_ACTIVE).set(1);
     tracing::info!("the relay reads the write-ahead log");
     let followed = follower.run(shutdown).await;

@@ -9,9 +9,9 @@ use super::registry::{Called, Handlers, Route};
 use crate::crash_point;
 use crate::db::column;
 use crate::handler::HandlerError;
-use crate::outbox::Outbox;
 use crate::outbox::barrier::Writer;
-use crate::outbox::derived;
+use crate::outbox::derived::PriorEffects;
+use crate::outbox::{Outbox, Transaction};
 use crate::relay::wakeup::Wakeup;
 
 /// How long a handler's statement waits for a lock. Other events wait with it, for its transaction or its connection,
@@ -29,6 +29,13 @@ pub struct Ready {
     pub in_flight: Arc<InFlight>,
     /// `None` if its type has no handler.
     pub effect: Option<(Arc<Route>, Called)>,
+}
+
+impl Ready {
+    fn called_for(&self, route: &Arc<Route>) -> Option<&Called> {
+        let (own, called) = self.effect.as_ref()?;
+        Arc::ptr_eq(own, route).then_some(called)
+    }
 }
 
 /// The inbox of one subscription, and its handlers.
@@ -49,31 +56,20 @@ impl Committer {
             return Err("an event cannot share a transaction with its duplicate".into());
         }
         let mut tx = self.outbox.begin_as(Writer::Handler { lock_timeout: INBOX_LOCK_TIMEOUT }).await?;
-        let recorded =
-            inbox::record(&mut tx, &self.consumer, &column(batch, |ready| &*ready.in_flight), lock_timeout).await?;
+
+        // The record comes before the effect. It takes the lock on each aggregate, so a concurrent duplicate waits here,
+        // and then finds that its event is no longer the next one.
+        let in_flight = column(batch, |ready| &*ready.in_flight);
+        let recorded = inbox::record(&mut tx, &self.consumer, &in_flight, lock_timeout).await?;
         let is_recorded = |ready: &Ready| recorded.event_ids.contains(&ready.in_flight.event.id);
         let applied: Vec<&Ready> = batch.iter().filter(|ready| is_recorded(ready)).collect();
-        let events = column(&applied, |ready| &*ready.in_flight.event);
         crash_point!("consumer.after_record");
 
-        let prior = derived::PriorEffects::load(&mut tx, if recorded.follows_restore { &events } else { &[] }).await?;
-        for route in &self.handlers.0 {
-            let called: Vec<&Called> = applied
-                .iter()
-                .filter(|ready| !prior.is_resolved_by_operator(&ready.in_flight.event))
-                .filter_map(|ready| ready.effect.as_ref().filter(|(own, _)| Arc::ptr_eq(own, route)))
-                .map(|(_, called)| called)
-                .collect();
-            if !called.is_empty() {
-                route.handler.handle(&mut tx, called, batch.len() > 1).await.map_err(|error| match error {
-                    HandlerError::Reject(_) | HandlerError::Retry(_) if !prior.is_empty() => diverged(),
-                    error => error,
-                })?;
-            }
+        let mut prior = PriorEffects::default();
+        if recorded.follows_restore {
+            prior = PriorEffects::load(&mut tx, &column(&applied, |ready| &*ready.in_flight.event)).await?;
         }
-        if !prior.matches(tx.events.iter().map(|event| (event.id_seed, event.id))) {
-            return Err(diverged());
-        }
+        self.run_handlers(&mut tx, &applied, &prior, batch.len() > 1).await?;
         crash_point!("consumer.after_effect");
 
         tx.commit().await?;
@@ -82,6 +78,35 @@ impl Committer {
             self.parked_due.notify();
         }
         Ok(batch.iter().map(is_recorded).collect())
+    }
+
+    /// Gives each handler its events. `prior` is empty except after a restore: see `derived`.
+    async fn run_handlers(
+        &self,
+        tx: &mut Transaction,
+        events: &[&Ready],
+        prior: &PriorEffects,
+        is_shared: bool,
+    ) -> Result<(), HandlerError> {
+        for route in self.handlers.routes() {
+            let called: Vec<&Called> = events
+                .iter()
+                .filter(|ready| !prior.is_resolved_by_operator(&ready.in_flight.event))
+                .filter_map(|ready| ready.called_for(route))
+                .collect();
+            if called.is_empty() {
+                continue;
+            }
+            match route.handler.handle(tx, called, is_shared).await {
+                // The event has taken effect once, so it must not end as a dead letter.
+                Err(HandlerError::Reject(_) | HandlerError::Retry(_)) if !prior.is_empty() => return Err(diverged()),
+                result => result?,
+            }
+        }
+        if !prior.matches(tx.events.iter().map(|event| (event.id_seed, event.id))) {
+            return Err(diverged());
+        }
+        Ok(())
     }
 }
 

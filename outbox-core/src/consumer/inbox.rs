@@ -98,17 +98,22 @@ pub enum Verdict {
 
 impl State {
     pub fn verdict(&self, event: &Envelope) -> Verdict {
-        match (event.sequence.cmp(&(self.last_sequence + 1)), self.conflict(event)) {
-            _ if self.is_processed => Verdict::Recorded(Outcome::Duplicate),
-            _ if self.is_dead => Verdict::Recorded(Outcome::Dead),
-            (Ordering::Equal, _) => Verdict::Next,
-            (Ordering::Greater, _) => Verdict::OutOfOrder,
-            (Ordering::Less, Some(reason)) => Verdict::Conflict(reason),
-            // Retention has deleted its id.
-            (Ordering::Less, None) => Verdict::Recorded(Outcome::Duplicate),
+        if self.is_processed {
+            return Verdict::Recorded(Outcome::Duplicate);
+        }
+        if self.is_dead {
+            return Verdict::Recorded(Outcome::Dead);
+        }
+        match event.sequence.cmp(&(self.last_sequence + 1)) {
+            Ordering::Equal => Verdict::Next,
+            Ordering::Greater => Verdict::OutOfOrder,
+            // The aggregate is past this sequence, and the id is unknown. Either retention has deleted the id, or
+            // this is another event.
+            Ordering::Less => self.conflict(event).map_or(Verdict::Recorded(Outcome::Duplicate), Verdict::Conflict),
         }
     }
 
+    /// Returns the evidence that another event has taken this sequence.
     fn conflict(&self, event: &Envelope) -> Option<String> {
         let Envelope { id, sequence, aggregate, .. } = event;
         let problem = match self.sequence_owner.or(self.last_event_id.filter(|_| *sequence == self.last_sequence)) {
@@ -162,9 +167,12 @@ pub struct Recorded {
 }
 
 /// Records as processed each event that is still the next one of its aggregate. This statement is what makes a concurrent
-/// duplicate harmless: it locks the aggregate's row, and only one transaction finds the previous sequence there.
+/// duplicate harmless:
 ///
-/// Once it has those locks, it sets `lock_timeout` for the rest of the transaction, which saves a round trip.
+/// 1. Two instances get event 2 of an order. Both look it up, and both see that it is next.
+/// 2. The first raises the aggregate's `last_sequence` from 1 to 2, which locks that row.
+/// 3. The second waits for the lock. If the first commits, it finds 2 and not 1, so it records nothing and runs no handler.
+///    If the first rolls back, the second applies the event.
 pub async fn record(
     tx: &mut PgConnection,
     consumer: &str,
@@ -179,33 +187,47 @@ pub async fn record(
     })
 }
 
-/// Only sequence 1 creates an aggregate's row. Rows are locked in key order, so that two batches cannot deadlock.
 const RECORD: &str = r#"
     WITH advanced AS (
-        INSERT INTO inbox_sequences AS stored
-            (consumer, source, aggregate_type, aggregate_id, last_sequence, last_event_id, last_event_time)
+        INSERT INTO inbox_sequences AS stored (
+            consumer, source, aggregate_type, aggregate_id,
+            last_sequence, last_event_id, last_event_time
+        )
         SELECT $1, source, type, key, sequence, id, time
         FROM unnest($2::uuid[], $3::text[], $4::text[], $5::text[], $6::bigint[], $7::timestamptz[])
             AS event (id, source, type, key, sequence, time)
+        -- Only event 1 may create the row. If a restore has removed it since the lookup, a later
+        -- event would otherwise skip all earlier ones.
         WHERE sequence = 1 OR (
             SELECT true FROM inbox_sequences
-            WHERE (consumer, source, aggregate_type, aggregate_id) = ($1, event.source, event.type, event.key)
+            WHERE (consumer, source, aggregate_type, aggregate_id)
+                = ($1, event.source, event.type, event.key)
         )
+        -- All transactions lock in this order, so that two of them cannot deadlock.
         ORDER BY key COLLATE "C", type, source
         ON CONFLICT (consumer, source, aggregate_type, aggregate_id) DO UPDATE
-        SET last_sequence = excluded.last_sequence, last_event_id = excluded.last_event_id,
+        SET last_sequence = excluded.last_sequence,
+            last_event_id = excluded.last_event_id,
             last_event_time = excluded.last_event_time
+        -- The event is still the next one. PostgreSQL checks this after it has the row's lock.
         WHERE stored.last_sequence = excluded.last_sequence - 1
         RETURNING last_event_id, source, aggregate_type, aggregate_id, last_sequence
     ), processed AS (
-        INSERT INTO processed_events
-            (consumer, event_id, source, aggregate_type, aggregate_id, aggregate_sequence, stream_sequence)
+        INSERT INTO processed_events (
+            consumer, event_id, source, aggregate_type, aggregate_id, aggregate_sequence,
+            stream_sequence
+        )
         SELECT $1, advanced.*, ($8::bigint[])[array_position($2, last_event_id)] FROM advanced
         RETURNING event_id
     )
-    SELECT ARRAY(SELECT event_id FROM processed), EXISTS (SELECT FROM recovered_events WHERE event_id >= $9),
+    SELECT ARRAY(SELECT event_id FROM processed),
+           -- Did one of these handlers run before a restore? The ids that it appended begin with
+           -- the time of its event, and $9 is the lowest of them. Nearly always there is no row.
+           EXISTS (SELECT FROM recovered_events WHERE event_id >= $9),
+           -- Wakes the next event of each aggregate, if it has arrived early and is parked.
            inbox_unpark($1, array_agg(last_event_id), array_agg(source), array_agg(aggregate_type),
                         array_agg(aggregate_id), array_agg(last_sequence)),
+           -- For the handlers' statements. Here it needs no round trip of its own.
            set_config('lock_timeout', $10, true)
     FROM advanced"#;
 

@@ -4,12 +4,20 @@
 //! Parallel Consumer. This file fetches and acknowledges; `process` has the steps between.
 //!
 //! ```text
-//! broker --> fetch loop ---+                                +--> processed_events, and the effect
-//!                          +--> a task for each event ------+--> dead_letters
-//!      +---> parked loop --+    look up, call, commit       +--> parked_events --+
-//!      |                                                                         |
-//!      +------- when its backoff ends, or its predecessor wakes it --------------+
+//!            pull                        one task for each event
+//! broker ----------> fetch loop --spawn--> 1. wait for the previous event of the aggregate
+//!   ^                (Semaphore:   +-----> 2. look it up <---mpsc, oneshot---> lookup batcher
+//!   |                 prefetch)    |       3. make the external call, if any
+//!   |                              |       4. commit <-------mpsc, oneshot---> commit batcher
+//!   +------- ack ------------------|------ 5. done: applied, parked or a dead letter
+//!                                spawn                           |
+//!                                  |                             v
+//!                             parked loop <----- claim ---- parked_events
+//!                                  ^
+//!                                  +-- Wakeup: a commit has made a parked event due
 //! ```
+//!
+//! The two batchers are tasks too. Each turns the concurrent calls of many events into one statement or one transaction.
 //!
 //! Each of the three outcomes is a commit, and the broker gets its ack after it. An event that must wait therefore holds
 //! no memory, no connection and no place in the prefetch window.
@@ -140,7 +148,7 @@ impl Consumer {
     }
 
     pub(crate) fn wake_parked_loop(&self) {
-        self.processor.committer.parked_due.notify();
+        self.processor.parked_due().notify();
     }
 
     async fn fetch_loop(&self, broker: &Broker, tasks: &mut JoinSet<()>) {
@@ -150,8 +158,9 @@ impl Consumer {
         while !self.processor.stopped.is_cancelled() {
             let connection = broker.connections().max(1);
             let fetch = async {
-                let Processor { committer, subscription, config, .. } = &*self.processor;
-                let durable = durable::ensure(&committer.outbox.db, broker, subscription, config).await?;
+                let processor = &self.processor;
+                let durable =
+                    durable::ensure(processor.db(), broker, &processor.subscription, &processor.config).await?;
                 while !self.processor.stopped.is_cancelled() {
                     self.fetch(broker, &durable, &window, tasks).await?;
                     self.health.recover(&component);
@@ -164,6 +173,7 @@ impl Consumer {
                 () = broker.connected_after(connection) => Ok(()),
             };
             match result {
+                // A new connection, or the shutdown.
                 Ok(()) => continue,
                 // Its producer creates the stream when it starts.
                 Err(error @ BrokerError::NoStream(_)) => {
@@ -189,6 +199,7 @@ impl Consumer {
         tasks: &mut JoinSet<()>,
     ) -> Result<(), BrokerError> {
         let prefetch = self.processor.config.prefetch;
+        // Waits for room. A pull without room would hold messages in the client, where their ack wait runs out.
         drop(window.acquire().await);
         let mut pull = Pull::request(
             broker,
@@ -197,8 +208,7 @@ impl Consumer {
             window.available_permits().min(prefetch.div_ceil(2)),
         )
         .await?;
-        let mut filter =
-            MessageFilter::new(&self.processor.committer.outbox.db, self.subscription(), durable.start_time);
+        let mut filter = MessageFilter::new(self.processor.db(), self.subscription(), durable.start_time);
         while let Some((message, handle)) = pull.next().await? {
             if !filter.matches(&message).await.map_err(BrokerError::request)? {
                 handle.ack().await.map_err(BrokerError::request)?;
@@ -220,7 +230,10 @@ impl Consumer {
         Ok(())
     }
 
-    /// Acknowledges a message after its outcome is committed, and never before. A lost ack only causes a duplicate.
+    /// Acknowledges a message after its outcome is committed, and never before.
+    ///
+    /// With the ack first, a crash between the two would lose the event, because the broker never sends it again. In this
+    /// order, the same crash only causes a duplicate, which the inbox recognises.
     async fn acknowledge_after(
         self,
         work: impl Future<Output = Result<Outcome, ConsumerError>>,
@@ -231,6 +244,7 @@ impl Consumer {
         let connection = || statistics.connects.load(std::sync::atomic::Ordering::Relaxed);
         let fetched_on = connection();
         let mut work = pin!(work);
+        // Without these progress reports, the broker would send a slow event to another instance, which repeats its call.
         let result = loop {
             match timeout(ack_wait / 3, &mut work).await {
                 Ok(result) => break result,

@@ -130,7 +130,7 @@ impl ParkedLoop {
         loop {
             let task = tokio::select! {
                 Some(task) = self.tasks.join_next() => task,
-                () = self.processor.committer.parked_due.notified() => break,
+                () = self.processor.parked_due().notified() => break,
                 () = self.processor.stopped.cancelled() => break,
                 () = sleep_until(deadline) => break,
             };
@@ -157,8 +157,8 @@ impl ParkedLoop {
 
     /// The queues that this instance may take from.
     async fn queues(&self) -> sqlx::Result<Vec<Queue>> {
-        let Processor { committer, subscription, .. } = &*self.processor;
-        let mut queues = with_db_timeout(queues::list(&committer.outbox.db, &committer.consumer)).await?;
+        let subscription = &self.processor.subscription;
+        let mut queues = with_db_timeout(queues::list(self.processor.db(), &subscription.durable)).await?;
         queues.retain(|queue| {
             let is_unclaimed = !queue.has_handler && !subscription.keeps_unknown_types;
             self.route(queue).is_some() || is_unclaimed
@@ -167,7 +167,7 @@ impl ParkedLoop {
     }
 
     fn route(&self, queue: &Queue) -> Option<Arc<Route>> {
-        self.processor.committer.handlers.find_version(&queue.event_type, queue.event_version).cloned()
+        self.processor.handlers().find_version(&queue.event_type, queue.event_version).cloned()
     }
 
     fn window(&self, queue: &Queue) -> Window {
@@ -198,9 +198,9 @@ impl ParkedLoop {
         if capacity.events == 0 {
             return Ok(());
         }
-        let committer = &self.processor.committer;
+        let consumer = self.processor.consumer();
         let in_flight: Vec<Uuid> = self.in_flight.keys().copied().collect();
-        let claim = queues::claim(&committer.outbox.db, &committer.consumer, queue, capacity, &self.lease, &in_flight);
+        let claim = queues::claim(self.processor.db(), consumer, queue, capacity, &self.lease, &in_flight);
         let window = self.window(queue);
         for claimed in with_db_timeout(claim).await? {
             let bytes = claimed.message.payload.len();
@@ -218,8 +218,8 @@ impl ParkedLoop {
         let started_at = Instant::now();
         let in_flight: Vec<Uuid> = self.in_flight.keys().copied().collect();
         if !in_flight.is_empty() {
-            let committer = &self.processor.committer;
-            with_db_timeout(queues::renew(&committer.outbox.db, &committer.consumer, &self.lease, &in_flight)).await?;
+            let consumer = self.processor.consumer();
+            with_db_timeout(queues::renew(self.processor.db(), consumer, &self.lease, &in_flight)).await?;
         }
         self.renewed_at = started_at;
         Ok(())

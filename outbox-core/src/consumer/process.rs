@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use sqlx::PgPool;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
@@ -24,6 +25,7 @@ use crate::event::{Envelope, WireMessage};
 use crate::handler::HandlerError;
 use crate::outbox::barrier::Writer;
 use crate::outbox::{AppendError, Outbox};
+use crate::relay::Wakeup;
 use crate::telemetry::metric;
 use crate::util::bulkhead::Bulkhead;
 
@@ -52,7 +54,7 @@ impl From<sqlx::Error> for ConsumerError {
 pub(super) struct Processor {
     pub subscription: Subscription,
     pub config: ConsumerConfig,
-    pub committer: Arc<Committer>,
+    committer: Arc<Committer>,
     pub queues: AggregateQueues,
     pub stopped: CancellationToken,
     policy: FailurePolicy,
@@ -111,7 +113,8 @@ impl Processor {
         if let Some(outcome) = in_flight.batch_outcome.get() {
             return Ok(*outcome);
         }
-        // This repeats only if another instance changed the aggregate between two steps.
+        // The large futures of the rare paths are boxed, so that each of hundreds of tasks stays small.
+        // The loop repeats only if another instance changed the aggregate between two steps.
         loop {
             let outcome = match self.attempt(in_flight).await? {
                 Attempt::Done(outcome) => Some(outcome),
@@ -132,7 +135,10 @@ impl Processor {
         let event = &in_flight.event;
         // If the lookup fails, `park_or_dead_letter` repeats it and reports the error.
         let Some(state) = self.lookups.submit(Arc::clone(event)).await else { return Ok(Attempt::NotNext) };
+        // The lookup takes no lock, so the verdict is only a forecast. It saves the external call of a duplicate, and
+        // `inbox::record` decides for good.
         let verdict = state.verdict(event);
+        // A parked copy is not done before its row is deleted.
         if in_flight.parked.is_none() {
             if let Verdict::Recorded(outcome) = verdict {
                 return Ok(Attempt::Done(outcome));
@@ -145,13 +151,13 @@ impl Processor {
         if !matches!(verdict, Verdict::Next) {
             return Ok(Attempt::NotNext);
         }
-        if self.committer.handlers.leaves_to_others(event, &state) {
+        if self.handlers().leaves_to_others(event, &state) {
             return Ok(Attempt::NotApplied(Disposition::Postpone(Duration::ZERO)));
         }
         if self.try_aggregate_batch(in_flight).await {
             return Ok(Attempt::Done(Outcome::Applied));
         }
-        match self.committer.handlers.find(event) {
+        match self.handlers().find(event) {
             Some(route) => self.handle(route, in_flight).await,
             None => Ok(self.pass_over(in_flight).await),
         }
@@ -187,7 +193,7 @@ impl Processor {
 
     /// An event without a handler only takes its place in the order of its aggregate.
     async fn pass_over(&self, in_flight: &Arc<InFlight>) -> Attempt {
-        // A handler has begun with this event, and a rollback has removed it since. Its call may have acted.
+        // A handler has started on this event, and a rollback has removed it since. Its call may have acted.
         if in_flight.is_retry() {
             let reason = format!("no running release has a handler for {}", in_flight.event.event_type);
             return Attempt::NotApplied(Disposition::DeadLetter { attempts: in_flight.state().attempts, reason });
@@ -236,7 +242,7 @@ impl Processor {
             Stored::Parked(reason) => {
                 self.count_parked(&in_flight.event, reason);
                 if reason != Reason::Gap {
-                    self.committer.parked_due.notify();
+                    self.parked_due().notify();
                 }
                 Ok(Some(Outcome::Parked))
             }
@@ -273,30 +279,51 @@ impl Processor {
 
     async fn dead_letter_malformed(&self, message: &WireMessage, reason: &str) -> Result<Outcome, ConsumerError> {
         let _permit = self.connections().acquire(false).await;
-        with_db_timeout(parking::dead_letter(&self.committer.outbox.db, &self.subscription, message, None, 0, reason))
-            .await?;
+        with_db_timeout(parking::dead_letter(self.db(), &self.subscription, message, None, 0, reason)).await?;
         self.count(Outcome::Dead, None);
         Ok(Outcome::Dead)
     }
 
+    pub fn db(&self) -> &PgPool {
+        self.outbox().pool()
+    }
+
+    /// The subscription's name in the inbox.
+    pub fn consumer(&self) -> &str {
+        &self.subscription.durable
+    }
+
+    pub fn handlers(&self) -> &Handlers {
+        &self.committer.handlers
+    }
+
+    /// Wakes the parked loop.
+    pub fn parked_due(&self) -> &Wakeup {
+        &self.committer.parked_due
+    }
+
+    fn outbox(&self) -> &Outbox {
+        &self.committer.outbox
+    }
+
     fn connections(&self) -> &Bulkhead {
-        &self.committer.outbox.single_event_connections
+        &self.outbox().single_event_connections
     }
 
     /// Reports the result of one part of the subscription, such as its inbox.
     pub fn report<T>(&self, part: &str, result: &Result<T, ConsumerError>) {
-        self.committer.outbox.health.report(&format!("{part} of {}", self.subscription.component()), result);
+        self.outbox().health.report(&format!("{part} of {}", self.subscription.component()), result);
     }
 
     /// The health components that only a processed event can clear.
     pub fn event_components(&self) -> Vec<String> {
-        let handlers = self.committer.handlers.0.iter().map(|route| self.policy.component(route));
+        let handlers = self.handlers().routes().map(|route| self.policy.component(route));
         handlers.chain([format!("inbox of {}", self.subscription.component())]).collect()
     }
 
     /// Publishers choose the type, so only registered ones become label values.
     fn type_label(&self, event: &Envelope) -> &'static str {
-        self.committer.handlers.find(event).map_or("other", |route| route.event_type)
+        self.handlers().find(event).map_or("other", |route| route.event_type)
     }
 
     fn count_parked(&self, event: &Envelope, reason: Reason) {

@@ -25,9 +25,40 @@ use crate::outbox::{Transaction, ensure_open};
 /// becomes a dead letter if no handler has its aggregate type and version, or if its payload cannot be deserialised.
 ///
 /// While another release of the service runs that has a handler for an event's type and version, the event waits for it.
+///
+/// # Examples
+///
+/// ```
+/// use std::time::Duration;
+///
+/// use outbox_core::{CallLimits, ExternalHandler, Handler, Handlers};
+/// # #[derive(serde::Serialize, serde::Deserialize)]
+/// # struct OrderPaid { order_id: i64 }
+/// # impl outbox_core::DomainEvent for OrderPaid {
+/// #     const AGGREGATE: &'static str = "order";
+/// #     const TYPE: &'static str = "OrderPaid";
+/// # }
+/// # #[derive(serde::Serialize, serde::Deserialize)]
+/// # struct OrderCancelled { order_id: i64 }
+/// # impl outbox_core::DomainEvent for OrderCancelled {
+/// #     const AGGREGATE: &'static str = "order";
+/// #     const TYPE: &'static str = "OrderCancelled";
+/// # }
+///
+/// fn handlers(
+///     invoices: impl Handler<OrderPaid>,
+///     refunds: impl ExternalHandler<OrderCancelled>,
+/// ) -> Handlers {
+///     // Each call may take 10 s, and 16 run at once.
+///     let limits = CallLimits::new(Duration::from_secs(10), 16);
+///     Handlers::new().on(invoices).on_external(refunds, &limits)
+/// }
+/// ```
 #[derive(Default)]
 #[must_use]
-pub struct Handlers(pub(super) Vec<Arc<Route>>);
+pub struct Handlers {
+    routes: Vec<Arc<Route>>,
+}
 
 impl Handlers {
     /// No handlers yet.
@@ -52,7 +83,7 @@ impl Handlers {
     where
         E: DomainEvent + DeserializeOwned + Send + Sync + 'static,
     {
-        self.0.push(Arc::new(Route {
+        self.routes.push(Arc::new(Route {
             aggregate_type: E::AGGREGATE,
             event_type: E::TYPE,
             version: E::VERSION,
@@ -64,16 +95,20 @@ impl Handlers {
         self
     }
 
+    pub(super) fn routes(&self) -> impl Iterator<Item = &Arc<Route>> {
+        self.routes.iter()
+    }
+
     /// Without an exact match it returns any route of the type, which then rejects the event.
     pub(super) fn find(&self, event: &Envelope) -> Option<&Arc<Route>> {
-        self.0
+        self.routes
             .iter()
             .filter(|route| route.event_type == event.event_type)
             .max_by_key(|route| (route.aggregate_type == event.aggregate.kind, route.version == event.version))
     }
 
     pub(super) fn find_version(&self, event_type: &str, version: u32) -> Option<&Arc<Route>> {
-        self.0.iter().find(|route| route.event_type == event_type && route.version == version)
+        self.routes.iter().find(|route| route.event_type == event_type && route.version == version)
     }
 
     /// Returns true if only another running release can handle the event.
@@ -84,24 +119,26 @@ impl Handlers {
     /// Decorates each handler. The second argument of `wrap` is true for an external one.
     pub(crate) fn wrap(self, wrap: impl Fn(Box<dyn ErasedHandler>, bool) -> Box<dyn ErasedHandler>) -> Self {
         // Only a consumer shares its routes.
-        let routes = self.0.into_iter().filter_map(Arc::into_inner);
-        Self(routes.map(|route| Arc::new(Route { handler: wrap(route.handler, route.is_external), ..route })).collect())
+        let routes = self.routes.into_iter().filter_map(Arc::into_inner);
+        let routes = routes.map(|route| Arc::new(Route { handler: wrap(route.handler, route.is_external), ..route }));
+        Self { routes: routes.collect() }
     }
 
     /// The [`handler_key`] of each handler, sorted.
     pub(crate) fn keys(&self) -> Vec<String> {
-        let mut keys: Vec<String> = self.0.iter().map(|route| handler_key(route.event_type, route.version)).collect();
+        let mut keys: Vec<String> =
+            self.routes.iter().map(|route| handler_key(route.event_type, route.version)).collect();
         keys.sort();
         keys
     }
 
     pub(crate) fn has_external_calls(&self) -> bool {
-        self.0.iter().any(|route| route.is_external)
+        self.routes.iter().any(|route| route.is_external)
     }
 
     pub(super) fn check(&self) -> Result<(), ConfigError> {
         let mut seen = std::collections::HashSet::new();
-        self.0.iter().try_for_each(|route| {
+        self.routes.iter().try_for_each(|route| {
             let Route { aggregate_type, event_type, version, .. } = **route;
             ensure(
                 seen.insert((aggregate_type, event_type, version)),

@@ -17,6 +17,18 @@ use crate::nats::broker::{Broker, BrokerError, REQUEST_TIMEOUT};
 ///
 /// The name keys the durable consumer and the inbox. It must be unique in its database and among the consumers of its stream.
 /// Never change it: under a new name, every event takes effect again.
+///
+/// # Examples
+///
+/// ```
+/// use outbox_core::{Start, StreamSpec, Subscription};
+///
+/// let orders = StreamSpec::new("orders", "/order-service");
+/// // A new mail service must not write to the customers of last week.
+/// let mails = Subscription::new(orders, "mail-service").starting_at(Start::Now);
+/// let customers = Subscription::unordered("CRM", "crm.customer.>", "mail-service").with_suffix("crm");
+/// assert_eq!([mails.durable, customers.durable], ["mail-service", "mail-service-crm"]);
+/// ```
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Subscription {

@@ -67,6 +67,15 @@ impl BrokerError {
 }
 
 /// A NATS connection that reconnects in the background.
+///
+/// # Examples
+///
+/// ```
+/// # async fn example() -> anyhow::Result<()> {
+/// // It returns at once, so that a service starts and takes orders while its broker is down.
+/// let broker = outbox_core::Broker::connect("nats://user:secret@localhost:4222", "shipping").await?;
+/// # Ok(()) }
+/// ```
 #[derive(Debug, Clone)]
 pub struct Broker {
     pub(crate) client: Client,

@@ -1,6 +1,13 @@
 //! The write barrier: holds transactions back until a database that may have been restored is reconciled with its stream.
 //!
-//! The check is the SQL function `outbox_write_barrier`. It shares the round trip of `BEGIN`, and works with any pool.
+//! Without it:
+//!
+//! 1. An order is cancelled. That is its event 3, and payment-service applies it.
+//! 2. An operator restores a backup from before the cancellation.
+//! 3. The order changes again, and gets another event 3. Consumers now have two histories of one order.
+//!
+//! Nothing tells a restore from a restart, but both change the database's *epoch*. The SQL function `outbox_write_barrier`
+//! refuses writes in an epoch that the reconciler has not seen. It shares the round trip of `BEGIN`, and works with any pool.
 
 use std::time::Duration;
 

@@ -1,7 +1,13 @@
 //! Derived event ids, which let a handler run again after a restore without publishing a change twice.
 //!
-//! The id of an event that a handler appends is a function of the consumed event. After a restore the reconciler backfills
-//! such events from the stream, and their ids show which consumed events had already taken effect.
+//! With random ids:
+//!
+//! 1. The handler of `PaymentCaptured` appends `OrderPaid`, and the relay publishes it.
+//! 2. A restore loses that transaction. The reconciler delivers `PaymentCaptured` again.
+//! 3. The handler appends a second `OrderPaid` with another id, and every consumer reports a conflict.
+//!
+//! So the id of an event that a handler appends is a function of the consumed event. In step 3 the outbox already has that
+//! id, because the reconciler has backfilled it from the stream. The handler repeats only the change of its row.
 
 use std::collections::HashMap;
 

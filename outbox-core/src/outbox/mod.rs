@@ -25,6 +25,32 @@ use crate::telemetry::trace::TraceLink;
 use crate::util::bulkhead::Bulkhead;
 
 /// A handle to the outbox in one database. Create one for each process, and clone it.
+///
+/// # Examples
+///
+/// ```
+/// # #[derive(serde::Serialize, serde::Deserialize)]
+/// # struct OrderPaid { order_id: i64 }
+/// # impl outbox_core::DomainEvent for OrderPaid {
+/// #     const AGGREGATE: &'static str = "order";
+/// #     const TYPE: &'static str = "OrderPaid";
+/// # }
+/// use outbox_core::{EventContext, Outbox};
+///
+/// async fn pay(outbox: &Outbox, order_id: i64) -> anyhow::Result<()> {
+///     let mut tx = outbox.begin(&EventContext::new("request-1")).await?;
+///     // The update locks the row, so the order's events commit in the order of their versions.
+///     let version: i64 = sqlx::query_scalar(
+///         "UPDATE orders SET paid = true, version = version + 1 WHERE id = $1 RETURNING version",
+///     )
+///     .bind(order_id)
+///     .fetch_one(&mut *tx)
+///     .await?;
+///     tx.append(order_id, version, &OrderPaid { order_id })?;
+///     tx.commit().await?;
+///     Ok(())
+/// }
+/// ```
 #[derive(Debug, Clone)]
 pub struct Outbox {
     pub(crate) db: PgPool,
@@ -134,6 +160,31 @@ fn single_event_connections(connections: u32) -> Bulkhead {
 }
 
 /// A database transaction that can append events. It dereferences to its connection, and rolls back when dropped.
+///
+/// # Examples
+///
+/// ```
+/// # #[derive(serde::Serialize, serde::Deserialize)]
+/// # struct OrderPaid { order_id: i64 }
+/// # impl outbox_core::DomainEvent for OrderPaid {
+/// #     const AGGREGATE: &'static str = "order";
+/// #     const TYPE: &'static str = "OrderPaid";
+/// # }
+/// use outbox_core::Transaction;
+///
+/// /// A function of the application that knows nothing of the outbox.
+/// async fn mark_paid(tx: &mut sqlx::PgTransaction<'_>, id: i64) -> sqlx::Result<()> {
+///     sqlx::query("UPDATE orders SET paid = true WHERE id = $1").bind(id).execute(&mut **tx).await?;
+///     Ok(())
+/// }
+///
+/// async fn pay(mut tx: Transaction, order_id: i64) -> anyhow::Result<()> {
+///     mark_paid(tx.as_sqlx(), order_id).await?;
+///     tx.append_next(order_id, &OrderPaid { order_id }).await?;
+///     tx.commit().await?;
+///     Ok(())
+/// }
+/// ```
 #[derive(Debug)]
 pub struct Transaction {
     inner: PgTransaction<'static>,

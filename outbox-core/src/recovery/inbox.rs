@@ -1,10 +1,19 @@
-//! Finds messages that the broker will not deliver although the inbox lacks them: a restore removed their effects, the stream
-//! expired them, or the NATS client cannot parse them.
+//! Finds messages that the broker will not deliver although the inbox lacks them. Without this check:
+//!
+//! 1. The consumer applies messages 1 to 10, and acknowledges them.
+//! 2. An operator restores a backup that has the effects of 1 to 6.
+//! 3. The broker goes on with 11. Nothing ever applies 7 to 10.
+//!
+//! So each pass records the broker's ack floor as a checkpoint, in the database. The restore takes the checkpoint back to 6 or
+//! less, and changes the epoch. The next pass reads the stream from there, and delivers it again.
+//!
+//! The same pass reports messages that the stream has expired before the inbox had them.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use async_nats::jetstream::consumer::Info;
+use async_nats::jetstream::stream;
 use futures::TryStreamExt;
 use time::OffsetDateTime;
 
@@ -32,15 +41,24 @@ pub struct InboxCheck {
     outbox: Outbox,
     consumer: Consumer,
     checkpoints: Checkpoints,
-    /// The database epoch and the broker connection of the last pass. Also the start of the durable, which skips messages if
-    /// its owner recreates it with a later one.
-    seen: Option<(String, u64, Option<OffsetDateTime>)>,
+    /// The conditions of the last pass.
+    conditions: Option<Conditions>,
     start_time: Option<OffsetDateTime>,
-    /// Messages up to this one were delivered before that epoch or connection, so their acks prove nothing.
+    /// Messages up to this one were delivered under earlier conditions, so their acks prove nothing.
     unverified_up_to: u64,
     deliveries: u64,
     /// The end of the stream in the last pass.
     stream_end: u64,
+}
+
+/// While these stay the same, an ack proves that the inbox has its message.
+#[derive(Debug, PartialEq)]
+struct Conditions {
+    epoch: String,
+    /// The number of the broker connection.
+    connection: u64,
+    /// The durable skips messages if its owner recreates it with a later start.
+    durable_start: Option<OffsetDateTime>,
 }
 
 impl InboxCheck {
@@ -57,7 +75,7 @@ impl InboxCheck {
             outbox,
             consumer,
             checkpoints,
-            seen: None,
+            conditions: None,
             start_time: None,
             unverified_up_to: 0,
             deliveries: 0,
@@ -169,6 +187,57 @@ impl InboxCheck {
             .map_err(BrokerError::request)
     }
 
+    /// Reports on the durable's health, and fails if its settings would let a checkpoint pass messages that it skips.
+    async fn check_durable(&mut self, durable: &Info) -> Result<(), ReconcileError> {
+        self.report_stall(durable);
+        durable::check(durable, self.consumer.subscription(), &self.checkpoints.broker)
+            .map_err(BrokerError::Misconfigured)?;
+        if durable.num_ack_pending == 0 {
+            let parked = sqlx::query(ANY_RETRY).bind(&durable.name);
+            clear_stale_failures(&self.outbox, &self.consumer.event_components(), parked).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the last message that the subscription will never get: it has expired, or is before the start. Opens an incident
+    /// for expired ones that the inbox lacks.
+    async fn skip_unavailable(
+        &self,
+        checkpoint: Option<&Checkpoint>,
+        durable: &Info,
+        stream: &stream::Info,
+        has_changed: bool,
+    ) -> Result<u64, ReconcileError> {
+        let verified = checkpoint.map_or(0, |checkpoint| checkpoint.sequence);
+        let last_removed = stream.state.first_sequence.saturating_sub(1);
+        // Later, the checkpoint is past the start.
+        if let Some(start) = self.start_time
+            && (has_changed || verified == 0)
+        {
+            let Checkpoints { broker, stream: name, .. } = &self.checkpoints;
+            let before_start = last_before_start(broker, name, start, stream.state.last_sequence).await?;
+            if before_start > last_removed {
+                return Ok(before_start);
+            }
+        }
+        // A new subscription has not missed what was removed before its start.
+        let available = durable.delivered.stream_sequence.saturating_sub(last_removed);
+        let is_new = checkpoint.is_none() && durable.delivered.consumer_sequence <= available;
+        if last_removed > verified && !(is_new && self.starts_midway()) {
+            with_db_timeout(self.report_missed(checkpoint, last_removed, stream.created)).await?;
+        }
+        Ok(last_removed)
+    }
+
+    /// The last message up to which the broker expects no further ack.
+    fn settled_up_to(&mut self, durable: &Info, stream: &stream::Info, has_changed: bool) -> u64 {
+        let ack_floor = durable.ack_floor.stream_sequence;
+        let earlier_end = std::mem::replace(&mut self.stream_end, stream.state.last_sequence);
+        let is_idle = durable.num_pending == 0 && durable.num_ack_pending == 0;
+        // The ack floor does not pass messages outside the filter, which would count as missed when they expire.
+        if is_idle && !has_changed && earlier_end <= self.stream_end { ack_floor.max(earlier_end) } else { ack_floor }
+    }
+
     fn starts_midway(&self) -> bool {
         self.consumer.subscription().start != Start::Beginning
     }
@@ -203,69 +272,50 @@ impl Check for InboxCheck {
             Err(BrokerError::NoStream(_)) => return self.checkpoints.record(0, epoch).await,
             result => result?,
         };
-        self.report_stall(&durable);
-        // A checkpoint would pass what such a durable skips.
-        durable::check(&durable, self.consumer.subscription(), &broker).map_err(BrokerError::Misconfigured)?;
-        if durable.num_ack_pending == 0 {
-            let parked = sqlx::query(ANY_RETRY).bind(&durable.name);
-            clear_stale_failures(&self.outbox, &self.consumer.event_components(), parked).await?;
-        }
-        let now = Some((epoch.to_owned(), connection, durable::start_time(&durable)));
-        if self.seen != now {
+        self.check_durable(&durable).await?;
+
+        let conditions =
+            Conditions { epoch: epoch.to_owned(), connection, durable_start: durable::start_time(&durable) };
+        let has_changed = self.conditions.as_ref() != Some(&conditions);
+        if has_changed {
             let subscribed_at = with_db_timeout(self.consumer.subscription().start_time(&self.outbox.db)).await?;
-            self.start_time = subscribed_at.min(durable::start_time(&durable));
+            self.start_time = subscribed_at.min(conditions.durable_start);
         }
         let (checkpoint, stream) = self.checkpoints.last_valid().await?;
         let delivered = durable.delivered.stream_sequence;
         if delivered > stream.state.last_sequence {
             return Ok(self.delete_durable(&durable).await?);
         }
-        let verified = checkpoint.as_ref().map_or(0, |checkpoint| checkpoint.sequence);
-        let last_removed = stream.state.first_sequence.saturating_sub(1);
-        let mut skipped = last_removed;
-        if let Some(start) = self.start_time.filter(|_| self.seen != now || verified == 0) {
-            skipped =
-                skipped.max(last_before_start(&broker, &durable.stream_name, start, stream.state.last_sequence).await?);
-        }
-        // A subscription has not missed what was removed before its start.
-        let is_new =
-            checkpoint.is_none() && durable.delivered.consumer_sequence <= delivered.saturating_sub(last_removed);
-        if last_removed > verified && skipped == last_removed && !(is_new && self.starts_midway()) {
-            with_db_timeout(self.report_missed(checkpoint.as_ref(), last_removed, stream.created)).await?;
-        }
 
-        let mut next = durable.ack_floor.stream_sequence.max(skipped);
+        // This pass accounts for the messages from `first` to `last`, and then moves the checkpoint to `last`.
+        let verified = checkpoint.as_ref().map_or(0, |checkpoint| checkpoint.sequence);
+        let skipped = self.skip_unavailable(checkpoint.as_ref(), &durable, &stream, has_changed).await?;
         let mut first = verified.max(skipped) + 1;
-        // The ack floor does not pass messages outside the filter, which would count as missed when they expire.
-        let earlier_end = std::mem::replace(&mut self.stream_end, stream.state.last_sequence);
-        if self.seen == now
-            && durable.num_pending == 0
-            && durable.num_ack_pending == 0
-            && earlier_end <= self.stream_end
-        {
-            next = next.max(earlier_end);
-        }
-        if self.seen != now {
+        let mut last = self.settled_up_to(&durable, &stream, has_changed).max(skipped);
+        if has_changed {
             // The acks of the last redelivery may have been lost with their connection.
-            first = first.min(next + 1);
+            first = first.min(last + 1);
             self.unverified_up_to = delivered;
             // At the start of a process, other instances have the unacknowledged messages in flight.
-            if self.seen.is_some() || connection > 1 {
-                next = next.max(delivered);
+            let is_process_start = self.conditions.is_none() && connection <= 1;
+            if !is_process_start {
+                last = last.max(delivered);
             }
         }
-        let last = next.min(self.unverified_up_to);
-        if first <= last {
-            self.redeliver(first, last, &durable, connection).await?;
+
+        let last_unverified = last.min(self.unverified_up_to);
+        if first <= last_unverified {
+            self.redeliver(first, last_unverified, &durable, connection).await?;
         }
-        if self.seen == now {
-            self.report_foreign_acks(first.max(self.unverified_up_to + 1)..=next, epoch).await?;
+        if !has_changed {
+            self.report_foreign_acks(first.max(self.unverified_up_to + 1)..=last, epoch).await?;
         }
-        if (next > verified || checkpoint.is_none()) && broker.connections() == connection {
-            self.checkpoints.record(next, epoch).await?;
+        if (last > verified || checkpoint.is_none()) && broker.connections() == connection {
+            self.checkpoints.record(last, epoch).await?;
         }
-        self.seen = now;
-        if self.starts_midway() && admit_first_events(&self.checkpoints, next.max(verified), epoch).await? {
+        self.conditions = Some(conditions);
+
+        if self.starts_midway() && admit_first_events(&self.checkpoints, last.max(verified), epoch).await? {
             self.consumer.wake_parked_loop();
         }
         Ok(())

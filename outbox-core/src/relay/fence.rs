@@ -1,4 +1,11 @@
-//! Stops the relay while its stream may have lost data. The reconciler verifies the stream and opens the fence.
+//! Stops the relay while its stream may have lost data. Without it:
+//!
+//! 1. The broker acknowledges event 1 of an order, and the relay marks it.
+//! 2. The broker crashes, and comes back without that message.
+//! 3. The relay reconnects and publishes event 2, which is now the newest message of the stream.
+//! 4. The reconciler looks for the newest published event, and finds it. Nobody notices that event 1 is gone.
+//!
+//! So each new connection closes the fence. The reconciler compares the stream with the outbox first, and then opens it.
 
 use tokio::sync::watch;
 

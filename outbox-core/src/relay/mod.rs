@@ -1,7 +1,24 @@
 //! The relay: publishes committed events, in the order of each aggregate.
 //!
-//! It claims events under a lease, publishes them outside any transaction, and marks them. If it dies between two steps, another
-//! relay claims the events when the lease expires, and publishes them, perhaps again.
+//! It repeats three steps, and holds no transaction between them:
+//!
+//! 1. **Claim** a batch of events under a lease. The SQL function `outbox_claim` has the order rule.
+//! 2. **Publish** them. Within an aggregate, an event goes out behind the one before it.
+//! 3. **Mark** those that the broker has acknowledged.
+//!
+//! If the relay dies between two steps, the lease expires, and another relay claims the events. It cannot know whether they
+//! were published, so it publishes them, perhaps again. That is why delivery is at least once, and why consumers need an inbox.
+//!
+//! ```text
+//! Transaction::commit --Wakeup--+       +--spawn--> batch task: publish, mark --+
+//!                               v       |           (up to four at once,        |
+//! poll timer -------------> claim loop -+            each renews its lease)     |
+//!                             ^   ^                                             |
+//! reconciler --StreamFence----+   +------------- JoinSet: BatchReport ----------+
+//! ```
+//!
+//! Read `batch` and `publish` next. You can skip `schedule`, `atomic` and `wakeup`, which only add speed, and `fence`, which
+//! is for a broker that loses data.
 
 mod atomic;
 mod batch;
@@ -38,6 +55,8 @@ use crate::util::sync::resume_panic;
 
 /// While some batches wait for the broker, the relay claims and marks others.
 const MAX_IN_FLIGHT: usize = 4;
+
+type Batches = JoinSet<sqlx::Result<BatchReport>>;
 
 /// Publishes one service's outbox. Any number of relays may share an outbox.
 ///
@@ -93,31 +112,21 @@ impl Relay {
         }
         // Only one batch at a time has retries, so that events which time out again and again cannot occupy the relay.
         let retry_slot = Arc::new(Semaphore::new(1));
-        let mut in_flight = JoinSet::new();
+        let mut batches = JoinSet::new();
         let mut failures = 0;
-        while shutdown.run_until_cancelled(self.publisher.fence.wait_until_open()).await.is_some() {
-            let permit = Arc::clone(&retry_slot).try_acquire_owned().ok();
-            let claimed = self.claim(permit.is_some()).await;
-            self.outbox.health.report("relay", &claimed);
-            let mut must_pause = claimed.is_err();
-            if let Ok((claim, lease)) = claimed
-                && !claim.events.is_empty()
-            {
-                let permit = permit.filter(|_| claim.events.iter().any(|event| event.retries > 0));
-                let relay = self.clone();
-                let shutdown = shutdown.clone();
-                in_flight.spawn(async move {
-                    let _permit = permit;
-                    let report = relay.batch(claim, lease).run(&shutdown).await;
-                    relay.schedule.finish_batch();
-                    report
-                });
+        loop {
+            let fence_is_open = self.publisher.fence.wait_until_open();
+            if shutdown.run_until_cancelled(fence_is_open).await.is_none() {
+                break;
             }
-            while let Some(batch) =
-                if in_flight.len() < MAX_IN_FLIGHT { in_flight.try_join_next() } else { in_flight.join_next().await }
-            {
-                match resume_panic(batch) {
+            let started = self.start_batch(&mut batches, &retry_slot, &shutdown).await;
+            self.outbox.health.report("relay", &started);
+            let mut must_pause = started.is_err();
+
+            for result in finished_batches(&mut batches).await {
+                match result {
                     Ok(report) if report.outage => {
+                        // The broker may come back without the stream, or without its end.
                         self.publisher.fence.request_verification();
                         must_pause = true;
                     }
@@ -125,6 +134,7 @@ impl Relay {
                     Err(_) => must_pause = true,
                 }
             }
+
             if must_pause {
                 failures += 1;
                 shutdown.run_until_cancelled(sleep(self.config.backoff.pause(failures))).await;
@@ -132,7 +142,32 @@ impl Relay {
                 shutdown.run_until_cancelled(self.schedule.wait()).await;
             }
         }
-        in_flight.join_all().await;
+        batches.join_all().await;
+    }
+
+    /// Claims events, and spawns the task that publishes and marks them.
+    async fn start_batch(
+        &self,
+        batches: &mut Batches,
+        retry_slot: &Arc<Semaphore>,
+        shutdown: &CancellationToken,
+    ) -> sqlx::Result<()> {
+        let retry_permit = Arc::clone(retry_slot).try_acquire_owned().ok();
+        let (claim, lease) = self.claim(retry_permit.is_some()).await?;
+        if claim.events.is_empty() {
+            return Ok(());
+        }
+        let has_retries = claim.events.iter().any(|event| event.retries > 0);
+        let retry_permit = retry_permit.filter(|_| has_retries);
+        let relay = self.clone();
+        let shutdown = shutdown.clone();
+        batches.spawn(async move {
+            let report = relay.batch(claim, lease).run(&shutdown).await;
+            relay.schedule.finish_batch();
+            drop(retry_permit);
+            report
+        });
+        Ok(())
     }
 
     async fn claim(&self, include_retries: bool) -> sqlx::Result<(Claim, Lease)> {
@@ -156,4 +191,16 @@ impl Relay {
     fn batch(&self, claim: Claim, lease: Lease) -> Batch<'_> {
         Batch { outbox: &self.outbox, publisher: &self.publisher, config: &self.config, claim, lease }
     }
+}
+
+/// The results of the batches that have ended. It waits only if there is no room for another batch.
+async fn finished_batches(batches: &mut Batches) -> Vec<sqlx::Result<BatchReport>> {
+    let mut finished = Vec::new();
+    if batches.len() >= MAX_IN_FLIGHT {
+        finished.extend(batches.join_next().await);
+    }
+    while let Some(batch) = batches.try_join_next() {
+        finished.push(batch);
+    }
+    finished.into_iter().map(resume_panic).collect()
 }

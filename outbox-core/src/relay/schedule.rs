@@ -1,7 +1,18 @@
 //! When the relay claims next, and where its scan starts. None of this affects the guarantees.
+//!
+//! **When.** At once after a full claim, after a short linger under load, and otherwise after a wake-up or an interval that
+//! doubles while nothing comes.
+//!
+//! **Where.** A claim reads the oldest unpublished events. Without a scan cursor:
+//!
+//! 1. One aggregate has 10,000 events, and its first 500 are in flight.
+//! 2. Each further claim reads the next 500 of them, and may take none.
+//! 3. The events of all other aggregates are younger, and wait.
+//!
+//! So the cursor steps past a claim that is nearly all blocked. When a batch finishes, one claim goes back to the start, so
+//! that the long aggregate goes on too. Every second the cursor is reset, which finds whatever it has passed by mistake.
 
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use tokio::time::{sleep, timeout};
@@ -23,11 +34,8 @@ const CURSOR_RESET_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct PollSchedule {
     state: Mutex<State>,
     committed: Wakeup,
-    /// While this is not zero, a faster publisher takes younger events, and a commit is no reason to poll.
-    pub min_age: Mutex<Duration>,
-    /// Makes the next claim ignore `min_age`.
-    pub is_forced: AtomicBool,
-    pub forced: Wakeup,
+    /// Ends the wait in place of `committed` while CDC runs.
+    forced: Wakeup,
     batch_finished: Wakeup,
 }
 
@@ -47,7 +55,12 @@ struct State {
     has_skipped: bool,
     /// A batch has finished since, so one claim rescans them.
     must_rescan: bool,
+    /// The current claim is that rescan.
     is_rescanning: bool,
+    /// While this is not zero, CDC takes younger events, and a commit is no reason to poll.
+    min_age: Duration,
+    /// CDC has left an event to polling, so the next claim ignores `min_age`.
+    is_forced: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -70,15 +83,10 @@ impl PollSchedule {
             has_skipped: false,
             must_rescan: false,
             is_rescanning: false,
+            min_age: Duration::ZERO,
+            is_forced: false,
         };
-        Self {
-            state: Mutex::new(state),
-            committed,
-            min_age: Mutex::default(),
-            is_forced: AtomicBool::new(false),
-            forced: Wakeup::default(),
-            batch_finished: Wakeup::default(),
-        }
+        Self { state: Mutex::new(state), committed, forced: Wakeup::default(), batch_finished: Wakeup::default() }
     }
 
     pub fn filter(&self, include_retries: bool) -> ClaimFilter {
@@ -89,9 +97,14 @@ impl PollSchedule {
             state.cursor_reset_at = Instant::now();
         }
         // Never twice in a row, so that the cursor still reaches the aggregates behind a long one.
-        state.is_rescanning = !state.is_rescanning && std::mem::take(&mut state.must_rescan) && state.has_skipped;
+        if state.is_rescanning {
+            state.is_rescanning = false;
+        } else {
+            state.is_rescanning = state.must_rescan && state.has_skipped;
+            state.must_rescan = false;
+        }
         let from = state.cursor.as_deref().filter(|_| !state.is_rescanning).unwrap_or("-infinity").to_owned();
-        let min_age = if self.is_forced.swap(false, Ordering::Relaxed) { Duration::ZERO } else { *lock(&self.min_age) };
+        let min_age = if std::mem::take(&mut state.is_forced) { Duration::ZERO } else { state.min_age };
         ClaimFilter { limit: state.limit, from, min_age, include_retries }
     }
 
@@ -132,10 +145,26 @@ impl PollSchedule {
         self.batch_finished.notify();
     }
 
+    /// Leaves events to CDC until they are `min_age` old. Zero gives all of them back to polling.
+    #[cfg(feature = "cdc")]
+    pub fn leave_to_cdc(&self, min_age: Duration) {
+        lock(&self.state).min_age = min_age;
+        if min_age.is_zero() {
+            self.forced.notify();
+        }
+    }
+
+    /// Claims at once, and also the events that are left to CDC.
+    #[cfg(feature = "cdc")]
+    pub fn force_claim(&self) {
+        lock(&self.state).is_forced = true;
+        self.forced.notify();
+    }
+
     /// Waits until the next claim is due.
     pub async fn wait(&self) {
-        let State { next, has_blocked, .. } = *lock(&self.state);
-        let wakeup = if lock(&self.min_age).is_zero() { &self.committed } else { &self.forced };
+        let State { next, has_blocked, min_age, .. } = *lock(&self.state);
+        let wakeup = if min_age.is_zero() { &self.committed } else { &self.forced };
         match next {
             Wait::None => {}
             Wait::Linger => sleep(LINGER).await,

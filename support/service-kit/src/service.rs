@@ -99,8 +99,10 @@ impl Service {
         subscription: Subscription,
         handlers: impl FnOnce(&AppState) -> Handlers + Send + 'static,
     ) -> Self {
-        let subscription =
-            self.config.consumer.consumer_start.into_iter().fold(subscription, Subscription::starting_at);
+        let subscription = match self.config.consumer.consumer_start {
+            Some(start) => subscription.starting_at(start),
+            None => subscription,
+        };
         self.consumers.push((subscription, Box::new(handlers)));
         self
     }
@@ -220,7 +222,10 @@ impl Service {
             }
         };
         let Some(()) = retry_setup(&process, schema).await? else { return Ok(ExitCode::SUCCESS) };
-        let mut runtime = stream.into_iter().fold(Runtime::new(outbox, broker, settings), Runtime::publish);
+        let mut runtime = Runtime::new(outbox, broker, settings);
+        if let Some(stream) = stream {
+            runtime = runtime.publish(stream);
+        }
         for handlers in self.timeouts {
             runtime = runtime.timeouts(handlers(&state));
         }
