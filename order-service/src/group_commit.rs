@@ -1,17 +1,19 @@
 //! Group commit, an optional wrapper around [`place_order`]: concurrent orders share one transaction, because a commit costs more
-//! than an order. `GROUP_COMMIT=on` enables it. To remove it, delete this file, that setting, and their uses in `http.rs`.
+//! than an order. `GROUP_COMMIT=on` enables it. It also marks many orders as paid with two statements. To remove it, delete this file, that setting, and their uses in `http.rs` and `lib.rs`.
 
 use std::collections::HashMap;
 
 use outbox_core::db::{Batcher, DbErrorClass, with_db_timeout};
-use outbox_core::{AppendError, Outbox, Transaction};
+use outbox_core::{AppendError, Handler, HandlerError, Outbox, Received, Transaction};
 use service_kit::http::Problem;
 use sqlx::types::Json;
 use time::OffsetDateTime;
 use uuid::Uuid;
 
 use crate::commands::{Placed, Request, place_order};
+use crate::handler::{PaymentCaptured, PaymentEventHandler, not_found};
 use crate::order::Order;
+use crate::store;
 
 pub struct GroupCommit {
     outbox: Outbox,
@@ -96,4 +98,31 @@ async fn insert_batch(tx: &mut Transaction, requests: &[Request]) -> sqlx::Resul
     .fetch_all(&mut **tx)
     .await?;
     Ok(rows.into_iter().map(|row| (row.id, row.created_at)).collect())
+}
+
+/// [`PaymentEventHandler`] with two statements for all payments that share a commit, in place of two for each.
+pub struct BatchedPayments;
+
+impl Handler<PaymentCaptured> for BatchedPayments {
+    async fn handle(&self, tx: &mut Transaction, event: &Received<PaymentCaptured>) -> Result<(), HandlerError> {
+        PaymentEventHandler.handle(tx, event).await
+    }
+
+    async fn handle_batch(
+        &self,
+        tx: &mut Transaction,
+        events: &[&Received<PaymentCaptured>],
+    ) -> Result<(), HandlerError> {
+        let ids: Vec<Uuid> = events.iter().map(|event| event.data.order_id).collect();
+        let mut orders = store::lock(tx, &ids).await?;
+        for Received { envelope, data } in events {
+            let order =
+                orders.iter_mut().find(|order| order.id == data.order_id).ok_or_else(|| not_found(data.order_id))?;
+            if let Some(paid) = order.pay(data.payment_id) {
+                tx.with_context(&envelope.context).append(order.id, order.version, &paid)?;
+            }
+        }
+        store::update(tx, &orders).await?;
+        Ok(())
+    }
 }

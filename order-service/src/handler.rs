@@ -13,8 +13,13 @@ pub fn stream() -> StreamSpec {
 }
 
 pub fn handlers() -> Handlers {
+    handlers_with(PaymentEventHandler)
+}
+
+/// The same with another handler for captured payments: see `group_commit`.
+pub fn handlers_with(captured: impl Handler<PaymentCaptured>) -> Handlers {
     Handlers::new()
-        .on::<PaymentCaptured>(PaymentEventHandler)
+        .on::<PaymentCaptured>(captured)
         .on::<PaymentDeclined>(PaymentEventHandler)
         .on::<PaymentRefunded>(PaymentEventHandler)
 }
@@ -53,7 +58,7 @@ impl DomainEvent for PaymentRefunded {
     const TYPE: &'static str = "PaymentRefunded";
 }
 
-struct PaymentEventHandler;
+pub struct PaymentEventHandler;
 
 impl Handler<PaymentCaptured> for PaymentEventHandler {
     async fn handle(&self, tx: &mut Transaction, event: &Received<PaymentCaptured>) -> Result<(), HandlerError> {
@@ -62,25 +67,6 @@ impl Handler<PaymentCaptured> for PaymentEventHandler {
             tx.append(order.id, order.version, &paid)?;
             store::update(tx, &[order]).await?;
         }
-        Ok(())
-    }
-
-    /// Optional: two statements for any number of payments.
-    async fn handle_batch(
-        &self,
-        tx: &mut Transaction,
-        events: &[&Received<PaymentCaptured>],
-    ) -> Result<(), HandlerError> {
-        let ids: Vec<Uuid> = events.iter().map(|event| event.data.order_id).collect();
-        let mut orders = store::lock(tx, &ids).await?;
-        for Received { envelope, data } in events {
-            let order =
-                orders.iter_mut().find(|order| order.id == data.order_id).ok_or_else(|| not_found(data.order_id))?;
-            if let Some(paid) = order.pay(data.payment_id) {
-                tx.with_context(&envelope.context).append(order.id, order.version, &paid)?;
-            }
-        }
-        store::update(tx, &orders).await?;
         Ok(())
     }
 }
@@ -111,6 +97,6 @@ async fn lock(tx: &mut Transaction, id: Uuid) -> Result<Order, HandlerError> {
     store::lock(tx, &[id]).await?.pop().ok_or_else(|| not_found(id))
 }
 
-fn not_found(id: Uuid) -> HandlerError {
+pub fn not_found(id: Uuid) -> HandlerError {
     HandlerError::Reject(format!("there is no order {id}"))
 }

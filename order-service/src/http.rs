@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::rejection::PathRejection;
-use axum::extract::{self, Extension, FromRef, FromRequestParts, Path, Query, State};
-use axum::http::{HeaderName, StatusCode, header};
+use axum::extract::{Extension, FromRef, FromRequestParts, Path, Query, State};
+use axum::http::{HeaderMap, HeaderName, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use outbox_core::{EventContext, crash_point};
 use serde::{Deserialize, Serialize};
 use service_kit::AppState;
-use service_kit::http::{Caller, NoParameters, Problem, is_visible_ascii, json_body, run_detached, single};
+use service_kit::http::{Caller, JsonBody, NoParameters, Problem, is_visible_ascii, run_detached, single};
 use sqlx::PgPool;
 use utoipa::{IntoParams, OpenApi, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
@@ -19,7 +19,7 @@ use uuid::Uuid;
 
 use crate::commands::{OrderError, Placed, Request, cancel_order, place_order};
 use crate::group_commit::GroupCommit;
-use crate::new_order::new_order;
+use crate::new_order::OrderBody;
 use crate::order::{NewOrder, Order, Status};
 use crate::store::{self, Cursor, Filter};
 
@@ -67,10 +67,11 @@ async fn place(
     Extension(context): Extension<EventContext>,
     caller: Caller,
     _: NoParameters,
-    request: extract::Request,
+    headers: HeaderMap,
+    JsonBody(body): JsonBody<OrderBody>,
 ) -> Result<Response, Problem> {
-    let key = idempotency_key(&request, caller)?;
-    let order = new_order(&json_body(request).await?)?;
+    let key = idempotency_key(&headers, caller)?;
+    let order = body.validate()?;
     if let Some(id) = caller.id.filter(|id| *id != order.customer_id) {
         return Err(Problem::new(StatusCode::FORBIDDEN, format!("customer_id must be {id}")));
     }
@@ -192,8 +193,8 @@ async fn list(
     Ok(Json(List { items, next }))
 }
 
-fn idempotency_key(request: &extract::Request, caller: Caller) -> Result<Option<String>, Problem> {
-    match single(request.headers(), &IDEMPOTENCY_KEY)? {
+fn idempotency_key(headers: &HeaderMap, caller: Caller) -> Result<Option<String>, Problem> {
+    match single(headers, &IDEMPOTENCY_KEY)? {
         Some(key) if !is_visible_ascii(key, 255) => {
             Err(Problem::bad_request("the Idempotency-Key must be 1 to 255 visible ASCII characters"))
         }

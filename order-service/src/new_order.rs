@@ -1,12 +1,11 @@
-//! Reads a new order from the body of a request, and reports every invalid field at once.
+//! The body of `POST /orders`, and its validation.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 
 use iso_currency::Currency;
-use serde::de::DeserializeOwned;
-use serde_json::value::RawValue;
-use service_kit::http::{Problem, is_visible_ascii};
-use uuid::Uuid;
+use serde::Deserialize;
+use service_kit::http::{Field, Problem, is_visible_ascii};
+use uuid::fmt::Hyphenated;
 
 use crate::events::{Money, PaymentMethod};
 use crate::order::NewOrder;
@@ -14,58 +13,51 @@ use crate::order::NewOrder;
 /// The largest integer that every JSON parser represents exactly.
 const MAX_AMOUNT: i64 = (1 << 53) - 1;
 
-/// Reads an order from well-formed JSON.
-pub(crate) fn new_order(body: &RawValue) -> Result<NewOrder, Problem> {
-    let body = fields(Some(body));
-    let total = fields(body.get("total").copied());
-    let mut errors = BTreeMap::new();
-    let customer_id = uuid(body.get("customer_id")).map_err(|error| errors.insert("customer_id", error));
-    let amount = amount(total.get("amount")).map_err(|error| errors.insert("total.amount", error));
-    let currency = currency(total.get("currency")).map_err(|error| errors.insert("total.currency", error));
-    let method = payment_method(body.get("payment_method")).map_err(|error| errors.insert("payment_method", error));
-    match (customer_id, amount, currency, method) {
-        (Ok(customer_id), Ok(amount), Ok(currency), Ok(payment_method)) => {
-            Ok(NewOrder { customer_id, total: Money { amount, currency }, payment_method })
+/// An order as the client has sent it. serde would stop at the first wrong type, so each value is a [`Field`].
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct OrderBody {
+    customer_id: Field<String>,
+    total: Field<TotalBody>,
+    payment_method: Field<String>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct TotalBody {
+    amount: Field<i64>,
+    currency: Field<String>,
+}
+
+impl OrderBody {
+    /// Fails with 422, and names every invalid field at once.
+    pub(crate) fn validate(self) -> Result<NewOrder, Problem> {
+        let total = self.total.unwrap_or_default();
+        let customer_id = self.customer_id.required("must be a UUID", |id| id.parse::<Hyphenated>().ok());
+        let amount = total.amount.required(&format!("must be an integer from 1 to {MAX_AMOUNT}"), |amount| {
+            (1..=MAX_AMOUNT).contains(&amount).then_some(amount)
+        });
+        let currency = total.currency.required("must be an ISO 4217 currency code", |code| Currency::from_code(&code));
+        let payment_method = self.payment_method.optional("must be 1 to 255 visible ASCII characters", |token| {
+            is_visible_ascii(&token, 255).then_some(PaymentMethod(token))
+        });
+
+        match (customer_id, amount, currency, payment_method) {
+            (Ok(customer_id), Ok(amount), Ok(currency), Ok(payment_method)) => Ok(NewOrder {
+                customer_id: customer_id.into_uuid(),
+                total: Money { amount, currency: currency.code().to_owned() },
+                payment_method,
+            }),
+            (customer_id, amount, currency, payment_method) => {
+                let errors = [
+                    ("customer_id", customer_id.err()),
+                    ("total.amount", amount.err()),
+                    ("total.currency", currency.err()),
+                    ("payment_method", payment_method.err()),
+                ];
+                let errors = errors.into_iter().filter_map(|(name, error)| Some((name, error?)));
+                Err(Problem::invalid(BTreeMap::from_iter(errors)))
+            }
         }
-        _ => Err(Problem::invalid(errors)),
     }
-}
-
-type Field<'a, 'b> = Option<&'b &'a RawValue>;
-
-/// The fields of an object. Any other value has none.
-fn fields(value: Option<&RawValue>) -> HashMap<String, &RawValue> {
-    value.and_then(|value| serde_json::from_str(value.get()).ok()).unwrap_or_default()
-}
-
-fn read<T: DeserializeOwned>(field: Field<'_, '_>) -> Option<T> {
-    serde_json::from_str(field?.get()).ok()
-}
-
-fn uuid(field: Field<'_, '_>) -> Result<Uuid, String> {
-    let text = read::<String>(field).filter(|text| text.len() == 36);
-    text.and_then(|text| text.parse().ok()).ok_or_else(|| missing_or(field, "must be a UUID"))
-}
-
-fn amount(field: Field<'_, '_>) -> Result<i64, String> {
-    let in_range = |amount: &i64| (1..=MAX_AMOUNT).contains(amount);
-    let problem = || missing_or(field, &format!("must be an integer from 1 to {MAX_AMOUNT}"));
-    read(field).filter(in_range).ok_or_else(problem)
-}
-
-fn currency(field: Field<'_, '_>) -> Result<String, String> {
-    let code = read(field).filter(|code: &String| Currency::from_code(code).is_some());
-    code.ok_or_else(|| missing_or(field, "must be an ISO 4217 currency code"))
-}
-
-fn payment_method(field: Field<'_, '_>) -> Result<Option<PaymentMethod>, String> {
-    if field.is_none_or(|field| field.get() == "null") {
-        return Ok(None);
-    }
-    let token = read(field).filter(|token: &String| is_visible_ascii(token, 255));
-    Ok(Some(PaymentMethod(token.ok_or("must be 1 to 255 visible ASCII characters")?)))
-}
-
-fn missing_or(field: Field<'_, '_>, problem: &str) -> String {
-    if field.is_none_or(|field| field.get() == "null") { "is missing".to_owned() } else { problem.to_owned() }
 }

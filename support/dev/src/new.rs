@@ -1,7 +1,6 @@
 //! `cargo dev new`: generates a service from `template-service`.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 use std::process::Stdio;
 
 use anyhow::{Context, anyhow, bail, ensure};
@@ -11,6 +10,7 @@ use outbox_core::{Start, StreamSpec};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 use test_support::{TEMPLATE, cargo, service_folder, services, workspace};
+use walkdir::WalkDir;
 
 use crate::template::Scope;
 use crate::view::Views;
@@ -302,11 +302,12 @@ fn golden(event: &str) -> String {
 
 pub(crate) fn files_below(folder: &str) -> anyhow::Result<Vec<String>> {
     let mut files = Vec::new();
-    for entry in std::fs::read_dir(workspace().join(folder)).with_context(|| folder.to_owned())? {
-        let path = format!("{folder}/{}", entry?.file_name().to_string_lossy());
-        if Path::new(&workspace().join(&path)).is_dir() { files.extend(files_below(&path)?) } else { files.push(path) }
+    for entry in WalkDir::new(workspace().join(folder)).sort_by_file_name() {
+        let entry = entry?;
+        if entry.file_type().is_file() {
+            files.push(entry.path().strip_prefix(workspace())?.to_string_lossy().into_owned());
+        }
     }
-    files.sort();
     Ok(files)
 }
 

@@ -73,7 +73,7 @@ pub fn exit_code(result: anyhow::Result<()>) -> ExitCode {
 /// Shows a remark between the steps.
 pub fn note(style: Style, text: &str) {
     let print = || {
-        for line in wrapped(text, COLUMNS - 2) {
+        for line in textwrap::wrap(text, COLUMNS - 2) {
             print_error!("  {style}{line}{PLAIN}");
         }
     };
@@ -123,41 +123,5 @@ fn set_spinner(spinner: Option<ProgressBar>) {
     let before = std::mem::replace(&mut *SPINNER.lock().expect("nothing panics under this lock"), spinner);
     if let Some(before) = before {
         before.finish_and_clear();
-    }
-}
-
-/// The lines of a text that are at most `width` wide; a longer word is cut.
-fn wrapped(text: &str, width: usize) -> Vec<String> {
-    let mut lines = vec![];
-    for paragraph in text.lines() {
-        let mut line: Vec<char> = vec![];
-        for word in paragraph.split_whitespace() {
-            if !line.is_empty() && line.len() + 1 + word.chars().count() > width {
-                lines.push(std::mem::take(&mut line));
-            }
-            if !line.is_empty() {
-                line.push(' ');
-            }
-            line.extend(word.chars());
-            while line.len() > width {
-                let rest = line.split_off(width);
-                lines.push(std::mem::replace(&mut line, rest));
-            }
-        }
-        lines.push(line);
-    }
-    lines.iter().map(|line| line.iter().collect()).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_long_text_is_wrapped_between_words_and_a_long_word_is_cut() {
-        assert_eq!(wrapped("one two three", 8), ["one two", "three"]);
-        assert_eq!(wrapped("a /very/long/path b", 8), ["a", "/very/lo", "ng/path", "b"]);
-        assert_eq!(wrapped("one\n\ntwo", 8), ["one", "", "two"]);
-        assert_eq!(wrapped("12345678", 8), ["12345678"]);
     }
 }

@@ -6,9 +6,12 @@ use std::time::Duration;
 use axum::body::Bytes;
 use axum::extract::{DefaultBodyLimit, FromRequest, Request};
 use axum::http::{HeaderMap, StatusCode, header};
+use mime::Mime;
+use serde::de::DeserializeOwned;
 use serde_json::Deserializer;
 use serde_json::value::RawValue;
 
+use crate::http::field::Field;
 use crate::http::headers::single;
 use crate::http::problem::Problem;
 
@@ -16,12 +19,23 @@ const MAX_BODY_BYTES: usize = 64 * 1024;
 
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Reads a JSON body of any shape. Returns its text and no parsed values, because no Rust type holds every JSON number.
+/// Extracts a struct of [`Field`]s, like a stricter `axum::Json`. If the body is no object, all fields are missing.
 ///
-/// # Errors
-/// 415 for another content type, charset or encoding, 413 for more than 64 KiB, 408 if the client
-/// does not finish it, 400 if it is not JSON or an object in it has two fields of one name.
-pub async fn json_body(mut request: Request) -> Result<Box<RawValue>, Problem> {
+/// It rejects with 415 for another content type, charset or encoding, 413 for more than 64 KiB, 408 if the client
+/// does not finish the body, and 400 if that is not JSON or an object in it has two fields of one name.
+#[derive(Debug)]
+pub struct JsonBody<T>(pub T);
+
+impl<T: DeserializeOwned + Default, S: Sync> FromRequest<S> for JsonBody<T> {
+    type Rejection = Problem;
+
+    async fn from_request(request: Request, _state: &S) -> Result<Self, Problem> {
+        let json = read_json(request).await?;
+        Ok(Self(Field::<T>::from(&*json).unwrap_or_default()))
+    }
+}
+
+async fn read_json(mut request: Request) -> Result<Box<RawValue>, Problem> {
     check_headers(request.headers())?;
     DefaultBodyLimit::max(MAX_BODY_BYTES).apply(&mut request);
     let body = match tokio::time::timeout(BODY_TIMEOUT, Bytes::from_request(request, &())).await {
@@ -45,21 +59,20 @@ pub async fn json_body(mut request: Request) -> Result<Box<RawValue>, Problem> {
 /// Requires uncompressed JSON in UTF-8.
 fn check_headers(headers: &HeaderMap) -> Result<(), Problem> {
     let content_type = single(headers, &header::CONTENT_TYPE)?.unwrap_or_default();
-    let (essence, parameters) = content_type.split_once(';').unwrap_or((content_type, ""));
-    let charset = parameters.split(';').filter_map(|parameter| parameter.split_once('=')).find_map(|(name, value)| {
-        name.trim().eq_ignore_ascii_case("charset").then(|| value.trim().trim_matches('"').to_ascii_lowercase())
-    });
-    let mut encodings = headers.get_all(header::CONTENT_ENCODING).iter();
-    let unsupported = |detail| Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, detail));
-    if !essence.trim().eq_ignore_ascii_case("application/json") {
-        unsupported("the body must be application/json")
-    } else if charset.is_some_and(|charset| !matches!(&*charset, "utf-8" | "utf8")) {
-        unsupported("the charset of the body must be UTF-8")
-    } else if encodings.any(|encoding| !encoding.as_bytes().eq_ignore_ascii_case(b"identity")) {
-        unsupported("the body must not be compressed or encoded")
-    } else {
-        Ok(())
+    let unsupported = |detail| Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, detail);
+    // RFC 9110 allows a space before a semicolon, and the parser does not.
+    let media_type = content_type.replace(" ;", ";").parse::<Mime>().ok();
+    let Some(media_type) = media_type.filter(|media_type| media_type.essence_str() == "application/json") else {
+        return Err(unsupported("the body must be application/json"));
+    };
+    if media_type.get_param(mime::CHARSET).is_some_and(|charset| charset != "utf-8" && charset != "utf8") {
+        return Err(unsupported("the charset of the body must be UTF-8"));
     }
+    let mut encodings = headers.get_all(header::CONTENT_ENCODING).iter();
+    if encodings.any(|encoding| !encoding.as_bytes().eq_ignore_ascii_case(b"identity")) {
+        return Err(unsupported("the body must not be compressed or encoded"));
+    }
+    Ok(())
 }
 
 /// Gives clearer encoding errors than the JSON parser.

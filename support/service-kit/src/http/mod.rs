@@ -3,6 +3,7 @@
 pub(crate) mod admin;
 pub(crate) mod auth;
 mod body;
+mod field;
 mod headers;
 pub(crate) mod load_shed;
 pub(crate) mod middleware;
@@ -23,7 +24,8 @@ use outbox_core::db::with_db_timeout;
 use outbox_core::internal::timeout_error;
 
 pub use self::auth::Caller;
-pub use self::body::json_body;
+pub use self::body::JsonBody;
+pub use self::field::Field;
 pub use self::headers::{is_visible_ascii, single};
 use self::load_shed::LoadShed;
 pub use self::problem::Problem;
