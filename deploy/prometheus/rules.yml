@@ -1,5 +1,5 @@
 # Alerts. Each has a section in docs/runbook.md and a unit test in rules_test.yml, and
-# e2e-tests/tests/e2e/alerts.rs causes the fault that makes it fire.
+# e2e-tests/tests/e2e/monitoring/alerts.rs causes the fault that makes it fire.
 #
 # critical: customers notice, now or soon. warning: nothing is lost, and an operator must act today.
 #

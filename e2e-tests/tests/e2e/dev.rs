@@ -11,8 +11,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use test_support::{services, wait_until};
 use tokio::sync::Mutex;
 
-use crate::support::browser::Browser;
-use crate::ui::save_screenshot;
+use test_support::browser::Browser;
 
 /// The tests take turns, because each expects the documented ports free or taken.
 static PORTS: Mutex<()> = Mutex::const_new(());
@@ -141,7 +140,7 @@ async fn no_fault_injected_from_the_ui_loses_an_order() -> anyhow::Result<()> {
     browser.click("Place an order").await;
     browser.shows("EUR, paid after").await;
     browser.finds(".line li:nth-child(2) a.id").await;
-    save_screenshot(&browser, "try-1280").await;
+    browser.save_screenshot("try-1280").await;
 
     browser.click("Kill the relay").await;
     browser.finds("[value=kill-relay][aria-checked=true]").await;
@@ -152,7 +151,7 @@ async fn no_fault_injected_from_the_ui_loses_an_order() -> anyhow::Result<()> {
     for (width, scheme) in [(360, "dark"), (1280, "light")] {
         browser.emulate(width, scheme).await;
         assert!(!browser.is_too_wide().await, "the page is wider than {width} pixels");
-        save_screenshot(&browser, &format!("try-fault-{width}")).await;
+        browser.save_screenshot(&format!("try-fault-{width}")).await;
     }
     let picture = workspace().join("docs/ui.png");
     if !picture.exists() {

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use test_support::things::{TestOutbox, context, drain, run};
 use test_support::{Nats, await_rows, python_packages};
 
-use crate::consumer::Running;
+use crate::support::Running;
 
 #[derive(serde::Serialize, serde::Deserialize)]
 struct CustomerCreated {

@@ -2,23 +2,12 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used)] // a helper of tests fails its test
 
-mod aggregate_batch;
-mod any_message;
-mod atomic_publish;
 mod clock;
 mod cloudevents;
 mod consumer;
-mod data_loss;
-mod interruptions;
 mod outbox;
+mod recovery;
 mod relay;
-mod releases;
-mod restore;
 mod runtime;
-mod subscriptions;
-mod timeouts;
-mod versions;
-mod waiting;
-mod wal;
-mod wal_outages;
+mod support;
 mod wire;

@@ -11,7 +11,7 @@ use test_support::{eventually, new_database};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use crate::consumer::{Inbox, Running};
+use crate::support::{Inbox, Running};
 
 fn runtime(fixture: &TestOutbox, db: &PgPool) -> (outbox_core::Outbox, Runtime) {
     let outbox = outbox_core::Outbox::new(db.clone());

@@ -21,6 +21,8 @@
 //! starts listens on a free port of 127.0.0.1, does not run as root, and ends with the process that
 //! started it, however that process ends.
 
+#[cfg(feature = "fixtures")]
+pub mod browser;
 pub mod catalog;
 #[cfg(feature = "fixtures")]
 pub mod contracts;
@@ -28,10 +30,14 @@ pub mod foreground;
 #[cfg(feature = "fixtures")]
 pub mod malformed;
 #[cfg(feature = "fixtures")]
+pub mod outboxctl;
+#[cfg(feature = "fixtures")]
 pub mod rows;
 pub mod terminal;
 #[cfg(feature = "fixtures")]
 pub mod things;
+#[cfg(feature = "fixtures")]
+pub mod ui_server;
 
 mod database_backup;
 #[cfg(feature = "docker")]

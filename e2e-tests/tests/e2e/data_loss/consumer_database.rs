@@ -1,6 +1,6 @@
 //! payment-service's database is restored to a point behind its durable.
 
-use super::{Drill, Services, WAIT_TIMEOUT, await_incident, await_problem, eventually, incidents, restore, save};
+use super::{Drill, Services, WAIT_TIMEOUT, await_incident, eventually, incidents, restore, save};
 use crate::support::load::{await_more_paid_orders, under_load};
 
 /// Only messages below the ack floor count as lost. The consumer applies the others again without an incident.
@@ -79,7 +79,7 @@ async fn a_range_the_stream_no_longer_holds_is_named() {
     restore(&backup).await.unwrap();
     drill.start_payment_service().await;
     let [orders, payments] = drill.operators();
-    await_problem(&payments, "messages_missed").await;
+    payments.await_problem("messages_missed").await;
 
     // As the runbook says: the producer sends them again.
     orders.json(&["replay", "--since", "1h", "--yes"]).await;

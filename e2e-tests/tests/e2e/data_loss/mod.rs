@@ -20,7 +20,8 @@ use uuid::Uuid;
 use crate::support::WAIT_TIMEOUT;
 use crate::support::health::await_ready;
 use crate::support::http::await_listening;
-use crate::support::outboxctl::Ctl;
+use crate::support::outboxctl::{orders_ctl, payments_ctl};
+use test_support::outboxctl::Ctl;
 use test_support::rows::count;
 
 /// Whether the services run while a store is brought back.
@@ -144,7 +145,7 @@ impl Drill {
 
     /// outboxctl for order-service and payment-service.
     fn operators(&self) -> [Ctl; 2] {
-        [Ctl::of_orders(&self.pair), Ctl::of_payments(&self.pair)]
+        [orders_ctl(&self.pair), payments_ctl(&self.pair)]
     }
 }
 
@@ -172,15 +173,6 @@ async fn await_incident(db: &PgPool, kind: &str) {
     eventually(WAIT_TIMEOUT, &format!("{kind} is recorded"), async || {
         let (kinds, _) = incidents(db).await;
         if kinds.contains(kind) { Ok(()) } else { Err(kinds) }
-    })
-    .await;
-}
-
-/// Waits until status exits with 1 and names this kind of loss.
-async fn await_problem(ctl: &Ctl, kind: &str) {
-    eventually(WAIT_TIMEOUT, &format!("status names {kind}"), async || {
-        let status = ctl.run(&["status", "--json"]).await;
-        if status.code == 1 && status.out.contains(kind) { Ok(()) } else { Err(status) }
     })
     .await;
 }

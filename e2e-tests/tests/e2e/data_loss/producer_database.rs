@@ -4,7 +4,7 @@ use serde_json::json;
 use test_support::http_client;
 use uuid::Uuid;
 
-use super::{Drill, Services, await_incident, await_problem, eventually, restore, save};
+use super::{Drill, Services, await_incident, eventually, restore, save};
 use crate::support::WAIT_TIMEOUT;
 use crate::support::health::{await_ready, await_unready};
 use crate::support::http::send;
@@ -60,7 +60,7 @@ async fn an_operator_decides(services: Services) {
     assert_eq!(response.status, 503, "{response:?}");
     assert!(response.header("retry-after").is_some(), "{response:?}");
     let [ctl, _] = drill.operators();
-    await_problem(&ctl, "outbox_rolled_back").await;
+    ctl.await_problem("outbox_rolled_back").await;
     // The consumer keeps retrying parked events, so the tables cannot be compared around the dry run.
     let dry = ctl.json(&["incidents", "resolve", "outbox_rolled_back"]).await;
     assert_eq!(send(http_client().post(service.url("/orders")).json(&order)).await.status, 503);
@@ -118,7 +118,7 @@ async fn lost_orders_repaired_as_the_runbook_says_are_all_there() {
     drill.run_restore(Services::Running, restore(&backup)).await;
 
     let [ctl, _] = drill.operators();
-    await_problem(&ctl, "outbox_rolled_back").await;
+    ctl.await_problem("outbox_rolled_back").await;
     sqlx::raw_sql(runbook_sql()).execute(&drill.pair.orders_db).await.unwrap();
     ctl.json(&["incidents", "resolve", "outbox_rolled_back", "--yes"]).await;
     drill.assert_recovered(&orders).await;
@@ -143,7 +143,7 @@ async fn another_event_under_a_known_sequence_is_a_dead_letter() {
     }
     await_incident(&drill.pair.payments_db, "event_conflict").await;
     let [_, payments] = drill.operators();
-    await_problem(&payments, "event_conflict").await;
+    payments.await_problem("event_conflict").await;
 }
 
 #[tokio::test]

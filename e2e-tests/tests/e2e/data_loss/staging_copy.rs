@@ -11,7 +11,7 @@ use uuid::Uuid;
 use crate::support::health::await_unready;
 use crate::support::http::{order_of, try_send};
 use crate::support::orders::paid;
-use crate::support::outboxctl::Ctl;
+use crate::support::outboxctl::orders_ctl;
 
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -45,7 +45,7 @@ async fn a_staging_copy_on_the_same_broker_stops_and_production_reports_it() {
         await_rows(db, OPEN_INCIDENTS, &["stream_shared"]).await;
         await_unready(service, "shared stream").await;
     }
-    let status = Ctl::of_orders(&pair).run(&["status"]).await;
+    let status = orders_ctl(&pair).run(&["status"]).await;
     assert!(status.code == 1 && status.out.contains("stream_shared"), "{status:?}");
 
     // The copy does not start again, and production goes on.
@@ -67,7 +67,7 @@ async fn a_copy_that_only_takes_messages_stops_and_a_replay_repairs_production()
     assert_stops(&copy).await;
     await_rows(&pair.payments_db, OPEN_INCIDENTS, &["stream_shared"]).await;
 
-    Ctl::of_orders(&pair).json(&["replay", "--since", "1h", "--yes"]).await;
+    orders_ctl(&pair).json(&["replay", "--since", "1h", "--yes"]).await;
     await_rows(&pair.payments_db, "SELECT count(*) FROM processed_events WHERE aggregate_type = 'note'", &["2000"])
         .await;
 }

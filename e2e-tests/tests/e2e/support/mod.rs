@@ -1,6 +1,5 @@
 //! Test helpers.
 
-pub mod browser;
 pub mod health;
 pub mod http;
 pub mod load;
@@ -8,6 +7,5 @@ pub mod monitoring;
 pub mod orders;
 pub mod outboxctl;
 pub mod role;
-pub mod ui_server;
 
 pub use test_support::things::WAIT_TIMEOUT;

@@ -1,0 +1,6 @@
+//! Metrics, traces, alerts and dashboards.
+
+mod alerts;
+mod dashboards;
+mod metrics;
+mod tracing;

@@ -1,0 +1,11 @@
+//! outboxctl and its web UI, beside running services. The other tests are in support/outboxctl.
+
+mod audit;
+mod erase;
+mod inbox;
+mod messages;
+mod pairs;
+mod replay;
+mod show;
+mod status;
+mod ui;

@@ -1,0 +1,7 @@
+//! Guarantee 8: no order is paid without money, and no money is kept without a paid order.
+
+mod contract;
+mod gateway;
+mod money;
+mod providers;
+mod stripe;

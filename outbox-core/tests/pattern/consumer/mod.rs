@@ -1,0 +1,14 @@
+//! The consumer: one effect for each event, in the order of its aggregate, for any deliveries.
+
+mod aggregate_batch;
+mod any_message;
+mod duplicates;
+mod failures;
+mod interruptions;
+mod isolation;
+mod order;
+mod releases;
+mod subscriptions;
+mod timeouts;
+mod versions;
+mod waiting;

@@ -1,0 +1,174 @@
+//! A consumer's database, and the ways to run a consumer on it.
+
+use futures::FutureExt;
+use outbox_core::config::{Backoff, ConsumerConfig};
+use outbox_core::consumer::Consumer;
+use outbox_core::{CallLimits, Handlers, Runtime, RuntimeConfig, StreamSpec, Subscription};
+use sqlx::PgPool;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use test_support::things::{TestOutbox, WAIT_TIMEOUT, broker, database};
+use test_support::{Nats, Postgres, eventually};
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
+
+use super::Recorder;
+
+pub struct Inbox {
+    pub db: PgPool,
+    pub subscription: Subscription,
+    pub handler: Recorder,
+    pub health: outbox_core::telemetry::Health,
+    pub limits: CallLimits,
+}
+
+impl Inbox {
+    pub async fn new() -> Self {
+        Self::on(Postgres::shared().await.unwrap()).await
+    }
+
+    pub async fn on(postgres: &Postgres) -> Self {
+        let name = StreamSpec::new("none", "/things");
+        Self::of(name, postgres).await
+    }
+
+    pub async fn subscribed_to(outbox: &TestOutbox) -> Self {
+        Self::of(outbox.name.clone(), Postgres::shared().await.unwrap()).await
+    }
+
+    async fn of(stream: StreamSpec, postgres: &Postgres) -> Self {
+        let db = database(postgres).await;
+        let table =
+            "CREATE TABLE effects (id bigserial PRIMARY KEY, event_id uuid, aggregate_id uuid, sequence bigint)";
+        sqlx::query(table).execute(&db).await.unwrap();
+        let subscription = Subscription::new(stream, "test-service");
+        Self {
+            db,
+            subscription,
+            health: Default::default(),
+            handler: Recorder::default(),
+            limits: CallLimits::new(Duration::from_hours(1), 100),
+        }
+    }
+
+    pub fn consumer(&self) -> Consumer {
+        self.consumer_with(|_| ())
+    }
+
+    pub fn consumer_with(&self, settings: impl FnOnce(&mut ConsumerConfig)) -> Consumer {
+        Consumer::new(
+            outbox_core::Outbox::new(self.db.clone()),
+            self.subscription.clone(),
+            self.handlers(),
+            quick(settings),
+        )
+        .unwrap()
+    }
+
+    pub fn handlers(&self) -> Handlers {
+        Handlers::new().on_external(self.handler.clone(), &self.limits)
+    }
+
+    /// Runs a consumer of the stream, with its reconciler, at the broker that all tests share.
+    pub async fn run(&self, settings: impl FnOnce(&mut ConsumerConfig)) -> Running {
+        Running::start(self.runtime(settings).await.subscribe(self.subscription.clone(), self.handlers()))
+    }
+
+    /// An instance that consumes nothing yet.
+    pub async fn runtime(&self, settings: impl FnOnce(&mut ConsumerConfig)) -> Runtime {
+        let mut config = RuntimeConfig::default();
+        config.consumer = quick(settings);
+        let broker = broker(Nats::shared().await.unwrap(), "test-service").await;
+        let outbox = outbox_core::Outbox::new(self.db.clone()).with_telemetry(self.health.clone(), Default::default());
+        Runtime::new(outbox, broker, config)
+    }
+
+    pub fn calls(&self) -> usize {
+        self.handler.calls.load(Ordering::SeqCst)
+    }
+
+    pub async fn await_calls(&self, expected: usize) {
+        eventually(WAIT_TIMEOUT, &format!("{expected} calls have started"), async || match self.calls() {
+            calls if calls == expected => Ok(()),
+            calls => Err(calls),
+        })
+        .await;
+    }
+
+    /// The sequences of an aggregate that took effect, in the order in which they did.
+    pub async fn effects(&self, aggregate: Uuid) -> Vec<i64> {
+        let query = sqlx::query_scalar("SELECT sequence FROM effects WHERE aggregate_id = $1 ORDER BY id");
+        query.bind(aggregate).fetch_all(&self.db).await.unwrap()
+    }
+
+    /// Waits until exactly these sequences have taken effect, in this order.
+    pub async fn await_effects(&self, sequences: &[&str]) {
+        test_support::await_rows(&self.db, "SELECT sequence FROM effects ORDER BY id", sequences).await;
+    }
+
+    pub async fn await_effects_of(&self, aggregate: Uuid, expected: &[i64]) {
+        eventually(WAIT_TIMEOUT, "the events take effect", async || {
+            let effects = self.effects(aggregate).await;
+            if effects == expected { Ok(()) } else { Err(effects) }
+        })
+        .await;
+    }
+
+    /// Reason and attempts of each dead letter, oldest first.
+    pub async fn dead_letters(&self) -> Vec<(String, i32)> {
+        let query = sqlx::query_as("SELECT reason, attempts FROM dead_letters ORDER BY dead_at, dead_letter_id");
+        query.fetch_all(&self.db).await.unwrap()
+    }
+
+    /// Aggregate's parked sequences with their reason and attempts.
+    pub async fn parked(&self, aggregate: Uuid) -> Vec<(i64, String, i32)> {
+        let query = sqlx::query_as(
+            "SELECT aggregate_sequence, reason, attempts FROM parked_events WHERE aggregate_id = $1::text ORDER BY 1",
+        );
+        query.bind(aggregate).fetch_all(&self.db).await.unwrap()
+    }
+}
+
+pub struct Running {
+    stop: CancellationToken,
+    task: JoinHandle<()>,
+}
+
+impl Running {
+    pub fn start(runtime: Runtime) -> Self {
+        let stop = CancellationToken::new();
+        Self { task: tokio::spawn(runtime.run(stop.clone()).map(Result::unwrap)), stop }
+    }
+
+    pub async fn stop(self) {
+        self.stop.cancel();
+        self.task.await.unwrap();
+    }
+}
+
+/// Processes parked events until the aggregate has these effects.
+pub async fn retry_until_applied(inbox: &Inbox, consumer: &Consumer, aggregate: Uuid, expected: &[i64]) {
+    eventually(WAIT_TIMEOUT, "the events take effect", async || {
+        consumer.deliver_parked().await.unwrap();
+        let effects = inbox.effects(aggregate).await;
+        if effects == expected { Ok(()) } else { Err(effects) }
+    })
+    .await;
+}
+
+pub async fn retry_until_dead(inbox: &Inbox, consumer: &Consumer) {
+    eventually(WAIT_TIMEOUT, "an event is a dead letter", async || {
+        consumer.deliver_parked().await.unwrap();
+        inbox.dead_letters().await.pop().ok_or(())
+    })
+    .await;
+}
+
+/// The default settings with waits short enough for a test.
+pub fn quick(settings: impl FnOnce(&mut ConsumerConfig)) -> ConsumerConfig {
+    let mut config = ConsumerConfig::default();
+    config.backoff = Backoff { base: Duration::from_millis(10), max: Duration::from_millis(50) };
+    settings(&mut config);
+    config
+}

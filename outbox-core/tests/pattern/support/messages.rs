@@ -1,0 +1,35 @@
+//! Messages as a relay would publish them.
+
+use outbox_core::nats::WireMessage;
+use outbox_core::{AggregateId, Envelope};
+use serde_json::{Value, json};
+use test_support::things::context;
+use uuid::Uuid;
+
+pub fn message_with(id: Uuid, aggregate: Uuid, sequence: i64, payload: Value) -> WireMessage {
+    let envelope = Envelope {
+        id,
+        source: "/things".into(),
+        event_type: "ThingHappened".into(),
+        version: 1,
+        aggregate: AggregateId::new("thing", aggregate),
+        sequence,
+        time: "2026-01-02T03:04:05Z".into(),
+        context: context(),
+        attributes: Default::default(),
+        payload: payload.to_string().into(),
+    };
+    envelope.to_message("things").unwrap()
+}
+
+pub fn message(aggregate: Uuid, sequence: i64, instruction: &str) -> WireMessage {
+    message_with(Uuid::now_v7(), aggregate, sequence, json!(instruction))
+}
+
+pub fn with_header(mut message: WireMessage, name: &str, value: Option<&str>) -> WireMessage {
+    message.headers.remove(name);
+    if let Some(value) = value {
+        message.headers.insert(name.into(), value.into());
+    }
+    message
+}

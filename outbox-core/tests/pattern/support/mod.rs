@@ -1,0 +1,17 @@
+//! Fixtures that several groups of tests share.
+
+mod inbox;
+mod messages;
+mod recorder;
+
+use test_support::things::TestOutbox;
+
+pub use self::inbox::{Inbox, Running, quick, retry_until_applied, retry_until_dead};
+pub use self::messages::{message, message_with, with_header};
+pub use self::recorder::{Instruction, Recorder};
+
+/// Waits until `expected` deliveries match `condition`.
+pub async fn await_count(outbox: &TestOutbox, condition: &str, expected: i64) {
+    let sql = format!("SELECT count(*) FROM outbox_deliveries WHERE {condition}");
+    test_support::await_rows(&outbox.db, &sql, &[&expected.to_string()]).await;
+}

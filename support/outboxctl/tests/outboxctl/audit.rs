@@ -1,0 +1,62 @@
+//! outboxctl audit.
+
+use outbox_core::internal::write_source;
+use sqlx::ConnectOptions;
+use std::time::Duration;
+use test_support::outboxctl::Ctl;
+use test_support::rows::insert_events;
+use test_support::things::WAIT_TIMEOUT;
+use test_support::things::{TestOutbox, drain};
+use test_support::{Nats, eventually};
+use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
+
+#[tokio::test]
+#[ignore = "long drill"]
+async fn an_audit_ends_in_time_on_a_large_stream_or_a_silent_broker() {
+    const EVENTS: i64 = 50_000;
+    let nats = Nats::start().await.unwrap();
+    let outbox = TestOutbox::on(&nats).await;
+    let other = TestOutbox::on(&nats).await;
+    for outbox in [&outbox, &other] {
+        write_source(&outbox.db, &outbox.name).await.unwrap();
+    }
+    let mut db = outbox.db.acquire().await.unwrap().detach();
+    insert_events(&mut db, EVENTS, "1 minute", "next_attempt_at", "now()").await;
+    drain(&outbox.relay_with(|config| config.batch = 5000)).await;
+    let ctl = Ctl::new(&outbox.db, nats.url()).with_peer(other.db.connect_options().to_url_lossy().as_str());
+
+    let stop = CancellationToken::new();
+    let relay = tokio::spawn(outbox.quick_relay().run(stop.clone()));
+    let writer = async {
+        while !stop.is_cancelled() {
+            outbox.append(Uuid::now_v7(), 1).await;
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    let run_audit = async {
+        let audit = ctl.json(&["audit"]).await;
+        stop.cancel();
+        audit
+    };
+    let (audit, ()) = futures::join!(run_audit, writer);
+    relay.await.unwrap();
+    let checked = |what: &str| audit["checked"][what].as_i64().unwrap();
+    let in_stream = format!("{}: events in the stream", outbox.name.name);
+    assert!(checked("things: events") > EVENTS && checked(&in_stream) > EVENTS, "{audit}");
+
+    let freeze = async {
+        let stream = outbox.jetstream.get_stream(&outbox.name.name).await.unwrap();
+        eventually(WAIT_TIMEOUT, "it reads the stream", async || {
+            match stream.get_info().await.unwrap().state.consumer_count {
+                0 => Err("no reader"),
+                _ => Ok(()),
+            }
+        })
+        .await;
+        nats.freeze().await.unwrap();
+    };
+    let (audit, ()) = futures::join!(ctl.run(&["audit"]), freeze);
+    nats.thaw().await.unwrap();
+    assert_eq!((audit.code, audit.out.as_str(), audit.err.lines().count()), (1, "", 1), "{audit:?}");
+}

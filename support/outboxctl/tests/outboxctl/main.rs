@@ -1,0 +1,14 @@
+//! outboxctl and its web UI, on real servers. These tests need no service.
+
+#![allow(clippy::unwrap_used, clippy::expect_used)] // a helper of tests fails its test
+
+mod audit;
+mod commands;
+mod erase;
+mod errors;
+mod repair;
+mod replay;
+mod status;
+mod subscriptions;
+mod ui_changes;
+mod ui_escaping;
