@@ -16,7 +16,7 @@ use axum::routing::{get, post};
 use axum::{Extension, Router};
 use e2e_tests::{Tally, tally};
 use outbox_core::Broker;
-use outboxctl::web::{LiveRequest, Ui};
+use outboxctl::web::{LiveRequest, Ui, sample_backlog};
 use serde::Deserialize;
 use sqlx::PgPool;
 use sqlx::postgres::PgPoolOptions;
@@ -72,7 +72,9 @@ pub async fn serve(stack: &Arc<Stack>, faults: &Arc<Faults>) -> anyhow::Result<S
         .route("/try.css", get(|| async { ([(CONTENT_TYPE, "text/css")], include_str!("try.css")) }))
         .route("/try.js", get(|| async { ([(CONTENT_TYPE, "text/javascript")], include_str!("try.js")) }))
         .layer(Extension(demo));
-    let routes = Ui::new(services, broker).with_home("Try it").allow_changes(true).routes_with(home);
+    let ui = Ui::new(services, broker).with_home("Try it").allow_changes(true);
+    tokio::spawn(sample_backlog(ui.clone()));
+    let routes = ui.routes_with(home);
     let listener = TcpListener::bind(address("web UI", 8000, &mut vec![])).await?;
     let address = format!("http://{}", listener.local_addr()?);
     tokio::spawn(axum::serve(listener, routes).into_future());

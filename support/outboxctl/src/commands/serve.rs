@@ -9,7 +9,7 @@ use super::progress::cancel_on_signal;
 use crate::connection::ConnectionArgs;
 use crate::error::Error;
 use crate::output::log;
-use crate::web::Ui;
+use crate::web::{Ui, sample_backlog};
 
 /// Serve the web UI.
 ///
@@ -31,6 +31,9 @@ pub struct ServeArgs {
     /// Allow reading without a token beyond loopback.
     #[arg(long, env)]
     ui_allow_anonymous: bool,
+    /// Shown until the first event exists, such as a command that causes one.
+    #[arg(long, env, value_name = "TEXT")]
+    ui_hint: Option<String>,
     /// Enable repairs. Without UI_TOKEN, a token is generated and printed.
     #[arg(long)]
     allow_changes: bool,
@@ -50,15 +53,18 @@ impl ServeArgs {
         if token.is_none() && !self.ui_addr.ip().is_loopback() && !self.ui_allow_anonymous {
             return Err(Error::Usage("UI_ADDR is not a loopback address: set UI_TOKEN, or UI_ALLOW_ANONYMOUS=true"));
         }
-        let routes = Ui::new(connection.all_databases()?, connection.broker().await?)
+        let ui = Ui::new(connection.all_databases()?, connection.broker().await?)
             .with_name(self.ui_name)
             .with_token(token)
-            .allow_changes(self.allow_changes)
-            .routes()
-            .route("/health/status", axum::routing::get(async || "ready"));
+            .with_hint(self.ui_hint)
+            .allow_changes(self.allow_changes);
+        let routes = ui.clone().routes().route("/health/status", axum::routing::get(async || "ready"));
         let listener = service_kit::bind("UI_ADDR", self.ui_addr).await?;
         log(format!("the web UI is at http://{}", listener.local_addr().unwrap_or(self.ui_addr)));
-        service_kit::serve(listener, routes, service_kit::Limits::default(), cancel_on_signal()).await;
+        tokio::select! {
+            () = service_kit::serve(listener, routes, service_kit::Limits::default(), cancel_on_signal()) => {}
+            () = sample_backlog(ui) => {}
+        }
         Ok(ExitCode::SUCCESS)
     }
 }

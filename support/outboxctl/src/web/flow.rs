@@ -1,37 +1,28 @@
 //! The overview: problems, and each service's pipeline.
 
-use std::time::Duration;
-
 use axum::extract::State;
 use axum::response::Response;
-use futures::future::join_all;
 use maud::{Markup, html};
 use outbox_core::admin::{ConsumerStatus, OperatorError, Status};
 
 use super::blocked::{blocked_aggregates, incidents, leases};
-use super::components::{alerts, escape, figure};
+use super::components::{alerts, escape, figure, verbatim};
 use super::pipeline::{Stage, StageState, pipeline};
 use super::{LiveRequest, Ui};
 use crate::format::{counted, duration, rate, size, url};
 use crate::problems::STALL_SECONDS;
 use crate::status::ServiceStatus;
 
-const BROKER_TIMEOUT: Duration = Duration::from_secs(1);
-
 pub(super) async fn page(State(ui): State<Ui>, request: LiveRequest) -> Response {
     request.live(ui, "Flow", render).await
 }
 
 async fn render(ui: Ui) -> Result<Markup, OperatorError> {
-    let (reachable, mut errors) = ui.reachable().await;
-    let queries = reachable.iter().map(async |(service, _)| {
-        ServiceStatus::load(service, &ui.broker, BROKER_TIMEOUT).await.map_err(|error| service.context(error))
-    });
-    let statuses = join_all(queries).await.into_iter();
-    let services: Vec<ServiceStatus> =
-        statuses.filter_map(|status| status.map_err(|error| errors.push(error)).ok()).collect();
+    let (services, errors) = ui.statuses().await;
+    let is_empty = errors.is_empty() && services.iter().all(|service| has_no_events(&service.database));
     Ok(html! {
         (problems(&services, &errors))
+        @if is_empty { (first_event(ui.hint.as_deref())) } @else { (ui.backlog.chart()) }
         @for service in &services {
             section {
                 h2 id=[service.database.stream.as_ref().map(|name| format!("stream-{name}"))] { "From " (service.database.service) }
@@ -41,6 +32,22 @@ async fn render(ui: Ui) -> Result<Markup, OperatorError> {
         @for service in &services { (foreign_streams(service, &services)) }
         @for service in &services { (blocked_aggregates(&ui, &service.database)) (incidents(&ui, &service.database)) (leases(&ui, &service.database)) }
     })
+}
+
+fn has_no_events(status: &Status) -> bool {
+    let has_published = status.last_publication_seconds.is_some();
+    let has_received = status.processed_last_minute > 0 || status.dead_letters > 0 || !status.parked.is_empty();
+    status.states.is_empty() && !has_published && !has_received
+}
+
+fn first_event(hint: Option<&str>) -> Markup {
+    html! {
+        section.empty {
+            h2 { "No events yet" }
+            p.quiet { "This page follows the first one as soon as a service commits it." }
+            @if let Some(hint) = hint { (verbatim(hint.trim_end().as_bytes())) }
+        }
+    }
 }
 
 fn problems(services: &[ServiceStatus], errors: &[OperatorError]) -> Markup {

@@ -20,7 +20,7 @@ const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Limits database load: a viewer waits this many times as long as rendering took.
-const IDLE_FACTOR: u32 = 10;
+pub(super) const IDLE_FACTOR: u32 = 10;
 
 /// A request for a page or for its updates.
 #[derive(Debug, Clone)]

@@ -3,6 +3,7 @@
 //! Pages are rendered on the server and work without JavaScript. Server-sent events keep them current.
 
 mod actions;
+mod backlog;
 mod blocked;
 mod change;
 mod components;
@@ -31,11 +32,15 @@ use outbox_core::admin::{Operator, OperatorError, Queue};
 use outbox_core::internal::timeout_error;
 use tokio::time::timeout;
 
+use crate::status::ServiceStatus;
+
+pub use backlog::sample_backlog;
 pub use components::event_link;
 pub use live::LiveRequest;
 pub use pipeline::{Stage, StageState, pipeline};
 
 const DATABASE_TIMEOUT: Duration = Duration::from_secs(2);
+const BROKER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The web UI for any number of services.
 #[derive(Clone)]
@@ -46,6 +51,9 @@ pub struct Ui {
     home: Option<(&'static str, &'static str)>,
     access: guard::Access,
     allow_changes: bool,
+    /// Tells the visitor of an empty system how to cause the first event.
+    hint: Option<String>,
+    backlog: backlog::BacklogHistory,
 }
 
 impl Ui {
@@ -57,6 +65,8 @@ impl Ui {
             home: None,
             access: guard::Access::default(),
             allow_changes: false,
+            hint: None,
+            backlog: backlog::BacklogHistory::default(),
         }
     }
 
@@ -75,6 +85,11 @@ impl Ui {
     pub fn with_token(mut self, token: Option<String>) -> Self {
         self.access.token = token;
         self
+    }
+
+    /// Shows this text, such as a command, until the first event exists.
+    pub fn with_hint(self, hint: Option<String>) -> Self {
+        Self { hint, ..self }
     }
 
     /// Enables repairs.
@@ -107,6 +122,22 @@ impl Ui {
             }
         }
         (reachable, errors)
+    }
+
+    /// Returns the status of each service that responds, and the errors of the others.
+    async fn statuses(&self) -> (Vec<ServiceStatus>, Vec<OperatorError>) {
+        let (reachable, mut errors) = self.reachable().await;
+        let queries = reachable.iter().map(async |(service, _)| {
+            ServiceStatus::load(service, &self.broker, BROKER_TIMEOUT).await.map_err(|error| service.context(error))
+        });
+        let mut statuses = Vec::new();
+        for result in join_all(queries).await {
+            match result {
+                Ok(status) => statuses.push(status),
+                Err(error) => errors.push(error),
+            }
+        }
+        (statuses, errors)
     }
 
     /// All pages.

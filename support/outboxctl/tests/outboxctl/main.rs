@@ -10,5 +10,6 @@ mod repair;
 mod replay;
 mod status;
 mod subscriptions;
+mod ui_backlog;
 mod ui_changes;
 mod ui_escaping;
