@@ -1,0 +1,67 @@
+# Publishes the image for a tag such as v0.1.0, as ghcr.io/OWNER/REPOSITORY:0.1.0, for amd64 and arm64.
+name: release
+
+on:
+  push:
+    tags: ["v*"]
+
+permissions:
+  contents: read
+  packages: write
+
+jobs:
+  version:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 5
+    outputs:
+      image: ${{ steps.name.outputs.image }}
+    steps:
+      - uses: actions/checkout@v4
+      - id: name
+        name: Check the tag, and name the image
+        run: |
+          version=${GITHUB_REF_NAME#v}
+          if ! grep --quiet --line-regexp --fixed-strings "version = \"$version\"" Cargo.toml; then
+            echo "::error::Cargo.toml does not have the version $version"
+            exit 1
+          fi
+          # A registry accepts only lower case.
+          echo "image=ghcr.io/${GITHUB_REPOSITORY,,}:$version" >>"$GITHUB_OUTPUT"
+
+  # Each architecture builds on its own kind of machine. Under emulation, rustc would take hours.
+  build:
+    needs: version
+    strategy:
+      matrix:
+        include:
+          - { architecture: amd64, runner: ubuntu-24.04 }
+          - { architecture: arm64, runner: ubuntu-24.04-arm }
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 45
+    env:
+      IMAGE: ${{ needs.version.outputs.image }}-${{ matrix.architecture }}
+    steps:
+      - uses: actions/checkout@v4
+      - uses: docker/login-action@v3
+        with:
+          registry: ghcr.io
+          username: ${{ github.actor }}
+          password: ${{ secrets.GITHUB_TOKEN }}
+      - run: docker build --tag "$IMAGE" --label "org.opencontainers.image.source=$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" .
+      - run: docker run --rm "$IMAGE" outboxctl --help
+      - run: docker push "$IMAGE"
+
+  # One name for both images. Docker pulls the one that fits.
+  manifest:
+    needs: [version, build]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 5
+    env:
+      IMAGE: ${{ needs.version.outputs.image }}
+    steps:
+      - uses: docker/login-action@v3
+        with:
+          registry: ghcr.io
+          username: ${{ github.actor }}
+          password: ${{ secrets.GITHUB_TOKEN }}
+      - run: docker buildx imagetools create --tag "$IMAGE" "$IMAGE-amd64" "$IMAGE-arm64"
