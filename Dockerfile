@@ -1,17 +1,21 @@
-# One image holds all programs; docker-compose.yml names the program of each container.
+# One image holds all programs; each container names the one that it runs.
 
 FROM rust:1.95-slim-bookworm AS build
 WORKDIR /src
-# CI sets `dev`, which builds three times faster.
+# A profile of Cargo.toml. docker-compose.yml chooses `compose`, which is not optimised and compiles much faster.
 ARG PROFILE=release
 ENV SQLX_OFFLINE=true CARGO_INCREMENTAL=0
 COPY . .
-# The cache mounts make rebuilds incremental.
-RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/src/target \
-    cargo build --profile $PROFILE --locked $(printf ' -p %s' *-service) -p service-kit -p outboxctl \
-      --features service-kit/wal-tls \
- && mkdir /programs && built=target/$(echo $PROFILE | sed s/^dev$/debug/) \
- && for program in *-service outbox-relay outboxctl; do cp $built/$program /programs; done
+# The cache mounts keep the compiled crates, so that a rebuild compiles only those that changed. A mount is not part
+# of the layer, which is why the same step copies the programs out of it.
+RUN --mount=type=cache,target=/usr/local/cargo/registry \
+    --mount=type=cache,target=/src/target \
+    services=$(echo *-service) \
+ && packages=$(printf ' --package %s' $services service-kit outboxctl) \
+ && cargo build --locked --profile $PROFILE --features service-kit/wal-tls $packages \
+ && mkdir /programs \
+ && cd target/$PROFILE \
+ && cp $services outbox-relay outboxctl /programs
 
 # No shell, no package manager, and an unprivileged user.
 FROM gcr.io/distroless/cc-debian12:nonroot

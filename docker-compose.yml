@@ -1,5 +1,5 @@
-# docker compose up --build --wait    PostgreSQL, NATS, the services, and the web UI on http://localhost:8000
-# docker compose down -v              removes them with their data
+# docker compose up --build --wait        PostgreSQL, NATS, the services, and the web UI on http://localhost:8000
+# docker compose --profile '*' down -v    removes them with their data
 #
 # With RELAY=cdc, the relays read the WAL (docs/cdc.md). Ports are open to this machine only, and the passwords are for
 # development. `cargo dev strip` removes what is marked as the example.
@@ -7,7 +7,8 @@
 include: [deploy/observability.yml] # only with --profile observability
 
 x-program: &program
-  image: outbox-services # all programs; `ui` builds it, so run `docker compose build` before starting one alone
+  # All programs, not optimised. `ui` builds it, so run `docker compose build` before starting another one alone.
+  image: outbox-services:compose
   pull_policy: never
   restart: unless-stopped
   stop_grace_period: 20s # more than SHUTDOWN_DRAIN and SHUTDOWN_GRACE (10s) together
@@ -139,17 +140,45 @@ services:
       DATABASE_URL: postgres://payment_service:payment-secret@postgres/payments
       PEER_DATABASE_URL: postgres://order_service:order-secret@postgres/orders
 
+  # Optional, about five orders a second: docker compose --profile traffic up --build --wait
+  traffic:
+    image: nats:2.15-alpine # for its shell and its wget, without another download
+    profiles: [traffic]
+    read_only: true
+    cap_drop: [ALL]
+    stop_signal: SIGKILL # as process 1, a shell ignores SIGTERM
+    entrypoint: [sh, -c]
+    command:
+      - |
+        while sleep 0.2; do
+          customer=$$(cat /proc/sys/kernel/random/uuid)
+          order='{"customer_id":"'$$customer'","total":{"amount":12500,"currency":"EUR"}}'
+          wget -q -T 5 -O /dev/null --header 'content-type: application/json' --post-data "$$order" \
+            http://order-service:8080/orders
+        done
+    depends_on:
+      order-service: { condition: service_healthy }
+
   # dev: end
   # The web UI. It only reads.
   ui:
     <<: *program
-    build: .
+    build: { context: ., args: { PROFILE: compose } }
     command: [outboxctl, serve]
     depends_on: [] # operators need it during an outage
     environment:
       <<: *operator
       UI_ADDR: 0.0.0.0:8000
       UI_ALLOW_ANONYMOUS: "true" # the port is published on loopback only
+      # dev: example
+      UI_HINT: |
+        # Place an order:
+        curl 127.0.0.1:${ORDER_PORT:-8080}/orders -H 'content-type: application/json' \
+          -d '{"customer_id":"0197a5c0-0000-7000-8000-000000000009","total":{"amount":12500,"currency":"EUR"}}'
+
+        # Or start steady traffic:
+        docker compose --profile traffic up --wait
+      # dev: end
       # One line for each service:
       DATABASE_URL_ORDER: postgres://order_service:order-secret@postgres/orders # dev: example
       DATABASE_URL_PAYMENT: postgres://payment_service:payment-secret@postgres/payments # dev: example

@@ -42,7 +42,7 @@ async fn cdc_publishes_over_tls_with_a_private_ca() -> Result<()> {
         .arg(format!("--volume={}:/ca.crt:ro", ca.display()))
         .args([format!("--env=DATABASE_URL={url}"), format!("--env=REPLICATION_URL={url}")])
         .arg(format!("--env=NATS_URL={}", nats.url()))
-        .args(["outbox-services", "outbox-relay", "--admin-addr", &admin])
+        .args(["outbox-services:compose", "outbox-relay", "--admin-addr", &admin])
         .status()?;
     ensure!(status.success(), "docker run failed");
 
