@@ -54,11 +54,20 @@ pub struct Api {
 impl Api {
     /// Creates a client.
     pub fn new(orders: &Service, payments: &Service) -> Self {
-        Self { http: http_client(), orders: orders.url("/orders"), payments: payments.url("/payments") }
+        Self {
+            http: http_client(),
+            orders: orders.url("/orders"),
+            payments: payments.url("/payments"),
+        }
     }
 
     /// Places an order.
-    pub async fn place(&self, customer: Uuid, amount: i64, currency: &str) -> anyhow::Result<Order> {
+    pub async fn place(
+        &self,
+        customer: Uuid,
+        amount: i64,
+        currency: &str,
+    ) -> anyhow::Result<Order> {
         self.place_with(customer, amount, currency, None).await
     }
 
@@ -71,7 +80,8 @@ impl Api {
         payment_method: Option<&str>,
     ) -> anyhow::Result<Order> {
         let total = json!({"amount": amount, "currency": currency});
-        let body = json!({"customer_id": customer, "total": total, "payment_method": payment_method});
+        let body =
+            json!({"customer_id": customer, "total": total, "payment_method": payment_method});
         read(self.http.post(&self.orders).json(&body)).await
     }
 
@@ -87,7 +97,11 @@ impl Api {
 
     /// Reads an order's payment, if there is one.
     pub async fn payment_of(&self, order: Uuid) -> anyhow::Result<Option<Payment>> {
-        let response = self.http.get(format!("{}?order_id={order}", self.payments)).send().await?;
+        let response = self
+            .http
+            .get(format!("{}?order_id={order}", self.payments))
+            .send()
+            .await?;
         match response.status() {
             StatusCode::NOT_FOUND => Ok(None),
             _ => Ok(Some(parse(response).await?)),

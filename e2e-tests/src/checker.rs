@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use async_nats::jetstream::{self, consumer::pull};
+use async_nats::jetstream::consumer::pull;
+use async_nats::jetstream::{self};
 use futures::StreamExt;
 use sqlx::PgPool;
 use test_support::program;
@@ -57,58 +58,108 @@ struct Event {
 impl Checker<'_> {
     /// Checks that exactly the `accepted` orders exist, each final with one payment, and that every event was published
     /// and applied in order. Returns the counts or the violations, which include work in flight.
-    pub async fn check(&self, accepted: &BTreeSet<Uuid>) -> anyhow::Result<Result<Counts, Vec<String>>> {
+    pub async fn check(
+        &self,
+        accepted: &BTreeSet<Uuid>,
+    ) -> anyhow::Result<Result<Counts, Vec<String>>> {
         let mut findings = Vec::new();
-        let orders: Vec<Order> =
-            sqlx::query_as("SELECT id, status, version FROM orders").fetch_all(self.orders_db).await?;
+        let orders: Vec<Order> = sqlx::query_as("SELECT id, status, version FROM orders")
+            .fetch_all(self.orders_db)
+            .await?;
         let payments: Vec<(Uuid, Uuid, String, i64)> =
-            sqlx::query_as("SELECT order_id, id, status, version FROM payments").fetch_all(self.payments_db).await?;
+            sqlx::query_as("SELECT order_id, id, status, version FROM payments")
+                .fetch_all(self.payments_db)
+                .await?;
 
         let existing: BTreeSet<Uuid> = orders.iter().map(|order| order.id).collect();
-        findings.extend(accepted.difference(&existing).map(|id| format!("order {id} was accepted and is lost")));
-        findings.extend(existing.difference(accepted).map(|id| format!("order {id} was never placed")));
+        findings.extend(
+            accepted
+                .difference(&existing)
+                .map(|id| format!("order {id} was accepted and is lost")),
+        );
+        findings.extend(
+            existing
+                .difference(accepted)
+                .map(|id| format!("order {id} was never placed")),
+        );
         let mut by_order: HashMap<Uuid, &str> = HashMap::new();
         for (order, _, status, _) in &payments {
             if by_order.insert(*order, status).is_some() {
                 findings.push(format!("order {order} has a second payment"));
             }
             if !existing.contains(order) {
-                findings.push(format!("there is a payment for order {order}, which does not exist"));
+                findings.push(format!(
+                    "there is a payment for order {order}, which does not exist"
+                ));
             }
         }
         for Order { id, status, .. } in &orders {
             let payment = by_order.get(id).copied();
             if !is_final_state(status, payment) {
-                findings.push(format!("order {id} is {status}, its payment is {payment:?}"));
+                findings.push(format!(
+                    "order {id} is {status}, its payment is {payment:?}"
+                ));
             }
         }
 
-        let order_versions = orders.iter().map(|order| (order.id, order.version)).collect();
-        let payment_versions = payments.iter().map(|(_, id, _, version)| (*id, *version)).collect();
+        let order_versions = orders
+            .iter()
+            .map(|order| (order.id, order.version))
+            .collect();
+        let payment_versions = payments
+            .iter()
+            .map(|(_, id, _, version)| (*id, *version))
+            .collect();
         let sides = [
-            ("ORDERS", self.orders_db, self.payments_db, "payment-service", order_versions),
-            ("PAYMENTS", self.payments_db, self.orders_db, "order-service", payment_versions),
+            (
+                "ORDERS",
+                self.orders_db,
+                self.payments_db,
+                "payment-service",
+                order_versions,
+            ),
+            (
+                "PAYMENTS",
+                self.payments_db,
+                self.orders_db,
+                "order-service",
+                payment_versions,
+            ),
         ];
-        let mut counts = Counts { orders: orders.len(), ..Counts::default() };
+        let mut counts = Counts {
+            orders: orders.len(),
+            ..Counts::default()
+        };
         for (stream, producer, consumer, name, versions) in sides {
-            self.check_events(stream, producer, versions, &mut counts, &mut findings).await?;
+            self.check_events(stream, producer, versions, &mut counts, &mut findings)
+                .await?;
             check_inbox(producer, consumer, name, &mut findings).await?;
             let early = out_of_order(producer, consumer, name).await?;
             if early > 0 {
-                findings.push(format!("{name}: {early} events took effect before the one ahead of them"));
+                findings.push(format!(
+                    "{name}: {early} events took effect before the one ahead of them"
+                ));
             }
         }
-        Ok(if findings.is_empty() { Ok(counts) } else { Err(findings) })
+        Ok(if findings.is_empty() {
+            Ok(counts)
+        } else {
+            Err(findings)
+        })
     }
 
     /// The number of redeliveries.
     pub async fn redelivered(&self) -> anyhow::Result<u64> {
         let mut redeliveries = 0;
         for (stream, durable) in [("ORDERS", "payment-service"), ("PAYMENTS", "order-service")] {
-            let mut consumer: jetstream::consumer::PullConsumer =
-                self.jetstream.get_consumer_from_stream(durable, stream).await?;
+            let mut consumer: jetstream::consumer::PullConsumer = self
+                .jetstream
+                .get_consumer_from_stream(durable, stream)
+                .await?;
             let delivered = consumer.info().await?.delivered;
-            redeliveries += delivered.consumer_sequence.saturating_sub(delivered.stream_sequence);
+            redeliveries += delivered
+                .consumer_sequence
+                .saturating_sub(delivered.stream_sequence);
         }
         Ok(redeliveries)
     }
@@ -117,9 +168,13 @@ impl Checker<'_> {
     pub async fn check_gateway(&self, gateway: &MockGateway) -> anyhow::Result<Vec<String>> {
         let mut findings = differing_charge_requests(gateway);
         let orders: Vec<(Uuid, String, i64)> =
-            sqlx::query_as("SELECT id, status, amount FROM orders").fetch_all(self.orders_db).await?;
+            sqlx::query_as("SELECT id, status, amount FROM orders")
+                .fetch_all(self.orders_db)
+                .await?;
         let payments: Vec<(Uuid, Option<String>)> =
-            sqlx::query_as("SELECT order_id, charge_id FROM payments").fetch_all(self.payments_db).await?;
+            sqlx::query_as("SELECT order_id, charge_id FROM payments")
+                .fetch_all(self.payments_db)
+                .await?;
         let charge_ids: HashMap<Uuid, Option<String>> = payments.into_iter().collect();
         let mut ledger: HashMap<Uuid, Vec<LedgerCharge>> = HashMap::new();
         for charge in gateway.charges() {
@@ -132,20 +187,36 @@ impl Checker<'_> {
                 findings.push(format!("gateway: order {order} was charged twice"));
             }
             let own_id = charge_ids.get(&order).cloned().flatten();
-            let own = charges.iter().find(|charge| Some(&charge.id) == own_id.as_ref());
-            let paying =
-                own.filter(|charge| status == "paid" && charge.status == "captured" && charge.amount == amount);
+            let own = charges
+                .iter()
+                .find(|charge| Some(&charge.id) == own_id.as_ref());
+            let paying = own.filter(|charge| {
+                status == "paid" && charge.status == "captured" && charge.amount == amount
+            });
             if status == "paid" && paying.is_none() {
                 findings.push(format!("gateway: order {order} is paid without money"));
             }
             if status == "refunded" && own.is_none_or(|charge| charge.status != "refunded") {
-                findings.push(format!("gateway: order {order} is refunded, its charge is {own:?}"));
+                findings.push(format!(
+                    "gateway: order {order} is refunded, its charge is {own:?}"
+                ));
             }
-            let kept = charges.iter().filter(|charge| charge.may_hold_money() && Some(*charge) != paying);
-            findings.extend(kept.map(|charge| format!("gateway: money is kept without a paid order: {charge:?}")));
+            let kept = charges
+                .iter()
+                .filter(|charge| charge.may_hold_money() && Some(*charge) != paying);
+            findings.extend(
+                kept.map(|charge| {
+                    format!("gateway: money is kept without a paid order: {charge:?}")
+                }),
+            );
         }
-        let strays = ledger.values().flatten().filter(|charge| charge.may_hold_money());
-        findings.extend(strays.map(|charge| format!("gateway: money is kept without a paid order: {charge:?}")));
+        let strays = ledger
+            .values()
+            .flatten()
+            .filter(|charge| charge.may_hold_money());
+        findings.extend(
+            strays.map(|charge| format!("gateway: money is kept without a paid order: {charge:?}")),
+        );
         Ok(findings)
     }
 
@@ -168,30 +239,54 @@ impl Checker<'_> {
         counts.events += events.len();
         let mut appended: BTreeMap<Uuid, Vec<i64>> = BTreeMap::new();
         for event in &events {
-            appended.entry(event.aggregate_id).or_default().push(event.aggregate_sequence);
+            appended
+                .entry(event.aggregate_id)
+                .or_default()
+                .push(event.aggregate_sequence);
             if !event.is_published {
-                findings.push(format!("{stream}: event {} is not published", event.event_id));
+                findings.push(format!(
+                    "{stream}: event {} is not published",
+                    event.event_id
+                ));
             }
         }
-        let expected: BTreeMap<Uuid, Vec<i64>> =
-            versions.into_iter().map(|(id, version)| (id, (1..=version).collect())).collect();
-        differences(&format!("{stream}: events of"), &expected, &appended, findings);
+        let expected: BTreeMap<Uuid, Vec<i64>> = versions
+            .into_iter()
+            .map(|(id, version)| (id, (1..=version).collect()))
+            .collect();
+        differences(
+            &format!("{stream}: events of"),
+            &expected,
+            &appended,
+            findings,
+        );
 
         let messages = self.messages(stream).await?;
         let mut first_publications: BTreeMap<Uuid, Vec<i64>> = BTreeMap::new();
         let mut seen = HashSet::new();
         for (event_id, aggregate, sequence) in &messages {
             if seen.insert(*event_id) {
-                first_publications.entry(*aggregate).or_default().push(*sequence);
+                first_publications
+                    .entry(*aggregate)
+                    .or_default()
+                    .push(*sequence);
             }
         }
         counts.duplicates += messages.len() - seen.len();
         // After a truncation, an in-flight event may overtake republished ones. Its consumer parks it.
-        let truncated = "SELECT EXISTS (SELECT FROM data_loss_incidents WHERE kind = 'stream_truncated')";
+        let truncated =
+            "SELECT EXISTS (SELECT FROM data_loss_incidents WHERE kind = 'stream_truncated')";
         if sqlx::query_scalar(truncated).fetch_one(producer).await? {
-            first_publications.values_mut().for_each(|sequences| sequences.sort_unstable());
+            first_publications
+                .values_mut()
+                .for_each(|sequences| sequences.sort_unstable());
         }
-        differences(&format!("{stream}: first publications of"), &appended, &first_publications, findings);
+        differences(
+            &format!("{stream}: first publications of"),
+            &appended,
+            &first_publications,
+            findings,
+        );
         Ok(())
     }
 
@@ -199,14 +294,25 @@ impl Checker<'_> {
     async fn messages(&self, stream: &str) -> anyhow::Result<Vec<(Uuid, Uuid, i64)>> {
         let mut stream = self.jetstream.get_stream(stream).await?;
         let length = stream.info().await?.state.messages as usize;
-        let consumer = stream.create_consumer(pull::OrderedConfig::default()).await?;
+        let consumer = stream
+            .create_consumer(pull::OrderedConfig::default())
+            .await?;
         let mut messages = consumer.messages().await?.take(length);
         let mut found = Vec::with_capacity(length);
         while let Some(message) = messages.next().await {
             let message = message?;
             let headers = message.headers.clone().unwrap_or_default();
-            let header = |name: &str| headers.get(name).map(|value| value.as_str().to_owned()).unwrap_or_default();
-            found.push((header("ce-id").parse()?, header("ce-subject").parse()?, header("ce-sequence").parse()?));
+            let header = |name: &str| {
+                headers
+                    .get(name)
+                    .map(|value| value.as_str().to_owned())
+                    .unwrap_or_default()
+            };
+            found.push((
+                header("ce-id").parse()?,
+                header("ce-subject").parse()?,
+                header("ce-sequence").parse()?,
+            ));
         }
         Ok(found)
     }
@@ -216,29 +322,49 @@ impl Checker<'_> {
 fn differing_charge_requests(gateway: &MockGateway) -> Vec<String> {
     let mut variants: BTreeMap<String, BTreeSet<_>> = BTreeMap::new();
     for call in gateway.calls().into_iter().filter(|call| !call.is_refund()) {
-        variants.entry(call.json()["order_id"].to_string()).or_default().insert((call.key, call.body));
+        variants
+            .entry(call.json()["order_id"].to_string())
+            .or_default()
+            .insert((call.key, call.body));
     }
     let differing = variants.iter().filter(|(_, variants)| variants.len() > 1);
     differing
-        .map(|(order, all)| format!("gateway: a charge for order {order} was sent in {} variants", all.len()))
+        .map(|(order, all)| {
+            format!(
+                "gateway: a charge for order {order} was sent in {} variants",
+                all.len()
+            )
+        })
         .collect()
 }
 
 pub(crate) fn is_final_state(order: &str, payment: Option<&str>) -> bool {
     matches!(
         (order, payment),
-        ("paid", Some("captured")) | ("declined" | "cancelled", Some("declined")) | ("refunded", Some("refunded"))
+        ("paid", Some("captured"))
+            | ("declined" | "cancelled", Some("declined"))
+            | ("refunded", Some("refunded"))
     )
 }
 
 /// Runs `outboxctl audit` on both services, and fails on any finding.
 pub async fn audit(orders_url: &str, payments_url: &str, nats_url: &str) -> anyhow::Result<()> {
     let mut command = Command::new(program("outboxctl").await?);
-    let settings = [("DATABASE_URL", orders_url), ("PEER_DATABASE_URL", payments_url), ("NATS_URL", nats_url)];
+    let settings = [
+        ("DATABASE_URL", orders_url),
+        ("PEER_DATABASE_URL", payments_url),
+        ("NATS_URL", nats_url),
+    ];
     command.arg("audit").envs(settings).kill_on_drop(true);
-    let output = timeout(AUDIT_TIMEOUT, command.output()).await.context("outboxctl audit does not end")??;
+    let output = timeout(AUDIT_TIMEOUT, command.output())
+        .await
+        .context("outboxctl audit does not end")??;
     let report = [output.stdout, output.stderr].concat();
-    ensure!(output.status.success(), "outboxctl audit: {}", String::from_utf8_lossy(&report));
+    ensure!(
+        output.status.success(),
+        "outboxctl audit: {}",
+        String::from_utf8_lossy(&report)
+    );
     Ok(())
 }
 
@@ -249,18 +375,30 @@ async fn check_inbox(
     name: &str,
     findings: &mut Vec<String>,
 ) -> anyhow::Result<()> {
-    let appended: Vec<Uuid> = sqlx::query_scalar("SELECT event_id FROM outbox_events").fetch_all(producer).await?;
-    let processed: Vec<Uuid> = sqlx::query_scalar("SELECT event_id FROM processed_events WHERE consumer = $1")
-        .bind(name)
-        .fetch_all(consumer)
+    let appended: Vec<Uuid> = sqlx::query_scalar("SELECT event_id FROM outbox_events")
+        .fetch_all(producer)
         .await?;
+    let processed: Vec<Uuid> =
+        sqlx::query_scalar("SELECT event_id FROM processed_events WHERE consumer = $1")
+            .bind(name)
+            .fetch_all(consumer)
+            .await?;
     let appended = BTreeSet::from_iter(appended);
     let processed = BTreeSet::from_iter(processed);
-    findings.extend(appended.difference(&processed).map(|id| format!("{name}: event {id} took no effect")));
     findings.extend(
-        processed.difference(&appended).map(|id| format!("{name}: event {id} was applied but is not in the outbox")),
+        appended
+            .difference(&processed)
+            .map(|id| format!("{name}: event {id} took no effect")),
     );
-    for (table, what) in [("parked_events", "parked"), ("dead_letters", "dead letters")] {
+    findings.extend(
+        processed
+            .difference(&appended)
+            .map(|id| format!("{name}: event {id} was applied but is not in the outbox")),
+    );
+    for (table, what) in [
+        ("parked_events", "parked"),
+        ("dead_letters", "dead letters"),
+    ] {
         let query = sqlx::AssertSqlSafe(format!("SELECT count(*) FROM {table}"));
         let remaining: i64 = sqlx::query_scalar(query).fetch_one(consumer).await?;
         if remaining > 0 {
@@ -288,7 +426,11 @@ fn differences(
 
 /// Counts events applied before their predecessor. `processed_at` is the transaction's start time, which follows the
 /// predecessor's commit.
-pub(crate) async fn out_of_order(producer: &PgPool, consumer: &PgPool, name: &str) -> anyhow::Result<usize> {
+pub(crate) async fn out_of_order(
+    producer: &PgPool,
+    consumer: &PgPool,
+    name: &str,
+) -> anyhow::Result<usize> {
     let processed: HashMap<Uuid, OffsetDateTime> =
         sqlx::query_as("SELECT event_id, processed_at FROM processed_events WHERE consumer = $1")
             .bind(name)
@@ -303,10 +445,11 @@ pub(crate) async fn out_of_order(producer: &PgPool, consumer: &PgPool, name: &st
     .await?;
     let pairs = events.windows(2).filter(|pair| pair[0].0 == pair[1].0);
     // An event without its predecessor is out of order, too.
-    let is_early = |pair: &&[(Uuid, Uuid)]| match (processed.get(&pair[0].1), processed.get(&pair[1].1)) {
-        (Some(first), Some(second)) => second < first,
-        (None, Some(_)) => true,
-        (_, None) => false,
-    };
+    let is_early =
+        |pair: &&[(Uuid, Uuid)]| match (processed.get(&pair[0].1), processed.get(&pair[1].1)) {
+            (Some(first), Some(second)) => second < first,
+            (None, Some(_)) => true,
+            (_, None) => false,
+        };
     Ok(pairs.filter(is_early).count())
 }

@@ -35,29 +35,50 @@ pub struct Clients {
 impl Clients {
     /// Clients of the instances with these `/orders`.
     pub fn new(instances: Vec<String>) -> Self {
-        Self { http: http_client(), instances, responses: Mutex::default() }
+        Self {
+            http: http_client(),
+            instances,
+            responses: Mutex::default(),
+        }
     }
 
     /// Response counts by status.
     pub(crate) fn responses(&self) -> BTreeMap<String, usize> {
-        self.responses.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.responses
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
     }
 
     /// Executes the plan. Fails if a response violates the contract.
-    pub(crate) async fn execute(&self, plan: &OrderPlan, started_at: Instant) -> Result<Placed, String> {
+    pub(crate) async fn execute(
+        &self,
+        plan: &OrderPlan,
+        started_at: Instant,
+    ) -> Result<Placed, String> {
         sleep_until(started_at + plan.at).await;
         let id = if plan.is_duplicated {
-            let (one, other) = tokio::join!(self.place(plan, plan.instance), self.place(plan, plan.instance + 1));
+            let (one, other) = tokio::join!(
+                self.place(plan, plan.instance),
+                self.place(plan, plan.instance + 1)
+            );
             let one = one?;
             let other = other?;
             if one != other {
-                return Err(format!("key {} stands for two orders, {one} and {other}", plan.key));
+                return Err(format!(
+                    "key {} stands for two orders, {one} and {other}",
+                    plan.key
+                ));
             }
             one
         } else {
             self.place(plan, plan.instance).await?
         };
-        let mut placed = Placed { id, amount: plan.amount, is_cancelled: false };
+        let mut placed = Placed {
+            id,
+            amount: plan.amount,
+            is_cancelled: false,
+        };
         if let Some(after) = plan.cancelled_after {
             sleep(after).await;
             placed.is_cancelled = self.cancel(id, plan.instance).await?;
@@ -66,15 +87,28 @@ impl Clients {
     }
 
     async fn place(&self, plan: &OrderPlan, first: usize) -> Result<Uuid, String> {
-        self.order(plan.key, plan.customer, plan.amount, first).await
+        self.order(plan.key, plan.customer, plan.amount, first)
+            .await
     }
 
     /// Places an order and returns its id. Tries instances round-robin, from index `first`.
-    pub async fn order(&self, key: Uuid, customer: Uuid, amount: i64, first: usize) -> Result<Uuid, String> {
+    pub async fn order(
+        &self,
+        key: Uuid,
+        customer: Uuid,
+        amount: i64,
+        first: usize,
+    ) -> Result<Uuid, String> {
         let body = json!({"customer_id": customer, "total": {"amount": amount, "currency": "EUR"}});
-        let place = |orders: &str| self.http.post(orders).header("Idempotency-Key", key.to_string()).json(&body);
+        let place = |orders: &str| {
+            self.http
+                .post(orders)
+                .header("Idempotency-Key", key.to_string())
+                .json(&body)
+        };
         let (status, order) = self.send_with_retries(first, place).await;
-        let matches_request = order["total"] == body["total"] && order["customer_id"] == body["customer_id"];
+        let matches_request =
+            order["total"] == body["total"] && order["customer_id"] == body["customer_id"];
         match order["id"].as_str().and_then(|id| id.parse().ok()) {
             Some(id) if status == StatusCode::CREATED && matches_request => Ok(id),
             _ => Err(format!("placing {body} returned {status}: {order}")),
@@ -88,12 +122,18 @@ impl Clients {
         match (status, response["status"].as_str()) {
             (StatusCode::OK, Some("cancelled" | "refunded")) => Ok(true),
             (StatusCode::CONFLICT, _) => Ok(false),
-            _ => Err(format!("cancelling order {id} returned {status}: {response}")),
+            _ => Err(format!(
+                "cancelling order {id} returned {status}: {response}"
+            )),
         }
     }
 
     /// Retries round-robin after transport errors and 5xx, whose outcome is unknown.
-    async fn send_with_retries(&self, first: usize, request: impl Fn(&str) -> RequestBuilder) -> (StatusCode, Value) {
+    async fn send_with_retries(
+        &self,
+        first: usize,
+        request: impl Fn(&str) -> RequestBuilder,
+    ) -> (StatusCode, Value) {
         for instance in self.instances.iter().cycle().skip(first) {
             let response = read(request(instance)).await;
             self.count(&response);
@@ -106,8 +146,15 @@ impl Clients {
     }
 
     fn count(&self, response: &reqwest::Result<(StatusCode, Value)>) {
-        let name = response.as_ref().map_or("none".to_owned(), |(status, _)| status.as_str().to_owned());
-        *self.responses.lock().unwrap_or_else(PoisonError::into_inner).entry(name).or_default() += 1;
+        let name = response
+            .as_ref()
+            .map_or("none".to_owned(), |(status, _)| status.as_str().to_owned());
+        *self
+            .responses
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .entry(name)
+            .or_default() += 1;
     }
 }
 

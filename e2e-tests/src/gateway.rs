@@ -102,15 +102,34 @@ impl MockGateway {
     }
 
     /// Starts one on this port.
-    pub async fn start_at(port: u16, script: impl Fn(&Call) -> Reply + Send + Sync + 'static) -> Self {
-        let listener = TcpListener::bind(("127.0.0.1", port)).await.expect("the port is free");
-        let url = format!("http://{}", listener.local_addr().expect("a listener has an address"));
+    pub async fn start_at(
+        port: u16,
+        script: impl Fn(&Call) -> Reply + Send + Sync + 'static,
+    ) -> Self {
+        let listener = TcpListener::bind(("127.0.0.1", port))
+            .await
+            .expect("the port is free");
+        let url = format!(
+            "http://{}",
+            listener.local_addr().expect("a listener has an address")
+        );
         let stop = CancellationToken::new();
-        let books = Books { key_lifetime: Duration::from_hours(24), ..Books::default() };
-        let server = Arc::new(Server { books: books.into(), script: Box::new(script), is_held: Default::default() });
-        let router = Router::new().fallback(handle).with_state(Arc::clone(&server));
+        let books = Books {
+            key_lifetime: Duration::from_hours(24),
+            ..Books::default()
+        };
+        let server = Arc::new(Server {
+            books: books.into(),
+            script: Box::new(script),
+            is_held: Default::default(),
+        });
+        let router = Router::new()
+            .fallback(handle)
+            .with_state(Arc::clone(&server));
         tokio::spawn(
-            axum::serve(listener, router).with_graceful_shutdown(stop.clone().cancelled_owned()).into_future(),
+            axum::serve(listener, router)
+                .with_graceful_shutdown(stop.clone().cancelled_owned())
+                .into_future(),
         );
         Self { url, server, stop }
     }
@@ -149,7 +168,10 @@ impl MockGateway {
 
     /// Every request under this key.
     pub fn calls_of(&self, key: &str) -> Vec<Call> {
-        self.calls().into_iter().filter(|call| call.key == key).collect()
+        self.calls()
+            .into_iter()
+            .filter(|call| call.key == key)
+            .collect()
     }
 
     /// The payment id of each look-up.
@@ -175,7 +197,11 @@ impl MockGateway {
 
     /// The status of each charge of an order, oldest first.
     pub fn statuses_of(&self, order_id: Uuid) -> Vec<&'static str> {
-        self.charges().iter().filter(|charge| charge.order_id == order_id).map(|charge| charge.status).collect()
+        self.charges()
+            .iter()
+            .filter(|charge| charge.order_id == order_id)
+            .map(|charge| charge.status)
+            .collect()
     }
 
     /// How many orders were charged more than once.
@@ -235,8 +261,18 @@ async fn handle(
     if method == Method::GET {
         return Json(server.read(parameters).await).into_response();
     }
-    let key = headers.get("idempotency-key").and_then(|key| key.to_str().ok()).unwrap_or_default().to_owned();
-    let call = server.books().record(Call { resource: format!("{method} {uri}"), headers, body, key, attempt: 0 });
+    let key = headers
+        .get("idempotency-key")
+        .and_then(|key| key.to_str().ok())
+        .unwrap_or_default()
+        .to_owned();
+    let call = server.books().record(Call {
+        resource: format!("{method} {uri}"),
+        headers,
+        body,
+        key,
+        attempt: 0,
+    });
     server.wait_while_held().await;
     if let Some(replay) = server.books().begin(&call.key) {
         return replay.into_response();
@@ -271,20 +307,32 @@ impl Server {
             Reply::Done => apply(Outcome::Success).into_response(),
             Reply::Declined(reason) => apply(Outcome::Declined(reason)).into_response(),
             Reply::Pending(time) => apply(Outcome::Pending(time)).into_response(),
-            Reply::PendingThenDeclined(time) => apply(Outcome::PendingThenDeclined(time)).into_response(),
-            Reply::Rejected(reason) => {
-                self.books().store(&call.key, StatusCode::BAD_REQUEST, json!({"reason": reason})).into_response()
+            Reply::PendingThenDeclined(time) => {
+                apply(Outcome::PendingThenDeclined(time)).into_response()
             }
-            Reply::Status(code @ (400 | 402 | 422)) => {
-                self.books().store(&call.key, status(code), json!({})).into_response()
-            }
+            Reply::Rejected(reason) => self
+                .books()
+                .store(
+                    &call.key,
+                    StatusCode::BAD_REQUEST,
+                    json!({"reason": reason}),
+                )
+                .into_response(),
+            Reply::Status(code @ (400 | 402 | 422)) => self
+                .books()
+                .store(&call.key, status(code), json!({}))
+                .into_response(),
             Reply::Status(code) => {
                 self.books().keys.remove(&call.key);
                 status(code).into_response()
             }
             Reply::RetryAfter(seconds) => {
                 self.books().keys.remove(&call.key);
-                (StatusCode::TOO_MANY_REQUESTS, [("retry-after", seconds.to_string())]).into_response()
+                (
+                    StatusCode::TOO_MANY_REQUESTS,
+                    [("retry-after", seconds.to_string())],
+                )
+                    .into_response()
             }
             Reply::DoneWithExtraFields => {
                 let mut response = apply(Outcome::Success);
@@ -301,7 +349,9 @@ impl Server {
                     tokio::time::sleep(time).await;
                     self.books().apply(&call, Outcome::Success)
                 });
-                work.await.expect("the ledger does not panic").into_response()
+                work.await
+                    .expect("the ledger does not panic")
+                    .into_response()
             }
             Reply::DoneWithoutResponse => {
                 let _ = apply(Outcome::Success);
@@ -309,7 +359,10 @@ impl Server {
             }
             Reply::DoneWithTruncatedResponse => {
                 let start = Bytes::from(apply(Outcome::Success).1.to_string()).slice(..10);
-                let broken = futures::stream::iter([Ok(start), Err(std::io::Error::other("broken on purpose"))]);
+                let broken = futures::stream::iter([
+                    Ok(start),
+                    Err(std::io::Error::other("broken on purpose")),
+                ]);
                 Body::from_stream(broken).into_response()
             }
             Reply::DoneWithBody(text) => {
@@ -318,7 +371,9 @@ impl Server {
             }
             Reply::DoneWithStatus(code) => {
                 let _ = apply(Outcome::Success);
-                self.books().store(&call.key, status(code), json!({})).into_response()
+                self.books()
+                    .store(&call.key, status(code), json!({}))
+                    .into_response()
             }
         }
     }
@@ -326,7 +381,10 @@ impl Server {
 
 impl Books {
     fn record(&mut self, mut call: Call) -> Call {
-        let attempt = self.attempts.entry((call.json()["payment_id"].to_string(), call.is_refund())).or_default();
+        let attempt = self
+            .attempts
+            .entry((call.json()["payment_id"].to_string(), call.is_refund()))
+            .or_default();
         *attempt += 1;
         call.attempt = *attempt;
         self.calls.push(call.clone());
@@ -336,8 +394,13 @@ impl Books {
     /// Marks a new key as in flight. For a known one, returns the response.
     fn begin(&mut self, key: &str) -> Option<Stored> {
         match self.keys.get(key) {
-            Some(Key::InFlight) => Some((StatusCode::UNPROCESSABLE_ENTITY, Json(json!({"reason": "in_flight"})))),
-            Some(Key::Used { response, at }) if at.elapsed() < self.key_lifetime => Some(response.clone()),
+            Some(Key::InFlight) => Some((
+                StatusCode::UNPROCESSABLE_ENTITY,
+                Json(json!({"reason": "in_flight"})),
+            )),
+            Some(Key::Used { response, at }) if at.elapsed() < self.key_lifetime => {
+                Some(response.clone())
+            }
             _ => {
                 self.keys.insert(key.to_owned(), Key::InFlight);
                 None
@@ -356,13 +419,23 @@ impl Books {
                 self.effects.push((call.key.clone(), body.clone()));
                 self.store(&call.key, StatusCode::OK, body)
             }
-            Err(reason) => self.store(&call.key, StatusCode::UNPROCESSABLE_ENTITY, json!({"reason": reason})),
+            Err(reason) => self.store(
+                &call.key,
+                StatusCode::UNPROCESSABLE_ENTITY,
+                json!({"reason": reason}),
+            ),
         }
     }
 
     fn store(&mut self, key: &str, status: StatusCode, body: Value) -> Stored {
         let response = (status, Json(body));
-        self.keys.insert(key.to_owned(), Key::Used { response: response.clone(), at: Instant::now() });
+        self.keys.insert(
+            key.to_owned(),
+            Key::Used {
+                response: response.clone(),
+                at: Instant::now(),
+            },
+        );
         response
     }
 }

@@ -74,13 +74,20 @@ impl Ledger {
             Outcome::Success => ("captured", None, None),
             Outcome::Declined(reason) => ("declined", Some(reason), None),
             Outcome::Pending(delay) => ("pending", None, after(delay, "captured")),
-            Outcome::PendingThenDeclined(delay) => ("pending", Some("do_not_honor"), after(delay, "declined")),
+            Outcome::PendingThenDeclined(delay) => {
+                ("pending", Some("do_not_honor"), after(delay, "declined"))
+            }
         };
         let mut id = format!("ch-{key}");
         while self.charges.iter().any(|charge| charge.id == id) {
             id.push_str("-again");
         }
-        let uuid = |field: &str| request[field].as_str().and_then(|id| id.parse().ok()).unwrap_or_default();
+        let uuid = |field: &str| {
+            request[field]
+                .as_str()
+                .and_then(|id| id.parse().ok())
+                .unwrap_or_default()
+        };
         self.charges.push(LedgerCharge {
             id: id.clone(),
             payment_id: uuid("payment_id"),
@@ -95,14 +102,24 @@ impl Ledger {
     }
 
     /// Refunds a captured charge, or cancels a pending one. Returns the response, or the reason for a rejection.
-    pub fn refund(&mut self, key: &str, request: &Value, outcome: Outcome) -> Result<Value, &'static str> {
-        let charge = self.charges().iter_mut().find(|charge| request["charge_id"] == charge.id);
+    pub fn refund(
+        &mut self,
+        key: &str,
+        request: &Value,
+        outcome: Outcome,
+    ) -> Result<Value, &'static str> {
+        let charge = self
+            .charges()
+            .iter_mut()
+            .find(|charge| request["charge_id"] == charge.id);
         let charge = charge.ok_or("no_such_charge")?;
         let status = match (charge.status, outcome) {
             ("declined", _) => return Err("charge_not_captured"),
             ("refunded", _) => return Err("charge_already_refunded"),
             ("captured", _) if charge.next.is_some() => return Err("charge_already_refunded"),
-            (_, Outcome::Declined(reason)) => return Ok(json!({"status": "failed", "reason": reason})),
+            (_, Outcome::Declined(reason)) => {
+                return Ok(json!({"status": "failed", "reason": reason}));
+            }
             ("pending", _) => {
                 (charge.status, charge.reason, charge.next) = ("declined", Some("cancelled"), None);
                 "refunded"
@@ -122,7 +139,11 @@ impl Ledger {
     }
 
     pub fn set_status(&mut self, order_id: Uuid, status: &'static str) {
-        for charge in self.charges.iter_mut().filter(|charge| charge.order_id == order_id) {
+        for charge in self
+            .charges
+            .iter_mut()
+            .filter(|charge| charge.order_id == order_id)
+        {
             charge.status = status;
             charge.next = None;
         }
@@ -130,14 +151,20 @@ impl Ledger {
 
     /// The response to `GET /charges?payment_id=…`.
     pub fn look_up(&mut self, payment_id: Uuid) -> Value {
-        let charges = self.charges().iter().filter(|charge| charge.payment_id == payment_id);
+        let charges = self
+            .charges()
+            .iter()
+            .filter(|charge| charge.payment_id == payment_id);
         json!({"charges": charges.map(LedgerCharge::to_json).collect::<Vec<_>>()})
     }
 
     /// The response to `GET /charges?after=…`.
     pub fn list(&mut self, after: Option<&str>) -> Value {
         let charges = self.charges();
-        let start = charges.iter().position(|charge| after == Some(&charge.id)).map_or(0, |index| index + 1);
+        let start = charges
+            .iter()
+            .position(|charge| after == Some(&charge.id))
+            .map_or(0, |index| index + 1);
         let end = charges.len().min(start + PAGE_SIZE);
         let next = (end < charges.len()).then(|| &charges[end - 1].id);
         json!({"charges": charges[start..end].iter().map(LedgerCharge::to_json).collect::<Vec<_>>(), "next": next})

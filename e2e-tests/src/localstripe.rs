@@ -4,7 +4,9 @@ use std::fs::File;
 use std::path::Path;
 use std::time::Duration;
 
-use test_support::{Program, free_port, http_client, install_python_packages, new_log, reaped_command, wait_until};
+use test_support::{
+    Program, free_port, http_client, install_python_packages, new_log, reaped_command, wait_until,
+};
 
 const PACKAGE: &str = "localstripe==1.15.10";
 
@@ -31,9 +33,19 @@ impl LocalStripe {
         let port = free_port();
         let log = File::create(new_log("localstripe")?)?;
         let mut command = reaped_command(Path::new("python3"), "KILL");
-        command.args(["-c", SERVE, &port.to_string()]).env("PYTHONPATH", packages).stdout(log.try_clone()?).stderr(log);
-        let server = Self { url: format!("http://127.0.0.1:{port}"), _process: Program::spawn(command)? };
-        wait_until(START_TIMEOUT, "localstripe listens", async || http_client().get(&server.url).send().await).await?;
+        command
+            .args(["-c", SERVE, &port.to_string()])
+            .env("PYTHONPATH", packages)
+            .stdout(log.try_clone()?)
+            .stderr(log);
+        let server = Self {
+            url: format!("http://127.0.0.1:{port}"),
+            _process: Program::spawn(command)?,
+        };
+        wait_until(START_TIMEOUT, "localstripe listens", async || {
+            http_client().get(&server.url).send().await
+        })
+        .await?;
         Ok(server)
     }
 
@@ -45,7 +57,11 @@ impl LocalStripe {
     /// Makes it send every event to `url`, signed with `secret`.
     pub async fn send_webhooks(&self, url: &str, secret: &str) -> anyhow::Result<()> {
         let request = http_client().post(format!("{}/_config/webhooks/test", self.url));
-        request.json(&serde_json::json!({"url": url, "secret": secret})).send().await?.error_for_status()?;
+        request
+            .json(&serde_json::json!({"url": url, "secret": secret}))
+            .send()
+            .await?
+            .error_for_status()?;
         Ok(())
     }
 }

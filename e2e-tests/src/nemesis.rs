@@ -12,7 +12,8 @@ use futures::future::{join_all, try_join_all};
 use rustix::process::Signal;
 use sqlx::PgPool;
 use test_support::{
-    DatabaseBackup, Nats, Postgres, Proxy, Service, StoreBackup, new_log, print_progress, relay_is_cdc, wait_until,
+    DatabaseBackup, Nats, Postgres, Proxy, Service, StoreBackup, new_log, print_progress,
+    relay_is_cdc, wait_until,
 };
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
@@ -38,7 +39,12 @@ pub async fn run_nemesis(seed: u64, length: Duration) -> anyhow::Result<Report> 
     print_progress(&format!("nemesis: seed {seed}, {} s", length.as_secs()));
     let stack = Stack::start(&schedule).await?;
     let started_at = Instant::now();
-    let clients = Clients::new(stack.processes[..2].iter().map(|process| process.service.url("/orders")).collect());
+    let clients = Clients::new(
+        stack.processes[..2]
+            .iter()
+            .map(|process| process.service.url("/orders"))
+            .collect(),
+    );
 
     let (placed, ended) = tokio::select! {
         both = async { tokio::join!(stack.place(&clients, &schedule, started_at), stack.inject_faults(&schedule, started_at)) } => both,
@@ -126,13 +132,33 @@ impl Stack {
         let nats = Nats::start().await?;
         let orders_url = postgres.create_database("orders").await?;
         let payments_url = postgres.create_database("payments").await?;
-        let gateway = MockGateway::start(gateway_by_amount).await.with_key_lifetime(KEY_LIFETIME);
+        let gateway = MockGateway::start(gateway_by_amount)
+            .await
+            .with_key_lifetime(KEY_LIFETIME);
         let journal = new_log("nemesis")?;
         let mut processes = Vec::new();
         for (program, relay) in PROCESSES.into_iter().zip(schedule.relays) {
-            let relay = if relay == "embedded" && relay_is_cdc() { "cdc" } else { relay };
-            let database = if program == "order-service" { &orders_url } else { &payments_url };
-            processes.push(Process::start(program, relay, database, nats.url(), gateway.url(), schedule).await?);
+            let relay = if relay == "embedded" && relay_is_cdc() {
+                "cdc"
+            } else {
+                relay
+            };
+            let database = if program == "order-service" {
+                &orders_url
+            } else {
+                &payments_url
+            };
+            processes.push(
+                Process::start(
+                    program,
+                    relay,
+                    database,
+                    nats.url(),
+                    gateway.url(),
+                    schedule,
+                )
+                .await?,
+            );
         }
         for process in &processes {
             process.service.wait_until_ready(READY_TIMEOUT).await?;
@@ -160,7 +186,9 @@ impl Stack {
 
     /// Appends a timestamped line to the journal.
     fn log_event(&self, what: &str) {
-        let now = OffsetDateTime::now_utc().format(&Rfc3339).unwrap_or_default();
+        let now = OffsetDateTime::now_utc()
+            .format(&Rfc3339)
+            .unwrap_or_default();
         let mut journal = self.journal.lock().unwrap_or_else(PoisonError::into_inner);
         let _ = writeln!(journal, "{now} {what}");
     }
@@ -188,13 +216,20 @@ impl Stack {
         }
     }
 
-    async fn place(&self, clients: &Clients, schedule: &Schedule, started_at: Instant) -> Vec<Placed> {
+    async fn place(
+        &self,
+        clients: &Clients,
+        schedule: &Schedule,
+        started_at: Instant,
+    ) -> Vec<Placed> {
         let requests = schedule.orders.iter().map(async |plan| {
             let deadline = schedule.length + RECOVERY_TIMEOUT - started_at.elapsed();
             match timeout(deadline, clients.execute(plan, started_at)).await {
                 Ok(Ok(placed)) => return Some(placed),
                 Ok(Err(finding)) => self.add_finding(finding),
-                Err(_elapsed) => self.add_finding(format!("the order under key {} got no response", plan.key)),
+                Err(_elapsed) => {
+                    self.add_finding(format!("the order under key {} got no response", plan.key))
+                }
             }
             None
         });
@@ -202,15 +237,23 @@ impl Stack {
     }
 
     /// Runs all lanes concurrently and returns their end time.
-    async fn inject_faults(&self, schedule: &Schedule, started_at: Instant) -> anyhow::Result<Instant> {
+    async fn inject_faults(
+        &self,
+        schedule: &Schedule,
+        started_at: Instant,
+    ) -> anyhow::Result<Instant> {
         try_join_all(schedule.lanes.iter().map(async |lane| {
             for plan in lane {
                 sleep_until(started_at + plan.at).await;
                 self.log_event(&plan.to_string());
                 *self.progress().faults.entry(plan.fault.kind()).or_default() += 1;
-                self.inject(&plan.fault).await.with_context(|| plan.to_string())?;
+                self.inject(&plan.fault)
+                    .await
+                    .with_context(|| plan.to_string())?;
                 sleep(plan.lasts).await;
-                self.heal(&plan.fault).await.with_context(|| format!("the end of: {plan}"))?;
+                self.heal(&plan.fault)
+                    .await
+                    .with_context(|| format!("the end of: {plan}"))?;
                 self.log_event(&format!("ended: {plan}"));
             }
             anyhow::Ok(())
@@ -221,15 +264,23 @@ impl Stack {
 
     async fn inject(&self, fault: &Fault) -> anyhow::Result<()> {
         match fault {
-            Fault::Kill(victims) => {
-                drop(try_join_all(self.select_processes(victims).map(|it| self.stop(it, Signal::KILL))).await?)
-            }
-            Fault::Stop(victims) => {
-                drop(try_join_all(self.select_processes(victims).map(|it| self.stop(it, Signal::TERM))).await?)
-            }
-            Fault::Freeze(victims) => {
-                drop(try_join_all(self.select_processes(victims).map(|it| it.service.freeze())).await?)
-            }
+            Fault::Kill(victims) => drop(
+                try_join_all(
+                    self.select_processes(victims)
+                        .map(|it| self.stop(it, Signal::KILL)),
+                )
+                .await?,
+            ),
+            Fault::Stop(victims) => drop(
+                try_join_all(
+                    self.select_processes(victims)
+                        .map(|it| self.stop(it, Signal::TERM)),
+                )
+                .await?,
+            ),
+            Fault::Freeze(victims) => drop(
+                try_join_all(self.select_processes(victims).map(|it| it.service.freeze())).await?,
+            ),
             Fault::Server(Server::Postgres, Outage::Stop) => self.postgres.stop().await?,
             Fault::Server(Server::Postgres, Outage::Crash) => self.postgres.kill().await?,
             Fault::Server(Server::Postgres, Outage::Freeze) => self.postgres.freeze().await?,
@@ -240,14 +291,18 @@ impl Stack {
                 let copy = self.nats.save_store().await?;
                 *self.store.lock().unwrap_or_else(PoisonError::into_inner) = Some(copy);
             }
-            Fault::Server(Server::Postgres, Outage::Restore) => bail!("the schedule has no such fault"),
-            Fault::Network(server, kind, victims) => self.select_processes(victims).for_each(|it| match kind {
-                NetworkFault::Cut => it.proxy_to(*server).cut(),
-                NetworkFault::Blackhole => it.proxy_to(*server).blackhole(),
-                NetworkFault::Refuse => it.proxy_to(*server).refuse(true),
-                NetworkFault::Hold => it.proxy_to(*server).hold(true),
-                NetworkFault::Delay(delay) => it.proxy_to(*server).delay(*delay),
-            }),
+            Fault::Server(Server::Postgres, Outage::Restore) => {
+                bail!("the schedule has no such fault")
+            }
+            Fault::Network(server, kind, victims) => {
+                self.select_processes(victims).for_each(|it| match kind {
+                    NetworkFault::Cut => it.proxy_to(*server).cut(),
+                    NetworkFault::Blackhole => it.proxy_to(*server).blackhole(),
+                    NetworkFault::Refuse => it.proxy_to(*server).refuse(true),
+                    NetworkFault::Hold => it.proxy_to(*server).hold(true),
+                    NetworkFault::Delay(delay) => it.proxy_to(*server).delay(*delay),
+                })
+            }
             Fault::Gateway => self.gateway.hold(),
             Fault::DatabaseRestore => {
                 let saved = wait_until(READY_TIMEOUT, "the database is saved", async || {
@@ -262,28 +317,49 @@ impl Stack {
     async fn heal(&self, fault: &Fault) -> anyhow::Result<()> {
         match fault {
             Fault::Kill(victims) | Fault::Stop(victims) => {
-                try_join_all(self.select_processes(victims).map(|it| it.service.restart())).await?;
+                try_join_all(
+                    self.select_processes(victims)
+                        .map(|it| it.service.restart()),
+                )
+                .await?;
             }
-            Fault::Freeze(victims) => {
-                drop(try_join_all(self.select_processes(victims).map(|it| it.service.thaw())).await?)
+            Fault::Freeze(victims) => drop(
+                try_join_all(self.select_processes(victims).map(|it| it.service.thaw())).await?,
+            ),
+            Fault::Server(Server::Postgres, Outage::Stop | Outage::Crash) => {
+                self.postgres.restart().await?
             }
-            Fault::Server(Server::Postgres, Outage::Stop | Outage::Crash) => self.postgres.restart().await?,
             Fault::Server(Server::Postgres, Outage::Freeze) => self.postgres.thaw().await?,
-            Fault::Server(Server::Nats, Outage::Stop | Outage::Crash) => self.nats.restart().await?,
+            Fault::Server(Server::Nats, Outage::Stop | Outage::Crash) => {
+                self.nats.restart().await?
+            }
             Fault::Server(Server::Nats, Outage::Freeze) => self.nats.thaw().await?,
             Fault::Server(_, Outage::Restore) => {
-                let copy = self.store.lock().unwrap_or_else(PoisonError::into_inner).take();
-                self.nats.restore_store(&copy.context("it was saved at the beginning")?).await?;
+                let copy = self
+                    .store
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .take();
+                self.nats
+                    .restore_store(&copy.context("it was saved at the beginning")?)
+                    .await?;
             }
-            Fault::Network(server, kind, victims) => self.select_processes(victims).for_each(|it| match kind {
-                NetworkFault::Cut | NetworkFault::Blackhole => {}
-                NetworkFault::Refuse => it.proxy_to(*server).refuse(false),
-                NetworkFault::Hold => it.proxy_to(*server).hold(false),
-                NetworkFault::Delay(_) => it.proxy_to(*server).delay(Duration::ZERO),
-            }),
+            Fault::Network(server, kind, victims) => {
+                self.select_processes(victims).for_each(|it| match kind {
+                    NetworkFault::Cut | NetworkFault::Blackhole => {}
+                    NetworkFault::Refuse => it.proxy_to(*server).refuse(false),
+                    NetworkFault::Hold => it.proxy_to(*server).hold(false),
+                    NetworkFault::Delay(_) => it.proxy_to(*server).delay(Duration::ZERO),
+                })
+            }
             Fault::Gateway => self.gateway.release(),
             Fault::DatabaseRestore => {
-                let saved = self.saved.lock().await.take().context("the database was saved")?;
+                let saved = self
+                    .saved
+                    .lock()
+                    .await
+                    .take()
+                    .context("the database was saved")?;
                 // Another fault may have stopped the server, at any step.
                 let restore = async || self.postgres.restore_database(&saved).await;
                 wait_until(READY_TIMEOUT, "the database is restored", restore).await?;
@@ -305,14 +381,20 @@ impl Stack {
         };
         // There is no exit code if the signal arrives before its handler is installed.
         if ended.code().is_some_and(|code| code != 0) {
-            self.add_finding(format!("{} was told to stop and exited with {ended}", process.service.name()));
+            self.add_finding(format!(
+                "{} was told to stop and exited with {ended}",
+                process.service.name()
+            ));
         }
         Ok(())
     }
 
     async fn check_running(&self, process: &Process) -> anyhow::Result<()> {
         if let Some(status) = process.service.exit_status().await? {
-            self.add_finding(format!("{} exited unexpectedly with {status}", process.service.name()));
+            self.add_finding(format!(
+                "{} exited unexpectedly with {status}",
+                process.service.name()
+            ));
         }
         Ok(())
     }
@@ -331,7 +413,12 @@ impl Stack {
             match checked {
                 Ok(Ok(counts)) => break (counts, Vec::new()),
                 Ok(Err(findings)) if is_over => break (Counts::default(), findings),
-                Err(error) if is_over => break (Counts::default(), vec![format!("nothing can be checked: {error:#}")]),
+                Err(error) if is_over => {
+                    break (
+                        Counts::default(),
+                        vec![format!("nothing can be checked: {error:#}")],
+                    );
+                }
                 _ => sleep(POLL_INTERVAL).await,
             }
         };
@@ -349,7 +436,9 @@ impl Stack {
         if let Some(times) = responses.get("500") {
             self.add_finding(format!("{times} requests returned 500"));
         }
-        remaining.into_iter().for_each(|finding| self.add_finding(finding));
+        remaining
+            .into_iter()
+            .for_each(|finding| self.add_finding(finding));
         let progress = std::mem::take(&mut *self.progress());
         Ok(Report {
             seed: schedule.seed,
@@ -360,7 +449,12 @@ impl Stack {
             faults: progress.faults,
             events: counts.events,
             republished: counts.duplicates,
-            redelivered: self.checker().await?.redelivered().await.unwrap_or_default(),
+            redelivered: self
+                .checker()
+                .await?
+                .redelivered()
+                .await
+                .unwrap_or_default(),
             gateway_retries: self.gateway.repeats(),
             recovery_time,
             findings: progress.findings,
@@ -370,7 +464,11 @@ impl Stack {
 
     async fn checker(&self) -> anyhow::Result<Checker<'_>> {
         let jetstream = self.nats.jetstream().await?;
-        Ok(Checker { orders_db: &self.orders_db, payments_db: &self.payments_db, jetstream })
+        Ok(Checker {
+            orders_db: &self.orders_db,
+            payments_db: &self.payments_db,
+            jetstream,
+        })
     }
 
     /// Checks the guarantees and readiness once.
@@ -383,16 +481,29 @@ impl Stack {
         };
         findings.extend(self.unexpected_statuses(placed).await?);
         for process in &self.processes {
-            if let Err(reason) = process.service.wait_until_ready(Duration::from_secs(2)).await {
-                findings.push(format!("{} is not ready: {}", process.service.name(), reason.root_cause()));
+            if let Err(reason) = process
+                .service
+                .wait_until_ready(Duration::from_secs(2))
+                .await
+            {
+                findings.push(format!(
+                    "{} is not ready: {}",
+                    process.service.name(),
+                    reason.root_cause()
+                ));
             }
         }
-        Ok(if findings.is_empty() { Ok(counts) } else { Err(findings) })
+        Ok(if findings.is_empty() {
+            Ok(counts)
+        } else {
+            Err(findings)
+        })
     }
 
     async fn unexpected_statuses(&self, placed: &[Placed]) -> anyhow::Result<Vec<String>> {
-        let orders: Vec<(Uuid, String)> =
-            sqlx::query_as("SELECT id, status FROM orders").fetch_all(&self.orders_db).await?;
+        let orders: Vec<(Uuid, String)> = sqlx::query_as("SELECT id, status FROM orders")
+            .fetch_all(&self.orders_db)
+            .await?;
         let status_of: BTreeMap<Uuid, String> = orders.into_iter().collect();
         let unexpected = placed.iter().filter_map(|order| {
             let status = status_of.get(&order.id).map(String::as_str);
@@ -415,12 +526,25 @@ impl Process {
     ) -> anyhow::Result<Self> {
         let (database, to_postgres) = Proxy::of(database).await?;
         let (broker, to_nats) = Proxy::of(broker).await?;
-        let mut settings = vec![("DATABASE_URL", database.as_str()), ("NATS_URL", broker.as_str()), ("RELAY", relay)];
+        let mut settings = vec![
+            ("DATABASE_URL", database.as_str()),
+            ("NATS_URL", broker.as_str()),
+            ("RELAY", relay),
+        ];
         if program == "payment-service" {
             settings.push(("PAYMENT_GATEWAY_URL", gateway));
         }
-        settings.extend(schedule.settings.iter().map(|(variable, value)| (*variable, value.as_str())));
-        Ok(Self { service: Service::start(program, &settings).await?, to_postgres, to_nats })
+        settings.extend(
+            schedule
+                .settings
+                .iter()
+                .map(|(variable, value)| (*variable, value.as_str())),
+        );
+        Ok(Self {
+            service: Service::start(program, &settings).await?,
+            to_postgres,
+            to_nats,
+        })
     }
 
     fn proxy_to(&self, server: Server) -> &Proxy {

@@ -77,19 +77,32 @@ impl Pair {
 
     /// The PostgreSQL server, where the pair has [its own](PairBuilder::own_servers).
     pub fn postgres(&self) -> &Postgres {
-        self.own_postgres.as_ref().expect("the pair was started with own_servers")
+        self.own_postgres
+            .as_ref()
+            .expect("the pair was started with own_servers")
     }
 
     /// Places an order of a new customer.
     pub async fn place(&self, amount: i64, currency: &str) -> Order {
-        self.api.place(Uuid::new_v4(), amount, currency).await.expect("an order can be placed")
+        self.api
+            .place(Uuid::new_v4(), amount, currency)
+            .await
+            .expect("an order can be placed")
     }
 
     /// Places an order in EUR, and retries under one idempotency key: a burst or a recovery may return 503.
     pub async fn place_with_retries(&self, amount: i64) -> Uuid {
-        let clients = Clients::new(self.orders.iter().map(|service| service.url("/orders")).collect());
+        let clients = Clients::new(
+            self.orders
+                .iter()
+                .map(|service| service.url("/orders"))
+                .collect(),
+        );
         let order = clients.order(Uuid::new_v4(), Uuid::new_v4(), amount, 0);
-        timeout(COMPLETION_TIMEOUT, order).await.expect("the service responds").expect("it accepts the order")
+        timeout(COMPLETION_TIMEOUT, order)
+            .await
+            .expect("the service responds")
+            .expect("it accepts the order")
     }
 
     /// Reads an order.
@@ -99,49 +112,83 @@ impl Pair {
 
     /// Cancels an order.
     pub async fn cancel(&self, id: Uuid) -> Order {
-        self.api.cancel(id).await.expect("an order can be cancelled")
+        self.api
+            .cancel(id)
+            .await
+            .expect("an order can be cancelled")
     }
 
     /// Reads an order's payment, if there is one.
     pub async fn payment_of(&self, order: Uuid) -> Option<Payment> {
-        self.api.payment_of(order).await.expect("a payment can be looked up")
+        self.api
+            .payment_of(order)
+            .await
+            .expect("a payment can be looked up")
     }
 
     /// Waits until an order has this status.
     pub async fn await_status(&self, id: Uuid, status: &str) -> Order {
-        eventually(STATUS_TIMEOUT, &format!("order {id} is {status}"), async || {
-            let order = self.order(id).await;
-            if order.status == status { Ok(order) } else { Err(order) }
-        })
+        eventually(
+            STATUS_TIMEOUT,
+            &format!("order {id} is {status}"),
+            async || {
+                let order = self.order(id).await;
+                if order.status == status {
+                    Ok(order)
+                } else {
+                    Err(order)
+                }
+            },
+        )
         .await
     }
 
     /// Returns a checker for this pair.
     pub async fn checker(&self) -> Checker<'_> {
         let jetstream = self.nats.jetstream().await.expect("the broker responds");
-        Checker { orders_db: &self.orders_db, payments_db: &self.payments_db, jetstream }
+        Checker {
+            orders_db: &self.orders_db,
+            payments_db: &self.payments_db,
+            jetstream,
+        }
     }
 
     /// Waits until exactly these orders exist and are final, according to the checker, the audit and the HTTP APIs.
     pub async fn assert_guarantees(&self, orders: &BTreeSet<Uuid>) -> Counts {
         let checker = self.checker().await;
         let counts = eventually(COMPLETION_TIMEOUT, "all orders are final", async || {
-            checker.check(orders).await.map_err(|error| vec![format!("{error:#}")])?
+            checker
+                .check(orders)
+                .await
+                .map_err(|error| vec![format!("{error:#}")])?
         })
         .await;
         let audited = audit(&self.orders_url, &self.payments_url, self.nats.url()).await;
         audited.unwrap_or_else(|reason| panic!("{reason:#}"));
-        let checks = stream::iter(orders).map(|id| self.check_over_http(*id)).buffer_unordered(2);
-        checks.try_collect::<()>().await.unwrap_or_else(|reason| panic!("{reason:#}"));
+        let checks = stream::iter(orders)
+            .map(|id| self.check_over_http(*id))
+            .buffer_unordered(2);
+        checks
+            .try_collect::<()>()
+            .await
+            .unwrap_or_else(|reason| panic!("{reason:#}"));
         counts
     }
 
     async fn check_over_http(&self, id: Uuid) -> anyhow::Result<()> {
         let order = self.api.order(id).await?;
         let payment = self.api.payment_of(id).await?;
-        let is_final = is_final_state(&order.status, payment.as_ref().map(|payment| &*payment.status));
-        let amount_matches = payment.as_ref().is_none_or(|payment| payment.amount == order.total);
-        ensure!(is_final && amount_matches, "clients see {order:?} with {payment:?}");
+        let is_final = is_final_state(
+            &order.status,
+            payment.as_ref().map(|payment| &*payment.status),
+        );
+        let amount_matches = payment
+            .as_ref()
+            .is_none_or(|payment| payment.amount == order.total);
+        ensure!(
+            is_final && amount_matches,
+            "clients see {order:?} with {payment:?}"
+        );
         Ok(())
     }
 }
@@ -149,18 +196,21 @@ impl Pair {
 impl PairBuilder {
     /// Gives both services a setting.
     pub fn setting(self, variable: &str, value: &str) -> Self {
-        self.order_setting(variable, value).payment_setting(variable, value)
+        self.order_setting(variable, value)
+            .payment_setting(variable, value)
     }
 
     /// Gives order-service a setting.
     pub fn order_setting(mut self, variable: &str, value: &str) -> Self {
-        self.order_settings.push((variable.to_owned(), value.to_owned()));
+        self.order_settings
+            .push((variable.to_owned(), value.to_owned()));
         self
     }
 
     /// Gives payment-service a setting.
     pub fn payment_setting(mut self, variable: &str, value: &str) -> Self {
-        self.payment_settings.push((variable.to_owned(), value.to_owned()));
+        self.payment_settings
+            .push((variable.to_owned(), value.to_owned()));
         self
     }
 
@@ -190,18 +240,27 @@ impl PairBuilder {
 
     /// Starts the pair, and returns when it is ready.
     pub async fn start(self) -> Pair {
-        self.try_start().await.unwrap_or_else(|reason| panic!("the pair does not start: {reason:?}"))
+        self.try_start()
+            .await
+            .unwrap_or_else(|reason| panic!("the pair does not start: {reason:?}"))
     }
 
     async fn try_start(self) -> anyhow::Result<Pair> {
-        let own_postgres = if self.own_servers { Some(Postgres::start().await?) } else { None };
+        let own_postgres = if self.own_servers {
+            Some(Postgres::start().await?)
+        } else {
+            None
+        };
         let postgres = match &own_postgres {
             Some(own) => own,
             None => Postgres::shared().await?,
         };
         let [orders_url, payments_url] = match self.databases {
             Some(databases) => databases,
-            None => [postgres.create_database("orders").await?, postgres.create_database("payments").await?],
+            None => [
+                postgres.create_database("orders").await?,
+                postgres.create_database("payments").await?,
+            ],
         };
         let nats = match self.broker {
             Some(nats) => nats,
@@ -209,12 +268,29 @@ impl PairBuilder {
             None => Nats::without_streams(&STREAMS).await?,
         };
 
-        let orders = start(self.orders, "order-service", &orders_url, &nats, &self.order_settings).await?;
-        let payments = start(self.payments, "payment-service", &payments_url, &nats, &self.payment_settings).await?;
+        let orders = start(
+            self.orders,
+            "order-service",
+            &orders_url,
+            &nats,
+            &self.order_settings,
+        )
+        .await?;
+        let payments = start(
+            self.payments,
+            "payment-service",
+            &payments_url,
+            &nats,
+            &self.payment_settings,
+        )
+        .await?;
         for service in orders.iter().chain(&payments) {
             service.wait_until_ready(READY_TIMEOUT).await?;
         }
-        let first = (orders.first().context("no order-service")?, payments.first().context("no payment-service")?);
+        let first = (
+            orders.first().context("no order-service")?,
+            payments.first().context("no payment-service")?,
+        );
         Ok(Pair {
             api: Api::new(first.0, first.1),
             orders_db: pool(&orders_url).await?,
@@ -237,8 +313,15 @@ async fn start(
     more: &[(String, String)],
 ) -> anyhow::Result<Vec<Service>> {
     // New PostgreSQL backends are the largest cost of a short test, so the pool has half its default size.
-    let mut settings = vec![("DATABASE_URL", database), ("NATS_URL", nats.url()), ("DATABASE_POOL", "10")];
-    settings.extend(more.iter().map(|(variable, value)| (variable.as_str(), value.as_str())));
+    let mut settings = vec![
+        ("DATABASE_URL", database),
+        ("NATS_URL", nats.url()),
+        ("DATABASE_POOL", "10"),
+    ];
+    settings.extend(
+        more.iter()
+            .map(|(variable, value)| (variable.as_str(), value.as_str())),
+    );
     let mut services = Vec::new();
     for _ in 0..instances {
         services.push(Service::start(name, &settings).await?);

@@ -43,18 +43,30 @@ pub struct Report {
 
 /// `one 1, other 2`
 pub(crate) fn format_counts(counts: &BTreeMap<String, usize>) -> String {
-    let each: Vec<String> = counts.iter().map(|(name, count)| format!("{name} {count}")).collect();
+    let each: Vec<String> = counts
+        .iter()
+        .map(|(name, count)| format!("{name} {count}"))
+        .collect();
     each.join(", ")
 }
 
 impl Display for Report {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         writeln!(f, "seed           {}", self.seed)?;
-        writeln!(f, "faults         {} in {} s", self.faults.values().sum::<usize>(), self.length.as_secs())?;
+        writeln!(
+            f,
+            "faults         {} in {} s",
+            self.faults.values().sum::<usize>(),
+            self.length.as_secs()
+        )?;
         for (kind, count) in &self.faults {
             writeln!(f, "  {count:>11}  {kind}")?;
         }
-        writeln!(f, "orders         {} placed, {} of them cancelled", self.orders, self.cancellations)?;
+        writeln!(
+            f,
+            "orders         {} placed, {} of them cancelled",
+            self.orders, self.cancellations
+        )?;
         writeln!(f, "responses      {}", format_counts(&self.responses))?;
         writeln!(f, "events         {}", self.events)?;
         writeln!(f, "duplicates     {} republished,", self.republished)?;
@@ -75,6 +87,11 @@ impl Display for Report {
         if self.findings.len() > MAX_FINDINGS {
             writeln!(f, "  and so on; all of them are in the log of the nemesis")?;
         }
-        write!(f, "again with     cargo dev chaos --seed {} --for {}s", self.seed, self.length.as_secs())
+        write!(
+            f,
+            "again with     cargo dev chaos --seed {} --for {}s",
+            self.seed,
+            self.length.as_secs()
+        )
     }
 }

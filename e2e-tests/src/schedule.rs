@@ -9,8 +9,14 @@ use uuid::Uuid;
 
 /// Which program each process runs: two of each, so that one can go on where the other stops. The
 /// relays of the first two are embedded, the last two are the relays of the middle two.
-pub(crate) const PROCESSES: [&str; 6] =
-    ["order-service", "order-service", "payment-service", "payment-service", "outbox-relay", "outbox-relay"];
+pub(crate) const PROCESSES: [&str; 6] = [
+    "order-service",
+    "order-service",
+    "payment-service",
+    "payment-service",
+    "outbox-relay",
+    "outbox-relay",
+];
 
 /// Indexes into [`PROCESSES`].
 pub(crate) type Victims = Vec<usize>;
@@ -115,18 +121,37 @@ impl Schedule {
             lane(&mut rng, length, &often, |rng| process_fault(rng, 0)),
             lane(&mut rng, length, &often, |rng| process_fault(rng, 2)),
             lane(&mut rng, length, &often, |rng| process_fault(rng, 4)),
-            lane(&mut rng, length, &rarely, |rng| server_fault(rng, Server::Postgres)),
-            lane(&mut rng, length, &rarely, |rng| server_fault(rng, Server::Nats)),
-            lane(&mut rng, length, &often, |rng| network_fault(rng, Server::Postgres, may_lose)),
-            lane(&mut rng, length, &often, |rng| network_fault(rng, Server::Nats, may_lose)),
-            lane(&mut rng, length, &rarely, |rng| (Fault::Gateway, millis(rng, 500..3_000))),
-            lane(&mut rng, length, &rarely, |rng| (Fault::DatabaseRestore, millis(rng, 500..3_000))),
+            lane(&mut rng, length, &rarely, |rng| {
+                server_fault(rng, Server::Postgres)
+            }),
+            lane(&mut rng, length, &rarely, |rng| {
+                server_fault(rng, Server::Nats)
+            }),
+            lane(&mut rng, length, &often, |rng| {
+                network_fault(rng, Server::Postgres, may_lose)
+            }),
+            lane(&mut rng, length, &often, |rng| {
+                network_fault(rng, Server::Nats, may_lose)
+            }),
+            lane(&mut rng, length, &rarely, |rng| {
+                (Fault::Gateway, millis(rng, 500..3_000))
+            }),
+            lane(&mut rng, length, &rarely, |rng| {
+                (Fault::DatabaseRestore, millis(rng, 500..3_000))
+            }),
         ];
         let relays = PROCESSES.map(|program| match program {
             "payment-service" => "off",
             _ => pick(&mut rng, &["embedded", "cdc"]),
         });
-        Self { seed, length, settings, relays, orders, lanes }
+        Self {
+            seed,
+            length,
+            settings,
+            relays,
+            orders,
+            lanes,
+        }
     }
 }
 
@@ -173,7 +198,11 @@ fn order(rng: &mut Rng, length: Duration) -> OrderPlan {
         key: Uuid::from_u128(rng.u128(..)),
         customer: Uuid::from_u128(rng.u128(..)),
         // The gateway declines what ends in 13.
-        amount: if one_in(rng, 8) { amount / 100 * 100 + 13 } else { amount },
+        amount: if one_in(rng, 8) {
+            amount / 100 * 100 + 13
+        } else {
+            amount
+        },
         instance: rng.usize(0..2),
         is_duplicated: one_in(rng, 6),
         // Before, while and after it is paid.
@@ -205,7 +234,11 @@ fn lane(
 
 /// A fault of process `first`, its replica, or both.
 fn process_fault(rng: &mut Rng, first: usize) -> (Fault, Duration) {
-    let victims = if one_in(rng, 4) { vec![first, first + 1] } else { vec![first + rng.usize(0..2)] };
+    let victims = if one_in(rng, 4) {
+        vec![first, first + 1]
+    } else {
+        vec![first + rng.usize(0..2)]
+    };
     match rng.u32(0..10) {
         0..5 => (Fault::Kill(victims), millis(rng, 0..2_000)),
         5 => (Fault::Stop(victims), millis(rng, 0..2_000)),
@@ -217,20 +250,30 @@ fn process_fault(rng: &mut Rng, first: usize) -> (Fault, Duration) {
 fn server_fault(rng: &mut Rng, server: Server) -> (Fault, Duration) {
     let outage = match server {
         Server::Postgres => pick(rng, &[Outage::Stop, Outage::Crash, Outage::Freeze]),
-        Server::Nats => pick(rng, &[Outage::Stop, Outage::Crash, Outage::Freeze, Outage::Restore]),
+        Server::Nats => pick(
+            rng,
+            &[Outage::Stop, Outage::Crash, Outage::Freeze, Outage::Restore],
+        ),
     };
     (Fault::Server(server, outage), millis(rng, 0..3_000))
 }
 
 fn network_fault(rng: &mut Rng, server: Server, may_lose: bool) -> (Fault, Duration) {
     let all = 0..PROCESSES.len();
-    let victims = if one_in(rng, 3) { all.collect() } else { vec![rng.usize(all)] };
+    let victims = if one_in(rng, 3) {
+        all.collect()
+    } else {
+        vec![rng.usize(all)]
+    };
     let (kind, lasts) = match rng.u32(0..5) {
         0 => (NetworkFault::Cut, Duration::ZERO),
         1 if may_lose => (NetworkFault::Blackhole, Duration::ZERO),
         2 => (NetworkFault::Refuse, millis(rng, 500..3_000)),
         3 => (NetworkFault::Hold, millis(rng, 500..5_000)),
-        _ => (NetworkFault::Delay(millis(rng, 10..300)), millis(rng, 1_000..4_000)),
+        _ => (
+            NetworkFault::Delay(millis(rng, 10..300)),
+            millis(rng, 1_000..4_000),
+        ),
     };
     (Fault::Network(server, kind, victims), lasts)
 }
@@ -263,7 +306,10 @@ impl Fault {
 
     fn victims(&self) -> &[usize] {
         match self {
-            Self::Kill(victims) | Self::Stop(victims) | Self::Freeze(victims) | Self::Network(_, _, victims) => victims,
+            Self::Kill(victims)
+            | Self::Stop(victims)
+            | Self::Freeze(victims)
+            | Self::Network(_, _, victims) => victims,
             Self::Server(..) | Self::Gateway | Self::DatabaseRestore => &[],
         }
     }
@@ -322,21 +368,35 @@ mod tests {
     #[test]
     fn a_seed_determines_the_schedule() {
         assert_eq!(Schedule::draw(7, MINUTE), Schedule::draw(7, MINUTE));
-        assert_ne!(Schedule::draw(7, MINUTE).lanes, Schedule::draw(8, MINUTE).lanes);
+        assert_ne!(
+            Schedule::draw(7, MINUTE).lanes,
+            Schedule::draw(8, MINUTE).lanes
+        );
     }
 
     #[test]
     fn the_faults_of_a_lane_follow_each_other_and_end_in_time() {
         for lane in Schedule::draw(7, 10 * MINUTE).lanes {
-            assert!(lane.windows(2).all(|pair| pair[0].at + pair[0].lasts <= pair[1].at));
-            assert!(lane.iter().all(|fault| fault.at + fault.lasts <= 10 * MINUTE));
+            assert!(
+                lane.windows(2)
+                    .all(|pair| pair[0].at + pair[0].lasts <= pair[1].at)
+            );
+            assert!(
+                lane.iter()
+                    .all(|fault| fault.at + fault.lasts <= 10 * MINUTE)
+            );
         }
     }
 
     #[test]
     fn ten_minutes_bring_every_kind_of_fault() {
         let schedule = Schedule::draw(7, 10 * MINUTE);
-        let kinds: BTreeSet<String> = schedule.lanes.iter().flatten().map(|plan| plan.fault.kind()).collect();
+        let kinds: BTreeSet<String> = schedule
+            .lanes
+            .iter()
+            .flatten()
+            .map(|plan| plan.fault.kind())
+            .collect();
         assert_eq!(kinds.len(), 3 + 3 + 4 + 2 * 5 + 2, "{kinds:?}");
     }
 }

@@ -32,14 +32,26 @@ pub async fn tally(
     accepted: &BTreeSet<Uuid>,
     max_age: Option<Duration>,
 ) -> anyhow::Result<Tally> {
-    let payments: HashMap<Uuid, String> =
-        sqlx::query_as("SELECT order_id, status FROM payments").fetch_all(payments_db).await?.into_iter().collect();
-    let orders: Vec<(Uuid, String, bool)> =
-        sqlx::query_as(ORDERS).bind(max_age.map(interval)).fetch_all(orders_db).await?;
-    let mut tally = Tally { orders: orders.len(), ..Tally::default() };
+    let payments: HashMap<Uuid, String> = sqlx::query_as("SELECT order_id, status FROM payments")
+        .fetch_all(payments_db)
+        .await?
+        .into_iter()
+        .collect();
+    let orders: Vec<(Uuid, String, bool)> = sqlx::query_as(ORDERS)
+        .bind(max_age.map(interval))
+        .fetch_all(orders_db)
+        .await?;
+    let mut tally = Tally {
+        orders: orders.len(),
+        ..Tally::default()
+    };
     for (id, status, is_old) in &orders {
         if !is_final_state(status, payments.get(id).map(String::as_str)) {
-            *(if *is_old { &mut tally.lost } else { &mut tally.in_flight }) += 1;
+            *(if *is_old {
+                &mut tally.lost
+            } else {
+                &mut tally.in_flight
+            }) += 1;
         }
     }
     let existing: BTreeSet<Uuid> = orders.into_iter().map(|(id, ..)| id).collect();

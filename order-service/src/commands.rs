@@ -12,7 +12,11 @@ pub async fn place_order(outbox: &Outbox, request: &Request) -> Result<Placed, O
     if let Some(key) = &request.key
         && let Some(earlier) = idempotency::claim(&mut tx, key, request.id, &request.order).await?
     {
-        return if earlier.matches { Ok(Placed::Replayed(earlier.order)) } else { Err(OrderError::KeyMismatch) };
+        return if earlier.matches {
+            Ok(Placed::Replayed(earlier.order))
+        } else {
+            Err(OrderError::KeyMismatch)
+        };
     }
     let order = store::insert(&mut tx, request.id, &request.order).await?;
     tx.append(order.id, order.version, &order.created(&request.order))?;
@@ -21,9 +25,16 @@ pub async fn place_order(outbox: &Outbox, request: &Request) -> Result<Placed, O
 }
 
 /// Changes nothing if the order was cancelled before.
-pub async fn cancel_order(outbox: &Outbox, id: Uuid, context: &EventContext) -> Result<Order, OrderError> {
+pub async fn cancel_order(
+    outbox: &Outbox,
+    id: Uuid,
+    context: &EventContext,
+) -> Result<Order, OrderError> {
     let mut tx = outbox.begin(context).await?;
-    let mut order = store::lock(&mut tx, &[id]).await?.pop().ok_or(OrderError::NotFound)?;
+    let mut order = store::lock(&mut tx, &[id])
+        .await?
+        .pop()
+        .ok_or(OrderError::NotFound)?;
     if order.status == Status::Declined {
         return Err(OrderError::Declined);
     }
@@ -70,12 +81,26 @@ pub enum OrderError {
 /// The readiness probe: runs the statements of both commands, and rolls back.
 pub async fn probe(outbox: Outbox) -> Result<(), BoxError> {
     let id = Uuid::now_v7();
-    let total = Money { amount: 1, currency: "EUR".to_owned() };
-    let new = NewOrder { customer_id: Uuid::nil(), total, payment_method: None };
+    let total = Money {
+        amount: 1,
+        currency: "EUR".to_owned(),
+    };
+    let new = NewOrder {
+        customer_id: Uuid::nil(),
+        total,
+        payment_method: None,
+    };
     let mut tx = outbox.begin(&EventContext::new("probe")).await?;
     idempotency::claim(&mut tx, &id.to_string(), id, &new).await?;
     let order = store::insert(&mut tx, id, &new).await?;
     tx.append(order.id, order.version, &order.created(&new))?;
-    store::update(&mut tx, &[Order { version: 2, ..order }]).await?;
+    store::update(
+        &mut tx,
+        &[Order {
+            version: 2,
+            ..order
+        }],
+    )
+    .await?;
     Ok(tx.dry_run().await?)
 }

@@ -114,14 +114,32 @@ mod tests {
         let order_id = uuid!("0199c0de-0000-7000-8000-000000000001");
         let customer_id = uuid!("0199c0de-0000-7000-8000-000000000002");
         let payment_id = uuid!("0199c0de-0000-7000-8000-000000000003");
-        let total = Money { amount: 12500, currency: "EUR".to_owned() };
+        let total = Money {
+            amount: 12500,
+            currency: "EUR".to_owned(),
+        };
         let reason = "insufficient_funds".to_owned();
         let events = [
-            Event::of(&OrderCreated { order_id, customer_id, total, payment_method: None }),
-            Event::of(&OrderPaid { order_id, payment_id }),
-            Event::of(&OrderDeclined { order_id, payment_id, reason }),
+            Event::of(&OrderCreated {
+                order_id,
+                customer_id,
+                total,
+                payment_method: None,
+            }),
+            Event::of(&OrderPaid {
+                order_id,
+                payment_id,
+            }),
+            Event::of(&OrderDeclined {
+                order_id,
+                payment_id,
+                reason,
+            }),
             Event::of(&OrderCancelled { order_id }),
-            Event::of(&OrderRefunded { order_id, payment_id }),
+            Event::of(&OrderRefunded {
+                order_id,
+                payment_id,
+            }),
         ];
         assert_document(&stream(), &events);
     }

@@ -27,8 +27,14 @@ impl GroupCommit {
             let outbox = shared.clone();
             async move {
                 match with_db_timeout(place_batch(&outbox, &requests)).await {
-                    Ok(mut orders) => requests.iter().map(|request| Ok(orders.remove(&request.id))).collect(),
-                    Err(error) => requests.iter().map(|_| Err(Problem::internal(&error))).collect(),
+                    Ok(mut orders) => requests
+                        .iter()
+                        .map(|request| Ok(orders.remove(&request.id)))
+                        .collect(),
+                    Err(error) => requests
+                        .iter()
+                        .map(|_| Err(Problem::internal(&error)))
+                        .collect(),
                 }
             }
         });
@@ -36,7 +42,12 @@ impl GroupCommit {
     }
 
     pub async fn place_order(&self, request: Request) -> Result<Placed, Problem> {
-        match self.batcher.submit(request.clone()).await.ok_or(sqlx::Error::WorkerCrashed)?? {
+        match self
+            .batcher
+            .submit(request.clone())
+            .await
+            .ok_or(sqlx::Error::WorkerCrashed)??
+        {
             Some(order) => Ok(Placed::New(order)),
             None => Ok(place_order(&self.outbox, &request).await?),
         }
@@ -45,19 +56,30 @@ impl GroupCommit {
 
 /// Returns the new orders. The others need their own transaction: their key is known, or one order has failed the batch.
 /// If the database or the pool is at fault, the whole batch fails, because more transactions would only add to the overload.
-async fn place_batch(outbox: &Outbox, requests: &[Request]) -> Result<HashMap<Uuid, Order>, AppendError> {
+async fn place_batch(
+    outbox: &Outbox,
+    requests: &[Request],
+) -> Result<HashMap<Uuid, Order>, AppendError> {
     let mut orders = HashMap::new();
     let mut tx = outbox.begin(&requests[0].context).await?;
     let inserted = match insert_batch(&mut tx, requests).await {
         Ok(inserted) => inserted,
-        Err(error) if DbErrorClass::of(&error) == Some(DbErrorClass::Unavailable) => return Err(error.into()),
+        Err(error) if DbErrorClass::of(&error) == Some(DbErrorClass::Unavailable) => {
+            return Err(error.into());
+        }
         Err(_) => return Ok(orders),
     };
     outbox_core::crash_point!("order.after_update");
     for request in requests {
-        let Some(created_at) = inserted.get(&request.id) else { continue };
+        let Some(created_at) = inserted.get(&request.id) else {
+            continue;
+        };
         let order = Order::new(request.id, &request.order, *created_at);
-        tx.with_context(&request.context).append(order.id, order.version, &order.created(&request.order))?;
+        tx.with_context(&request.context).append(
+            order.id,
+            order.version,
+            &order.created(&request.order),
+        )?;
         orders.insert(order.id, order);
     }
     tx.commit().await?;
@@ -65,13 +87,24 @@ async fn place_batch(outbox: &Outbox, requests: &[Request]) -> Result<HashMap<Uu
 }
 
 /// Inserts the orders whose key is new, and returns their creation times.
-async fn insert_batch(tx: &mut Transaction, requests: &[Request]) -> sqlx::Result<HashMap<Uuid, OffsetDateTime>> {
+async fn insert_batch(
+    tx: &mut Transaction,
+    requests: &[Request],
+) -> sqlx::Result<HashMap<Uuid, OffsetDateTime>> {
     let ids: Vec<Uuid> = requests.iter().map(|request| request.id).collect();
-    let keys: Vec<Option<&str>> = requests.iter().map(|request| request.key.as_deref()).collect();
-    let orders: Vec<_> = requests.iter().map(|request| Json(&request.order)).collect();
+    let keys: Vec<Option<&str>> = requests
+        .iter()
+        .map(|request| request.key.as_deref())
+        .collect();
+    let orders: Vec<_> = requests
+        .iter()
+        .map(|request| Json(&request.order))
+        .collect();
     if keys.iter().any(Option::is_some) {
         // If another transaction holds a key, only the order with this key must wait for it.
-        sqlx::query!("SET LOCAL lock_timeout = '100ms'").execute(&mut **tx).await?;
+        sqlx::query!("SET LOCAL lock_timeout = '100ms'")
+            .execute(&mut **tx)
+            .await?;
     }
     // Keys are inserted in order, so that two batches cannot deadlock.
     let rows = sqlx::query!(
@@ -97,14 +130,21 @@ async fn insert_batch(tx: &mut Transaction, requests: &[Request]) -> sqlx::Resul
     )
     .fetch_all(&mut **tx)
     .await?;
-    Ok(rows.into_iter().map(|row| (row.id, row.created_at)).collect())
+    Ok(rows
+        .into_iter()
+        .map(|row| (row.id, row.created_at))
+        .collect())
 }
 
 /// [`PaymentEventHandler`] with two statements for all payments that share a commit, in place of two for each.
 pub struct BatchedPayments;
 
 impl Handler<PaymentCaptured> for BatchedPayments {
-    async fn handle(&self, tx: &mut Transaction, event: &Received<PaymentCaptured>) -> Result<(), HandlerError> {
+    async fn handle(
+        &self,
+        tx: &mut Transaction,
+        event: &Received<PaymentCaptured>,
+    ) -> Result<(), HandlerError> {
         PaymentEventHandler.handle(tx, event).await
     }
 
@@ -116,10 +156,13 @@ impl Handler<PaymentCaptured> for BatchedPayments {
         let ids: Vec<Uuid> = events.iter().map(|event| event.data.order_id).collect();
         let mut orders = store::lock(tx, &ids).await?;
         for Received { envelope, data } in events {
-            let order =
-                orders.iter_mut().find(|order| order.id == data.order_id).ok_or_else(|| not_found(data.order_id))?;
+            let order = orders
+                .iter_mut()
+                .find(|order| order.id == data.order_id)
+                .ok_or_else(|| not_found(data.order_id))?;
             if let Some(paid) = order.pay(data.payment_id) {
-                tx.with_context(&envelope.context).append(order.id, order.version, &paid)?;
+                tx.with_context(&envelope.context)
+                    .append(order.id, order.version, &paid)?;
             }
         }
         store::update(tx, &orders).await?;

@@ -1,6 +1,8 @@
 //! Applies the events of payment-service to orders. The structs have only the fields that this service reads.
 
-use outbox_core::{DomainEvent, Handler, HandlerError, Handlers, Received, StreamSpec, Transaction};
+use outbox_core::{
+    DomainEvent, Handler, HandlerError, Handlers, Received, StreamSpec, Transaction,
+};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -61,7 +63,11 @@ impl DomainEvent for PaymentRefunded {
 pub struct PaymentEventHandler;
 
 impl Handler<PaymentCaptured> for PaymentEventHandler {
-    async fn handle(&self, tx: &mut Transaction, event: &Received<PaymentCaptured>) -> Result<(), HandlerError> {
+    async fn handle(
+        &self,
+        tx: &mut Transaction,
+        event: &Received<PaymentCaptured>,
+    ) -> Result<(), HandlerError> {
         let mut order = lock(tx, event.data.order_id).await?;
         if let Some(paid) = order.pay(event.data.payment_id) {
             tx.append(order.id, order.version, &paid)?;
@@ -72,7 +78,11 @@ impl Handler<PaymentCaptured> for PaymentEventHandler {
 }
 
 impl Handler<PaymentDeclined> for PaymentEventHandler {
-    async fn handle(&self, tx: &mut Transaction, event: &Received<PaymentDeclined>) -> Result<(), HandlerError> {
+    async fn handle(
+        &self,
+        tx: &mut Transaction,
+        event: &Received<PaymentDeclined>,
+    ) -> Result<(), HandlerError> {
         let mut order = lock(tx, event.data.order_id).await?;
         if let Some(declined) = order.decline(event.data.payment_id, event.data.reason.clone()) {
             tx.append(order.id, order.version, &declined)?;
@@ -83,7 +93,11 @@ impl Handler<PaymentDeclined> for PaymentEventHandler {
 }
 
 impl Handler<PaymentRefunded> for PaymentEventHandler {
-    async fn handle(&self, tx: &mut Transaction, event: &Received<PaymentRefunded>) -> Result<(), HandlerError> {
+    async fn handle(
+        &self,
+        tx: &mut Transaction,
+        event: &Received<PaymentRefunded>,
+    ) -> Result<(), HandlerError> {
         let mut order = lock(tx, event.data.order_id).await?;
         if let Some(refunded) = order.refund(event.data.payment_id) {
             tx.append(order.id, order.version, &refunded)?;
@@ -94,7 +108,10 @@ impl Handler<PaymentRefunded> for PaymentEventHandler {
 }
 
 async fn lock(tx: &mut Transaction, id: Uuid) -> Result<Order, HandlerError> {
-    store::lock(tx, &[id]).await?.pop().ok_or_else(|| not_found(id))
+    store::lock(tx, &[id])
+        .await?
+        .pop()
+        .ok_or_else(|| not_found(id))
 }
 
 pub fn not_found(id: Uuid) -> HandlerError {

@@ -10,7 +10,9 @@ use axum::response::{IntoResponse, Response};
 use outbox_core::{EventContext, crash_point};
 use serde::{Deserialize, Serialize};
 use service_kit::AppState;
-use service_kit::http::{Caller, JsonBody, NoParameters, Problem, is_visible_ascii, run_detached, single};
+use service_kit::http::{
+    Caller, JsonBody, NoParameters, Problem, is_visible_ascii, run_detached, single,
+};
 use sqlx::PgPool;
 use utoipa::{IntoParams, OpenApi, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
@@ -45,7 +47,10 @@ pub fn routes(state: &AppState, group_commit: bool) -> OpenApiRouter {
         .routes(routes!(place, list))
         .routes(routes!(show))
         .routes(routes!(cancel))
-        .with_state(Shared { state: state.clone(), group_commit })
+        .with_state(Shared {
+            state: state.clone(),
+            group_commit,
+        })
 }
 
 /// Place an order.
@@ -73,23 +78,40 @@ async fn place(
     let key = idempotency_key(&headers, caller)?;
     let order = body.validate()?;
     if let Some(id) = caller.id.filter(|id| *id != order.customer_id) {
-        return Err(Problem::new(StatusCode::FORBIDDEN, format!("customer_id must be {id}")));
+        return Err(Problem::new(
+            StatusCode::FORBIDDEN,
+            format!("customer_id must be {id}"),
+        ));
     }
-    let request = Request { id: Uuid::now_v7(), order, key, context };
+    let request = Request {
+        id: Uuid::now_v7(),
+        order,
+        key,
+        context,
+    };
     let placed = match group_commit {
         None => run_detached(&tasks, async move { place_order(&outbox, &request).await }).await?,
-        Some(group) => run_detached(&tasks, async move { group.place_order(request).await }).await?,
+        Some(group) => {
+            run_detached(&tasks, async move { group.place_order(request).await }).await?
+        }
     };
     crash_point!("order.after_commit");
     Ok(match placed {
         Placed::New(order) => created(order),
-        Placed::Replayed(order) => ([(IDEMPOTENCY_REPLAYED, "true")], created(order)).into_response(),
+        Placed::Replayed(order) => {
+            ([(IDEMPOTENCY_REPLAYED, "true")], created(order)).into_response()
+        }
     })
 }
 
 fn created(order: Order) -> Response {
     let location = format!("/orders/{}", order.id);
-    (StatusCode::CREATED, [(header::LOCATION, location)], Json(order)).into_response()
+    (
+        StatusCode::CREATED,
+        [(header::LOCATION, location)],
+        Json(order),
+    )
+        .into_response()
 }
 
 /// Cancel an order.
@@ -101,7 +123,9 @@ fn created(order: Order) -> Response {
     (status = CONFLICT, description = "The order is declined."),
 ))]
 async fn cancel(
-    State(AppState { db, outbox, tasks, .. }): State<AppState>,
+    State(AppState {
+        db, outbox, tasks, ..
+    }): State<AppState>,
     Extension(context): Extension<EventContext>,
     caller: Caller,
     _: NoParameters,
@@ -112,7 +136,13 @@ async fn cancel(
     if caller.id.is_some() {
         find(&db, caller, id).await?.ok_or_else(no_such_order)?;
     }
-    Ok(Json(run_detached(&tasks, async move { cancel_order(&outbox, id, &context).await }).await?))
+    Ok(Json(
+        run_detached(
+            &tasks,
+            async move { cancel_order(&outbox, id, &context).await },
+        )
+        .await?,
+    ))
 }
 
 /// Read an order.
@@ -126,12 +156,17 @@ async fn show(
     _: NoParameters,
     id: Result<Path<Uuid>, PathRejection>,
 ) -> Result<Json<Order>, Problem> {
-    find(&db, caller, parse_id(id)?).await?.map(Json).ok_or_else(no_such_order)
+    find(&db, caller, parse_id(id)?)
+        .await?
+        .map(Json)
+        .ok_or_else(no_such_order)
 }
 
 /// Hides other customers' orders.
 async fn find(db: &PgPool, caller: Caller, id: Uuid) -> sqlx::Result<Option<Order>> {
-    Ok(store::find(db, id).await?.filter(|order| caller.may_access(order.customer_id)))
+    Ok(store::find(db, id)
+        .await?
+        .filter(|order| caller.may_access(order.customer_id)))
 }
 
 /// A malformed id is a 404 too.
@@ -172,7 +207,9 @@ async fn list(
 ) -> Result<Json<List>, Problem> {
     let limit = query.limit.unwrap_or(DEFAULT_LIMIT);
     if !(1..=MAX_LIMIT).contains(&limit) {
-        return Err(Problem::bad_request(format!("limit must be from 1 to {MAX_LIMIT}")));
+        return Err(Problem::bad_request(format!(
+            "limit must be from 1 to {MAX_LIMIT}"
+        )));
     }
     let from = match query.after {
         None => Cursor::START,
@@ -182,10 +219,16 @@ async fn list(
             .ok_or_else(|| Problem::bad_request("after is not a cursor of this list"))?,
     };
     if query.customer_id.is_some_and(|id| !caller.may_access(id)) {
-        return Ok(Json(List { items: Vec::new(), next: None }));
+        return Ok(Json(List {
+            items: Vec::new(),
+            next: None,
+        }));
     }
     // An extra row shows whether a next page exists.
-    let filter = Filter { customer_id: caller.id.or(query.customer_id), status: query.status };
+    let filter = Filter {
+        customer_id: caller.id.or(query.customer_id),
+        status: query.status,
+    };
     let mut items = store::list(&db, &filter, from, limit + 1).await?;
     let has_more = items.len() as i64 > limit;
     items.truncate(limit as usize);
@@ -195,9 +238,9 @@ async fn list(
 
 fn idempotency_key(headers: &HeaderMap, caller: Caller) -> Result<Option<String>, Problem> {
     match single(headers, &IDEMPOTENCY_KEY)? {
-        Some(key) if !is_visible_ascii(key, 255) => {
-            Err(Problem::bad_request("the Idempotency-Key must be 1 to 255 visible ASCII characters"))
-        }
+        Some(key) if !is_visible_ascii(key, 255) => Err(Problem::bad_request(
+            "the Idempotency-Key must be 1 to 255 visible ASCII characters",
+        )),
         // Scoped to the caller. Keys have no spaces, so scopes cannot collide.
         key => Ok(key.map(|key| caller.id.map_or(key.to_owned(), |id| format!("{id} {key}")))),
     }
@@ -208,7 +251,9 @@ impl From<OrderError> for Problem {
         match error {
             OrderError::NotFound => no_such_order(),
             OrderError::Declined => Self::new(StatusCode::CONFLICT, error.to_string()),
-            OrderError::KeyMismatch => Self::new(StatusCode::UNPROCESSABLE_ENTITY, error.to_string()),
+            OrderError::KeyMismatch => {
+                Self::new(StatusCode::UNPROCESSABLE_ENTITY, error.to_string())
+            }
             OrderError::Database(_) | OrderError::Append(_) => Self::internal(&error),
         }
     }

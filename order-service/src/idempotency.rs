@@ -41,13 +41,23 @@ pub(crate) async fn claim(
     if stored.order_id == id {
         return Ok(None);
     }
-    let order = store::find(tx, stored.order_id).await?.ok_or(sqlx::Error::RowNotFound)?;
-    Ok(Some(PreviousUse { order, matches: stored.matches }))
+    let order = store::find(tx, stored.order_id)
+        .await?
+        .ok_or(sqlx::Error::RowNotFound)?;
+    Ok(Some(PreviousUse {
+        order,
+        matches: stored.matches,
+    }))
 }
 
 /// Deletes keys after `age`. A retry then places a new order.
 pub(crate) fn old_keys(age: Duration) -> Table {
-    Table { name: "idempotency_keys", since: "created_at", delete: DELETE_OLD_KEYS, age }
+    Table {
+        name: "idempotency_keys",
+        since: "created_at",
+        delete: DELETE_OLD_KEYS,
+        age,
+    }
 }
 
 const DELETE_OLD_KEYS: &str = "

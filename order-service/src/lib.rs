@@ -28,7 +28,11 @@ pub const SERVICE: &str = "order-service";
 /// Runs the service or a subcommand. Fails on invalid settings.
 pub async fn run(config: Config) -> Result<ExitCode, StartError> {
     let has_group_commit = config.group_commit == Switch::On;
-    let handlers = if has_group_commit { handler::handlers_with(BatchedPayments) } else { handler::handlers() };
+    let handlers = if has_group_commit {
+        handler::handlers_with(BatchedPayments)
+    } else {
+        handler::handlers()
+    };
     Service::new(SERVICE, config.service)
         .with_migrations(sqlx::migrate!("../migrations/order-service"))
         .with_stream(events::stream())

@@ -3,5 +3,8 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    service_kit::run_program(order_service::SERVICE, order_service::run(service_kit::config::read()))
+    service_kit::run_program(
+        order_service::SERVICE,
+        order_service::run(service_kit::config::read()),
+    )
 }

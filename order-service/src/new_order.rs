@@ -33,19 +33,31 @@ impl OrderBody {
     /// Fails with 422, and names every invalid field at once.
     pub(crate) fn validate(self) -> Result<NewOrder, Problem> {
         let total = self.total.unwrap_or_default();
-        let customer_id = self.customer_id.required("must be a UUID", |id| id.parse::<Hyphenated>().ok());
-        let amount = total.amount.required(&format!("must be an integer from 1 to {MAX_AMOUNT}"), |amount| {
-            (1..=MAX_AMOUNT).contains(&amount).then_some(amount)
-        });
-        let currency = total.currency.required("must be an ISO 4217 currency code", |code| Currency::from_code(&code));
-        let payment_method = self.payment_method.optional("must be 1 to 255 visible ASCII characters", |token| {
-            is_visible_ascii(&token, 255).then_some(PaymentMethod(token))
-        });
+        let customer_id = self
+            .customer_id
+            .required("must be a UUID", |id| id.parse::<Hyphenated>().ok());
+        let amount = total.amount.required(
+            &format!("must be an integer from 1 to {MAX_AMOUNT}"),
+            |amount| (1..=MAX_AMOUNT).contains(&amount).then_some(amount),
+        );
+        let currency = total
+            .currency
+            .required("must be an ISO 4217 currency code", |code| {
+                Currency::from_code(&code)
+            });
+        let payment_method = self
+            .payment_method
+            .optional("must be 1 to 255 visible ASCII characters", |token| {
+                is_visible_ascii(&token, 255).then_some(PaymentMethod(token))
+            });
 
         match (customer_id, amount, currency, payment_method) {
             (Ok(customer_id), Ok(amount), Ok(currency), Ok(payment_method)) => Ok(NewOrder {
                 customer_id: customer_id.into_uuid(),
-                total: Money { amount, currency: currency.code().to_owned() },
+                total: Money {
+                    amount,
+                    currency: currency.code().to_owned(),
+                },
                 payment_method,
             }),
             (customer_id, amount, currency, payment_method) => {
@@ -55,7 +67,9 @@ impl OrderBody {
                     ("total.currency", currency.err()),
                     ("payment_method", payment_method.err()),
                 ];
-                let errors = errors.into_iter().filter_map(|(name, error)| Some((name, error?)));
+                let errors = errors
+                    .into_iter()
+                    .filter_map(|(name, error)| Some((name, error?)));
                 Err(Problem::invalid(BTreeMap::from_iter(errors)))
             }
         }

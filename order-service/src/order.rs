@@ -5,7 +5,9 @@ use time::OffsetDateTime;
 use utoipa::ToSchema;
 use uuid::Uuid;
 
-use crate::events::{Money, OrderCancelled, OrderCreated, OrderDeclined, OrderPaid, OrderRefunded, PaymentMethod};
+use crate::events::{
+    Money, OrderCancelled, OrderCreated, OrderDeclined, OrderPaid, OrderRefunded, PaymentMethod,
+};
 
 /// What a client asks for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -45,30 +47,68 @@ pub struct Order {
 
 impl Order {
     pub fn new(id: Uuid, new: &NewOrder, created_at: OffsetDateTime) -> Self {
-        let NewOrder { customer_id, total, .. } = new.clone();
-        Self { id, customer_id, status: Status::Pending, total, version: 1, created_at, updated_at: created_at }
+        let NewOrder {
+            customer_id, total, ..
+        } = new.clone();
+        Self {
+            id,
+            customer_id,
+            status: Status::Pending,
+            total,
+            version: 1,
+            created_at,
+            updated_at: created_at,
+        }
     }
 
     /// The event of version 1.
     pub fn created(&self, new: &NewOrder) -> OrderCreated {
-        let NewOrder { customer_id, total, payment_method } = new.clone();
-        OrderCreated { order_id: self.id, customer_id, total, payment_method }
+        let NewOrder {
+            customer_id,
+            total,
+            payment_method,
+        } = new.clone();
+        OrderCreated {
+            order_id: self.id,
+            customer_id,
+            total,
+            payment_method,
+        }
     }
 
     /// A cancelled order stays cancelled, and payment-service refunds the payment.
     #[must_use]
     pub fn pay(&mut self, payment_id: Uuid) -> Option<OrderPaid> {
-        self.transition(&[Status::Pending], Status::Paid, OrderPaid { order_id: self.id, payment_id })
+        self.transition(
+            &[Status::Pending],
+            Status::Paid,
+            OrderPaid {
+                order_id: self.id,
+                payment_id,
+            },
+        )
     }
 
     #[must_use]
     pub fn decline(&mut self, payment_id: Uuid, reason: String) -> Option<OrderDeclined> {
-        self.transition(&[Status::Pending], Status::Declined, OrderDeclined { order_id: self.id, payment_id, reason })
+        self.transition(
+            &[Status::Pending],
+            Status::Declined,
+            OrderDeclined {
+                order_id: self.id,
+                payment_id,
+                reason,
+            },
+        )
     }
 
     #[must_use]
     pub fn cancel(&mut self) -> Option<OrderCancelled> {
-        self.transition(&[Status::Pending, Status::Paid], Status::Cancelled, OrderCancelled { order_id: self.id })
+        self.transition(
+            &[Status::Pending, Status::Paid],
+            Status::Cancelled,
+            OrderCancelled { order_id: self.id },
+        )
     }
 
     /// A provider can also return the money of an order that nobody has cancelled. That order is no longer paid.
@@ -77,7 +117,10 @@ impl Order {
         self.transition(
             &[Status::Cancelled, Status::Paid],
             Status::Refunded,
-            OrderRefunded { order_id: self.id, payment_id },
+            OrderRefunded {
+                order_id: self.id,
+                payment_id,
+            },
         )
     }
 

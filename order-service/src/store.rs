@@ -24,7 +24,10 @@ impl From<Row> for Order {
             id: row.id,
             customer_id: row.customer_id,
             status: row.status,
-            total: Money { amount: row.amount, currency: row.currency },
+            total: Money {
+                amount: row.amount,
+                currency: row.currency,
+            },
             version: row.version,
             created_at: row.created_at,
             updated_at: row.updated_at,
@@ -52,7 +55,10 @@ pub(crate) async fn insert(tx: &mut PgConnection, id: Uuid, new: &NewOrder) -> s
 }
 
 /// Saves the locked orders that changed, and returns `updated_at`.
-pub(crate) async fn update(tx: &mut PgConnection, orders: &[Order]) -> sqlx::Result<OffsetDateTime> {
+pub(crate) async fn update(
+    tx: &mut PgConnection,
+    orders: &[Order],
+) -> sqlx::Result<OffsetDateTime> {
     let ids: Vec<Uuid> = orders.iter().map(|order| order.id).collect();
     let statuses: Vec<Status> = orders.iter().map(|order| order.status).collect();
     let versions: Vec<i64> = orders.iter().map(|order| order.version).collect();
@@ -123,15 +129,26 @@ pub(crate) struct Cursor {
 
 impl Cursor {
     /// Before the newest order.
-    pub(crate) const START: Self = Self { created_at: time::macros::datetime!(9999-12-31 0:00 UTC), id: Uuid::max() };
+    pub(crate) const START: Self = Self {
+        created_at: time::macros::datetime!(9999-12-31 0:00 UTC),
+        id: Uuid::max(),
+    };
 
     pub(crate) fn after(order: Order) -> Self {
-        Self { created_at: order.created_at, id: order.id }
+        Self {
+            created_at: order.created_at,
+            id: order.id,
+        }
     }
 }
 
 /// Lists orders after the cursor, newest first. Each index has its own query, and so its own plan.
-pub(crate) async fn list(db: &PgPool, filter: &Filter, from: Cursor, limit: i64) -> sqlx::Result<Vec<Order>> {
+pub(crate) async fn list(
+    db: &PgPool,
+    filter: &Filter,
+    from: Cursor,
+    limit: i64,
+) -> sqlx::Result<Vec<Order>> {
     match (filter.customer_id, filter.status) {
         (Some(customer_id), status) => {
             sqlx::query_as!(

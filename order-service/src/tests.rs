@@ -21,22 +21,43 @@ use crate::order::{NewOrder, Order};
 use crate::store;
 
 fn request(amount: i64, key: Option<&str>) -> Request {
-    let order =
-        NewOrder { customer_id: Uuid::nil(), total: Money { amount, currency: "EUR".into() }, payment_method: None };
-    Request { id: Uuid::now_v7(), order, key: key.map(str::to_owned), context: EventContext::new("test") }
+    let order = NewOrder {
+        customer_id: Uuid::nil(),
+        total: Money {
+            amount,
+            currency: "EUR".into(),
+        },
+        payment_method: None,
+    };
+    Request {
+        id: Uuid::now_v7(),
+        order,
+        key: key.map(str::to_owned),
+        context: EventContext::new("test"),
+    }
 }
 
 async fn database() -> PgPool {
-    let db = PgPool::connect(&test_support::new_database("orders").await.unwrap()).await.unwrap();
-    service_kit::migrate(&db, &sqlx::migrate!("../migrations/order-service")).await.unwrap();
+    let db = PgPool::connect(&test_support::new_database("orders").await.unwrap())
+        .await
+        .unwrap();
+    service_kit::migrate(&db, &sqlx::migrate!("../migrations/order-service"))
+        .await
+        .unwrap();
     db
 }
 
 /// The state to which a transition leads from each state.
 fn after<E>(transition: impl Fn(&mut Order) -> Option<E>) -> [Status; 5] {
     [Pending, Paid, Declined, Cancelled, Refunded].map(|status| {
-        let mut order =
-            Order { status, ..Order::new(Uuid::nil(), &request(1, None).order, OffsetDateTime::UNIX_EPOCH) };
+        let mut order = Order {
+            status,
+            ..Order::new(
+                Uuid::nil(),
+                &request(1, None).order,
+                OffsetDateTime::UNIX_EPOCH,
+            )
+        };
         let has_event = transition(&mut order).is_some();
         assert_eq!(has_event, order.status != status);
         assert_eq!(order.version, 1 + i64::from(has_event));
@@ -46,10 +67,22 @@ fn after<E>(transition: impl Fn(&mut Order) -> Option<E>) -> [Status; 5] {
 
 #[test]
 fn each_transition_has_one_version_and_one_event() {
-    assert_eq!(after(|order| order.pay(Uuid::nil())), [Paid, Paid, Declined, Cancelled, Refunded]);
-    assert_eq!(after(|order| order.decline(Uuid::nil(), "no".into())), [Declined, Paid, Declined, Cancelled, Refunded]);
-    assert_eq!(after(Order::cancel), [Cancelled, Cancelled, Declined, Cancelled, Refunded]);
-    assert_eq!(after(|order| order.refund(Uuid::nil())), [Pending, Refunded, Declined, Refunded, Refunded]);
+    assert_eq!(
+        after(|order| order.pay(Uuid::nil())),
+        [Paid, Paid, Declined, Cancelled, Refunded]
+    );
+    assert_eq!(
+        after(|order| order.decline(Uuid::nil(), "no".into())),
+        [Declined, Paid, Declined, Cancelled, Refunded]
+    );
+    assert_eq!(
+        after(Order::cancel),
+        [Cancelled, Cancelled, Declined, Cancelled, Refunded]
+    );
+    assert_eq!(
+        after(|order| order.refund(Uuid::nil())),
+        [Pending, Refunded, Declined, Refunded, Refunded]
+    );
 }
 
 #[test]
@@ -66,16 +99,31 @@ async fn two_payments_in_one_commit_pay_their_order_once() {
     let request = request(100, None);
     place_order(&outbox, &request).await.unwrap();
 
-    let inbox = TestInbox::new(db.clone(), handler::handlers()).await.unwrap();
-    let captured = PaymentCaptured { payment_id: Uuid::now_v7(), order_id: request.id };
-    let outcomes = tokio::try_join!(inbox.deliver("one", 1, &captured), inbox.deliver("other", 1, &captured));
+    let inbox = TestInbox::new(db.clone(), handler::handlers())
+        .await
+        .unwrap();
+    let captured = PaymentCaptured {
+        payment_id: Uuid::now_v7(),
+        order_id: request.id,
+    };
+    let outcomes = tokio::try_join!(
+        inbox.deliver("one", 1, &captured),
+        inbox.deliver("other", 1, &captured)
+    );
     assert_eq!(outcomes.unwrap(), (Outcome::Applied, Outcome::Applied));
-    cancel_order(&outbox, request.id, &request.context).await.unwrap();
+    cancel_order(&outbox, request.id, &request.context)
+        .await
+        .unwrap();
 
     let order = store::find(&db, request.id).await.unwrap().unwrap();
     assert_eq!((order.status, order.version), (Cancelled, 3));
-    let events = sqlx::query_scalar::<_, String>("SELECT event_type FROM outbox_events ORDER BY aggregate_sequence");
-    assert_eq!(events.fetch_all(&db).await.unwrap(), ["OrderCreated", "OrderPaid", "OrderCancelled"]);
+    let events = sqlx::query_scalar::<_, String>(
+        "SELECT event_type FROM outbox_events ORDER BY aggregate_sequence",
+    );
+    assert_eq!(
+        events.fetch_all(&db).await.unwrap(),
+        ["OrderCreated", "OrderPaid", "OrderCancelled"]
+    );
 }
 
 #[tokio::test]
@@ -83,9 +131,15 @@ async fn a_group_shares_its_commit_but_not_its_keys_or_its_errors() {
     let db = database().await;
     let group = GroupCommit::new(Outbox::new(db.clone()));
     let place = |amount, key| group.place_order(request(amount, key));
-    let placed = tokio::try_join!(place(1, None), place(2, Some("key")), place(2, Some("key"))).unwrap();
-    assert!(matches!(&placed, (Placed::New(_), Placed::New(a), Placed::Replayed(b)) if a.id == b.id), "{placed:?}");
-    let commits = sqlx::query_as::<_, (i64, i64)>("SELECT count(*), count(DISTINCT xmin::text) FROM outbox_events");
+    let placed =
+        tokio::try_join!(place(1, None), place(2, Some("key")), place(2, Some("key"))).unwrap();
+    assert!(
+        matches!(&placed, (Placed::New(_), Placed::New(a), Placed::Replayed(b)) if a.id == b.id),
+        "{placed:?}"
+    );
+    let commits = sqlx::query_as::<_, (i64, i64)>(
+        "SELECT count(*), count(DISTINCT xmin::text) FROM outbox_events",
+    );
     assert_eq!(commits.fetch_one(&db).await.unwrap(), (2, 1));
 
     let (valid, invalid) = tokio::join!(place(1, None), place(0, None));
@@ -95,10 +149,15 @@ async fn a_group_shares_its_commit_but_not_its_keys_or_its_errors() {
 #[tokio::test]
 async fn a_group_without_a_connection_fails_as_one_and_does_not_queue_again() {
     let options = database().await.connect_options().as_ref().clone();
-    let db = PgPoolOptions::new().max_connections(1).acquire_timeout(Duration::from_secs(3)).connect_lazy_with(options);
+    let db = PgPoolOptions::new()
+        .max_connections(1)
+        .acquire_timeout(Duration::from_secs(3))
+        .connect_lazy_with(options);
     let connection = db.acquire().await.unwrap();
     let group = std::sync::Arc::new(GroupCommit::new(Outbox::new(db)));
-    let place = |group: std::sync::Arc<GroupCommit>| async move { group.place_order(request(1, None)).await };
+    let place = |group: std::sync::Arc<GroupCommit>| async move {
+        group.place_order(request(1, None)).await
+    };
     let requests: JoinSet<_> = std::iter::repeat_n(group, 20).map(place).collect();
     // An order that queued for the pool again would get this connection.
     tokio::time::sleep(Duration::from_secs(4)).await;

@@ -2,8 +2,8 @@
 
 use anyhow::Result;
 use outbox_core::{
-    Broker, DomainEvent, EventContext, Handler, HandlerError, Handlers, Outbox, Received, Runtime, RuntimeConfig,
-    StreamSpec, Subscription, Transaction,
+    Broker, DomainEvent, EventContext, Handler, HandlerError, Handlers, Outbox, Received, Runtime,
+    RuntimeConfig, StreamSpec, Subscription, Transaction,
 };
 use tokio_util::sync::CancellationToken;
 
@@ -19,16 +19,32 @@ impl DomainEvent for OrderCreated {
 
 async fn place_order(outbox: &Outbox, id: &str) -> Result<()> {
     let mut tx = outbox.begin(&EventContext::new("request-1")).await?;
-    sqlx::query("INSERT INTO orders VALUES ($1)").bind(id).execute(&mut *tx).await?;
-    tx.append(id, 1, &OrderCreated { order_id: id.to_owned() })?;
+    sqlx::query("INSERT INTO orders VALUES ($1)")
+        .bind(id)
+        .execute(&mut *tx)
+        .await?;
+    tx.append(
+        id,
+        1,
+        &OrderCreated {
+            order_id: id.to_owned(),
+        },
+    )?;
     Ok(tx.commit().await?)
 }
 
 struct Ship;
 
 impl Handler<OrderCreated> for Ship {
-    async fn handle(&self, tx: &mut Transaction, event: &Received<OrderCreated>) -> Result<(), HandlerError> {
-        sqlx::query("INSERT INTO shipments VALUES ($1)").bind(&event.data.order_id).execute(&mut **tx).await?;
+    async fn handle(
+        &self,
+        tx: &mut Transaction,
+        event: &Received<OrderCreated>,
+    ) -> Result<(), HandlerError> {
+        sqlx::query("INSERT INTO shipments VALUES ($1)")
+            .bind(&event.data.order_id)
+            .execute(&mut **tx)
+            .await?;
         Ok(())
     }
 }
@@ -37,15 +53,24 @@ impl Handler<OrderCreated> for Ship {
 async fn main() -> Result<()> {
     let nats = test_support::Nats::start().await?;
     let db = sqlx::PgPool::connect(&test_support::new_database("shop").await?).await?;
-    sqlx::raw_sql("CREATE TABLE orders (id text); CREATE TABLE shipments (order_id text)").execute(&db).await?;
+    sqlx::raw_sql("CREATE TABLE orders (id text); CREATE TABLE shipments (order_id text)")
+        .execute(&db)
+        .await?;
 
     // One process plays both services here. Usually each has its own database and runtime.
     outbox_core::migrate(&db).await?;
     let outbox = Outbox::new(db.clone());
     let orders = StreamSpec::new("orders", "/shop");
-    let runtime = Runtime::new(outbox.clone(), Broker::connect(nats.url(), "shop").await?, RuntimeConfig::default())
-        .publish(orders.clone())
-        .subscribe(Subscription::new(orders, "shipping"), Handlers::new().on(Ship));
+    let runtime = Runtime::new(
+        outbox.clone(),
+        Broker::connect(nats.url(), "shop").await?,
+        RuntimeConfig::default(),
+    )
+    .publish(orders.clone())
+    .subscribe(
+        Subscription::new(orders, "shipping"),
+        Handlers::new().on(Ship),
+    );
     let shutdown = CancellationToken::new();
     let running = tokio::spawn(runtime.run(shutdown.clone()));
 

@@ -14,8 +14,9 @@ use std::time::Duration;
 
 use anyhow::Result;
 use outbox_core::{
-    Broker, CallLimits, DomainEvent, EventContext, ExternalHandler, Handler, HandlerError, Handlers, Outbox, Received,
-    Runtime, RuntimeConfig, StreamSpec, Subscription, Transaction, timeouts,
+    Broker, CallLimits, DomainEvent, EventContext, ExternalHandler, Handler, HandlerError,
+    Handlers, Outbox, Received, Runtime, RuntimeConfig, StreamSpec, Subscription, Transaction,
+    timeouts,
 };
 use serde::{Deserialize, Serialize};
 use sqlx::{FromRow, PgPool};
@@ -82,19 +83,43 @@ async fn record(tx: &mut Transaction, order_id: &str, facts: Shipment) -> sqlx::
 
 /// Rule 2. The call cannot be part of this handler: it would run before the row is locked, and could not know whether the
 /// other event has arrived.
-async fn book_if_complete(tx: &mut Transaction, order_id: &str, facts: Shipment) -> Result<(), HandlerError> {
+async fn book_if_complete(
+    tx: &mut Transaction,
+    order_id: &str,
+    facts: Shipment,
+) -> Result<(), HandlerError> {
     let shipment = record(tx, order_id, facts).await?;
     if shipment.is_created && shipment.is_paid && !shipment.is_cancelled {
-        timeouts::schedule(tx, order_id, Duration::ZERO, &BookLabel { order_id: order_id.to_owned() }).await?;
+        timeouts::schedule(
+            tx,
+            order_id,
+            Duration::ZERO,
+            &BookLabel {
+                order_id: order_id.to_owned(),
+            },
+        )
+        .await?;
     }
     Ok(())
 }
 
 /// Rule 3.
-async fn void_if_cancelled(tx: &mut Transaction, order_id: &str, facts: Shipment) -> Result<(), HandlerError> {
+async fn void_if_cancelled(
+    tx: &mut Transaction,
+    order_id: &str,
+    facts: Shipment,
+) -> Result<(), HandlerError> {
     let shipment = record(tx, order_id, facts).await?;
     if shipment.is_cancelled && shipment.label.is_some() {
-        timeouts::schedule(tx, order_id, Duration::ZERO, &VoidLabel { order_id: order_id.to_owned() }).await?;
+        timeouts::schedule(
+            tx,
+            order_id,
+            Duration::ZERO,
+            &VoidLabel {
+                order_id: order_id.to_owned(),
+            },
+        )
+        .await?;
     }
     Ok(())
 }
@@ -102,20 +127,56 @@ async fn void_if_cancelled(tx: &mut Transaction, order_id: &str, facts: Shipment
 struct Shipping;
 
 impl Handler<OrderCreated> for Shipping {
-    async fn handle(&self, tx: &mut Transaction, event: &Received<OrderCreated>) -> Result<(), HandlerError> {
-        book_if_complete(tx, &event.data.order_id, Shipment { is_created: true, ..Shipment::default() }).await
+    async fn handle(
+        &self,
+        tx: &mut Transaction,
+        event: &Received<OrderCreated>,
+    ) -> Result<(), HandlerError> {
+        book_if_complete(
+            tx,
+            &event.data.order_id,
+            Shipment {
+                is_created: true,
+                ..Shipment::default()
+            },
+        )
+        .await
     }
 }
 
 impl Handler<PaymentCaptured> for Shipping {
-    async fn handle(&self, tx: &mut Transaction, event: &Received<PaymentCaptured>) -> Result<(), HandlerError> {
-        book_if_complete(tx, &event.data.order_id, Shipment { is_paid: true, ..Shipment::default() }).await
+    async fn handle(
+        &self,
+        tx: &mut Transaction,
+        event: &Received<PaymentCaptured>,
+    ) -> Result<(), HandlerError> {
+        book_if_complete(
+            tx,
+            &event.data.order_id,
+            Shipment {
+                is_paid: true,
+                ..Shipment::default()
+            },
+        )
+        .await
     }
 }
 
 impl Handler<OrderCancelled> for Shipping {
-    async fn handle(&self, tx: &mut Transaction, event: &Received<OrderCancelled>) -> Result<(), HandlerError> {
-        void_if_cancelled(tx, &event.data.order_id, Shipment { is_cancelled: true, ..Shipment::default() }).await?;
+    async fn handle(
+        &self,
+        tx: &mut Transaction,
+        event: &Received<OrderCancelled>,
+    ) -> Result<(), HandlerError> {
+        void_if_cancelled(
+            tx,
+            &event.data.order_id,
+            Shipment {
+                is_cancelled: true,
+                ..Shipment::default()
+            },
+        )
+        .await?;
         // This only saves a call. It fails if the call has started, and `BookLabel` then finds the cancellation.
         timeouts::cancel::<BookLabel>(tx, &event.data.order_id).await?;
         Ok(())
@@ -136,8 +197,15 @@ impl ExternalHandler<BookLabel> for Carrier {
         event: &Received<BookLabel>,
         label: &String,
     ) -> Result<(), HandlerError> {
-        void_if_cancelled(tx, &event.data.order_id, Shipment { label: Some(label.clone()), ..Shipment::default() })
-            .await
+        void_if_cancelled(
+            tx,
+            &event.data.order_id,
+            Shipment {
+                label: Some(label.clone()),
+                ..Shipment::default()
+            },
+        )
+        .await
     }
 }
 
@@ -149,7 +217,12 @@ impl ExternalHandler<VoidLabel> for Carrier {
         Ok(())
     }
 
-    async fn handle(&self, tx: &mut Transaction, event: &Received<VoidLabel>, (): &()) -> Result<(), HandlerError> {
+    async fn handle(
+        &self,
+        tx: &mut Transaction,
+        event: &Received<VoidLabel>,
+        (): &(),
+    ) -> Result<(), HandlerError> {
         sqlx::query("UPDATE shipments SET is_voided = true WHERE order_id = $1")
             .bind(&event.data.order_id)
             .execute(&mut **tx)
@@ -167,10 +240,13 @@ async fn start_shipping(nats: &Nats, carrier: &Carrier) -> Result<PgPool> {
     let runtime = Runtime::new(Outbox::new(db.clone()), broker, RuntimeConfig::default())
         .subscribe(
             Subscription::new(StreamSpec::new("orders", "/orders"), "shipping"),
-            Handlers::new().on::<OrderCreated>(Shipping).on::<OrderCancelled>(Shipping),
+            Handlers::new()
+                .on::<OrderCreated>(Shipping)
+                .on::<OrderCancelled>(Shipping),
         )
         .subscribe(
-            Subscription::new(StreamSpec::new("payments", "/payments"), "shipping").with_suffix("payments"),
+            Subscription::new(StreamSpec::new("payments", "/payments"), "shipping")
+                .with_suffix("payments"),
             Handlers::new().on::<PaymentCaptured>(Shipping),
         )
         .timeouts(
@@ -193,7 +269,9 @@ struct Carrier {
 
 impl Carrier {
     fn labels(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, &'static str>> {
-        self.labels.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+        self.labels
+            .lock()
+            .unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 
     async fn book(&self, key: &str) -> Result<String, HandlerError> {
@@ -211,8 +289,16 @@ async fn start_producer(nats: &Nats, name: &str) -> Result<Outbox> {
     let db = PgPool::connect(&new_database(name).await?).await?;
     outbox_core::migrate(&db).await?;
     let outbox = Outbox::new(db);
-    let runtime = Runtime::new(outbox.clone(), Broker::connect(nats.url(), name).await?, RuntimeConfig::default());
-    tokio::spawn(runtime.publish(StreamSpec::new(name, &format!("/{name}"))).run(Default::default()));
+    let runtime = Runtime::new(
+        outbox.clone(),
+        Broker::connect(nats.url(), name).await?,
+        RuntimeConfig::default(),
+    );
+    tokio::spawn(
+        runtime
+            .publish(StreamSpec::new(name, &format!("/{name}")))
+            .run(Default::default()),
+    );
     Ok(outbox)
 }
 
@@ -225,17 +311,52 @@ async fn publish(outbox: &Outbox, key: &str, event: &(impl DomainEvent + Seriali
 #[tokio::main]
 async fn main() -> Result<()> {
     let nats = Nats::start().await?;
-    let carrier = Carrier { labels: Arc::default(), may_respond: Arc::new(Semaphore::new(1)) };
+    let carrier = Carrier {
+        labels: Arc::default(),
+        may_respond: Arc::new(Semaphore::new(1)),
+    };
     let orders = start_producer(&nats, "orders").await?;
     let payments = start_producer(&nats, "payments").await?;
     let db = start_shipping(&nats, &carrier).await?;
 
     let await_column = async |id: &str, condition: &str| {
-        await_rows(&db, &format!("SELECT {condition} FROM shipments WHERE order_id = '{id}'"), &["t"]).await;
+        await_rows(
+            &db,
+            &format!("SELECT {condition} FROM shipments WHERE order_id = '{id}'"),
+            &["t"],
+        )
+        .await;
     };
-    let create = async |id: &str| publish(&orders, id, &OrderCreated { order_id: id.to_owned() }).await;
-    let cancel = async |id: &str| publish(&orders, id, &OrderCancelled { order_id: id.to_owned() }).await;
-    let pay = async |id: &str| publish(&payments, id, &PaymentCaptured { order_id: id.to_owned() }).await;
+    let create = async |id: &str| {
+        publish(
+            &orders,
+            id,
+            &OrderCreated {
+                order_id: id.to_owned(),
+            },
+        )
+        .await
+    };
+    let cancel = async |id: &str| {
+        publish(
+            &orders,
+            id,
+            &OrderCancelled {
+                order_id: id.to_owned(),
+            },
+        )
+        .await
+    };
+    let pay = async |id: &str| {
+        publish(
+            &payments,
+            id,
+            &PaymentCaptured {
+                order_id: id.to_owned(),
+            },
+        )
+        .await
+    };
 
     let id = "cancelled before the payment";
     create(id).await?;
@@ -254,7 +375,13 @@ async fn main() -> Result<()> {
     let silence = carrier.may_respond.acquire().await?;
     create(id).await?;
     pay(id).await?;
-    let is_booked = async || carrier.labels().contains_key(id).then_some(()).ok_or("not yet");
+    let is_booked = async || {
+        carrier
+            .labels()
+            .contains_key(id)
+            .then_some(())
+            .ok_or("not yet")
+    };
     eventually(Duration::from_secs(30), "the call has started", is_booked).await;
     cancel(id).await?;
     await_column(id, "is_cancelled").await;
@@ -268,10 +395,20 @@ async fn main() -> Result<()> {
     cancel(id).await?;
     await_column(id, "is_voided").await;
 
-    let labels: Vec<String> = carrier.labels().iter().map(|(order, state)| format!("{order}: {state}")).collect();
-    println!("cancelled before the payment: no label\n{}", labels.join("\n"));
-    let expected =
-        ["cancelled after the call: void", "cancelled during the call: void", "paid before it was created: booked"];
+    let labels: Vec<String> = carrier
+        .labels()
+        .iter()
+        .map(|(order, state)| format!("{order}: {state}"))
+        .collect();
+    println!(
+        "cancelled before the payment: no label\n{}",
+        labels.join("\n")
+    );
+    let expected = [
+        "cancelled after the call: void",
+        "cancelled during the call: void",
+        "paid before it was created: booked",
+    ];
     assert_eq!(labels, expected);
     Ok(())
 }

@@ -55,7 +55,10 @@ impl Default for RelayConfig {
             publish_timeout: seconds(5),
             poll_min: Duration::from_millis(20),
             poll_max: seconds(1),
-            backoff: Backoff { base: seconds(1), max: seconds(300) },
+            backoff: Backoff {
+                base: seconds(1),
+                max: seconds(300),
+            },
             max_attempts: 10,
         }
     }
@@ -65,9 +68,24 @@ impl RelayConfig {
     /// Validates the settings.
     pub fn check(&self) -> Result<(), ConfigError> {
         ensure(self.batch > 0, "RELAY_BATCH must be at least 1")?;
-        longer_than("RELAY_LEASE", self.lease, "RELAY_PUBLISH_TIMEOUT", self.publish_timeout)?;
-        at_least("RELAY_POLL_MAX", self.poll_max, "RELAY_POLL_MIN", self.poll_min)?;
-        at_least("RELAY_BACKOFF_MAX", self.backoff.max, "RELAY_BACKOFF_BASE", self.backoff.base)
+        longer_than(
+            "RELAY_LEASE",
+            self.lease,
+            "RELAY_PUBLISH_TIMEOUT",
+            self.publish_timeout,
+        )?;
+        at_least(
+            "RELAY_POLL_MAX",
+            self.poll_max,
+            "RELAY_POLL_MIN",
+            self.poll_min,
+        )?;
+        at_least(
+            "RELAY_BACKOFF_MAX",
+            self.backoff.max,
+            "RELAY_BACKOFF_BASE",
+            self.backoff.base,
+        )
     }
 }
 
@@ -87,14 +105,24 @@ pub struct StreamConfig {
 
 impl Default for StreamConfig {
     fn default() -> Self {
-        Self { max_age: days(7), max_bytes: None, duplicate_window: seconds(120), replicas: 1 }
+        Self {
+            max_age: days(7),
+            max_bytes: None,
+            duplicate_window: seconds(120),
+            replicas: 1,
+        }
     }
 }
 
 impl StreamConfig {
     /// Validates the settings.
     pub fn check(&self) -> Result<(), ConfigError> {
-        at_least("STREAM_MAX_AGE", self.max_age, "STREAM_DUPLICATE_WINDOW", self.duplicate_window)
+        at_least(
+            "STREAM_MAX_AGE",
+            self.max_age,
+            "STREAM_DUPLICATE_WINDOW",
+            self.duplicate_window,
+        )
     }
 }
 
@@ -119,7 +147,10 @@ impl Default for ConsumerConfig {
             prefetch: 500,
             ack_wait: seconds(8),
             max_attempts: 25,
-            backoff: Backoff { base: seconds(1), max: seconds(1800) },
+            backoff: Backoff {
+                base: seconds(1),
+                max: seconds(1800),
+            },
         }
     }
 }
@@ -128,7 +159,12 @@ impl ConsumerConfig {
     /// Validates the settings.
     pub fn check(&self) -> Result<(), ConfigError> {
         ensure(self.prefetch > 0, "CONSUMER_PREFETCH must be at least 1")?;
-        at_least("CONSUMER_BACKOFF_MAX", self.backoff.max, "CONSUMER_BACKOFF_BASE", self.backoff.base)
+        at_least(
+            "CONSUMER_BACKOFF_MAX",
+            self.backoff.max,
+            "CONSUMER_BACKOFF_BASE",
+            self.backoff.base,
+        )
     }
 }
 
@@ -145,7 +181,10 @@ pub struct RetentionConfig {
 
 impl Default for RetentionConfig {
     fn default() -> Self {
-        Self { outbox: days(14), inbox: days(22) }
+        Self {
+            outbox: days(14),
+            inbox: days(22),
+        }
     }
 }
 
@@ -175,7 +214,11 @@ impl Backoff {
 
     /// Limits the span and not the result, which would lose its jitter.
     pub(crate) fn delay_up_to(&self, limit: Duration, failures: u32) -> Duration {
-        Self { max: self.max.min(limit), ..*self }.delay(failures)
+        Self {
+            max: self.max.min(limit),
+            ..*self
+        }
+        .delay(failures)
     }
 
     fn span(&self, failures: u32) -> Duration {
@@ -191,20 +234,52 @@ impl Backoff {
 pub struct ConfigError(String);
 
 pub(crate) fn ensure(condition: bool, message: &str) -> Result<(), ConfigError> {
-    if condition { Ok(()) } else { Err(ConfigError(message.to_owned())) }
+    if condition {
+        Ok(())
+    } else {
+        Err(ConfigError(message.to_owned()))
+    }
 }
 
-pub(crate) fn at_least(setting: &str, value: Duration, other: &str, bound: Duration) -> Result<(), ConfigError> {
-    ensure(value >= bound, &format!("{setting} is {}, which is shorter than {other} ({})", text(value), text(bound)))
+pub(crate) fn at_least(
+    setting: &str,
+    value: Duration,
+    other: &str,
+    bound: Duration,
+) -> Result<(), ConfigError> {
+    ensure(
+        value >= bound,
+        &format!(
+            "{setting} is {}, which is shorter than {other} ({})",
+            text(value),
+            text(bound)
+        ),
+    )
 }
 
-fn longer_than(setting: &str, value: Duration, other: &str, bound: Duration) -> Result<(), ConfigError> {
+fn longer_than(
+    setting: &str,
+    value: Duration,
+    other: &str,
+    bound: Duration,
+) -> Result<(), ConfigError> {
     at_least(setting, value, other, bound)?;
-    ensure(value > bound, &format!("{setting} is {}, which is not longer than {other} ({})", text(value), text(bound)))
+    ensure(
+        value > bound,
+        &format!(
+            "{setting} is {}, which is not longer than {other} ({})",
+            text(value),
+            text(bound)
+        ),
+    )
 }
 
 fn text(duration: Duration) -> String {
-    if duration == Duration::MAX { "for ever".to_owned() } else { humantime::format_duration(duration).to_string() }
+    if duration == Duration::MAX {
+        "for ever".to_owned()
+    } else {
+        humantime::format_duration(duration).to_string()
+    }
 }
 
 #[cfg(test)]
@@ -213,12 +288,21 @@ mod tests {
 
     #[test]
     fn a_contradiction_names_both_settings_and_their_values() {
-        let config = RelayConfig { lease: seconds(3), ..RelayConfig::default() };
+        let config = RelayConfig {
+            lease: seconds(3),
+            ..RelayConfig::default()
+        };
         let line = "RELAY_LEASE is 3s, which is shorter than RELAY_PUBLISH_TIMEOUT (5s)";
-        assert_eq!(config.check().map_err(|error| error.to_string()), Err(line.to_owned()));
+        assert_eq!(
+            config.check().map_err(|error| error.to_string()),
+            Err(line.to_owned())
+        );
     }
 
-    const BACKOFF: Backoff = Backoff { base: Duration::from_secs(1), max: Duration::from_secs(300) };
+    const BACKOFF: Backoff = Backoff {
+        base: Duration::from_secs(1),
+        max: Duration::from_secs(300),
+    };
 
     #[test]
     fn the_span_doubles_up_to_its_cap_and_never_overflows() {
@@ -228,7 +312,9 @@ mod tests {
 
     #[test]
     fn pauses_keep_their_jitter_in_a_long_outage() {
-        let short = (0..1000).filter(|_| BACKOFF.pause(100) < MAX_PAUSE / 2).count();
+        let short = (0..1000)
+            .filter(|_| BACKOFF.pause(100) < MAX_PAUSE / 2)
+            .count();
         assert!((300..700).contains(&short), "{short}");
     }
 

@@ -49,11 +49,16 @@ pub struct AggregateId {
 impl AggregateId {
     /// The aggregate of type `kind` with this key.
     pub fn new(kind: &str, key: impl ToString) -> Self {
-        Self { kind: kind.to_owned(), key: key.to_string() }
+        Self {
+            kind: kind.to_owned(),
+            key: key.to_string(),
+        }
     }
 
     pub(crate) fn is_valid(&self) -> bool {
-        let is_valid = |text: &str| (1..=255).contains(&text.len()) && !text.contains(|c: char| c.is_ascii_control());
+        let is_valid = |text: &str| {
+            (1..=255).contains(&text.len()) && !text.contains(|c: char| c.is_ascii_control())
+        };
         is_valid(&self.kind) && is_valid(&self.key)
     }
 }
@@ -86,13 +91,21 @@ pub struct EventContext {
 impl EventContext {
     /// The context of a request without a trace.
     pub fn new(correlation_id: impl Into<String>) -> Self {
-        Self { correlation_id: correlation_id.into(), traceparent: None, extensions: BTreeMap::new(), id_seed: None }
+        Self {
+            correlation_id: correlation_id.into(),
+            traceparent: None,
+            extensions: BTreeMap::new(),
+            id_seed: None,
+        }
     }
 
     /// Continues the trace of this W3C `traceparent`.
     #[must_use]
     pub fn with_traceparent(self, traceparent: Option<String>) -> Self {
-        Self { traceparent, ..self }
+        Self {
+            traceparent,
+            ..self
+        }
     }
 
     /// Adds an extension. Its name consists of a-z and 0-9, and its value has up to 1,000 bytes.
@@ -109,12 +122,21 @@ impl EventContext {
     /// with this context, because each would get the same id.
     #[must_use]
     pub fn with_id_seed(self, seed: Uuid) -> Self {
-        Self { id_seed: Some(seed), ..self }
+        Self {
+            id_seed: Some(seed),
+            ..self
+        }
     }
 
     /// The trace's id, for the log.
     pub fn trace_id(&self) -> Option<&str> {
-        Some(self.traceparent.as_deref()?.split('-').nth(1).unwrap_or_default())
+        Some(
+            self.traceparent
+                .as_deref()?
+                .split('-')
+                .nth(1)
+                .unwrap_or_default(),
+        )
     }
 }
 

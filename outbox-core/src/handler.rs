@@ -74,7 +74,11 @@ pub trait Handler<E: Sync>: Send + Sync + 'static {
     ) -> impl Future<Output = Result<(), HandlerError>> + Send {
         async move {
             for event in events {
-                timeout(SHARED_TIMEOUT, self.handle(tx.with_context(&event.envelope.context), event)).await??;
+                timeout(
+                    SHARED_TIMEOUT,
+                    self.handle(tx.with_context(&event.envelope.context), event),
+                )
+                .await??;
                 ensure_open(tx)?;
             }
             Ok(())
@@ -131,7 +135,10 @@ pub trait ExternalHandler<E: Sync>: Send + Sync + 'static {
 
     /// Calls the other system, outside any transaction. It may run again for the same event, even concurrently in another instance,
     /// so send `event.envelope.id` as the idempotency key.
-    fn call(&self, event: &Received<E>) -> impl Future<Output = Result<Self::Output, HandlerError>> + Send;
+    fn call(
+        &self,
+        event: &Received<E>,
+    ) -> impl Future<Output = Result<Self::Output, HandlerError>> + Send;
 
     /// Stores the result, as [`Handler::handle`] does.
     fn handle(
@@ -149,7 +156,11 @@ pub trait ExternalHandler<E: Sync>: Send + Sync + 'static {
     ) -> impl Future<Output = Result<(), HandlerError>> + Send {
         async move {
             for (event, output) in events {
-                timeout(SHARED_TIMEOUT, self.handle(tx.with_context(&event.envelope.context), event, output)).await??;
+                timeout(
+                    SHARED_TIMEOUT,
+                    self.handle(tx.with_context(&event.envelope.context), event, output),
+                )
+                .await??;
                 ensure_open(tx)?;
             }
             Ok(())
@@ -197,9 +208,8 @@ impl<E: Into<BoxError> + 'static> From<E> for HandlerError {
     fn from(mut error: E) -> Self {
         // `into` would hide a `sqlx::Error` behind a private type of anyhow.
         let error = match (&mut error as &mut dyn Any).downcast_mut::<anyhow::Error>() {
-            Some(error) => {
-                std::mem::replace(error, anyhow::anyhow!("")).reallocate_into_boxed_dyn_error_without_backtrace()
-            }
+            Some(error) => std::mem::replace(error, anyhow::anyhow!(""))
+                .reallocate_into_boxed_dyn_error_without_backtrace(),
             None => error.into(),
         };
         match DbErrorClass::of(&*error) {

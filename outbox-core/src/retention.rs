@@ -41,11 +41,22 @@ pub struct Table {
 impl Retention {
     /// Keeps published events and processed ids as long as `config` says.
     pub fn new(db: PgPool, config: &RetentionConfig) -> Self {
-        let published =
-            Table { name: "outbox_deliveries", since: "published_at", delete: DELETE_PUBLISHED, age: config.outbox };
-        let processed =
-            Table { name: "processed_events", since: "processed_at", delete: DELETE_PROCESSED, age: config.inbox };
-        Self { db, tables: vec![published, processed] }
+        let published = Table {
+            name: "outbox_deliveries",
+            since: "published_at",
+            delete: DELETE_PUBLISHED,
+            age: config.outbox,
+        };
+        let processed = Table {
+            name: "processed_events",
+            since: "processed_at",
+            delete: DELETE_PROCESSED,
+            age: config.inbox,
+        };
+        Self {
+            db,
+            tables: vec![published, processed],
+        }
     }
 
     /// Removes the old rows of one more table.
@@ -57,12 +68,20 @@ impl Retention {
 
     /// Measures the lag: for how long the oldest row of each table has been due.
     pub async fn measure(&self) -> sqlx::Result<()> {
-        for Table { name, since, age, .. } in &self.tables {
+        for Table {
+            name, since, age, ..
+        } in &self.tables
+        {
             // The index has the oldest row at its end.
-            let lag = format!("SELECT extract(epoch FROM now() - $1::interval - min({since}))::float8 FROM {name}");
-            let query = sqlx::query_scalar(AssertSqlSafe(lag)).bind(interval(*age)).fetch_one(&self.db);
+            let lag = format!(
+                "SELECT extract(epoch FROM now() - $1::interval - min({since}))::float8 FROM {name}"
+            );
+            let query = sqlx::query_scalar(AssertSqlSafe(lag))
+                .bind(interval(*age))
+                .fetch_one(&self.db);
             let lag: Option<f64> = with_db_timeout(query).await?;
-            metrics::gauge!(metric::RETENTION_LAG, "table" => *name).set(lag.unwrap_or_default().max(0.0));
+            metrics::gauge!(metric::RETENTION_LAG, "table" => *name)
+                .set(lag.unwrap_or_default().max(0.0));
         }
         Ok(())
     }
@@ -71,7 +90,10 @@ impl Retention {
     pub async fn run_once(&self) -> sqlx::Result<u64> {
         let mut largest = 0;
         for table in &self.tables {
-            let delete = sqlx::query(table.delete).bind(interval(table.age)).bind(BATCH_SIZE).execute(&self.db);
+            let delete = sqlx::query(table.delete)
+                .bind(interval(table.age))
+                .bind(BATCH_SIZE)
+                .execute(&self.db);
             let removed = with_db_timeout(delete).await?.rows_affected();
             if removed > 0 {
                 tracing::debug!(table = table.name, removed, "retention removed old rows");

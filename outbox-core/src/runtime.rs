@@ -10,7 +10,9 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::config::{ConsumerConfig, RelayConfig, RelayMode, RetentionConfig, StreamConfig, ensure};
+use crate::config::{
+    ConsumerConfig, RelayConfig, RelayMode, RetentionConfig, StreamConfig, ensure,
+};
 use crate::consumer::registration::Registrations;
 use crate::consumer::{Consumer, Handlers, Subscription};
 use crate::db::migrate::{ensure_migrated, migrations};
@@ -95,7 +97,14 @@ pub type Task = (&'static str, BoxFuture<'static, ()>);
 impl Runtime {
     /// A runtime that neither publishes nor consumes yet.
     pub fn new(outbox: Outbox, broker: Broker, config: RuntimeConfig) -> Self {
-        Self { outbox, broker, config, stream: None, subscriptions: Vec::new(), timeouts: Vec::new() }
+        Self {
+            outbox,
+            broker,
+            config,
+            stream: None,
+            subscriptions: Vec::new(),
+            timeouts: Vec::new(),
+        }
     }
 
     /// Publishes the outbox to `stream`. From now on, [`Outbox::begin`] succeeds only once the runtime runs.
@@ -103,7 +112,10 @@ impl Runtime {
         if !self.config.skip_maintenance {
             self.outbox.barrier.close();
         }
-        Self { stream: Some(stream), ..self }
+        Self {
+            stream: Some(stream),
+            ..self
+        }
     }
 
     /// Consumes a stream. Each subscription needs a durable name of its own.
@@ -131,7 +143,11 @@ impl Runtime {
         with_db_timeout(preflight(&self.outbox.db, self.stream.as_ref())).await?;
         self.register().await?;
         let stop = shutdown.child_token();
-        let mut tasks: JoinSet<()> = self.into_tasks(&stop)?.into_iter().map(|(_, task)| task).collect();
+        let mut tasks: JoinSet<()> = self
+            .into_tasks(&stop)?
+            .into_iter()
+            .map(|(_, task)| task)
+            .collect();
         tasks.join_next().await.map(resume_panic);
         let is_early = !stop.is_cancelled();
         stop.cancel();
@@ -153,24 +169,46 @@ impl Runtime {
             if let Some(stream) = &self.stream {
                 write_source(db, stream).await?;
             }
-            Ok(Registrations::new(db.clone(), &self.subscriptions).run_once().await?)
+            Ok(Registrations::new(db.clone(), &self.subscriptions)
+                .run_once()
+                .await?)
         })
         .await
     }
 
     /// The tasks of [`run`](Self::run), for a program with its own supervisor. Call [`preflight`] and [`register`](Self::register) first.
-    pub fn into_tasks(self, shutdown: &CancellationToken) -> Result<Vec<Task>, crate::config::ConfigError> {
-        let Self { outbox, broker, config, stream, subscriptions, timeouts } = self;
+    pub fn into_tasks(
+        self,
+        shutdown: &CancellationToken,
+    ) -> Result<Vec<Task>, crate::config::ConfigError> {
+        let Self {
+            outbox,
+            broker,
+            config,
+            stream,
+            subscriptions,
+            timeouts,
+        } = self;
         let Outbox { db, health, .. } = &outbox;
-        let background = outbox.with_pool(config.background_pool.clone().unwrap_or_else(|| db.clone()));
+        let background =
+            outbox.with_pool(config.background_pool.clone().unwrap_or_else(|| db.clone()));
         let mut reconciler = Reconciler::new(background.clone(), broker.clone());
         let mut tasks = Vec::new();
 
         if let Some(stream) = stream {
             config.stream.check()?;
-            let stream = OutboxStream::new(broker.clone(), stream, config.stream, config.relay.publish_timeout);
+            let stream = OutboxStream::new(
+                broker.clone(),
+                stream,
+                config.stream,
+                config.relay.publish_timeout,
+            );
             if !config.skip_maintenance {
-                reconciler.add(OutboxCheck::new(background.clone(), &stream, config.relay.lease));
+                reconciler.add(OutboxCheck::new(
+                    background.clone(),
+                    &stream,
+                    config.relay.lease,
+                ));
             }
             let relay = Relay::new(background.clone(), stream.clone(), config.relay)?;
             let local = (!matches!(config.mode, RelayMode::External)).then(|| relay.clone());
@@ -184,19 +222,34 @@ impl Runtime {
         let registrations = Registrations::new(background.db.clone(), &subscriptions);
         let mut durables = HashSet::new();
         for handlers in timeouts {
-            ensure(durables.insert(timeouts::NAME.to_owned()), "register all timeout handlers together")?;
-            let dispatcher = timeouts::Dispatcher::new(outbox.clone(), handlers, config.consumer.clone())?;
+            ensure(
+                durables.insert(timeouts::NAME.to_owned()),
+                "register all timeout handlers together",
+            )?;
+            let dispatcher =
+                timeouts::Dispatcher::new(outbox.clone(), handlers, config.consumer.clone())?;
             gauges = gauges.with_inbox(timeouts::NAME);
             tasks.push(("timeouts", dispatcher.run(shutdown.clone()).boxed()));
         }
         for (subscription, handlers) in subscriptions {
             let durable = &subscription.durable;
-            ensure(durables.insert(durable.clone()), &format!("two consumers have the durable name {durable}"))?;
+            ensure(
+                durables.insert(durable.clone()),
+                &format!("two consumers have the durable name {durable}"),
+            )?;
             gauges = gauges.with_consumer(broker.clone(), subscription.clone());
             let is_projection = !subscription.projection_tables.is_empty();
-            let handlers =
-                if is_projection { handlers.wrap(|inner, _| Box::new(WithoutEvents(inner))) } else { handlers };
-            let consumer = Consumer::new(outbox.clone(), subscription, handlers, config.consumer.clone())?;
+            let handlers = if is_projection {
+                handlers.wrap(|inner, _| Box::new(WithoutEvents(inner)))
+            } else {
+                handlers
+            };
+            let consumer = Consumer::new(
+                outbox.clone(),
+                subscription,
+                handlers,
+                config.consumer.clone(),
+            )?;
             if is_projection {
                 reconciler.add(RebuildCheck {
                     db: background.db.clone(),
@@ -204,12 +257,26 @@ impl Runtime {
                     consumer: consumer.clone(),
                 });
             }
-            reconciler.add(InboxCheck::new(background.clone(), broker.clone(), consumer.clone()));
-            tasks.push(("consumer", consumer.run(broker.clone(), shutdown.clone()).boxed()));
+            reconciler.add(InboxCheck::new(
+                background.clone(),
+                broker.clone(),
+                consumer.clone(),
+            ));
+            tasks.push((
+                "consumer",
+                consumer.run(broker.clone(), shutdown.clone()).boxed(),
+            ));
         }
 
         let mut add_loop = |name, work: BoxFuture<'static, ()>| {
-            tasks.push((name, shutdown.clone().run_until_cancelled_owned(work).map(drop).boxed()));
+            tasks.push((
+                name,
+                shutdown
+                    .clone()
+                    .run_until_cancelled_owned(work)
+                    .map(drop)
+                    .boxed(),
+            ));
         };
         if !config.skip_maintenance {
             let mut retention = Retention::new(background.db.clone(), &config.retention);
@@ -221,10 +288,16 @@ impl Runtime {
         add_loop("registration", registrations.run(health.clone()).boxed());
         add_loop(
             "reconciler",
-            reconciler.run().map(|error| tracing::error!(%error, "the reconciler stops the process")).boxed(),
+            reconciler
+                .run()
+                .map(|error| tracing::error!(%error, "the reconciler stops the process"))
+                .boxed(),
         );
         add_loop("gauges", gauges.run(health.clone()).boxed());
-        add_loop("pools", recycle_stale_connections(pools, health.clone()).boxed());
+        add_loop(
+            "pools",
+            recycle_stale_connections(pools, health.clone()).boxed(),
+        );
         Ok(tasks)
     }
 }
@@ -237,10 +310,19 @@ fn relay_task(relay: Relay, mode: RelayMode, shutdown: CancellationToken) -> Tas
             let polling = relay.clone().run(shutdown.clone());
             (
                 "relay",
-                async move { _ = tokio::join!(polling, crate::cdc::follower::follow(&relay, &wal, &shutdown)) }.boxed(),
+                async move {
+                    _ = tokio::join!(
+                        polling,
+                        crate::cdc::follower::follow(&relay, &wal, &shutdown)
+                    )
+                }
+                .boxed(),
             )
         }
-        RelayMode::External => ("wakeups", forward_wakeups(relay.outbox.db, relay.outbox.wakeup, shutdown).boxed()),
+        RelayMode::External => (
+            "wakeups",
+            forward_wakeups(relay.outbox.db, relay.outbox.wakeup, shutdown).boxed(),
+        ),
     }
 }
 
@@ -252,7 +334,10 @@ async fn recycle_stale_connections(pools: Vec<(&str, PgPool)>, health: Health) {
         for (_, pool) in &pools {
             // A pool hands out its idle connections in turn.
             for _ in 0..pool.size() {
-                let _ = timeout(RECYCLE_INTERVAL, async { pool.acquire().await?.close().await }).await;
+                let _ = timeout(RECYCLE_INTERVAL, async {
+                    pool.acquire().await?.close().await
+                })
+                .await;
             }
         }
         sleep(RECYCLE_INTERVAL).await;

@@ -31,7 +31,12 @@ impl TestInbox {
         let stream = StreamSpec::new("test", "/test");
         let subscription = Subscription::new(stream, "test");
         Ok(Self {
-            consumer: Consumer::new(Outbox::new(db.clone()), subscription, handlers, ConsumerConfig::default())?,
+            consumer: Consumer::new(
+                Outbox::new(db.clone()),
+                subscription,
+                handlers,
+                ConsumerConfig::default(),
+            )?,
             db,
         })
     }
@@ -43,7 +48,10 @@ impl TestInbox {
         sequence: i64,
         event: &E,
     ) -> anyhow::Result<Outcome> {
-        Ok(self.consumer.deliver(&[envelope(key, sequence, event)?.to_message("test")?]).await?[0])
+        Ok(self
+            .consumer
+            .deliver(&[envelope(key, sequence, event)?.to_message("test")?])
+            .await?[0])
     }
 
     /// Processes each parked event that waits for an attempt once, without waiting for its backoff.
@@ -63,7 +71,11 @@ impl TestInbox {
 }
 
 /// `event` as number `sequence` of the aggregate `key`, from the source `/test`. Its id follows from type, key and sequence.
-pub fn envelope<E: DomainEvent + Serialize>(key: impl ToString, sequence: i64, event: &E) -> anyhow::Result<Envelope> {
+pub fn envelope<E: DomainEvent + Serialize>(
+    key: impl ToString,
+    sequence: i64,
+    event: &E,
+) -> anyhow::Result<Envelope> {
     let aggregate = AggregateId::new(E::AGGREGATE, key);
     Ok(Envelope {
         id: crate::outbox::derived::event_id(Uuid::nil(), E::TYPE, &aggregate, sequence),
@@ -72,7 +84,8 @@ pub fn envelope<E: DomainEvent + Serialize>(key: impl ToString, sequence: i64, e
         version: E::VERSION,
         aggregate,
         sequence,
-        time: time::OffsetDateTime::now_utc().format(&time::format_description::well_known::Rfc3339)?,
+        time: time::OffsetDateTime::now_utc()
+            .format(&time::format_description::well_known::Rfc3339)?,
         context: EventContext::new("test"),
         attributes: Default::default(),
         payload: serde_json::to_vec(event)?.into(),

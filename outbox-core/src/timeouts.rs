@@ -47,8 +47,7 @@ use crate::consumer::{Consumer, ConsumerError, Handlers, Subscription};
 use crate::db::{begin_indexed, interval, with_db_timeout};
 use crate::event::{AggregateId, DomainEvent, Envelope};
 use crate::nats::wire::UNORDERED_PREFIX;
-use crate::outbox::derived;
-use crate::outbox::{AppendError, Outbox, Transaction};
+use crate::outbox::{AppendError, Outbox, Transaction, derived};
 
 /// The name of the subscription, and the source of its messages.
 pub(crate) const NAME: &str = "timeouts";
@@ -68,10 +67,13 @@ pub async fn schedule<E: DomainEvent + Serialize>(
     message: &E,
 ) -> Result<(), AppendError> {
     let context = tx.context.clone().ok_or(AppendError::NoContext)?;
-    let aggregate =
-        Some(AggregateId::new(E::AGGREGATE, key)).filter(AggregateId::is_valid).ok_or(AppendError::InvalidAggregate)?;
+    let aggregate = Some(AggregateId::new(E::AGGREGATE, key))
+        .filter(AggregateId::is_valid)
+        .ok_or(AppendError::InvalidAggregate)?;
     let envelope = Envelope {
-        id: context.id_seed.map_or_else(Uuid::now_v7, |seed| derived::event_id(seed, E::TYPE, &aggregate, 0)),
+        id: context.id_seed.map_or_else(Uuid::now_v7, |seed| {
+            derived::event_id(seed, E::TYPE, &aggregate, 0)
+        }),
         source: NAME.to_owned(),
         event_type: E::TYPE.to_owned(),
         version: E::VERSION,
@@ -106,10 +108,15 @@ const SCHEDULE: &str = "
 ///
 /// Returns false if there is none, if it has taken effect, or if its external call has started. The other system may then
 /// have acted, so the timeout completes, with retries if it needs them.
-pub async fn cancel<E: DomainEvent>(tx: &mut Transaction, key: impl ToString) -> sqlx::Result<bool> {
-    let delete = sqlx::query("DELETE FROM inbox_timeouts WHERE event_type = $1 AND key = $2 AND NOT is_started")
-        .bind(E::TYPE)
-        .bind(key.to_string());
+pub async fn cancel<E: DomainEvent>(
+    tx: &mut Transaction,
+    key: impl ToString,
+) -> sqlx::Result<bool> {
+    let delete = sqlx::query(
+        "DELETE FROM inbox_timeouts WHERE event_type = $1 AND key = $2 AND NOT is_started",
+    )
+    .bind(E::TYPE)
+    .bind(key.to_string());
     Ok(delete.execute(&mut **tx).await?.rows_affected() > 0)
 }
 
@@ -123,15 +130,30 @@ pub struct Dispatcher {
 
 impl Dispatcher {
     /// Call it inside a Tokio runtime.
-    pub fn new(outbox: Outbox, handlers: Handlers, config: ConsumerConfig) -> Result<Self, ConfigError> {
+    pub fn new(
+        outbox: Outbox,
+        handlers: Handlers,
+        config: ConsumerConfig,
+    ) -> Result<Self, ConfigError> {
         let handler_keys = handlers.keys();
-        let handlers =
-            handlers.wrap(|inner, is_external| Box::new(UnlessCancelled { db: outbox.db.clone(), inner, is_external }));
+        let handlers = handlers.wrap(|inner, is_external| {
+            Box::new(UnlessCancelled {
+                db: outbox.db.clone(),
+                inner,
+                is_external,
+            })
+        });
         // Only this service schedules timeouts, so each of them is meant for a handler.
-        let subscription =
-            Subscription { keeps_unknown_types: true, ..Subscription::unordered("this service", ">", NAME) };
+        let subscription = Subscription {
+            keeps_unknown_types: true,
+            ..Subscription::unordered("this service", ">", NAME)
+        };
         let consumer = Consumer::new(outbox.clone(), subscription, handlers, config)?;
-        Ok(Self { outbox, consumer, handler_keys })
+        Ok(Self {
+            outbox,
+            consumer,
+            handler_keys,
+        })
     }
 
     /// Processes one batch of due timeouts, and returns their number.
@@ -158,7 +180,10 @@ impl Dispatcher {
                 }
             }
         };
-        tokio::join!(shutdown.run_until_cancelled(poll), self.consumer.run_parked(&shutdown));
+        tokio::join!(
+            shutdown.run_until_cancelled(poll),
+            self.consumer.run_parked(&shutdown)
+        );
     }
 
     /// Returns the number of due timeouts, and true if there is none within [`IDLE_INTERVAL`].
@@ -223,7 +248,8 @@ struct UnlessCancelled {
 impl ErasedHandler for UnlessCancelled {
     fn call(&self, envelope: Arc<Envelope>) -> HandlerFuture<'_, Called> {
         Box::pin(async move {
-            let pending = sqlx::query(if self.is_external { START } else { FIND }).bind(envelope.id);
+            let pending =
+                sqlx::query(if self.is_external { START } else { FIND }).bind(envelope.id);
             let id = envelope.id;
             let called = match with_db_timeout(pending.fetch_optional(&self.db)).await? {
                 Some(_) => Some(self.inner.call(envelope).await?),
@@ -240,13 +266,22 @@ impl ErasedHandler for UnlessCancelled {
         is_shared: bool,
     ) -> HandlerFuture<'a, ()> {
         Box::pin(async move {
-            for (id, called) in events.into_iter().filter_map(|called| called.downcast_ref::<(Uuid, Option<Called>)>())
+            for (id, called) in events
+                .into_iter()
+                .filter_map(|called| called.downcast_ref::<(Uuid, Option<Called>)>())
             {
-                if sqlx::query(TAKE).bind(id).fetch_optional(&mut **tx).await?.is_none() {
+                if sqlx::query(TAKE)
+                    .bind(id)
+                    .fetch_optional(&mut **tx)
+                    .await?
+                    .is_none()
+                {
                     continue;
                 }
                 // It looked cancelled, and has been scheduled again since: see `PARK_DUE`.
-                let called = called.as_ref().ok_or("the timeout was scheduled again after a restore")?;
+                let called = called
+                    .as_ref()
+                    .ok_or("the timeout was scheduled again after a restore")?;
                 self.inner.handle(tx, vec![called], is_shared).await?;
             }
             Ok(())

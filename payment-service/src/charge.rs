@@ -39,7 +39,9 @@ impl ExternalHandler<OrderCreated> for ChargeHandler {
     type Output = Option<Charged>;
 
     async fn call(&self, event: &Received<OrderCreated>) -> Result<Option<Charged>, HandlerError> {
-        let Some(mut intent) = self.intents.record(NewIntent::of(event)).await? else { return Ok(None) };
+        let Some(mut intent) = self.intents.record(NewIntent::of(event)).await? else {
+            return Ok(None);
+        };
         let request = ChargeRequest {
             key: intent.idempotency_key(),
             payment_id: event.envelope.id,
@@ -50,21 +52,40 @@ impl ExternalHandler<OrderCreated> for ChargeHandler {
             currency: event.data.total.currency.clone(),
             charge_id: intent.charge_id.clone(),
         };
-        let existing = if intent.is_repeat { self.look_up(&intent, event).await? } else { None };
+        let existing = if intent.is_repeat {
+            self.look_up(&intent, event).await?
+        } else {
+            None
+        };
         let mut response = match existing {
             Some(charge) => Ok(charge),
             None => self.settlement.gateway.charge(&request).await,
         };
-        if let Ok(Charge { id, status: ChargeStatus::Created }) = &response {
+        if let Ok(Charge {
+            id,
+            status: ChargeStatus::Created,
+        }) = &response
+        {
             // Two instances may have created one each. Only the charge whose id is stored gets confirmed.
             let charge_id = Some(self.intents.save_charge_id(&intent, id).await?);
-            response = self.settlement.gateway.charge(&ChargeRequest { charge_id, ..request.clone() }).await;
+            response = self
+                .settlement
+                .gateway
+                .charge(&ChargeRequest {
+                    charge_id,
+                    ..request.clone()
+                })
+                .await;
         }
         let outcome = match response {
             Ok(charge) => Outcome::Charge(charge),
             Err(error) => Outcome::Rejected(self.on_error(&mut intent, error).await?),
         };
-        Ok(Some(Charged { request, intent, outcome }))
+        Ok(Some(Charged {
+            request,
+            intent,
+            outcome,
+        }))
     }
 
     async fn handle(
@@ -73,7 +94,14 @@ impl ExternalHandler<OrderCreated> for ChargeHandler {
         event: &Received<OrderCreated>,
         charged: &Option<Charged>,
     ) -> Result<(), HandlerError> {
-        let Some(Charged { request, intent, outcome }) = charged else { return Ok(()) };
+        let Some(Charged {
+            request,
+            intent,
+            outcome,
+        }) = charged
+        else {
+            return Ok(());
+        };
         let context = &event.envelope.context;
         let mut payment = Payment::new(request);
         if intent.is_repeat {
@@ -82,16 +110,23 @@ impl ExternalHandler<OrderCreated> for ChargeHandler {
         if outcome.apply_to(&mut payment) {
             publish::append(tx, context, &payment)?;
         }
-        if !store::insert(tx, &payment, intent).await.map_err(charge_intent::reject_second_payment)? {
+        if !store::insert(tx, &payment, intent)
+            .await
+            .map_err(charge_intent::reject_second_payment)?
+        {
             return Err(ABANDONED.into());
         }
         match outcome {
             Outcome::Charge(charge) => {
-                self.settlement.schedule_check(tx, context, &payment, Some(&charge.status)).await
+                self.settlement
+                    .schedule_check(tx, context, &payment, Some(&charge.status))
+                    .await
             }
             // An earlier call could still take the money.
             Outcome::Rejected(_) if intent.is_repeat => {
-                self.settlement.schedule_check(tx, context, &payment, None).await
+                self.settlement
+                    .schedule_check(tx, context, &payment, None)
+                    .await
             }
             Outcome::Rejected(_) => Ok(()),
         }
@@ -124,12 +159,22 @@ const ABANDONED: &str = "the charge was abandoned meanwhile, and its money is re
 
 impl ChargeHandler {
     pub fn new(settlement: Settlement) -> Self {
-        Self { intents: ChargeIntents::new(settlement.db.clone(), settlement.retention), settlement }
+        Self {
+            intents: ChargeIntents::new(settlement.db.clone(), settlement.retention),
+            settlement,
+        }
     }
 
     /// Returns the charge that an earlier call has made.
-    async fn look_up(&self, intent: &Intent, event: &Received<OrderCreated>) -> Result<Option<Charge>, HandlerError> {
-        let is_on_record = event.envelope.appended_at().is_some_and(|time| time > intent.complete_since);
+    async fn look_up(
+        &self,
+        intent: &Intent,
+        event: &Received<OrderCreated>,
+    ) -> Result<Option<Charge>, HandlerError> {
+        let is_on_record = event
+            .envelope
+            .appended_at()
+            .is_some_and(|time| time > intent.complete_since);
         let known = match &intent.charge_id {
             Some(id) => Known::Id(id),
             None if is_on_record => Known::Unconfirmed,
@@ -142,7 +187,11 @@ impl ChargeHandler {
     }
 
     /// Returns the reason if the order must be declined. Otherwise the event is retried.
-    async fn on_error(&self, intent: &mut Intent, error: GatewayError) -> Result<String, HandlerError> {
+    async fn on_error(
+        &self,
+        intent: &mut Intent,
+        error: GatewayError,
+    ) -> Result<String, HandlerError> {
         match &error {
             // Gateways also reject a request because the same one is still in flight. So after a call in doubt, a
             // rejection counts only when that call has had time to end, and the look-up still finds nothing.

@@ -77,11 +77,19 @@ impl ChargeIntents {
             let db = shared.clone();
             async move {
                 // After an error, `record` repeats the statement for each intent and reports it.
-                let mut intents = with_db_timeout(upsert(&db, &new, retention)).await.unwrap_or_default();
-                new.iter().map(|new| intents.remove(&new.payment_id)).collect()
+                let mut intents = with_db_timeout(upsert(&db, &new, retention))
+                    .await
+                    .unwrap_or_default();
+                new.iter()
+                    .map(|new| intents.remove(&new.payment_id))
+                    .collect()
             }
         });
-        Self { db, retention, batcher }
+        Self {
+            db,
+            retention,
+            batcher,
+        }
     }
 
     /// Commits the intent. Returns `None` if its payment is stored already.
@@ -112,13 +120,23 @@ impl ChargeIntents {
             return Ok(None);
         }
         if obstacle.is_being_refunded {
-            return Err(HandlerError::Unavailable("compensation has not finished with the earlier charge".into()));
+            return Err(HandlerError::Unavailable(
+                "compensation has not finished with the earlier charge".into(),
+            ));
         }
-        Err(if obstacle.is_taken { HandlerError::Reject(SECOND_PAYMENT.into()) } else { CLOSED.into() })
+        Err(if obstacle.is_taken {
+            HandlerError::Reject(SECOND_PAYMENT.into())
+        } else {
+            CLOSED.into()
+        })
     }
 
     /// Stores the id of a created charge, unless the intent has one. Returns the stored id.
-    pub async fn save_charge_id(&self, intent: &Intent, charge_id: &str) -> Result<String, HandlerError> {
+    pub async fn save_charge_id(
+        &self,
+        intent: &Intent,
+        charge_id: &str,
+    ) -> Result<String, HandlerError> {
         let stored = sqlx::query_scalar!(
             r#"
             UPDATE charge_intents SET charge_id = coalesce(charge_id, $2)
@@ -167,7 +185,11 @@ impl ChargeIntents {
 
 /// Returns the open intents by payment. It leaves out those whose order has a payment, and those that compensation is
 /// refunding. An error records none of them.
-async fn upsert(db: &PgPool, new: &[NewIntent], retention: Duration) -> sqlx::Result<HashMap<Uuid, Intent>> {
+async fn upsert(
+    db: &PgPool,
+    new: &[NewIntent],
+    retention: Duration,
+) -> sqlx::Result<HashMap<Uuid, Intent>> {
     let payment_ids: Vec<Uuid> = new.iter().map(|new| new.payment_id).collect();
     let order_ids: Vec<Uuid> = new.iter().map(|new| new.order_id).collect();
     let amounts: Vec<i64> = new.iter().map(|new| new.total.amount).collect();
@@ -203,23 +225,40 @@ async fn upsert(db: &PgPool, new: &[NewIntent], retention: Duration) -> sqlx::Re
     )
     .fetch_all(db)
     .await?;
-    Ok(intents.into_iter().map(|intent| (intent.payment_id, intent)).collect())
+    Ok(intents
+        .into_iter()
+        .map(|intent| (intent.payment_id, intent))
+        .collect())
 }
 
 /// A second `OrderCreated` for an order is a producer bug, so it is not retried.
 pub fn reject_second_payment(error: sqlx::Error) -> HandlerError {
-    if violates_one_per_order(&error) { HandlerError::Reject(SECOND_PAYMENT.into()) } else { error.into() }
+    if violates_one_per_order(&error) {
+        HandlerError::Reject(SECOND_PAYMENT.into())
+    } else {
+        error.into()
+    }
 }
 
 fn violates_one_per_order(error: &sqlx::Error) -> bool {
-    let constraint = error.as_database_error().and_then(|error| error.constraint());
-    matches!(constraint, Some("charge_intents_one_per_order" | "payments_one_per_order"))
+    let constraint = error
+        .as_database_error()
+        .and_then(|error| error.constraint());
+    matches!(
+        constraint,
+        Some("charge_intents_one_per_order" | "payments_one_per_order")
+    )
 }
 
 /// Deletes closed intents after `age`. If their event is retried later still, it finds its charge refunded, and the
 /// order is declined.
 pub fn closed_intents(age: Duration) -> Table {
-    Table { name: "charge_intents", since: "closed_at", delete: DELETE_CLOSED, age }
+    Table {
+        name: "charge_intents",
+        since: "closed_at",
+        delete: DELETE_CLOSED,
+        age,
+    }
 }
 
 const DELETE_CLOSED: &str = "

@@ -32,9 +32,7 @@ enum Progress {
     /// The gateway holds none, and never will.
     Done,
     /// The gateway is still at work.
-    Waiting {
-        is_refund_pending: bool,
-    },
+    Waiting { is_refund_pending: bool },
     Failed {
         error: String,
         is_refund_pending: bool,
@@ -44,7 +42,10 @@ enum Progress {
 impl Compensator {
     /// Runs until `shutdown`, with backoff while any money is outstanding.
     pub async fn run(self, interval: Duration, shutdown: CancellationToken) {
-        let backoff = Backoff { base: interval, max: 12 * interval };
+        let backoff = Backoff {
+            base: interval,
+            max: 12 * interval,
+        };
         let work = async {
             let mut rounds = 0;
             loop {
@@ -78,16 +79,32 @@ impl Compensator {
         }
         with_db_timeout(abandon(db)).await?;
         let intents = with_db_timeout(abandoned(db)).await?;
-        let steps: Vec<_> = intents.iter().map(|intent| self.compensate(intent)).collect();
-        let is_closed: Vec<bool> = stream::iter(steps).buffer_unordered(MAX_CONCURRENCY).try_collect().await?;
+        let steps: Vec<_> = intents
+            .iter()
+            .map(|intent| self.compensate(intent))
+            .collect();
+        let is_closed: Vec<bool> = stream::iter(steps)
+            .buffer_unordered(MAX_CONCURRENCY)
+            .try_collect()
+            .await?;
         Ok(is_closed.iter().filter(|is_closed| !**is_closed).count())
     }
 
     /// Returns true if nothing remains to do.
     async fn compensate(&self, intent: &AbandonedIntent) -> sqlx::Result<bool> {
-        let Settlement { gateway, processing_time, .. } = &self.settlement;
+        let Settlement {
+            gateway,
+            processing_time,
+            ..
+        } = &self.settlement;
         let mut charges = match gateway
-            .look_up(intent.payment_id, intent.charge_id.as_deref().map_or(Known::Nothing, Known::Id))
+            .look_up(
+                intent.payment_id,
+                intent
+                    .charge_id
+                    .as_deref()
+                    .map_or(Known::Nothing, Known::Id),
+            )
             .await
         {
             Ok(charges) => charges,
@@ -101,7 +118,9 @@ impl Compensator {
             Some(charge) => self.refund(intent, charge).await,
             // The last call may still be in flight.
             None if charges.is_empty() && intent.age_of(intent.requested_at) < *processing_time => {
-                Progress::Waiting { is_refund_pending: false }
+                Progress::Waiting {
+                    is_refund_pending: false,
+                }
             }
             None => Progress::Done,
         };
@@ -116,7 +135,9 @@ impl Compensator {
             && age < self.settlement.deadline
             && !matches!(charge.status, ChargeStatus::RefundFailed(_));
         if charge.status == ChargeStatus::RefundPending || may_be_pending {
-            return Progress::Waiting { is_refund_pending: true };
+            return Progress::Waiting {
+                is_refund_pending: true,
+            };
         }
         let request = RefundRequest {
             key: refund_key(&charge.id, age, self.settlement.processing_time),
@@ -127,15 +148,29 @@ impl Compensator {
             currency: intent.currency.clone(),
         };
         match self.settlement.gateway.refund(&request).await {
-            Ok(ChargeStatus::RefundFailed(error)) => Progress::Failed { error, is_refund_pending: false },
-            Ok(status) => Progress::Waiting { is_refund_pending: status == ChargeStatus::RefundPending },
+            Ok(ChargeStatus::RefundFailed(error)) => Progress::Failed {
+                error,
+                is_refund_pending: false,
+            },
+            Ok(status) => Progress::Waiting {
+                is_refund_pending: status == ChargeStatus::RefundPending,
+            },
             Err(error) => intent.failed(&error),
         }
     }
 
     /// Returns true if the intent is closed.
-    async fn record(&self, intent: &AbandonedIntent, charges: &[Charge], progress: Progress) -> sqlx::Result<bool> {
-        let AbandonedIntent { payment_id, order_id, .. } = intent;
+    async fn record(
+        &self,
+        intent: &AbandonedIntent,
+        charges: &[Charge],
+        progress: Progress,
+    ) -> sqlx::Result<bool> {
+        let AbandonedIntent {
+            payment_id,
+            order_id,
+            ..
+        } = intent;
         let db = &self.settlement.db;
         match progress {
             Progress::Done => {
@@ -148,7 +183,10 @@ impl Compensator {
             Progress::Waiting { is_refund_pending } => {
                 with_db_timeout(save_progress(db, intent, is_refund_pending, None)).await?;
             }
-            Progress::Failed { error, is_refund_pending } => {
+            Progress::Failed {
+                error,
+                is_refund_pending,
+            } => {
                 tracing::error!(event_id = %payment_id, %order_id, error, "cannot refund a charge without a payment; retrying");
                 with_db_timeout(save_progress(db, intent, is_refund_pending, Some(&error))).await?;
             }
@@ -178,7 +216,10 @@ impl AbandonedIntent {
     }
 
     fn failed(&self, error: &GatewayError) -> Progress {
-        Progress::Failed { error: error.to_string(), is_refund_pending: self.is_refund_pending }
+        Progress::Failed {
+            error: error.to_string(),
+            is_refund_pending: self.is_refund_pending,
+        }
     }
 }
 
@@ -193,9 +234,12 @@ async fn abandon(db: &PgPool) -> sqlx::Result<()> {
     if open.is_empty() {
         return Ok(());
     }
-    let is_finished = Subscription::new(orders::stream(), SERVICE).is_finished(db, &open).await?;
-    let ids: Vec<Uuid> =
-        std::iter::zip(open, is_finished).filter_map(|(intent, is_finished)| is_finished.then_some(intent.0)).collect();
+    let is_finished = Subscription::new(orders::stream(), SERVICE)
+        .is_finished(db, &open)
+        .await?;
+    let ids: Vec<Uuid> = std::iter::zip(open, is_finished)
+        .filter_map(|(intent, is_finished)| is_finished.then_some(intent.0))
+        .collect();
     // An intent with a payment is left over from a concurrent duplicate. A locked one is being completed.
     sqlx::query!(
         r#"

@@ -52,8 +52,13 @@ impl Config {
     /// # Errors
     /// `PAYMENT_GATEWAY_URL` is not set. It has no default, because the sandbox would mark real orders as paid.
     pub fn gateway(&self) -> Result<GatewayConfig, StartError> {
-        let Some(url) = self.payment_gateway_url.clone().filter(|url| !url.is_empty()) else {
-            let problem = "is required: the URL of your gateway, or `sandbox` for one that moves no money";
+        let Some(url) = self
+            .payment_gateway_url
+            .clone()
+            .filter(|url| !url.is_empty())
+        else {
+            let problem =
+                "is required: the URL of your gateway, or `sandbox` for one that moves no money";
             return Err(StartError::setting("PAYMENT_GATEWAY_URL", problem));
         };
         Ok(GatewayConfig {

@@ -74,12 +74,28 @@ mod tests {
     fn events_match_the_contract() {
         let order_id = uuid!("0199c0de-0000-7000-8000-000000000001");
         let payment_id = uuid!("0199c0de-0000-7000-8000-000000000003");
-        let amount = || Money { amount: 12500, currency: "EUR".to_owned() };
+        let amount = || Money {
+            amount: 12500,
+            currency: "EUR".to_owned(),
+        };
         let reason = "insufficient_funds".to_owned();
         let events = [
-            Event::of(&PaymentCaptured { payment_id, order_id, amount: amount() }),
-            Event::of(&PaymentDeclined { payment_id, order_id, amount: amount(), reason }),
-            Event::of(&PaymentRefunded { payment_id, order_id, amount: amount() }),
+            Event::of(&PaymentCaptured {
+                payment_id,
+                order_id,
+                amount: amount(),
+            }),
+            Event::of(&PaymentDeclined {
+                payment_id,
+                order_id,
+                amount: amount(),
+                reason,
+            }),
+            Event::of(&PaymentRefunded {
+                payment_id,
+                order_id,
+                amount: amount(),
+            }),
         ];
         assert_document(&stream(), &events);
     }

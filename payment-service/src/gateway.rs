@@ -46,7 +46,11 @@ pub trait Gateway: Send + Sync {
 
     /// Returns the charges of a payment in their current state, and moves no money. A provider that can search by
     /// `payment_id` may ignore `known`.
-    async fn look_up(&self, payment_id: Uuid, known: Known<'_>) -> Result<Vec<Charge>, GatewayError>;
+    async fn look_up(
+        &self,
+        payment_id: Uuid,
+        known: Known<'_>,
+    ) -> Result<Vec<Charge>, GatewayError>;
 
     /// Returns all the money of a charge, or cancels the charge if it is pending. Returns its new status.
     ///
@@ -59,7 +63,11 @@ pub trait Gateway: Send + Sync {
     }
 
     /// Verifies a webhook, and returns the id of the payment that it concerns, if any.
-    fn verify_webhook(&self, _headers: &HeaderMap, _body: &[u8]) -> Result<Option<Uuid>, WebhookError> {
+    fn verify_webhook(
+        &self,
+        _headers: &HeaderMap,
+        _body: &[u8],
+    ) -> Result<Option<Uuid>, WebhookError> {
         Err(WebhookError::NotConfigured)
     }
 }
@@ -88,7 +96,8 @@ pub fn connect(config: &GatewayConfig) -> Result<Arc<dyn Gateway>, StartError> {
         Some(("http" | "https", _)) => Box::new(HttpGateway::new(config)?),
         Some(("stripe+http" | "stripe+https", _)) => Box::new(Stripe::new(config)?),
         _ => {
-            let problem = "must begin with https://, http:// or stripe+https://, or be the word sandbox";
+            let problem =
+                "must begin with https://, http:// or stripe+https://, or be the word sandbox";
             return Err(StartError::setting(URL_SETTING, problem));
         }
     };
@@ -168,14 +177,16 @@ impl Charge {
     /// Of the charges of one payment, the one that has come furthest with the money. There are several after
     /// compensation, or if a created charge was never confirmed.
     pub(crate) fn furthest(charges: Vec<Self>) -> Option<Self> {
-        charges.into_iter().max_by_key(|charge| match charge.status {
-            ChargeStatus::Created => 0,
-            ChargeStatus::Declined(_) => 1,
-            ChargeStatus::Refunded => 2,
-            ChargeStatus::RefundPending => 3,
-            ChargeStatus::Pending => 4,
-            ChargeStatus::Captured | ChargeStatus::RefundFailed(_) => 5,
-        })
+        charges
+            .into_iter()
+            .max_by_key(|charge| match charge.status {
+                ChargeStatus::Created => 0,
+                ChargeStatus::Declined(_) => 1,
+                ChargeStatus::Refunded => 2,
+                ChargeStatus::RefundPending => 3,
+                ChargeStatus::Pending => 4,
+                ChargeStatus::Captured | ChargeStatus::RefundFailed(_) => 5,
+            })
     }
 }
 
@@ -246,15 +257,23 @@ pub enum GatewayError {
 
 impl GatewayError {
     fn in_doubt(reason: impl ToString) -> Self {
-        Self::InDoubt { reason: reason.to_string(), retry_after: None }
+        Self::InDoubt {
+            reason: reason.to_string(),
+            retry_after: None,
+        }
     }
 
     /// Retries the event without a limit. A dead letter would leave its money where nobody looks for it.
     pub(crate) fn retry(self) -> HandlerError {
         match self {
-            Self::Unavailable { retry_after: Some(delay), .. } | Self::InDoubt { retry_after: Some(delay), .. } => {
-                HandlerError::RetryAfter(delay, self.into())
+            Self::Unavailable {
+                retry_after: Some(delay),
+                ..
             }
+            | Self::InDoubt {
+                retry_after: Some(delay),
+                ..
+            } => HandlerError::RetryAfter(delay, self.into()),
             Self::Unavailable { .. } => HandlerError::Unavailable(self.into()),
             Self::Rejected(_) | Self::InDoubt { .. } => HandlerError::InDoubt(self.into()),
         }

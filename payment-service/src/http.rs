@@ -16,11 +16,16 @@ use crate::payment::Payment;
 use crate::store;
 
 #[derive(OpenApi)]
-#[openapi(info(description = "Payments of orders. A payment begins with the event of an order, not with a request."))]
+#[openapi(info(
+    description = "Payments of orders. A payment begins with the event of an order, not with a request."
+))]
 struct Api;
 
 pub fn routes(state: &AppState) -> OpenApiRouter {
-    OpenApiRouter::with_openapi(Api::openapi()).routes(routes!(find)).routes(routes!(show)).with_state(state.db.clone())
+    OpenApiRouter::with_openapi(Api::openapi())
+        .routes(routes!(find))
+        .routes(routes!(show))
+        .with_state(state.db.clone())
 }
 
 /// Read a payment.
@@ -52,12 +57,19 @@ struct FindQuery {
     (status = OK, body = Payment, description = "The payment."),
     (status = NOT_FOUND, description = "The order has no payment, or not yet."),
 ))]
-async fn find(State(db): State<PgPool>, caller: Caller, query: FindQuery) -> Result<Json<Payment>, Problem> {
+async fn find(
+    State(db): State<PgPool>,
+    caller: Caller,
+    query: FindQuery,
+) -> Result<Json<Payment>, Problem> {
     respond(caller, store::find_by_order(&db, query.order_id).await?)
 }
 
 fn respond(caller: Caller, payment: Option<Payment>) -> Result<Json<Payment>, Problem> {
-    payment.filter(|payment| caller.may_access(payment.customer_id)).map(Json).ok_or_else(no_such_payment)
+    payment
+        .filter(|payment| caller.may_access(payment.customer_id))
+        .map(Json)
+        .ok_or_else(no_such_payment)
 }
 
 fn no_such_payment() -> Problem {

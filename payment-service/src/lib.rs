@@ -78,7 +78,10 @@ pub async fn run(config: Config) -> Result<ExitCode, StartError> {
         .with_task("refunds", {
             let settlement = settlement.clone();
             move |state, shutdown| {
-                let compensator = Compensator { settlement: settlement(state), outbox: state.outbox.clone() };
+                let compensator = Compensator {
+                    settlement: settlement(state),
+                    outbox: state.outbox.clone(),
+                };
                 compensator.run(config.refund_interval, shutdown)
             }
         })
@@ -89,7 +92,9 @@ pub async fn run(config: Config) -> Result<ExitCode, StartError> {
         .with_retention(charge_intent::closed_intents(retention))
         .with_metrics(metrics::ALL)
         .with_routes(move |state| http::routes(state).merge(webhook::routes(state, gateway)))
-        .with_readiness_probe(|state| async move { Ok(store::find(&state.db, uuid::Uuid::nil()).await.map(drop)?) })
+        .with_readiness_probe(|state| async move {
+            Ok(store::find(&state.db, uuid::Uuid::nil()).await.map(drop)?)
+        })
         .run()
         .await
 }
@@ -104,7 +109,14 @@ fn handlers(settlement: Settlement, limits: &CallLimits) -> Handlers {
 fn call_limits(config: &Config, is_sandbox: bool) -> CallLimits {
     // An attempt writes its intent, and then makes several requests: a look-up, a charge, perhaps a confirmation.
     let timeout = 4 * config.gateway_timeout + Duration::from_secs(30);
-    let limits = CallLimits::new(timeout, if is_sandbox { usize::MAX } else { config.gateway_concurrency.get() });
+    let limits = CallLimits::new(
+        timeout,
+        if is_sandbox {
+            usize::MAX
+        } else {
+            config.gateway_concurrency.get()
+        },
+    );
     match config.gateway_rate {
         Some(rate) => limits.with_rate(rate),
         None => limits,
@@ -115,6 +127,10 @@ fn warn_about_settings(is_sandbox: bool, concurrency: usize, prefetch: usize) {
     if is_sandbox {
         tracing::warn!("PAYMENT_GATEWAY_URL is sandbox: it approves payments and moves no money");
     } else if concurrency > prefetch {
-        tracing::warn!(concurrency, prefetch, "CONSUMER_PREFETCH limits GATEWAY_CONCURRENCY; raise it");
+        tracing::warn!(
+            concurrency,
+            prefetch,
+            "CONSUMER_PREFETCH limits GATEWAY_CONCURRENCY; raise it"
+        );
     }
 }

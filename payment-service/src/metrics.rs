@@ -10,6 +10,9 @@ mod tests {
     #[test]
     fn the_documentation_lists_every_metric() {
         let table = service_kit::telemetry::metrics::markdown_table(super::ALL);
-        assert!(include_str!("../../docs/gateway.md").contains(&table), "docs/gateway.md must contain\n{table}");
+        assert!(
+            include_str!("../../docs/gateway.md").contains(&table),
+            "docs/gateway.md must contain\n{table}"
+        );
     }
 }

@@ -44,9 +44,16 @@ impl DomainEvent for OrderCancelled {
 fn chargeable<'de, D: Deserializer<'de>>(total: D) -> Result<Money, D::Error> {
     let total = Money::deserialize(total)?;
     if !(1..=MAX_AMOUNT).contains(&total.amount) {
-        return Err(D::Error::custom(format_args!("amount must be from 1 to {MAX_AMOUNT}")));
+        return Err(D::Error::custom(format_args!(
+            "amount must be from 1 to {MAX_AMOUNT}"
+        )));
     }
-    if total.currency.len() != 3 || !total.currency.bytes().all(|letter| letter.is_ascii_uppercase()) {
+    if total.currency.len() != 3
+        || !total
+            .currency
+            .bytes()
+            .all(|letter| letter.is_ascii_uppercase())
+    {
         return Err(D::Error::custom("currency must be three capital letters"));
     }
     Ok(total)

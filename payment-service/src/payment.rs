@@ -70,7 +70,10 @@ impl Payment {
             order_id: request.order_id,
             customer_id: request.customer_id,
             status: Status::Pending,
-            amount: Money { amount: request.amount, currency: request.currency.clone() },
+            amount: Money {
+                amount: request.amount,
+                currency: request.currency.clone(),
+            },
             charge_id: None,
             reason: None,
             refund_requested_at: None,
@@ -93,7 +96,9 @@ impl Payment {
             ChargeStatus::Declined(reason) => return self.close(reason),
             ChargeStatus::Refunded => return self.close("refunded"),
             // After a refund request a pending payment is never captured: the request may already have taken effect.
-            ChargeStatus::Captured | ChargeStatus::RefundFailed(_) if !wants_refund => return self.capture(),
+            ChargeStatus::Captured | ChargeStatus::RefundFailed(_) if !wants_refund => {
+                return self.capture();
+            }
             ChargeStatus::RefundPending if wants_refund => {
                 self.refund_error = None;
                 self.replace_status(Status::Captured, Status::RefundPending);
@@ -102,7 +107,10 @@ impl Payment {
                 self.refund_error = Some(reason.clone());
                 self.replace_status(Status::RefundPending, Status::Captured);
             }
-            ChargeStatus::Created | ChargeStatus::Pending | ChargeStatus::Captured | ChargeStatus::RefundPending => {}
+            ChargeStatus::Created
+            | ChargeStatus::Pending
+            | ChargeStatus::Captured
+            | ChargeStatus::RefundPending => {}
         }
         false
     }
@@ -147,19 +155,27 @@ impl Payment {
     /// Returns true if the service must ask for a refund now. `seen` is the result of a look-up; `None` if it found
     /// no charge.
     pub fn needs_refund(&self, seen: Option<&ChargeStatus>, deadline: Duration) -> bool {
-        if let Some(ChargeStatus::Declined(_) | ChargeStatus::Refunded | ChargeStatus::RefundPending) = seen {
+        if let Some(
+            ChargeStatus::Declined(_) | ChargeStatus::Refunded | ChargeStatus::RefundPending,
+        ) = seen
+        {
             return false;
         }
         let wants_refund = self.refund_requested_at.is_some();
         match self.status {
             Status::Pending => {
-                let is_undecided = matches!(seen, None | Some(ChargeStatus::Created | ChargeStatus::Pending));
+                let is_undecided = matches!(
+                    seen,
+                    None | Some(ChargeStatus::Created | ChargeStatus::Pending)
+                );
                 wants_refund || (is_undecided && self.age() >= deadline)
             }
             Status::Captured => wants_refund,
             // Not every gateway shows a pending refund on its charge, or that it has failed. After the deadline the
             // service asks again.
-            Status::RefundPending => seen == Some(&ChargeStatus::Captured) && self.refund_age() >= deadline,
+            Status::RefundPending => {
+                seen == Some(&ChargeStatus::Captured) && self.refund_age() >= deadline
+            }
             // The charge has appeared after the payment was declined, or a bank has sent the refund back.
             Status::Declined | Status::Refunded => seen.is_some(),
         }
@@ -173,13 +189,19 @@ impl Payment {
             (Status::Captured, _) => wants_refund || seen == Some(&ChargeStatus::RefundPending),
             (Status::Declined | Status::Refunded, Some(seen)) => seen.may_hold_money(),
             // It was declined after a call in doubt, and that call may still be in flight.
-            (Status::Declined | Status::Refunded, None) => self.charge_id.is_none() && self.age() < deadline,
+            (Status::Declined | Status::Refunded, None) => {
+                self.charge_id.is_none() && self.age() < deadline
+            }
         };
         if !is_open {
             return None;
         }
         // Half of the wait so far is an exponential backoff that needs no counter.
-        let waited = if wants_refund { self.refund_age() } else { self.age() };
+        let waited = if wants_refund {
+            self.refund_age()
+        } else {
+            self.age()
+        };
         let backoff = (waited / 2).min(MAX_CHECK_DELAY);
         let until_deadline = deadline.checked_sub(waited).unwrap_or(Duration::MAX);
         Some(backoff.min(until_deadline).max(MIN_CHECK_DELAY))
@@ -191,7 +213,10 @@ impl Payment {
 
     /// The time since the first refund request; zero without one.
     pub fn refund_age(&self) -> Duration {
-        self.refund_requested_at.map_or(Duration::ZERO, |requested_at| self.elapsed_since(requested_at))
+        self.refund_requested_at
+            .map_or(Duration::ZERO, |requested_at| {
+                self.elapsed_since(requested_at)
+            })
     }
 
     fn elapsed_since(&self, time: OffsetDateTime) -> Duration {
@@ -219,7 +244,10 @@ mod tests {
     }
 
     fn follow(payment: &mut Payment, status: ChargeStatus) -> bool {
-        payment.follow(&Charge { id: "ch".to_owned(), status })
+        payment.follow(&Charge {
+            id: "ch".to_owned(),
+            status,
+        })
     }
 
     #[test]
@@ -256,7 +284,10 @@ mod tests {
         let delay_at = |seconds| {
             let mut payment = pending();
             payment.read_at += Duration::from_secs(seconds);
-            payment.next_check(Some(&ChargeStatus::Pending), DEADLINE).unwrap().as_secs()
+            payment
+                .next_check(Some(&ChargeStatus::Pending), DEADLINE)
+                .unwrap()
+                .as_secs()
         };
         assert_eq!([0, 60, 3_600, 86_370].map(delay_at), [2, 30, 600, 30]);
     }

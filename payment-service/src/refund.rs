@@ -15,11 +15,20 @@ impl ExternalHandler<OrderCancelled> for RefundHandler {
     async fn call(&self, event: &Received<OrderCancelled>) -> Result<Option<Report>, HandlerError> {
         let settlement = &self.0;
         // Like a charge intent, the request is committed before the call, so that a retry knows that it is one.
-        let requested =
-            store::request_refund(&settlement.db, event.data.order_id, event.envelope.appended_at()).await?;
-        let Some((payment, is_repeat)) = requested else { return Ok(None) };
-        let report =
-            if is_repeat { settlement.check(&payment).await? } else { settlement.refund(&payment, None).await? };
+        let requested = store::request_refund(
+            &settlement.db,
+            event.data.order_id,
+            event.envelope.appended_at(),
+        )
+        .await?;
+        let Some((payment, is_repeat)) = requested else {
+            return Ok(None);
+        };
+        let report = if is_repeat {
+            settlement.check(&payment).await?
+        } else {
+            settlement.refund(&payment, None).await?
+        };
         Ok(Some(report))
     }
 
@@ -29,6 +38,8 @@ impl ExternalHandler<OrderCancelled> for RefundHandler {
         event: &Received<OrderCancelled>,
         report: &Option<Report>,
     ) -> Result<(), HandlerError> {
-        self.0.store(tx, &event.envelope.context, report.as_ref()).await
+        self.0
+            .store(tx, &event.envelope.context, report.as_ref())
+            .await
     }
 }

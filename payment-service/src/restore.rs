@@ -26,7 +26,9 @@ pub async fn repeat_outcome(
     )
     .fetch_optional(&mut **tx)
     .await?;
-    let Some(published) = published else { return Ok(()) };
+    let Some(published) = published else {
+        return Ok(());
+    };
     let has_event = match &*published.event_type {
         PaymentCaptured::TYPE => payment.capture(),
         _ => payment.close(&published.reason.unwrap_or_default()),

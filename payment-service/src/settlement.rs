@@ -7,7 +7,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use outbox_core::{DomainEvent, EventContext, ExternalHandler, HandlerError, Received, Transaction, timeouts};
+use outbox_core::{
+    DomainEvent, EventContext, ExternalHandler, HandlerError, Received, Transaction, timeouts,
+};
 use serde::{Deserialize, Serialize};
 use sqlx::PgPool;
 use uuid::Uuid;
@@ -63,31 +65,51 @@ impl ExternalHandler<CheckPayment> for Settlement {
         timeout: &Received<CheckPayment>,
         report: &Option<Report>,
     ) -> Result<(), HandlerError> {
-        self.store(tx, &timeout.envelope.context, report.as_ref()).await
+        self.store(tx, &timeout.envelope.context, report.as_ref())
+            .await
     }
 }
 
 impl Settlement {
     /// Looks the charge up, and refunds it if its money must go back.
     pub async fn check(&self, payment: &Payment) -> Result<Report, HandlerError> {
-        let look_up =
-            self.gateway.look_up(payment.id, payment.charge_id.as_deref().map_or(Known::Unconfirmed, Known::Id));
+        let look_up = self.gateway.look_up(
+            payment.id,
+            payment
+                .charge_id
+                .as_deref()
+                .map_or(Known::Unconfirmed, Known::Id),
+        );
         let mut charges = look_up.await.map_err(GatewayError::retry)?;
         charges.retain(|charge| payment.charge_id.as_ref().is_none_or(|id| *id == charge.id));
         let charge = Charge::furthest(charges);
         if !payment.needs_refund(charge.as_ref().map(|charge| &charge.status), self.deadline) {
-            return Ok(Report { payment_id: payment.id, charge });
+            return Ok(Report {
+                payment_id: payment.id,
+                charge,
+            });
         }
         // Another check may have captured the payment since it was read. Its order is then paid, and keeps the money.
         if payment.refund_requested_at.is_none() && !store::expire(&self.db, payment).await? {
-            return Ok(Report { payment_id: payment.id, charge });
+            return Ok(Report {
+                payment_id: payment.id,
+                charge,
+            });
         }
         self.refund(payment, charge.map(|charge| charge.id)).await
     }
 
     /// Asks for the money back. `found` is the id of a charge that the payment does not know yet.
-    pub async fn refund(&self, payment: &Payment, found: Option<String>) -> Result<Report, HandlerError> {
-        let charge_id = payment.charge_id.clone().or(found).ok_or("the payment has no charge")?;
+    pub async fn refund(
+        &self,
+        payment: &Payment,
+        found: Option<String>,
+    ) -> Result<Report, HandlerError> {
+        let charge_id = payment
+            .charge_id
+            .clone()
+            .or(found)
+            .ok_or("the payment has no charge")?;
         let request = RefundRequest {
             key: refund_key(&charge_id, payment.refund_age(), self.processing_time),
             payment_id: payment.id,
@@ -102,7 +124,13 @@ impl Settlement {
             Err(GatewayError::Rejected(reason)) => ChargeStatus::RefundFailed(reason),
             Err(error) => return Err(error.retry()),
         };
-        Ok(Report { payment_id: payment.id, charge: Some(Charge { id: request.charge_id, status }) })
+        Ok(Report {
+            payment_id: payment.id,
+            charge: Some(Charge {
+                id: request.charge_id,
+                status,
+            }),
+        })
     }
 
     /// Makes the payment follow the report, and appends its event. Without a report there was no payment to ask about.
@@ -130,7 +158,13 @@ impl Settlement {
             );
         }
         store::update(tx, &payment).await?;
-        self.schedule_check(tx, context, &payment, report.charge.as_ref().map(|charge| &charge.status)).await
+        self.schedule_check(
+            tx,
+            context,
+            &payment,
+            report.charge.as_ref().map(|charge| &charge.status),
+        )
+        .await
     }
 
     /// Schedules the next look-up, unless the payment is final.
@@ -142,7 +176,9 @@ impl Settlement {
         seen: Option<&ChargeStatus>,
     ) -> Result<(), HandlerError> {
         if let Some(delay) = payment.next_check(seen, self.deadline) {
-            let check = CheckPayment { payment_id: payment.id };
+            let check = CheckPayment {
+                payment_id: payment.id,
+            };
             timeouts::schedule(tx.with_context(context), payment.id, delay, &check).await?;
         }
         Ok(())

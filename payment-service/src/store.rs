@@ -32,7 +32,10 @@ impl From<Row> for Payment {
             order_id: row.order_id,
             customer_id: row.customer_id,
             status: row.status,
-            amount: Money { amount: row.amount, currency: row.currency },
+            amount: Money {
+                amount: row.amount,
+                currency: row.currency,
+            },
             charge_id: row.charge_id,
             reason: row.reason,
             refund_requested_at: row.refund_requested_at,
@@ -49,7 +52,11 @@ impl From<Row> for Payment {
 /// that money is refunded, and must pay for nothing.
 ///
 /// The constraint `payments_one_per_order` refuses a second payment for an order.
-pub async fn insert(tx: &mut PgConnection, payment: &Payment, intent: &Intent) -> sqlx::Result<bool> {
+pub async fn insert(
+    tx: &mut PgConnection,
+    payment: &Payment,
+    intent: &Intent,
+) -> sqlx::Result<bool> {
     let inserted = sqlx::query!(
         r#"
         WITH intent AS (
@@ -150,7 +157,8 @@ pub async fn request_refund(
     .await?;
     let is_repeat = is_first != Some(Some(true));
     let payment = find_by_order(db, order_id).await?;
-    let open = payment.filter(|payment| !matches!(payment.status, Status::Declined | Status::Refunded));
+    let open =
+        payment.filter(|payment| !matches!(payment.status, Status::Declined | Status::Refunded));
     Ok(open.map(|payment| (payment, is_repeat)))
 }
 

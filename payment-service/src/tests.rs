@@ -16,36 +16,72 @@ use crate::orders::{OrderCancelled, OrderCreated};
 use crate::settlement::Settlement;
 
 async fn inbox() -> (PgPool, TestInbox, OrderCreated) {
-    let db = PgPool::connect(&test_support::new_database("payments").await.unwrap()).await.unwrap();
-    service_kit::migrate(&db, &sqlx::migrate!("../migrations/payment-service")).await.unwrap();
+    let db = PgPool::connect(&test_support::new_database("payments").await.unwrap())
+        .await
+        .unwrap();
+    service_kit::migrate(&db, &sqlx::migrate!("../migrations/payment-service"))
+        .await
+        .unwrap();
     let timeout = Duration::from_secs(30);
-    let config = GatewayConfig { url: gateway::SANDBOX.to_owned(), api_key: None, webhook_secret: None, timeout };
+    let config = GatewayConfig {
+        url: gateway::SANDBOX.to_owned(),
+        api_key: None,
+        webhook_secret: None,
+        timeout,
+    };
     let gateway = gateway::connect(&config).unwrap();
-    let settlement =
-        Settlement { db: db.clone(), gateway, processing_time: timeout, deadline: timeout, retention: timeout };
+    let settlement = Settlement {
+        db: db.clone(),
+        gateway,
+        processing_time: timeout,
+        deadline: timeout,
+        retention: timeout,
+    };
     let handlers = handlers(settlement, &CallLimits::new(timeout, 1));
     let created = OrderCreated {
         order_id: Uuid::now_v7(),
         customer_id: None,
-        total: Money { amount: 100, currency: "EUR".into() },
+        total: Money {
+            amount: 100,
+            currency: "EUR".into(),
+        },
         payment_method: None,
     };
-    (db.clone(), TestInbox::new(db, handlers).await.unwrap(), created)
+    (
+        db.clone(),
+        TestInbox::new(db, handlers).await.unwrap(),
+        created,
+    )
 }
 
 async fn event_types(db: &PgPool) -> Vec<String> {
-    sqlx::query_scalar("SELECT event_type FROM outbox_events ORDER BY aggregate_sequence").fetch_all(db).await.unwrap()
+    sqlx::query_scalar("SELECT event_type FROM outbox_events ORDER BY aggregate_sequence")
+        .fetch_all(db)
+        .await
+        .unwrap()
 }
 
 #[tokio::test]
 async fn a_payment_is_refunded_once() {
     let (db, inbox, created) = inbox().await;
     let order_id = created.order_id;
-    assert_eq!(inbox.deliver(order_id, 1, &created).await.unwrap(), Outcome::Applied);
+    assert_eq!(
+        inbox.deliver(order_id, 1, &created).await.unwrap(),
+        Outcome::Applied
+    );
     for sequence in [2, 3] {
-        assert_eq!(inbox.deliver(order_id, sequence, &OrderCancelled { order_id }).await.unwrap(), Outcome::Applied);
+        assert_eq!(
+            inbox
+                .deliver(order_id, sequence, &OrderCancelled { order_id })
+                .await
+                .unwrap(),
+            Outcome::Applied
+        );
     }
-    assert_eq!(event_types(&db).await, ["PaymentCaptured", "PaymentRefunded"]);
+    assert_eq!(
+        event_types(&db).await,
+        ["PaymentCaptured", "PaymentRefunded"]
+    );
 }
 
 #[tokio::test]
@@ -56,7 +92,10 @@ async fn the_response_to_an_older_key_stores_no_payment() {
                        'BEGIN UPDATE charge_intents SET closed_charges = ARRAY[''earlier'']; RETURN NULL; END';
                    CREATE TRIGGER new_key AFTER INSERT ON charge_intents EXECUTE FUNCTION new_key()";
     run(&db, new_key).await;
-    assert_eq!(inbox.deliver(created.order_id, 1, &created).await.unwrap(), Outcome::Parked);
+    assert_eq!(
+        inbox.deliver(created.order_id, 1, &created).await.unwrap(),
+        Outcome::Parked
+    );
     assert!(inbox.errors().await.unwrap()[0].contains("abandoned meanwhile"));
     assert!(event_types(&db).await.is_empty());
 }
@@ -69,7 +108,10 @@ async fn a_collision_without_another_payment_is_retried() {
                        $$ BEGIN RAISE unique_violation USING CONSTRAINT = 'charge_intents_one_per_order'; END $$;
                    CREATE TRIGGER collide BEFORE INSERT ON charge_intents EXECUTE FUNCTION collide()";
     run(&db, collide).await;
-    assert_eq!(inbox.deliver(created.order_id, 1, &created).await.unwrap(), Outcome::Parked);
+    assert_eq!(
+        inbox.deliver(created.order_id, 1, &created).await.unwrap(),
+        Outcome::Parked
+    );
 }
 
 /// An operator has stored the payment by hand after a restore.
@@ -78,7 +120,10 @@ async fn an_events_own_payment_is_not_a_second_payment() {
     let (db, inbox, created) = inbox().await;
     inbox.deliver(created.order_id, 1, &created).await.unwrap();
     run(&db, "TRUNCATE processed_events, inbox_sequences").await;
-    assert_eq!(inbox.deliver(created.order_id, 1, &created).await.unwrap(), Outcome::Applied);
+    assert_eq!(
+        inbox.deliver(created.order_id, 1, &created).await.unwrap(),
+        Outcome::Applied
+    );
     assert_eq!(event_types(&db).await, ["PaymentCaptured"]);
     await_rows(&db, "SELECT count(*) FROM charge_intents", &["0"]).await;
 }
@@ -89,7 +134,10 @@ async fn the_sandbox_refunds_no_charge_of_another_gateway() {
     let order_id = created.order_id;
     inbox.deliver(order_id, 1, &created).await.unwrap();
     run(&db, "UPDATE payments SET charge_id = 'pi_real'").await;
-    inbox.deliver(order_id, 2, &OrderCancelled { order_id }).await.unwrap();
+    inbox
+        .deliver(order_id, 2, &OrderCancelled { order_id })
+        .await
+        .unwrap();
     assert_eq!(event_types(&db).await, ["PaymentCaptured"]);
     let problem = "SELECT problem LIKE '%not refunded: the sandbox did not make this charge' FROM outboxctl_problems()";
     await_rows(&db, problem, &["t"]).await;
@@ -98,10 +146,22 @@ async fn the_sandbox_refunds_no_charge_of_another_gateway() {
 #[tokio::test]
 async fn the_charge_intent_commits_synchronously() {
     let (db, inbox, created) = inbox().await;
-    run(&db, "ALTER TABLE charge_intents ADD CHECK (current_setting('synchronous_commit') <> 'off')").await;
-    db.set_connect_options(db.connect_options().as_ref().clone().options([("synchronous_commit", "off")]));
+    run(
+        &db,
+        "ALTER TABLE charge_intents ADD CHECK (current_setting('synchronous_commit') <> 'off')",
+    )
+    .await;
+    db.set_connect_options(
+        db.connect_options()
+            .as_ref()
+            .clone()
+            .options([("synchronous_commit", "off")]),
+    );
     while db.size() > 0 {
         db.acquire().await.unwrap().close().await.unwrap();
     }
-    assert_eq!(inbox.deliver(created.order_id, 1, &created).await.unwrap(), Outcome::Applied);
+    assert_eq!(
+        inbox.deliver(created.order_id, 1, &created).await.unwrap(),
+        Outcome::Applied
+    );
 }

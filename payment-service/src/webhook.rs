@@ -22,7 +22,9 @@ use crate::settlement::CheckPayment;
 
 /// The route needs no bearer token, and is no part of the OpenAPI document: only the provider calls it.
 pub fn routes(state: &AppState, gateway: Arc<dyn Gateway>) -> OpenApiRouter {
-    OpenApiRouter::new().route("/webhooks/gateway", post(receive)).with_state((state.clone(), gateway))
+    OpenApiRouter::new()
+        .route("/webhooks/gateway", post(receive))
+        .with_state((state.clone(), gateway))
 }
 
 async fn receive(
@@ -32,10 +34,14 @@ async fn receive(
     body: Result<Bytes, BytesRejection>,
 ) -> Result<StatusCode, Problem> {
     let body = body.map_err(|error| Problem::new(error.status(), "the body cannot be read"))?;
-    let payment_id = gateway.verify_webhook(&headers, &body).map_err(|error| match error {
-        WebhookError::NotConfigured => Problem::not_found(error.to_string()),
-        WebhookError::InvalidSignature | WebhookError::Expired => Problem::bad_request(error.to_string()),
-    })?;
+    let payment_id = gateway
+        .verify_webhook(&headers, &body)
+        .map_err(|error| match error {
+            WebhookError::NotConfigured => Problem::not_found(error.to_string()),
+            WebhookError::InvalidSignature | WebhookError::Expired => {
+                Problem::bad_request(error.to_string())
+            }
+        })?;
     if let Some(payment_id) = payment_id {
         run_detached(&state.tasks, check_now(state.outbox, context, payment_id)).await?;
     }
@@ -43,8 +49,18 @@ async fn receive(
 }
 
 /// Replaces the payment's timeout, if it has one, with one that is due.
-async fn check_now(outbox: Outbox, context: EventContext, payment_id: Uuid) -> Result<(), AppendError> {
+async fn check_now(
+    outbox: Outbox,
+    context: EventContext,
+    payment_id: Uuid,
+) -> Result<(), AppendError> {
     let mut tx = outbox.begin(&context).await?;
-    timeouts::schedule(&mut tx, payment_id, Duration::ZERO, &CheckPayment { payment_id }).await?;
+    timeouts::schedule(
+        &mut tx,
+        payment_id,
+        Duration::ZERO,
+        &CheckPayment { payment_id },
+    )
+    .await?;
     tx.commit().await
 }

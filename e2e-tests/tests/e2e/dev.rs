@@ -8,10 +8,9 @@ use std::time::Duration;
 use anyhow::Context;
 use e2e_tests::{program, workspace};
 use rustix::process::{Pid, Signal, kill_process};
+use test_support::browser::Browser;
 use test_support::{services, wait_until};
 use tokio::sync::Mutex;
-
-use test_support::browser::Browser;
 
 /// The tests take turns, because each expects the documented ports free or taken.
 static PORTS: Mutex<()> = Mutex::const_new(());
@@ -29,17 +28,37 @@ async fn dev_once_shows_results_in_80_columns_even_if_a_port_is_taken() -> anyho
     let results = String::from_utf8(output.stdout)?;
     let progress = String::from_utf8(output.stderr)?;
     assert!(output.status.success(), "{results}{progress}");
-    assert!(progress.contains("port 8080 is taken: order-service uses "), "{progress}");
+    assert!(
+        progress.contains("port 8080 is taken: order-service uses "),
+        "{progress}"
+    );
     for end in ["✓ paid", "✓ declined", "✓ refunded"] {
-        assert!(results.contains(end), "no order is shown as {end}:\n{results}");
+        assert!(
+            results.contains(end),
+            "no order is shown as {end}:\n{results}"
+        );
     }
-    for step in ["PostgreSQL", "NATS JetStream", "order-service and payment-service"] {
+    for step in [
+        "PostgreSQL",
+        "NATS JetStream",
+        "order-service and payment-service",
+    ] {
         assert!(progress.contains(&format!("✓ {step}")), "{progress}");
-        assert!(!results.contains(&format!(" {step}\n")), "standard output has progress:\n{results}");
+        assert!(
+            !results.contains(&format!(" {step}\n")),
+            "standard output has progress:\n{results}"
+        );
     }
     let first = results.lines().find(|line| !line.is_empty());
-    assert_eq!(first, Some("An order of 125.00 EUR, to be paid"), "standard output begins with results");
-    assert!(results.lines().count() <= 32, "the story can be read without scrolling:\n{results}");
+    assert_eq!(
+        first,
+        Some("An order of 125.00 EUR, to be paid"),
+        "standard output begins with results"
+    );
+    assert!(
+        results.lines().count() <= 32,
+        "the story can be read without scrolling:\n{results}"
+    );
     assert_narrow(&results);
     assert_narrow(&progress);
     Ok(())
@@ -52,10 +71,22 @@ async fn dev_mistakes_shows_a_mistake_order_by_order_in_80_columns() -> anyhow::
     let results = String::from_utf8(output.stdout)?;
     let progress = String::from_utf8(output.stderr)?;
     assert!(output.status.success(), "{results}{progress}");
-    let wrong: Vec<&str> = results.lines().filter(|line| line.ends_with("never committed")).collect();
-    assert!(wrong.len() == 3 && wrong[1].starts_with("  order 3 "), "a summary and two orders:\n{results}");
-    assert!(results.contains("With outbox-core: no anomaly"), "{results}");
-    assert!(results.ends_with("docs/tour.md#publish-first\n"), "{results}");
+    let wrong: Vec<&str> = results
+        .lines()
+        .filter(|line| line.ends_with("never committed"))
+        .collect();
+    assert!(
+        wrong.len() == 3 && wrong[1].starts_with("  order 3 "),
+        "a summary and two orders:\n{results}"
+    );
+    assert!(
+        results.contains("With outbox-core: no anomaly"),
+        "{results}"
+    );
+    assert!(
+        results.ends_with("docs/tour.md#publish-first\n"),
+        "{results}"
+    );
     assert_narrow(&results);
     assert_narrow(&progress);
     Ok(())
@@ -92,13 +123,17 @@ async fn dev_runs_until_a_signal_and_leaves_nothing_behind() -> anyhow::Result<(
         dev.shown
     );
     for address in &addresses {
-        TcpStream::connect(address).with_context(|| format!("{address} is shown and does not respond"))?;
+        TcpStream::connect(address)
+            .with_context(|| format!("{address} is shown and does not respond"))?;
     }
 
     assert!(dev.stop().await?.success());
 
     for address in &addresses {
-        assert!(TcpStream::connect(address).is_err(), "{address} still responds");
+        assert!(
+            TcpStream::connect(address).is_err(),
+            "{address} still responds"
+        );
     }
     Ok(())
 }
@@ -109,19 +144,43 @@ async fn a_second_dev_uses_ports_and_logs_of_its_own_and_says_so() -> anyhow::Re
     let _guard = PORTS.lock().await;
     let first = Running::start().await?;
     let second = Running::start().await?;
-    assert!(second.addresses().iter().all(|address| !first.addresses().contains(address)), "{}", second.shown);
-    assert!(second.shown.contains("port 8080 is taken: order-service uses "), "{}", second.shown);
+    assert!(
+        second
+            .addresses()
+            .iter()
+            .all(|address| !first.addresses().contains(address)),
+        "{}",
+        second.shown
+    );
+    assert!(
+        second
+            .shown
+            .contains("port 8080 is taken: order-service uses "),
+        "{}",
+        second.shown
+    );
     let orders = second.addresses()[1].clone();
-    assert!(second.shown.contains(&format!("curl -s {orders}/orders")), "{}", second.shown);
+    assert!(
+        second.shown.contains(&format!("curl -s {orders}/orders")),
+        "{}",
+        second.shown
+    );
     let logs = |dev: &Running| -> Vec<String> {
-        dev.shown.lines().filter_map(|line| Some(line.trim().strip_prefix("log")?.trim().to_owned())).collect()
+        dev.shown
+            .lines()
+            .filter_map(|line| Some(line.trim().strip_prefix("log")?.trim().to_owned()))
+            .collect()
     };
     for log in [logs(&first), logs(&second)].concat() {
         let text = std::fs::read_to_string(workspace().join(&log)).with_context(|| log.clone())?;
         assert!(!text.is_empty(), "{log} has the program's output");
     }
     assert_eq!(logs(&first).len(), services()?.len() + 1, "{}", first.shown);
-    assert!(logs(&second).iter().all(|log| !logs(&first).contains(log)), "{}", second.shown);
+    assert!(
+        logs(&second).iter().all(|log| !logs(&first).contains(log)),
+        "{}",
+        second.shown
+    );
     assert_narrow(&second.shown);
 
     assert!(first.stop().await?.success());
@@ -150,7 +209,10 @@ async fn no_fault_injected_from_the_ui_loses_an_order() -> anyhow::Result<()> {
     browser.shows("in flight\n100").await;
     for (width, scheme) in [(360, "dark"), (1280, "light")] {
         browser.emulate(width, scheme).await;
-        assert!(!browser.is_too_wide().await, "the page is wider than {width} pixels");
+        assert!(
+            !browser.is_too_wide().await,
+            "the page is wider than {width} pixels"
+        );
         browser.save_screenshot(&format!("try-fault-{width}")).await;
     }
     let picture = workspace().join("docs/ui.png");
@@ -175,17 +237,23 @@ async fn no_fault_injected_from_the_ui_loses_an_order() -> anyhow::Result<()> {
         browser.finds(&format!("{switch}[aria-checked=true]")).await;
         browser.click("Place an order").await;
         browser.click_on(&switch).await;
-        browser.finds(&format!("{switch}[aria-checked=false]:enabled")).await;
+        browser
+            .finds(&format!("{switch}[aria-checked=false]:enabled"))
+            .await;
     }
     browser.click("Deliver everything again").await;
     browser.click("Send a poison message").await;
-    for done in
-        ["Deliver everything again · done", "Send a poison message · done", "lost\n0\npaid twice\n0\nout of order\n0"]
-    {
+    for done in [
+        "Deliver everything again · done",
+        "Send a poison message · done",
+        "lost\n0\npaid twice\n0\nout of order\n0",
+    ] {
         browser.shows(done).await;
     }
     browser.shows("in flight\n0").await;
-    browser.click("Commit the order, then publish its event").await;
+    browser
+        .click("Commit the order, then publish its event")
+        .await;
     browser.finds("#dual-write").await;
     browser.close().await;
     assert!(dev.stop().await?.success());
@@ -218,13 +286,22 @@ impl Running {
         let mut process = dev().await.stdout(Stdio::piped()).spawn()?;
         let mut output = BufReader::new(process.stdout.take().context("its output is piped")?);
         let mut shown = String::new();
-        while output.read_line(&mut shown)? > 0 && !shown.trim_end().ends_with("psql $DATABASE_URL") {}
-        Ok(Self { process, shown, _output: output })
+        while output.read_line(&mut shown)? > 0 && !shown.trim_end().ends_with("psql $DATABASE_URL")
+        {
+        }
+        Ok(Self {
+            process,
+            shown,
+            _output: output,
+        })
     }
 
     /// The addresses above the commands.
     fn addresses(&self) -> Vec<String> {
-        let lines = self.shown.lines().take_while(|line| !line.starts_with("Place an order"));
+        let lines = self
+            .shown
+            .lines()
+            .take_while(|line| !line.starts_with("Place an order"));
         lines.filter_map(address_in).map(str::to_owned).collect()
     }
 

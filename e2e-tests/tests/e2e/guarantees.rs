@@ -7,17 +7,22 @@ use e2e_tests::{Counts, MockGateway, Pair, Reply, Service};
 use futures::future::join_all;
 use serde_json::json;
 use test_support::eventually;
+use test_support::things::messages;
 use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
-use test_support::things::messages;
 
 async fn event_types(pair: &Pair, stream: &str, order: Uuid) -> Vec<String> {
     let jetstream = pair.nats.jetstream().await.unwrap();
-    let about =
-        |payload: &[u8]| serde_json::from_slice::<serde_json::Value>(payload).unwrap()["order_id"] == json!(order);
+    let about = |payload: &[u8]| {
+        serde_json::from_slice::<serde_json::Value>(payload).unwrap()["order_id"] == json!(order)
+    };
     let messages = messages(&jetstream, stream).await;
-    messages.iter().filter(|m| about(&m.payload)).map(|m| m.headers["ce-type"].clone()).collect()
+    messages
+        .iter()
+        .filter(|m| about(&m.payload))
+        .map(|m| m.headers["ce-type"].clone())
+        .collect()
 }
 
 #[tokio::test]
@@ -32,30 +37,66 @@ async fn each_order_outcome_is_published_in_order_by_both_services() {
     assert_eq!(pair.cancel(refunded).await.status, "cancelled");
     pair.await_status(refunded, "refunded").await;
 
-    let counts = pair.assert_guarantees(&[paid, declined, refunded].into()).await;
-    assert_eq!(counts, Counts { orders: 3, events: 8 + 4, duplicates: 0 });
-    assert_eq!(event_types(&pair, "ORDERS", paid).await, ["OrderCreated", "OrderPaid"]);
-    assert_eq!(event_types(&pair, "PAYMENTS", paid).await, ["PaymentCaptured"]);
-    assert_eq!(event_types(&pair, "ORDERS", declined).await, ["OrderCreated", "OrderDeclined"]);
-    assert_eq!(event_types(&pair, "PAYMENTS", declined).await, ["PaymentDeclined"]);
+    let counts = pair
+        .assert_guarantees(&[paid, declined, refunded].into())
+        .await;
+    assert_eq!(
+        counts,
+        Counts {
+            orders: 3,
+            events: 8 + 4,
+            duplicates: 0
+        }
+    );
+    assert_eq!(
+        event_types(&pair, "ORDERS", paid).await,
+        ["OrderCreated", "OrderPaid"]
+    );
+    assert_eq!(
+        event_types(&pair, "PAYMENTS", paid).await,
+        ["PaymentCaptured"]
+    );
+    assert_eq!(
+        event_types(&pair, "ORDERS", declined).await,
+        ["OrderCreated", "OrderDeclined"]
+    );
+    assert_eq!(
+        event_types(&pair, "PAYMENTS", declined).await,
+        ["PaymentDeclined"]
+    );
     assert_eq!(
         event_types(&pair, "ORDERS", refunded).await,
-        ["OrderCreated", "OrderPaid", "OrderCancelled", "OrderRefunded"]
+        [
+            "OrderCreated",
+            "OrderPaid",
+            "OrderCancelled",
+            "OrderRefunded"
+        ]
     );
-    assert_eq!(event_types(&pair, "PAYMENTS", refunded).await, ["PaymentCaptured", "PaymentRefunded"]);
+    assert_eq!(
+        event_types(&pair, "PAYMENTS", refunded).await,
+        ["PaymentCaptured", "PaymentRefunded"]
+    );
     let payment = pair.payment_of(declined).await.unwrap();
-    assert_eq!((payment.status.as_str(), payment.reason.as_deref()), ("declined", Some("insufficient_funds")));
+    assert_eq!(
+        (payment.status.as_str(), payment.reason.as_deref()),
+        ("declined", Some("insufficient_funds"))
+    );
 }
 
 #[tokio::test]
 async fn the_checker_finds_every_kind_of_violation() {
     let gateway = MockGateway::start(|_| Reply::Done).await;
-    let pair = Pair::builder().payment_setting("PAYMENT_GATEWAY_URL", gateway.url()).start().await;
+    let pair = Pair::builder()
+        .payment_setting("PAYMENT_GATEWAY_URL", gateway.url())
+        .start()
+        .await;
     let mut orders = Vec::new();
     for _ in 0..6 {
         orders.push(pair.place(100, "EUR").await.id);
     }
-    pair.assert_guarantees(&orders.iter().copied().collect()).await;
+    pair.assert_guarantees(&orders.iter().copied().collect())
+        .await;
     let checker = pair.checker().await;
     assert_eq!(checker.check_gateway(&gateway).await.unwrap(), [""; 0]);
     for service in [&pair.orders[0], &pair.payments[0]] {
@@ -66,7 +107,10 @@ async fn the_checker_finds_every_kind_of_violation() {
     let lost = Uuid::now_v7();
     let db = &pair.orders_db;
     let peer = &pair.payments_db;
-    sqlx::query("ALTER TABLE payments DROP CONSTRAINT payments_one_per_order").execute(peer).await.unwrap();
+    sqlx::query("ALTER TABLE payments DROP CONSTRAINT payments_one_per_order")
+        .execute(peer)
+        .await
+        .unwrap();
     for (db, damage, about) in [
         (db, "UPDATE orders SET status = 'declined' WHERE id = $1", orders[0]),
         (db, "UPDATE orders SET version = version + 1 WHERE id = $1", orders[1]),
@@ -106,7 +150,10 @@ async fn the_checker_finds_every_kind_of_violation() {
     for expected in [
         format!("order {lost} was accepted and is lost"),
         format!("order {unknown} was never placed"),
-        format!("order {} is declined, its payment is Some(\"captured\")", orders[0]),
+        format!(
+            "order {} is declined, its payment is Some(\"captured\")",
+            orders[0]
+        ),
         format!("ORDERS: events of {}", orders[1]),
         "is not published".to_owned(),
         "took no effect".to_owned(),
@@ -116,19 +163,36 @@ async fn the_checker_finds_every_kind_of_violation() {
         "payment-service: 1 parked".to_owned(),
         "ORDERS: first publications of".to_owned(),
     ] {
-        assert!(findings.iter().any(|finding| finding.contains(&expected)), "{expected}: {findings:#?}");
+        assert!(
+            findings.iter().any(|finding| finding.contains(&expected)),
+            "{expected}: {findings:#?}"
+        );
     }
     let audited = e2e_tests::audit(&pair.orders_url, &pair.payments_url, pair.nats.url()).await;
     assert!(audited.unwrap_err().to_string().contains("double effect"));
 
     // A second charge for an order, which payment-service does not know.
-    let charge = json!({"payment_id": lost, "order_id": orders[0], "amount": 100, "currency": "EUR"});
+    let charge =
+        json!({"payment_id": lost, "order_id": orders[0], "amount": 100, "currency": "EUR"});
     let request = test_support::http_client().post(format!("{}/charges", gateway.url()));
-    request.header("Idempotency-Key", "another").json(&charge).send().await.unwrap();
+    request
+        .header("Idempotency-Key", "another")
+        .json(&charge)
+        .send()
+        .await
+        .unwrap();
     gateway.set_status(orders[1], "declined");
     let findings = checker.check_gateway(&gateway).await.unwrap();
-    for expected in ["was sent in 2 variants", "was charged twice", "is paid without money", "money is kept"] {
-        assert!(findings.iter().any(|finding| finding.contains(expected)), "{expected}: {findings:#?}");
+    for expected in [
+        "was sent in 2 variants",
+        "was charged twice",
+        "is paid without money",
+        "money is kept",
+    ] {
+        assert!(
+            findings.iter().any(|finding| finding.contains(expected)),
+            "{expected}: {findings:#?}"
+        );
     }
 }
 
@@ -140,7 +204,12 @@ async fn everything_that_follows_from_a_request_carries_its_correlation_id() {
     let jetstream = pair.nats.jetstream().await.unwrap();
     let mut ids = BTreeSet::new();
     for stream in ["ORDERS", "PAYMENTS"] {
-        ids.extend(messages(&jetstream, stream).await.iter().map(|m| m.headers["ce-correlationid"].clone()));
+        ids.extend(
+            messages(&jetstream, stream)
+                .await
+                .iter()
+                .map(|m| m.headers["ce-correlationid"].clone()),
+        );
     }
     assert_eq!(ids.len(), 1, "{ids:?}");
 }
@@ -149,10 +218,16 @@ async fn everything_that_follows_from_a_request_carries_its_correlation_id() {
 async fn three_instances_of_each_service_keep_the_guarantees_together() {
     // Each also has a small batch, so that they really share the work, and all start at once on
     // empty databases.
-    let pair =
-        Pair::builder().setting("RELAY_BATCH", "20").setting("CONSUMER_PREFETCH", "8").instances(3, 3).start().await;
+    let pair = Pair::builder()
+        .setting("RELAY_BATCH", "20")
+        .setting("CONSUMER_PREFETCH", "8")
+        .instances(3, 3)
+        .start()
+        .await;
     let orders: Vec<Uuid> = join_all((0..150).map(async |n| {
-        let order = pair.place_with_retries(if n % 10 == 0 { 113 } else { 100 }).await;
+        let order = pair
+            .place_with_retries(if n % 10 == 0 { 113 } else { 100 })
+            .await;
         // At any moment of its life: before, while and after it is paid.
         if n % 3 == 0 {
             tokio::time::sleep(Duration::from_millis(fastrand::u64(..100))).await;
@@ -180,10 +255,16 @@ async fn services_that_are_killed_at_any_moment_lose_and_duplicate_nothing() {
     let clients = join_all((0..60).map(async |n| {
         // The orders arrive at a steady pace.
         tokio::time::sleep(Duration::from_millis(n * 50)).await;
-        let body = json!({"customer_id": Uuid::new_v4(), "total": {"amount": 100, "currency": "EUR"}});
+        let body =
+            json!({"customer_id": Uuid::new_v4(), "total": {"amount": 100, "currency": "EUR"}});
         let key = Uuid::new_v4().to_string();
         eventually(WAIT_TIMEOUT * 2, "the order gets a response", async || {
-            let response = http.post(&url).header("Idempotency-Key", &key).json(&body).send().await?;
+            let response = http
+                .post(&url)
+                .header("Idempotency-Key", &key)
+                .json(&body)
+                .send()
+                .await?;
             let order: serde_json::Value = response.error_for_status()?.json().await?;
             Ok::<Uuid, reqwest::Error>(order["id"].as_str().unwrap().parse().unwrap())
         })
@@ -211,8 +292,13 @@ async fn relays_in_processes_of_their_own_are_woken_by_the_service() {
     let pair = Pair::builder().setting("RELAY", "off").start().await;
     let mut relays = Vec::new();
     for database in [&pair.orders_url, &pair.payments_url] {
-        let settings = [("DATABASE_URL", database.as_str()), ("NATS_URL", pair.nats.url())];
-        let relay = Service::start("outbox-relay", &[settings, no_polling].concat()).await.unwrap();
+        let settings = [
+            ("DATABASE_URL", database.as_str()),
+            ("NATS_URL", pair.nats.url()),
+        ];
+        let relay = Service::start("outbox-relay", &[settings, no_polling].concat())
+            .await
+            .unwrap();
         relay.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
         relays.push(relay);
     }
@@ -220,7 +306,11 @@ async fn relays_in_processes_of_their_own_are_woken_by_the_service() {
         eventually(WAIT_TIMEOUT, "the relay listens", async || {
             let sql = "SELECT count(*) FROM pg_stat_activity
                              WHERE datname = current_database() AND query LIKE 'LISTEN %'";
-            match sqlx::query_scalar::<_, i64>(sql).fetch_one(db).await.unwrap() {
+            match sqlx::query_scalar::<_, i64>(sql)
+                .fetch_one(db)
+                .await
+                .unwrap()
+            {
                 0 => Err("not yet"),
                 _ => Ok(()),
             }
@@ -235,6 +325,12 @@ async fn relays_in_processes_of_their_own_are_woken_by_the_service() {
     }
     pair.assert_guarantees(&orders).await;
     for relay in &relays {
-        assert!(relay.terminate(Duration::from_secs(5)).await.unwrap().success());
+        assert!(
+            relay
+                .terminate(Duration::from_secs(5))
+                .await
+                .unwrap()
+                .success()
+        );
     }
 }

@@ -33,8 +33,14 @@ pub(crate) struct Action<'a> {
 }
 
 /// The last `limit` actions, newest first.
-pub async fn actions(operator: &Operator, limit: i64) -> Result<Vec<RecordedAction>, OperatorError> {
-    Ok(sqlx::query_as(NEWEST).bind(limit).fetch_all(&operator.db).await?)
+pub async fn actions(
+    operator: &Operator,
+    limit: i64,
+) -> Result<Vec<RecordedAction>, OperatorError> {
+    Ok(sqlx::query_as(NEWEST)
+        .bind(limit)
+        .fetch_all(&operator.db)
+        .await?)
 }
 
 /// Records a finished action in the transaction that performs it: without the record, nothing happens.
@@ -61,7 +67,10 @@ pub(crate) async fn begin<'a>(
     command: &str,
     details: Value,
 ) -> Result<Action<'a>, sqlx::Error> {
-    let action = Action { db: &operator.db, id: Uuid::now_v7() };
+    let action = Action {
+        db: &operator.db,
+        id: Uuid::now_v7(),
+    };
     sqlx::query(BEGIN)
         .bind(action.id)
         .bind(&operator.name)
@@ -75,7 +84,12 @@ pub(crate) async fn begin<'a>(
 impl Action<'_> {
     /// Adds `count` and `details` to the record.
     pub(crate) async fn advance(&self, count: usize, details: Value) -> Result<(), sqlx::Error> {
-        sqlx::query(ADVANCE).bind(self.id).bind(count as i64).bind(Json(details)).execute(self.db).await?;
+        sqlx::query(ADVANCE)
+            .bind(self.id)
+            .bind(count as i64)
+            .bind(Json(details))
+            .execute(self.db)
+            .await?;
         Ok(())
     }
 

@@ -44,7 +44,11 @@ struct Target<'a> {
 
 impl Target<'_> {
     fn query(&self, sql: &'static str) -> Query<'static, Postgres, PgArguments> {
-        sqlx::query(sql).bind(self.source).bind(self.aggregate_type).bind(self.aggregate_id).bind(self.last_sequence)
+        sqlx::query(sql)
+            .bind(self.source)
+            .bind(self.aggregate_type)
+            .bind(self.aggregate_id)
+            .bind(self.last_sequence)
     }
 }
 
@@ -64,7 +68,10 @@ pub async fn erase(
     broker.connected().await?;
     let stream = broker.stream(&spec.name).await?;
     if stream.cached_info().config.deny_delete {
-        return Err(OperatorError::Refused(format!("stream {}: deny_delete must be false", spec.name)));
+        return Err(OperatorError::Refused(format!(
+            "stream {}: deny_delete must be false",
+            spec.name
+        )));
     }
     let mut target = Target {
         source: &spec.source,
@@ -84,30 +91,57 @@ pub async fn erase(
     }
     let messages = scan_headers(broker, &spec.name, |at, message| {
         let event = Envelope::read(message).ok()?;
-        (event.source == spec.source && event.aggregate == *aggregate).then_some((at, event.sequence, event.id))
+        (event.source == spec.source && event.aggregate == *aggregate).then_some((
+            at,
+            event.sequence,
+            event.id,
+        ))
     })
     .await?;
-    target.last_sequence = messages.iter().map(|(_, sequence, _)| *sequence).fold(outbox.try_get(0)?, i64::max);
+    target.last_sequence = messages
+        .iter()
+        .map(|(_, sequence, _)| *sequence)
+        .fold(outbox.try_get(0)?, i64::max);
     let last_message = messages.last().map_or(0, |(at, ..)| *at);
     let unchecked = ensure_consumed(producer, services, broker, &spec.name, last_message).await?;
 
     // After the acknowledgements, so that each message has left its row.
     for service in services {
-        ensure_finished(service, &target).await.map_err(|error| service.context(error))?;
+        ensure_finished(service, &target)
+            .await
+            .map_err(|error| service.context(error))?;
     }
     let erased_at = producer.at(TimeBound::Ago(Duration::ZERO)).await?;
 
-    let mut erased = Erased { messages: messages.len(), unchecked, ..Erased::default() };
+    let mut erased = Erased {
+        messages: messages.len(),
+        unchecked,
+        ..Erased::default()
+    };
     let mut tx = producer.db.begin().await?;
-    let deleted: Vec<Uuid> = target.query(DELETE_EVENTS).try_map(|row| row.try_get(0)).fetch_all(&mut *tx).await?;
+    let deleted: Vec<Uuid> = target
+        .query(DELETE_EVENTS)
+        .try_map(|row| row.try_get(0))
+        .fetch_all(&mut *tx)
+        .await?;
     erased.outbox_events = deleted.len();
     ids.extend(messages.iter().map(|(.., id)| *id).chain(deleted));
     let ids = Vec::from_iter(ids);
     if dry_run == DryRun::No && erased.outbox_events + erased.messages > 0 {
-        record(producer, &mut tx, "erase", erased.outbox_events, json!({"target": target, "event_ids": ids})).await?;
+        record(
+            producer,
+            &mut tx,
+            "erase",
+            erased.outbox_events,
+            json!({"target": target, "event_ids": ids}),
+        )
+        .await?;
         tx.commit().await?;
         for &(at, ..) in &messages {
-            stream.delete_message(at).await.map_err(BrokerError::request)?;
+            stream
+                .delete_message(at)
+                .await
+                .map_err(BrokerError::request)?;
         }
     } else {
         tx.rollback().await?;
@@ -132,7 +166,10 @@ async fn ensure_consumed(
             "{reader} has not reached message {last_message} of {stream}: try again in a few seconds"
         ))
     };
-    if checkpoint(producer, stream, "").await?.is_some_and(|at| at < last_message) {
+    if checkpoint(producer, stream, "")
+        .await?
+        .is_some_and(|at| at < last_message)
+    {
         return Err(behind("the producer's reconciler"));
     }
     let mut unchecked = Vec::new();
@@ -142,8 +179,10 @@ async fn ensure_consumed(
             verified = verified.or(checkpoint(service, stream, &durable.name).await?);
         }
         // A filtered consumer may be done without ever reaching the message.
-        let is_acked = durable.acknowledged_up_to >= last_message || durable.pending + durable.ack_pending == 0;
-        if !is_acked || verified.is_some_and(|at| at < last_message.min(durable.acknowledged_up_to)) {
+        let is_acked = durable.acknowledged_up_to >= last_message
+            || durable.pending + durable.ack_pending == 0;
+        if !is_acked || verified.is_some_and(|at| at < last_message.min(durable.acknowledged_up_to))
+        {
             return Err(behind(&durable.name));
         }
         if verified.is_none() {
@@ -155,12 +194,20 @@ async fn ensure_consumed(
 
 async fn checkpoint(service: &Operator, stream: &str, reader: &str) -> sqlx::Result<Option<u64>> {
     let sql = "SELECT max(sequence) FROM stream_checkpoints WHERE stream = $1 AND reader = $2";
-    let sequence: Option<i64> = sqlx::query_scalar(sql).bind(stream).bind(reader).fetch_one(&service.db).await?;
+    let sequence: Option<i64> = sqlx::query_scalar(sql)
+        .bind(stream)
+        .bind(reader)
+        .fetch_one(&service.db)
+        .await?;
     Ok(sequence.map(i64::unsigned_abs))
 }
 
 async fn ensure_finished(service: &Operator, target: &Target<'_>) -> Result<(), OperatorError> {
-    let unfinished: Vec<String> = target.query(UNFINISHED).try_map(|row| row.try_get(0)).fetch_all(&service.db).await?;
+    let unfinished: Vec<String> = target
+        .query(UNFINISHED)
+        .try_map(|row| row.try_get(0))
+        .fetch_all(&service.db)
+        .await?;
     if unfinished.is_empty() {
         return Ok(());
     }
@@ -180,11 +227,32 @@ async fn erase_inbox(
     dry_run: DryRun,
 ) -> sqlx::Result<u64> {
     let mut tx = service.db.begin().await?;
-    let ordered = target.query(SKIP_EVENTS).bind(erased_at).execute(&mut *tx).await?.rows_affected();
-    let unordered = target.query(SKIP_UNORDERED).bind(ids).execute(&mut *tx).await?.rows_affected();
-    let redacted = target.query(REDACT_ACTIONS).execute(&mut *tx).await?.rows_affected();
+    let ordered = target
+        .query(SKIP_EVENTS)
+        .bind(erased_at)
+        .execute(&mut *tx)
+        .await?
+        .rows_affected();
+    let unordered = target
+        .query(SKIP_UNORDERED)
+        .bind(ids)
+        .execute(&mut *tx)
+        .await?
+        .rows_affected();
+    let redacted = target
+        .query(REDACT_ACTIONS)
+        .execute(&mut *tx)
+        .await?
+        .rows_affected();
     if dry_run == DryRun::No && ordered + unordered + redacted > 0 {
-        record(service, &mut tx, "erase inbox", redacted as usize, json!({"target": target})).await?;
+        record(
+            service,
+            &mut tx,
+            "erase inbox",
+            redacted as usize,
+            json!({"target": target}),
+        )
+        .await?;
         tx.commit().await?;
     }
     Ok(redacted)

@@ -93,7 +93,10 @@ fn reason(error: &sqlx::Error) -> String {
     match error {
         sqlx::Error::Database(db_error) => match db_error.code().as_deref() {
             // No such table or column.
-            Some("42P01" | "42703") => format!("{} (an older release may have migrated it)", db_error.message()),
+            Some("42P01" | "42703") => format!(
+                "{} (an older release may have migrated it)",
+                db_error.message()
+            ),
             _ => db_error.message().to_owned(),
         },
         sqlx::Error::PoolTimedOut => "no connection in time".to_owned(),

@@ -64,22 +64,38 @@ pub struct SequenceRow {
 /// The ids of the events in this outbox that `subject` names: an event_id, an aggregate id or a
 /// correlation id.
 pub async fn find(operator: &Operator, subject: &str) -> Result<Vec<Uuid>, OperatorError> {
-    let query = sqlx::query_scalar(FIND_BY_ID).bind(Uuid::parse_str(subject).ok()).bind(subject);
+    let query = sqlx::query_scalar(FIND_BY_ID)
+        .bind(Uuid::parse_str(subject).ok())
+        .bind(subject);
     let found: Vec<Uuid> = query.fetch_all(&operator.db).await?;
     if !found.is_empty() {
         return Ok(found);
     }
-    Ok(sqlx::query_scalar(FIND_BY_CORRELATION_ID).bind(subject).fetch_all(&operator.db).await?)
+    Ok(sqlx::query_scalar(FIND_BY_CORRELATION_ID)
+        .bind(subject)
+        .fetch_all(&operator.db)
+        .await?)
 }
 
 /// Reads the events `ids`, of any outbox, and those of the aggregate or correlation id `subject`.
-pub async fn history(operator: &Operator, subject: &str, ids: &[Uuid]) -> Result<ServiceHistory, OperatorError> {
+pub async fn history(
+    operator: &Operator,
+    subject: &str,
+    ids: &[Uuid],
+) -> Result<ServiceHistory, OperatorError> {
     let service = operator.service().await?;
-    let ids: Vec<Uuid> = ids.iter().copied().chain(Uuid::parse_str(subject).ok()).collect();
+    let ids: Vec<Uuid> = ids
+        .iter()
+        .copied()
+        .chain(Uuid::parse_str(subject).ok())
+        .collect();
     let inbox = sqlx::query_as(INBOX).bind(&ids).bind(subject);
     let sequences = sqlx::query_as(SEQUENCES).bind(subject);
     Ok(ServiceHistory {
-        outbox: sqlx::query_as(OUTBOX).bind(&ids).fetch_all(&operator.db).await?,
+        outbox: sqlx::query_as(OUTBOX)
+            .bind(&ids)
+            .fetch_all(&operator.db)
+            .await?,
         inbox: inbox.fetch_all(&operator.db).await?,
         sequences: sequences.fetch_all(&operator.db).await?,
         service,
@@ -152,17 +168,35 @@ WHERE (aggregate_id = $1 OR (aggregate_type, aggregate_id) = (split_part($1, '/'
 ORDER BY consumer, source";
 
 /// Adds the events of the same requests, in all outboxes.
-pub async fn with_correlated(operators: &[&Operator], mut ids: Vec<Uuid>) -> Result<Vec<Uuid>, OperatorError> {
+pub async fn with_correlated(
+    operators: &[&Operator],
+    mut ids: Vec<Uuid>,
+) -> Result<Vec<Uuid>, OperatorError> {
     let mut requests: Vec<(Uuid, String)> = Vec::new();
     for operator in operators {
         let query = sqlx::query_as(REQUESTS).bind(&ids);
-        requests.extend(query.fetch_all(&operator.db).await.map_err(|error| operator.context(error))?);
+        requests.extend(
+            query
+                .fetch_all(&operator.db)
+                .await
+                .map_err(|error| operator.context(error))?,
+        );
     }
-    let (first, last): (Vec<Uuid>, Vec<Uuid>) = requests.iter().map(|(id, _)| derived_id_range(*id)).unzip();
-    let correlation_ids: Vec<String> = requests.into_iter().map(|(_, correlation_id)| correlation_id).collect();
+    let (first, last): (Vec<Uuid>, Vec<Uuid>) =
+        requests.iter().map(|(id, _)| derived_id_range(*id)).unzip();
+    let correlation_ids: Vec<String> = requests
+        .into_iter()
+        .map(|(_, correlation_id)| correlation_id)
+        .collect();
     for operator in operators {
-        let query = sqlx::query_scalar(CORRELATED).bind(&first).bind(&last).bind(&correlation_ids);
-        let found: Vec<Uuid> = query.fetch_all(&operator.db).await.map_err(|error| operator.context(error))?;
+        let query = sqlx::query_scalar(CORRELATED)
+            .bind(&first)
+            .bind(&last)
+            .bind(&correlation_ids);
+        let found: Vec<Uuid> = query
+            .fetch_all(&operator.db)
+            .await
+            .map_err(|error| operator.context(error))?;
         ids.extend(found);
     }
     ids.sort_unstable();

@@ -46,18 +46,29 @@ pub(crate) async fn problems(db: &PgPool) -> sqlx::Result<Vec<String>> {
     if !is_defined(db, "outboxctl_problems").await? {
         return Ok(Vec::new());
     }
-    sqlx::query_scalar("SELECT problem FROM outboxctl_problems()").fetch_all(db).await
+    sqlx::query_scalar("SELECT problem FROM outboxctl_problems()")
+        .fetch_all(db)
+        .await
 }
 
 /// Additional steps in the timeline of these events.
-pub async fn external_steps(operator: &Operator, events: &[Uuid]) -> sqlx::Result<Vec<ExternalStep>> {
+pub async fn external_steps(
+    operator: &Operator,
+    events: &[Uuid],
+) -> sqlx::Result<Vec<ExternalStep>> {
     let db = &operator.db;
     if !is_defined(db, "outboxctl_timeline").await? {
         return Ok(Vec::new());
     }
-    sqlx::query_as("SELECT * FROM outboxctl_timeline($1)").bind(events).fetch_all(db).await
+    sqlx::query_as("SELECT * FROM outboxctl_timeline($1)")
+        .bind(events)
+        .fetch_all(db)
+        .await
 }
 
 async fn is_defined(db: &PgPool, function: &str) -> sqlx::Result<bool> {
-    sqlx::query_scalar("SELECT to_regproc($1) IS NOT NULL").bind(function).fetch_one(db).await
+    sqlx::query_scalar("SELECT to_regproc($1) IS NOT NULL")
+        .bind(function)
+        .fetch_one(db)
+        .await
 }

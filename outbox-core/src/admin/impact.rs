@@ -37,11 +37,21 @@ pub(crate) async fn fetch_impact(
 ) -> Result<Impact, sqlx::Error> {
     let mut rows = query.fetch_all(db).await?.into_iter();
     let total = rows.next().ok_or(sqlx::Error::RowNotFound)?;
-    Ok(Impact { total, types: rows.collect() })
+    Ok(Impact {
+        total,
+        types: rows.collect(),
+    })
 }
 
-pub(crate) async fn impact_of(db: &mut PgConnection, ids: Vec<Uuid>) -> Result<Impact, sqlx::Error> {
-    fetch_impact(Selection::of(ids).query(count_selected!(selected!("true"))), db).await
+pub(crate) async fn impact_of(
+    db: &mut PgConnection,
+    ids: Vec<Uuid>,
+) -> Result<Impact, sqlx::Error> {
+    fetch_impact(
+        Selection::of(ids).query(count_selected!(selected!("true"))),
+        db,
+    )
+    .await
 }
 
 /// Counts what [`selected`] finds: one row for each type, after a first row without a type for the total.

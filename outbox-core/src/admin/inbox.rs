@@ -111,7 +111,11 @@ where
     if let Some(subscription) = &filter.subscription {
         ensure_known(operator, subscription).await?;
     }
-    let rows = if queue == Queue::Parked { PARKED } else { DEAD_LETTERS };
+    let rows = if queue == Queue::Parked {
+        PARKED
+    } else {
+        DEAD_LETTERS
+    };
     let aggregate_names = aggregate_names!();
     let sql = format!(
         "SELECT {COLUMNS}{columns}
@@ -127,17 +131,30 @@ where
          LIMIT $8"
     );
     let query = filter.selection.query(sqlx::AssertSqlSafe(sql));
-    Ok(query.bind(&filter.subscription).bind(&filter.error).bind(filter.limit).fetch_all(&operator.db).await?)
+    Ok(query
+        .bind(&filter.subscription)
+        .bind(&filter.error)
+        .bind(filter.limit)
+        .fetch_all(&operator.db)
+        .await?)
 }
 
 /// A mistyped name would match nothing, which looks like "no problem".
 async fn ensure_known(operator: &Operator, subscription: &str) -> Result<(), OperatorError> {
-    let known: Vec<String> = sqlx::query_scalar(SUBSCRIPTIONS).fetch_all(&operator.db).await?;
+    let known: Vec<String> = sqlx::query_scalar(SUBSCRIPTIONS)
+        .fetch_all(&operator.db)
+        .await?;
     if subscription == crate::timeouts::NAME || known.iter().any(|name| name == subscription) {
         return Ok(());
     }
-    let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
-    Err(OperatorError::Refused(format!("this service has no subscription {subscription}; it has: {known}")))
+    let known = if known.is_empty() {
+        "none".to_owned()
+    } else {
+        known.join(", ")
+    };
+    Err(OperatorError::Refused(format!(
+        "this service has no subscription {subscription}; it has: {known}"
+    )))
 }
 
 /// A subscription that no release has any more may have left events.
@@ -148,7 +165,10 @@ UNION SELECT consumer FROM parked_events
 ORDER BY consumer";
 
 /// The parked events that wait behind any of `events`, and will follow them.
-pub(super) async fn waiting_behind(operator: &Operator, events: &[InboxEvent]) -> sqlx::Result<Vec<InboxEvent>> {
+pub(super) async fn waiting_behind(
+    operator: &Operator,
+    events: &[InboxEvent],
+) -> sqlx::Result<Vec<InboxEvent>> {
     let sql = format!(
         "SELECT {COLUMNS} FROM ({PARKED}) queue
          WHERE queue.reason = 'gap' AND id <> ALL ($1) AND EXISTS (

@@ -84,9 +84,18 @@ pub async fn resolve_incidents(
     dry_run: DryRun,
 ) -> Result<IncidentReport, OperatorError> {
     // One snapshot, so that the report lists exactly what is resolved.
-    let mut tx = operator.db.begin_with("BEGIN ISOLATION LEVEL REPEATABLE READ").await?;
-    let incidents = sqlx::query_as(RESOLVE).bind(kind).fetch_all(&mut *tx).await?;
-    let mut report = IncidentReport { incidents, lost_changes: Vec::new() };
+    let mut tx = operator
+        .db
+        .begin_with("BEGIN ISOLATION LEVEL REPEATABLE READ")
+        .await?;
+    let incidents = sqlx::query_as(RESOLVE)
+        .bind(kind)
+        .fetch_all(&mut *tx)
+        .await?;
+    let mut report = IncidentReport {
+        incidents,
+        lost_changes: Vec::new(),
+    };
     if kind == crate::recovery::incidents::IncidentKind::OutboxRolledBack.as_ref() {
         report.lost_changes = sqlx::query_as(LOST_CHANGES).fetch_all(&mut *tx).await?;
         sqlx::query(RESOLVE_CHANGES).execute(&mut *tx).await?;

@@ -12,7 +12,9 @@ use super::selection::{Selection, selected};
 use crate::outbox::states::with_states;
 
 /// The state of an event in its outbox.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display, strum::EnumString, strum::VariantNames)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, strum::Display, strum::EnumString, strum::VariantNames,
+)]
 #[strum(serialize_all = "snake_case")]
 pub enum State {
     /// A relay may claim it now.
@@ -77,7 +79,12 @@ pub struct EventRow {
 /// Lists events, newest first.
 pub async fn list(operator: &Operator, filter: &Filter) -> Result<Vec<EventRow>, OperatorError> {
     let state = filter.state.map(|state| state.to_string());
-    let query = filter.selection.query(LIST).bind(state).bind(&filter.error).bind(filter.limit);
+    let query = filter
+        .selection
+        .query(LIST)
+        .bind(state)
+        .bind(&filter.error)
+        .bind(filter.limit);
     Ok(query.fetch_all(&operator.db).await?)
 }
 

@@ -45,7 +45,9 @@ pub use replay::{Replayed, replay};
 pub use republish::{Republished, republish};
 pub use resolve::{Resolution, Resolved, resolve};
 pub use selection::Selection;
-pub use status::{BlockedAggregate, CdcStatus, Gap, Lease, ParkedCount, Status, SubscriptionCount, status};
+pub use status::{
+    BlockedAggregate, CdcStatus, Gap, Lease, ParkedCount, Status, SubscriptionCount, status,
+};
 pub use stream_messages::message_of;
 pub use stream_status::{ConsumerStatus, StreamStatus, consumer_status, stream_status};
 

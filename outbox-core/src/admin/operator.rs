@@ -8,8 +8,7 @@ use time::OffsetDateTime;
 use tokio::time::timeout;
 
 use super::error::OperatorError;
-use crate::db::{Timestamp, pooler};
-use crate::db::{interval, timeout_error};
+use crate::db::{Timestamp, interval, pooler, timeout_error};
 use crate::event::StreamSpec;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -43,7 +42,11 @@ pub struct Operator {
 impl Operator {
     /// `setting` names the database in error messages, and `name` is the name in the audit log.
     pub fn new(db: PgPool, setting: &str, name: &str) -> Self {
-        Self { db, name: name.to_owned(), setting: setting.to_owned() }
+        Self {
+            db,
+            name: name.to_owned(),
+            setting: setting.to_owned(),
+        }
     }
 
     /// The name in the audit log.
@@ -53,7 +56,10 @@ impl Operator {
 
     /// Replaces the operator's name.
     pub fn with_name(self, name: &str) -> Self {
-        Self { name: name.to_owned(), ..self }
+        Self {
+            name: name.to_owned(),
+            ..self
+        }
     }
 
     /// Checks that the database is reachable and has an outbox.
@@ -63,15 +69,26 @@ impl Operator {
             let options = self.db.connect_options();
             let mut connection = options.connect().await?;
             if !pooler::is_supported(&mut connection, &options).await? {
-                return Err(OperatorError::Unsupported(pooler::UNSUPPORTED_POOLER.to_owned()));
+                return Err(OperatorError::Unsupported(
+                    pooler::UNSUPPORTED_POOLER.to_owned(),
+                ));
             }
             connection.close().await?;
-            crate::db::migrate::check_migrations(&self.db, &crate::db::migrate::migrations()).await?;
+            crate::db::migrate::check_migrations(&self.db, &crate::db::migrate::migrations())
+                .await?;
             let has_outbox =
-                sqlx::query_scalar("SELECT to_regclass('outbox_deliveries') IS NOT NULL").fetch_one(&self.db).await?;
-            if has_outbox { Ok(()) } else { Err(OperatorError::NoOutbox) }
+                sqlx::query_scalar("SELECT to_regclass('outbox_deliveries') IS NOT NULL")
+                    .fetch_one(&self.db)
+                    .await?;
+            if has_outbox {
+                Ok(())
+            } else {
+                Err(OperatorError::NoOutbox)
+            }
         };
-        let result = timeout(CONNECT_TIMEOUT, check).await.unwrap_or_else(|_elapsed| Err(timeout_error().into()));
+        let result = timeout(CONNECT_TIMEOUT, check)
+            .await
+            .unwrap_or_else(|_elapsed| Err(timeout_error().into()));
         result.map_err(|error| self.context(error))
     }
 
@@ -83,7 +100,10 @@ impl Operator {
             | OperatorError::Unsupported(_)
             | OperatorError::NoSource) => {
                 let database = format!("{}: {}", self.setting, address(&self.db.connect_options()));
-                OperatorError::NamedDatabase { database, reason: error.to_string() }
+                OperatorError::NamedDatabase {
+                    database,
+                    reason: error.to_string(),
+                }
             }
             error => error,
         }
@@ -94,11 +114,16 @@ impl Operator {
         let service = self.service().await?;
         // Several outboxes may have the same name, and publish to streams of their own.
         if service != other.service().await?
-            || crate::db::source::source(&self.db).await? != crate::db::source::source(&other.db).await?
+            || crate::db::source::source(&self.db).await?
+                != crate::db::source::source(&other.db).await?
         {
             return Ok(());
         }
-        Err(OperatorError::SameService { one: self.setting.clone(), other: other.setting.clone(), service })
+        Err(OperatorError::SameService {
+            one: self.setting.clone(),
+            other: other.setting.clone(),
+            service,
+        })
     }
 
     pub(crate) fn has_same_url(&self, other: &Self) -> bool {
@@ -107,17 +132,27 @@ impl Operator {
 
     /// The stream that this database's service publishes to.
     pub async fn source(&self) -> Result<StreamSpec, OperatorError> {
-        let source = crate::db::source::source(&self.db).await.map_err(|error| self.context(error))?;
+        let source = crate::db::source::source(&self.db)
+            .await
+            .map_err(|error| self.context(error))?;
         source.ok_or_else(|| self.context(OperatorError::NoSource))
     }
 
     /// The name of the service. One that only consumes is known by its first subscription.
     pub async fn service(&self) -> Result<String, OperatorError> {
-        if let Some(stream) = crate::db::source::source(&self.db).await.map_err(|error| self.context(error))? {
+        if let Some(stream) = crate::db::source::source(&self.db)
+            .await
+            .map_err(|error| self.context(error))?
+        {
             return Ok(stream.service().to_owned());
         }
-        let first = crate::consumer::registration::subscriptions(&self.db).await?.into_iter().next();
-        first.map(|(durable, _)| durable).ok_or_else(|| self.context(OperatorError::NoSource))
+        let first = crate::consumer::registration::subscriptions(&self.db)
+            .await?
+            .into_iter()
+            .next();
+        first
+            .map(|(durable, _)| durable)
+            .ok_or_else(|| self.context(OperatorError::NoSource))
     }
 
     /// The time of `bound` by the database's clock.
@@ -125,8 +160,10 @@ impl Operator {
         match bound {
             TimeBound::At(time) => Ok(time),
             TimeBound::Ago(age) => {
-                let Timestamp(time) =
-                    sqlx::query_scalar("SELECT now() - $1::interval").bind(interval(age)).fetch_one(&self.db).await?;
+                let Timestamp(time) = sqlx::query_scalar("SELECT now() - $1::interval")
+                    .bind(interval(age))
+                    .fetch_one(&self.db)
+                    .await?;
                 Ok(time)
             }
         }
@@ -134,9 +171,15 @@ impl Operator {
 }
 
 fn address(options: &PgConnectOptions) -> String {
-    let database = options.get_database().unwrap_or_else(|| options.get_username());
+    let database = options
+        .get_database()
+        .unwrap_or_else(|| options.get_username());
     match options.get_socket() {
         Some(socket) => format!("database {database} at {}", socket.display()),
-        None => format!("database {database} at {}:{}", options.get_host(), options.get_port()),
+        None => format!(
+            "database {database} at {}:{}",
+            options.get_host(),
+            options.get_port()
+        ),
     }
 }

@@ -26,7 +26,11 @@ pub(crate) struct Cursor {
 impl Cursor {
     /// Before every event.
     pub(crate) fn start() -> Self {
-        Self { aggregate_type: String::new(), aggregate_id: String::new(), aggregate_sequence: 0 }
+        Self {
+            aggregate_type: String::new(),
+            aggregate_id: String::new(),
+            aggregate_sequence: 0,
+        }
     }
 
     pub(crate) fn of(event: &StoredEvent) -> Self {
@@ -38,8 +42,14 @@ impl Cursor {
     }
 
     /// Binds $6 to $8, as [`published_after`] expects them.
-    fn bind_to<T>(self, query: QueryAs<'_, Postgres, T, PgArguments>) -> QueryAs<'_, Postgres, T, PgArguments> {
-        query.bind(self.aggregate_type).bind(self.aggregate_id).bind(self.aggregate_sequence)
+    fn bind_to<T>(
+        self,
+        query: QueryAs<'_, Postgres, T, PgArguments>,
+    ) -> QueryAs<'_, Postgres, T, PgArguments> {
+        query
+            .bind(self.aggregate_type)
+            .bind(self.aggregate_id)
+            .bind(self.aggregate_sequence)
     }
 }
 
@@ -49,12 +59,17 @@ pub async fn published(
     selection: &Selection,
     after: Option<Uuid>,
 ) -> Result<Impact, OperatorError> {
-    let query = position(operator, after).await?.bind_to(selection.query(PUBLISHED_IMPACT));
+    let query = position(operator, after)
+        .await?
+        .bind_to(selection.query(PUBLISHED_IMPACT));
     Ok(fetch_impact(query, &mut *operator.db.acquire().await?).await?)
 }
 
 /// The events that were selected by id and are not published.
-pub async fn not_published(operator: &Operator, selection: &Selection) -> Result<Vec<Uuid>, OperatorError> {
+pub async fn not_published(
+    operator: &Operator,
+    selection: &Selection,
+) -> Result<Vec<Uuid>, OperatorError> {
     let query = sqlx::query_scalar(PUBLISHED_OF).bind(selection.ids.as_deref().unwrap_or_default());
     let published: Vec<Uuid> = query.fetch_all(&operator.db).await?;
     Ok(selection.missing(&published))
@@ -65,7 +80,10 @@ pub(crate) async fn count_published(
     selection: &Selection,
     after: Cursor,
 ) -> Result<i64, sqlx::Error> {
-    let (count,) = after.bind_to(selection.query(COUNT_PUBLISHED)).fetch_one(&operator.db).await?;
+    let (count,) = after
+        .bind_to(selection.query(COUNT_PUBLISHED))
+        .fetch_one(&operator.db)
+        .await?;
     Ok(count)
 }
 
@@ -75,12 +93,24 @@ pub(crate) async fn all_published(
     stream: &str,
     max_age: Option<Duration>,
 ) -> Result<Vec<Uuid>, sqlx::Error> {
-    sqlx::query_scalar(ALL_PUBLISHED).bind(max_age.map(interval)).bind(stream).fetch_all(&operator.db).await
+    sqlx::query_scalar(ALL_PUBLISHED)
+        .bind(max_age.map(interval))
+        .bind(stream)
+        .fetch_all(&operator.db)
+        .await
 }
 
-pub(crate) async fn position(operator: &Operator, after: Option<Uuid>) -> Result<Cursor, OperatorError> {
-    let Some(event) = after else { return Ok(Cursor::start()) };
-    let found = sqlx::query_as(POSITION).bind(event).fetch_optional(&operator.db).await?;
+pub(crate) async fn position(
+    operator: &Operator,
+    after: Option<Uuid>,
+) -> Result<Cursor, OperatorError> {
+    let Some(event) = after else {
+        return Ok(Cursor::start());
+    };
+    let found = sqlx::query_as(POSITION)
+        .bind(event)
+        .fetch_optional(&operator.db)
+        .await?;
     found.ok_or(OperatorError::NoEvent(event))
 }
 
@@ -92,7 +122,11 @@ pub(crate) async fn next_published(
     after: &Cursor,
     limit: usize,
 ) -> Result<Vec<StoredEvent>, sqlx::Error> {
-    let query = after.clone().bind_to(selection.query(NEXT_PUBLISHED)).bind(action).bind(limit as i64);
+    let query = after
+        .clone()
+        .bind_to(selection.query(NEXT_PUBLISHED))
+        .bind(action)
+        .bind(limit as i64);
     query.fetch_all(&operator.db).await
 }
 

@@ -30,16 +30,27 @@ pub async fn purge(
     mut progress: impl FnMut(u64),
 ) -> Result<u64, OperatorError> {
     let older_than = humantime::format_duration(age).to_string();
-    let action = super::action::begin(operator, "purge", json!({"request": {"older_than": older_than}})).await?;
+    let action = super::action::begin(
+        operator,
+        "purge",
+        json!({"request": {"older_than": older_than}}),
+    )
+    .await?;
     let mut removed = 0;
     while !stop.is_cancelled() {
-        let delete =
-            sqlx::query(crate::retention::DELETE_PUBLISHED).bind(interval(age)).bind(crate::retention::BATCH_SIZE);
+        let delete = sqlx::query(crate::retention::DELETE_PUBLISHED)
+            .bind(interval(age))
+            .bind(crate::retention::BATCH_SIZE);
         let batch = delete.execute(&operator.db).await?.rows_affected();
         removed += batch;
         // The audit reads this time, and does not report the loss of events published before it.
-        let cutoff: String = sqlx::query_scalar(CUTOFF).bind(interval(age)).fetch_one(&operator.db).await?;
-        action.advance(batch as usize, json!({"cutoff": cutoff})).await?;
+        let cutoff: String = sqlx::query_scalar(CUTOFF)
+            .bind(interval(age))
+            .fetch_one(&operator.db)
+            .await?;
+        action
+            .advance(batch as usize, json!({"cutoff": cutoff}))
+            .await?;
         progress(removed);
         if batch == 0 {
             action.end().await?;
@@ -49,6 +60,7 @@ pub async fn purge(
     Ok(removed)
 }
 
-const COUNT_PURGEABLE: &str = count_selected!(selected!("delivery.published_at < now() - $6::interval"));
+const COUNT_PURGEABLE: &str =
+    count_selected!(selected!("delivery.published_at < now() - $6::interval"));
 
 const CUTOFF: &str = "SELECT to_json(now() - $1::interval) #>> '{}'";

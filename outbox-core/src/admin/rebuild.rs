@@ -52,7 +52,8 @@ pub async fn rebuild(
 ) -> Result<Rebuild, OperatorError> {
     let db = &operator.db;
     let refuse = |reason| Err(OperatorError::Refused(reason));
-    let projection = sqlx::query_as("SELECT * FROM inbox_subscriptions WHERE consumer = $1").bind(subscription);
+    let projection =
+        sqlx::query_as("SELECT * FROM inbox_subscriptions WHERE consumer = $1").bind(subscription);
     let mut releases: Vec<Projection> = projection.fetch_all(db).await?;
     let Some(projection) = releases.pop() else {
         return refuse(format!("this service has no subscription {subscription}"));
@@ -69,18 +70,33 @@ pub async fn rebuild(
         ));
     }
     // The inbox before the stream, which only grows meanwhile.
-    let applied: Vec<(String, String, String, i64, i64)> =
-        sqlx::query_as(APPLIED).bind(subscription).fetch_all(db).await?;
-    let state = broker.stream(&projection.stream).await?.cached_info().state.clone();
+    let applied: Vec<(String, String, String, i64, i64)> = sqlx::query_as(APPLIED)
+        .bind(subscription)
+        .fetch_all(db)
+        .await?;
+    let state = broker
+        .stream(&projection.stream)
+        .await?
+        .cached_info()
+        .state
+        .clone();
     let first = state.first_sequence.max(1);
-    let is_missing: bool = sqlx::query_scalar(IS_MISSING).bind(subscription).fetch_one(db).await?;
+    let is_missing: bool = sqlx::query_scalar(IS_MISSING)
+        .bind(subscription)
+        .fetch_one(db)
+        .await?;
     if is_missing || (first > 1 && applied.is_empty()) {
-        return refuse(format!("the history is gone: stream {} begins at message {first}", projection.stream));
+        return refuse(format!(
+            "the history is gone: stream {} begins at message {first}",
+            projection.stream
+        ));
     }
     let history = read_history(broker, &projection, first..=state.last_sequence).await?;
     let applied: HashMap<_, _> = applied
         .into_iter()
-        .map(|(source, kind, key, erased, last)| ((source, AggregateId { kind, key }), (erased, last)))
+        .map(|(source, kind, key, erased, last)| {
+            ((source, AggregateId { kind, key }), (erased, last))
+        })
         .collect();
     let none = BTreeSet::new();
     for aggregate in applied.keys().chain(history.keys()) {
@@ -96,8 +112,16 @@ pub async fn rebuild(
         }
     }
 
-    let Projection { projection_tables: tables, has_external_calls, .. } = projection;
-    let plan = Rebuild { tables, events: history.values().map(BTreeSet::len).sum(), has_external_calls };
+    let Projection {
+        projection_tables: tables,
+        has_external_calls,
+        ..
+    } = projection;
+    let plan = Rebuild {
+        tables,
+        events: history.values().map(BTreeSet::len).sum(),
+        has_external_calls,
+    };
     if dry_run == DryRun::No {
         reset(operator, subscription, &plan, first as i64).await?;
     }
@@ -115,34 +139,63 @@ async fn read_history(
     let mut history = History::new();
     let mut chunks = scan(broker, &projection.stream, range);
     while let Some(messages) = chunks.try_next().await? {
-        for mut message in messages.into_iter().filter(|message| subject::covers(&projection.filter, &message.subject))
+        for mut message in messages
+            .into_iter()
+            .filter(|message| subject::covers(&projection.filter, &message.subject))
         {
             message.set_ordered(projection.is_ordered);
             if let Ok(event) = Envelope::read(&message) {
-                history.entry((event.source, event.aggregate)).or_default().insert(event.sequence);
+                history
+                    .entry((event.source, event.aggregate))
+                    .or_default()
+                    .insert(event.sequence);
             }
         }
     }
     Ok(history)
 }
 
-async fn reset(operator: &Operator, subscription: &str, plan: &Rebuild, first: i64) -> sqlx::Result<()> {
+async fn reset(
+    operator: &Operator,
+    subscription: &str,
+    plan: &Rebuild,
+    first: i64,
+) -> sqlx::Result<()> {
     let mut tx = operator.db.begin().await?;
     // Every handler's transaction writes this table first, so none is half done and none can begin.
-    sqlx::raw_sql("LOCK inbox_sequences IN EXCLUSIVE MODE").execute(&mut *tx).await?;
+    sqlx::raw_sql("LOCK inbox_sequences IN EXCLUSIVE MODE")
+        .execute(&mut *tx)
+        .await?;
     // With a policy that hides rows, fail and do not leave them.
-    sqlx::raw_sql("SET LOCAL row_security = off").execute(&mut *tx).await?;
+    sqlx::raw_sql("SET LOCAL row_security = off")
+        .execute(&mut *tx)
+        .await?;
     for table in &plan.tables {
-        let quoted: String = sqlx::query_scalar("SELECT $1::regclass::text").bind(table).fetch_one(&mut *tx).await?;
-        sqlx::query(AssertSqlSafe(format!("DELETE FROM {quoted}"))).execute(&mut *tx).await?;
-    }
-    for table in ["processed_events", "parked_events", "dead_letters", "inbox_rebuilds"] {
-        sqlx::query(AssertSqlSafe(format!("DELETE FROM {table} WHERE consumer = $1")))
-            .bind(subscription)
+        let quoted: String = sqlx::query_scalar("SELECT $1::regclass::text")
+            .bind(table)
+            .fetch_one(&mut *tx)
+            .await?;
+        sqlx::query(AssertSqlSafe(format!("DELETE FROM {quoted}")))
             .execute(&mut *tx)
             .await?;
     }
-    sqlx::query(REWIND).bind(subscription).execute(&mut *tx).await?;
+    for table in [
+        "processed_events",
+        "parked_events",
+        "dead_letters",
+        "inbox_rebuilds",
+    ] {
+        sqlx::query(AssertSqlSafe(format!(
+            "DELETE FROM {table} WHERE consumer = $1"
+        )))
+        .bind(subscription)
+        .execute(&mut *tx)
+        .await?;
+    }
+    sqlx::query(REWIND)
+        .bind(subscription)
+        .execute(&mut *tx)
+        .await?;
     sqlx::query("INSERT INTO inbox_rebuilds VALUES ($1, DEFAULT, $2)")
         .bind(subscription)
         .bind(first)

@@ -25,22 +25,42 @@ pub struct Repaired {
 
 /// Makes failed events due again with no attempts counted, and makes the events that wait behind them due.
 /// The last error stays readable until the next one.
-pub async fn requeue(operator: &Operator, selection: &Selection, dry_run: DryRun) -> Result<Repaired, OperatorError> {
+pub async fn requeue(
+    operator: &Operator,
+    selection: &Selection,
+    dry_run: DryRun,
+) -> Result<Repaired, OperatorError> {
     let mut tx = operator.db.begin().await?;
     let selected: Vec<(Uuid,)> = selection.query(SELECT_FAILED).fetch_all(&mut *tx).await?;
     let selected: Vec<Uuid> = selected.into_iter().map(|(event_id,)| event_id).collect();
-    let locked: Vec<(Uuid, bool)> =
-        sqlx::query_as(LOCK_FAILED_AND_SUCCESSORS).bind(selected).fetch_all(&mut *tx).await?;
-    let ids = |is_failed| locked.iter().filter(|row| row.1 == is_failed).map(|row| row.0).collect::<Vec<_>>();
+    let locked: Vec<(Uuid, bool)> = sqlx::query_as(LOCK_FAILED_AND_SUCCESSORS)
+        .bind(selected)
+        .fetch_all(&mut *tx)
+        .await?;
+    let ids = |is_failed| {
+        locked
+            .iter()
+            .filter(|row| row.1 == is_failed)
+            .map(|row| row.0)
+            .collect::<Vec<_>>()
+    };
     let failed = ids(true);
     let successors = ids(false);
     let impact = impact_of(&mut tx, failed.clone()).await?;
     let refused = selection.missing(&failed);
-    let repaired = Repaired { impact, successors: successors.len(), refused };
+    let repaired = Repaired {
+        impact,
+        successors: successors.len(),
+        refused,
+    };
     if dry_run == DryRun::No && !failed.is_empty() {
         sqlx::query(REQUEUE).bind(&failed).execute(&mut *tx).await?;
-        sqlx::query(MAKE_DUE).bind(&successors).execute(&mut *tx).await?;
-        let details = json!({"request": selection.as_json(), "result": repaired, "event_ids": failed});
+        sqlx::query(MAKE_DUE)
+            .bind(&successors)
+            .execute(&mut *tx)
+            .await?;
+        let details =
+            json!({"request": selection.as_json(), "result": repaired, "event_ids": failed});
         super::action::record(operator, &mut tx, "requeue", failed.len(), details).await?;
         tx.commit().await?;
         notify_relays(&operator.db).await?;
@@ -50,14 +70,26 @@ pub async fn requeue(operator: &Operator, selection: &Selection, dry_run: DryRun
 
 /// Clears the leases of `worker`, so that any relay may claim its events at once. If the worker is alive
 /// after all, it can no longer mark them, and another relay publishes them again.
-pub async fn release(operator: &Operator, worker: &str, dry_run: DryRun) -> Result<Repaired, OperatorError> {
+pub async fn release(
+    operator: &Operator,
+    worker: &str,
+    dry_run: DryRun,
+) -> Result<Repaired, OperatorError> {
     let mut tx = operator.db.begin().await?;
-    let leased: Vec<Uuid> = sqlx::query_scalar(LOCK_LEASED).bind(worker).fetch_all(&mut *tx).await?;
+    let leased: Vec<Uuid> = sqlx::query_scalar(LOCK_LEASED)
+        .bind(worker)
+        .fetch_all(&mut *tx)
+        .await?;
     let impact = impact_of(&mut tx, leased.clone()).await?;
-    let repaired = Repaired { impact, successors: 0, refused: Vec::new() };
+    let repaired = Repaired {
+        impact,
+        successors: 0,
+        refused: Vec::new(),
+    };
     if dry_run == DryRun::No && !leased.is_empty() {
         sqlx::query(RELEASE).bind(&leased).execute(&mut *tx).await?;
-        let details = json!({"request": {"worker": worker}, "result": repaired, "event_ids": leased});
+        let details =
+            json!({"request": {"worker": worker}, "result": repaired, "event_ids": leased});
         super::action::record(operator, &mut tx, "release", leased.len(), details).await?;
         tx.commit().await?;
         notify_relays(&operator.db).await?;
@@ -65,8 +97,10 @@ pub async fn release(operator: &Operator, worker: &str, dry_run: DryRun) -> Resu
     Ok(repaired)
 }
 
-const SELECT_FAILED: &str =
-    concat!("SELECT delivery.event_id", selected!("delivery.published_at IS NULL AND delivery.failed_at IS NOT NULL"));
+const SELECT_FAILED: &str = concat!(
+    "SELECT delivery.event_id",
+    selected!("delivery.published_at IS NULL AND delivery.failed_at IS NOT NULL")
+);
 
 /// The last WHERE checks each row again under its lock: another operator may have requeued it, or a relay may
 /// have failed it, since the first read. The order is by event_id, as in every statement that locks many

@@ -27,7 +27,10 @@ const PUBLISH_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_ATTEMPTS: u32 = 8;
 
 /// The waits between these attempts add up to half a minute.
-const RETRY: Backoff = Backoff { base: Duration::from_millis(250), max: Duration::from_secs(10) };
+const RETRY: Backoff = Backoff {
+    base: Duration::from_millis(250),
+    max: Duration::from_secs(10),
+};
 
 /// The result of a replay.
 #[derive(Debug, Clone, Serialize)]
@@ -61,16 +64,29 @@ pub async fn replay(
     stream.ensure().await?;
     let mut position = super::published::position(operator, after).await?;
     let total = super::published::count_published(operator, selection, position.clone()).await?;
-    let action =
-        super::action::begin(operator, "replay", json!({"request": selection.as_json(), "rate": rate})).await?;
+    let action = super::action::begin(
+        operator,
+        "replay",
+        json!({"request": selection.as_json(), "rate": rate}),
+    )
+    .await?;
     // A tenth of a second's worth of events, so that the rate is even.
     let page_size = (rate as usize / 10).clamp(1, PAGE_SIZE);
     let started = Instant::now();
-    let mut replayed = Replayed { sent: 0, last: None, interrupted: None };
+    let mut replayed = Replayed {
+        sent: 0,
+        last: None,
+        interrupted: None,
+    };
     let send = async {
         while !stop.is_cancelled() {
-            let page = super::published::next_published(operator, selection, action.id, &position, page_size).await?;
-            let Some(last) = page.last() else { return Ok(true) };
+            let page = super::published::next_published(
+                operator, selection, action.id, &position, page_size,
+            )
+            .await?;
+            let Some(last) = page.last() else {
+                return Ok(true);
+            };
             position = Cursor::of(last);
             let (sent, result) = send_page(stream, &page, action.id).await;
             replayed.sent += sent;
@@ -80,7 +96,8 @@ pub async fn replay(
             result?;
             recorded?;
             let next = started + Duration::from_secs_f64(replayed.sent as f64 / f64::from(rate));
-            stop.run_until_cancelled(tokio::time::sleep_until(next.into())).await;
+            stop.run_until_cancelled(tokio::time::sleep_until(next.into()))
+                .await;
         }
         Ok::<_, OperatorError>(false)
     };
@@ -93,30 +110,50 @@ pub async fn replay(
 }
 
 /// Returns how many of the first events are sent, and why the next one is not.
-async fn send_page(stream: &OutboxStream, events: &[StoredEvent], action: Uuid) -> (usize, Result<(), OperatorError>) {
-    let aggregates = events.chunk_by(|a, b| a.aggregate == b.aggregate).map(async |events| {
-        for event in events {
-            // The broker accepts the event again, but only once for each action.
-            send_one(stream, event, format!("{}:{action}", event.id)).await.map_err(|error| (event.id, error))?;
-        }
-        Ok(())
-    });
+async fn send_page(
+    stream: &OutboxStream,
+    events: &[StoredEvent],
+    action: Uuid,
+) -> (usize, Result<(), OperatorError>) {
+    let aggregates = events
+        .chunk_by(|a, b| a.aggregate == b.aggregate)
+        .map(async |events| {
+            for event in events {
+                // The broker accepts the event again, but only once for each action.
+                send_one(stream, event, format!("{}:{action}", event.id))
+                    .await
+                    .map_err(|error| (event.id, error))?;
+            }
+            Ok(())
+        });
     match join_all(aggregates).await.into_iter().find_map(Result::err) {
-        Some((id, error)) => (events.iter().take_while(|event| event.id != id).count(), Err(error)),
+        Some((id, error)) => (
+            events.iter().take_while(|event| event.id != id).count(),
+            Err(error),
+        ),
         None => (events.len(), Ok(())),
     }
 }
 
-async fn send_one(stream: &OutboxStream, event: &StoredEvent, message_id: String) -> Result<(), OperatorError> {
+async fn send_one(
+    stream: &OutboxStream,
+    event: &StoredEvent,
+    message_id: String,
+) -> Result<(), OperatorError> {
     let event_id = event.id;
     let message = event.to_message(stream.spec());
     let mut message = message.map_err(|source| OperatorError::Unsendable { event_id, source })?;
     message.headers.insert(MESSAGE_ID.to_owned(), message_id);
     let mut attempt = 1;
     loop {
-        let Err(failure) = stream.publish(message.clone()).await else { return Ok(()) };
+        let Err(failure) = stream.publish(message.clone()).await else {
+            return Ok(());
+        };
         if !failure.kind.is_transient() || attempt == MAX_ATTEMPTS {
-            return Err(OperatorError::NotPublished { event_id, source: failure });
+            return Err(OperatorError::NotPublished {
+                event_id,
+                source: failure,
+            });
         }
         tokio::time::sleep(RETRY.delay(attempt)).await;
         attempt += 1;

@@ -39,14 +39,21 @@ pub async fn republish(
     dry_run: DryRun,
 ) -> Result<Republished, OperatorError> {
     let mut result = Republished::default();
-    let others = peers.iter().copied().filter(|peer| peer.setting != operator.setting);
+    let others = peers
+        .iter()
+        .copied()
+        .filter(|peer| peer.setting != operator.setting);
     let services: Vec<&Operator> = std::iter::once(operator).chain(others).collect();
     let mut streams = Vec::new();
     // What a relay republishes from now on is no longer missing.
     let mut cutoffs = Vec::new();
     for service in &services {
         cutoffs.push(Timestamp(service.at(TimeBound::Ago(Duration::ZERO)).await?));
-        streams.push(crate::db::source::source(&service.db).await?.map(|spec| spec.name));
+        streams.push(
+            crate::db::source::source(&service.db)
+                .await?
+                .map(|spec| spec.name),
+        );
     }
     let mut missing = match &streams[0] {
         Some(name) => missing_in_stream(operator, broker, name, dry_run).await?,
@@ -54,16 +61,24 @@ pub async fn republish(
     };
     let mut requeued = HashSet::new();
     for consumer in &services {
-        let incidents: Vec<(Uuid, String, i64, i64, i64)> = sqlx::query_as(MISSED).fetch_all(&consumer.db).await?;
+        let incidents: Vec<(Uuid, String, i64, i64, i64)> =
+            sqlx::query_as(MISSED).fetch_all(&consumer.db).await?;
         for (id, name, first, last, events) in incidents {
-            let Some(index) = streams.iter().position(|stream| stream.as_ref() == Some(&name)) else {
-                result
-                    .unrepaired
-                    .push(format!("{name} {first} to {last}: name the database of its producer as the peer"));
+            let Some(index) = streams
+                .iter()
+                .position(|stream| stream.as_ref() == Some(&name))
+            else {
+                result.unrepaired.push(format!(
+                    "{name} {first} to {last}: name the database of its producer as the peer"
+                ));
                 continue;
             };
             let producer = services[index];
-            let missed = sqlx::query_scalar(IN_RANGE).bind(first).bind(last).fetch_all(&producer.db).await?;
+            let missed = sqlx::query_scalar(IN_RANGE)
+                .bind(first)
+                .bind(last)
+                .fetch_all(&producer.db)
+                .await?;
             requeue(producer, &name, &missed, cutoffs[index], dry_run).await?;
             let absent = events - missed.len() as i64;
             let is_deleted = stream::retention_watermark(&producer.db).await? >= first;
@@ -74,11 +89,15 @@ pub async fn republish(
                 } else {
                     "they were duplicates or erased, or a restore lost them"
                 };
-                result
-                    .unrepaired
-                    .push(format!("{name} {first} to {last}: the outbox lacks some of these events; {cause}"));
+                result.unrepaired.push(format!(
+                    "{name} {first} to {last}: the outbox lacks some of these events; {cause}"
+                ));
             } else if dry_run == DryRun::No {
-                sqlx::query(RESOLVE).bind(id).bind(last).execute(&consumer.db).await?;
+                sqlx::query(RESOLVE)
+                    .bind(id)
+                    .bind(last)
+                    .execute(&consumer.db)
+                    .await?;
             }
         }
     }
@@ -113,7 +132,9 @@ async fn missing_in_stream(
         stream::report_purge(&operator.db, &stream).await?;
     }
     // The oldest messages may expire during the scan.
-    let unexpired = Some(max_age(&stream)).filter(|age| *age != Duration::MAX).map(|age| age.mul_f64(0.99));
+    let unexpired = Some(max_age(&stream))
+        .filter(|age| *age != Duration::MAX)
+        .map(|age| age.mul_f64(0.99));
     // The outbox first: what it has marked, the stream has had before.
     let mut missing = all_published(operator, name, unexpired).await?;
     let stored = event_ids(broker, name).await?;
@@ -133,7 +154,12 @@ async fn requeue(
     }
     let action = action::begin(producer, "republish", json!({"request": {"stream": name}})).await?;
     for batch in ids.chunks(BATCH_SIZE) {
-        action.advance(stream::republish(&producer.db, batch, cutoff).await? as usize, json!({})).await?;
+        action
+            .advance(
+                stream::republish(&producer.db, batch, cutoff).await? as usize,
+                json!({}),
+            )
+            .await?;
     }
     action.end().await?;
     Ok(notify_relays(&producer.db).await?)
@@ -143,9 +169,7 @@ const MISSED: &str = "
     SELECT incident_id, stream, first_sequence, last_sequence, events FROM data_loss_incidents
     WHERE kind = 'messages_missed' AND resolved_at IS NULL";
 
-const IN_RANGE: &str =
-    "SELECT event_id FROM outbox_deliveries WHERE stream_sequence BETWEEN $1 AND $2 ORDER BY stream_sequence";
+const IN_RANGE: &str = "SELECT event_id FROM outbox_deliveries WHERE stream_sequence BETWEEN $1 AND $2 ORDER BY stream_sequence";
 
 /// An incident that has grown meanwhile stays open.
-const RESOLVE: &str =
-    "UPDATE data_loss_incidents SET resolved_at = now() WHERE incident_id = $1 AND last_sequence = $2";
+const RESOLVE: &str = "UPDATE data_loss_incidents SET resolved_at = now() WHERE incident_id = $1 AND last_sequence = $2";

@@ -53,14 +53,22 @@ pub async fn resolve(
     dry_run: DryRun,
 ) -> Result<Resolved, OperatorError> {
     let messages = inbox_messages(operator, queue, filter).await?;
-    let ids: Vec<Uuid> = messages.iter().flat_map(|m| [Some(m.event.id), m.event.event_id]).flatten().collect();
+    let ids: Vec<Uuid> = messages
+        .iter()
+        .flat_map(|m| [Some(m.event.id), m.event.event_id])
+        .flatten()
+        .collect();
     let sql = match queue {
         Queue::DeadLetters => DELETE_DEAD_LETTER,
         Queue::Parked if resolution == Resolution::Retry => MAKE_PARKED_DUE,
         Queue::Parked => DELETE_PARKED,
     };
     let command = format!("{queue} {}", crate::nats::stream::enum_name(resolution));
-    let mut result = Resolved { command, unknown: filter.selection.missing(&ids), ..Resolved::default() };
+    let mut result = Resolved {
+        command,
+        unknown: filter.selection.missing(&ids),
+        ..Resolved::default()
+    };
     for messages in messages.chunk_by(|a, b| aggregate_of(&a.event) == aggregate_of(&b.event)) {
         let mut tx = operator.db.begin().await?;
         let mut rows = Vec::new();
@@ -69,13 +77,30 @@ pub async fn resolve(
             let entry = &stored.event;
             let mut savepoint = tx.begin().await?;
             let last_sequence = match Envelope::read(&stored.message) {
-                Ok(event) => parking::lock(&mut savepoint, &entry.consumer, &event).await?.last_sequence,
+                Ok(event) => {
+                    parking::lock(&mut savepoint, &entry.consumer, &event)
+                        .await?
+                        .last_sequence
+                }
                 Err(_) => 0,
             };
-            let query = sqlx::query_scalar::<_, Value>(sql).bind(&entry.consumer).bind(entry.id);
+            let query = sqlx::query_scalar::<_, Value>(sql)
+                .bind(&entry.consumer)
+                .bind(entry.id);
             // Another operator or a consumer may have been faster.
-            let Some(row) = query.fetch_optional(&mut *savepoint).await? else { continue };
-            match resolve_one(&mut savepoint, stored, queue, resolution, last_sequence, &mut skipped).await? {
+            let Some(row) = query.fetch_optional(&mut *savepoint).await? else {
+                continue;
+            };
+            match resolve_one(
+                &mut savepoint,
+                stored,
+                queue,
+                resolution,
+                last_sequence,
+                &mut skipped,
+            )
+            .await?
+            {
                 Ok(()) => {
                     savepoint.commit().await?;
                     rows.push(row);
@@ -86,7 +111,8 @@ pub async fn resolve(
         }
         if dry_run == DryRun::No && !rows.is_empty() {
             // `audit` and `erase` read these keys.
-            let details = json!({"request": filter.selection.as_json(), "events": rows, "skipped": skipped});
+            let details =
+                json!({"request": filter.selection.as_json(), "events": rows, "skipped": skipped});
             record(operator, &mut tx, &result.command, rows.len(), details).await?;
             tx.commit().await?;
         }
@@ -99,7 +125,12 @@ pub async fn resolve(
 }
 
 fn aggregate_of(entry: &InboxEvent) -> impl PartialEq {
-    (&entry.consumer, &entry.source, &entry.aggregate_type, &entry.aggregate_id)
+    (
+        &entry.consumer,
+        &entry.source,
+        &entry.aggregate_type,
+        &entry.aggregate_id,
+    )
 }
 
 /// The inner error is the reason for a rejection.
@@ -114,21 +145,40 @@ async fn resolve_one(
     let consumer = &stored.event.consumer;
     match (resolution, Envelope::read(&stored.message)) {
         (Resolution::Retry, _) if queue == Queue::Parked => {}
-        (Resolution::Retry, Err(error)) => return Ok(Err(format!("{error}; it can only be discarded"))),
+        (Resolution::Retry, Err(error)) => {
+            return Ok(Err(format!("{error}; it can only be discarded")));
+        }
         (Resolution::Retry, Ok(event)) if event.sequence <= last => {
-            return Ok(Err(format!("its aggregate is already at sequence {last}; it can only be discarded")));
+            return Ok(Err(format!(
+                "its aggregate is already at sequence {last}; it can only be discarded"
+            )));
         }
         (Resolution::Retry, Ok(event)) => {
             let in_flight = InFlight::new(consumer, stored.message.clone(), event, None);
-            let state = ParkedState { failures: 1, ..ParkedState::default() };
-            parking::park(tx, consumer, &in_flight, state, Some(Duration::ZERO), Some(&stored.event.reason)).await?;
+            let state = ParkedState {
+                failures: 1,
+                ..ParkedState::default()
+            };
+            parking::park(
+                tx,
+                consumer,
+                &in_flight,
+                state,
+                Some(Duration::ZERO),
+                Some(&stored.event.reason),
+            )
+            .await?;
         }
         // A malformed message blocks no aggregate.
         (Resolution::Discard, Err(_)) => {}
         // Another event has this sequence. Without this row, the next delivery would conflict again.
         (Resolution::Discard, Ok(event)) if event.sequence <= last => {
             let sql = "INSERT INTO processed_events (consumer, event_id) VALUES ($1, $2) ON CONFLICT DO NOTHING";
-            sqlx::query(sql).bind(consumer).bind(event.id).execute(tx).await?;
+            sqlx::query(sql)
+                .bind(consumer)
+                .bind(event.id)
+                .execute(tx)
+                .await?;
         }
         (Resolution::Discard, Ok(event)) => {
             if parking::has_earlier_event(tx, consumer, &event).await? {
@@ -137,7 +187,10 @@ async fn resolve_one(
                 ));
             }
             parking::set_last_sequence(tx, consumer, &event, event.sequence).await?;
-            sqlx::query("DELETE FROM inbox_timeouts WHERE event_id = $1").bind(event.id).execute(&mut *tx).await?;
+            sqlx::query("DELETE FROM inbox_timeouts WHERE event_id = $1")
+                .bind(event.id)
+                .execute(&mut *tx)
+                .await?;
             inbox::unpark(tx, consumer, &[&event]).await?;
             if event.sequence > last + 1 {
                 skipped.push((
@@ -152,11 +205,9 @@ async fn resolve_one(
 }
 
 /// JSON has the payload in hexadecimal, so that the record loses nothing.
-const DELETE_DEAD_LETTER: &str =
-    "DELETE FROM dead_letters WHERE consumer = $1 AND dead_letter_id = $2 RETURNING to_jsonb(dead_letters)";
+const DELETE_DEAD_LETTER: &str = "DELETE FROM dead_letters WHERE consumer = $1 AND dead_letter_id = $2 RETURNING to_jsonb(dead_letters)";
 
-const DELETE_PARKED: &str =
-    "DELETE FROM parked_events WHERE consumer = $1 AND event_id = $2 RETURNING to_jsonb(parked_events)";
+const DELETE_PARKED: &str = "DELETE FROM parked_events WHERE consumer = $1 AND event_id = $2 RETURNING to_jsonb(parked_events)";
 
 /// With one failure, the event is the first of the retries.
 const MAKE_PARKED_DUE: &str = "

@@ -28,11 +28,17 @@ pub struct Selection {
 impl Selection {
     /// These events and no others.
     pub fn of(ids: Vec<Uuid>) -> Self {
-        Self { ids: Some(ids), ..Self::default() }
+        Self {
+            ids: Some(ids),
+            ..Self::default()
+        }
     }
 
     /// `sql` with this selection as $1 to $5, as [`selected`] expects it.
-    pub(crate) fn query<T>(&self, sql: impl sqlx::SqlSafeStr) -> QueryAs<'_, Postgres, T, PgArguments>
+    pub(crate) fn query<T>(
+        &self,
+        sql: impl sqlx::SqlSafeStr,
+    ) -> QueryAs<'_, Postgres, T, PgArguments>
     where
         T: for<'r> FromRow<'r, PgRow>,
     {
@@ -46,7 +52,12 @@ impl Selection {
 
     /// The selected ids that are not among `found`.
     pub(crate) fn missing(&self, found: &[Uuid]) -> Vec<Uuid> {
-        self.ids.iter().flatten().filter(|id| !found.contains(id)).copied().collect()
+        self.ids
+            .iter()
+            .flatten()
+            .filter(|id| !found.contains(id))
+            .copied()
+            .collect()
     }
 
     /// The selection for the audit log.

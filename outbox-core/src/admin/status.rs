@@ -163,31 +163,48 @@ pub async fn status(operator: &Operator) -> Result<Status, OperatorError> {
     let flow: Flow = sqlx::query_as(FLOW).fetch_one(db).await?;
     let states: Vec<StateCount> = sqlx::query_as(STATES).fetch_all(db).await?;
     let inboxes: Vec<SubscriptionCount> = sqlx::query_as(INBOXES).fetch_all(db).await?;
-    let waiting = states.iter().filter(|count| !matches!(count.state.as_str(), "failed" | "blocked"));
+    let waiting = states
+        .iter()
+        .filter(|count| !matches!(count.state.as_str(), "failed" | "blocked"));
     Ok(Status {
         service,
-        stream: crate::db::source::source(db).await?.map(|stream| stream.name),
+        stream: crate::db::source::source(db)
+            .await?
+            .map(|stream| stream.name),
         subscriptions: crate::consumer::registration::subscriptions(db).await?,
         oldest_unpublished_seconds: flow.oldest_unpublished_seconds,
         oldest_waiting_seconds: waiting.map(|count| count.oldest_seconds).reduce(f64::max),
-        states: states.into_iter().map(|count| (count.state, count.events)).collect(),
+        states: states
+            .into_iter()
+            .map(|count| (count.state, count.events))
+            .collect(),
         last_publication_seconds: flow.last_publication_seconds,
         appended_last_minute: flow.appended_last_minute,
         published_last_minute: flow.published_last_minute,
-        processed_last_minute: inboxes.iter().map(|inbox| inbox.processed_last_minute).sum(),
+        processed_last_minute: inboxes
+            .iter()
+            .map(|inbox| inbox.processed_last_minute)
+            .sum(),
         retrying: flow.retrying,
         dead_letters: inboxes.iter().map(|inbox| inbox.dead_letters).sum(),
         inboxes,
         domain_problems: hooks::problems(db).await?,
         leases: sqlx::query_as(LEASES).fetch_all(db).await?,
-        blocked: sqlx::query_as(BLOCKED).bind(MAX_BLOCKED).fetch_all(db).await?,
+        blocked: sqlx::query_as(BLOCKED)
+            .bind(MAX_BLOCKED)
+            .fetch_all(db)
+            .await?,
         parked: sqlx::query_as(PARKED).fetch_all(db).await?,
         gaps: sqlx::query_as(GAPS).fetch_all(db).await?,
         overdue_timeouts: sqlx::query_as(OVERDUE_TIMEOUTS).fetch_all(db).await?,
-        rebuilds: sqlx::query_as("SELECT consumer, next_sequence FROM inbox_rebuilds").fetch_all(db).await?,
+        rebuilds: sqlx::query_as("SELECT consumer, next_sequence FROM inbox_rebuilds")
+            .fetch_all(db)
+            .await?,
         incidents: sqlx::query_as(INCIDENTS).fetch_all(db).await?,
         cdc: sqlx::query_as(CDC).fetch_optional(db).await?,
-        old_transaction: oldest_transaction(db).await?.filter(|oldest| oldest.age_seconds > OLD_TRANSACTION_SECONDS),
+        old_transaction: oldest_transaction(db)
+            .await?
+            .filter(|oldest| oldest.age_seconds > OLD_TRANSACTION_SECONDS),
     })
 }
 

@@ -26,8 +26,14 @@ const FALLBACK_PAGE_SIZE: usize = 100;
 const READER_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The message of an event; `None` if the event is not published, or if the stream no longer has it.
-pub async fn message_of(broker: &Broker, stream: &str, event: &EventRow) -> Result<Option<StoredMessage>, BrokerError> {
-    let Some(sequence) = event.stream_sequence else { return Ok(None) };
+pub async fn message_of(
+    broker: &Broker,
+    stream: &str,
+    event: &EventRow,
+) -> Result<Option<StoredMessage>, BrokerError> {
+    let Some(sequence) = event.stream_sequence else {
+        return Ok(None);
+    };
     let stored = broker.message_at(stream, sequence as u64).await?;
     // Another message may have its place, if the stream lost this one.
     Ok(stored.filter(|stored| event_id(&stored.message) == Some(event.event_id)))
@@ -67,9 +73,18 @@ pub(crate) async fn scan_headers<T>(
             page = read_stored(broker, name, next).await?;
             let Some((last, _)) = page.last() else { break };
             let start_sequence = last + 1;
-            reader = Reader::create(broker, &stream, DeliverPolicy::ByStartSequence { start_sequence }).await?;
+            reader = Reader::create(
+                broker,
+                &stream,
+                DeliverPolicy::ByStartSequence { start_sequence },
+            )
+            .await?;
         }
-        selected.extend(page.iter().take_while(|(at, _)| *at <= end).filter_map(|(at, message)| select(*at, message)));
+        selected.extend(
+            page.iter()
+                .take_while(|(at, _)| *at <= end)
+                .filter_map(|(at, message)| select(*at, message)),
+        );
         next = page.last().map_or(next, |(at, _)| at + 1);
     }
     Ok(selected)
@@ -83,7 +98,11 @@ struct Reader {
 }
 
 impl Reader {
-    async fn create(broker: &Broker, stream: &Stream, start: DeliverPolicy) -> Result<Self, BrokerError> {
+    async fn create(
+        broker: &Broker,
+        stream: &Stream,
+        start: DeliverPolicy,
+    ) -> Result<Self, BrokerError> {
         let config = pull::Config {
             deliver_policy: start,
             headers_only: true,
@@ -93,8 +112,10 @@ impl Reader {
             num_replicas: 1,
             ..pull::Config::default()
         };
-        let consumer =
-            broker.retry_on_reconnect(|| stream.create_consumer(config.clone())).await.map_err(BrokerError::request)?;
+        let consumer = broker
+            .retry_on_reconnect(|| stream.create_consumer(config.clone()))
+            .await
+            .map_err(BrokerError::request)?;
         Ok(Self { consumer, seen: 0 })
     }
 
@@ -103,26 +124,45 @@ impl Reader {
     async fn read_page(&mut self, broker: &Broker) -> Vec<(u64, WireMessage)> {
         let mut page = Vec::new();
         let mut broken = pin!(broker.connected_after(broker.connections()));
-        let Ok(mut messages) = self.consumer.fetch().max_messages(PAGE_SIZE).messages().await else { return page };
+        let Ok(mut messages) = self
+            .consumer
+            .fetch()
+            .max_messages(PAGE_SIZE)
+            .messages()
+            .await
+        else {
+            return page;
+        };
         loop {
             let message = tokio::select! {
                 biased;
                 message = timeout(MESSAGE_TIMEOUT, messages.next()) => message,
                 () = &mut broken => return page,
             };
-            let Ok(Some(Ok(message))) = message else { return page };
-            let Ok(info) = message.info() else { return page };
+            let Ok(Some(Ok(message))) = message else {
+                return page;
+            };
+            let Ok(info) = message.info() else {
+                return page;
+            };
             if info.consumer_sequence != self.seen + 1 {
                 return page;
             }
             self.seen += 1;
-            page.push((info.stream_sequence, crate::nats::message::received(&message)));
+            page.push((
+                info.stream_sequence,
+                crate::nats::message::received(&message),
+            ));
         }
     }
 }
 
 /// The next messages, read one by one in a form that the client always understands.
-async fn read_stored(broker: &Broker, name: &str, mut next: u64) -> Result<Vec<(u64, WireMessage)>, BrokerError> {
+async fn read_stored(
+    broker: &Broker,
+    name: &str,
+    mut next: u64,
+) -> Result<Vec<(u64, WireMessage)>, BrokerError> {
     let mut page = Vec::new();
     while page.len() < FALLBACK_PAGE_SIZE
         && let Some(stored) = broker.next_message(name, ">", next).await?

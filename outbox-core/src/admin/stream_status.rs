@@ -50,11 +50,18 @@ impl ConsumerStatus {
         let mut waits_since = None;
         if info.num_pending > 0 || info.num_ack_pending > 0 {
             let next = info.ack_floor.stream_sequence + 1;
-            waits_since = broker.next_message(&info.stream_name, ">", next).await?.map(|stored| stored.stored_at);
+            waits_since = broker
+                .next_message(&info.stream_name, ">", next)
+                .await?
+                .map(|stored| stored.stored_at);
         }
         // Not the time of the last delivery, because each redelivery renews it.
         let moves = [Some(info.created), info.ack_floor.last_active, waits_since];
-        let idle = moves.into_iter().flatten().max().map(|last_move| OffsetDateTime::now_utc() - last_move);
+        let idle = moves
+            .into_iter()
+            .flatten()
+            .max()
+            .map(|last_move| OffsetDateTime::now_utc() - last_move);
         Ok(Self {
             stream: info.stream_name,
             name: info.name,
@@ -74,8 +81,14 @@ pub async fn stream_status(broker: &Broker, name: &str) -> Result<StreamStatus, 
     let stream = broker.stream(name).await?;
     let info = stream.cached_info();
     let max_age = info.config.max_age;
-    let consumers: Vec<Info> = stream.consumers().try_collect().await.map_err(BrokerError::request)?;
-    let durable = consumers.into_iter().filter(|info| info.config.durable_name.is_some());
+    let consumers: Vec<Info> = stream
+        .consumers()
+        .try_collect()
+        .await
+        .map_err(BrokerError::request)?;
+    let durable = consumers
+        .into_iter()
+        .filter(|info| info.config.durable_name.is_some());
     let consumers = try_join_all(durable.map(|info| ConsumerStatus::of(broker, info))).await?;
     Ok(StreamStatus {
         name: info.config.name.clone(),

@@ -64,7 +64,10 @@ struct Relation {
 
 impl Decoder {
     pub fn new(schema: String) -> Self {
-        Self { schema, relation: None }
+        Self {
+            schema,
+            relation: None,
+        }
     }
 
     /// Returns the row that `message` inserts; `None` for every other message and every other table.
@@ -75,7 +78,9 @@ impl Decoder {
                 Ok(None)
             }
             b'I' => match &self.relation {
-                Some(shape) if message.try_get_u32()? == shape.relation => Ok(Some(shape.read(message)?)),
+                Some(shape) if message.try_get_u32()? == shape.relation => {
+                    Ok(Some(shape.read(message)?))
+                }
                 _ => Ok(None),
             },
             _ => Ok(None),
@@ -96,7 +101,9 @@ impl Decoder {
         }
         let mut indexes = [0; COLUMNS.len()];
         for (index, (name, types)) in indexes.iter_mut().zip(COLUMNS) {
-            let found = columns.iter().position(|column| column.0 == name && types.contains(&column.1));
+            let found = columns
+                .iter()
+                .position(|column| column.0 == name && types.contains(&column.1));
             *index = found.ok_or(DecodeError::Column(name))?;
         }
         self.relation = Some(Relation { relation, indexes });
@@ -113,7 +120,11 @@ impl Relation {
         }
         let mut values = Values::default();
         for (value, index) in values.iter_mut().zip(self.indexes) {
-            *value = columns.get(index).cloned().flatten().ok_or(DecodeError::Malformed)?;
+            *value = columns
+                .get(index)
+                .cloned()
+                .flatten()
+                .ok_or(DecodeError::Malformed)?;
         }
         Ok(values)
     }
@@ -135,8 +146,12 @@ fn binary_value(row: &mut Bytes) -> Result<Option<Bytes>, DecodeError> {
 }
 
 fn text_until_nul(message: &mut Bytes) -> Result<String, DecodeError> {
-    let end = message.iter().position(|byte| *byte == 0).ok_or(DecodeError::Malformed)?;
-    let text = String::from_utf8(message.split_to(end).to_vec()).map_err(|_| DecodeError::Malformed)?;
+    let end = message
+        .iter()
+        .position(|byte| *byte == 0)
+        .ok_or(DecodeError::Malformed)?;
+    let text =
+        String::from_utf8(message.split_to(end).to_vec()).map_err(|_| DecodeError::Malformed)?;
     message.advance(1);
     Ok(text)
 }

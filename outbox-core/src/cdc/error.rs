@@ -47,10 +47,14 @@ pub enum WalError {
     #[error("synchronous_standby_names includes the relay: name each standby there, and no *")]
     Standby,
     /// The slot of the reader is gone: PostgreSQL ends it if the relay is frozen, and a failover leaves it behind.
-    #[error("the replication slot is gone: the relay was silent for too long, or PostgreSQL failed over")]
+    #[error(
+        "the replication slot is gone: the relay was silent for too long, or PostgreSQL failed over"
+    )]
     SlotGone,
     /// The slot retained more of the WAL than the settings allow.
-    #[error("the replication slot retained {retained} bytes of the write-ahead log; the limit is {limit}")]
+    #[error(
+        "the replication slot retained {retained} bytes of the write-ahead log; the limit is {limit}"
+    )]
     RetentionLimit {
         /// What the slot retained, in bytes.
         retained: i64,
@@ -78,15 +82,30 @@ impl WalError {
 fn advice(error: &PgWireError) -> &'static str {
     let error = error.to_string();
     let remedies = [
-        ("wal_level", "; set wal_level = logical and restart PostgreSQL"),
-        ("SQLSTATE 42501", "; run: ALTER ROLE <the role of REPLICATION_URL> REPLICATION"),
-        ("SQLSTATE 53400", "; drop an unused slot or raise max_replication_slots"),
+        (
+            "wal_level",
+            "; set wal_level = logical and restart PostgreSQL",
+        ),
+        (
+            "SQLSTATE 42501",
+            "; run: ALTER ROLE <the role of REPLICATION_URL> REPLICATION",
+        ),
+        (
+            "SQLSTATE 53400",
+            "; drop an unused slot or raise max_replication_slots",
+        ),
         ("max_wal_senders", "; raise max_wal_senders"),
         (
             "tls-rustls",
             "; this build has no TLS for REPLICATION_URL: build with the feature wal-tls, or set sslmode=disable",
         ),
-        ("SQLSTATE 57014", "; a transaction that began before the reader is still open"),
+        (
+            "SQLSTATE 57014",
+            "; a transaction that began before the reader is still open",
+        ),
     ];
-    remedies.iter().find(|(sign, _)| error.contains(sign)).map_or("", |(_, advice)| advice)
+    remedies
+        .iter()
+        .find(|(sign, _)| error.contains(sign))
+        .map_or("", |(_, advice)| advice)
 }

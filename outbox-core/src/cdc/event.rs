@@ -25,11 +25,24 @@ pub struct WalEvent {
 impl WalEvent {
     /// `sent_at` is in microseconds since 2000, as PostgreSQL writes all times.
     pub(super) fn new(values: &Values, sent_at: i64) -> Result<Self, DecodeError> {
-        let [id, aggregate_type, aggregate_id, sequence, event_type, version, payload, headers, created_at] = values;
+        let [
+            id,
+            aggregate_type,
+            aggregate_id,
+            sequence,
+            event_type,
+            version,
+            payload,
+            headers,
+            created_at,
+        ] = values;
         let created_at = integer(created_at)?;
         let event = StoredEvent {
             id: uuid(id)?,
-            aggregate: AggregateId { kind: text(aggregate_type)?, key: text(aggregate_id)? },
+            aggregate: AggregateId {
+                kind: text(aggregate_type)?,
+                key: text(aggregate_id)?,
+            },
             sequence: integer(sequence)?,
             event_type: text(event_type)?,
             version: i32::try_from(integer(version)?).map_err(|_| DecodeError::Malformed)?,
@@ -37,14 +50,20 @@ impl WalEvent {
             context: serde_json::from_slice(json(headers)?).ok(),
             time: rfc3339(created_at),
         };
-        let age = u64::try_from(sent_at.saturating_sub(created_at)).ok().map(Duration::from_micros);
+        let age = u64::try_from(sent_at.saturating_sub(created_at))
+            .ok()
+            .map(Duration::from_micros);
         Ok(Self { event, age })
     }
 }
 
 /// PostgreSQL sends an integer in as many bytes as its type has.
 fn integer(mut value: &[u8]) -> Result<i64, DecodeError> {
-    Ok(if value.len() == 4 { value.try_get_i32()?.into() } else { value.try_get_i64()? })
+    Ok(if value.len() == 4 {
+        value.try_get_i32()?.into()
+    } else {
+        value.try_get_i64()?
+    })
 }
 
 fn text(value: &[u8]) -> Result<String, DecodeError> {

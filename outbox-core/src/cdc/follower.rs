@@ -80,7 +80,11 @@ impl<'a> WalFollower<'a> {
     pub async fn open(relay: &'a Relay, wal: &'a WalConfig) -> Result<Self, WalError> {
         let options = wal.replication.borrow().clone();
         let reader = WalReader::open(&relay.outbox.db, &options, relay.config.batch).await?;
-        let slot = reader.slot().status(&relay.outbox.db).await?.ok_or(WalError::SlotGone)?;
+        let slot = reader
+            .slot()
+            .status(&relay.outbox.db)
+            .await?
+            .ok_or(WalError::SlotGone)?;
         let now = Instant::now();
         Ok(Self {
             relay,
@@ -125,19 +129,26 @@ impl<'a> WalFollower<'a> {
         let check = self.checked_at + CHECK_INTERVAL;
         let until = self.marks.due().map_or(check, |due| due.min(check));
         let next = self.reader.read(self.relay.config.batch);
-        timeout_at(until.into(), next).await.unwrap_or_else(|_elapsed| Ok(Vec::new()))
+        timeout_at(until.into(), next)
+            .await
+            .unwrap_or_else(|_elapsed| Ok(Vec::new()))
     }
 
     async fn publish(&mut self, events: Vec<WalEvent>) -> Result<usize, WalError> {
         self.check_slot().await?;
         let read = events.len();
-        self.lag = events.iter().filter_map(|logged| logged.age).fold(self.lag, Duration::max);
+        self.lag = events
+            .iter()
+            .filter_map(|logged| logged.age)
+            .fold(self.lag, Duration::max);
         let young = self.skip_old_events(events);
         let runs = if young.is_empty() || !self.may_publish().await? {
             Vec::new()
         } else {
             crash_point!("wal.after_read");
-            self.sequences.publishable(&self.relay.outbox.db, young, self.slot.is_synchronous).await?
+            self.sequences
+                .publishable(&self.relay.outbox.db, young, self.slot.is_synchronous)
+                .await?
         };
         let relay = self.relay;
         let high_watermark = self.stream_state.high_watermark;
@@ -171,10 +182,14 @@ impl<'a> WalFollower<'a> {
             for (claimed, ack) in std::iter::zip(outcome.events, &outcome.acks) {
                 published += 1;
                 self.sequences.record(&claimed.event);
-                self.marks.add(&claimed.event, ack.stream_sequence, self.stream_state.epoch);
+                self.marks
+                    .add(&claimed.event, ack.stream_sequence, self.stream_state.epoch);
             }
         }
-        let acks = outcomes.iter().flat_map(|outcome| &outcome.acks).map(|ack| ack.stream_sequence);
+        let acks = outcomes
+            .iter()
+            .flat_map(|outcome| &outcome.acks)
+            .map(|ack| ack.stream_sequence);
         self.stream_state.high_watermark = acks.fold(self.stream_state.high_watermark, i64::max);
         if published > 0 {
             self.outages = 0;
@@ -194,7 +209,12 @@ impl<'a> WalFollower<'a> {
         if self.checked_at.elapsed() < CHECK_INTERVAL {
             return Ok(());
         }
-        self.slot = self.reader.slot().status(&self.relay.outbox.db).await?.ok_or(WalError::SlotGone)?;
+        self.slot = self
+            .reader
+            .slot()
+            .status(&self.relay.outbox.db)
+            .await?
+            .ok_or(WalError::SlotGone)?;
         self.checked_at = Instant::now();
         let retained = self.slot.retained;
         let limit = self.wal.max_retained_bytes;
@@ -204,13 +224,22 @@ impl<'a> WalFollower<'a> {
         if retained > limit {
             return Err(WalError::RetentionLimit { retained, limit });
         }
-        if with_db_timeout(is_standby(&self.relay.outbox.db)).await? { Err(WalError::Standby) } else { Ok(()) }
+        if with_db_timeout(is_standby(&self.relay.outbox.db)).await? {
+            Err(WalError::Standby)
+        } else {
+            Ok(())
+        }
     }
 
     /// Leaves old events to polling, so that a lagging follower catches up without duplicates.
     fn skip_old_events(&self, events: Vec<WalEvent>) -> Vec<StoredEvent> {
-        let is_young = |logged: &WalEvent| logged.age.is_some_and(|age| age < self.wal.fallback_delay);
-        events.into_iter().filter(is_young).map(|logged| logged.event).collect()
+        let is_young =
+            |logged: &WalEvent| logged.age.is_some_and(|age| age < self.wal.fallback_delay);
+        events
+            .into_iter()
+            .filter(is_young)
+            .map(|logged| logged.event)
+            .collect()
     }
 
     /// Returns false while the broker fails or the stream is not verified. The follower then leaves all events to polling and
@@ -252,7 +281,12 @@ pub async fn follow(relay: &Relay, wal: &WalConfig, shutdown: &CancellationToken
 /// A relay that never gets to read the WAL has these metrics too.
 fn register_metrics() {
     metrics::counter!(metric::WAL_PUBLISHED).increment(0);
-    for gauge in [metric::WAL_ACTIVE, metric::WAL_LAG_SECONDS, metric::WAL_LAG_BYTES, metric::WAL_RETAINED_BYTES] {
+    for gauge in [
+        metric::WAL_ACTIVE,
+        metric::WAL_LAG_SECONDS,
+        metric::WAL_LAG_BYTES,
+        metric::WAL_RETAINED_BYTES,
+    ] {
         metrics::gauge!(gauge).set(0);
     }
 }
@@ -263,7 +297,12 @@ async fn follow_once(
     shutdown: &CancellationToken,
     failures: &mut Failures,
 ) -> Result<(), WalError> {
-    let Some(follower) = shutdown.run_until_cancelled(WalFollower::open(relay, wal)).await else { return Ok(()) };
+    let Some(follower) = shutdown
+        .run_until_cancelled(WalFollower::open(relay, wal))
+        .await
+    else {
+        return Ok(());
+    };
     let mut follower = follower?;
     *failures = Failures::default();
     relay.schedule.leave_to_cdc(wal.fallback_delay);
@@ -288,13 +327,18 @@ impl Failures {
         if let WalError::Taken = error {
             self.consecutive = 0;
             if changed {
-                tracing::info!("another relay reads the write-ahead log; this relay takes over when that one stops");
+                tracing::info!(
+                    "another relay reads the write-ahead log; this relay takes over when that one stops"
+                );
             }
         } else {
             self.consecutive += 1;
             metrics::counter!(metric::WAL_FAILURES, "reason" => error.reason()).increment(1);
             if changed {
-                tracing::warn!(reason, "the relay polls, because it cannot read the write-ahead log");
+                tracing::warn!(
+                    reason,
+                    "the relay polls, because it cannot read the write-ahead log"
+                );
             }
         }
         self.last_reason = reason;

@@ -50,7 +50,13 @@ impl AckBuffer {
     pub fn add(&mut self, event: &StoredEvent, stream_sequence: i64, epoch: i64) {
         let now = Instant::now();
         let event_type = event.event_type.clone();
-        self.marks.push(Mark { id: event.id, event_type, stream_sequence, epoch, at: now });
+        self.marks.push(Mark {
+            id: event.id,
+            event_type,
+            stream_sequence,
+            epoch,
+            at: now,
+        });
         self.due.get_or_insert(now + LINGER);
     }
 
@@ -62,7 +68,11 @@ impl AckBuffer {
     /// Writes the marks if they have gathered for long enough. Returns `false` if the stream epoch has changed since
     /// some of the events were sent.
     pub async fn write_due(&mut self, db: &PgPool) -> bool {
-        if self.due.is_some_and(|due| due <= Instant::now()) { self.write(db).await } else { true }
+        if self.due.is_some_and(|due| due <= Instant::now()) {
+            self.write(db).await
+        } else {
+            true
+        }
     }
 
     /// Writes all marks now, as [`AckBuffer::write_due`] does. It keeps those that it cannot write yet: their commits are not
@@ -83,7 +93,10 @@ impl AckBuffer {
                 }
                 self.remove(&marked);
             }
-            Err(error) => tracing::debug!(error = error_chain(&error), "events were not marked; trying again"),
+            Err(error) => tracing::debug!(
+                error = error_chain(&error),
+                "events were not marked; trying again"
+            ),
         }
         self.marks.retain(|mark| mark.at.elapsed() < MARK_TIMEOUT);
         self.due = (!self.marks.is_empty()).then(|| Instant::now() + LINGER);
@@ -91,8 +104,10 @@ impl AckBuffer {
     }
 
     fn remove(&mut self, marked: &[Marked]) {
-        let marked: HashMap<Uuid, Option<f64>> =
-            marked.iter().filter_map(|marked| Some((marked.event_id?, marked.seconds))).collect();
+        let marked: HashMap<Uuid, Option<f64>> = marked
+            .iter()
+            .filter_map(|marked| Some((marked.event_id?, marked.seconds)))
+            .collect();
         self.marks.retain(|mark| {
             if let Some(Some(seconds)) = marked.get(&mark.id) {
                 metric::published(&mark.event_type, 1, *seconds);

@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use futures::{FutureExt, Stream, StreamExt, stream};
 use percent_encoding::percent_decode_str;
-use pgwire_replication::{PgWireError, ReplicationClient, ReplicationConfig, ReplicationEvent, SslMode, TlsConfig};
+use pgwire_replication::{
+    PgWireError, ReplicationClient, ReplicationConfig, ReplicationEvent, SslMode, TlsConfig,
+};
 use sqlx::postgres::{PgConnectOptions, PgSslMode};
 use sqlx::{AssertSqlSafe, ConnectOptions, PgPool};
 use tokio::task::unconstrained;
@@ -47,21 +49,36 @@ pub struct WalReader {
 
 impl std::fmt::Debug for WalReader {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("WalReader").field("slot", &self.slot).finish_non_exhaustive()
+        f.debug_struct("WalReader")
+            .field("slot", &self.slot)
+            .finish_non_exhaustive()
     }
 }
 
 impl WalReader {
     /// Begins to read the outbox in `db`. `replication` leads to the same database, as a role with the right to
     /// replicate. Up to `batch` messages wait in memory.
-    pub async fn open(db: &PgPool, replication: &PgConnectOptions, batch: usize) -> Result<Self, WalError> {
-        let Outbox { schema, slot: name, publication, .. } = prepare(db).await?;
+    pub async fn open(
+        db: &PgPool,
+        replication: &PgConnectOptions,
+        batch: usize,
+    ) -> Result<Self, WalError> {
+        let Outbox {
+            schema,
+            slot: name,
+            publication,
+            ..
+        } = prepare(db).await?;
         let config = replication_config(replication, &name, &publication).with_buffer_size(batch);
         let result = timeout(OPEN_TIMEOUT, start(config, &name)).await;
         let (client, pid) = result.unwrap_or_else(|_elapsed| Err(timeout_error().into()))?;
         let slot = Slot { name, pid };
         slot.status(db).await?.ok_or(WalError::OtherDatabase)?;
-        Ok(Self { messages: Box::pin(messages(client)), decoder: Decoder::new(schema), slot })
+        Ok(Self {
+            messages: Box::pin(messages(client)),
+            decoder: Decoder::new(schema),
+            slot,
+        })
     }
 
     /// The slot through which it reads.
@@ -79,9 +96,18 @@ impl WalReader {
         while events.len() < batch && size < MAX_BATCH_BYTES {
             // Unconstrained, because Tokio would otherwise end each batch after 128 messages.
             let next = unconstrained(self.messages.next());
-            let message = if events.is_empty() { Some(next.await) } else { next.now_or_never() };
+            let message = if events.is_empty() {
+                Some(next.await)
+            } else {
+                next.now_or_never()
+            };
             let Some(message) = message else { break };
-            if let ReplicationEvent::XLogData { data, server_time_micros, .. } = message.ok_or_else(ended)?? {
+            if let ReplicationEvent::XLogData {
+                data,
+                server_time_micros,
+                ..
+            } = message.ok_or_else(ended)??
+            {
                 size += data.len();
                 if let Some(values) = self.decoder.decode(data)? {
                     events.push(WalEvent::new(&values, server_time_micros)?);
@@ -102,18 +128,25 @@ async fn prepare(db: &PgPool) -> Result<Outbox, WalError> {
         return Err(WalError::Standby);
     }
     if let Some(problem) = outbox.problem {
-        return Err(WalError::IncompatiblePublication { name: outbox.publication, problem });
+        return Err(WalError::IncompatiblePublication {
+            name: outbox.publication,
+            problem,
+        });
     }
     if let Some(statement) = outbox.create_publication.clone() {
-        with_db_timeout(sqlx::raw_sql(AssertSqlSafe(&*statement)).execute(db)).await.map_err(|source| match source
-            .as_database_error()
-            .and_then(|error| error.code())
-            .as_deref()
-        {
-            // Another relay has just created it.
-            Some("42710" | "23505") => WalError::Taken,
-            _ => WalError::NoPublication { statement, source },
-        })?;
+        with_db_timeout(sqlx::raw_sql(AssertSqlSafe(&*statement)).execute(db))
+            .await
+            .map_err(|source| {
+                match source
+                    .as_database_error()
+                    .and_then(|error| error.code())
+                    .as_deref()
+                {
+                    // Another relay has just created it.
+                    Some("42710" | "23505") => WalError::Taken,
+                    _ => WalError::NoPublication { statement, source },
+                }
+            })?;
         tracing::info!(name = outbox.publication, "created the publication");
     }
     Ok(outbox)
@@ -123,12 +156,20 @@ fn ended() -> PgWireError {
     PgWireError::Protocol("PostgreSQL ended the stream".to_owned())
 }
 
-fn replication_config(replication: &PgConnectOptions, slot: &str, publication: &str) -> ReplicationConfig {
+fn replication_config(
+    replication: &PgConnectOptions,
+    slot: &str,
+    publication: &str,
+) -> ReplicationConfig {
     let user = replication.get_username();
-    let socket = replication.get_socket().map(|path| path.display().to_string());
+    let socket = replication
+        .get_socket()
+        .map(|path| path.display().to_string());
     // sqlx gives out the password and the files for TLS only as parts of a URL, and writes "file: " before a path.
     let url = replication.clone().username("relay").to_url_lossy();
-    let password = percent_decode_str(url.password().unwrap_or_default()).decode_utf8_lossy().into_owned();
+    let password = percent_decode_str(url.password().unwrap_or_default())
+        .decode_utf8_lossy()
+        .into_owned();
     let file = |name: &str| {
         let (_, value) = url.query_pairs().find(|(key, _)| key == name)?;
         Some(PathBuf::from(value.trim_start_matches("file: ")))
@@ -174,11 +215,24 @@ fn replication_config(replication: &PgConnectOptions, slot: &str, publication: &
 }
 
 /// Returns the client, and the process id of its connection at the server.
-async fn start(config: ReplicationConfig, slot: &str) -> Result<(ReplicationClient, i32), WalError> {
+async fn start(
+    config: ReplicationConfig,
+    slot: &str,
+) -> Result<(ReplicationClient, i32), WalError> {
     let mut client = ReplicationClient::connect_gated(config).await?;
-    client.simple_query(&format!("SET statement_timeout = {}", CREATE_SLOT_TIMEOUT.as_millis())).await?;
+    client
+        .simple_query(&format!(
+            "SET statement_timeout = {}",
+            CREATE_SLOT_TIMEOUT.as_millis()
+        ))
+        .await?;
     let rows = client.simple_query(&create_slot(slot)).await?;
-    let pid = rows.first().and_then(|row| std::str::from_utf8(row.first()?.as_ref()?).ok()?.parse().ok());
+    let pid = rows.first().and_then(|row| {
+        std::str::from_utf8(row.first()?.as_ref()?)
+            .ok()?
+            .parse()
+            .ok()
+    });
     client.simple_query("SET statement_timeout = 0").await?;
     client.start().await?;
     client.wait_started().await?;
@@ -186,7 +240,9 @@ async fn start(config: ReplicationConfig, slot: &str) -> Result<(ReplicationClie
 }
 
 /// What `client` receives. Confirms each position as soon as it is read.
-fn messages(client: ReplicationClient) -> impl Stream<Item = Result<ReplicationEvent, PgWireError>> {
+fn messages(
+    client: ReplicationClient,
+) -> impl Stream<Item = Result<ReplicationEvent, PgWireError>> {
     stream::unfold(client, async |mut client| {
         let message = client.recv().await.transpose()?;
         match message {

@@ -35,16 +35,28 @@ impl SequenceTracker {
         is_synchronous: bool,
     ) -> Result<Vec<Vec<ClaimedEvent>>, sqlx::Error> {
         let is_ready = |run: &Vec<ClaimedEvent>| !is_synchronous && self.is_next(&run[0].event);
-        let (mut ready, unverified): (Vec<_>, Vec<_>) = runs(events).into_iter().partition(is_ready);
+        let (mut ready, unverified): (Vec<_>, Vec<_>) =
+            runs(events).into_iter().partition(is_ready);
         if unverified.is_empty() {
             return Ok(ready);
         }
-        let ids: Vec<Uuid> = unverified.iter().flatten().map(|claimed| claimed.event.id).collect();
+        let ids: Vec<Uuid> = unverified
+            .iter()
+            .flatten()
+            .map(|claimed| claimed.event.id)
+            .collect();
         let committed = find_committed(db, &ids).await?;
         for run in unverified {
             let first = &run[0].event;
-            if committed.get(&first.id).is_some_and(|is_next| *is_next || self.is_next(first)) {
-                ready.push(run.into_iter().take_while(|claimed| committed.contains_key(&claimed.event.id)).collect());
+            if committed
+                .get(&first.id)
+                .is_some_and(|is_next| *is_next || self.is_next(first))
+            {
+                ready.push(
+                    run.into_iter()
+                        .take_while(|claimed| committed.contains_key(&claimed.event.id))
+                        .collect(),
+                );
             }
         }
         Ok(ready)
@@ -72,8 +84,9 @@ fn runs(mut events: Vec<StoredEvent>) -> Vec<Vec<ClaimedEvent>> {
     events.sort_by(|a, b| (&a.aggregate, a.sequence).cmp(&(&b.aggregate, b.sequence)));
     let mut runs: Vec<Vec<ClaimedEvent>> = Vec::new();
     for event in events {
-        let is_before =
-            |last: &ClaimedEvent| last.event.aggregate == event.aggregate && last.event.sequence + 1 == event.sequence;
+        let is_before = |last: &ClaimedEvent| {
+            last.event.aggregate == event.aggregate && last.event.sequence + 1 == event.sequence
+        };
         match runs.last_mut() {
             Some(run) if run.last().is_some_and(is_before) => run.push(unclaimed(event)),
             _ => runs.push(vec![unclaimed(event)]),
@@ -83,7 +96,12 @@ fn runs(mut events: Vec<StoredEvent>) -> Vec<Vec<ClaimedEvent>> {
 }
 
 fn unclaimed(event: StoredEvent) -> ClaimedEvent {
-    ClaimedEvent { event, attempts: 0, retries: 0, republished: 0 }
+    ClaimedEvent {
+        event,
+        attempts: 0,
+        retries: 0,
+        republished: 0,
+    }
 }
 
 /// Finds those of `ids` whose commit is complete. `true` if every earlier event of the aggregate is published.
@@ -105,7 +123,10 @@ async fn find_committed(db: &PgPool, ids: &[Uuid]) -> Result<HashMap<Uuid, bool>
 
 async fn look_up(db: &PgPool, ids: &[Uuid]) -> sqlx::Result<Vec<(Uuid, bool)>> {
     let mut tx = begin_indexed(db).await?;
-    let found = sqlx::query_as(FIND_COMMITTED).bind(ids).fetch_all(&mut *tx).await?;
+    let found = sqlx::query_as(FIND_COMMITTED)
+        .bind(ids)
+        .fetch_all(&mut *tx)
+        .await?;
     tx.commit().await?;
     Ok(found)
 }

@@ -16,12 +16,17 @@ pub(crate) struct Outbox {
 }
 
 pub(crate) async fn find_outbox(db: &PgPool) -> Result<Outbox, sqlx::Error> {
-    sqlx::query_as(include_str!("outbox.sql")).fetch_one(db).await
+    sqlx::query_as(include_str!("outbox.sql"))
+        .fetch_one(db)
+        .await
 }
 
 /// Whether PostgreSQL takes a reader for a standby. It would then confirm commits that no real standby has.
 pub(crate) async fn is_standby(db: &PgPool) -> Result<bool, sqlx::Error> {
-    sqlx::query_scalar(IS_STANDBY).bind(APPLICATION).fetch_one(db).await
+    sqlx::query_scalar(IS_STANDBY)
+        .bind(APPLICATION)
+        .fetch_one(db)
+        .await
 }
 
 /// The application name of a reader's connection.
@@ -35,7 +40,9 @@ FROM current_setting('synchronous_standby_names') AS names";
 /// Creates the slot `name` on a replication connection, and returns the connection's process id. The slot is
 /// temporary: it ends with the connection.
 pub(crate) fn create_slot(name: &str) -> String {
-    format!("SELECT pg_backend_pid() FROM pg_create_logical_replication_slot('{name}', 'pgoutput', temporary => true)")
+    format!(
+        "SELECT pg_backend_pid() FROM pg_create_logical_replication_slot('{name}', 'pgoutput', temporary => true)"
+    )
 }
 
 /// The replication slot of a reader.
@@ -63,7 +70,10 @@ pub struct SlotStatus {
 impl Slot {
     /// Queries the slot in the database of the outbox. `None` if it is gone, or if it is on another server.
     pub async fn status(&self, db: &PgPool) -> Result<Option<SlotStatus>, sqlx::Error> {
-        let query = sqlx::query_as(FIND_SLOT).bind(&self.name).bind(self.pid).fetch_optional(db);
+        let query = sqlx::query_as(FIND_SLOT)
+            .bind(&self.name)
+            .bind(self.pid)
+            .fetch_optional(db);
         with_db_timeout(query).await
     }
 }

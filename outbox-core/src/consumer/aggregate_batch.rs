@@ -41,21 +41,37 @@ pub struct AggregateBatches {
 
 impl AggregateBatches {
     pub fn new(committer: Arc<Committer>, stopped: CancellationToken) -> Self {
-        Self { committer, slot: Semaphore::new(1), paused_until: Mutex::new(Instant::now()), stopped }
+        Self {
+            committer,
+            slot: Semaphore::new(1),
+            paused_until: Mutex::new(Instant::now()),
+            stopped,
+        }
     }
 
     /// Applies `first` together with the events that wait behind it, if there are enough. Marks and returns those that it applied.
-    pub async fn apply(&self, first: &Arc<InFlight>, queues: &AggregateQueues) -> Vec<Arc<InFlight>> {
-        let may_start =
-            self.may_join(first) && *lock(&self.paused_until) <= Instant::now() && !self.stopped.is_cancelled();
-        let Some(_slot) = self.slot.try_acquire().ok().filter(|_| may_start) else { return Vec::new() };
+    pub async fn apply(
+        &self,
+        first: &Arc<InFlight>,
+        queues: &AggregateQueues,
+    ) -> Vec<Arc<InFlight>> {
+        let may_start = self.may_join(first)
+            && *lock(&self.paused_until) <= Instant::now()
+            && !self.stopped.is_cancelled();
+        let Some(_slot) = self.slot.try_acquire().ok().filter(|_| may_start) else {
+            return Vec::new();
+        };
         let result = Box::pin(with_db_timeout(async {
             let mut waiting = queues.waiting(&first.event.aggregate);
             if first.parked.is_some() {
                 waiting.extend(self.parked_after(&first.event).await?);
             }
             let batch = self.select(first, waiting);
-            if batch.len() < MIN_EVENTS { Ok(Vec::new()) } else { self.commit(batch).await }
+            if batch.len() < MIN_EVENTS {
+                Ok(Vec::new())
+            } else {
+                self.commit(batch).await
+            }
         }));
         result.await.unwrap_or_else(|error| {
             tracing::debug!(
@@ -71,7 +87,8 @@ impl AggregateBatches {
     fn may_join(&self, in_flight: &InFlight) -> bool {
         let route = self.committer.handlers.find(&in_flight.event);
         !in_flight.is_retry()
-            && route.is_none_or(|route| !route.is_external && route.limits.remaining_pause().is_none())
+            && route
+                .is_none_or(|route| !route.is_external && route.limits.remaining_pause().is_none())
     }
 
     /// `first`, and its successors up to the first gap.
@@ -89,30 +106,64 @@ impl AggregateBatches {
     }
 
     async fn parked_after(&self, event: &Envelope) -> sqlx::Result<Vec<Arc<InFlight>>> {
-        let Committer { outbox, consumer, .. } = &*self.committer;
-        let query =
-            parking::aggregate_query(PARKED_AFTER, consumer, event).bind(event.sequence).bind(MAX_EVENTS as i64);
-        let messages: Vec<WireMessage> =
-            query.try_map(|row| sqlx::FromRow::from_row(&row)).fetch_all(&outbox.db).await?;
+        let Committer {
+            outbox, consumer, ..
+        } = &*self.committer;
+        let query = parking::aggregate_query(PARKED_AFTER, consumer, event)
+            .bind(event.sequence)
+            .bind(MAX_EVENTS as i64);
+        let messages: Vec<WireMessage> = query
+            .try_map(|row| sqlx::FromRow::from_row(&row))
+            .fetch_all(&outbox.db)
+            .await?;
         let read = |message| {
             let event = Envelope::read(&message).ok()?;
-            Some(Arc::new(InFlight::new(consumer, message, event, Some(ParkedState::default()))))
+            Some(Arc::new(InFlight::new(
+                consumer,
+                message,
+                event,
+                Some(ParkedState::default()),
+            )))
         };
         Ok(messages.into_iter().filter_map(read).collect())
     }
 
-    async fn commit(&self, mut batch: Vec<Arc<InFlight>>) -> Result<Vec<Arc<InFlight>>, HandlerError> {
-        let Committer { outbox, consumer, handlers, parked_due } = &*self.committer;
-        let mut tx = outbox.begin_as(Writer::Handler { lock_timeout: LOCK_TIMEOUT }).await?;
-        if !matches!(parking::lock(&mut tx, consumer, &batch[0].event).await?.verdict(&batch[0].event), Verdict::Next) {
+    async fn commit(
+        &self,
+        mut batch: Vec<Arc<InFlight>>,
+    ) -> Result<Vec<Arc<InFlight>>, HandlerError> {
+        let Committer {
+            outbox,
+            consumer,
+            handlers,
+            parked_due,
+        } = &*self.committer;
+        let mut tx = outbox
+            .begin_as(Writer::Handler {
+                lock_timeout: LOCK_TIMEOUT,
+            })
+            .await?;
+        if !matches!(
+            parking::lock(&mut tx, consumer, &batch[0].event)
+                .await?
+                .verdict(&batch[0].event),
+            Verdict::Next
+        ) {
             return Ok(Vec::new());
         }
-        let states = inbox::load(&mut *tx, consumer, &column(&batch, |in_flight| &*in_flight.event)).await?;
+        let states = inbox::load(
+            &mut *tx,
+            consumer,
+            &column(&batch, |in_flight| &*in_flight.event),
+        )
+        .await?;
         let started_at = Instant::now();
         let mut applied = 0;
         for (in_flight, state) in std::iter::zip(&batch, states) {
             let is_recorded = matches!(state.verdict(&in_flight.event), Verdict::Recorded(_));
-            if is_recorded || handlers.leaves_to_others(&in_flight.event, &state) || started_at.elapsed() > MAX_DURATION
+            if is_recorded
+                || handlers.leaves_to_others(&in_flight.event, &state)
+                || started_at.elapsed() > MAX_DURATION
             {
                 break;
             }
@@ -127,7 +178,9 @@ impl AggregateBatches {
         crash_point!("consumer.after_effect");
         tx.commit().await?;
         crash_point!("consumer.after_commit");
-        batch.iter().for_each(|in_flight| _ = in_flight.batch_outcome.set(Outcome::Applied));
+        batch
+            .iter()
+            .for_each(|in_flight| _ = in_flight.batch_outcome.set(Outcome::Applied));
         parked_due.notify();
         Ok(batch)
     }
@@ -143,11 +196,18 @@ pub async fn park_followers(
 ) -> sqlx::Result<Vec<Arc<InFlight>>> {
     let mut waiting = queues.waiting(&parked.aggregate);
     waiting.retain(|next| {
-        next.event.source == parked.source && next.event.sequence > parked.sequence && next.parked.is_none()
+        next.event.source == parked.source
+            && next.event.sequence > parked.sequence
+            && next.parked.is_none()
     });
     let mut followers = Vec::new();
     if waiting.len() >= MIN_EVENTS {
-        let states = inbox::load(&mut *tx, consumer, &column(&waiting, |in_flight| &*in_flight.event)).await?;
+        let states = inbox::load(
+            &mut *tx,
+            consumer,
+            &column(&waiting, |in_flight| &*in_flight.event),
+        )
+        .await?;
         let started_at = Instant::now();
         for (next, state) in std::iter::zip(waiting, states) {
             if matches!(state.verdict(&next.event), Verdict::OutOfOrder)
@@ -162,9 +222,18 @@ pub async fn park_followers(
     Ok(followers)
 }
 
-async fn record(tx: &mut PgConnection, consumer: &str, batch: &[Arc<InFlight>]) -> Result<(), HandlerError> {
-    let row =
-        inbox::record_query(RECORD_BATCH, consumer, &column(batch, |in_flight| &**in_flight)).fetch_one(tx).await?;
+async fn record(
+    tx: &mut PgConnection,
+    consumer: &str,
+    batch: &[Arc<InFlight>],
+) -> Result<(), HandlerError> {
+    let row = inbox::record_query(
+        RECORD_BATCH,
+        consumer,
+        &column(batch, |in_flight| &**in_flight),
+    )
+    .fetch_one(tx)
+    .await?;
     if row.try_get("follows_restore")? {
         Err("the events may have taken effect before a restore".into())
     } else {

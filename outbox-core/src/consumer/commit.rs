@@ -50,12 +50,24 @@ pub struct Committer {
 impl Committer {
     /// Applies `batch` in one transaction. Returns for each event whether it was applied; if not, it is no longer the next one
     /// of its aggregate. `lock_timeout` is that of the handlers' statements.
-    pub async fn commit(&self, batch: &[Ready], lock_timeout: Duration) -> Result<Vec<bool>, HandlerError> {
+    pub async fn commit(
+        &self,
+        batch: &[Ready],
+        lock_timeout: Duration,
+    ) -> Result<Vec<bool>, HandlerError> {
         let mut ids = HashSet::new();
-        if !batch.iter().all(|ready| ids.insert(ready.in_flight.event.id)) {
+        if !batch
+            .iter()
+            .all(|ready| ids.insert(ready.in_flight.event.id))
+        {
             return Err("an event cannot share a transaction with its duplicate".into());
         }
-        let mut tx = self.outbox.begin_as(Writer::Handler { lock_timeout: INBOX_LOCK_TIMEOUT }).await?;
+        let mut tx = self
+            .outbox
+            .begin_as(Writer::Handler {
+                lock_timeout: INBOX_LOCK_TIMEOUT,
+            })
+            .await?;
 
         // The record comes before the effect. It takes the lock on each aggregate, so a concurrent duplicate waits here,
         // and then finds that its event is no longer the next one.
@@ -67,9 +79,11 @@ impl Committer {
 
         let mut prior = PriorEffects::default();
         if recorded.follows_restore {
-            prior = PriorEffects::load(&mut tx, &column(&applied, |ready| &*ready.in_flight.event)).await?;
+            prior = PriorEffects::load(&mut tx, &column(&applied, |ready| &*ready.in_flight.event))
+                .await?;
         }
-        self.run_handlers(&mut tx, &applied, &prior, batch.len() > 1).await?;
+        self.run_handlers(&mut tx, &applied, &prior, batch.len() > 1)
+            .await?;
         crash_point!("consumer.after_effect");
 
         tx.commit().await?;
@@ -99,7 +113,9 @@ impl Committer {
             }
             match route.handler.handle(tx, called, is_shared).await {
                 // The event has taken effect once, so it must not end as a dead letter.
-                Err(HandlerError::Reject(_) | HandlerError::Retry(_)) if !prior.is_empty() => return Err(diverged()),
+                Err(HandlerError::Reject(_) | HandlerError::Retry(_)) if !prior.is_empty() => {
+                    return Err(diverged());
+                }
                 result => result?,
             }
         }

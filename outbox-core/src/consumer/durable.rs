@@ -45,11 +45,16 @@ pub async fn ensure(
 ) -> Result<Durable, BrokerError> {
     let name = &subscription.durable;
     let misconfigured = |reason| {
-        BrokerError::Misconfigured(format!("consumer {name} of stream {}: {reason}", subscription.stream.name))
+        BrokerError::Misconfigured(format!(
+            "consumer {name} of stream {}: {reason}",
+            subscription.stream.name
+        ))
     };
     let stream = broker.stream(&subscription.stream.name).await?;
     check_subscription(&stream, subscription).map_err(misconfigured)?;
-    let start = with_db_timeout(subscription.start_time(db)).await.map_err(BrokerError::request)?;
+    let start = with_db_timeout(subscription.start_time(db))
+        .await
+        .map_err(BrokerError::request)?;
     let wanted = Config {
         durable_name: Some(name.clone()),
         filter_subject: subscription.filter.clone(),
@@ -64,19 +69,42 @@ pub async fn ensure(
     let found = match stream.consumer_info(name).await {
         Ok(found)
             if is_managed(&found)
-                && (found.config.ack_wait != wanted.ack_wait || check(&found, subscription, broker).is_err()) =>
+                && (found.config.ack_wait != wanted.ack_wait
+                    || check(&found, subscription, broker).is_err()) =>
         {
-            let Config { deliver_policy, max_ack_pending, metadata, .. } = found.config.clone();
+            let Config {
+                deliver_policy,
+                max_ack_pending,
+                metadata,
+                ..
+            } = found.config.clone();
             // The filter only widens. Another release may need the present one, and the broker would skip its messages.
             let filter_subject = subject::union(&found.config.filter_subject, &subscription.filter);
-            let update = Config { deliver_policy, max_ack_pending, metadata, filter_subject, ..wanted };
-            stream.update_consumer(update).await.map_err(BrokerError::request)?.cached_info().clone()
+            let update = Config {
+                deliver_policy,
+                max_ack_pending,
+                metadata,
+                filter_subject,
+                ..wanted
+            };
+            stream
+                .update_consumer(update)
+                .await
+                .map_err(BrokerError::request)?
+                .cached_info()
+                .clone()
         }
         Ok(found) => found,
         Err(error) if error.kind() == ConsumerInfoErrorKind::NotFound => {
-            let deliver_policy =
-                start.map_or(DeliverPolicy::All, |start_time| DeliverPolicy::ByStartTime { start_time });
-            let created = stream.create_consumer_strict(Config { deliver_policy, ..wanted }).await;
+            let deliver_policy = start.map_or(DeliverPolicy::All, |start_time| {
+                DeliverPolicy::ByStartTime { start_time }
+            });
+            let created = stream
+                .create_consumer_strict(Config {
+                    deliver_policy,
+                    ..wanted
+                })
+                .await;
             created.map_err(BrokerError::request)?.cached_info().clone()
         }
         Err(error) => return Err(BrokerError::request(error)),
@@ -85,25 +113,48 @@ pub async fn ensure(
     if found.config.ack_wait != config.ack_wait {
         tracing::info!(consumer = name, ack_wait = ?found.config.ack_wait, "the durable's ack_wait overrides CONSUMER_ACK_WAIT");
     }
-    Ok(Durable { start_time: start.min(start_time(&found)), config: found.config })
+    Ok(Durable {
+        start_time: start.min(start_time(&found)),
+        config: found.config,
+    })
 }
 
 /// The broker accepts all of these mistakes.
-fn check_subscription(stream: &Stream, Subscription { filter, start, .. }: &Subscription) -> Result<(), String> {
+fn check_subscription(
+    stream: &Stream,
+    Subscription { filter, start, .. }: &Subscription,
+) -> Result<(), String> {
     let config = &stream.cached_info().config;
-    let has_other_subjects = config.mirror.is_some() || config.sources.is_some() || config.subject_transform.is_some();
-    if !has_other_subjects && !config.subjects.iter().any(|subjects| subject::overlaps(filter, subjects)) {
-        return Err(format!("the filter {filter} matches none of the subjects {:?}", config.subjects));
+    let has_other_subjects =
+        config.mirror.is_some() || config.sources.is_some() || config.subject_transform.is_some();
+    if !has_other_subjects
+        && !config
+            .subjects
+            .iter()
+            .any(|subjects| subject::overlaps(filter, subjects))
+    {
+        return Err(format!(
+            "the filter {filter} matches none of the subjects {:?}",
+            config.subjects
+        ));
     }
     // The reconciler cannot tell whether a message that these settings remove was consumed.
     if config.retention != RetentionPolicy::Limits {
-        return Err(format!("the stream's retention is {}, must be limits", enum_name(config.retention)));
+        return Err(format!(
+            "the stream's retention is {}, must be limits",
+            enum_name(config.retention)
+        ));
     }
     if config.max_messages_per_subject > 0 && !config.discard_new_per_subject {
-        return Err(format!("the stream's max_msgs_per_subject is {}, must be -1", config.max_messages_per_subject));
+        return Err(format!(
+            "the stream's max_msgs_per_subject is {}, must be -1",
+            config.max_messages_per_subject
+        ));
     }
     match start {
-        Start::At(time) if *time > OffsetDateTime::now_utc() => Err(format!("it waits for its start at {time}")),
+        Start::At(time) if *time > OffsetDateTime::now_utc() => {
+            Err(format!("it waits for its start at {time}"))
+        }
         _ => Ok(()),
     }
 }
@@ -112,36 +163,82 @@ fn check_subscription(stream: &Stream, Subscription { filter, start, .. }: &Subs
 pub fn check(durable: &Info, subscription: &Subscription, broker: &Broker) -> Result<(), String> {
     let max_payload = broker.client.server_info().max_payload as i64;
     let config = &durable.config;
-    let filters: Vec<&str> =
-        config.filter_subjects.iter().chain([&config.filter_subject]).map(String::as_str).collect();
-    let has_all_subjects =
-        filters == [""] || filters.iter().any(|filter| subject::covers(filter, &subscription.filter));
+    let filters: Vec<&str> = config
+        .filter_subjects
+        .iter()
+        .chain([&config.filter_subject])
+        .map(String::as_str)
+        .collect();
+    let has_all_subjects = filters == [""]
+        || filters
+            .iter()
+            .any(|filter| subject::covers(filter, &subscription.filter));
     let policy = config.deliver_policy;
-    let starts_at_beginning =
-        matches!(policy, DeliverPolicy::All | DeliverPolicy::ByStartSequence { start_sequence: 1 });
-    let starts_at_time = matches!(policy, DeliverPolicy::New | DeliverPolicy::ByStartTime { .. });
-    let is_under_way = durable.delivered.consumer_sequence > 0 && (starts_at_beginning || starts_at_time);
+    let starts_at_beginning = matches!(
+        policy,
+        DeliverPolicy::All | DeliverPolicy::ByStartSequence { start_sequence: 1 }
+    );
+    let starts_at_time = matches!(
+        policy,
+        DeliverPolicy::New | DeliverPolicy::ByStartTime { .. }
+    );
+    let is_under_way =
+        durable.delivered.consumer_sequence > 0 && (starts_at_beginning || starts_at_time);
     let (is_start_valid, start) = match subscription.start {
         Start::Beginning => (starts_at_beginning, "all".to_owned()),
         Start::Now => (is_under_way || starts_at_time, "new".to_owned()),
-        Start::At(start_time) => {
-            (is_under_way || policy == DeliverPolicy::ByStartTime { start_time }, format!("by_start_time {start_time}"))
-        }
+        Start::At(start_time) => (
+            is_under_way || policy == DeliverPolicy::ByStartTime { start_time },
+            format!("by_start_time {start_time}"),
+        ),
     };
     if !is_start_valid && is_managed(durable) {
         return Err(
             "it was created with another start position: restore that one, in the code or CONSUMER_START".into()
         );
     }
-    let policy_name = serde_json::json!(policy)["deliver_policy"].as_str().unwrap_or_default().to_owned();
+    let policy_name = serde_json::json!(policy)["deliver_policy"]
+        .as_str()
+        .unwrap_or_default()
+        .to_owned();
     let rules = [
-        (config.deliver_subject.is_none(), "deliver_subject", "set".to_owned(), "unset"),
+        (
+            config.deliver_subject.is_none(),
+            "deliver_subject",
+            "set".to_owned(),
+            "unset",
+        ),
         (is_start_valid, "deliver_policy", policy_name, &start),
-        (config.ack_policy == AckPolicy::Explicit, "ack_policy", enum_name(config.ack_policy), "explicit"),
-        (config.max_deliver <= 0, "max_deliver", config.max_deliver.to_string(), "-1"),
-        (has_all_subjects, "filter_subject", filters.join(" ").trim().to_owned(), &subscription.filter),
-        (!config.headers_only, "headers_only", "true".to_owned(), "false"),
-        (config.priority_policy == PriorityPolicy::None, "priority_policy", enum_name(&config.priority_policy), "none"),
+        (
+            config.ack_policy == AckPolicy::Explicit,
+            "ack_policy",
+            enum_name(config.ack_policy),
+            "explicit",
+        ),
+        (
+            config.max_deliver <= 0,
+            "max_deliver",
+            config.max_deliver.to_string(),
+            "-1",
+        ),
+        (
+            has_all_subjects,
+            "filter_subject",
+            filters.join(" ").trim().to_owned(),
+            &subscription.filter,
+        ),
+        (
+            !config.headers_only,
+            "headers_only",
+            "true".to_owned(),
+            "false",
+        ),
+        (
+            config.priority_policy == PriorityPolicy::None,
+            "priority_policy",
+            enum_name(&config.priority_policy),
+            "none",
+        ),
         (
             !(1..2 * max_payload).contains(&config.max_bytes),
             "max_bytes",

@@ -18,8 +18,17 @@ pub(crate) struct MessageFilter<'a> {
 }
 
 impl<'a> MessageFilter<'a> {
-    pub fn new(db: &'a PgPool, subscription: &'a Subscription, start_time: Option<OffsetDateTime>) -> Self {
-        Self { db, subscription, start_time, registered: None }
+    pub fn new(
+        db: &'a PgPool,
+        subscription: &'a Subscription,
+        start_time: Option<OffsetDateTime>,
+    ) -> Self {
+        Self {
+            db,
+            subscription,
+            start_time,
+            registered: None,
+        }
     }
 
     /// Returns false if the message may be acknowledged without a trace.
@@ -28,19 +37,27 @@ impl<'a> MessageFilter<'a> {
     /// messages to old instances too, and they must not drop them.
     pub async fn matches(&mut self, message: &WireMessage) -> sqlx::Result<bool> {
         // An event from before the start that was replayed or republished since.
-        if self.start_time.is_some_and(|start| message.is_copy_from_before(start)) {
+        if self
+            .start_time
+            .is_some_and(|start| message.is_copy_from_before(start))
+        {
             return Ok(false);
         }
         if subject::covers(&self.subscription.filter, &message.subject) {
             return Ok(true);
         }
         if self.registered.is_none() {
-            let filters = sqlx::query_scalar("SELECT filter FROM inbox_subscriptions WHERE consumer = $1")
-                .bind(&self.subscription.durable)
-                .fetch_all(self.db);
+            let filters =
+                sqlx::query_scalar("SELECT filter FROM inbox_subscriptions WHERE consumer = $1")
+                    .bind(&self.subscription.durable)
+                    .fetch_all(self.db);
             self.registered = Some(with_db_timeout(filters).await?);
         }
-        Ok(self.registered.iter().flatten().any(|filter| subject::covers(filter, &message.subject)))
+        Ok(self
+            .registered
+            .iter()
+            .flatten()
+            .any(|filter| subject::covers(filter, &message.subject)))
     }
 
     /// Returns the messages that match.

@@ -39,9 +39,19 @@ pub struct InFlight {
 }
 
 impl InFlight {
-    pub fn new(consumer: &str, message: WireMessage, mut event: Envelope, parked: Option<ParkedState>) -> Self {
+    pub fn new(
+        consumer: &str,
+        message: WireMessage,
+        mut event: Envelope,
+        parked: Option<ParkedState>,
+    ) -> Self {
         event.context.id_seed = Some(derived::derive_id(event.id, consumer));
-        Self { message, event: Arc::new(event), parked, batch_outcome: OnceLock::new() }
+        Self {
+            message,
+            event: Arc::new(event),
+            parked,
+            batch_outcome: OnceLock::new(),
+        }
     }
 
     /// An event from the broker has not failed yet.
@@ -109,28 +119,53 @@ impl State {
             Ordering::Greater => Verdict::OutOfOrder,
             // The aggregate is past this sequence, and the id is unknown. Either retention has deleted the id, or
             // this is another event.
-            Ordering::Less => self.conflict(event).map_or(Verdict::Recorded(Outcome::Duplicate), Verdict::Conflict),
+            Ordering::Less => self
+                .conflict(event)
+                .map_or(Verdict::Recorded(Outcome::Duplicate), Verdict::Conflict),
         }
     }
 
     /// Returns the evidence that another event has taken this sequence.
     fn conflict(&self, event: &Envelope) -> Option<String> {
-        let Envelope { id, sequence, aggregate, .. } = event;
-        let problem = match self.sequence_owner.or(self.last_event_id.filter(|_| *sequence == self.last_sequence)) {
+        let Envelope {
+            id,
+            sequence,
+            aggregate,
+            ..
+        } = event;
+        let problem = match self.sequence_owner.or(self
+            .last_event_id
+            .filter(|_| *sequence == self.last_sequence))
+        {
             Some(owner) if owner != *id => format!("which event {owner} has taken"),
             // The timestamps of an aggregate's events rise with their sequences.
-            None if Timestamp(event.appended_at()?) > self.last_event_time? => match self.last_event_id {
-                Some(last) => format!("and is newer than event {last} with sequence {}", self.last_sequence),
-                None => format!("and is newer than the erasure up to sequence {}", self.last_sequence),
-            },
+            None if Timestamp(event.appended_at()?) > self.last_event_time? => {
+                match self.last_event_id {
+                    Some(last) => format!(
+                        "and is newer than event {last} with sequence {}",
+                        self.last_sequence
+                    ),
+                    None => format!(
+                        "and is newer than the erasure up to sequence {}",
+                        self.last_sequence
+                    ),
+                }
+            }
             _ => return None,
         };
-        Some(format!("event {id} has sequence {sequence} of {} {}, {problem}", aggregate.kind, aggregate.key))
+        Some(format!(
+            "event {id} has sequence {sequence} of {} {}, {problem}",
+            aggregate.kind, aggregate.key
+        ))
     }
 }
 
 /// Binds the consumer as $1, and the ids, sources, aggregate types, keys and sequences of `events` as the arrays $2 to $6.
-fn bind_events<'q>(sql: &'static str, consumer: &str, events: &[&Envelope]) -> Query<'q, Postgres, PgArguments> {
+fn bind_events<'q>(
+    sql: &'static str,
+    consumer: &str,
+    events: &[&Envelope],
+) -> Query<'q, Postgres, PgArguments> {
     sqlx::query(sql)
         .bind(consumer)
         .bind(column(events, |e| e.id))
@@ -141,20 +176,37 @@ fn bind_events<'q>(sql: &'static str, consumer: &str, events: &[&Envelope]) -> Q
 }
 
 /// Also binds the times and stream sequences as $7 and $8, and the lowest id that a handler can append as $9.
-pub fn record_query<'q>(sql: &'static str, consumer: &str, events: &[&InFlight]) -> Query<'q, Postgres, PgArguments> {
+pub fn record_query<'q>(
+    sql: &'static str,
+    consumer: &str,
+    events: &[&InFlight],
+) -> Query<'q, Postgres, PgArguments> {
     bind_events(sql, consumer, &column(events, |d| &*d.event))
         .bind(column(events, |d| d.event.appended_at().map(Timestamp)))
         .bind(column(events, |d| d.message.stream_sequence))
-        .bind(events.iter().map(|d| derived::derived_id_range(d.event.id).0).min())
+        .bind(
+            events
+                .iter()
+                .map(|d| derived::derived_id_range(d.event.id).0)
+                .min(),
+        )
 }
 
 /// Reads the state of each event, in the order of `events`. It takes no lock.
-pub async fn load(db: impl PgExecutor<'_>, consumer: &str, events: &[&Envelope]) -> sqlx::Result<Vec<State>> {
-    bind_events("SELECT * FROM inbox_load($1, $2, $3, $4, $5, $6, $7)", consumer, events)
-        .bind(column(events, |e| handler_key(&e.event_type, e.version)))
-        .try_map(|row| State::from_row(&row))
-        .fetch_all(db)
-        .await
+pub async fn load(
+    db: impl PgExecutor<'_>,
+    consumer: &str,
+    events: &[&Envelope],
+) -> sqlx::Result<Vec<State>> {
+    bind_events(
+        "SELECT * FROM inbox_load($1, $2, $3, $4, $5, $6, $7)",
+        consumer,
+        events,
+    )
+    .bind(column(events, |e| handler_key(&e.event_type, e.version)))
+    .try_map(|row| State::from_row(&row))
+    .fetch_all(db)
+    .await
 }
 
 pub struct Recorded {
@@ -179,7 +231,10 @@ pub async fn record(
     events: &[&InFlight],
     lock_timeout: Duration,
 ) -> sqlx::Result<Recorded> {
-    let row = record_query(RECORD, consumer, events).bind(lock_timeout.as_millis().to_string()).fetch_one(tx).await?;
+    let row = record_query(RECORD, consumer, events)
+        .bind(lock_timeout.as_millis().to_string())
+        .fetch_one(tx)
+        .await?;
     Ok(Recorded {
         event_ids: row.try_get::<Vec<Uuid>, _>(0)?.into_iter().collect(),
         follows_restore: row.try_get(1)?,
@@ -232,6 +287,17 @@ const RECORD: &str = r#"
     FROM advanced"#;
 
 /// Deletes the parked copies of these events, and makes their parked successors due. The caller has locked their aggregates.
-pub async fn unpark(tx: &mut PgConnection, consumer: &str, events: &[&Envelope]) -> sqlx::Result<()> {
-    bind_events("SELECT inbox_unpark($1, $2, $3, $4, $5, $6)", consumer, events).execute(tx).await.map(drop)
+pub async fn unpark(
+    tx: &mut PgConnection,
+    consumer: &str,
+    events: &[&Envelope],
+) -> sqlx::Result<()> {
+    bind_events(
+        "SELECT inbox_unpark($1, $2, $3, $4, $5, $6)",
+        consumer,
+        events,
+    )
+    .execute(tx)
+    .await
+    .map(drop)
 }

@@ -68,7 +68,10 @@ impl CallLimits {
         // A burst of 10 ms makes up for timers that fire late.
         let burst = NonZeroU32::MIN.saturating_add(calls_per_second.get() / 100);
         let limiter = RateLimiter::direct(Quota::per_second(calls_per_second).allow_burst(burst));
-        Self { rate: Some(Arc::new(limiter.into())), ..self }
+        Self {
+            rate: Some(Arc::new(limiter.into())),
+            ..self
+        }
     }
 
     /// Waits until a call may start. The call counts until the permit is dropped.
@@ -107,6 +110,8 @@ impl CallLimits {
 
     /// Takes up to `wanted` tokens from the retry budget, and returns their number.
     pub(super) fn withdraw_retries(&self, wanted: usize) -> usize {
-        (0..wanted).take_while(|_| self.retry_budget.withdraw() || self.min_retries.check().is_ok()).count()
+        (0..wanted)
+            .take_while(|_| self.retry_budget.withdraw() || self.min_retries.check().is_ok())
+            .count()
     }
 }

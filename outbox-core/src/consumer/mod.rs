@@ -71,7 +71,10 @@ use crate::util::sync::resume_panic;
 /// A message takes one more slot of the prefetch window for each multiple of this size, which bounds memory.
 const BYTES_PER_SLOT: usize = 64 * 1024;
 
-const RECONNECT: Backoff = Backoff { base: Duration::from_millis(100), max: MAX_PAUSE };
+const RECONNECT: Backoff = Backoff {
+    base: Duration::from_millis(100),
+    max: MAX_PAUSE,
+};
 
 /// Consumes one stream into one database. Any number of instances may share both.
 ///
@@ -94,11 +97,16 @@ impl Consumer {
     ) -> Result<Self, ConfigError> {
         config.check()?;
         handlers.check()?;
-        let is_complete = subscription.projection_tables.is_empty() || subscription.start == Start::Beginning;
+        let is_complete =
+            subscription.projection_tables.is_empty() || subscription.start == Start::Beginning;
         ensure(is_complete, "a projection must start at the beginning")?;
         let health = outbox.health.clone();
         let processor = Arc::new(Processor::new(outbox, subscription, handlers, config));
-        Ok(Self { processor, health, parked: Wakeup::default() })
+        Ok(Self {
+            processor,
+            health,
+            parked: Wakeup::default(),
+        })
     }
 
     /// Consumes until `shutdown`, and retries after every failure. Then it finishes the calls in flight and returns the other
@@ -124,14 +132,19 @@ impl Consumer {
 
     /// Processes messages as if the broker had delivered them, and returns their outcomes in the same order.
     pub async fn deliver(&self, messages: &[WireMessage]) -> Result<Vec<Outcome>, ConsumerError> {
-        let work: Vec<_> = messages.iter().map(|message| self.processor.submit(message.clone(), None)).collect();
+        let work: Vec<_> = messages
+            .iter()
+            .map(|message| self.processor.submit(message.clone(), None))
+            .collect();
         join_all(work).await.into_iter().collect()
     }
 
     /// Processes one batch of the parked events that are due, and returns their number. The caller
     /// sets the pace, so retries need no token of the retry budget.
     pub async fn deliver_parked(&self) -> Result<usize, ConsumerError> {
-        ParkedLoop::new(Arc::clone(&self.processor)).run_once().await
+        ParkedLoop::new(Arc::clone(&self.processor))
+            .run_once()
+            .await
     }
 
     pub(crate) fn subscription(&self) -> &Subscription {
@@ -159,8 +172,13 @@ impl Consumer {
             let connection = broker.connections().max(1);
             let fetch = async {
                 let processor = &self.processor;
-                let durable =
-                    durable::ensure(processor.db(), broker, &processor.subscription, &processor.config).await?;
+                let durable = durable::ensure(
+                    processor.db(),
+                    broker,
+                    &processor.subscription,
+                    &processor.config,
+                )
+                .await?;
                 while !self.processor.stopped.is_cancelled() {
                     self.fetch(broker, &durable, &window, tasks).await?;
                     self.health.recover(&component);
@@ -208,17 +226,25 @@ impl Consumer {
             window.available_permits().min(prefetch.div_ceil(2)),
         )
         .await?;
-        let mut filter = MessageFilter::new(self.processor.db(), self.subscription(), durable.start_time);
+        let mut filter =
+            MessageFilter::new(self.processor.db(), self.subscription(), durable.start_time);
         while let Some((message, handle)) = pull.next().await? {
-            if !filter.matches(&message).await.map_err(BrokerError::request)? {
+            if !filter
+                .matches(&message)
+                .await
+                .map_err(BrokerError::request)?
+            {
                 handle.ack().await.map_err(BrokerError::request)?;
                 continue;
             }
             crash_point!("consumer.after_fetch");
             let slots = prefetch.min(1 + message.payload.len() / BYTES_PER_SLOT);
             let permit = Arc::clone(window).acquire_many_owned(slots as u32).await;
-            let work =
-                self.clone().acknowledge_after(self.processor.submit(message, None), handle, durable.config.ack_wait);
+            let work = self.clone().acknowledge_after(
+                self.processor.submit(message, None),
+                handle,
+                durable.config.ack_wait,
+            );
             tasks.spawn(async move {
                 work.await;
                 drop(permit);
@@ -241,7 +267,11 @@ impl Consumer {
         ack_wait: Duration,
     ) {
         let statistics = handle.context.client().statistics();
-        let connection = || statistics.connects.load(std::sync::atomic::Ordering::Relaxed);
+        let connection = || {
+            statistics
+                .connects
+                .load(std::sync::atomic::Ordering::Relaxed)
+        };
         let fetched_on = connection();
         let mut work = pin!(work);
         // Without these progress reports, the broker would send a slow event to another instance, which repeats its call.
@@ -255,7 +285,9 @@ impl Consumer {
             // A restarted broker may have another message at this sequence.
             Ok(_) if connection() == fetched_on => AckKind::Ack,
             Ok(_) | Err(ConsumerError::Stopped) => AckKind::Nak(None),
-            Err(_) => AckKind::Nak(Some(RECONNECT.delay(handle.info().map_or(1, |info| info.delivered as u32)))),
+            Err(_) => AckKind::Nak(Some(
+                RECONNECT.delay(handle.info().map_or(1, |info| info.delivered as u32)),
+            )),
         };
         self.processor.report("inbox", &result);
         if let Err(error) = handle.ack_with(ack).await {
@@ -269,7 +301,9 @@ impl Consumer {
 
     /// Processes parked events until `shutdown`, which also stops the processor.
     pub(crate) async fn run_parked(&self, shutdown: &CancellationToken) {
-        let stop = shutdown.cancelled().map(|()| self.processor.stopped.cancel());
+        let stop = shutdown
+            .cancelled()
+            .map(|()| self.processor.stopped.cancel());
         tokio::join!(stop, ParkedLoop::new(Arc::clone(&self.processor)).run());
     }
 }

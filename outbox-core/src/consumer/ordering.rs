@@ -35,15 +35,31 @@ impl AggregateQueues {
         let mut queues = lock(&self.0);
         let queue = queues.entry(in_flight.event.aggregate.clone()).or_default();
         // A parked event goes before later ones, which cannot take effect without it.
-        let later = |_| queue.iter().position(|(other, _)| other.event.sequence > in_flight.event.sequence);
+        let later = |_| {
+            queue
+                .iter()
+                .position(|(other, _)| other.event.sequence > in_flight.event.sequence)
+        };
         let index = in_flight.parked.and_then(later).unwrap_or(queue.len());
-        let previous = queue.range(..index).next_back().map(|(_, done)| done.clone());
+        let previous = queue
+            .range(..index)
+            .next_back()
+            .map(|(_, done)| done.clone());
         queue.insert(index, (Arc::clone(&in_flight), CancellationToken::new()));
-        Ticket { in_flight, queues: self.clone(), previous }
+        Ticket {
+            in_flight,
+            queues: self.clone(),
+            previous,
+        }
     }
 
     pub fn waiting(&self, aggregate: &AggregateId) -> Vec<Arc<InFlight>> {
-        lock(&self.0).get(aggregate).into_iter().flatten().map(|(in_flight, _)| Arc::clone(in_flight)).collect()
+        lock(&self.0)
+            .get(aggregate)
+            .into_iter()
+            .flatten()
+            .map(|(in_flight, _)| Arc::clone(in_flight))
+            .collect()
     }
 
     pub fn is_empty(&self) -> bool {
@@ -63,8 +79,12 @@ impl Drop for Ticket {
     fn drop(&mut self) {
         let aggregate = &self.in_flight.event.aggregate;
         let mut queues = lock(&self.queues.0);
-        let Some(queue) = queues.get_mut(aggregate) else { return };
-        let index = queue.iter().position(|(in_flight, _)| Arc::ptr_eq(in_flight, &self.in_flight));
+        let Some(queue) = queues.get_mut(aggregate) else {
+            return;
+        };
+        let index = queue
+            .iter()
+            .position(|(in_flight, _)| Arc::ptr_eq(in_flight, &self.in_flight));
         if let Some((_, done)) = index.and_then(|index| queue.remove(index)) {
             done.cancel();
         }

@@ -67,8 +67,17 @@ struct Window {
 
 impl ParkedLoop {
     pub fn new(processor: Arc<Processor>) -> Self {
-        let lease = Lease { id: Uuid::now_v7(), duration: processor.config.ack_wait };
-        Self { processor, lease, renewed_at: Instant::now(), tasks: JoinSet::new(), in_flight: HashMap::new() }
+        let lease = Lease {
+            id: Uuid::now_v7(),
+            duration: processor.config.ack_wait,
+        };
+        Self {
+            processor,
+            lease,
+            renewed_at: Instant::now(),
+            tasks: JoinSet::new(),
+            in_flight: HashMap::new(),
+        }
     }
 
     /// Runs until the processor stops, and then finishes the events in flight, under their lease.
@@ -92,7 +101,10 @@ impl ParkedLoop {
     /// so this draws on no retry budget.
     pub async fn run_once(mut self) -> Result<usize, ConsumerError> {
         for queue in self.queues().await? {
-            let capacity = Capacity { events: queue.due, bytes: MAX_WINDOW_BYTES };
+            let capacity = Capacity {
+                events: queue.due,
+                bytes: MAX_WINDOW_BYTES,
+            };
             self.start(&queue, capacity).await?;
         }
         let mut processed = 0;
@@ -109,11 +121,15 @@ impl ParkedLoop {
         let mut next_poll = self.max_interval();
         for queue in self.queues().await? {
             let route = self.route(&queue);
-            if let Some(pause) = route.as_ref().and_then(|route| route.limits.remaining_pause()) {
+            if let Some(pause) = route
+                .as_ref()
+                .and_then(|route| route.limits.remaining_pause())
+            {
                 next_poll = next_poll.min(pause);
                 continue;
             }
-            next_poll = next_poll.min(Duration::from_secs_f64(queue.due_in_seconds).max(MIN_POLL_INTERVAL));
+            next_poll =
+                next_poll.min(Duration::from_secs_f64(queue.due_in_seconds).max(MIN_POLL_INTERVAL));
 
             let mut capacity = self.free_capacity(&queue);
             if let Some(route) = route.filter(|_| queue.failures > 0) {
@@ -158,7 +174,8 @@ impl ParkedLoop {
     /// The queues that this instance may take from.
     async fn queues(&self) -> sqlx::Result<Vec<Queue>> {
         let subscription = &self.processor.subscription;
-        let mut queues = with_db_timeout(queues::list(self.processor.db(), &subscription.durable)).await?;
+        let mut queues =
+            with_db_timeout(queues::list(self.processor.db(), &subscription.durable)).await?;
         queues.retain(|queue| {
             let is_unclaimed = !queue.has_handler && !subscription.keeps_unknown_types;
             self.route(queue).is_some() || is_unclaimed
@@ -167,17 +184,26 @@ impl ParkedLoop {
     }
 
     fn route(&self, queue: &Queue) -> Option<Arc<Route>> {
-        self.processor.handlers().find_version(&queue.event_type, queue.event_version).cloned()
+        self.processor
+            .handlers()
+            .find_version(&queue.event_type, queue.event_version)
+            .cloned()
     }
 
     fn window(&self, queue: &Queue) -> Window {
-        Window { event_type: self.route(queue).map(|route| route.event_type), is_retry: queue.failures > 0 }
+        Window {
+            event_type: self.route(queue).map(|route| route.event_type),
+            is_retry: queue.failures > 0,
+        }
     }
 
     /// How much of `queue` fits into its window now.
     fn free_capacity(&self, queue: &Queue) -> Capacity {
         let window = self.window(queue);
-        let concurrency = self.route(queue).filter(|route| route.is_external).map(|route| route.limits.concurrency);
+        let concurrency = self
+            .route(queue)
+            .filter(|route| route.is_external)
+            .map(|route| route.limits.concurrency);
         let size = match (concurrency, window.is_retry) {
             // While some events commit, the next ones are ready for their calls.
             (Some(concurrency), false) => concurrency.saturating_mul(2),
@@ -185,12 +211,26 @@ impl ParkedLoop {
             (None, false) => usize::MAX,
             (None, true) => MAX_LOCAL_RETRIES,
         };
-        let mut free = Capacity { events: size.min(self.processor.config.prefetch), bytes: MAX_WINDOW_BYTES };
-        for event in self.in_flight.values().filter(|event| event.window == window) {
+        let mut free = Capacity {
+            events: size.min(self.processor.config.prefetch),
+            bytes: MAX_WINDOW_BYTES,
+        };
+        for event in self
+            .in_flight
+            .values()
+            .filter(|event| event.window == window)
+        {
             free.events = free.events.saturating_sub(1);
             free.bytes = free.bytes.saturating_sub(event.bytes);
         }
-        Capacity { events: if free.bytes == 0 { 0 } else { free.events.min(queue.due) }, ..free }
+        Capacity {
+            events: if free.bytes == 0 {
+                0
+            } else {
+                free.events.min(queue.due)
+            },
+            ..free
+        }
     }
 
     /// Claims events, and spawns a task for each.
@@ -200,13 +240,27 @@ impl ParkedLoop {
         }
         let consumer = self.processor.consumer();
         let in_flight: Vec<Uuid> = self.in_flight.keys().copied().collect();
-        let claim = queues::claim(self.processor.db(), consumer, queue, capacity, &self.lease, &in_flight);
+        let claim = queues::claim(
+            self.processor.db(),
+            consumer,
+            queue,
+            capacity,
+            &self.lease,
+            &in_flight,
+        );
         let window = self.window(queue);
         for claimed in with_db_timeout(claim).await? {
             let bytes = claimed.message.payload.len();
-            self.in_flight.insert(claimed.event_id, WindowSlot { window: window.clone(), bytes });
+            self.in_flight.insert(
+                claimed.event_id,
+                WindowSlot {
+                    window: window.clone(),
+                    bytes,
+                },
+            );
             let work = self.processor.submit(claimed.message, Some(claimed.state));
-            self.tasks.spawn(async move { (claimed.event_id, work.await) });
+            self.tasks
+                .spawn(async move { (claimed.event_id, work.await) });
         }
         Ok(())
     }
@@ -219,7 +273,13 @@ impl ParkedLoop {
         let in_flight: Vec<Uuid> = self.in_flight.keys().copied().collect();
         if !in_flight.is_empty() {
             let consumer = self.processor.consumer();
-            with_db_timeout(queues::renew(self.processor.db(), consumer, &self.lease, &in_flight)).await?;
+            with_db_timeout(queues::renew(
+                self.processor.db(),
+                consumer,
+                &self.lease,
+                &in_flight,
+            ))
+            .await?;
         }
         self.renewed_at = started_at;
         Ok(())
@@ -227,6 +287,9 @@ impl ParkedLoop {
 
     /// Short enough to renew the lease in time.
     fn max_interval(&self) -> Duration {
-        MAX_POLL_INTERVAL.min(self.lease.duration / 2).min(self.processor.config.backoff.max).max(MIN_POLL_INTERVAL)
+        MAX_POLL_INTERVAL
+            .min(self.lease.duration / 2)
+            .min(self.processor.config.backoff.max)
+            .max(MIN_POLL_INTERVAL)
     }
 }

@@ -73,25 +73,56 @@ pub async fn park_or_dead_letter(
             delete(tx, consumer, event.id).await?;
             return Ok(Stored::Finished(outcome));
         }
-        (Verdict::OutOfOrder, _) => return park(tx, consumer, in_flight, state, None, None).await.map(Stored::Parked),
+        (Verdict::OutOfOrder, _) => {
+            return park(tx, consumer, in_flight, state, None, None)
+                .await
+                .map(Stored::Parked);
+        }
         (Verdict::Conflict(reason), _) => {
             let at = message.stream_sequence.unwrap_or_default();
             let stream = &subscription.stream.name;
-            incidents::open(&mut *tx, IncidentKind::EventConflict, stream, Some(consumer), LostRange::new(at, at))
-                .await?;
-            Disposition::DeadLetter { attempts: state.attempts, reason }
+            incidents::open(
+                &mut *tx,
+                IncidentKind::EventConflict,
+                stream,
+                Some(consumer),
+                LostRange::new(at, at),
+            )
+            .await?;
+            Disposition::DeadLetter {
+                attempts: state.attempts,
+                reason,
+            }
         }
     };
     match disposition {
-        Disposition::Retry { attempts, delay, error } => {
-            let state = ParkedState { attempts, failures: state.failures + 1, ..state };
-            park(tx, consumer, in_flight, state, Some(delay), Some(&error)).await.map(Stored::Parked)
+        Disposition::Retry {
+            attempts,
+            delay,
+            error,
+        } => {
+            let state = ParkedState {
+                attempts,
+                failures: state.failures + 1,
+                ..state
+            };
+            park(tx, consumer, in_flight, state, Some(delay), Some(&error))
+                .await
+                .map(Stored::Parked)
         }
-        Disposition::Postpone(delay) => {
-            park(tx, consumer, in_flight, state, Some(delay), None).await.map(Stored::Parked)
-        }
+        Disposition::Postpone(delay) => park(tx, consumer, in_flight, state, Some(delay), None)
+            .await
+            .map(Stored::Parked),
         Disposition::DeadLetter { attempts, reason } => {
-            dead_letter(&mut *tx, subscription, message, Some(event), attempts, &reason).await?;
+            dead_letter(
+                &mut *tx,
+                subscription,
+                message,
+                Some(event),
+                attempts,
+                &reason,
+            )
+            .await?;
             delete(tx, consumer, event.id).await?;
             explain_gap(tx, consumer, event).await?;
             Ok(Stored::Finished(Outcome::Dead))
@@ -100,14 +131,25 @@ pub async fn park_or_dead_letter(
 }
 
 /// Binds the consumer and the event's source, aggregate type and key as $1 to $4.
-pub fn aggregate_query<'q>(sql: &'static str, consumer: &str, event: &Envelope) -> Query<'q, Postgres, PgArguments> {
-    sqlx::query(sql).bind(consumer).bind(&event.source).bind(&event.aggregate.kind).bind(&event.aggregate.key)
+pub fn aggregate_query<'q>(
+    sql: &'static str,
+    consumer: &str,
+    event: &Envelope,
+) -> Query<'q, Postgres, PgArguments> {
+    sqlx::query(sql)
+        .bind(consumer)
+        .bind(&event.source)
+        .bind(&event.aggregate.kind)
+        .bind(&event.aggregate.key)
 }
 
 /// Locks the event's aggregate until the end of the transaction, and reads its state.
 pub async fn lock(tx: &mut PgConnection, consumer: &str, event: &Envelope) -> sqlx::Result<State> {
     set_last_sequence(tx, consumer, event, 0).await?;
-    inbox::load(tx, consumer, &[event]).await?.pop().ok_or(sqlx::Error::RowNotFound)
+    inbox::load(tx, consumer, &[event])
+        .await?
+        .pop()
+        .ok_or(sqlx::Error::RowNotFound)
 }
 
 /// Moves the event's aggregate forward to `sequence`, without an effect. It locks the row even if nothing changes.
@@ -117,7 +159,11 @@ pub async fn set_last_sequence(
     event: &Envelope,
     sequence: i64,
 ) -> sqlx::Result<()> {
-    aggregate_query(SET_LAST_SEQUENCE, consumer, event).bind(sequence).execute(tx).await.map(drop)
+    aggregate_query(SET_LAST_SEQUENCE, consumer, event)
+        .bind(sequence)
+        .execute(tx)
+        .await
+        .map(drop)
 }
 
 const SET_LAST_SEQUENCE: &str = "
@@ -128,8 +174,16 @@ const SET_LAST_SEQUENCE: &str = "
     WHERE stored.last_sequence < $5";
 
 /// Returns true if an earlier event of the aggregate is parked or a dead letter.
-pub async fn has_earlier_event(tx: &mut PgConnection, consumer: &str, event: &Envelope) -> sqlx::Result<bool> {
-    aggregate_query(HAS_EARLIER_EVENT, consumer, event).bind(event.sequence).fetch_one(tx).await?.try_get(0)
+pub async fn has_earlier_event(
+    tx: &mut PgConnection,
+    consumer: &str,
+    event: &Envelope,
+) -> sqlx::Result<bool> {
+    aggregate_query(HAS_EARLIER_EVENT, consumer, event)
+        .bind(event.sequence)
+        .fetch_one(tx)
+        .await?
+        .try_get(0)
 }
 
 const HAS_EARLIER_EVENT: &str = "
@@ -205,7 +259,10 @@ const PARK: &str = "
 
 /// Notes that the event has arrived. If its successor was parked before it, that one waits on, but not for a missing event.
 async fn explain_gap(tx: &mut PgConnection, consumer: &str, event: &Envelope) -> sqlx::Result<()> {
-    aggregate_query(EXPLAIN_GAP, consumer, event).bind(event.sequence.saturating_add(1)).execute(tx).await?;
+    aggregate_query(EXPLAIN_GAP, consumer, event)
+        .bind(event.sequence.saturating_add(1))
+        .execute(tx)
+        .await?;
     Ok(())
 }
 
@@ -216,7 +273,12 @@ const EXPLAIN_GAP: &str = "
 
 pub async fn delete(tx: &mut PgConnection, consumer: &str, event_id: Uuid) -> sqlx::Result<()> {
     let sql = "DELETE FROM parked_events WHERE consumer = $1 AND event_id = $2";
-    sqlx::query(sql).bind(consumer).bind(event_id).execute(tx).await.map(drop)
+    sqlx::query(sql)
+        .bind(consumer)
+        .bind(event_id)
+        .execute(tx)
+        .await
+        .map(drop)
 }
 
 /// Stores and logs a dead letter, once. A malformed message has no `event`, and its stream sequence identifies it.

@@ -37,7 +37,12 @@ pub(super) struct FailurePolicy {
 
 impl FailurePolicy {
     pub fn new(config: &ConsumerConfig, health: Health, subscription: String) -> Self {
-        Self { max_attempts: config.max_attempts, backoff: config.backoff, health, subscription }
+        Self {
+            max_attempts: config.max_attempts,
+            backoff: config.backoff,
+            health,
+            subscription,
+        }
     }
 
     /// The handler's name in health reports.
@@ -52,14 +57,24 @@ impl FailurePolicy {
         }
     }
 
-    pub fn on_failure(&self, route: &Route, in_flight: &InFlight, error: HandlerError) -> Disposition {
+    pub fn on_failure(
+        &self,
+        route: &Route,
+        in_flight: &InFlight,
+        error: HandlerError,
+    ) -> Disposition {
         match error {
-            HandlerError::Reject(reason) => {
-                Disposition::DeadLetter { attempts: in_flight.state().attempts + 1, reason }
-            }
+            HandlerError::Reject(reason) => Disposition::DeadLetter {
+                attempts: in_flight.state().attempts + 1,
+                reason,
+            },
             HandlerError::Retry(cause) => self.count_attempt(in_flight, &cause),
-            HandlerError::Unavailable(cause) | HandlerError::InDoubt(cause) => self.back_off(route, in_flight, &cause),
-            HandlerError::RetryAfter(delay, cause) => self.pause(route, in_flight, delay.min(MAX_RETRY_AFTER), &cause),
+            HandlerError::Unavailable(cause) | HandlerError::InDoubt(cause) => {
+                self.back_off(route, in_flight, &cause)
+            }
+            HandlerError::RetryAfter(delay, cause) => {
+                self.pause(route, in_flight, delay.min(MAX_RETRY_AFTER), &cause)
+            }
         }
     }
 
@@ -68,10 +83,17 @@ impl FailurePolicy {
         let attempts = in_flight.state().attempts + 1;
         let error = error_chain(&**cause);
         if attempts as u32 >= self.max_attempts {
-            return Disposition::DeadLetter { attempts, reason: format!("failed {attempts} times: {error}") };
+            return Disposition::DeadLetter {
+                attempts,
+                reason: format!("failed {attempts} times: {error}"),
+            };
         }
         log_failure(in_flight, attempts, &error);
-        Disposition::Retry { attempts, delay: self.backoff.delay(attempts as u32), error }
+        Disposition::Retry {
+            attempts,
+            delay: self.backoff.delay(attempts as u32),
+            error,
+        }
     }
 
     /// A dependency is at fault. If this counted, a long outage would turn every event into a dead letter.
@@ -85,22 +107,35 @@ impl FailurePolicy {
         // With this class, the runtime replaces all connections. Any other SQL error may be this event's alone, and
         // would then replace them on each retry.
         let class = is_stale_plan(&**cause).then_some(DbErrorClass::Session);
-        self.health.report_failure(&self.component(route), &error, class);
+        self.health
+            .report_failure(&self.component(route), &error, class);
 
         // The backoff adds at most 10 % to a long wait.
-        let limit = Duration::from_secs_f64(state.age_seconds / 10.0).clamp(MAX_PAUSE, MAX_OUTAGE_BACKOFF);
+        let limit =
+            Duration::from_secs_f64(state.age_seconds / 10.0).clamp(MAX_PAUSE, MAX_OUTAGE_BACKOFF);
         let delay = self.backoff.delay_up_to(limit, state.failures as u32 + 1);
-        Disposition::Retry { attempts: state.attempts, delay, error }
+        Disposition::Retry {
+            attempts: state.attempts,
+            delay,
+            error,
+        }
     }
 
     /// The other system has said when to come back.
-    fn pause(&self, route: &Route, in_flight: &InFlight, delay: Duration, cause: &BoxError) -> Disposition {
+    fn pause(
+        &self,
+        route: &Route,
+        in_flight: &InFlight,
+        delay: Duration,
+        cause: &BoxError,
+    ) -> Disposition {
         let error = error_chain(&**cause);
         let is_new_pause = route.limits.pause(delay);
         let was_failing = route.is_failing.swap(true, Ordering::Relaxed);
         // A rate limit is no fault while calls succeed between the pauses.
         if is_new_pause && was_failing {
-            self.health.report_failure(&self.component(route), &error, None);
+            self.health
+                .report_failure(&self.component(route), &error, None);
         }
         if is_new_pause {
             tracing::info!(
@@ -109,7 +144,11 @@ impl FailurePolicy {
                 "{} pauses, as its dependency has asked", self.component(route)
             );
         }
-        Disposition::Retry { attempts: in_flight.state().attempts, delay, error }
+        Disposition::Retry {
+            attempts: in_flight.state().attempts,
+            delay,
+            error,
+        }
     }
 }
 

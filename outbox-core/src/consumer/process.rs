@@ -64,10 +64,20 @@ pub(super) struct Processor {
 }
 
 impl Processor {
-    pub fn new(outbox: Outbox, subscription: Subscription, handlers: Handlers, config: ConsumerConfig) -> Self {
+    pub fn new(
+        outbox: Outbox,
+        subscription: Subscription,
+        handlers: Handlers,
+        config: ConsumerConfig,
+    ) -> Self {
         let consumer = subscription.durable.clone();
         let policy = FailurePolicy::new(&config, outbox.health.clone(), subscription.component());
-        let committer = Arc::new(Committer { outbox, consumer, handlers, parked_due: Default::default() });
+        let committer = Arc::new(Committer {
+            outbox,
+            consumer,
+            handlers,
+            parked_due: Default::default(),
+        });
         let stopped = CancellationToken::new();
         let [reader, writer] = [Arc::clone(&committer), Arc::clone(&committer)];
         Self {
@@ -90,19 +100,27 @@ impl Processor {
         parked: Option<ParkedState>,
     ) -> impl Future<Output = Result<Outcome, ConsumerError>> + Send + use<> {
         let this = Arc::clone(self);
-        let Committer { outbox, consumer, .. } = &*self.committer;
+        let Committer {
+            outbox, consumer, ..
+        } = &*self.committer;
         message.set_ordered(self.subscription.is_ordered);
         let queued = match Envelope::read(&message) {
             Ok(mut event) => {
                 let span = outbox.trace_link.process(consumer, &mut event);
-                Ok((self.queues.enqueue(InFlight::new(consumer, message, event, parked)), span))
+                Ok((
+                    self.queues
+                        .enqueue(InFlight::new(consumer, message, event, parked)),
+                    span,
+                ))
             }
             Err(error) => Err((message, error.to_string())),
         };
         Box::pin(async move {
             let (ticket, span) = match queued {
                 Ok(queued) => queued,
-                Err((message, error)) => return Box::pin(this.dead_letter_malformed(&message, &error)).await,
+                Err((message, error)) => {
+                    return Box::pin(this.dead_letter_malformed(&message, &error)).await;
+                }
             };
             ticket.wait().await;
             this.process(&ticket.in_flight).instrument(span).await
@@ -134,7 +152,9 @@ impl Processor {
     async fn attempt(&self, in_flight: &Arc<InFlight>) -> Result<Attempt, ConsumerError> {
         let event = &in_flight.event;
         // If the lookup fails, `park_or_dead_letter` repeats it and reports the error.
-        let Some(state) = self.lookups.submit(Arc::clone(event)).await else { return Ok(Attempt::NotNext) };
+        let Some(state) = self.lookups.submit(Arc::clone(event)).await else {
+            return Ok(Attempt::NotNext);
+        };
         // The lookup takes no lock, so the verdict is only a forecast. It saves the external call of a duplicate, and
         // `inbox::record` decides for good.
         let verdict = state.verdict(event);
@@ -164,14 +184,26 @@ impl Processor {
     }
 
     /// Makes the external call, and commits the effect.
-    async fn handle(&self, route: &Arc<Route>, in_flight: &Arc<InFlight>) -> Result<Attempt, ConsumerError> {
+    async fn handle(
+        &self,
+        route: &Arc<Route>,
+        in_flight: &Arc<InFlight>,
+    ) -> Result<Attempt, ConsumerError> {
         let failed = |error| Attempt::NotApplied(self.policy.on_failure(route, in_flight, error));
-        let permit = self.stopped.run_until_cancelled(route.limits.acquire(in_flight.is_retry())).await;
+        let permit = self
+            .stopped
+            .run_until_cancelled(route.limits.acquire(in_flight.is_retry()))
+            .await;
         let permit = match permit.ok_or(ConsumerError::Stopped)? {
             Ok(permit) => permit,
             Err(pause) => return Ok(Attempt::NotApplied(Disposition::Postpone(pause))),
         };
-        let called = match timeout(route.limits.timeout, route.handler.call(Arc::clone(&in_flight.event))).await {
+        let called = match timeout(
+            route.limits.timeout,
+            route.handler.call(Arc::clone(&in_flight.event)),
+        )
+        .await
+        {
             Ok(Ok(called)) => called,
             // The permit is still held, so a pause begins before the next call can start.
             Ok(Err(error)) => return Ok(failed(error)),
@@ -180,7 +212,10 @@ impl Processor {
         drop(permit);
         crash_point!("consumer.after_call");
 
-        let ready = Ready { in_flight: Arc::clone(in_flight), effect: Some((Arc::clone(route), called)) };
+        let ready = Ready {
+            in_flight: Arc::clone(in_flight),
+            effect: Some((Arc::clone(route), called)),
+        };
         match self.commit(ready).await {
             Ok(true) => {
                 self.policy.on_success(route);
@@ -195,10 +230,22 @@ impl Processor {
     async fn pass_over(&self, in_flight: &Arc<InFlight>) -> Attempt {
         // A handler has started on this event, and a rollback has removed it since. Its call may have acted.
         if in_flight.is_retry() {
-            let reason = format!("no running release has a handler for {}", in_flight.event.event_type);
-            return Attempt::NotApplied(Disposition::DeadLetter { attempts: in_flight.state().attempts, reason });
+            let reason = format!(
+                "no running release has a handler for {}",
+                in_flight.event.event_type
+            );
+            return Attempt::NotApplied(Disposition::DeadLetter {
+                attempts: in_flight.state().attempts,
+                reason,
+            });
         }
-        match self.commit(Ready { in_flight: Arc::clone(in_flight), effect: None }).await {
+        match self
+            .commit(Ready {
+                in_flight: Arc::clone(in_flight),
+                effect: None,
+            })
+            .await
+        {
             Ok(true) => Attempt::Done(Outcome::Applied),
             Ok(false) => Attempt::NotNext,
             Err(error) => Attempt::NotApplied(policy::on_inbox_failure(in_flight, &error)),
@@ -214,13 +261,24 @@ impl Processor {
         }
         match self.commits.submit(ready.clone()).await {
             Some(result) => result,
-            None => self.commit_alone(ready, LOCK_TIMEOUT_AFTER_SHARED_COMMIT).await,
+            None => {
+                self.commit_alone(ready, LOCK_TIMEOUT_AFTER_SHARED_COMMIT)
+                    .await
+            }
         }
     }
 
-    async fn commit_alone(&self, ready: Ready, lock_timeout: Duration) -> Result<bool, HandlerError> {
+    async fn commit_alone(
+        &self,
+        ready: Ready,
+        lock_timeout: Duration,
+    ) -> Result<bool, HandlerError> {
         let _permit = self.connections().acquire(ready.in_flight.is_retry()).await;
-        Ok(Box::pin(with_db_timeout(self.committer.commit(&[ready], lock_timeout))).await? == [true])
+        Ok(Box::pin(with_db_timeout(
+            self.committer.commit(&[ready], lock_timeout),
+        ))
+        .await?
+            == [true])
     }
 
     /// Returns `None` if the event has become the next one of its aggregate.
@@ -230,7 +288,11 @@ impl Processor {
         disposition: Option<Disposition>,
     ) -> Result<Option<Outcome>, ConsumerError> {
         let permit = self.connections().acquire(in_flight.is_retry());
-        let _permit = self.stopped.run_until_cancelled(permit).await.ok_or(ConsumerError::Stopped)?;
+        let _permit = self
+            .stopped
+            .run_until_cancelled(permit)
+            .await
+            .ok_or(ConsumerError::Stopped)?;
         let result = with_db_timeout(self.store(in_flight, disposition)).await;
         let (stored, followers) = result.map_err(|error| ConsumerError::Database(error.into()))?;
         for follower in followers {
@@ -257,12 +319,21 @@ impl Processor {
         in_flight: &InFlight,
         disposition: Option<Disposition>,
     ) -> Result<(Stored, Vec<Arc<InFlight>>), AppendError> {
-        let Committer { outbox, consumer, .. } = &*self.committer;
-        let mut tx = outbox.begin_as(Writer::Handler { lock_timeout: INBOX_LOCK_TIMEOUT }).await?;
-        let stored = parking::park_or_dead_letter(&mut tx, &self.subscription, in_flight, disposition).await?;
+        let Committer {
+            outbox, consumer, ..
+        } = &*self.committer;
+        let mut tx = outbox
+            .begin_as(Writer::Handler {
+                lock_timeout: INBOX_LOCK_TIMEOUT,
+            })
+            .await?;
+        let stored =
+            parking::park_or_dead_letter(&mut tx, &self.subscription, in_flight, disposition)
+                .await?;
         let followers = match stored {
             Stored::Parked(_) => {
-                aggregate_batch::park_followers(&mut tx, consumer, &in_flight.event, &self.queues).await?
+                aggregate_batch::park_followers(&mut tx, consumer, &in_flight.event, &self.queues)
+                    .await?
             }
             _ => Vec::new(),
         };
@@ -273,13 +344,28 @@ impl Processor {
     /// Returns true if the event took effect together with those that wait behind it.
     async fn try_aggregate_batch(&self, in_flight: &Arc<InFlight>) -> bool {
         let batch = self.aggregate_batches.apply(in_flight, &self.queues).await;
-        batch.iter().skip(1).for_each(|follower| self.count(Outcome::Applied, Some(&follower.event)));
+        batch
+            .iter()
+            .skip(1)
+            .for_each(|follower| self.count(Outcome::Applied, Some(&follower.event)));
         !batch.is_empty()
     }
 
-    async fn dead_letter_malformed(&self, message: &WireMessage, reason: &str) -> Result<Outcome, ConsumerError> {
+    async fn dead_letter_malformed(
+        &self,
+        message: &WireMessage,
+        reason: &str,
+    ) -> Result<Outcome, ConsumerError> {
         let _permit = self.connections().acquire(false).await;
-        with_db_timeout(parking::dead_letter(self.db(), &self.subscription, message, None, 0, reason)).await?;
+        with_db_timeout(parking::dead_letter(
+            self.db(),
+            &self.subscription,
+            message,
+            None,
+            0,
+            reason,
+        ))
+        .await?;
         self.count(Outcome::Dead, None);
         Ok(Outcome::Dead)
     }
@@ -312,18 +398,28 @@ impl Processor {
 
     /// Reports the result of one part of the subscription, such as its inbox.
     pub fn report<T>(&self, part: &str, result: &Result<T, ConsumerError>) {
-        self.outbox().health.report(&format!("{part} of {}", self.subscription.component()), result);
+        self.outbox().health.report(
+            &format!("{part} of {}", self.subscription.component()),
+            result,
+        );
     }
 
     /// The health components that only a processed event can clear.
     pub fn event_components(&self) -> Vec<String> {
-        let handlers = self.handlers().routes().map(|route| self.policy.component(route));
-        handlers.chain([format!("inbox of {}", self.subscription.component())]).collect()
+        let handlers = self
+            .handlers()
+            .routes()
+            .map(|route| self.policy.component(route));
+        handlers
+            .chain([format!("inbox of {}", self.subscription.component())])
+            .collect()
     }
 
     /// Publishers choose the type, so only registered ones become label values.
     fn type_label(&self, event: &Envelope) -> &'static str {
-        self.handlers().find(event).map_or("other", |route| route.event_type)
+        self.handlers()
+            .find(event)
+            .map_or("other", |route| route.event_type)
     }
 
     fn count_parked(&self, event: &Envelope, reason: Reason) {
@@ -356,11 +452,20 @@ enum Attempt {
 
 async fn look_up_batch(committer: Arc<Committer>, events: Vec<Arc<Envelope>>) -> Vec<State> {
     let events = column(&events, |event| &**event);
-    with_db_timeout(inbox::load(&committer.outbox.db, &committer.consumer, &events)).await.unwrap_or_default()
+    with_db_timeout(inbox::load(
+        &committer.outbox.db,
+        &committer.consumer,
+        &events,
+    ))
+    .await
+    .unwrap_or_default()
 }
 
 /// Returns no results if a shared transaction fails, because the error does not say which event caused it.
-async fn commit_batch(committer: Arc<Committer>, batch: Vec<Ready>) -> Vec<Result<bool, HandlerError>> {
+async fn commit_batch(
+    committer: Arc<Committer>,
+    batch: Vec<Ready>,
+) -> Vec<Result<bool, HandlerError>> {
     let started_at = Instant::now();
     let result = with_db_timeout(committer.commit(&batch, LOCK_TIMEOUT)).await;
     metrics::histogram!(metric::INBOX_BATCH).record(batch.len() as f64);

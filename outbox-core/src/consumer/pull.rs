@@ -39,14 +39,20 @@ impl<'a> Pull<'a> {
     ) -> Result<Self, BrokerError> {
         let stream = &subscription.stream.name;
         let inbox = broker.client.new_inbox();
-        let replies = broker.client.subscribe(inbox.clone()).await.map_err(BrokerError::request)?;
+        let replies = broker
+            .client
+            .subscribe(inbox.clone())
+            .await
+            .map_err(BrokerError::request)?;
         // One message must always fit.
         let max_bytes = MAX_BYTES.max(2 * broker.client.server_info().max_payload);
         let limit = cap(limit, durable.max_batch as usize);
         let expires = cap(EXPIRY, durable.max_expires).as_nanos() as u64;
-        let request =
-            json!({"batch": limit, "expires": expires, "max_bytes": cap(max_bytes, durable.max_bytes as usize)});
-        let subject = format!("{}.CONSUMER.MSG.NEXT.{stream}.{}", broker.api_prefix, subscription.durable);
+        let request = json!({"batch": limit, "expires": expires, "max_bytes": cap(max_bytes, durable.max_bytes as usize)});
+        let subject = format!(
+            "{}.CONSUMER.MSG.NEXT.{stream}.{}",
+            broker.api_prefix, subscription.durable
+        );
         broker
             .client
             .publish_with_reply(subject, inbox, request.to_string().into())
@@ -67,16 +73,28 @@ impl<'a> Pull<'a> {
         if self.remaining == 0 {
             return self.end();
         }
-        let message = timeout(EXPIRY + REQUEST_TIMEOUT, self.replies.next()).await.ok().flatten();
+        let message = timeout(EXPIRY + REQUEST_TIMEOUT, self.replies.next())
+            .await
+            .ok()
+            .flatten();
         let message = message.ok_or_else(|| BrokerError::request("the pull timed out"))?;
         if message.reply.is_none() {
-            return match (message.status.unwrap_or_default(), message.description.as_deref().unwrap_or_default()) {
-                (StatusCode::TIMEOUT | StatusCode::NOT_FOUND, _) | (_, "Message Size Exceeds MaxBytes") => self.end(),
-                (status, reason) => Err(BrokerError::request(format!("the broker ended the pull: {status} {reason}"))),
+            return match (
+                message.status.unwrap_or_default(),
+                message.description.as_deref().unwrap_or_default(),
+            ) {
+                (StatusCode::TIMEOUT | StatusCode::NOT_FOUND, _)
+                | (_, "Message Size Exceeds MaxBytes") => self.end(),
+                (status, reason) => Err(BrokerError::request(format!(
+                    "the broker ended the pull: {status} {reason}"
+                ))),
             };
         }
         self.remaining -= 1;
-        let handle = jetstream::Message { message, context: self.context.clone() };
+        let handle = jetstream::Message {
+            message,
+            context: self.context.clone(),
+        };
         let mut message = received(&handle);
         // An administrator has set `headers_only` on the durable consumer.
         if message.payload.is_empty()
@@ -92,11 +110,21 @@ impl<'a> Pull<'a> {
 
     /// An error makes the consumer check its durable again.
     fn end<T>(&self) -> Result<Option<T>, BrokerError> {
-        if self.is_headers_only { Err(BrokerError::request("the durable consumer has headers_only")) } else { Ok(None) }
+        if self.is_headers_only {
+            Err(BrokerError::request(
+                "the durable consumer has headers_only",
+            ))
+        } else {
+            Ok(None)
+        }
     }
 }
 
 /// Applies a limit of the durable, where zero means none.
 fn cap<T: Ord + Default>(value: T, limit: T) -> T {
-    if limit == T::default() { value } else { value.min(limit) }
+    if limit == T::default() {
+        value
+    } else {
+        value.min(limit)
+    }
 }

@@ -31,7 +31,10 @@ pub struct Queue {
 /// Lists the queues that are not empty, those with the fewest failures first.
 pub async fn list(db: &PgPool, consumer: &str) -> sqlx::Result<Vec<Queue>> {
     let mut tx = begin_indexed(db).await?;
-    let queues = sqlx::query_as(LIST).bind(consumer).fetch_all(&mut *tx).await?;
+    let queues = sqlx::query_as(LIST)
+        .bind(consumer)
+        .fetch_all(&mut *tx)
+        .await?;
     tx.commit().await?;
     Ok(queues)
 }
@@ -120,18 +123,22 @@ pub async fn claim(
     in_flight: &[Uuid],
 ) -> sqlx::Result<Vec<Claimed>> {
     let mut tx = begin_indexed(db).await?;
-    let claimed = sqlx::query_as(if queue.failures == 0 { claim_sql!("ASC") } else { claim_sql!("DESC") })
-        .bind(consumer)
-        .bind(&queue.event_type)
-        .bind(i64::from(queue.event_version))
-        .bind(queue.failures)
-        .bind(in_flight)
-        .bind(capacity.events as i64)
-        .bind(capacity.bytes as i64)
-        .bind(lease.id)
-        .bind(interval(lease.duration))
-        .fetch_all(&mut *tx)
-        .await?;
+    let claimed = sqlx::query_as(if queue.failures == 0 {
+        claim_sql!("ASC")
+    } else {
+        claim_sql!("DESC")
+    })
+    .bind(consumer)
+    .bind(&queue.event_type)
+    .bind(i64::from(queue.event_version))
+    .bind(queue.failures)
+    .bind(in_flight)
+    .bind(capacity.events as i64)
+    .bind(capacity.bytes as i64)
+    .bind(lease.id)
+    .bind(interval(lease.duration))
+    .fetch_all(&mut *tx)
+    .await?;
     tx.commit().await?;
     Ok(claimed)
 }
@@ -162,7 +169,12 @@ macro_rules! claim_sql {
 use claim_sql;
 
 /// Extends the lease on these events. Without it, another instance would repeat each call that takes long.
-pub async fn renew(db: &PgPool, consumer: &str, lease: &Lease, event_ids: &[Uuid]) -> sqlx::Result<()> {
+pub async fn renew(
+    db: &PgPool,
+    consumer: &str,
+    lease: &Lease,
+    event_ids: &[Uuid],
+) -> sqlx::Result<()> {
     let mut tx = begin_indexed(db).await?;
     sqlx::query(RENEW)
         .bind(consumer)

@@ -34,18 +34,28 @@ struct Declaration {
 
 impl Registrations {
     pub fn new(db: PgPool, subscriptions: &[(Subscription, Handlers)]) -> Self {
-        let declarations = subscriptions.iter().map(|(subscription, handlers)| Declaration {
-            subscription: subscription.clone(),
-            handlers: handlers.keys(),
-            has_external_calls: handlers.has_external_calls(),
-        });
-        Self { db, declarations: declarations.collect() }
+        let declarations = subscriptions
+            .iter()
+            .map(|(subscription, handlers)| Declaration {
+                subscription: subscription.clone(),
+                handlers: handlers.keys(),
+                has_external_calls: handlers.has_external_calls(),
+            });
+        Self {
+            db,
+            declarations: declarations.collect(),
+        }
     }
 
     /// Sends one heartbeat, and deletes the registrations of releases that have stopped.
     pub async fn run_once(&self) -> sqlx::Result<()> {
         let mut may_expire_others = false;
-        for Declaration { subscription, handlers, has_external_calls } in &self.declarations {
+        for Declaration {
+            subscription,
+            handlers,
+            has_external_calls,
+        } in &self.declarations
+        {
             may_expire_others = sqlx::query_scalar(HEARTBEAT)
                 .bind(&subscription.durable)
                 .bind(&subscription.stream.name)
@@ -61,9 +71,14 @@ impl Registrations {
         if !may_expire_others {
             return Ok(());
         }
-        let expired: Vec<(String, Vec<String>)> = sqlx::query_as(EXPIRE).fetch_all(&self.db).await?;
+        let expired: Vec<(String, Vec<String>)> =
+            sqlx::query_as(EXPIRE).fetch_all(&self.db).await?;
         for (subscription, handlers) in expired {
-            tracing::info!(subscription, ?handlers, "another release has stopped; no event is kept for it any more");
+            tracing::info!(
+                subscription,
+                ?handlers,
+                "another release has stopped; no event is kept for it any more"
+            );
         }
         Ok(())
     }
@@ -75,7 +90,11 @@ impl Registrations {
             tokio::time::sleep(interval).await;
             let result = with_db_timeout(self.run_once()).await;
             health.report("registration", &result);
-            interval = if result.is_ok() { HEARTBEAT_INTERVAL } else { Duration::from_secs(1) };
+            interval = if result.is_ok() {
+                HEARTBEAT_INTERVAL
+            } else {
+                Duration::from_secs(1)
+            };
         }
     }
 }
@@ -91,8 +110,7 @@ const HEARTBEAT: &str = "
         running_since = CASE WHEN stored.heartbeat_at > now() - interval '30 seconds' THEN stored.running_since ELSE now() END
     RETURNING running_since < now() - interval '1 minute'";
 
-const EXPIRE: &str =
-    "DELETE FROM inbox_subscriptions WHERE heartbeat_at < now() - interval '1 minute' RETURNING consumer, handlers";
+const EXPIRE: &str = "DELETE FROM inbox_subscriptions WHERE heartbeat_at < now() - interval '1 minute' RETURNING consumer, handlers";
 
 /// Reads what the service consumes: the names of its durable consumers, each with its stream.
 pub(crate) async fn subscriptions(db: &PgPool) -> sqlx::Result<Vec<(String, String)>> {

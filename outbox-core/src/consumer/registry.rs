@@ -67,7 +67,10 @@ impl Handlers {
     }
 
     /// Registers the handler of `E`.
-    pub fn on<E: DomainEvent + DeserializeOwned + Send + Sync + 'static>(self, handler: impl Handler<E>) -> Self {
+    pub fn on<E: DomainEvent + DeserializeOwned + Send + Sync + 'static>(
+        self,
+        handler: impl Handler<E>,
+    ) -> Self {
         self.add(WithoutCall(handler), None)
     }
 
@@ -104,30 +107,53 @@ impl Handlers {
         self.routes
             .iter()
             .filter(|route| route.event_type == event.event_type)
-            .max_by_key(|route| (route.aggregate_type == event.aggregate.kind, route.version == event.version))
+            .max_by_key(|route| {
+                (
+                    route.aggregate_type == event.aggregate.kind,
+                    route.version == event.version,
+                )
+            })
     }
 
     pub(super) fn find_version(&self, event_type: &str, version: u32) -> Option<&Arc<Route>> {
-        self.routes.iter().find(|route| route.event_type == event_type && route.version == version)
+        self.routes
+            .iter()
+            .find(|route| route.event_type == event_type && route.version == version)
     }
 
     /// Returns true if only another running release can handle the event.
     pub(super) fn leaves_to_others(&self, event: &Envelope, state: &State) -> bool {
-        state.has_handler && self.find_version(&event.event_type, event.version).is_none()
+        state.has_handler
+            && self
+                .find_version(&event.event_type, event.version)
+                .is_none()
     }
 
     /// Decorates each handler. The second argument of `wrap` is true for an external one.
-    pub(crate) fn wrap(self, wrap: impl Fn(Box<dyn ErasedHandler>, bool) -> Box<dyn ErasedHandler>) -> Self {
+    pub(crate) fn wrap(
+        self,
+        wrap: impl Fn(Box<dyn ErasedHandler>, bool) -> Box<dyn ErasedHandler>,
+    ) -> Self {
         // Only a consumer shares its routes.
         let routes = self.routes.into_iter().filter_map(Arc::into_inner);
-        let routes = routes.map(|route| Arc::new(Route { handler: wrap(route.handler, route.is_external), ..route }));
-        Self { routes: routes.collect() }
+        let routes = routes.map(|route| {
+            Arc::new(Route {
+                handler: wrap(route.handler, route.is_external),
+                ..route
+            })
+        });
+        Self {
+            routes: routes.collect(),
+        }
     }
 
     /// The [`handler_key`] of each handler, sorted.
     pub(crate) fn keys(&self) -> Vec<String> {
-        let mut keys: Vec<String> =
-            self.routes.iter().map(|route| handler_key(route.event_type, route.version)).collect();
+        let mut keys: Vec<String> = self
+            .routes
+            .iter()
+            .map(|route| handler_key(route.event_type, route.version))
+            .collect();
         keys.sort();
         keys
     }
@@ -139,7 +165,12 @@ impl Handlers {
     pub(super) fn check(&self) -> Result<(), ConfigError> {
         let mut seen = std::collections::HashSet::new();
         self.routes.iter().try_for_each(|route| {
-            let Route { aggregate_type, event_type, version, .. } = **route;
+            let Route {
+                aggregate_type,
+                event_type,
+                version,
+                ..
+            } = **route;
             ensure(
                 seen.insert((aggregate_type, event_type, version)),
                 &format!("version {version} of {event_type} has two handlers"),
@@ -167,20 +198,31 @@ pub(crate) type HandlerFuture<'a, T> = BoxFuture<'a, Result<T, HandlerError>>;
 /// [`ExternalHandler`] without its type parameters. It turns panics into errors.
 pub(crate) trait ErasedHandler: Send + Sync {
     fn call(&self, envelope: Arc<Envelope>) -> HandlerFuture<'_, Called>;
-    fn handle<'a>(&'a self, tx: &'a mut Transaction, events: Vec<&'a Called>, is_shared: bool)
-    -> HandlerFuture<'a, ()>;
+    fn handle<'a>(
+        &'a self,
+        tx: &'a mut Transaction,
+        events: Vec<&'a Called>,
+        is_shared: bool,
+    ) -> HandlerFuture<'a, ()>;
 }
 
 struct Typed<H, E>(H, PhantomData<E>);
 
-impl<E: DomainEvent + DeserializeOwned + Send + Sync + 'static, H: ExternalHandler<E>> ErasedHandler for Typed<H, E> {
+impl<E: DomainEvent + DeserializeOwned + Send + Sync + 'static, H: ExternalHandler<E>> ErasedHandler
+    for Typed<H, E>
+{
     fn call(&self, envelope: Arc<Envelope>) -> HandlerFuture<'_, Called> {
         catch_panic(async move {
             let kind = &envelope.aggregate.kind;
             if kind != E::AGGREGATE && !kind.starts_with(UNORDERED_PREFIX) {
-                return Err(HandlerError::Reject(format!("{} has no handler for the aggregate type {kind}", E::TYPE)));
+                return Err(HandlerError::Reject(format!(
+                    "{} has no handler for the aggregate type {kind}",
+                    E::TYPE
+                )));
             }
-            let data: E = envelope.payload(E::VERSION).map_err(|error| HandlerError::Reject(error.to_string()))?;
+            let data: E = envelope
+                .payload(E::VERSION)
+                .map_err(|error| HandlerError::Reject(error.to_string()))?;
             let event = Received { envelope, data };
             let output = self.0.call(&event).await?;
             Ok(Arc::new((event, output)) as Called)
@@ -193,14 +235,19 @@ impl<E: DomainEvent + DeserializeOwned + Send + Sync + 'static, H: ExternalHandl
         events: Vec<&'a Called>,
         is_shared: bool,
     ) -> HandlerFuture<'a, ()> {
-        let downcast =
-            |called: &'a Called| called.downcast_ref::<(Received<E>, H::Output)>().map(|(e, output)| (e, output));
+        let downcast = |called: &'a Called| {
+            called
+                .downcast_ref::<(Received<E>, H::Output)>()
+                .map(|(e, output)| (e, output))
+        };
         let events: Option<Vec<_>> = events.into_iter().map(downcast).collect();
         catch_panic(async move {
             tx.context = None;
             match &*events.ok_or("the event was decoded for another handler")? {
                 [(event, output)] if !is_shared => {
-                    self.0.handle(tx.with_context(&event.envelope.context), event, output).await?
+                    self.0
+                        .handle(tx.with_context(&event.envelope.context), event, output)
+                        .await?
                 }
                 events => self.0.handle_batch(tx, events).await?,
             }
@@ -209,13 +256,21 @@ impl<E: DomainEvent + DeserializeOwned + Send + Sync + 'static, H: ExternalHandl
     }
 }
 
-fn catch_panic<'a, T>(work: impl Future<Output = Result<T, HandlerError>> + Send + 'a) -> HandlerFuture<'a, T> {
-    AssertUnwindSafe(work).catch_unwind().map(|result| result.map_err(|panic| describe_panic(&*panic))?).boxed()
+fn catch_panic<'a, T>(
+    work: impl Future<Output = Result<T, HandlerError>> + Send + 'a,
+) -> HandlerFuture<'a, T> {
+    AssertUnwindSafe(work)
+        .catch_unwind()
+        .map(|result| result.map_err(|panic| describe_panic(&*panic))?)
+        .boxed()
 }
 
 /// `panic!` has a `&str` if its message is a literal, and a `String` otherwise.
 fn describe_panic(panic: &(dyn Any + Send)) -> String {
-    let message = panic.downcast_ref::<&str>().copied().or(panic.downcast_ref::<String>().map(String::as_str));
+    let message = panic
+        .downcast_ref::<&str>()
+        .copied()
+        .or(panic.downcast_ref::<String>().map(String::as_str));
     format!("the handler panicked: {}", message.unwrap_or("no message"))
 }
 
@@ -229,11 +284,20 @@ impl<E: Sync, H: Handler<E>> ExternalHandler<E> for WithoutCall<H> {
         Ok(())
     }
 
-    async fn handle(&self, tx: &mut Transaction, event: &Received<E>, (): &()) -> Result<(), HandlerError> {
+    async fn handle(
+        &self,
+        tx: &mut Transaction,
+        event: &Received<E>,
+        (): &(),
+    ) -> Result<(), HandlerError> {
         self.0.handle(tx, event).await
     }
 
-    async fn handle_batch(&self, tx: &mut Transaction, events: &[(&Received<E>, &())]) -> Result<(), HandlerError> {
+    async fn handle_batch(
+        &self,
+        tx: &mut Transaction,
+        events: &[(&Received<E>, &())],
+    ) -> Result<(), HandlerError> {
         let events: Vec<_> = events.iter().map(|(event, ())| *event).collect();
         self.0.handle_batch(tx, &events).await
     }

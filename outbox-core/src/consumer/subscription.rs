@@ -65,9 +65,9 @@ impl FromStr for Start {
         match text {
             "beginning" => Ok(Self::Beginning),
             "now" => Ok(Self::Now),
-            time => OffsetDateTime::parse(time, &Rfc3339)
-                .map(Self::At)
-                .or(Err("expected beginning, now or a time such as 2026-01-31T12:00:00Z")),
+            time => OffsetDateTime::parse(time, &Rfc3339).map(Self::At).or(Err(
+                "expected beginning, now or a time such as 2026-01-31T12:00:00Z",
+            )),
         }
     }
 }
@@ -92,14 +92,25 @@ impl Subscription {
     /// Each pair of source and id takes effect once, in no particular order, and keeps one row in `inbox_sequences`. Handlers are
     /// chosen by type and version, and the data must be JSON.
     pub fn unordered(stream: &str, filter: &str, service: impl Into<String>) -> Self {
-        let stream = StreamSpec { name: stream.to_owned(), subject_prefix: String::new(), source: String::new() };
-        Self { filter: filter.to_owned(), is_ordered: false, ..Self::new(stream, service) }
+        let stream = StreamSpec {
+            name: stream.to_owned(),
+            subject_prefix: String::new(),
+            source: String::new(),
+        };
+        Self {
+            filter: filter.to_owned(),
+            is_ordered: false,
+            ..Self::new(stream, service)
+        }
     }
 
     /// Appends `-<suffix>` to the name, for a second subscription of the same service.
     #[must_use]
     pub fn with_suffix(self, suffix: &str) -> Self {
-        Self { durable: format!("{}-{suffix}", self.durable), ..self }
+        Self {
+            durable: format!("{}-{suffix}", self.durable),
+            ..self
+        }
     }
 
     /// Sets the start position.
@@ -112,7 +123,10 @@ impl Subscription {
     /// and apply every event again. The handlers must write no other table and schedule no timeout, and cannot append events.
     #[must_use]
     pub fn projecting_to(self, tables: &[&str]) -> Self {
-        Self { projection_tables: tables.iter().map(|table| (*table).to_owned()).collect(), ..self }
+        Self {
+            projection_tables: tables.iter().map(|table| (*table).to_owned()).collect(),
+            ..self
+        }
     }
 
     /// Returns the numbers of undelivered and of unacknowledged messages.
@@ -123,7 +137,11 @@ impl Subscription {
 
     /// Returns for each event, given by id, aggregate and sequence, whether this subscription will not handle it any more: it is
     /// a dead letter, or its aggregate is past it. A service that acts before an event's commit finds what to compensate with it.
-    pub async fn is_finished(&self, db: &PgPool, events: &[(Uuid, AggregateId, i64)]) -> sqlx::Result<Vec<bool>> {
+    pub async fn is_finished(
+        &self,
+        db: &PgPool,
+        events: &[(Uuid, AggregateId, i64)],
+    ) -> sqlx::Result<Vec<bool>> {
         sqlx::query_scalar(IS_FINISHED)
             .bind(&self.durable)
             .bind(&self.stream.source)
@@ -137,11 +155,19 @@ impl Subscription {
 
     pub(crate) async fn info(&self, broker: &Broker) -> Result<consumer::Info, BrokerError> {
         let jetstream = broker.jetstream(REQUEST_TIMEOUT);
-        let stream = jetstream.get_stream_no_info(&self.stream.name).await.map_err(BrokerError::request)?;
-        broker.retry_on_reconnect(|| stream.consumer_info(&self.durable)).await.map_err(|error| match error.kind() {
-            ConsumerInfoErrorKind::StreamNotFound => BrokerError::NoStream(self.stream.name.clone()),
-            _ => BrokerError::request(error),
-        })
+        let stream = jetstream
+            .get_stream_no_info(&self.stream.name)
+            .await
+            .map_err(BrokerError::request)?;
+        broker
+            .retry_on_reconnect(|| stream.consumer_info(&self.durable))
+            .await
+            .map_err(|error| match error.kind() {
+                ConsumerInfoErrorKind::StreamNotFound => {
+                    BrokerError::NoStream(self.stream.name.clone())
+                }
+                _ => BrokerError::request(error),
+            })
     }
 
     /// The name of this subscription in health reports.
@@ -155,7 +181,10 @@ impl Subscription {
         match self.start {
             Start::Beginning => Ok(None),
             Start::Now => {
-                let Timestamp(time) = sqlx::query_scalar(sql).bind(&self.durable).fetch_one(db).await?;
+                let Timestamp(time) = sqlx::query_scalar(sql)
+                    .bind(&self.durable)
+                    .fetch_one(db)
+                    .await?;
                 Ok(Some(time))
             }
             Start::At(time) => Ok(Some(time)),

@@ -40,13 +40,16 @@ impl<T: Send + 'static, R: Send + 'static> Batcher<T, R> {
             {
                 // Callers that are runnable now join this batch.
                 tokio::task::yield_now().await;
-                let batch = std::iter::once(first).chain(std::iter::from_fn(|| receiver.try_recv().ok()));
-                let (items, replies): (Vec<T>, Vec<oneshot::Sender<R>>) = batch.take(MAX_BATCH).unzip();
+                let batch =
+                    std::iter::once(first).chain(std::iter::from_fn(|| receiver.try_recv().ok()));
+                let (items, replies): (Vec<T>, Vec<oneshot::Sender<R>>) =
+                    batch.take(MAX_BATCH).unzip();
                 let results = work(items);
                 while batches.try_join_next().is_some() {}
                 batches.spawn(async move {
                     let mut batch = pin!(async {
-                        std::iter::zip(replies, results.await).for_each(|(reply, result)| drop(reply.send(result)));
+                        std::iter::zip(replies, results.await)
+                            .for_each(|(reply, result)| drop(reply.send(result)));
                     });
                     if timeout(SLOW_BATCH, &mut batch).await.is_err() {
                         drop(slot);
@@ -74,14 +77,21 @@ mod tests {
 
     #[tokio::test]
     async fn concurrent_items_share_a_batch_and_get_their_own_results() {
-        let batcher = Batcher::spawn(async |items: Vec<usize>| items.iter().map(|item| (*item, items.len())).collect());
+        let batcher = Batcher::spawn(async |items: Vec<usize>| {
+            items.iter().map(|item| (*item, items.len())).collect()
+        });
         let results = join_all((0..20).map(|item| batcher.submit(item))).await;
-        assert_eq!(results, (0..20).map(|item| Some((item, 20))).collect::<Vec<_>>());
+        assert_eq!(
+            results,
+            (0..20).map(|item| Some((item, 20))).collect::<Vec<_>>()
+        );
     }
 
     #[tokio::test]
     async fn dropping_the_batcher_cancels_its_batches() {
-        let batcher = Batcher::<_, ()>::spawn(async |_held: Vec<oneshot::Sender<()>>| std::future::pending().await);
+        let batcher = Batcher::<_, ()>::spawn(async |_held: Vec<oneshot::Sender<()>>| {
+            std::future::pending().await
+        });
         let (item, dropped) = oneshot::channel();
         assert!(timeout(SLOW_BATCH, batcher.submit(item)).await.is_err());
         drop(batcher);
@@ -90,11 +100,19 @@ mod tests {
 
     #[tokio::test]
     async fn batches_that_hang_do_not_stop_later_ones() {
-        let batcher =
-            Batcher::spawn(async |hangs: Vec<bool>| if hangs[0] { std::future::pending().await } else { hangs });
+        let batcher = Batcher::spawn(async |hangs: Vec<bool>| {
+            if hangs[0] {
+                std::future::pending().await
+            } else {
+                hangs
+            }
+        });
         for _ in 0..MAX_CONCURRENCY {
             assert!(timeout(SLOW_BATCH, batcher.submit(true)).await.is_err());
         }
-        assert_eq!(timeout(Duration::from_secs(30), batcher.submit(false)).await, Ok(Some(false)));
+        assert_eq!(
+            timeout(Duration::from_secs(30), batcher.submit(false)).await,
+            Ok(Some(false))
+        );
     }
 }

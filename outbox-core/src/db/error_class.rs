@@ -28,9 +28,12 @@ impl DbErrorClass {
         Some(match find_sqlx_error(error)? {
             E::Database(error) => Self::of_sqlstate(&error.code().unwrap_or_default()),
             E::RowNotFound | E::Encode(_) | E::Decode(_) | E::ColumnDecode { .. } => Self::Data,
-            E::Io(_) | E::Tls(_) | E::Protocol(_) | E::PoolTimedOut | E::PoolClosed | E::WorkerCrashed => {
-                Self::Unavailable
-            }
+            E::Io(_)
+            | E::Tls(_)
+            | E::Protocol(_)
+            | E::PoolTimedOut
+            | E::PoolClosed
+            | E::WorkerCrashed => Self::Unavailable,
             _ => Self::Other,
         })
     }
@@ -45,7 +48,9 @@ impl DbErrorClass {
         match find_sqlx_error(error) {
             Some(sqlx::Error::Io(error)) => error.kind() != std::io::ErrorKind::TimedOut,
             // Shutdown, crash of another session, idle_session_timeout.
-            Some(sqlx::Error::Database(error)) => matches!(error.code().as_deref(), Some("57P01" | "57P02" | "57P05")),
+            Some(sqlx::Error::Database(error)) => {
+                matches!(error.code().as_deref(), Some("57P01" | "57P02" | "57P05"))
+            }
             _ => false,
         }
     }
@@ -59,7 +64,9 @@ impl DbErrorClass {
             ("25P02", _) | (_, "22" | "23") => Self::Data,
             ("57014", _) | (_, "40" | "55") => Self::Contention,
             (_, "08" | "53" | "57" | "58") => Self::Unavailable,
-            (_, "0A" | "0L" | "0P" | "25" | "26" | "28" | "34" | "3D" | "3F" | "42" | "XX") => Self::Session,
+            (_, "0A" | "0L" | "0P" | "25" | "26" | "28" | "34" | "3D" | "3F" | "42" | "XX") => {
+                Self::Session
+            }
             (_, "OB") => Self::WriteBarrier,
             _ => Self::Other,
         }
@@ -69,10 +76,15 @@ impl DbErrorClass {
 /// Returns true if a migration has changed the result type of a prepared statement. It then fails for as long as its
 /// connection lives. The SQLSTATE is only `feature_not_supported`, so this goes by the routine, as pgjdbc does.
 pub(crate) fn is_stale_plan(error: &(dyn Error + 'static)) -> bool {
-    let Some(sqlx::Error::Database(error)) = find_sqlx_error(error) else { return false };
-    error.try_downcast_ref::<PgDatabaseError>().is_some_and(|error| error.routine() == Some("RevalidateCachedQuery"))
+    let Some(sqlx::Error::Database(error)) = find_sqlx_error(error) else {
+        return false;
+    };
+    error
+        .try_downcast_ref::<PgDatabaseError>()
+        .is_some_and(|error| error.routine() == Some("RevalidateCachedQuery"))
 }
 
 fn find_sqlx_error<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a sqlx::Error> {
-    std::iter::successors(Some(error), |error| (*error).source()).find_map(|error| error.downcast_ref())
+    std::iter::successors(Some(error), |error| (*error).source())
+        .find_map(|error| error.downcast_ref())
 }

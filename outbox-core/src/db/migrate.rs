@@ -70,13 +70,17 @@ pub async fn run_migrations(db: &PgPool, migrations: &Migrator) -> Result<(), Se
             }
         }
     };
-    timeout(MIGRATION_TIMEOUT, run_all).await.unwrap_or_else(|_elapsed| Err(timeout_error().into()))
+    timeout(MIGRATION_TIMEOUT, run_all)
+        .await
+        .unwrap_or_else(|_elapsed| Err(timeout_error().into()))
 }
 
 /// Runs the first pending migration. Returns false if there is none.
 async fn run_next(connection: &mut PgConnection, all: &Migrator) -> Result<bool, SetupError> {
     let mut tx = connection.begin().await?;
-    sqlx::raw_sql(AssertSqlSafe(set_all("SET LOCAL") + LOCK)).execute(&mut *tx).await?;
+    sqlx::raw_sql(AssertSqlSafe(set_all("SET LOCAL") + LOCK))
+        .execute(&mut *tx)
+        .await?;
     let Some(next) = first_pending(&mut tx, all).await? else {
         tx.rollback().await?;
         return Ok(false);
@@ -94,7 +98,9 @@ async fn run_next(connection: &mut PgConnection, all: &Migrator) -> Result<bool,
                 name(next)
             )));
         }
-        sqlx::raw_sql(AssertSqlSafe(set_all("SET"))).execute(&mut *connection).await?;
+        sqlx::raw_sql(AssertSqlSafe(set_all("SET")))
+            .execute(&mut *connection)
+            .await?;
         migrator.run_direct(None, connection, false).await?;
         return Ok(true);
     }
@@ -105,7 +111,9 @@ async fn run_next(connection: &mut PgConnection, all: &Migrator) -> Result<bool,
 }
 
 fn set_all(command: &str) -> String {
-    SETTINGS.map(|setting| format!("{command} {setting}; ")).concat()
+    SETTINGS
+        .map(|setting| format!("{command} {setting}; "))
+        .concat()
 }
 
 /// Fails with [`SetupError::Unsupported`] if the database has other migrations under the same numbers. It writes nothing.
@@ -134,10 +142,15 @@ async fn first_pending<'a>(
     if !has_table {
         return Ok(migrations.iter().next());
     }
-    let applied = connection.list_applied_migrations(&migrations.table_name).await?;
+    let applied = connection
+        .list_applied_migrations(&migrations.table_name)
+        .await?;
     let mut pending = None;
     for migration in migrations.iter() {
-        match applied.iter().find(|applied| applied.version == migration.version) {
+        match applied
+            .iter()
+            .find(|applied| applied.version == migration.version)
+        {
             None => pending = pending.or(Some(migration)),
             Some(applied) if applied.checksum == migration.checksum => {}
             Some(_) => {
@@ -158,9 +171,15 @@ fn name(migration: &Migration) -> String {
 
 fn is_lock_timeout(error: &SetupError) -> bool {
     let (SetupError::Database(cause)
-    | SetupError::Migrate(MigrateError::Execute(cause) | MigrateError::ExecuteMigration(cause, _))) = error
+    | SetupError::Migrate(
+        MigrateError::Execute(cause) | MigrateError::ExecuteMigration(cause, _),
+    )) = error
     else {
         return false;
     };
-    cause.as_database_error().and_then(|error| error.code()).as_deref() == Some("55P03")
+    cause
+        .as_database_error()
+        .and_then(|error| error.code())
+        .as_deref()
+        == Some("55P03")
 }

@@ -26,8 +26,12 @@ pub(crate) use self::timestamp::Timestamp;
 const DB_TIMEOUT: Duration = Duration::from_secs(35);
 
 /// Fails with [`timeout_error`] if `work` takes 35 s, because a connection can be half-open. The work may have committed.
-pub async fn with_db_timeout<T, E: From<sqlx::Error>>(work: impl Future<Output = Result<T, E>>) -> Result<T, E> {
-    timeout(DB_TIMEOUT, work).await.unwrap_or_else(|_elapsed| Err(timeout_error().into()))
+pub async fn with_db_timeout<T, E: From<sqlx::Error>>(
+    work: impl Future<Output = Result<T, E>>,
+) -> Result<T, E> {
+    timeout(DB_TIMEOUT, work)
+        .await
+        .unwrap_or_else(|_elapsed| Err(timeout_error().into()))
 }
 
 /// The error of [`with_db_timeout`] for a dead connection.
@@ -54,7 +58,11 @@ pub(crate) fn replace_nul(text: &str) -> String {
 
 /// Converts a duration to an interval, truncated to microseconds.
 pub fn interval(duration: Duration) -> PgInterval {
-    PgInterval { months: 0, days: 0, microseconds: i64::try_from(duration.as_micros()).unwrap_or(i64::MAX) }
+    PgInterval {
+        months: 0,
+        days: 0,
+        microseconds: i64::try_from(duration.as_micros()).unwrap_or(i64::MAX),
+    }
 }
 
 /// One column of `rows`, to bind as an array.

@@ -14,7 +14,8 @@ use uuid::Uuid;
 ///
 /// sqlx sends a time zone when it connects, and PostgreSQL remembers where each setting came from. A pooler has opened
 /// the session earlier, and passes the time zone on with `SET`, or not at all.
-pub const IS_DIRECT_SESSION: &str = "(SELECT source = 'client' FROM pg_settings WHERE name = 'TimeZone')";
+pub const IS_DIRECT_SESSION: &str =
+    "(SELECT source = 'client' FROM pg_settings WHERE name = 'TimeZone')";
 
 /// A pooler with a single session cannot serve both connections of the test at once.
 const TEST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -24,19 +25,30 @@ pub(crate) const UNSUPPORTED_POOLER: &str = "the pooler loses prepared statement
 
 /// Returns false behind a pooler in any mode.
 pub(crate) async fn is_direct(db: impl PgExecutor<'_>) -> sqlx::Result<bool> {
-    sqlx::raw_sql(AssertSqlSafe(format!("SELECT {IS_DIRECT_SESSION}"))).fetch_one(db).await?.try_get(0)
+    sqlx::raw_sql(AssertSqlSafe(format!("SELECT {IS_DIRECT_SESSION}")))
+        .fetch_one(db)
+        .await?
+        .try_get(0)
 }
 
 /// Returns false if `connection` leads to a pooler that the library cannot use.
 ///
 /// sqlx numbers the statements of each connection from 1. Through such a pooler, one client's statement 1 is missing in
 /// the next session, or is another client's statement 1, which then returns false results.
-pub(crate) async fn is_supported(connection: &mut PgConnection, options: &PgConnectOptions) -> sqlx::Result<bool> {
+pub(crate) async fn is_supported(
+    connection: &mut PgConnection,
+    options: &PgConnectOptions,
+) -> sqlx::Result<bool> {
     if is_direct(&mut *connection).await? {
         return Ok(true);
     }
     let mut other = options.connect().await?;
-    match timeout(TEST_TIMEOUT, statement_follows_client(connection, &mut other)).await {
+    match timeout(
+        TEST_TIMEOUT,
+        statement_follows_client(connection, &mut other),
+    )
+    .await
+    {
         Err(_elapsed) => Ok(true),
         // No such statement; the statement exists already; a protocol violation, such as other parameters.
         Ok(Err(sqlx::Error::Database(error)))
@@ -48,7 +60,10 @@ pub(crate) async fn is_supported(connection: &mut PgConnection, options: &PgConn
     }
 }
 
-async fn statement_follows_client(client: &mut PgConnection, other: &mut PgConnection) -> sqlx::Result<bool> {
+async fn statement_follows_client(
+    client: &mut PgConnection,
+    other: &mut PgConnection,
+) -> sqlx::Result<bool> {
     let token = Uuid::now_v7().to_string();
     let statement = || sqlx::query_scalar::<_, String>(AssertSqlSafe(format!("SELECT '{token}'")));
     statement().fetch_one(&mut *client).await?;

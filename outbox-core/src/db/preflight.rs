@@ -25,7 +25,9 @@ pub enum SetupError {
     #[error("the migration {0} has not run")]
     NotMigrated(String),
     /// The outbox does not name its stream.
-    #[error("no service has started with this database yet; without one, run: outbox-relay migrate --stream NAME")]
+    #[error(
+        "no service has started with this database yet; without one, run: outbox-relay migrate --stream NAME"
+    )]
     NoSource,
     /// The database is unreachable, or a statement failed.
     #[error("cannot use the database")]
@@ -43,7 +45,9 @@ pub async fn preflight(db: &PgPool, stream: Option<&StreamSpec>) -> Result<(), S
     }
     connection.close().await?;
 
-    let problem: Option<String> = sqlx::query_scalar(include_str!("preflight.sql")).fetch_one(db).await?;
+    let problem: Option<String> = sqlx::query_scalar(include_str!("preflight.sql"))
+        .fetch_one(db)
+        .await?;
     if let Some(problem) = problem {
         return refuse(&problem);
     }
@@ -53,13 +57,19 @@ pub async fn preflight(db: &PgPool, stream: Option<&StreamSpec>) -> Result<(), S
         && let Some(owner) = source(db).await?
         && owner.source != stream.source
     {
-        return refuse(&format!("the outbox belongs to {}, not to {}", owner.source, stream.source));
+        return refuse(&format!(
+            "the outbox belongs to {}, not to {}",
+            owner.source, stream.source
+        ));
     }
     // Not refused, because test databases are often set up like this.
     if !is_durable {
-        tracing::warn!("fsync is off: a crash of the database's host loses changes that the service has confirmed");
+        tracing::warn!(
+            "fsync is off: a crash of the database's host loses changes that the service has confirmed"
+        );
     }
     Ok(())
 }
 
-const STATE: &str = "SELECT to_regclass('outbox_source') IS NOT NULL, current_setting('fsync') = 'on'";
+const STATE: &str =
+    "SELECT to_regclass('outbox_source') IS NOT NULL, current_setting('fsync') = 'on'";

@@ -6,7 +6,12 @@ use crate::event::StreamSpec;
 
 /// Records the stream of the outbox. The first service to do so owns the outbox, and [`preflight`](crate::db::preflight) refuses others.
 pub async fn write_source(db: &PgPool, stream: &StreamSpec) -> sqlx::Result<()> {
-    sqlx::query(WRITE_SOURCE).bind(&stream.name).bind(&stream.subject_prefix).bind(&stream.source).execute(db).await?;
+    sqlx::query(WRITE_SOURCE)
+        .bind(&stream.name)
+        .bind(&stream.subject_prefix)
+        .bind(&stream.source)
+        .execute(db)
+        .await?;
     Ok(())
 }
 
@@ -19,5 +24,7 @@ WHERE outbox_source.source = excluded.source";
 
 /// Reads which stream the outbox in `db` belongs to; `None` until its service has started once.
 pub async fn source(db: &PgPool) -> sqlx::Result<Option<StreamSpec>> {
-    sqlx::query_as("SELECT stream, subject_prefix, source FROM outbox_source").fetch_optional(db).await
+    sqlx::query_as("SELECT stream, subject_prefix, source FROM outbox_source")
+        .fetch_optional(db)
+        .await
 }

@@ -24,7 +24,9 @@ pub(crate) struct Timestamp(pub OffsetDateTime);
 impl Timestamp {
     /// Returns `None` for a value without a date, such as `infinity`.
     pub fn from_microseconds(microseconds: i64) -> Option<Self> {
-        POSTGRES_EPOCH.checked_add(time::Duration::microseconds(microseconds)).map(Self)
+        POSTGRES_EPOCH
+            .checked_add(time::Duration::microseconds(microseconds))
+            .map(Self)
     }
 }
 

@@ -18,10 +18,9 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+use super::message::{self, StoredMessage};
 use crate::telemetry::health::error_chain;
 use crate::util::sync::lock;
-
-use super::message::{self, StoredMessage};
 
 /// How long any request to the broker may take, other than a publish.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -92,7 +91,13 @@ impl Broker {
     pub async fn connect(url: &str, service: &str) -> Result<Self, BrokerError> {
         let auth = url_credentials(url)?;
         let options = ConnectOptions::with_auth_callback(move |_| ready(Ok(auth.clone())));
-        Self::connect_with(url, options.name(service).custom_inbox_prefix(format!("_INBOX_{service}"))).await
+        Self::connect_with(
+            url,
+            options
+                .name(service)
+                .custom_inbox_prefix(format!("_INBOX_{service}")),
+        )
+        .await
     }
 
     /// Connects in the background. Credentials and TLS come from `options`. It replaces their request timeout, ping
@@ -102,7 +107,10 @@ impl Broker {
     /// default provider.
     pub async fn connect_with(url: &str, options: ConnectOptions) -> Result<Self, BrokerError> {
         let servers = servers(url)?;
-        let hosts: Vec<String> = servers.iter().map(|server| format!("{}:{}", server.host(), server.port())).collect();
+        let hosts: Vec<String> = servers
+            .iter()
+            .map(|server| format!("{}:{}", server.host(), server.port()))
+            .collect();
         let (sender, connected) = watch::channel(());
         let last_report = Arc::<Mutex<String>>::default();
         let last = last_report.clone();
@@ -114,7 +122,11 @@ impl Broker {
             .event_callback(report_events(sender, last_report.clone()))
             // Only this callback sees the cause of an error, such as an unknown CA.
             .reconnect_to_server_callback(move |servers, _| {
-                let error = servers.into_iter().filter_map(|server| server.last_error).collect::<Vec<_>>().join("; ");
+                let error = servers
+                    .into_iter()
+                    .filter_map(|server| server.last_error)
+                    .collect::<Vec<_>>()
+                    .join("; ");
                 if !error.is_empty() && replace(&mut *lock(&last), error.clone()) != error {
                     tracing::warn!(error, "the broker cannot be reached");
                 }
@@ -123,13 +135,22 @@ impl Broker {
             .connect(servers)
             .await
             .map_err(|error| BrokerError::Setting(error.into()))?;
-        Ok(Self { client, api_prefix: "$JS.API".into(), connected, servers: hosts.join(",").into(), last_report })
+        Ok(Self {
+            client,
+            api_prefix: "$JS.API".into(),
+            connected,
+            servers: hosts.join(",").into(),
+            last_report,
+        })
     }
 
     /// Uses another JetStream API prefix, such as `$JS.<domain>.API`.
     #[must_use]
     pub fn with_api_prefix(self, prefix: &str) -> Self {
-        Self { api_prefix: prefix.into(), ..self }
+        Self {
+            api_prefix: prefix.into(),
+            ..self
+        }
     }
 
     /// Why the client is not connected.
@@ -153,7 +174,13 @@ impl Broker {
 
     /// Waits for a connection after number `connection`.
     pub async fn connected_after(&self, connection: u64) {
-        if self.connected.clone().wait_for(|()| self.connections() > connection).await.is_err() {
+        if self
+            .connected
+            .clone()
+            .wait_for(|()| self.connections() > connection)
+            .await
+            .is_err()
+        {
             std::future::pending().await
         }
     }
@@ -169,7 +196,10 @@ impl Broker {
     pub async fn connected(&self) -> Result<(), BrokerError> {
         timeout(REQUEST_TIMEOUT, self.connected_after(0))
             .await
-            .map_err(|_elapsed| BrokerError::NotConnected { servers: self.servers.clone(), reason: self.last_error() })
+            .map_err(|_elapsed| BrokerError::NotConnected {
+                servers: self.servers.clone(),
+                reason: self.last_error(),
+            })
     }
 
     /// Makes a request that only reads, and repeats it if its connection ends before the reply: the client may end the
@@ -195,21 +225,33 @@ impl Broker {
 
     /// The client's own JetStream API, for everything that this crate does not do.
     pub fn jetstream(&self, timeout: Duration) -> JetStream {
-        ContextBuilder::new().timeout(timeout).api_prefix(&*self.api_prefix).build(self.client.clone())
+        ContextBuilder::new()
+            .timeout(timeout)
+            .api_prefix(&*self.api_prefix)
+            .build(self.client.clone())
     }
 
     /// The stream of this name, as the broker describes it now.
     pub async fn stream(&self, name: &str) -> Result<stream::Stream, BrokerError> {
-        self.jetstream(REQUEST_TIMEOUT).get_stream(name).await.map_err(|error| match error.kind() {
-            GetStreamErrorKind::JetStream(cause) if cause.error_code() == ErrorCode::STREAM_NOT_FOUND => {
-                BrokerError::NoStream(name.to_owned())
-            }
-            _ => BrokerError::request(error),
-        })
+        self.jetstream(REQUEST_TIMEOUT)
+            .get_stream(name)
+            .await
+            .map_err(|error| match error.kind() {
+                GetStreamErrorKind::JetStream(cause)
+                    if cause.error_code() == ErrorCode::STREAM_NOT_FOUND =>
+                {
+                    BrokerError::NoStream(name.to_owned())
+                }
+                _ => BrokerError::request(error),
+            })
     }
 
     /// The message at `sequence`; `None` if the stream holds none there.
-    pub async fn message_at(&self, stream: &str, sequence: u64) -> Result<Option<StoredMessage>, BrokerError> {
+    pub async fn message_at(
+        &self,
+        stream: &str,
+        sequence: u64,
+    ) -> Result<Option<StoredMessage>, BrokerError> {
         self.stored_message(stream, json!({"seq": sequence})).await
     }
 
@@ -220,24 +262,38 @@ impl Broker {
         subjects: &str,
         sequence: u64,
     ) -> Result<Option<StoredMessage>, BrokerError> {
-        self.stored_message(stream, json!({"seq": sequence, "next_by_subj": subjects})).await
+        self.stored_message(stream, json!({"seq": sequence, "next_by_subj": subjects}))
+            .await
     }
 
     /// The response is JSON, so this reads even a message whose malformed headers would end the client's connection.
-    async fn stored_message(&self, stream: &str, request: Value) -> Result<Option<StoredMessage>, BrokerError> {
+    async fn stored_message(
+        &self,
+        stream: &str,
+        request: Value,
+    ) -> Result<Option<StoredMessage>, BrokerError> {
         let subject = format!("STREAM.MSG.GET.{stream}");
         let jetstream = self.jetstream(REQUEST_TIMEOUT);
-        let reply = self.retry_on_reconnect(|| jetstream.request(subject.clone(), &request)).await;
+        let reply = self
+            .retry_on_reconnect(|| jetstream.request(subject.clone(), &request))
+            .await;
         match reply.map_err(BrokerError::request)? {
-            Response::Ok(response) => message::stored(response).map(Some).map_err(BrokerError::request),
-            Response::Err { error } if error.error_code() == ErrorCode::NO_MESSAGE_FOUND => Ok(None),
+            Response::Ok(response) => message::stored(response)
+                .map(Some)
+                .map_err(BrokerError::request),
+            Response::Err { error } if error.error_code() == ErrorCode::NO_MESSAGE_FOUND => {
+                Ok(None)
+            }
             Response::Err { error } => Err(BrokerError::request(error)),
         }
     }
 }
 
 fn servers(url: &str) -> Result<Vec<ServerAddr>, BrokerError> {
-    let servers = url.split(',').map(ServerAddr::from_str).collect::<Result<_, _>>();
+    let servers = url
+        .split(',')
+        .map(ServerAddr::from_str)
+        .collect::<Result<_, _>>();
     servers.map_err(|error| BrokerError::Setting(error.into()))
 }
 
@@ -245,7 +301,10 @@ fn servers(url: &str) -> Result<Vec<ServerAddr>, BrokerError> {
 pub fn url_credentials(url: &str) -> Result<Auth, BrokerError> {
     let decode = |text: &str| Some(percent_decode_str(text).decode_utf8_lossy().into_owned());
     let mut auth = Auth::new();
-    match servers(url)?.iter().find_map(|server| Some((server.username()?, server.password()))) {
+    match servers(url)?
+        .iter()
+        .find_map(|server| Some((server.username()?, server.password())))
+    {
         Some((user, Some(password))) => {
             auth.username = decode(user);
             auth.password = decode(password);
@@ -270,14 +329,22 @@ fn report_events(
                 tracing::info!("connected to the broker");
                 connected.send_replace(());
             }
-            async_nats::Event::Disconnected if changed => tracing::warn!("disconnected from the broker"),
+            async_nats::Event::Disconnected if changed => {
+                tracing::warn!("disconnected from the broker")
+            }
             // The only place that shows a denied publish or subscription.
-            async_nats::Event::ServerError(error) if changed => tracing::error!(%error, "the broker refused"),
+            async_nats::Event::ServerError(error) if changed => {
+                tracing::error!(%error, "the broker refused")
+            }
             // The server selection callback reports these with their cause.
-            async_nats::Event::ClientError(ClientError::Other(kind)) if kind != ConnectErrorKind::Dns.to_string() => {
+            async_nats::Event::ClientError(ClientError::Other(kind))
+                if kind != ConnectErrorKind::Dns.to_string() =>
+            {
                 return ready(());
             }
-            async_nats::Event::ClientError(error) if changed => tracing::warn!(%error, "the broker cannot be reached"),
+            async_nats::Event::ClientError(error) if changed => {
+                tracing::warn!(%error, "the broker cannot be reached")
+            }
             other => tracing::debug!(event = %other, "broker client"),
         }
         *last = report;

@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use async_nats::HeaderMap;
-use async_nats::jetstream;
 use async_nats::jetstream::stream::RawMessage;
+use async_nats::{HeaderMap, jetstream};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use time::OffsetDateTime;
 
@@ -14,7 +13,11 @@ use crate::event::WireMessage;
 pub(crate) fn received(message: &jetstream::Message) -> WireMessage {
     WireMessage {
         subject: replace_nul(&message.subject),
-        headers: message.headers.as_ref().map(sanitize_headers).unwrap_or_default(),
+        headers: message
+            .headers
+            .as_ref()
+            .map(sanitize_headers)
+            .unwrap_or_default(),
         payload: message.payload.clone(),
         stream_sequence: message.info().ok().map(|info| info.stream_sequence as i64),
     }
@@ -22,7 +25,10 @@ pub(crate) fn received(message: &jetstream::Message) -> WireMessage {
 
 /// The first value of each header.
 fn sanitize_headers(headers: &HeaderMap) -> BTreeMap<String, String> {
-    headers.iter().filter_map(|(name, values)| Some(header(name.as_ref(), values.first()?.as_str()))).collect()
+    headers
+        .iter()
+        .filter_map(|(name, values)| Some(header(name.as_ref(), values.first()?.as_str())))
+        .collect()
 }
 
 /// A message stored in a stream.
@@ -43,14 +49,20 @@ pub(super) struct GetResponse {
     message: RawMessage,
 }
 
-pub(super) fn stored(GetResponse { message: raw }: GetResponse) -> Result<StoredMessage, base64::DecodeError> {
+pub(super) fn stored(
+    GetResponse { message: raw }: GetResponse,
+) -> Result<StoredMessage, base64::DecodeError> {
     let message = WireMessage {
         subject: replace_nul(&raw.subject),
         headers: parse_headers(&BASE64_STANDARD.decode(raw.headers.unwrap_or_default())?),
         payload: BASE64_STANDARD.decode(raw.payload)?.into(),
         stream_sequence: Some(raw.sequence as i64),
     };
-    Ok(StoredMessage { message, sequence: raw.sequence, stored_at: raw.time })
+    Ok(StoredMessage {
+        message,
+        sequence: raw.sequence,
+        stored_at: raw.time,
+    })
 }
 
 /// The first value of each header, as [`received`] takes it. U+FFFD stands for bytes that are not UTF-8.
@@ -76,9 +88,21 @@ mod tests {
 
     #[test]
     fn malformed_headers_are_parsed() {
-        let headers = parse_headers(b"NATS/1.0 503 odd\r\na: 1\r\na: 2\r\nno value\r\n:\r\n\xff\0: \xfe \r\n\r\n");
-        let expected = [("a", "1"), ("no value", ""), ("", ""), ("\u{fffd}\u{fffd}", "\u{fffd}")];
-        assert_eq!(headers, expected.map(|(name, value)| (name.to_owned(), value.to_owned())).into());
+        let headers = parse_headers(
+            b"NATS/1.0 503 odd\r\na: 1\r\na: 2\r\nno value\r\n:\r\n\xff\0: \xfe \r\n\r\n",
+        );
+        let expected = [
+            ("a", "1"),
+            ("no value", ""),
+            ("", ""),
+            ("\u{fffd}\u{fffd}", "\u{fffd}"),
+        ];
+        assert_eq!(
+            headers,
+            expected
+                .map(|(name, value)| (name.to_owned(), value.to_owned()))
+                .into()
+        );
         assert_eq!(parse_headers(b""), BTreeMap::new());
     }
 }

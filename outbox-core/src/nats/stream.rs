@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use async_nats::jetstream::context::{Context as JetStream, CreateStreamErrorKind, PublishError, PublishErrorKind};
+use async_nats::jetstream::context::{
+    Context as JetStream, CreateStreamErrorKind, PublishError, PublishErrorKind,
+};
 use async_nats::jetstream::{self, ErrorCode, stream};
 use async_nats::{HeaderMap, HeaderName, HeaderValue};
 
@@ -34,13 +36,27 @@ pub struct OutboxStream {
 impl OutboxStream {
     /// The stream of `spec`. [`OutboxStream::ensure`] creates it with `config` if it does not exist. A publish waits
     /// `publish_timeout` for its ack.
-    pub fn new(broker: Broker, spec: StreamSpec, config: StreamConfig, publish_timeout: Duration) -> Self {
-        Self { config: Some(config), ..Self::existing(broker, spec, publish_timeout) }
+    pub fn new(
+        broker: Broker,
+        spec: StreamSpec,
+        config: StreamConfig,
+        publish_timeout: Duration,
+    ) -> Self {
+        Self {
+            config: Some(config),
+            ..Self::existing(broker, spec, publish_timeout)
+        }
     }
 
     /// The stream of `spec`, which must exist.
     pub fn existing(broker: Broker, spec: StreamSpec, publish_timeout: Duration) -> Self {
-        Self { jetstream: broker.jetstream(publish_timeout), broker, spec, config: None, allows_atomic: Arc::default() }
+        Self {
+            jetstream: broker.jetstream(publish_timeout),
+            broker,
+            spec,
+            config: None,
+            allows_atomic: Arc::default(),
+        }
     }
 
     /// The stream's names.
@@ -64,15 +80,23 @@ impl OutboxStream {
             Err(BrokerError::NoStream(_)) => {}
             Err(error) => return Err(error),
         }
-        let Some(config) = &self.config else { return Err(BrokerError::NoStream(self.spec.name.clone())) };
-        let created = self.broker.jetstream(REQUEST_TIMEOUT).create_stream(self.settings(config)).await;
+        let Some(config) = &self.config else {
+            return Err(BrokerError::NoStream(self.spec.name.clone()));
+        };
+        let created = self
+            .broker
+            .jetstream(REQUEST_TIMEOUT)
+            .create_stream(self.settings(config))
+            .await;
         match created.map_err(|error| (error.kind(), error)) {
             Ok(stream) => {
                 tracing::info!(stream = self.spec.name, "created the stream");
                 self.check(&stream)
             }
             // Another replica was faster, with other settings. Check those.
-            Err((CreateStreamErrorKind::JetStream(cause), _)) if cause.error_code() == ErrorCode::STREAM_NAME_EXIST => {
+            Err((CreateStreamErrorKind::JetStream(cause), _))
+                if cause.error_code() == ErrorCode::STREAM_NAME_EXIST =>
+            {
                 self.check(&self.broker.stream(&self.spec.name).await?)
             }
             Err((_, error)) => Err(BrokerError::request(error)),
@@ -99,14 +123,25 @@ impl OutboxStream {
     fn check(&self, stream: &stream::Stream) -> Result<(), BrokerError> {
         let name = &self.spec.name;
         let config = &stream.cached_info().config;
-        let misconfigured = |problem: String| BrokerError::Misconfigured(format!("stream {name}: {problem}"));
-        self.allows_atomic.store(config.allow_atomic_publish, Ordering::Relaxed);
+        let misconfigured =
+            |problem: String| BrokerError::Misconfigured(format!("stream {name}: {problem}"));
+        self.allows_atomic
+            .store(config.allow_atomic_publish, Ordering::Relaxed);
         validate::check(config).map_err(misconfigured)?;
         let subjects = self.spec.subjects();
-        if !config.subjects.iter().any(|filter| subject::covers(filter, &subjects)) {
-            return Err(misconfigured(format!("subjects are {:?}, must contain {subjects}", config.subjects)));
+        if !config
+            .subjects
+            .iter()
+            .any(|filter| subject::covers(filter, &subjects))
+        {
+            return Err(misconfigured(format!(
+                "subjects are {:?}, must contain {subjects}",
+                config.subjects
+            )));
         }
-        let Some(settings) = &self.config else { return Ok(()) };
+        let Some(settings) = &self.config else {
+            return Ok(());
+        };
         if config.num_replicas < settings.replicas {
             let replicas = config.num_replicas;
             let wanted = settings.replicas;
@@ -114,8 +149,13 @@ impl OutboxStream {
                 "num_replicas is {replicas}, must be at least STREAM_REPLICAS ({wanted})"
             )));
         }
-        at_least("max_age", max_age(stream), "STREAM_MAX_AGE", settings.max_age)
-            .map_err(|error| misconfigured(error.to_string()))
+        at_least(
+            "max_age",
+            max_age(stream),
+            "STREAM_MAX_AGE",
+            settings.max_age,
+        )
+        .map_err(|error| misconfigured(error.to_string()))
     }
 
     /// Publishes one message and waits for the stream's ack. Only the ack counts as published.
@@ -123,7 +163,10 @@ impl OutboxStream {
     /// After an error or a cancellation the message may be stored, so retry with the same message id.
     pub async fn publish(&self, message: WireMessage) -> Result<Ack, PublishFailure> {
         let headers = wire_headers(&message)?;
-        let sent = self.jetstream.publish_with_headers(message.subject, headers, message.payload).await;
+        let sent = self
+            .jetstream
+            .publish_with_headers(message.subject, headers, message.payload)
+            .await;
         let ack = sent.map_err(classify)?;
         crash_point!("relay.after_publish");
         let ack = ack.await.map_err(classify)?;
@@ -131,21 +174,29 @@ impl OutboxStream {
             let problem = format!("acknowledged by stream {}", ack.stream);
             return Err(PublishFailure::new(FailureKind::Unrecognised, problem));
         }
-        Ok(Ack { stream_sequence: ack.sequence as i64, duplicate: ack.duplicate })
+        Ok(Ack {
+            stream_sequence: ack.sequence as i64,
+            duplicate: ack.duplicate,
+        })
     }
 }
 
 /// How long the stream keeps a message; the broker writes zero for "for ever".
 pub(crate) fn max_age(stream: &stream::Stream) -> Duration {
     let max_age = stream.cached_info().config.max_age;
-    if max_age.is_zero() { Duration::MAX } else { max_age }
+    if max_age.is_zero() {
+        Duration::MAX
+    } else {
+        max_age
+    }
 }
 
 pub(crate) fn wire_headers(message: &WireMessage) -> Result<HeaderMap, PublishFailure> {
     let mut headers = HeaderMap::new();
     for (name, value) in &message.headers {
-        let refused =
-            |error: &dyn Error| PublishFailure::new(FailureKind::Permanent, format!("header {name}: {error}"));
+        let refused = |error: &dyn Error| {
+            PublishFailure::new(FailureKind::Permanent, format!("header {name}: {error}"))
+        };
         headers.insert(
             HeaderName::from_str(name).map_err(|error| refused(&error))?,
             HeaderValue::from_str(value).map_err(|error| refused(&error))?,
@@ -198,23 +249,35 @@ impl FailureKind {
 
 impl PublishFailure {
     pub(crate) fn new(kind: FailureKind, source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
-        Self { kind, source: source.into() }
+        Self {
+            kind,
+            source: source.into(),
+        }
     }
 }
 
 fn classify(error: PublishError) -> PublishFailure {
-    let server_error = error.source().and_then(|source| source.downcast_ref::<jetstream::Error>()).cloned();
+    let server_error = error
+        .source()
+        .and_then(|source| source.downcast_ref::<jetstream::Error>())
+        .cloned();
     let kind = match error.kind() {
         PublishErrorKind::TimedOut => FailureKind::Timeout,
-        PublishErrorKind::StreamNotFound | PublishErrorKind::BrokenPipe | PublishErrorKind::MaxAckPending => {
-            FailureKind::Transient
-        }
+        PublishErrorKind::StreamNotFound
+        | PublishErrorKind::BrokenPipe
+        | PublishErrorKind::MaxAckPending => FailureKind::Transient,
         PublishErrorKind::MaxPayloadExceeded => FailureKind::Permanent,
-        _ => server_error.as_ref().map_or(FailureKind::Transient, |server_error| kind_of(server_error.error_code())),
+        _ => server_error
+            .as_ref()
+            .map_or(FailureKind::Transient, |server_error| {
+                kind_of(server_error.error_code())
+            }),
     };
     // The server's error is more specific than the client's.
-    server_error
-        .map_or_else(|| PublishFailure::new(kind, error), |server_error| PublishFailure::new(kind, server_error))
+    server_error.map_or_else(
+        || PublishFailure::new(kind, error),
+        |server_error| PublishFailure::new(kind, server_error),
+    )
 }
 
 /// Classifies a code from nats-server's errors.json.
@@ -246,9 +309,18 @@ mod tests {
 
     #[test]
     fn a_full_stream_is_transient_and_an_oversized_message_is_permanent() {
-        assert_eq!(kind_of(ErrorCode::STREAM_STORE_FAILED), FailureKind::Transient);
-        assert_eq!(kind_of(ErrorCode::STREAM_TOO_MANY_REQUESTS), FailureKind::Transient);
-        assert_eq!(kind_of(ErrorCode::STREAM_MESSAGE_EXCEEDS_MAXIMUM), FailureKind::Permanent);
+        assert_eq!(
+            kind_of(ErrorCode::STREAM_STORE_FAILED),
+            FailureKind::Transient
+        );
+        assert_eq!(
+            kind_of(ErrorCode::STREAM_TOO_MANY_REQUESTS),
+            FailureKind::Transient
+        );
+        assert_eq!(
+            kind_of(ErrorCode::STREAM_MESSAGE_EXCEEDS_MAXIMUM),
+            FailureKind::Permanent
+        );
         assert_eq!(kind_of(ErrorCode(19999)), FailureKind::Unrecognised);
     }
 }

@@ -24,9 +24,17 @@ pub(crate) fn union(filter: &str, other: &str) -> String {
         return other.to_owned();
     }
     // `>` stands for at least one token, so the last token of each filter is never part of the prefix.
-    let prefixes = [filter, other].map(|filter| filter.split_inclusive('.').filter(|token| token.ends_with('.')));
+    let prefixes = [filter, other].map(|filter| {
+        filter
+            .split_inclusive('.')
+            .filter(|token| token.ends_with('.'))
+    });
     let [one, other] = prefixes;
-    let common: String = one.zip(other).take_while(|(one, other)| one == other).map(|(token, _)| token).collect();
+    let common: String = one
+        .zip(other)
+        .take_while(|(one, other)| one == other)
+        .map(|(token, _)| token)
+        .collect();
     format!("{common}>")
 }
 
@@ -53,7 +61,11 @@ fn wildcards_match_as_at_the_broker() {
         ("a.*", "a.b.c", (false, false)),
         ("a.>", "a", (false, false)),
     ] {
-        assert_eq!((covers(filter, other), overlaps(filter, other)), expected, "{filter} {other}");
+        assert_eq!(
+            (covers(filter, other), overlaps(filter, other)),
+            expected,
+            "{filter} {other}"
+        );
     }
 }
 

@@ -11,16 +11,39 @@ pub(super) fn check(config: &Config) -> Result<(), String> {
     const LOSES: &str = "it would lose events";
     const REFUSES: &str = "it accepts no event";
     let is_set = |is_set: bool| if is_set { "set" } else { "unset" }.to_owned();
-    let sources = config.sources.as_ref().is_some_and(|sources| !sources.is_empty());
+    let sources = config
+        .sources
+        .as_ref()
+        .is_some_and(|sources| !sources.is_empty());
     for (setting, value, must_be, because) in [
         ("retention", enum_name(config.retention), "limits", LOSES),
         ("storage", enum_name(config.storage), "file", LOSES),
-        ("persist_mode", config.persist_mode.map_or("default".to_owned(), enum_name), "default", LOSES),
-        ("no_ack", config.no_ack.to_string(), "false", "the relay would wait for acks without end"),
+        (
+            "persist_mode",
+            config.persist_mode.map_or("default".to_owned(), enum_name),
+            "default",
+            LOSES,
+        ),
+        (
+            "no_ack",
+            config.no_ack.to_string(),
+            "false",
+            "the relay would wait for acks without end",
+        ),
         ("sealed", config.sealed.to_string(), "false", REFUSES),
         ("mirror", is_set(config.mirror.is_some()), "unset", REFUSES),
-        ("sources", is_set(sources), "unset", "it would mix in the messages of other streams"),
-        ("subject_transform", is_set(config.subject_transform.is_some()), "unset", "consumers would miss the events"),
+        (
+            "sources",
+            is_set(sources),
+            "unset",
+            "it would mix in the messages of other streams",
+        ),
+        (
+            "subject_transform",
+            is_set(config.subject_transform.is_some()),
+            "unset",
+            "consumers would miss the events",
+        ),
         (
             "subject_delete_marker_ttl",
             is_set(config.subject_delete_marker_ttl.is_some()),
@@ -29,15 +52,26 @@ pub(super) fn check(config: &Config) -> Result<(), String> {
         ),
     ] {
         if value != must_be {
-            return Err(format!("{setting} is {value}, must be {must_be}: {because}"));
+            return Err(format!(
+                "{setting} is {value}, must be {must_be}: {because}"
+            ));
         }
     }
     if config.discard == DiscardPolicy::Old && (config.max_bytes > 0 || config.max_messages > 0) {
-        return Err(format!("discard is old, must be new: at max_bytes or max_msgs {LOSES}"));
+        return Err(format!(
+            "discard is old, must be new: at max_bytes or max_msgs {LOSES}"
+        ));
     }
     if config.max_messages_per_subject > 0 {
-        let because = if config.discard_new_per_subject { "a full subject would hold up the others" } else { LOSES };
-        return Err(format!("max_msgs_per_subject is {}, must be -1: {because}", config.max_messages_per_subject));
+        let because = if config.discard_new_per_subject {
+            "a full subject would hold up the others"
+        } else {
+            LOSES
+        };
+        return Err(format!(
+            "max_msgs_per_subject is {}, must be -1: {because}",
+            config.max_messages_per_subject
+        ));
     }
     Ok(())
 }

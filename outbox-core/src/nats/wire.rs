@@ -76,7 +76,10 @@ const MAX_EXTENSIONS: usize = 16;
 const MAX_LENGTH: usize = 1_000;
 
 fn is_extension(name: &str, value: &str) -> bool {
-    let is_name = (1..=64).contains(&name.len()) && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9'));
+    let is_name = (1..=64).contains(&name.len())
+        && name
+            .bytes()
+            .all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9'));
     is_name
         && !RESERVED.split(' ').any(|reserved| reserved == name)
         && value.len() <= MAX_LENGTH
@@ -85,7 +88,9 @@ fn is_extension(name: &str, value: &str) -> bool {
 
 pub(crate) fn check_extensions(context: &EventContext) -> Result<(), WireError> {
     let mut extensions = context.extensions.iter().enumerate();
-    match extensions.find(|(index, (name, value))| *index >= MAX_EXTENSIONS || !is_extension(name, value)) {
+    match extensions
+        .find(|(index, (name, value))| *index >= MAX_EXTENSIONS || !is_extension(name, value))
+    {
         Some((_, (name, _))) => Err(WireError::Extension(name.clone())),
         None => Ok(()),
     }
@@ -107,13 +112,19 @@ impl WireMessage {
     /// Returns true if an outbox has sent this event again, and appended it before `time`. Only the first message has the
     /// event's id as its own.
     pub(crate) fn is_copy_from_before(&self, time: OffsetDateTime) -> bool {
-        self.headers.get(MESSAGE_ID).is_some_and(|id| Some(id) != self.headers.get(EVENT_ID))
-            && Envelope::read(self).is_ok_and(|event| event.appended_at().is_some_and(|at| at < time))
+        self.headers
+            .get(MESSAGE_ID)
+            .is_some_and(|id| Some(id) != self.headers.get(EVENT_ID))
+            && Envelope::read(self)
+                .is_ok_and(|event| event.appended_at().is_some_and(|at| at < time))
     }
 
     /// Returns true if `outboxctl replay` has sent this message. Its id is that of the event and that of the action.
     pub(crate) fn is_replay(&self) -> bool {
-        let suffix = self.headers.get(MESSAGE_ID).and_then(|id| id.split_once(':'));
+        let suffix = self
+            .headers
+            .get(MESSAGE_ID)
+            .and_then(|id| id.split_once(':'));
         suffix.is_some_and(|(_, action)| action.parse::<uuid::Uuid>().is_ok())
     }
 
@@ -131,7 +142,9 @@ impl Envelope {
     /// [`Envelope::time`], if the producer wrote one.
     pub fn appended_at(&self) -> Option<OffsetDateTime> {
         // In UTC, a time at the end of the year 9999 may be out of range.
-        OffsetDateTime::parse(&self.time, &Rfc3339).ok()?.checked_to_offset(UtcOffset::UTC)
+        OffsetDateTime::parse(&self.time, &Rfc3339)
+            .ok()?
+            .checked_to_offset(UtcOffset::UTC)
     }
 
     /// The message that carries this event on `<subject_prefix>.<event type>`. In the subject, `_` stands for each dot of the
@@ -160,10 +173,28 @@ impl Envelope {
         ];
         let headers = attributes
             .into_iter()
-            .chain(self.context.traceparent.as_deref().map(|value| ("traceparent", value)))
-            .chain(self.context.extensions.iter().map(|(name, value)| (&**name, &**value)))
-            .map(|(name, value)| (format!("ce-{name}"), utf8_percent_encode(value, ENCODED).to_string()))
-            .chain([("content-type".to_owned(), "application/json".to_owned()), (MESSAGE_ID.to_owned(), id.clone())])
+            .chain(
+                self.context
+                    .traceparent
+                    .as_deref()
+                    .map(|value| ("traceparent", value)),
+            )
+            .chain(
+                self.context
+                    .extensions
+                    .iter()
+                    .map(|(name, value)| (&**name, &**value)),
+            )
+            .map(|(name, value)| {
+                (
+                    format!("ce-{name}"),
+                    utf8_percent_encode(value, ENCODED).to_string(),
+                )
+            })
+            .chain([
+                ("content-type".to_owned(), "application/json".to_owned()),
+                (MESSAGE_ID.to_owned(), id.clone()),
+            ])
             .collect();
         Ok(WireMessage {
             subject: crate::nats::subject::of_event(subject_prefix, &self.event_type),
@@ -183,7 +214,11 @@ impl Envelope {
             return Err(invalid("specversion", "not 1.0"));
         }
         let is_unordered = message.headers.contains_key(UNORDERED);
-        let (id, aggregate, sequence) = if is_unordered { event.unordered_identity()? } else { event.identity()? };
+        let (id, aggregate, sequence) = if is_unordered {
+            event.unordered_identity()?
+        } else {
+            event.identity()?
+        };
         Ok(Self {
             id,
             source: event.required("source")?.to_owned(),
@@ -196,7 +231,11 @@ impl Envelope {
             sequence,
             time: event.optional("time")?.unwrap_or_default().to_owned(),
             context: event.context()?,
-            attributes: event.attributes.into_iter().filter_map(|(name, value)| Some((name, value?))).collect(),
+            attributes: event
+                .attributes
+                .into_iter()
+                .filter_map(|(name, value)| Some((name, value?)))
+                .collect(),
             payload: event.data,
         })
     }
@@ -208,11 +247,21 @@ impl Envelope {
     /// something else.
     pub fn payload<T: DeserializeOwned>(&self, version: u32) -> Result<T, WireError> {
         if self.version != version {
-            return Err(WireError::UnknownVersion { event_type: self.event_type.clone(), version: self.version });
+            return Err(WireError::UnknownVersion {
+                event_type: self.event_type.clone(),
+                version: self.version,
+            });
         }
         // A CloudEvent may have no data.
-        serde_json::from_slice(if self.payload.is_empty() { b"null" } else { &self.payload })
-            .map_err(|source| WireError::Payload { event_type: self.event_type.clone(), source })
+        serde_json::from_slice(if self.payload.is_empty() {
+            b"null"
+        } else {
+            &self.payload
+        })
+        .map_err(|source| WireError::Payload {
+            event_type: self.event_type.clone(),
+            source,
+        })
     }
 }
 
@@ -226,15 +275,22 @@ struct CloudEvent {
 impl CloudEvent {
     /// Release 1.0.2 of the binding sends structured mode without any header.
     fn read(message: &WireMessage) -> Self {
-        let mut binary = Self { attributes: BTreeMap::new(), data: message.payload.clone() };
+        let mut binary = Self {
+            attributes: BTreeMap::new(),
+            data: message.payload.clone(),
+        };
         let mut is_structured = false;
         for (name, value) in &message.headers {
             let name = name.to_ascii_lowercase();
             is_structured |= name == "content-type" && value.starts_with("application/cloudevents");
             if let Some(name) = name.strip_prefix("ce-") {
-                binary
-                    .attributes
-                    .insert(name.to_owned(), percent_decode_str(value).decode_utf8().ok().map(String::from));
+                binary.attributes.insert(
+                    name.to_owned(),
+                    percent_decode_str(value)
+                        .decode_utf8()
+                        .ok()
+                        .map(String::from),
+                );
             }
         }
         if is_structured || !binary.attributes.contains_key("specversion") {
@@ -244,9 +300,16 @@ impl CloudEvent {
     }
 
     fn structured(payload: &[u8]) -> Option<Self> {
-        let mut event = Self { attributes: BTreeMap::new(), data: Bytes::new() };
-        for (name, value) in serde_json::from_slice::<BTreeMap<String, Option<&RawValue>>>(payload).ok()? {
-            let Some(json) = value.map(RawValue::get) else { continue };
+        let mut event = Self {
+            attributes: BTreeMap::new(),
+            data: Bytes::new(),
+        };
+        for (name, value) in
+            serde_json::from_slice::<BTreeMap<String, Option<&RawValue>>>(payload).ok()?
+        {
+            let Some(json) = value.map(RawValue::get) else {
+                continue;
+            };
             let text = || serde_json::from_str::<String>(json).unwrap_or_else(|_| json.to_owned());
             match &*name {
                 "data" => event.data = json.to_owned().into(),
@@ -265,9 +328,13 @@ impl CloudEvent {
             i64::MAX => return Err(invalid("sequence", "too large")),
             sequence => sequence,
         };
-        let aggregate = AggregateId::new(self.required("aggregatetype")?, self.required("subject")?);
+        let aggregate =
+            AggregateId::new(self.required("aggregatetype")?, self.required("subject")?);
         if !aggregate.is_valid() {
-            return Err(malformed("ce-subject or ce-aggregatetype", "too long, or has control characters"));
+            return Err(malformed(
+                "ce-subject or ce-aggregatetype",
+                "too long, or has control characters",
+            ));
         }
         Ok((self.parsed("id", "not a UUID")?, aggregate, sequence))
     }
@@ -277,19 +344,33 @@ impl CloudEvent {
     fn unordered_identity(&self) -> Result<(Uuid, AggregateId, i64), WireError> {
         let source = Uuid::new_v5(&Uuid::NAMESPACE_URL, self.required("source")?.as_bytes());
         let own_id = self.required("id")?;
-        let id = self.identity().map_or_else(|_| Uuid::new_v5(&source, own_id.as_bytes()), |(id, ..)| id);
-        Ok((id, AggregateId::new(&format!("{UNORDERED_PREFIX}{id}"), self.optional("subject")?.unwrap_or(own_id)), 1))
+        let id = self
+            .identity()
+            .map_or_else(|_| Uuid::new_v5(&source, own_id.as_bytes()), |(id, ..)| id);
+        Ok((
+            id,
+            AggregateId::new(
+                &format!("{UNORDERED_PREFIX}{id}"),
+                self.optional("subject")?.unwrap_or(own_id),
+            ),
+            1,
+        ))
     }
 
     /// What the events that this one causes inherit. Another producer's extensions may describe only its own event.
     fn context(&self) -> Result<EventContext, WireError> {
         let is_from_outbox = self.attributes.contains_key("aggregatetype");
         let extensions = self.attributes.iter().filter_map(|(name, value)| {
-            let value = value.as_ref().filter(|value| is_from_outbox && is_extension(name, value))?;
+            let value = value
+                .as_ref()
+                .filter(|value| is_from_outbox && is_extension(name, value))?;
             Some((name.clone(), value.clone()))
         });
         Ok(EventContext {
-            correlation_id: self.required("correlationid").or_else(|_| self.required("id"))?.to_owned(),
+            correlation_id: self
+                .required("correlationid")
+                .or_else(|_| self.required("id"))?
+                .to_owned(),
             traceparent: self.required("traceparent").ok().map(str::to_owned),
             extensions: extensions.take(MAX_EXTENSIONS).collect(),
             id_seed: None,
@@ -313,8 +394,14 @@ impl CloudEvent {
         }
     }
 
-    fn parsed<T: std::str::FromStr>(&self, name: &str, problem: &'static str) -> Result<T, WireError> {
-        self.required(name)?.parse().map_err(|_| invalid(name, problem))
+    fn parsed<T: std::str::FromStr>(
+        &self,
+        name: &str,
+        problem: &'static str,
+    ) -> Result<T, WireError> {
+        self.required(name)?
+            .parse()
+            .map_err(|_| invalid(name, problem))
     }
 }
 
@@ -323,5 +410,8 @@ fn invalid(attribute: &str, problem: &'static str) -> WireError {
 }
 
 pub(crate) fn malformed(name: &str, problem: &'static str) -> WireError {
-    WireError::Header { name: name.to_owned(), problem }
+    WireError::Header {
+        name: name.to_owned(),
+        problem,
+    }
 }

@@ -55,11 +55,17 @@ impl WriteBarrier {
     }
 
     fn set_epoch(&self, epoch: &str) {
-        self.epoch.send_if_modified(|open| open.replace(epoch.to_owned()).as_deref() != Some(epoch));
+        self.epoch
+            .send_if_modified(|open| open.replace(epoch.to_owned()).as_deref() != Some(epoch));
     }
 
     /// Begins a transaction with these `SET LOCAL` statements, once the barrier is open.
-    pub async fn begin(&self, db: &PgPool, settings: &str, writer: Writer) -> sqlx::Result<PgTransaction<'static>> {
+    pub async fn begin(
+        &self,
+        db: &PgPool,
+        settings: &str,
+        writer: Writer,
+    ) -> sqlx::Result<PgTransaction<'static>> {
         let mut epoch = self.epoch.subscribe();
         // After a restart of the database, each idle connection fails once. A ping before every transaction would find
         // that out too, at the price of a round trip.
@@ -73,7 +79,9 @@ impl WriteBarrier {
                         return Err(sqlx::Error::Database(error));
                     }
                 }
-                Err(error) if DbErrorClass::is_closed_connection(&error) && stale_connections > 0 => {
+                Err(error)
+                    if DbErrorClass::is_closed_connection(&error) && stale_connections > 0 =>
+                {
                     stale_connections -= 1
                 }
                 result => return result,

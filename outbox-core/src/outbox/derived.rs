@@ -23,17 +23,41 @@ const TIMESTAMP_BYTES: usize = 6;
 pub(crate) fn derive_id(parent: Uuid, name: &str) -> Uuid {
     let mut id = Uuid::new_v5(&parent, name.as_bytes()).into_bytes();
     id[..TIMESTAMP_BYTES].copy_from_slice(&parent.as_bytes()[..TIMESTAMP_BYTES]);
-    Builder::from_bytes(id).with_version(Version::SortRand).into_uuid()
+    Builder::from_bytes(id)
+        .with_version(Version::SortRand)
+        .into_uuid()
 }
 
-pub(crate) fn event_id(seed: Uuid, event_type: &str, aggregate: &AggregateId, sequence: i64) -> Uuid {
-    derive_id(seed, &format!("{event_type}\n{}\n{}\n{sequence}", aggregate.kind, aggregate.key))
+pub(crate) fn event_id(
+    seed: Uuid,
+    event_type: &str,
+    aggregate: &AggregateId,
+    sequence: i64,
+) -> Uuid {
+    derive_id(
+        seed,
+        &format!(
+            "{event_type}\n{}\n{}\n{sequence}",
+            aggregate.kind, aggregate.key
+        ),
+    )
 }
 
 /// The lowest and the highest id that can be derived from `parent`.
 pub(crate) fn derived_id_range(parent: Uuid) -> (Uuid, Uuid) {
-    let padded = |fill| std::array::from_fn(|n| if n < TIMESTAMP_BYTES { parent.as_bytes()[n] } else { fill });
-    (Uuid::from_bytes(padded(0)), Uuid::from_bytes(padded(u8::MAX)))
+    let padded = |fill| {
+        std::array::from_fn(|n| {
+            if n < TIMESTAMP_BYTES {
+                parent.as_bytes()[n]
+            } else {
+                fill
+            }
+        })
+    };
+    (
+        Uuid::from_bytes(padded(0)),
+        Uuid::from_bytes(padded(u8::MAX)),
+    )
 }
 
 /// What the handlers of consumed events had published before a restore, by the seed of each consumed event.
@@ -54,11 +78,18 @@ impl PriorEffects {
     pub async fn load(tx: &mut PgConnection, consumed: &[&Envelope]) -> sqlx::Result<Self> {
         let mut effects = Self::default();
         for event in consumed {
-            let Some(seed) = event.context.id_seed else { continue };
+            let Some(seed) = event.context.id_seed else {
+                continue;
+            };
             let (first, last) = derived_id_range(seed);
-            let mut found: Vec<Recovered> =
-                sqlx::query_as(RECOVERED_IN_RANGE).bind(first).bind(last).fetch_all(&mut *tx).await?;
-            found.retain(|e| e.event_id == event_id(seed, &e.event_type, &e.aggregate, e.aggregate_sequence));
+            let mut found: Vec<Recovered> = sqlx::query_as(RECOVERED_IN_RANGE)
+                .bind(first)
+                .bind(last)
+                .fetch_all(&mut *tx)
+                .await?;
+            found.retain(|e| {
+                e.event_id == event_id(seed, &e.event_type, &e.aggregate, e.aggregate_sequence)
+            });
             if !found.is_empty() {
                 effects.0.insert(Some(seed), found);
             }
@@ -72,14 +103,20 @@ impl PriorEffects {
 
     /// Returns true if an operator has made the event's changes by hand, or has given them up. Its handler must not run.
     pub fn is_resolved_by_operator(&self, consumed: &Envelope) -> bool {
-        self.0.get(&consumed.context.id_seed).is_some_and(|events| events.iter().any(|event| event.is_resolved))
+        self.0
+            .get(&consumed.context.id_seed)
+            .is_some_and(|events| events.iter().any(|event| event.is_resolved))
     }
 
     /// Returns false if a handler appended new events in place of those that it had published. `appended` has seeds and ids.
     /// Additional events are fine: the relay may have published only a part before the restore.
     pub fn matches(&self, appended: impl Iterator<Item = (Option<Uuid>, Uuid)> + Clone) -> bool {
         self.0.iter().all(|(seed, prior)| {
-            let ids: Vec<Uuid> = appended.clone().filter(|(own, _)| own == seed).map(|(_, id)| id).collect();
+            let ids: Vec<Uuid> = appended
+                .clone()
+                .filter(|(own, _)| own == seed)
+                .map(|(_, id)| id)
+                .collect();
             ids.is_empty() || prior.iter().all(|event| ids.contains(&event.event_id))
         })
     }
@@ -93,5 +130,9 @@ const RECOVERED_IN_RANGE: &str = "
 /// Records that a handler has repeated the changes of these events. Returns how many of them were recovered events.
 pub(crate) async fn resolve_recovered(tx: &mut PgConnection, ids: &[Uuid]) -> sqlx::Result<u64> {
     let sql = "UPDATE recovered_events SET resolved_at = coalesce(resolved_at, now()) WHERE event_id = ANY ($1)";
-    Ok(sqlx::query(sql).bind(ids).execute(tx).await?.rows_affected())
+    Ok(sqlx::query(sql)
+        .bind(ids)
+        .execute(tx)
+        .await?
+        .rows_affected())
 }

@@ -103,16 +103,27 @@ impl Outbox {
     /// Gives each transaction these PostgreSQL settings, such as `("lock_timeout", "10s")`. They share the round trip of
     /// `BEGIN` and end with the transaction, so they also work through a pooler.
     #[must_use]
-    pub fn with_settings<'a>(self, settings: impl IntoIterator<Item = (&'static str, &'a str)>) -> Self {
-        let statements =
-            settings.into_iter().map(|(name, value)| format!("SET LOCAL {name} = '{}'; ", value.replace('\'', "''")));
-        Self { settings: statements.collect::<String>().into(), ..self }
+    pub fn with_settings<'a>(
+        self,
+        settings: impl IntoIterator<Item = (&'static str, &'a str)>,
+    ) -> Self {
+        let statements = settings
+            .into_iter()
+            .map(|(name, value)| format!("SET LOCAL {name} = '{}'; ", value.replace('\'', "''")));
+        Self {
+            settings: statements.collect::<String>().into(),
+            ..self
+        }
     }
 
     /// Makes the background tasks report failures to `health`, and join their spans to traces through `trace_link`.
     #[must_use]
     pub fn with_telemetry(self, health: Health, trace_link: TraceLink) -> Self {
-        Self { health, trace_link, ..self }
+        Self {
+            health,
+            trace_link,
+            ..self
+        }
     }
 
     /// The pool of this handle.
@@ -137,8 +148,13 @@ impl Outbox {
     }
 
     pub(crate) async fn begin_as(&self, writer: Writer) -> sqlx::Result<Transaction> {
-        let permit = timeout(self.db.options().get_acquire_timeout(), Arc::clone(&self.transactions).acquire_owned());
-        let Ok(Ok(permit)) = permit.await else { return Err(sqlx::Error::PoolTimedOut) };
+        let permit = timeout(
+            self.db.options().get_acquire_timeout(),
+            Arc::clone(&self.transactions).acquire_owned(),
+        );
+        let Ok(Ok(permit)) = permit.await else {
+            return Err(sqlx::Error::PoolTimedOut);
+        };
         let inner = self.barrier.begin(&self.db, &self.settings, writer).await?;
         Ok(Transaction {
             inner,
@@ -302,7 +318,9 @@ pub async fn append<E: DomainEvent + Serialize>(
     context: &EventContext,
 ) -> Result<Uuid, AppendError> {
     let event = NewEvent::new(key, sequence, event, context)?;
-    sqlx::query("SELECT outbox_write_barrier()").execute(&mut **tx).await?;
+    sqlx::query("SELECT outbox_write_barrier()")
+        .execute(&mut **tx)
+        .await?;
     insert(tx, std::slice::from_ref(&event)).await?;
     Ok(event.id)
 }
@@ -316,7 +334,9 @@ pub async fn append_next<E: DomainEvent + Serialize>(
 ) -> Result<Uuid, AppendError> {
     let key = key.to_string();
     // The barrier first, because a restore rolls the sequences back too.
-    sqlx::query("SELECT outbox_write_barrier()").execute(&mut **tx).await?;
+    sqlx::query("SELECT outbox_write_barrier()")
+        .execute(&mut **tx)
+        .await?;
     let sequence = next_sequence(tx, &key, event, context).await?;
     let event = NewEvent::new(key, sequence, event, context)?;
     insert(tx, std::slice::from_ref(&event)).await?;
@@ -332,7 +352,11 @@ async fn next_sequence<E: DomainEvent + Serialize>(
 ) -> Result<i64, AppendError> {
     // An invalid event must not use up a sequence.
     NewEvent::new(key, 1, event, context)?;
-    Ok(sqlx::query_scalar("SELECT outbox_next_sequence($1, $2)").bind(E::AGGREGATE).bind(key).fetch_one(tx).await?)
+    Ok(sqlx::query_scalar("SELECT outbox_next_sequence($1, $2)")
+        .bind(E::AGGREGATE)
+        .bind(key)
+        .fetch_one(tx)
+        .await?)
 }
 
 /// Why an event was not appended. Roll the transaction back.
@@ -375,16 +399,21 @@ impl NewEvent {
         event: &E,
         context: &EventContext,
     ) -> Result<Self, AppendError> {
-        const { assert!(is_event_type(E::TYPE), "DomainEvent::TYPE must be visible ASCII without * and >") };
+        const {
+            assert!(
+                is_event_type(E::TYPE),
+                "DomainEvent::TYPE must be visible ASCII without * and >"
+            )
+        };
         let aggregate = AggregateId::new(E::AGGREGATE, key);
         if !aggregate.is_valid() {
             return Err(AppendError::InvalidAggregate);
         }
         check_extensions(context)?;
         Ok(Self {
-            id: context
-                .id_seed
-                .map_or_else(Uuid::now_v7, |seed| derived::event_id(seed, E::TYPE, &aggregate, sequence)),
+            id: context.id_seed.map_or_else(Uuid::now_v7, |seed| {
+                derived::event_id(seed, E::TYPE, &aggregate, sequence)
+            }),
             id_seed: context.id_seed,
             aggregate,
             sequence,
@@ -399,7 +428,11 @@ impl NewEvent {
 /// If a nested `begin` is cancelled, sqlx 0.9 rolls back twice, which ends the outer transaction. Each later statement would then
 /// commit alone, and `commit` would report success.
 pub(crate) fn ensure_open(tx: &PgConnection) -> Result<(), AppendError> {
-    if tx.is_in_transaction() { Ok(()) } else { Err(AppendError::TransactionEnded) }
+    if tx.is_in_transaction() {
+        Ok(())
+    } else {
+        Err(AppendError::TransactionEnded)
+    }
 }
 
 async fn insert(tx: &mut PgConnection, events: &[NewEvent]) -> Result<(), AppendError> {
@@ -425,7 +458,9 @@ async fn insert(tx: &mut PgConnection, events: &[NewEvent]) -> Result<(), Append
     if existing > 0 && derived::resolve_recovered(tx, &ids).await? < existing {
         return Err(AppendError::DuplicateEvent);
     }
-    events.iter().for_each(|event| metric::count(metric::APPENDED, event.event_type));
+    events
+        .iter()
+        .for_each(|event| metric::count(metric::APPENDED, event.event_type));
     Ok(())
 }
 

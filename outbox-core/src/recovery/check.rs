@@ -58,9 +58,17 @@ pub(super) async fn clear_stale_failures(
     components: &[impl AsRef<str>],
     pending: Query<'_, Postgres, PgArguments>,
 ) -> sqlx::Result<()> {
-    let is_failing = components.iter().any(|component| outbox.health.is_failing(component.as_ref()));
-    if is_failing && with_db_timeout(pending.fetch_optional(&outbox.db)).await?.is_none() {
-        components.iter().for_each(|component| outbox.health.recover(component.as_ref()));
+    let is_failing = components
+        .iter()
+        .any(|component| outbox.health.is_failing(component.as_ref()));
+    if is_failing
+        && with_db_timeout(pending.fetch_optional(&outbox.db))
+            .await?
+            .is_none()
+    {
+        components
+            .iter()
+            .for_each(|component| outbox.health.recover(component.as_ref()));
     }
     Ok(())
 }
@@ -102,7 +110,9 @@ async fn read_chunk(
     let mut chunk = Vec::new();
     let mut bytes = 0;
     while sequences.peek().is_some() && chunk.len() < CHUNK_MESSAGES && bytes < CHUNK_BYTES {
-        let requests = sequences.take(SCAN_CONCURRENCY).map(|sequence| broker.message_at(stream, sequence));
+        let requests = sequences
+            .take(SCAN_CONCURRENCY)
+            .map(|sequence| broker.message_at(stream, sequence));
         for stored in try_join_all(requests).await?.into_iter().flatten() {
             bytes += stored.message.payload.len();
             chunk.push(stored.message);

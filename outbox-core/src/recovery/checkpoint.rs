@@ -33,18 +33,32 @@ impl Checkpoints {
     pub async fn last_valid(&self) -> Result<(Option<Checkpoint>, Info), ReconcileError> {
         loop {
             let row = with_db_timeout(self.query(LAST).fetch_optional(&self.db)).await?;
-            let info = self.broker.retry_on_reconnect(|| self.broker.stream(&self.stream)).await?.cached_info().clone();
+            let info = self
+                .broker
+                .retry_on_reconnect(|| self.broker.stream(&self.stream))
+                .await?
+                .cached_info()
+                .clone();
             match row.as_ref().map(Checkpoint::from_row).transpose()? {
                 Some(last) if !self.is_valid(&last, &info.state).await? => {
                     let first_invalid = last.sequence.min(info.state.last_sequence + 1);
-                    with_db_timeout(self.query(DELETE_FROM).bind(first_invalid as i64).execute(&self.db)).await?;
+                    with_db_timeout(
+                        self.query(DELETE_FROM)
+                            .bind(first_invalid as i64)
+                            .execute(&self.db),
+                    )
+                    .await?;
                 }
                 last => return Ok((last, info)),
             }
         }
     }
 
-    async fn is_valid(&self, checkpoint: &Checkpoint, state: &State) -> Result<bool, ReconcileError> {
+    async fn is_valid(
+        &self,
+        checkpoint: &Checkpoint,
+        state: &State,
+    ) -> Result<bool, ReconcileError> {
         // An expired message cannot be compared.
         if checkpoint.sequence < state.first_sequence.max(1) {
             return Ok(true);
@@ -54,23 +68,42 @@ impl Checkpoints {
             return Ok(checkpoint.sequence <= state.last_sequence);
         };
         // PostgreSQL keeps microseconds.
-        Ok(checkpoint.stored_at.is_some_and(|Timestamp(then)| (now - then).whole_microseconds() == 0))
+        Ok(checkpoint
+            .stored_at
+            .is_some_and(|Timestamp(then)| (now - then).whole_microseconds() == 0))
     }
 
     /// Records a checkpoint, unless the database epoch is no longer the one in which it was established.
     pub async fn record(&self, sequence: u64, epoch: &str) -> Result<(), ReconcileError> {
-        let stored_at = if sequence == 0 { None } else { self.stored_at(sequence).await?.map(Timestamp) };
-        with_db_timeout(self.query(RECORD).bind(sequence as i64).bind(stored_at).bind(epoch).execute(&self.db)).await?;
+        let stored_at = if sequence == 0 {
+            None
+        } else {
+            self.stored_at(sequence).await?.map(Timestamp)
+        };
+        with_db_timeout(
+            self.query(RECORD)
+                .bind(sequence as i64)
+                .bind(stored_at)
+                .bind(epoch)
+                .execute(&self.db),
+        )
+        .await?;
         Ok(())
     }
 
     /// Returns true if a checkpoint of the last day is from another epoch, so that the database may have been restored.
     pub async fn span_epochs(&self, epoch: &str) -> sqlx::Result<bool> {
-        with_db_timeout(self.query(SPAN_EPOCHS).bind(epoch).fetch_one(&self.db)).await?.try_get(0)
+        with_db_timeout(self.query(SPAN_EPOCHS).bind(epoch).fetch_one(&self.db))
+            .await?
+            .try_get(0)
     }
 
     async fn stored_at(&self, sequence: u64) -> Result<Option<OffsetDateTime>, ReconcileError> {
-        Ok(self.broker.message_at(&self.stream, sequence).await?.map(|message| message.stored_at))
+        Ok(self
+            .broker
+            .message_at(&self.stream, sequence)
+            .await?
+            .map(|message| message.stored_at))
     }
 
     fn query(&self, sql: &'static str) -> Query<'_, Postgres, PgArguments> {
@@ -84,7 +117,8 @@ const LAST: &str = "
     ORDER BY sequence DESC
     LIMIT 1";
 
-const DELETE_FROM: &str = "DELETE FROM stream_checkpoints WHERE reader = $1 AND stream = $2 AND sequence >= $3";
+const DELETE_FROM: &str =
+    "DELETE FROM stream_checkpoints WHERE reader = $1 AND stream = $2 AND sequence >= $3";
 
 const SPAN_EPOCHS: &str = "
     SELECT EXISTS (SELECT FROM stream_checkpoints WHERE reader = $1 AND stream = $2 AND sequence > 0 AND epoch <> $3)";

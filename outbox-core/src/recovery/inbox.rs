@@ -90,59 +90,121 @@ impl InboxCheck {
         last_removed: u64,
         created: OffsetDateTime,
     ) -> sqlx::Result<()> {
-        let Checkpoints { db, reader, stream, .. } = &self.checkpoints;
+        let Checkpoints {
+            db, reader, stream, ..
+        } = &self.checkpoints;
         let missed = sqlx::query_as(MISSED)
             .bind(reader)
             .bind(checkpoint.map_or(0, |checkpoint| checkpoint.sequence as i64))
             .bind(last_removed as i64)
             .bind(checkpoint.map(|checkpoint| checkpoint.recorded_at))
             .bind(Timestamp(created));
-        let Some(lost) = missed.fetch_optional(db).await? else { return Ok(()) };
+        let Some(lost) = missed.fetch_optional(db).await? else {
+            return Ok(());
+        };
         incidents::open(db, IncidentKind::MessagesMissed, stream, Some(reader), lost).await
     }
 
     /// Delivers the messages from `first` to `last` again. The inbox drops those that it knows.
-    async fn redeliver(&self, first: u64, last: u64, durable: &Info, connection: u64) -> Result<(), ReconcileError> {
-        let Checkpoints { db, broker, reader, stream } = &self.checkpoints;
+    async fn redeliver(
+        &self,
+        first: u64,
+        last: u64,
+        durable: &Info,
+        connection: u64,
+    ) -> Result<(), ReconcileError> {
+        let Checkpoints {
+            db,
+            broker,
+            reader,
+            stream,
+        } = &self.checkpoints;
         let ack_floor = durable.ack_floor.stream_sequence as i64;
         let mut chunks = scan(broker, stream, first..=last);
         let mut events = 0;
         while let Some(messages) = chunks.try_next().await? {
             let mut messages =
-                MessageFilter::new(db, self.consumer.subscription(), self.start_time).select(messages).await?;
-            messages.iter_mut().for_each(|message| message.set_ordered(self.consumer.subscription().is_ordered));
+                MessageFilter::new(db, self.consumer.subscription(), self.start_time)
+                    .select(messages)
+                    .await?;
+            messages
+                .iter_mut()
+                .for_each(|message| message.set_ordered(self.consumer.subscription().is_ordered));
             // Only acknowledged messages count as lost; the others may still be in flight.
             let mut lost = self.unknown_sequences(&messages).await?;
             lost.retain(|sequence| *sequence <= ack_floor);
             if let (Some(first), Some(last)) = (lost.first(), lost.last()) {
                 events += lost.len() as i64;
-                let lost = LostRange { events, ..LostRange::new(*first, *last) };
-                with_db_timeout(incidents::open(db, IncidentKind::InboxRolledBack, stream, Some(reader), lost)).await?;
+                let lost = LostRange {
+                    events,
+                    ..LostRange::new(*first, *last)
+                };
+                with_db_timeout(incidents::open(
+                    db,
+                    IncidentKind::InboxRolledBack,
+                    stream,
+                    Some(reader),
+                    lost,
+                ))
+                .await?;
             }
             self.consumer.deliver(&messages).await?;
             // The client drops its connection over a message that it cannot parse, so only this ack ends its redeliveries.
-            let unacked = messages.iter().filter_map(|message| message.stream_sequence).filter(|at| *at > ack_floor);
-            for at in unacked.take_while(|_| broker.connections() == connection).collect::<Vec<_>>() {
-                let subject = format!("$JS.ACK.{stream}.{reader}.1.{at}.{}.0.0", durable.delivered.consumer_sequence);
-                broker.client.publish(subject, "+ACK".into()).await.map_err(BrokerError::request)?;
+            let unacked = messages
+                .iter()
+                .filter_map(|message| message.stream_sequence)
+                .filter(|at| *at > ack_floor);
+            for at in unacked
+                .take_while(|_| broker.connections() == connection)
+                .collect::<Vec<_>>()
+            {
+                let subject = format!(
+                    "$JS.ACK.{stream}.{reader}.1.{at}.{}.0.0",
+                    durable.delivered.consumer_sequence
+                );
+                broker
+                    .client
+                    .publish(subject, "+ACK".into())
+                    .await
+                    .map_err(BrokerError::request)?;
             }
         }
-        Ok(with_db_timeout(incidents::resolve(db, IncidentKind::InboxRolledBack, stream)).await?)
+        Ok(with_db_timeout(incidents::resolve(
+            db,
+            IncidentKind::InboxRolledBack,
+            stream,
+        ))
+        .await?)
     }
 
     /// Opens an incident if another database has acknowledged messages of this range: see `shared`.
-    async fn report_foreign_acks(&self, range: RangeInclusive<u64>, epoch: &str) -> Result<(), ReconcileError> {
-        let Checkpoints { db, broker, reader, stream } = &self.checkpoints;
+    async fn report_foreign_acks(
+        &self,
+        range: RangeInclusive<u64>,
+        epoch: &str,
+    ) -> Result<(), ReconcileError> {
+        let Checkpoints {
+            db,
+            broker,
+            reader,
+            stream,
+        } = &self.checkpoints;
         let subscription = self.consumer.subscription();
         let mut sample = fastrand::choose_multiple(range, SAMPLE_SIZE);
         sample.sort_unstable();
         let mut chunks = scan(broker, stream, sample.into_iter());
         let mut unknown = Vec::new();
         while let Some(messages) = chunks.try_next().await? {
-            let mut messages = MessageFilter::new(db, subscription, self.start_time).select(messages).await?;
-            messages.iter_mut().for_each(|message| message.set_ordered(subscription.is_ordered));
+            let mut messages = MessageFilter::new(db, subscription, self.start_time)
+                .select(messages)
+                .await?;
+            messages
+                .iter_mut()
+                .for_each(|message| message.set_ordered(subscription.is_ordered));
             let sequences = self.unknown_sequences(&messages).await?;
-            let messages = messages.into_iter().filter_map(|message| Some((message.stream_sequence?, message.subject)));
+            let messages = messages
+                .into_iter()
+                .filter_map(|message| Some((message.stream_sequence?, message.subject)));
             unknown.extend(messages.filter(|(sequence, _)| sequences.contains(sequence)));
         }
         if unknown.is_empty() {
@@ -150,35 +212,67 @@ impl InboxCheck {
         }
 
         // The broker skips a subject until a new release has widened the filter, so only those of every release count.
-        let filters = sqlx::query_scalar(FILTERS_IF_COMPARABLE).bind(reader).bind(epoch).fetch_optional(db);
-        let Some(filters): Option<Vec<String>> = with_db_timeout(filters).await? else { return Ok(()) };
+        let filters = sqlx::query_scalar(FILTERS_IF_COMPARABLE)
+            .bind(reader)
+            .bind(epoch)
+            .fetch_optional(db);
+        let Some(filters): Option<Vec<String>> = with_db_timeout(filters).await? else {
+            return Ok(());
+        };
         unknown.retain(|(_, name)| filters.iter().all(|filter| subject::covers(filter, name)));
         if let (Some((first, _)), Some((last, _))) = (unknown.first(), unknown.last()) {
-            let taken = LostRange { events: unknown.len() as i64, ..LostRange::new(*first, *last) };
-            with_db_timeout(incidents::open(db, IncidentKind::StreamShared, stream, Some(reader), taken)).await?;
+            let taken = LostRange {
+                events: unknown.len() as i64,
+                ..LostRange::new(*first, *last)
+            };
+            with_db_timeout(incidents::open(
+                db,
+                IncidentKind::StreamShared,
+                stream,
+                Some(reader),
+                taken,
+            ))
+            .await?;
             self.outbox.barrier.blocked.notify();
         }
         Ok(())
     }
 
     async fn unknown_sequences(&self, messages: &[WireMessage]) -> sqlx::Result<Vec<i64>> {
-        let events: Vec<_> = messages.iter().filter_map(|m| Envelope::read(m).ok().zip(m.stream_sequence)).collect();
-        let states =
-            with_db_timeout(inbox::load(&self.outbox.db, &self.checkpoints.reader, &column(&events, |e| &e.0))).await?;
-        let unknown = std::iter::zip(events, states)
-            .filter(|((event, _), state)| !state.is_parked && !matches!(state.verdict(event), Verdict::Recorded(_)));
+        let events: Vec<_> = messages
+            .iter()
+            .filter_map(|m| Envelope::read(m).ok().zip(m.stream_sequence))
+            .collect();
+        let states = with_db_timeout(inbox::load(
+            &self.outbox.db,
+            &self.checkpoints.reader,
+            &column(&events, |e| &e.0),
+        ))
+        .await?;
+        let unknown = std::iter::zip(events, states).filter(|((event, _), state)| {
+            !state.is_parked && !matches!(state.verdict(event), Verdict::Recorded(_))
+        });
         Ok(unknown.map(|((_, sequence), _)| sequence).collect())
     }
 
     /// A durable that is ahead of its stream would skip the next messages. The consumer creates a new one.
     async fn delete_durable(&self, info: &Info) -> Result<(), BrokerError> {
-        let Checkpoints { broker, reader, stream, .. } = &self.checkpoints;
+        let Checkpoints {
+            broker,
+            reader,
+            stream,
+            ..
+        } = &self.checkpoints;
         if !durable::is_managed(info) {
             return Err(BrokerError::Misconfigured(format!(
                 "consumer {reader} is ahead of stream {stream}: its owner must recreate it"
             )));
         }
-        tracing::warn!(stream, consumer = reader, "the durable consumer is ahead of its stream; recreating it");
+        tracing::warn!(
+            stream,
+            consumer = reader,
+            "the durable consumer is ahead of its stream; recreating it"
+        );
         broker
             .jetstream(REQUEST_TIMEOUT)
             .delete_consumer_from_stream(reader, stream)
@@ -190,8 +284,12 @@ impl InboxCheck {
     /// Reports on the durable's health, and fails if its settings would let a checkpoint pass messages that it skips.
     async fn check_durable(&mut self, durable: &Info) -> Result<(), ReconcileError> {
         self.report_stall(durable);
-        durable::check(durable, self.consumer.subscription(), &self.checkpoints.broker)
-            .map_err(BrokerError::Misconfigured)?;
+        durable::check(
+            durable,
+            self.consumer.subscription(),
+            &self.checkpoints.broker,
+        )
+        .map_err(BrokerError::Misconfigured)?;
         if durable.num_ack_pending == 0 {
             let parked = sqlx::query(ANY_RETRY).bind(&durable.name);
             clear_stale_failures(&self.outbox, &self.consumer.event_components(), parked).await?;
@@ -214,14 +312,22 @@ impl InboxCheck {
         if let Some(start) = self.start_time
             && (has_changed || verified == 0)
         {
-            let Checkpoints { broker, stream: name, .. } = &self.checkpoints;
-            let before_start = last_before_start(broker, name, start, stream.state.last_sequence).await?;
+            let Checkpoints {
+                broker,
+                stream: name,
+                ..
+            } = &self.checkpoints;
+            let before_start =
+                last_before_start(broker, name, start, stream.state.last_sequence).await?;
             if before_start > last_removed {
                 return Ok(before_start);
             }
         }
         // A new subscription has not missed what was removed before its start.
-        let available = durable.delivered.stream_sequence.saturating_sub(last_removed);
+        let available = durable
+            .delivered
+            .stream_sequence
+            .saturating_sub(last_removed);
         let is_new = checkpoint.is_none() && durable.delivered.consumer_sequence <= available;
         if last_removed > verified && !(is_new && self.starts_midway()) {
             with_db_timeout(self.report_missed(checkpoint, last_removed, stream.created)).await?;
@@ -235,7 +341,11 @@ impl InboxCheck {
         let earlier_end = std::mem::replace(&mut self.stream_end, stream.state.last_sequence);
         let is_idle = durable.num_pending == 0 && durable.num_ack_pending == 0;
         // The ack floor does not pass messages outside the filter, which would count as missed when they expire.
-        if is_idle && !has_changed && earlier_end <= self.stream_end { ack_floor.max(earlier_end) } else { ack_floor }
+        if is_idle && !has_changed && earlier_end <= self.stream_end {
+            ack_floor.max(earlier_end)
+        } else {
+            ack_floor
+        }
     }
 
     fn starts_midway(&self) -> bool {
@@ -245,13 +355,26 @@ impl InboxCheck {
     /// To a pull, a paused or blocked durable consumer looks like an idle stream.
     fn report_stall(&mut self, durable: &Info) {
         let component = format!("deliveries to {}", self.consumer.subscription().component());
-        let has_moved = std::mem::replace(&mut self.deliveries, durable.delivered.consumer_sequence) != self.deliveries;
+        let has_moved =
+            std::mem::replace(&mut self.deliveries, durable.delivered.consumer_sequence)
+                != self.deliveries;
         if durable.paused {
-            self.outbox.health.fail(&component, "an administrator has paused the consumer at the broker");
-        } else if !has_moved && self.consumer.is_idle() && durable.num_pending > 0 && durable.num_waiting > 0 {
-            self.outbox
-                .health
-                .fail(&component, format!("the broker delivers none of {} messages", durable.num_pending));
+            self.outbox.health.fail(
+                &component,
+                "an administrator has paused the consumer at the broker",
+            );
+        } else if !has_moved
+            && self.consumer.is_idle()
+            && durable.num_pending > 0
+            && durable.num_waiting > 0
+        {
+            self.outbox.health.fail(
+                &component,
+                format!(
+                    "the broker delivers none of {} messages",
+                    durable.num_pending
+                ),
+            );
         } else {
             self.outbox.health.recover(&component);
         }
@@ -260,7 +383,10 @@ impl InboxCheck {
 
 impl Check for InboxCheck {
     fn component(&self) -> String {
-        format!("reconciliation of {}", self.consumer.subscription().component())
+        format!(
+            "reconciliation of {}",
+            self.consumer.subscription().component()
+        )
     }
 
     async fn run_once(&mut self, epoch: &str) -> Result<(), ReconcileError> {
@@ -274,11 +400,15 @@ impl Check for InboxCheck {
         };
         self.check_durable(&durable).await?;
 
-        let conditions =
-            Conditions { epoch: epoch.to_owned(), connection, durable_start: durable::start_time(&durable) };
+        let conditions = Conditions {
+            epoch: epoch.to_owned(),
+            connection,
+            durable_start: durable::start_time(&durable),
+        };
         let has_changed = self.conditions.as_ref() != Some(&conditions);
         if has_changed {
-            let subscribed_at = with_db_timeout(self.consumer.subscription().start_time(&self.outbox.db)).await?;
+            let subscribed_at =
+                with_db_timeout(self.consumer.subscription().start_time(&self.outbox.db)).await?;
             self.start_time = subscribed_at.min(conditions.durable_start);
         }
         let (checkpoint, stream) = self.checkpoints.last_valid().await?;
@@ -288,10 +418,16 @@ impl Check for InboxCheck {
         }
 
         // This pass accounts for the messages from `first` to `last`, and then moves the checkpoint to `last`.
-        let verified = checkpoint.as_ref().map_or(0, |checkpoint| checkpoint.sequence);
-        let skipped = self.skip_unavailable(checkpoint.as_ref(), &durable, &stream, has_changed).await?;
+        let verified = checkpoint
+            .as_ref()
+            .map_or(0, |checkpoint| checkpoint.sequence);
+        let skipped = self
+            .skip_unavailable(checkpoint.as_ref(), &durable, &stream, has_changed)
+            .await?;
         let mut first = verified.max(skipped) + 1;
-        let mut last = self.settled_up_to(&durable, &stream, has_changed).max(skipped);
+        let mut last = self
+            .settled_up_to(&durable, &stream, has_changed)
+            .max(skipped);
         if has_changed {
             // The acks of the last redelivery may have been lost with their connection.
             first = first.min(last + 1);
@@ -305,17 +441,21 @@ impl Check for InboxCheck {
 
         let last_unverified = last.min(self.unverified_up_to);
         if first <= last_unverified {
-            self.redeliver(first, last_unverified, &durable, connection).await?;
+            self.redeliver(first, last_unverified, &durable, connection)
+                .await?;
         }
         if !has_changed {
-            self.report_foreign_acks(first.max(self.unverified_up_to + 1)..=last, epoch).await?;
+            self.report_foreign_acks(first.max(self.unverified_up_to + 1)..=last, epoch)
+                .await?;
         }
         if (last > verified || checkpoint.is_none()) && broker.connections() == connection {
             self.checkpoints.record(last, epoch).await?;
         }
         self.conditions = Some(conditions);
 
-        if self.starts_midway() && admit_first_events(&self.checkpoints, last.max(verified), epoch).await? {
+        if self.starts_midway()
+            && admit_first_events(&self.checkpoints, last.max(verified), epoch).await?
+        {
             self.consumer.wake_parked_loop();
         }
         Ok(())
@@ -335,7 +475,8 @@ const FILTERS_IF_COMPARABLE: &str = "
     SELECT ARRAY(SELECT filter FROM inbox_subscriptions WHERE consumer = $1)
     WHERE database_epoch() = $2 AND NOT EXISTS (SELECT FROM inbox_rebuilds WHERE consumer = $1)";
 
-const ANY_RETRY: &str = "SELECT FROM parked_events WHERE consumer = $1 AND reason = 'retry' ORDER BY parked_at LIMIT 1";
+const ANY_RETRY: &str =
+    "SELECT FROM parked_events WHERE consumer = $1 AND reason = 'retry' ORDER BY parked_at LIMIT 1";
 
 /// The gaps between the stream sequences that the inbox has, from after $2 up to $3. Only recent rows of the current stream
 /// count. A duplicate leaves no row, so the result errs on the side of an incident.

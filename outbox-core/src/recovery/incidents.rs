@@ -37,7 +37,11 @@ pub(crate) struct LostRange {
 impl LostRange {
     /// Every message from `first_sequence` to `last_sequence`.
     pub fn new(first_sequence: i64, last_sequence: i64) -> Self {
-        Self { first_sequence, last_sequence, events: last_sequence - first_sequence + 1 }
+        Self {
+            first_sequence,
+            last_sequence,
+            events: last_sequence - first_sequence + 1,
+        }
     }
 }
 
@@ -49,7 +53,11 @@ pub(crate) async fn open(
     subscription: Option<&str>,
     lost: LostRange,
 ) -> sqlx::Result<()> {
-    let LostRange { first_sequence, last_sequence, events } = lost;
+    let LostRange {
+        first_sequence,
+        last_sequence,
+        events,
+    } = lost;
     let is_new: bool = sqlx::query_scalar(RECORD)
         .bind(Uuid::now_v7())
         .bind(kind.as_ref())
@@ -62,7 +70,15 @@ pub(crate) async fn open(
         .await?;
     if is_new {
         let kind = kind.as_ref();
-        tracing::error!(kind, stream, subscription, first_sequence, last_sequence, events, "data loss detected");
+        tracing::error!(
+            kind,
+            stream,
+            subscription,
+            first_sequence,
+            last_sequence,
+            events,
+            "data loss detected"
+        );
     }
     Ok(())
 }
@@ -81,8 +97,19 @@ SET first_sequence = least(loss.first_sequence, excluded.first_sequence),
 RETURNING xmax = 0 AS is_new";
 
 /// Resolves the open incident of this kind and stream.
-pub(crate) async fn resolve(db: impl PgExecutor<'_>, kind: IncidentKind, stream: &str) -> sqlx::Result<()> {
-    if sqlx::query(RESOLVE).bind(kind.as_ref()).bind(stream).execute(db).await?.rows_affected() > 0 {
+pub(crate) async fn resolve(
+    db: impl PgExecutor<'_>,
+    kind: IncidentKind,
+    stream: &str,
+) -> sqlx::Result<()> {
+    if sqlx::query(RESOLVE)
+        .bind(kind.as_ref())
+        .bind(stream)
+        .execute(db)
+        .await?
+        .rows_affected()
+        > 0
+    {
         tracing::info!(kind = kind.as_ref(), stream, "data-loss incident resolved");
     }
     Ok(())

@@ -37,7 +37,10 @@ use crate::outbox::Outbox;
 use crate::util::sync::resume_panic;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-const RETRY: Backoff = Backoff { base: Duration::from_millis(100), max: Duration::from_secs(2) };
+const RETRY: Backoff = Backoff {
+    base: Duration::from_millis(100),
+    max: Duration::from_secs(2),
+};
 
 /// How long the first check waits for the broker. Writes wait with it.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -53,7 +56,12 @@ pub(crate) struct Reconciler {
 impl Reconciler {
     /// A reconciler without checks.
     pub fn new(outbox: Outbox, broker: Broker) -> Self {
-        Self { outbox, broker, epoch: watch::Sender::default(), checks: Vec::new() }
+        Self {
+            outbox,
+            broker,
+            epoch: watch::Sender::default(),
+            checks: Vec::new(),
+        }
     }
 
     /// Adds a check. Its health component fails until it has passed once.
@@ -90,13 +98,18 @@ impl Reconciler {
         loop {
             let state = DatabaseState::read(&self.outbox.db).await;
             self.outbox.health.report("database epoch", &state);
-            let interval = if state.is_ok() { CHECK_INTERVAL } else { RETRY.max / 2 };
+            let interval = if state.is_ok() {
+                CHECK_INTERVAL
+            } else {
+                RETRY.max / 2
+            };
             if let Ok(state) = state {
                 state.report(&self.outbox.health);
                 if let Err(error) = state.ensure_original() {
                     return error;
                 }
-                self.epoch.send_if_modified(|known| std::mem::replace(known, state.epoch) != *known);
+                self.epoch
+                    .send_if_modified(|known| std::mem::replace(known, state.epoch) != *known);
             }
             // The first transaction in a new epoch ends this wait, and so does a check that finds a shared stream.
             let _ = timeout(interval, self.outbox.barrier.blocked.notified()).await;

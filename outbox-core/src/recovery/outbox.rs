@@ -55,7 +55,14 @@ impl OutboxCheck {
             reader: String::new(),
             stream: spec.name,
         };
-        Self { outbox, source: spec.source, checkpoints, lease, reconciled: None, scan_until: Instant::now() }
+        Self {
+            outbox,
+            source: spec.source,
+            checkpoints,
+            lease,
+            reconciled: None,
+            scan_until: Instant::now(),
+        }
     }
 
     async fn compare(&self, epoch: &str) -> Result<(), ReconcileError> {
@@ -64,28 +71,38 @@ impl OutboxCheck {
             result => result?,
         };
         let checkpoint = checkpoint.map_or(0, |checkpoint| checkpoint.sequence);
-        let State { first_sequence, last_sequence, .. } = info.state;
+        let State {
+            first_sequence,
+            last_sequence,
+            ..
+        } = info.state;
         let may_be_restored = Instant::now() < self.scan_until;
         let reconciled_at = self.reconciled_at(epoch);
         if reconciled_at.is_none() || may_be_restored {
             // What retention has deleted is not lost.
             let after = checkpoint.max(retention_watermark(&self.outbox.db).await? as u64);
             if may_be_restored {
-                self.report_expired(after as i64, first_sequence as i64 - 1).await?;
+                self.report_expired(after as i64, first_sequence as i64 - 1)
+                    .await?;
             }
-            self.backfill_range(first_sequence.max(after + 1)..=last_sequence, reconciled_at).await?;
+            self.backfill_range(first_sequence.max(after + 1)..=last_sequence, reconciled_at)
+                .await?;
         }
         if last_sequence <= checkpoint {
             return Ok(());
         }
         if reconciled_at.is_some() {
-            self.report_foreign_events(first_sequence.max(checkpoint + 1), last_sequence, epoch).await?;
+            self.report_foreign_events(first_sequence.max(checkpoint + 1), last_sequence, epoch)
+                .await?;
         }
         self.checkpoints.record(last_sequence, epoch).await
     }
 
     fn reconciled_at(&self, epoch: &str) -> Option<Timestamp> {
-        self.reconciled.as_ref().filter(|(reconciled, _)| reconciled == epoch).map(|(_, at)| *at)
+        self.reconciled
+            .as_ref()
+            .filter(|(reconciled, _)| reconciled == epoch)
+            .map(|(_, at)| *at)
     }
 
     /// A restore cannot have lost an event that was appended after `reconciled_at`.
@@ -108,10 +125,20 @@ impl OutboxCheck {
     }
 
     /// Opens an incident if this range has events with the outbox's source that another database has appended.
-    async fn report_foreign_events(&self, first: u64, last: u64, epoch: &str) -> Result<(), ReconcileError> {
-        let Checkpoints { db, broker, stream, .. } = &self.checkpoints;
+    async fn report_foreign_events(
+        &self,
+        first: u64,
+        last: u64,
+        epoch: &str,
+    ) -> Result<(), ReconcileError> {
+        let Checkpoints {
+            db, broker, stream, ..
+        } = &self.checkpoints;
         sleep(MARK_DELAY).await;
-        let unmarked = sqlx::query_scalar(UNMARKED).bind(first as i64).bind(last as i64).fetch_all(db);
+        let unmarked = sqlx::query_scalar(UNMARKED)
+            .bind(first as i64)
+            .bind(last as i64)
+            .fetch_all(db);
         let unmarked: Vec<i64> = with_db_timeout(unmarked).await?;
         let mut chunks = scan(broker, stream, unmarked.into_iter().map(i64::unsigned_abs));
         while let Some(messages) = chunks.try_next().await? {
@@ -123,7 +150,14 @@ impl OutboxCheck {
                 .bind(epoch)
                 .fetch_optional(db);
             if let Some(foreign) = with_db_timeout(foreign).await? {
-                with_db_timeout(incidents::open(db, IncidentKind::StreamShared, stream, None, foreign)).await?;
+                with_db_timeout(incidents::open(
+                    db,
+                    IncidentKind::StreamShared,
+                    stream,
+                    None,
+                    foreign,
+                ))
+                .await?;
                 self.outbox.barrier.blocked.notify();
             }
         }
@@ -145,12 +179,22 @@ impl OutboxCheck {
     /// Opens an incident if the restored outbox ends before the stream begins.
     async fn report_expired(&self, verified: i64, last_removed: i64) -> sqlx::Result<()> {
         let Checkpoints { db, stream, .. } = &self.checkpoints;
-        let known = last_published(db, last_removed).await?.map_or(0, |(sequence, _)| sequence).max(verified);
+        let known = last_published(db, last_removed)
+            .await?
+            .map_or(0, |(sequence, _)| sequence)
+            .max(verified);
         if known >= last_removed {
             return Ok(());
         }
         let lost = LostRange::new(known + 1, last_removed);
-        with_db_timeout(incidents::open(db, IncidentKind::StreamUnrecoverable, stream, None, lost)).await
+        with_db_timeout(incidents::open(
+            db,
+            IncidentKind::StreamUnrecoverable,
+            stream,
+            None,
+            lost,
+        ))
+        .await
     }
 
     /// Returns how many of the events the outbox lacked.
@@ -163,26 +207,44 @@ impl OutboxCheck {
             .bind(column(events, |(e, _)| e.sequence))
             .bind(column(events, |(e, _)| &e.event_type))
             .bind(column(events, |(e, _)| (e.version as i32).max(1)))
-            .bind(column(events, |(e, _)| String::from_utf8_lossy(&e.payload).into_owned()))
+            .bind(column(events, |(e, _)| {
+                String::from_utf8_lossy(&e.payload).into_owned()
+            }))
             .bind(column(events, |(e, _)| Json(&e.context)))
             .bind(column(events, |(e, _)| e.appended_at().map(Timestamp)))
             .bind(column(events, |(_, stream_sequence)| *stream_sequence))
             .fetch_optional(&mut *tx)
             .await?;
         let Some(lost) = lost else { return Ok(0) };
-        let total = LostRange { events: found_before + lost.events, ..lost };
-        incidents::open(&mut *tx, IncidentKind::OutboxRolledBack, &self.checkpoints.stream, None, total).await?;
+        let total = LostRange {
+            events: found_before + lost.events,
+            ..lost
+        };
+        incidents::open(
+            &mut *tx,
+            IncidentKind::OutboxRolledBack,
+            &self.checkpoints.stream,
+            None,
+            total,
+        )
+        .await?;
         tx.commit().await?;
         Ok(lost.events)
     }
 
     async fn report_unresolved(&self) -> sqlx::Result<()> {
-        match with_db_timeout(sqlx::query_scalar::<_, i64>(COUNT_UNRESOLVED).fetch_one(&self.outbox.db)).await? {
+        match with_db_timeout(
+            sqlx::query_scalar::<_, i64>(COUNT_UNRESOLVED).fetch_one(&self.outbox.db),
+        )
+        .await?
+        {
             0 => self.outbox.health.recover(OUTBOX),
-            events => self
-                .outbox
-                .health
-                .fail(OUTBOX, format!("a restore lost the changes of {events} events: see outboxctl incidents list")),
+            events => self.outbox.health.fail(
+                OUTBOX,
+                format!(
+                    "a restore lost the changes of {events} events: see outboxctl incidents list"
+                ),
+            ),
         }
         Ok(())
     }
@@ -275,6 +337,8 @@ const COUNT_UNRESOLVED: &str = "
 /// Returns true if PostgreSQL can store this payload as JSON, as it can every payload that came from an outbox.
 fn is_storable(payload: &[u8]) -> bool {
     // Not an escaped backslash before these characters.
-    let has_nul = String::from_utf8_lossy(payload).replace(r"\\", "").contains(r"\u0000");
+    let has_nul = String::from_utf8_lossy(payload)
+        .replace(r"\\", "")
+        .contains(r"\u0000");
     !has_nul && serde_json::from_slice::<IgnoredAny>(payload).is_ok()
 }

@@ -35,33 +35,69 @@ impl Check for RebuildCheck {
     }
 
     async fn run_once(&mut self, epoch: &str) -> Result<(), ReconcileError> {
-        let Self { db, broker, consumer } = &*self;
+        let Self {
+            db,
+            broker,
+            consumer,
+        } = &*self;
         let subscription = consumer.subscription();
         let stream = &subscription.stream.name;
-        let progress =
-            || sqlx::query_as::<_, (Uuid, i64)>(PROGRESS).bind(&subscription.durable).bind(epoch).fetch_optional(db);
+        let progress = || {
+            sqlx::query_as::<_, (Uuid, i64)>(PROGRESS)
+                .bind(&subscription.durable)
+                .bind(epoch)
+                .fetch_optional(db)
+        };
         while let Some((id, first)) = with_db_timeout(progress()).await? {
-            let end = broker.stream(stream).await?.cached_info().state.last_sequence as i64;
+            let end = broker
+                .stream(stream)
+                .await?
+                .cached_info()
+                .state
+                .last_sequence as i64;
             let last = end.min(first + BATCH_SIZE - 1);
             let mut chunks = scan(broker, stream, first as u64..=last as u64);
             while let Some(messages) = chunks.try_next().await? {
-                consumer.deliver(&MessageFilter::new(db, subscription, None).select(messages).await?).await?;
+                consumer
+                    .deliver(
+                        &MessageFilter::new(db, subscription, None)
+                            .select(messages)
+                            .await?,
+                    )
+                    .await?;
             }
-            let last_removed = last.min(broker.stream(stream).await?.cached_info().state.first_sequence as i64 - 1);
+            let last_removed = last.min(
+                broker
+                    .stream(stream)
+                    .await?
+                    .cached_info()
+                    .state
+                    .first_sequence as i64
+                    - 1,
+            );
             if last_removed >= first {
                 let lost = LostRange::new(first, last_removed);
                 let name = Some(&*subscription.durable);
-                with_db_timeout(incidents::open(db, IncidentKind::MessagesMissed, stream, name, lost)).await?;
+                with_db_timeout(incidents::open(
+                    db,
+                    IncidentKind::MessagesMissed,
+                    stream,
+                    name,
+                    lost,
+                ))
+                .await?;
             }
-            let query = sqlx::query(if last == end { FINISH } else { ADVANCE }).bind(id).bind(epoch).bind(last + 1);
+            let query = sqlx::query(if last == end { FINISH } else { ADVANCE })
+                .bind(id)
+                .bind(epoch)
+                .bind(last + 1);
             with_db_timeout(query.execute(db)).await?;
         }
         Ok(())
     }
 }
 
-const PROGRESS: &str =
-    "SELECT rebuild_id, next_sequence FROM inbox_rebuilds WHERE consumer = $1 AND database_epoch() = $2";
+const PROGRESS: &str = "SELECT rebuild_id, next_sequence FROM inbox_rebuilds WHERE consumer = $1 AND database_epoch() = $2";
 const ADVANCE: &str = "UPDATE inbox_rebuilds SET next_sequence = greatest(next_sequence, $3) WHERE rebuild_id = $1 AND database_epoch() = $2";
 const FINISH: &str = "DELETE FROM inbox_rebuilds WHERE rebuild_id = $1 AND database_epoch() = $2";
 
@@ -84,7 +120,9 @@ impl ErasedHandler for WithoutEvents {
             if tx.events.is_empty() {
                 Ok(())
             } else {
-                Err(HandlerError::Reject("a projection cannot append events".to_owned()))
+                Err(HandlerError::Reject(
+                    "a projection cannot append events".to_owned(),
+                ))
             }
         })
     }

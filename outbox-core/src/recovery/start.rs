@@ -41,18 +41,34 @@ pub(super) async fn admit_first_events(
     checkpoint: u64,
     epoch: &str,
 ) -> Result<bool, ReconcileError> {
-    let Checkpoints { db, broker, reader, stream } = checkpoints;
-    let last: Option<i64> = with_db_timeout(sqlx::query_scalar(LAST_WAITING).bind(reader).fetch_one(db)).await?;
+    let Checkpoints {
+        db,
+        broker,
+        reader,
+        stream,
+    } = checkpoints;
+    let last: Option<i64> =
+        with_db_timeout(sqlx::query_scalar(LAST_WAITING).bind(reader).fetch_one(db)).await?;
     let Some(last) = last else { return Ok(false) };
     let mut first_events = HashMap::new();
-    let mut chunks = scan(broker, stream, checkpoint + 1..=(last as u64).min(checkpoint + MAX_LOOKAHEAD));
+    let mut chunks = scan(
+        broker,
+        stream,
+        checkpoint + 1..=(last as u64).min(checkpoint + MAX_LOOKAHEAD),
+    );
     while let Some(messages) = chunks.try_next().await? {
         for event in messages.iter().flat_map(Envelope::read) {
-            first_events.entry((event.source, event.aggregate)).or_insert(event.id);
+            first_events
+                .entry((event.source, event.aggregate))
+                .or_insert(event.id);
         }
     }
     let first_events: Vec<_> = first_events.into_values().collect();
-    let admit = sqlx::query(ADMIT).bind(reader).bind(checkpoint as i64).bind(first_events).bind(epoch);
+    let admit = sqlx::query(ADMIT)
+        .bind(reader)
+        .bind(checkpoint as i64)
+        .bind(first_events)
+        .bind(epoch);
     Ok(with_db_timeout(admit.execute(db)).await?.rows_affected() > 0)
 }
 

@@ -34,7 +34,9 @@ impl StreamCheck {
 
     /// Verifies the contents of the stream, and opens the relay's fence.
     pub async fn verify(&self) -> Result<(), ReconcileError> {
-        let Some(relay) = &self.relay else { return Ok(()) };
+        let Some(relay) = &self.relay else {
+            return Ok(());
+        };
         let db = &self.db;
         let name = &self.stream.spec().name;
         let connection = self.stream.broker().connections();
@@ -48,7 +50,8 @@ impl StreamCheck {
         if fence.suspect > 0 {
             probes.push(last_published(db, fence.suspect).await?);
         }
-        let (deleted, is_truncated): (i64, bool) = with_db_timeout(sqlx::query_as(STATE).fetch_one(db)).await?;
+        let (deleted, is_truncated): (i64, bool) =
+            with_db_timeout(sqlx::query_as(STATE).fetch_one(db)).await?;
         let stream = self.stream.broker().stream(name).await?;
         for event in probes.into_iter().flatten() {
             if !self.contains(&stream, event).await? {
@@ -59,7 +62,8 @@ impl StreamCheck {
         let end = stream.cached_info().state.last_sequence as i64;
         if deleted > end {
             // New events take the sequences after the end.
-            let lower = sqlx::query("UPDATE outbox_retention_watermark SET stream_sequence = $1").bind(end);
+            let lower =
+                sqlx::query("UPDATE outbox_retention_watermark SET stream_sequence = $1").bind(end);
             with_db_timeout(lower.execute(db)).await?;
         }
         report_purge(db, &stream).await?;
@@ -67,21 +71,43 @@ impl StreamCheck {
             with_db_timeout(sqlx::query(RESOLVE_TRUNCATION).execute(db)).await?;
         }
         relay.publisher.fence.open(fence, connection);
-        let pending = sqlx::query("SELECT FROM outbox_deliveries WHERE published_at IS NULL LIMIT 1");
+        let pending =
+            sqlx::query("SELECT FROM outbox_deliveries WHERE published_at IS NULL LIMIT 1");
         Ok(clear_stale_failures(&relay.outbox, &[PUBLISHING, "marking"], pending).await?)
     }
 
     /// An expired or purged message counts as contained.
-    async fn contains(&self, stream: &Stream, (sequence, event_id): (i64, Uuid)) -> Result<bool, BrokerError> {
+    async fn contains(
+        &self,
+        stream: &Stream,
+        (sequence, event_id): (i64, Uuid),
+    ) -> Result<bool, BrokerError> {
         let name = &self.stream.spec().name;
         if (sequence as u64) < stream.cached_info().state.first_sequence {
             return Ok(true);
         }
-        Ok(match self.stream.broker().message_at(name, sequence as u64).await? {
-            Some(stored) => stored.message.headers.get(EVENT_ID) == Some(&event_id.to_string()),
-            // It may have expired just now.
-            None => (sequence as u64) < self.stream.broker().stream(name).await?.cached_info().state.first_sequence,
-        })
+        Ok(
+            match self
+                .stream
+                .broker()
+                .message_at(name, sequence as u64)
+                .await?
+            {
+                Some(stored) => stored.message.headers.get(EVENT_ID) == Some(&event_id.to_string()),
+                // It may have expired just now.
+                None => {
+                    (sequence as u64)
+                        < self
+                            .stream
+                            .broker()
+                            .stream(name)
+                            .await?
+                            .cached_info()
+                            .state
+                            .first_sequence
+                }
+            },
+        )
     }
 
     /// Finds the first lost event by a binary search below `lost`, and requeues every event from there on.
@@ -93,16 +119,26 @@ impl StreamCheck {
         while kept + 1 < lost {
             let middle = kept.midpoint(lost);
             match last_published(db, middle).await? {
-                Some(event) if event.0 > kept && !self.contains(stream, event).await? => lost = event.0,
+                Some(event) if event.0 > kept && !self.contains(stream, event).await? => {
+                    lost = event.0
+                }
                 _ => kept = middle,
             }
         }
         let query = sqlx::query_as(LOST_RANGE).bind(lost).bind(cutoff);
-        let Some((last, age_seconds)): Option<(i64, f64)> = with_db_timeout(query.fetch_optional(db)).await? else {
+        let Some((last, age_seconds)): Option<(i64, f64)> =
+            with_db_timeout(query.fetch_optional(db)).await?
+        else {
             return Ok(());
         };
         let open = |kind, first, last| {
-            with_db_timeout(incidents::open(db, kind, &info.config.name, None, LostRange::new(first, last)))
+            with_db_timeout(incidents::open(
+                db,
+                kind,
+                &info.config.name,
+                None,
+                LostRange::new(first, last),
+            ))
         };
         open(IncidentKind::StreamTruncated, lost, last).await?;
         // If the first retained event would have expired, so would those that retention has deleted.
@@ -142,7 +178,10 @@ impl Check for StreamCheck {
 }
 
 /// The published event with the highest stream sequence up to `sequence`; the older one if two share it.
-pub(super) async fn last_published(db: &PgPool, sequence: i64) -> sqlx::Result<Option<(i64, Uuid)>> {
+pub(super) async fn last_published(
+    db: &PgPool,
+    sequence: i64,
+) -> sqlx::Result<Option<(i64, Uuid)>> {
     let sql = "SELECT stream_sequence, event_id FROM outbox_deliveries WHERE stream_sequence <= $1
                ORDER BY stream_sequence DESC, published_at LIMIT 1";
     with_db_timeout(sqlx::query_as(sql).bind(sequence).fetch_optional(db)).await
@@ -157,7 +196,10 @@ async fn bump_epoch(db: &PgPool) -> sqlx::Result<Timestamp> {
 
 /// The highest stream sequence that retention has deleted.
 pub(crate) async fn retention_watermark(db: &PgPool) -> sqlx::Result<i64> {
-    with_db_timeout(sqlx::query_scalar("SELECT stream_sequence FROM outbox_retention_watermark").fetch_one(db)).await
+    with_db_timeout(
+        sqlx::query_scalar("SELECT stream_sequence FROM outbox_retention_watermark").fetch_one(db),
+    )
+    .await
 }
 
 /// The last sequence of the range that begins at $1, and the age of its first event.
@@ -170,22 +212,46 @@ const LOST_RANGE: &str = "
     LIMIT 1";
 
 /// Requeues the events of a range of the stream that were published up to `cutoff`, in batches. Returns their number.
-async fn republish_range(db: &PgPool, mut first: i64, last: i64, cutoff: Timestamp) -> sqlx::Result<u64> {
+async fn republish_range(
+    db: &PgPool,
+    mut first: i64,
+    last: i64,
+    cutoff: Timestamp,
+) -> sqlx::Result<u64> {
     let sql = "SELECT stream_sequence, event_id FROM outbox_deliveries
                WHERE stream_sequence BETWEEN $1 AND $2 AND published_at <= $3 ORDER BY stream_sequence LIMIT 10000";
     let mut total = 0;
     loop {
-        let events: Vec<(i64, Uuid)> =
-            with_db_timeout(sqlx::query_as(sql).bind(first).bind(last).bind(cutoff).fetch_all(db)).await?;
-        let Some((sequence, _)) = events.last() else { return Ok(total) };
+        let events: Vec<(i64, Uuid)> = with_db_timeout(
+            sqlx::query_as(sql)
+                .bind(first)
+                .bind(last)
+                .bind(cutoff)
+                .fetch_all(db),
+        )
+        .await?;
+        let Some((sequence, _)) = events.last() else {
+            return Ok(total);
+        };
         first = *sequence;
         total += republish(db, &column(&events, |event| event.1), cutoff).await?;
     }
 }
 
 /// Requeues those of these events that were published up to `cutoff`: a relay may have republished others already.
-pub(crate) async fn republish(db: &PgPool, event_ids: &[Uuid], cutoff: Timestamp) -> sqlx::Result<u64> {
-    Ok(with_db_timeout(sqlx::query(REPUBLISH).bind(event_ids).bind(cutoff).execute(db)).await?.rows_affected())
+pub(crate) async fn republish(
+    db: &PgPool,
+    event_ids: &[Uuid],
+    cutoff: Timestamp,
+) -> sqlx::Result<u64> {
+    Ok(with_db_timeout(
+        sqlx::query(REPUBLISH)
+            .bind(event_ids)
+            .bind(cutoff)
+            .execute(db),
+    )
+    .await?
+    .rows_affected())
 }
 
 const REPUBLISH: &str = "
@@ -218,8 +284,17 @@ pub(crate) async fn report_purge(db: &PgPool, stream: &Stream) -> sqlx::Result<(
         .bind(interval(max_age(stream).min(CENTURY)))
         .bind(&info.config.name)
         .bind(interval(margin));
-    let Some(lost) = with_db_timeout(query.fetch_optional(db)).await? else { return Ok(()) };
-    with_db_timeout(incidents::open(db, IncidentKind::StreamPurged, &info.config.name, None, lost)).await
+    let Some(lost) = with_db_timeout(query.fetch_optional(db)).await? else {
+        return Ok(());
+    };
+    with_db_timeout(incidents::open(
+        db,
+        IncidentKind::StreamPurged,
+        &info.config.name,
+        None,
+        lost,
+    ))
+    .await
 }
 
 /// A stream may keep messages for ever, and PostgreSQL has no time that long ago.

@@ -7,7 +7,9 @@ use std::collections::HashMap;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use async_nats::header::{NATS_BATCH_COMMIT, NATS_BATCH_COMMIT_FINAL, NATS_BATCH_ID, NATS_BATCH_SEQUENCE};
+use async_nats::header::{
+    NATS_BATCH_COMMIT, NATS_BATCH_COMMIT_FINAL, NATS_BATCH_ID, NATS_BATCH_SEQUENCE,
+};
 use tokio::time::timeout;
 use uuid::Uuid;
 
@@ -27,8 +29,13 @@ const MAX_MESSAGES: usize = 1000;
 const ACK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The events that share a batch: of each aggregate, those before the first one that has failed before.
-pub(super) fn select<'a>(stream: &OutboxStream, aggregates: &[&'a [ClaimedEvent]]) -> Option<Vec<&'a ClaimedEvent>> {
-    let untried = aggregates.iter().flat_map(|events| events.iter().take_while(|claimed| claimed.retries == 0));
+pub(super) fn select<'a>(
+    stream: &OutboxStream,
+    aggregates: &[&'a [ClaimedEvent]],
+) -> Option<Vec<&'a ClaimedEvent>> {
+    let untried = aggregates
+        .iter()
+        .flat_map(|events| events.iter().take_while(|claimed| claimed.retries == 0));
     let events: Vec<_> = untried.take(MAX_MESSAGES).collect();
     (events.len() >= MIN_MESSAGES && stream.allows_atomic.load(Ordering::Relaxed)).then_some(events)
 }
@@ -36,11 +43,22 @@ pub(super) fn select<'a>(stream: &OutboxStream, aggregates: &[&'a [ClaimedEvent]
 /// Returns the acks of all `events` by id, or none. A failure turns batches off until the stream's next check.
 pub(super) async fn publish(stream: &OutboxStream, events: &[&ClaimedEvent]) -> HashMap<Uuid, Ack> {
     let started_at = Instant::now();
-    match timeout(ACK_TIMEOUT, send(stream, events)).await.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+    match timeout(ACK_TIMEOUT, send(stream, events))
+        .await
+        .unwrap_or_else(|elapsed| Err(elapsed.into()))
+    {
         Ok(first_sequence) => {
-            metrics::histogram!(metric::PUBLISH_SECONDS).record_many(started_at.elapsed(), events.len());
-            let acks = (first_sequence..).map(|stream_sequence| Ack { stream_sequence, duplicate: false });
-            events.iter().map(|claimed| claimed.event.id).zip(acks).collect()
+            metrics::histogram!(metric::PUBLISH_SECONDS)
+                .record_many(started_at.elapsed(), events.len());
+            let acks = (first_sequence..).map(|stream_sequence| Ack {
+                stream_sequence,
+                duplicate: false,
+            });
+            events
+                .iter()
+                .map(|claimed| claimed.event.id)
+                .zip(acks)
+                .collect()
         }
         Err(error) => {
             tracing::info!(%error, events = events.len(), "an atomic batch failed; its events are published singly");
@@ -63,10 +81,17 @@ async fn send(stream: &OutboxStream, events: &[&ClaimedEvent]) -> Result<i64, Bo
     }
     let (subject, mut headers, payload) = messages.pop().ok_or("the batch is empty")?;
     for (subject, headers, payload) in messages {
-        stream.broker().client.publish_with_headers(subject, headers, payload).await?;
+        stream
+            .broker()
+            .client
+            .publish_with_headers(subject, headers, payload)
+            .await?;
     }
     headers.insert(NATS_BATCH_COMMIT, NATS_BATCH_COMMIT_FINAL);
-    let ack = stream.jetstream.publish_with_headers(subject, headers, payload).await?;
+    let ack = stream
+        .jetstream
+        .publish_with_headers(subject, headers, payload)
+        .await?;
     crash_point!("relay.after_publish");
     let ack = ack.await?;
     if ack.stream != stream.spec().name || ack.batch_size != Some(events.len() as u64) {

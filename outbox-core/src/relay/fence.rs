@@ -35,7 +35,11 @@ pub(crate) struct FenceState {
 
 impl StreamFence {
     pub fn new(broker: Broker) -> Self {
-        Self { broker, state: watch::Sender::default(), closed: Wakeup::default() }
+        Self {
+            broker,
+            state: watch::Sender::default(),
+            closed: Wakeup::default(),
+        }
     }
 
     pub fn state(&self) -> FenceState {
@@ -43,8 +47,13 @@ impl StreamFence {
     }
 
     pub fn is_open(&self) -> bool {
-        let FenceState { is_guarded, verified_on, .. } = self.state();
-        !is_guarded || (self.broker.is_connected() && verified_on == Some(self.broker.connections()))
+        let FenceState {
+            is_guarded,
+            verified_on,
+            ..
+        } = self.state();
+        !is_guarded
+            || (self.broker.is_connected() && verified_on == Some(self.broker.connections()))
     }
 
     pub async fn wait_until_open(&self) {
@@ -56,7 +65,8 @@ impl StreamFence {
     /// the sequences of lost ones.
     pub fn validate_ack(&self, ack: &Ack, high_watermark: i64) -> bool {
         if !ack.duplicate && ack.stream_sequence <= high_watermark {
-            self.state.send_modify(|state| state.suspect = state.suspect.max(high_watermark));
+            self.state
+                .send_modify(|state| state.suspect = state.suspect.max(high_watermark));
             self.request_verification();
         }
         self.is_open()
@@ -69,7 +79,13 @@ impl StreamFence {
 
     /// Closes the fence until [`open`](Self::open) is called.
     pub fn guard(&self) {
-        self.state.send_modify(|state| *state = FenceState { is_guarded: true, verified_on: None, ..*state });
+        self.state.send_modify(|state| {
+            *state = FenceState {
+                is_guarded: true,
+                verified_on: None,
+                ..*state
+            }
+        });
     }
 
     /// Opens the fence, unless its state is no longer the one that was verified.
@@ -80,6 +96,7 @@ impl StreamFence {
             verifications: verified.verifications + 1,
             ..verified
         };
-        self.state.send_modify(|state| *state = if *state == verified { open } else { *state });
+        self.state
+            .send_modify(|state| *state = if *state == verified { open } else { *state });
     }
 }

@@ -73,7 +73,11 @@ pub struct Relay {
 
 impl Relay {
     /// A relay from `outbox` to `stream`. All relays of an outbox must have the same stream.
-    pub fn new(outbox: Outbox, stream: OutboxStream, config: RelayConfig) -> Result<Self, ConfigError> {
+    pub fn new(
+        outbox: Outbox,
+        stream: OutboxStream,
+        config: RelayConfig,
+    ) -> Result<Self, ConfigError> {
         config.check()?;
         let host = std::env::var("HOSTNAME").unwrap_or_else(|_| "localhost".to_owned());
         let fence = StreamFence::new(stream.broker().clone());
@@ -100,14 +104,20 @@ impl Relay {
     /// expires.
     pub async fn run_once(&self) -> sqlx::Result<BatchReport> {
         let (claim, lease) = self.claim(true).await?;
-        self.batch(claim, lease).run(&CancellationToken::new()).await
+        self.batch(claim, lease)
+            .run(&CancellationToken::new())
+            .await
     }
 
     /// Publishes until `shutdown`, and retries after every failure. Then it finishes the publishes in flight and releases the
     /// other events.
     pub async fn run(self, shutdown: CancellationToken) {
         // An alert on a counter needs its 0 before the first event.
-        for name in [metric::BROKER_DUPLICATES, metric::EXPIRED_LEASES, metric::LOST_LEASES] {
+        for name in [
+            metric::BROKER_DUPLICATES,
+            metric::EXPIRED_LEASES,
+            metric::LOST_LEASES,
+        ] {
             metrics::counter!(name).increment(0);
         }
         // Only one batch at a time has retries, so that events which time out again and again cannot occupy the relay.
@@ -137,7 +147,9 @@ impl Relay {
 
             if must_pause {
                 failures += 1;
-                shutdown.run_until_cancelled(sleep(self.config.backoff.pause(failures))).await;
+                shutdown
+                    .run_until_cancelled(sleep(self.config.backoff.pause(failures)))
+                    .await;
             } else {
                 shutdown.run_until_cancelled(self.schedule.wait()).await;
             }
@@ -174,7 +186,8 @@ impl Relay {
         let db = &self.outbox.db;
         let lease = Lease::starting_now(self.config.lease);
         let filter = self.schedule.filter(include_retries);
-        let claim = with_db_timeout(store::claim(db, &self.worker, self.config.lease, &filter)).await?;
+        let claim =
+            with_db_timeout(store::claim(db, &self.worker, self.config.lease, &filter)).await?;
         if !claim.overflow.is_empty() {
             with_db_timeout(store::release(db, claim.lease_id, &claim.overflow)).await?;
         }
@@ -189,7 +202,13 @@ impl Relay {
     }
 
     fn batch(&self, claim: Claim, lease: Lease) -> Batch<'_> {
-        Batch { outbox: &self.outbox, publisher: &self.publisher, config: &self.config, claim, lease }
+        Batch {
+            outbox: &self.outbox,
+            publisher: &self.publisher,
+            config: &self.config,
+            claim,
+            lease,
+        }
     }
 }
 

@@ -54,8 +54,19 @@ impl Publisher {
             batch_acks.retain(|_, ack| self.fence.validate_ack(ack, high_watermark));
         }
         let publish_rest = |events: &'a [ClaimedEvent]| {
-            let acks = events.iter().map_while(|claimed| batch_acks.remove(&claimed.event.id)).collect();
-            self.publish_in_order(Progress { events, acks, failure: None }, high_watermark, may_begin)
+            let acks = events
+                .iter()
+                .map_while(|claimed| batch_acks.remove(&claimed.event.id))
+                .collect();
+            self.publish_in_order(
+                Progress {
+                    events,
+                    acks,
+                    failure: None,
+                },
+                high_watermark,
+                may_begin,
+            )
         };
         aggregates.into_iter().map(publish_rest).collect()
     }
@@ -73,7 +84,12 @@ impl Publisher {
             match self.publish(claimed).await {
                 Ok(ack) if self.fence.validate_ack(&ack, high_watermark) => progress.acks.push(ack),
                 Ok(_) => break,
-                Err(failure) => return Progress { failure: Some(failure), ..progress },
+                Err(failure) => {
+                    return Progress {
+                        failure: Some(failure),
+                        ..progress
+                    };
+                }
             }
         }
         progress
@@ -83,9 +99,12 @@ impl Publisher {
     async fn publish(&self, claimed: &ClaimedEvent) -> Result<Ack, PublishFailure> {
         let started_at = Instant::now();
         let result = match claimed.to_message(self.stream.spec()) {
-            Ok(message) => timeout(self.timeout, self.stream.publish(message).instrument(self.span(claimed)))
-                .await
-                .unwrap_or_else(|_| Err(PublishFailure::new(FailureKind::Timeout, "no ack in time"))),
+            Ok(message) => timeout(
+                self.timeout,
+                self.stream.publish(message).instrument(self.span(claimed)),
+            )
+            .await
+            .unwrap_or_else(|_| Err(PublishFailure::new(FailureKind::Timeout, "no ack in time"))),
             Err(error) => Err(PublishFailure::new(FailureKind::Permanent, error)),
         };
         metrics::histogram!(metric::PUBLISH_SECONDS).record(started_at.elapsed());
@@ -109,6 +128,12 @@ impl Publisher {
             messaging.destination.name = self.stream.spec().name, messaging.message.id = %event.id,
             aggregate_id = event.aggregate.key, attempt = claimed.attempts + 1,
         );
-        self.trace_link.caused_by(span, event.context.as_ref().and_then(|context| context.traceparent.as_deref()))
+        self.trace_link.caused_by(
+            span,
+            event
+                .context
+                .as_ref()
+                .and_then(|context| context.traceparent.as_deref()),
+        )
     }
 }

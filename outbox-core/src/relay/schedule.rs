@@ -86,7 +86,12 @@ impl PollSchedule {
             min_age: Duration::ZERO,
             is_forced: false,
         };
-        Self { state: Mutex::new(state), committed, forced: Wakeup::default(), batch_finished: Wakeup::default() }
+        Self {
+            state: Mutex::new(state),
+            committed,
+            forced: Wakeup::default(),
+            batch_finished: Wakeup::default(),
+        }
     }
 
     pub fn filter(&self, include_retries: bool) -> ClaimFilter {
@@ -103,23 +108,42 @@ impl PollSchedule {
             state.is_rescanning = state.must_rescan && state.has_skipped;
             state.must_rescan = false;
         }
-        let from = state.cursor.as_deref().filter(|_| !state.is_rescanning).unwrap_or("-infinity").to_owned();
-        let min_age = if std::mem::take(&mut state.is_forced) { Duration::ZERO } else { state.min_age };
-        ClaimFilter { limit: state.limit, from, min_age, include_retries }
+        let from = state
+            .cursor
+            .as_deref()
+            .filter(|_| !state.is_rescanning)
+            .unwrap_or("-infinity")
+            .to_owned();
+        let min_age = if std::mem::take(&mut state.is_forced) {
+            Duration::ZERO
+        } else {
+            state.min_age
+        };
+        ClaimFilter {
+            limit: state.limit,
+            from,
+            min_age,
+            include_retries,
+        }
     }
 
     pub fn advance(&self, claim: &Claim, config: &RelayConfig) {
         let mut state = lock(&self.state);
         let claimed = claim.events.len();
-        state.limit = if claim.overflow.is_empty() { config.batch.min(2 * state.limit) } else { claimed };
+        state.limit = if claim.overflow.is_empty() {
+            config.batch.min(2 * state.limit)
+        } else {
+            claimed
+        };
         if state.is_rescanning {
             state.next = Wait::None;
             return;
         }
         let previous_watermark = state.high_watermark.replace(claim.stats.high_watermark);
-        let has_traffic =
-            claim.stats.candidates > 0 || previous_watermark.is_some_and(|seen| seen < claim.stats.high_watermark);
-        if claim.is_full && (claimed + claim.overflow.len()) * 10 <= claim.stats.candidates as usize {
+        let has_traffic = claim.stats.candidates > 0
+            || previous_watermark.is_some_and(|seen| seen < claim.stats.high_watermark);
+        if claim.is_full && (claimed + claim.overflow.len()) * 10 <= claim.stats.candidates as usize
+        {
             // Nearly all of the oldest events are blocked: step past them.
             state.cursor.clone_from(&claim.stats.after_newest);
             state.has_skipped = true;
@@ -130,7 +154,11 @@ impl PollSchedule {
             // other relays moves the cursor too, or this one would stay slow for ever.
             state.cursor.clone_from(&claim.stats.before_oldest);
         }
-        state.idle_interval = if claimed > 0 { config.poll_min } else { config.poll_max.min(2 * state.idle_interval) };
+        state.idle_interval = if claimed > 0 {
+            config.poll_min
+        } else {
+            config.poll_max.min(2 * state.idle_interval)
+        };
         state.has_blocked = state.has_skipped || claim.stats.candidates as usize > claimed;
         state.next = match claimed {
             _ if claim.is_full => Wait::None,
@@ -163,8 +191,17 @@ impl PollSchedule {
 
     /// Waits until the next claim is due.
     pub async fn wait(&self) {
-        let State { next, has_blocked, min_age, .. } = *lock(&self.state);
-        let wakeup = if min_age.is_zero() { &self.committed } else { &self.forced };
+        let State {
+            next,
+            has_blocked,
+            min_age,
+            ..
+        } = *lock(&self.state);
+        let wakeup = if min_age.is_zero() {
+            &self.committed
+        } else {
+            &self.forced
+        };
         match next {
             Wait::None => {}
             Wait::Linger => sleep(LINGER).await,

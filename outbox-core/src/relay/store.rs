@@ -33,7 +33,10 @@ impl ClaimedEvent {
     pub fn to_message(&self, stream: &StreamSpec) -> Result<WireMessage, WireError> {
         let mut message = self.event.to_message(stream)?;
         if self.republished > 0 {
-            message.headers.insert(MESSAGE_ID.to_owned(), format!("{}:{}", self.event.id, self.republished));
+            message.headers.insert(
+                MESSAGE_ID.to_owned(),
+                format!("{}:{}", self.event.id, self.republished),
+            );
         }
         Ok(message)
     }
@@ -75,7 +78,12 @@ pub(crate) struct ClaimStats {
 }
 
 /// Leases the oldest events that may be published now. The SQL function `outbox_claim` has the rules.
-pub(crate) async fn claim(db: &PgPool, worker: &str, lease: Duration, filter: &ClaimFilter) -> sqlx::Result<Claim> {
+pub(crate) async fn claim(
+    db: &PgPool,
+    worker: &str,
+    lease: Duration,
+    filter: &ClaimFilter,
+) -> sqlx::Result<Claim> {
     let lease_id = Uuid::now_v7();
     let mut rows = sqlx::query("SELECT * FROM outbox_claim($1, $2, $3, $4, $5, $6, $7)")
         .bind(worker)
@@ -89,7 +97,13 @@ pub(crate) async fn claim(db: &PgPool, worker: &str, lease: Duration, filter: &C
     let mut next = rows.try_next().await?;
     let stats = ClaimStats::from_row(next.as_ref().ok_or(sqlx::Error::RowNotFound)?)?;
     let is_full = stats.candidates as usize == filter.limit;
-    let mut claim = Claim { lease_id, events: Vec::new(), overflow: Vec::new(), is_full, stats };
+    let mut claim = Claim {
+        lease_id,
+        events: Vec::new(),
+        overflow: Vec::new(),
+        is_full,
+        stats,
+    };
     let mut bytes = 0;
     while let Some(row) = next {
         match row.try_get("event_id")? {
@@ -107,8 +121,20 @@ pub(crate) async fn claim(db: &PgPool, worker: &str, lease: Duration, filter: &C
 }
 
 /// Extends the lease to `lease` from now. Returns how many events were still leased.
-pub(crate) async fn renew(db: &PgPool, lease_id: Uuid, lease: Duration, ids: &[Uuid]) -> sqlx::Result<usize> {
-    update(db, sqlx::query(RENEW).bind(ids).bind(lease_id).bind(interval(lease))).await
+pub(crate) async fn renew(
+    db: &PgPool,
+    lease_id: Uuid,
+    lease: Duration,
+    ids: &[Uuid],
+) -> sqlx::Result<usize> {
+    update(
+        db,
+        sqlx::query(RENEW)
+            .bind(ids)
+            .bind(lease_id)
+            .bind(interval(lease)),
+    )
+    .await
 }
 
 const RENEW: &str = "
@@ -167,7 +193,11 @@ pub(crate) struct Failure {
 }
 
 /// Schedules retries, or marks events as failed. Returns how many were still leased.
-pub(crate) async fn record_failures(db: &PgPool, lease_id: Uuid, failures: &[Failure]) -> sqlx::Result<usize> {
+pub(crate) async fn record_failures(
+    db: &PgPool,
+    lease_id: Uuid,
+    failures: &[Failure],
+) -> sqlx::Result<usize> {
     let query = sqlx::query(RECORD_FAILURES)
         .bind(column(failures, |f| f.id))
         .bind(lease_id)

@@ -34,7 +34,10 @@ pub struct StoredEvent {
 impl StoredEvent {
     /// The message that the relay publishes for this event.
     pub fn to_message(&self, stream: &StreamSpec) -> Result<WireMessage, WireError> {
-        let mut context = self.context.clone().ok_or_else(|| malformed("headers", "not an object of strings"))?;
+        let mut context = self
+            .context
+            .clone()
+            .ok_or_else(|| malformed("headers", "not an object of strings"))?;
         if context.correlation_id.is_empty() {
             // As a reader does.
             context.correlation_id = self.id.to_string();
@@ -43,11 +46,15 @@ impl StoredEvent {
             id: self.id,
             source: stream.source.clone(),
             event_type: self.event_type.clone(),
-            version: u32::try_from(self.version).map_err(|_| malformed("event_version", "negative"))?,
+            version: u32::try_from(self.version)
+                .map_err(|_| malformed("event_version", "negative"))?,
 
             aggregate: self.aggregate.clone(),
             sequence: self.sequence,
-            time: self.time.clone().ok_or_else(|| malformed("created_at", "not a date"))?,
+            time: self
+                .time
+                .clone()
+                .ok_or_else(|| malformed("created_at", "not a date"))?,
             context,
             attributes: Default::default(),
             payload: self.payload.clone().into(),
@@ -68,7 +75,10 @@ impl FromRow<'_, PgRow> for StoredEvent {
             event_type: row.try_get("event_type")?,
             version: row.try_get("event_version")?,
             payload: row.try_get("payload")?,
-            context: row.try_get::<Json<_>, _>("headers").ok().map(|headers| headers.0),
+            context: row
+                .try_get::<Json<_>, _>("headers")
+                .ok()
+                .map(|headers| headers.0),
             time: row.try_get("time")?,
         })
     }

@@ -47,15 +47,25 @@ const LISTEN_RETRY_DELAY: Duration = Duration::from_secs(1);
 ///
 /// Not for the transaction of a business write: a NOTIFY there makes all commits queue for one lock.
 pub async fn notify_relays(db: &PgPool) -> sqlx::Result<()> {
-    sqlx::query("SELECT pg_notify($1, '')").bind(CHANNEL).execute(db).await?;
+    sqlx::query("SELECT pg_notify($1, '')")
+        .bind(CHANNEL)
+        .execute(db)
+        .await?;
     Ok(())
 }
 
 /// Passes the wake-ups of this process on to a relay in another process, until `shutdown`.
 pub async fn forward_wakeups(db: PgPool, wakeup: Wakeup, shutdown: CancellationToken) {
-    while shutdown.run_until_cancelled(wakeup.notified()).await.is_some() {
+    while shutdown
+        .run_until_cancelled(wakeup.notified())
+        .await
+        .is_some()
+    {
         if let Err(error) = with_db_timeout(notify_relays(&db)).await {
-            tracing::debug!(error = error_chain(&error), "wake-up failed; the relay falls back to polling");
+            tracing::debug!(
+                error = error_chain(&error),
+                "wake-up failed; the relay falls back to polling"
+            );
         }
         sleep(FORWARD_INTERVAL).await;
     }
@@ -93,9 +103,16 @@ async fn is_behind_pooler(db: &PgPool) -> bool {
 /// Listens until the connection fails or is silent for too long.
 async fn listen(db: &PgPool, wakeup: &Wakeup) {
     // A dedicated connection, because a half-open one must not return to the pool.
-    let own = PgPoolOptions::new().max_connections(1).connect_lazy_with(db.connect_options().as_ref().clone());
-    let Ok(mut listener) = PgListener::connect_with(&own).await else { return };
-    if !matches!(timeout(LISTEN_TIMEOUT, listener.listen(CHANNEL)).await, Ok(Ok(()))) {
+    let own = PgPoolOptions::new()
+        .max_connections(1)
+        .connect_lazy_with(db.connect_options().as_ref().clone());
+    let Ok(mut listener) = PgListener::connect_with(&own).await else {
+        return;
+    };
+    if !matches!(
+        timeout(LISTEN_TIMEOUT, listener.listen(CHANNEL)).await,
+        Ok(Ok(()))
+    ) {
         return;
     }
     while let Ok(Ok(_)) = timeout(IDLE_TIMEOUT, listener.recv()).await {

@@ -37,7 +37,13 @@ pub struct Gauges {
 impl Gauges {
     /// The gauges of the outbox in `db`.
     pub fn new(db: PgPool) -> Self {
-        Self { db, pools: Vec::new(), consumers: Vec::new(), inboxes: Vec::new(), logged_pid: AtomicI32::new(0) }
+        Self {
+            db,
+            pools: Vec::new(),
+            consumers: Vec::new(),
+            inboxes: Vec::new(),
+            logged_pid: AtomicI32::new(0),
+        }
     }
 
     /// Counts the connections of these named pools too.
@@ -64,18 +70,30 @@ impl Gauges {
         self.count_lag().await;
         for (name, pool) in &self.pools {
             let idle = pool.num_idle() as f64;
-            metrics::gauge!(metric::POOL, "pool" => *name, "state" => "used").set(f64::from(pool.size()) - idle);
+            metrics::gauge!(metric::POOL, "pool" => *name, "state" => "used")
+                .set(f64::from(pool.size()) - idle);
             metrics::gauge!(metric::POOL, "pool" => *name, "state" => "idle").set(idle);
         }
-        let states: Vec<(String, i64, f64)> = sqlx::query_as(COUNT_UNPUBLISHED).fetch_all(&self.db).await?;
-        let waiting = states.iter().filter(|(state, ..)| state != "failed" && state != "blocked");
-        metrics::gauge!(metric::OLDEST_UNPUBLISHED).set(waiting.map(|(.., age)| *age).fold(0.0, f64::max));
+        let states: Vec<(String, i64, f64)> = sqlx::query_as(COUNT_UNPUBLISHED)
+            .fetch_all(&self.db)
+            .await?;
+        let waiting = states
+            .iter()
+            .filter(|(state, ..)| state != "failed" && state != "blocked");
+        metrics::gauge!(metric::OLDEST_UNPUBLISHED)
+            .set(waiting.map(|(.., age)| *age).fold(0.0, f64::max));
         for name in ["ready", "scheduled", "leased", "blocked", "failed"] {
-            let count = states.iter().find(|(state, ..)| state == name).map_or(0, |(_, count, _)| *count);
+            let count = states
+                .iter()
+                .find(|(state, ..)| state == name)
+                .map_or(0, |(_, count, _)| *count);
             metrics::gauge!(metric::EVENTS, "state" => name).set(count as f64);
         }
-        let incidents: HashMap<String, i64> =
-            sqlx::query_as(COUNT_INCIDENTS).fetch_all(&self.db).await?.into_iter().collect();
+        let incidents: HashMap<String, i64> = sqlx::query_as(COUNT_INCIDENTS)
+            .fetch_all(&self.db)
+            .await?
+            .into_iter()
+            .collect();
         for &kind in IncidentKind::VARIANTS {
             metrics::gauge!(metric::INCIDENTS, "kind" => kind)
                 .set(incidents.get(kind).copied().unwrap_or_default() as f64);
@@ -88,8 +106,11 @@ impl Gauges {
     }
 
     async fn count_inbox(&self) -> sqlx::Result<()> {
-        let counts: Vec<(String, i64)> =
-            sqlx::query_as(COUNT_INBOX).bind(&self.inboxes).bind(Reason::VARIANTS).fetch_all(&self.db).await?;
+        let counts: Vec<(String, i64)> = sqlx::query_as(COUNT_INBOX)
+            .bind(&self.inboxes)
+            .bind(Reason::VARIANTS)
+            .fetch_all(&self.db)
+            .await?;
         for (what, count) in counts {
             let gauge = match &*what {
                 "missing" => metrics::gauge!(metric::GAPS),
@@ -111,7 +132,8 @@ impl Gauges {
             };
             let consumer = &subscription.durable;
             metrics::gauge!(metric::PENDING, "consumer" => consumer.clone()).set(pending as f64);
-            metrics::gauge!(metric::ACK_PENDING, "consumer" => consumer.clone()).set(ack_pending as f64);
+            metrics::gauge!(metric::ACK_PENDING, "consumer" => consumer.clone())
+                .set(ack_pending as f64);
         }))
         .await;
     }
@@ -119,7 +141,8 @@ impl Gauges {
     /// Logs the transaction that keeps vacuum from removing dead rows of the outbox, because claims grow slow.
     async fn report_old_transaction(&self) -> sqlx::Result<()> {
         let oldest = oldest_transaction(&self.db).await?;
-        metrics::gauge!(metric::SNAPSHOT_AGE).set(oldest.as_ref().map_or(0.0, |oldest| oldest.age_seconds));
+        metrics::gauge!(metric::SNAPSHOT_AGE)
+            .set(oldest.as_ref().map_or(0.0, |oldest| oldest.age_seconds));
         let old = oldest.filter(|oldest| oldest.age_seconds > OLD_TRANSACTION_SECONDS);
         let pid = old.as_ref().map_or(0, |old| old.pid);
         // Only once for each transaction.

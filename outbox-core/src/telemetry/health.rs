@@ -45,18 +45,28 @@ impl Health {
     pub fn report<T, E: Error + 'static>(&self, component: &str, result: &Result<T, E>) {
         match result {
             Ok(_) => self.recover(component),
-            Err(error) => self.report_failure(component, error_chain(error), DbErrorClass::of(error)),
+            Err(error) => {
+                self.report_failure(component, error_chain(error), DbErrorClass::of(error))
+            }
         }
     }
 
     /// Reports a failure as [`Health::report`] does. `class` is that of its database error, if it has one.
-    pub fn report_failure(&self, component: &str, reason: impl Into<String>, class: Option<DbErrorClass>) {
+    pub fn report_failure(
+        &self,
+        component: &str,
+        reason: impl Into<String>,
+        class: Option<DbErrorClass>,
+    ) {
         if class == Some(DbErrorClass::Session) {
             self.session_errors.send_replace(());
         }
         self.update(component, reason.into(), |failure| {
             if !failure.is_logged && failure.started_at.elapsed() >= GRACE_PERIOD {
-                tracing::warn!(reason = failure.reason, "{component} fails; the process tries again until it succeeds");
+                tracing::warn!(
+                    reason = failure.reason,
+                    "{component} fails; the process tries again until it succeeds"
+                );
                 failure.is_logged = true;
             }
         });
@@ -64,8 +74,16 @@ impl Health {
 
     /// Ends the failure of `component`.
     pub fn recover(&self, component: &str) {
-        if let Some(Failure { started_at, is_logged: true, .. }) = lock(&self.failures).remove(component) {
-            tracing::info!(failed_seconds = started_at.elapsed().as_secs_f64(), "{component} succeeds again");
+        if let Some(Failure {
+            started_at,
+            is_logged: true,
+            ..
+        }) = lock(&self.failures).remove(component)
+        {
+            tracing::info!(
+                failed_seconds = started_at.elapsed().as_secs_f64(),
+                "{component} succeeds again"
+            );
         }
     }
 
@@ -82,7 +100,10 @@ impl Health {
             if failure.is_sticky {
                 reasons.insert(component.clone(), failure.reason.clone());
             } else if age >= GRACE_PERIOD && failure.reported_at.elapsed() < FAILURE_TTL {
-                reasons.insert(component.clone(), format!("fails for {} s: {}", age.as_secs(), failure.reason));
+                reasons.insert(
+                    component.clone(),
+                    format!("fails for {} s: {}", age.as_secs(), failure.reason),
+                );
             }
         }
         reasons
@@ -90,8 +111,13 @@ impl Health {
 
     fn update(&self, component: &str, reason: String, change: impl FnOnce(&mut Failure)) {
         let now = Instant::now();
-        let new =
-            Failure { reason: String::new(), started_at: now, reported_at: now, is_sticky: false, is_logged: false };
+        let new = Failure {
+            reason: String::new(),
+            started_at: now,
+            reported_at: now,
+            is_sticky: false,
+            is_logged: false,
+        };
         let mut failures = lock(&self.failures);
         let failure = failures.entry(component.to_owned()).or_insert(new);
         failure.reason = reason;

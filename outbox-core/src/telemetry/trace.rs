@@ -21,7 +21,10 @@ pub struct TraceLink {
 
 impl Default for TraceLink {
     fn default() -> Self {
-        Self { join: |_, _| (), traceparent: |_| None }
+        Self {
+            join: |_, _| (),
+            traceparent: |_| None,
+        }
     }
 }
 

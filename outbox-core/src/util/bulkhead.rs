@@ -17,14 +17,22 @@ pub(crate) struct Bulkhead {
 impl Bulkhead {
     /// Allows `total` at once, of which `retries` may be retries. Each limit is at least 1.
     pub fn new(total: usize, retries: usize) -> Self {
-        let semaphore = |permits: usize| Arc::new(Semaphore::new(permits.clamp(1, Semaphore::MAX_PERMITS)));
-        Self { all: semaphore(total), retries: semaphore(retries) }
+        let semaphore =
+            |permits: usize| Arc::new(Semaphore::new(permits.clamp(1, Semaphore::MAX_PERMITS)));
+        Self {
+            all: semaphore(total),
+            retries: semaphore(retries),
+        }
     }
 
     /// Waits until the work may start. It counts until the result is dropped.
     pub async fn acquire(&self, is_retry: bool) -> impl Send {
         // Retries queue among themselves first, so that they cannot fill the common queue either.
-        let retry = if is_retry { Some(self.retries.acquire().await) } else { None };
+        let retry = if is_retry {
+            Some(self.retries.acquire().await)
+        } else {
+            None
+        };
         (retry, self.all.acquire().await)
     }
 }

@@ -42,8 +42,13 @@ pub fn reached(name: &str) {
         match action.as_str() {
             "panic" => panic!("told to panic at {name}"),
             "freeze" => {
-                let stop = std::process::Command::new("kill").args(["-STOP", &std::process::id().to_string()]).status();
-                assert!(stop.is_ok_and(|status| status.success()), "cannot be frozen at {name}");
+                let stop = std::process::Command::new("kill")
+                    .args(["-STOP", &std::process::id().to_string()])
+                    .status();
+                assert!(
+                    stop.is_ok_and(|status| status.success()),
+                    "cannot be frozen at {name}"
+                );
                 // The kernel stops this thread a moment later. It waits here, so that it does not begin the next step.
                 std::thread::sleep(std::time::Duration::from_secs(1));
             }

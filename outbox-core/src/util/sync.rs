@@ -10,6 +10,10 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 /// Passes the panic of a subtask on to the supervisor.
 pub(crate) fn resume_panic<T>(result: Result<T, tokio::task::JoinError>) -> T {
     result.unwrap_or_else(|error| {
-        std::panic::resume_unwind(error.try_into_panic().unwrap_or_else(|error| Box::new(error)))
+        std::panic::resume_unwind(
+            error
+                .try_into_panic()
+                .unwrap_or_else(|error| Box::new(error)),
+        )
     })
 }

@@ -33,7 +33,10 @@ impl Protocol {
     pub fn consumer_actions(&self, state: &State, n: usize, actions: &mut Vec<Action>) {
         let Some(in_flight) = state.consumers[n] else {
             actions.extend(state.unacked.iter().map(|event| Action::Deliver(n, *event)));
-            let due = state.parked.iter().filter(|(_, parked)| **parked == Parked::Due);
+            let due = state
+                .parked
+                .iter()
+                .filter(|(_, parked)| **parked == Parked::Due);
             actions.extend(due.map(|(event, _)| Action::TakeDue(n, *event)));
             return;
         };
@@ -42,29 +45,49 @@ impl Protocol {
             Step::Next if self.has_rule(Rule::CallBeforeTransaction) => {
                 actions.extend([Action::Call(n), Action::CallFails(n)]);
             }
-            Step::Next | Step::Called => actions.extend([Action::Apply(n), Action::CrashInApply(n)]),
+            Step::Next | Step::Called => {
+                actions.extend([Action::Apply(n), Action::CrashInApply(n)])
+            }
             Step::Failed | Step::OutOfOrder | Step::Duplicate => actions.push(Action::Apply(n)),
             Step::Recorded => actions.push(Action::Acknowledge(n)),
         }
         let acks_early = !self.has_rule(Rule::AckAfterCommit) && in_flight.needs_ack;
-        actions.extend((acks_early && in_flight.step == Step::Next).then_some(Action::Acknowledge(n)));
+        actions
+            .extend((acks_early && in_flight.step == Step::Next).then_some(Action::Acknowledge(n)));
         actions.push(Action::CrashConsumer(n));
     }
 
     pub fn deliver(&self, state: &mut State, n: usize, event: Event) {
-        state.consumers[n] = Some(InFlight { event, needs_ack: true, step: Step::Fetched });
+        state.consumers[n] = Some(InFlight {
+            event,
+            needs_ack: true,
+            step: Step::Fetched,
+        });
     }
 
     pub fn take_due(&self, state: &mut State, n: usize, event: Event) {
-        state.consumers[n] = Some(InFlight { event, needs_ack: false, step: Step::Fetched });
+        state.consumers[n] = Some(InFlight {
+            event,
+            needs_ack: false,
+            step: Step::Fetched,
+        });
     }
 
     pub fn look_up(&self, state: &mut State, n: usize) {
-        let Some(InFlight { event, needs_ack, .. }) = state.consumers[n] else { return };
+        let Some(InFlight {
+            event, needs_ack, ..
+        }) = state.consumers[n]
+        else {
+            return;
+        };
         let is_parked = state.parked.contains_key(&event);
         let step = if self.is_duplicate(state, event) {
             // A parked duplicate must be deleted.
-            if needs_ack { Step::Recorded } else { Step::Duplicate }
+            if needs_ack {
+                Step::Recorded
+            } else {
+                Step::Duplicate
+            }
         } else if is_parked && needs_ack {
             Step::Recorded
         } else if self.is_out_of_order(state, event) {
@@ -81,7 +104,8 @@ impl Protocol {
     }
 
     fn is_out_of_order(&self, state: &State, event: Event) -> bool {
-        event.sequence > state.last_sequence[event.aggregate] + 1 && self.has_rule(Rule::ParkOutOfOrder)
+        event.sequence > state.last_sequence[event.aggregate] + 1
+            && self.has_rule(Rule::ParkOutOfOrder)
     }
 
     pub fn call(&self, state: &mut State, n: usize) {
@@ -95,7 +119,9 @@ impl Protocol {
     }
 
     fn call_external(&self, state: &mut State, n: usize) {
-        let Some(InFlight { event, .. }) = state.consumers[n] else { return };
+        let Some(InFlight { event, .. }) = state.consumers[n] else {
+            return;
+        };
         let external_effects = state.external_effects.entry(event).or_default();
         if *external_effects == 0 || !self.has_rule(Rule::IdempotencyKey) {
             *external_effects += 1;
@@ -105,13 +131,17 @@ impl Protocol {
     /// Another consumer may have committed since the lookup. An event that was out of order then has had no call, so it
     /// is not applied.
     pub fn apply(&self, state: &mut State, n: usize) {
-        let Some(InFlight { event, step, .. }) = state.consumers[n] else { return };
+        let Some(InFlight { event, step, .. }) = state.consumers[n] else {
+            return;
+        };
         let rechecks = self.has_rule(Rule::RecheckUnderLock);
         match step {
             _ if rechecks && self.is_duplicate(state, event) => unpark(state, event),
             Step::Duplicate => unpark(state, event),
             Step::Failed => park(state, event, Parked::Due),
-            Step::OutOfOrder if rechecks && !self.is_out_of_order(state, event) => park(state, event, Parked::Due),
+            Step::OutOfOrder if rechecks && !self.is_out_of_order(state, event) => {
+                park(state, event, Parked::Due)
+            }
             Step::OutOfOrder => park(state, event, Parked::OnGap),
             Step::Next | Step::Called => {
                 if !self.has_rule(Rule::CallBeforeTransaction) {
@@ -131,14 +161,18 @@ impl Protocol {
     }
 
     pub fn crash_in_apply(&self, state: &mut State, n: usize) {
-        let Some(InFlight { event, .. }) = state.consumers[n].take() else { return };
+        let Some(InFlight { event, .. }) = state.consumers[n].take() else {
+            return;
+        };
         if !self.has_rule(Rule::ApplyInOneTransaction) && !self.is_duplicate(state, event) {
             state.effects[event.aggregate].push(event.sequence);
         }
     }
 
     pub fn acknowledge(&self, state: &mut State, n: usize) {
-        let Some(in_flight) = &mut state.consumers[n] else { return };
+        let Some(in_flight) = &mut state.consumers[n] else {
+            return;
+        };
         in_flight.needs_ack = false;
         let step = in_flight.step;
         state.unacked.remove(&in_flight.event);
@@ -151,7 +185,8 @@ fn proceed(state: &mut State, n: usize, step: Step) {
     if let Some(in_flight) = &mut state.consumers[n] {
         in_flight.step = step;
     }
-    state.consumers[n].take_if(|in_flight| in_flight.step == Step::Recorded && !in_flight.needs_ack);
+    state.consumers[n]
+        .take_if(|in_flight| in_flight.step == Step::Recorded && !in_flight.needs_ack);
 }
 
 /// Advances the aggregate and makes its next event due.

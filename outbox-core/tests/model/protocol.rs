@@ -60,7 +60,12 @@ impl Protocol {
     }
 
     pub fn events(&self) -> impl Iterator<Item = Event> {
-        let of = |(aggregate, count): (usize, &u8)| (1..=*count).map(move |sequence| Event { aggregate, sequence });
+        let of = |(aggregate, count): (usize, &u8)| {
+            (1..=*count).map(move |sequence| Event {
+                aggregate,
+                sequence,
+            })
+        };
         self.aggregates.iter().enumerate().flat_map(of)
     }
 }
@@ -74,7 +79,10 @@ pub struct Event {
 
 impl Event {
     pub fn next(self) -> Self {
-        Self { sequence: self.sequence + 1, ..self }
+        Self {
+            sequence: self.sequence + 1,
+            ..self
+        }
     }
 
     pub fn is_before(self, other: Self) -> bool {
@@ -240,10 +248,18 @@ impl Model for Protocol {
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
         if self.relays == 0 {
-            actions.extend(self.events().filter(|event| !state.stream.contains(event)).map(Action::Store));
+            actions.extend(
+                self.events()
+                    .filter(|event| !state.stream.contains(event))
+                    .map(Action::Store),
+            );
         } else {
-            let next = self.events().filter(|event| event.sequence == state.aggregates[event.aggregate] + 1);
-            actions.extend(next.flat_map(|event| [Action::Append(event), Action::CrashInAppend(event)]));
+            let next = self
+                .events()
+                .filter(|event| event.sequence == state.aggregates[event.aggregate] + 1);
+            actions.extend(
+                next.flat_map(|event| [Action::Append(event), Action::CrashInAppend(event)]),
+            );
         }
         actions.extend(self.active_leases(state).map(Action::LeaseExpires));
         for n in 0..self.relays {
@@ -253,7 +269,12 @@ impl Model for Protocol {
             self.consumer_actions(state, n, actions);
         }
         if self.consumers > 0 {
-            actions.extend(state.stream.difference(&state.unacked).map(|event| Action::Replay(*event)));
+            actions.extend(
+                state
+                    .stream
+                    .difference(&state.unacked)
+                    .map(|event| Action::Replay(*event)),
+            );
             actions.extend((!state.processed.is_empty()).then_some(Action::CleanUpProcessed));
         }
         if state.faults_left == 0 {
@@ -305,9 +326,17 @@ impl Model for Protocol {
 /// An expiry is a fault only while the lease's relay is alive.
 fn is_fault(state: &State, action: &Action) -> bool {
     match action {
-        Action::LeaseExpires(id) => state.relays.iter().any(|relay| relay.lease.is_some_and(|lease| lease.id == *id)),
-        Action::NoAck(..) | Action::Replay(_) | Action::CallFails(_) | Action::CleanUpProcessed => true,
-        Action::CrashInAppend(_) | Action::CrashRelay(_) | Action::CrashInApply(_) | Action::CrashConsumer(_) => true,
+        Action::LeaseExpires(id) => state
+            .relays
+            .iter()
+            .any(|relay| relay.lease.is_some_and(|lease| lease.id == *id)),
+        Action::NoAck(..) | Action::Replay(_) | Action::CallFails(_) | Action::CleanUpProcessed => {
+            true
+        }
+        Action::CrashInAppend(_)
+        | Action::CrashRelay(_)
+        | Action::CrashInApply(_)
+        | Action::CrashConsumer(_) => true,
         _ => false,
     }
 }

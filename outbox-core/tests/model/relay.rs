@@ -35,7 +35,8 @@ impl Protocol {
             }
             if progress == Progress::Sent {
                 actions.push(Action::Ack(n, event));
-                actions.extend([Lost::Message, Lost::Ack].map(|lost| Action::NoAck(n, event, lost)));
+                actions
+                    .extend([Lost::Message, Lost::Ack].map(|lost| Action::NoAck(n, event, lost)));
                 is_publishing = true;
             }
         }
@@ -54,9 +55,16 @@ impl Protocol {
     /// A claim takes any subset of the free events, which covers batch size, backoff and `SKIP LOCKED`.
     fn claims(&self, state: &State) -> impl Iterator<Item = Vec<Event>> {
         let has_no_lease = |row: &Delivery| row.lease.is_none_or(|lease| lease.is_expired);
-        let is_free = |row: &Delivery| !row.is_published && (has_no_lease(row) || !self.has_rule(Rule::Lease));
-        let free = state.outbox.iter().filter(|(_, row)| is_free(row)).map(|(event, _)| *event);
-        subsets(free.collect()).filter(|events| !self.has_rule(Rule::ClaimInOrder) || is_in_order(state, events))
+        let is_free = |row: &Delivery| {
+            !row.is_published && (has_no_lease(row) || !self.has_rule(Rule::Lease))
+        };
+        let free = state
+            .outbox
+            .iter()
+            .filter(|(_, row)| is_free(row))
+            .map(|(event, _)| *event);
+        subsets(free.collect())
+            .filter(|events| !self.has_rule(Rule::ClaimInOrder) || is_in_order(state, events))
     }
 
     /// Leases these events, under an id that no other relay has.
@@ -65,16 +73,31 @@ impl Protocol {
         let on_relays = state.relays.iter().filter_map(|relay| relay.lease);
         let used: BTreeSet<u8> = on_rows.chain(on_relays).map(|lease| lease.id).collect();
         let id = (0..).find(|id| !used.contains(id));
-        let lease = id.map(|id| Lease { id, is_expired: false });
+        let lease = id.map(|id| Lease {
+            id,
+            is_expired: false,
+        });
         for event in events {
-            state.outbox.insert(*event, Delivery { is_published: false, lease });
+            state.outbox.insert(
+                *event,
+                Delivery {
+                    is_published: false,
+                    lease,
+                },
+            );
         }
-        let claimed = events.iter().map(|event| (*event, Progress::Claimed)).collect();
+        let claimed = events
+            .iter()
+            .map(|event| (*event, Progress::Claimed))
+            .collect();
         state.relays[n] = Relay { claimed, lease };
     }
 
     fn may_publish(&self, relay: &Relay, event: Event) -> bool {
-        let mut earlier = relay.claimed.iter().filter(|(other, _)| other.is_before(event));
+        let mut earlier = relay
+            .claimed
+            .iter()
+            .filter(|(other, _)| other.is_before(event));
         earlier.all(|(_, progress)| match progress {
             Progress::Claimed => false,
             Progress::Acked => true,
@@ -100,9 +123,16 @@ impl Protocol {
 
     pub fn mark(&self, state: &mut State, n: usize) {
         let is_done = |progress| progress == Progress::Acked || self.is_marked_early(progress);
-        self.update_leased(state, n, is_done, |row| *row = Delivery { is_published: true, lease: None });
+        self.update_leased(state, n, is_done, |row| {
+            *row = Delivery {
+                is_published: true,
+                lease: None,
+            }
+        });
         let relay = &mut state.relays[n];
-        relay.claimed.retain(|_, progress| *progress != Progress::Acked);
+        relay
+            .claimed
+            .retain(|_, progress| *progress != Progress::Acked);
         if relay.claimed.is_empty() {
             *relay = Relay::default();
         }
@@ -125,7 +155,11 @@ impl Protocol {
         change: impl Fn(&mut Delivery),
     ) {
         let relay = &state.relays[n];
-        for (event, _) in relay.claimed.iter().filter(|(_, progress)| which(**progress)) {
+        for (event, _) in relay
+            .claimed
+            .iter()
+            .filter(|(_, progress)| which(**progress))
+        {
             if let Some(row) = state.outbox.get_mut(event)
                 && (row.lease == relay.lease || !self.has_rule(Rule::Fence))
             {
@@ -135,8 +169,15 @@ impl Protocol {
     }
 
     pub fn active_leases(&self, state: &State) -> impl Iterator<Item = u8> {
-        let leases = state.outbox.values().filter_map(|row| row.lease).filter(|lease| !lease.is_expired);
-        leases.map(|lease| lease.id).collect::<BTreeSet<u8>>().into_iter()
+        let leases = state
+            .outbox
+            .values()
+            .filter_map(|row| row.lease)
+            .filter(|lease| !lease.is_expired);
+        leases
+            .map(|lease| lease.id)
+            .collect::<BTreeSet<u8>>()
+            .into_iter()
     }
 
     pub fn expire_lease(&self, state: &mut State, id: u8) {
@@ -153,13 +194,18 @@ fn is_in_order(state: &State, events: &[Event]) -> bool {
     let holds_back = |(earlier, row): (&Event, &Delivery), event: &Event| {
         earlier.is_before(*event) && !row.is_published && !events.contains(earlier)
     };
-    events.iter().all(|event| !state.outbox.iter().any(|entry| holds_back(entry, event)))
+    events
+        .iter()
+        .all(|event| !state.outbox.iter().any(|entry| holds_back(entry, event)))
 }
 
 /// All but the empty one.
 fn subsets(events: Vec<Event>) -> impl Iterator<Item = Vec<Event>> {
     (1_u32..1 << events.len()).map(move |chosen| {
         let is_chosen = |n: &usize| chosen & (1 << n) != 0;
-        (0..events.len()).filter(is_chosen).map(|n| events[n]).collect()
+        (0..events.len())
+            .filter(is_chosen)
+            .map(|n| events[n])
+            .collect()
     })
 }

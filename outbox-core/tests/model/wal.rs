@@ -82,17 +82,24 @@ impl Wal {
     }
 
     fn may_send(&self, state: &State, event: usize) -> bool {
-        let earlier_are_marked = (1..event.min(state.visible + 1)).all(|earlier| state.marked.contains(&earlier));
+        let earlier_are_marked =
+            (1..event.min(state.visible + 1)).all(|earlier| state.marked.contains(&earlier));
         let is_seen = event <= state.visible || !self.has_rule(Rule::RequireVisibility);
-        let is_next = event == 1 || state.reader.acked == event - 1 || (is_seen && earlier_are_marked);
+        let is_next =
+            event == 1 || state.reader.acked == event - 1 || (is_seen && earlier_are_marked);
         is_next || !self.has_rule(Rule::CheckPredecessors)
     }
 
     /// The events that the reader may mark: other sessions must see them.
     fn markable(&self, state: &State) -> BTreeSet<usize> {
-        let early = state.reader.sent.filter(|_| !self.has_rule(Rule::MarkAfterAck));
+        let early = state
+            .reader
+            .sent
+            .filter(|_| !self.has_rule(Rule::MarkAfterAck));
         let events = state.reader.unmarked.iter().copied().chain(early);
-        events.filter(|event| *event <= state.visible && !state.marked.contains(event)).collect()
+        events
+            .filter(|event| *event <= state.visible && !state.marked.contains(event))
+            .collect()
     }
 }
 
@@ -106,7 +113,15 @@ impl Model for Wal {
         let reader = Reader::default();
         let polling = None;
         let faults_left = self.faults;
-        vec![State { logged: 0, visible: 0, marked, stream, reader, polling, faults_left }]
+        vec![State {
+            logged: 0,
+            visible: 0,
+            marked,
+            stream,
+            reader,
+            polling,
+            faults_left,
+        }]
     }
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
@@ -155,8 +170,15 @@ impl Model for Wal {
                 reader.unmarked.retain(|event| !events.contains(event));
                 state.marked.extend(events);
             }
-            Action::CrashReader => *reader = Reader { read: state.logged, ..Reader::default() },
-            Action::Claim => state.polling = (1..=state.visible).find(|event| !state.marked.contains(event)),
+            Action::CrashReader => {
+                *reader = Reader {
+                    read: state.logged,
+                    ..Reader::default()
+                }
+            }
+            Action::Claim => {
+                state.polling = (1..=state.visible).find(|event| !state.marked.contains(event))
+            }
             Action::Publish => {
                 let event = state.polling.take()?;
                 state.stream.insert(event);
@@ -170,9 +192,14 @@ impl Model for Wal {
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
             Property::always(IN_ORDER, |_, state: &State| {
-                state.stream.iter().all(|event| *event == 1 || state.stream.contains(&(event - 1)))
+                state
+                    .stream
+                    .iter()
+                    .all(|event| *event == 1 || state.stream.contains(&(event - 1)))
             }),
-            Property::always(MARKED, |_, state: &State| state.marked.is_subset(&state.stream)),
+            Property::always(MARKED, |_, state: &State| {
+                state.marked.is_subset(&state.stream)
+            }),
             Property::always(ALL_PUBLISHED, |model: &Self, state: &State| {
                 let mut steps = Vec::new();
                 model.actions(state, &mut steps);
@@ -183,19 +210,42 @@ impl Model for Wal {
 }
 
 fn is_fault(action: &Action) -> bool {
-    matches!(action, Action::CrashReader | Action::CrashPolling | Action::LoseMessage | Action::LoseAck)
+    matches!(
+        action,
+        Action::CrashReader | Action::CrashPolling | Action::LoseMessage | Action::LoseAck
+    )
 }
 
 fn assert_violated(property: &'static str, rule: Rule) {
-    let model = Wal { events: 3, faults: 2, without: Some(rule) };
-    let checker = model.checker().finish_when(HasDiscoveries::AllOf([property].into())).spawn_bfs().join();
-    println!("{property}: broken by {:?}", checker.discovery(property).map(|path| path.into_actions()));
+    let model = Wal {
+        events: 3,
+        faults: 2,
+        without: Some(rule),
+    };
+    let checker = model
+        .checker()
+        .finish_when(HasDiscoveries::AllOf([property].into()))
+        .spawn_bfs()
+        .join();
+    println!(
+        "{property}: broken by {:?}",
+        checker.discovery(property).map(|path| path.into_actions())
+    );
     checker.assert_any_discovery(property);
 }
 
 #[test]
 fn a_reader_beside_polling_publishes_all_events_in_order() {
-    Wal { events: 4, faults: 3, without: None }.checker().threads(2).spawn_bfs().join().assert_properties();
+    Wal {
+        events: 4,
+        faults: 3,
+        without: None,
+    }
+    .checker()
+    .threads(2)
+    .spawn_bfs()
+    .join()
+    .assert_properties();
 }
 
 #[test]

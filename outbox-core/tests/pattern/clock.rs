@@ -1,8 +1,7 @@
 //! The clock of the database steps by hours. To the SQL it is the same if the stored times move instead.
 
-use uuid::Uuid;
-
 use test_support::things::{TestOutbox, drain};
+use uuid::Uuid;
 
 #[tokio::test]
 async fn after_the_clock_is_set_back_no_event_waits_for_the_old_time() {

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 
 use async_nats::jetstream::stream;
 use outbox_core::consumer::Consumer;
-use outbox_core::{DomainEvent, Handler, HandlerError, Handlers, Received, Runtime, Subscription, Transaction};
+use outbox_core::{
+    DomainEvent, Handler, HandlerError, Handlers, Received, Runtime, Subscription, Transaction,
+};
 use serde_json::{Value, json};
 use test_support::things::{TestOutbox, context, drain, run};
 use test_support::{Nats, await_rows, python_packages};
@@ -29,20 +31,33 @@ impl Handler<CustomerCreated> for Store {
         tx: &mut Transaction,
         Received { envelope, data }: &Received<CustomerCreated>,
     ) -> Result<(), HandlerError> {
-        let tenant = envelope.context.extensions.get("tenantid").unwrap_or(&envelope.attributes["id"]);
-        let row = format!("{}|{tenant}|{}|{}", envelope.source, envelope.aggregate.key, data.name);
-        sqlx::query("INSERT INTO customers VALUES ($1)").bind(row).execute(&mut **tx).await?;
+        let tenant = envelope
+            .context
+            .extensions
+            .get("tenantid")
+            .unwrap_or(&envelope.attributes["id"]);
+        let row = format!(
+            "{}|{tenant}|{}|{}",
+            envelope.source, envelope.aggregate.key, data.name
+        );
+        sqlx::query("INSERT INTO customers VALUES ($1)")
+            .bind(row)
+            .execute(&mut **tx)
+            .await?;
         Ok(())
     }
 }
 
-const APPEND: &str =
-    r#"SELECT outbox_append('customer', 'käse', 1, 'com.example.customer.created', '{"name": "Ada"}', $1)"#;
+const APPEND: &str = r#"SELECT outbox_append('customer', 'käse', 1, 'com.example.customer.created', '{"name": "Ada"}', $1)"#;
 
 async fn with_one_event(nats: &Nats) -> TestOutbox {
     let outbox = TestOutbox::on(nats).await;
     run(&outbox.db, "CREATE TABLE customers (row text)").await;
-    sqlx::query(APPEND).bind(json!({"tenantid": "acme", "rank": 7})).execute(&outbox.db).await.unwrap();
+    sqlx::query(APPEND)
+        .bind(json!({"tenantid": "acme", "rank": 7}))
+        .execute(&outbox.db)
+        .await
+        .unwrap();
     drain(&outbox.relay()).await;
     outbox
 }
@@ -57,14 +72,40 @@ async fn an_extension_reaches_the_handler_or_is_refused_at_append() {
         Handlers::new().on(Store),
         Default::default(),
     );
-    consumer.unwrap().deliver(&outbox.messages().await).await.unwrap();
+    consumer
+        .unwrap()
+        .deliver(&outbox.messages().await)
+        .await
+        .unwrap();
     await_rows(&outbox.db, "TABLE customers", &["/things|acme|käse|Ada"]).await;
 
-    for (name, value) in [("tenant_id", "acme"), ("source", "/other"), ("note", &"x".repeat(1001))] {
-        let from_sql = sqlx::query(APPEND).bind(json!({name: value})).execute(&outbox.db).await.unwrap_err();
-        let mut tx = handle.begin(&context().with_extension(name, value)).await.unwrap();
-        let from_rust = tx.append("key", 1, &CustomerCreated { name: String::new() }).unwrap_err();
-        assert!(from_sql.to_string().contains("extension") && from_rust.to_string().contains(name), "{name}");
+    for (name, value) in [
+        ("tenant_id", "acme"),
+        ("source", "/other"),
+        ("note", &"x".repeat(1001)),
+    ] {
+        let from_sql = sqlx::query(APPEND)
+            .bind(json!({name: value}))
+            .execute(&outbox.db)
+            .await
+            .unwrap_err();
+        let mut tx = handle
+            .begin(&context().with_extension(name, value))
+            .await
+            .unwrap();
+        let from_rust = tx
+            .append(
+                "key",
+                1,
+                &CustomerCreated {
+                    name: String::new(),
+                },
+            )
+            .unwrap_err();
+        assert!(
+            from_sql.to_string().contains("extension") && from_rust.to_string().contains(name),
+            "{name}"
+        );
     }
 }
 
@@ -88,26 +129,56 @@ async fn the_official_sdk_reads_our_events_and_each_of_its_events_takes_effect_o
     assert!(sdk.status.success(), "{sdk:?}");
     type Message = (BTreeMap<String, String>, String);
     let (read, messages): (Value, Vec<Message>) = serde_json::from_slice(&sdk.stdout).unwrap();
-    assert_eq!(read, json!([CustomerCreated::TYPE, "käse", "acme", {"name": "Ada"}]));
+    assert_eq!(
+        read,
+        json!([CustomerCreated::TYPE, "käse", "acme", {"name": "Ada"}])
+    );
 
     let jetstream = &outbox.jetstream;
     jetstream
-        .create_stream(stream::Config { name: "CRM".into(), subjects: vec!["crm.>".into()], ..Default::default() })
+        .create_stream(stream::Config {
+            name: "CRM".into(),
+            subjects: vec!["crm.>".into()],
+            ..Default::default()
+        })
         .await
         .unwrap();
     let without_headers = (BTreeMap::new(), messages[1].1.replace("/crm", "/plain"));
     for (headers, body) in messages.into_iter().chain([without_headers]) {
-        let headers = headers.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect();
-        jetstream.publish_with_headers("crm.customer.created", headers, body.into()).await.unwrap().await.unwrap();
+        let headers = headers
+            .iter()
+            .map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()))
+            .collect();
+        jetstream
+            .publish_with_headers("crm.customer.created", headers, body.into())
+            .await
+            .unwrap()
+            .await
+            .unwrap();
     }
-    jetstream.publish("crm.log", "not an event".into()).await.unwrap().await.unwrap();
-    let runtime =
-        Runtime::new(outbox_core::Outbox::new(outbox.db.clone()), outbox.stream().broker().clone(), Default::default());
-    let running = Running::start(
-        runtime.subscribe(Subscription::unordered("CRM", "crm.customer.>", "reader"), Handlers::new().on(Store)),
+    jetstream
+        .publish("crm.log", "not an event".into())
+        .await
+        .unwrap()
+        .await
+        .unwrap();
+    let runtime = Runtime::new(
+        outbox_core::Outbox::new(outbox.db.clone()),
+        outbox.stream().broker().clone(),
+        Default::default(),
     );
-    await_rows(&outbox.db, "SELECT max(sequence) FROM stream_checkpoints", &["6"]).await;
-    let expected = ["binary", "crm", "plain", "structured"].map(|source| format!("/{source}|evt-1|cust-42|Zoë"));
+    let running = Running::start(runtime.subscribe(
+        Subscription::unordered("CRM", "crm.customer.>", "reader"),
+        Handlers::new().on(Store),
+    ));
+    await_rows(
+        &outbox.db,
+        "SELECT max(sequence) FROM stream_checkpoints",
+        &["6"],
+    )
+    .await;
+    let expected = ["binary", "crm", "plain", "structured"]
+        .map(|source| format!("/{source}|evt-1|cust-42|Zoë"));
     await_rows(
         &outbox.db,
         "TABLE customers UNION ALL SELECT reason FROM dead_letters ORDER BY 1",

@@ -2,27 +2,46 @@
 
 use outbox_core::{AggregateId, AppendError, EventContext, append};
 use serde_json::json;
-use uuid::Uuid;
-
 use test_support::things::{TestOutbox, ThingHappened, context, drain};
+use uuid::Uuid;
 
 #[tokio::test]
 async fn an_event_is_sent_if_its_transaction_commits_and_not_otherwise() {
     let outbox = TestOutbox::new().await;
     let [committed, rolled_back] = [(); 2].map(|()| Uuid::now_v7());
-    sqlx::query("CREATE TABLE things (id uuid PRIMARY KEY)").execute(&outbox.db).await.unwrap();
+    sqlx::query("CREATE TABLE things (id uuid PRIMARY KEY)")
+        .execute(&outbox.db)
+        .await
+        .unwrap();
     for id in [committed, rolled_back] {
         let mut tx = outbox.db.begin().await.unwrap();
-        sqlx::query("INSERT INTO things VALUES ($1)").bind(id).execute(&mut *tx).await.unwrap();
-        append(&mut tx, id, 1, &ThingHappened(json!({})), &context()).await.unwrap();
-        if id == committed { tx.commit().await.unwrap() } else { tx.rollback().await.unwrap() }
+        sqlx::query("INSERT INTO things VALUES ($1)")
+            .bind(id)
+            .execute(&mut *tx)
+            .await
+            .unwrap();
+        append(&mut tx, id, 1, &ThingHappened(json!({})), &context())
+            .await
+            .unwrap();
+        if id == committed {
+            tx.commit().await.unwrap()
+        } else {
+            tx.rollback().await.unwrap()
+        }
     }
 
     drain(&outbox.relay()).await;
 
-    let things: Vec<Uuid> = sqlx::query_scalar("SELECT id FROM things").fetch_all(&outbox.db).await.unwrap();
-    let published: Vec<Uuid> =
-        outbox.published().await.iter().map(|event| event.aggregate.key.parse::<Uuid>().unwrap()).collect();
+    let things: Vec<Uuid> = sqlx::query_scalar("SELECT id FROM things")
+        .fetch_all(&outbox.db)
+        .await
+        .unwrap();
+    let published: Vec<Uuid> = outbox
+        .published()
+        .await
+        .iter()
+        .map(|event| event.aggregate.key.parse::<Uuid>().unwrap())
+        .collect();
     assert_eq!((things, published), (vec![committed], vec![committed]));
 }
 
@@ -32,34 +51,68 @@ async fn a_change_and_its_event_can_be_one_statement_in_any_language() {
         WITH thing AS (INSERT INTO things VALUES ($1) RETURNING id)
         SELECT outbox_append('thing', id, 1, 'ThingHappened', '{"a": 1}', '{"correlationid": "psql"}') FROM thing"#;
     let outbox = TestOutbox::new().await;
-    sqlx::query("CREATE TABLE things (id uuid PRIMARY KEY)").execute(&outbox.db).await.unwrap();
+    sqlx::query("CREATE TABLE things (id uuid PRIMARY KEY)")
+        .execute(&outbox.db)
+        .await
+        .unwrap();
     let id = Uuid::now_v7();
-    let event_id: Uuid = sqlx::query_scalar(CHANGE).bind(id).fetch_one(&outbox.db).await.unwrap();
+    let event_id: Uuid = sqlx::query_scalar(CHANGE)
+        .bind(id)
+        .fetch_one(&outbox.db)
+        .await
+        .unwrap();
     let again = sqlx::query(CHANGE).bind(id).execute(&outbox.db).await;
-    assert!(again.unwrap_err().to_string().contains("things_pkey"), "neither of the two is stored");
+    assert!(
+        again.unwrap_err().to_string().contains("things_pkey"),
+        "neither of the two is stored"
+    );
 
     drain(&outbox.relay()).await;
 
-    let [event] = &outbox.published().await[..] else { panic!("one event was appended") };
+    let [event] = &outbox.published().await[..] else {
+        panic!("one event was appended")
+    };
     assert_eq!(
         (event.id, &event.aggregate, &*event.context.correlation_id),
         (event_id, &AggregateId::new("thing", id), "psql")
     );
-    assert_eq!(event.payload::<serde_json::Value>(1).unwrap(), json!({"a": 1}));
-    let age = Uuid::now_v7().get_timestamp().unwrap().to_unix().0 - event_id.get_timestamp().unwrap().to_unix().0;
-    assert!(event_id.get_version_num() == 7 && age < 60, "{event_id} is a UUIDv7 of now");
+    assert_eq!(
+        event.payload::<serde_json::Value>(1).unwrap(),
+        json!({"a": 1})
+    );
+    let age = Uuid::now_v7().get_timestamp().unwrap().to_unix().0
+        - event_id.get_timestamp().unwrap().to_unix().0;
+    assert!(
+        event_id.get_version_num() == 7 && age < 60,
+        "{event_id} is a UUIDv7 of now"
+    );
 
     let without_headers = "SELECT outbox_append('thing', $1, 2, 'ThingHappened', '{}')";
-    let event_id: Uuid = sqlx::query_scalar(without_headers).bind(id).fetch_one(&outbox.db).await.unwrap();
+    let event_id: Uuid = sqlx::query_scalar(without_headers)
+        .bind(id)
+        .fetch_one(&outbox.db)
+        .await
+        .unwrap();
     drain(&outbox.relay()).await;
-    assert_eq!(outbox.published().await[1].context.correlation_id, event_id.to_string());
+    assert_eq!(
+        outbox.published().await[1].context.correlation_id,
+        event_id.to_string()
+    );
 }
 
 #[tokio::test]
 async fn an_open_transaction_sends_nothing() {
     let outbox = TestOutbox::new().await;
     let mut tx = outbox.db.begin().await.unwrap();
-    append(&mut tx, Uuid::now_v7(), 1, &ThingHappened(json!({})), &context()).await.unwrap();
+    append(
+        &mut tx,
+        Uuid::now_v7(),
+        1,
+        &ThingHappened(json!({})),
+        &context(),
+    )
+    .await
+    .unwrap();
     assert_eq!(drain(&outbox.relay()).await.seen, 0);
     tx.commit().await.unwrap();
     assert_eq!(drain(&outbox.relay()).await.published, 1);
@@ -69,8 +122,15 @@ async fn an_open_transaction_sends_nothing() {
 async fn an_event_cannot_be_changed_once_it_is_appended() {
     let outbox = TestOutbox::new().await;
     outbox.append(Uuid::now_v7(), 1).await;
-    let update = sqlx::query("UPDATE outbox_events SET payload = '{}'").execute(&outbox.db).await;
-    assert!(update.unwrap_err().to_string().contains("must not be changed"));
+    let update = sqlx::query("UPDATE outbox_events SET payload = '{}'")
+        .execute(&outbox.db)
+        .await;
+    assert!(
+        update
+            .unwrap_err()
+            .to_string()
+            .contains("must not be changed")
+    );
 }
 
 #[tokio::test]
@@ -81,26 +141,49 @@ async fn two_events_of_one_aggregate_cannot_share_a_sequence() {
     let mut tx = outbox.db.begin().await.unwrap();
     let again = append(&mut tx, id, 1, &ThingHappened(json!({})), &context()).await;
     let error = format!("{:?}", again.unwrap_err());
-    assert!(error.contains("outbox_events_one_event_per_version"), "{error}");
+    assert!(
+        error.contains("outbox_events_one_event_per_version"),
+        "{error}"
+    );
 }
 
 #[tokio::test]
 async fn an_event_is_published_with_the_context_it_was_appended_in() {
     let outbox = TestOutbox::new().await;
     let traceparent = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
-    let context =
-        EventContext::new("käse 1").with_extension("tenantid", "acme").with_traceparent(Some(traceparent.into()));
+    let context = EventContext::new("käse 1")
+        .with_extension("tenantid", "acme")
+        .with_traceparent(Some(traceparent.into()));
     let id = Uuid::now_v7();
     let mut tx = outbox.db.begin().await.unwrap();
-    let event_id = append(&mut tx, id, 1, &ThingHappened(json!({"a": [1, "ü"]})), &context).await.unwrap();
+    let event_id = append(
+        &mut tx,
+        id,
+        1,
+        &ThingHappened(json!({"a": [1, "ü"]})),
+        &context,
+    )
+    .await
+    .unwrap();
     tx.commit().await.unwrap();
 
     drain(&outbox.relay()).await;
 
-    let [event] = &outbox.published().await[..] else { panic!("one event was appended") };
-    assert_eq!((event.id, &event.aggregate, &event.context), (event_id, &AggregateId::new("thing", id), &context));
-    assert_eq!((&*event.source, &*event.event_type, event.version), ("/things", "ThingHappened", 1));
-    assert_eq!(event.payload::<serde_json::Value>(1).unwrap(), json!({"a": [1, "ü"]}));
+    let [event] = &outbox.published().await[..] else {
+        panic!("one event was appended")
+    };
+    assert_eq!(
+        (event.id, &event.aggregate, &event.context),
+        (event_id, &AggregateId::new("thing", id), &context)
+    );
+    assert_eq!(
+        (&*event.source, &*event.event_type, event.version),
+        ("/things", "ThingHappened", 1)
+    );
+    assert_eq!(
+        event.payload::<serde_json::Value>(1).unwrap(),
+        json!({"a": [1, "ü"]})
+    );
 }
 
 #[tokio::test]
@@ -110,34 +193,69 @@ async fn keys_are_text_and_the_library_can_assign_their_sequences() {
     let keys = ["42", "ABC-1", " käse/50% *.> "];
     futures::future::join_all(keys.repeat(3).into_iter().map(async |key| {
         let mut tx = handle.begin(&context()).await.unwrap();
-        tx.append_next(key, &ThingHappened(json!({}))).await.unwrap();
+        tx.append_next(key, &ThingHappened(json!({})))
+            .await
+            .unwrap();
         tx.commit().await.unwrap();
     }))
     .await;
-    sqlx::query("SELECT outbox_append('thing', 42, NULL, 'ThingHappened', '{}')").execute(&outbox.db).await.unwrap();
+    sqlx::query("SELECT outbox_append('thing', 42, NULL, 'ThingHappened', '{}')")
+        .execute(&outbox.db)
+        .await
+        .unwrap();
 
     drain(&outbox.relay()).await;
     let published = outbox.published().await;
-    let sequences =
-        keys.map(|key| published.iter().filter(|e| e.aggregate.key == key).map(|e| e.sequence).collect::<Vec<_>>());
+    let sequences = keys.map(|key| {
+        published
+            .iter()
+            .filter(|e| e.aggregate.key == key)
+            .map(|e| e.sequence)
+            .collect::<Vec<_>>()
+    });
     assert_eq!(sequences, [&[1, 2, 3, 4][..], &[1, 2, 3], &[1, 2, 3]]);
 }
 
 #[tokio::test]
 async fn invalid_keys_and_types_are_refused_at_append() {
     let outbox = TestOutbox::new().await;
-    let mut tx = outbox_core::Outbox::new(outbox.db.clone()).begin(&context()).await.unwrap();
+    let mut tx = outbox_core::Outbox::new(outbox.db.clone())
+        .begin(&context())
+        .await
+        .unwrap();
     let sqlstate = async |kind: &str, key: &str, event_type: &str| {
-        let query = sqlx::query("SELECT outbox_append($1, $2, 1, $3, '{}')").bind(kind).bind(key).bind(event_type);
-        query.execute(&outbox.db).await.unwrap_err().as_database_error().unwrap().code().unwrap().into_owned()
+        let query = sqlx::query("SELECT outbox_append($1, $2, 1, $3, '{}')")
+            .bind(kind)
+            .bind(key)
+            .bind(event_type);
+        query
+            .execute(&outbox.db)
+            .await
+            .unwrap_err()
+            .as_database_error()
+            .unwrap()
+            .code()
+            .unwrap()
+            .into_owned()
     };
     for text in ["", "a\nb", "\x7f", &"x".repeat(256)] {
-        assert!(matches!(tx.append(text, 1, &ThingHappened(json!({}))), Err(AppendError::InvalidAggregate)));
-        for (kind, key, event_type) in [(text, "1", "Done"), ("thing", text, "Done"), ("thing", "1", text)] {
+        assert!(matches!(
+            tx.append(text, 1, &ThingHappened(json!({}))),
+            Err(AppendError::InvalidAggregate)
+        ));
+        for (kind, key, event_type) in [
+            (text, "1", "Done"),
+            ("thing", text, "Done"),
+            ("thing", "1", text),
+        ] {
             assert_eq!(sqlstate(kind, key, event_type).await, "22023", "{text:?}");
         }
     }
     for event_type in ["a b", "*", ">", "naïve"] {
-        assert_eq!(sqlstate("thing", "1", event_type).await, "22023", "{event_type}");
+        assert_eq!(
+            sqlstate("thing", "1", event_type).await,
+            "22023",
+            "{event_type}"
+        );
     }
 }

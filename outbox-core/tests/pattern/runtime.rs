@@ -6,7 +6,9 @@ use outbox_core::db::DbErrorClass;
 use outbox_core::{Runtime, RuntimeConfig, admin};
 use serde_json::json;
 use sqlx::PgPool;
-use test_support::things::{TestOutbox, ThingHappened, WAIT_TIMEOUT, context, drain, replication, run};
+use test_support::things::{
+    TestOutbox, ThingHappened, WAIT_TIMEOUT, context, drain, replication, run,
+};
 use test_support::{eventually, new_database};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
@@ -18,21 +20,38 @@ fn runtime(fixture: &TestOutbox, db: &PgPool) -> (outbox_core::Outbox, Runtime) 
     let mut config = RuntimeConfig::default();
     config.relay.poll_min = Duration::from_hours(1);
     config.relay.poll_max = Duration::from_hours(1);
-    (outbox.clone(), Runtime::new(outbox, fixture.stream().broker().clone(), config).publish(fixture.name.clone()))
+    (
+        outbox.clone(),
+        Runtime::new(outbox, fixture.stream().broker().clone(), config)
+            .publish(fixture.name.clone()),
+    )
 }
 
 #[tokio::test]
 async fn commits_are_durable_and_wake_the_relay_on_an_asynchronous_pool() {
     let fixture = TestOutbox::new().await;
-    run(&fixture.db, "ALTER TABLE outbox_events ADD CHECK (current_setting('synchronous_commit') = 'on')").await;
-    let db = PgPool::connect_lazy_with(replication(&fixture.db).options([("synchronous_commit", "off")]));
-    run(&db, "SELECT outbox_append('thing', 'key', 1, 'ThingHappened', '{}')").await;
+    run(
+        &fixture.db,
+        "ALTER TABLE outbox_events ADD CHECK (current_setting('synchronous_commit') = 'on')",
+    )
+    .await;
+    let db = PgPool::connect_lazy_with(
+        replication(&fixture.db).options([("synchronous_commit", "off")]),
+    );
+    run(
+        &db,
+        "SELECT outbox_append('thing', 'key', 1, 'ThingHappened', '{}')",
+    )
+    .await;
     let (outbox, runtime) = runtime(&fixture, &db);
     let running = Running::start(runtime);
     for sequence in 2..=4 {
-        let mut tx =
-            eventually(WAIT_TIMEOUT, "the outbox is reconciled", async || outbox.begin(&context()).await).await;
-        tx.append("key", sequence, &ThingHappened(json!({}))).unwrap();
+        let mut tx = eventually(WAIT_TIMEOUT, "the outbox is reconciled", async || {
+            outbox.begin(&context()).await
+        })
+        .await;
+        tx.append("key", sequence, &ThingHappened(json!({})))
+            .unwrap();
         tx.commit().await.unwrap();
         fixture.await_all_published().await;
     }
@@ -45,17 +64,26 @@ async fn the_runtime_runs_retention_and_reconciliation() {
     fixture.append(Uuid::now_v7(), 1).await;
     drain(&fixture.relay()).await;
     run(&fixture.db, "TRUNCATE outbox_events, outbox_deliveries").await;
-    test_support::rows::insert_published(&mut fixture.db.acquire().await.unwrap(), 3, "30 days").await;
+    test_support::rows::insert_published(&mut fixture.db.acquire().await.unwrap(), 3, "30 days")
+        .await;
 
     let (outbox, runtime) = runtime(&fixture, &fixture.db);
     let running = Running::start(runtime);
-    assert_eq!(DbErrorClass::of(&outbox.begin(&context()).await.unwrap_err()), Some(DbErrorClass::WriteBarrier));
-    eventually(WAIT_TIMEOUT, "only the recovered event is left", async || {
-        match (fixture.count("true").await, fixture.count("stream_sequence = 1").await) {
+    assert_eq!(
+        DbErrorClass::of(&outbox.begin(&context()).await.unwrap_err()),
+        Some(DbErrorClass::WriteBarrier)
+    );
+    eventually(
+        WAIT_TIMEOUT,
+        "only the recovered event is left",
+        async || match (
+            fixture.count("true").await,
+            fixture.count("stream_sequence = 1").await,
+        ) {
             (1, 1) => Ok(()),
             counts => Err(counts),
-        }
-    })
+        },
+    )
     .await;
     running.stop().await;
 }
@@ -66,9 +94,18 @@ async fn an_unusable_database_is_refused_with_a_reason() {
     let serializable = PgPool::connect_lazy_with(
         replication(&fixture.db).options([("default_transaction_isolation", "serializable")]),
     );
-    let empty = PgPool::connect(&new_database("empty").await.unwrap()).await.unwrap();
-    for (db, reason) in [(serializable, "must be read committed"), (empty, "the migration 0001 (outbox) has not run")] {
-        let error = runtime(&fixture, &db).1.run(CancellationToken::new()).await.unwrap_err();
+    let empty = PgPool::connect(&new_database("empty").await.unwrap())
+        .await
+        .unwrap();
+    for (db, reason) in [
+        (serializable, "must be read committed"),
+        (empty, "the migration 0001 (outbox) has not run"),
+    ] {
+        let error = runtime(&fixture, &db)
+            .1
+            .run(CancellationToken::new())
+            .await
+            .unwrap_err();
         assert!(error.to_string().contains(reason), "{error}");
     }
 }
@@ -76,9 +113,15 @@ async fn an_unusable_database_is_refused_with_a_reason() {
 #[tokio::test]
 async fn a_cancelled_begin_leaves_no_transaction_in_the_pool() {
     let fixture = TestOutbox::new().await;
-    let db = sqlx::postgres::PgPoolOptions::new().max_connections(1).connect_lazy_with(replication(&fixture.db));
+    let db = sqlx::postgres::PgPoolOptions::new()
+        .max_connections(1)
+        .connect_lazy_with(replication(&fixture.db));
     let outbox = outbox_core::Outbox::new(db.clone());
-    let lock = fixture.db.begin_with("BEGIN; LOCK recovered_events").await.unwrap();
+    let lock = fixture
+        .db
+        .begin_with("BEGIN; LOCK recovered_events")
+        .await
+        .unwrap();
     let blocked = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'";
     let context = context();
     tokio::select! {
@@ -86,23 +129,33 @@ async fn a_cancelled_begin_leaves_no_transaction_in_the_pool() {
         _ = eventually(WAIT_TIMEOUT, "BEGIN is in flight", async || sqlx::query(blocked).fetch_one(&fixture.db).await) => {}
     }
     lock.rollback().await.unwrap();
-    run(&db, "SELECT outbox_append('thing', 'key', 1, 'ThingHappened', '{}')").await;
+    run(
+        &db,
+        "SELECT outbox_append('thing', 'key', 1, 'ThingHappened', '{}')",
+    )
+    .await;
     assert_eq!(fixture.count("true").await, 1);
 }
 
 #[tokio::test]
 async fn an_operator_sees_a_service_that_only_consumes() {
     let producer = TestOutbox::new().await;
-    producer.append_payload(Uuid::now_v7(), 1, json!("reject_when_applied")).await;
+    producer
+        .append_payload(Uuid::now_v7(), 1, json!("reject_when_applied"))
+        .await;
     drain(&producer.relay()).await;
     let inbox = Inbox::subscribed_to(&producer).await;
     let running = inbox.run(|_| ()).await;
     let operator = admin::Operator::new(inbox.db.clone(), "DATABASE_URL", "test");
     let status =
-        eventually(WAIT_TIMEOUT, "the status has the dead letter", async || match admin::status(&operator).await {
-            Ok(status) if status.dead_letters == 1 => Ok(status),
-            other => Err(format!("{other:?}")),
-        })
+        eventually(
+            WAIT_TIMEOUT,
+            "the status has the dead letter",
+            async || match admin::status(&operator).await {
+                Ok(status) if status.dead_letters == 1 => Ok(status),
+                other => Err(format!("{other:?}")),
+            },
+        )
         .await;
     assert_eq!((&*status.service, status.stream), ("test-service", None));
     running.stop().await;

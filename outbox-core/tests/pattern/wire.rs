@@ -28,21 +28,40 @@ fn an_event_reads_back_as_it_was_written() {
     let message = written.to_message("things").unwrap();
     assert_eq!(message.subject, "things.ThingHappened");
     assert_eq!(message.headers["ce-sequence"], "0000000000000000007");
-    assert_eq!(Envelope { attributes: Default::default(), ..Envelope::read(&message).unwrap() }, written);
+    assert_eq!(
+        Envelope {
+            attributes: Default::default(),
+            ..Envelope::read(&message).unwrap()
+        },
+        written
+    );
 }
 
 #[test]
 fn header_values_are_visible_ascii_on_the_wire() {
     let message = envelope().to_message("things").unwrap();
-    assert_eq!(message.headers["ce-correlationid"], "k%C3%A4se%20%2250%25%22");
-    assert!(message.headers.values().all(|value| value.bytes().all(|b| b.is_ascii_graphic())));
+    assert_eq!(
+        message.headers["ce-correlationid"],
+        "k%C3%A4se%20%2250%25%22"
+    );
+    assert!(
+        message
+            .headers
+            .values()
+            .all(|value| value.bytes().all(|b| b.is_ascii_graphic()))
+    );
 }
 
 #[test]
 fn a_type_that_cannot_be_part_of_a_subject_is_refused() {
     for event_type in ["", "a b", "*", ">", "naïve", "a\0"] {
-        let event = Envelope { event_type: event_type.into(), ..envelope() };
-        assert!(matches!(event.to_message("things"), Err(WireError::Subject(refused)) if refused == event_type));
+        let event = Envelope {
+            event_type: event_type.into(),
+            ..envelope()
+        };
+        assert!(
+            matches!(event.to_message("things"), Err(WireError::Subject(refused)) if refused == event_type)
+        );
     }
 }
 
@@ -60,7 +79,10 @@ fn a_message_without_a_needed_attribute_names_it() {
     ] {
         let mut message = envelope().to_message("things").unwrap();
         message.headers.remove(name);
-        assert_eq!(Envelope::read(&message).unwrap_err().to_string(), format!("header {name} is missing"));
+        assert_eq!(
+            Envelope::read(&message).unwrap_err().to_string(),
+            format!("header {name} is missing")
+        );
     }
 }
 

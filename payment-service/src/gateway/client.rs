@@ -34,7 +34,11 @@ impl Client {
             .redirect(reqwest::redirect::Policy::none())
             .build()
             .map_err(|error| StartError::setting(URL_SETTING, error))?;
-        let client = Self { http, url: config.url.clone(), api_key: config.api_key.clone() };
+        let client = Self {
+            http,
+            url: config.url.clone(),
+            api_key: config.api_key.clone(),
+        };
         client.base_url()?;
         client.api_key()?;
         Ok(client)
@@ -59,7 +63,10 @@ impl Client {
         path: &[&str],
         query: &[(&str, &str)],
     ) -> Result<RequestBuilder, GatewayError> {
-        let not_sent = |error: StartError| GatewayError::Unavailable { reason: error.to_string(), retry_after: None };
+        let not_sent = |error: StartError| GatewayError::Unavailable {
+            reason: error.to_string(),
+            retry_after: None,
+        };
         let mut url = self.base_url().map_err(not_sent)?;
         if let Ok(mut segments) = url.path_segments_mut() {
             segments.pop_if_empty().extend(path);
@@ -94,7 +101,11 @@ impl Response {
         }
         // serde's own message quotes the body, which may repeat the payment method.
         serde_json::from_slice(&self.body).map_err(|error| {
-            GatewayError::in_doubt(format!("invalid response at line {}, column {}", error.line(), error.column()))
+            GatewayError::in_doubt(format!(
+                "invalid response at line {}, column {}",
+                error.line(),
+                error.column()
+            ))
         })
     }
 }
@@ -110,18 +121,31 @@ pub async fn fetch_page(request: RequestBuilder) -> Result<Response, GatewayErro
 }
 
 async fn send_up_to(request: RequestBuilder, max_bytes: usize) -> Result<Response, GatewayError> {
-    let mut response = request.send().await.map_err(|error| transport_error(&error))?;
+    let mut response = request
+        .send()
+        .await
+        .map_err(|error| transport_error(&error))?;
     let status = response.status();
     let retry_after = retry_after(response.headers());
     if status == StatusCode::TOO_MANY_REQUESTS {
-        return Err(GatewayError::Unavailable { reason: status.to_string(), retry_after });
+        return Err(GatewayError::Unavailable {
+            reason: status.to_string(),
+            retry_after,
+        });
     }
     // A proxy also sends 503 when it has lost the response of the server behind it.
     if status == StatusCode::SERVICE_UNAVAILABLE {
-        return Err(GatewayError::InDoubt { reason: status.to_string(), retry_after });
+        return Err(GatewayError::InDoubt {
+            reason: status.to_string(),
+            retry_after,
+        });
     }
     let mut body = Vec::new();
-    while let Some(chunk) = response.chunk().await.map_err(|error| transport_error(&error))? {
+    while let Some(chunk) = response
+        .chunk()
+        .await
+        .map_err(|error| transport_error(&error))?
+    {
         body.extend_from_slice(&chunk);
         if body.len() > max_bytes {
             return Err(GatewayError::in_doubt("the response is too large"));
@@ -136,16 +160,26 @@ fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     match value.parse() {
         Ok(0) => None,
         Ok(seconds) => Some(Duration::from_secs(seconds)),
-        Err(_) => httpdate::parse_http_date(value).ok()?.duration_since(SystemTime::now()).ok(),
+        Err(_) => httpdate::parse_http_date(value)
+            .ok()?
+            .duration_since(SystemTime::now())
+            .ok(),
     }
 }
 
 /// Leaves out the URL, because it may hold a secret.
 fn transport_error(error: &reqwest::Error) -> GatewayError {
     if error.is_connect() {
-        return GatewayError::Unavailable { reason: "no connection".to_owned(), retry_after: None };
+        return GatewayError::Unavailable {
+            reason: "no connection".to_owned(),
+            retry_after: None,
+        };
     }
-    GatewayError::in_doubt(if error.is_timeout() { "timeout" } else { "the connection broke" })
+    GatewayError::in_doubt(if error.is_timeout() {
+        "timeout"
+    } else {
+        "the connection broke"
+    })
 }
 
 #[cfg(test)]

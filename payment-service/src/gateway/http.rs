@@ -9,7 +9,8 @@ use uuid::Uuid;
 
 use super::client::{Client, Response, fetch_page, send};
 use super::{
-    Charge, ChargeRequest, ChargeStatus, Gateway, GatewayConfig, GatewayError, Known, ListedCharge, RefundRequest,
+    Charge, ChargeRequest, ChargeStatus, Gateway, GatewayConfig, GatewayError, Known, ListedCharge,
+    RefundRequest,
 };
 
 /// A reason is stored, logged and published, so it must stay small.
@@ -40,13 +41,26 @@ impl Gateway for HttpGateway {
     }
 
     async fn look_up(&self, payment_id: Uuid, _: Known<'_>) -> Result<Vec<Charge>, GatewayError> {
-        let request = self.client.request(Method::GET, &["charges"], &[("payment_id", &payment_id.to_string())])?;
+        let request = self.client.request(
+            Method::GET,
+            &["charges"],
+            &[("payment_id", &payment_id.to_string())],
+        )?;
         let page: Page = send(request).await?.json()?;
         // Such a gateway has sent the first page of its list, and the charge may be on a later one.
-        if page.charges.iter().any(|entry| entry.payment_id != payment_id) {
-            return Err(GatewayError::in_doubt("GET /charges ignores its parameter payment_id"));
+        if page
+            .charges
+            .iter()
+            .any(|entry| entry.payment_id != payment_id)
+        {
+            return Err(GatewayError::in_doubt(
+                "GET /charges ignores its parameter payment_id",
+            ));
         }
-        page.charges.into_iter().map(|entry| entry.charge.into_charge(only_code)).collect()
+        page.charges
+            .into_iter()
+            .map(|entry| entry.charge.into_charge(only_code))
+            .collect()
     }
 
     async fn refund(&self, request: &RefundRequest) -> Result<ChargeStatus, GatewayError> {
@@ -62,9 +76,12 @@ impl Gateway for HttpGateway {
         Ok(match response.json()? {
             RefundBody::Refunded {} => ChargeStatus::Refunded,
             RefundBody::Pending {} => ChargeStatus::RefundPending,
-            RefundBody::Failed { reason } => {
-                ChargeStatus::RefundFailed(reason.as_deref().and_then(only_code).unwrap_or("failed".to_owned()))
-            }
+            RefundBody::Failed { reason } => ChargeStatus::RefundFailed(
+                reason
+                    .as_deref()
+                    .and_then(only_code)
+                    .unwrap_or("failed".to_owned()),
+            ),
         })
     }
 
@@ -73,14 +90,27 @@ impl Gateway for HttpGateway {
         let mut after: Option<String> = None;
         loop {
             let cursor = after.as_deref().map(|after| ("after", after));
-            let response = fetch_page(self.client.request(Method::GET, &["charges"], cursor.as_slice())?).await?;
-            if let StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED | StatusCode::NOT_IMPLEMENTED =
-                response.status
+            let response = fetch_page(self.client.request(
+                Method::GET,
+                &["charges"],
+                cursor.as_slice(),
+            )?)
+            .await?;
+            if let StatusCode::NOT_FOUND
+            | StatusCode::METHOD_NOT_ALLOWED
+            | StatusCode::NOT_IMPLEMENTED = response.status
             {
                 return Ok(None);
             }
             let page: Page = response.json()?;
-            for Entry { charge, payment_id, order_id, amount, currency } in page.charges {
+            for Entry {
+                charge,
+                payment_id,
+                order_id,
+                amount,
+                currency,
+            } in page.charges
+            {
                 charges.push(ListedCharge {
                     charge: charge.into_charge(only_code)?,
                     payment_id,
@@ -100,27 +130,51 @@ impl Gateway for HttpGateway {
 
 impl HttpGateway {
     pub fn new(config: &GatewayConfig) -> Result<Self, StartError> {
-        Ok(Self { client: Client::new(config)? })
+        Ok(Self {
+            client: Client::new(config)?,
+        })
     }
 
     async fn post(&self, path: &str, key: Uuid, body: &Value) -> Result<Response, GatewayError> {
         let request = self.client.request(Method::POST, &[path], &[])?;
-        send(request.header("Idempotency-Key", key.to_string()).json(body)).await
+        send(
+            request
+                .header("Idempotency-Key", key.to_string())
+                .json(body),
+        )
+        .await
     }
 }
 
 /// Fails if the gateway refuses the request itself. A 401 or a 404 is a fault of our settings, and must not
 /// decline an order.
-fn check_rejection(response: &Response, clean: impl Fn(&str) -> Option<String>) -> Result<(), GatewayError> {
+fn check_rejection(
+    response: &Response,
+    clean: impl Fn(&str) -> Option<String>,
+) -> Result<(), GatewayError> {
     use StatusCode as Code;
-    if !matches!(response.status, Code::BAD_REQUEST | Code::PAYMENT_REQUIRED | Code::UNPROCESSABLE_ENTITY) {
+    if !matches!(
+        response.status,
+        Code::BAD_REQUEST | Code::PAYMENT_REQUIRED | Code::UNPROCESSABLE_ENTITY
+    ) {
         return Ok(());
     }
     // An adapter may pass its provider's error on, so the usual places of a reason are accepted too.
     let body: Value = serde_json::from_slice(&response.body).unwrap_or_default();
-    let places = ["/reason", "/error/code", "/error/message", "/error", "/code", "/message"];
-    let reason = places.iter().find_map(|place| clean(body.pointer(place)?.as_str()?));
-    Err(GatewayError::Rejected(reason.unwrap_or_else(|| response.status.to_string())))
+    let places = [
+        "/reason",
+        "/error/code",
+        "/error/message",
+        "/error",
+        "/code",
+        "/message",
+    ];
+    let reason = places
+        .iter()
+        .find_map(|place| clean(body.pointer(place)?.as_str()?));
+    Err(GatewayError::Rejected(
+        reason.unwrap_or_else(|| response.status.to_string()),
+    ))
 }
 
 /// Providers quote the payment method in their messages, and PostgreSQL cannot store NUL.
@@ -129,13 +183,19 @@ fn redact(reason: &str, token: Option<&str>) -> String {
         Some(token) => reason.replace(token, "…"),
         None => reason.to_owned(),
     };
-    reason.replace('\0', "\u{fffd}").chars().take(MAX_REASON_CHARS).collect()
+    reason
+        .replace('\0', "\u{fffd}")
+        .chars()
+        .take(MAX_REASON_CHARS)
+        .collect()
 }
 
 /// For responses to requests without the payment method, which therefore cannot be redacted. Only a code such as
 /// `card_expired` passes.
 fn only_code(reason: &str) -> Option<String> {
-    let is_code = reason.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');
+    let is_code = reason
+        .bytes()
+        .all(|byte| byte.is_ascii_lowercase() || byte == b'_');
     (is_code && (1..=MAX_REASON_CHARS).contains(&reason.len())).then(|| reason.to_owned())
 }
 
@@ -160,18 +220,26 @@ impl ChargeBody {
     fn into_charge(self, clean: impl Fn(&str) -> Option<String>) -> Result<Charge, GatewayError> {
         // A reason may be altered, but an id must stay exact.
         if self.id.contains('\0') {
-            return Err(GatewayError::in_doubt("invalid response: a NUL in the id of the charge"));
+            return Err(GatewayError::in_doubt(
+                "invalid response: a NUL in the id of the charge",
+            ));
         }
         let status = match self.status {
             Status::Pending => ChargeStatus::Pending,
             Status::Captured if self.refund_pending == Some(true) => ChargeStatus::RefundPending,
             Status::Captured => ChargeStatus::Captured,
-            Status::Declined => {
-                ChargeStatus::Declined(self.reason.as_deref().and_then(clean).unwrap_or("declined".to_owned()))
-            }
+            Status::Declined => ChargeStatus::Declined(
+                self.reason
+                    .as_deref()
+                    .and_then(clean)
+                    .unwrap_or("declined".to_owned()),
+            ),
             Status::Refunded => ChargeStatus::Refunded,
         };
-        Ok(Charge { id: self.id, status })
+        Ok(Charge {
+            id: self.id,
+            status,
+        })
     }
 }
 
@@ -204,12 +272,19 @@ mod tests {
     use super::*;
 
     fn looked_up(body: Value) -> ChargeStatus {
-        ChargeBody::deserialize(body).unwrap().into_charge(only_code).unwrap().status
+        ChargeBody::deserialize(body)
+            .unwrap()
+            .into_charge(only_code)
+            .unwrap()
+            .status
     }
 
     #[test]
     fn a_look_up_passes_on_no_text_that_could_quote_the_payment_method() {
-        for (reason, expected) in [("card_expired", "card_expired"), ("card tok_secret is closed", "declined")] {
+        for (reason, expected) in [
+            ("card_expired", "card_expired"),
+            ("card tok_secret is closed", "declined"),
+        ] {
             let status = looked_up(json!({"id": "ch", "status": "declined", "reason": reason}));
             assert_eq!(status, ChargeStatus::Declined(expected.to_owned()));
         }

@@ -7,7 +7,8 @@ use tracing::Instrument;
 use uuid::Uuid;
 
 use super::{
-    Charge, ChargeRequest, ChargeStatus, Gateway, GatewayError, Known, ListedCharge, RefundRequest, WebhookError,
+    Charge, ChargeRequest, ChargeStatus, Gateway, GatewayError, Known, ListedCharge, RefundRequest,
+    WebhookError,
 };
 use crate::metrics::GATEWAY_CALLS;
 
@@ -16,14 +17,20 @@ pub struct Instrumented(pub Box<dyn Gateway>);
 #[async_trait]
 impl Gateway for Instrumented {
     async fn charge(&self, request: &ChargeRequest) -> Result<Charge, GatewayError> {
-        observe("charge", self.0.charge(request), |charge| match charge.status {
-            ChargeStatus::Declined(_) => "declined",
-            _ => "done",
+        observe("charge", self.0.charge(request), |charge| {
+            match charge.status {
+                ChargeStatus::Declined(_) => "declined",
+                _ => "done",
+            }
         })
         .await
     }
 
-    async fn look_up(&self, payment_id: Uuid, known: Known<'_>) -> Result<Vec<Charge>, GatewayError> {
+    async fn look_up(
+        &self,
+        payment_id: Uuid,
+        known: Known<'_>,
+    ) -> Result<Vec<Charge>, GatewayError> {
         observe("look_up", self.0.look_up(payment_id, known), |_| "done").await
     }
 
@@ -39,7 +46,11 @@ impl Gateway for Instrumented {
         self.0.list().await
     }
 
-    fn verify_webhook(&self, headers: &HeaderMap, body: &[u8]) -> Result<Option<Uuid>, WebhookError> {
+    fn verify_webhook(
+        &self,
+        headers: &HeaderMap,
+        body: &[u8],
+    ) -> Result<Option<Uuid>, WebhookError> {
         self.0.verify_webhook(headers, body)
     }
 }
@@ -49,7 +60,8 @@ async fn observe<T>(
     request: impl Future<Output = Result<T, GatewayError>>,
     outcome: impl Fn(&T) -> &'static str,
 ) -> Result<T, GatewayError> {
-    let span = tracing::trace_span!(target: TRACE, "gateway", otel.name = call, otel.kind = "client");
+    let span =
+        tracing::trace_span!(target: TRACE, "gateway", otel.name = call, otel.kind = "client");
     let response = request.instrument(span).await;
     let outcome = match &response {
         Ok(response) => outcome(response),

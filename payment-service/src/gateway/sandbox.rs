@@ -33,29 +33,45 @@ struct Entry {
 #[async_trait]
 impl Gateway for Sandbox {
     async fn charge(&self, request: &ChargeRequest) -> Result<Charge, GatewayError> {
-        if let Some(charge) = self.find(request.payment_id).filter(|charge| charge.status.may_hold_money()) {
+        if let Some(charge) = self
+            .find(request.payment_id)
+            .filter(|charge| charge.status.may_hold_money())
+        {
             return Ok(charge);
         }
         let status = match request.amount {
             PENDING_AMOUNT => ChargeStatus::Pending,
-            amount if amount % 100 == DECLINED_ENDING => ChargeStatus::Declined("insufficient_funds".to_owned()),
+            amount if amount % 100 == DECLINED_ENDING => {
+                ChargeStatus::Declined("insufficient_funds".to_owned())
+            }
             _ => ChargeStatus::Captured,
         };
         self.store(request.payment_id, &status);
-        Ok(Charge { id: id_of(request.payment_id), status })
+        Ok(Charge {
+            id: id_of(request.payment_id),
+            status,
+        })
     }
 
-    async fn look_up(&self, payment_id: Uuid, known: Known<'_>) -> Result<Vec<Charge>, GatewayError> {
+    async fn look_up(
+        &self,
+        payment_id: Uuid,
+        known: Known<'_>,
+    ) -> Result<Vec<Charge>, GatewayError> {
         let id = id_of(payment_id);
-        let uncached =
-            matches!(known, Known::Id(known) if known == id).then_some(Charge { id, status: ChargeStatus::Captured });
+        let uncached = matches!(known, Known::Id(known) if known == id).then_some(Charge {
+            id,
+            status: ChargeStatus::Captured,
+        });
         Ok(self.find(payment_id).or(uncached).into_iter().collect())
     }
 
     async fn refund(&self, request: &RefundRequest) -> Result<ChargeStatus, GatewayError> {
         // Otherwise the order would be refunded while a real provider keeps its money.
         if request.charge_id != id_of(request.payment_id) {
-            return Err(GatewayError::Rejected("the sandbox did not make this charge".to_owned()));
+            return Err(GatewayError::Rejected(
+                "the sandbox did not make this charge".to_owned(),
+            ));
         }
         let status = match self.find(request.payment_id).map(|charge| charge.status) {
             Some(ChargeStatus::Pending) => ChargeStatus::Declined("cancelled".to_owned()),
@@ -69,7 +85,9 @@ impl Gateway for Sandbox {
 
 impl Sandbox {
     pub fn new() -> Self {
-        Self { charges: Mutex::new(LruCache::new(CAPACITY)) }
+        Self {
+            charges: Mutex::new(LruCache::new(CAPACITY)),
+        }
     }
 
     fn find(&self, payment_id: Uuid) -> Option<Charge> {
@@ -78,11 +96,20 @@ impl Sandbox {
         if entry.status == ChargeStatus::Pending && entry.created_at.elapsed() >= PENDING_TIME {
             entry.status = ChargeStatus::Captured;
         }
-        Some(Charge { id: id_of(payment_id), status: entry.status.clone() })
+        Some(Charge {
+            id: id_of(payment_id),
+            status: entry.status.clone(),
+        })
     }
 
     fn store(&self, payment_id: Uuid, status: &ChargeStatus) {
-        self.charges().insert(payment_id, Entry { status: status.clone(), created_at: Instant::now() });
+        self.charges().insert(
+            payment_id,
+            Entry {
+                status: status.clone(),
+                created_at: Instant::now(),
+            },
+        );
     }
 
     fn charges(&self) -> MutexGuard<'_, LruCache<Uuid, Entry>> {

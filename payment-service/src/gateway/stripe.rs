@@ -20,8 +20,8 @@ use uuid::Uuid;
 
 use super::client::{API_KEY_SETTING, Client, Response, fetch_page, optional_secret, send};
 use super::{
-    Charge, ChargeRequest, ChargeStatus, Gateway, GatewayConfig, GatewayError, Known, ListedCharge, RefundRequest,
-    URL_SETTING, WebhookError,
+    Charge, ChargeRequest, ChargeStatus, Gateway, GatewayConfig, GatewayError, Known, ListedCharge,
+    RefundRequest, URL_SETTING, WebhookError,
 };
 
 /// Without it, the account's default version would decide the shape of the responses.
@@ -57,7 +57,11 @@ impl Gateway for Stripe {
         intent.to_charge()
     }
 
-    async fn look_up(&self, payment_id: Uuid, known: Known<'_>) -> Result<Vec<Charge>, GatewayError> {
+    async fn look_up(
+        &self,
+        payment_id: Uuid,
+        known: Known<'_>,
+    ) -> Result<Vec<Charge>, GatewayError> {
         let ids = match known {
             Known::Id(id) => vec![id.to_owned()],
             // There may be an intent, but it will never move money. Finding it would take many requests.
@@ -76,19 +80,32 @@ impl Gateway for Stripe {
         let intent = self.retrieve(id).await?;
         let response = match intent.to_charge()?.status {
             // A bank is at work, and Stripe cannot stop it. The service asks again, and then refunds.
-            ChargeStatus::Pending if intent.status == "processing" => return Ok(ChargeStatus::Pending),
+            ChargeStatus::Pending if intent.status == "processing" => {
+                return Ok(ChargeStatus::Pending);
+            }
             ChargeStatus::Created | ChargeStatus::Pending => {
                 send(self.post(&["payment_intents", id, "cancel"], &[WITH_REFUNDS])?).await?
             }
             ChargeStatus::Captured | ChargeStatus::RefundFailed(_) => {
                 // Webhooks about the refund carry its metadata, not that of the intent.
-                let form = [("payment_intent", id), ("metadata[payment_id]", &request.payment_id.to_string())];
-                send(self.post(&["refunds"], &form)?.header("Idempotency-Key", request.key.to_string())).await?
+                let form = [
+                    ("payment_intent", id),
+                    ("metadata[payment_id]", &request.payment_id.to_string()),
+                ];
+                send(
+                    self.post(&["refunds"], &form)?
+                        .header("Idempotency-Key", request.key.to_string()),
+                )
+                .await?
             }
             done => return Ok(done),
         };
         if let Some(error) = ApiError::of(&response) {
-            return Err(if error.is_about_request(&response) { error.rejected() } else { error.in_doubt(&response) });
+            return Err(if error.is_about_request(&response) {
+                error.rejected()
+            } else {
+                error.in_doubt(&response)
+            });
         }
         // The response may be a replay, so the intent has the last word.
         parse::<Value>(&response)?;
@@ -99,9 +116,10 @@ impl Gateway for Stripe {
         let mut charges = Vec::new();
         self.scan(&[("expand[]", "data.latest_charge.refunds")], 0, |intent| {
             // The account may have other intents too.
-            if let (Some(payment_id), Some(order_id)) =
-                (intent.metadata_id("payment_id"), intent.metadata_id("order_id"))
-            {
+            if let (Some(payment_id), Some(order_id)) = (
+                intent.metadata_id("payment_id"),
+                intent.metadata_id("order_id"),
+            ) {
                 let currency = intent.currency.to_uppercase();
                 charges.push(ListedCharge {
                     charge: intent.to_charge()?,
@@ -118,11 +136,26 @@ impl Gateway for Stripe {
     }
 
     /// <https://docs.stripe.com/webhooks#verify-manually>
-    fn verify_webhook(&self, headers: &HeaderMap, body: &[u8]) -> Result<Option<Uuid>, WebhookError> {
-        let key = self.webhook_secret().ok().flatten().ok_or(WebhookError::NotConfigured)?;
+    fn verify_webhook(
+        &self,
+        headers: &HeaderMap,
+        body: &[u8],
+    ) -> Result<Option<Uuid>, WebhookError> {
+        let key = self
+            .webhook_secret()
+            .ok()
+            .flatten()
+            .ok_or(WebhookError::NotConfigured)?;
         let key = hmac::Key::new(hmac::HMAC_SHA256, key.as_bytes());
-        let header = headers.get("Stripe-Signature").and_then(|value| value.to_str().ok()).unwrap_or_default();
-        let values = |name: &'static str| header.split(',').filter_map(move |pair| pair.trim().strip_prefix(name));
+        let header = headers
+            .get("Stripe-Signature")
+            .and_then(|value| value.to_str().ok())
+            .unwrap_or_default();
+        let values = |name: &'static str| {
+            header
+                .split(',')
+                .filter_map(move |pair| pair.trim().strip_prefix(name))
+        };
 
         // The signature covers the time, so a replay cannot alter it. While a secret is rolled, there are two.
         let time = values("t=").next().ok_or(WebhookError::InvalidSignature)?;
@@ -138,19 +171,30 @@ impl Gateway for Stripe {
 
         // Intents, their charges and our refunds all have this field.
         let event: Value = serde_json::from_slice(body).unwrap_or_default();
-        Ok(event["data"]["object"]["metadata"]["payment_id"].as_str().and_then(|id| id.parse().ok()))
+        Ok(event["data"]["object"]["metadata"]["payment_id"]
+            .as_str()
+            .and_then(|id| id.parse().ok()))
     }
 }
 
 impl Stripe {
     pub fn new(config: &GatewayConfig) -> Result<Self, StartError> {
-        let stripe = Self { client: Client::new(config)?, webhook_secret: config.webhook_secret.clone() };
+        let stripe = Self {
+            client: Client::new(config)?,
+            webhook_secret: config.webhook_secret.clone(),
+        };
         if stripe.client.api_key()?.is_none() {
-            return Err(StartError::setting(API_KEY_SETTING, "is required for Stripe"));
+            return Err(StartError::setting(
+                API_KEY_SETTING,
+                "is required for Stripe",
+            ));
         }
         // Under a wrong path every request would get 404, which reads as an unknown payment method.
         if stripe.client.base_url()?.path() != "/" {
-            return Err(StartError::setting(URL_SETTING, "must have no path, as in stripe+https://api.stripe.com"));
+            return Err(StartError::setting(
+                URL_SETTING,
+                "must have no path, as in stripe+https://api.stripe.com",
+            ));
         }
         stripe.webhook_secret()?;
         Ok(stripe)
@@ -162,7 +206,9 @@ impl Stripe {
 
     async fn create(&self, request: &ChargeRequest) -> Result<Intent, GatewayError> {
         let rejected = |reason: &str| Err(GatewayError::Rejected(reason.to_owned()));
-        let Some(method) = &request.payment_method else { return rejected("payment_method_missing") };
+        let Some(method) = &request.payment_method else {
+            return rejected("payment_method_missing");
+        };
         if !method.0.starts_with("pm_") {
             return rejected("payment_method_invalid");
         }
@@ -177,13 +223,23 @@ impl Stripe {
             ("payment_method_types[]", "card"),
             ("metadata[payment_id]", &request.payment_id.to_string()),
             ("metadata[order_id]", &request.order_id.to_string()),
-            ("metadata[customer_id]", &request.customer_id.map(|id| id.to_string()).unwrap_or_default()),
+            (
+                "metadata[customer_id]",
+                &request
+                    .customer_id
+                    .map(|id| id.to_string())
+                    .unwrap_or_default(),
+            ),
         ];
-        let create = self.post(&["payment_intents"], &form)?.header("Idempotency-Key", request.key.to_string());
+        let create = self
+            .post(&["payment_intents"], &form)?
+            .header("Idempotency-Key", request.key.to_string());
         let response = send(create).await?;
         match ApiError::of(&response) {
             // The payment method is the only object that the request refers to.
-            Some(_) if response.status == StatusCode::NOT_FOUND => rejected("payment_method_invalid"),
+            Some(_) if response.status == StatusCode::NOT_FOUND => {
+                rejected("payment_method_invalid")
+            }
             Some(error) if error.is_about_order() => Err(error.rejected()),
             _ => parse(&response),
         }
@@ -191,8 +247,10 @@ impl Stripe {
 
     /// It has no idempotency key, so that Stripe cannot replay a 500 for a day.
     async fn confirm(&self, id: &str) -> Result<Intent, GatewayError> {
-        let response = send(self.post(&["payment_intents", id, "confirm"], &[WITH_REFUNDS])?).await?;
-        let Some(error) = ApiError::of(&response).filter(|error| error.is_about_request(&response)) else {
+        let response =
+            send(self.post(&["payment_intents", id, "confirm"], &[WITH_REFUNDS])?).await?;
+        let Some(error) = ApiError::of(&response).filter(|error| error.is_about_request(&response))
+        else {
             return parse(&response);
         };
         // A decline is an error here, and so is a second confirmation. The intent says which it was.
@@ -212,23 +270,43 @@ impl Stripe {
     /// Where there is no search, as for accounts in India, the list covers all that are younger than the order.
     async fn find_ids(&self, payment_id: Uuid) -> Result<Vec<String>, GatewayError> {
         // A payment has the id of its `OrderCreated`, a UUIDv7.
-        let ordered_at = payment_id.get_timestamp().map_or(0, |time| time.to_unix().0);
+        let ordered_at = payment_id
+            .get_timestamp()
+            .map_or(0, |time| time.to_unix().0);
         let query = format!("metadata['payment_id']:'{payment_id}'");
-        let response = send(self.request(Method::GET, &["payment_intents", "search"], &[("query", &query)])?).await?;
+        let response = send(self.request(
+            Method::GET,
+            &["payment_intents", "search"],
+            &[("query", &query)],
+        )?)
+        .await?;
         let (found, since) = match response.status {
             StatusCode::BAD_REQUEST | StatusCode::NOT_FOUND => (Vec::new(), ordered_at),
-            _ => (parse::<List<Intent>>(&response)?.data, ordered_at.max(unix_time() - SEARCH_LAG.as_secs())),
+            _ => (
+                parse::<List<Intent>>(&response)?.data,
+                ordered_at.max(unix_time() - SEARCH_LAG.as_secs()),
+            ),
         };
         let mut ids: Vec<String> = found.iter().map(|intent| intent.id.clone()).collect();
-        if found.iter().any(|intent| matches!(&*intent.status, "succeeded" | "processing" | "requires_action")) {
+        if found.iter().any(|intent| {
+            matches!(
+                &*intent.status,
+                "succeeded" | "processing" | "requires_action"
+            )
+        }) {
             return Ok(ids);
         }
-        self.scan(&[], since.saturating_sub(CLOCK_TOLERANCE.as_secs()), |intent| {
-            if intent.metadata_id("payment_id") == Some(payment_id) && !ids.contains(&intent.id) {
-                ids.push(intent.id);
-            }
-            Ok(())
-        })
+        self.scan(
+            &[],
+            since.saturating_sub(CLOCK_TOLERANCE.as_secs()),
+            |intent| {
+                if intent.metadata_id("payment_id") == Some(payment_id) && !ids.contains(&intent.id)
+                {
+                    ids.push(intent.id);
+                }
+                Ok(())
+            },
+        )
         .await?;
         Ok(ids)
     }
@@ -246,7 +324,9 @@ impl Stripe {
             query.extend(after.as_deref().map(|id| ("starting_after", id)));
             let request = self.request(Method::GET, &["payment_intents"], &query)?;
             let page: List<Intent> = parse(&fetch_page(request).await?)?;
-            let (Some(first), Some(last)) = (page.data.first(), page.data.last()) else { return Ok(()) };
+            let (Some(first), Some(last)) = (page.data.first(), page.data.last()) else {
+                return Ok(());
+            };
             // Stripe lists the newest first, and localstripe the oldest.
             let is_past = last.created < since && last.created < first.created;
             after = Some(last.id.clone());
@@ -257,13 +337,24 @@ impl Stripe {
         }
     }
 
-    fn request(&self, method: Method, path: &[&str], query: &[(&str, &str)]) -> Result<RequestBuilder, GatewayError> {
-        Ok(self.client.request(method, &[&["v1"], path].concat(), query)?.header("Stripe-Version", API_VERSION))
+    fn request(
+        &self,
+        method: Method,
+        path: &[&str],
+        query: &[(&str, &str)],
+    ) -> Result<RequestBuilder, GatewayError> {
+        Ok(self
+            .client
+            .request(method, &[&["v1"], path].concat(), query)?
+            .header("Stripe-Version", API_VERSION))
     }
 
     fn post(&self, path: &[&str], form: &[(&str, &str)]) -> Result<RequestBuilder, GatewayError> {
         let body = serde_urlencoded::to_string(form).map_err(GatewayError::in_doubt)?;
-        Ok(self.request(Method::POST, path, &[])?.header(CONTENT_TYPE, "application/x-www-form-urlencoded").body(body))
+        Ok(self
+            .request(Method::POST, path, &[])?
+            .header(CONTENT_TYPE, "application/x-www-form-urlencoded")
+            .body(body))
     }
 }
 
@@ -275,7 +366,10 @@ fn parse<T: DeserializeOwned>(response: &Response) -> Result<T, GatewayError> {
 }
 
 fn unix_time() -> u64 {
-    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
+    SystemTime::UNIX_EPOCH
+        .elapsed()
+        .unwrap_or_default()
+        .as_secs()
 }
 
 #[derive(Deserialize)]
@@ -307,13 +401,23 @@ impl Intent {
             "requires_action" | "requires_capture" | "processing" => ChargeStatus::Pending,
             "succeeded" => self.status_of_refunds()?,
             // A failed attempt detaches the payment method, and the service attaches no other.
-            "requires_payment_method" => {
-                ChargeStatus::Declined(self.last_payment_error.as_ref().map_or("declined", ApiError::reason).to_owned())
-            }
+            "requires_payment_method" => ChargeStatus::Declined(
+                self.last_payment_error
+                    .as_ref()
+                    .map_or("declined", ApiError::reason)
+                    .to_owned(),
+            ),
             "canceled" => ChargeStatus::Declined("cancelled".to_owned()),
-            other => return Err(GatewayError::in_doubt(format!("the intent has the unknown status {other:?}"))),
+            other => {
+                return Err(GatewayError::in_doubt(format!(
+                    "the intent has the unknown status {other:?}"
+                )));
+            }
         };
-        Ok(Charge { id: self.id.clone(), status })
+        Ok(Charge {
+            id: self.id.clone(),
+            status,
+        })
     }
 
     /// A charge that somebody has refunded in part counts as captured.
@@ -322,7 +426,11 @@ impl Intent {
             .map_err(|_| GatewayError::in_doubt("invalid response: the intent lacks its refunds"))?
             .data;
         let total = |statuses: &[&str]| -> i64 {
-            refunds.iter().filter(|refund| statuses.contains(&&*refund.status)).map(|refund| refund.amount).sum()
+            refunds
+                .iter()
+                .filter(|refund| statuses.contains(&&*refund.status))
+                .map(|refund| refund.amount)
+                .sum()
         };
         if total(&["succeeded"]) >= self.amount {
             return Ok(ChargeStatus::Refunded);
@@ -330,10 +438,20 @@ impl Intent {
         if total(&["succeeded", "pending", "requires_action"]) >= self.amount {
             return Ok(ChargeStatus::RefundPending);
         }
-        Ok(match refunds.iter().find(|refund| matches!(&*refund.status, "failed" | "canceled")) {
-            Some(refund) => ChargeStatus::RefundFailed(refund.failure_reason.clone().unwrap_or(refund.status.clone())),
-            None => ChargeStatus::Captured,
-        })
+        Ok(
+            match refunds
+                .iter()
+                .find(|refund| matches!(&*refund.status, "failed" | "canceled"))
+            {
+                Some(refund) => ChargeStatus::RefundFailed(
+                    refund
+                        .failure_reason
+                        .clone()
+                        .unwrap_or(refund.status.clone()),
+                ),
+                None => ChargeStatus::Captured,
+            },
+        )
     }
 
     fn metadata_id(&self, name: &str) -> Option<Uuid> {
@@ -361,28 +479,40 @@ struct ApiError {
 
 impl ApiError {
     fn of(response: &Response) -> Option<Self> {
-        let body: Value = serde_json::from_slice(&response.body).ok().filter(|_| !response.status.is_success())?;
+        let body: Value = serde_json::from_slice(&response.body)
+            .ok()
+            .filter(|_| !response.status.is_success())?;
         Self::deserialize(&body["error"]).ok()
     }
 
     /// Stripe has understood the request and refuses it, as opposed to our key, a conflict or an outage.
     fn is_about_request(&self, response: &Response) -> bool {
-        matches!(response.status, StatusCode::BAD_REQUEST | StatusCode::PAYMENT_REQUIRED)
-            && self.kind.as_deref() != Some("idempotency_error")
+        matches!(
+            response.status,
+            StatusCode::BAD_REQUEST | StatusCode::PAYMENT_REQUIRED
+        ) && self.kind.as_deref() != Some("idempotency_error")
     }
 
     /// The customer's input is at fault. Stripe also sends 400 for an account that is not activated, and that must
     /// decline nothing.
     fn is_about_order(&self) -> bool {
         self.kind.as_deref() == Some("card_error")
-            || matches!(self.param.as_deref(), Some("amount" | "currency" | "payment_method"))
-            || matches!(self.code.as_deref(), Some("amount_too_small" | "amount_too_large"))
+            || matches!(
+                self.param.as_deref(),
+                Some("amount" | "currency" | "payment_method")
+            )
+            || matches!(
+                self.code.as_deref(),
+                Some("amount_too_small" | "amount_too_large")
+            )
             || self.is_used_payment_method()
     }
 
     /// A payment method without a Stripe customer pays only once. That error has no code, and names no parameter.
     fn is_used_payment_method(&self) -> bool {
-        self.message.as_deref().is_some_and(|text| text.contains("PaymentMethod") && text.contains("previously used"))
+        self.message
+            .as_deref()
+            .is_some_and(|text| text.contains("PaymentMethod") && text.contains("previously used"))
     }
 
     fn reason(&self) -> &str {
@@ -390,7 +520,10 @@ impl ApiError {
             return "payment_method_already_used";
         }
         let candidates = [&self.decline_code, &self.code, &self.kind];
-        candidates.into_iter().find_map(Option::as_deref).unwrap_or("declined")
+        candidates
+            .into_iter()
+            .find_map(Option::as_deref)
+            .unwrap_or("declined")
     }
 
     fn rejected(&self) -> GatewayError {

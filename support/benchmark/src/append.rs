@@ -26,14 +26,19 @@ pub async fn sql_append(bench: &mut Bench) -> anyhow::Result<()> {
     sqlx::raw_sql(PLAIN_OUTBOX).execute(&outbox.db).await?;
     let events = EVENTS / bench.smaller;
     let append = format!("PERFORM outbox_append({ARGUMENTS})");
-    let insert = format!("INSERT INTO plain_outbox (type, key, sequence, event_type, payload) VALUES ({ARGUMENTS})");
+    let insert = format!(
+        "INSERT INTO plain_outbox (type, key, sequence, event_type, payload) VALUES ({ARGUMENTS})"
+    );
     let (value, plain) = bench
         .alternate(
             async || microseconds_each(&outbox.db, &append, events).await,
             async || microseconds_each(&outbox.db, &insert, events).await,
         )
         .await?;
-    bench.row("one outbox_append", "µs", value).baseline(plain).at_most(3.0);
+    bench
+        .row("one outbox_append", "µs", value)
+        .baseline(plain)
+        .at_most(3.0);
     Ok(())
 }
 

@@ -4,7 +4,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use outbox_core::{
-    Broker, Handler, HandlerError, Handlers, Outbox, Received, Runtime, RuntimeConfig, Subscription, Transaction,
+    Broker, Handler, HandlerError, Handlers, Outbox, Received, Runtime, RuntimeConfig,
+    Subscription, Transaction,
 };
 use sqlx::PgPool;
 use test_support::things::{ThingHappened, context};
@@ -21,9 +22,16 @@ const TIMEOUT: Duration = Duration::from_secs(600);
 pub async fn busy_aggregate(bench: &mut Bench) -> anyhow::Result<()> {
     // Full size up to `--smaller 50`. Above that, as in the smoke test, it shrinks by one step for each 50.
     let events = EVENTS / bench.smaller.div_ceil(50);
-    let (one, many) =
-        bench.alternate(async || measure(bench, 1, events).await, async || measure(bench, events, 1).await).await?;
-    bench.row("one aggregate, in order", "events/s", one).baseline(many).at_least(0.2);
+    let (one, many) = bench
+        .alternate(
+            async || measure(bench, 1, events).await,
+            async || measure(bench, events, 1).await,
+        )
+        .await?;
+    bench
+        .row("one aggregate, in order", "events/s", one)
+        .baseline(many)
+        .at_least(0.2);
     bench.memory(peak_megabytes(std::process::id()));
     Ok(())
 }
@@ -32,9 +40,17 @@ pub async fn busy_aggregate(bench: &mut Bench) -> anyhow::Result<()> {
 struct InsertRow;
 
 impl Handler<ThingHappened> for InsertRow {
-    async fn handle(&self, tx: &mut Transaction, event: &Received<ThingHappened>) -> Result<(), HandlerError> {
+    async fn handle(
+        &self,
+        tx: &mut Transaction,
+        event: &Received<ThingHappened>,
+    ) -> Result<(), HandlerError> {
         let insert = sqlx::query("INSERT INTO effects (key, sequence) VALUES ($1, $2)");
-        insert.bind(&event.envelope.aggregate.key).bind(event.envelope.sequence).execute(&mut **tx).await?;
+        insert
+            .bind(&event.envelope.aggregate.key)
+            .bind(event.envelope.sequence)
+            .execute(&mut **tx)
+            .await?;
         Ok(())
     }
 }
@@ -44,17 +60,29 @@ async fn measure(bench: &Bench, aggregates: u64, events_each: u64) -> anyhow::Re
     let servers = relay::Outbox::new(bench, 0).await?;
     let outbox = Outbox::new(servers.clients().await?);
     let db = outbox.pool();
-    sqlx::query("CREATE TABLE effects (id bigserial, key text, sequence bigint)").execute(db).await?;
+    sqlx::query("CREATE TABLE effects (id bigserial, key text, sequence bigint)")
+        .execute(db)
+        .await?;
     let stream = relay::stream_spec();
     let mut config = RuntimeConfig::default();
     config.background_pool = Some(servers.db.clone());
-    let runtime = Runtime::new(outbox.clone(), Broker::connect(servers.nats.url(), "bench").await?, config)
-        .publish(stream.clone())
-        .subscribe(Subscription::new(stream, "bench"), Handlers::new().on(InsertRow));
+    let runtime = Runtime::new(
+        outbox.clone(),
+        Broker::connect(servers.nats.url(), "bench").await?,
+        config,
+    )
+    .publish(stream.clone())
+    .subscribe(
+        Subscription::new(stream, "bench"),
+        Handlers::new().on(InsertRow),
+    );
     let shutdown = CancellationToken::new();
     let running = tokio::spawn(runtime.run(shutdown.clone()));
     // The first event shows that the consumer has started.
-    wait_until(TIMEOUT, "the outbox takes events", async || append(&outbox, 1, 1).await).await?;
+    wait_until(TIMEOUT, "the outbox takes events", async || {
+        append(&outbox, 1, 1).await
+    })
+    .await?;
     wait_for_effects(db, 1).await?;
 
     append(&outbox, aggregates, events_each).await?;
@@ -65,7 +93,10 @@ async fn measure(bench: &Bench, aggregates: u64, events_each: u64) -> anyhow::Re
     running.await??;
     let sql = "SELECT bool_and(sequence = position)
                FROM (SELECT sequence, row_number() OVER (PARTITION BY key ORDER BY id) AS position FROM effects) numbered";
-    ensure!(sqlx::query_scalar::<_, bool>(sql).fetch_one(db).await?, "events took effect out of order");
+    ensure!(
+        sqlx::query_scalar::<_, bool>(sql).fetch_one(db).await?,
+        "events took effect out of order"
+    );
     Ok(rate)
 }
 
@@ -81,7 +112,9 @@ async fn append(outbox: &Outbox, aggregates: u64, events_each: u64) -> anyhow::R
 
 async fn wait_for_effects(db: &PgPool, expected: u64) -> anyhow::Result<()> {
     wait_until(TIMEOUT, "all events take effect", async || {
-        let effects: i64 = sqlx::query_scalar("SELECT count(*) FROM effects").fetch_one(db).await?;
+        let effects: i64 = sqlx::query_scalar("SELECT count(*) FROM effects")
+            .fetch_one(db)
+            .await?;
         ensure!(effects as u64 == expected, "{effects} effects");
         Ok(())
     })

@@ -6,8 +6,7 @@ use std::time::{Duration, Instant};
 use futures::StreamExt;
 use futures::future::try_join_all;
 use outbox_core::cdc::WalConfig;
-use outbox_core::internal::follow;
-use outbox_core::internal::{forward_wakeups, notify_relays, receive_wakeups};
+use outbox_core::internal::{follow, forward_wakeups, notify_relays, receive_wakeups};
 use outbox_core::relay::Wakeup;
 use sqlx::{PgPool, query_scalar};
 use test_support::wait_until;
@@ -41,8 +40,12 @@ pub async fn cdc(bench: &mut Bench) -> anyhow::Result<()> {
     let wal = latency(bench, Mode::Wal).await?;
     bench.row("commit → broker p50, WAL", "ms", wal.p50);
     bench.row("commit → broker p99, WAL", "ms", wal.p99);
-    bench.row("p50, versus embedded polling", "ms", wal.p50).baseline(embedded.p50);
-    bench.row("p50, versus separate polling", "ms", wal.p50).baseline(separate.p50);
+    bench
+        .row("p50, versus embedded polling", "ms", wal.p50)
+        .baseline(embedded.p50);
+    bench
+        .row("p50, versus separate polling", "ms", wal.p50)
+        .baseline(separate.p50);
 
     for per_commit in [1, 20] {
         let mut polling = Load::default();
@@ -52,12 +55,22 @@ pub async fn cdc(bench: &mut Bench) -> anyhow::Result<()> {
             wal += load(bench, Mode::Wal, per_commit).await?;
         }
         let events = |load: &Load| load.events / load.seconds;
-        bench.row(&format!("{per_commit} a commit"), "events/s", events(&wal)).baseline(events(&polling));
+        bench
+            .row(&format!("{per_commit} a commit"), "events/s", events(&wal))
+            .baseline(events(&polling));
         // The appends are included. To subtract their cost from another run would leave mostly noise.
         let microseconds = |load: &Load| load.postgres_seconds * 1e6 / load.events;
         let metric = format!("PostgreSQL CPU, {per_commit} a commit");
-        bench.row(&metric, "µs/event", microseconds(&wal)).baseline(microseconds(&polling));
-        bench.row(&format!("WAL retained, {per_commit} a commit"), "MB", wal.retained_bytes / 1e6).at_most(100.0);
+        bench
+            .row(&metric, "µs/event", microseconds(&wal))
+            .baseline(microseconds(&polling));
+        bench
+            .row(
+                &format!("WAL retained, {per_commit} a commit"),
+                "MB",
+                wal.retained_bytes / 1e6,
+            )
+            .at_most(100.0);
     }
 
     Ok(())
@@ -65,14 +78,20 @@ pub async fn cdc(bench: &mut Bench) -> anyhow::Result<()> {
 
 /// A backlog that was there before the relay, and one that a single transaction commits while it runs.
 pub async fn backlog(bench: &mut Bench) -> anyhow::Result<()> {
-    for (metric, is_running) in [("drain after a start", false), ("drain of one large commit", true)] {
+    for (metric, is_running) in [
+        ("drain after a start", false),
+        ("drain of one large commit", true),
+    ] {
         let (wal, polling) = bench
             .alternate(
                 async || drain(bench, Mode::Wal, is_running).await,
                 async || drain(bench, Mode::Embedded, is_running).await,
             )
             .await?;
-        bench.row(metric, "events/s", wal).baseline(polling).at_least(0.7);
+        bench
+            .row(metric, "events/s", wal)
+            .baseline(polling)
+            .at_least(0.7);
     }
     Ok(())
 }
@@ -81,7 +100,11 @@ pub async fn backlog(bench: &mut Bench) -> anyhow::Result<()> {
 async fn drain(bench: &Bench, mode: Mode, is_running: bool) -> anyhow::Result<f64> {
     let outbox = Outbox::new(bench, 0).await?;
     let events = 3 * EVENTS / bench.smaller;
-    let running = if is_running { Some(Running::start(&outbox, mode).await?) } else { None };
+    let running = if is_running {
+        Some(Running::start(&outbox, mode).await?)
+    } else {
+        None
+    };
     write(&outbox.clients().await?, events as usize).await?;
     let started_at = Instant::now();
     let running = match running {
@@ -113,23 +136,39 @@ impl Running {
                 let wal = WalConfig::new(outbox.db.connect_options().as_ref().clone());
                 let relay = relay.clone();
                 let stop = stop.clone();
-                tasks.push(tokio::spawn(async move { follow(&relay, &wal, &stop).await }));
+                tasks.push(tokio::spawn(
+                    async move { follow(&relay, &wal, &stop).await },
+                ));
             }
             Mode::Separate => {
-                tasks.push(tokio::spawn(receive_wakeups(outbox.db.clone(), wakeup, stop.clone())));
+                tasks.push(tokio::spawn(receive_wakeups(
+                    outbox.db.clone(),
+                    wakeup,
+                    stop.clone(),
+                )));
                 wakeup = Wakeup::default();
-                tasks.push(tokio::spawn(forward_wakeups(outbox.db.clone(), wakeup.clone(), stop.clone())));
+                tasks.push(tokio::spawn(forward_wakeups(
+                    outbox.db.clone(),
+                    wakeup.clone(),
+                    stop.clone(),
+                )));
                 notify_relays(&outbox.db).await?;
             }
         }
         tasks.push(tokio::spawn(relay.run(stop.clone())));
         if mode == Mode::Wal {
             wait_until(READY_TIMEOUT, "the relay reads the WAL", async || {
-                retained_bytes(&outbox.db).await?.ok_or_else(|| anyhow::anyhow!("not yet"))
+                retained_bytes(&outbox.db)
+                    .await?
+                    .ok_or_else(|| anyhow::anyhow!("not yet"))
             })
             .await?;
         }
-        Ok(Self { wakeup, stop, tasks })
+        Ok(Self {
+            wakeup,
+            stop,
+            tasks,
+        })
     }
 
     async fn stop(self) -> anyhow::Result<()> {
@@ -143,14 +182,20 @@ impl Running {
 async fn latency(bench: &Bench, mode: Mode) -> anyhow::Result<Percentiles> {
     let outbox = Outbox::new(bench, 0).await?;
     let running = Running::start(&outbox, mode).await?;
-    let mut subscriber = async_nats::connect(outbox.nats.url()).await?.subscribe("bench.*").await?;
+    let mut subscriber = async_nats::connect(outbox.nats.url())
+        .await?
+        .subscribe("bench.*")
+        .await?;
     let events = (bench.rate * bench.load_duration.as_secs()) as usize;
     let arrivals = tokio::spawn(async move {
         let mut arrivals = HashMap::new();
         while arrivals.len() < events
             && let Ok(Some(message)) = tokio::time::timeout(READY_TIMEOUT, subscriber.next()).await
         {
-            let id = message.headers.as_ref().and_then(|headers| headers.get("ce-id")?.as_str().parse::<Uuid>().ok());
+            let id = message
+                .headers
+                .as_ref()
+                .and_then(|headers| headers.get("ce-id")?.as_str().parse::<Uuid>().ok());
             arrivals.extend(id.map(|id| (id, Instant::now())));
         }
         arrivals
@@ -169,9 +214,18 @@ async fn latency(bench: &Bench, mode: Mode) -> anyhow::Result<Percentiles> {
     running.stop().await?;
     anyhow::ensure!(arrivals.len() == commits.len(), "events did not arrive");
     // An event may arrive before its client has the response to the commit.
-    let elapsed =
-        |(id, at): &(Uuid, Instant)| Some(arrivals.get(id)?.saturating_duration_since(*at).as_secs_f64() * 1e3);
-    Ok(Percentiles::of(commits.iter().filter_map(elapsed).collect()))
+    let elapsed = |(id, at): &(Uuid, Instant)| {
+        Some(
+            arrivals
+                .get(id)?
+                .saturating_duration_since(*at)
+                .as_secs_f64()
+                * 1e3,
+        )
+    };
+    Ok(Percentiles::of(
+        commits.iter().filter_map(elapsed).collect(),
+    ))
 }
 
 /// The result of a saturating write load.
@@ -213,7 +267,12 @@ async fn load(bench: &Bench, mode: Mode, per_commit: usize) -> anyhow::Result<Lo
     let mut peak_retained = 0;
     let monitor = async {
         loop {
-            peak_retained = retained_bytes(&outbox.db).await.ok().flatten().unwrap_or_default().max(peak_retained);
+            peak_retained = retained_bytes(&outbox.db)
+                .await
+                .ok()
+                .flatten()
+                .unwrap_or_default()
+                .max(peak_retained);
             sleep(Duration::from_millis(200)).await;
         }
     };
@@ -267,16 +326,26 @@ async fn postgres_seconds(db: &PgPool) -> anyhow::Result<f64> {
     let postmaster: String = query_scalar(pid).fetch_one(db).await?;
     let mut ticks = 0;
     for process in std::fs::read_dir("/proc")?.flatten() {
-        let Ok(stat) = std::fs::read_to_string(process.path().join("stat")) else { continue };
+        let Ok(stat) = std::fs::read_to_string(process.path().join("stat")) else {
+            continue;
+        };
         // The name of a process may have spaces. Behind it are its state, its parent and eleven other fields.
-        let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
+        let fields: Vec<&str> = stat
+            .rsplit(')')
+            .next()
+            .unwrap_or_default()
+            .split_whitespace()
+            .collect();
         let is_server = process.file_name().to_string_lossy() == postmaster;
         let times = match fields.get(1) {
             _ if is_server => 11..15,
             Some(parent) if *parent == postmaster => 11..13,
             _ => continue,
         };
-        ticks += fields[times].iter().filter_map(|time| time.parse::<u64>().ok()).sum::<u64>();
+        ticks += fields[times]
+            .iter()
+            .filter_map(|time| time.parse::<u64>().ok())
+            .sum::<u64>();
     }
     Ok(ticks as f64 / 100.0)
 }

@@ -40,16 +40,37 @@ pub struct Deployment {
 }
 
 impl Deployment {
-    async fn start(bench: &Bench, name: &str, nats: &Nats, gateway_url: &str) -> anyhow::Result<Self> {
+    async fn start(
+        bench: &Bench,
+        name: &str,
+        nats: &Nats,
+        gateway_url: &str,
+    ) -> anyhow::Result<Self> {
         let url = bench.postgres.create_database("bench").await?;
-        let common = [("DATABASE_URL", &*url), ("NATS_URL", nats.url()), ("RUST_LOG", "error")];
-        let settings = [&common[..], &[("RELAY", "off"), ("PAYMENT_GATEWAY_URL", gateway_url)]].concat();
-        let mut deployment = Self { replicas: Vec::new(), relays: Vec::new(), db: PgPool::connect(&url).await? };
+        let common = [
+            ("DATABASE_URL", &*url),
+            ("NATS_URL", nats.url()),
+            ("RUST_LOG", "error"),
+        ];
+        let settings = [
+            &common[..],
+            &[("RELAY", "off"), ("PAYMENT_GATEWAY_URL", gateway_url)],
+        ]
+        .concat();
+        let mut deployment = Self {
+            replicas: Vec::new(),
+            relays: Vec::new(),
+            db: PgPool::connect(&url).await?,
+        };
         for _ in 0..REPLICAS {
-            deployment.replicas.push(Service::start(name, &settings).await?);
+            deployment
+                .replicas
+                .push(Service::start(name, &settings).await?);
         }
         for _ in 0..RELAYS {
-            deployment.relays.push(Service::start("outbox-relay", &common).await?);
+            deployment
+                .relays
+                .push(Service::start("outbox-relay", &common).await?);
         }
         Ok(deployment)
     }
@@ -91,17 +112,29 @@ impl Cluster {
     }
 
     /// Places orders at [`RATE`], with the amounts that `amount` chooses.
-    pub async fn place(&self, duration: Duration, amount: impl Fn() -> i64) -> anyhow::Result<Vec<Uuid>> {
+    pub async fn place(
+        &self,
+        duration: Duration,
+        amount: impl Fn() -> i64,
+    ) -> anyhow::Result<Vec<Uuid>> {
         let replicas: Vec<&Service> = self.orders.replicas.iter().collect();
         let order = || json!({"customer_id": Uuid::new_v4(), "total": {"amount": amount(), "currency": "EUR"}});
-        let Responses { accepted, rejected, failed } = place_orders_with(&replicas, RATE, duration, order).await;
-        ensure!(rejected.len() + failed == 0, "order-service cannot take {RATE} orders a second");
+        let Responses {
+            accepted,
+            rejected,
+            failed,
+        } = place_orders_with(&replicas, RATE, duration, order).await;
+        ensure!(
+            rejected.len() + failed == 0,
+            "order-service cannot take {RATE} orders a second"
+        );
         Ok(accepted)
     }
 
     /// Places good orders, and returns their latency.
     pub async fn pay(&self, duration: Duration) -> anyhow::Result<Percentiles> {
-        self.latency(&self.place(duration, || GOOD_AMOUNT).await?).await
+        self.latency(&self.place(duration, || GOOD_AMOUNT).await?)
+            .await
     }
 
     /// Waits until the good ones among `orders` are paid, and returns their latency.
@@ -133,11 +166,19 @@ impl Cluster {
 fn gateway(is_down: Arc<AtomicBool>) -> Router {
     Router::new().fallback(async move |charge: Option<Json<Value>>| {
         tokio::time::sleep(GATEWAY_LATENCY).await;
-        if is_down.load(Ordering::Relaxed) || charge.as_ref().is_some_and(|charge| charge["amount"] == BAD_AMOUNT) {
+        if is_down.load(Ordering::Relaxed)
+            || charge
+                .as_ref()
+                .is_some_and(|charge| charge["amount"] == BAD_AMOUNT)
+        {
             return Err(StatusCode::SERVICE_UNAVAILABLE);
         }
         // A look-up. It keeps no ledger, so the service charges again.
-        let Some(Json(charge)) = charge else { return Ok(Json(json!({"charges": []}))) };
-        Ok(Json(json!({"id": charge["payment_id"], "status": "captured"})))
+        let Some(Json(charge)) = charge else {
+            return Ok(Json(json!({"charges": []})));
+        };
+        Ok(Json(
+            json!({"id": charge["payment_id"], "status": "captured"}),
+        ))
     })
 }

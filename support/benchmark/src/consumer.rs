@@ -5,8 +5,7 @@ use std::time::{Duration, Instant};
 use async_nats::jetstream::consumer::pull;
 use futures::StreamExt;
 use sqlx::PgPool;
-use test_support::Nats;
-use test_support::Service;
+use test_support::{Nats, Service};
 
 use super::Bench;
 use super::relay::{publish, stream};
@@ -16,16 +15,26 @@ const MESSAGES: u64 = 200_000;
 pub async fn consumer(bench: &mut Bench) -> anyhow::Result<()> {
     let count = MESSAGES / bench.smaller;
     let (value, baseline) = bench
-        .alternate(async || with_database(bench, count).await, async || without_database(bench, count).await)
+        .alternate(
+            async || with_database(bench, count).await,
+            async || without_database(bench, count).await,
+        )
         .await?;
-    bench.row("inbox and payment", "events/s", value).baseline(baseline);
+    bench
+        .row("inbox and payment", "events/s", value)
+        .baseline(baseline);
     Ok(())
 }
 
 async fn with_database(bench: &Bench, count: u64) -> anyhow::Result<f64> {
     let nats = full_stream(bench, count).await?;
     let database = bench.postgres.create_database("payments").await?;
-    let settings = [("DATABASE_URL", &*database), ("NATS_URL", nats.url()), ("RELAY", "off"), ("RUST_LOG", "warn")];
+    let settings = [
+        ("DATABASE_URL", &*database),
+        ("NATS_URL", nats.url()),
+        ("RELAY", "off"),
+        ("RUST_LOG", "warn"),
+    ];
     let service = Service::start("payment-service", &settings).await?;
     service.wait_until_ready(Duration::from_secs(60)).await?;
     let db = PgPool::connect(&database).await?;
@@ -38,7 +47,9 @@ async fn with_database(bench: &Bench, count: u64) -> anyhow::Result<f64> {
 }
 
 async fn processed(db: &PgPool) -> anyhow::Result<u64> {
-    let count: i64 = sqlx::query_scalar("SELECT count(*) FROM processed_events").fetch_one(db).await?;
+    let count: i64 = sqlx::query_scalar("SELECT count(*) FROM processed_events")
+        .fetch_one(db)
+        .await?;
     Ok(count as u64)
 }
 
@@ -52,10 +63,18 @@ async fn full_stream(bench: &Bench, count: u64) -> anyhow::Result<Nats> {
 async fn without_database(bench: &Bench, count: u64) -> anyhow::Result<f64> {
     let nats = full_stream(bench, count).await?;
     let stream = nats.jetstream().await?.get_stream("ORDERS").await?;
-    let config = pull::Config { durable_name: Some("baseline".to_owned()), ..Default::default() };
+    let config = pull::Config {
+        durable_name: Some("baseline".to_owned()),
+        ..Default::default()
+    };
     let consumer = stream.create_consumer(config).await?;
     let started_at = Instant::now();
-    let mut messages = consumer.stream().max_messages_per_batch(256).messages().await?.take(count as usize);
+    let mut messages = consumer
+        .stream()
+        .max_messages_per_batch(256)
+        .messages()
+        .await?
+        .take(count as usize);
     while let Some(message) = messages.next().await {
         message?.ack().await.map_err(anyhow::Error::from_boxed)?;
     }

@@ -21,10 +21,19 @@ const TIMEOUT: Duration = Duration::from_secs(600);
 pub async fn failing_orders(bench: &mut Bench) -> anyhow::Result<()> {
     let cluster = Cluster::start(bench).await?;
     let steady = cluster.pay(bench.load_duration).await?;
-    let random_half = || if fastrand::bool() { BAD_AMOUNT } else { GOOD_AMOUNT };
+    let random_half = || {
+        if fastrand::bool() {
+            BAD_AMOUNT
+        } else {
+            GOOD_AMOUNT
+        }
+    };
     let orders = cluster.place(2 * bench.load_duration, random_half).await?;
     let others = cluster.latency(&orders).await?;
-    bench.row("p99 of others, half fail", "ms", others.p99).baseline(steady.p99).at_most(1.25);
+    bench
+        .row("p99 of others, half fail", "ms", others.p99)
+        .baseline(steady.p99)
+        .at_most(1.25);
     bench.memory(cluster.peak_megabytes().await);
     Ok(())
 }
@@ -33,14 +42,21 @@ pub async fn failing_orders(bench: &mut Bench) -> anyhow::Result<()> {
 pub async fn gateway_outage(bench: &mut Bench) -> anyhow::Result<()> {
     let cluster = Cluster::start(bench).await?;
     cluster.is_gateway_down.store(true, Ordering::Relaxed);
-    let orders = cluster.place(3 * bench.load_duration, || GOOD_AMOUNT).await?;
+    let orders = cluster
+        .place(3 * bench.load_duration, || GOOD_AMOUNT)
+        .await?;
     cluster.is_gateway_down.store(false, Ordering::Relaxed);
     let returned_at = Instant::now();
     cluster.latency(&orders).await?;
-    let limit = orders.len() as f64 * GATEWAY_LATENCY.as_secs_f64() / (REPLICAS * CONCURRENCY) as f64;
+    let limit =
+        orders.len() as f64 * GATEWAY_LATENCY.as_secs_f64() / (REPLICAS * CONCURRENCY) as f64;
     let target = ((limit / 0.75 + 5.0) * 10.0).floor() / 10.0;
     bench
-        .row(&format!("{} paid after its return", orders.len()), "s", returned_at.elapsed().as_secs_f64())
+        .row(
+            &format!("{} paid after its return", orders.len()),
+            "s",
+            returned_at.elapsed().as_secs_f64(),
+        )
         .at_most(target);
     bench.memory(cluster.peak_megabytes().await);
     Ok(())
@@ -54,10 +70,14 @@ pub async fn kill(bench: &mut Bench) -> anyhow::Result<()> {
         cluster.payments.replicas[0].kill().await
     };
     let (latency, _) = tokio::try_join!(cluster.pay(duration), kill_instance)?;
-    bench.row("slowest order, an instance", "s", latency.max / 1e3).at_most(12.0);
+    bench
+        .row("slowest order, an instance", "s", latency.max / 1e3)
+        .at_most(12.0);
 
     let (latency, ()) = tokio::try_join!(cluster.pay(duration), kill_relay_with_lease(&cluster))?;
-    bench.row("slowest order, a relay", "s", latency.max / 1e3).at_most(12.0);
+    bench
+        .row("slowest order, a relay", "s", latency.max / 1e3)
+        .at_most(12.0);
     Ok(())
 }
 
@@ -70,8 +90,15 @@ async fn kill_relay_with_lease(cluster: &Cluster) -> anyhow::Result<()> {
     while started_at.elapsed() < Duration::from_secs(5) {
         relay.freeze().await?;
         sleep(Duration::from_millis(20)).await;
-        let leased = sqlx::query("SELECT FROM outbox_deliveries WHERE published_at IS NULL AND locked_by LIKE $1");
-        if leased.bind(&worker).fetch_optional(&cluster.orders.db).await?.is_some() {
+        let leased = sqlx::query(
+            "SELECT FROM outbox_deliveries WHERE published_at IS NULL AND locked_by LIKE $1",
+        );
+        if leased
+            .bind(&worker)
+            .fetch_optional(&cluster.orders.db)
+            .await?
+            .is_some()
+        {
             break;
         }
         relay.thaw().await?;
@@ -86,14 +113,26 @@ pub async fn rolling_deploy(bench: &mut Bench) -> anyhow::Result<()> {
     let cluster = Cluster::start(bench).await?;
     let steady = cluster.pay(bench.load_duration).await?;
     let deploy = async {
-        for process in cluster.payments.replicas.iter().chain(&cluster.payments.relays).chain(&cluster.orders.relays) {
+        for process in cluster
+            .payments
+            .replicas
+            .iter()
+            .chain(&cluster.payments.relays)
+            .chain(&cluster.orders.relays)
+        {
             restart(process).await?;
         }
         Ok(())
     };
     let (deploying, ()) = tokio::try_join!(cluster.pay(bench.load_duration), deploy)?;
-    bench.row("placed to paid p50", "ms", steady.p50).baseline(GATEWAY_LATENCY.as_millis() as f64).at_most(1.2);
-    bench.row("p99 during a deploy", "ms", deploying.p99).baseline(steady.p99).at_most(1.25);
+    bench
+        .row("placed to paid p50", "ms", steady.p50)
+        .baseline(GATEWAY_LATENCY.as_millis() as f64)
+        .at_most(1.2);
+    bench
+        .row("p99 during a deploy", "ms", deploying.p99)
+        .baseline(steady.p99)
+        .at_most(1.25);
     Ok(())
 }
 
@@ -108,16 +147,32 @@ pub async fn open_snapshot(bench: &mut Bench) -> anyhow::Result<()> {
     let before = cluster.pay(bench.load_duration).await?;
     let db = &cluster.orders.db;
     let mut snapshot = PgConnection::connect_with(&db.connect_options()).await?;
-    sqlx::raw_sql("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT FROM orders LIMIT 1").execute(&mut snapshot).await?;
+    sqlx::raw_sql("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT FROM orders LIMIT 1")
+        .execute(&mut snapshot)
+        .await?;
 
     // The relays publish these, and payment-service passes over them.
-    insert_events(&mut *db.acquire().await?, (200_000 / bench.smaller) as i64, "0 seconds", "attempts", "0").await;
-    await_none(db, "SELECT FROM outbox_deliveries WHERE published_at IS NULL LIMIT 1").await?;
+    insert_events(
+        &mut *db.acquire().await?,
+        (200_000 / bench.smaller) as i64,
+        "0 seconds",
+        "attempts",
+        "0",
+    )
+    .await;
+    await_none(
+        db,
+        "SELECT FROM outbox_deliveries WHERE published_at IS NULL LIMIT 1",
+    )
+    .await?;
     cluster.pay(bench.load_duration / 2).await?;
     checkpoint(db).await?;
 
     let after = cluster.pay(bench.load_duration).await?;
-    bench.row("p99 under an open snapshot", "ms", after.p99).baseline(before.p99).at_most(1.25);
+    bench
+        .row("p99 under an open snapshot", "ms", after.p99)
+        .baseline(before.p99)
+        .at_most(1.25);
     bench.memory(cluster.peak_megabytes().await);
     Ok(snapshot.close().await?)
 }
@@ -125,10 +180,17 @@ pub async fn open_snapshot(bench: &mut Bench) -> anyhow::Result<()> {
 pub async fn parked_events(bench: &mut Bench) -> anyhow::Result<()> {
     let cluster = Cluster::start(bench).await?;
     let before = cluster.pay(bench.load_duration).await?;
-    sqlx::query(PARK).bind((200_000 / bench.smaller) as i64).bind(BAD_AMOUNT).execute(&cluster.payments.db).await?;
+    sqlx::query(PARK)
+        .bind((200_000 / bench.smaller) as i64)
+        .bind(BAD_AMOUNT)
+        .execute(&cluster.payments.db)
+        .await?;
     checkpoint(&cluster.payments.db).await?;
     let after = cluster.pay(bench.load_duration).await?;
-    bench.row("p99 beside parked events", "ms", after.p99).baseline(before.p99).at_most(1.25);
+    bench
+        .row("p99 beside parked events", "ms", after.p99)
+        .baseline(before.p99)
+        .at_most(1.25);
     bench.memory(cluster.peak_megabytes().await);
     Ok(())
 }
@@ -158,8 +220,20 @@ pub async fn large_events(bench: &mut Bench) -> anyhow::Result<()> {
     for _ in 0..(300 / bench.smaller).max(5) {
         sqlx::query(append).execute(&cluster.orders.db).await?;
     }
-    await_none(&cluster.orders.db, "SELECT FROM outbox_deliveries WHERE published_at IS NULL LIMIT 1").await?;
-    let last = cluster.nats.jetstream().await?.get_stream("ORDERS").await?.cached_info().state.last_sequence;
+    await_none(
+        &cluster.orders.db,
+        "SELECT FROM outbox_deliveries WHERE published_at IS NULL LIMIT 1",
+    )
+    .await?;
+    let last = cluster
+        .nats
+        .jetstream()
+        .await?
+        .get_stream("ORDERS")
+        .await?
+        .cached_info()
+        .state
+        .last_sequence;
     cluster.pay(Duration::from_secs(1)).await?;
     let mut peak = cluster.peak_megabytes().await;
 
@@ -167,11 +241,16 @@ pub async fn large_events(bench: &mut Bench) -> anyhow::Result<()> {
         process.kill().await?;
     }
     for deployment in [&cluster.orders, &cluster.payments] {
-        sqlx::query("DELETE FROM stream_checkpoints").execute(&deployment.db).await?;
+        sqlx::query("DELETE FROM stream_checkpoints")
+            .execute(&deployment.db)
+            .await?;
         deployment.replicas[0].restart().await?;
         wait_until(TIMEOUT, "the stream is reconciled", async || {
             let sql = "SELECT FROM stream_checkpoints WHERE stream = 'ORDERS' AND sequence > $1";
-            sqlx::query(sql).bind(last as i64).fetch_one(&deployment.db).await
+            sqlx::query(sql)
+                .bind(last as i64)
+                .fetch_one(&deployment.db)
+                .await
         })
         .await?;
         peak = peak.max(peak_megabytes(deployment.replicas[0].pid().await));
@@ -182,7 +261,10 @@ pub async fn large_events(bench: &mut Bench) -> anyhow::Result<()> {
 
 async fn await_none(db: &PgPool, sql: &'static str) -> anyhow::Result<()> {
     wait_until(TIMEOUT, sql, async || {
-        ensure!(sqlx::query(sql).fetch_optional(db).await?.is_none(), "it finds a row");
+        ensure!(
+            sqlx::query(sql).fetch_optional(db).await?.is_none(),
+            "it finds a row"
+        );
         Ok(())
     })
     .await

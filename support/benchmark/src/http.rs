@@ -4,8 +4,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::{join_all, try_join_all};
 use sqlx::{Connection, PgConnection};
-use test_support::Service;
-use test_support::{free_port, http_client, wait_until};
+use test_support::{Service, free_port, http_client, wait_until};
 use uuid::Uuid;
 
 use super::{Bench, order_request};
@@ -35,7 +34,9 @@ async fn compare_with_sql(bench: &mut Bench, settings: &[(&str, &str)]) -> anyho
             async || Ok(sql_throughput(&mut sessions, round).await),
         )
         .await?;
-    bench.row("orders over HTTP", "orders/s", over_http).baseline(over_sql);
+    bench
+        .row("orders over HTTP", "orders/s", over_http)
+        .baseline(over_sql);
     Ok(())
 }
 
@@ -47,20 +48,40 @@ pub async fn http_with_relay(bench: &mut Bench) -> anyhow::Result<()> {
     let (with, _) = order_service(bench, busy.url(), &[]).await?;
     let (without, _) = order_service(bench, quiet.url(), &[("RELAY", "off")]).await?;
     let http_throughput = async |service| Ok(http_throughput(service, round).await);
-    let (value, baseline) =
-        bench.alternate(async || http_throughput(&with).await, async || http_throughput(&without).await).await?;
-    bench.row("orders while published", "orders/s", value).baseline(baseline);
+    let (value, baseline) = bench
+        .alternate(
+            async || http_throughput(&with).await,
+            async || http_throughput(&without).await,
+        )
+        .await?;
+    bench
+        .row("orders while published", "orders/s", value)
+        .baseline(baseline);
     Ok(())
 }
 
 /// An order-service that takes orders, and the URL of its database.
-async fn order_service(bench: &Bench, broker: &str, more: &[(&str, &str)]) -> anyhow::Result<(Service, String)> {
+async fn order_service(
+    bench: &Bench,
+    broker: &str,
+    more: &[(&str, &str)],
+) -> anyhow::Result<(Service, String)> {
     let database = bench.postgres.create_database("bench").await?;
-    let settings = [("DATABASE_URL", &*database), ("NATS_URL", broker), ("RUST_LOG", "warn")];
+    let settings = [
+        ("DATABASE_URL", &*database),
+        ("NATS_URL", broker),
+        ("RUST_LOG", "warn"),
+    ];
     let service = Service::start("order-service", &[&settings, more].concat()).await?;
     let http = http_client();
     let url = service.url("/orders");
-    let takes_orders = async || http.post(&url).json(&order_request()).send().await?.error_for_status();
+    let takes_orders = async || {
+        http.post(&url)
+            .json(&order_request())
+            .send()
+            .await?
+            .error_for_status()
+    };
     wait_until(START_TIMEOUT, "order-service takes orders", takes_orders).await?;
     Ok((service, database))
 }
@@ -69,14 +90,25 @@ async fn order_service(bench: &Bench, broker: &str, more: &[(&str, &str)]) -> an
 pub async fn http_throughput(service: &Service, duration: Duration) -> f64 {
     let http = http_client();
     let url = service.url("/orders");
-    let post =
-        async || http.post(&url).json(&order_request()).send().await.is_ok_and(|response| response.status() == 201);
+    let post = async || {
+        http.post(&url)
+            .json(&order_request())
+            .send()
+            .await
+            .is_ok_and(|response| response.status() == 201)
+    };
     per_second((0..CLIENTS).map(|_| post), duration).await
 }
 
 /// Orders a second over SQL.
 async fn sql_throughput(sessions: &mut [PgConnection], duration: Duration) -> f64 {
-    per_second(sessions.iter_mut().map(|session| async || insert(session).await.is_ok()), duration).await
+    per_second(
+        sessions
+            .iter_mut()
+            .map(|session| async || insert(session).await.is_ok()),
+        duration,
+    )
+    .await
 }
 
 async fn insert(session: &mut PgConnection) -> sqlx::Result<()> {
@@ -100,7 +132,10 @@ WITH placed AS (
 SELECT outbox_append('order', id, version, 'OrderCreated', $2, $3::text::jsonb, 1, $4) FROM placed";
 
 /// Runs the workers concurrently in a loop. Returns successes per second.
-async fn per_second<W: AsyncFnMut() -> bool>(workers: impl Iterator<Item = W>, duration: Duration) -> f64 {
+async fn per_second<W: AsyncFnMut() -> bool>(
+    workers: impl Iterator<Item = W>,
+    duration: Duration,
+) -> f64 {
     let started_at = Instant::now();
     let counts = join_all(workers.map(async |mut work| {
         let mut count = 0;

@@ -41,9 +41,14 @@ pub async fn place_orders_with(
         let request = http.post(replica.url("/orders")).json(&order()).send();
         requests.spawn(async move {
             let response = request.await.ok()?;
-            let is_rejected = response.status() == 503 && response.headers().contains_key("retry-after");
+            let is_rejected =
+                response.status() == 503 && response.headers().contains_key("retry-after");
             let body: serde_json::Value = response.json().await.ok()?;
-            Some(if is_rejected { Err(due.elapsed()) } else { Ok(body["id"].as_str()?.parse().ok()?) })
+            Some(if is_rejected {
+                Err(due.elapsed())
+            } else {
+                Ok(body["id"].as_str()?.parse().ok()?)
+            })
         });
     }
     let mut responses = Responses::default();
@@ -66,7 +71,16 @@ pub struct Percentiles {
 impl Percentiles {
     pub fn of(mut values: Vec<f64>) -> Self {
         values.sort_by(f64::total_cmp);
-        let at = |part: f64| values.get((values.len() as f64 * part) as usize).copied().unwrap_or(f64::NAN);
-        Self { p50: at(0.5), p99: at(0.99), max: values.last().copied().unwrap_or(f64::NAN) }
+        let at = |part: f64| {
+            values
+                .get((values.len() as f64 * part) as usize)
+                .copied()
+                .unwrap_or(f64::NAN)
+        };
+        Self {
+            p50: at(0.5),
+            p99: at(0.99),
+            max: values.last().copied().unwrap_or(f64::NAN),
+        }
     }
 }

@@ -21,11 +21,11 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use clap::{Parser, ValueEnum};
 use serde::Serialize;
-use test_support::{Nats, Postgres};
-use test_support::{cargo, workspace};
+use test_support::terminal::{
+    BOLD, DIM, GREEN, PLAIN, YELLOW, exit_code, print_line, step, step_with_progress,
+};
+use test_support::{Nats, Postgres, cargo, workspace};
 use uuid::Uuid;
-
-use test_support::terminal::{BOLD, DIM, GREEN, PLAIN, YELLOW, exit_code, print_line, step, step_with_progress};
 
 /// Measure throughput and latency, in a release build
 #[derive(Debug, Parser)]
@@ -52,7 +52,11 @@ struct Options {
 
 impl Options {
     fn parts(&self) -> Vec<Part> {
-        if self.parts.is_empty() { Part::value_variants().to_vec() } else { self.parts.clone() }
+        if self.parts.is_empty() {
+            Part::value_variants().to_vec()
+        } else {
+            self.parts.clone()
+        }
     }
 
     fn smaller(&self) -> u64 {
@@ -134,7 +138,9 @@ enum Part {
 
 impl Part {
     fn name(self) -> String {
-        self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
+        self.to_possible_value()
+            .map(|value| value.get_name().to_owned())
+            .unwrap_or_default()
     }
 }
 
@@ -202,7 +208,8 @@ impl Bench {
     }
 
     fn memory(&mut self, megabytes: f64) {
-        self.row("peak memory of a process", "MB", megabytes).at_most(100.0);
+        self.row("peak memory of a process", "MB", megabytes)
+            .at_most(100.0);
     }
 
     /// Measures two rates in turn, so that a machine that slows down slows both. Returns the mean of each.
@@ -217,7 +224,10 @@ impl Bench {
             ones += one().await?;
             others += other().await?;
         }
-        Ok((ones / f64::from(self.rounds), others / f64::from(self.rounds)))
+        Ok((
+            ones / f64::from(self.rounds),
+            others / f64::from(self.rounds),
+        ))
     }
 
     /// An empty broker that syncs as that of docker compose does.
@@ -244,7 +254,8 @@ async fn bench(options: Options) -> anyhow::Result<()> {
     if cfg!(debug_assertions) && !options.smoke {
         // The figures of another build mean nothing.
         let mut run = cargo();
-        run.args(["run", "--release", "--bin", "benchmark", "--"]).current_dir(workspace());
+        run.args(["run", "--release", "--bin", "benchmark", "--"])
+            .current_dir(workspace());
         run.args(std::env::args().skip(1));
         ensure!(run.status().await?.success(), "the benchmark failed");
         return Ok(());
@@ -324,12 +335,24 @@ fn show(rows: &[Row]) {
         "target"
     );
     let mut shown_part = "";
-    for Row { part, metric, value, unit, baseline, ratio, target, met } in rows {
+    for Row {
+        part,
+        metric,
+        value,
+        unit,
+        baseline,
+        ratio,
+        target,
+        met,
+    } in rows
+    {
         if part != shown_part {
             print_line!("{BOLD}{part}{PLAIN}");
             shown_part = part;
         }
-        let number = |number: &Option<f64>, digits| number.map_or(String::new(), |number| format!("{number:.digits$}"));
+        let number = |number: &Option<f64>, digits| {
+            number.map_or(String::new(), |number| format!("{number:.digits$}"))
+        };
         let (colour, verdict) = match met {
             None => (DIM, ""),
             Some(true) => (GREEN, "✓"),

@@ -28,13 +28,22 @@ pub async fn end_to_end(bench: &mut Bench) -> anyhow::Result<()> {
 /// The same through PgBouncer in transaction mode. The baseline is a direct connection.
 pub async fn through_pooler(bench: &mut Bench) -> anyhow::Result<()> {
     let pooler = Pooler::start(&bench.postgres.url("postgres")).await?;
-    let pooled = Pair::start_on(bench, bench.nats().await?, &[], async |url| pooler.url_for(url)).await?;
+    let pooled = Pair::start_on(bench, bench.nats().await?, &[], async |url| {
+        pooler.url_for(url)
+    })
+    .await?;
     let direct = Pair::start(bench, &[]).await?;
     let duration = bench.load_duration / 2;
     let (rate, baseline) = bench
-        .alternate(async || sustained_rate(&pooled, duration).await, async || sustained_rate(&direct, duration).await)
+        .alternate(
+            async || sustained_rate(&pooled, duration).await,
+            async || sustained_rate(&direct, duration).await,
+        )
         .await?;
-    bench.row("orders paid, sustained", "orders/s", rate).baseline(baseline).at_least(0.7);
+    bench
+        .row("orders paid, sustained", "orders/s", rate)
+        .baseline(baseline)
+        .at_least(0.7);
     Ok(())
 }
 
@@ -48,7 +57,9 @@ async fn sustained_rate(pair: &Pair, duration: Duration) -> anyhow::Result<f64> 
 pub async fn latency(bench: &mut Bench) -> anyhow::Result<()> {
     let pair = Pair::start(bench, &[]).await?;
     let rate = bench.rate;
-    let latency = pair.placed_to_paid(&pair.pay(rate, bench.load_duration).await?).await?;
+    let latency = pair
+        .placed_to_paid(&pair.pay(rate, bench.load_duration).await?)
+        .await?;
     bench.row(&format!("POST → paid p50 at {rate}/s"), "ms", latency.p50);
     bench.row(&format!("POST → paid p99 at {rate}/s"), "ms", latency.p99);
     Ok(())
@@ -58,11 +69,20 @@ pub async fn latency(bench: &mut Bench) -> anyhow::Result<()> {
 pub async fn backlog(bench: &mut Bench) -> anyhow::Result<()> {
     let orders = BACKLOG / bench.smaller;
     let shipped = Pair::start(bench, &[]).await?;
-    let unsynced = Pair::start_on(bench, Nats::start().await?, &[], async |url| Ok(url.to_owned())).await?;
+    let unsynced = Pair::start_on(bench, Nats::start().await?, &[], async |url| {
+        Ok(url.to_owned())
+    })
+    .await?;
     let (rate, baseline) = bench
-        .alternate(async || shipped.pay_backlog(orders).await, async || unsynced.pay_backlog(orders).await)
+        .alternate(
+            async || shipped.pay_backlog(orders).await,
+            async || unsynced.pay_backlog(orders).await,
+        )
         .await?;
-    bench.row("orders of a backlog paid", "orders/s", rate).baseline(baseline).at_least(0.7);
+    bench
+        .row("orders of a backlog paid", "orders/s", rate)
+        .baseline(baseline)
+        .at_least(0.7);
     bench.memory(shipped.peak_megabytes().await);
     Ok(())
 }
@@ -95,7 +115,11 @@ pub async fn remote_database(bench: &mut Bench) -> anyhow::Result<()> {
         };
         let latency = pair.placed_to_paid(&orders).await?;
         bench
-            .row(&format!("placed to paid p50 at {rate}/s"), "ms", latency.p50)
+            .row(
+                &format!("placed to paid p50 at {rate}/s"),
+                "ms",
+                latency.p50,
+            )
             .baseline(Percentiles::of(round_trips).p50)
             .at_most(19.0);
     }
@@ -106,14 +130,24 @@ pub async fn remote_database(bench: &mut Bench) -> anyhow::Result<()> {
 pub async fn idle(bench: &mut Bench) -> anyhow::Result<()> {
     let pair = Pair::start(bench, &[]).await?;
     // Another database, so that the measurement does not count itself.
-    let mut observer = PgConnection::connect(&bench.postgres.create_database("observer").await?).await?;
+    let mut observer =
+        PgConnection::connect(&bench.postgres.create_database("observer").await?).await?;
     let mut sample = async || {
         let mut samples = Vec::new();
-        for (service, db) in [(&pair.orders, &pair.orders_db), (&pair.payments, &pair.payments_db)] {
+        for (service, db) in [
+            (&pair.orders, &pair.orders_db),
+            (&pair.payments, &pair.payments_db),
+        ] {
             let sql = "SELECT (xact_commit + xact_rollback)::float8 FROM pg_stat_database WHERE datname = $1";
-            let transactions: f64 =
-                sqlx::query_scalar(sql).bind(db.connect_options().get_database()).fetch_one(&mut observer).await?;
-            samples.push((service.name(), transactions, cpu_seconds(service.pid().await)));
+            let transactions: f64 = sqlx::query_scalar(sql)
+                .bind(db.connect_options().get_database())
+                .fetch_one(&mut observer)
+                .await?;
+            samples.push((
+                service.name(),
+                transactions,
+                cpu_seconds(service.pid().await),
+            ));
         }
         anyhow::Ok(samples)
     };
@@ -124,9 +158,19 @@ pub async fn idle(bench: &mut Bench) -> anyhow::Result<()> {
     sleep(duration).await;
     for ((name, transactions, cpu), before) in std::iter::zip(sample().await?, before) {
         bench
-            .row(&format!("{name}, transactions"), "per s", (transactions - before.1) / duration.as_secs_f64())
+            .row(
+                &format!("{name}, transactions"),
+                "per s",
+                (transactions - before.1) / duration.as_secs_f64(),
+            )
             .at_most(5.0);
-        bench.row(&format!("{name}, of a core"), "%", (cpu - before.2) / duration.as_secs_f64() * 100.0).at_most(1.0);
+        bench
+            .row(
+                &format!("{name}, of a core"),
+                "%",
+                (cpu - before.2) / duration.as_secs_f64() * 100.0,
+            )
+            .at_most(1.0);
     }
     // A service that has stopped would be idle too.
     pair.pay(1, Duration::from_secs(1)).await?;

@@ -17,19 +17,32 @@ pub async fn overload(bench: &mut Bench) -> anyhow::Result<()> {
     let responses = place_orders(&pair.orders, 3 * capacity as u64, bench.load_duration).await;
     let accepted = responses.accepted.len() as f64;
     bench
-        .row("accepted at 3 × capacity", "orders/s", accepted / started_at.elapsed().as_secs_f64())
+        .row(
+            "accepted at 3 × capacity",
+            "orders/s",
+            accepted / started_at.elapsed().as_secs_f64(),
+        )
         .baseline(capacity)
         .at_least(0.8);
     let rejected = Percentiles::of(responses.rejected);
     // Without a rejection these are NaN, which misses the target.
     bench.row("503 with Retry-After, p50", "ms", rejected.p50);
-    bench.row("503 with Retry-After, p99", "ms", rejected.p99).at_most(100.0);
-    bench.row("any other response", "requests", responses.failed as f64).at_most(0.0);
+    bench
+        .row("503 with Retry-After, p99", "ms", rejected.p99)
+        .at_most(100.0);
+    bench
+        .row("any other response", "requests", responses.failed as f64)
+        .at_most(0.0);
 
     pair.wait_until_paid().await?;
     let sql = "SELECT count(*)::float8 FROM orders WHERE id = ANY ($1) AND status = 'paid'";
-    let paid: f64 = sqlx::query_scalar(sql).bind(responses.accepted).fetch_one(&pair.orders_db).await?;
-    bench.row("accepted and not paid", "orders", accepted - paid).at_most(0.0);
+    let paid: f64 = sqlx::query_scalar(sql)
+        .bind(responses.accepted)
+        .fetch_one(&pair.orders_db)
+        .await?;
+    bench
+        .row("accepted and not paid", "orders", accepted - paid)
+        .at_most(0.0);
     bench.memory(pair.peak_megabytes().await);
     Ok(())
 }

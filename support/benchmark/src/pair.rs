@@ -25,7 +25,10 @@ pub struct Pair {
 
 impl Pair {
     pub async fn start(bench: &Bench, settings: &[(&str, &str)]) -> anyhow::Result<Self> {
-        Self::start_on(bench, bench.nats().await?, settings, async |url| Ok(url.to_owned())).await
+        Self::start_on(bench, bench.nats().await?, settings, async |url| {
+            Ok(url.to_owned())
+        })
+        .await
     }
 
     /// Each service reaches its database at the URL that `route` returns.
@@ -38,27 +41,46 @@ impl Pair {
         let mut start = async |name| {
             let url = bench.postgres.create_database("bench").await?;
             let routed = route(&url).await?;
-            let common = [("DATABASE_URL", &*routed), ("NATS_URL", nats.url()), ("RUST_LOG", "warn")];
-            anyhow::Ok((Service::start(name, &[&common, settings].concat()).await?, PgPool::connect(&url).await?))
+            let common = [
+                ("DATABASE_URL", &*routed),
+                ("NATS_URL", nats.url()),
+                ("RUST_LOG", "warn"),
+            ];
+            anyhow::Ok((
+                Service::start(name, &[&common, settings].concat()).await?,
+                PgPool::connect(&url).await?,
+            ))
         };
         let (orders, orders_db) = start("order-service").await?;
         let (payments, payments_db) = start("payment-service").await?;
         orders.wait_until_ready(START_TIMEOUT).await?;
         payments.wait_until_ready(START_TIMEOUT).await?;
-        let pair = Self { orders, payments, orders_db, payments_db, _nats: nats };
+        let pair = Self {
+            orders,
+            payments,
+            orders_db,
+            payments_db,
+            _nats: nats,
+        };
         // As in a service that has seen little traffic: statements are prepared, and planned for tiny tables.
         pair.pay_backlog(50).await?;
         for db in [&pair.orders_db, &pair.payments_db] {
             sqlx::query("ANALYZE").execute(db).await?;
         }
-        pair.pay(40, Duration::from_secs(1).min(bench.load_duration / 4)).await?;
+        pair.pay(40, Duration::from_secs(1).min(bench.load_duration / 4))
+            .await?;
         Ok(pair)
     }
 
     pub async fn wait_until_paid(&self) -> anyhow::Result<()> {
         wait_until(PAYMENT_TIMEOUT, "all orders are paid", async || {
             let sql = "SELECT EXISTS (SELECT FROM orders WHERE status IN ('pending', 'declined'))";
-            ensure!(!sqlx::query_scalar::<_, bool>(sql).fetch_one(&self.orders_db).await?, "some are not paid");
+            ensure!(
+                !sqlx::query_scalar::<_, bool>(sql)
+                    .fetch_one(&self.orders_db)
+                    .await?,
+                "some are not paid"
+            );
             Ok(())
         })
         .await
@@ -66,8 +88,15 @@ impl Pair {
 
     /// Places `rate` orders a second, and returns them when all are paid.
     pub async fn pay(&self, rate: u64, duration: Duration) -> anyhow::Result<Vec<Uuid>> {
-        let Responses { accepted: orders, rejected, failed } = place_orders(&self.orders, rate, duration).await;
-        ensure!(rejected.len() + failed == 0, "order-service cannot take {rate} orders a second");
+        let Responses {
+            accepted: orders,
+            rejected,
+            failed,
+        } = place_orders(&self.orders, rate, duration).await;
+        ensure!(
+            rejected.len() + failed == 0,
+            "order-service cannot take {rate} orders a second"
+        );
         self.wait_until_paid().await?;
         Ok(orders)
     }
@@ -80,8 +109,16 @@ impl Pair {
     pub async fn pay_backlog(&self, orders: u64) -> anyhow::Result<f64> {
         let mut tx = self.orders_db.begin().await?;
         for first in (0..orders).step_by(100_000) {
-            let new_ids = || (first..orders.min(first + 100_000)).map(|_| Uuid::now_v7()).collect::<Vec<_>>();
-            sqlx::query(INSERT_BACKLOG).bind(new_ids()).bind(new_ids()).execute(&mut *tx).await?;
+            let new_ids = || {
+                (first..orders.min(first + 100_000))
+                    .map(|_| Uuid::now_v7())
+                    .collect::<Vec<_>>()
+            };
+            sqlx::query(INSERT_BACKLOG)
+                .bind(new_ids())
+                .bind(new_ids())
+                .execute(&mut *tx)
+                .await?;
         }
         tx.commit().await?;
         let started_at = Instant::now();
@@ -101,7 +138,12 @@ pub async fn placed_to_paid(orders_db: &PgPool, orders: &[Uuid]) -> anyhow::Resu
     let sql = "SELECT extract(epoch FROM paid.created_at - orders.created_at)::float8 * 1000
                FROM orders JOIN outbox_events paid ON aggregate_id = id::text AND event_type = 'OrderPaid'
                WHERE id = ANY ($1)";
-    Ok(Percentiles::of(sqlx::query_scalar(sql).bind(orders).fetch_all(orders_db).await?))
+    Ok(Percentiles::of(
+        sqlx::query_scalar(sql)
+            .bind(orders)
+            .fetch_all(orders_db)
+            .await?,
+    ))
 }
 
 const INSERT_BACKLOG: &str = "

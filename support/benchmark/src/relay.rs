@@ -36,7 +36,10 @@ fn settings<C: clap::Args>(flags: &[&str]) -> C {
 
 /// The pool of one relay.
 fn pool(url: &str) -> anyhow::Result<PgPool> {
-    Ok(relay_pool(&settings::<DatabaseArgs>(&["--database-url", url]), "bench")?)
+    Ok(relay_pool(
+        &settings::<DatabaseArgs>(&["--database-url", url]),
+        "bench",
+    )?)
 }
 
 pub fn stream_spec() -> StreamSpec {
@@ -45,32 +48,58 @@ pub fn stream_spec() -> StreamSpec {
 
 pub async fn relay(bench: &mut Bench) -> anyhow::Result<()> {
     let outbox = Outbox::new(bench, 0).await?;
-    let (drained, baseline) = bench.alternate(async || outbox.drain(1).await, async || pipelined(bench).await).await?;
-    bench.row("drain in order", "events/s", drained).baseline(baseline);
+    let (drained, baseline) = bench
+        .alternate(
+            async || outbox.drain(1).await,
+            async || pipelined(bench).await,
+        )
+        .await?;
+    bench
+        .row("drain in order", "events/s", drained)
+        .baseline(baseline);
     Ok(())
 }
 
 pub async fn retained(bench: &mut Bench) -> anyhow::Result<()> {
     let full = Outbox::new(bench, RETAINED / bench.smaller).await?;
     let empty = Outbox::new(bench, 0).await?;
-    let (value, plain) = bench.alternate(async || full.drain(1).await, async || empty.drain(1).await).await?;
-    bench.row("drain with events kept", "events/s", value).baseline(plain).at_least(0.9);
+    let (value, plain) = bench
+        .alternate(async || full.drain(1).await, async || empty.drain(1).await)
+        .await?;
+    bench
+        .row("drain with events kept", "events/s", value)
+        .baseline(plain)
+        .at_least(0.9);
     Ok(())
 }
 
 pub async fn old_snapshot(bench: &mut Bench) -> anyhow::Result<()> {
     let pinned = Outbox::new(bench, 0).await?;
     let free = Outbox::new(bench, 0).await?;
-    let (value, plain) =
-        bench.alternate(async || pinned.drain_under_old_snapshot().await, async || free.drain(1).await).await?;
-    bench.row("drain under an old snapshot", "events/s", value).baseline(plain).at_least(0.6);
+    let (value, plain) = bench
+        .alternate(
+            async || pinned.drain_under_old_snapshot().await,
+            async || free.drain(1).await,
+        )
+        .await?;
+    bench
+        .row("drain under an old snapshot", "events/s", value)
+        .baseline(plain)
+        .at_least(0.6);
     Ok(())
 }
 
 pub async fn multiple_relays(bench: &mut Bench, relays: usize) -> anyhow::Result<()> {
     let outbox = Outbox::new(bench, 0).await?;
-    let (value, one) = bench.alternate(async || outbox.drain(relays).await, async || outbox.drain(1).await).await?;
-    bench.row(&format!("{relays} relays"), "events/s", value).baseline(one);
+    let (value, one) = bench
+        .alternate(
+            async || outbox.drain(relays).await,
+            async || outbox.drain(1).await,
+        )
+        .await?;
+    bench
+        .row(&format!("{relays} relays"), "events/s", value)
+        .baseline(one);
     Ok(())
 }
 
@@ -88,10 +117,14 @@ pub async fn claims(bench: &mut Bench) -> anyhow::Result<()> {
         batches.push(started_at.elapsed());
     }
     let tenth = (batches.len() / 10).max(1);
-    let mean = |batches: &[Duration]| batches.iter().sum::<Duration>().as_secs_f64() * 1_000.0 / batches.len() as f64;
+    let mean = |batches: &[Duration]| {
+        batches.iter().sum::<Duration>().as_secs_f64() * 1_000.0 / batches.len() as f64
+    };
     let first = mean(&batches[..tenth]);
     let last = mean(&batches[batches.len() - tenth..]);
-    bench.row("last tenth of batches to first", "×", last / first).at_most(1.5);
+    bench
+        .row("last tenth of batches to first", "×", last / first)
+        .at_most(1.5);
     Ok(())
 }
 
@@ -110,7 +143,12 @@ impl Outbox {
         let url = bench.postgres.create_database("relay").await?;
         let db = pool(&url)?;
         migrate(&db, &Migrator::with_migrations(vec![])).await?;
-        let outbox = Self { url, db, nats, events: EVENTS / bench.smaller };
+        let outbox = Self {
+            url,
+            db,
+            nats,
+            events: EVENTS / bench.smaller,
+        };
         outbox.fill(retained, true).await?;
         Ok(outbox)
     }
@@ -138,7 +176,8 @@ impl Outbox {
     }
 
     pub async fn wait_until_drained(&self) -> anyhow::Result<()> {
-        let has_pending = "SELECT EXISTS (SELECT FROM outbox_deliveries WHERE published_at IS NULL)";
+        let has_pending =
+            "SELECT EXISTS (SELECT FROM outbox_deliveries WHERE published_at IS NULL)";
         while sqlx::query_scalar(has_pending).fetch_one(&self.db).await? {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -149,7 +188,10 @@ impl Outbox {
         let mut relays = try_join_all((0..relays).map(|_| self.relay())).await?;
         let shutdown = CancellationToken::new();
         let started_at = Instant::now();
-        let running: Vec<_> = relays.drain(..).map(|relay| tokio::spawn(relay.run(shutdown.clone()))).collect();
+        let running: Vec<_> = relays
+            .drain(..)
+            .map(|relay| tokio::spawn(relay.run(shutdown.clone())))
+            .collect();
         self.wait_until_drained().await?;
         let elapsed = started_at.elapsed();
         shutdown.cancel();
@@ -159,9 +201,18 @@ impl Outbox {
 
     pub async fn relay(&self) -> anyhow::Result<Relay> {
         let broker = Broker::connect(self.nats.url(), "bench").await?;
-        let stream = OutboxStream::new(broker, stream_spec(), StreamConfig::default(), Duration::from_secs(5));
+        let stream = OutboxStream::new(
+            broker,
+            stream_spec(),
+            StreamConfig::default(),
+            Duration::from_secs(5),
+        );
         stream.ensure().await?;
-        Ok(Relay::new(outbox_core::Outbox::new(pool(&self.url)?), stream, RelayConfig::default())?)
+        Ok(Relay::new(
+            outbox_core::Outbox::new(pool(&self.url)?),
+            stream,
+            RelayConfig::default(),
+        )?)
     }
 
     /// Inserts interleaved events of many aggregates, one per millisecond, with time-ordered ids.
@@ -169,7 +220,9 @@ impl Outbox {
         const CHUNK: u64 = 100_000;
         // Not one of the relay's connections, whose statements must end in time.
         let mut db = PgConnection::connect(&self.url).await?;
-        let written: i64 = sqlx::query_scalar("SELECT count(*) FROM outbox_events").fetch_one(&mut db).await?;
+        let written: i64 = sqlx::query_scalar("SELECT count(*) FROM outbox_events")
+            .fetch_one(&mut db)
+            .await?;
         let first = written as u64;
         let until = first + events;
         for chunk in (first..until).step_by(CHUNK as usize) {
@@ -181,7 +234,11 @@ impl Outbox {
                 .execute(&mut db)
                 .await?;
         }
-        for sql in ["VACUUM ANALYZE outbox_deliveries", "VACUUM ANALYZE outbox_events", "CHECKPOINT"] {
+        for sql in [
+            "VACUUM ANALYZE outbox_deliveries",
+            "VACUUM ANALYZE outbox_events",
+            "CHECKPOINT",
+        ] {
             sqlx::raw_sql(sql).execute(&mut db).await?;
         }
         Ok(())
@@ -221,9 +278,16 @@ pub async fn publish(jetstream: &jetstream::Context, count: u64) -> anyhow::Resu
     let publish_one = |_| {
         let (headers, payload) = message();
         let jetstream = jetstream.clone();
-        async move { jetstream.publish_with_headers("orders.OrderCreated", headers, payload.into()).await?.await }
+        async move {
+            jetstream
+                .publish_with_headers("orders.OrderCreated", headers, payload.into())
+                .await?
+                .await
+        }
     };
-    let mut acks = futures::stream::iter(0..count).map(publish_one).buffer_unordered(IN_FLIGHT);
+    let mut acks = futures::stream::iter(0..count)
+        .map(publish_one)
+        .buffer_unordered(IN_FLIGHT);
     while let Some(ack) = acks.next().await {
         ack?;
     }
@@ -266,7 +330,8 @@ fn message() -> (HeaderMap, String) {
     ] {
         headers.insert(name, value);
     }
-    let payload =
-        format!(r#"{{"order_id":"{order}","customer_id":"{event}","total":{{"amount":12500,"currency":"EUR"}}}}"#);
+    let payload = format!(
+        r#"{{"order_id":"{order}","customer_id":"{event}","total":{{"amount":12500,"currency":"EUR"}}}}"#
+    );
     (headers, payload)
 }

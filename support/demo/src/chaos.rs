@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use e2e_tests::run_nemesis;
-
 use test_support::terminal::{GREEN, PLAIN, RED, print_line};
 
 /// The command line of `cargo dev chaos`.
@@ -23,7 +22,11 @@ pub async fn run(Options { seed, length }: Options) -> anyhow::Result<()> {
     // Short enough to retype.
     let seed = seed.unwrap_or_else(|| fastrand::u64(..1_000_000));
     let report = run_nemesis(seed, length).await?;
-    let (color, mark) = if report.findings.is_empty() { (GREEN, '✓') } else { (RED, '✗') };
+    let (color, mark) = if report.findings.is_empty() {
+        (GREEN, '✓')
+    } else {
+        (RED, '✗')
+    };
     print_line!("\n{report}\n\n{color}{mark} nemesis of seed {seed}{PLAIN}");
     ensure!(report.findings.is_empty(), "a guarantee was violated");
     Ok(())

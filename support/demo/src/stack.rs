@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use e2e_tests::{Call, MockGateway, Reply, Service};
 use test_support::foreground::{address, start};
-use test_support::{Nats, Postgres, Proxy, build};
-
 use test_support::terminal::step;
+use test_support::{Nats, Postgres, Proxy, build};
 
 /// The gateway keeps a charge of this amount pending for a few seconds.
 pub const PENDING_AMOUNT: i64 = 1_414;
@@ -35,12 +34,19 @@ impl Stack {
         let postgres = step("PostgreSQL", Postgres::get()).await?;
         let nats = step("NATS JetStream", Nats::get()).await?;
         build(&["order-service", "payment-service", "outbox-relay"]).await?;
-        step("order-service and payment-service", start_services(postgres, nats)).await
+        step(
+            "order-service and payment-service",
+            start_services(postgres, nats),
+        )
+        .await
     }
 
     /// The services in the order in which an order passes them.
     pub fn services(&self) -> Vec<&Service> {
-        [&self.orders, &self.relay, &self.payments].into_iter().chain(&self.others).collect()
+        [&self.orders, &self.relay, &self.payments]
+            .into_iter()
+            .chain(&self.others)
+            .collect()
     }
 
     pub async fn stop(&self) -> anyhow::Result<()> {
@@ -56,7 +62,8 @@ impl Stack {
 async fn start_services(postgres: Postgres, nats: Nats) -> anyhow::Result<Stack> {
     let gateway = MockGateway::start(reply_as_the_sandbox).await;
     let (orders_url, to_orders) = Proxy::of(&postgres.ensure_database("orders").await?).await?;
-    let (payments_url, to_payments) = Proxy::of(&postgres.ensure_database("payments").await?).await?;
+    let (payments_url, to_payments) =
+        Proxy::of(&postgres.ensure_database("payments").await?).await?;
     let mut moved = vec![];
     let mut address = |name: &str, port| address(name, port, &mut moved);
     let broker = ("NATS_URL", nats.url());
@@ -67,7 +74,11 @@ async fn start_services(postgres: Postgres, nats: Nats) -> anyhow::Result<Stack>
         ("RELAY", "off"),
         broker,
     ];
-    let relay = [("ADMIN_ADDR", &*address("outbox-relay", 9082)), ("DATABASE_URL", &orders_url), broker];
+    let relay = [
+        ("ADMIN_ADDR", &*address("outbox-relay", 9082)),
+        ("DATABASE_URL", &orders_url),
+        broker,
+    ];
     let payments = [
         ("HTTP_ADDR", &*address("payment-service", 8081)),
         ("ADMIN_ADDR", &address("payment-service", 9081)),
@@ -79,8 +90,9 @@ async fn start_services(postgres: Postgres, nats: Nats) -> anyhow::Result<Stack>
     let relay = Service::start("outbox-relay", &relay).await?;
     let payments = Service::start("payment-service", &payments).await?;
     let mut others = vec![];
-    for name in
-        test_support::services()?.iter().filter(|name| !["order-service", "payment-service"].contains(&&***name))
+    for name in test_support::services()?
+        .iter()
+        .filter(|name| !["order-service", "payment-service"].contains(&&***name))
     {
         others.push(start(name, &postgres, &nats, &mut moved).await?);
     }

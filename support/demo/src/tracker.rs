@@ -33,27 +33,52 @@ impl Tracker {
 
     /// Waits until the order has the `expected` status and all its events are consumed.
     pub async fn wait_for(&self, order: Uuid, expected: &str) -> anyhow::Result<Vec<Step>> {
-        wait_until(TIMEOUT, &format!("order {order} is {expected}"), async || {
-            let status: String = sqlx::query_scalar("SELECT status FROM orders WHERE id = $1")
-                .bind(order)
-                .fetch_one(&self.orders)
-                .await?;
-            ensure!(status == expected, "it is {status}");
-            let steps = Timeline::correlated(&self.services.each_ref(), &self.broker, &order.to_string()).await?.steps;
-            let count = |component| steps.iter().filter(|step| step.component == component).count();
-            ensure!(
-                count(Component::Stream).min(count(Component::Inbox)) >= count(Component::Outbox),
-                "events are in flight"
-            );
-            Ok(steps)
-        })
+        wait_until(
+            TIMEOUT,
+            &format!("order {order} is {expected}"),
+            async || {
+                let status: String = sqlx::query_scalar("SELECT status FROM orders WHERE id = $1")
+                    .bind(order)
+                    .fetch_one(&self.orders)
+                    .await?;
+                ensure!(status == expected, "it is {status}");
+                let steps = Timeline::correlated(
+                    &self.services.each_ref(),
+                    &self.broker,
+                    &order.to_string(),
+                )
+                .await?
+                .steps;
+                let count = |component| {
+                    steps
+                        .iter()
+                        .filter(|step| step.component == component)
+                        .count()
+                };
+                ensure!(
+                    count(Component::Stream).min(count(Component::Inbox))
+                        >= count(Component::Outbox),
+                    "events are in flight"
+                );
+                Ok(steps)
+            },
+        )
         .await
     }
 }
 
 pub fn print_steps(steps: &[Step]) {
-    for Step { at, component, owner, description, .. } in steps {
-        let elapsed = at.zip(steps[0].at).map_or(0.0, |(at, start)| (at - start).as_seconds_f64() * 1e3);
+    for Step {
+        at,
+        component,
+        owner,
+        description,
+        ..
+    } in steps
+    {
+        let elapsed = at
+            .zip(steps[0].at)
+            .map_or(0.0, |(at, start)| (at - start).as_seconds_f64() * 1e3);
         let color = match component {
             Component::External => GREEN,
             Component::Outbox => YELLOW,
@@ -63,7 +88,9 @@ pub fn print_steps(steps: &[Step]) {
         };
         // The details after a colon would not fit.
         let summary = description.split(':').next().unwrap_or_default();
-        print_line!("{DIM}{elapsed:>8.1} ms{PLAIN}  {owner:<17}{color}{component:<10}{summary}{PLAIN}");
+        print_line!(
+            "{DIM}{elapsed:>8.1} ms{PLAIN}  {owner:<17}{color}{component:<10}{summary}{PLAIN}"
+        );
     }
 }
 

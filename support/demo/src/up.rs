@@ -6,13 +6,13 @@ use anyhow::{bail, ensure};
 use e2e_tests::Api;
 use test_support::ShutdownSignal;
 use test_support::foreground::{show, wait_for_unexpected_exit};
+use test_support::terminal::{BOLD, CYAN, DIM, GREEN, PLAIN, YELLOW, print_error, print_line};
 use uuid::Uuid;
 
 use crate::orders;
 use crate::stack::Stack;
 use crate::tracker::Tracker;
 use crate::web::{self, Faults};
-use test_support::terminal::{BOLD, CYAN, DIM, GREEN, PLAIN, YELLOW, print_error, print_line};
 
 /// The demo's command line.
 #[derive(Debug, clap::Args)]
@@ -42,7 +42,11 @@ pub async fn up(once: bool, options: &Options) -> anyhow::Result<()> {
         () = stop.signalled() => bail!("stopped before the orders completed"),
     };
     if !once {
-        let ui = if options.no_ui { None } else { Some(web::serve(&stack, &faults).await?) };
+        let ui = if options.no_ui {
+            None
+        } else {
+            Some(web::serve(&stack, &faults).await?)
+        };
         show_addresses(&stack, ui.as_deref());
         tokio::select! {
             died = wait_for_unexpected_exit(stack.services(), |service| faults.affects(service)) => bail!(died),
@@ -51,21 +55,36 @@ pub async fn up(once: bool, options: &Options) -> anyhow::Result<()> {
         }
     }
     stack.stop().await?;
-    ensure!(!once || failures == 0, "{failures} orders did not reach the expected state");
+    ensure!(
+        !once || failures == 0,
+        "{failures} orders did not reach the expected state"
+    );
     Ok(())
 }
 
 async fn place_orders(stack: &Stack, verbose: bool) -> anyhow::Result<usize> {
-    Ok(orders::place_all(&Api::new(&stack.orders, &stack.payments), &Tracker::connect(stack).await?, verbose).await)
+    Ok(orders::place_all(
+        &Api::new(&stack.orders, &stack.payments),
+        &Tracker::connect(stack).await?,
+        verbose,
+    )
+    .await)
 }
 
 fn show_addresses(stack: &Stack, ui: Option<&str>) {
     print_line!("\n{GREEN}Everything is up.{PLAIN} Ctrl-C stops it and leaves nothing behind.\n");
     if let Some(ui) = ui {
-        print_line!("  {CYAN}{:<16}{PLAIN} {ui}  {BOLD}← try to lose an order{PLAIN}", "web UI");
+        print_line!(
+            "  {CYAN}{:<16}{PLAIN} {ui}  {BOLD}← try to lose an order{PLAIN}",
+            "web UI"
+        );
     }
     stack.services().into_iter().for_each(show);
-    print_line!("  {CYAN}{:<16}{PLAIN} {}", "PostgreSQL", stack.postgres.address());
+    print_line!(
+        "  {CYAN}{:<16}{PLAIN} {}",
+        "PostgreSQL",
+        stack.postgres.address()
+    );
     print_line!("  {CYAN}{:<16}{PLAIN} {}", "NATS", stack.nats.url());
     if !stack.moved.is_empty() {
         print_line!();
@@ -87,7 +106,9 @@ fn show_client_commands(stack: &Stack) {
     print_line!("\n{BOLD}Place an order, read it, read its payment, cancel it:{PLAIN}\n");
     print_line!("  CUSTOMER={customer}");
     print_line!("  curl -s {orders} -H 'content-type: application/json' \\");
-    print_line!(r#"  -d '{{"customer_id":"'$CUSTOMER'","total":{{"amount":12500,"currency":"EUR"}}}}'"#);
+    print_line!(
+        r#"  -d '{{"customer_id":"'$CUSTOMER'","total":{{"amount":12500,"currency":"EUR"}}}}'"#
+    );
     print_line!("  curl -s \"{orders}?customer_id=$CUSTOMER\"");
     print_line!("  ORDER=$(curl -s \"{orders}?customer_id=$CUSTOMER\" \\");
     print_line!("  | cut -d'\"' -f6)");

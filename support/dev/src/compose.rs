@@ -14,17 +14,25 @@ const INSERTIONS: [(&str, &str); 3] = [
         "# One user for each service:",
         "{comment}\n      - ./template-service/deploy/nats.conf:/etc/users/template-service.conf:ro",
     ),
-    ("  # The web UI.", concat!(include_str!("compose.yml"), "{comment}")),
+    (
+        "  # The web UI.",
+        concat!(include_str!("compose.yml"), "{comment}"),
+    ),
 ];
 
 /// Returns `compose` with the service that `scope` names. Fails if a marker comment is missing.
 pub fn add_service(compose: &str, scope: &Scope) -> anyhow::Result<String> {
-    INSERTIONS.iter().try_fold(compose.to_owned(), |compose, (comment, replacement)| {
-        ensure!(
-            compose.contains(comment),
-            "docker-compose.yml needs the comment `{}`, which marks where a service goes",
-            comment.trim()
-        );
-        Ok(compose.replace(comment, &scope.rename(replacement).replace("{comment}", comment)))
-    })
+    INSERTIONS
+        .iter()
+        .try_fold(compose.to_owned(), |compose, (comment, replacement)| {
+            ensure!(
+                compose.contains(comment),
+                "docker-compose.yml needs the comment `{}`, which marks where a service goes",
+                comment.trim()
+            );
+            Ok(compose.replace(
+                comment,
+                &scope.rename(replacement).replace("{comment}", comment),
+            ))
+        })
 }

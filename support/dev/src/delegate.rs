@@ -18,5 +18,6 @@ pub struct Arguments {
 
 /// Builds the program `name` and replaces this process with it.
 pub async fn exec(name: &str, Arguments { arguments }: Arguments) -> anyhow::Result<()> {
-    Err(Command::new(program(name).await?).args(arguments).exec()).with_context(|| format!("starting {name}"))
+    Err(Command::new(program(name).await?).args(arguments).exec())
+        .with_context(|| format!("starting {name}"))
 }

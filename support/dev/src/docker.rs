@@ -13,13 +13,27 @@ pub fn rebuild_if_needed() -> anyhow::Result<()> {
         return Ok(());
     }
     let mut cargo = cargo().into_std();
-    cargo.args(["run", "--package=dev", "--features=test-support/default", "--"]).args(env::args_os().skip(1));
+    cargo
+        .args([
+            "run",
+            "--package=dev",
+            "--features=test-support/default",
+            "--",
+        ])
+        .args(env::args_os().skip(1));
     Err(cargo.exec()).context("running cargo")
 }
 
 /// Probes the sockets that testcontainers uses.
 fn has_engine() -> bool {
     let home = env::home_dir().unwrap_or_default();
-    let sockets = ["/var/run/docker.sock", ".docker/run/docker.sock", ".docker/desktop/docker.sock"];
-    env::var_os("DOCKER_HOST").is_some() || sockets.iter().any(|socket| UnixStream::connect(home.join(socket)).is_ok())
+    let sockets = [
+        "/var/run/docker.sock",
+        ".docker/run/docker.sock",
+        ".docker/desktop/docker.sock",
+    ];
+    env::var_os("DOCKER_HOST").is_some()
+        || sockets
+            .iter()
+            .any(|socket| UnixStream::connect(home.join(socket)).is_ok())
 }

@@ -9,15 +9,14 @@ use heck::{ToSnakeCase, ToUpperCamelCase};
 use outbox_core::{Start, StreamSpec};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
-use test_support::{TEMPLATE, cargo, service_folder, services, workspace};
+use test_support::catalog::Contract;
+use test_support::foreground::documented_ports;
+use test_support::terminal::{BOLD, CYAN, GREEN, PLAIN, print_line, step};
+use test_support::{ShutdownSignal, TEMPLATE, cargo, service_folder, services, workspace};
 use walkdir::WalkDir;
 
 use crate::template::Scope;
 use crate::view::Views;
-use test_support::ShutdownSignal;
-use test_support::catalog::Contract;
-use test_support::foreground::documented_ports;
-use test_support::terminal::{BOLD, CYAN, GREEN, PLAIN, print_line, step};
 
 /// The service to generate.
 #[derive(Debug, Args)]
@@ -33,7 +32,12 @@ pub struct NewService {
     #[arg(required_unless_present = "consumes")]
     publishes: Vec<String>,
     /// beginning (default), now or an RFC 3339 time
-    #[arg(long, default_value = "beginning", hide_default_value = true, requires = "consumes")]
+    #[arg(
+        long,
+        default_value = "beginning",
+        hide_default_value = true,
+        requires = "consumes"
+    )]
     start: Start,
     /// Name of its own stream, such as shipments
     #[arg(long, value_parser = stream_name)]
@@ -43,14 +47,23 @@ pub struct NewService {
 /// Generates and builds the service. A failed build undoes the changes.
 pub async fn new_service(new: &NewService) -> anyhow::Result<()> {
     let service = format!("{}-service", new.name);
-    ensure!(!workspace().join(service_folder(&service)).exists(), "{service} exists");
+    ensure!(
+        !workspace().join(service_folder(&service)).exists(),
+        "{service} exists"
+    );
     for event in &new.publishes {
-        ensure!(!workspace().join(golden(event)).exists(), "another service publishes {event}");
+        ensure!(
+            !workspace().join(golden(event)).exists(),
+            "another service publishes {event}"
+        );
     }
     // A stream has one producer.
     let stream = new.stream();
     if let Some(owner) = producer(&stream)? {
-        bail!("{} owns the stream {stream}: choose another one with --stream", owner.stream.service());
+        bail!(
+            "{} owns the stream {stream}: choose another one with --stream",
+            owner.stream.service()
+        );
     }
     let scope = new.scope(&service)?;
     let files = files(&scope)?;
@@ -59,7 +72,11 @@ pub async fn new_service(new: &NewService) -> anyhow::Result<()> {
     let manifest = read("Cargo.toml")?;
     let lock = read("Cargo.lock")?;
     let new_compose = crate::compose::add_service(&compose, &scope)?;
-    let new_manifest = manifest.replacen("\nmembers = [", &format!("\nmembers = [\n    \"{service}\","), 1);
+    let new_manifest = manifest.replacen(
+        "\nmembers = [",
+        &format!("\nmembers = [\n    \"{service}\","),
+        1,
+    );
     let mut stop = ShutdownSignal::listen()?;
     for (path, text) in &files {
         let path = workspace().join(path);
@@ -81,7 +98,11 @@ pub async fn new_service(new: &NewService) -> anyhow::Result<()> {
         for folder in [service.clone(), format!("migrations/{service}")] {
             let _ = std::fs::remove_dir_all(workspace().join(folder));
         }
-        for (path, text) in [("docker-compose.yml", compose), ("Cargo.toml", manifest), ("Cargo.lock", lock)] {
+        for (path, text) in [
+            ("docker-compose.yml", compose),
+            ("Cargo.toml", manifest),
+            ("Cargo.lock", lock),
+        ] {
             std::fs::write(workspace().join(path), text)?;
         }
         bail!(
@@ -97,12 +118,20 @@ async fn build(service: &str) -> anyhow::Result<()> {
     run(&["fmt", "--package", service]).await?;
     // The first build writes the new package into Cargo.lock, and this test writes the AsyncAPI document.
     let describe = ["test", "--quiet", "--package", service, "--lib"];
-    step(&format!("building {service} for the first time"), run(&describe)).await
+    step(
+        &format!("building {service} for the first time"),
+        run(&describe),
+    )
+    .await
 }
 
 async fn run(arguments: &[&str]) -> anyhow::Result<()> {
     let mut cargo = cargo();
-    cargo.args(arguments).current_dir(workspace()).env("UPDATE_EXPECT", "1").stdout(Stdio::null());
+    cargo
+        .args(arguments)
+        .current_dir(workspace())
+        .env("UPDATE_EXPECT", "1")
+        .stdout(Stdio::null());
     let status = cargo.status().await?;
     ensure!(status.success(), "cargo {} failed", arguments[0]);
     Ok(())
@@ -111,9 +140,14 @@ async fn run(arguments: &[&str]) -> anyhow::Result<()> {
 /// The path and the text of every new file.
 fn files(scope: &Scope) -> anyhow::Result<Vec<(String, String)>> {
     let mut files = Vec::new();
-    for folder in [&*service_folder(TEMPLATE), "migrations/template-service", "docs/contracts"] {
+    for folder in [
+        &*service_folder(TEMPLATE),
+        "migrations/template-service",
+        "docs/contracts",
+    ] {
         for path in files_below(folder)? {
-            let text = std::fs::read_to_string(workspace().join(&path)).with_context(|| path.clone())?;
+            let text =
+                std::fs::read_to_string(workspace().join(&path)).with_context(|| path.clone())?;
             let repeated = match path.rsplit('/').next() {
                 Some("samples.rs") => Some("for each consumed stream"),
                 Some("ParcelPacked.v1.json") => Some("for each published event"),
@@ -123,17 +157,26 @@ fn files(scope: &Scope) -> anyhow::Result<Vec<(String, String)>> {
             let once = vec![Scope::default()];
             for part in repeated.map_or(&once, |region| &scope.regions[region]) {
                 let scope = part.within(scope);
-                let text = if text.starts_with('{') { scope.rename(&text) } else { scope.render(&text) };
+                let text = if text.starts_with('{') {
+                    scope.rename(&text)
+                } else {
+                    scope.render(&text)
+                };
                 files.push((scope.rename(&path), text));
             }
         }
     }
-    let (queries, mut files): (Vec<_>, Vec<_>) = files.into_iter().partition(|(path, _)| path.contains("/.sqlx/"));
+    let (queries, mut files): (Vec<_>, Vec<_>) = files
+        .into_iter()
+        .partition(|(path, _)| path.contains("/.sqlx/"));
     for (path, text) in queries {
         let query: Value = serde_json::from_str(&text)?;
         let [sql, hash] = ["query", "hash"].map(|field| query[field].as_str().unwrap_or_default());
         // sqlx finds a query under the hash of its text.
-        let new: String = Sha256::digest(sql).iter().map(|byte| format!("{byte:02x}")).collect();
+        let new: String = Sha256::digest(sql)
+            .iter()
+            .map(|byte| format!("{byte:02x}"))
+            .collect();
         if files.iter().any(|(_, code)| code.contains(sql)) {
             files.push((path.replace(hash, &new), text.replace(hash, &new)));
         }
@@ -151,7 +194,9 @@ impl NewService {
     }
 
     fn stream(&self) -> String {
-        self.stream.clone().unwrap_or_else(|| plural(&self.entity()))
+        self.stream
+            .clone()
+            .unwrap_or_else(|| plural(&self.entity()))
     }
 
     /// The template's substitutions and regions.
@@ -161,13 +206,20 @@ impl NewService {
         let start = match self.start {
             Start::At(time) => {
                 let time = time.to_utc();
-                format!("Start::At(time::macros::datetime!({} {} UTC))", time.date(), time.time())
+                format!(
+                    "Start::At(time::macros::datetime!({} {} UTC))",
+                    time.date(),
+                    time.time()
+                )
             }
             start => format!("Start::{start:?}"),
         };
         let port = free_documented_port()?;
         let mut scope = Scope::of([
-            ("support/template-service/deploy/prometheus.yml", format!("deploy/prometheus/targets/{service}.yml")),
+            (
+                "support/template-service/deploy/prometheus.yml",
+                format!("deploy/prometheus/targets/{service}.yml"),
+            ),
             // The template is one folder deeper than its copy.
             ("support/template-service", service.to_owned()),
             ("../../migrations", "../migrations".to_owned()),
@@ -184,22 +236,34 @@ impl NewService {
             ("PARCEL", one.to_uppercase()),
             ("parcels", plural(&one)),
             ("PARCELS", stream.to_uppercase()),
-            ("StreamSpec::new(\"parcels\"", format!("StreamSpec::new({stream:?}")),
+            (
+                "StreamSpec::new(\"parcels\"",
+                format!("StreamSpec::new({stream:?}"),
+            ),
             ("\"parcels.*\"", format!("\"{stream}.*\"")),
             ("Start::Beginning", start),
             ("8079", port.to_string()),
             ("9079", (port + 1000).to_string()),
         ]);
-        let if_any = |is_any| if is_any { vec![Scope::default()] } else { vec![] };
-        let published = self
-            .publishes
-            .iter()
-            .map(|event| Scope::of([("ParcelPacked", event.clone()), ("parcel packed", words(event).join(" "))]));
+        let if_any = |is_any| {
+            if is_any {
+                vec![Scope::default()]
+            } else {
+                vec![]
+            }
+        };
+        let published = self.publishes.iter().map(|event| {
+            Scope::of([
+                ("ParcelPacked", event.clone()),
+                ("parcel packed", words(event).join(" ")),
+            ])
+        });
         let (streams, needs_serde_json) = self.streams(service)?;
         if needs_serde_json {
-            scope
-                .words
-                .insert("service-kit.workspace".into(), "serde_json.workspace = true\nservice-kit.workspace".into());
+            scope.words.insert(
+                "service-kit.workspace".into(),
+                "serde_json.workspace = true\nservice-kit.workspace".into(),
+            );
         }
         scope.regions = [
             ("if it publishes", if_any(!self.publishes.is_empty())),
@@ -222,17 +286,27 @@ impl NewService {
                 0 => (String::new(), String::new()),
                 _ => (format!("-{name}"), format!(".with_suffix(\"{name}\")")),
             };
-            let contract = producer(name)?
-                .with_context(|| format!("no contract in docs/contracts describes the stream {name}"))?;
+            let contract = producer(name)?.with_context(|| {
+                format!("no contract in docs/contracts describes the stream {name}")
+            })?;
             let upper = name.to_uppercase();
             let mut stream = Scope::of([
                 ("samples", name.clone()),
                 ("Samples", name.to_upper_camel_case()),
                 ("sample-service", contract.stream.service().to_owned()),
-                ("StreamSpec::new(\"samples\", \"/sample-service\")", constructor(&contract.stream)),
-                ("SAMPLES.template-service", format!("{upper}.{service}{suffix}")),
+                (
+                    "StreamSpec::new(\"samples\", \"/sample-service\")",
+                    constructor(&contract.stream),
+                ),
+                (
+                    "SAMPLES.template-service",
+                    format!("{upper}.{service}{suffix}"),
+                ),
                 ("SAMPLES", upper),
-                ("Subscription::new(stream, SERVICE)", format!("Subscription::new(stream, SERVICE){call}")),
+                (
+                    "Subscription::new(stream, SERVICE)",
+                    format!("Subscription::new(stream, SERVICE){call}"),
+                ),
             ]);
             let mut views = Views::new(&contract);
             let mut events = Vec::new();
@@ -241,7 +315,9 @@ impl NewService {
             }
             needs_serde_json |= views.needs_serde_json;
             stream.regions.insert("for each consumed event", events);
-            stream.regions.insert("for each nested type", views.into_nested());
+            stream
+                .regions
+                .insert("for each nested type", views.into_nested());
             streams.push(stream);
         }
         Ok((streams, needs_serde_json))
@@ -249,7 +325,10 @@ impl NewService {
 
     fn report(&self, service: &str, files: &[(String, String)]) {
         let changed = "docker-compose.yml, Cargo.toml, Cargo.lock";
-        print_line!("\n{GREEN}✓{PLAIN} {BOLD}{service}{PLAIN}: {} new files, and changes in {changed}\n", files.len());
+        print_line!(
+            "\n{GREEN}✓{PLAIN} {BOLD}{service}{PLAIN}: {} new files, and changes in {changed}\n",
+            files.len()
+        );
         print_line!("  {CYAN}cargo test -p {service}{PLAIN}    its guarantees, on real servers");
         print_line!("  {CYAN}cargo dev{PLAIN}    runs it beside the others");
     }
@@ -257,10 +336,19 @@ impl NewService {
 
 /// A consumed event in its latest version, with every field of its payload.
 fn consumed(contract: &Contract, views: &mut Views<'_>, event: &str) -> anyhow::Result<Scope> {
-    let versions = contract.messages().filter(|message| message.event_type == event);
+    let versions = contract
+        .messages()
+        .filter(|message| message.event_type == event);
     let Some(message) = versions.max_by_key(|message| message.version) else {
-        let known: Vec<&str> = contract.messages().map(|message| message.event_type).collect();
-        bail!("{} does not publish {event}; it publishes: {}", contract.stream.service(), known.join(", "));
+        let known: Vec<&str> = contract
+            .messages()
+            .map(|message| message.event_type)
+            .collect();
+        bail!(
+            "{} does not publish {event}; it publishes: {}",
+            contract.stream.service(),
+            known.join(", ")
+        );
     };
     let version = message.version;
     let mut scope = Scope::of([
@@ -269,18 +357,26 @@ fn consumed(contract: &Contract, views: &mut Views<'_>, event: &str) -> anyhow::
         ("VERSION: u32 = 1", format!("VERSION: u32 = {version}")),
         ("\"sample\"", format!("{:?}", message.aggregate_type)),
     ]);
-    scope.regions.insert("for each field", views.fields(event, message.schema));
+    scope
+        .regions
+        .insert("for each field", views.fields(event, message.schema));
     Ok(scope)
 }
 
 /// The contract of the service that publishes to a stream.
 fn producer(stream: &str) -> anyhow::Result<Option<Contract>> {
-    Ok(Contract::all()?.into_iter().find(|contract| contract.stream.name.eq_ignore_ascii_case(stream)))
+    Ok(Contract::all()?
+        .into_iter()
+        .find(|contract| contract.stream.name.eq_ignore_ascii_case(stream)))
 }
 
 /// The Rust expression for `stream`.
 fn constructor(stream: &StreamSpec) -> String {
-    let StreamSpec { name, subject_prefix, source } = stream;
+    let StreamSpec {
+        name,
+        subject_prefix,
+        source,
+    } = stream;
     let usual = format!("StreamSpec::new({subject_prefix:?}, {source:?})");
     if *name == subject_prefix.to_uppercase() {
         usual
@@ -291,8 +387,10 @@ fn constructor(stream: &StreamSpec) -> String {
 
 /// The first port after those of the other services. 9082 is outbox-relay's.
 fn free_documented_port() -> anyhow::Result<u16> {
-    let ports =
-        services()?.iter().map(|service| Ok(documented_ports(service)?[0])).collect::<anyhow::Result<Vec<_>>>()?;
+    let ports = services()?
+        .iter()
+        .map(|service| Ok(documented_ports(service)?[0]))
+        .collect::<anyhow::Result<Vec<_>>>()?;
     Ok(ports.into_iter().max().unwrap_or_default().max(8082) + 1)
 }
 
@@ -305,7 +403,13 @@ pub(crate) fn files_below(folder: &str) -> anyhow::Result<Vec<String>> {
     for entry in WalkDir::new(workspace().join(folder)).sort_by_file_name() {
         let entry = entry?;
         if entry.file_type().is_file() {
-            files.push(entry.path().strip_prefix(workspace())?.to_string_lossy().into_owned());
+            files.push(
+                entry
+                    .path()
+                    .strip_prefix(workspace())?
+                    .to_string_lossy()
+                    .into_owned(),
+            );
         }
     }
     Ok(files)
@@ -313,13 +417,19 @@ pub(crate) fn files_below(folder: &str) -> anyhow::Result<Vec<String>> {
 
 /// `ShipmentRequested` as `shipment`, `requested`.
 fn words(event: &str) -> Vec<String> {
-    event.to_snake_case().split('_').map(str::to_owned).collect()
+    event
+        .to_snake_case()
+        .split('_')
+        .map(str::to_owned)
+        .collect()
 }
 
 fn plural(word: &str) -> String {
     match word.strip_suffix('y') {
         Some(stem) if !stem.ends_with(['a', 'e', 'o', 'u']) => format!("{stem}ies"),
-        _ if word.ends_with("ss") || word.ends_with('x') || word.ends_with("ch") => format!("{word}es"),
+        _ if word.ends_with("ss") || word.ends_with('x') || word.ends_with("ch") => {
+            format!("{word}es")
+        }
         _ if word.ends_with('s') => word.to_owned(),
         _ => format!("{word}s"),
     }
@@ -327,15 +437,25 @@ fn plural(word: &str) -> String {
 
 fn service_name(name: &str) -> anyhow::Result<String> {
     let name = name.trim_end_matches("-service");
-    let is_word = |word: &str| word.starts_with(|c: char| c.is_ascii_lowercase()) && word.chars().all(is_name_part);
-    ensure!(name.split('-').all(is_word), "expected a lowercase name, such as shipping or gift-cards");
+    let is_word = |word: &str| {
+        word.starts_with(|c: char| c.is_ascii_lowercase()) && word.chars().all(is_name_part)
+    };
+    ensure!(
+        name.split('-').all(is_word),
+        "expected a lowercase name, such as shipping or gift-cards"
+    );
     Ok(name.to_owned())
 }
 
 fn stream_name(name: &str) -> anyhow::Result<String> {
     let name = name.to_lowercase();
-    let is_word = |word: &str| word.starts_with(|c: char| c.is_ascii_lowercase()) && word.chars().all(is_name_part);
-    ensure!(name.split('_').all(is_word), "expected a name such as inventory or gift_cards");
+    let is_word = |word: &str| {
+        word.starts_with(|c: char| c.is_ascii_lowercase()) && word.chars().all(is_name_part)
+    };
+    ensure!(
+        name.split('_').all(is_word),
+        "expected a name such as inventory or gift_cards"
+    );
     Ok(name)
 }
 
@@ -345,8 +465,12 @@ fn is_name_part(c: char) -> bool {
 
 fn event_type(event: &str) -> anyhow::Result<String> {
     let is_letter = |c: char| c.is_ascii_alphanumeric();
-    let is_type = event.starts_with(|c: char| c.is_ascii_uppercase()) && event.chars().all(is_letter);
-    ensure!(is_type && words(event).len() > 1, "expected a noun and a verb in PascalCase, such as ShipmentRequested");
+    let is_type =
+        event.starts_with(|c: char| c.is_ascii_uppercase()) && event.chars().all(is_letter);
+    ensure!(
+        is_type && words(event).len() > 1,
+        "expected a noun and a verb in PascalCase, such as ShipmentRequested"
+    );
     Ok(event.to_owned())
 }
 

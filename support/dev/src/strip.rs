@@ -5,11 +5,11 @@ use std::process::Stdio;
 
 use anyhow::{Context, ensure};
 use serde_json::Value;
+use test_support::terminal::{GREEN, PLAIN, print_line};
 use test_support::{cargo, services, workspace};
 
 use crate::new::files_below;
 use crate::template::Scope;
-use test_support::terminal::{GREEN, PLAIN, print_line};
 
 /// Paths that only the pair needs.
 const REMOVED: &[&str] = &[
@@ -82,7 +82,11 @@ const CHANGELOG: &str = "# Changelog\n\n## Unreleased\n";
 /// Removes the pair from the working tree.
 pub async fn strip() -> anyhow::Result<()> {
     for path in REMOVED.iter().map(|path| workspace().join(path)) {
-        let removed = if path.is_dir() { std::fs::remove_dir_all(&path) } else { std::fs::remove_file(&path) };
+        let removed = if path.is_dir() {
+            std::fs::remove_dir_all(&path)
+        } else {
+            std::fs::remove_file(&path)
+        };
         ignore_not_found(removed).with_context(|| path.display().to_string())?;
     }
     for path in unconsumed_events()? {
@@ -90,32 +94,52 @@ pub async fn strip() -> anyhow::Result<()> {
     }
     for path in CHANGED {
         let path = workspace().join(path);
-        let text = ignore_not_found(std::fs::read_to_string(&path)).with_context(|| path.display().to_string())?;
+        let text = ignore_not_found(std::fs::read_to_string(&path))
+            .with_context(|| path.display().to_string())?;
         if let Some(text) = text {
             std::fs::write(path, without_the_pair(&text))?;
         }
     }
     let readme = workspace().join("README.md");
     if std::fs::read_to_string(&readme).is_ok_and(|text| text.contains("order-service/src")) {
-        std::fs::write(readme, README.replace("](../../", "](").replace("](../", "](support/"))?;
+        std::fs::write(
+            readme,
+            README
+                .replace("](../../", "](")
+                .replace("](../", "](support/"),
+        )?;
         std::fs::write(workspace().join("CHANGELOG.md"), CHANGELOG)?;
     }
     remove_gateway_panels()?;
     // This removes the packages from Cargo.lock.
     let mut metadata = cargo();
-    metadata.args(["metadata", "--format-version", "1"]).current_dir(workspace()).stdout(Stdio::null());
-    ensure!(metadata.status().await?.success(), "the remaining workspace is invalid");
-    print_line!("{GREEN}✓{PLAIN} the example services are removed; create yours with `cargo dev new`");
-    print_line!("  If it ran in Docker, remove its data: docker compose down --volumes --remove-orphans");
+    metadata
+        .args(["metadata", "--format-version", "1"])
+        .current_dir(workspace())
+        .stdout(Stdio::null());
+    ensure!(
+        metadata.status().await?.success(),
+        "the remaining workspace is invalid"
+    );
+    print_line!(
+        "{GREEN}✓{PLAIN} the example services are removed; create yours with `cargo dev new`"
+    );
+    print_line!(
+        "  If it ran in Docker, remove its data: docker compose down --volumes --remove-orphans"
+    );
     Ok(())
 }
 
 /// JSON has no comments that could mark them.
 fn remove_gateway_panels() -> anyhow::Result<()> {
     let path = workspace().join("deploy/grafana/dashboard.json");
-    let Some(text) = ignore_not_found(std::fs::read_to_string(&path))? else { return Ok(()) };
+    let Some(text) = ignore_not_found(std::fs::read_to_string(&path))? else {
+        return Ok(());
+    };
     let mut dashboard: Value = serde_json::from_str(&text.replace("Gateway and HTTP", "HTTP"))?;
-    let panels = dashboard["panels"].as_array_mut().context("the dashboard has no panels")?;
+    let panels = dashboard["panels"]
+        .as_array_mut()
+        .context("the dashboard has no panels")?;
     panels.retain(|panel| !panel["targets"].to_string().contains("gateway_"));
     Ok(std::fs::write(path, format!("{dashboard:#}\n"))?)
 }
@@ -132,11 +156,17 @@ fn ignore_not_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 fn unconsumed_events() -> anyhow::Result<Vec<&'static str>> {
     let mut code = String::new();
     for service in &services()? {
-        for path in files_below(service)?.iter().filter(|path| path.ends_with(".rs")) {
+        for path in files_below(service)?
+            .iter()
+            .filter(|path| path.ends_with(".rs"))
+        {
             code += &std::fs::read_to_string(workspace().join(path))?;
         }
     }
-    Ok(EVENTS.into_iter().filter(|path| !code.contains(path)).collect())
+    Ok(EVENTS
+        .into_iter()
+        .filter(|path| !code.contains(path))
+        .collect())
 }
 
 fn without_the_pair(text: &str) -> String {

@@ -16,7 +16,10 @@ pub(crate) struct Scope {
 
 impl Scope {
     pub(crate) fn of<const N: usize>(words: [(&str, String); N]) -> Self {
-        Self { words: words.map(|(old, new)| (old.to_owned(), new)).into(), regions: BTreeMap::new() }
+        Self {
+            words: words.map(|(old, new)| (old.to_owned(), new)).into(),
+            regions: BTreeMap::new(),
+        }
     }
 
     /// Inherits the words and regions of `outer`.
@@ -37,7 +40,11 @@ impl Scope {
                 rendered.push('\n');
                 continue;
             };
-            let region = if code.trim().is_empty() { rest_of_region(&mut lines) } else { code.trim_end().to_owned() };
+            let region = if code.trim().is_empty() {
+                rest_of_region(&mut lines)
+            } else {
+                code.trim_end().to_owned()
+            };
             for scope in self.regions.get(name).into_iter().flatten() {
                 rendered += &scope.within(self).render(&region);
             }
@@ -50,7 +57,10 @@ impl Scope {
         let mut renamed = String::new();
         let mut rest = text;
         while let Some(first) = rest.chars().next() {
-            let matches = self.words.iter().filter(|(old, _)| rest.starts_with(old.as_str()));
+            let matches = self
+                .words
+                .iter()
+                .filter(|(old, _)| rest.starts_with(old.as_str()));
             let length = match matches.max_by_key(|(old, _)| old.len()) {
                 Some((old, new)) => {
                     renamed += new;
@@ -69,7 +79,9 @@ impl Scope {
 
 /// The code before a marker, and the marker's name.
 fn marker(line: &str) -> Option<(&str, &str)> {
-    let (code, name) = ["// dev: ", "# dev: ", "<!-- dev: "].iter().find_map(|start| line.split_once(start))?;
+    let (code, name) = ["// dev: ", "# dev: ", "<!-- dev: "]
+        .iter()
+        .find_map(|start| line.split_once(start))?;
     Some((code, name.split(" -->").next().unwrap_or(name)))
 }
 
@@ -109,15 +121,29 @@ the end
         let event = |name: &str| Scope::of([("Packed", name.to_owned())]);
         let mut scope = Scope::of([("parcel", "box".to_owned()), ("Parcel", "Box".to_owned())]);
         assert_eq!(scope.render(TEXT), "a box\nthe end\n");
-        scope.regions.insert("for each event", vec![event("Made"), event("Sent")]);
-        assert_eq!(scope.render(TEXT), "a box\n  a Box was Made\n  a Box was Sent\nthe end\n");
-        scope.regions.insert("if it is loud", vec![Scope::default()]);
-        assert_eq!(scope.render(TEXT), "a box\n  Made\n  a Box was Made\n  Sent\n  a Box was Sent\nthe end\n");
+        scope
+            .regions
+            .insert("for each event", vec![event("Made"), event("Sent")]);
+        assert_eq!(
+            scope.render(TEXT),
+            "a box\n  a Box was Made\n  a Box was Sent\nthe end\n"
+        );
+        scope
+            .regions
+            .insert("if it is loud", vec![Scope::default()]);
+        assert_eq!(
+            scope.render(TEXT),
+            "a box\n  Made\n  a Box was Made\n  Sent\n  a Box was Sent\nthe end\n"
+        );
     }
 
     #[test]
     fn a_new_word_is_not_replaced_again() {
-        let scope = Scope::of([("a", "b".to_owned()), ("b", "a".to_owned()), ("ab", "c".to_owned())]);
+        let scope = Scope::of([
+            ("a", "b".to_owned()),
+            ("b", "a".to_owned()),
+            ("ab", "c".to_owned()),
+        ]);
         assert_eq!(scope.rename("a b ab"), "b a c");
     }
 }

@@ -5,12 +5,10 @@ use std::time::Duration;
 use anyhow::{bail, ensure};
 use outbox_core::Broker;
 use outboxctl::web::Ui;
-use test_support::{Nats, Postgres, Service, build};
-use tokio::net::TcpListener;
-
-use test_support::ShutdownSignal;
 use test_support::foreground::{address, database_of, show, start, wait_for_unexpected_exit};
 use test_support::terminal::{CYAN, DIM, GREEN, PLAIN, print_error, print_line, step};
+use test_support::{Nats, Postgres, Service, ShutdownSignal, build};
+use tokio::net::TcpListener;
 
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
@@ -31,10 +29,16 @@ pub async fn up(once: bool) -> anyhow::Result<()> {
     };
     if !once {
         let ui = stack.serve_ui().await?;
-        print_line!("\n{GREEN}Everything is up.{PLAIN} Ctrl-C stops it and leaves nothing behind.\n");
+        print_line!(
+            "\n{GREEN}Everything is up.{PLAIN} Ctrl-C stops it and leaves nothing behind.\n"
+        );
         print_line!("  {CYAN}{:<16}{PLAIN} {ui}", "web UI");
         stack.services.iter().for_each(show);
-        print_line!("  {CYAN}{:<16}{PLAIN} {}", "PostgreSQL", stack.postgres.address());
+        print_line!(
+            "  {CYAN}{:<16}{PLAIN} {}",
+            "PostgreSQL",
+            stack.postgres.address()
+        );
         print_line!("  {CYAN}{:<16}{PLAIN} {}", "NATS", stack.nats.url());
         tokio::select! {
             died = wait_for_unexpected_exit(stack.services.iter().collect(), |_| false) => bail!(died),
@@ -50,7 +54,10 @@ pub async fn up(once: bool) -> anyhow::Result<()> {
 impl Stack {
     async fn start() -> anyhow::Result<Self> {
         let names = test_support::services()?;
-        ensure!(!names.is_empty(), "no service yet: `cargo dev new --help` says how to create one");
+        ensure!(
+            !names.is_empty(),
+            "no service yet: `cargo dev new --help` says how to create one"
+        );
         let mut stack = Self {
             services: vec![],
             postgres: step("PostgreSQL", Postgres::get()).await?,
@@ -63,7 +70,8 @@ impl Stack {
 
     async fn start_services(&mut self, names: &[String]) -> anyhow::Result<()> {
         for name in names {
-            self.services.push(start(name, &self.postgres, &self.nats, &mut vec![]).await?);
+            self.services
+                .push(start(name, &self.postgres, &self.nats, &mut vec![]).await?);
         }
         for service in &self.services {
             service.wait_until_ready(READY_TIMEOUT).await?;
@@ -77,7 +85,10 @@ impl Stack {
             let url = self.postgres.url(database_of(service.name()));
             outboxctl::connect(service.name(), &url, "cargo dev")
         });
-        let ui = Ui::new(operators.collect::<Result<Vec<_>, _>>()?, Broker::connect(self.nats.url(), "web UI").await?);
+        let ui = Ui::new(
+            operators.collect::<Result<Vec<_>, _>>()?,
+            Broker::connect(self.nats.url(), "web UI").await?,
+        );
         let listener = TcpListener::bind(address("web UI", 8000, &mut vec![])).await?;
         let address = format!("http://{}", listener.local_addr()?);
         tokio::spawn(axum::serve(listener, ui.allow_changes(true).routes()).into_future());

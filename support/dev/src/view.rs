@@ -12,8 +12,9 @@ use crate::template::Scope;
 const ANY: &str = "serde_json::Value";
 
 /// Those that fields are often named after. If one is missing here, the build of the new service fails and says so.
-const KEYWORDS: [&str; 12] =
-    ["as", "box", "crate", "final", "for", "in", "loop", "match", "move", "ref", "self", "type"];
+const KEYWORDS: [&str; 12] = [
+    "as", "box", "crate", "final", "for", "in", "loop", "match", "move", "ref", "self", "type",
+];
 
 /// The types for the events that a service reads from one stream.
 pub(crate) struct Views<'a> {
@@ -26,7 +27,11 @@ pub(crate) struct Views<'a> {
 
 impl<'a> Views<'a> {
     pub fn new(contract: &'a Contract) -> Self {
-        Self { contract, nested: BTreeMap::new(), needs_serde_json: false }
+        Self {
+            contract,
+            nested: BTreeMap::new(),
+            needs_serde_json: false,
+        }
     }
 
     /// The substitutions for each field of the struct `owner`.
@@ -34,13 +39,18 @@ impl<'a> Views<'a> {
         let schema = self.contract.resolve(schema);
         let mut fields = Vec::new();
         for (name, field) in schema["properties"].as_object().into_iter().flatten() {
-            let mut rust_type = self.rust_type(&format!("{owner}{}", name.to_upper_camel_case()), field);
-            let is_required =
-                schema["required"].as_array().is_some_and(|names| names.iter().any(|other| other == name));
+            let mut rust_type =
+                self.rust_type(&format!("{owner}{}", name.to_upper_camel_case()), field);
+            let is_required = schema["required"]
+                .as_array()
+                .is_some_and(|names| names.iter().any(|other| other == name));
             if !is_required {
                 rust_type = optional(rust_type);
             }
-            fields.push(Scope::of([("pub sample_id", declaration(name)), ("uuid::Uuid", rust_type)]));
+            fields.push(Scope::of([
+                ("pub sample_id", declaration(name)),
+                ("uuid::Uuid", rust_type),
+            ]));
         }
         // A flattened struct.
         for part in schema["allOf"].as_array().into_iter().flatten() {
@@ -62,7 +72,11 @@ impl<'a> Views<'a> {
     /// `name` is for a struct whose schema has no name of its own.
     fn rust_type(&mut self, name: &str, schema: &Value) -> String {
         if let Some(path) = schema["$ref"].as_str() {
-            let name = path.rsplit('/').next().unwrap_or(name).to_upper_camel_case();
+            let name = path
+                .rsplit('/')
+                .next()
+                .unwrap_or(name)
+                .to_upper_camel_case();
             return self.rust_type(&name, self.contract.resolve(schema));
         }
         // utoipa writes an optional struct as `oneOf` null and the struct, and an optional scalar with two types.
@@ -89,7 +103,10 @@ impl<'a> Views<'a> {
             Some("boolean") => "bool".to_owned(),
             Some("integer") => "i64".to_owned(),
             Some("number") => "f64".to_owned(),
-            Some("array") => format!("Vec<{}>", self.rust_type(&format!("{name}Item"), &schema["items"])),
+            Some("array") => format!(
+                "Vec<{}>",
+                self.rust_type(&format!("{name}Item"), &schema["items"])
+            ),
             Some("object") if schema["properties"].is_object() => {
                 // The entry comes first, because a struct may contain itself.
                 if !self.nested.contains_key(name) {
@@ -108,7 +125,11 @@ impl<'a> Views<'a> {
 }
 
 fn optional(rust_type: String) -> String {
-    if rust_type.starts_with("Option<") { rust_type } else { format!("Option<{rust_type}>") }
+    if rust_type.starts_with("Option<") {
+        rust_type
+    } else {
+        format!("Option<{rust_type}>")
+    }
 }
 
 fn declaration(name: &str) -> String {
@@ -116,7 +137,11 @@ fn declaration(name: &str) -> String {
     if KEYWORDS.contains(&&*identifier) {
         identifier.push('_');
     }
-    if identifier == name { format!("pub {name}") } else { format!("#[serde(rename = {name:?})]\npub {identifier}") }
+    if identifier == name {
+        format!("pub {name}")
+    } else {
+        format!("#[serde(rename = {name:?})]\npub {identifier}")
+    }
 }
 
 #[cfg(test)]
@@ -140,11 +165,16 @@ mod tests {
             }},
         });
         let stream = json!({"name": "A", "subjectPrefix": "a", "source": "/a"});
-        let contract =
-            Contract::parse(json!({"info": {"x-stream": stream}, "components": {"schemas": schemas}})).unwrap();
+        let contract = Contract::parse(
+            json!({"info": {"x-stream": stream}, "components": {"schemas": schemas}}),
+        )
+        .unwrap();
         let mut views = Views::new(&contract);
         let fields = views.fields("Event", &json!({"$ref": "#/components/schemas/Event"}));
-        let fields: Vec<String> = fields.iter().map(|field| field.rename("pub sample_id: uuid::Uuid")).collect();
+        let fields: Vec<String> = fields
+            .iter()
+            .map(|field| field.rename("pub sample_id: uuid::Uuid"))
+            .collect();
         let expected = [
             "pub address: Option<Address>",
             "pub floor: Option<i64>",
@@ -153,7 +183,8 @@ mod tests {
             "pub weight: f64",
         ];
         assert_eq!(fields, expected);
-        let nested = views.into_nested()[0].render("SamplePart\n pub sample_id: uuid::Uuid // dev: for each field");
+        let nested = views.into_nested()[0]
+            .render("SamplePart\n pub sample_id: uuid::Uuid // dev: for each field");
         assert_eq!(nested, "Address\n pub lines: Vec<String>\n");
     }
 }

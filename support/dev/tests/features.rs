@@ -7,10 +7,19 @@ use test_support::{cargo, workspace};
 /// One line for each crate of a build, with its features.
 async fn crates(selection: &str) -> BTreeSet<String> {
     let mut tree = cargo();
-    tree.args(["tree", "--prefix=none", "--format={p} {f}"]).args(selection.split(' '));
+    tree.args(["tree", "--prefix=none", "--format={p} {f}"])
+        .args(selection.split(' '));
     let output = tree.current_dir(workspace()).output().await.unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8(output.stdout).unwrap().lines().map(|line| line.replace(" (*)", "")).collect()
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    String::from_utf8(output.stdout)
+        .unwrap()
+        .lines()
+        .map(|line| line.replace(" (*)", ""))
+        .collect()
 }
 
 /// If this fails, run `cargo hakari generate`.
@@ -28,7 +37,12 @@ async fn no_dependency_compiles_twice_for_cargo_dev_or_the_tests() {
 
 #[tokio::test]
 async fn only_tests_enable_crash_points() {
-    let has_crash_points = |crates: BTreeSet<String>| crates.iter().any(|line| line.contains("crash-points"));
-    assert!(!has_crash_points(crates("--workspace --edges=no-dev").await));
-    assert!(has_crash_points(crates("--workspace --edges=no-dev --features=test-support/crash-points").await));
+    let has_crash_points =
+        |crates: BTreeSet<String>| crates.iter().any(|line| line.contains("crash-points"));
+    assert!(!has_crash_points(
+        crates("--workspace --edges=no-dev").await
+    ));
+    assert!(has_crash_points(
+        crates("--workspace --edges=no-dev --features=test-support/crash-points").await
+    ));
 }

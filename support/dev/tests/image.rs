@@ -4,7 +4,9 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 use test_support::things::{TestOutbox, WAIT_TIMEOUT, run};
-use test_support::{Nats, Postgres, await_rows, eventually, free_port, http_client, private_folder};
+use test_support::{
+    Nats, Postgres, await_rows, eventually, free_port, http_client, private_folder,
+};
 use uuid::Uuid;
 
 struct Container(String);
@@ -12,7 +14,9 @@ struct Container(String);
 impl Drop for Container {
     fn drop(&mut self) {
         let _ = Command::new("docker").args(["logs", &self.0]).status();
-        let _ = Command::new("docker").args(["rm", "--force", &self.0]).status();
+        let _ = Command::new("docker")
+            .args(["rm", "--force", &self.0])
+            .status();
     }
 }
 
@@ -29,31 +33,67 @@ async fn cdc_publishes_over_tls_with_a_private_ca() -> Result<()> {
     run(db, "ALTER SYSTEM SET ssl = on").await;
     run(db, "SELECT pg_reload_conf()").await;
     let (name, certificate): (String, String) =
-        sqlx::query_as("SELECT current_database(), pg_read_file('server.crt')").fetch_one(db).await?;
+        sqlx::query_as("SELECT current_database(), pg_read_file('server.crt')")
+            .fetch_one(db)
+            .await?;
     let folder = private_folder("tls")?;
     let ca = folder.path().join("ca.crt");
     std::fs::write(&ca, certificate)?;
 
     let admin = format!("127.0.0.1:{}", free_port());
-    let url = format!("{}?sslmode=verify-full&sslrootcert=/ca.crt", postgres.url(&name));
+    let url = format!(
+        "{}?sslmode=verify-full&sslrootcert=/ca.crt",
+        postgres.url(&name)
+    );
     let container = Container(name.clone());
     let status = Command::new("docker")
-        .args(["run", "--detach", "--network=host", "--env=RELAY=cdc", "--name", &container.0])
+        .args([
+            "run",
+            "--detach",
+            "--network=host",
+            "--env=RELAY=cdc",
+            "--name",
+            &container.0,
+        ])
         .arg(format!("--volume={}:/ca.crt:ro", ca.display()))
-        .args([format!("--env=DATABASE_URL={url}"), format!("--env=REPLICATION_URL={url}")])
+        .args([
+            format!("--env=DATABASE_URL={url}"),
+            format!("--env=REPLICATION_URL={url}"),
+        ])
         .arg(format!("--env=NATS_URL={}", nats.url()))
-        .args(["outbox-services:compose", "outbox-relay", "--admin-addr", &admin])
+        .args([
+            "outbox-services:compose",
+            "outbox-relay",
+            "--admin-addr",
+            &admin,
+        ])
         .status()?;
     ensure!(status.success(), "docker run failed");
 
-    await_rows(db, "SELECT ssl FROM pg_stat_ssl JOIN pg_replication_slots ON pid = active_pid", &["t"]).await;
-    eventually(WAIT_TIMEOUT, "an event is published from the WAL", async || {
-        outbox.append(Uuid::now_v7(), 1).await;
-        let metrics = http_client().get(format!("http://{admin}/metrics")).send().await?.text().await?;
-        let published = metrics.lines().find_map(|line| line.strip_prefix("outbox_wal_published_total "));
-        ensure!(published.is_some_and(|count| count != "0"), "{published:?}");
-        Ok(())
-    })
+    await_rows(
+        db,
+        "SELECT ssl FROM pg_stat_ssl JOIN pg_replication_slots ON pid = active_pid",
+        &["t"],
+    )
+    .await;
+    eventually(
+        WAIT_TIMEOUT,
+        "an event is published from the WAL",
+        async || {
+            outbox.append(Uuid::now_v7(), 1).await;
+            let metrics = http_client()
+                .get(format!("http://{admin}/metrics"))
+                .send()
+                .await?
+                .text()
+                .await?;
+            let published = metrics
+                .lines()
+                .find_map(|line| line.strip_prefix("outbox_wal_published_total "));
+            ensure!(published.is_some_and(|count| count != "0"), "{published:?}");
+            Ok(())
+        },
+    )
     .await;
     Ok(())
 }

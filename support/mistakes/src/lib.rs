@@ -12,14 +12,13 @@ mod with_outbox_core;
 use std::mem::take;
 
 use clap::ValueEnum;
+use faults::Fault;
 use futures::future::LocalBoxFuture;
 use futures::{FutureExt, StreamExt, TryStreamExt};
-use test_support::Nats;
-
-use faults::Fault;
 use parts::Parts;
 pub use report::{Anomaly, Report, Row};
 use shop::Shop;
+use test_support::Nats;
 
 /// A usual mistake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -108,7 +107,9 @@ impl Mistake {
             Self::MarkBeforeAck => plain.with_relay(mistakes::mark_before_ack::relay),
             Self::AckBeforeCommit => plain.with_consumer(mistakes::ack_before_commit::consume),
             Self::NoEventId => plain.with_relay(mistakes::no_event_id::relay),
-            Self::PublishInTransaction => plain.with_change_order(mistakes::publish_in_transaction::change_order),
+            Self::PublishInTransaction => {
+                plain.with_change_order(mistakes::publish_in_transaction::change_order)
+            }
             Self::NoSkipLocked => plain.with_relay(mistakes::no_skip_locked::relay),
             Self::HighestId => plain.with_relay(mistakes::highest_id::relay),
             Self::MaxSequence => plain.with_change_order(mistakes::max_sequence::change_order),
@@ -125,13 +126,17 @@ impl Mistake {
 
     /// The name on the command line, such as `dual-write`.
     pub fn name(self) -> String {
-        self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
+        self.to_possible_value()
+            .map(|value| value.get_name().to_owned())
+            .unwrap_or_default()
     }
 
     /// A one-line description.
     pub fn title(self) -> String {
         let value = self.to_possible_value();
-        value.and_then(|value| value.get_help().map(ToString::to_string)).unwrap_or_default()
+        value
+            .and_then(|value| value.get_help().map(ToString::to_string))
+            .unwrap_or_default()
     }
 
     /// A description of the fault.
@@ -141,15 +146,24 @@ impl Mistake {
 
     /// The code that makes the mistake.
     pub fn file(self) -> String {
-        format!("support/mistakes/src/mistakes/{}.rs", self.name().replace('-', "_"))
+        format!(
+            "support/mistakes/src/mistakes/{}.rs",
+            self.name().replace('-', "_")
+        )
     }
 
     async fn compare(self) -> anyhow::Result<Comparison> {
         let with_mistake = self.parts();
         let with_outbox_core = Parts::with_outbox_core();
-        let (with_mistake, with_outbox_core) =
-            tokio::try_join!(run(self.fault(), &with_mistake), run(self.fault(), &with_outbox_core))?;
-        Ok(Comparison { mistake: self, with_mistake, with_outbox_core })
+        let (with_mistake, with_outbox_core) = tokio::try_join!(
+            run(self.fault(), &with_mistake),
+            run(self.fault(), &with_outbox_core)
+        )?;
+        Ok(Comparison {
+            mistake: self,
+            with_mistake,
+            with_outbox_core,
+        })
     }
 }
 
@@ -161,12 +175,21 @@ const MAX_CONCURRENCY: usize = 9;
 /// # Errors
 /// A server does not start or respond.
 pub fn compare(mistakes: &[Mistake]) -> LocalBoxFuture<'_, anyhow::Result<Vec<Comparison>>> {
-    let comparisons = mistakes.iter().map(|mistake| mistake.compare().boxed_local());
-    futures::stream::iter(comparisons).buffered(MAX_CONCURRENCY).try_collect().boxed_local()
+    let comparisons = mistakes
+        .iter()
+        .map(|mistake| mistake.compare().boxed_local());
+    futures::stream::iter(comparisons)
+        .buffered(MAX_CONCURRENCY)
+        .try_collect()
+        .boxed_local()
 }
 
 async fn run(fault: Fault, parts: &Parts) -> anyhow::Result<Report> {
-    let own_nats = if fault == Fault::EmptyBroker { Some(Nats::start().await?) } else { None };
+    let own_nats = if fault == Fault::EmptyBroker {
+        Some(Nats::start().await?)
+    } else {
+        None
+    };
     let mut shop = Shop::open(own_nats).await?;
     fault.inject(&mut shop, parts).await?;
     let measured = take(&mut *shop.measured.lock().await);

@@ -25,7 +25,11 @@ pub struct Parts {
 
 impl Parts {
     pub fn plain() -> Self {
-        Self { change_order: change(plain::change_order), relay: run(plain::relay), consume: run(plain::consume) }
+        Self {
+            change_order: change(plain::change_order),
+            relay: run(plain::relay),
+            consume: run(plain::consume),
+        }
     }
 
     pub fn with_outbox_core() -> Self {
@@ -48,20 +52,36 @@ impl Parts {
         self,
         part: impl AsyncFn(&Process, i64, &'static str) -> Result<()> + Copy + 'static,
     ) -> Self {
-        Self { change_order: change(part), ..self }
+        Self {
+            change_order: change(part),
+            ..self
+        }
     }
 
     pub fn with_relay(self, part: impl AsyncFn(&Process) -> Result<()> + Copy + 'static) -> Self {
-        Self { relay: run(part), ..self }
+        Self {
+            relay: run(part),
+            ..self
+        }
     }
 
-    pub fn with_consumer(self, part: impl AsyncFn(&Process) -> Result<()> + Copy + 'static) -> Self {
-        Self { consume: run(part), ..self }
+    pub fn with_consumer(
+        self,
+        part: impl AsyncFn(&Process) -> Result<()> + Copy + 'static,
+    ) -> Self {
+        Self {
+            consume: run(part),
+            ..self
+        }
     }
 }
 
-fn change(part: impl AsyncFn(&Process, i64, &'static str) -> Result<()> + Copy + 'static) -> Box<Change> {
-    Box::new(move |process, order, status| async move { part(process, order, status).await }.boxed_local())
+fn change(
+    part: impl AsyncFn(&Process, i64, &'static str) -> Result<()> + Copy + 'static,
+) -> Box<Change> {
+    Box::new(move |process, order, status| {
+        async move { part(process, order, status).await }.boxed_local()
+    })
 }
 
 fn run(part: impl AsyncFn(&Process) -> Result<()> + Copy + 'static) -> Box<Loop> {

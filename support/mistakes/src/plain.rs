@@ -28,11 +28,13 @@ pub async fn change_order(process: &Process, order: i64, status: &str) -> Result
 /// One relay: publishes each event, and marks it after the ack.
 pub async fn relay(process: &Process) -> Result<()> {
     loop {
-        let unsent = "SELECT event_id, order_id, status FROM outbox WHERE NOT sent ORDER BY id LIMIT 100";
+        let unsent =
+            "SELECT event_id, order_id, status FROM outbox WHERE NOT sent ORDER BY id LIMIT 100";
         let events: Vec<Event> = sqlx::query_as(unsent).fetch_all(&process.db).await?;
         for event in events {
             process.publish(&event).await?;
-            let mark = sqlx::query("UPDATE outbox SET sent = true WHERE event_id = $1").bind(&event.event_id);
+            let mark = sqlx::query("UPDATE outbox SET sent = true WHERE event_id = $1")
+                .bind(&event.event_id);
             mark.execute(&process.db).await?;
         }
         sleep(POLL_INTERVAL).await;
@@ -45,7 +47,8 @@ pub async fn consume(process: &Process) -> Result<()> {
     loop {
         let (event, message) = events.next().await?;
         let mut tx = process.db.begin().await?;
-        let record = sqlx::query("INSERT INTO inbox VALUES ($1) ON CONFLICT DO NOTHING").bind(&event.event_id);
+        let record = sqlx::query("INSERT INTO inbox VALUES ($1) ON CONFLICT DO NOTHING")
+            .bind(&event.event_id);
         if record.execute(&mut *tx).await?.rows_affected() == 1 {
             charge(&mut tx, event.order_id, &event.status).await?;
         }

@@ -37,7 +37,11 @@ pub struct Event {
 
 impl Event {
     pub fn new(order_id: i64, status: &str) -> Self {
-        Self { event_id: uuid::Uuid::now_v7().to_string(), order_id, status: status.to_owned() }
+        Self {
+            event_id: uuid::Uuid::now_v7().to_string(),
+            order_id,
+            status: status.to_owned(),
+        }
     }
 }
 
@@ -65,30 +69,65 @@ impl Process {
     pub async fn start(database_url: &str, broker_url: &str, stream: StreamSpec) -> Result<Self> {
         let (database_url, database_proxy) = Proxy::of(database_url).await?;
         let (broker_url, broker_proxy) = Proxy::of(broker_url).await?;
-        let db = PgPoolOptions::new().max_connections(8).connect(&database_url).await?;
+        let db = PgPoolOptions::new()
+            .max_connections(8)
+            .connect(&database_url)
+            .await?;
         let mut jetstream = jetstream::new(async_nats::connect(&broker_url).await?);
         jetstream.set_timeout(ACK_TIMEOUT);
         let broker_proxy = Arc::new(broker_proxy);
         let database_proxy = Arc::new(database_proxy);
-        Ok(Self { db, broker_url, stream, broker_proxy, database_proxy, jetstream, crash: None })
+        Ok(Self {
+            db,
+            broker_url,
+            stream,
+            broker_proxy,
+            database_proxy,
+            jetstream,
+            crash: None,
+        })
     }
 
     /// The same process, which dies once at this moment of each third order.
     pub fn with_crash_at(&self, point: &'static str) -> Self {
-        Self { crash: Some(Crash { point, orders: Arc::default(), happens: Arc::default() }), ..self.clone() }
+        Self {
+            crash: Some(Crash {
+                point,
+                orders: Arc::default(),
+                happens: Arc::default(),
+            }),
+            ..self.clone()
+        }
     }
 
     /// Never returns if the process crashes here.
     pub async fn crash_point(&self, point: &str, order: i64) {
-        let Some(crash) = self.crash.as_ref().filter(|crash| crash.point == point && order % 3 == 0) else { return };
-        if crash.orders.lock().unwrap_or_else(PoisonError::into_inner).insert(order) {
+        let Some(crash) = self
+            .crash
+            .as_ref()
+            .filter(|crash| crash.point == point && order % 3 == 0)
+        else {
+            return;
+        };
+        if crash
+            .orders
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert(order)
+        {
             crash.happens.notify_one();
             std::future::pending().await
         }
     }
 
     pub fn has_crashed_at(&self, order: i64) -> bool {
-        let has_died = |crash: &Crash| crash.orders.lock().unwrap_or_else(PoisonError::into_inner).contains(&order);
+        let has_died = |crash: &Crash| {
+            crash
+                .orders
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .contains(&order)
+        };
         self.crash.as_ref().is_some_and(has_died)
     }
 
@@ -110,7 +149,9 @@ impl Process {
     /// while it remembers the first.
     pub async fn publish(&self, event: &Event) -> Result<()> {
         let subject = format!("{}.{}", self.stream.subject_prefix, event.status);
-        let message = PublishMessage::build().message_id(&event.event_id).payload(serde_json::to_vec(event)?.into());
+        let message = PublishMessage::build()
+            .message_id(&event.event_id)
+            .payload(serde_json::to_vec(event)?.into());
         self.jetstream.send_publish(subject, message).await?.await?;
         Ok(())
     }
@@ -118,7 +159,11 @@ impl Process {
     /// The events of the stream that no process has acknowledged, as they come.
     pub async fn subscribe(&self) -> Result<Subscription> {
         let stream = self.jetstream.get_stream(&self.stream.name).await?;
-        let durable = pull::Config { durable_name: Some(BILLING.to_owned()), ack_wait: ACK_WAIT, ..Default::default() };
+        let durable = pull::Config {
+            durable_name: Some(BILLING.to_owned()),
+            ack_wait: ACK_WAIT,
+            ..Default::default()
+        };
         let consumer = stream.get_or_create_consumer(BILLING, durable).await?;
         Ok(Subscription(consumer.messages().await?))
     }

@@ -65,7 +65,9 @@ impl Report {
                 "SELECT order_id, status, coalesce(at > (SELECT min(at) FROM deadline), false)
                  FROM {table} AS fact (order_id, status, at, position) ORDER BY position"
             );
-            let facts: Vec<(i64, String, bool)> = sqlx::query_as(sqlx::AssertSqlSafe(facts)).fetch_all(db).await?;
+            let facts: Vec<(i64, String, bool)> = sqlx::query_as(sqlx::AssertSqlSafe(facts))
+                .fetch_all(db)
+                .await?;
             for (order, status, is_late) in facts {
                 orders.entry(order).or_default()[side].push(Fact { status, is_late });
             }
@@ -76,7 +78,9 @@ impl Report {
             actual: listed(charges),
             anomaly: anomaly(changes, charges),
         });
-        Ok(Self { rows: rows.chain(measured).collect() })
+        Ok(Self {
+            rows: rows.chain(measured).collect(),
+        })
     }
 
     /// How many rows have each anomaly.
@@ -91,9 +95,16 @@ impl Report {
 
 impl Display for Report {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        let anomalies: Vec<String> =
-            self.anomalies().iter().map(|(anomaly, count)| format!("{count} {}", anomaly.name())).collect();
-        f.pad(&if anomalies.is_empty() { "no anomaly".to_owned() } else { anomalies.join(", ") })
+        let anomalies: Vec<String> = self
+            .anomalies()
+            .iter()
+            .map(|(anomaly, count)| format!("{count} {}", anomaly.name()))
+            .collect();
+        f.pad(&if anomalies.is_empty() {
+            "no anomaly".to_owned()
+        } else {
+            anomalies.join(", ")
+        })
     }
 }
 
@@ -106,7 +117,11 @@ struct Fact {
 fn listed(facts: &[Fact]) -> String {
     match facts {
         [] => "nothing".to_owned(),
-        facts => facts.iter().map(|fact| &*fact.status).collect::<Vec<_>>().join(", "),
+        facts => facts
+            .iter()
+            .map(|fact| &*fact.status)
+            .collect::<Vec<_>>()
+            .join(", "),
     }
 }
 
@@ -123,7 +138,10 @@ fn anomaly(changes: &[Fact], charges: &[Fact]) -> Option<Anomaly> {
     } else if committed != charged {
         Some(Anomaly::OutOfOrder)
     } else {
-        charges.iter().any(|fact| fact.is_late).then_some(Anomaly::Late)
+        charges
+            .iter()
+            .any(|fact| fact.is_late)
+            .then_some(Anomaly::Late)
     }
 }
 
@@ -134,17 +152,42 @@ mod tests {
     #[test]
     fn each_anomaly_is_recognised() {
         let facts = |statuses: &[&str], is_late| -> Vec<Fact> {
-            statuses.iter().map(|status| Fact { status: (*status).to_owned(), is_late }).collect()
+            statuses
+                .iter()
+                .map(|status| Fact {
+                    status: (*status).to_owned(),
+                    is_late,
+                })
+                .collect()
         };
         for (changes, charges, is_late, expected) in [
-            (&["placed", "paid"][..], &["placed", "paid"][..], false, None),
+            (
+                &["placed", "paid"][..],
+                &["placed", "paid"][..],
+                false,
+                None,
+            ),
             (&["placed", "paid"], &["placed"], false, Some(Anomaly::Lost)),
-            (&["placed"], &["placed", "placed"], false, Some(Anomaly::Duplicated)),
+            (
+                &["placed"],
+                &["placed", "placed"],
+                false,
+                Some(Anomaly::Duplicated),
+            ),
             (&[], &["placed"], false, Some(Anomaly::Uncommitted)),
-            (&["placed", "paid"], &["paid", "placed"], false, Some(Anomaly::OutOfOrder)),
+            (
+                &["placed", "paid"],
+                &["paid", "placed"],
+                false,
+                Some(Anomaly::OutOfOrder),
+            ),
             (&["placed"], &["placed"], true, Some(Anomaly::Late)),
         ] {
-            assert_eq!(anomaly(&facts(changes, false), &facts(charges, is_late)), expected, "{changes:?} {charges:?}");
+            assert_eq!(
+                anomaly(&facts(changes, false), &facts(charges, is_late)),
+                expected,
+                "{changes:?} {charges:?}"
+            );
         }
     }
 }

@@ -41,12 +41,22 @@ INSERT INTO relay_position VALUES (0)";
 
 /// Changes an order, in the caller's transaction. Positional, because a migration may rename the columns.
 pub async fn save(tx: &mut PgConnection, order: i64, status: &str) -> sqlx::Result<()> {
-    sqlx::query("INSERT INTO changes VALUES ($1, $2)").bind(order).bind(status).execute(&mut *tx).await.map(drop)
+    sqlx::query("INSERT INTO changes VALUES ($1, $2)")
+        .bind(order)
+        .bind(status)
+        .execute(&mut *tx)
+        .await
+        .map(drop)
 }
 
 /// Takes or returns the customer's money, in the caller's transaction.
 pub async fn charge(tx: &mut PgConnection, order: i64, status: &str) -> sqlx::Result<()> {
-    sqlx::query("INSERT INTO charges VALUES ($1, $2)").bind(order).bind(status).execute(&mut *tx).await.map(drop)
+    sqlx::query("INSERT INTO charges VALUES ($1, $2)")
+        .bind(order)
+        .bind(status)
+        .execute(&mut *tx)
+        .await
+        .map(drop)
 }
 
 /// The broker recognises a message id for the shortest time that it allows, so that a run can wait for the end of it.
@@ -99,11 +109,18 @@ impl Shop {
         };
         let database_url = new_database("mistakes").await?;
         let broker_url = nats.url().to_owned();
-        let db = PgPoolOptions::new().max_connections(3).connect(&database_url).await?;
+        let db = PgPoolOptions::new()
+            .max_connections(3)
+            .connect(&database_url)
+            .await?;
         outbox_core::db::migrations().run(&db).await?;
         sqlx::raw_sql(TABLES).execute(&db).await?;
         let id = Uuid::new_v4().simple().to_string();
-        let stream = StreamSpec { name: format!("S{id}"), subject_prefix: format!("s{id}"), source: "/orders".into() };
+        let stream = StreamSpec {
+            name: format!("S{id}"),
+            subject_prefix: format!("s{id}"),
+            source: "/orders".into(),
+        };
         ensure_stream(&broker_url, &stream).await?;
         let process = || Process::start(&database_url, &broker_url, stream.clone());
         let service = process().await?;
@@ -111,7 +128,18 @@ impl Shop {
         let billing = process().await?;
         let measured = Mutex::default();
         let jetstream = nats.jetstream().await?;
-        Ok(Self { db, service, relay, billing, measured, own_nats, database_url, broker_url, stream, jetstream })
+        Ok(Self {
+            db,
+            service,
+            relay,
+            billing,
+            measured,
+            own_nats,
+            database_url,
+            broker_url,
+            stream,
+            jetstream,
+        })
     }
 
     pub async fn process(&self) -> Result<Process> {
@@ -124,7 +152,13 @@ impl Shop {
 
     /// Lets the stream accept this many messages; `None` for any number.
     pub async fn limit_stream(&self, messages: Option<u64>) -> Result<()> {
-        let mut config = self.jetstream.get_stream(&self.stream.name).await?.cached_info().config.clone();
+        let mut config = self
+            .jetstream
+            .get_stream(&self.stream.name)
+            .await?
+            .cached_info()
+            .config
+            .clone();
         config.max_messages = messages.map_or(-1, |messages| messages as i64);
         self.jetstream.update_stream(config).await?;
         Ok(())
@@ -132,14 +166,23 @@ impl Shop {
 
     /// How many messages the stream holds.
     pub async fn messages(&self) -> Result<u64> {
-        Ok(self.jetstream.get_stream(&self.stream.name).await?.cached_info().state.messages)
+        Ok(self
+            .jetstream
+            .get_stream(&self.stream.name)
+            .await?
+            .cached_info()
+            .state
+            .messages)
     }
 
     /// How often the broker has delivered a message, and how many messages are not done.
     pub async fn deliveries(&self) -> Result<(u64, u64)> {
         let stream = self.jetstream.get_stream_no_info(&self.stream.name).await?;
         let info = stream.consumer_info(BILLING).await?;
-        Ok((info.delivered.consumer_sequence, info.num_pending + info.num_ack_pending as u64))
+        Ok((
+            info.delivered.consumer_sequence,
+            info.num_pending + info.num_ack_pending as u64,
+        ))
     }
 
     /// Waits until this query returns true.
@@ -157,7 +200,9 @@ impl Shop {
 
     /// From now on, a charge is late.
     pub async fn expire_deadline(&self) -> Result<()> {
-        sqlx::query("INSERT INTO deadline DEFAULT VALUES").execute(&self.db).await?;
+        sqlx::query("INSERT INTO deadline DEFAULT VALUES")
+            .execute(&self.db)
+            .await?;
         Ok(())
     }
 
@@ -168,7 +213,10 @@ impl Shop {
         loop {
             let mut progress: Progress = sqlx::query_as(PROGRESS).fetch_one(&self.db).await?;
             // Without a consumer, nothing is done.
-            progress.unacknowledged = self.deliveries().await.map_or(u64::MAX, |(_, waiting)| waiting);
+            progress.unacknowledged = self
+                .deliveries()
+                .await
+                .map_or(u64::MAX, |(_, waiting)| waiting);
             if last.as_ref() != Some(&progress) {
                 since = Instant::now();
             }
@@ -188,5 +236,9 @@ impl Shop {
 async fn ensure_stream(broker_url: &str, name: &StreamSpec) -> Result<()> {
     let broker = Broker::connect(broker_url, "orders").await?;
     broker.connected().await?;
-    Ok(OutboxStream::new(broker, name.clone(), stream_config(), ACK_TIMEOUT).ensure().await?)
+    Ok(
+        OutboxStream::new(broker, name.clone(), stream_config(), ACK_TIMEOUT)
+            .ensure()
+            .await?,
+    )
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 use anyhow::Result;
 use outbox_core::config::Backoff;
 use outbox_core::{
-    Broker, DomainEvent, EventContext, Handler, HandlerError, Handlers, Outbox, Received, Runtime, RuntimeConfig,
-    Subscription, Transaction,
+    Broker, DomainEvent, EventContext, Handler, HandlerError, Handlers, Outbox, Received, Runtime,
+    RuntimeConfig, Subscription, Transaction,
 };
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
@@ -15,7 +15,10 @@ use super::process::{ACK_TIMEOUT, ACK_WAIT, BILLING, Process};
 use super::shop::{charge, save, stream_config};
 
 /// Short waits, so that a run takes seconds.
-const BACKOFF: Backoff = Backoff { base: Duration::from_millis(50), max: Duration::from_millis(200) };
+const BACKOFF: Backoff = Backoff {
+    base: Duration::from_millis(50),
+    max: Duration::from_millis(200),
+};
 
 #[derive(Debug, Serialize, Deserialize)]
 struct OrderChanged {
@@ -30,12 +33,24 @@ impl DomainEvent for OrderChanged {
 
 /// Stores the change and its event in one transaction, under the lock of the order's row.
 pub async fn change_order(process: &Process, order: i64, status: &str) -> Result<()> {
-    let mut tx = Outbox::new(process.db.clone()).begin(&EventContext::new(format!("order {order}"))).await?;
+    let mut tx = Outbox::new(process.db.clone())
+        .begin(&EventContext::new(format!("order {order}")))
+        .await?;
     let next = "INSERT INTO orders VALUES ($1, 1)
                 ON CONFLICT (id) DO UPDATE SET version = orders.version + 1 RETURNING version";
-    let sequence = sqlx::query_scalar(next).bind(order).fetch_one(&mut *tx).await?;
+    let sequence = sqlx::query_scalar(next)
+        .bind(order)
+        .fetch_one(&mut *tx)
+        .await?;
     save(&mut tx, order, status).await?;
-    tx.append(order, sequence, &OrderChanged { order_id: order, status: status.to_owned() })?;
+    tx.append(
+        order,
+        sequence,
+        &OrderChanged {
+            order_id: order,
+            status: status.to_owned(),
+        },
+    )?;
     process.crash_point("before the commit", order).await;
     tx.commit().await?;
     process.crash_point("after the commit", order).await;
@@ -76,9 +91,15 @@ pub async fn consume(process: &Process) -> Result<()> {
 struct Billing(Process);
 
 impl Handler<OrderChanged> for Billing {
-    async fn handle(&self, tx: &mut Transaction, event: &Received<OrderChanged>) -> Result<(), HandlerError> {
+    async fn handle(
+        &self,
+        tx: &mut Transaction,
+        event: &Received<OrderChanged>,
+    ) -> Result<(), HandlerError> {
         charge(tx, event.data.order_id, &event.data.status).await?;
-        self.0.crash_point("before the commit", event.data.order_id).await;
+        self.0
+            .crash_point("before the commit", event.data.order_id)
+            .await;
         Ok(())
     }
 }

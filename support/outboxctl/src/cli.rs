@@ -7,7 +7,8 @@ use futures::FutureExt;
 use outbox_core::admin::Queue;
 
 use crate::commands::{
-    audit, erase, inbox, incidents, list, purge, rebuild, release, replay, republish, requeue, serve, show, status,
+    audit, erase, inbox, incidents, list, purge, rebuild, release, replay, republish, requeue,
+    serve, show, status,
 };
 use crate::connection::ConnectionArgs;
 use crate::error::Error;
@@ -77,7 +78,9 @@ pub async fn run() -> ExitCode {
     let result = match cli.command {
         Command::Completions { shell } => Ok(completions(shell).print(cli.json)),
         Command::Serve(args) => args.run(&cli.connection).await,
-        Command::Service(command) => dispatch(*command, &cli.connection).await.map(|output| output.print(cli.json)),
+        Command::Service(command) => dispatch(*command, &cli.connection)
+            .await
+            .map(|output| output.print(cli.json)),
     };
     result.unwrap_or_else(|error| {
         log(outbox_core::telemetry::error_chain(&error));
@@ -98,7 +101,9 @@ async fn dispatch(command: ServiceCommand, connection: &ConnectionArgs) -> Resul
         ServiceCommand::Replay(args) => args.run(operator, broker).boxed(),
         ServiceCommand::Rebuild(args) => args.run(operator, broker).boxed(),
         ServiceCommand::Purge(args) => args.run(operator).boxed(),
-        ServiceCommand::Erase(args) => args.run(operator, connection.all_databases()?, broker).boxed(),
+        ServiceCommand::Erase(args) => args
+            .run(operator, connection.all_databases()?, broker)
+            .boxed(),
         ServiceCommand::DeadLetters(command) => command.run(operator, Queue::DeadLetters).boxed(),
         ServiceCommand::Parked(command) => command.run(operator, Queue::Parked).boxed(),
         ServiceCommand::Audit(args) => args.run(connection.all_databases()?, broker).boxed(),

@@ -35,30 +35,55 @@ impl ConnectionArgs {
     }
 
     pub fn database(&self) -> Result<Operator, Error> {
-        self.connect("DATABASE_URL", self.database_url.as_ref().ok_or(NO_DATABASE)?)
+        self.connect(
+            "DATABASE_URL",
+            self.database_url.as_ref().ok_or(NO_DATABASE)?,
+        )
     }
 
     pub fn peer(&self) -> Result<Option<Operator>, Error> {
-        self.peer_database_url.as_ref().map(|url| self.connect("PEER_DATABASE_URL", url)).transpose()
+        self.peer_database_url
+            .as_ref()
+            .map(|url| self.connect("PEER_DATABASE_URL", url))
+            .transpose()
     }
 
     /// Both databases, and those of all `DATABASE_URL_*` variables.
     pub fn all_databases(&self) -> Result<Vec<Operator>, Error> {
-        let mut databases = Vec::from_iter(self.database_url.is_some().then(|| self.database()).transpose()?);
+        let mut databases = Vec::from_iter(
+            self.database_url
+                .is_some()
+                .then(|| self.database())
+                .transpose()?,
+        );
         databases.extend(self.peer()?);
         for (name, url) in BTreeMap::from_iter(std::env::vars_os()) {
-            if let Some(name) = name.to_str().filter(|name| name.starts_with("DATABASE_URL_") && !url.is_empty()) {
+            if let Some(name) = name
+                .to_str()
+                .filter(|name| name.starts_with("DATABASE_URL_") && !url.is_empty())
+            {
                 databases.push(self.connect(name, &url.to_string_lossy())?);
             }
         }
-        if databases.is_empty() { Err(NO_DATABASE) } else { Ok(databases) }
+        if databases.is_empty() {
+            Err(NO_DATABASE)
+        } else {
+            Ok(databases)
+        }
     }
 
     fn connect(&self, setting: &str, url: &str) -> Result<Operator, Error> {
         let user = ["SUDO_USER", "USER", "LOGNAME"]
             .iter()
             .find_map(|name| std::env::var(name).ok().filter(|user| !user.is_empty()));
-        Ok(connect(setting, url, self.operator.as_deref().or(user.as_deref()).unwrap_or("unknown"))?)
+        Ok(connect(
+            setting,
+            url,
+            self.operator
+                .as_deref()
+                .or(user.as_deref())
+                .unwrap_or("unknown"),
+        )?)
     }
 }
 
@@ -67,6 +92,12 @@ pub fn connect(setting: &str, url: &str, name: &str) -> Result<Operator, StartEr
     // A query over all retained events takes minutes.
     let settings = ConnectionSettings::new(setting, url, "outboxctl")?
         .with([("statement_timeout", "15min"), ("work_mem", "64MB")]);
-    let pool = PgPoolOptions::new().max_connections(4).acquire_timeout(Duration::from_secs(5));
-    Ok(Operator::new(settings.without_statement_cache().pool(pool), setting, name))
+    let pool = PgPoolOptions::new()
+        .max_connections(4)
+        .acquire_timeout(Duration::from_secs(5));
+    Ok(Operator::new(
+        settings.without_statement_cache().pool(pool),
+        setting,
+        name,
+    ))
 }

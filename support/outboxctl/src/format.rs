@@ -13,7 +13,11 @@ pub fn escape(bytes: impl AsRef<[u8]>) -> String {
     let mut text = String::new();
     for chunk in bytes.as_ref().utf8_chunks() {
         for character in chunk.valid().chars() {
-            if is_deceptive(character) { text.extend(character.escape_unicode()) } else { text.push(character) }
+            if is_deceptive(character) {
+                text.extend(character.escape_unicode())
+            } else {
+                text.push(character)
+            }
         }
         text += &chunk.invalid().escape_ascii().to_string();
     }
@@ -27,12 +31,16 @@ fn is_deceptive(character: char) -> bool {
 
 /// Like [`escape`], on one line.
 pub fn escape_line(text: impl Display) -> String {
-    escape(text.to_string()).replace('\n', "\\n").replace('\t', "\\t")
+    escape(text.to_string())
+        .replace('\n', "\\n")
+        .replace('\t', "\\t")
 }
 
 /// The strings and numbers of a serialized row, by name.
 pub fn fields(row: &impl serde::Serialize) -> Vec<(String, String)> {
-    let Ok(Value::Object(fields)) = serde_json::to_value(row) else { return Vec::new() };
+    let Ok(Value::Object(fields)) = serde_json::to_value(row) else {
+        return Vec::new();
+    };
     fields
         .into_iter()
         .filter_map(|(name, value)| match value {
@@ -44,7 +52,10 @@ pub fn fields(row: &impl serde::Serialize) -> Vec<(String, String)> {
 }
 
 pub fn url(path: &str, query: &[(&str, &str)]) -> String {
-    format!("{path}?{}", serde_urlencoded::to_string(query).unwrap_or_default())
+    format!(
+        "{path}?{}",
+        serde_urlencoded::to_string(query).unwrap_or_default()
+    )
 }
 
 pub fn rate(events_per_minute: i64) -> String {
@@ -61,7 +72,9 @@ pub fn time(text: &str) -> String {
 
 /// The time from `text` until now, in its largest unit: `5s`, `3m`, `2h`, `4d`.
 pub fn age(text: &str) -> String {
-    let Ok(time) = OffsetDateTime::parse(text, &Rfc3339) else { return text.to_owned() };
+    let Ok(time) = OffsetDateTime::parse(text, &Rfc3339) else {
+        return text.to_owned();
+    };
     let seconds = (OffsetDateTime::now_utc() - time).whole_seconds().max(0);
     match seconds {
         0..60 => format!("{seconds}s"),
@@ -109,17 +122,26 @@ mod tests {
 
     #[test]
     fn a_time_is_shown_to_the_second() {
-        assert_eq!(time("2026-01-02T03:04:05.678901+00:00"), "2026-01-02T03:04:05Z");
+        assert_eq!(
+            time("2026-01-02T03:04:05.678901+00:00"),
+            "2026-01-02T03:04:05Z"
+        );
         assert_eq!(time("infinity"), "infinity");
     }
 
     #[test]
     fn a_duration_is_shown_to_the_second_or_millisecond() {
-        assert_eq!([0.0421, 8.059, 3723.9].map(duration), ["42ms", "8s", "1h 2m 3s"]);
+        assert_eq!(
+            [0.0421, 8.059, 3723.9].map(duration),
+            ["42ms", "8s", "1h 2m 3s"]
+        );
     }
 
     #[test]
     fn a_size_is_shown_in_its_largest_unit() {
-        assert_eq!([0, 1023, 1536, 5 << 40].map(size), ["0 B", "1023 B", "1.5 KiB", "5.0 TiB"]);
+        assert_eq!(
+            [0, 1023, 1536, 5 << 40].map(size),
+            ["0 B", "1023 B", "1.5 KiB", "5.0 TiB"]
+        );
     }
 }

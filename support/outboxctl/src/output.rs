@@ -29,18 +29,28 @@ pub struct Output {
 impl Output {
     pub fn new(json: &impl Serialize) -> Self {
         // Not through `Value`, which would round the numbers of a payload. Serializing these types cannot fail.
-        Self { json: serde_json::to_string_pretty(json).unwrap_or_default() + "\n", ..Self::default() }
+        Self {
+            json: serde_json::to_string_pretty(json).unwrap_or_default() + "\n",
+            ..Self::default()
+        }
     }
 
     /// The output of a command that changes data.
     pub fn change(command: &str, dry_run: DryRun, result: &impl Serialize) -> Self {
         let is_dry_run = dry_run == DryRun::Yes;
-        Self { is_dry_run, ..Self::new(&json!({"what": command, "dry_run": is_dry_run, "result": result})) }
+        Self {
+            is_dry_run,
+            ..Self::new(&json!({"what": command, "dry_run": is_dry_run, "result": result}))
+        }
     }
 
     /// "would requeue 2 events", or "requeued 2 events".
     pub fn summary(&mut self, verb: &str, past_tense: &str, object: impl Display) {
-        self.line(if self.is_dry_run { format!("would {verb} {object}") } else { format!("{past_tense} {object}") });
+        self.line(if self.is_dry_run {
+            format!("would {verb} {object}")
+        } else {
+            format!("{past_tense} {object}")
+        });
     }
 
     pub fn line(&mut self, text: impl Display) {
@@ -99,18 +109,34 @@ impl Output {
             self.line("");
         }
         let mut lines = table.lines();
-        self.text += &format!("{BOLD}{}{BOLD:#}\n", lines.next().unwrap_or_default().trim_end());
+        self.text += &format!(
+            "{BOLD}{}{BOLD:#}\n",
+            lines.next().unwrap_or_default().trim_end()
+        );
         for (line, Row { style, details, .. }) in lines.zip(rows) {
             self.text += &format!("{style}{}{style:#}\n", line.trim_end());
-            details.iter().for_each(|detail| self.wrap(Style::new(), "  ", detail));
+            details
+                .iter()
+                .for_each(|detail| self.wrap(Style::new(), "  ", detail));
         }
     }
 
     pub fn impact(&mut self, impact: &Impact) {
-        let rows = impact.types.iter().chain((impact.types.len() > 1).then_some(&impact.total)).map(|part| {
-            let [oldest, newest] = [&part.oldest, &part.newest].map(|at| optional(&at.as_deref().map(time)));
-            Row::new(&[&part.event_type.as_deref().unwrap_or("all"), &part.events, &part.aggregates, &oldest, &newest])
-        });
+        let rows = impact
+            .types
+            .iter()
+            .chain((impact.types.len() > 1).then_some(&impact.total))
+            .map(|part| {
+                let [oldest, newest] =
+                    [&part.oldest, &part.newest].map(|at| optional(&at.as_deref().map(time)));
+                Row::new(&[
+                    &part.event_type.as_deref().unwrap_or("all"),
+                    &part.events,
+                    &part.aggregates,
+                    &oldest,
+                    &newest,
+                ])
+            });
         self.table(&["type", "events", "aggregates", "oldest", "newest"], rows);
     }
 
@@ -121,7 +147,10 @@ impl Output {
             .subsequent_indent(&indent)
             .break_words(false)
             .word_splitter(textwrap::WordSplitter::NoHyphenation);
-        self.text += &format!("{style}{}{style:#}\n", textwrap::fill(&escape_line(text), options));
+        self.text += &format!(
+            "{style}{}{style:#}\n",
+            textwrap::fill(&escape_line(text), options)
+        );
     }
 
     /// Uses colour only on a terminal. A closed pipe, as with `head`, is not an error.
@@ -129,8 +158,11 @@ impl Output {
         if self.is_dry_run {
             self.warning("Nothing was changed. Add --yes to apply.");
         }
-        let result =
-            if as_json { write!(io::stdout(), "{}", self.json) } else { write!(anstream::stdout(), "{}", self.text) };
+        let result = if as_json {
+            write!(io::stdout(), "{}", self.json)
+        } else {
+            write!(anstream::stdout(), "{}", self.text)
+        };
         match result {
             Err(error) if error.kind() != ErrorKind::BrokenPipe => {
                 log(format!("cannot write to standard output: {error}"));
@@ -149,17 +181,26 @@ pub struct Row {
 
 impl Row {
     pub fn new(cells: &[&dyn Display]) -> Self {
-        Self { cells: cells.iter().map(escape_line).collect(), details: Vec::new(), style: Style::new() }
+        Self {
+            cells: cells.iter().map(escape_line).collect(),
+            details: Vec::new(),
+            style: Style::new(),
+        }
     }
 
     /// Adds lines below the row.
     pub fn details(mut self, lines: impl IntoIterator<Item = impl ToString>) -> Self {
-        self.details.extend(lines.into_iter().map(|line| line.to_string()));
+        self.details
+            .extend(lines.into_iter().map(|line| line.to_string()));
         self
     }
 
     pub fn all_fields(self, row: &impl Serialize) -> Self {
-        self.details(fields(row).iter().map(|(name, value)| format!("{name}: {value}")))
+        self.details(
+            fields(row)
+                .iter()
+                .map(|(name, value)| format!("{name}: {value}")),
+        )
     }
 
     pub fn colored(self, state: &str) -> Self {

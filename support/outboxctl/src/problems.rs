@@ -31,49 +31,94 @@ pub fn problems<'a>(
             counted(*count, "timeout")
         )
     });
-    let rebuilds =
-        status.rebuilds.iter().map(|(name, at)| format!("{name} is incomplete: its rebuild is at message {at}"));
-    let unlinked = broker_errors.iter().chain(&status.domain_problems).cloned().chain(timeouts).chain(rebuilds);
+    let rebuilds = status
+        .rebuilds
+        .iter()
+        .map(|(name, at)| format!("{name} is incomplete: its rebuild is at message {at}"));
+    let unlinked = broker_errors
+        .iter()
+        .chain(&status.domain_problems)
+        .cloned()
+        .chain(timeouts)
+        .chain(rebuilds);
     let mut problems: Vec<_> = unlinked.map(|text| Problem { text, link: None }).collect();
-    let mut add = |text, link| problems.push(Problem { text, link: Some(link) });
+    let mut add = |text, link| {
+        problems.push(Problem {
+            text,
+            link: Some(link),
+        })
+    };
     let service = &*status.service;
     let list = |path, name, value: &str| url(path, &[("service", service), (name, value)]);
     for state in ["failed", "blocked"] {
         if let Some(&count) = status.states.get(state) {
-            add(format!("{} {state}: outboxctl list --state {state}", events(count)), list("/events", "state", state));
+            add(
+                format!("{} {state}: outboxctl list --state {state}", events(count)),
+                list("/events", "state", state),
+            );
         }
     }
     if let Some(text) = describe_late_events(status) {
-        let state = ["scheduled", "ready"].into_iter().find(|state| status.states.contains_key(*state));
+        let state = ["scheduled", "ready"]
+            .into_iter()
+            .find(|state| status.states.contains_key(*state));
         add(text, list("/events", "state", state.unwrap_or("leased")));
     }
     for lease in status.leases.iter().filter(|lease| lease.expired > 0) {
         let leases = counted(lease.expired, "lease");
-        add(format!("{leases} of {} expired, and no relay has taken over", lease.worker), format!("#leases-{service}"));
+        add(
+            format!(
+                "{leases} of {} expired, and no relay has taken over",
+                lease.worker
+            ),
+            format!("#leases-{service}"),
+        );
     }
     for consumer in consumers {
         if let Some(text) = describe_stall(consumer) {
             add(text, format!("#stream-{}", consumer.stream));
         }
     }
-    for incident in status.incidents.iter().filter(|incident| incident.resolved_at.is_none()) {
-        let Incident { kind, stream, first_sequence, last_sequence, .. } = incident;
+    for incident in status
+        .incidents
+        .iter()
+        .filter(|incident| incident.resolved_at.is_none())
+    {
+        let Incident {
+            kind,
+            stream,
+            first_sequence,
+            last_sequence,
+            ..
+        } = incident;
         let advice = match &**kind {
             "messages_missed" | "stream_purged" => "outboxctl republish repairs it",
             _ => "see DataLossDetected in the runbook",
         };
         let count = events(incident.events);
         add(
-            format!("{kind}: {count} of {stream}, sequences {first_sequence} to {last_sequence}; {advice}"),
+            format!(
+                "{kind}: {count} of {stream}, sequences {first_sequence} to {last_sequence}; {advice}"
+            ),
             format!("#incidents-{service}"),
         );
     }
     for gap in &status.gaps {
-        add(describe_gap(gap), list("/parked", "aggregate", &format!("{}/{}", gap.aggregate_type, gap.aggregate_id)));
+        add(
+            describe_gap(gap),
+            list(
+                "/parked",
+                "aggregate",
+                &format!("{}/{}", gap.aggregate_type, gap.aggregate_id),
+            ),
+        );
     }
     for parked in &status.parked {
         if let Some(text) = describe_parked(parked) {
-            add(format!("{text}: outboxctl parked list"), list("/parked", "subscription", &parked.consumer));
+            add(
+                format!("{text}: outboxctl parked list"),
+                list("/parked", "subscription", &parked.consumer),
+            );
         }
     }
     for inbox in status.inboxes.iter().filter(|inbox| inbox.dead_letters > 0) {
@@ -87,8 +132,13 @@ pub fn problems<'a>(
 }
 
 fn describe_late_events(status: &Status) -> Option<String> {
-    let age = status.oldest_waiting_seconds.filter(|age| *age > STALL_SECONDS)?;
-    let waits = format!("an event has waited for its publication for {}", duration(age));
+    let age = status
+        .oldest_waiting_seconds
+        .filter(|age| *age > STALL_SECONDS)?;
+    let waits = format!(
+        "an event has waited for its publication for {}",
+        duration(age)
+    );
     if status.retrying > 0 {
         return Some(format!(
             "{waits}; the broker did not take {}: outboxctl list --state scheduled",
@@ -97,30 +147,50 @@ fn describe_late_events(status: &Status) -> Option<String> {
     }
     match status.last_publication_seconds {
         Some(last) if last <= STALL_SECONDS => (age > MAX_WAIT_SECONDS).then_some(waits),
-        Some(last) => Some(format!("{waits}, and no relay has published any for {}", duration(last))),
+        Some(last) => Some(format!(
+            "{waits}, and no relay has published any for {}",
+            duration(last)
+        )),
         None => Some(format!("{waits}, and no relay has published any")),
     }
 }
 
 fn describe_stall(consumer: &ConsumerStatus) -> Option<String> {
-    let ConsumerStatus { name, stream, idle_seconds, .. } = consumer;
+    let ConsumerStatus {
+        name,
+        stream,
+        idle_seconds,
+        ..
+    } = consumer;
     let behind = (consumer.pending + consumer.ack_pending) as i64;
     if consumer.is_paused {
         let behind = counted(behind, "message");
-        return Some(format!("{name} is paused on {stream}, {behind} behind: nats consumer resume {stream} {name}"));
+        return Some(format!(
+            "{name} is paused on {stream}, {behind} behind: nats consumer resume {stream} {name}"
+        ));
     }
     if behind == 0 || *idle_seconds <= STALL_SECONDS {
         return None;
     }
     let behind = counted(behind, "message");
     let idle = duration(*idle_seconds);
-    Some(format!("{name} is {behind} behind on {stream} and has made no progress for {idle}"))
+    Some(format!(
+        "{name} is {behind} behind on {stream} and has made no progress for {idle}"
+    ))
 }
 
 fn describe_gap(gap: &Gap) -> String {
-    let Gap { consumer, source, aggregate_type, aggregate_id, .. } = gap;
+    let Gap {
+        consumer,
+        source,
+        aggregate_type,
+        aggregate_id,
+        ..
+    } = gap;
     let missing = match (gap.first_missing_sequence, gap.last_missing_sequence) {
-        (first, last) if first < last => format!("events {first} to {last} of {aggregate_type} {aggregate_id} are"),
+        (first, last) if first < last => {
+            format!("events {first} to {last} of {aggregate_type} {aggregate_id} are")
+        }
         (_, last) => format!("event {last} of {aggregate_type} {aggregate_id} is"),
     };
     format!(
@@ -131,21 +201,33 @@ fn describe_gap(gap: &Gap) -> String {
 
 /// Publishers choose types and keys, and an operator pastes the command into a shell.
 fn shell_word(text: &str) -> String {
-    if text.chars().all(|c| c.is_ascii_alphanumeric() || "-_./".contains(c)) {
+    if text
+        .chars()
+        .all(|c| c.is_ascii_alphanumeric() || "-_./".contains(c))
+    {
         return text.to_owned();
     }
     format!("'{}'", text.replace('\'', r"'\''"))
 }
 
 fn describe_parked(parked: &ParkedCount) -> Option<String> {
-    let ParkedCount { consumer, reason, .. } = parked;
+    let ParkedCount {
+        consumer, reason, ..
+    } = parked;
     // Due events alone prove nothing: they may wait for the retry budget, or for a free slot.
     if parked.overdue > 0 && parked.idle_seconds > STALL_SECONDS {
-        return Some(format!("{} parked for {consumer} and due, but no consumer takes them", events(parked.overdue)));
+        return Some(format!(
+            "{} parked for {consumer} and due, but no consumer takes them",
+            events(parked.overdue)
+        ));
     }
     let age = duration(parked.oldest_seconds);
-    (parked.oldest_seconds > MAX_WAIT_SECONDS)
-        .then(|| format!("{} parked for {consumer} ({reason}), the oldest for {age}", events(parked.events)))
+    (parked.oldest_seconds > MAX_WAIT_SECONDS).then(|| {
+        format!(
+            "{} parked for {consumer} ({reason}), the oldest for {age}",
+            events(parked.events)
+        )
+    })
 }
 
 #[cfg(test)]
@@ -165,12 +247,27 @@ mod tests {
             idle_seconds,
             is_paused: false,
         };
-        assert_eq!(describe_stall(&consumer(0, 0, 3600.0)), None, "it has every message");
-        assert_eq!(describe_stall(&consumer(1000, 256, 1.0)), None, "it makes progress");
+        assert_eq!(
+            describe_stall(&consumer(0, 0, 3600.0)),
+            None,
+            "it has every message"
+        );
+        assert_eq!(
+            describe_stall(&consumer(1000, 256, 1.0)),
+            None,
+            "it makes progress"
+        );
         let line = "reader is 3 messages behind on THINGS and has made no progress for 2m";
-        assert_eq!(describe_stall(&consumer(2, 1, 120.0)).as_deref(), Some(line));
-        let paused = ConsumerStatus { is_paused: true, ..consumer(2, 0, 1.0) };
-        let line = "reader is paused on THINGS, 2 messages behind: nats consumer resume THINGS reader";
+        assert_eq!(
+            describe_stall(&consumer(2, 1, 120.0)).as_deref(),
+            Some(line)
+        );
+        let paused = ConsumerStatus {
+            is_paused: true,
+            ..consumer(2, 0, 1.0)
+        };
+        let line =
+            "reader is paused on THINGS, 2 messages behind: nats consumer resume THINGS reader";
         assert_eq!(describe_stall(&paused).as_deref(), Some(line));
     }
 }

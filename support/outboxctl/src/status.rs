@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use outbox_core::admin::{
-    self, ConsumerStatus, Operator, OperatorError, Status, StreamStatus, consumer_status, stream_status,
+    self, ConsumerStatus, Operator, OperatorError, Status, StreamStatus, consumer_status,
+    stream_status,
 };
 use outbox_core::internal::REQUEST_TIMEOUT;
 use outbox_core::nats::{BrokerError, OutboxStream};
@@ -26,14 +27,29 @@ pub struct ServiceStatus {
 
 impl ServiceStatus {
     /// Reads the status. An unreachable broker is one of its problems, not an error.
-    pub async fn load(operator: &Operator, broker: &Broker, broker_timeout: Duration) -> Result<Self, OperatorError> {
+    pub async fn load(
+        operator: &Operator,
+        broker: &Broker,
+        broker_timeout: Duration,
+    ) -> Result<Self, OperatorError> {
         let database = admin::status(operator).await?;
-        let stream = if database.stream.is_some() { Some(operator.source().await?) } else { None };
-        let broker = timeout(broker_timeout, BrokerStatus::load(broker, stream, &database.subscriptions))
-            .await
-            .unwrap_or_else(|_| BrokerStatus::unreachable());
+        let stream = if database.stream.is_some() {
+            Some(operator.source().await?)
+        } else {
+            None
+        };
+        let broker = timeout(
+            broker_timeout,
+            BrokerStatus::load(broker, stream, &database.subscriptions),
+        )
+        .await
+        .unwrap_or_else(|_| BrokerStatus::unreachable());
         let problems = problems(&database, &broker.errors, broker.consumers());
-        Ok(Self { database, broker, problems })
+        Ok(Self {
+            database,
+            broker,
+            problems,
+        })
     }
 }
 
@@ -48,17 +64,30 @@ pub struct BrokerStatus {
 
 impl BrokerStatus {
     fn unreachable() -> Self {
-        Self { errors: vec!["the broker does not respond".to_owned()], ..Self::default() }
+        Self {
+            errors: vec!["the broker does not respond".to_owned()],
+            ..Self::default()
+        }
     }
 
     /// The consumers of the service's stream, and the service's own.
     pub fn consumers(&self) -> impl Iterator<Item = &ConsumerStatus> {
-        let of_other_streams =
-            self.consumes.iter().filter(|own| self.stream.as_ref().is_none_or(|stream| stream.name != own.stream));
-        self.stream.iter().flat_map(|stream| &stream.consumers).chain(of_other_streams)
+        let of_other_streams = self.consumes.iter().filter(|own| {
+            self.stream
+                .as_ref()
+                .is_none_or(|stream| stream.name != own.stream)
+        });
+        self.stream
+            .iter()
+            .flat_map(|stream| &stream.consumers)
+            .chain(of_other_streams)
     }
 
-    async fn load(broker: &Broker, stream: Option<StreamSpec>, subscriptions: &[(String, String)]) -> Self {
+    async fn load(
+        broker: &Broker,
+        stream: Option<StreamSpec>,
+        subscriptions: &[(String, String)],
+    ) -> Self {
         let mut status = Self::default();
         if let Err(error) = broker.connected().await {
             status.errors.push(error_chain(&error));
@@ -81,10 +110,13 @@ impl BrokerStatus {
         for (durable, stream) in subscriptions {
             match consumer_status(broker, stream, durable).await {
                 Ok(Some(consumer)) => status.consumes.push(consumer),
-                Ok(None) => status.errors.push(format!("{durable} has no consumer on {stream}, and receives nothing")),
-                Err(error) => {
-                    status.errors.push(format!("the consumer {durable} is not known: {}", error_chain(&error)))
-                }
+                Ok(None) => status.errors.push(format!(
+                    "{durable} has no consumer on {stream}, and receives nothing"
+                )),
+                Err(error) => status.errors.push(format!(
+                    "the consumer {durable} is not known: {}",
+                    error_chain(&error)
+                )),
             }
         }
         status

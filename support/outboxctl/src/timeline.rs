@@ -67,12 +67,27 @@ pub struct Delivery {
 
 impl Timeline {
     /// Reads the events of `subject`: an event id, an aggregate or a correlation id.
-    pub async fn of(operators: &[&Operator], broker: &Broker, subject: &str) -> Result<Self, OperatorError> {
-        Self::load(operators, broker, subject, &find(operators, subject).await?, Duration::from_secs(60)).await
+    pub async fn of(
+        operators: &[&Operator],
+        broker: &Broker,
+        subject: &str,
+    ) -> Result<Self, OperatorError> {
+        Self::load(
+            operators,
+            broker,
+            subject,
+            &find(operators, subject).await?,
+            Duration::from_secs(60),
+        )
+        .await
     }
 
     /// Includes the other events of the same requests. It serves live views, so it waits only briefly for the broker.
-    pub async fn correlated(operators: &[&Operator], broker: &Broker, subject: &str) -> Result<Self, OperatorError> {
+    pub async fn correlated(
+        operators: &[&Operator],
+        broker: &Broker,
+        subject: &str,
+    ) -> Result<Self, OperatorError> {
         let ids = admin::with_correlated(operators, find(operators, subject).await?).await?;
         Self::load(operators, broker, subject, &ids, Duration::from_secs(1)).await
     }
@@ -86,8 +101,13 @@ impl Timeline {
     ) -> Result<Self, OperatorError> {
         let mut timeline = Self::default();
         for operator in operators {
-            let history = admin::history(operator, subject, ids).await.map_err(|error| operator.context(error))?;
-            for step in admin::external_steps(operator, ids).await.map_err(|error| operator.context(error))? {
+            let history = admin::history(operator, subject, ids)
+                .await
+                .map_err(|error| operator.context(error))?;
+            for step in admin::external_steps(operator, ids)
+                .await
+                .map_err(|error| operator.context(error))?
+            {
                 timeline.steps.push(Step::new(
                     Some(step.at),
                     Component::External,
@@ -96,8 +116,17 @@ impl Timeline {
                     Some(step.event_id),
                 ));
             }
-            if timeline.broker_error.is_none() && history.outbox.iter().any(|event| event.stream_sequence.is_some()) {
-                let result = timeout(broker_timeout, timeline.add_messages(operator, broker, &history.outbox)).await;
+            if timeline.broker_error.is_none()
+                && history
+                    .outbox
+                    .iter()
+                    .any(|event| event.stream_sequence.is_some())
+            {
+                let result = timeout(
+                    broker_timeout,
+                    timeline.add_messages(operator, broker, &history.outbox),
+                )
+                .await;
                 timeline.broker_error = result
                     .unwrap_or(Err(OperatorError::TimedOut(broker_timeout)))
                     .err()
@@ -106,10 +135,22 @@ impl Timeline {
             timeline.databases.push(history);
         }
         for history in &timeline.databases {
-            timeline.steps.extend(history.outbox.iter().flat_map(|event| outbox_steps(event, &history.service)));
-            timeline.steps.extend(history.inbox.iter().map(|record| inbox_step(record, &timeline.databases)));
+            timeline.steps.extend(
+                history
+                    .outbox
+                    .iter()
+                    .flat_map(|event| outbox_steps(event, &history.service)),
+            );
+            timeline.steps.extend(
+                history
+                    .inbox
+                    .iter()
+                    .map(|record| inbox_step(record, &timeline.databases)),
+            );
         }
-        timeline.steps.sort_by_key(|step| (step.at.is_none(), step.at, step.component));
+        timeline
+            .steps
+            .sort_by_key(|step| (step.at.is_none(), step.at, step.component));
         Ok(timeline)
     }
 
@@ -122,8 +163,11 @@ impl Timeline {
         broker.connected().await?;
         let stream = admin::stream_status(broker, &operator.source().await?.name).await?;
         for event in events {
-            let Some(outbox_core::nats::StoredMessage { sequence, stored_at, .. }) =
-                admin::message_of(broker, &stream.name, event).await?
+            let Some(outbox_core::nats::StoredMessage {
+                sequence,
+                stored_at,
+                ..
+            }) = admin::message_of(broker, &stream.name, event).await?
             else {
                 continue;
             };
@@ -169,48 +213,92 @@ impl Step {
         description: String,
         event_id: Option<Uuid>,
     ) -> Self {
-        Self { at, component, owner: owner.to_owned(), description, event_id, needs_operator: false }
+        Self {
+            at,
+            component,
+            owner: owner.to_owned(),
+            description,
+            event_id,
+            needs_operator: false,
+        }
     }
 }
 
 async fn find(operators: &[&Operator], subject: &str) -> Result<Vec<Uuid>, OperatorError> {
     let mut ids = Vec::new();
     for operator in operators {
-        ids.extend(admin::find(operator, subject).await.map_err(|error| operator.context(error))?);
+        ids.extend(
+            admin::find(operator, subject)
+                .await
+                .map_err(|error| operator.context(error))?,
+        );
     }
     Ok(ids)
 }
 
 fn outbox_steps(event: &EventRow, service: &str) -> [Step; 2] {
-    let EventRow { event_type, state, .. } = event;
-    let committed = format!("committed {event_type}, sequence {}", event.aggregate_sequence);
+    let EventRow {
+        event_type, state, ..
+    } = event;
+    let committed = format!(
+        "committed {event_type}, sequence {}",
+        event.aggregate_sequence
+    );
     let relayed = match &event.last_error {
         _ if state == "published" => format!("published {event_type}"),
         Some(error) => format!("{event_type} is {state}: {error}"),
         None => format!("{event_type} is {state}"),
     };
-    let relayed_at = event.published_at.as_deref().or(event.failed_at.as_deref()).and_then(parse);
+    let relayed_at = event
+        .published_at
+        .as_deref()
+        .or(event.failed_at.as_deref())
+        .and_then(parse);
     [
-        Step::new(parse(&event.created_at), Component::Outbox, service, committed, Some(event.event_id)),
+        Step::new(
+            parse(&event.created_at),
+            Component::Outbox,
+            service,
+            committed,
+            Some(event.event_id),
+        ),
         Step {
             needs_operator: matches!(&**state, "failed" | "blocked"),
-            ..Step::new(relayed_at, Component::Relay, service, relayed, Some(event.event_id))
+            ..Step::new(
+                relayed_at,
+                Component::Relay,
+                service,
+                relayed,
+                Some(event.event_id),
+            )
         },
     ]
 }
 
 fn inbox_step(record: &InboxState, databases: &[ServiceHistory]) -> Step {
     // Only the outbox has the type of a processed event.
-    let event =
-        databases.iter().flat_map(|history| &history.outbox).find(|event| Some(event.event_id) == record.event_id);
-    let event_type = record.event_type.as_deref().or(event.map(|event| &*event.event_type)).unwrap_or("event");
+    let event = databases
+        .iter()
+        .flat_map(|history| &history.outbox)
+        .find(|event| Some(event.event_id) == record.event_id);
+    let event_type = record
+        .event_type
+        .as_deref()
+        .or(event.map(|event| &*event.event_type))
+        .unwrap_or("event");
     let description = match &record.reason {
         Some(reason) => format!("{} {event_type}: {reason}", record.state),
         None => format!("applied {event_type}"),
     };
     Step {
         needs_operator: record.dead_letter_id.is_some(),
-        ..Step::new(parse(&record.at), Component::Inbox, &record.consumer, description, record.event_id)
+        ..Step::new(
+            parse(&record.at),
+            Component::Inbox,
+            &record.consumer,
+            description,
+            record.event_id,
+        )
     }
 }
 

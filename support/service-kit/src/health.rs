@@ -21,8 +21,15 @@ pub async fn check_health(admin_addr: SocketAddr) -> ExitCode {
     // The client needs a crypto provider even without TLS.
     let _ = async_nats::rustls::crypto::ring::default_provider().install_default();
     let request = async {
-        let client = Client::builder().no_proxy().tls_certs_only([]).timeout(TIMEOUT).build()?;
-        let response = client.get(format!("http://{admin_addr}/health/status")).send().await?;
+        let client = Client::builder()
+            .no_proxy()
+            .tls_certs_only([])
+            .timeout(TIMEOUT)
+            .build()?;
+        let response = client
+            .get(format!("http://{admin_addr}/health/status"))
+            .send()
+            .await?;
         reqwest::Result::Ok((response.status(), response.text().await?))
     };
     match request.await {

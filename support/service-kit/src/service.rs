@@ -90,7 +90,10 @@ impl Service {
 
     /// Publishes its outbox to `stream`, which no other service publishes to.
     pub fn with_stream(self, stream: StreamSpec) -> Self {
-        Self { stream: Some(stream), ..self }
+        Self {
+            stream: Some(stream),
+            ..self
+        }
     }
 
     /// Consumes a stream with these handlers. Each subscription needs a durable name of its own.
@@ -108,7 +111,10 @@ impl Service {
     }
 
     /// Handles its [`timeouts`](outbox_core::timeouts) with these handlers.
-    pub fn with_timeouts(mut self, handlers: impl FnOnce(&AppState) -> Handlers + Send + 'static) -> Self {
+    pub fn with_timeouts(
+        mut self,
+        handlers: impl FnOnce(&AppState) -> Handlers + Send + 'static,
+    ) -> Self {
         self.timeouts.push(Box::new(handlers));
         self
     }
@@ -120,7 +126,10 @@ impl Service {
         name: &'static str,
         task: impl FnOnce(&AppState, CancellationToken) -> F + Send + 'static,
     ) -> Self {
-        self.tasks.push((name, Box::new(|state, shutdown| task(state, shutdown).boxed())));
+        self.tasks.push((
+            name,
+            Box::new(|state, shutdown| task(state, shutdown).boxed()),
+        ));
         self
     }
 
@@ -137,17 +146,29 @@ impl Service {
     }
 
     /// Serves these routes at `HTTP_ADDR`, with `/openapi.json` and Swagger UI at `/docs`.
-    pub fn with_routes(self, routes: impl FnOnce(&AppState) -> OpenApiRouter + Send + 'static) -> Self {
-        Self { routes: Some(Box::new(routes)), ..self }
+    pub fn with_routes(
+        self,
+        routes: impl FnOnce(&AppState) -> OpenApiRouter + Send + 'static,
+    ) -> Self {
+        Self {
+            routes: Some(Box::new(routes)),
+            ..self
+        }
     }
 
     /// `probe` does the work of a request and rolls back. It runs at start and every second while requests fail. The
     /// service is unready until it succeeds.
-    pub fn with_readiness_probe<F>(self, probe: impl Fn(AppState) -> F + Send + Sync + 'static) -> Self
+    pub fn with_readiness_probe<F>(
+        self,
+        probe: impl Fn(AppState) -> F + Send + Sync + 'static,
+    ) -> Self
     where
         F: Future<Output = Result<(), BoxError>> + Send + 'static,
     {
-        Self { probe: Box::new(move |state| probe(state).boxed()), ..self }
+        Self {
+            probe: Box::new(move |state| probe(state).boxed()),
+            ..self
+        }
     }
 
     /// Runs until SIGTERM, SIGINT or the end of a task, or runs the command that the settings name.
@@ -158,7 +179,9 @@ impl Service {
         match self.config.command {
             None => self.serve(pools).await,
             Some(Command::Health) => Ok(check_health(self.config.admin_addr).await),
-            Some(Command::Migrate) => migrate_command(&pools.background, &self.migrations, self.stream.as_ref()).await,
+            Some(Command::Migrate) => {
+                migrate_command(&pools.background, &self.migrations, self.stream.as_ref()).await
+            }
         }
     }
 
@@ -176,7 +199,9 @@ impl Service {
         let broker = config.broker.connect(self.name).await?;
         let mut process = Supervisor::new(&config.process);
         self.metrics.iter().for_each(describe);
-        let outbox = pools.outbox().with_telemetry(process.health(), trace_link());
+        let outbox = pools
+            .outbox()
+            .with_telemetry(process.health(), trace_link());
         let state = AppState {
             db: pools.shared.clone(),
             outbox: outbox.with_connection_limit(pools.limits.writes),
@@ -189,7 +214,11 @@ impl Service {
         let outbox = outbox.with_connection_limit(pools.limits.handlers);
         process.supervise_loop("connections", shrink_loop(pools.clone()));
 
-        let admin_routes = admin(process.health(), pools.shared.clone(), Arc::new(broker.clone().into()));
+        let admin_routes = admin(
+            process.health(),
+            pools.shared.clone(),
+            Arc::new(broker.clone().into()),
+        );
         process.serve_admin(bind("ADMIN_ADDR", config.admin_addr).await?, admin_routes);
         if let Some(routes) = self.routes {
             let issuer = config
@@ -198,18 +227,38 @@ impl Service {
                 .map(|(url, audience)| Issuer::new(url, audience))
                 .transpose()?;
             match issuer.clone() {
-                Some(issuer) => process.supervise_loop("jwks", issuer.refresh_loop(process.health())),
-                None => tracing::warn!("OIDC_ISSUER is not set: anyone can read and change all data"),
+                Some(issuer) => {
+                    process.supervise_loop("jwks", issuer.refresh_loop(process.health()))
+                }
+                None => {
+                    tracing::warn!("OIDC_ISSUER is not set: anyone can read and change all data")
+                }
             }
             let router = with_openapi(routes(&state), issuer.is_some());
-            let router =
-                with_middleware(router, process.health(), &config.http, state.db.clone(), pools.limits.reads, issuer);
+            let router = with_middleware(
+                router,
+                process.health(),
+                &config.http,
+                state.db.clone(),
+                pools.limits.reads,
+                issuer,
+            );
             let listener = bind("HTTP_ADDR", config.http_addr).await?;
-            process.serve("http", listener, router, config.shutdown_drain, config.http.http_idle_timeout);
+            process.serve(
+                "http",
+                listener,
+                router,
+                config.shutdown_drain,
+                config.http.http_idle_timeout,
+            );
             let state = state.clone();
             process.supervise_loop(
                 "probe",
-                probe_loop(move || (self.probe)(state.clone()), pools.shared, process.health()),
+                probe_loop(
+                    move || (self.probe)(state.clone()),
+                    pools.shared,
+                    process.health(),
+                ),
             );
         }
 
@@ -221,7 +270,9 @@ impl Service {
                 Switch::Off => with_db_timeout(ensure_migrated(db, &self.migrations)).await,
             }
         };
-        let Some(()) = retry_setup(&process, schema).await? else { return Ok(ExitCode::SUCCESS) };
+        let Some(()) = retry_setup(&process, schema).await? else {
+            return Ok(ExitCode::SUCCESS);
+        };
         let mut runtime = Runtime::new(outbox, broker, settings);
         if let Some(stream) = stream {
             runtime = runtime.publish(stream);
@@ -232,7 +283,9 @@ impl Service {
         for (subscription, handlers) in self.consumers {
             runtime = runtime.subscribe(subscription, handlers(&state));
         }
-        let Some(()) = retry_setup(&process, || runtime.register()).await? else { return Ok(ExitCode::SUCCESS) };
+        let Some(()) = retry_setup(&process, || runtime.register()).await? else {
+            return Ok(ExitCode::SUCCESS);
+        };
         for (name, task) in runtime.into_tasks(&process.shutdown())? {
             process.supervise(name, task);
         }

@@ -30,13 +30,22 @@ pub enum StartError {
 
 impl StartError {
     /// The setting `setting` has a value that cannot be used.
-    pub fn setting(setting: impl Into<String>, problem: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
-        Self::Setting { setting: setting.into(), problem: problem.into() }
+    pub fn setting(
+        setting: impl Into<String>,
+        problem: impl Into<Box<dyn Error + Send + Sync>>,
+    ) -> Self {
+        Self::Setting {
+            setting: setting.into(),
+            problem: problem.into(),
+        }
     }
 }
 
 /// Runs a program on a new runtime. A [`StartError`] is printed and exits with 2.
-pub fn run_program(program: &str, running: impl Future<Output = Result<ExitCode, StartError>>) -> ExitCode {
+pub fn run_program(
+    program: &str,
+    running: impl Future<Output = Result<ExitCode, StartError>>,
+) -> ExitCode {
     let runtime = match Runtime::new() {
         Ok(runtime) => runtime,
         Err(error) => return failure(&format!("{program}: {error}")),

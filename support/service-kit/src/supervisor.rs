@@ -25,7 +25,10 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Many containers start with 1,024 open files.
 fn raise_file_limit() {
     let limit = getrlimit(Resource::Nofile);
-    let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
+    let raised = Rlimit {
+        current: limit.maximum,
+        maximum: limit.maximum,
+    };
     if let Err(error) = setrlimit(Resource::Nofile, raised) {
         tracing::warn!(%error, files = limit.current, "cannot raise the limit of open files");
     }
@@ -88,16 +91,27 @@ impl Supervisor {
     }
 
     /// Starts a task that must not end before the shutdown.
-    pub fn supervise(&mut self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+    pub fn supervise(
+        &mut self,
+        name: &'static str,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) {
         let handle = self.tasks.spawn(task);
         self.names.insert(handle.id(), name);
         metrics::gauge!(TASK_UP, "task" => name).set(1.0);
     }
 
     /// Starts a loop that the shutdown cancels.
-    pub fn supervise_loop(&mut self, name: &'static str, work: impl Future<Output = ()> + Send + 'static) {
+    pub fn supervise_loop(
+        &mut self,
+        name: &'static str,
+        work: impl Future<Output = ()> + Send + 'static,
+    ) {
         let shutdown = self.shutdown();
-        self.supervise(name, async move { _ = shutdown.run_until_cancelled(work).await });
+        self.supervise(
+            name,
+            async move { _ = shutdown.run_until_cancelled(work).await },
+        );
     }
 
     /// Serves `router` until the shutdown, then lets open requests finish for half the grace period. The shutdown
@@ -112,13 +126,22 @@ impl Supervisor {
         idle: Duration,
     ) {
         self.drain = self.drain.max(drain);
-        let limits = Limits { head: idle, finish: self.grace / 2, ..Limits::default() };
+        let limits = Limits {
+            head: idle,
+            finish: self.grace / 2,
+            ..Limits::default()
+        };
         self.supervise(name, serve(listener, router, limits, self.shutdown()));
     }
 
     /// Serves the admin routes, also during the shutdown.
     pub fn serve_admin(&self, listener: TcpListener, router: Router) {
-        tokio::spawn(serve(listener, router, Limits::default(), CancellationToken::new()));
+        tokio::spawn(serve(
+            listener,
+            router,
+            Limits::default(),
+            CancellationToken::new(),
+        ));
         metrics::gauge!(TASK_UP, "task" => "admin").set(1.0);
     }
 
@@ -133,7 +156,10 @@ impl Supervisor {
         self.health.recover(START);
         let drained = async {
             self.signal.cancelled().await;
-            tracing::info!(drain_seconds = self.drain.as_secs_f64(), "the process stops");
+            tracing::info!(
+                drain_seconds = self.drain.as_secs_f64(),
+                "the process stops"
+            );
             self.health.fail(STOP, "stopping");
             let _ = tokio::time::timeout(self.drain, stop_signal()).await;
         };
@@ -156,8 +182,14 @@ impl Supervisor {
             self.writes.wait().await;
         };
         // The rest of the grace period is a reserve for the end of the process itself.
-        if tokio::time::timeout(self.grace.mul_f64(0.9), join_tasks).await.is_err() {
-            tracing::warn!(grace_seconds = self.grace.as_secs_f64(), "the grace period is over; the process ends");
+        if tokio::time::timeout(self.grace.mul_f64(0.9), join_tasks)
+            .await
+            .is_err()
+        {
+            tracing::warn!(
+                grace_seconds = self.grace.as_secs_f64(),
+                "the grace period is over; the process ends"
+            );
         }
         code
     }
@@ -175,17 +207,24 @@ impl Supervisor {
 }
 
 /// Retries `setup` unless the database is unsupported. Returns `None` after a stop signal.
-pub async fn retry_setup<T, F>(process: &Supervisor, setup: impl Fn() -> F) -> Result<Option<T>, StartError>
+pub async fn retry_setup<T, F>(
+    process: &Supervisor,
+    setup: impl Fn() -> F,
+) -> Result<Option<T>, StartError>
 where
     F: Future<Output = Result<T, SetupError>>,
 {
     let retry = async {
         loop {
             let result = setup().await;
-            process.health().report("preparation of the database", &result);
+            process
+                .health()
+                .report("preparation of the database", &result);
             match result {
                 Ok(value) => return Ok(Some(value)),
-                Err(SetupError::Unsupported(reason)) => return Err(StartError::setting("DATABASE_URL", reason)),
+                Err(SetupError::Unsupported(reason)) => {
+                    return Err(StartError::setting("DATABASE_URL", reason));
+                }
                 Err(_) => tokio::time::sleep(RETRY_DELAY).await,
             }
         }

@@ -9,17 +9,21 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     let duration = humantime::parse_duration(text).map_err(|error| error.to_string())?;
     let longest = Duration::from_secs(100 * 365 * 24 * 60 * 60);
     let is_usable = !duration.is_zero() && duration <= longest;
-    is_usable.then_some(duration).ok_or_else(|| "must be more than zero and at most 100 years".to_owned())
+    is_usable
+        .then_some(duration)
+        .ok_or_else(|| "must be more than zero and at most 100 years".to_owned())
 }
 
 /// Resolves a secret: `file:PATH` is the file's current content, and anything else is literal.
 pub fn secret(setting: &str, value: &str) -> Result<String, StartError> {
-    value.strip_prefix("file:").map_or_else(|| Ok(value.to_owned()), |path| read_file(setting, path))
+    value
+        .strip_prefix("file:")
+        .map_or_else(|| Ok(value.to_owned()), |path| read_file(setting, path))
 }
 
 pub fn read_file(setting: &str, path: &str) -> Result<String, StartError> {
-    let text =
-        std::fs::read_to_string(path).map_err(|error| StartError::setting(setting, format!("{path}: {error}")))?;
+    let text = std::fs::read_to_string(path)
+        .map_err(|error| StartError::setting(setting, format!("{path}: {error}")))?;
     Ok(text.trim_end_matches(['\r', '\n']).to_owned())
 }
 

@@ -28,12 +28,28 @@ async fn gauges_of_a_large_backlog_are_fast_however_many_events_failed() {
     let outbox = TestOutbox::new().await;
     let mut db = outbox.db.acquire().await.unwrap().detach();
     // As in an outage that has just begun: the planner knows nothing of the backlog.
-    raw_sql("ALTER TABLE outbox_deliveries SET (autovacuum_enabled = off)").execute(&mut db).await.unwrap();
+    raw_sql("ALTER TABLE outbox_deliveries SET (autovacuum_enabled = off)")
+        .execute(&mut db)
+        .await
+        .unwrap();
     insert_published(&mut db, 1_000, "1 hour").await;
-    raw_sql("ANALYZE outbox_deliveries").execute(&mut db).await.unwrap();
-    insert_events(&mut db, 100_000, "1 minute", "failed_at", "CASE WHEN random() < 0.2 THEN now() END").await;
+    raw_sql("ANALYZE outbox_deliveries")
+        .execute(&mut db)
+        .await
+        .unwrap();
+    insert_events(
+        &mut db,
+        100_000,
+        "1 minute",
+        "failed_at",
+        "CASE WHEN random() < 0.2 THEN now() END",
+    )
+    .await;
     let gauges = Gauges::new(outbox.db.clone());
-    tokio::time::timeout(WAIT_TIMEOUT / 3, gauges.run_once()).await.expect("the gauges are fast").unwrap();
+    tokio::time::timeout(WAIT_TIMEOUT / 3, gauges.run_once())
+        .await
+        .expect("the gauges are fast")
+        .unwrap();
 }
 
 #[tokio::test]
@@ -61,17 +77,36 @@ async fn concurrent_retention_deletes_each_row_once_under_load() {
         }
     }));
     let (removed, _) = tokio::join!(try_join_all((0..4).map(|_| clean())), writers);
-    assert_eq!(removed.expect("no deadlock, no wait for a lock").iter().sum::<i64>(), EXPIRED_EVENTS);
+    assert_eq!(
+        removed
+            .expect("no deadlock, no wait for a lock")
+            .iter()
+            .sum::<i64>(),
+        EXPIRED_EVENTS
+    );
     stop.cancel();
     relay.await.unwrap();
     drain(&outbox.relay()).await;
     assert_eq!(outbox.count("true").await, 400);
-    assert_eq!(count(&mut db, "SELECT count(*) FROM outbox_events").await, 400, "an event goes with its delivery");
+    assert_eq!(
+        count(&mut db, "SELECT count(*) FROM outbox_events").await,
+        400,
+        "an event goes with its delivery"
+    );
 
     insert_processed(&mut db, EXPIRED_EVENTS, "23 days").await;
     let removed = try_join_all((0..4).map(|_| clean())).await;
-    assert_eq!(removed.expect("no deadlock, no wait for a lock").iter().sum::<i64>(), EXPIRED_EVENTS);
-    assert_eq!(count(&mut db, "SELECT count(*) FROM processed_events").await, 0);
+    assert_eq!(
+        removed
+            .expect("no deadlock, no wait for a lock")
+            .iter()
+            .sum::<i64>(),
+        EXPIRED_EVENTS
+    );
+    assert_eq!(
+        count(&mut db, "SELECT count(*) FROM processed_events").await,
+        0
+    );
 }
 
 #[tokio::test]
@@ -80,7 +115,10 @@ async fn writers_do_not_wait_while_many_events_are_removed() {
     let mut db = outbox.db.acquire().await.unwrap().detach();
     insert_published(&mut db, 20_000, "15 days").await;
     insert_events(&mut db, 100, "1 minute", "next_attempt_at", "now()").await;
-    raw_sql("ANALYZE outbox_deliveries").execute(&mut db).await.unwrap();
+    raw_sql("ANALYZE outbox_deliveries")
+        .execute(&mut db)
+        .await
+        .unwrap();
     assert_gauges_skip_retained_events(&outbox.db).await;
 
     // Retention stops at the end of its statement, with all its locks.
@@ -100,7 +138,10 @@ async fn writers_do_not_wait_while_many_events_are_removed() {
         tokio::time::timeout(WAIT_TIMEOUT, outbox.append(Uuid::now_v7(), 1))
             .await
             .expect("no lock of retention blocks an append");
-        raw_sql("SELECT pg_advisory_unlock(1)").execute(&mut db).await.unwrap();
+        raw_sql("SELECT pg_advisory_unlock(1)")
+            .execute(&mut db)
+            .await
+            .unwrap();
     };
     tokio::join!(clean, write);
     assert_eq!(outbox.count("true").await, 101);
@@ -118,7 +159,9 @@ async fn a_claim_does_not_read_a_backlog_that_the_statistics_do_not_know() {
 
 /// One session without any setting, as an application may give it to the library.
 fn plain_pool(outbox: &TestOutbox) -> PgPool {
-    PgPoolOptions::new().max_connections(1).connect_lazy_with(outbox.db.connect_options().as_ref().clone())
+    PgPoolOptions::new()
+        .max_connections(1)
+        .connect_lazy_with(outbox.db.connect_options().as_ref().clone())
 }
 
 #[tokio::test]
@@ -131,8 +174,16 @@ async fn the_inbox_does_not_use_a_plan_for_an_empty_table() {
     let outbox = TestOutbox::new().await;
     let db = plain_pool(&outbox);
     let inbox = TestInbox::new(db.clone(), Handlers::new()).await.unwrap();
-    let deliver = async || inbox.deliver(Uuid::now_v7(), 1, &ThingHappened(().into())).await.unwrap();
-    raw_sql("ALTER TABLE processed_events SET (autovacuum_enabled = off); ANALYZE").execute(&db).await.unwrap();
+    let deliver = async || {
+        inbox
+            .deliver(Uuid::now_v7(), 1, &ThingHappened(().into()))
+            .await
+            .unwrap()
+    };
+    raw_sql("ALTER TABLE processed_events SET (autovacuum_enabled = off); ANALYZE")
+        .execute(&db)
+        .await
+        .unwrap();
     // PostgreSQL caches a plan after five executions.
     for _ in 0..10 {
         deliver().await;
@@ -156,10 +207,16 @@ async fn assert_claim_reads_few_rows(analysed_at: Option<i64>) {
 
     let mut connection = outbox.db.acquire().await.unwrap();
     let unanalysed = "ALTER TABLE outbox_deliveries SET (autovacuum_enabled = off)";
-    sqlx::query(unanalysed).execute(&mut *connection).await.unwrap();
+    sqlx::query(unanalysed)
+        .execute(&mut *connection)
+        .await
+        .unwrap();
     if let Some(events) = analysed_at {
         insert_published(&mut connection, events, "1 hour").await;
-        raw_sql("VACUUM ANALYZE outbox_deliveries, outbox_events").execute(&mut *connection).await.unwrap();
+        raw_sql("VACUUM ANALYZE outbox_deliveries, outbox_events")
+            .execute(&mut *connection)
+            .await
+            .unwrap();
         // PostgreSQL caches a plan after five executions.
         for _ in 0..6 {
             relay.run_once().await.unwrap();
@@ -167,7 +224,10 @@ async fn assert_claim_reads_few_rows(analysed_at: Option<i64>) {
     }
     insert_events(&mut connection, 50_000, "0 s", "next_attempt_at", "now()").await;
     // Or the reads of that insert could be reported during the claim.
-    raw_sql("SELECT pg_stat_force_next_flush()").execute(&mut *connection).await.unwrap();
+    raw_sql("SELECT pg_stat_force_next_flush()")
+        .execute(&mut *connection)
+        .await
+        .unwrap();
     let before = rows_read(&db).await;
     assert_eq!(relay.run_once().await.unwrap().published, 100);
     let read = rows_read(&db).await - before;
@@ -176,12 +236,17 @@ async fn assert_claim_reads_few_rows(analysed_at: Option<i64>) {
 
 /// The gauges read only the 100 unpublished events.
 async fn assert_gauges_skip_retained_events(db: &PgPool) {
-    let pool = PgPoolOptions::new().max_connections(1).connect_with(db.connect_options().as_ref().clone());
+    let pool = PgPoolOptions::new()
+        .max_connections(1)
+        .connect_with(db.connect_options().as_ref().clone());
     let pool = pool.await.unwrap();
     let before = rows_read(&pool).await;
     Gauges::new(pool.clone()).run_once().await.unwrap();
     let read = rows_read(&pool).await - before;
-    assert!((100..1_000).contains(&read), "{read} rows read for the gauges");
+    assert!(
+        (100..1_000).contains(&read),
+        "{read} rows read for the gauges"
+    );
 
     // One entry of each index.
     retention(&pool).measure().await.unwrap();
@@ -193,7 +258,11 @@ async fn assert_gauges_skip_retained_events(db: &PgPool) {
 async fn rows_read(pool: &PgPool) -> i64 {
     let mut db = pool.acquire().await.unwrap();
     // Statistics are flushed lazily.
-    sqlx::query("SELECT pg_stat_force_next_flush()").execute(&mut *db).await.unwrap();
-    let read = "SELECT sum(seq_tup_read + coalesce(idx_tup_fetch, 0))::bigint FROM pg_stat_user_tables";
+    sqlx::query("SELECT pg_stat_force_next_flush()")
+        .execute(&mut *db)
+        .await
+        .unwrap();
+    let read =
+        "SELECT sum(seq_tup_read + coalesce(idx_tup_fetch, 0))::bigint FROM pg_stat_user_tables";
     count(&mut db, read).await
 }

@@ -9,7 +9,8 @@ use axum::routing::post;
 use clap::Parser;
 use futures::future::join_all;
 use outbox_core::{
-    DomainEvent, EventContext, Handler, HandlerError, Handlers, Received, StreamSpec, Subscription, Transaction,
+    DomainEvent, EventContext, Handler, HandlerError, Handlers, Received, StreamSpec, Subscription,
+    Transaction,
 };
 use serde::Serialize;
 use service_kit::config::ServiceConfig;
@@ -38,18 +39,29 @@ impl DomainEvent for NoteTaken {
 
 fn stream(name: &str) -> StreamSpec {
     let prefix = name.to_lowercase();
-    StreamSpec { name: name.to_owned(), source: format!("/{prefix}"), subject_prefix: prefix }
+    StreamSpec {
+        name: name.to_owned(),
+        source: format!("/{prefix}"),
+        subject_prefix: prefix,
+    }
 }
 
 fn publisher(name: &'static str, stream: StreamSpec, config: ServiceConfig) -> Service {
-    Service::new(name, config).with_stream(stream).with_routes(routes)
+    Service::new(name, config)
+        .with_stream(stream)
+        .with_routes(routes)
 }
 
 fn routes(state: &AppState) -> OpenApiRouter {
-    OpenApiRouter::new().route("/notes", post(take_note)).with_state(state.clone())
+    OpenApiRouter::new()
+        .route("/notes", post(take_note))
+        .with_state(state.clone())
 }
 
-async fn take_note(State(state): State<AppState>, Extension(context): Extension<EventContext>) -> Result<(), Problem> {
+async fn take_note(
+    State(state): State<AppState>,
+    Extension(context): Extension<EventContext>,
+) -> Result<(), Problem> {
     let mut tx = state.outbox.begin(&context).await?;
     tx.append(Uuid::now_v7(), 1, &NoteTaken)?;
     tx.commit().await?;
@@ -64,7 +76,11 @@ fn reader(config: ServiceConfig, read: UnboundedSender<String>) -> Service {
 struct Reader(UnboundedSender<String>);
 
 impl Handler<NoteTaken> for Reader {
-    async fn handle(&self, _: &mut Transaction, event: &Received<NoteTaken>) -> Result<(), HandlerError> {
+    async fn handle(
+        &self,
+        _: &mut Transaction,
+        event: &Received<NoteTaken>,
+    ) -> Result<(), HandlerError> {
         Ok(self.0.send(event.envelope.source.clone())?)
     }
 }
@@ -75,28 +91,60 @@ async fn config(nats: &Nats) -> (ServiceConfig, String, String) {
     let address = || format!("127.0.0.1:{}", free_port());
     let http = address();
     let admin = address();
-    let flags = ["service", "--database-url", &database, "--nats-url", nats.url(), "--http-addr", &http];
-    let config = Config::parse_from(flags.into_iter().chain(["--admin-addr", &admin, "--rust-log", "off"]));
-    (config.service, format!("http://{http}"), format!("http://{admin}"))
+    let flags = [
+        "service",
+        "--database-url",
+        &database,
+        "--nats-url",
+        nats.url(),
+        "--http-addr",
+        &http,
+    ];
+    let config =
+        Config::parse_from(
+            flags
+                .into_iter()
+                .chain(["--admin-addr", &admin, "--rust-log", "off"]),
+        );
+    (
+        config.service,
+        format!("http://{http}"),
+        format!("http://{admin}"),
+    )
 }
 
 async fn wait_until_ready(admin: &str) {
     let http = http_client();
     eventually(WAIT_TIMEOUT, "the service is ready", async || {
-        let ready = http.get(format!("{admin}/health/status")).send().await.map_err(|error| error.to_string())?;
+        let ready = http
+            .get(format!("{admin}/health/status"))
+            .send()
+            .await
+            .map_err(|error| error.to_string())?;
         let status = ready.status();
-        if status.is_success() { Ok(()) } else { Err(ready.text().await.unwrap_or_default()) }
+        if status.is_success() {
+            Ok(())
+        } else {
+            Err(ready.text().await.unwrap_or_default())
+        }
     })
     .await;
 }
 
 async fn post_note(http: &str) {
-    let response = http_client().post(format!("{http}/notes")).send().await.unwrap();
+    let response = http_client()
+        .post(format!("{http}/notes"))
+        .send()
+        .await
+        .unwrap();
     assert!(response.status().is_success(), "{response:?}");
 }
 
 async fn next(read: &mut UnboundedReceiver<String>) -> String {
-    tokio::time::timeout(WAIT_TIMEOUT, read.recv()).await.expect("an event arrives").expect("the reader runs")
+    tokio::time::timeout(WAIT_TIMEOUT, read.recv())
+        .await
+        .expect("an event arrives")
+        .expect("the reader runs")
 }
 
 /// Runs `scenario` while these services run.
@@ -114,13 +162,19 @@ async fn a_service_may_only_publish_and_another_only_consume() {
     let (notes, http, admin) = config(&nats).await;
     let (reader_config, no_http, reader_admin) = config(&nats).await;
     let (sender, mut read) = unbounded_channel();
-    let services = vec![publisher("notes", stream("NOTES"), notes), reader(reader_config, sender)];
+    let services = vec![
+        publisher("notes", stream("NOTES"), notes),
+        reader(reader_config, sender),
+    ];
     with_running(services, async {
         wait_until_ready(&admin).await;
         post_note(&http).await;
         assert_eq!(next(&mut read).await, "/notes");
         wait_until_ready(&reader_admin).await;
-        assert!(http_client().get(no_http).send().await.is_err(), "a service without routes has no HTTP API");
+        assert!(
+            http_client().get(no_http).send().await.is_err(),
+            "a service without routes has no HTTP API"
+        );
     })
     .await;
 }
@@ -133,7 +187,8 @@ async fn a_service_may_consume_two_streams() {
     let (reader_config, _, _) = config(&nats).await;
     let (sender, mut read) = unbounded_channel();
     let letters = Subscription::new(stream("LETTERS"), "reader").with_suffix("letters");
-    let reader = reader(reader_config, sender.clone()).with_consumer(letters, |_| Handlers::new().on(Reader(sender)));
+    let reader = reader(reader_config, sender.clone())
+        .with_consumer(letters, |_| Handlers::new().on(Reader(sender)));
     let services = vec![
         publisher("notes", stream("NOTES"), notes),
         publisher("letters", stream("LETTERS"), letters_config),
@@ -157,7 +212,11 @@ async fn two_consumers_need_two_durable_names() {
     let (settings, _, _) = config(&nats).await;
     let (sender, _read) = unbounded_channel();
     let letters = Subscription::new(stream("LETTERS"), "reader");
-    let service = reader(settings, sender.clone()).with_consumer(letters, |_| Handlers::new().on(Reader(sender)));
+    let service = reader(settings, sender.clone())
+        .with_consumer(letters, |_| Handlers::new().on(Reader(sender)));
     let error = service.run().await.expect_err("both would share one inbox");
-    assert_eq!(error.to_string(), "two consumers have the durable name reader");
+    assert_eq!(
+        error.to_string(),
+        "two consumers have the durable name reader"
+    );
 }

@@ -23,7 +23,9 @@ struct Api;
 
 /// The routes of the service.
 pub fn routes(state: &AppState) -> OpenApiRouter {
-    OpenApiRouter::with_openapi(Api::openapi()).routes(routes!(show, create)).with_state(state.clone())
+    OpenApiRouter::with_openapi(Api::openapi())
+        .routes(routes!(show, create))
+        .with_state(state.clone())
 }
 
 /// Create one parcel. The client chooses its id, so that it can repeat a request without a response.
@@ -45,7 +47,11 @@ async fn create(
         tx.commit().await.map(|()| is_new)
     })
     .await?;
-    Ok(if is_new { StatusCode::CREATED } else { StatusCode::NO_CONTENT })
+    Ok(if is_new {
+        StatusCode::CREATED
+    } else {
+        StatusCode::NO_CONTENT
+    })
 }
 
 /// Read one parcel.
@@ -59,7 +65,10 @@ async fn show(
     id: Result<Path<Uuid>, PathRejection>,
 ) -> Result<Json<Parcel>, Problem> {
     let Path(id) = id.map_err(|_| no_such_parcel())?;
-    parcel::find(&db, id).await?.map(Json).ok_or_else(no_such_parcel)
+    parcel::find(&db, id)
+        .await?
+        .map(Json)
+        .ok_or_else(no_such_parcel)
 }
 
 /// A malformed id is a 404 too.

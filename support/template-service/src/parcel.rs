@@ -19,7 +19,10 @@ pub struct Parcel {
 
 /// Creates the parcel. Returns `false`, and changes nothing, if it exists.
 pub async fn create(tx: &mut Transaction, id: Uuid) -> Result<bool, AppendError> {
-    let query = sqlx::query!("INSERT INTO parcels (id) VALUES ($1) ON CONFLICT (id) DO NOTHING", id);
+    let query = sqlx::query!(
+        "INSERT INTO parcels (id) VALUES ($1) ON CONFLICT (id) DO NOTHING",
+        id
+    );
     if query.execute(&mut **tx).await?.rows_affected() == 0 {
         return Ok(false);
     }
@@ -44,7 +47,10 @@ pub async fn record<E: outbox_core::DomainEvent + Serialize>(
     id: Uuid,
     event: &E,
 ) -> Result<(), AppendError> {
-    let query = sqlx::query_scalar!("UPDATE parcels SET version = version + 1 WHERE id = $1 RETURNING version", id);
+    let query = sqlx::query_scalar!(
+        "UPDATE parcels SET version = version + 1 WHERE id = $1 RETURNING version",
+        id
+    );
     let version = query.fetch_one(&mut **tx).await?;
     tx.append(id, version, event)?;
     Ok(())
@@ -53,6 +59,10 @@ pub async fn record<E: outbox_core::DomainEvent + Serialize>(
 // dev: end
 /// Finds the parcel.
 pub async fn find(db: &PgPool, id: Uuid) -> Result<Option<Parcel>, sqlx::Error> {
-    let query = sqlx::query_as!(Parcel, "SELECT id, version, created_at FROM parcels WHERE id = $1", id);
+    let query = sqlx::query_as!(
+        Parcel,
+        "SELECT id, version, created_at FROM parcels WHERE id = $1",
+        id
+    );
     query.fetch_optional(db).await
 }

@@ -1,7 +1,8 @@
 //! Handlers for the events of sample-service.
 
 use outbox_core::{
-    DomainEvent, Handler, HandlerError, Handlers, Received, Start, StreamSpec, Subscription, Transaction,
+    DomainEvent, Handler, HandlerError, Handlers, Received, Start, StreamSpec, Subscription,
+    Transaction,
 };
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -41,7 +42,11 @@ impl DomainEvent for SampleTaken {
 }
 
 impl Handler<SampleTaken> for SamplesHandler {
-    async fn handle(&self, tx: &mut Transaction, event: &Received<SampleTaken>) -> Result<(), HandlerError> {
+    async fn handle(
+        &self,
+        tx: &mut Transaction,
+        event: &Received<SampleTaken>,
+    ) -> Result<(), HandlerError> {
         // Replace this. It creates one parcel for each aggregate.
         parcel::create(tx, id_for(&event.envelope.aggregate.key)).await?;
         Ok(())
@@ -62,5 +67,6 @@ pub struct SamplePart {
 // dev: end
 /// Derive ids from the event, never at random: after a restore a handler runs again, and must repeat the same change.
 fn id_for(key: &str) -> Uuid {
-    key.parse().unwrap_or_else(|_| Uuid::new_v5(&Uuid::NAMESPACE_OID, key.as_bytes()))
+    key.parse()
+        .unwrap_or_else(|_| Uuid::new_v5(&Uuid::NAMESPACE_OID, key.as_bytes()))
 }

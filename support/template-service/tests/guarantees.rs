@@ -16,8 +16,12 @@ use uuid::Uuid;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 async fn migrated_database() -> PgPool {
-    let db = PgPool::connect(&new_database("template").await.unwrap()).await.unwrap();
-    service_kit::migrate(&db, &sqlx::migrate!("../../migrations/template-service")).await.unwrap();
+    let db = PgPool::connect(&new_database("template").await.unwrap())
+        .await
+        .unwrap();
+    service_kit::migrate(&db, &sqlx::migrate!("../../migrations/template-service"))
+        .await
+        .unwrap();
     db
 }
 
@@ -30,9 +34,16 @@ struct Fixture {
 impl Fixture {
     async fn start(nats: &Nats) -> Self {
         let database = new_database("template").await.unwrap();
-        let settings = [("DATABASE_URL", database.as_str()), ("NATS_URL", nats.url())];
-        let service = Service::start_program(env!("CARGO_BIN_EXE_template-service"), &settings).unwrap();
-        Self { db: PgPool::connect(&database).await.unwrap(), service }
+        let settings = [
+            ("DATABASE_URL", database.as_str()),
+            ("NATS_URL", nats.url()),
+        ];
+        let service =
+            Service::start_program(env!("CARGO_BIN_EXE_template-service"), &settings).unwrap();
+        Self {
+            db: PgPool::connect(&database).await.unwrap(),
+            service,
+        }
     }
 
     fn url(&self, id: Uuid) -> String {
@@ -43,7 +54,9 @@ impl Fixture {
     async fn put(&self, id: Uuid) -> StatusCode {
         eventually(WAIT_TIMEOUT, "the service creates the parcel", async || {
             let response = http_client().put(self.url(id)).send().await?;
-            response.error_for_status().map(|response| response.status())
+            response
+                .error_for_status()
+                .map(|response| response.status())
         })
         .await
     }
@@ -71,7 +84,10 @@ async fn a_repeated_request_creates_one_parcel() {
     let nats = Nats::start().await.unwrap();
     let service = Fixture::start(&nats).await;
     let [one, other] = [Uuid::now_v7(), Uuid::now_v7()];
-    assert_eq!([service.put(one).await, service.put(one).await], [StatusCode::CREATED, StatusCode::NO_CONTENT]);
+    assert_eq!(
+        [service.put(one).await, service.put(one).await],
+        [StatusCode::CREATED, StatusCode::NO_CONTENT]
+    );
     assert_eq!(service.put(other).await, StatusCode::CREATED);
     assert_eq!(service.events_of(one).await, service.events_of(other).await);
 }
@@ -79,10 +95,19 @@ async fn a_repeated_request_creates_one_parcel() {
 #[tokio::test]
 async fn no_parcel_can_be_deleted() {
     let db = migrated_database().await;
-    let mut tx = Outbox::new(db.clone()).begin(&EventContext::new("a-test")).await.unwrap();
+    let mut tx = Outbox::new(db.clone())
+        .begin(&EventContext::new("a-test"))
+        .await
+        .unwrap();
     parcel::create(&mut tx, Uuid::now_v7()).await.unwrap();
-    let error = sqlx::query("DELETE FROM parcels").execute(&mut *tx).await.unwrap_err();
-    assert_eq!(error.as_database_error().unwrap().code().as_deref(), Some("23001"));
+    let error = sqlx::query("DELETE FROM parcels")
+        .execute(&mut *tx)
+        .await
+        .unwrap_err();
+    assert_eq!(
+        error.as_database_error().unwrap().code().as_deref(),
+        Some("23001")
+    );
 }
 
 #[tokio::test]
@@ -100,11 +125,20 @@ async fn each_parcel_and_its_events_commit_together() {
     let db = migrated_database().await;
 
     let id = Uuid::now_v7();
-    let mut tx = Outbox::new(db.clone()).begin(&EventContext::new("a-test")).await.unwrap();
+    let mut tx = Outbox::new(db.clone())
+        .begin(&EventContext::new("a-test"))
+        .await
+        .unwrap();
     assert!(parcel::create(&mut tx, id).await.unwrap());
     tx.dry_run().await.unwrap();
-    let events: i64 = sqlx::query_scalar("SELECT count(*) FROM outbox_events").fetch_one(&db).await.unwrap();
-    assert_eq!((parcel::find(&db, id).await.unwrap().is_none(), events), (true, 0));
+    let events: i64 = sqlx::query_scalar("SELECT count(*) FROM outbox_events")
+        .fetch_one(&db)
+        .await
+        .unwrap();
+    assert_eq!(
+        (parcel::find(&db, id).await.unwrap().is_none(), events),
+        (true, 0)
+    );
 }
 
 // dev: end
@@ -157,7 +191,9 @@ mod consumed {
         };
         for message_id in [Uuid::now_v7(), Uuid::now_v7()] {
             let mut message = event.to_message(&stream.spec().subject_prefix).unwrap();
-            message.headers.insert(MESSAGE_ID.to_owned(), message_id.to_string());
+            message
+                .headers
+                .insert(MESSAGE_ID.to_owned(), message_id.to_string());
             stream.publish(message).await.unwrap();
         }
         key
@@ -171,7 +207,9 @@ mod consumed {
         let db = migrated_database().await;
         let golden = include_str!("../../../docs/contracts/SampleTaken.v1.json");
         let event: template_service::samples::SampleTaken = serde_json::from_str(golden).unwrap();
-        let inbox = TestInbox::new(db.clone(), template_service::samples::handlers()).await.unwrap();
+        let inbox = TestInbox::new(db.clone(), template_service::samples::handlers())
+            .await
+            .unwrap();
         assert_eq!(
             inbox.deliver(Uuid::nil(), 1, &event).await.unwrap(),
             Outcome::Applied,
@@ -195,23 +233,35 @@ mod consumed {
         let nats = Nats::start().await.unwrap();
         let service = Fixture::start(&nats).await;
         service.put(Uuid::now_v7()).await;
-        sqlx::raw_sql(COUNT_EFFECTS).execute(&service.db).await.unwrap();
+        sqlx::raw_sql(COUNT_EFFECTS)
+            .execute(&service.db)
+            .await
+            .unwrap();
         for (subscription, aggregate_type, event_type, version, payload) in events() {
-            let broker = Broker::connect(nats.url(), subscription.stream.service()).await.unwrap();
+            let broker = Broker::connect(nats.url(), subscription.stream.service())
+                .await
+                .unwrap();
             broker.connected().await.unwrap();
             let name = subscription.stream.clone();
-            let stream = OutboxStream::new(broker.clone(), name, StreamConfig::default(), WAIT_TIMEOUT);
+            let stream =
+                OutboxStream::new(broker.clone(), name, StreamConfig::default(), WAIT_TIMEOUT);
             stream.ensure().await.unwrap();
             let one = publish_twice(&stream, aggregate_type, event_type, version, payload).await;
-            eventually(WAIT_TIMEOUT, "both messages are acknowledged", async || {
-                match subscription.lag(&broker).await {
+            eventually(
+                WAIT_TIMEOUT,
+                "both messages are acknowledged",
+                async || match subscription.lag(&broker).await {
                     Ok((0, 0)) => Ok(()),
                     lag => Err(format!("{lag:?}")),
-                }
-            })
+                },
+            )
             .await;
             let effects = "SELECT count(*) FROM effects WHERE id = $1";
-            let effects: i64 = sqlx::query_scalar(effects).bind(one).fetch_one(&service.db).await.unwrap();
+            let effects: i64 = sqlx::query_scalar(effects)
+                .bind(one)
+                .fetch_one(&service.db)
+                .await
+                .unwrap();
             assert_eq!(effects, 1, "{event_type}");
         }
     }

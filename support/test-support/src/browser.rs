@@ -6,13 +6,13 @@
 use std::path::Path;
 use std::time::Duration;
 
-use crate::{Program, eventually, free_port, http_client, reaped_command, wait_until};
 use anyhow::ensure;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use reqwest::{Client, Method};
 use serde_json::{Value, json};
 
 use crate::things::WAIT_TIMEOUT;
+use crate::{Program, eventually, free_port, http_client, reaped_command, wait_until};
 
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -42,19 +42,27 @@ impl Browser {
     pub async fn start() -> Self {
         let path = std::env::var_os("PATH").unwrap_or_default();
         let mut candidates = std::env::split_paths(&path).map(|folder| folder.join("chromedriver"));
-        let program = candidates.find(|program| program.exists()).expect("install the package `chromium-driver`");
+        let program = candidates
+            .find(|program| program.exists())
+            .expect("install the package `chromium-driver`");
         Self::run(&program).await.expect("the browser starts")
     }
 
     async fn run(program: &Path) -> anyhow::Result<Self> {
         let port = free_port();
         let mut command = reaped_command(Path::new("sh"), "TERM");
-        command.args(["-c", KILL_GROUP, "sh"]).arg(program).args([&format!("--port={port}"), "--silent"]);
+        command
+            .args(["-c", KILL_GROUP, "sh"])
+            .arg(program)
+            .args([&format!("--port={port}"), "--silent"]);
         let driver = Program::spawn(command)?;
         let http = http_client();
         let url = format!("http://127.0.0.1:{port}");
         let status = format!("{url}/status");
-        wait_until(START_TIMEOUT, "the driver responds", async || http.get(&status).send().await).await?;
+        wait_until(START_TIMEOUT, "the driver responds", async || {
+            http.get(&status).send().await
+        })
+        .await?;
         // Its own sandbox does not work for root and in most containers. It opens no page but ours.
         let arguments = [
             "--headless=new",
@@ -66,20 +74,36 @@ impl Browser {
             "--disable-component-update",
         ];
         let wanted = json!({"alwaysMatch": {"goog:chromeOptions": {"args": arguments}}});
-        let mut browser = Self { http, session: format!("{url}/session"), _driver: driver };
-        let session = browser.send(Method::POST, "", json!({"capabilities": wanted})).await?;
+        let mut browser = Self {
+            http,
+            session: format!("{url}/session"),
+            _driver: driver,
+        };
+        let session = browser
+            .send(Method::POST, "", json!({"capabilities": wanted}))
+            .await?;
         browser.session += &format!("/{}", session["sessionId"].as_str().unwrap_or_default());
         Ok(browser)
     }
 
     /// Sends a command; a `null` stands for no body.
     async fn send(&self, method: Method, command: &str, body: Value) -> anyhow::Result<Value> {
-        let request = self.http.request(method, format!("{}{command}", self.session));
-        let request = if body.is_null() { request } else { request.json(&body) };
+        let request = self
+            .http
+            .request(method, format!("{}{command}", self.session));
+        let request = if body.is_null() {
+            request
+        } else {
+            request.json(&body)
+        };
         let response = request.send().await?;
         let status = response.status();
         let mut reply: Value = response.json().await?;
-        ensure!(status.is_success(), "{command}: {}", reply["value"]["message"]);
+        ensure!(
+            status.is_success(),
+            "{command}: {}",
+            reply["value"]["message"]
+        );
         Ok(reply["value"].take())
     }
 
@@ -100,43 +124,78 @@ impl Browser {
     /// Makes the window this wide, and light or dark.
     pub async fn emulate(&self, width: u32, scheme: &str) {
         let media = json!({"features": [{"name": "prefers-color-scheme", "value": scheme}]});
-        self.post("/goog/cdp/execute", json!({"cmd": "Emulation.setEmulatedMedia", "params": media})).await;
+        self.post(
+            "/goog/cdp/execute",
+            json!({"cmd": "Emulation.setEmulatedMedia", "params": media}),
+        )
+        .await;
         self.resize(width, 900).await;
     }
 
     async fn resize(&self, width: u32, height: u32) {
-        let metrics = json!({"width": width, "height": height, "deviceScaleFactor": 1, "mobile": false});
-        self.post("/goog/cdp/execute", json!({"cmd": "Emulation.setDeviceMetricsOverride", "params": metrics})).await;
+        let metrics =
+            json!({"width": width, "height": height, "deviceScaleFactor": 1, "mobile": false});
+        self.post(
+            "/goog/cdp/execute",
+            json!({"cmd": "Emulation.setDeviceMetricsOverride", "params": metrics}),
+        )
+        .await;
     }
 
     /// The text that a person sees.
     pub async fn text(&self) -> String {
-        self.run_script("return document.body.innerText").await.as_str().unwrap_or_default().to_owned()
+        self.run_script("return document.body.innerText")
+            .await
+            .as_str()
+            .unwrap_or_default()
+            .to_owned()
     }
 
     /// Waits until the page shows this text.
     pub async fn shows(&self, text: &str) {
-        eventually(WAIT_TIMEOUT, &format!("the page shows {text:?}"), async || {
-            let shown = self.text().await;
-            if shown.contains(text) { Ok(()) } else { Err(shown) }
-        })
+        eventually(
+            WAIT_TIMEOUT,
+            &format!("the page shows {text:?}"),
+            async || {
+                let shown = self.text().await;
+                if shown.contains(text) {
+                    Ok(())
+                } else {
+                    Err(shown)
+                }
+            },
+        )
         .await;
     }
 
     /// Waits until the page has an element that this CSS selector names.
     pub async fn finds(&self, selector: &str) {
-        eventually(WAIT_TIMEOUT, selector, async || self.element("css selector", selector).await.map(drop)).await;
+        eventually(WAIT_TIMEOUT, selector, async || {
+            self.element("css selector", selector).await.map(drop)
+        })
+        .await;
     }
 
     /// The command for an element.
     async fn element(&self, using: &str, value: &str) -> anyhow::Result<String> {
-        let found = self.send(Method::POST, "/element", json!({"using": using, "value": value})).await?;
-        Ok(format!("/element/{}", found[ELEMENT].as_str().unwrap_or_default()))
+        let found = self
+            .send(
+                Method::POST,
+                "/element",
+                json!({"using": using, "value": value}),
+            )
+            .await?;
+        Ok(format!(
+            "/element/{}",
+            found[ELEMENT].as_str().unwrap_or_default()
+        ))
     }
 
     /// Clicks the button or link with this text.
     pub async fn click(&self, text: &str) {
-        let path = format!("//*[self::a or self::button or self::summary][contains(normalize-space(.), '{text}')]");
+        let path = format!(
+            "//*[self::a or self::button or self::summary][contains(normalize-space(.), '{text}')]"
+        );
         self.click_by("xpath", &path).await;
     }
 
@@ -146,36 +205,55 @@ impl Browser {
     }
 
     async fn click_by(&self, using: &str, value: &str) {
-        eventually(WAIT_TIMEOUT, &format!("{value} can be clicked"), async || {
-            let element = self.element(using, value).await?;
-            self.send(Method::POST, &format!("{element}/click"), json!({})).await
-        })
+        eventually(
+            WAIT_TIMEOUT,
+            &format!("{value} can be clicked"),
+            async || {
+                let element = self.element(using, value).await?;
+                self.send(Method::POST, &format!("{element}/click"), json!({}))
+                    .await
+            },
+        )
         .await;
     }
 
     /// Replaces the text of a form field.
     pub async fn write(&self, field: &str, text: &str) {
-        let field = self.element("css selector", &format!("[name={field}]")).await.unwrap();
+        let field = self
+            .element("css selector", &format!("[name={field}]"))
+            .await
+            .unwrap();
         self.post(&format!("{field}/clear"), json!({})).await;
-        self.post(&format!("{field}/value"), json!({"text": text})).await;
+        self.post(&format!("{field}/value"), json!({"text": text}))
+            .await;
     }
 
     /// Runs JavaScript in the page, and returns its result.
     pub async fn run_script(&self, script: &str) -> Value {
-        self.post("/execute/sync", json!({"script": script, "args": []})).await
+        self.post("/execute/sync", json!({"script": script, "args": []}))
+            .await
     }
 
     /// Whether the page is wider than its window.
     pub async fn is_too_wide(&self) -> bool {
-        self.run_script("return document.documentElement.scrollWidth > innerWidth").await == true
+        self.run_script("return document.documentElement.scrollWidth > innerWidth")
+            .await
+            == true
     }
 
     /// The window as a PNG image.
     pub async fn screenshot(&self) -> Vec<u8> {
-        let sizes = self.run_script("return [innerWidth, document.documentElement.scrollHeight]").await;
+        let sizes = self
+            .run_script("return [innerWidth, document.documentElement.scrollHeight]")
+            .await;
         let size = |which: usize| sizes[which].as_u64().unwrap_or_default() as u32;
         self.resize(size(0), size(1)).await;
-        let picture = self.send(Method::GET, "/screenshot", Value::Null).await.unwrap();
-        BASE64_STANDARD.decode(picture.as_str().unwrap_or_default()).unwrap()
+        let picture = self
+            .send(Method::GET, "/screenshot", Value::Null)
+            .await
+            .unwrap();
+        BASE64_STANDARD
+            .decode(picture.as_str().unwrap_or_default())
+            .unwrap()
     }
 }

@@ -35,7 +35,11 @@ pub struct Message<'a> {
 impl Contract {
     /// The contracts of the workspace's services.
     pub fn all() -> anyhow::Result<Vec<Self>> {
-        services()?.iter().filter(|service| Self::path(service).exists()).map(|service| Self::of(service)).collect()
+        services()?
+            .iter()
+            .filter(|service| Self::path(service).exists())
+            .map(|service| Self::of(service))
+            .collect()
     }
 
     /// The contract of one service.
@@ -49,8 +53,16 @@ impl Contract {
     pub fn parse(document: Value) -> anyhow::Result<Self> {
         let text = |name| Some(document["info"]["x-stream"][name].as_str()?.to_owned());
         let names = text("name").zip(text("subjectPrefix")).zip(text("source"));
-        let ((name, subject_prefix), source) = names.context("info.x-stream does not name the stream")?;
-        Ok(Self { stream: StreamSpec { name, subject_prefix, source }, document })
+        let ((name, subject_prefix), source) =
+            names.context("info.x-stream does not name the stream")?;
+        Ok(Self {
+            stream: StreamSpec {
+                name,
+                subject_prefix,
+                source,
+            },
+            document,
+        })
     }
 
     /// The file of a service's contract.
@@ -60,7 +72,10 @@ impl Contract {
 
     /// Every event that the service publishes.
     pub fn messages(&self) -> impl Iterator<Item = Message<'_>> {
-        let messages = self.document["components"]["messages"].as_object().into_iter().flatten();
+        let messages = self.document["components"]["messages"]
+            .as_object()
+            .into_iter()
+            .flatten();
         messages.filter_map(|(_, message)| {
             let examples = message["examples"].as_array()?;
             let headers = &examples.first()?["headers"];
@@ -76,7 +91,9 @@ impl Contract {
 
     /// The schema that `schema` refers to, or `schema` itself.
     pub fn resolve<'a>(&'a self, schema: &'a Value) -> &'a Value {
-        let target = schema["$ref"].as_str().and_then(|path| self.document.pointer(path.trim_start_matches('#')));
+        let target = schema["$ref"]
+            .as_str()
+            .and_then(|path| self.document.pointer(path.trim_start_matches('#')));
         target.unwrap_or(schema)
     }
 }

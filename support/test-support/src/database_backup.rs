@@ -37,7 +37,8 @@ impl Postgres {
     /// Replaces the database with the backup, closing its connections. The backup stays usable.
     pub async fn restore_database(&self, backup: &DatabaseBackup) -> anyhow::Result<()> {
         let DatabaseBackup { database, copy } = backup;
-        let [restored, replaced] = ["restored", "replaced"].map(|what| format!("{what}_{}", Uuid::now_v7().simple()));
+        let [restored, replaced] =
+            ["restored", "replaced"].map(|what| format!("{what}_{}", Uuid::now_v7().simple()));
         let mut admin = self.connect().await?;
         copy_database(&mut admin, copy, &restored).await?;
         close(&mut admin, database).await?;
@@ -52,11 +53,20 @@ impl Postgres {
 
 /// Refuses new connections to a database, and ends those that are there.
 async fn close(admin: &mut PgConnection, database: &str) -> anyhow::Result<()> {
-    execute(admin, format!(r#"ALTER DATABASE "{database}" ALLOW_CONNECTIONS false"#)).await?;
+    execute(
+        admin,
+        format!(r#"ALTER DATABASE "{database}" ALLOW_CONNECTIONS false"#),
+    )
+    .await?;
     // A session that is still starting is not in pg_stat_activity yet. It holds a lock on its database until it is.
-    let starting = "SELECT pg_terminate_backend(pid, $2) FROM pg_locks JOIN pg_database ON objid = oid
+    let starting =
+        "SELECT pg_terminate_backend(pid, $2) FROM pg_locks JOIN pg_database ON objid = oid
                     WHERE classid = 'pg_database'::regclass AND datname = $1";
-    sqlx::query(starting).bind(database).bind(TERMINATE_TIMEOUT_MS).execute(&mut *admin).await?;
+    sqlx::query(starting)
+        .bind(database)
+        .bind(TERMINATE_TIMEOUT_MS)
+        .execute(&mut *admin)
+        .await?;
     sqlx::query("SELECT pg_terminate_backend(pid, $2) FROM pg_stat_activity WHERE datname = $1")
         .bind(database)
         .bind(TERMINATE_TIMEOUT_MS)
@@ -66,15 +76,27 @@ async fn close(admin: &mut PgConnection, database: &str) -> anyhow::Result<()> {
 }
 
 async fn open(admin: &mut PgConnection, database: &str) -> anyhow::Result<()> {
-    execute(admin, format!(r#"ALTER DATABASE "{database}" ALLOW_CONNECTIONS true"#)).await
+    execute(
+        admin,
+        format!(r#"ALTER DATABASE "{database}" ALLOW_CONNECTIONS true"#),
+    )
+    .await
 }
 
 async fn copy_database(admin: &mut PgConnection, from: &str, to: &str) -> anyhow::Result<()> {
-    execute(admin, format!(r#"CREATE DATABASE "{to}" TEMPLATE "{from}""#)).await
+    execute(
+        admin,
+        format!(r#"CREATE DATABASE "{to}" TEMPLATE "{from}""#),
+    )
+    .await
 }
 
 async fn rename(admin: &mut PgConnection, from: &str, to: &str) -> anyhow::Result<()> {
-    execute(admin, format!(r#"ALTER DATABASE "{from}" RENAME TO "{to}""#)).await
+    execute(
+        admin,
+        format!(r#"ALTER DATABASE "{from}" RENAME TO "{to}""#),
+    )
+    .await
 }
 
 async fn execute(admin: &mut PgConnection, sql: String) -> anyhow::Result<()> {
@@ -83,5 +105,9 @@ async fn execute(admin: &mut PgConnection, sql: String) -> anyhow::Result<()> {
 }
 
 fn database_name(url: &str) -> anyhow::Result<String> {
-    Ok(url.parse::<reqwest::Url>()?.path().trim_start_matches('/').to_owned())
+    Ok(url
+        .parse::<reqwest::Url>()?
+        .path()
+        .trim_start_matches('/')
+        .to_owned())
 }

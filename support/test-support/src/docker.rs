@@ -21,7 +21,9 @@ const PULL_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Returns true if a Docker engine responds, at `DOCKER_HOST` or at a default socket.
 pub(crate) async fn is_available() -> bool {
-    let Ok(client) = docker_client_instance().await else { return false };
+    let Ok(client) = docker_client_instance().await else {
+        return false;
+    };
     matches!(timeout(PING_TIMEOUT, client.ping()).await, Ok(Ok(_)))
 }
 
@@ -35,9 +37,18 @@ impl Image {
     /// Pulls the image, unless the engine has it.
     pub(crate) async fn pull(&self) -> anyhow::Result<()> {
         let reference = format!("{}:{}", self.name, self.tag);
-        if docker_client_instance().await?.inspect_image(&reference).await.is_err() {
+        if docker_client_instance()
+            .await?
+            .inspect_image(&reference)
+            .await
+            .is_err()
+        {
             print_progress(&format!("pulling {reference}"));
-            let _ = timeout(PULL_TIMEOUT, GenericImage::new(self.name, self.tag).pull_image()).await??;
+            let _ = timeout(
+                PULL_TIMEOUT,
+                GenericImage::new(self.name, self.tag).pull_image(),
+            )
+            .await??;
         }
         Ok(())
     }
@@ -56,15 +67,25 @@ impl Image {
             .with_cmd(command.iter().copied())
             .with_mapped_port(port, self.port.tcp())
             .with_host_config_modifier(|host| {
-                for binding in host.port_bindings.iter_mut().flat_map(|ports| ports.values_mut().flatten().flatten()) {
+                for binding in host
+                    .port_bindings
+                    .iter_mut()
+                    .flat_map(|ports| ports.values_mut().flatten().flatten())
+                {
                     binding.host_ip = Some("127.0.0.1".to_owned());
                 }
             });
         for (variable, value) in environment {
             request = request.with_env_var(*variable, *value);
         }
-        let inner = request.start().await.with_context(|| format!("starting a container of {}", self.name))?;
-        Ok(Container { inner: Box::new(inner), _reaper: reaper })
+        let inner = request
+            .start()
+            .await
+            .with_context(|| format!("starting a container of {}", self.name))?;
+        Ok(Container {
+            inner: Box::new(inner),
+            _reaper: reaper,
+        })
     }
 }
 
@@ -78,8 +99,13 @@ pub(crate) struct Container {
 impl Container {
     /// Sends `signal` and waits until the container has stopped.
     pub(crate) async fn stop(&self, signal: Signal, deadline: Duration) -> anyhow::Result<()> {
-        let options = KillContainerOptions { signal: signal.as_raw().to_string() };
-        docker_client_instance().await?.kill_container(self.inner.id(), Some(options)).await?;
+        let options = KillContainerOptions {
+            signal: signal.as_raw().to_string(),
+        };
+        docker_client_instance()
+            .await?
+            .kill_container(self.inner.id(), Some(options))
+            .await?;
         wait_until(deadline, "the container stops", async || {
             ensure!(!self.inner.is_running().await?, "it still runs");
             Ok(())
@@ -89,7 +115,8 @@ impl Container {
 
     /// Runs a shell script in the container.
     pub(crate) async fn shell(&self, script: &str) -> anyhow::Result<()> {
-        let command = ExecCommand::new(["sh", "-c", script]).with_cmd_ready_condition(CmdWaitFor::exit_code(0));
+        let command = ExecCommand::new(["sh", "-c", script])
+            .with_cmd_ready_condition(CmdWaitFor::exit_code(0));
         self.inner.exec(command).await?;
         Ok(())
     }

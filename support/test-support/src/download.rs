@@ -35,15 +35,26 @@ impl Download {
         let lock = File::options().create(true).append(true).open(&record)?;
         let _lock = tokio::task::spawn_blocking(move || lock.lock().map(|()| lock)).await??;
         let mut folder = PathBuf::from(std::fs::read_to_string(&record)?);
-        if !folder.symlink_metadata().is_ok_and(|found| found.uid() == geteuid().as_raw()) {
+        if !folder
+            .symlink_metadata()
+            .is_ok_and(|found| found.uid() == geteuid().as_raw())
+        {
             std::fs::write(&record, "")?;
             folder = self.destination()?;
-            print_progress(&format!("downloading {} into {}, once", wanted.name, short_path(&folder)));
-            self.run_script(&folder).await.with_context(|| format!("cannot download {}", wanted.name))?;
+            print_progress(&format!(
+                "downloading {} into {}, once",
+                wanted.name,
+                short_path(&folder)
+            ));
+            self.run_script(&folder)
+                .await
+                .with_context(|| format!("cannot download {}", wanted.name))?;
             std::fs::write(&record, folder.as_os_str().as_encoded_bytes())?;
         }
         let program = folder.join("bin").join(wanted.name);
-        wanted.check(&program).with_context(|| program.display().to_string())?;
+        wanted
+            .check(&program)
+            .with_context(|| program.display().to_string())?;
         Ok(program)
     }
 

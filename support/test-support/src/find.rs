@@ -46,32 +46,50 @@ impl Installed {
             versions.sort();
             folders.extend(versions.into_iter().rev());
         }
-        folders.iter().filter_map(|folder| folder.join(self.name).canonicalize().ok()).collect()
+        folders
+            .iter()
+            .filter_map(|folder| folder.join(self.name).canonicalize().ok())
+            .collect()
     }
 
     pub(crate) fn check(&self, program: &Path) -> anyhow::Result<()> {
-        let output = Command::new(program).arg("--version").stdin(Stdio::null()).output()?;
+        let output = Command::new(program)
+            .arg("--version")
+            .stdin(Stdio::null())
+            .output()?;
         let text = String::from_utf8_lossy(&output.stdout);
         let version = parse_version(&text).with_context(|| format!("no version in {text:?}"))?;
         let (major, minor) = self.min_version;
-        ensure!(version >= self.min_version, "{}.{} is older than {major}.{minor}", version.0, version.1);
+        ensure!(
+            version >= self.min_version,
+            "{}.{} is older than {major}.{minor}",
+            version.0,
+            version.1
+        );
 
         let folder = program.parent().context("it lies in no folder")?;
         for companion in self.siblings {
-            ensure!(folder.join(companion).exists(), "{companion} is not beside it");
+            ensure!(
+                folder.join(companion).exists(),
+                "{companion} is not beside it"
+            );
         }
-        ensure!(server_can_enter(folder), "its folder is closed to the user that servers run as");
+        ensure!(
+            server_can_enter(folder),
+            "its folder is closed to the user that servers run as"
+        );
         Ok(())
     }
 }
 
 /// Parses output such as `postgres (PostgreSQL) 18.1` or `nats-server: v2.14.6`.
 fn parse_version(text: &str) -> Option<(u32, u32)> {
-    text.split(|c: char| !c.is_ascii_digit() && c != '.').find_map(|word| {
-        let (major, rest) = word.split_once('.')?;
-        let minor = rest.split('.').next()?;
-        Some((major.parse().ok()?, minor.parse().ok()?))
-    })
+    text.split(|c: char| !c.is_ascii_digit() && c != '.')
+        .find_map(|word| {
+            let (major, rest) = word.split_once('.')?;
+            let minor = rest.split('.').next()?;
+            Some((major.parse().ok()?, minor.parse().ok()?))
+        })
 }
 
 /// Runs `command`, killing it on drop. A failure includes its standard error.
@@ -81,6 +99,11 @@ pub(crate) async fn run(command: Command) -> anyhow::Result<Output> {
     let child = command.stdin(Stdio::null()).kill_on_drop(true).output();
     let output = child.await.with_context(|| format!("running {program}"))?;
     let error = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{program} exited with {}: {}", output.status, error.trim());
+    ensure!(
+        output.status.success(),
+        "{program} exited with {}: {}",
+        output.status,
+        error.trim()
+    );
     Ok(output)
 }

@@ -16,14 +16,25 @@ use crate::reaper::Folder;
 /// The folder of the running build's programs, such as `target/debug`.
 pub fn build_folder() -> anyhow::Result<PathBuf> {
     let executable = std::env::current_exe()?;
-    let folder = executable.parent().context("the executable lies in no folder")?;
-    let is_nested = ["deps", "programs", "crash-points"].iter().any(|name| folder.ends_with(name));
-    Ok(if is_nested { folder.join("..").canonicalize()? } else { folder.to_owned() })
+    let folder = executable
+        .parent()
+        .context("the executable lies in no folder")?;
+    let is_nested = ["deps", "programs", "crash-points"]
+        .iter()
+        .any(|name| folder.ends_with(name));
+    Ok(if is_nested {
+        folder.join("..").canonicalize()?
+    } else {
+        folder.to_owned()
+    })
 }
 
 /// The build's `target` folder.
 pub fn target_folder() -> anyhow::Result<PathBuf> {
-    Ok(build_folder()?.parent().context("the build has no target folder")?.to_owned())
+    Ok(build_folder()?
+        .parent()
+        .context("the build has no target folder")?
+        .to_owned())
 }
 
 /// The folder for downloads and logs, which outlive the process.
@@ -39,7 +50,11 @@ pub fn cache_folder() -> anyhow::Result<PathBuf> {
 pub fn private_folder(purpose: &str) -> anyhow::Result<Folder> {
     let name = format!("{purpose}-{}", Uuid::now_v7().simple());
     let cache = cache_folder()?;
-    let parent = if server_can_enter(&cache) { cache } else { std::env::temp_dir() };
+    let parent = if server_can_enter(&cache) {
+        cache
+    } else {
+        std::env::temp_dir()
+    };
     let folder = Folder::create(parent.join(name))?;
     std::fs::set_permissions(folder.path(), PermissionsExt::from_mode(0o700))?;
     chown_to_server(folder.path())?;
@@ -59,9 +74,15 @@ static SERVER_USER: LazyLock<Option<User>> = LazyLock::new(|| {
     let users = std::fs::read_to_string("/etc/passwd").unwrap_or_default();
     let unprivileged = users.lines().find_map(|line| {
         let mut fields = line.strip_prefix("nobody:")?.split(':').skip(1);
-        Some(User { uid: fields.next()?.parse().ok()?, gid: fields.next()?.parse().ok()? })
+        Some(User {
+            uid: fields.next()?.parse().ok()?,
+            gid: fields.next()?.parse().ok()?,
+        })
     });
-    unprivileged.or(Some(User { uid: 65534, gid: 65534 }))
+    unprivileged.or(Some(User {
+        uid: 65534,
+        gid: 65534,
+    }))
 });
 
 pub(crate) fn as_server_user(command: &mut Command) -> &mut Command {
@@ -82,7 +103,9 @@ pub(crate) fn chown_to_server(path: &Path) -> std::io::Result<()> {
 pub(crate) fn server_can_enter(folder: &Path) -> bool {
     let mut probe = Command::new("true");
     probe.current_dir(folder).stdin(Stdio::null());
-    as_server_user(&mut probe).status().is_ok_and(|status| status.success())
+    as_server_user(&mut probe)
+        .status()
+        .is_ok_and(|status| status.success())
 }
 
 /// A port of 127.0.0.1 that nothing listens on, and that is not handed out twice.

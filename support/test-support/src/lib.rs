@@ -68,7 +68,9 @@ mod wait;
 #[doc(hidden)]
 pub use anstream;
 pub use database_backup::DatabaseBackup;
-pub use host::{build_folder, cache_folder, free_port, is_free, private_folder, tail, target_folder};
+pub use host::{
+    build_folder, cache_folder, free_port, is_free, private_folder, tail, target_folder,
+};
 pub use http::http_client;
 pub use logs::{new_log, short_path};
 pub use nats::Nats;

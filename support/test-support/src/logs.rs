@@ -39,7 +39,13 @@ impl Run {
             std::fs::create_dir_all(&folder)?;
             let lock = File::create(folder.join("lock"))?;
             match lock.try_lock() {
-                Ok(()) => return Ok(Self { folder, _lock: lock, taken: BTreeSet::new() }),
+                Ok(()) => {
+                    return Ok(Self {
+                        folder,
+                        _lock: lock,
+                        taken: BTreeSet::new(),
+                    });
+                }
                 Err(TryLockError::WouldBlock) => {}
                 Err(TryLockError::Error(error)) => return Err(error.into()),
             }
@@ -54,7 +60,9 @@ impl Run {
         };
         std::fs::create_dir_all(&folder)?;
         let mut numbered = (1..).map(|number| folder.join(format!("{name}-{number}.log")));
-        let log = numbered.find(|log| self.taken.insert(log.clone())).context("numbers do not run out")?;
+        let log = numbered
+            .find(|log| self.taken.insert(log.clone()))
+            .context("numbers do not run out")?;
         match std::fs::remove_file(&log) {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(error.into()),
             _ => Ok(log),
@@ -65,12 +73,18 @@ impl Run {
 /// The name of the program that runs, without the hash that cargo gives to a test program.
 fn program_name() -> anyhow::Result<String> {
     let executable = std::env::current_exe()?;
-    let stem = executable.file_stem().and_then(|stem| stem.to_str()).context("the program has a name")?;
+    let stem = executable
+        .file_stem()
+        .and_then(|stem| stem.to_str())
+        .context("the program has a name")?;
     Ok(stem.split('-').next().unwrap_or(stem).to_owned())
 }
 
 /// Formats a path relative to the current folder, if possible.
 pub fn short_path(path: &Path) -> String {
     let here = std::env::current_dir().unwrap_or_default();
-    path.strip_prefix(here).unwrap_or(path).display().to_string()
+    path.strip_prefix(here)
+        .unwrap_or(path)
+        .display()
+        .to_string()
 }

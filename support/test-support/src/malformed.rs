@@ -4,12 +4,13 @@
 
 use std::collections::BTreeMap;
 
-use crate::Nats;
 use arbitrary::{Result, Unstructured};
 use async_nats::ServerAddr;
 use outbox_core::nats::WireMessage;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+
+use crate::Nats;
 
 /// A message in wire format.
 #[derive(Debug, Clone)]
@@ -102,7 +103,11 @@ impl RawMessage {
             let prefix = valid.subject.split('.').next().unwrap_or_default();
             message.subject = [prefix.as_bytes(), b".", &any_token(u)?].concat();
         }
-        let version = if should_mutate(u)? { u.choose(&VERSIONS)? } else { &b"NATS/1.0"[..] };
+        let version = if should_mutate(u)? {
+            u.choose(&VERSIONS)?
+        } else {
+            &b"NATS/1.0"[..]
+        };
         message.headers = [version, b"\r\n", &any_headers(u, &valid.headers)?, b"\r\n"].concat();
         if should_mutate(u)? {
             message.payload = any_payload(u)?;
@@ -113,9 +118,16 @@ impl RawMessage {
 
 impl From<&WireMessage> for RawMessage {
     fn from(message: &WireMessage) -> Self {
-        let lines = message.headers.iter().map(|(name, value)| format!("{name}: {value}\r\n"));
+        let lines = message
+            .headers
+            .iter()
+            .map(|(name, value)| format!("{name}: {value}\r\n"));
         let headers = format!("NATS/1.0\r\n{}\r\n", lines.collect::<String>());
-        Self { subject: message.subject.clone().into(), headers: headers.into(), payload: message.payload.to_vec() }
+        Self {
+            subject: message.subject.clone().into(),
+            headers: headers.into(),
+            payload: message.payload.to_vec(),
+        }
     }
 }
 
@@ -138,7 +150,10 @@ fn any_headers(u: &mut Unstructured<'_>, valid: &BTreeMap<String, String>) -> Re
         match u.int_in_range(0..=40)? {
             0 => {}
             1 => lines.push([name, b":", &any_value(u)?].concat()),
-            2 => lines.extend([[name, b": ", value].concat(), [name, b": ", &any_value(u)?].concat()]),
+            2 => lines.extend([
+                [name, b": ", value].concat(),
+                [name, b": ", &any_value(u)?].concat(),
+            ]),
             _ => lines.push([name, b": ", value].concat()),
         }
     }
@@ -148,7 +163,10 @@ fn any_headers(u: &mut Unstructured<'_>, valid: &BTreeMap<String, String>) -> Re
     if u.ratio(1, 20)? {
         lines.push(any_value(u)?);
     }
-    Ok(lines.into_iter().flat_map(|line| [line, b"\r\n".to_vec()].concat()).collect())
+    Ok(lines
+        .into_iter()
+        .flat_map(|line| [line, b"\r\n".to_vec()].concat())
+        .collect())
 }
 
 fn any_value(u: &mut Unstructured<'_>) -> Result<Vec<u8>> {
@@ -178,17 +196,38 @@ fn any_bytes(u: &mut Unstructured<'_>, max_len: usize) -> Result<Vec<u8>> {
 /// Publishes over raw TCP, bypassing client validation, and flushes.
 pub async fn publish(nats: &Nats, messages: &[RawMessage]) {
     let address: ServerAddr = nats.url().parse().unwrap();
-    let mut server = TcpStream::connect((address.host(), address.port())).await.unwrap();
+    let mut server = TcpStream::connect((address.host(), address.port()))
+        .await
+        .unwrap();
     let mut bytes = b"CONNECT {\"headers\":true,\"verbose\":false}\r\n".to_vec();
-    for RawMessage { subject, headers, payload } in messages {
+    for RawMessage {
+        subject,
+        headers,
+        payload,
+    } in messages
+    {
         let lengths = format!(" {} {}\r\n", headers.len(), headers.len() + payload.len());
-        bytes.extend([b"HPUB ", &subject[..], lengths.as_bytes(), headers, payload, b"\r\n"].concat());
+        bytes.extend(
+            [
+                b"HPUB ",
+                &subject[..],
+                lengths.as_bytes(),
+                headers,
+                payload,
+                b"\r\n",
+            ]
+            .concat(),
+        );
     }
     bytes.extend(b"PING\r\n");
     server.write_all(&bytes).await.unwrap();
     let mut responses = Vec::new();
     while !responses.ends_with(b"PONG\r\n") {
         let read = server.read_buf(&mut responses).await.unwrap();
-        assert!(read > 0, "the server hangs up: {}", String::from_utf8_lossy(&responses));
+        assert!(
+            read > 0,
+            "the server hangs up: {}",
+            String::from_utf8_lossy(&responses)
+        );
     }
 }

@@ -21,9 +21,21 @@ use crate::wait::wait_until;
 static KIND: Kind = Kind {
     url_variable: "E2E_NATS_URL",
     #[cfg(feature = "docker")]
-    image: Image { name: "nats", tag: "2.15-alpine", port: 4222 },
-    installed: Installed { name: "nats-server", min_version: (2, 12), siblings: &[], search_roots: &[] },
-    download: Download { folder: "nats-2.15.1", script: include_str!("../download/nats.sh") },
+    image: Image {
+        name: "nats",
+        tag: "2.15-alpine",
+        port: 4222,
+    },
+    installed: Installed {
+        name: "nats-server",
+        min_version: (2, 12),
+        siblings: &[],
+        search_roots: &[],
+    },
+    download: Download {
+        folder: "nats-2.15.1",
+        script: include_str!("../download/nats.sh"),
+    },
     source: OnceCell::const_new(),
 };
 
@@ -71,9 +83,11 @@ impl Nats {
         let port = free_port();
         let server = match KIND.source().await? {
             #[cfg(feature = "docker")]
-            Source::Image => {
-                Server::Container(KIND.image.start(port, &[], &["sh", "-c", ENTRYPOINT, "sh", "nats-server"]).await?)
-            }
+            Source::Image => Server::Container(
+                KIND.image
+                    .start(port, &[], &["sh", "-c", ENTRYPOINT, "sh", "nats-server"])
+                    .await?,
+            ),
             Source::Program(program) => run_program(program, port, vec![])?,
         };
         Self::at(format!("nats://127.0.0.1:{port}"), server).await
@@ -82,7 +96,8 @@ impl Nats {
     /// Starts a dedicated server with this configuration.
     pub async fn start_with(config: &str) -> anyhow::Result<Self> {
         let nats = Self::start().await?;
-        nats.before_next_start(&format!("cat > nats.conf <<CONFIG\n{config}\nCONFIG")).await?;
+        nats.before_next_start(&format!("cat > nats.conf <<CONFIG\n{config}\nCONFIG"))
+            .await?;
         nats.stop().await?;
         nats.restart().await?;
         Ok(nats)
@@ -93,7 +108,11 @@ impl Nats {
         let port = free_port();
         let flags = vec!["-c".to_owned(), config.display().to_string()];
         let server = run_program(&KIND.program().await?, port, flags)?;
-        Ok(Self { url: format!("nats://127.0.0.1:{port}"), server, _exclusive: None })
+        Ok(Self {
+            url: format!("nats://127.0.0.1:{port}"),
+            server,
+            _exclusive: None,
+        })
     }
 
     /// Starts a cluster with nodes `node-0`, `node-1` and so on.
@@ -106,10 +125,23 @@ impl Nats {
         for (number, route_port) in route_ports.iter().enumerate() {
             let name = format!("node-{number}");
             let own = route(route_port);
-            let flags = ["--server_name", &name, "--cluster_name", "cluster", "--cluster", &own, "--routes", &routes];
+            let flags = [
+                "--server_name",
+                &name,
+                "--cluster_name",
+                "cluster",
+                "--cluster",
+                &own,
+                "--routes",
+                &routes,
+            ];
             let port = free_port();
             let server = run_program(&program, port, flags.map(str::to_owned).to_vec())?;
-            nodes.push(Self { url: format!("nats://127.0.0.1:{port}"), server, _exclusive: None });
+            nodes.push(Self {
+                url: format!("nats://127.0.0.1:{port}"),
+                server,
+                _exclusive: None,
+            });
         }
         for node in &nodes {
             node.wait_until_ready().await?;
@@ -118,7 +150,11 @@ impl Nats {
     }
 
     async fn at(url: String, server: Server) -> anyhow::Result<Self> {
-        let nats = Self { url, server, _exclusive: None };
+        let nats = Self {
+            url,
+            server,
+            _exclusive: None,
+        };
         nats.wait_until_ready().await?;
         Ok(nats)
     }
@@ -143,7 +179,9 @@ impl Nats {
 
     /// Opens a JetStream connection.
     pub async fn jetstream(&self) -> anyhow::Result<jetstream::Context> {
-        Ok(jetstream::new(Box::pin(async_nats::connect(&self.url)).await?))
+        Ok(jetstream::new(
+            Box::pin(async_nats::connect(&self.url)).await?,
+        ))
     }
 
     /// The server's URL.
@@ -164,7 +202,11 @@ impl Nats {
 
     /// Removes the files of a durable from the running server, as a deletion does that races with its creation.
     pub async fn remove_durable_files(&self, stream: &str, durable: &str) -> anyhow::Result<()> {
-        self.server.shell(&format!("mv store/jetstream/*/streams/{stream}/obs/{durable} removed")).await
+        self.server
+            .shell(&format!(
+                "mv store/jetstream/*/streams/{stream}/obs/{durable} removed"
+            ))
+            .await
     }
 
     /// Kills the server with SIGKILL.
@@ -200,7 +242,9 @@ fn run_program(nats_server: &Path, port: u16, flags: Vec<String>) -> anyhow::Res
     Server::run(folder, move || {
         let mut command = reaped_command(Path::new("sh"), "KILL");
         command.args(["-c", ENTRYPOINT, "sh"]).arg(&nats_server);
-        command.args(["--addr", "127.0.0.1", "--port", &port.to_string()]).args(&flags);
+        command
+            .args(["--addr", "127.0.0.1", "--port", &port.to_string()])
+            .args(&flags);
         command
     })
 }

@@ -13,7 +13,8 @@ impl Nats {
     /// Stops it gracefully, copies its store, and starts it again.
     pub async fn save_store(&self) -> anyhow::Result<StoreBackup> {
         let copy = format!("store-{}", uuid::Uuid::now_v7().simple());
-        self.before_next_start(&format!("cp -Rp store {copy}")).await?;
+        self.before_next_start(&format!("cp -Rp store {copy}"))
+            .await?;
         self.stop().await?;
         self.restart().await?;
         Ok(StoreBackup(copy))
@@ -21,7 +22,8 @@ impl Nats {
 
     /// Kills the server and restarts it from the backup.
     pub async fn restore_store(&self, copy: &StoreBackup) -> anyhow::Result<()> {
-        self.before_next_start(&format!("rm -r store; cp -Rp {} store", copy.0)).await?;
+        self.before_next_start(&format!("rm -r store; cp -Rp {} store", copy.0))
+            .await?;
         self.kill().await?;
         self.restart().await
     }
@@ -41,18 +43,31 @@ impl Nats {
 
     /// Removes all messages of a stream; its sequence goes on.
     pub async fn purge_stream(&self, stream: &str) -> anyhow::Result<()> {
-        self.jetstream().await?.get_stream(stream).await?.purge().await?;
+        self.jetstream()
+            .await?
+            .get_stream(stream)
+            .await?
+            .purge()
+            .await?;
         Ok(())
     }
 
     /// Deletes a durable of a stream.
     pub async fn delete_durable(&self, stream: &str, durable: &str) -> anyhow::Result<()> {
-        self.jetstream().await?.delete_consumer_from_stream(durable, stream).await?;
+        self.jetstream()
+            .await?
+            .delete_consumer_from_stream(durable, stream)
+            .await?;
         Ok(())
     }
 
     /// Moves a durable to `start_sequence`, even while it is in use. Requires NATS 2.14.
-    pub async fn reset_durable(&self, stream: &str, durable: &str, start_sequence: u64) -> anyhow::Result<()> {
+    pub async fn reset_durable(
+        &self,
+        stream: &str,
+        durable: &str,
+        start_sequence: u64,
+    ) -> anyhow::Result<()> {
         let subject = format!("CONSUMER.RESET.{stream}.{durable}");
         let body = json!({"seq": start_sequence});
         match self.jetstream().await?.request(subject, &body).await? {

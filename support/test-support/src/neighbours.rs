@@ -16,16 +16,23 @@ const INTERVAL: Duration = Duration::from_millis(250);
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// If `program` is one of the pair, keeps an empty stream of each other service on the broker until the result is dropped.
-pub(crate) fn provide_streams(program: &str, nats_url: Option<&str>) -> anyhow::Result<JoinSet<()>> {
+pub(crate) fn provide_streams(
+    program: &str,
+    nats_url: Option<&str>,
+) -> anyhow::Result<JoinSet<()>> {
     let mut tasks = JoinSet::new();
-    let Some(url) = nats_url.filter(|_| PAIR.contains(&program)) else { return Ok(tasks) };
+    let Some(url) = nats_url.filter(|_| PAIR.contains(&program)) else {
+        return Ok(tasks);
+    };
     for Contract { stream, .. } in Contract::all()? {
         if PAIR.contains(&stream.service()) {
             continue;
         }
         let url = url.to_owned();
         tasks.spawn(async move {
-            let Ok(broker) = Broker::connect(&url, stream.service()).await else { return };
+            let Ok(broker) = Broker::connect(&url, stream.service()).await else {
+                return;
+            };
             let stream = OutboxStream::new(broker, stream, StreamConfig::default(), TIMEOUT);
             // A test may stop the broker, or wipe its store.
             loop {

@@ -10,9 +10,18 @@ pub async fn node_with(package: &str) -> anyhow::Result<Command> {
     let folder = cache_folder()?.join(package.replace(['@', '/'], "-"));
     std::fs::create_dir_all(&folder)?;
     let mut npm = std::process::Command::new("npm");
-    npm.args(["install", package, "--prefix=.", "--ignore-scripts", "--no-audit", "--no-fund"]).current_dir(&folder);
+    npm.args([
+        "install",
+        package,
+        "--prefix=.",
+        "--ignore-scripts",
+        "--no-audit",
+        "--no-fund",
+    ])
+    .current_dir(&folder);
     run(npm).await?;
     let mut node = Command::new("node");
-    node.env("NODE_PATH", folder.join("node_modules")).kill_on_drop(true);
+    node.env("NODE_PATH", folder.join("node_modules"))
+        .kill_on_drop(true);
     Ok(node)
 }

@@ -5,8 +5,6 @@ use std::fs::File;
 use std::io::Read;
 use std::process::Output;
 
-use crate::Nats;
-use crate::program;
 use outbox_core::internal::write_source;
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use serde_json::Value;
@@ -14,8 +12,8 @@ use sqlx::{ConnectOptions, PgPool};
 use tokio::process::Command;
 use uuid::Uuid;
 
-use crate::things::WAIT_TIMEOUT;
-use crate::things::{TestOutbox, drain};
+use crate::things::{TestOutbox, WAIT_TIMEOUT, drain};
+use crate::{Nats, program};
 
 /// outboxctl, configured for one service.
 pub struct Ctl {
@@ -46,8 +44,15 @@ impl Ctl {
     /// For this database, and the broker at the URL `nats`.
     pub fn new(db: &PgPool, nats: &str) -> Self {
         let url = db.connect_options().to_url_lossy().to_string();
-        let settings = vec![("DATABASE_URL", url), ("NATS_URL", nats.to_owned()), ("OPERATOR", "alice".to_owned())];
-        Self { db: db.clone(), settings }
+        let settings = vec![
+            ("DATABASE_URL", url),
+            ("NATS_URL", nats.to_owned()),
+            ("OPERATOR", "alice".to_owned()),
+        ];
+        Self {
+            db: db.clone(),
+            settings,
+        }
     }
 
     /// By this URL, which may lead through another role or a pooler.
@@ -81,21 +86,32 @@ impl Ctl {
 
     /// The URL of the other service's database, if it has one.
     pub fn peer_url(&self) -> Option<&str> {
-        self.settings.iter().find(|(name, _)| *name == "PEER_DATABASE_URL").map(|(_, url)| url.as_str())
+        self.settings
+            .iter()
+            .find(|(name, _)| *name == "PEER_DATABASE_URL")
+            .map(|(_, url)| url.as_str())
     }
 
     /// The command, for a test that starts and stops it itself.
     pub async fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(program("outboxctl").await.expect("the programs build"));
-        command.args(arguments).env_clear().envs(self.settings.iter().map(|(name, value)| (name, value)));
+        command
+            .args(arguments)
+            .env_clear()
+            .envs(self.settings.iter().map(|(name, value)| (name, value)));
         command.kill_on_drop(true);
         command
     }
 
     /// Runs a command to its end.
     pub async fn run(&self, arguments: &[&str]) -> CtlOutput {
-        let output = tokio::time::timeout(WAIT_TIMEOUT * 2, self.command(arguments).await.output()).await;
-        capture(output.unwrap_or_else(|_| panic!("{arguments:?} does not end")).expect("it can be started"))
+        let output =
+            tokio::time::timeout(WAIT_TIMEOUT * 2, self.command(arguments).await.output()).await;
+        capture(
+            output
+                .unwrap_or_else(|_| panic!("{arguments:?} does not end"))
+                .expect("it can be started"),
+        )
     }
 
     /// Asserts success and returns the JSON output.
@@ -109,7 +125,8 @@ impl Ctl {
     pub async fn await_problem(&self, text: &str) {
         crate::eventually(WAIT_TIMEOUT, &format!("status says: {text}"), async || {
             let output = self.run(&["status", "--json"]).await;
-            let is_reported = output.code == 1 && output.json()["problems"].to_string().contains(text);
+            let is_reported =
+                output.code == 1 && output.json()["problems"].to_string().contains(text);
             if is_reported { Ok(()) } else { Err(output) }
         })
         .await;
@@ -117,11 +134,19 @@ impl Ctl {
 
     /// Waits until `erase` refuses the aggregate for this reason. It must never succeed meanwhile.
     pub async fn await_erase_refusal(&self, kind: &str, key: Uuid, reason: &str) {
-        crate::eventually(WAIT_TIMEOUT, "erase names the unfinished work", async || {
-            let output = self.run(&["erase", kind, &key.to_string(), "--yes"]).await;
-            assert_eq!(output.code, 1, "{output:?}");
-            if output.err.contains(reason) { Ok(()) } else { Err(output) }
-        })
+        crate::eventually(
+            WAIT_TIMEOUT,
+            "erase names the unfinished work",
+            async || {
+                let output = self.run(&["erase", kind, &key.to_string(), "--yes"]).await;
+                assert_eq!(output.code, 1, "{output:?}");
+                if output.err.contains(reason) {
+                    Ok(())
+                } else {
+                    Err(output)
+                }
+            },
+        )
         .await;
     }
 
@@ -130,7 +155,11 @@ impl Ctl {
         let before = snapshot(&self.db).await;
         let dry = self.json(arguments).await;
         assert_eq!(dry["dry_run"], true);
-        assert_eq!(snapshot(&self.db).await, before, "{arguments:?} changes nothing without --yes");
+        assert_eq!(
+            snapshot(&self.db).await,
+            before,
+            "{arguments:?} changes nothing without --yes"
+        );
         let text = self.run(arguments).await;
         assert!(text.out.contains("Nothing was changed"), "{text:?}");
         let applied = self.json(&[arguments, &["--yes"]].concat()).await;
@@ -146,7 +175,11 @@ impl Ctl {
 
     /// The newest entry of the audit log, without its details.
     pub async fn last_action(&self) -> (String, String, i64, bool) {
-        let (who, what, how_many, has_ended, _) = self.actions().await.pop().expect("something is in the audit log");
+        let (who, what, how_many, has_ended, _) = self
+            .actions()
+            .await
+            .pop()
+            .expect("something is in the audit log");
         (who, what, how_many, has_ended)
     }
 }
@@ -154,7 +187,11 @@ impl Ctl {
 /// Decodes the output of a finished run.
 pub fn capture(output: Output) -> CtlOutput {
     let text = |bytes: Vec<u8>| String::from_utf8(bytes).expect("it writes UTF-8");
-    CtlOutput { code: output.status.code().expect("it exits"), out: text(output.stdout), err: text(output.stderr) }
+    CtlOutput {
+        code: output.status.code().expect("it exits"),
+        out: text(output.stdout),
+        err: text(output.stderr),
+    }
 }
 
 /// Asserts that all lines fit, except stored JSON, which is never wrapped.
@@ -170,9 +207,15 @@ pub async fn run_at_a_terminal(ctl: &Ctl, arguments: &[&str]) -> String {
     grantpt(&screen).unwrap();
     unlockpt(&screen).unwrap();
     let terminal = ptsname(&screen, Vec::new()).unwrap().into_string().unwrap();
-    let terminal = File::options().read(true).write(true).open(terminal).unwrap();
+    let terminal = File::options()
+        .read(true)
+        .write(true)
+        .open(terminal)
+        .unwrap();
     let mut command = ctl.command(arguments).await;
-    command.stderr(terminal.try_clone().unwrap()).stdout(terminal);
+    command
+        .stderr(terminal.try_clone().unwrap())
+        .stdout(terminal);
     let mut child = command.env("TERM", "xterm").spawn().unwrap();
     child.wait().await.unwrap();
     // No other process holds the terminal now: reading the screen ends with an error instead of waiting.
@@ -194,8 +237,13 @@ pub async fn snapshot(db: &PgPool) -> BTreeMap<&'static str, String> {
         "dead_letters",
         "operator_actions",
     ] {
-        let sql = format!("SELECT coalesce(string_agg(t::text, E'\\n' ORDER BY t::text), '') FROM {table} t");
-        let rows: String = sqlx::query_scalar(sqlx::AssertSqlSafe(sql)).fetch_one(db).await.unwrap();
+        let sql = format!(
+            "SELECT coalesce(string_agg(t::text, E'\\n' ORDER BY t::text), '') FROM {table} t"
+        );
+        let rows: String = sqlx::query_scalar(sqlx::AssertSqlSafe(sql))
+            .fetch_one(db)
+            .await
+            .unwrap();
         snapshot.insert(table, rows);
     }
     snapshot
@@ -205,12 +253,20 @@ pub async fn snapshot(db: &PgPool) -> BTreeMap<&'static str, String> {
 pub async fn fail(outbox: &TestOutbox, aggregate: Uuid, sequence: i64) {
     let sql = "UPDATE outbox_deliveries SET failed_at = now(), attempts = 10, last_error = 'refused by the Broker'
                    WHERE aggregate_id = $1::text AND aggregate_sequence = $2";
-    sqlx::query(sql).bind(aggregate).bind(sequence).execute(&outbox.db).await.unwrap();
+    sqlx::query(sql)
+        .bind(aggregate)
+        .bind(sequence)
+        .execute(&outbox.db)
+        .await
+        .unwrap();
 }
 
 /// Parses a JSON string as a UUID.
 pub fn uuid(value: &Value) -> Uuid {
-    value.as_str().and_then(|text| text.parse().ok()).unwrap_or_else(|| panic!("{value} is not a UUID"))
+    value
+        .as_str()
+        .and_then(|text| text.parse().ok())
+        .unwrap_or_else(|| panic!("{value} is not a UUID"))
 }
 
 /// A published outbox of `aggregates` with three events each.
@@ -241,7 +297,10 @@ pub fn kinds(audit: &Value) -> BTreeMap<String, BTreeSet<String>> {
 pub fn by_aggregate(published: &[outbox_core::Envelope]) -> BTreeMap<Uuid, Vec<i64>> {
     let mut found: BTreeMap<Uuid, Vec<i64>> = BTreeMap::new();
     for event in published {
-        found.entry(event.aggregate.key.parse::<Uuid>().unwrap()).or_default().push(event.sequence);
+        found
+            .entry(event.aggregate.key.parse::<Uuid>().unwrap())
+            .or_default()
+            .push(event.sequence);
     }
     found
 }

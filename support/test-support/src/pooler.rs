@@ -14,8 +14,16 @@ use crate::server::Server;
 use crate::wait::wait_until;
 
 /// 1.21 is the first that pools prepared statements.
-static INSTALLED: Installed = Installed { name: "pgbouncer", min_version: (1, 21), siblings: &[], search_roots: &[] };
-static DOWNLOAD: Download = Download { folder: "pgbouncer", script: include_str!("../download/pgbouncer.sh") };
+static INSTALLED: Installed = Installed {
+    name: "pgbouncer",
+    min_version: (1, 21),
+    siblings: &[],
+    search_roots: &[],
+};
+static DOWNLOAD: Download = Download {
+    folder: "pgbouncer",
+    script: include_str!("../download/pgbouncer.sh"),
+};
 
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -43,7 +51,14 @@ impl Pooler {
         let folder = private_folder("pgbouncer")?;
         let own_port = free_port();
         let [config, users] = ["pgbouncer.ini", "users"].map(|name| folder.path().join(name));
-        std::fs::write(&users, format!("{:?} {:?}\n", database.username(), database.password().unwrap_or_default()))?;
+        std::fs::write(
+            &users,
+            format!(
+                "{:?} {:?}\n",
+                database.username(),
+                database.password().unwrap_or_default()
+            ),
+        )?;
         let settings = format!(
             "[databases]\n* = host={host} port={port}\n[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {own_port}\n\
              unix_socket_dir =\nauth_type = trust\nauth_file = {}\npool_mode = transaction\n\
@@ -59,7 +74,10 @@ impl Pooler {
             command.arg(&config);
             command
         })?;
-        let pooler = Self { port: own_port, server };
+        let pooler = Self {
+            port: own_port,
+            server,
+        };
         let url = pooler.url_for(database.as_str())?;
         let ready = wait_until(START_TIMEOUT, "PgBouncer responds", async || {
             let options: sqlx::postgres::PgConnectOptions = url.parse()?;
@@ -73,7 +91,9 @@ impl Pooler {
     /// Rewrites a database URL to use this pooler.
     pub fn url_for(&self, database: &str) -> anyhow::Result<String> {
         let mut url: Url = database.parse()?;
-        url.set_port(Some(self.port)).ok().context("a URL with a port")?;
+        url.set_port(Some(self.port))
+            .ok()
+            .context("a URL with a port")?;
         Ok(url.into())
     }
 }

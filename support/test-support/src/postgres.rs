@@ -25,28 +25,45 @@ use crate::wait::wait_until;
 pub(crate) static KIND: Kind = Kind {
     url_variable: "E2E_DATABASE_URL",
     #[cfg(feature = "docker")]
-    image: Image { name: "postgres", tag: "18-alpine", port: 5432 },
+    image: Image {
+        name: "postgres",
+        tag: "18-alpine",
+        port: 5432,
+    },
     installed: Installed {
         name: "postgres",
         min_version: (15, 0),
         siblings: &["initdb"],
         search_roots: &["/usr/lib/postgresql", "/usr/local/opt", "/opt/homebrew/opt"],
     },
-    download: Download { folder: "postgresql", script: include_str!("../download/postgresql.sh") },
+    download: Download {
+        folder: "postgresql",
+        script: include_str!("../download/postgresql.sh"),
+    },
     source: OnceCell::const_new(),
 };
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Every test may read the write-ahead log, and all at once. A session that a test left half open lives for a minute.
-const SETTINGS: [&str; 4] =
-    ["max_connections=500", "wal_level=logical", "max_wal_senders=100", "max_replication_slots=100"];
+const SETTINGS: [&str; 4] = [
+    "max_connections=500",
+    "wal_level=logical",
+    "max_wal_senders=100",
+    "max_replication_slots=100",
+];
 
 /// The shared server is never crashed, and holds hundreds of databases that are used for seconds.
-const SHARED_SETTINGS: [&str; 4] = ["shared_buffers=32MB", "fsync=off", "full_page_writes=off", "autovacuum=off"];
+const SHARED_SETTINGS: [&str; 4] = [
+    "shared_buffers=32MB",
+    "fsync=off",
+    "full_page_writes=off",
+    "autovacuum=off",
+];
 
 /// A plain password, stored as MD5: SCRAM costs more CPU than the rest of a new connection.
-const INITDB_ARGUMENTS: &str = "--auth-host password --auth-local md5 --encoding UTF8 --no-locale --no-sync";
+const INITDB_ARGUMENTS: &str =
+    "--auth-host password --auth-local md5 --encoding UTF8 --no-locale --no-sync";
 
 /// Random, because any user of this machine can reach the port, and a superuser can run programs.
 static PASSWORD: LazyLock<String> = LazyLock::new(|| Uuid::new_v4().simple().to_string());
@@ -61,7 +78,9 @@ impl Postgres {
     /// Returns the process-wide server, starting it on first use.
     pub async fn shared() -> anyhow::Result<&'static Self> {
         static SHARED: OnceCell<Postgres> = OnceCell::const_new();
-        SHARED.get_or_try_init(|| Self::get_with(&SHARED_SETTINGS)).await
+        SHARED
+            .get_or_try_init(|| Self::get_with(&SHARED_SETTINGS))
+            .await
     }
 
     /// Uses the configured external server, or starts one.
@@ -92,7 +111,10 @@ impl Postgres {
     }
 
     async fn start_from(source: &Source, settings: &[&str]) -> anyhow::Result<Self> {
-        let settings: Vec<String> = settings.iter().map(|setting| (*setting).to_owned()).collect();
+        let settings: Vec<String> = settings
+            .iter()
+            .map(|setting| (*setting).to_owned())
+            .collect();
         let password = PASSWORD.as_str();
         let port = free_port();
         let server = match source {
@@ -100,17 +122,26 @@ impl Postgres {
             Source::Image => run_image(port, &settings).await?,
             Source::Program(program) => run_program(program, port, settings).await?,
         };
-        Self::at(&format!("postgres://postgres:{password}@127.0.0.1:{port}/postgres"), server).await
+        Self::at(
+            &format!("postgres://postgres:{password}@127.0.0.1:{port}/postgres"),
+            server,
+        )
+        .await
     }
 
     pub(crate) async fn at(url: &str, server: Server) -> anyhow::Result<Self> {
-        let postgres = Self { admin: url.parse().context("the URL of PostgreSQL")?, server };
+        let postgres = Self {
+            admin: url.parse().context("the URL of PostgreSQL")?,
+            server,
+        };
         postgres.wait_until_ready().await?;
         Ok(postgres)
     }
 
     async fn wait_until_ready(&self) -> anyhow::Result<()> {
-        let ready = wait_until(START_TIMEOUT, "PostgreSQL responds", async || self.connect().await?.ping().await);
+        let ready = wait_until(START_TIMEOUT, "PostgreSQL responds", async || {
+            self.connect().await?.ping().await
+        });
         self.server.wait_until(ready).await
     }
 
@@ -137,7 +168,11 @@ impl Postgres {
 
     /// The host and port that it listens on.
     pub fn address(&self) -> String {
-        format!("{}:{}", self.admin.host_str().unwrap_or("localhost"), self.port())
+        format!(
+            "{}:{}",
+            self.admin.host_str().unwrap_or("localhost"),
+            self.port()
+        )
     }
 
     /// The port that it listens on.
@@ -154,7 +189,9 @@ impl Postgres {
 
     pub(crate) fn url_at(&self, port: u16) -> anyhow::Result<String> {
         let mut url = self.admin.clone();
-        url.set_port(Some(port)).ok().context("the URL can have a port")?;
+        url.set_port(Some(port))
+            .ok()
+            .context("the URL can have a port")?;
         Ok(url.into())
     }
 
@@ -203,8 +240,12 @@ async fn run_image(port: u16, settings: &[String]) -> anyhow::Result<Server> {
         ("POSTGRES_INITDB_ARGS", INITDB_ARGUMENTS),
     ];
     let mut arguments = vec!["postgres"];
-    arguments
-        .extend(SETTINGS.into_iter().chain(settings.iter().map(String::as_str)).flat_map(|setting| ["-c", setting]));
+    arguments.extend(
+        SETTINGS
+            .into_iter()
+            .chain(settings.iter().map(String::as_str))
+            .flat_map(|setting| ["-c", setting]),
+    );
     let container = KIND.image.start(port, &environment, &arguments).await?;
     Ok(Server::Container(container))
 }
@@ -229,8 +270,15 @@ async fn initdb(postgres: &Path) -> anyhow::Result<Folder> {
     chown_to_server(&password_file)?;
 
     let mut initdb = Command::new(postgres.with_file_name("initdb"));
-    initdb.args(["--username", "postgres"]).args(INITDB_ARGUMENTS.split(' '));
-    initdb.arg("--pwfile").arg(&password_file).arg("--pgdata").arg(&data).current_dir(folder.path());
+    initdb
+        .args(["--username", "postgres"])
+        .args(INITDB_ARGUMENTS.split(' '));
+    initdb
+        .arg("--pwfile")
+        .arg(&password_file)
+        .arg("--pgdata")
+        .arg(&data)
+        .current_dir(folder.path());
     as_server_user(&mut initdb);
     run(initdb).await?;
     Ok(folder)
@@ -248,10 +296,19 @@ pub(crate) fn serve(
     Server::run(folder, move || {
         // QUIT is the fastest end that does not leave shared memory behind.
         let mut command = reaped_command(&postgres, "QUIT");
-        command.arg("-D").arg(&data).args(["-c", "listen_addresses=127.0.0.1", "-c", &format!("port={port}")]);
+        command.arg("-D").arg(&data).args([
+            "-c",
+            "listen_addresses=127.0.0.1",
+            "-c",
+            &format!("port={port}"),
+        ]);
         command.args(["-c", "unix_socket_directories="]);
-        SETTINGS.iter().for_each(|setting| _ = command.args(["-c", setting]));
-        settings.iter().for_each(|setting| _ = command.args(["-c", setting]));
+        SETTINGS
+            .iter()
+            .for_each(|setting| _ = command.args(["-c", setting]));
+        settings
+            .iter()
+            .for_each(|setting| _ = command.args(["-c", setting]));
         command
     })
 }

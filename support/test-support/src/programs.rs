@@ -13,8 +13,11 @@ use crate::host::{build_folder, target_folder};
 /// The root folder of the workspace in which this process runs.
 pub fn workspace() -> PathBuf {
     let here = std::env::current_dir().expect("the current folder exists");
-    let root = here.ancestors().find(|folder| folder.join("Cargo.lock").exists());
-    root.expect("the current folder is in a workspace").to_owned()
+    let root = here
+        .ancestors()
+        .find(|folder| folder.join("Cargo.lock").exists());
+    root.expect("the current folder is in a workspace")
+        .to_owned()
 }
 
 /// The name of the service that `cargo dev new` copies.
@@ -22,12 +25,17 @@ pub const TEMPLATE: &str = "template-service";
 
 /// The folder of a service or of the template, relative to the workspace.
 pub fn service_folder(service: &str) -> String {
-    if service == TEMPLATE { format!("support/{TEMPLATE}") } else { service.to_owned() }
+    if service == TEMPLATE {
+        format!("support/{TEMPLATE}")
+    } else {
+        service.to_owned()
+    }
 }
 
 /// The services of the workspace, sorted: every top-level folder whose name ends with `-service`.
 pub fn services() -> anyhow::Result<Vec<String>> {
-    let folders = std::fs::read_dir(workspace())?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
+    let folders = std::fs::read_dir(workspace())?
+        .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
     let mut services = folders.collect::<std::io::Result<Vec<String>>>()?;
     services.retain(|name| name.ends_with("-service"));
     services.sort();
@@ -44,24 +52,43 @@ pub async fn program(name: &str) -> anyhow::Result<PathBuf> {
 pub async fn build(names: &[&str]) -> anyhow::Result<()> {
     static BUILT: Mutex<BTreeSet<String>> = Mutex::const_new(BTreeSet::new());
     let mut built = BUILT.lock().await;
-    let missing: Vec<&str> = names.iter().copied().filter(|name| !built.contains(*name)).collect();
+    let missing: Vec<&str> = names
+        .iter()
+        .copied()
+        .filter(|name| !built.contains(*name))
+        .collect();
     if missing.is_empty() {
         return Ok(());
     }
     let folder = build_folder()?;
-    let profile = match folder.file_name().and_then(|name| name.to_str()).context("a build folder has a name")? {
+    let profile = match folder
+        .file_name()
+        .and_then(|name| name.to_str())
+        .context("a build folder has a name")?
+    {
         "debug" => "dev",
         other => other,
     };
     let mut cargo = cargo();
-    cargo.args(["build", "--workspace", "--profile", profile, "--target-dir"]).arg(target_folder()?);
+    cargo
+        .args(["build", "--workspace", "--profile", profile, "--target-dir"])
+        .arg(target_folder()?);
     cargo.args(missing.iter().map(|name| format!("--bin={name}")));
     cargo.args(cfg!(feature = "crash-points").then_some("--features=test-support/crash-points"));
     cargo.args((!std::io::stderr().is_terminal()).then_some("--quiet"));
-    let status = cargo.current_dir(workspace()).status().await.context("running cargo")?;
-    ensure!(status.success(), "cargo cannot build {}", missing.join(", "));
+    let status = cargo
+        .current_dir(workspace())
+        .status()
+        .await
+        .context("running cargo")?;
+    ensure!(
+        status.success(),
+        "cargo cannot build {}",
+        missing.join(", ")
+    );
     for name in missing {
-        link(&folder.join(name), &program_folder()?.join(name)).with_context(|| format!("linking {name}"))?;
+        link(&folder.join(name), &program_folder()?.join(name))
+            .with_context(|| format!("linking {name}"))?;
         built.insert(name.to_owned());
     }
     Ok(())
@@ -69,7 +96,11 @@ pub async fn build(names: &[&str]) -> anyhow::Result<()> {
 
 /// Programs run from a folder for their features, because a build with other features replaces cargo's own files.
 fn program_folder() -> anyhow::Result<PathBuf> {
-    let folder = build_folder()?.join(if cfg!(feature = "crash-points") { "crash-points" } else { "programs" });
+    let folder = build_folder()?.join(if cfg!(feature = "crash-points") {
+        "crash-points"
+    } else {
+        "programs"
+    });
     std::fs::create_dir_all(&folder)?;
     Ok(folder)
 }
@@ -81,7 +112,11 @@ fn link(from: &Path, to: &Path) -> std::io::Result<()> {
     std::fs::hard_link(from, &temporary)?;
     std::fs::rename(&temporary, to)?;
     // `rename` does nothing if both names link to the same file.
-    if temporary.exists() { std::fs::remove_file(temporary) } else { Ok(()) }
+    if temporary.exists() {
+        std::fs::remove_file(temporary)
+    } else {
+        Ok(())
+    }
 }
 
 /// Returns a `cargo` command without the parent cargo's variables, which would trigger rebuilds.

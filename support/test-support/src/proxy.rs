@@ -49,17 +49,27 @@ impl Proxy {
         let (faults, receiver) = watch::channel(Faults::default());
         let next_id = Arc::default();
         tokio::spawn(accept(listener, server, Arc::clone(&next_id), receiver));
-        Ok(Self { address, next_id, faults })
+        Ok(Self {
+            address,
+            next_id,
+            faults,
+        })
     }
 
     /// A proxy of the server at this URL, and the URL through the proxy.
     pub async fn of(url: &str) -> anyhow::Result<(String, Self)> {
         let mut url: Url = url.parse()?;
-        let port = url.port().unwrap_or(if url.scheme() == "nats" { 4222 } else { 5432 });
-        let server = lookup_host((url.host_str().context("the URL names a host")?, port)).await?.next();
+        let port = url
+            .port()
+            .unwrap_or(if url.scheme() == "nats" { 4222 } else { 5432 });
+        let server = lookup_host((url.host_str().context("the URL names a host")?, port))
+            .await?
+            .next();
         let proxy = Self::to(server.context("the host has an address")?).await?;
         url.set_host(Some("127.0.0.1"))?;
-        url.set_port(Some(proxy.port())).ok().context("the URL can have a port")?;
+        url.set_port(Some(proxy.port()))
+            .ok()
+            .context("the URL can have a port")?;
         Ok((url.into(), proxy))
     }
 
@@ -70,7 +80,8 @@ impl Proxy {
 
     /// Simulates a failover: switches to another local port and resets all connections.
     pub fn redirect(&self, port: u16) {
-        self.faults.send_modify(|faults| faults.server = Some(([127, 0, 0, 1], port).into()));
+        self.faults
+            .send_modify(|faults| faults.server = Some(([127, 0, 0, 1], port).into()));
         self.cut();
     }
 
@@ -83,16 +94,19 @@ impl Proxy {
     /// Silently drops all traffic on open connections. New connections work.
     pub fn blackhole(&self) {
         let next_id = self.next_id.load(Ordering::SeqCst);
-        self.faults.send_modify(|faults| faults.blackhole_below = next_id);
+        self.faults
+            .send_modify(|faults| faults.blackhole_below = next_id);
     }
 
     /// Like [`Self::blackhole`], but PostgreSQL pings still pass for a second. sqlx pings a released connection without a timeout,
     /// which is a known limit: see "Half-open connections" in docs/deploy.md.
     pub async fn blackhole_after_pings(&self) {
-        self.faults.send_modify(|faults| faults.forwards_pings = true);
+        self.faults
+            .send_modify(|faults| faults.forwards_pings = true);
         self.blackhole();
         sleep(Duration::from_secs(1)).await;
-        self.faults.send_modify(|faults| faults.forwards_pings = false);
+        self.faults
+            .send_modify(|faults| faults.forwards_pings = false);
     }
 
     /// Sets whether new connections are reset.
@@ -111,7 +125,12 @@ impl Proxy {
     }
 }
 
-async fn accept(listener: TcpListener, server: SocketAddr, next_id: Arc<AtomicU64>, faults: watch::Receiver<Faults>) {
+async fn accept(
+    listener: TcpListener,
+    server: SocketAddr,
+    next_id: Arc<AtomicU64>,
+    faults: watch::Receiver<Faults>,
+) {
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
@@ -133,7 +152,12 @@ async fn dropped(mut faults: watch::Receiver<Faults>) {
 }
 
 /// Forwards both directions until either side closes.
-async fn connect(mut client: TcpStream, server: SocketAddr, id: u64, faults: watch::Receiver<Faults>) {
+async fn connect(
+    mut client: TcpStream,
+    server: SocketAddr,
+    id: u64,
+    faults: watch::Receiver<Faults>,
+) {
     let Ok(mut server) = TcpStream::connect(server).await else {
         // The server is unreachable, so the client loses its connection too.
         let _ = client.set_zero_linger();
@@ -170,8 +194,9 @@ async fn forward(
         sleep(delay).await;
         // Sync, and its response ReadyForQuery.
         let is_ping = matches!(&bytes[..length], b"S\0\0\0\x04" | b"Z\0\0\0\x05I");
-        let passes =
-            |faults: &Faults| !faults.holds && (id >= faults.blackhole_below || is_ping && faults.forwards_pings);
+        let passes = |faults: &Faults| {
+            !faults.holds && (id >= faults.blackhole_below || is_ping && faults.forwards_pings)
+        };
         if faults.wait_for(passes).await.is_err() || length == 0 {
             return Ok(());
         }
@@ -204,7 +229,9 @@ mod tests {
     }
 
     async fn client(proxy: &Proxy) -> TcpStream {
-        TcpStream::connect(("127.0.0.1", proxy.port())).await.unwrap()
+        TcpStream::connect(("127.0.0.1", proxy.port()))
+            .await
+            .unwrap()
     }
 
     async fn ping(client: &mut TcpStream) -> io::Result<()> {
@@ -221,7 +248,10 @@ mod tests {
         let mut before = client(&proxy).await;
         ping(&mut before).await.unwrap();
         proxy.cut();
-        assert_eq!(before.read_u8().await.unwrap_err().kind(), ErrorKind::ConnectionReset);
+        assert_eq!(
+            before.read_u8().await.unwrap_err().kind(),
+            ErrorKind::ConnectionReset
+        );
         ping(&mut client(&proxy).await).await.unwrap();
     }
 

@@ -40,7 +40,9 @@ exec "$@"
 /// Returns a command for [`Program::spawn`]. The program receives `exit_signal` when this process exits.
 pub fn reaped_command(program: &Path, exit_signal: &str) -> Command {
     let mut command = Command::new("sh");
-    command.args(["-c", REAPER_SCRIPT, "sh", exit_signal]).arg(program);
+    command
+        .args(["-c", REAPER_SCRIPT, "sh", exit_signal])
+        .arg(program);
     command
 }
 
@@ -87,7 +89,8 @@ impl Program {
         }
         self.signal(signal)?;
         wait_until(deadline, "the program exits", async || {
-            self.exit_status()?.ok_or_else(|| io::Error::other("it still runs"))
+            self.exit_status()?
+                .ok_or_else(|| io::Error::other("it still runs"))
         })
         .await
     }
@@ -140,10 +143,14 @@ impl Folder {
         let removal = CleanupGuard::run(
             r#"tries=0; while [ -e "$1" ] && [ $tries -lt 300 ]; do
                  rm -rf -- "$1" || sleep 0.1; tries=$((tries + 1)); done"#,
-            path.to_str().ok_or_else(|| anyhow::anyhow!("{} is not UTF-8", path.display()))?,
+            path.to_str()
+                .ok_or_else(|| anyhow::anyhow!("{} is not UTF-8", path.display()))?,
         )?;
         std::fs::create_dir(&path)?;
-        Ok(Self { path, _removal: removal })
+        Ok(Self {
+            path,
+            _removal: removal,
+        })
     }
 
     /// Its location.

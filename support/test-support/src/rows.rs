@@ -7,7 +7,13 @@ pub use crate::things::{count, run};
 
 /// Bulk-inserts events of this `age`, one per aggregate. Ids ascend, as with
 /// [`outbox_core::append`].
-pub async fn insert_events(db: &mut PgConnection, count: i64, age: &str, columns: &str, values: &str) {
+pub async fn insert_events(
+    db: &mut PgConnection,
+    count: i64,
+    age: &str,
+    columns: &str,
+    values: &str,
+) {
     let [event_ids, aggregate_ids] = [Uuid::new_v4(), Uuid::new_v4()].map(|id| {
         let prefix = &id.to_string()[..24];
         format!("('{prefix}' || lpad(to_hex(n), 12, '0'))::uuid")
@@ -24,17 +30,32 @@ pub async fn insert_events(db: &mut PgConnection, count: i64, age: &str, columns
          INSERT INTO outbox_deliveries (event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at, {columns})
          SELECT event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at, {values} FROM event"
     );
-    sqlx::raw_sql(AssertSqlSafe(insert)).execute(db).await.unwrap();
+    sqlx::raw_sql(AssertSqlSafe(insert))
+        .execute(db)
+        .await
+        .unwrap();
 }
 
 /// Inserts events that were published `age` ago.
 pub async fn insert_published(db: &mut PgConnection, count: i64, age: &str) {
-    insert_events(db, count, age, "published_at", &format!("now() - interval '{age}'")).await;
+    insert_events(
+        db,
+        count,
+        age,
+        "published_at",
+        &format!("now() - interval '{age}'"),
+    )
+    .await;
 }
 
 /// Inserts inbox rows that were processed `age` ago.
 pub async fn insert_processed(db: &mut PgConnection, count: i64, age: &str) {
     let insert = "INSERT INTO processed_events (consumer, event_id, processed_at)
                   SELECT 'things', gen_random_uuid(), now() - $2::text::interval FROM generate_series(1, $1)";
-    sqlx::query(insert).bind(count).bind(age).execute(db).await.unwrap();
+    sqlx::query(insert)
+        .bind(count)
+        .bind(age)
+        .execute(db)
+        .await
+        .unwrap();
 }

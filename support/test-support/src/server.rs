@@ -39,9 +39,16 @@ pub(crate) struct Process {
 
 impl Server {
     /// Runs `command`, now and again after a stop, on data in `folder`.
-    pub(crate) fn run(folder: Folder, command: impl Fn() -> Command + Send + Sync + 'static) -> anyhow::Result<Self> {
+    pub(crate) fn run(
+        folder: Folder,
+        command: impl Fn() -> Command + Send + Sync + 'static,
+    ) -> anyhow::Result<Self> {
         let running = Mutex::new(Some(spawn(command(), folder.path())?));
-        Ok(Self::Process(Process { command: Box::new(command), running, folder }))
+        Ok(Self::Process(Process {
+            command: Box::new(command),
+            running,
+            folder,
+        }))
     }
 
     /// Stops it by a signal, and returns when it has exited.
@@ -52,7 +59,11 @@ impl Server {
             Self::Container(container) => container.stop(signal, STOP_TIMEOUT).await,
             Self::Process(process) => {
                 let mut running = process.running.lock().await;
-                running.as_mut().context(STOPPED)?.stop(signal, STOP_TIMEOUT).await?;
+                running
+                    .as_mut()
+                    .context(STOPPED)?
+                    .stop(signal, STOP_TIMEOUT)
+                    .await?;
                 *running = None;
                 Ok(())
             }
@@ -66,7 +77,8 @@ impl Server {
             #[cfg(feature = "docker")]
             Self::Container(container) => Ok(container.inner.start().await?),
             Self::Process(process) => {
-                *process.running.lock().await = Some(spawn((process.command)(), process.folder.path())?);
+                *process.running.lock().await =
+                    Some(spawn((process.command)(), process.folder.path())?);
                 Ok(())
             }
         }
@@ -100,7 +112,9 @@ impl Server {
             Self::Container(container) => container.shell(script).await,
             Self::Process(process) => {
                 let mut shell = Command::new("sh");
-                as_server_user(&mut shell).args(["-c", script]).current_dir(process.folder.path());
+                as_server_user(&mut shell)
+                    .args(["-c", script])
+                    .current_dir(process.folder.path());
                 run(shell).await.map(drop)
             }
         }
@@ -117,8 +131,13 @@ impl Server {
     }
 
     /// Waits for `ready`, failing early if the process exits.
-    pub(crate) async fn wait_until(&self, ready: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
-        let Self::Process(process) = self else { return ready.await };
+    pub(crate) async fn wait_until(
+        &self,
+        ready: impl Future<Output = anyhow::Result<()>>,
+    ) -> anyhow::Result<()> {
+        let Self::Process(process) = self else {
+            return ready.await;
+        };
         let result = tokio::select! {
             result = ready => result,
             status = process.wait_for_exit() => Err(anyhow!("it exited with {status}")),
@@ -130,7 +149,9 @@ impl Server {
 impl Process {
     async fn wait_for_exit(&self) -> ExitStatus {
         loop {
-            if let Some(Ok(Some(status))) = self.running.lock().await.as_mut().map(Program::exit_status) {
+            if let Some(Ok(Some(status))) =
+                self.running.lock().await.as_mut().map(Program::exit_status)
+            {
                 return status;
             }
             sleep(POLL_INTERVAL).await;
@@ -145,7 +166,11 @@ impl Process {
         kill_process(leader, signal)?;
         let processes = run(list).await?;
         for line in String::from_utf8(processes.stdout)?.lines() {
-            let ids: Vec<_> = line.split_whitespace().flat_map(str::parse).map(Pid::from_raw).collect();
+            let ids: Vec<_> = line
+                .split_whitespace()
+                .flat_map(str::parse)
+                .map(Pid::from_raw)
+                .collect();
             if let [Some(process), Some(parent)] = ids[..]
                 && parent == leader
             {
@@ -158,7 +183,13 @@ impl Process {
 }
 
 fn spawn(mut command: Command, folder: &Path) -> anyhow::Result<Program> {
-    let log = File::options().create(true).append(true).open(folder.join(LOG))?;
-    as_server_user(&mut command).current_dir(folder).stdout(log.try_clone()?).stderr(log);
+    let log = File::options()
+        .create(true)
+        .append(true)
+        .open(folder.join(LOG))?;
+    as_server_user(&mut command)
+        .current_dir(folder)
+        .stdout(log.try_clone()?)
+        .stderr(log);
     Ok(Program::spawn(command)?)
 }

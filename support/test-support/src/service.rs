@@ -41,12 +41,19 @@ impl Service {
     /// Starts a program with the environment's settings and these; it listens on free ports, unless
     /// `HTTP_ADDR` and `ADMIN_ADDR` are among them.
     pub async fn start(name: &str, settings: &[(&str, &str)]) -> anyhow::Result<Self> {
-        let setting = |variable| settings.iter().rfind(|(name, _)| *name == variable).map(|(_, value)| *value);
+        let setting = |variable| {
+            settings
+                .iter()
+                .rfind(|(name, _)| *name == variable)
+                .map(|(_, value)| *value)
+        };
         let mut settings = settings.to_vec();
         let mut pooler = None;
         let pooled_url;
         if let Some(database) = setting("DATABASE_URL").filter(|_| uses_pooler()) {
-            pooled_url = pooler.insert(Pooler::start(database).await?).url_for(database)?;
+            pooled_url = pooler
+                .insert(Pooler::start(database).await?)
+                .url_for(database)?;
             settings.extend([("DATABASE_URL", &*pooled_url)]);
             // CDC needs a direct connection.
             settings.insert(0, ("REPLICATION_URL", database));
@@ -59,11 +66,20 @@ impl Service {
 
     /// Starts this program, which [`Service::start`] would build first. The tests of a service's own package know it as
     /// `env!("CARGO_BIN_EXE_<its name>")`.
-    pub fn start_program(program: impl Into<PathBuf>, settings: &[(&str, &str)]) -> anyhow::Result<Self> {
+    pub fn start_program(
+        program: impl Into<PathBuf>,
+        settings: &[(&str, &str)],
+    ) -> anyhow::Result<Self> {
         let program = program.into();
-        let name = program.file_name().context("a program has a name")?.to_string_lossy().into_owned();
-        let mut settings: Vec<(String, String)> =
-            settings.iter().map(|(variable, value)| (variable.to_string(), value.to_string())).collect();
+        let name = program
+            .file_name()
+            .context("a program has a name")?
+            .to_string_lossy()
+            .into_owned();
+        let mut settings: Vec<(String, String)> = settings
+            .iter()
+            .map(|(variable, value)| (variable.to_string(), value.to_string()))
+            .collect();
         // dev: example
         // First, because the last setting of a name counts. It also keeps a real gateway in the environment from tests.
         settings.insert(0, ("PAYMENT_GATEWAY_URL".to_owned(), "sandbox".to_owned()));
@@ -147,7 +163,11 @@ impl Service {
 
     /// Kills the process with SIGKILL.
     pub async fn kill(&self) -> anyhow::Result<ExitStatus> {
-        self.running.lock().await.stop(Signal::KILL, KILL_TIMEOUT).await
+        self.running
+            .lock()
+            .await
+            .stop(Signal::KILL, KILL_TIMEOUT)
+            .await
     }
 
     /// Sends SIGTERM and waits for the exit.
@@ -188,7 +208,12 @@ impl Service {
 
     /// The log's path and last lines, for error messages.
     pub fn log_tail(&self) -> String {
-        format!("{} log tail ({}):\n{}", self.name, self.log.display(), tail(&self.log))
+        format!(
+            "{} log tail ({}):\n{}",
+            self.name,
+            self.log.display(),
+            tail(&self.log)
+        )
     }
 }
 
@@ -214,14 +239,19 @@ fn uses_pooler() -> bool {
 fn choose_relay(settings: &mut Vec<(String, String)>) {
     // Of two settings with one name, the last one counts.
     let value = |settings: &[(String, String)], variable: &str| {
-        settings.iter().rfind(|(name, _)| name == variable).map(|(_, value)| value.clone())
+        settings
+            .iter()
+            .rfind(|(name, _)| name == variable)
+            .map(|(_, value)| value.clone())
     };
     if relay_is_cdc() && value(settings, "RELAY").is_none() {
         settings.push(("RELAY".to_owned(), "cdc".to_owned()));
     }
     let relay = value(settings, "RELAY");
     let given = value(settings, "REPLICATION_URL");
-    if let (Some("cdc"), None, Some(url)) = (relay.as_deref(), given, value(settings, "DATABASE_URL")) {
+    if let (Some("cdc"), None, Some(url)) =
+        (relay.as_deref(), given, value(settings, "DATABASE_URL"))
+    {
         settings.push(("REPLICATION_URL".to_owned(), url));
     }
 }
@@ -239,6 +269,9 @@ fn address(settings: &mut Vec<(String, String)>, variable: &str) -> String {
 fn spawn(program: &Path, settings: &[(String, String)], log: &Path) -> anyhow::Result<Program> {
     let log = File::options().create(true).append(true).open(log)?;
     let mut command = reaped_command(program, "KILL");
-    command.envs(settings.iter().cloned()).stdout(log.try_clone()?).stderr(log);
+    command
+        .envs(settings.iter().cloned())
+        .stdout(log.try_clone()?)
+        .stderr(log);
     Program::spawn(command).with_context(|| format!("starting {}", program.display()))
 }

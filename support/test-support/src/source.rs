@@ -31,7 +31,9 @@ pub(crate) enum Source {
 }
 
 fn requested_source() -> anyhow::Result<Option<String>> {
-    let wanted = std::env::var("E2E_SERVERS").ok().filter(|way| !way.is_empty());
+    let wanted = std::env::var("E2E_SERVERS")
+        .ok()
+        .filter(|way| !way.is_empty());
     match wanted.as_deref() {
         None | Some("given" | "docker" | "local") => Ok(wanted),
         Some(other) => bail!("E2E_SERVERS is {other:?}, and not given, docker or local"),
@@ -43,7 +45,11 @@ impl Kind {
         let url = std::env::var(self.url_variable).ok();
         match requested_source()?.as_deref() {
             None => Ok(url),
-            Some("given") => Ok(Some(url.with_context(|| format!("{} is not set", self.url_variable))?)),
+            Some("given") => {
+                Ok(Some(url.with_context(|| {
+                    format!("{} is not set", self.url_variable)
+                })?))
+            }
             Some(_) => Ok(None),
         }
     }
@@ -76,7 +82,10 @@ impl Kind {
             match self.image.pull().await {
                 Ok(()) => return Ok(Source::Image),
                 Err(error) if wanted.as_deref() == Some("docker") => return Err(error),
-                Err(error) => print_progress(&format!("Falling back to a local {}: {error}", self.installed.name)),
+                Err(error) => print_progress(&format!(
+                    "Falling back to a local {}: {error}",
+                    self.installed.name
+                )),
             }
         }
         match wanted.as_deref() {

@@ -15,18 +15,30 @@ impl Postgres {
         let folder = private_folder("standby")?;
         let data = folder.path().join("data");
         let mut copy = Command::new(postgres.with_file_name("pg_basebackup"));
-        copy.args(["--write-recovery-conf", "--checkpoint=fast", "--dbname", &self.url("postgres"), "--pgdata"]);
+        copy.args([
+            "--write-recovery-conf",
+            "--checkpoint=fast",
+            "--dbname",
+            &self.url("postgres"),
+            "--pgdata",
+        ]);
         copy.arg(&data).current_dir(folder.path());
         as_server_user(&mut copy);
         run(copy).await?;
         let port = free_port();
-        Self::at(&self.url_at(port)?, serve(&postgres, folder, data, port, Vec::new())?).await
+        Self::at(
+            &self.url_at(port)?,
+            serve(&postgres, folder, data, port, Vec::new())?,
+        )
+        .await
     }
 
     /// Promotes this standby to primary.
     pub async fn promote(&self) -> anyhow::Result<()> {
         let mut connection = self.connect().await?;
-        sqlx::query("SELECT pg_promote()").execute(&mut connection).await?;
+        sqlx::query("SELECT pg_promote()")
+            .execute(&mut connection)
+            .await?;
         Ok(connection.close().await?)
     }
 }

@@ -47,7 +47,8 @@ macro_rules! print_error {
     }};
 }
 
-pub use {print_error, print_line};
+pub use print_error;
+pub use print_line;
 
 const COLUMNS: usize = 80;
 
@@ -84,7 +85,10 @@ pub fn note(style: Style, text: &str) {
 }
 
 /// Runs `work` with a spinner, then prints its duration.
-pub async fn step<T>(title: &str, work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+pub async fn step<T>(
+    title: &str,
+    work: impl Future<Output = anyhow::Result<T>>,
+) -> anyhow::Result<T> {
     step_with_progress(1, 0, title, work).await
 }
 
@@ -96,7 +100,9 @@ pub async fn step_with_progress<T>(
     work: impl Future<Output = anyhow::Result<T>>,
 ) -> anyhow::Result<T> {
     let started_at = Instant::now();
-    let spinner = std::io::stderr().is_terminal().then(|| spinner(total, done, title));
+    let spinner = std::io::stderr()
+        .is_terminal()
+        .then(|| spinner(total, done, title));
     if spinner.is_none() {
         print_error!("… {title}");
     }
@@ -104,23 +110,35 @@ pub async fn step_with_progress<T>(
     let result = work.await;
     set_spinner(None);
     if result.is_ok() {
-        print_error!("{GREEN}✓{PLAIN} {title} {DIM}{:.1} s{PLAIN}", started_at.elapsed().as_secs_f32());
+        print_error!(
+            "{GREEN}✓{PLAIN} {title} {DIM}{:.1} s{PLAIN}",
+            started_at.elapsed().as_secs_f32()
+        );
     }
     result
 }
 
 fn spinner(total: usize, done: usize, title: &str) -> ProgressBar {
-    let bar = if total > 1 { "{bar:26.cyan/dim} {pos}/{len} " } else { "" };
+    let bar = if total > 1 {
+        "{bar:26.cyan/dim} {pos}/{len} "
+    } else {
+        ""
+    };
     let template = format!("{{spinner:.cyan}} {bar}{{msg}} {{elapsed:.dim}}");
     let style = ProgressStyle::with_template(&template).expect("the template is valid");
-    let spinner = ProgressBar::new(total as u64).with_style(style).with_message(title.to_owned());
+    let spinner = ProgressBar::new(total as u64)
+        .with_style(style)
+        .with_message(title.to_owned());
     spinner.set_position(done as u64);
     spinner.enable_steady_tick(Duration::from_millis(80));
     spinner
 }
 
 fn set_spinner(spinner: Option<ProgressBar>) {
-    let before = std::mem::replace(&mut *SPINNER.lock().expect("nothing panics under this lock"), spinner);
+    let before = std::mem::replace(
+        &mut *SPINNER.lock().expect("nothing panics under this lock"),
+        spinner,
+    );
     if let Some(before) = before {
         before.finish_and_clear();
     }

@@ -7,20 +7,23 @@ use std::ops::RangeInclusive;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use crate::{Nats, Postgres, eventually};
 use async_nats::jetstream::{self, stream};
 use outbox_core::cdc::WalConfig;
 use outbox_core::config::{RelayConfig, RelayMode, StreamConfig};
 use outbox_core::internal::StreamCheck;
 use outbox_core::nats::{OutboxStream, WireMessage};
 use outbox_core::relay::{BatchReport, Wakeup};
-use outbox_core::{Broker, DomainEvent, Envelope, EventContext, Runtime, RuntimeConfig, StreamSpec, append};
+use outbox_core::{
+    Broker, DomainEvent, Envelope, EventContext, Runtime, RuntimeConfig, StreamSpec, append,
+};
 use serde::Serialize;
 use serde_json::{Value, json};
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use sqlx::{PgPool, Row};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
+
+use crate::{Nats, Postgres, eventually};
 
 /// The default polling timeout, generous enough for slow machines.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -38,19 +41,27 @@ pub fn context() -> EventContext {
 }
 
 pub async fn broker(nats: &Nats, name: &str) -> Broker {
-    Broker::connect(nats.url(), name).await.expect("the URL is good")
+    Broker::connect(nats.url(), name)
+        .await
+        .expect("the URL is good")
 }
 
 /// A database with the shared tables, and nothing else.
 pub async fn database(postgres: &Postgres) -> PgPool {
-    let url = postgres.create_database("things").await.expect("a database can be created");
+    let url = postgres
+        .create_database("things")
+        .await
+        .expect("a database can be created");
     let db = PgPoolOptions::new()
         .max_connections(20)
         .acquire_timeout(Duration::from_secs(3))
         .connect(&url)
         .await
         .expect("it can be connected to");
-    outbox_core::db::migrations().run(&db).await.expect("it can be migrated");
+    outbox_core::db::migrations()
+        .run(&db)
+        .await
+        .expect("it can be migrated");
     db
 }
 
@@ -85,7 +96,11 @@ impl TestOutbox {
 
     pub async fn on(nats: &Nats) -> Self {
         let outbox = Self::without_stream(nats).await;
-        outbox.stream().ensure().await.expect("the stream can be created");
+        outbox
+            .stream()
+            .ensure()
+            .await
+            .expect("the stream can be created");
         outbox
     }
 
@@ -97,17 +112,33 @@ impl TestOutbox {
     pub async fn at(postgres: &Postgres, nats: &Nats) -> Self {
         let db = database(postgres).await;
         let id = Uuid::new_v4().simple().to_string();
-        let name = StreamSpec { name: format!("T{id}"), subject_prefix: format!("t{id}"), source: "/things".into() };
+        let name = StreamSpec {
+            name: format!("T{id}"),
+            subject_prefix: format!("t{id}"),
+            source: "/things".into(),
+        };
         let broker = broker(nats, "things").await;
-        eventually(WAIT_TIMEOUT, "the broker is connected", async || broker.is_connected().then_some(()).ok_or(()))
-            .await;
+        eventually(WAIT_TIMEOUT, "the broker is connected", async || {
+            broker.is_connected().then_some(()).ok_or(())
+        })
+        .await;
         let jetstream = nats.jetstream().await.expect("the broker responds");
-        Self { db, name, jetstream, broker }
+        Self {
+            db,
+            name,
+            jetstream,
+            broker,
+        }
     }
 
     pub fn stream(&self) -> OutboxStream {
         let timeout = Duration::from_secs(5);
-        OutboxStream::new(self.broker.clone(), self.name.clone(), StreamConfig::default(), timeout)
+        OutboxStream::new(
+            self.broker.clone(),
+            self.name.clone(),
+            StreamConfig::default(),
+            timeout,
+        )
     }
 
     pub fn relay(&self) -> TestRelay {
@@ -123,18 +154,25 @@ impl TestOutbox {
         let mut config = RelayConfig::default();
         settings(&mut config);
         let relay = TestRelay::new(self.db.clone(), self.stream(), config);
-        if crate::relay_is_cdc() { relay.with_wal(WalConfig::new(replication(&self.db))) } else { relay }
+        if crate::relay_is_cdc() {
+            relay.with_wal(WalConfig::new(replication(&self.db)))
+        } else {
+            relay
+        }
     }
 
     /// Appends an event in a transaction of its own.
     pub async fn append(&self, aggregate: Uuid, sequence: i64) -> Uuid {
-        self.append_payload(aggregate, sequence, json!({"sequence": sequence})).await
+        self.append_payload(aggregate, sequence, json!({"sequence": sequence}))
+            .await
     }
 
     pub async fn append_payload(&self, id: Uuid, sequence: i64, payload: Value) -> Uuid {
         let mut tx = self.db.begin().await.unwrap();
         let event = ThingHappened(payload);
-        let id = append(&mut tx, id, sequence, &event, &context()).await.unwrap();
+        let id = append(&mut tx, id, sequence, &event, &context())
+            .await
+            .unwrap();
         tx.commit().await.unwrap();
         id
     }
@@ -152,7 +190,11 @@ impl TestOutbox {
             INSERT INTO outbox_deliveries (event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at)
             SELECT event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at FROM event";
         let (first, last) = sequences.into_inner();
-        let query = sqlx::query(insert).bind(aggregate).bind(first).bind(last).bind(event_type);
+        let query = sqlx::query(insert)
+            .bind(aggregate)
+            .bind(first)
+            .bind(last)
+            .bind(event_type);
         query.execute(&self.db).await.unwrap();
     }
 
@@ -162,7 +204,13 @@ impl TestOutbox {
             "UPDATE outbox_deliveries SET locked_by = 'frozen', lease_id = gen_random_uuid(), lock_until = now() + $3::text::interval
              WHERE aggregate_id = $1::text AND aggregate_sequence = $2",
         );
-        leased.bind(aggregate).bind(sequence).bind(lease).execute(&self.db).await.unwrap();
+        leased
+            .bind(aggregate)
+            .bind(sequence)
+            .bind(lease)
+            .execute(&self.db)
+            .await
+            .unwrap();
     }
 
     pub async fn messages(&self) -> Vec<WireMessage> {
@@ -181,7 +229,11 @@ impl TestOutbox {
     /// The sequences of one aggregate, as they stand in the stream.
     pub async fn published_of(&self, aggregate: Uuid) -> Vec<i64> {
         let published = self.published().await;
-        published.iter().filter(|e| e.aggregate.key == aggregate.to_string()).map(|e| e.sequence).collect()
+        published
+            .iter()
+            .filter(|e| e.aggregate.key == aggregate.to_string())
+            .map(|e| e.sequence)
+            .collect()
     }
 
     pub async fn state(&self, aggregate: Uuid, sequence: i64) -> State {
@@ -190,7 +242,12 @@ impl TestOutbox {
                     next_attempt_at <= now(), attempts, last_error
              FROM outbox_deliveries WHERE aggregate_id = $1::text AND aggregate_sequence = $2",
         );
-        let row = row.bind(aggregate).bind(sequence).fetch_one(&self.db).await.unwrap();
+        let row = row
+            .bind(aggregate)
+            .bind(sequence)
+            .fetch_one(&self.db)
+            .await
+            .unwrap();
         State {
             is_published: row.get(0),
             is_failed: row.get(1),
@@ -203,7 +260,9 @@ impl TestOutbox {
 
     /// Every delivery row, as text.
     pub async fn rows(&self) -> Vec<String> {
-        let rows = sqlx::query_scalar("SELECT delivery::text FROM outbox_deliveries delivery ORDER BY event_id");
+        let rows = sqlx::query_scalar(
+            "SELECT delivery::text FROM outbox_deliveries delivery ORDER BY event_id",
+        );
         rows.fetch_all(&self.db).await.unwrap()
     }
 
@@ -212,9 +271,11 @@ impl TestOutbox {
     }
 
     pub async fn await_all_published(&self) {
-        eventually(WAIT_TIMEOUT, "all are published", async || match self.count("published_at IS NULL").await {
-            0 => Ok(()),
-            remaining => Err(remaining),
+        eventually(WAIT_TIMEOUT, "all are published", async || {
+            match self.count("published_at IS NULL").await {
+                0 => Ok(()),
+                remaining => Err(remaining),
+            }
         })
         .await;
     }
@@ -230,12 +291,21 @@ pub struct TestRelay {
 
 impl TestRelay {
     pub fn new(db: PgPool, stream: OutboxStream, relay: RelayConfig) -> Self {
-        let inner =
-            outbox_core::relay::Relay::new(outbox_core::Outbox::new(db), stream.clone(), relay.clone()).unwrap();
+        let inner = outbox_core::relay::Relay::new(
+            outbox_core::Outbox::new(db),
+            stream.clone(),
+            relay.clone(),
+        )
+        .unwrap();
         let mut config = RuntimeConfig::default();
         config.relay = relay;
         config.skip_maintenance = true;
-        Self { inner, stream, config, check: OnceLock::new() }
+        Self {
+            inner,
+            stream,
+            config,
+            check: OnceLock::new(),
+        }
     }
 
     pub fn with_wal(mut self, wal: WalConfig) -> Self {
@@ -253,28 +323,51 @@ impl TestRelay {
 
     /// Verifies the stream, as the reconciler does. From the first call on, the relay's acks depend on it.
     pub async fn verify(&self) {
-        let new =
-            || StreamCheck::new(self.inner.outbox().pool().clone(), self.stream.clone(), Some(self.inner.clone()));
+        let new = || {
+            StreamCheck::new(
+                self.inner.outbox().pool().clone(),
+                self.stream.clone(),
+                Some(self.inner.clone()),
+            )
+        };
         self.check.get_or_init(new).verify().await.unwrap();
     }
 
     /// Runs it with its reconciler.
     pub async fn run(self, stop: CancellationToken) {
-        let runtime = Runtime::new(self.inner.outbox().clone(), self.stream.broker().clone(), self.config);
-        let tasks = runtime.publish(self.stream.spec().clone()).into_tasks(&stop).unwrap();
-        tasks.into_iter().map(|(_, task)| task).collect::<tokio::task::JoinSet<()>>().join_all().await;
+        let runtime = Runtime::new(
+            self.inner.outbox().clone(),
+            self.stream.broker().clone(),
+            self.config,
+        );
+        let tasks = runtime
+            .publish(self.stream.spec().clone())
+            .into_tasks(&stop)
+            .unwrap();
+        tasks
+            .into_iter()
+            .map(|(_, task)| task)
+            .collect::<tokio::task::JoinSet<()>>()
+            .join_all()
+            .await;
     }
 }
 
 /// Executes SQL, panicking on error.
 pub async fn run(db: &PgPool, sql: &str) {
-    sqlx::raw_sql(sqlx::AssertSqlSafe(sql)).execute(db).await.unwrap_or_else(|error| panic!("{sql}: {error}"));
+    sqlx::raw_sql(sqlx::AssertSqlSafe(sql))
+        .execute(db)
+        .await
+        .unwrap_or_else(|error| panic!("{sql}: {error}"));
 }
 
 /// Counts the deliveries that match `condition`.
 pub async fn count(db: &PgPool, condition: &'static str) -> i64 {
     let sql = format!("SELECT count(*) FROM outbox_deliveries WHERE {condition}");
-    sqlx::query_scalar(sqlx::AssertSqlSafe(sql)).fetch_one(db).await.expect("the database responds")
+    sqlx::query_scalar(sqlx::AssertSqlSafe(sql))
+        .fetch_one(db)
+        .await
+        .expect("the database responds")
 }
 
 /// Publishes until a batch is empty, and sums the reports.
@@ -297,12 +390,23 @@ pub async fn drain(relay: &TestRelay) -> BatchReport {
 /// The messages of a stream, in its order.
 pub async fn messages(jetstream: &jetstream::Context, name: &str) -> Vec<WireMessage> {
     let mut stream = jetstream.get_stream(name).await.expect("the stream exists");
-    let state = stream.info().await.expect("the broker responds").state.clone();
+    let state = stream
+        .info()
+        .await
+        .expect("the broker responds")
+        .state
+        .clone();
     let mut messages = Vec::new();
     for sequence in state.first_sequence.max(1)..=state.last_sequence {
-        let raw = stream.get_raw_message(sequence).await.expect("nothing is deleted from it");
-        let headers: BTreeMap<String, String> =
-            raw.headers.iter().map(|(name, values)| (name.to_string(), values[0].to_string())).collect();
+        let raw = stream
+            .get_raw_message(sequence)
+            .await
+            .expect("nothing is deleted from it");
+        let headers: BTreeMap<String, String> = raw
+            .headers
+            .iter()
+            .map(|(name, values)| (name.to_string(), values[0].to_string()))
+            .collect();
         messages.push(WireMessage {
             subject: raw.subject.to_string(),
             headers,
@@ -315,17 +419,37 @@ pub async fn messages(jetstream: &jetstream::Context, name: &str) -> Vec<WireMes
 
 /// Republishes the message at `sequence` with new message ids.
 pub async fn replay(outbox: &TestOutbox, sequence: u64, times: usize) {
-    let stream = outbox.jetstream.get_stream(&outbox.name.name).await.unwrap();
+    let stream = outbox
+        .jetstream
+        .get_stream(&outbox.name.name)
+        .await
+        .unwrap();
     let event = stream.get_raw_message(sequence).await.unwrap();
     for _ in 0..times {
         let mut headers = event.headers.clone();
         headers.insert(outbox_core::nats::MESSAGE_ID, Uuid::new_v4().to_string());
-        let sent = outbox.jetstream.publish_with_headers(event.subject.clone(), headers, event.payload.clone()).await;
+        let sent = outbox
+            .jetstream
+            .publish_with_headers(event.subject.clone(), headers, event.payload.clone())
+            .await;
         sent.unwrap().await.unwrap();
     }
 }
 
 pub async fn remove_stream_limits(jetstream: &jetstream::Context, name: &str) {
-    let config = jetstream.get_stream(name).await.unwrap().cached_info().config.clone();
-    jetstream.update_stream(stream::Config { max_bytes: -1, max_messages: -1, ..config }).await.unwrap();
+    let config = jetstream
+        .get_stream(name)
+        .await
+        .unwrap()
+        .cached_info()
+        .config
+        .clone();
+    jetstream
+        .update_stream(stream::Config {
+            max_bytes: -1,
+            max_messages: -1,
+            ..config
+        })
+        .await
+        .unwrap();
 }

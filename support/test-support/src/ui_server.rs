@@ -2,12 +2,12 @@
 
 use std::process::Stdio;
 
-use crate::{eventually, free_port, http_client};
 use reqwest::{RequestBuilder, StatusCode};
 use tokio::process::Child;
 
 use crate::outboxctl::Ctl;
 use crate::things::WAIT_TIMEOUT;
+use crate::{eventually, free_port, http_client};
 
 /// The password of the UI.
 pub const TOKEN: &str = "sesame";
@@ -35,12 +35,20 @@ impl UiServer {
         );
         if let Some(peer) = ctl.peer_url() {
             // As docker-compose.yml does for any number of services.
-            command.env_remove("PEER_DATABASE_URL").env("DATABASE_URL_PEER", peer);
+            command
+                .env_remove("PEER_DATABASE_URL")
+                .env("DATABASE_URL_PEER", peer);
         }
-        let program = command.args(options).stderr(Stdio::piped()).spawn().unwrap();
+        let program = command
+            .args(options)
+            .stderr(Stdio::piped())
+            .spawn()
+            .unwrap();
         let ui = Self { address, program };
-        eventually(WAIT_TIMEOUT, "the web UI responds", async || http_client().get(ui.url("/style.css")).send().await)
-            .await;
+        eventually(WAIT_TIMEOUT, "the web UI responds", async || {
+            http_client().get(ui.url("/style.css")).send().await
+        })
+        .await;
         ui
     }
 
@@ -56,7 +64,15 @@ impl UiServer {
 
     /// The body of a page, read with [`TOKEN`].
     pub async fn get(&self, path: &str) -> String {
-        http_client().get(self.url(path)).bearer_auth(TOKEN).send().await.unwrap().text().await.unwrap()
+        http_client()
+            .get(self.url(path))
+            .bearer_auth(TOKEN)
+            .send()
+            .await
+            .unwrap()
+            .text()
+            .await
+            .unwrap()
     }
 
     /// Confirms a repair whose preview showed `shown` events.

@@ -48,12 +48,18 @@ pub async fn eventually<T, Seen: Debug>(
 /// Polls a query for up to 30 s until it returns these rows, with commas between their columns.
 pub async fn await_rows(db: &sqlx::PgPool, query: &str, expected: &[&str]) {
     let sql = format!("SELECT btrim(found::text, '()') FROM ({query}) found");
-    eventually(Duration::from_secs(30), &format!("{query} returns {expected:?}"), async || {
-        let rows = sqlx::query_scalar::<_, String>(sqlx::AssertSqlSafe(&*sql)).fetch_all(db).await;
-        match rows {
-            Ok(rows) if rows == expected => Ok(()),
-            other => Err(other),
-        }
-    })
+    eventually(
+        Duration::from_secs(30),
+        &format!("{query} returns {expected:?}"),
+        async || {
+            let rows = sqlx::query_scalar::<_, String>(sqlx::AssertSqlSafe(&*sql))
+                .fetch_all(db)
+                .await;
+            match rows {
+                Ok(rows) if rows == expected => Ok(()),
+                other => Err(other),
+            }
+        },
+    )
     .await;
 }

@@ -4,11 +4,23 @@ use sqlx::{Connection, PgConnection};
 use test_support::{Nats, Postgres};
 
 async fn last_sequence(nats: &Nats) -> anyhow::Result<u64> {
-    Ok(nats.jetstream().await?.get_stream("THINGS").await?.info().await?.state.last_sequence)
+    Ok(nats
+        .jetstream()
+        .await?
+        .get_stream("THINGS")
+        .await?
+        .info()
+        .await?
+        .state
+        .last_sequence)
 }
 
 async fn publish(nats: &Nats) -> anyhow::Result<()> {
-    nats.jetstream().await?.publish("things.x", "thing".into()).await?.await?;
+    nats.jetstream()
+        .await?
+        .publish("things.x", "thing".into())
+        .await?
+        .await?;
     Ok(())
 }
 
@@ -31,7 +43,10 @@ async fn a_broker_loses_what_came_after_the_copy_and_then_everything() -> anyhow
         publish(&nats).await?;
     }
     nats.empty_store().await?;
-    assert!(nats.jetstream().await?.get_stream("THINGS").await.is_err(), "no stream is left");
+    assert!(
+        nats.jetstream().await?.get_stream("THINGS").await.is_err(),
+        "no stream is left"
+    );
     Ok(())
 }
 
@@ -40,7 +55,9 @@ async fn a_database_loses_what_came_after_the_backup() -> anyhow::Result<()> {
     let postgres = Postgres::start().await?;
     let url = postgres.create_database("things").await?;
     let execute = async |sql: &'static str| -> anyhow::Result<()> {
-        sqlx::query(sql).execute(&mut PgConnection::connect(&url).await?).await?;
+        sqlx::query(sql)
+            .execute(&mut PgConnection::connect(&url).await?)
+            .await?;
         Ok(())
     };
     execute("CREATE TABLE things AS SELECT 1 AS thing").await?;
@@ -54,7 +71,9 @@ async fn a_database_loses_what_came_after_the_backup() -> anyhow::Result<()> {
         postgres.restore_database(&backup).await?;
         assert!(used.ping().await.is_err(), "its connections are cut");
         let mut restored = PgConnection::connect(&url).await?;
-        let things: Vec<i32> = sqlx::query_scalar("SELECT thing FROM things").fetch_all(&mut restored).await?;
+        let things: Vec<i32> = sqlx::query_scalar("SELECT thing FROM things")
+            .fetch_all(&mut restored)
+            .await?;
         assert_eq!(things, [1]);
     }
     Ok(())

@@ -22,7 +22,9 @@ async fn a_stopped_server_restarts_on_its_port_with_its_data() -> anyhow::Result
     let nats = Nats::start().await?;
     let database = postgres.create_database("kept").await?;
     let mut connection = PgConnection::connect(&database).await?;
-    sqlx::query("CREATE TABLE kept AS SELECT 42 AS answer").execute(&mut connection).await?;
+    sqlx::query("CREATE TABLE kept AS SELECT 42 AS answer")
+        .execute(&mut connection)
+        .await?;
 
     postgres.kill().await?;
     postgres.restart().await?;
@@ -30,7 +32,9 @@ async fn a_stopped_server_restarts_on_its_port_with_its_data() -> anyhow::Result
     nats.restart().await?;
 
     let mut connection = PgConnection::connect(&database).await?;
-    let value: i32 = sqlx::query_scalar("SELECT answer FROM kept").fetch_one(&mut connection).await?;
+    let value: i32 = sqlx::query_scalar("SELECT answer FROM kept")
+        .fetch_one(&mut connection)
+        .await?;
     assert_eq!(value, 42);
     Ok(())
 }
@@ -56,12 +60,15 @@ async fn servers_and_folders_end_with_the_process_that_started_them() -> anyhow:
     if let Ok(end) = env::var(END) {
         return hold_servers(&end).await;
     }
-    let processes =
-        ["SIGKILL", "SIGINT", "SIGTERM", "panic", "return"].map(|end| (end, start_process_with_servers(end)));
+    let processes = ["SIGKILL", "SIGINT", "SIGTERM", "panic", "return"]
+        .map(|end| (end, start_process_with_servers(end)));
     for (end, mut process) in processes {
         let resources = read_resources(&mut process);
         for resource in &resources {
-            assert!(resource_exists(resource), "{resource} is not there while the process that has it runs");
+            assert!(
+                resource_exists(resource),
+                "{resource} is not there while the process that has it runs"
+            );
         }
         let pid = Pid::from_child(&process);
         match end {
@@ -72,9 +79,17 @@ async fn servers_and_folders_end_with_the_process_that_started_them() -> anyhow:
         }
         process.wait()?;
         for resource in &resources {
-            eventually(CLEANUP_TIMEOUT, &format!("{resource} is gone after {end}"), async || {
-                if resource_exists(resource) { Err("still there") } else { Ok(()) }
-            })
+            eventually(
+                CLEANUP_TIMEOUT,
+                &format!("{resource} is gone after {end}"),
+                async || {
+                    if resource_exists(resource) {
+                        Err("still there")
+                    } else {
+                        Ok(())
+                    }
+                },
+            )
             .await;
         }
     }
@@ -84,7 +99,12 @@ async fn servers_and_folders_end_with_the_process_that_started_them() -> anyhow:
 /// Starts this test program again, as a process that holds servers.
 fn start_process_with_servers(end: &str) -> Child {
     Command::new(env::current_exe().expect("this program has a path"))
-        .args(["--ignored", "--exact", "servers_and_folders_end_with_the_process_that_started_them", "--nocapture"])
+        .args([
+            "--ignored",
+            "--exact",
+            "servers_and_folders_end_with_the_process_that_started_them",
+            "--nocapture",
+        ])
         .env(END, end)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -94,12 +114,18 @@ fn start_process_with_servers(end: &str) -> Child {
 }
 
 fn read_resources(process: &mut Child) -> Vec<String> {
-    let lines = BufReader::new(process.stdout.take().expect("its output is piped")).lines().map_while(Result::ok);
+    let lines = BufReader::new(process.stdout.take().expect("its output is piped"))
+        .lines()
+        .map_while(Result::ok);
     let resources: Vec<String> = lines
         .take_while(|line| line != "ready")
         .filter_map(|line| Some(line.strip_prefix("trace ")?.to_owned()))
         .collect();
-    assert_eq!(resources.len(), 6, "the process has three servers, each with a folder or container and an address");
+    assert_eq!(
+        resources.len(),
+        6,
+        "the process has three servers, each with a folder or container and an address"
+    );
     resources
 }
 
@@ -109,10 +135,17 @@ async fn hold_servers(end: &str) -> anyhow::Result<()> {
     let own = Postgres::start().await?;
     let nats = Nats::start().await?;
     for resource in [postgres.resource(), own.resource(), nats.resource()] {
-        println!("trace {}", resource.expect("none of these servers is external"));
+        println!(
+            "trace {}",
+            resource.expect("none of these servers is external")
+        );
     }
     for url in [postgres.url(""), own.url(""), nats.url().to_owned()] {
-        let address = url.trim_end_matches('/').rsplit(['@', '/']).next().expect("a URL has an address");
+        let address = url
+            .trim_end_matches('/')
+            .rsplit(['@', '/'])
+            .next()
+            .expect("a URL has an address");
         println!("trace {address}");
     }
     println!("ready");
@@ -123,7 +156,11 @@ async fn hold_servers(end: &str) -> anyhow::Result<()> {
 
 /// Whether a folder, a listener or a container exists.
 fn resource_exists(resource: &str) -> bool {
-    let is_container = || Command::new("docker").args(["container", "inspect", resource]).output();
+    let is_container = || {
+        Command::new("docker")
+            .args(["container", "inspect", resource])
+            .output()
+    };
     Path::new(resource).exists()
         || TcpStream::connect(resource).is_ok()
         || is_container().is_ok_and(|inspected| inspected.status.success())

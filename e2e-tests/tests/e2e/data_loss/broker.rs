@@ -11,7 +11,9 @@ async fn orders_are_paid_after_an_older_store(services: Services) {
     drill.stop_payment_service().await;
     let copy = drill.pair.nats.save_store().await.unwrap();
     orders.extend(drill.place_published_only(10).await);
-    drill.run_restore(services, drill.pair.nats.restore_store(&copy)).await;
+    drill
+        .run_restore(services, drill.pair.nats.restore_store(&copy))
+        .await;
     if services == Services::Running {
         drill.start_payment_service().await;
     }
@@ -74,9 +76,18 @@ async fn streams_that_are_deleted_under_load_lose_no_order() {
         for _ in 0..2 {
             drill.await_more_published().await;
             for stream in STREAMS {
-                eventually(WAIT_TIMEOUT, "the stream exists again, and is deleted", async || {
-                    drill.pair.nats.delete_stream(stream).await.map_err(|error| error.to_string())
-                })
+                eventually(
+                    WAIT_TIMEOUT,
+                    "the stream exists again, and is deleted",
+                    async || {
+                        drill
+                            .pair
+                            .nats
+                            .delete_stream(stream)
+                            .await
+                            .map_err(|error| error.to_string())
+                    },
+                )
                 .await;
             }
         }
@@ -126,11 +137,19 @@ async fn a_purge_is_a_problem_until_an_operator_decides() {
     let [ctl, _] = drill.operators();
     ctl.await_problem("stream_purged").await;
 
-    ctl.dry_run_then_apply(&["incidents", "resolve", "stream_purged"]).await;
+    ctl.dry_run_then_apply(&["incidents", "resolve", "stream_purged"])
+        .await;
     let status = ctl.run(&["status"]).await;
-    assert!(status.out.contains("resolved") && !status.out.contains("DataLossDetected"), "{status:?}");
+    assert!(
+        status.out.contains("resolved") && !status.out.contains("DataLossDetected"),
+        "{status:?}"
+    );
     ctl.json(&["audit"]).await;
-    assert_eq!(ctl.json(&["republish"]).await["result"]["events"], 0, "what an operator has accepted stays away");
+    assert_eq!(
+        ctl.json(&["republish"]).await["result"]["events"],
+        0,
+        "what an operator has accepted stays away"
+    );
 }
 
 #[tokio::test]
@@ -140,23 +159,43 @@ async fn an_order_that_expired_unconsumed_is_an_incident_that_one_command_repair
         .order_setting("STREAM_DUPLICATE_WINDOW", "1s");
     let drill = Drill::of(short).await;
     drill.place_paid(1).await;
-    eventually(WAIT_TIMEOUT, "both events of the first order are consumed", async || {
-        sqlx::query("SELECT FROM processed_events HAVING count(*) = 2").fetch_one(&drill.pair.payments_db).await
-    })
+    eventually(
+        WAIT_TIMEOUT,
+        "both events of the first order are consumed",
+        async || {
+            sqlx::query("SELECT FROM processed_events HAVING count(*) = 2")
+                .fetch_one(&drill.pair.payments_db)
+                .await
+        },
+    )
     .await;
     drill.stop_payment_service().await;
     let orders = drill.place_published_only(1).await;
-    let mut stream = drill.pair.nats.jetstream().await.unwrap().get_stream("ORDERS").await.unwrap();
+    let mut stream = drill
+        .pair
+        .nats
+        .jetstream()
+        .await
+        .unwrap()
+        .get_stream("ORDERS")
+        .await
+        .unwrap();
     eventually(WAIT_TIMEOUT, "the message expires", async || {
-        (stream.info().await.unwrap().state.messages == 0).then_some(()).ok_or(())
+        (stream.info().await.unwrap().state.messages == 0)
+            .then_some(())
+            .ok_or(())
     })
     .await;
 
     drill.start_payment_service().await;
     let [_, ctl] = drill.operators();
-    ctl.await_problem("messages_missed: 1 event of ORDERS, sequences 3 to 3").await;
+    ctl.await_problem("messages_missed: 1 event of ORDERS, sequences 3 to 3")
+        .await;
     assert_eq!(ctl.json(&["republish"]).await["result"]["events"], 1);
     ctl.json(&["republish", "--yes"]).await;
     drill.await_statuses(&orders, "paid").await;
-    assert!(super::incidents(&drill.pair.payments_db).await.1, "the incident is resolved");
+    assert!(
+        super::incidents(&drill.pair.payments_db).await.1,
+        "the incident is resolved"
+    );
 }

@@ -5,12 +5,29 @@ use crate::support::load::{await_more_paid_orders, under_load};
 
 /// Only messages below the ack floor count as lost. The consumer applies the others again without an incident.
 async fn await_ack_floor(drill: &Drill) {
-    let stream = drill.pair.nats.jetstream().await.unwrap().get_stream("ORDERS").await.unwrap();
+    let stream = drill
+        .pair
+        .nats
+        .jetstream()
+        .await
+        .unwrap()
+        .get_stream("ORDERS")
+        .await
+        .unwrap();
     let last = stream.cached_info().state.last_sequence;
-    eventually(3 * WAIT_TIMEOUT, "payment-service acknowledges every message so far", async || {
-        let floor = stream.consumer_info("payment-service").await.unwrap().ack_floor.stream_sequence;
-        if floor >= last { Ok(()) } else { Err(floor) }
-    })
+    eventually(
+        3 * WAIT_TIMEOUT,
+        "payment-service acknowledges every message so far",
+        async || {
+            let floor = stream
+                .consumer_info("payment-service")
+                .await
+                .unwrap()
+                .ack_floor
+                .stream_sequence;
+            if floor >= last { Ok(()) } else { Err(floor) }
+        },
+    )
     .await;
 }
 
@@ -23,7 +40,10 @@ async fn assert_payments_recover(services: Services) {
     drill.run_restore(services, restore(&backup)).await;
     drill.assert_recovered(&orders).await;
     await_incident(&drill.pair.payments_db, "inbox_rolled_back").await;
-    assert!(incidents(&drill.pair.payments_db).await.1, "what was read again is resolved");
+    assert!(
+        incidents(&drill.pair.payments_db).await.1,
+        "what was read again is resolved"
+    );
 }
 
 #[tokio::test]

@@ -14,6 +14,8 @@ use std::collections::BTreeSet;
 use e2e_tests::{MockGateway, Pair, PairBuilder, Reply};
 use futures::future::{join_all, try_join_all};
 use sqlx::PgPool;
+use test_support::outboxctl::Ctl;
+use test_support::rows::count;
 use test_support::{DatabaseBackup, Nats, Postgres, eventually};
 use uuid::Uuid;
 
@@ -21,8 +23,6 @@ use crate::support::WAIT_TIMEOUT;
 use crate::support::health::await_ready;
 use crate::support::http::await_listening;
 use crate::support::outboxctl::{orders_ctl, payments_ctl};
-use test_support::outboxctl::Ctl;
-use test_support::rows::count;
 
 /// Whether the services run while a store is brought back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,11 +55,17 @@ impl Drill {
             .setting("CONSUMER_BACKOFF_BASE", "50ms")
             .setting("CONSUMER_BACKOFF_MAX", "500ms")
             .payment_setting("PAYMENT_GATEWAY_URL", gateway.url());
-        Self { pair: quick.start().await, gateway }
+        Self {
+            pair: quick.start().await,
+            gateway,
+        }
     }
 
     async fn place(&self, count: usize) -> BTreeSet<Uuid> {
-        join_all((0..count).map(async |_| self.pair.place_with_retries(100).await)).await.into_iter().collect()
+        join_all((0..count).map(async |_| self.pair.place_with_retries(100).await))
+            .await
+            .into_iter()
+            .collect()
     }
 
     async fn await_statuses(&self, orders: &BTreeSet<Uuid>, status: &str) {
@@ -75,7 +81,9 @@ impl Drill {
     async fn await_all_published(&self) {
         eventually(WAIT_TIMEOUT, "everything is published", async || {
             let unpublished = "published_at IS NULL";
-            match count(&self.pair.orders_db, unpublished).await + count(&self.pair.payments_db, unpublished).await {
+            match count(&self.pair.orders_db, unpublished).await
+                + count(&self.pair.payments_db, unpublished).await
+            {
                 0 => Ok(()),
                 remaining => Err(remaining),
             }
@@ -87,11 +95,14 @@ impl Drill {
     async fn await_more_published(&self) {
         for db in [&self.pair.orders_db, &self.pair.payments_db] {
             let before = count(db, "published_at IS NOT NULL").await;
-            eventually(3 * WAIT_TIMEOUT, "more is published", async || {
-                match count(db, "published_at IS NOT NULL").await {
-                    now if now > before => Ok(()),
-                    now => Err((before, now)),
-                }
+            eventually(3 * WAIT_TIMEOUT, "more is published", async || match count(
+                db,
+                "published_at IS NOT NULL",
+            )
+            .await
+            {
+                now if now > before => Ok(()),
+                now => Err((before, now)),
             })
             .await;
         }
@@ -107,21 +118,33 @@ impl Drill {
     /// Kills it once its relay has marked what it published.
     async fn stop_payment_service(&self) {
         self.await_all_published().await;
-        try_join_all(self.pair.payments.iter().map(|service| service.kill())).await.unwrap();
+        try_join_all(self.pair.payments.iter().map(|service| service.kill()))
+            .await
+            .unwrap();
     }
 
     async fn start_payment_service(&self) {
-        try_join_all(self.pair.payments.iter().map(|service| service.restart())).await.unwrap();
+        try_join_all(self.pair.payments.iter().map(|service| service.restart()))
+            .await
+            .unwrap();
     }
 
-    async fn run_restore<T>(&self, services: Services, operation: impl Future<Output = anyhow::Result<T>>) {
+    async fn run_restore<T>(
+        &self,
+        services: Services,
+        operation: impl Future<Output = anyhow::Result<T>>,
+    ) {
         let all = || self.pair.orders.iter().chain(&self.pair.payments);
         if services == Services::Stopped {
-            try_join_all(all().map(|service| service.kill())).await.unwrap();
+            try_join_all(all().map(|service| service.kill()))
+                .await
+                .unwrap();
         }
         operation.await.unwrap();
         if services == Services::Stopped {
-            try_join_all(all().map(|service| service.restart())).await.unwrap();
+            try_join_all(all().map(|service| service.restart()))
+                .await
+                .unwrap();
             for service in all() {
                 await_listening(service).await;
             }
@@ -131,13 +154,23 @@ impl Drill {
     /// Checks the guarantees, the gateway's ledger, readiness and `outboxctl status`.
     async fn assert_recovered(&self, orders: &BTreeSet<Uuid>) {
         self.pair.assert_guarantees(orders).await;
-        let findings = self.pair.checker().await.check_gateway(&self.gateway).await.unwrap();
+        let findings = self
+            .pair
+            .checker()
+            .await
+            .check_gateway(&self.gateway)
+            .await
+            .unwrap();
         assert!(findings.is_empty(), "{findings:#?}");
         await_ready(&self.pair).await;
         for ctl in self.operators() {
             eventually(WAIT_TIMEOUT, "status finds no problem", async || {
                 let status = ctl.run(&["status"]).await;
-                if status.code == 0 { Ok(()) } else { Err(status) }
+                if status.code == 0 {
+                    Ok(())
+                } else {
+                    Err(status)
+                }
             })
             .await;
         }
@@ -164,15 +197,25 @@ async fn restore(backup: &DatabaseBackup) -> anyhow::Result<()> {
 /// The recorded incident kinds, and whether all are resolved.
 async fn incidents(db: &PgPool) -> (BTreeSet<String>, bool) {
     let query = "SELECT kind, resolved_at IS NOT NULL FROM data_loss_incidents";
-    let rows: Vec<(String, bool)> = sqlx::query_as(query).fetch_all(db).await.expect("data_loss_incidents can be read");
+    let rows: Vec<(String, bool)> = sqlx::query_as(query)
+        .fetch_all(db)
+        .await
+        .expect("data_loss_incidents can be read");
     let all_resolved = rows.iter().all(|(_, is_resolved)| *is_resolved);
-    (rows.into_iter().map(|(kind, _)| kind).collect(), all_resolved)
+    (
+        rows.into_iter().map(|(kind, _)| kind).collect(),
+        all_resolved,
+    )
 }
 
 async fn await_incident(db: &PgPool, kind: &str) {
     eventually(WAIT_TIMEOUT, &format!("{kind} is recorded"), async || {
         let (kinds, _) = incidents(db).await;
-        if kinds.contains(kind) { Ok(()) } else { Err(kinds) }
+        if kinds.contains(kind) {
+            Ok(())
+        } else {
+            Err(kinds)
+        }
     })
     .await;
 }

@@ -24,7 +24,12 @@ async fn cancelled_orders_are_refunded(services: Services) {
     for order in &orders {
         // The service returns 503 while it replays lost events.
         eventually(2 * WAIT_TIMEOUT, "the order is cancelled", async || {
-            drill.pair.api.cancel(*order).await.map_err(|error| error.to_string())
+            drill
+                .pair
+                .api
+                .cancel(*order)
+                .await
+                .map_err(|error| error.to_string())
         })
         .await;
     }
@@ -62,13 +67,24 @@ async fn an_operator_decides(services: Services) {
     let [ctl, _] = drill.operators();
     ctl.await_problem("outbox_rolled_back").await;
     // The consumer keeps retrying parked events, so the tables cannot be compared around the dry run.
-    let dry = ctl.json(&["incidents", "resolve", "outbox_rolled_back"]).await;
-    assert_eq!(send(http_client().post(service.url("/orders")).json(&order)).await.status, 503);
+    let dry = ctl
+        .json(&["incidents", "resolve", "outbox_rolled_back"])
+        .await;
+    assert_eq!(
+        send(http_client().post(service.url("/orders")).json(&order))
+            .await
+            .status,
+        503
+    );
     assert!(ctl.actions().await.is_empty());
-    ctl.json(&["incidents", "resolve", "outbox_rolled_back", "--yes"]).await;
+    ctl.json(&["incidents", "resolve", "outbox_rolled_back", "--yes"])
+        .await;
     let listed = dry.to_string();
     for order in &lost {
-        assert!(listed.contains(&order.to_string()), "{order} is behind: {listed}");
+        assert!(
+            listed.contains(&order.to_string()),
+            "{order} is behind: {listed}"
+        );
     }
     await_ready(&drill.pair).await;
     let backfilled: i64 = sqlx::query_scalar(
@@ -81,7 +97,10 @@ async fn an_operator_decides(services: Services) {
     .unwrap();
     assert_eq!(backfilled, 10, "each order's OrderCreated and OrderPaid");
     drill.place_paid(3).await;
-    assert!(super::incidents(&drill.pair.orders_db).await.1, "the operator has accepted the loss");
+    assert!(
+        super::incidents(&drill.pair.orders_db).await.1,
+        "the operator has accepted the loss"
+    );
 }
 
 #[tokio::test]
@@ -98,8 +117,14 @@ async fn orders_lost_while_stopped_stop_new_ones_too() {
 /// The SQL that the runbook gives for rows that are behind.
 fn runbook_sql() -> &'static str {
     let runbook = include_str!("../../../../docs/runbook.md");
-    let blocks = runbook.split("```sql").skip(1).filter_map(|rest| rest.split("```").next());
-    blocks.into_iter().find(|sql| sql.contains("recovered_events")).expect("the runbook says how to repair rows")
+    let blocks = runbook
+        .split("```sql")
+        .skip(1)
+        .filter_map(|rest| rest.split("```").next());
+    blocks
+        .into_iter()
+        .find(|sql| sql.contains("recovered_events"))
+        .expect("the runbook says how to repair rows")
 }
 
 #[tokio::test]
@@ -119,8 +144,12 @@ async fn lost_orders_repaired_as_the_runbook_says_are_all_there() {
 
     let [ctl, _] = drill.operators();
     ctl.await_problem("outbox_rolled_back").await;
-    sqlx::raw_sql(runbook_sql()).execute(&drill.pair.orders_db).await.unwrap();
-    ctl.json(&["incidents", "resolve", "outbox_rolled_back", "--yes"]).await;
+    sqlx::raw_sql(runbook_sql())
+        .execute(&drill.pair.orders_db)
+        .await
+        .unwrap();
+    ctl.json(&["incidents", "resolve", "outbox_rolled_back", "--yes"])
+        .await;
     drill.assert_recovered(&orders).await;
 }
 
@@ -134,8 +163,13 @@ async fn another_event_under_a_known_sequence_is_a_dead_letter() {
     let other = Uuid::now_v7();
     crate::support::orders::publish_order_event(&drill.pair, other, order, 2, "1").await;
     let reason: String = eventually(WAIT_TIMEOUT, "a dead letter", async || {
-        let query = sqlx::query_scalar("SELECT reason FROM dead_letters WHERE event_id = $1").bind(other);
-        query.fetch_optional(&drill.pair.payments_db).await.unwrap().ok_or("none")
+        let query =
+            sqlx::query_scalar("SELECT reason FROM dead_letters WHERE event_id = $1").bind(other);
+        query
+            .fetch_optional(&drill.pair.payments_db)
+            .await
+            .unwrap()
+            .ok_or("none")
     })
     .await;
     for id in [first, other, order] {
@@ -160,10 +194,22 @@ async fn a_restart_without_the_broker_does_not_lift_the_write_block() {
     service.restart().await.unwrap();
     await_unready(service, "outbox").await;
     let order = json!({"customer_id": Uuid::new_v4(), "total": {"amount": 100, "currency": "EUR"}});
-    let post = async || send(http_client().post(service.url("/orders")).json(&order)).await.status;
+    let post = async || {
+        send(http_client().post(service.url("/orders")).json(&order))
+            .await
+            .status
+    };
     assert_eq!(post().await, 503);
-    assert_eq!(send(http_client().get(service.admin_url("/health/ready"))).await.status, 200, "it serves reads");
+    assert_eq!(
+        send(http_client().get(service.admin_url("/health/ready")))
+            .await
+            .status,
+        200,
+        "it serves reads"
+    );
 
-    drill.operators()[0].json(&["incidents", "resolve", "outbox_rolled_back", "--yes"]).await;
+    drill.operators()[0]
+        .json(&["incidents", "resolve", "outbox_rolled_back", "--yes"])
+        .await;
     assert_eq!(post().await, 201);
 }

@@ -6,14 +6,16 @@ use async_nats::jetstream::consumer::PullConsumer;
 use async_nats::jetstream::{self, stream};
 use e2e_tests::{MockGateway, Pair, PairBuilder, Reply, Service};
 use sqlx::AssertSqlSafe;
+use test_support::rows::count;
+use test_support::things::remove_stream_limits;
 use test_support::{eventually, http_client};
 
 use crate::support::WAIT_TIMEOUT;
 use crate::support::health::{await_ready, await_unready};
 use crate::support::http::{await_listening, send};
-use crate::support::load::{assert_no_failed_attempts, await_more_paid_orders, single_attempt_pair, under_load};
-use test_support::rows::count;
-use test_support::things::remove_stream_limits;
+use crate::support::load::{
+    assert_no_failed_attempts, await_more_paid_orders, single_attempt_pair, under_load,
+};
 
 /// Several times the longest wait of any retry and of a publish.
 const OUTAGE_DURATION: Duration = Duration::from_secs(15);
@@ -27,16 +29,24 @@ struct Footprint {
 impl Footprint {
     async fn of(service: &Service) -> Self {
         // Without procfs, memory use counts as zero.
-        let status = std::fs::read_to_string(format!("/proc/{}/status", service.pid().await)).unwrap_or_default();
-        let resident = status.lines().find_map(|line| line.strip_prefix("RssAnon:")?.trim().strip_suffix(" kB"));
+        let status = std::fs::read_to_string(format!("/proc/{}/status", service.pid().await))
+            .unwrap_or_default();
+        let resident = status
+            .lines()
+            .find_map(|line| line.strip_prefix("RssAnon:")?.trim().strip_suffix(" kB"));
         let kilobytes = resident.map_or(0, |number| number.parse().expect("it is a number"));
-        Self { lines: service.log().lines().count(), kilobytes }
+        Self {
+            lines: service.log().lines().count(),
+            kilobytes,
+        }
     }
 }
 
 /// Services that notice an outage soon. Small batches get their acks in time on a busy machine too.
 fn short_timeout_pair() -> PairBuilder {
-    single_attempt_pair().setting("RELAY_PUBLISH_TIMEOUT", "2s").setting("RELAY_BATCH", "50")
+    single_attempt_pair()
+        .setting("RELAY_PUBLISH_TIMEOUT", "2s")
+        .setting("RELAY_BATCH", "50")
 }
 
 /// Runs load through an ongoing outage, which `recover` ends.
@@ -54,9 +64,15 @@ async fn assert_survives_outage(pair: &Pair, recover: impl Future<Output = ()>) 
         while started_at.elapsed() < OUTAGE_DURATION {
             for service in services {
                 let ready = send(http_client().get(service.admin_url("/health/status"))).await;
-                assert!(ready.status == 503 && ready.json()["reasons"]["broker"].is_string(), "{ready:?}");
+                assert!(
+                    ready.status == 503 && ready.json()["reasons"]["broker"].is_string(),
+                    "{ready:?}"
+                );
                 let ready = send(http_client().get(service.admin_url("/health/ready"))).await;
-                assert_eq!(ready.status, 200, "a balancer keeps sending requests: {ready:?}");
+                assert_eq!(
+                    ready.status, 200,
+                    "a balancer keeps sending requests: {ready:?}"
+                );
             }
             // Readiness fails for the whole outage.
             tokio::time::sleep(Duration::from_millis(200)).await;
@@ -65,9 +81,21 @@ async fn assert_survives_outage(pair: &Pair, recover: impl Future<Output = ()>) 
             let now = Footprint::of(service).await;
             let lines = now.lines - before.lines;
             let kilobytes = now.kilobytes - before.kilobytes;
-            println!("{}: {lines} lines, {kilobytes} kB more of {}", service.name(), now.kilobytes);
-            assert!(lines <= 10, "{lines} lines in {OUTAGE_DURATION:?}\n{}", service.log_tail());
-            assert!(kilobytes < 4 * 1024, "{kilobytes} kB more than {}", before.kilobytes);
+            println!(
+                "{}: {lines} lines, {kilobytes} kB more of {}",
+                service.name(),
+                now.kilobytes
+            );
+            assert!(
+                lines <= 10,
+                "{lines} lines in {OUTAGE_DURATION:?}\n{}",
+                service.log_tail()
+            );
+            assert!(
+                kilobytes < 4 * 1024,
+                "{kilobytes} kB more than {}",
+                before.kilobytes
+            );
         }
         eventually(WAIT_TIMEOUT, "a backlog waits without leases", async || {
             let waiting = count(&pair.orders_db, "published_at IS NULL AND lease_id IS NULL").await;
@@ -77,7 +105,10 @@ async fn assert_survives_outage(pair: &Pair, recover: impl Future<Output = ()>) 
         recover.await;
     })
     .await;
-    assert_eq!(placed.rejections, 0, "the service takes orders without the broker");
+    assert_eq!(
+        placed.rejections, 0,
+        "the service takes orders without the broker"
+    );
     await_ready(pair).await;
     pair.assert_guarantees(&placed.orders).await;
     assert_no_failed_attempts(pair).await;
@@ -124,13 +155,32 @@ const CONSUMERS: [(&str, &str); 2] = [("payment-service", "ORDERS"), ("order-ser
 
 async fn await_all_acked(jetstream: &jetstream::Context) {
     for (durable, stream) in CONSUMERS {
-        eventually(WAIT_TIMEOUT, &format!("{durable} has acknowledged {stream}"), async || {
-            let messages = jetstream.get_stream(stream).await.unwrap().cached_info().state.messages;
-            let consumer: Result<PullConsumer, _> = jetstream.get_consumer_from_stream(durable, stream).await;
-            let info = consumer.map_err(|error| error.to_string())?.cached_info().clone();
-            let is_done = info.delivered.consumer_sequence >= messages && info.num_ack_pending == 0;
-            if is_done { Ok(()) } else { Err(format!("{info:?}")) }
-        })
+        eventually(
+            WAIT_TIMEOUT,
+            &format!("{durable} has acknowledged {stream}"),
+            async || {
+                let messages = jetstream
+                    .get_stream(stream)
+                    .await
+                    .unwrap()
+                    .cached_info()
+                    .state
+                    .messages;
+                let consumer: Result<PullConsumer, _> =
+                    jetstream.get_consumer_from_stream(durable, stream).await;
+                let info = consumer
+                    .map_err(|error| error.to_string())?
+                    .cached_info()
+                    .clone();
+                let is_done =
+                    info.delivered.consumer_sequence >= messages && info.num_ack_pending == 0;
+                if is_done {
+                    Ok(())
+                } else {
+                    Err(format!("{info:?}"))
+                }
+            },
+        )
         .await;
     }
 }
@@ -151,7 +201,12 @@ async fn snapshot(pair: &Pair) -> Vec<String> {
         (&pair.payments_db, "dead_letters"),
     ] {
         let sql = AssertSqlSafe(format!("SELECT row::text FROM {table} row ORDER BY 1"));
-        rows.extend(sqlx::query_scalar::<_, String>(sql).fetch_all(db).await.unwrap());
+        rows.extend(
+            sqlx::query_scalar::<_, String>(sql)
+                .fetch_all(db)
+                .await
+                .unwrap(),
+        );
     }
     rows
 }
@@ -159,7 +214,10 @@ async fn snapshot(pair: &Pair) -> Vec<String> {
 #[tokio::test]
 async fn a_full_redelivery_to_cleaned_inboxes_changes_nothing() {
     let gateway = MockGateway::start(|_| Reply::Done).await;
-    let pair = single_attempt_pair().payment_setting("PAYMENT_GATEWAY_URL", gateway.url()).start().await;
+    let pair = single_attempt_pair()
+        .payment_setting("PAYMENT_GATEWAY_URL", gateway.url())
+        .start()
+        .await;
     let jetstream = pair.nats.jetstream().await.unwrap();
     let (placed, ()) = under_load(&pair, await_more_paid_orders(&pair)).await;
     pair.assert_guarantees(&placed.orders).await;
@@ -168,9 +226,15 @@ async fn a_full_redelivery_to_cleaned_inboxes_changes_nothing() {
     let calls = gateway.calls().len();
 
     for (db, (durable, stream)) in std::iter::zip([&pair.payments_db, &pair.orders_db], CONSUMERS) {
-        let cleaned = sqlx::query("DELETE FROM processed_events").execute(db).await.unwrap();
+        let cleaned = sqlx::query("DELETE FROM processed_events")
+            .execute(db)
+            .await
+            .unwrap();
         assert!(cleaned.rows_affected() >= placed.orders.len() as u64);
-        jetstream.delete_consumer_from_stream(durable, stream).await.unwrap();
+        jetstream
+            .delete_consumer_from_stream(durable, stream)
+            .await
+            .unwrap();
     }
     await_all_acked(&jetstream).await;
     assert_eq!(snapshot(&pair).await, before);
@@ -197,15 +261,34 @@ async fn streams_that_are_deleted_are_recreated_and_orders_are_paid_as_before() 
 #[tokio::test]
 async fn events_a_full_stream_refused_follow_in_order_when_it_has_room() {
     // One is full of bytes, the other of messages.
-    let pair = single_attempt_pair().order_setting("STREAM_MAX_BYTES", "16384").start().await;
+    let pair = single_attempt_pair()
+        .order_setting("STREAM_MAX_BYTES", "16384")
+        .start()
+        .await;
     let jetstream = pair.nats.jetstream().await.unwrap();
-    let payments = jetstream.get_stream("PAYMENTS").await.unwrap().cached_info().config.clone();
-    jetstream.update_stream(stream::Config { max_messages: 10, ..payments }).await.unwrap();
+    let payments = jetstream
+        .get_stream("PAYMENTS")
+        .await
+        .unwrap()
+        .cached_info()
+        .config
+        .clone();
+    jetstream
+        .update_stream(stream::Config {
+            max_messages: 10,
+            ..payments
+        })
+        .await
+        .unwrap();
 
     let (placed, ()) = under_load(&pair, async {
         for service in [&pair.orders[0], &pair.payments[0]] {
             eventually(WAIT_TIMEOUT, "its relay takes notice", async || {
-                if service.log().contains("the broker takes no events") { Ok(()) } else { Err(service.log()) }
+                if service.log().contains("the broker takes no events") {
+                    Ok(())
+                } else {
+                    Err(service.log())
+                }
             })
             .await;
         }

@@ -1,20 +1,28 @@
 //! Handover between CDC and polling relays under load.
 
 use e2e_tests::{Pair, Service};
+use test_support::ui_server::UiServer;
 use test_support::{eventually, http_client};
 
 use crate::support::WAIT_TIMEOUT;
 use crate::support::load::{single_attempt_pair, under_load};
 use crate::support::outboxctl::orders_ctl;
-use test_support::ui_server::UiServer;
 
 /// On a server of its own, because a new slot waits for the old transactions of all other tests.
 async fn pair_without_relay() -> Pair {
-    single_attempt_pair().own_servers().order_setting("RELAY", "off").start().await
+    single_attempt_pair()
+        .own_servers()
+        .order_setting("RELAY", "off")
+        .start()
+        .await
 }
 
 async fn relay(pair: &Pair, mode: &str) -> Service {
-    let settings = [("DATABASE_URL", pair.orders_url.as_str()), ("NATS_URL", pair.nats.url()), ("RELAY", mode)];
+    let settings = [
+        ("DATABASE_URL", pair.orders_url.as_str()),
+        ("NATS_URL", pair.nats.url()),
+        ("RELAY", mode),
+    ];
     let relay = Service::start("outbox-relay", &settings).await.unwrap();
     relay.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
     relay
@@ -23,7 +31,12 @@ async fn relay(pair: &Pair, mode: &str) -> Service {
 pub async fn await_wal_active(relay: &Service, expected: u8) {
     let expected = format!("outbox_wal_active {expected}");
     eventually(WAIT_TIMEOUT, &expected, async || {
-        let page = http_client().get(relay.admin_url("/metrics")).send().await?.text().await?;
+        let page = http_client()
+            .get(relay.admin_url("/metrics"))
+            .send()
+            .await?
+            .text()
+            .await?;
         anyhow::ensure!(page.lines().any(|line| line == expected), "not yet");
         Ok(())
     })
@@ -41,7 +54,14 @@ async fn relays_change_to_cdc_and_back_under_load() {
             if mode == "cdc" {
                 await_wal_active(&next, 1).await;
                 let page = UiServer::start(&orders_ctl(&pair), &[]).await;
-                let flow = http_client().get(page.url("/flow")).send().await.unwrap().text().await.unwrap();
+                let flow = http_client()
+                    .get(page.url("/flow"))
+                    .send()
+                    .await
+                    .unwrap()
+                    .text()
+                    .await
+                    .unwrap();
                 assert!(flow.contains("reads the WAL"), "{flow}");
             }
             running.terminate(WAIT_TIMEOUT).await.unwrap();

@@ -8,13 +8,13 @@ use std::time::Duration;
 use e2e_tests::{Counts, MockGateway, Pair, PairBuilder, Reply, workspace};
 use futures::future::join_all;
 use serde_json::{Value, json};
+use test_support::things::messages;
 use test_support::{eventually, http_client, relay_is_cdc};
 use tokio::process::Command;
 use uuid::Uuid;
 
 use super::cdc::await_wal_active;
 use crate::support::WAIT_TIMEOUT;
-use test_support::things::messages;
 
 const SIGABRT: i32 = 6;
 
@@ -42,16 +42,33 @@ impl Repeat {
     /// Short leases speed up republishing.
     fn settings(self, builder: PairBuilder) -> PairBuilder {
         // A lease that expired on a busy machine would cause a false duplicate.
-        let (lease, timeout) = if self == Self::OnlyUnmarked { ("10s", "8s") } else { ("1s", "500ms") };
-        builder.setting("RELAY_LEASE", lease).setting("RELAY_PUBLISH_TIMEOUT", timeout)
+        let (lease, timeout) = if self == Self::OnlyUnmarked {
+            ("10s", "8s")
+        } else {
+            ("1s", "500ms")
+        };
+        builder
+            .setting("RELAY_LEASE", lease)
+            .setting("RELAY_PUBLISH_TIMEOUT", timeout)
     }
 
     /// Polls, because a redelivery can follow the last order's completion.
-    async fn is_seen(self, pair: &Pair, gateway: &MockGateway, counts: &Counts, replayed: usize, marked: &[Uuid]) {
+    async fn is_seen(
+        self,
+        pair: &Pair,
+        gateway: &MockGateway,
+        counts: &Counts,
+        replayed: usize,
+        marked: &[Uuid],
+    ) {
         let checker = pair.checker().await;
         let republished = counts.duplicates;
         let sent = messages(&checker.jetstream, "ORDERS").await;
-        let times_sent = |id: &Uuid| sent.iter().filter(|message| message.headers["ce-id"] == id.to_string()).count();
+        let times_sent = |id: &Uuid| {
+            sent.iter()
+                .filter(|message| message.headers["ce-id"] == id.to_string())
+                .count()
+        };
         eventually(WAIT_TIMEOUT, "the expected repetition", async || {
             let redelivered = checker.redelivered().await.unwrap();
             let gateway_retries = gateway.repeats();
@@ -81,7 +98,11 @@ async fn assert_survives_crash(target: Victim, point: &str, again: Repeat) {
     let relay = if is_cdc { "cdc" } else { "embedded" };
     let builder = again.settings(Pair::builder()).setting("RELAY", relay);
     // On a shared server, a WAL reader waits for the transactions of other tests.
-    let builder = if is_cdc { builder.own_servers() } else { builder };
+    let builder = if is_cdc {
+        builder.own_servers()
+    } else {
+        builder
+    };
     let builder = builder
         .setting("STREAM_DUPLICATE_WINDOW", "100ms")
         .setting("CONSUMER_ACK_WAIT", "2s")
@@ -114,25 +135,39 @@ async fn assert_survives_crash(target: Victim, point: &str, again: Repeat) {
         Victim::PaymentService => &mut pair.payments[0],
     };
     let crash = async {
-        let died =
-            tokio::time::timeout(WAIT_TIMEOUT, victim.wait_for_exit()).await.expect("the point is reached").unwrap();
+        let died = tokio::time::timeout(WAIT_TIMEOUT, victim.wait_for_exit())
+            .await
+            .expect("the point is reached")
+            .unwrap();
         has_died.set(true);
         assert_eq!(died.signal(), Some(SIGABRT), "it died of its crash point");
         let marked = "SELECT event_id FROM outbox_deliveries WHERE published_at IS NOT NULL";
-        let marked: Vec<Uuid> = sqlx::query_scalar(marked).fetch_all(&orders_db).await.unwrap();
+        let marked: Vec<Uuid> = sqlx::query_scalar(marked)
+            .fetch_all(&orders_db)
+            .await
+            .unwrap();
         victim.restart_without_crash_point().await.unwrap();
         crate::support::http::await_listening(victim).await;
         marked
     };
     let (responses, marked) = futures::join!(clients, crash);
 
-    let replayed = responses.iter().filter(|(_, is_replayed)| *is_replayed).count();
+    let replayed = responses
+        .iter()
+        .filter(|(_, is_replayed)| *is_replayed)
+        .count();
     let orders: BTreeSet<Uuid> = responses.iter().map(|(order, _)| *order).collect();
-    assert_eq!(orders.len(), responses.len(), "every client has an order of its own");
+    assert_eq!(
+        orders.len(),
+        responses.len(),
+        "every client has an order of its own"
+    );
     let counts = pair.assert_guarantees(&orders).await;
     let findings = pair.checker().await.check_gateway(&gateway).await.unwrap();
     assert!(findings.is_empty(), "{findings:#?}");
-    again.is_seen(&pair, &gateway, &counts, replayed, &marked).await;
+    again
+        .is_seen(&pair, &gateway, &counts, replayed, &marked)
+        .await;
 }
 
 /// Places an order with retries, cancelling every fourth. Returns its id and whether the response was replayed.
@@ -143,18 +178,34 @@ async fn client(orders_url: &str, n: u64) -> (Uuid, bool) {
     let key = Uuid::new_v4().to_string();
     let body = json!({"customer_id": Uuid::new_v4(), "total": {"amount": 100, "currency": "EUR"}});
     let (id, is_replayed) = eventually(WAIT_TIMEOUT, "the order gets a response", async || {
-        let response = http.post(orders_url).header("Idempotency-Key", &key).json(&body).send().await?;
+        let response = http
+            .post(orders_url)
+            .header("Idempotency-Key", &key)
+            .json(&body)
+            .send()
+            .await?;
         let response = response.error_for_status()?;
         let is_replayed = response.headers().contains_key("idempotency-replayed");
         let order: Value = response.json().await?;
-        let id: Uuid = order["id"].as_str().expect("an order has an id").parse().expect("a UUID");
+        let id: Uuid = order["id"]
+            .as_str()
+            .expect("an order has an id")
+            .parse()
+            .expect("a UUID");
         Ok::<_, reqwest::Error>((id, is_replayed))
     })
     .await;
     if n.is_multiple_of(4) {
-        eventually(WAIT_TIMEOUT, "the cancellation gets a response", async || {
-            http.post(format!("{orders_url}/{id}/cancel")).send().await?.error_for_status()
-        })
+        eventually(
+            WAIT_TIMEOUT,
+            "the cancellation gets a response",
+            async || {
+                http.post(format!("{orders_url}/{id}/cancel"))
+                    .send()
+                    .await?
+                    .error_for_status()
+            },
+        )
         .await;
     }
     (id, is_replayed)
@@ -213,18 +264,37 @@ crashes! {
 #[tokio::test]
 async fn every_crash_point_is_tested_and_documented() {
     let mut search = Command::new("grep");
-    search.args(["--recursive", "--no-filename", "--only-matching", "--extended-regexp", r#"crash_point!\("[^"]+"#]);
-    let found =
-        search.args(["outbox-core", "order-service", "payment-service"]).current_dir(workspace()).output().await;
+    search.args([
+        "--recursive",
+        "--no-filename",
+        "--only-matching",
+        "--extended-regexp",
+        r#"crash_point!\("[^"]+"#,
+    ]);
+    let found = search
+        .args(["outbox-core", "order-service", "payment-service"])
+        .current_dir(workspace())
+        .output()
+        .await;
     let found = String::from_utf8(found.unwrap().stdout).unwrap();
-    let in_code: BTreeSet<&str> = found.lines().filter_map(|line| line.strip_prefix("crash_point!(\"")).collect();
+    let in_code: BTreeSet<&str> = found
+        .lines()
+        .filter_map(|line| line.strip_prefix("crash_point!(\""))
+        .collect();
     let tested: BTreeSet<&str> = POINTS.iter().map(|(point, _)| *point).collect();
     assert_eq!(in_code, tested);
 
     let architecture = std::fs::read_to_string(workspace().join("docs/architecture.md")).unwrap();
     for (point, test) in POINTS {
-        let mut rows = architecture.lines().filter(|line| line.starts_with(&format!("| `{point}` |")));
-        let is_documented = rows.next().is_some_and(|row| row.contains(&format!("`crash::{test}`")));
-        assert!(is_documented, "{point} and {test} are not in a row of the table");
+        let mut rows = architecture
+            .lines()
+            .filter(|line| line.starts_with(&format!("| `{point}` |")));
+        let is_documented = rows
+            .next()
+            .is_some_and(|row| row.contains(&format!("`crash::{test}`")));
+        assert!(
+            is_documented,
+            "{point} and {test} are not in a row of the table"
+        );
     }
 }

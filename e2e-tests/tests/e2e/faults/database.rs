@@ -7,6 +7,7 @@ use std::time::Duration;
 use e2e_tests::Pair;
 use futures::future::join_all;
 use sqlx::{AssertSqlSafe, PgPool};
+use test_support::rows::run;
 use test_support::{Postgres, Proxy, eventually};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -15,7 +16,6 @@ use crate::support::WAIT_TIMEOUT;
 use crate::support::health::{await_ready, await_unready};
 use crate::support::load::{Clients, assert_no_failed_attempts, single_attempt_pair, under_load};
 use crate::support::role::start_as_services;
-use test_support::rows::run;
 
 const FAULT_DURATION: Duration = Duration::from_secs(3);
 
@@ -35,17 +35,30 @@ async fn await_both_unready(pair: &Pair) {
 /// Affects only new sessions.
 async fn set_writable(pair: &Pair, is_writable: bool) {
     for db in [&pair.orders_db, &pair.payments_db] {
-        let name: String = sqlx::query_scalar("SELECT current_database()").fetch_one(db).await.unwrap();
-        let value =
-            if is_writable { "RESET default_transaction_read_only" } else { "SET default_transaction_read_only = on" };
+        let name: String = sqlx::query_scalar("SELECT current_database()")
+            .fetch_one(db)
+            .await
+            .unwrap();
+        let value = if is_writable {
+            "RESET default_transaction_read_only"
+        } else {
+            "SET default_transaction_read_only = on"
+        };
         // In a session that accepts writes, with any default.
-        run(db, &format!(r#"BEGIN READ WRITE; ALTER DATABASE "{name}" {value}; COMMIT"#)).await;
+        run(
+            db,
+            &format!(r#"BEGIN READ WRITE; ALTER DATABASE "{name}" {value}; COMMIT"#),
+        )
+        .await;
     }
 }
 
 #[tokio::test]
 async fn after_a_failover_to_a_read_only_server_no_session_to_it_is_kept() {
-    let pair = single_attempt_pair().setting("CONSUMER_ACK_WAIT", "6s").start().await;
+    let pair = single_attempt_pair()
+        .setting("CONSUMER_ACK_WAIT", "6s")
+        .start()
+        .await;
     let (placed, ()) = under_load(&pair, async {
         // Simulates DNS pointing to a standby: new sessions stay read-only.
         set_writable(&pair, false).await;
@@ -67,7 +80,9 @@ async fn after_a_failover_to_a_read_only_server_no_session_to_it_is_kept() {
     let mut placed = placed;
     for _ in 0..5 {
         let orders = join_all((0..11).map(|_| pair.place(100, "EUR"))).await;
-        placed.orders.extend(orders.into_iter().map(|order| order.id));
+        placed
+            .orders
+            .extend(orders.into_iter().map(|order| order.id));
     }
     pair.assert_guarantees(&placed.orders).await;
     assert_no_failed_attempts(&pair).await;
@@ -78,7 +93,13 @@ async fn after_a_failover_to_a_read_only_server_no_session_to_it_is_kept() {
 async fn a_database_out_of_connections_costs_no_event_an_attempt() {
     let postgres = Postgres::start().await.unwrap();
     let pair = start_as_services(&postgres, single_attempt_pair()).await;
-    let limit = async |limit: i32| run(&pair.orders_db, &format!("ALTER ROLE services CONNECTION LIMIT {limit}")).await;
+    let limit = async |limit: i32| {
+        run(
+            &pair.orders_db,
+            &format!("ALTER ROLE services CONNECTION LIMIT {limit}"),
+        )
+        .await
+    };
     let (placed, ()) = under_load(&pair, async {
         limit(0).await;
         terminate_sessions(&pair).await;
@@ -99,18 +120,30 @@ async fn a_database_out_of_connections_costs_no_event_an_attempt() {
 #[tokio::test]
 #[ignore = "long drill"]
 async fn sessions_that_are_repeatedly_terminated_lose_and_duplicate_nothing() {
-    let pair = single_attempt_pair().setting("RELAY_LEASE", "3s").setting("RELAY_PUBLISH_TIMEOUT", "2s").start().await;
+    let pair = single_attempt_pair()
+        .setting("RELAY_LEASE", "3s")
+        .setting("RELAY_PUBLISH_TIMEOUT", "2s")
+        .start()
+        .await;
     let clients = Clients::new();
     let (placed, ()) = clients
         .run(&pair, async {
             let mut rounds = 0;
-            eventually(3 * WAIT_TIMEOUT, "sessions end during a request", async || {
-                terminate_sessions(&pair).await;
-                // The sessions end at random moments.
-                tokio::time::sleep(Duration::from_millis(fastrand::u64(..100))).await;
-                rounds += 1;
-                if rounds >= 40 && clients.rejections.load(Ordering::Relaxed) > 0 { Ok(()) } else { Err(rounds) }
-            })
+            eventually(
+                3 * WAIT_TIMEOUT,
+                "sessions end during a request",
+                async || {
+                    terminate_sessions(&pair).await;
+                    // The sessions end at random moments.
+                    tokio::time::sleep(Duration::from_millis(fastrand::u64(..100))).await;
+                    rounds += 1;
+                    if rounds >= 40 && clients.rejections.load(Ordering::Relaxed) > 0 {
+                        Ok(())
+                    } else {
+                        Err(rounds)
+                    }
+                },
+            )
             .await;
         })
         .await;
@@ -122,8 +155,10 @@ async fn sessions_that_are_repeatedly_terminated_lose_and_duplicate_nothing() {
 #[ignore = "long drill"]
 async fn a_database_slower_than_a_lease_only_delays_events() {
     let postgres = Postgres::shared().await.unwrap();
-    let (orders, payments) =
-        (postgres.create_database("orders").await.unwrap(), postgres.create_database("payments").await.unwrap());
+    let (orders, payments) = (
+        postgres.create_database("orders").await.unwrap(),
+        postgres.create_database("payments").await.unwrap(),
+    );
     let (orders_url, to_orders) = Proxy::of(&orders).await.unwrap();
     let (payments_url, to_payments) = Proxy::of(&payments).await.unwrap();
     let pair = single_attempt_pair()
@@ -164,7 +199,10 @@ async fn tables_locked_beyond_the_timeout_only_delay_events() {
         .await;
     let lock = async |db: &PgPool, tables: &str, time: Duration| {
         let mut tx = db.begin().await.unwrap();
-        sqlx::query(AssertSqlSafe(format!("LOCK TABLE {tables}"))).execute(&mut *tx).await.unwrap();
+        sqlx::query(AssertSqlSafe(format!("LOCK TABLE {tables}")))
+            .execute(&mut *tx)
+            .await
+            .unwrap();
         // The lock outlasts the timeouts.
         tokio::time::sleep(time).await;
         tx.commit().await.unwrap();
@@ -173,7 +211,10 @@ async fn tables_locked_beyond_the_timeout_only_delay_events() {
         // Longer than a lease.
         let long = Duration::from_secs(4);
         for tables in ["outbox_deliveries", "processed_events, parked_events"] {
-            tokio::join!(lock(&pair.orders_db, tables, long), lock(&pair.payments_db, tables, long));
+            tokio::join!(
+                lock(&pair.orders_db, tables, long),
+                lock(&pair.payments_db, tables, long)
+            );
         }
         // Longer than the lock timeout. In the order in which a consumer takes them.
         let long = Duration::from_secs(7);
@@ -186,7 +227,11 @@ async fn tables_locked_beyond_the_timeout_only_delay_events() {
     .await;
     for service in [&pair.orders[0], &pair.payments[0]] {
         let lines = service.log().lines().count();
-        assert!(lines < 50, "it logged {lines} lines\n{}", service.log_tail());
+        assert!(
+            lines < 50,
+            "it logged {lines} lines\n{}",
+            service.log_tail()
+        );
     }
     assert!(placed.rejections > 0);
     pair.assert_guarantees(&placed.orders).await;
@@ -205,17 +250,27 @@ impl CommitCutter {
         let mut url: reqwest::Url = database.parse().unwrap();
         let server = ("127.0.0.1", url.port().expect("the URL names a port"));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        url.set_port(Some(listener.local_addr().unwrap().port())).unwrap();
+        url.set_port(Some(listener.local_addr().unwrap().port()))
+            .unwrap();
         let is_enabled = Arc::new(AtomicBool::new(false));
         let commits = Arc::new(AtomicUsize::new(0));
-        let proxy = Self { is_enabled: Arc::clone(&is_enabled), commits: Arc::clone(&commits) };
+        let proxy = Self {
+            is_enabled: Arc::clone(&is_enabled),
+            commits: Arc::clone(&commits),
+        };
         tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
                 let is_enabled = Arc::clone(&is_enabled);
                 let commits = Arc::clone(&commits);
-                tokio::spawn(
-                    async move { forward(client, TcpStream::connect(server).await?, &is_enabled, &commits).await },
-                );
+                tokio::spawn(async move {
+                    forward(
+                        client,
+                        TcpStream::connect(server).await?,
+                        &is_enabled,
+                        &commits,
+                    )
+                    .await
+                });
             }
         });
         (url.into(), proxy)
@@ -263,8 +318,10 @@ async fn forward(
 #[tokio::test]
 async fn a_commit_of_unknown_outcome_is_found_or_repeated() {
     let postgres = Postgres::shared().await.unwrap();
-    let (orders, payments) =
-        (postgres.create_database("orders").await.unwrap(), postgres.create_database("payments").await.unwrap());
+    let (orders, payments) = (
+        postgres.create_database("orders").await.unwrap(),
+        postgres.create_database("payments").await.unwrap(),
+    );
     let (orders_url, orders_proxy) = CommitCutter::before(&orders).await;
     let (payments_url, payments_proxy) = CommitCutter::before(&payments).await;
     let pair = single_attempt_pair()
@@ -279,15 +336,21 @@ async fn a_commit_of_unknown_outcome_is_found_or_repeated() {
             for proxy in [&orders_proxy, &payments_proxy] {
                 proxy.is_enabled.store(true, Ordering::SeqCst);
             }
-            eventually(3 * WAIT_TIMEOUT, "commits are cut before and after they succeed", async || {
-                let commits = [&orders_proxy, &payments_proxy].map(|it| it.commits.load(Ordering::SeqCst));
-                let retries = [&clients.rejections, &clients.replayed].map(|count| count.load(Ordering::Relaxed));
-                if commits.iter().all(|count| *count >= 10) && !retries.contains(&0) {
-                    Ok(())
-                } else {
-                    Err((commits, retries))
-                }
-            })
+            eventually(
+                3 * WAIT_TIMEOUT,
+                "commits are cut before and after they succeed",
+                async || {
+                    let commits = [&orders_proxy, &payments_proxy]
+                        .map(|it| it.commits.load(Ordering::SeqCst));
+                    let retries = [&clients.rejections, &clients.replayed]
+                        .map(|count| count.load(Ordering::Relaxed));
+                    if commits.iter().all(|count| *count >= 10) && !retries.contains(&0) {
+                        Ok(())
+                    } else {
+                        Err((commits, retries))
+                    }
+                },
+            )
             .await;
             for proxy in [&orders_proxy, &payments_proxy] {
                 proxy.is_enabled.store(false, Ordering::SeqCst);

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use outbox_core::admin::{self, DryRun, InboxFilter, Operator, Queue, Resolution};
 use outbox_core::{
-    CallLimits, DomainEvent, ExternalHandler, HandlerError, Handlers, Received, Runtime, RuntimeConfig, Subscription,
-    Transaction,
+    CallLimits, DomainEvent, ExternalHandler, HandlerError, Handlers, Received, Runtime,
+    RuntimeConfig, Subscription, Transaction,
 };
 use serde::{Deserialize, Serialize};
 use sqlx::PgPool;
@@ -34,7 +34,13 @@ enum Fault {
     Rejected,
 }
 
-const FAULTS: [Fault; 5] = [Fault::Fails, Fault::Hangs, Fault::Locked, Fault::Missing, Fault::Rejected];
+const FAULTS: [Fault; 5] = [
+    Fault::Fails,
+    Fault::Hangs,
+    Fault::Locked,
+    Fault::Missing,
+    Fault::Rejected,
+];
 
 #[derive(Serialize, Deserialize)]
 struct Counted {
@@ -58,7 +64,12 @@ impl ExternalHandler<Counted> for Dependency {
     type Output = ();
 
     async fn call(&self, event: &Received<Counted>) -> Result<(), HandlerError> {
-        *self.calls.lock().unwrap().entry((event.data.counter, event.envelope.sequence)).or_default() += 1;
+        *self
+            .calls
+            .lock()
+            .unwrap()
+            .entry((event.data.counter, event.envelope.sequence))
+            .or_default() += 1;
         match event.data.fault {
             _ if self.is_repaired.load(Ordering::SeqCst) => Ok(()),
             Fault::Fails => Err(HandlerError::Unavailable("it fails".into())),
@@ -68,7 +79,12 @@ impl ExternalHandler<Counted> for Dependency {
         }
     }
 
-    async fn handle(&self, tx: &mut Transaction, event: &Received<Counted>, (): &()) -> Result<(), HandlerError> {
+    async fn handle(
+        &self,
+        tx: &mut Transaction,
+        event: &Received<Counted>,
+        (): &(),
+    ) -> Result<(), HandlerError> {
         sqlx::query("UPDATE counters SET applied = applied || $2 WHERE id = $1")
             .bind(event.data.counter)
             .bind(event.envelope.sequence)
@@ -101,7 +117,13 @@ impl Scenario {
         let mut random = fastrand::Rng::with_seed(seed);
         let bad_percent = random.u32(20..=50);
         println!("seed {seed}: {bad_percent} % of {aggregates} aggregates are bad");
-        let mut choose = || if random.u32(..100) < bad_percent { random.choice(FAULTS).unwrap() } else { Fault::None };
+        let mut choose = || {
+            if random.u32(..100) < bad_percent {
+                random.choice(FAULTS).unwrap()
+            } else {
+                Fault::None
+            }
+        };
         let faults: Vec<Fault> = (0..aggregates).map(|_| choose()).collect();
         let db = database(Postgres::shared().await.unwrap()).await;
         run(&db, SCHEMA).await;
@@ -112,17 +134,29 @@ impl Scenario {
         .execute(&db)
         .await
         .unwrap();
-        Self { faults, producer: TestOutbox::new().await, db, dependency: Dependency::default() }
+        Self {
+            faults,
+            producer: TestOutbox::new().await,
+            db,
+            dependency: Dependency::default(),
+        }
     }
 
     /// Each instance has the four connections that a service gives to its consumers.
     async fn start_instances(&self, shutdown: &CancellationToken) -> JoinSet<()> {
         let mut instances = JoinSet::new();
         for _ in 0..INSTANCES {
-            let pool = PgPoolOptions::new().max_connections(4).connect_lazy_with(replication(&self.db));
+            let pool = PgPoolOptions::new()
+                .max_connections(4)
+                .connect_lazy_with(replication(&self.db));
             let broker = broker(Nats::shared().await.unwrap(), "counters").await;
             let limits = CallLimits::new(Duration::from_millis(500), 32);
-            let runtime = Runtime::new(outbox_core::Outbox::new(pool), broker, RuntimeConfig::default()).subscribe(
+            let runtime = Runtime::new(
+                outbox_core::Outbox::new(pool),
+                broker,
+                RuntimeConfig::default(),
+            )
+            .subscribe(
                 Subscription::new(self.producer.name.clone(), "counters"),
                 Handlers::new().on_external(self.dependency.clone(), &limits),
             );
@@ -134,12 +168,16 @@ impl Scenario {
 
     /// Publishes either the events that make gaps by their absence, or all others.
     async fn publish(&self, missing: bool) {
-        let mut tx = outbox_core::Outbox::new(self.producer.db.clone()).begin(&context()).await.unwrap();
+        let mut tx = outbox_core::Outbox::new(self.producer.db.clone())
+            .begin(&context())
+            .await
+            .unwrap();
         for sequence in 1..=EVENTS_PER_AGGREGATE {
             for (counter, fault) in (0..).zip(&self.faults) {
                 let fault = if sequence == 1 { *fault } else { Fault::None };
                 if missing == (fault == Fault::Missing) {
-                    tx.append(counter, sequence, &Counted { counter, fault }).unwrap();
+                    tx.append(counter, sequence, &Counted { counter, fault })
+                        .unwrap();
                 }
             }
         }
@@ -148,14 +186,21 @@ impl Scenario {
     }
 
     async fn number(&self, sql: &'static str) -> usize {
-        sqlx::query_scalar::<_, i64>(sql).fetch_one(&self.db).await.unwrap() as usize
+        sqlx::query_scalar::<_, i64>(sql)
+            .fetch_one(&self.db)
+            .await
+            .unwrap() as usize
     }
 
     async fn await_number(&self, sql: &'static str, expected: usize) {
-        eventually(COMPLETION_TIMEOUT, &format!("{sql} is {expected}"), async || match self.number(sql).await {
-            number if number == expected => Ok(()),
-            number => Err(number),
-        })
+        eventually(
+            COMPLETION_TIMEOUT,
+            &format!("{sql} is {expected}"),
+            async || match self.number(sql).await {
+                number if number == expected => Ok(()),
+                number => Err(number),
+            },
+        )
         .await;
     }
 
@@ -165,30 +210,57 @@ impl Scenario {
 
     /// The calls after the first one of each event.
     fn retries(&self) -> usize {
-        self.dependency.calls.lock().unwrap().values().map(|calls| calls - 1).sum()
+        self.dependency
+            .calls
+            .lock()
+            .unwrap()
+            .values()
+            .map(|calls| calls - 1)
+            .sum()
     }
 
     /// Waits until every good aggregate is complete, and every event of a bad one is stored.
     async fn assert_good_aggregates_complete(&self) {
         let good = self.count(Fault::None);
         self.await_number(COMPLETE, good).await;
-        let stored = (self.faults.len() - good) * EVENTS_PER_AGGREGATE as usize - self.count(Fault::Missing);
-        self.await_number("SELECT (SELECT count(*) FROM parked_events) + (SELECT count(*) FROM dead_letters)", stored)
+        let stored =
+            (self.faults.len() - good) * EVENTS_PER_AGGREGATE as usize - self.count(Fault::Missing);
+        self.await_number(
+            "SELECT (SELECT count(*) FROM parked_events) + (SELECT count(*) FROM dead_letters)",
+            stored,
+        )
+        .await;
+        self.await_number(
+            "SELECT count(*) FROM parked_events WHERE reason = 'ready'",
+            0,
+        )
+        .await;
+        assert_eq!(
+            self.number("SELECT count(*) FROM counters WHERE fault <> 'None' AND applied <> '{}'")
+                .await,
+            0
+        );
+        assert_eq!(
+            self.number("SELECT count(*) FROM dead_letters").await,
+            self.count(Fault::Rejected)
+        );
+        let missing = self
+            .number("SELECT count(*) FROM parked_events WHERE is_predecessor_missing")
             .await;
-        self.await_number("SELECT count(*) FROM parked_events WHERE reason = 'ready'", 0).await;
-        assert_eq!(self.number("SELECT count(*) FROM counters WHERE fault <> 'None' AND applied <> '{}'").await, 0);
-        assert_eq!(self.number("SELECT count(*) FROM dead_letters").await, self.count(Fault::Rejected));
-        let missing = self.number("SELECT count(*) FROM parked_events WHERE is_predecessor_missing").await;
         assert_eq!(missing, self.count(Fault::Missing));
 
         let calls = self.dependency.calls.lock().unwrap();
         for (counter, fault) in (0..).zip(&self.faults) {
-            let calls = [1, 2, 3].map(|sequence| calls.get(&(counter, sequence)).copied().unwrap_or_default());
+            let calls = [1, 2, 3]
+                .map(|sequence| calls.get(&(counter, sequence)).copied().unwrap_or_default());
             match fault {
                 Fault::None => assert_eq!(calls, [1, 1, 1], "counter {counter}"),
                 Fault::Missing => assert_eq!(calls, [0, 0, 0], "counter {counter}"),
                 Fault::Rejected => assert_eq!(calls, [1, 0, 0], "counter {counter}"),
-                _ => assert!(matches!(calls, [(1..), 0, 0]), "counter {counter}, {fault:?}: {calls:?}"),
+                _ => assert!(
+                    matches!(calls, [(1..), 0, 0]),
+                    "counter {counter}, {fault:?}: {calls:?}"
+                ),
             }
         }
     }
@@ -203,9 +275,11 @@ impl Scenario {
         let retries_before = self.retries();
         let failures_before = self.number(FAILURES).await;
         let statements_before = self.number(STATEMENTS).await;
-        eventually(COMPLETION_TIMEOUT, "retries go on", async || match self.retries() - retries_before {
-            50.. => Ok(()),
-            retries => Err(retries),
+        eventually(COMPLETION_TIMEOUT, "retries go on", async || {
+            match self.retries() - retries_before {
+                50.. => Ok(()),
+                retries => Err(retries),
+            }
         })
         .await;
         let retries = self.retries() - retries_before;
@@ -224,7 +298,15 @@ impl Scenario {
         self.publish(true).await;
         let operator = Operator::new(self.db.clone(), "DATABASE_URL", "test");
         let all = InboxFilter::default();
-        admin::resolve(&operator, Queue::DeadLetters, Resolution::Retry, &all, DryRun::No).await.unwrap();
+        admin::resolve(
+            &operator,
+            Queue::DeadLetters,
+            Resolution::Retry,
+            &all,
+            DryRun::No,
+        )
+        .await
+        .unwrap();
     }
 }
 
@@ -235,7 +317,10 @@ const STATEMENTS: &str = "SELECT last_value FROM statements";
 async fn assert_isolation(seed: u64, aggregates: usize) {
     let scenario = Scenario::new(seed, aggregates).await;
     let mut lock = scenario.db.begin().await.unwrap();
-    sqlx::query("SELECT FROM counters WHERE fault = 'Locked' FOR UPDATE").execute(&mut *lock).await.unwrap();
+    sqlx::query("SELECT FROM counters WHERE fault = 'Locked' FOR UPDATE")
+        .execute(&mut *lock)
+        .await
+        .unwrap();
     let shutdown = CancellationToken::new();
     let instances = scenario.start_instances(&shutdown).await;
     scenario.publish(false).await;
@@ -246,8 +331,16 @@ async fn assert_isolation(seed: u64, aggregates: usize) {
     lock.rollback().await.unwrap();
     scenario.repair().await;
     scenario.await_number(COMPLETE, aggregates).await;
-    assert_eq!(scenario.number("SELECT count(*) FROM parked_events").await, 0);
-    assert_eq!(scenario.number("SELECT count(*) FROM polled_gaps WHERE is_called").await, 0);
+    assert_eq!(
+        scenario.number("SELECT count(*) FROM parked_events").await,
+        0
+    );
+    assert_eq!(
+        scenario
+            .number("SELECT count(*) FROM polled_gaps WHERE is_called")
+            .await,
+        0
+    );
     shutdown.cancel();
     instances.join_all().await;
 }

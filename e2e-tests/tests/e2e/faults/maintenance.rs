@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use e2e_tests::{Pair, Service};
 use serde_json::Value;
 use sqlx::{Connection, PgConnection, PgPool};
+use test_support::rows::run;
 use test_support::{Nats, Postgres, eventually, free_port, http_client};
 use uuid::Uuid;
 
@@ -14,19 +15,26 @@ use crate::support::health::{await_ready, await_unready};
 use crate::support::http::{await_listening, order_of, send, try_send};
 use crate::support::load::{assert_no_failed_attempts, single_attempt_pair, under_load};
 use crate::support::role::start_as_services;
-use test_support::rows::run;
 
 /// Readiness fails within this time while work fails.
 const UNREADY_TIMEOUT: Duration = Duration::from_secs(10);
 
 async fn await_unready_reason(service: &Service, text: &str) {
-    eventually(UNREADY_TIMEOUT, &format!("readiness says: {text}"), async || {
-        // A service that has just been started may not listen yet.
-        let ready = try_send(http_client().get(service.admin_url("/health/status")))
-            .await
-            .map_err(|error| error.to_string())?;
-        if ready.status == 503 && ready.body.contains(text) { Ok(()) } else { Err(ready.body) }
-    })
+    eventually(
+        UNREADY_TIMEOUT,
+        &format!("readiness says: {text}"),
+        async || {
+            // A service that has just been started may not listen yet.
+            let ready = try_send(http_client().get(service.admin_url("/health/status")))
+                .await
+                .map_err(|error| error.to_string())?;
+            if ready.status == 503 && ready.body.contains(text) {
+                Ok(())
+            } else {
+                Err(ready.body)
+            }
+        },
+    )
     .await;
 }
 
@@ -36,7 +44,12 @@ async fn tables_and_rights_that_are_gone_for_a_while_cost_no_event_an_attempt() 
     let postgres = Postgres::start().await.unwrap();
     let pair = start_as_services(&postgres, single_attempt_pair()).await;
     let faults = [
-        (&pair.payments_db, "ALTER TABLE payments RENAME TO away", "ALTER TABLE away RENAME TO payments", "away"),
+        (
+            &pair.payments_db,
+            "ALTER TABLE payments RENAME TO away",
+            "ALTER TABLE away RENAME TO payments",
+            "away",
+        ),
         (
             &pair.payments_db,
             "REVOKE INSERT ON payments FROM services",
@@ -52,9 +65,21 @@ async fn tables_and_rights_that_are_gone_for_a_while_cost_no_event_an_attempt() 
     ];
     let (placed, ()) = under_load(&pair, async {
         for (db, begin, end, reason) in faults {
-            let service = if std::ptr::eq(db, &pair.orders_db) { &pair.orders[0] } else { &pair.payments[0] };
+            let service = if std::ptr::eq(db, &pair.orders_db) {
+                &pair.orders[0]
+            } else {
+                &pair.payments[0]
+            };
             run(db, begin).await;
-            await_unready_reason(service, if reason == "away" { "does not exist" } else { reason }).await;
+            await_unready_reason(
+                service,
+                if reason == "away" {
+                    "does not exist"
+                } else {
+                    reason
+                },
+            )
+            .await;
             run(db, end).await;
             await_ready(&pair).await;
         }
@@ -64,7 +89,11 @@ async fn tables_and_rights_that_are_gone_for_a_while_cost_no_event_an_attempt() 
     assert_no_failed_attempts(&pair).await;
     for service in [&pair.orders[0], &pair.payments[0]] {
         let lines = service.log().lines().count();
-        assert!(lines < 60, "it logged {lines} lines\n{}", service.log_tail());
+        assert!(
+            lines < 60,
+            "it logged {lines} lines\n{}",
+            service.log_tail()
+        );
     }
 }
 
@@ -85,7 +114,10 @@ async fn an_event_that_fails_alone_is_a_dead_letter_while_others_are_paid() {
     .await;
     let refused = pair.place(666, "EUR").await.id;
     let dead = async || -> i64 {
-        sqlx::query_scalar("SELECT count(*) FROM dead_letters").fetch_one(&pair.payments_db).await.unwrap()
+        sqlx::query_scalar("SELECT count(*) FROM dead_letters")
+            .fetch_one(&pair.payments_db)
+            .await
+            .unwrap()
     };
 
     eventually(WAIT_TIMEOUT, "it is a dead letter", async || {
@@ -108,9 +140,14 @@ async fn services_recover_from_migrations_without_a_restart() {
         // More than one session has prepared its statements. A stale one responds with 503 until it is replaced.
         for id in futures::future::join_all((0..10).map(|_| pair.place_with_retries(100))).await {
             eventually(WAIT_TIMEOUT, "the order is paid", async || {
-                let statuses =
-                    (pair.api.order(id).await?.status, pair.api.payment_of(id).await?.map(|payment| payment.status));
-                anyhow::ensure!(statuses == ("paid".to_owned(), Some("captured".to_owned())), "{statuses:?}");
+                let statuses = (
+                    pair.api.order(id).await?.status,
+                    pair.api.payment_of(id).await?.map(|payment| payment.status),
+                );
+                anyhow::ensure!(
+                    statuses == ("paid".to_owned(), Some("captured".to_owned())),
+                    "{statuses:?}"
+                );
                 Ok(())
             })
             .await;
@@ -143,9 +180,14 @@ async fn services_recover_from_migrations_without_a_restart() {
 async fn services_started_during_maintenance_wait_for_its_end() {
     let postgres = Postgres::start().await.unwrap();
     let nats = Nats::shared().await.unwrap();
-    let mut admin = PgConnection::connect(&postgres.url("postgres")).await.unwrap();
+    let mut admin = PgConnection::connect(&postgres.url("postgres"))
+        .await
+        .unwrap();
     // 55000, and 3D000.
-    sqlx::raw_sql("CREATE DATABASE closed ALLOW_CONNECTIONS false").execute(&mut admin).await.unwrap();
+    sqlx::raw_sql("CREATE DATABASE closed ALLOW_CONNECTIONS false")
+        .execute(&mut admin)
+        .await
+        .unwrap();
     let mut services = Vec::new();
     for name in ["closed", "missing"] {
         let url = postgres.url(name);
@@ -157,8 +199,14 @@ async fn services_started_during_maintenance_wait_for_its_end() {
     for service in &services {
         await_unready(service, "start").await;
     }
-    sqlx::raw_sql("ALTER DATABASE closed ALLOW_CONNECTIONS true").execute(&mut admin).await.unwrap();
-    sqlx::raw_sql("CREATE DATABASE missing").execute(&mut admin).await.unwrap();
+    sqlx::raw_sql("ALTER DATABASE closed ALLOW_CONNECTIONS true")
+        .execute(&mut admin)
+        .await
+        .unwrap();
+    sqlx::raw_sql("CREATE DATABASE missing")
+        .execute(&mut admin)
+        .await
+        .unwrap();
     for service in &services {
         service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
     }
@@ -167,8 +215,13 @@ async fn services_started_during_maintenance_wait_for_its_end() {
 #[tokio::test]
 async fn a_program_without_any_server_is_alive_at_once() {
     let away = |scheme| format!("{scheme}://127.0.0.1:{}/away", free_port());
-    let settings = [("DATABASE_URL", away("postgres")), ("NATS_URL", away("nats"))];
-    let settings = settings.each_ref().map(|(variable, value)| (*variable, &**value));
+    let settings = [
+        ("DATABASE_URL", away("postgres")),
+        ("NATS_URL", away("nats")),
+    ];
+    let settings = settings
+        .each_ref()
+        .map(|(variable, value)| (*variable, &**value));
     for program in ["order-service", "payment-service", "outbox-relay"] {
         await_unready(&Service::start(program, &settings).await.unwrap(), "start").await;
     }
@@ -178,9 +231,19 @@ async fn a_program_without_any_server_is_alive_at_once() {
 async fn readiness_fails_while_clients_cannot_place_orders() {
     let pair = Pair::start().await;
     let service = &pair.orders[0];
-    let place = async || send(http_client().post(service.url("/orders")).json(&order_of(Uuid::new_v4()))).await;
+    let place = async || {
+        send(
+            http_client()
+                .post(service.url("/orders"))
+                .json(&order_of(Uuid::new_v4())),
+        )
+        .await
+    };
     for (begin, end) in [
-        ("ALTER TABLE orders RENAME TO away", "ALTER TABLE away RENAME TO orders"),
+        (
+            "ALTER TABLE orders RENAME TO away",
+            "ALTER TABLE away RENAME TO orders",
+        ),
         (
             "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$
                  BEGIN RAISE EXCEPTION 'too much' USING ERRCODE = '54000'; END $$;
@@ -200,18 +263,32 @@ async fn readiness_fails_while_clients_cannot_place_orders() {
         service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
         assert_eq!(place().await.status, 201);
     }
-    let errors = service.log().lines().filter(|line| line.contains("ERROR")).count();
+    let errors = service
+        .log()
+        .lines()
+        .filter(|line| line.contains("ERROR"))
+        .count();
     assert_eq!(errors, 0, "{}", service.log_tail());
 }
 
 #[tokio::test]
 async fn a_new_service_is_unready_while_requests_fail_and_not_after_one_failure() {
-    let database = Postgres::shared().await.unwrap().create_database("parcels").await.unwrap();
-    let settings = [("DATABASE_URL", &*database), ("NATS_URL", Nats::shared().await.unwrap().url())];
+    let database = Postgres::shared()
+        .await
+        .unwrap()
+        .create_database("parcels")
+        .await
+        .unwrap();
+    let settings = [
+        ("DATABASE_URL", &*database),
+        ("NATS_URL", Nats::shared().await.unwrap().url()),
+    ];
     let service = Service::start("template-service", &settings).await.unwrap();
     service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
     let db = PgPool::connect(&database).await.unwrap();
-    let create = async || send(http_client().put(service.url(&format!("/parcels/{}", Uuid::now_v7())))).await;
+    let create = async || {
+        send(http_client().put(service.url(&format!("/parcels/{}", Uuid::now_v7())))).await
+    };
     run(&db, "ALTER TABLE parcels RENAME TO away").await;
     create().await.problem(503);
     run(&db, "ALTER TABLE away RENAME TO parcels").await;
@@ -245,8 +322,10 @@ async fn readiness_names_why_the_broker_delivers_or_takes_nothing() {
         ..Default::default()
     };
     let stream = jetstream.create_stream(config).await.unwrap();
-    let other =
-        async_nats::jetstream::consumer::pull::Config { durable_name: Some("other".into()), ..Default::default() };
+    let other = async_nats::jetstream::consumer::pull::Config {
+        durable_name: Some("other".into()),
+        ..Default::default()
+    };
     stream.create_consumer(other).await.unwrap();
     let settings = [("DATABASE_URL", &*database), ("NATS_URL", nats.url())];
     let service = Service::start("payment-service", &settings).await.unwrap();
@@ -256,7 +335,10 @@ async fn readiness_names_why_the_broker_delivers_or_takes_nothing() {
     service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
 
     let until = time::OffsetDateTime::now_utc() + Duration::from_hours(1);
-    stream.pause_consumer("payment-service", until).await.unwrap();
+    stream
+        .pause_consumer("payment-service", until)
+        .await
+        .unwrap();
     await_unready_reason(&service, "paused").await;
     stream.resume_consumer("payment-service").await.unwrap();
     service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
@@ -264,19 +346,40 @@ async fn readiness_names_why_the_broker_delivers_or_takes_nothing() {
 
 #[tokio::test]
 async fn readiness_fails_while_a_full_stream_refuses_events() {
-    let pair = Pair::builder().order_setting("STREAM_MAX_BYTES", "2000").start().await;
+    let pair = Pair::builder()
+        .order_setting("STREAM_MAX_BYTES", "2000")
+        .start()
+        .await;
     let mut orders: Vec<Value> = Vec::new();
     for _ in 0..5 {
-        let order = send(http_client().post(pair.orders[0].url("/orders")).json(&order_of(Uuid::new_v4()))).await;
+        let order = send(
+            http_client()
+                .post(pair.orders[0].url("/orders"))
+                .json(&order_of(Uuid::new_v4())),
+        )
+        .await;
         assert_eq!(order.status, 201);
         orders.push(order.json());
     }
     await_unready_reason(&pair.orders[0], "maximum bytes exceeded").await;
     let jetstream = pair.nats.jetstream().await.unwrap();
-    let config = jetstream.get_stream("ORDERS").await.unwrap().cached_info().config.clone();
-    jetstream.update_stream(async_nats::jetstream::stream::Config { max_bytes: -1, ..config }).await.unwrap();
+    let config = jetstream
+        .get_stream("ORDERS")
+        .await
+        .unwrap()
+        .cached_info()
+        .config
+        .clone();
+    jetstream
+        .update_stream(async_nats::jetstream::stream::Config {
+            max_bytes: -1,
+            ..config
+        })
+        .await
+        .unwrap();
     await_ready(&pair).await;
     for order in orders {
-        pair.await_status(order["id"].as_str().unwrap().parse().unwrap(), "paid").await;
+        pair.await_status(order["id"].as_str().unwrap().parse().unwrap(), "paid")
+            .await;
     }
 }

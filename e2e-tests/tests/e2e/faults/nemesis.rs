@@ -18,7 +18,10 @@ async fn assert_guarantees_hold(seed: u64) -> usize {
 #[tokio::test]
 async fn random_faults_lose_and_duplicate_nothing() {
     // This seed has many kinds of faults and a short duplicate window.
-    assert!(assert_guarantees_hold(506).await >= 10, "choose another seed");
+    assert!(
+        assert_guarantees_hold(506).await >= 10,
+        "choose another seed"
+    );
 }
 
 #[tokio::test]

@@ -58,6 +58,11 @@ async fn silently_lost_database_connections_are_replaced() {
 async fn silently_lost_broker_connections_are_replaced() {
     let nats = Nats::start().await.unwrap();
     let (url, proxy) = Proxy::of(nats.url()).await.unwrap();
-    let pair = Pair::builder().broker(nats).setting("NATS_URL", &url).setting("CONSUMER_ACK_WAIT", "6s").start().await;
+    let pair = Pair::builder()
+        .broker(nats)
+        .setting("NATS_URL", &url)
+        .setting("CONSUMER_ACK_WAIT", "6s")
+        .start()
+        .await;
     no_order_is_lost(&pair, async { proxy.blackhole() }).await;
 }

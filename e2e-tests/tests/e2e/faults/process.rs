@@ -7,6 +7,8 @@ use e2e_tests::{Pair, Service};
 use outbox_core::internal::write_source;
 use serde_json::Value;
 use sqlx::{ConnectOptions, Connection, PgConnection};
+use test_support::rows::count;
+use test_support::things::TestOutbox;
 use test_support::{Nats, eventually, http_client};
 use time::OffsetDateTime;
 use tokio::io::AsyncWriteExt;
@@ -16,13 +18,16 @@ use uuid::Uuid;
 use crate::support::WAIT_TIMEOUT;
 use crate::support::http::{connect, order_of, raw_post, send, try_send};
 use crate::support::load::{assert_no_failed_attempts, single_attempt_pair, under_load};
-use test_support::rows::count;
-use test_support::things::TestOutbox;
 
 fn libfaketime() -> Option<PathBuf> {
-    let folders = std::fs::read_dir("/usr/lib").ok()?.flatten().map(|entry| entry.path());
+    let folders = std::fs::read_dir("/usr/lib")
+        .ok()?
+        .flatten()
+        .map(|entry| entry.path());
     let libraries = folders.map(|folder| folder.join("faketime/libfaketimeMT.so.1"));
-    libraries.chain(["/usr/lib64/faketime/libfaketimeMT.so.1".into()]).find(|library| library.exists())
+    libraries
+        .chain(["/usr/lib64/faketime/libfaketimeMT.so.1".into()])
+        .find(|library| library.exists())
 }
 
 /// The clock skew of the process that generated `id`.
@@ -36,7 +41,10 @@ fn minutes_ahead(id: Uuid) -> i64 {
 async fn processes_whose_clocks_differ_by_twenty_minutes_keep_the_guarantees() {
     let libfaketime = libfaketime().expect("install the package `faketime`");
     let settings = [
-        ("LD_PRELOAD", libfaketime.to_str().expect("the path is UTF-8")),
+        (
+            "LD_PRELOAD",
+            libfaketime.to_str().expect("the path is UTF-8"),
+        ),
         // Only what the clock shows is wrong, not how fast it runs.
         ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
         // Short enough that leases run out, are renewed and are taken over.
@@ -50,9 +58,14 @@ async fn processes_whose_clocks_differ_by_twenty_minutes_keep_the_guarantees() {
     for (variable, value) in settings {
         builder = builder.setting(variable, value);
     }
-    let mut pair = builder.payment_setting("GATEWAY_TIMEOUT", "1s").start().await;
-    for (name, database) in [("order-service", pair.orders_url.clone()), ("payment-service", pair.payments_url.clone())]
-    {
+    let mut pair = builder
+        .payment_setting("GATEWAY_TIMEOUT", "1s")
+        .start()
+        .await;
+    for (name, database) in [
+        ("order-service", pair.orders_url.clone()),
+        ("payment-service", pair.payments_url.clone()),
+    ] {
         let needed = [
             ("DATABASE_URL", &*database),
             ("NATS_URL", pair.nats.url()),
@@ -60,9 +73,15 @@ async fn processes_whose_clocks_differ_by_twenty_minutes_keep_the_guarantees() {
             ("GATEWAY_TIMEOUT", "1s"),
         ];
         let needed = &needed[..if name == "payment-service" { 4 } else { 3 }];
-        let service = Service::start(name, &[needed, &settings].concat()).await.unwrap();
+        let service = Service::start(name, &[needed, &settings].concat())
+            .await
+            .unwrap();
         service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
-        if name == "order-service" { pair.orders.push(service) } else { pair.payments.push(service) }
+        if name == "order-service" {
+            pair.orders.push(service)
+        } else {
+            pair.payments.push(service)
+        }
     }
     let (placed, ()) = under_load(&pair, async {
         for service in pair.orders.iter().chain(&pair.payments).cycle().take(8) {
@@ -75,12 +94,23 @@ async fn processes_whose_clocks_differ_by_twenty_minutes_keep_the_guarantees() {
     .await;
     pair.assert_guarantees(&placed.orders).await;
     for service in pair.orders.iter().chain(&pair.payments) {
-        let metrics = send(http_client().get(service.admin_url("/metrics"))).await.body;
-        assert!(metrics.contains("outbox_published_total{"), "{} has had its share: {metrics}", service.name());
+        let metrics = send(http_client().get(service.admin_url("/metrics")))
+            .await
+            .body;
+        assert!(
+            metrics.contains("outbox_published_total{"),
+            "{} has had its share: {metrics}",
+            service.name()
+        );
     }
     let mut clocks: Vec<i64> = placed.orders.iter().map(|id| minutes_ahead(*id)).collect();
     clocks.sort_unstable();
-    assert!(clocks[0] <= -9 && clocks[clocks.len() - 1] >= 8, "from {} to {}", clocks[0], clocks[clocks.len() - 1]);
+    assert!(
+        clocks[0] <= -9 && clocks[clocks.len() - 1] >= 8,
+        "from {} to {}",
+        clocks[0],
+        clocks[clocks.len() - 1]
+    );
 }
 
 #[tokio::test]
@@ -91,7 +121,12 @@ async fn a_relay_frozen_beyond_its_lease_changes_nothing_when_it_wakes() {
     let database = outbox.db.connect_options().to_url_lossy().to_string();
     let relay = async |more: &[(&str, &str)]| {
         let timing = [("RELAY_LEASE", "2s"), ("RELAY_PUBLISH_TIMEOUT", "1s")];
-        let settings = [&timing[..], &[("DATABASE_URL", &database), ("NATS_URL", nats.url())], more].concat();
+        let settings = [
+            &timing[..],
+            &[("DATABASE_URL", &database), ("NATS_URL", nats.url())],
+            more,
+        ]
+        .concat();
         let relay = Service::start("outbox-relay", &settings).await.unwrap();
         relay.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
         relay
@@ -100,8 +135,18 @@ async fn a_relay_frozen_beyond_its_lease_changes_nothing_when_it_wakes() {
     let frozen = relay(&[("CRASH_AT", "relay.after_ack:1:freeze")]).await;
     let id = Uuid::now_v7();
     outbox.insert(id, 1..=20, "ThingHappened").await;
-    let mut stream = outbox.jetstream.get_stream(&outbox.name.name).await.unwrap();
-    eventually(WAIT_TIMEOUT, "it has published them", async || match stream.info().await.unwrap().state.messages {
+    let mut stream = outbox
+        .jetstream
+        .get_stream(&outbox.name.name)
+        .await
+        .unwrap();
+    eventually(WAIT_TIMEOUT, "it has published them", async || match stream
+        .info()
+        .await
+        .unwrap()
+        .state
+        .messages
+    {
         20 => Ok(()),
         published => Err(published),
     })
@@ -112,8 +157,14 @@ async fn a_relay_frozen_beyond_its_lease_changes_nothing_when_it_wakes() {
 
     frozen.thaw().await.unwrap();
     eventually(WAIT_TIMEOUT, "it has noticed", async || {
-        let metrics = send(http_client().get(frozen.admin_url("/metrics"))).await.body;
-        if metrics.contains("outbox_lost_leases_total 20\n") { Ok(()) } else { Err(frozen.log_tail()) }
+        let metrics = send(http_client().get(frozen.admin_url("/metrics")))
+            .await
+            .body;
+        if metrics.contains("outbox_lost_leases_total 20\n") {
+            Ok(())
+        } else {
+            Err(frozen.log_tail())
+        }
     })
     .await;
     assert_eq!(outbox.rows().await, published);
@@ -151,15 +202,27 @@ async fn services_stopped_mid_work_leave_no_lease_behind() {
         .await;
     let (placed, ()) = under_load(&pair, async {
         for round in 0..4 {
-            for (service, db) in [(&pair.orders[0], &pair.orders_db), (&pair.payments[0], &pair.payments_db)] {
+            for (service, db) in [
+                (&pair.orders[0], &pair.orders_db),
+                (&pair.payments[0], &pair.payments_db),
+            ] {
                 // The service stops at a random moment.
                 tokio::time::sleep(Duration::from_millis(fastrand::u64(200..1_000))).await;
                 // Without them it has less time to finish, and is told to stop at another moment.
-                let connections = if round % 2 == 0 { half_open_connections(service).await } else { Vec::new() };
+                let connections = if round % 2 == 0 {
+                    half_open_connections(service).await
+                } else {
+                    Vec::new()
+                };
                 let started_at = Instant::now();
                 let status = service.terminate(WAIT_TIMEOUT).await.unwrap();
                 assert_eq!(status.code(), Some(0), "{}", service.log_tail());
-                assert!(started_at.elapsed() < GRACE, "it took {:?}\n{}", started_at.elapsed(), service.log_tail());
+                assert!(
+                    started_at.elapsed() < GRACE,
+                    "it took {:?}\n{}",
+                    started_at.elapsed(),
+                    service.log_tail()
+                );
                 assert_eq!(count(db, "lease_id IS NOT NULL").await, 0);
                 drop(connections);
                 service.restart().await.unwrap();
@@ -169,7 +232,10 @@ async fn services_stopped_mid_work_leave_no_lease_behind() {
     })
     .await;
     // After a minute, a consumer finds by itself what a stopped one has kept.
-    let check = tokio::time::timeout(Duration::from_secs(45), pair.assert_guarantees(&placed.orders));
+    let check = tokio::time::timeout(
+        Duration::from_secs(45),
+        pair.assert_guarantees(&placed.orders),
+    );
     check.await.expect("the stopped services have kept nothing");
     assert_no_failed_attempts(&pair).await;
 }
@@ -189,38 +255,72 @@ async fn assert_exits_on_panic(task: &str, point: &str) {
     // A request that waits for this lock keeps the process from ending at once.
     let mut db = PgConnection::connect(&pair.orders_url).await.unwrap();
     let mut tx = db.begin().await.unwrap();
-    sqlx::query("SELECT FROM orders WHERE id = $1 FOR UPDATE").bind(first).execute(&mut *tx).await.unwrap();
+    sqlx::query("SELECT FROM orders WHERE id = $1 FOR UPDATE")
+        .bind(first)
+        .execute(&mut *tx)
+        .await
+        .unwrap();
     let service = &pair.orders[0];
-    let cancel = tokio::spawn(try_send(http_client().post(service.url(&format!("/orders/{first}/cancel")))));
+    let cancel = tokio::spawn(try_send(
+        http_client().post(service.url(&format!("/orders/{first}/cancel"))),
+    ));
 
     let http = http_client();
     let load = async {
         let mut orders = Vec::new();
-        while let Ok(response) = try_send(http.post(service.url("/orders")).json(&order_of(Uuid::new_v4()))).await {
+        while let Ok(response) = try_send(
+            http.post(service.url("/orders"))
+                .json(&order_of(Uuid::new_v4())),
+        )
+        .await
+        {
             orders.push(response);
         }
         orders
     };
     let (orders, ()) = tokio::join!(load, async {
-        eventually(WAIT_TIMEOUT, "readiness says which loop broke", async || {
-            let ready = send(http.get(service.admin_url("/health/status"))).await;
-            let reason = ready.json()["reasons"][task].as_str().unwrap_or_default().to_owned();
-            if ready.status == 503 && reason.contains("panic") { Ok(()) } else { Err(ready) }
-        })
+        eventually(
+            WAIT_TIMEOUT,
+            "readiness says which loop broke",
+            async || {
+                let ready = send(http.get(service.admin_url("/health/status"))).await;
+                let reason = ready.json()["reasons"][task]
+                    .as_str()
+                    .unwrap_or_default()
+                    .to_owned();
+                if ready.status == 503 && reason.contains("panic") {
+                    Ok(())
+                } else {
+                    Err(ready)
+                }
+            },
+        )
         .await;
         let metrics = send(http.get(service.admin_url("/metrics"))).await.body;
-        assert!(metrics.contains(&format!("process_task_up{{task=\"{task}\"}} 0")), "{metrics}");
+        assert!(
+            metrics.contains(&format!("process_task_up{{task=\"{task}\"}} 0")),
+            "{metrics}"
+        );
     });
     tx.commit().await.unwrap();
     // The shutdown is graceful, but the exit code is 1.
     assert_eq!(cancel.await.unwrap().unwrap().status, 200);
-    assert_eq!(service.wait_for_exit().await.unwrap().code(), Some(1), "{}", service.log_tail());
+    assert_eq!(
+        service.wait_for_exit().await.unwrap().code(),
+        Some(1),
+        "{}",
+        service.log_tail()
+    );
 
     pair.orders[0].restart_without_crash_point().await.unwrap();
     pair.orders[0].wait_until_ready(WAIT_TIMEOUT).await.unwrap();
     let id = |response: &Value| response["id"].as_str().unwrap().parse().unwrap();
-    let accepted = orders.iter().filter(|response| response.status == 201).map(|response| id(&response.json()));
-    pair.assert_guarantees(&accepted.chain([first]).collect()).await;
+    let accepted = orders
+        .iter()
+        .filter(|response| response.status == 201)
+        .map(|response| id(&response.json()));
+    pair.assert_guarantees(&accepted.chain([first]).collect())
+        .await;
 }
 
 #[tokio::test]

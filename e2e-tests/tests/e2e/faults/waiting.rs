@@ -31,7 +31,12 @@ async fn place_all(pair: &Pair, amounts: impl IntoIterator<Item = i64>) -> BTree
 }
 
 async fn await_paid(pair: &Pair, orders: usize) {
-    await_rows(&pair.orders_db, "SELECT count(*) FROM orders WHERE status = 'paid'", &[&orders.to_string()]).await;
+    await_rows(
+        &pair.orders_db,
+        "SELECT count(*) FROM orders WHERE status = 'paid'",
+        &[&orders.to_string()],
+    )
+    .await;
 }
 
 #[tokio::test]
@@ -45,11 +50,27 @@ async fn each_good_order_is_paid_at_its_first_attempt_while_half_of_the_orders_f
     .await;
     let pair = pair(&gateway).start().await;
     // Long series of failures too.
-    let orders = place_all(&pair, (0..200).map(|n| if n / 20 % 2 == 0 { BAD } else { GOOD })).await;
+    let orders = place_all(
+        &pair,
+        (0..200).map(|n| if n / 20 % 2 == 0 { BAD } else { GOOD }),
+    )
+    .await;
     await_paid(&pair, 100).await;
-    assert_eq!(gateway.calls().iter().filter(|call| call.amount() == GOOD).count(), 100);
-    let metrics = send(http_client().get(pair.payments[0].admin_url("/metrics"))).await.body;
-    assert!(!metrics.contains(r#"inbox_parked_total{event_type="OrderCreated",reason="ready"}"#), "{metrics}");
+    assert_eq!(
+        gateway
+            .calls()
+            .iter()
+            .filter(|call| call.amount() == GOOD)
+            .count(),
+        100
+    );
+    let metrics = send(http_client().get(pair.payments[0].admin_url("/metrics")))
+        .await
+        .body;
+    assert!(
+        !metrics.contains(r#"inbox_parked_total{event_type="OrderCreated",reason="ready"}"#),
+        "{metrics}"
+    );
 
     is_repaired.store(true, Ordering::SeqCst);
     pair.assert_guarantees(&orders).await;
@@ -58,18 +79,36 @@ async fn each_good_order_is_paid_at_its_first_attempt_while_half_of_the_orders_f
 #[tokio::test]
 async fn a_cancellation_outlasts_any_wait_of_its_order_for_the_gateway() {
     let gateway = MockGateway::start(|_| Reply::Done).await;
-    let pair = pair(&gateway).payment_setting("GATEWAY_CONCURRENCY", "1").payment_setting("GATEWAY_TIMEOUT", "1h");
+    let pair = pair(&gateway)
+        .payment_setting("GATEWAY_CONCURRENCY", "1")
+        .payment_setting("GATEWAY_TIMEOUT", "1h");
     let pair = pair.start().await;
     gateway.hold();
     place_all(&pair, [GOOD; 20]).await;
     let last = pair.place(GOOD, "EUR").await.id;
     pair.cancel(last).await;
-    await_rows(&pair.payments_db, "SELECT event_type, reason FROM parked_events", &["OrderCancelled,gap"]).await;
-    run(&pair.payments_db, "UPDATE parked_events SET parked_at = now() - interval '1 day', next_attempt_at = now()")
-        .await;
-    await_rows(&pair.payments_db, "SELECT reason FROM parked_events WHERE next_attempt_at IS NULL", &["gap"]).await;
+    await_rows(
+        &pair.payments_db,
+        "SELECT event_type, reason FROM parked_events",
+        &["OrderCancelled,gap"],
+    )
+    .await;
+    run(
+        &pair.payments_db,
+        "UPDATE parked_events SET parked_at = now() - interval '1 day', next_attempt_at = now()",
+    )
+    .await;
+    await_rows(
+        &pair.payments_db,
+        "SELECT reason FROM parked_events WHERE next_attempt_at IS NULL",
+        &["gap"],
+    )
+    .await;
     let status = payments_ctl(&pair).run(&["status", "--json"]).await;
-    assert!(!status.out.contains("is missing"), "its predecessor is in flight: {status:?}");
+    assert!(
+        !status.out.contains("is missing"),
+        "its predecessor is in flight: {status:?}"
+    );
 
     gateway.release();
     pair.await_status(last, "refunded").await;
@@ -82,18 +121,40 @@ async fn status_names_a_missing_event_and_the_command_that_repairs_it() {
     let earlier = pair.place(GOOD, "EUR").await.id;
     let order = pair.place(GOOD, "EUR").await.id;
     pair.cancel(order).await;
-    await_rows(&pair.orders_db, "SELECT count(published_at) FROM outbox_deliveries", &["3"]).await;
-    let position: i64 = sqlx::query_scalar("SELECT stream_sequence FROM outbox_deliveries WHERE event_id = $1")
-        .bind(event_of(&pair, order, "OrderCreated").await)
-        .fetch_one(&pair.orders_db)
+    await_rows(
+        &pair.orders_db,
+        "SELECT count(published_at) FROM outbox_deliveries",
+        &["3"],
+    )
+    .await;
+    let position: i64 =
+        sqlx::query_scalar("SELECT stream_sequence FROM outbox_deliveries WHERE event_id = $1")
+            .bind(event_of(&pair, order, "OrderCreated").await)
+            .fetch_one(&pair.orders_db)
+            .await
+            .unwrap();
+    let stream = pair
+        .nats
+        .jetstream()
+        .await
+        .unwrap()
+        .get_stream("ORDERS")
         .await
         .unwrap();
-    let stream = pair.nats.jetstream().await.unwrap().get_stream("ORDERS").await.unwrap();
     stream.delete_message(position as u64).await.unwrap();
     pair.payments[0].restart().await.unwrap();
     pair.await_status(earlier, "paid").await;
-    await_rows(&pair.payments_db, "SELECT reason FROM parked_events", &["gap"]).await;
-    run(&pair.payments_db, "UPDATE parked_events SET parked_at = now() - interval '15 seconds'").await;
+    await_rows(
+        &pair.payments_db,
+        "SELECT reason FROM parked_events",
+        &["gap"],
+    )
+    .await;
+    run(
+        &pair.payments_db,
+        "UPDATE parked_events SET parked_at = now() - interval '15 seconds'",
+    )
+    .await;
 
     let aggregate = format!("order/{order}");
     let problem = format!(
@@ -103,27 +164,49 @@ async fn status_names_a_missing_event_and_the_command_that_repairs_it() {
     let ctl = payments_ctl(&pair);
     eventually(WAIT_TIMEOUT, &problem, async || {
         let status = ctl.run(&["status", "--json"]).await;
-        if status.code == 1 && status.out.contains(&problem) { Ok(()) } else { Err(status) }
+        if status.code == 1 && status.out.contains(&problem) {
+            Ok(())
+        } else {
+            Err(status)
+        }
     })
     .await;
 
-    orders_ctl(&pair).json(&["replay", "--aggregate", &aggregate, "--yes"]).await;
+    orders_ctl(&pair)
+        .json(&["replay", "--aggregate", &aggregate, "--yes"])
+        .await;
     pair.await_status(order, "refunded").await;
-    await_rows(&pair.payments_db, "SELECT aggregate_id FROM inbox_gaps", &[]).await;
+    await_rows(
+        &pair.payments_db,
+        "SELECT aggregate_id FROM inbox_gaps",
+        &[],
+    )
+    .await;
 }
 
 #[tokio::test]
 async fn orders_are_paid_while_one_transaction_locks_sixty_others() {
     let gateway = MockGateway::start(|_| Reply::Done).await;
-    let pair = pair(&gateway).payment_setting("GATEWAY_TIMEOUT", "1h").start().await;
+    let pair = pair(&gateway)
+        .payment_setting("GATEWAY_TIMEOUT", "1h")
+        .start()
+        .await;
     gateway.hold();
     let mut orders = place_all(&pair, (0..80).map(|n| if n % 4 == 0 { GOOD } else { BAD })).await;
     let mut lock = pair.orders_db.begin().await.unwrap();
-    sqlx::query("SELECT FROM orders WHERE amount = $1 FOR UPDATE").bind(BAD).execute(&mut *lock).await.unwrap();
+    sqlx::query("SELECT FROM orders WHERE amount = $1 FOR UPDATE")
+        .bind(BAD)
+        .execute(&mut *lock)
+        .await
+        .unwrap();
     gateway.release();
     await_paid(&pair, 20).await;
-    await_rows(&pair.orders_db, "SELECT count(*), max(attempts) FROM parked_events WHERE reason = 'retry'", &["60,0"])
-        .await;
+    await_rows(
+        &pair.orders_db,
+        "SELECT count(*), max(attempts) FROM parked_events WHERE reason = 'retry'",
+        &["60,0"],
+    )
+    .await;
 
     // From now on, the locked ones share no commit with these.
     let count_parked = "CREATE SEQUENCE parked;
@@ -150,7 +233,10 @@ struct RateLimit {
 
 impl RateLimit {
     fn reply(&mut self) -> Reply {
-        if self.wait_started_at.is_some_and(|at| at.elapsed() < Duration::from_secs(1)) {
+        if self
+            .wait_started_at
+            .is_some_and(|at| at.elapsed() < Duration::from_secs(1))
+        {
             self.early_calls += 1;
             return Reply::RetryAfter(1);
         }
@@ -171,7 +257,10 @@ async fn no_call_starts_within_a_wait_that_the_gateway_announces_and_health_stay
     let shared = Arc::clone(&limit);
     let gateway = MockGateway::start(move |_| shared.lock().unwrap().reply()).await;
     // With more, a call that started before the announcement could arrive after it.
-    let pair = pair(&gateway).payment_setting("GATEWAY_CONCURRENCY", "1").start().await;
+    let pair = pair(&gateway)
+        .payment_setting("GATEWAY_CONCURRENCY", "1")
+        .start()
+        .await;
     place_all(&pair, [GOOD; 130]).await;
     eventually(2 * WAIT_TIMEOUT, "all are charged", async || {
         let health = send(http_client().get(pair.payments[0].admin_url("/health/status"))).await;

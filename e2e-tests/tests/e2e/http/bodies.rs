@@ -20,20 +20,33 @@ fn order_with(customer: Uuid, field: &str, json: &str) -> String {
         }
     }
     let [(_, customer), (_, amount), (_, currency)] = fields;
-    format!(r#"{{"customer_id": {customer}, "total": {{"amount": {amount}, "currency": {currency}}}}}"#)
+    format!(
+        r#"{{"customer_id": {customer}, "total": {{"amount": {amount}, "currency": {currency}}}}}"#
+    )
 }
 
 async fn assert_malformed(orders: &SharedService, bodies: &[&[u8]]) {
     for body in bodies {
-        let request = orders.post("/orders").header("content-type", "application/json").body(body.to_vec());
+        let request = orders
+            .post("/orders")
+            .header("content-type", "application/json")
+            .body(body.to_vec());
         let response = send(request).await;
-        assert_eq!(response.status, 400, "{:?} returned {response:?}", String::from_utf8_lossy(body));
+        assert_eq!(
+            response.status,
+            400,
+            "{:?} returned {response:?}",
+            String::from_utf8_lossy(body)
+        );
         response.problem(400);
     }
 }
 
 async fn assert_invalid(orders: &SharedService, body: &str, fields: &[&str]) {
-    let request = orders.post("/orders").header("content-type", "application/json").body(body.to_owned());
+    let request = orders
+        .post("/orders")
+        .header("content-type", "application/json")
+        .body(body.to_owned());
     let response = send(request).await;
     assert_eq!(response.status, 422, "{body} returned {response:?}");
     response.invalid(fields);
@@ -65,8 +78,14 @@ async fn a_body_that_is_not_json_is_malformed() {
     ];
     assert_malformed(&orders, &bodies).await;
     // A number in JSON has one form only.
-    for amount in ["+1", "01", "1.", ".5", "0x10", "1_000", "1e", "-", "Infinity"] {
-        assert_malformed(&orders, &[order_with(customer, "total.amount", amount).as_bytes()]).await;
+    for amount in [
+        "+1", "01", "1.", ".5", "0x10", "1_000", "1e", "-", "Infinity",
+    ] {
+        assert_malformed(
+            &orders,
+            &[order_with(customer, "total.amount", amount).as_bytes()],
+        )
+        .await;
     }
     assert_eq!(orders.orders_and_events_of(customer).await, (0, 0));
 }
@@ -103,7 +122,12 @@ async fn an_amount_that_is_not_an_integer_in_range_is_invalid() {
         r#"{"amount": 12500}"#,
     ];
     for amount in amounts {
-        assert_invalid(&orders, &order_with(customer, "total.amount", amount), &["total.amount"]).await;
+        assert_invalid(
+            &orders,
+            &order_with(customer, "total.amount", amount),
+            &["total.amount"],
+        )
+        .await;
     }
     assert_eq!(orders.orders_and_events_of(customer).await, (0, 0));
 }
@@ -135,7 +159,12 @@ async fn a_currency_that_is_not_a_code_of_iso_4217_is_invalid() {
         r#"{"code": "EUR"}"#,
     ];
     for currency in currencies {
-        assert_invalid(&orders, &order_with(customer, "total.currency", currency), &["total.currency"]).await;
+        assert_invalid(
+            &orders,
+            &order_with(customer, "total.currency", currency),
+            &["total.currency"],
+        )
+        .await;
     }
     assert_eq!(orders.orders_and_events_of(customer).await, (0, 0));
 }
@@ -160,8 +189,17 @@ async fn a_customer_that_is_not_a_uuid_is_invalid() {
         json!([id]),
         json!({"id": id}),
     ];
-    for customer in customers.iter().map(Value::to_string).chain([r#""\ud800""#.to_owned()]) {
-        assert_invalid(&orders, &order_with(Uuid::nil(), "customer_id", &customer), &["customer_id"]).await;
+    for customer in customers
+        .iter()
+        .map(Value::to_string)
+        .chain([r#""\ud800""#.to_owned()])
+    {
+        assert_invalid(
+            &orders,
+            &order_with(Uuid::nil(), "customer_id", &customer),
+            &["customer_id"],
+        )
+        .await;
     }
 }
 
@@ -180,14 +218,35 @@ async fn every_invalid_field_of_a_body_is_named_at_once() {
         (json!(12500), vec![customer, amount, currency]),
         (json!("order"), vec![customer, amount, currency]),
         (json!({"customer_id": id}), vec![amount, currency]),
-        (json!({"customer_id": id, "total": 12500}), vec![amount, currency]),
-        (json!({"customer_id": id, "total": [12500, "EUR"]}), vec![amount, currency]),
-        (json!({"customer_id": id, "total": {}}), vec![amount, currency]),
-        (json!({"customer_id": id, "total": {"amount": 12500}}), vec![currency]),
-        (json!({"total": {"amount": 0, "currency": "EUR"}}), vec![customer, amount]),
-        (json!({"customer_id": 1, "total": {"amount": "1", "currency": 1}}), vec![customer, amount, currency]),
+        (
+            json!({"customer_id": id, "total": 12500}),
+            vec![amount, currency],
+        ),
+        (
+            json!({"customer_id": id, "total": [12500, "EUR"]}),
+            vec![amount, currency],
+        ),
+        (
+            json!({"customer_id": id, "total": {}}),
+            vec![amount, currency],
+        ),
+        (
+            json!({"customer_id": id, "total": {"amount": 12500}}),
+            vec![currency],
+        ),
+        (
+            json!({"total": {"amount": 0, "currency": "EUR"}}),
+            vec![customer, amount],
+        ),
+        (
+            json!({"customer_id": 1, "total": {"amount": "1", "currency": 1}}),
+            vec![customer, amount, currency],
+        ),
         // Names are written one way.
-        (json!({"customerId": id, "total": {"Amount": 1, "CURRENCY": "EUR"}}), vec![customer, amount, currency]),
+        (
+            json!({"customerId": id, "total": {"Amount": 1, "CURRENCY": "EUR"}}),
+            vec![customer, amount, currency],
+        ),
     ];
     for (body, fields) in cases {
         assert_invalid(&orders, &body.to_string(), &fields).await;
@@ -203,13 +262,32 @@ async fn unknown_fields_of_a_body_are_ignored() {
         let customer = Uuid::new_v4();
         let whole = order_of(customer).to_string();
         let body = format!(r#"{{"note": {more}, "\u0000": 1, {}"#, &whole[1..]);
-        let response = send(orders.post("/orders").header("content-type", "application/json").body(body)).await;
-        assert_eq!(response.status, 201, "{more} beside an order returned {response:?}");
+        let response = send(
+            orders
+                .post("/orders")
+                .header("content-type", "application/json")
+                .body(body),
+        )
+        .await;
+        assert_eq!(
+            response.status, 201,
+            "{more} beside an order returned {response:?}"
+        );
         assert_eq!(orders.orders_and_events_of(customer).await, (1, 1));
     }
     // Where a field is meant, its nesting is as wrong as any other type.
-    assert_invalid(&orders, &order_with(Uuid::nil(), "total.amount", &deep), &["total.amount"]).await;
-    assert_invalid(&orders, &deep, &["customer_id", "total.amount", "total.currency"]).await;
+    assert_invalid(
+        &orders,
+        &order_with(Uuid::nil(), "total.amount", &deep),
+        &["total.amount"],
+    )
+    .await;
+    assert_invalid(
+        &orders,
+        &deep,
+        &["customer_id", "total.amount", "total.currency"],
+    )
+    .await;
 }
 
 #[tokio::test]
@@ -220,16 +298,28 @@ async fn a_body_that_repeats_a_field_is_refused() {
     let nested = order.replace(r#""amount":"#, r#""amount":1,"amount":"#);
     let more = |more: &str| format!("{{{more}, {}", &order[1..]);
     for (body, field) in [
-        (more(&format!(r#""customer_id": "{customer}""#)), "customer_id"),
+        (
+            more(&format!(r#""customer_id": "{customer}""#)),
+            "customer_id",
+        ),
         (more(r#""\u0074otal": null"#), "total"),
         (nested, "amount"),
         (more(r#""note": 1, "note": 2"#), "note"),
-        (more(r#""notes": [{"text": "a"}, {"text": "a", "text": "b"}]"#), "text"),
+        (
+            more(r#""notes": [{"text": "a"}, {"text": "a", "text": "b"}]"#),
+            "text",
+        ),
     ] {
-        let request = orders.post("/orders").header("content-type", "application/json").body(body.clone());
+        let request = orders
+            .post("/orders")
+            .header("content-type", "application/json")
+            .body(body.clone());
         let problem = send(request).await.problem(400);
         let detail = problem["detail"].as_str().unwrap();
-        assert!(detail.ends_with(&format!("repeats the field {field}")), "{body}: {detail}");
+        assert!(
+            detail.ends_with(&format!("repeats the field {field}")),
+            "{body}: {detail}"
+        );
     }
     assert_eq!(orders.orders_and_events_of(customer).await, (0, 0));
 }
@@ -262,7 +352,13 @@ async fn no_damaged_body_makes_the_service_fail() {
             }
         }
         let text = String::from_utf8_lossy(&body).into_owned();
-        let response = send(orders.post("/orders").header("content-type", "application/json").body(body)).await;
+        let response = send(
+            orders
+                .post("/orders")
+                .header("content-type", "application/json")
+                .body(body),
+        )
+        .await;
         match response.status {
             201 => {}
             400 | 422 => drop(response.problem(response.status)),
@@ -298,21 +394,33 @@ async fn a_body_of_64_kib_is_read_and_one_byte_more_is_too_large() {
     let orders = SharedService::order_service().await;
     let service = orders.service();
     let customer = Uuid::new_v4();
-    for request in [raw_post(&padded(customer, LIMIT), ""), raw_chunked_post(&padded(customer, LIMIT))] {
+    for request in [
+        raw_post(&padded(customer, LIMIT), ""),
+        raw_chunked_post(&padded(customer, LIMIT)),
+    ] {
         let response = send_raw(service, &request).await;
         assert_eq!(response.status, 201, "{response:?}");
     }
     assert_eq!(orders.orders_and_events_of(customer).await, (2, 2));
 
-    send_raw(service, &raw_post(&[b' '; LIMIT], "")).await.problem(400);
+    send_raw(service, &raw_post(&[b' '; LIMIT], ""))
+        .await
+        .problem(400);
     let customer = Uuid::new_v4();
-    for request in [raw_post(&padded(customer, LIMIT + 1), ""), raw_chunked_post(&padded(customer, LIMIT + 1))] {
+    for request in [
+        raw_post(&padded(customer, LIMIT + 1), ""),
+        raw_chunked_post(&padded(customer, LIMIT + 1)),
+    ] {
         send_raw(service, &request).await.problem(413);
     }
     // A client reads this response even while it still sends, as long as the service does not hang up on it.
     for length in [LIMIT + 1, 2 * LIMIT, 16 * LIMIT] {
-        let request = orders.post("/orders").header("content-type", "application/json");
-        send(request.body(padded(customer, length))).await.problem(413);
+        let request = orders
+            .post("/orders")
+            .header("content-type", "application/json");
+        send(request.body(padded(customer, length)))
+            .await
+            .problem(413);
     }
     assert_eq!(orders.orders_and_events_of(customer).await, (0, 0));
 }
@@ -322,20 +430,49 @@ async fn a_body_that_does_not_say_that_it_is_json_is_of_an_unsupported_type() {
     let orders = SharedService::order_service().await;
     let customer = Uuid::new_v4();
     let body = order_of(customer).to_string();
-    send(orders.post("/orders").body(body.clone())).await.problem(415);
-    for content_type in ["", "text/plain", "text/json", "application/xml", "application/jsonp", "json", "*/*"] {
+    send(orders.post("/orders").body(body.clone()))
+        .await
+        .problem(415);
+    for content_type in [
+        "",
+        "text/plain",
+        "text/json",
+        "application/xml",
+        "application/jsonp",
+        "json",
+        "*/*",
+    ] {
         let request = orders.post("/orders").header("content-type", content_type);
         let response = send(request.body(body.clone())).await;
-        assert_eq!(response.status, 415, "{content_type:?} returned {response:?}");
+        assert_eq!(
+            response.status, 415,
+            "{content_type:?} returned {response:?}"
+        );
         response.problem(415);
     }
-    let twice = orders.post("/orders").header("content-type", "application/json");
-    send(twice.header("content-type", "application/json").body(body.clone())).await.problem(400);
+    let twice = orders
+        .post("/orders")
+        .header("content-type", "application/json");
+    send(
+        twice
+            .header("content-type", "application/json")
+            .body(body.clone()),
+    )
+    .await
+    .problem(400);
     assert_eq!(orders.orders_and_events_of(customer).await, (0, 0));
 
-    for content_type in ["application/json; charset=utf-8", "Application/JSON", "application/json ;charset=\"UTF-8\""] {
+    for content_type in [
+        "application/json; charset=utf-8",
+        "Application/JSON",
+        "application/json ;charset=\"UTF-8\"",
+    ] {
         let request = orders.post("/orders").header("content-type", content_type);
-        assert_eq!(send(request.body(body.clone())).await.status, 201, "{content_type}");
+        assert_eq!(
+            send(request.body(body.clone())).await.status,
+            201,
+            "{content_type}"
+        );
     }
 }
 
@@ -348,15 +485,26 @@ async fn a_compressed_body_or_another_charset_is_unsupported() {
         ("application/json", "br"),
         ("application/json", "identity, zstd"),
         ("application/json; charset=iso-8859-1", "identity"),
-        ("application/json; version=1; Charset=\"UTF-16\"", "identity"),
+        (
+            "application/json; version=1; Charset=\"UTF-16\"",
+            "identity",
+        ),
     ] {
-        let request = orders.post("/orders").header("content-type", content_type).header("content-encoding", encoding);
+        let request = orders
+            .post("/orders")
+            .header("content-type", content_type)
+            .header("content-encoding", encoding);
         let response = send(request.body(body.clone())).await;
-        assert_eq!(response.status, 415, "{content_type} {encoding} returned {response:?}");
+        assert_eq!(
+            response.status, 415,
+            "{content_type} {encoding} returned {response:?}"
+        );
         response.problem(415);
     }
-    let plain =
-        orders.post("/orders").header("content-type", "application/json").header("content-encoding", "identity");
+    let plain = orders
+        .post("/orders")
+        .header("content-type", "application/json")
+        .header("content-encoding", "identity");
     assert_eq!(send(plain.body(body)).await.status, 201);
 }
 
@@ -367,15 +515,31 @@ async fn a_body_in_other_bytes_than_utf8_gets_a_specific_error() {
     let utf16: Vec<u8> = order.encode_utf16().flat_map(u16::to_le_bytes).collect();
     let gzip = b"\x1f\x8b\x08\0\0\0\0\0\0\x03\xab\xae\x05\0\x43\xbf\xa6\xa3\x02\0\0\0";
     for (body, word) in [
-        ([b"\xef\xbb\xbf", order.as_bytes()].concat(), "byte-order mark"),
+        (
+            [b"\xef\xbb\xbf", order.as_bytes()].concat(),
+            "byte-order mark",
+        ),
         ([b"\xff\xfe", &*utf16].concat(), "UTF-8"),
         (utf16, "UTF-8"),
-        (order.replace("EUR", "\u{e9}").chars().map(|c| c as u8).collect(), "UTF-8"), // ISO 8859-1
+        (
+            order
+                .replace("EUR", "\u{e9}")
+                .chars()
+                .map(|c| c as u8)
+                .collect(),
+            "UTF-8",
+        ), // ISO 8859-1
         (gzip.to_vec(), "compressed"),
     ] {
-        let request = orders.post("/orders").header("content-type", "application/json").body(body.clone());
+        let request = orders
+            .post("/orders")
+            .header("content-type", "application/json")
+            .body(body.clone());
         let problem = send(request).await.problem(400);
-        assert!(problem["detail"].as_str().unwrap().contains(word), "{body:?}: {problem}");
+        assert!(
+            problem["detail"].as_str().unwrap().contains(word),
+            "{body:?}: {problem}"
+        );
     }
 }
 
@@ -383,5 +547,7 @@ async fn a_body_in_other_bytes_than_utf8_gets_a_specific_error() {
 async fn a_body_whose_end_does_not_arrive_ends_in_a_timeout() {
     let orders = SharedService::order_service().await;
     let request = raw_post(order_of(Uuid::new_v4()).to_string().as_bytes(), "");
-    send_raw(orders.service(), &request[..request.len() - 1]).await.problem(408);
+    send_raw(orders.service(), &request[..request.len() - 1])
+        .await
+        .problem(408);
 }

@@ -12,7 +12,10 @@ fn new_key() -> String {
 }
 
 async fn post(orders: &SharedService, key: &str, body: &str) -> Response {
-    let request = orders.post("/orders").header("idempotency-key", key).header("content-type", "application/json");
+    let request = orders
+        .post("/orders")
+        .header("idempotency-key", key)
+        .header("content-type", "application/json");
     send(request.body(body.to_owned())).await
 }
 
@@ -51,8 +54,13 @@ async fn a_replay_shows_the_order_as_it_is_now() {
     let orders = SharedService::order_service().await;
     let body = order_of(Uuid::new_v4());
     let key = new_key();
-    let id = place(&orders, &key, &body).await.json()["id"].as_str().unwrap().to_owned();
-    let cancelled = send(orders.post(&format!("/orders/{id}/cancel"))).await.json();
+    let id = place(&orders, &key, &body).await.json()["id"]
+        .as_str()
+        .unwrap()
+        .to_owned();
+    let cancelled = send(orders.post(&format!("/orders/{id}/cancel")))
+        .await
+        .json();
     let again = place(&orders, &key, &body).await;
     assert!(is_replayed(&again));
     assert_eq!(again.json(), cancelled);
@@ -71,8 +79,12 @@ async fn the_same_values_formatted_differently_are_the_same_body() {
             "\n{{ \"customer_id\" :\t\"{customer}\", \"total\": {{\"amount\": 12500, \"currency\": \"\\u0045UR\"}} }}\r\n"
         ),
         format!(r#"{{"customer_id":"{upper}","total":{{"amount":12500,"currency":"EUR"}}}}"#),
-        format!(r#"{{"customer_id":"{customer}","total":{{"amount":12500,"currency":"EUR"}},"note":"ignored"}}"#),
-        format!(r#"{{"customer_id":"{customer}","total":{{"amount":12500,"currency":"EUR"}},"note":null}}"#),
+        format!(
+            r#"{{"customer_id":"{customer}","total":{{"amount":12500,"currency":"EUR"}},"note":"ignored"}}"#
+        ),
+        format!(
+            r#"{{"customer_id":"{customer}","total":{{"amount":12500,"currency":"EUR"}},"note":null}}"#
+        ),
     ] {
         let again = post(&orders, &key, &body).await;
         assert_eq!(again.status, 201, "{body} returned {again:?}");
@@ -93,10 +105,19 @@ async fn the_same_key_with_another_body_is_refused_and_changes_nothing() {
         json!({"customer_id": customer, "total": {"amount": 12500, "currency": "CHF"}}),
     ] {
         let problem = post(&orders, &key, &other.to_string()).await.problem(422);
-        assert!(problem["detail"].as_str().unwrap().contains("Idempotency-Key"), "{problem}");
+        assert!(
+            problem["detail"]
+                .as_str()
+                .unwrap()
+                .contains("Idempotency-Key"),
+            "{problem}"
+        );
     }
     assert_eq!(orders.orders_and_events_of(customer).await, (1, 1));
-    assert_eq!(place(&orders, &key, &order_of(customer)).await.json(), first.json());
+    assert_eq!(
+        place(&orders, &key, &order_of(customer)).await.json(),
+        first.json()
+    );
 }
 
 #[tokio::test]
@@ -104,9 +125,21 @@ async fn fifty_concurrent_requests_with_one_key_are_one_order() {
     let orders = SharedService::order_service().await;
     let customer = Uuid::new_v4();
     let key = new_key();
-    let responses = join_all((0..50).map(|_| async { place(&orders, &key, &order_of(customer)).await })).await;
-    assert_eq!(responses.iter().filter(|response| !is_replayed(response)).count(), 1, "one of them made the order");
-    assert!(responses.iter().all(|response| response.json() == responses[0].json()));
+    let responses =
+        join_all((0..50).map(|_| async { place(&orders, &key, &order_of(customer)).await })).await;
+    assert_eq!(
+        responses
+            .iter()
+            .filter(|response| !is_replayed(response))
+            .count(),
+        1,
+        "one of them made the order"
+    );
+    assert!(
+        responses
+            .iter()
+            .all(|response| response.json() == responses[0].json())
+    );
     assert_eq!(orders.orders_and_events_of(customer).await, (1, 1));
 }
 
@@ -118,9 +151,15 @@ async fn of_many_bodies_at_once_under_one_key_one_becomes_the_order() {
     let body = |amount: i64| json!({"customer_id": customer, "total": {"amount": amount, "currency": "EUR"}});
     let bodies: Vec<String> = (1..=20).map(|amount| body(amount).to_string()).collect();
     let responses = join_all(bodies.iter().map(|body| post(&orders, &key, body))).await;
-    let placed: Vec<&Response> = responses.iter().filter(|response| response.status == 201).collect();
+    let placed: Vec<&Response> = responses
+        .iter()
+        .filter(|response| response.status == 201)
+        .collect();
     assert_eq!(placed.len(), 1, "{responses:?}");
-    responses.iter().filter(|response| response.status != 201).for_each(|response| drop(response.problem(422)));
+    responses
+        .iter()
+        .filter(|response| response.status != 201)
+        .for_each(|response| drop(response.problem(422)));
     assert_eq!(orders.orders_and_events_of(customer).await, (1, 1));
 }
 
@@ -131,10 +170,17 @@ async fn a_request_that_was_refused_does_not_use_up_its_key() {
     let key = new_key();
     post(&orders, &key, "{").await.problem(400);
     post(&orders, &key, "{}").await.problem(422);
-    let untyped = orders.post("/orders").header("idempotency-key", &key).body(order_of(customer).to_string());
+    let untyped = orders
+        .post("/orders")
+        .header("idempotency-key", &key)
+        .body(order_of(customer).to_string());
     send(untyped).await.problem(415);
-    post(&orders, &key, &" ".repeat(64 * 1024 + 1)).await.problem(413);
-    assert!(!is_replayed(&place(&orders, &key, &order_of(customer)).await));
+    post(&orders, &key, &" ".repeat(64 * 1024 + 1))
+        .await
+        .problem(413);
+    assert!(!is_replayed(
+        &place(&orders, &key, &order_of(customer)).await
+    ));
 }
 
 #[tokio::test]
@@ -144,7 +190,9 @@ async fn two_keys_and_no_key_are_orders_of_their_own() {
     let key = new_key();
     // Keys are compared as they are.
     for key in [key.to_uppercase(), key, new_key()] {
-        assert!(!is_replayed(&place(&orders, &key, &order_of(customer)).await));
+        assert!(!is_replayed(
+            &place(&orders, &key, &order_of(customer)).await
+        ));
     }
     orders.place(&order_of(customer)).await;
     orders.place(&order_of(customer)).await;
@@ -155,9 +203,15 @@ async fn two_keys_and_no_key_are_orders_of_their_own() {
 async fn a_key_is_one_to_255_visible_characters_sent_once() {
     let orders = SharedService::order_service().await;
     let tail = Uuid::new_v4().simple().to_string();
-    for key in ["!".repeat(255 - 32), "a".to_owned(), "!\"#$%&'()*+,-./:;<=>?@[\\]^_`{|}~".to_owned()] {
+    for key in [
+        "!".repeat(255 - 32),
+        "a".to_owned(),
+        "!\"#$%&'()*+,-./:;<=>?@[\\]^_`{|}~".to_owned(),
+    ] {
         let key = format!("{key}{tail}");
-        assert!(!is_replayed(&place(&orders, &key, &order_of(Uuid::new_v4())).await));
+        assert!(!is_replayed(
+            &place(&orders, &key, &order_of(Uuid::new_v4())).await
+        ));
     }
 
     let customer = Uuid::new_v4();
@@ -172,7 +226,15 @@ async fn a_key_is_one_to_255_visible_characters_sent_once() {
     };
     let long = "k".repeat(256);
     let longer = "k".repeat(300);
-    for key in [&b""[..], b"two words", b"tab\tbed", b"caf\xc3\xa9", b"\xff\xfe", long.as_bytes(), longer.as_bytes()] {
+    for key in [
+        &b""[..],
+        b"two words",
+        b"tab\tbed",
+        b"caf\xc3\xa9",
+        b"\xff\xfe",
+        long.as_bytes(),
+        longer.as_bytes(),
+    ] {
         refuse(&[key]).await;
     }
     refuse(&[b"one", b"other"]).await;

@@ -2,17 +2,21 @@
 
 use e2e_tests::Pair;
 use serde_json::json;
+use test_support::browser::Browser;
 use test_support::contracts::assert_api;
 
 use crate::support::orders::paid;
-use test_support::browser::Browser;
 
 #[tokio::test]
 #[ignore = "needs schemathesis"]
 async fn each_service_conforms_to_its_openapi_document() {
     let pair = Pair::start().await;
     let order = paid(&pair).await.id;
-    let payment = pair.payment_of(order).await.expect("a paid order has a payment").id;
+    let payment = pair
+        .payment_of(order)
+        .await
+        .expect("a paid order has a payment")
+        .id;
     tokio::join!(
         assert_api(&pair.orders[0], json!({"after": order})),
         assert_api(&pair.payments[0], json!({"order_id": order, "id": payment})),

@@ -22,7 +22,12 @@ fn id_of(order: &Value) -> &str {
 }
 
 fn ids_of(orders: &Value) -> Vec<&str> {
-    orders["items"].as_array().expect("a list has items").iter().map(id_of).collect()
+    orders["items"]
+        .as_array()
+        .expect("a list has items")
+        .iter()
+        .map(id_of)
+        .collect()
 }
 
 fn time_of(order: &Value, field: &str) -> OffsetDateTime {
@@ -50,16 +55,37 @@ async fn a_placed_order_is_returned_in_full_and_found_at_its_location() {
     assert_eq!(response.header("idempotency-replayed"), None);
 
     let order = response.json();
-    let fields: BTreeSet<&str> = order.as_object().expect("an order is an object").keys().map(|key| &**key).collect();
-    let expected = ["created_at", "customer_id", "id", "status", "total", "updated_at", "version"];
+    let fields: BTreeSet<&str> = order
+        .as_object()
+        .expect("an order is an object")
+        .keys()
+        .map(|key| &**key)
+        .collect();
+    let expected = [
+        "created_at",
+        "customer_id",
+        "id",
+        "status",
+        "total",
+        "updated_at",
+        "version",
+    ];
     assert_eq!(fields, BTreeSet::from(expected));
-    assert_eq!((&order["customer_id"], &order["total"]), (&body["customer_id"], &body["total"]));
-    assert_eq!((&order["status"], &order["version"]), (&json!("pending"), &json!(1)));
+    assert_eq!(
+        (&order["customer_id"], &order["total"]),
+        (&body["customer_id"], &body["total"])
+    );
+    assert_eq!(
+        (&order["status"], &order["version"]),
+        (&json!("pending"), &json!(1))
+    );
     let age = OffsetDateTime::now_utc() - time_of(&order, "created_at");
     assert!(age.abs() < WAIT_TIMEOUT, "{order}");
     assert_eq!(order["created_at"], order["updated_at"]);
 
-    let location = response.header("location").expect("what is created has a location");
+    let location = response
+        .header("location")
+        .expect("what is created has a location");
     assert_eq!(location, format!("/orders/{}", id_of(&order)));
     assert_eq!(get(&orders, location).await, order);
 }
@@ -73,22 +99,66 @@ async fn an_order_and_its_event_are_written_together() {
         "SELECT e.event_type, e.aggregate_sequence, e.aggregate_type, e.event_version, e.payload, d.published_at IS NULL
          FROM outbox_events e JOIN outbox_deliveries d USING (event_id) WHERE e.aggregate_id = $1::text",
     );
-    let events = event.bind(id_of(&order)).fetch_all(&mut orders.db().await).await.unwrap();
+    let events = event
+        .bind(id_of(&order))
+        .fetch_all(&mut orders.db().await)
+        .await
+        .unwrap();
     let payload = json!({"order_id": order["id"], "customer_id": body["customer_id"], "total": body["total"]});
-    assert_eq!(events, [("OrderCreated".to_owned(), 1, "order".to_owned(), 1, payload, true)]);
+    assert_eq!(
+        events,
+        [(
+            "OrderCreated".to_owned(),
+            1,
+            "order".to_owned(),
+            1,
+            payload,
+            true
+        )]
+    );
 }
 
 #[tokio::test]
 async fn an_unknown_path_or_id_is_not_found() {
     let orders = SharedService::order_service().await;
     let unknown = Uuid::new_v4();
-    for path in ["/", "/order", "/orders/", "/ORDERS", "/health/status", "/metrics", "/orders/a/b/c"] {
+    for path in [
+        "/",
+        "/order",
+        "/orders/",
+        "/ORDERS",
+        "/health/status",
+        "/metrics",
+        "/orders/a/b/c",
+    ] {
         send(orders.get(path)).await.problem(404);
     }
-    let not_ids = ["", "1", "order", "null", "..", "%00", "%ff", "%zz", "%", "%2e%2e%2f", "%F0%9F%92%B6", "'--", "*"];
-    for id in not_ids.into_iter().map(str::to_owned).chain([unknown.to_string(), "0".repeat(5000)]) {
-        for (method, path) in [("GET", format!("/orders/{id}")), ("POST", format!("/orders/{id}/cancel"))] {
-            let request = format!("{method} {path} HTTP/1.1\r\nhost: test\r\nconnection: close\r\n\r\n");
+    let not_ids = [
+        "",
+        "1",
+        "order",
+        "null",
+        "..",
+        "%00",
+        "%ff",
+        "%zz",
+        "%",
+        "%2e%2e%2f",
+        "%F0%9F%92%B6",
+        "'--",
+        "*",
+    ];
+    for id in not_ids
+        .into_iter()
+        .map(str::to_owned)
+        .chain([unknown.to_string(), "0".repeat(5000)])
+    {
+        for (method, path) in [
+            ("GET", format!("/orders/{id}")),
+            ("POST", format!("/orders/{id}/cancel")),
+        ] {
+            let request =
+                format!("{method} {path} HTTP/1.1\r\nhost: test\r\nconnection: close\r\n\r\n");
             let response = send_raw(orders.service(), request.as_bytes()).await;
             assert_eq!(response.status, 404, "{path} returned {response:?}");
             response.problem(404);
@@ -102,7 +172,11 @@ async fn an_unsupported_method_is_refused_with_the_allowed_ones() {
     let id = Uuid::new_v4();
     let order = format!("/orders/{id}");
     let cancel = format!("/orders/{id}/cancel");
-    for (path, allowed) in [("/orders", "GET,HEAD,POST"), (&order, "GET,HEAD"), (&cancel, "POST")] {
+    for (path, allowed) in [
+        ("/orders", "GET,HEAD,POST"),
+        (&order, "GET,HEAD"),
+        (&cancel, "POST"),
+    ] {
         for method in ["GET", "POST", "PUT", "PATCH", "DELETE", "OPTIONS", "PURGE"] {
             if allowed.contains(method) {
                 continue;
@@ -110,8 +184,11 @@ async fn an_unsupported_method_is_refused_with_the_allowed_ones() {
             let method = Method::from_bytes(method.as_bytes()).unwrap();
             let response = send(orders.request(method, path)).await;
             response.problem(405);
-            let mut allow: Vec<&str> =
-                response.header("allow").expect("a 405 says what is allowed").split(',').collect();
+            let mut allow: Vec<&str> = response
+                .header("allow")
+                .expect("a 405 says what is allowed")
+                .split(',')
+                .collect();
             allow.sort_unstable();
             assert_eq!(allow.join(","), allowed, "{path}");
         }
@@ -121,34 +198,79 @@ async fn an_unsupported_method_is_refused_with_the_allowed_ones() {
 #[tokio::test]
 async fn a_correlation_id_is_accepted_or_created_and_always_returned() {
     let orders = SharedService::order_service().await;
-    for id in ["a", "request-7", "!#$%&'*+-.^_`|~/\\\"<>[]{}", &"x".repeat(128)] {
+    for id in [
+        "a",
+        "request-7",
+        "!#$%&'*+-.^_`|~/\\\"<>[]{}",
+        &"x".repeat(128),
+    ] {
         for path in ["/orders", "/nowhere", "/orders/1", "/orders?limit=0"] {
             let response = send(orders.get(path).header("x-request-id", id)).await;
             assert_eq!(response.header("x-request-id"), Some(id));
         }
         let response = send(orders.post("/orders").header("x-request-id", id)).await;
-        assert_eq!((response.status, response.header("x-request-id")), (415, Some(id)));
+        assert_eq!(
+            (response.status, response.header("x-request-id")),
+            (415, Some(id))
+        );
     }
 
     let mut generated = BTreeSet::new();
     let long = "x".repeat(129);
-    for id in [&b""[..], b"two words", b"tab\there", b"caf\xc3\xa9", b"\xff", long.as_bytes()] {
+    for id in [
+        &b""[..],
+        b"two words",
+        b"tab\there",
+        b"caf\xc3\xa9",
+        b"\xff",
+        long.as_bytes(),
+    ] {
         let value = HeaderValue::from_bytes(id).unwrap();
         let response = send(orders.get("/orders").header("x-request-id", value)).await;
-        generated.insert(response.header("x-request-id").expect("one is generated").to_owned());
+        generated.insert(
+            response
+                .header("x-request-id")
+                .expect("one is generated")
+                .to_owned(),
+        );
     }
-    let twice = orders.get("/orders").header("x-request-id", "one").header("x-request-id", "two");
-    generated.insert(send(twice).await.header("x-request-id").expect("one is generated").to_owned());
-    generated.insert(send(orders.get("/nowhere")).await.header("x-request-id").expect("one is generated").to_owned());
-    assert_eq!(generated.len(), 8, "each request has its own: {generated:?}");
-    assert!(generated.iter().all(|id| id.parse::<Uuid>().is_ok()), "none is what was sent: {generated:?}");
+    let twice = orders
+        .get("/orders")
+        .header("x-request-id", "one")
+        .header("x-request-id", "two");
+    generated.insert(
+        send(twice)
+            .await
+            .header("x-request-id")
+            .expect("one is generated")
+            .to_owned(),
+    );
+    generated.insert(
+        send(orders.get("/nowhere"))
+            .await
+            .header("x-request-id")
+            .expect("one is generated")
+            .to_owned(),
+    );
+    assert_eq!(
+        generated.len(),
+        8,
+        "each request has its own: {generated:?}"
+    );
+    assert!(
+        generated.iter().all(|id| id.parse::<Uuid>().is_ok()),
+        "none is what was sent: {generated:?}"
+    );
 }
 
 #[tokio::test]
 async fn every_event_carries_its_requests_correlation_id_and_trace() {
     let orders = SharedService::order_service().await;
     let trace = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
-    let place = orders.post("/orders").header("x-request-id", "placing").header("traceparent", trace);
+    let place = orders
+        .post("/orders")
+        .header("x-request-id", "placing")
+        .header("traceparent", trace);
     let order = send(place.json(&order_of(Uuid::new_v4()))).await.json();
     let cancel = orders.post(&format!("/orders/{}/cancel", id_of(&order)));
     let response = send(cancel.header("traceparent", "not a trace")).await;
@@ -157,7 +279,10 @@ async fn every_event_carries_its_requests_correlation_id_and_trace() {
     let headers = "SELECT headers FROM outbox_events WHERE aggregate_id = $1::text ORDER BY aggregate_sequence";
     let headers = sqlx::query_scalar::<_, Value>(headers).bind(id_of(&order));
     let headers = headers.fetch_all(&mut orders.db().await).await.unwrap();
-    let expected = [json!({"correlationid": "placing", "traceparent": trace}), json!({"correlationid": generated})];
+    let expected = [
+        json!({"correlationid": "placing", "traceparent": trace}),
+        json!({"correlationid": generated}),
+    ];
     assert_eq!(headers, expected);
 }
 
@@ -173,14 +298,30 @@ async fn orders_are_listed_newest_first_and_by_customer_and_status() {
     }
     let newest_first: Vec<&str> = placed.iter().rev().map(id_of).collect();
     let list = get(&orders, &format!("/orders?customer_id={customer}")).await;
-    assert_eq!(list["items"].as_array().unwrap(), &placed.iter().rev().cloned().collect::<Vec<_>>());
+    assert_eq!(
+        list["items"].as_array().unwrap(),
+        &placed.iter().rev().cloned().collect::<Vec<_>>()
+    );
     assert_eq!(list["next"], Value::Null);
-    assert_eq!(list.as_object().unwrap().len(), 2, "a list is its items and the next cursor: {list}");
+    assert_eq!(
+        list.as_object().unwrap().len(),
+        2,
+        "a list is its items and the next cursor: {list}"
+    );
 
     assert_eq!(cancel(&orders, newest_first[1]).await.status, 200);
-    let by_status = async |status: &str| get(&orders, &format!("/orders?status={status}&customer_id={customer}")).await;
+    let by_status = async |status: &str| {
+        get(
+            &orders,
+            &format!("/orders?status={status}&customer_id={customer}"),
+        )
+        .await
+    };
     assert_eq!(ids_of(&by_status("cancelled").await), [newest_first[1]]);
-    assert_eq!(ids_of(&by_status("pending").await), [newest_first[0], newest_first[2]]);
+    assert_eq!(
+        ids_of(&by_status("pending").await),
+        [newest_first[0], newest_first[2]]
+    );
     for status in ["paid", "declined", "refunded"] {
         assert!(ids_of(&by_status(status).await).is_empty());
     }
@@ -188,18 +329,34 @@ async fn orders_are_listed_newest_first_and_by_customer_and_status() {
     for path in ["/orders?limit=100", "/orders?status=cancelled"] {
         let list = get(&orders, path).await;
         let items = list["items"].as_array().unwrap();
-        assert!(!items.is_empty() && items.iter().rev().is_sorted_by_key(|order| time_of(order, "created_at")));
+        assert!(
+            !items.is_empty()
+                && items
+                    .iter()
+                    .rev()
+                    .is_sorted_by_key(|order| time_of(order, "created_at"))
+        );
     }
     let cancelled = get(&orders, "/orders?status=cancelled&limit=100").await;
     assert!(ids_of(&cancelled).contains(&newest_first[1]));
-    assert!(cancelled["items"].as_array().unwrap().iter().all(|order| order["status"] == "cancelled"));
+    assert!(
+        cancelled["items"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .all(|order| order["status"] == "cancelled")
+    );
 
     let unknown = get(&orders, &format!("/orders?customer_id={}", Uuid::new_v4())).await;
     assert_eq!(unknown, json!({"items": [], "next": null}));
 }
 
 /// Follows the cursors from the first page to the last. `between` runs before each page.
-async fn pages(orders: &SharedService, filter: &str, mut between: impl AsyncFnMut()) -> Vec<Vec<String>> {
+async fn pages(
+    orders: &SharedService,
+    filter: &str,
+    mut between: impl AsyncFnMut(),
+) -> Vec<Vec<String>> {
     let mut pages = Vec::new();
     let mut after = String::new();
     loop {
@@ -227,9 +384,17 @@ async fn every_order_is_on_one_page_while_new_ones_arrive() {
     };
     let seen = pages(&orders, &format!("customer_id={customer}&limit=5"), arrive).await;
     let sizes: Vec<usize> = seen.iter().map(Vec::len).collect();
-    assert_eq!(sizes, [5, 5, 5, 5], "three that came before the first page, and the seventeen");
+    assert_eq!(
+        sizes,
+        [5, 5, 5, 5],
+        "three that came before the first page, and the seventeen"
+    );
     assert_eq!(seen.concat()[3..], placed[..]);
-    let arrived = get(&orders, &format!("/orders?customer_id={customer}&limit=100")).await;
+    let arrived = get(
+        &orders,
+        &format!("/orders?customer_id={customer}&limit=100"),
+    )
+    .await;
     assert_eq!(ids_of(&arrived).len(), 17 + 3 * 4);
 }
 
@@ -243,7 +408,10 @@ async fn orders_of_the_same_instant_are_on_one_page_each() {
     let query = sqlx::query_scalar::<_, String>(insert).bind(customer);
     let mut inserted = query.fetch_all(&mut orders.db().await).await.unwrap();
     inserted.sort_unstable_by(|one, other| other.cmp(one));
-    for filter in [format!("customer_id={customer}"), format!("customer_id={customer}&status=paid")] {
+    for filter in [
+        format!("customer_id={customer}"),
+        format!("customer_id={customer}&status=paid"),
+    ] {
         let seen = pages(&orders, &format!("{filter}&limit=2"), async || {}).await;
         assert_eq!(seen.concat(), inserted);
     }
@@ -251,7 +419,11 @@ async fn orders_of_the_same_instant_are_on_one_page_each() {
     for filter in ["limit=100", "status=paid&limit=2"] {
         let seen = pages(&orders, filter, async || {}).await.concat();
         assert_eq!(seen[seen.len() - 7..], inserted);
-        assert_eq!(seen.iter().collect::<BTreeSet<_>>().len(), seen.len(), "none comes twice");
+        assert_eq!(
+            seen.iter().collect::<BTreeSet<_>>().len(),
+            seen.len(),
+            "none comes twice"
+        );
     }
 }
 
@@ -268,7 +440,11 @@ async fn a_page_holds_the_limit_and_a_cursor_only_if_more_orders_follow() {
         ("&limit=100", 21, true),
     ] {
         let page = get(&orders, &format!("/orders?customer_id={customer}{limit}")).await;
-        assert_eq!((ids_of(&page).len(), page["next"].is_null()), (size, is_last), "{limit}");
+        assert_eq!(
+            (ids_of(&page).len(), page["next"].is_null()),
+            (size, is_last),
+            "{limit}"
+        );
     }
 }
 
@@ -306,7 +482,8 @@ async fn an_invalid_query_is_refused() {
         "status=paid&page=2",
         "=",
     ] {
-        let request = format!("GET /orders?{query} HTTP/1.1\r\nhost: test\r\nconnection: close\r\n\r\n");
+        let request =
+            format!("GET /orders?{query} HTTP/1.1\r\nhost: test\r\nconnection: close\r\n\r\n");
         let response = send_raw(orders.service(), request.as_bytes()).await;
         assert_eq!(response.status, 400, "{query} returned {response:?}");
         response.problem(400);
@@ -322,12 +499,24 @@ async fn a_resource_without_parameters_refuses_every_parameter() {
     for request in [
         orders.get(&format!("{path}?fields=status")),
         orders.post(&format!("{path}/cancel?dry_run=true")),
-        orders.post("/orders?dry_run=true").json(&order_of(customer)),
+        orders
+            .post("/orders?dry_run=true")
+            .json(&order_of(customer)),
     ] {
         let problem = send(request).await.problem(400);
-        assert!(problem["detail"].as_str().unwrap().contains("unknown field"), "{problem}");
+        assert!(
+            problem["detail"]
+                .as_str()
+                .unwrap()
+                .contains("unknown field"),
+            "{problem}"
+        );
     }
-    assert_eq!(get(&orders, &format!("{path}?")).await, order, "nothing has changed");
+    assert_eq!(
+        get(&orders, &format!("{path}?")).await,
+        order,
+        "nothing has changed"
+    );
     assert_eq!(orders.orders_and_events_of(customer).await, (1, 1));
 }
 
@@ -338,7 +527,10 @@ async fn many_simultaneous_cancellations_cancel_an_order_once() {
     let id = id_of(&placed);
     let responses = join_all((0..20).map(|_| cancel(&orders, id))).await;
     let again = cancel(&orders, id).await.json();
-    assert_eq!((&again["status"], &again["version"]), (&json!("cancelled"), &json!(2)));
+    assert_eq!(
+        (&again["status"], &again["version"]),
+        (&json!("cancelled"), &json!(2))
+    );
     assert!(time_of(&again, "updated_at") > time_of(&placed, "updated_at"));
     assert_eq!(again["created_at"], placed["created_at"]);
     for response in responses {
@@ -346,7 +538,11 @@ async fn many_simultaneous_cancellations_cancel_an_order_once() {
     }
     assert_eq!(get(&orders, &format!("/orders/{id}")).await, again);
     let events = "SELECT event_type FROM outbox_events WHERE aggregate_id = $1::text ORDER BY aggregate_sequence";
-    let events = sqlx::query_scalar::<_, String>(events).bind(id).fetch_all(&mut orders.db().await).await.unwrap();
+    let events = sqlx::query_scalar::<_, String>(events)
+        .bind(id)
+        .fetch_all(&mut orders.db().await)
+        .await
+        .unwrap();
     assert_eq!(events, ["OrderCreated", "OrderCancelled"]);
 }
 
@@ -354,14 +550,19 @@ async fn many_simultaneous_cancellations_cancel_an_order_once() {
 async fn the_state_of_its_payment_decides_if_an_order_can_be_cancelled() {
     let pair = Pair::start().await;
     let cancel = async |id: Uuid| {
-        send(test_support::http_client().post(pair.orders[0].url(&format!("/orders/{id}/cancel")))).await
+        send(test_support::http_client().post(pair.orders[0].url(&format!("/orders/{id}/cancel"))))
+            .await
     };
     let paid = pair.place(12500, "EUR").await;
     let declined = pair.place(12513, "EUR").await;
     pair.await_status(declined.id, "declined").await;
     cancel(declined.id).await.problem(409);
     let after = pair.order(declined.id).await;
-    assert_eq!((after.status.as_str(), after.version), ("declined", 2), "a refusal changes nothing");
+    assert_eq!(
+        (after.status.as_str(), after.version),
+        ("declined", 2),
+        "a refusal changes nothing"
+    );
 
     let before = pair.await_status(paid.id, "paid").await;
     assert_eq!(before.version, 2);
@@ -370,7 +571,11 @@ async fn the_state_of_its_payment_decides_if_an_order_can_be_cancelled() {
     assert_eq!(refunded.version, 4);
     let again = cancel(paid.id).await;
     assert_eq!(
-        (again.status, again.json()["status"].clone(), again.json()["version"].clone()),
+        (
+            again.status,
+            again.json()["status"].clone(),
+            again.json()["version"].clone()
+        ),
         (200, json!("refunded"), json!(4))
     );
 }
@@ -380,8 +585,20 @@ async fn half_a_request_writes_nothing_and_delays_no_other_client() {
     let orders = SharedService::order_service().await;
     let customer = Uuid::new_v4();
     let request = raw_post(order_of(customer).to_string().as_bytes(), "");
-    let head = request.windows(4).position(|four| four == b"\r\n\r\n").expect("a request has a head") + 4;
-    for sent in [1, head / 2, head - 1, head, head + 1, head + 40, request.len() - 1] {
+    let head = request
+        .windows(4)
+        .position(|four| four == b"\r\n\r\n")
+        .expect("a request has a head")
+        + 4;
+    for sent in [
+        1,
+        head / 2,
+        head - 1,
+        head,
+        head + 1,
+        head + 40,
+        request.len() - 1,
+    ] {
         let mut stream = connect(orders.service()).await;
         stream.write_all(&request[..sent]).await.unwrap();
         drop(stream);
@@ -398,15 +615,30 @@ async fn a_request_without_a_waiting_client_is_written_at_most_once() {
         let key = Uuid::new_v4().to_string();
         let body = order_of(customer).to_string();
         let mut stream = connect(orders.service()).await;
-        stream.write_all(&raw_post(body.as_bytes(), &format!("idempotency-key: {key}\r\n"))).await.unwrap();
+        stream
+            .write_all(&raw_post(
+                body.as_bytes(),
+                &format!("idempotency-key: {key}\r\n"),
+            ))
+            .await
+            .unwrap();
         // Some hang up at once, some while the order is being written.
         tokio::time::sleep(Duration::from_micros(n * 500)).await;
         drop(stream);
 
         let written = orders.orders_and_events_of(customer).await;
-        assert!(written == (0, 0) || written == (1, 1), "half a write: {written:?}");
+        assert!(
+            written == (0, 0) || written == (1, 1),
+            "half a write: {written:?}"
+        );
         // Either way, a retry yields exactly one order.
-        let again = send(orders.post("/orders").header("idempotency-key", &key).json(&order_of(customer))).await;
+        let again = send(
+            orders
+                .post("/orders")
+                .header("idempotency-key", &key)
+                .json(&order_of(customer)),
+        )
+        .await;
         assert_eq!(again.status, 201, "{again:?}");
         assert_eq!(orders.orders_and_events_of(customer).await, (1, 1));
     }
@@ -420,24 +652,47 @@ async fn a_write_completes_after_its_client_disconnects() {
     // While this lock is held, the cancellation waits in the middle of its transaction.
     let mut db = orders.db().await;
     let mut tx = sqlx::Connection::begin(&mut db).await.unwrap();
-    sqlx::query("SELECT FROM orders WHERE id = $1::uuid FOR UPDATE").bind(id).execute(&mut *tx).await.unwrap();
+    sqlx::query("SELECT FROM orders WHERE id = $1::uuid FOR UPDATE")
+        .bind(id)
+        .execute(&mut *tx)
+        .await
+        .unwrap();
     let mut stream = connect(orders.service()).await;
     let request = format!("POST /orders/{id}/cancel HTTP/1.1\r\nhost: test\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
     // Other tests' requests wait for locks in this database too.
-    let holder: i32 = sqlx::query_scalar("SELECT pg_backend_pid()").fetch_one(&mut *tx).await.unwrap();
-    eventually(WAIT_TIMEOUT, "the cancellation waits for the lock", async || {
-        let waiting = "SELECT count(*) FROM pg_stat_activity
+    let holder: i32 = sqlx::query_scalar("SELECT pg_backend_pid()")
+        .fetch_one(&mut *tx)
+        .await
+        .unwrap();
+    eventually(
+        WAIT_TIMEOUT,
+        "the cancellation waits for the lock",
+        async || {
+            let waiting = "SELECT count(*) FROM pg_stat_activity
                        WHERE datname = current_database() AND $1 = ANY (pg_blocking_pids(pid))";
-        let waiting: i64 = sqlx::query_scalar(waiting).bind(holder).fetch_one(&mut orders.db().await).await.unwrap();
-        if waiting > 0 { Ok(()) } else { Err(waiting) }
-    })
+            let waiting: i64 = sqlx::query_scalar(waiting)
+                .bind(holder)
+                .fetch_one(&mut orders.db().await)
+                .await
+                .unwrap();
+            if waiting > 0 { Ok(()) } else { Err(waiting) }
+        },
+    )
     .await;
     drop(stream);
     tx.commit().await.unwrap();
-    eventually(WAIT_TIMEOUT, "the order is cancelled all the same", async || {
-        let order = get(&orders, &format!("/orders/{id}")).await;
-        if order["status"] == "cancelled" { Ok(()) } else { Err(order) }
-    })
+    eventually(
+        WAIT_TIMEOUT,
+        "the order is cancelled all the same",
+        async || {
+            let order = get(&orders, &format!("/orders/{id}")).await;
+            if order["status"] == "cancelled" {
+                Ok(())
+            } else {
+                Err(order)
+            }
+        },
+    )
     .await;
 }

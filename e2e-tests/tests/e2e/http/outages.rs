@@ -8,6 +8,7 @@ use futures::future::join_all;
 use outbox_core::append;
 use serde_json::{Value, json};
 use sqlx::{Connection, PgConnection};
+use test_support::things::{ThingHappened, context};
 use test_support::{await_rows, eventually, http_client};
 use tokio::task::JoinSet;
 use uuid::Uuid;
@@ -15,7 +16,6 @@ use uuid::Uuid;
 use crate::support::WAIT_TIMEOUT;
 use crate::support::health::{await_ready, await_unready};
 use crate::support::http::{Response, order_of, send, start_without_broker};
-use test_support::things::{ThingHappened, context};
 
 /// The default of the setting of this name.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);
@@ -31,7 +31,9 @@ async fn get(url: String) -> Response {
 }
 
 async fn post(service: &Service, customer: Uuid, key: &str) -> Response {
-    let request = http_client().post(service.url("/orders")).header("idempotency-key", key);
+    let request = http_client()
+        .post(service.url("/orders"))
+        .header("idempotency-key", key);
     send(request.json(&order_of(customer))).await
 }
 
@@ -51,21 +53,37 @@ async fn assert_unavailable(pair: &Pair, customer: Uuid, key: &str) {
     let (reads, writes, cancel) = tokio::join!(join_all(reads.map(get)), writes, cancel);
     for response in reads.into_iter().chain(writes).chain([cancel]) {
         response.problem(503);
-        let seconds: u32 = response.header("retry-after").unwrap().parse().expect("it says when, in seconds");
+        let seconds: u32 = response
+            .header("retry-after")
+            .unwrap()
+            .parse()
+            .expect("it says when, in seconds");
         assert!((1..=60).contains(&seconds));
     }
-    assert!(started.elapsed() < REJECTION_TIMEOUT, "it took {:?}", started.elapsed());
+    assert!(
+        started.elapsed() < REJECTION_TIMEOUT,
+        "it took {:?}",
+        started.elapsed()
+    );
 }
 
 /// Also asserts that the order is stored once.
 async fn place_with_retries(pair: &Pair, customer: Uuid, key: &str) -> Value {
     let order = eventually(WAIT_TIMEOUT, "orders are taken again", async || {
         let response = post(&pair.orders[0], customer, key).await;
-        if response.status == 201 { Ok(response.json()) } else { Err(response) }
+        if response.status == 201 {
+            Ok(response.json())
+        } else {
+            Err(response)
+        }
     })
     .await;
     let count = "SELECT count(*) FROM orders WHERE customer_id = $1";
-    let count: i64 = sqlx::query_scalar(count).bind(customer).fetch_one(&pair.orders_db).await.unwrap();
+    let count: i64 = sqlx::query_scalar(count)
+        .bind(customer)
+        .fetch_one(&pair.orders_db)
+        .await
+        .unwrap();
     assert_eq!(count, 1);
     order
 }
@@ -79,7 +97,8 @@ async fn assert_graceful_shutdown(pair: &Pair) {
 }
 
 async fn await_paid(pair: &Pair, order: &Value) {
-    pair.await_status(order["id"].as_str().unwrap().parse().unwrap(), "paid").await;
+    pair.await_status(order["id"].as_str().unwrap().parse().unwrap(), "paid")
+        .await;
 }
 
 #[tokio::test]
@@ -158,39 +177,69 @@ async fn a_service_started_without_a_database_returns_503_until_it_comes() {
 
 #[tokio::test]
 async fn requests_that_pile_up_do_not_keep_the_relay_from_the_database() {
-    let pair = Pair::builder().setting("DATABASE_POOL", "20").setting("DATABASE_LOCK_TIMEOUT", "30s").start().await;
+    let pair = Pair::builder()
+        .setting("DATABASE_POOL", "20")
+        .setting("DATABASE_LOCK_TIMEOUT", "30s")
+        .start()
+        .await;
     let paid = pair.place(100, "EUR").await;
     pair.await_status(paid.id, "paid").await;
 
     let mut lock = pair.orders_db.begin().await.unwrap();
-    sqlx::query("LOCK TABLE idempotency_keys").execute(&mut *lock).await.unwrap();
+    sqlx::query("LOCK TABLE idempotency_keys")
+        .execute(&mut *lock)
+        .await
+        .unwrap();
     let requests: Vec<_> = (0..100)
         .map(|n| {
-            let request = http_client().post(pair.orders[0].url("/orders")).header("idempotency-key", n.to_string());
+            let request = http_client()
+                .post(pair.orders[0].url("/orders"))
+                .header("idempotency-key", n.to_string());
             tokio::spawn(send(request.json(&order_of(Uuid::new_v4()))))
         })
         .collect();
     let connections_in_wait = async || -> i64 {
         let waiting = "SELECT count(*) FROM pg_stat_activity
                        WHERE datname = current_database() AND wait_event_type = 'Lock'";
-        sqlx::query_scalar(waiting).fetch_one(&pair.orders_db).await.unwrap()
+        sqlx::query_scalar(waiting)
+            .fetch_one(&pair.orders_db)
+            .await
+            .unwrap()
     };
-    eventually(WAIT_TIMEOUT, "requests hold all the connections that they may", async || {
-        match connections_in_wait().await {
+    eventually(
+        WAIT_TIMEOUT,
+        "requests hold all the connections that they may",
+        async || match connections_in_wait().await {
             CONNECTIONS_FOR_WRITES => Ok(()),
             fewer => Err(fewer),
-        }
-    })
+        },
+    )
     .await;
 
     // The relay needs nothing that the requests wait for.
     let mut tx = pair.orders_db.begin().await.unwrap();
 
-    let event = append(&mut tx, Uuid::now_v7(), 1, &ThingHappened(json!({})), &context()).await.unwrap();
+    let event = append(
+        &mut tx,
+        Uuid::now_v7(),
+        1,
+        &ThingHappened(json!({})),
+        &context(),
+    )
+    .await
+    .unwrap();
     tx.commit().await.unwrap();
-    await_rows(&pair.payments_db, &format!("SELECT count(*) FROM processed_events WHERE event_id = '{event}'"), &["1"])
-        .await;
-    assert_eq!(connections_in_wait().await, CONNECTIONS_FOR_WRITES, "they do still");
+    await_rows(
+        &pair.payments_db,
+        &format!("SELECT count(*) FROM processed_events WHERE event_id = '{event}'"),
+        &["1"],
+    )
+    .await;
+    assert_eq!(
+        connections_in_wait().await,
+        CONNECTIONS_FOR_WRITES,
+        "they do still"
+    );
     lock.rollback().await.unwrap();
     for request in requests {
         let status = request.await.unwrap().status;
@@ -200,12 +249,16 @@ async fn requests_that_pile_up_do_not_keep_the_relay_from_the_database() {
 
 #[tokio::test]
 async fn reads_are_served_while_writes_wait_for_a_lock() {
-    let (service, database) = start_without_broker("order-service", &[("DATABASE_LOCK_TIMEOUT", "30s")]).await;
+    let (service, database) =
+        start_without_broker("order-service", &[("DATABASE_LOCK_TIMEOUT", "30s")]).await;
     let order = post(&service, Uuid::new_v4(), "before").await.json();
     let mut db = PgConnection::connect(&database).await.unwrap();
     let mut watch = PgConnection::connect(&database).await.unwrap();
     let mut lock = db.begin().await.unwrap();
-    sqlx::query("LOCK TABLE outbox_events").execute(&mut *lock).await.unwrap();
+    sqlx::query("LOCK TABLE outbox_events")
+        .execute(&mut *lock)
+        .await
+        .unwrap();
     let service = Arc::new(service);
     let writes: Vec<_> = (0..50)
         .map(|n| {
@@ -213,16 +266,24 @@ async fn reads_are_served_while_writes_wait_for_a_lock() {
             tokio::spawn(async move { post(&service, Uuid::new_v4(), &n.to_string()).await })
         })
         .collect();
-    eventually(WAIT_TIMEOUT, "writes hold all the connections that they may", async || {
-        // Background tasks wait for this lock too.
-        let waiting = "SELECT count(*) FROM pg_stat_activity
+    eventually(
+        WAIT_TIMEOUT,
+        "writes hold all the connections that they may",
+        async || {
+            // Background tasks wait for this lock too.
+            let waiting = "SELECT count(*) FROM pg_stat_activity
                        WHERE datname = current_database() AND wait_event_type = 'Lock'
                          AND query LIKE '%INSERT INTO outbox_events%'";
-        match sqlx::query_scalar(waiting).fetch_one(&mut watch).await.unwrap() {
-            CONNECTIONS_FOR_WRITES => Ok(()),
-            fewer => Err::<(), i64>(fewer),
-        }
-    })
+            match sqlx::query_scalar(waiting)
+                .fetch_one(&mut watch)
+                .await
+                .unwrap()
+            {
+                CONNECTIONS_FOR_WRITES => Ok(()),
+                fewer => Err::<(), i64>(fewer),
+            }
+        },
+    )
     .await;
     // A read that needed one of these connections would time out with 503.
     let path = format!("/orders/{}", order["id"].as_str().unwrap());
@@ -243,15 +304,24 @@ async fn clients_that_give_up_on_a_locked_table_fail_readiness() {
     let (service, database) = start_without_broker("order-service", &[]).await;
     let mut db = PgConnection::connect(&database).await.unwrap();
     let mut lock = db.begin().await.unwrap();
-    sqlx::query("LOCK TABLE orders").execute(&mut *lock).await.unwrap();
-    let request = http_client().post(service.url("/orders")).json(&order_of(Uuid::new_v4()));
+    sqlx::query("LOCK TABLE orders")
+        .execute(&mut *lock)
+        .await
+        .unwrap();
+    let request = http_client()
+        .post(service.url("/orders"))
+        .json(&order_of(Uuid::new_v4()));
     let impatient = request.timeout(Duration::from_secs(2)).send().await;
     assert!(impatient.is_err_and(|error| error.is_timeout()));
     await_unready(&service, "requests").await;
     lock.rollback().await.unwrap();
     eventually(WAIT_TIMEOUT, "requests succeed again", async || {
         let ready = get(service.admin_url("/health/status")).await;
-        if ready.json()["reasons"]["requests"].is_null() { Ok(()) } else { Err(ready.body) }
+        if ready.json()["reasons"]["requests"].is_null() {
+            Ok(())
+        } else {
+            Err(ready.body)
+        }
     })
     .await;
 }
@@ -259,24 +329,52 @@ async fn clients_that_give_up_on_a_locked_table_fail_readiness() {
 #[tokio::test]
 async fn an_overloaded_service_sheds_requests_and_stores_exactly_the_accepted_orders() {
     // Two connections for writes, so 32 writes in flight.
-    let (service, database) = start_without_broker("order-service", &[("DATABASE_POOL", "5")]).await;
+    let (service, database) =
+        start_without_broker("order-service", &[("DATABASE_POOL", "5")]).await;
     let mut db = PgConnection::connect(&database).await.unwrap();
     let mut lock = db.begin().await.unwrap();
-    sqlx::query("LOCK TABLE orders").execute(&mut *lock).await.unwrap();
+    sqlx::query("LOCK TABLE orders")
+        .execute(&mut *lock)
+        .await
+        .unwrap();
     let http = http_client();
-    let mut requests: JoinSet<Response> =
-        (0..100).map(|_| send(http.post(service.url("/orders")).json(&order_of(Uuid::new_v4())))).collect();
+    let mut requests: JoinSet<Response> = (0..100)
+        .map(|_| {
+            send(
+                http.post(service.url("/orders"))
+                    .json(&order_of(Uuid::new_v4())),
+            )
+        })
+        .collect();
     let mut responses = vec![requests.join_next().await.unwrap().unwrap()];
     lock.rollback().await.unwrap();
     responses.extend(requests.join_all().await);
 
-    let (accepted, rejected): (Vec<_>, Vec<_>) = responses.into_iter().partition(|response| response.status == 201);
-    assert!(rejected.iter().all(|response| response.status == 503 && response.header("retry-after").is_some()));
-    assert!(rejected.iter().any(|response| response.json()["detail"] == "the service is overloaded; retry later"));
-    let mut accepted: Vec<Uuid> =
-        accepted.iter().map(|order| order.json()["id"].as_str().unwrap().parse().unwrap()).collect();
+    let (accepted, rejected): (Vec<_>, Vec<_>) = responses
+        .into_iter()
+        .partition(|response| response.status == 201);
+    assert!(
+        rejected
+            .iter()
+            .all(|response| response.status == 503 && response.header("retry-after").is_some())
+    );
+    assert!(
+        rejected
+            .iter()
+            .any(|response| response.json()["detail"] == "the service is overloaded; retry later")
+    );
+    let mut accepted: Vec<Uuid> = accepted
+        .iter()
+        .map(|order| order.json()["id"].as_str().unwrap().parse().unwrap())
+        .collect();
     accepted.sort();
     let sql = "SELECT id FROM orders JOIN outbox_events ON aggregate_id = id::text ORDER BY id";
-    assert_eq!(sqlx::query_scalar::<_, Uuid>(sql).fetch_all(&mut db).await.unwrap(), accepted);
+    assert_eq!(
+        sqlx::query_scalar::<_, Uuid>(sql)
+            .fetch_all(&mut db)
+            .await
+            .unwrap(),
+        accepted
+    );
     assert!(!accepted.is_empty());
 }

@@ -12,7 +12,9 @@ fn without_ids_and_times(text: &str) -> String {
     let is_part = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | ':' | '.');
     let shape = |word: &str| match word {
         id if id.len() == 36 && id.matches('-').count() == 4 => "<id>".to_owned(),
-        time if time.ends_with('Z') && time.contains('T') && time.matches(':').count() == 2 => "<time>".to_owned(),
+        time if time.ends_with('Z') && time.contains('T') && time.matches(':').count() == 2 => {
+            "<time>".to_owned()
+        }
         other => other.to_owned(),
     };
     let words = text.trim().split_inclusive(|c| !is_part(c));
@@ -45,13 +47,15 @@ fn walk_through(readme: &str) -> Vec<(String, String)> {
 
 #[tokio::test]
 async fn the_readme_walk_through_works_as_written() {
-    let readme =
-        ["README.md", "docs/api.md"].map(|page| std::fs::read_to_string(workspace().join(page)).unwrap()).concat();
+    let readme = ["README.md", "docs/api.md"]
+        .map(|page| std::fs::read_to_string(workspace().join(page)).unwrap())
+        .concat();
     let pair = Pair::start().await;
     let local = |text: &str| {
         let orders = pair.orders[0].url("").replace("http://", "");
         let payments = pair.payments[0].url("").replace("http://", "");
-        text.replace("127.0.0.1:8080", &orders).replace("127.0.0.1:8081", &payments)
+        text.replace("127.0.0.1:8080", &orders)
+            .replace("127.0.0.1:8081", &payments)
     };
     let steps = walk_through(&readme);
     assert!(steps.len() > 8, "README has a walk-through");
@@ -63,13 +67,23 @@ async fn the_readme_walk_through_works_as_written() {
         }
         let script = format!("{variables}{}", local(&command));
         let run = async || {
-            let output = Command::new("sh").arg("-c").arg(&script).output().expect("there is a shell");
+            let output = Command::new("sh")
+                .arg("-c")
+                .arg(&script)
+                .output()
+                .expect("there is a shell");
             let shown = without_ids_and_times(&String::from_utf8_lossy(&output.stdout));
-            if shown == without_ids_and_times(&expected) { Ok(()) } else { Err(shown) }
+            if shown == without_ids_and_times(&expected) {
+                Ok(())
+            } else {
+                Err(shown)
+            }
         };
         // What a read shows may take a moment; a write is done once.
         if command.contains(" -d ") || command.contains(" -X ") {
-            run().await.unwrap_or_else(|shown| panic!("{command}\nshows {shown}"));
+            run()
+                .await
+                .unwrap_or_else(|shown| panic!("{command}\nshows {shown}"));
         } else {
             eventually(WAIT_TIMEOUT, &command, run).await;
         }

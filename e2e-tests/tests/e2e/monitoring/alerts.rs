@@ -8,14 +8,16 @@ use std::time::Duration;
 use e2e_tests::{MockGateway, Pair, Reply, Service};
 use reqwest::{StatusCode, Url};
 use sqlx::{Connection, PgConnection, PgPool};
-use test_support::{Nats, Postgres, Prometheus, Proxy, Target, await_rows, eventually, free_port, http_client};
+use test_support::rows::insert_published;
+use test_support::{
+    Nats, Postgres, Prometheus, Proxy, Target, await_rows, eventually, free_port, http_client,
+};
 use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
 use crate::support::http::order_of;
 use crate::support::monitoring::{alerts, dashboard_queries, read, without_variables};
 use crate::support::orders::publish_order_created;
-use test_support::rows::insert_published;
 
 /// The slowest alerts have an age threshold of one minute.
 const ALERT_TIMEOUT: Duration = Duration::from_secs(240);
@@ -27,17 +29,24 @@ const UNAVAILABLE: i64 = 503;
 fn accelerate(rules: &str) -> String {
     let words = rules.split_inclusive(|c: char| !c.is_ascii_alphanumeric());
     let shorten = |word: &str| {
-        let minutes = word.trim_end_matches(|c: char| !c.is_ascii_alphanumeric()).strip_suffix('m')?;
+        let minutes = word
+            .trim_end_matches(|c: char| !c.is_ascii_alphanumeric())
+            .strip_suffix('m')?;
         let seconds = 2 * minutes.parse::<u32>().ok()?;
         Some(word.replacen(&format!("{minutes}m"), &format!("{seconds}s"), 1))
     };
-    words.map(|word| shorten(word).unwrap_or_else(|| word.to_owned())).collect()
+    words
+        .map(|word| shorten(word).unwrap_or_else(|| word.to_owned()))
+        .collect()
 }
 
 #[test]
 fn only_minutes_are_shortened() {
     let rules = "expr: rate(a[5m]) > 60 and m > 1000\nfor: 15m\n";
-    assert_eq!(accelerate(rules), "expr: rate(a[10s]) > 60 and m > 1000\nfor: 30s\n");
+    assert_eq!(
+        accelerate(rules),
+        "expr: rate(a[10s]) > 60 and m > 1000\nfor: 30s\n"
+    );
 }
 
 /// Events that no service would append: of a number of new aggregates, each with these sequences.
@@ -54,7 +63,14 @@ async fn insert(db: &PgPool, aggregates: i64, sequences: RangeInclusive<i64>, ev
         INSERT INTO outbox_deliveries (event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at)
         SELECT event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at FROM event";
     let (first, last) = sequences.into_inner();
-    sqlx::query(insert).bind(aggregates).bind(first).bind(last).bind(event_type).execute(db).await.unwrap();
+    sqlx::query(insert)
+        .bind(aggregates)
+        .bind(first)
+        .bind(last)
+        .bind(event_type)
+        .execute(db)
+        .await
+        .unwrap();
 }
 
 /// A pair, and an isolated order-service whose broker and database faults do not mask the pair's alerts.
@@ -88,7 +104,9 @@ impl Fixture {
         let postgres = Postgres::shared().await.unwrap();
         let database = postgres.create_database("orders").await.unwrap();
         let mut proxied: Url = database.parse().unwrap();
-        let db_proxy = Proxy::start(proxied.port().expect("the URL names a port")).await.unwrap();
+        let db_proxy = Proxy::start(proxied.port().expect("the URL names a port"))
+            .await
+            .unwrap();
         proxied.set_port(Some(db_proxy.port())).unwrap();
         let isolated_nats = Nats::start().await.unwrap();
         let settings = [
@@ -101,12 +119,18 @@ impl Fixture {
         let pair = pair.start().await;
         isolated.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
         let cdc_relay = format!("127.0.0.1:{}", free_port());
-        let targets =
-            [("order-service", &pair.orders[0]), ("payment-service", &pair.payments[0]), ("isolated", &isolated)]
-                .map(|(label, service)| target(label, service));
+        let targets = [
+            ("order-service", &pair.orders[0]),
+            ("payment-service", &pair.payments[0]),
+            ("isolated", &isolated),
+        ]
+        .map(|(label, service)| target(label, service));
         // TaskDown does not watch a job of this name, or it would fire until the relay starts.
-        let not_started =
-            Target { job: "not-started".to_owned(), service: "cdc-relay".to_owned(), address: cdc_relay.clone() };
+        let not_started = Target {
+            job: "not-started".to_owned(),
+            service: "cdc-relay".to_owned(),
+            address: cdc_relay.clone(),
+        };
         let targets: Vec<Target> = targets.into_iter().chain([not_started]).collect();
         let rules = accelerate(&read("deploy/prometheus/rules.yml"));
         let prometheus = Prometheus::start(&targets, &rules).await.unwrap();
@@ -127,11 +151,23 @@ impl Fixture {
     /// Waits until an alert about a service fires, while `fault` goes on.
     async fn fires_while(&self, alert: &str, service: &str, mut fault: impl AsyncFnMut()) {
         let expected = (alert.to_owned(), service.to_owned());
-        eventually(ALERT_TIMEOUT, &format!("{alert} fires for {service}"), async || {
-            fault().await;
-            let firing = self.prometheus.firing().await.map_err(|error| error.to_string())?;
-            if firing.contains(&expected) { Ok(()) } else { Err(format!("{firing:?}")) }
-        })
+        eventually(
+            ALERT_TIMEOUT,
+            &format!("{alert} fires for {service}"),
+            async || {
+                fault().await;
+                let firing = self
+                    .prometheus
+                    .firing()
+                    .await
+                    .map_err(|error| error.to_string())?;
+                if firing.contains(&expected) {
+                    Ok(())
+                } else {
+                    Err(format!("{firing:?}"))
+                }
+            },
+        )
         .await;
         self.fired.lock().unwrap().insert(alert.to_owned());
     }
@@ -141,7 +177,9 @@ impl Fixture {
     }
 
     async fn place_on_isolated(&self) -> Option<StatusCode> {
-        let order = http_client().post(self.isolated.url("/orders")).json(&order_of(Uuid::new_v4()));
+        let order = http_client()
+            .post(self.isolated.url("/orders"))
+            .json(&order_of(Uuid::new_v4()));
         order.send().await.ok().map(|response| response.status())
     }
 
@@ -153,17 +191,32 @@ impl Fixture {
             assert_eq!(self.place_on_isolated().await, Some(StatusCode::CREATED));
         }
         for (query, expected) in [
-            (r#"sum(inbox_deliveries_total{outcome="applied", event_type="PaymentCaptured"})"#, "2"),
+            (
+                r#"sum(inbox_deliveries_total{outcome="applied", event_type="PaymentCaptured"})"#,
+                "2",
+            ),
             (r#"sum(outbox_published_total{service="isolated"})"#, "2"),
             ("count(up == 1)", "3"),
         ] {
             eventually(WAIT_TIMEOUT, query, async || {
-                let found = self.prometheus.query(query).await.map_err(|error| error.to_string())?;
-                if found.len() == 1 && found[0]["value"][1] == expected { Ok(()) } else { Err(format!("{found:?}")) }
+                let found = self
+                    .prometheus
+                    .query(query)
+                    .await
+                    .map_err(|error| error.to_string())?;
+                if found.len() == 1 && found[0]["value"][1] == expected {
+                    Ok(())
+                } else {
+                    Err(format!("{found:?}"))
+                }
             })
             .await;
         }
-        assert_eq!(self.prometheus.firing().await.unwrap(), BTreeSet::new(), "no alert fires");
+        assert_eq!(
+            self.prometheus.firing().await.unwrap(),
+            BTreeSet::new(),
+            "no alert fires"
+        );
     }
 
     /// A session idles in a transaction, in which it has locked rows that retention is to remove.
@@ -183,8 +236,14 @@ impl Fixture {
     async fn insert_stuck_events(&self) {
         insert(&self.pair.orders_db, 1, 1..=2, "Not a token").await;
         insert(&self.pair.orders_db, 1, 2..=2, "OrderPaid").await;
-        publish_order_created(&self.pair, Uuid::now_v7(), serde_json::json!({"amount": 0, "currency": "EUR"})).await;
-        let sql = "SELECT (SELECT count(*) FROM parked_events) + (SELECT count(*) FROM dead_letters)";
+        publish_order_created(
+            &self.pair,
+            Uuid::now_v7(),
+            serde_json::json!({"amount": 0, "currency": "EUR"}),
+        )
+        .await;
+        let sql =
+            "SELECT (SELECT count(*) FROM parked_events) + (SELECT count(*) FROM dead_letters)";
         await_rows(&self.pair.payments_db, sql, &["2"]).await;
     }
 
@@ -207,11 +266,17 @@ impl Fixture {
     async fn kill_relay(&self) {
         // Marks wait for this new epoch and are void after it, so the relay keeps what it claims.
         let mut new_epoch = self.isolated_db.begin().await.unwrap();
-        sqlx::query("UPDATE outbox_stream_epoch SET epoch = epoch + 1").execute(&mut *new_epoch).await.unwrap();
+        sqlx::query("UPDATE outbox_stream_epoch SET epoch = epoch + 1")
+            .execute(&mut *new_epoch)
+            .await
+            .unwrap();
         insert(&self.isolated_db, 1, 1..=5_000, "OrderPaid").await;
         eventually(WAIT_TIMEOUT, "its relay holds events", async || {
             let leased = "SELECT count(*) FROM outbox_deliveries WHERE lease_id IS NOT NULL";
-            let leased: i64 = sqlx::query_scalar(leased).fetch_one(&self.isolated_db).await.unwrap();
+            let leased: i64 = sqlx::query_scalar(leased)
+                .fetch_one(&self.isolated_db)
+                .await
+                .unwrap();
             if leased > 0 { Ok(()) } else { Err(leased) }
         })
         .await;
@@ -228,16 +293,27 @@ impl Fixture {
             assert_eq!(self.place_on_isolated().await, Some(StatusCode::CREATED));
             insert(&self.isolated_db, 20, 1..=1, "OrderPaid").await;
         };
-        self.fires_while("OutboxNotPublishing", "isolated", place_orders).await;
-        self.fires_while("OutboxBacklogGrowing", "isolated", place_orders).await;
+        self.fires_while("OutboxNotPublishing", "isolated", place_orders)
+            .await;
+        self.fires_while("OutboxBacklogGrowing", "isolated", place_orders)
+            .await;
         self.fires("OutboxEventsLate", "isolated").await;
 
         self.isolated_nats.restart().await.unwrap();
         eventually(ALERT_TIMEOUT, "alerts end with their fault", async || {
-            let firing = self.prometheus.firing().await.map_err(|error| error.to_string())?;
-            let is_outbox =
-                |(alert, service): &(String, String)| service == "isolated" && alert.starts_with("OutboxEvents");
-            if firing.iter().any(is_outbox) { Err(format!("{firing:?}")) } else { Ok(()) }
+            let firing = self
+                .prometheus
+                .firing()
+                .await
+                .map_err(|error| error.to_string())?;
+            let is_outbox = |(alert, service): &(String, String)| {
+                service == "isolated" && alert.starts_with("OutboxEvents")
+            };
+            if firing.iter().any(is_outbox) {
+                Err(format!("{firing:?}"))
+            } else {
+                Ok(())
+            }
         })
         .await;
     }
@@ -249,7 +325,8 @@ impl Fixture {
             self.pair.place(300, "EUR").await;
             insert(&self.pair.orders_db, 50, 1..=1, "OrderPaid").await;
         };
-        self.fires_while("InboxLagGrowing", "payment-service", place_orders).await;
+        self.fires_while("InboxLagGrowing", "payment-service", place_orders)
+            .await;
         self.fires("InboxNotConsuming", "payment-service").await;
     }
 
@@ -276,16 +353,26 @@ impl Fixture {
     async fn cut_database(&self) {
         self.db_proxy.refuse(true);
         self.db_proxy.cut();
-        let place_orders = async || assert_ne!(self.place_on_isolated().await, Some(StatusCode::CREATED));
-        self.fires_while("RequestsFailing", "isolated", place_orders).await;
+        let place_orders =
+            async || assert_ne!(self.place_on_isolated().await, Some(StatusCode::CREATED));
+        self.fires_while("RequestsFailing", "isolated", place_orders)
+            .await;
     }
 
     async fn assert_all_panels_have_data(&self) {
         for query in dashboard_queries() {
             // A scrape that times out hides the series of its target until the next one.
             eventually(WAIT_TIMEOUT, &query, async || {
-                let found = self.prometheus.query(&without_variables(&query)).await.unwrap();
-                if found.is_empty() { Err("nothing to show") } else { Ok(()) }
+                let found = self
+                    .prometheus
+                    .query(&without_variables(&query))
+                    .await
+                    .unwrap();
+                if found.is_empty() {
+                    Err("nothing to show")
+                } else {
+                    Ok(())
+                }
             })
             .await;
         }
@@ -294,7 +381,11 @@ impl Fixture {
 
 fn target(label: &str, service: &Service) -> Target {
     let address = service.admin_url("").replace("http://", "");
-    Target { job: service.name().to_owned(), service: label.to_owned(), address }
+    Target {
+        job: service.name().to_owned(),
+        service: label.to_owned(),
+        address,
+    }
 }
 
 #[tokio::test]
@@ -320,5 +411,9 @@ async fn every_alert_fires_on_its_fault_and_none_fires_without_one() {
     fixture.assert_all_panels_have_data().await;
     fixture.cut_database().await;
 
-    assert_eq!(*fixture.fired.lock().unwrap(), alerts(), "every alert has a fault here");
+    assert_eq!(
+        *fixture.fired.lock().unwrap(),
+        alerts(),
+        "every alert has a fault here"
+    );
 }

@@ -8,7 +8,9 @@ use service_kit::telemetry::metrics::{Kind, Metric};
 use test_support::{Prometheus, promtool};
 use tokio::process::Command;
 
-use crate::support::monitoring::{RULES, alerts, all_metrics, dashboard_queries, read, without_variables};
+use crate::support::monitoring::{
+    RULES, alerts, all_metrics, dashboard_queries, read, without_variables,
+};
 
 /// Labels that Prometheus itself adds, or a rule.
 const ADDED_LABELS: [&str; 4] = ["job", "instance", "service", "le"];
@@ -48,7 +50,9 @@ fn words(expression: &str) -> Vec<(&str, bool)> {
 /// The metric that a series belongs to: a histogram has three.
 fn metric_of(series: &str) -> Option<&'static Metric> {
     all_metrics().find(|metric| match metric.kind {
-        Kind::Histogram => ["_bucket", "_sum", "_count"].iter().any(|part| series == format!("{}{part}", metric.name)),
+        Kind::Histogram => ["_bucket", "_sum", "_count"]
+            .iter()
+            .any(|part| series == format!("{}{part}", metric.name)),
         Kind::Counter | Kind::Gauge => series == metric.name,
     })
 }
@@ -56,19 +60,25 @@ fn metric_of(series: &str) -> Option<&'static Metric> {
 /// Asserts that an expression's metrics and labels exist, and returns the metrics.
 fn check(expression: &str) -> BTreeSet<&'static str> {
     let first_word = |name: &str| name.split('_').next().unwrap_or_default().to_owned();
-    let ours: BTreeSet<String> = all_metrics().map(|metric| first_word(metric.name)).collect();
+    let ours: BTreeSet<String> = all_metrics()
+        .map(|metric| first_word(metric.name))
+        .collect();
     let words = words(expression);
     let mut metrics = BTreeSet::new();
     let mut labels: BTreeSet<&str> = ADDED_LABELS.into();
-    let series =
-        words.iter().filter(|(word, is_label)| !is_label && word.contains('_') && ours.contains(&first_word(word)));
+    let series = words.iter().filter(|(word, is_label)| {
+        !is_label && word.contains('_') && ours.contains(&first_word(word))
+    });
     for (word, _) in series {
         let metric = metric_of(word).unwrap_or_else(|| panic!("there is no {word}: {expression}"));
         metrics.insert(metric.name);
         labels.extend(metric.labels);
     }
     for (word, _) in words.iter().filter(|(_, is_label)| *is_label) {
-        assert!(labels.contains(word), "no metric here has a label {word}: {expression}");
+        assert!(
+            labels.contains(word),
+            "no metric here has a label {word}: {expression}"
+        );
     }
     metrics
 }
@@ -79,7 +89,9 @@ fn rule_expressions() -> Vec<String> {
     let mut lines = rules.lines().peekable();
     let mut expressions = Vec::new();
     while let Some(line) = lines.next() {
-        let Some(expression) = line.trim().strip_prefix("expr: ") else { continue };
+        let Some(expression) = line.trim().strip_prefix("expr: ") else {
+            continue;
+        };
         let mut expression = expression.trim_start_matches('|').to_owned();
         while let Some(more) = lines.next_if(|next| next.starts_with("          ")) {
             expression = format!("{expression} {}", more.trim());
@@ -93,13 +105,19 @@ fn rule_expressions() -> Vec<String> {
 fn every_metric_and_label_in_a_rule_exists() {
     let expressions = rule_expressions();
     assert!(expressions.len() > alerts().len(), "{expressions:?}");
-    let named: BTreeSet<&str> = expressions.iter().flat_map(|expression| check(expression)).collect();
+    let named: BTreeSet<&str> = expressions
+        .iter()
+        .flat_map(|expression| check(expression))
+        .collect();
     assert!(named.len() > 10, "{named:?}");
 }
 
 #[test]
 fn the_dashboard_shows_every_metric_and_no_other() {
-    let shown: BTreeSet<&str> = dashboard_queries().iter().flat_map(|query| check(query)).collect();
+    let shown: BTreeSet<&str> = dashboard_queries()
+        .iter()
+        .flat_map(|query| check(query))
+        .collect();
     assert_eq!(shown, all_metrics().map(|metric| metric.name).collect());
 }
 
@@ -113,7 +131,10 @@ fn a_name_that_does_not_exist_would_be_noticed() {
         "sum by (type) (outbox_published_total)",
         "up unless on (pod) process_task_up",
     ] {
-        assert!(std::panic::catch_unwind(|| check(wrong)).is_err(), "{wrong}");
+        assert!(
+            std::panic::catch_unwind(|| check(wrong)).is_err(),
+            "{wrong}"
+        );
     }
 }
 
@@ -125,7 +146,10 @@ fn every_alert_has_a_severity_a_summary_and_a_runbook_section() {
         let name = alert.lines().next().unwrap();
         let link = format!("runbook_url: docs/runbook.md#{}\n", name.to_lowercase());
         assert!(alert.contains(&link), "{name} has no {link}");
-        assert!(alert.contains("severity: critical") || alert.contains("severity: warning"), "{name}");
+        assert!(
+            alert.contains("severity: critical") || alert.contains("severity: warning"),
+            "{name}"
+        );
         assert!(alert.contains("summary: \""), "{name}");
     }
     let mut sections = BTreeSet::new();
@@ -134,7 +158,10 @@ fn every_alert_has_a_severity_a_summary_and_a_runbook_section() {
         for part in ["**It means**", "**Look**", "**Do**"] {
             assert!(section.contains(part), "{name} has no {part}");
         }
-        assert!(section.contains("\noutboxctl ") || section.contains(" outboxctl "), "{name} has no command");
+        assert!(
+            section.contains("\noutboxctl ") || section.contains(" outboxctl "),
+            "{name} has no command"
+        );
         sections.insert(name.to_owned());
     }
     assert_eq!(sections, alerts());
@@ -144,12 +171,19 @@ fn every_alert_has_a_severity_a_summary_and_a_runbook_section() {
 fn every_panel_that_the_runbook_names_is_on_the_dashboard() {
     let runbook = read("docs/runbook.md");
     let dashboard = read("deploy/grafana/dashboard.json");
-    let quoted: Vec<&str> =
-        runbook.split('"').skip(1).step_by(2).filter(|text| text.starts_with(char::is_uppercase)).collect();
+    let quoted: Vec<&str> = runbook
+        .split('"')
+        .skip(1)
+        .step_by(2)
+        .filter(|text| text.starts_with(char::is_uppercase))
+        .collect();
     assert!(quoted.len() > 5, "{quoted:?}");
     for title in quoted {
         let title = title.split_whitespace().collect::<Vec<_>>().join(" ");
-        assert!(dashboard.contains(&format!("\"title\": \"{title}\"")), "no panel {title}");
+        assert!(
+            dashboard.contains(&format!("\"title\": \"{title}\"")),
+            "no panel {title}"
+        );
     }
 }
 
@@ -157,20 +191,40 @@ fn every_panel_that_the_runbook_names_is_on_the_dashboard() {
 async fn every_outboxctl_line_of_the_runbook_can_be_run() {
     let outboxctl = program("outboxctl").await.expect("the programs build");
     let runbook = read("docs/runbook.md");
-    let lines: BTreeSet<&str> = runbook.lines().map(str::trim).filter(|line| line.starts_with("outboxctl ")).collect();
+    let lines: BTreeSet<&str> = runbook
+        .lines()
+        .map(str::trim)
+        .filter(|line| line.starts_with("outboxctl "))
+        .collect();
     assert!(lines.len() > 20, "{lines:?}");
     let commands = lines.into_iter().map(async |line| {
         // An id stands for each variable.
-        let words = line.split_whitespace().skip(1).map(|word| match word.starts_with("\"$") {
-            true => "0199c0de-0000-7000-8000-000000000001",
-            false => word,
-        });
+        let words = line
+            .split_whitespace()
+            .skip(1)
+            .map(|word| match word.starts_with("\"$") {
+                true => "0199c0de-0000-7000-8000-000000000001",
+                false => word,
+            });
         // No server listens here: a command with valid arguments fails when it connects.
         let nowhere = "postgres://operator:secret@127.0.0.1:1/nothing";
         let mut command = Command::new(&outboxctl);
-        command.args(words).env("DATABASE_URL", nowhere).env("PEER_DATABASE_URL", nowhere);
-        let output = command.env("NATS_URL", "nats://127.0.0.1:1").kill_on_drop(true).output().await.unwrap();
-        assert_eq!(output.status.code(), Some(1), "{line}: {}", String::from_utf8_lossy(&output.stderr));
+        command
+            .args(words)
+            .env("DATABASE_URL", nowhere)
+            .env("PEER_DATABASE_URL", nowhere);
+        let output = command
+            .env("NATS_URL", "nats://127.0.0.1:1")
+            .kill_on_drop(true)
+            .output()
+            .await
+            .unwrap();
+        assert_eq!(
+            output.status.code(),
+            Some(1),
+            "{line}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
     });
     join_all(commands).await;
 }
@@ -178,7 +232,13 @@ async fn every_outboxctl_line_of_the_runbook_can_be_run() {
 #[tokio::test]
 #[ignore = "needs Prometheus"]
 async fn rules_and_their_unit_tests_pass_promtool() {
-    let path = |file: &str| workspace().join("deploy/prometheus").join(file).display().to_string();
+    let path = |file: &str| {
+        workspace()
+            .join("deploy/prometheus")
+            .join(file)
+            .display()
+            .to_string()
+    };
     for arguments in [
         ["check", "config", &path("prometheus.yml")],
         ["check", "rules", &path("rules.yml")],
@@ -188,7 +248,10 @@ async fn rules_and_their_unit_tests_pass_promtool() {
     }
     let tests = read("deploy/prometheus/rules_test.yml");
     for alert in alerts() {
-        assert!(tests.contains(&format!("alertname: {alert}\n")), "{alert} has no unit test in which it fires");
+        assert!(
+            tests.contains(&format!("alertname: {alert}\n")),
+            "{alert} has no unit test in which it fires"
+        );
     }
 }
 

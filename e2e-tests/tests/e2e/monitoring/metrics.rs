@@ -23,21 +23,35 @@ struct Series<'a> {
 
 /// Parses a scrape, panicking on undeclared metrics. `_count` represents a histogram.
 fn series(page: &str) -> Vec<Series<'_>> {
-    let lines = page.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
+    let lines = page
+        .lines()
+        .filter(|line| !line.is_empty() && !line.starts_with('#'));
     let read = |line| {
         let (text, value) = str::rsplit_once(line, ' ').expect("a value");
         let (name, labels) = text.split_once('{').unwrap_or((text, ""));
         let part_of = |metric: &Metric, part: &str| name.strip_suffix(part) == Some(metric.name);
         let metric = all_metrics().find(|metric| match metric.kind {
-            Kind::Histogram => ["_bucket", "_sum", "_count"].iter().any(|part| part_of(metric, part)),
+            Kind::Histogram => ["_bucket", "_sum", "_count"]
+                .iter()
+                .any(|part| part_of(metric, part)),
             Kind::Counter | Kind::Gauge => metric.name == name,
         });
         let metric = metric.unwrap_or_else(|| panic!("{name} is not in the table"));
         // What stands between the values: `a=`, `,b=`, `}`.
-        let names = labels.split('"').step_by(2).map(|between| between.trim_matches([',', '=', '}', ' ']));
-        let labels = names.filter(|name| !name.is_empty() && *name != "le").collect();
+        let names = labels
+            .split('"')
+            .step_by(2)
+            .map(|between| between.trim_matches([',', '=', '}', ' ']));
+        let labels = names
+            .filter(|name| !name.is_empty() && *name != "le")
+            .collect();
         let is_included = metric.kind != Kind::Histogram || name.ends_with("_count");
-        is_included.then(|| Series { metric, labels, text, value: value.parse().expect("a number") })
+        is_included.then(|| Series {
+            metric,
+            labels,
+            text,
+            value: value.parse().expect("a number"),
+        })
     };
     lines.filter_map(read).collect()
 }
@@ -48,7 +62,10 @@ async fn open_idle_transaction(pair: &Pair) -> PgConnection {
     let old = "INSERT INTO idempotency_keys (key, request, order_id, created_at)
                SELECT 'old', '{}', id, now() - interval '30 days' FROM orders LIMIT 1";
     raw_sql(old).execute(&mut idle).await.unwrap();
-    raw_sql("BEGIN; SELECT FROM idempotency_keys FOR UPDATE").execute(&mut idle).await.unwrap();
+    raw_sql("BEGIN; SELECT FROM idempotency_keys FOR UPDATE")
+        .execute(&mut idle)
+        .await
+        .unwrap();
     idle
 }
 
@@ -78,7 +95,14 @@ async fn insert_stuck_events(pair: &Pair) {
 }
 
 async fn scrape(service: &Service) -> String {
-    http_client().get(service.admin_url("/metrics")).send().await.unwrap().text().await.unwrap()
+    http_client()
+        .get(service.admin_url("/metrics"))
+        .send()
+        .await
+        .unwrap()
+        .text()
+        .await
+        .unwrap()
 }
 
 #[tokio::test]
@@ -117,10 +141,22 @@ async fn every_metric_appears_with_its_labels_once_its_cause_happened() {
         pair.await_status(order, "refunded").await;
     }
     pair.place(400, "EUR").await;
-    publish_order_created(&pair, Uuid::now_v7(), serde_json::json!({"amount": 0, "currency": "EUR"})).await;
+    publish_order_created(
+        &pair,
+        Uuid::now_v7(),
+        serde_json::json!({"amount": 0, "currency": "EUR"}),
+    )
+    .await;
     let declined = pair.place(500, "EUR").await.id;
     pair.await_status(declined, "declined").await;
-    publish_order_event(&pair, event_of(&pair, order, "OrderCreated").await, order, 1, "1").await;
+    publish_order_event(
+        &pair,
+        event_of(&pair, order, "OrderCreated").await,
+        order,
+        1,
+        "1",
+    )
+    .await;
     publish_order_event(&pair, Uuid::now_v7(), Uuid::now_v7(), 2, "1").await;
     insert_stuck_events(&pair).await;
     let expected_series = [
@@ -151,25 +187,46 @@ async fn every_metric_appears_with_its_labels_once_its_cause_happened() {
     gateway.hold();
     let mut metrics = BTreeSet::new();
     let mut seen = BTreeSet::new();
-    eventually(WAIT_TIMEOUT * 2, "every metric has shown something else than 0", async || {
-        pair.place(100, "EUR").await;
-        for service in pair.orders.iter().chain(&pair.payments) {
-            for Series { metric, labels, text, value } in series(&scrape(service).await) {
-                assert_eq!(labels, metric.labels.iter().copied().collect(), "{text}");
-                if value > 0.0 {
-                    metrics.insert(metric.name);
-                    seen.insert(text.to_owned());
+    eventually(
+        WAIT_TIMEOUT * 2,
+        "every metric has shown something else than 0",
+        async || {
+            pair.place(100, "EUR").await;
+            for service in pair.orders.iter().chain(&pair.payments) {
+                for Series {
+                    metric,
+                    labels,
+                    text,
+                    value,
+                } in series(&scrape(service).await)
+                {
+                    assert_eq!(labels, metric.labels.iter().copied().collect(), "{text}");
+                    if value > 0.0 {
+                        metrics.insert(metric.name);
+                        seen.insert(text.to_owned());
+                    }
                 }
             }
-        }
-        // `output` has the cause of the first one, and `alerts` those of the others.
-        let elsewhere = [metrics::LOG_DROPPED, payment_service::metrics::UNREFUNDED_CHARGES];
-        let caused = all_metrics().map(|metric| metric.name).filter(|name| !elsewhere.contains(name));
-        let missing_metrics = caused.filter(|name| !metrics.contains(name));
-        let missing_series = expected_series.into_iter().filter(|series| !seen.contains(*series));
-        let remaining: Vec<&str> = missing_metrics.chain(missing_series).collect();
-        if remaining.is_empty() { Ok(()) } else { Err(format!("{remaining:?} of {seen:#?}")) }
-    })
+            // `output` has the cause of the first one, and `alerts` those of the others.
+            let elsewhere = [
+                metrics::LOG_DROPPED,
+                payment_service::metrics::UNREFUNDED_CHARGES,
+            ];
+            let caused = all_metrics()
+                .map(|metric| metric.name)
+                .filter(|name| !elsewhere.contains(name));
+            let missing_metrics = caused.filter(|name| !metrics.contains(name));
+            let missing_series = expected_series
+                .into_iter()
+                .filter(|series| !seen.contains(*series));
+            let remaining: Vec<&str> = missing_metrics.chain(missing_series).collect();
+            if remaining.is_empty() {
+                Ok(())
+            } else {
+                Err(format!("{remaining:?} of {seen:#?}"))
+            }
+        },
+    )
     .await;
 }
 
@@ -179,7 +236,11 @@ async fn labels_are_route_templates_and_never_ids() {
     let order = pair.place(100, "EUR").await.id;
     pair.await_status(order, "paid").await;
     let http = http_client();
-    let _ = http.get(pair.orders[0].url("/no/such/path")).send().await.unwrap();
+    let _ = http
+        .get(pair.orders[0].url("/no/such/path"))
+        .send()
+        .await
+        .unwrap();
     let text = scrape(&pair.orders[0]).await;
     assert!(text.contains("route=\"/orders/{id}\""), "{text}");
     assert!(!text.contains(&order.to_string()) && !text.contains("/no/such/path"));
@@ -188,12 +249,26 @@ async fn labels_are_route_templates_and_never_ids() {
 /// Sends requests with junk in every part, each on a connection of its own.
 async fn send_junk(service: &Service, random: &mut fastrand::Rng) {
     for _ in 0..100 {
-        let mut word = || std::iter::repeat_with(|| random.alphanumeric()).take(8).collect::<String>();
+        let mut word = || {
+            std::iter::repeat_with(|| random.alphanumeric())
+                .take(8)
+                .collect::<String>()
+        };
         let requests = [
             format!("{} /orders HTTP/1.1\r\nhost: a\r\n\r\n", word()),
             format!("GET /{}/{} HTTP/1.1\r\nhost: a\r\n\r\n", word(), word()),
-            format!("GET /orders/{}?{}={} HTTP/1.1\r\nhost: a\r\n\r\n", word(), word(), word()),
-            format!("GET http://{}/orders HTTP/1.0\r\n{}: {}\r\n\r\n", word(), word(), word()),
+            format!(
+                "GET /orders/{}?{}={} HTTP/1.1\r\nhost: a\r\n\r\n",
+                word(),
+                word(),
+                word()
+            ),
+            format!(
+                "GET http://{}/orders HTTP/1.0\r\n{}: {}\r\n\r\n",
+                word(),
+                word(),
+                word()
+            ),
             format!("GET /orders {}/1.1\r\nhost: a\r\n\r\n", word()),
             format!(
                 "GET /orders HTTP/1.1\r\nhost: {}\r\nx-request-id: {}\r\nuser-agent: {}\r\n\r\n",
@@ -211,7 +286,10 @@ async fn send_junk(service: &Service, random: &mut fastrand::Rng) {
         for request in requests {
             let mut client = connect(service).await;
             client.write_all(request.as_bytes()).await.unwrap();
-            assert!(client.read(&mut [0; 1024]).await.unwrap() > 0, "{request} has no response");
+            assert!(
+                client.read(&mut [0; 1024]).await.unwrap() > 0,
+                "{request} has no response"
+            );
         }
     }
 }
@@ -225,12 +303,21 @@ async fn no_part_of_a_request_can_add_series_for_ever() {
     send_junk(&service, &mut random).await;
     let before = eventually(WAIT_TIMEOUT, "the gauges have values", async || {
         let page = scrape(&service).await;
-        if page.contains("\noutbox_events{") && page.contains("\ninbox_dead_letters ") { Ok(page) } else { Err(page) }
+        if page.contains("\noutbox_events{") && page.contains("\ninbox_dead_letters ") {
+            Ok(page)
+        } else {
+            Err(page)
+        }
     })
     .await;
     send_junk(&service, &mut random).await;
     let after = scrape(&service).await;
-    let texts = |page| series(page).iter().map(|series| series.text.to_owned()).collect::<BTreeSet<_>>();
+    let texts = |page| {
+        series(page)
+            .iter()
+            .map(|series| series.text.to_owned())
+            .collect::<BTreeSet<_>>()
+    };
     assert_eq!(texts(&after), texts(&before), "seed {seed}");
     assert!(after.contains(r#"method="_OTHER""#), "{after}");
 }

@@ -1,24 +1,33 @@
 //! outboxctl erase, as the runbook describes it.
 
-use super::inbox::with_dead_letters;
-use crate::support::WAIT_TIMEOUT;
-use crate::support::orders::allow_charges;
-use crate::support::orders::{await_processed, event_of, paid};
-use crate::support::outboxctl::{orders_ctl, payments_ctl};
-use e2e_tests::{Call, MockGateway, Pair, Reply};
-use serde_json::{Value, json};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+
+use e2e_tests::{Call, MockGateway, Pair, Reply};
+use serde_json::{Value, json};
 use test_support::outboxctl::{Ctl, snapshot};
 use test_support::{await_rows, eventually};
 use uuid::Uuid;
 
+use super::inbox::with_dead_letters;
+use crate::support::WAIT_TIMEOUT;
+use crate::support::orders::{allow_charges, await_processed, event_of, paid};
+use crate::support::outboxctl::{orders_ctl, payments_ctl};
+
 async fn erase(ctl: &Ctl, order: Uuid) -> Value {
     let command = ["erase", "order", &order.to_string()];
-    eventually(WAIT_TIMEOUT, "the checkpoints pass its events", async || {
-        let output = ctl.run(&command).await;
-        if output.code == 0 { Ok(()) } else { Err(output) }
-    })
+    eventually(
+        WAIT_TIMEOUT,
+        "the checkpoints pass its events",
+        async || {
+            let output = ctl.run(&command).await;
+            if output.code == 0 {
+                Ok(())
+            } else {
+                Err(output)
+            }
+        },
+    )
     .await;
     let (dry, applied) = ctl.dry_run_then_apply(&command).await;
     assert_eq!(dry["result"], applied["result"]);
@@ -31,18 +40,32 @@ async fn erase_refuses_while_a_refund_is_retried_and_a_new_event_under_the_key_c
     let script = {
         let is_down = Arc::clone(&is_down);
         move |call: &Call| {
-            if call.is_refund() && is_down.load(Ordering::Relaxed) { Reply::Status(503) } else { Reply::Done }
+            if call.is_refund() && is_down.load(Ordering::Relaxed) {
+                Reply::Status(503)
+            } else {
+                Reply::Done
+            }
         }
     };
     let gateway = MockGateway::start(script).await;
-    let pair = Pair::builder().payment_setting("PAYMENT_GATEWAY_URL", gateway.url()).start().await;
+    let pair = Pair::builder()
+        .payment_setting("PAYMENT_GATEWAY_URL", gateway.url())
+        .start()
+        .await;
     let ctl = orders_ctl(&pair);
     let order = paid(&pair).await.id;
     let single = Uuid::now_v7();
-    let append = |key: Uuid| sqlx::query("SELECT outbox_append('order', $1, 1, 'OrderArchived', '{}')").bind(key);
+    let append = |key: Uuid| {
+        sqlx::query("SELECT outbox_append('order', $1, 1, 'OrderArchived', '{}')").bind(key)
+    };
     append(single).execute(&pair.orders_db).await.unwrap();
     pair.cancel(order).await;
-    ctl.await_erase_refusal("order", order, "OrderCancelled is parked in payment-service").await;
+    ctl.await_erase_refusal(
+        "order",
+        order,
+        "OrderCancelled is parked in payment-service",
+    )
+    .await;
 
     is_down.store(false, Ordering::Relaxed);
     pair.await_status(order, "refunded").await;
@@ -54,8 +77,12 @@ async fn erase_refuses_while_a_refund_is_retried_and_a_new_event_under_the_key_c
     for key in [order, single] {
         append(key).execute(&pair.orders_db).await.unwrap();
     }
-    await_rows(&pair.payments_db, "SELECT count(*) FROM dead_letters WHERE reason LIKE '%has sequence 1%'", &["2"])
-        .await;
+    await_rows(
+        &pair.payments_db,
+        "SELECT count(*) FROM dead_letters WHERE reason LIKE '%has sequence 1%'",
+        &["2"],
+    )
+    .await;
 }
 
 #[tokio::test]
@@ -64,15 +91,47 @@ async fn an_erased_aggregate_stays_erased_and_its_later_events_take_effect() {
     let producer = orders_ctl(&pair);
     let consumer = payments_ctl(&pair);
     allow_charges(&pair).await;
-    consumer.json(&["dead-letters", "discard", "--aggregate", &orders[1].to_string(), "--yes"]).await;
-    consumer.json(&["dead-letters", "retry", "--aggregate", &orders[2].to_string(), "--yes"]).await;
+    consumer
+        .json(&[
+            "dead-letters",
+            "discard",
+            "--aggregate",
+            &orders[1].to_string(),
+            "--yes",
+        ])
+        .await;
+    consumer
+        .json(&[
+            "dead-letters",
+            "retry",
+            "--aggregate",
+            &orders[2].to_string(),
+            "--yes",
+        ])
+        .await;
     await_processed(&pair, event_of(&pair, orders[1], "OrderCancelled").await).await;
     pair.await_status(orders[2], "refunded").await;
-    producer.json(&["replay", "--aggregate", &orders[0].to_string(), "--yes"]).await;
+    producer
+        .json(&["replay", "--aggregate", &orders[0].to_string(), "--yes"])
+        .await;
     let newest = paid(&pair).await.id;
 
-    producer.await_erase_refusal("order", orders[0], "OrderCreated is a dead letter in payment-service").await;
-    consumer.json(&["dead-letters", "discard", "--aggregate", &orders[0].to_string(), "--yes"]).await;
+    producer
+        .await_erase_refusal(
+            "order",
+            orders[0],
+            "OrderCreated is a dead letter in payment-service",
+        )
+        .await;
+    consumer
+        .json(&[
+            "dead-letters",
+            "discard",
+            "--aggregate",
+            &orders[0].to_string(),
+            "--yes",
+        ])
+        .await;
     await_processed(&pair, event_of(&pair, orders[0], "OrderCancelled").await).await;
 
     // The end of the stream, its beginning, and a discarded event.
@@ -88,12 +147,24 @@ async fn an_erased_aggregate_stays_erased_and_its_later_events_take_effect() {
     }
     assert_eq!(producer.json(&["republish"]).await["result"]["events"], 0);
     let kept = orders[2].to_string();
-    assert_eq!(producer.json(&["status"]).await["broker"]["stream"]["messages"], 3);
-    assert_eq!(producer.json(&["show", &kept]).await["messages"].as_array().unwrap().len(), 3);
+    assert_eq!(
+        producer.json(&["status"]).await["broker"]["stream"]["messages"],
+        3
+    );
+    assert_eq!(
+        producer.json(&["show", &kept]).await["messages"]
+            .as_array()
+            .unwrap()
+            .len(),
+        3
+    );
     assert_eq!(producer.json(&["list"]).await.as_array().unwrap().len(), 3);
     let inbox = snapshot(&pair.payments_db).await;
     assert!(inbox["parked_events"].is_empty() && inbox["dead_letters"].is_empty());
-    let copies: Vec<_> = inbox["operator_actions"].lines().filter(|row| row.contains("payload")).collect();
+    let copies: Vec<_> = inbox["operator_actions"]
+        .lines()
+        .filter(|row| row.contains("payload"))
+        .collect();
     assert!(copies.len() == 1 && copies[0].contains(&kept), "{copies:?}");
 
     pair.cancel(newest).await;
@@ -102,7 +173,11 @@ async fn an_erased_aggregate_stays_erased_and_its_later_events_take_effect() {
                              SELECT outbox_append('order', $1, 3, 'OrderArchived', '{}')";
     await_processed(
         &pair,
-        sqlx::query_scalar(after_dead_letter).bind(orders[0]).fetch_one(&pair.orders_db).await.unwrap(),
+        sqlx::query_scalar(after_dead_letter)
+            .bind(orders[0])
+            .fetch_one(&pair.orders_db)
+            .await
+            .unwrap(),
     )
     .await;
     producer.json(&["audit"]).await;

@@ -7,12 +7,12 @@ use e2e_tests::Pair;
 use outbox_core::nats::WireMessage;
 use serde_json::json;
 use test_support::eventually;
+use test_support::malformed::{self, RawMessage};
 use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
 use crate::support::orders::{event_of, paid};
 use crate::support::outboxctl::{orders_ctl, payments_ctl};
-use test_support::malformed::{self, RawMessage};
 
 const MALFORMED_COUNT: usize = 300;
 
@@ -34,7 +34,9 @@ fn order_created() -> WireMessage {
     WireMessage {
         subject: "orders.OrderCreated".to_owned(),
         headers: BTreeMap::from(headers.map(|(name, value)| (name.to_owned(), value.to_owned()))),
-        payload: json!({"order_id": order, "total": {"amount": 100, "currency": "EUR"}}).to_string().into(),
+        payload: json!({"order_id": order, "total": {"amount": 100, "currency": "EUR"}})
+            .to_string()
+            .into(),
         stream_sequence: None,
     }
 }
@@ -43,9 +45,13 @@ fn order_created() -> WireMessage {
 #[ignore = "long drill"]
 async fn any_message_can_be_listed_shown_resolved_and_audited() {
     let pair = Pair::start().await;
-    let seed: Vec<u8> = std::iter::repeat_with(|| fastrand::u8(..)).take(500_000).collect();
+    let seed: Vec<u8> = std::iter::repeat_with(|| fastrand::u8(..))
+        .take(500_000)
+        .collect();
     let mut u = Unstructured::new(&seed);
-    let messages: Vec<_> = (0..MALFORMED_COUNT).map(|_| RawMessage::any(&mut u, &order_created()).unwrap()).collect();
+    let messages: Vec<_> = (0..MALFORMED_COUNT)
+        .map(|_| RawMessage::any(&mut u, &order_created()).unwrap())
+        .collect();
     malformed::publish(&pair.nats, &messages).await;
     // Behind all of them.
     let other_order = paid(&pair).await.id;
@@ -55,33 +61,75 @@ async fn any_message_can_be_listed_shown_resolved_and_audited() {
     let dead_letters = eventually(WAIT_TIMEOUT, "many are dead letters", async || {
         let dead_letters = ctl.json(&["dead-letters", "list"]).await;
         let count = dead_letters.as_array().unwrap().len();
-        if count > MALFORMED_COUNT / 10 { Ok(dead_letters) } else { Err(count) }
+        if count > MALFORMED_COUNT / 10 {
+            Ok(dead_letters)
+        } else {
+            Err(count)
+        }
     })
     .await;
-    let ids: Vec<&str> =
-        dead_letters.as_array().unwrap().iter().map(|l| l["dead_letter_id"].as_str().unwrap()).collect();
-    for arguments in [&["dead-letters", "list"][..], &["dead-letters", "list", "--wide"], &["status"]] {
+    let ids: Vec<&str> = dead_letters
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|l| l["dead_letter_id"].as_str().unwrap())
+        .collect();
+    for arguments in [
+        &["dead-letters", "list"][..],
+        &["dead-letters", "list", "--wide"],
+        &["status"],
+    ] {
         let output = ctl.run(arguments).await;
-        assert!(output.err.is_empty() && !output.out.is_empty(), "{output:?}");
+        assert!(
+            output.err.is_empty() && !output.out.is_empty(),
+            "{output:?}"
+        );
     }
     for id in ids.iter().step_by(ids.len() / 20) {
         assert_eq!(ctl.run(&["dead-letters", "show", id]).await.code, 0);
-        assert_eq!(ctl.json(&["dead-letters", "show", id]).await.as_array().unwrap().len(), 1);
+        assert_eq!(
+            ctl.json(&["dead-letters", "show", id])
+                .await
+                .as_array()
+                .unwrap()
+                .len(),
+            1
+        );
     }
-    ctl.run(&["dead-letters", "retry", "--all", "--yes", "--json"]).await.json();
+    ctl.run(&["dead-letters", "retry", "--all", "--yes", "--json"])
+        .await
+        .json();
     eventually(WAIT_TIMEOUT, "every dead letter is discarded", async || {
-        ctl.run(&["dead-letters", "discard", "--all", "--yes", "--json"]).await.json();
-        let remaining = ctl.json(&["dead-letters", "list"]).await.as_array().unwrap().len();
-        if remaining == 0 { Ok(()) } else { Err(remaining) }
+        ctl.run(&["dead-letters", "discard", "--all", "--yes", "--json"])
+            .await
+            .json();
+        let remaining = ctl
+            .json(&["dead-letters", "list"])
+            .await
+            .as_array()
+            .unwrap()
+            .len();
+        if remaining == 0 {
+            Ok(())
+        } else {
+            Err(remaining)
+        }
     })
     .await;
 
     // Reading the whole stream works, too. The malformed messages are no events of order-service, and the audit says so.
     let ctl = orders_ctl(&pair);
-    let event = event_of(&pair, other_order, "OrderCreated").await.to_string();
+    let event = event_of(&pair, other_order, "OrderCreated")
+        .await
+        .to_string();
     ctl.json(&["show", &event]).await;
     ctl.json(&["replay", &event, "--yes"]).await;
     assert_eq!(ctl.json(&["republish"]).await["dry_run"], true);
-    let audit = ctl.run(&["audit", "--json", "--audit-recheck-delay=200ms"]).await;
-    assert!(!audit.json()["findings"].to_string().contains(&event), "{audit:?}");
+    let audit = ctl
+        .run(&["audit", "--json", "--audit-recheck-delay=200ms"])
+        .await;
+    assert!(
+        !audit.json()["findings"].to_string().contains(&event),
+        "{audit:?}"
+    );
 }

@@ -32,7 +32,11 @@ impl Action {
         // `erase` refuses until the checkpoints have passed the order's events.
         eventually(WAIT_TIMEOUT, &format!("{self:?} succeeds"), async || {
             let output = ctl.run(&[&command[..], &["--yes"]].concat()).await;
-            if output.code == 0 { Ok(()) } else { Err(output) }
+            if output.code == 0 {
+                Ok(())
+            } else {
+                Err(output)
+            }
         })
         .await;
     }
@@ -45,18 +49,28 @@ async fn restart_and_assert_no_incident(pair: &Pair, what: &str) {
         service.restart().await.unwrap();
     }
     for service in pair.orders.iter().chain(&pair.payments) {
-        service.wait_until_ready(WAIT_TIMEOUT).await.unwrap_or_else(|error| panic!("{what}: {error:#}"));
+        service
+            .wait_until_ready(WAIT_TIMEOUT)
+            .await
+            .unwrap_or_else(|error| panic!("{what}: {error:#}"));
     }
     for db in [&pair.orders_db, &pair.payments_db] {
-        let incidents: Vec<String> =
-            sqlx::query_scalar("SELECT kind FROM data_loss_incidents").fetch_all(db).await.unwrap();
+        let incidents: Vec<String> = sqlx::query_scalar("SELECT kind FROM data_loss_incidents")
+            .fetch_all(db)
+            .await
+            .unwrap();
         assert_eq!(incidents, [""; 0], "{what}");
     }
 }
 
 async fn assert_harmless(pair: &Pair, actions: [Action; 2]) {
     let order = paid(pair).await.id;
-    await_rows(&pair.orders_db, "SELECT count(*) FROM outbox_deliveries WHERE published_at IS NULL", &["0"]).await;
+    await_rows(
+        &pair.orders_db,
+        "SELECT count(*) FROM outbox_deliveries WHERE published_at IS NULL",
+        &["0"],
+    )
+    .await;
     for action in actions {
         action.run(pair, order).await;
     }
@@ -67,7 +81,12 @@ async fn assert_harmless(pair: &Pair, actions: [Action; 2]) {
 async fn a_replay_and_a_purge_are_no_restore() {
     let pair = Pair::start().await;
     let order = paid(&pair).await.id;
-    await_rows(&pair.orders_db, "SELECT count(*) FROM outbox_deliveries WHERE published_at IS NULL", &["0"]).await;
+    await_rows(
+        &pair.orders_db,
+        "SELECT count(*) FROM outbox_deliveries WHERE published_at IS NULL",
+        &["0"],
+    )
+    .await;
     // No checkpoint passes the replayed messages.
     pair.orders[0].kill().await.unwrap();
     Action::Replay.run(&pair, order).await;
@@ -79,16 +98,28 @@ async fn a_replay_and_a_purge_are_no_restore() {
 #[tokio::test]
 #[ignore = "long drill"]
 async fn no_pair_of_actions_is_an_incident() {
-    const ACTIONS: [Action; 4] = [Action::Replay, Action::Purge, Action::Republish, Action::Erase];
+    const ACTIONS: [Action; 4] = [
+        Action::Replay,
+        Action::Purge,
+        Action::Republish,
+        Action::Erase,
+    ];
     // The shortest retention deletes at each start what the others keep.
-    let rounds = ACTIONS.into_iter().zip(["14d", "1ms", "14d", "1ms"]).map(async |(first, retention)| {
-        let pair =
-            Pair::builder().setting("OUTBOX_RETENTION", retention).setting("INBOX_RETENTION", retention).start().await;
-        for second in ACTIONS {
-            assert_harmless(&pair, [first, second]).await;
-        }
-        paid(&pair).await;
-    });
+    let rounds =
+        ACTIONS
+            .into_iter()
+            .zip(["14d", "1ms", "14d", "1ms"])
+            .map(async |(first, retention)| {
+                let pair = Pair::builder()
+                    .setting("OUTBOX_RETENTION", retention)
+                    .setting("INBOX_RETENTION", retention)
+                    .start()
+                    .await;
+                for second in ACTIONS {
+                    assert_harmless(&pair, [first, second]).await;
+                }
+                paid(&pair).await;
+            });
     futures::future::join_all(rounds).await;
 }
 
@@ -96,10 +127,24 @@ async fn no_pair_of_actions_is_an_incident() {
 async fn a_longer_max_age_does_not_turn_expired_events_into_a_purge() {
     let pair = Pair::start().await;
     paid(&pair).await;
-    await_rows(&pair.orders_db, "SELECT count(*) FROM outbox_deliveries WHERE published_at IS NULL", &["0"]).await;
+    await_rows(
+        &pair.orders_db,
+        "SELECT count(*) FROM outbox_deliveries WHERE published_at IS NULL",
+        &["0"],
+    )
+    .await;
     // As if eight days had passed, and the messages had expired.
-    await_rows(&pair.payments_db, "SELECT max(sequence) FROM stream_checkpoints WHERE stream = 'ORDERS'", &["2"]).await;
-    run(&pair.orders_db, "UPDATE outbox_deliveries SET published_at = now() - interval '8 days'").await;
+    await_rows(
+        &pair.payments_db,
+        "SELECT max(sequence) FROM stream_checkpoints WHERE stream = 'ORDERS'",
+        &["2"],
+    )
+    .await;
+    run(
+        &pair.orders_db,
+        "UPDATE outbox_deliveries SET published_at = now() - interval '8 days'",
+    )
+    .await;
     let jetstream = pair.nats.jetstream().await.unwrap();
     let stream = jetstream.get_stream("ORDERS").await.unwrap();
     stream.purge().await.unwrap();

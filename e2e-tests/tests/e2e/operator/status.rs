@@ -1,28 +1,42 @@
 //! outboxctl status exits with 1 whenever something waits and does not move.
 
-use crate::support::WAIT_TIMEOUT;
-use crate::support::outboxctl::{orders_ctl, payments_ctl};
-use async_nats::jetstream::{consumer::pull, stream};
+use std::time::Duration;
+
+use async_nats::jetstream::consumer::pull;
+use async_nats::jetstream::stream;
 use e2e_tests::{Pair, Service};
 use sqlx::PgPool;
-use std::time::Duration;
 use test_support::outboxctl::Ctl;
 use test_support::rows::run;
 use test_support::{Nats, eventually, new_database};
 use time::OffsetDateTime;
 
+use crate::support::WAIT_TIMEOUT;
+use crate::support::outboxctl::{orders_ctl, payments_ctl};
+
 #[tokio::test]
 async fn a_paused_consumer_is_a_problem_at_once() {
     let pair = Pair::start().await;
-    let orders = pair.nats.jetstream().await.unwrap().get_stream("ORDERS").await.unwrap();
+    let orders = pair
+        .nats
+        .jetstream()
+        .await
+        .unwrap()
+        .get_stream("ORDERS")
+        .await
+        .unwrap();
     let an_hour_later = OffsetDateTime::now_utc() + Duration::from_secs(3600);
     eventually(WAIT_TIMEOUT, "the consumer is paused", async || {
-        orders.pause_consumer("payment-service", an_hour_later).await.map(drop)
+        orders
+            .pause_consumer("payment-service", an_hour_later)
+            .await
+            .map(drop)
     })
     .await;
     pair.place(100, "EUR").await;
     for ctl in [orders_ctl(&pair), payments_ctl(&pair)] {
-        ctl.await_problem("payment-service is paused on ORDERS, 1 message behind").await;
+        ctl.await_problem("payment-service is paused on ORDERS, 1 message behind")
+            .await;
     }
 }
 
@@ -36,7 +50,9 @@ async fn a_consumer_whose_inbox_takes_nothing_is_a_problem() {
         CREATE TRIGGER refuse BEFORE INSERT ON parked_events EXECUTE FUNCTION refuse()";
     run(&pair.payments_db, refuse).await;
     pair.place(100, "EUR").await;
-    payments_ctl(&pair).await_problem("behind on ORDERS and has made no progress").await;
+    payments_ctl(&pair)
+        .await_problem("behind on ORDERS and has made no progress")
+        .await;
 }
 
 #[tokio::test]
@@ -50,15 +66,23 @@ async fn a_consumer_that_the_broker_refuses_is_a_problem() {
         ..Default::default()
     };
     let orders = jetstream.create_stream(full).await.unwrap();
-    let other = pull::Config { durable_name: Some("other".into()), ..Default::default() };
+    let other = pull::Config {
+        durable_name: Some("other".into()),
+        ..Default::default()
+    };
     orders.create_consumer(other).await.unwrap();
     let database = new_database("payments").await.unwrap();
     let settings = [("DATABASE_URL", &*database), ("NATS_URL", nats.url())];
     let _payments = Service::start("payment-service", &settings).await.unwrap();
     let db = PgPool::connect(&database).await.unwrap();
     eventually(WAIT_TIMEOUT, "the service has started", async || {
-        sqlx::query("SELECT 1 / count(*) FROM inbox_subscriptions").execute(&db).await.map(drop)
+        sqlx::query("SELECT 1 / count(*) FROM inbox_subscriptions")
+            .execute(&db)
+            .await
+            .map(drop)
     })
     .await;
-    Ctl::new(&db, nats.url()).await_problem("payment-service has no consumer on ORDERS").await;
+    Ctl::new(&db, nats.url())
+        .await_problem("payment-service has no consumer on ORDERS")
+        .await;
 }

@@ -1,10 +1,11 @@
 //! The web UI in a real browser.
 
-use crate::support::orders::paid;
-use crate::support::outboxctl::orders_ctl;
 use e2e_tests::Pair;
 use test_support::browser::Browser;
 use test_support::ui_server::UiServer;
+
+use crate::support::orders::paid;
+use crate::support::outboxctl::orders_ctl;
 
 #[tokio::test]
 #[ignore = "needs Chromium"]
@@ -34,8 +35,16 @@ async fn the_ui_shows_every_step_of_an_order_and_fits_any_screen() {
         for path in ["/flow", "/events", &*timeline, "/dead-letters", "/actions"] {
             browser.emulate(width, scheme).await;
             browser.open(ui.url(path)).await;
-            assert!(!browser.is_too_wide().await, "{path} is wider than {width} pixels");
-            browser.save_screenshot(&format!("{}-{width}", path.split(['/', '?']).nth(1).unwrap_or_default())).await;
+            assert!(
+                !browser.is_too_wide().await,
+                "{path} is wider than {width} pixels"
+            );
+            browser
+                .save_screenshot(&format!(
+                    "{}-{width}",
+                    path.split(['/', '?']).nth(1).unwrap_or_default()
+                ))
+                .await;
         }
     }
     browser.close().await;

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use e2e_tests::{MockGateway, Reply};
 use payment_service::gateway::{
-    self, Charge, ChargeRequest, ChargeStatus, Gateway, GatewayConfig, GatewayError, Known, PaymentMethod,
-    RefundRequest,
+    self, Charge, ChargeRequest, ChargeStatus, Gateway, GatewayConfig, GatewayError, Known,
+    PaymentMethod, RefundRequest,
 };
 use test_support::eventually;
 use uuid::Uuid;
@@ -21,7 +21,11 @@ struct Inputs<'a> {
     pending: (i64, &'a str),
 }
 
-const BY_AMOUNT: Inputs = Inputs { captured: (500, "token"), declined: (513, "token"), pending: (1414, "token") };
+const BY_AMOUNT: Inputs = Inputs {
+    captured: (500, "token"),
+    declined: (513, "token"),
+    pending: (1414, "token"),
+};
 
 #[tokio::test]
 async fn the_sandbox_meets_the_contract() {
@@ -44,59 +48,130 @@ async fn the_http_gateway_meets_the_contract() {
 async fn stripe_meets_the_contract() {
     let account = StripeAccount::get().await;
     let pending = account.payment_method(AUTHENTICATION_CARD).await;
-    let inputs = Inputs { captured: (500, VISA), declined: (500, DECLINED_CARD), pending: (500, &pending) };
+    let inputs = Inputs {
+        captured: (500, VISA),
+        declined: (500, DECLINED_CARD),
+        pending: (500, &pending),
+    };
     assert_contract(&config(&account.gateway_url(), Some(&account.key)), inputs).await;
 }
 
 pub fn config(url: &str, api_key: Option<&str>) -> GatewayConfig {
     let api_key = api_key.map(str::to_owned);
-    GatewayConfig { url: url.to_owned(), api_key, webhook_secret: None, timeout: Duration::from_secs(30) }
+    GatewayConfig {
+        url: url.to_owned(),
+        api_key,
+        webhook_secret: None,
+        timeout: Duration::from_secs(30),
+    }
 }
 
 async fn assert_contract(config: &GatewayConfig, inputs: Inputs<'_>) {
     let gateway = &*gateway::connect(config).unwrap();
-    assert_eq!(gateway.look_up(Uuid::now_v7(), Known::Nothing).await, Ok(vec![]), "an unknown payment has no charge");
+    assert_eq!(
+        gateway.look_up(Uuid::now_v7(), Known::Nothing).await,
+        Ok(vec![]),
+        "an unknown payment has no charge"
+    );
 
     let (request, captured) = charge(gateway, inputs.captured).await;
     assert_eq!(captured.status, ChargeStatus::Captured);
     assert_current(gateway, &request, &captured).await;
-    assert_eq!(gateway.charge(&request).await.as_ref(), Ok(&captured), "a repeat makes no second charge");
+    assert_eq!(
+        gateway.charge(&request).await.as_ref(),
+        Ok(&captured),
+        "a repeat makes no second charge"
+    );
     assert_current(gateway, &request, &captured).await;
 
     // A provider with one step must find a charge whose response was lost.
     if request.charge_id.is_none() {
-        assert_eq!(gateway.look_up(request.payment_id, Known::Unconfirmed).await, Ok(vec![captured.clone()]));
+        assert_eq!(
+            gateway
+                .look_up(request.payment_id, Known::Unconfirmed)
+                .await,
+            Ok(vec![captured.clone()])
+        );
     }
 
     let accepted = refund(gateway, &request, &captured.id).await;
-    assert!(matches!(accepted, Ok(ChargeStatus::Refunded | ChargeStatus::RefundPending)), "{accepted:?}");
+    assert!(
+        matches!(
+            accepted,
+            Ok(ChargeStatus::Refunded | ChargeStatus::RefundPending)
+        ),
+        "{accepted:?}"
+    );
     eventually(WAIT_TIMEOUT, "the refund completes", async || {
-        let charges = gateway.look_up(request.payment_id, Known::Id(&captured.id)).await.unwrap();
-        if charges[0].status == ChargeStatus::Refunded { Ok(()) } else { Err(charges) }
+        let charges = gateway
+            .look_up(request.payment_id, Known::Id(&captured.id))
+            .await
+            .unwrap();
+        if charges[0].status == ChargeStatus::Refunded {
+            Ok(())
+        } else {
+            Err(charges)
+        }
     })
     .await;
     let again = refund(gateway, &request, &captured.id).await;
-    assert!(matches!(again, Ok(ChargeStatus::Refunded) | Err(GatewayError::Rejected(_))), "{again:?}");
-    let refunded = Charge { status: ChargeStatus::Refunded, ..captured };
+    assert!(
+        matches!(
+            again,
+            Ok(ChargeStatus::Refunded) | Err(GatewayError::Rejected(_))
+        ),
+        "{again:?}"
+    );
+    let refunded = Charge {
+        status: ChargeStatus::Refunded,
+        ..captured
+    };
     assert_current(gateway, &request, &refunded).await;
-    assert!(refund(gateway, &request, "pi_unknown").await.is_err(), "a charge of another gateway is not refunded");
+    assert!(
+        refund(gateway, &request, "pi_unknown").await.is_err(),
+        "a charge of another gateway is not refunded"
+    );
 
     if let Some(list) = gateway.list().await.unwrap() {
-        let listed = list.iter().find(|listed| listed.payment_id == request.payment_id).expect("it is listed");
-        assert_eq!((&listed.charge, listed.order_id), (&refunded, request.order_id));
-        assert_eq!((listed.amount, &listed.currency), (request.amount, &request.currency));
+        let listed = list
+            .iter()
+            .find(|listed| listed.payment_id == request.payment_id)
+            .expect("it is listed");
+        assert_eq!(
+            (&listed.charge, listed.order_id),
+            (&refunded, request.order_id)
+        );
+        assert_eq!(
+            (listed.amount, &listed.currency),
+            (request.amount, &request.currency)
+        );
     }
 
     let (request, declined) = charge(gateway, inputs.declined).await;
-    assert!(matches!(&declined.status, ChargeStatus::Declined(reason) if !reason.is_empty()), "{declined:?}");
+    assert!(
+        matches!(&declined.status, ChargeStatus::Declined(reason) if !reason.is_empty()),
+        "{declined:?}"
+    );
     assert_current(gateway, &request, &declined).await;
 
     let (request, pending) = charge(gateway, inputs.pending).await;
     assert_eq!(pending.status, ChargeStatus::Pending);
     assert_current(gateway, &request, &pending).await;
-    assert!(!refund(gateway, &request, &pending.id).await.unwrap().may_hold_money(), "a refund cancels it");
-    let cancelled = gateway.look_up(request.payment_id, Known::Id(&pending.id)).await.unwrap();
-    assert!(matches!(&cancelled[..], [charge] if !charge.status.may_hold_money()), "{cancelled:?}");
+    assert!(
+        !refund(gateway, &request, &pending.id)
+            .await
+            .unwrap()
+            .may_hold_money(),
+        "a refund cancels it"
+    );
+    let cancelled = gateway
+        .look_up(request.payment_id, Known::Id(&pending.id))
+        .await
+        .unwrap();
+    assert!(
+        matches!(&cancelled[..], [charge] if !charge.status.may_hold_money()),
+        "{cancelled:?}"
+    );
 }
 
 pub fn new_request((amount, method): (i64, &str)) -> ChargeRequest {
@@ -126,15 +201,38 @@ async fn charge(gateway: &dyn Gateway, input: (i64, &str)) -> (ChargeRequest, Ch
 }
 
 /// Each call has a new key.
-pub async fn refund(gateway: &dyn Gateway, charge: &ChargeRequest, id: &str) -> Result<ChargeStatus, GatewayError> {
-    let ChargeRequest { payment_id, order_id, amount, currency, .. } = charge.clone();
+pub async fn refund(
+    gateway: &dyn Gateway,
+    charge: &ChargeRequest,
+    id: &str,
+) -> Result<ChargeStatus, GatewayError> {
+    let ChargeRequest {
+        payment_id,
+        order_id,
+        amount,
+        currency,
+        ..
+    } = charge.clone();
     let charge_id = id.to_owned();
-    gateway.refund(&RefundRequest { key: Uuid::new_v4(), payment_id, order_id, charge_id, amount, currency }).await
+    gateway
+        .refund(&RefundRequest {
+            key: Uuid::new_v4(),
+            payment_id,
+            order_id,
+            charge_id,
+            amount,
+            currency,
+        })
+        .await
 }
 
 /// A look-up finds exactly this charge: by its id, and by the payment alone, as after a restore.
 async fn assert_current(gateway: &dyn Gateway, request: &ChargeRequest, charge: &Charge) {
     for known in [Known::Id(&charge.id), Known::Nothing] {
-        assert_eq!(gateway.look_up(request.payment_id, known).await, Ok(vec![charge.clone()]), "{known:?}");
+        assert_eq!(
+            gateway.look_up(request.payment_id, known).await,
+            Ok(vec![charge.clone()]),
+            "{known:?}"
+        );
     }
 }

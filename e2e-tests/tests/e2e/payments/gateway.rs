@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use e2e_tests::{Call, MockGateway, Order, Pair, PairBuilder, Reply};
 use serde_json::{Value, json};
-use test_support::http_client;
-use test_support::{await_rows, eventually, free_port};
+use test_support::{await_rows, eventually, free_port, http_client};
 use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
@@ -44,7 +43,10 @@ async fn await_statuses(pair: &Pair, orders: &[Order], status: &str) {
 }
 
 async fn dead_letters(pair: &Pair) -> i64 {
-    sqlx::query_scalar("SELECT count(*) FROM dead_letters").fetch_one(&pair.payments_db).await.unwrap()
+    sqlx::query_scalar("SELECT count(*) FROM dead_letters")
+        .fetch_one(&pair.payments_db)
+        .await
+        .unwrap()
 }
 
 /// A key stands for one request: a repeated request has the same bytes.
@@ -74,8 +76,13 @@ async fn a_charge_and_its_refund_follow_the_gateway_contract() {
     let order = pair.place(12500, "CHF").await;
     pair.await_status(order.id, "paid").await;
     let created = key_of(&pair, order.id, "OrderCreated").await;
-    let [charge] = &gateway.calls()[..] else { panic!("one request: {:?}", gateway.calls()) };
-    assert_eq!((charge.resource.as_str(), charge.key.as_str()), ("POST /v1/charges", created.as_str()));
+    let [charge] = &gateway.calls()[..] else {
+        panic!("one request: {:?}", gateway.calls())
+    };
+    assert_eq!(
+        (charge.resource.as_str(), charge.key.as_str()),
+        ("POST /v1/charges", created.as_str())
+    );
     assert_eq!(charge.headers["content-type"], "application/json");
     assert_eq!(charge.headers.get_all("idempotency-key").iter().count(), 1);
     let expected = json!({
@@ -85,10 +92,15 @@ async fn a_charge_and_its_refund_follow_the_gateway_contract() {
 
     pair.cancel(order.id).await;
     pair.await_status(order.id, "refunded").await;
-    let [_, refund] = &gateway.calls()[..] else { panic!("two requests: {:?}", gateway.calls()) };
+    let [_, refund] = &gateway.calls()[..] else {
+        panic!("two requests: {:?}", gateway.calls())
+    };
     // The key follows from the charge, so a restored database sends the same one.
     let key = Uuid::new_v5(&Uuid::NAMESPACE_OID, format!("ch-{created}").as_bytes()).to_string();
-    assert_eq!((refund.resource.as_str(), refund.key.as_str()), ("POST /v1/refunds", key.as_str()));
+    assert_eq!(
+        (refund.resource.as_str(), refund.key.as_str()),
+        ("POST /v1/refunds", key.as_str())
+    );
     assert_eq!(refund.headers["content-type"], "application/json");
     // The charge is named as the gateway named it.
     let charge_id = format!("ch-{created}");
@@ -110,8 +122,14 @@ async fn a_decline_is_not_retried() {
     let orders = place_all(&pair, [700, 100]).await;
     pair.await_status(orders[0].id, "declined").await;
     pair.await_status(orders[1].id, "paid").await;
-    let payment = pair.payment_of(orders[0].id).await.expect("a declined payment is one");
-    assert_eq!((payment.status.as_str(), payment.reason.as_deref()), ("declined", Some("card_expired")));
+    let payment = pair
+        .payment_of(orders[0].id)
+        .await
+        .expect("a declined payment is one");
+    assert_eq!(
+        (payment.status.as_str(), payment.reason.as_deref()),
+        ("declined", Some("card_expired"))
+    );
     let key = key_of(&pair, orders[0].id, "OrderCreated").await;
     assert_eq!(gateway.calls_of(&key).len(), 1, "no request is repeated");
     assert_eq!(dead_letters(&pair).await, 0);
@@ -152,11 +170,21 @@ fn lose_first_response(call: &Call) -> Reply {
 #[tokio::test]
 async fn a_call_with_a_lost_response_is_looked_up_and_the_money_moves_once() {
     let gateway = MockGateway::start(lose_first_response).await;
-    let pair = pair(gateway.url()).payment_setting("GATEWAY_TIMEOUT", "500ms").start().await;
+    let pair = pair(gateway.url())
+        .payment_setting("GATEWAY_TIMEOUT", "500ms")
+        .start()
+        .await;
     let orders = place_all(&pair, 1..=20).await;
     await_statuses(&pair, &orders, "paid").await;
-    assert_eq!(effects(&gateway, false).len(), orders.len(), "one charge for each order");
-    assert!(gateway.look_ups().len() >= 4 + GARBAGE.len(), "each lost response needs a look-up");
+    assert_eq!(
+        effects(&gateway, false).len(),
+        orders.len(),
+        "one charge for each order"
+    );
+    assert!(
+        gateway.look_ups().len() >= 4 + GARBAGE.len(),
+        "each lost response needs a look-up"
+    );
     assert_repeated_exactly(&gateway);
 
     for order in &orders {
@@ -169,7 +197,9 @@ async fn a_call_with_a_lost_response_is_looked_up_and_the_money_moves_once() {
     assert_eq!(dead_letters(&pair).await, 0);
 }
 
-const TRANSIENT_STATUSES: [u16; 13] = [408, 409, 421, 423, 424, 425, 429, 500, 501, 502, 503, 504, 307];
+const TRANSIENT_STATUSES: [u16; 13] = [
+    408, 409, 421, 423, 424, 425, 429, 500, 501, 502, 503, 504, 307,
+];
 
 /// Fails twice per key. The amount selects the status.
 fn transient_errors(call: &Call) -> Reply {
@@ -191,8 +221,11 @@ async fn transient_errors_are_retried_until_success() {
     await_statuses(&pair, &orders, "refunded").await;
     assert_repeated_exactly(&gateway);
     for order in &orders {
-        let calls: Vec<Call> =
-            gateway.calls().into_iter().filter(|call| call.json()["order_id"] == json!(order.id)).collect();
+        let calls: Vec<Call> = gateway
+            .calls()
+            .into_iter()
+            .filter(|call| call.json()["order_id"] == json!(order.id))
+            .collect();
         let refunds = calls.iter().filter(|call| call.is_refund()).count();
         assert_eq!((calls.len() - refunds, refunds), (3, 3));
     }
@@ -204,28 +237,53 @@ async fn a_gateway_outage_costs_no_order_an_attempt() {
     const MAX_ATTEMPTS: usize = 2;
     let port = free_port();
     let url = format!("http://127.0.0.1:{port}");
-    let pair = pair(&url).payment_setting("CONSUMER_MAX_ATTEMPTS", &MAX_ATTEMPTS.to_string()).start().await;
+    let pair = pair(&url)
+        .payment_setting("CONSUMER_MAX_ATTEMPTS", &MAX_ATTEMPTS.to_string())
+        .start()
+        .await;
     // First no gateway listens there.
     let mut orders = place_all(&pair, 1..=5).await;
-    await_rows(&pair.payments_db, "SELECT count(*) FROM parked_events WHERE reason = 'retry'", &["5"]).await;
+    await_rows(
+        &pair.payments_db,
+        "SELECT count(*) FROM parked_events WHERE reason = 'retry'",
+        &["5"],
+    )
+    .await;
 
     // Then one listens, and responds 503 to every request.
     let is_down = Arc::new(AtomicBool::new(true));
     let down = Arc::clone(&is_down);
-    let script = move |_: &Call| if down.load(Ordering::Relaxed) { Reply::Status(503) } else { Reply::Done };
+    let script = move |_: &Call| {
+        if down.load(Ordering::Relaxed) {
+            Reply::Status(503)
+        } else {
+            Reply::Done
+        }
+    };
     let gateway = MockGateway::start_at(port, script).await;
     orders.extend(place_all(&pair, 6..=8).await);
     let mut keys = Vec::new();
     for order in &orders {
         keys.push(key_of(&pair, order.id, "OrderCreated").await);
     }
-    eventually(WAIT_TIMEOUT, "each was tried far more often than any may fail", async || {
-        let tries: Vec<usize> = keys.iter().map(|key| gateway.calls_of(key).len()).collect();
-        if tries.iter().all(|tries| *tries >= 3 * MAX_ATTEMPTS) { Ok(()) } else { Err(tries) }
-    })
+    eventually(
+        WAIT_TIMEOUT,
+        "each was tried far more often than any may fail",
+        async || {
+            let tries: Vec<usize> = keys.iter().map(|key| gateway.calls_of(key).len()).collect();
+            if tries.iter().all(|tries| *tries >= 3 * MAX_ATTEMPTS) {
+                Ok(())
+            } else {
+                Err(tries)
+            }
+        },
+    )
     .await;
     let counted = "SELECT coalesce(max(attempts), 0), count(*) FROM parked_events";
-    let counted: (i32, i64) = sqlx::query_as(counted).fetch_one(&pair.payments_db).await.unwrap();
+    let counted: (i32, i64) = sqlx::query_as(counted)
+        .fetch_one(&pair.payments_db)
+        .await
+        .unwrap();
     assert_eq!(counted, (0, orders.len() as i64));
 
     is_down.store(false, Ordering::Relaxed);
@@ -249,18 +307,33 @@ async fn a_charge_in_doubt_is_retried_indefinitely_and_delays_no_other() {
         _ => Reply::Done,
     });
     let gateway = gateway.await;
-    let pair = pair(gateway.url()).payment_setting("CONSUMER_MAX_ATTEMPTS", &MAX_ATTEMPTS.to_string()).start().await;
+    let pair = pair(gateway.url())
+        .payment_setting("CONSUMER_MAX_ATTEMPTS", &MAX_ATTEMPTS.to_string())
+        .start()
+        .await;
     let in_doubt = place_all(&pair, IN_DOUBT_STATUSES).await;
     let mut keys = Vec::new();
     for order in &in_doubt {
         keys.push(key_of(&pair, order.id, "OrderCreated").await);
     }
     let mut others = Vec::new();
-    eventually(WAIT_TIMEOUT, "each has failed more often than an event may", async || {
-        others.push(pair.place(100, "EUR").await);
-        let fewest = keys.iter().map(|key| gateway.calls_of(key).len()).min().unwrap_or_default();
-        if fewest > 2 * MAX_ATTEMPTS { Ok(()) } else { Err(fewest) }
-    })
+    eventually(
+        WAIT_TIMEOUT,
+        "each has failed more often than an event may",
+        async || {
+            others.push(pair.place(100, "EUR").await);
+            let fewest = keys
+                .iter()
+                .map(|key| gateway.calls_of(key).len())
+                .min()
+                .unwrap_or_default();
+            if fewest > 2 * MAX_ATTEMPTS {
+                Ok(())
+            } else {
+                Err(fewest)
+            }
+        },
+    )
     .await;
     await_statuses(&pair, &others, "paid").await;
     assert_eq!(dead_letters(&pair).await, 0);
@@ -279,7 +352,11 @@ async fn a_rejected_charge_declines_its_order() {
     let orders = place_all(&pair, REJECTIONS).await;
     await_statuses(&pair, &orders, "declined").await;
     for order in &orders {
-        let reason = pair.payment_of(order.id).await.and_then(|payment| payment.reason).unwrap();
+        let reason = pair
+            .payment_of(order.id)
+            .await
+            .and_then(|payment| payment.reason)
+            .unwrap();
         assert!(reason.contains(&order.total.amount.to_string()), "{reason}");
     }
     assert_eq!(gateway.repeats(), 0);
@@ -292,14 +369,21 @@ async fn no_transaction_is_open_while_the_gateway_is_called() {
     let gateway = MockGateway::start(|_| Reply::Done).await;
     let pair = pair(gateway.url()).start().await;
     let assert_no_transaction = async |calls: usize| {
-        eventually(WAIT_TIMEOUT, "the gateway is called", async || match gateway.calls().len() {
-            count if count == calls => Ok(()),
-            count => Err(count),
-        })
+        eventually(
+            WAIT_TIMEOUT,
+            "the gateway is called",
+            async || match gateway.calls().len() {
+                count if count == calls => Ok(()),
+                count => Err(count),
+            },
+        )
         .await;
         let open = "SELECT count(*) FROM pg_stat_activity
                     WHERE datname = current_database() AND state LIKE 'idle in transaction%'";
-        let open: i64 = sqlx::query_scalar(open).fetch_one(&pair.payments_db).await.unwrap();
+        let open: i64 = sqlx::query_scalar(open)
+            .fetch_one(&pair.payments_db)
+            .await
+            .unwrap();
         assert_eq!(open, 0);
         gateway.release();
     };
@@ -324,7 +408,11 @@ async fn an_order_cancelled_while_it_is_charged_gets_its_money_back() {
     gateway.hold();
     let orders = place_all(&pair, [100, 700]).await;
     eventually(WAIT_TIMEOUT, "a charge is in flight", async || {
-        if gateway.calls().is_empty() { Err("no request") } else { Ok(()) }
+        if gateway.calls().is_empty() {
+            Err("no request")
+        } else {
+            Ok(())
+        }
     })
     .await;
     for order in &orders {
@@ -334,52 +422,89 @@ async fn an_order_cancelled_while_it_is_charged_gets_its_money_back() {
 
     pair.await_status(orders[0].id, "refunded").await;
     let refunds = effects(&gateway, true);
-    assert_eq!(refunds.len(), 1, "what was declined needs no refund: {refunds:?}");
+    assert_eq!(
+        refunds.len(),
+        1,
+        "what was declined needs no refund: {refunds:?}"
+    );
     assert_eq!(refunds[0].0, json!(orders[0].id));
 
     await_processed(&pair, event_of(&pair, orders[1].id, "OrderCancelled").await).await;
     assert_eq!(pair.order(orders[1].id).await.status, "cancelled");
     assert_eq!(gateway.effects().len(), 3);
     let events = "SELECT event_type FROM outbox_events WHERE aggregate_id = $1::text ORDER BY aggregate_sequence";
-    for (order, expected) in orders
-        .iter()
-        .zip([&["OrderCreated", "OrderCancelled", "OrderRefunded"][..], &["OrderCreated", "OrderCancelled"]])
-    {
-        let events: Vec<String> = sqlx::query_scalar(events).bind(order.id).fetch_all(&pair.orders_db).await.unwrap();
+    for (order, expected) in orders.iter().zip([
+        &["OrderCreated", "OrderCancelled", "OrderRefunded"][..],
+        &["OrderCreated", "OrderCancelled"],
+    ]) {
+        let events: Vec<String> = sqlx::query_scalar(events)
+            .bind(order.id)
+            .fetch_all(&pair.orders_db)
+            .await
+            .unwrap();
         assert_eq!(events, expected);
     }
 }
 
 #[tokio::test]
 async fn a_slow_charge_delays_no_order_that_was_fetched_with_it() {
-    let delay = |call: &Call| if call.amount() == 1 { Duration::from_hours(1) } else { Duration::from_millis(300) };
+    let delay = |call: &Call| {
+        if call.amount() == 1 {
+            Duration::from_hours(1)
+        } else {
+            Duration::from_millis(300)
+        }
+    };
     let gateway = MockGateway::start(move |call| Reply::DoneAfter(delay(call))).await;
-    let pair = pair(gateway.url()).payment_setting("GATEWAY_TIMEOUT", "1h").start().await;
+    let pair = pair(gateway.url())
+        .payment_setting("GATEWAY_TIMEOUT", "1h")
+        .start()
+        .await;
     pair.payments[0].terminate(WAIT_TIMEOUT).await.unwrap();
     let orders = place_all(&pair, (0..30).map(|n| if n % 10 == 0 { 1 } else { 100 })).await;
     pair.payments[0].restart().await.unwrap();
 
-    let (slow, others): (Vec<_>, Vec<_>) = orders.into_iter().partition(|order| order.total.amount == 1);
+    let (slow, others): (Vec<_>, Vec<_>) = orders
+        .into_iter()
+        .partition(|order| order.total.amount == 1);
     await_statuses(&pair, &others, "paid").await;
     await_statuses(&pair, &slow, "pending").await;
 }
 
 #[tokio::test]
-async fn without_its_gateway_the_service_starts_and_serves_reads_and_an_operator_decides_on_parked_events() {
+async fn without_its_gateway_the_service_starts_and_serves_reads_and_an_operator_decides_on_parked_events()
+ {
     let port = free_port();
     let pair = pair(&format!("http://127.0.0.1:{port}")).start().await;
     let service = &pair.payments[0];
     service.terminate(WAIT_TIMEOUT).await.unwrap();
     let orders = place_all(&pair, [100, 200]).await;
     service.restart().await.unwrap();
-    await_unready(service, "OrderCreated handler of consumer payment-service of ORDERS").await;
-    assert_eq!(send(http_client().get(service.admin_url("/health/ready"))).await.status, 200);
+    await_unready(
+        service,
+        "OrderCreated handler of consumer payment-service of ORDERS",
+    )
+    .await;
+    assert_eq!(
+        send(http_client().get(service.admin_url("/health/ready")))
+            .await
+            .status,
+        200
+    );
     assert_eq!(pair.payment_of(orders[0].id).await, None);
 
     let ctl = payments_ctl(&pair);
-    assert_eq!(ctl.json(&["parked", "list"]).await.as_array().unwrap().len(), 2);
+    assert_eq!(
+        ctl.json(&["parked", "list"])
+            .await
+            .as_array()
+            .unwrap()
+            .len(),
+        2
+    );
     let first = format!("order/{}", orders[0].id);
-    ctl.json(&["parked", "discard", "--aggregate", &first, "--yes"]).await;
+    ctl.json(&["parked", "discard", "--aggregate", &first, "--yes"])
+        .await;
     let retried = ctl.json(&["parked", "retry", "--all", "--yes"]).await;
     assert_eq!(retried["result"]["resolved"].as_array().unwrap().len(), 1);
     let _gateway = MockGateway::start_at(port, |_| Reply::Done).await;

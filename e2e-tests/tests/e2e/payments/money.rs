@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use e2e_tests::{Call, MockGateway, Pair, PairBuilder, Reply};
 use serde_json::{Value, json};
+use test_support::outboxctl::{CtlOutput, capture, kinds};
 use test_support::{Postgres, await_rows, eventually, http_client, program};
 use tokio::process::Command;
 use uuid::Uuid;
@@ -12,7 +13,6 @@ use uuid::Uuid;
 use crate::support::WAIT_TIMEOUT;
 use crate::support::orders::{event_of, paid, publish_order_created};
 use crate::support::outboxctl::payments_ctl;
-use test_support::outboxctl::{CtlOutput, capture, kinds};
 
 fn pair(gateway: &MockGateway) -> PairBuilder {
     Pair::builder()
@@ -31,18 +31,31 @@ async fn failing_gateway(
 ) -> (MockGateway, Arc<AtomicBool>) {
     let switch = Arc::new(AtomicBool::new(true));
     let is_on = Arc::clone(&switch);
-    let gateway = MockGateway::start(move |call| match is_on.load(Ordering::Relaxed) && which(call) {
-        true => Reply::Status(status),
-        false => Reply::Done,
-    });
+    let gateway =
+        MockGateway::start(
+            move |call| match is_on.load(Ordering::Relaxed) && which(call) {
+                true => Reply::Status(status),
+                false => Reply::Done,
+            },
+        );
     (gateway.await, switch)
 }
 
 /// Runs `payment-service audit`.
 pub async fn audit_with(pair: &Pair, settings: &[(&str, &str)], flags: &[&str]) -> CtlOutput {
     let mut audit = Command::new(program("payment-service").await.unwrap());
-    audit.arg("audit").args(flags).env("DATABASE_URL", &pair.payments_url).envs(settings.iter().copied());
-    capture(audit.env("AUDIT_RECHECK_DELAY", "200ms").output().await.unwrap())
+    audit
+        .arg("audit")
+        .args(flags)
+        .env("DATABASE_URL", &pair.payments_url)
+        .envs(settings.iter().copied());
+    capture(
+        audit
+            .env("AUDIT_RECHECK_DELAY", "200ms")
+            .output()
+            .await
+            .unwrap(),
+    )
 }
 
 pub async fn audit_charges(pair: &Pair, gateway_url: &str, flags: &[&str]) -> CtlOutput {
@@ -51,34 +64,53 @@ pub async fn audit_charges(pair: &Pair, gateway_url: &str, flags: &[&str]) -> Ct
 
 async fn assert_audits_pass(pair: &Pair, gateway: &MockGateway, charges: usize) {
     let audit = audit_charges(pair, gateway.url(), &["--json"]).await;
-    assert_eq!((audit.code, audit.json()), (0, json!({"charges": charges, "findings": []})));
+    assert_eq!(
+        (audit.code, audit.json()),
+        (0, json!({"charges": charges, "findings": []}))
+    );
     payments_ctl(pair).json(&["audit"]).await;
 }
 
 async fn await_dead_letter(pair: &Pair, event: Uuid) -> String {
     eventually(WAIT_TIMEOUT, "the event is a dead letter", async || {
-        let reason = sqlx::query_scalar("SELECT reason FROM dead_letters WHERE event_id = $1").bind(event);
-        reason.fetch_optional(&pair.payments_db).await.unwrap().ok_or("not yet")
+        let reason =
+            sqlx::query_scalar("SELECT reason FROM dead_letters WHERE event_id = $1").bind(event);
+        reason
+            .fetch_optional(&pair.payments_db)
+            .await
+            .unwrap()
+            .ok_or("not yet")
     })
     .await
 }
 
 /// An order's successful charges and refunds.
 fn fulfilled(gateway: &MockGateway, order: Uuid) -> (Vec<Call>, Vec<Call>) {
-    let calls = gateway.effects().into_iter().map(|(key, _)| gateway.calls_of(&key)[0].clone());
-    calls.filter(|call| call.json()["order_id"] == json!(order)).partition(|call| !call.is_refund())
+    let calls = gateway
+        .effects()
+        .into_iter()
+        .map(|(key, _)| gateway.calls_of(&key)[0].clone());
+    calls
+        .filter(|call| call.json()["order_id"] == json!(order))
+        .partition(|call| !call.is_refund())
 }
 
 async fn await_refund(pair: &Pair, gateway: &MockGateway, order: Uuid) {
     eventually(WAIT_TIMEOUT, "the money is returned", async || {
         let (charges, refunds) = fulfilled(gateway, order);
-        if charges.len() == refunds.len() { Ok(()) } else { Err((charges, refunds)) }
+        if charges.len() == refunds.len() {
+            Ok(())
+        } else {
+            Err((charges, refunds))
+        }
     })
     .await;
     // Until then, a retry of the event waits.
     await_rows(
         &pair.payments_db,
-        &format!("SELECT count(*) FROM charge_intents WHERE order_id = '{order}' AND closed_at IS NULL"),
+        &format!(
+            "SELECT count(*) FROM charge_intents WHERE order_id = '{order}' AND closed_at IS NULL"
+        ),
         &["0"],
     )
     .await;
@@ -89,8 +121,12 @@ async fn a_second_event_for_a_paid_order_is_not_charged() {
     let gateway = MockGateway::start(|_| Reply::Done).await;
     let pair = pair(&gateway).start().await;
     let order = paid(&pair).await;
-    let second = publish_order_created(&pair, order.id, json!({"amount": 100, "currency": "EUR"})).await;
-    assert_eq!(await_dead_letter(&pair, second).await, "the order has a payment already");
+    let second =
+        publish_order_created(&pair, order.id, json!({"amount": 100, "currency": "EUR"})).await;
+    assert_eq!(
+        await_dead_letter(&pair, second).await,
+        "the order has a payment already"
+    );
     assert_eq!(gateway.calls().len(), 1, "{:?}", gateway.calls());
 }
 
@@ -103,7 +139,12 @@ async fn two_events_for_one_order_at_once_take_its_money_once() {
     for _ in 0..5 {
         publish_order_created(&pair, order, json!({"amount": 100, "currency": "EUR"})).await;
     }
-    await_rows(&pair.payments_db, "SELECT count(*) FROM charge_intents", &["1"]).await;
+    await_rows(
+        &pair.payments_db,
+        "SELECT count(*) FROM charge_intents",
+        &["1"],
+    )
+    .await;
     gateway.release();
     await_rows(
         &pair.payments_db,
@@ -111,27 +152,49 @@ async fn two_events_for_one_order_at_once_take_its_money_once() {
         &["1,4"],
     )
     .await;
-    assert_eq!(fulfilled(&gateway, order).0.len(), 1, "{:?}", gateway.calls());
+    assert_eq!(
+        fulfilled(&gateway, order).0.len(),
+        1,
+        "{:?}",
+        gateway.calls()
+    );
 }
 
 #[tokio::test]
 async fn a_total_that_no_payment_can_have_is_not_charged() {
     let gateway = MockGateway::start(|_| Reply::Done).await;
     let pair = pair(&gateway).start().await;
-    for (amount, currency) in
-        [(0, "EUR"), (-1, "EUR"), (1 << 53, "EUR"), (i64::MAX, "EUR"), (1, "eur"), (1, "EU\0"), (1, "")]
-    {
+    for (amount, currency) in [
+        (0, "EUR"),
+        (-1, "EUR"),
+        (1 << 53, "EUR"),
+        (i64::MAX, "EUR"),
+        (1, "eur"),
+        (1, "EU\0"),
+        (1, ""),
+    ] {
         let total = json!({"amount": amount, "currency": currency});
-        let reason = await_dead_letter(&pair, publish_order_created(&pair, Uuid::now_v7(), total).await).await;
-        assert!(reason.starts_with("payload is not a valid OrderCreated"), "{reason}");
+        let reason = await_dead_letter(
+            &pair,
+            publish_order_created(&pair, Uuid::now_v7(), total).await,
+        )
+        .await;
+        assert!(
+            reason.starts_with("payload is not a valid OrderCreated"),
+            "{reason}"
+        );
     }
     assert_eq!(gateway.calls(), []);
 }
 
 /// A constraint that another release or an administrator added.
 async fn refuse_payments_of(pair: &Pair, amount: i64) {
-    let constraint = format!("ALTER TABLE payments ADD CONSTRAINT refused CHECK (amount <> {amount})");
-    sqlx::query(sqlx::AssertSqlSafe(constraint)).execute(&pair.payments_db).await.unwrap();
+    let constraint =
+        format!("ALTER TABLE payments ADD CONSTRAINT refused CHECK (amount <> {amount})");
+    sqlx::query(sqlx::AssertSqlSafe(constraint))
+        .execute(&pair.payments_db)
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -147,14 +210,24 @@ async fn a_charge_whose_payment_is_refused_is_refunded() {
 
     let (charges, refunds) = fulfilled(&gateway, order);
     assert_eq!(charges[0].key, created.to_string());
-    assert_ne!(refunds[0].key, charges[0].key, "a refund has a key of its own");
-    assert_eq!(refunds[0].json()["charge_id"], json!(format!("ch-{created}")));
+    assert_ne!(
+        refunds[0].key, charges[0].key,
+        "a refund has a key of its own"
+    );
+    assert_eq!(
+        refunds[0].json()["charge_id"],
+        json!(format!("ch-{created}"))
+    );
     assert_eq!(fulfilled(&gateway, other_order).1.len(), 0);
 
     // The cause is gone, and an operator tries again: the order is charged again.
-    sqlx::query("ALTER TABLE payments DROP CONSTRAINT refused").execute(&pair.payments_db).await.unwrap();
+    sqlx::query("ALTER TABLE payments DROP CONSTRAINT refused")
+        .execute(&pair.payments_db)
+        .await
+        .unwrap();
     let ctl = payments_ctl(&pair);
-    ctl.json(&["dead-letters", "retry", &created.to_string(), "--yes"]).await;
+    ctl.json(&["dead-letters", "retry", &created.to_string(), "--yes"])
+        .await;
     pair.await_status(order, "paid").await;
     assert_eq!(fulfilled(&gateway, order).0.len(), 2);
     assert_audits_pass(&pair, &gateway, 3).await;
@@ -172,9 +245,14 @@ async fn no_order_is_paid_with_a_refunded_charge() {
     await_dead_letter(&pair, created).await;
     await_refund(&pair, &gateway, order).await;
 
-    sqlx::query("ALTER TABLE payments DROP CONSTRAINT refused").execute(&pair.payments_db).await.unwrap();
+    sqlx::query("ALTER TABLE payments DROP CONSTRAINT refused")
+        .execute(&pair.payments_db)
+        .await
+        .unwrap();
     rejects.store(true, Ordering::Relaxed);
-    payments_ctl(&pair).json(&["dead-letters", "retry", &created.to_string(), "--yes"]).await;
+    payments_ctl(&pair)
+        .json(&["dead-letters", "retry", &created.to_string(), "--yes"])
+        .await;
     pair.await_status(order, "declined").await;
     assert_eq!(gateway.statuses_of(order), ["refunded"]);
     assert_audits_pass(&pair, &gateway, 1).await;
@@ -187,9 +265,16 @@ async fn a_rejected_refund_is_a_problem_and_succeeds_once_its_cause_is_gone() {
     let order = paid(&pair).await.id;
     pair.cancel(order).await;
     let ctl = payments_ctl(&pair);
-    ctl.await_problem(&format!("for order {order} is not refunded: 422")).await;
+    ctl.await_problem(&format!("for order {order} is not refunded: 422"))
+        .await;
     assert_eq!(pair.order(order).await.status, "cancelled");
-    assert_eq!(pair.payment_of(order).await.expect("it was captured").status, "captured");
+    assert_eq!(
+        pair.payment_of(order)
+            .await
+            .expect("it was captured")
+            .status,
+        "captured"
+    );
 
     rejects.store(false, Ordering::Relaxed);
     pair.await_status(order, "refunded").await;
@@ -210,7 +295,12 @@ async fn retention_deletes_only_closed_charge_intents() {
     // Retention runs at the start.
     pair.payments[0].kill().await.unwrap();
     pair.payments[0].restart().await.unwrap();
-    await_rows(&pair.payments_db, "SELECT amount FROM charge_intents ORDER BY amount", &["1", "2"]).await;
+    await_rows(
+        &pair.payments_db,
+        "SELECT amount FROM charge_intents ORDER BY amount",
+        &["1", "2"],
+    )
+    .await;
 }
 
 #[tokio::test]
@@ -222,12 +312,23 @@ async fn a_crash_between_a_charge_and_its_abandonment_keeps_no_money() {
         .start()
         .await;
     let order = pair.place(100, "EUR").await.id;
-    tokio::time::timeout(WAIT_TIMEOUT, pair.payments[0].wait_for_exit()).await.expect("the point is reached").unwrap();
+    tokio::time::timeout(WAIT_TIMEOUT, pair.payments[0].wait_for_exit())
+        .await
+        .expect("the point is reached")
+        .unwrap();
     // While the service is gone, an older release stores another payment of the order.
-    let payment = "INSERT INTO payments (id, order_id, status, amount, currency, charge_id, version)
+    let payment =
+        "INSERT INTO payments (id, order_id, status, amount, currency, charge_id, version)
                    VALUES (gen_random_uuid(), $1, 'captured', 100, 'EUR', 'another', 1)";
-    sqlx::query(payment).bind(order).execute(&pair.payments_db).await.unwrap();
-    pair.payments[0].restart_without_crash_point().await.unwrap();
+    sqlx::query(payment)
+        .bind(order)
+        .execute(&pair.payments_db)
+        .await
+        .unwrap();
+    pair.payments[0]
+        .restart_without_crash_point()
+        .await
+        .unwrap();
     await_dead_letter(&pair, event_of(&pair, order, "OrderCreated").await).await;
     await_refund(&pair, &gateway, order).await;
 }
@@ -241,20 +342,33 @@ async fn a_charge_that_cannot_be_refunded_is_a_problem_until_it_is() {
     let created = event_of(&pair, order, "OrderCreated").await;
     await_dead_letter(&pair, created).await;
     let ctl = payments_ctl(&pair);
-    let charge = format!("charge {created} of 777 EUR for order {order} has no payment and is not refunded");
-    ctl.await_problem(&format!("{charge}: the gateway call failed: 403")).await;
+    let charge =
+        format!("charge {created} of 777 EUR for order {order} has no payment and is not refunded");
+    ctl.await_problem(&format!("{charge}: the gateway call failed: 403"))
+        .await;
     let audit = audit_charges(&pair, gateway.url(), &["--json"]).await;
-    assert_eq!((audit.code, &kinds(&audit.json())["charge_not_refunded"]), (1, &[created.to_string()].into()));
+    assert_eq!(
+        (audit.code, &kinds(&audit.json())["charge_not_refunded"]),
+        (1, &[created.to_string()].into())
+    );
 
     let charges = gateway.calls_of(&created.to_string()).len();
     refuses.store(false, Ordering::Relaxed);
     await_refund(&pair, &gateway, order).await;
     let charges_later = gateway.calls_of(&created.to_string()).len();
-    assert_eq!(charges, charges_later, "the service knows the charge, and does not request it again");
-    ctl.json(&["dead-letters", "discard", &created.to_string(), "--yes"]).await;
+    assert_eq!(
+        charges, charges_later,
+        "the service knows the charge, and does not request it again"
+    );
+    ctl.json(&["dead-letters", "discard", &created.to_string(), "--yes"])
+        .await;
     eventually(WAIT_TIMEOUT, "no problem is left", async || {
         let status = ctl.run(&["status"]).await;
-        if status.code == 0 { Ok(()) } else { Err(status) }
+        if status.code == 0 {
+            Ok(())
+        } else {
+            Err(status)
+        }
     })
     .await;
 }
@@ -274,19 +388,40 @@ async fn audit_compares_every_charge_with_its_payment() {
     // Gateways without a list.
     for url in [&pair.orders[0].url(""), "sandbox"] {
         let unsupported = audit_charges(&pair, url, &[]).await;
-        assert!(unsupported.code == 1 && unsupported.out.contains("does not list its charges"), "{unsupported:?}");
+        assert!(
+            unsupported.code == 1 && unsupported.out.contains("does not list its charges"),
+            "{unsupported:?}"
+        );
     }
 
     // The gateway has a charge without a payment, lacks the charge of one payment, and has another amount for a third.
     let stray = Uuid::now_v7();
-    let charge = json!({"payment_id": stray, "order_id": Uuid::now_v7(), "amount": 5, "currency": "EUR"});
-    let request = http_client().post(format!("{}/charges", gateway.url())).header("Idempotency-Key", "stray");
-    request.json(&charge).send().await.unwrap().error_for_status().unwrap();
-    let payments: Vec<Uuid> =
-        sqlx::query_scalar("SELECT id FROM payments ORDER BY id").fetch_all(&pair.payments_db).await.unwrap();
-    for (change, payment) in [("charge_id = 'gone'", payments[1]), ("amount = 1", payments[2])] {
+    let charge =
+        json!({"payment_id": stray, "order_id": Uuid::now_v7(), "amount": 5, "currency": "EUR"});
+    let request = http_client()
+        .post(format!("{}/charges", gateway.url()))
+        .header("Idempotency-Key", "stray");
+    request
+        .json(&charge)
+        .send()
+        .await
+        .unwrap()
+        .error_for_status()
+        .unwrap();
+    let payments: Vec<Uuid> = sqlx::query_scalar("SELECT id FROM payments ORDER BY id")
+        .fetch_all(&pair.payments_db)
+        .await
+        .unwrap();
+    for (change, payment) in [
+        ("charge_id = 'gone'", payments[1]),
+        ("amount = 1", payments[2]),
+    ] {
         let change = format!("UPDATE payments SET {change} WHERE id = $1");
-        sqlx::query(sqlx::AssertSqlSafe(change)).bind(payment).execute(&pair.payments_db).await.unwrap();
+        sqlx::query(sqlx::AssertSqlSafe(change))
+            .bind(payment)
+            .execute(&pair.payments_db)
+            .await
+            .unwrap();
     }
     let audit = audit_charges(&pair, gateway.url(), &["--json"]).await;
     let found = kinds(&audit.json());
@@ -309,8 +444,16 @@ async fn a_charge_whose_payment_is_stored_is_never_refunded() {
         ALTER TABLE charge_intents DISABLE TRIGGER USER;
         INSERT INTO charge_intents (payment_id, order_id, amount, currency, aggregate_id, aggregate_sequence)
         SELECT id, order_id, amount, currency, order_id, 1 FROM payments";
-    sqlx::raw_sql(left_over).execute(&pair.payments_db).await.unwrap();
-    await_rows(&pair.payments_db, "SELECT count(*) FROM charge_intents", &["0"]).await;
+    sqlx::raw_sql(left_over)
+        .execute(&pair.payments_db)
+        .await
+        .unwrap();
+    await_rows(
+        &pair.payments_db,
+        "SELECT count(*) FROM charge_intents",
+        &["0"],
+    )
+    .await;
     let (_, refunds) = fulfilled(&gateway, order.id);
     assert!(refunds.is_empty(), "{refunds:?}");
 }
@@ -343,23 +486,48 @@ async fn compensation_after_a_restore_refunds_no_charge_that_has_paid_an_order()
     refuse_payments_of(&pair, 777).await;
     let order = pair.place(777, "EUR").await.id;
     let created = event_of(&pair, order, "OrderCreated").await;
-    await_rows(&pair.payments_db, "SELECT count(last_error) FROM charge_intents", &["1"]).await;
-    sqlx::query("ALTER TABLE payments DROP CONSTRAINT refused").execute(&pair.payments_db).await.unwrap();
+    await_rows(
+        &pair.payments_db,
+        "SELECT count(last_error) FROM charge_intents",
+        &["1"],
+    )
+    .await;
+    sqlx::query("ALTER TABLE payments DROP CONSTRAINT refused")
+        .execute(&pair.payments_db)
+        .await
+        .unwrap();
     let postgres = Postgres::shared().await.unwrap();
     let backup = postgres.save_database(&pair.payments_url).await.unwrap();
     refuses.store(false, Ordering::Relaxed);
-    let retry = async || payments_ctl(&pair).json(&["dead-letters", "retry", &created.to_string(), "--yes"]).await;
+    let retry = async || {
+        payments_ctl(&pair)
+            .json(&["dead-letters", "retry", &created.to_string(), "--yes"])
+            .await
+    };
     retry().await;
     pair.await_status(order, "paid").await;
 
     let look_ups = gateway.look_ups().len();
     postgres.restore_database(&backup).await.unwrap();
-    eventually(WAIT_TIMEOUT, "compensation has seen the second charge twice", async || {
-        if gateway.look_ups().len() >= look_ups + 2 { Ok(()) } else { Err("not yet") }
-    })
+    eventually(
+        WAIT_TIMEOUT,
+        "compensation has seen the second charge twice",
+        async || {
+            if gateway.look_ups().len() >= look_ups + 2 {
+                Ok(())
+            } else {
+                Err("not yet")
+            }
+        },
+    )
     .await;
     retry().await;
-    await_rows(&pair.payments_db, "SELECT status FROM payments WHERE amount = 777", &["captured"]).await;
+    await_rows(
+        &pair.payments_db,
+        "SELECT status FROM payments WHERE amount = 777",
+        &["captured"],
+    )
+    .await;
     assert_eq!(gateway.statuses_of(order), ["refunded", "captured"]);
     assert_audits_pass(&pair, &gateway, 3).await;
 }
@@ -368,18 +536,28 @@ async fn compensation_after_a_restore_refunds_no_charge_that_has_paid_an_order()
 #[tokio::test]
 async fn a_retry_after_the_retention_of_its_intent_pays_no_order_with_a_refunded_charge() {
     let gateway = MockGateway::start(|_| Reply::Done).await;
-    let pair = pair(&gateway).payment_setting("INBOX_RETENTION", "1s").start().await;
+    let pair = pair(&gateway)
+        .payment_setting("INBOX_RETENTION", "1s")
+        .start()
+        .await;
     refuse_payments_of(&pair, 777).await;
     let order = pair.place(777, "EUR").await.id;
     let created = event_of(&pair, order, "OrderCreated").await;
     // Retention runs rarely, so the test does its work.
     eventually(WAIT_TIMEOUT, "the closed intent is deleted", async || {
-        let delete = sqlx::query("DELETE FROM charge_intents WHERE closed_at < now() - interval '1s' RETURNING true");
+        let delete = sqlx::query(
+            "DELETE FROM charge_intents WHERE closed_at < now() - interval '1s' RETURNING true",
+        );
         delete.fetch_one(&pair.payments_db).await
     })
     .await;
-    sqlx::query("ALTER TABLE payments DROP CONSTRAINT refused").execute(&pair.payments_db).await.unwrap();
-    payments_ctl(&pair).json(&["dead-letters", "retry", &created.to_string(), "--yes"]).await;
+    sqlx::query("ALTER TABLE payments DROP CONSTRAINT refused")
+        .execute(&pair.payments_db)
+        .await
+        .unwrap();
+    payments_ctl(&pair)
+        .json(&["dead-letters", "retry", &created.to_string(), "--yes"])
+        .await;
     pair.await_status(order, "declined").await;
     assert_eq!(gateway.statuses_of(order), ["refunded"]);
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use e2e_tests::{Call, MockGateway, Pair, PairBuilder, Reply};
+use test_support::outboxctl::kinds;
 use test_support::{Postgres, await_rows, eventually};
 use uuid::Uuid;
 
@@ -10,7 +11,6 @@ use super::money::audit_charges;
 use crate::support::WAIT_TIMEOUT;
 use crate::support::orders::paid;
 use crate::support::outboxctl::payments_ctl;
-use test_support::outboxctl::kinds;
 
 const FOREVER: Duration = Duration::from_hours(1);
 
@@ -22,26 +22,50 @@ fn pair(gateway: &MockGateway) -> PairBuilder {
 }
 
 async fn await_payment(pair: &Pair, order: Uuid, status_and_reason: &str) {
-    eventually(WAIT_TIMEOUT, &format!("the payment of {order} is {status_and_reason}"), async || {
-        let payment = pair.payment_of(order).await.ok_or("missing")?;
-        let found = [Some(payment.status), payment.reason].into_iter().flatten().collect::<Vec<_>>().join(": ");
-        if found == status_and_reason { Ok(()) } else { Err(found) }
-    })
+    eventually(
+        WAIT_TIMEOUT,
+        &format!("the payment of {order} is {status_and_reason}"),
+        async || {
+            let payment = pair.payment_of(order).await.ok_or("missing")?;
+            let found = [Some(payment.status), payment.reason]
+                .into_iter()
+                .flatten()
+                .collect::<Vec<_>>()
+                .join(": ");
+            if found == status_and_reason {
+                Ok(())
+            } else {
+                Err(found)
+            }
+        },
+    )
     .await;
 }
 
 async fn await_statuses(gateway: &MockGateway, order: Uuid, expected: &[&str]) {
-    eventually(WAIT_TIMEOUT, &format!("the gateway has {expected:?}"), async || {
-        let statuses = gateway.statuses_of(order);
-        if statuses == expected { Ok(()) } else { Err(statuses) }
-    })
+    eventually(
+        WAIT_TIMEOUT,
+        &format!("the gateway has {expected:?}"),
+        async || {
+            let statuses = gateway.statuses_of(order);
+            if statuses == expected {
+                Ok(())
+            } else {
+                Err(statuses)
+            }
+        },
+    )
     .await;
 }
 
 /// The ledger agrees with the orders, and nothing waits.
 async fn assert_settled(pair: &Pair, gateway: &MockGateway, orders: &[Uuid]) {
-    pair.assert_guarantees(&orders.iter().copied().collect()).await;
-    assert_eq!(pair.checker().await.check_gateway(gateway).await.unwrap(), [""; 0]);
+    pair.assert_guarantees(&orders.iter().copied().collect())
+        .await;
+    assert_eq!(
+        pair.checker().await.check_gateway(gateway).await.unwrap(),
+        [""; 0]
+    );
 }
 
 #[tokio::test]
@@ -52,22 +76,34 @@ async fn a_call_in_doubt_moves_money_once_although_its_key_has_expired() {
         _ => Reply::Done,
     };
     for key_lifetime in [Duration::ZERO, FOREVER] {
-        let gateway = MockGateway::start(script).await.with_key_lifetime(key_lifetime);
-        let pair = pair(&gateway).payment_setting("GATEWAY_TIMEOUT", "500ms").start().await;
+        let gateway = MockGateway::start(script)
+            .await
+            .with_key_lifetime(key_lifetime);
+        let pair = pair(&gateway)
+            .payment_setting("GATEWAY_TIMEOUT", "500ms")
+            .start()
+            .await;
         let orders = [pair.place(1, "EUR").await.id, pair.place(2, "EUR").await.id];
         for order in orders {
             pair.await_status(order, "paid").await;
             pair.cancel(order).await;
         }
         assert_settled(&pair, &gateway, &orders).await;
-        assert_eq!(gateway.calls().len(), 4, "one charge and one refund for each order");
+        assert_eq!(
+            gateway.calls().len(),
+            4,
+            "one charge and one refund for each order"
+        );
     }
 }
 
 #[tokio::test]
 async fn a_rejection_of_a_call_that_is_in_flight_declines_nothing() {
     let gateway = MockGateway::start(|_| Reply::InFlightFor(Duration::from_secs(3))).await;
-    let pair = pair(&gateway).payment_setting("GATEWAY_TIMEOUT", "500ms").start().await;
+    let pair = pair(&gateway)
+        .payment_setting("GATEWAY_TIMEOUT", "500ms")
+        .start()
+        .await;
     let order = pair.place(100, "EUR").await.id;
     pair.await_status(order, "paid").await;
     assert!(gateway.calls().len() > 1, "a repeat was rejected");
@@ -83,7 +119,10 @@ async fn a_charge_that_outlasts_the_processing_time_is_refunded() {
     });
     let gateway = gateway.await;
     let pair = pair(&gateway).payment_setting("GATEWAY_TIMEOUT", "300ms");
-    let pair = pair.payment_setting("GATEWAY_PROCESSING_TIME", "300ms").start().await;
+    let pair = pair
+        .payment_setting("GATEWAY_PROCESSING_TIME", "300ms")
+        .start()
+        .await;
     let order = pair.place(100, "EUR").await.id;
     pair.await_status(order, "declined").await;
     await_statuses(&gateway, order, &["refunded"]).await;
@@ -98,25 +137,55 @@ async fn a_refused_order_is_declined_with_the_providers_reason_also_after_a_call
         _ => Reply::Rejected("amount_too_small"),
     });
     let gateway = gateway.await;
-    let pair = pair(&gateway).setting("RUST_LOG", "debug").payment_setting("GATEWAY_PROCESSING_TIME", "1s");
+    let pair = pair(&gateway)
+        .setting("RUST_LOG", "debug")
+        .payment_setting("GATEWAY_PROCESSING_TIME", "1s");
     let pair = pair.start().await;
     let mut orders = Vec::new();
-    for (amount, reason) in [(1, "amount_too_small"), (2, "amount_too_small"), (3, "no such payment method: …")] {
-        let order = pair.api.place_with(Uuid::new_v4(), amount, "EUR", Some("tok_private")).await.unwrap().id;
+    for (amount, reason) in [
+        (1, "amount_too_small"),
+        (2, "amount_too_small"),
+        (3, "no such payment method: …"),
+    ] {
+        let order = pair
+            .api
+            .place_with(Uuid::new_v4(), amount, "EUR", Some("tok_private"))
+            .await
+            .unwrap()
+            .id;
         await_payment(&pair, order, &format!("declined: {reason}")).await;
         orders.push(order);
     }
     assert_settled(&pair, &gateway, &orders).await;
-    assert_eq!(gateway.calls().iter().filter(|call| call.amount() == 1).count(), 1, "no request is repeated");
+    assert_eq!(
+        gateway
+            .calls()
+            .iter()
+            .filter(|call| call.amount() == 1)
+            .count(),
+        1,
+        "no request is repeated"
+    );
     assert_eq!(gateway.calls()[0].json()["payment_method"], "tok_private");
     for service in pair.orders.iter().chain(&pair.payments) {
-        assert!(!service.log().contains("tok_private"), "it is in {}", service.log_path().display());
+        assert!(
+            !service.log().contains("tok_private"),
+            "it is in {}",
+            service.log_path().display()
+        );
     }
 }
 
 #[tokio::test]
 async fn a_pending_charge_is_followed_until_it_is_final_or_cancelled() {
-    let gateway = MockGateway::start(|call| if call.is_refund() { Reply::Done } else { Reply::Pending(FOREVER) }).await;
+    let gateway = MockGateway::start(|call| {
+        if call.is_refund() {
+            Reply::Done
+        } else {
+            Reply::Pending(FOREVER)
+        }
+    })
+    .await;
     let pair = pair(&gateway).start().await;
     let mut orders = Vec::new();
     for _ in 0..3 {
@@ -135,14 +204,33 @@ async fn a_pending_charge_is_followed_until_it_is_final_or_cancelled() {
     pair.await_status(orders[1], "declined").await;
     await_payment(&pair, orders[2], "declined: cancelled").await;
     assert_settled(&pair, &gateway, &orders).await;
-    await_rows(&pair.payments_db, "SELECT count(*) FROM inbox_timeouts", &["0"]).await;
-    assert_eq!(gateway.calls().len(), 4, "three charges and one cancellation");
+    await_rows(
+        &pair.payments_db,
+        "SELECT count(*) FROM inbox_timeouts",
+        &["0"],
+    )
+    .await;
+    assert_eq!(
+        gateway.calls().len(),
+        4,
+        "three charges and one cancellation"
+    );
 }
 
 #[tokio::test]
 async fn a_charge_that_is_pending_at_the_deadline_is_cancelled_and_its_order_declined() {
-    let gateway = MockGateway::start(|call| if call.is_refund() { Reply::Done } else { Reply::Pending(FOREVER) }).await;
-    let pair = pair(&gateway).payment_setting("PAYMENT_DEADLINE", "1s").start().await;
+    let gateway = MockGateway::start(|call| {
+        if call.is_refund() {
+            Reply::Done
+        } else {
+            Reply::Pending(FOREVER)
+        }
+    })
+    .await;
+    let pair = pair(&gateway)
+        .payment_setting("PAYMENT_DEADLINE", "1s")
+        .start()
+        .await;
     let order = pair.place(100, "EUR").await.id;
     await_payment(&pair, order, "declined: expired").await;
     assert_settled(&pair, &gateway, &[order]).await;
@@ -150,12 +238,22 @@ async fn a_charge_that_is_pending_at_the_deadline_is_cancelled_and_its_order_dec
 
 #[tokio::test]
 async fn an_order_is_refunded_only_when_its_pending_refund_has_completed() {
-    let gateway = MockGateway::start(|call| if call.is_refund() { Reply::Pending(FOREVER) } else { Reply::Done }).await;
+    let gateway = MockGateway::start(|call| {
+        if call.is_refund() {
+            Reply::Pending(FOREVER)
+        } else {
+            Reply::Done
+        }
+    })
+    .await;
     let pair = pair(&gateway).start().await;
     let order = paid(&pair).await.id;
     pair.cancel(order).await;
     await_payment(&pair, order, "refund_pending").await;
-    eventually(WAIT_TIMEOUT, "it is looked up", async || gateway.look_ups().pop().ok_or("not yet")).await;
+    eventually(WAIT_TIMEOUT, "it is looked up", async || {
+        gateway.look_ups().pop().ok_or("not yet")
+    })
+    .await;
     assert_eq!(pair.order(order).await.status, "cancelled");
 
     gateway.set_status(order, "refunded");
@@ -171,7 +269,10 @@ async fn a_pending_refund_that_fails_unseen_is_requested_again_after_the_deadlin
     });
     let gateway = gateway.await;
     let pair = pair(&gateway).payment_setting("PAYMENT_DEADLINE", "1s");
-    let pair = pair.payment_setting("GATEWAY_PROCESSING_TIME", "1s").start().await;
+    let pair = pair
+        .payment_setting("GATEWAY_PROCESSING_TIME", "1s")
+        .start()
+        .await;
     let order = paid(&pair).await.id;
     pair.cancel(order).await;
     assert_settled(&pair, &gateway, &[order]).await;
@@ -184,7 +285,10 @@ async fn the_audit_reports_a_refund_in_the_providers_dashboard_and_a_cancellatio
     let order = paid(&pair).await.id;
     gateway.set_status(order, "refunded");
     let audit = audit_charges(&pair, gateway.url(), &["--json"]).await;
-    assert_eq!((audit.code, kinds(&audit.json())["charge_differs"].len()), (1, 1));
+    assert_eq!(
+        (audit.code, kinds(&audit.json())["charge_differs"].len()),
+        (1, 1)
+    );
     pair.cancel(order).await;
     assert_settled(&pair, &gateway, &[order]).await;
 }
@@ -209,7 +313,11 @@ async fn a_restore_repeats_no_charge_and_no_event_although_every_key_has_expired
     let backup = postgres.save_database(&pair.payments_url).await.unwrap();
 
     let paid_after = paid(&pair).await.id;
-    let [captured, refunded, cancelled] = [place_pending().await, place_pending().await, place_pending().await];
+    let [captured, refunded, cancelled] = [
+        place_pending().await,
+        place_pending().await,
+        place_pending().await,
+    ];
     for order in [pending_before, captured, refunded] {
         gateway.set_status(order, "captured");
     }
@@ -221,12 +329,24 @@ async fn a_restore_repeats_no_charge_and_no_event_although_every_key_has_expired
     }
     pair.cancel(paid_before).await;
     pair.cancel(cancelled).await;
-    let orders = [paid_before, pending_before, paid_after, captured, refunded, cancelled];
+    let orders = [
+        paid_before,
+        pending_before,
+        paid_after,
+        captured,
+        refunded,
+        cancelled,
+    ];
     assert_settled(&pair, &gateway, &orders).await;
     let calls = gateway.calls().len();
 
     postgres.restore_database(&backup).await.unwrap();
     assert_settled(&pair, &gateway, &orders).await;
     assert_eq!(gateway.calls().len(), calls, "look-ups suffice");
-    await_rows(&pair.payments_db, "SELECT count(*) FROM recovered_events WHERE resolved_at IS NULL", &["0"]).await;
+    await_rows(
+        &pair.payments_db,
+        "SELECT count(*) FROM recovered_events WHERE resolved_at IS NULL",
+        &["0"],
+    )
+    .await;
 }

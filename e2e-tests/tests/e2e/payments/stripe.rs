@@ -21,7 +21,8 @@ pub const VISA: &str = "pm_card_visa";
 pub const DECLINED_CARD: &str = "pm_card_chargeCustomerFail";
 
 /// Stripe's name and localstripe's number of a card that needs 3-D Secure.
-pub const AUTHENTICATION_CARD: (&str, &str) = ("pm_card_authenticationRequired", "4000002760003184");
+pub const AUTHENTICATION_CARD: (&str, &str) =
+    ("pm_card_authenticationRequired", "4000002760003184");
 
 const WEBHOOK_SECRET: &str = "whsec_test";
 
@@ -34,15 +35,28 @@ pub struct StripeAccount {
 
 impl StripeAccount {
     pub async fn get() -> Self {
-        let Ok(url) = std::env::var("STRIPE_TEST_URL") else { return Self::local().await };
+        let Ok(url) = std::env::var("STRIPE_TEST_URL") else {
+            return Self::local().await;
+        };
         let key = std::env::var("STRIPE_TEST_KEY").expect("STRIPE_TEST_URL needs STRIPE_TEST_KEY");
-        assert!(key.starts_with("sk_test_"), "STRIPE_TEST_KEY must be a key of test mode");
-        Self { url, key, local: None }
+        assert!(
+            key.starts_with("sk_test_"),
+            "STRIPE_TEST_KEY must be a key of test mode"
+        );
+        Self {
+            url,
+            key,
+            local: None,
+        }
     }
 
     async fn local() -> Self {
         let local = LocalStripe::start().await.unwrap();
-        Self { url: local.url().to_owned(), key: "sk_test_local".to_owned(), local: Some(local) }
+        Self {
+            url: local.url().to_owned(),
+            key: "sk_test_local".to_owned(),
+            local: Some(local),
+        }
     }
 
     pub fn gateway_url(&self) -> String {
@@ -53,35 +67,63 @@ impl StripeAccount {
         if self.local.is_none() {
             return name.to_owned();
         }
-        let card = format!("type=card&card[number]={number}&card[exp_month]=12&card[exp_year]=2040&card[cvc]=123");
-        self.post("payment_methods", card).await["id"].as_str().unwrap().to_owned()
+        let card = format!(
+            "type=card&card[number]={number}&card[exp_month]=12&card[exp_year]=2040&card[cvc]=123"
+        );
+        self.post("payment_methods", card).await["id"]
+            .as_str()
+            .unwrap()
+            .to_owned()
     }
 
     async fn post(&self, path: &str, form: String) -> Value {
-        let request = http_client().post(format!("{}/v1/{path}", self.url)).body(form);
-        self.send(request.header("content-type", "application/x-www-form-urlencoded")).await
+        let request = http_client()
+            .post(format!("{}/v1/{path}", self.url))
+            .body(form);
+        self.send(request.header("content-type", "application/x-www-form-urlencoded"))
+            .await
     }
 
     async fn read(&self, path: &str) -> Value {
-        self.send(http_client().get(format!("{}/v1/{path}", self.url))).await
+        self.send(http_client().get(format!("{}/v1/{path}", self.url)))
+            .await
     }
 
     async fn send(&self, request: reqwest::RequestBuilder) -> Value {
-        request.bearer_auth(&self.key).send().await.unwrap().error_for_status().unwrap().json().await.unwrap()
+        request
+            .bearer_auth(&self.key)
+            .send()
+            .await
+            .unwrap()
+            .error_for_status()
+            .unwrap()
+            .json()
+            .await
+            .unwrap()
     }
 
     /// The one intent of an order.
     async fn intent_of(&self, order: Uuid) -> Value {
         let list = self.read("payment_intents?limit=100").await;
         let intents = list["data"].as_array().unwrap().iter();
-        let own: Vec<_> = intents.filter(|intent| intent["metadata"]["order_id"] == json!(order)).collect();
-        let [intent] = own[..] else { panic!("one intent: {own:#?}") };
+        let own: Vec<_> = intents
+            .filter(|intent| intent["metadata"]["order_id"] == json!(order))
+            .collect();
+        let [intent] = own[..] else {
+            panic!("one intent: {own:#?}")
+        };
         intent.clone()
     }
 
     async fn count_refunds(&self, order: Uuid) -> usize {
-        let id = self.intent_of(order).await["id"].as_str().unwrap().to_owned();
-        self.read(&format!("refunds?payment_intent={id}")).await["data"].as_array().unwrap().len()
+        let id = self.intent_of(order).await["id"]
+            .as_str()
+            .unwrap()
+            .to_owned();
+        self.read(&format!("refunds?payment_intent={id}")).await["data"]
+            .as_array()
+            .unwrap()
+            .len()
     }
 
     async fn start_pair(&self) -> Pair {
@@ -95,7 +137,11 @@ impl StripeAccount {
 }
 
 async fn place(pair: &Pair, payment_method: &str) -> Uuid {
-    pair.api.place_with(Uuid::new_v4(), 2_000, "EUR", Some(payment_method)).await.unwrap().id
+    pair.api
+        .place_with(Uuid::new_v4(), 2_000, "EUR", Some(payment_method))
+        .await
+        .unwrap()
+        .id
 }
 
 async fn await_payment(pair: &Pair, order: Uuid, status: &str) {
@@ -136,7 +182,13 @@ async fn orders_are_paid_declined_and_refunded_once_even_across_a_restore() {
             await_payment(&pair, order, payment_status).await;
             account.intent_of(order).await;
         }
-        assert_eq!((account.count_refunds(first).await, account.count_refunds(refunded).await), (1, 1));
+        assert_eq!(
+            (
+                account.count_refunds(first).await,
+                account.count_refunds(refunded).await
+            ),
+            (1, 1)
+        );
         assert_eq!(account.intent_of(abandoned).await["status"], "canceled");
     };
     assert_final().await;
@@ -146,13 +198,24 @@ async fn orders_are_paid_declined_and_refunded_once_even_across_a_restore() {
     postgres.restore_database(&backup).await.unwrap();
     assert_final().await;
     for service in pair.orders.iter().chain(&pair.payments) {
-        assert!(!service.log().contains("pm_"), "a payment method is in {}", service.log_path().display());
+        assert!(
+            !service.log().contains("pm_"),
+            "a payment method is in {}",
+            service.log_path().display()
+        );
     }
     // A real account has the intents of earlier runs too.
     if account.local.is_some() {
-        let settings = [("PAYMENT_GATEWAY_URL", &*account.gateway_url()), ("GATEWAY_API_KEY", &account.key)];
+        let settings = [
+            ("PAYMENT_GATEWAY_URL", &*account.gateway_url()),
+            ("GATEWAY_API_KEY", &account.key),
+        ];
         let audit = audit_with(&pair, &settings, &[]).await;
-        assert_eq!((audit.code, audit.out.trim()), (0, "charges compared: 5, findings: 0"), "{audit:?}");
+        assert_eq!(
+            (audit.code, audit.out.trim()),
+            (0, "charges compared: 5, findings: 0"),
+            "{audit:?}"
+        );
     }
 }
 
@@ -162,27 +225,53 @@ async fn a_webhook_brings_the_look_up_forward() {
     let account = StripeAccount::local().await;
     let pair = account.start_pair().await;
     let route = pair.payments[0].url("/webhooks/gateway");
-    account.local.as_ref().unwrap().send_webhooks(&route, WEBHOOK_SECRET).await.unwrap();
+    account
+        .local
+        .as_ref()
+        .unwrap()
+        .send_webhooks(&route, WEBHOOK_SECRET)
+        .await
+        .unwrap();
     let order = place(&pair, &account.payment_method(AUTHENTICATION_CARD).await).await;
     await_payment(&pair, order, "pending").await;
     eventually(WAIT_TIMEOUT, "the next look-up is a day away", async || {
-        let postpone = "UPDATE inbox_timeouts SET due_at = now() + interval '1 day' WHERE payload IS NOT NULL";
-        let postponed = sqlx::query(postpone).execute(&pair.payments_db).await.unwrap().rows_affected();
-        if postponed == 1 { Ok(()) } else { Err(postponed) }
+        let postpone =
+            "UPDATE inbox_timeouts SET due_at = now() + interval '1 day' WHERE payload IS NOT NULL";
+        let postponed = sqlx::query(postpone)
+            .execute(&pair.payments_db)
+            .await
+            .unwrap()
+            .rows_affected();
+        if postponed == 1 {
+            Ok(())
+        } else {
+            Err(postponed)
+        }
     })
     .await;
 
     // The customer passes 3-D Secure.
     let intent = account.intent_of(order).await;
-    let [id, secret] = ["id", "client_secret"].map(|field| intent[field].as_str().unwrap().to_owned());
-    account.post(&format!("payment_intents/{id}/_authenticate"), format!("client_secret={secret}&success=true")).await;
+    let [id, secret] =
+        ["id", "client_secret"].map(|field| intent[field].as_str().unwrap().to_owned());
+    account
+        .post(
+            &format!("payment_intents/{id}/_authenticate"),
+            format!("client_secret={secret}&success=true"),
+        )
+        .await;
     pair.await_status(order, "paid").await;
 
     // Somebody refunds it in the dashboard. localstripe sends no event for that.
-    account.post("refunds", format!("payment_intent={id}")).await;
+    account
+        .post("refunds", format!("payment_intent={id}"))
+        .await;
     let payment_id = pair.payment_of(order).await.unwrap().id;
     for _ in 0..3 {
-        assert_eq!(send_webhook(&pair, payment_id, WEBHOOK_SECRET, 0).await, 200);
+        assert_eq!(
+            send_webhook(&pair, payment_id, WEBHOOK_SECRET, 0).await,
+            200
+        );
     }
     pair.await_status(order, "refunded").await;
     assert_eq!(account.count_refunds(order).await, 1);
@@ -192,10 +281,22 @@ async fn a_webhook_brings_the_look_up_forward() {
 async fn send_webhook(pair: &Pair, payment_id: Uuid, secret: &str, age: u64) -> u16 {
     let body = json!({"type": "charge.refunded", "data": {"object": {"metadata": {"payment_id": payment_id}}}});
     let time = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs() - age;
-    let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes()), format!("{time}.{body}").as_bytes());
-    let signature: String = tag.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
-    let request = http_client().post(pair.payments[0].url("/webhooks/gateway")).body(body.to_string());
-    let response = request.header("Stripe-Signature", format!("t={time},v1=00,v1={signature}")).send().await;
+    let tag = hmac::sign(
+        &hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes()),
+        format!("{time}.{body}").as_bytes(),
+    );
+    let signature: String = tag
+        .as_ref()
+        .iter()
+        .map(|byte| format!("{byte:02x}"))
+        .collect();
+    let request = http_client()
+        .post(pair.payments[0].url("/webhooks/gateway"))
+        .body(body.to_string());
+    let response = request
+        .header("Stripe-Signature", format!("t={time},v1=00,v1={signature}"))
+        .send()
+        .await;
     response.unwrap().status().as_u16()
 }
 
@@ -207,15 +308,29 @@ async fn a_webhook_needs_a_valid_and_recent_signature() {
         .payment_setting("GATEWAY_WEBHOOK_SECRET", WEBHOOK_SECRET)
         .start()
         .await;
-    let unsigned = http_client().post(pair.payments[0].url("/webhooks/gateway")).body("{}").send().await.unwrap();
+    let unsigned = http_client()
+        .post(pair.payments[0].url("/webhooks/gateway"))
+        .body("{}")
+        .send()
+        .await
+        .unwrap();
     assert_eq!(unsigned.status(), 400);
-    assert_eq!(send_webhook(&pair, Uuid::now_v7(), "whsec_other", 0).await, 400);
-    assert_eq!(send_webhook(&pair, Uuid::now_v7(), WEBHOOK_SECRET, 600).await, 400);
+    assert_eq!(
+        send_webhook(&pair, Uuid::now_v7(), "whsec_other", 0).await,
+        400
+    );
+    assert_eq!(
+        send_webhook(&pair, Uuid::now_v7(), WEBHOOK_SECRET, 600).await,
+        400
+    );
     let checks = "SELECT (SELECT count(*) FROM inbox_timeouts), count(*) FROM processed_events";
     await_rows(&pair.payments_db, checks, &["0,0"]).await;
 
     // The payment is unknown, so the look-up ends without a call.
-    assert_eq!(send_webhook(&pair, Uuid::now_v7(), WEBHOOK_SECRET, 60).await, 200);
+    assert_eq!(
+        send_webhook(&pair, Uuid::now_v7(), WEBHOOK_SECRET, 60).await,
+        200
+    );
     await_rows(&pair.payments_db, checks, &["0,1"]).await;
 }
 
@@ -244,39 +359,70 @@ async fn only_the_customers_input_declines_an_order() {
         let stripe = scripted(move |_| (status, json!({"error": error.clone()}))).await;
         stripe.charge(&new_request((1, VISA))).await.unwrap_err()
     };
-    let too_small = json!({"type": "invalid_request_error", "code": "amount_too_small", "param": "amount"});
-    assert_eq!(create(400, too_small).await, GatewayError::Rejected("amount_too_small".to_owned()));
+    let too_small =
+        json!({"type": "invalid_request_error", "code": "amount_too_small", "param": "amount"});
+    assert_eq!(
+        create(400, too_small).await,
+        GatewayError::Rejected("amount_too_small".to_owned())
+    );
     let used = json!({"type": "invalid_request_error", "message": "This PaymentMethod was previously used without …"});
-    assert_eq!(create(400, used).await, GatewayError::Rejected("payment_method_already_used".to_owned()));
+    assert_eq!(
+        create(400, used).await,
+        GatewayError::Rejected("payment_method_already_used".to_owned())
+    );
     for (status, error) in [
-        (401, json!({"type": "invalid_request_error", "message": "Invalid API Key provided: sk_test_***pted"})),
-        (400, json!({"type": "invalid_request_error", "code": "testmode_charges_only"})),
+        (
+            401,
+            json!({"type": "invalid_request_error", "message": "Invalid API Key provided: sk_test_***pted"}),
+        ),
+        (
+            400,
+            json!({"type": "invalid_request_error", "code": "testmode_charges_only"}),
+        ),
         (400, json!({"type": "idempotency_error"})),
-        (409, json!({"type": "invalid_request_error", "code": "idempotency_key_in_use"})),
+        (
+            409,
+            json!({"type": "invalid_request_error", "code": "idempotency_key_in_use"}),
+        ),
         (500, json!({"type": "api_error"})),
     ] {
         let error = create(status, error).await;
-        assert!(matches!(&error, GatewayError::InDoubt { reason, .. } if !reason.contains("sk_")), "{error:?}");
+        assert!(
+            matches!(&error, GatewayError::InDoubt { reason, .. } if !reason.contains("sk_")),
+            "{error:?}"
+        );
     }
 }
 
 #[tokio::test]
 async fn a_refund_is_final_only_when_it_has_succeeded() {
     for (refunds, expected) in [
-        (json!([{"amount": 500, "status": "pending"}]), ChargeStatus::RefundPending),
-        (json!([{"amount": 100, "status": "succeeded"}]), ChargeStatus::Captured),
+        (
+            json!([{"amount": 500, "status": "pending"}]),
+            ChargeStatus::RefundPending,
+        ),
+        (
+            json!([{"amount": 100, "status": "succeeded"}]),
+            ChargeStatus::Captured,
+        ),
         (
             json!([{"amount": 500, "status": "failed", "failure_reason": "lost_or_stolen_card"}]),
             ChargeStatus::RefundFailed("lost_or_stolen_card".to_owned()),
         ),
-        (json!([{"amount": 500, "status": "succeeded"}, {"amount": 500, "status": "failed"}]), ChargeStatus::Refunded),
+        (
+            json!([{"amount": 500, "status": "succeeded"}, {"amount": 500, "status": "failed"}]),
+            ChargeStatus::Refunded,
+        ),
     ] {
         // The response to the refund request is a replay, and says that it has succeeded.
         let stripe = scripted(move |uri| match uri.path() {
             "/v1/refunds" => (200, json!({"id": "re_1", "status": "succeeded"})),
             _ => (200, succeeded("pi_1", Uuid::nil(), 0, &refunds)),
         });
-        assert_eq!(refund(&*stripe.await, &new_request((500, VISA)), "pi_1").await, Ok(expected));
+        assert_eq!(
+            refund(&*stripe.await, &new_request((500, VISA)), "pi_1").await,
+            Ok(expected)
+        );
     }
 }
 
@@ -290,16 +436,32 @@ async fn an_intent_that_the_search_lacks_is_found_in_the_list() {
         let wanted = wanted.clone();
         let stripe = scripted(move |uri| {
             let page = |data: Value| (200, json!({"data": data, "has_more": true}));
-            match (uri.path(), uri.query().and_then(|query| query.split_once("starting_after="))) {
-                ("/v1/payment_intents/search", _) => page(if is_indexed { json!([wanted]) } else { json!([]) }),
+            match (
+                uri.path(),
+                uri.query()
+                    .and_then(|query| query.split_once("starting_after=")),
+            ) {
+                ("/v1/payment_intents/search", _) => page(if is_indexed {
+                    json!([wanted])
+                } else {
+                    json!([])
+                }),
                 ("/v1/payment_intents/pi_wanted", _) => (200, wanted.clone()),
                 ("/v1/payment_intents", None) if !is_indexed => page(json!([other("pi_new", 0)])),
                 // The list must end with this page, because its last intent is older than the order.
-                ("/v1/payment_intents", Some((_, "pi_new"))) => page(json!([wanted, other("pi_old", 7_200)])),
+                ("/v1/payment_intents", Some((_, "pi_new"))) => {
+                    page(json!([wanted, other("pi_old", 7_200)]))
+                }
                 _ => (500, json!({})),
             }
         });
         let found = stripe.await.look_up(payment_id, Known::Nothing).await;
-        assert_eq!(found, Ok(vec![Charge { id: "pi_wanted".to_owned(), status: ChargeStatus::Captured }]));
+        assert_eq!(
+            found,
+            Ok(vec![Charge {
+                id: "pi_wanted".to_owned(),
+                status: ChargeStatus::Captured
+            }])
+        );
     }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use e2e_tests::{Pair, Service};
 use futures::future::join_all;
 use sqlx::{Connection, PgConnection};
+use test_support::outboxctl::Ctl;
 use test_support::rows::run;
 use test_support::{Nats, Pooler, await_rows, eventually, http_client, new_database};
 use uuid::Uuid;
@@ -13,12 +14,10 @@ use uuid::Uuid;
 use super::settings::{assert_startup_error, databases_of_a_role, orders_are_paid, pair_with};
 use crate::support::WAIT_TIMEOUT;
 use crate::support::http::{order_of, send};
-use test_support::outboxctl::Ctl;
 
 const CLIENTS: usize = 20;
 
-const CONNECTIONS: &str =
-    "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'order-service'";
+const CONNECTIONS: &str = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'order-service'";
 
 /// Each client places orders until `is_done`. Returns the orders, and the number of other responses.
 async fn load(services: &[Service], is_done: impl Fn() -> bool) -> (BTreeSet<Uuid>, usize) {
@@ -26,14 +25,25 @@ async fn load(services: &[Service], is_done: impl Fn() -> bool) -> (BTreeSet<Uui
     let clients = services.iter().cycle().take(CLIENTS).map(async |service| {
         let mut responses = Vec::new();
         while !is_done() {
-            responses.push(send(http.post(service.url("/orders")).json(&order_of(Uuid::new_v4()))).await);
+            responses.push(
+                send(
+                    http.post(service.url("/orders"))
+                        .json(&order_of(Uuid::new_v4())),
+                )
+                .await,
+            );
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         responses
     });
-    let (accepted, refused): (Vec<_>, Vec<_>) =
-        join_all(clients).await.into_iter().flatten().partition(|response| response.status == 201);
-    let ids = accepted.iter().map(|order| order.json()["id"].as_str().unwrap().parse().unwrap());
+    let (accepted, refused): (Vec<_>, Vec<_>) = join_all(clients)
+        .await
+        .into_iter()
+        .flatten()
+        .partition(|response| response.status == 201);
+    let ids = accepted
+        .iter()
+        .map(|order| order.json()["id"].as_str().unwrap().parse().unwrap());
     (ids.collect(), refused.len())
 }
 
@@ -41,29 +51,63 @@ async fn load(services: &[Service], is_done: impl Fn() -> bool) -> (BTreeSet<Uui
 #[ignore = "long drill"]
 async fn at_a_connection_limit_the_instances_are_slower_and_keep_working() {
     let [databases, of_role] = databases_of_a_role(&[]).await;
-    let pair = pair_with(&databases, &of_role).instances(2, 1).order_setting("DATABASE_POOL", "20").start().await;
-    let name = pair.orders_db.connect_options().get_database().unwrap().to_owned();
+    let pair = pair_with(&databases, &of_role)
+        .instances(2, 1)
+        .order_setting("DATABASE_POOL", "20")
+        .start()
+        .await;
+    let name = pair
+        .orders_db
+        .connect_options()
+        .get_database()
+        .unwrap()
+        .to_owned();
     // The test's own connections count too, but as a superuser's they are not refused.
-    run(&pair.orders_db, &format!("ALTER DATABASE {name} CONNECTION LIMIT 20")).await;
+    run(
+        &pair.orders_db,
+        &format!("ALTER DATABASE {name} CONNECTION LIMIT 20"),
+    )
+    .await;
 
     let third = tokio::sync::OnceCell::new();
     let start_third = async {
         eventually(WAIT_TIMEOUT, "the log names the limit", async || {
-            pair.orders.iter().any(|service| service.log().contains("too many connections")).then_some(()).ok_or(())
+            pair.orders
+                .iter()
+                .any(|service| service.log().contains("too many connections"))
+                .then_some(())
+                .ok_or(())
         })
         .await;
-        let settings = [("DATABASE_URL", &*of_role[0]), ("NATS_URL", pair.nats.url())];
+        let settings = [
+            ("DATABASE_URL", &*of_role[0]),
+            ("NATS_URL", pair.nats.url()),
+        ];
         let service = Service::start("order-service", &settings).await.unwrap();
         service.wait_until_ready(2 * WAIT_TIMEOUT).await.unwrap();
         third.get_or_init(async || service).await
     };
-    let ((mut orders, refused), third) = tokio::join!(load(&pair.orders, || third.initialized()), start_third);
-    assert!(refused * 10 < orders.len(), "{refused} refused, {} accepted", orders.len());
+    let ((mut orders, refused), third) =
+        tokio::join!(load(&pair.orders, || third.initialized()), start_third);
+    assert!(
+        refused * 10 < orders.len(),
+        "{refused} refused, {} accepted",
+        orders.len()
+    );
 
     for service in pair.orders.iter().chain([third]) {
         let order = eventually(WAIT_TIMEOUT, "each instance takes orders", async || {
-            let response = send(http_client().post(service.url("/orders")).json(&order_of(Uuid::new_v4()))).await;
-            if response.status == 201 { Ok(response.json()) } else { Err(response) }
+            let response = send(
+                http_client()
+                    .post(service.url("/orders"))
+                    .json(&order_of(Uuid::new_v4())),
+            )
+            .await;
+            if response.status == 201 {
+                Ok(response.json())
+            } else {
+                Err(response)
+            }
         });
         orders.insert(order.await["id"].as_str().unwrap().parse().unwrap());
     }
@@ -74,14 +118,27 @@ async fn at_a_connection_limit_the_instances_are_slower_and_keep_working() {
 async fn an_idle_instance_holds_at_most_four_connections() {
     let pair = Pair::builder().setting("DATABASE_POOL", "20").start().await;
     let mut lock = pair.orders_db.begin().await.unwrap();
-    sqlx::query("LOCK TABLE orders").execute(&mut *lock).await.unwrap();
+    sqlx::query("LOCK TABLE orders")
+        .execute(&mut *lock)
+        .await
+        .unwrap();
     let burst = join_all((0..CLIENTS).map(|_| pair.place_with_retries(100)));
     let release = async {
-        await_rows(&pair.orders_db, &format!("SELECT ({CONNECTIONS}) >= 8"), &["t"]).await;
+        await_rows(
+            &pair.orders_db,
+            &format!("SELECT ({CONNECTIONS}) >= 8"),
+            &["t"],
+        )
+        .await;
         lock.rollback().await.unwrap();
     };
     tokio::join!(burst, release);
-    await_rows(&pair.orders_db, &format!("SELECT ({CONNECTIONS}) <= 4"), &["t"]).await;
+    await_rows(
+        &pair.orders_db,
+        &format!("SELECT ({CONNECTIONS}) <= 4"),
+        &["t"],
+    )
+    .await;
 }
 
 #[tokio::test]
@@ -100,34 +157,53 @@ async fn a_request_does_not_fail_on_a_connection_that_the_database_has_closed() 
 async fn the_pair_works_through_a_pooler_and_leaves_nothing_in_its_sessions() {
     const SESSIONS: usize = 4;
     for mode in ["transaction", "session"] {
-        let databases = [new_database("orders").await.unwrap(), new_database("payments").await.unwrap()];
+        let databases = [
+            new_database("orders").await.unwrap(),
+            new_database("payments").await.unwrap(),
+        ];
         // In session mode, each client needs a session of its own.
         let size = if mode == "transaction" { SESSIONS } else { 40 };
         let settings = format!("pool_mode = {mode}\ndefault_pool_size = {size}");
         let pooler = Pooler::start_with(&databases[0], &settings).await.unwrap();
-        let urls = databases.each_ref().map(|database| pooler.url_for(database).unwrap());
+        let urls = databases
+            .each_ref()
+            .map(|database| pooler.url_for(database).unwrap());
         // Both instances migrate at once.
         let pair = pair_with(&databases, &urls).instances(2, 1).start().await;
         let relay_settings = [("DATABASE_URL", &*urls[0]), ("NATS_URL", pair.nats.url())];
-        let relay = Service::start("outbox-relay", &relay_settings).await.unwrap();
+        let relay = Service::start("outbox-relay", &relay_settings)
+            .await
+            .unwrap();
         orders_are_paid(&pair).await;
         eventually(WAIT_TIMEOUT, "the relay says that it polls", async || {
-            relay.log().contains("LISTEN needs a direct connection").then_some(()).ok_or(relay.log_tail())
+            relay
+                .log()
+                .contains("LISTEN needs a direct connection")
+                .then_some(())
+                .ok_or(relay.log_tail())
         })
         .await;
 
         let ctl = Ctl::at(&urls[0], pair.nats.url()).with_peer(&urls[1]);
         for _ in 0..10 {
-            assert_eq!(ctl.json(&["audit"]).await["checked"]["order-service: orders"], 20);
+            assert_eq!(
+                ctl.json(&["audit"]).await["checked"]["order-service: orders"],
+                20
+            );
         }
 
         // Open transactions, so that each sees another session.
         let mut clients = Vec::new();
         for _ in 0..SESSIONS {
             let options: sqlx::postgres::PgConnectOptions = urls[0].parse().unwrap();
-            let mut client = PgConnection::connect_with(&options.extra_float_digits(None)).await.unwrap();
+            let mut client = PgConnection::connect_with(&options.extra_float_digits(None))
+                .await
+                .unwrap();
             sqlx::raw_sql("BEGIN").execute(&mut client).await.unwrap();
-            let state: Vec<String> = sqlx::query_scalar(SESSION_STATE).fetch_all(&mut client).await.unwrap();
+            let state: Vec<String> = sqlx::query_scalar(SESSION_STATE)
+                .fetch_all(&mut client)
+                .await
+                .unwrap();
             assert_eq!(state, [""; 0], "{mode}");
             clients.push(client);
         }
@@ -150,12 +226,20 @@ async fn a_pooler_that_loses_prepared_statements_is_refused() {
         let pooler = Pooler::start_with(&database, setting).await.unwrap();
         let url = pooler.url_for(&database).unwrap();
         for program in ["order-service", "outbox-relay"] {
-            let service = Service::start(program, &[("DATABASE_URL", &*url), ("NATS_URL", nats.url())]).await.unwrap();
+            let service = Service::start(
+                program,
+                &[("DATABASE_URL", &*url), ("NATS_URL", nats.url())],
+            )
+            .await
+            .unwrap();
             assert_startup_error(&service, "max_prepared_statements above 0").await;
         }
         for _ in 0..5 {
             let status = Ctl::at(&url, nats.url()).run(&["status"]).await;
-            assert!(status.code == 1 && status.err.contains("max_prepared_statements above 0"), "{status:?}");
+            assert!(
+                status.code == 1 && status.err.contains("max_prepared_statements above 0"),
+                "{status:?}"
+            );
         }
     }
 }

@@ -16,7 +16,8 @@ use uuid::Uuid;
 use crate::support::WAIT_TIMEOUT;
 use crate::support::health::await_unready;
 use crate::support::http::{
-    await_listening, connect, order_of, raw_post, read_response, send, send_raw, start_without_broker,
+    await_listening, connect, order_of, raw_post, read_response, send, send_raw,
+    start_without_broker,
 };
 
 const PROGRAMS: [&str; 3] = ["order-service", "payment-service", "outbox-relay"];
@@ -24,23 +25,45 @@ const PROGRAMS: [&str; 3] = ["order-service", "payment-service", "outbox-relay"]
 /// Far less than the grace period, which a process that ignores the signal would use up.
 const FAST_EXIT_TIMEOUT: Duration = Duration::from_secs(4);
 
-const UNREACHABLE_DATABASE: (&str, &str) = ("DATABASE_URL", "postgres://stranger:secret@127.0.0.1:1/nothing");
+const UNREACHABLE_DATABASE: (&str, &str) = (
+    "DATABASE_URL",
+    "postgres://stranger:secret@127.0.0.1:1/nothing",
+);
 
 /// Runs a program to completion with only these settings.
 async fn run(name: &str, arguments: &[&str], settings: &[(&str, &str)]) -> Output {
     let mut command = Command::new(program(name).await.expect("the programs build"));
-    command.args(arguments).env_clear().envs(settings.iter().copied()).kill_on_drop(true);
+    command
+        .args(arguments)
+        .env_clear()
+        .envs(settings.iter().copied())
+        .kill_on_drop(true);
     let output = tokio::time::timeout(WAIT_TIMEOUT, command.output()).await;
-    output.unwrap_or_else(|_| panic!("{name} does not end with {settings:?}")).expect("it can be started")
+    output
+        .unwrap_or_else(|_| panic!("{name} does not end with {settings:?}"))
+        .expect("it can be started")
 }
 
 /// Runs a program that is to refuse these settings, and returns its only line.
 async fn startup_error(name: &str, settings: &[(&str, &str)]) -> String {
-    let output = run(name, &[], &[&[("PAYMENT_GATEWAY_URL", "sandbox")], settings].concat()).await;
+    let output = run(
+        name,
+        &[],
+        &[&[("PAYMENT_GATEWAY_URL", "sandbox")], settings].concat(),
+    )
+    .await;
     let stdout = text(&output.stdout);
     let error = text(&output.stderr);
-    assert_eq!(output.status.code(), Some(2), "{name} {settings:?}: {stdout}{error}");
-    assert_eq!((stdout.as_str(), error.lines().count()), ("", 1), "{name} {settings:?}: {stdout}{error}");
+    assert_eq!(
+        output.status.code(),
+        Some(2),
+        "{name} {settings:?}: {stdout}{error}"
+    );
+    assert_eq!(
+        (stdout.as_str(), error.lines().count()),
+        ("", 1),
+        "{name} {settings:?}: {stdout}{error}"
+    );
     for word in ["panicked", "secret", "Error {", "src/", "RUST_BACKTRACE"] {
         assert!(!error.contains(word), "{name} {settings:?}: {error}");
     }
@@ -56,10 +79,19 @@ async fn an_invalid_setting_is_one_line_that_names_it() {
     let everywhere = [
         ("DATABASE_URL", "orders"),
         ("DATABASE_URL", "mysql://127.0.0.1/orders"),
-        ("DATABASE_URL", "postgres://user:secret@127.0.0.1:port/orders"),
+        (
+            "DATABASE_URL",
+            "postgres://user:secret@127.0.0.1:port/orders",
+        ),
         ("DATABASE_URL", "postgres://host/orders?schema=shop"),
-        ("DATABASE_URL", "postgres://host/orders?sslmode=require&sslrootcert=ca.pem"),
-        ("DATABASE_URL", "postgres://host/orders?options[synchronous_commit]=off"),
+        (
+            "DATABASE_URL",
+            "postgres://host/orders?sslmode=require&sslrootcert=ca.pem",
+        ),
+        (
+            "DATABASE_URL",
+            "postgres://host/orders?options[synchronous_commit]=off",
+        ),
         ("DATABASE_URL", "file:/missing"),
         ("DATABASE_POOL", "1"),
         ("DATABASE_POOL", "many"),
@@ -112,14 +144,25 @@ async fn an_invalid_setting_is_one_line_that_names_it() {
         ("PAYMENT_DEADLINE", "0s"),
     ];
     for name in PROGRAMS {
-        let of_services: &[_] = if name == "outbox-relay" { &[] } else { &services };
-        let of_payments: &[_] = if name == "payment-service" { &payments } else { &[] };
+        let of_services: &[_] = if name == "outbox-relay" {
+            &[]
+        } else {
+            &services
+        };
+        let of_payments: &[_] = if name == "payment-service" {
+            &payments
+        } else {
+            &[]
+        };
         for (variable, value) in [&everywhere, of_services, of_payments].concat() {
             let line = startup_error(name, &[UNREACHABLE_DATABASE, (variable, value)]).await;
             assert!(line.contains(variable), "{name} {variable}={value}: {line}");
         }
         let line = startup_error(name, &[]).await;
-        assert!(line.contains("DATABASE_URL"), "{name} without a database: {line}");
+        assert!(
+            line.contains("DATABASE_URL"),
+            "{name} without a database: {line}"
+        );
     }
 }
 
@@ -128,10 +171,17 @@ async fn an_invalid_setting_is_one_line_that_names_it() {
 async fn payment_service_does_not_start_without_a_gateway() {
     let output = run("payment-service", &[], &[UNREACHABLE_DATABASE]).await;
     assert_eq!(output.status.code(), Some(2));
-    assert!(text(&output.stderr).contains("PAYMENT_GATEWAY_URL: is required"), "{output:?}");
+    assert!(
+        text(&output.stderr).contains("PAYMENT_GATEWAY_URL: is required"),
+        "{output:?}"
+    );
 
     let stripe = ("PAYMENT_GATEWAY_URL", "stripe+https://api.stripe.com");
-    assert!(startup_error("payment-service", &[UNREACHABLE_DATABASE, stripe]).await.contains("GATEWAY_API_KEY"));
+    assert!(
+        startup_error("payment-service", &[UNREACHABLE_DATABASE, stripe])
+            .await
+            .contains("GATEWAY_API_KEY")
+    );
 }
 
 #[tokio::test]
@@ -143,13 +193,23 @@ async fn settings_that_contradict_each_other_are_one_line_that_names_both() {
         [("RELAY_BACKOFF_MAX", "1s"), ("RELAY_BACKOFF_BASE", "2s")],
         [("STREAM_MAX_AGE", "1m"), ("STREAM_DUPLICATE_WINDOW", "2m")],
     ];
-    let consumer = [[("CONSUMER_BACKOFF_MAX", "1s"), ("CONSUMER_BACKOFF_BASE", "2s")]];
+    let consumer = [[
+        ("CONSUMER_BACKOFF_MAX", "1s"),
+        ("CONSUMER_BACKOFF_BASE", "2s"),
+    ]];
     for name in PROGRAMS {
-        let of_services: &[_] = if name == "outbox-relay" { &[] } else { &consumer };
+        let of_services: &[_] = if name == "outbox-relay" {
+            &[]
+        } else {
+            &consumer
+        };
         for [one, other] in [&relay, of_services].concat() {
             let line = startup_error(name, &[UNREACHABLE_DATABASE, one, other]).await;
             for (variable, value) in [one, other] {
-                assert!(line.contains(variable) && line.contains(value), "{name} {variable}={value}: {line}");
+                assert!(
+                    line.contains(variable) && line.contains(value),
+                    "{name} {variable}={value}: {line}"
+                );
             }
         }
     }
@@ -167,11 +227,22 @@ async fn a_port_that_is_taken_is_one_line_that_names_the_setting() {
             }
             let http = format!("127.0.0.1:{}", free_port());
             let admin = format!("127.0.0.1:{}", free_port());
-            let addresses = [("HTTP_ADDR", &*http), ("ADMIN_ADDR", &*admin), (variable, &taken)];
+            let addresses = [
+                ("HTTP_ADDR", &*http),
+                ("ADMIN_ADDR", &*admin),
+                (variable, &taken),
+            ];
             // The log may report that the broker cannot be reached; this test checks the other lines.
-            let settings = [&[UNREACHABLE_DATABASE, broker, ("RUST_LOG", "off")][..], &addresses].concat();
+            let settings = [
+                &[UNREACHABLE_DATABASE, broker, ("RUST_LOG", "off")][..],
+                &addresses,
+            ]
+            .concat();
             let line = startup_error(name, &settings).await;
-            assert!(line.contains(variable) && line.contains(&taken), "{name}: {line}");
+            assert!(
+                line.contains(variable) && line.contains(&taken),
+                "{name}: {line}"
+            );
         }
     }
 }
@@ -185,7 +256,10 @@ async fn the_documented_ports_are_those_used_unless_others_are_set() {
     ] {
         let help = text(&run(name, &["--help"], &[]).await.stdout);
         for address in addresses {
-            assert!(help.contains(&format!("[default: {address}]")), "{name}: {address} is not in\n{help}");
+            assert!(
+                help.contains(&format!("[default: {address}]")),
+                "{name}: {address} is not in\n{help}"
+            );
         }
     }
 }
@@ -195,7 +269,9 @@ async fn time_to_exit(service: &Service, signal: Signal) -> Duration {
     let started = Instant::now();
     service.signal(signal).await.unwrap();
     let status = tokio::time::timeout(WAIT_TIMEOUT, service.wait_for_exit()).await;
-    let status = status.unwrap_or_else(|_| panic!("it does not end\n{}", service.log_tail())).unwrap();
+    let status = status
+        .unwrap_or_else(|_| panic!("it does not end\n{}", service.log_tail()))
+        .unwrap();
     assert_eq!(status.code(), Some(0), "{}", service.log_tail());
     started.elapsed()
 }
@@ -203,13 +279,20 @@ async fn time_to_exit(service: &Service, signal: Signal) -> Duration {
 #[tokio::test]
 async fn an_idle_service_exits_promptly_after_a_signal_to_stop() {
     let pair = Pair::start().await;
-    let settings = [("DATABASE_URL", pair.orders_url.as_str()), ("NATS_URL", pair.nats.url())];
+    let settings = [
+        ("DATABASE_URL", pair.orders_url.as_str()),
+        ("NATS_URL", pair.nats.url()),
+    ];
     let relay = Service::start("outbox-relay", &settings).await.unwrap();
     relay.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
     for signal in [Signal::TERM, Signal::INT] {
         for service in [&pair.orders[0], &pair.payments[0], &relay] {
             let took = time_to_exit(service, signal).await;
-            assert!(took < FAST_EXIT_TIMEOUT, "it took {took:?}\n{}", service.log_tail());
+            assert!(
+                took < FAST_EXIT_TIMEOUT,
+                "it took {took:?}\n{}",
+                service.log_tail()
+            );
             service.restart().await.unwrap();
         }
         for service in [&pair.orders[0], &pair.payments[0], &relay] {
@@ -222,17 +305,30 @@ async fn an_idle_service_exits_promptly_after_a_signal_to_stop() {
 async fn a_service_waiting_for_its_database_or_broker_exits_promptly() {
     let broker = format!("nats://127.0.0.1:{}", free_port());
     for name in PROGRAMS {
-        let service = Service::start(name, &[UNREACHABLE_DATABASE, ("NATS_URL", &broker)]).await.unwrap();
+        let service = Service::start(name, &[UNREACHABLE_DATABASE, ("NATS_URL", &broker)])
+            .await
+            .unwrap();
         let http = http_client();
         let live = service.admin_url("/health/live");
-        eventually(WAIT_TIMEOUT, "it lives", async || http.get(&live).send().await.map(drop)).await;
+        eventually(WAIT_TIMEOUT, "it lives", async || {
+            http.get(&live).send().await.map(drop)
+        })
+        .await;
         let took = time_to_exit(&service, Signal::TERM).await;
-        assert!(took < FAST_EXIT_TIMEOUT, "{name} took {took:?}\n{}", service.log_tail());
+        assert!(
+            took < FAST_EXIT_TIMEOUT,
+            "{name} took {took:?}\n{}",
+            service.log_tail()
+        );
     }
     for name in ["order-service", "payment-service"] {
         let (service, _) = start_without_broker(name, &[]).await;
         let took = time_to_exit(&service, Signal::TERM).await;
-        assert!(took < FAST_EXIT_TIMEOUT, "{name} took {took:?}\n{}", service.log_tail());
+        assert!(
+            took < FAST_EXIT_TIMEOUT,
+            "{name} took {took:?}\n{}",
+            service.log_tail()
+        );
     }
 }
 
@@ -250,7 +346,9 @@ async fn a_service_ends_within_its_grace_despite_open_connections() {
         }
         // An idle keep-alive connection.
         let mut kept = connect(&service).await;
-        kept.write_all(b"GET /nowhere HTTP/1.1\r\nhost: test\r\n\r\n").await.unwrap();
+        kept.write_all(b"GET /nowhere HTTP/1.1\r\nhost: test\r\n\r\n")
+            .await
+            .unwrap();
         assert!(kept.read(&mut [0; 1024]).await.unwrap() > 0);
 
         let took = time_to_exit(&service, Signal::TERM).await;
@@ -262,42 +360,81 @@ async fn a_service_ends_within_its_grace_despite_open_connections() {
 async fn an_idle_connection_does_not_delay_shutdown() {
     let (service, _) = start_without_broker("order-service", &[]).await;
     let mut kept = connect(&service).await;
-    kept.write_all(b"GET /nowhere HTTP/1.1\r\nhost: test\r\n\r\n").await.unwrap();
+    kept.write_all(b"GET /nowhere HTTP/1.1\r\nhost: test\r\n\r\n")
+        .await
+        .unwrap();
     assert!(kept.read(&mut [0; 1024]).await.unwrap() > 0);
     let took = time_to_exit(&service, Signal::TERM).await;
-    assert!(took < FAST_EXIT_TIMEOUT, "it took {took:?}\n{}", service.log_tail());
+    assert!(
+        took < FAST_EXIT_TIMEOUT,
+        "it took {took:?}\n{}",
+        service.log_tail()
+    );
 }
 
 #[tokio::test]
 async fn a_running_request_completes_after_the_stop_signal() {
     let (service, database) = start_without_broker("order-service", &[]).await;
-    let order = send(http_client().post(service.url("/orders")).json(&order_of(Uuid::new_v4()))).await.json();
+    let order = send(
+        http_client()
+            .post(service.url("/orders"))
+            .json(&order_of(Uuid::new_v4())),
+    )
+    .await
+    .json();
     let id = order["id"].as_str().unwrap();
 
     // While this lock is held, the cancellation waits in the middle of its transaction.
     let mut db = PgConnection::connect(&database).await.unwrap();
     let mut tx = db.begin().await.unwrap();
-    sqlx::query("SELECT FROM orders WHERE id = $1::uuid FOR UPDATE").bind(id).execute(&mut *tx).await.unwrap();
+    sqlx::query("SELECT FROM orders WHERE id = $1::uuid FOR UPDATE")
+        .bind(id)
+        .execute(&mut *tx)
+        .await
+        .unwrap();
     let mut client = connect(&service).await;
     let request = format!("POST /orders/{id}/cancel HTTP/1.1\r\nhost: test\r\n\r\n");
     client.write_all(request.as_bytes()).await.unwrap();
     let mut watch = PgConnection::connect(&database).await.unwrap();
-    eventually(WAIT_TIMEOUT, "the cancellation waits for the lock", async || {
-        let waiting = "SELECT count(*) FROM pg_stat_activity
+    eventually(
+        WAIT_TIMEOUT,
+        "the cancellation waits for the lock",
+        async || {
+            let waiting = "SELECT count(*) FROM pg_stat_activity
                        WHERE datname = current_database() AND wait_event_type = 'Lock'";
-        let waiting: i64 = sqlx::query_scalar(waiting).fetch_one(&mut watch).await.unwrap();
-        if waiting > 0 { Ok(()) } else { Err(waiting) }
-    })
+            let waiting: i64 = sqlx::query_scalar(waiting)
+                .fetch_one(&mut watch)
+                .await
+                .unwrap();
+            if waiting > 0 { Ok(()) } else { Err(waiting) }
+        },
+    )
     .await;
 
     service.signal(Signal::TERM).await.unwrap();
-    eventually(WAIT_TIMEOUT, "the service accepts no new connection", async || {
-        if http_client().get(service.url("/orders")).send().await.is_err() { Ok(()) } else { Err("still open") }
-    })
+    eventually(
+        WAIT_TIMEOUT,
+        "the service accepts no new connection",
+        async || {
+            if http_client()
+                .get(service.url("/orders"))
+                .send()
+                .await
+                .is_err()
+            {
+                Ok(())
+            } else {
+                Err("still open")
+            }
+        },
+    )
     .await;
     tx.commit().await.unwrap();
     let response = read_response(&mut client).await;
-    assert_eq!((response.status, &response.json()["status"]), (200, &serde_json::json!("cancelled")));
+    assert_eq!(
+        (response.status, &response.json()["status"]),
+        (200, &serde_json::json!("cancelled"))
+    );
     assert_eq!(service.wait_for_exit().await.unwrap().code(), Some(0));
 }
 
@@ -308,24 +445,42 @@ async fn a_stopping_service_takes_orders_while_it_drains() {
     await_unready(&service, "stop").await;
     let http = http_client();
     for _ in 0..2 {
-        let response = send(http.post(service.url("/orders")).json(&order_of(Uuid::new_v4()))).await;
-        assert_eq!((response.status, response.header("connection")), (201, Some("close")), "{response:?}");
+        let response = send(
+            http.post(service.url("/orders"))
+                .json(&order_of(Uuid::new_v4())),
+        )
+        .await;
+        assert_eq!(
+            (response.status, response.header("connection")),
+            (201, Some("close")),
+            "{response:?}"
+        );
     }
     let took = time_to_exit(&service, Signal::TERM).await;
-    assert!(took < FAST_EXIT_TIMEOUT, "a second signal ends the drain; it took {took:?}");
+    assert!(
+        took < FAST_EXIT_TIMEOUT,
+        "a second signal ends the drain; it took {took:?}"
+    );
 }
 
 #[tokio::test]
 #[ignore = "long drill"]
 async fn a_rolling_update_behind_a_load_balancer_fails_no_request() {
-    let pair = Pair::builder().instances(2, 1).order_setting("SHUTDOWN_DRAIN", "5s").start().await;
+    let pair = Pair::builder()
+        .instances(2, 1)
+        .order_setting("SHUTDOWN_DRAIN", "5s")
+        .start()
+        .await;
     let http = http_client();
     let is_ready = [AtomicBool::new(true), AtomicBool::new(true)];
     let health_checks = async {
         loop {
             for (service, is_ready) in pair.orders.iter().zip(&is_ready) {
                 let response = http.get(service.admin_url("/health/ready")).send().await;
-                is_ready.store(response.is_ok_and(|response| response.status() == 200), Ordering::Relaxed);
+                is_ready.store(
+                    response.is_ok_and(|response| response.status() == 200),
+                    Ordering::Relaxed,
+                );
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
@@ -336,24 +491,46 @@ async fn a_rolling_update_behind_a_load_balancer_fails_no_request() {
         let is_ready = &is_ready;
         async move {
             for turn in first.. {
-                let ready = (turn..turn + 2).map(|n| n % 2).find(|n| is_ready[*n].load(Ordering::Relaxed));
+                let ready = (turn..turn + 2)
+                    .map(|n| n % 2)
+                    .find(|n| is_ready[*n].load(Ordering::Relaxed));
                 let service = &pair.orders[ready.expect("one instance is ready")];
                 // On a new connection, and on one that is kept.
-                let placed = send_raw(service, &raw_post(order_of(Uuid::new_v4()).to_string().as_bytes(), "")).await;
+                let placed = send_raw(
+                    service,
+                    &raw_post(order_of(Uuid::new_v4()).to_string().as_bytes(), ""),
+                )
+                .await;
                 assert_eq!(placed.status, 201, "{placed:?}");
-                assert_eq!(send(http.get(service.url("/orders?limit=1"))).await.status, 200);
+                assert_eq!(
+                    send(http.get(service.url("/orders?limit=1"))).await.status,
+                    200
+                );
             }
         }
     };
     let update = async {
         for service in &pair.orders {
             service.signal(Signal::TERM).await.unwrap();
-            assert_eq!(service.wait_for_exit().await.unwrap().code(), Some(0), "{}", service.log_tail());
+            assert_eq!(
+                service.wait_for_exit().await.unwrap().code(),
+                Some(0),
+                "{}",
+                service.log_tail()
+            );
             service.restart().await.unwrap();
             service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
-            eventually(WAIT_TIMEOUT, "the load balancer sees the new instance", async || {
-                if is_ready.iter().all(|ready| ready.load(Ordering::Relaxed)) { Ok(()) } else { Err(()) }
-            })
+            eventually(
+                WAIT_TIMEOUT,
+                "the load balancer sees the new instance",
+                async || {
+                    if is_ready.iter().all(|ready| ready.load(Ordering::Relaxed)) {
+                        Ok(())
+                    } else {
+                        Err(())
+                    }
+                },
+            )
             .await;
         }
     };
@@ -369,13 +546,24 @@ async fn a_rolling_update_behind_a_load_balancer_fails_no_request() {
 async fn five_replicas_of_each_service_can_start_at_once() {
     let pair = Pair::builder().own_servers().instances(5, 5).start().await;
     let orders = join_all(pair.orders.iter().map(async |replica| {
-        let placed = send(http_client().post(replica.url("/orders")).json(&order_of(Uuid::new_v4()))).await;
+        let placed = send(
+            http_client()
+                .post(replica.url("/orders"))
+                .json(&order_of(Uuid::new_v4())),
+        )
+        .await;
         assert_eq!(placed.status, 201, "{placed:?}");
         placed.json()["id"].as_str().unwrap().parse().unwrap()
     }));
-    pair.assert_guarantees(&orders.await.into_iter().collect()).await;
+    pair.assert_guarantees(&orders.await.into_iter().collect())
+        .await;
     for service in pair.orders.iter().chain(&pair.payments) {
-        assert_eq!(service.exit_status().await.unwrap(), None, "{}", service.log_tail());
+        assert_eq!(
+            service.exit_status().await.unwrap(),
+            None,
+            "{}",
+            service.log_tail()
+        );
         assert!(!service.log().contains("ERROR"), "{}", service.log_tail());
     }
 }
@@ -383,17 +571,41 @@ async fn five_replicas_of_each_service_can_start_at_once() {
 #[tokio::test]
 async fn migrations_may_be_left_to_another_role() {
     for name in ["order-service", "payment-service"] {
-        let database = Postgres::shared().await.unwrap().create_database("migrated").await.unwrap();
+        let database = Postgres::shared()
+            .await
+            .unwrap()
+            .create_database("migrated")
+            .await
+            .unwrap();
         let broker = format!("nats://127.0.0.1:{}", free_port());
-        let settings = [("DATABASE_URL", database.as_str()), ("NATS_URL", &broker), ("MIGRATE", "off")];
+        let settings = [
+            ("DATABASE_URL", database.as_str()),
+            ("NATS_URL", &broker),
+            ("MIGRATE", "off"),
+        ];
         // Started too early, it waits for its tables.
         let service = Service::start(name, &settings).await.unwrap();
         let http = http_client();
         let ready = service.admin_url("/health/status");
-        eventually(WAIT_TIMEOUT, "it says that it has not started, and why", async || {
-            let ready = http.get(&ready).send().await.map_err(|error| error.to_string())?.text().await.unwrap();
-            if ready.contains("has not run") && ready.contains("start") { Ok(()) } else { Err(ready) }
-        })
+        eventually(
+            WAIT_TIMEOUT,
+            "it says that it has not started, and why",
+            async || {
+                let ready = http
+                    .get(&ready)
+                    .send()
+                    .await
+                    .map_err(|error| error.to_string())?
+                    .text()
+                    .await
+                    .unwrap();
+                if ready.contains("has not run") && ready.contains("start") {
+                    Ok(())
+                } else {
+                    Err(ready)
+                }
+            },
+        )
         .await;
         for _ in 0..2 {
             let output = run(name, &["migrate"], &settings).await;
@@ -406,42 +618,88 @@ async fn migrations_may_be_left_to_another_role() {
 /// During an upgrade, another role may migrate later than the new instances start.
 #[tokio::test]
 async fn a_service_waits_for_the_migrations_of_its_release() {
-    let database = Postgres::shared().await.unwrap().create_database("migrated").await.unwrap();
+    let database = Postgres::shared()
+        .await
+        .unwrap()
+        .create_database("migrated")
+        .await
+        .unwrap();
     let broker = format!("nats://127.0.0.1:{}", free_port());
-    let settings = [("DATABASE_URL", database.as_str()), ("NATS_URL", &broker), ("MIGRATE", "off")];
-    assert!(run("payment-service", &["migrate"], &settings).await.status.success());
+    let settings = [
+        ("DATABASE_URL", database.as_str()),
+        ("NATS_URL", &broker),
+        ("MIGRATE", "off"),
+    ];
+    assert!(
+        run("payment-service", &["migrate"], &settings)
+            .await
+            .status
+            .success()
+    );
     let mut db = PgConnection::connect(&database).await.unwrap();
     let hide_migration = "CREATE TABLE later AS SELECT * FROM _sqlx_migrations WHERE version = 2;
                   DELETE FROM _sqlx_migrations WHERE version = 2";
-    sqlx::raw_sql(hide_migration).execute(&mut db).await.unwrap();
+    sqlx::raw_sql(hide_migration)
+        .execute(&mut db)
+        .await
+        .unwrap();
     let service = Service::start("payment-service", &settings).await.unwrap();
     let is_waiting = async || {
-        let ready = http_client().get(service.admin_url("/health/status")).send().await?.text().await?;
+        let ready = http_client()
+            .get(service.admin_url("/health/status"))
+            .send()
+            .await?
+            .text()
+            .await?;
         reqwest::Result::Ok(ready.contains("the migration 0002 (charge intents) has not run"))
     };
-    eventually(WAIT_TIMEOUT, "it says for what it waits", async || match is_waiting().await {
-        Ok(true) => Ok(()),
-        other => Err(other),
-    })
+    eventually(
+        WAIT_TIMEOUT,
+        "it says for what it waits",
+        async || match is_waiting().await {
+            Ok(true) => Ok(()),
+            other => Err(other),
+        },
+    )
     .await;
-    sqlx::raw_sql("INSERT INTO _sqlx_migrations SELECT * FROM later").execute(&mut db).await.unwrap();
-    eventually(WAIT_TIMEOUT, "it waits no longer", async || match is_waiting().await {
-        Ok(false) => Ok(()),
-        other => Err(other),
-    })
+    sqlx::raw_sql("INSERT INTO _sqlx_migrations SELECT * FROM later")
+        .execute(&mut db)
+        .await
+        .unwrap();
+    eventually(
+        WAIT_TIMEOUT,
+        "it waits no longer",
+        async || match is_waiting().await {
+            Ok(false) => Ok(()),
+            other => Err(other),
+        },
+    )
     .await;
 }
 
 #[tokio::test]
 async fn the_health_command_says_whether_its_service_is_ready() {
     let pair = Pair::start().await;
-    for (name, service) in [("order-service", &pair.orders[0]), ("payment-service", &pair.payments[0])] {
+    for (name, service) in [
+        ("order-service", &pair.orders[0]),
+        ("payment-service", &pair.payments[0]),
+    ] {
         let admin = service.admin_url("");
         let admin = admin.strip_prefix("http://").unwrap();
-        let health = async || run(name, &["health"], &[UNREACHABLE_DATABASE, ("ADMIN_ADDR", admin)]).await;
+        let health = async || {
+            run(
+                name,
+                &["health"],
+                &[UNREACHABLE_DATABASE, ("ADMIN_ADDR", admin)],
+            )
+            .await
+        };
         assert_eq!(health().await.status.code(), Some(0));
         service.kill().await.unwrap();
         let output = health().await;
-        assert_eq!((output.status.code(), text(&output.stderr).lines().count()), (Some(1), 1));
+        assert_eq!(
+            (output.status.code(), text(&output.stderr).lines().count()),
+            (Some(1), 1)
+        );
     }
 }

@@ -26,19 +26,39 @@ struct LoggingService {
 
 impl LoggingService {
     async fn start(output: impl Into<Stdio>) -> Self {
-        let database = Postgres::shared().await.unwrap().create_database("loud").await.unwrap();
+        let database = Postgres::shared()
+            .await
+            .unwrap()
+            .create_database("loud")
+            .await
+            .unwrap();
         let address = || format!("127.0.0.1:{}", free_port());
         let http = address();
         let admin = address();
         let mut command = Command::new(program("order-service").await.unwrap());
-        command.env("DATABASE_URL", database).env("NATS_URL", "nats://127.0.0.1:1").env("RUST_LOG", "trace");
+        command
+            .env("DATABASE_URL", database)
+            .env("NATS_URL", "nats://127.0.0.1:1")
+            .env("RUST_LOG", "trace");
         command.env("HTTP_ADDR", &http).env("ADMIN_ADDR", &admin);
         let child = command.stderr(output).kill_on_drop(true).spawn().unwrap();
-        let service = Self { child, http: format!("http://{http}/orders"), admin: format!("http://{admin}/metrics") };
+        let service = Self {
+            child,
+            http: format!("http://{http}/orders"),
+            admin: format!("http://{admin}/metrics"),
+        };
         let ready_url = format!("http://{admin}/health/ready");
         eventually(WAIT_TIMEOUT, "the service takes requests", async || {
-            let response = http_client().get(&ready_url).send().await.map_err(|error| error.to_string())?;
-            if response.status().is_success() { Ok(()) } else { Err(response.status().to_string()) }
+            let response = http_client()
+                .get(&ready_url)
+                .send()
+                .await
+                .map_err(|error| error.to_string())?;
+            if response.status().is_success() {
+                Ok(())
+            } else {
+                Err(response.status().to_string())
+            }
         })
         .await;
         service
@@ -52,10 +72,17 @@ impl LoggingService {
             // A blocked log would give no response at all.
             assert!([201, 503].contains(&order.status), "{order:?}");
             for _ in 0..100 {
-                assert_eq!(send(http.get(format!("{}?limit=1", self.http))).await.status, 200);
+                assert_eq!(
+                    send(http.get(format!("{}?limit=1", self.http)))
+                        .await
+                        .status,
+                    200
+                );
             }
             let page = send(http.get(&self.admin)).await.body;
-            let count = page.lines().find_map(|line| line.strip_prefix(metrics::LOG_DROPPED));
+            let count = page
+                .lines()
+                .find_map(|line| line.strip_prefix(metrics::LOG_DROPPED));
             if count.is_some_and(|count| count.trim() != "0") {
                 return;
             }
@@ -66,7 +93,10 @@ impl LoggingService {
     async fn stops(mut self) {
         let pid = Pid::from_raw(self.child.id().unwrap() as i32).unwrap();
         kill_process(pid, Signal::TERM).unwrap();
-        let status = tokio::time::timeout(SHUTDOWN_GRACE, self.child.wait()).await.expect("SIGTERM is obeyed").unwrap();
+        let status = tokio::time::timeout(SHUTDOWN_GRACE, self.child.wait())
+            .await
+            .expect("SIGTERM is obeyed")
+            .unwrap();
         assert_eq!(status.code(), Some(0));
     }
 }
@@ -94,28 +124,60 @@ async fn a_log_without_a_reader_or_without_space_ends_no_service() {
 /// Runs a command whose output is a full disk, or a pipe without a reader.
 async fn run(name: &str, arguments: &[&str], output: impl Fn() -> Stdio) -> ExitStatus {
     let mut command = Command::new(program(name).await.unwrap());
-    command.args(arguments).env_clear().stdout(output()).stderr(output()).kill_on_drop(true);
-    tokio::time::timeout(WAIT_TIMEOUT, command.status()).await.expect("the command ends").unwrap()
+    command
+        .args(arguments)
+        .env_clear()
+        .stdout(output())
+        .stderr(output())
+        .kill_on_drop(true);
+    tokio::time::timeout(WAIT_TIMEOUT, command.status())
+        .await
+        .expect("the command ends")
+        .unwrap()
 }
 
 #[tokio::test]
 async fn the_exit_code_of_a_command_does_not_depend_on_its_output() {
-    let full = || File::options().write(true).open("/dev/full").unwrap().into();
+    let full = || {
+        File::options()
+            .write(true)
+            .open("/dev/full")
+            .unwrap()
+            .into()
+    };
     let closed = || std::io::pipe().unwrap().1.into();
     let database = ["--database-url", "postgres://127.0.0.1:1/none"];
     for output in [&full as &dyn Fn() -> Stdio, &closed] {
         for name in ["order-service", "payment-service", "outbox-relay"] {
-            assert_eq!(run(name, &["--help"], output).await.code(), Some(0), "{name}");
-            assert_eq!(run(name, &["--no-such-flag"], output).await.code(), Some(2), "{name}");
+            assert_eq!(
+                run(name, &["--help"], output).await.code(),
+                Some(0),
+                "{name}"
+            );
+            assert_eq!(
+                run(name, &["--no-such-flag"], output).await.code(),
+                Some(2),
+                "{name}"
+            );
             let health = [&database[..], &["--admin-addr", "127.0.0.1:1", "health"]].concat();
             assert_eq!(run(name, &health, output).await.code(), Some(1), "{name}");
         }
     }
-    assert_eq!(run("outboxctl", &["completions", "bash"], closed).await.code(), Some(0), "as with head");
+    assert_eq!(
+        run("outboxctl", &["completions", "bash"], closed)
+            .await
+            .code(),
+        Some(0),
+        "as with head"
+    );
     let dev = Command::new(program("dev").await.unwrap())
         .args(["sqlx", "--check"])
         .env("E2E_SERVERS", "given")
         .stderr(full())
         .status();
-    assert_eq!(dev.await.unwrap().code(), Some(1), "dev finds no server, and cannot say so");
+    assert_eq!(
+        dev.await.unwrap().code(),
+        Some(1),
+        "dev finds no server, and cannot say so"
+    );
 }

@@ -20,11 +20,31 @@ async fn retention_removes_old_finished_rows_and_never_unfinished_ones() {
     insert_published(&mut db, 3, "30 days").await;
     insert_published(&mut db, 2, "13 days").await;
     insert_events(&mut db, 1, "30 days", "next_attempt_at", "now()").await;
-    insert_events(&mut db, 1, "30 days", "next_attempt_at, attempts, last_error", "now() + interval '1 hour', 9, 'x'")
-        .await;
+    insert_events(
+        &mut db,
+        1,
+        "30 days",
+        "next_attempt_at, attempts, last_error",
+        "now() + interval '1 hour', 9, 'x'",
+    )
+    .await;
     let lease = "'frozen', gen_random_uuid(), now() + interval '1 hour'";
-    insert_events(&mut db, 1, "30 days", "locked_by, lease_id, lock_until", lease).await;
-    insert_events(&mut db, 1, "30 days", "failed_at, last_error", "now() - interval '30 days', 'x'").await;
+    insert_events(
+        &mut db,
+        1,
+        "30 days",
+        "locked_by, lease_id, lock_until",
+        lease,
+    )
+    .await;
+    insert_events(
+        &mut db,
+        1,
+        "30 days",
+        "failed_at, last_error",
+        "now() - interval '30 days', 'x'",
+    )
+    .await;
     let follower = "
         WITH event AS (
             INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type,
@@ -38,18 +58,30 @@ async fn retention_removes_old_finished_rows_and_never_unfinished_ones() {
     sqlx::query(follower).execute(&mut db).await.unwrap();
     insert_processed(&mut db, 3, "23 days").await;
     insert_processed(&mut db, 2, "21 days").await;
-    let sequence = "INSERT INTO inbox_sequences VALUES ('test', '/things', 'thing', gen_random_uuid(), 1)";
+    let sequence =
+        "INSERT INTO inbox_sequences VALUES ('test', '/things', 'thing', gen_random_uuid(), 1)";
     sqlx::query(sequence).execute(&mut db).await.unwrap();
     for key in ["old", "young"] {
-        let order = http_client().post(service.url("/orders")).header("idempotency-key", key);
-        assert_eq!(order.json(&order_of(Uuid::new_v4())).send().await.unwrap().status(), 201);
+        let order = http_client()
+            .post(service.url("/orders"))
+            .header("idempotency-key", key);
+        assert_eq!(
+            order
+                .json(&order_of(Uuid::new_v4()))
+                .send()
+                .await
+                .unwrap()
+                .status(),
+            201
+        );
     }
     // An unresolved event closes the write barrier, so it comes after the orders.
     insert_published(&mut db, 1, "31 days").await;
     let undecided = "INSERT INTO recovered_events (event_id)
                      SELECT event_id FROM outbox_deliveries WHERE published_at < now() - interval '30.5 days'";
     sqlx::query(undecided).execute(&mut db).await.unwrap();
-    let age_key = "UPDATE idempotency_keys SET created_at = now() - interval '25 hours' WHERE key = 'old'";
+    let age_key =
+        "UPDATE idempotency_keys SET created_at = now() - interval '25 hours' WHERE key = 'old'";
     sqlx::query(age_key).execute(&mut db).await.unwrap();
 
     // It cleans when it starts, and every minute.
@@ -60,20 +92,58 @@ async fn retention_removes_old_finished_rows_and_never_unfinished_ones() {
         "SELECT (SELECT count(*) FROM outbox_deliveries WHERE published_at < now() - interval '14 days') - 1
                      + (SELECT count(*) FROM processed_events WHERE processed_at < now() - interval '22 days')
                      + (SELECT count(*) FROM idempotency_keys WHERE created_at < now() - interval '1 day')";
-    eventually(WAIT_TIMEOUT, "what is old is gone", async || match count(&mut db, remaining).await {
-        0 => Ok(()),
-        remaining => Err(remaining),
+    eventually(WAIT_TIMEOUT, "what is old is gone", async || {
+        match count(&mut db, remaining).await {
+            0 => Ok(()),
+            remaining => Err(remaining),
+        }
     })
     .await;
     let unpublished = "SELECT count(*) FROM outbox_deliveries JOIN outbox_events USING (event_id)
                        WHERE published_at IS NULL AND outbox_events.aggregate_type = 'thing'";
-    assert_eq!(count(&mut db, unpublished).await, 5, "pending, scheduled, leased, failed, blocked");
-    assert_eq!(count(&mut db, "SELECT count(*) FROM outbox_deliveries WHERE published_at IS NOT NULL").await, 3);
-    assert_eq!(count(&mut db, "SELECT count(*) FROM outbox_events WHERE aggregate_type = 'thing'").await, 8);
-    assert_eq!(count(&mut db, "SELECT count(*) FROM processed_events").await, 2);
-    assert_eq!(count(&mut db, "SELECT count(*) FROM inbox_sequences").await, 1, "it recognises late duplicates");
-    assert_eq!(count(&mut db, "SELECT count(*) FROM idempotency_keys WHERE key = 'young'").await, 1);
-    assert_eq!(count(&mut db, "SELECT count(*) FROM orders").await, 2, "an order outlives its key");
+    assert_eq!(
+        count(&mut db, unpublished).await,
+        5,
+        "pending, scheduled, leased, failed, blocked"
+    );
+    assert_eq!(
+        count(
+            &mut db,
+            "SELECT count(*) FROM outbox_deliveries WHERE published_at IS NOT NULL"
+        )
+        .await,
+        3
+    );
+    assert_eq!(
+        count(
+            &mut db,
+            "SELECT count(*) FROM outbox_events WHERE aggregate_type = 'thing'"
+        )
+        .await,
+        8
+    );
+    assert_eq!(
+        count(&mut db, "SELECT count(*) FROM processed_events").await,
+        2
+    );
+    assert_eq!(
+        count(&mut db, "SELECT count(*) FROM inbox_sequences").await,
+        1,
+        "it recognises late duplicates"
+    );
+    assert_eq!(
+        count(
+            &mut db,
+            "SELECT count(*) FROM idempotency_keys WHERE key = 'young'"
+        )
+        .await,
+        1
+    );
+    assert_eq!(
+        count(&mut db, "SELECT count(*) FROM orders").await,
+        2,
+        "an order outlives its key"
+    );
 }
 
 #[tokio::test]
@@ -91,12 +161,26 @@ async fn a_row_the_database_refuses_to_remove_is_logged_and_measured() {
 
     eventually(WAIT_TIMEOUT, "the log says so", async || {
         let log = service.log();
-        let is_logged = log.lines().any(|l| l.contains("retention fails") && l.contains("no row may be deleted here"));
+        let is_logged = log
+            .lines()
+            .any(|l| l.contains("retention fails") && l.contains("no row may be deleted here"));
         if is_logged { Ok(()) } else { Err(log) }
     })
     .await;
-    let page = http_client().get(service.admin_url("/metrics")).send().await.unwrap().text().await.unwrap();
-    let lag = page.lines().find_map(|line| line.strip_prefix("retention_lag_seconds{table=\"processed_events\"} "));
+    let page = http_client()
+        .get(service.admin_url("/metrics"))
+        .send()
+        .await
+        .unwrap()
+        .text()
+        .await
+        .unwrap();
+    let lag = page
+        .lines()
+        .find_map(|line| line.strip_prefix("retention_lag_seconds{table=\"processed_events\"} "));
     let lag: f64 = lag.unwrap_or_else(|| panic!("{page}")).parse().unwrap();
-    assert!((86_400.0..86_500.0).contains(&lag), "a day past its retention: {lag}");
+    assert!(
+        (86_400.0..86_500.0).contains(&lag),
+        "a day past its retention: {lag}"
+    );
 }

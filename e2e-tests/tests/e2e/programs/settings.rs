@@ -8,19 +8,23 @@ use e2e_tests::{Pair, PairBuilder, Service};
 use futures::future::join_all;
 use outbox_core::internal::write_source;
 use sqlx::PgPool;
+use test_support::outboxctl::Ctl;
+use test_support::rows::run;
+use test_support::things::TestOutbox;
 use test_support::{Nats, Postgres, await_rows, eventually, http_client, new_database};
 use tokio::io::AsyncReadExt;
 use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
 use crate::support::http::{connect, order_of, send, start_without_broker};
-use test_support::outboxctl::Ctl;
-use test_support::rows::run;
-use test_support::things::TestOutbox;
 
 /// Some orders are paid, and one is refunded.
 pub async fn orders_are_paid(pair: &Pair) {
-    let orders: BTreeSet<Uuid> = join_all((0..20).map(|_| pair.place(100, "EUR"))).await.iter().map(|o| o.id).collect();
+    let orders: BTreeSet<Uuid> = join_all((0..20).map(|_| pair.place(100, "EUR")))
+        .await
+        .iter()
+        .map(|o| o.id)
+        .collect();
     let first = *orders.first().unwrap();
     pair.await_status(first, "paid").await;
     pair.cancel(first).await;
@@ -32,16 +36,32 @@ pub async fn databases_of_a_role(settings: &[(&str, &str)]) -> [[String; 2]; 2] 
     let postgres = Postgres::shared().await.unwrap();
     let role = format!("role_{}", Uuid::now_v7().simple());
     let admin = PgPool::connect(&postgres.url("postgres")).await.unwrap();
-    run(&admin, &format!("CREATE ROLE {role} LOGIN PASSWORD 'secret'")).await;
+    run(
+        &admin,
+        &format!("CREATE ROLE {role} LOGIN PASSWORD 'secret'"),
+    )
+    .await;
     for (name, value) in settings {
         run(&admin, &format!("ALTER ROLE {role} SET {name} = {value}")).await;
     }
     let mut of_tests = Vec::new();
     let mut of_role = Vec::new();
     for name in ["orders", "payments"] {
-        let mut url: reqwest::Url = postgres.create_database(name).await.unwrap().parse().unwrap();
+        let mut url: reqwest::Url = postgres
+            .create_database(name)
+            .await
+            .unwrap()
+            .parse()
+            .unwrap();
         of_tests.push(url.to_string());
-        run(&admin, &format!("ALTER DATABASE {} OWNER TO {role}", url.path().trim_start_matches('/'))).await;
+        run(
+            &admin,
+            &format!(
+                "ALTER DATABASE {} OWNER TO {role}",
+                url.path().trim_start_matches('/')
+            ),
+        )
+        .await;
         url.set_username(&role).unwrap();
         url.set_password(Some("secret")).unwrap();
         of_role.push(url.to_string());
@@ -80,13 +100,17 @@ async fn the_settings_of_a_role_make_no_difference() {
     let [orders, payments] = &of_role;
     let ctl = Ctl::at(orders, pair.nats.url()).with_peer(payments);
     ctl.json(&["audit"]).await;
-    let newest = ctl.json(&["list", "--since", "1h", "--limit", "1"]).await[0]["created_at"].clone();
+    let newest =
+        ctl.json(&["list", "--since", "1h", "--limit", "1"]).await[0]["created_at"].clone();
     assert!(newest.as_str().unwrap().ends_with("+00:00"), "{newest}");
     let sessions = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'order-service'
                     AND datname = current_database() AND backend_start < now() - interval '1 second'";
     // They outlive the role's idle_session_timeout.
     tokio::time::sleep(Duration::from_secs(2)).await;
-    let lasting: i64 = sqlx::query_scalar(sessions).fetch_one(&pair.orders_db).await.unwrap();
+    let lasting: i64 = sqlx::query_scalar(sessions)
+        .fetch_one(&pair.orders_db)
+        .await
+        .unwrap();
     assert!(lasting > 0);
 }
 
@@ -97,8 +121,9 @@ async fn two_services_share_a_database_with_schemas_and_row_level_security() {
     run(&db, "CREATE SCHEMA shop; CREATE SCHEMA billing").await;
     // Once a role owns an outbox, only a URL can name the schema of another one.
     outbox_core::migrate(&db).await.unwrap();
-    let payments =
-        format!("{orders}?options[search_path]=billing&options[statement_timeout]=17s&application_name=mine");
+    let payments = format!(
+        "{orders}?options[search_path]=billing&options[statement_timeout]=17s&application_name=mine"
+    );
     let pair = Pair::builder().databases(&orders, &payments).start().await;
     let rules = "ALTER TABLE shop.orders ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
                  CREATE POLICY everyone ON shop.orders USING (true);
@@ -106,12 +131,27 @@ async fn two_services_share_a_database_with_schemas_and_row_level_security() {
                                               ADD CHECK (current_setting('application_name') = 'mine')";
     run(&db, rules).await;
     orders_are_paid(&pair).await;
-    assert_eq!(pair.orders[0].log().matches("OIDC_ISSUER is not set").count(), 1);
+    assert_eq!(
+        pair.orders[0]
+            .log()
+            .matches("OIDC_ISSUER is not set")
+            .count(),
+        1
+    );
 
     for (change, reason) in [
-        ("ALTER TABLE outbox_events ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY", "rows of outbox_events"),
-        ("ALTER ROLE current_user SET search_path = public", "begins with public"),
-        ("ALTER ROLE current_user SET search_path = missing", "names no schema"),
+        (
+            "ALTER TABLE outbox_events ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY",
+            "rows of outbox_events",
+        ),
+        (
+            "ALTER ROLE current_user SET search_path = public",
+            "begins with public",
+        ),
+        (
+            "ALTER ROLE current_user SET search_path = missing",
+            "names no schema",
+        ),
     ] {
         run(&db, change).await;
         assert_startup_error(&order_service(&orders, &pair.nats).await, reason).await;
@@ -119,16 +159,28 @@ async fn two_services_share_a_database_with_schemas_and_row_level_security() {
 }
 
 async fn order_service(database: &str, nats: &Nats) -> Service {
-    Service::start("order-service", &[("DATABASE_URL", database), ("NATS_URL", nats.url())]).await.unwrap()
+    Service::start(
+        "order-service",
+        &[("DATABASE_URL", database), ("NATS_URL", nats.url())],
+    )
+    .await
+    .unwrap()
 }
 
 /// The service ends with exit code 2, and its last line names the setting and the reason.
 pub async fn assert_startup_error(service: &Service, reason: &str) {
-    let ended = tokio::time::timeout(WAIT_TIMEOUT, service.wait_for_exit()).await.expect("it ends").unwrap();
+    let ended = tokio::time::timeout(WAIT_TIMEOUT, service.wait_for_exit())
+        .await
+        .expect("it ends")
+        .unwrap();
     let log = service.log();
     let last = log.lines().last().unwrap_or_default();
     assert_eq!(ended.code(), Some(2), "{}", service.log_tail());
-    assert!(last.contains(": DATABASE_URL: ") && last.contains(reason), "{}", service.log_tail());
+    assert!(
+        last.contains(": DATABASE_URL: ") && last.contains(reason),
+        "{}",
+        service.log_tail()
+    );
 }
 
 #[tokio::test]
@@ -141,7 +193,11 @@ async fn an_encoding_that_cannot_store_every_event_is_refused() {
         let options = format!("TEMPLATE template0 ENCODING '{encoding}' LOCALE 'C'");
         run(&admin, &format!("CREATE DATABASE {name} {options}")).await;
         let service = order_service(&postgres.url(&name), nats).await;
-        assert_startup_error(&service, &format!("has the encoding {encoding}, must be UTF8")).await;
+        assert_startup_error(
+            &service,
+            &format!("has the encoding {encoding}, must be UTF8"),
+        )
+        .await;
     }
 }
 
@@ -153,12 +209,30 @@ async fn an_outbox_of_another_service_is_refused_and_stays_as_it_is() {
     let url = Ctl::new(&outbox.db, nats.url()).url();
     for settings in [&[][..], &[("MIGRATE", "off")]] {
         let needed = [("DATABASE_URL", &*url), ("NATS_URL", nats.url())];
-        let service = Service::start("order-service", &[&needed, settings].concat()).await.unwrap();
-        assert_startup_error(&service, "the outbox belongs to /things, not to /order-service").await;
+        let service = Service::start("order-service", &[&needed, settings].concat())
+            .await
+            .unwrap();
+        assert_startup_error(
+            &service,
+            "the outbox belongs to /things, not to /order-service",
+        )
+        .await;
     }
-    assert_eq!(outbox_core::internal::source(&outbox.db).await.unwrap().as_ref(), Some(&outbox.name));
+    assert_eq!(
+        outbox_core::internal::source(&outbox.db)
+            .await
+            .unwrap()
+            .as_ref(),
+        Some(&outbox.name)
+    );
     let tables = "SELECT to_regclass('orders') IS NULL";
-    assert!(sqlx::query_scalar::<_, bool>(tables).fetch_one(&outbox.db).await.unwrap(), "it created no table");
+    assert!(
+        sqlx::query_scalar::<_, bool>(tables)
+            .fetch_one(&outbox.db)
+            .await
+            .unwrap(),
+        "it created no table"
+    );
 }
 
 #[tokio::test]
@@ -167,45 +241,81 @@ async fn a_table_of_the_application_with_a_name_of_the_library_is_refused_before
     let url = new_database("orders").await.unwrap();
     let db = PgPool::connect(&url).await.unwrap();
     run(&db, "CREATE TABLE processed_events (id int)").await;
-    assert_startup_error(&order_service(&url, nats).await, "call your table public.processed_events").await;
-    await_rows(&db, "SELECT relname FROM pg_class WHERE relnamespace = 'public'::regnamespace", &["processed_events"])
-        .await;
+    assert_startup_error(
+        &order_service(&url, nats).await,
+        "call your table public.processed_events",
+    )
+    .await;
+    await_rows(
+        &db,
+        "SELECT relname FROM pg_class WHERE relnamespace = 'public'::regnamespace",
+        &["processed_events"],
+    )
+    .await;
 
     // The way out that the error names.
     run(&db, "CREATE SCHEMA outbox").await;
-    let moved = PgPool::connect(&format!("{url}?options[search_path]=outbox,public")).await.unwrap();
+    let moved = PgPool::connect(&format!("{url}?options[search_path]=outbox,public"))
+        .await
+        .unwrap();
     outbox_core::migrate(&moved).await.unwrap();
 
     // Every other name is refused too.
     let names = "SELECT relname::text FROM pg_class
                  WHERE relnamespace = 'outbox'::regnamespace AND relkind IN ('r', 'v') AND relname <> '_outbox_migrations'";
-    let other = PgPool::connect(&new_database("other").await.unwrap()).await.unwrap();
-    for name in sqlx::query_scalar::<_, String>(names).fetch_all(&db).await.unwrap() {
+    let other = PgPool::connect(&new_database("other").await.unwrap())
+        .await
+        .unwrap();
+    for name in sqlx::query_scalar::<_, String>(names)
+        .fetch_all(&db)
+        .await
+        .unwrap()
+    {
         run(&other, &format!("CREATE TABLE {name} ()")).await;
         let error = outbox_core::migrate(&other).await.unwrap_err().to_string();
-        assert!(error.contains(&format!("needs the name {name} ")), "{error}");
+        assert!(
+            error.contains(&format!("needs the name {name} ")),
+            "{error}"
+        );
         run(&other, &format!("DROP TABLE {name}")).await;
     }
 }
 
 #[tokio::test]
 async fn an_empty_variable_counts_as_unset() {
-    let empty = ["RUST_LOG", "DATABASE_POOL", "OIDC_ISSUER", "RELAY", "NATS_TLSFIRST", "HTTP_IDLE_TIMEOUT"];
+    let empty = [
+        "RUST_LOG",
+        "DATABASE_POOL",
+        "OIDC_ISSUER",
+        "RELAY",
+        "NATS_TLSFIRST",
+        "HTTP_IDLE_TIMEOUT",
+    ];
     let (service, _) = start_without_broker("order-service", &empty.map(|name| (name, ""))).await;
     eventually(WAIT_TIMEOUT, "warnings are logged", async || {
-        service.log().contains("OIDC_ISSUER is not set").then_some(()).ok_or(service.log_tail())
+        service
+            .log()
+            .contains("OIDC_ISSUER is not set")
+            .then_some(())
+            .ok_or(service.log_tail())
     })
     .await;
 }
 
 #[tokio::test]
 async fn the_http_timeouts_are_settings() {
-    let settings = [("HTTP_RESPONSE_TIMEOUT", "2s"), ("HTTP_IDLE_TIMEOUT", "3s"), ("DATABASE_LOCK_TIMEOUT", "10m")];
+    let settings = [
+        ("HTTP_RESPONSE_TIMEOUT", "2s"),
+        ("HTTP_IDLE_TIMEOUT", "3s"),
+        ("DATABASE_LOCK_TIMEOUT", "10m"),
+    ];
     let (service, database) = start_without_broker("order-service", &settings).await;
     let db = PgPool::connect(&database).await.unwrap();
     let _lock = db.begin_with("BEGIN; LOCK orders").await.unwrap();
     // The defaults are 8 s and 75 s.
-    let request = http_client().get(service.url("/orders")).timeout(Duration::from_secs(7));
+    let request = http_client()
+        .get(service.url("/orders"))
+        .timeout(Duration::from_secs(7));
     let mut idle = connect(&service).await;
     send(request).await.problem(503);
     let closed = tokio::time::timeout(WAIT_TIMEOUT, idle.read_to_end(&mut Vec::new())).await;
@@ -215,16 +325,28 @@ async fn the_http_timeouts_are_settings() {
 #[tokio::test]
 async fn a_row_of_a_newer_release_is_a_500_that_is_logged_once() {
     let (service, database) = start_without_broker("order-service", &[]).await;
-    let order = send(http_client().post(service.url("/orders")).json(&order_of(Uuid::new_v4()))).await.json();
+    let order = send(
+        http_client()
+            .post(service.url("/orders"))
+            .json(&order_of(Uuid::new_v4())),
+    )
+    .await
+    .json();
     let newer = "ALTER TABLE orders DROP CONSTRAINT orders_status_is_known; UPDATE orders SET status = 'shipped'";
     run(&PgPool::connect(&database).await.unwrap(), newer).await;
     let path = format!("/orders/{}", order["id"].as_str().unwrap());
-    let problem = send(http_client().get(service.url(&path))).await.problem(500);
+    let problem = send(http_client().get(service.url(&path)))
+        .await
+        .problem(500);
     assert!(!problem.to_string().contains("shipped"), "{problem}");
-    eventually(WAIT_TIMEOUT, "one line names the value", async || match service.log().matches("shipped").count() {
-        1 => Ok(()),
-        lines => Err(lines),
-    })
+    eventually(
+        WAIT_TIMEOUT,
+        "one line names the value",
+        async || match service.log().matches("shipped").count() {
+            1 => Ok(()),
+            lines => Err(lines),
+        },
+    )
     .await;
 }
 
@@ -233,9 +355,19 @@ async fn a_release_runs_on_a_database_that_a_newer_one_has_migrated() {
     let pair = Pair::start().await;
     for db in [&pair.orders_db, &pair.payments_db] {
         for table in ["_outbox_migrations", "_sqlx_migrations"] {
-            run(db, &format!("INSERT INTO {table} SELECT 9999, 'of a newer release', now(), true, '', 1")).await;
+            run(
+                db,
+                &format!(
+                    "INSERT INTO {table} SELECT 9999, 'of a newer release', now(), true, '', 1"
+                ),
+            )
+            .await;
         }
-        run(db, "ALTER TABLE outbox_deliveries ADD priority int NOT NULL DEFAULT 0").await;
+        run(
+            db,
+            "ALTER TABLE outbox_deliveries ADD priority int NOT NULL DEFAULT 0",
+        )
+        .await;
         run(db, "CREATE TABLE of_a_newer_release (id uuid PRIMARY KEY)").await;
     }
     for service in pair.orders.iter().chain(&pair.payments) {
@@ -250,11 +382,32 @@ async fn a_release_runs_on_a_database_that_a_newer_one_has_migrated() {
 async fn a_durable_consumer_that_is_changed_under_the_pair_costs_no_event() {
     let pair = Pair::start().await;
     orders_are_paid(&pair).await;
-    let orders = pair.nats.jetstream().await.unwrap().get_stream("ORDERS").await.unwrap();
-    let config = orders.consumer_info("payment-service").await.unwrap().config;
-    let changed = pull::Config { headers_only: true, ..pull::Config::try_from_consumer_config(config).unwrap() };
+    let orders = pair
+        .nats
+        .jetstream()
+        .await
+        .unwrap()
+        .get_stream("ORDERS")
+        .await
+        .unwrap();
+    let config = orders
+        .consumer_info("payment-service")
+        .await
+        .unwrap()
+        .config;
+    let changed = pull::Config {
+        headers_only: true,
+        ..pull::Config::try_from_consumer_config(config).unwrap()
+    };
     orders.update_consumer(changed).await.unwrap();
-    let sends_headers_only = async || orders.consumer_info("payment-service").await.unwrap().config.headers_only;
+    let sends_headers_only = async || {
+        orders
+            .consumer_info("payment-service")
+            .await
+            .unwrap()
+            .config
+            .headers_only
+    };
     assert!(sends_headers_only().await);
     let order = pair.place(100, "EUR").await.id;
     pair.await_status(order, "paid").await;

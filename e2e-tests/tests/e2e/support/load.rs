@@ -7,13 +7,13 @@ use std::time::Duration;
 use e2e_tests::{Pair, PairBuilder};
 use futures::stream::{FuturesUnordered, StreamExt};
 use reqwest::{Client, RequestBuilder};
+use test_support::rows::count;
 use test_support::{eventually, http_client};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use uuid::Uuid;
 
 use super::WAIT_TIMEOUT;
 use super::http::{Response, order_of, try_send};
-use test_support::rows::count;
 
 const ORDER_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -56,11 +56,19 @@ pub struct Clients {
 
 impl Clients {
     pub fn new() -> Self {
-        Self { http: http_client(), rejections: AtomicUsize::new(0), replayed: AtomicUsize::new(0) }
+        Self {
+            http: http_client(),
+            rejections: AtomicUsize::new(0),
+            replayed: AtomicUsize::new(0),
+        }
     }
 
     pub async fn run<T>(&self, pair: &Pair, fault: impl Future<Output = T>) -> (Placed, T) {
-        let urls: Vec<String> = pair.orders.iter().map(|service| service.url("/orders")).collect();
+        let urls: Vec<String> = pair
+            .orders
+            .iter()
+            .map(|service| service.url("/orders"))
+            .collect();
         let mut in_flight = FuturesUnordered::new();
         let mut orders = BTreeSet::new();
         let mut pace = interval(ORDER_INTERVAL);
@@ -80,38 +88,68 @@ impl Clients {
         while let Some(id) = in_flight.next().await {
             orders.insert(id);
         }
-        (Placed { orders, rejections: self.rejections.load(Ordering::Relaxed) }, outcome)
+        (
+            Placed {
+                orders,
+                rejections: self.rejections.load(Ordering::Relaxed),
+            },
+            outcome,
+        )
     }
 
     async fn place(&self, orders_url: &str, is_cancelled: bool) -> Uuid {
         let key = Uuid::new_v4().to_string();
         let order = order_of(Uuid::new_v4());
-        let place = || self.http.post(orders_url).header("Idempotency-Key", &key).json(&order);
+        let place = || {
+            self.http
+                .post(orders_url)
+                .header("Idempotency-Key", &key)
+                .json(&order)
+        };
         let response = self.send_with_retries(201, place).await;
         if response.header("idempotency-replayed").is_some() {
             self.replayed.fetch_add(1, Ordering::Relaxed);
         }
-        let id = response.json()["id"].as_str().expect("an order has an id").to_owned();
+        let id = response.json()["id"]
+            .as_str()
+            .expect("an order has an id")
+            .to_owned();
         if is_cancelled {
-            self.send_with_retries(200, || self.http.post(format!("{orders_url}/{id}/cancel"))).await;
+            self.send_with_retries(200, || self.http.post(format!("{orders_url}/{id}/cancel")))
+                .await;
         }
         id.parse().expect("it is a UUID")
     }
 
     /// Retries 503 and transport errors until the response has `status`.
-    async fn send_with_retries(&self, status: u16, request: impl Fn() -> RequestBuilder) -> Response {
+    async fn send_with_retries(
+        &self,
+        status: u16,
+        request: impl Fn() -> RequestBuilder,
+    ) -> Response {
         eventually(3 * WAIT_TIMEOUT, "a client gets a response", async || {
             let started_at = Instant::now();
-            let response = try_send(request()).await.map_err(|error| error.to_string())?;
+            let response = try_send(request())
+                .await
+                .map_err(|error| error.to_string())?;
             if response.status == status {
                 return Ok(response);
             }
             response.problem(503);
-            assert!(started_at.elapsed() < REJECTION_TIMEOUT, "after {:?}: {response:?}", started_at.elapsed());
+            assert!(
+                started_at.elapsed() < REJECTION_TIMEOUT,
+                "after {:?}: {response:?}",
+                started_at.elapsed()
+            );
             self.rejections.fetch_add(1, Ordering::Relaxed);
             // Honour `Retry-After`, or retries would saturate the CPU.
-            let retry_after = response.header("retry-after").expect("it says when to retry");
-            sleep(Duration::from_secs(retry_after.parse().expect("in seconds"))).await;
+            let retry_after = response
+                .header("retry-after")
+                .expect("it says when to retry");
+            sleep(Duration::from_secs(
+                retry_after.parse().expect("in seconds"),
+            ))
+            .await;
             Err(response.body)
         })
         .await
@@ -126,10 +164,14 @@ pub async fn await_more_paid_orders(pair: &Pair) {
             .await
     };
     let before = eventually(WAIT_TIMEOUT, "the database responds", paid).await;
-    eventually(3 * WAIT_TIMEOUT, "more orders are paid", async || match paid().await {
-        Ok(now) if now >= before + 5 => Ok(()),
-        other => Err(other),
-    })
+    eventually(
+        3 * WAIT_TIMEOUT,
+        "more orders are paid",
+        async || match paid().await {
+            Ok(now) if now >= before + 5 => Ok(()),
+            other => Err(other),
+        },
+    )
     .await;
 }
 

@@ -14,24 +14,40 @@ pub fn all_metrics() -> impl Iterator<Item = &'static Metric> {
 }
 
 pub fn read(path: &str) -> String {
-    std::fs::read_to_string(workspace().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
+    std::fs::read_to_string(workspace().join(path))
+        .unwrap_or_else(|error| panic!("{path}: {error}"))
 }
 
 /// The names of all alerts.
 pub fn alerts() -> BTreeSet<String> {
     let rules = read(RULES);
-    rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: ").map(str::to_owned)).collect()
+    rules
+        .lines()
+        .filter_map(|line| line.trim().strip_prefix("- alert: ").map(str::to_owned))
+        .collect()
 }
 
 /// Every expression of the dashboard's panels.
 pub fn dashboard_queries() -> Vec<String> {
-    let dashboard: Value = serde_json::from_str(&read("deploy/grafana/dashboard.json")).expect("it is JSON");
+    let dashboard: Value =
+        serde_json::from_str(&read("deploy/grafana/dashboard.json")).expect("it is JSON");
     let panels = dashboard["panels"].as_array().expect("it has panels");
-    let targets = panels.iter().flat_map(|panel| panel["targets"].as_array().into_iter().flatten());
-    targets.map(|target| target["expr"].as_str().expect("a target has an expression").to_owned()).collect()
+    let targets = panels
+        .iter()
+        .flat_map(|panel| panel["targets"].as_array().into_iter().flatten());
+    targets
+        .map(|target| {
+            target["expr"]
+                .as_str()
+                .expect("a target has an expression")
+                .to_owned()
+        })
+        .collect()
 }
 
 /// Substitutes Grafana's variables.
 pub fn without_variables(query: &str) -> String {
-    query.replace("$service", ".*").replace("$__rate_interval", "1m")
+    query
+        .replace("$service", ".*")
+        .replace("$__rate_interval", "1m")
 }

@@ -12,20 +12,45 @@ pub async fn paid(pair: &Pair) -> Order {
 }
 
 pub async fn event_of(pair: &Pair, order: Uuid, event_type: &str) -> Uuid {
-    let query =
-        sqlx::query_scalar("SELECT event_id FROM outbox_events WHERE aggregate_id = $1::text AND event_type = $2");
-    query.bind(order).bind(event_type).fetch_one(&pair.orders_db).await.unwrap()
+    let query = sqlx::query_scalar(
+        "SELECT event_id FROM outbox_events WHERE aggregate_id = $1::text AND event_type = $2",
+    );
+    query
+        .bind(order)
+        .bind(event_type)
+        .fetch_one(&pair.orders_db)
+        .await
+        .unwrap()
 }
 
 pub async fn await_processed(pair: &Pair, event: Uuid) {
-    await_rows(&pair.payments_db, &format!("SELECT count(*) FROM processed_events WHERE event_id = '{event}'"), &["1"])
-        .await;
+    await_rows(
+        &pair.payments_db,
+        &format!("SELECT count(*) FROM processed_events WHERE event_id = '{event}'"),
+        &["1"],
+    )
+    .await;
 }
 
 /// Publishes a cancellation that order-service knows nothing of.
-pub async fn publish_order_event(pair: &Pair, event: Uuid, order: Uuid, sequence: i64, version: &str) {
+pub async fn publish_order_event(
+    pair: &Pair,
+    event: Uuid,
+    order: Uuid,
+    sequence: i64,
+    version: &str,
+) {
     let payload = json!({"order_id": order});
-    publish_event(pair, "OrderCancelled", event, order, sequence, version, payload).await;
+    publish_event(
+        pair,
+        "OrderCancelled",
+        event,
+        order,
+        sequence,
+        version,
+        payload,
+    )
+    .await;
 }
 
 /// Publishes an `OrderCreated` that order-service knows nothing of, as the first event of a new aggregate. Returns its id.
@@ -60,17 +85,27 @@ async fn publish_event(
     }
     let jetstream = pair.nats.jetstream().await.unwrap();
     let subject = format!("orders.{event_type}");
-    let sent = jetstream.publish_with_headers(subject, headers, payload.to_string().into()).await.unwrap();
+    let sent = jetstream
+        .publish_with_headers(subject, headers, payload.to_string().into())
+        .await
+        .unwrap();
     sent.await.unwrap();
 }
 
 /// Makes each attempt to charge this amount fail before the gateway is called, as a bug in a release would.
 pub async fn refuse_charges_of(pair: &Pair, amount: i64) {
-    let constraint = format!("ALTER TABLE charge_intents ADD CONSTRAINT refused CHECK (amount <> {amount})");
-    sqlx::query(sqlx::AssertSqlSafe(constraint)).execute(&pair.payments_db).await.unwrap();
+    let constraint =
+        format!("ALTER TABLE charge_intents ADD CONSTRAINT refused CHECK (amount <> {amount})");
+    sqlx::query(sqlx::AssertSqlSafe(constraint))
+        .execute(&pair.payments_db)
+        .await
+        .unwrap();
 }
 
 /// Undoes [`refuse_charges_of`].
 pub async fn allow_charges(pair: &Pair) {
-    sqlx::query("ALTER TABLE charge_intents DROP CONSTRAINT refused").execute(&pair.payments_db).await.unwrap();
+    sqlx::query("ALTER TABLE charge_intents DROP CONSTRAINT refused")
+        .execute(&pair.payments_db)
+        .await
+        .unwrap();
 }

@@ -6,18 +6,25 @@ use test_support::Postgres;
 
 /// Starts a pair whose services connect as the role `services`, the owner of their databases.
 pub async fn start_as_services(postgres: &Postgres, builder: PairBuilder) -> Pair {
-    let (orders, payments) =
-        (postgres.create_database("orders").await.unwrap(), postgres.create_database("payments").await.unwrap());
+    let (orders, payments) = (
+        postgres.create_database("orders").await.unwrap(),
+        postgres.create_database("payments").await.unwrap(),
+    );
     let mut admin = PgConnection::connect(&orders).await.unwrap();
-    sqlx::query("CREATE ROLE services LOGIN PASSWORD 'secret'").execute(&mut admin).await.unwrap();
+    sqlx::query("CREATE ROLE services LOGIN PASSWORD 'secret'")
+        .execute(&mut admin)
+        .await
+        .unwrap();
     let mut as_services = Vec::new();
     for url in [&orders, &payments] {
         let mut url: reqwest::Url = url.parse().unwrap();
         let name = url.path().trim_start_matches('/').to_owned();
-        sqlx::query(AssertSqlSafe(format!(r#"ALTER DATABASE "{name}" OWNER TO services"#)))
-            .execute(&mut admin)
-            .await
-            .unwrap();
+        sqlx::query(AssertSqlSafe(format!(
+            r#"ALTER DATABASE "{name}" OWNER TO services"#
+        )))
+        .execute(&mut admin)
+        .await
+        .unwrap();
         url.set_username("services").unwrap();
         url.set_password(Some("secret")).unwrap();
         as_services.push(url.to_string());

@@ -29,7 +29,12 @@ pub enum FindingKind {
 
 impl std::fmt::Display for FindingKind {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.pad(&serde_json::json!(self).as_str().unwrap_or_default().replace('_', " "))
+        f.pad(
+            &serde_json::json!(self)
+                .as_str()
+                .unwrap_or_default()
+                .replace('_', " "),
+        )
     }
 }
 
@@ -58,8 +63,19 @@ pub struct Audit {
 }
 
 impl Audit {
-    pub(crate) fn find(&mut self, kind: FindingKind, service: &str, id: impl ToString, detail: String) {
-        self.findings.push(Finding { kind, service: service.to_owned(), id: id.to_string(), detail });
+    pub(crate) fn find(
+        &mut self,
+        kind: FindingKind,
+        service: &str,
+        id: impl ToString,
+        detail: String,
+    ) {
+        self.findings.push(Finding {
+            kind,
+            service: service.to_owned(),
+            id: id.to_string(),
+            detail,
+        });
     }
 
     pub(crate) fn count(&mut self, what: String, count: i64) {

@@ -14,8 +14,7 @@ use crate::admin::error::OperatorError;
 use crate::admin::incidents::is_in_accepted_purge;
 use crate::admin::stream_messages::event_ids;
 use crate::admin::stream_status::stream_status;
-use crate::db::Timestamp;
-use crate::db::interval;
+use crate::db::{Timestamp, interval};
 use crate::event::StreamSpec;
 use crate::nats::broker::{Broker, BrokerError};
 use crate::nats::subject;
@@ -29,12 +28,19 @@ pub(crate) async fn compare_flow(
     services: &[AuditedService<'_>],
     broker: &Broker,
 ) -> Result<(), OperatorError> {
-    let horizon = producer.horizon().await.map_err(|error| producer.context(error))?;
+    let horizon = producer
+        .horizon()
+        .await
+        .map_err(|error| producer.context(error))?;
     let is_recent = |time: OffsetDateTime| time > horizon;
     // Effects first, the outbox last: what the first read sees must also be in the later ones.
     let mut inboxes = Vec::new();
     for consumer in services {
-        inboxes.extend(Inbox::read_all(consumer, spec).await.map_err(|error| consumer.context(error))?);
+        inboxes.extend(
+            Inbox::read_all(consumer, spec)
+                .await
+                .map_err(|error| consumer.context(error))?,
+        );
     }
     let stream = StreamContents::read(broker, &spec.name).await?;
     let outbox = read_outbox(audit, producer, spec, &stream, &mut inboxes).await;
@@ -43,8 +49,15 @@ pub(crate) async fn compare_flow(
     let service = &producer.name;
     let name = &spec.name;
     audit.count(format!("{service}: events"), outbox.len() as i64);
-    audit.count(format!("{name}: events in the stream"), stream.ids.len() as i64);
-    for durable in stream.durables.iter().filter(|durable| inboxes.iter().all(|inbox| inbox.durable != **durable)) {
+    audit.count(
+        format!("{name}: events in the stream"),
+        stream.ids.len() as i64,
+    );
+    for durable in stream
+        .durables
+        .iter()
+        .filter(|durable| inboxes.iter().all(|inbox| inbox.durable != **durable))
+    {
         audit.note(format!(
             "{durable} consumes {name} and is not compared: name its database in a variable DATABASE_URL_*"
         ));
@@ -53,25 +66,51 @@ pub(crate) async fn compare_flow(
     let is_unknown = |id: &Uuid| outbox.binary_search(id).is_err();
     for id in stream.ids.iter().filter(|id| is_unknown(id)) {
         if created_at(*id).is_some_and(is_recent) {
-            audit.find(FindingKind::PublicationWithoutEvent, service, id, format!("in stream {name}"));
+            audit.find(
+                FindingKind::PublicationWithoutEvent,
+                service,
+                id,
+                format!("in stream {name}"),
+            );
         }
     }
-    let erased: Vec<Uuid> =
-        sqlx::query_scalar(ERASED).fetch_all(producer.db).await.map_err(|error| producer.context(error))?;
-    for Inbox { consumer, durable, effects, missing, knows_others, .. } in inboxes {
+    let erased: Vec<Uuid> = sqlx::query_scalar(ERASED)
+        .fetch_all(producer.db)
+        .await
+        .map_err(|error| producer.context(error))?;
+    for Inbox {
+        consumer,
+        durable,
+        effects,
+        missing,
+        knows_others,
+        ..
+    } in inboxes
+    {
         audit.count(format!("{durable}: effects"), effects.len() as i64);
-        explain_missing_effects(audit, consumer, &durable, missing).await.map_err(|error| consumer.context(error))?;
+        explain_missing_effects(audit, consumer, &durable, missing)
+            .await
+            .map_err(|error| consumer.context(error))?;
         if knows_others {
-            audit.note(format!("{durable} also consumes other services: its effects may belong to events of those"));
+            audit.note(format!(
+                "{durable} also consumes other services: its effects may belong to events of those"
+            ));
             continue;
         }
-        for effect in effects
-            .iter()
-            .filter(|effect| is_unknown(&effect.event_id) && erased.binary_search(&effect.event_id).is_err())
-        {
+        for effect in effects.iter().filter(|effect| {
+            is_unknown(&effect.event_id) && erased.binary_search(&effect.event_id).is_err()
+        }) {
             if is_recent(created_at(effect.event_id).unwrap_or(effect.processed_at)) {
-                let detail = format!("processed by {durable} at {}, unknown to {service}", effect.processed_at);
-                audit.find(FindingKind::EffectWithoutEvent, &consumer.name, effect.event_id, detail);
+                let detail = format!(
+                    "processed by {durable} at {}, unknown to {service}",
+                    effect.processed_at
+                );
+                audit.find(
+                    FindingKind::EffectWithoutEvent,
+                    &consumer.name,
+                    effect.event_id,
+                    detail,
+                );
             }
         }
     }
@@ -109,13 +148,23 @@ struct Inbox<'a> {
 
 impl<'a> Inbox<'a> {
     /// The inbox of each subscription that `consumer` has to this stream.
-    async fn read_all(consumer: &'a AuditedService<'a>, spec: &StreamSpec) -> sqlx::Result<Vec<Self>> {
+    async fn read_all(
+        consumer: &'a AuditedService<'a>,
+        spec: &StreamSpec,
+    ) -> sqlx::Result<Vec<Self>> {
         let mut inboxes = Vec::new();
-        for (durable, _) in consumer.subscriptions.iter().filter(|(_, stream)| *stream == spec.name) {
+        for (durable, _) in consumer
+            .subscriptions
+            .iter()
+            .filter(|(_, stream)| *stream == spec.name)
+        {
             let db = consumer.db;
             let effects = sqlx::query_as(EFFECTS).bind(durable).fetch_all(db).await?;
-            let knows_others =
-                sqlx::query_scalar(HAS_OTHER_SOURCES).bind(durable).bind(&spec.source).fetch_one(db).await?;
+            let knows_others = sqlx::query_scalar(HAS_OTHER_SOURCES)
+                .bind(durable)
+                .bind(&spec.source)
+                .fetch_one(db)
+                .await?;
             let (filter, start_time) = sqlx::query_as(SCOPE).bind(durable).fetch_one(db).await?;
             let durable = durable.clone();
             inboxes.push(Self {
@@ -132,9 +181,14 @@ impl<'a> Inbox<'a> {
     }
 
     fn lacks(&self, event: &Event, subject_prefix: &str) -> bool {
-        self.effects.binary_search_by_key(&event.event_id, |effect| effect.event_id).is_err()
+        self.effects
+            .binary_search_by_key(&event.event_id, |effect| effect.event_id)
+            .is_err()
             && event.created_at >= self.start_time
-            && subject::covers(&self.filter, &subject::of_event(subject_prefix, &event.event_type))
+            && subject::covers(
+                &self.filter,
+                &subject::of_event(subject_prefix, &event.event_type),
+            )
     }
 }
 
@@ -144,7 +198,8 @@ FROM processed_events
 WHERE consumer = $1
 ORDER BY event_id";
 
-const HAS_OTHER_SOURCES: &str = "SELECT EXISTS (SELECT FROM inbox_sequences WHERE consumer = $1 AND source <> $2)";
+const HAS_OTHER_SOURCES: &str =
+    "SELECT EXISTS (SELECT FROM inbox_sequences WHERE consumer = $1 AND source <> $2)";
 
 struct StreamContents {
     /// Sorted.
@@ -160,9 +215,17 @@ impl StreamContents {
             Ok(status) => Ok(Self {
                 ids,
                 max_age: status.max_age_seconds.map(Duration::from_secs_f64),
-                durables: status.consumers.into_iter().map(|durable| durable.name).collect(),
+                durables: status
+                    .consumers
+                    .into_iter()
+                    .map(|durable| durable.name)
+                    .collect(),
             }),
-            Err(BrokerError::NoStream(_)) => Ok(Self { ids, max_age: None, durables: Vec::new() }),
+            Err(BrokerError::NoStream(_)) => Ok(Self {
+                ids,
+                max_age: None,
+                durables: Vec::new(),
+            }),
             Err(error) => Err(error),
         }
     }
@@ -187,7 +250,10 @@ struct Event {
 
 impl Event {
     fn described(&self) -> String {
-        format!("{} {} of {}", self.event_type, self.aggregate_sequence, self.aggregate_id)
+        format!(
+            "{} {} of {}",
+            self.event_type, self.aggregate_sequence, self.aggregate_id
+        )
     }
 }
 
@@ -200,7 +266,10 @@ async fn read_outbox(
     inboxes: &mut [Inbox<'_>],
 ) -> Result<Vec<Uuid>, sqlx::Error> {
     let mut outbox = Vec::new();
-    let query = sqlx::query_as(EVENTS).bind(stream.max_age.map(interval)).bind(interval(CLOCK_SKEW)).bind(&spec.name);
+    let query = sqlx::query_as(EVENTS)
+        .bind(stream.max_age.map(interval))
+        .bind(interval(CLOCK_SKEW))
+        .bind(&spec.name);
     let mut events = query.fetch(producer.db);
     while let Some(event) = events.try_next().await? {
         let event: Event = event;
@@ -209,15 +278,25 @@ async fn read_outbox(
         let is_in_stream = stream.has(event.event_id);
         let problem = match is_published {
             false => Some(event.state.clone()),
-            true if !is_in_stream && event.is_in_retention => Some(format!("not in stream {}", spec.name)),
+            true if !is_in_stream && event.is_in_retention => {
+                Some(format!("not in stream {}", spec.name))
+            }
             true => None,
         };
         if let Some(problem) = problem {
             let detail = format!("{}: {problem}", event.described());
-            audit.find(FindingKind::EventWithoutPublication, &producer.name, event.event_id, detail);
+            audit.find(
+                FindingKind::EventWithoutPublication,
+                &producer.name,
+                event.event_id,
+                detail,
+            );
         }
         let is_sent = is_published || is_in_stream;
-        for inbox in inboxes.iter_mut().filter(|inbox| is_sent && inbox.lacks(&event, &spec.subject_prefix)) {
+        for inbox in inboxes
+            .iter_mut()
+            .filter(|inbox| is_sent && inbox.lacks(&event, &spec.subject_prefix))
+        {
             inbox.missing.insert(event.event_id, event.clone());
         }
     }
@@ -255,18 +334,33 @@ async fn explain_missing_effects(
     durable: &str,
     mut missing: BTreeMap<Uuid, Event>,
 ) -> Result<(), sqlx::Error> {
-    for id in sqlx::query_scalar::<_, Uuid>(DISCARDED).bind(durable).fetch_all(consumer.db).await? {
+    for id in sqlx::query_scalar::<_, Uuid>(DISCARDED)
+        .bind(durable)
+        .fetch_all(consumer.db)
+        .await?
+    {
         missing.remove(&id);
     }
-    let skipped: Vec<SkippedRange> = sqlx::query_as(SKIPPED).bind(durable).fetch_all(consumer.db).await?;
+    let skipped: Vec<SkippedRange> = sqlx::query_as(SKIPPED)
+        .bind(durable)
+        .fetch_all(consumer.db)
+        .await?;
     missing.retain(|_, event| !skipped.iter().any(|gap| gap.contains(event)));
     let ids: Vec<Uuid> = missing.keys().copied().collect();
     let query = sqlx::query_as(UNAPPLIED).bind(durable).bind(ids);
-    let unapplied: BTreeMap<Uuid, String> = query.fetch_all(consumer.db).await?.into_iter().collect();
+    let unapplied: BTreeMap<Uuid, String> =
+        query.fetch_all(consumer.db).await?.into_iter().collect();
     for (id, event) in missing {
-        let state = unapplied.get(&id).map_or("not in the inbox", String::as_str);
+        let state = unapplied
+            .get(&id)
+            .map_or("not in the inbox", String::as_str);
         let detail = format!("{} in {durable}: {state}", event.described());
-        audit.find(FindingKind::PublicationWithoutEffect, &consumer.name, id, detail);
+        audit.find(
+            FindingKind::PublicationWithoutEffect,
+            &consumer.name,
+            id,
+            detail,
+        );
     }
     Ok(())
 }
@@ -310,5 +404,4 @@ CROSS JOIN jsonb_array_elements(details -> 'skipped') AS gap
 WHERE command IN ('dead-letters discard', 'parked discard') AND details #>> '{events,0,consumer}' = $1";
 
 /// Of two releases, the one that has run longer: the other may have a wider filter than most events have met.
-const SCOPE: &str =
-    "SELECT filter, start_time FROM inbox_subscriptions WHERE consumer = $1 ORDER BY running_since LIMIT 1";
+const SCOPE: &str = "SELECT filter, start_time FROM inbox_subscriptions WHERE consumer = $1 ORDER BY running_since LIMIT 1";

@@ -40,9 +40,15 @@ pub async fn audit(
             break;
         }
         tokio::time::sleep(round * recheck_delay).await;
-        let before: HashSet<_> = audit.findings.into_iter().map(|f| (f.kind, f.service, f.id)).collect();
+        let before: HashSet<_> = audit
+            .findings
+            .into_iter()
+            .map(|f| (f.kind, f.service, f.id))
+            .collect();
         audit = check(services, outbox_retention, broker).await?;
-        audit.findings.retain(|f| before.contains(&(f.kind, f.service.clone(), f.id.clone())));
+        audit
+            .findings
+            .retain(|f| before.contains(&(f.kind, f.service.clone(), f.id.clone())));
     }
     audit.findings.sort();
     Ok(audit)
@@ -54,7 +60,9 @@ async fn distinct(operators: &[Operator]) -> Result<Vec<Operator>, OperatorError
     for operator in operators {
         operator.check().await?;
         // DATABASE_URL is often one of DATABASE_URL_*.
-        if operator.setting.starts_with("DATABASE_URL_") && distinct.iter().any(|known| known.has_same_url(operator)) {
+        if operator.setting.starts_with("DATABASE_URL_")
+            && distinct.iter().any(|known| known.has_same_url(operator))
+        {
             continue;
         }
         for known in &distinct {
@@ -65,21 +73,35 @@ async fn distinct(operators: &[Operator]) -> Result<Vec<Operator>, OperatorError
     Ok(distinct)
 }
 
-async fn check(operators: &[Operator], outbox_retention: Duration, broker: &Broker) -> Result<Audit, OperatorError> {
+async fn check(
+    operators: &[Operator],
+    outbox_retention: Duration,
+    broker: &Broker,
+) -> Result<Audit, OperatorError> {
     let comparison = async {
         let mut audit = Audit::default();
         let mut services = Vec::new();
         for operator in operators {
             services.push(AuditedService::of(operator, outbox_retention).await?);
         }
-        let is_published =
-            |name: &str| services.iter().flat_map(|service| &service.stream).any(|spec| spec.name == name);
+        let is_published = |name: &str| {
+            services
+                .iter()
+                .flat_map(|service| &service.stream)
+                .any(|spec| spec.name == name)
+        };
         for service in &services {
-            compare_rows(&mut audit, service).await.map_err(|error| service.context(error))?;
+            compare_rows(&mut audit, service)
+                .await
+                .map_err(|error| service.context(error))?;
             if let Some(spec) = &service.stream {
                 compare_flow(&mut audit, service, spec, &services, broker).await?;
             }
-            for (durable, stream) in service.subscriptions.iter().filter(|(_, stream)| !is_published(stream)) {
+            for (durable, stream) in service
+                .subscriptions
+                .iter()
+                .filter(|(_, stream)| !is_published(stream))
+            {
                 audit.note(format!(
                     "{durable} consumes {stream} and is not compared: name the database of its producer"
                 ));
@@ -87,5 +109,7 @@ async fn check(operators: &[Operator], outbox_retention: Duration, broker: &Brok
         }
         Ok(audit)
     };
-    tokio::time::timeout(CHECK_TIMEOUT, comparison).await.unwrap_or(Err(OperatorError::TimedOut(CHECK_TIMEOUT)))
+    tokio::time::timeout(CHECK_TIMEOUT, comparison)
+        .await
+        .unwrap_or(Err(OperatorError::TimedOut(CHECK_TIMEOUT)))
 }

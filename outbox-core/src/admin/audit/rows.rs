@@ -11,37 +11,63 @@ use crate::db::Timestamp;
 /// Inserts the identifiers of `table`, which PostgreSQL has quoted, into `template`.
 fn sql(template: &str, table: &AggregateTable) -> AssertSqlSafe<String> {
     let column = table.unique_column.as_deref().unwrap_or("NULL");
-    let parts: Vec<String> = template.split("{table}").map(|part| part.replace("{unique_column}", column)).collect();
+    let parts: Vec<String> = template
+        .split("{table}")
+        .map(|part| part.replace("{unique_column}", column))
+        .collect();
     AssertSqlSafe(parts.join(&table.table))
 }
 
 /// Compares the business tables of one service with its outbox. Each query returns the id and the detail of its findings.
-pub(crate) async fn compare_rows(audit: &mut Audit, side: &AuditedService<'_>) -> Result<(), OperatorError> {
+pub(crate) async fn compare_rows(
+    audit: &mut Audit,
+    side: &AuditedService<'_>,
+) -> Result<(), OperatorError> {
     let service = &side.name;
-    for (id, detail) in sqlx::query_as::<_, (String, String)>(SEQUENCE_GAPS).fetch_all(side.db).await? {
+    for (id, detail) in sqlx::query_as::<_, (String, String)>(SEQUENCE_GAPS)
+        .fetch_all(side.db)
+        .await?
+    {
         audit.find(FindingKind::SequenceGap, service, id, detail);
     }
     let horizon = Timestamp(side.horizon().await?);
     let tables = hooks::aggregate_tables(side.db).await?;
     if tables.is_empty() && side.stream.is_some() {
-        audit.note(format!("{service} defines no outboxctl_aggregates(): its rows are not compared"));
+        audit.note(format!(
+            "{service} defines no outboxctl_aggregates(): its rows are not compared"
+        ));
     }
     for table in &tables {
-        if sqlx::query_scalar("SELECT to_regclass($1) IS NULL").bind(&table.table).fetch_one(side.db).await? {
+        if sqlx::query_scalar("SELECT to_regclass($1) IS NULL")
+            .bind(&table.table)
+            .fetch_one(side.db)
+            .await?
+        {
             audit.note(format!("{service} has no table {}", table.table));
             continue;
         }
-        let rows = sqlx::query_scalar(sql("SELECT count(*) FROM {table}", table)).fetch_one(side.db).await?;
+        let rows = sqlx::query_scalar(sql("SELECT count(*) FROM {table}", table))
+            .fetch_one(side.db)
+            .await?;
         audit.count(format!("{service}: {}", table.table), rows);
         let checks = [
             Some((FindingKind::RowWithoutEvent, ROWS_WITHOUT_EVENTS)),
             Some((FindingKind::EventWithoutRow, EVENTS_WITHOUT_ROWS)),
-            table.each_event_once.then_some((FindingKind::DoubleEffect, DOUBLE_CHANGES)),
-            table.unique_column.is_some().then_some((FindingKind::DoubleEffect, DOUBLE_ROWS)),
+            table
+                .each_event_once
+                .then_some((FindingKind::DoubleEffect, DOUBLE_CHANGES)),
+            table
+                .unique_column
+                .is_some()
+                .then_some((FindingKind::DoubleEffect, DOUBLE_ROWS)),
         ];
         for (kind, template) in checks.into_iter().flatten() {
             let query = sqlx::query_as::<_, (String, String)>(sql(template, table));
-            let query = query.bind(&table.aggregate_type).bind(horizon).bind(&table.table).bind(&table.unique_column);
+            let query = query
+                .bind(&table.aggregate_type)
+                .bind(horizon)
+                .bind(&table.table)
+                .bind(&table.unique_column);
             for (id, detail) in query.fetch_all(side.db).await? {
                 audit.find(kind, service, id, detail);
             }

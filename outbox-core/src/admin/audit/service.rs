@@ -8,9 +8,8 @@ use time::OffsetDateTime;
 use crate::admin::error::OperatorError;
 use crate::admin::operator::Operator;
 use crate::consumer::registration::subscriptions;
-use crate::db::Timestamp;
-use crate::db::interval;
 use crate::db::source::source;
+use crate::db::{Timestamp, interval};
 use crate::event::StreamSpec;
 
 /// How much the clocks of a service and of its database may differ.
@@ -29,14 +28,19 @@ pub(crate) struct AuditedService<'a> {
 }
 
 impl<'a> AuditedService<'a> {
-    pub(crate) async fn of(operator: &'a Operator, outbox_retention: Duration) -> Result<Self, OperatorError> {
+    pub(crate) async fn of(
+        operator: &'a Operator,
+        outbox_retention: Duration,
+    ) -> Result<Self, OperatorError> {
         let db = &operator.db;
         Ok(Self {
             operator,
             db,
             name: operator.service().await?,
             stream: source(db).await.map_err(|error| operator.context(error))?,
-            subscriptions: subscriptions(db).await.map_err(|error| operator.context(error))?,
+            subscriptions: subscriptions(db)
+                .await
+                .map_err(|error| operator.context(error))?,
             outbox_retention,
         })
     }
@@ -47,7 +51,9 @@ impl<'a> AuditedService<'a> {
 
     /// The outbox still has every event that was published after this time.
     pub(crate) async fn horizon(&self) -> Result<OffsetDateTime, sqlx::Error> {
-        let query = sqlx::query_scalar(HORIZON).bind(interval(self.outbox_retention)).bind(interval(CLOCK_SKEW));
+        let query = sqlx::query_scalar(HORIZON)
+            .bind(interval(self.outbox_retention))
+            .bind(interval(CLOCK_SKEW));
         let Timestamp(horizon) = query.fetch_one(self.db).await?;
         Ok(horizon)
     }

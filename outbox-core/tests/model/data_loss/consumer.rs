@@ -93,18 +93,34 @@ impl Consumers {
     }
 
     fn check(&self, state: &mut State, n: usize) {
-        let State { stream, database, .. } = state;
+        let State {
+            stream, database, ..
+        } = state;
         database.checkpoints.retain(|sequence, message| {
-            stream.get(sequence - 1).is_some_and(|now| now == message || !self.has_rule(Rule::ValidateCheckpoints))
+            stream
+                .get(sequence - 1)
+                .is_some_and(|now| now == message || !self.has_rule(Rule::ValidateCheckpoints))
         });
         let verified = database.checkpoints.keys().copied().max().unwrap_or(0);
-        let ack_floor = (1..).take_while(|sequence| state.acknowledged.contains(sequence)).count();
-        let delivered = if self.has_rule(Rule::ReplayUpToDelivered) { state.delivered } else { ack_floor };
+        let ack_floor = (1..)
+            .take_while(|sequence| state.acknowledged.contains(sequence))
+            .count();
+        let delivered = if self.has_rule(Rule::ReplayUpToDelivered) {
+            state.delivered
+        } else {
+            ack_floor
+        };
         let worker = &mut state.workers[n];
-        let next = if worker.has_checked && worker.unverified_up_to.is_none() { delivered } else { ack_floor };
+        let next = if worker.has_checked && worker.unverified_up_to.is_none() {
+            delivered
+        } else {
+            ack_floor
+        };
         let last = next.min(*worker.unverified_up_to.get_or_insert(delivered));
         if self.has_rule(Rule::Replay) {
-            database.processed.extend((verified..last).map(|index| stream[index].0));
+            database
+                .processed
+                .extend((verified..last).map(|index| stream[index].0));
         }
         worker.has_checked = true;
         worker.pending_checkpoint = (next > verified).then(|| (next, stream[next - 1]));
@@ -113,7 +129,9 @@ impl Consumers {
     fn start_epoch(&self, state: &mut State) {
         for worker in &mut state.workers {
             worker.unverified_up_to = None;
-            worker.pending_checkpoint.take_if(|_| self.has_rule(Rule::FenceCheckpoints));
+            worker
+                .pending_checkpoint
+                .take_if(|_| self.has_rule(Rule::FenceCheckpoints));
         }
     }
 
@@ -121,8 +139,10 @@ impl Consumers {
         let mut actions = Vec::new();
         self.actions(state, &mut actions);
         actions.into_iter().all(|action| {
-            matches!(action, Action::Crash(_) | Action::BackUp | Action::Restore | Action::Truncate(_))
-                || self.next_state(state, action).as_ref() == Some(state)
+            matches!(
+                action,
+                Action::Crash(_) | Action::BackUp | Action::Restore | Action::Truncate(_)
+            ) || self.next_state(state, action).as_ref() == Some(state)
         })
     }
 }
@@ -132,7 +152,12 @@ impl Model for Consumers {
     type Action = Action;
 
     fn init_states(&self) -> Vec<State> {
-        let Self { crashes, restores, truncations, .. } = *self;
+        let Self {
+            crashes,
+            restores,
+            truncations,
+            ..
+        } = *self;
         vec![State {
             workers: vec![Worker::default(); self.workers],
             crashes,
@@ -145,13 +170,19 @@ impl Model for Consumers {
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
         let is_unpublished = |event: &usize| state.stream.iter().all(|message| message.0 != *event);
         actions.extend((0..self.events).filter(is_unpublished).map(Action::Publish));
-        let deliverable =
-            (1..=state.stream.len().min(state.delivered + 1)).filter(|at| !state.acknowledged.contains(at));
+        let deliverable = (1..=state.stream.len().min(state.delivered + 1))
+            .filter(|at| !state.acknowledged.contains(at));
         for (n, worker) in state.workers.iter().enumerate() {
             match &worker.in_flight {
-                Some(InFlight { is_committed: true, .. }) => actions.push(Action::Acknowledge(n)),
+                Some(InFlight {
+                    is_committed: true, ..
+                }) => actions.push(Action::Acknowledge(n)),
                 Some(_) => actions.push(Action::Commit(n)),
-                None => actions.extend(deliverable.clone().map(|sequence| Action::Deliver(n, sequence))),
+                None => actions.extend(
+                    deliverable
+                        .clone()
+                        .map(|sequence| Action::Deliver(n, sequence)),
+                ),
             }
             actions.push(if worker.pending_checkpoint.is_some() {
                 Action::RecordCheckpoint(n)
@@ -161,9 +192,17 @@ impl Model for Consumers {
             actions.extend((state.crashes > 0).then_some(Action::Crash(n)));
         }
         if state.restores > 0 {
-            actions.push(if state.backup.is_some() { Action::Restore } else { Action::BackUp });
+            actions.push(if state.backup.is_some() {
+                Action::Restore
+            } else {
+                Action::BackUp
+            });
         }
-        actions.extend((0..state.stream.len()).filter(|_| state.truncations > 0).map(Action::Truncate));
+        actions.extend(
+            (0..state.stream.len())
+                .filter(|_| state.truncations > 0)
+                .map(Action::Truncate),
+        );
     }
 
     fn next_state(&self, before: &State, action: Action) -> Option<State> {
@@ -174,12 +213,21 @@ impl Model for Consumers {
             Action::Check(n) => self.check(&mut state, n),
             Action::RecordCheckpoint(n) => {
                 let (sequence, message) = state.workers[n].pending_checkpoint.take()?;
-                state.database.checkpoints.entry(sequence).or_insert(message);
+                state
+                    .database
+                    .checkpoints
+                    .entry(sequence)
+                    .or_insert(message);
             }
             Action::Deliver(n, sequence) => {
                 state.delivered = state.delivered.max(sequence);
                 let event = state.stream[sequence - 1].0;
-                state.workers[n].in_flight = Some(InFlight { sequence, event, is_committed: false, connection });
+                state.workers[n].in_flight = Some(InFlight {
+                    sequence,
+                    event,
+                    is_committed: false,
+                    connection,
+                });
             }
             Action::Commit(n) => {
                 let message = state.workers[n].in_flight.as_mut()?;
@@ -202,7 +250,10 @@ impl Model for Consumers {
             Action::BackUp => state.backup = Some(state.database.clone()),
             Action::Restore => {
                 state.restores -= 1;
-                state.database = state.backup.take_if(|_| state.restores == 0).or(state.backup.clone())?;
+                state.database = state
+                    .backup
+                    .take_if(|_| state.restores == 0)
+                    .or(state.backup.clone())?;
                 self.start_epoch(&mut state);
             }
             Action::Truncate(last) => {
@@ -217,8 +268,11 @@ impl Model for Consumers {
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
-        vec![Property::always(super::ALL_APPLIED, |model: &Self, state: &State| {
-            state.database.processed.len() == model.events || !model.is_quiescent(state)
-        })]
+        vec![Property::always(
+            super::ALL_APPLIED,
+            |model: &Self, state: &State| {
+                state.database.processed.len() == model.events || !model.is_quiescent(state)
+            },
+        )]
     }
 }

@@ -39,22 +39,44 @@ where
     M::State: Clone + Debug + Hash + PartialEq + Send + Sync,
     M::Action: Clone + Debug + PartialEq + Send + Sync,
 {
-    let checker = model.checker().finish_when(HasDiscoveries::AllOf([property].into())).spawn_bfs().join();
+    let checker = model
+        .checker()
+        .finish_when(HasDiscoveries::AllOf([property].into()))
+        .spawn_bfs()
+        .join();
     let run = checker.discovery(property).map(|path| path.into_actions());
-    println!("{property}: broken within {} states by {run:?}", checker.unique_state_count());
+    println!(
+        "{property}: broken within {} states by {run:?}",
+        checker.unique_state_count()
+    );
     assert!(run.is_some(), "{property}: no run breaks it");
 }
 
 fn relays(faults: u8, without: &[relay::Rule]) -> Relays {
-    Relays { events: 2, relays: 2, faults, without: without.to_vec() }
+    Relays {
+        events: 2,
+        relays: 2,
+        faults,
+        without: without.to_vec(),
+    }
 }
 
 fn consumers(without: &[consumer::Rule]) -> Consumers {
-    Consumers { events: 2, workers: 2, crashes: 0, restores: 1, truncations: 0, without: without.to_vec() }
+    Consumers {
+        events: 2,
+        workers: 2,
+        crashes: 0,
+        restores: 1,
+        truncations: 0,
+        without: without.to_vec(),
+    }
 }
 
 fn producer(without: &[producer::Rule]) -> Producer {
-    Producer { faults: 2, without: without.to_vec() }
+    Producer {
+        faults: 2,
+        without: without.to_vec(),
+    }
 }
 
 #[test]
@@ -91,17 +113,40 @@ fn an_old_message_id_is_swallowed_by_the_duplicate_window() {
 
 #[test]
 fn consumers_replay_events_after_a_restore() {
-    assert_holds(Consumers { crashes: 1, ..consumers(&[]) });
-    assert_holds(Consumers { restores: 2, ..consumers(&[]) });
-    assert_holds(Consumers { workers: 1, truncations: 1, ..consumers(&[]) });
+    assert_holds(Consumers {
+        crashes: 1,
+        ..consumers(&[])
+    });
+    assert_holds(Consumers {
+        restores: 2,
+        ..consumers(&[])
+    });
+    assert_holds(Consumers {
+        workers: 1,
+        truncations: 1,
+        ..consumers(&[])
+    });
 }
 
 #[test]
 #[ignore = "long drill: many states"]
 fn consumers_recover_from_a_restore_and_a_truncation() {
-    assert_holds(Consumers { truncations: 1, ..consumers(&[]) });
-    assert_holds(Consumers { events: 3, workers: 1, truncations: 1, ..consumers(&[]) });
-    assert_holds(Consumers { restores: 0, truncations: 1, crashes: 1, ..consumers(&[]) });
+    assert_holds(Consumers {
+        truncations: 1,
+        ..consumers(&[])
+    });
+    assert_holds(Consumers {
+        events: 3,
+        workers: 1,
+        truncations: 1,
+        ..consumers(&[])
+    });
+    assert_holds(Consumers {
+        restores: 0,
+        truncations: 1,
+        crashes: 1,
+        ..consumers(&[])
+    });
 }
 
 #[test]
@@ -116,19 +161,37 @@ fn a_checkpoint_from_before_a_restore_hides_its_loss() {
 
 #[test]
 fn a_replay_up_to_the_ack_floor_misses_a_late_ack() {
-    assert_violated(ALL_APPLIED, consumers(&[consumer::Rule::ReplayUpToDelivered]));
+    assert_violated(
+        ALL_APPLIED,
+        consumers(&[consumer::Rule::ReplayUpToDelivered]),
+    );
 }
 
 #[test]
 fn an_ack_on_a_new_connection_may_acknowledge_another_message() {
     let protocol = consumers(&[consumer::Rule::FenceAcks]);
-    assert_violated(ALL_APPLIED, Consumers { restores: 0, truncations: 1, crashes: 1, ..protocol });
+    assert_violated(
+        ALL_APPLIED,
+        Consumers {
+            restores: 0,
+            truncations: 1,
+            crashes: 1,
+            ..protocol
+        },
+    );
 }
 
 #[test]
 fn a_checkpoint_of_a_truncated_stream_skips_new_messages() {
     let protocol = consumers(&[consumer::Rule::ValidateCheckpoints]);
-    assert_violated(ALL_APPLIED, Consumers { workers: 1, truncations: 1, ..protocol });
+    assert_violated(
+        ALL_APPLIED,
+        Consumers {
+            workers: 1,
+            truncations: 1,
+            ..protocol
+        },
+    );
 }
 
 #[test]
@@ -144,7 +207,10 @@ fn a_producer_behind_its_stream_takes_no_sequence_twice() {
 #[test]
 fn a_conflict_that_passes_as_duplicate_is_silent() {
     use producer::Rule::{DetectConflicts, GuardSequences, WriteBarrier};
-    assert_violated(NO_FALSE_DUPLICATE, producer(&[DetectConflicts, WriteBarrier, GuardSequences]));
+    assert_violated(
+        NO_FALSE_DUPLICATE,
+        producer(&[DetectConflicts, WriteBarrier, GuardSequences]),
+    );
 }
 
 /// The restore loses the cancellation, which frees its sequence for the handler.

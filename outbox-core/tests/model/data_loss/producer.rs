@@ -79,7 +79,11 @@ impl Producer {
 
     fn paid(&self, state: &State) -> Id {
         let sequence = state.database.events.len() as u8 + 1;
-        Id::Paid(if self.has_rule(Rule::DeterministicIds) { sequence } else { 100 + state.attempts })
+        Id::Paid(if self.has_rule(Rule::DeterministicIds) {
+            sequence
+        } else {
+            100 + state.attempts
+        })
     }
 
     fn deliver(&self, state: &mut State) {
@@ -100,13 +104,18 @@ impl State {
     }
 
     fn is_reconciled(&self) -> bool {
-        self.stream.iter().all(|(_, id)| self.database.events.contains(id))
+        self.stream
+            .iter()
+            .all(|(_, id)| self.database.events.contains(id))
     }
 
     /// What the stream holds under the sequence that the next event would take.
     fn taken(&self) -> Option<Id> {
         let next = self.database.events.len() + 1;
-        self.stream.iter().find(|(sequence, _)| *sequence == next).map(|(_, id)| *id)
+        self.stream
+            .iter()
+            .find(|(sequence, _)| *sequence == next)
+            .map(|(_, id)| *id)
     }
 }
 
@@ -131,18 +140,28 @@ impl Model for Producer {
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
         let accepts = state.is_reconciled() || !self.has_rule(Rule::WriteBarrier);
-        let is_guarded = |id: Id| state.taken().is_some_and(|taken| taken != id) && self.has_rule(Rule::GuardSequences);
+        let is_guarded = |id: Id| {
+            state.taken().is_some_and(|taken| taken != id) && self.has_rule(Rule::GuardSequences)
+        };
         let is_paid = state.database.is_confirmation_processed
             || (self.has_rule(Rule::PriorEffects) && state.has(|id| matches!(id, Id::Paid(_))));
         let is_cancelled = state.has(|id| matches!(id, Id::Cancelled(_)));
         actions.extend((!is_paid && !is_guarded(self.paid(state))).then_some(Action::Pay));
         actions.extend((accepts && !is_cancelled && state.clients > 0).then_some(Action::Cancel));
-        actions.extend((state.database.published < state.database.events.len()).then_some(Action::Publish));
+        actions.extend(
+            (state.database.published < state.database.events.len()).then_some(Action::Publish),
+        );
         actions.extend((state.delivered < state.stream.len()).then_some(Action::Deliver));
         actions.extend(state.backup.is_none().then_some(Action::BackUp));
         let is_from_client = |id| matches!(id, Id::Cancelled(_));
-        actions.extend(state.taken().is_some_and(is_from_client).then_some(Action::Backfill));
-        actions.extend((state.faults_left > 0 && state.backup.is_some()).then_some(Action::Restore));
+        actions.extend(
+            state
+                .taken()
+                .is_some_and(is_from_client)
+                .then_some(Action::Backfill),
+        );
+        actions
+            .extend((state.faults_left > 0 && state.backup.is_some()).then_some(Action::Restore));
     }
 
     fn next_state(&self, before: &State, action: Action) -> Option<State> {
@@ -182,16 +201,25 @@ impl Model for Producer {
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
-            Property::always(super::NO_FALSE_DUPLICATE, |_, state: &State| state.false_duplicates.is_empty()),
+            Property::always(super::NO_FALSE_DUPLICATE, |_, state: &State| {
+                state.false_duplicates.is_empty()
+            }),
             Property::always(super::NO_CONFLICT, |_, state: &State| state.dead.is_empty()),
             Property::always(super::PUBLISHED_ONCE, |_, state: &State| {
-                state.stream.iter().filter(|(_, id)| matches!(id, Id::Paid(_))).collect::<BTreeSet<_>>().len() <= 1
+                state
+                    .stream
+                    .iter()
+                    .filter(|(_, id)| matches!(id, Id::Paid(_)))
+                    .collect::<BTreeSet<_>>()
+                    .len()
+                    <= 1
             }),
             Property::always(super::RECONCILED, |model: &Self, state: &State| {
                 let mut steps = Vec::new();
                 model.actions(state, &mut steps);
-                let is_quiescent =
-                    steps.iter().all(|step| matches!(step, Action::BackUp | Action::Restore | Action::Cancel));
+                let is_quiescent = steps
+                    .iter()
+                    .all(|step| matches!(step, Action::BackUp | Action::Restore | Action::Cancel));
                 !is_quiescent || state.is_reconciled()
             }),
         ]

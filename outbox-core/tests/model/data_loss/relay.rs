@@ -99,8 +99,14 @@ impl Relays {
     fn check(&self, state: &mut State, n: usize) {
         state.checks += 1;
         state.relays[n].check = Some(state.checks);
-        let positions = state.outbox.iter().enumerate().filter_map(|(event, row)| Some((row.published_at?, event)));
-        let Some((position, event)) = positions.max() else { return };
+        let positions = state
+            .outbox
+            .iter()
+            .enumerate()
+            .filter_map(|(event, row)| Some((row.published_at?, event)));
+        let Some((position, event)) = positions.max() else {
+            return;
+        };
         let is_there = match self.has_rule(Rule::CompareMessage) {
             true => position < state.first() || state.holds(position, event),
             false => position <= state.last,
@@ -117,24 +123,42 @@ impl Relays {
 
     fn publish(&self, state: &mut State, n: usize) {
         let check = state.relays[n].check.unwrap_or_default();
-        let Some(in_flight) = &state.relays[n].in_flight else { return };
+        let Some(in_flight) = &state.relays[n].in_flight else {
+            return;
+        };
         let event = in_flight.event;
         let republished = in_flight.republished;
-        let id = (event, if self.has_rule(Rule::NewMessageId) { republished } else { 0 });
+        let id = (
+            event,
+            if self.has_rule(Rule::NewMessageId) {
+                republished
+            } else {
+                0
+            },
+        );
         let known = state.window.get(&id).copied();
         let position = known.unwrap_or(state.last + 1);
         if known.is_none() {
             state.store(id);
         }
-        state.relays[n].in_flight = Some(InFlight { event, republished, acked: Some((position, check)) });
+        state.relays[n].in_flight = Some(InFlight {
+            event,
+            republished,
+            acked: Some((position, check)),
+        });
     }
 
     fn mark(&self, state: &mut State, n: usize) {
-        let Some(InFlight { event, republished, acked: Some((position, check)) }) = state.relays[n].in_flight.take()
+        let Some(InFlight {
+            event,
+            republished,
+            acked: Some((position, check)),
+        }) = state.relays[n].in_flight.take()
         else {
             return;
         };
-        let is_leased = state.outbox[event].republished == republished || !self.has_rule(Rule::Fence);
+        let is_leased =
+            state.outbox[event].republished == republished || !self.has_rule(Rule::Fence);
         let is_checked = check == state.checks || !self.has_rule(Rule::MarkInEpoch);
         if is_leased && is_checked {
             state.outbox[event].published_at = Some(position);
@@ -163,14 +187,21 @@ impl State {
 
     fn requeue(&mut self, event: usize) {
         let row = &mut self.outbox[event];
-        *row = Row { published_at: None, republished: row.republished + 1 };
+        *row = Row {
+            published_at: None,
+            republished: row.republished + 1,
+        };
     }
 
     fn truncate(&mut self, last: usize) {
         self.stream.retain(|position, _| *position <= last);
         self.last = last;
         // A server that starts reads the ids of what it stores.
-        self.window = self.stream.iter().map(|(position, id)| (*id, *position)).collect();
+        self.window = self
+            .stream
+            .iter()
+            .map(|(position, id)| (*id, *position))
+            .collect();
         self.relays.iter_mut().for_each(|relay| relay.check = None);
     }
 }
@@ -197,17 +228,25 @@ impl Model for Relays {
             match &relay.in_flight {
                 // A relay that hears nothing of a lost connection marks first.
                 Some(InFlight { acked: Some(_), .. }) => actions.push(Action::Mark(n)),
-                _ if relay.check.is_none() && self.has_rule(Rule::VerifyStream) => actions.push(Action::Check(n)),
+                _ if relay.check.is_none() && self.has_rule(Rule::VerifyStream) => {
+                    actions.push(Action::Check(n))
+                }
                 Some(_) => actions.push(Action::Publish(n)),
                 None if self.may_publish(relay) => {
                     let is_in_flight = |event: &usize| {
-                        state
-                            .relays
-                            .iter()
-                            .any(|other| other.in_flight.as_ref().is_some_and(|in_flight| in_flight.event == *event))
+                        state.relays.iter().any(|other| {
+                            other
+                                .in_flight
+                                .as_ref()
+                                .is_some_and(|in_flight| in_flight.event == *event)
+                        })
                     };
-                    let free = (0..self.events).filter(|event| state.outbox[*event].published_at.is_none());
-                    actions.extend(free.filter(|event| !is_in_flight(event)).map(|event| Action::Claim(n, event)));
+                    let free = (0..self.events)
+                        .filter(|event| state.outbox[*event].published_at.is_none());
+                    actions.extend(
+                        free.filter(|event| !is_in_flight(event))
+                            .map(|event| Action::Claim(n, event)),
+                    );
                 }
                 None => {}
             }
@@ -216,9 +255,17 @@ impl Model for Relays {
             actions.push(Action::Republish);
         }
         if state.faults_left > 0 {
-            actions.extend((0..self.relays).filter(|n| state.relays[*n].in_flight.is_some()).map(Action::Crash));
+            actions.extend(
+                (0..self.relays)
+                    .filter(|n| state.relays[*n].in_flight.is_some())
+                    .map(Action::Crash),
+            );
             actions.extend((state.first() - 1..state.last).map(Action::Truncate));
-            actions.extend((0..self.events).filter(|event| state.holds_anywhere(*event)).map(Action::Replay));
+            actions.extend(
+                (0..self.events)
+                    .filter(|event| state.holds_anywhere(*event))
+                    .map(Action::Replay),
+            );
             actions.extend((!state.stream.is_empty() && !state.is_purged).then_some(Action::Purge));
         }
     }
@@ -230,7 +277,11 @@ impl Model for Relays {
             Action::Check(n) => self.check(&mut state, n),
             Action::Claim(n, event) => {
                 let republished = state.outbox[event].republished;
-                state.relays[n].in_flight = Some(InFlight { event, republished, acked: None });
+                state.relays[n].in_flight = Some(InFlight {
+                    event,
+                    republished,
+                    acked: None,
+                });
             }
             Action::Publish(n) => self.publish(&mut state, n),
             Action::Mark(n) => self.mark(&mut state, n),
@@ -250,15 +301,21 @@ impl Model for Relays {
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
-        vec![Property::always(super::ALL_PUBLISHED, |model: &Self, state: &State| {
-            let mut steps = Vec::new();
-            model.actions(state, &mut steps);
-            let is_quiescent = steps.iter().all(is_fault);
-            !is_quiescent || (0..model.events).all(|event| state.holds_anywhere(event))
-        })]
+        vec![Property::always(
+            super::ALL_PUBLISHED,
+            |model: &Self, state: &State| {
+                let mut steps = Vec::new();
+                model.actions(state, &mut steps);
+                let is_quiescent = steps.iter().all(is_fault);
+                !is_quiescent || (0..model.events).all(|event| state.holds_anywhere(event))
+            },
+        )]
     }
 }
 
 fn is_fault(action: &Action) -> bool {
-    matches!(action, Action::Crash(_) | Action::Truncate(_) | Action::Replay(_) | Action::Purge)
+    matches!(
+        action,
+        Action::Crash(_) | Action::Truncate(_) | Action::Replay(_) | Action::Purge
+    )
 }

@@ -6,7 +6,9 @@ use outbox_core::Outcome::{Applied, Dead, Duplicate, Parked};
 use outbox_core::config::ConsumerConfig;
 use outbox_core::consumer::Consumer;
 use outbox_core::nats::WireMessage;
-use outbox_core::{ExternalHandler, Handler, HandlerError, Handlers, Outbox, Received, Transaction};
+use outbox_core::{
+    ExternalHandler, Handler, HandlerError, Handlers, Outbox, Received, Transaction,
+};
 use uuid::Uuid;
 
 use crate::support::{Inbox, Instruction, Recorder, message, retry_until_applied};
@@ -15,7 +17,11 @@ use crate::support::{Inbox, Instruction, Recorder, message, retry_until_applied}
 struct Local;
 
 impl Handler<Instruction> for Local {
-    async fn handle(&self, tx: &mut Transaction, event: &Received<Instruction>) -> Result<(), HandlerError> {
+    async fn handle(
+        &self,
+        tx: &mut Transaction,
+        event: &Received<Instruction>,
+    ) -> Result<(), HandlerError> {
         ExternalHandler::handle(&Recorder::default(), tx, event, &()).await
     }
 }
@@ -31,7 +37,9 @@ fn local_consumer(inbox: &Inbox) -> Consumer {
 }
 
 fn messages(aggregate: Uuid, sequences: RangeInclusive<i64>) -> Vec<WireMessage> {
-    sequences.map(|sequence| message(aggregate, sequence, "apply")).collect()
+    sequences
+        .map(|sequence| message(aggregate, sequence, "apply"))
+        .collect()
 }
 
 async fn count(inbox: &Inbox, sql: &'static str) -> i64 {
@@ -49,10 +57,19 @@ async fn consecutive_events_share_transactions_and_take_effect_once() {
     consumer.deliver(&events).await.unwrap();
     retry_until_applied(&inbox, &consumer, id, &Vec::from_iter(1..=60)).await;
     assert!(count(&inbox, TRANSACTIONS).await < 60);
-    assert_eq!(count(&inbox, "SELECT count(*) FROM processed_events").await, 60);
+    assert_eq!(
+        count(&inbox, "SELECT count(*) FROM processed_events").await,
+        60
+    );
     assert_eq!(consumer.deliver(&events).await.unwrap(), [Duplicate; 60]);
-    assert_eq!(consumer.deliver(&[message(id, 30, "apply")]).await.unwrap(), [Dead]);
-    assert_eq!(consumer.deliver(&[message(id, 61, "apply")]).await.unwrap(), [Applied]);
+    assert_eq!(
+        consumer.deliver(&[message(id, 30, "apply")]).await.unwrap(),
+        [Dead]
+    );
+    assert_eq!(
+        consumer.deliver(&[message(id, 61, "apply")]).await.unwrap(),
+        [Applied]
+    );
 }
 
 #[tokio::test]
@@ -68,12 +85,22 @@ async fn events_with_an_external_call_get_a_transaction_each() {
 #[tokio::test]
 async fn a_bad_event_in_a_batch_holds_back_only_the_later_ones() {
     let inbox = Inbox::new().await;
-    for instruction in ["fail_to_apply", "reject_when_applied", "panic", "ignore_failed_statement", "unknown"] {
+    for instruction in [
+        "fail_to_apply",
+        "reject_when_applied",
+        "panic",
+        "ignore_failed_statement",
+        "unknown",
+    ] {
         let consumer = local_consumer(&inbox);
         let id = Uuid::now_v7();
         let mut events = messages(id, 1..=20);
         events[3] = message(id, 4, instruction);
-        assert_eq!(consumer.deliver(&events).await.unwrap()[4..], [Parked; 16], "{instruction}");
+        assert_eq!(
+            consumer.deliver(&events).await.unwrap()[4..],
+            [Parked; 16],
+            "{instruction}"
+        );
         retry_until_applied(&inbox, &consumer, id, &[1, 2, 3]).await;
     }
 }
@@ -106,7 +133,28 @@ async fn two_instances_with_the_same_run_apply_it_once() {
 #[tokio::test]
 async fn events_behind_a_gap_are_parked_together() {
     let inbox = Inbox::new().await;
-    assert_eq!(inbox.consumer().deliver(&messages(Uuid::now_v7(), 2..=41)).await.unwrap(), [Parked; 40]);
-    assert_eq!(count(&inbox, "SELECT count(*) FROM parked_events WHERE reason = 'gap'").await, 40);
-    assert!(count(&inbox, "SELECT count(DISTINCT xmin::text) FROM parked_events").await < 40);
+    assert_eq!(
+        inbox
+            .consumer()
+            .deliver(&messages(Uuid::now_v7(), 2..=41))
+            .await
+            .unwrap(),
+        [Parked; 40]
+    );
+    assert_eq!(
+        count(
+            &inbox,
+            "SELECT count(*) FROM parked_events WHERE reason = 'gap'"
+        )
+        .await,
+        40
+    );
+    assert!(
+        count(
+            &inbox,
+            "SELECT count(DISTINCT xmin::text) FROM parked_events"
+        )
+        .await
+            < 40
+    );
 }

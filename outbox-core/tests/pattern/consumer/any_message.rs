@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use async_nats::jetstream::consumer::PullConsumer;
 use outbox_core::nats::WireMessage;
+use test_support::malformed::{self, RawMessage};
+use test_support::things::{TestOutbox, WAIT_TIMEOUT};
 use test_support::{Nats, eventually};
 use tokio::runtime::Runtime;
 use uuid::Uuid;
 
 use crate::support::{Inbox, Running, message};
-use test_support::malformed::{self, RawMessage};
-use test_support::things::{TestOutbox, WAIT_TIMEOUT};
 
 async fn running(nats: &Nats) -> (TestOutbox, Inbox, Running) {
     let outbox = TestOutbox::on(nats).await;
@@ -21,10 +21,17 @@ async fn running(nats: &Nats) -> (TestOutbox, Inbox, Running) {
 
 async fn await_all_acked(outbox: &TestOutbox) {
     eventually(WAIT_TIMEOUT, "every message is acknowledged", async || {
-        let durable = outbox.jetstream.get_consumer_from_stream("test-service", &outbox.name.name).await;
+        let durable = outbox
+            .jetstream
+            .get_consumer_from_stream("test-service", &outbox.name.name)
+            .await;
         let mut durable: PullConsumer = durable.map_err(|error| error.to_string())?;
         let info = durable.info().await.map_err(|error| error.to_string())?;
-        if info.num_pending == 0 && info.num_ack_pending == 0 { Ok(()) } else { Err(format!("{info:?}")) }
+        if info.num_pending == 0 && info.num_ack_pending == 0 {
+            Ok(())
+        } else {
+            Err(format!("{info:?}"))
+        }
     })
     .await;
 }
@@ -35,12 +42,20 @@ async fn a_message_the_client_cannot_read_is_a_dead_letter() {
     let nats = Nats::shared().await.unwrap();
     let (outbox, inbox, running) = running(nats).await;
     let id = Uuid::now_v7();
-    let valid =
-        WireMessage { subject: format!("{}.ThingHappened", outbox.name.subject_prefix), ..message(id, 1, "apply") };
+    let valid = WireMessage {
+        subject: format!("{}.ThingHappened", outbox.name.subject_prefix),
+        ..message(id, 1, "apply")
+    };
     let valid = RawMessage::from(&valid);
     let odd = [
-        RawMessage { headers: b"NATS/1.0\r\nce-id: \xff\r\n\r\n".into(), ..valid.clone() },
-        RawMessage { headers: b"NATS/1.0 503\r\n\r\n".into(), ..valid.clone() },
+        RawMessage {
+            headers: b"NATS/1.0\r\nce-id: \xff\r\n\r\n".into(),
+            ..valid.clone()
+        },
+        RawMessage {
+            headers: b"NATS/1.0 503\r\n\r\n".into(),
+            ..valid.clone()
+        },
         RawMessage {
             subject: [valid.subject.as_slice(), b"\xff"].concat(),
             headers: b"NATS/1.0\r\n\r\n".into(),
@@ -49,10 +64,18 @@ async fn a_message_the_client_cannot_read_is_a_dead_letter() {
         valid,
     ];
     malformed::publish(nats, &odd).await;
-    eventually(WAIT_TIMEOUT, "three are dead letters, and the last took effect", async || {
-        let found = (inbox.dead_letters().await.len(), inbox.effects(id).await);
-        if found == (3, vec![1]) { Ok(()) } else { Err(found) }
-    })
+    eventually(
+        WAIT_TIMEOUT,
+        "three are dead letters, and the last took effect",
+        async || {
+            let found = (inbox.dead_letters().await.len(), inbox.effects(id).await);
+            if found == (3, vec![1]) {
+                Ok(())
+            } else {
+                Err(found)
+            }
+        },
+    )
     .await;
     await_all_acked(&outbox).await;
     running.stop().await;
@@ -66,9 +89,14 @@ fn any_message_is_acknowledged_and_delays_no_other() {
     let nats = runtime.block_on(Nats::shared()).unwrap();
     let (outbox, inbox, running) = runtime.block_on(running(nats));
     let subject = format!("{}.ThingHappened", outbox.name.subject_prefix);
-    let valid = |id| WireMessage { subject: subject.clone(), ..message(id, 1, "apply") };
+    let valid = |id| WireMessage {
+        subject: subject.clone(),
+        ..message(id, 1, "apply")
+    };
     let test = arbtest::arbtest(|u| {
-        let others: Vec<Uuid> = (0..MALFORMED_MESSAGES / 10).map(|_| Uuid::now_v7()).collect();
+        let others: Vec<Uuid> = (0..MALFORMED_MESSAGES / 10)
+            .map(|_| Uuid::now_v7())
+            .collect();
         let mut messages = Vec::new();
         for other in &others {
             for _ in 0..10 {
@@ -79,15 +107,24 @@ fn any_message_is_acknowledged_and_delays_no_other() {
         runtime.block_on(async {
             malformed::publish(nats, &messages).await;
             eventually(WAIT_TIMEOUT, "all others took effect", async || {
-                let query = sqlx::query_scalar("SELECT count(*) FROM effects WHERE aggregate_id = ANY ($1)");
+                let query = sqlx::query_scalar(
+                    "SELECT count(*) FROM effects WHERE aggregate_id = ANY ($1)",
+                );
                 let count: i64 = query.bind(&others).fetch_one(&inbox.db).await.unwrap();
-                if count == others.len() as i64 { Ok(()) } else { Err(count) }
+                if count == others.len() as i64 {
+                    Ok(())
+                } else {
+                    Err(count)
+                }
             })
             .await;
             await_all_acked(&outbox).await;
         });
         Ok(())
     });
-    test.size_min(32_000).size_max(64_000).budget(Duration::from_secs(12)).run();
+    test.size_min(32_000)
+        .size_max(64_000)
+        .budget(Duration::from_secs(12))
+        .run();
     runtime.block_on(running.stop());
 }

@@ -1,6 +1,5 @@
 //! Guarantee 3: an event takes effect once, however often it is delivered.
 
-use crate::support::{Inbox, message, message_with, with_header};
 use futures::FutureExt;
 use outbox_core::Outcome::{Applied, Dead, Duplicate};
 use outbox_core::nats::{MESSAGE_ID, WireMessage};
@@ -9,14 +8,28 @@ use test_support::eventually;
 use test_support::things::{TestOutbox, WAIT_TIMEOUT, drain};
 use uuid::Uuid;
 
+use crate::support::{Inbox, message, message_with, with_header};
+
 #[tokio::test]
 async fn a_second_delivery_has_no_second_effect() {
     let inbox = Inbox::new().await;
     let consumer = inbox.consumer();
     let id = Uuid::now_v7();
     let event = message(id, 1, "apply");
-    assert_eq!(consumer.deliver(std::slice::from_ref(&event)).await.unwrap(), [Applied]);
-    assert_eq!(consumer.deliver(&[event.clone(), event.clone()]).await.unwrap(), [Duplicate, Duplicate]);
+    assert_eq!(
+        consumer
+            .deliver(std::slice::from_ref(&event))
+            .await
+            .unwrap(),
+        [Applied]
+    );
+    assert_eq!(
+        consumer
+            .deliver(&[event.clone(), event.clone()])
+            .await
+            .unwrap(),
+        [Duplicate, Duplicate]
+    );
     // By an operator's replay it comes under another message id.
     let replayed = with_header(event, MESSAGE_ID, Some("fresh"));
     assert_eq!(consumer.deliver(&[replayed]).await.unwrap(), [Duplicate]);
@@ -30,7 +43,10 @@ async fn the_same_event_twice_in_one_batch_has_one_effect() {
     let first = message(id, 1, "apply");
     let second = message(id, 2, "apply");
     let batch = [first.clone(), first.clone(), second.clone(), first, second];
-    assert_eq!(inbox.consumer().deliver(&batch).await.unwrap(), [Applied, Duplicate, Applied, Duplicate, Duplicate]);
+    assert_eq!(
+        inbox.consumer().deliver(&batch).await.unwrap(),
+        [Applied, Duplicate, Applied, Duplicate, Duplicate]
+    );
     assert_eq!(inbox.effects(id).await, [1, 2]);
 }
 
@@ -41,8 +57,14 @@ async fn an_event_without_its_processed_id_is_still_known_by_its_sequence() {
     let id = Uuid::now_v7();
     let events = [message(id, 1, "apply"), message(id, 2, "apply")];
     consumer.deliver(&events).await.unwrap();
-    sqlx::query("DELETE FROM processed_events").execute(&inbox.db).await.unwrap();
-    assert_eq!(consumer.deliver(&events).await.unwrap(), [Duplicate, Duplicate]);
+    sqlx::query("DELETE FROM processed_events")
+        .execute(&inbox.db)
+        .await
+        .unwrap();
+    assert_eq!(
+        consumer.deliver(&events).await.unwrap(),
+        [Duplicate, Duplicate]
+    );
     assert_eq!(inbox.effects(id).await, [1, 2]);
 }
 
@@ -63,7 +85,10 @@ async fn another_event_under_a_known_sequence_is_a_dead_letter() {
         let other = Uuid::now_v7();
         let event = message_with(other, aggregate, sequence, json!("apply"));
 
-        assert_eq!(consumer.deliver(&[event.clone(), event]).await.unwrap(), [Dead, Dead]);
+        assert_eq!(
+            consumer.deliver(&[event.clone(), event]).await.unwrap(),
+            [Dead, Dead]
+        );
         let (reason, _) = inbox.dead_letters().await.pop().unwrap();
         for id in [other, events[sequence as usize - 1].0, aggregate] {
             assert!(reason.contains(&id.to_string()), "{reason}");
@@ -71,10 +96,27 @@ async fn another_event_under_a_known_sequence_is_a_dead_letter() {
     }
     assert_eq!(inbox.dead_letters().await.len(), 2);
 
-    sqlx::query("DELETE FROM processed_events").execute(&inbox.db).await.unwrap();
-    assert_eq!(consumer.deliver(&stream).await.unwrap(), [Duplicate; 3], "without its ids, the inbox raises no alarm");
-    let newer = with_header(message(aggregate, 1, "apply"), "ce-time", Some("2026-01-02T03:04:06Z"));
-    assert_eq!(consumer.deliver(&[newer, message(aggregate, 3, "apply")]).await.unwrap(), [Dead, Dead]);
+    sqlx::query("DELETE FROM processed_events")
+        .execute(&inbox.db)
+        .await
+        .unwrap();
+    assert_eq!(
+        consumer.deliver(&stream).await.unwrap(),
+        [Duplicate; 3],
+        "without its ids, the inbox raises no alarm"
+    );
+    let newer = with_header(
+        message(aggregate, 1, "apply"),
+        "ce-time",
+        Some("2026-01-02T03:04:06Z"),
+    );
+    assert_eq!(
+        consumer
+            .deliver(&[newer, message(aggregate, 3, "apply")])
+            .await
+            .unwrap(),
+        [Dead, Dead]
+    );
     assert_eq!(inbox.effects(aggregate).await, [1, 2, 3]);
 }
 
@@ -90,7 +132,11 @@ async fn a_deleted_durable_consumer_is_recreated_without_a_second_effect() {
         drain(&outbox.relay()).await;
         expected.push(sequence);
         inbox.await_effects_of(id, &expected).await;
-        outbox.jetstream.delete_consumer_from_stream("test-service", &*outbox.name.name).await.unwrap();
+        outbox
+            .jetstream
+            .delete_consumer_from_stream("test-service", &*outbox.name.name)
+            .await
+            .unwrap();
     }
     running.stop().await;
 }
@@ -107,20 +153,39 @@ async fn a_consumer_replays_events_that_a_restore_lost() {
     // The durable consumer is at the end of the stream each time, and delivers nothing a second time by itself.
     for _ in 0..2 {
         let running = inbox.run(|_| ()).await;
-        eventually(WAIT_TIMEOUT, "all took effect, and no loss is open", async || {
-            // The effects first, because no loss is open before the repair either.
-            let effects = inbox.effects(id).await;
-            let open = "SELECT count(*) FROM data_loss_incidents WHERE resolved_at IS NULL";
-            let open: i64 = sqlx::query_scalar(open).fetch_one(&inbox.db).await.unwrap();
-            if effects == [1, 2, 3, 4, 5] && open == 0 { Ok(()) } else { Err((effects, open)) }
-        })
+        eventually(
+            WAIT_TIMEOUT,
+            "all took effect, and no loss is open",
+            async || {
+                // The effects first, because no loss is open before the repair either.
+                let effects = inbox.effects(id).await;
+                let open = "SELECT count(*) FROM data_loss_incidents WHERE resolved_at IS NULL";
+                let open: i64 = sqlx::query_scalar(open).fetch_one(&inbox.db).await.unwrap();
+                if effects == [1, 2, 3, 4, 5] && open == 0 {
+                    Ok(())
+                } else {
+                    Err((effects, open))
+                }
+            },
+        )
         .await;
         running.stop().await;
-        for table in ["effects", "processed_events", "inbox_sequences", "stream_checkpoints"] {
-            sqlx::query(sqlx::AssertSqlSafe(format!("DELETE FROM {table}"))).execute(&inbox.db).await.unwrap();
+        for table in [
+            "effects",
+            "processed_events",
+            "inbox_sequences",
+            "stream_checkpoints",
+        ] {
+            sqlx::query(sqlx::AssertSqlSafe(format!("DELETE FROM {table}")))
+                .execute(&inbox.db)
+                .await
+                .unwrap();
         }
     }
     let incidents = "SELECT kind, events, resolved_at IS NOT NULL FROM data_loss_incidents";
-    let incidents: Vec<(String, i64, bool)> = sqlx::query_as(incidents).fetch_all(&inbox.db).await.unwrap();
+    let incidents: Vec<(String, i64, bool)> = sqlx::query_as(incidents)
+        .fetch_all(&inbox.db)
+        .await
+        .unwrap();
     assert_eq!(incidents, [("inbox_rolled_back".to_owned(), 5, true)]);
 }

@@ -1,6 +1,8 @@
 //! Failures, timeouts and shutdown: each event is retried or becomes a dead letter, and none is lost.
 
-use crate::support::{Inbox, Running, message, quick, retry_until_applied, with_header};
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
 use async_nats::jetstream::consumer::PullConsumer;
 use futures::FutureExt;
 use futures::future::join_all;
@@ -10,23 +12,35 @@ use outbox_core::config::ConsumerConfig;
 use outbox_core::consumer::Consumer;
 use outbox_core::nats::WireMessage;
 use serde_json::json;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
 use test_support::things::{TestOutbox, WAIT_TIMEOUT, drain};
 use test_support::{Postgres, eventually};
 use uuid::Uuid;
+
+use crate::support::{Inbox, Running, message, quick, retry_until_applied, with_header};
 
 #[tokio::test]
 async fn a_clock_that_is_set_back_does_not_prolong_a_backoff() {
     let inbox = Inbox::new().await;
     let consumer = inbox.consumer();
     let id = Uuid::now_v7();
-    inbox.handler.is_dependency_down.store(true, Ordering::SeqCst);
-    assert_eq!(consumer.deliver(&[message(id, 1, "apply"), message(id, 2, "apply")]).await.unwrap(), [Parked; 2]);
+    inbox
+        .handler
+        .is_dependency_down
+        .store(true, Ordering::SeqCst);
+    assert_eq!(
+        consumer
+            .deliver(&[message(id, 1, "apply"), message(id, 2, "apply")])
+            .await
+            .unwrap(),
+        [Parked; 2]
+    );
     let step = "UPDATE parked_events SET parked_at = parked_at + interval '3 hours',
                     next_attempt_at = next_attempt_at + interval '3 hours', scheduled_at = scheduled_at + interval '3 hours'";
     sqlx::query(step).execute(&inbox.db).await.unwrap();
-    inbox.handler.is_dependency_down.store(false, Ordering::SeqCst);
+    inbox
+        .handler
+        .is_dependency_down
+        .store(false, Ordering::SeqCst);
     retry_until_applied(&inbox, &consumer, id, &[1, 2]).await;
 }
 
@@ -39,29 +53,53 @@ async fn an_unreadable_message_is_a_whole_dead_letter_and_delays_no_other() {
     let unknown_version = with_header(other(), "ce-dataschemaversion", Some("2"));
     let batch = [
         unknown_version.clone(),
-        WireMessage { payload: "{not json".into(), ..other() },
-        WireMessage { stream_sequence: Some(3), ..with_header(other(), "ce-sequence", None) },
-        WireMessage { headers: Default::default(), ..other() },
+        WireMessage {
+            payload: "{not json".into(),
+            ..other()
+        },
+        WireMessage {
+            stream_sequence: Some(3),
+            ..with_header(other(), "ce-sequence", None)
+        },
+        WireMessage {
+            headers: Default::default(),
+            ..other()
+        },
         message(id, 1, "apply"),
     ];
-    assert_eq!(consumer.deliver(&batch).await.unwrap(), [Dead, Dead, Dead, Dead, Applied]);
-    let reasons: Vec<String> = inbox.dead_letters().await.into_iter().map(|(reason, _)| reason).collect();
+    assert_eq!(
+        consumer.deliver(&batch).await.unwrap(),
+        [Dead, Dead, Dead, Dead, Applied]
+    );
+    let reasons: Vec<String> = inbox
+        .dead_letters()
+        .await
+        .into_iter()
+        .map(|(reason, _)| reason)
+        .collect();
     for expected in [
         "version 2 of ThingHappened is unknown",
         "payload is not a valid ThingHappened",
         "header ce-sequence is missing",
         "header ce-specversion is missing",
     ] {
-        assert!(reasons.iter().any(|reason| reason.starts_with(expected)), "{expected}: {reasons:?}");
+        assert!(
+            reasons.iter().any(|reason| reason.starts_with(expected)),
+            "{expected}: {reasons:?}"
+        );
     }
-    let kept: Vec<u8> = sqlx::query_scalar("SELECT payload FROM dead_letters WHERE reason LIKE 'payload%'")
-        .fetch_one(&inbox.db)
-        .await
-        .unwrap();
+    let kept: Vec<u8> =
+        sqlx::query_scalar("SELECT payload FROM dead_letters WHERE reason LIKE 'payload%'")
+            .fetch_one(&inbox.db)
+            .await
+            .unwrap();
     assert_eq!(kept, b"{not json");
 
     // A redelivery changes nothing.
-    assert_eq!(consumer.deliver(&batch[..3]).await.unwrap(), [Dead, Dead, Dead]);
+    assert_eq!(
+        consumer.deliver(&batch[..3]).await.unwrap(),
+        [Dead, Dead, Dead]
+    );
     assert_eq!(inbox.dead_letters().await.len(), 4);
 }
 
@@ -71,10 +109,22 @@ async fn an_unreadable_event_that_an_operator_has_discarded_stays_discarded() {
     let consumer = inbox.consumer();
     let id = Uuid::now_v7();
     let unreadable = with_header(message(id, 1, "apply"), "ce-dataschemaversion", Some("2"));
-    assert_eq!(consumer.deliver(std::slice::from_ref(&unreadable)).await.unwrap(), [Dead]);
+    assert_eq!(
+        consumer
+            .deliver(std::slice::from_ref(&unreadable))
+            .await
+            .unwrap(),
+        [Dead]
+    );
     let discard = "DELETE FROM dead_letters; UPDATE inbox_sequences SET last_sequence = 1";
     sqlx::raw_sql(discard).execute(&inbox.db).await.unwrap();
-    assert_eq!(consumer.deliver(&[unreadable, message(id, 2, "apply")]).await.unwrap(), [Duplicate, Applied]);
+    assert_eq!(
+        consumer
+            .deliver(&[unreadable, message(id, 2, "apply")])
+            .await
+            .unwrap(),
+        [Duplicate, Applied]
+    );
     assert_eq!(inbox.dead_letters().await, []);
 }
 
@@ -85,11 +135,22 @@ async fn an_event_whose_handler_has_aborted_the_transaction_is_not_lost() {
         let inbox = Inbox::new().await;
         let consumer = inbox.consumer_with(|config| config.max_attempts = 2);
         let id = Uuid::now_v7();
-        assert_eq!(consumer.deliver(&[message(id, 1, instruction)]).await.unwrap(), [Parked], "{instruction}");
+        assert_eq!(
+            consumer
+                .deliver(&[message(id, 1, instruction)])
+                .await
+                .unwrap(),
+            [Parked],
+            "{instruction}"
+        );
         eventually(WAIT_TIMEOUT, "it is a dead letter", async || {
             consumer.deliver_parked().await.unwrap();
             let dead = inbox.dead_letters().await;
-            if dead.is_empty() { Err((instruction, inbox.parked(id).await)) } else { Ok(()) }
+            if dead.is_empty() {
+                Err((instruction, inbox.parked(id).await))
+            } else {
+                Ok(())
+            }
         })
         .await;
         assert_eq!(inbox.effects(id).await, [0; 0]);
@@ -106,9 +167,17 @@ async fn a_rejected_event_is_a_dead_letter_at_once() {
         message(other, 1, "apply"),
         message(Uuid::now_v7(), 1, "reject_when_called"),
     ];
-    assert_eq!(consumer.deliver(&batch).await.unwrap(), [Dead, Applied, Dead]);
+    assert_eq!(
+        consumer.deliver(&batch).await.unwrap(),
+        [Dead, Applied, Dead]
+    );
     assert_eq!(inbox.effects(other).await, [1]);
-    let mut reasons: Vec<String> = inbox.dead_letters().await.into_iter().map(|(reason, _)| reason).collect();
+    let mut reasons: Vec<String> = inbox
+        .dead_letters()
+        .await
+        .into_iter()
+        .map(|(reason, _)| reason)
+        .collect();
     reasons.sort();
     assert_eq!(reasons, ["rejected by the call", "rejected by the handler"]);
 }
@@ -118,23 +187,45 @@ async fn an_outage_of_the_handler_costs_no_event_an_attempt() {
     let inbox = Inbox::new().await;
     let consumer = inbox.consumer_with(|config| config.max_attempts = 2);
     let aggregates: Vec<Uuid> = (0..5).map(|_| Uuid::now_v7()).collect();
-    let batch: Vec<WireMessage> = aggregates.iter().map(|id| message(*id, 1, "apply")).collect();
-    inbox.handler.is_dependency_down.store(true, Ordering::SeqCst);
+    let batch: Vec<WireMessage> = aggregates
+        .iter()
+        .map(|id| message(*id, 1, "apply"))
+        .collect();
+    inbox
+        .handler
+        .is_dependency_down
+        .store(true, Ordering::SeqCst);
     assert_eq!(consumer.deliver(&batch).await.unwrap(), [Parked; 5]);
-    eventually(WAIT_TIMEOUT, "everything was tried far more often than the budget allows", async || {
-        consumer.deliver_parked().await.unwrap();
-        match inbox.handler.calls.load(Ordering::SeqCst) {
-            tries if tries > 50 => Ok(()),
-            tries => Err(tries),
-        }
-    })
+    eventually(
+        WAIT_TIMEOUT,
+        "everything was tried far more often than the budget allows",
+        async || {
+            consumer.deliver_parked().await.unwrap();
+            match inbox.handler.calls.load(Ordering::SeqCst) {
+                tries if tries > 50 => Ok(()),
+                tries => Err(tries),
+            }
+        },
+    )
     .await;
-    assert_eq!(inbox.parked(aggregates[0]).await, [(1, "retry".to_owned(), 0)]);
-    inbox.handler.is_dependency_down.store(false, Ordering::SeqCst);
+    assert_eq!(
+        inbox.parked(aggregates[0]).await,
+        [(1, "retry".to_owned(), 0)]
+    );
+    inbox
+        .handler
+        .is_dependency_down
+        .store(false, Ordering::SeqCst);
     eventually(WAIT_TIMEOUT, "all took effect", async || {
         consumer.deliver_parked().await.unwrap();
-        let effects = join_all(aggregates.iter().map(|id| inbox.effects(*id))).await.concat();
-        if effects == [1; 5] { Ok(()) } else { Err(effects) }
+        let effects = join_all(aggregates.iter().map(|id| inbox.effects(*id)))
+            .await
+            .concat();
+        if effects == [1; 5] {
+            Ok(())
+        } else {
+            Err(effects)
+        }
     })
     .await;
     assert_eq!(inbox.dead_letters().await, []);
@@ -145,7 +236,10 @@ async fn an_effect_the_database_refuses_to_all_costs_no_attempt() {
     let inbox = Inbox::new().await;
     let consumer = inbox.consumer_with(|config| config.max_attempts = 1);
     let aggregates: Vec<Uuid> = (0..5).map(|_| Uuid::now_v7()).collect();
-    let batch: Vec<WireMessage> = aggregates.iter().map(|id| message(*id, 1, "apply")).collect();
+    let batch: Vec<WireMessage> = aggregates
+        .iter()
+        .map(|id| message(*id, 1, "apply"))
+        .collect();
     let refuse = |code| {
         format!(
             "CREATE OR REPLACE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$
@@ -153,12 +247,20 @@ async fn an_effect_the_database_refuses_to_all_costs_no_attempt() {
              CREATE OR REPLACE TRIGGER refuse BEFORE INSERT ON effects FOR EACH ROW EXECUTE FUNCTION refuse()"
         )
     };
-    let run = async |sql: String| sqlx::raw_sql(sqlx::AssertSqlSafe(sql)).execute(&inbox.db).await.unwrap();
+    let run = async |sql: String| {
+        sqlx::raw_sql(sqlx::AssertSqlSafe(sql))
+            .execute(&inbox.db)
+            .await
+            .unwrap()
+    };
     // A missing table, a missing privilege, a lock timeout, a full disk.
     for code in ["42P01", "42501", "55P03", "53100"] {
         run(refuse(code)).await;
         assert_eq!(consumer.deliver(&batch).await.unwrap(), [Parked; 5]);
-        sqlx::query("UPDATE parked_events SET next_attempt_at = now()").execute(&inbox.db).await.unwrap();
+        sqlx::query("UPDATE parked_events SET next_attempt_at = now()")
+            .execute(&inbox.db)
+            .await
+            .unwrap();
         assert_eq!(consumer.deliver_parked().await.unwrap(), 5);
         assert_eq!(inbox.dead_letters().await, [], "{code}");
     }
@@ -169,7 +271,10 @@ async fn an_effect_the_database_refuses_to_all_costs_no_attempt() {
 
     run(refuse("ZZ999")).await;
     assert_eq!(
-        consumer.deliver(&[message(Uuid::now_v7(), 1, "apply")]).await.unwrap(),
+        consumer
+            .deliver(&[message(Uuid::now_v7(), 1, "apply")])
+            .await
+            .unwrap(),
         [Dead],
         "an unknown error counts"
     );
@@ -183,16 +288,24 @@ async fn a_database_outage_costs_no_message_an_attempt() {
     let id = Uuid::now_v7();
     postgres.kill().await.unwrap();
     for _ in 0..3 {
-        consumer.deliver(&[message(id, 1, "apply")]).await.unwrap_err();
+        consumer
+            .deliver(&[message(id, 1, "apply")])
+            .await
+            .unwrap_err();
     }
     postgres.restart().await.unwrap();
-    eventually(WAIT_TIMEOUT, "it took effect", async || match consumer.deliver(&[message(id, 1, "apply")]).await {
-        Ok(_) => Ok(()),
-        Err(error) => Err(error.to_string()),
+    eventually(WAIT_TIMEOUT, "it took effect", async || {
+        match consumer.deliver(&[message(id, 1, "apply")]).await {
+            Ok(_) => Ok(()),
+            Err(error) => Err(error.to_string()),
+        }
     })
     .await;
     assert_eq!(inbox.effects(id).await, [1]);
-    assert_eq!((inbox.dead_letters().await, inbox.parked(id).await), (vec![], vec![]));
+    assert_eq!(
+        (inbox.dead_letters().await, inbox.parked(id).await),
+        (vec![], vec![])
+    );
 }
 
 #[tokio::test]
@@ -202,10 +315,16 @@ async fn long_work_extends_its_ack_deadline() {
     let id = Uuid::now_v7();
     outbox.append_payload(id, 1, json!("call_slowly")).await;
     drain(&outbox.relay()).await;
-    let instances = join_all((0..2).map(|_| inbox.run(|config| config.ack_wait = Duration::from_secs(3)))).await;
+    let instances =
+        join_all((0..2).map(|_| inbox.run(|config| config.ack_wait = Duration::from_secs(3))))
+            .await;
     inbox.await_effects_of(id, &[1]).await;
     join_all(instances.into_iter().map(Running::stop)).await;
-    assert_eq!(inbox.handler.calls.load(Ordering::SeqCst), 1, "it was not delivered to the other instance");
+    assert_eq!(
+        inbox.handler.calls.load(Ordering::SeqCst),
+        1,
+        "it was not delivered to the other instance"
+    );
 }
 
 #[tokio::test]
@@ -215,7 +334,13 @@ async fn a_stopped_consumer_finishes_its_calls_and_releases_the_rest() {
     inbox.limits = CallLimits::new(WAIT_TIMEOUT, 4);
     // Four slow calls, and messages that wait for their permits.
     for n in 0..20 {
-        outbox.append_payload(Uuid::now_v7(), 1, json!(if n < 4 { "call_slowly" } else { "apply" })).await;
+        outbox
+            .append_payload(
+                Uuid::now_v7(),
+                1,
+                json!(if n < 4 { "call_slowly" } else { "apply" }),
+            )
+            .await;
         drain(&outbox.relay()).await;
     }
     let settings = |config: &mut ConsumerConfig| {
@@ -223,14 +348,21 @@ async fn a_stopped_consumer_finishes_its_calls_and_releases_the_rest() {
         config.ack_wait = Duration::from_hours(1);
     };
     let running = inbox.run(settings).await;
-    eventually(WAIT_TIMEOUT, "messages wait behind the batches", async || {
-        let durable = outbox.jetstream.get_consumer_from_stream("test-service", &outbox.name.name).await;
-        let mut durable: PullConsumer = durable.map_err(|error| error.to_string())?;
-        match durable.info().await.unwrap().num_ack_pending {
-            8.. => Ok(()),
-            fetched => Err(format!("{fetched} are fetched")),
-        }
-    })
+    eventually(
+        WAIT_TIMEOUT,
+        "messages wait behind the batches",
+        async || {
+            let durable = outbox
+                .jetstream
+                .get_consumer_from_stream("test-service", &outbox.name.name)
+                .await;
+            let mut durable: PullConsumer = durable.map_err(|error| error.to_string())?;
+            match durable.info().await.unwrap().num_ack_pending {
+                8.. => Ok(()),
+                fetched => Err(format!("{fetched} are fetched")),
+            }
+        },
+    )
     .await;
     running.stop().await;
 
@@ -246,14 +378,24 @@ async fn calls_that_never_return_time_out_and_are_retried() {
     inbox.limits = CallLimits::new(Duration::from_millis(200), 2);
     let consumer = inbox.consumer_with(|config| config.max_attempts = 1);
     let [one, two, other] = [(); 3].map(|()| Uuid::now_v7());
-    let batch =
-        [message(one, 1, "call_until_released"), message(two, 1, "call_until_released"), message(other, 1, "apply")];
-    assert_eq!(consumer.deliver(&batch).await.unwrap(), [Parked, Parked, Applied]);
+    let batch = [
+        message(one, 1, "call_until_released"),
+        message(two, 1, "call_until_released"),
+        message(other, 1, "apply"),
+    ];
+    assert_eq!(
+        consumer.deliver(&batch).await.unwrap(),
+        [Parked, Parked, Applied]
+    );
     eventually(WAIT_TIMEOUT, "both retries succeed", async || {
         inbox.handler.released.notify_one();
         consumer.deliver_parked().await.unwrap();
         let effects = [inbox.effects(one).await, inbox.effects(two).await];
-        if effects == [[1], [1]] { Ok(()) } else { Err(effects) }
+        if effects == [[1], [1]] {
+            Ok(())
+        } else {
+            Err(effects)
+        }
     })
     .await;
 }
@@ -267,21 +409,40 @@ async fn a_handler_is_healthy_again_when_another_instance_has_finished_its_event
     let inbox = Inbox::subscribed_to(&producer).await;
     let broker = producer.stream().broker().clone();
     let running = inbox.run(|_| ()).await;
-    eventually(WAIT_TIMEOUT, "the durable exists", async || inbox.subscription.lag(&broker).await).await;
+    eventually(WAIT_TIMEOUT, "the durable exists", async || {
+        inbox.subscription.lag(&broker).await
+    })
+    .await;
     running.stop().await;
 
     let health = outbox_core::telemetry::Health::default();
-    let outbox = outbox_core::Outbox::new(inbox.db.clone()).with_telemetry(health.clone(), Default::default());
-    let consumer = Consumer::new(outbox.clone(), inbox.subscription.clone(), inbox.handlers(), quick(|_| ())).unwrap();
-    inbox.handler.is_dependency_down.store(true, Ordering::SeqCst);
+    let outbox = outbox_core::Outbox::new(inbox.db.clone())
+        .with_telemetry(health.clone(), Default::default());
+    let consumer = Consumer::new(
+        outbox.clone(),
+        inbox.subscription.clone(),
+        inbox.handlers(),
+        quick(|_| ()),
+    )
+    .unwrap();
+    inbox
+        .handler
+        .is_dependency_down
+        .store(true, Ordering::SeqCst);
     consumer.deliver(&[message(key, 1, "apply")]).await.unwrap();
     let mut check = InboxCheck::new(outbox, broker, consumer);
     let epoch = database_epoch(&inbox.db).await.unwrap();
-    let component = format!("ThingHappened handler of consumer test-service of {}", producer.name.name);
+    let component = format!(
+        "ThingHappened handler of consumer test-service of {}",
+        producer.name.name
+    );
     check.run_once(&epoch).await.unwrap();
     assert!(health.is_failing(&component));
 
-    inbox.handler.is_dependency_down.store(false, Ordering::SeqCst);
+    inbox
+        .handler
+        .is_dependency_down
+        .store(false, Ordering::SeqCst);
     retry_until_applied(&inbox, &inbox.consumer(), key, &[1]).await;
     check.run_once(&epoch).await.unwrap();
     assert!(!health.is_failing(&component));

@@ -4,16 +4,20 @@ use outbox_core::Outcome;
 use serde_json::json;
 use sqlx::{AssertSqlSafe, Executor};
 use test_support::eventually;
+use test_support::things::{TestOutbox, WAIT_TIMEOUT, drain};
 use uuid::Uuid;
 
 use crate::support::{Inbox, message, retry_until_applied};
-use test_support::things::{TestOutbox, WAIT_TIMEOUT, drain};
 
 /// Waits until the query counts this many rows.
 async fn await_count(inbox: &Inbox, what: &str, sql: &'static str, expected: i64) {
     eventually(WAIT_TIMEOUT, what, async || {
         let count: i64 = sqlx::query_scalar(sql).fetch_one(&inbox.db).await.unwrap();
-        if count == expected { Ok(()) } else { Err((count, inbox.dead_letters().await)) }
+        if count == expected {
+            Ok(())
+        } else {
+            Err((count, inbox.dead_letters().await))
+        }
     })
     .await;
 }
@@ -33,12 +37,20 @@ async fn a_batch_that_takes_too_long_is_applied_in_parts() {
         CREATE TRIGGER interrupt AFTER INSERT ON effects FOR EACH STATEMENT EXECUTE FUNCTION interrupt()";
     inbox.db.execute(too_long).await.unwrap();
     for _ in 0..100 {
-        outbox.append_payload(Uuid::now_v7(), 1, json!("apply")).await;
+        outbox
+            .append_payload(Uuid::now_v7(), 1, json!("apply"))
+            .await;
     }
     drain(&outbox.relay()).await;
 
     let running = inbox.run(|_| ()).await;
-    await_count(&inbox, "all took effect", "SELECT count(*) FROM effects", 100).await;
+    await_count(
+        &inbox,
+        "all took effect",
+        "SELECT count(*) FROM effects",
+        100,
+    )
+    .await;
     running.stop().await;
     assert_eq!(inbox.dead_letters().await, []);
 }
@@ -52,14 +64,42 @@ async fn an_event_that_is_interrupted_each_time_delays_no_other() {
                      CREATE TRIGGER interrupt BEFORE INSERT ON effects FOR EACH ROW
                      WHEN (NEW.aggregate_id = '{poison}') EXECUTE FUNCTION interrupt()";
     let interrupt = interrupt.replace("{poison}", &poison.to_string());
-    sqlx::raw_sql(AssertSqlSafe(interrupt)).execute(&inbox.db).await.unwrap();
+    sqlx::raw_sql(AssertSqlSafe(interrupt))
+        .execute(&inbox.db)
+        .await
+        .unwrap();
     let consumer = inbox.consumer_with(|config| config.max_attempts = 1);
-    assert_eq!(consumer.deliver(&[message(poison, 1, "apply")]).await.unwrap(), [Outcome::Parked]);
-    assert_eq!(consumer.deliver(&[message(other, 2, "apply")]).await.unwrap(), [Outcome::Parked]);
-    sqlx::query("UPDATE parked_events SET next_attempt_at = now()").execute(&inbox.db).await.unwrap();
-    assert_eq!(consumer.deliver(&[message(other, 1, "apply")]).await.unwrap(), [Outcome::Applied]);
+    assert_eq!(
+        consumer
+            .deliver(&[message(poison, 1, "apply")])
+            .await
+            .unwrap(),
+        [Outcome::Parked]
+    );
+    assert_eq!(
+        consumer
+            .deliver(&[message(other, 2, "apply")])
+            .await
+            .unwrap(),
+        [Outcome::Parked]
+    );
+    sqlx::query("UPDATE parked_events SET next_attempt_at = now()")
+        .execute(&inbox.db)
+        .await
+        .unwrap();
+    assert_eq!(
+        consumer
+            .deliver(&[message(other, 1, "apply")])
+            .await
+            .unwrap(),
+        [Outcome::Applied]
+    );
     retry_until_applied(&inbox, &consumer, other, &[1, 2]).await;
-    assert_eq!(inbox.dead_letters().await, [], "an interruption uses up no attempt");
+    assert_eq!(
+        inbox.dead_letters().await,
+        [],
+        "an interruption uses up no attempt"
+    );
 }
 
 /// Another instance closes the gap after this one has found its event out of order.
@@ -70,14 +110,20 @@ async fn an_event_whose_gap_closes_before_it_is_parked_takes_effect() {
     let id = Uuid::now_v7();
     consumer.deliver(&[message(id, 1, "apply")]).await.unwrap();
     let mut other = inbox.db.begin().await.unwrap();
-    other.execute("UPDATE inbox_sequences SET last_sequence = 2").await.unwrap();
+    other
+        .execute("UPDATE inbox_sequences SET last_sequence = 2")
+        .await
+        .unwrap();
     let third = [message(id, 3, "apply")];
-    let (outcomes, ()) =
-        tokio::join!(eventually(WAIT_TIMEOUT, "the lock is free", async || consumer.deliver(&third).await), async {
-            let waiting =
-                "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'";
+    let (outcomes, ()) = tokio::join!(
+        eventually(WAIT_TIMEOUT, "the lock is free", async || consumer
+            .deliver(&third)
+            .await),
+        async {
+            let waiting = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'";
             await_count(&inbox, "the consumer waits for the lock", waiting, 1).await;
             other.commit().await.unwrap();
-        });
+        }
+    );
     assert_eq!(outcomes, [Outcome::Applied]);
 }

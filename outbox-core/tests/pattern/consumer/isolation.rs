@@ -1,6 +1,8 @@
 //! Guarantee 5: a slow or failing aggregate delays no other.
 
-use crate::support::{Inbox, message, retry_until_applied, retry_until_dead, with_header};
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
 use futures::FutureExt;
 use futures::future::join_all;
 use outbox_core::CallLimits;
@@ -10,21 +12,27 @@ use outbox_core::nats::WireMessage;
 use serde_json::json;
 use sqlx::Connection;
 use sqlx::postgres::PgPoolOptions;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
 use test_support::eventually;
 use test_support::things::{TestOutbox, WAIT_TIMEOUT, drain, replication};
 use uuid::Uuid;
+
+use crate::support::{Inbox, message, retry_until_applied, retry_until_dead, with_header};
 
 #[tokio::test]
 async fn an_event_that_needs_another_database_waits_for_it_and_delays_no_other() {
     let inbox = Inbox::new().await;
     let consumer = inbox.consumer_with(|config| config.max_attempts = 1);
     let id = Uuid::now_v7();
-    let batch = [message(id, 1, "query_unavailable_database"), message(Uuid::now_v7(), 1, "apply")];
+    let batch = [
+        message(id, 1, "query_unavailable_database"),
+        message(Uuid::now_v7(), 1, "apply"),
+    ];
     assert_eq!(consumer.deliver(&batch).await.unwrap(), [Parked, Applied]);
     for _ in 0..3 {
-        sqlx::query("UPDATE parked_events SET next_attempt_at = now()").execute(&inbox.db).await.unwrap();
+        sqlx::query("UPDATE parked_events SET next_attempt_at = now()")
+            .execute(&inbox.db)
+            .await
+            .unwrap();
         assert_eq!(consumer.deliver_parked().await.unwrap(), 1);
     }
     assert_eq!(inbox.parked(id).await, [(1, "retry".to_owned(), 0)]);
@@ -37,26 +45,48 @@ async fn a_poison_event_becomes_a_dead_letter_and_delays_no_other() {
         let consumer = inbox.consumer_with(|config| config.max_attempts = 3);
         let [before, poison, after] = [(); 3].map(|()| Uuid::now_v7());
         let poisoned = message(poison, 1, instruction);
-        let batch =
-            [message(before, 1, "apply"), poisoned.clone(), message(after, 1, "apply"), message(poison, 2, "apply")];
-        assert_eq!(consumer.deliver(&batch).await.unwrap(), [Applied, Parked, Applied, Parked]);
+        let batch = [
+            message(before, 1, "apply"),
+            poisoned.clone(),
+            message(after, 1, "apply"),
+            message(poison, 2, "apply"),
+        ];
+        assert_eq!(
+            consumer.deliver(&batch).await.unwrap(),
+            [Applied, Parked, Applied, Parked]
+        );
         assert_eq!(inbox.parked(poison).await[0], (1, "retry".to_owned(), 1));
         // A redelivery does not hurry it.
         let calls = || inbox.handler.calls.load(Ordering::SeqCst);
         let calls_before = calls();
-        assert_eq!(consumer.deliver(std::slice::from_ref(&poisoned)).await.unwrap(), [Parked]);
+        assert_eq!(
+            consumer
+                .deliver(std::slice::from_ref(&poisoned))
+                .await
+                .unwrap(),
+            [Parked]
+        );
         assert_eq!(calls(), calls_before);
         assert_eq!(inbox.parked(poison).await[0], (1, "retry".to_owned(), 1));
 
         retry_until_dead(&inbox, &consumer).await;
-        let [(reason, 3)] = &inbox.dead_letters().await[..] else { panic!("one dead letter after three attempts") };
-        let cause =
-            if instruction == "panic" { "the handler panicked: told to panic" } else { "the instruction says: fail" };
+        let [(reason, 3)] = &inbox.dead_letters().await[..] else {
+            panic!("one dead letter after three attempts")
+        };
+        let cause = if instruction == "panic" {
+            "the handler panicked: told to panic"
+        } else {
+            "the instruction says: fail"
+        };
         assert_eq!(*reason, format!("failed 3 times: {cause}"));
         assert_eq!(inbox.effects(before).await, [1]);
         assert_eq!(inbox.effects(after).await, [1]);
         assert_eq!(inbox.effects(poison).await, [0; 0]);
-        assert_eq!(inbox.parked(poison).await, [(2, "gap".to_owned(), 0)], "its follower waits");
+        assert_eq!(
+            inbox.parked(poison).await,
+            [(2, "gap".to_owned(), 0)],
+            "its follower waits"
+        );
         assert_eq!(consumer.deliver(&[poisoned]).await.unwrap(), [Dead]);
     }
 }
@@ -70,8 +100,15 @@ async fn more_poison_than_a_batch_holds_does_not_stop_the_good_ones() {
     let good: Vec<Uuid> = (0..20).map(|_| Uuid::now_v7()).collect();
     // The second of each good aggregate waits among the poison for its first.
     let early: Vec<WireMessage> = good.iter().map(|id| message(*id, 2, "apply")).collect();
-    assert_eq!(inbox.consumer().deliver(&early).await.unwrap(), [Parked; 20]);
-    for (id, instruction) in poison.iter().map(|id| (id, "fail_to_apply")).chain(good.iter().map(|id| (id, "apply"))) {
+    assert_eq!(
+        inbox.consumer().deliver(&early).await.unwrap(),
+        [Parked; 20]
+    );
+    for (id, instruction) in poison
+        .iter()
+        .map(|id| (id, "fail_to_apply"))
+        .chain(good.iter().map(|id| (id, "apply")))
+    {
         outbox.append_payload(*id, 1, json!(instruction)).await;
     }
     drain(&outbox.relay()).await;
@@ -83,13 +120,21 @@ async fn more_poison_than_a_batch_holds_does_not_stop_the_good_ones() {
     };
     let running = inbox.run(settings).await;
     eventually(WAIT_TIMEOUT, "all good ones took effect", async || {
-        let effects = join_all(good.iter().map(|id| inbox.effects(*id))).await.concat();
-        if effects == [1, 2].repeat(20) { Ok(()) } else { Err(effects) }
+        let effects = join_all(good.iter().map(|id| inbox.effects(*id)))
+            .await
+            .concat();
+        if effects == [1, 2].repeat(20) {
+            Ok(())
+        } else {
+            Err(effects)
+        }
     })
     .await;
     // Aggregates have no order, so some poison events may come after the good ones.
     eventually(WAIT_TIMEOUT, "all poison events are parked", async || {
-        sqlx::query("SELECT FROM parked_events HAVING count(*) = 100").fetch_one(&inbox.db).await
+        sqlx::query("SELECT FROM parked_events HAVING count(*) = 100")
+            .fetch_one(&inbox.db)
+            .await
     })
     .await;
     running.stop().await;
@@ -100,7 +145,10 @@ async fn more_poison_than_a_batch_holds_does_not_stop_the_good_ones() {
         config.max_attempts = 2;
     });
     // Expire the leases of the stopped instance.
-    sqlx::query("UPDATE parked_events SET next_attempt_at = now()").execute(&inbox.db).await.unwrap();
+    sqlx::query("UPDATE parked_events SET next_attempt_at = now()")
+        .execute(&inbox.db)
+        .await
+        .unwrap();
     eventually(WAIT_TIMEOUT, "all poison is dead", async || {
         consumer.deliver_parked().await.unwrap();
         match inbox.dead_letters().await.len() {
@@ -117,18 +165,44 @@ async fn no_message_content_keeps_other_messages_from_being_stored() {
     let consumer = inbox.consumer();
     let other = |sequence| message(Uuid::now_v7(), sequence, "apply");
     // Too long for an index, and nothing that could be compressed.
-    let long: String = std::iter::repeat_with(fastrand::alphanumeric).take(20_000).collect();
+    let long: String = std::iter::repeat_with(fastrand::alphanumeric)
+        .take(20_000)
+        .collect();
     let nuls = format!("{:?}", "\0");
     let mut messages = vec![
-        WireMessage { payload: r#""\u0000""#.into(), ..other(1) },
-        WireMessage { payload: nuls.into(), ..other(1) },
-        WireMessage { payload: "[".repeat(100_000).into(), ..other(1) },
-        WireMessage { subject: long.clone(), ..other(1) },
+        WireMessage {
+            payload: r#""\u0000""#.into(),
+            ..other(1)
+        },
+        WireMessage {
+            payload: nuls.into(),
+            ..other(1)
+        },
+        WireMessage {
+            payload: "[".repeat(100_000).into(),
+            ..other(1)
+        },
+        WireMessage {
+            subject: long.clone(),
+            ..other(1)
+        },
         other(i64::MAX),
     ];
     for (name, value) in other(1).headers {
-        for odd in ["", "%00", "%ff", "\u{fffd}", " ", "\"", "'; --", "0", "-1", "9223372036854775807", "1e400", &long]
-        {
+        for odd in [
+            "",
+            "%00",
+            "%ff",
+            "\u{fffd}",
+            " ",
+            "\"",
+            "'; --",
+            "0",
+            "-1",
+            "9223372036854775807",
+            "1e400",
+            &long,
+        ] {
             messages.push(with_header(other(1), &name, Some(odd)));
             messages.push(with_header(other(2), &name, Some(odd)));
         }
@@ -136,9 +210,16 @@ async fn no_message_content_keeps_other_messages_from_being_stored() {
     }
     for message in messages {
         let other = Uuid::now_v7();
-        let batch = [message.clone(), self::message(other, 1, "apply"), self::message(other, 3, "apply")];
+        let batch = [
+            message.clone(),
+            self::message(other, 1, "apply"),
+            self::message(other, 3, "apply"),
+        ];
         for _ in 0..2 {
-            consumer.deliver(&batch).await.unwrap_or_else(|error| panic!("{error:?}: {message:?}"));
+            consumer
+                .deliver(&batch)
+                .await
+                .unwrap_or_else(|error| panic!("{error:?}: {message:?}"));
         }
         assert_eq!(inbox.effects(other).await, [1]);
     }
@@ -158,9 +239,16 @@ async fn an_event_that_fails_slowly_delays_no_other_for_ever() {
         .execute(&inbox.db)
         .await
         .unwrap();
-    sqlx::query("INSERT INTO held VALUES ($1)").bind(locked).execute(&inbox.db).await.unwrap();
+    sqlx::query("INSERT INTO held VALUES ($1)")
+        .bind(locked)
+        .execute(&inbox.db)
+        .await
+        .unwrap();
     let mut holder = inbox.db.begin().await.unwrap();
-    sqlx::query("SELECT FROM held FOR UPDATE").execute(&mut *holder).await.unwrap();
+    sqlx::query("SELECT FROM held FOR UPDATE")
+        .execute(&mut *holder)
+        .await
+        .unwrap();
     let batch = [message(locked, 1, "apply"), message(free, 1, "apply")];
     assert_eq!(consumer.deliver(&batch).await.unwrap(), [Parked, Applied]);
     holder.rollback().await.unwrap();
@@ -173,7 +261,10 @@ async fn a_locked_inbox_row_delays_only_its_own_aggregate() {
     let outbox = TestOutbox::new().await;
     let mut inbox = Inbox::subscribed_to(&outbox).await;
     let options = replication(&inbox.db).options([("lock_timeout", "200ms")]);
-    let holder = std::mem::replace(&mut inbox.db, PgPoolOptions::new().connect_with(options).await.unwrap());
+    let holder = std::mem::replace(
+        &mut inbox.db,
+        PgPoolOptions::new().connect_with(options).await.unwrap(),
+    );
     let [held, free] = [(); 2].map(|()| Uuid::now_v7());
     let running = inbox.run(|_| ()).await;
     let append_both = async |sequence| {
@@ -186,7 +277,8 @@ async fn a_locked_inbox_row_delays_only_its_own_aggregate() {
     inbox.await_effects_of(held, &[1]).await;
 
     let mut tx = holder.begin().await.unwrap();
-    let lock = sqlx::query("SELECT FROM inbox_sequences WHERE aggregate_id = $1::text FOR UPDATE").bind(held);
+    let lock = sqlx::query("SELECT FROM inbox_sequences WHERE aggregate_id = $1::text FOR UPDATE")
+        .bind(held);
     lock.execute(&mut *tx).await.unwrap();
     append_both(2).await;
     inbox.await_effects_of(free, &[1, 2]).await;
@@ -202,19 +294,27 @@ async fn a_slow_call_does_not_delay_another_aggregate() {
     let inbox = Inbox::subscribed_to(&outbox).await;
     let [slow, quick] = [(); 2].map(|()| Uuid::now_v7());
     let running = inbox.run(|_| ()).await;
-    outbox.append_payload(slow, 1, json!("call_until_released")).await;
+    outbox
+        .append_payload(slow, 1, json!("call_until_released"))
+        .await;
     drain(&outbox.relay()).await;
-    eventually(WAIT_TIMEOUT, "the slow one has started_at", async || {
-        match inbox.handler.calls.load(Ordering::SeqCst) {
+    eventually(
+        WAIT_TIMEOUT,
+        "the slow one has started_at",
+        async || match inbox.handler.calls.load(Ordering::SeqCst) {
             1 => Ok(()),
             count => Err(count),
-        }
-    })
+        },
+    )
     .await;
     outbox.append_payload(quick, 1, json!("apply")).await;
     drain(&outbox.relay()).await;
     inbox.await_effects_of(quick, &[1]).await;
-    assert_eq!(inbox.effects(slow).await, [0; 0], "the slow one is still in its call");
+    assert_eq!(
+        inbox.effects(slow).await,
+        [0; 0],
+        "the slow one is still in its call"
+    );
     inbox.handler.released.notify_one();
     running.stop().await;
     assert_eq!(inbox.effects(slow).await, [1]);
@@ -227,7 +327,15 @@ async fn the_backlog_of_a_stuck_aggregate_does_not_fill_the_prefetch_window() {
     let [stuck, other] = [Uuid::now_v7(), Uuid::now_v7()];
     for sequence in 1..=30 {
         outbox
-            .append_payload(stuck, sequence, json!(if sequence == 1 { "call_until_released" } else { "apply" }))
+            .append_payload(
+                stuck,
+                sequence,
+                json!(if sequence == 1 {
+                    "call_until_released"
+                } else {
+                    "apply"
+                }),
+            )
             .await;
     }
     drain(&outbox.relay()).await;
@@ -235,12 +343,20 @@ async fn the_backlog_of_a_stuck_aggregate_does_not_fill_the_prefetch_window() {
     drain(&outbox.relay()).await;
 
     let running = inbox.run(|config| config.prefetch = 5).await;
-    eventually(WAIT_TIMEOUT, "the other aggregate takes effect", async || inbox.effects(other).await.pop().ok_or(()))
-        .await;
+    eventually(
+        WAIT_TIMEOUT,
+        "the other aggregate takes effect",
+        async || inbox.effects(other).await.pop().ok_or(()),
+    )
+    .await;
     inbox.handler.released.notify_one();
     eventually(WAIT_TIMEOUT, "the backlog follows in order", async || {
         let effects = inbox.effects(stuck).await;
-        if effects.iter().copied().eq(1..=30) { Ok(()) } else { Err(effects) }
+        if effects.iter().copied().eq(1..=30) {
+            Ok(())
+        } else {
+            Err(effects)
+        }
     })
     .await;
     running.stop().await;
@@ -248,20 +364,41 @@ async fn the_backlog_of_a_stuck_aggregate_does_not_fill_the_prefetch_window() {
 
 #[tokio::test]
 async fn retries_that_hang_leave_room_for_new_events() {
-    let inbox = Inbox { limits: CallLimits::new(Duration::from_hours(1), 2), ..Inbox::new().await };
+    let inbox = Inbox {
+        limits: CallLimits::new(Duration::from_hours(1), 2),
+        ..Inbox::new().await
+    };
     let hanging = [(); 3].map(|()| message(Uuid::now_v7(), 1, "call_until_released"));
-    inbox.handler.is_dependency_down.store(true, Ordering::SeqCst);
-    assert_eq!(inbox.consumer().deliver(&hanging).await.unwrap(), [Parked; 3]);
-    inbox.handler.is_dependency_down.store(false, Ordering::SeqCst);
-    sqlx::query("UPDATE parked_events SET next_attempt_at = now()").execute(&inbox.db).await.unwrap();
+    inbox
+        .handler
+        .is_dependency_down
+        .store(true, Ordering::SeqCst);
+    assert_eq!(
+        inbox.consumer().deliver(&hanging).await.unwrap(),
+        [Parked; 3]
+    );
+    inbox
+        .handler
+        .is_dependency_down
+        .store(false, Ordering::SeqCst);
+    sqlx::query("UPDATE parked_events SET next_attempt_at = now()")
+        .execute(&inbox.db)
+        .await
+        .unwrap();
 
     let consumer = inbox.consumer();
     let new_event = async {
         eventually(WAIT_TIMEOUT, "a retry hangs", async || {
-            (inbox.handler.calls.load(Ordering::SeqCst) > 3).then_some(()).ok_or(())
+            (inbox.handler.calls.load(Ordering::SeqCst) > 3)
+                .then_some(())
+                .ok_or(())
         })
         .await;
-        tokio::time::timeout(WAIT_TIMEOUT, consumer.deliver(&[message(Uuid::now_v7(), 1, "apply")])).await
+        tokio::time::timeout(
+            WAIT_TIMEOUT,
+            consumer.deliver(&[message(Uuid::now_v7(), 1, "apply")]),
+        )
+        .await
     };
     tokio::select! {
         _ = consumer.deliver_parked() => panic!("the retries hang"),

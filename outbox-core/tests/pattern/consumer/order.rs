@@ -1,6 +1,7 @@
 //! Guarantee 4: the events of one aggregate take effect in order.
 
-use crate::support::{Inbox, Instruction, Recorder, Running, message, retry_until_applied, with_header};
+use std::sync::atomic::Ordering;
+
 use async_nats::jetstream::consumer::PullConsumer;
 use futures::FutureExt;
 use futures::future::join_all;
@@ -8,18 +9,26 @@ use outbox_core::Outcome::{Applied, Parked};
 use outbox_core::nats::{MESSAGE_ID, WireMessage};
 use outbox_core::{DomainEvent, ExternalHandler, HandlerError, Handlers, Received, Transaction};
 use serde_json::json;
-use std::sync::atomic::Ordering;
 use test_support::eventually;
 use test_support::things::{TestOutbox, WAIT_TIMEOUT, drain};
 use uuid::Uuid;
+
+use crate::support::{
+    Inbox, Instruction, Recorder, Running, message, retry_until_applied, with_header,
+};
 
 #[tokio::test]
 async fn events_that_come_out_of_order_take_effect_in_order() {
     let inbox = Inbox::new().await;
     let consumer = inbox.consumer();
     let id = Uuid::now_v7();
-    let events: Vec<WireMessage> = (1..=5).map(|sequence| message(id, sequence, "apply")).collect();
-    assert_eq!(consumer.deliver(&events[3..]).await.unwrap(), [Parked, Parked]);
+    let events: Vec<WireMessage> = (1..=5)
+        .map(|sequence| message(id, sequence, "apply"))
+        .collect();
+    assert_eq!(
+        consumer.deliver(&events[3..]).await.unwrap(),
+        [Parked, Parked]
+    );
     assert_eq!(consumer.deliver(&events[1..2]).await.unwrap(), [Parked]);
     assert_eq!(consumer.deliver(&events[..1]).await.unwrap(), [Applied]);
     // The first closes the gap before the second at once; the third is still missing.
@@ -35,7 +44,10 @@ async fn an_unknown_type_takes_its_place_in_the_order_and_has_no_effect() {
     let id = Uuid::now_v7();
     let unknown = with_header(message(id, 2, "apply"), "ce-type", Some("SomethingElse"));
     let batch = [message(id, 1, "apply"), unknown, message(id, 3, "apply")];
-    assert_eq!(inbox.consumer().deliver(&batch).await.unwrap(), [Applied, Applied, Applied]);
+    assert_eq!(
+        inbox.consumer().deliver(&batch).await.unwrap(),
+        [Applied, Applied, Applied]
+    );
     assert_eq!(inbox.effects(id).await, [1, 3]);
 }
 
@@ -54,30 +66,59 @@ async fn consume_with_three_instances(shuffled_and_doubled: bool) {
         fastrand::shuffle(&mut messages);
         for message in messages {
             let mut headers = async_nats::HeaderMap::new();
-            for (name, value) in message.headers.iter().filter(|(name, _)| *name != MESSAGE_ID) {
+            for (name, value) in message
+                .headers
+                .iter()
+                .filter(|(name, _)| *name != MESSAGE_ID)
+            {
                 headers.insert(name.as_str(), value.as_str());
             }
             let subject = format!("{}.ThingHappened", outbox.name.subject_prefix);
-            outbox.jetstream.publish_with_headers(subject, headers, message.payload).await.unwrap().await.unwrap();
+            outbox
+                .jetstream
+                .publish_with_headers(subject, headers, message.payload)
+                .await
+                .unwrap()
+                .await
+                .unwrap();
         }
     } else {
         for sequence in 1..=LENGTH {
-            join_all(aggregates.iter().map(|id| outbox.append_payload(*id, sequence, json!("apply")))).await;
+            join_all(
+                aggregates
+                    .iter()
+                    .map(|id| outbox.append_payload(*id, sequence, json!("apply"))),
+            )
+            .await;
         }
         drain(&outbox.relay()).await;
     }
 
     let instances = join_all((0..3).map(|_| inbox.run(|config| config.prefetch = 16))).await;
     eventually(WAIT_TIMEOUT * 2, "all took effect", async || {
-        let count: i64 = sqlx::query_scalar("SELECT count(*) FROM effects").fetch_one(&inbox.db).await.unwrap();
-        if count >= LENGTH * aggregates.len() as i64 { Ok(()) } else { Err(count) }
+        let count: i64 = sqlx::query_scalar("SELECT count(*) FROM effects")
+            .fetch_one(&inbox.db)
+            .await
+            .unwrap();
+        if count >= LENGTH * aggregates.len() as i64 {
+            Ok(())
+        } else {
+            Err(count)
+        }
     })
     .await;
-    let mut durable: PullConsumer =
-        outbox.jetstream.get_consumer_from_stream("test-service", &*outbox.name.name).await.unwrap();
+    let mut durable: PullConsumer = outbox
+        .jetstream
+        .get_consumer_from_stream("test-service", &*outbox.name.name)
+        .await
+        .unwrap();
     eventually(WAIT_TIMEOUT, "all is acknowledged", async || {
         let info = durable.info().await.unwrap();
-        if info.num_pending + info.num_ack_pending as u64 == 0 { Ok(()) } else { Err(info.num_ack_pending) }
+        if info.num_pending + info.num_ack_pending as u64 == 0 {
+            Ok(())
+        } else {
+            Err(info.num_ack_pending)
+        }
     })
     .await;
     join_all(instances.into_iter().map(Running::stop)).await;
@@ -107,18 +148,35 @@ async fn an_event_whose_predecessor_is_lost_meanwhile_waits_for_it() {
     let id = Uuid::now_v7();
     let first = message(id, 1, "apply");
     let second = message(id, 2, "call_slowly");
-    consumer.deliver(std::slice::from_ref(&first)).await.unwrap();
+    consumer
+        .deliver(std::slice::from_ref(&first))
+        .await
+        .unwrap();
     let restore = async {
-        eventually(WAIT_TIMEOUT, "the second event is in its call", async || {
-            if inbox.handler.calls.load(Ordering::SeqCst) == 2 { Ok(()) } else { Err("not yet") }
-        })
+        eventually(
+            WAIT_TIMEOUT,
+            "the second event is in its call",
+            async || {
+                if inbox.handler.calls.load(Ordering::SeqCst) == 2 {
+                    Ok(())
+                } else {
+                    Err("not yet")
+                }
+            },
+        )
         .await;
         for table in ["effects", "processed_events", "inbox_sequences"] {
-            sqlx::query(sqlx::AssertSqlSafe(format!("DELETE FROM {table}"))).execute(&inbox.db).await.unwrap();
+            sqlx::query(sqlx::AssertSqlSafe(format!("DELETE FROM {table}")))
+                .execute(&inbox.db)
+                .await
+                .unwrap();
         }
     };
     let (delivered, ()) = tokio::join!(consumer.deliver(std::slice::from_ref(&second)), restore);
-    assert_eq!((delivered.unwrap(), inbox.effects(id).await), (vec![Parked], vec![]));
+    assert_eq!(
+        (delivered.unwrap(), inbox.effects(id).await),
+        (vec![Parked], vec![])
+    );
     assert_eq!(consumer.deliver(&[first]).await.unwrap(), [Applied]);
     retry_until_applied(&inbox, &consumer, id, &[1, 2]).await;
 }
@@ -132,8 +190,15 @@ impl<const IS_STOCK: bool> DomainEvent for Updated<IS_STOCK> {
 }
 
 impl<const IS_STOCK: bool> outbox_core::Handler<Updated<IS_STOCK>> for Recorder {
-    async fn handle(&self, tx: &mut Transaction, event: &Received<Updated<IS_STOCK>>) -> Result<(), HandlerError> {
-        let event = Received { envelope: event.envelope.clone(), data: Instruction::Apply };
+    async fn handle(
+        &self,
+        tx: &mut Transaction,
+        event: &Received<Updated<IS_STOCK>>,
+    ) -> Result<(), HandlerError> {
+        let event = Received {
+            envelope: event.envelope.clone(),
+            data: Instruction::Apply,
+        };
         ExternalHandler::handle(self, tx, &event, &()).await
     }
 }
@@ -141,19 +206,42 @@ impl<const IS_STOCK: bool> outbox_core::Handler<Updated<IS_STOCK>> for Recorder 
 #[tokio::test]
 async fn a_handler_gets_no_event_of_another_aggregate_type() {
     let inbox = Inbox::new().await;
-    let message = with_header(message(Uuid::now_v7(), 1, "apply"), "ce-aggregatetype", Some("quote"));
+    let message = with_header(
+        message(Uuid::now_v7(), 1, "apply"),
+        "ce-aggregatetype",
+        Some("quote"),
+    );
     inbox.consumer().deliver(&[message]).await.unwrap();
-    assert_eq!(inbox.dead_letters().await, [("ThingHappened has no handler for the aggregate type quote".into(), 1)]);
+    assert_eq!(
+        inbox.dead_letters().await,
+        [(
+            "ThingHappened has no handler for the aggregate type quote".into(),
+            1
+        )]
+    );
 }
 
 #[tokio::test]
 async fn aggregates_of_two_types_may_share_a_key() {
     let inbox = Inbox::new().await;
     let key = Uuid::now_v7();
-    let handlers = Handlers::new().on::<Updated<false>>(Recorder::default()).on::<Updated<true>>(Recorder::default());
-    let consumer = outbox_core::testing::TestInbox::new(inbox.db.clone(), handlers).await.unwrap();
-    assert_eq!(consumer.deliver(key, 1, &Updated::<false>).await.unwrap(), Applied);
-    assert_eq!(consumer.deliver(key, 2, &Updated::<false>).await.unwrap(), Applied);
-    assert_eq!(consumer.deliver(key, 1, &Updated::<true>).await.unwrap(), Applied);
+    let handlers = Handlers::new()
+        .on::<Updated<false>>(Recorder::default())
+        .on::<Updated<true>>(Recorder::default());
+    let consumer = outbox_core::testing::TestInbox::new(inbox.db.clone(), handlers)
+        .await
+        .unwrap();
+    assert_eq!(
+        consumer.deliver(key, 1, &Updated::<false>).await.unwrap(),
+        Applied
+    );
+    assert_eq!(
+        consumer.deliver(key, 2, &Updated::<false>).await.unwrap(),
+        Applied
+    );
+    assert_eq!(
+        consumer.deliver(key, 1, &Updated::<true>).await.unwrap(),
+        Applied
+    );
     assert_eq!(inbox.effects(key).await, [1, 2, 1]);
 }

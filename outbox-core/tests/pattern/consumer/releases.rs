@@ -5,7 +5,8 @@ use std::time::Duration;
 use futures::future::join_all;
 use outbox_core::admin::{self, DryRun, Operator};
 use outbox_core::{
-    DomainEvent, Handler, HandlerError, Handlers, Received, Subscription, Transaction, append, timeouts,
+    DomainEvent, Handler, HandlerError, Handlers, Received, Subscription, Transaction, append,
+    timeouts,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -48,21 +49,42 @@ impl<E: Sync> Handler<E> for Record {
 }
 
 fn new_handlers(inbox: &Inbox) -> Handlers {
-    inbox.handlers().on::<NewType>(Record).on::<NewVersion>(Record)
+    inbox
+        .handlers()
+        .on::<NewType>(Record)
+        .on::<NewVersion>(Record)
 }
 
 /// Registers the new release, as one of its instances does before it consumes.
 async fn register_new_release(inbox: &Inbox, subscription: &Subscription) {
-    inbox.runtime(|_| ()).await.subscribe(subscription.clone(), new_handlers(inbox)).register().await.unwrap();
+    inbox
+        .runtime(|_| ())
+        .await
+        .subscribe(subscription.clone(), new_handlers(inbox))
+        .register()
+        .await
+        .unwrap();
 }
 
 async fn run_new_release(inbox: &Inbox, subscription: &Subscription) -> Running {
-    Running::start(inbox.runtime(|_| ()).await.subscribe(subscription.clone(), new_handlers(inbox)))
+    Running::start(
+        inbox
+            .runtime(|_| ())
+            .await
+            .subscribe(subscription.clone(), new_handlers(inbox)),
+    )
 }
 
-async fn publish(outbox: &TestOutbox, key: Uuid, sequence: i64, event: &(impl DomainEvent + Serialize)) {
+async fn publish(
+    outbox: &TestOutbox,
+    key: Uuid,
+    sequence: i64,
+    event: &(impl DomainEvent + Serialize),
+) {
     let mut tx = outbox.db.begin().await.unwrap();
-    append(&mut tx, key, sequence, event, &context()).await.unwrap();
+    append(&mut tx, key, sequence, event, &context())
+        .await
+        .unwrap();
     tx.commit().await.unwrap();
     drain(&outbox.relay()).await;
 }
@@ -73,7 +95,13 @@ async fn expire_new_release(inbox: &Inbox) {
         UPDATE inbox_subscriptions SET running_since = now() - interval '2 minutes';
         UPDATE inbox_subscriptions SET heartbeat_at = running_since WHERE 'NewType v1' = ANY (handlers)";
     run(&inbox.db, two_minutes_later).await;
-    inbox.runtime(|_| ()).await.subscribe(inbox.subscription.clone(), inbox.handlers()).register().await.unwrap();
+    inbox
+        .runtime(|_| ())
+        .await
+        .subscribe(inbox.subscription.clone(), inbox.handlers())
+        .register()
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -81,15 +109,29 @@ async fn timeouts_that_only_the_new_release_knows_all_run() {
     let inbox = Inbox::new().await;
     let mut instances = Vec::new();
     for handlers in [inbox.handlers(), inbox.handlers(), new_handlers(&inbox)] {
-        instances.push(Running::start(inbox.runtime(|_| ()).await.timeouts(handlers)));
+        instances.push(Running::start(
+            inbox.runtime(|_| ()).await.timeouts(handlers),
+        ));
     }
-    let mut tx = outbox_core::Outbox::new(inbox.db.clone()).begin(&context()).await.unwrap();
+    let mut tx = outbox_core::Outbox::new(inbox.db.clone())
+        .begin(&context())
+        .await
+        .unwrap();
     for key in 0..2_500 {
-        timeouts::schedule(&mut tx, key, Duration::ZERO, &NewType).await.unwrap();
-        timeouts::schedule(&mut tx, key, Duration::ZERO, &NewVersion).await.unwrap();
+        timeouts::schedule(&mut tx, key, Duration::ZERO, &NewType)
+            .await
+            .unwrap();
+        timeouts::schedule(&mut tx, key, Duration::ZERO, &NewVersion)
+            .await
+            .unwrap();
     }
     tx.commit().await.unwrap();
-    await_rows(&inbox.db, "SELECT count(DISTINCT event_id), count(*) FROM effects", &["5000,5000"]).await;
+    await_rows(
+        &inbox.db,
+        "SELECT count(DISTINCT event_id), count(*) FROM effects",
+        &["5000,5000"],
+    )
+    .await;
     join_all(instances.into_iter().map(Running::stop)).await;
 }
 
@@ -113,7 +155,12 @@ async fn an_old_instance_keeps_new_types_and_versions_for_the_new_release_and_th
     await_rows(&inbox.db, "SELECT count(*) FROM effects", &["21"]).await;
     let later: Vec<String> = (2..=20).map(|sequence| sequence.to_string()).collect();
     let later: Vec<&str> = later.iter().map(String::as_str).collect();
-    await_rows(&inbox.db, "SELECT sequence FROM effects WHERE sequence > 1 ORDER BY id", &later).await;
+    await_rows(
+        &inbox.db,
+        "SELECT sequence FROM effects WHERE sequence > 1 ORDER BY id",
+        &later,
+    )
+    .await;
     tokio::join!(old.stop(), new.stop());
     assert_eq!(inbox.dead_letters().await, []);
 }
@@ -133,12 +180,21 @@ async fn an_old_instance_neither_drops_the_messages_of_another_filter_nor_narrow
     new.stop().await;
 
     // Another ack wait makes it update the durable too.
-    let old = inbox.run(|config| config.ack_wait = Duration::from_secs(20)).await;
-    outbox.append_payload(Uuid::now_v7(), 1, json!("apply")).await;
+    let old = inbox
+        .run(|config| config.ack_wait = Duration::from_secs(20))
+        .await;
+    outbox
+        .append_payload(Uuid::now_v7(), 1, json!("apply"))
+        .await;
     drain(&outbox.relay()).await;
     inbox.await_effects(&["1", "1"]).await;
     publish(&outbox, Uuid::now_v7(), 1, &NewType).await;
-    await_rows(&inbox.db, "SELECT event_type, reason FROM parked_events", &["NewType,ready"]).await;
+    await_rows(
+        &inbox.db,
+        "SELECT event_type, reason FROM parked_events",
+        &["NewType,ready"],
+    )
+    .await;
 
     let new = run_new_release(&inbox, &only("NewType")).await;
     inbox.await_effects(&["1", "1", "1"]).await;
@@ -146,23 +202,55 @@ async fn an_old_instance_neither_drops_the_messages_of_another_filter_nor_narrow
 }
 
 #[tokio::test]
-async fn an_old_instance_keeps_the_registrations_of_the_new_release_and_takes_no_part_in_its_rebuild() {
+async fn an_old_instance_keeps_the_registrations_of_the_new_release_and_takes_no_part_in_its_rebuild()
+ {
     let outbox = TestOutbox::new().await;
     let inbox = Inbox::subscribed_to(&outbox).await;
-    register_new_release(&inbox, &inbox.subscription.clone().projecting_to(&["effects"])).await;
+    register_new_release(
+        &inbox,
+        &inbox.subscription.clone().projecting_to(&["effects"]),
+    )
+    .await;
     register_new_release(&inbox, &inbox.subscription.clone().with_suffix("new")).await;
     // After an outage of the database, all heartbeats are old.
     let outage = "UPDATE inbox_subscriptions SET running_since = now() - interval '1 day', heartbeat_at = now() - interval '1 hour'";
     for _ in 0..2 {
         run(&inbox.db, outage).await;
-        inbox.runtime(|_| ()).await.subscribe(inbox.subscription.clone(), inbox.handlers()).register().await.unwrap();
+        inbox
+            .runtime(|_| ())
+            .await
+            .subscribe(inbox.subscription.clone(), inbox.handlers())
+            .register()
+            .await
+            .unwrap();
     }
     let registered = "SELECT consumer, projection_tables FROM inbox_subscriptions ORDER BY 1, 2";
-    await_rows(&inbox.db, registered, &["test-service,{}", "test-service,{effects}", "test-service-new,{}"]).await;
+    await_rows(
+        &inbox.db,
+        registered,
+        &[
+            "test-service,{}",
+            "test-service,{effects}",
+            "test-service-new,{}",
+        ],
+    )
+    .await;
 
     let operator = Operator::new(inbox.db.clone(), "DATABASE_URL", "test");
-    let refused = admin::rebuild(&operator, outbox.stream().broker(), "test-service", DryRun::No).await.unwrap_err();
-    assert!(refused.to_string().contains("two releases declare test-service differently"), "{refused}");
+    let refused = admin::rebuild(
+        &operator,
+        outbox.stream().broker(),
+        "test-service",
+        DryRun::No,
+    )
+    .await
+    .unwrap_err();
+    assert!(
+        refused
+            .to_string()
+            .contains("two releases declare test-service differently"),
+        "{refused}"
+    );
 
     expire_new_release(&inbox).await;
     await_rows(&inbox.db, registered, &["test-service,{}"]).await;
@@ -183,12 +271,21 @@ async fn after_a_rollback_new_types_hold_back_nothing_and_a_failed_one_is_a_dead
     let old = inbox.run(|_| ()).await;
     outbox.append_payload(untried, 2, json!("apply")).await;
     publish(&outbox, untried, 1, &NewType).await;
-    await_rows(&inbox.db, "SELECT reason FROM parked_events ORDER BY 1", &["gap", "ready", "retry"]).await;
+    await_rows(
+        &inbox.db,
+        "SELECT reason FROM parked_events ORDER BY 1",
+        &["gap", "ready", "retry"],
+    )
+    .await;
     assert_eq!(inbox.calls(), 0);
 
     expire_new_release(&inbox).await;
     inbox.await_effects_of(untried, &[2]).await;
-    await_rows(&inbox.db, "SELECT reason FROM dead_letters", &[r#""no running release has a handler for NewType""#])
-        .await;
+    await_rows(
+        &inbox.db,
+        "SELECT reason FROM dead_letters",
+        &[r#""no running release has a handler for NewType""#],
+    )
+    .await;
     old.stop().await;
 }

@@ -8,15 +8,17 @@ use futures::StreamExt;
 use outbox_core::admin::{self, DryRun, Operator};
 use outbox_core::config::ConsumerConfig;
 use outbox_core::consumer::Consumer;
-use outbox_core::{Handler, HandlerError, Handlers, Outcome, Received, Start, Subscription, Transaction};
+use outbox_core::{
+    Handler, HandlerError, Handlers, Outcome, Received, Start, Subscription, Transaction,
+};
 use serde_json::json;
 use sqlx::PgPool;
-use test_support::things::ThingHappened;
+use test_support::things::{
+    TestOutbox, ThingHappened, WAIT_TIMEOUT, broker, database, drain, messages, run,
+};
 use test_support::{Nats, Postgres, await_rows, eventually};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
-
-use test_support::things::{TestOutbox, WAIT_TIMEOUT, broker, database, drain, messages, run};
 
 use crate::support::Inbox;
 
@@ -30,7 +32,8 @@ impl Handler<ThingHappened> for RecordText {
         Received { envelope, data }: &Received<ThingHappened>,
     ) -> Result<(), HandlerError> {
         let event = data.0.as_str().unwrap();
-        let insert = sqlx::query("INSERT INTO entries (handler, aggregate_id, text) VALUES ($1, $2, $3)");
+        let insert =
+            sqlx::query("INSERT INTO entries (handler, aggregate_id, text) VALUES ($1, $2, $3)");
         insert
             .bind(self.0)
             .bind(envelope.aggregate.key.parse::<Uuid>().unwrap())
@@ -52,8 +55,15 @@ async fn database_with_entries() -> PgPool {
 }
 
 async fn entries(db: &PgPool, handler: &str, aggregate: Uuid) -> Vec<String> {
-    let entries = sqlx::query_scalar("SELECT text FROM entries WHERE handler = $1 AND aggregate_id = $2 ORDER BY id");
-    entries.bind(handler).bind(aggregate).fetch_all(db).await.unwrap()
+    let entries = sqlx::query_scalar(
+        "SELECT text FROM entries WHERE handler = $1 AND aggregate_id = $2 ORDER BY id",
+    );
+    entries
+        .bind(handler)
+        .bind(aggregate)
+        .fetch_all(db)
+        .await
+        .unwrap()
 }
 
 fn consumer(db: &PgPool, subscription: &Subscription, handler: &'static str) -> Consumer {
@@ -71,20 +81,33 @@ async fn a_plain_handler_applies_events_once_and_in_order() {
     let outbox = TestOutbox::new().await;
     let [healthy, broken] = [(); 2].map(|()| Uuid::now_v7());
     for (aggregate, sequence, text) in [(healthy, 1, "one"), (broken, 1, ""), (healthy, 2, "two")] {
-        outbox.append_payload(aggregate, sequence, json!(text)).await;
+        outbox
+            .append_payload(aggregate, sequence, json!(text))
+            .await;
     }
     drain(&outbox.relay()).await;
     let batch = messages(&outbox.jetstream, &outbox.name.name).await;
     let db = database_with_entries().await;
-    let consumer = consumer(&db, &Subscription::new(outbox.name.clone(), "reader"), "mine");
+    let consumer = consumer(
+        &db,
+        &Subscription::new(outbox.name.clone(), "reader"),
+        "mine",
+    );
 
     let mut deliveries = consumer.deliver(&batch).await.unwrap();
     deliveries.sort_by_key(|delivery| *delivery == Outcome::Dead);
-    assert_eq!(deliveries, [Outcome::Applied, Outcome::Applied, Outcome::Dead]);
+    assert_eq!(
+        deliveries,
+        [Outcome::Applied, Outcome::Applied, Outcome::Dead]
+    );
     consumer.deliver(&batch).await.unwrap();
 
     assert_eq!(entries(&db, "mine", healthy).await, ["one", "two"]);
-    assert_eq!(entries(&db, "mine", broken).await, [""; 0], "a rejected event leaves no effect");
+    assert_eq!(
+        entries(&db, "mine", broken).await,
+        [""; 0],
+        "a rejected event leaves no effect"
+    );
 }
 
 #[tokio::test]
@@ -94,7 +117,9 @@ async fn two_subscriptions_share_one_process_and_one_database() {
     let id = Uuid::now_v7();
     for outbox in &outboxes {
         for sequence in 1..=3 {
-            outbox.append_payload(id, sequence, json!(sequence.to_string())).await;
+            outbox
+                .append_payload(id, sequence, json!(sequence.to_string()))
+                .await;
         }
         drain(&outbox.relay()).await;
     }
@@ -104,9 +129,21 @@ async fn two_subscriptions_share_one_process_and_one_database() {
 
     // What one consumer has parked is out of the other's reach.
     let last = &messages(&outboxes[0].jetstream, &first.stream.name).await[2..];
-    assert_eq!(consumer(&db, &first, "first").deliver(last).await.unwrap(), [Outcome::Parked]);
-    sqlx::query("UPDATE parked_events SET next_attempt_at = now()").execute(&db).await.unwrap();
-    assert_eq!(consumer(&db, &second, "second").deliver_parked().await.unwrap(), 0);
+    assert_eq!(
+        consumer(&db, &first, "first").deliver(last).await.unwrap(),
+        [Outcome::Parked]
+    );
+    sqlx::query("UPDATE parked_events SET next_attempt_at = now()")
+        .execute(&db)
+        .await
+        .unwrap();
+    assert_eq!(
+        consumer(&db, &second, "second")
+            .deliver_parked()
+            .await
+            .unwrap(),
+        0
+    );
 
     let stop = CancellationToken::new();
     let broker = broker(Nats::shared().await.unwrap(), "reader").await;
@@ -114,12 +151,14 @@ async fn two_subscriptions_share_one_process_and_one_database() {
         tokio::spawn(consumer(&db, subscription, handler).run(broker.clone(), stop.clone()))
     });
     for handler in ["first", "second"] {
-        eventually(WAIT_TIMEOUT, "each has its own effects, in order", async || {
-            match entries(&db, handler, id).await {
+        eventually(
+            WAIT_TIMEOUT,
+            "each has its own effects, in order",
+            async || match entries(&db, handler, id).await {
                 texts if texts == ["1", "2", "3"] => Ok(()),
                 texts => Err(texts),
-            }
-        })
+            },
+        )
         .await;
     }
     stop.cancel();
@@ -132,7 +171,11 @@ async fn two_subscriptions_share_one_process_and_one_database() {
 async fn with_history(start: Start) -> (TestOutbox, Stream, Inbox) {
     let outbox = TestOutbox::new().await;
     publish(&outbox, 1, 1..=2).await;
-    let stream = outbox.jetstream.get_stream(&outbox.name.name).await.unwrap();
+    let stream = outbox
+        .jetstream
+        .get_stream(&outbox.name.name)
+        .await
+        .unwrap();
     let mut inbox = Inbox::subscribed_to(&outbox).await;
     inbox.subscription = inbox.subscription.starting_at(start);
     (outbox, stream, inbox)
@@ -140,22 +183,32 @@ async fn with_history(start: Start) -> (TestOutbox, Stream, Inbox) {
 
 async fn publish(outbox: &TestOutbox, aggregate: u128, sequences: impl IntoIterator<Item = i64>) {
     for sequence in sequences {
-        outbox.append_payload(Uuid::from_u128(aggregate), sequence, json!("apply")).await;
+        outbox
+            .append_payload(Uuid::from_u128(aggregate), sequence, json!("apply"))
+            .await;
     }
     drain(&outbox.relay()).await;
 }
 
 async fn await_failure(inbox: &Inbox, error: &str) {
-    let component = format!("consumer test-service of {}", inbox.subscription.stream.name);
-    eventually(WAIT_TIMEOUT, error, async || match inbox.health.reasons().remove(&component) {
-        Some(reason) if reason.contains(error) => Ok(()),
-        other => Err(other),
+    let component = format!(
+        "consumer test-service of {}",
+        inbox.subscription.stream.name
+    );
+    eventually(WAIT_TIMEOUT, error, async || {
+        match inbox.health.reasons().remove(&component) {
+            Some(reason) if reason.contains(error) => Ok(()),
+            other => Err(other),
+        }
     })
     .await;
 }
 
 fn durable() -> Config {
-    Config { durable_name: Some("test-service".into()), ..Config::default() }
+    Config {
+        durable_name: Some("test-service".into()),
+        ..Config::default()
+    }
 }
 
 #[tokio::test]
@@ -175,7 +228,13 @@ async fn now_skips_the_history_and_nothing_later_even_if_the_durable_is_lost() {
     // Another team recreates the durable, with a later start.
     publish(&outbox, 1, [5]).await;
     stream.delete_consumer("test-service").await.unwrap();
-    stream.create_consumer(Config { deliver_policy: DeliverPolicy::New, ..durable() }).await.unwrap();
+    stream
+        .create_consumer(Config {
+            deliver_policy: DeliverPolicy::New,
+            ..durable()
+        })
+        .await
+        .unwrap();
     let running = inbox.run(|_| ()).await;
     inbox.await_effects(&["3", "4", "5"]).await;
     running.stop().await;
@@ -185,17 +244,39 @@ async fn now_skips_the_history_and_nothing_later_even_if_the_durable_is_lost() {
 async fn a_first_event_in_flight_at_another_instance_holds_back_only_its_own_aggregate() {
     let (outbox, stream, inbox) = with_history(Start::Now).await;
     stream
-        .create_consumer(Config { deliver_policy: DeliverPolicy::New, ack_wait: Duration::from_hours(1), ..durable() })
+        .create_consumer(Config {
+            deliver_policy: DeliverPolicy::New,
+            ack_wait: Duration::from_hours(1),
+            ..durable()
+        })
         .await
         .unwrap();
-    let other: async_nats::jetstream::consumer::PullConsumer = stream.get_consumer("test-service").await.unwrap();
+    let other: async_nats::jetstream::consumer::PullConsumer =
+        stream.get_consumer("test-service").await.unwrap();
     publish(&outbox, 1, 3..=4).await;
-    let in_flight = other.batch().max_messages(1).messages().await.unwrap().next().await.unwrap().unwrap();
+    let in_flight = other
+        .batch()
+        .max_messages(1)
+        .messages()
+        .await
+        .unwrap()
+        .next()
+        .await
+        .unwrap()
+        .unwrap();
     let running = inbox.run(|_| ()).await;
-    await_rows(&inbox.db, "SELECT aggregate_sequence FROM parked_events", &["4"]).await;
+    await_rows(
+        &inbox.db,
+        "SELECT aggregate_sequence FROM parked_events",
+        &["4"],
+    )
+    .await;
     publish(&outbox, 2, [9]).await;
     inbox.await_effects(&["9"]).await;
-    in_flight.ack_with(async_nats::jetstream::AckKind::Nak(None)).await.unwrap();
+    in_flight
+        .ack_with(async_nats::jetstream::AckKind::Nak(None))
+        .await
+        .unwrap();
     inbox.await_effects(&["9", "3", "4"]).await;
     running.stop().await;
 }
@@ -221,13 +302,19 @@ async fn missing_history_is_an_incident_only_for_a_subscription_that_needs_it() 
 
 #[tokio::test]
 async fn a_start_time_accepts_that_later_events_have_expired() {
-    let (outbox, stream, inbox) = with_history(Start::At(time::macros::datetime!(2020-01-01 0:00 UTC))).await;
+    let (outbox, stream, inbox) =
+        with_history(Start::At(time::macros::datetime!(2020-01-01 0:00 UTC))).await;
     stream.purge().await.unwrap();
     let running = inbox.run(|_| ()).await;
     publish(&outbox, 1, [3]).await;
     inbox.await_effects(&["3"]).await;
     // An incident would precede this checkpoint.
-    await_rows(&inbox.db, "SELECT max(sequence) FROM stream_checkpoints", &["3"]).await;
+    await_rows(
+        &inbox.db,
+        "SELECT max(sequence) FROM stream_checkpoints",
+        &["3"],
+    )
+    .await;
     await_rows(&inbox.db, "SELECT kind FROM data_loss_incidents", &[]).await;
     running.stop().await;
 }
@@ -243,21 +330,54 @@ async fn a_foreign_durable_is_used_or_refused_and_never_changed() {
     };
     let cases = [
         (limits, ""),
-        (Config { deliver_policy: DeliverPolicy::New, ..durable() }, "deliver_policy is new, must be all"),
-        (Config { ack_policy: AckPolicy::None, ..durable() }, "ack_policy is none, must be explicit"),
-        (Config { max_deliver: 3, ..durable() }, "max_deliver is 3, must be -1"),
-        (Config { filter_subject: "*.Other".into(), ..durable() }, "filter_subject is *.Other, must be t"),
+        (
+            Config {
+                deliver_policy: DeliverPolicy::New,
+                ..durable()
+            },
+            "deliver_policy is new, must be all",
+        ),
+        (
+            Config {
+                ack_policy: AckPolicy::None,
+                ..durable()
+            },
+            "ack_policy is none, must be explicit",
+        ),
+        (
+            Config {
+                max_deliver: 3,
+                ..durable()
+            },
+            "max_deliver is 3, must be -1",
+        ),
+        (
+            Config {
+                filter_subject: "*.Other".into(),
+                ..durable()
+            },
+            "filter_subject is *.Other, must be t",
+        ),
     ];
     futures::future::join_all(cases.into_iter().map(async |(config, error)| {
         let (_outbox, stream, inbox) = with_history(Start::Beginning).await;
-        let before = stream.create_consumer(config).await.unwrap().cached_info().config.clone();
+        let before = stream
+            .create_consumer(config)
+            .await
+            .unwrap()
+            .cached_info()
+            .config
+            .clone();
         let running = inbox.run(|_| ()).await;
         if error.is_empty() {
             inbox.await_effects(&["1", "2"]).await;
         } else {
             await_failure(&inbox, error).await;
         }
-        assert_eq!(stream.consumer_info("test-service").await.unwrap().config, before);
+        assert_eq!(
+            stream.consumer_info("test-service").await.unwrap().config,
+            before
+        );
         stream.delete_consumer("test-service").await.unwrap();
         inbox.await_effects(&["1", "2"]).await;
         running.stop().await;
@@ -269,11 +389,24 @@ async fn a_foreign_durable_is_used_or_refused_and_never_changed() {
 async fn a_consumed_stream_that_would_lose_events_unnoticed_is_refused() {
     let jetstream = Nats::shared().await.unwrap().jetstream().await.unwrap();
     for (retention, max_messages_per_subject, error) in [
-        (RetentionPolicy::Interest, -1, "retention is interest, must be limits"),
-        (RetentionPolicy::Limits, 1, "max_msgs_per_subject is 1, must be -1"),
+        (
+            RetentionPolicy::Interest,
+            -1,
+            "retention is interest, must be limits",
+        ),
+        (
+            RetentionPolicy::Limits,
+            1,
+            "max_msgs_per_subject is 1, must be -1",
+        ),
     ] {
         let name = format!("crm{}", Uuid::now_v7().simple());
-        let config = stream::Config { name: name.clone(), retention, max_messages_per_subject, ..Default::default() };
+        let config = stream::Config {
+            name: name.clone(),
+            retention,
+            max_messages_per_subject,
+            ..Default::default()
+        };
         jetstream.create_stream(config).await.unwrap();
         let mut inbox = Inbox::new().await;
         inbox.subscription = Subscription::unordered(&name, ">", "test-service");
@@ -291,7 +424,9 @@ async fn a_projection_is_rebuilt_beside_new_events_unless_its_history_is_gone() 
     inbox.await_effects(&["1", "2"]).await;
     run(&inbox.db, "UPDATE effects SET sequence = 0").await;
     let operator = Operator::new(inbox.db.clone(), "DATABASE_URL", "test");
-    let rebuild = async |dry_run| admin::rebuild(&operator, outbox.stream().broker(), "test-service", dry_run).await;
+    let rebuild = async |dry_run| {
+        admin::rebuild(&operator, outbox.stream().broker(), "test-service", dry_run).await
+    };
 
     let plan = rebuild(DryRun::Yes).await.unwrap();
     assert_eq!((plan.events, plan.has_external_calls), (2, true));
@@ -303,7 +438,13 @@ async fn a_projection_is_rebuilt_beside_new_events_unless_its_history_is_gone() 
     futures::future::join_all(instances.map(|instance| instance.stop())).await;
 
     stream.delete_message(2).await.unwrap();
-    assert!(rebuild(DryRun::No).await.unwrap_err().to_string().contains("lacks event 2 of thing"));
+    assert!(
+        rebuild(DryRun::No)
+            .await
+            .unwrap_err()
+            .to_string()
+            .contains("lacks event 2 of thing")
+    );
     inbox.await_effects(&["1", "2", "3"]).await;
 }
 
@@ -312,24 +453,47 @@ async fn a_rebuild_leaves_out_an_erased_aggregate() {
     futures::future::join_all([true, false].into_iter().map(async |is_ordered| {
         let (outbox, _, mut inbox) = with_history(Start::Beginning).await;
         publish(&outbox, 2, [1]).await;
-        outbox_core::internal::write_source(&outbox.db, &outbox.name).await.unwrap();
-        let unordered = Subscription::unordered(&outbox.name.name, &outbox.name.subjects(), "test-service");
-        inbox.subscription = if is_ordered { inbox.subscription } else { unordered }.projecting_to(&["effects"]);
+        outbox_core::internal::write_source(&outbox.db, &outbox.name)
+            .await
+            .unwrap();
+        let unordered =
+            Subscription::unordered(&outbox.name.name, &outbox.name.subjects(), "test-service");
+        inbox.subscription = if is_ordered {
+            inbox.subscription
+        } else {
+            unordered
+        }
+        .projecting_to(&["effects"]);
         let running = inbox.run(|_| ()).await;
-        await_rows(&inbox.db, "SELECT max(sequence) FROM stream_checkpoints", &["3"]).await;
+        await_rows(
+            &inbox.db,
+            "SELECT max(sequence) FROM stream_checkpoints",
+            &["3"],
+        )
+        .await;
         running.stop().await;
 
-        let services = [&outbox.db, &inbox.db].map(|db| Operator::new(db.clone(), "DATABASE_URL", "test"));
+        let services =
+            [&outbox.db, &inbox.db].map(|db| Operator::new(db.clone(), "DATABASE_URL", "test"));
         let broker = outbox.stream().broker().clone();
         let erased = outbox_core::AggregateId::new("thing", Uuid::from_u128(1));
         // The operator names the subscriber's database only at the second try.
         for given in [&services[..1], &services] {
-            admin::erase(&services[0], given, &broker, &erased, DryRun::No).await.unwrap();
+            admin::erase(&services[0], given, &broker, &erased, DryRun::No)
+                .await
+                .unwrap();
         }
-        admin::rebuild(&services[1], &broker, "test-service", DryRun::No).await.unwrap();
+        admin::rebuild(&services[1], &broker, "test-service", DryRun::No)
+            .await
+            .unwrap();
         publish(&outbox, 1, [3]).await;
         let running = inbox.run(|_| ()).await;
-        await_rows(&inbox.db, "SELECT right(aggregate_id::text, 1) FROM effects ORDER BY 1", &["1", "2"]).await;
+        await_rows(
+            &inbox.db,
+            "SELECT right(aggregate_id::text, 1) FROM effects ORDER BY 1",
+            &["1", "2"],
+        )
+        .await;
         running.stop().await;
     }))
     .await;

@@ -13,7 +13,12 @@ use uuid::Uuid;
 use crate::support::{Inbox, Running, message, quick};
 
 fn dispatcher(inbox: &Inbox) -> Dispatcher {
-    Dispatcher::new(Outbox::new(inbox.db.clone()), inbox.handlers(), quick(|config| config.max_attempts = 2)).unwrap()
+    Dispatcher::new(
+        Outbox::new(inbox.db.clone()),
+        inbox.handlers(),
+        quick(|config| config.max_attempts = 2),
+    )
+    .unwrap()
 }
 
 #[tokio::test]
@@ -29,27 +34,66 @@ async fn only_a_committed_and_due_timeout_takes_effect_and_a_failing_one_holds_b
         (failing, 0, "fail_to_apply"),
     ] {
         let mut tx = outbox.begin(&context()).await.unwrap();
-        schedule(&mut tx, key, Duration::from_hours(hours), &ThingHappened(json!(instruction))).await.unwrap();
+        schedule(
+            &mut tx,
+            key,
+            Duration::from_hours(hours),
+            &ThingHappened(json!(instruction)),
+        )
+        .await
+        .unwrap();
         if key != rolled_back {
             tx.commit().await.unwrap();
         }
     }
-    eventually(WAIT_TIMEOUT, "the failing one is a dead letter after its retry", async || {
-        let instances = [dispatcher(&inbox), dispatcher(&inbox)];
-        tokio::try_join!(instances[0].run_once(), instances[1].run_once()).unwrap();
-        inbox.dead_letters().await.pop().filter(|(_, attempts)| *attempts == 2).ok_or(())
-    })
+    eventually(
+        WAIT_TIMEOUT,
+        "the failing one is a dead letter after its retry",
+        async || {
+            let instances = [dispatcher(&inbox), dispatcher(&inbox)];
+            tokio::try_join!(instances[0].run_once(), instances[1].run_once()).unwrap();
+            inbox
+                .dead_letters()
+                .await
+                .pop()
+                .filter(|(_, attempts)| *attempts == 2)
+                .ok_or(())
+        },
+    )
     .await;
-    await_rows(&inbox.db, "SELECT aggregate_id FROM effects", &[&due.to_string()]).await;
-    assert_eq!(inbox.consumer().deliver(&[message(failing, 1, "apply")]).await.unwrap(), [Outcome::Applied]);
+    await_rows(
+        &inbox.db,
+        "SELECT aggregate_id FROM effects",
+        &[&due.to_string()],
+    )
+    .await;
+    assert_eq!(
+        inbox
+            .consumer()
+            .deliver(&[message(failing, 1, "apply")])
+            .await
+            .unwrap(),
+        [Outcome::Applied]
+    );
 
     let operator = admin::Operator::new(inbox.db.clone(), "DATABASE_URL", "test");
     let mut filter = admin::InboxFilter::default();
     filter.selection.aggregate = Some(format!("thing/{failing}"));
-    admin::resolve(&operator, admin::Queue::DeadLetters, admin::Resolution::Discard, &filter, admin::DryRun::No)
-        .await
-        .unwrap();
-    await_rows(&inbox.db, "SELECT key FROM inbox_timeouts", &[&replaced.to_string()]).await;
+    admin::resolve(
+        &operator,
+        admin::Queue::DeadLetters,
+        admin::Resolution::Discard,
+        &filter,
+        admin::DryRun::No,
+    )
+    .await
+    .unwrap();
+    await_rows(
+        &inbox.db,
+        "SELECT key FROM inbox_timeouts",
+        &[&replaced.to_string()],
+    )
+    .await;
 }
 
 /// A timeout that is in flight during a restore can leave its record in a database that has not scheduled it yet.
@@ -58,25 +102,50 @@ async fn a_timeout_that_is_scheduled_again_after_a_restore_is_no_duplicate() {
     let inbox = Inbox::new().await;
     let key = Uuid::from_u128(1);
     for _ in 0..2 {
-        let mut tx = Outbox::new(inbox.db.clone()).begin(&context().with_id_seed(key)).await.unwrap();
-        schedule(&mut tx, key, Duration::ZERO, &ThingHappened(json!("apply"))).await.unwrap();
+        let mut tx = Outbox::new(inbox.db.clone())
+            .begin(&context().with_id_seed(key))
+            .await
+            .unwrap();
+        schedule(&mut tx, key, Duration::ZERO, &ThingHappened(json!("apply")))
+            .await
+            .unwrap();
         tx.commit().await.unwrap();
         dispatcher(&inbox).run_once().await.unwrap();
-        let effects = sqlx::query("DELETE FROM effects").execute(&inbox.db).await.unwrap();
+        let effects = sqlx::query("DELETE FROM effects")
+            .execute(&inbox.db)
+            .await
+            .unwrap();
         assert_eq!(effects.rows_affected(), 1);
     }
 }
 
-async fn schedule_due(inbox: &Inbox, keys: impl IntoIterator<Item = impl ToString>, instruction: &str) {
-    let mut tx = Outbox::new(inbox.db.clone()).begin(&context()).await.unwrap();
+async fn schedule_due(
+    inbox: &Inbox,
+    keys: impl IntoIterator<Item = impl ToString>,
+    instruction: &str,
+) {
+    let mut tx = Outbox::new(inbox.db.clone())
+        .begin(&context())
+        .await
+        .unwrap();
     for key in keys {
-        schedule(&mut tx, key, Duration::ZERO, &ThingHappened(json!(instruction))).await.unwrap();
+        schedule(
+            &mut tx,
+            key,
+            Duration::ZERO,
+            &ThingHappened(json!(instruction)),
+        )
+        .await
+        .unwrap();
     }
     tx.commit().await.unwrap();
 }
 
 async fn try_cancel(inbox: &Inbox, key: &str) -> bool {
-    let mut tx = Outbox::new(inbox.db.clone()).begin(&context()).await.unwrap();
+    let mut tx = Outbox::new(inbox.db.clone())
+        .begin(&context())
+        .await
+        .unwrap();
     let is_cancelled = cancel::<ThingHappened>(&mut tx, key).await.unwrap();
     tx.commit().await.unwrap();
     is_cancelled
@@ -97,7 +166,12 @@ async fn a_timeout_whose_call_is_in_flight_is_neither_cancelled_nor_replaced() {
     });
     assert_eq!(processed.unwrap(), 1);
     inbox.await_effects(&["1"]).await;
-    await_rows(&inbox.db, "SELECT event_id FROM inbox_timeouts UNION SELECT event_id FROM parked_events", &[]).await;
+    await_rows(
+        &inbox.db,
+        "SELECT event_id FROM inbox_timeouts UNION SELECT event_id FROM parked_events",
+        &[],
+    )
+    .await;
 }
 
 #[tokio::test]
@@ -105,12 +179,20 @@ async fn a_timeout_whose_call_has_failed_is_not_cancelled() {
     let inbox = Inbox::new().await;
     schedule_due(&inbox, ["key"], "apply").await;
     let dispatcher = dispatcher(&inbox);
-    inbox.handler.is_dependency_down.store(true, Ordering::SeqCst);
+    inbox
+        .handler
+        .is_dependency_down
+        .store(true, Ordering::SeqCst);
     assert_eq!(dispatcher.run_once().await.unwrap(), 1);
     assert!(!try_cancel(&inbox, "key").await, "the call may have acted");
-    inbox.handler.is_dependency_down.store(false, Ordering::SeqCst);
+    inbox
+        .handler
+        .is_dependency_down
+        .store(false, Ordering::SeqCst);
     eventually(WAIT_TIMEOUT, "it is retried", async || {
-        (dispatcher.run_once().await.unwrap() == 1).then_some(()).ok_or(())
+        (dispatcher.run_once().await.unwrap() == 1)
+            .then_some(())
+            .ok_or(())
     })
     .await;
     inbox.await_effects(&["1"]).await;
@@ -118,12 +200,18 @@ async fn a_timeout_whose_call_has_failed_is_not_cancelled() {
 
 #[tokio::test]
 async fn a_due_timeout_that_waits_for_its_call_is_cancelled() {
-    let inbox = Inbox { limits: CallLimits::new(WAIT_TIMEOUT, 1), ..Inbox::new().await };
+    let inbox = Inbox {
+        limits: CallLimits::new(WAIT_TIMEOUT, 1),
+        ..Inbox::new().await
+    };
     schedule_due(&inbox, ["one", "other"], "call_until_released").await;
     let dispatcher = dispatcher(&inbox);
     let (processed, ()) = tokio::join!(dispatcher.run_once(), async {
         inbox.await_calls(1).await;
-        assert_ne!(try_cancel(&inbox, "one").await, try_cancel(&inbox, "other").await);
+        assert_ne!(
+            try_cancel(&inbox, "one").await,
+            try_cancel(&inbox, "other").await
+        );
         inbox.handler.released.notify_one();
     });
     assert_eq!(processed.unwrap(), 2);
@@ -133,10 +221,16 @@ async fn a_due_timeout_that_waits_for_its_call_is_cancelled() {
 
 #[tokio::test]
 async fn a_timeout_does_not_wait_for_an_open_cancellation() {
-    let inbox = Inbox { limits: CallLimits::new(Duration::from_hours(1), 1), ..Inbox::new().await };
+    let inbox = Inbox {
+        limits: CallLimits::new(Duration::from_hours(1), 1),
+        ..Inbox::new().await
+    };
     schedule_due(&inbox, ["one", "other"], "call_until_released").await;
     let dispatcher = dispatcher(&inbox);
-    let mut tx = Outbox::new(inbox.db.clone()).begin(&context()).await.unwrap();
+    let mut tx = Outbox::new(inbox.db.clone())
+        .begin(&context())
+        .await
+        .unwrap();
     let (processed, ()) = tokio::join!(dispatcher.run_once(), async {
         inbox.await_calls(1).await;
         for key in ["one", "other"] {
@@ -145,10 +239,17 @@ async fn a_timeout_does_not_wait_for_an_open_cancellation() {
         inbox.handler.released.notify_one();
     });
     assert_eq!(processed.unwrap(), 2);
-    await_rows(&inbox.db, "SELECT last_error LIKE '%could not obtain lock%' FROM parked_events", &["t"]).await;
+    await_rows(
+        &inbox.db,
+        "SELECT last_error LIKE '%could not obtain lock%' FROM parked_events",
+        &["t"],
+    )
+    .await;
     tx.commit().await.unwrap();
     eventually(WAIT_TIMEOUT, "it is retried", async || {
-        (dispatcher.run_once().await.unwrap() == 1).then_some(()).ok_or(())
+        (dispatcher.run_once().await.unwrap() == 1)
+            .then_some(())
+            .ok_or(())
     })
     .await;
     assert_eq!(inbox.calls(), 1);
@@ -156,12 +257,20 @@ async fn a_timeout_does_not_wait_for_an_open_cancellation() {
 
 #[tokio::test]
 async fn due_timeouts_are_first_attempts_and_use_the_whole_concurrency() {
-    let inbox = Inbox { limits: CallLimits::new(Duration::from_hours(1), 4), ..Inbox::new().await };
+    let inbox = Inbox {
+        limits: CallLimits::new(Duration::from_hours(1), 4),
+        ..Inbox::new().await
+    };
     schedule_due(&inbox, 0..100, "call_until_released").await;
     let running = Running::start(inbox.runtime(|_| ()).await.timeouts(inbox.handlers()));
     for calls in (4..=100).step_by(4) {
         inbox.await_calls(calls).await;
-        await_rows(&inbox.db, "SELECT DISTINCT reason FROM parked_events", &["ready"]).await;
+        await_rows(
+            &inbox.db,
+            "SELECT DISTINCT reason FROM parked_events",
+            &["ready"],
+        )
+        .await;
         inbox.handler.released.notify_waiters();
     }
     await_rows(&inbox.db, "SELECT count(*) FROM effects", &["100"]).await;
@@ -174,7 +283,9 @@ async fn a_call_that_outlasts_the_lease_is_not_repeated_by_another_instance() {
     schedule_due(&inbox, ["key"], "call_slowly").await;
     let mut instances = Vec::new();
     for _ in 0..2 {
-        let runtime = inbox.runtime(|config| config.ack_wait = Duration::from_secs(3)).await;
+        let runtime = inbox
+            .runtime(|config| config.ack_wait = Duration::from_secs(3))
+            .await;
         instances.push(Running::start(runtime.timeouts(inbox.handlers())));
     }
     inbox.await_effects(&["1"]).await;

@@ -4,12 +4,14 @@
 
 use outbox_core::config::ConsumerConfig;
 use outbox_core::consumer::Consumer;
-use outbox_core::{DomainEvent, Handler, HandlerError, Handlers, Outcome, Received, Subscription, Transaction, append};
+use outbox_core::{
+    DomainEvent, Handler, HandlerError, Handlers, Outcome, Received, Subscription, Transaction,
+    append,
+};
 use serde::{Deserialize, Serialize};
 use test_support::Postgres;
-use uuid::Uuid;
-
 use test_support::things::{TestOutbox, context, database, drain, messages};
+use uuid::Uuid;
 
 #[derive(Serialize, Deserialize)]
 struct Total {
@@ -62,16 +64,32 @@ struct Books;
 const INSERT: &str = "INSERT INTO books (amount, tax) VALUES ($1, $2)";
 
 impl Handler<WithTotal> for Books {
-    async fn handle(&self, tx: &mut Transaction, event: &Received<WithTotal>) -> Result<(), HandlerError> {
-        sqlx::query(INSERT).bind(event.data.total.amount).bind(None::<i64>).execute(&mut **tx).await?;
+    async fn handle(
+        &self,
+        tx: &mut Transaction,
+        event: &Received<WithTotal>,
+    ) -> Result<(), HandlerError> {
+        sqlx::query(INSERT)
+            .bind(event.data.total.amount)
+            .bind(None::<i64>)
+            .execute(&mut **tx)
+            .await?;
         Ok(())
     }
 }
 
 impl Handler<WithPrice> for Books {
-    async fn handle(&self, tx: &mut Transaction, event: &Received<WithPrice>) -> Result<(), HandlerError> {
+    async fn handle(
+        &self,
+        tx: &mut Transaction,
+        event: &Received<WithPrice>,
+    ) -> Result<(), HandlerError> {
         let Price { net, tax } = event.data.price;
-        sqlx::query(INSERT).bind(net + tax).bind(tax).execute(&mut **tx).await?;
+        sqlx::query(INSERT)
+            .bind(net + tax)
+            .bind(tax)
+            .execute(&mut **tx)
+            .await?;
         Ok(())
     }
 }
@@ -87,39 +105,85 @@ fn knows_1_and_2() -> Handlers {
 async fn publish(outbox: &TestOutbox, event: &(impl DomainEvent + Serialize)) {
     let mut tx = outbox.db.begin().await.unwrap();
 
-    append(&mut tx, Uuid::now_v7(), 1, event, &context()).await.unwrap();
+    append(&mut tx, Uuid::now_v7(), 1, event, &context())
+        .await
+        .unwrap();
     tx.commit().await.unwrap();
     drain(&outbox.relay()).await;
 }
 
 /// Delivers the whole stream to a new service that reads like this. Returns what became of each event, and the books.
-async fn consume(outbox: &TestOutbox, handlers: fn() -> Handlers) -> (Vec<Outcome>, Vec<(i64, Option<i64>)>) {
+async fn consume(
+    outbox: &TestOutbox,
+    handlers: fn() -> Handlers,
+) -> (Vec<Outcome>, Vec<(i64, Option<i64>)>) {
     let db = database(Postgres::shared().await.unwrap()).await;
     let table = "CREATE TABLE books (line bigserial PRIMARY KEY, amount bigint, tax bigint)";
     sqlx::query(table).execute(&db).await.unwrap();
     let subscription = Subscription::new(outbox.name.clone(), "books");
-    let consumer =
-        Consumer::new(outbox_core::Outbox::new(db.clone()), subscription, handlers(), ConsumerConfig::default())
-            .unwrap();
-    let deliveries = consumer.deliver(&messages(&outbox.jetstream, &outbox.name.name).await).await.unwrap();
-    let lines = sqlx::query_as("SELECT amount, tax FROM books ORDER BY line").fetch_all(&db).await.unwrap();
+    let consumer = Consumer::new(
+        outbox_core::Outbox::new(db.clone()),
+        subscription,
+        handlers(),
+        ConsumerConfig::default(),
+    )
+    .unwrap();
+    let deliveries = consumer
+        .deliver(&messages(&outbox.jetstream, &outbox.name.name).await)
+        .await
+        .unwrap();
+    let lines = sqlx::query_as("SELECT amount, tax FROM books ORDER BY line")
+        .fetch_all(&db)
+        .await
+        .unwrap();
     (deliveries, lines)
 }
 
 #[tokio::test]
 async fn producer_and_readers_move_to_a_new_version_in_any_order() {
     let outbox = TestOutbox::new().await;
-    publish(&outbox, &WithTotal { total: Total { amount: 119 } }).await;
-    publish(&outbox, &WithBoth { total: Total { amount: 119 }, price: Price { net: 100, tax: 19 } }).await;
+    publish(
+        &outbox,
+        &WithTotal {
+            total: Total { amount: 119 },
+        },
+    )
+    .await;
+    publish(
+        &outbox,
+        &WithBoth {
+            total: Total { amount: 119 },
+            price: Price { net: 100, tax: 19 },
+        },
+    )
+    .await;
     let applied = || vec![Outcome::Applied; 2];
-    assert_eq!(consume(&outbox, knows_1).await, (applied(), vec![(119, None), (119, None)]));
-    assert_eq!(consume(&outbox, knows_1_and_2).await, (applied(), vec![(119, None), (119, None)]));
+    assert_eq!(
+        consume(&outbox, knows_1).await,
+        (applied(), vec![(119, None), (119, None)])
+    );
+    assert_eq!(
+        consume(&outbox, knows_1_and_2).await,
+        (applied(), vec![(119, None), (119, None)])
+    );
 }
 
 #[tokio::test]
 async fn the_new_version_alone_is_kept_for_a_reader_that_is_too_old() {
     let outbox = TestOutbox::new().await;
-    publish(&outbox, &WithPrice { price: Price { net: 100, tax: 19 } }).await;
-    assert_eq!(consume(&outbox, knows_1).await, (vec![Outcome::Dead], vec![]));
-    assert_eq!(consume(&outbox, knows_1_and_2).await, (vec![Outcome::Applied], vec![(119, Some(19))]));
+    publish(
+        &outbox,
+        &WithPrice {
+            price: Price { net: 100, tax: 19 },
+        },
+    )
+    .await;
+    assert_eq!(
+        consume(&outbox, knows_1).await,
+        (vec![Outcome::Dead], vec![])
+    );
+    assert_eq!(
+        consume(&outbox, knows_1_and_2).await,
+        (vec![Outcome::Applied], vec![(119, Some(19))])
+    );
 }

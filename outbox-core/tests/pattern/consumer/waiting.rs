@@ -18,7 +18,9 @@ use crate::support::{Inbox, message, retry_until_applied, with_header};
 
 /// The first events of `count` new aggregates.
 fn first_events(count: usize, instruction: &str) -> Vec<WireMessage> {
-    (0..count).map(|_| message(Uuid::now_v7(), 1, instruction)).collect()
+    (0..count)
+        .map(|_| message(Uuid::now_v7(), 1, instruction))
+        .collect()
 }
 
 const A_DAY_LATER: &str = "
@@ -32,9 +34,18 @@ async fn gaps(inbox: &Inbox) -> Vec<(Uuid, i64, i64)> {
         "INSERT INTO outbox_source (stream, subject_prefix, source) VALUES ('T', 't', '/t') ON CONFLICT DO NOTHING",
     )
     .await;
-    let status = admin::status(&Operator::new(inbox.db.clone(), "DATABASE_URL", "test")).await.unwrap();
+    let status = admin::status(&Operator::new(inbox.db.clone(), "DATABASE_URL", "test"))
+        .await
+        .unwrap();
     let gaps = status.gaps.iter();
-    gaps.map(|gap| (gap.aggregate_id.parse().unwrap(), gap.first_missing_sequence, gap.last_missing_sequence)).collect()
+    gaps.map(|gap| {
+        (
+            gap.aggregate_id.parse().unwrap(),
+            gap.first_missing_sequence,
+            gap.last_missing_sequence,
+        )
+    })
+    .collect()
 }
 
 #[tokio::test]
@@ -42,14 +53,23 @@ async fn a_gap_is_reported_and_never_polled_and_heals_when_its_event_arrives() {
     let inbox = Inbox::new().await;
     let consumer = inbox.consumer();
     let id = Uuid::now_v7();
-    consumer.deliver(&[1, 4, 5].map(|sequence| message(id, sequence, "apply"))).await.unwrap();
+    consumer
+        .deliver(&[1, 4, 5].map(|sequence| message(id, sequence, "apply")))
+        .await
+        .unwrap();
     run(&inbox.db, A_DAY_LATER).await;
     assert_eq!(consumer.deliver_parked().await.unwrap(), 0);
     assert_eq!(gaps(&inbox).await, [(id, 2, 3)]);
 
-    assert_eq!(consumer.deliver(&[message(id, 2, "apply")]).await.unwrap(), [Applied]);
+    assert_eq!(
+        consumer.deliver(&[message(id, 2, "apply")]).await.unwrap(),
+        [Applied]
+    );
     assert_eq!(gaps(&inbox).await, [(id, 3, 3)]);
-    assert_eq!(consumer.deliver(&[message(id, 3, "apply")]).await.unwrap(), [Applied]);
+    assert_eq!(
+        consumer.deliver(&[message(id, 3, "apply")]).await.unwrap(),
+        [Applied]
+    );
     assert_eq!(gaps(&inbox).await, []);
     retry_until_applied(&inbox, &consumer, id, &[1, 2, 3, 4, 5]).await;
     assert_eq!(inbox.dead_letters().await, []);
@@ -71,7 +91,12 @@ async fn a_retry_or_a_dead_letter_explains_a_gap_in_any_order_of_arrival() {
         }
     }
     run(&inbox.db, A_DAY_LATER).await;
-    await_rows(&inbox.db, "SELECT count(*) FROM parked_events WHERE reason = 'gap'", &["4"]).await;
+    await_rows(
+        &inbox.db,
+        "SELECT count(*) FROM parked_events WHERE reason = 'gap'",
+        &["4"],
+    )
+    .await;
     assert_eq!(gaps(&inbox).await, []);
 }
 
@@ -80,11 +105,21 @@ async fn both_events_with_one_sequence_are_woken() {
     let inbox = Inbox::new().await;
     let consumer = inbox.consumer();
     let id = Uuid::now_v7();
-    assert_eq!(consumer.deliver(&[message(id, 2, "apply"), message(id, 2, "apply")]).await.unwrap(), [Parked; 2]);
+    assert_eq!(
+        consumer
+            .deliver(&[message(id, 2, "apply"), message(id, 2, "apply")])
+            .await
+            .unwrap(),
+        [Parked; 2]
+    );
     consumer.deliver(&[message(id, 1, "apply")]).await.unwrap();
     assert_eq!(consumer.deliver_parked().await.unwrap(), 2);
     assert_eq!(inbox.effects(id).await, [1, 2]);
-    assert_eq!(inbox.dead_letters().await.len(), 1, "the other one is a conflict");
+    assert_eq!(
+        inbox.dead_letters().await.len(),
+        1,
+        "the other one is a conflict"
+    );
 }
 
 #[tokio::test]
@@ -92,14 +127,34 @@ async fn thousands_of_events_behind_a_dead_letter_are_not_touched_by_another_ret
     let inbox = Inbox::new().await;
     let consumer = inbox.consumer();
     let [stuck, other] = [(); 2].map(|()| Uuid::now_v7());
-    assert_eq!(consumer.deliver(&[message(stuck, 1, "reject_when_called")]).await.unwrap(), [Dead]);
+    assert_eq!(
+        consumer
+            .deliver(&[message(stuck, 1, "reject_when_called")])
+            .await
+            .unwrap(),
+        [Dead]
+    );
     for first in (2..6_002).step_by(500) {
-        let followers: Vec<_> = (first..first + 500).map(|sequence| message(stuck, sequence, "apply")).collect();
+        let followers: Vec<_> = (first..first + 500)
+            .map(|sequence| message(stuck, sequence, "apply"))
+            .collect();
         assert_eq!(consumer.deliver(&followers).await.unwrap(), [Parked; 500]);
     }
-    inbox.handler.is_dependency_down.store(true, Ordering::SeqCst);
-    assert_eq!(consumer.deliver(&[message(other, 1, "apply")]).await.unwrap(), [Parked]);
-    inbox.handler.is_dependency_down.store(false, Ordering::SeqCst);
+    inbox
+        .handler
+        .is_dependency_down
+        .store(true, Ordering::SeqCst);
+    assert_eq!(
+        consumer
+            .deliver(&[message(other, 1, "apply")])
+            .await
+            .unwrap(),
+        [Parked]
+    );
+    inbox
+        .handler
+        .is_dependency_down
+        .store(false, Ordering::SeqCst);
 
     run(&inbox.db, A_DAY_LATER).await;
     assert_eq!(consumer.deliver_parked().await.unwrap(), 1);
@@ -112,8 +167,18 @@ async fn in_an_outage_each_event_gets_its_first_call_and_retries_stay_within_the
     const EVENTS: usize = 300;
     let outbox = TestOutbox::new().await;
     let inbox = Inbox::subscribed_to(&outbox).await;
-    inbox.handler.is_dependency_down.store(true, Ordering::SeqCst);
-    assert_eq!(inbox.consumer().deliver(&first_events(EVENTS, "apply")).await.unwrap(), [Parked; EVENTS]);
+    inbox
+        .handler
+        .is_dependency_down
+        .store(true, Ordering::SeqCst);
+    assert_eq!(
+        inbox
+            .consumer()
+            .deliver(&first_events(EVENTS, "apply"))
+            .await
+            .unwrap(),
+        [Parked; EVENTS]
+    );
     assert_eq!(inbox.calls(), EVENTS);
 
     // All are due again after 50 ms. The budget starts with the tokens of one second.
@@ -121,14 +186,25 @@ async fn in_an_outage_each_event_gets_its_first_call_and_retries_stay_within_the
     let running = inbox.run(|_| ()).await;
     eventually(WAIT_TIMEOUT, "retries go on", async || {
         let retries = inbox.calls() - EVENTS;
-        assert!(retries as f64 <= 4.0 + 5.0 * started_at.elapsed().as_secs_f64(), "{retries} retries");
+        assert!(
+            retries as f64 <= 4.0 + 5.0 * started_at.elapsed().as_secs_f64(),
+            "{retries} retries"
+        );
         if retries >= 20 { Ok(()) } else { Err(retries) }
     })
     .await;
 
     // Without the tokens of its successes, the backlog would take more than a minute.
-    inbox.handler.is_dependency_down.store(false, Ordering::SeqCst);
-    await_rows(&inbox.db, "SELECT count(*) FROM effects", &[&EVENTS.to_string()]).await;
+    inbox
+        .handler
+        .is_dependency_down
+        .store(false, Ordering::SeqCst);
+    await_rows(
+        &inbox.db,
+        "SELECT count(*) FROM effects",
+        &[&EVENTS.to_string()],
+    )
+    .await;
     running.stop().await;
 }
 
@@ -138,12 +214,27 @@ async fn an_event_that_fails_once_is_retried_before_hundreds_that_always_fail() 
     let outbox = TestOutbox::new().await;
     let inbox = Inbox::subscribed_to(&outbox).await;
     let consumer = inbox.consumer();
-    consumer.deliver(&first_events(BAD_EVENTS, "query_unavailable_database")).await.unwrap();
+    consumer
+        .deliver(&first_events(BAD_EVENTS, "query_unavailable_database"))
+        .await
+        .unwrap();
     run(&inbox.db, A_DAY_LATER).await;
     let good = Uuid::now_v7();
-    inbox.handler.is_dependency_down.store(true, Ordering::SeqCst);
-    assert_eq!(consumer.deliver(&[message(good, 1, "apply")]).await.unwrap(), [Parked]);
-    inbox.handler.is_dependency_down.store(false, Ordering::SeqCst);
+    inbox
+        .handler
+        .is_dependency_down
+        .store(true, Ordering::SeqCst);
+    assert_eq!(
+        consumer
+            .deliver(&[message(good, 1, "apply")])
+            .await
+            .unwrap(),
+        [Parked]
+    );
+    inbox
+        .handler
+        .is_dependency_down
+        .store(false, Ordering::SeqCst);
 
     let running = inbox.run(|_| ()).await;
     inbox.await_effects_of(good, &[1]).await;
@@ -155,9 +246,22 @@ async fn an_event_that_fails_once_is_retried_before_hundreds_that_always_fail() 
 async fn a_paused_handler_gets_no_call_and_holds_back_no_other_type() {
     let inbox = Inbox::new().await;
     let consumer = inbox.consumer_with(|config| config.max_attempts = 1);
-    assert_eq!(consumer.deliver(&first_events(1, "ask_for_a_pause")).await.unwrap(), [Parked]);
-    assert_eq!(consumer.deliver(&first_events(20, "apply")).await.unwrap(), [Parked; 20]);
-    let other_type = with_header(message(Uuid::now_v7(), 1, "apply"), "ce-type", Some("Other"));
+    assert_eq!(
+        consumer
+            .deliver(&first_events(1, "ask_for_a_pause"))
+            .await
+            .unwrap(),
+        [Parked]
+    );
+    assert_eq!(
+        consumer.deliver(&first_events(20, "apply")).await.unwrap(),
+        [Parked; 20]
+    );
+    let other_type = with_header(
+        message(Uuid::now_v7(), 1, "apply"),
+        "ce-type",
+        Some("Other"),
+    );
     assert_eq!(consumer.deliver(&[other_type]).await.unwrap(), [Applied]);
 
     assert_eq!(inbox.calls(), 1);
@@ -169,21 +273,44 @@ async fn a_paused_handler_gets_no_call_and_holds_back_no_other_type() {
 #[tokio::test]
 async fn calls_keep_to_the_rate() {
     let limits = CallLimits::new(WAIT_TIMEOUT, 100).with_rate(NonZeroU32::new(20).unwrap());
-    let inbox = Inbox { limits, ..Inbox::new().await };
+    let inbox = Inbox {
+        limits,
+        ..Inbox::new().await
+    };
     let started_at = Instant::now();
-    assert_eq!(inbox.consumer().deliver(&first_events(21, "apply")).await.unwrap(), [Applied; 21]);
+    assert_eq!(
+        inbox
+            .consumer()
+            .deliver(&first_events(21, "apply"))
+            .await
+            .unwrap(),
+        [Applied; 21]
+    );
     assert!(started_at.elapsed() >= Duration::from_secs(1));
 }
 
 #[tokio::test]
 async fn retries_commit_alone_and_leave_connections_to_new_events() {
     let mut inbox = Inbox::new().await;
-    let small_pool = PgPoolOptions::new().max_connections(4).connect_with(replication(&inbox.db)).await.unwrap();
+    let small_pool = PgPoolOptions::new()
+        .max_connections(4)
+        .connect_with(replication(&inbox.db))
+        .await
+        .unwrap();
     let admin = std::mem::replace(&mut inbox.db, small_pool);
     let consumer = inbox.consumer();
-    inbox.handler.is_dependency_down.store(true, Ordering::SeqCst);
-    assert_eq!(consumer.deliver(&first_events(10, "apply")).await.unwrap(), [Parked; 10]);
-    inbox.handler.is_dependency_down.store(false, Ordering::SeqCst);
+    inbox
+        .handler
+        .is_dependency_down
+        .store(true, Ordering::SeqCst);
+    assert_eq!(
+        consumer.deliver(&first_events(10, "apply")).await.unwrap(),
+        [Parked; 10]
+    );
+    inbox
+        .handler
+        .is_dependency_down
+        .store(false, Ordering::SeqCst);
 
     // The statement of each retry hangs until this lock is released.
     let hang = "CREATE TABLE slow AS SELECT event_id FROM parked_events;
@@ -197,18 +324,27 @@ async fn retries_commit_alone_and_leave_connections_to_new_events() {
     run(&admin, hang).await;
     run(&admin, A_DAY_LATER).await;
     let mut holder = admin.begin().await.unwrap();
-    sqlx::query("SELECT pg_advisory_xact_lock(1)").execute(&mut *holder).await.unwrap();
+    sqlx::query("SELECT pg_advisory_xact_lock(1)")
+        .execute(&mut *holder)
+        .await
+        .unwrap();
     let (retried, ()) = tokio::join!(consumer.deliver_parked(), async {
         inbox.await_calls(20).await;
-        let hanging =
-            "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'";
+        let hanging = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'";
         await_rows(&admin, hanging, &["2"]).await;
-        assert_eq!(consumer.deliver(&first_events(5, "apply")).await.unwrap(), [Applied; 5]);
+        assert_eq!(
+            consumer.deliver(&first_events(5, "apply")).await.unwrap(),
+            [Applied; 5]
+        );
         holder.rollback().await.unwrap();
     });
     assert_eq!(retried.unwrap(), 10);
-    await_rows(&admin, "SELECT count(DISTINCT effects.xmin::text) FROM effects JOIN slow USING (event_id)", &["10"])
-        .await;
+    await_rows(
+        &admin,
+        "SELECT count(DISTINCT effects.xmin::text) FROM effects JOIN slow USING (event_id)",
+        &["10"],
+    )
+    .await;
 }
 
 #[tokio::test]
@@ -225,12 +361,22 @@ async fn the_sql_error_of_one_event_closes_no_connection() {
     let running = inbox.run(|_| ()).await;
     await_rows(&inbox.db, "SELECT count(*) FROM stream_checkpoints", &["1"]).await;
     let mut held = inbox.db.acquire().await.unwrap();
-    let backend: i32 = sqlx::query_scalar("SELECT pg_backend_pid()").fetch_one(&mut *held).await.unwrap();
+    let backend: i32 = sqlx::query_scalar("SELECT pg_backend_pid()")
+        .fetch_one(&mut *held)
+        .await
+        .unwrap();
     drop(held);
 
-    outbox.append_payload(Uuid::now_v7(), 1, json!("apply")).await;
+    outbox
+        .append_payload(Uuid::now_v7(), 1, json!("apply"))
+        .await;
     drain(&outbox.relay()).await;
     await_rows(&inbox.db, "SELECT last_value >= 15 FROM failures", &["t"]).await;
-    await_rows(&inbox.db, &format!("SELECT count(*) FROM pg_stat_activity WHERE pid = {backend}"), &["1"]).await;
+    await_rows(
+        &inbox.db,
+        &format!("SELECT count(*) FROM pg_stat_activity WHERE pid = {backend}"),
+        &["1"],
+    )
+    .await;
     running.stop().await;
 }

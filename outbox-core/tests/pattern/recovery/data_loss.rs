@@ -2,11 +2,10 @@
 
 use std::collections::HashSet;
 
+use test_support::things::{TestOutbox, WAIT_TIMEOUT, drain, replay};
 use test_support::{Nats, eventually};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
-
-use test_support::things::{TestOutbox, WAIT_TIMEOUT, drain, replay};
 
 use crate::support::await_count;
 
@@ -27,13 +26,22 @@ async fn relay_until_published(outbox: &TestOutbox, aggregate: Uuid, last: i64) 
     let stop = CancellationToken::new();
     let running = tokio::spawn(outbox.quick_relay().run(stop.clone()));
     eventually(WAIT_TIMEOUT, "the stream holds every event", async || {
-        if outbox.jetstream.get_stream(&outbox.name.name).await.is_err() {
+        if outbox
+            .jetstream
+            .get_stream(&outbox.name.name)
+            .await
+            .is_err()
+        {
             return Err(Vec::new());
         }
         let mut held = outbox.published_of(aggregate).await;
         let mut seen = HashSet::new();
         held.retain(|sequence| seen.insert(*sequence));
-        if held.iter().copied().eq(1..=last) { Ok(()) } else { Err(held) }
+        if held.iter().copied().eq(1..=last) {
+            Ok(())
+        } else {
+            Err(held)
+        }
     })
     .await;
     outbox.await_all_published().await;
@@ -56,7 +64,10 @@ async fn events_that_an_older_store_lacks_are_published_again() {
     // Other messages take the sequences, and more, so that the sequences look right.
     replay(&outbox, 1, 10).await;
     relay_until_published(&outbox, id, 9).await;
-    assert_eq!(incidents(&outbox).await, [incident("stream_truncated", 4, 9, 6)]);
+    assert_eq!(
+        incidents(&outbox).await,
+        [incident("stream_truncated", 4, 9, 6)]
+    );
 }
 
 #[tokio::test]
@@ -69,8 +80,15 @@ async fn events_of_a_deleted_stream_are_published_again() {
     let removed = "WITH removed AS (DELETE FROM outbox_deliveries WHERE stream_sequence <= 2 RETURNING event_id)
                    DELETE FROM outbox_events USING removed WHERE outbox_events.event_id = removed.event_id";
     sqlx::query(removed).execute(&outbox.db).await.unwrap();
-    sqlx::query("UPDATE outbox_retention_watermark SET stream_sequence = 2").execute(&outbox.db).await.unwrap();
-    outbox.jetstream.delete_stream(&outbox.name.name).await.unwrap();
+    sqlx::query("UPDATE outbox_retention_watermark SET stream_sequence = 2")
+        .execute(&outbox.db)
+        .await
+        .unwrap();
+    outbox
+        .jetstream
+        .delete_stream(&outbox.name.name)
+        .await
+        .unwrap();
 
     let stop = CancellationToken::new();
     let running = tokio::spawn(outbox.quick_relay().run(stop.clone()));
@@ -80,7 +98,10 @@ async fn events_of_a_deleted_stream_are_published_again() {
     assert_eq!(outbox.published_of(id).await, [3, 4, 5]);
     assert_eq!(
         incidents(&outbox).await,
-        [incident("stream_truncated", 3, 5, 3), incident("stream_unrecoverable", 1, 2, 2)]
+        [
+            incident("stream_truncated", 3, 5, 3),
+            incident("stream_unrecoverable", 1, 2, 2)
+        ]
     );
 }
 
@@ -89,10 +110,20 @@ async fn a_purge_is_recorded_once_and_is_not_undone() {
     let outbox = TestOutbox::new().await;
     outbox.insert(Uuid::now_v7(), 1..=5, THING).await;
     drain(&outbox.relay()).await;
-    outbox.jetstream.get_stream(&outbox.name.name).await.unwrap().purge().await.unwrap();
+    outbox
+        .jetstream
+        .get_stream(&outbox.name.name)
+        .await
+        .unwrap()
+        .purge()
+        .await
+        .unwrap();
     for _ in 0..2 {
         outbox.relay().verify().await;
-        assert_eq!(incidents(&outbox).await, [incident("stream_purged", 1, 5, 5)]);
+        assert_eq!(
+            incidents(&outbox).await,
+            [incident("stream_purged", 1, 5, 5)]
+        );
     }
     assert_eq!(outbox.count("published_at IS NULL").await, 0);
 }
@@ -102,15 +133,29 @@ async fn a_second_purge_is_recorded_too() {
     let outbox = TestOutbox::new().await;
     outbox.insert(Uuid::now_v7(), 1..=5, THING).await;
     drain(&outbox.relay()).await;
-    let stream = outbox.jetstream.get_stream(&outbox.name.name).await.unwrap();
+    let stream = outbox
+        .jetstream
+        .get_stream(&outbox.name.name)
+        .await
+        .unwrap();
     for (up_to, last) in [(4, 3), (6, 5)] {
         stream.purge().sequence(up_to).await.unwrap();
         outbox.relay().verify().await;
-        assert_eq!(incidents(&outbox).await, [incident("stream_purged", 1, last, last)]);
+        assert_eq!(
+            incidents(&outbox).await,
+            [incident("stream_purged", 1, last, last)]
+        );
     }
-    sqlx::query("UPDATE data_loss_incidents SET resolved_at = now()").execute(&outbox.db).await.unwrap();
+    sqlx::query("UPDATE data_loss_incidents SET resolved_at = now()")
+        .execute(&outbox.db)
+        .await
+        .unwrap();
     outbox.relay().verify().await;
-    assert_eq!(incidents(&outbox).await.len(), 1, "what an operator has accepted does not come back");
+    assert_eq!(
+        incidents(&outbox).await.len(),
+        1,
+        "what an operator has accepted does not come back"
+    );
 }
 
 #[tokio::test]
@@ -120,7 +165,14 @@ async fn a_message_that_has_expired_is_no_loss() {
     drain(&outbox.relay()).await;
     let age = "UPDATE outbox_deliveries SET published_at = published_at - interval '8 days'";
     sqlx::query(age).execute(&outbox.db).await.unwrap();
-    outbox.jetstream.get_stream(&outbox.name.name).await.unwrap().purge().await.unwrap();
+    outbox
+        .jetstream
+        .get_stream(&outbox.name.name)
+        .await
+        .unwrap()
+        .purge()
+        .await
+        .unwrap();
     outbox.relay().verify().await;
     assert_eq!(incidents(&outbox).await, []);
 }
@@ -131,10 +183,13 @@ async fn lost_events_are_republished_after_the_database_clock_went_back() {
     let id = Uuid::now_v7();
     outbox.insert(id, 1..=5, THING).await;
     drain(&outbox.relay()).await;
-    let ahead =
-        "UPDATE outbox_deliveries SET published_at = published_at + interval '1 hour' WHERE aggregate_sequence > 3";
+    let ahead = "UPDATE outbox_deliveries SET published_at = published_at + interval '1 hour' WHERE aggregate_sequence > 3";
     sqlx::query(ahead).execute(&outbox.db).await.unwrap();
-    outbox.jetstream.delete_stream(&outbox.name.name).await.unwrap();
+    outbox
+        .jetstream
+        .delete_stream(&outbox.name.name)
+        .await
+        .unwrap();
     relay_until_published(&outbox, id, 5).await;
 }
 
@@ -152,11 +207,17 @@ async fn a_lost_event_is_published_again_although_another_relay_has_published_pa
     }
     let mut stream = outbox.jetstream.get_stream(name).await.unwrap();
     let config = stream.info().await.unwrap().config.clone();
-    let kept = [stream.get_raw_message(1).await.unwrap(), stream.get_raw_message(2).await.unwrap()];
+    let kept = [
+        stream.get_raw_message(1).await.unwrap(),
+        stream.get_raw_message(2).await.unwrap(),
+    ];
     outbox.jetstream.delete_stream(name).await.unwrap();
     outbox.jetstream.create_stream(config).await.unwrap();
     for message in kept {
-        let sent = outbox.jetstream.publish_with_headers(message.subject, message.headers, message.payload).await;
+        let sent = outbox
+            .jetstream
+            .publish_with_headers(message.subject, message.headers, message.payload)
+            .await;
         sent.unwrap().await.unwrap();
     }
 
@@ -184,12 +245,23 @@ async fn an_ack_from_an_earlier_stream_epoch_marks_nothing() {
     nats.freeze().await.unwrap();
     let batch = tokio::spawn(async move { relay.run_once().await.unwrap() });
     await_count(&outbox, "lease_id IS NOT NULL", 1).await;
-    sqlx::query("UPDATE outbox_stream_epoch SET epoch = epoch + 1").execute(&outbox.db).await.unwrap();
+    sqlx::query("UPDATE outbox_stream_epoch SET epoch = epoch + 1")
+        .execute(&outbox.db)
+        .await
+        .unwrap();
     nats.thaw().await.unwrap();
 
     let batch = batch.await.unwrap();
     assert_eq!((batch.claimed, batch.published, batch.released), (1, 0, 1));
-    assert_eq!(outbox.published_of(id).await, [1], "there was something to be marked");
+    assert_eq!(
+        outbox.published_of(id).await,
+        [1],
+        "there was something to be marked"
+    );
     drain(&outbox.relay()).await;
-    assert_eq!(outbox.published_of(id).await, [1], "the broker recognised the second publish");
+    assert_eq!(
+        outbox.published_of(id).await,
+        [1],
+        "the broker recognised the second publish"
+    );
 }

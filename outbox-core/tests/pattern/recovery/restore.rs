@@ -4,12 +4,12 @@ use outbox_core::db::DbErrorClass;
 use outbox_core::internal::{Check, OutboxCheck, database_epoch};
 use outbox_core::testing::TestInbox;
 use outbox_core::{
-    AppendError, Handler, HandlerError, Handlers, Outcome, Received, Transaction, admin, append, append_next,
+    AppendError, Handler, HandlerError, Handlers, Outcome, Received, Transaction, admin, append,
+    append_next,
 };
 use serde_json::json;
-use uuid::Uuid;
-
 use test_support::things::{TestOutbox, ThingHappened, context, drain, replay, run};
+use uuid::Uuid;
 
 #[tokio::test]
 async fn two_events_with_one_sequence_are_an_error_in_a_handler_too() {
@@ -17,9 +17,14 @@ async fn two_events_with_one_sequence_are_an_error_in_a_handler_too() {
 
     let context = context().with_id_seed(Uuid::now_v7());
     let mut tx = outbox.db.begin().await.unwrap();
-    append(&mut tx, "key", 1, &ThingHappened(json!("one")), &context).await.unwrap();
+    append(&mut tx, "key", 1, &ThingHappened(json!("one")), &context)
+        .await
+        .unwrap();
     let second = append(&mut tx, "key", 1, &ThingHappened(json!("two")), &context).await;
-    assert!(matches!(second, Err(AppendError::DuplicateEvent)), "{second:?}");
+    assert!(
+        matches!(second, Err(AppendError::DuplicateEvent)),
+        "{second:?}"
+    );
 }
 
 #[tokio::test]
@@ -31,34 +36,56 @@ async fn every_way_to_append_waits_for_the_reconciler_after_a_restore() {
         append_next(&mut tx, "key", &ThingHappened(json!({})), &context()).await?;
         Ok::<_, AppendError>(tx.commit().await?)
     };
-    let append_in_sql =
-        || sqlx::query("SELECT outbox_append('thing', 'key', NULL, 'ThingHappened', '{}')").execute(&outbox.db);
+    let append_in_sql = || {
+        sqlx::query("SELECT outbox_append('thing', 'key', NULL, 'ThingHappened', '{}')")
+            .execute(&outbox.db)
+    };
     append_in_rust().await.unwrap();
     append_in_sql().await.unwrap();
     drain(&outbox.relay()).await;
-    assert_eq!(outbox.published().await.iter().map(|event| event.sequence).collect::<Vec<_>>(), [1, 2]);
+    assert_eq!(
+        outbox
+            .published()
+            .await
+            .iter()
+            .map(|event| event.sequence)
+            .collect::<Vec<_>>(),
+        [1, 2]
+    );
 
     let restore = "TRUNCATE outbox_events, outbox_deliveries, outbox_sequences; UPDATE outbox_reconciled_epoch SET epoch = 'before'";
     run(&outbox.db, restore).await;
     let reconcile_later = async {
-        let waiting =
-            "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'";
+        let waiting = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'";
         test_support::await_rows(&outbox.db, waiting, &["2"]).await;
         reconcile(&outbox).await;
     };
     let (in_rust, in_sql, ()) = tokio::join!(append_in_rust(), append_in_sql(), reconcile_later);
-    assert_eq!(DbErrorClass::of(&in_rust.unwrap_err()), Some(DbErrorClass::WriteBarrier));
-    assert_eq!(DbErrorClass::of(&in_sql.unwrap_err()), Some(DbErrorClass::WriteBarrier));
+    assert_eq!(
+        DbErrorClass::of(&in_rust.unwrap_err()),
+        Some(DbErrorClass::WriteBarrier)
+    );
+    assert_eq!(
+        DbErrorClass::of(&in_sql.unwrap_err()),
+        Some(DbErrorClass::WriteBarrier)
+    );
     assert_eq!(unresolved(&outbox).await, 2);
 }
 
 fn check(outbox: &TestOutbox) -> OutboxCheck {
-    OutboxCheck::new(outbox_core::Outbox::new(outbox.db.clone()), &outbox.stream(), test_support::things::WAIT_TIMEOUT)
+    OutboxCheck::new(
+        outbox_core::Outbox::new(outbox.db.clone()),
+        &outbox.stream(),
+        test_support::things::WAIT_TIMEOUT,
+    )
 }
 
 /// What a process does at its start.
 async fn reconcile(outbox: &TestOutbox) {
-    check(outbox).run_once(&database_epoch(&outbox.db).await.unwrap()).await.unwrap();
+    check(outbox)
+        .run_once(&database_epoch(&outbox.db).await.unwrap())
+        .await
+        .unwrap();
 }
 
 async fn unresolved(outbox: &TestOutbox) -> i64 {
@@ -72,7 +99,11 @@ async fn unresolved(outbox: &TestOutbox) -> i64 {
 async fn lose_event(outbox: &TestOutbox, event: Uuid) {
     for table in ["outbox_deliveries", "outbox_events"] {
         let sql = format!("DELETE FROM {table} WHERE event_id = $1");
-        sqlx::query(sqlx::AssertSqlSafe(sql)).bind(event).execute(&outbox.db).await.unwrap();
+        sqlx::query(sqlx::AssertSqlSafe(sql))
+            .bind(event)
+            .execute(&outbox.db)
+            .await
+            .unwrap();
     }
 }
 
@@ -80,8 +111,13 @@ async fn lose_event(outbox: &TestOutbox, event: Uuid) {
 struct Echo;
 
 impl Handler<ThingHappened> for Echo {
-    async fn handle(&self, tx: &mut Transaction, event: &Received<ThingHappened>) -> Result<(), HandlerError> {
-        tx.append_next(event.data.0.as_str().unwrap(), &event.data).await?;
+    async fn handle(
+        &self,
+        tx: &mut Transaction,
+        event: &Received<ThingHappened>,
+    ) -> Result<(), HandlerError> {
+        tx.append_next(event.data.0.as_str().unwrap(), &event.data)
+            .await?;
         Ok(())
     }
 }
@@ -90,34 +126,61 @@ impl Handler<ThingHappened> for Echo {
 async fn a_handler_never_publishes_a_change_twice_after_a_restore() {
     let outbox = TestOutbox::new().await;
     let handle = outbox_core::Outbox::new(outbox.db.clone());
-    let inbox = TestInbox::new(outbox.db.clone(), Handlers::new().on(Echo)).await.unwrap();
-    let deliver = async |key| inbox.deliver(key, 1, &ThingHappened(json!(key))).await.unwrap();
+    let inbox = TestInbox::new(outbox.db.clone(), Handlers::new().on(Echo))
+        .await
+        .unwrap();
+    let deliver = async |key| {
+        inbox
+            .deliver(key, 1, &ThingHappened(json!(key)))
+            .await
+            .unwrap()
+    };
     let background_task = async || {
         let mut tx = handle.begin(&context()).await?;
-        tx.append_next("shared", &ThingHappened(json!("task"))).await?;
+        tx.append_next("shared", &ThingHappened(json!("task")))
+            .await?;
         tx.commit().await
     };
     background_task().await.unwrap();
-    assert_eq!([deliver("shared").await, deliver("own").await], [Outcome::Applied; 2]);
+    assert_eq!(
+        [deliver("shared").await, deliver("own").await],
+        [Outcome::Applied; 2]
+    );
     drain(&outbox.relay()).await;
 
     run(&outbox.db, "TRUNCATE outbox_events, outbox_deliveries, outbox_sequences, processed_events, inbox_sequences")
         .await;
     reconcile(&outbox).await;
     assert_eq!(unresolved(&outbox).await, 3);
-    assert_eq!(DbErrorClass::of(&background_task().await.unwrap_err()), Some(DbErrorClass::WriteBarrier));
-    let from_sql =
-        sqlx::query("SELECT outbox_append('thing', 'new', 1, 'ThingHappened', '{}')").execute(&outbox.db).await;
-    assert_eq!(DbErrorClass::of(&from_sql.unwrap_err()), Some(DbErrorClass::WriteBarrier));
+    assert_eq!(
+        DbErrorClass::of(&background_task().await.unwrap_err()),
+        Some(DbErrorClass::WriteBarrier)
+    );
+    let from_sql = sqlx::query("SELECT outbox_append('thing', 'new', 1, 'ThingHappened', '{}')")
+        .execute(&outbox.db)
+        .await;
+    assert_eq!(
+        DbErrorClass::of(&from_sql.unwrap_err()),
+        Some(DbErrorClass::WriteBarrier)
+    );
     // The handler repeats the change that was its own alone. The other one follows a change that is still lost.
-    assert_eq!([deliver("shared").await, deliver("own").await], [Outcome::Parked, Outcome::Applied]);
+    assert_eq!(
+        [deliver("shared").await, deliver("own").await],
+        [Outcome::Parked, Outcome::Applied]
+    );
     assert_eq!(unresolved(&outbox).await, 2);
 
     // The runbook: repair the row by hand, then resolve the incident. The handler is retried after each step.
-    run(&outbox.db, "INSERT INTO outbox_sequences VALUES ('thing', 'shared', 2)").await;
+    run(
+        &outbox.db,
+        "INSERT INTO outbox_sequences VALUES ('thing', 'shared', 2)",
+    )
+    .await;
     inbox.retry_parked().await.unwrap();
     let operator = admin::Operator::new(outbox.db.clone(), "test", "test");
-    admin::resolve_incidents(&operator, "outbox_rolled_back", admin::DryRun::No).await.unwrap();
+    admin::resolve_incidents(&operator, "outbox_rolled_back", admin::DryRun::No)
+        .await
+        .unwrap();
     inbox.retry_parked().await.unwrap();
     assert_eq!(deliver("shared").await, Outcome::Duplicate);
     assert_eq!(drain(&outbox.relay()).await.published, 0);
@@ -139,7 +202,9 @@ async fn a_lost_event_is_backfilled_although_it_is_in_the_stream_twice() {
     outbox.append_payload(aggregate, 1, json!(r"\u0000")).await;
     drain(&outbox.relay()).await;
     replay(&outbox, 2, 20).await;
-    let event = sqlx::query_scalar("SELECT event_id FROM outbox_events WHERE aggregate_id = $1::text").bind(aggregate);
+    let event =
+        sqlx::query_scalar("SELECT event_id FROM outbox_events WHERE aggregate_id = $1::text")
+            .bind(aggregate);
     lose_event(&outbox, event.fetch_one(&outbox.db).await.unwrap()).await;
     reconcile(&outbox).await;
     assert_eq!(unresolved(&outbox).await, 1);
@@ -153,7 +218,10 @@ async fn events_that_retention_removed_are_not_backfilled() {
     let event = outbox.append(Uuid::now_v7(), 1).await;
     drain(&outbox.relay()).await;
     lose_event(&outbox, event).await;
-    sqlx::query("UPDATE outbox_retention_watermark SET stream_sequence = 1").execute(&outbox.db).await.unwrap();
+    sqlx::query("UPDATE outbox_retention_watermark SET stream_sequence = 1")
+        .execute(&outbox.db)
+        .await
+        .unwrap();
     reconcile(&outbox).await;
     assert_eq!(unresolved(&outbox).await, 0);
 }
@@ -165,7 +233,10 @@ async fn every_instance_keeps_scanning_after_a_possible_restore() {
     outbox.append(Uuid::now_v7(), 1).await;
     drain(&outbox.relay()).await;
     reconcile(&outbox).await;
-    sqlx::query("UPDATE stream_checkpoints SET epoch = 'before'").execute(&outbox.db).await.unwrap();
+    sqlx::query("UPDATE stream_checkpoints SET epoch = 'before'")
+        .execute(&outbox.db)
+        .await
+        .unwrap();
     let epoch = database_epoch(&outbox.db).await.unwrap();
     for expected in [1, 2] {
         outbox.insert(Uuid::now_v7(), 1..=1, "ThingHappened").await;
@@ -185,10 +256,15 @@ async fn a_checkpoint_of_an_earlier_epoch_is_not_recorded() {
     outbox.append(Uuid::now_v7(), 1).await;
     drain(&outbox.relay()).await;
 
-    for (epoch, expected) in [("before".to_owned(), 0), (database_epoch(&outbox.db).await.unwrap(), 1)] {
+    for (epoch, expected) in [
+        ("before".to_owned(), 0),
+        (database_epoch(&outbox.db).await.unwrap(), 1),
+    ] {
         check(&outbox).run_once(&epoch).await.unwrap();
-        let recorded: i64 =
-            sqlx::query_scalar("SELECT count(*) FROM stream_checkpoints").fetch_one(&outbox.db).await.unwrap();
+        let recorded: i64 = sqlx::query_scalar("SELECT count(*) FROM stream_checkpoints")
+            .fetch_one(&outbox.db)
+            .await
+            .unwrap();
         assert_eq!(recorded, expected);
     }
 }
@@ -202,8 +278,15 @@ async fn a_lost_event_of_a_new_stream_is_not_taken_for_a_removed_one() {
         drain(&outbox.relay()).await;
         lose_event(&outbox, event).await;
     }
-    sqlx::query("UPDATE outbox_retention_watermark SET stream_sequence = 3").execute(&outbox.db).await.unwrap();
-    outbox.jetstream.delete_stream(&outbox.name.name).await.unwrap();
+    sqlx::query("UPDATE outbox_retention_watermark SET stream_sequence = 3")
+        .execute(&outbox.db)
+        .await
+        .unwrap();
+    outbox
+        .jetstream
+        .delete_stream(&outbox.name.name)
+        .await
+        .unwrap();
     outbox.stream().ensure().await.unwrap();
     outbox.relay().verify().await;
 
@@ -224,21 +307,41 @@ async fn an_event_that_outbox_and_stream_both_lost_stays_an_incident() {
     let lost = outbox.append(Uuid::now_v7(), 1).await;
     drain(&outbox.relay()).await;
     lose_event(&outbox, lost).await;
-    run(&outbox.db, "UPDATE stream_checkpoints SET epoch = 'before the restore'").await;
+    run(
+        &outbox.db,
+        "UPDATE stream_checkpoints SET epoch = 'before the restore'",
+    )
+    .await;
     let broker = outbox.stream().broker().clone();
-    broker.stream(&outbox.name.name).await.unwrap().purge().await.unwrap();
+    broker
+        .stream(&outbox.name.name)
+        .await
+        .unwrap()
+        .purge()
+        .await
+        .unwrap();
     reconcile(&outbox).await;
 
     // A consumer has missed the same range.
     let missed = "INSERT INTO data_loss_incidents (incident_id, kind, stream, first_sequence, last_sequence, events)
                   SELECT gen_random_uuid(), 'messages_missed', stream, 2, 2, 1 FROM data_loss_incidents";
     run(&outbox.db, missed).await;
-    outbox_core::internal::write_source(&outbox.db, &outbox.name).await.unwrap();
+    outbox_core::internal::write_source(&outbox.db, &outbox.name)
+        .await
+        .unwrap();
     let operator = admin::Operator::new(outbox.db.clone(), "DATABASE_URL", "test");
-    let result = admin::republish(&operator, &[], &broker, admin::DryRun::No).await.unwrap();
-    assert!(result.unrepaired[0].contains("a restore lost them"), "{result:?}");
+    let result = admin::republish(&operator, &[], &broker, admin::DryRun::No)
+        .await
+        .unwrap();
+    assert!(
+        result.unrepaired[0].contains("a restore lost them"),
+        "{result:?}"
+    );
     let open = "SELECT concat_ws(' ', kind, first_sequence, last_sequence) FROM data_loss_incidents
                 WHERE resolved_at IS NULL ORDER BY kind";
-    let open: Vec<String> = sqlx::query_scalar(open).fetch_all(&outbox.db).await.unwrap();
+    let open: Vec<String> = sqlx::query_scalar(open)
+        .fetch_all(&outbox.db)
+        .await
+        .unwrap();
     assert_eq!(open, ["messages_missed 2 2", "stream_unrecoverable 2 2"]);
 }

@@ -7,8 +7,18 @@ use test_support::things::{TestOutbox, TestRelay, drain, remove_stream_limits, r
 use uuid::Uuid;
 
 /// A relay that has checked its stream, and so knows whether it takes batches.
-async fn checked_relay(outbox: &TestOutbox, settings: impl FnOnce(&mut stream::Config)) -> TestRelay {
-    let mut config = outbox.jetstream.get_stream(&outbox.name.name).await.unwrap().cached_info().config.clone();
+async fn checked_relay(
+    outbox: &TestOutbox,
+    settings: impl FnOnce(&mut stream::Config),
+) -> TestRelay {
+    let mut config = outbox
+        .jetstream
+        .get_stream(&outbox.name.name)
+        .await
+        .unwrap()
+        .cached_info()
+        .config
+        .clone();
     settings(&mut config);
     outbox.jetstream.update_stream(config).await.unwrap();
     let stream = outbox.stream();
@@ -32,7 +42,17 @@ async fn assert_published(outbox: &TestOutbox, aggregates: [Uuid; 2]) {
     }
     let sql = "SELECT event_id, stream_sequence FROM outbox_deliveries WHERE published_at IS NOT NULL ORDER BY 2";
     let marked: Vec<(Uuid, i64)> = sqlx::query_as(sql).fetch_all(&outbox.db).await.unwrap();
-    assert_eq!(marked, Vec::from_iter(outbox.published().await.iter().map(|event| event.id).zip(1..)));
+    assert_eq!(
+        marked,
+        Vec::from_iter(
+            outbox
+                .published()
+                .await
+                .iter()
+                .map(|event| event.id)
+                .zip(1..)
+        )
+    );
 }
 
 #[tokio::test]
@@ -40,10 +60,15 @@ async fn a_claim_is_one_batch_if_the_stream_allows_it() {
     for is_allowed in [true, false] {
         let outbox = TestOutbox::new().await;
         let aggregates = two_aggregates(&outbox).await;
-        drain(&checked_relay(&outbox, |stream| stream.allow_atomic_publish &= is_allowed).await).await;
+        drain(&checked_relay(&outbox, |stream| stream.allow_atomic_publish &= is_allowed).await)
+            .await;
         assert_published(&outbox, aggregates).await;
         assert!(
-            outbox.messages().await.iter().all(|message| message.headers.contains_key("Nats-Batch-Id") == is_allowed)
+            outbox
+                .messages()
+                .await
+                .iter()
+                .all(|message| message.headers.contains_key("Nats-Batch-Id") == is_allowed)
         );
     }
 }
@@ -54,7 +79,11 @@ async fn a_batch_with_a_known_message_id_is_published_singly() {
     let relay = checked_relay(&outbox, |_| ()).await;
     let unmarked = two_aggregates(&outbox).await;
     drain(&relay).await;
-    run(&outbox.db, "UPDATE outbox_deliveries SET published_at = NULL, stream_sequence = NULL").await;
+    run(
+        &outbox.db,
+        "UPDATE outbox_deliveries SET published_at = NULL, stream_sequence = NULL",
+    )
+    .await;
     let new = two_aggregates(&outbox).await;
     assert_eq!(drain(&relay).await.published, 80);
     assert_published(&outbox, unmarked).await;
@@ -65,9 +94,12 @@ async fn a_batch_with_a_known_message_id_is_published_singly() {
 async fn an_oversized_event_in_a_batch_fails_alone() {
     let outbox = TestOutbox::new().await;
     let aggregates = two_aggregates(&outbox).await;
-    outbox.append_payload(aggregates[0], 21, "x".repeat(3000).into()).await;
+    outbox
+        .append_payload(aggregates[0], 21, "x".repeat(3000).into())
+        .await;
     outbox.append(aggregates[0], 22).await;
-    let report = drain(&checked_relay(&outbox, |stream| stream.max_message_size = 2000).await).await;
+    let report =
+        drain(&checked_relay(&outbox, |stream| stream.max_message_size = 2000).await).await;
     assert_eq!(report.failed, 1);
     assert_published(&outbox, aggregates).await;
 }
@@ -79,7 +111,11 @@ async fn a_batch_that_overflows_the_stream_marks_only_what_was_stored() {
     let relay = checked_relay(&outbox, |stream| stream.max_messages = 25).await;
     assert_eq!(relay.run_once().await.unwrap().published, 25);
     remove_stream_limits(&outbox.jetstream, &outbox.name.name).await;
-    run(&outbox.db, "UPDATE outbox_deliveries SET next_attempt_at = now()").await;
+    run(
+        &outbox.db,
+        "UPDATE outbox_deliveries SET next_attempt_at = now()",
+    )
+    .await;
     drain(&relay).await;
     assert_published(&outbox, aggregates).await;
 }
@@ -87,12 +123,20 @@ async fn a_batch_that_overflows_the_stream_marks_only_what_was_stored() {
 #[tokio::test]
 async fn a_batch_that_gets_no_response_is_published_singly() {
     let user = r#"{user: test, password: test, permissions: {publish: {deny: "*.Forbidden"}}}"#;
-    let nats = Nats::start_with(&format!("no_auth_user: test\nauthorization {{ users: [{user}] }}")).await.unwrap();
+    let nats = Nats::start_with(&format!(
+        "no_auth_user: test\nauthorization {{ users: [{user}] }}"
+    ))
+    .await
+    .unwrap();
     let outbox = TestOutbox::on(&nats).await;
     let aggregates = two_aggregates(&outbox).await;
     // The last message of a batch carries its commit.
     outbox.insert(Uuid::max(), 1..=1, "Forbidden").await;
-    let report = checked_relay(&outbox, |_| ()).await.run_once().await.unwrap();
+    let report = checked_relay(&outbox, |_| ())
+        .await
+        .run_once()
+        .await
+        .unwrap();
     assert_eq!((report.published, report.rescheduled), (40, 1));
     assert_published(&outbox, aggregates).await;
 }

@@ -1,15 +1,17 @@
 //! The relay: no event is lost, each aggregate stays in order, and no aggregate delays another.
 
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
 use async_nats::jetstream::stream;
 use futures::future::join_all;
 use outbox_core::config::{RelayConfig, StreamConfig};
 use outbox_core::nats::OutboxStream;
 use outbox_core::{Broker, EventContext, append};
 use serde_json::json;
-use std::collections::HashMap;
-use std::time::{Duration, Instant};
-use test_support::things::TestRelay;
-use test_support::things::{TestOutbox, ThingHappened, WAIT_TIMEOUT, drain, remove_stream_limits};
+use test_support::things::{
+    TestOutbox, TestRelay, ThingHappened, WAIT_TIMEOUT, drain, remove_stream_limits,
+};
 use test_support::{Nats, Proxy, eventually};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
@@ -63,11 +65,17 @@ async fn three_relays_publish_every_event_once_and_each_aggregate_in_order() {
     outbox.await_all_published().await;
     stop.cancel();
     let claimed: usize = join_all(relays).await.into_iter().map(Result::unwrap).sum();
-    assert_eq!(claimed, 1_000, "no relay claims what another one has claimed");
+    assert_eq!(
+        claimed, 1_000,
+        "no relay claims what another one has claimed"
+    );
 
     let mut published: HashMap<Uuid, Vec<i64>> = HashMap::new();
     for event in outbox.published().await {
-        published.entry(event.aggregate.key.parse::<Uuid>().unwrap()).or_default().push(event.sequence);
+        published
+            .entry(event.aggregate.key.parse::<Uuid>().unwrap())
+            .or_default()
+            .push(event.sequence);
     }
     for aggregate in aggregates {
         assert_eq!(published.remove(&aggregate), Some((1..=25).collect()));
@@ -83,10 +91,14 @@ async fn a_dead_relay_is_replaced_when_its_lease_expires_and_not_before() {
     let relay = outbox.relay();
     assert_eq!(relay.run_once().await.unwrap().claimed, 0);
     assert!(outbox.state(id, 1).await.is_leased);
-    eventually(WAIT_TIMEOUT, "another relay publishes it", async || match relay.run_once().await.unwrap() {
-        batch if batch.published == 1 => Ok(()),
-        batch => Err(batch),
-    })
+    eventually(
+        WAIT_TIMEOUT,
+        "another relay publishes it",
+        async || match relay.run_once().await.unwrap() {
+            batch if batch.published == 1 => Ok(()),
+            batch => Err(batch),
+        },
+    )
     .await;
 }
 
@@ -109,7 +121,10 @@ async fn a_relay_that_lost_its_lease_changes_nothing() {
     await_count(&outbox, "lease_id IS NOT NULL", 3).await;
     let open = "SELECT count(*) FROM pg_stat_activity
                 WHERE datname = current_database() AND state LIKE 'idle in transaction%'";
-    let open: i64 = sqlx::query_scalar(open).fetch_one(&outbox.db).await.unwrap();
+    let open: i64 = sqlx::query_scalar(open)
+        .fetch_one(&outbox.db)
+        .await
+        .unwrap();
     assert_eq!(open, 0, "no transaction waits for the broker");
     // As if its lease had expired and another relay had taken them.
     for sequence in 1..=3 {
@@ -121,8 +136,21 @@ async fn a_relay_that_lost_its_lease_changes_nothing() {
     nats.thaw().await.unwrap();
 
     let batch = batch.await.unwrap();
-    assert_eq!((batch.claimed, batch.published, batch.failed, batch.released, batch.lost), (3, 0, 0, 0, 3));
-    assert_eq!(outbox.published_of(id).await, [1], "there was something to be marked");
+    assert_eq!(
+        (
+            batch.claimed,
+            batch.published,
+            batch.failed,
+            batch.released,
+            batch.lost
+        ),
+        (3, 0, 0, 0, 3)
+    );
+    assert_eq!(
+        outbox.published_of(id).await,
+        [1],
+        "there was something to be marked"
+    );
     assert_eq!(outbox.rows().await, held);
 }
 
@@ -135,7 +163,12 @@ async fn a_relay_without_its_lease_starts_no_further_publish() {
     let broker = Broker::connect(&url, "things").await.unwrap();
     broker.connected().await.unwrap();
     let timeout = Duration::from_secs(5);
-    let stream = OutboxStream::new(broker, outbox.name.clone(), StreamConfig::default(), timeout);
+    let stream = OutboxStream::new(
+        broker,
+        outbox.name.clone(),
+        StreamConfig::default(),
+        timeout,
+    );
     let mut config = RelayConfig::default();
     config.lease = Duration::from_secs(4);
     config.publish_timeout = Duration::from_secs(2);
@@ -165,7 +198,11 @@ async fn an_event_behind_another_relays_claim_waits_for_it() {
     // As another relay's claim does, for as long as its statement runs.
     let mut claim = outbox.db.begin().await.unwrap();
     let lock = "SELECT FROM outbox_deliveries WHERE aggregate_id = $1::text AND aggregate_sequence = 1 FOR UPDATE";
-    sqlx::query(lock).bind(held).execute(&mut *claim).await.unwrap();
+    sqlx::query(lock)
+        .bind(held)
+        .execute(&mut *claim)
+        .await
+        .unwrap();
 
     let relay = outbox.relay();
     relay.run_once().await.unwrap();
@@ -191,10 +228,16 @@ async fn a_failed_event_blocks_its_own_aggregate_and_no_other() {
     assert_eq!(outbox.published_of(broken).await, [1]);
     assert_eq!(outbox.published_of(healthy).await, [1]);
     let failed = outbox.state(broken, 2).await;
-    assert!(failed.is_failed && !failed.is_leased && failed.attempts == 1, "{failed:?}");
+    assert!(
+        failed.is_failed && !failed.is_leased && failed.attempts == 1,
+        "{failed:?}"
+    );
     assert!(failed.last_error.unwrap().contains(UNSENDABLE));
     let blocked = outbox.state(broken, 3).await;
-    assert!(!blocked.is_published && !blocked.is_failed && blocked.attempts == 0, "{blocked:?}");
+    assert!(
+        !blocked.is_published && !blocked.is_failed && blocked.attempts == 0,
+        "{blocked:?}"
+    );
 }
 
 #[tokio::test]
@@ -209,10 +252,15 @@ async fn ten_thousand_followers_of_a_failed_event_delay_no_other_aggregate() {
     while outbox.published_of(healthy).await.is_empty() {
         relay.run_once().await.unwrap();
         batches += 1;
-        assert!(batches <= 25, "the followers must be postponed, not rescanned");
+        assert!(
+            batches <= 25,
+            "the followers must be postponed, not rescanned"
+        );
     }
     assert_eq!(
-        outbox.count("published_at IS NULL AND next_attempt_at <= now()").await,
+        outbox
+            .count("published_at IS NULL AND next_attempt_at <= now()")
+            .await,
         1,
         "only the failed one is due"
     );
@@ -229,7 +277,10 @@ async fn ten_thousand_blocked_followers_do_not_delay_other_aggregates() {
     let started_at = Instant::now();
     while outbox.published_of(healthy).await.is_empty() {
         relay.run_once().await.unwrap();
-        assert!(started_at.elapsed() < WAIT_TIMEOUT, "the search must move past the followers");
+        assert!(
+            started_at.elapsed() < WAIT_TIMEOUT,
+            "the search must move past the followers"
+        );
     }
     assert_eq!(outbox.published_of(frozen).await, [0; 0]);
 }
@@ -255,39 +306,84 @@ async fn a_transient_error_is_retried_and_its_followers_wait() {
         config.backoff.max = Duration::from_hours(1);
     });
     let batch = relay.run_once().await.unwrap();
-    assert_eq!((batch.published, batch.rescheduled, batch.failed, batch.outage), (1, 1, 0, false));
+    assert_eq!(
+        (
+            batch.published,
+            batch.rescheduled,
+            batch.failed,
+            batch.outage
+        ),
+        (1, 1, 0, false)
+    );
     // The jitter may have chosen a short wait.
-    let later =
-        "UPDATE outbox_deliveries SET next_attempt_at = now() + interval '1 hour' WHERE next_attempt_at > scheduled_at";
+    let later = "UPDATE outbox_deliveries SET next_attempt_at = now() + interval '1 hour' WHERE next_attempt_at > scheduled_at";
     sqlx::query(later).execute(&outbox.db).await.unwrap();
     let refused = outbox.state(second, 1).await;
-    assert!(refused.attempts == 0 && !refused.is_due && !refused.is_leased, "{refused:?}");
-    assert!(refused.last_error.unwrap().contains("maximum messages per subject"));
+    assert!(
+        refused.attempts == 0 && !refused.is_due && !refused.is_leased,
+        "{refused:?}"
+    );
+    assert!(
+        refused
+            .last_error
+            .unwrap()
+            .contains("maximum messages per subject")
+    );
     let follower = outbox.state(second, 2).await;
-    assert!(follower.attempts == 0 && !follower.is_leased, "{follower:?}");
+    assert!(
+        follower.attempts == 0 && !follower.is_leased,
+        "{follower:?}"
+    );
     relay.run_once().await.unwrap();
-    assert!(!outbox.state(second, 2).await.is_due, "it is postponed to when its head is tried again");
+    assert!(
+        !outbox.state(second, 2).await.is_due,
+        "it is postponed to when its head is tried again"
+    );
 
     // Free the stream and end the backoff.
-    outbox.jetstream.get_stream(&outbox.name.name).await.unwrap().purge().await.unwrap();
-    sqlx::query("UPDATE outbox_deliveries SET next_attempt_at = now()").execute(&outbox.db).await.unwrap();
+    outbox
+        .jetstream
+        .get_stream(&outbox.name.name)
+        .await
+        .unwrap()
+        .purge()
+        .await
+        .unwrap();
+    sqlx::query("UPDATE outbox_deliveries SET next_attempt_at = now()")
+        .execute(&outbox.db)
+        .await
+        .unwrap();
     assert_eq!(drain(&relay).await.published, 2);
     assert_eq!(outbox.published_of(second).await, [1, 2]);
 }
 
 #[tokio::test]
 async fn an_oversized_event_fails_at_once_and_delays_no_other() {
-    let outbox = outbox_with_stream(stream::Config { max_message_size: 2000, ..Default::default() }).await;
+    let outbox = outbox_with_stream(stream::Config {
+        max_message_size: 2000,
+        ..Default::default()
+    })
+    .await;
     let [for_stream, for_broker, healthy] = [(); 3].map(|()| Uuid::now_v7());
-    outbox.append_payload(for_stream, 1, json!("x".repeat(3000))).await;
-    outbox.append_payload(for_broker, 1, json!("x".repeat(1_100_000))).await;
+    outbox
+        .append_payload(for_stream, 1, json!("x".repeat(3000)))
+        .await;
+    outbox
+        .append_payload(for_broker, 1, json!("x".repeat(1_100_000)))
+        .await;
     outbox.append(healthy, 1).await;
     let total = drain(&outbox.relay()).await;
     assert_eq!((total.published, total.failed), (1, 2));
     for (id, reason) in [(for_stream, "size exceeds"), (for_broker, "payload")] {
         let state = outbox.state(id, 1).await;
-        let says_why = state.last_error.as_ref().is_some_and(|error| error.contains(reason));
-        assert!(state.is_failed && state.attempts == 1 && says_why, "{state:?}");
+        let says_why = state
+            .last_error
+            .as_ref()
+            .is_some_and(|error| error.contains(reason));
+        assert!(
+            state.is_failed && state.attempts == 1 && says_why,
+            "{state:?}"
+        );
     }
 }
 
@@ -298,7 +394,15 @@ async fn an_unsendable_row_fails_at_once_and_delays_no_other() {
     let mut tx = outbox.db.begin().await.unwrap();
     let context = EventContext::new("x".repeat(70_000));
 
-    append(&mut tx, large_header, 1, &ThingHappened(json!({})), &context).await.unwrap();
+    append(
+        &mut tx,
+        large_header,
+        1,
+        &ThingHappened(json!({})),
+        &context,
+    )
+    .await
+    .unwrap();
     tx.commit().await.unwrap();
     for id in [no_context, no_date] {
         outbox.insert(id, 1..=1, THING).await;
@@ -309,15 +413,41 @@ async fn an_unsendable_row_fails_at_once_and_delays_no_other() {
         UPDATE outbox_events SET headers = '{\"correlationid\": 7}' WHERE aggregate_id = '{no_context}';
         UPDATE outbox_events SET created_at = 'infinity' WHERE aggregate_id = '{no_date}';
         RESET session_replication_role";
-    let damage = damage.replace("{no_context}", &no_context.to_string()).replace("{no_date}", &no_date.to_string());
-    sqlx::raw_sql(sqlx::AssertSqlSafe(damage)).execute(&outbox.db).await.unwrap();
+    let damage = damage
+        .replace("{no_context}", &no_context.to_string())
+        .replace("{no_date}", &no_date.to_string());
+    sqlx::raw_sql(sqlx::AssertSqlSafe(damage))
+        .execute(&outbox.db)
+        .await
+        .unwrap();
     outbox.append(healthy, 1).await;
     let total = drain(&outbox.relay()).await;
     assert_eq!((total.published, total.failed), (1, 4));
     assert!(outbox.state(long_type, 1).await.is_failed);
-    assert!(outbox.state(large_header, 1).await.last_error.unwrap().contains("header size exceeds"));
-    assert!(outbox.state(no_context, 1).await.last_error.unwrap().contains("not an object of strings"));
-    assert!(outbox.state(no_date, 1).await.last_error.unwrap().contains("created_at"));
+    assert!(
+        outbox
+            .state(large_header, 1)
+            .await
+            .last_error
+            .unwrap()
+            .contains("header size exceeds")
+    );
+    assert!(
+        outbox
+            .state(no_context, 1)
+            .await
+            .last_error
+            .unwrap()
+            .contains("not an object of strings")
+    );
+    assert!(
+        outbox
+            .state(no_date, 1)
+            .await
+            .last_error
+            .unwrap()
+            .contains("created_at")
+    );
 }
 
 #[tokio::test]
@@ -326,9 +456,20 @@ async fn an_unknown_error_counts_as_an_attempt() {
     let name = &outbox.name.name;
     let prefix = &outbox.name.subject_prefix;
     // The ack of another stream is no ack.
-    for (name, event_type) in [(name.clone(), "ThingHappened"), (format!("{name}-2"), "OddHappened")] {
+    for (name, event_type) in [
+        (name.clone(), "ThingHappened"),
+        (format!("{name}-2"), "OddHappened"),
+    ] {
         let subjects = vec![format!("{prefix}.{event_type}")];
-        outbox.jetstream.create_stream(stream::Config { name, subjects, ..Default::default() }).await.unwrap();
+        outbox
+            .jetstream
+            .create_stream(stream::Config {
+                name,
+                subjects,
+                ..Default::default()
+            })
+            .await
+            .unwrap();
     }
     let odd = Uuid::now_v7();
     outbox.insert(odd, 1..=1, "OddHappened").await;
@@ -415,12 +556,22 @@ async fn a_batch_that_outlives_its_lease_renews_it_and_loses_nothing() {
         tokio::time::sleep(Duration::from_millis(700)).await;
         nats.thaw().await.unwrap();
         // The broker must have run before it freezes again, or the freezes add up to a timeout.
-        outbox.jetstream.get_stream(&outbox.name.name).await.unwrap();
+        outbox
+            .jetstream
+            .get_stream(&outbox.name.name)
+            .await
+            .unwrap();
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     let (batch, took) = batch.await.unwrap();
-    assert!(took > Duration::from_secs(10), "the batch must outlive its lease to prove anything");
-    assert_eq!((batch.published, batch.lost, batch.released), (10_000, 0, 0));
+    assert!(
+        took > Duration::from_secs(10),
+        "the batch must outlive its lease to prove anything"
+    );
+    assert_eq!(
+        (batch.published, batch.lost, batch.released),
+        (10_000, 0, 0)
+    );
 }
 
 #[tokio::test]
@@ -430,21 +581,40 @@ async fn a_stopped_relay_releases_unsent_events() {
     let id = Uuid::now_v7();
     outbox.insert(id, 1..=10_000, THING).await;
     let stop = CancellationToken::new();
-    let running = tokio::spawn(outbox.relay_with(|config| config.batch = 10_000).run(stop.clone()));
+    let running = tokio::spawn(
+        outbox
+            .relay_with(|config| config.batch = 10_000)
+            .run(stop.clone()),
+    );
     // The first 1,000 are an atomic batch, which the stream may store although its ack comes too late.
     eventually(WAIT_TIMEOUT, "the relay has an ack", async || {
-        let mut stream = outbox.jetstream.get_stream(&outbox.name.name).await.unwrap();
-        if stream.info().await.unwrap().state.messages > 1_000 { Ok(()) } else { Err(()) }
+        let mut stream = outbox
+            .jetstream
+            .get_stream(&outbox.name.name)
+            .await
+            .unwrap();
+        if stream.info().await.unwrap().state.messages > 1_000 {
+            Ok(())
+        } else {
+            Err(())
+        }
     })
     .await;
     stop.cancel();
-    tokio::time::timeout(Duration::from_secs(5), running).await.expect("it stops soon").unwrap();
+    tokio::time::timeout(Duration::from_secs(5), running)
+        .await
+        .expect("it stops soon")
+        .unwrap();
     let published = outbox.count("published_at IS NOT NULL").await;
     assert!((1..10_000).contains(&published), "{published}");
     assert_eq!(outbox.count("lease_id IS NOT NULL").await, 0);
     // Another relay claims the released events at once, and sends nothing twice.
     drain(&outbox.relay_with(|config| config.batch = 10_000)).await;
-    let mut stream = outbox.jetstream.get_stream(&outbox.name.name).await.unwrap();
+    let mut stream = outbox
+        .jetstream
+        .get_stream(&outbox.name.name)
+        .await
+        .unwrap();
     assert_eq!(stream.info().await.unwrap().state.messages, 10_000);
 }
 
@@ -493,9 +663,13 @@ async fn after_a_large_claim_the_relay_lingers_despite_wakeups() {
         assert!(Instant::now() < until, "{claims:?}");
         outbox.append(Uuid::now_v7(), 1).await;
         wakeup.notify();
-        let claimed_at = "SELECT DISTINCT (extract(epoch FROM lock_until) * 1000)::bigint FROM outbox_deliveries
+        let claimed_at =
+            "SELECT DISTINCT (extract(epoch FROM lock_until) * 1000)::bigint FROM outbox_deliveries
                           WHERE lock_until IS NOT NULL ORDER BY 1";
-        claims = sqlx::query_scalar(claimed_at).fetch_all(&outbox.db).await.unwrap();
+        claims = sqlx::query_scalar(claimed_at)
+            .fetch_all(&outbox.db)
+            .await
+            .unwrap();
     }
     assert!(claims[1] - claims[0] >= 25, "{claims:?}");
 
@@ -531,18 +705,40 @@ async fn a_claim_of_large_events_takes_only_some_of_them_into_memory() {
     let relay = outbox.relay_with(|config| config.batch = EVENTS);
     let first = relay.run_once().await.unwrap();
     assert!((1..EVENTS / 2).contains(&first.published), "{first:?}");
-    assert_eq!(outbox.count("lease_id IS NOT NULL").await, 0, "another relay may have the others at once");
+    assert_eq!(
+        outbox.count("lease_id IS NOT NULL").await,
+        0,
+        "another relay may have the others at once"
+    );
     let second = relay.run_once().await.unwrap();
-    assert_eq!((second.seen, second.published), (first.published, first.published), "it claims only what fits");
-    assert_eq!(first.published + second.published + drain(&relay).await.published, EVENTS);
+    assert_eq!(
+        (second.seen, second.published),
+        (first.published, first.published),
+        "it claims only what fits"
+    );
+    assert_eq!(
+        first.published + second.published + drain(&relay).await.published,
+        EVENTS
+    );
 }
 
 #[tokio::test]
 async fn in_a_full_stream_unsendable_events_fail_and_the_rest_wait() {
     let outbox = TestOutbox::on(Nats::shared().await.unwrap()).await;
-    let stream = outbox.jetstream.get_stream(&outbox.name.name).await.unwrap();
+    let stream = outbox
+        .jetstream
+        .get_stream(&outbox.name.name)
+        .await
+        .unwrap();
     let config = stream.cached_info().config.clone();
-    outbox.jetstream.update_stream(async_nats::jetstream::stream::Config { max_messages: 1, ..config }).await.unwrap();
+    outbox
+        .jetstream
+        .update_stream(async_nats::jetstream::stream::Config {
+            max_messages: 1,
+            ..config
+        })
+        .await
+        .unwrap();
     let [first, good, large, unsendable] = [(); 4].map(|()| Uuid::now_v7());
     let settings = |config: &mut RelayConfig| {
         config.max_attempts = 1;
@@ -557,7 +753,9 @@ async fn in_a_full_stream_unsendable_events_fail_and_the_rest_wait() {
         outbox.append(good, sequence).await;
         outbox.append(large, sequence).await;
     }
-    outbox.append_payload(large, 4, json!("x".repeat(1_100_000))).await;
+    outbox
+        .append_payload(large, 4, json!("x".repeat(1_100_000)))
+        .await;
     outbox.insert(unsendable, 1..=1, "Thing Happened").await;
     outbox.append(unsendable, 2).await;
 
@@ -565,7 +763,11 @@ async fn in_a_full_stream_unsendable_events_fail_and_the_rest_wait() {
     let running = tokio::spawn(relay.run(stop.clone()));
     eventually(WAIT_TIMEOUT, "the unsendable one is failed", async || {
         let unsendable = outbox.state(unsendable, 1).await;
-        if unsendable.is_failed { Ok(()) } else { Err(unsendable) }
+        if unsendable.is_failed {
+            Ok(())
+        } else {
+            Err(unsendable)
+        }
     })
     .await;
     assert_eq!(outbox.state(good, 1).await.attempts, 0);
@@ -578,9 +780,15 @@ async fn in_a_full_stream_unsendable_events_fail_and_the_rest_wait() {
     assert_eq!(outbox.published_of(good).await, [1, 2, 3]);
     assert_eq!(outbox.published_of(large).await, [1, 2, 3]);
     let too_large = outbox.state(large, 4).await;
-    assert!(too_large.is_failed && too_large.last_error.is_some(), "{too_large:?}");
+    assert!(
+        too_large.is_failed && too_large.last_error.is_some(),
+        "{too_large:?}"
+    );
     let behind = outbox.state(unsendable, 2).await;
-    assert!(!behind.is_published && !behind.is_failed && behind.attempts == 0, "{behind:?}");
+    assert!(
+        !behind.is_published && !behind.is_failed && behind.attempts == 0,
+        "{behind:?}"
+    );
 }
 
 #[tokio::test]
@@ -594,20 +802,33 @@ async fn events_on_a_forbidden_subject_back_off_and_delay_no_other() {
         StreamConfig::default(),
         Duration::from_secs(5),
     );
-    let forbidden = "SELECT outbox_append('thing', n, 1, 'Forbidden', '{}') FROM generate_series(1, 2000) n";
+    let forbidden =
+        "SELECT outbox_append('thing', n, 1, 'Forbidden', '{}') FROM generate_series(1, 2000) n";
     sqlx::query(forbidden).execute(&outbox.db).await.unwrap();
     let stop = CancellationToken::new();
-    let running = tokio::spawn(TestRelay::new(outbox.db.clone(), stream, RelayConfig::default()).run(stop.clone()));
+    let running = tokio::spawn(
+        TestRelay::new(outbox.db.clone(), stream, RelayConfig::default()).run(stop.clone()),
+    );
 
     let id = Uuid::now_v7();
     for sequence in 1..=3 {
         outbox.append(id, sequence).await;
         eventually(WAIT_TIMEOUT, "the other event is published", async || {
-            outbox.state(id, sequence).await.is_published.then_some(()).ok_or(())
+            outbox
+                .state(id, sequence)
+                .await
+                .is_published
+                .then_some(())
+                .ok_or(())
         })
         .await;
     }
-    await_count(&outbox, "retries > 0 AND attempts = 0 AND last_error IS NOT NULL", 2000).await;
+    await_count(
+        &outbox,
+        "retries > 0 AND attempts = 0 AND last_error IS NOT NULL",
+        2000,
+    )
+    .await;
     running.abort();
 }
 
@@ -616,9 +837,16 @@ async fn invalid_settings_are_refused_before_the_relay_runs() {
     let outbox = TestOutbox::new().await;
     let mut config = RelayConfig::default();
     config.lease = config.publish_timeout;
-    let error = outbox_core::relay::Relay::new(outbox_core::Outbox::new(outbox.db.clone()), outbox.stream(), config)
-        .unwrap_err();
-    assert!(error.to_string().starts_with("RELAY_LEASE is 5s"), "{error}");
+    let error = outbox_core::relay::Relay::new(
+        outbox_core::Outbox::new(outbox.db.clone()),
+        outbox.stream(),
+        config,
+    )
+    .unwrap_err();
+    assert!(
+        error.to_string().starts_with("RELAY_LEASE is 5s"),
+        "{error}"
+    );
 }
 
 #[tokio::test]
@@ -626,7 +854,10 @@ async fn the_claim_runs_in_psql_as_its_comment_says() {
     let outbox = TestOutbox::new().await;
     let id = outbox.append(Uuid::now_v7(), 1).await;
     let claim = include_str!("../../../migrations/0002_relay.sql");
-    let sql = claim.lines().find_map(|line| line.strip_prefix("--     ")).unwrap();
+    let sql = claim
+        .lines()
+        .find_map(|line| line.strip_prefix("--     "))
+        .unwrap();
     let rows = sqlx::raw_sql(sql).fetch_all(&outbox.db).await.unwrap();
     assert_eq!(sqlx::Row::get::<Uuid, _>(&rows[0], "event_id"), id);
 }

@@ -5,12 +5,13 @@ use outbox_core::cdc::WalConfig;
 use outbox_core::internal::{WalError, WalFollower, WalReader};
 use serde_json::json;
 use sqlx::{ConnectOptions, Connection, PgConnection, PgPool};
+use test_support::things::{
+    TestOutbox, TestRelay, ThingHappened, WAIT_TIMEOUT, context, replication, run,
+};
 use test_support::{Nats, Postgres, Proxy, await_rows, eventually};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
-
-use test_support::things::{TestOutbox, TestRelay, ThingHappened, WAIT_TIMEOUT, context, replication, run};
 
 /// An outbox, and a CDC relay whose role may only replicate.
 struct Fixture {
@@ -28,7 +29,11 @@ impl Fixture {
         outbox.stream().ensure().await.unwrap();
         let relay = follower(&outbox);
         let stop = CancellationToken::new();
-        run(&outbox.db, "CREATE ROLE reader LOGIN REPLICATION PASSWORD 'secret'").await;
+        run(
+            &outbox.db,
+            "CREATE ROLE reader LOGIN REPLICATION PASSWORD 'secret'",
+        )
+        .await;
         let task = tokio::spawn(relay.run(stop.clone()));
         Self { outbox, stop, task }
     }
@@ -38,11 +43,21 @@ impl Fixture {
     }
 
     async fn await_cdc_active(&self, expected: bool) {
-        eventually(WAIT_TIMEOUT, &format!("the WAL is read: {expected}"), async || {
-            let is_active: bool =
-                sqlx::query_scalar(CDC_IS_ACTIVE).fetch_one(&self.outbox.db).await.map_err(|e| e.to_string())?;
-            if is_active == expected { Ok(()) } else { Err(is_active.to_string()) }
-        })
+        eventually(
+            WAIT_TIMEOUT,
+            &format!("the WAL is read: {expected}"),
+            async || {
+                let is_active: bool = sqlx::query_scalar(CDC_IS_ACTIVE)
+                    .fetch_one(&self.outbox.db)
+                    .await
+                    .map_err(|e| e.to_string())?;
+                if is_active == expected {
+                    Ok(())
+                } else {
+                    Err(is_active.to_string())
+                }
+            },
+        )
         .await;
     }
 
@@ -57,7 +72,10 @@ impl Fixture {
     async fn stop_and_assert_order(self) {
         self.stop.cancel();
         self.task.await.unwrap();
-        let late: i64 = sqlx::query_scalar(COUNT_OUT_OF_ORDER).fetch_one(&self.outbox.db).await.unwrap();
+        let late: i64 = sqlx::query_scalar(COUNT_OUT_OF_ORDER)
+            .fetch_one(&self.outbox.db)
+            .await
+            .unwrap();
         assert_eq!(late, 0, "events published out of order");
     }
 }
@@ -76,18 +94,29 @@ SELECT count(*) FROM (
 WHERE is_late";
 
 fn follower(outbox: &TestOutbox) -> TestRelay {
-    outbox.quick_relay().with_wal(WalConfig::new(replication(&outbox.db).username("reader").password("secret")))
+    outbox.quick_relay().with_wal(WalConfig::new(
+        replication(&outbox.db)
+            .username("reader")
+            .password("secret"),
+    ))
 }
 
 async fn open_transaction(db: &PgPool) -> PgConnection {
-    let mut old = PgConnection::connect_with(db.connect_options().as_ref()).await.unwrap();
-    sqlx::raw_sql("BEGIN; SELECT pg_current_xact_id()").execute(&mut old).await.unwrap();
+    let mut old = PgConnection::connect_with(db.connect_options().as_ref())
+        .await
+        .unwrap();
+    sqlx::raw_sql("BEGIN; SELECT pg_current_xact_id()")
+        .execute(&mut old)
+        .await
+        .unwrap();
     old
 }
 
 #[tokio::test]
 async fn the_relay_polls_whenever_it_cannot_read_the_wal() {
-    let postgres = Postgres::start_with(&["max_replication_slots=1"]).await.unwrap();
+    let postgres = Postgres::start_with(&["max_replication_slots=1"])
+        .await
+        .unwrap();
     let taken = TestOutbox::at(&postgres, Nats::shared().await.unwrap()).await;
     let take = "SELECT pg_create_physical_replication_slot('taken')";
     sqlx::query(take).execute(&taken.db).await.unwrap();
@@ -95,13 +124,19 @@ async fn the_relay_polls_whenever_it_cannot_read_the_wal() {
     let fixture = Fixture::start(&postgres, Nats::shared().await.unwrap()).await;
     fixture.assert_publishes().await;
     fixture.await_cdc_active(false).await;
-    fixture.execute("SELECT pg_drop_replication_slot('taken')").await;
+    fixture
+        .execute("SELECT pg_drop_replication_slot('taken')")
+        .await;
     fixture.await_cdc_active(true).await;
     fixture.assert_publishes().await;
 
     // The privilege is revoked while the relay reads.
     let terminate_reader = "SELECT pg_terminate_backend(active_pid) FROM pg_replication_slots";
-    fixture.execute(&format!("ALTER ROLE reader NOREPLICATION; {terminate_reader}")).await;
+    fixture
+        .execute(&format!(
+            "ALTER ROLE reader NOREPLICATION; {terminate_reader}"
+        ))
+        .await;
     fixture.assert_publishes().await;
     fixture.await_cdc_active(false).await;
     fixture.execute("ALTER ROLE reader REPLICATION").await;
@@ -126,26 +161,41 @@ async fn the_relay_polls_whenever_it_cannot_read_the_wal() {
 #[ignore = "long drill: large volumes"]
 async fn an_outage_of_the_broker_retains_no_wal_and_loses_no_event() {
     // PostgreSQL ends a slot at the first checkpoint at which it needs more than this.
-    let postgres = Postgres::start_with(&["max_slot_wal_keep_size=1MB"]).await.unwrap();
+    let postgres = Postgres::start_with(&["max_slot_wal_keep_size=1MB"])
+        .await
+        .unwrap();
     let nats = Nats::start().await.unwrap();
     let fixture = Fixture::start(&postgres, &nats).await;
     fixture.await_cdc_active(true).await;
     // Each switch ends a segment of 16 MB.
     let write_segments = async || {
         for _ in 0..4 {
-            fixture.outbox.insert(Uuid::now_v7(), 1..=1_000, "ThingHappened").await;
+            fixture
+                .outbox
+                .insert(Uuid::now_v7(), 1..=1_000, "ThingHappened")
+                .await;
             fixture.execute("SELECT pg_switch_wal()").await;
         }
     };
 
     nats.stop().await.unwrap();
     write_segments().await;
-    eventually(WAIT_TIMEOUT, "PostgreSQL retains no WAL for the relay", async || {
-        fixture.execute("CHECKPOINT").await;
-        let retained: Option<i64> =
-            sqlx::query_scalar(RETAINED_BYTES).fetch_optional(&fixture.outbox.db).await.unwrap();
-        if retained.is_some_and(|retained| retained < 16_000_000) { Ok(()) } else { Err(retained) }
-    })
+    eventually(
+        WAIT_TIMEOUT,
+        "PostgreSQL retains no WAL for the relay",
+        async || {
+            fixture.execute("CHECKPOINT").await;
+            let retained: Option<i64> = sqlx::query_scalar(RETAINED_BYTES)
+                .fetch_optional(&fixture.outbox.db)
+                .await
+                .unwrap();
+            if retained.is_some_and(|retained| retained < 16_000_000) {
+                Ok(())
+            } else {
+                Err(retained)
+            }
+        },
+    )
     .await;
     nats.restart().await.unwrap();
     fixture.outbox.await_all_published().await;
@@ -169,10 +219,21 @@ async fn a_relay_that_waits_for_its_slot_does_not_read_the_wal() {
     let db = outbox.db.clone();
     let options = replication(&outbox.db);
     let open = tokio::spawn(async move { WalReader::open(&db, &options, 1).await.map(drop) });
-    await_rows(&outbox.db, "SELECT count(*) FROM pg_replication_slots", &["1"]).await;
+    await_rows(
+        &outbox.db,
+        "SELECT count(*) FROM pg_replication_slots",
+        &["1"],
+    )
+    .await;
     let another = WalReader::open(&outbox.db, &replication(&outbox.db), 1).await;
-    assert!(matches!(another, Err(WalError::Replication { .. })), "{another:?}");
-    assert!(open.await.unwrap().is_err(), "the transaction is still open");
+    assert!(
+        matches!(another, Err(WalError::Replication { .. })),
+        "{another:?}"
+    );
+    assert!(
+        open.await.unwrap().is_err(),
+        "the transaction is still open"
+    );
 }
 
 #[tokio::test]
@@ -196,7 +257,9 @@ async fn a_reader_stops_at_the_wal_retention_limit() {
             }
         }
     };
-    let error = tokio::time::timeout(WAIT_TIMEOUT, first_error).await.expect("the limit is checked periodically");
+    let error = tokio::time::timeout(WAIT_TIMEOUT, first_error)
+        .await
+        .expect("the limit is checked periodically");
     assert!(matches!(error, WalError::RetentionLimit { .. }), "{error}");
 }
 
@@ -205,7 +268,10 @@ const RETAINED_BYTES: &str =
 
 #[tokio::test]
 async fn an_event_waits_while_its_commit_waits_for_a_standby() {
-    let settings = ["synchronous_standby_names=nobody", "synchronous_commit=local"];
+    let settings = [
+        "synchronous_standby_names=nobody",
+        "synchronous_commit=local",
+    ];
     let postgres = Postgres::start_with(&settings).await.unwrap();
     let fixture = Fixture::start(&postgres, Nats::shared().await.unwrap()).await;
     fixture.await_cdc_active(true).await;
@@ -215,25 +281,39 @@ async fn an_event_waits_while_its_commit_waits_for_a_standby() {
     let db = fixture.outbox.db.clone();
     let commit = tokio::spawn(async move {
         let mut tx = db.begin().await.unwrap();
-        sqlx::query("SET LOCAL synchronous_commit = on").execute(&mut *tx).await.unwrap();
+        sqlx::query("SET LOCAL synchronous_commit = on")
+            .execute(&mut *tx)
+            .await
+            .unwrap();
 
-        append(&mut tx, waiting, 1, &ThingHappened(json!({})), &context()).await.unwrap();
+        append(&mut tx, waiting, 1, &ThingHappened(json!({})), &context())
+            .await
+            .unwrap();
         tx.commit().await.unwrap();
     });
     let pid = eventually(WAIT_TIMEOUT, "the commit waits", async || {
         let waiting = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
-        sqlx::query_scalar::<_, i32>(waiting).fetch_one(&fixture.outbox.db).await
+        sqlx::query_scalar::<_, i32>(waiting)
+            .fetch_one(&fixture.outbox.db)
+            .await
     })
     .await;
     fixture.outbox.append(free, 1).await;
     fixture.outbox.await_all_published().await;
     assert_eq!(
-        (fixture.outbox.published_of(waiting).await, fixture.outbox.published_of(free).await),
+        (
+            fixture.outbox.published_of(waiting).await,
+            fixture.outbox.published_of(free).await
+        ),
         (vec![], vec![1])
     );
 
     // PostgreSQL then ends the wait, and the commit counts.
-    sqlx::query("SELECT pg_cancel_backend($1)").bind(pid).execute(&fixture.outbox.db).await.unwrap();
+    sqlx::query("SELECT pg_cancel_backend($1)")
+        .bind(pid)
+        .execute(&fixture.outbox.db)
+        .await
+        .unwrap();
     commit.await.unwrap();
     fixture.outbox.await_all_published().await;
     fixture.stop_and_assert_order().await;
@@ -247,8 +327,14 @@ async fn the_wal_is_not_read_while_every_connection_counts_as_a_standby() {
     fixture.await_cdc_active(true).await;
     for (names, is_active) in [("*", false), ("another_server", true)] {
         // Nothing else here waits for a standby.
-        fixture.execute("ALTER SYSTEM SET synchronous_commit = local").await;
-        fixture.execute(&format!("ALTER SYSTEM SET synchronous_standby_names = '{names}'")).await;
+        fixture
+            .execute("ALTER SYSTEM SET synchronous_commit = local")
+            .await;
+        fixture
+            .execute(&format!(
+                "ALTER SYSTEM SET synchronous_standby_names = '{names}'"
+            ))
+            .await;
         fixture.execute("SELECT pg_reload_conf()").await;
         fixture.await_cdc_active(is_active).await;
         fixture.assert_publishes().await;
@@ -287,13 +373,16 @@ async fn after_a_failover_the_relay_reads_the_wal_of_the_new_primary() {
     let primary = Postgres::start_program().await.unwrap();
     let standby = primary.start_standby().await.unwrap();
     let mut outbox = TestOutbox::at(&primary, Nats::shared().await.unwrap()).await;
-    let (address, proxy) = Proxy::of(outbox.db.connect_options().to_url_lossy().as_str()).await.unwrap();
+    let (address, proxy) = Proxy::of(outbox.db.connect_options().to_url_lossy().as_str())
+        .await
+        .unwrap();
     outbox.db = PgPool::connect(&address).await.unwrap();
     let fixture = Fixture::with_outbox(outbox).await;
     fixture.await_cdc_active(true).await;
     fixture.assert_publishes().await;
 
-    let lagging = "SELECT count(*) FROM pg_stat_replication WHERE replay_lsn < pg_current_wal_lsn()";
+    let lagging =
+        "SELECT count(*) FROM pg_stat_replication WHERE replay_lsn < pg_current_wal_lsn()";
     await_rows(&fixture.outbox.db, lagging, &["0"]).await;
     primary.kill().await.unwrap();
     standby.promote().await.unwrap();

@@ -1,12 +1,13 @@
 //! A consumer's database, and the ways to run a consumer on it.
 
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
 use futures::FutureExt;
 use outbox_core::config::{Backoff, ConsumerConfig};
 use outbox_core::consumer::Consumer;
 use outbox_core::{CallLimits, Handlers, Runtime, RuntimeConfig, StreamSpec, Subscription};
 use sqlx::PgPool;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
 use test_support::things::{TestOutbox, WAIT_TIMEOUT, broker, database};
 use test_support::{Nats, Postgres, eventually};
 use tokio::task::JoinHandle;
@@ -39,8 +40,7 @@ impl Inbox {
 
     async fn of(stream: StreamSpec, postgres: &Postgres) -> Self {
         let db = database(postgres).await;
-        let table =
-            "CREATE TABLE effects (id bigserial PRIMARY KEY, event_id uuid, aggregate_id uuid, sequence bigint)";
+        let table = "CREATE TABLE effects (id bigserial PRIMARY KEY, event_id uuid, aggregate_id uuid, sequence bigint)";
         sqlx::query(table).execute(&db).await.unwrap();
         let subscription = Subscription::new(stream, "test-service");
         Self {
@@ -72,7 +72,11 @@ impl Inbox {
 
     /// Runs a consumer of the stream, with its reconciler, at the broker that all tests share.
     pub async fn run(&self, settings: impl FnOnce(&mut ConsumerConfig)) -> Running {
-        Running::start(self.runtime(settings).await.subscribe(self.subscription.clone(), self.handlers()))
+        Running::start(
+            self.runtime(settings)
+                .await
+                .subscribe(self.subscription.clone(), self.handlers()),
+        )
     }
 
     /// An instance that consumes nothing yet.
@@ -80,7 +84,8 @@ impl Inbox {
         let mut config = RuntimeConfig::default();
         config.consumer = quick(settings);
         let broker = broker(Nats::shared().await.unwrap(), "test-service").await;
-        let outbox = outbox_core::Outbox::new(self.db.clone()).with_telemetry(self.health.clone(), Default::default());
+        let outbox = outbox_core::Outbox::new(self.db.clone())
+            .with_telemetry(self.health.clone(), Default::default());
         Runtime::new(outbox, broker, config)
     }
 
@@ -89,35 +94,51 @@ impl Inbox {
     }
 
     pub async fn await_calls(&self, expected: usize) {
-        eventually(WAIT_TIMEOUT, &format!("{expected} calls have started"), async || match self.calls() {
-            calls if calls == expected => Ok(()),
-            calls => Err(calls),
-        })
+        eventually(
+            WAIT_TIMEOUT,
+            &format!("{expected} calls have started"),
+            async || match self.calls() {
+                calls if calls == expected => Ok(()),
+                calls => Err(calls),
+            },
+        )
         .await;
     }
 
     /// The sequences of an aggregate that took effect, in the order in which they did.
     pub async fn effects(&self, aggregate: Uuid) -> Vec<i64> {
-        let query = sqlx::query_scalar("SELECT sequence FROM effects WHERE aggregate_id = $1 ORDER BY id");
+        let query =
+            sqlx::query_scalar("SELECT sequence FROM effects WHERE aggregate_id = $1 ORDER BY id");
         query.bind(aggregate).fetch_all(&self.db).await.unwrap()
     }
 
     /// Waits until exactly these sequences have taken effect, in this order.
     pub async fn await_effects(&self, sequences: &[&str]) {
-        test_support::await_rows(&self.db, "SELECT sequence FROM effects ORDER BY id", sequences).await;
+        test_support::await_rows(
+            &self.db,
+            "SELECT sequence FROM effects ORDER BY id",
+            sequences,
+        )
+        .await;
     }
 
     pub async fn await_effects_of(&self, aggregate: Uuid, expected: &[i64]) {
         eventually(WAIT_TIMEOUT, "the events take effect", async || {
             let effects = self.effects(aggregate).await;
-            if effects == expected { Ok(()) } else { Err(effects) }
+            if effects == expected {
+                Ok(())
+            } else {
+                Err(effects)
+            }
         })
         .await;
     }
 
     /// Reason and attempts of each dead letter, oldest first.
     pub async fn dead_letters(&self) -> Vec<(String, i32)> {
-        let query = sqlx::query_as("SELECT reason, attempts FROM dead_letters ORDER BY dead_at, dead_letter_id");
+        let query = sqlx::query_as(
+            "SELECT reason, attempts FROM dead_letters ORDER BY dead_at, dead_letter_id",
+        );
         query.fetch_all(&self.db).await.unwrap()
     }
 
@@ -138,7 +159,10 @@ pub struct Running {
 impl Running {
     pub fn start(runtime: Runtime) -> Self {
         let stop = CancellationToken::new();
-        Self { task: tokio::spawn(runtime.run(stop.clone()).map(Result::unwrap)), stop }
+        Self {
+            task: tokio::spawn(runtime.run(stop.clone()).map(Result::unwrap)),
+            stop,
+        }
     }
 
     pub async fn stop(self) {
@@ -148,11 +172,20 @@ impl Running {
 }
 
 /// Processes parked events until the aggregate has these effects.
-pub async fn retry_until_applied(inbox: &Inbox, consumer: &Consumer, aggregate: Uuid, expected: &[i64]) {
+pub async fn retry_until_applied(
+    inbox: &Inbox,
+    consumer: &Consumer,
+    aggregate: Uuid,
+    expected: &[i64],
+) {
     eventually(WAIT_TIMEOUT, "the events take effect", async || {
         consumer.deliver_parked().await.unwrap();
         let effects = inbox.effects(aggregate).await;
-        if effects == expected { Ok(()) } else { Err(effects) }
+        if effects == expected {
+            Ok(())
+        } else {
+            Err(effects)
+        }
     })
     .await;
 }
@@ -168,7 +201,10 @@ pub async fn retry_until_dead(inbox: &Inbox, consumer: &Consumer) {
 /// The default settings with waits short enough for a test.
 pub fn quick(settings: impl FnOnce(&mut ConsumerConfig)) -> ConsumerConfig {
     let mut config = ConsumerConfig::default();
-    config.backoff = Backoff { base: Duration::from_millis(10), max: Duration::from_millis(50) };
+    config.backoff = Backoff {
+        base: Duration::from_millis(10),
+        max: Duration::from_millis(50),
+    };
     settings(&mut config);
     config
 }

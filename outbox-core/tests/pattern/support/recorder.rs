@@ -1,12 +1,13 @@
 //! A handler that records its effects, and fails as each event instructs it.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
+
 use futures::FutureExt;
 use outbox_core::{DomainEvent, ExternalHandler, HandlerError, Received, Transaction};
 use serde::Deserialize;
 use sqlx::Connection;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::Duration;
 use tokio::sync::Notify;
 use uuid::Uuid;
 
@@ -49,7 +50,10 @@ impl DomainEvent for Instruction {
 impl ExternalHandler<Instruction> for Recorder {
     type Output = ();
 
-    async fn call(&self, Received { data: event, .. }: &Received<Instruction>) -> Result<(), HandlerError> {
+    async fn call(
+        &self,
+        Received { data: event, .. }: &Received<Instruction>,
+    ) -> Result<(), HandlerError> {
         // Before the count, so that a test which has seen the call can release it.
         let released = self.released.notified();
         self.calls.fetch_add(1, Ordering::SeqCst);
@@ -58,11 +62,16 @@ impl ExternalHandler<Instruction> for Recorder {
         }
         match event {
             Instruction::FailToCall => Err(outbox_core::BoxError::from(InstructedFailure).into()),
-            Instruction::RejectWhenCalled => Err(HandlerError::Reject("rejected by the call".into())),
-            Instruction::QueryUnavailableDatabase => Err(anyhow::Error::from(sqlx::Error::PoolTimedOut).into()),
-            Instruction::AskForAPause => {
-                Err(HandlerError::RetryAfter(Duration::from_mins(10), InstructedFailure.into()))
+            Instruction::RejectWhenCalled => {
+                Err(HandlerError::Reject("rejected by the call".into()))
             }
+            Instruction::QueryUnavailableDatabase => {
+                Err(anyhow::Error::from(sqlx::Error::PoolTimedOut).into())
+            }
+            Instruction::AskForAPause => Err(HandlerError::RetryAfter(
+                Duration::from_mins(10),
+                InstructedFailure.into(),
+            )),
             Instruction::CallSlowly => {
                 // Longer than the ack deadline of the test that uses it.
                 tokio::time::sleep(Duration::from_secs(4)).await;
@@ -79,10 +88,15 @@ impl ExternalHandler<Instruction> for Recorder {
     async fn handle(
         &self,
         tx: &mut Transaction,
-        Received { envelope, data: event }: &Received<Instruction>,
+        Received {
+            envelope,
+            data: event,
+        }: &Received<Instruction>,
         (): &(),
     ) -> Result<(), HandlerError> {
-        let insert = sqlx::query("INSERT INTO effects (event_id, aggregate_id, sequence) VALUES ($1, $2, $3)");
+        let insert = sqlx::query(
+            "INSERT INTO effects (event_id, aggregate_id, sequence) VALUES ($1, $2, $3)",
+        );
         insert
             .bind(envelope.id)
             .bind(envelope.aggregate.key.parse::<Uuid>().ok())

@@ -13,7 +13,16 @@ use super::injections::{deliver_again, send_poison};
 use crate::stack::Stack;
 
 #[derive(
-    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Deserialize, strum::Display, strum::VariantArray,
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    serde::Deserialize,
+    strum::Display,
+    strum::VariantArray,
 )]
 #[serde(rename_all = "kebab-case")]
 #[strum(serialize_all = "kebab-case")]
@@ -39,18 +48,39 @@ impl Fault {
     /// The name of the switch, and what to expect.
     pub fn describe(self) -> (&'static str, &'static str) {
         match self {
-            Self::KillRelay => ("Kill the relay", "kill -9. Orders are taken, and their messages wait in the outbox."),
-            Self::KillOrderService => ("Kill order-service", "kill -9. Your clicks are repeated until it runs again."),
-            Self::KillPaymentService => ("Kill payment-service", "kill -9, perhaps between the charge and its record."),
-            Self::FreezePaymentService => ("Freeze payment-service", "It hangs with open connections."),
-            Self::StopBroker => ("Stop the message broker", "Orders are still accepted."),
-            Self::CutDatabases => ("Cut the databases off", "No service reaches its data, and none takes orders."),
-            Self::HoldGateway => ("Stall the gateway", "The payment gateway does not respond."),
-            Self::RollBackBroker => {
-                ("Roll the broker back", "Toggle it on, place orders, turn it off: the broker has lost their messages.")
+            Self::KillRelay => (
+                "Kill the relay",
+                "kill -9. Orders are taken, and their messages wait in the outbox.",
+            ),
+            Self::KillOrderService => (
+                "Kill order-service",
+                "kill -9. Your clicks are repeated until it runs again.",
+            ),
+            Self::KillPaymentService => (
+                "Kill payment-service",
+                "kill -9, perhaps between the charge and its record.",
+            ),
+            Self::FreezePaymentService => {
+                ("Freeze payment-service", "It hangs with open connections.")
             }
-            Self::DeliverAgain => ("Deliver everything again", "Every message until now comes a second time."),
-            Self::SendPoison => ("Send a poison message", "It becomes a dead letter and delays no other."),
+            Self::StopBroker => ("Stop the message broker", "Orders are still accepted."),
+            Self::CutDatabases => (
+                "Cut the databases off",
+                "No service reaches its data, and none takes orders.",
+            ),
+            Self::HoldGateway => ("Stall the gateway", "The payment gateway does not respond."),
+            Self::RollBackBroker => (
+                "Roll the broker back",
+                "Toggle it on, place orders, turn it off: the broker has lost their messages.",
+            ),
+            Self::DeliverAgain => (
+                "Deliver everything again",
+                "Every message until now comes a second time.",
+            ),
+            Self::SendPoison => (
+                "Send a poison message",
+                "It becomes a dead letter and delays no other.",
+            ),
         }
     }
 }
@@ -75,7 +105,14 @@ impl Faults {
     /// Pass the receiver to [`Faults::run`].
     pub fn new() -> (Arc<Self>, UnboundedReceiver<Toggle>) {
         let (sender, toggles) = unbounded_channel();
-        (Arc::new(Self { states: Mutex::default(), last_fault_at: Mutex::default(), sender }), toggles)
+        (
+            Arc::new(Self {
+                states: Mutex::default(),
+                last_fault_at: Mutex::default(),
+                sender,
+            }),
+            toggles,
+        )
     }
 
     pub fn states(&self) -> BTreeMap<Fault, FaultState> {
@@ -84,7 +121,9 @@ impl Faults {
 
     /// `None` while a fault is active.
     pub fn time_since_fault(&self) -> Option<Duration> {
-        let is_calm = lock(&self.states).values().all(|state| !matches!(state, FaultState::On | FaultState::Switching));
+        let is_calm = lock(&self.states)
+            .values()
+            .all(|state| !matches!(state, FaultState::On | FaultState::Switching));
         is_calm.then(|| lock(&self.last_fault_at).map_or(Duration::MAX, |since| since.elapsed()))
     }
 
@@ -115,10 +154,18 @@ impl Faults {
         while let Some(Toggle { fault, is_on }) = toggles.recv().await {
             let (moved, state) = match is_on {
                 true => (end(stack, fault, &mut store).await, None),
-                false if fault.lasts() => (begin(stack, fault, &mut store).await, Some(FaultState::On)),
-                false => (begin(stack, fault, &mut store).await, Some(FaultState::Done)),
+                false if fault.lasts() => {
+                    (begin(stack, fault, &mut store).await, Some(FaultState::On))
+                }
+                false => (
+                    begin(stack, fault, &mut store).await,
+                    Some(FaultState::Done),
+                ),
             };
-            let state = moved.map_or_else(|reason| Some(FaultState::Failed(format!("{reason:#}"))), |()| state);
+            let state = moved.map_or_else(
+                |reason| Some(FaultState::Failed(format!("{reason:#}"))),
+                |()| state,
+            );
             let mut states = lock(&self.states);
             states.remove(&fault);
             states.extend(state.map(|state| (fault, state)));
@@ -162,10 +209,16 @@ async fn end(stack: &Stack, fault: Fault, store: &mut Option<StoreBackup>) -> an
         Fault::KillPaymentService => stack.payments.restart().await?,
         Fault::FreezePaymentService => stack.payments.thaw().await?,
         Fault::StopBroker => stack.nats.restart().await?,
-        Fault::CutDatabases => stack.to_databases.iter().for_each(|proxy| proxy.refuse(false)),
+        Fault::CutDatabases => stack
+            .to_databases
+            .iter()
+            .for_each(|proxy| proxy.refuse(false)),
         Fault::HoldGateway => stack.gateway.release(),
         Fault::RollBackBroker => {
-            stack.nats.restore_store(&store.take().context("the broker's store was saved")?).await?;
+            stack
+                .nats
+                .restore_store(&store.take().context("the broker's store was saved")?)
+                .await?;
         }
         Fault::DeliverAgain | Fault::SendPoison => {}
     }

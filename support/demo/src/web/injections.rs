@@ -1,9 +1,8 @@
 //! One-off faults.
 
 use async_nats::HeaderMap;
-use outbox_core::Broker;
-use outbox_core::admin;
 use outbox_core::admin::Selection;
+use outbox_core::{Broker, admin};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
@@ -18,7 +17,16 @@ pub async fn deliver_again(stack: &Stack) -> anyhow::Result<()> {
         let operator = outboxctl::connect(database, &stack.postgres.url(database), "cargo dev")?;
         let all = Selection::default();
         let never = CancellationToken::new();
-        admin::replay(&operator, &broker, &all, None, REPLAY_RATE, &never, |_, _| {}).await?;
+        admin::replay(
+            &operator,
+            &broker,
+            &all,
+            None,
+            REPLAY_RATE,
+            &never,
+            |_, _| {},
+        )
+        .await?;
     }
     Ok(())
 }
@@ -40,6 +48,9 @@ pub async fn send_poison(stack: &Stack) -> anyhow::Result<()> {
     }
     let poison = r#"{"order_id": "<b>poison</b>", "total": "a lot"}"#;
     let jetstream = stack.nats.jetstream().await?;
-    jetstream.publish_with_headers("orders.OrderCreated", headers, poison.into()).await?.await?;
+    jetstream
+        .publish_with_headers("orders.OrderCreated", headers, poison.into())
+        .await?
+        .await?;
     Ok(())
 }

@@ -1,7 +1,8 @@
 //! `docs/tour.md` as a page.
 
 use maud::{Markup, PreEscaped, html};
-use pulldown_cmark::{Event, Parser, Tag, TagEnd, html::push_html};
+use pulldown_cmark::html::push_html;
+use pulldown_cmark::{Event, Parser, Tag, TagEnd};
 
 const DOCUMENT: &str = include_str!("../../../../docs/tour.md");
 
@@ -16,7 +17,11 @@ fn mistakes() -> impl Iterator<Item = Mistake> {
     DOCUMENT.split("\n### ").skip(1).filter_map(|section| {
         let (name, rest) = section.split_once("\n\n**")?;
         let (title, rest) = rest.split_once("** ([code](../")?;
-        Some(Mistake { name, title, file: rest.split_once(')')?.0 })
+        Some(Mistake {
+            name,
+            title,
+            file: rest.split_once(')')?.0,
+        })
     })
 }
 
@@ -39,9 +44,17 @@ pub fn page() -> Markup {
     for file in mistakes().map(|mistake| mistake.file) {
         text = text.replace(&format!("[code](../{file})"), &format!("`{file}`"));
     }
-    let is_link = |event: &Event<'_>| matches!(event, Event::Start(Tag::Link { .. }) | Event::End(TagEnd::Link));
+    let is_link = |event: &Event<'_>| {
+        matches!(
+            event,
+            Event::Start(Tag::Link { .. }) | Event::End(TagEnd::Link)
+        )
+    };
     let mut page = String::new();
-    push_html(&mut page, Parser::new(&text).filter(|event| !is_link(event)));
+    push_html(
+        &mut page,
+        Parser::new(&text).filter(|event| !is_link(event)),
+    );
     for name in mistakes().map(|mistake| mistake.name) {
         page = page.replace(&format!("<h3>{name}"), &format!("<h3 id=\"{name}\">{name}"));
     }

@@ -69,10 +69,18 @@ pub async fn serve(stack: &Arc<Stack>, faults: &Arc<Faults>) -> anyhow::Result<S
         .route("/mistakes", get(mistakes))
         .route("/order", post(order))
         .route("/fault", post(fault))
-        .route("/try.css", get(|| async { ([(CONTENT_TYPE, "text/css")], include_str!("try.css")) }))
-        .route("/try.js", get(|| async { ([(CONTENT_TYPE, "text/javascript")], include_str!("try.js")) }))
+        .route(
+            "/try.css",
+            get(|| async { ([(CONTENT_TYPE, "text/css")], include_str!("try.css")) }),
+        )
+        .route(
+            "/try.js",
+            get(|| async { ([(CONTENT_TYPE, "text/javascript")], include_str!("try.js")) }),
+        )
         .layer(Extension(demo));
-    let ui = Ui::new(services, broker).with_home("Try it").allow_changes(true);
+    let ui = Ui::new(services, broker)
+        .with_home("Try it")
+        .allow_changes(true);
     tokio::spawn(sample_backlog(ui.clone()));
     let routes = ui.routes_with(home);
     let listener = TcpListener::bind(address("web UI", 8000, &mut vec![])).await?;
@@ -86,9 +94,18 @@ impl Demo {
         loop {
             let started_at = Instant::now();
             let [orders, payments] = &self.databases;
-            let loss_timeout = self.faults.time_since_fault().filter(|calm| *calm > LOSS_TIMEOUT).map(|_| LOSS_TIMEOUT);
+            let loss_timeout = self
+                .faults
+                .time_since_fault()
+                .filter(|calm| *calm > LOSS_TIMEOUT)
+                .map(|_| LOSS_TIMEOUT);
             let accepted = self.shop.accepted();
-            let result = tally([orders, payments], &self.stack.gateway, &accepted, loss_timeout);
+            let result = tally(
+                [orders, payments],
+                &self.stack.gateway,
+                &accepted,
+                loss_timeout,
+            );
             // On errors, keep the last result.
             if let Ok(tally) = result.await {
                 self.tally.send_replace(tally);
@@ -98,12 +115,22 @@ impl Demo {
     }
 }
 
-async fn show(State(ui): State<Ui>, Extension(demo): Extension<Arc<Demo>>, request: LiveRequest) -> Response {
-    request.live(ui, "Try to lose an order", move |ui| view::render(ui, Arc::clone(&demo))).await
+async fn show(
+    State(ui): State<Ui>,
+    Extension(demo): Extension<Arc<Demo>>,
+    request: LiveRequest,
+) -> Response {
+    request
+        .live(ui, "Try to lose an order", move |ui| {
+            view::render(ui, Arc::clone(&demo))
+        })
+        .await
 }
 
 async fn mistakes(State(ui): State<Ui>, request: LiveRequest) -> Response {
-    request.live(ui, "Mistakes", async |_| anyhow::Ok(mistakes::page())).await
+    request
+        .live(ui, "Mistakes", async |_| anyhow::Ok(mistakes::page()))
+        .await
 }
 
 #[derive(Deserialize)]
@@ -111,7 +138,10 @@ struct OrderForm {
     order: shop::OrderAction,
 }
 
-async fn order(Extension(demo): Extension<Arc<Demo>>, Form(OrderForm { order }): Form<OrderForm>) -> Redirect {
+async fn order(
+    Extension(demo): Extension<Arc<Demo>>,
+    Form(OrderForm { order }): Form<OrderForm>,
+) -> Redirect {
     demo.shop.serve(order);
     Redirect::to("/")
 }

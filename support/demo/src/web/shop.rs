@@ -7,9 +7,8 @@ use e2e_tests::{Clients, Service};
 use serde::Deserialize;
 use uuid::Uuid;
 
-use crate::stack::PENDING_AMOUNT;
-
 use super::faults::lock;
+use crate::stack::PENDING_AMOUNT;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -60,7 +59,9 @@ impl Shop {
             // The sandbox declines amounts that end in 13.
             OrderAction::Declined => self.order(fastrand::i64(10..1_000) * 100 + 13),
             OrderAction::Pending => self.order(PENDING_AMOUNT),
-            OrderAction::Hundred => (0..100).for_each(|_| self.order(fastrand::i64(10..1_000) * 100)),
+            OrderAction::Hundred => {
+                (0..100).for_each(|_| self.order(fastrand::i64(10..1_000) * 100))
+            }
             OrderAction::Cancel => self.cancel(),
         }
     }
@@ -68,19 +69,30 @@ impl Shop {
     fn order(self: &Arc<Self>, amount: i64) {
         let shop = Arc::clone(self);
         let key = Uuid::new_v4();
-        *lock(&self.newest) = Some(Newest { amount, id: None, key });
+        *lock(&self.newest) = Some(Newest {
+            amount,
+            id: None,
+            key,
+        });
         tokio::spawn(async move {
             // The UI shows a failed order without an id.
-            let Ok(id) = shop.clients.order(key, Uuid::new_v4(), amount, 0).await else { return };
+            let Ok(id) = shop.clients.order(key, Uuid::new_v4(), amount, 0).await else {
+                return;
+            };
             lock(&shop.accepted).insert(id);
-            if let Some(newest) = lock(&shop.newest).as_mut().filter(|newest| newest.key == key) {
+            if let Some(newest) = lock(&shop.newest)
+                .as_mut()
+                .filter(|newest| newest.key == key)
+            {
                 newest.id = Some(id);
             }
         });
     }
 
     fn cancel(self: &Arc<Self>) {
-        let Some(id) = self.newest().and_then(|newest| newest.id) else { return };
+        let Some(id) = self.newest().and_then(|newest| newest.id) else {
+            return;
+        };
         let shop = Arc::clone(self);
         tokio::spawn(async move { shop.clients.cancel(id, 0).await });
     }

@@ -20,11 +20,15 @@ pub async fn render(ui: Ui, demo: Arc<Demo>) -> anyhow::Result<Markup> {
     let backlog = Backlog::read(&ui).await?;
     let (timeline, status) = match newest.and_then(|newest| newest.id) {
         Some(id) => {
-            let status: Option<String> = sqlx::query_scalar("SELECT status FROM orders WHERE id = $1")
-                .bind(id)
-                .fetch_optional(&demo.databases[0])
-                .await?;
-            (Timeline::correlated(&ui.services(), ui.broker(), &id.to_string()).await?, status)
+            let status: Option<String> =
+                sqlx::query_scalar("SELECT status FROM orders WHERE id = $1")
+                    .bind(id)
+                    .fetch_optional(&demo.databases[0])
+                    .await?;
+            (
+                Timeline::correlated(&ui.services(), ui.broker(), &id.to_string()).await?,
+                status,
+            )
         }
         None => (Timeline::default(), None),
     };
@@ -71,7 +75,13 @@ fn buttons(newest: Option<Newest>) -> Markup {
 }
 
 fn verdict(tally: &Tally) -> Markup {
-    let Tally { orders, in_flight, lost, charged_twice, out_of_order } = *tally;
+    let Tally {
+        orders,
+        in_flight,
+        lost,
+        charged_twice,
+        out_of_order,
+    } = *tally;
     let figures = [
         ("orders", orders, false),
         ("in flight", in_flight, false),
@@ -89,9 +99,12 @@ fn verdict(tally: &Tally) -> Markup {
 }
 
 fn heading(newest: Option<Newest>, status: Option<&str>, timeline: &Timeline) -> Markup {
-    let Some(Newest { amount, id, .. }) = newest else { return html! { h2 { "The path of an order" } } };
+    let Some(Newest { amount, id, .. }) = newest else {
+        return html! { h2 { "The path of an order" } };
+    };
     let time = |component, owner| find(timeline, component, owner).and_then(|step| step.at);
-    let times = time(Component::Outbox, "order-service").zip(time(Component::Inbox, "order-service"));
+    let times =
+        time(Component::Outbox, "order-service").zip(time(Component::Inbox, "order-service"));
     let took = times.map(|(placed, completed)| (completed - placed).whole_milliseconds());
     html! {
         h2 {
@@ -109,7 +122,10 @@ fn heading(newest: Option<Newest>, status: Option<&str>, timeline: &Timeline) ->
 }
 
 fn find<'a>(timeline: &'a Timeline, component: Component, owner: &str) -> Option<&'a Step> {
-    timeline.steps.iter().find(|step| (step.component, &*step.owner) == (component, owner))
+    timeline
+        .steps
+        .iter()
+        .find(|step| (step.component, &*step.owner) == (component, owner))
 }
 
 #[derive(Default)]
@@ -123,10 +139,17 @@ impl Backlog {
     async fn read(ui: &Ui) -> anyhow::Result<Self> {
         let mut backlog = Self::default();
         for (number, service) in ui.services().into_iter().take(2).enumerate() {
-            let status = outboxctl::ServiceStatus::load(service, ui.broker(), BROKER_TIMEOUT).await?;
+            let status =
+                outboxctl::ServiceStatus::load(service, ui.broker(), BROKER_TIMEOUT).await?;
             backlog.outbox[number] = status.database.states.values().sum();
-            let consumers = status.broker.stream.iter().flat_map(|stream| &stream.consumers);
-            backlog.inbox[number] = consumers.map(|consumer| consumer.pending + consumer.ack_pending).sum();
+            let consumers = status
+                .broker
+                .stream
+                .iter()
+                .flat_map(|stream| &stream.consumers);
+            backlog.inbox[number] = consumers
+                .map(|consumer| consumer.pending + consumer.ack_pending)
+                .sum();
         }
         Ok(backlog)
     }

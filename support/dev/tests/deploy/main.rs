@@ -38,7 +38,9 @@ async fn publish_sample_taken(nats: &Nats, event: Uuid, sample: Uuid) -> anyhow:
     };
     let mut message = envelope.to_message("samples")?;
     // Bypass the broker's deduplication.
-    message.headers.insert(MESSAGE_ID.to_owned(), Uuid::now_v7().to_string());
+    message
+        .headers
+        .insert(MESSAGE_ID.to_owned(), Uuid::now_v7().to_string());
     stream.publish(message).await?;
     Ok(())
 }

@@ -9,12 +9,24 @@ use test_support::{TEMPLATE, cache_folder, python_packages, service_folder, serv
 async fn the_kubernetes_example_of_each_service_is_valid() {
     let packages = python_packages().await.unwrap();
     let file = cache_folder().unwrap().join("manifests.yaml");
-    for service in services().unwrap().iter().map(String::as_str).chain([TEMPLATE]) {
-        let example = workspace().join(service_folder(service)).join("deploy/kubernetes");
+    for service in services()
+        .unwrap()
+        .iter()
+        .map(String::as_str)
+        .chain([TEMPLATE])
+    {
+        let example = workspace()
+            .join(service_folder(service))
+            .join("deploy/kubernetes");
         let manifests = succeed(Command::new("kubectl").arg("kustomize").arg(example));
         std::fs::write(&file, manifests.stdout).unwrap();
         let validate = ["-m", "kubernetes_validate", "--strict"];
-        let text = succeed(Command::new("python3").env("PYTHONPATH", &packages).args(validate).arg(&file));
+        let text = succeed(
+            Command::new("python3")
+                .env("PYTHONPATH", &packages)
+                .args(validate)
+                .arg(&file),
+        );
         let text = String::from_utf8_lossy(&text.stdout) + String::from_utf8_lossy(&text.stderr);
         assert!(text.contains(&format!("deployment/{service}")), "{text}");
     }
@@ -22,7 +34,9 @@ async fn the_kubernetes_example_of_each_service_is_valid() {
 
 #[track_caller]
 fn succeed(command: &mut Command) -> Output {
-    let output = command.output().unwrap_or_else(|error| panic!("cannot run {command:?}: {error}"));
+    let output = command
+        .output()
+        .unwrap_or_else(|error| panic!("cannot run {command:?}: {error}"));
     let [out, err] = [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
     assert!(output.status.success(), "{command:?}\n{out}\n{err}");
     output

@@ -2,7 +2,9 @@
 
 use anyhow::ensure;
 use sqlx::{AssertSqlSafe, Connection, PgConnection, PgPool};
-use test_support::{Nats, Postgres, Service, TEMPLATE, await_rows, http_client, program, workspace};
+use test_support::{
+    Nats, Postgres, Service, TEMPLATE, await_rows, http_client, program, workspace,
+};
 use tokio::process::Command;
 use uuid::Uuid;
 
@@ -20,9 +22,17 @@ impl Database {
         let name = admin.rsplit('/').next().unwrap_or_default().to_owned();
         let mut db = PgConnection::connect(&admin).await?;
         for task in ["migrate", "run", "relay", "operate"] {
-            execute(&mut db, format!("CREATE ROLE {name}_{task} LOGIN PASSWORD 'secret'")).await?;
+            execute(
+                &mut db,
+                format!("CREATE ROLE {name}_{task} LOGIN PASSWORD 'secret'"),
+            )
+            .await?;
         }
-        execute(&mut db, format!("ALTER DATABASE {name} OWNER TO {name}_migrate")).await?;
+        execute(
+            &mut db,
+            format!("ALTER DATABASE {name} OWNER TO {name}_migrate"),
+        )
+        .await?;
         Ok(Self { name, admin })
     }
 
@@ -36,17 +46,26 @@ impl Database {
         let script = std::fs::read_to_string(workspace().join("deploy/kubernetes/grants.sql"))?;
         let (_, grants) = script.split_once("\\gset").unwrap_or_default();
         let roles = ["run", "relay", "operate"];
-        let grants = grants.replace(":\"database\"", &self.name).replace(":\"schema\"", "public");
-        let grants = roles
-            .iter()
-            .fold(grants, |grants, role| grants.replace(&format!(":\"{role}\""), &format!("{}_{role}", self.name)));
-        execute(&mut PgConnection::connect(&self.url("migrate")).await?, grants).await?;
+        let grants = grants
+            .replace(":\"database\"", &self.name)
+            .replace(":\"schema\"", "public");
+        let grants = roles.iter().fold(grants, |grants, role| {
+            grants.replace(&format!(":\"{role}\""), &format!("{}_{role}", self.name))
+        });
+        execute(
+            &mut PgConnection::connect(&self.url("migrate")).await?,
+            grants,
+        )
+        .await?;
         Ok(())
     }
 }
 
 async fn execute(db: &mut PgConnection, sql: String) -> sqlx::Result<()> {
-    sqlx::raw_sql(AssertSqlSafe(sql)).execute(db).await.map(drop)
+    sqlx::raw_sql(AssertSqlSafe(sql))
+        .execute(db)
+        .await
+        .map(drop)
 }
 
 /// Statements that each role must be denied.
@@ -56,9 +75,15 @@ const DENIED: [(&str, &str); 10] = [
     ("run", "DELETE FROM operator_actions"),
     ("relay", "SELECT FROM parcels"),
     ("relay", "DELETE FROM outbox_events"),
-    ("relay", "INSERT INTO outbox_source (stream, subject_prefix, source) VALUES ('A', 'a', '/a')"),
+    (
+        "relay",
+        "INSERT INTO outbox_source (stream, subject_prefix, source) VALUES ('A', 'a', '/a')",
+    ),
     ("operate", "DELETE FROM parcels"),
-    ("operate", "INSERT INTO parcels (id) VALUES (gen_random_uuid())"),
+    (
+        "operate",
+        "INSERT INTO parcels (id) VALUES (gen_random_uuid())",
+    ),
     ("operate", "DELETE FROM operator_actions"),
     ("migrate", "CREATE ROLE more"),
 ];
@@ -85,47 +110,96 @@ async fn each_task_has_a_role_that_can_do_its_work_and_nothing_else() -> anyhow:
     let nats = Nats::start().await?;
     let database = Database::new().await?;
     let mut migrate = Command::new(program(TEMPLATE).await?);
-    let migrated = migrate.arg("migrate").env("DATABASE_URL", database.url("migrate")).output().await?;
-    ensure!(migrated.status.success(), "{}", String::from_utf8_lossy(&migrated.stderr));
+    let migrated = migrate
+        .arg("migrate")
+        .env("DATABASE_URL", database.url("migrate"))
+        .output()
+        .await?;
+    ensure!(
+        migrated.status.success(),
+        "{}",
+        String::from_utf8_lossy(&migrated.stderr)
+    );
     database.grant().await?;
 
     let run = database.url("run");
     let relay = database.url("relay");
-    let settings = [("DATABASE_URL", &*run), ("NATS_URL", nats.url()), ("MIGRATE", "off"), ("RELAY", "off")];
+    let settings = [
+        ("DATABASE_URL", &*run),
+        ("NATS_URL", nats.url()),
+        ("MIGRATE", "off"),
+        ("RELAY", "off"),
+    ];
     let service = Service::start(TEMPLATE, &settings).await?;
-    let relay =
-        Service::start("outbox-relay", &[("DATABASE_URL", &relay), ("MAINTENANCE", "off"), ("NATS_URL", nats.url())])
-            .await?;
+    let relay = Service::start(
+        "outbox-relay",
+        &[
+            ("DATABASE_URL", &relay),
+            ("MAINTENANCE", "off"),
+            ("NATS_URL", nats.url()),
+        ],
+    )
+    .await?;
     let [parcel, sample] = [Uuid::now_v7(), Uuid::now_v7()];
     publish_sample_taken(&nats, Uuid::now_v7(), sample).await?;
     for program in [&service, &relay] {
         program.wait_until_ready(WAIT_TIMEOUT).await?;
     }
-    http_client().put(service.url(&format!("/parcels/{parcel}"))).send().await?.error_for_status()?;
+    http_client()
+        .put(service.url(&format!("/parcels/{parcel}")))
+        .send()
+        .await?
+        .error_for_status()?;
     let db = PgPool::connect(&database.admin).await?;
-    await_rows(&db, "SELECT count(*) FROM outbox_deliveries WHERE published_at IS NOT NULL", &["2"]).await;
+    await_rows(
+        &db,
+        "SELECT count(*) FROM outbox_deliveries WHERE published_at IS NOT NULL",
+        &["2"],
+    )
+    .await;
     for command in OPERATE {
         let mut outboxctl = Command::new(program("outboxctl").await?);
-        outboxctl.env("DATABASE_URL", database.url("operate")).env("NATS_URL", nats.url());
+        outboxctl
+            .env("DATABASE_URL", database.url("operate"))
+            .env("NATS_URL", nats.url());
         let output = outboxctl.args(command.split(' ')).output().await?;
-        let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+        let text =
+            String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success(), "{command}: {text}");
     }
     for program in [&service, &relay] {
-        assert!(!program.log().contains("permission denied"), "{}", program.log_tail());
+        assert!(
+            !program.log().contains("permission denied"),
+            "{}",
+            program.log_tail()
+        );
     }
 
     // A later migration adds a table, and the service uses it before the next grant.
-    for (task, statement) in
-        [("migrate", "CREATE TABLE later (id bigserial)"), ("run", "INSERT INTO later DEFAULT VALUES")]
-    {
-        execute(&mut PgConnection::connect(&database.url(task)).await?, statement.to_owned()).await?;
+    for (task, statement) in [
+        ("migrate", "CREATE TABLE later (id bigserial)"),
+        ("run", "INSERT INTO later DEFAULT VALUES"),
+    ] {
+        execute(
+            &mut PgConnection::connect(&database.url(task)).await?,
+            statement.to_owned(),
+        )
+        .await?;
     }
     for (task, statement) in DENIED {
         let mut db = PgConnection::connect(&database.url(task)).await?;
         let refused = execute(&mut db, statement.to_owned()).await.err();
-        let code = refused.as_ref().and_then(|error| error.as_database_error()?.code().map(|code| code.into_owned()));
-        assert_eq!(code.as_deref(), Some("42501"), "{task}: {statement}: {refused:?}");
+        let code = refused.as_ref().and_then(|error| {
+            error
+                .as_database_error()?
+                .code()
+                .map(|code| code.into_owned())
+        });
+        assert_eq!(
+            code.as_deref(),
+            Some("42501"),
+            "{task}: {statement}: {refused:?}"
+        );
     }
     Ok(())
 }

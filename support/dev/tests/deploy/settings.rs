@@ -18,15 +18,32 @@ async fn the_reference_lists_every_setting() -> anyhow::Result<()> {
         ("outboxctl", &["serve"], ""),
         ("outboxctl", &["audit"], ""),
         // dev: example
-        ("order-service", &[], concat!("<!-- dev", ": the pair -->\n")),
-        ("payment-service", &[], concat!("<!-- dev", ": the pair -->\n")),
+        (
+            "order-service",
+            &[],
+            concat!("<!-- dev", ": the pair -->\n"),
+        ),
+        (
+            "payment-service",
+            &[],
+            concat!("<!-- dev", ": the pair -->\n"),
+        ),
         // dev: end
     ] {
         let mut command = Command::new(program(name).await?);
-        let help = command.args(arguments).arg("-h").env_clear().env("DATABASE_URL", "hunter2").output().await?;
+        let help = command
+            .args(arguments)
+            .arg("-h")
+            .env_clear()
+            .env("DATABASE_URL", "hunter2")
+            .output()
+            .await?;
         let help = String::from_utf8(help.stdout)?;
         assert!(!help.contains("hunter2"), "{help}");
-        let title = [&[name], arguments].concat().join(" ").replace(TEMPLATE, "Every service");
+        let title = [&[name], arguments]
+            .concat()
+            .join(" ")
+            .replace(TEMPLATE, "Every service");
         page += &format!("{marker}\n## {title}\n\n");
         for (flag, line) in help.split("  --").filter_map(list_item) {
             if seen.insert(flag.to_owned()) {
@@ -50,6 +67,10 @@ fn list_item(help: &str) -> Option<(&str, String)> {
     let details = if flag.ends_with("-addr") { "" } else { details };
     Some((
         flag,
-        format!("- `{variable}`: {}{}\n", text.rsplit('>').next()?.trim(), details.replace("possible values: ", "")),
+        format!(
+            "- `{variable}`: {}{}\n",
+            text.rsplit('>').next()?.trim(),
+            details.replace("possible values: ", "")
+        ),
     ))
 }

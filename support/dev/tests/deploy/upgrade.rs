@@ -38,14 +38,28 @@ async fn an_upgrade_publishes_what_was_in_flight_and_repeats_no_effect() -> anyh
     let url = new_database("old").await?;
     let nats = Nats::start().await?;
     let db = PgPool::connect(&url).await?;
-    let mut old =
-        Migrator::with_migrations(outbox_core::db::migrations().iter().take(BASELINE.len()).cloned().collect());
+    let mut old = Migrator::with_migrations(
+        outbox_core::db::migrations()
+            .iter()
+            .take(BASELINE.len())
+            .cloned()
+            .collect(),
+    );
     old.dangerous_set_table_name("_outbox_migrations");
     old.run(&db).await?;
     let [parcel, event, old_sample, new_sample] = std::array::from_fn(|_| Uuid::now_v7());
-    sqlx::query(IN_FLIGHT).bind(parcel).bind(event).bind(old_sample).execute(&db).await?;
+    sqlx::query(IN_FLIGHT)
+        .bind(parcel)
+        .bind(event)
+        .bind(old_sample)
+        .execute(&db)
+        .await?;
 
-    let _service = Service::start(TEMPLATE, &[("DATABASE_URL", &url), ("NATS_URL", nats.url())]).await?;
+    let _service = Service::start(
+        TEMPLATE,
+        &[("DATABASE_URL", &url), ("NATS_URL", nats.url())],
+    )
+    .await?;
 
     publish_sample_taken(&nats, event, old_sample).await?;
     publish_sample_taken(&nats, Uuid::now_v7(), new_sample).await?;
@@ -53,20 +67,39 @@ async fn an_upgrade_publishes_what_was_in_flight_and_repeats_no_effect() -> anyh
         "SELECT aggregate_id::uuid, aggregate_sequence FROM outbox_deliveries WHERE published_at IS NOT NULL
                      ORDER BY aggregate_id, aggregate_sequence";
     let expected = [(parcel, 1), (parcel, 2), (parcel, 3), (new_sample, 1)];
-    eventually(WAIT_TIMEOUT, "the old events and that of the new sample are published", async || {
-        let published: Vec<(Uuid, i64)> = sqlx::query_as(published).fetch_all(&db).await.map_err(|e| e.to_string())?;
-        if published == expected { Ok(()) } else { Err(format!("{published:?}")) }
-    })
+    eventually(
+        WAIT_TIMEOUT,
+        "the old events and that of the new sample are published",
+        async || {
+            let published: Vec<(Uuid, i64)> = sqlx::query_as(published)
+                .fetch_all(&db)
+                .await
+                .map_err(|e| e.to_string())?;
+            if published == expected {
+                Ok(())
+            } else {
+                Err(format!("{published:?}"))
+            }
+        },
+    )
     .await;
     let mut stream = nats.jetstream().await?.get_stream("PARCELS").await?;
     assert_eq!(stream.info().await?.state.messages, 4);
-    let parcels: Vec<Uuid> = sqlx::query_scalar("SELECT id FROM parcels").fetch_all(&db).await?;
+    let parcels: Vec<Uuid> = sqlx::query_scalar("SELECT id FROM parcels")
+        .fetch_all(&db)
+        .await?;
     assert_eq!(parcels, [new_sample]);
 
     // An instance of the old release still runs, and appends.
     let [late, event, sample] = std::array::from_fn(|_| Uuid::now_v7());
-    sqlx::query(IN_FLIGHT).bind(late).bind(event).bind(sample).execute(&db).await?;
-    let published = format!("SELECT count(published_at) FROM outbox_deliveries WHERE aggregate_id = '{late}'");
+    sqlx::query(IN_FLIGHT)
+        .bind(late)
+        .bind(event)
+        .bind(sample)
+        .execute(&db)
+        .await?;
+    let published =
+        format!("SELECT count(published_at) FROM outbox_deliveries WHERE aggregate_id = '{late}'");
     await_rows(&db, &published, &["3"]).await;
     Ok(())
 }
@@ -74,41 +107,78 @@ async fn an_upgrade_publishes_what_was_in_flight_and_repeats_no_effect() -> anyh
 #[test]
 fn migrations_after_the_baseline_only_add() {
     for (index, migration) in outbox_core::db::migrations().iter().enumerate() {
-        let checksum: String = migration.checksum[..4].iter().map(|byte| format!("{byte:02x}")).collect();
+        let checksum: String = migration.checksum[..4]
+            .iter()
+            .map(|byte| format!("{byte:02x}"))
+            .collect();
         let sql = migration.sql.as_str().to_uppercase();
         match BASELINE.get(index) {
             Some(expected) => {
-                assert_eq!(checksum, *expected, "add a migration instead of changing {}", migration.description)
+                assert_eq!(
+                    checksum, *expected,
+                    "add a migration instead of changing {}",
+                    migration.description
+                )
             }
-            None => assert!(!["DROP TABLE", "DROP COLUMN", "RENAME"].iter().any(|word| sql.contains(word)), "{sql}"),
+            None => assert!(
+                !["DROP TABLE", "DROP COLUMN", "RENAME"]
+                    .iter()
+                    .any(|word| sql.contains(word)),
+                "{sql}"
+            ),
         }
     }
 }
 
 #[tokio::test]
-async fn a_database_with_other_migrations_gets_one_clear_error_and_stays_untouched() -> anyhow::Result<()> {
-    let library =
-        [(TEMPLATE, &[][..], 2), (TEMPLATE, &["migrate"], 2), ("outbox-relay", &[], 2), ("outboxctl", &["status"], 1)];
-    for (table, programs) in [("_outbox_migrations", &library[..]), ("_sqlx_migrations", &library[..2])] {
+async fn a_database_with_other_migrations_gets_one_clear_error_and_stays_untouched()
+-> anyhow::Result<()> {
+    let library = [
+        (TEMPLATE, &[][..], 2),
+        (TEMPLATE, &["migrate"], 2),
+        ("outbox-relay", &[], 2),
+        ("outboxctl", &["status"], 1),
+    ];
+    for (table, programs) in [
+        ("_outbox_migrations", &library[..]),
+        ("_sqlx_migrations", &library[..2]),
+    ] {
         let url = new_database("other").await?;
         let db = PgPool::connect(&url).await?;
-        let other =
-            Migration::new(1, "other".into(), MigrationType::Simple, "CREATE TABLE other ()".into_sql_str(), false);
+        let other = Migration::new(
+            1,
+            "other".into(),
+            MigrationType::Simple,
+            "CREATE TABLE other ()".into_sql_str(),
+            false,
+        );
         let mut migrator = Migrator::with_migrations(vec![other]);
         migrator.dangerous_set_table_name(table);
         migrator.run(&db).await?;
         for &(name, arguments, code) in programs {
             let mut command = tokio::process::Command::new(test_support::program(name).await?);
             command.env("DATABASE_URL", &url).env("RUST_LOG", "off");
-            command.env("HTTP_ADDR", "127.0.0.1:0").env("ADMIN_ADDR", "127.0.0.1:0");
-            let output =
-                tokio::time::timeout(WAIT_TIMEOUT, command.args(arguments).kill_on_drop(true).output()).await??;
+            command
+                .env("HTTP_ADDR", "127.0.0.1:0")
+                .env("ADMIN_ADDR", "127.0.0.1:0");
+            let output = tokio::time::timeout(
+                WAIT_TIMEOUT,
+                command.args(arguments).kill_on_drop(true).output(),
+            )
+            .await??;
             let error = String::from_utf8(output.stderr)?;
-            assert!(error.lines().count() == 1 && error.contains("has other migrations"), "{name}: {error}");
+            assert!(
+                error.lines().count() == 1 && error.contains("has other migrations"),
+                "{name}: {error}"
+            );
             assert_eq!(output.status.code(), Some(code), "{name}");
         }
-        await_rows(&db, "SELECT tablename FROM pg_tables WHERE schemaname = 'public' ORDER BY 1", &[table, "other"])
-            .await;
+        await_rows(
+            &db,
+            "SELECT tablename FROM pg_tables WHERE schemaname = 'public' ORDER BY 1",
+            &[table, "other"],
+        )
+        .await;
     }
     Ok(())
 }

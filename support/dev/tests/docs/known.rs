@@ -21,18 +21,34 @@ pub struct Known {
 impl Known {
     pub fn new() -> Self {
         let files = tree::files();
-        let metrics = of_extension(&files, "rs").flat_map(|file| metrics(&file.text)).collect();
+        let metrics = of_extension(&files, "rs")
+            .flat_map(|file| metrics(&file.text))
+            .collect();
         let of_database = ["CREATE TABLE ", "CREATE FUNCTION "];
-        let of_database = of_extension(&files, "sql")
-            .flat_map(|file| of_database.into_iter().flat_map(|create| words_after(&file.text, create)));
+        let of_database = of_extension(&files, "sql").flat_map(|file| {
+            of_database
+                .into_iter()
+                .flat_map(|create| words_after(&file.text, create))
+        });
         let modules = of_extension(&files, "rs").filter_map(|file| module(&file.path));
         let benches = of_extension(&files, "rs").filter(|file| file.path.contains("/benchmark/"));
         let parts = benches.flat_map(|file| words_after(&file.text, "fn "));
-        let snake_case = of_database.chain(modules).chain(parts).map(str::to_owned).collect();
+        let snake_case = of_database
+            .chain(modules)
+            .chain(parts)
+            .map(str::to_owned)
+            .collect();
         let flags = of_extension(&files, "rs").flat_map(|file| flags(&file.text));
-        let variables = of_extension(&files, "yml").flat_map(|file| words_after(&file.text, "${")).map(str::to_owned);
+        let variables = of_extension(&files, "yml")
+            .flat_map(|file| words_after(&file.text, "${"))
+            .map(str::to_owned);
         let settings = flags.chain(variables).collect();
-        Self { files, metrics, snake_case, settings }
+        Self {
+            files,
+            metrics,
+            snake_case,
+            settings,
+        }
     }
 
     /// Every page of the repository.
@@ -49,25 +65,32 @@ impl Known {
         let folder = format!("{}/", path.trim_end_matches('/'));
         let ending = format!("/{path}");
         IGNORED.contains(&path)
-            || self
-                .files
-                .iter()
-                .any(|file| file.path == path || file.path.starts_with(&folder) || file.path.ends_with(&ending))
+            || self.files.iter().any(|file| {
+                file.path == path || file.path.starts_with(&folder) || file.path.ends_with(&ending)
+            })
     }
 
     /// Whether a module has a test, function or module of this name. `crash` lists its tests in a macro.
     pub fn has_item(&self, module: &str, item: &str) -> bool {
         let module = module.replace('_', "-");
         let is_part = |part: &str| part.trim_end_matches(".rs").replace('_', "-") == module;
-        let mut files = of_extension(&self.files, "rs").filter(|file| file.path.split('/').any(is_part));
-        let forms = [format!("fn {item}("), format!("fn {item}<"), format!("mod {item}"), format!(" {item}:")];
+        let mut files =
+            of_extension(&self.files, "rs").filter(|file| file.path.split('/').any(is_part));
+        let forms = [
+            format!("fn {item}("),
+            format!("fn {item}<"),
+            format!("mod {item}"),
+            format!(" {item}:"),
+        ];
         files.any(|file| forms.iter().any(|form| file.text.contains(form)))
     }
 
     pub fn has_code(&self, block: &str) -> bool {
         of_extension(&self.files, "rs").any(|file| {
             let mut lines = file.text.lines();
-            block.lines().all(|quoted| lines.any(|line| line.trim() == quoted.trim()))
+            block
+                .lines()
+                .all(|quoted| lines.any(|line| line.trim() == quoted.trim()))
         })
     }
 
@@ -89,13 +112,19 @@ fn module(path: &str) -> Option<&str> {
 
 fn words_after<'a>(text: &'a str, start: &'a str) -> impl Iterator<Item = &'a str> {
     let is_end = |c: char| !c.is_ascii_alphanumeric() && c != '_';
-    text.split(start).skip(1).filter_map(move |rest| rest.split(is_end).next())
+    text.split(start)
+        .skip(1)
+        .filter_map(move |rest| rest.split(is_end).next())
 }
 
 /// The rows of a `metrics_table!`: a constant, the kind, and the name in quotes.
 fn metrics(code: &str) -> Vec<String> {
     let kinds = [": Counter \"", ": Gauge \"", ": Histogram \""];
-    kinds.iter().flat_map(|kind| words_after(code, kind)).map(str::to_owned).collect()
+    kinds
+        .iter()
+        .flat_map(|kind| words_after(code, kind))
+        .map(str::to_owned)
+        .collect()
 }
 
 /// The fields that clap reads from an environment variable too, as the names of the variables.
@@ -104,14 +133,24 @@ fn flags(code: &str) -> Vec<String> {
         let options = rest.split(")]").next().unwrap_or_default();
         options.split(',').any(|option| option.trim() == "env")
     });
-    let field =
-        |rest: &str| rest.split(")]").nth(1)?.split(':').next()?.split_whitespace().last().map(str::to_uppercase);
+    let field = |rest: &str| {
+        rest.split(")]")
+            .nth(1)?
+            .split(':')
+            .next()?
+            .split_whitespace()
+            .last()
+            .map(str::to_uppercase)
+    };
     arguments.filter_map(field).collect()
 }
 
 #[test]
 fn metrics_and_settings_are_found_in_code() {
-    assert_eq!(metrics(r#"FAILED: Counter "outbox_failed_total" ["event_type"] "Events";"#), ["outbox_failed_total"]);
+    assert_eq!(
+        metrics(r#"FAILED: Counter "outbox_failed_total" ["event_type"] "Events";"#),
+        ["outbox_failed_total"]
+    );
     assert_eq!(
         flags("#[arg(long, env)]\n    pub relay_batch: usize,\n#[arg(long)]\n    pub yes: bool,"),
         ["RELAY_BATCH"]

@@ -13,20 +13,33 @@ fn problems(page: &File, known: &Known) -> Vec<String> {
     let links = page::links(page);
     let missing_spans = spans.iter().filter_map(|span| missing(page, span, known));
     let missing_links = links.iter().filter_map(|link| broken(page, link, known));
-    let missing_variables = page::block_lines(page).into_iter().filter_map(|line| unknown_variable(line, known));
-    let all = missing_spans.chain(missing_links).chain(missing_variables).chain(stale_code(page, known));
-    all.map(|problem| format!("{}: {problem}", page.path)).collect()
+    let missing_variables = page::block_lines(page)
+        .into_iter()
+        .filter_map(|line| unknown_variable(line, known));
+    let all = missing_spans
+        .chain(missing_links)
+        .chain(missing_variables)
+        .chain(stale_code(page, known));
+    all.map(|problem| format!("{}: {problem}", page.path))
+        .collect()
 }
 
 /// A `rust` block quotes lines of one source file, in their order. A `rust,no_run` block is a doctest.
 fn stale_code(page: &File, known: &Known) -> impl Iterator<Item = String> {
-    let blocks = page.text.split("```rust\n").skip(1).filter_map(|rest| rest.split("```").next());
-    blocks.filter(|block| !known.has_code(block)).map(|block| format!("no source file has:\n{block}"))
+    let blocks = page
+        .text
+        .split("```rust\n")
+        .skip(1)
+        .filter_map(|rest| rest.split("```").next());
+    blocks
+        .filter(|block| !known.has_code(block))
+        .map(|block| format!("no source file has:\n{block}"))
 }
 
 /// Says what kind of name a code span is, if it names something that does not exist.
 fn missing(page: &File, span: &str, known: &Known) -> Option<String> {
-    let exists = |what: &str, exists: bool| (!exists).then(|| format!("there is no {what} `{span}`"));
+    let exists =
+        |what: &str, exists: bool| (!exists).then(|| format!("there is no {what} `{span}`"));
     if is_path(span) {
         return exists("file", known.has_path(span));
     }
@@ -37,7 +50,10 @@ fn missing(page: &File, span: &str, known: &Known) -> Option<String> {
         return exists("setting", known.settings.contains(name));
     }
     if is_like_a_metric(span, known) {
-        return exists("metric or table", known.metrics.contains(span) || known.snake_case.contains(span));
+        return exists(
+            "metric or table",
+            known.metrics.contains(span) || known.snake_case.contains(span),
+        );
     }
     if page.path == "docs/runbook.md" && is_log_message(span) {
         return exists("log message", known.has_message(span));
@@ -48,7 +64,9 @@ fn missing(page: &File, span: &str, known: &Known) -> Option<String> {
 /// `migrations/outbox`, `rules.yml`; not `/metrics`, which is a URL's path.
 fn is_path(span: &str) -> bool {
     let is_part = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.' | '/');
-    let is_file = [".rs", ".md", ".yml", ".sql", ".toml", ".json"].iter().any(|end| span.ends_with(end));
+    let is_file = [".rs", ".md", ".yml", ".sql", ".toml", ".json"]
+        .iter()
+        .any(|end| span.ends_with(end));
     span.chars().all(is_part) && !span.starts_with('/') && (is_file || span.contains('/'))
 }
 
@@ -64,7 +82,8 @@ fn item(span: &str) -> Option<(&str, &str)> {
 fn setting(span: &str) -> Option<&str> {
     let is_part = |c: char| c.is_ascii_uppercase() || c.is_ascii_digit() || c == '_';
     let name = span.split('=').next()?;
-    let is_setting = !name.is_empty() && name.chars().all(is_part) && (name.contains('_') || span.contains('='));
+    let is_setting =
+        !name.is_empty() && name.chars().all(is_part) && (name.contains('_') || span.contains('='));
     is_setting.then_some(name)
 }
 
@@ -73,7 +92,12 @@ fn is_like_a_metric(span: &str, known: &Known) -> bool {
     let is_part = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_';
     let first_word = |name: &str| name.split_once('_').map(|(first, _)| first.to_owned());
     let first = first_word(span);
-    first.is_some() && span.chars().all(is_part) && known.metrics.iter().any(|metric| first_word(metric) == first)
+    first.is_some()
+        && span.chars().all(is_part)
+        && known
+            .metrics
+            .iter()
+            .any(|metric| first_word(metric) == first)
 }
 
 /// Three words or more, all lowercase.
@@ -85,17 +109,29 @@ fn is_log_message(span: &str) -> bool {
 
 /// A link leads to a file or folder, to a heading that the page has, and from code to a file with that code.
 fn broken(page: &File, link: &Link<'_>, known: &Known) -> Option<String> {
-    let path = if link.path.is_empty() { page.path.clone() } else { resolve_link(&page.path, link.path) };
+    let path = if link.path.is_empty() {
+        page.path.clone()
+    } else {
+        resolve_link(&page.path, link.path)
+    };
     if !known.has_path(&path) {
         return Some(format!("a link leads to {path}, which does not exist"));
     }
     let file = known.file(&path)?;
-    if !link.heading.is_empty() && !page::headings(file).iter().any(|heading| heading == link.heading) {
+    if !link.heading.is_empty()
+        && !page::headings(file)
+            .iter()
+            .any(|heading| heading == link.heading)
+    {
         return Some(format!("{path} has no heading #{}", link.heading));
     }
-    let code = link.text.strip_prefix('`').and_then(|text| text.strip_suffix('`'))?;
+    let code = link
+        .text
+        .strip_prefix('`')
+        .and_then(|text| text.strip_suffix('`'))?;
     let name = code.trim_end_matches('!');
-    let is_code = path.ends_with(".rs") && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
+    let is_code =
+        path.ends_with(".rs") && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
     (is_code && !file.text.contains(name)).then(|| format!("{path} has no {code}"))
 }
 
@@ -114,22 +150,32 @@ fn resolve_link(page: &str, link: &str) -> String {
 
 /// `export NAME=value` and `NAME=value command` set a setting.
 fn unknown_variable(line: &str, known: &Known) -> Option<String> {
-    let (name, _) = line.strip_prefix("export ").unwrap_or(line).split_once('=')?;
+    let (name, _) = line
+        .strip_prefix("export ")
+        .unwrap_or(line)
+        .split_once('=')?;
     let is_name = !name.is_empty() && name.chars().all(|c| c.is_ascii_uppercase() || c == '_');
-    (is_name && !known.settings.contains(name)).then(|| format!("a command sets {name}, which is no setting"))
+    (is_name && !known.settings.contains(name))
+        .then(|| format!("a command sets {name}, which is no setting"))
 }
 
 #[test]
 fn everything_that_a_page_names_exists() {
     let known = Known::new();
-    let problems: Vec<String> = known.pages().flat_map(|page| problems(page, &known)).collect();
+    let problems: Vec<String> = known
+        .pages()
+        .flat_map(|page| problems(page, &known))
+        .collect();
     assert!(problems.is_empty(), "\n{}", problems.join("\n"));
 }
 
 #[test]
 fn a_name_that_does_not_exist_is_reported() {
     let known = Known::new();
-    let page = |text: &str| File { path: "docs/runbook.md".to_owned(), text: text.to_owned() };
+    let page = |text: &str| File {
+        path: "docs/runbook.md".to_owned(),
+        text: text.to_owned(),
+    };
     for wrong in [
         "`outbox_oldest_unpublished_seconds`",
         "`RELAY_SPEED`",
@@ -146,10 +192,25 @@ fn a_name_that_does_not_exist_is_reported() {
         "[`no_such_function`](../support/dev/tests/docs/tree.rs)",
         "```sh\nexport NO_SUCH_SETTING=1\n```",
     ] {
-        assert_eq!(problems(&page(wrong), &known).len(), 1, "{wrong}: {:?}", problems(&page(wrong), &known));
+        assert_eq!(
+            problems(&page(wrong), &known).len(),
+            1,
+            "{wrong}: {:?}",
+            problems(&page(wrong), &known)
+        );
     }
-    for right in ["`outbox_failed_total`", "`outbox_deliveries`", "`RELAY=off`", "`/metrics`", "`DELETE`", "`target/`"]
-    {
-        assert_eq!(problems(&page(right), &known), Vec::<String>::new(), "{right}");
+    for right in [
+        "`outbox_failed_total`",
+        "`outbox_deliveries`",
+        "`RELAY=off`",
+        "`/metrics`",
+        "`DELETE`",
+        "`target/`",
+    ] {
+        assert_eq!(
+            problems(&page(right), &known),
+            Vec::<String>::new(),
+            "{right}"
+        );
     }
 }

@@ -20,18 +20,31 @@ fn prose(page: &File) -> String {
             prose += part;
         }
     }
-    links(page).iter().fold(prose, |prose, link| prose.replace(&format!("[{}]", link.text), ""))
+    links(page).iter().fold(prose, |prose, link| {
+        prose.replace(&format!("[{}]", link.text), "")
+    })
 }
 
 /// The code spans outside code blocks and links, each on one line.
 pub fn spans(page: &File) -> Vec<String> {
     let one_line = |span: &str| span.split_whitespace().collect::<Vec<_>>().join(" ");
-    prose(page).split('`').skip(1).step_by(2).map(one_line).collect()
+    prose(page)
+        .split('`')
+        .skip(1)
+        .step_by(2)
+        .map(one_line)
+        .collect()
 }
 
 /// The lines of the code blocks, without the indentation of a list.
 pub fn block_lines(page: &File) -> Vec<&str> {
-    page.text.split("```").skip(1).step_by(2).flat_map(str::lines).map(str::trim).collect()
+    page.text
+        .split("```")
+        .skip(1)
+        .step_by(2)
+        .flat_map(str::lines)
+        .map(str::trim)
+        .collect()
 }
 
 /// The links within the repository. The compiler checks links to Rust items.
@@ -45,16 +58,26 @@ pub fn links(page: &File) -> Vec<Link<'_>> {
             continue;
         }
         let (path, heading) = target.split_once('#').unwrap_or((target, ""));
-        links.push(Link { text, path, heading });
+        links.push(Link {
+            text,
+            path,
+            heading,
+        });
     }
     links
 }
 
 /// The headings as slugs, which links name.
 pub fn headings(page: &File) -> Vec<String> {
-    let titles = page.text.lines().filter(|line| line.starts_with('#')).map(|line| line.trim_start_matches('#').trim());
+    let titles = page
+        .text
+        .lines()
+        .filter(|line| line.starts_with('#'))
+        .map(|line| line.trim_start_matches('#').trim());
     let slug = |title: &str| {
-        let kept = title.chars().filter(|c| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_'));
+        let kept = title
+            .chars()
+            .filter(|c| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_'));
         kept.collect::<String>().to_lowercase().replace(' ', "-")
     };
     titles.map(slug).collect()
@@ -63,9 +86,19 @@ pub fn headings(page: &File) -> Vec<String> {
 #[test]
 fn a_page_is_read_as_spans_links_headings_and_commands() {
     let text = "# The title, here\nSee `one\ntwo` and [`three`](src/a.rs#part).\n```sh\nfour `five`\n```\n";
-    let page = File { path: "docs/page.md".to_owned(), text: text.to_owned() };
+    let page = File {
+        path: "docs/page.md".to_owned(),
+        text: text.to_owned(),
+    };
     assert_eq!(spans(&page), ["one two"]);
-    assert_eq!(links(&page), [Link { text: "`three`", path: "src/a.rs", heading: "part" }]);
+    assert_eq!(
+        links(&page),
+        [Link {
+            text: "`three`",
+            path: "src/a.rs",
+            heading: "part"
+        }]
+    );
     assert_eq!(headings(&page), ["the-title-here"]);
     assert_eq!(block_lines(&page), ["sh", "four `five`"]);
 }

@@ -12,7 +12,12 @@ pub async fn dies(shop: &Shop, parts: &Parts) -> Result<()> {
     for order in 1..=6 {
         parts.place(shop, order..=order).await?;
         if order % 3 == 0 {
-            let died = || shop.billing.has_crashed_at(order).then_some(()).ok_or("it lives");
+            let died = || {
+                shop.billing
+                    .has_crashed_at(order)
+                    .then_some(())
+                    .ok_or("it lives")
+            };
             wait_until(WAIT_TIMEOUT, "billing dies", async || died()).await?;
             (parts.change_order)(&shop.service, order, "cancelled").await?;
         }
@@ -29,16 +34,24 @@ pub async fn freezes(shop: &Shop, parts: &Parts) -> Result<()> {
     let frozen = &shop.billing;
     frozen.database_proxy.hold(true);
     parts.place(shop, 3..=3).await?;
-    wait_until(WAIT_TIMEOUT, "billing has order 3 in flight", async || match shop.deliveries().await {
-        Ok((delivered, _)) if delivered > before => Ok(()),
-        deliveries => Err(deliveries),
-    })
+    wait_until(
+        WAIT_TIMEOUT,
+        "billing has order 3 in flight",
+        async || match shop.deliveries().await {
+            Ok((delivered, _)) if delivered > before => Ok(()),
+            deliveries => Err(deliveries),
+        },
+    )
     .await?;
     frozen.broker_proxy.hold(true);
 
     let healthy = shop.process().await?;
     let scenario = async {
-        shop.wait_for("order 3 is charged", "SELECT count(*) = 1 FROM charges WHERE order_id = 3").await?;
+        shop.wait_for(
+            "order 3 is charged",
+            "SELECT count(*) = 1 FROM charges WHERE order_id = 3",
+        )
+        .await?;
         frozen.database_proxy.hold(false);
         frozen.broker_proxy.hold(false);
         parts.place(shop, 4..=6).await?;

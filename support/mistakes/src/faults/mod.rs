@@ -39,7 +39,9 @@ impl Fault {
     /// What happens, for the reader of a run.
     pub fn title(self) -> &'static str {
         match self {
-            Self::RequestDiesBeforeCommit => "The process dies before the commit of orders 3 and 6.",
+            Self::RequestDiesBeforeCommit => {
+                "The process dies before the commit of orders 3 and 6."
+            }
             Self::RequestDiesAfterCommit => "The process dies after the commit of orders 3 and 6.",
             Self::SlowBroker => "The broker needs 1.2 s for each ack.",
             Self::LateCommit => "Order 3 gets its number first and commits after order 4.",
@@ -62,8 +64,12 @@ impl Fault {
         }
         let shop = &*shop;
         let script = match self {
-            Self::RequestDiesBeforeCommit => service::dies(shop, parts, "before the commit").boxed_local(),
-            Self::RequestDiesAfterCommit => service::dies(shop, parts, "after the commit").boxed_local(),
+            Self::RequestDiesBeforeCommit => {
+                service::dies(shop, parts, "before the commit").boxed_local()
+            }
+            Self::RequestDiesAfterCommit => {
+                service::dies(shop, parts, "after the commit").boxed_local()
+            }
             Self::SlowBroker => service::slow_broker(shop, parts).boxed_local(),
             Self::LateCommit => service::late_commit(shop, parts).boxed_local(),
             Self::TwoRequestsAtOnce => service::two_at_once(shop, parts).boxed_local(),
@@ -77,7 +83,9 @@ impl Fault {
             Self::RenamedColumn => stores::renamed_column(shop, parts).boxed_local(),
         };
         // If events are stuck, an operator restarts relay and billing.
-        if !with_relay_and_billing(shop, parts, script.and_then(|()| shop.wait_until_idle())).await? {
+        if !with_relay_and_billing(shop, parts, script.and_then(|()| shop.wait_until_idle()))
+            .await?
+        {
             shop.expire_deadline().await?;
             with_relay_and_billing(shop, parts, shop.wait_until_idle()).await?;
         }
@@ -94,7 +102,10 @@ async fn with_relay_and_billing<T>(shop: &Shop, parts: &Parts, work: impl Future
 }
 
 /// Starts a process again whenever it ends, as an orchestrator does.
-async fn supervise<T, F: Future<Output = Result<()>>>(process: &Process, part: impl Fn() -> F) -> T {
+async fn supervise<T, F: Future<Output = Result<()>>>(
+    process: &Process,
+    part: impl Fn() -> F,
+) -> T {
     loop {
         if let Err(error) = process.run(part()).await {
             tracing::debug!(%error, "a process of the shop ended");

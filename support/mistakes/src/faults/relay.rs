@@ -33,10 +33,14 @@ pub async fn late_ack(shop: &Shop, parts: &Parts) -> Result<()> {
         let before = shop.messages().await?;
         parts.place(shop, order..=order).await?;
         if is_unlucky {
-            wait_until(WAIT_TIMEOUT, "the relay publishes twice", async || match shop.messages().await {
-                Ok(messages) if messages >= before + 2 => Ok(()),
-                messages => Err(messages),
-            })
+            wait_until(
+                WAIT_TIMEOUT,
+                "the relay publishes twice",
+                async || match shop.messages().await {
+                    Ok(messages) if messages >= before + 2 => Ok(()),
+                    messages => Err(messages),
+                },
+            )
             .await?;
             shop.relay.broker_proxy.delay(Duration::ZERO);
         }
@@ -56,7 +60,8 @@ pub async fn frozen(shop: &Shop, parts: &Parts) -> Result<()> {
                                   WHERE datname = current_database() AND state = 'idle in transaction'
                                     AND state_change < clock_timestamp() - interval '200 ms')
                        OR EXISTS (SELECT FROM outbox_deliveries WHERE lock_until > now())";
-    shop.wait_for("a relay has order 2 in flight", in_flight).await?;
+    shop.wait_for("a relay has order 2 in flight", in_flight)
+        .await?;
     frozen.database_proxy.hold(true);
 
     let healthy = shop.process().await?;
@@ -65,7 +70,12 @@ pub async fn frozen(shop: &Shop, parts: &Parts) -> Result<()> {
         parts.place(shop, 3..=6).await?;
         // Time enough for any relay that does not wait for the frozen one.
         let all = "SELECT count(*) = 7 FROM charges";
-        if wait_until(Duration::from_secs(8), "all is charged", async || shop.is_true(all).await).await.is_err() {
+        if wait_until(Duration::from_secs(8), "all is charged", async || {
+            shop.is_true(all).await
+        })
+        .await
+        .is_err()
+        {
             shop.expire_deadline().await?;
         }
         frozen.database_proxy.hold(false);

@@ -16,7 +16,9 @@ const SLOW_RESPONSE: Duration = Duration::from_secs(1);
 pub async fn dies(shop: &Shop, parts: &Parts, point: &'static str) -> Result<()> {
     let service = shop.service.with_crash_at(point);
     for order in 1..=6 {
-        service.run((parts.change_order)(&service, order, "placed")).await?;
+        service
+            .run((parts.change_order)(&service, order, "placed"))
+            .await?;
     }
     Ok(())
 }
@@ -32,7 +34,14 @@ pub async fn slow_broker(shop: &Shop, parts: &Parts) -> Result<()> {
         let request = async {
             let started_at = Instant::now();
             let response = (parts.change_order)(&shop.service, order, "placed").await;
-            (if response.is_ok() { "after" } else { "an error after" }, started_at.elapsed())
+            (
+                if response.is_ok() {
+                    "after"
+                } else {
+                    "an error after"
+                },
+                started_at.elapsed(),
+            )
         };
         let check_locks = async {
             sleep(one_way).await;
@@ -61,14 +70,22 @@ pub async fn late_commit(shop: &Shop, parts: &Parts) -> Result<()> {
     sqlx::raw_sql(slow_commit).execute(&shop.db).await?;
     parts.place(shop, 1..=2).await?;
     let mut lock = shop.db.acquire().await?;
-    sqlx::query("SELECT pg_advisory_lock(3)").execute(&mut *lock).await?;
+    sqlx::query("SELECT pg_advisory_lock(3)")
+        .execute(&mut *lock)
+        .await?;
     let overtake = async {
         let waits = "SELECT count(*) = 1 FROM pg_stat_activity
                      WHERE datname = current_database() AND wait_event_type = 'Lock'";
         shop.wait_for("order 3 is about to commit", waits).await?;
         parts.place(shop, 4..=4).await?;
-        shop.wait_for("order 4 is charged", "SELECT count(*) = 1 FROM charges WHERE order_id = 4").await?;
-        sqlx::query("SELECT pg_advisory_unlock(3)").execute(&mut *lock).await?;
+        shop.wait_for(
+            "order 4 is charged",
+            "SELECT count(*) = 1 FROM charges WHERE order_id = 4",
+        )
+        .await?;
+        sqlx::query("SELECT pg_advisory_unlock(3)")
+            .execute(&mut *lock)
+            .await?;
         anyhow::Ok(())
     };
     tokio::try_join!(parts.place(shop, 3..=3), overtake)?;
@@ -81,11 +98,14 @@ pub async fn two_at_once(shop: &Shop, parts: &Parts) -> Result<()> {
     shop.wait_until_idle().await?;
     let mut connection = shop.db.acquire().await?;
     let mut lock = connection.begin().await?;
-    sqlx::query("LOCK TABLE outbox, outbox_events IN SHARE MODE").execute(&mut *lock).await?;
+    sqlx::query("LOCK TABLE outbox, outbox_events IN SHARE MODE")
+        .execute(&mut *lock)
+        .await?;
     let unlock = async {
         let wait = "SELECT count(*) = 2 FROM pg_stat_activity
                     WHERE datname = current_database() AND wait_event_type = 'Lock'";
-        shop.wait_for("both requests are about to write", wait).await?;
+        shop.wait_for("both requests are about to write", wait)
+            .await?;
         lock.commit().await?;
         anyhow::Ok(())
     };

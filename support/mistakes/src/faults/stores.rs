@@ -23,10 +23,19 @@ pub async fn empty_broker(shop: &Shop, parts: &Parts) -> Result<()> {
     let all_sent = "SELECT (SELECT count(*) FROM outbox WHERE NOT sent) +
                            (SELECT count(*) FROM outbox_deliveries WHERE published_at IS NULL) = 0";
     shop.wait_for("every event is marked", all_sent).await?;
-    shop.own_nats.as_ref().context("this fault needs a broker of its own")?.empty_store().await?;
+    shop.own_nats
+        .as_ref()
+        .context("this fault needs a broker of its own")?
+        .empty_store()
+        .await?;
     shop.ensure_stream().await?;
     // Time enough for a relay that notices. The others leave the stream as it is.
-    let _ = wait_until(Duration::from_secs(5), "the stream holds every event again", is_complete).await;
+    let _ = wait_until(
+        Duration::from_secs(5),
+        "the stream holds every event again",
+        is_complete,
+    )
+    .await;
     shop.billing.broker_proxy.hold(false);
     Ok(())
 }
@@ -56,7 +65,8 @@ pub async fn long_history(shop: &Shop, parts: &Parts) -> Result<()> {
     // As autovacuum has done it long ago.
     sqlx::query("VACUUM ANALYZE").execute(&shop.db).await?;
     parts.place(shop, 1..=6).await?;
-    shop.wait_for("all are charged", "SELECT count(*) = 6 FROM charges").await?;
+    shop.wait_for("all are charged", "SELECT count(*) = 6 FROM charges")
+        .await?;
     let before = rows_read(shop).await?;
     // A session reports its statistics once a second.
     sleep(Duration::from_secs(2)).await;
@@ -71,24 +81,37 @@ pub async fn long_history(shop: &Shop, parts: &Parts) -> Result<()> {
 }
 
 async fn rows_read(shop: &Shop) -> Result<i64> {
-    let read = "SELECT sum(seq_tup_read + coalesce(idx_tup_fetch, 0))::bigint FROM pg_stat_user_tables
+    let read =
+        "SELECT sum(seq_tup_read + coalesce(idx_tup_fetch, 0))::bigint FROM pg_stat_user_tables
                 WHERE relname IN ('outbox', 'outbox_deliveries', 'outbox_events')";
     Ok(sqlx::query_scalar(read).fetch_one(&shop.db).await?)
 }
 
 /// order-service renames a column of its own table, and its code follows in the same release.
 pub async fn renamed_column(shop: &Shop, parts: &Parts) -> Result<()> {
-    let level: String = sqlx::query_scalar("SHOW wal_level").fetch_one(&shop.db).await?;
-    ensure!(level == "logical", "PostgreSQL has wal_level = {level}, and this mistake needs logical");
+    let level: String = sqlx::query_scalar("SHOW wal_level")
+        .fetch_one(&shop.db)
+        .await?;
+    ensure!(
+        level == "logical",
+        "PostgreSQL has wal_level = {level}, and this mistake needs logical"
+    );
     let listens = "SELECT EXISTS (SELECT FROM pg_replication_slots
                                    WHERE database = current_database() AND confirmed_flush_lsn IS NOT NULL)";
     wait_until(WAIT_TIMEOUT, "billing listens", async || {
         let reads_wal: bool = sqlx::query_scalar(listens).fetch_one(&shop.db).await?;
-        if reads_wal { Ok(()) } else { shop.deliveries().await.map(drop) }
+        if reads_wal {
+            Ok(())
+        } else {
+            shop.deliveries().await.map(drop)
+        }
     })
     .await?;
     parts.place(shop, 1..=2).await?;
-    shop.wait_for("both are charged", "SELECT count(*) = 2 FROM charges").await?;
-    sqlx::query("ALTER TABLE changes RENAME COLUMN status TO state").execute(&shop.db).await?;
+    shop.wait_for("both are charged", "SELECT count(*) = 2 FROM charges")
+        .await?;
+    sqlx::query("ALTER TABLE changes RENAME COLUMN status TO state")
+        .execute(&shop.db)
+        .await?;
     parts.place(shop, 3..=6).await
 }

@@ -13,7 +13,9 @@ pub async fn consume(process: &Process) -> Result<()> {
         let mut tx = process.db.begin().await?;
         charge(&mut tx, event.order_id, &event.status).await?;
 
-        process.crash_point("before the commit", event.order_id).await;
+        process
+            .crash_point("before the commit", event.order_id)
+            .await;
 
         tx.commit().await?;
     }

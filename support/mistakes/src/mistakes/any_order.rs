@@ -10,12 +10,15 @@ pub async fn consume(process: &Process) -> Result<()> {
     loop {
         let (event, message) = events.next().await?;
         let mut tx = process.db.begin().await?;
-        let record = sqlx::query("INSERT INTO inbox VALUES ($1) ON CONFLICT DO NOTHING").bind(&event.event_id);
+        let record = sqlx::query("INSERT INTO inbox VALUES ($1) ON CONFLICT DO NOTHING")
+            .bind(&event.event_id);
         if record.execute(&mut *tx).await?.rows_affected() == 1 {
             charge(&mut tx, event.order_id, &event.status).await?;
         }
 
-        process.crash_point("before the commit", event.order_id).await;
+        process
+            .crash_point("before the commit", event.order_id)
+            .await;
 
         tx.commit().await?;
         message.ack().await?;

@@ -12,7 +12,8 @@ pub async fn relay(process: &Process) -> Result<()> {
         let events: Vec<Event> = sqlx::query_as(waiting).fetch_all(&process.db).await?;
         for event in events {
             process.publish(&event).await?;
-            let delete = sqlx::query("DELETE FROM outbox WHERE event_id = $1").bind(&event.event_id);
+            let delete =
+                sqlx::query("DELETE FROM outbox WHERE event_id = $1").bind(&event.event_id);
             delete.execute(&process.db).await?;
         }
         sleep(POLL_INTERVAL).await;

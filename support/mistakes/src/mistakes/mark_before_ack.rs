@@ -8,7 +8,8 @@ use crate::process::{Event, Process};
 
 pub async fn relay(process: &Process) -> Result<()> {
     loop {
-        let take = "UPDATE outbox SET sent = true WHERE NOT sent RETURNING event_id, order_id, status";
+        let take =
+            "UPDATE outbox SET sent = true WHERE NOT sent RETURNING event_id, order_id, status";
         let events: Vec<Event> = sqlx::query_as(take).fetch_all(&process.db).await?;
         for event in events {
             if let Err(error) = process.publish(&event).await {

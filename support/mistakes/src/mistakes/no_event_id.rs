@@ -12,7 +12,10 @@ pub async fn relay(process: &Process) -> Result<()> {
         let rows: Vec<(i64, i64, String)> = sqlx::query_as(unsent).fetch_all(&process.db).await?;
         for (id, order, status) in rows {
             process.publish(&Event::new(order, &status)).await?;
-            sqlx::query("UPDATE outbox SET sent = true WHERE id = $1").bind(id).execute(&process.db).await?;
+            sqlx::query("UPDATE outbox SET sent = true WHERE id = $1")
+                .bind(id)
+                .execute(&process.db)
+                .await?;
         }
         sleep(POLL_INTERVAL).await;
     }

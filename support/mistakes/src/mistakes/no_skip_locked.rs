@@ -13,7 +13,8 @@ pub async fn relay(process: &Process) -> Result<()> {
         let events: Vec<Event> = sqlx::query_as(unsent).fetch_all(&mut *tx).await?;
         for event in events {
             process.publish(&event).await?;
-            let mark = sqlx::query("UPDATE outbox SET sent = true WHERE event_id = $1").bind(&event.event_id);
+            let mark = sqlx::query("UPDATE outbox SET sent = true WHERE event_id = $1")
+                .bind(&event.event_id);
             mark.execute(&mut *tx).await?;
         }
         tx.commit().await?;

@@ -43,7 +43,11 @@ impl Selector {
 
     /// Requires a selector or one of `others`, so that no command affects everything by accident.
     pub fn required(others: &[&'static str]) -> clap::ArgGroup {
-        clap::ArgGroup::new("selection").required(true).multiple(true).args(Self::ARGS).args(others)
+        clap::ArgGroup::new("selection")
+            .required(true)
+            .multiple(true)
+            .args(Self::ARGS)
+            .args(others)
     }
 
     pub async fn resolve(self, operator: &Operator) -> Result<Selection, OperatorError> {
@@ -82,10 +86,26 @@ mod tests {
 
     #[test]
     fn a_time_is_rfc_3339_or_an_age() {
-        assert_eq!(parse_time("2h"), Ok(TimeBound::Ago(Duration::from_secs(7200))));
-        assert_eq!(parse_time("1970-01-01T00:00:00Z"), Ok(TimeBound::At(OffsetDateTime::UNIX_EPOCH)));
-        assert_eq!(parse_time("1970-01-01T01:00:00+01:00"), Ok(TimeBound::At(OffsetDateTime::UNIX_EPOCH)));
-        for wrong in ["", "yesterday", "2h ago", "-2h", "1970-01-01", "1970-01-01T00:00:00"] {
+        assert_eq!(
+            parse_time("2h"),
+            Ok(TimeBound::Ago(Duration::from_secs(7200)))
+        );
+        assert_eq!(
+            parse_time("1970-01-01T00:00:00Z"),
+            Ok(TimeBound::At(OffsetDateTime::UNIX_EPOCH))
+        );
+        assert_eq!(
+            parse_time("1970-01-01T01:00:00+01:00"),
+            Ok(TimeBound::At(OffsetDateTime::UNIX_EPOCH))
+        );
+        for wrong in [
+            "",
+            "yesterday",
+            "2h ago",
+            "-2h",
+            "1970-01-01",
+            "1970-01-01T00:00:00",
+        ] {
             assert!(parse_time(wrong).is_err(), "{wrong}");
         }
     }

@@ -22,21 +22,33 @@ pub struct AuditArgs {
 }
 
 impl AuditArgs {
-    pub async fn run(self, services: Vec<Operator>, broker: &Broker) -> Result<Output, OperatorError> {
+    pub async fn run(
+        self,
+        services: Vec<Operator>,
+        broker: &Broker,
+    ) -> Result<Output, OperatorError> {
         const MAX_ROWS: usize = 50;
-        let audit = admin::audit(&services, self.retention.outbox_retention, self.audit_recheck_delay, broker).await?;
+        let audit = admin::audit(
+            &services,
+            self.retention.outbox_retention,
+            self.audit_recheck_delay,
+            broker,
+        )
+        .await?;
         let mut output = Output::new(&audit);
-        audit.checked.iter().for_each(|(name, count)| output.line(format!("{name}: {count}")));
+        audit
+            .checked
+            .iter()
+            .for_each(|(name, count)| output.line(format!("{name}: {count}")));
         audit.notes.iter().for_each(|note| output.warning(note));
         for findings in audit.findings.chunk_by(|a, b| a.kind == b.kind) {
             output.line("");
             output.heading(format!("{}: {}", findings[0].kind, findings.len()));
             output.table(
                 &["id", "service"],
-                findings
-                    .iter()
-                    .take(MAX_ROWS)
-                    .map(|finding| Row::new(&[&finding.id, &finding.service]).details([&finding.detail])),
+                findings.iter().take(MAX_ROWS).map(|finding| {
+                    Row::new(&[&finding.id, &finding.service]).details([&finding.detail])
+                }),
             );
             if findings.len() > MAX_ROWS {
                 output.line("--json prints the rest");

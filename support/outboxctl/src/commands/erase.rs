@@ -27,17 +27,33 @@ impl EraseArgs {
         services: Vec<Operator>,
         broker: &Broker,
     ) -> Result<Output, OperatorError> {
-        let aggregate = AggregateId { kind: self.kind, key: self.key };
-        let erased = admin::erase(operator, &services, broker, &aggregate, self.confirm.dry_run()).await?;
+        let aggregate = AggregateId {
+            kind: self.kind,
+            key: self.key,
+        };
+        let erased = admin::erase(
+            operator,
+            &services,
+            broker,
+            &aggregate,
+            self.confirm.dry_run(),
+        )
+        .await?;
         let mut output = Output::change("erase", self.confirm.dry_run(), &erased);
-        output.summary("erase", "erased", format!("these copies of {}/{}:", aggregate.kind, aggregate.key));
+        output.summary(
+            "erase",
+            "erased",
+            format!("these copies of {}/{}:", aggregate.kind, aggregate.key),
+        );
         output.fields(&erased);
         if erased.outbox_events + erased.messages == 0 {
             output
                 .warning("Outbox and stream have no event of this aggregate. Check its type with outboxctl show KEY.");
         }
         for name in erased.unchecked {
-            output.problem(format!("subscription {name} may have copies: run it again with that database as the peer"));
+            output.problem(format!(
+                "subscription {name} may have copies: run it again with that database as the peer"
+            ));
         }
         Ok(output)
     }

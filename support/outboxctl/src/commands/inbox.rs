@@ -3,7 +3,8 @@
 use base64::prelude::{BASE64_STANDARD, Engine};
 use outbox_core::Envelope;
 use outbox_core::admin::{
-    self, InboxEvent, InboxFilter, InboxMessage, Operator, OperatorError, Queue, Resolution, Selection,
+    self, InboxEvent, InboxFilter, InboxMessage, Operator, OperatorError, Queue, Resolution,
+    Selection,
 };
 use serde_json::json;
 use uuid::Uuid;
@@ -62,7 +63,11 @@ pub struct ResolveArgs {
 }
 
 impl FilterArgs {
-    async fn resolve(self, operator: &Operator, limit: Option<i64>) -> Result<InboxFilter, OperatorError> {
+    async fn resolve(
+        self,
+        operator: &Operator,
+        limit: Option<i64>,
+    ) -> Result<InboxFilter, OperatorError> {
         Ok(InboxFilter {
             selection: self.selector.resolve(operator).await?,
             subscription: self.subscription,
@@ -75,8 +80,14 @@ impl FilterArgs {
 impl InboxCommand {
     pub async fn run(self, operator: &Operator, queue: Queue) -> Result<Output, OperatorError> {
         match self {
-            Self::List { filter, limit, wide } => {
-                let events = admin::inbox_events(operator, queue, &filter.resolve(operator, limit).await?).await?;
+            Self::List {
+                filter,
+                limit,
+                wide,
+            } => {
+                let events =
+                    admin::inbox_events(operator, queue, &filter.resolve(operator, limit).await?)
+                        .await?;
                 let mut output = Output::new(&events);
                 table(&mut output, &events, wide);
                 if events.is_empty() {
@@ -92,7 +103,10 @@ impl InboxCommand {
 }
 
 async fn show(operator: &Operator, queue: Queue, id: Uuid) -> Result<Output, OperatorError> {
-    let filter = InboxFilter { selection: Selection::of(vec![id]), ..InboxFilter::default() };
+    let filter = InboxFilter {
+        selection: Selection::of(vec![id]),
+        ..InboxFilter::default()
+    };
     let messages = admin::inbox_messages(operator, queue, &filter).await?;
     let json = messages.iter().map(|InboxMessage { event, message }| match str::from_utf8(&message.payload) {
         Ok(text) => (event, json!({"headers": message.headers, "payload": text})),
@@ -105,9 +119,16 @@ async fn show(operator: &Operator, queue: Queue, id: Uuid) -> Result<Output, Ope
         output.problem(format!("no {} has the id {id}", noun(queue)));
     }
     for InboxMessage { event, message } in &messages {
-        output.heading(format!("{} of subscription {}", noun(queue), event.consumer));
+        output.heading(format!(
+            "{} of subscription {}",
+            noun(queue),
+            event.consumer
+        ));
         output.fields(event);
-        message.headers.iter().for_each(|(name, value)| output.field("header", format!("{name}: {value}")));
+        message
+            .headers
+            .iter()
+            .for_each(|(name, value)| output.field("header", format!("{name}: {value}")));
         output.line("  payload");
         output.verbatim(&message.payload);
         if let Err(error) = Envelope::read(message) {
@@ -124,7 +145,8 @@ async fn resolve(
     args: ResolveArgs,
 ) -> Result<Output, OperatorError> {
     let filter = args.filter.resolve(operator, None).await?;
-    let result = admin::resolve(operator, queue, resolution, &filter, args.confirm.dry_run()).await?;
+    let result =
+        admin::resolve(operator, queue, resolution, &filter, args.confirm.dry_run()).await?;
     let mut output = Output::change(&result.command, args.confirm.dry_run(), &result);
     let count = counted(result.resolved.len() as i64, noun(queue));
     match resolution {
@@ -134,14 +156,23 @@ async fn resolve(
     table(&mut output, &result.resolved, false);
     if !result.waiting.is_empty() {
         output.line("");
-        output.heading(format!("{} behind them will follow:", counted(result.waiting.len() as i64, "parked event")));
+        output.heading(format!(
+            "{} behind them will follow:",
+            counted(result.waiting.len() as i64, "parked event")
+        ));
         table(&mut output, &result.waiting, false);
     }
     for (aggregate, first, last) in result.skipped {
-        output.warning(format!("sequences {first} to {last} of {aggregate} never arrived and are skipped"));
+        output.warning(format!(
+            "sequences {first} to {last} of {aggregate} never arrived and are skipped"
+        ));
     }
     for (event, reason) in result.refused {
-        output.problem(format!("{} in {}: {reason}", event.event_id.unwrap_or(event.id), event.consumer));
+        output.problem(format!(
+            "{} in {}: {reason}",
+            event.event_id.unwrap_or(event.id),
+            event.consumer
+        ));
     }
     for id in result.unknown {
         output.problem(format!("no {} has the id {id}", noun(queue)));
@@ -151,18 +182,35 @@ async fn resolve(
 
 fn table(output: &mut Output, events: &[InboxEvent], wide: bool) {
     let rows = events.iter().map(|event| {
-        let row =
-            Row::new(&[&event.event_id.unwrap_or(event.id), &event.attempts, &age(&event.since), &event.consumer]);
+        let row = Row::new(&[
+            &event.event_id.unwrap_or(event.id),
+            &event.attempts,
+            &age(&event.since),
+            &event.consumer,
+        ]);
         if wide {
             return row.all_fields(event);
         }
-        let [name, kind, key] = [&event.event_type, &event.aggregate_type, &event.aggregate_id].map(optional);
-        row.details(event.aggregate_sequence.map(|sequence| format!("{name}, sequence {sequence} of {kind}/{key}")))
-            .details([&event.reason])
+        let [name, kind, key] = [
+            &event.event_type,
+            &event.aggregate_type,
+            &event.aggregate_id,
+        ]
+        .map(optional);
+        row.details(
+            event
+                .aggregate_sequence
+                .map(|sequence| format!("{name}, sequence {sequence} of {kind}/{key}")),
+        )
+        .details([&event.reason])
     });
     output.table(&["id", "attempts", "age", "subscription"], rows);
 }
 
 fn noun(queue: Queue) -> &'static str {
-    if queue == Queue::Parked { "parked event" } else { "dead letter" }
+    if queue == Queue::Parked {
+        "parked event"
+    } else {
+        "dead letter"
+    }
 }

@@ -28,7 +28,11 @@ impl IncidentsCommand {
         if let Self::Resolve { kind, confirm } = self {
             report = admin::resolve_incidents(operator, &kind, confirm.dry_run()).await?;
             output = Output::change("incidents resolve", confirm.dry_run(), &report);
-            output.summary("resolve", "resolved", counted(report.incidents.len() as i64, "incident"));
+            output.summary(
+                "resolve",
+                "resolved",
+                counted(report.incidents.len() as i64, "incident"),
+            );
         } else {
             report = admin::incidents(operator).await?;
             output = Output::new(&report);
@@ -38,11 +42,18 @@ impl IncidentsCommand {
         output.table(
             &["lost changes of", "key", "first", "last"],
             report.lost_changes.iter().map(|row| {
-                Row::new(&[&row.aggregate_type, &row.aggregate_id, &row.first_sequence, &row.last_sequence])
+                Row::new(&[
+                    &row.aggregate_type,
+                    &row.aggregate_id,
+                    &row.first_sequence,
+                    &row.last_sequence,
+                ])
             }),
         );
         if !report.lost_changes.is_empty() {
-            output.warning("Resolving repairs no row. Make these changes by hand first: see the runbook.");
+            output.warning(
+                "Resolving repairs no row. Make these changes by hand first: see the runbook.",
+            );
         }
         Ok(output)
     }
@@ -50,7 +61,11 @@ impl IncidentsCommand {
 
 pub fn table(output: &mut Output, incidents: &[admin::Incident]) {
     let rows = incidents.iter().map(|row| {
-        let state = if row.resolved_at.is_some() { "resolved" } else { "open" };
+        let state = if row.resolved_at.is_some() {
+            "resolved"
+        } else {
+            "open"
+        };
         Row::new(&[
             &row.kind,
             &row.stream,
@@ -60,7 +75,16 @@ pub fn table(output: &mut Output, incidents: &[admin::Incident]) {
             &age(&row.noticed_at),
             &state,
         ])
-        .details(row.subscriptions.iter().map(|name| format!("subscription {name}")))
+        .details(
+            row.subscriptions
+                .iter()
+                .map(|name| format!("subscription {name}")),
+        )
     });
-    output.table(&["incident", "stream", "first", "last", "events", "age", "state"], rows);
+    output.table(
+        &[
+            "incident", "stream", "first", "last", "events", "age", "state",
+        ],
+        rows,
+    );
 }

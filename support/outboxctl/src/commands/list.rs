@@ -49,7 +49,10 @@ impl ListArgs {
                 return row.all_fields(event);
             }
             row.details(
-                event.last_error.iter().map(|error| format!("{}: {error}", counted(event.attempts.into(), "attempt"))),
+                event
+                    .last_error
+                    .iter()
+                    .map(|error| format!("{}: {error}", counted(event.attempts.into(), "attempt"))),
             )
         });
         output.table(&["event", "#", "state", "age", "type"], rows);

@@ -19,7 +19,12 @@ pub struct Progress {
 impl Progress {
     /// `done` is a verb such as "removed".
     pub fn new(done: &'static str) -> Self {
-        Self { done, is_terminal: io::stderr().is_terminal(), has_line: false, shown_at: Instant::now() }
+        Self {
+            done,
+            is_terminal: io::stderr().is_terminal(),
+            has_line: false,
+            shown_at: Instant::now(),
+        }
     }
 
     pub fn show(&mut self, count: i64, of: Option<i64>) {

@@ -32,7 +32,10 @@ impl PurgeArgs {
         }
         let stop = cancel_on_signal();
         let mut progress = Progress::new("removed");
-        let removed = admin::purge(operator, self.older_than, &stop, |count| progress.show(count as i64, None)).await?;
+        let removed = admin::purge(operator, self.older_than, &stop, |count| {
+            progress.show(count as i64, None)
+        })
+        .await?;
         let mut output = Output::change("purge", DryRun::No, &json!({"removed": removed}));
         output.line(format!("removed {}", events(removed as i64)));
         if stop.is_cancelled() {

@@ -19,12 +19,18 @@ pub struct RebuildArgs {
 impl RebuildArgs {
     pub async fn run(self, operator: &Operator, broker: &Broker) -> Result<Output, OperatorError> {
         broker.connected().await?;
-        let plan = admin::rebuild(operator, broker, &self.subscription, self.confirm.dry_run()).await?;
+        let plan =
+            admin::rebuild(operator, broker, &self.subscription, self.confirm.dry_run()).await?;
         let mut output = Output::change("rebuild", self.confirm.dry_run(), &plan);
         output.summary("empty", "emptied", plan.tables.join(", "));
-        output.line(format!("The service then applies {} again; see outboxctl status.", events(plan.events as i64)));
+        output.line(format!(
+            "The service then applies {} again; see outboxctl status.",
+            events(plan.events as i64)
+        ));
         if plan.has_external_calls {
-            output.warning("A handler calls another system, and will repeat that call for each event.");
+            output.warning(
+                "A handler calls another system, and will repeat that call for each event.",
+            );
         }
         Ok(output)
     }

@@ -20,7 +20,10 @@ impl ReleaseArgs {
         let result = admin::release(operator, &self.worker, self.confirm.dry_run()).await?;
         let mut output = Output::change("release", self.confirm.dry_run(), &result);
         match result.impact.total.events {
-            0 => output.warning(format!("No worker {} holds a lease. See outboxctl status.", self.worker)),
+            0 => output.warning(format!(
+                "No worker {} holds a lease. See outboxctl status.",
+                self.worker
+            )),
             count => output.summary("release", "released", events(count)),
         }
         output.impact(&result.impact);

@@ -33,20 +33,42 @@ impl ReplayArgs {
         let mut output;
         if self.confirm.dry_run() == DryRun::Yes {
             let impact = admin::published(operator, &selection, self.after).await?;
-            output = Output::change("replay", DryRun::Yes, &json!({"impact": impact, "refused": refused}));
-            output.line(format!("would publish {} again, {} per second", events(impact.total.events), self.rate));
+            output = Output::change(
+                "replay",
+                DryRun::Yes,
+                &json!({"impact": impact, "refused": refused}),
+            );
+            output.line(format!(
+                "would publish {} again, {} per second",
+                events(impact.total.events),
+                self.rate
+            ));
             output.impact(&impact);
         } else {
             let mut progress = Progress::new("published again");
             let report = |sent, total| progress.show(sent as i64, Some(total));
-            let replayed =
-                admin::replay(operator, broker, &selection, self.after, self.rate.get(), &cancel_on_signal(), report)
-                    .await?;
-            output = Output::change("replay", DryRun::No, &json!({"replayed": replayed, "refused": refused}));
+            let replayed = admin::replay(
+                operator,
+                broker,
+                &selection,
+                self.after,
+                self.rate.get(),
+                &cancel_on_signal(),
+                report,
+            )
+            .await?;
+            output = Output::change(
+                "replay",
+                DryRun::No,
+                &json!({"replayed": replayed, "refused": refused}),
+            );
             output.line(format!("published {} again", events(replayed.sent as i64)));
             if let Some(reason) = replayed.interrupted {
-                let after =
-                    replayed.last.or(self.after).map(|last| format!(" with --after {last}")).unwrap_or_default();
+                let after = replayed
+                    .last
+                    .or(self.after)
+                    .map(|last| format!(" with --after {last}"))
+                    .unwrap_or_default();
                 output.problem(format!("interrupted: {reason}; run it again{after}"));
             }
         }

@@ -25,10 +25,14 @@ impl RepublishArgs {
         if let Some(peer) = peer {
             peer.check().await?;
         }
-        let result = admin::republish(operator, peer.as_slice(), broker, self.confirm.dry_run()).await?;
+        let result =
+            admin::republish(operator, peer.as_slice(), broker, self.confirm.dry_run()).await?;
         let mut output = Output::change("republish", self.confirm.dry_run(), &result);
         output.summary("requeue", "requeued", events(result.events as i64));
-        result.unrepaired.iter().for_each(|reason| output.problem(reason));
+        result
+            .unrepaired
+            .iter()
+            .for_each(|reason| output.problem(reason));
         Ok(output)
     }
 }

@@ -21,7 +21,12 @@ pub struct RequeueArgs {
 
 impl RequeueArgs {
     pub async fn run(self, operator: &Operator) -> Result<Output, OperatorError> {
-        let result = admin::requeue(operator, &self.selector.resolve(operator).await?, self.confirm.dry_run()).await?;
+        let result = admin::requeue(
+            operator,
+            &self.selector.resolve(operator).await?,
+            self.confirm.dry_run(),
+        )
+        .await?;
         let mut output = Output::change("requeue", self.confirm.dry_run(), &result);
         output.summary("requeue", "requeued", events(result.impact.total.events));
         output.summary("unblock", "unblocked", events(result.successors as i64));

@@ -46,21 +46,35 @@ impl ServeArgs {
             return Ok(service_kit::check_health(self.ui_addr).await);
         }
         let mut token = self.ui_token.filter(|token| !token.is_empty());
-        token.as_ref().map(|token| service_kit::config::secret("UI_TOKEN", token)).transpose()?;
+        token
+            .as_ref()
+            .map(|token| service_kit::config::secret("UI_TOKEN", token))
+            .transpose()?;
         if token.is_none() && self.allow_changes {
-            log(format!("log in with the password {}", token.insert(Uuid::new_v4().simple().to_string())));
+            log(format!(
+                "log in with the password {}",
+                token.insert(Uuid::new_v4().simple().to_string())
+            ));
         }
         if token.is_none() && !self.ui_addr.ip().is_loopback() && !self.ui_allow_anonymous {
-            return Err(Error::Usage("UI_ADDR is not a loopback address: set UI_TOKEN, or UI_ALLOW_ANONYMOUS=true"));
+            return Err(Error::Usage(
+                "UI_ADDR is not a loopback address: set UI_TOKEN, or UI_ALLOW_ANONYMOUS=true",
+            ));
         }
         let ui = Ui::new(connection.all_databases()?, connection.broker().await?)
             .with_name(self.ui_name)
             .with_token(token)
             .with_hint(self.ui_hint)
             .allow_changes(self.allow_changes);
-        let routes = ui.clone().routes().route("/health/status", axum::routing::get(async || "ready"));
+        let routes = ui
+            .clone()
+            .routes()
+            .route("/health/status", axum::routing::get(async || "ready"));
         let listener = service_kit::bind("UI_ADDR", self.ui_addr).await?;
-        log(format!("the web UI is at http://{}", listener.local_addr().unwrap_or(self.ui_addr)));
+        log(format!(
+            "the web UI is at http://{}",
+            listener.local_addr().unwrap_or(self.ui_addr)
+        ));
         tokio::select! {
             () = service_kit::serve(listener, routes, service_kit::Limits::default(), cancel_on_signal()) => {}
             () = sample_backlog(ui) => {}

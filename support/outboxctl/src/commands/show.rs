@@ -23,20 +23,42 @@ impl ShowArgs {
             peer.check().await?;
             operator.differs_from(peer).await?;
         }
-        let timeline =
-            crate::timeline::Timeline::of(&[&[operator], peer.as_slice()].concat(), broker, &self.id).await?;
+        let timeline = crate::timeline::Timeline::of(
+            &[&[operator], peer.as_slice()].concat(),
+            broker,
+            &self.id,
+        )
+        .await?;
         let mut output = Output::new(&timeline);
-        if timeline.databases.iter().all(admin::ServiceHistory::is_empty) {
+        if timeline
+            .databases
+            .iter()
+            .all(admin::ServiceHistory::is_empty)
+        {
             output.problem(format!("{} not found", self.id));
         }
         for history in &timeline.databases {
             for event in &history.outbox {
-                output.heading(format!("outbox of {}: {}", history.service, event.event_type));
-                output.fields(&EventRow { headers: None, payload: None, ..event.clone() });
-                if let Some(message) = timeline.messages.iter().find(|message| message.event_id == event.event_id) {
+                output.heading(format!(
+                    "outbox of {}: {}",
+                    history.service, event.event_type
+                ));
+                output.fields(&EventRow {
+                    headers: None,
+                    payload: None,
+                    ..event.clone()
+                });
+                if let Some(message) = timeline
+                    .messages
+                    .iter()
+                    .find(|message| message.event_id == event.event_id)
+                {
                     output.field(
                         "message",
-                        format!("{} {}, stored {}", message.stream, message.sequence, message.stored_at),
+                        format!(
+                            "{} {}, stored {}",
+                            message.stream, message.sequence, message.stored_at
+                        ),
                     );
                     for delivery in &message.consumers {
                         output.field(delivery.state, &delivery.consumer);
@@ -51,7 +73,10 @@ impl ShowArgs {
                 output.line("");
             }
             for record in &history.inbox {
-                output.heading(format!("inbox of {}, subscription {}", history.service, record.consumer));
+                output.heading(format!(
+                    "inbox of {}, subscription {}",
+                    history.service, record.consumer
+                ));
                 output.fields(record);
             }
             for sequence in &history.sequences {

@@ -20,21 +20,40 @@ pub async fn run(operator: &Operator, broker: &Broker) -> Result<Output, Operato
     super::incidents::table(&mut output, &status.database.incidents);
     output.line("");
     if let Some(transaction) = &status.database.old_transaction {
-        output.warning(format!("a transaction has blocked vacuum for {}", duration(transaction.age_seconds)));
+        output.warning(format!(
+            "a transaction has blocked vacuum for {}",
+            duration(transaction.age_seconds)
+        ));
         output.fields(transaction);
     }
     if status.problems.is_empty() {
-        match status.database.parked.iter().map(|parked| parked.events).sum() {
+        match status
+            .database
+            .parked
+            .iter()
+            .map(|parked| parked.events)
+            .sum()
+        {
             0 => output.success("no problem"),
-            parked => output.warning(format!("no action needed yet: {} parked for less than a minute", events(parked))),
+            parked => output.warning(format!(
+                "no action needed yet: {} parked for less than a minute",
+                events(parked)
+            )),
         }
     }
-    status.problems.iter().for_each(|problem| output.problem(&problem.text));
+    status
+        .problems
+        .iter()
+        .for_each(|problem| output.problem(&problem.text));
     Ok(output)
 }
 
 fn outbox(output: &mut Output, status: &admin::Status) {
-    let stream = status.stream.as_ref().map(|stream| format!(" → stream {stream}")).unwrap_or_default();
+    let stream = status
+        .stream
+        .as_ref()
+        .map(|stream| format!(" → stream {stream}"))
+        .unwrap_or_default();
     output.heading(format!("{}{stream}", status.service));
     output.line(format!(
         "last minute: appended {}, published {}",
@@ -42,7 +61,10 @@ fn outbox(output: &mut Output, status: &admin::Status) {
         rate(status.published_last_minute)
     ));
     match status.oldest_unpublished_seconds {
-        Some(oldest) => output.line(format!("the oldest unpublished event is {} old", duration(oldest))),
+        Some(oldest) => output.line(format!(
+            "the oldest unpublished event is {} old",
+            duration(oldest)
+        )),
         None => output.line("every event is published"),
     }
     if let Some(cdc) = &status.cdc {
@@ -57,48 +79,93 @@ fn outbox(output: &mut Output, status: &admin::Status) {
     }
     output.table(
         &["state", "events"],
-        status.states.iter().map(|(state, count)| Row::new(&[state, count]).colored(state)),
+        status
+            .states
+            .iter()
+            .map(|(state, count)| Row::new(&[state, count]).colored(state)),
     );
     output.table(
         &["worker", "leased", "expired", "time left"],
-        status
-            .leases
-            .iter()
-            .map(|lease| Row::new(&[&lease.worker, &lease.events, &lease.expired, &duration(lease.seconds_left)])),
+        status.leases.iter().map(|lease| {
+            Row::new(&[
+                &lease.worker,
+                &lease.events,
+                &lease.expired,
+                &duration(lease.seconds_left),
+            ])
+        }),
     );
     let blocked = status.blocked.iter().map(|row| {
-        Row::new(&[&format!("{}/{}", row.aggregate_type, row.aggregate_id), &row.successors, &age(&row.failed_at)])
-            .details([format!("failed: {} {}", row.event_type, row.failed_event_id)])
-            .details(&row.last_error)
+        Row::new(&[
+            &format!("{}/{}", row.aggregate_type, row.aggregate_id),
+            &row.successors,
+            &age(&row.failed_at),
+        ])
+        .details([format!(
+            "failed: {} {}",
+            row.event_type, row.failed_event_id
+        )])
+        .details(&row.last_error)
     });
     output.table(&["blocked aggregate", "events behind", "age"], blocked);
 }
 
-fn subscriptions(output: &mut Output, ServiceStatus { database, broker, .. }: &ServiceStatus) {
+fn subscriptions(
+    output: &mut Output,
+    ServiceStatus {
+        database, broker, ..
+    }: &ServiceStatus,
+) {
     output.table(
         &["stream", "messages", "size", "first", "last"],
         broker.stream.iter().map(|row| {
-            Row::new(&[&row.name, &row.messages, &size(row.bytes), &row.first_sequence, &row.last_sequence])
+            Row::new(&[
+                &row.name,
+                &row.messages,
+                &size(row.bytes),
+                &row.first_sequence,
+                &row.last_sequence,
+            ])
         }),
     );
     output.table(
-        &["subscription", "stream", "pending", "unacknowledged", "redelivered"],
-        broker
-            .consumers()
-            .map(|row| Row::new(&[&row.name, &row.stream, &row.pending, &row.ack_pending, &row.redelivered])),
+        &[
+            "subscription",
+            "stream",
+            "pending",
+            "unacknowledged",
+            "redelivered",
+        ],
+        broker.consumers().map(|row| {
+            Row::new(&[
+                &row.name,
+                &row.stream,
+                &row.pending,
+                &row.ack_pending,
+                &row.redelivered,
+            ])
+        }),
     );
     output.table(
         &["subscription", "processed", "dead letters"],
-        database
-            .inboxes
-            .iter()
-            .map(|row| Row::new(&[&row.consumer, &rate(row.processed_last_minute), &row.dead_letters])),
+        database.inboxes.iter().map(|row| {
+            Row::new(&[
+                &row.consumer,
+                &rate(row.processed_last_minute),
+                &row.dead_letters,
+            ])
+        }),
     );
     output.table(
         &["subscription", "parked for", "events", "due", "oldest"],
-        database
-            .parked
-            .iter()
-            .map(|row| Row::new(&[&row.consumer, &row.reason, &row.events, &row.due, &duration(row.oldest_seconds)])),
+        database.parked.iter().map(|row| {
+            Row::new(&[
+                &row.consumer,
+                &row.reason,
+                &row.events,
+                &row.due,
+                &duration(row.oldest_seconds),
+            ])
+        }),
     );
 }

@@ -19,8 +19,15 @@ async fn render(ui: Ui) -> Result<Markup, OperatorError> {
     let (reachable, mut errors) = ui.reachable().await;
     let mut actions = Vec::new();
     for (operator, service) in reachable {
-        let of_service = admin::actions(operator, LIMIT).await.map_err(|error| errors.push(operator.context(error)));
-        actions.extend(of_service.unwrap_or_default().into_iter().map(|action| (service.clone(), action)));
+        let of_service = admin::actions(operator, LIMIT)
+            .await
+            .map_err(|error| errors.push(operator.context(error)));
+        actions.extend(
+            of_service
+                .unwrap_or_default()
+                .into_iter()
+                .map(|action| (service.clone(), action)),
+        );
     }
     actions.sort_by(|(_, a), (_, b)| b.started_at.cmp(&a.started_at));
     Ok(html! {

@@ -43,9 +43,17 @@ pub async fn sample_backlog(ui: Ui) {
     loop {
         let started_at = Instant::now();
         let (services, errors) = ui.statuses().await;
-        let events = if errors.is_empty() { services.iter().map(backlog).sum() } else { None };
-        ui.backlog.record(Sample { at: Instant::now(), events });
-        sleep((started_at.elapsed() * IDLE_FACTOR).clamp(MIN_SAMPLE_INTERVAL, MAX_SAMPLE_INTERVAL)).await;
+        let events = if errors.is_empty() {
+            services.iter().map(backlog).sum()
+        } else {
+            None
+        };
+        ui.backlog.record(Sample {
+            at: Instant::now(),
+            events,
+        });
+        sleep((started_at.elapsed() * IDLE_FACTOR).clamp(MIN_SAMPLE_INTERVAL, MAX_SAMPLE_INTERVAL))
+            .await;
     }
 }
 
@@ -55,8 +63,18 @@ fn backlog(service: &ServiceStatus) -> Option<u64> {
         return None;
     }
     let unpublished: i64 = service.database.states.values().sum();
-    let parked: i64 = service.database.parked.iter().map(|count| count.events).sum();
-    let undelivered: u64 = service.broker.consumes.iter().map(|consumer| consumer.pending + consumer.ack_pending).sum();
+    let parked: i64 = service
+        .database
+        .parked
+        .iter()
+        .map(|count| count.events)
+        .sum();
+    let undelivered: u64 = service
+        .broker
+        .consumes
+        .iter()
+        .map(|consumer| consumer.pending + consumer.ack_pending)
+        .sum();
     Some((unpublished + parked).unsigned_abs() + undelivered)
 }
 
@@ -69,12 +87,28 @@ impl BacklogHistory {
 
     /// Draws the samples, with the newest at the right edge.
     pub fn chart(&self) -> Markup {
-        let samples: Vec<Sample> = self.0.lock().unwrap_or_else(PoisonError::into_inner).iter().copied().collect();
-        let Some(newest) = samples.last() else { return html! {} };
-        let peak = samples.iter().filter_map(|sample| sample.events).max().unwrap_or_default();
-        let now = newest.events.map_or("unknown".to_owned(), |events| counted(events as i64, "event"));
+        let samples: Vec<Sample> = self
+            .0
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .iter()
+            .copied()
+            .collect();
+        let Some(newest) = samples.last() else {
+            return html! {};
+        };
+        let peak = samples
+            .iter()
+            .filter_map(|sample| sample.events)
+            .max()
+            .unwrap_or_default();
+        let now = newest.events.map_or("unknown".to_owned(), |events| {
+            counted(events as i64, "event")
+        });
         let summary = format!("Now {now}, peak {peak}");
-        let measured = samples.split(|sample| sample.events.is_none()).filter(|run| !run.is_empty());
+        let measured = samples
+            .split(|sample| sample.events.is_none())
+            .filter(|run| !run.is_empty());
         html! {
             section.backlog {
                 h2 { "Backlog" }
@@ -93,7 +127,10 @@ impl BacklogHistory {
 fn area(run: &[Sample], newest: Instant, scale: u64) -> Markup {
     let x = |sample: &Sample| WINDOW.saturating_sub(newest - sample.at).as_secs();
     let y = |sample: &Sample| HEIGHT - sample.events.unwrap_or_default() * HEIGHT / scale;
-    let line: String = run.iter().map(|sample| format!("{},{} ", x(sample), y(sample))).collect();
+    let line: String = run
+        .iter()
+        .map(|sample| format!("{},{} ", x(sample), y(sample)))
+        .collect();
     let left = run.first().map_or(0, x);
     let right = run.last().map_or(0, x);
     html! {
@@ -110,13 +147,29 @@ mod tests {
     fn the_chart_drops_old_samples_and_has_a_gap_for_an_unknown_one() {
         let history = BacklogHistory::default();
         let start = Instant::now();
-        let samples = [(0, Some(999)), (100, Some(0)), (120, Some(40)), (150, None), (190, Some(20)), (200, Some(1))];
+        let samples = [
+            (0, Some(999)),
+            (100, Some(0)),
+            (120, Some(40)),
+            (150, None),
+            (190, Some(20)),
+            (200, Some(1)),
+        ];
         for (seconds, events) in samples {
-            history.record(Sample { at: start + Duration::from_secs(seconds), events });
+            history.record(Sample {
+                at: start + Duration::from_secs(seconds),
+                events,
+            });
         }
         let chart = history.chart().into_string();
         assert!(chart.contains("Now 1 event, peak 40"), "{chart}");
-        assert!(chart.contains(r#"<polyline points="80,100 100,0">"#), "{chart}");
-        assert!(chart.contains(r#"<polyline points="170,50 180,98">"#), "{chart}");
+        assert!(
+            chart.contains(r#"<polyline points="80,100 100,0">"#),
+            "{chart}"
+        );
+        assert!(
+            chart.contains(r#"<polyline points="170,50 180,98">"#),
+            "{chart}"
+        );
     }
 }

@@ -58,20 +58,49 @@ pub(super) async fn preview(State(ui): State<Ui>, Query(change): Query<Change>) 
 }
 
 /// Runs the repair, unless it affects more than the preview showed.
-pub(super) async fn confirm(State(ui): State<Ui>, Query(change): Query<Change>, request: Request) -> Response {
+pub(super) async fn confirm(
+    State(ui): State<Ui>,
+    Query(change): Query<Change>,
+    request: Request,
+) -> Response {
     // Not the change itself, which may take minutes.
-    let Confirmation { shown, name } = match timeout(FORM_TIMEOUT, Form::from_request(request, &())).await {
-        Ok(Ok(Form(confirmed))) => confirmed,
-        Ok(Err(rejection)) => return rejection.into_response(),
-        Err(_elapsed) => return StatusCode::REQUEST_TIMEOUT.into_response(),
-    };
+    let Confirmation { shown, name } =
+        match timeout(FORM_TIMEOUT, Form::from_request(request, &())).await {
+            Ok(Ok(Form(confirmed))) => confirmed,
+            Ok(Err(rejection)) => return rejection.into_response(),
+            Err(_elapsed) => return StatusCode::REQUEST_TIMEOUT.into_response(),
+        };
     let content = async {
-        let operator = find_service(&ui, &change.filter.service).await?.with_name(name.trim());
-        if change.repair.run(&operator, &ui.services, &ui.broker, &change.filter, DryRun::Yes).await?.count > shown {
-            let reason = "Nothing was changed: the data has changed since you saw it. Reload the page.";
+        let operator = find_service(&ui, &change.filter.service)
+            .await?
+            .with_name(name.trim());
+        if change
+            .repair
+            .run(
+                &operator,
+                &ui.services,
+                &ui.broker,
+                &change.filter,
+                DryRun::Yes,
+            )
+            .await?
+            .count
+            > shown
+        {
+            let reason =
+                "Nothing was changed: the data has changed since you saw it. Reload the page.";
             return confirmation(&ui, &change, Some(reason)).await;
         }
-        let outcome = change.repair.run(&operator, &ui.services, &ui.broker, &change.filter, DryRun::No).await?;
+        let outcome = change
+            .repair
+            .run(
+                &operator,
+                &ui.services,
+                &ui.broker,
+                &change.filter,
+                DryRun::No,
+            )
+            .await?;
         Ok(done(&change, &outcome))
     };
     respond(&ui, content.await)
@@ -85,13 +114,29 @@ fn respond(ui: &Ui, content: Result<Markup, OperatorError>) -> Response {
             (StatusCode::BAD_GATEWAY, content)
         }
     };
-    (status, layout::page(ui, "/change", "Change", false, &content)).into_response()
+    (
+        status,
+        layout::page(ui, "/change", "Change", false, &content),
+    )
+        .into_response()
 }
 
-async fn confirmation(ui: &Ui, change: &Change, warning: Option<&str>) -> Result<Markup, OperatorError> {
+async fn confirmation(
+    ui: &Ui,
+    change: &Change,
+    warning: Option<&str>,
+) -> Result<Markup, OperatorError> {
     let operator = find_service(ui, &change.filter.service).await?;
-    let Outcome { count, summary } =
-        change.repair.run(&operator, &ui.services, &ui.broker, &change.filter, DryRun::Yes).await?;
+    let Outcome { count, summary } = change
+        .repair
+        .run(
+            &operator,
+            &ui.services,
+            &ui.broker,
+            &change.filter,
+            DryRun::Yes,
+        )
+        .await?;
     Ok(html! {
         h1 { (change.repair.verb()) " in " (change.filter.service) "?" }
         p.quiet { (change.repair.description()) }

@@ -18,7 +18,11 @@ pub(super) fn escape(bytes: &(impl AsRef<[u8]> + ?Sized)) -> String {
         return format::escape(bytes);
     }
     let end = str::from_utf8(bytes).map_or(MAX_BYTES, |text| text.floor_char_boundary(MAX_BYTES));
-    format!("{}… (truncated: the CLI shows all {} bytes)", format::escape(&bytes[..end]), bytes.len())
+    format!(
+        "{}… (truncated: the CLI shows all {} bytes)",
+        format::escape(&bytes[..end]),
+        bytes.len()
+    )
 }
 
 pub(super) fn text(value: impl ToString) -> Markup {
@@ -55,7 +59,10 @@ pub(super) fn ago(at: &str) -> Markup {
 
 /// The time of day, to the millisecond.
 pub fn clock(at: OffsetDateTime) -> String {
-    at.format(format_description!("[hour]:[minute]:[second].[subsecond digits:3]")).unwrap_or_default()
+    at.format(format_description!(
+        "[hour]:[minute]:[second].[subsecond digits:3]"
+    ))
+    .unwrap_or_default()
 }
 
 pub(super) fn figure(number: impl std::fmt::Display, noun: &str) -> Markup {
@@ -63,7 +70,10 @@ pub(super) fn figure(number: impl std::fmt::Display, noun: &str) -> Markup {
 }
 
 /// A table that a narrow screen shows as one block for each row.
-pub(super) fn table<const N: usize>(names: [&str; N], rows: impl IntoIterator<Item = [Markup; N]>) -> Markup {
+pub(super) fn table<const N: usize>(
+    names: [&str; N],
+    rows: impl IntoIterator<Item = [Markup; N]>,
+) -> Markup {
     html! {
         table {
             thead { tr { @for name in names { th scope="col" { (name) } } } }

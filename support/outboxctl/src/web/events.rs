@@ -12,20 +12,44 @@ use super::{LiveRequest, Ui};
 
 const LIMIT: i64 = 100;
 
-pub(super) async fn page(State(ui): State<Ui>, Query(filter): Query<Filter>, request: LiveRequest) -> Response {
-    request.live(ui, "Events", move |ui| render(ui, filter.clone())).await
+pub(super) async fn page(
+    State(ui): State<Ui>,
+    Query(filter): Query<Filter>,
+    request: LiveRequest,
+) -> Response {
+    request
+        .live(ui, "Events", move |ui| render(ui, filter.clone()))
+        .await
 }
 
 async fn render(ui: Ui, filter: Filter) -> Result<Markup, OperatorError> {
     let (reachable, mut errors) = ui.reachable().await;
     let mut found = Vec::new();
-    for (operator, _) in reachable.iter().filter(|(_, service)| filter.includes(service)) {
+    for (operator, _) in reachable
+        .iter()
+        .filter(|(_, service)| filter.includes(service))
+    {
         let events = async {
-            let admin::InboxFilter { selection, error, .. } = filter.resolve(operator).await?;
-            admin::list(operator, &admin::Filter { selection, error, state: filter.state.parse().ok(), limit: LIMIT })
-                .await
+            let admin::InboxFilter {
+                selection, error, ..
+            } = filter.resolve(operator).await?;
+            admin::list(
+                operator,
+                &admin::Filter {
+                    selection,
+                    error,
+                    state: filter.state.parse().ok(),
+                    limit: LIMIT,
+                },
+            )
+            .await
         };
-        found.extend(events.await.map_err(|error| errors.push(operator.context(error))).unwrap_or_default());
+        found.extend(
+            events
+                .await
+                .map_err(|error| errors.push(operator.context(error)))
+                .unwrap_or_default(),
+        );
     }
     // RFC 3339 in one time zone sorts as text.
     found.sort_by(|a, b| b.created_at.cmp(&a.created_at));
@@ -45,7 +69,15 @@ async fn render(ui: Ui, filter: Filter) -> Result<Markup, OperatorError> {
 
 fn list(events: &[EventRow]) -> Markup {
     table(
-        ["Event", "Type", "Aggregate", "Sequence", "State", "Committed", "Last error"],
+        [
+            "Event",
+            "Type",
+            "Aggregate",
+            "Sequence",
+            "State",
+            "Committed",
+            "Last error",
+        ],
         events.iter().map(|event| {
             [
                 event_link(event.event_id),

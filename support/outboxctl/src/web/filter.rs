@@ -22,7 +22,11 @@ pub(super) struct Filter {
 
 impl Filter {
     pub fn of(service: &str, of: impl ToString) -> Self {
-        Self { service: service.to_owned(), of: of.to_string(), ..Self::default() }
+        Self {
+            service: service.to_owned(),
+            of: of.to_string(),
+            ..Self::default()
+        }
     }
 
     pub fn includes(&self, service: &str) -> bool {
@@ -32,10 +36,20 @@ impl Filter {
     pub async fn resolve(&self, operator: &Operator) -> Result<InboxFilter, OperatorError> {
         let given = |text: &str| (!text.is_empty()).then(|| text.to_owned());
         let invalid = |name, value| OperatorError::Refused(format!("invalid {name}: {value:?}"));
-        given(&self.state).map(|state| state.parse::<State>().map_err(|_| invalid("state", state))).transpose()?;
-        let id = given(&self.of).map(|id| id.parse().map_err(|_| invalid("id", id))).transpose()?;
+        given(&self.state)
+            .map(|state| state.parse::<State>().map_err(|_| invalid("state", state)))
+            .transpose()?;
+        let id = given(&self.of)
+            .map(|id| id.parse().map_err(|_| invalid("id", id)))
+            .transpose()?;
         let since = match given(&self.since) {
-            Some(age) => Some(operator.at(TimeBound::Ago(duration(&age).map_err(|_| invalid("age", age))?)).await?),
+            Some(age) => Some(
+                operator
+                    .at(TimeBound::Ago(
+                        duration(&age).map_err(|_| invalid("age", age))?,
+                    ))
+                    .await?,
+            ),
             None => None,
         };
         let selection = Selection {
@@ -45,7 +59,12 @@ impl Filter {
             since,
             until: None,
         };
-        Ok(InboxFilter { selection, subscription: given(&self.subscription), error: given(&self.error), limit: None })
+        Ok(InboxFilter {
+            selection,
+            subscription: given(&self.subscription),
+            error: given(&self.error),
+            limit: None,
+        })
     }
 
     pub fn form(&self, services: &[(&Operator, String)], extra_field: &Markup) -> Markup {
@@ -67,7 +86,12 @@ pub(super) fn input(name: &str, label: &str, value: &str, hint: &str) -> Markup 
     html! { label { (label) input name=(name) value=(value) placeholder=(hint) autocomplete="off" spellcheck="false"; } }
 }
 
-pub(super) fn choice<'a>(name: &str, label: &str, chosen: &str, values: impl IntoIterator<Item = &'a str>) -> Markup {
+pub(super) fn choice<'a>(
+    name: &str,
+    label: &str,
+    chosen: &str,
+    values: impl IntoIterator<Item = &'a str>,
+) -> Markup {
     html! {
         label {
             (label)

@@ -19,7 +19,10 @@ pub(super) async fn page(State(ui): State<Ui>, request: LiveRequest) -> Response
 
 async fn render(ui: Ui) -> Result<Markup, OperatorError> {
     let (services, errors) = ui.statuses().await;
-    let is_empty = errors.is_empty() && services.iter().all(|service| has_no_events(&service.database));
+    let is_empty = errors.is_empty()
+        && services
+            .iter()
+            .all(|service| has_no_events(&service.database));
     Ok(html! {
         (problems(&services, &errors))
         @if is_empty { (first_event(ui.hint.as_deref())) } @else { (ui.backlog.chart()) }
@@ -36,7 +39,8 @@ async fn render(ui: Ui) -> Result<Markup, OperatorError> {
 
 fn has_no_events(status: &Status) -> bool {
     let has_published = status.last_publication_seconds.is_some();
-    let has_received = status.processed_last_minute > 0 || status.dead_letters > 0 || !status.parked.is_empty();
+    let has_received =
+        status.processed_last_minute > 0 || status.dead_letters > 0 || !status.parked.is_empty();
     status.states.is_empty() && !has_published && !has_received
 }
 
@@ -51,7 +55,8 @@ fn first_event(hint: Option<&str>) -> Markup {
 }
 
 fn problems(services: &[ServiceStatus], errors: &[OperatorError]) -> Markup {
-    let is_healthy = errors.is_empty() && services.iter().all(|service| service.problems.is_empty());
+    let is_healthy =
+        errors.is_empty() && services.iter().all(|service| service.problems.is_empty());
     html! {
         section.notice.stuck[!is_healthy] {
             @if is_healthy {
@@ -70,7 +75,9 @@ fn problems(services: &[ServiceStatus], errors: &[OperatorError]) -> Markup {
 }
 
 fn stages(of: &ServiceStatus, services: &[ServiceStatus]) -> Vec<Stage> {
-    let Some(name) = &of.database.stream else { return vec![outbox(&of.database)] };
+    let Some(name) = &of.database.stream else {
+        return vec![outbox(&of.database)];
+    };
     let mut stages = vec![outbox(&of.database), relay(&of.database)];
     stages.push(match &of.broker.stream {
         Some(stream) => Stage {
@@ -105,7 +112,12 @@ fn outbox(status: &Status) -> Stage {
     });
     let mut details = vec![html! { (rate(status.appended_last_minute)) " committed" }];
     details.extend(states);
-    Stage { name: "Outbox".to_owned(), figure: figure(all, "unpublished"), details, state }
+    Stage {
+        name: "Outbox".to_owned(),
+        figure: figure(all, "unpublished"),
+        details,
+        state,
+    }
 }
 
 fn relay(status: &Status) -> Stage {
@@ -116,29 +128,58 @@ fn relay(status: &Status) -> Stage {
         Some(lag) => html! { "reads the WAL, " (size(lag.unsigned_abs())) " behind" },
         None => html! { "polling" },
     });
-    let is_late = status.oldest_waiting_seconds.is_some_and(|age| age > STALL_SECONDS);
+    let is_late = status
+        .oldest_waiting_seconds
+        .is_some_and(|age| age > STALL_SECONDS);
     Stage {
         name: "Relay".to_owned(),
         figure: figure(rate(status.published_last_minute), "published"),
         details: last.into_iter().chain(cdc).collect(),
-        state: if is_late { StageState::Stuck } else { StageState::Healthy },
+        state: if is_late {
+            StageState::Stuck
+        } else {
+            StageState::Healthy
+        },
     }
 }
 
 fn inbox(consumer: &ConsumerStatus, services: &[ServiceStatus]) -> Stage {
     let behind = consumer.pending + consumer.ack_pending;
-    let mut state = if behind > 0 { StageState::Waiting } else { StageState::Healthy };
+    let mut state = if behind > 0 {
+        StageState::Waiting
+    } else {
+        StageState::Healthy
+    };
     let mut details = Vec::new();
     let subscription = (consumer.name.clone(), consumer.stream.clone());
-    if let Some(status) =
-        services.iter().map(|service| &service.database).find(|status| status.subscriptions.contains(&subscription))
+    if let Some(status) = services
+        .iter()
+        .map(|service| &service.database)
+        .find(|status| status.subscriptions.contains(&subscription))
     {
-        let list = |path| url(path, &[("service", &status.service), ("subscription", &consumer.name)]);
-        let parked: i64 = status.parked.iter().filter(|row| row.consumer == consumer.name).map(|row| row.events).sum();
+        let list = |path| {
+            url(
+                path,
+                &[
+                    ("service", &status.service),
+                    ("subscription", &consumer.name),
+                ],
+            )
+        };
+        let parked: i64 = status
+            .parked
+            .iter()
+            .filter(|row| row.consumer == consumer.name)
+            .map(|row| row.events)
+            .sum();
         if parked > 0 {
             details.push(html! { a href=(list("/parked")) { (parked) " parked" } });
         }
-        if let Some(inbox) = status.inboxes.iter().find(|row| row.consumer == consumer.name) {
+        if let Some(inbox) = status
+            .inboxes
+            .iter()
+            .find(|row| row.consumer == consumer.name)
+        {
             details.push(html! { (rate(inbox.processed_last_minute)) " processed" });
             if inbox.dead_letters > 0 {
                 details.push(html! { a href=(list("/dead-letters")) { (counted(inbox.dead_letters, "dead letter")) } });
@@ -149,13 +190,20 @@ fn inbox(consumer: &ConsumerStatus, services: &[ServiceStatus]) -> Stage {
     if consumer.redelivered > 0 {
         details.push(html! { (consumer.redelivered) " redelivered" });
     }
-    Stage { name: format!("Subscription {}", consumer.name), figure: figure(behind, "behind"), details, state }
+    Stage {
+        name: format!("Subscription {}", consumer.name),
+        figure: figure(behind, "behind"),
+        details,
+        state,
+    }
 }
 
 /// Consumed streams whose producer is not configured.
 fn foreign_streams(service: &ServiceStatus, services: &[ServiceStatus]) -> Markup {
     let is_foreign = |consumer: &&ConsumerStatus| {
-        services.iter().all(|other| other.database.stream.as_ref() != Some(&consumer.stream))
+        services
+            .iter()
+            .all(|other| other.database.stream.as_ref() != Some(&consumer.stream))
     };
     html! {
         @for consumer in service.broker.consumes.iter().filter(is_foreign) {

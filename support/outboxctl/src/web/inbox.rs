@@ -8,7 +8,9 @@ use outbox_core::admin::{self, InboxEvent, InboxFilter, OperatorError, Queue};
 use uuid::Uuid;
 
 use super::change::repair_button;
-use super::components::{aggregate_link, ago, alerts, error, event_link, fields, id_link, table, text, verbatim};
+use super::components::{
+    aggregate_link, ago, alerts, error, event_link, fields, id_link, table, text, verbatim,
+};
 use super::filter::{Filter, input};
 use super::repair::Repair;
 use super::{LiveRequest, Ui};
@@ -19,13 +21,20 @@ pub(super) fn routes(queue: Queue) -> Router<Ui> {
     let list = move |State(ui), Query(filter): Query<Filter>, request: LiveRequest| {
         request.live(ui, title(queue), move |ui| list(ui, queue, filter.clone()))
     };
-    let show =
-        move |State(ui), Path(id), request: LiveRequest| request.live(ui, title(queue), move |ui| show(ui, queue, id));
-    Router::new().route(&format!("/{queue}"), get(list)).route(&format!("/{queue}/{{id}}"), get(show))
+    let show = move |State(ui), Path(id), request: LiveRequest| {
+        request.live(ui, title(queue), move |ui| show(ui, queue, id))
+    };
+    Router::new()
+        .route(&format!("/{queue}"), get(list))
+        .route(&format!("/{queue}/{{id}}"), get(show))
 }
 
 fn title(queue: Queue) -> &'static str {
-    if queue == Queue::Parked { "Parked events" } else { "Dead letters" }
+    if queue == Queue::Parked {
+        "Parked events"
+    } else {
+        "Dead letters"
+    }
 }
 
 fn repairs(queue: Queue) -> [Repair; 2] {
@@ -39,12 +48,25 @@ async fn list(ui: Ui, queue: Queue, filter: Filter) -> Result<Markup, OperatorEr
     let (reachable, errors) = ui.reachable().await;
     let [retry, _] = repairs(queue);
     let mut lists = Vec::new();
-    for (operator, service) in reachable.iter().filter(|(_, service)| filter.includes(service)) {
+    for (operator, service) in reachable
+        .iter()
+        .filter(|(_, service)| filter.includes(service))
+    {
         let events = async {
-            admin::inbox_events(operator, queue, &InboxFilter { limit: Some(LIMIT), ..filter.resolve(operator).await? })
-                .await
+            admin::inbox_events(
+                operator,
+                queue,
+                &InboxFilter {
+                    limit: Some(LIMIT),
+                    ..filter.resolve(operator).await?
+                },
+            )
+            .await
         };
-        lists.push((service, events.await.map_err(|error| operator.context(error))));
+        lists.push((
+            service,
+            events.await.map_err(|error| operator.context(error)),
+        ));
     }
     Ok(html! {
         h1 { (title(queue)) }
@@ -68,7 +90,10 @@ async fn list(ui: Ui, queue: Queue, filter: Filter) -> Result<Markup, OperatorEr
 fn event_table(queue: Queue, events: &[InboxEvent]) -> Markup {
     let rows = events.iter().map(|event| {
         [
-            id_link(&format!("/{queue}/{}", event.id), &event.event_id.unwrap_or(event.id).to_string()),
+            id_link(
+                &format!("/{queue}/{}", event.id),
+                &event.event_id.unwrap_or(event.id).to_string(),
+            ),
             text(&event.consumer),
             text(event.event_type.as_deref().unwrap_or("malformed")),
             event
@@ -82,7 +107,18 @@ fn event_table(queue: Queue, events: &[InboxEvent]) -> Markup {
             error(Some(&event.reason)),
         ]
     });
-    table(["Event", "Subscription", "Type", "Aggregate", "Sequence", "Since", "Reason"], rows)
+    table(
+        [
+            "Event",
+            "Subscription",
+            "Type",
+            "Aggregate",
+            "Sequence",
+            "Since",
+            "Reason",
+        ],
+        rows,
+    )
 }
 
 async fn show(ui: Ui, queue: Queue, id: Uuid) -> Result<Markup, OperatorError> {
@@ -91,10 +127,15 @@ async fn show(ui: Ui, queue: Queue, id: Uuid) -> Result<Markup, OperatorError> {
     for (operator, service) in reachable {
         let filter = Filter::of(&service, id);
         match admin::inbox_messages(operator, queue, &filter.resolve(operator).await?).await {
-            Ok(rows) => found.extend(
-                rows.into_iter()
-                    .map(|row| (Filter { subscription: row.event.consumer.clone(), ..filter.clone() }, row)),
-            ),
+            Ok(rows) => found.extend(rows.into_iter().map(|row| {
+                (
+                    Filter {
+                        subscription: row.event.consumer.clone(),
+                        ..filter.clone()
+                    },
+                    row,
+                )
+            })),
             Err(error) => errors.push(operator.context(error)),
         }
     }

@@ -33,20 +33,33 @@ impl<S: Sync> FromRequestParts<S> for LiveRequest {
     type Rejection = Infallible;
 
     async fn from_request_parts(parts: &mut Parts, _state: &S) -> Result<Self, Infallible> {
-        let wants_changes = parts.headers.get(ACCEPT).is_some_and(|accept| accept == "text/event-stream");
-        Ok(Self { path: parts.uri.path().to_owned(), wants_changes })
+        let wants_changes = parts
+            .headers
+            .get(ACCEPT)
+            .is_some_and(|accept| accept == "text/event-stream");
+        Ok(Self {
+            path: parts.uri.path().to_owned(),
+            wants_changes,
+        })
     }
 }
 
 impl LiveRequest {
     /// Responds with the rendered page, or with a stream of its changes.
-    pub async fn live<R, E>(self, ui: Ui, title: &str, render: impl Fn(Ui) -> R + Send + Sync + 'static) -> Response
+    pub async fn live<R, E>(
+        self,
+        ui: Ui,
+        title: &str,
+        render: impl Fn(Ui) -> R + Send + Sync + 'static,
+    ) -> Response
     where
         R: Future<Output = Result<Markup, E>> + Send + 'static,
         E: Into<Box<dyn Error + Send + Sync>> + 'static,
     {
         if self.wants_changes {
-            return Sse::new(changes(ui, render)).keep_alive(KeepAlive::default()).into_response();
+            return Sse::new(changes(ui, render))
+                .keep_alive(KeepAlive::default())
+                .into_response();
         }
         let content = content(render(ui.clone()).await);
         layout::page(&ui, &self.path, title, true, &content).into_response()
@@ -61,19 +74,23 @@ where
     R: Future<Output = Result<Markup, E>> + Send + 'static,
     E: Into<Box<dyn Error + Send + Sync>> + 'static,
 {
-    stream::unfold((ui, render, String::new(), MIN_REFRESH_INTERVAL), |(ui, render, shown, mut pause)| async move {
-        loop {
-            sleep(pause).await;
-            let started_at = Instant::now();
-            let fresh = content(render(ui.clone()).await).into_string();
-            pause = (started_at.elapsed() * IDLE_FACTOR).clamp(MIN_REFRESH_INTERVAL, MAX_REFRESH_INTERVAL);
-            if fresh != shown {
-                // As JSON, because a line break would end the event. A string always becomes JSON.
-                let event = Event::default().json_data(&fresh).unwrap_or_default();
-                return Some((Ok(event), (ui, render, fresh, pause)));
+    stream::unfold(
+        (ui, render, String::new(), MIN_REFRESH_INTERVAL),
+        |(ui, render, shown, mut pause)| async move {
+            loop {
+                sleep(pause).await;
+                let started_at = Instant::now();
+                let fresh = content(render(ui.clone()).await).into_string();
+                pause = (started_at.elapsed() * IDLE_FACTOR)
+                    .clamp(MIN_REFRESH_INTERVAL, MAX_REFRESH_INTERVAL);
+                if fresh != shown {
+                    // As JSON, because a line break would end the event. A string always becomes JSON.
+                    let event = Event::default().json_data(&fresh).unwrap_or_default();
+                    return Some((Ok(event), (ui, render, fresh, pause)));
+                }
             }
-        }
-    })
+        },
+    )
 }
 
 fn content(rendered: Result<Markup, impl Into<Box<dyn Error + Send + Sync>>>) -> Markup {

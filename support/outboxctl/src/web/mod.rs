@@ -26,18 +26,17 @@ use axum::http::header::CONTENT_TYPE;
 use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Redirect};
 use axum::routing::get;
+pub use backlog::sample_backlog;
+pub use components::event_link;
 use futures::future::join_all;
+pub use live::LiveRequest;
 use outbox_core::Broker;
 use outbox_core::admin::{Operator, OperatorError, Queue};
 use outbox_core::internal::timeout_error;
+pub use pipeline::{Stage, StageState, pipeline};
 use tokio::time::timeout;
 
 use crate::status::ServiceStatus;
-
-pub use backlog::sample_backlog;
-pub use components::event_link;
-pub use live::LiveRequest;
-pub use pipeline::{Stage, StageState, pipeline};
 
 const DATABASE_TIMEOUT: Duration = Duration::from_secs(2);
 const BROKER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -72,7 +71,10 @@ impl Ui {
 
     /// Adds a navigation tab for `/`.
     pub fn with_home(self, name: &'static str) -> Self {
-        Self { home: Some(("/", name)), ..self }
+        Self {
+            home: Some(("/", name)),
+            ..self
+        }
     }
 
     /// Accepts this host name, for use behind a proxy.
@@ -94,7 +96,10 @@ impl Ui {
 
     /// Enables repairs.
     pub fn allow_changes(self, allow_changes: bool) -> Self {
-        Self { allow_changes, ..self }
+        Self {
+            allow_changes,
+            ..self
+        }
     }
 
     /// The services.
@@ -128,7 +133,9 @@ impl Ui {
     async fn statuses(&self) -> (Vec<ServiceStatus>, Vec<OperatorError>) {
         let (reachable, mut errors) = self.reachable().await;
         let queries = reachable.iter().map(async |(service, _)| {
-            ServiceStatus::load(service, &self.broker, BROKER_TIMEOUT).await.map_err(|error| service.context(error))
+            ServiceStatus::load(service, &self.broker, BROKER_TIMEOUT)
+                .await
+                .map_err(|error| service.context(error))
         });
         let mut statuses = Vec::new();
         for result in join_all(queries).await {
@@ -148,7 +155,11 @@ impl Ui {
     /// Adds the caller's routes, behind the same access checks.
     pub fn routes_with(self, home: Router<Self>) -> Router {
         let changes = Router::new().route("/change", get(change::preview).post(change::confirm));
-        let changes = if self.allow_changes { changes } else { Router::new() };
+        let changes = if self.allow_changes {
+            changes
+        } else {
+            Router::new()
+        };
         home.merge(changes)
             .route("/flow", get(flow::page))
             .route("/events", get(events::page))
@@ -156,9 +167,18 @@ impl Ui {
             .merge(inbox::routes(Queue::DeadLetters))
             .merge(inbox::routes(Queue::Parked))
             .route("/actions", get(actions::page))
-            .route("/style.css", get(|| file("text/css", include_str!("style.css"))))
-            .route("/script.js", get(|| file("text/javascript", include_str!("script.js"))))
-            .route("/icon.svg", get(|| file("image/svg+xml", include_str!("icon.svg"))))
+            .route(
+                "/style.css",
+                get(|| file("text/css", include_str!("style.css"))),
+            )
+            .route(
+                "/script.js",
+                get(|| file("text/javascript", include_str!("script.js"))),
+            )
+            .route(
+                "/icon.svg",
+                get(|| file("image/svg+xml", include_str!("icon.svg"))),
+            )
             .layer(from_fn_with_state(self.access.clone(), guard::guard))
             .with_state(self)
     }

@@ -2,7 +2,8 @@
 
 use maud::{Markup, html};
 use outbox_core::admin::{
-    DryRun, Impact, InboxEvent, Incident, Operator, OperatorError, Queue, Repaired, Resolution, Resolved,
+    DryRun, Impact, InboxEvent, Incident, Operator, OperatorError, Queue, Repaired, Resolution,
+    Resolved,
 };
 use outbox_core::{Broker, admin};
 use serde::Deserialize;
@@ -48,15 +49,27 @@ impl Repair {
 
     pub(super) fn description(self) -> &'static str {
         match self {
-            Self::Requeue => "The relay tries to publish these events again, and then those behind them.",
-            Self::Release => "Any relay may publish the events that this worker holds. Do it if the worker is dead.",
-            Self::Replay => "Every consumer receives these events once more. Inboxes drop duplicates.",
-            Self::Retry | Self::RetryParked => "The consumer tries these events again. Repair the cause first.",
+            Self::Requeue => {
+                "The relay tries to publish these events again, and then those behind them."
+            }
+            Self::Release => {
+                "Any relay may publish the events that this worker holds. Do it if the worker is dead."
+            }
+            Self::Replay => {
+                "Every consumer receives these events once more. Inboxes drop duplicates."
+            }
+            Self::Retry | Self::RetryParked => {
+                "The consumer tries these events again. Repair the cause first."
+            }
             Self::Discard | Self::DiscardParked => {
                 "These events never take effect, and their aggregates continue without them."
             }
-            Self::Republish => "The relay publishes the events again that the stream lost or a consumer missed.",
-            Self::Resolve => "The incident is closed without a repair. No handler repeats the lost changes.",
+            Self::Republish => {
+                "The relay publishes the events again that the stream lost or a consumer missed."
+            }
+            Self::Resolve => {
+                "The incident is closed without a repair. No handler repeats the lost changes."
+            }
         }
     }
 
@@ -69,12 +82,24 @@ impl Repair {
         dry_run: DryRun,
     ) -> Result<Outcome, OperatorError> {
         let resolve = async |queue, resolution| {
-            Ok(admin::resolve(operator, queue, resolution, &filter.resolve(operator).await?, dry_run).await?.into())
+            Ok(admin::resolve(
+                operator,
+                queue,
+                resolution,
+                &filter.resolve(operator).await?,
+                dry_run,
+            )
+            .await?
+            .into())
         };
         match self {
-            Self::Requeue => {
-                Ok(admin::requeue(operator, &filter.resolve(operator).await?.selection, dry_run).await?.into())
-            }
+            Self::Requeue => Ok(admin::requeue(
+                operator,
+                &filter.resolve(operator).await?.selection,
+                dry_run,
+            )
+            .await?
+            .into()),
             Self::Release => Ok(admin::release(operator, &filter.of, dry_run).await?.into()),
             Self::Retry => resolve(Queue::DeadLetters, Resolution::Retry).await,
             Self::Discard => resolve(Queue::DeadLetters, Resolution::Discard).await,
@@ -82,22 +107,36 @@ impl Repair {
             Self::DiscardParked => resolve(Queue::Parked, Resolution::Discard).await,
             Self::Replay => replay(operator, broker, filter, dry_run).await,
             Self::Republish => {
-                let peers: Vec<_> = services.iter().map(|service| service.clone().with_name(operator.name())).collect();
-                let result = admin::republish(operator, &peers.iter().collect::<Vec<_>>(), broker, dry_run).await?;
+                let peers: Vec<_> = services
+                    .iter()
+                    .map(|service| service.clone().with_name(operator.name()))
+                    .collect();
+                let result =
+                    admin::republish(operator, &peers.iter().collect::<Vec<_>>(), broker, dry_run)
+                        .await?;
                 let summary = html! {
                     p { (result.events) " events that the stream lost or a consumer missed." }
                     @for reason in &result.unrepaired { p.error { (escape(reason)) } }
                 };
-                Ok(Outcome { count: result.events as i64, summary })
+                Ok(Outcome {
+                    count: result.events as i64,
+                    summary,
+                })
             }
             Self::Resolve => {
                 let report = admin::resolve_incidents(operator, &filter.of, dry_run).await?;
-                let rows = report
-                    .lost_changes
-                    .iter()
-                    .map(|row| [text(&row.aggregate_type), text(&row.aggregate_id), text(row.events.join(", "))]);
+                let rows = report.lost_changes.iter().map(|row| {
+                    [
+                        text(&row.aggregate_type),
+                        text(&row.aggregate_id),
+                        text(row.events.join(", ")),
+                    ]
+                });
                 let summary = html! { (incident_table(&report.incidents)) @if rows.len() > 0 { (table(["Aggregate", "Key", "Lost changes"], rows)) } };
-                Ok(Outcome { count: (report.incidents.len() + report.lost_changes.len()) as i64, summary })
+                Ok(Outcome {
+                    count: (report.incidents.len() + report.lost_changes.len()) as i64,
+                    summary,
+                })
             }
         }
     }
@@ -112,24 +151,44 @@ async fn replay(
     let selection = filter.resolve(operator).await?.selection;
     let impact = admin::published(operator, &selection, None).await?;
     if dry_run == DryRun::No {
-        let replayed =
-            admin::replay(operator, broker, &selection, None, EVENTS_PER_SECOND, &CancellationToken::new(), |_, _| {})
-                .await?;
+        let replayed = admin::replay(
+            operator,
+            broker,
+            &selection,
+            None,
+            EVENTS_PER_SECOND,
+            &CancellationToken::new(),
+            |_, _| {},
+        )
+        .await?;
         if let Some(reason) = replayed.interrupted {
             let summary = html! { p.error { "It stopped after " (replayed.sent) " events: " (escape(&reason)) } };
-            return Ok(Outcome { count: replayed.sent as i64, summary });
+            return Ok(Outcome {
+                count: replayed.sent as i64,
+                summary,
+            });
         }
     }
-    Ok(Outcome { count: impact.total.events, summary: impact_table(&impact) })
+    Ok(Outcome {
+        count: impact.total.events,
+        summary: impact_table(&impact),
+    })
 }
 
 impl From<Repaired> for Outcome {
-    fn from(Repaired { impact, successors, .. }: Repaired) -> Self {
+    fn from(
+        Repaired {
+            impact, successors, ..
+        }: Repaired,
+    ) -> Self {
         let summary = html! {
             (impact_table(&impact))
             @if successors > 0 { p { "This unblocks " (crate::format::events(successors as i64)) "." } }
         };
-        Self { count: impact.total.events, summary }
+        Self {
+            count: impact.total.events,
+            summary,
+        }
     }
 }
 
@@ -155,22 +214,38 @@ impl From<Resolved> for Outcome {
                 p.error { "The sequences " (first) " to " (last) " of " (escape(aggregate)) " never arrived and are skipped." }
             }
         };
-        Self { count: result.resolved.len() as i64, summary }
+        Self {
+            count: result.resolved.len() as i64,
+            summary,
+        }
     }
 }
 
 fn incident_table(incidents: &[Incident]) -> Markup {
-    let rows = incidents.iter().map(|incident| [text(&incident.kind), text(&incident.stream), text(incident.events)]);
+    let rows = incidents.iter().map(|incident| {
+        [
+            text(&incident.kind),
+            text(&incident.stream),
+            text(incident.events),
+        ]
+    });
     table(["Incident", "Stream", "Events"], rows)
 }
 
 fn impact_table(impact: &Impact) -> Markup {
-    let time = |time: &Option<String>| html! { @if let Some(time) = time { (crate::format::time(time)) } };
+    let time =
+        |time: &Option<String>| html! { @if let Some(time) = time { (crate::format::time(time)) } };
     table(
         ["Type", "Events", "Aggregates", "Oldest", "Newest"],
         impact.types.iter().map(|part| {
             let name = part.event_type.as_deref().unwrap_or_default();
-            [text(name), text(part.events), text(part.aggregates), time(&part.oldest), time(&part.newest)]
+            [
+                text(name),
+                text(part.events),
+                text(part.aggregates),
+                time(&part.oldest),
+                time(&part.newest),
+            ]
         }),
     )
 }

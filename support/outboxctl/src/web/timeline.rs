@@ -19,15 +19,28 @@ pub(super) struct Params {
     of: String,
 }
 
-pub(super) async fn page(State(ui): State<Ui>, Query(params): Query<Params>, request: LiveRequest) -> Response {
+pub(super) async fn page(
+    State(ui): State<Ui>,
+    Query(params): Query<Params>,
+    request: LiveRequest,
+) -> Response {
     // A key may end in a space.
-    let subject = if params.of.contains('/') { params.of } else { params.of.trim().to_owned() };
-    request.live(ui, "Timeline", move |ui| render(ui, subject.clone())).await
+    let subject = if params.of.contains('/') {
+        params.of
+    } else {
+        params.of.trim().to_owned()
+    };
+    request
+        .live(ui, "Timeline", move |ui| render(ui, subject.clone()))
+        .await
 }
 
 async fn render(ui: Ui, subject: String) -> Result<Markup, OperatorError> {
     let (reachable, errors) = ui.reachable().await;
-    let operators: Vec<&Operator> = reachable.into_iter().map(|(operator, _)| operator).collect();
+    let operators: Vec<&Operator> = reachable
+        .into_iter()
+        .map(|(operator, _)| operator)
+        .collect();
     let timeline = Timeline::correlated(&operators, &ui.broker, &subject).await?;
     Ok(html! {
         h1 { "Timeline" }

@@ -1,12 +1,12 @@
 //! outboxctl audit.
 
+use std::time::Duration;
+
 use outbox_core::internal::write_source;
 use sqlx::ConnectOptions;
-use std::time::Duration;
 use test_support::outboxctl::Ctl;
 use test_support::rows::insert_events;
-use test_support::things::WAIT_TIMEOUT;
-use test_support::things::{TestOutbox, drain};
+use test_support::things::{TestOutbox, WAIT_TIMEOUT, drain};
 use test_support::{Nats, eventually};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
@@ -24,7 +24,8 @@ async fn an_audit_ends_in_time_on_a_large_stream_or_a_silent_broker() {
     let mut db = outbox.db.acquire().await.unwrap().detach();
     insert_events(&mut db, EVENTS, "1 minute", "next_attempt_at", "now()").await;
     drain(&outbox.relay_with(|config| config.batch = 5000)).await;
-    let ctl = Ctl::new(&outbox.db, nats.url()).with_peer(other.db.connect_options().to_url_lossy().as_str());
+    let ctl = Ctl::new(&outbox.db, nats.url())
+        .with_peer(other.db.connect_options().to_url_lossy().as_str());
 
     let stop = CancellationToken::new();
     let relay = tokio::spawn(outbox.quick_relay().run(stop.clone()));
@@ -43,10 +44,17 @@ async fn an_audit_ends_in_time_on_a_large_stream_or_a_silent_broker() {
     relay.await.unwrap();
     let checked = |what: &str| audit["checked"][what].as_i64().unwrap();
     let in_stream = format!("{}: events in the stream", outbox.name.name);
-    assert!(checked("things: events") > EVENTS && checked(&in_stream) > EVENTS, "{audit}");
+    assert!(
+        checked("things: events") > EVENTS && checked(&in_stream) > EVENTS,
+        "{audit}"
+    );
 
     let freeze = async {
-        let stream = outbox.jetstream.get_stream(&outbox.name.name).await.unwrap();
+        let stream = outbox
+            .jetstream
+            .get_stream(&outbox.name.name)
+            .await
+            .unwrap();
         eventually(WAIT_TIMEOUT, "it reads the stream", async || {
             match stream.get_info().await.unwrap().state.consumer_count {
                 0 => Err("no reader"),
@@ -58,5 +66,9 @@ async fn an_audit_ends_in_time_on_a_large_stream_or_a_silent_broker() {
     };
     let (audit, ()) = futures::join!(ctl.run(&["audit"]), freeze);
     nats.thaw().await.unwrap();
-    assert_eq!((audit.code, audit.out.as_str(), audit.err.lines().count()), (1, "", 1), "{audit:?}");
+    assert_eq!(
+        (audit.code, audit.out.as_str(), audit.err.lines().count()),
+        (1, "", 1),
+        "{audit:?}"
+    );
 }

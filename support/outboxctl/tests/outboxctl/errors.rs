@@ -3,18 +3,19 @@
 use std::time::{Duration, Instant};
 
 use serde_json::json;
-use test_support::Postgres;
-use test_support::program;
-use tokio::process::Command;
-use uuid::Uuid;
-
 use test_support::outboxctl::{Ctl, CtlOutput, capture, fits_80_columns, published_outbox};
 use test_support::things::TestOutbox;
+use test_support::{Postgres, program};
+use tokio::process::Command;
+use uuid::Uuid;
 
 /// Runs it on a database that no server has.
 async fn run_without_servers(arguments: &[&str]) -> CtlOutput {
     let mut command = Command::new(program("outboxctl").await.unwrap());
-    command.args(arguments).env_clear().env("DATABASE_URL", "postgres://stranger:secret@127.0.0.1:1/nothing");
+    command.args(arguments).env_clear().env(
+        "DATABASE_URL",
+        "postgres://stranger:secret@127.0.0.1:1/nothing",
+    );
     capture(command.output().await.unwrap())
 }
 
@@ -26,7 +27,10 @@ async fn a_mistyped_argument_gets_a_hint() {
         (&["list", "--aggregte", "7"], "'--aggregate'"),
         (&["list", "--state", "publishd"], "'published'"),
         (&["requeue", "7"], "not a UUID"),
-        (&["replay", "--type", "OrderPaid", "--after", "x"], "not a UUID"),
+        (
+            &["replay", "--type", "OrderPaid", "--after", "x"],
+            "not a UUID",
+        ),
         (&["dead-letters", "show", "first"], "not a UUID"),
     ] {
         let output = run_without_servers(arguments).await;
@@ -44,23 +48,46 @@ async fn an_unreachable_server_is_named_with_its_setting() {
     for command in ["status", "list", "purge"] {
         let output = run_without_servers(&[command]).await;
         let line = "outboxctl: DATABASE_URL: database nothing at 127.0.0.1:1: ";
-        assert!(output.code == 1 && output.err.starts_with(line) && output.err.contains("refused"), "{output:?}");
+        assert!(
+            output.code == 1 && output.err.starts_with(line) && output.err.contains("refused"),
+            "{output:?}"
+        );
     }
-    assert!(started_at.elapsed() < Duration::from_secs(5), "a server that refuses needs no wait");
+    assert!(
+        started_at.elapsed() < Duration::from_secs(5),
+        "a server that refuses needs no wait"
+    );
 
     let ctl = Ctl::of(&TestOutbox::new().await).await;
     let peer = "postgres://127.0.0.1:1/other";
     let audit = ctl.run(&["audit", "--peer-database-url", peer]).await;
     let line = "outboxctl: PEER_DATABASE_URL: database other at 127.0.0.1:1: ";
     assert!(audit.code == 1 && audit.err.starts_with(line), "{audit:?}");
-    let replay = ctl.run(&["replay", "--since", "1h", "--yes", "--nats-url", "nats://user:secret@127.0.0.1:1"]).await;
+    let replay = ctl
+        .run(&[
+            "replay",
+            "--since",
+            "1h",
+            "--yes",
+            "--nats-url",
+            "nats://user:secret@127.0.0.1:1",
+        ])
+        .await;
     let line = "outboxctl: NATS_URL: no connection to 127.0.0.1:1: ";
-    assert!(replay.code == 1 && replay.err.starts_with(line) && !replay.err.contains("secret"), "{replay:?}");
+    assert!(
+        replay.code == 1 && replay.err.starts_with(line) && !replay.err.contains("secret"),
+        "{replay:?}"
+    );
 }
 
 #[tokio::test]
 async fn a_database_without_an_outbox_gets_a_specific_error() {
-    let url = Postgres::shared().await.unwrap().create_database("empty").await.unwrap();
+    let url = Postgres::shared()
+        .await
+        .unwrap()
+        .create_database("empty")
+        .await
+        .unwrap();
     let id = Uuid::now_v7().to_string();
     for command in [
         &["status"][..],
@@ -74,7 +101,10 @@ async fn a_database_without_an_outbox_gets_a_specific_error() {
     ] {
         let output = run_without_servers(&[command, &["--database-url", &url]].concat()).await;
         let is_one_line = output.err.lines().count() == 1;
-        assert!(output.code == 1 && is_one_line && output.err.ends_with("has no outbox\n"), "{command:?}: {output:?}");
+        assert!(
+            output.code == 1 && is_one_line && output.err.ends_with("has no outbox\n"),
+            "{command:?}: {output:?}"
+        );
     }
 }
 
@@ -82,18 +112,37 @@ async fn a_database_without_an_outbox_gets_a_specific_error() {
 async fn a_refused_statement_is_shown_without_postgres_source_lines() {
     let outbox = TestOutbox::new().await;
     let ctl = Ctl::of(&outbox).await;
-    sqlx::raw_sql("ALTER TABLE outbox_events RENAME TO renamed").execute(&outbox.db).await.unwrap();
+    sqlx::raw_sql("ALTER TABLE outbox_events RENAME TO renamed")
+        .execute(&outbox.db)
+        .await
+        .unwrap();
     let output = ctl.run(&["list"]).await;
-    assert!(output.err.starts_with("outboxctl: DATABASE_URL: database things_"), "{output:?}");
-    assert!(output.err.contains(": relation \"outbox_events\" does not exist (an older release"), "{output:?}");
+    assert!(
+        output
+            .err
+            .starts_with("outboxctl: DATABASE_URL: database things_"),
+        "{output:?}"
+    );
+    assert!(
+        output
+            .err
+            .contains(": relation \"outbox_events\" does not exist (an older release"),
+        "{output:?}"
+    );
 }
 
 #[tokio::test]
 async fn release_of_an_unknown_worker_says_so() {
     let ctl = Ctl::of(&TestOutbox::new().await).await;
-    for arguments in [&["release", "unknown"][..], &["release", "unknown", "--yes"]] {
+    for arguments in [
+        &["release", "unknown"][..],
+        &["release", "unknown", "--yes"],
+    ] {
         let output = ctl.run(arguments).await;
-        assert!(output.out.starts_with("No worker unknown holds a lease."), "{output:?}");
+        assert!(
+            output.out.starts_with("No worker unknown holds a lease."),
+            "{output:?}"
+        );
     }
 }
 
@@ -104,9 +153,16 @@ async fn an_audit_refuses_two_addresses_of_one_service() {
     let url = ctl.url();
     for same in [url.clone(), url.replace("127.0.0.1", "localhost")] {
         for command in [&["audit"][..], &["show", "x"]] {
-            let output = ctl.run(&[command, &["--peer-database-url", &same]].concat()).await;
+            let output = ctl
+                .run(&[command, &["--peer-database-url", &same]].concat())
+                .await;
             assert_eq!((output.code, output.out.as_str()), (2, ""), "{output:?}");
-            assert!(output.err.contains("DATABASE_URL and PEER_DATABASE_URL both lead to things"), "{output:?}");
+            assert!(
+                output
+                    .err
+                    .contains("DATABASE_URL and PEER_DATABASE_URL both lead to things"),
+                "{output:?}"
+            );
         }
     }
 }
@@ -117,12 +173,21 @@ async fn an_audit_claims_only_what_it_compared() {
     let other = TestOutbox::new().await;
     let peer = Ctl::of(&other).await.url();
     let output = Ctl::of(&empty).await.with_peer(&peer).run(&["audit"]).await;
-    assert!(output.code == 0 && output.out.contains("Nothing was compared"), "{output:?}");
+    assert!(
+        output.code == 0 && output.out.contains("Nothing was compared"),
+        "{output:?}"
+    );
 
     let (_outbox, ctl) = published_outbox(1).await;
     let output = ctl.with_peer(&peer).run(&["audit"]).await;
-    assert!(output.code == 0 && output.out.contains("its rows are not compared"), "{output:?}");
-    assert!(output.out.contains("not everything was") && !output.out.contains("no event is lost"), "{output:?}");
+    assert!(
+        output.code == 0 && output.out.contains("its rows are not compared"),
+        "{output:?}"
+    );
+    assert!(
+        output.out.contains("not everything was") && !output.out.contains("no event is lost"),
+        "{output:?}"
+    );
 }
 
 #[tokio::test]
@@ -132,7 +197,12 @@ async fn attempts_include_the_successful_one_and_long_names_fit() {
     outbox.insert(refused, 1..=1, &"LongName".repeat(12)).await;
     test_support::outboxctl::fail(&outbox, refused, 1).await;
     let events = ctl.json(&["list"]).await;
-    let attempts: Vec<_> = events.as_array().unwrap().iter().map(|event| event["attempts"].clone()).collect();
+    let attempts: Vec<_> = events
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|event| event["attempts"].clone())
+        .collect();
     assert_eq!(attempts, [json!(10), json!(1), json!(1), json!(1)]);
     // Only the long name itself, which has no place to break, is longer than a line.
     let text = ctl.run(&["list"]).await.out;

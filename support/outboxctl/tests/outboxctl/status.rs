@@ -9,7 +9,11 @@ async fn events_that_no_relay_publishes_are_a_problem_within_seconds() {
     let outbox = TestOutbox::new().await;
     let ctl = Ctl::of(&outbox).await;
     outbox.append(Uuid::now_v7(), 1).await;
-    assert_eq!(ctl.run(&["status"]).await.code, 0, "it has just been appended");
+    assert_eq!(
+        ctl.run(&["status"]).await.code,
+        0,
+        "it has just been appended"
+    );
     let age = "UPDATE outbox_deliveries SET created_at = created_at - interval '15 seconds'";
     sqlx::query(age).execute(&outbox.db).await.unwrap();
     ctl.await_problem("no relay has published any").await;
@@ -23,6 +27,11 @@ async fn due_parked_events_that_no_consumer_takes_are_a_problem() {
                                            subject, headers, payload, reason, next_attempt_at, aggregate_type)
                 VALUES ('things', $1::uuid, '/others', $1, 1, 'Other', 'others.Other', '{}', '', 'retry',
                         now() - interval '15 seconds', 'other')";
-    sqlx::query(park).bind(Uuid::now_v7()).execute(&outbox.db).await.unwrap();
-    ctl.await_problem("1 event parked for things and due, but no consumer takes them").await;
+    sqlx::query(park)
+        .bind(Uuid::now_v7())
+        .execute(&outbox.db)
+        .await
+        .unwrap();
+    ctl.await_problem("1 event parked for things and due, but no consumer takes them")
+        .await;
 }

@@ -2,13 +2,12 @@
 
 use async_nats::jetstream::consumer::pull;
 use serde_json::json;
-use test_support::rows::run;
-use test_support::things::{TestOutbox, drain, messages};
-use uuid::Uuid;
-
 use test_support::browser::Browser;
 use test_support::outboxctl::{Ctl, published_outbox};
+use test_support::rows::run;
+use test_support::things::{TestOutbox, drain, messages};
 use test_support::ui_server::{TOKEN, UiServer, WITH_CHANGES};
+use uuid::Uuid;
 
 /// Of one aggregate, `email` and `ledger` have applied event 1, and have event 2 as a dead letter. `email` has parked event 3.
 async fn two_subscriptions() -> (TestOutbox, Ctl, String) {
@@ -31,8 +30,15 @@ async fn two_subscriptions() -> (TestOutbox, Ctl, String) {
         SELECT *, 3, 'things', $3, '{}', 'gap', 0, now() - interval '1 minute'
         FROM events WHERE aggregate_sequence = 3 AND $1 = 'email'";
     for name in ["email", "ledger"] {
-        let config = pull::Config { durable_name: Some(name.into()), ..Default::default() };
-        outbox.jetstream.create_consumer_on_stream(config, stream).await.unwrap();
+        let config = pull::Config {
+            durable_name: Some(name.into()),
+            ..Default::default()
+        };
+        outbox
+            .jetstream
+            .create_consumer_on_stream(config, stream)
+            .await
+            .unwrap();
         sqlx::query(insert)
             .bind(name)
             .bind(json!(messages[1].headers))
@@ -57,19 +63,35 @@ async fn each_subscription_is_named_filtered_and_retried_separately() {
     let ui = UiServer::start(&ctl, &WITH_CHANGES).await;
     let status = ctl.run(&["status"]).await.out;
     assert_eq!(
-        status.lines().filter(|line| line.starts_with("ledger  ") && line.contains(&outbox.name.name)).count(),
+        status
+            .lines()
+            .filter(|line| line.starts_with("ledger  ") && line.contains(&outbox.name.name))
+            .count(),
         1
     );
-    assert_contains(&status, &["1 dead letter in email", "1 dead letter in ledger"]);
-    assert_contains(&ctl.run(&["show", &key]).await.out, &["subscription email", "subscription ledger"]);
+    assert_contains(
+        &status,
+        &["1 dead letter in email", "1 dead letter in ledger"],
+    );
+    assert_contains(
+        &ctl.run(&["show", &key]).await.out,
+        &["subscription email", "subscription ledger"],
+    );
     assert_contains(
         &ui.get(&format!("/timeline?of={key}")).await,
-        &["email, inbox</b><span>applied", "ledger, inbox</b><span>applied", "email, inbox</b><span>parked"],
+        &[
+            "email, inbox</b><span>applied",
+            "ledger, inbox</b><span>applied",
+            "email, inbox</b><span>parked",
+        ],
     );
     let flow = ui.get("/flow").await;
     assert_contains(
         &flow,
-        &["/dead-letters?service=things&amp;subscription=ledger\">1 dead letter in", "email\">1 parked"],
+        &[
+            "/dead-letters?service=things&amp;subscription=ledger\">1 dead letter in",
+            "email\">1 parked",
+        ],
     );
     assert_eq!(flow.matches(">1 parked").count(), 1);
 
@@ -83,30 +105,72 @@ async fn each_subscription_is_named_filtered_and_retried_separately() {
         ("parked", "since", "1h", 1),
         ("parked", "since", "1ms", 0),
     ] {
-        let rows = ctl.json(&[queue, "list", &format!("--{name}={value}")]).await.as_array().unwrap().len();
-        let links = ui.get(&format!("/{queue}?{name}={value}")).await.matches(&format!("href=\"/{queue}/")).count();
+        let rows = ctl
+            .json(&[queue, "list", &format!("--{name}={value}")])
+            .await
+            .as_array()
+            .unwrap()
+            .len();
+        let links = ui
+            .get(&format!("/{queue}?{name}={value}"))
+            .await
+            .matches(&format!("href=\"/{queue}/"))
+            .count();
         assert_eq!((rows, links), (count, count), "{queue} {name} {value}");
     }
 
     // An invalid filter and an outdated preview retry nothing.
-    for (filter, remaining) in [("since=soon", 2), ("of=7", 2), ("error=down", 2), ("subscription=ledger", 1)] {
-        UiServer::status(ui.confirm(&format!("service=things&repair=retry&{filter}"), 1).bearer_auth(TOKEN)).await;
-        assert_eq!(ctl.json(&["dead-letters", "list"]).await.as_array().unwrap().len(), remaining, "{filter}");
+    for (filter, remaining) in [
+        ("since=soon", 2),
+        ("of=7", 2),
+        ("error=down", 2),
+        ("subscription=ledger", 1),
+    ] {
+        UiServer::status(
+            ui.confirm(&format!("service=things&repair=retry&{filter}"), 1)
+                .bearer_auth(TOKEN),
+        )
+        .await;
+        assert_eq!(
+            ctl.json(&["dead-letters", "list"])
+                .await
+                .as_array()
+                .unwrap()
+                .len(),
+            remaining,
+            "{filter}"
+        );
     }
-    let (_, retried) = ctl.dry_run_then_apply(&["parked", "retry", "--subscription", "ledger"]).await;
-    assert_eq!(retried["result"]["resolved"][0]["reason"], "retry: ledger is down");
+    let (_, retried) = ctl
+        .dry_run_then_apply(&["parked", "retry", "--subscription", "ledger"])
+        .await;
+    assert_eq!(
+        retried["result"]["resolved"][0]["reason"],
+        "retry: ledger is down"
+    );
     assert_eq!(ctl.last_action().await.2, 1);
 }
 
 #[tokio::test]
 async fn status_mentions_events_that_were_just_parked() {
     let (outbox, ctl, _) = two_subscriptions().await;
-    run(&outbox.db, "UPDATE parked_events SET next_attempt_at = 'infinity'; DELETE FROM dead_letters").await;
+    run(
+        &outbox.db,
+        "UPDATE parked_events SET next_attempt_at = 'infinity'; DELETE FROM dead_letters",
+    )
+    .await;
     for name in ["email", "ledger"] {
-        outbox.jetstream.delete_consumer_from_stream(name, &outbox.name.name).await.unwrap();
+        outbox
+            .jetstream
+            .delete_consumer_from_stream(name, &outbox.name.name)
+            .await
+            .unwrap();
     }
     run(&outbox.db, "DELETE FROM inbox_subscriptions").await;
-    assert_contains(&ctl.run(&["status"]).await.out, &["no action needed yet: 1 event parked"]);
+    assert_contains(
+        &ctl.run(&["status"]).await.out,
+        &["no action needed yet: 1 event parked"],
+    );
 }
 
 #[tokio::test]
@@ -123,22 +187,54 @@ async fn payloads_are_shown_as_stored() {
     drain(&outbox.relay()).await;
     assert_contains(&ctl.run(&["show", "k"]).await.out, &[stored]);
     assert_contains(&ctl.run(&["show", "k", "--json"]).await.out, &[stored]);
-    assert_contains(&ui.get("/timeline?of=k").await.replace("&quot;", "\""), &[stored]);
+    assert_contains(
+        &ui.get("/timeline?of=k").await.replace("&quot;", "\""),
+        &[stored],
+    );
 
     let id = Uuid::nil().to_string();
     let odd = "\n{\"b\":1e2,\t\"a\": 1, \"a\": \"ö\"} ";
     let long = "x".repeat(30_000);
     for (payload, in_cli, in_ui, field, in_json) in [
         (odd.as_bytes(), odd, odd, "payload", odd),
-        (b"\xff\x1b\xe2\x80\xae", r"\xff\u{1b}\u{202e}", r"\xff\u{1b}\u{202e}", "payload_base64", "/xvigK4="),
-        (long.as_bytes(), &long, "x… (truncated: the CLI shows all 30000 bytes)", "payload", &long),
+        (
+            b"\xff\x1b\xe2\x80\xae",
+            r"\xff\u{1b}\u{202e}",
+            r"\xff\u{1b}\u{202e}",
+            "payload_base64",
+            "/xvigK4=",
+        ),
+        (
+            long.as_bytes(),
+            &long,
+            "x… (truncated: the CLI shows all 30000 bytes)",
+            "payload",
+            &long,
+        ),
     ] {
-        let insert = "INSERT INTO dead_letters (dead_letter_id, consumer, subject, headers, payload, reason)
+        let insert =
+            "INSERT INTO dead_letters (dead_letter_id, consumer, subject, headers, payload, reason)
                       VALUES ($1::uuid, 'email', 'x', '{}', $2, 'malformed')";
-        sqlx::query(insert).bind(&id).bind(payload).execute(&outbox.db).await.unwrap();
-        assert_contains(&ctl.run(&["dead-letters", "show", &id]).await.out, &[in_cli]);
-        assert_eq!(ctl.json(&["dead-letters", "show", &id]).await[0][1][field], in_json);
-        assert_contains(&ui.get(&format!("/dead-letters/{id}")).await.replace("&quot;", "\""), &[in_ui]);
+        sqlx::query(insert)
+            .bind(&id)
+            .bind(payload)
+            .execute(&outbox.db)
+            .await
+            .unwrap();
+        assert_contains(
+            &ctl.run(&["dead-letters", "show", &id]).await.out,
+            &[in_cli],
+        );
+        assert_eq!(
+            ctl.json(&["dead-letters", "show", &id]).await[0][1][field],
+            in_json
+        );
+        assert_contains(
+            &ui.get(&format!("/dead-letters/{id}"))
+                .await
+                .replace("&quot;", "\""),
+            &[in_ui],
+        );
         run(&outbox.db, "DELETE FROM dead_letters").await;
     }
 }
@@ -149,16 +245,33 @@ async fn a_problem_leads_to_its_list_and_a_bulk_retry_on_any_screen() {
     let browser = Browser::start().await;
     let (_outbox, ctl, key) = two_subscriptions().await;
     let ui = UiServer::start(&ctl, &WITH_CHANGES).await;
-    let parked = ctl.json(&["parked", "list"]).await[0]["event_id"].as_str().unwrap().to_owned();
+    let parked = ctl.json(&["parked", "list"]).await[0]["event_id"]
+        .as_str()
+        .unwrap()
+        .to_owned();
     browser.open(ui.login_url()).await;
     for (width, subscription) in [(1280, "ledger"), (360, "email")] {
         browser.emulate(width, "light").await;
-        for path in ["dead-letters", &format!("parked/{parked}"), &format!("timeline?of={key}"), "flow"] {
+        for path in [
+            "dead-letters",
+            &format!("parked/{parked}"),
+            &format!("timeline?of={key}"),
+            "flow",
+        ] {
             browser.open(ui.url(&format!("/{path}"))).await;
-            assert!(!browser.is_too_wide().await, "{path} is wider than {width} pixels");
-            browser.save_screenshot(&format!("subscriptions-{}-{width}", &path[..4])).await;
+            assert!(
+                !browser.is_too_wide().await,
+                "{path} is wider than {width} pixels"
+            );
+            browser
+                .save_screenshot(&format!("subscriptions-{}-{width}", &path[..4]))
+                .await;
         }
-        for target in [&format!("1 dead letter in {subscription}"), "Retry all", "Retry 1"] {
+        for target in [
+            &format!("1 dead letter in {subscription}"),
+            "Retry all",
+            "Retry 1",
+        ] {
             browser.click(target).await;
         }
         browser.shows("Done").await;
@@ -170,7 +283,10 @@ async fn a_problem_leads_to_its_list_and_a_bulk_retry_on_any_screen() {
 #[tokio::test]
 async fn status_shows_an_unfinished_rebuild_and_an_overdue_timeout() {
     let (outbox, ctl, _) = two_subscriptions().await;
-    assert_contains(&ctl.run(&["rebuild", "ledger", "--yes"]).await.err, &["is not a projection"]);
+    assert_contains(
+        &ctl.run(&["rebuild", "ledger", "--yes"]).await.err,
+        &["is not a projection"],
+    );
     let setup = "
         CREATE TABLE totals AS SELECT 1;
         UPDATE inbox_subscriptions SET projection_tables = '{totals}', has_external_calls = true;
@@ -181,6 +297,10 @@ async fn status_shows_an_unfinished_rebuild_and_an_overdue_timeout() {
         &["would empty totals", "3 events", "calls another system"],
     );
     ctl.dry_run_then_apply(&["rebuild", "ledger"]).await;
-    let expected = ["ledger is incomplete", "1 timeout of type Expired overdue", "1 dead letter in email"];
+    let expected = [
+        "ledger is incomplete",
+        "1 timeout of type Expired overdue",
+        "1 dead letter in email",
+    ];
     assert_contains(&ctl.run(&["status"]).await.out, &expected);
 }

@@ -9,7 +9,11 @@ use uuid::Uuid;
 async fn await_text(ui: &UiServer, text: &str) -> String {
     eventually(WAIT_TIMEOUT, text, async || {
         let page = ui.get("/flow").await;
-        if page.contains(text) { Ok(page) } else { Err(page) }
+        if page.contains(text) {
+            Ok(page)
+        } else {
+            Err(page)
+        }
     })
     .await
 }

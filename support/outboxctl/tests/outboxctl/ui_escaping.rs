@@ -8,7 +8,8 @@ use test_support::things::TestOutbox;
 use test_support::ui_server::{UiServer, WITH_CHANGES};
 use uuid::Uuid;
 
-const HOSTILE: &str = "<script>hacked = 1</script><img src=x onerror='hacked = 1'>\u{202e}\u{1b}[2J\r\n";
+const HOSTILE: &str =
+    "<script>hacked = 1</script><img src=x onerror='hacked = 1'>\u{202e}\u{1b}[2J\r\n";
 
 #[tokio::test]
 #[ignore = "needs Chromium"]
@@ -22,16 +23,24 @@ async fn hostile_content_is_shown_as_text() {
 
     let timeline = format!("/timeline?of={event}");
     let dead_letter = format!("/dead-letters/{dead_letter}");
-    for path in
-        ["/flow", "/events", &timeline, "/dead-letters", &dead_letter, "/events?state=<script>hacked=1</script>"]
-    {
+    for path in [
+        "/flow",
+        "/events",
+        &timeline,
+        "/dead-letters",
+        &dead_letter,
+        "/events?state=<script>hacked=1</script>",
+    ] {
         browser.open(ui.url(path)).await;
         browser.shows("<script>").await;
         let foreign = "return document.querySelectorAll('main script, main img').length + (window.hacked ?? 0)";
         assert_eq!(browser.run_script(foreign).await, json!(0), "{path}");
         let text = browser.text().await;
         assert!(!text.contains(['\u{202e}', '\u{1b}']), "{path}: {text:?}");
-        assert!(text.len() < 100_000, "{path} shows a part of a huge payload");
+        assert!(
+            text.len() < 100_000,
+            "{path} shows a part of a huge payload"
+        );
     }
     browser.close().await;
 }
@@ -45,11 +54,23 @@ async fn hostile_rows(db: &PgPool) -> (Uuid, Uuid) {
         "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type,
                                                    event_version, payload, headers)
                         VALUES ($1, $2, $1, 1, $2, 1, $3, jsonb_build_object('correlationid', $2))";
-    sqlx::query(insert_event).bind(event).bind(HOSTILE).bind(&payload).execute(db).await.unwrap();
-    let insert_delivery = "INSERT INTO outbox_deliveries (event_id, aggregate_type, aggregate_id, aggregate_sequence,
+    sqlx::query(insert_event)
+        .bind(event)
+        .bind(HOSTILE)
+        .bind(&payload)
+        .execute(db)
+        .await
+        .unwrap();
+    let insert_delivery =
+        "INSERT INTO outbox_deliveries (event_id, aggregate_type, aggregate_id, aggregate_sequence,
                                                           created_at, failed_at, last_error)
                            VALUES ($1, $2, $1, 1, now(), now(), $2)";
-    sqlx::query(insert_delivery).bind(event).bind(HOSTILE).execute(db).await.unwrap();
+    sqlx::query(insert_delivery)
+        .bind(event)
+        .bind(HOSTILE)
+        .execute(db)
+        .await
+        .unwrap();
     let insert_dead_letter =
         "INSERT INTO dead_letters (dead_letter_id, consumer, subject, headers, payload, reason, event_type)
                          VALUES ($1, $2, $2, jsonb_build_object($2, $2), convert_to($3::text, 'UTF8'), $2, $2)";

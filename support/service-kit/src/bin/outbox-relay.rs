@@ -10,11 +10,12 @@ use outbox_core::db::{preflight, with_db_timeout};
 use outbox_core::internal::{receive_wakeups, source};
 use outbox_core::{Outbox, Runtime, RuntimeConfig, SetupError, StreamSpec};
 use service_kit::config::{
-    BrokerArgs, DatabaseArgs, ProcessArgs, RelayArgs, RelaySetting, RetentionArgs, StreamArgs, Switch,
+    BrokerArgs, DatabaseArgs, ProcessArgs, RelayArgs, RelaySetting, RetentionArgs, StreamArgs,
+    Switch,
 };
 use service_kit::{
-    StartError, Supervisor, admin, bind, check_health, migrate_command, relay_pool, retry_setup, run_program,
-    trace_link,
+    StartError, Supervisor, admin, bind, check_health, migrate_command, relay_pool, retry_setup,
+    run_program, trace_link,
 };
 use sqlx::migrate::Migrator;
 
@@ -65,8 +66,13 @@ enum Command {
 }
 
 fn token(text: &str) -> Result<String, &'static str> {
-    let is_valid = !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c));
-    is_valid.then(|| text.to_owned()).ok_or("must be letters, digits, - or _")
+    let is_valid = !text.is_empty()
+        && text
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "-_".contains(c));
+    is_valid
+        .then(|| text.to_owned())
+        .ok_or("must be letters, digits, - or _")
 }
 
 fn main() -> ExitCode {
@@ -91,18 +97,28 @@ async fn run(config: Config) -> Result<ExitCode, StartError> {
     settings.skip_maintenance = config.maintenance == Switch::Off;
 
     let db = relay_pool(&config.database, PROGRAM)?;
-    if let Some(Command::Migrate { stream, subject_prefix }) = config.command {
+    if let Some(Command::Migrate {
+        stream,
+        subject_prefix,
+    }) = config.command
+    {
         let stream = stream.map(|name| {
             let subject_prefix = subject_prefix.unwrap_or(name.to_lowercase());
             // The source identifies an outbox, and several outboxes may share a stream.
-            StreamSpec { name, source: format!("/{subject_prefix}"), subject_prefix }
+            StreamSpec {
+                name,
+                source: format!("/{subject_prefix}"),
+                subject_prefix,
+            }
         });
         return migrate_command(&db, &Migrator::with_migrations(Vec::new()), stream.as_ref()).await;
     }
     let mut process = Supervisor::new(&config.process);
     let broker = Arc::new(OnceLock::new());
-    process
-        .serve_admin(bind("ADMIN_ADDR", config.admin_addr).await?, admin(process.health(), db.clone(), broker.clone()));
+    process.serve_admin(
+        bind("ADMIN_ADDR", config.admin_addr).await?,
+        admin(process.health(), db.clone(), broker.clone()),
+    );
     let find_stream = || {
         with_db_timeout(async {
             preflight(&db, None).await?;
@@ -116,14 +132,22 @@ async fn run(config: Config) -> Result<ExitCode, StartError> {
             }
         })
     };
-    let Some(stream) = retry_setup(&process, find_stream).await? else { return Ok(ExitCode::SUCCESS) };
+    let Some(stream) = retry_setup(&process, find_stream).await? else {
+        return Ok(ExitCode::SUCCESS);
+    };
 
     // Connect as the service, because the user in NATS_URL may read only the service's own replies.
     let connection = config.broker.connect(stream.service()).await?;
     let connection = broker.get_or_init(|| connection).clone();
     let outbox = Outbox::new(db.clone()).with_telemetry(process.health(), trace_link());
-    process.supervise("wakeups", receive_wakeups(db, outbox.wakeup(), process.shutdown()));
-    for (name, task) in Runtime::new(outbox, connection, settings).publish(stream).into_tasks(&process.shutdown())? {
+    process.supervise(
+        "wakeups",
+        receive_wakeups(db, outbox.wakeup(), process.shutdown()),
+    );
+    for (name, task) in Runtime::new(outbox, connection, settings)
+        .publish(stream)
+        .into_tasks(&process.shutdown())?
+    {
         process.supervise(name, task);
     }
     Ok(process.run().await)

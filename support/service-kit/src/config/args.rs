@@ -73,11 +73,16 @@ impl RelayArgs {
         match (mode, &self.replication_url) {
             (RelaySetting::Embedded, _) => Ok(outbox_core::config::RelayMode::Polling),
             (RelaySetting::Off, _) => Ok(outbox_core::config::RelayMode::External),
-            (RelaySetting::Cdc, None) => Err(StartError::setting(URL, "is missing; RELAY=cdc needs it")),
+            (RelaySetting::Cdc, None) => {
+                Err(StartError::setting(URL, "is missing; RELAY=cdc needs it"))
+            }
             (RelaySetting::Cdc, Some(url)) => {
                 let settings = ConnectionSettings::new(URL, url, "outbox-relay")?;
                 if settings.options().get_application_name() != Some("outbox-relay") {
-                    return Err(StartError::setting(URL, "application_name must be outbox-relay"));
+                    return Err(StartError::setting(
+                        URL,
+                        "application_name must be outbox-relay",
+                    ));
                 }
                 let mut wal = WalConfig::new(settings.options().clone());
                 let replication = wal.replication.clone();
@@ -96,7 +101,10 @@ impl RelayArgs {
         config.publish_timeout = self.relay_publish_timeout;
         config.poll_min = self.relay_poll_min;
         config.poll_max = self.relay_poll_max;
-        config.backoff = Backoff { base: self.relay_backoff_base, max: self.relay_backoff_max };
+        config.backoff = Backoff {
+            base: self.relay_backoff_base,
+            max: self.relay_backoff_max,
+        };
         config.max_attempts = self.relay_max_attempts;
         config
     }
@@ -188,7 +196,10 @@ impl ConsumerArgs {
         config.prefetch = self.consumer_prefetch;
         config.ack_wait = self.consumer_ack_wait;
         config.max_attempts = self.consumer_max_attempts;
-        config.backoff = Backoff { base: self.consumer_backoff_base, max: self.consumer_backoff_max };
+        config.backoff = Backoff {
+            base: self.consumer_backoff_base,
+            max: self.consumer_backoff_max,
+        };
         config
     }
 }
@@ -216,7 +227,11 @@ pub struct ProcessArgs {
     #[arg(long, env, default_value = "pretty")]
     pub log_format: LogFormat,
     /// Log filter.
-    #[arg(long, env, default_value = "info,async_nats=warn,sqlx=error,pgwire_replication=off")]
+    #[arg(
+        long,
+        env,
+        default_value = "info,async_nats=warn,sqlx=error,pgwire_replication=off"
+    )]
     pub rust_log: String,
     /// OTLP/HTTP endpoint for traces, such as http://127.0.0.1:4318.
     #[arg(long, env)]
@@ -237,5 +252,9 @@ pub enum LogFormat {
 
 fn batch(text: &str) -> Result<usize, String> {
     let batch: usize = text.parse().map_err(|_| "is not a number".to_owned())?;
-    if (1..=10_000).contains(&batch) { Ok(batch) } else { Err("must be from 1 to 10000".to_owned()) }
+    if (1..=10_000).contains(&batch) {
+        Ok(batch)
+    } else {
+        Err("must be from 1 to 10000".to_owned())
+    }
 }

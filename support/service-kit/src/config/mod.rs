@@ -10,7 +10,8 @@ use clap::{Arg, Args, Parser, Subcommand};
 use outbox_core::config::ConfigError;
 
 pub use self::args::{
-    ConsumerArgs, HttpArgs, LogFormat, ProcessArgs, RelayArgs, RelaySetting, RetentionArgs, StreamArgs, Switch,
+    ConsumerArgs, HttpArgs, LogFormat, ProcessArgs, RelayArgs, RelaySetting, RetentionArgs,
+    StreamArgs, Switch,
 };
 pub use self::nats::BrokerArgs;
 pub use crate::db::pool::DatabaseArgs;
@@ -89,25 +90,43 @@ impl ServiceConfig {
 /// Parses flags and environment. An empty variable counts as unset. A bad setting exits with 2 and one line that names it.
 pub fn read<C: Parser>() -> C {
     let matches = ignore_empty_variables(C::command()).try_get_matches();
-    matches.and_then(|matches| C::from_arg_matches(&matches)).unwrap_or_else(|error| {
-        if !error.use_stderr() {
-            error.exit();
-        }
-        print_error(&format!("{}: {}", C::command().get_name(), one_line(&error.to_string())));
-        std::process::exit(2)
-    })
+    matches
+        .and_then(|matches| C::from_arg_matches(&matches))
+        .unwrap_or_else(|error| {
+            if !error.use_stderr() {
+                error.exit();
+            }
+            print_error(&format!(
+                "{}: {}",
+                C::command().get_name(),
+                one_line(&error.to_string())
+            ));
+            std::process::exit(2)
+        })
 }
 
 /// Compose and Helm turn a missing value into an empty variable. As a value, `RUST_LOG=` would hide every warning.
 fn ignore_empty_variables(command: clap::Command) -> clap::Command {
-    let is_empty = |arg: &Arg| arg.get_env().and_then(std::env::var_os).is_some_and(|value| value.is_empty());
-    command.mut_args(|arg| if is_empty(&arg) { arg.env(None) } else { arg }).mut_subcommands(ignore_empty_variables)
+    let is_empty = |arg: &Arg| {
+        arg.get_env()
+            .and_then(std::env::var_os)
+            .is_some_and(|value| value.is_empty())
+    };
+    command
+        .mut_args(|arg| if is_empty(&arg) { arg.env(None) } else { arg })
+        .mut_subcommands(ignore_empty_variables)
 }
 
 /// Keeps clap's first paragraph and its spelling suggestion.
 fn one_line(usage_error: &str) -> String {
-    let what: Vec<&str> = usage_error.lines().take_while(|line| !line.is_empty()).map(str::trim).collect();
-    let tips = usage_error.lines().filter_map(|line| line.trim().strip_prefix("tip: "));
+    let what: Vec<&str> = usage_error
+        .lines()
+        .take_while(|line| !line.is_empty())
+        .map(str::trim)
+        .collect();
+    let tips = usage_error
+        .lines()
+        .filter_map(|line| line.trim().strip_prefix("tip: "));
     let tips = tips.filter(|tip| tip.contains("similar"));
     let what = what.join(" ").trim_start_matches("error: ").to_owned();
     tips.fold(what, |line, tip| format!("{line}; {tip}"))

@@ -73,14 +73,19 @@ impl BrokerArgs {
     /// Refuses unsupported or conflicting settings, and unreadable files.
     pub fn check(&self) -> Result<(), StartError> {
         if std::env::var_os("NATS_SOCKS_PROXY").is_some_and(|value| !value.is_empty()) {
-            return Err(StartError::setting("NATS_SOCKS_PROXY", "is not supported; unset it"));
+            return Err(StartError::setting(
+                "NATS_SOCKS_PROXY",
+                "is not supported; unset it",
+            ));
         }
         if self.nats_context.is_some() {
             return self.with_context()?.check();
         }
-        for (setting, path) in
-            [("NATS_CA", &self.nats_ca), ("NATS_CERT", &self.nats_cert), ("NATS_KEY", &self.nats_key)]
-        {
+        for (setting, path) in [
+            ("NATS_CA", &self.nats_ca),
+            ("NATS_CERT", &self.nats_cert),
+            ("NATS_KEY", &self.nats_key),
+        ] {
             optional_file(setting, path)?;
         }
         self.credentials(&[]).map(drop)
@@ -94,39 +99,67 @@ impl BrokerArgs {
         let args = self.with_context()?;
         let this = self.clone();
         let mut options = ConnectOptions::with_auth_callback(move |nonce| {
-            ready(this.with_context().and_then(|args| args.credentials(&nonce)).map_err(AuthError::new))
+            ready(
+                this.with_context()
+                    .and_then(|args| args.credentials(&nonce))
+                    .map_err(AuthError::new),
+            )
         })
         .name(service)
-        .custom_inbox_prefix(args.nats_inbox_prefix.clone().unwrap_or(format!("_INBOX_{service}")))
+        .custom_inbox_prefix(
+            args.nats_inbox_prefix
+                .clone()
+                .unwrap_or(format!("_INBOX_{service}")),
+        )
         .connection_timeout(args.nats_timeout);
         if let Some(ca) = &args.nats_ca {
             options = options.add_root_certificates(ca.into()).require_tls(true);
         }
         if let (Some(cert), Some(key)) = (&args.nats_cert, &args.nats_key) {
-            options = options.add_client_certificate(cert.into(), key.into()).require_tls(true);
+            options = options
+                .add_client_certificate(cert.into(), key.into())
+                .require_tls(true);
         }
         if args.nats_tlsfirst {
             options = options.tls_first();
         }
         let broker = Broker::connect_with(&args.url()?, options).await?;
-        let domain = args.nats_js_domain.as_ref().map(|domain| format!("$JS.{domain}.API"));
-        Ok(broker.with_api_prefix(domain.as_deref().or(args.nats_js_api_prefix.as_deref()).unwrap_or("$JS.API")))
+        let domain = args
+            .nats_js_domain
+            .as_ref()
+            .map(|domain| format!("$JS.{domain}.API"));
+        Ok(broker.with_api_prefix(
+            domain
+                .as_deref()
+                .or(args.nats_js_api_prefix.as_deref())
+                .unwrap_or("$JS.API"),
+        ))
     }
 
     /// Takes each unset value from the context. A context has the same settings under other names.
     fn with_context(&self) -> Result<Self, StartError> {
         const SETTING: &str = "NATS_CONTEXT";
         let mut args = self.clone();
-        let Some(name) = args.nats_context.take() else { return Ok(args) };
+        let Some(name) = args.nats_context.take() else {
+            return Ok(args);
+        };
         let home = std::env::var("HOME").unwrap_or_default();
-        let config =
-            std::env::var("XDG_CONFIG_HOME").ok().filter(|path| !path.is_empty()).unwrap_or(format!("{home}/.config"));
-        let path = if name.contains('/') { name } else { format!("{config}/nats/context/{name}.json") };
-        let context: serde_json::Map<_, _> =
-            serde_json::from_str(&read_file(SETTING, &path)?).map_err(|error| StartError::setting(SETTING, error))?;
+        let config = std::env::var("XDG_CONFIG_HOME")
+            .ok()
+            .filter(|path| !path.is_empty())
+            .unwrap_or(format!("{home}/.config"));
+        let path = if name.contains('/') {
+            name
+        } else {
+            format!("{config}/nats/context/{name}.json")
+        };
+        let context: serde_json::Map<_, _> = serde_json::from_str(&read_file(SETTING, &path)?)
+            .map_err(|error| StartError::setting(SETTING, error))?;
         args.nats_tlsfirst |= context.get("tls_first").is_some_and(|value| value == true);
         for (key, value) in &context {
-            let Some(value) = value.as_str().filter(|value| !value.is_empty()) else { continue };
+            let Some(value) = value.as_str().filter(|value| !value.is_empty()) else {
+                continue;
+            };
             let field = match key.as_str() {
                 "url" => &mut args.nats_url,
                 "user" => &mut args.nats_user,
@@ -143,24 +176,49 @@ impl BrokerArgs {
                 "jetstream_api_prefix" => &mut args.nats_js_api_prefix,
                 "inbox_prefix" => &mut args.nats_inbox_prefix,
                 "name" | "description" | "color_scheme" | "jetstream_event_prefix" => continue,
-                _ => return Err(StartError::setting(SETTING, format!("{key} is not supported"))),
+                _ => {
+                    return Err(StartError::setting(
+                        SETTING,
+                        format!("{key} is not supported"),
+                    ));
+                }
             };
-            field.get_or_insert(value.strip_prefix("~/").map_or(value.to_owned(), |path| format!("{home}/{path}")));
+            field.get_or_insert(
+                value
+                    .strip_prefix("~/")
+                    .map_or(value.to_owned(), |path| format!("{home}/{path}")),
+            );
         }
         Ok(args)
     }
 
     fn url(&self) -> Result<String, StartError> {
-        secret("NATS_URL", self.nats_url.as_deref().unwrap_or("nats://127.0.0.1:4222"))
+        secret(
+            "NATS_URL",
+            self.nats_url.as_deref().unwrap_or("nats://127.0.0.1:4222"),
+        )
     }
 
     fn credentials(&self, nonce: &[u8]) -> Result<Auth, StartError> {
         let mut auth = url_credentials(&self.url()?)?;
         let mut seed = None;
-        for (setting, path) in [("NATS_CREDS", &self.nats_creds), ("NATS_NKEY", &self.nats_nkey)] {
-            let Some(text) = optional_file(setting, path)? else { continue };
-            let find = |prefix| text.lines().find(|line| line.starts_with(prefix)).map(str::to_owned);
-            set_once(setting, &mut seed, find("SU").ok_or(StartError::setting(setting, "has no user seed"))?)?;
+        for (setting, path) in [
+            ("NATS_CREDS", &self.nats_creds),
+            ("NATS_NKEY", &self.nats_nkey),
+        ] {
+            let Some(text) = optional_file(setting, path)? else {
+                continue;
+            };
+            let find = |prefix| {
+                text.lines()
+                    .find(|line| line.starts_with(prefix))
+                    .map(str::to_owned)
+            };
+            set_once(
+                setting,
+                &mut seed,
+                find("SU").ok_or(StartError::setting(setting, "has no user seed"))?,
+            )?;
             auth.jwt = find("eyJ");
         }
         for (setting, value, field) in [
@@ -191,9 +249,16 @@ impl BrokerArgs {
 }
 
 fn optional_file(setting: &str, path: &Option<String>) -> Result<Option<String>, StartError> {
-    path.as_ref().map(|path| read_file(setting, path)).transpose()
+    path.as_ref()
+        .map(|path| read_file(setting, path))
+        .transpose()
 }
 
 fn set_once(setting: &str, field: &mut Option<String>, value: String) -> Result<(), StartError> {
-    field.replace(value).map_or(Ok(()), |_| Err(StartError::setting(setting, "conflicts with other NATS credentials")))
+    field.replace(value).map_or(Ok(()), |_| {
+        Err(StartError::setting(
+            setting,
+            "conflicts with other NATS credentials",
+        ))
+    })
 }

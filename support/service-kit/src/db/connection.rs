@@ -50,7 +50,11 @@ const PARAMETERS: &str = "host hostaddr port dbname user password application_na
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Those that a transaction repeats. A frozen process would otherwise keep its locks for ever.
-const TRANSACTION_TIMEOUTS: [&str; 3] = ["lock_timeout", "statement_timeout", "idle_in_transaction_session_timeout"];
+const TRANSACTION_TIMEOUTS: [&str; 3] = [
+    "lock_timeout",
+    "statement_timeout",
+    "idle_in_transaction_session_timeout",
+];
 
 /// Connection options and session settings.
 #[derive(Debug, Clone)]
@@ -68,7 +72,8 @@ impl ConnectionSettings {
     /// Parses `url`, which may be `file:PATH`. `setting` names it in errors.
     pub fn new(setting: &str, url: &str, application: &str) -> Result<Self, StartError> {
         Ok(Self {
-            options: parse(&secret(setting, url)?, application).map_err(|error| StartError::setting(setting, error))?,
+            options: parse(&secret(setting, url)?, application)
+                .map_err(|error| StartError::setting(setting, error))?,
             setting: setting.to_owned(),
             url: url.to_owned(),
             application: application.to_owned(),
@@ -90,7 +95,9 @@ impl ConnectionSettings {
                 match Self::new(&self.setting, &self.url, &self.application) {
                     Ok(current) if self.cache_statements => apply(current.options),
                     Ok(current) => apply(current.without_statement_cache().options),
-                    Err(error) => tracing::warn!(%error, "cannot reload a secret; keeping the previous value"),
+                    Err(error) => {
+                        tracing::warn!(%error, "cannot reload a secret; keeping the previous value")
+                    }
                 }
             }
         });
@@ -106,7 +113,10 @@ impl ConnectionSettings {
     /// Replaces the default `lock_timeout` of 10 s.
     #[must_use]
     pub(crate) fn with_lock_timeout(self, lock_timeout: Duration) -> Self {
-        Self { lock_timeout, ..self }
+        Self {
+            lock_timeout,
+            ..self
+        }
     }
 
     /// Disables the statement cache, because a migration can invalidate cached plans.
@@ -125,7 +135,9 @@ impl ConnectionSettings {
     /// Opens one connection.
     pub async fn connect(&self) -> Result<PgConnection, sqlx::Error> {
         let mut connection = self.options.connect().await?;
-        sqlx::raw_sql(AssertSqlSafe(self.sql())).execute(&mut connection).await?;
+        sqlx::raw_sql(AssertSqlSafe(self.sql()))
+            .execute(&mut connection)
+            .await?;
         Ok(connection)
     }
 
@@ -151,16 +163,30 @@ impl ConnectionSettings {
 
     /// The settings that the URL does not override.
     fn values(&self) -> BTreeMap<&'static str, String> {
-        let mut values: BTreeMap<_, _> = self.settings.iter().map(|(name, value)| (*name, value.to_string())).collect();
+        let mut values: BTreeMap<_, _> = self
+            .settings
+            .iter()
+            .map(|(name, value)| (*name, value.to_string()))
+            .collect();
         // PostgreSQL reads 0 as "no timeout".
-        values.insert("lock_timeout", self.lock_timeout.as_millis().clamp(1, i32::MAX as u128).to_string());
+        values.insert(
+            "lock_timeout",
+            self.lock_timeout
+                .as_millis()
+                .clamp(1, i32::MAX as u128)
+                .to_string(),
+        );
         values.retain(|name, _| !url_sets(&self.options, name));
         values
     }
 
     /// One round trip. The first statement is there because a role may have a very short timeout.
     fn sql(&self) -> String {
-        let rows: Vec<String> = self.values().iter().map(|(name, value)| format!("('{name}', '{value}')")).collect();
+        let rows: Vec<String> = self
+            .values()
+            .iter()
+            .map(|(name, value)| format!("('{name}', '{value}')"))
+            .collect();
         format!(
             "SET LOCAL statement_timeout = '30s';
              SELECT set_config(name, value, false) FROM (VALUES {}) AS setting (name, value)
@@ -171,7 +197,10 @@ impl ConnectionSettings {
 }
 
 fn parse(url: &str, application: &str) -> Result<PgConnectOptions, BoxError> {
-    if !["postgres://", "postgresql://"].iter().any(|scheme| url.starts_with(scheme)) {
+    if !["postgres://", "postgresql://"]
+        .iter()
+        .any(|scheme| url.starts_with(scheme))
+    {
         return Err("must begin with postgres://".into());
     }
     let url = url.parse()?;
@@ -179,22 +208,40 @@ fn parse(url: &str, application: &str) -> Result<PgConnectOptions, BoxError> {
     let options = PgConnectOptions::from_url(&url)?.extra_float_digits(None);
     for (name, _) in url.query_pairs() {
         if !name.starts_with("options[") && !PARAMETERS.split(' ').any(|known| known == name) {
-            return Err(format!("{name} is not supported; the parameters are: {PARAMETERS}").into());
+            return Err(
+                format!("{name} is not supported; the parameters are: {PARAMETERS}").into(),
+            );
         }
-        if name == "sslrootcert" && !matches!(options.get_ssl_mode(), PgSslMode::VerifyCa | PgSslMode::VerifyFull) {
+        if name == "sslrootcert"
+            && !matches!(
+                options.get_ssl_mode(),
+                PgSslMode::VerifyCa | PgSslMode::VerifyFull
+            )
+        {
             return Err("sslrootcert needs sslmode=verify-full or verify-ca".into());
         }
     }
     if let Some((name, value)) = REQUIRED.iter().find(|(name, _)| url_sets(&options, name)) {
         return Err(format!("remove {name}: it is always {value}").into());
     }
-    Ok(if options.get_application_name().is_some() { options } else { options.application_name(application) })
+    Ok(if options.get_application_name().is_some() {
+        options
+    } else {
+        options.application_name(application)
+    })
 }
 
 /// Finds `-c name=value` or `--name=value`.
 fn url_sets(options: &PgConnectOptions, name: &str) -> bool {
-    let mut pairs = options.get_options().unwrap_or_default().split(' ').filter_map(|option| option.split_once('='));
+    let mut pairs = options
+        .get_options()
+        .unwrap_or_default()
+        .split(' ')
+        .filter_map(|option| option.split_once('='));
     pairs.any(|(key, _)| {
-        key.trim_start_matches("-c").trim_start_matches("--").replace('-', "_").eq_ignore_ascii_case(name)
+        key.trim_start_matches("-c")
+            .trim_start_matches("--")
+            .replace('-', "_")
+            .eq_ignore_ascii_case(name)
     })
 }

@@ -68,9 +68,16 @@ impl Pools {
         let settings = settings(config, service)?;
         let fifth = (config.database_pool / 5).max(1);
         Ok(Self {
-            shared: pool(config.database_pool - BACKGROUND_CONNECTIONS, settings.clone()),
+            shared: pool(
+                config.database_pool - BACKGROUND_CONNECTIONS,
+                settings.clone(),
+            ),
             background: pool(BACKGROUND_CONNECTIONS, settings.clone()),
-            limits: ConnectionLimits { reads: fifth, writes: config.database_pool - 3 * fifth, handlers: fifth },
+            limits: ConnectionLimits {
+                reads: fifth,
+                writes: config.database_pool - 3 * fifth,
+                handlers: fifth,
+            },
             settings,
         })
     }
@@ -87,12 +94,17 @@ impl Pools {
 
 /// The pool of a process that only relays. With the connection that listens for wake-ups, it holds at most four.
 pub fn relay_pool(config: &DatabaseArgs, service: &str) -> Result<PgPool, StartError> {
-    Ok(pool(config.database_pool.min(BACKGROUND_CONNECTIONS + 1), settings(config, service)?))
+    Ok(pool(
+        config.database_pool.min(BACKGROUND_CONNECTIONS + 1),
+        settings(config, service)?,
+    ))
 }
 
 fn settings(config: &DatabaseArgs, service: &str) -> Result<ConnectionSettings, StartError> {
-    Ok(ConnectionSettings::new("DATABASE_URL", &config.database_url, service)?
-        .with_lock_timeout(config.database_lock_timeout))
+    Ok(
+        ConnectionSettings::new("DATABASE_URL", &config.database_url, service)?
+            .with_lock_timeout(config.database_lock_timeout),
+    )
 }
 
 /// The hooks replace sqlx's check before an acquire and precede its ping after a release, because both lack a timeout.
@@ -103,12 +115,15 @@ fn pool(connections: u32, settings: ConnectionSettings) -> PgPool {
         .test_before_acquire(false)
         .before_acquire(|connection, usage| {
             let is_fresh = usage.idle_for < PING_AFTER;
-            Box::pin(with_ping_timeout(async move { Ok(is_fresh || ping(connection).await?) }))
+            Box::pin(with_ping_timeout(async move {
+                Ok(is_fresh || ping(connection).await?)
+            }))
         })
         .after_release(|connection, usage| {
             Box::pin(with_ping_timeout(async move {
                 // `flush` completes at once unless a response is outstanding, as after a timeout or a rollback.
-                let is_clean = matches!(connection.flush().now_or_never(), Some(Ok(()))) || ping(connection).await?;
+                let is_clean = matches!(connection.flush().now_or_never(), Some(Ok(())))
+                    || ping(connection).await?;
                 Ok(is_clean && (usage.age > NEW_CONNECTION_AGE || is_writable(connection).await?))
             }))
         });
@@ -119,11 +134,17 @@ async fn ping(connection: &mut PgConnection) -> sqlx::Result<bool> {
     connection.ping().await.map(|()| true)
 }
 
-async fn with_ping_timeout(request: impl Future<Output = Result<bool, sqlx::Error>>) -> Result<bool, sqlx::Error> {
-    timeout(PING_TIMEOUT, request).await.unwrap_or_else(|_elapsed| Err(timeout_error()))
+async fn with_ping_timeout(
+    request: impl Future<Output = Result<bool, sqlx::Error>>,
+) -> Result<bool, sqlx::Error> {
+    timeout(PING_TIMEOUT, request)
+        .await
+        .unwrap_or_else(|_elapsed| Err(timeout_error()))
 }
 
 /// Returns false on a standby.
 pub(crate) async fn is_writable(db: impl PgExecutor<'_>) -> Result<bool, sqlx::Error> {
-    sqlx::query_scalar("SELECT current_setting('transaction_read_only') = 'off'").fetch_one(db).await
+    sqlx::query_scalar("SELECT current_setting('transaction_read_only') = 'off'")
+        .fetch_one(db)
+        .await
 }

@@ -56,7 +56,15 @@ struct Shrinker {
 impl Shrinker {
     fn new(pools: Pools) -> Self {
         let now = Instant::now();
-        Self { pools, size: 0, has_grown: false, probed_at: now, full_until: now, min_idle: 0, window_start: now }
+        Self {
+            pools,
+            size: 0,
+            has_grown: false,
+            probed_at: now,
+            full_until: now,
+            min_idle: 0,
+            window_start: now,
+        }
     }
 
     async fn run_once(&mut self) {
@@ -82,9 +90,19 @@ impl Shrinker {
             return;
         }
         self.has_grown = false;
-        let probe = async { self.pools.shared.connect_options().connect().await?.close().await };
+        let probe = async {
+            self.pools
+                .shared
+                .connect_options()
+                .connect()
+                .await?
+                .close()
+                .await
+        };
         if let Ok(Err(error)) = timeout(PROBE_INTERVAL, probe).await
-            && error.as_database_error().is_some_and(|error| error.code().as_deref() == Some(TOO_MANY_CONNECTIONS))
+            && error
+                .as_database_error()
+                .is_some_and(|error| error.code().as_deref() == Some(TOO_MANY_CONNECTIONS))
         {
             if self.full_until < Instant::now() {
                 tracing::warn!(
@@ -104,7 +122,9 @@ async fn close(pool: &PgPool, count: usize) {
         if pool.size() <= MIN_CONNECTIONS {
             return;
         }
-        let Some(connection) = pool.try_acquire() else { return };
+        let Some(connection) = pool.try_acquire() else {
+            return;
+        };
         // After an error or a timeout it is closed too.
         let _ = timeout(PROBE_INTERVAL, connection.close()).await;
     }

@@ -31,7 +31,12 @@ pub fn admin(health: Health, db: PgPool, broker: Arc<OnceLock<Broker>>) -> Route
         .route("/health/status", get(status))
         .route("/health/ready", get(ready))
         .route("/metrics", get(render_metrics))
-        .with_state(Admin { health, db, broker, metrics: metrics::handle() })
+        .with_state(Admin {
+            health,
+            db,
+            broker,
+            metrics: metrics::handle(),
+        })
 }
 
 #[derive(Clone)]
@@ -58,16 +63,23 @@ async fn reasons(admin: &Admin) -> BTreeMap<String, String> {
         Ok(Ok(true)) => {}
         Ok(Ok(false)) => _ = reasons.insert(DATABASE.to_owned(), "takes no writes".to_owned()),
         Ok(Err(error)) => _ = reasons.insert(DATABASE.to_owned(), error_chain(&error)),
-        Err(_elapsed) => _ = reasons.insert(DATABASE.to_owned(), "no response in 2 seconds".to_owned()),
+        Err(_elapsed) => {
+            _ = reasons.insert(DATABASE.to_owned(), "no response in 2 seconds".to_owned())
+        }
     }
     if let Some(broker) = admin.broker.get().filter(|broker| !broker.is_connected()) {
-        reasons.insert(BROKER.to_owned(), format!("not connected: {}", broker.last_error()));
+        reasons.insert(
+            BROKER.to_owned(),
+            format!("not connected: {}", broker.last_error()),
+        );
     }
     reasons
 }
 
 fn readiness_failures(mut reasons: BTreeMap<String, String>) -> BTreeMap<String, String> {
-    reasons.retain(|component, _| [START, STOP, DATABASE, REQUESTS, CONNECTIONS].contains(&component.as_str()));
+    reasons.retain(|component, _| {
+        [START, STOP, DATABASE, REQUESTS, CONNECTIONS].contains(&component.as_str())
+    });
     reasons
 }
 
@@ -75,10 +87,16 @@ fn respond(reasons: BTreeMap<String, String>) -> impl IntoResponse {
     if reasons.is_empty() {
         (StatusCode::OK, Json(serde_json::json!({"status": "ready"})))
     } else {
-        (StatusCode::SERVICE_UNAVAILABLE, Json(serde_json::json!({"status": "not ready", "reasons": reasons})))
+        (
+            StatusCode::SERVICE_UNAVAILABLE,
+            Json(serde_json::json!({"status": "not ready", "reasons": reasons})),
+        )
     }
 }
 
 async fn render_metrics(State(admin): State<Admin>) -> impl IntoResponse {
-    ([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], admin.metrics.render())
+    (
+        [(header::CONTENT_TYPE, "text/plain; version=0.0.4")],
+        admin.metrics.render(),
+    )
 }

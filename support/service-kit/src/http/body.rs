@@ -41,17 +41,27 @@ async fn read_json(mut request: Request) -> Result<Box<RawValue>, Problem> {
     let body = match tokio::time::timeout(BODY_TIMEOUT, Bytes::from_request(request, &())).await {
         Ok(Ok(body)) => body,
         Ok(Err(error)) if error.status() == StatusCode::PAYLOAD_TOO_LARGE => {
-            return Err(Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "the body is larger than 64 KiB"));
+            return Err(Problem::new(
+                StatusCode::PAYLOAD_TOO_LARGE,
+                "the body is larger than 64 KiB",
+            ));
         }
         Ok(Err(_)) => return Err(Problem::bad_request("the body is incomplete")),
-        Err(_elapsed) => return Err(Problem::new(StatusCode::REQUEST_TIMEOUT, "the body did not arrive in time")),
+        Err(_elapsed) => {
+            return Err(Problem::new(
+                StatusCode::REQUEST_TIMEOUT,
+                "the body did not arrive in time",
+            ));
+        }
     };
     let json: Box<RawValue> = serde_json::from_str(text(&body)?).map_err(|error| {
         let location = format!("line {}, column {}", error.line(), error.column());
         Problem::bad_request(format!("the body is not valid JSON at {location}"))
     })?;
     match repeated_field(json.get()) {
-        Some(field) => Err(Problem::bad_request(format!("the body repeats the field {field}"))),
+        Some(field) => Err(Problem::bad_request(format!(
+            "the body repeats the field {field}"
+        ))),
         None => Ok(json),
     }
 }
@@ -62,10 +72,15 @@ fn check_headers(headers: &HeaderMap) -> Result<(), Problem> {
     let unsupported = |detail| Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, detail);
     // RFC 9110 allows a space before a semicolon, and the parser does not.
     let media_type = content_type.replace(" ;", ";").parse::<Mime>().ok();
-    let Some(media_type) = media_type.filter(|media_type| media_type.essence_str() == "application/json") else {
+    let Some(media_type) =
+        media_type.filter(|media_type| media_type.essence_str() == "application/json")
+    else {
         return Err(unsupported("the body must be application/json"));
     };
-    if media_type.get_param(mime::CHARSET).is_some_and(|charset| charset != "utf-8" && charset != "utf8") {
+    if media_type
+        .get_param(mime::CHARSET)
+        .is_some_and(|charset| charset != "utf-8" && charset != "utf8")
+    {
         return Err(unsupported("the charset of the body must be UTF-8"));
     }
     let mut encodings = headers.get_all(header::CONTENT_ENCODING).iter();
@@ -78,12 +93,14 @@ fn check_headers(headers: &HeaderMap) -> Result<(), Problem> {
 /// Gives clearer encoding errors than the JSON parser.
 fn text(body: &[u8]) -> Result<&str, Problem> {
     match std::str::from_utf8(body) {
-        Ok(text) if text.starts_with('\u{feff}') => {
-            Err(Problem::bad_request("the body begins with a byte-order mark; JSON has none"))
-        }
+        Ok(text) if text.starts_with('\u{feff}') => Err(Problem::bad_request(
+            "the body begins with a byte-order mark; JSON has none",
+        )),
         // UTF-16 and UTF-32 write a letter of ASCII with NUL bytes.
         Ok(text) if !text.contains('\0') => Ok(text),
-        _ => Err(Problem::bad_request("the body is not text in UTF-8; it may be compressed or in another charset")),
+        _ => Err(Problem::bad_request(
+            "the body is not text in UTF-8; it may be compressed or in another charset",
+        )),
     }
 }
 
@@ -124,8 +141,11 @@ mod tests {
     #[test]
     fn a_field_may_be_repeated_in_another_object_only() {
         let deep = format!("{}1{}", r#"{"a":"#.repeat(10_000), "}".repeat(10_000));
-        let unique =
-            [r#"{"a": {"a": "a"}, "b": [{"a": 1}, {"a": 1}, "a", "a"]}"#, r#"["a", "a"]"#, r#"{"a\"": 1, "a": "{"}"#];
+        let unique = [
+            r#"{"a": {"a": "a"}, "b": [{"a": 1}, {"a": 1}, "a", "a"]}"#,
+            r#"["a", "a"]"#,
+            r#"{"a\"": 1, "a": "{"}"#,
+        ];
         for json in unique.into_iter().chain([&*deep]) {
             assert_eq!(repeated_field(json), None, "{json}");
         }

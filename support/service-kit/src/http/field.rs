@@ -21,11 +21,16 @@ pub enum Field<T> {
 impl<T> Field<T> {
     /// Returns what `parse` makes of the value. The error is "is missing", or else `rule`.
     pub fn required<U>(self, rule: &str, parse: impl FnOnce(T) -> Option<U>) -> Result<U, String> {
-        self.optional(rule, parse)?.ok_or_else(|| "is missing".to_owned())
+        self.optional(rule, parse)?
+            .ok_or_else(|| "is missing".to_owned())
     }
 
     /// Like [`required`](Self::required), but the field may be missing.
-    pub fn optional<U>(self, rule: &str, parse: impl FnOnce(T) -> Option<U>) -> Result<Option<U>, String> {
+    pub fn optional<U>(
+        self,
+        rule: &str,
+        parse: impl FnOnce(T) -> Option<U>,
+    ) -> Result<Option<U>, String> {
         match self {
             Self::Missing => Ok(None),
             Self::Invalid => Err(rule.to_owned()),

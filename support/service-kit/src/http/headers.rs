@@ -12,10 +12,15 @@ pub fn single<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'
     let mut values = headers.get_all(name).iter();
     let first = values.next();
     if values.next().is_some() {
-        return Err(Problem::bad_request(format!("the header {name} is repeated")));
+        return Err(Problem::bad_request(format!(
+            "the header {name} is repeated"
+        )));
     }
     let malformed = |_| Problem::bad_request(format!("the header {name} is malformed"));
-    first.map(HeaderValue::to_str).transpose().map_err(malformed)
+    first
+        .map(HeaderValue::to_str)
+        .transpose()
+        .map_err(malformed)
 }
 
 /// Whether `text` is 1 to `max_len` visible ASCII characters.

@@ -47,12 +47,17 @@ impl LoadShed {
         let is_overloaded = Instant::now() < *self.overloaded_until.borrow();
         if !is_overloaded
             && let Ok(_slot) = self.queue.try_acquire()
-            && let Ok(Ok(permit)) = timeout(MAX_WAIT, Arc::clone(&self.in_flight).acquire_owned()).await
+            && let Ok(Ok(permit)) =
+                timeout(MAX_WAIT, Arc::clone(&self.in_flight).acquire_owned()).await
         {
             return Ok(permit);
         }
-        self.overloaded_until.send_replace(Instant::now() + OVERLOAD_PERIOD);
-        Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, "the service is overloaded; retry later"))
+        self.overloaded_until
+            .send_replace(Instant::now() + OVERLOAD_PERIOD);
+        Err(Problem::new(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "the service is overloaded; retry later",
+        ))
     }
 }
 
@@ -76,6 +81,9 @@ mod tests {
         assert!(limit.admit().await.is_err(), "the queue does not drain");
         assert!(matches!(limit.admit().now_or_never(), Some(Err(_))));
         drop(admitted);
-        assert!(limit.admit().await.is_ok(), "free capacity is used during an overload");
+        assert!(
+            limit.admit().await.is_ok(),
+            "free capacity is used during an overload"
+        );
     }
 }

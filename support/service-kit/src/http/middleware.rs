@@ -16,7 +16,9 @@ use sqlx::PgPool;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tower_http::catch_panic::CatchPanicLayer;
-use tower_http::request_id::{MakeRequestId, PropagateRequestIdLayer, RequestId, SetRequestIdLayer};
+use tower_http::request_id::{
+    MakeRequestId, PropagateRequestIdLayer, RequestId, SetRequestIdLayer,
+};
 use tracing::field::Empty;
 use tracing::{Instrument, Span};
 use uuid::Uuid;
@@ -52,7 +54,10 @@ pub fn with_middleware(
     routes
         .fallback(|| async { Problem::not_found("there is no such resource") })
         .method_not_allowed_fallback(|| async {
-            Problem::new(StatusCode::METHOD_NOT_ALLOWED, "the resource does not support this method")
+            Problem::new(
+                StatusCode::METHOD_NOT_ALLOWED,
+                "the resource does not support this method",
+            )
         })
         // The first one is the outermost.
         .layer((
@@ -70,7 +75,8 @@ pub fn with_middleware(
 
 /// tower-http would let any value into logs and events.
 async fn drop_invalid_request_id(mut request: Request) -> Request {
-    if !matches!(single(request.headers(), &REQUEST_ID), Ok(Some(id)) if is_visible_ascii(id, 128)) {
+    if !matches!(single(request.headers(), &REQUEST_ID), Ok(Some(id)) if is_visible_ascii(id, 128))
+    {
         request.headers_mut().remove(REQUEST_ID);
     }
     request
@@ -81,7 +87,9 @@ struct NewRequestId;
 
 impl MakeRequestId for NewRequestId {
     fn make_request_id<B>(&mut self, _request: &axum::http::Request<B>) -> Option<RequestId> {
-        HeaderValue::from_str(&Uuid::now_v7().to_string()).ok().map(RequestId::new)
+        HeaderValue::from_str(&Uuid::now_v7().to_string())
+            .ok()
+            .map(RequestId::new)
     }
 }
 
@@ -101,10 +109,18 @@ fn method_label(method: &Method) -> &'static str {
 }
 
 /// Adds metrics, a span, a timeout and failure reporting.
-async fn observe(State((health, timeouts)): State<(Health, HttpArgs)>, mut request: Request, next: Next) -> Response {
+async fn observe(
+    State((health, timeouts)): State<(Health, HttpArgs)>,
+    mut request: Request,
+    next: Next,
+) -> Response {
     let method = method_label(request.method());
     let path = request.uri().path().to_owned();
-    let route = request.extensions().get::<MatchedPath>().map_or("", MatchedPath::as_str).to_owned();
+    let route = request
+        .extensions()
+        .get::<MatchedPath>()
+        .map_or("", MatchedPath::as_str)
+        .to_owned();
     let mut context = event_context(&request);
     let id = context.correlation_id.clone();
     let span = tracing::trace_span!(
@@ -113,22 +129,55 @@ async fn observe(State((health, timeouts)): State<(Health, HttpArgs)>, mut reque
     );
     join_trace(&span, &mut context);
     request.extensions_mut().insert(context);
-    let mut timer = RequestTimer { health, method, route, status: CLIENT_CLOSED_REQUEST, started: Instant::now() };
-    let limit = if request.method().is_safe() { timeouts.http_response_timeout } else { timeouts.http_request_timeout };
+    let mut timer = RequestTimer {
+        health,
+        method,
+        route,
+        status: CLIENT_CLOSED_REQUEST,
+        started: Instant::now(),
+    };
+    let limit = if request.method().is_safe() {
+        timeouts.http_response_timeout
+    } else {
+        timeouts.http_request_timeout
+    };
     let handler = next.run(request).instrument(span.clone());
     let response = timeout(limit, handler).await.unwrap_or_else(|_elapsed| {
-        timer.health.report_failure(REQUESTS, "a request got no response in time", None);
-        Problem::new(StatusCode::SERVICE_UNAVAILABLE, "the request timed out; retry later").into_response()
+        timer
+            .health
+            .report_failure(REQUESTS, "a request got no response in time", None);
+        Problem::new(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "the request timed out; retry later",
+        )
+        .into_response()
     });
     timer.status = response.status().as_u16();
     span.record("http.response.status_code", timer.status);
-    if let Some(Cause { message: cause, class, .. }) = response.extensions().get::<Cause>() {
+    if let Some(Cause {
+        message: cause,
+        class,
+        ..
+    }) = response.extensions().get::<Cause>()
+    {
         if response.status() == StatusCode::SERVICE_UNAVAILABLE {
             // One line for each request would flood the log. Readiness names the cause.
             timer.health.report_failure(REQUESTS, cause, *class);
-            tracing::debug!(correlation_id = id, method, path, cause, "the service turned the request away");
+            tracing::debug!(
+                correlation_id = id,
+                method,
+                path,
+                cause,
+                "the service turned the request away"
+            );
         } else {
-            tracing::error!(correlation_id = id, method, path, cause, "the request failed");
+            tracing::error!(
+                correlation_id = id,
+                method,
+                path,
+                cause,
+                "the request failed"
+            );
         }
     }
     response
@@ -152,18 +201,29 @@ struct RequestTimer {
 impl Drop for RequestTimer {
     fn drop(&mut self) {
         if self.status == CLIENT_CLOSED_REQUEST && self.started.elapsed() > SLOW_ABORT {
-            self.health.report_failure(REQUESTS, "a client gave up before it had a response", None);
+            self.health
+                .report_failure(REQUESTS, "a client gave up before it had a response", None);
         }
         let route = std::mem::take(&mut self.route);
         let status = self.status.to_string();
-        let labels = [("method", self.method.to_owned()), ("route", route), ("status", status)];
+        let labels = [
+            ("method", self.method.to_owned()),
+            ("route", route),
+            ("status", status),
+        ];
         metrics::histogram!(HTTP_SECONDS, &labels).record(self.started.elapsed());
     }
 }
 
 fn event_context(request: &Request) -> EventContext {
-    let correlation_id = single(request.headers(), &REQUEST_ID).ok().flatten().unwrap_or_default();
-    let traceparent = single(request.headers(), &TRACEPARENT).ok().flatten().and_then(traces::valid_traceparent);
+    let correlation_id = single(request.headers(), &REQUEST_ID)
+        .ok()
+        .flatten()
+        .unwrap_or_default();
+    let traceparent = single(request.headers(), &TRACEPARENT)
+        .ok()
+        .flatten()
+        .and_then(traces::valid_traceparent);
     EventContext::new(correlation_id).with_traceparent(traceparent)
 }
 
@@ -184,14 +244,17 @@ struct Panicked(String);
 /// hyper would close the connection without a response.
 fn panic_response(panic: Box<dyn Any + Send>) -> Response {
     let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
-    let text = text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_default();
+    let text = text
+        .or_else(|| panic.downcast_ref::<String>().cloned())
+        .unwrap_or_default();
     Problem::internal(&Panicked(text)).into_response()
 }
 
 /// Responds with 503 until the process has started, and to writes while the probe gets no connection: each queued write would give
 /// up before its connection is open. During a shutdown it closes each connection, so that the next request goes to another instance.
 async fn admission_control(State(health): State<Health>, request: Request, next: Next) -> Response {
-    let refuse = |detail: &str| Problem::new(StatusCode::SERVICE_UNAVAILABLE, detail).into_response();
+    let refuse =
+        |detail: &str| Problem::new(StatusCode::SERVICE_UNAVAILABLE, detail).into_response();
     if health.is_failing(START) {
         return refuse("the service is still starting; retry later");
     }
@@ -200,7 +263,9 @@ async fn admission_control(State(health): State<Health>, request: Request, next:
     }
     let mut response = next.run(request).await;
     if health.is_failing(STOP) {
-        response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+        response
+            .headers_mut()
+            .insert(header::CONNECTION, HeaderValue::from_static("close"));
     }
     response
 }
@@ -213,7 +278,11 @@ struct ReadLimits {
 }
 
 /// Writes are limited in `run_detached`, after their body has arrived, so that a slow client holds no permit.
-async fn limit_reads(State(limits): State<ReadLimits>, request: Request, next: Next) -> Result<Response, Problem> {
+async fn limit_reads(
+    State(limits): State<ReadLimits>,
+    request: Request,
+    next: Next,
+) -> Result<Response, Problem> {
     if !request.method().is_safe() {
         return Ok(next.run(request).await);
     }
@@ -233,8 +302,14 @@ async fn retry_reads(State(db): State<PgPool>, request: Request, next: Next) -> 
     let (head, _body) = request.into_parts();
     let mut stale_connections = db.num_idle();
     loop {
-        let response = next.clone().run(Request::from_parts(head.clone(), Body::empty())).await;
-        let is_stale = response.extensions().get::<Cause>().is_some_and(|cause| cause.is_closed_connection);
+        let response = next
+            .clone()
+            .run(Request::from_parts(head.clone(), Body::empty()))
+            .await;
+        let is_stale = response
+            .extensions()
+            .get::<Cause>()
+            .is_some_and(|cause| cause.is_closed_connection);
         if !is_stale || stale_connections == 0 {
             return response;
         }
@@ -260,10 +335,15 @@ mod tests {
     async fn a_get_that_panics_is_a_problem_and_its_connection_stays_open() {
         let listener = bind("HTTP_ADDR", ([127, 0, 0, 1], 0).into()).await.unwrap();
         let address = listener.local_addr().unwrap();
-        let routes = Router::new().route("/fails", get(fails)).route("/works", get(|| async { "it works" }));
+        let routes = Router::new()
+            .route("/fails", get(fails))
+            .route("/works", get(|| async { "it works" }));
         let timeout = Duration::from_secs(30);
-        let timeouts =
-            HttpArgs { http_response_timeout: timeout, http_request_timeout: timeout, http_idle_timeout: timeout };
+        let timeouts = HttpArgs {
+            http_response_timeout: timeout,
+            http_request_timeout: timeout,
+            http_idle_timeout: timeout,
+        };
         let router = with_middleware(
             routes,
             Health::default(),
@@ -272,17 +352,33 @@ mod tests {
             1,
             None,
         );
-        tokio::spawn(serve(listener, router, Limits::default(), CancellationToken::new()));
+        tokio::spawn(serve(
+            listener,
+            router,
+            Limits::default(),
+            CancellationToken::new(),
+        ));
 
         let mut client = TcpStream::connect(address).await.unwrap();
         let mut responses = String::new();
-        client.write_all(b"GET /fails HTTP/1.1\r\nhost: test\r\nx-request-id: seven\r\n\r\n").await.unwrap();
-        client.write_all(b"GET /works HTTP/1.1\r\nhost: test\r\nconnection: close\r\n\r\n").await.unwrap();
+        client
+            .write_all(b"GET /fails HTTP/1.1\r\nhost: test\r\nx-request-id: seven\r\n\r\n")
+            .await
+            .unwrap();
+        client
+            .write_all(b"GET /works HTTP/1.1\r\nhost: test\r\nconnection: close\r\n\r\n")
+            .await
+            .unwrap();
         client.read_to_string(&mut responses).await.unwrap();
 
-        let (failed, worked) = responses.split_once("HTTP/1.1 200 OK").unwrap_or_else(|| panic!("{responses}"));
+        let (failed, worked) = responses
+            .split_once("HTTP/1.1 200 OK")
+            .unwrap_or_else(|| panic!("{responses}"));
         assert!(failed.starts_with("HTTP/1.1 500 "), "{failed}");
-        assert!(failed.contains("content-type: application/problem+json"), "{failed}");
+        assert!(
+            failed.contains("content-type: application/problem+json"),
+            "{failed}"
+        );
         assert!(failed.contains("x-request-id: seven"), "{failed}");
         assert!(!failed.contains("this handler panics"), "{failed}");
         assert!(worked.ends_with("it works"), "{worked}");

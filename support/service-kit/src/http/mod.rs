@@ -16,12 +16,11 @@ use std::time::Duration;
 
 use axum::extract::{FromRequestParts, Query};
 use futures::FutureExt;
+use outbox_core::db::with_db_timeout;
+use outbox_core::internal::timeout_error;
 use serde::Deserialize;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::task::TaskTracker;
-
-use outbox_core::db::with_db_timeout;
-use outbox_core::internal::timeout_error;
 
 pub use self::auth::Caller;
 pub use self::body::JsonBody;
@@ -57,8 +56,13 @@ where
 {
     let deadline = Instant::now() + tasks.response_timeout;
     let permit = tasks.limit.admit().await?;
-    let task = tasks.tracker.spawn(with_db_timeout(write).inspect(|_| drop(permit)));
-    match timeout_at(deadline, task).await.map_err(|_| timeout_error())? {
+    let task = tasks
+        .tracker
+        .spawn(with_db_timeout(write).inspect(|_| drop(permit)));
+    match timeout_at(deadline, task)
+        .await
+        .map_err(|_| timeout_error())?
+    {
         Ok(result) => result.map_err(E::into),
         Err(panicked) => Err(Problem::internal(&panicked)),
     }

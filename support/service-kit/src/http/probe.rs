@@ -25,12 +25,19 @@ where
         has_run = true;
         let result = with_db_timeout(async {
             // The probe rolls back. This message makes a commit wait for the disk and for standbys, as that of a request does.
-            sqlx::query("SELECT pg_logical_emit_message(true, 'probe', '')").execute(&db).await?;
+            sqlx::query("SELECT pg_logical_emit_message(true, 'probe', '')")
+                .execute(&db)
+                .await?;
             probe().await
         });
-        let failure = result.await.err().map(|error| (error_chain(&*error), DbErrorClass::of(&*error)));
+        let failure = result
+            .await
+            .err()
+            .map(|error| (error_chain(&*error), DbErrorClass::of(&*error)));
         match &failure {
-            Some((reason, Some(DbErrorClass::Unavailable))) => health.report_failure(CONNECTIONS, reason, None),
+            Some((reason, Some(DbErrorClass::Unavailable))) => {
+                health.report_failure(CONNECTIONS, reason, None)
+            }
             _ => health.recover(CONNECTIONS),
         }
         match failure {

@@ -25,7 +25,12 @@ pub struct Problem {
 impl Problem {
     /// A problem that `detail` explains to the client.
     pub fn new(status: StatusCode, detail: impl Into<String>) -> Self {
-        Self { status, detail: detail.into(), errors: BTreeMap::new(), cause: None }
+        Self {
+            status,
+            detail: detail.into(),
+            errors: BTreeMap::new(),
+            cause: None,
+        }
     }
 
     /// 400: the request is malformed.
@@ -41,7 +46,12 @@ impl Problem {
     /// 422: `errors` says what is wrong with each field.
     pub fn invalid(errors: BTreeMap<&'static str, String>) -> Self {
         let detail = "one or more fields are not valid".to_owned();
-        Self { status: StatusCode::UNPROCESSABLE_ENTITY, detail, errors, cause: None }
+        Self {
+            status: StatusCode::UNPROCESSABLE_ENTITY,
+            detail,
+            errors,
+            cause: None,
+        }
     }
 
     /// 500, or 503 if the database is the cause and not the content of the request.
@@ -55,10 +65,14 @@ impl Problem {
                     "the service restores its data and accepts no changes; retry later",
                 );
             }
-            None | Some(DbErrorClass::Data) => {
-                (StatusCode::INTERNAL_SERVER_ERROR, "the service failed and logged the failure")
-            }
-            Some(_) => (StatusCode::SERVICE_UNAVAILABLE, "the service cannot use its database now; retry later"),
+            None | Some(DbErrorClass::Data) => (
+                StatusCode::INTERNAL_SERVER_ERROR,
+                "the service failed and logged the failure",
+            ),
+            Some(_) => (
+                StatusCode::SERVICE_UNAVAILABLE,
+                "the service cannot use its database now; retry later",
+            ),
         };
         Self {
             status,
@@ -131,7 +145,10 @@ impl IntoResponse for Problem {
         };
         let mut response = (self.status, Json(body)).into_response();
         let headers = response.headers_mut();
-        headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
+        headers.insert(
+            header::CONTENT_TYPE,
+            HeaderValue::from_static("application/problem+json"),
+        );
         if self.status == StatusCode::SERVICE_UNAVAILABLE {
             headers.insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
         }

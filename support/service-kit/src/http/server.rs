@@ -30,7 +30,11 @@ pub struct Limits {
 impl Default for Limits {
     fn default() -> Self {
         // Load balancers close their idle connections within a minute, and must be the first to do so.
-        Self { head: Duration::from_secs(75), write: Duration::from_secs(20), finish: Duration::ZERO }
+        Self {
+            head: Duration::from_secs(75),
+            write: Duration::from_secs(20),
+            finish: Duration::ZERO,
+        }
     }
 }
 
@@ -46,14 +50,23 @@ pub async fn bind(setting: &str, address: SocketAddr) -> Result<TcpListener, Sta
 }
 
 /// Serves until `shutdown`. Unlike `axum::serve`, it times out slow clients (Slowloris).
-pub async fn serve(listener: TcpListener, router: Router, limits: Limits, shutdown: CancellationToken) {
+pub async fn serve(
+    listener: TcpListener,
+    router: Router,
+    limits: Limits,
+    shutdown: CancellationToken,
+) {
     let connections = Handle::new();
     let mut server = Server::<SocketAddr>::from_listener(listener)
         .acceptor(WriteTimeout(limits.write))
         .handle(connections.clone())
         .http1_only()
         .accept_error_handler(warn_once_a_second());
-    server.http_builder().http1().header_read_timeout(limits.head).max_buf_size(MAX_HEADER_BYTES);
+    server
+        .http_builder()
+        .http1()
+        .header_read_timeout(limits.head)
+        .max_buf_size(MAX_HEADER_BYTES);
     tokio::select! {
         biased; // accepts every client that has connected before it closes the listener
         result = server.serve(router.into_make_service()) => {
@@ -105,7 +118,9 @@ fn warn_once_a_second() -> impl Fn(Option<&SocketAddr>, &io::Error) + Send + Syn
     let last_second = AtomicU64::new(u64::MAX);
     move |_client, error| {
         let second = started.elapsed().as_secs();
-        if error.kind() != ErrorKind::ConnectionAborted && last_second.swap(second, Ordering::Relaxed) != second {
+        if error.kind() != ErrorKind::ConnectionAborted
+            && last_second.swap(second, Ordering::Relaxed) != second
+        {
             tracing::warn!(%error, "the server cannot accept a connection; it tries again");
         }
     }
@@ -126,7 +141,16 @@ mod tests {
         let listener = bind("HTTP_ADDR", ([127, 0, 0, 1], 0).into()).await.unwrap();
         let address = listener.local_addr().unwrap();
         let router = Router::new().route("/", get(|| async { "hello" }));
-        tokio::spawn(serve(listener, router, Limits { head: TIMEOUT, write: TIMEOUT, finish: TIMEOUT }, shutdown));
+        tokio::spawn(serve(
+            listener,
+            router,
+            Limits {
+                head: TIMEOUT,
+                write: TIMEOUT,
+                finish: TIMEOUT,
+            },
+            shutdown,
+        ));
         address
     }
 
@@ -139,7 +163,9 @@ mod tests {
             let mut response = String::new();
             let read = client.read_to_string(&mut response);
             // Cut off with or without a reset.
-            let _ = tokio::time::timeout(60 * TIMEOUT, read).await.expect("the connection ends");
+            let _ = tokio::time::timeout(60 * TIMEOUT, read)
+                .await
+                .expect("the connection ends");
             response
         };
         let (silent, half, whole) = tokio::join!(
@@ -157,7 +183,9 @@ mod tests {
         let mut client = TcpStream::connect(address).await.unwrap();
         let requests = "GET / HTTP/1.1\r\nhost: test\r\n\r\n".repeat(1_000);
         let send = async { while client.write_all(requests.as_bytes()).await.is_ok() {} };
-        tokio::time::timeout(60 * TIMEOUT, send).await.expect("the connection ends");
+        tokio::time::timeout(60 * TIMEOUT, send)
+            .await
+            .expect("the connection ends");
     }
 
     #[tokio::test]
@@ -170,13 +198,19 @@ mod tests {
         }
         shutdown.cancel();
         for client in &mut clients {
-            client.write_all(b"GET / HTTP/1.1\r\nhost: test\r\n\r\n").await.unwrap();
+            client
+                .write_all(b"GET / HTTP/1.1\r\nhost: test\r\n\r\n")
+                .await
+                .unwrap();
         }
         for mut client in clients {
             let mut response = String::new();
             client.read_to_string(&mut response).await.unwrap();
             assert!(response.ends_with("hello"), "{response}");
         }
-        assert!(TcpStream::connect(address).await.is_err(), "the listener is closed");
+        assert!(
+            TcpStream::connect(address).await.is_err(),
+            "the listener is closed"
+        );
     }
 }

@@ -10,7 +10,9 @@ use tracing_appender::non_blocking::{NonBlocking, NonBlockingBuilder, WorkerGuar
 use super::metrics::LOG_DROPPED;
 
 pub fn queue() -> (NonBlocking, WorkerGuard) {
-    NonBlockingBuilder::default().buffered_lines_limit(4096).finish(CountingStderr)
+    NonBlockingBuilder::default()
+        .buffered_lines_limit(4096)
+        .finish(CountingStderr)
 }
 
 /// Returns the writer for one line, and counts queue overflows.
@@ -46,7 +48,9 @@ struct CountingStderr;
 
 impl Write for CountingStderr {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        io::stderr().write(line).inspect_err(|_| metrics::counter!(LOG_DROPPED).increment(1))
+        io::stderr()
+            .write(line)
+            .inspect_err(|_| metrics::counter!(LOG_DROPPED).increment(1))
     }
 
     fn flush(&mut self) -> io::Result<()> {

@@ -31,10 +31,16 @@ pub(crate) async fn upkeep_loop(metrics: PrometheusHandle) {
 pub(crate) fn handle() -> PrometheusHandle {
     static HANDLE: OnceLock<PrometheusHandle> = OnceLock::new();
     let install = || {
-        let seconds = [0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 60.0, 600.0];
-        let numbers = [1.0, 2.0, 5.0, 10.0, 20.0, 50.0, 100.0, 200.0, 500.0, 1_000.0];
+        let seconds = [
+            0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 60.0, 600.0,
+        ];
+        let numbers = [
+            1.0, 2.0, 5.0, 10.0, 20.0, 50.0, 100.0, 200.0, 500.0, 1_000.0,
+        ];
         let buckets = |builder: PrometheusBuilder, suffix: &str, buckets: &[f64]| {
-            builder.set_buckets_for_metric(Matcher::Suffix(suffix.to_owned()), buckets).unwrap_or_default()
+            builder
+                .set_buckets_for_metric(Matcher::Suffix(suffix.to_owned()), buckets)
+                .unwrap_or_default()
         };
         let builder = buckets(PrometheusBuilder::new(), "_seconds", &seconds);
         let builder = buckets(builder, "_events", &numbers);
@@ -54,8 +60,18 @@ pub(crate) fn handle() -> PrometheusHandle {
 /// The metrics as a Markdown table, for tests that keep the documentation up to date.
 pub fn markdown_table<'a>(metrics: impl IntoIterator<Item = &'a Metric>) -> String {
     let row = |metric: &Metric| {
-        let labels: Vec<String> = metric.labels.iter().map(|label| format!("`{label}`")).collect();
-        format!("| `{}` | {:?} | {} | {} |\n", metric.name, metric.kind, labels.join(", "), metric.help)
+        let labels: Vec<String> = metric
+            .labels
+            .iter()
+            .map(|label| format!("`{label}`"))
+            .collect();
+        format!(
+            "| `{}` | {:?} | {} | {} |\n",
+            metric.name,
+            metric.kind,
+            labels.join(", "),
+            metric.help
+        )
     };
     let head = "| Metric | Kind | Labels | Meaning |\n|---|---|---|---|\n";
     head.to_owned() + &metrics.into_iter().map(row).collect::<String>()
@@ -78,6 +94,9 @@ mod tests {
     fn the_documentation_lists_every_metric_as_it_is() {
         let page = include_str!("../../../../docs/metrics.md");
         let table = markdown_table(all());
-        assert!(page.contains(&table), "docs/metrics.md must contain\n{table}");
+        assert!(
+            page.contains(&table),
+            "docs/metrics.md must contain\n{table}"
+        );
     }
 }

@@ -50,21 +50,40 @@ fn subscriber(
     queue: NonBlocking,
 ) -> Result<(Dispatch, Option<SdkTracerProvider>), StartError> {
     let invalid_filter = |error: ParseError| StartError::setting("RUST_LOG", error);
-    let export = config.otel_exporter_otlp_endpoint.as_deref().filter(|endpoint| !endpoint.is_empty());
-    let spans =
-        format!("{TRACE}={}", if export.is_some() { "trace" } else { "off" }).parse().map_err(invalid_filter)?;
-    let filter = EnvFilter::try_new(&config.rust_log).map_err(invalid_filter)?.add_directive(spans);
-    let log = fmt::layer().with_ansi(std::io::stderr().is_terminal()).with_writer(move || logs::writer(&queue));
+    let export = config
+        .otel_exporter_otlp_endpoint
+        .as_deref()
+        .filter(|endpoint| !endpoint.is_empty());
+    let spans = format!("{TRACE}={}", if export.is_some() { "trace" } else { "off" })
+        .parse()
+        .map_err(invalid_filter)?;
+    let filter = EnvFilter::try_new(&config.rust_log)
+        .map_err(invalid_filter)?
+        .add_directive(spans);
+    let log = fmt::layer()
+        .with_ansi(std::io::stderr().is_terminal())
+        .with_writer(move || logs::writer(&queue));
     let log = match config.log_format {
         LogFormat::Pretty => log.boxed(),
         LogFormat::Json => log.json().flatten_event(true).boxed(),
     };
-    let (provider, tracer) = export.map(|endpoint| traces::exporter(endpoint, service)).transpose()?.unzip();
+    let (provider, tracer) = export
+        .map(|endpoint| traces::exporter(endpoint, service))
+        .transpose()?
+        .unzip();
     let only_spans = Targets::new().with_target(TRACE, Level::TRACE);
-    let exporter = tracer.map(|tracer| tracing_opentelemetry::layer().with_tracer(tracer).with_filter(only_spans));
+    let exporter = tracer.map(|tracer| {
+        tracing_opentelemetry::layer()
+            .with_tracer(tracer)
+            .with_filter(only_spans)
+    });
     let log = log.with_filter(filter_fn(|metadata| metadata.target() != TRACE));
     // RUST_LOG is a global filter. A layer's own filter drops the next event after sqlx has asked it about a disabled level.
-    let subscriber = tracing_subscriber::registry().with(log).with(exporter).with(filter).into();
+    let subscriber = tracing_subscriber::registry()
+        .with(log)
+        .with(exporter)
+        .with(filter)
+        .into();
     Ok((subscriber, provider))
 }
 
@@ -79,7 +98,9 @@ mod tests {
             otel_exporter_otlp_endpoint: endpoint.map(str::to_owned),
             shutdown_grace: Duration::from_secs(1),
         };
-        subscriber(&config, "a-test", logs::queue().0).expect("the settings are good").0
+        subscriber(&config, "a-test", logs::queue().0)
+            .expect("the settings are good")
+            .0
     }
 
     /// Whether the process makes a span if it exports to `endpoint` and logs everything.
@@ -95,7 +116,10 @@ mod tests {
             tracing::info_span!(target: "sqlx", "notice").metadata()
         });
         for endpoint in [None, Some("http://127.0.0.1:1")] {
-            assert!(!dispatch("info,sqlx=error", endpoint).enabled(notice.expect("the span is enabled")));
+            assert!(
+                !dispatch("info,sqlx=error", endpoint)
+                    .enabled(notice.expect("the span is enabled"))
+            );
         }
     }
 

@@ -10,24 +10,35 @@ use opentelemetry_otlp::{SpanExporter, WithExportConfig};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::{SdkTracer, SdkTracerProvider};
+use outbox_core::telemetry::TraceLink;
 use tracing::Span;
 use tracing_opentelemetry::OpenTelemetrySpanExt;
-
-use outbox_core::telemetry::TraceLink;
 
 use crate::start::StartError;
 
 const TRACEPARENT: &str = "traceparent";
 
 /// An exporter of spans to `endpoint`, the base of an OTLP receiver over HTTP.
-pub(crate) fn exporter(endpoint: &str, service: &str) -> Result<(SdkTracerProvider, SdkTracer), StartError> {
+pub(crate) fn exporter(
+    endpoint: &str,
+    service: &str,
+) -> Result<(SdkTracerProvider, SdkTracer), StartError> {
     // TLS needs a provider of cryptography. A second call changes nothing.
     let _ = async_nats::rustls::crypto::ring::default_provider().install_default();
     let endpoint = format!("{}/v1/traces", endpoint.trim_end_matches('/'));
-    let exporter = SpanExporter::builder().with_http().with_endpoint(endpoint).build();
-    let exporter = exporter.map_err(|error| StartError::setting("OTEL_EXPORTER_OTLP_ENDPOINT", error))?;
-    let resource = Resource::builder().with_service_name(service.to_owned()).build();
-    let provider = SdkTracerProvider::builder().with_batch_exporter(exporter).with_resource(resource).build();
+    let exporter = SpanExporter::builder()
+        .with_http()
+        .with_endpoint(endpoint)
+        .build();
+    let exporter =
+        exporter.map_err(|error| StartError::setting("OTEL_EXPORTER_OTLP_ENDPOINT", error))?;
+    let resource = Resource::builder()
+        .with_service_name(service.to_owned())
+        .build();
+    let provider = SdkTracerProvider::builder()
+        .with_batch_exporter(exporter)
+        .with_resource(resource)
+        .build();
     let tracer = provider.tracer(env!("CARGO_PKG_NAME"));
     Ok((provider, tracer))
 }

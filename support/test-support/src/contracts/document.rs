@@ -20,9 +20,15 @@ Each message is one event in the binary mode of CloudEvents 1.0: headers carry i
 /// The document of a stream and the events that its service publishes.
 pub(crate) fn of(stream: &StreamSpec, events: &[Event]) -> Value {
     let by_name = |make: &dyn Fn(&Event) -> Value| -> Map<String, Value> {
-        events.iter().map(|event| (event.name.clone(), make(event))).collect()
+        events
+            .iter()
+            .map(|event| (event.name.clone(), make(event)))
+            .collect()
     };
-    let mut schemas: BTreeMap<String, Value> = events.iter().flat_map(|event| event.schemas.clone()).collect();
+    let mut schemas: BTreeMap<String, Value> = events
+        .iter()
+        .flat_map(|event| event.schemas.clone())
+        .collect();
     schemas.insert("Headers".to_owned(), headers());
     json!({
         "asyncapi": "3.0.0",
@@ -56,11 +62,16 @@ fn message(stream: &StreamSpec, event: &Event) -> Value {
         "ce-aggregatetype": {"const": event.aggregate},
         "ce-dataschemaversion": {"const": event.version.to_string()},
     });
-    let summary = event.schemas.last().map(|(_, schema)| schema["description"].clone());
+    let summary = event
+        .schemas
+        .last()
+        .map(|(_, schema)| schema["description"].clone());
     // The first release of this version may have written less.
     let mut payloads = vec![&event.payload, &event.golden];
     payloads.dedup();
-    let examples = payloads.iter().map(|payload| json!({"headers": event.headers(stream), "payload": payload}));
+    let examples = payloads
+        .iter()
+        .map(|payload| json!({"headers": event.headers(stream), "payload": payload}));
     json!({
         "name": event.kind,
         "summary": summary,
@@ -72,7 +83,8 @@ fn message(stream: &StreamSpec, event: &Event) -> Value {
 
 /// The headers that `outbox_core::Envelope` writes. The parser compares them with each example.
 pub(crate) fn headers() -> Value {
-    let uuid = |description: &str| json!({"type": "string", "format": "uuid", "description": description});
+    let uuid =
+        |description: &str| json!({"type": "string", "format": "uuid", "description": description});
     let text = |description: &str| json!({"type": "string", "description": description});
     let number = |description: &str| json!({"type": "string", "pattern": "^[1-9][0-9]*$", "description": description});
     let only = |value: &str| json!({"type": "string", "const": value});
@@ -95,7 +107,12 @@ pub(crate) fn headers() -> Value {
         "content-type": only("application/json"),
         "Nats-Msg-Id": text("For the broker, which drops a repeated message within the stream's duplicate window."),
     });
-    let required: Vec<String> = properties.as_object().into_iter().flat_map(Map::keys).cloned().collect();
+    let required: Vec<String> = properties
+        .as_object()
+        .into_iter()
+        .flat_map(Map::keys)
+        .cloned()
+        .collect();
     properties["ce-traceparent"] = text("W3C trace context of what led to the event.");
     json!({
         "type": "object",

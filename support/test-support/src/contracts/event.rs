@@ -1,10 +1,11 @@
 //! One kind of event: an example, and the schema of its type.
 
-use crate::workspace;
 use outbox_core::{AggregateId, DomainEvent, Envelope, EventContext, StreamSpec};
 use serde_json::{Value, json};
 use utoipa::ToSchema;
 use uuid::uuid;
+
+use crate::workspace;
 
 /// A kind of event that a service publishes.
 pub struct Event {
@@ -25,14 +26,28 @@ impl Event {
         Self::with_golden(example, golden(E::TYPE, E::VERSION))
     }
 
-    pub(crate) fn with_golden<E: serde::Serialize + DomainEvent + ToSchema>(example: &E, golden: Value) -> Self {
+    pub(crate) fn with_golden<E: serde::Serialize + DomainEvent + ToSchema>(
+        example: &E,
+        golden: Value,
+    ) -> Self {
         let name = E::name().into_owned();
         let mut schemas = Vec::new();
         E::schemas(&mut schemas);
         schemas.push((name.clone(), E::schema()));
-        let schemas = schemas.into_iter().map(|(name, schema)| (name, json!(schema))).collect();
+        let schemas = schemas
+            .into_iter()
+            .map(|(name, schema)| (name, json!(schema)))
+            .collect();
         let payload = json!(example);
-        Self { name, kind: E::TYPE, version: E::VERSION, aggregate: E::AGGREGATE, payload, golden, schemas }
+        Self {
+            name,
+            kind: E::TYPE,
+            version: E::VERSION,
+            aggregate: E::AGGREGATE,
+            payload,
+            golden,
+            schemas,
+        }
     }
 
     /// The headers with which the relay sends the example.
@@ -42,11 +57,15 @@ impl Event {
             source: stream.source.clone(),
             event_type: self.kind.to_owned(),
             version: self.version,
-            aggregate: AggregateId::new(self.aggregate, uuid!("0199c0de-0000-7000-8000-000000000001")),
+            aggregate: AggregateId::new(
+                self.aggregate,
+                uuid!("0199c0de-0000-7000-8000-000000000001"),
+            ),
             sequence: 1,
             time: "2026-11-30T18:13:53.477843Z".to_owned(),
-            context: EventContext::new("0199c0de-0000-7000-8000-00000000000c")
-                .with_traceparent(Some("00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01".to_owned())),
+            context: EventContext::new("0199c0de-0000-7000-8000-00000000000c").with_traceparent(
+                Some("00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01".to_owned()),
+            ),
             attributes: Default::default(),
             payload: self.payload.to_string().into(),
         };
@@ -67,13 +86,16 @@ impl Event {
 
 fn is_superset(new: &Value, old: &Value) -> bool {
     match old.as_object() {
-        Some(fields) => fields.iter().all(|(name, value)| new.get(name).is_some_and(|new| is_superset(new, value))),
+        Some(fields) => fields
+            .iter()
+            .all(|(name, value)| new.get(name).is_some_and(|new| is_superset(new, value))),
         None => new == old,
     }
 }
 
 pub(crate) fn golden(kind: &str, version: u32) -> Value {
     let file = format!("docs/contracts/{kind}.v{version}.json");
-    let golden = std::fs::read_to_string(workspace().join(&file)).unwrap_or_else(|error| panic!("{file}: {error}"));
+    let golden = std::fs::read_to_string(workspace().join(&file))
+        .unwrap_or_else(|error| panic!("{file}: {error}"));
     serde_json::from_str(&golden).unwrap_or_else(|error| panic!("{file}: {error}"))
 }

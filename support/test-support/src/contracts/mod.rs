@@ -27,17 +27,25 @@ pub fn assert_document(stream: &StreamSpec, events: &[Event]) {
         event.assert_golden();
         for header in event.headers(stream).as_object().unwrap().keys() {
             let is_described = document::headers()["properties"].get(header).is_some();
-            assert!(is_described, "the document does not describe the header {header}");
+            assert!(
+                is_described,
+                "the document does not describe the header {header}"
+            );
         }
     }
     let contract = Contract::parse(document::of(stream, events)).unwrap();
     for message in contract.messages() {
         let validator = Validator::new(&contract, &message);
         for example in &message.examples {
-            validator.check(example).unwrap_or_else(|error| panic!("{} {example}: {error}", message.event_type));
+            validator
+                .check(example)
+                .unwrap_or_else(|error| panic!("{} {example}: {error}", message.event_type));
         }
     }
-    let text = format!("{}\n", serde_json::to_string_pretty(&contract.document).unwrap());
+    let text = format!(
+        "{}\n",
+        serde_json::to_string_pretty(&contract.document).unwrap()
+    );
     expect_file![Contract::path(stream.service())].assert_eq(&text);
 }
 
@@ -50,7 +58,9 @@ pub fn assert_reads<E: DomainEvent + DeserializeOwned>(stream: &StreamSpec) {
 }
 
 fn assert_reads_contract<E: DomainEvent + DeserializeOwned>(contract: &Contract) {
-    let message = contract.messages().find(|message| (message.event_type, message.version) == (E::TYPE, E::VERSION));
+    let message = contract
+        .messages()
+        .find(|message| (message.event_type, message.version) == (E::TYPE, E::VERSION));
     let payloads = match message {
         Some(message) => payloads::valid(contract, &message),
         None => vec![event::golden(E::TYPE, E::VERSION)],
@@ -120,8 +130,15 @@ mod tests {
     views!(Packed: 2, Version1: 1, NeedsAddress: 2, KnowsOneSpeed: 2);
 
     fn contract() -> Contract {
-        let address = Some(Address { lines: vec!["1 Main Street".to_owned()] });
-        let example = Packed { is_gift: true, kilograms: 0.5, speed: Speed::Standard, address };
+        let address = Some(Address {
+            lines: vec!["1 Main Street".to_owned()],
+        });
+        let example = Packed {
+            is_gift: true,
+            kilograms: 0.5,
+            speed: Speed::Standard,
+            address,
+        };
         let event = Event::with_golden(&example, serde_json::json!(example));
         Contract::parse(document::of(&StreamSpec::new("parcels", "/test"), &[event])).unwrap()
     }

@@ -20,15 +20,21 @@ impl Validator {
     pub fn new(contract: &Contract, message: &Message<'_>) -> Self {
         let mut compiler = Compiler::new();
         compiler.enable_format_assertions();
-        compiler.add_resource(DOCUMENT, contract.document.clone()).unwrap();
+        compiler
+            .add_resource(DOCUMENT, contract.document.clone())
+            .unwrap();
         let mut schemas = Schemas::new();
         let location = format!("{DOCUMENT}{}", message.schema["$ref"].as_str().unwrap());
-        let index = compiler.compile(&location, &mut schemas).unwrap_or_else(|error| panic!("{error:#}"));
+        let index = compiler
+            .compile(&location, &mut schemas)
+            .unwrap_or_else(|error| panic!("{error:#}"));
         Self { schemas, index }
     }
 
     pub fn check(&self, payload: &Value) -> Result<(), String> {
-        self.schemas.validate(payload, self.index).map_err(|error| format!("{error:#}"))
+        self.schemas
+            .validate(payload, self.index)
+            .map_err(|error| format!("{error:#}"))
     }
 }
 
@@ -38,7 +44,11 @@ pub(crate) fn valid(contract: &Contract, message: &Message<'_>) -> Vec<Value> {
     let mut payloads = Vec::new();
     for &example in &message.examples {
         payloads.push(example.clone());
-        payloads.extend(variations(contract, example).into_iter().filter(|payload| validator.check(payload).is_ok()));
+        payloads.extend(
+            variations(contract, example)
+                .into_iter()
+                .filter(|payload| validator.check(payload).is_ok()),
+        );
     }
     payloads
 }
@@ -50,7 +60,10 @@ fn variations(contract: &Contract, value: &Value) -> Vec<Value> {
             let mut without = fields.clone();
             without.remove(name);
             all.push(without.into());
-            for other in guesses(contract, name).into_iter().chain(variations(contract, field)) {
+            for other in guesses(contract, name)
+                .into_iter()
+                .chain(variations(contract, field))
+            {
                 let mut changed = value.clone();
                 changed[name] = other;
                 all.push(changed);
@@ -61,19 +74,37 @@ fn variations(contract: &Contract, value: &Value) -> Vec<Value> {
         all.push(extended);
     }
     if let Some(first) = value.as_array().and_then(|items| items.first()) {
-        all.extend(variations(contract, first).into_iter().map(|item| json!([item])));
+        all.extend(
+            variations(contract, first)
+                .into_iter()
+                .map(|item| json!([item])),
+        );
     }
     all
 }
 
 /// Values that a field of this name may have: some extremes, and the limits and variants that its schemas name.
 fn guesses(contract: &Contract, name: &str) -> Vec<Value> {
-    let mut values =
-        vec![Value::Null, json!([]), json!(""), json!("\" \\ \u{202e} \u{1f642}"), json!("long ".repeat(1_000))];
-    for (_, schema) in contract.document["components"]["schemas"].as_object().into_iter().flatten() {
+    let mut values = vec![
+        Value::Null,
+        json!([]),
+        json!(""),
+        json!("\" \\ \u{202e} \u{1f642}"),
+        json!("long ".repeat(1_000)),
+    ];
+    for (_, schema) in contract.document["components"]["schemas"]
+        .as_object()
+        .into_iter()
+        .flatten()
+    {
         values.extend(schema["enum"].as_array().into_iter().flatten().cloned());
         let field = contract.resolve(&schema["properties"][name]);
-        values.extend(["minimum", "maximum"].iter().filter_map(|limit| field.get(limit)).cloned());
+        values.extend(
+            ["minimum", "maximum"]
+                .iter()
+                .filter_map(|limit| field.get(limit))
+                .cloned(),
+        );
     }
     values
 }

@@ -14,7 +14,12 @@ pub static PROVIDER: CryptoProvider = CryptoProvider {
 };
 
 /// No HMAC: the keys are public.
-pub const ALGORITHMS: [Algorithm; 4] = [Algorithm::RS256, Algorithm::PS256, Algorithm::ES256, Algorithm::EdDSA];
+pub const ALGORITHMS: [Algorithm; 4] = [
+    Algorithm::RS256,
+    Algorithm::PS256,
+    Algorithm::ES256,
+    Algorithm::EdDSA,
+];
 
 struct Ring(Algorithm, DecodingKey);
 
@@ -26,12 +31,18 @@ impl JwtVerifier for Ring {
 
 impl Verifier<Vec<u8>> for Ring {
     fn verify(&self, message: &[u8], signature: &Vec<u8>) -> Result<(), Error> {
-        let rsa = |padding, n, e| RsaPublicKeyComponents { n, e }.verify(padding, message, signature);
+        let rsa =
+            |padding, n, e| RsaPublicKeyComponents { n, e }.verify(padding, message, signature);
         match (self.0, self.1.kind()) {
-            (Algorithm::RS256, RsaModulusExponent { n, e }) => rsa(&signature::RSA_PKCS1_2048_8192_SHA256, n, e),
-            (Algorithm::PS256, RsaModulusExponent { n, e }) => rsa(&signature::RSA_PSS_2048_8192_SHA256, n, e),
+            (Algorithm::RS256, RsaModulusExponent { n, e }) => {
+                rsa(&signature::RSA_PKCS1_2048_8192_SHA256, n, e)
+            }
+            (Algorithm::PS256, RsaModulusExponent { n, e }) => {
+                rsa(&signature::RSA_PSS_2048_8192_SHA256, n, e)
+            }
             (Algorithm::ES256, SecretOrDer(key)) => {
-                UnparsedPublicKey::new(&signature::ECDSA_P256_SHA256_FIXED, key).verify(message, signature)
+                UnparsedPublicKey::new(&signature::ECDSA_P256_SHA256_FIXED, key)
+                    .verify(message, signature)
             }
             (Algorithm::EdDSA, SecretOrDer(key)) => {
                 UnparsedPublicKey::new(&signature::ED25519, key).verify(message, signature)

@@ -36,12 +36,20 @@ impl Issuer {
         let _ = PROVIDER.install_default();
         let client = client(&url).map_err(|error| StartError::setting("OIDC_ISSUER", error))?;
         let keys = watch::Sender::new(JwkSet { keys: Vec::new() });
-        Ok(Arc::new(Self { url, audience, client, keys, refresh: Notify::new() }))
+        Ok(Arc::new(Self {
+            url,
+            audience,
+            client,
+            keys,
+            refresh: Notify::new(),
+        }))
     }
 
     /// Returns the subject of a valid token.
     pub async fn verify(&self, token: &str) -> Result<String, Problem> {
-        let header = decode_header(token).ok().filter(|header| ALGORITHMS.contains(&header.alg));
+        let header = decode_header(token)
+            .ok()
+            .filter(|header| ALGORITHMS.contains(&header.alg));
         let header = header.ok_or_else(|| invalid("unsupported format or algorithm"))?;
         let key = DecodingKey::from_jwk(&self.key(&header.kid).await?).map_err(invalid)?;
         let mut validation = Validation::new(header.alg);
@@ -51,14 +59,25 @@ impl Issuer {
         validation.validate_nbf = true;
         validation.leeway = 5; // seconds of clock skew
         let claims: Value = decode(token, &key, &validation).map_err(invalid)?.claims;
-        claims["sub"].as_str().filter(|sub| !sub.is_empty()).map(str::to_owned).ok_or_else(|| invalid("no subject"))
+        claims["sub"]
+            .as_str()
+            .filter(|sub| !sub.is_empty())
+            .map(str::to_owned)
+            .ok_or_else(|| invalid("no subject"))
     }
 
     /// An unknown id may be a new key, so it waits for a refresh.
     async fn key(&self, id: &Option<String>) -> Result<Jwk, Problem> {
         let mut updates = self.keys.subscribe();
         // An issuer with one key may omit its id.
-        let find = || self.keys.borrow().keys.iter().find(|key| id.is_none() || key.common.key_id == *id).cloned();
+        let find = || {
+            self.keys
+                .borrow()
+                .keys
+                .iter()
+                .find(|key| id.is_none() || key.common.key_id == *id)
+                .cloned()
+        };
         if find().is_none() {
             self.refresh.notify_one();
             if timeout(FETCH_TIMEOUT, updates.changed()).await.is_err() {
@@ -89,24 +108,50 @@ impl Issuer {
 
     /// OpenID Connect Discovery 1.0, section 4.
     async fn fetch(&self) -> Result<JwkSet, BoxError> {
-        let url = format!("{}/.well-known/openid-configuration", self.url.trim_end_matches('/'));
-        let metadata: Value = self.client.get(url).send().await?.error_for_status()?.json().await?;
+        let url = format!(
+            "{}/.well-known/openid-configuration",
+            self.url.trim_end_matches('/')
+        );
+        let metadata: Value = self
+            .client
+            .get(url)
+            .send()
+            .await?
+            .error_for_status()?
+            .json()
+            .await?;
         if metadata["issuer"] != self.url {
             return Err(format!("OIDC_ISSUER must be {}", metadata["issuer"]).into());
         }
         let url = metadata["jwks_uri"].as_str().ok_or("jwks_uri is missing")?;
-        Ok(self.client.get(url).send().await?.error_for_status()?.json().await?)
+        Ok(self
+            .client
+            .get(url)
+            .send()
+            .await?
+            .error_for_status()?
+            .json()
+            .await?)
     }
 }
 
 fn client(issuer: &str) -> Result<Client, BoxError> {
-    let is_local = matches!(Url::parse(issuer)?.host_str(), Some("localhost" | "127.0.0.1" | "[::1]"));
+    let is_local = matches!(
+        Url::parse(issuer)?.host_str(),
+        Some("localhost" | "127.0.0.1" | "[::1]")
+    );
     if !is_local && !issuer.starts_with("https://") {
         return Err("must begin with https://".into());
     }
-    Ok(Client::builder().https_only(!is_local).timeout(FETCH_TIMEOUT).build()?)
+    Ok(Client::builder()
+        .https_only(!is_local)
+        .timeout(FETCH_TIMEOUT)
+        .build()?)
 }
 
 pub fn invalid(reason: impl std::fmt::Display) -> Problem {
-    Problem::new(StatusCode::UNAUTHORIZED, format!("invalid bearer token: {reason}"))
+    Problem::new(
+        StatusCode::UNAUTHORIZED,
+        format!("invalid bearer token: {reason}"),
+    )
 }

@@ -30,9 +30,16 @@ impl Caller {
 
 /// Protects every route except the API documentation and those below `/webhooks/`. The sender of a webhook has no token,
 /// so its handler must verify a signature instead.
-pub async fn authenticate(State(issuer): State<Option<Arc<Issuer>>>, mut request: Request) -> Result<Request, Problem> {
+pub async fn authenticate(
+    State(issuer): State<Option<Arc<Issuer>>>,
+    mut request: Request,
+) -> Result<Request, Problem> {
     let route = request.extensions().get().map_or("", MatchedPath::as_str);
-    if matches!(route, "/openapi.json" | "/docs" | "/docs/" | "/docs/{*rest}") || route.starts_with("/webhooks/") {
+    if matches!(
+        route,
+        "/openapi.json" | "/docs" | "/docs/" | "/docs/{*rest}"
+    ) || route.starts_with("/webhooks/")
+    {
         return Ok(request);
     }
     let mut id = None;
@@ -42,7 +49,11 @@ pub async fn authenticate(State(issuer): State<Option<Arc<Issuer>>>, mut request
             .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))
             .ok_or_else(|| issuer::invalid("missing"))?;
         let subject = issuer.verify(token.trim()).await?;
-        id = Some(subject.parse().unwrap_or_else(|_| Uuid::new_v5(&Uuid::NAMESPACE_OID, subject.as_bytes())));
+        id = Some(
+            subject
+                .parse()
+                .unwrap_or_else(|_| Uuid::new_v5(&Uuid::NAMESPACE_OID, subject.as_bytes())),
+        );
     }
     request.extensions_mut().insert(Caller { id });
     Ok(request)
