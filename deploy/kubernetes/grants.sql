@@ -1,7 +1,7 @@
--- The privileges of each role in a service's database. The role that migrates owns the tables, and runs this after each
--- migration. An administrator creates the roles and the database once:
---   CREATE ROLE example_migrate LOGIN PASSWORD '…'; -- and example_run, example_relay, example_operate
---   CREATE DATABASE example OWNER example_migrate;
+-- The privileges of each role in a service's database. The role that migrates owns the tables, and
+-- runs this after each migration. An administrator creates the roles and the database once:
+--   CREATE ROLE example_migrate LOGIN PASSWORD '…'; -- and example_run, example_relay,
+--   example_operate CREATE DATABASE example OWNER example_migrate;
 
 SELECT current_database() AS database, current_database() || '_run' AS run, current_database() || '_relay' AS relay,
        current_database() || '_operate' AS operate, current_schema() AS schema \gset
@@ -20,12 +20,14 @@ REVOKE ALL ON _outbox_migrations, _sqlx_migrations, operator_actions FROM :"run"
 -- It waits until the migrations of its release have run.
 GRANT SELECT ON _outbox_migrations, _sqlx_migrations TO :"run";
 
--- The relay reads events and updates their deliveries. It appends none, and reads no table of the service.
+-- The relay reads events and updates their deliveries. It appends none, and reads no table of the
+-- service.
 GRANT SELECT ON _outbox_migrations, outbox_events, outbox_source, stream_checkpoints TO :"relay";
 GRANT SELECT, UPDATE ON outbox_deliveries, outbox_stream_epoch, outbox_retention_watermark TO :"relay";
 GRANT SELECT, INSERT, UPDATE ON data_loss_incidents TO :"relay";
 
--- The operator reads everything, repairs outbox and inbox with an audit log, and writes no table of the service.
+-- The operator reads everything, repairs outbox and inbox with an audit log, and writes no table of
+-- the service.
 GRANT SELECT ON ALL TABLES IN SCHEMA :"schema" TO :"operate";
 GRANT INSERT, UPDATE ON operator_actions, processed_events, inbox_sequences, parked_events, outbox_retention_watermark,
     outbox_sequences, data_loss_incidents TO :"operate";

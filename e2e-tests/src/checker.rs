@@ -56,8 +56,9 @@ struct Event {
 }
 
 impl Checker<'_> {
-    /// Checks that exactly the `accepted` orders exist, each final with one payment, and that every event was published
-    /// and applied in order. Returns the counts or the violations, which include work in flight.
+    /// Checks that exactly the `accepted` orders exist, each final with one payment, and that every
+    /// event was published and applied in order. Returns the counts or the violations, which
+    /// include work in flight.
     pub async fn check(
         &self,
         accepted: &BTreeSet<Uuid>,
@@ -273,7 +274,8 @@ impl Checker<'_> {
             }
         }
         counts.duplicates += messages.len() - seen.len();
-        // After a truncation, an in-flight event may overtake republished ones. Its consumer parks it.
+        // After a truncation, an in-flight event may overtake republished ones. Its consumer parks
+        // it.
         let truncated =
             "SELECT EXISTS (SELECT FROM data_loss_incidents WHERE kind = 'stream_truncated')";
         if sqlx::query_scalar(truncated).fetch_one(producer).await? {
@@ -424,8 +426,8 @@ fn differences(
     }
 }
 
-/// Counts events applied before their predecessor. `processed_at` is the transaction's start time, which follows the
-/// predecessor's commit.
+/// Counts events applied before their predecessor. `processed_at` is the transaction's start time,
+/// which follows the predecessor's commit.
 pub(crate) async fn out_of_order(
     producer: &PgPool,
     consumer: &PgPool,

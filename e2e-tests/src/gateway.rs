@@ -1,6 +1,7 @@
 //! A fake payment gateway that behaves as real providers document, and fails as a script says.
 //!
-//! - It replays the first response to an idempotency key, even an error, and even if the charge has changed since.
+//! - It replays the first response to an idempotency key, even an error, and even if the charge has
+//!   changed since.
 //! - It forgets a key after a while. The same request then charges again.
 //! - It rejects a request with 422 while another one with the same key is in flight.
 //! - Charges and refunds can be pending, and a charge can change without a request.
@@ -32,7 +33,8 @@ pub enum Reply {
     DoneWithExtraFields,
     /// Succeeds at once, and responds after this time.
     DoneAfter(Duration),
-    /// Is in flight for this time, even if the client hangs up. Only then does it succeed, and show in a look-up.
+    /// Is in flight for this time, even if the client hangs up. Only then does it succeed, and show
+    /// in a look-up.
     InFlightFor(Duration),
     /// Succeeds, but never responds.
     DoneWithoutResponse,
@@ -134,7 +136,8 @@ impl MockGateway {
         Self { url, server, stop }
     }
 
-    /// Forgets each idempotency key this long after its response. The default is 24 hours, as at Stripe.
+    /// Forgets each idempotency key this long after its response. The default is 24 hours, as at
+    /// Stripe.
     #[must_use]
     pub fn with_key_lifetime(self, lifetime: Duration) -> Self {
         self.server.books().key_lifetime = lifetime;
@@ -156,7 +159,8 @@ impl MockGateway {
         self.server.is_held.send_replace(false);
     }
 
-    /// Changes the charges of an order without a request, as a bank or a person in the provider's dashboard does.
+    /// Changes the charges of an order without a request, as a bank or a person in the provider's
+    /// dashboard does.
     pub fn set_status(&self, order_id: Uuid, status: &'static str) {
         self.server.books().ledger.set_status(order_id, status);
     }

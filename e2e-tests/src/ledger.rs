@@ -101,7 +101,8 @@ impl Ledger {
         json!({"id": id, "status": status, "reason": reason})
     }
 
-    /// Refunds a captured charge, or cancels a pending one. Returns the response, or the reason for a rejection.
+    /// Refunds a captured charge, or cancels a pending one. Returns the response, or the reason for
+    /// a rejection.
     pub fn refund(
         &mut self,
         key: &str,

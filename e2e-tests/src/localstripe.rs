@@ -10,7 +10,8 @@ use test_support::{
 
 const PACKAGE: &str = "localstripe==1.15.10";
 
-/// Its own entry point listens on every interface, and shares its data with other instances through a file in /tmp.
+/// Its own entry point listens on every interface, and shares its data with other instances through
+/// a file in /tmp.
 const SERVE: &str = "
 import sys
 from aiohttp import web

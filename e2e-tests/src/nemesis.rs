@@ -33,7 +33,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(15);
 
-/// Runs the nemesis on a dedicated stack. Violations are in the report; an error means that the harness failed.
+/// Runs the nemesis on a dedicated stack. Violations are in the report; an error means that the
+/// harness failed.
 pub async fn run_nemesis(seed: u64, length: Duration) -> anyhow::Result<Report> {
     let schedule = Schedule::draw(seed, length);
     print_progress(&format!("nemesis: seed {seed}, {} s", length.as_secs()));

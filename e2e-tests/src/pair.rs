@@ -90,7 +90,8 @@ impl Pair {
             .expect("an order can be placed")
     }
 
-    /// Places an order in EUR, and retries under one idempotency key: a burst or a recovery may return 503.
+    /// Places an order in EUR, and retries under one idempotency key: a burst or a recovery may
+    /// return 503.
     pub async fn place_with_retries(&self, amount: i64) -> Uuid {
         let clients = Clients::new(
             self.orders
@@ -153,7 +154,8 @@ impl Pair {
         }
     }
 
-    /// Waits until exactly these orders exist and are final, according to the checker, the audit and the HTTP APIs.
+    /// Waits until exactly these orders exist and are final, according to the checker, the audit
+    /// and the HTTP APIs.
     pub async fn assert_guarantees(&self, orders: &BTreeSet<Uuid>) -> Counts {
         let checker = self.checker().await;
         let counts = eventually(COMPLETION_TIMEOUT, "all orders are final", async || {
@@ -312,7 +314,8 @@ async fn start(
     nats: &Nats,
     more: &[(String, String)],
 ) -> anyhow::Result<Vec<Service>> {
-    // New PostgreSQL backends are the largest cost of a short test, so the pool has half its default size.
+    // New PostgreSQL backends are the largest cost of a short test, so the pool has half its
+    // default size.
     let mut settings = vec![
         ("DATABASE_URL", database),
         ("NATS_URL", nats.url()),

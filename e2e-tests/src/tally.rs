@@ -25,7 +25,8 @@ pub struct Tally {
     pub out_of_order: usize,
 }
 
-/// Counts orders by outcome. An unfinished order idle for `max_age` counts as lost; pass `None` during a fault.
+/// Counts orders by outcome. An unfinished order idle for `max_age` counts as lost; pass `None`
+/// during a fault.
 pub async fn tally(
     [orders_db, payments_db]: [&PgPool; 2],
     gateway: &MockGateway,

@@ -28,7 +28,8 @@ CREATE TABLE idempotency_keys (
     key        text        PRIMARY KEY,
     -- The parsed request, so that a key is bound to values and not to bytes.
     request    jsonb       NOT NULL,
-    -- Deferred, because the key comes first: of concurrent requests, only its winner inserts an order.
+    -- Deferred, because the key comes first: of concurrent requests, only its winner inserts an
+    -- order.
     order_id   uuid        NOT NULL REFERENCES orders DEFERRABLE INITIALLY DEFERRED,
     created_at timestamptz NOT NULL DEFAULT now()
 );

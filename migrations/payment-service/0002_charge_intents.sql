@@ -1,9 +1,10 @@
--- Money that the gateway may have taken, and that belongs to no payment yet. The row is committed before the gateway is
--- called, and the transaction that stores the payment deletes it. So no crash in between can hide a call.
+-- Money that the gateway may have taken, and that belongs to no payment yet. The row is committed
+-- before the gateway is called, and the transaction that stores the payment deletes it. So no crash
+-- in between can hide a call.
 --
---   open --(the payment is stored)--> deleted
---   open --(the event is a dead letter)--> abandoned --(the gateway holds no money)--> closed --(retention)--> deleted
---   closed --(an operator retries the event)--> open
+--   open --(the payment is stored)--> deleted open --(the event is a dead letter)--> abandoned
+--   --(the gateway holds no money)--> closed --(retention)--> deleted closed --(an operator retries
+--   the event)--> open
 CREATE TABLE charge_intents (
     -- The id that the payment will have: the event_id of the OrderCreated that asked for it.
     payment_id         uuid        PRIMARY KEY,
@@ -11,7 +12,8 @@ CREATE TABLE charge_intents (
     -- Integer minor units of the currency.
     amount             bigint      NOT NULL,
     currency           text        NOT NULL,
-    -- The place of the event in its aggregate. Once the inbox is past it, the event will not take effect any more.
+    -- The place of the event in its aggregate. Once the inbox is past it, the event will not take
+    -- effect any more.
     aggregate_id       text        NOT NULL,
     aggregate_sequence bigint      NOT NULL,
     -- The gateway may have had an earlier call for this payment.
@@ -42,15 +44,16 @@ CREATE UNIQUE INDEX charge_intents_one_per_order ON charge_intents (order_id) WH
 -- For retention.
 CREATE INDEX charge_intents_closed ON charge_intents (closed_at) WHERE closed_at IS NOT NULL;
 
--- A function, so that it can insist on the index. A plan that was cached while the table was empty would scan it for each
--- event of a burst.
+-- A function, so that it can insist on the index. A plan that was cached while the table was empty
+-- would scan it for each event of a burst.
 CREATE FUNCTION order_has_payment(order_id uuid) RETURNS boolean
 LANGUAGE plpgsql STABLE SET enable_seqscan = off SET jit = off AS $$
 BEGIN
     RETURN EXISTS (SELECT FROM payments WHERE payments.order_id = order_has_payment.order_id);
 END $$;
 
--- A crash of the database must not lose the record of a call, whatever the role's or the pooler's session has set.
+-- A crash of the database must not lose the record of a call, whatever the role's or the pooler's
+-- session has set.
 CREATE FUNCTION commit_synchronously() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
     IF current_setting('synchronous_commit') = 'off' THEN
@@ -62,8 +65,9 @@ END $$;
 CREATE TRIGGER commit_synchronously BEFORE INSERT OR UPDATE ON charge_intents
 FOR EACH STATEMENT EXECUTE FUNCTION commit_synchronously();
 
--- Another instance may replace its intent with a payment after the snapshot of this INSERT. The new intent would then
--- look like the first, and its call would skip the look-up. A trigger has a newer snapshot.
+-- Another instance may replace its intent with a payment after the snapshot of this INSERT. The new
+-- intent would then look like the first, and its call would skip the look-up. A trigger has a newer
+-- snapshot.
 CREATE FUNCTION refuse_intent_for_paid_order() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
     IF EXISTS (SELECT FROM inserted WHERE order_has_payment(order_id)) THEN
@@ -75,8 +79,9 @@ END $$;
 CREATE TRIGGER refuse_intent_for_paid_order AFTER INSERT ON charge_intents
 REFERENCING NEW TABLE AS inserted FOR EACH STATEMENT EXECUTE FUNCTION refuse_intent_for_paid_order();
 
--- A restored backup lacks the intents of later calls, so their events look like first attempts. But each of those events
--- is older than the restore, and a restore changes database_epoch(). So does a restart, which costs a few look-ups.
+-- A restored backup lacks the intents of later calls, so their events look like first attempts. But
+-- each of those events is older than the restore, and a restore changes database_epoch(). So does a
+-- restart, which costs a few look-ups.
 CREATE TABLE database_epochs (
     epoch         text        PRIMARY KEY DEFAULT database_epoch(),
     first_seen_at timestamptz NOT NULL DEFAULT now()
@@ -95,8 +100,9 @@ BEGIN
     RETURN coalesce(seen_at, now());
 END $$;
 
--- A restore can bring back an abandoned intent whose event was retried later, and has paid its order. Compensation must
--- not refund that charge. The reconciler has copied the payment's event from the stream back into the outbox.
+-- A restore can bring back an abandoned intent whose event was retried later, and has paid its
+-- order. Compensation must not refund that charge. The reconciler has copied the payment's event
+-- from the stream back into the outbox.
 CREATE FUNCTION capture_is_published(payment_id uuid) RETURNS boolean
 LANGUAGE sql STABLE SET enable_seqscan = off SET jit = off AS $$
     SELECT EXISTS (

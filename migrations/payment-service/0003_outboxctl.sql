@@ -3,8 +3,8 @@ CREATE FUNCTION outboxctl_aggregates()
 RETURNS TABLE (table_name text, aggregate_type text, each_event_once boolean, unique_column text)
 LANGUAGE sql AS $$ VALUES ('payments', 'payment', true, 'order_id') $$;
 
--- Money that must go back, and whose refund has failed or is overdue. `outboxctl status` and `payment-service audit`
--- report these, and the gauge gateway_unrefunded_charges counts them.
+-- Money that must go back, and whose refund has failed or is overdue. `outboxctl status` and
+-- `payment-service audit` report these, and the gauge gateway_unrefunded_charges counts them.
 CREATE FUNCTION outboxctl_problems() RETURNS TABLE (payment_id uuid, problem text)
 LANGUAGE sql STABLE AS $$
     SELECT payment_id,
@@ -25,7 +25,8 @@ LANGUAGE sql STABLE AS $$
            < now() - CASE status WHEN 'refund_pending' THEN interval '14 days' ELSE interval '5 minutes' END)
 $$;
 
--- The gateway's steps in the web UI's timeline. A payment has the id of the event that requested it.
+-- The gateway's steps in the web UI's timeline. A payment has the id of the event that requested
+-- it.
 CREATE FUNCTION outboxctl_timeline(event_ids uuid[])
 RETURNS TABLE (event_id uuid, at timestamptz, actor text, description text)
 LANGUAGE sql STABLE AS $$

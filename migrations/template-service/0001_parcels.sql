@@ -1,13 +1,14 @@
 CREATE TABLE parcels (
     -- Chosen by the client, or derived from the event that led to the parcel.
     id             uuid        PRIMARY KEY,
-    -- Rises by one with every event of the parcel, under the row's lock; the event's aggregate_sequence.
+    -- Rises by one with every event of the parcel, under the row's lock; the event's
+    -- aggregate_sequence.
     version        bigint      NOT NULL DEFAULT 0,
     created_at     timestamptz NOT NULL DEFAULT now()
 );
 
--- A new parcel under the id of a deleted one would begin with sequence 1 again, and consumers would refuse its events. Mark the
--- row as deleted instead.
+-- A new parcel under the id of a deleted one would begin with sequence 1 again, and consumers would
+-- refuse its events. Mark the row as deleted instead.
 CREATE FUNCTION parcels_are_kept() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
     RAISE EXCEPTION 'parcel % must not be deleted', OLD.id USING ERRCODE = 'restrict_violation';

@@ -1,4 +1,5 @@
-//! Order commands. Each function commits a change and its event in one transaction: the transactional outbox.
+//! Order commands. Each function commits a change and its event in one transaction: the
+//! transactional outbox.
 
 use outbox_core::{AppendError, BoxError, EventContext, Outbox};
 use uuid::Uuid;

@@ -5,7 +5,8 @@ use std::time::Duration;
 use clap::Parser;
 use service_kit::config::{ServiceConfig, Switch, duration};
 
-/// Takes orders and publishes an event for each change. Every setting is a flag and an environment variable.
+/// Takes orders and publishes an event for each change. Every setting is a flag and an environment
+/// variable.
 #[derive(Debug, Parser)]
 #[command(name = "order-service", version)]
 #[command(mut_arg("http_addr", |arg| arg.default_value("127.0.0.1:8080")))]

@@ -1,5 +1,7 @@
-//! Group commit, an optional wrapper around [`place_order`]: concurrent orders share one transaction, because a commit costs more
-//! than an order. `GROUP_COMMIT=on` enables it. It also marks many orders as paid with two statements. To remove it, delete this file, that setting, and their uses in `http.rs` and `lib.rs`.
+//! Group commit, an optional wrapper around [`place_order`]: concurrent orders share one
+//! transaction, because a commit costs more than an order. `GROUP_COMMIT=on` enables it. It also
+//! marks many orders as paid with two statements. To remove it, delete this file, that setting, and
+//! their uses in `http.rs` and `lib.rs`.
 
 use std::collections::HashMap;
 
@@ -54,8 +56,9 @@ impl GroupCommit {
     }
 }
 
-/// Returns the new orders. The others need their own transaction: their key is known, or one order has failed the batch.
-/// If the database or the pool is at fault, the whole batch fails, because more transactions would only add to the overload.
+/// Returns the new orders. The others need their own transaction: their key is known, or one order
+/// has failed the batch. If the database or the pool is at fault, the whole batch fails, because
+/// more transactions would only add to the overload.
 async fn place_batch(
     outbox: &Outbox,
     requests: &[Request],
@@ -136,7 +139,8 @@ async fn insert_batch(
         .collect())
 }
 
-/// [`PaymentEventHandler`] with two statements for all payments that share a commit, in place of two for each.
+/// [`PaymentEventHandler`] with two statements for all payments that share a commit, in place of
+/// two for each.
 pub struct BatchedPayments;
 
 impl Handler<PaymentCaptured> for BatchedPayments {

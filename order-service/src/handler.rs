@@ -1,4 +1,5 @@
-//! Applies the events of payment-service to orders. The structs have only the fields that this service reads.
+//! Applies the events of payment-service to orders. The structs have only the fields that this
+//! service reads.
 
 use outbox_core::{
     DomainEvent, Handler, HandlerError, Handlers, Received, StreamSpec, Transaction,

@@ -55,9 +55,9 @@ pub fn routes(state: &AppState, group_commit: bool) -> OpenApiRouter {
 
 /// Place an order.
 ///
-/// The order is `pending` until its payment is captured or declined. To repeat a request safely, send the same
-/// idempotency key: the service responds with the order that the first request placed. A key that came with another
-/// order is refused with 422.
+/// The order is `pending` until its payment is captured or declined. To repeat a request safely,
+/// send the same idempotency key: the service responds with the order that the first request
+/// placed. A key that came with another order is refused with 422.
 #[utoipa::path(
     post, path = "/orders", request_body = NewOrder,
     params(("idempotency-key" = Option<String>, Header, nullable = false, max_length = 255, pattern = "^[!-~]+$")),
@@ -116,7 +116,8 @@ fn created(order: Order) -> Response {
 
 /// Cancel an order.
 ///
-/// Its payment, if it has one, is refunded. An order that is cancelled or refunded already stays as it is.
+/// Its payment, if it has one, is refunded. An order that is cancelled or refunded already stays as
+/// it is.
 #[utoipa::path(post, path = "/orders/{id}/cancel", params(("id" = Uuid, Path)), responses(
     (status = OK, body = Order, description = "The order."),
     (status = NOT_FOUND, description = "No order has this id."),

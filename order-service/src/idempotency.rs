@@ -17,15 +17,16 @@ pub(crate) struct PreviousUse {
     pub matches: bool,
 }
 
-/// Stores `key` for the order `id`, or returns its earlier use. It waits for a concurrent transaction with the same key, so that
-/// only one of them places an order.
+/// Stores `key` for the order `id`, or returns its earlier use. It waits for a concurrent
+/// transaction with the same key, so that only one of them places an order.
 pub(crate) async fn claim(
     tx: &mut PgConnection,
     key: &str,
     id: Uuid,
     new: &NewOrder,
 ) -> sqlx::Result<Option<PreviousUse>> {
-    // DO NOTHING would return no row. A null field equals a missing one, because another release may not know it.
+    // DO NOTHING would return no row. A null field equals a missing one, because another release
+    // may not know it.
     let stored = sqlx::query!(
         r#"
         INSERT INTO idempotency_keys AS stored (key, order_id, request) VALUES ($1, $2, $3)

@@ -13,7 +13,8 @@ use crate::order::NewOrder;
 /// The largest integer that every JSON parser represents exactly.
 const MAX_AMOUNT: i64 = (1 << 53) - 1;
 
-/// An order as the client has sent it. serde would stop at the first wrong type, so each value is a [`Field`].
+/// An order as the client has sent it. serde would stop at the first wrong type, so each value is a
+/// [`Field`].
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct OrderBody {

@@ -1,4 +1,5 @@
-//! The order and its transitions. Each change raises the version and returns the event to append under it.
+//! The order and its transitions. Each change raises the version and returns the event to append
+//! under it.
 
 use serde::{Deserialize, Serialize};
 use time::OffsetDateTime;
@@ -19,7 +20,8 @@ pub struct NewOrder {
     pub payment_method: Option<PaymentMethod>,
 }
 
-/// `pending` → `paid` | `declined`; `pending` or `paid` → `cancelled`; `cancelled` or `paid` → `refunded`.
+/// `pending` → `paid` | `declined`; `pending` or `paid` → `cancelled`; `cancelled` or `paid` →
+/// `refunded`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema, sqlx::Type)]
 #[serde(rename_all = "snake_case")]
 #[sqlx(type_name = "text", rename_all = "snake_case")]
@@ -111,7 +113,8 @@ impl Order {
         )
     }
 
-    /// A provider can also return the money of an order that nobody has cancelled. That order is no longer paid.
+    /// A provider can also return the money of an order that nobody has cancelled. That order is no
+    /// longer paid.
     #[must_use]
     pub fn refund(&mut self, payment_id: Uuid) -> Option<OrderRefunded> {
         self.transition(

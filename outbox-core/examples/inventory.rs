@@ -1,4 +1,5 @@
-//! Text keys and timeouts: a reservation expires unless it is confirmed. `cargo run --example inventory`.
+//! Text keys and timeouts: a reservation expires unless it is confirmed.
+//! `cargo run --example inventory`.
 
 use std::time::Duration;
 
@@ -40,7 +41,8 @@ async fn change_stock(tx: &mut Transaction, sku: &str, change: i32) -> Result<()
     Ok(())
 }
 
-/// Each reservation needs an id of its own, because a second timeout with the same key replaces the first.
+/// Each reservation needs an id of its own, because a second timeout with the same key replaces the
+/// first.
 async fn reserve(
     outbox: &Outbox,
     id: &str,

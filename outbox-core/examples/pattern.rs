@@ -1,6 +1,7 @@
 //! The whole pattern with only sqlx and async-nats: `cargo run --example pattern`.
 //!
-//! It is correct for one relay and one consumer. The library adds several of each, order, retries and recovery.
+//! It is correct for one relay and one consumer. The library adds several of each, order, retries
+//! and recovery.
 
 use anyhow::{Result, anyhow};
 use async_nats::jetstream::consumer::{PullConsumer, pull};

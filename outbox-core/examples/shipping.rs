@@ -1,12 +1,16 @@
 //! Wait for the events of two streams, then call another system, with a cancellation at any point:
 //! `cargo run --example shipping`.
 //!
-//! An order gets a shipping label once it is both created and paid. Two streams have no common order, so either event may
-//! come first, and the cancellation may come before, between or after them, or during the call. Three rules cover it all:
+//! An order gets a shipping label once it is both created and paid. Two streams have no common
+//! order, so either event may come first, and the cancellation may come before, between or after
+//! them, or during the call. Three rules cover it all:
 //!
-//! 1. Each handler records its fact in the order's row. The row lock makes the handlers of one order take turns.
-//! 2. The handler that completes the row schedules a timeout without a delay. That timeout makes the call, with retries.
-//! 3. A call cannot be taken back once it has started. Whoever sees both the label and the cancellation voids the label.
+//! 1. Each handler records its fact in the order's row. The row lock makes the handlers of one
+//!    order take turns.
+//! 2. The handler that completes the row schedules a timeout without a delay. That timeout makes
+//!    the call, with retries.
+//! 3. A call cannot be taken back once it has started. Whoever sees both the label and the
+//!    cancellation voids the label.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -63,7 +67,8 @@ struct Shipment {
     label: Option<String>,
 }
 
-/// Rule 1: adds `facts` to the order's row, which it creates if necessary, and locks the row until the commit.
+/// Rule 1: adds `facts` to the order's row, which it creates if necessary, and locks the row until
+/// the commit.
 async fn record(tx: &mut Transaction, order_id: &str, facts: Shipment) -> sqlx::Result<Shipment> {
     sqlx::query_as(
         "INSERT INTO shipments AS known VALUES ($1, $2, $3, $4, $5)
@@ -81,8 +86,8 @@ async fn record(tx: &mut Transaction, order_id: &str, facts: Shipment) -> sqlx::
     .await
 }
 
-/// Rule 2. The call cannot be part of this handler: it would run before the row is locked, and could not know whether the
-/// other event has arrived.
+/// Rule 2. The call cannot be part of this handler: it would run before the row is locked, and
+/// could not know whether the other event has arrived.
 async fn book_if_complete(
     tx: &mut Transaction,
     order_id: &str,
@@ -177,7 +182,8 @@ impl Handler<OrderCancelled> for Shipping {
             },
         )
         .await?;
-        // This only saves a call. It fails if the call has started, and `BookLabel` then finds the cancellation.
+        // This only saves a call. It fails if the call has started, and `BookLabel` then finds the
+        // cancellation.
         timeouts::cancel::<BookLabel>(tx, &event.data.order_id).await?;
         Ok(())
     }

@@ -1,13 +1,14 @@
 -- The outbox: the events that were committed together with their changes, and what the relay still
 -- has to do for each of them.
 --
--- An event is wide and never changes. Its delivery is narrow, and is updated at least twice: when it
--- is leased and when it is published. PostgreSQL copies the whole row on each update, so with two
--- tables the relay is 50 % faster than with one.
+-- An event is wide and never changes. Its delivery is narrow, and is updated at least twice: when
+-- it is leased and when it is published. PostgreSQL copies the whole row on each update, so with
+-- two tables the relay is 50 % faster than with one.
 
 CREATE TABLE outbox_events (
     event_id           uuid        PRIMARY KEY,
-    -- "C" compares bytes, which is faster than a language's rules and never changes with an upgrade.
+    -- "C" compares bytes, which is faster than a language's rules and never changes with an
+    -- upgrade.
     aggregate_type     text        COLLATE "C" NOT NULL,
     aggregate_id       text        COLLATE "C" NOT NULL,
     -- The aggregate's version after the change: the order in which its events take effect.
@@ -143,7 +144,8 @@ CREATE TABLE outbox_source (
     CONSTRAINT outbox_source_has_one_row CHECK (only_row)
 );
 
--- Checks CloudEvents extensions by the same rules as in Rust. Returns them as strings, without the null ones.
+-- Checks CloudEvents extensions by the same rules as in Rust. Returns them as strings, without the
+-- null ones.
 CREATE FUNCTION outbox_checked_headers(headers jsonb) RETURNS jsonb LANGUAGE plpgsql IMMUTABLE AS $$
 DECLARE
     is_invalid boolean;
@@ -168,13 +170,14 @@ BEGIN
 END
 $$;
 
--- Appends one event from SQL: from psql, a trigger, or a program in any language. Call it in the transaction of the
--- change. It returns the event's id.
+-- Appends one event from SQL: from psql, a trigger, or a program in any language. Call it in the
+-- transaction of the change. It returns the event's id.
 CREATE FUNCTION outbox_append(
     aggregate_type     text,
     -- Stored as text: a UUID, a number or a string.
     aggregate_id       anycompatible,
-    -- The version of a row that this transaction has locked. NULL lets the library assign the next sequence.
+    -- The version of a row that this transaction has locked. NULL lets the library assign the next
+    -- sequence.
     aggregate_sequence bigint,
     event_type         text,
     payload            jsonb,

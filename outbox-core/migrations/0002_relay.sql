@@ -33,7 +33,8 @@ AS $$
 #variable_conflict use_column
 BEGIN
     -- The relay's commits do not wait for the disk. If a crash of the database loses a claim or a
-    -- mark, the event is published again. The crash loses all later commits too, so the order holds.
+    -- mark, the event is published again. The crash loses all later commits too, so the order
+    -- holds.
     PERFORM set_config('synchronous_commit', 'off', true);
 
     RETURN QUERY
@@ -147,7 +148,8 @@ BEGIN
 END
 $$;
 
--- Marks events as published, unless their lease or the stream epoch has changed. Returns each with its age in seconds.
+-- Marks events as published, unless their lease or the stream epoch has changed. Returns each with
+-- its age in seconds.
 CREATE FUNCTION outbox_mark_published(ids uuid[], own_lease_id uuid, stream_sequences bigint[], claim_epoch bigint)
 RETURNS TABLE (event_id uuid, seconds float8)
 LANGUAGE plpgsql SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off
@@ -156,14 +158,15 @@ AS $$
 BEGIN
     PERFORM set_config('synchronous_commit', 'off', true);
 
-    -- Without this lock, the broker could lose a message after its ack, the reconciler could start a new epoch and find
-    -- nothing to repair, and this mark could then hide the loss.
+    -- Without this lock, the broker could lose a message after its ack, the reconciler could start
+    -- a new epoch and find nothing to repair, and this mark could then hide the loss.
     PERFORM FROM outbox_stream_epoch WHERE epoch = claim_epoch FOR SHARE;
     IF NOT FOUND THEN
         RETURN;
     END IF;
 
-    -- A join would read the whole table under stale statistics. The index scan locks in the order of the ids.
+    -- A join would read the whole table under stale statistics. The index scan locks in the order
+    -- of the ids.
     RETURN QUERY
     UPDATE outbox_deliveries
     SET published_at = now(), stream_sequence = stream_sequences[array_position(ids, event_id)],
@@ -174,7 +177,8 @@ BEGIN
 END
 $$;
 
--- Slot names are unique in a server and publication names in a database, so each outbox needs its own.
+-- Slot names are unique in a server and publication names in a database, so each outbox needs its
+-- own.
 CREATE FUNCTION outbox_cdc_names(OUT schema name, OUT slot name, OUT publication name) LANGUAGE sql STABLE AS $$
     SELECT nspname,
            concat_ws('_', 'outbox', db.oid, CASE WHEN nspname <> 'public' THEN namespace.oid END),

@@ -5,8 +5,8 @@ CREATE TABLE processed_events (
     consumer           text        NOT NULL,
     event_id           uuid        NOT NULL,
     processed_at       timestamptz NOT NULL DEFAULT now(),
-    -- The sequence that the event took, so that another event under it is a conflict and not a duplicate.
-    -- NULL for a conflicting event that an operator discarded.
+    -- The sequence that the event took, so that another event under it is a conflict and not a
+    -- duplicate. NULL for a conflicting event that an operator discarded.
     source             text,
     aggregate_type     text        COLLATE "C",
     aggregate_id       text        COLLATE "C",
@@ -213,13 +213,16 @@ BEGIN
 END
 $$;
 
--- Deletes the parked copies of these events, and wakes their successors. Returns true if there is a successor.
+-- Deletes the parked copies of these events, and wakes their successors. Returns true if there is a
+-- successor.
 --
 -- Nothing else wakes an event behind a gap, so this must miss none:
--- * The caller holds the locks on the aggregates. A successor is either parked already, or it waits for the lock and
---   then sees that it is next.
--- * A function takes a new snapshot, so it sees a successor that was parked while its caller waited for those locks.
--- * A restored producer can give one sequence to two events. Both wake, and the second becomes a conflict.
+-- * The caller holds the locks on the aggregates. A successor is either parked already, or it waits
+--   for the lock and then sees that it is next.
+-- * A function takes a new snapshot, so it sees a successor that was parked while its caller waited
+--   for those locks.
+-- * A restored producer can give one sequence to two events. Both wake, and the second becomes a
+--   conflict.
 CREATE FUNCTION inbox_unpark(consumer_name text, ids uuid[], sources text[], types text[], keys text[], sequences bigint[])
 RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN

@@ -1,4 +1,5 @@
--- Recovery from data loss: the broker or a database comes back without something that it had acknowledged.
+-- Recovery from data loss: the broker or a database comes back without something that it had
+-- acknowledged.
 
 -- An incident stays on record after its repair.
 CREATE TABLE data_loss_incidents (
@@ -21,8 +22,8 @@ CREATE TABLE data_loss_incidents (
 -- All instances of a service notice the same loss, and record it once.
 CREATE UNIQUE INDEX data_loss_incidents_one_open ON data_loss_incidents (kind, stream) WHERE resolved_at IS NULL;
 
--- Changes whenever the database may have been restored: the server restarted, another database took this name, or a
--- dump replaced the tables.
+-- Changes whenever the database may have been restored: the server restarted, another database took
+-- this name, or a dump replaced the tables.
 CREATE FUNCTION database_epoch() RETURNS text LANGUAGE plpgsql STABLE AS $$
 BEGIN
     RETURN (SELECT format('%s %s %s', extract(epoch FROM pg_postmaster_start_time()), oid, to_regclass('outbox_events')::oid)
@@ -30,13 +31,15 @@ BEGIN
 END
 $$;
 
--- Up to where a stream and this database are known to be consistent. A restore rolls the checkpoints back too.
+-- Up to where a stream and this database are known to be consistent. A restore rolls the
+-- checkpoints back too.
 CREATE TABLE stream_checkpoints (
     -- The durable consumer; empty for the stream of this database's own outbox.
     reader      text        NOT NULL,
     stream      text        NOT NULL,
     sequence    bigint      NOT NULL,
-    -- The broker's timestamp of this message. Another timestamp means that the stream was truncated or replaced.
+    -- The broker's timestamp of this message. Another timestamp means that the stream was truncated
+    -- or replaced.
     stored_at   timestamptz,
     epoch       text        NOT NULL,
     recorded_at timestamptz NOT NULL DEFAULT now(),
@@ -49,13 +52,15 @@ CREATE TABLE stream_checkpoints (
 CREATE TABLE recovered_events (
     event_id    uuid        PRIMARY KEY,
     found_at    timestamptz NOT NULL DEFAULT now(),
-    -- NULL while the business rows lack the change. Set when a handler repeats it, or by an operator.
+    -- NULL while the business rows lack the change. Set when a handler repeats it, or by an
+    -- operator.
     resolved_at timestamptz
 );
 
 CREATE INDEX recovered_events_open ON recovered_events (event_id) WHERE resolved_at IS NULL;
 
--- A relay marks events only in the epoch of its claim: an older ack may be for a message that the stream has lost.
+-- A relay marks events only in the epoch of its claim: an older ack may be for a message that the
+-- stream has lost.
 CREATE TABLE outbox_stream_epoch (
     only_row boolean PRIMARY KEY DEFAULT true CHECK (only_row),
     epoch    bigint  NOT NULL DEFAULT 0
@@ -73,7 +78,8 @@ CREATE TABLE outbox_retention_watermark (
 );
 INSERT INTO outbox_retention_watermark DEFAULT VALUES;
 
--- The last database epoch in which the outbox was compared with its stream. NULL until a reconciler has run.
+-- The last database epoch in which the outbox was compared with its stream. NULL until a reconciler
+-- has run.
 CREATE TABLE outbox_reconciled_epoch (
     only_row boolean PRIMARY KEY DEFAULT true CHECK (only_row),
     epoch    text
@@ -85,17 +91,20 @@ INSERT INTO outbox_reconciled_epoch DEFAULT VALUES;
 -- 1. A restore loses event 3 of an aggregate, which consumers have applied.
 -- 2. The application changes the aggregate, and appends another event 3.
 --
--- So it refuses writes until the reconciler has compared the outbox with its stream, and then for as long as published
--- changes are missing. Handlers may write in that second period, because they repeat the lost changes.
+-- So it refuses writes until the reconciler has compared the outbox with its stream, and then for
+-- as long as published changes are missing. Handlers may write in that second period, because they
+-- repeat the lost changes.
 --
--- A process with a reconciler of its own passes the epoch that it has reconciled, and retries by itself.
+-- A process with a reconciler of its own passes the epoch that it has reconciled, and retries by
+-- itself.
 CREATE FUNCTION outbox_write_barrier(reconciled_epoch text DEFAULT NULL, is_handler boolean DEFAULT false)
 RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
     is_unreconciled  boolean;
     has_lost_changes boolean;
 BEGIN
-    -- A restart of PostgreSQL starts a new epoch too. The reconciler needs a few seconds to notice it.
+    -- A restart of PostgreSQL starts a new epoch too. The reconciler needs a few seconds to notice
+    -- it.
     FOR attempt IN 1..100 LOOP
         SELECT coalesce(reconciled_epoch, (SELECT epoch FROM outbox_reconciled_epoch)) <> database_epoch(),
                EXISTS (SELECT FROM recovered_events WHERE resolved_at IS NULL)
@@ -110,7 +119,8 @@ BEGIN
     IF has_lost_changes AND NOT is_handler THEN
         RAISE SQLSTATE 'OB002' USING MESSAGE = 'a restore lost published changes: see outboxctl incidents list';
     END IF;
-    -- Otherwise a crash could remove a commit whose event is published, or whose message is acknowledged.
+    -- Otherwise a crash could remove a commit whose event is published, or whose message is
+    -- acknowledged.
     IF current_setting('synchronous_commit') = 'off' THEN
         PERFORM set_config('synchronous_commit', 'on', true);
     END IF;
@@ -123,7 +133,8 @@ SELECT consumer, source, aggregate_type, aggregate_id, aggregate_sequence, parke
 FROM parked_events event
 WHERE is_predecessor_missing
   AND parked_at < now() - interval '10 seconds'
-  -- Beyond the checkpoint, the predecessor may be in flight, however long its call has waited for a slot.
+  -- Beyond the checkpoint, the predecessor may be in flight, however long its call has waited for a
+  -- slot.
   AND NOT EXISTS (
       SELECT FROM stream_checkpoints WHERE reader = event.consumer HAVING max(sequence) < event.stream_sequence
   )

@@ -32,8 +32,8 @@ pub enum RelayMode {
 pub struct RelayConfig {
     /// Maximum number of events that one claim takes.
     pub batch: usize,
-    /// How long a claimed event belongs to this relay alone. A working relay renews it, so this is the delay that a
-    /// crash causes, and no limit for a batch.
+    /// How long a claimed event belongs to this relay alone. A working relay renews it, so this is
+    /// the delay that a crash causes, and no limit for a batch.
     pub lease: Duration,
     /// How long a publish waits for the stream's ack.
     pub publish_timeout: Duration,
@@ -43,7 +43,8 @@ pub struct RelayConfig {
     pub poll_max: Duration,
     /// The retry backoff.
     pub backoff: Backoff,
-    /// After this number of attempts, an event that the broker refuses for an unrecognised reason is failed.
+    /// After this number of attempts, an event that the broker refuses for an unrecognised reason
+    /// is failed.
     pub max_attempts: u32,
 }
 
@@ -132,10 +133,12 @@ impl StreamConfig {
 pub struct ConsumerConfig {
     /// Maximum number of messages that one instance has fetched and not acknowledged.
     pub prefetch: usize,
-    /// How long the broker waits for an acknowledgement before it delivers a message again; also the lease on a parked
-    /// event. A working consumer extends both, so this is the delay that a crash causes, and no limit for a handler.
+    /// How long the broker waits for an acknowledgement before it delivers a message again; also
+    /// the lease on a parked event. A working consumer extends both, so this is the delay that a
+    /// crash causes, and no limit for a handler.
     pub ack_wait: Duration,
-    /// An event becomes a dead letter after this many attempts. With the defaults they span 3.5 hours on average.
+    /// An event becomes a dead letter after this many attempts. With the defaults they span 3.5
+    /// hours on average.
     pub max_attempts: u32,
     /// The retry backoff.
     pub backoff: Backoff,
@@ -172,10 +175,12 @@ impl ConsumerConfig {
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
 pub struct RetentionConfig {
-    /// How long a published event stays in the outbox, where an operator can republish it. Keep it longer than
-    /// the stream's `max_age`, so that a message that expired unconsumed can be repaired.
+    /// How long a published event stays in the outbox, where an operator can republish it. Keep it
+    /// longer than the stream's `max_age`, so that a message that expired unconsumed can be
+    /// repaired.
     pub outbox: Duration,
-    /// How long the inbox keeps the ids of processed events. After that, their sequences identify duplicates.
+    /// How long the inbox keeps the ids of processed events. After that, their sequences identify
+    /// duplicates.
     pub inbox: Duration,
 }
 
@@ -228,7 +233,8 @@ impl Backoff {
     }
 }
 
-/// A setting is invalid, or two contradict each other. The message names them as the shipped programs do.
+/// A setting is invalid, or two contradict each other. The message names them as the shipped
+/// programs do.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct ConfigError(String);

@@ -9,8 +9,9 @@ use uuid::Uuid;
 
 /// A fact about one aggregate, such as "the order was created".
 ///
-/// A producer implements it with `Serialize`, and a consumer with `Deserialize` for its own view of the payload.
-/// The constants are the contract with consumers: never change a name. `docs/events.md` says how a payload may change.
+/// A producer implements it with `Serialize`, and a consumer with `Deserialize` for its own view of
+/// the payload. The constants are the contract with consumers: never change a name.
+/// `docs/events.md` says how a payload may change.
 ///
 /// # Examples
 ///
@@ -30,12 +31,13 @@ pub trait DomainEvent {
     const AGGREGATE: &'static str;
     /// The event type, such as `OrderCreated` or `com.example.order.created`.
     const TYPE: &'static str;
-    /// The version that a reader must know to read the payload. A new field does not raise it, because readers ignore
-    /// fields that they do not know.
+    /// The version that a reader must know to read the payload. A new field does not raise it,
+    /// because readers ignore fields that they do not know.
     const VERSION: u32 = 1;
 }
 
-/// The identity of an aggregate within its service. Both parts are 1 to 255 bytes without control characters.
+/// The identity of an aggregate within its service. Both parts are 1 to 255 bytes without control
+/// characters.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, FromRow)]
 pub struct AggregateId {
     /// [`DomainEvent::AGGREGATE`].
@@ -82,8 +84,8 @@ pub struct EventContext {
     /// CloudEvents extensions, such as `tenantid`. The events that a handler appends inherit them.
     #[serde(flatten)]
     pub extensions: BTreeMap<String, String>,
-    /// Set by the consumer. Event ids are derived from it, so that a handler that runs again after a restore appends the
-    /// same events.
+    /// Set by the consumer. Event ids are derived from it, so that a handler that runs again after
+    /// a restore appends the same events.
     #[serde(skip)]
     pub(crate) id_seed: Option<Uuid>,
 }
@@ -117,9 +119,10 @@ impl EventContext {
 
     /// Derives the ids of appended events from `seed`, and not from the consumed event.
     ///
-    /// Use it where different handlers can make the same change, such as an event's handler and a timeout. After a
-    /// restore, whichever runs first then repeats the event that was published, under its former id. Schedule no timeout
-    /// with this context, because each would get the same id.
+    /// Use it where different handlers can make the same change, such as an event's handler and a
+    /// timeout. After a restore, whichever runs first then repeats the event that was published,
+    /// under its former id. Schedule no timeout with this context, because each would get the same
+    /// id.
     #[must_use]
     pub fn with_id_seed(self, seed: Uuid) -> Self {
         Self {
@@ -151,7 +154,8 @@ pub struct Envelope {
     pub event_type: String,
     /// [`DomainEvent::VERSION`].
     pub version: u32,
-    /// The aggregate that changed. An unordered event is an aggregate of its own, whose key is the event's subject.
+    /// The aggregate that changed. An unordered event is an aggregate of its own, whose key is the
+    /// event's subject.
     pub aggregate: AggregateId,
     /// The position among the aggregate's events: 1, 2, 3, without gaps.
     pub sequence: i64,
@@ -159,7 +163,8 @@ pub struct Envelope {
     pub time: String,
     /// Correlation id and trace context of the cause.
     pub context: EventContext,
-    /// All CloudEvents attributes as received, by names such as `id` and `tenantid`. Publishing does not use them.
+    /// All CloudEvents attributes as received, by names such as `id` and `tenantid`. Publishing
+    /// does not use them.
     pub attributes: BTreeMap<String, String>,
     /// The payload, JSON.
     pub payload: Bytes,

@@ -23,7 +23,8 @@ pub struct Received<E> {
     pub data: E,
 }
 
-/// Handles events of type `E` whose whole effect is in the database. Register it with [`Handlers::on`](crate::Handlers::on).
+/// Handles events of type `E` whose whole effect is in the database. Register it with
+/// [`Handlers::on`](crate::Handlers::on).
 ///
 /// # Examples
 ///
@@ -54,19 +55,21 @@ pub struct Received<E> {
 /// }
 /// ```
 pub trait Handler<E: Sync>: Send + Sync + 'static {
-    /// Applies the event. `tx` also records it in the inbox, so that the two commit together. Other events may share it,
-    /// also earlier ones of the same aggregate.
+    /// Applies the event. `tx` also records it in the inbox, so that the two commit together. Other
+    /// events may share it, also earlier ones of the same aggregate.
     ///
-    /// The consumer may roll back and call this again, also after a restore. So change nothing outside `tx`, and derive new ids
-    /// from the event. A statement waits at most 250 ms for a lock; then the event is retried.
+    /// The consumer may roll back and call this again, also after a restore. So change nothing
+    /// outside `tx`, and derive new ids from the event. A statement waits at most 250 ms for a
+    /// lock; then the event is retried.
     fn handle(
         &self,
         tx: &mut Transaction,
         event: &Received<E>,
     ) -> impl Future<Output = Result<(), HandlerError>> + Send;
 
-    /// Applies events of different aggregates that share a commit. Override it to use one statement for all, and call
-    /// [`Transaction::with_context`] before each append. After an error, each event goes to `handle` in its own transaction.
+    /// Applies events of different aggregates that share a commit. Override it to use one statement
+    /// for all, and call [`Transaction::with_context`] before each append. After an error, each
+    /// event goes to `handle` in its own transaction.
     fn handle_batch(
         &self,
         tx: &mut Transaction,
@@ -86,8 +89,8 @@ pub trait Handler<E: Sync>: Send + Sync + 'static {
     }
 }
 
-/// Handles events of type `E` in two steps: a call to another system, then its effect in the database. Register it with
-/// [`Handlers::on_external`](crate::Handlers::on_external).
+/// Handles events of type `E` in two steps: a call to another system, then its effect in the
+/// database. Register it with [`Handlers::on_external`](crate::Handlers::on_external).
 ///
 /// # Examples
 ///
@@ -133,8 +136,8 @@ pub trait ExternalHandler<E: Sync>: Send + Sync + 'static {
     /// The result of the call.
     type Output: Send + Sync + 'static;
 
-    /// Calls the other system, outside any transaction. It may run again for the same event, even concurrently in another instance,
-    /// so send `event.envelope.id` as the idempotency key.
+    /// Calls the other system, outside any transaction. It may run again for the same event, even
+    /// concurrently in another instance, so send `event.envelope.id` as the idempotency key.
     fn call(
         &self,
         event: &Received<E>,
@@ -173,8 +176,9 @@ pub type BoxError = Box<dyn Error + Send + Sync>;
 
 /// Why a handler failed, which decides what becomes of the event.
 ///
-/// `?` converts any error, `anyhow::Error` included, to `Retry`; or to `Unavailable` if the database is at fault. That
-/// includes a missing table, column or privilege, which a migration repairs.
+/// `?` converts any error, `anyhow::Error` included, to `Retry`; or to `Unavailable` if the
+/// database is at fault. That includes a missing table, column or privilege, which a migration
+/// repairs.
 ///
 /// # Examples
 ///
@@ -192,11 +196,12 @@ pub type BoxError = Box<dyn Error + Send + Sync>;
 pub enum HandlerError {
     /// Counts as an attempt, as a panic does. After the last attempt the event is a dead letter.
     Retry(BoxError),
-    /// A dependency is down. No attempt counts, and the event is retried with backoff, within the retry budget of its
-    /// [`CallLimits`](crate::CallLimits).
+    /// A dependency is down. No attempt counts, and the event is retried with backoff, within the
+    /// retry budget of its [`CallLimits`](crate::CallLimits).
     Unavailable(BoxError),
-    /// The other system has said when to come back, as with HTTP's `Retry-After`. No attempt counts. For this time, up to
-    /// an hour, this process starts no call of the handlers that share the [`CallLimits`](crate::CallLimits).
+    /// The other system has said when to come back, as with HTTP's `Retry-After`. No attempt
+    /// counts. For this time, up to an hour, this process starts no call of the handlers that share
+    /// the [`CallLimits`](crate::CallLimits).
     RetryAfter(Duration, BoxError),
     /// The other system may have acted, and only its response can tell. Retried like `Unavailable`.
     InDoubt(BoxError),

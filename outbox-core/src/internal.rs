@@ -1,4 +1,5 @@
-//! Plumbing for the other crates of this workspace and for tests. It is not covered by semantic versioning.
+//! Plumbing for the other crates of this workspace and for tests. It is not covered by semantic
+//! versioning.
 
 #[cfg(feature = "cdc")]
 pub use crate::cdc::follower::{WalFollower, follow};

@@ -1,4 +1,5 @@
-//! Retention: removes old rows of finished work. It never touches a pending, failed or blocked event.
+//! Retention: removes old rows of finished work. It never touches a pending, failed or blocked
+//! event.
 
 use std::time::Duration;
 
@@ -86,7 +87,8 @@ impl Retention {
         Ok(())
     }
 
-    /// Removes up to one batch from each table. Returns the largest number of rows removed from one table.
+    /// Removes up to one batch from each table. Returns the largest number of rows removed from one
+    /// table.
     pub async fn run_once(&self) -> sqlx::Result<u64> {
         let mut largest = 0;
         for table in &self.tables {
@@ -126,8 +128,9 @@ impl Retention {
     }
 }
 
-/// Removes published events only, each together with its delivery. Records the highest removed sequence, because the
-/// relay cannot publish these events again if the stream loses them. Recovered events stay until they are resolved.
+/// Removes published events only, each together with its delivery. Records the highest removed
+/// sequence, because the relay cannot publish these events again if the stream loses them.
+/// Recovered events stay until they are resolved.
 pub(crate) const DELETE_PUBLISHED: &str = "
 WITH old AS (
     SELECT event_id, stream_sequence FROM outbox_deliveries

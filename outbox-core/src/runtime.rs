@@ -1,4 +1,5 @@
-//! The entry point: runs relay, consumers, recovery and retention together, or refuses with a reason.
+//! The entry point: runs relay, consumers, recovery and retention together, or refuses with a
+//! reason.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -54,11 +55,13 @@ pub struct RuntimeConfig {
     pub consumer: ConsumerConfig,
     /// How long outbox and inbox keep finished work.
     pub retention: RetentionConfig,
-    /// Separate connections for the relay and the periodic tasks, so that handlers cannot starve them. Two suffice.
+    /// Separate connections for the relay and the periodic tasks, so that handlers cannot starve
+    /// them. Two suffice.
     pub background_pool: Option<PgPool>,
     /// Tables of the application that retention cleans too.
     pub tables: Vec<Table>,
-    /// Leaves retention and the reconciliation of the outbox to another process, for a relay whose role may not insert or delete events.
+    /// Leaves retention and the reconciliation of the outbox to another process, for a relay whose
+    /// role may not insert or delete events.
     pub skip_maintenance: bool,
 }
 
@@ -107,7 +110,8 @@ impl Runtime {
         }
     }
 
-    /// Publishes the outbox to `stream`. From now on, [`Outbox::begin`] succeeds only once the runtime runs.
+    /// Publishes the outbox to `stream`. From now on, [`Outbox::begin`] succeeds only once the
+    /// runtime runs.
     pub fn publish(self, stream: StreamSpec) -> Self {
         if !self.config.skip_maintenance {
             self.outbox.barrier.close();
@@ -130,12 +134,13 @@ impl Runtime {
         self
     }
 
-    /// Runs until `shutdown`, and then finishes the work in flight. Once started, it outlasts failures of database and broker,
-    /// and reports them to the outbox's [`Health`].
+    /// Runs until `shutdown`, and then finishes the work in flight. Once started, it outlasts
+    /// failures of database and broker, and reports them to the outbox's [`Health`].
     ///
     /// # Errors
-    /// At the start: the database is unreachable, unsupported or not migrated, or the settings are invalid. Later only
-    /// if the database turns out to be a copy that uses the broker of its original.
+    /// At the start: the database is unreachable, unsupported or not migrated, or the settings are
+    /// invalid. Later only if the database turns out to be a copy that uses the broker of its
+    /// original.
     ///
     /// # Panics
     /// If one of its tasks panics. A panic of a handler only fails its event.
@@ -176,7 +181,8 @@ impl Runtime {
         .await
     }
 
-    /// The tasks of [`run`](Self::run), for a program with its own supervisor. Call [`preflight`] and [`register`](Self::register) first.
+    /// The tasks of [`run`](Self::run), for a program with its own supervisor. Call [`preflight`]
+    /// and [`register`](Self::register) first.
     pub fn into_tasks(
         self,
         shutdown: &CancellationToken,
@@ -326,8 +332,8 @@ fn relay_task(relay: Relay, mode: RelayMode, shutdown: CancellationToken) -> Tas
     }
 }
 
-/// After a migration has changed a column's type, a cached statement fails for as long as its connection lives. So
-/// does a write in a session that a failover has left on a read-only server.
+/// After a migration has changed a column's type, a cached statement fails for as long as its
+/// connection lives. So does a write in a session that a failover has left on a read-only server.
 async fn recycle_stale_connections(pools: Vec<(&str, PgPool)>, health: Health) {
     let mut errors = health.session_errors.subscribe();
     while errors.changed().await.is_ok() {

@@ -41,7 +41,8 @@ impl TestInbox {
         })
     }
 
-    /// Delivers `event` as number `sequence` of the aggregate `key`. The same type, key and sequence make a duplicate.
+    /// Delivers `event` as number `sequence` of the aggregate `key`. The same type, key and
+    /// sequence make a duplicate.
     pub async fn deliver<E: DomainEvent + Serialize>(
         &self,
         key: impl ToString,
@@ -70,7 +71,8 @@ impl TestInbox {
     }
 }
 
-/// `event` as number `sequence` of the aggregate `key`, from the source `/test`. Its id follows from type, key and sequence.
+/// `event` as number `sequence` of the aggregate `key`, from the source `/test`. Its id follows
+/// from type, key and sequence.
 pub fn envelope<E: DomainEvent + Serialize>(
     key: impl ToString,
     sequence: i64,

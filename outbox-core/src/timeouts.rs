@@ -1,10 +1,13 @@
-//! Timeouts: messages that a service schedules for itself, such as "release this reservation in 15 minutes".
+//! Timeouts: messages that a service schedules for itself, such as "release this reservation in 15
+//! minutes".
 //!
-//! A timeout commits with the change that schedules it, and takes effect once, about a second after it is due. Register its handler
-//! with [`Runtime::timeouts`](crate::Runtime::timeouts). It is ordered behind no event, and holds back none. If the process that
-//! schedules it has no such handler or dies, a short one can take up to ten seconds.
+//! A timeout commits with the change that schedules it, and takes effect once, about a second after
+//! it is due. Register its handler with [`Runtime::timeouts`](crate::Runtime::timeouts). It is
+//! ordered behind no event, and holds back none. If the process that schedules it has no such
+//! handler or dies, a short one can take up to ten seconds.
 //!
-//! A due timeout becomes a parked event of the subscription `timeouts`, which gives it the inbox's retries and dead letters.
+//! A due timeout becomes a parked event of the subscription `timeouts`, which gives it the inbox's
+//! retries and dead letters.
 //!
 //! # Examples
 //!
@@ -56,8 +59,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 const BATCH_SIZE: i64 = 1_000;
 
-/// Schedules `message` for `delay` from now, on the database's clock. It replaces a timeout of the same type and key
-/// that could still be [cancelled](cancel).
+/// Schedules `message` for `delay` from now, on the database's clock. It replaces a timeout of the
+/// same type and key that could still be [cancelled](cancel).
 ///
 /// The handler finds the key in `envelope.aggregate.key`.
 pub async fn schedule<E: DomainEvent + Serialize>(
@@ -104,10 +107,11 @@ const SCHEDULE: &str = "
     ON CONFLICT (key, event_type) WHERE NOT is_started
     DO UPDATE SET (event_id, due_at, headers, payload) = ($3, now() + $4, $5, $6)";
 
-/// Cancels the timeout of type `E` with this key. After `true` and a commit, it makes no call and has no effect.
+/// Cancels the timeout of type `E` with this key. After `true` and a commit, it makes no call and
+/// has no effect.
 ///
-/// Returns false if there is none, if it has taken effect, or if its external call has started. The other system may then
-/// have acted, so the timeout completes, with retries if it needs them.
+/// Returns false if there is none, if it has taken effect, or if its external call has started. The
+/// other system may then have acted, so the timeout completes, with retries if it needs them.
 pub async fn cancel<E: DomainEvent>(
     tx: &mut Transaction,
     key: impl ToString,
@@ -124,7 +128,8 @@ pub async fn cancel<E: DomainEvent>(
 pub struct Dispatcher {
     outbox: Outbox,
     consumer: Consumer,
-    /// Other types and versions stay scheduled, for another release or until `outboxctl status` reports them.
+    /// Other types and versions stay scheduled, for another release or until `outboxctl status`
+    /// reports them.
     handler_keys: Vec<String>,
 }
 
@@ -209,7 +214,8 @@ impl Dispatcher {
 ///
 /// 1. The timeout is in flight while the database returns to a time before it was scheduled.
 /// 2. Its row is missing, so it counts as cancelled, and the inbox records its id.
-/// 3. The handler that scheduled it runs again, and derives the same id. The inbox would take that for a duplicate.
+/// 3. The handler that scheduled it runs again, and derives the same id. The inbox would take that
+///    for a duplicate.
 ///
 /// A timeout that still has its row has not taken effect, so any record of it is such a leftover.
 const PARK_DUE: &str = "
@@ -237,7 +243,8 @@ const PARK_DUE: &str = "
     SELECT count(*), coalesce((SELECT min(due_at) FROM inbox_timeouts WHERE payload IS NOT NULL) > now() + $5, true)
     FROM due";
 
-/// Runs a handler only in the transaction that deletes its timeout, so that either the handler or a cancellation wins.
+/// Runs a handler only in the transaction that deletes its timeout, so that either the handler or a
+/// cancellation wins.
 struct UnlessCancelled {
     db: PgPool,
     inner: Box<dyn ErasedHandler>,
@@ -291,8 +298,8 @@ impl ErasedHandler for UnlessCancelled {
 
 const FIND: &str = "SELECT FROM inbox_timeouts WHERE event_id = $1";
 
-/// A locked row belongs to a cancellation that has not committed yet. To wait for it would hold a connection for as
-/// long as that transaction likes, so the timeout fails and is retried.
+/// A locked row belongs to a cancellation that has not committed yet. To wait for it would hold a
+/// connection for as long as that transaction likes, so the timeout fails and is retried.
 const START: &str = "
     UPDATE inbox_timeouts SET is_started = true
     WHERE event_id = (SELECT event_id FROM inbox_timeouts WHERE event_id = $1 FOR UPDATE NOWAIT)

@@ -22,7 +22,8 @@ pub struct Options {
     /// Print JSON.
     #[arg(long)]
     json: bool,
-    /// A finding must persist after waits of one, two and three times this delay, because work in flight looks like one.
+    /// A finding must persist after waits of one, two and three times this delay, because work in
+    /// flight looks like one.
     #[arg(long, env, default_value = "1s", value_parser = duration)]
     audit_recheck_delay: Duration,
 }
@@ -192,7 +193,8 @@ async fn compare(db: &mut PgConnection, charges: Vec<ListedCharge>) -> sqlx::Res
     Ok(findings)
 }
 
-/// A payment that waits for its next look-up agrees with any charge. If that takes too long, it is a finding of its own.
+/// A payment that waits for its next look-up agrees with any charge. If that takes too long, it is
+/// a finding of its own.
 fn agree(payment: Status, wants_refund: bool, charge: &ChargeStatus) -> bool {
     match payment {
         Status::Pending | Status::RefundPending => true,

@@ -1,10 +1,12 @@
 //! Charges on `OrderCreated`.
 //!
-//! The call runs outside any transaction, so a crash or a lost response can separate it from its result:
+//! The call runs outside any transaction, so a crash or a lost response can separate it from its
+//! result:
 //!
 //! 1. The service commits a charge intent, which says that a call may follow.
 //! 2. It calls the gateway. The gateway takes the money, and its response is lost.
-//! 3. The event is retried, and finds the intent. So the service looks the payment up before it charges.
+//! 3. The event is retried, and finds the intent. So the service looks the payment up before it
+//!    charges.
 //! 4. One transaction stores the payment, appends its event, and deletes the intent.
 
 use outbox_core::{ExternalHandler, HandlerError, Received, Transaction};
@@ -66,7 +68,8 @@ impl ExternalHandler<OrderCreated> for ChargeHandler {
             status: ChargeStatus::Created,
         }) = &response
         {
-            // Two instances may have created one each. Only the charge whose id is stored gets confirmed.
+            // Two instances may have created one each. Only the charge whose id is stored gets
+            // confirmed.
             let charge_id = Some(self.intents.save_charge_id(&intent, id).await?);
             response = self
                 .settlement
@@ -193,8 +196,9 @@ impl ChargeHandler {
         error: GatewayError,
     ) -> Result<String, HandlerError> {
         match &error {
-            // Gateways also reject a request because the same one is still in flight. So after a call in doubt, a
-            // rejection counts only when that call has had time to end, and the look-up still finds nothing.
+            // Gateways also reject a request because the same one is still in flight. So after a
+            // call in doubt, a rejection counts only when that call has had time to end, and the
+            // look-up still finds nothing.
             GatewayError::Rejected(reason) => {
                 let rejected_for = self.intents.record_rejection(intent).await?;
                 if !intent.is_repeat || rejected_for >= self.settlement.processing_time {
@@ -221,8 +225,9 @@ impl Outcome {
 impl Charged {
     /// `None` if the payment needs more than a row and an event.
     ///
-    /// A repeat qualifies too, because after a restart of the database the whole backlog consists of them. If a restore
-    /// makes its event differ from the published one, the outbox refuses it, and each event goes to `handle`.
+    /// A repeat qualifies too, because after a restart of the database the whole backlog consists
+    /// of them. If a restore makes its event differ from the published one, the outbox refuses it,
+    /// and each event goes to `handle`.
     fn to_final_payment(&self) -> Option<Payment> {
         let is_in_doubt = self.intent.is_repeat && matches!(self.outcome, Outcome::Rejected(_));
         let mut payment = Payment::new(&self.request);

@@ -1,6 +1,7 @@
 //! Charge intents: a durable record of each charge, written before the gateway is called.
 //!
-//! The transaction that stores the payment deletes the intent. If that never happens, `compensation` refunds the charge.
+//! The transaction that stores the payment deletes the intent. If that never happens,
+//! `compensation` refunds the charge.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -48,13 +49,14 @@ pub struct Intent {
     pub is_repeat: bool,
     pub charge_id: Option<String>,
     pub closed_charges: Vec<String>,
-    /// The database has a record of every call for an event that is younger than this. The record of an older one may
-    /// be lost to a restore, or deleted by retention.
+    /// The database has a record of every call for an event that is younger than this. The record
+    /// of an older one may be lost to a restore, or deleted by retention.
     pub complete_since: OffsetDateTime,
 }
 
 impl Intent {
-    /// The payment's id. After compensation that key would replay a charge that is refunded, so a retry gets another.
+    /// The payment's id. After compensation that key would replay a charge that is refunded, so a
+    /// retry gets another.
     pub fn idempotency_key(&self) -> Uuid {
         match self.closed_charges.last() {
             None => self.payment_id,
@@ -66,7 +68,8 @@ impl Intent {
 pub struct ChargeIntents {
     db: PgPool,
     retention: Duration,
-    /// Concurrent intents share a commit, which would otherwise cost more than the rest of a payment.
+    /// Concurrent intents share a commit, which would otherwise cost more than the rest of a
+    /// payment.
     batcher: Batcher<NewIntent, Option<Intent>>,
 }
 
@@ -100,7 +103,8 @@ impl ChargeIntents {
         match upsert(&self.db, std::slice::from_ref(&new), self.retention).await {
             Ok(mut intents) if !intents.is_empty() => return Ok(intents.remove(&new.payment_id)),
             Err(error) if !violates_one_per_order(&error) => return Err(error.into()),
-            // A concurrent duplicate of this very event can violate the constraint too, so the query below decides.
+            // A concurrent duplicate of this very event can violate the constraint too, so the
+            // query below decides.
             _ => {}
         }
         let obstacle = sqlx::query!(
@@ -152,8 +156,9 @@ impl ChargeIntents {
         Ok(stored.ok_or(CLOSED)?)
     }
 
-    /// Returns how long the gateway has been rejecting the request. It also refreshes `is_repeat`: another instance
-    /// may have started the same charge since, and its call may be the one that is in flight.
+    /// Returns how long the gateway has been rejecting the request. It also refreshes `is_repeat`:
+    /// another instance may have started the same charge since, and its call may be the one that is
+    /// in flight.
     pub async fn record_rejection(&self, intent: &mut Intent) -> Result<Duration, HandlerError> {
         let row = sqlx::query!(
             r#"
@@ -170,8 +175,8 @@ impl ChargeIntents {
         Ok(Duration::try_from_secs_f64(row.seconds).unwrap_or_default())
     }
 
-    /// Deletes an intent whose only call had no effect. The retry then needs no look-up, which matters when a rate
-    /// limit has turned the call away.
+    /// Deletes an intent whose only call had no effect. The retry then needs no look-up, which
+    /// matters when a rate limit has turned the call away.
     pub async fn withdraw(&self, intent: &Intent) -> sqlx::Result<()> {
         sqlx::query!(
             "DELETE FROM charge_intents WHERE payment_id = $1 AND NOT is_repeat AND charge_id IS NULL AND abandoned_at IS NULL",
@@ -183,8 +188,8 @@ impl ChargeIntents {
     }
 }
 
-/// Returns the open intents by payment. It leaves out those whose order has a payment, and those that compensation is
-/// refunding. An error records none of them.
+/// Returns the open intents by payment. It leaves out those whose order has a payment, and those
+/// that compensation is refunding. An error records none of them.
 async fn upsert(
     db: &PgPool,
     new: &[NewIntent],
@@ -250,8 +255,8 @@ fn violates_one_per_order(error: &sqlx::Error) -> bool {
     )
 }
 
-/// Deletes closed intents after `age`. If their event is retried later still, it finds its charge refunded, and the
-/// order is declined.
+/// Deletes closed intents after `age`. If their event is retried later still, it finds its charge
+/// refunded, and the order is declined.
 pub fn closed_intents(age: Duration) -> Table {
     Table {
         name: "charge_intents",

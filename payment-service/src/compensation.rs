@@ -1,4 +1,5 @@
-//! Compensation: refunds charges that have no payment, because their event became a dead letter or was discarded.
+//! Compensation: refunds charges that have no payment, because their event became a dead letter or
+//! was discarded.
 
 use std::time::Duration;
 
@@ -21,7 +22,8 @@ const MAX_CONCURRENCY: usize = 16;
 
 /// Refunds every charge whose event will not take effect.
 ///
-/// Several instances may refund the same charge. They use the same key, and the gateway refunds it once.
+/// Several instances may refund the same charge. They use the same key, and the gateway refunds it
+/// once.
 pub struct Compensator {
     pub settlement: Settlement,
     pub outbox: Outbox,
@@ -127,7 +129,8 @@ impl Compensator {
         self.record(intent, &charges, progress).await
     }
 
-    /// Never returns [`Progress::Done`]: the next look-up confirms the refund, and finds any further charge.
+    /// Never returns [`Progress::Done`]: the next look-up confirms the refund, and finds any
+    /// further charge.
     async fn refund(&self, intent: &AbandonedIntent, charge: &Charge) -> Progress {
         let age = intent.age_of(intent.abandoned_at);
         // Not every gateway shows a pending refund on its charge.
@@ -223,7 +226,8 @@ impl AbandonedIntent {
     }
 }
 
-/// Abandons each intent whose event will not take effect: it is a dead letter, or an operator discarded it.
+/// Abandons each intent whose event will not take effect: it is a dead letter, or an operator
+/// discarded it.
 async fn abandon(db: &PgPool) -> sqlx::Result<()> {
     let open = sqlx::query!(
         "SELECT payment_id, aggregate_id, aggregate_sequence FROM charge_intents WHERE abandoned_at IS NULL"
@@ -240,7 +244,8 @@ async fn abandon(db: &PgPool) -> sqlx::Result<()> {
     let ids: Vec<Uuid> = std::iter::zip(open, is_finished)
         .filter_map(|(intent, is_finished)| is_finished.then_some(intent.0))
         .collect();
-    // An intent with a payment is left over from a concurrent duplicate. A locked one is being completed.
+    // An intent with a payment is left over from a concurrent duplicate. A locked one is being
+    // completed.
     sqlx::query!(
         r#"
         WITH paid AS (
@@ -280,9 +285,10 @@ async fn abandoned(db: &PgPool) -> sqlx::Result<Vec<AbandonedIntent>> {
 
 /// Returns false if the charge that a look-up has found may pay for an order:
 ///
-/// - While the look-up ran, another instance has closed the intent, and an operator has retried the event.
-/// - The same happened before a restore. Only the stream knows that, so this passes the outbox's write barrier, which
-///   stays closed until the database is reconciled with it.
+/// - While the look-up ran, another instance has closed the intent, and an operator has retried the
+///   event.
+/// - The same happened before a restore. Only the stream knows that, so this passes the outbox's
+///   write barrier, which stays closed until the database is reconciled with it.
 async fn may_refund(outbox: &Outbox, intent: &AbandonedIntent) -> sqlx::Result<bool> {
     let mut tx = outbox.begin(&EventContext::new("compensation")).await?;
     sqlx::query_scalar!(

@@ -8,7 +8,8 @@ use service_kit::config::{ServiceConfig, duration};
 
 use crate::gateway::GatewayConfig;
 
-/// Charges for orders and publishes an event for each change. Every setting is a flag and an environment variable.
+/// Charges for orders and publishes an event for each change. Every setting is a flag and an
+/// environment variable.
 #[derive(Debug, Parser)]
 #[command(name = "payment-service", version)]
 #[command(mut_arg("http_addr", |arg| arg.default_value("127.0.0.1:8081")))]
@@ -17,7 +18,8 @@ pub struct Config {
     /// The settings that all services share.
     #[command(flatten)]
     pub service: ServiceConfig,
-    /// The payment gateway: `https://gateway.example`, `stripe+https://api.stripe.com`, or `sandbox`, which moves no money. Required.
+    /// The payment gateway: `https://gateway.example`, `stripe+https://api.stripe.com`, or
+    /// `sandbox`, which moves no money. Required.
     #[arg(help_heading = "Gateway", long, env, hide_env_values = true)]
     pub payment_gateway_url: Option<String>,
     /// The gateway's API key, sent as a bearer token.
@@ -29,19 +31,23 @@ pub struct Config {
     /// How long the service waits for a response of the gateway.
     #[arg(help_heading = "Gateway", long, env, default_value = "5s", value_parser = duration)]
     pub gateway_timeout: Duration,
-    /// How long the gateway may work on a request that has timed out here. Until then, the rejection of a repeat declines nothing.
+    /// How long the gateway may work on a request that has timed out here. Until then, the
+    /// rejection of a repeat declines nothing.
     #[arg(help_heading = "Gateway", long, env, default_value = "1m", value_parser = duration)]
     pub gateway_processing_time: Duration,
     /// How long a charge may be pending. Then the service cancels it, and declines the order.
     #[arg(help_heading = "Gateway", long, env, default_value = "24h", value_parser = duration)]
     pub payment_deadline: Duration,
-    /// Maximum number of concurrent charges, look-ups and refunds of one instance, up to CONSUMER_PREFETCH. The sandbox has no limit.
+    /// Maximum number of concurrent charges, look-ups and refunds of one instance, up to
+    /// CONSUMER_PREFETCH. The sandbox has no limit.
     #[arg(help_heading = "Gateway", long, env, default_value = "32")]
     pub gateway_concurrency: std::num::NonZeroUsize,
-    /// Maximum number of attempts that one instance starts in a second. A repeat makes two requests [default: unlimited].
+    /// Maximum number of attempts that one instance starts in a second. A repeat makes two requests
+    /// [default: unlimited].
     #[arg(help_heading = "Gateway", long, env)]
     pub gateway_rate: Option<std::num::NonZeroU32>,
-    /// Wait between two searches for charges without a payment. It doubles while any is outstanding, up to 12 times this value.
+    /// Wait between two searches for charges without a payment. It doubles while any is
+    /// outstanding, up to 12 times this value.
     #[arg(help_heading = "Gateway", long, env, default_value = "5s", value_parser = duration)]
     pub refund_interval: Duration,
     #[command(subcommand)]
@@ -50,7 +56,8 @@ pub struct Config {
 
 impl Config {
     /// # Errors
-    /// `PAYMENT_GATEWAY_URL` is not set. It has no default, because the sandbox would mark real orders as paid.
+    /// `PAYMENT_GATEWAY_URL` is not set. It has no default, because the sandbox would mark real
+    /// orders as paid.
     pub fn gateway(&self) -> Result<GatewayConfig, StartError> {
         let Some(url) = self
             .payment_gateway_url
@@ -73,7 +80,8 @@ impl Config {
 /// The commands that only this service has.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Compare the gateway's charges with the payments. Exit with 1 if they differ or cannot be compared.
+    /// Compare the gateway's charges with the payments. Exit with 1 if they differ or cannot be
+    /// compared.
     ///
     /// Set DATABASE_URL and PAYMENT_GATEWAY_URL, or give their flags before `audit`.
     Audit(crate::audit::Options),

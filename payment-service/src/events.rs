@@ -36,7 +36,8 @@ impl DomainEvent for PaymentCaptured {
     const TYPE: &'static str = "PaymentCaptured";
 }
 
-/// The gateway declined the charge, or the service cancelled it while it was pending. Always the first event of its payment.
+/// The gateway declined the charge, or the service cancelled it while it was pending. Always the
+/// first event of its payment.
 #[derive(Debug, Clone, Serialize, ToSchema)]
 pub struct PaymentDeclined {
     pub payment_id: Uuid,

@@ -1,11 +1,12 @@
 //! The payment gateway: what the service needs from a provider, in the service's own terms.
 //!
-//! A call cannot be rolled back, and its response can be lost. An idempotency key does not close that gap: providers
-//! forget keys after hours or days, and until then they replay the first response, even a 500 that hides a charge. So
-//! the provider's current state is the truth, and the service [looks a payment up](Gateway::look_up) before it repeats
-//! a call.
+//! A call cannot be rolled back, and its response can be lost. An idempotency key does not close
+//! that gap: providers forget keys after hours or days, and until then they replay the first
+//! response, even a 500 that hides a charge. So the provider's current state is the truth, and the
+//! service [looks a payment up](Gateway::look_up) before it repeats a call.
 //!
-//! To add a provider, implement [`Gateway`] in a module of its own, and give it a line in [`connect`].
+//! To add a provider, implement [`Gateway`] in a module of its own, and give it a line in
+//! [`connect`].
 
 mod client;
 mod http;
@@ -40,21 +41,23 @@ const URL_SETTING: &str = "PAYMENT_GATEWAY_URL";
 pub trait Gateway: Send + Sync {
     /// Asks for the money. A decline is a status, not an error.
     ///
-    /// A provider with two steps returns [`ChargeStatus::Created`] first. The service stores that id, and calls again
-    /// with [`ChargeRequest::charge_id`].
+    /// A provider with two steps returns [`ChargeStatus::Created`] first. The service stores that
+    /// id, and calls again with [`ChargeRequest::charge_id`].
     async fn charge(&self, request: &ChargeRequest) -> Result<Charge, GatewayError>;
 
-    /// Returns the charges of a payment in their current state, and moves no money. A provider that can search by
-    /// `payment_id` may ignore `known`.
+    /// Returns the charges of a payment in their current state, and moves no money. A provider that
+    /// can search by `payment_id` may ignore `known`.
     async fn look_up(
         &self,
         payment_id: Uuid,
         known: Known<'_>,
     ) -> Result<Vec<Charge>, GatewayError>;
 
-    /// Returns all the money of a charge, or cancels the charge if it is pending. Returns its new status.
+    /// Returns all the money of a charge, or cancels the charge if it is pending. Returns its new
+    /// status.
     ///
-    /// However often this is called, and under whatever keys, the provider must not return more than it took.
+    /// However often this is called, and under whatever keys, the provider must not return more
+    /// than it took.
     async fn refund(&self, request: &RefundRequest) -> Result<ChargeStatus, GatewayError>;
 
     /// Returns every charge, for `payment-service audit`; `None` if the provider has no such list.
@@ -72,7 +75,8 @@ pub trait Gateway: Send + Sync {
     }
 }
 
-/// How to reach a provider. URL and secrets may have the form `file:PATH`, and are then read for each request.
+/// How to reach a provider. URL and secrets may have the form `file:PATH`, and are then read for
+/// each request.
 #[derive(Clone)]
 pub struct GatewayConfig {
     /// Its scheme selects the provider.
@@ -107,7 +111,8 @@ pub fn connect(config: &GatewayConfig) -> Result<Arc<dyn Gateway>, StartError> {
 /// A request for the money of an order.
 #[derive(Debug, Clone)]
 pub struct ChargeRequest {
-    /// The idempotency key. It protects against a call that is still in flight, which a look-up may not show yet.
+    /// The idempotency key. It protects against a call that is still in flight, which a look-up may
+    /// not show yet.
     pub key: Uuid,
     /// The provider must be able to find the charge by this id.
     pub payment_id: Uuid,
@@ -125,7 +130,8 @@ pub struct ChargeRequest {
     pub charge_id: Option<String>,
 }
 
-/// The provider's token for a card or an account. Its `Debug` output hides it, so that it reaches no log.
+/// The provider's token for a card or an account. Its `Debug` output hides it, so that it reaches
+/// no log.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct PaymentMethod(pub String);
 
@@ -140,8 +146,9 @@ impl fmt::Debug for PaymentMethod {
 pub enum Known<'a> {
     /// Its id. That charge alone suffices.
     Id(&'a str),
-    /// The service has never stored an id, so it has confirmed no [created](ChargeStatus::Created) charge. Only a
-    /// provider with two steps may skip its search. With one step, the call whose response was lost has taken the money.
+    /// The service has never stored an id, so it has confirmed no [created](ChargeStatus::Created)
+    /// charge. Only a provider with two steps may skip its search. With one step, the call whose
+    /// response was lost has taken the money.
     Unconfirmed,
     /// Nothing: a restored backup may have lost the id.
     Nothing,
@@ -174,8 +181,8 @@ pub struct Charge {
 }
 
 impl Charge {
-    /// Of the charges of one payment, the one that has come furthest with the money. There are several after
-    /// compensation, or if a created charge was never confirmed.
+    /// Of the charges of one payment, the one that has come furthest with the money. There are
+    /// several after compensation, or if a created charge was never confirmed.
     pub(crate) fn furthest(charges: Vec<Self>) -> Option<Self> {
         charges
             .into_iter()
@@ -234,10 +241,12 @@ pub struct ListedCharge {
 /// Why a call has no result. No text in it contains a secret or a payment method.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum GatewayError {
-    /// The provider refuses this very request, for example its amount. This says nothing about earlier requests.
+    /// The provider refuses this very request, for example its amount. This says nothing about
+    /// earlier requests.
     #[error("the gateway rejected the request: {0}")]
     Rejected(String),
-    /// The request certainly had no effect: there was no connection, or a rate limit turned it away.
+    /// The request certainly had no effect: there was no connection, or a rate limit turned it
+    /// away.
     #[error("the gateway is unavailable: {reason}")]
     Unavailable {
         /// What happened.
@@ -245,7 +254,8 @@ pub enum GatewayError {
         /// The wait that the provider asks for.
         retry_after: Option<Duration>,
     },
-    /// Any other failure, including our own, such as a wrong API key. The request may have had an effect.
+    /// Any other failure, including our own, such as a wrong API key. The request may have had an
+    /// effect.
     #[error("the gateway call failed: {reason}")]
     InDoubt {
         /// What happened.
@@ -263,7 +273,8 @@ impl GatewayError {
         }
     }
 
-    /// Retries the event without a limit. A dead letter would leave its money where nobody looks for it.
+    /// Retries the event without a limit. A dead letter would leave its money where nobody looks
+    /// for it.
     pub(crate) fn retry(self) -> HandlerError {
         match self {
             Self::Unavailable {

@@ -1,4 +1,5 @@
-//! The HTTP API: clients read payments. A payment begins with the event of an order, not with a request.
+//! The HTTP API: clients read payments. A payment begins with the event of an order, not with a
+//! request.
 
 use axum::Json;
 use axum::extract::rejection::PathRejection;

@@ -1,4 +1,5 @@
-//! payment-service: charges for the orders in its inbox, and publishes its payments through its outbox.
+//! payment-service: charges for the orders in its inbox, and publishes its payments through its
+//! outbox.
 //!
 //! Read `charge` first, then `refund` and `settlement`. [`gateway`] has the providers.
 
@@ -107,7 +108,8 @@ fn handlers(settlement: Settlement, limits: &CallLimits) -> Handlers {
 
 /// The handlers and the timeouts share these limits.
 fn call_limits(config: &Config, is_sandbox: bool) -> CallLimits {
-    // An attempt writes its intent, and then makes several requests: a look-up, a charge, perhaps a confirmation.
+    // An attempt writes its intent, and then makes several requests: a look-up, a charge, perhaps a
+    // confirmation.
     let timeout = 4 * config.gateway_timeout + Duration::from_secs(30);
     let limits = CallLimits::new(
         timeout,

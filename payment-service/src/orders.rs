@@ -1,4 +1,5 @@
-//! The events of order-service that this service reads. The structs have only the fields that it needs.
+//! The events of order-service that this service reads. The structs have only the fields that it
+//! needs.
 
 use outbox_core::{DomainEvent, StreamSpec};
 use serde::de::Error;

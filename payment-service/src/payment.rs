@@ -21,7 +21,8 @@ use crate::gateway::{Charge, ChargeRequest, ChargeStatus};
 const MIN_CHECK_DELAY: Duration = Duration::from_secs(2);
 const MAX_CHECK_DELAY: Duration = Duration::from_mins(10);
 
-/// `pending` → `captured` | `declined`; `captured` → `refund_pending` → `refunded`. Each pending state may be skipped.
+/// `pending` → `captured` | `declined`; `captured` → `refund_pending` → `refunded`. Each pending
+/// state may be skipped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, ToSchema, sqlx::Type)]
 #[serde(rename_all = "snake_case")]
 #[sqlx(type_name = "text", rename_all = "snake_case")]
@@ -85,9 +86,11 @@ impl Payment {
         }
     }
 
-    /// Follows what the gateway has reported. Returns true if the version has risen, so that an event is due.
+    /// Follows what the gateway has reported. Returns true if the version has risen, so that an
+    /// event is due.
     ///
-    /// Reports can arrive out of order, because the calls run outside the transaction. So no report undoes an event.
+    /// Reports can arrive out of order, because the calls run outside the transaction. So no report
+    /// undoes an event.
     #[must_use]
     pub fn follow(&mut self, charge: &Charge) -> bool {
         self.charge_id.get_or_insert_with(|| charge.id.clone());
@@ -95,7 +98,8 @@ impl Payment {
         match &charge.status {
             ChargeStatus::Declined(reason) => return self.close(reason),
             ChargeStatus::Refunded => return self.close("refunded"),
-            // After a refund request a pending payment is never captured: the request may already have taken effect.
+            // After a refund request a pending payment is never captured: the request may already
+            // have taken effect.
             ChargeStatus::Captured | ChargeStatus::RefundFailed(_) if !wants_refund => {
                 return self.capture();
             }
@@ -131,7 +135,8 @@ impl Payment {
         self.refund_error = None;
         match self.status {
             Status::Pending => {
-                // If the service has cancelled the charge, its own reason says more than the gateway's.
+                // If the service has cancelled the charge, its own reason says more than the
+                // gateway's.
                 self.reason.get_or_insert_with(|| reason.to_owned());
                 self.advance(Status::Declined)
             }
@@ -152,8 +157,8 @@ impl Payment {
         }
     }
 
-    /// Returns true if the service must ask for a refund now. `seen` is the result of a look-up; `None` if it found
-    /// no charge.
+    /// Returns true if the service must ask for a refund now. `seen` is the result of a look-up;
+    /// `None` if it found no charge.
     pub fn needs_refund(&self, seen: Option<&ChargeStatus>, deadline: Duration) -> bool {
         if let Some(
             ChargeStatus::Declined(_) | ChargeStatus::Refunded | ChargeStatus::RefundPending,
@@ -171,12 +176,13 @@ impl Payment {
                 wants_refund || (is_undecided && self.age() >= deadline)
             }
             Status::Captured => wants_refund,
-            // Not every gateway shows a pending refund on its charge, or that it has failed. After the deadline the
-            // service asks again.
+            // Not every gateway shows a pending refund on its charge, or that it has failed. After
+            // the deadline the service asks again.
             Status::RefundPending => {
                 seen == Some(&ChargeStatus::Captured) && self.refund_age() >= deadline
             }
-            // The charge has appeared after the payment was declined, or a bank has sent the refund back.
+            // The charge has appeared after the payment was declined, or a bank has sent the refund
+            // back.
             Status::Declined | Status::Refunded => seen.is_some(),
         }
     }

@@ -11,8 +11,9 @@ pub fn append(
     cause: &EventContext,
     payment: &Payment,
 ) -> Result<(), AppendError> {
-    // A timeout may have captured this payment before a restore, and `OrderCreated` captures it afterwards. Both must
-    // give the event the same id, or it would be published twice. So the id follows from the payment, not the cause.
+    // A timeout may have captured this payment before a restore, and `OrderCreated` captures it
+    // afterwards. Both must give the event the same id, or it would be published twice. So the id
+    // follows from the payment, not the cause.
     let tx = tx.with_context(&cause.clone().with_id_seed(payment.id));
     let Payment {
         id: payment_id,

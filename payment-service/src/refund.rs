@@ -14,7 +14,8 @@ impl ExternalHandler<OrderCancelled> for RefundHandler {
 
     async fn call(&self, event: &Received<OrderCancelled>) -> Result<Option<Report>, HandlerError> {
         let settlement = &self.0;
-        // Like a charge intent, the request is committed before the call, so that a retry knows that it is one.
+        // Like a charge intent, the request is committed before the call, so that a retry knows
+        // that it is one.
         let requested = store::request_refund(
             &settlement.db,
             event.data.order_id,

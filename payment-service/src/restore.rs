@@ -1,8 +1,9 @@
 //! What a restored backup means for a payment. The main path can be read without this file.
 //!
-//! After a restore, the gateway may show a charge as refunded that the database does not know, or knows as pending.
-//! Was its order paid and then cancelled, or never paid? The gateway cannot tell. The stream can, and the reconciler
-//! has copied its events back into the outbox before any handler runs.
+//! After a restore, the gateway may show a charge as refunded that the database does not know, or
+//! knows as pending. Was its order paid and then cancelled, or never paid? The gateway cannot tell.
+//! The stream can, and the reconciler has copied its events back into the outbox before any handler
+//! runs.
 
 use outbox_core::{DomainEvent, EventContext, HandlerError, Transaction};
 

@@ -1,8 +1,9 @@
 //! Brings a stored payment and its charge at the gateway to the same final state.
 //!
-//! While a charge or a refund is pending, or a refund fails, the payment has a [`CheckPayment`] timeout. Its handler
-//! looks the charge up, refunds if the money must go back, stores what it has seen, and schedules the next timeout.
-//! No event waits for that, so a cancellation reaches a pending charge at once.
+//! While a charge or a refund is pending, or a refund fails, the payment has a [`CheckPayment`]
+//! timeout. Its handler looks the charge up, refunds if the money must go back, stores what it has
+//! seen, and schedules the next timeout. No event waits for that, so a cancellation reaches a
+//! pending charge at once.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -89,7 +90,8 @@ impl Settlement {
                 charge,
             });
         }
-        // Another check may have captured the payment since it was read. Its order is then paid, and keeps the money.
+        // Another check may have captured the payment since it was read. Its order is then paid,
+        // and keeps the money.
         if payment.refund_requested_at.is_none() && !store::expire(&self.db, payment).await? {
             return Ok(Report {
                 payment_id: payment.id,
@@ -133,7 +135,8 @@ impl Settlement {
         })
     }
 
-    /// Makes the payment follow the report, and appends its event. Without a report there was no payment to ask about.
+    /// Makes the payment follow the report, and appends its event. Without a report there was no
+    /// payment to ask about.
     pub async fn store(
         &self,
         tx: &mut Transaction,
@@ -187,9 +190,9 @@ impl Settlement {
 
 /// The idempotency key of a refund that was first requested `age` ago.
 ///
-/// A gateway replays its response to a key, a rejection or a 500 too, so one key could block a refund for a day. The
-/// key therefore changes after each `period`. That is safe, because each repeat follows a look-up, and because no
-/// provider returns more than it took.
+/// A gateway replays its response to a key, a rejection or a 500 too, so one key could block a
+/// refund for a day. The key therefore changes after each `period`. That is safe, because each
+/// repeat follows a look-up, and because no provider returns more than it took.
 pub fn refund_key(charge_id: &str, age: Duration, period: Duration) -> Uuid {
     let first = Uuid::new_v5(&Uuid::NAMESPACE_OID, charge_id.as_bytes());
     match age.as_millis() / period.as_millis().max(1) {

@@ -48,8 +48,8 @@ impl From<Row> for Payment {
     }
 }
 
-/// Replaces a charge intent with its payment. Returns false if compensation has taken the intent since the call began:
-/// that money is refunded, and must pay for nothing.
+/// Replaces a charge intent with its payment. Returns false if compensation has taken the intent
+/// since the call began: that money is refunded, and must pay for nothing.
 ///
 /// The constraint `payments_one_per_order` refuses a second payment for an order.
 pub async fn insert(
@@ -83,7 +83,8 @@ pub async fn insert(
     Ok(inserted.rows_affected() > 0)
 }
 
-/// As [`insert`], for payments whose intents have no closed charges. Returns false if any of their intents is stale.
+/// As [`insert`], for payments whose intents have no closed charges. Returns false if any of their
+/// intents is stale.
 pub async fn insert_batch(tx: &mut PgConnection, payments: &[Payment]) -> sqlx::Result<bool> {
     fn column<'a, T>(payments: &'a [Payment], field: impl Fn(&'a Payment) -> T) -> Vec<T> {
         payments.iter().map(field).collect()
@@ -114,7 +115,8 @@ pub async fn insert_batch(tx: &mut PgConnection, payments: &[Payment]) -> sqlx::
     Ok(inserted.rows_affected() > 0)
 }
 
-/// Stores a payment that [`lock`] has returned. A look-up that has found nothing new leaves the row as it is.
+/// Stores a payment that [`lock`] has returned. A look-up that has found nothing new leaves the row
+/// as it is.
 pub async fn update(tx: &mut PgConnection, payment: &Payment) -> sqlx::Result<()> {
     sqlx::query!(
         r#"
@@ -134,10 +136,11 @@ pub async fn update(tx: &mut PgConnection, payment: &Payment) -> sqlx::Result<()
     Ok(())
 }
 
-/// Records that the order is cancelled, and that its money must go back. Returns `None` if it has no payment that
-/// holds money.
+/// Records that the order is cancelled, and that its money must go back. Returns `None` if it has
+/// no payment that holds money.
 ///
-/// The flag is true if the gateway may have had a refund request before: from another attempt, or before a restore.
+/// The flag is true if the gateway may have had a refund request before: from another attempt, or
+/// before a restore.
 pub async fn request_refund(
     db: &PgPool,
     order_id: Uuid,
@@ -162,8 +165,9 @@ pub async fn request_refund(
     Ok(open.map(|payment| (payment, is_repeat)))
 }
 
-/// Records that money must go back although nobody has cancelled the order: the payment is past its deadline, or it
-/// is final and the gateway still has the money. Returns false if its status has changed since it was read.
+/// Records that money must go back although nobody has cancelled the order: the payment is past its
+/// deadline, or it is final and the gateway still has the money. Returns false if its status has
+/// changed since it was read.
 pub async fn expire(db: &PgPool, payment: &Payment) -> sqlx::Result<bool> {
     let updated = sqlx::query!(
         r#"

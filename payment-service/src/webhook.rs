@@ -1,7 +1,8 @@
 //! `POST /webhooks/gateway`: the provider says that a payment has changed.
 //!
-//! A webhook is only a hint. The service believes nothing in it but the payment's id, and looks that payment up now
-//! instead of later. So a webhook that is lost, repeated or out of order does no harm.
+//! A webhook is only a hint. The service believes nothing in it but the payment's id, and looks
+//! that payment up now instead of later. So a webhook that is lost, repeated or out of order does
+//! no harm.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +21,8 @@ use uuid::Uuid;
 use crate::gateway::{Gateway, WebhookError};
 use crate::settlement::CheckPayment;
 
-/// The route needs no bearer token, and is no part of the OpenAPI document: only the provider calls it.
+/// The route needs no bearer token, and is no part of the OpenAPI document: only the provider calls
+/// it.
 pub fn routes(state: &AppState, gateway: Arc<dyn Gateway>) -> OpenApiRouter {
     OpenApiRouter::new()
         .route("/webhooks/gateway", post(receive))

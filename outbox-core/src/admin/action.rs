@@ -43,7 +43,8 @@ pub async fn actions(
         .await?)
 }
 
-/// Records a finished action in the transaction that performs it: without the record, nothing happens.
+/// Records a finished action in the transaction that performs it: without the record, nothing
+/// happens.
 pub(crate) async fn record(
     operator: &Operator,
     tx: &mut PgConnection,

@@ -1,7 +1,8 @@
 //! Erases one aggregate's events from the outbox, the stream, the inboxes and the audit log.
 //!
-//! The outbox rows go before the messages, so the reconciler finds nothing to republish. All checkpoints are already past the
-//! messages, so it finds nothing to backfill or to report as missed. Sequence counters stay, so later events work.
+//! The outbox rows go before the messages, so the reconciler finds nothing to republish. All
+//! checkpoints are already past the messages, so it finds nothing to backfill or to report as
+//! missed. Sequence counters stay, so later events work.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -52,11 +53,12 @@ impl Target<'_> {
     }
 }
 
-/// Erases the events that `producer` has appended to `aggregate` so far. `services` are the databases of its subscribers.
-/// After an error, run it again.
+/// Erases the events that `producer` has appended to `aggregate` so far. `services` are the
+/// databases of its subscribers. After an error, run it again.
 ///
-/// Fails with [`OperatorError::Refused`] if the stream denies deletes, and while the aggregate has unfinished work: an event
-/// that is in flight, parked or a dead letter, or a timeout. To erase a cancellation would also erase its refund.
+/// Fails with [`OperatorError::Refused`] if the stream denies deletes, and while the aggregate has
+/// unfinished work: an event that is in flight, parked or a dead letter, or a timeout. To erase a
+/// cancellation would also erase its refund.
 pub async fn erase(
     producer: &Operator,
     services: &[Operator],
@@ -153,7 +155,8 @@ pub async fn erase(
     Ok(erased)
 }
 
-/// Fails unless every reader is past `last_message`. Returns the durable consumers that belong to none of `services`.
+/// Fails unless every reader is past `last_message`. Returns the durable consumers that belong to
+/// none of `services`.
 async fn ensure_consumed(
     producer: &Operator,
     services: &[Operator],
@@ -299,8 +302,9 @@ WITH events AS (
 )
 DELETE FROM outbox_deliveries WHERE event_id IN (TABLE events) RETURNING event_id";
 
-/// Afterwards, a copy of an erased event is a duplicate. A new event under one of their sequences is a conflict, because it
-/// has another id than the last one, or is younger than the erasure at $5.
+/// Afterwards, a copy of an erased event is a duplicate. A new event under one of their sequences
+/// is a conflict, because it has another id than the last one, or is younger than the erasure at
+/// $5.
 const SKIP_EVENTS: &str = "
 UPDATE inbox_sequences
 SET erased_sequence = $4, last_sequence = greatest(last_sequence, $4),
@@ -313,7 +317,8 @@ UPDATE inbox_sequences SET erased_sequence = 1, last_sequence = 1
 WHERE source = $1 AND aggregate_id = $3 AND aggregate_type IN (SELECT 'unordered:' || unnest($5::uuid[]))
   AND erased_sequence = 0";
 
-/// A retry or discard records the rows of one aggregate. Errors are removed too, because they may quote a payload.
+/// A retry or discard records the rows of one aggregate. Errors are removed too, because they may
+/// quote a payload.
 const REDACT_ACTIONS: &str = concat!(
     "
 UPDATE operator_actions

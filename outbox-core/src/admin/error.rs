@@ -41,7 +41,8 @@ pub enum OperatorError {
     /// No service has migrated this database.
     #[error("it has no outbox")]
     NoOutbox,
-    /// Results could be false: the database has other migrations, or its pooler loses prepared statements.
+    /// Results could be false: the database has other migrations, or its pooler loses prepared
+    /// statements.
     #[error("{0}")]
     Unsupported(String),
     /// No service that publishes has ever run on this database.

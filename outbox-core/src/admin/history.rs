@@ -210,7 +210,8 @@ FROM outbox_events
 WHERE event_id = ANY ($1)
   AND headers ->> 'correlationid' IS NOT NULL";
 
-/// Through the primary key, because the id of an event that follows from another begins with the same bytes.
+/// Through the primary key, because the id of an event that follows from another begins with the
+/// same bytes.
 const CORRELATED: &str = "
 SELECT DISTINCT event.event_id
 FROM unnest($1::uuid[], $2::uuid[], $3::text[]) AS request (first_id, last_id, correlation_id)

@@ -1,4 +1,5 @@
-//! Optional SQL functions through which a service describes its domain. docs/deploy.md lists their signatures.
+//! Optional SQL functions through which a service describes its domain. docs/deploy.md lists their
+//! signatures.
 
 use sqlx::{FromRow, PgPool};
 use time::OffsetDateTime;
@@ -7,7 +8,8 @@ use uuid::Uuid;
 use super::operator::Operator;
 use crate::db::Timestamp;
 
-/// A table with one row for each aggregate, and the columns `id`, `version`, `created_at` and `updated_at`.
+/// A table with one row for each aggregate, and the columns `id`, `version`, `created_at` and
+/// `updated_at`.
 #[derive(Debug, FromRow)]
 pub(crate) struct AggregateTable {
     /// The table, as a quoted identifier.

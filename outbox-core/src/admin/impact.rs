@@ -54,8 +54,9 @@ pub(crate) async fn impact_of(
     .await
 }
 
-/// Counts what [`selected`] finds: one row for each type, after a first row without a type for the total.
-/// It groups by aggregate first, because PostgreSQL hashes a group but sorts for `count(DISTINCT …)`.
+/// Counts what [`selected`] finds: one row for each type, after a first row without a type for the
+/// total. It groups by aggregate first, because PostgreSQL hashes a group but sorts for
+/// `count(DISTINCT …)`.
 macro_rules! count_selected {
     ($($from:tt)+) => {
         concat!(

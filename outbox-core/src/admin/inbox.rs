@@ -11,8 +11,8 @@ use super::selection::Selection;
 use crate::db::column;
 use crate::event::WireMessage;
 
-/// The names by which an operator selects the aggregate of a parked event or dead letter: `key` and `type/key`. An unordered
-/// event has a synthetic type, so its header counts too.
+/// The names by which an operator selects the aggregate of a parked event or dead letter: `key` and
+/// `type/key`. An unordered event has a synthetic type, so its header counts too.
 macro_rules! aggregate_names {
     () => {
         "aggregate_id, aggregate_type || '/' || aggregate_id, (headers ->> 'ce-aggregatetype') || '/' || aggregate_id"
@@ -81,7 +81,8 @@ pub struct InboxFilter {
     pub limit: Option<i64>,
 }
 
-/// Lists the matching events by subscription, aggregate and sequence: the order in which they must be resolved.
+/// Lists the matching events by subscription, aggregate and sequence: the order in which they must
+/// be resolved.
 pub async fn inbox_events(
     operator: &Operator,
     queue: Queue,

@@ -15,7 +15,8 @@ macro_rules! incident_columns {
     };
 }
 
-/// Whether a purge removed the event of this `delivery` from the stream `$stream`, and an operator has accepted that.
+/// Whether a purge removed the event of this `delivery` from the stream `$stream`, and an operator
+/// has accepted that.
 macro_rules! is_in_accepted_purge {
     ($stream:literal) => {
         concat!(
@@ -76,8 +77,9 @@ pub async fn incidents(operator: &Operator) -> Result<IncidentReport, OperatorEr
     })
 }
 
-/// Closes the open incidents of this kind, without a repair. For `outbox_rolled_back` it declares the lost changes made by hand or
-/// given up: writes are accepted again, and no handler repeats those changes.
+/// Closes the open incidents of this kind, without a repair. For `outbox_rolled_back` it declares
+/// the lost changes made by hand or given up: writes are accepted again, and no handler repeats
+/// those changes.
 pub async fn resolve_incidents(
     operator: &Operator,
     kind: &str,

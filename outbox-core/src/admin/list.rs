@@ -108,8 +108,8 @@ macro_rules! event_columns {
 }
 pub(crate) use event_columns;
 
-/// Two halves, because each has an index that yields its newest rows first: unpublished events by the time of
-/// their append, published events by the time of their publication.
+/// Two halves, because each has an index that yields its newest rows first: unpublished events by
+/// the time of their append, published events by the time of their publication.
 const LIST: &str = concat!(
     "WITH unpublished AS (",
     with_states!("outbox_deliveries WHERE published_at IS NULL"),

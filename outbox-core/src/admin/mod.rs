@@ -1,7 +1,7 @@
 //! The queries and repairs behind `outboxctl`.
 //!
-//! Each function that changes data is safe beside running relays, consumers and other operators, and records the change in
-//! `operator_actions`.
+//! Each function that changes data is safe beside running relays, consumers and other operators,
+//! and records the change in `operator_actions`.
 
 mod action;
 mod audit;

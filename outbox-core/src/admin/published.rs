@@ -167,8 +167,9 @@ SELECT aggregate_type, aggregate_id, aggregate_sequence
 FROM outbox_events
 WHERE event_id = $1";
 
-/// Only what was published before the action began, so that the action ends however fast events come. The unique
-/// index on aggregate and sequence yields this order, and lets the next page start where this one ends.
+/// Only what was published before the action began, so that the action ends however fast events
+/// come. The unique index on aggregate and sequence yields this order, and lets the next page start
+/// where this one ends.
 const NEXT_PUBLISHED: &str = concat!(
     "
 SELECT event.event_id, event.aggregate_type, event.aggregate_id, event.aggregate_sequence,

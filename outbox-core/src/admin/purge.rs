@@ -18,8 +18,8 @@ pub async fn purgeable(operator: &Operator, age: Duration) -> Result<Impact, Ope
     Ok(fetch_impact(query, &mut *operator.db.acquire().await?).await?)
 }
 
-/// Removes events that were published longer than `age` ago, in small batches that block no writer. Returns
-/// the number of removed events, also if `stop` ended it early.
+/// Removes events that were published longer than `age` ago, in small batches that block no writer.
+/// Returns the number of removed events, also if `stop` ended it early.
 ///
 /// # Errors
 /// [`OperatorError::Database`]. The batches before the error are removed and in the audit log.

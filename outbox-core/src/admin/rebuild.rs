@@ -1,4 +1,5 @@
-//! Rebuilds a projection: empties its tables and its inbox, after which its service applies the stream again.
+//! Rebuilds a projection: empties its tables and its inbox, after which its service applies the
+//! stream again.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -39,11 +40,12 @@ struct Projection {
 /// The sequences in the stream, by source and aggregate.
 type History = HashMap<(String, AggregateId), BTreeSet<i64>>;
 
-/// Starts the rebuild of a subscription that [projects to tables](crate::Subscription::projecting_to). They are incomplete until
-/// the service has finished, and its other consumers wait while they are emptied.
+/// Starts the rebuild of a subscription that [projects to
+/// tables](crate::Subscription::projecting_to). They are incomplete until the service has finished,
+/// and its other consumers wait while they are emptied.
 ///
-/// Fails with [`OperatorError::Refused`] if the stream lacks events that were not erased, and during a deploy that changes
-/// the subscription.
+/// Fails with [`OperatorError::Refused`] if the stream lacks events that were not erased, and
+/// during a deploy that changes the subscription.
 pub async fn rebuild(
     operator: &Operator,
     broker: &Broker,
@@ -58,7 +60,8 @@ pub async fn rebuild(
     let Some(projection) = releases.pop() else {
         return refuse(format!("this service has no subscription {subscription}"));
     };
-    // An old instance would take part in the rebuild, and leave the tables of the new release incomplete.
+    // An old instance would take part in the rebuild, and leave the tables of the new release
+    // incomplete.
     if !releases.is_empty() {
         return refuse(format!(
             "two releases declare {subscription} differently: try again when only one has run for a minute"
@@ -212,7 +215,8 @@ async fn reset(
     tx.commit().await
 }
 
-/// An aggregate whose events are all erased keeps what identifies the last one, so that a new event under its key conflicts.
+/// An aggregate whose events are all erased keeps what identifies the last one, so that a new event
+/// under its key conflicts.
 const REWIND: &str = "
     UPDATE inbox_sequences SET last_sequence = erased_sequence, last_event_id = NULL, last_event_time = NULL
     WHERE consumer = $1 AND last_sequence > erased_sequence";

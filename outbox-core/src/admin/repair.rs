@@ -23,8 +23,8 @@ pub struct Repaired {
     pub refused: Vec<Uuid>,
 }
 
-/// Makes failed events due again with no attempts counted, and makes the events that wait behind them due.
-/// The last error stays readable until the next one.
+/// Makes failed events due again with no attempts counted, and makes the events that wait behind
+/// them due. The last error stays readable until the next one.
 pub async fn requeue(
     operator: &Operator,
     selection: &Selection,
@@ -68,8 +68,8 @@ pub async fn requeue(
     Ok(repaired)
 }
 
-/// Clears the leases of `worker`, so that any relay may claim its events at once. If the worker is alive
-/// after all, it can no longer mark them, and another relay publishes them again.
+/// Clears the leases of `worker`, so that any relay may claim its events at once. If the worker is
+/// alive after all, it can no longer mark them, and another relay publishes them again.
 pub async fn release(
     operator: &Operator,
     worker: &str,
@@ -102,9 +102,9 @@ const SELECT_FAILED: &str = concat!(
     selected!("delivery.published_at IS NULL AND delivery.failed_at IS NOT NULL")
 );
 
-/// The last WHERE checks each row again under its lock: another operator may have requeued it, or a relay may
-/// have failed it, since the first read. The order is by event_id, as in every statement that locks many
-/// deliveries, so that no two of them deadlock.
+/// The last WHERE checks each row again under its lock: another operator may have requeued it, or a
+/// relay may have failed it, since the first read. The order is by event_id, as in every statement
+/// that locks many deliveries, so that no two of them deadlock.
 const LOCK_FAILED_AND_SUCCESSORS: &str = "
 WITH failed AS (
     SELECT event_id, aggregate_type, aggregate_id, aggregate_sequence

@@ -1,6 +1,8 @@
-//! Replay: publishes selected events again, for consumers that must receive them once more. It never changes a delivery.
+//! Replay: publishes selected events again, for consumers that must receive them once more. It
+//! never changes a delivery.
 //!
-//! Within an aggregate, each event waits for the ack of the one before it; several aggregates go at once.
+//! Within an aggregate, each event waits for the ack of the one before it; several aggregates go at
+//! once.
 
 use std::time::{Duration, Instant};
 
@@ -45,8 +47,8 @@ pub struct Replayed {
 
 /// Publishes the selected events that were published before it began, at most `rate` a second.
 /// Every consumer receives them again, because they have message ids of their own. With `after`, it
-/// continues a replay that stopped early after that event. After each page, it reports to `progress` how many events are
-/// sent, and how many there are.
+/// continues a replay that stopped early after that event. After each page, it reports to
+/// `progress` how many events are sent, and how many there are.
 ///
 /// # Errors
 /// [`OperatorError`] before the first event is sent. A later error ends the replay early.

@@ -1,4 +1,5 @@
-//! Has the relay publish retained events again: those that their stream lacks, and those that a consumer has missed.
+//! Has the relay publish retained events again: those that their stream lacks, and those that a
+//! consumer has missed.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -30,8 +31,9 @@ pub struct Republished {
     pub unrepaired: Vec<String>,
 }
 
-/// Requeues the unexpired events that the stream of `operator` lacks, which resolves `stream_purged`. Also repairs each
-/// `messages_missed` between `operator` and `peers`, from the outbox of the producer. After an error, run it again.
+/// Requeues the unexpired events that the stream of `operator` lacks, which resolves
+/// `stream_purged`. Also repairs each `messages_missed` between `operator` and `peers`, from the
+/// outbox of the producer. After an error, run it again.
 pub async fn republish(
     operator: &Operator,
     peers: &[&Operator],

@@ -1,6 +1,7 @@
 //! Retries or discards dead letters and parked events.
 //!
-//! Each aggregate has its own transaction, under the lock that consumers take. A dry run rolls it back.
+//! Each aggregate has its own transaction, under the lock that consumers take. A dry run rolls it
+//! back.
 
 use std::time::Duration;
 
@@ -40,7 +41,8 @@ pub struct Resolved {
     pub refused: Vec<(InboxEvent, String)>,
     /// Selected ids that are not in the queue.
     pub unknown: Vec<Uuid>,
-    /// Sequences that never arrived and are discarded too: the aggregate as `type/key`, the first and the last.
+    /// Sequences that never arrived and are discarded too: the aggregate as `type/key`, the first
+    /// and the last.
     pub skipped: Vec<(String, i64, i64)>,
 }
 
@@ -171,7 +173,8 @@ async fn resolve_one(
         }
         // A malformed message blocks no aggregate.
         (Resolution::Discard, Err(_)) => {}
-        // Another event has this sequence. Without this row, the next delivery would conflict again.
+        // Another event has this sequence. Without this row, the next delivery would conflict
+        // again.
         (Resolution::Discard, Ok(event)) if event.sequence <= last => {
             let sql = "INSERT INTO processed_events (consumer, event_id) VALUES ($1, $2) ON CONFLICT DO NOTHING";
             sqlx::query(sql)

@@ -73,8 +73,8 @@ impl Selection {
     }
 }
 
-/// The deliveries, with their events, that match `$state` and a [`Selection`] in $1 to $5. The planner drops
-/// the condition of a field that is not set.
+/// The deliveries, with their events, that match `$state` and a [`Selection`] in $1 to $5. The
+/// planner drops the condition of a field that is not set.
 macro_rules! selected {
     ($state:literal) => {
         selected!("outbox_deliveries", $state)

@@ -328,7 +328,8 @@ SELECT consumer, source, aggregate_type, aggregate_id,
 FROM (SELECT * FROM inbox_gaps ORDER BY parked_at LIMIT 20) gap
 ORDER BY parked_at";
 
-/// The first relay that reads the WAL creates the publication. A standby has it too, and writes no WAL.
+/// The first relay that reads the WAL creates the publication. A standby has it too, and writes no
+/// WAL.
 const CDC: &str = "
 SELECT slot.active_pid AS pid,
        pg_wal_lsn_diff(pg_current_wal_lsn(), slot.confirmed_flush_lsn)::bigint AS lag_bytes,

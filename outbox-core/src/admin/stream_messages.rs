@@ -25,7 +25,8 @@ const FALLBACK_PAGE_SIZE: usize = 100;
 /// The broker deletes a reader that has been gone for this long.
 const READER_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The message of an event; `None` if the event is not published, or if the stream no longer has it.
+/// The message of an event; `None` if the event is not published, or if the stream no longer has
+/// it.
 pub async fn message_of(
     broker: &Broker,
     stream: &str,
@@ -51,8 +52,8 @@ pub(crate) async fn event_ids(broker: &Broker, name: &str) -> Result<Vec<Uuid>, 
     Ok(ids)
 }
 
-/// Collects what `select` returns for each sequence and message, which may lack its payload. A missing stream is empty. The scan
-/// skips what is published meanwhile, so that it always ends.
+/// Collects what `select` returns for each sequence and message, which may lack its payload. A
+/// missing stream is empty. The scan skips what is published meanwhile, so that it always ends.
 pub(crate) async fn scan_headers<T>(
     broker: &Broker,
     name: &str,
@@ -119,8 +120,8 @@ impl Reader {
         Ok(Self { consumer, seen: 0 })
     }
 
-    /// The next messages, up to the first that the client cannot read: the client ends its connection or its request
-    /// over it, and the broker delivers nothing twice to this reader.
+    /// The next messages, up to the first that the client cannot read: the client ends its
+    /// connection or its request over it, and the broker delivers nothing twice to this reader.
     async fn read_page(&mut self, broker: &Broker) -> Vec<(u64, WireMessage)> {
         let mut page = Vec::new();
         let mut broken = pin!(broker.connected_after(broker.connections()));

@@ -38,8 +38,8 @@ pub struct ConsumerStatus {
     pub delivered_up_to: u64,
     /// The stream sequence up to which it has acknowledged every message.
     pub acknowledged_up_to: u64,
-    /// The time since it last made progress, by this machine's clock: it acknowledged a message, or one arrived that it has not
-    /// acknowledged.
+    /// The time since it last made progress, by this machine's clock: it acknowledged a message, or
+    /// one arrived that it has not acknowledged.
     pub idle_seconds: f64,
     /// An administrator has paused it.
     pub is_paused: bool,

@@ -6,8 +6,8 @@ use bytes::{Buf, Bytes, TryGetError};
 
 const TABLE: &str = "outbox_events";
 
-/// Types of PostgreSQL, by their object ids, which are the same in every database. Both types of a pair have the same
-/// values, so that an administrator may change one into the other.
+/// Types of PostgreSQL, by their object ids, which are the same in every database. Both types of a
+/// pair have the same values, so that an administrator may change one into the other.
 const TEXT: &[u32] = &[25, 1043];
 const INTEGER: &[u32] = &[23, 20];
 const UUID: &[u32] = &[2950];
@@ -48,7 +48,8 @@ impl From<TryGetError> for DecodeError {
     }
 }
 
-/// Knows the table's shape, which PostgreSQL sends before the first row and again after each change.
+/// Knows the table's shape, which PostgreSQL sends before the first row and again after each
+/// change.
 #[derive(Debug)]
 pub(crate) struct Decoder {
     schema: String,
@@ -70,7 +71,8 @@ impl Decoder {
         }
     }
 
-    /// Returns the row that `message` inserts; `None` for every other message and every other table.
+    /// Returns the row that `message` inserts; `None` for every other message and every other
+    /// table.
     pub fn decode(&mut self, mut message: Bytes) -> Result<Option<Values>, DecodeError> {
         match message.try_get_u8()? {
             b'R' => {

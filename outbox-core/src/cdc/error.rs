@@ -46,7 +46,8 @@ pub enum WalError {
     /// PostgreSQL would take the relay for a standby, and confirm commits that no standby has.
     #[error("synchronous_standby_names includes the relay: name each standby there, and no *")]
     Standby,
-    /// The slot of the reader is gone: PostgreSQL ends it if the relay is frozen, and a failover leaves it behind.
+    /// The slot of the reader is gone: PostgreSQL ends it if the relay is frozen, and a failover
+    /// leaves it behind.
     #[error(
         "the replication slot is gone: the relay was silent for too long, or PostgreSQL failed over"
     )]

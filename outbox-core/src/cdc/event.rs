@@ -18,7 +18,8 @@ use crate::relay::stored::StoredEvent;
 pub struct WalEvent {
     /// The event.
     pub event: StoredEvent,
-    /// How old it was when PostgreSQL sent it, by the clock of PostgreSQL; `None` if that clock went back.
+    /// How old it was when PostgreSQL sent it, by the clock of PostgreSQL; `None` if that clock
+    /// went back.
     pub age: Option<Duration>,
 }
 

@@ -1,7 +1,7 @@
 //! Publishes events as the WAL reports them.
 //!
-//! No event is claimed here, and no failure is recorded. The table stays the truth: if this relay does not publish
-//! and mark an event, polling does.
+//! No event is claimed here, and no failure is recorded. The table stays the truth: if this relay
+//! does not publish and mark an event, polling does.
 
 use std::time::{Duration, Instant};
 
@@ -68,7 +68,8 @@ pub struct WalFollower<'a> {
     /// The highest age of an event since then.
     lag: Duration,
     stream_state: StreamState,
-    /// The verification of the stream after which the follower read `stream_state`; `None` if it must read it again.
+    /// The verification of the stream after which the follower read `stream_state`; `None` if it
+    /// must read it again.
     verification: Option<u64>,
     /// Consecutive batches without an ack.
     outages: u32,
@@ -102,11 +103,13 @@ impl<'a> WalFollower<'a> {
         })
     }
 
-    /// Reads the events that have committed, publishes them and marks what is due. Returns the number of events that
-    /// it published; 0 if it only had something to mark, or left all events to polling.
+    /// Reads the events that have committed, publishes them and marks what is due. Returns the
+    /// number of events that it published; 0 if it only had something to mark, or left all events
+    /// to polling.
     ///
     /// # Errors
-    /// [`WalError`]; follow the WAL again. Polling publishes what this follower has read and not marked.
+    /// [`WalError`]; follow the WAL again. Polling publishes what this follower has read and not
+    /// marked.
     pub async fn run_once(&mut self) -> Result<usize, WalError> {
         let events = self.read().await?;
         self.publish(events).await
@@ -242,8 +245,8 @@ impl<'a> WalFollower<'a> {
             .collect()
     }
 
-    /// Returns false while the broker fails or the stream is not verified. The follower then leaves all events to polling and
-    /// reads on, so that PostgreSQL retains no WAL for it.
+    /// Returns false while the broker fails or the stream is not verified. The follower then leaves
+    /// all events to polling and reads on, so that PostgreSQL retains no WAL for it.
     async fn may_publish(&mut self) -> Result<bool, WalError> {
         let fence = &self.relay.publisher.fence;
         if !fence.is_open() || self.paused_until > Instant::now() {
@@ -260,7 +263,8 @@ impl<'a> WalFollower<'a> {
     }
 }
 
-/// Follows the WAL beside [`Relay::run`] until `shutdown`. After a failure it logs the reason once, and retries.
+/// Follows the WAL beside [`Relay::run`] until `shutdown`. After a failure it logs the reason once,
+/// and retries.
 pub async fn follow(relay: &Relay, wal: &WalConfig, shutdown: &CancellationToken) {
     register_metrics();
     let mut failures = Failures::default();

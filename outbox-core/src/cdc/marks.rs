@@ -12,7 +12,8 @@ use crate::relay::stored::StoredEvent;
 use crate::telemetry::health::error_chain;
 use crate::telemetry::metric;
 
-/// Marks gather for this time, because a statement for many events costs little more than one for one event.
+/// Marks gather for this time, because a statement for many events costs little more than one for
+/// one event.
 const LINGER: Duration = Duration::from_millis(100);
 
 /// The follower stops trying to mark an event after this time, because polling publishes it again.
@@ -65,8 +66,8 @@ impl AckBuffer {
         self.due
     }
 
-    /// Writes the marks if they have gathered for long enough. Returns `false` if the stream epoch has changed since
-    /// some of the events were sent.
+    /// Writes the marks if they have gathered for long enough. Returns `false` if the stream epoch
+    /// has changed since some of the events were sent.
     pub async fn write_due(&mut self, db: &PgPool) -> bool {
         if self.due.is_some_and(|due| due <= Instant::now()) {
             self.write(db).await
@@ -75,8 +76,9 @@ impl AckBuffer {
         }
     }
 
-    /// Writes all marks now, as [`AckBuffer::write_due`] does. It keeps those that it cannot write yet: their commits are not
-    /// visible to other sessions, or another relay has a lease on the events.
+    /// Writes all marks now, as [`AckBuffer::write_due`] does. It keeps those that it cannot write
+    /// yet: their commits are not visible to other sessions, or another relay has a lease on the
+    /// events.
     pub async fn write(&mut self, db: &PgPool) -> bool {
         if self.marks.is_empty() {
             return true;
@@ -130,10 +132,12 @@ async fn mark(db: &PgPool, marks: &[Mark]) -> Result<Vec<Marked>, sqlx::Error> {
     Ok(marked)
 }
 
-/// current: a mark counts only if the stream epoch has not changed since the event was sent, because the broker may have
-///   lost the event. The lock makes a change of the epoch wait for this statement, or the reverse.
-/// mine: locks the deliveries in the order of their ids, as every statement that touches many of them does. It leaves
-///   out an event that another relay has leased: that relay publishes it too, and marks it or records its failure.
+/// current: a mark counts only if the stream epoch has not changed since the event was sent,
+///   because the broker may have lost the event. The lock makes a change of the epoch wait for this
+///   statement, or the reverse.
+/// mine: locks the deliveries in the order of their ids, as every statement that touches many of
+///   them does. It leaves out an event that another relay has leased: that relay publishes it too,
+///   and marks it or records its failure.
 /// marked: the stream has the event, so that an earlier failure no longer counts.
 const MARK: &str = "
 WITH current AS MATERIALIZED (

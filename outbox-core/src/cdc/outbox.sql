@@ -1,4 +1,5 @@
--- The slot and the publication of this outbox. An existing publication is used or refused, and never changed.
+-- The slot and the publication of this outbox. An existing publication is used or refused, and
+-- never changed.
 SELECT schema::text,
        -- The name is also the lock that keeps a second relay from reading.
        slot::text,
@@ -22,7 +23,8 @@ LEFT JOIN LATERAL (
     LEFT JOIN pg_publication_tables member
            ON member.pubname = existing.pubname AND schemaname = schema AND tablename = 'outbox_events'
     LEFT JOIN pg_publication_rel ON prpubid = existing.oid AND prrelid = to_regclass('outbox_events')
-    -- Under another name it must list the table: FOR ALL TABLES would send the whole database to the relay.
+    -- Under another name it must list the table: FOR ALL TABLES would send the whole database to
+    -- the relay.
     WHERE existing.pubname = publication OR (prrelid IS NOT NULL AND pubinsert AND prqual IS NULL AND prattrs IS NULL)
     ORDER BY problem NULLS FIRST, existing.pubname <> publication, existing.pubname
     LIMIT 1

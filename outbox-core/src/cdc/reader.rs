@@ -1,7 +1,8 @@
 //! Reads committed events from the WAL.
 //!
-//! The slot is temporary and each position is confirmed at once, so a dead or frozen relay retains no WAL beyond
-//! `WAL_SENDER_TIMEOUT`. In exchange, no reader resumes another's position: polling covers the gap.
+//! The slot is temporary and each position is confirmed at once, so a dead or frozen relay retains
+//! no WAL beyond `WAL_SENDER_TIMEOUT`. In exchange, no reader resumes another's position: polling
+//! covers the gap.
 
 use std::path::PathBuf;
 use std::pin::Pin;
@@ -56,8 +57,8 @@ impl std::fmt::Debug for WalReader {
 }
 
 impl WalReader {
-    /// Begins to read the outbox in `db`. `replication` leads to the same database, as a role with the right to
-    /// replicate. Up to `batch` messages wait in memory.
+    /// Begins to read the outbox in `db`. `replication` leads to the same database, as a role with
+    /// the right to replicate. Up to `batch` messages wait in memory.
     pub async fn open(
         db: &PgPool,
         replication: &PgConnectOptions,
@@ -86,7 +87,8 @@ impl WalReader {
         &self.slot
     }
 
-    /// Waits for the next event. Returns it with those that have arrived behind it, at most `batch`.
+    /// Waits for the next event. Returns it with those that have arrived behind it, at most
+    /// `batch`.
     ///
     /// # Errors
     /// [`WalError`]; open a new reader.
@@ -165,7 +167,8 @@ fn replication_config(
     let socket = replication
         .get_socket()
         .map(|path| path.display().to_string());
-    // sqlx gives out the password and the files for TLS only as parts of a URL, and writes "file: " before a path.
+    // sqlx gives out the password and the files for TLS only as parts of a URL, and writes "file: "
+    // before a path.
     let url = replication.clone().username("relay").to_url_lossy();
     let password = percent_decode_str(url.password().unwrap_or_default())
         .decode_utf8_lossy()

@@ -23,11 +23,11 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) struct SequenceTracker(HashMap<AggregateId, i64>);
 
 impl SequenceTracker {
-    /// Returns, for each aggregate, the events that may be published one after the other. It leaves out an event
-    /// if an earlier one of its aggregate may be unpublished.
+    /// Returns, for each aggregate, the events that may be published one after the other. It leaves
+    /// out an event if an earlier one of its aggregate may be unpublished.
     ///
-    /// With `is_synchronous`, it also leaves out an event whose commit still waits for a standby, because a
-    /// failover would undo that commit.
+    /// With `is_synchronous`, it also leaves out an event whose commit still waits for a standby,
+    /// because a failover would undo that commit.
     pub async fn publishable(
         &self,
         db: &PgPool,
@@ -104,10 +104,11 @@ fn unclaimed(event: StoredEvent) -> ClaimedEvent {
     }
 }
 
-/// Finds those of `ids` whose commit is complete. `true` if every earlier event of the aggregate is published.
+/// Finds those of `ids` whose commit is complete. `true` if every earlier event of the aggregate is
+/// published.
 ///
-/// PostgreSQL may send a commit a moment before other sessions see it, and with a synchronous standby that moment
-/// is long.
+/// PostgreSQL may send a commit a moment before other sessions see it, and with a synchronous
+/// standby that moment is long.
 async fn find_committed(db: &PgPool, ids: &[Uuid]) -> Result<HashMap<Uuid, bool>, sqlx::Error> {
     let started_at = Instant::now();
     let mut pause = Duration::from_millis(1);
@@ -131,8 +132,8 @@ async fn look_up(db: &PgPool, ids: &[Uuid]) -> sqlx::Result<Vec<(Uuid, bool)>> {
     Ok(found)
 }
 
-/// The response is sound only because the statement also sees the event itself: then it sees every earlier event of
-/// the aggregate too, because an aggregate's events commit in order.
+/// The response is sound only because the statement also sees the event itself: then it sees every
+/// earlier event of the aggregate too, because an aggregate's events commit in order.
 const FIND_COMMITTED: &str = "
 SELECT event_id, NOT EXISTS (
     SELECT FROM outbox_deliveries earlier

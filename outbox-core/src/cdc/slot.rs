@@ -21,7 +21,8 @@ pub(crate) async fn find_outbox(db: &PgPool) -> Result<Outbox, sqlx::Error> {
         .await
 }
 
-/// Whether PostgreSQL takes a reader for a standby. It would then confirm commits that no real standby has.
+/// Whether PostgreSQL takes a reader for a standby. It would then confirm commits that no real
+/// standby has.
 pub(crate) async fn is_standby(db: &PgPool) -> Result<bool, sqlx::Error> {
     sqlx::query_scalar(IS_STANDBY)
         .bind(APPLICATION)
@@ -37,8 +38,8 @@ const IS_STANDBY: &str = "
 SELECT strpos(names, '*') > 0 OR strpos(lower(names), $1) > 0
 FROM current_setting('synchronous_standby_names') AS names";
 
-/// Creates the slot `name` on a replication connection, and returns the connection's process id. The slot is
-/// temporary: it ends with the connection.
+/// Creates the slot `name` on a replication connection, and returns the connection's process id.
+/// The slot is temporary: it ends with the connection.
 pub(crate) fn create_slot(name: &str) -> String {
     format!(
         "SELECT pg_backend_pid() FROM pg_create_logical_replication_slot('{name}', 'pgoutput', temporary => true)"
@@ -68,7 +69,8 @@ pub struct SlotStatus {
 }
 
 impl Slot {
-    /// Queries the slot in the database of the outbox. `None` if it is gone, or if it is on another server.
+    /// Queries the slot in the database of the outbox. `None` if it is gone, or if it is on another
+    /// server.
     pub async fn status(&self, db: &PgPool) -> Result<Option<SlotStatus>, sqlx::Error> {
         let query = sqlx::query_as(FIND_SLOT)
             .bind(&self.name)

@@ -1,7 +1,8 @@
-//! Aggregate batches, an optimisation for a busy aggregate: consecutive events without an external call share one transaction. So do
-//! events that are parked behind the same one.
+//! Aggregate batches, an optimisation for a busy aggregate: consecutive events without an external
+//! call share one transaction. So do events that are parked behind the same one.
 //!
-//! A batch that fails changes nothing. Its events then take the usual path one by one, where the failure policy applies.
+//! A batch that fails changes nothing. Its events then take the usual path one by one, where the
+//! failure policy applies.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -25,7 +26,8 @@ use crate::util::sync::lock;
 const MIN_EVENTS: usize = 16;
 const MAX_EVENTS: usize = 250;
 
-/// A batch commits what it has applied after this time, well before others give up waiting for its locks.
+/// A batch commits what it has applied after this time, well before others give up waiting for its
+/// locks.
 const MAX_DURATION: Duration = Duration::from_millis(250);
 
 /// Without a pause, each event before a bad one would start a batch that fails.
@@ -49,7 +51,8 @@ impl AggregateBatches {
         }
     }
 
-    /// Applies `first` together with the events that wait behind it, if there are enough. Marks and returns those that it applied.
+    /// Applies `first` together with the events that wait behind it, if there are enough. Marks and
+    /// returns those that it applied.
     pub async fn apply(
         &self,
         first: &Arc<InFlight>,
@@ -186,8 +189,9 @@ impl AggregateBatches {
     }
 }
 
-/// Parks the events that wait behind `parked`, if there are many, in the transaction that has locked their aggregate. One by one
-/// they would fill the prefetch window and delay other aggregates. Returns them.
+/// Parks the events that wait behind `parked`, if there are many, in the transaction that has
+/// locked their aggregate. One by one they would fill the prefetch window and delay other
+/// aggregates. Returns them.
 pub async fn park_followers(
     tx: &mut PgConnection,
     consumer: &str,

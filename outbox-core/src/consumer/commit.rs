@@ -14,13 +14,13 @@ use crate::outbox::derived::PriorEffects;
 use crate::outbox::{Outbox, Transaction};
 use crate::relay::wakeup::Wakeup;
 
-/// How long a handler's statement waits for a lock. Other events wait with it, for its transaction or its connection,
-/// so an event that meets a longer lock is retried later. It is below PostgreSQL's `deadlock_timeout`, so in a deadlock
-/// with a request the handler gives way.
+/// How long a handler's statement waits for a lock. Other events wait with it, for its transaction
+/// or its connection, so an event that meets a longer lock is retried later. It is below
+/// PostgreSQL's `deadlock_timeout`, so in a deadlock with a request the handler gives way.
 pub const LOCK_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// How long the inbox waits for the row of an aggregate. Another instance locks it while it parks a later event, which is
-/// no reason to fail this one and repeat its call.
+/// How long the inbox waits for the row of an aggregate. Another instance locks it while it parks a
+/// later event, which is no reason to fail this one and repeat its call.
 pub const INBOX_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An event whose external call, if it has one, has returned.
@@ -48,8 +48,9 @@ pub struct Committer {
 }
 
 impl Committer {
-    /// Applies `batch` in one transaction. Returns for each event whether it was applied; if not, it is no longer the next one
-    /// of its aggregate. `lock_timeout` is that of the handlers' statements.
+    /// Applies `batch` in one transaction. Returns for each event whether it was applied; if not,
+    /// it is no longer the next one of its aggregate. `lock_timeout` is that of the handlers'
+    /// statements.
     pub async fn commit(
         &self,
         batch: &[Ready],
@@ -69,8 +70,8 @@ impl Committer {
             })
             .await?;
 
-        // The record comes before the effect. It takes the lock on each aggregate, so a concurrent duplicate waits here,
-        // and then finds that its event is no longer the next one.
+        // The record comes before the effect. It takes the lock on each aggregate, so a concurrent
+        // duplicate waits here, and then finds that its event is no longer the next one.
         let in_flight = column(batch, |ready| &*ready.in_flight);
         let recorded = inbox::record(&mut tx, &self.consumer, &in_flight, lock_timeout).await?;
         let is_recorded = |ready: &Ready| recorded.event_ids.contains(&ready.in_flight.event.id);

@@ -61,7 +61,8 @@ pub async fn ensure(
         ack_wait: config.ack_wait,
         // The inbox, not the broker, decides when to give up.
         max_deliver: -1,
-        // Each instance has its prefetch window. The broker's default of 1,000 would cap the calls of all together.
+        // Each instance has its prefetch window. The broker's default of 1,000 would cap the calls
+        // of all together.
         max_ack_pending: -1,
         metadata: [(MANAGED.to_owned(), "true".to_owned())].into(),
         ..Config::default()
@@ -78,7 +79,8 @@ pub async fn ensure(
                 metadata,
                 ..
             } = found.config.clone();
-            // The filter only widens. Another release may need the present one, and the broker would skip its messages.
+            // The filter only widens. Another release may need the present one, and the broker
+            // would skip its messages.
             let filter_subject = subject::union(&found.config.filter_subject, &subscription.filter);
             let update = Config {
                 deliver_policy,

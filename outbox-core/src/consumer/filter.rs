@@ -8,12 +8,14 @@ use crate::db::with_db_timeout;
 use crate::event::WireMessage;
 use crate::nats::subject;
 
-/// Selects messages by subject and start position. It caches what it has read, so use one for a single pull or scan.
+/// Selects messages by subject and start position. It caches what it has read, so use one for a
+/// single pull or scan.
 pub(crate) struct MessageFilter<'a> {
     db: &'a PgPool,
     subscription: &'a Subscription,
     start_time: Option<OffsetDateTime>,
-    /// The subject filters of all running releases. Read only if a message is outside that of this release.
+    /// The subject filters of all running releases. Read only if a message is outside that of this
+    /// release.
     registered: Option<Vec<String>>,
 }
 
@@ -33,8 +35,8 @@ impl<'a> MessageFilter<'a> {
 
     /// Returns false if the message may be acknowledged without a trace.
     ///
-    /// All instances share one durable consumer. If a new release has a wider filter, the broker sends its additional
-    /// messages to old instances too, and they must not drop them.
+    /// All instances share one durable consumer. If a new release has a wider filter, the broker
+    /// sends its additional messages to old instances too, and they must not drop them.
     pub async fn matches(&mut self, message: &WireMessage) -> sqlx::Result<bool> {
         // An event from before the start that was replayed or republished since.
         if self

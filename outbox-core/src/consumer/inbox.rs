@@ -64,7 +64,8 @@ impl InFlight {
     }
 }
 
-/// Names a handler in `inbox_subscriptions`. Statements that compare a stored event with it build the same text.
+/// Names a handler in `inbox_subscriptions`. Statements that compare a stored event with it build
+/// the same text.
 pub fn handler_key(event_type: &str, version: u32) -> String {
     format!("{event_type} v{version}")
 }
@@ -117,8 +118,8 @@ impl State {
         match event.sequence.cmp(&(self.last_sequence + 1)) {
             Ordering::Equal => Verdict::Next,
             Ordering::Greater => Verdict::OutOfOrder,
-            // The aggregate is past this sequence, and the id is unknown. Either retention has deleted the id, or
-            // this is another event.
+            // The aggregate is past this sequence, and the id is unknown. Either retention has
+            // deleted the id, or this is another event.
             Ordering::Less => self
                 .conflict(event)
                 .map_or(Verdict::Recorded(Outcome::Duplicate), Verdict::Conflict),
@@ -160,7 +161,8 @@ impl State {
     }
 }
 
-/// Binds the consumer as $1, and the ids, sources, aggregate types, keys and sequences of `events` as the arrays $2 to $6.
+/// Binds the consumer as $1, and the ids, sources, aggregate types, keys and sequences of `events`
+/// as the arrays $2 to $6.
 fn bind_events<'q>(
     sql: &'static str,
     consumer: &str,
@@ -175,7 +177,8 @@ fn bind_events<'q>(
         .bind(column(events, |e| e.sequence))
 }
 
-/// Also binds the times and stream sequences as $7 and $8, and the lowest id that a handler can append as $9.
+/// Also binds the times and stream sequences as $7 and $8, and the lowest id that a handler can
+/// append as $9.
 pub fn record_query<'q>(
     sql: &'static str,
     consumer: &str,
@@ -212,19 +215,20 @@ pub async fn load(
 pub struct Recorded {
     /// The events that may take effect in this transaction.
     pub event_ids: HashSet<Uuid>,
-    /// The outbox has events that a restore had lost, and that a handler of these events may have appended.
+    /// The outbox has events that a restore had lost, and that a handler of these events may have
+    /// appended.
     pub follows_restore: bool,
     /// A parked event is now the next one of its aggregate.
     pub has_successor: bool,
 }
 
-/// Records as processed each event that is still the next one of its aggregate. This statement is what makes a concurrent
-/// duplicate harmless:
+/// Records as processed each event that is still the next one of its aggregate. This statement is
+/// what makes a concurrent duplicate harmless:
 ///
 /// 1. Two instances get event 2 of an order. Both look it up, and both see that it is next.
 /// 2. The first raises the aggregate's `last_sequence` from 1 to 2, which locks that row.
-/// 3. The second waits for the lock. If the first commits, it finds 2 and not 1, so it records nothing and runs no handler.
-///    If the first rolls back, the second applies the event.
+/// 3. The second waits for the lock. If the first commits, it finds 2 and not 1, so it records
+///    nothing and runs no handler. If the first rolls back, the second applies the event.
 pub async fn record(
     tx: &mut PgConnection,
     consumer: &str,
@@ -286,7 +290,8 @@ const RECORD: &str = r#"
            set_config('lock_timeout', $10, true)
     FROM advanced"#;
 
-/// Deletes the parked copies of these events, and makes their parked successors due. The caller has locked their aggregates.
+/// Deletes the parked copies of these events, and makes their parked successors due. The caller has
+/// locked their aggregates.
 pub async fn unpark(
     tx: &mut PgConnection,
     consumer: &str,

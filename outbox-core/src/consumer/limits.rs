@@ -13,19 +13,23 @@ use crate::util::sync::lock;
 /// Four retries a second are allowed without any success. They notice the end of an outage.
 const MIN_RETRY_RATE: Quota = Quota::per_second(NonZeroU32::MIN.saturating_add(3));
 
-/// Above 1, so that the rate of retries doubles with each round of successes, as in the slow start of TCP. A backlog
-/// then drains at full speed within seconds, and the first calls to a system that has just recovered are few.
+/// Above 1, so that the rate of retries doubles with each round of successes, as in the slow start
+/// of TCP. A backlog then drains at full speed within seconds, and the first calls to a system that
+/// has just recovered are few.
 const RETRIES_PER_SUCCESS: f32 = 2.0;
 
-/// How long a success counts at most. The successes of a busy day must not pay for retries in the outage that follows.
+/// How long a success counts at most. The successes of a busy day must not pay for retries in the
+/// outage that follows.
 const BUDGET_TTL: Duration = Duration::from_secs(2);
 
-/// The limits of calls to one external system. Handlers that are registered with one value or its clones share them.
-/// They hold for one process, so divide the other system's limits by the number of your instances.
+/// The limits of calls to one external system. Handlers that are registered with one value or its
+/// clones share them. They hold for one process, so divide the other system's limits by the number
+/// of your instances.
 ///
-/// An event's first attempt waits only for these limits. A retry also needs a token of the retry budget, which gains
-/// four each second and two for each success. In an outage, the other system therefore gets one call for each new
-/// event and four retries a second, however many events wait. Retries use at most 75 % of the concurrency.
+/// An event's first attempt waits only for these limits. A retry also needs a token of the retry
+/// budget, which gains four each second and two for each success. In an outage, the other system
+/// therefore gets one call for each new event and four retries a second, however many events wait.
+/// Retries use at most 75 % of the concurrency.
 ///
 /// ```
 /// # use std::{num::NonZeroU32, time::Duration};
@@ -47,8 +51,8 @@ pub struct CallLimits {
 }
 
 impl CallLimits {
-    /// Up to `concurrency` calls (at least 1) run at once. A call is cancelled after `timeout`, and is then
-    /// [in doubt](crate::HandlerError::InDoubt).
+    /// Up to `concurrency` calls (at least 1) run at once. A call is cancelled after `timeout`, and
+    /// is then [in doubt](crate::HandlerError::InDoubt).
     pub fn new(timeout: Duration, concurrency: usize) -> Self {
         let concurrency = concurrency.max(1);
         Self {
@@ -76,8 +80,8 @@ impl CallLimits {
 
     /// Waits until a call may start. The call counts until the permit is dropped.
     ///
-    /// Fails with the rest of the pause if the handler is paused. The event is then parked, because in memory it would
-    /// fill the prefetch window and delay the other handlers.
+    /// Fails with the rest of the pause if the handler is paused. The event is then parked, because
+    /// in memory it would fill the prefetch window and delay the other handlers.
     pub(super) async fn acquire(&self, is_retry: bool) -> Result<impl Send, Duration> {
         let permit = self.permits.acquire(is_retry).await;
         if let Some(rate) = &self.rate

@@ -1,7 +1,8 @@
 //! The consumer: applies each event of a stream once, in the order of its aggregate.
 //!
-//! Each message is a task that is ordered only behind the previous event of its aggregate, as in the key ordering of Confluent's
-//! Parallel Consumer. This file fetches and acknowledges; `process` has the steps between.
+//! Each message is a task that is ordered only behind the previous event of its aggregate, as in
+//! the key ordering of Confluent's Parallel Consumer. This file fetches and acknowledges; `process`
+//! has the steps between.
 //!
 //! ```text
 //!            pull                        one task for each event
@@ -17,10 +18,11 @@
 //!                                  +-- Wakeup: a commit has made a parked event due
 //! ```
 //!
-//! The two batchers are tasks too. Each turns the concurrent calls of many events into one statement or one transaction.
+//! The two batchers are tasks too. Each turns the concurrent calls of many events into one
+//! statement or one transaction.
 //!
-//! Each of the three outcomes is a commit, and the broker gets its ack after it. An event that must wait therefore holds
-//! no memory, no connection and no place in the prefetch window.
+//! Each of the three outcomes is a commit, and the broker gets its ack after it. An event that must
+//! wait therefore holds no memory, no connection and no place in the prefetch window.
 
 mod aggregate_batch;
 mod commit;
@@ -68,7 +70,8 @@ use crate::relay::wakeup::Wakeup;
 use crate::telemetry::health::Health;
 use crate::util::sync::resume_panic;
 
-/// A message takes one more slot of the prefetch window for each multiple of this size, which bounds memory.
+/// A message takes one more slot of the prefetch window for each multiple of this size, which
+/// bounds memory.
 const BYTES_PER_SLOT: usize = 64 * 1024;
 
 const RECONNECT: Backoff = Backoff {
@@ -109,8 +112,8 @@ impl Consumer {
         })
     }
 
-    /// Consumes until `shutdown`, and retries after every failure. Then it finishes the calls in flight and returns the other
-    /// messages to the broker.
+    /// Consumes until `shutdown`, and retries after every failure. Then it finishes the calls in
+    /// flight and returns the other messages to the broker.
     pub async fn run(self, broker: Broker, shutdown: CancellationToken) {
         let mut tasks = JoinSet::new();
         let stop = async {
@@ -130,7 +133,8 @@ impl Consumer {
         broker.flush().await;
     }
 
-    /// Processes messages as if the broker had delivered them, and returns their outcomes in the same order.
+    /// Processes messages as if the broker had delivered them, and returns their outcomes in the
+    /// same order.
     pub async fn deliver(&self, messages: &[WireMessage]) -> Result<Vec<Outcome>, ConsumerError> {
         let work: Vec<_> = messages
             .iter()
@@ -203,7 +207,8 @@ impl Consumer {
                 error => self.health.report(&component, &error),
             }
             failures += 1;
-            // Never at once: the broker reports the deletion of a durable before it has removed its files.
+            // Never at once: the broker reports the deletion of a durable before it has removed its
+            // files.
             sleep(RECONNECT.base + RECONNECT.delay(failures)).await;
         }
     }
@@ -217,7 +222,8 @@ impl Consumer {
         tasks: &mut JoinSet<()>,
     ) -> Result<(), BrokerError> {
         let prefetch = self.processor.config.prefetch;
-        // Waits for room. A pull without room would hold messages in the client, where their ack wait runs out.
+        // Waits for room. A pull without room would hold messages in the client, where their ack
+        // wait runs out.
         drop(window.acquire().await);
         let mut pull = Pull::request(
             broker,
@@ -258,8 +264,9 @@ impl Consumer {
 
     /// Acknowledges a message after its outcome is committed, and never before.
     ///
-    /// With the ack first, a crash between the two would lose the event, because the broker never sends it again. In this
-    /// order, the same crash only causes a duplicate, which the inbox recognises.
+    /// With the ack first, a crash between the two would lose the event, because the broker never
+    /// sends it again. In this order, the same crash only causes a duplicate, which the inbox
+    /// recognises.
     async fn acknowledge_after(
         self,
         work: impl Future<Output = Result<Outcome, ConsumerError>>,
@@ -274,7 +281,8 @@ impl Consumer {
         };
         let fetched_on = connection();
         let mut work = pin!(work);
-        // Without these progress reports, the broker would send a slow event to another instance, which repeats its call.
+        // Without these progress reports, the broker would send a slow event to another instance,
+        // which repeats its call.
         let result = loop {
             match timeout(ack_wait / 3, &mut work).await {
                 Ok(result) => break result,

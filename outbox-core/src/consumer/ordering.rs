@@ -1,6 +1,7 @@
 //! Ordering by key: an event waits for the previous event of its aggregate, and for no other.
 //!
-//! This only saves work. The inbox enforces the order, also between instances, by parking an event that comes too early.
+//! This only saves work. The inbox enforces the order, also between instances, by parking an event
+//! that comes too early.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -13,7 +14,8 @@ use super::inbox::InFlight;
 use crate::event::AggregateId;
 use crate::util::sync::lock;
 
-/// After this time an event goes on and is parked, so that the backlog of one slow aggregate cannot fill the prefetch window.
+/// After this time an event goes on and is parked, so that the backlog of one slow aggregate cannot
+/// fill the prefetch window.
 const MAX_WAIT: Duration = Duration::from_secs(3);
 
 /// The events in flight of one aggregate, each with its completion signal.

@@ -1,7 +1,8 @@
 //! The parked loop: takes due events from `parked_events`, and gives them to the processor.
 //!
-//! It claims only what can start soon, so that waiting events stay in the database, where they cost nothing and any
-//! instance can take them. Each poll goes through the [`queues`], those with the fewest failures first:
+//! It claims only what can start soon, so that waiting events stay in the database, where they cost
+//! nothing and any instance can take them. Each poll goes through the [`queues`], those with the
+//! fewest failures first:
 //!
 //! 1. It skips a queue that belongs to another release, or whose handler is paused.
 //! 2. It claims as many events as the handler's window has room for.
@@ -25,12 +26,12 @@ use crate::util::sync::resume_panic;
 /// The interval while due events wait for the retry budget or for room in their window.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The interval while no event is due soon. This instance wakes its own loop, so the poll only finds what another
-/// instance or an operator has made due.
+/// The interval while no event is due soon. This instance wakes its own loop, so the poll only
+/// finds what another instance or an operator has made due.
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(4);
 
-/// After a success the loop waits this long for more of them. A poll for each event would cost as much as the event,
-/// and events that are claimed together also share their lookups.
+/// After a success the loop waits this long for more of them. A poll for each event would cost as
+/// much as the event, and events that are claimed together also share their lookups.
 const REFILL_LINGER: Duration = Duration::from_millis(50);
 
 const ERROR_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -38,7 +39,8 @@ const ERROR_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The payloads that one window holds in memory.
 const MAX_WINDOW_BYTES: usize = 8 * 1024 * 1024;
 
-/// Retries without an external call wait only for a connection. More of them would delay the next one.
+/// Retries without an external call wait only for a connection. More of them would delay the next
+/// one.
 const MAX_LOCAL_RETRIES: usize = 8;
 
 pub(super) struct ParkedLoop {
@@ -56,8 +58,8 @@ struct WindowSlot {
     bytes: usize,
 }
 
-/// Events in flight that share a limit. Each handler has one window for first attempts and one for retries, so that
-/// slow events hold back neither another handler nor a first attempt.
+/// Events in flight that share a limit. Each handler has one window for first attempts and one for
+/// retries, so that slow events hold back neither another handler nor a first attempt.
 #[derive(Clone, PartialEq)]
 struct Window {
     /// `None` for the types without a handler.
@@ -97,8 +99,8 @@ impl ParkedLoop {
         }
     }
 
-    /// Processes the due events of each queue, up to one window, and returns their number. The caller sets the pace,
-    /// so this draws on no retry budget.
+    /// Processes the due events of each queue, up to one window, and returns their number. The
+    /// caller sets the pace, so this draws on no retry budget.
     pub async fn run_once(mut self) -> Result<usize, ConsumerError> {
         for queue in self.queues().await? {
             let capacity = Capacity {
@@ -150,7 +152,8 @@ impl ParkedLoop {
                 () = self.processor.stopped.cancelled() => break,
                 () = sleep_until(deadline) => break,
             };
-            // A success frees room and refills the budget. After an error, polling at once would be a busy loop.
+            // A success frees room and refills the budget. After an error, polling at once would be
+            // a busy loop.
             if !self.finish(resume_panic(task)) {
                 continue;
             }

@@ -1,4 +1,5 @@
-//! Events that cannot take effect now: parked events wait in the database, and dead letters wait for an operator.
+//! Events that cannot take effect now: parked events wait in the database, and dead letters wait
+//! for an operator.
 
 use std::time::Duration;
 
@@ -53,10 +54,12 @@ pub enum Stored {
     Nothing,
 }
 
-/// Parks the event or makes it a dead letter. `disposition` is `None` if the event did not look like the next one.
+/// Parks the event or makes it a dead letter. `disposition` is `None` if the event did not look
+/// like the next one.
 ///
-/// It decides under the aggregate's lock. Otherwise another instance could apply the predecessor and find no successor
-/// to wake, just before this one parks the successor, which would then wait for ever.
+/// It decides under the aggregate's lock. Otherwise another instance could apply the predecessor
+/// and find no successor to wake, just before this one parks the successor, which would then wait
+/// for ever.
 pub async fn park_or_dead_letter(
     tx: &mut PgConnection,
     subscription: &Subscription,
@@ -152,7 +155,8 @@ pub async fn lock(tx: &mut PgConnection, consumer: &str, event: &Envelope) -> sq
         .ok_or(sqlx::Error::RowNotFound)
 }
 
-/// Moves the event's aggregate forward to `sequence`, without an effect. It locks the row even if nothing changes.
+/// Moves the event's aggregate forward to `sequence`, without an effect. It locks the row even if
+/// nothing changes.
 pub async fn set_last_sequence(
     tx: &mut PgConnection,
     consumer: &str,
@@ -195,7 +199,8 @@ const HAS_EARLIER_EVENT: &str = "
         WHERE (consumer, source, aggregate_type, aggregate_id) = ($1, $2, $3, $4) AND aggregate_sequence < $5
     )";
 
-/// Parks an event for `delay`, or without one until its predecessor wakes it. The caller has locked its aggregate.
+/// Parks an event for `delay`, or without one until its predecessor wakes it. The caller has locked
+/// its aggregate.
 pub async fn park(
     tx: &mut PgConnection,
     consumer: &str,
@@ -257,7 +262,8 @@ const PARK: &str = "
         next_attempt_at = now() + $16, scheduled_at = now(), lease_id = NULL,
         parked_at = least(stored.parked_at, now()), last_error = coalesce($17, stored.last_error)";
 
-/// Notes that the event has arrived. If its successor was parked before it, that one waits on, but not for a missing event.
+/// Notes that the event has arrived. If its successor was parked before it, that one waits on, but
+/// not for a missing event.
 async fn explain_gap(tx: &mut PgConnection, consumer: &str, event: &Envelope) -> sqlx::Result<()> {
     aggregate_query(EXPLAIN_GAP, consumer, event)
         .bind(event.sequence.saturating_add(1))
@@ -281,7 +287,8 @@ pub async fn delete(tx: &mut PgConnection, consumer: &str, event_id: Uuid) -> sq
         .map(drop)
 }
 
-/// Stores and logs a dead letter, once. A malformed message has no `event`, and its stream sequence identifies it.
+/// Stores and logs a dead letter, once. A malformed message has no `event`, and its stream sequence
+/// identifies it.
 pub async fn dead_letter(
     db: impl PgExecutor<'_>,
     subscription: &Subscription,

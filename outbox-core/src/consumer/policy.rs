@@ -7,8 +7,8 @@
 //! | `Unavailable`, `InDoubt` | no | backs off, without a limit |
 //! | `RetryAfter` | no | waits for the delay, and its handler pauses |
 //!
-//! The policy decides only when a retry is due. The retry budget of [`CallLimits`](crate::CallLimits) decides how many
-//! of the due ones start.
+//! The policy decides only when a retry is due. The retry budget of
+//! [`CallLimits`](crate::CallLimits) decides how many of the due ones start.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -96,7 +96,8 @@ impl FailurePolicy {
         }
     }
 
-    /// A dependency is at fault. If this counted, a long outage would turn every event into a dead letter.
+    /// A dependency is at fault. If this counted, a long outage would turn every event into a dead
+    /// letter.
     fn back_off(&self, route: &Route, in_flight: &InFlight, cause: &BoxError) -> Disposition {
         let state = in_flight.state();
         let error = error_chain(&**cause);
@@ -104,8 +105,8 @@ impl FailurePolicy {
         if !route.is_failing.swap(true, Ordering::Relaxed) {
             log_failure(in_flight, state.attempts, &error);
         }
-        // With this class, the runtime replaces all connections. Any other SQL error may be this event's alone, and
-        // would then replace them on each retry.
+        // With this class, the runtime replaces all connections. Any other SQL error may be this
+        // event's alone, and would then replace them on each retry.
         let class = is_stale_plan(&**cause).then_some(DbErrorClass::Session);
         self.health
             .report_failure(&self.component(route), &error, class);
@@ -152,7 +153,8 @@ impl FailurePolicy {
     }
 }
 
-/// For an event that has no handler. Only the inbox can have failed, so the event does not count as failed.
+/// For an event that has no handler. Only the inbox can have failed, so the event does not count as
+/// failed.
 pub(super) fn on_inbox_failure(in_flight: &InFlight, error: &HandlerError) -> Disposition {
     log_failure(in_flight, 0, &format!("{error:?}"));
     Disposition::Postpone(MAX_PAUSE)

@@ -1,5 +1,6 @@
-//! The path of one event: look it up in the inbox, make its external call, commit its effect. An event that cannot take
-//! effect now is parked. `aggregate_batch` is a shortcut for a busy aggregate, which you can skip.
+//! The path of one event: look it up in the inbox, make its external call, commit its effect. An
+//! event that cannot take effect now is parked. `aggregate_batch` is a shortcut for a busy
+//! aggregate, which you can skip.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -29,8 +30,9 @@ use crate::relay::Wakeup;
 use crate::telemetry::metric;
 use crate::util::bulkhead::Bulkhead;
 
-/// The lock timeout of an event whose shared commit has failed. That commit has already waited. If a hundred of its
-/// events had locked rows and each waited as long again, the others would queue behind them for many seconds.
+/// The lock timeout of an event whose shared commit has failed. That commit has already waited. If
+/// a hundred of its events had locked rows and each waited as long again, the others would queue
+/// behind them for many seconds.
 const LOCK_TIMEOUT_AFTER_SHARED_COMMIT: Duration = Duration::from_millis(20);
 
 /// Why a message has no outcome. Deliver it again.
@@ -93,7 +95,8 @@ impl Processor {
         }
     }
 
-    /// Queues the message behind the others of its aggregate, and returns the future that processes it.
+    /// Queues the message behind the others of its aggregate, and returns the future that processes
+    /// it.
     pub fn submit(
         self: &Arc<Self>,
         mut message: WireMessage,
@@ -131,8 +134,8 @@ impl Processor {
         if let Some(outcome) = in_flight.batch_outcome.get() {
             return Ok(*outcome);
         }
-        // The large futures of the rare paths are boxed, so that each of hundreds of tasks stays small.
-        // The loop repeats only if another instance changed the aggregate between two steps.
+        // The large futures of the rare paths are boxed, so that each of hundreds of tasks stays
+        // small. The loop repeats only if another instance changed the aggregate between two steps.
         loop {
             let outcome = match self.attempt(in_flight).await? {
                 Attempt::Done(outcome) => Some(outcome),
@@ -155,8 +158,8 @@ impl Processor {
         let Some(state) = self.lookups.submit(Arc::clone(event)).await else {
             return Ok(Attempt::NotNext);
         };
-        // The lookup takes no lock, so the verdict is only a forecast. It saves the external call of a duplicate, and
-        // `inbox::record` decides for good.
+        // The lookup takes no lock, so the verdict is only a forecast. It saves the external call
+        // of a duplicate, and `inbox::record` decides for good.
         let verdict = state.verdict(event);
         // A parked copy is not done before its row is deleted.
         if in_flight.parked.is_none() {
@@ -228,7 +231,8 @@ impl Processor {
 
     /// An event without a handler only takes its place in the order of its aggregate.
     async fn pass_over(&self, in_flight: &Arc<InFlight>) -> Attempt {
-        // A handler has started on this event, and a rollback has removed it since. Its call may have acted.
+        // A handler has started on this event, and a rollback has removed it since. Its call may
+        // have acted.
         if in_flight.is_retry() {
             let reason = format!(
                 "no running release has a handler for {}",
@@ -252,8 +256,8 @@ impl Processor {
         }
     }
 
-    /// Shares a commit with the other events that are ready, in [`commit_batch`]. Returns false if the event is no longer
-    /// the next one of its aggregate.
+    /// Shares a commit with the other events that are ready, in [`commit_batch`]. Returns false if
+    /// the event is no longer the next one of its aggregate.
     async fn commit(&self, ready: Ready) -> Result<bool, HandlerError> {
         // An event that has failed would probably fail the others too.
         if ready.in_flight.is_retry() {
@@ -313,7 +317,8 @@ impl Processor {
         }
     }
 
-    /// The transaction of [`Self::park_or_dead_letter`]. Also returns the events that it has parked behind this one.
+    /// The transaction of [`Self::park_or_dead_letter`]. Also returns the events that it has parked
+    /// behind this one.
     async fn store(
         &self,
         in_flight: &InFlight,
@@ -445,7 +450,8 @@ impl Processor {
 enum Attempt {
     /// The outcome is committed.
     Done(Outcome),
-    /// The event did not look like the next one of its aggregate. Only a look under the aggregate's lock is certain.
+    /// The event did not look like the next one of its aggregate. Only a look under the aggregate's
+    /// lock is certain.
     NotNext,
     NotApplied(Disposition),
 }
@@ -461,7 +467,8 @@ async fn look_up_batch(committer: Arc<Committer>, events: Vec<Arc<Envelope>>) ->
     .unwrap_or_default()
 }
 
-/// Returns no results if a shared transaction fails, because the error does not say which event caused it.
+/// Returns no results if a shared transaction fails, because the error does not say which event
+/// caused it.
 async fn commit_batch(
     committer: Arc<Committer>,
     batch: Vec<Ready>,

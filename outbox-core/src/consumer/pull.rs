@@ -1,7 +1,7 @@
 //! Pull requests to a durable consumer.
 //!
-//! The pull of async-nats drops a message whose publisher wrote a status into its headers. This one tells the broker's own
-//! statuses by their missing reply subject.
+//! The pull of async-nats drops a message whose publisher wrote a status into its headers. This one
+//! tells the broker's own statuses by their missing reply subject.
 
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
 //! The SQL of the parked loop: list the queues, claim from one, renew the leases.
 //!
-//! A queue is the parked events of one type and version that have failed equally often. It is one range of the index
-//! `parked_events_queues`, so each statement reads a bounded number of rows, however many events wait. Events behind
-//! a gap are not in that index at all.
+//! A queue is the parked events of one type and version that have failed equally often. It is one
+//! range of the index `parked_events_queues`, so each statement reads a bounded number of rows,
+//! however many events wait. Events behind a gap are not in that index at all.
 
 use std::time::Duration;
 
@@ -41,7 +41,8 @@ pub async fn list(db: &PgPool, consumer: &str) -> sqlx::Result<Vec<Queue>> {
 
 /// `heads` is a loose index scan: it jumps from the first entry of each queue to that of the next.
 ///
-/// `rescheduled` is for a database clock that was set back. Events would otherwise wait until it has caught up.
+/// `rescheduled` is for a database clock that was set back. Events would otherwise wait until it
+/// has caught up.
 const LIST: &str = "
     WITH RECURSIVE heads AS (
         (
@@ -85,7 +86,8 @@ const LIST: &str = "
     FROM heads
     ORDER BY failures, next_attempt_at";
 
-/// The lease of one parked loop on the events that it has in flight. If the process dies, they are due when it ends.
+/// The lease of one parked loop on the events that it has in flight. If the process dies, they are
+/// due when it ends.
 #[derive(Debug)]
 pub struct Lease {
     pub id: Uuid,
@@ -109,11 +111,13 @@ pub struct Claimed {
     pub state: ParkedState,
 }
 
-/// Leases due events of `queue`, except those that are `in_flight`: an operator may have made one due again.
+/// Leases due events of `queue`, except those that are `in_flight`: an operator may have made one
+/// due again.
 ///
-/// First attempts start in the order in which they became due. Retries start with the newest: if thousands of events
-/// have failed once and wait for the retry budget, an event that fails now must not queue behind them all. Each
-/// failure moves an event to a queue of lower priority, so the older ones follow when the newer ones have had their turn.
+/// First attempts start in the order in which they became due. Retries start with the newest: if
+/// thousands of events have failed once and wait for the retry budget, an event that fails now must
+/// not queue behind them all. Each failure moves an event to a queue of lower priority, so the
+/// older ones follow when the newer ones have had their turn.
 pub async fn claim(
     db: &PgPool,
     consumer: &str,
@@ -168,7 +172,8 @@ macro_rules! claim_sql {
 }
 use claim_sql;
 
-/// Extends the lease on these events. Without it, another instance would repeat each call that takes long.
+/// Extends the lease on these events. Without it, another instance would repeat each call that
+/// takes long.
 pub async fn renew(
     db: &PgPool,
     consumer: &str,

@@ -1,14 +1,15 @@
 //! What each running release of a service consumes, in `inbox_subscriptions`.
 //!
-//! During a deploy or a rollback, the instances of two releases share each durable consumer. Without this table:
+//! During a deploy or a rollback, the instances of two releases share each durable consumer.
+//! Without this table:
 //!
 //! 1. The new release adds a handler for `OrderPaid`.
 //! 2. The broker sends an `OrderPaid` to an old instance.
 //! 3. That has no handler, records the event as processed, and the new handler never sees it.
 //!
-//! So a release registers its filter and handlers before it consumes, and an instance parks what only another release
-//! knows. A registration expires a minute after the last instance of its release has stopped. `outboxctl` reads the
-//! table too.
+//! So a release registers its filter and handlers before it consumes, and an instance parks what
+//! only another release knows. A registration expires a minute after the last instance of its
+//! release has stopped. `outboxctl` reads the table too.
 
 use std::time::Duration;
 
@@ -99,8 +100,9 @@ impl Registrations {
     }
 }
 
-/// Returns true if this release has sent its heartbeats for a minute without a break. Only then does the silence of
-/// another one prove that it has stopped: after an outage of the database, every heartbeat is old.
+/// Returns true if this release has sent its heartbeats for a minute without a break. Only then
+/// does the silence of another one prove that it has stopped: after an outage of the database,
+/// every heartbeat is old.
 const HEARTBEAT: &str = "
     INSERT INTO inbox_subscriptions AS stored
         (consumer, stream, filter, is_ordered, start_time, has_external_calls, projection_tables, handlers, declaration)

@@ -21,10 +21,12 @@ use crate::outbox::{Transaction, ensure_open};
 
 /// The handlers of one subscription.
 ///
-/// An event of another type takes its place in its aggregate's order and has no effect. An event of a registered type
-/// becomes a dead letter if no handler has its aggregate type and version, or if its payload cannot be deserialised.
+/// An event of another type takes its place in its aggregate's order and has no effect. An event of
+/// a registered type becomes a dead letter if no handler has its aggregate type and version, or if
+/// its payload cannot be deserialised.
 ///
-/// While another release of the service runs that has a handler for an event's type and version, the event waits for it.
+/// While another release of the service runs that has a handler for an event's type and version,
+/// the event waits for it.
 ///
 /// # Examples
 ///

@@ -15,8 +15,8 @@ use crate::nats::broker::{Broker, BrokerError, REQUEST_TIMEOUT};
 
 /// Which stream a consumer reads, and under which name.
 ///
-/// The name keys the durable consumer and the inbox. It must be unique in its database and among the consumers of its stream.
-/// Never change it: under a new name, every event takes effect again.
+/// The name keys the durable consumer and the inbox. It must be unique in its database and among
+/// the consumers of its stream. Never change it: under a new name, every event takes effect again.
 ///
 /// # Examples
 ///
@@ -46,10 +46,12 @@ pub struct Subscription {
 
 /// Where a new subscription starts. Later it resumes where it stopped.
 ///
-/// With `Now` and `At`, an aggregate begins with its first event after that time, whatever its sequence.
+/// With `Now` and `At`, an aggregate begins with its first event after that time, whatever its
+/// sequence.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Start {
-    /// The subscription needs every event. If the stream has removed some, it opens a data-loss incident.
+    /// The subscription needs every event. If the stream has removed some, it opens a data-loss
+    /// incident.
     #[default]
     Beginning,
     /// When the subscription first runs.
@@ -73,7 +75,8 @@ impl FromStr for Start {
 }
 
 impl Subscription {
-    /// The events of another outbox in the order of each aggregate, under the name of the consuming service.
+    /// The events of another outbox in the order of each aggregate, under the name of the consuming
+    /// service.
     pub fn new(stream: StreamSpec, service: impl Into<String>) -> Self {
         let filter = stream.subjects();
         Self {
@@ -89,8 +92,8 @@ impl Subscription {
 
     /// The CloudEvents of any producer whose subjects match `filter`, such as `crm.customer.>`.
     ///
-    /// Each pair of source and id takes effect once, in no particular order, and keeps one row in `inbox_sequences`. Handlers are
-    /// chosen by type and version, and the data must be JSON.
+    /// Each pair of source and id takes effect once, in no particular order, and keeps one row in
+    /// `inbox_sequences`. Handlers are chosen by type and version, and the data must be JSON.
     pub fn unordered(stream: &str, filter: &str, service: impl Into<String>) -> Self {
         let stream = StreamSpec {
             name: stream.to_owned(),
@@ -119,8 +122,9 @@ impl Subscription {
         Self { start, ..self }
     }
 
-    /// Declares that the handlers derive these tables from the stream, so that `outboxctl rebuild` may empty them, in this order,
-    /// and apply every event again. The handlers must write no other table and schedule no timeout, and cannot append events.
+    /// Declares that the handlers derive these tables from the stream, so that `outboxctl rebuild`
+    /// may empty them, in this order, and apply every event again. The handlers must write no other
+    /// table and schedule no timeout, and cannot append events.
     #[must_use]
     pub fn projecting_to(self, tables: &[&str]) -> Self {
         Self {
@@ -135,8 +139,9 @@ impl Subscription {
         Ok((info.num_pending, info.num_ack_pending as u64))
     }
 
-    /// Returns for each event, given by id, aggregate and sequence, whether this subscription will not handle it any more: it is
-    /// a dead letter, or its aggregate is past it. A service that acts before an event's commit finds what to compensate with it.
+    /// Returns for each event, given by id, aggregate and sequence, whether this subscription will
+    /// not handle it any more: it is a dead letter, or its aggregate is past it. A service that
+    /// acts before an event's commit finds what to compensate with it.
     pub async fn is_finished(
         &self,
         db: &PgPool,
@@ -175,7 +180,8 @@ impl Subscription {
         format!("consumer {} of {}", self.durable, self.stream.name)
     }
 
-    /// The first call stores what `Now` means, so that a durable that is created late, or again, skips nothing.
+    /// The first call stores what `Now` means, so that a durable that is created late, or again,
+    /// skips nothing.
     pub(crate) async fn start_time(&self, db: &PgPool) -> sqlx::Result<Option<OffsetDateTime>> {
         let sql = "INSERT INTO inbox_starts VALUES ($1, now()) ON CONFLICT (consumer) DO UPDATE SET consumer = $1 RETURNING start_time";
         match self.start {

@@ -24,7 +24,8 @@ pub struct Batcher<T, R> {
 }
 
 impl<T: Send + 'static, R: Send + 'static> Batcher<T, R> {
-    /// Spawns a task. Dropping the batcher cancels it and its batches, so that no transaction stays open.
+    /// Spawns a task. Dropping the batcher cancels it and its batches, so that no transaction stays
+    /// open.
     ///
     /// `work` returns one result for each item, in the same order.
     pub fn spawn<F>(work: impl Fn(Vec<T>) -> F + Send + 'static) -> Self

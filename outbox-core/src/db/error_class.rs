@@ -9,7 +9,8 @@ use sqlx::postgres::PgDatabaseError;
 pub enum DbErrorClass {
     /// A type or a constraint refuses the values, or a row cannot be decoded.
     Data,
-    /// A table, a privilege, a cached plan or a setting is missing or stale, or writes are off: perhaps only in this session.
+    /// A table, a privilege, a cached plan or a setting is missing or stale, or writes are off:
+    /// perhaps only in this session.
     Session,
     /// A lock or a statement timed out, or the transaction was a deadlock's victim.
     Contention,
@@ -73,8 +74,9 @@ impl DbErrorClass {
     }
 }
 
-/// Returns true if a migration has changed the result type of a prepared statement. It then fails for as long as its
-/// connection lives. The SQLSTATE is only `feature_not_supported`, so this goes by the routine, as pgjdbc does.
+/// Returns true if a migration has changed the result type of a prepared statement. It then fails
+/// for as long as its connection lives. The SQLSTATE is only `feature_not_supported`, so this goes
+/// by the routine, as pgjdbc does.
 pub(crate) fn is_stale_plan(error: &(dyn Error + 'static)) -> bool {
     let Some(sqlx::Error::Database(error)) = find_sqlx_error(error) else {
         return false;

@@ -1,7 +1,8 @@
 //! Runs migrations, also through a pooler in transaction mode.
 //!
-//! sqlx's migrator takes an advisory lock for its session. A pooler would run the unlock in another session, and every
-//! later migrator would wait for ever. So each migration runs in a transaction that holds the lock itself.
+//! sqlx's migrator takes an advisory lock for its session. A pooler would run the unlock in another
+//! session, and every later migrator would wait for ever. So each migration runs in a transaction
+//! that holds the lock itself.
 
 use std::time::Duration;
 
@@ -21,7 +22,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 const SETTINGS: [&str; 3] = [
     "statement_timeout = '15min'",
-    // A change of a table waits for its readers, and all later statements wait for the change. A short timeout unblocks them.
+    // A change of a table waits for its readers, and all later statements wait for the change. A
+    // short timeout unblocks them.
     "lock_timeout = '1s'",
     // This releases the locks if the network drops the connection.
     "idle_in_transaction_session_timeout = '1min'",
@@ -29,32 +31,38 @@ const SETTINGS: [&str; 3] = [
 
 const LOCK: &str = "SELECT pg_advisory_xact_lock(hashtext('outbox-core migrations'))";
 
-/// Checks the database, then creates or upgrades the library's tables. Any number of processes may call it at once.
+/// Checks the database, then creates or upgrades the library's tables. Any number of processes may
+/// call it at once.
 ///
 /// # Errors
-/// [`SetupError::Unsupported`] before any change, for example if the application has a table with one of the library's names.
+/// [`SetupError::Unsupported`] before any change, for example if the application has a table with
+/// one of the library's names.
 pub async fn migrate(db: &PgPool) -> Result<(), SetupError> {
     preflight(db, None).await?;
     run_migrations(db, &migrations()).await
 }
 
-/// The migrations of the outbox and inbox tables. sqlx records them in a table of their own, so that a service's
-/// migrations can have the same numbers.
+/// The migrations of the outbox and inbox tables. sqlx records them in a table of their own, so
+/// that a service's migrations can have the same numbers.
 pub fn migrations() -> Migrator {
     let mut migrator = sqlx::migrate!("./migrations");
     migrator.dangerous_set_table_name("_outbox_migrations");
-    // A newer release may have migrated the database. Migrations are additive, so this release runs on.
+    // A newer release may have migrated the database. Migrations are additive, so this release runs
+    // on.
     migrator.set_ignore_missing(true);
     migrator
 }
 
-/// Runs those of `migrations` that have not run, and ignores the applied migrations of newer releases.
+/// Runs those of `migrations` that have not run, and ignores the applied migrations of newer
+/// releases.
 ///
 /// # Errors
-/// [`SetupError::Unsupported`] if an applied migration has changed, or if one is marked `no-transaction` and `db` leads to a pooler.
+/// [`SetupError::Unsupported`] if an applied migration has changed, or if one is marked
+/// `no-transaction` and `db` leads to a pooler.
 pub async fn run_migrations(db: &PgPool, migrations: &Migrator) -> Result<(), SetupError> {
     let run_all = async {
-        // The pool does not get this connection back, because a migration may have changed its settings.
+        // The pool does not get this connection back, because a migration may have changed its
+        // settings.
         let mut connection = db.acquire().await?.detach();
         loop {
             match run_next(&mut connection, migrations).await {
@@ -116,7 +124,8 @@ fn set_all(command: &str) -> String {
         .concat()
 }
 
-/// Fails with [`SetupError::Unsupported`] if the database has other migrations under the same numbers. It writes nothing.
+/// Fails with [`SetupError::Unsupported`] if the database has other migrations under the same
+/// numbers. It writes nothing.
 pub async fn check_migrations(db: &PgPool, migrations: &Migrator) -> Result<(), SetupError> {
     first_pending(&mut *db.acquire().await?, migrations).await?;
     Ok(())
@@ -130,7 +139,8 @@ pub async fn ensure_migrated(db: &PgPool, migrations: &Migrator) -> Result<(), S
     }
 }
 
-/// Fails if the database has run a migration with the number of one of `migrations` and another text.
+/// Fails if the database has run a migration with the number of one of `migrations` and another
+/// text.
 async fn first_pending<'a>(
     connection: &mut PgConnection,
     migrations: &'a Migrator,

@@ -22,10 +22,12 @@ pub use self::migrate::{check_migrations, ensure_migrated, migrations, run_migra
 pub use self::preflight::preflight;
 pub(crate) use self::timestamp::Timestamp;
 
-/// Longer than any `statement_timeout` that we set: if no reply has arrived by now, the connection is dead.
+/// Longer than any `statement_timeout` that we set: if no reply has arrived by now, the connection
+/// is dead.
 const DB_TIMEOUT: Duration = Duration::from_secs(35);
 
-/// Fails with [`timeout_error`] if `work` takes 35 s, because a connection can be half-open. The work may have committed.
+/// Fails with [`timeout_error`] if `work` takes 35 s, because a connection can be half-open. The
+/// work may have committed.
 pub async fn with_db_timeout<T, E: From<sqlx::Error>>(
     work: impl Future<Output = Result<T, E>>,
 ) -> Result<T, E> {
@@ -41,8 +43,9 @@ pub fn timeout_error() -> sqlx::Error {
 
 /// Begins a transaction for one statement of a background task, which must use an index.
 ///
-/// A plan that PostgreSQL has cached for an empty table would scan that table throughout a burst. Statements on the main
-/// path are SQL functions with the same settings instead, which saves two round trips.
+/// A plan that PostgreSQL has cached for an empty table would scan that table throughout a burst.
+/// Statements on the main path are SQL functions with the same settings instead, which saves two
+/// round trips.
 pub(crate) async fn begin_indexed(db: &PgPool) -> sqlx::Result<PgTransaction<'static>> {
     // The timeout releases the row locks of a frozen process.
     db.begin_with(

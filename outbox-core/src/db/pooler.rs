@@ -1,7 +1,8 @@
 //! Connection poolers, such as PgBouncer.
 //!
-//! In transaction mode, a pooler gives each transaction any of its sessions. The library therefore keeps nothing in a
-//! session. It needs one thing from the pooler: that a prepared statement follows its client from session to session.
+//! In transaction mode, a pooler gives each transaction any of its sessions. The library therefore
+//! keeps nothing in a session. It needs one thing from the pooler: that a prepared statement
+//! follows its client from session to session.
 
 use std::time::Duration;
 
@@ -12,8 +13,8 @@ use uuid::Uuid;
 
 /// A condition that is true if the client has opened this session itself.
 ///
-/// sqlx sends a time zone when it connects, and PostgreSQL remembers where each setting came from. A pooler has opened
-/// the session earlier, and passes the time zone on with `SET`, or not at all.
+/// sqlx sends a time zone when it connects, and PostgreSQL remembers where each setting came from.
+/// A pooler has opened the session earlier, and passes the time zone on with `SET`, or not at all.
 pub const IS_DIRECT_SESSION: &str =
     "(SELECT source = 'client' FROM pg_settings WHERE name = 'TimeZone')";
 
@@ -33,8 +34,9 @@ pub(crate) async fn is_direct(db: impl PgExecutor<'_>) -> sqlx::Result<bool> {
 
 /// Returns false if `connection` leads to a pooler that the library cannot use.
 ///
-/// sqlx numbers the statements of each connection from 1. Through such a pooler, one client's statement 1 is missing in
-/// the next session, or is another client's statement 1, which then returns false results.
+/// sqlx numbers the statements of each connection from 1. Through such a pooler, one client's
+/// statement 1 is missing in the next session, or is another client's statement 1, which then
+/// returns false results.
 pub(crate) async fn is_supported(
     connection: &mut PgConnection,
     options: &PgConnectOptions,
@@ -50,7 +52,8 @@ pub(crate) async fn is_supported(
     .await
     {
         Err(_elapsed) => Ok(true),
-        // No such statement; the statement exists already; a protocol violation, such as other parameters.
+        // No such statement; the statement exists already; a protocol violation, such as other
+        // parameters.
         Ok(Err(sqlx::Error::Database(error)))
             if matches!(error.code().as_deref(), Some("26000" | "42P05" | "08P01")) =>
         {
@@ -67,7 +70,8 @@ async fn statement_follows_client(
     let token = Uuid::now_v7().to_string();
     let statement = || sqlx::query_scalar::<_, String>(AssertSqlSafe(format!("SELECT '{token}'")));
     statement().fetch_one(&mut *client).await?;
-    // A pooler hands out the session that was released last. So `other` now holds the one with the statement.
+    // A pooler hands out the session that was released last. So `other` now holds the one with the
+    // statement.
     let occupied = other.begin().await?;
     let result = statement().fetch_one(&mut *client).await?;
     occupied.rollback().await?;

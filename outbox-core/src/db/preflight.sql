@@ -10,7 +10,8 @@ SELECT coalesce(
     CASE WHEN current_schema() IS NULL THEN
         format('search_path (%s) names no schema that exists and that this role may use', current_setting('search_path'))
     END,
-    -- After a change of search_path, migrations would create a second, empty outbox. A path in the URL is deliberate.
+    -- After a change of search_path, migrations would create a second, empty outbox. A path in the
+    -- URL is deliberate.
     (SELECT format('the outbox is in schema %s, but search_path begins with %s: name one of them in the URL, with '
                    '?options[search_path]=NAME', relnamespace::regnamespace, current_schema())
      FROM pg_class

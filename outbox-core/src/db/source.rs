@@ -1,10 +1,12 @@
-//! What the service of a database publishes, for other programs such as `outbox-relay` and `outboxctl`.
+//! What the service of a database publishes, for other programs such as `outbox-relay` and
+//! `outboxctl`.
 
 use sqlx::PgPool;
 
 use crate::event::StreamSpec;
 
-/// Records the stream of the outbox. The first service to do so owns the outbox, and [`preflight`](crate::db::preflight) refuses others.
+/// Records the stream of the outbox. The first service to do so owns the outbox, and
+/// [`preflight`](crate::db::preflight) refuses others.
 pub async fn write_source(db: &PgPool, stream: &StreamSpec) -> sqlx::Result<()> {
     sqlx::query(WRITE_SOURCE)
         .bind(&stream.name)

@@ -1,7 +1,8 @@
 //! `timestamptz` for the library's own statements.
 //!
-//! sqlx's feature `time` would do the same. But cargo would enable it for the whole application, and sqlx's macros
-//! prefer it to `chrono`, so that the application's own queries would stop compiling.
+//! sqlx's feature `time` would do the same. But cargo would enable it for the whole application,
+//! and sqlx's macros prefer it to `chrono`, so that the application's own queries would stop
+//! compiling.
 
 use sqlx::encode::IsNull;
 use sqlx::error::BoxDynError;

@@ -50,7 +50,8 @@ pub enum BrokerError {
     /// The stream does not exist.
     #[error("stream {0} does not exist")]
     NoStream(String),
-    /// The stream or consumer at the broker would break the guarantees, until an operator repairs it.
+    /// The stream or consumer at the broker would break the guarantees, until an operator repairs
+    /// it.
     #[error("{0}")]
     Misconfigured(String),
     /// A request failed; a later one may succeed.
@@ -86,8 +87,8 @@ pub struct Broker {
 }
 
 impl Broker {
-    /// Connects in the background, with the credentials in `url`. Replies arrive under `_INBOX_<service>`, so that
-    /// permissions can keep services apart.
+    /// Connects in the background, with the credentials in `url`. Replies arrive under
+    /// `_INBOX_<service>`, so that permissions can keep services apart.
     pub async fn connect(url: &str, service: &str) -> Result<Self, BrokerError> {
         let auth = url_credentials(url)?;
         let options = ConnectOptions::with_auth_callback(move |_| ready(Ok(auth.clone())));
@@ -100,11 +101,12 @@ impl Broker {
         .await
     }
 
-    /// Connects in the background. Credentials and TLS come from `options`. It replaces their request timeout, ping
-    /// interval, reconnect limit, event callback and server selection callback.
+    /// Connects in the background. Credentials and TLS come from `options`. It replaces their
+    /// request timeout, ping interval, reconnect limit, event callback and server selection
+    /// callback.
     ///
-    /// TLS uses the application's rustls provider. Enable the feature `ring` or `aws-lc-rs` of async-nats, or install a
-    /// default provider.
+    /// TLS uses the application's rustls provider. Enable the feature `ring` or `aws-lc-rs` of
+    /// async-nats, or install a default provider.
     pub async fn connect_with(url: &str, options: ConnectOptions) -> Result<Self, BrokerError> {
         let servers = servers(url)?;
         let hosts: Vec<String> = servers
@@ -166,8 +168,8 @@ impl Broker {
         self.client.connection_state() == State::Connected
     }
 
-    /// The number of connections so far; it rises before the first message on a new one arrives. What the broker said
-    /// on an older connection may no longer hold.
+    /// The number of connections so far; it rises before the first message on a new one arrives.
+    /// What the broker said on an older connection may no longer hold.
     pub fn connections(&self) -> u64 {
         self.client.statistics().connects.load(Ordering::Relaxed)
     }
@@ -202,8 +204,8 @@ impl Broker {
             })
     }
 
-    /// Makes a request that only reads, and repeats it if its connection ends before the reply: the client may end the
-    /// connection over a message that it cannot read.
+    /// Makes a request that only reads, and repeats it if its connection ends before the reply: the
+    /// client may end the connection over a message that it cannot read.
     pub async fn retry_on_reconnect<T, F: Future<Output = T>>(&self, request: impl Fn() -> F) -> T {
         loop {
             let connection = self.connections();
@@ -214,8 +216,9 @@ impl Broker {
         }
     }
 
-    /// Waits up to a second until the client has sent everything, acknowledgements above all. Without a connection it
-    /// returns at once, and the broker redelivers the unacknowledged messages.
+    /// Waits up to a second until the client has sent everything, acknowledgements above all.
+    /// Without a connection it returns at once, and the broker redelivers the unacknowledged
+    /// messages.
     pub async fn flush(&self) {
         if !self.is_connected() {
             return;
@@ -255,7 +258,8 @@ impl Broker {
         self.stored_message(stream, json!({"seq": sequence})).await
     }
 
-    /// The first message on these subjects that is at `sequence` or later; `None` if the stream holds none.
+    /// The first message on these subjects that is at `sequence` or later; `None` if the stream
+    /// holds none.
     pub async fn next_message(
         &self,
         stream: &str,
@@ -266,7 +270,8 @@ impl Broker {
             .await
     }
 
-    /// The response is JSON, so this reads even a message whose malformed headers would end the client's connection.
+    /// The response is JSON, so this reads even a message whose malformed headers would end the
+    /// client's connection.
     async fn stored_message(
         &self,
         stream: &str,

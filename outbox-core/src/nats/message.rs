@@ -65,7 +65,8 @@ pub(super) fn stored(
     })
 }
 
-/// The first value of each header, as [`received`] takes it. U+FFFD stands for bytes that are not UTF-8.
+/// The first value of each header, as [`received`] takes it. U+FFFD stands for bytes that are not
+/// UTF-8.
 fn parse_headers(bytes: &[u8]) -> BTreeMap<String, String> {
     let text = String::from_utf8_lossy(bytes);
     let mut headers = BTreeMap::new();

@@ -1,6 +1,7 @@
 //! NATS JetStream: the connection, a service's stream, and the message that carries an event.
 //!
-//! An application needs only [`Broker`](crate::Broker). The rest is for tools and tests that publish or read messages themselves.
+//! An application needs only [`Broker`](crate::Broker). The rest is for tools and tests that
+//! publish or read messages themselves.
 
 pub(crate) mod broker;
 pub(crate) mod message;

@@ -34,8 +34,8 @@ pub struct OutboxStream {
 }
 
 impl OutboxStream {
-    /// The stream of `spec`. [`OutboxStream::ensure`] creates it with `config` if it does not exist. A publish waits
-    /// `publish_timeout` for its ack.
+    /// The stream of `spec`. [`OutboxStream::ensure`] creates it with `config` if it does not
+    /// exist. A publish waits `publish_timeout` for its ack.
     pub fn new(
         broker: Broker,
         spec: StreamSpec,
@@ -72,8 +72,8 @@ impl OutboxStream {
     /// Creates the stream if it is missing, and validates it. Never changes an existing one.
     ///
     /// # Errors
-    /// [`BrokerError::Misconfigured`] if the stream would lose events; [`BrokerError::NoStream`] if it does not exist
-    /// and must not be created; [`BrokerError::Request`].
+    /// [`BrokerError::Misconfigured`] if the stream would lose events; [`BrokerError::NoStream`] if
+    /// it does not exist and must not be created; [`BrokerError::Request`].
     pub async fn ensure(&self) -> Result<(), BrokerError> {
         match self.broker.stream(&self.spec.name).await {
             Ok(stream) => return self.check(&stream),
@@ -160,7 +160,8 @@ impl OutboxStream {
 
     /// Publishes one message and waits for the stream's ack. Only the ack counts as published.
     ///
-    /// After an error or a cancellation the message may be stored, so retry with the same message id.
+    /// After an error or a cancellation the message may be stored, so retry with the same message
+    /// id.
     pub async fn publish(&self, message: WireMessage) -> Result<Ack, PublishFailure> {
         let headers = wire_headers(&message)?;
         let sent = self
@@ -211,7 +212,8 @@ pub(crate) fn wire_headers(message: &WireMessage) -> Result<HeaderMap, PublishFa
 pub struct Ack {
     /// The message's stream sequence.
     pub stream_sequence: i64,
-    /// The stream had the message before, under the same message id and within its duplicate window.
+    /// The stream had the message before, under the same message id and within its duplicate
+    /// window.
     pub duplicate: bool,
 }
 
@@ -286,7 +288,8 @@ fn kind_of(code: ErrorCode) -> FailureKind {
         // The stream is full and refuses new messages, or too many of them wait for its disk.
         ErrorCode::STREAM_STORE_FAILED
         | ErrorCode::STREAM_TOO_MANY_REQUESTS
-        // The server or its disk is full, or the cluster has no leader for the stream at the moment.
+        // The server or its disk is full, or the cluster has no leader for the stream at the
+        // moment.
         | ErrorCode::ACCOUNT_RESOURCES_EXCEEDED
         | ErrorCode::INSUFFICIENT_RESOURCES
         | ErrorCode::STORAGE_RESOURCES_EXCEEDED

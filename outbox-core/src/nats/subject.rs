@@ -15,7 +15,8 @@ pub(crate) fn overlaps(filter: &str, other: &str) -> bool {
     compare(filter, other, true)
 }
 
-/// A filter that matches all subjects of both, and perhaps more. An empty filter matches everything.
+/// A filter that matches all subjects of both, and perhaps more. An empty filter matches
+/// everything.
 pub(crate) fn union(filter: &str, other: &str) -> String {
     if filter.is_empty() || covers(filter, other) {
         return filter.to_owned();
@@ -23,7 +24,8 @@ pub(crate) fn union(filter: &str, other: &str) -> String {
     if covers(other, filter) {
         return other.to_owned();
     }
-    // `>` stands for at least one token, so the last token of each filter is never part of the prefix.
+    // `>` stands for at least one token, so the last token of each filter is never part of the
+    // prefix.
     let prefixes = [filter, other].map(|filter| {
         filter
             .split_inclusive('.')

@@ -1,7 +1,8 @@
 //! Events on the wire: CloudEvents 1.0 with the NATS binding.
 //!
-//! The relay sends binary mode, from the binding's working draft: attributes are percent-encoded `ce-` headers, and the payload is
-//! the data. Consumers also read structured mode, where the payload is a JSON object with both.
+//! The relay sends binary mode, from the binding's working draft: attributes are percent-encoded
+//! `ce-` headers, and the payload is the data. Consumers also read structured mode, where the
+//! payload is a JSON object with both.
 
 use std::collections::BTreeMap;
 
@@ -59,10 +60,11 @@ const ENCODED: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'%');
 
 /// The header that carries the event id.
 pub const EVENT_ID: &str = "ce-id";
-/// The header that carries the message id. The broker drops a message if it saw the id within the stream's
-/// duplicate window.
+/// The header that carries the message id. The broker drops a message if it saw the id within the
+/// stream's duplicate window.
 pub const MESSAGE_ID: &str = "Nats-Msg-Id";
-/// Marks a message of an unordered subscription, so that its parked copy or dead letter is read in the same way.
+/// Marks a message of an unordered subscription, so that its parked copy or dead letter is read in
+/// the same way.
 const UNORDERED: &str = "Outbox-Unordered";
 /// The aggregate type of an unordered event is this prefix and its id.
 pub(crate) const UNORDERED_PREFIX: &str = "unordered:";
@@ -109,8 +111,8 @@ pub(crate) const fn is_event_type(text: &str) -> bool {
 }
 
 impl WireMessage {
-    /// Returns true if an outbox has sent this event again, and appended it before `time`. Only the first message has the
-    /// event's id as its own.
+    /// Returns true if an outbox has sent this event again, and appended it before `time`. Only the
+    /// first message has the event's id as its own.
     pub(crate) fn is_copy_from_before(&self, time: OffsetDateTime) -> bool {
         self.headers
             .get(MESSAGE_ID)
@@ -119,7 +121,8 @@ impl WireMessage {
                 .is_ok_and(|event| event.appended_at().is_some_and(|at| at < time))
     }
 
-    /// Returns true if `outboxctl replay` has sent this message. Its id is that of the event and that of the action.
+    /// Returns true if `outboxctl replay` has sent this message. Its id is that of the event and
+    /// that of the action.
     pub(crate) fn is_replay(&self) -> bool {
         let suffix = self
             .headers
@@ -147,8 +150,8 @@ impl Envelope {
             .checked_to_offset(UtcOffset::UTC)
     }
 
-    /// The message that carries this event on `<subject_prefix>.<event type>`. In the subject, `_` stands for each dot of the
-    /// type, so that `<subject_prefix>.*` matches every event.
+    /// The message that carries this event on `<subject_prefix>.<event type>`. In the subject, `_`
+    /// stands for each dot of the type, so that `<subject_prefix>.*` matches every event.
     pub fn to_message(&self, subject_prefix: &str) -> Result<WireMessage, WireError> {
         if !is_event_type(&self.event_type) {
             return Err(WireError::Subject(self.event_type.clone()));
@@ -243,8 +246,8 @@ impl Envelope {
     /// Reads the payload as `T`, the consumer's own view of this version of the event.
     ///
     /// # Errors
-    /// [`WireError::UnknownVersion`] if the event has another version, and [`WireError::Payload`] if the payload is
-    /// something else.
+    /// [`WireError::UnknownVersion`] if the event has another version, and [`WireError::Payload`]
+    /// if the payload is something else.
     pub fn payload<T: DeserializeOwned>(&self, version: u32) -> Result<T, WireError> {
         if self.version != version {
             return Err(WireError::UnknownVersion {
@@ -339,8 +342,8 @@ impl CloudEvent {
         Ok((self.parsed("id", "not a UUID")?, aggregate, sequence))
     }
 
-    /// The only event of an aggregate of its own, so that the inbox needs no second rule. CloudEvents makes an id unique only
-    /// within its source.
+    /// The only event of an aggregate of its own, so that the inbox needs no second rule.
+    /// CloudEvents makes an id unique only within its source.
     fn unordered_identity(&self) -> Result<(Uuid, AggregateId, i64), WireError> {
         let source = Uuid::new_v5(&Uuid::NAMESPACE_URL, self.required("source")?.as_bytes());
         let own_id = self.required("id")?;
@@ -357,7 +360,8 @@ impl CloudEvent {
         ))
     }
 
-    /// What the events that this one causes inherit. Another producer's extensions may describe only its own event.
+    /// What the events that this one causes inherit. Another producer's extensions may describe
+    /// only its own event.
     fn context(&self) -> Result<EventContext, WireError> {
         let is_from_outbox = self.attributes.contains_key("aggregatetype");
         let extensions = self.attributes.iter().filter_map(|(name, value)| {

@@ -1,13 +1,16 @@
-//! The write barrier: holds transactions back until a database that may have been restored is reconciled with its stream.
+//! The write barrier: holds transactions back until a database that may have been restored is
+//! reconciled with its stream.
 //!
 //! Without it:
 //!
 //! 1. An order is cancelled. That is its event 3, and payment-service applies it.
 //! 2. An operator restores a backup from before the cancellation.
-//! 3. The order changes again, and gets another event 3. Consumers now have two histories of one order.
+//! 3. The order changes again, and gets another event 3. Consumers now have two histories of one
+//!    order.
 //!
-//! Nothing tells a restore from a restart, but both change the database's *epoch*. The SQL function `outbox_write_barrier`
-//! refuses writes in an epoch that the reconciler has not seen. It shares the round trip of `BEGIN`, and works with any pool.
+//! Nothing tells a restore from a restart, but both change the database's *epoch*. The SQL function
+//! `outbox_write_barrier` refuses writes in an epoch that the reconciler has not seen. It shares
+//! the round trip of `BEGIN`, and works with any pool.
 
 use std::time::Duration;
 
@@ -47,7 +50,8 @@ impl WriteBarrier {
         self.set_epoch("");
     }
 
-    /// Lets the writers of all processes pass for as long as the database is in `epoch`. Returns the database's time.
+    /// Lets the writers of all processes pass for as long as the database is in `epoch`. Returns
+    /// the database's time.
     pub async fn open(&self, db: &PgPool, epoch: &str) -> sqlx::Result<Timestamp> {
         let now = with_db_timeout(sqlx::query_scalar(OPEN).bind(epoch).fetch_one(db)).await?;
         self.set_epoch(epoch);
@@ -67,8 +71,8 @@ impl WriteBarrier {
         writer: Writer,
     ) -> sqlx::Result<PgTransaction<'static>> {
         let mut epoch = self.epoch.subscribe();
-        // After a restart of the database, each idle connection fails once. A ping before every transaction would find
-        // that out too, at the price of a round trip.
+        // After a restart of the database, each idle connection fails once. A ping before every
+        // transaction would find that out too, at the price of a round trip.
         let mut stale_connections = db.num_idle();
         loop {
             let sql = begin_sql(settings, epoch.borrow_and_update().as_deref(), writer);
@@ -97,14 +101,16 @@ const OPEN: &str = "
     )
     SELECT now()";
 
-/// `BEGIN` comes last, so that an error leaves no transaction open. It adopts the statements before it:
+/// `BEGIN` comes last, so that an error leaves no transaction open. It adopts the statements before
+/// it:
 /// <https://www.postgresql.org/docs/current/protocol-flow.html#PROTOCOL-FLOW-MULTI-STATEMENT>
 fn begin_sql(settings: &str, epoch: Option<&str>, writer: Writer) -> String {
     // An epoch consists of numbers.
     let epoch = epoch.map_or("NULL".to_owned(), |epoch| format!("'{epoch}'"));
     match writer {
         Writer::Application => format!("{settings}SELECT outbox_write_barrier({epoch}); BEGIN"),
-        // A burst of events follows a quiet time, in which PostgreSQL has cached sequential scans of the small tables.
+        // A burst of events follows a quiet time, in which PostgreSQL has cached sequential scans
+        // of the small tables.
         Writer::Handler { lock_timeout } => format!(
             "{settings}SET LOCAL lock_timeout = {}; SET LOCAL enable_seqscan = off; SET LOCAL jit = off; \
              SELECT outbox_write_barrier({epoch}, true); BEGIN",

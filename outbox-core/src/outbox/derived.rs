@@ -1,13 +1,16 @@
-//! Derived event ids, which let a handler run again after a restore without publishing a change twice.
+//! Derived event ids, which let a handler run again after a restore without publishing a change
+//! twice.
 //!
 //! With random ids:
 //!
 //! 1. The handler of `PaymentCaptured` appends `OrderPaid`, and the relay publishes it.
 //! 2. A restore loses that transaction. The reconciler delivers `PaymentCaptured` again.
-//! 3. The handler appends a second `OrderPaid` with another id, and every consumer reports a conflict.
+//! 3. The handler appends a second `OrderPaid` with another id, and every consumer reports a
+//!    conflict.
 //!
-//! So the id of an event that a handler appends is a function of the consumed event. In step 3 the outbox already has that
-//! id, because the reconciler has backfilled it from the stream. The handler repeats only the change of its row.
+//! So the id of an event that a handler appends is a function of the consumed event. In step 3 the
+//! outbox already has that id, because the reconciler has backfilled it from the stream. The
+//! handler repeats only the change of its row.
 
 use std::collections::HashMap;
 
@@ -19,7 +22,8 @@ use crate::event::{AggregateId, Envelope};
 /// The bytes of a UUIDv7 that hold its timestamp.
 const TIMESTAMP_BYTES: usize = 6;
 
-/// A hash of `parent` and `name` with the timestamp of `parent`, so that inserts stay at the end of their index.
+/// A hash of `parent` and `name` with the timestamp of `parent`, so that inserts stay at the end of
+/// their index.
 pub(crate) fn derive_id(parent: Uuid, name: &str) -> Uuid {
     let mut id = Uuid::new_v5(&parent, name.as_bytes()).into_bytes();
     id[..TIMESTAMP_BYTES].copy_from_slice(&parent.as_bytes()[..TIMESTAMP_BYTES]);
@@ -60,7 +64,8 @@ pub(crate) fn derived_id_range(parent: Uuid) -> (Uuid, Uuid) {
     )
 }
 
-/// What the handlers of consumed events had published before a restore, by the seed of each consumed event.
+/// What the handlers of consumed events had published before a restore, by the seed of each
+/// consumed event.
 #[derive(Debug, Default)]
 pub(crate) struct PriorEffects(HashMap<Option<Uuid>, Vec<Recovered>>);
 
@@ -101,15 +106,17 @@ impl PriorEffects {
         self.0.is_empty()
     }
 
-    /// Returns true if an operator has made the event's changes by hand, or has given them up. Its handler must not run.
+    /// Returns true if an operator has made the event's changes by hand, or has given them up. Its
+    /// handler must not run.
     pub fn is_resolved_by_operator(&self, consumed: &Envelope) -> bool {
         self.0
             .get(&consumed.context.id_seed)
             .is_some_and(|events| events.iter().any(|event| event.is_resolved))
     }
 
-    /// Returns false if a handler appended new events in place of those that it had published. `appended` has seeds and ids.
-    /// Additional events are fine: the relay may have published only a part before the restore.
+    /// Returns false if a handler appended new events in place of those that it had published.
+    /// `appended` has seeds and ids. Additional events are fine: the relay may have published only
+    /// a part before the restore.
     pub fn matches(&self, appended: impl Iterator<Item = (Option<Uuid>, Uuid)> + Clone) -> bool {
         self.0.iter().all(|(seed, prior)| {
             let ids: Vec<Uuid> = appended
@@ -127,7 +134,8 @@ const RECOVERED_IN_RANGE: &str = "
     FROM recovered_events JOIN outbox_events USING (event_id)
     WHERE event_id BETWEEN $1 AND $2";
 
-/// Records that a handler has repeated the changes of these events. Returns how many of them were recovered events.
+/// Records that a handler has repeated the changes of these events. Returns how many of them were
+/// recovered events.
 pub(crate) async fn resolve_recovered(tx: &mut PgConnection, ids: &[Uuid]) -> sqlx::Result<u64> {
     let sql = "UPDATE recovered_events SET resolved_at = coalesce(resolved_at, now()) WHERE event_id = ANY ($1)";
     Ok(sqlx::query(sql)

@@ -54,7 +54,8 @@ use crate::util::bulkhead::Bulkhead;
 #[derive(Debug, Clone)]
 pub struct Outbox {
     pub(crate) db: PgPool,
-    /// The connections of `db` that consumers may use for single events. All subscriptions share it, as they share the pool.
+    /// The connections of `db` that consumers may use for single events. All subscriptions share
+    /// it, as they share the pool.
     pub(crate) single_event_connections: Bulkhead,
     /// One permit for each transaction that this handle and its clones may have open.
     transactions: Arc<Semaphore>,
@@ -69,7 +70,8 @@ pub struct Outbox {
 }
 
 impl Outbox {
-    /// The outbox behind the application's own pool. [`migrate`](crate::migrate) creates its tables.
+    /// The outbox behind the application's own pool. [`migrate`](crate::migrate) creates its
+    /// tables.
     pub fn new(db: PgPool) -> Self {
         Self {
             single_event_connections: single_event_connections(db.options().get_max_connections()),
@@ -89,8 +91,9 @@ impl Outbox {
         Self { db, ..self.clone() }
     }
 
-    /// The same outbox with a bulkhead of its own: the new handle and its clones hold at most `connections` transactions.
-    /// So requests that wait for a lock cannot take the connections of the consumers, nor the reverse.
+    /// The same outbox with a bulkhead of its own: the new handle and its clones hold at most
+    /// `connections` transactions. So requests that wait for a lock cannot take the connections of
+    /// the consumers, nor the reverse.
     #[must_use]
     pub fn with_connection_limit(&self, connections: u32) -> Self {
         Self {
@@ -100,8 +103,9 @@ impl Outbox {
         }
     }
 
-    /// Gives each transaction these PostgreSQL settings, such as `("lock_timeout", "10s")`. They share the round trip of
-    /// `BEGIN` and end with the transaction, so they also work through a pooler.
+    /// Gives each transaction these PostgreSQL settings, such as `("lock_timeout", "10s")`. They
+    /// share the round trip of `BEGIN` and end with the transaction, so they also work through a
+    /// pooler.
     #[must_use]
     pub fn with_settings<'a>(
         self,
@@ -116,7 +120,8 @@ impl Outbox {
         }
     }
 
-    /// Makes the background tasks report failures to `health`, and join their spans to traces through `trace_link`.
+    /// Makes the background tasks report failures to `health`, and join their spans to traces
+    /// through `trace_link`.
     #[must_use]
     pub fn with_telemetry(self, health: Health, trace_link: TraceLink) -> Self {
         Self {
@@ -139,8 +144,9 @@ impl Outbox {
     /// Begins a transaction whose events carry `context`.
     ///
     /// # Errors
-    /// An error of class [`WriteBarrier`](crate::db::DbErrorClass::WriteBarrier) while the database lacks changes that a restore
-    /// lost, or if the [`Runtime`](crate::Runtime) does not reconcile the outbox within 3 s. Retry later.
+    /// An error of class [`WriteBarrier`](crate::db::DbErrorClass::WriteBarrier) while the database
+    /// lacks changes that a restore lost, or if the [`Runtime`](crate::Runtime) does not reconcile
+    /// the outbox within 3 s. Retry later.
     pub async fn begin(&self, context: &EventContext) -> sqlx::Result<Transaction> {
         let mut tx = self.begin_as(Writer::Application).await?;
         tx.with_context(context);
@@ -168,14 +174,15 @@ impl Outbox {
     }
 }
 
-/// One connection stays free for lookups and shared commits, and half of the pool for first attempts. Of a large pool,
-/// which the application uses too, only ten connections count.
+/// One connection stays free for lookups and shared commits, and half of the pool for first
+/// attempts. Of a large pool, which the application uses too, only ten connections count.
 fn single_event_connections(connections: u32) -> Bulkhead {
     let connections = connections.clamp(1, 10) as usize;
     Bulkhead::new(connections - 1, connections / 2)
 }
 
-/// A database transaction that can append events. It dereferences to its connection, and rolls back when dropped.
+/// A database transaction that can append events. It dereferences to its connection, and rolls back
+/// when dropped.
 ///
 /// # Examples
 ///
@@ -216,8 +223,9 @@ pub struct Transaction {
 impl Transaction {
     /// Appends `event` to the aggregate with this key, and returns the event id.
     ///
-    /// `sequence` starts at 1 and rises by one with each event of the aggregate, usually as the version column of a row that this
-    /// transaction has locked. Never delete that row: a new one would start at 1 again.
+    /// `sequence` starts at 1 and rises by one with each event of the aggregate, usually as the
+    /// version column of a row that this transaction has locked. Never delete that row: a new one
+    /// would start at 1 again.
     ///
     /// The event is buffered until the commit, so a rollback to a savepoint does not remove it.
     pub fn append<E: DomainEvent + Serialize>(
@@ -233,8 +241,9 @@ impl Transaction {
         Ok(id)
     }
 
-    /// Like [`append`](Self::append), but the library assigns the sequence and locks the aggregate until the commit. It suits a
-    /// table without a version column, or one whose versions did not start with its events. Use only one form for an aggregate.
+    /// Like [`append`](Self::append), but the library assigns the sequence and locks the aggregate
+    /// until the commit. It suits a table without a version column, or one whose versions did not
+    /// start with its events. Use only one form for an aggregate.
     pub async fn append_next<E: DomainEvent + Serialize>(
         &mut self,
         key: impl ToString,
@@ -251,7 +260,8 @@ impl Transaction {
         &mut self.inner
     }
 
-    /// Sets the context of the following events, in a transaction that serves several requests or consumed events.
+    /// Sets the context of the following events, in a transaction that serves several requests or
+    /// consumed events.
     pub fn with_context(&mut self, context: &EventContext) -> &mut Self {
         self.context = Some(context.clone());
         self
@@ -260,7 +270,8 @@ impl Transaction {
     /// Stores the events, commits, and wakes the relay.
     ///
     /// # Errors
-    /// [`AppendError::Database`], for example if a sequence is taken. After an I/O error the commit may have succeeded.
+    /// [`AppendError::Database`], for example if a sequence is taken. After an I/O error the commit
+    /// may have succeeded.
     pub async fn commit(mut self) -> Result<(), AppendError> {
         insert(&mut self.inner, &self.events).await?;
         crash_point!("outbox.after_append");
@@ -295,11 +306,12 @@ impl DerefMut for Transaction {
     }
 }
 
-/// [`Transaction::append`] for a caller that owns a sqlx transaction, with the same guarantees. The relay finds the event
-/// at its next poll, or after [`Outbox::wakeup`].
+/// [`Transaction::append`] for a caller that owns a sqlx transaction, with the same guarantees. The
+/// relay finds the event at its next poll, or after [`Outbox::wakeup`].
 ///
-/// After a restart or a restore of the database, it waits up to ten seconds for a [`Runtime`](crate::Runtime) in any
-/// process to reconcile the outbox. Then it fails as [`Outbox::begin`] does.
+/// After a restart or a restore of the database, it waits up to ten seconds for a
+/// [`Runtime`](crate::Runtime) in any process to reconcile the outbox. Then it fails as
+/// [`Outbox::begin`] does.
 ///
 /// Event and change must commit together, so a plain connection does not compile:
 ///
@@ -425,8 +437,8 @@ impl NewEvent {
     }
 }
 
-/// If a nested `begin` is cancelled, sqlx 0.9 rolls back twice, which ends the outer transaction. Each later statement would then
-/// commit alone, and `commit` would report success.
+/// If a nested `begin` is cancelled, sqlx 0.9 rolls back twice, which ends the outer transaction.
+/// Each later statement would then commit alone, and `commit` would report success.
 pub(crate) fn ensure_open(tx: &PgConnection) -> Result<(), AppendError> {
     if tx.is_in_transaction() {
         Ok(())
@@ -438,7 +450,8 @@ pub(crate) fn ensure_open(tx: &PgConnection) -> Result<(), AppendError> {
 async fn insert(tx: &mut PgConnection, events: &[NewEvent]) -> Result<(), AppendError> {
     ensure_open(tx)?;
     if events.is_empty() {
-        // Fails if the caller has ignored a failed statement. COMMIT alone would roll back and report success.
+        // Fails if the caller has ignored a failed statement. COMMIT alone would roll back and
+        // report success.
         sqlx::query("SELECT").execute(tx).await?;
         return Ok(());
     }
@@ -464,8 +477,8 @@ async fn insert(tx: &mut PgConnection, events: &[NewEvent]) -> Result<(), Append
     Ok(())
 }
 
-/// One statement for both tables, so that no event exists without its delivery. An id exists already only if a handler runs
-/// again after a restore.
+/// One statement for both tables, so that no event exists without its delivery. An id exists
+/// already only if a handler runs again after a restore.
 const APPEND: &str = "
     WITH appended AS (
         INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence,

@@ -1,10 +1,10 @@
 //! The states of unpublished events, as gauges and operators see them.
 
-/// Adds a `state` to the unpublished deliveries in `$rows`. It uses one pass, because a join takes minutes under stale
-/// statistics.
+/// Adds a `state` to the unpublished deliveries in `$rows`. It uses one pass, because a join takes
+/// minutes under stale statistics.
 ///
-/// blocked: an earlier event of the aggregate is failed. scheduled: the event, or the first unpublished one of
-/// its aggregate, waits for its next attempt.
+/// blocked: an earlier event of the aggregate is failed. scheduled: the event, or the first
+/// unpublished one of its aggregate, waits for its next attempt.
 macro_rules! with_states {
     ($rows:literal) => {
         concat!(

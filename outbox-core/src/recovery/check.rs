@@ -14,7 +14,8 @@ use crate::event::WireMessage;
 use crate::nats::broker::{Broker, BrokerError};
 use crate::outbox::Outbox;
 
-/// How many messages a scan requests at once. Their sizes are unknown, and each may have a megabyte.
+/// How many messages a scan requests at once. Their sizes are unknown, and each may have a
+/// megabyte.
 const SCAN_CONCURRENCY: usize = 8;
 
 /// A chunk of a scan ends when it has this many messages or bytes.
@@ -47,12 +48,14 @@ pub enum ReconcileError {
     Consumer(#[from] ConsumerError),
 }
 
-/// An opaque value that changes whenever the database may have been restored. Within an epoch, every commit stays.
+/// An opaque value that changes whenever the database may have been restored. Within an epoch,
+/// every commit stays.
 pub async fn database_epoch(db: &PgPool) -> sqlx::Result<String> {
     with_db_timeout(sqlx::query_scalar("SELECT database_epoch()").fetch_one(db)).await
 }
 
-/// Clears the failures of `components` if `pending` finds no row: another instance or an operator has finished their work.
+/// Clears the failures of `components` if `pending` finds no row: another instance or an operator
+/// has finished their work.
 pub(super) async fn clear_stale_failures(
     outbox: &Outbox,
     components: &[impl AsRef<str>],
@@ -85,7 +88,8 @@ pub(super) async fn while_connected(
     }
 }
 
-/// Reads those messages with these sequences that the stream still has, in order and in chunks, without a consumer.
+/// Reads those messages with these sequences that the stream still has, in order and in chunks,
+/// without a consumer.
 pub(crate) fn scan<'a>(
     broker: &'a Broker,
     stream: &'a str,

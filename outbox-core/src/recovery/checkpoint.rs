@@ -1,4 +1,5 @@
-//! Checkpoints: the stream sequences up to which a stream and this database are known to be consistent.
+//! Checkpoints: the stream sequences up to which a stream and this database are known to be
+//! consistent.
 
 use async_nats::jetstream::stream::{Info, State};
 use sqlx::postgres::PgArguments;
@@ -27,7 +28,8 @@ pub(super) struct Checkpoint {
 }
 
 impl Checkpoints {
-    /// The last checkpoint that still matches the stream. It deletes later ones, which belong to messages that the stream lost.
+    /// The last checkpoint that still matches the stream. It deletes later ones, which belong to
+    /// messages that the stream lost.
     ///
     /// Also returns the state of the stream, read after the checkpoint so that it cannot be older.
     pub async fn last_valid(&self) -> Result<(Option<Checkpoint>, Info), ReconcileError> {
@@ -73,7 +75,8 @@ impl Checkpoints {
             .is_some_and(|Timestamp(then)| (now - then).whole_microseconds() == 0))
     }
 
-    /// Records a checkpoint, unless the database epoch is no longer the one in which it was established.
+    /// Records a checkpoint, unless the database epoch is no longer the one in which it was
+    /// established.
     pub async fn record(&self, sequence: u64, epoch: &str) -> Result<(), ReconcileError> {
         let stored_at = if sequence == 0 {
             None
@@ -91,7 +94,8 @@ impl Checkpoints {
         Ok(())
     }
 
-    /// Returns true if a checkpoint of the last day is from another epoch, so that the database may have been restored.
+    /// Returns true if a checkpoint of the last day is from another epoch, so that the database may
+    /// have been restored.
     pub async fn span_epochs(&self, epoch: &str) -> sqlx::Result<bool> {
         with_db_timeout(self.query(SPAN_EPOCHS).bind(epoch).fetch_one(&self.db))
             .await?

@@ -1,11 +1,13 @@
-//! Finds messages that the broker will not deliver although the inbox lacks them. Without this check:
+//! Finds messages that the broker will not deliver although the inbox lacks them. Without this
+//! check:
 //!
 //! 1. The consumer applies messages 1 to 10, and acknowledges them.
 //! 2. An operator restores a backup that has the effects of 1 to 6.
 //! 3. The broker goes on with 11. Nothing ever applies 7 to 10.
 //!
-//! So each pass records the broker's ack floor as a checkpoint, in the database. The restore takes the checkpoint back to 6 or
-//! less, and changes the epoch. The next pass reads the stream from there, and delivers it again.
+//! So each pass records the broker's ack floor as a checkpoint, in the database. The restore takes
+//! the checkpoint back to 6 or less, and changes the epoch. The next pass reads the stream from
+//! there, and delivers it again.
 //!
 //! The same pass reports messages that the stream has expired before the inbox had them.
 
@@ -33,7 +35,8 @@ use crate::recovery::incidents::{self, IncidentKind, LostRange};
 /// After an event is parked, the check waits this long for the acks of earlier messages.
 const ACK_LINGER: Duration = Duration::from_millis(250);
 
-/// How many acknowledged messages one pass looks up. Another database takes about half of them, so a sample finds it.
+/// How many acknowledged messages one pass looks up. Another database takes about half of them, so
+/// a sample finds it.
 const SAMPLE_SIZE: usize = 32;
 
 /// Compares a consumer's inbox with its stream and its durable consumer.
@@ -44,7 +47,8 @@ pub struct InboxCheck {
     /// The conditions of the last pass.
     conditions: Option<Conditions>,
     start_time: Option<OffsetDateTime>,
-    /// Messages up to this one were delivered under earlier conditions, so their acks prove nothing.
+    /// Messages up to this one were delivered under earlier conditions, so their acks prove
+    /// nothing.
     unverified_up_to: u64,
     deliveries: u64,
     /// The end of the stream in the last pass.
@@ -83,7 +87,8 @@ impl InboxCheck {
         }
     }
 
-    /// Opens an incident if the stream has removed messages after the checkpoint that the inbox does not have.
+    /// Opens an incident if the stream has removed messages after the checkpoint that the inbox
+    /// does not have.
     async fn report_missed(
         &self,
         checkpoint: Option<&Checkpoint>,
@@ -149,7 +154,8 @@ impl InboxCheck {
                 .await?;
             }
             self.consumer.deliver(&messages).await?;
-            // The client drops its connection over a message that it cannot parse, so only this ack ends its redeliveries.
+            // The client drops its connection over a message that it cannot parse, so only this ack
+            // ends its redeliveries.
             let unacked = messages
                 .iter()
                 .filter_map(|message| message.stream_sequence)
@@ -211,7 +217,8 @@ impl InboxCheck {
             return Ok(());
         }
 
-        // The broker skips a subject until a new release has widened the filter, so only those of every release count.
+        // The broker skips a subject until a new release has widened the filter, so only those of
+        // every release count.
         let filters = sqlx::query_scalar(FILTERS_IF_COMPARABLE)
             .bind(reader)
             .bind(epoch)
@@ -255,7 +262,8 @@ impl InboxCheck {
         Ok(unknown.map(|((_, sequence), _)| sequence).collect())
     }
 
-    /// A durable that is ahead of its stream would skip the next messages. The consumer creates a new one.
+    /// A durable that is ahead of its stream would skip the next messages. The consumer creates a
+    /// new one.
     async fn delete_durable(&self, info: &Info) -> Result<(), BrokerError> {
         let Checkpoints {
             broker,
@@ -281,7 +289,8 @@ impl InboxCheck {
             .map_err(BrokerError::request)
     }
 
-    /// Reports on the durable's health, and fails if its settings would let a checkpoint pass messages that it skips.
+    /// Reports on the durable's health, and fails if its settings would let a checkpoint pass
+    /// messages that it skips.
     async fn check_durable(&mut self, durable: &Info) -> Result<(), ReconcileError> {
         self.report_stall(durable);
         durable::check(
@@ -297,8 +306,8 @@ impl InboxCheck {
         Ok(())
     }
 
-    /// Returns the last message that the subscription will never get: it has expired, or is before the start. Opens an incident
-    /// for expired ones that the inbox lacks.
+    /// Returns the last message that the subscription will never get: it has expired, or is before
+    /// the start. Opens an incident for expired ones that the inbox lacks.
     async fn skip_unavailable(
         &self,
         checkpoint: Option<&Checkpoint>,
@@ -340,7 +349,8 @@ impl InboxCheck {
         let ack_floor = durable.ack_floor.stream_sequence;
         let earlier_end = std::mem::replace(&mut self.stream_end, stream.state.last_sequence);
         let is_idle = durable.num_pending == 0 && durable.num_ack_pending == 0;
-        // The ack floor does not pass messages outside the filter, which would count as missed when they expire.
+        // The ack floor does not pass messages outside the filter, which would count as missed when
+        // they expire.
         if is_idle && !has_changed && earlier_end <= self.stream_end {
             ack_floor.max(earlier_end)
         } else {
@@ -417,7 +427,8 @@ impl Check for InboxCheck {
             return Ok(self.delete_durable(&durable).await?);
         }
 
-        // This pass accounts for the messages from `first` to `last`, and then moves the checkpoint to `last`.
+        // This pass accounts for the messages from `first` to `last`, and then moves the checkpoint
+        // to `last`.
         let verified = checkpoint
             .as_ref()
             .map_or(0, |checkpoint| checkpoint.sequence);
@@ -432,7 +443,8 @@ impl Check for InboxCheck {
             // The acks of the last redelivery may have been lost with their connection.
             first = first.min(last + 1);
             self.unverified_up_to = delivered;
-            // At the start of a process, other instances have the unacknowledged messages in flight.
+            // At the start of a process, other instances have the unacknowledged messages in
+            // flight.
             let is_process_start = self.conditions.is_none() && connection <= 1;
             if !is_process_start {
                 last = last.max(delivered);
@@ -478,8 +490,9 @@ const FILTERS_IF_COMPARABLE: &str = "
 const ANY_RETRY: &str =
     "SELECT FROM parked_events WHERE consumer = $1 AND reason = 'retry' ORDER BY parked_at LIMIT 1";
 
-/// The gaps between the stream sequences that the inbox has, from after $2 up to $3. Only recent rows of the current stream
-/// count. A duplicate leaves no row, so the result errs on the side of an incident.
+/// The gaps between the stream sequences that the inbox has, from after $2 up to $3. Only recent
+/// rows of the current stream count. A duplicate leaves no row, so the result errs on the side of
+/// an incident.
 const MISSED: &str = "
     WITH consumed AS (
         SELECT stream_sequence, processed_at AS at FROM processed_events WHERE consumer = $1

@@ -10,19 +10,23 @@ use uuid::Uuid;
 pub enum IncidentKind {
     /// The stream lost events that it had acknowledged. The relay republishes them.
     StreamTruncated,
-    /// Events are gone from the stream, and retention or a restore has removed them from the outbox.
+    /// Events are gone from the stream, and retention or a restore has removed them from the
+    /// outbox.
     StreamUnrecoverable,
     /// An administrator removed events from the stream before they expired. An operator decides.
     StreamPurged,
     /// A restore lost the effects of acknowledged messages. The consumer applies them again.
     InboxRolledBack,
-    /// The stream removed messages that the inbox lacks. An operator has their producer republish them.
+    /// The stream removed messages that the inbox lacks. An operator has their producer republish
+    /// them.
     MessagesMissed,
-    /// A restore lost published changes. Handlers repeat theirs, and an operator decides on the others.
+    /// A restore lost published changes. Handlers repeat theirs, and an operator decides on the
+    /// others.
     OutboxRolledBack,
     /// Two events have the same sequence of one aggregate. An operator decides.
     EventConflict,
-    /// Another database publishes or consumes under the same name, such as a staging copy. An operator decides.
+    /// Another database publishes or consumes under the same name, such as a staging copy. An
+    /// operator decides.
     StreamShared,
 }
 
@@ -45,7 +49,8 @@ impl LostRange {
     }
 }
 
-/// Opens and logs an incident, or extends the open one of this kind and stream: every instance detects the same loss.
+/// Opens and logs an incident, or extends the open one of this kind and stream: every instance
+/// detects the same loss.
 pub(crate) async fn open(
     db: impl PgExecutor<'_>,
     kind: IncidentKind,
@@ -83,8 +88,8 @@ pub(crate) async fn open(
     Ok(())
 }
 
-/// Two instances count the same events, so the larger count is the right one. noticed_at is the end of the loss,
-/// and advances while it grows. xmax is 0 only in a row that this statement inserted.
+/// Two instances count the same events, so the larger count is the right one. noticed_at is the end
+/// of the loss, and advances while it grows. xmax is 0 only in a row that this statement inserted.
 const RECORD: &str = "
 INSERT INTO data_loss_incidents AS loss (incident_id, kind, stream, first_sequence, last_sequence, events, subscriptions)
 VALUES ($1, $2, $3, $4, $5, $6, $7)

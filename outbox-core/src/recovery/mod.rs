@@ -1,4 +1,5 @@
-//! Recovery from data loss: the reconciler compares this database with its streams, and repairs or reports each difference.
+//! Recovery from data loss: the reconciler compares this database with its streams, and repairs or
+//! reports each difference.
 //!
 //! | Difference | Check | Repair |
 //! |---|---|---|
@@ -8,8 +9,9 @@
 //! | either of the last two, without a restore | the same | open an incident, and stop a copied database |
 //! | no longer available | each | open an incident |
 //!
-//! Nothing detects a restore for certain. So checkpoints record up to where a stream and the database are consistent. A restore
-//! rolls them back too, and the reconciler compares everything after the last valid one.
+//! Nothing detects a restore for certain. So checkpoints record up to where a stream and the
+//! database are consistent. A restore rolls them back too, and the reconciler compares everything
+//! after the last valid one.
 
 pub(crate) mod check;
 mod checkpoint;
@@ -45,7 +47,8 @@ const RETRY: Backoff = Backoff {
 /// How long the first check waits for the broker. Writes wait with it.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Runs each check at the start, when the database epoch or the broker connection changes, and every few seconds.
+/// Runs each check at the start, when the database epoch or the broker connection changes, and
+/// every few seconds.
 pub(crate) struct Reconciler {
     outbox: Outbox,
     broker: Broker,
@@ -92,7 +95,8 @@ impl Reconciler {
 
     /// Runs until it is dropped. Each check is a task, so that a long repair delays no other.
     ///
-    /// It returns only if the database is a copy that shares a stream with its original. Stop relay and consumers then.
+    /// It returns only if the database is a copy that shares a stream with its original. Stop relay
+    /// and consumers then.
     pub async fn run(self) -> SetupError {
         let mut checks: JoinSet<()> = self.checks.into_iter().collect();
         loop {
@@ -111,7 +115,8 @@ impl Reconciler {
                 self.epoch
                     .send_if_modified(|known| std::mem::replace(known, state.epoch) != *known);
             }
-            // The first transaction in a new epoch ends this wait, and so does a check that finds a shared stream.
+            // The first transaction in a new epoch ends this wait, and so does a check that finds a
+            // shared stream.
             let _ = timeout(interval, self.outbox.barrier.blocked.notified()).await;
             if let Some(check) = checks.try_join_next() {
                 resume_panic(check);

@@ -1,8 +1,8 @@
 //! Finds events in the service's own stream that its outbox lacks.
 //!
-//! After a restore it backfills them. The outbox's unique constraint then protects their sequences, and the write barrier
-//! stays closed until their changes are repeated by a handler or resolved by an operator. At any other time such an event
-//! comes from another database: see `shared`.
+//! After a restore it backfills them. The outbox's unique constraint then protects their sequences,
+//! and the write barrier stays closed until their changes are repeated by a handler or resolved by
+//! an operator. At any other time such an event comes from another database: see `shared`.
 
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
@@ -29,7 +29,8 @@ const OUTBOX: &str = "outbox";
 /// A network can deliver a message long after the lease of its relay has expired.
 const MIN_SCAN_PERIOD: Duration = Duration::from_secs(60);
 
-/// The time for relays to mark what the stream has just acknowledged. Only messages without a mark are read.
+/// The time for relays to mark what the stream has just acknowledged. Only messages without a mark
+/// are read.
 const MARK_DELAY: Duration = Duration::from_millis(500);
 
 /// Compares the outbox with its stream.
@@ -40,12 +41,14 @@ pub struct OutboxCheck {
     lease: Duration,
     /// The last epoch that was compared in full, and when that comparison ended.
     reconciled: Option<(String, Timestamp)>,
-    /// A relay may still publish an event that it claimed before the restore, so the scan goes on until its lease has expired.
+    /// A relay may still publish an event that it claimed before the restore, so the scan goes on
+    /// until its lease has expired.
     scan_until: Instant,
 }
 
 impl OutboxCheck {
-    /// Closes the write barrier of `outbox` until the check has run. `lease` is that of the outbox's relays.
+    /// Closes the write barrier of `outbox` until the check has run. `lease` is that of the
+    /// outbox's relays.
     pub fn new(outbox: Outbox, stream: &OutboxStream, lease: Duration) -> Self {
         outbox.barrier.close();
         let spec = stream.spec().clone();
@@ -124,7 +127,8 @@ impl OutboxCheck {
         Ok(())
     }
 
-    /// Opens an incident if this range has events with the outbox's source that another database has appended.
+    /// Opens an incident if this range has events with the outbox's source that another database
+    /// has appended.
     async fn report_foreign_events(
         &self,
         first: u64,
@@ -166,7 +170,8 @@ impl OutboxCheck {
 
     /// The events that this outbox could have published, each with its stream sequence.
     ///
-    /// A replay does not count. It leaves no mark, so nothing shows later that retention has deleted its event.
+    /// A replay does not count. It leaves no mark, so nothing shows later that retention has
+    /// deleted its event.
     fn own_events(&self, messages: &[WireMessage]) -> Vec<(Envelope, i64)> {
         messages
             .iter()
@@ -263,7 +268,8 @@ impl Check for OutboxCheck {
         }
         let broker = &self.checkpoints.broker;
         let result = while_connected(broker, self.compare(epoch)).await;
-        // Accepting writes without the broker is what an outbox is for. The comparison follows when it is back.
+        // Accepting writes without the broker is what an outbox is for. The comparison follows when
+        // it is back.
         let may_open = result.is_ok() || !may_be_restored || !broker.is_connected();
         if is_new_epoch && may_open {
             let now = self.outbox.barrier.open(&self.outbox.db, epoch).await?;
@@ -276,8 +282,8 @@ impl Check for OutboxCheck {
     }
 }
 
-/// The sequences of a range that no delivery has: duplicates, replays, events in flight, and those of other outboxes. The
-/// limit bounds the cost on a stream that several outboxes share.
+/// The sequences of a range that no delivery has: duplicates, replays, events in flight, and those
+/// of other outboxes. The limit bounds the cost on a stream that several outboxes share.
 const UNMARKED: &str = "
     SELECT generate_series($1::bigint, $2::bigint) AS sequence
     EXCEPT
@@ -285,8 +291,9 @@ const UNMARKED: &str = "
     ORDER BY sequence
     LIMIT 1000";
 
-/// The range of those events that the outbox lacks. Since they were read, retention may have deleted some, another instance
-/// may have passed them so that an operator could erase them, or the database may have been restored.
+/// The range of those events that the outbox lacks. Since they were read, retention may have
+/// deleted some, another instance may have passed them so that an operator could erase them, or the
+/// database may have been restored.
 const FOREIGN: &str = "
     SELECT min(stream_sequence) AS first_sequence, max(stream_sequence) AS last_sequence, count(*) AS events
     FROM unnest($1::uuid[], $2::bigint[]) AS message (event_id, stream_sequence)
@@ -296,7 +303,8 @@ const FOREIGN: &str = "
       AND database_epoch() = $4
     HAVING count(*) > 0";
 
-/// An event whose sequence another one has taken since stays out, and its consumers report the conflict.
+/// An event whose sequence another one has taken since stays out, and its consumers report the
+/// conflict.
 const BACKFILL: &str = "
     WITH missing AS (
         SELECT DISTINCT ON (event_id) *
@@ -334,7 +342,8 @@ const COUNT_UNRESOLVED: &str = "
     )
     SELECT count FROM unresolved";
 
-/// Returns true if PostgreSQL can store this payload as JSON, as it can every payload that came from an outbox.
+/// Returns true if PostgreSQL can store this payload as JSON, as it can every payload that came
+/// from an outbox.
 fn is_storable(payload: &[u8]) -> bool {
     // Not an escaped backslash before these characters.
     let has_nul = String::from_utf8_lossy(payload)

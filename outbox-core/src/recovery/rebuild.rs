@@ -1,7 +1,8 @@
-//! Fills a projection again after [`admin::rebuild`](crate::admin::rebuild) has emptied its tables and its inbox.
+//! Fills a projection again after [`admin::rebuild`](crate::admin::rebuild) has emptied its tables
+//! and its inbox.
 //!
-//! It reads the stream without the durable consumer, which may belong to somebody else. New events keep arriving, and the inbox
-//! parks them behind the old ones of their aggregates.
+//! It reads the stream without the durable consumer, which may belong to somebody else. New events
+//! keep arriving, and the inbox parks them behind the old ones of their aggregates.
 
 use std::sync::Arc;
 

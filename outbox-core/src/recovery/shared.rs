@@ -1,12 +1,13 @@
-//! Two databases that use one stream under the same name, such as production and a staging copy of it.
+//! Two databases that use one stream under the same name, such as production and a staging copy of
+//! it.
 //!
 //! 1. Somebody starts the services on a dump of production, and forgets to change `NATS_URL`.
 //! 2. Both copies pull from the same durable consumer, so each gets half of the messages.
 //! 3. Both publish to the same stream, so staging's orders are charged for real.
 //!
-//! No process sees an error. But within an epoch a database loses nothing, so any difference from its stream means that
-//! another database is at work. The checks open a `stream_shared` incident for it, and repair nothing: they cannot tell
-//! which events are the real ones.
+//! No process sees an error. But within an epoch a database loses nothing, so any difference from
+//! its stream means that another database is at work. The checks open a `stream_shared` incident
+//! for it, and repair nothing: they cannot tell which events are the real ones.
 
 use sqlx::{FromRow, PgPool};
 
@@ -54,8 +55,8 @@ impl DatabaseState {
     }
 }
 
-/// An epoch is a start time and two object ids. A restart changes only the time, and so does a copy of the data files.
-/// Checkpoint 0 never expires, so its age decides.
+/// An epoch is a start time and two object ids. A restart changes only the time, and so does a copy
+/// of the data files. Checkpoint 0 never expires, so its age decides.
 const STATE: &str = "
     SELECT database_epoch() AS epoch, incident.stream AS shared_stream,
            incident.stream IS NOT NULL AND EXISTS (

@@ -1,7 +1,8 @@
 //! Subscriptions that start in the middle of a stream.
 //!
-//! The first event that such a subscription gets of an aggregate may have any sequence, so the inbox parks it. Its predecessor is
-//! either before the start, or in flight at another instance. The checkpoint decides: the inbox has every message up to there.
+//! The first event that such a subscription gets of an aggregate may have any sequence, so the
+//! inbox parks it. Its predecessor is either before the start, or in flight at another instance.
+//! The checkpoint decides: the inbox has every message up to there.
 
 use std::collections::HashMap;
 
@@ -14,7 +15,8 @@ use crate::db::with_db_timeout;
 use crate::event::Envelope;
 use crate::nats::broker::{Broker, BrokerError};
 
-/// How many messages after the checkpoint are read, so that a slow event there delays no other aggregate.
+/// How many messages after the checkpoint are read, so that a slow event there delays no other
+/// aggregate.
 const MAX_LOOKAHEAD: u64 = 2_000;
 
 /// The last message before `start`, by a binary search up to `last`; 0 if the stream has none.
@@ -35,7 +37,8 @@ pub(super) async fn last_before_start(
     Ok(found)
 }
 
-/// Makes each parked event due that is its aggregate's first one after the start. Returns true if there was one.
+/// Makes each parked event due that is its aggregate's first one after the start. Returns true if
+/// there was one.
 pub(super) async fn admit_first_events(
     checkpoints: &Checkpoints,
     checkpoint: u64,

@@ -1,7 +1,8 @@
 //! Finds published events that the stream has lost, and requeues them.
 //!
-//! A stream loses its newest messages first, so the event at the high watermark shows whether it lost any. The check compares the
-//! message and not only its sequence, because others may have taken the sequence since.
+//! A stream loses its newest messages first, so the event at the high watermark shows whether it
+//! lost any. The check compares the message and not only its sequence, because others may have
+//! taken the sequence since.
 
 use std::time::Duration;
 
@@ -110,7 +111,8 @@ impl StreamCheck {
         )
     }
 
-    /// Finds the first lost event by a binary search below `lost`, and requeues every event from there on.
+    /// Finds the first lost event by a binary search below `lost`, and requeues every event from
+    /// there on.
     async fn requeue_lost(&self, stream: &Stream, mut lost: i64) -> Result<(), ReconcileError> {
         let db = &self.db;
         let info = stream.cached_info();
@@ -141,7 +143,8 @@ impl StreamCheck {
             ))
         };
         open(IncidentKind::StreamTruncated, lost, last).await?;
-        // If the first retained event would have expired, so would those that retention has deleted.
+        // If the first retained event would have expired, so would those that retention has
+        // deleted.
         let deleted = retention_watermark(db).await?;
         let end = info.state.last_sequence as i64;
         if deleted > end && age_seconds < max_age(stream).as_secs_f64() {
@@ -177,7 +180,8 @@ impl Check for StreamCheck {
     }
 }
 
-/// The published event with the highest stream sequence up to `sequence`; the older one if two share it.
+/// The published event with the highest stream sequence up to `sequence`; the older one if two
+/// share it.
 pub(super) async fn last_published(
     db: &PgPool,
     sequence: i64,
@@ -187,7 +191,8 @@ pub(super) async fn last_published(
     with_db_timeout(sqlx::query_as(sql).bind(sequence).fetch_optional(db)).await
 }
 
-/// Starts a new stream epoch. Returns a time after every mark of the old one, even if the clock went back.
+/// Starts a new stream epoch. Returns a time after every mark of the old one, even if the clock
+/// went back.
 async fn bump_epoch(db: &PgPool) -> sqlx::Result<Timestamp> {
     let sql = "UPDATE outbox_stream_epoch SET epoch = epoch + 1
                RETURNING greatest(clock_timestamp(), (SELECT max(published_at) FROM outbox_deliveries))";
@@ -211,7 +216,8 @@ const LOST_RANGE: &str = "
     ORDER BY stream_sequence
     LIMIT 1";
 
-/// Requeues the events of a range of the stream that were published up to `cutoff`, in batches. Returns their number.
+/// Requeues the events of a range of the stream that were published up to `cutoff`, in batches.
+/// Returns their number.
 async fn republish_range(
     db: &PgPool,
     mut first: i64,
@@ -238,7 +244,8 @@ async fn republish_range(
     }
 }
 
-/// Requeues those of these events that were published up to `cutoff`: a relay may have republished others already.
+/// Requeues those of these events that were published up to `cutoff`: a relay may have republished
+/// others already.
 pub(crate) async fn republish(
     db: &PgPool,
     event_ids: &[Uuid],
@@ -273,11 +280,12 @@ const RESOLVE_TRUNCATION: &str = "
     WHERE kind = 'stream_truncated' AND resolved_at IS NULL
       AND NOT EXISTS (SELECT FROM outbox_deliveries WHERE published_at IS NULL AND republished > 0)";
 
-/// Opens an incident if events left the stream before they expired. A purge is not undone, because it may have had a reason.
+/// Opens an incident if events left the stream before they expired. A purge is not undone, because
+/// it may have had a reason.
 pub(crate) async fn report_purge(db: &PgPool, stream: &Stream) -> sqlx::Result<()> {
     let info = stream.cached_info();
-    // A repeated publish gets the ack of the first message, so a mark can be a duplicate window younger than its message.
-    // The minute covers the mark itself and clock skew.
+    // A repeated publish gets the ack of the first message, so a mark can be a duplicate window
+    // younger than its message. The minute covers the mark itself and clock skew.
     let margin = info.config.duplicate_window + Duration::from_secs(60);
     let query = sqlx::query_as(PURGED)
         .bind(info.state.first_sequence as i64)
@@ -300,10 +308,13 @@ pub(crate) async fn report_purge(db: &PgPool, stream: &Stream) -> sqlx::Result<(
 /// A stream may keep messages for ever, and PostgreSQL has no time that long ago.
 const CENTURY: Duration = Duration::from_hours(24 * 36_525);
 
-/// expired: remembers what has expired under the current max_age. It writes twice a minute, which the margin covers.
-/// recorded: the purges that are known. An event is part of one if it was published before someone noticed the purge.
+/// expired: remembers what has expired under the current max_age. It writes twice a minute, which
+/// the margin covers.
+/// recorded: the purges that are known. An event is part of one if it was published before someone
+/// noticed the purge.
 /// latest: the last event before the stream's first one. If it had expired, all before it had.
-/// earliest: the first event that is young enough, but behind the purges that an operator has accepted.
+/// earliest: the first event that is young enough, but behind the purges that an operator has
+/// accepted.
 const PURGED: &str = "
 WITH expired AS (
     UPDATE outbox_retention_watermark SET expired_before = now() - $2

@@ -1,7 +1,9 @@
-//! Atomic batch publish, an optimisation: the stream stores many messages in order, with one sync and one ack.
+//! Atomic batch publish, an optimisation: the stream stores many messages in order, with one sync
+//! and one ack.
 //!
-//! An event without an ack from here is published singly, which also finds out what was wrong. The broker drops it if the batch was
-//! stored after all. See <https://github.com/nats-io/nats-architecture-and-design/blob/main/adr/ADR-50.md>.
+//! An event without an ack from here is published singly, which also finds out what was wrong. The
+//! broker drops it if the batch was stored after all. See
+//! <https://github.com/nats-io/nats-architecture-and-design/blob/main/adr/ADR-50.md>.
 
 use std::collections::HashMap;
 use std::sync::atomic::Ordering;
@@ -25,10 +27,12 @@ const MIN_MESSAGES: usize = 16;
 /// The broker's default limit.
 const MAX_MESSAGES: usize = 1000;
 
-/// The broker does not respond if the last subject is forbidden, and all other events of the batch wait meanwhile.
+/// The broker does not respond if the last subject is forbidden, and all other events of the batch
+/// wait meanwhile.
 const ACK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The events that share a batch: of each aggregate, those before the first one that has failed before.
+/// The events that share a batch: of each aggregate, those before the first one that has failed
+/// before.
 pub(super) fn select<'a>(
     stream: &OutboxStream,
     aggregates: &[&'a [ClaimedEvent]],
@@ -40,7 +44,8 @@ pub(super) fn select<'a>(
     (events.len() >= MIN_MESSAGES && stream.allows_atomic.load(Ordering::Relaxed)).then_some(events)
 }
 
-/// Returns the acks of all `events` by id, or none. A failure turns batches off until the stream's next check.
+/// Returns the acks of all `events` by id, or none. A failure turns batches off until the stream's
+/// next check.
 pub(super) async fn publish(stream: &OutboxStream, events: &[&ClaimedEvent]) -> HashMap<Uuid, Ack> {
     let started_at = Instant::now();
     match timeout(ACK_TIMEOUT, send(stream, events))

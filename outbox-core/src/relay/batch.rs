@@ -24,7 +24,8 @@ const RECORD_INTERVAL: Duration = Duration::from_millis(250);
 
 const RECORD_RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// The longest backoff after a failure of the broker, which bounds the delay after it has recovered.
+/// The longest backoff after a failure of the broker, which bounds the delay after it has
+/// recovered.
 const MAX_TRANSIENT_DELAY: Duration = Duration::from_secs(30);
 
 /// The outcome of one batch, in numbers of events.
@@ -199,7 +200,8 @@ impl Batch<'_> {
         }
     }
 
-    /// The failure policy: every failure backs off, and it counts as an attempt unless the broker is at fault.
+    /// The failure policy: every failure backs off, and it counts as an attempt unless the broker
+    /// is at fault.
     fn classify_failure(&self, claimed: &ClaimedEvent, failure: &PublishFailure) -> Failure {
         let ClaimedEvent {
             event,

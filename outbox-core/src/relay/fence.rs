@@ -3,9 +3,11 @@
 //! 1. The broker acknowledges event 1 of an order, and the relay marks it.
 //! 2. The broker crashes, and comes back without that message.
 //! 3. The relay reconnects and publishes event 2, which is now the newest message of the stream.
-//! 4. The reconciler looks for the newest published event, and finds it. Nobody notices that event 1 is gone.
+//! 4. The reconciler looks for the newest published event, and finds it. Nobody notices that event
+//!    1 is gone.
 //!
-//! So each new connection closes the fence. The reconciler compares the stream with the outbox first, and then opens it.
+//! So each new connection closes the fence. The reconciler compares the stream with the outbox
+//! first, and then opens it.
 
 use tokio::sync::watch;
 
@@ -61,8 +63,8 @@ impl StreamFence {
         while !self.is_open() && changes.changed().await.is_ok() {}
     }
 
-    /// Returns false if the ack does not prove that the stream keeps the event. After a reconnect, buffered messages may take
-    /// the sequences of lost ones.
+    /// Returns false if the ack does not prove that the stream keeps the event. After a reconnect,
+    /// buffered messages may take the sequences of lost ones.
     pub fn validate_ack(&self, ack: &Ack, high_watermark: i64) -> bool {
         if !ack.duplicate && ack.stream_sequence <= high_watermark {
             self.state

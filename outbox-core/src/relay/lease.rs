@@ -10,8 +10,8 @@ use crate::db::with_db_timeout;
 use crate::telemetry::health::error_chain;
 use crate::util::sync::lock;
 
-/// A lease, by this process's clock. It starts before the claim is sent, so that it ends here no later than in
-/// the database; no two clocks are compared.
+/// A lease, by this process's clock. It starts before the claim is sent, so that it ends here no
+/// later than in the database; no two clocks are compared.
 #[derive(Debug)]
 pub(crate) struct Lease {
     duration: Duration,
@@ -33,8 +33,8 @@ impl Lease {
         lock(&self.expires_at).saturating_duration_since(Instant::now())
     }
 
-    /// Renews the lease halfway through the time in which a publish may start. `renew` returns false if the lease is
-    /// lost.
+    /// Renews the lease halfway through the time in which a publish may start. `renew` returns
+    /// false if the lease is lost.
     pub async fn keep_alive<F>(
         &self,
         publish_timeout: Duration,

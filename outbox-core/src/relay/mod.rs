@@ -2,12 +2,14 @@
 //!
 //! It repeats three steps, and holds no transaction between them:
 //!
-//! 1. **Claim** a batch of events under a lease. The SQL function `outbox_claim` has the order rule.
+//! 1. **Claim** a batch of events under a lease. The SQL function `outbox_claim` has the order
+//!    rule.
 //! 2. **Publish** them. Within an aggregate, an event goes out behind the one before it.
 //! 3. **Mark** those that the broker has acknowledged.
 //!
-//! If the relay dies between two steps, the lease expires, and another relay claims the events. It cannot know whether they
-//! were published, so it publishes them, perhaps again. That is why delivery is at least once, and why consumers need an inbox.
+//! If the relay dies between two steps, the lease expires, and another relay claims the events. It
+//! cannot know whether they were published, so it publishes them, perhaps again. That is why
+//! delivery is at least once, and why consumers need an inbox.
 //!
 //! ```text
 //! Transaction::commit --Wakeup--+       +--spawn--> batch task: publish, mark --+
@@ -17,8 +19,8 @@
 //! reconciler --StreamFence----+   +------------- JoinSet: BatchReport ----------+
 //! ```
 //!
-//! Read `batch` and `publish` next. You can skip `schedule`, `atomic` and `wakeup`, which only add speed, and `fence`, which
-//! is for a broker that loses data.
+//! Read `batch` and `publish` next. You can skip `schedule`, `atomic` and `wakeup`, which only add
+//! speed, and `fence`, which is for a broker that loses data.
 
 mod atomic;
 mod batch;
@@ -60,7 +62,8 @@ type Batches = JoinSet<sqlx::Result<BatchReport>>;
 
 /// Publishes one service's outbox. Any number of relays may share an outbox.
 ///
-/// [`Runtime`](crate::Runtime) runs it together with retention and recovery, and creates its stream.
+/// [`Runtime`](crate::Runtime) runs it together with retention and recovery, and creates its
+/// stream.
 #[derive(Debug, Clone)]
 pub struct Relay {
     pub(crate) outbox: Outbox,
@@ -100,8 +103,8 @@ impl Relay {
         &self.outbox
     }
 
-    /// Claims, publishes and marks one batch. After an error, the events are claimed again when their lease
-    /// expires.
+    /// Claims, publishes and marks one batch. After an error, the events are claimed again when
+    /// their lease expires.
     pub async fn run_once(&self) -> sqlx::Result<BatchReport> {
         let (claim, lease) = self.claim(true).await?;
         self.batch(claim, lease)
@@ -109,8 +112,8 @@ impl Relay {
             .await
     }
 
-    /// Publishes until `shutdown`, and retries after every failure. Then it finishes the publishes in flight and releases the
-    /// other events.
+    /// Publishes until `shutdown`, and retries after every failure. Then it finishes the publishes
+    /// in flight and releases the other events.
     pub async fn run(self, shutdown: CancellationToken) {
         // An alert on a counter needs its 0 before the first event.
         for name in [
@@ -120,7 +123,8 @@ impl Relay {
         ] {
             metrics::counter!(name).increment(0);
         }
-        // Only one batch at a time has retries, so that events which time out again and again cannot occupy the relay.
+        // Only one batch at a time has retries, so that events which time out again and again
+        // cannot occupy the relay.
         let retry_slot = Arc::new(Semaphore::new(1));
         let mut batches = JoinSet::new();
         let mut failures = 0;

@@ -37,8 +37,9 @@ pub(crate) struct Publisher {
 }
 
 impl Publisher {
-    /// Publishes the events of each aggregate in order, and the aggregates concurrently, while `may_begin` allows it.
-    /// `high_watermark` is the highest stream sequence of a published event, from before the first publish.
+    /// Publishes the events of each aggregate in order, and the aggregates concurrently, while
+    /// `may_begin` allows it. `high_watermark` is the highest stream sequence of a published event,
+    /// from before the first publish.
     pub async fn publish_all<'a>(
         &self,
         aggregates: Vec<&'a [ClaimedEvent]>,

@@ -1,7 +1,7 @@
 //! When the relay claims next, and where its scan starts. None of this affects the guarantees.
 //!
-//! **When.** At once after a full claim, after a short linger under load, and otherwise after a wake-up or an interval that
-//! doubles while nothing comes.
+//! **When.** At once after a full claim, after a short linger under load, and otherwise after a
+//! wake-up or an interval that doubles while nothing comes.
 //!
 //! **Where.** A claim reads the oldest unpublished events. Without a scan cursor:
 //!
@@ -9,8 +9,9 @@
 //! 2. Each further claim reads the next 500 of them, and may take none.
 //! 3. The events of all other aggregates are younger, and wait.
 //!
-//! So the cursor steps past a claim that is nearly all blocked. When a batch finishes, one claim goes back to the start, so
-//! that the long aggregate goes on too. Every second the cursor is reset, which finds whatever it has passed by mistake.
+//! So the cursor steps past a claim that is nearly all blocked. When a batch finishes, one claim
+//! goes back to the start, so that the long aggregate goes on too. Every second the cursor is
+//! reset, which finds whatever it has passed by mistake.
 
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -22,8 +23,8 @@ use crate::config::RelayConfig;
 use crate::relay::wakeup::Wakeup;
 use crate::util::sync::lock;
 
-/// After a claim of `LINGER_THRESHOLD` events the relay ignores wake-ups for this time. Fuller batches cost less for each
-/// event, and share one sync of the broker.
+/// After a claim of `LINGER_THRESHOLD` events the relay ignores wake-ups for this time. Fuller
+/// batches cost less for each event, and share one sync of the broker.
 const LINGER: Duration = Duration::from_millis(25);
 const LINGER_THRESHOLD: usize = 8;
 
@@ -149,9 +150,10 @@ impl PollSchedule {
             state.has_skipped = true;
             state.cursor_reset_at = Instant::now();
         } else if has_traffic && !state.has_skipped {
-            // The index keeps the entries of published events until a vacuum, which an open snapshot prevents. A scan
-            // from the start is then slow, and loses each new event to a relay that has a cursor. So the traffic of
-            // other relays moves the cursor too, or this one would stay slow for ever.
+            // The index keeps the entries of published events until a vacuum, which an open
+            // snapshot prevents. A scan from the start is then slow, and loses each new event to a
+            // relay that has a cursor. So the traffic of other relays moves the cursor too, or this
+            // one would stay slow for ever.
             state.cursor.clone_from(&claim.stats.before_oldest);
         }
         state.idle_interval = if claimed > 0 {

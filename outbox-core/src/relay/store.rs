@@ -1,7 +1,7 @@
 //! The relay's SQL: claim, renew, mark, release, and record a failure.
 //!
-//! Each statement after the claim names its `lease_id`, which fences a relay that has lost its lease. Statements lock deliveries
-//! in the order of their ids, so that they do not deadlock.
+//! Each statement after the claim names its `lease_id`, which fences a relay that has lost its
+//! lease. Statements lock deliveries in the order of their ids, so that they do not deadlock.
 
 use std::time::Duration;
 
@@ -29,7 +29,8 @@ pub(crate) struct ClaimedEvent {
 }
 
 impl ClaimedEvent {
-    /// The message id is the event id, until the event is republished: the broker may still know that id, and would drop it.
+    /// The message id is the event id, until the event is republished: the broker may still know
+    /// that id, and would drop it.
     pub fn to_message(&self, stream: &StreamSpec) -> Result<WireMessage, WireError> {
         let mut message = self.event.to_message(stream)?;
         if self.republished > 0 {
@@ -77,7 +78,8 @@ pub(crate) struct ClaimStats {
     pub after_newest: Option<String>,
 }
 
-/// Leases the oldest events that may be published now. The SQL function `outbox_claim` has the rules.
+/// Leases the oldest events that may be published now. The SQL function `outbox_claim` has the
+/// rules.
 pub(crate) async fn claim(
     db: &PgPool,
     worker: &str,
@@ -149,7 +151,8 @@ SET lock_until = now() + $3
 FROM leased
 WHERE delivery.event_id = leased.event_id";
 
-/// Marks events as published, unless their lease or the stream epoch has changed. Returns each with its age in seconds.
+/// Marks events as published, unless their lease or the stream epoch has changed. Returns each with
+/// its age in seconds.
 pub(crate) async fn mark_published(
     db: &PgPool,
     lease_id: Uuid,

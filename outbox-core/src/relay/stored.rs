@@ -8,8 +8,8 @@ use uuid::Uuid;
 use crate::event::{AggregateId, Envelope, EventContext, StreamSpec, WireMessage};
 use crate::nats::wire::{WireError, malformed};
 
-/// An unvalidated outbox row. [`StoredEvent::to_message`] validates it, so that a bad row does not fail its whole
-/// claim.
+/// An unvalidated outbox row. [`StoredEvent::to_message`] validates it, so that a bad row does not
+/// fail its whole claim.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct StoredEvent {
@@ -63,8 +63,8 @@ impl StoredEvent {
     }
 }
 
-/// Reads the columns of `outbox_events`, with `payload` and `created_at` as text; the latter as `time`. By hand
-/// and not derived, because headers of another shape must not fail the other rows.
+/// Reads the columns of `outbox_events`, with `payload` and `created_at` as text; the latter as
+/// `time`. By hand and not derived, because headers of another shape must not fail the other rows.
 impl FromRow<'_, PgRow> for StoredEvent {
     fn from_row(row: &PgRow) -> sqlx::Result<Self> {
         Ok(Self {

@@ -36,7 +36,8 @@ const CHANNEL: &str = "outbox_events";
 /// Minimum time between two notifications that [`forward_wakeups`] sends.
 const FORWARD_INTERVAL: Duration = Duration::from_millis(10);
 
-/// After this time without a notification, the network may have dropped the connection: listen on a new one.
+/// After this time without a notification, the network may have dropped the connection: listen on a
+/// new one.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 const LISTEN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -45,7 +46,8 @@ const LISTEN_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Wakes the relays of other processes.
 ///
-/// Not for the transaction of a business write: a NOTIFY there makes all commits queue for one lock.
+/// Not for the transaction of a business write: a NOTIFY there makes all commits queue for one
+/// lock.
 pub async fn notify_relays(db: &PgPool) -> sqlx::Result<()> {
     sqlx::query("SELECT pg_notify($1, '')")
         .bind(CHANNEL)
@@ -73,7 +75,8 @@ pub async fn forward_wakeups(db: PgPool, wakeup: Wakeup, shutdown: CancellationT
 
 /// Wakes the local relay on notifications from [`forward_wakeups`], until `shutdown`.
 ///
-/// `LISTEN` needs a session. If `db` leads to a pooler, it logs that once, and the relay only polls.
+/// `LISTEN` needs a session. If `db` leads to a pooler, it logs that once, and the relay only
+/// polls.
 pub async fn receive_wakeups(db: PgPool, wakeup: Wakeup, shutdown: CancellationToken) {
     let listen_loop = async {
         if is_behind_pooler(&db).await {

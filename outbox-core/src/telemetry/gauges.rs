@@ -52,7 +52,8 @@ impl Gauges {
         Self { pools, ..self }
     }
 
-    /// Counts the inbox of a consumer too, and the consumer's lag at the broker. Several consumers add up.
+    /// Counts the inbox of a consumer too, and the consumer's lag at the broker. Several consumers
+    /// add up.
     #[must_use]
     pub fn with_consumer(mut self, broker: Broker, subscription: Subscription) -> Self {
         self.consumers.push((broker, subscription.clone()));
@@ -138,7 +139,8 @@ impl Gauges {
         .await;
     }
 
-    /// Logs the transaction that keeps vacuum from removing dead rows of the outbox, because claims grow slow.
+    /// Logs the transaction that keeps vacuum from removing dead rows of the outbox, because claims
+    /// grow slow.
     async fn report_old_transaction(&self) -> sqlx::Result<()> {
         let oldest = oldest_transaction(&self.db).await?;
         metrics::gauge!(metric::SNAPSHOT_AGE)
@@ -180,8 +182,8 @@ const COUNT_UNPUBLISHED: &str = concat!(
     ") states GROUP BY state"
 );
 
-/// Each count stops at 10,000, because it runs on the handlers' pool and every alert fires long before. The order makes it
-/// use the index, so that it does not read the events of other reasons.
+/// Each count stops at 10,000, because it runs on the handlers' pool and every alert fires long
+/// before. The order makes it use the index, so that it does not read the events of other reasons.
 const COUNT_INBOX: &str = "
     SELECT wanted.reason, sum(counted.count)::bigint
     FROM unnest($1::text[]) AS inbox (consumer)
@@ -221,11 +223,11 @@ pub async fn oldest_transaction(db: &PgPool) -> sqlx::Result<Option<OldTransacti
     sqlx::query_as(OLDEST_TRANSACTION).fetch_optional(db).await
 }
 
-/// A transaction holds back vacuum by its snapshot, or by its own changes: a session that has written and then
-/// idles has no snapshot.
+/// A transaction holds back vacuum by its snapshot, or by its own changes: a session that has
+/// written and then idles has no snapshot.
 ///
-/// Without pg_read_all_stats, the query sees only its own role, which covers the usual cause: the service itself. Some
-/// server processes have no user. A running vacuum blocks no other.
+/// Without pg_read_all_stats, the query sees only its own role, which covers the usual cause: the
+/// service itself. Some server processes have no user. A running vacuum blocks no other.
 const OLDEST_TRANSACTION: &str = "
 SELECT pid, application_name AS application, coalesce(usename::text, backend_type) AS database_user,
        coalesce(state, '') AS state,

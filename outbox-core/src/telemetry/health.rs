@@ -41,7 +41,8 @@ impl Health {
         self.update(component, reason.into(), |failure| failure.is_sticky = true);
     }
 
-    /// Reports the result of work that is retried. A failure is shown and logged once it has lasted 3 s.
+    /// Reports the result of work that is retried. A failure is shown and logged once it has lasted
+    /// 3 s.
     pub fn report<T, E: Error + 'static>(&self, component: &str, result: &Result<T, E>) {
         match result {
             Ok(_) => self.recover(component),
@@ -51,7 +52,8 @@ impl Health {
         }
     }
 
-    /// Reports a failure as [`Health::report`] does. `class` is that of its database error, if it has one.
+    /// Reports a failure as [`Health::report`] does. `class` is that of its database error, if it
+    /// has one.
     pub fn report_failure(
         &self,
         component: &str,
@@ -126,7 +128,8 @@ impl Health {
     }
 }
 
-/// Formats an error and its sources on one line, without repetitions and without the source line that sqlx appends.
+/// Formats an error and its sources on one line, without repetitions and without the source line
+/// that sqlx appends.
 pub fn error_chain(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();

@@ -1,7 +1,7 @@
 //! The spans of relay and consumer, and how they join the trace of the request that caused them.
 //!
-//! This crate creates plain `tracing` spans and knows no exporter. The program that exports them passes a
-//! [`TraceLink`], because only the exporter can turn a span into a `traceparent` and back.
+//! This crate creates plain `tracing` spans and knows no exporter. The program that exports them
+//! passes a [`TraceLink`], because only the exporter can turn a span into a `traceparent` and back.
 
 use tracing::Span;
 
@@ -36,7 +36,8 @@ impl TraceLink {
         span
     }
 
-    /// The span in which a consumer processes an event. Everything that the event causes joins this span's trace.
+    /// The span in which a consumer processes an event. Everything that the event causes joins this
+    /// span's trace.
     pub(crate) fn process(self, consumer: &str, envelope: &mut Envelope) -> Span {
         let span = tracing::trace_span!(
             target: TRACE, "process", otel.name = format!("process {}", envelope.event_type), otel.kind = "consumer",

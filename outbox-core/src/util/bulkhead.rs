@@ -6,8 +6,9 @@ use tokio::sync::Semaphore;
 
 /// Limits concurrent work, and keeps room for first attempts. All clones share the limit.
 ///
-/// An event that has failed will probably fail again, and often slowly: its call hangs, or its row is still locked.
-/// Behind a plain semaphore, a few hundred such events would hold every permit, and new events would queue behind them.
+/// An event that has failed will probably fail again, and often slowly: its call hangs, or its row
+/// is still locked. Behind a plain semaphore, a few hundred such events would hold every permit,
+/// and new events would queue behind them.
 #[derive(Debug, Clone)]
 pub(crate) struct Bulkhead {
     all: Arc<Semaphore>,

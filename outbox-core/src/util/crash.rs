@@ -1,7 +1,7 @@
 //! Crash points for fault injection, compiled only with the feature `crash-points`.
 //!
-//! `CRASH_AT=relay.after_ack` aborts the process on the first hit, and `relay.after_ack:5` on the fifth. A further
-//! `:panic` panics instead, and `:freeze` stops the process until SIGCONT.
+//! `CRASH_AT=relay.after_ack` aborts the process on the first hit, and `relay.after_ack:5` on the
+//! fifth. A further `:panic` panics instead, and `:freeze` stops the process until SIGCONT.
 
 /// Aborts the process here if `CRASH_AT` says so; nothing without the feature `crash-points`.
 #[doc(hidden)]
@@ -49,7 +49,8 @@ pub fn reached(name: &str) {
                     stop.is_ok_and(|status| status.success()),
                     "cannot be frozen at {name}"
                 );
-                // The kernel stops this thread a moment later. It waits here, so that it does not begin the next step.
+                // The kernel stops this thread a moment later. It waits here, so that it does not
+                // begin the next step.
                 std::thread::sleep(std::time::Duration::from_secs(1));
             }
             _ => std::process::abort(),

@@ -128,8 +128,8 @@ impl Protocol {
         }
     }
 
-    /// Another consumer may have committed since the lookup. An event that was out of order then has had no call, so it
-    /// is not applied.
+    /// Another consumer may have committed since the lookup. An event that was out of order then
+    /// has had no call, so it is not applied.
     pub fn apply(&self, state: &mut State, n: usize) {
         let Some(InFlight { event, step, .. }) = state.consumers[n] else {
             return;

@@ -1,20 +1,21 @@
 //! Model checks of the relay and consumer protocol.
 //!
-//! Start with `protocol.rs` for rules, state and actions. `relay.rs` and `consumer.rs` have the transitions, and
-//! `guarantees.rs` the properties. The tests check all runs, then remove each rule and show a counterexample.
+//! Start with `protocol.rs` for rules, state and actions. `relay.rs` and `consumer.rs` have the
+//! transitions, and `guarantees.rs` the properties. The tests check all runs, then remove each rule
+//! and show a counterexample.
 //!
 //! `data_loss/` and `wal.rs` are separate models.
 //!
-//! A step is one transaction, send or receive, and steps interleave in every order. There is no clock: any timer may
-//! fire at any moment. A process may crash anywhere, and loses its memory.
+//! A step is one transaction, send or receive, and steps interleave in every order. There is no
+//! clock: any timer may fire at any moment. A process may crash anywhere, and loses its memory.
 //!
-//! **Bounds.** Each rule relates two events or two processes, so there are two of each, and three events for chains. No
-//! counterexample needs more than two events and two faults. Relays and consumers share only the stream, so each side
-//! is also checked alone, with larger bounds.
+//! **Bounds.** Each rule relates two events or two processes, so there are two of each, and three
+//! events for chains. No counterexample needs more than two events and two faults. Relays and
+//! consumers share only the stream, so each side is also checked alone, with larger bounds.
 //!
-//! **Not modelled.** Backoff, batch sizes, lease renewal, broker deduplication, delivery order, failed events, dead
-//! letters and consumer batches. Nor is a claim's stale snapshot, which can only make a published event appear
-//! unpublished.
+//! **Not modelled.** Backoff, batch sizes, lease renewal, broker deduplication, delivery order,
+//! failed events, dead letters and consumer batches. Nor is a claim's stale snapshot, which can
+//! only make a published event appear unpublished.
 
 mod consumer;
 mod data_loss;
@@ -227,8 +228,8 @@ fn a_mark_before_the_ack_loses_an_event_with_the_relay() {
     assert_violated(guarantees::ALL_PUBLISHED, protocol, run);
 }
 
-/// Relay 0 releases and reclaims an event that relay 1 has leased. The guarantees hold, because any mark after an ack
-/// is true.
+/// Relay 0 releases and reclaims an event that relay 1 has leased. The guarantees hold, because any
+/// mark after an ack is true.
 #[test]
 fn without_the_fence_a_late_relay_ends_another_relays_lease() {
     let protocol = relays(&[1], 2).without(&[Rule::Fence]);

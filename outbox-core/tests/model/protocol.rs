@@ -16,9 +16,11 @@ pub enum Rule {
     AtomicAppend,
     /// An event under another's lease is not claimed before the lease has expired.
     Lease,
-    /// An event is claimed only if each earlier one of its aggregate is published or in the same claim.
+    /// An event is claimed only if each earlier one of its aggregate is published or in the same
+    /// claim.
     ClaimInOrder,
-    /// The events of an aggregate are sent one after the other, each after the ack of the one before.
+    /// The events of an aggregate are sent one after the other, each after the ack of the one
+    /// before.
     AwaitEachAck,
     /// An event is marked as published after its ack.
     MarkAfterAck,
@@ -49,7 +51,8 @@ pub struct Protocol {
     pub relays: usize,
     /// With none, deliveries stay with the broker.
     pub consumers: usize,
-    /// The fault budget: crashes, early lease expiries, lost responses, replays and inbox retention.
+    /// The fault budget: crashes, early lease expiries, lost responses, replays and inbox
+    /// retention.
     pub faults: u8,
     pub without: Vec<Rule>,
 }
@@ -103,7 +106,8 @@ pub struct Delivery {
     pub lease: Option<Lease>,
 }
 
-/// `lease_id` and `lock_until`. A lease that has expired stays on the row until another replaces it.
+/// `lease_id` and `lock_until`. A lease that has expired stays on the row until another replaces
+/// it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Lease {
     pub id: u8,
@@ -222,7 +226,8 @@ pub enum Action {
     Call(usize),
     /// The third party acts, and its response is lost.
     CallFails(usize),
-    /// The transaction: checks again under the lock, then writes inbox and effect, or parks the event.
+    /// The transaction: checks again under the lock, then writes inbox and effect, or parks the
+    /// event.
     Apply(usize),
     /// The effect is written, and the process dies before the inbox is.
     CrashInApply(usize),

@@ -52,7 +52,8 @@ impl Protocol {
         actions.push(Action::CrashRelay(n));
     }
 
-    /// A claim takes any subset of the free events, which covers batch size, backoff and `SKIP LOCKED`.
+    /// A claim takes any subset of the free events, which covers batch size, backoff and
+    /// `SKIP LOCKED`.
     fn claims(&self, state: &State) -> impl Iterator<Item = Vec<Event>> {
         let has_no_lease = |row: &Delivery| row.lease.is_none_or(|lease| lease.is_expired);
         let is_free = |row: &Delivery| {

@@ -1,8 +1,8 @@
 //! A WAL reader with polling as its fallback.
 //!
-//! One aggregate and its events. A reader sees each event once, in the order of the commits, and it may see a commit
-//! before other sessions do. Left out: the grace time, because polling may take an event at any moment here, and
-//! leases.
+//! One aggregate and its events. A reader sees each event once, in the order of the commits, and it
+//! may see a commit before other sessions do. Left out: the grace time, because polling may take an
+//! event at any moment here, and leases.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,5 @@
-//! The clock of the database steps by hours. To the SQL it is the same if the stored times move instead.
+//! The clock of the database steps by hours. To the SQL it is the same if the stored times move
+//! instead.
 
 use test_support::things::{TestOutbox, drain};
 use uuid::Uuid;

@@ -1,5 +1,5 @@
-//! The HTTP client that the providers share: credentials, timeouts, size limits, and failures that need no provider to
-//! interpret them.
+//! The HTTP client that the providers share: credentials, timeouts, size limits, and failures that
+//! need no provider to interpret them.
 
 use std::time::{Duration, SystemTime};
 
@@ -44,7 +44,8 @@ impl Client {
         Ok(client)
     }
 
-    /// Read for each request, because the credentials in it may rotate. Of `stripe+https`, only `https` remains.
+    /// Read for each request, because the credentials in it may rotate. Of `stripe+https`, only
+    /// `https` remains.
     pub fn base_url(&self) -> Result<Url, StartError> {
         let url = secret(URL_SETTING, &self.url)?;
         let scheme = url.split(':').next().unwrap_or_default();

@@ -146,8 +146,8 @@ impl HttpGateway {
     }
 }
 
-/// Fails if the gateway refuses the request itself. A 401 or a 404 is a fault of our settings, and must not
-/// decline an order.
+/// Fails if the gateway refuses the request itself. A 401 or a 404 is a fault of our settings, and
+/// must not decline an order.
 fn check_rejection(
     response: &Response,
     clean: impl Fn(&str) -> Option<String>,
@@ -159,7 +159,8 @@ fn check_rejection(
     ) {
         return Ok(());
     }
-    // An adapter may pass its provider's error on, so the usual places of a reason are accepted too.
+    // An adapter may pass its provider's error on, so the usual places of a reason are accepted
+    // too.
     let body: Value = serde_json::from_slice(&response.body).unwrap_or_default();
     let places = [
         "/reason",
@@ -190,8 +191,8 @@ fn redact(reason: &str, token: Option<&str>) -> String {
         .collect()
 }
 
-/// For responses to requests without the payment method, which therefore cannot be redacted. Only a code such as
-/// `card_expired` passes.
+/// For responses to requests without the payment method, which therefore cannot be redacted. Only a
+/// code such as `card_expired` passes.
 fn only_code(reason: &str) -> Option<String> {
     let is_code = reason
         .bytes()

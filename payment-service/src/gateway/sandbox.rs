@@ -18,7 +18,8 @@ const PENDING_TIME: Duration = Duration::from_secs(3);
 
 const ID_PREFIX: &str = "sandbox-";
 
-/// The sandbox remembers this many charges. An older one, or one of another process, counts as captured.
+/// The sandbox remembers this many charges. An older one, or one of another process, counts as
+/// captured.
 const CAPACITY: usize = 10_000;
 
 pub struct Sandbox {

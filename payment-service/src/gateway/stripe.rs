@@ -1,8 +1,8 @@
 //! Stripe, through its PaymentIntents API: <https://docs.stripe.com/api/payment_intents>.
 //!
-//! A charge is one PaymentIntent, and takes two calls. The first creates the intent, which moves no money. The service
-//! stores its id, and the second call confirms it. Stripe lets an intent succeed only once, so a repeated confirmation
-//! is harmless, whatever has become of an idempotency key.
+//! A charge is one PaymentIntent, and takes two calls. The first creates the intent, which moves no
+//! money. The service stores its id, and the second call confirms it. Stripe lets an intent succeed
+//! only once, so a repeated confirmation is harmless, whatever has become of an idempotency key.
 //!
 //! docs/gateway.md says which parts have never run against Stripe itself.
 
@@ -27,17 +27,20 @@ use super::{
 /// Without it, the account's default version would decide the shape of the responses.
 const API_VERSION: &str = "2024-06-20";
 
-/// An intent says `succeeded` even after a refund. Only the refunds of its charge show where the money is.
+/// An intent says `succeeded` even after a refund. Only the refunds of its charge show where the
+/// money is.
 const WITH_REFUNDS: (&str, &str) = ("expand[]", "latest_charge.refunds");
 
-/// Stripe counts these in other units than ISO 4217, so an amount would be wrong by a factor of 100:
+/// Stripe counts these in other units than ISO 4217, so an amount would be wrong by a factor of
+/// 100:
 /// <https://docs.stripe.com/currencies#special-cases>.
 const OTHER_MINOR_UNITS: [&str; 3] = ["ISK", "MGA", "UGX"];
 
 /// How far Stripe's search can be behind: <https://docs.stripe.com/search#data-freshness>.
 const SEARCH_LAG: Duration = Duration::from_hours(1);
 
-/// The difference between Stripe's clock and ours that is tolerated, and so the age of a webhook that is accepted.
+/// The difference between Stripe's clock and ours that is tolerated, and so the age of a webhook
+/// that is accepted.
 const CLOCK_TOLERANCE: Duration = Duration::from_mins(5);
 
 const WEBHOOK_SECRET_SETTING: &str = "GATEWAY_WEBHOOK_SECRET";
@@ -64,7 +67,8 @@ impl Gateway for Stripe {
     ) -> Result<Vec<Charge>, GatewayError> {
         let ids = match known {
             Known::Id(id) => vec![id.to_owned()],
-            // There may be an intent, but it will never move money. Finding it would take many requests.
+            // There may be an intent, but it will never move money. Finding it would take many
+            // requests.
             Known::Unconfirmed => Vec::new(),
             Known::Nothing => self.find_ids(payment_id).await?,
         };
@@ -79,7 +83,8 @@ impl Gateway for Stripe {
         let id = &*request.charge_id;
         let intent = self.retrieve(id).await?;
         let response = match intent.to_charge()?.status {
-            // A bank is at work, and Stripe cannot stop it. The service asks again, and then refunds.
+            // A bank is at work, and Stripe cannot stop it. The service asks again, and then
+            // refunds.
             ChargeStatus::Pending if intent.status == "processing" => {
                 return Ok(ChargeStatus::Pending);
             }
@@ -157,7 +162,8 @@ impl Gateway for Stripe {
                 .filter_map(move |pair| pair.trim().strip_prefix(name))
         };
 
-        // The signature covers the time, so a replay cannot alter it. While a secret is rolled, there are two.
+        // The signature covers the time, so a replay cannot alter it. While a secret is rolled,
+        // there are two.
         let time = values("t=").next().ok_or(WebhookError::InvalidSignature)?;
         let signed = [time.as_bytes(), b".", body].concat();
         let mut signatures = values("v1=").filter_map(|signature| hex::decode(signature).ok());
@@ -253,7 +259,8 @@ impl Stripe {
         else {
             return parse(&response);
         };
-        // A decline is an error here, and so is a second confirmation. The intent says which it was.
+        // A decline is an error here, and so is a second confirmation. The intent says which it
+        // was.
         let intent = self.retrieve(id).await?;
         match &*intent.status {
             "requires_confirmation" if error.is_about_order() => Err(error.rejected()),
@@ -266,8 +273,9 @@ impl Stripe {
         parse(&send(self.request(Method::GET, &["payment_intents", id], &[WITH_REFUNDS])?).await?)
     }
 
-    /// Finds the intents of a payment by their metadata. The search may lack the newest ones, so the list covers those.
-    /// Where there is no search, as for accounts in India, the list covers all that are younger than the order.
+    /// Finds the intents of a payment by their metadata. The search may lack the newest ones, so
+    /// the list covers those. Where there is no search, as for accounts in India, the list covers
+    /// all that are younger than the order.
     async fn find_ids(&self, payment_id: Uuid) -> Result<Vec<String>, GatewayError> {
         // A payment has the id of its `OrderCreated`, a UUIDv7.
         let ordered_at = payment_id
@@ -485,7 +493,8 @@ impl ApiError {
         Self::deserialize(&body["error"]).ok()
     }
 
-    /// Stripe has understood the request and refuses it, as opposed to our key, a conflict or an outage.
+    /// Stripe has understood the request and refuses it, as opposed to our key, a conflict or an
+    /// outage.
     fn is_about_request(&self, response: &Response) -> bool {
         matches!(
             response.status,
@@ -493,8 +502,8 @@ impl ApiError {
         ) && self.kind.as_deref() != Some("idempotency_error")
     }
 
-    /// The customer's input is at fault. Stripe also sends 400 for an account that is not activated, and that must
-    /// decline nothing.
+    /// The customer's input is at fault. Stripe also sends 400 for an account that is not
+    /// activated, and that must decline nothing.
     fn is_about_order(&self) -> bool {
         self.kind.as_deref() == Some("card_error")
             || matches!(
@@ -508,7 +517,8 @@ impl ApiError {
             || self.is_used_payment_method()
     }
 
-    /// A payment method without a Stripe customer pays only once. That error has no code, and names no parameter.
+    /// A payment method without a Stripe customer pays only once. That error has no code, and names
+    /// no parameter.
     fn is_used_payment_method(&self) -> bool {
         self.message
             .as_deref()

@@ -1,4 +1,5 @@
-//! The cost of `outbox_append` in the database, without the round trip and the commit of its caller.
+//! The cost of `outbox_append` in the database, without the round trip and the commit of its
+//! caller.
 
 use std::time::Instant;
 

@@ -1,4 +1,5 @@
-//! Events of one aggregate from append to effect, versus events of many. The library runs in this process.
+//! Events of one aggregate from append to effect, versus events of many. The library runs in this
+//! process.
 
 use std::time::{Duration, Instant};
 
@@ -20,7 +21,8 @@ const EVENTS: u64 = 10_000;
 const TIMEOUT: Duration = Duration::from_secs(600);
 
 pub async fn busy_aggregate(bench: &mut Bench) -> anyhow::Result<()> {
-    // Full size up to `--smaller 50`. Above that, as in the smoke test, it shrinks by one step for each 50.
+    // Full size up to `--smaller 50`. Above that, as in the smoke test, it shrinks by one step for
+    // each 50.
     let events = EVENTS / bench.smaller.div_ceil(50);
     let (one, many) = bench
         .alternate(

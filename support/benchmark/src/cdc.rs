@@ -58,7 +58,8 @@ pub async fn cdc(bench: &mut Bench) -> anyhow::Result<()> {
         bench
             .row(&format!("{per_commit} a commit"), "events/s", events(&wal))
             .baseline(events(&polling));
-        // The appends are included. To subtract their cost from another run would leave mostly noise.
+        // The appends are included. To subtract their cost from another run would leave mostly
+        // noise.
         let microseconds = |load: &Load| load.postgres_seconds * 1e6 / load.events;
         let metric = format!("PostgreSQL CPU, {per_commit} a commit");
         bench
@@ -76,7 +77,8 @@ pub async fn cdc(bench: &mut Bench) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A backlog that was there before the relay, and one that a single transaction commits while it runs.
+/// A backlog that was there before the relay, and one that a single transaction commits while it
+/// runs.
 pub async fn backlog(bench: &mut Bench) -> anyhow::Result<()> {
     for (metric, is_running) in [
         ("drain after a start", false),
@@ -178,7 +180,8 @@ impl Running {
     }
 }
 
-/// From the return of each commit until a subscriber of the stream's subjects has the event, at a steady rate.
+/// From the return of each commit until a subscriber of the stream's subjects has the event, at a
+/// steady rate.
 async fn latency(bench: &Bench, mode: Mode) -> anyhow::Result<Percentiles> {
     let outbox = Outbox::new(bench, 0).await?;
     let running = Running::start(&outbox, mode).await?;
@@ -320,7 +323,8 @@ async fn retained_bytes(db: &PgPool) -> anyhow::Result<Option<i64>> {
     Ok(query_scalar(retained_bytes).fetch_optional(db).await?)
 }
 
-/// CPU time that the server has used, with that of ended sessions. The kernel counts it in hundredths of a second.
+/// CPU time that the server has used, with that of ended sessions. The kernel counts it in
+/// hundredths of a second.
 async fn postgres_seconds(db: &PgPool) -> anyhow::Result<f64> {
     let pid = "SELECT split_part(pg_read_file('postmaster.pid'), E'\\n', 1)";
     let postmaster: String = query_scalar(pid).fetch_one(db).await?;
@@ -329,7 +333,8 @@ async fn postgres_seconds(db: &PgPool) -> anyhow::Result<f64> {
         let Ok(stat) = std::fs::read_to_string(process.path().join("stat")) else {
             continue;
         };
-        // The name of a process may have spaces. Behind it are its state, its parent and eleven other fields.
+        // The name of a process may have spaces. Behind it are its state, its parent and eleven
+        // other fields.
         let fields: Vec<&str> = stat
             .rsplit(')')
             .next()

@@ -1,4 +1,5 @@
-//! The shape of the Kubernetes example: three replicas of each service, separate relays, and a gateway that takes 300 ms.
+//! The shape of the Kubernetes example: three replicas of each service, separate relays, and a
+//! gateway that takes 300 ms.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

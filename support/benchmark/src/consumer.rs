@@ -1,4 +1,5 @@
-//! payment-service consumes a full stream, versus consuming and acknowledging it without a database.
+//! payment-service consumes a full stream, versus consuming and acknowledging it without a
+//! database.
 
 use std::time::{Duration, Instant};
 

@@ -81,8 +81,8 @@ pub async fn kill(bench: &mut Bench) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A relay holds a lease for milliseconds, so a kill at a random moment would usually cost nothing. This freezes one
-/// until it has caught it with a lease.
+/// A relay holds a lease for milliseconds, so a kill at a random moment would usually cost nothing.
+/// This freezes one until it has caught it with a lease.
 async fn kill_relay_with_lease(cluster: &Cluster) -> anyhow::Result<()> {
     let relay = &cluster.orders.relays[0];
     let worker = format!("%:{}:%", relay.pid().await);

@@ -80,7 +80,8 @@ async fn measure_latency(bench: &Bench, has_outliers: bool) -> anyhow::Result<(P
     ))
 }
 
-/// Starts a gateway that captures every charge, and returns its URL. With `has_outliers`, one call in 100 is slow.
+/// Starts a gateway that captures every charge, and returns its URL. With `has_outliers`, one call
+/// in 100 is slow.
 async fn serve(
     has_outliers: bool,
 ) -> anyhow::Result<(String, AbortOnDropHandle<std::io::Result<()>>)> {

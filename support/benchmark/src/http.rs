@@ -42,7 +42,8 @@ async fn compare_with_sql(bench: &mut Bench, settings: &[(&str, &str)]) -> anyho
 
 pub async fn http_with_relay(bench: &mut Bench) -> anyhow::Result<()> {
     let round = bench.load_duration / 4;
-    // A broker for each, because a service takes no orders while its stream has events that its database lacks.
+    // A broker for each, because a service takes no orders while its stream has events that its
+    // database lacks.
     let busy = bench.nats().await?;
     let quiet = bench.nats().await?;
     let (with, _) = order_service(bench, busy.url(), &[]).await?;

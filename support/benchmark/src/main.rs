@@ -212,7 +212,8 @@ impl Bench {
             .at_most(100.0);
     }
 
-    /// Measures two rates in turn, so that a machine that slows down slows both. Returns the mean of each.
+    /// Measures two rates in turn, so that a machine that slows down slows both. Returns the mean
+    /// of each.
     async fn alternate(
         &self,
         mut one: impl AsyncFnMut() -> anyhow::Result<f64>,

@@ -62,7 +62,8 @@ impl Pair {
             payments_db,
             _nats: nats,
         };
-        // As in a service that has seen little traffic: statements are prepared, and planned for tiny tables.
+        // As in a service that has seen little traffic: statements are prepared, and planned for
+        // tiny tables.
         pair.pay_backlog(50).await?;
         for db in [&pair.orders_db, &pair.payments_db] {
             sqlx::query("ANALYZE").execute(db).await?;
@@ -133,7 +134,8 @@ impl Pair {
     }
 }
 
-/// Milliseconds from the `BEGIN` of each paid order to the append of its `OrderPaid`, on the database's clock.
+/// Milliseconds from the `BEGIN` of each paid order to the append of its `OrderPaid`, on the
+/// database's clock.
 pub async fn placed_to_paid(orders_db: &PgPool, orders: &[Uuid]) -> anyhow::Result<Percentiles> {
     let sql = "SELECT extract(epoch FROM paid.created_at - orders.created_at)::float8 * 1000
                FROM orders JOIN outbox_events paid ON aggregate_id = id::text AND event_type = 'OrderPaid'

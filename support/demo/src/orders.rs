@@ -63,8 +63,8 @@ const PLANS: [Plan; 6] = [
     },
 ];
 
-/// Places one order after the other and returns how many did not reach the expected state. Shows the
-/// whole path of the first order and one line for each other order; all paths if `verbose`.
+/// Places one order after the other and returns how many did not reach the expected state. Shows
+/// the whole path of the first order and one line for each other order; all paths if `verbose`.
 pub async fn place_all(api: &Api, tracker: &Tracker, verbose: bool) -> usize {
     let mut failures = 0;
     for (number, plan) in PLANS.iter().enumerate() {

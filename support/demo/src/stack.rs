@@ -51,7 +51,8 @@ impl Stack {
 
     pub async fn stop(&self) -> anyhow::Result<()> {
         for service in self.services() {
-            // A frozen process does not see the signal to stop. One that has ended cannot be thawed.
+            // A frozen process does not see the signal to stop. One that has ended cannot be
+            // thawed.
             let _ = service.thaw().await;
             service.terminate(STOP_TIMEOUT).await?;
         }

@@ -1,4 +1,5 @@
-//! Adds a generated service to `docker-compose.yml`. It edits the text, so that comments and anchors survive.
+//! Adds a generated service to `docker-compose.yml`. It edits the text, so that comments and
+//! anchors survive.
 
 use anyhow::ensure;
 

@@ -116,7 +116,8 @@ pub async fn new_service(new: &NewService) -> anyhow::Result<()> {
 async fn build(service: &str) -> anyhow::Result<()> {
     // Renaming changes line lengths and import order.
     run(&["fmt", "--package", service]).await?;
-    // The first build writes the new package into Cargo.lock, and this test writes the AsyncAPI document.
+    // The first build writes the new package into Cargo.lock, and this test writes the AsyncAPI
+    // document.
     let describe = ["test", "--quiet", "--package", service, "--lib"];
     step(
         &format!("building {service} for the first time"),
@@ -275,7 +276,8 @@ impl NewService {
         Ok(scope)
     }
 
-    /// The consumed streams, each with its events. Also returns whether a view has a field of any JSON.
+    /// The consumed streams, each with its events. Also returns whether a view has a field of any
+    /// JSON.
     fn streams(&self, service: &str) -> anyhow::Result<(Vec<Scope>, bool)> {
         let names: BTreeSet<&String> = self.consumes.iter().map(|(stream, _)| stream).collect();
         let mut streams = Vec::new();

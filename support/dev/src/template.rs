@@ -1,7 +1,8 @@
-//! A template engine for compilable source. It replaces words, and repeats or removes marked regions.
+//! A template engine for compilable source. It replaces words, and repeats or removes marked
+//! regions.
 //!
-//! A comment line `dev: NAME` begins a region, and `dev: end` ends it. At the end of a line, the comment marks this line
-//! alone.
+//! A comment line `dev: NAME` begins a region, and `dev: end` ends it. At the end of a line, the
+//! comment marks this line alone.
 
 use std::collections::BTreeMap;
 use std::str::Lines;

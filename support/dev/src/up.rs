@@ -13,14 +13,16 @@ use tokio::net::TcpListener;
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Everything that runs. Fields are dropped in this order, so that the services end before their servers.
+/// Everything that runs. Fields are dropped in this order, so that the services end before their
+/// servers.
 struct Stack {
     services: Vec<Service>,
     nats: Nats,
     postgres: Postgres,
 }
 
-/// Starts everything. With `once`, ends as soon as every service is ready; otherwise stays until a signal.
+/// Starts everything. With `once`, ends as soon as every service is ready; otherwise stays until a
+/// signal.
 pub async fn up(once: bool) -> anyhow::Result<()> {
     let mut stop = ShutdownSignal::listen()?;
     let stack = tokio::select! {

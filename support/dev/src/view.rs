@@ -11,7 +11,8 @@ use crate::template::Scope;
 /// Keeps a field whose schema has no plain Rust type, such as a tagged union.
 const ANY: &str = "serde_json::Value";
 
-/// Those that fields are often named after. If one is missing here, the build of the new service fails and says so.
+/// Those that fields are often named after. If one is missing here, the build of the new service
+/// fails and says so.
 const KEYWORDS: [&str; 12] = [
     "as", "box", "crate", "final", "for", "in", "loop", "match", "move", "ref", "self", "type",
 ];
@@ -79,7 +80,8 @@ impl<'a> Views<'a> {
                 .to_upper_camel_case();
             return self.rust_type(&name, self.contract.resolve(schema));
         }
-        // utoipa writes an optional struct as `oneOf` null and the struct, and an optional scalar with two types.
+        // utoipa writes an optional struct as `oneOf` null and the struct, and an optional scalar
+        // with two types.
         if let Some([one, other]) = schema["oneOf"].as_array().map(Vec::as_slice) {
             if one["type"] == "null" {
                 return optional(self.rust_type(name, other));

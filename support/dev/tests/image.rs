@@ -1,4 +1,5 @@
-//! Tests the image of `docker compose build`, which has the feature `wal-tls`. It needs Linux and OpenSSL.
+//! Tests the image of `docker compose build`, which has the feature `wal-tls`. It needs Linux and
+//! OpenSSL.
 
 use std::process::Command;
 

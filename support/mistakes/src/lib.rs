@@ -1,4 +1,5 @@
-//! Common mistakes with events. Each runs under the fault that exposes it, and so does a shop built on outbox-core.
+//! Common mistakes with events. Each runs under the fault that exposes it, and so does a shop built
+//! on outbox-core.
 
 mod faults;
 mod mistakes;

@@ -145,8 +145,8 @@ impl Process {
         }
     }
 
-    /// Publishes an event and waits for the stream's ack. The broker drops a second message with the same event id
-    /// while it remembers the first.
+    /// Publishes an event and waits for the stream's ack. The broker drops a second message with
+    /// the same event id while it remembers the first.
     pub async fn publish(&self, event: &Event) -> Result<()> {
         let subject = format!("{}.{}", self.stream.subject_prefix, event.status);
         let message = PublishMessage::build()

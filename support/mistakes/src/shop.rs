@@ -27,7 +27,8 @@ const QUIET_PERIOD: Duration = Duration::from_millis(700);
 
 /// changes: what order-service has committed, the truth. charges: what billing made of it.
 /// deadline: a charge after this moment is late.
-/// orders: the version of each order, for outbox-core. outbox, inbox and relay_position: what the plain parts need.
+/// orders: the version of each order, for outbox-core. outbox, inbox and relay_position: what the
+/// plain parts need.
 const TABLES: &str = "
 CREATE TABLE changes (order_id bigint, status text, at timestamptz DEFAULT clock_timestamp(), position bigserial);
 CREATE TABLE charges (order_id bigint, status text, at timestamptz DEFAULT clock_timestamp(), position bigserial);
@@ -39,7 +40,8 @@ CREATE TABLE inbox (event_id text PRIMARY KEY);
 CREATE TABLE relay_position (last_id bigint);
 INSERT INTO relay_position VALUES (0)";
 
-/// Changes an order, in the caller's transaction. Positional, because a migration may rename the columns.
+/// Changes an order, in the caller's transaction. Positional, because a migration may rename the
+/// columns.
 pub async fn save(tx: &mut PgConnection, order: i64, status: &str) -> sqlx::Result<()> {
     sqlx::query("INSERT INTO changes VALUES ($1, $2)")
         .bind(order)
@@ -59,7 +61,8 @@ pub async fn charge(tx: &mut PgConnection, order: i64, status: &str) -> sqlx::Re
         .map(drop)
 }
 
-/// The broker recognises a message id for the shortest time that it allows, so that a run can wait for the end of it.
+/// The broker recognises a message id for the shortest time that it allows, so that a run can wait
+/// for the end of it.
 pub fn stream_config() -> StreamConfig {
     let mut config = StreamConfig::default();
     config.duplicate_window = Duration::from_millis(100);

@@ -87,7 +87,8 @@ impl ConnectionArgs {
     }
 }
 
-/// Connects to the database at `url` when it is first needed. `setting` names the URL in errors, and `name` is the name in the audit log.
+/// Connects to the database at `url` when it is first needed. `setting` names the URL in errors,
+/// and `name` is the name in the audit log.
 pub fn connect(setting: &str, url: &str, name: &str) -> Result<Operator, StartError> {
     // A query over all retained events takes minutes.
     let settings = ConnectionSettings::new(setting, url, "outboxctl")?

@@ -7,8 +7,8 @@ use serde_json::Value;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-/// Untrusted bytes as text. Invalid UTF-8 becomes `\xff`. Characters that could control a terminal or disguise text become
-/// `\u{1b}`. Line feeds and tabs stay.
+/// Untrusted bytes as text. Invalid UTF-8 becomes `\xff`. Characters that could control a terminal
+/// or disguise text become `\u{1b}`. Line feeds and tabs stay.
 pub fn escape(bytes: impl AsRef<[u8]>) -> String {
     let mut text = String::new();
     for chunk in bytes.as_ref().utf8_chunks() {

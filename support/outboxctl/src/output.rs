@@ -28,7 +28,8 @@ pub struct Output {
 
 impl Output {
     pub fn new(json: &impl Serialize) -> Self {
-        // Not through `Value`, which would round the numbers of a payload. Serializing these types cannot fail.
+        // Not through `Value`, which would round the numbers of a payload. Serializing these types
+        // cannot fail.
         Self {
             json: serde_json::to_string_pretty(json).unwrap_or_default() + "\n",
             ..Self::default()

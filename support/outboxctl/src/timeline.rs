@@ -82,7 +82,8 @@ impl Timeline {
         .await
     }
 
-    /// Includes the other events of the same requests. It serves live views, so it waits only briefly for the broker.
+    /// Includes the other events of the same requests. It serves live views, so it waits only
+    /// briefly for the broker.
     pub async fn correlated(
         operators: &[&Operator],
         broker: &Broker,

@@ -16,7 +16,8 @@ pub const CONNECTIONS: &str = "connections for requests";
 
 const TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Requests `/health/status` from an admin listener. Unless it is healthy, prints the reasons and returns exit code 1.
+/// Requests `/health/status` from an admin listener. Unless it is healthy, prints the reasons and
+/// returns exit code 1.
 pub async fn check_health(admin_addr: SocketAddr) -> ExitCode {
     // The client needs a crypto provider even without TLS.
     let _ = async_nats::rustls::crypto::ring::default_provider().install_default();

@@ -119,8 +119,9 @@ impl Service {
         self
     }
 
-    /// Runs a task of its own, named `name`, until its token is cancelled. If it ends before, the service ends. Every
-    /// instance of the service runs it: lock each row, and check its state under the lock.
+    /// Runs a task of its own, named `name`, until its token is cancelled. If it ends before, the
+    /// service ends. Every instance of the service runs it: lock each row, and check its state
+    /// under the lock.
     pub fn with_task<F: Future<Output = ()> + Send + 'static>(
         mut self,
         name: &'static str,
@@ -156,8 +157,8 @@ impl Service {
         }
     }
 
-    /// `probe` does the work of a request and rolls back. It runs at start and every second while requests fail. The
-    /// service is unready until it succeeds.
+    /// `probe` does the work of a request and rolls back. It runs at start and every second while
+    /// requests fail. The service is unready until it succeeds.
     pub fn with_readiness_probe<F>(
         self,
         probe: impl Fn(AppState) -> F + Send + Sync + 'static,

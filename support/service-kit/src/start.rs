@@ -51,7 +51,8 @@ pub fn run_program(
         Err(error) => return failure(&format!("{program}: {error}")),
     };
     let ended = runtime.block_on(running);
-    // Does not wait for blocking work, such as the search for a host name while the name server is down.
+    // Does not wait for blocking work, such as the search for a host name while the name server is
+    // down.
     runtime.shutdown_background();
     ended.unwrap_or_else(|error| {
         print_error(&format!("{program}: {error}"));

@@ -114,9 +114,10 @@ impl Supervisor {
         );
     }
 
-    /// Serves `router` until the shutdown, then lets open requests finish for half the grace period. The shutdown
-    /// begins `drain` after the signal, so that a load balancer sees red readiness while connections are still accepted.
-    /// A connection without a request is closed after `idle`.
+    /// Serves `router` until the shutdown, then lets open requests finish for half the grace
+    /// period. The shutdown begins `drain` after the signal, so that a load balancer sees red
+    /// readiness while connections are still accepted. A connection without a request is closed
+    /// after `idle`.
     pub fn serve(
         &mut self,
         name: &'static str,
@@ -150,8 +151,8 @@ impl Supervisor {
         self.signal.cancelled().await;
     }
 
-    /// Runs until SIGTERM, SIGINT or the end of a task. Then it drains (a second signal skips that) and stops within the
-    /// grace period.
+    /// Runs until SIGTERM, SIGINT or the end of a task. Then it drains (a second signal skips that)
+    /// and stops within the grace period.
     pub async fn run(mut self) -> ExitCode {
         self.health.recover(START);
         let drained = async {

@@ -85,7 +85,8 @@ impl Handler<NoteTaken> for Reader {
     }
 }
 
-/// Settings for a database of its own; returns the addresses of the HTTP API and of the admin listener too.
+/// Settings for a database of its own; returns the addresses of the HTTP API and of the admin
+/// listener too.
 async fn config(nats: &Nats) -> (ServiceConfig, String, String) {
     let database = new_database("shapes").await.unwrap();
     let address = || format!("127.0.0.1:{}", free_port());

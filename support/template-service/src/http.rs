@@ -1,7 +1,7 @@
 //! The HTTP API: clients create and read parcels.
 //!
-//! With `OIDC_ISSUER`, every route needs a token. For ownership, extract [`service_kit::http::Caller`], store its `id`, and
-//! check `may_access`.
+//! With `OIDC_ISSUER`, every route needs a token. For ownership, extract
+//! [`service_kit::http::Caller`], store its `id`, and check `may_access`.
 
 use axum::Json;
 use axum::extract::rejection::PathRejection;
@@ -28,7 +28,8 @@ pub fn routes(state: &AppState) -> OpenApiRouter {
         .with_state(state.clone())
 }
 
-/// Create one parcel. The client chooses its id, so that it can repeat a request without a response.
+/// Create one parcel. The client chooses its id, so that it can repeat a request without a
+/// response.
 #[utoipa::path(put, path = "/parcels/{id}", params(("id" = Uuid, Path)), responses(
     (status = CREATED, description = "The parcel is new."),
     (status = NO_CONTENT, description = "The parcel exists. Nothing changed."),

@@ -1,8 +1,8 @@
 //! template-service: a service for parcels, with an outbox and an inbox.
 
 // dev: only in the template
-// A comment that begins with `dev:` tells `cargo dev new` which lines to repeat or to leave out. sample-service and
-// its event stand for whatever `--consumes` names.
+// A comment that begins with `dev:` tells `cargo dev new` which lines to repeat or to leave out.
+// sample-service and its event stand for whatever `--consumes` names.
 // dev: end
 pub mod config;
 pub mod events;

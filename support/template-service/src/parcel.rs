@@ -1,4 +1,5 @@
-//! The parcel: a row, and the events that report its changes. Both commit in one transaction, or neither does.
+//! The parcel: a row, and the events that report its changes. Both commit in one transaction, or
+//! neither does.
 
 use outbox_core::{AppendError, BoxError, EventContext, Outbox, Transaction};
 use serde::Serialize;
@@ -40,8 +41,9 @@ pub(crate) async fn probe(outbox: Outbox) -> Result<(), BoxError> {
 }
 
 // dev: if it publishes
-/// Raises the version of the parcel, and appends the event under it. The row lock makes the events of each parcel commit in
-/// sequence. For a table without a version column, use `Transaction::append_next`.
+/// Raises the version of the parcel, and appends the event under it. The row lock makes the events
+/// of each parcel commit in sequence. For a table without a version column, use
+/// `Transaction::append_next`.
 pub async fn record<E: outbox_core::DomainEvent + Serialize>(
     tx: &mut Transaction,
     id: Uuid,

@@ -15,7 +15,8 @@ pub fn subscription() -> Subscription {
     Subscription::new(stream, SERVICE).starting_at(Start::Beginning)
 }
 
-/// One handler for each event type. A handler that calls another system is an `ExternalHandler`, registered with `on_external`.
+/// One handler for each event type. A handler that calls another system is an `ExternalHandler`,
+/// registered with `on_external`.
 pub fn handlers() -> Handlers {
     Handlers::new()
         // dev: for each consumed event
@@ -65,7 +66,8 @@ pub struct SamplePart {
 }
 
 // dev: end
-/// Derive ids from the event, never at random: after a restore a handler runs again, and must repeat the same change.
+/// Derive ids from the event, never at random: after a restore a handler runs again, and must
+/// repeat the same change.
 fn id_for(key: &str) -> Uuid {
     key.parse()
         .unwrap_or_else(|_| Uuid::new_v5(&Uuid::NAMESPACE_OID, key.as_bytes()))

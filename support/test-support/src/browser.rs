@@ -1,7 +1,8 @@
 //! A real browser: Chromium without a window, driven by the WebDriver protocol.
 //!
-//! thirtyfour would make serde_json keep the order of fields in every program of the workspace, and the services would
-//! respond differently here than in production. The licence of fantoccini's parts is not one of ours.
+//! thirtyfour would make serde_json keep the order of fields in every program of the workspace, and
+//! the services would respond differently here than in production. The licence of fantoccini's
+//! parts is not one of ours.
 
 use std::path::Path;
 use std::time::Duration;

@@ -58,7 +58,8 @@ async fn close(admin: &mut PgConnection, database: &str) -> anyhow::Result<()> {
         format!(r#"ALTER DATABASE "{database}" ALLOW_CONNECTIONS false"#),
     )
     .await?;
-    // A session that is still starting is not in pg_stat_activity yet. It holds a lock on its database until it is.
+    // A session that is still starting is not in pg_stat_activity yet. It holds a lock on its
+    // database until it is.
     let starting =
         "SELECT pg_terminate_backend(pid, $2) FROM pg_locks JOIN pg_database ON objid = oid
                     WHERE classid = 'pg_database'::regclass AND datname = $1";

@@ -53,7 +53,8 @@ impl Image {
         Ok(())
     }
 
-    /// Starts a container on `port` of 127.0.0.1. A port that Docker chose would change with each restart.
+    /// Starts a container on `port` of 127.0.0.1. A port that Docker chose would change with each
+    /// restart.
     pub(crate) async fn start(
         &self,
         port: u16,

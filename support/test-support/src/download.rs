@@ -22,14 +22,16 @@ const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 pub(crate) struct Download {
     /// The folder in `target/e2e`.
     pub(crate) folder: &'static str,
-    /// A shell script that runs in the empty folder. It puts the programs into `bin`, or prints what to install.
+    /// A shell script that runs in the empty folder. It puts the programs into `bin`, or prints
+    /// what to install.
     pub(crate) script: &'static str,
 }
 
 impl Download {
     /// Returns the path of the program, after downloading it if necessary.
     pub(crate) async fn fetch(&self, wanted: &Installed) -> anyhow::Result<PathBuf> {
-        // Holds the folder of a complete download. conda's programs work only at the path where they were installed.
+        // Holds the folder of a complete download. conda's programs work only at the path where
+        // they were installed.
         let record = cache_folder()?.join(format!("{}.path", self.folder));
         // Tests and `cargo dev` may start at the same time.
         let lock = File::options().create(true).append(true).open(&record)?;

@@ -10,7 +10,8 @@ use crate::{Nats, Postgres, Service, free_port, is_free, short_path, workspace};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Starts a service on its documented ports, with a database that has its name. Adds to `moved` what replaces a taken port.
+/// Starts a service on its documented ports, with a database that has its name. Adds to `moved`
+/// what replaces a taken port.
 pub async fn start(
     name: &str,
     postgres: &Postgres,

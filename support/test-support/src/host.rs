@@ -66,7 +66,8 @@ struct User {
     gid: u32,
 }
 
-/// PostgreSQL refuses to run as root, and no server should: a server that root starts runs as `nobody`.
+/// PostgreSQL refuses to run as root, and no server should: a server that root starts runs as
+/// `nobody`.
 static SERVER_USER: LazyLock<Option<User>> = LazyLock::new(|| {
     if !rustix::process::geteuid().is_root() {
         return None;

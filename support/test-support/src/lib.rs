@@ -1,5 +1,5 @@
-//! Real servers for tests: PostgreSQL, NATS with JetStream, PgBouncer, Prometheus, and a proxy that breaks connections.
-//! [`Service`] runs the workspace's own programs beside them.
+//! Real servers for tests: PostgreSQL, NATS with JetStream, PgBouncer, Prometheus, and a proxy that
+//! breaks connections. [`Service`] runs the workspace's own programs beside them.
 //!
 //! ```no_run
 //! # async fn example() -> anyhow::Result<()> {
@@ -14,8 +14,8 @@
 //! 1. a running server, named by `E2E_DATABASE_URL` (with the right to create databases) or
 //!    `E2E_NATS_URL`;
 //! 2. Docker, through testcontainers;
-//! 3. `postgres` (15 or newer) or `nats-server` (2.12 or newer) on this machine. A missing one is downloaded into `target/`
-//!    once, by the scripts in the folder `download`.
+//! 3. `postgres` (15 or newer) or `nats-server` (2.12 or newer) on this machine. A missing one is
+//!    downloaded into `target/` once, by the scripts in the folder `download`.
 //!
 //! `E2E_SERVERS=given`, `docker` or `local` allows only one source. A server that this crate
 //! starts listens on a free port of 127.0.0.1, does not run as root, and ends with the process that

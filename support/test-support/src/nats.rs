@@ -67,7 +67,8 @@ impl Nats {
         }
     }
 
-    /// Returns a server without these streams. On an external server, deletes them and serializes the tests.
+    /// Returns a server without these streams. On an external server, deletes them and serializes
+    /// the tests.
     pub async fn without_streams(streams: &[&str]) -> anyhow::Result<Self> {
         static EXTERNAL: LazyLock<Arc<Mutex<()>>> = LazyLock::new(Arc::default);
         let mut nats = Self::get().await?;
@@ -194,13 +195,14 @@ impl Nats {
         self.server.resource()
     }
 
-    /// Schedules a shell script that edits the folder `store`. It is part of the next start, because nothing can run in a
-    /// stopped container.
+    /// Schedules a shell script that edits the folder `store`. It is part of the next start,
+    /// because nothing can run in a stopped container.
     pub(crate) async fn before_next_start(&self, script: &str) -> anyhow::Result<()> {
         self.server.shell(&format!("echo '{script}' >hook")).await
     }
 
-    /// Removes the files of a durable from the running server, as a deletion does that races with its creation.
+    /// Removes the files of a durable from the running server, as a deletion does that races with
+    /// its creation.
     pub async fn remove_durable_files(&self, stream: &str, durable: &str) -> anyhow::Result<()> {
         self.server
             .shell(&format!(

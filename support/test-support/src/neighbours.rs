@@ -1,6 +1,7 @@
 //! The streams of the services that a test of the pair does not start.
 //!
-//! Once order-service subscribes to a service of yours, `outboxctl status` reports a problem until that stream exists.
+//! Once order-service subscribes to a service of yours, `outboxctl status` reports a problem until
+//! that stream exists.
 
 use std::time::Duration;
 
@@ -15,7 +16,8 @@ const PAIR: [&str; 2] = ["order-service", "payment-service"];
 const INTERVAL: Duration = Duration::from_millis(250);
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// If `program` is one of the pair, keeps an empty stream of each other service on the broker until the result is dropped.
+/// If `program` is one of the pair, keeps an empty stream of each other service on the broker until
+/// the result is dropped.
 pub(crate) fn provide_streams(
     program: &str,
     nats_url: Option<&str>,

@@ -218,7 +218,8 @@ pub async fn run_at_a_terminal(ctl: &Ctl, arguments: &[&str]) -> String {
         .stdout(terminal);
     let mut child = command.env("TERM", "xterm").spawn().unwrap();
     child.wait().await.unwrap();
-    // No other process holds the terminal now: reading the screen ends with an error instead of waiting.
+    // No other process holds the terminal now: reading the screen ends with an error instead of
+    // waiting.
     drop(command);
     let mut shown = Vec::new();
     let _ = File::from(screen).read_to_end(&mut shown);

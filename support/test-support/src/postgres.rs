@@ -45,7 +45,8 @@ pub(crate) static KIND: Kind = Kind {
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Every test may read the write-ahead log, and all at once. A session that a test left half open lives for a minute.
+/// Every test may read the write-ahead log, and all at once. A session that a test left half open
+/// lives for a minute.
 const SETTINGS: [&str; 4] = [
     "max_connections=500",
     "wal_level=logical",
@@ -227,7 +228,8 @@ impl Postgres {
     }
 }
 
-/// Creates an empty database whose name begins with `prefix` on [`Postgres::shared`], and returns its URL.
+/// Creates an empty database whose name begins with `prefix` on [`Postgres::shared`], and returns
+/// its URL.
 pub async fn new_database(prefix: &str) -> anyhow::Result<String> {
     Postgres::shared().await?.create_database(prefix).await
 }

@@ -48,7 +48,8 @@ pub async fn program(name: &str) -> anyhow::Result<PathBuf> {
     Ok(program_folder()?.join(name))
 }
 
-/// Builds programs with the profile and the features of this process, so that no dependency compiles twice.
+/// Builds programs with the profile and the features of this process, so that no dependency
+/// compiles twice.
 pub async fn build(names: &[&str]) -> anyhow::Result<()> {
     static BUILT: Mutex<BTreeSet<String>> = Mutex::const_new(BTreeSet::new());
     let mut built = BUILT.lock().await;
@@ -94,7 +95,8 @@ pub async fn build(names: &[&str]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Programs run from a folder for their features, because a build with other features replaces cargo's own files.
+/// Programs run from a folder for their features, because a build with other features replaces
+/// cargo's own files.
 fn program_folder() -> anyhow::Result<PathBuf> {
     let folder = build_folder()?.join(if cfg!(feature = "crash-points") {
         "crash-points"
@@ -105,8 +107,8 @@ fn program_folder() -> anyhow::Result<PathBuf> {
     Ok(folder)
 }
 
-/// Replaces `to` atomically with a hard link. A copy could fail to start with `ETXTBSY`, if another thread forks while it is
-/// open for writing.
+/// Replaces `to` atomically with a hard link. A copy could fail to start with `ETXTBSY`, if another
+/// thread forks while it is open for writing.
 fn link(from: &Path, to: &Path) -> std::io::Result<()> {
     let temporary = to.with_extension(std::process::id().to_string());
     std::fs::hard_link(from, &temporary)?;

@@ -98,8 +98,9 @@ impl Proxy {
             .send_modify(|faults| faults.blackhole_below = next_id);
     }
 
-    /// Like [`Self::blackhole`], but PostgreSQL pings still pass for a second. sqlx pings a released connection without a timeout,
-    /// which is a known limit: see "Half-open connections" in docs/deploy.md.
+    /// Like [`Self::blackhole`], but PostgreSQL pings still pass for a second. sqlx pings a
+    /// released connection without a timeout, which is a known limit: see "Half-open connections"
+    /// in docs/deploy.md.
     pub async fn blackhole_after_pings(&self) {
         self.faults
             .send_modify(|faults| faults.forwards_pings = true);

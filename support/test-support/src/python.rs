@@ -8,8 +8,8 @@ use tokio::sync::Mutex;
 use crate::find::run;
 use crate::host::cache_folder;
 
-/// schemathesis with the library that makes its requests, so that a seed always means the same requests; and the schemas of
-/// Kubernetes.
+/// schemathesis with the library that makes its requests, so that a seed always means the same
+/// requests; and the schemas of Kubernetes.
 const PACKAGES: [&str; 4] = [
     "cloudevents==2.2.0",
     "schemathesis==4.32.5",
@@ -17,7 +17,8 @@ const PACKAGES: [&str; 4] = [
     "kubernetes-validate==1.37.0",
 ];
 
-/// The folder with these packages, which other Python programs do not see. The first call installs them.
+/// The folder with these packages, which other Python programs do not see. The first call installs
+/// them.
 pub async fn python_packages() -> anyhow::Result<PathBuf> {
     install_python_packages(&PACKAGES).await
 }

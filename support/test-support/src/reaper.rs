@@ -1,7 +1,7 @@
 //! Cleans up programs, folders and containers, however this process exits.
 //!
-//! Destructors do not run after Ctrl-C, `kill -9` or for statics. So a reaper shell blocks on a pipe, which the kernel
-//! closes when this process exits, and then cleans up.
+//! Destructors do not run after Ctrl-C, `kill -9` or for statics. So a reaper shell blocks on a
+//! pipe, which the kernel closes when this process exits, and then cleans up.
 
 use std::io::{self, Write};
 use std::os::unix::process::CommandExt;
@@ -13,7 +13,8 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::wait::wait_until;
 
-/// `exec` preserves the process id and exit status. The reaper is a grandchild, so the program has no unexpected child.
+/// `exec` preserves the process id and exit status. The reaper is a grandchild, so the program has
+/// no unexpected child.
 const REAPER_SCRIPT: &str = r#"
 exec 3<&0 </dev/null
 program=$$ signal=$1
@@ -37,7 +38,8 @@ exec 3<&-
 exec "$@"
 "#;
 
-/// Returns a command for [`Program::spawn`]. The program receives `exit_signal` when this process exits.
+/// Returns a command for [`Program::spawn`]. The program receives `exit_signal` when this process
+/// exits.
 pub fn reaped_command(program: &Path, exit_signal: &str) -> Command {
     let mut command = Command::new("sh");
     command
@@ -53,7 +55,8 @@ pub struct Program {
 }
 
 impl Program {
-    /// Starts a [`reaped_command`] command in a process group of its own, which Ctrl-C does not reach.
+    /// Starts a [`reaped_command`] command in a process group of its own, which Ctrl-C does not
+    /// reach.
     pub fn spawn(mut command: Command) -> io::Result<Self> {
         let mut child = command.stdin(Stdio::piped()).process_group(0).spawn()?;
         let reaper_pipe = child.stdin.take();

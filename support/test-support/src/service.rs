@@ -23,7 +23,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// One running program of the workspace, such as `order-service`.
 ///
-/// It is killed on drop, or when this process exits. It logs to `target/e2e/logs`; a panicking test prints the tail.
+/// It is killed on drop, or when this process exits. It logs to `target/e2e/logs`; a panicking test
+/// prints the tail.
 pub struct Service {
     name: String,
     program: PathBuf,
@@ -64,8 +65,8 @@ impl Service {
         Ok(service)
     }
 
-    /// Starts this program, which [`Service::start`] would build first. The tests of a service's own package know it as
-    /// `env!("CARGO_BIN_EXE_<its name>")`.
+    /// Starts this program, which [`Service::start`] would build first. The tests of a service's
+    /// own package know it as `env!("CARGO_BIN_EXE_<its name>")`.
     pub fn start_program(
         program: impl Into<PathBuf>,
         settings: &[(&str, &str)],
@@ -81,7 +82,8 @@ impl Service {
             .map(|(variable, value)| (variable.to_string(), value.to_string()))
             .collect();
         // dev: example
-        // First, because the last setting of a name counts. It also keeps a real gateway in the environment from tests.
+        // First, because the last setting of a name counts. It also keeps a real gateway in the
+        // environment from tests.
         settings.insert(0, ("PAYMENT_GATEWAY_URL".to_owned(), "sandbox".to_owned()));
         // dev: end
         choose_relay(&mut settings);
@@ -230,12 +232,14 @@ pub fn relay_is_cdc() -> bool {
     std::env::var("E2E_RELAY").as_deref() == Ok("cdc")
 }
 
-/// Returns true if `E2E_POOLER=transaction` asks the tests to put PgBouncer between each program and its database.
+/// Returns true if `E2E_POOLER=transaction` asks the tests to put PgBouncer between each program
+/// and its database.
 fn uses_pooler() -> bool {
     std::env::var("E2E_POOLER").as_deref() == Ok("transaction")
 }
 
-/// Applies defaults: `RELAY=cdc` if `E2E_RELAY=cdc`, and for CDC `REPLICATION_URL` from `DATABASE_URL`.
+/// Applies defaults: `RELAY=cdc` if `E2E_RELAY=cdc`, and for CDC `REPLICATION_URL` from
+/// `DATABASE_URL`.
 fn choose_relay(settings: &mut Vec<(String, String)>) {
     // Of two settings with one name, the last one counts.
     let value = |settings: &[(String, String)], variable: &str| {

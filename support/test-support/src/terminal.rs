@@ -1,6 +1,7 @@
 //! Terminal styles and progress output.
 //!
-//! Where standard error is not a terminal, or `NO_COLOR` is set, the same lines come without colour.
+//! Where standard error is not a terminal, or `NO_COLOR` is set, the same lines come without
+//! colour.
 
 use std::io::IsTerminal;
 use std::process::ExitCode;
@@ -29,7 +30,8 @@ pub const CYAN: Style = AnsiColor::Cyan.on_default().bold();
 /// Ends any other style.
 pub const PLAIN: Reset = Reset;
 
-/// Prints a line on standard output. `anstream::println!` would panic once its reader has gone, as `head` does.
+/// Prints a line on standard output. `anstream::println!` would panic once its reader has gone, as
+/// `head` does.
 #[macro_export]
 macro_rules! print_line {
     ($($text:tt)*) => {{

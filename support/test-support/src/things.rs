@@ -321,7 +321,8 @@ impl TestRelay {
         self.inner.run_once().await
     }
 
-    /// Verifies the stream, as the reconciler does. From the first call on, the relay's acks depend on it.
+    /// Verifies the stream, as the reconciler does. From the first call on, the relay's acks depend
+    /// on it.
     pub async fn verify(&self) {
         let new = || {
             StreamCheck::new(

@@ -2,7 +2,8 @@
 
 use super::{Drill, Services, restore, save};
 
-/// The broker's backup is the oldest. order-service's is the newest and has every order, so all data is recoverable.
+/// The broker's backup is the oldest. order-service's is the newest and has every order, so all
+/// data is recoverable.
 async fn assert_full_recovery(services: Services) {
     let drill = Drill::with_replicas().await;
     let mut orders = drill.place_paid(3).await;

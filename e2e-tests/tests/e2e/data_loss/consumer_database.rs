@@ -3,7 +3,8 @@
 use super::{Drill, Services, WAIT_TIMEOUT, await_incident, eventually, incidents, restore, save};
 use crate::support::load::{await_more_paid_orders, under_load};
 
-/// Only messages below the ack floor count as lost. The consumer applies the others again without an incident.
+/// Only messages below the ack floor count as lost. The consumer applies the others again without
+/// an incident.
 async fn await_ack_floor(drill: &Drill) {
     let stream = drill
         .pair

@@ -1,6 +1,7 @@
 //! Data loss drills for the broker and both databases.
 //!
-//! Afterwards every order is final, money has moved once, the audit passes and the incident is recorded.
+//! Afterwards every order is final, money has moved once, the audit passes and the incident is
+//! recorded.
 
 mod all_stores;
 mod broker;

@@ -66,7 +66,8 @@ async fn an_operator_decides(services: Services) {
     assert!(response.header("retry-after").is_some(), "{response:?}");
     let [ctl, _] = drill.operators();
     ctl.await_problem("outbox_rolled_back").await;
-    // The consumer keeps retrying parked events, so the tables cannot be compared around the dry run.
+    // The consumer keeps retrying parked events, so the tables cannot be compared around the dry
+    // run.
     let dry = ctl
         .json(&["incidents", "resolve", "outbox_rolled_back"])
         .await;
@@ -153,7 +154,8 @@ async fn lost_orders_repaired_as_the_runbook_says_are_all_there() {
     drill.assert_recovered(&orders).await;
 }
 
-/// Without the producer's own check: an event under a known sequence is not the event that is known.
+/// Without the producer's own check: an event under a known sequence is not the event that is
+/// known.
 #[tokio::test]
 async fn another_event_under_a_known_sequence_is_a_dead_letter() {
     let drill = Drill::start().await;

@@ -92,7 +92,8 @@ async fn leader_of(nodes: &[Nats], stream: &str) -> usize {
         .expect("nodes are named by their numbers")
 }
 
-/// Each stream and each consumer is a group of its own, which works as long as two of its three nodes do.
+/// Each stream and each consumer is a group of its own, which works as long as two of its three
+/// nodes do.
 async fn replicas_are_current(node: &Nats) -> Result<(), String> {
     let jetstream = node.jetstream().await.map_err(|error| error.to_string())?;
     for stream in ["ORDERS", "PAYMENTS"] {

@@ -1,4 +1,5 @@
-//! Crashes and restarts a service at each crash point, under load. See the table in docs/architecture.md.
+//! Crashes and restarts a service at each crash point, under load. See the table in
+//! docs/architecture.md.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -170,7 +171,8 @@ async fn assert_survives_crash(target: Victim, point: &str, again: Repeat) {
         .await;
 }
 
-/// Places an order with retries, cancelling every fourth. Returns its id and whether the response was replayed.
+/// Places an order with retries, cancelling every fourth. Returns its id and whether the response
+/// was replayed.
 async fn client(orders_url: &str, n: u64) -> (Uuid, bool) {
     let http = http_client();
     // The orders arrive at a steady pace.

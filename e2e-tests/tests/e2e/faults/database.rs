@@ -1,4 +1,5 @@
-//! During database faults clients get 503. Services recover unaided, and no event uses up an attempt.
+//! During database faults clients get 503. Services recover unaided, and no event uses up an
+//! attempt.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -76,7 +77,8 @@ async fn after_a_failover_to_a_read_only_server_no_session_to_it_is_kept() {
     .await;
     assert!(placed.rejections > 0);
 
-    // Use every pooled connection, to show that none is read-only. Several rounds avoid the 3 s acquire timeout.
+    // Use every pooled connection, to show that none is read-only. Several rounds avoid the 3 s
+    // acquire timeout.
     let mut placed = placed;
     for _ in 0..5 {
         let orders = join_all((0..11).map(|_| pair.place(100, "EUR"))).await;
@@ -238,7 +240,8 @@ async fn tables_locked_beyond_the_timeout_only_delay_events() {
     assert_no_failed_attempts(&pair).await;
 }
 
-/// A proxy that cuts the connection at every second `COMMIT`, alternately before and after the server executes it.
+/// A proxy that cuts the connection at every second `COMMIT`, alternately before and after the
+/// server executes it.
 struct CommitCutter {
     is_enabled: Arc<AtomicBool>,
     commits: Arc<AtomicUsize>,

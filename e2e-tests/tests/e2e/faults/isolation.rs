@@ -1,5 +1,5 @@
-//! Guarantee 5 at volume: from a seed, a share of the aggregates fails, hangs, is locked, has a gap or has a dead letter.
-//! The others complete meanwhile, and all complete after the repair.
+//! Guarantee 5 at volume: from a seed, a share of the aggregates fails, hangs, is locked, has a gap
+//! or has a dead letter. The others complete meanwhile, and all complete after the repair.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -265,10 +265,11 @@ impl Scenario {
         }
     }
 
-    /// While only bad aggregates remain, the work depends on the instances and the time, and not on how many events wait.
-    /// A slow machine does less of it.
+    /// While only bad aggregates remain, the work depends on the instances and the time, and not on
+    /// how many events wait. A slow machine does less of it.
     async fn assert_waiting_is_cheap(&self) {
-        // The budget keeps the tokens of a success for two seconds, and a claimed retry may wait for a hanging call.
+        // The budget keeps the tokens of a success for two seconds, and a claimed retry may wait
+        // for a hanging call.
         let quiet = "SELECT count(*) FROM processed_events WHERE processed_at > now() - interval '4 seconds'";
         self.await_number(quiet, 0).await;
         let started_at = Instant::now();
@@ -284,7 +285,8 @@ impl Scenario {
         .await;
         let retries = self.retries() - retries_before;
         let statements = self.number(STATEMENTS).await - statements_before;
-        // Most statements of a retry follow its call, and that of a locked aggregate may have been made before the count began.
+        // Most statements of a retry follow its call, and that of a locked aggregate may have been
+        // made before the count began.
         let finished = self.number(FAILURES).await - failures_before;
         println!("{statements} statements; {retries} retries started and {finished} finished");
         let instance_seconds = INSTANCES * (started_at.elapsed().as_secs() as usize + 3);

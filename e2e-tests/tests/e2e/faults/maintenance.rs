@@ -1,5 +1,5 @@
-//! Database maintenance under running services: events use up no attempts, clients get 503, and readiness gives the
-//! reason.
+//! Database maintenance under running services: events use up no attempts, clients get 503, and
+//! readiness gives the reason.
 
 use std::time::{Duration, Instant};
 
@@ -137,7 +137,8 @@ async fn an_event_that_fails_alone_is_a_dead_letter_while_others_are_paid() {
 async fn services_recover_from_migrations_without_a_restart() {
     let pair = single_attempt_pair().start().await;
     let place_and_pay = async || {
-        // More than one session has prepared its statements. A stale one responds with 503 until it is replaced.
+        // More than one session has prepared its statements. A stale one responds with 503 until it
+        // is replaced.
         for id in futures::future::join_all((0..10).map(|_| pair.place_with_retries(100))).await {
             eventually(WAIT_TIMEOUT, "the order is paid", async || {
                 let statuses = (

@@ -7,13 +7,14 @@ use test_support::{Nats, Proxy, eventually, new_database};
 use crate::support::WAIT_TIMEOUT;
 use crate::support::load::{await_more_paid_orders, under_load};
 
-/// A request in flight may fail, or commit without a response. So clients retry under their idempotency key, and each must
-/// end with exactly one paid order.
+/// A request in flight may fail, or commit without a response. So clients retry under their
+/// idempotency key, and each must end with exactly one paid order.
 async fn no_order_is_lost(pair: &Pair, fault: impl Future<Output = ()>) {
     let (placed, ()) = under_load(pair, async {
         await_more_paid_orders(pair).await;
         fault.await;
-        // The load ends before the services recover, so that the backlog does not depend on how long that takes.
+        // The load ends before the services recover, so that the backlog does not depend on how
+        // long that takes.
         let orders = async || count(&pair.orders_db, "aggregate_sequence = 1").await;
         let before = orders().await;
         eventually(3 * WAIT_TIMEOUT, "more orders are accepted", async || {

@@ -222,7 +222,8 @@ async fn orders_are_paid_while_one_transaction_locks_sixty_others() {
     pair.assert_guarantees(&orders).await;
 }
 
-/// Allows some calls, then announces a wait of a second, and counts the calls that arrive within it.
+/// Allows some calls, then announces a wait of a second, and counts the calls that arrive within
+/// it.
 #[derive(Default)]
 struct RateLimit {
     allowed: usize,

@@ -413,7 +413,8 @@ async fn a_body_of_64_kib_is_read_and_one_byte_more_is_too_large() {
     ] {
         send_raw(service, &request).await.problem(413);
     }
-    // A client reads this response even while it still sends, as long as the service does not hang up on it.
+    // A client reads this response even while it still sends, as long as the service does not hang
+    // up on it.
     for length in [LIMIT + 1, 2 * LIMIT, 16 * LIMIT] {
         let request = orders
             .post("/orders")

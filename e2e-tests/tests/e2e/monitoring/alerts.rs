@@ -73,7 +73,8 @@ async fn insert(db: &PgPool, aggregates: i64, sequences: RangeInclusive<i64>, ev
         .unwrap();
 }
 
-/// A pair, and an isolated order-service whose broker and database faults do not mask the pair's alerts.
+/// A pair, and an isolated order-service whose broker and database faults do not mask the pair's
+/// alerts.
 struct Fixture {
     pair: Pair,
     gateway: MockGateway,
@@ -231,8 +232,8 @@ impl Fixture {
         idle
     }
 
-    /// One event that can never be published and its follower, one that its consumer rejects, one whose
-    /// predecessor never comes: none of them in another's way.
+    /// One event that can never be published and its follower, one that its consumer rejects, one
+    /// whose predecessor never comes: none of them in another's way.
     async fn insert_stuck_events(&self) {
         insert(&self.pair.orders_db, 1, 1..=2, "Not a token").await;
         insert(&self.pair.orders_db, 1, 2..=2, "OrderPaid").await;

@@ -69,7 +69,8 @@ async fn open_idle_transaction(pair: &Pair) -> PgConnection {
     idle
 }
 
-/// Inserts an incident and four events: unpublishable, blocked, scheduled, and one that always loses its lease.
+/// Inserts an incident and four events: unpublishable, blocked, scheduled, and one that always
+/// loses its lease.
 async fn insert_stuck_events(pair: &Pair) {
     let sql = "
         INSERT INTO data_loss_incidents (incident_id, kind, stream, first_sequence, last_sequence, events, resolved_at)
@@ -129,7 +130,8 @@ async fn every_metric_appears_with_its_labels_once_its_cause_happened() {
     let order = pair.place(200, "EUR").await.id;
     pair.await_status(order, "paid").await;
     let _idle = open_idle_transaction(&pair).await;
-    // Retention runs at startup. CDC cannot resume, because the idle transaction blocks the new slot.
+    // Retention runs at startup. CDC cannot resume, because the idle transaction blocks the new
+    // slot.
     pair.orders[0].kill().await.unwrap();
     pair.orders[0].restart().await.unwrap();
     pair.orders[0].wait_until_ready(WAIT_TIMEOUT).await.unwrap();

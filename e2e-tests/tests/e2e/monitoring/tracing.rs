@@ -33,7 +33,8 @@ struct Span {
 
 type Spans = Arc<Mutex<BTreeMap<String, Vec<Span>>>>;
 
-/// A receiver of OTLP over HTTP that keeps the spans by name. A duplicate delivery has a span of its own.
+/// A receiver of OTLP over HTTP that keeps the spans by name. A duplicate delivery has a span of
+/// its own.
 async fn receiver() -> (String, Spans) {
     let spans = Spans::default();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

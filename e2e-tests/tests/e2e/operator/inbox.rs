@@ -13,8 +13,8 @@ use crate::support::orders::{
 };
 use crate::support::outboxctl::payments_ctl;
 
-/// A pair that cannot charge until [`allow_charges`], with three orders whose charges are dead letters, each with a
-/// cancellation behind it.
+/// A pair that cannot charge until [`allow_charges`], with three orders whose charges are dead
+/// letters, each with a cancellation behind it.
 pub async fn with_dead_letters() -> (Pair, Vec<Uuid>) {
     let pair = Pair::builder()
         .payment_setting("CONSUMER_MAX_ATTEMPTS", "1")
@@ -193,7 +193,8 @@ async fn dead_letters_are_resolved_in_order_and_malformed_ones_only_discarded() 
         &["2"],
     )
     .await;
-    // Until then the reconciler may deliver the malformed message again, which has no id to be recognised by.
+    // Until then the reconciler may deliver the malformed message again, which has no id to be
+    // recognised by.
     await_rows(
         &pair.payments_db,
         "SELECT max(sequence) FROM stream_checkpoints WHERE stream = 'ORDERS'",

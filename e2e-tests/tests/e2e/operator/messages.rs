@@ -117,7 +117,8 @@ async fn any_message_can_be_listed_shown_resolved_and_audited() {
     })
     .await;
 
-    // Reading the whole stream works, too. The malformed messages are no events of order-service, and the audit says so.
+    // Reading the whole stream works, too. The malformed messages are no events of order-service,
+    // and the audit says so.
     let ctl = orders_ctl(&pair);
     let event = event_of(&pair, other_order, "OrderCreated")
         .await

@@ -1,4 +1,5 @@
-//! No action that the runbook or the settings page recommends looks like data loss, alone or after another one.
+//! No action that the runbook or the settings page recommends looks like data loss, alone or after
+//! another one.
 
 use std::time::Duration;
 

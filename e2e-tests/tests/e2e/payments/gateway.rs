@@ -363,7 +363,8 @@ async fn a_rejected_charge_declines_its_order() {
     assert_eq!(dead_letters(&pair).await, 0);
 }
 
-/// A call inside a transaction would hold its locks and its connection for as long as the gateway likes.
+/// A call inside a transaction would hold its locks and its connection for as long as the gateway
+/// likes.
 #[tokio::test]
 async fn no_transaction_is_open_while_the_gateway_is_called() {
     let gateway = MockGateway::start(|_| Reply::Done).await;

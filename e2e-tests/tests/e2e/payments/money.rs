@@ -394,7 +394,8 @@ async fn audit_compares_every_charge_with_its_payment() {
         );
     }
 
-    // The gateway has a charge without a payment, lacks the charge of one payment, and has another amount for a third.
+    // The gateway has a charge without a payment, lacks the charge of one payment, and has another
+    // amount for a third.
     let stray = Uuid::now_v7();
     let charge =
         json!({"payment_id": stray, "order_id": Uuid::now_v7(), "amount": 5, "currency": "EUR"});

@@ -1,4 +1,5 @@
-//! What real providers document: keys that expire, replayed errors, calls in flight, and pending outcomes.
+//! What real providers document: keys that expire, replayed errors, calls in flight, and pending
+//! outcomes.
 
 use std::time::Duration;
 
@@ -293,7 +294,8 @@ async fn the_audit_reports_a_refund_in_the_providers_dashboard_and_a_cancellatio
     assert_settled(&pair, &gateway, &[order]).await;
 }
 
-/// Before the restore, timeouts appended most of these events. Afterwards, other handlers repeat them.
+/// Before the restore, timeouts appended most of these events. Afterwards, other handlers repeat
+/// them.
 #[tokio::test]
 async fn a_restore_repeats_no_charge_and_no_event_although_every_key_has_expired() {
     let gateway = MockGateway::start(|call| match call.amount() {

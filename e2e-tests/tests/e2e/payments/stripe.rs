@@ -1,4 +1,5 @@
-//! Stripe: against localstripe or Stripe's test mode, and against recorded shapes for what localstripe lacks.
+//! Stripe: against localstripe or Stripe's test mode, and against recorded shapes for what
+//! localstripe lacks.
 
 use std::time::SystemTime;
 
@@ -194,7 +195,8 @@ async fn orders_are_paid_declined_and_refunded_once_even_across_a_restore() {
     assert_final().await;
     pair.await_status(unknown, "declined").await;
 
-    // localstripe ignores idempotency keys and allows a second refund, so only the look-ups prevent a second effect.
+    // localstripe ignores idempotency keys and allows a second refund, so only the look-ups prevent
+    // a second effect.
     postgres.restore_database(&backup).await.unwrap();
     assert_final().await;
     for service in pair.orders.iter().chain(&pair.payments) {
@@ -448,7 +450,8 @@ async fn an_intent_that_the_search_lacks_is_found_in_the_list() {
                 }),
                 ("/v1/payment_intents/pi_wanted", _) => (200, wanted.clone()),
                 ("/v1/payment_intents", None) if !is_indexed => page(json!([other("pi_new", 0)])),
-                // The list must end with this page, because its last intent is older than the order.
+                // The list must end with this page, because its last intent is older than the
+                // order.
                 ("/v1/payment_intents", Some((_, "pi_new"))) => {
                     page(json!([wanted, other("pi_old", 7_200)]))
                 }

@@ -19,7 +19,8 @@ const CLIENTS: usize = 20;
 
 const CONNECTIONS: &str = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'order-service'";
 
-/// Each client places orders until `is_done`. Returns the orders, and the number of other responses.
+/// Each client places orders until `is_done`. Returns the orders, and the number of other
+/// responses.
 async fn load(services: &[Service], is_done: impl Fn() -> bool) -> (BTreeSet<Uuid>, usize) {
     let http = http_client();
     let clients = services.iter().cycle().take(CLIENTS).map(async |service| {

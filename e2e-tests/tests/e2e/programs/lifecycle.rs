@@ -166,7 +166,8 @@ async fn an_invalid_setting_is_one_line_that_names_it() {
     }
 }
 
-/// With the sandbox as its default, a deployment without the setting would mark real orders as paid.
+/// With the sandbox as its default, a deployment without the setting would mark real orders as
+/// paid.
 #[tokio::test]
 async fn payment_service_does_not_start_without_a_gateway() {
     let output = run("payment-service", &[], &[UNREACHABLE_DATABASE]).await;
@@ -232,7 +233,8 @@ async fn a_port_that_is_taken_is_one_line_that_names_the_setting() {
                 ("ADMIN_ADDR", &*admin),
                 (variable, &taken),
             ];
-            // The log may report that the broker cannot be reached; this test checks the other lines.
+            // The log may report that the broker cannot be reached; this test checks the other
+            // lines.
             let settings = [
                 &[UNREACHABLE_DATABASE, broker, ("RUST_LOG", "off")][..],
                 &addresses,

@@ -64,7 +64,8 @@ impl LoggingService {
         service
     }
 
-    /// Sends requests until log lines are dropped. Each read logs its statement, so 10,000 overflow the queue at any speed.
+    /// Sends requests until log lines are dropped. Each read logs its statement, so 10,000 overflow
+    /// the queue at any speed.
     async fn await_dropped_lines(&self) {
         let http = http_client();
         for _ in 0..100 {

@@ -16,7 +16,8 @@ async fn count(db: &mut PgConnection, sql: &'static str) -> i64 {
 async fn retention_removes_old_finished_rows_and_never_unfinished_ones() {
     let (service, database) = start_without_broker("order-service", &[]).await;
     let mut db = PgConnection::connect(&database).await.unwrap();
-    // Each state, thirty days old: published is the only one that may go, and only past its 14 days.
+    // Each state, thirty days old: published is the only one that may go, and only past its 14
+    // days.
     insert_published(&mut db, 3, "30 days").await;
     insert_published(&mut db, 2, "13 days").await;
     insert_events(&mut db, 1, "30 days", "next_attempt_at", "now()").await;

@@ -31,7 +31,8 @@ pub async fn orders_are_paid(pair: &Pair) {
     pair.assert_guarantees(&orders).await;
 }
 
-/// Two databases, whose owner is a role with these settings: their URLs for the tests, and for the role.
+/// Two databases, whose owner is a role with these settings: their URLs for the tests, and for the
+/// role.
 pub async fn databases_of_a_role(settings: &[(&str, &str)]) -> [[String; 2]; 2] {
     let postgres = Postgres::shared().await.unwrap();
     let role = format!("role_{}", Uuid::now_v7().simple());

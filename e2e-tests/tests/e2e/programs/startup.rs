@@ -44,7 +44,8 @@ async fn await_unready_reason(service: &Service, line: &str) {
         },
     )
     .await;
-    // On a new connection, the service first checks whether its outbox lacks an event of the stream.
+    // On a new connection, the service first checks whether its outbox lacks an event of the
+    // stream.
     let body = serde_json::json!({"customer_id": uuid::Uuid::new_v4(), "total": {"amount": 1, "currency": "EUR"}});
     eventually(WAIT_TIMEOUT, "orders are taken", async || {
         let response = http

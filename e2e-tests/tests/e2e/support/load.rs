@@ -20,7 +20,8 @@ const ORDER_INTERVAL: Duration = Duration::from_millis(100);
 /// Without a bound, a slow machine would get a growing backlog, which makes it slower still.
 const MAX_IN_FLIGHT: usize = 16;
 
-/// A 503 comes within the timeouts for a connection and a lock. A success takes as long as its round trips.
+/// A 503 comes within the timeouts for a connection and a lock. A success takes as long as its
+/// round trips.
 const REJECTION_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The first counted failure marks an event as failed or dead-letters it.

@@ -53,7 +53,8 @@ pub async fn publish_order_event(
     .await;
 }
 
-/// Publishes an `OrderCreated` that order-service knows nothing of, as the first event of a new aggregate. Returns its id.
+/// Publishes an `OrderCreated` that order-service knows nothing of, as the first event of a new
+/// aggregate. Returns its id.
 pub async fn publish_order_created(pair: &Pair, order: Uuid, total: Value) -> Uuid {
     let event = Uuid::now_v7();
     let payload = json!({"order_id": order, "customer_id": Uuid::now_v7(), "total": total});
@@ -92,7 +93,8 @@ async fn publish_event(
     sent.await.unwrap();
 }
 
-/// Makes each attempt to charge this amount fail before the gateway is called, as a bug in a release would.
+/// Makes each attempt to charge this amount fail before the gateway is called, as a bug in a
+/// release would.
 pub async fn refuse_charges_of(pair: &Pair, amount: i64) {
     let constraint =
         format!("ALTER TABLE charge_intents ADD CONSTRAINT refused CHECK (amount <> {amount})");

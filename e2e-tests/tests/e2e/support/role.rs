@@ -1,4 +1,5 @@
-//! Databases that a role without superuser's rights owns: limits and revoked rights do not apply to a superuser.
+//! Databases that a role without superuser's rights owns: limits and revoked rights do not apply to
+//! a superuser.
 
 use e2e_tests::{Pair, PairBuilder};
 use sqlx::{AssertSqlSafe, Connection, PgConnection};

@@ -1,4 +1,5 @@
-//! The audit of one stream: its producer's outbox against the stream, and against the inbox of each subscriber.
+//! The audit of one stream: its producer's outbox against the stream, and against the inbox of each
+//! subscriber.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,7 +21,8 @@ use crate::nats::broker::{Broker, BrokerError};
 use crate::nats::subject;
 use crate::outbox::states::with_states;
 
-/// Compares the events of `producer` with its stream, and with their effects in those `services` that consume it.
+/// Compares the events of `producer` with its stream, and with their effects in those `services`
+/// that consume it.
 pub(crate) async fn compare_flow(
     audit: &mut Audit,
     producer: &AuditedService<'_>,
@@ -244,7 +246,8 @@ struct Event {
     aggregate_sequence: i64,
     created_at: Option<Timestamp>,
     state: String,
-    /// The stream should have its message: it is young enough, and in no purge that an operator accepted.
+    /// The stream should have its message: it is young enough, and in no purge that an operator
+    /// accepted.
     is_in_retention: bool,
 }
 
@@ -257,7 +260,8 @@ impl Event {
     }
 }
 
-/// Streams the outbox, compares each event with the stream and the inboxes, and returns the sorted ids.
+/// Streams the outbox, compares each event with the stream and the inboxes, and returns the sorted
+/// ids.
 async fn read_outbox(
     audit: &mut Audit,
     producer: &AuditedService<'_>,
@@ -326,8 +330,8 @@ LEFT JOIN outbox_deliveries delivery USING (event_id)
 LEFT JOIN unpublished USING (event_id)"
 );
 
-/// Reports each sent event without an effect, and where the inbox has it. An event that an operator discarded is
-/// no finding.
+/// Reports each sent event without an effect, and where the inbox has it. An event that an operator
+/// discarded is no finding.
 async fn explain_missing_effects(
     audit: &mut Audit,
     consumer: &AuditedService<'_>,
@@ -403,5 +407,6 @@ FROM operator_actions
 CROSS JOIN jsonb_array_elements(details -> 'skipped') AS gap
 WHERE command IN ('dead-letters discard', 'parked discard') AND details #>> '{events,0,consumer}' = $1";
 
-/// Of two releases, the one that has run longer: the other may have a wider filter than most events have met.
+/// Of two releases, the one that has run longer: the other may have a wider filter than most events
+/// have met.
 const SCOPE: &str = "SELECT filter, start_time FROM inbox_subscriptions WHERE consumer = $1 ORDER BY running_since LIMIT 1";

@@ -1,8 +1,8 @@
-//! Audits services for lost and doubled events: compares business rows with the outbox, the outbox with the
-//! stream, and the stream with each subscriber's inbox.
+//! Audits services for lost and doubled events: compares business rows with the outbox, the outbox
+//! with the stream, and the stream with each subscriber's inbox.
 //!
-//! It only reads. An event in transit looks lost between two reads, so a finding counts only if further checks
-//! confirm it.
+//! It only reads. An event in transit looks lost between two reads, so a finding counts only if
+//! further checks confirm it.
 
 mod finding;
 mod flow;
@@ -23,8 +23,8 @@ use crate::nats::broker::Broker;
 /// The maximum time for one check: a database that loses its network never replies.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
-/// Compares each service with its subscribers, and notes each subscriber or producer whose database is not among `services`.
-/// The services keep published events for `outbox_retention`.
+/// Compares each service with its subscribers, and notes each subscriber or producer whose database
+/// is not among `services`. The services keep published events for `outbox_retention`.
 /// Findings are checked again after one, two and three times `recheck_delay`.
 pub async fn audit(
     services: &[Operator],
@@ -54,7 +54,8 @@ pub async fn audit(
     Ok(audit)
 }
 
-/// Leaves out a database that two settings name with the same URL. Fails if two different URLs lead to one service.
+/// Leaves out a database that two settings name with the same URL. Fails if two different URLs lead
+/// to one service.
 async fn distinct(operators: &[Operator]) -> Result<Vec<Operator>, OperatorError> {
     let mut distinct: Vec<Operator> = Vec::new();
     for operator in operators {

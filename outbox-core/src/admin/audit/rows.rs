@@ -1,4 +1,5 @@
-//! The audit within one database: business rows against events, gaps in sequences, and what must happen once.
+//! The audit within one database: business rows against events, gaps in sequences, and what must
+//! happen once.
 
 use sqlx::AssertSqlSafe;
 
@@ -18,7 +19,8 @@ fn sql(template: &str, table: &AggregateTable) -> AssertSqlSafe<String> {
     AssertSqlSafe(parts.join(&table.table))
 }
 
-/// Compares the business tables of one service with its outbox. Each query returns the id and the detail of its findings.
+/// Compares the business tables of one service with its outbox. Each query returns the id and the
+/// detail of its findings.
 pub(crate) async fn compare_rows(
     audit: &mut Audit,
     side: &AuditedService<'_>,
@@ -86,8 +88,8 @@ FROM (
 ) event
 WHERE aggregate_sequence > previous + 1";
 
-/// A row that was inserted after the horizon must have all of its events; a row that only changed after it must
-/// have the last one. A row at version 0 has no event yet.
+/// A row that was inserted after the horizon must have all of its events; a row that only changed
+/// after it must have the last one. A row at version 0 has no event yet.
 const ROWS_WITHOUT_EVENTS: &str = "
 SELECT business.id::text, format('sequence %s has no event', expected.sequence)
 FROM {table} business

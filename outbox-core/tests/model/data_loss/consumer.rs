@@ -1,7 +1,7 @@
 //! `InboxCheck`: a consumer's database is restored, and the broker may lose the tail of its stream.
 //!
-//! Each worker consumes one message at a time, while its reconciler runs concurrently. Ordering, parking and dead letters are
-//! in the model beside this folder.
+//! Each worker consumes one message at a time, while its reconciler runs concurrently. Ordering,
+//! parking and dead letters are in the model beside this folder.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,7 +32,8 @@ pub struct Consumers {
     pub without: Vec<Rule>,
 }
 
-/// An event, and the number of truncations left when it was stored, which stands for the broker's timestamp.
+/// An event, and the number of truncations left when it was stored, which stands for the broker's
+/// timestamp.
 type Message = (usize, u8);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]

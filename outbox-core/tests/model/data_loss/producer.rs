@@ -1,5 +1,5 @@
-//! A producer's database is restored behind its stream. A consumed event pays its one aggregate, and a client cancels
-//! it.
+//! A producer's database is restored behind its stream. A consumed event pays its one aggregate,
+//! and a client cancels it.
 
 use std::collections::BTreeSet;
 
@@ -33,7 +33,8 @@ pub enum Id {
     Cancelled(u8),
 }
 
-/// What the producer's database holds: the aggregate's events by sequence, and how many are published.
+/// What the producer's database holds: the aggregate's events by sequence, and how many are
+/// published.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 struct Database {
     events: Vec<Id>,

@@ -150,7 +150,8 @@ async fn a_consumer_replays_events_that_a_restore_lost() {
         outbox.append_payload(id, sequence, json!("apply")).await;
     }
     drain(&outbox.relay()).await;
-    // The durable consumer is at the end of the stream each time, and delivers nothing a second time by itself.
+    // The durable consumer is at the end of the stream each time, and delivers nothing a second
+    // time by itself.
     for _ in 0..2 {
         let running = inbox.run(|_| ()).await;
         eventually(

@@ -1,4 +1,5 @@
-//! Failures, timeouts and shutdown: each event is retried or becomes a dead letter, and none is lost.
+//! Failures, timeouts and shutdown: each event is retried or becomes a dead letter, and none is
+//! lost.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

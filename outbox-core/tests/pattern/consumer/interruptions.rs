@@ -22,7 +22,8 @@ async fn await_count(inbox: &Inbox, what: &str, sql: &'static str, expected: i64
     .await;
 }
 
-/// A slow disk is enough for that. Here a trigger interrupts every transaction with more than one effect.
+/// A slow disk is enough for that. Here a trigger interrupts every transaction with more than one
+/// effect.
 #[tokio::test]
 async fn a_batch_that_takes_too_long_is_applied_in_parts() {
     let outbox = TestOutbox::new().await;

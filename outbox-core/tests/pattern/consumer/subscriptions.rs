@@ -113,7 +113,8 @@ async fn a_plain_handler_applies_events_once_and_in_order() {
 #[tokio::test]
 async fn two_subscriptions_share_one_process_and_one_database() {
     let outboxes = [TestOutbox::new().await, TestOutbox::new().await];
-    // The same source and the same aggregate, so that only the subscription's name tells the events apart.
+    // The same source and the same aggregate, so that only the subscription's name tells the events
+    // apart.
     let id = Uuid::now_v7();
     for outbox in &outboxes {
         for sequence in 1..=3 {

@@ -96,7 +96,8 @@ async fn only_a_committed_and_due_timeout_takes_effect_and_a_failing_one_holds_b
     .await;
 }
 
-/// A timeout that is in flight during a restore can leave its record in a database that has not scheduled it yet.
+/// A timeout that is in flight during a restore can leave its record in a database that has not
+/// scheduled it yet.
 #[tokio::test]
 async fn a_timeout_that_is_scheduled_again_after_a_restore_is_no_duplicate() {
     let inbox = Inbox::new().await;

@@ -30,7 +30,8 @@ struct WithTotal {
     total: Total,
 }
 
-/// The next release writes the fields of both versions. Readers of version 1 can read it, so it still says 1.
+/// The next release writes the fields of both versions. Readers of version 1 can read it, so it
+/// still says 1.
 #[derive(Serialize)]
 struct WithBoth {
     total: Total,
@@ -112,7 +113,8 @@ async fn publish(outbox: &TestOutbox, event: &(impl DomainEvent + Serialize)) {
     drain(&outbox.relay()).await;
 }
 
-/// Delivers the whole stream to a new service that reads like this. Returns what became of each event, and the books.
+/// Delivers the whole stream to a new service that reads like this. Returns what became of each
+/// event, and the books.
 async fn consume(
     outbox: &TestOutbox,
     handlers: fn() -> Handlers,

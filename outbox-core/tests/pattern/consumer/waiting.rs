@@ -351,7 +351,8 @@ async fn retries_commit_alone_and_leave_connections_to_new_events() {
 async fn the_sql_error_of_one_event_closes_no_connection() {
     let outbox = TestOutbox::new().await;
     let inbox = Inbox::subscribed_to(&outbox).await;
-    // In turn: undefined table, privilege, unsupported feature, read-only transaction, internal error.
+    // In turn: undefined table, privilege, unsupported feature, read-only transaction, internal
+    // error.
     let fail = "CREATE SEQUENCE failures;
                 CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
                     RAISE 'refused' USING ERRCODE = (ARRAY['42P01', '42501', '0A000', '25006', 'XX000'])[1 + nextval('failures') % 5];

@@ -21,7 +21,8 @@ fn incident(kind: &str, first: i64, last: i64, events: i64) -> (String, i64, i64
     (kind.to_owned(), first, last, events)
 }
 
-/// Runs a relay until the stream holds the events 1 to `last` of an aggregate. Each may be there more than once.
+/// Runs a relay until the stream holds the events 1 to `last` of an aggregate. Each may be there
+/// more than once.
 async fn relay_until_published(outbox: &TestOutbox, aggregate: Uuid, last: i64) {
     let stop = CancellationToken::new();
     let running = tokio::spawn(outbox.quick_relay().run(stop.clone()));
@@ -221,7 +222,8 @@ async fn a_lost_event_is_published_again_although_another_relay_has_published_pa
         sent.unwrap().await.unwrap();
     }
 
-    // One relay sees its event under a sequence that was assigned before. The other one publishes past it.
+    // One relay sees its event under a sequence that was assigned before. The other one publishes
+    // past it.
     outbox.append(Uuid::now_v7(), 1).await;
     assert_eq!(relays[0].run_once().await.unwrap().published, 0);
     outbox.append(Uuid::now_v7(), 1).await;

@@ -163,14 +163,16 @@ async fn a_handler_never_publishes_a_change_twice_after_a_restore() {
         DbErrorClass::of(&from_sql.unwrap_err()),
         Some(DbErrorClass::WriteBarrier)
     );
-    // The handler repeats the change that was its own alone. The other one follows a change that is still lost.
+    // The handler repeats the change that was its own alone. The other one follows a change that is
+    // still lost.
     assert_eq!(
         [deliver("shared").await, deliver("own").await],
         [Outcome::Parked, Outcome::Applied]
     );
     assert_eq!(unresolved(&outbox).await, 2);
 
-    // The runbook: repair the row by hand, then resolve the incident. The handler is retried after each step.
+    // The runbook: repair the row by hand, then resolve the incident. The handler is retried after
+    // each step.
     run(
         &outbox.db,
         "INSERT INTO outbox_sequences VALUES ('thing', 'shared', 2)",

@@ -35,7 +35,8 @@ async fn two_aggregates(outbox: &TestOutbox) -> [Uuid; 2] {
     ids
 }
 
-/// The stream has each of these events once and in order, at the sequence that the outbox has recorded.
+/// The stream has each of these events once and in order, at the sequence that the outbox has
+/// recorded.
 async fn assert_published(outbox: &TestOutbox, aggregates: [Uuid; 2]) {
     for id in aggregates {
         assert_eq!(outbox.published_of(id).await, Vec::from_iter(1..=20));

@@ -106,7 +106,8 @@ async fn a_dead_relay_is_replaced_when_its_lease_expires_and_not_before() {
 async fn a_relay_that_lost_its_lease_changes_nothing() {
     let nats = Nats::start().await.unwrap();
     let outbox = TestOutbox::on(&nats).await;
-    // One to be marked, one to be failed, and one to be released. One aggregate, so that all wait for the broker.
+    // One to be marked, one to be failed, and one to be released. One aggregate, so that all wait
+    // for the broker.
     let id = Uuid::now_v7();
     outbox.append(id, 1).await;
     outbox.insert(id, 2..=2, UNSENDABLE).await;
@@ -540,7 +541,8 @@ async fn a_missing_stream_is_recreated_and_no_waiting_event_fails() {
 async fn a_batch_that_outlives_its_lease_renews_it_and_loses_nothing() {
     let nats = Nats::start().await.unwrap();
     let outbox = TestOutbox::on(&nats).await;
-    // One aggregate, so that each event waits for the ack of the one before, on a broker that stutters.
+    // One aggregate, so that each event waits for the ack of the one before, on a broker that
+    // stutters.
     let id = Uuid::now_v7();
     outbox.insert(id, 1..=10_000, THING).await;
     let settings = |config: &mut RelayConfig| {
@@ -586,7 +588,8 @@ async fn a_stopped_relay_releases_unsent_events() {
             .relay_with(|config| config.batch = 10_000)
             .run(stop.clone()),
     );
-    // The first 1,000 are an atomic batch, which the stream may store although its ack comes too late.
+    // The first 1,000 are an atomic batch, which the stream may store although its ack comes too
+    // late.
     eventually(WAIT_TIMEOUT, "the relay has an ack", async || {
         let mut stream = outbox
             .jetstream

@@ -278,7 +278,8 @@ async fn a_misconfiguration_is_reported_with_its_remedy() {
 #[tokio::test]
 #[ignore = "long drill: large volumes"]
 async fn a_reader_retains_no_wal_that_it_has_read() {
-    // A server of its own, because PostgreSQL also keeps the WAL for the open transactions of other databases.
+    // A server of its own, because PostgreSQL also keeps the WAL for the open transactions of other
+    // databases.
     let postgres = Postgres::start().await.unwrap();
     let outbox = TestOutbox::at(&postgres, Nats::shared().await.unwrap()).await;
     let mut reader = reader(&outbox.db).await;

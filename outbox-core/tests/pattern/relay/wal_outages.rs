@@ -200,7 +200,8 @@ async fn an_outage_of_the_broker_retains_no_wal_and_loses_no_event() {
     nats.restart().await.unwrap();
     fixture.outbox.await_all_published().await;
 
-    // PostgreSQL keeps the WAL from the beginning of the oldest transaction, until it ends the slot.
+    // PostgreSQL keeps the WAL from the beginning of the oldest transaction, until it ends the
+    // slot.
     let old = open_transaction(&fixture.outbox.db).await;
     write_segments().await;
     fixture.execute("CHECKPOINT").await;

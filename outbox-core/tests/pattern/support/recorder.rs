@@ -110,7 +110,8 @@ impl ExternalHandler<Instruction> for Recorder {
             }
             Instruction::Panic => panic!("told to panic"),
             Instruction::CancelASavepoint => {
-                // As a timeout does that ends at this moment. If the reply is there already, nothing is cancelled.
+                // As a timeout does that ends at this moment. If the reply is there already,
+                // nothing is cancelled.
                 while tx.begin().now_or_never().is_some() {}
             }
             Instruction::IgnoreFailedStatement => {

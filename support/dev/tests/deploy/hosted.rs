@@ -145,7 +145,8 @@ async fn consumer_start_skips_earlier_events_and_must_stay_set() -> Result<()> {
     Ok(())
 }
 
-/// Clients without a login are the broker's team. The relays can neither create nor change a stream.
+/// Clients without a login are the broker's team. The relays can neither create nor change a
+/// stream.
 const LEAST_RIGHTS: &str = r#"
 no_auth_user: team
 accounts: {shared: {

@@ -1,4 +1,5 @@
-//! The names that exist: files, metrics, tables, settings, tests and log messages, read from the code.
+//! The names that exist: files, metrics, tables, settings, tests and log messages, read from the
+//! code.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +13,8 @@ pub struct Known {
     files: Vec<File>,
     /// The names of the metrics' tables.
     pub metrics: BTreeSet<String>,
-    /// Database tables and functions, Rust modules and parts of the benchmark: other names in snake case.
+    /// Database tables and functions, Rust modules and parts of the benchmark: other names in snake
+    /// case.
     pub snake_case: BTreeSet<String>,
     /// Flags of the programs as environment variables, and the variables of docker-compose.yml.
     pub settings: BTreeSet<String>,
@@ -70,7 +72,8 @@ impl Known {
             })
     }
 
-    /// Whether a module has a test, function or module of this name. `crash` lists its tests in a macro.
+    /// Whether a module has a test, function or module of this name. `crash` lists its tests in a
+    /// macro.
     pub fn has_item(&self, module: &str, item: &str) -> bool {
         let module = module.replace('_', "-");
         let is_part = |part: &str| part.trim_end_matches(".rs").replace('_', "-") == module;

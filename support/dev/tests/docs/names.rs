@@ -24,7 +24,8 @@ fn problems(page: &File, known: &Known) -> Vec<String> {
         .collect()
 }
 
-/// A `rust` block quotes lines of one source file, in their order. A `rust,no_run` block is a doctest.
+/// A `rust` block quotes lines of one source file, in their order. A `rust,no_run` block is a
+/// doctest.
 fn stale_code(page: &File, known: &Known) -> impl Iterator<Item = String> {
     let blocks = page
         .text
@@ -107,7 +108,8 @@ fn is_log_message(span: &str) -> bool {
     words.len() > 2 && words.iter().all(is_word) && !PROGRAMS.contains(&words[0])
 }
 
-/// A link leads to a file or folder, to a heading that the page has, and from code to a file with that code.
+/// A link leads to a file or folder, to a heading that the page has, and from code to a file with
+/// that code.
 fn broken(page: &File, link: &Link<'_>, known: &Known) -> Option<String> {
     let path = if link.path.is_empty() {
         page.path.clone()

@@ -12,7 +12,8 @@ pub struct Link<'a> {
     pub heading: &'a str,
 }
 
-/// The text without code blocks and without the text of links, in which a code span is the linked file's.
+/// The text without code blocks and without the text of links, in which a code span is the linked
+/// file's.
 fn prose(page: &File) -> String {
     let mut prose = String::new();
     for (index, part) in page.text.split("```").enumerate() {

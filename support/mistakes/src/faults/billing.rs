@@ -25,8 +25,8 @@ pub async fn dies(shop: &Shop, parts: &Parts) -> Result<()> {
     Ok(())
 }
 
-/// Billing freezes with order 3 in flight. So the broker delivers order 3 again, to another instance, and after that the
-/// first one goes on.
+/// Billing freezes with order 3 in flight. So the broker delivers order 3 again, to another
+/// instance, and after that the first one goes on.
 pub async fn freezes(shop: &Shop, parts: &Parts) -> Result<()> {
     parts.place(shop, 1..=2).await?;
     shop.wait_until_idle().await?;

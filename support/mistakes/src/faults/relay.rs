@@ -22,7 +22,8 @@ pub async fn full_stream(shop: &Shop, parts: &Parts) -> Result<()> {
     parts.place(shop, 5..=6).await
 }
 
-/// The stream stores an event, and its ack reaches the relay after the timeout. So the relay publishes it again.
+/// The stream stores an event, and its ack reaches the relay after the timeout. So the relay
+/// publishes it again.
 pub async fn late_ack(shop: &Shop, parts: &Parts) -> Result<()> {
     for order in 1..=6 {
         let is_unlucky = order % 3 == 0;
@@ -48,8 +49,8 @@ pub async fn late_ack(shop: &Shop, parts: &Parts) -> Result<()> {
     Ok(())
 }
 
-/// A relay takes order 2 and then does nothing for a while, as a virtual machine that moves to another host. A
-/// second relay is healthy.
+/// A relay takes order 2 and then does nothing for a while, as a virtual machine that moves to
+/// another host. A second relay is healthy.
 pub async fn frozen(shop: &Shop, parts: &Parts) -> Result<()> {
     let frozen = &shop.relay;
     parts.place(shop, 1..=1).await?;

@@ -23,8 +23,9 @@ pub async fn dies(shop: &Shop, parts: &Parts, point: &'static str) -> Result<()>
     Ok(())
 }
 
-/// The broker needs 1.2 s for each ack while customers order. Meanwhile, PostgreSQL says whether a transaction that has
-/// written waits for its client: it holds its locks and keeps vacuum from cleaning up.
+/// The broker needs 1.2 s for each ack while customers order. Meanwhile, PostgreSQL says whether a
+/// transaction that has written waits for its client: it holds its locks and keeps vacuum from
+/// cleaning up.
 pub async fn slow_broker(shop: &Shop, parts: &Parts) -> Result<()> {
     let one_way = Duration::from_millis(600);
     shop.service.broker_proxy.delay(one_way);
@@ -92,7 +93,8 @@ pub async fn late_commit(shop: &Shop, parts: &Parts) -> Result<()> {
     parts.place(shop, 5..=6).await
 }
 
-/// Two requests change order 3. Each has read what it wants to read before one of them writes to the outbox.
+/// Two requests change order 3. Each has read what it wants to read before one of them writes to
+/// the outbox.
 pub async fn two_at_once(shop: &Shop, parts: &Parts) -> Result<()> {
     parts.place(shop, 1..=6).await?;
     shop.wait_until_idle().await?;

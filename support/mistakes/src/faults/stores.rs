@@ -57,7 +57,8 @@ WITH event AS (
 INSERT INTO outbox_deliveries (event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at, published_at)
 SELECT event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at, now() FROM event";
 
-/// Both outboxes keep what they sent long ago. PostgreSQL says how many rows the relay reads while it has nothing to do.
+/// Both outboxes keep what they sent long ago. PostgreSQL says how many rows the relay reads while
+/// it has nothing to do.
 pub async fn long_history(shop: &Shop, parts: &Parts) -> Result<()> {
     for history in [HISTORY, OUTBOX_CORE_HISTORY] {
         sqlx::query(history).bind(SENT).execute(&shop.db).await?;

@@ -1,4 +1,5 @@
-//! Leaves duplicates to the broker: it drops a message id that it knows, and confirms each acknowledgement.
+//! Leaves duplicates to the broker: it drops a message id that it knows, and confirms each
+//! acknowledgement.
 
 use anyhow::Result;
 

@@ -1,4 +1,5 @@
-//! Two relays share the outbox with SKIP LOCKED, because the broker keeps the order of the messages anyway.
+//! Two relays share the outbox with SKIP LOCKED, because the broker keeps the order of the messages
+//! anyway.
 
 use anyhow::Result;
 use tokio::time::sleep;

@@ -1,4 +1,5 @@
-//! Publishes inside the transaction, so that the order is rolled back if the broker refuses its event.
+//! Publishes inside the transaction, so that the order is rolled back if the broker refuses its
+//! event.
 
 use anyhow::Result;
 

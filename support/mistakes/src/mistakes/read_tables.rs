@@ -1,4 +1,5 @@
-//! Reads the changes of the other service's table from the write-ahead log, which needs no event and no outbox.
+//! Reads the changes of the other service's table from the write-ahead log, which needs no event
+//! and no outbox.
 
 use anyhow::{Context, Result};
 use tokio::time::sleep;

@@ -8,7 +8,8 @@ use crate::output::Output;
 
 /// Erase an aggregate's events from outbox, stream and inboxes.
 ///
-/// DATABASE_URL is the producer. PEER_DATABASE_URL and all DATABASE_URL_* variables are its subscribers.
+/// DATABASE_URL is the producer. PEER_DATABASE_URL and all DATABASE_URL_* variables are its
+/// subscribers.
 #[derive(clap::Args)]
 pub struct EraseArgs {
     /// Type of the aggregate, such as order.

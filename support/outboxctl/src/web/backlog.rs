@@ -1,7 +1,7 @@
 //! The backlog of the last minutes, as a chart.
 //!
-//! The samples live in the memory of the UI, so the chart starts empty after a restart. For a longer history, use the
-//! metrics.
+//! The samples live in the memory of the UI, so the chart starts empty after a restart. For a
+//! longer history, use the metrics.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -24,13 +24,15 @@ const MAX_SAMPLE_INTERVAL: Duration = Duration::from_secs(15);
 /// The height of the drawing. Its width is [`WINDOW`] in seconds.
 const HEIGHT: u64 = 100;
 
-/// The top of the scale is at least this, so that a single event in flight does not look like an outage.
+/// The top of the scale is at least this, so that a single event in flight does not look like an
+/// outage.
 const MIN_SCALE: u64 = 20;
 
 #[derive(Debug, Clone, Copy)]
 struct Sample {
     at: Instant,
-    /// `None` if a server did not respond. The chart then has a gap, because a zero would claim that nothing waits.
+    /// `None` if a server did not respond. The chart then has a gap, because a zero would claim
+    /// that nothing waits.
     events: Option<u64>,
 }
 

@@ -84,7 +84,8 @@ where
                 pause = (started_at.elapsed() * IDLE_FACTOR)
                     .clamp(MIN_REFRESH_INTERVAL, MAX_REFRESH_INTERVAL);
                 if fresh != shown {
-                    // As JSON, because a line break would end the event. A string always becomes JSON.
+                    // As JSON, because a line break would end the event. A string always becomes
+                    // JSON.
                     let event = Event::default().json_data(&fresh).unwrap_or_default();
                     return Some((Ok(event), (ui, render, fresh, pause)));
                 }

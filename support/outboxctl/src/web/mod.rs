@@ -1,6 +1,7 @@
 //! The operator's web UI.
 //!
-//! Pages are rendered on the server and work without JavaScript. Server-sent events keep them current.
+//! Pages are rendered on the server and work without JavaScript. Server-sent events keep them
+//! current.
 
 mod actions;
 mod backlog;

@@ -174,7 +174,8 @@ async fn a_lost_stream_is_republished_and_a_second_run_changes_nothing() {
 
     let again = ctl.json(&["republish", "--yes"]).await;
     assert_eq!(again["result"]["events"], 0);
-    // A stream that lost some of its messages gets those, although their message ids are still in its window.
+    // A stream that lost some of its messages gets those, although their message ids are still in
+    // its window.
     let stream = outbox.jetstream.get_stream(name).await.unwrap();
     for sequence in [2, 30, 31] {
         stream.delete_message(sequence).await.unwrap();

@@ -9,7 +9,8 @@ use test_support::things::{TestOutbox, drain, messages};
 use test_support::ui_server::{TOKEN, UiServer, WITH_CHANGES};
 use uuid::Uuid;
 
-/// Of one aggregate, `email` and `ledger` have applied event 1, and have event 2 as a dead letter. `email` has parked event 3.
+/// Of one aggregate, `email` and `ledger` have applied event 1, and have event 2 as a dead letter.
+/// `email` has parked event 3.
 async fn two_subscriptions() -> (TestOutbox, Ctl, String) {
     let (outbox, ctl) = published_outbox(1).await;
     let stream = &outbox.name.name;

@@ -1,5 +1,5 @@
-//! The program `outbox-relay`: a relay in a process of its own, for a service that runs with `RELAY=off`.
-//! Any number of them may share an outbox.
+//! The program `outbox-relay`: a relay in a process of its own, for a service that runs with
+//! `RELAY=off`. Any number of them may share an outbox.
 
 use std::net::SocketAddr;
 use std::process::ExitCode;

@@ -181,7 +181,8 @@ pub struct ConsumerArgs {
     /// Maximum backoff.
     #[arg(long, env, default_value = "30m", value_parser = duration)]
     pub consumer_backoff_max: Duration,
-    /// Start position: beginning, now or an RFC 3339 time. Overrides the code's choice, and must stay set.
+    /// Start position: beginning, now or an RFC 3339 time. Overrides the code's choice, and must
+    /// stay set.
     #[arg(long, env)]
     pub consumer_start: Option<outbox_core::Start>,
     /// How long outbox and inbox keep finished work.
@@ -208,13 +209,15 @@ impl ConsumerArgs {
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "HTTP")]
 pub struct HttpArgs {
-    /// How long a request waits for the database before it gets 503. Keep it below the load balancer's response timeout.
+    /// How long a request waits for the database before it gets 503. Keep it below the load
+    /// balancer's response timeout.
     #[arg(long, env, default_value = "8s", value_parser = duration)]
     pub http_response_timeout: Duration,
     /// Timeout of a request that changes data, including the upload of its body.
     #[arg(long, env, default_value = "50s", value_parser = duration)]
     pub http_request_timeout: Duration,
-    /// How long a connection stays open without a request. Keep it above the load balancer's idle timeout, or clients get 502.
+    /// How long a connection stays open without a request. Keep it above the load balancer's idle
+    /// timeout, or clients get 502.
     #[arg(long, env, default_value = "75s", value_parser = duration)]
     pub http_idle_timeout: Duration,
 }

@@ -18,8 +18,8 @@ pub use crate::db::pool::DatabaseArgs;
 use crate::start::print_error;
 pub use crate::value::{duration, secret};
 
-/// The settings of any service. A service flattens them into its own `Config` and sets the two addresses'
-/// defaults there, with `mut_arg`.
+/// The settings of any service. A service flattens them into its own `Config` and sets the two
+/// addresses' defaults there, with `mut_arg`.
 #[derive(Debug, Clone, Args)]
 pub struct ServiceConfig {
     /// What to do instead of serving.
@@ -87,7 +87,8 @@ impl ServiceConfig {
     }
 }
 
-/// Parses flags and environment. An empty variable counts as unset. A bad setting exits with 2 and one line that names it.
+/// Parses flags and environment. An empty variable counts as unset. A bad setting exits with 2 and
+/// one line that names it.
 pub fn read<C: Parser>() -> C {
     let matches = ignore_empty_variables(C::command()).try_get_matches();
     matches
@@ -105,7 +106,8 @@ pub fn read<C: Parser>() -> C {
         })
 }
 
-/// Compose and Helm turn a missing value into an empty variable. As a value, `RUST_LOG=` would hide every warning.
+/// Compose and Helm turn a missing value into an empty variable. As a value, `RUST_LOG=` would hide
+/// every warning.
 fn ignore_empty_variables(command: clap::Command) -> clap::Command {
     let is_empty = |arg: &Arg| {
         arg.get_env()

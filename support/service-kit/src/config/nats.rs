@@ -94,7 +94,8 @@ impl BrokerArgs {
     /// Connects in the background. Each attempt reads the credentials and certificates again.
     pub async fn connect(&self, service: &str) -> Result<Broker, StartError> {
         self.check()?;
-        // rustls panics if the build has two crypto providers and no default, as it has with the feature wal-tls.
+        // rustls panics if the build has two crypto providers and no default, as it has with the
+        // feature wal-tls.
         let _ = async_nats::rustls::crypto::ring::default_provider().install_default();
         let args = self.with_context()?;
         let this = self.clone();

@@ -1,7 +1,8 @@
 //! Connection settings.
 //!
-//! A direct connection gets them for its session. Behind a pooler that would change the sessions of other clients, so there
-//! the role's settings apply, and each transaction of the outbox sets its own timeouts.
+//! A direct connection gets them for its session. Behind a pooler that would change the sessions of
+//! other clients, so there the role's settings apply, and each transaction of the outbox sets its
+//! own timeouts.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -83,7 +84,8 @@ impl ConnectionSettings {
         })
     }
 
-    /// If the URL is a file or names a certificate, keeps passing its current value to `apply`. The task cannot fail, and ends with the process.
+    /// If the URL is a file or names a certificate, keeps passing its current value to `apply`. The
+    /// task cannot fail, and ends with the process.
     pub(crate) fn watch(self, apply: impl Fn(PgConnectOptions) + Send + 'static) {
         // sqlx caches the certificates of each set of options.
         if !self.url.starts_with("file:") && !self.url.contains("cert=") {

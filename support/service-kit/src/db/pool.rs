@@ -16,11 +16,12 @@ use crate::value::duration;
 
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A connection that was idle for this long gets a ping before it is used, because the network may have dropped it. From
-/// one order a second on, none is idle that long.
+/// A connection that was idle for this long gets a ping before it is used, because the network may
+/// have dropped it. From one order a second on, none is idle that long.
 const PING_AFTER: Duration = Duration::from_secs(3);
 
-/// During a failover, a new connection may lead to a read-only server. It is checked for that up to this age.
+/// During a failover, a new connection may lead to a read-only server. It is checked for that up to
+/// this age.
 const NEW_CONNECTION_AGE: Duration = Duration::from_secs(5);
 
 /// The size of the background pool. One connection claims while the other marks.
@@ -32,7 +33,8 @@ const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Database")]
 pub struct DatabaseArgs {
-    /// PostgreSQL URL, direct or through a pooler. The tables are in the first schema of `search_path`.
+    /// PostgreSQL URL, direct or through a pooler. The tables are in the first schema of
+    /// `search_path`.
     #[arg(long, env, hide_env_values = true)]
     pub database_url: String,
     /// Maximum connections. Writes may hold 40% of them, and reads and handlers 20% each.
@@ -46,10 +48,11 @@ pub struct DatabaseArgs {
 /// The two lazy pools of a service.
 #[derive(Debug, Clone)]
 pub struct Pools {
-    /// For requests and handlers. They share the connections, and `limits` keeps each kind from taking all.
+    /// For requests and handlers. They share the connections, and `limits` keeps each kind from
+    /// taking all.
     pub shared: PgPool,
-    /// For the relay and the periodic tasks. sqlx opens a connection whenever none is idle, so in the large pool their
-    /// coinciding polls would keep an idle service's connections high.
+    /// For the relay and the periodic tasks. sqlx opens a connection whenever none is idle, so in
+    /// the large pool their coinciding polls would keep an idle service's connections high.
     pub background: PgPool,
     pub limits: ConnectionLimits,
     settings: ConnectionSettings,
@@ -92,7 +95,8 @@ impl Pools {
     }
 }
 
-/// The pool of a process that only relays. With the connection that listens for wake-ups, it holds at most four.
+/// The pool of a process that only relays. With the connection that listens for wake-ups, it holds
+/// at most four.
 pub fn relay_pool(config: &DatabaseArgs, service: &str) -> Result<PgPool, StartError> {
     Ok(pool(
         config.database_pool.min(BACKGROUND_CONNECTIONS + 1),
@@ -107,7 +111,8 @@ fn settings(config: &DatabaseArgs, service: &str) -> Result<ConnectionSettings, 
     )
 }
 
-/// The hooks replace sqlx's check before an acquire and precede its ping after a release, because both lack a timeout.
+/// The hooks replace sqlx's check before an acquire and precede its ping after a release, because
+/// both lack a timeout.
 fn pool(connections: u32, settings: ConnectionSettings) -> PgPool {
     let pool = PgPoolOptions::new()
         .max_connections(connections)
@@ -121,7 +126,8 @@ fn pool(connections: u32, settings: ConnectionSettings) -> PgPool {
         })
         .after_release(|connection, usage| {
             Box::pin(with_ping_timeout(async move {
-                // `flush` completes at once unless a response is outstanding, as after a timeout or a rollback.
+                // `flush` completes at once unless a response is outstanding, as after a timeout or
+                // a rollback.
                 let is_clean = matches!(connection.flush().now_or_never(), Some(Ok(())))
                     || ping(connection).await?;
                 Ok(is_clean && (usage.age > NEW_CONNECTION_AGE || is_writable(connection).await?))

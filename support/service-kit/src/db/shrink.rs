@@ -1,11 +1,12 @@
-//! Gives connections back: those that a service no longer needs, and any spare one while the database is full.
+//! Gives connections back: those that a service no longer needs, and any spare one while the
+//! database is full.
 //!
-//! sqlx's `idle_timeout` does neither. Its pool hands connections out in turn, so one poll a second keeps all of them
-//! from being idle for long. And at a connection limit:
+//! sqlx's `idle_timeout` does neither. Its pool hands connections out in turn, so one poll a second
+//! keeps all of them from being idle for long. And at a connection limit:
 //!
 //! 1. A request finds no idle connection, so the pool tries to open one.
-//! 2. The database refuses, and the pool tries again until the request times out. It does not look at its idle connections
-//!    again, and does not report the refusal.
+//! 2. The database refuses, and the pool tries again until the request times out. It does not look
+//!    at its idle connections again, and does not report the refusal.
 //! 3. Meanwhile this instance and the others keep idle connections, which would make room.
 
 use std::time::Duration;
@@ -43,7 +44,8 @@ pub(crate) async fn shrink_loop(pools: Pools) {
 
 struct Shrinker {
     pools: Pools,
-    /// The size of both pools at the last sample. It includes connections that are still being opened.
+    /// The size of both pools at the last sample. It includes connections that are still being
+    /// opened.
     size: u32,
     has_grown: bool,
     probed_at: Instant,

@@ -19,10 +19,12 @@ const MAX_BODY_BYTES: usize = 64 * 1024;
 
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Extracts a struct of [`Field`]s, like a stricter `axum::Json`. If the body is no object, all fields are missing.
+/// Extracts a struct of [`Field`]s, like a stricter `axum::Json`. If the body is no object, all
+/// fields are missing.
 ///
-/// It rejects with 415 for another content type, charset or encoding, 413 for more than 64 KiB, 408 if the client
-/// does not finish the body, and 400 if that is not JSON or an object in it has two fields of one name.
+/// It rejects with 415 for another content type, charset or encoding, 413 for more than 64 KiB, 408
+/// if the client does not finish the body, and 400 if that is not JSON or an object in it has two
+/// fields of one name.
 #[derive(Debug)]
 pub struct JsonBody<T>(pub T);
 
@@ -104,7 +106,8 @@ fn text(body: &[u8]) -> Result<&str, Problem> {
     }
 }
 
-/// Finds a duplicate key, on which parsers disagree. Iterative, because deep nesting would overflow the stack.
+/// Finds a duplicate key, on which parsers disagree. Iterative, because deep nesting would overflow
+/// the stack.
 fn repeated_field(json: &str) -> Option<String> {
     let mut open_objects: Vec<HashSet<String>> = Vec::new();
     let mut rest = json;

@@ -4,7 +4,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 
-/// A JSON scalar or object that never fails to deserialise, so that one response can name every invalid field.
+/// A JSON scalar or object that never fails to deserialise, so that one response can name every
+/// invalid field.
 ///
 /// Give the struct `#[serde(default)]`. For an array, use a `Vec` of fields.
 #[derive(Debug, Default)]

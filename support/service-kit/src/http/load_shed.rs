@@ -1,7 +1,7 @@
 //! Load shedding: a burst of requests waits in a queue, and sustained overload gets 503 at once.
 //!
-//! tower's concurrency limit can do either, but not both. The idea is that of CoDel (RFC 8289): a queue that does not drain adds
-//! only latency.
+//! tower's concurrency limit can do either, but not both. The idea is that of CoDel (RFC 8289): a
+//! queue that does not drain adds only latency.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,8 @@ use tokio::time::{Instant, timeout};
 
 use crate::http::problem::Problem;
 
-/// Enough to fill the batches of a group commit, and few enough to get a connection before the pool's timeout.
+/// Enough to fill the batches of a group commit, and few enough to get a connection before the
+/// pool's timeout.
 const IN_FLIGHT_PER_CONNECTION: usize = 16;
 
 const MAX_QUEUED: usize = 512;
@@ -39,7 +40,8 @@ impl LoadShed {
         }
     }
 
-    /// The request counts until the permit is dropped. A rejection leaves the service ready, or its load would move to the others.
+    /// The request counts until the permit is dropped. A rejection leaves the service ready, or its
+    /// load would move to the others.
     pub async fn admit(&self) -> Result<OwnedSemaphorePermit, Problem> {
         if let Ok(permit) = Arc::clone(&self.in_flight).try_acquire_owned() {
             return Ok(permit);

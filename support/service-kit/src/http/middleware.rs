@@ -250,8 +250,9 @@ fn panic_response(panic: Box<dyn Any + Send>) -> Response {
     Problem::internal(&Panicked(text)).into_response()
 }
 
-/// Responds with 503 until the process has started, and to writes while the probe gets no connection: each queued write would give
-/// up before its connection is open. During a shutdown it closes each connection, so that the next request goes to another instance.
+/// Responds with 503 until the process has started, and to writes while the probe gets no
+/// connection: each queued write would give up before its connection is open. During a shutdown it
+/// closes each connection, so that the next request goes to another instance.
 async fn admission_control(State(health): State<Health>, request: Request, next: Next) -> Response {
     let refuse =
         |detail: &str| Problem::new(StatusCode::SERVICE_UNAVAILABLE, detail).into_response();
@@ -277,7 +278,8 @@ struct ReadLimits {
     connections: Arc<Semaphore>,
 }
 
-/// Writes are limited in `run_detached`, after their body has arrived, so that a slow client holds no permit.
+/// Writes are limited in `run_detached`, after their body has arrived, so that a slow client holds
+/// no permit.
 async fn limit_reads(
     State(limits): State<ReadLimits>,
     request: Request,
@@ -293,8 +295,8 @@ async fn limit_reads(
     Ok(next.run(request).await)
 }
 
-/// After the server has ended its sessions, each idle connection of the pool fails once. A read has no effect, so it
-/// just tries the next one. `Outbox::begin` does the same for writes.
+/// After the server has ended its sessions, each idle connection of the pool fails once. A read has
+/// no effect, so it just tries the next one. `Outbox::begin` does the same for writes.
 async fn retry_reads(State(db): State<PgPool>, request: Request, next: Next) -> Response {
     if !request.method().is_safe() {
         return next.run(request).await;

@@ -46,8 +46,8 @@ pub struct WriteTasks {
 /// Runs a write to its end even if the client hangs up. The shutdown of the process waits for it.
 ///
 /// # Errors
-/// The error of the write; 500 if it panicked; 503 after `HTTP_RESPONSE_TIMEOUT`, when it may still commit; 503 without an attempt if the
-/// service is overloaded.
+/// The error of the write; 500 if it panicked; 503 after `HTTP_RESPONSE_TIMEOUT`, when it may still
+/// commit; 503 without an attempt if the service is overloaded.
 pub async fn run_detached<T, E, F>(tasks: &WriteTasks, write: F) -> Result<T, Problem>
 where
     F: Future<Output = Result<T, E>> + Send + 'static,

@@ -24,7 +24,8 @@ where
         }
         has_run = true;
         let result = with_db_timeout(async {
-            // The probe rolls back. This message makes a commit wait for the disk and for standbys, as that of a request does.
+            // The probe rolls back. This message makes a commit wait for the disk and for standbys,
+            // as that of a request does.
             sqlx::query("SELECT pg_logical_emit_message(true, 'probe', '')")
                 .execute(&db)
                 .await?;

@@ -29,7 +29,8 @@ pub struct Limits {
 
 impl Default for Limits {
     fn default() -> Self {
-        // Load balancers close their idle connections within a minute, and must be the first to do so.
+        // Load balancers close their idle connections within a minute, and must be the first to do
+        // so.
         Self {
             head: Duration::from_secs(75),
             write: Duration::from_secs(20),
@@ -40,7 +41,8 @@ impl Default for Limits {
 
 const MAX_HEADER_BYTES: usize = 64 * 1024;
 
-/// After the server stops accepting connections, a request may still arrive on an open one for this time.
+/// After the server stops accepting connections, a request may still arrive on an open one for this
+/// time.
 const SHUTDOWN_LINGER: Duration = Duration::from_millis(200);
 
 /// Binds an address, which `setting` names.

@@ -78,7 +78,8 @@ fn subscriber(
             .with_filter(only_spans)
     });
     let log = log.with_filter(filter_fn(|metadata| metadata.target() != TRACE));
-    // RUST_LOG is a global filter. A layer's own filter drops the next event after sqlx has asked it about a disabled level.
+    // RUST_LOG is a global filter. A layer's own filter drops the next event after sqlx has asked
+    // it about a disabled level.
     let subscriber = tracing_subscriber::registry()
         .with(log)
         .with(exporter)

@@ -1,5 +1,6 @@
-//! Exports spans with OpenTelemetry's messaging conventions. Each event carries the `traceparent` of its cause, so one
-//! trace covers request, outbox, stream and inbox. Without an exporter, no spans are created.
+//! Exports spans with OpenTelemetry's messaging conventions. Each event carries the `traceparent`
+//! of its cause, so one trace covers request, outbox, stream and inbox. Without an exporter, no
+//! spans are created.
 
 use std::collections::HashMap;
 

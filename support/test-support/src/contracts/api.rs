@@ -7,8 +7,8 @@ use tokio::process::Command;
 
 use crate::{Service, python_packages};
 
-/// Fuzzes the service with schemathesis and checks each response against `/openapi.json`. `known_ids` maps parameter
-/// names to existing ids.
+/// Fuzzes the service with schemathesis and checks each response against `/openapi.json`.
+/// `known_ids` maps parameter names to existing ids.
 pub async fn assert_api(service: &Service, known_ids: Value) {
     let packages = python_packages().await.unwrap();
     let mut schemathesis = Command::new("python3");

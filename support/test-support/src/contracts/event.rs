@@ -14,7 +14,8 @@ pub struct Event {
     pub(crate) version: u32,
     pub(crate) aggregate: &'static str,
     pub(crate) payload: Value,
-    /// The event as the first release with this version wrote it. Streams and outboxes hold such events.
+    /// The event as the first release with this version wrote it. Streams and outboxes hold such
+    /// events.
     pub(crate) golden: Value,
     /// Its own schema and those that it refers to, by name.
     pub(crate) schemas: Vec<(String, Value)>,

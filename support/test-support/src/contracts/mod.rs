@@ -2,9 +2,9 @@
 //!
 //! [`assert_api`] compares a running service with the description of its HTTP API.
 //!
-//! `docs/contracts/<service>.asyncapi.json` says what a service publishes. [`assert_document`] compares it with the event types
-//! of the service; run the test with `UPDATE_EXPECT=1` to write it again. Its consumers check their views with
-//! [`assert_reads`].
+//! `docs/contracts/<service>.asyncapi.json` says what a service publishes. [`assert_document`]
+//! compares it with the event types of the service; run the test with `UPDATE_EXPECT=1` to write it
+//! again. Its consumers check their views with [`assert_reads`].
 
 mod api;
 mod document;
@@ -20,8 +20,8 @@ pub use self::event::Event;
 use self::payloads::Validator;
 use crate::catalog::Contract;
 
-/// Asserts that the AsyncAPI document is current, that each event matches its golden file, and that both match its schema.
-/// An event may have more fields than its golden file.
+/// Asserts that the AsyncAPI document is current, that each event matches its golden file, and that
+/// both match its schema. An event may have more fields than its golden file.
 pub fn assert_document(stream: &StreamSpec, events: &[Event]) {
     for event in events {
         event.assert_golden();
@@ -49,10 +49,11 @@ pub fn assert_document(stream: &StreamSpec, events: &[Event]) {
     expect_file![Contract::path(stream.service())].assert_eq(&text);
 }
 
-/// Asserts that a consumer's view `E` reads the payloads of its type and version: the producer's examples, and those with a
-/// field missing, null, unknown or at a limit that the schema allows.
+/// Asserts that a consumer's view `E` reads the payloads of its type and version: the producer's
+/// examples, and those with a field missing, null, unknown or at a limit that the schema allows.
 ///
-/// While a version is being introduced or retired, the producer does not publish it. `E` must then read its golden file.
+/// While a version is being introduced or retired, the producer does not publish it. `E` must then
+/// read its golden file.
 pub fn assert_reads<E: DomainEvent + DeserializeOwned>(stream: &StreamSpec) {
     assert_reads_contract::<E>(&Contract::of(stream.service()).unwrap());
 }

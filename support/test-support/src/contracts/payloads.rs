@@ -1,7 +1,8 @@
-//! The payloads that a consumer must read: the producer's examples, and their variations that the schema allows.
+//! The payloads that a consumer must read: the producer's examples, and their variations that the
+//! schema allows.
 //!
-//! The variations are guesses, such as "without this field". A JSON Schema library decides which of them are valid, so
-//! any schema works.
+//! The variations are guesses, such as "without this field". A JSON Schema library decides which of
+//! them are valid, so any schema works.
 
 use boon::{Compiler, SchemaIndex, Schemas};
 use serde_json::{Value, json};
@@ -83,7 +84,8 @@ fn variations(contract: &Contract, value: &Value) -> Vec<Value> {
     all
 }
 
-/// Values that a field of this name may have: some extremes, and the limits and variants that its schemas name.
+/// Values that a field of this name may have: some extremes, and the limits and variants that its
+/// schemas name.
 fn guesses(contract: &Contract, name: &str) -> Vec<Value> {
     let mut values = vec![
         Value::Null,

@@ -1,4 +1,5 @@
-//! Lets jsonwebtoken verify with ring, which TLS already uses. Its own backends would compile a second crypto library.
+//! Lets jsonwebtoken verify with ring, which TLS already uses. Its own backends would compile a
+//! second crypto library.
 
 use jsonwebtoken::DecodingKeyKind::{RsaModulusExponent, SecretOrDer};
 use jsonwebtoken::crypto::{CryptoProvider, JwtVerifier, KeyUtils};

@@ -28,8 +28,8 @@ impl Caller {
     }
 }
 
-/// Protects every route except the API documentation and those below `/webhooks/`. The sender of a webhook has no token,
-/// so its handler must verify a signature instead.
+/// Protects every route except the API documentation and those below `/webhooks/`. The sender of a
+/// webhook has no token, so its handler must verify a signature instead.
 pub async fn authenticate(
     State(issuer): State<Option<Arc<Issuer>>>,
     mut request: Request,
