@@ -11,6 +11,8 @@ CREATE TABLE data_loss_incidents (
     first_sequence bigint      NOT NULL,
     last_sequence  bigint      NOT NULL,
     events         bigint      NOT NULL,
+    -- The subscriptions that lack events. Empty if the incident concerns the whole stream.
+    subscriptions  text[]      NOT NULL DEFAULT '{}',
     noticed_at     timestamptz NOT NULL DEFAULT now(),
     -- NULL while the loss is open: a program still repairs it, or an operator must decide.
     resolved_at    timestamptz,
