@@ -26,6 +26,10 @@ use crate::relay::stored::StoredEvent;
 use crate::telemetry::health::error_chain;
 use crate::telemetry::metric;
 
+/// After a full batch, the follower leaves all events to polling for this time. In a burst, polling
+/// is faster, because it has several batches in flight. Both together would publish events twice.
+const BURST_PAUSE: Duration = Duration::from_secs(1);
+
 /// Interval between checks of the slot.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -144,6 +148,9 @@ impl<'a> WalFollower<'a> {
             .iter()
             .filter_map(|logged| logged.age)
             .fold(self.lag, Duration::max);
+        if read >= self.relay.config.batch {
+            self.paused_until = self.paused_until.max(Instant::now() + BURST_PAUSE);
+        }
         let young = self.skip_old_events(events);
         let runs = if young.is_empty() || !self.may_publish().await? {
             Vec::new()
@@ -245,8 +252,9 @@ impl<'a> WalFollower<'a> {
             .collect()
     }
 
-    /// Returns false while the broker fails or the stream is not verified. The follower then leaves
-    /// all events to polling and reads on, so that PostgreSQL retains no WAL for it.
+    /// Returns false in a burst, while the broker fails, or while the stream is not verified. The
+    /// follower then leaves all events to polling and reads on, so that PostgreSQL retains no WAL
+    /// for it.
     async fn may_publish(&mut self) -> Result<bool, WalError> {
         let fence = &self.relay.publisher.fence;
         if !fence.is_open() || self.paused_until > Instant::now() {

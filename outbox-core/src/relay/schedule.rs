@@ -136,6 +136,8 @@ impl PollSchedule {
         } else {
             claimed
         };
+        // A backlog is drained to its end. Its young events may be from before CDC started.
+        state.is_forced |= claim.is_full;
         if state.is_rescanning {
             state.next = Wait::None;
             return;
