@@ -32,6 +32,7 @@ const REMOVED: &[&str] = &[
     "deploy/prometheus/targets/payment-service.yml",
     "docs/gateway.md",
     "docs/tour.md",
+    "docs/walkthrough.md",
     "docs/api.md",
     "docs/ui.png",
     "docs/scaling.md",

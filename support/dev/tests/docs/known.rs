@@ -88,12 +88,17 @@ impl Known {
         files.any(|file| forms.iter().any(|form| file.text.contains(form)))
     }
 
+    /// Whether one source file has these lines in this order. A comment `...` marks an omission.
     pub fn has_code(&self, block: &str) -> bool {
-        of_extension(&self.files, "rs").any(|file| {
+        let is_omission = |line: &&str| matches!(*line, "// ..." | "-- ...");
+        let mut sources = self.files.iter().filter(|file| file.is(&["rs", "sql"]));
+        sources.any(|file| {
             let mut lines = file.text.lines();
-            block
+            let mut quoted = block
                 .lines()
-                .all(|quoted| lines.any(|line| line.trim() == quoted.trim()))
+                .map(str::trim)
+                .filter(|line| !is_omission(line));
+            quoted.all(|quoted| lines.any(|line| line.trim() == quoted))
         })
     }
 

@@ -24,15 +24,17 @@ fn problems(page: &File, known: &Known) -> Vec<String> {
         .collect()
 }
 
-/// A `rust` block quotes lines of one source file, in their order. A `rust,no_run` block is a
-/// doctest.
+/// A `rust` block quotes lines of one source file, in their order, and so does each `sql` block of
+/// the walkthrough. A `rust,no_run` block is a doctest.
 fn stale_code(page: &File, known: &Known) -> impl Iterator<Item = String> {
-    let blocks = page
-        .text
-        .split("```rust\n")
-        .skip(1)
-        .filter_map(|rest| rest.split("```").next());
-    blocks
+    let fences: &[&str] = match page.path.as_str() {
+        "docs/walkthrough.md" => &["```rust\n", "```sql\n"],
+        _ => &["```rust\n"],
+    };
+    fences
+        .iter()
+        .flat_map(|fence| page.text.split(fence).skip(1))
+        .filter_map(|rest| rest.split("```").next())
         .filter(|block| !known.has_code(block))
         .map(|block| format!("no source file has:\n{block}"))
 }
