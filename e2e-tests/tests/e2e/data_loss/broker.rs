@@ -120,7 +120,7 @@ async fn a_purge_is_reported_and_republish_undoes_it_at_once() {
 
     // Inside the duplicate window, which still knows the ids.
     drill.start_payment_service().await;
-    drill.operators()[1].await_problem("messages_missed").await;
+    super::await_reported(&drill.operators()[1], "messages_missed").await;
     ctl.json(&["republish", "--yes"]).await;
     drill.await_statuses(&orders, "paid").await;
     drill.assert_recovered(&orders).await;
@@ -135,7 +135,7 @@ async fn a_purge_is_a_problem_until_an_operator_decides() {
     drill.pair.assert_guarantees(&orders).await;
     drill.pair.nats.purge_stream("ORDERS").await.unwrap();
     let [ctl, _] = drill.operators();
-    ctl.await_problem("stream_purged").await;
+    super::await_reported(&ctl, "stream_purged").await;
 
     ctl.dry_run_then_apply(&["incidents", "resolve", "stream_purged"])
         .await;
@@ -189,8 +189,7 @@ async fn an_order_that_expired_unconsumed_is_an_incident_that_one_command_repair
 
     drill.start_payment_service().await;
     let [_, ctl] = drill.operators();
-    ctl.await_problem("messages_missed: 1 event of ORDERS, sequences 3 to 3")
-        .await;
+    super::await_reported(&ctl, "messages_missed: 1 event of ORDERS, sequences 3 to 3").await;
     assert_eq!(ctl.json(&["republish"]).await["result"]["events"], 1);
     ctl.json(&["republish", "--yes"]).await;
     drill.await_statuses(&orders, "paid").await;

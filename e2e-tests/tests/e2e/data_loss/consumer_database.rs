@@ -100,7 +100,7 @@ async fn a_range_the_stream_no_longer_holds_is_named() {
     restore(&backup).await.unwrap();
     drill.start_payment_service().await;
     let [orders, payments] = drill.operators();
-    payments.await_problem("messages_missed").await;
+    super::await_reported(&payments, "messages_missed").await;
 
     // As the runbook says: the producer sends them again.
     orders.json(&["replay", "--since", "1h", "--yes"]).await;

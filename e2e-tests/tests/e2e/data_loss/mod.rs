@@ -220,3 +220,16 @@ async fn await_incident(db: &PgPool, kind: &str) {
     })
     .await;
 }
+
+/// Waits until status exits with 1 and names this kind of loss.
+async fn await_reported(ctl: &Ctl, kind: &str) {
+    eventually(WAIT_TIMEOUT, &format!("status names {kind}"), async || {
+        let status = ctl.run(&["status", "--json"]).await;
+        if status.code == 1 && status.out.contains(kind) {
+            Ok(())
+        } else {
+            Err(status)
+        }
+    })
+    .await;
+}

@@ -65,7 +65,7 @@ async fn an_operator_decides(services: Services) {
     assert_eq!(response.status, 503, "{response:?}");
     assert!(response.header("retry-after").is_some(), "{response:?}");
     let [ctl, _] = drill.operators();
-    ctl.await_problem("outbox_rolled_back").await;
+    super::await_reported(&ctl, "outbox_rolled_back").await;
     // The consumer keeps retrying parked events, so the tables cannot be compared around the dry
     // run.
     let dry = ctl
@@ -144,7 +144,7 @@ async fn lost_orders_repaired_as_the_runbook_says_are_all_there() {
     drill.run_restore(Services::Running, restore(&backup)).await;
 
     let [ctl, _] = drill.operators();
-    ctl.await_problem("outbox_rolled_back").await;
+    super::await_reported(&ctl, "outbox_rolled_back").await;
     sqlx::raw_sql(runbook_sql())
         .execute(&drill.pair.orders_db)
         .await
@@ -179,7 +179,7 @@ async fn another_event_under_a_known_sequence_is_a_dead_letter() {
     }
     await_incident(&drill.pair.payments_db, "event_conflict").await;
     let [_, payments] = drill.operators();
-    payments.await_problem("event_conflict").await;
+    super::await_reported(&payments, "event_conflict").await;
 }
 
 #[tokio::test]

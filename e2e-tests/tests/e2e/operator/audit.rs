@@ -9,7 +9,7 @@ use outbox_core::{
     Broker, DomainEvent, Handler, HandlerError, Handlers, Received, Runtime, RuntimeConfig,
     StreamSpec, Subscription, Transaction,
 };
-use sqlx::{ConnectOptions, PgPool};
+use sqlx::PgPool;
 use test_support::outboxctl::{Ctl, fits_80_columns, kinds};
 use test_support::things::messages;
 use test_support::{await_rows, new_database};

@@ -1,6 +1,5 @@
 //! Guarantee 3: an event takes effect once, however often it is delivered.
 
-use futures::FutureExt;
 use outbox_core::Outcome::{Applied, Dead, Duplicate};
 use outbox_core::nats::{MESSAGE_ID, WireMessage};
 use serde_json::json;

@@ -5,7 +5,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use async_nats::jetstream::consumer::PullConsumer;
-use futures::FutureExt;
 use futures::future::join_all;
 use outbox_core::CallLimits;
 use outbox_core::Outcome::{Applied, Dead, Duplicate, Parked};

@@ -3,14 +3,12 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures::FutureExt;
 use futures::future::join_all;
 use outbox_core::CallLimits;
 use outbox_core::Outcome::{Applied, Dead, Parked};
 use outbox_core::config::ConsumerConfig;
 use outbox_core::nats::WireMessage;
 use serde_json::json;
-use sqlx::Connection;
 use sqlx::postgres::PgPoolOptions;
 use test_support::eventually;
 use test_support::things::{TestOutbox, WAIT_TIMEOUT, drain, replication};

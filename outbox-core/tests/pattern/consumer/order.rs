@@ -3,7 +3,6 @@
 use std::sync::atomic::Ordering;
 
 use async_nats::jetstream::consumer::PullConsumer;
-use futures::FutureExt;
 use futures::future::join_all;
 use outbox_core::Outcome::{Applied, Parked};
 use outbox_core::nats::{MESSAGE_ID, WireMessage};
