@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-pub use crate::retention::Table;
-
 const fn seconds(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }
@@ -191,6 +189,19 @@ impl Default for RetentionConfig {
             inbox: days(22),
         }
     }
+}
+
+/// A table whose old rows retention removes.
+#[derive(Debug, Clone)]
+pub struct Table {
+    /// Its name.
+    pub name: &'static str,
+    /// The indexed timestamp column from which a row's age counts.
+    pub since: &'static str,
+    /// The statement that removes up to `$2` rows whose column `since` is older than `$1`.
+    pub delete: &'static str,
+    /// How long a row stays.
+    pub age: Duration,
 }
 
 /// However long an outage lasts, relay and consumer notice its end within this time.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use sqlx::{AssertSqlSafe, PgPool};
 use tokio::time::Instant;
 
-use crate::config::RetentionConfig;
+use crate::config::{RetentionConfig, Table};
 use crate::db::{interval, with_db_timeout};
 use crate::telemetry::health::Health;
 use crate::telemetry::metric;
@@ -24,19 +24,6 @@ pub(crate) const BATCH_SIZE: i64 = 1_000;
 pub struct Retention {
     db: PgPool,
     tables: Vec<Table>,
-}
-
-/// A table whose old rows retention removes.
-#[derive(Debug, Clone)]
-pub struct Table {
-    /// Its name.
-    pub name: &'static str,
-    /// The indexed timestamp column from which a row's age counts.
-    pub since: &'static str,
-    /// The statement that removes up to `$2` rows whose column `since` is older than `$1`.
-    pub delete: &'static str,
-    /// How long a row stays.
-    pub age: Duration,
 }
 
 impl Retention {

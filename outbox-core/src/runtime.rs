@@ -11,6 +11,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use crate::config::Table;
 use crate::config::{
     ConsumerConfig, RelayConfig, RelayMode, RetentionConfig, StreamConfig, ensure,
 };
@@ -32,7 +33,7 @@ use crate::recovery::shared::DatabaseState;
 use crate::recovery::stream::StreamCheck;
 use crate::relay::Relay;
 use crate::relay::wakeup::forward_wakeups;
-use crate::retention::{Retention, Table};
+use crate::retention::Retention;
 use crate::telemetry::gauges::Gauges;
 use crate::telemetry::health::Health;
 use crate::timeouts;

@@ -116,12 +116,15 @@ pub async fn cancel<E: DomainEvent>(
     tx: &mut Transaction,
     key: impl ToString,
 ) -> sqlx::Result<bool> {
-    let delete = sqlx::query(
+    Ok(sqlx::query(
         "DELETE FROM inbox_timeouts WHERE event_type = $1 AND key = $2 AND NOT is_started",
     )
     .bind(E::TYPE)
-    .bind(key.to_string());
-    Ok(delete.execute(&mut **tx).await?.rows_affected() > 0)
+    .bind(key.to_string())
+    .execute(&mut **tx)
+    .await?
+    .rows_affected()
+        > 0)
 }
 
 /// Delivers due timeouts to their handlers. Any number of instances may share a database.

@@ -64,10 +64,11 @@ pub struct SequenceRow {
 /// The ids of the events in this outbox that `subject` names: an event_id, an aggregate id or a
 /// correlation id.
 pub async fn find(operator: &Operator, subject: &str) -> Result<Vec<Uuid>, OperatorError> {
-    let query = sqlx::query_scalar(FIND_BY_ID)
+    let found: Vec<Uuid> = sqlx::query_scalar(FIND_BY_ID)
         .bind(Uuid::parse_str(subject).ok())
-        .bind(subject);
-    let found: Vec<Uuid> = query.fetch_all(&operator.db).await?;
+        .bind(subject)
+        .fetch_all(&operator.db)
+        .await?;
     if !found.is_empty() {
         return Ok(found);
     }
@@ -189,11 +190,10 @@ pub async fn with_correlated(
         .map(|(_, correlation_id)| correlation_id)
         .collect();
     for operator in operators {
-        let query = sqlx::query_scalar(CORRELATED)
+        let found: Vec<Uuid> = sqlx::query_scalar(CORRELATED)
             .bind(&first)
             .bind(&last)
-            .bind(&correlation_ids);
-        let found: Vec<Uuid> = query
+            .bind(&correlation_ids)
             .fetch_all(&operator.db)
             .await
             .map_err(|error| operator.context(error))?;

@@ -131,8 +131,9 @@ where
          ORDER BY consumer, source, aggregate_type, aggregate_id, aggregate_sequence, at, id
          LIMIT $8"
     );
-    let query = filter.selection.query(sqlx::AssertSqlSafe(sql));
-    Ok(query
+    Ok(filter
+        .selection
+        .query(sqlx::AssertSqlSafe(sql))
         .bind(&filter.subscription)
         .bind(&filter.error)
         .bind(filter.limit)

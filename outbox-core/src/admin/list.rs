@@ -79,13 +79,14 @@ pub struct EventRow {
 /// Lists events, newest first.
 pub async fn list(operator: &Operator, filter: &Filter) -> Result<Vec<EventRow>, OperatorError> {
     let state = filter.state.map(|state| state.to_string());
-    let query = filter
+    Ok(filter
         .selection
         .query(LIST)
         .bind(state)
         .bind(&filter.error)
-        .bind(filter.limit);
-    Ok(query.fetch_all(&operator.db).await?)
+        .bind(filter.limit)
+        .fetch_all(&operator.db)
+        .await?)
 }
 
 /// The columns of an [`EventRow`] except state and payload.

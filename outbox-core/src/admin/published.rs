@@ -70,8 +70,10 @@ pub async fn not_published(
     operator: &Operator,
     selection: &Selection,
 ) -> Result<Vec<Uuid>, OperatorError> {
-    let query = sqlx::query_scalar(PUBLISHED_OF).bind(selection.ids.as_deref().unwrap_or_default());
-    let published: Vec<Uuid> = query.fetch_all(&operator.db).await?;
+    let published: Vec<Uuid> = sqlx::query_scalar(PUBLISHED_OF)
+        .bind(selection.ids.as_deref().unwrap_or_default())
+        .fetch_all(&operator.db)
+        .await?;
     Ok(selection.missing(&published))
 }
 
@@ -122,12 +124,13 @@ pub(crate) async fn next_published(
     after: &Cursor,
     limit: usize,
 ) -> Result<Vec<StoredEvent>, sqlx::Error> {
-    let query = after
+    after
         .clone()
         .bind_to(selection.query(NEXT_PUBLISHED))
         .bind(action)
-        .bind(limit as i64);
-    query.fetch_all(&operator.db).await
+        .bind(limit as i64)
+        .fetch_all(&operator.db)
+        .await
 }
 
 /// The selected published events after a [`Cursor`].

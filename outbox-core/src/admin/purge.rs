@@ -38,10 +38,12 @@ pub async fn purge(
     .await?;
     let mut removed = 0;
     while !stop.is_cancelled() {
-        let delete = sqlx::query(crate::retention::DELETE_PUBLISHED)
+        let batch = sqlx::query(crate::retention::DELETE_PUBLISHED)
             .bind(interval(age))
-            .bind(crate::retention::BATCH_SIZE);
-        let batch = delete.execute(&operator.db).await?.rows_affected();
+            .bind(crate::retention::BATCH_SIZE)
+            .execute(&operator.db)
+            .await?
+            .rows_affected();
         removed += batch;
         // The audit reads this time, and does not report the loss of events published before it.
         let cutoff: String = sqlx::query_scalar(CUTOFF)

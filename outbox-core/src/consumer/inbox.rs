@@ -303,6 +303,6 @@ pub async fn unpark(
         events,
     )
     .execute(tx)
-    .await
-    .map(drop)
+    .await?;
+    Ok(())
 }

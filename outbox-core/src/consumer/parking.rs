@@ -166,8 +166,8 @@ pub async fn set_last_sequence(
     aggregate_query(SET_LAST_SEQUENCE, consumer, event)
         .bind(sequence)
         .execute(tx)
-        .await
-        .map(drop)
+        .await?;
+    Ok(())
 }
 
 const SET_LAST_SEQUENCE: &str = "
@@ -283,8 +283,8 @@ pub async fn delete(tx: &mut PgConnection, consumer: &str, event_id: Uuid) -> sq
         .bind(consumer)
         .bind(event_id)
         .execute(tx)
-        .await
-        .map(drop)
+        .await?;
+    Ok(())
 }
 
 /// Stores and logs a dead letter, once. A malformed message has no `event`, and its stream sequence

@@ -270,11 +270,11 @@ async fn read_outbox(
     inboxes: &mut [Inbox<'_>],
 ) -> Result<Vec<Uuid>, sqlx::Error> {
     let mut outbox = Vec::new();
-    let query = sqlx::query_as(EVENTS)
+    let mut events = sqlx::query_as(EVENTS)
         .bind(stream.max_age.map(interval))
         .bind(interval(CLOCK_SKEW))
-        .bind(&spec.name);
-    let mut events = query.fetch(producer.db);
+        .bind(&spec.name)
+        .fetch(producer.db);
     while let Some(event) = events.try_next().await? {
         let event: Event = event;
         outbox.push(event.event_id);
@@ -351,9 +351,13 @@ async fn explain_missing_effects(
         .await?;
     missing.retain(|_, event| !skipped.iter().any(|gap| gap.contains(event)));
     let ids: Vec<Uuid> = missing.keys().copied().collect();
-    let query = sqlx::query_as(UNAPPLIED).bind(durable).bind(ids);
-    let unapplied: BTreeMap<Uuid, String> =
-        query.fetch_all(consumer.db).await?.into_iter().collect();
+    let unapplied: BTreeMap<Uuid, String> = sqlx::query_as(UNAPPLIED)
+        .bind(durable)
+        .bind(ids)
+        .fetch_all(consumer.db)
+        .await?
+        .into_iter()
+        .collect();
     for (id, event) in missing {
         let state = unapplied
             .get(&id)

@@ -51,10 +51,11 @@ impl<'a> AuditedService<'a> {
 
     /// The outbox still has every event that was published after this time.
     pub(crate) async fn horizon(&self) -> Result<OffsetDateTime, sqlx::Error> {
-        let query = sqlx::query_scalar(HORIZON)
+        let Timestamp(horizon) = sqlx::query_scalar(HORIZON)
             .bind(interval(self.outbox_retention))
-            .bind(interval(CLOCK_SKEW));
-        let Timestamp(horizon) = query.fetch_one(self.db).await?;
+            .bind(interval(CLOCK_SKEW))
+            .fetch_one(self.db)
+            .await?;
         Ok(horizon)
     }
 }
