@@ -379,13 +379,22 @@ async fn no_transaction_is_open_while_the_gateway_is_called() {
             },
         )
         .await;
+        // A background task may be in a short transaction at any moment. One around the call would
+        // stay open until GATEWAY_TIMEOUT, which is longer than this wait.
         let open = "SELECT count(*) FROM pg_stat_activity
                     WHERE datname = current_database() AND state LIKE 'idle in transaction%'";
-        let open: i64 = sqlx::query_scalar(open)
-            .fetch_one(&pair.payments_db)
-            .await
-            .unwrap();
-        assert_eq!(open, 0);
+        eventually(
+            Duration::from_secs(2),
+            "no transaction is open",
+            async || {
+                let open: i64 = sqlx::query_scalar(open)
+                    .fetch_one(&pair.payments_db)
+                    .await?;
+                anyhow::ensure!(open == 0, "{open} are open");
+                Ok(())
+            },
+        )
+        .await;
         gateway.release();
     };
     gateway.hold();
