@@ -175,12 +175,12 @@ impl Ctl {
 
     /// The newest entry of the audit log, without its details.
     pub async fn last_action(&self) -> (String, String, i64, bool) {
-        let (who, what, how_many, has_ended, _) = self
+        let (who, what, event_count, has_ended, _) = self
             .actions()
             .await
             .pop()
             .expect("something is in the audit log");
-        (who, what, how_many, has_ended)
+        (who, what, event_count, has_ended)
     }
 }
 

@@ -104,7 +104,7 @@ async fn a_retried_dead_letter_takes_effect_and_its_successors_after_it() {
         .actions()
         .await
         .iter()
-        .map(|(_, _, how_many, ..)| how_many)
+        .map(|(_, _, event_count, ..)| event_count)
         .sum();
     assert_eq!(retried, 3);
     for order in &orders {
@@ -129,8 +129,8 @@ async fn a_discarded_dead_letter_stays_in_the_audit_log_and_its_successors_conti
 
     ctl.dry_run_then_apply(&["dead-letters", "discard", &created])
         .await;
-    let (_, what, how_many, _, details) = ctl.actions().await.pop().unwrap();
-    assert_eq!((what.as_str(), how_many), ("dead-letters discard", 1));
+    let (_, what, event_count, _, details) = ctl.actions().await.pop().unwrap();
+    assert_eq!((what.as_str(), event_count), ("dead-letters discard", 1));
     assert_eq!(details["events"], json!([whole]), "nothing of it is lost");
     let cancelled = event_of(&pair, orders[0], "OrderCancelled").await;
     await_processed(&pair, cancelled).await;

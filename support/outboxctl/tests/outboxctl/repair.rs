@@ -134,7 +134,7 @@ async fn two_operators_requeue_each_event_once_while_relays_run() {
         .actions()
         .await
         .iter()
-        .map(|(_, _, how_many, ..)| how_many)
+        .map(|(_, _, event_count, ..)| event_count)
         .sum();
     assert_eq!(requeued, 100);
 
@@ -236,9 +236,9 @@ async fn purge_removes_only_old_published_events() {
         ),
         (700, 2)
     );
-    let (who, what, how_many, has_ended, details) = ctl.actions().await.pop().unwrap();
+    let (who, what, event_count, has_ended, details) = ctl.actions().await.pop().unwrap();
     assert_eq!(
-        (who.as_str(), what.as_str(), how_many, has_ended),
+        (who.as_str(), what.as_str(), event_count, has_ended),
         ("alice", "purge", 1400, true)
     );
     assert!(details["cutoff"].is_string(), "{details}");
@@ -292,7 +292,7 @@ async fn operators_release_and_purge_concurrently_with_retention_and_a_relay() {
         actions
             .iter()
             .filter(|(_, action, ..)| action == what)
-            .map(|(_, _, how_many, ..)| how_many)
+            .map(|(_, _, event_count, ..)| event_count)
             .sum()
     };
     let actions = ctl.actions().await;

@@ -27,7 +27,10 @@ async fn two_subscriptions() -> (TestOutbox, Ctl, String) {
             INSERT INTO dead_letters
             SELECT gen_random_uuid(), *, NULL, 2, 'things', $2, '{}', $1 || ' is down' FROM events WHERE aggregate_sequence = 2
         )
-        INSERT INTO parked_events
+        INSERT INTO parked_events (
+            consumer, event_id, source, aggregate_type, aggregate_id, aggregate_sequence, event_type,
+            stream_sequence, subject, headers, payload, reason, attempts, next_attempt_at
+        )
         SELECT *, 3, 'things', $3, '{}', 'gap', 0, now() - interval '1 minute'
         FROM events WHERE aggregate_sequence = 3 AND $1 = 'email'";
     for name in ["email", "ledger"] {
