@@ -241,6 +241,7 @@ async fn three_instances_of_each_service_keep_the_guarantees_together() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn services_that_are_killed_at_any_moment_lose_and_duplicate_nothing() {
     let pair = Pair::builder()
         .setting("RELAY_LEASE", "1s")

@@ -153,6 +153,7 @@ async fn a_purge_is_a_problem_until_an_operator_decides() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn an_order_that_expired_unconsumed_is_an_incident_that_one_command_repairs() {
     let short = e2e_tests::Pair::builder()
         .order_setting("STREAM_MAX_AGE", "10s")

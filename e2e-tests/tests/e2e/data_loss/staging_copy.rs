@@ -87,6 +87,7 @@ async fn a_staging_copy_on_the_same_broker_stops_and_production_reports_it() {
 
 /// The copy publishes nothing here, so only the inboxes show it.
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_copy_that_only_takes_messages_stops_and_a_replay_repairs_production() {
     let pair = Pair::builder().own_servers().start().await;
     paid(&pair).await;

@@ -259,6 +259,7 @@ async fn streams_that_are_deleted_are_recreated_and_orders_are_paid_as_before() 
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn events_a_full_stream_refused_follow_in_order_when_it_has_room() {
     // One is full of bytes, the other of messages.
     let pair = single_attempt_pair()

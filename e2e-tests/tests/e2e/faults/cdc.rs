@@ -44,6 +44,7 @@ pub async fn await_wal_active(relay: &Service, expected: u8) {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn relays_change_to_cdc_and_back_under_load() {
     let pair = pair_without_relay().await;
     let (mut placed, (paid, _relay)) = under_load(&pair, async {

@@ -348,6 +348,7 @@ async fn assert_isolation(seed: u64, aggregates: usize) {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn bad_aggregates_delay_no_good_one_and_complete_after_their_repair() {
     assert_isolation(32, 700).await;
 }

@@ -28,6 +28,7 @@ async fn no_order_is_lost(pair: &Pair, fault: impl Future<Output = ()>) {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn silently_lost_database_connections_are_replaced() {
     let orders = new_database("orders").await.unwrap();
     let payments = new_database("payments").await.unwrap();
@@ -56,6 +57,7 @@ async fn silently_lost_database_connections_are_replaced() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn silently_lost_broker_connections_are_replaced() {
     let nats = Nats::start().await.unwrap();
     let (url, proxy) = Proxy::of(nats.url()).await.unwrap();

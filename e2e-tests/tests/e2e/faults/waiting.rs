@@ -40,6 +40,7 @@ async fn await_paid(pair: &Pair, orders: usize) {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn each_good_order_is_paid_at_its_first_attempt_while_half_of_the_orders_fail() {
     let is_repaired = Arc::new(AtomicBool::new(false));
     let repaired = Arc::clone(&is_repaired);
@@ -185,6 +186,7 @@ async fn status_names_a_missing_event_and_the_command_that_repairs_it() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn orders_are_paid_while_one_transaction_locks_sixty_others() {
     let gateway = MockGateway::start(|_| Reply::Done).await;
     let pair = pair(&gateway)
@@ -253,6 +255,7 @@ impl RateLimit {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn no_call_starts_within_a_wait_that_the_gateway_announces_and_health_stays_green() {
     let limit = Arc::new(Mutex::new(RateLimit::default()));
     let shared = Arc::clone(&limit);

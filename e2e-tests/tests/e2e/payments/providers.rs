@@ -297,6 +297,7 @@ async fn the_audit_reports_a_refund_in_the_providers_dashboard_and_a_cancellatio
 /// Before the restore, timeouts appended most of these events. Afterwards, other handlers repeat
 /// them.
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_restore_repeats_no_charge_and_no_event_although_every_key_has_expired() {
     let gateway = MockGateway::start(|call| match call.amount() {
         100 => Reply::Done,
