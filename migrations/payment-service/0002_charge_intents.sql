@@ -2,9 +2,11 @@
 -- before the gateway is called, and the transaction that stores the payment deletes it. So no crash
 -- in between can hide a call.
 --
---   open --(the payment is stored)--> deleted open --(the event is a dead letter)--> abandoned
---   --(the gateway holds no money)--> closed --(retention)--> deleted closed --(an operator retries
---   the event)--> open
+--     open --(the payment is stored)--> deleted
+--     open --(the event is a dead letter)--> abandoned
+--     abandoned --(the gateway holds no money)--> closed
+--     closed --(retention)--> deleted
+--     closed --(an operator retries the event)--> open
 CREATE TABLE charge_intents (
     -- The id that the payment will have: the event_id of the OrderCreated that asked for it.
     payment_id         uuid        PRIMARY KEY,

@@ -245,13 +245,13 @@ async fn start_shipping(nats: &Nats, carrier: &Carrier) -> Result<PgPool> {
     let broker = Broker::connect(nats.url(), "shipping").await?;
     let runtime = Runtime::new(Outbox::new(db.clone()), broker, RuntimeConfig::default())
         .subscribe(
-            Subscription::new(StreamSpec::new("orders", "/orders"), "shipping"),
+            Subscription::new(StreamSpec::new("orders", "/order-service"), "shipping"),
             Handlers::new()
                 .on::<OrderCreated>(Shipping)
                 .on::<OrderCancelled>(Shipping),
         )
         .subscribe(
-            Subscription::new(StreamSpec::new("payments", "/payments"), "shipping")
+            Subscription::new(StreamSpec::new("payments", "/payment-service"), "shipping")
                 .with_suffix("payments"),
             Handlers::new().on::<PaymentCaptured>(Shipping),
         )
@@ -260,6 +260,7 @@ async fn start_shipping(nats: &Nats, carrier: &Carrier) -> Result<PgPool> {
                 .on_external::<BookLabel>(carrier.clone(), &limits)
                 .on_external::<VoidLabel>(carrier.clone(), &limits),
         );
+    // An application awaits this, because it returns the reason for a refused start.
     tokio::spawn(runtime.run(Default::default()));
     Ok(db)
 }
@@ -302,7 +303,7 @@ async fn start_producer(nats: &Nats, name: &str) -> Result<Outbox> {
     );
     tokio::spawn(
         runtime
-            .publish(StreamSpec::new(name, &format!("/{name}")))
+            .publish(StreamSpec::new(name, source))
             .run(Default::default()),
     );
     Ok(outbox)
@@ -321,8 +322,8 @@ async fn main() -> Result<()> {
         labels: Arc::default(),
         may_respond: Arc::new(Semaphore::new(1)),
     };
-    let orders = start_producer(&nats, "orders").await?;
-    let payments = start_producer(&nats, "payments").await?;
+    let orders = start_producer(&nats, "orders", "/order-service").await?;
+    let payments = start_producer(&nats, "payments", "/payment-service").await?;
     let db = start_shipping(&nats, &carrier).await?;
 
     let await_column = async |id: &str, condition: &str| {
