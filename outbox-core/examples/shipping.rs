@@ -292,7 +292,7 @@ impl Carrier {
     }
 }
 
-async fn start_producer(nats: &Nats, name: &str) -> Result<Outbox> {
+async fn start_producer(nats: &Nats, name: &str, source: &str) -> Result<Outbox> {
     let db = PgPool::connect(&new_database(name).await?).await?;
     outbox_core::migrate(&db).await?;
     let outbox = Outbox::new(db);
