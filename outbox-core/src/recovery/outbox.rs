@@ -312,6 +312,8 @@ const BACKFILL: &str = "
                     $9::timestamptz[], $10::bigint[])
             AS message (event_id, type, key, sequence, event_type, version, payload, headers, time, stream_sequence)
         WHERE NOT EXISTS (SELECT FROM outbox_events event WHERE event.event_id = message.event_id)
+          -- Retention may have deleted the event since the scan began.
+          AND stream_sequence > (SELECT stream_sequence FROM outbox_retention_watermark)
     ), events AS (
         INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence,
                                    event_type, event_version, payload, headers, created_at)
