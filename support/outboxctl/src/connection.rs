@@ -92,13 +92,14 @@ impl ConnectionArgs {
 pub fn connect(setting: &str, url: &str, name: &str) -> Result<Operator, StartError> {
     // A query over all retained events takes minutes.
     let settings = ConnectionSettings::new(setting, url, "outboxctl")?
-        .with([("statement_timeout", "15min"), ("work_mem", "64MB")]);
+        .with([("statement_timeout", "15min"), ("work_mem", "64MB")])
+        // Most filters are optional, so no plan fits all parameters.
+        .with([("plan_cache_mode", "force_custom_plan")]);
+    // A migration can invalidate the prepared statements of a web UI that runs for weeks. Turning
+    // the cache off is no way out: sqlx then uses the unnamed statement, which a pooler loses.
     let pool = PgPoolOptions::new()
         .max_connections(4)
+        .max_lifetime(Duration::from_secs(30))
         .acquire_timeout(Duration::from_secs(5));
-    Ok(Operator::new(
-        settings.without_statement_cache().pool(pool),
-        setting,
-        name,
-    ))
+    Ok(Operator::new(settings.pool(pool), setting, name))
 }

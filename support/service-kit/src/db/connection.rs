@@ -66,7 +66,6 @@ pub struct ConnectionSettings {
     options: PgConnectOptions,
     settings: Vec<Setting>,
     lock_timeout: Duration,
-    cache_statements: bool,
 }
 
 impl ConnectionSettings {
@@ -80,7 +79,6 @@ impl ConnectionSettings {
             application: application.to_owned(),
             settings: [&DEFAULTS[..], &REQUIRED].concat(),
             lock_timeout: Duration::from_secs(10),
-            cache_statements: true,
         })
     }
 
@@ -95,8 +93,7 @@ impl ConnectionSettings {
             loop {
                 tokio::time::sleep(RELOAD_INTERVAL).await;
                 match Self::new(&self.setting, &self.url, &self.application) {
-                    Ok(current) if self.cache_statements => apply(current.options),
-                    Ok(current) => apply(current.without_statement_cache().options),
+                    Ok(current) => apply(current.options),
                     Err(error) => {
                         tracing::warn!(%error, "cannot reload a secret; keeping the previous value")
                     }
@@ -119,14 +116,6 @@ impl ConnectionSettings {
             lock_timeout,
             ..self
         }
-    }
-
-    /// Disables the statement cache, because a migration can invalidate cached plans.
-    #[must_use]
-    pub fn without_statement_cache(mut self) -> Self {
-        self.cache_statements = false;
-        self.options = self.options.statement_cache_capacity(0);
-        self
     }
 
     /// The parsed URL.
