@@ -92,6 +92,8 @@ struct Progress {
     charges: i64,
     missing: i64,
     unsent: i64,
+    /// Acknowledged, and still to be applied.
+    parked: i64,
     #[sqlx(skip)]
     unacknowledged: u64,
 }
@@ -101,7 +103,8 @@ SELECT (SELECT count(*) FROM charges) AS charges,
        (SELECT count(*) FROM (SELECT order_id, status FROM changes AS change (order_id, status)
                               EXCEPT SELECT order_id, status FROM charges) AS missing) AS missing,
        (SELECT count(*) FROM outbox WHERE NOT sent) +
-       (SELECT count(*) FROM outbox_deliveries WHERE published_at IS NULL) AS unsent";
+       (SELECT count(*) FROM outbox_deliveries WHERE published_at IS NULL) AS unsent,
+       (SELECT count(*) FROM parked_events) AS parked";
 
 impl Shop {
     /// A new shop, on a broker of its own if the fault needs one.
@@ -223,7 +226,8 @@ impl Shop {
             if last.as_ref() != Some(&progress) {
                 since = Instant::now();
             }
-            let is_idle = progress.unsent == 0 && progress.unacknowledged == 0;
+            let is_idle =
+                progress.unsent == 0 && progress.parked == 0 && progress.unacknowledged == 0;
             if is_idle && (progress.missing == 0 || since.elapsed() > QUIET_PERIOD) {
                 return Ok(true);
             }
