@@ -348,12 +348,12 @@ async fn assert_isolation(seed: u64, aggregates: usize) {
 }
 
 #[tokio::test]
-#[ignore = "long drill"]
 async fn bad_aggregates_delay_no_good_one_and_complete_after_their_repair() {
     assert_isolation(32, 700).await;
 }
 
-#[tokio::test]
+/// The instances run in this process, and would otherwise share one thread.
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "long drill"]
 async fn thousands_of_bad_aggregates_from_a_new_seed_delay_no_good_one() {
     assert_isolation(fastrand::u64(..1_000_000), 4_000).await;
