@@ -257,7 +257,7 @@ impl Service {
                 "probe",
                 probe_loop(
                     move || (self.probe)(state.clone()),
-                    pools.shared,
+                    pools.clone(),
                     process.health(),
                 ),
             );

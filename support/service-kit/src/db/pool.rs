@@ -1,5 +1,7 @@
 //! Connection pools.
 
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use clap::Args;
@@ -55,6 +57,8 @@ pub struct Pools {
     /// the large pool their coinciding polls would keep an idle service's connections high.
     pub background: PgPool,
     pub limits: ConnectionLimits,
+    /// The database is at its connection limit: see `shrink`.
+    pub is_database_full: Arc<AtomicBool>,
     settings: ConnectionSettings,
 }
 
@@ -81,6 +85,7 @@ impl Pools {
                 writes: config.database_pool - 3 * fifth,
                 handlers: fifth,
             },
+            is_database_full: Arc::default(),
             settings,
         })
     }

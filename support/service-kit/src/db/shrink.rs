@@ -9,6 +9,7 @@
 //!    at its idle connections again, and does not report the refusal.
 //! 3. Meanwhile this instance and the others keep idle connections, which would make room.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use outbox_core::telemetry::error_chain;
@@ -73,8 +74,12 @@ impl Shrinker {
         self.probe_after_growth().await;
         let idle = self.pools.shared.num_idle();
         self.min_idle = self.min_idle.min(idle);
+        let is_full = Instant::now() < self.full_until;
+        self.pools
+            .is_database_full
+            .store(is_full, Ordering::Relaxed);
         // One stays as a spare.
-        if Instant::now() < self.full_until {
+        if is_full {
             close(&self.pools.shared, idle.saturating_sub(1)).await;
         } else if self.window_start.elapsed() >= WINDOW {
             close(&self.pools.shared, self.min_idle.saturating_sub(1)).await;
