@@ -1,6 +1,7 @@
 //! PostgreSQL: migrations, the checks before them, timeouts, error classes and group commit.
 
 pub(crate) mod batcher;
+pub(crate) mod begin;
 mod error_class;
 pub(crate) mod migrate;
 pub(crate) mod pooler;

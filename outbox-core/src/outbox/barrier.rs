@@ -18,6 +18,7 @@ use sqlx::{PgPool, PgTransaction};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+use crate::db::begin::begin_with;
 use crate::db::{DbErrorClass, Timestamp, with_db_timeout};
 use crate::relay::wakeup::Wakeup;
 
@@ -76,7 +77,7 @@ impl WriteBarrier {
         let mut stale_connections = db.num_idle();
         loop {
             let sql = begin_sql(settings, epoch.borrow_and_update().as_deref(), writer);
-            match with_db_timeout(db.begin_with(sqlx::AssertSqlSafe(sql))).await {
+            match with_db_timeout(begin_with(db, sql)).await {
                 Err(sqlx::Error::Database(error)) if error.code().as_deref() == Some(NEW_EPOCH) => {
                     self.blocked.notify();
                     if timeout(RECONCILE_TIMEOUT, epoch.changed()).await.is_err() {
