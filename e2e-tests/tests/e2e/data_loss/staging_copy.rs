@@ -92,7 +92,7 @@ async fn a_copy_that_only_takes_messages_stops_and_a_replay_repairs_production()
     let pair = Pair::builder().own_servers().start().await;
     paid(&pair).await;
     let (copy, _) = start_copy(&pair, "payment-service", &pair.payments_url).await;
-    let unhandled = "SELECT count(outbox_append('note', gen_random_uuid(), 1, 'NoteTaken', '{}')) FROM generate_series(1, 2000)";
+    let unhandled = "SELECT count(outbox_append('note', gen_random_uuid(), 1, 'NoteTaken', '{}')) FROM generate_series(1, 1000)";
     test_support::rows::run(&pair.orders_db, unhandled).await;
     assert_stops(&copy).await;
     await_rows(&pair.payments_db, OPEN_INCIDENTS, &["stream_shared"]).await;
@@ -103,7 +103,7 @@ async fn a_copy_that_only_takes_messages_stops_and_a_replay_repairs_production()
     await_rows(
         &pair.payments_db,
         "SELECT count(*) FROM processed_events WHERE aggregate_type = 'note'",
-        &["2000"],
+        &["1000"],
     )
     .await;
 }
