@@ -153,7 +153,7 @@ services:
         while sleep 0.2; do
           customer=$$(cat /proc/sys/kernel/random/uuid)
           order='{"customer_id":"'$$customer'","total":{"amount":12500,"currency":"EUR"}}'
-          timeout 5 wget -q -O /dev/null --header 'content-type: application/json' --post-data "$$order" \
+          timeout 5 wget -q -O /dev/null --header 'Content-Type: application/json' --post-data "$$order" \
             http://order-service:8080/orders
         done
     depends_on:
