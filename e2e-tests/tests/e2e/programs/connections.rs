@@ -90,16 +90,14 @@ async fn at_a_connection_limit_the_instances_are_slower_and_keep_working() {
             ("NATS_URL", pair.nats.url()),
         ];
         let service = Service::start("order-service", &settings).await.unwrap();
-        // The busy instances may leave it no connection. Then it says so, and is ready after the
-        // load.
+        // The busy instances may leave it no connection. Then its status says so, and it is ready
+        // after the load.
         eventually(
             WAIT_TIMEOUT,
             "it is ready, or names the limit",
-            async || {
-                if service.log().contains("too many connections") {
-                    return Ok(());
-                }
-                service.wait_until_ready(Duration::from_secs(1)).await
+            async || match service.wait_until_ready(Duration::from_secs(1)).await {
+                Err(error) if format!("{error:#}").contains("too many connections") => Ok(()),
+                result => result,
             },
         )
         .await;
