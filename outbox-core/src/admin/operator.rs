@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use sqlx::postgres::PgConnectOptions;
-use sqlx::{ConnectOptions, Connection, PgPool};
+use sqlx::{ConnectOptions, PgPool};
 use time::OffsetDateTime;
 use tokio::time::timeout;
 
@@ -65,15 +65,11 @@ impl Operator {
     /// Checks that the database is reachable and has an outbox.
     pub async fn check(&self) -> Result<(), OperatorError> {
         let check = async {
-            // Not through the pool, which reports every failure to connect as a timeout.
-            let options = self.db.connect_options();
-            let mut connection = options.connect().await?;
-            if !pooler::is_supported(&mut connection, &options).await? {
+            if !pooler::is_supported(&self.db).await? {
                 return Err(OperatorError::Unsupported(
                     pooler::UNSUPPORTED_POOLER.to_owned(),
                 ));
             }
-            connection.close().await?;
             crate::db::migrate::check_migrations(&self.db, &crate::db::migrate::migrations())
                 .await?;
             let has_outbox =

@@ -6,8 +6,7 @@
 
 use std::time::Duration;
 
-use sqlx::postgres::PgConnectOptions;
-use sqlx::{AssertSqlSafe, ConnectOptions, Connection, PgConnection, PgExecutor, Row};
+use sqlx::{AssertSqlSafe, ConnectOptions, Connection, PgConnection, PgExecutor, PgPool, Row};
 use tokio::time::timeout;
 use uuid::Uuid;
 
@@ -32,25 +31,23 @@ pub(crate) async fn is_direct(db: impl PgExecutor<'_>) -> sqlx::Result<bool> {
         .try_get(0)
 }
 
-/// Returns false if `connection` leads to a pooler that the library cannot use.
+/// Returns false if `db` leads to a pooler that the library cannot use.
 ///
 /// sqlx numbers the statements of each connection from 1. Through such a pooler, one client's
 /// statement 1 is missing in the next session, or is another client's statement 1, which then
 /// returns false results.
-pub(crate) async fn is_supported(
-    connection: &mut PgConnection,
-    options: &PgConnectOptions,
-) -> sqlx::Result<bool> {
-    if is_direct(&mut *connection).await? {
+pub(crate) async fn is_supported(db: &PgPool) -> sqlx::Result<bool> {
+    // The pool reports every failure to connect as a timeout, so a connection of our own goes
+    // first. It runs no statement, because only the pool's sessions replace the role's timeouts.
+    let options = db.connect_options();
+    let _ = options.connect().await?.close().await;
+    if is_direct(db).await? {
         return Ok(true);
     }
+    let mut client = options.connect().await?;
     let mut other = options.connect().await?;
-    match timeout(
-        TEST_TIMEOUT,
-        statement_follows_client(connection, &mut other),
-    )
-    .await
-    {
+    let test = statement_follows_client(&mut client, &mut other);
+    match timeout(TEST_TIMEOUT, test).await {
         Err(_elapsed) => Ok(true),
         // No such statement; the statement exists already; a protocol violation, such as other
         // parameters.

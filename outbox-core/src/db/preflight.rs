@@ -1,7 +1,7 @@
 //! The checks that a database must pass before the library uses it.
 
+use sqlx::PgPool;
 use sqlx::migrate::MigrateError;
-use sqlx::{ConnectOptions, Connection, PgPool};
 
 use crate::config::ConfigError;
 use crate::db::pooler;
@@ -37,13 +37,9 @@ pub enum SetupError {
 /// Checks that the service that owns `stream` can use this database. It writes nothing.
 pub async fn preflight(db: &PgPool, stream: Option<&StreamSpec>) -> Result<(), SetupError> {
     let refuse = |reason: &str| Err(SetupError::Unsupported(reason.to_owned()));
-    // Not through the pool, which reports every failure to connect as a timeout.
-    let options = db.connect_options();
-    let mut connection = options.connect().await?;
-    if !pooler::is_supported(&mut connection, &options).await? {
+    if !pooler::is_supported(db).await? {
         return refuse(pooler::UNSUPPORTED_POOLER);
     }
-    connection.close().await?;
 
     let problem: Option<String> = sqlx::query_scalar(include_str!("preflight.sql"))
         .fetch_one(db)
