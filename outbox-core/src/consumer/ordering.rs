@@ -7,6 +7,7 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
@@ -18,8 +19,13 @@ use crate::util::sync::lock;
 /// fill the prefetch window.
 const MAX_WAIT: Duration = Duration::from_secs(3);
 
-/// The events in flight of one aggregate, each with its completion signal.
-type Queue = VecDeque<(Arc<InFlight>, CancellationToken)>;
+/// The events in flight of one aggregate.
+#[derive(Debug, Default)]
+struct Queue {
+    /// Each has its completion signal.
+    events: VecDeque<(Arc<InFlight>, CancellationToken)>,
+    parking: Arc<AsyncMutex<()>>,
+}
 
 #[derive(Debug, Clone, Default)]
 pub struct AggregateQueues(Arc<Mutex<HashMap<AggregateId, Queue>>>);
@@ -36,6 +42,7 @@ impl AggregateQueues {
         let in_flight = Arc::new(in_flight);
         let mut queues = lock(&self.0);
         let queue = queues.entry(in_flight.event.aggregate.clone()).or_default();
+        let queue = &mut queue.events;
         // A parked event goes before later ones, which cannot take effect without it.
         let later = |_| {
             queue
@@ -59,9 +66,20 @@ impl AggregateQueues {
         lock(&self.0)
             .get(aggregate)
             .into_iter()
-            .flatten()
+            .flat_map(|queue| &queue.events)
             .map(|(in_flight, _)| Arc::clone(in_flight))
             .collect()
+    }
+
+    /// Waits until no other event of the aggregate is being parked.
+    ///
+    /// Events that arrive together also reach [`MAX_WAIT`] together. Each would then take a
+    /// connection to wait for the aggregate's row, and the last ones would hit the lock timeout.
+    pub async fn lock_parking(&self, aggregate: &AggregateId) -> OwnedMutexGuard<()> {
+        let parking = lock(&self.0)
+            .get(aggregate)
+            .map(|queue| Arc::clone(&queue.parking));
+        parking.unwrap_or_default().lock_owned().await
     }
 
     pub fn is_empty(&self) -> bool {
@@ -81,7 +99,7 @@ impl Drop for Ticket {
     fn drop(&mut self) {
         let aggregate = &self.in_flight.event.aggregate;
         let mut queues = lock(&self.queues.0);
-        let Some(queue) = queues.get_mut(aggregate) else {
+        let Some(Queue { events: queue, .. }) = queues.get_mut(aggregate) else {
             return;
         };
         let index = queue

@@ -131,12 +131,12 @@ impl Processor {
     }
 
     async fn process(&self, in_flight: &Arc<InFlight>) -> Result<Outcome, ConsumerError> {
-        if let Some(outcome) = in_flight.batch_outcome.get() {
-            return Ok(*outcome);
-        }
         // The large futures of the rare paths are boxed, so that each of hundreds of tasks stays
-        // small. The loop repeats only if another instance changed the aggregate between two steps.
+        // small. The loop repeats only if the aggregate has changed between two steps.
         loop {
+            if let Some(outcome) = in_flight.batch_outcome.get() {
+                return Ok(*outcome);
+            }
             let outcome = match self.attempt(in_flight).await? {
                 Attempt::Done(outcome) => Some(outcome),
                 Attempt::NotNext => Box::pin(self.park_or_dead_letter(in_flight, None)).await?,
@@ -285,12 +285,17 @@ impl Processor {
             == [true])
     }
 
-    /// Returns `None` if the event has become the next one of its aggregate.
+    /// Returns `None` if the event has become the next one of its aggregate, or if the transaction
+    /// of an earlier event has dealt with it.
     async fn park_or_dead_letter(
         &self,
         in_flight: &InFlight,
         disposition: Option<Disposition>,
     ) -> Result<Option<Outcome>, ConsumerError> {
+        let _parking = self.queues.lock_parking(&in_flight.event.aggregate).await;
+        if in_flight.batch_outcome.get().is_some() {
+            return Ok(None);
+        }
         let permit = self.connections().acquire(in_flight.is_retry());
         let _permit = self
             .stopped

@@ -163,6 +163,33 @@ async fn thousands_of_events_behind_a_dead_letter_are_not_touched_by_another_ret
 }
 
 #[tokio::test]
+async fn events_that_stop_waiting_at_the_same_time_do_not_compete_for_their_aggregate() {
+    let inbox = Inbox::new().await;
+    // Five of these in a row take longer than the inbox waits for a lock.
+    let slow_parking = "
+        CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS
+            $$ BEGIN PERFORM pg_sleep(0.6); RETURN NEW; END $$;
+        CREATE TRIGGER slow BEFORE INSERT ON parked_events FOR EACH ROW EXECUTE FUNCTION slow()";
+    run(&inbox.db, slow_parking).await;
+    let consumer = inbox.consumer();
+    let aggregate = Uuid::now_v7();
+    let first = [message(aggregate, 1, "call_until_released")];
+    let followers: Vec<_> = (2..=6)
+        .map(|sequence| message(aggregate, sequence, "apply"))
+        .collect();
+
+    let park_followers = async {
+        inbox.await_calls(1).await;
+        assert_eq!(consumer.deliver(&followers).await.unwrap(), [Parked; 5]);
+        inbox.handler.released.notify_waiters();
+    };
+    let (outcomes, ()) = tokio::join!(consumer.deliver(&first), park_followers);
+
+    assert_eq!(outcomes.unwrap(), [Applied]);
+    retry_until_applied(&inbox, &consumer, aggregate, &[1, 2, 3, 4, 5, 6]).await;
+}
+
+#[tokio::test]
 async fn in_an_outage_each_event_gets_its_first_call_and_retries_stay_within_the_budget() {
     const EVENTS: usize = 300;
     let outbox = TestOutbox::new().await;
