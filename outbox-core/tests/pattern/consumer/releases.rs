@@ -126,13 +126,18 @@ async fn timeouts_that_only_the_new_release_knows_all_run() {
             .unwrap();
     }
     tx.commit().await.unwrap();
+    // One deadline for all of them would test the speed of the machine.
+    for count in (1_000..=5_000).step_by(1_000) {
+        let progress = format!("SELECT count(*) >= {count} FROM effects");
+        await_rows(&inbox.db, &progress, &["t"]).await;
+    }
+    join_all(instances.into_iter().map(Running::stop)).await;
     await_rows(
         &inbox.db,
         "SELECT count(DISTINCT event_id), count(*) FROM effects",
         &["5000,5000"],
     )
     .await;
-    join_all(instances.into_iter().map(Running::stop)).await;
 }
 
 #[tokio::test]
