@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use async_nats::header::{
     NATS_BATCH_COMMIT, NATS_BATCH_COMMIT_FINAL, NATS_BATCH_ID, NATS_BATCH_SEQUENCE,
 };
+use async_nats::jetstream::{self, ErrorCode};
 use tokio::time::timeout;
 use uuid::Uuid;
 
@@ -44,8 +45,8 @@ pub(super) fn select<'a>(
     (events.len() >= MIN_MESSAGES && stream.allows_atomic.load(Ordering::Relaxed)).then_some(events)
 }
 
-/// Returns the acks of all `events` by id, or none. A failure turns batches off until the stream's
-/// next check.
+/// Returns the acks of all `events` by id, or none. A failure that may happen again turns batches
+/// off until the stream's next check.
 pub(super) async fn publish(stream: &OutboxStream, events: &[&ClaimedEvent]) -> HashMap<Uuid, Ack> {
     let started_at = Instant::now();
     match timeout(ACK_TIMEOUT, send(stream, events))
@@ -67,10 +68,23 @@ pub(super) async fn publish(stream: &OutboxStream, events: &[&ClaimedEvent]) -> 
         }
         Err(error) => {
             tracing::info!(%error, events = events.len(), "an atomic batch failed; its events are published singly");
-            stream.allows_atomic.store(false, Ordering::Relaxed);
+            if !is_duplicate(&error) {
+                stream.allows_atomic.store(false, Ordering::Relaxed);
+            }
             HashMap::new()
         }
     }
+}
+
+/// The stream already has one of the events. That is normal after a crash and beside CDC, and says
+/// nothing about the next batch.
+fn is_duplicate(error: &BoxError) -> bool {
+    error
+        .source()
+        .and_then(|source| source.downcast_ref::<jetstream::Error>())
+        .is_some_and(|error| {
+            error.error_code() == ErrorCode::ATOMIC_PUBLISH_CONTAINS_DUPLICATE_MESSAGE
+        })
 }
 
 /// Returns the stream sequence of the first event. The others follow it without a gap.

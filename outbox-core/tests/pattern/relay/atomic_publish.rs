@@ -75,7 +75,7 @@ async fn a_claim_is_one_batch_if_the_stream_allows_it() {
 }
 
 #[tokio::test]
-async fn a_batch_with_a_known_message_id_is_published_singly() {
+async fn only_a_batch_with_a_known_message_id_is_published_singly() {
     let outbox = TestOutbox::new().await;
     let relay = checked_relay(&outbox, |_| ()).await;
     let unmarked = two_aggregates(&outbox).await;
@@ -89,6 +89,11 @@ async fn a_batch_with_a_known_message_id_is_published_singly() {
     assert_eq!(drain(&relay).await.published, 80);
     assert_published(&outbox, unmarked).await;
     assert_published(&outbox, new).await;
+
+    two_aggregates(&outbox).await;
+    drain(&relay).await;
+    let last = outbox.messages().await.pop().unwrap();
+    assert!(last.headers.contains_key("Nats-Batch-Id"));
 }
 
 #[tokio::test]
