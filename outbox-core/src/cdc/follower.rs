@@ -173,14 +173,17 @@ impl<'a> WalFollower<'a> {
                 .collect::<Vec<_>>()
                 .await
         };
-        let (outcomes, is_current) = join(publish, self.marks.write_due(&relay.outbox.db)).await;
+        let (outcomes, mut is_current) =
+            join(publish, self.marks.write_due(&relay.outbox.db)).await;
         let published = self.record_acks(&outcomes);
-        if !is_current {
-            self.verification = None;
-        }
         if published < read {
+            // Polling would publish unmarked events again.
+            is_current &= self.marks.write(&relay.outbox.db).await;
             // Otherwise the next events of their aggregates would wait for the fallback delay too.
             relay.schedule.force_claim();
+        }
+        if !is_current {
+            self.verification = None;
         }
         Ok(published)
     }
