@@ -193,8 +193,9 @@ fn describe_gap(gap: &Gap) -> String {
         }
         (_, last) => format!("event {last} of {aggregate_type} {aggregate_id} is"),
     };
+    let service = source.trim_start_matches('/');
     format!(
-        "{missing} missing in {consumer}; with the database of {source}: outboxctl replay --aggregate {}",
+        "{missing} missing in {consumer}; with the database of {service}: outboxctl replay --aggregate {}",
         shell_word(&format!("{aggregate_type}/{aggregate_id}"))
     )
 }

@@ -160,7 +160,7 @@ async fn status_names_a_missing_event_and_the_command_that_repairs_it() {
     let aggregate = format!("order/{order}");
     let problem = format!(
         "event 1 of order {order} is missing in payment-service; \
-         with the database of /order-service: outboxctl replay --aggregate {aggregate}"
+         with the database of order-service: outboxctl replay --aggregate {aggregate}"
     );
     let ctl = payments_ctl(&pair);
     eventually(WAIT_TIMEOUT, &problem, async || {
