@@ -19,6 +19,11 @@ const OPEN_INCIDENTS: &str =
     "SELECT DISTINCT kind FROM data_loss_incidents WHERE resolved_at IS NULL";
 
 async fn start_copy(pair: &Pair, program: &str, database: &str) -> (Service, PgPool) {
+    // Before its first checkpoint, the original blames a restore for missing messages.
+    let original = PgPool::connect(database).await.unwrap();
+    let has_checkpoint =
+        format!("SELECT max(sequence) > 0 FROM stream_checkpoints WHERE reader = '{program}'");
+    await_rows(&original, &has_checkpoint, &["t"]).await;
     let url = pair.postgres().url(
         pair.postgres()
             .save_database(database)
