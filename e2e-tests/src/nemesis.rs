@@ -506,13 +506,31 @@ impl Stack {
             .fetch_all(&self.orders_db)
             .await?;
         let status_of: BTreeMap<Uuid, String> = orders.into_iter().collect();
+        let forgotten = self.forgotten_captures().await?;
         let unexpected = placed.iter().filter_map(|order| {
-            let status = status_of.get(&order.id).map(String::as_str);
-            let expected = expected_statuses(order.amount, order.is_cancelled);
+            let Placed { id, amount, .. } = order;
+            let status = status_of.get(id).map(String::as_str);
+            let expected = if order.is_cancelled && forgotten.contains(id) {
+                &["cancelled"][..]
+            } else {
+                expected_statuses(*amount, order.is_cancelled)
+            };
             let is_expected = status.is_some_and(|status| expected.contains(&status));
-            (!is_expected).then(|| format!("order {} is {status:?} and not {expected:?}", order.id))
+            (!is_expected)
+                .then(|| format!("order {id} of {amount} is {status:?} and not {expected:?}"))
         });
         Ok(unexpected.collect())
+    }
+
+    /// The orders whose capture and refund a restore has removed before they were published. The
+    /// service finds a refunded charge, and cannot know that it had recorded the capture.
+    async fn forgotten_captures(&self) -> sqlx::Result<Vec<Uuid>> {
+        let restore = Fault::DatabaseRestore.kind();
+        if !self.progress().faults.contains_key(&restore) {
+            return Ok(Vec::new());
+        }
+        let sql = "SELECT order_id FROM payments WHERE status = 'declined' AND reason = 'refunded'";
+        sqlx::query_scalar(sql).fetch_all(&self.payments_db).await
     }
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use e2e_tests::{Call, MockGateway, Pair, PairBuilder, Reply};
+use e2e_tests::{Call, MockGateway, Pair, PairBuilder, Reply, Service};
 use serde_json::{Value, json};
 use test_support::outboxctl::{CtlOutput, capture, kinds};
 use test_support::{Postgres, await_rows, eventually, http_client, program};
@@ -477,6 +477,31 @@ async fn no_order_is_paid_with_a_refunded_charge_before_a_restore() {
     pair.await_status(order, "declined").await;
     assert_eq!(gateway.statuses_of(order), ["refunded"]);
     assert_audits_pass(&pair, &gateway, 2).await;
+}
+
+/// Neither event was published, so nothing shows that the payment was ever captured.
+#[tokio::test]
+async fn an_order_stays_cancelled_if_a_restore_loses_its_unpublished_charge_and_refund() {
+    let gateway = MockGateway::start(|_| Reply::Done).await;
+    let pair = pair(&gateway).payment_setting("RELAY", "off").start().await;
+    let postgres = Postgres::shared().await.unwrap();
+    let backup = postgres.save_database(&pair.payments_url).await.unwrap();
+    let order = pair.place(100, "EUR").await.id;
+    pair.cancel(order).await;
+    let db = &pair.payments_db;
+    await_rows(db, "SELECT status FROM payments", &["refunded"]).await;
+
+    postgres.restore_database(&backup).await.unwrap();
+    let payment = "SELECT status, reason FROM payments";
+    await_rows(db, payment, &["declined,refunded"]).await;
+    let settings = [
+        ("DATABASE_URL", &*pair.payments_url),
+        ("NATS_URL", pair.nats.url()),
+    ];
+    let _relay = Service::start("outbox-relay", &settings).await.unwrap();
+    pair.assert_guarantees(&[order].into()).await;
+    pair.await_status(order, "cancelled").await;
+    assert_eq!(gateway.statuses_of(order), ["refunded"]);
 }
 
 #[tokio::test]
