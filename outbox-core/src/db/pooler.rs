@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use sqlx::postgres::PgDatabaseError;
 use sqlx::{AssertSqlSafe, ConnectOptions, Connection, PgConnection, PgExecutor, PgPool, Row};
 use tokio::time::timeout;
 use uuid::Uuid;
@@ -49,14 +50,26 @@ pub(crate) async fn is_supported(db: &PgPool) -> sqlx::Result<bool> {
     let test = statement_follows_client(&mut client, &mut other);
     match timeout(TEST_TIMEOUT, test).await {
         Err(_elapsed) => Ok(true),
-        // No such statement; the statement exists already; a protocol violation, such as other
-        // parameters.
-        Ok(Err(sqlx::Error::Database(error)))
-            if matches!(error.code().as_deref(), Some("26000" | "42P05" | "08P01")) =>
-        {
-            Ok(false)
-        }
+        Ok(Err(error)) if shows_lack_of_support(&error) => Ok(false),
         Ok(result) => result,
+    }
+}
+
+fn shows_lack_of_support(error: &sqlx::Error) -> bool {
+    let Some(error) = error
+        .as_database_error()
+        .and_then(|error| error.try_downcast_ref::<PgDatabaseError>())
+    else {
+        return false;
+    };
+    match error.code() {
+        // No such statement; the statement exists already.
+        "26000" | "42P05" => true,
+        // From PostgreSQL, which names a routine, this means that the statement has other
+        // parameters. But PgBouncer gives this code to all its own errors, also while the database
+        // restarts, and a service must not exit over that.
+        "08P01" => error.routine().is_some() || error.message().contains("statement pooling mode"),
+        _ => false,
     }
 }
 

@@ -259,3 +259,16 @@ async fn a_pooler_that_loses_prepared_statements_is_refused() {
         }
     }
 }
+
+#[tokio::test]
+#[ignore = "needs PgBouncer"]
+async fn another_error_of_the_pooler_is_not_taken_for_a_lack_of_support() {
+    let nats = Nats::shared().await.unwrap();
+    let database = new_database("orders").await.unwrap();
+    // The test of the pooler needs two sessions at once.
+    let settings = "default_pool_size = 1\nquery_wait_timeout = 1";
+    let pooler = Pooler::start_with(&database, settings).await.unwrap();
+    let url = pooler.url_for(&database).unwrap();
+    let status = Ctl::at(&url, nats.url()).run(&["status"]).await;
+    assert!(status.err.contains("query_wait_timeout"), "{status:?}");
+}
