@@ -4,7 +4,7 @@ use outbox_core::{ExternalHandler, HandlerError, Received, Transaction};
 
 use crate::orders::OrderCancelled;
 use crate::settlement::{Report, Settlement};
-use crate::store;
+use crate::{restore, store};
 
 pub struct RefundHandler(pub Settlement);
 
@@ -39,6 +39,7 @@ impl ExternalHandler<OrderCancelled> for RefundHandler {
         event: &Received<OrderCancelled>,
         report: &Option<Report>,
     ) -> Result<(), HandlerError> {
+        restore::ensure_refund_request(tx, event.data.order_id).await?;
         self.0
             .store(tx, &event.envelope.context, report.as_ref())
             .await

@@ -6,10 +6,11 @@
 //! runs.
 
 use outbox_core::{DomainEvent, EventContext, HandlerError, Transaction};
+use uuid::Uuid;
 
 use crate::events::{self, PaymentCaptured};
-use crate::payment::Payment;
-use crate::publish;
+use crate::payment::{Payment, Status};
+use crate::{publish, store};
 
 /// Gives a pending payment the outcome that was published for it before a restore, if there is one.
 pub async fn repeat_outcome(
@@ -37,6 +38,29 @@ pub async fn repeat_outcome(
     if has_event {
         // The event gets its former id. So it is not published again, and it counts as repeated.
         publish::append(tx, context, payment)?;
+    }
+    Ok(())
+}
+
+/// Fails if a restore has removed the refund request since the call, so that the event is retried
+/// and records it again. Without this:
+///
+/// 1. The service commits the request, and calls the gateway.
+/// 2. An operator restores a backup from before the request.
+/// 3. The refund fails, and the event commits in the restored database.
+/// 4. No row says that the money must go back, so nothing asks again.
+pub async fn ensure_refund_request(
+    tx: &mut Transaction,
+    order_id: Uuid,
+) -> Result<(), HandlerError> {
+    let Some(payment) = store::find_by_order(&mut **tx, order_id).await? else {
+        return Ok(());
+    };
+    let may_hold_money = matches!(payment.status, Status::Pending | Status::Captured);
+    if may_hold_money && payment.refund_requested_at.is_none() {
+        return Err(HandlerError::InDoubt(
+            "a restore has removed the refund request".into(),
+        ));
     }
     Ok(())
 }

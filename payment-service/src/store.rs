@@ -1,6 +1,6 @@
 //! The SQL of `payments`.
 
-use sqlx::{PgConnection, PgPool};
+use sqlx::{PgConnection, PgExecutor, PgPool};
 use time::OffsetDateTime;
 use uuid::Uuid;
 
@@ -217,7 +217,10 @@ pub async fn find(db: &PgPool, id: Uuid) -> sqlx::Result<Option<Payment>> {
     .await
 }
 
-pub async fn find_by_order(db: &PgPool, order_id: Uuid) -> sqlx::Result<Option<Payment>> {
+pub async fn find_by_order(
+    db: impl PgExecutor<'_>,
+    order_id: Uuid,
+) -> sqlx::Result<Option<Payment>> {
     sqlx::query_as!(
         Row,
         r#"

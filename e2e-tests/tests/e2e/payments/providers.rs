@@ -263,6 +263,32 @@ async fn an_order_is_refunded_only_when_its_pending_refund_has_completed() {
 }
 
 #[tokio::test]
+async fn a_refund_that_is_in_flight_during_a_restore_and_fails_is_requested_again() {
+    let gateway = MockGateway::start(|call| match call.attempt {
+        1 if call.is_refund() => Reply::Declined("bank_unavailable"),
+        _ => Reply::Done,
+    });
+    let gateway = gateway.await;
+    let pair = pair(&gateway).payment_setting("GATEWAY_PROCESSING_TIME", "1s");
+    let pair = pair.start().await;
+    let order = paid(&pair).await.id;
+    let postgres = Postgres::shared().await.unwrap();
+    let backup = postgres.save_database(&pair.payments_url).await.unwrap();
+
+    gateway.hold();
+    pair.cancel(order).await;
+    eventually(WAIT_TIMEOUT, "the refund is in flight", async || {
+        gateway.calls().pop().filter(Call::is_refund).ok_or(())
+    })
+    .await;
+    postgres.restore_database(&backup).await.unwrap();
+    gateway.release();
+
+    pair.await_status(order, "refunded").await;
+    assert_settled(&pair, &gateway, &[order]).await;
+}
+
+#[tokio::test]
 async fn a_pending_refund_that_fails_unseen_is_requested_again_after_the_deadline() {
     let gateway = MockGateway::start(|call| match call.attempt {
         1 if call.is_refund() => Reply::PendingThenDeclined(Duration::ZERO),
