@@ -506,11 +506,11 @@ impl Stack {
             .fetch_all(&self.orders_db)
             .await?;
         let status_of: BTreeMap<Uuid, String> = orders.into_iter().collect();
-        let forgotten = self.forgotten_captures().await?;
+        let lost = self.lost_captures().await?;
         let unexpected = placed.iter().filter_map(|order| {
             let Placed { id, amount, .. } = order;
             let status = status_of.get(id).map(String::as_str);
-            let expected = if order.is_cancelled && forgotten.contains(id) {
+            let expected = if order.is_cancelled && lost.contains(id) {
                 &["cancelled"][..]
             } else {
                 expected_statuses(*amount, order.is_cancelled)
@@ -524,7 +524,7 @@ impl Stack {
 
     /// The orders whose capture and refund a restore has removed before they were published. The
     /// service finds a refunded charge, and cannot know that it had recorded the capture.
-    async fn forgotten_captures(&self) -> sqlx::Result<Vec<Uuid>> {
+    async fn lost_captures(&self) -> sqlx::Result<Vec<Uuid>> {
         let restore = Fault::DatabaseRestore.kind();
         if !self.progress().faults.contains_key(&restore) {
             return Ok(Vec::new());
