@@ -258,11 +258,13 @@ impl PublishFailure {
     }
 }
 
+/// The broker's own error behind a failed publish, if the broker has responded.
+pub(crate) fn server_error(error: &dyn Error) -> Option<&jetstream::Error> {
+    error.source()?.downcast_ref()
+}
+
 fn classify(error: PublishError) -> PublishFailure {
-    let server_error = error
-        .source()
-        .and_then(|source| source.downcast_ref::<jetstream::Error>())
-        .cloned();
+    let server_error = server_error(&error).cloned();
     let kind = match error.kind() {
         PublishErrorKind::TimedOut => FailureKind::Timeout,
         PublishErrorKind::StreamNotFound

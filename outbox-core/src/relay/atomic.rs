@@ -12,14 +12,14 @@ use std::time::{Duration, Instant};
 use async_nats::header::{
     NATS_BATCH_COMMIT, NATS_BATCH_COMMIT_FINAL, NATS_BATCH_ID, NATS_BATCH_SEQUENCE,
 };
-use async_nats::jetstream::{self, ErrorCode};
+use async_nats::jetstream::ErrorCode;
 use tokio::time::timeout;
 use uuid::Uuid;
 
 use super::store::ClaimedEvent;
 use crate::crash_point;
 use crate::handler::BoxError;
-use crate::nats::stream::{Ack, OutboxStream, wire_headers};
+use crate::nats::stream::{Ack, OutboxStream, server_error, wire_headers};
 use crate::telemetry::metric;
 
 /// The broker stages each batch in a file, which costs more than a few single publishes.
@@ -79,12 +79,9 @@ pub(super) async fn publish(stream: &OutboxStream, events: &[&ClaimedEvent]) -> 
 /// The stream already has one of the events. That is normal after a crash and beside CDC, and says
 /// nothing about the next batch.
 fn is_duplicate(error: &BoxError) -> bool {
-    error
-        .source()
-        .and_then(|source| source.downcast_ref::<jetstream::Error>())
-        .is_some_and(|error| {
-            error.error_code() == ErrorCode::ATOMIC_PUBLISH_CONTAINS_DUPLICATE_MESSAGE
-        })
+    server_error(&**error).is_some_and(|error| {
+        error.error_code() == ErrorCode::ATOMIC_PUBLISH_CONTAINS_DUPLICATE_MESSAGE
+    })
 }
 
 /// Returns the stream sequence of the first event. The others follow it without a gap.
