@@ -10,7 +10,7 @@ use sqlx::{FromRow, PgPool};
 use uuid::Uuid;
 
 use super::inbox::ParkedState;
-use crate::db::{begin_indexed, interval};
+use crate::db::{begin_indexed, execute_indexed, interval};
 use crate::event::WireMessage;
 
 #[derive(Debug, FromRow)]
@@ -180,15 +180,13 @@ pub async fn renew(
     lease: &Lease,
     event_ids: &[Uuid],
 ) -> sqlx::Result<()> {
-    let mut tx = begin_indexed(db).await?;
-    sqlx::query(RENEW)
+    let query = sqlx::query(RENEW)
         .bind(consumer)
         .bind(event_ids)
         .bind(lease.id)
-        .bind(interval(lease.duration))
-        .execute(&mut *tx)
-        .await?;
-    tx.commit().await
+        .bind(interval(lease.duration));
+    execute_indexed(db, query).await?;
+    Ok(())
 }
 
 /// Parking an event again clears its `lease_id`, so a late renewal cannot overwrite its backoff.

@@ -12,8 +12,10 @@ mod timestamp;
 use std::io;
 use std::time::Duration;
 
+use sqlx::postgres::PgArguments;
 use sqlx::postgres::types::PgInterval;
-use sqlx::{PgPool, PgTransaction};
+use sqlx::query::Query;
+use sqlx::{PgPool, PgTransaction, Postgres};
 use tokio::time::timeout;
 
 pub use self::batcher::Batcher;
@@ -45,14 +47,32 @@ pub fn timeout_error() -> sqlx::Error {
 /// Begins a transaction for one statement of a background task, which must use an index.
 ///
 /// A plan that PostgreSQL has cached for an empty table would scan that table throughout a burst.
+/// And if a bitmap scan has waited for another transaction, it prepares its whole array of ids again
+/// for each changed row: 47 s for 10,000 rows, where an index scan takes less than 1 s.
+///
 /// Statements on the main path are SQL functions with the same settings instead, which saves two
 /// round trips.
 pub(crate) async fn begin_indexed(db: &PgPool) -> sqlx::Result<PgTransaction<'static>> {
     // The timeout releases the row locks of a frozen process.
     db.begin_with(
-        "BEGIN; SET LOCAL enable_seqscan = off; SET LOCAL jit = off; SET LOCAL idle_in_transaction_session_timeout = '5s'",
+        "BEGIN;
+         SET LOCAL enable_seqscan = off;
+         SET LOCAL enable_bitmapscan = off;
+         SET LOCAL jit = off;
+         SET LOCAL idle_in_transaction_session_timeout = '5s'",
     )
     .await
+}
+
+/// Runs `query` in a transaction of [`begin_indexed`]. Returns the number of changed rows.
+pub(crate) async fn execute_indexed(
+    db: &PgPool,
+    query: Query<'_, Postgres, PgArguments>,
+) -> sqlx::Result<usize> {
+    let mut tx = begin_indexed(db).await?;
+    let result = query.execute(&mut *tx).await?;
+    tx.commit().await?;
+    Ok(result.rows_affected() as usize)
 }
 
 /// Replaces NUL, which PostgreSQL cannot store.

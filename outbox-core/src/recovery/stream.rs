@@ -11,7 +11,7 @@ use sqlx::PgPool;
 use uuid::Uuid;
 
 use super::check::{Check, ReconcileError, clear_stale_failures, while_connected};
-use crate::db::{Timestamp, column, interval, with_db_timeout};
+use crate::db::{Timestamp, column, execute_indexed, interval, with_db_timeout};
 use crate::nats::broker::BrokerError;
 use crate::nats::stream::{OutboxStream, max_age};
 use crate::nats::wire::EVENT_ID;
@@ -251,14 +251,9 @@ pub(crate) async fn republish(
     event_ids: &[Uuid],
     cutoff: Timestamp,
 ) -> sqlx::Result<u64> {
-    Ok(with_db_timeout(
-        sqlx::query(REPUBLISH)
-            .bind(event_ids)
-            .bind(cutoff)
-            .execute(db),
-    )
-    .await?
-    .rows_affected())
+    let query = sqlx::query(REPUBLISH).bind(event_ids).bind(cutoff);
+    let requeued = with_db_timeout(execute_indexed(db, query)).await?;
+    Ok(requeued as u64)
 }
 
 const REPUBLISH: &str = "

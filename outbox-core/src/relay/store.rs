@@ -1,18 +1,17 @@
 //! The relay's SQL: claim, renew, mark, release, and record a failure.
 //!
 //! Each statement after the claim names its `lease_id`, which fences a relay that has lost its
-//! lease. Statements lock deliveries in the order of their ids, so that they do not deadlock.
+//! lease. Statements lock deliveries in the order of their ids, so that they do not deadlock. A
+//! lookup of `event_id = ANY (...)` in the primary key has that order by itself.
 
 use std::time::Duration;
 
 use futures::TryStreamExt;
-use sqlx::postgres::PgArguments;
-use sqlx::query::Query;
-use sqlx::{FromRow, PgPool, Postgres, Row};
+use sqlx::{FromRow, PgPool, Row};
 use uuid::Uuid;
 
 use super::stored::StoredEvent;
-use crate::db::{begin_indexed, column, interval, replace_nul};
+use crate::db::{column, execute_indexed, interval, replace_nul};
 use crate::event::{StreamSpec, WireMessage};
 use crate::nats::wire::{MESSAGE_ID, WireError};
 
@@ -129,27 +128,17 @@ pub(crate) async fn renew(
     lease: Duration,
     ids: &[Uuid],
 ) -> sqlx::Result<usize> {
-    update(
-        db,
-        sqlx::query(RENEW)
-            .bind(ids)
-            .bind(lease_id)
-            .bind(interval(lease)),
-    )
-    .await
+    let query = sqlx::query(RENEW)
+        .bind(ids)
+        .bind(lease_id)
+        .bind(interval(lease));
+    execute_indexed(db, query).await
 }
 
 const RENEW: &str = "
-WITH leased AS (
-    SELECT event_id FROM outbox_deliveries
-    WHERE event_id = ANY ($1) AND lease_id = $2
-    ORDER BY event_id
-    FOR UPDATE
-)
-UPDATE outbox_deliveries delivery
+UPDATE outbox_deliveries
 SET lock_until = now() + $3
-FROM leased
-WHERE delivery.event_id = leased.event_id";
+WHERE event_id = ANY ($1) AND lease_id = $2";
 
 /// Marks events as published, unless their lease or the stream epoch has changed. Returns each with
 /// its age in seconds.
@@ -170,20 +159,13 @@ pub(crate) async fn mark_published(
 
 /// Releases events for the next claim. Returns how many were still leased.
 pub(crate) async fn release(db: &PgPool, lease_id: Uuid, ids: &[Uuid]) -> sqlx::Result<usize> {
-    update(db, sqlx::query(RELEASE).bind(ids).bind(lease_id)).await
+    execute_indexed(db, sqlx::query(RELEASE).bind(ids).bind(lease_id)).await
 }
 
 const RELEASE: &str = "
-WITH leased AS (
-    SELECT event_id FROM outbox_deliveries
-    WHERE event_id = ANY ($1) AND lease_id = $2
-    ORDER BY event_id
-    FOR UPDATE
-)
-UPDATE outbox_deliveries delivery
+UPDATE outbox_deliveries
 SET locked_by = NULL, lease_id = NULL, lock_until = NULL
-FROM leased
-WHERE delivery.event_id = leased.event_id";
+WHERE event_id = ANY ($1) AND lease_id = $2";
 
 /// A failed attempt to publish an event.
 #[derive(Debug)]
@@ -207,7 +189,7 @@ pub(crate) async fn record_failures(
         .bind(column(failures, |f| replace_nul(&f.error)))
         .bind(column(failures, |f| f.retry_in.map(interval)))
         .bind(column(failures, |f| f.attempts));
-    update(db, query).await
+    execute_indexed(db, query).await
 }
 
 /// A failure without a wait is final: failed_at takes the event out of every later claim.
@@ -228,11 +210,3 @@ SET attempts = leased.attempts, retries = retries + 1, last_error = leased.error
     locked_by = NULL, lease_id = NULL, lock_until = NULL
 FROM leased
 WHERE delivery.event_id = leased.event_id";
-
-/// Returns the number of changed rows.
-async fn update(db: &PgPool, query: Query<'_, Postgres, PgArguments>) -> sqlx::Result<usize> {
-    let mut tx = begin_indexed(db).await?;
-    let result = query.execute(&mut *tx).await?;
-    tx.commit().await?;
-    Ok(result.rows_affected() as usize)
-}

@@ -583,11 +583,20 @@ async fn a_stopped_relay_releases_unsent_events() {
     let id = Uuid::now_v7();
     outbox.insert(id, 1..=10_000, THING).await;
     let stop = CancellationToken::new();
-    let running = tokio::spawn(
-        outbox
-            .relay_with(|config| config.batch = 10_000)
-            .run(stop.clone()),
-    );
+    let relay = outbox.relay_with(|config| {
+        config.batch = 10_000;
+        config.lease = Duration::from_hours(1);
+    });
+    let running = tokio::spawn(relay.run(stop.clone()));
+    // A release that has waited for a renewal of the lease checks each row again, which takes half
+    // a minute with the wrong plan. This transaction stands for such a renewal.
+    let leased = "SELECT FROM outbox_deliveries WHERE lease_id IS NOT NULL LIMIT 1";
+    eventually(WAIT_TIMEOUT, "the relay has claimed", async || {
+        sqlx::query(leased).fetch_one(&outbox.db).await
+    })
+    .await;
+    let renewal = "BEGIN; UPDATE outbox_deliveries SET lock_until = lock_until WHERE aggregate_sequence > 4000";
+    let renewal = outbox.db.begin_with(renewal).await.unwrap();
     // The first 1,000 are an atomic batch, which the stream may store although its ack comes too
     // late.
     eventually(WAIT_TIMEOUT, "the relay has an ack", async || {
@@ -604,6 +613,12 @@ async fn a_stopped_relay_releases_unsent_events() {
     })
     .await;
     stop.cancel();
+    let blocked = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'";
+    eventually(WAIT_TIMEOUT, "the relay waits for the rows", async || {
+        sqlx::query(blocked).fetch_one(&outbox.db).await
+    })
+    .await;
+    renewal.commit().await.unwrap();
     tokio::time::timeout(Duration::from_secs(5), running)
         .await
         .expect("it stops soon")
