@@ -151,12 +151,11 @@ impl Scenario {
                 .connect_lazy_with(replication(&self.db));
             let broker = broker(Nats::shared().await.unwrap(), "counters").await;
             let limits = CallLimits::new(Duration::from_millis(500), 32);
-            let runtime = Runtime::new(
-                outbox_core::Outbox::new(pool),
-                broker,
-                RuntimeConfig::default(),
-            )
-            .subscribe(
+            // The test counts calls. If a busy machine delays a renewal until the lease expires,
+            // another instance rightly repeats the call. No instance dies, so a long lease is free.
+            let mut config = RuntimeConfig::default();
+            config.consumer.ack_wait = COMPLETION_TIMEOUT / 3;
+            let runtime = Runtime::new(outbox_core::Outbox::new(pool), broker, config).subscribe(
                 Subscription::new(self.producer.name.clone(), "counters"),
                 Handlers::new().on_external(self.dependency.clone(), &limits),
             );
