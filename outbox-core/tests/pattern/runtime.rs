@@ -13,7 +13,7 @@ use test_support::{eventually, new_database};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use crate::support::{Inbox, Running};
+use crate::support::{Inbox, Running, await_blocked};
 
 fn runtime(fixture: &TestOutbox, db: &PgPool) -> (outbox_core::Outbox, Runtime) {
     let outbox = outbox_core::Outbox::new(db.clone());
@@ -122,11 +122,10 @@ async fn a_cancelled_begin_leaves_no_transaction_in_the_pool() {
         .begin_with("BEGIN; LOCK recovered_events")
         .await
         .unwrap();
-    let blocked = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'";
     let context = context();
     tokio::select! {
         _ = outbox.begin(&context) => panic!("the write barrier reads the locked table"),
-        _ = eventually(WAIT_TIMEOUT, "BEGIN is in flight", async || sqlx::query(blocked).fetch_one(&fixture.db).await) => {}
+        () = await_blocked(&fixture, "BEGIN is in flight") => {}
     }
     lock.rollback().await.unwrap();
     run(

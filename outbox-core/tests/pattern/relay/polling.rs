@@ -16,7 +16,7 @@ use test_support::{Nats, Proxy, eventually};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use crate::support::await_count;
+use crate::support::{await_blocked, await_count};
 
 const THING: &str = "ThingHappened";
 
@@ -590,11 +590,7 @@ async fn a_stopped_relay_releases_unsent_events() {
     let running = tokio::spawn(relay.run(stop.clone()));
     // A release that has waited for a renewal of the lease checks each row again, which takes half
     // a minute with the wrong plan. This transaction stands for such a renewal.
-    let leased = "SELECT FROM outbox_deliveries WHERE lease_id IS NOT NULL LIMIT 1";
-    eventually(WAIT_TIMEOUT, "the relay has claimed", async || {
-        sqlx::query(leased).fetch_one(&outbox.db).await
-    })
-    .await;
+    await_count(&outbox, "lease_id IS NOT NULL", 10_000).await;
     let renewal = "BEGIN; UPDATE outbox_deliveries SET lock_until = lock_until WHERE aggregate_sequence > 4000";
     let renewal = outbox.db.begin_with(renewal).await.unwrap();
     // The first 1,000 are an atomic batch, which the stream may store although its ack comes too
@@ -613,11 +609,7 @@ async fn a_stopped_relay_releases_unsent_events() {
     })
     .await;
     stop.cancel();
-    let blocked = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'";
-    eventually(WAIT_TIMEOUT, "the relay waits for the rows", async || {
-        sqlx::query(blocked).fetch_one(&outbox.db).await
-    })
-    .await;
+    await_blocked(&outbox, "the relay waits for the rows").await;
     renewal.commit().await.unwrap();
     tokio::time::timeout(Duration::from_secs(5), running)
         .await

@@ -4,7 +4,8 @@ mod inbox;
 mod messages;
 mod recorder;
 
-use test_support::things::TestOutbox;
+use test_support::eventually;
+use test_support::things::{TestOutbox, WAIT_TIMEOUT};
 
 pub use self::inbox::{Inbox, Running, quick, retry_until_applied, retry_until_dead};
 pub use self::messages::{message, message_with, with_header};
@@ -14,4 +15,13 @@ pub use self::recorder::{Instruction, Recorder};
 pub async fn await_count(outbox: &TestOutbox, condition: &str, expected: i64) {
     let sql = format!("SELECT count(*) FROM outbox_deliveries WHERE {condition}");
     test_support::await_rows(&outbox.db, &sql, &[&expected.to_string()]).await;
+}
+
+/// Waits until a statement in the outbox's database waits for a lock. `what` names it in a failure.
+pub async fn await_blocked(outbox: &TestOutbox, what: &str) {
+    let blocked = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'";
+    eventually(WAIT_TIMEOUT, what, async || {
+        sqlx::query(blocked).fetch_one(&outbox.db).await
+    })
+    .await;
 }
