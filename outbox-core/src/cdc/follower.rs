@@ -18,8 +18,9 @@ use super::marks::{AckBuffer, StreamState, read_stream_state};
 use super::reader::WalReader;
 use super::sequences::SequenceTracker;
 use super::slot::{SlotStatus, is_standby};
+use super::timeout::with_follower_timeout;
 use crate::crash_point;
-use crate::db::{column, with_db_timeout};
+use crate::db::column;
 use crate::relay::Relay;
 use crate::relay::publish::{PUBLISHING, Progress};
 use crate::relay::stored::StoredEvent;
@@ -128,6 +129,8 @@ impl<'a> WalFollower<'a> {
 
     /// Marks what is published and not marked.
     pub async fn finish(mut self) {
+        // First, so that PostgreSQL does not wait for this reader while the marks wait for it.
+        drop(self.reader);
         self.marks.write(&self.relay.outbox.db).await;
     }
 
@@ -237,7 +240,7 @@ impl<'a> WalFollower<'a> {
         if retained > limit {
             return Err(WalError::RetentionLimit { retained, limit });
         }
-        if with_db_timeout(is_standby(&self.relay.outbox.db)).await? {
+        if with_follower_timeout(is_standby(&self.relay.outbox.db)).await? {
             Err(WalError::Standby)
         } else {
             Ok(())

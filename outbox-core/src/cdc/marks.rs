@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 use sqlx::{FromRow, PgPool};
 use uuid::Uuid;
 
+use super::timeout::with_follower_timeout;
 use crate::crash_point;
-use crate::db::{begin_indexed, column, with_db_timeout};
+use crate::db::{begin_indexed, column};
 use crate::relay::stored::StoredEvent;
 use crate::telemetry::health::error_chain;
 use crate::telemetry::metric;
@@ -85,7 +86,7 @@ impl AckBuffer {
         }
         crash_point!("wal.after_ack");
         let mut is_current = true;
-        match with_db_timeout(mark(db, &self.marks)).await {
+        match with_follower_timeout(mark(db, &self.marks)).await {
             Ok(marked) => {
                 crash_point!("wal.after_mark");
                 if let Some(Marked { epoch, .. }) = marked.first() {
@@ -172,7 +173,7 @@ pub(crate) struct StreamState {
 }
 
 pub(crate) async fn read_stream_state(db: &PgPool) -> Result<StreamState, sqlx::Error> {
-    with_db_timeout(sqlx::query_as(STREAM_STATE).fetch_one(db)).await
+    with_follower_timeout(sqlx::query_as(STREAM_STATE).fetch_one(db)).await
 }
 
 const STREAM_STATE: &str = "

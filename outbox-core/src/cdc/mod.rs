@@ -12,5 +12,6 @@ mod marks;
 pub(crate) mod reader;
 mod sequences;
 pub(crate) mod slot;
+mod timeout;
 
 pub use self::follower::WalConfig;

@@ -7,7 +7,8 @@ use sqlx::PgPool;
 use tokio::time::sleep;
 use uuid::Uuid;
 
-use crate::db::{begin_indexed, with_db_timeout};
+use super::timeout::with_follower_timeout;
+use crate::db::begin_indexed;
 use crate::event::AggregateId;
 use crate::relay::store::ClaimedEvent;
 use crate::relay::stored::StoredEvent;
@@ -113,7 +114,7 @@ async fn find_committed(db: &PgPool, ids: &[Uuid]) -> Result<HashMap<Uuid, bool>
     let started_at = Instant::now();
     let mut pause = Duration::from_millis(1);
     loop {
-        let found = with_db_timeout(look_up(db, ids)).await?;
+        let found = with_follower_timeout(look_up(db, ids)).await?;
         if found.len() == ids.len() || started_at.elapsed() > COMMIT_TIMEOUT {
             return Ok(found.into_iter().collect());
         }

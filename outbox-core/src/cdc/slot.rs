@@ -2,7 +2,7 @@
 
 use sqlx::{FromRow, PgPool};
 
-use crate::db::with_db_timeout;
+use super::timeout::with_follower_timeout;
 
 /// The columns of `outbox.sql`.
 #[derive(Debug, FromRow)]
@@ -76,7 +76,7 @@ impl Slot {
             .bind(&self.name)
             .bind(self.pid)
             .fetch_optional(db);
-        with_db_timeout(query).await
+        with_follower_timeout(query).await
     }
 }
 

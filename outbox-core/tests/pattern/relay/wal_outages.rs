@@ -2,13 +2,15 @@
 
 use outbox_core::append;
 use outbox_core::cdc::WalConfig;
+use outbox_core::config::RelayConfig;
 use outbox_core::internal::{WalError, WalFollower, WalReader};
 use serde_json::json;
+use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use sqlx::{ConnectOptions, Connection, PgConnection, PgPool};
 use test_support::things::{
     TestOutbox, TestRelay, ThingHappened, WAIT_TIMEOUT, context, replication, run,
 };
-use test_support::{Nats, Postgres, Proxy, await_rows, eventually};
+use test_support::{Nats, Pooler, Postgres, Proxy, await_rows, eventually};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
@@ -210,6 +212,36 @@ async fn an_outage_of_the_broker_retains_no_wal_and_loses_no_event() {
     old.close().await.unwrap();
     fixture.await_cdc_active(true).await;
     fixture.stop_and_assert_order().await;
+}
+
+/// PostgreSQL stops when its readers have confirmed all WAL, and PgBouncer queues a statement until
+/// PostgreSQL is back. A follower that waits for such a statement reads and confirms nothing.
+#[tokio::test]
+#[ignore = "needs PgBouncer"]
+async fn a_follower_that_waits_at_a_pooler_lets_postgresql_stop() {
+    let postgres = Postgres::start().await.unwrap();
+    let outbox = TestOutbox::at(&postgres, Nats::shared().await.unwrap()).await;
+    outbox.stream().ensure().await.unwrap();
+    let direct = replication(&outbox.db);
+    let url = postgres.url(direct.get_database().unwrap());
+    let pooler = Pooler::start_with(&url, "default_pool_size = 1")
+        .await
+        .unwrap();
+    let options: PgConnectOptions = pooler.url_for(&url).unwrap().parse().unwrap();
+    let pooled = PgPoolOptions::new().connect_lazy_with(options.extra_float_digits(None));
+    let relay = TestRelay::new(pooled.clone(), outbox.stream(), RelayConfig::default());
+    let wal = WalConfig::new(direct);
+    let mut follower = WalFollower::open(&relay.inner, &wal).await.unwrap();
+
+    // This takes the pooler's only session, so the statements for the first event queue.
+    let _session = pooled.begin().await.unwrap();
+    outbox.append(Uuid::now_v7(), 1).await;
+    let follow = async move { while follower.run_once().await.is_ok() {} };
+    let stop = async {
+        outbox.append(Uuid::now_v7(), 1).await;
+        postgres.stop().await.unwrap();
+    };
+    tokio::join!(follow, stop);
 }
 
 #[tokio::test]

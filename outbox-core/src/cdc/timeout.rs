@@ -1,0 +1,27 @@
+//! The timeout of the follower's statements.
+//!
+//! The follower reads no WAL while it waits for a statement. With the usual timeout of 35 s, a
+//! restart of PostgreSQL behind a pooler would become a long outage:
+//!
+//! 1. PostgreSQL begins to shut down. It refuses connections, and waits until each reader has
+//!    confirmed all WAL.
+//! 2. The pooler queues the follower's statement until PostgreSQL is back.
+//! 3. The follower confirms nothing, so PostgreSQL does not come back.
+
+use std::time::Duration;
+
+use tokio::time::timeout;
+
+use crate::db::timeout_error;
+
+/// To give up early loses nothing, because polling publishes what the follower has not.
+const FOLLOWER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Like [`with_db_timeout`](crate::db::with_db_timeout), for statements while a slot is open.
+pub(super) async fn with_follower_timeout<T>(
+    work: impl Future<Output = sqlx::Result<T>>,
+) -> sqlx::Result<T> {
+    timeout(FOLLOWER_TIMEOUT, work)
+        .await
+        .unwrap_or_else(|_elapsed| Err(timeout_error()))
+}
