@@ -35,6 +35,10 @@ use crate::util::bulkhead::Bulkhead;
 /// behind them for many seconds.
 const LOCK_TIMEOUT_AFTER_SHARED_COMMIT: Duration = Duration::from_millis(20);
 
+/// How long a dead letter waits for the row of its aggregate. If it is not stored, its message is
+/// delivered again, and a call that has failed for good is repeated.
+const DEAD_LETTER_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// Why a message has no outcome. Deliver it again.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -332,11 +336,11 @@ impl Processor {
         let Committer {
             outbox, consumer, ..
         } = &*self.committer;
-        let mut tx = outbox
-            .begin_as(Writer::Handler {
-                lock_timeout: INBOX_LOCK_TIMEOUT,
-            })
-            .await?;
+        let lock_timeout = match disposition {
+            Some(Disposition::DeadLetter { .. }) => DEAD_LETTER_LOCK_TIMEOUT,
+            _ => INBOX_LOCK_TIMEOUT,
+        };
+        let mut tx = outbox.begin_as(Writer::Handler { lock_timeout }).await?;
         let stored =
             parking::park_or_dead_letter(&mut tx, &self.subscription, in_flight, disposition)
                 .await?;

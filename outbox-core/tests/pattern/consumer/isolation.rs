@@ -286,6 +286,36 @@ async fn a_locked_inbox_row_delays_only_its_own_aggregate() {
     running.stop().await;
 }
 
+/// Another instance locks the row while it parks a later event, and it may be slow.
+#[tokio::test]
+async fn a_rejection_is_stored_although_its_inbox_row_is_locked_for_seconds() {
+    let inbox = Inbox::new().await;
+    let consumer = inbox.consumer();
+    let id = Uuid::now_v7();
+    consumer.deliver(&[message(id, 1, "apply")]).await.unwrap();
+    let mut holder = inbox.db.begin().await.unwrap();
+    sqlx::query("SELECT FROM inbox_sequences FOR UPDATE")
+        .execute(&mut *holder)
+        .await
+        .unwrap();
+
+    let release = async {
+        let long_wait = "
+            SELECT FROM pg_stat_activity
+            WHERE datname = current_database() AND wait_event_type = 'Lock'
+              AND query_start < now() - interval '1.5 seconds'";
+        eventually(WAIT_TIMEOUT, "the rejection waits on", async || {
+            sqlx::query(long_wait).fetch_one(&inbox.db).await
+        })
+        .await;
+        holder.rollback().await.unwrap();
+    };
+    let rejected = [message(id, 2, "reject_when_called")];
+    let (outcomes, ()) = tokio::join!(consumer.deliver(&rejected), release);
+    assert_eq!(outcomes.unwrap(), [Dead]);
+    assert_eq!(inbox.calls(), 2, "one call for each event");
+}
+
 #[tokio::test]
 async fn a_slow_call_does_not_delay_another_aggregate() {
     let outbox = TestOutbox::new().await;
