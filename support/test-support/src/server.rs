@@ -63,7 +63,8 @@ impl Server {
                     .as_mut()
                     .context(STOPPED)?
                     .stop(signal, STOP_TIMEOUT)
-                    .await?;
+                    .await
+                    .with_context(|| tail(&process.folder.path().join(LOG)))?;
                 *running = None;
                 Ok(())
             }

@@ -8,6 +8,8 @@ const LENGTH: Duration = Duration::from_secs(10);
 
 /// Returns the number of kinds of faults.
 async fn assert_guarantees_hold(seed: u64) -> usize {
+    // The output of a failed test must name the seed, also if there is no report.
+    println!("seed {seed}");
     let report = run_nemesis(seed, LENGTH).await.unwrap();
     println!("{report}");
     assert!(report.findings.is_empty(), "{report}");
