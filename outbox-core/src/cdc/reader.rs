@@ -16,13 +16,12 @@ use pgwire_replication::{
 use sqlx::postgres::{PgConnectOptions, PgSslMode};
 use sqlx::{AssertSqlSafe, ConnectOptions, PgPool};
 use tokio::task::unconstrained;
-use tokio::time::timeout;
 
 use super::decode::Decoder;
 use super::error::WalError;
 use super::event::WalEvent;
 use super::slot::{APPLICATION, Outbox, Slot, create_slot, find_outbox, is_standby};
-use crate::db::{timeout_error, with_db_timeout};
+use crate::db::{with_db_timeout, with_timeout};
 
 /// A new slot retains WAL while it waits for older transactions.
 const CREATE_SLOT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -71,8 +70,7 @@ impl WalReader {
             ..
         } = prepare(db).await?;
         let config = replication_config(replication, &name, &publication).with_buffer_size(batch);
-        let result = timeout(OPEN_TIMEOUT, start(config, &name)).await;
-        let (client, pid) = result.unwrap_or_else(|_elapsed| Err(timeout_error().into()))?;
+        let (client, pid) = with_timeout(OPEN_TIMEOUT, start(config, &name)).await?;
         let slot = Slot { name, pid };
         slot.status(db).await?.ok_or(WalError::OtherDatabase)?;
         Ok(Self {

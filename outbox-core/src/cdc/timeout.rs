@@ -10,9 +10,7 @@
 
 use std::time::Duration;
 
-use tokio::time::timeout;
-
-use crate::db::timeout_error;
+use crate::db::with_timeout;
 
 /// To give up early loses nothing, because polling publishes what the follower has not.
 const FOLLOWER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -21,7 +19,5 @@ const FOLLOWER_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) async fn with_follower_timeout<T>(
     work: impl Future<Output = sqlx::Result<T>>,
 ) -> sqlx::Result<T> {
-    timeout(FOLLOWER_TIMEOUT, work)
-        .await
-        .unwrap_or_else(|_elapsed| Err(timeout_error()))
+    with_timeout(FOLLOWER_TIMEOUT, work).await
 }

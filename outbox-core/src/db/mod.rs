@@ -31,10 +31,18 @@ const DB_TIMEOUT: Duration = Duration::from_secs(35);
 
 /// Fails with [`timeout_error`] if `work` takes 35 s, because a connection can be half-open. The
 /// work may have committed.
-pub async fn with_db_timeout<T, E: From<sqlx::Error>>(
+pub fn with_db_timeout<T, E: From<sqlx::Error>>(
+    work: impl Future<Output = Result<T, E>>,
+) -> impl Future<Output = Result<T, E>> {
+    with_timeout(DB_TIMEOUT, work)
+}
+
+/// Like [`with_db_timeout`], with another limit.
+pub(crate) async fn with_timeout<T, E: From<sqlx::Error>>(
+    limit: Duration,
     work: impl Future<Output = Result<T, E>>,
 ) -> Result<T, E> {
-    timeout(DB_TIMEOUT, work)
+    timeout(limit, work)
         .await
         .unwrap_or_else(|_elapsed| Err(timeout_error().into()))
 }
