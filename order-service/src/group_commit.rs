@@ -159,7 +159,7 @@ impl Handler<PaymentCaptured> for BatchedPayments {
     ) -> Result<(), HandlerError> {
         let ids: Vec<Uuid> = events.iter().map(|event| event.data.order_id).collect();
         let mut orders = store::lock(tx, &ids).await?;
-        for Received { envelope, data } in events {
+        for Received { envelope, data, .. } in events {
             let order = orders
                 .iter_mut()
                 .find(|order| order.id == data.order_id)

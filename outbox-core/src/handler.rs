@@ -3,10 +3,11 @@
 use std::any::Any;
 use std::error::Error;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::time::timeout;
 
+use crate::consumer::epoch::{EarlierCalls, EpochSource};
 use crate::db::DbErrorClass;
 use crate::event::Envelope;
 use crate::outbox::{Transaction, ensure_open};
@@ -21,6 +22,41 @@ pub struct Received<E> {
     pub envelope: Arc<Envelope>,
     /// Its payload.
     pub data: E,
+    /// `None` unless the event is given to an [`ExternalHandler`].
+    pub(crate) epochs: Option<EpochSource>,
+}
+
+impl<E> Received<E> {
+    /// An event that you pass to a handler yourself, for example in a test.
+    pub fn new(envelope: Arc<Envelope>, data: E) -> Self {
+        Self {
+            envelope,
+            data,
+            epochs: None,
+        }
+    }
+
+    /// Tells an [`ExternalHandler`] whether this event may have been handled before, in a way that
+    /// your database does not show.
+    ///
+    /// You need this if the other system forgets idempotency keys. Commit your own record of the
+    /// call first, and ask afterwards, so that the answer holds for the database that has your
+    /// record. If you had a record already, or if the answer is
+    /// [`MaybeUnrecorded`](EarlierCalls::MaybeUnrecorded), look the earlier call up at the other
+    /// system before you repeat it.
+    ///
+    /// # Errors
+    /// The database cannot be reached. Return the error from `call`, and the event is retried.
+    pub async fn earlier_calls(&self) -> sqlx::Result<EarlierCalls> {
+        let Some(EpochSource { cache, epoch }) = &self.epochs else {
+            return Ok(EarlierCalls::MaybeUnrecorded {
+                until: Instant::now(),
+            });
+        };
+        cache
+            .earlier_calls(self.envelope.appended_at(), epoch.as_deref())
+            .await
+    }
 }
 
 /// Handles events of type `E` whose whole effect is in the database. Register it with
@@ -138,6 +174,9 @@ pub trait ExternalHandler<E: Sync>: Send + Sync + 'static {
 
     /// Calls the other system, outside any transaction. It may run again for the same event, even
     /// concurrently in another instance, so send `event.envelope.id` as the idempotency key.
+    ///
+    /// If the database restarts or is restored between this call and the commit of `handle`, the
+    /// event is retried. So `handle` can rely on the rows that `call` has committed.
     fn call(
         &self,
         event: &Received<E>,

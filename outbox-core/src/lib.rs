@@ -27,6 +27,7 @@ mod retention;
 pub mod testing;
 pub mod timeouts;
 
+pub use crate::consumer::epoch::EarlierCalls;
 pub use crate::consumer::inbox::Outcome;
 pub use crate::consumer::limits::CallLimits;
 pub use crate::consumer::registry::Handlers;

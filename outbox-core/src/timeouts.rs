@@ -45,6 +45,7 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use crate::config::{ConfigError, ConsumerConfig};
+use crate::consumer::epoch::EpochSource;
 use crate::consumer::registry::{Called, ErasedHandler, HandlerFuture};
 use crate::consumer::{Consumer, ConsumerError, Handlers, Subscription};
 use crate::db::{begin_indexed, interval, with_db_timeout};
@@ -256,13 +257,17 @@ struct UnlessCancelled {
 }
 
 impl ErasedHandler for UnlessCancelled {
-    fn call(&self, envelope: Arc<Envelope>) -> HandlerFuture<'_, Called> {
+    fn call(
+        &self,
+        envelope: Arc<Envelope>,
+        epochs: Option<EpochSource>,
+    ) -> HandlerFuture<'_, Called> {
         Box::pin(async move {
             let pending =
                 sqlx::query(if self.is_external { START } else { FIND }).bind(envelope.id);
             let id = envelope.id;
             let called = match with_db_timeout(pending.fetch_optional(&self.db)).await? {
-                Some(_) => Some(self.inner.call(envelope).await?),
+                Some(_) => Some(self.inner.call(envelope, epochs).await?),
                 None => None,
             };
             Ok(Arc::new((id, called)) as Called)

@@ -171,7 +171,10 @@ impl AggregateBatches {
                 break;
             }
             if let Some(route) = handlers.find(&in_flight.event) {
-                let decoded = route.handler.call(Arc::clone(&in_flight.event)).await?;
+                let decoded = route
+                    .handler
+                    .call(Arc::clone(&in_flight.event), None)
+                    .await?;
                 route.handler.handle(&mut tx, vec![&decoded], true).await?;
             }
             applied += 1;

@@ -29,6 +29,8 @@ pub struct Ready {
     pub in_flight: Arc<InFlight>,
     /// `None` if its type has no handler.
     pub effect: Option<(Arc<Route>, Called)>,
+    /// The database epoch before the external call; `None` if the event has no such call.
+    pub epoch_of_call: Option<String>,
 }
 
 impl Ready {
@@ -77,6 +79,7 @@ impl Committer {
         let is_recorded = |ready: &Ready| recorded.event_ids.contains(&ready.in_flight.event.id);
         let applied: Vec<&Ready> = batch.iter().filter(|ready| is_recorded(ready)).collect();
         crash_point!("consumer.after_record");
+        ensure_same_epoch(&applied, &recorded.database_epoch)?;
 
         let mut prior = PriorEffects::default();
         if recorded.follows_restore {
@@ -125,6 +128,25 @@ impl Committer {
         }
         Ok(())
     }
+}
+
+/// Fails if the database may have been restored since one of the calls, so that the event is retried.
+/// Without this check:
+///
+/// 1. A handler commits a row that says "refund order 42", and calls its payment provider.
+/// 2. An operator restores a backup from before that row.
+/// 3. The provider has not completed the refund, and the event commits in the restored database.
+/// 4. No row says that the money must go back, so nothing asks the provider again.
+fn ensure_same_epoch(events: &[&Ready], current_epoch: &str) -> Result<(), HandlerError> {
+    let mut epochs = events
+        .iter()
+        .filter_map(|ready| ready.epoch_of_call.as_deref());
+    if epochs.all(|epoch| epoch == current_epoch) {
+        return Ok(());
+    }
+    Err(HandlerError::InDoubt(
+        "the database has restarted or was restored between the call and its commit".into(),
+    ))
 }
 
 fn diverged() -> HandlerError {

@@ -93,6 +93,8 @@ pub struct State {
     pub is_parked: bool,
     /// Some running release has a handler for the event's type and version.
     pub has_handler: bool,
+    /// The database epoch in which this state was read.
+    pub database_epoch: String,
 }
 
 #[derive(Debug)]
@@ -202,7 +204,7 @@ pub async fn load(
     events: &[&Envelope],
 ) -> sqlx::Result<Vec<State>> {
     bind_events(
-        "SELECT * FROM inbox_load($1, $2, $3, $4, $5, $6, $7)",
+        "SELECT *, (SELECT database_epoch()) FROM inbox_load($1, $2, $3, $4, $5, $6, $7)",
         consumer,
         events,
     )
@@ -220,6 +222,8 @@ pub struct Recorded {
     pub follows_restore: bool,
     /// A parked event is now the next one of its aggregate.
     pub has_successor: bool,
+    /// The database epoch of this transaction.
+    pub database_epoch: String,
 }
 
 /// Records as processed each event that is still the next one of its aggregate. This statement is
@@ -243,6 +247,7 @@ pub async fn record(
         event_ids: row.try_get::<Vec<Uuid>, _>(0)?.into_iter().collect(),
         follows_restore: row.try_get(1)?,
         has_successor: row.try_get(2)?,
+        database_epoch: row.try_get(3)?,
     })
 }
 
@@ -286,6 +291,7 @@ const RECORD: &str = r#"
            -- Wakes the next event of each aggregate, if it has arrived early and is parked.
            inbox_unpark($1, array_agg(last_event_id), array_agg(source), array_agg(aggregate_type),
                         array_agg(aggregate_id), array_agg(last_sequence)),
+           database_epoch(),
            -- For the handlers' statements. Here it needs no round trip of its own.
            set_config('lock_timeout', $10, true)
     FROM advanced"#;

@@ -27,6 +27,7 @@
 mod aggregate_batch;
 mod commit;
 pub(crate) mod durable;
+pub(crate) mod epoch;
 pub(crate) mod filter;
 pub(crate) mod inbox;
 pub(crate) mod limits;

@@ -12,6 +12,7 @@ use tracing::Instrument;
 
 use super::aggregate_batch::{self, AggregateBatches};
 use super::commit::{Committer, INBOX_LOCK_TIMEOUT, LOCK_TIMEOUT, Ready};
+use super::epoch::{EpochCache, EpochSource};
 use super::inbox::{self, InFlight, Outcome, ParkedState, State, Verdict};
 use super::ordering::AggregateQueues;
 use super::parking::{self, Disposition, Reason, Stored};
@@ -67,6 +68,7 @@ pub(super) struct Processor {
     lookups: Batcher<Arc<Envelope>, State>,
     commits: Batcher<Ready, Result<bool, HandlerError>>,
     aggregate_batches: AggregateBatches,
+    epochs: Arc<EpochCache>,
 }
 
 impl Processor {
@@ -78,6 +80,7 @@ impl Processor {
     ) -> Self {
         let consumer = subscription.durable.clone();
         let policy = FailurePolicy::new(&config, outbox.health.clone(), subscription.component());
+        let epochs = Arc::new(EpochCache::new(outbox.db.clone()));
         let committer = Arc::new(Committer {
             outbox,
             consumer,
@@ -94,6 +97,7 @@ impl Processor {
             queues: AggregateQueues::default(),
             stopped,
             policy,
+            epochs,
             lookups: Batcher::spawn(move |events| look_up_batch(Arc::clone(&reader), events)),
             commits: Batcher::spawn(move |batch| commit_batch(Arc::clone(&writer), batch)),
         }
@@ -185,7 +189,7 @@ impl Processor {
             return Ok(Attempt::Done(Outcome::Applied));
         }
         match self.handlers().find(event) {
-            Some(route) => self.handle(route, in_flight).await,
+            Some(route) => self.handle(route, in_flight, state.database_epoch).await,
             None => Ok(self.pass_over(in_flight).await),
         }
     }
@@ -195,7 +199,9 @@ impl Processor {
         &self,
         route: &Arc<Route>,
         in_flight: &Arc<InFlight>,
+        database_epoch: String,
     ) -> Result<Attempt, ConsumerError> {
+        let epoch_of_call = route.is_external.then_some(database_epoch);
         let failed = |error| Attempt::NotApplied(self.policy.on_failure(route, in_flight, error));
         let permit = self
             .stopped
@@ -207,7 +213,10 @@ impl Processor {
         };
         let called = match timeout(
             route.limits.timeout,
-            route.handler.call(Arc::clone(&in_flight.event)),
+            route.handler.call(
+                Arc::clone(&in_flight.event),
+                self.epoch_source(in_flight, epoch_of_call.as_deref()),
+            ),
         )
         .await
         {
@@ -222,6 +231,7 @@ impl Processor {
         let ready = Ready {
             in_flight: Arc::clone(in_flight),
             effect: Some((Arc::clone(route), called)),
+            epoch_of_call,
         };
         match self.commit(ready).await {
             Ok(true) => {
@@ -231,6 +241,16 @@ impl Processor {
             Ok(false) => Ok(Attempt::NotNext),
             Err(error) => Ok(failed(error)),
         }
+    }
+
+    /// A parked event may have had its last call hours ago, and the other system may have forgotten
+    /// the idempotency key since. For such an event the epoch is read again when the handler asks,
+    /// in case the database was restored after the lookup.
+    fn epoch_source(&self, in_flight: &InFlight, epoch: Option<&str>) -> Option<EpochSource> {
+        epoch.map(|epoch| EpochSource {
+            cache: Arc::clone(&self.epochs),
+            epoch: in_flight.parked.is_none().then(|| epoch.to_owned()),
+        })
     }
 
     /// An event without a handler only takes its place in the order of its aggregate.
@@ -251,6 +271,7 @@ impl Processor {
             .commit(Ready {
                 in_flight: Arc::clone(in_flight),
                 effect: None,
+                epoch_of_call: None,
             })
             .await
         {

@@ -11,6 +11,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use serde::de::DeserializeOwned;
 
+use super::epoch::EpochSource;
 use super::inbox::{State, handler_key};
 use super::limits::CallLimits;
 use crate::config::{ConfigError, ensure};
@@ -199,7 +200,11 @@ pub(crate) type HandlerFuture<'a, T> = BoxFuture<'a, Result<T, HandlerError>>;
 
 /// [`ExternalHandler`] without its type parameters. It turns panics into errors.
 pub(crate) trait ErasedHandler: Send + Sync {
-    fn call(&self, envelope: Arc<Envelope>) -> HandlerFuture<'_, Called>;
+    fn call(
+        &self,
+        envelope: Arc<Envelope>,
+        epochs: Option<EpochSource>,
+    ) -> HandlerFuture<'_, Called>;
     fn handle<'a>(
         &'a self,
         tx: &'a mut Transaction,
@@ -213,7 +218,11 @@ struct Typed<H, E>(H, PhantomData<E>);
 impl<E: DomainEvent + DeserializeOwned + Send + Sync + 'static, H: ExternalHandler<E>> ErasedHandler
     for Typed<H, E>
 {
-    fn call(&self, envelope: Arc<Envelope>) -> HandlerFuture<'_, Called> {
+    fn call(
+        &self,
+        envelope: Arc<Envelope>,
+        epochs: Option<EpochSource>,
+    ) -> HandlerFuture<'_, Called> {
         catch_panic(async move {
             let kind = &envelope.aggregate.kind;
             if kind != E::AGGREGATE && !kind.starts_with(UNORDERED_PREFIX) {
@@ -225,7 +234,11 @@ impl<E: DomainEvent + DeserializeOwned + Send + Sync + 'static, H: ExternalHandl
             let data: E = envelope
                 .payload(E::VERSION)
                 .map_err(|error| HandlerError::Reject(error.to_string()))?;
-            let event = Received { envelope, data };
+            let event = Received {
+                envelope,
+                data,
+                epochs,
+            };
             let output = self.0.call(&event).await?;
             Ok(Arc::new((event, output)) as Called)
         })

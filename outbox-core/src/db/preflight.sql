@@ -29,7 +29,8 @@ SELECT coalesce(
        AND relname = ANY ('{outbox_events, outbox_deliveries, outbox_sequences, outbox_source, outbox_stream_epoch,
                             outbox_reconciled_epoch, outbox_retention_watermark, processed_events, inbox_sequences,
                             inbox_subscriptions, inbox_starts, inbox_timeouts, inbox_rebuilds, inbox_gaps, parked_events,
-                            dead_letters, operator_actions, data_loss_incidents, stream_checkpoints, recovered_events}')
+                            dead_letters, operator_actions, data_loss_incidents, stream_checkpoints, recovered_events,
+                            inbox_epochs}')
        AND NOT EXISTS (
            SELECT FROM pg_class record WHERE record.relname = '_outbox_migrations' AND record.relnamespace = pg_class.relnamespace
        )

@@ -22,6 +22,7 @@ use time::OffsetDateTime;
 use super::check::{Check, ReconcileError, clear_stale_failures, scan};
 use super::checkpoint::{Checkpoint, Checkpoints};
 use super::start::{admit_first_events, last_before_start};
+use crate::consumer::epoch::record_epoch;
 use crate::consumer::filter::MessageFilter;
 use crate::consumer::inbox::{self, Verdict};
 use crate::consumer::{Consumer, Start, durable};
@@ -400,6 +401,13 @@ impl Check for InboxCheck {
     }
 
     async fn run_once(&mut self, epoch: &str) -> Result<(), ReconcileError> {
+        if self
+            .conditions
+            .as_ref()
+            .is_none_or(|known| known.epoch != epoch)
+        {
+            with_db_timeout(record_epoch(&self.outbox.db)).await?;
+        }
         let broker = self.checkpoints.broker.clone();
         let connection = broker.connections();
         // Acks that are on their way must arrive before the ack floor is read.

@@ -12,6 +12,7 @@ use uuid::Uuid;
 
 use super::check::{Check, ReconcileError, scan};
 use crate::consumer::Consumer;
+use crate::consumer::epoch::EpochSource;
 use crate::consumer::filter::MessageFilter;
 use crate::consumer::registry::{Called, ErasedHandler, HandlerFuture};
 use crate::db::with_db_timeout;
@@ -106,8 +107,12 @@ const FINISH: &str = "DELETE FROM inbox_rebuilds WHERE rebuild_id = $1 AND datab
 pub(crate) struct WithoutEvents(pub Box<dyn ErasedHandler>);
 
 impl ErasedHandler for WithoutEvents {
-    fn call(&self, envelope: Arc<Envelope>) -> HandlerFuture<'_, Called> {
-        self.0.call(envelope)
+    fn call(
+        &self,
+        envelope: Arc<Envelope>,
+        epochs: Option<EpochSource>,
+    ) -> HandlerFuture<'_, Called> {
+        self.0.call(envelope, epochs)
     }
 
     fn handle<'a>(

@@ -29,7 +29,7 @@ impl Handler<CustomerCreated> for Store {
     async fn handle(
         &self,
         tx: &mut Transaction,
-        Received { envelope, data }: &Received<CustomerCreated>,
+        Received { envelope, data, .. }: &Received<CustomerCreated>,
     ) -> Result<(), HandlerError> {
         let tenant = envelope
             .context

@@ -3,6 +3,7 @@
 mod aggregate_batch;
 mod any_message;
 mod duplicates;
+mod epochs;
 mod failures;
 mod interruptions;
 mod isolation;

@@ -194,10 +194,7 @@ impl<const IS_STOCK: bool> outbox_core::Handler<Updated<IS_STOCK>> for Recorder 
         tx: &mut Transaction,
         event: &Received<Updated<IS_STOCK>>,
     ) -> Result<(), HandlerError> {
-        let event = Received {
-            envelope: event.envelope.clone(),
-            data: Instruction::Apply,
-        };
+        let event = Received::new(event.envelope.clone(), Instruction::Apply);
         ExternalHandler::handle(self, tx, &event, &()).await
     }
 }

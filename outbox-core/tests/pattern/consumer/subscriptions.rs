@@ -29,7 +29,7 @@ impl Handler<ThingHappened> for RecordText {
     async fn handle(
         &self,
         tx: &mut Transaction,
-        Received { envelope, data }: &Received<ThingHappened>,
+        Received { envelope, data, .. }: &Received<ThingHappened>,
     ) -> Result<(), HandlerError> {
         let event = data.0.as_str().unwrap();
         let insert =

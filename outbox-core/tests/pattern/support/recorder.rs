@@ -91,6 +91,7 @@ impl ExternalHandler<Instruction> for Recorder {
         Received {
             envelope,
             data: event,
+            ..
         }: &Received<Instruction>,
         (): &(),
     ) -> Result<(), HandlerError> {
