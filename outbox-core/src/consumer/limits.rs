@@ -22,6 +22,10 @@ const RETRIES_PER_SUCCESS: f32 = 2.0;
 /// outage that follows.
 const BUDGET_TTL: Duration = Duration::from_secs(2);
 
+/// How long a background call lets other calls go first. Without this limit, steady traffic at the
+/// full rate would stop the background calls for good.
+const MAX_BACKGROUND_WAIT: Duration = Duration::from_secs(2);
+
 /// The limits of calls to one external system. Handlers that are registered with one value or its
 /// clones share them. They hold for one process, so divide the other system's limits by the number
 /// of your instances.
@@ -42,8 +46,8 @@ pub struct CallLimits {
     pub(super) timeout: Duration,
     pub(super) concurrency: usize,
     permits: Bulkhead,
-    /// The mutex makes callers wait in order of arrival, which the rate limiter alone does not.
-    rate: Option<Arc<tokio::sync::Mutex<DefaultDirectRateLimiter>>>,
+    rate: Option<Arc<Rate>>,
+    is_background: bool,
     retry_budget: Arc<TpsBudget>,
     /// The budget has a minimum rate of its own, but exceeds it by half if it is asked often.
     min_retries: Arc<DefaultDirectRateLimiter>,
@@ -60,6 +64,7 @@ impl CallLimits {
             concurrency,
             permits: Bulkhead::new(concurrency, concurrency - concurrency.div_ceil(4)),
             rate: None,
+            is_background: false,
             retry_budget: Arc::new(TpsBudget::new(BUDGET_TTL, 0, RETRIES_PER_SUCCESS)),
             min_retries: Arc::new(RateLimiter::direct(MIN_RETRY_RATE)),
             paused_until: Arc::new(Mutex::new(Instant::now())),
@@ -69,12 +74,22 @@ impl CallLimits {
     /// Starts at most this many calls a second, evenly spaced. Set it before you clone the limits.
     #[must_use]
     pub fn with_rate(self, calls_per_second: NonZeroU32) -> Self {
-        // A burst of 10 ms makes up for timers that fire late.
-        let burst = NonZeroU32::MIN.saturating_add(calls_per_second.get() / 100);
-        let limiter = RateLimiter::direct(Quota::per_second(calls_per_second).allow_burst(burst));
         Self {
-            rate: Some(Arc::new(limiter.into())),
+            rate: Some(Arc::new(Rate::new(calls_per_second))),
             ..self
+        }
+    }
+
+    /// The same limits, shared with `self`, for calls that can wait, such as polling for a result.
+    ///
+    /// A background call uses only the part of the rate that the other calls leave, and at most 75 %
+    /// of the concurrency. For example, if 100 polls are due at a rate of 8 calls a second, a new
+    /// event does not wait 12 seconds behind the polls, but goes next.
+    #[must_use]
+    pub fn in_background(&self) -> Self {
+        Self {
+            is_background: true,
+            ..self.clone()
         }
     }
 
@@ -83,11 +98,20 @@ impl CallLimits {
     /// Fails with the rest of the pause if the handler is paused. The event is then parked, because
     /// in memory it would fill the prefetch window and delay the other handlers.
     pub(super) async fn acquire(&self, is_retry: bool) -> Result<impl Send, Duration> {
-        let permit = self.permits.acquire(is_retry).await;
+        // Background calls wait one at a time, so that those which only wait hold no permits.
+        let _turn = match &self.rate {
+            Some(rate) if self.is_background => Some(rate.background_turn.lock().await),
+            _ => None,
+        };
+        let permit = self.permits.acquire(is_retry || self.is_background).await;
         if let Some(rate) = &self.rate
             && self.remaining_pause().is_none()
         {
-            rate.lock().await.until_ready().await;
+            if self.is_background {
+                rate.wait_behind_others().await;
+            } else {
+                rate.wait().await;
+            }
         }
         match self.remaining_pause() {
             Some(pause) => Err(pause),
@@ -117,5 +141,94 @@ impl CallLimits {
         (0..wanted)
             .take_while(|_| self.retry_budget.withdraw() || self.min_retries.check().is_ok())
             .count()
+    }
+}
+
+/// A limit on the calls that start in a second.
+#[derive(Debug)]
+struct Rate {
+    /// The mutex makes callers wait in order of arrival, which the rate limiter alone does not.
+    limiter: tokio::sync::Mutex<DefaultDirectRateLimiter>,
+    /// The time between two calls.
+    interval: Duration,
+    background_turn: tokio::sync::Mutex<()>,
+}
+
+impl Rate {
+    fn new(calls_per_second: NonZeroU32) -> Self {
+        // A burst of 10 ms makes up for timers that fire late.
+        let burst = NonZeroU32::MIN.saturating_add(calls_per_second.get() / 100);
+        let quota = Quota::per_second(calls_per_second).allow_burst(burst);
+        Self {
+            limiter: RateLimiter::direct(quota).into(),
+            interval: quota.replenish_interval(),
+            background_turn: Default::default(),
+        }
+    }
+
+    async fn wait(&self) {
+        self.limiter.lock().await.until_ready().await;
+    }
+
+    /// Waits for a start that no other call wants, for at most [`MAX_BACKGROUND_WAIT`].
+    async fn wait_behind_others(&self) {
+        let started_at = Instant::now();
+        while started_at.elapsed() < MAX_BACKGROUND_WAIT {
+            let is_free = self
+                .limiter
+                .try_lock()
+                .is_ok_and(|limiter| limiter.check().is_ok());
+            if is_free {
+                return;
+            }
+            tokio::time::sleep(self.interval).await;
+        }
+        self.wait().await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::future::join_all;
+
+    use super::*;
+
+    /// Starts these calls at once, in this order, and returns the order in which they were admitted.
+    async fn admission_order(calls: &[(&'static str, &CallLimits)]) -> Vec<&'static str> {
+        let order = Mutex::new(Vec::new());
+        join_all(calls.iter().map(async |(name, limits)| {
+            let _permit = limits.acquire(false).await.unwrap();
+            lock(&order).push(*name);
+        }))
+        .await;
+        order.into_inner().unwrap()
+    }
+
+    #[tokio::test]
+    async fn a_call_overtakes_the_background_calls_that_wait_for_the_rate() {
+        let limits = CallLimits::new(Duration::MAX, 8).with_rate(NonZeroU32::new(10).unwrap());
+        let background = limits.in_background();
+        let calls = [[("poll", &background); 3], [("new", &limits); 3]].concat();
+        assert_eq!(
+            admission_order(&calls).await,
+            ["poll", "new", "new", "new", "poll", "poll"]
+        );
+    }
+
+    #[tokio::test]
+    async fn a_background_call_starts_although_other_calls_use_the_whole_rate() {
+        let limits = CallLimits::new(Duration::MAX, 4).with_rate(NonZeroU32::new(50).unwrap());
+        let steady = || async {
+            loop {
+                drop(limits.acquire(false).await);
+            }
+        };
+        let background = limits.in_background();
+        let poll = tokio::time::timeout(15 * MAX_BACKGROUND_WAIT, background.acquire(false));
+        tokio::select! {
+            biased;
+            _ = async { tokio::join!(steady(), steady()) } => {}
+            admitted = poll => assert!(admitted.is_ok()),
+        }
     }
 }
