@@ -8,6 +8,8 @@ use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
 use serde::Serialize;
+use serde::de::DeserializeOwned;
+use sqlx::types::Json;
 use sqlx::{Connection, PgConnection, PgPool, PgTransaction};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
@@ -255,6 +257,30 @@ impl Transaction {
         self.append(key, sequence, event)
     }
 
+    /// Returns the event that the outbox holds under this key and sequence, if the event is an `E`.
+    /// It finds neither the events of this transaction nor those that retention has deleted.
+    ///
+    /// An event that was handled before must lead to the same events again, because consumers have
+    /// seen those. If your handler's result depends on another system, whose answer may have changed
+    /// since, ask here what you decided the first time.
+    ///
+    /// # Errors
+    /// The database cannot be read, or the stored payload is not an `E`.
+    pub async fn find_event<E: DomainEvent + DeserializeOwned + Send + Unpin + 'static>(
+        &mut self,
+        key: impl ToString,
+        sequence: i64,
+    ) -> sqlx::Result<Option<E>> {
+        let found: Option<Json<E>> = sqlx::query_scalar(FIND_EVENT)
+            .bind(E::AGGREGATE)
+            .bind(key.to_string())
+            .bind(sequence)
+            .bind(E::TYPE)
+            .fetch_optional(&mut *self.inner)
+            .await?;
+        Ok(found.map(|Json(event)| event))
+    }
+
     /// The sqlx transaction inside, for functions that take `&mut sqlx::Transaction`.
     pub fn as_sqlx(&mut self) -> &mut PgTransaction<'static> {
         &mut self.inner
@@ -490,3 +516,7 @@ const APPEND: &str = "
     )
     INSERT INTO outbox_deliveries (event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at)
     SELECT * FROM appended";
+
+const FIND_EVENT: &str = "
+    SELECT payload FROM outbox_events
+    WHERE (aggregate_type, aggregate_id, aggregate_sequence, event_type) = ($1, $2, $3, $4)";
