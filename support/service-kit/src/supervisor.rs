@@ -20,6 +20,10 @@ use crate::http::server::{Limits, serve};
 use crate::start::StartError;
 use crate::telemetry::metrics::{TASK_UP, handle, upkeep_loop};
 
+/// More than the requests that a service lets work or wait, with the default pool. With a head
+/// and a body of 64 KiB each, this many connections hold 256 MiB.
+const MAX_API_CONNECTIONS: usize = 2_048;
+
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Many containers start with 1,024 open files.
@@ -130,6 +134,7 @@ impl Supervisor {
         let limits = Limits {
             head: idle,
             finish: self.grace / 2,
+            connections: MAX_API_CONNECTIONS,
             ..Limits::default()
         };
         self.supervise(name, serve(listener, router, limits, self.shutdown()));

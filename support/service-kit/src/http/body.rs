@@ -1,4 +1,4 @@
-//! Strict JSON bodies.
+//! Request bodies, with limits on their size and on the time to send them.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::http::field::Field;
 use crate::http::headers::single;
 use crate::http::problem::Problem;
 
-const MAX_BODY_BYTES: usize = 64 * 1024;
+pub(crate) const MAX_BODY_BYTES: usize = 64 * 1024;
 
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -37,25 +37,36 @@ impl<T: DeserializeOwned + Default, S: Sync> FromRequest<S> for JsonBody<T> {
     }
 }
 
-async fn read_json(mut request: Request) -> Result<Box<RawValue>, Problem> {
-    check_headers(request.headers())?;
-    DefaultBodyLimit::max(MAX_BODY_BYTES).apply(&mut request);
-    let body = match tokio::time::timeout(BODY_TIMEOUT, Bytes::from_request(request, &())).await {
-        Ok(Ok(body)) => body,
-        Ok(Err(error)) if error.status() == StatusCode::PAYLOAD_TOO_LARGE => {
-            return Err(Problem::new(
+/// Extracts the bytes of a body, for example to verify the signature of a webhook.
+///
+/// It rejects with 413 for more than 64 KiB, and with 408 if the client does not finish the body
+/// within ten seconds.
+#[derive(Debug)]
+pub struct RawBody(pub Bytes);
+
+impl<S: Sync> FromRequest<S> for RawBody {
+    type Rejection = Problem;
+
+    async fn from_request(mut request: Request, _state: &S) -> Result<Self, Problem> {
+        DefaultBodyLimit::max(MAX_BODY_BYTES).apply(&mut request);
+        match tokio::time::timeout(BODY_TIMEOUT, Bytes::from_request(request, &())).await {
+            Ok(Ok(body)) => Ok(Self(body)),
+            Ok(Err(error)) if error.status() == StatusCode::PAYLOAD_TOO_LARGE => Err(Problem::new(
                 StatusCode::PAYLOAD_TOO_LARGE,
                 "the body is larger than 64 KiB",
-            ));
-        }
-        Ok(Err(_)) => return Err(Problem::bad_request("the body is incomplete")),
-        Err(_elapsed) => {
-            return Err(Problem::new(
+            )),
+            Ok(Err(_)) => Err(Problem::bad_request("the body is incomplete")),
+            Err(_elapsed) => Err(Problem::new(
                 StatusCode::REQUEST_TIMEOUT,
                 "the body did not arrive in time",
-            ));
+            )),
         }
-    };
+    }
+}
+
+async fn read_json(request: Request) -> Result<Box<RawValue>, Problem> {
+    check_headers(request.headers())?;
+    let RawBody(body) = RawBody::from_request(request, &()).await?;
     let json: Box<RawValue> = serde_json::from_str(text(&body)?).map_err(|error| {
         let location = format!("line {}, column {}", error.line(), error.column());
         Problem::bad_request(format!("the body is not valid JSON at {location}"))

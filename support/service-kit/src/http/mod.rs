@@ -3,6 +3,7 @@
 pub(crate) mod admin;
 pub(crate) mod auth;
 mod body;
+mod connections;
 mod field;
 mod headers;
 pub(crate) mod load_shed;
@@ -23,7 +24,7 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::task::TaskTracker;
 
 pub use self::auth::Caller;
-pub use self::body::JsonBody;
+pub use self::body::{JsonBody, RawBody};
 pub use self::field::Field;
 pub use self::headers::{is_visible_ascii, single};
 use self::load_shed::LoadShed;

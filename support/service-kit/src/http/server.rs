@@ -8,23 +8,29 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use axum::Router;
+use axum::extract::DefaultBodyLimit;
 use axum_server::accept::Accept;
 use axum_server::{Handle, Server};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_io_timeout::TimeoutWriter;
 use tokio_util::sync::CancellationToken;
 
+use crate::http::body::MAX_BODY_BYTES;
+use crate::http::connections::{Admitted, Connections};
 use crate::start::StartError;
 
-/// Connection timeouts.
+/// The limits of a listener.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
-    /// For reading request headers.
+    /// The timeout for reading request headers.
     pub head: Duration,
-    /// For a stalled response.
+    /// The timeout for a stalled response.
     pub write: Duration,
-    /// For requests in flight at shutdown.
+    /// The timeout for requests in flight at shutdown.
     pub finish: Duration,
+    /// The number of open connections. A further one closes the connection that has gone longest
+    /// without a response.
+    pub connections: usize,
 }
 
 impl Default for Limits {
@@ -35,6 +41,8 @@ impl Default for Limits {
             head: Duration::from_secs(75),
             write: Duration::from_secs(20),
             finish: Duration::ZERO,
+            // Enough for the probes of an admin listener, and for the operators of a web UI.
+            connections: 256,
         }
     }
 }
@@ -58,9 +66,14 @@ pub async fn serve(
     limits: Limits,
     shutdown: CancellationToken,
 ) {
+    // For a route that reads its body with one of axum's own extractors, which allow 2 MB.
+    let router = router.layer(DefaultBodyLimit::max(MAX_BODY_BYTES));
     let connections = Handle::new();
     let mut server = Server::<SocketAddr>::from_listener(listener)
-        .acceptor(WriteTimeout(limits.write))
+        .acceptor(Acceptor {
+            write_timeout: limits.write,
+            connections: Connections::new(limits.connections),
+        })
         .handle(connections.clone())
         .http1_only()
         .accept_error_handler(warn_once_a_second());
@@ -100,18 +113,21 @@ async fn wait_for_close(connections: &Handle<SocketAddr>, deadline: Duration) ->
     tokio::time::timeout(deadline, close).await.is_ok()
 }
 
-#[derive(Debug, Clone, Copy)]
-struct WriteTimeout(Duration);
+#[derive(Debug, Clone)]
+struct Acceptor {
+    write_timeout: Duration,
+    connections: Connections,
+}
 
-impl<S> Accept<TcpStream, S> for WriteTimeout {
-    type Stream = Pin<Box<TimeoutWriter<TcpStream>>>;
+impl<S> Accept<TcpStream, S> for Acceptor {
+    type Stream = Admitted<Pin<Box<TimeoutWriter<TcpStream>>>>;
     type Service = S;
     type Future = Ready<io::Result<(Self::Stream, S)>>;
 
     fn accept(&self, stream: TcpStream, service: S) -> Self::Future {
         let mut stream = TimeoutWriter::new(stream);
-        stream.set_timeout(Some(self.0));
-        ready(Ok((Box::pin(stream), service)))
+        stream.set_timeout(Some(self.write_timeout));
+        ready(Ok((self.connections.admit(Box::pin(stream)), service)))
     }
 }
 
@@ -150,6 +166,7 @@ mod tests {
                 head: TIMEOUT,
                 write: TIMEOUT,
                 finish: TIMEOUT,
+                ..Limits::default()
             },
             shutdown,
         ));
@@ -188,6 +205,32 @@ mod tests {
         tokio::time::timeout(60 * TIMEOUT, send)
             .await
             .expect("the connection ends");
+    }
+
+    #[tokio::test]
+    async fn at_the_limit_the_connection_that_is_idle_longest_makes_room() {
+        let listener = bind("HTTP_ADDR", ([127, 0, 0, 1], 0).into()).await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let router = Router::new().route("/", get(|| async { "hello" }));
+        let limits = Limits {
+            connections: 2,
+            ..Limits::default()
+        };
+        tokio::spawn(serve(listener, router, limits, CancellationToken::new()));
+        let is_served = async |client: &mut TcpStream| {
+            let request = b"GET / HTTP/1.1\r\nhost: test\r\n\r\n";
+            let sent = client.write_all(request).await;
+            sent.is_ok() && client.read(&mut [0; 1024]).await.unwrap_or(0) > 0
+        };
+
+        let mut busy = TcpStream::connect(address).await.unwrap();
+        let mut idle = TcpStream::connect(address).await.unwrap();
+        assert!(is_served(&mut idle).await);
+        assert!(is_served(&mut busy).await);
+        let mut newest = TcpStream::connect(address).await.unwrap();
+        assert!(is_served(&mut newest).await);
+        assert!(is_served(&mut busy).await);
+        assert!(!is_served(&mut idle).await);
     }
 
     #[tokio::test]
