@@ -21,6 +21,7 @@ const FAILURE_TTL: Duration = Duration::from_secs(40);
 #[derive(Debug, Clone, Default)]
 pub struct Health {
     failures: Arc<Mutex<BTreeMap<String, Failure>>>,
+    warnings: Arc<Mutex<BTreeMap<String, String>>>,
     /// Changes with each reported error of class [`DbErrorClass::Session`].
     pub(crate) session_errors: watch::Sender<()>,
 }
@@ -109,6 +110,25 @@ impl Health {
             }
         }
         reasons
+    }
+
+    /// Sets or clears the warning of `component`, and logs a new one. A warning is for something that
+    /// works but that an operator should know about, such as a test account in place of a real one.
+    pub fn set_warning(&self, component: &str, warning: Option<&str>) {
+        let mut warnings = lock(&self.warnings);
+        let Some(warning) = warning else {
+            warnings.remove(component);
+            return;
+        };
+        let previous = warnings.insert(component.to_owned(), warning.to_owned());
+        if previous.as_deref() != Some(warning) {
+            tracing::warn!("{warning}");
+        }
+    }
+
+    /// The warnings by component. A process with warnings is still healthy.
+    pub fn warnings(&self) -> BTreeMap<String, String> {
+        lock(&self.warnings).clone()
     }
 
     fn update(&self, component: &str, reason: String, change: impl FnOnce(&mut Failure)) {

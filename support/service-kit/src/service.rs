@@ -7,6 +7,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use outbox_core::config::Table;
 use outbox_core::db::{ensure_migrated, preflight, with_db_timeout};
+use outbox_core::telemetry::Health;
 use outbox_core::{BoxError, Handlers, Outbox, Runtime, RuntimeConfig, StreamSpec, Subscription};
 use sqlx::PgPool;
 use sqlx::migrate::Migrator;
@@ -42,6 +43,8 @@ pub struct AppState {
     pub outbox: Outbox,
     /// Runs writes to their end: see [`crate::http::run_detached`].
     pub tasks: WriteTasks,
+    /// What `/health/status` shows.
+    pub health: Health,
 }
 
 type Factory<T> = Box<dyn FnOnce(&AppState) -> T + Send>;
@@ -211,6 +214,7 @@ impl Service {
                 limit: LoadShed::new(pools.limits.writes),
                 response_timeout: config.http.http_response_timeout,
             },
+            health: process.health(),
         };
         let outbox = outbox.with_connection_limit(pools.limits.handlers);
         process.supervise_loop("connections", shrink_loop(pools.clone()));

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use axum::extract::State;
 use axum::http::{StatusCode, header};
@@ -12,7 +12,9 @@ use axum::{Json, Router};
 use metrics_exporter_prometheus::PrometheusHandle;
 use outbox_core::Broker;
 use outbox_core::telemetry::{Health, error_chain};
+use serde_json::json;
 use sqlx::PgPool;
+use tokio::sync::Mutex;
 
 use crate::db::pool::is_writable;
 use crate::health::{CONNECTIONS, REQUESTS, START, STOP};
@@ -34,6 +36,7 @@ pub fn admin(health: Health, db: PgPool, broker: Arc<OnceLock<Broker>>) -> Route
         .with_state(Admin {
             health,
             db,
+            last_ping: Arc::default(),
             broker,
             metrics: metrics::handle(),
         })
@@ -43,29 +46,30 @@ pub fn admin(health: Health, db: PgPool, broker: Arc<OnceLock<Broker>>) -> Route
 struct Admin {
     health: Health,
     db: PgPool,
+    last_ping: Arc<Mutex<Option<Ping>>>,
     broker: Arc<OnceLock<Broker>>,
     metrics: PrometheusHandle,
 }
 
-/// 503 with the reasons if any component fails.
+struct Ping {
+    ended_at: Instant,
+    failure: Option<String>,
+}
+
+/// 503 with the reasons if any component fails. Warnings are shown, and do not change the status.
 async fn status(State(admin): State<Admin>) -> impl IntoResponse {
-    respond(reasons(&admin).await)
+    respond(reasons(&admin).await, admin.health.warnings())
 }
 
 /// 200 if the service can serve requests, which it can without its broker and its handlers.
 async fn ready(State(admin): State<Admin>) -> impl IntoResponse {
-    respond(readiness_failures(reasons(&admin).await))
+    respond(readiness_failures(reasons(&admin).await), BTreeMap::new())
 }
 
 async fn reasons(admin: &Admin) -> BTreeMap<String, String> {
     let mut reasons = admin.health.reasons();
-    match tokio::time::timeout(PING_TIMEOUT, is_writable(&admin.db)).await {
-        Ok(Ok(true)) => {}
-        Ok(Ok(false)) => _ = reasons.insert(DATABASE.to_owned(), "takes no writes".to_owned()),
-        Ok(Err(error)) => _ = reasons.insert(DATABASE.to_owned(), error_chain(&error)),
-        Err(_elapsed) => {
-            _ = reasons.insert(DATABASE.to_owned(), "no response in 2 seconds".to_owned())
-        }
+    if let Some(failure) = ping_database(admin).await {
+        reasons.insert(DATABASE.to_owned(), failure);
     }
     if let Some(broker) = admin.broker.get().filter(|broker| !broker.is_connected()) {
         reasons.insert(
@@ -76,6 +80,29 @@ async fn reasons(admin: &Admin) -> BTreeMap<String, String> {
     reasons
 }
 
+/// Returns why the database takes no writes, if it takes none.
+///
+/// Requests that arrive during a ping share its result. Otherwise a flood of health requests, which
+/// need no token, could take every connection of the pool.
+async fn ping_database(admin: &Admin) -> Option<String> {
+    let asked_at = Instant::now();
+    let mut last_ping = admin.last_ping.lock().await;
+    if let Some(ping) = last_ping.as_ref().filter(|ping| ping.ended_at > asked_at) {
+        return ping.failure.clone();
+    }
+    let failure = match tokio::time::timeout(PING_TIMEOUT, is_writable(&admin.db)).await {
+        Ok(Ok(true)) => None,
+        Ok(Ok(false)) => Some("takes no writes".to_owned()),
+        Ok(Err(error)) => Some(error_chain(&error)),
+        Err(_elapsed) => Some("no response in 2 seconds".to_owned()),
+    };
+    *last_ping = Some(Ping {
+        ended_at: Instant::now(),
+        failure: failure.clone(),
+    });
+    failure
+}
+
 fn readiness_failures(mut reasons: BTreeMap<String, String>) -> BTreeMap<String, String> {
     reasons.retain(|component, _| {
         [START, STOP, DATABASE, REQUESTS, CONNECTIONS].contains(&component.as_str())
@@ -83,15 +110,20 @@ fn readiness_failures(mut reasons: BTreeMap<String, String>) -> BTreeMap<String,
     reasons
 }
 
-fn respond(reasons: BTreeMap<String, String>) -> impl IntoResponse {
-    if reasons.is_empty() {
-        (StatusCode::OK, Json(serde_json::json!({"status": "ready"})))
+fn respond(
+    reasons: BTreeMap<String, String>,
+    warnings: BTreeMap<String, String>,
+) -> impl IntoResponse {
+    let (code, mut body) = if reasons.is_empty() {
+        (StatusCode::OK, json!({"status": "ready"}))
     } else {
-        (
-            StatusCode::SERVICE_UNAVAILABLE,
-            Json(serde_json::json!({"status": "not ready", "reasons": reasons})),
-        )
+        let body = json!({"status": "not ready", "reasons": reasons});
+        (StatusCode::SERVICE_UNAVAILABLE, body)
+    };
+    if !warnings.is_empty() {
+        body["warnings"] = json!(warnings);
     }
+    (code, Json(body))
 }
 
 async fn render_metrics(State(admin): State<Admin>) -> impl IntoResponse {
@@ -99,4 +131,25 @@ async fn render_metrics(State(admin): State<Admin>) -> impl IntoResponse {
         [(header::CONTENT_TYPE, "text/plain; version=0.0.4")],
         admin.metrics.render(),
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::future::join_all;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_flood_of_health_requests_takes_one_connection() {
+        let url = test_support::new_database("health").await.unwrap();
+        let admin = Admin {
+            health: Health::default(),
+            db: PgPool::connect_lazy(&url).unwrap(),
+            last_ping: Arc::default(),
+            broker: Arc::default(),
+            metrics: metrics::handle(),
+        };
+        join_all((0..200).map(|_| reasons(&admin))).await;
+        assert_eq!(admin.db.size(), 1);
+    }
 }
