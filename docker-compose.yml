@@ -124,6 +124,14 @@ services:
       REPLICATION_URL: postgres://payment_service_reader:reader-secret@postgres/payments # for RELAY=cdc
       NATS_URL: nats://payment-service:payment-secret@nats
       PAYMENT_GATEWAY_URL: ${PAYMENT_GATEWAY_URL:-sandbox} # moves no money
+      # A name without a value is passed on only if your shell or your .env file sets it.
+      GATEWAY_API_KEY:
+      GATEWAY_WEBHOOK_SECRET:
+      GATEWAY_TIMEOUT:
+      GATEWAY_PROCESSING_TIME:
+      GATEWAY_CONCURRENCY:
+      GATEWAY_RATE:
+      PAYMENT_DEADLINE:
     ports:
       - 127.0.0.1:${PAYMENT_PORT:-8081}:8080
       - 127.0.0.1:${PAYMENT_ADMIN_PORT:-9081}:9080
