@@ -145,7 +145,7 @@ groups:
           runbook_url: docs/runbook.md#inboxeventsparked
 
       # dev: example
-      # The service refunds within seconds. It retries indefinitely.
+      # The service refunds within seconds, so what is left after two minutes needs an operator.
       - alert: ChargesNotRefunded
         expr: max by (service) (gateway_unrefunded_charges) > 0
         for: 2m
@@ -153,6 +153,18 @@ groups:
         annotations:
           summary: "{{ $labels.service }}: {{ $value }} charges are not refunded"
           runbook_url: docs/runbook.md#chargesnotrefunded
+
+      # A wrong API key can decline every card, and no request fails. Adjust the share to your shop.
+      - alert: PaymentsDeclined
+        expr: |
+          sum by (service) (increase(outbox_appended_total{event_type="PaymentDeclined"}[30m]))
+            / sum by (service) (increase(outbox_appended_total{event_type=~"PaymentCaptured|PaymentDeclined"}[30m])) > 0.5
+          and sum by (service) (increase(outbox_appended_total{event_type="PaymentDeclined"}[30m])) >= 10
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.service }}: {{ $value | humanizePercentage }} of the payments are declined"
+          runbook_url: docs/runbook.md#paymentsdeclined
       # dev: end
 
   - name: stores

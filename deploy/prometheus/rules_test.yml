@@ -237,6 +237,25 @@ tests:
               runbook_url: docs/runbook.md#chargesnotrefunded
       - { alertname: ChargesNotRefunded, eval_time: 6m, exp_alerts: [] }
 
+  - name: declines fire when they are both many and the majority
+    interval: 1m
+    input_series:
+      - { series: 'outbox_appended_total{service="all", event_type="PaymentDeclined"}', values: 0 20x40 }
+      - { series: 'outbox_appended_total{service="all", event_type="PaymentCaptured"}', values: 0x41 }
+      - { series: 'outbox_appended_total{service="few", event_type="PaymentDeclined"}', values: 0 3x40 }
+      - { series: 'outbox_appended_total{service="few", event_type="PaymentCaptured"}', values: 0x41 }
+      - { series: 'outbox_appended_total{service="busy", event_type="PaymentDeclined"}', values: 0+10x41 }
+      - { series: 'outbox_appended_total{service="busy", event_type="PaymentCaptured"}', values: 0+90x41 }
+    alert_rule_test:
+      - alertname: PaymentsDeclined
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: { service: all, severity: critical }
+            exp_annotations:
+              summary: "all: 100% of the payments are declined"
+              runbook_url: docs/runbook.md#paymentsdeclined
+      - { alertname: PaymentsDeclined, eval_time: 35m, exp_alerts: [] }
+
   - name: an outage that parks many events is critical within five minutes, and a short one or a long gap is not
     interval: 1m
     input_series:

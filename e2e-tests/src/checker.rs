@@ -16,6 +16,7 @@ use uuid::Uuid;
 
 use crate::gateway::MockGateway;
 use crate::ledger::LedgerCharge;
+use crate::stripe::FakeStripe;
 
 const AUDIT_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -168,6 +169,24 @@ impl Checker<'_> {
     /// Compares the gateway's ledger with the orders and their payments. Returns the violations.
     pub async fn check_gateway(&self, gateway: &MockGateway) -> anyhow::Result<Vec<String>> {
         let mut findings = differing_charge_requests(gateway);
+        findings.extend(self.check_ledger(gateway.charges()).await?);
+        Ok(findings)
+    }
+
+    /// The same for Stripe, where the service must also never repeat a refund that has failed.
+    pub async fn check_stripe(&self, stripe: &FakeStripe) -> anyhow::Result<Vec<String>> {
+        let mut findings = self.check_ledger(stripe.charges()).await?;
+        let repeated = stripe
+            .intents()
+            .into_iter()
+            .filter(|intent| intent.api_refunds > 1);
+        findings
+            .extend(repeated.map(|intent| format!("gateway: refunded more than once: {intent:?}")));
+        Ok(findings)
+    }
+
+    async fn check_ledger(&self, charges: Vec<LedgerCharge>) -> anyhow::Result<Vec<String>> {
+        let mut findings = Vec::new();
         let orders: Vec<(Uuid, String, i64)> =
             sqlx::query_as("SELECT id, status, amount FROM orders")
                 .fetch_all(self.orders_db)
@@ -178,7 +197,7 @@ impl Checker<'_> {
                 .await?;
         let charge_ids: HashMap<Uuid, Option<String>> = payments.into_iter().collect();
         let mut ledger: HashMap<Uuid, Vec<LedgerCharge>> = HashMap::new();
-        for charge in gateway.charges() {
+        for charge in charges {
             ledger.entry(charge.order_id).or_default().push(charge);
         }
 

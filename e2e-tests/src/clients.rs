@@ -29,6 +29,7 @@ pub struct Clients {
     http: Client,
     /// The `/orders` of each instance.
     instances: Vec<String>,
+    payment_method: Option<&'static str>,
     responses: Mutex<BTreeMap<String, usize>>,
 }
 
@@ -38,7 +39,16 @@ impl Clients {
         Self {
             http: http_client(),
             instances,
+            payment_method: None,
             responses: Mutex::default(),
+        }
+    }
+
+    /// Places every order with this payment method.
+    pub(crate) fn with_payment_method(self, payment_method: &'static str) -> Self {
+        Self {
+            payment_method: Some(payment_method),
+            ..self
         }
     }
 
@@ -99,7 +109,9 @@ impl Clients {
         amount: i64,
         first: usize,
     ) -> Result<Uuid, String> {
-        let body = json!({"customer_id": customer, "total": {"amount": amount, "currency": "EUR"}});
+        let total = json!({"amount": amount, "currency": "EUR"});
+        let body =
+            json!({"customer_id": customer, "total": total, "payment_method": self.payment_method});
         let place = |orders: &str| {
             self.http
                 .post(orders)

@@ -17,7 +17,7 @@ pub struct LedgerCharge {
     pub status: &'static str,
     pub reason: Option<&'static str>,
     /// The status that it takes by itself, and when. Until then, a look-up shows nothing of it.
-    next: Option<(Instant, &'static str)>,
+    pub(crate) next: Option<(Instant, &'static str)>,
 }
 
 impl LedgerCharge {
@@ -168,6 +168,9 @@ impl Ledger {
             .map_or(0, |index| index + 1);
         let end = charges.len().min(start + PAGE_SIZE);
         let next = (end < charges.len()).then(|| &charges[end - 1].id);
-        json!({"charges": charges[start..end].iter().map(LedgerCharge::to_json).collect::<Vec<_>>(), "next": next})
+        // The account has a charge of another application on each page.
+        let foreign = json!({"id": "foreign", "status": "disputed", "order_id": "A-17"});
+        let page = charges[start..end].iter().map(LedgerCharge::to_json);
+        json!({"charges": page.chain([foreign]).collect::<Vec<_>>(), "next": next})
     }
 }

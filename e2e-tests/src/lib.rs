@@ -8,8 +8,11 @@ mod ledger;
 mod localstripe;
 mod nemesis;
 mod pair;
+mod provider;
 mod report;
 mod schedule;
+mod stripe;
+mod stripe_account;
 mod tally;
 
 pub use api::{Api, Money, Order, Payment};
@@ -21,5 +24,9 @@ pub use localstripe::LocalStripe;
 pub use nemesis::run_nemesis;
 pub use pair::{Pair, PairBuilder, STREAMS};
 pub use report::Report;
+pub use stripe::{
+    FakeStripe, Step, StripeCall, StripeReply, TimedChange, WEBHOOK_SECRET, send_webhook,
+};
+pub use stripe_account::StripeIntent;
 pub use tally::{Tally, tally};
 pub use test_support::{Service, program, workspace};

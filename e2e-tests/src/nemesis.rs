@@ -22,9 +22,9 @@ use uuid::Uuid;
 
 use crate::checker::{Checker, Counts, audit};
 use crate::clients::{Clients, Placed};
-use crate::gateway::{Call, MockGateway, Reply};
+use crate::provider::{Provider, pass_the_deadline};
 use crate::report::{Report, format_counts};
-use crate::schedule::{Fault, NetworkFault, Outage, PROCESSES, Schedule, Server};
+use crate::schedule::{Fault, LONG_DEADLINE, NetworkFault, Outage, PROCESSES, Schedule, Server};
 
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Measured from the end of the last fault.
@@ -45,7 +45,8 @@ pub async fn run_nemesis(seed: u64, length: Duration) -> anyhow::Result<Report> 
             .iter()
             .map(|process| process.service.url("/orders"))
             .collect(),
-    );
+    )
+    .with_payment_method("pm_card_visa");
 
     let (placed, ended) = tokio::select! {
         both = async { tokio::join!(stack.place(&clients, &schedule, started_at), stack.inject_faults(&schedule, started_at)) } => both,
@@ -60,7 +61,9 @@ pub async fn run_nemesis(seed: u64, length: Duration) -> anyhow::Result<Report> 
 struct Stack {
     // Before the servers they use, because fields are dropped in this order.
     processes: Vec<Process>,
-    gateway: MockGateway,
+    provider: Provider,
+    /// `PAYMENT_DEADLINE`.
+    deadline: Duration,
     nats: Nats,
     orders_db: PgPool,
     payments_db: PgPool,
@@ -87,55 +90,13 @@ struct Progress {
     findings: Vec<String>,
 }
 
-/// Longer than any pause of a process: a key must outlive the attempt that has sent it.
-const KEY_LIFETIME: Duration = Duration::from_secs(15);
-
-/// Derives the reply from the amount, which is random, so that a seed reproduces it.
-fn gateway_by_amount(call: &Call) -> Reply {
-    let is_first = call.attempt == 1;
-    let is_refund = call.is_refund();
-    match call.amount() % 100 {
-        13 if !is_refund => Reply::Declined("insufficient_funds"),
-        15 if is_first => Reply::Status(503),
-        14 | 15 => Reply::Rejected("amount_too_small"),
-        16 if !is_refund => Reply::PendingThenDeclined(Duration::from_secs(1)),
-        17 if !is_refund => Reply::Pending(Duration::from_hours(1)),
-        20..30 if call.attempt <= 2 => Reply::Status(503),
-        30..32 if is_first => Reply::DoneWithoutResponse,
-        32..36 if is_first => Reply::DoneWithStatus(500),
-        36..40 if is_first => Reply::InFlightFor(Duration::from_millis(2_500)),
-        40..50 if is_first => Reply::DoneWithTruncatedResponse,
-        50..53 => Reply::DoneAfter(Duration::from_millis(300)),
-        60..65 if is_first => Reply::Status(429),
-        65..67 if is_first => Reply::Status(401),
-        70..78 => Reply::Pending(Duration::from_secs(1)),
-        80..84 if is_first && is_refund => Reply::Declined("bank_unavailable"),
-        84..88 if is_first && is_refund => Reply::PendingThenDeclined(Duration::ZERO),
-        _ => Reply::Done,
-    }
-}
-
-/// The statuses in which an order of this amount may end.
-fn expected_statuses(amount: i64, is_cancelled: bool) -> &'static [&'static str] {
-    match (amount % 100, is_cancelled) {
-        (13..=17, false) => &["declined"],
-        (13..=17, true) => &["cancelled"],
-        (_, false) => &["paid"],
-        // The cancellation may have found the payment pending.
-        (70..78, true) => &["cancelled", "refunded"],
-        (_, true) => &["refunded"],
-    }
-}
-
 impl Stack {
     async fn start(schedule: &Schedule) -> anyhow::Result<Self> {
         let postgres = Postgres::start().await?;
         let nats = Nats::start().await?;
         let orders_url = postgres.create_database("orders").await?;
         let payments_url = postgres.create_database("payments").await?;
-        let gateway = MockGateway::start(gateway_by_amount)
-            .await
-            .with_key_lifetime(KEY_LIFETIME);
+        let provider = Provider::start(schedule.seed).await;
         let journal = new_log("nemesis")?;
         let mut processes = Vec::new();
         for (program, relay) in PROCESSES.into_iter().zip(schedule.relays) {
@@ -150,15 +111,7 @@ impl Stack {
                 &payments_url
             };
             processes.push(
-                Process::start(
-                    program,
-                    relay,
-                    database,
-                    nats.url(),
-                    gateway.url(),
-                    schedule,
-                )
-                .await?,
+                Process::start(program, relay, database, nats.url(), &provider, schedule).await?,
             );
         }
         for process in &processes {
@@ -166,7 +119,8 @@ impl Stack {
         }
         Ok(Self {
             processes,
-            gateway,
+            provider,
+            deadline: schedule.deadline,
             nats,
             orders_db: PgPool::connect(&orders_url).await?,
             payments_db: PgPool::connect(&payments_url).await?,
@@ -304,7 +258,7 @@ impl Stack {
                     NetworkFault::Delay(delay) => it.proxy_to(*server).delay(*delay),
                 })
             }
-            Fault::Gateway => self.gateway.hold(),
+            Fault::Gateway => self.provider.hold(true),
             Fault::DatabaseRestore => {
                 let saved = wait_until(READY_TIMEOUT, "the database is saved", async || {
                     self.postgres.save_database(&self.payments_url).await
@@ -353,7 +307,7 @@ impl Stack {
                     NetworkFault::Delay(_) => it.proxy_to(*server).delay(Duration::ZERO),
                 })
             }
-            Fault::Gateway => self.gateway.release(),
+            Fault::Gateway => self.provider.hold(false),
             Fault::DatabaseRestore => {
                 let saved = self
                     .saved
@@ -456,7 +410,7 @@ impl Stack {
                 .redelivered()
                 .await
                 .unwrap_or_default(),
-            gateway_retries: self.gateway.repeats(),
+            gateway_retries: self.provider.repeats(),
             recovery_time,
             findings: progress.findings,
             logs: self.logs.clone(),
@@ -474,10 +428,17 @@ impl Stack {
 
     /// Checks the guarantees and readiness once.
     async fn check(&self, placed: &[Placed]) -> anyhow::Result<Result<Counts, Vec<String>>> {
+        if self.deadline == LONG_DEADLINE {
+            pass_the_deadline(&self.payments_db).await?;
+        }
+        let payment_service = &self.processes[2].service;
+        self.provider
+            .resolve_returned_refunds(payment_service, &self.payments_db)
+            .await?;
         let checker = self.checker().await?;
         let accepted: BTreeSet<Uuid> = placed.iter().map(|placed| placed.id).collect();
         let (counts, mut findings) = match checker.check(&accepted).await? {
-            Ok(counts) => (counts, checker.check_gateway(&self.gateway).await?),
+            Ok(counts) => (counts, self.provider.check(&checker).await?),
             Err(findings) => (Counts::default(), findings),
         };
         findings.extend(self.unexpected_statuses(placed).await?);
@@ -507,19 +468,35 @@ impl Stack {
             .await?;
         let status_of: BTreeMap<Uuid, String> = orders.into_iter().collect();
         let lost = self.lost_captures().await?;
+        let expired = self.expired().await?;
         let unexpected = placed.iter().filter_map(|order| {
             let Placed { id, amount, .. } = order;
             let status = status_of.get(id).map(String::as_str);
-            let expected = if order.is_cancelled && lost.contains(id) {
+            let expected = if order.is_cancelled && (lost.contains(id) || expired.contains(id)) {
                 &["cancelled"][..]
+            } else if expired.contains(id) {
+                &["declined"]
             } else {
-                expected_statuses(*amount, order.is_cancelled)
+                self.provider.expected_statuses(*amount, order.is_cancelled)
             };
             let is_expected = status.is_some_and(|status| expected.contains(&status));
             (!is_expected)
                 .then(|| format!("order {id} of {amount} is {status:?} and not {expected:?}"))
         });
         Ok(unexpected.collect())
+    }
+
+    /// The orders that faults have delayed beyond `PAYMENT_DEADLINE`. If such an order has a prepared
+    /// charge, its payment is stored as pending, and a cancellation may get there before the deadline's
+    /// own look-up.
+    async fn expired(&self) -> sqlx::Result<Vec<Uuid>> {
+        let sql = "SELECT order_id FROM payments
+                   WHERE status = 'declined'
+                     AND CASE reason WHEN 'expired' THEN updated_at WHEN 'cancelled' THEN created_at END >= ordered_at + $1";
+        sqlx::query_scalar(sql)
+            .bind(outbox_core::db::interval(self.deadline))
+            .fetch_all(&self.payments_db)
+            .await
     }
 
     /// The orders whose capture and refund a restore has removed before they were published. The
@@ -540,7 +517,7 @@ impl Process {
         relay: &str,
         database: &str,
         broker: &str,
-        gateway: &str,
+        provider: &Provider,
         schedule: &Schedule,
     ) -> anyhow::Result<Self> {
         let (database, to_postgres) = Proxy::of(database).await?;
@@ -551,7 +528,7 @@ impl Process {
             ("RELAY", relay),
         ];
         if program == "payment-service" {
-            settings.push(("PAYMENT_GATEWAY_URL", gateway));
+            settings.extend(provider.settings());
         }
         settings.extend(
             schedule

@@ -26,6 +26,8 @@ pub(crate) type Victims = Vec<usize>;
 pub struct Schedule {
     pub(crate) seed: u64,
     pub(crate) length: Duration,
+    /// `PAYMENT_DEADLINE`.
+    pub(crate) deadline: Duration,
     /// Shared settings, with timeouts shorter than the faults.
     pub(crate) settings: Vec<(&'static str, String)>,
     /// Each process's `RELAY` setting.
@@ -102,6 +104,12 @@ pub(crate) enum NetworkFault {
     Delay(Duration),
 }
 
+/// Half of the seeds get this `PAYMENT_DEADLINE`, so that faults delay orders beyond it.
+const SHORT_DEADLINE: Duration = Duration::from_secs(6);
+
+/// The other seeds get this one, so that no fault can excuse an order that is not paid.
+pub(crate) const LONG_DEADLINE: Duration = Duration::from_hours(1);
+
 /// Orders placed per second, on average.
 const ORDERS_PER_SECOND: u64 = 10;
 
@@ -112,7 +120,14 @@ impl Schedule {
     /// The schedule of this seed for a run of this length.
     pub fn draw(seed: u64, length: Duration) -> Self {
         let mut rng = Rng::with_seed(seed);
-        let settings = settings(&mut rng);
+        // The lowest bit of the seed chooses the provider.
+        let deadline = if seed % 4 < 2 {
+            SHORT_DEADLINE
+        } else {
+            LONG_DEADLINE
+        };
+        let mut settings = settings(&mut rng);
+        settings.push(("PAYMENT_DEADLINE", format!("{}s", deadline.as_secs())));
         let orders = orders(&mut rng, length);
         let often = 500..4_000;
         let rarely = 2_000..8_000;
@@ -147,6 +162,7 @@ impl Schedule {
         Self {
             seed,
             length,
+            deadline,
             settings,
             relays,
             orders,
@@ -170,7 +186,6 @@ fn settings(rng: &mut Rng) -> Vec<(&'static str, String)> {
         ("CONSUMER_BACKOFF_MAX", "2s"),
         ("GATEWAY_TIMEOUT", "1s"),
         ("GATEWAY_PROCESSING_TIME", "4s"),
-        ("PAYMENT_DEADLINE", "6s"),
         ("SHUTDOWN_GRACE", "3s"),
     ];
     let mut settings = vec![

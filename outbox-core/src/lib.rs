@@ -31,7 +31,7 @@ pub use crate::consumer::epoch::EarlierCalls;
 pub use crate::consumer::inbox::Outcome;
 pub use crate::consumer::limits::CallLimits;
 pub use crate::consumer::registry::Handlers;
-pub use crate::consumer::subscription::{Start, Subscription};
+pub use crate::consumer::subscription::{Progress, Start, Subscription};
 pub use crate::db::migrate::migrate;
 pub use crate::db::preflight::SetupError;
 pub use crate::event::{AggregateId, DomainEvent, Envelope, EventContext, StreamSpec};

@@ -1,31 +1,58 @@
-//! `payment-service audit`: reconciles the gateway's charges with the payments. It only reads.
+//! `payment-service audit`: compares the gateway's charges with the payments. It only reads.
+//!
+//! The audit reads the gateway's list one page at a time, and looks the payments of each page up. A
+//! payment that changes while the audit runs is left to the next audit.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::io::Write;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use futures::TryStreamExt;
 use outbox_core::db::with_db_timeout;
 use outbox_core::telemetry::error_chain;
 use serde::Serialize;
 use service_kit::config::duration;
 use service_kit::{ConnectionSettings, StartError};
 use sqlx::PgConnection;
+use time::OffsetDateTime;
 use uuid::Uuid;
 
 use crate::SERVICE;
-use crate::gateway::{ChargeStatus, Gateway, GatewayError, ListedCharge};
+use crate::gateway::{ChargeQuery, ChargeStatus, Gateway, GatewayError, ListedCharge};
 use crate::payment::Status;
+
+/// The exit code if the audit could not compare. 1 stands for a difference, and 2 for a bad setting.
+const COULD_NOT_COMPARE: u8 = 3;
+
+/// The audit stops after this many findings, because so many usually have one cause, such as the key
+/// of another account.
+const MAX_FINDINGS: usize = 1_000;
+
+/// A request to the gateway is sent this often. The wait doubles each time, unless the gateway names
+/// a wait of its own.
+const MAX_ATTEMPTS: u32 = 6;
+const MAX_RETRY_DELAY: Duration = Duration::from_mins(2);
 
 #[derive(Debug, clap::Args)]
 pub struct Options {
+    /// Compare the charges and payments of this many days, such as `7` or `7d`. A bank can send a
+    /// refund back for 30 days.
+    #[arg(long, env = "AUDIT_SINCE", default_value = "35d", value_name = "DAYS", value_parser = days)]
+    since: Duration,
     /// Print JSON.
     #[arg(long)]
     json: bool,
-    /// A finding must persist after waits of one, two and three times this delay, because work in
-    /// flight looks like one.
+    /// The wait before a failed request to the gateway is first repeated.
     #[arg(long, env, default_value = "1s", value_parser = duration)]
-    audit_recheck_delay: Duration,
+    audit_retry_delay: Duration,
+}
+
+fn days(text: &str) -> Result<Duration, String> {
+    match text.parse::<u32>() {
+        Ok(days) => duration(&format!("{days}d")),
+        Err(_) => duration(text),
+    }
 }
 
 #[derive(Debug, Default, Serialize)]
@@ -47,169 +74,263 @@ struct Finding {
 enum AuditError {
     #[error("cannot read the database at DATABASE_URL")]
     Database(#[from] sqlx::Error),
-    #[error("cannot list the charges at PAYMENT_GATEWAY_URL")]
+    #[error("cannot read the charges at PAYMENT_GATEWAY_URL")]
     Gateway(#[from] GatewayError),
     #[error("cannot write the report")]
     Output(#[from] std::io::Error),
 }
 
-/// Prints the report. The exit code is 1 if it has a finding, or if no charge could be compared.
+/// Prints the report, and returns the exit code.
 pub async fn run(
     database_url: &str,
     gateway: &dyn Gateway,
     options: &Options,
 ) -> Result<ExitCode, StartError> {
     let settings = ConnectionSettings::new("DATABASE_URL", database_url, SERVICE)?;
-    let is_clean = audit(&settings, gateway, options)
-        .await
-        .unwrap_or_else(|error| {
+    let audit = async {
+        let db = with_db_timeout(settings.connect()).await?;
+        let report = Audit::start(db, gateway, options).await?.compare().await?;
+        print(&report, options.json)?;
+        Ok::<_, AuditError>(report)
+    };
+    Ok(match audit.await {
+        Ok(report) if !report.findings.is_empty() => ExitCode::FAILURE,
+        Ok(report) if report.charges.is_some() => ExitCode::SUCCESS,
+        Ok(_) => ExitCode::from(COULD_NOT_COMPARE),
+        Err(error) => {
             let _ = writeln!(std::io::stderr(), "{SERVICE}: {}", error_chain(&error));
-            false
-        });
-    Ok(if is_clean {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
+            ExitCode::from(COULD_NOT_COMPARE)
+        }
     })
 }
 
-async fn audit(
-    settings: &ConnectionSettings,
-    gateway: &dyn Gateway,
-    options: &Options,
-) -> Result<bool, AuditError> {
-    let mut db = with_db_timeout(settings.connect()).await?;
-    let mut report = check(&mut db, gateway).await?;
-    for round in 1..=3 {
-        if report.findings.is_empty() {
-            break;
+struct Audit<'a> {
+    db: PgConnection,
+    gateway: &'a dyn Gateway,
+    retry_delay: Duration,
+    /// The start of the window. Both times are on the database's clock.
+    since: OffsetDateTime,
+    started_at: OffsetDateTime,
+    /// The payments whose charge the gateway has listed.
+    listed: HashSet<Uuid>,
+    findings: Vec<Finding>,
+}
+
+impl<'a> Audit<'a> {
+    async fn start(
+        mut db: PgConnection,
+        gateway: &'a dyn Gateway,
+        options: &Options,
+    ) -> sqlx::Result<Self> {
+        let now = sqlx::query_scalar!(r#"SELECT now() AS "now!""#);
+        let started_at = with_db_timeout(now.fetch_one(&mut db)).await?;
+        Ok(Self {
+            db,
+            gateway,
+            retry_delay: options.audit_retry_delay,
+            since: started_at - options.since,
+            started_at,
+            listed: HashSet::new(),
+            findings: Vec::new(),
+        })
+    }
+
+    async fn compare(mut self) -> Result<Report, AuditError> {
+        let charges = self.compare_listed_charges().await?;
+        if charges.is_some() {
+            self.compare_unlisted_payments().await?;
         }
-        tokio::time::sleep(round * options.audit_recheck_delay).await;
-        let earlier: HashSet<_> = report
-            .findings
-            .iter()
-            .map(|finding| (finding.kind, finding.id))
-            .collect();
-        report = check(&mut db, gateway).await?;
-        report
-            .findings
-            .retain(|finding| earlier.contains(&(finding.kind, finding.id)));
+        let problems = sqlx::query!(
+            r#"SELECT payment_id AS "id!", problem AS "detail!" FROM outboxctl_problems()"#
+        );
+        for problem in with_db_timeout(problems.fetch_all(&mut self.db)).await? {
+            self.add("charge_not_refunded", problem.id, problem.detail);
+        }
+        self.findings.sort();
+        Ok(Report {
+            charges,
+            findings: self.findings,
+        })
     }
-    report.findings.sort();
-    print(&report, options.json)?;
-    Ok(report.charges.is_some() && report.findings.is_empty())
-}
 
-async fn check(db: &mut PgConnection, gateway: &dyn Gateway) -> Result<Report, AuditError> {
-    let mut report = Report::default();
-    let query = sqlx::query!(
-        r#"SELECT payment_id AS "id!", problem AS "detail!" FROM outboxctl_problems()"#
-    );
-    for row in with_db_timeout(query.fetch_all(&mut *db)).await? {
-        report.findings.push(Finding {
-            kind: "charge_not_refunded",
-            id: row.id,
-            detail: row.detail,
-        });
-    }
-    // Read the gateway first: every charge that it lists already has an intent or a payment.
-    if let Some(charges) = gateway.list().await? {
-        report.charges = Some(charges.len());
-        report
-            .findings
-            .extend(with_db_timeout(compare(db, charges)).await?);
-    }
-    Ok(report)
-}
-
-async fn compare(db: &mut PgConnection, charges: Vec<ListedCharge>) -> sqlx::Result<Vec<Finding>> {
-    let in_flight =
-        sqlx::query_scalar!("SELECT payment_id FROM charge_intents WHERE closed_at IS NULL")
-            .fetch_all(&mut *db)
-            .await?;
-    let payments = sqlx::query!(
-        r#"
-        SELECT id, status AS "status: Status", amount, currency, charge_id AS "charge_id!",
-               refund_requested_at IS NOT NULL AS "wants_refund!"
-        FROM payments
-        WHERE charge_id IS NOT NULL
-        "#
-    )
-    .fetch_all(db)
-    .await?;
-    let mut payments: HashMap<&str, _> = payments
-        .iter()
-        .map(|payment| (&*payment.charge_id, payment))
-        .collect();
-    let mut findings = Vec::new();
-    for ListedCharge {
-        charge,
-        payment_id,
-        order_id,
-        amount,
-        currency,
-    } in charges
-    {
-        if let Some(payment) = payments.remove(&*charge.id) {
-            let has_same_total = payment.amount == amount && payment.currency == currency;
-            if !has_same_total || !agree(payment.status, payment.wants_refund, &charge.status) {
-                let detail = format!(
-                    "the gateway has {:?}, {amount} {currency}, the payment is {:?}, {} {}",
-                    charge.status, payment.status, payment.amount, payment.currency
-                );
-                findings.push(Finding {
-                    kind: "charge_differs",
-                    id: payment.id,
-                    detail,
-                });
+    /// Returns the number of charges, or `None` if the gateway has no list.
+    async fn compare_listed_charges(&mut self) -> Result<Option<usize>, AuditError> {
+        let mut charges = 0;
+        let mut cursor: Option<String> = None;
+        loop {
+            let list = || self.gateway.list(self.since, cursor.as_deref());
+            let Some(page) = with_retries(self.retry_delay, list).await? else {
+                return Ok(None);
+            };
+            charges += page.charges.len();
+            with_db_timeout(self.compare_page(page.charges)).await?;
+            if page.next.is_none() || self.findings.len() >= MAX_FINDINGS {
+                return Ok(Some(charges));
             }
-            continue;
-        }
-        // Nobody will confirm a created charge that has no intent.
-        let is_live = charge.status.may_hold_money() && charge.status != ChargeStatus::Created;
-        if is_live && !in_flight.contains(&payment_id) {
-            let detail = format!(
-                "charge {}: {amount} {currency} of order {order_id}",
-                charge.id
-            );
-            findings.push(Finding {
-                kind: "charge_without_payment",
-                id: payment_id,
-                detail,
-            });
+            if page.next == cursor {
+                return Err(GatewayError::in_doubt("the list repeats its cursor").into());
+            }
+            cursor = page.next;
         }
     }
-    // A gateway need not list a charge that took no money.
-    for (charge_id, payment) in payments {
-        if !matches!(payment.status, Status::Pending | Status::Declined) {
-            let detail = format!("the gateway does not list charge {charge_id}");
-            findings.push(Finding {
-                kind: "payment_without_charge",
-                id: payment.id,
-                detail,
-            });
+
+    async fn compare_page(&mut self, page: Vec<ListedCharge>) -> sqlx::Result<()> {
+        let payment_ids: Vec<Uuid> = page.iter().map(|listed| listed.payment_id).collect();
+        // One statement reads both tables, so it cannot miss an intent that becomes a payment.
+        let rows = sqlx::query!(
+            r#"
+            SELECT payments.charge_id AS "charge_id?", status AS "status?: Status",
+                   amount AS "amount?", currency AS "currency?",
+                   coalesce(refund_requested_at IS NOT NULL, false) AS "wants_refund!",
+                   coalesce(updated_at >= $2 OR written_off_at IS NOT NULL, false) OR EXISTS (
+                       SELECT FROM charge_intents
+                       WHERE payment_id = listed.id AND (closed_at IS NULL OR closed_at >= $2 OR last_error IS NOT NULL)
+                   ) AS "is_skipped!"
+            FROM unnest($1::uuid[]) WITH ORDINALITY AS listed (id, position)
+            LEFT JOIN payments ON payments.id = listed.id
+            ORDER BY position
+            "#,
+            &payment_ids,
+            self.started_at,
+        )
+        .fetch_all(&mut self.db)
+        .await?;
+        for (listed, row) in std::iter::zip(page, rows) {
+            let ListedCharge {
+                charge,
+                payment_id,
+                order_id,
+                amount,
+                currency,
+            } = listed;
+            // The charge is in flight, has just changed, or is known to an operator.
+            if row.is_skipped {
+                continue;
+            }
+            let is_own_charge = row.charge_id.as_ref() == Some(&charge.id);
+            let Some(status) = row.status.filter(|_| is_own_charge) else {
+                if holds_money(&charge.status) {
+                    let detail = format!(
+                        "charge {}: {amount} {currency} of order {order_id}",
+                        charge.id
+                    );
+                    self.add("charge_without_payment", payment_id, detail);
+                }
+                continue;
+            };
+            self.listed.insert(payment_id);
+            if (row.amount, row.currency.as_ref()) != (Some(amount), Some(&currency)) {
+                let detail = format!("the gateway has another total: {amount} {currency}");
+                self.add("charge_differs", payment_id, detail);
+            }
+            self.compare_status(payment_id, status, row.wants_refund, &charge.status);
+        }
+        Ok(())
+    }
+
+    /// Looks up each payment that has changed within the window, and whose charge the list lacks.
+    /// Usually that charge is older than the window, and was refunded within the window.
+    async fn compare_unlisted_payments(&mut self) -> Result<(), AuditError> {
+        let payments = sqlx::query!(
+            r#"
+            SELECT id, status AS "status: Status", charge_id AS "charge_id!",
+                   refund_requested_at IS NOT NULL AS "wants_refund!"
+            FROM payments
+            WHERE status NOT IN ('pending', 'declined') AND written_off_at IS NULL
+              AND updated_at >= $1 AND updated_at < $2
+            "#,
+            self.since,
+            self.started_at,
+        )
+        .fetch(&mut self.db)
+        .try_filter(|payment| std::future::ready(!self.listed.contains(&payment.id)));
+        let unlisted: Vec<_> = with_db_timeout(payments.try_collect()).await?;
+        for payment in unlisted {
+            if self.findings.len() >= MAX_FINDINGS {
+                break;
+            }
+            let query = ChargeQuery::recorded(payment.id, Some(&payment.charge_id));
+            match with_retries(self.retry_delay, || self.gateway.look_up(&query)).await? {
+                Some(charge) => {
+                    self.compare_status(
+                        payment.id,
+                        payment.status,
+                        payment.wants_refund,
+                        &charge.status,
+                    );
+                }
+                None => {
+                    let detail = format!("the gateway does not know charge {}", payment.charge_id);
+                    self.add("payment_without_charge", payment.id, detail);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// A payment that waits for its next look-up agrees with any charge. If the wait gets too long,
+    /// `outboxctl_problems()` reports the payment.
+    fn compare_status(
+        &mut self,
+        id: Uuid,
+        payment: Status,
+        wants_refund: bool,
+        charge: &ChargeStatus,
+    ) {
+        let agrees = match payment {
+            Status::Pending | Status::RefundPending => true,
+            Status::Captured => {
+                wants_refund
+                    || matches!(
+                        charge,
+                        ChargeStatus::Captured | ChargeStatus::RefundFailed(_)
+                    )
+            }
+            Status::Declined | Status::Refunded => {
+                !holds_money(charge) || (wants_refund && *charge == ChargeStatus::RefundPending)
+            }
+        };
+        if !agrees {
+            let detail = format!("the charge is {charge:?}, and the payment is {payment:?}");
+            self.add("charge_differs", id, detail);
         }
     }
-    Ok(findings)
+
+    fn add(&mut self, kind: &'static str, id: Uuid, detail: String) {
+        self.findings.push(Finding { kind, id, detail });
+    }
 }
 
-/// A payment that waits for its next look-up agrees with any charge. If that takes too long, it is
-/// a finding of its own.
-fn agree(payment: Status, wants_refund: bool, charge: &ChargeStatus) -> bool {
-    match payment {
-        Status::Pending | Status::RefundPending => true,
-        Status::Captured => {
-            wants_refund
-                || matches!(
-                    charge,
-                    ChargeStatus::Captured | ChargeStatus::RefundFailed(_)
-                )
+/// A prepared charge does not count, because the service confirms only the charge of an open intent.
+fn holds_money(charge: &ChargeStatus) -> bool {
+    charge.may_hold_money() && *charge != ChargeStatus::Prepared
+}
+
+/// One 429 among hundreds of pages must not end the audit.
+async fn with_retries<T, F: Future<Output = Result<T, GatewayError>>>(
+    first_delay: Duration,
+    request: impl Fn() -> F,
+) -> Result<T, GatewayError> {
+    let mut delay = first_delay;
+    for _ in 1..MAX_ATTEMPTS {
+        match request().await {
+            Ok(response) => return Ok(response),
+            Err(error) => {
+                let wait = error.retry_after().unwrap_or(delay);
+                tokio::time::sleep(wait.min(MAX_RETRY_DELAY)).await;
+            }
         }
-        Status::Declined | Status::Refunded => !charge.may_hold_money(),
+        delay *= 2;
     }
+    request().await
 }
 
 fn print(report: &Report, json: bool) -> std::io::Result<()> {
+    if report.findings.len() >= MAX_FINDINGS {
+        let note =
+            format!("the audit has stopped after {MAX_FINDINGS} findings; there may be more");
+        writeln!(std::io::stderr(), "{SERVICE}: {note}")?;
+    }
     let mut out = std::io::stdout().lock();
     if json {
         return writeln!(out, "{}", serde_json::to_string_pretty(report)?);

@@ -1,26 +1,101 @@
-//! Charge intents: a durable record of each charge, written before the gateway is called.
+//! Charge intents. A charge intent is a row which says that the gateway may have charged an order.
 //!
-//! The transaction that stores the payment deletes the intent. If that never happens,
-//! `compensation` refunds the charge.
+//! The service commits the intent before it calls the gateway, and deletes the intent in the
+//! transaction that stores the payment. So whatever crashes in between, there is always a row for
+//! the customer's money. If the payment is never stored, `abandoned` takes care of that row.
 
 use std::collections::HashMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use outbox_core::config::Table;
+use async_trait::async_trait;
 use outbox_core::db::{Batcher, with_db_timeout};
-use outbox_core::{HandlerError, Received};
+use outbox_core::telemetry::error_chain;
+use outbox_core::{EarlierCalls, HandlerError, Received};
 use sqlx::PgPool;
 use time::OffsetDateTime;
 use uuid::Uuid;
 
 use crate::events::Money;
+use crate::gateway::{ChargeQuery, GatewayError, PreparedCharges};
 use crate::orders::OrderCreated;
+use crate::payment::{EXPIRED, Payment};
 
 const SECOND_PAYMENT: &str = "the order has a payment already";
-const CLOSED: &str = "the charge intent was closed meanwhile";
+const GONE: &str = "the charge intent was completed or abandoned during the call";
+
+/// The intent of the attempt that is running now.
+pub struct Intent {
+    /// The id of the `OrderCreated` event, which is also the id that the payment will have.
+    pub payment_id: Uuid,
+    /// False only if this is certainly the first call to the gateway for this order.
+    pub may_have_earlier_call: bool,
+    /// The charge that an earlier call has prepared.
+    charge_id: Option<String>,
+    /// Set if earlier calls may have left no intent: see [`ChargeQuery::unrecorded_until`].
+    unrecorded_until: Option<Instant>,
+    /// The money of this intent is on its way back, so it must not pay for the order.
+    is_abandoned: bool,
+    ordered_at: OffsetDateTime,
+    /// The database's clock when this attempt recorded the intent.
+    recorded_at: OffsetDateTime,
+}
+
+impl Intent {
+    /// Returns true if no charge may start any more.
+    pub fn is_too_late(&self, deadline: Duration) -> bool {
+        self.is_abandoned || self.recorded_at - self.ordered_at >= deadline
+    }
+
+    /// How the gateway can find the charge of an earlier call.
+    pub fn query(&self) -> ChargeQuery<'_> {
+        ChargeQuery {
+            payment_id: self.payment_id,
+            charge_id: self.charge_id.as_deref(),
+            unrecorded_until: self.unrecorded_until,
+        }
+    }
+
+    /// The pending payment that replaces this intent.
+    pub fn to_payment(&self, order: &OrderCreated) -> Payment {
+        let payment = Payment {
+            customer_id: order.customer_id,
+            charge_id: self.charge_id.clone(),
+            ordered_at: self.ordered_at,
+            ..Payment::new(
+                self.payment_id,
+                order.order_id,
+                order.total.clone(),
+                self.recorded_at,
+            )
+        };
+        if !self.is_abandoned {
+            return payment;
+        }
+        Payment {
+            reason: Some(EXPIRED.to_owned()),
+            refund_requested_at: Some(self.recorded_at),
+            ..payment
+        }
+    }
+}
+
+/// What [`ChargeIntents::record_rejection`] has found.
+pub struct Rejection {
+    /// The time since the gateway first rejected the request.
+    pub age: Duration,
+    /// As in [`Intent`], but read again, because another instance may have called in the meantime.
+    pub may_have_earlier_call: bool,
+}
+
+pub struct ChargeIntents {
+    db: PgPool,
+    /// Concurrent intents share a commit, which would otherwise cost more than the rest of a
+    /// payment.
+    batcher: Batcher<NewIntent, Option<Intent>>,
+}
 
 #[derive(Clone)]
-pub struct NewIntent {
+struct NewIntent {
     payment_id: Uuid,
     order_id: Uuid,
     total: Money,
@@ -29,78 +104,60 @@ pub struct NewIntent {
     ordered_at: Option<OffsetDateTime>,
 }
 
-impl NewIntent {
-    pub fn of(event: &Received<OrderCreated>) -> Self {
-        Self {
+impl ChargeIntents {
+    pub fn new(db: PgPool) -> Self {
+        let shared = db.clone();
+        let batcher = Batcher::spawn(move |batch: Vec<NewIntent>| {
+            let db = shared.clone();
+            async move {
+                // One bad intent fails the whole statement. `record_alone` then repeats the
+                // statement for each intent, and reports its error.
+                let mut intents = with_db_timeout(upsert(&db, &batch))
+                    .await
+                    .unwrap_or_default();
+                batch
+                    .iter()
+                    .map(|new| intents.remove(&new.payment_id))
+                    .collect()
+            }
+        });
+        Self { db, batcher }
+    }
+
+    /// Commits the intent to charge for this event. Returns `None` if the event's payment is stored
+    /// already.
+    pub async fn record(
+        &self,
+        event: &Received<OrderCreated>,
+    ) -> Result<Option<Intent>, HandlerError> {
+        let new = NewIntent {
             payment_id: event.envelope.id,
             order_id: event.data.order_id,
             total: event.data.total.clone(),
             aggregate_id: event.envelope.aggregate.key.clone(),
             aggregate_sequence: event.envelope.sequence,
             ordered_at: event.envelope.appended_at(),
+        };
+        let intent = match self.batcher.submit(new.clone()).await.flatten() {
+            Some(intent) => Some(intent),
+            None => self.record_alone(new).await?,
+        };
+        let Some(mut intent) = intent else {
+            return Ok(None);
+        };
+        // Usually an earlier call has left its intent behind. The library tells us when we cannot
+        // rely on that.
+        if let EarlierCalls::MaybeUnrecorded { until } = event.earlier_calls().await? {
+            intent.may_have_earlier_call = true;
+            intent.unrecorded_until = Some(until);
         }
-    }
-}
-
-/// An open intent. Its migration explains the columns.
-pub struct Intent {
-    pub payment_id: Uuid,
-    /// The gateway may have had an earlier call: from another attempt, or before a restore.
-    pub is_repeat: bool,
-    pub charge_id: Option<String>,
-    pub closed_charges: Vec<String>,
-    /// The database has a record of every call for an event that is younger than this. The record
-    /// of an older one may be lost to a restore, or deleted by retention.
-    pub complete_since: OffsetDateTime,
-}
-
-impl Intent {
-    /// The payment's id. After compensation that key would replay a charge that is refunded, so a
-    /// retry gets another.
-    pub fn idempotency_key(&self) -> Uuid {
-        match self.closed_charges.last() {
-            None => self.payment_id,
-            Some(closed) => Uuid::new_v5(&self.payment_id, closed.as_bytes()),
-        }
-    }
-}
-
-pub struct ChargeIntents {
-    db: PgPool,
-    retention: Duration,
-    /// Concurrent intents share a commit, which would otherwise cost more than the rest of a
-    /// payment.
-    batcher: Batcher<NewIntent, Option<Intent>>,
-}
-
-impl ChargeIntents {
-    pub fn new(db: PgPool, retention: Duration) -> Self {
-        let shared = db.clone();
-        let batcher = Batcher::spawn(move |new: Vec<NewIntent>| {
-            let db = shared.clone();
-            async move {
-                // After an error, `record` repeats the statement for each intent and reports it.
-                let mut intents = with_db_timeout(upsert(&db, &new, retention))
-                    .await
-                    .unwrap_or_default();
-                new.iter()
-                    .map(|new| intents.remove(&new.payment_id))
-                    .collect()
-            }
-        });
-        Self {
-            db,
-            retention,
-            batcher,
-        }
+        Ok(Some(intent))
     }
 
-    /// Commits the intent. Returns `None` if its payment is stored already.
-    pub async fn record(&self, new: NewIntent) -> Result<Option<Intent>, HandlerError> {
-        if let Some(Some(intent)) = self.batcher.submit(new.clone()).await {
-            return Ok(Some(intent));
-        }
-        match upsert(&self.db, std::slice::from_ref(&new), self.retention).await {
+    /// Records an intent that the shared statement has not recorded, or finds out why that is
+    /// impossible.
+    async fn record_alone(&self, new: NewIntent) -> Result<Option<Intent>, HandlerError> {
+        match upsert(&self.db, std::slice::from_ref(&new)).await {
             Ok(mut intents) if !intents.is_empty() => return Ok(intents.remove(&new.payment_id)),
             Err(error) if !violates_one_per_order(&error) => return Err(error.into()),
             // A concurrent duplicate of this very event can violate the constraint too, so the
@@ -110,10 +167,8 @@ impl ChargeIntents {
         let obstacle = sqlx::query!(
             r#"
             SELECT EXISTS (SELECT FROM payments WHERE id = $1) AS "is_stored!",
-                   EXISTS (SELECT FROM charge_intents WHERE payment_id = $1 AND abandoned_at IS NOT NULL AND closed_at IS NULL)
-                       AS "is_being_refunded!",
                    EXISTS (SELECT FROM charge_intents WHERE order_id = $2 AND payment_id <> $1 AND abandoned_at IS NULL)
-                       OR EXISTS (SELECT FROM payments WHERE order_id = $2) AS "is_taken!"
+                       OR EXISTS (SELECT FROM payments WHERE order_id = $2) AS "has_other_payment!"
             "#,
             new.payment_id,
             new.order_id,
@@ -123,59 +178,32 @@ impl ChargeIntents {
         if obstacle.is_stored {
             return Ok(None);
         }
-        if obstacle.is_being_refunded {
-            return Err(HandlerError::Unavailable(
-                "compensation has not finished with the earlier charge".into(),
-            ));
+        if obstacle.has_other_payment {
+            return Err(HandlerError::Reject(SECOND_PAYMENT.into()));
         }
-        Err(if obstacle.is_taken {
-            HandlerError::Reject(SECOND_PAYMENT.into())
-        } else {
-            CLOSED.into()
-        })
+        Err("another instance has recorded the same charge intent at the same time".into())
     }
 
-    /// Stores the id of a created charge, unless the intent has one. Returns the stored id.
-    pub async fn save_charge_id(
-        &self,
-        intent: &Intent,
-        charge_id: &str,
-    ) -> Result<String, HandlerError> {
-        let stored = sqlx::query_scalar!(
-            r#"
-            UPDATE charge_intents SET charge_id = coalesce(charge_id, $2)
-            WHERE payment_id = $1 AND abandoned_at IS NULL AND closed_charges = $3
-            RETURNING charge_id AS "charge_id!"
-            "#,
-            intent.payment_id,
-            charge_id,
-            &intent.closed_charges,
-        )
-        .fetch_optional(&self.db)
-        .await?;
-        Ok(stored.ok_or(CLOSED)?)
-    }
-
-    /// Returns how long the gateway has been rejecting the request. It also refreshes `is_repeat`:
-    /// another instance may have started the same charge since, and its call may be the one that is
-    /// in flight.
-    pub async fn record_rejection(&self, intent: &mut Intent) -> Result<Duration, HandlerError> {
+    /// Notes the time of the first rejection.
+    pub async fn record_rejection(&self, intent: &Intent) -> Result<Rejection, HandlerError> {
         let row = sqlx::query!(
             r#"
             UPDATE charge_intents SET rejected_at = coalesce(rejected_at, now())
-            WHERE payment_id = $1 AND abandoned_at IS NULL
+            WHERE payment_id = $1
             RETURNING is_repeat, extract(epoch FROM now() - rejected_at)::float8 AS "seconds!"
             "#,
             intent.payment_id,
         )
         .fetch_optional(&self.db)
         .await?
-        .ok_or(CLOSED)?;
-        intent.is_repeat |= row.is_repeat;
-        Ok(Duration::try_from_secs_f64(row.seconds).unwrap_or_default())
+        .ok_or(GONE)?;
+        Ok(Rejection {
+            age: Duration::try_from_secs_f64(row.seconds).unwrap_or_default(),
+            may_have_earlier_call: intent.may_have_earlier_call || row.is_repeat,
+        })
     }
 
-    /// Deletes an intent whose only call had no effect. The retry then needs no look-up, which
+    /// Deletes an intent whose only call has had no effect. The retry then needs no look-up, which
     /// matters when a rate limit has turned the call away.
     pub async fn withdraw(&self, intent: &Intent) -> sqlx::Result<()> {
         sqlx::query!(
@@ -188,13 +216,28 @@ impl ChargeIntents {
     }
 }
 
-/// Returns the open intents by payment. It leaves out those whose order has a payment, and those
-/// that compensation is refunding. An error records none of them.
-async fn upsert(
-    db: &PgPool,
-    new: &[NewIntent],
-    retention: Duration,
-) -> sqlx::Result<HashMap<Uuid, Intent>> {
+#[async_trait]
+impl PreparedCharges for ChargeIntents {
+    async fn choose(&self, payment_id: Uuid, charge_id: &str) -> Result<String, GatewayError> {
+        sqlx::query_scalar!(
+            r#"
+            UPDATE charge_intents SET charge_id = coalesce(charge_id, $2)
+            WHERE payment_id = $1 AND abandoned_at IS NULL
+            RETURNING charge_id AS "charge_id!"
+            "#,
+            payment_id,
+            charge_id,
+        )
+        .fetch_optional(&self.db)
+        .await
+        .map_err(|error| GatewayError::in_doubt(error_chain(&error)))?
+        .ok_or_else(|| GatewayError::in_doubt(GONE))
+    }
+}
+
+/// Records the intents, and returns them by payment id. An intent whose order has a payment is left
+/// out. The column `is_repeat` is true if the intent existed before.
+async fn upsert(db: &PgPool, new: &[NewIntent]) -> sqlx::Result<HashMap<Uuid, Intent>> {
     let payment_ids: Vec<Uuid> = new.iter().map(|new| new.payment_id).collect();
     let order_ids: Vec<Uuid> = new.iter().map(|new| new.order_id).collect();
     let amounts: Vec<i64> = new.iter().map(|new| new.total.amount).collect();
@@ -202,22 +245,17 @@ async fn upsert(
     let aggregate_ids: Vec<String> = new.iter().map(|new| new.aggregate_id.clone()).collect();
     let sequences: Vec<i64> = new.iter().map(|new| new.aggregate_sequence).collect();
     let times: Vec<Option<OffsetDateTime>> = new.iter().map(|new| new.ordered_at).collect();
-    let intents = sqlx::query_as!(
-        Intent,
+    let rows = sqlx::query!(
         r#"
-        WITH records AS (SELECT greatest(epoch_first_seen_at(), now() - make_interval(secs => $8)) AS complete_since)
         INSERT INTO charge_intents AS intent
-            (payment_id, order_id, amount, currency, aggregate_id, aggregate_sequence, is_repeat)
-        SELECT payment_id, order_id, amount, currency, aggregate_id, aggregate_sequence,
-               coalesce(ordered_at <= (SELECT complete_since FROM records), true)
+            (payment_id, order_id, amount, currency, aggregate_id, aggregate_sequence, ordered_at)
+        SELECT payment_id, order_id, amount, currency, aggregate_id, aggregate_sequence, least(ordered_at, now())
         FROM unnest($1::uuid[], $2::uuid[], $3::bigint[], $4::text[], $5::text[], $6::bigint[], $7::timestamptz[])
              AS new (payment_id, order_id, amount, currency, aggregate_id, aggregate_sequence, ordered_at)
         WHERE NOT order_has_payment(new.order_id)
         ON CONFLICT (payment_id) DO UPDATE
-        SET is_repeat = true, requested_at = now(), abandoned_at = NULL, closed_at = NULL,
-            charge_id = CASE WHEN intent.abandoned_at IS NULL THEN intent.charge_id END
-        WHERE intent.abandoned_at IS NULL OR intent.closed_at IS NOT NULL OR capture_is_published(intent.payment_id)
-        RETURNING payment_id, is_repeat, charge_id, closed_charges, (SELECT complete_since FROM records) AS "complete_since!"
+        SET is_repeat = true, requested_at = now(), ordered_at = coalesce(intent.ordered_at, excluded.ordered_at)
+        RETURNING payment_id, is_repeat, charge_id, abandoned_at, ordered_at AS "ordered_at!", requested_at
         "#,
         &payment_ids,
         &order_ids,
@@ -226,17 +264,22 @@ async fn upsert(
         &aggregate_ids,
         &sequences,
         &times as _,
-        retention.as_secs_f64(),
     )
     .fetch_all(db)
     .await?;
-    Ok(intents
-        .into_iter()
-        .map(|intent| (intent.payment_id, intent))
-        .collect())
+    let intents = rows.into_iter().map(|row| Intent {
+        payment_id: row.payment_id,
+        may_have_earlier_call: row.is_repeat,
+        charge_id: row.charge_id,
+        unrecorded_until: None,
+        is_abandoned: row.abandoned_at.is_some(),
+        ordered_at: row.ordered_at,
+        recorded_at: row.requested_at,
+    });
+    Ok(intents.map(|intent| (intent.payment_id, intent)).collect())
 }
 
-/// A second `OrderCreated` for an order is a producer bug, so it is not retried.
+/// A second `OrderCreated` for one order is a bug of the producer, so the event is not retried.
 pub fn reject_second_payment(error: sqlx::Error) -> HandlerError {
     if violates_one_per_order(&error) {
         HandlerError::Reject(SECOND_PAYMENT.into())
@@ -254,24 +297,3 @@ fn violates_one_per_order(error: &sqlx::Error) -> bool {
         Some("charge_intents_one_per_order" | "payments_one_per_order")
     )
 }
-
-/// Deletes closed intents after `age`. If their event is retried later still, it finds its charge
-/// refunded, and the order is declined.
-pub fn closed_intents(age: Duration) -> Table {
-    Table {
-        name: "charge_intents",
-        since: "closed_at",
-        delete: DELETE_CLOSED,
-        age,
-    }
-}
-
-const DELETE_CLOSED: &str = "
-DELETE FROM charge_intents USING (
-    SELECT payment_id FROM charge_intents
-    WHERE closed_at < now() - $1::interval
-    ORDER BY closed_at
-    LIMIT $2
-    FOR UPDATE SKIP LOCKED
-) old
-WHERE charge_intents.payment_id = old.payment_id";

@@ -35,7 +35,8 @@ pub struct Config {
     /// rejection of a repeat declines nothing.
     #[arg(help_heading = "Gateway", long, env, default_value = "1m", value_parser = duration)]
     pub gateway_processing_time: Duration,
-    /// How long a charge may be pending. Then the service cancels it, and declines the order.
+    /// How long after it was placed an order may stay unpaid. Then the service starts no charge, cancels
+    /// a pending one, and declines the order.
     #[arg(help_heading = "Gateway", long, env, default_value = "24h", value_parser = duration)]
     pub payment_deadline: Duration,
     /// Maximum number of concurrent charges, look-ups and refunds of one instance, up to
@@ -46,10 +47,6 @@ pub struct Config {
     /// [default: unlimited].
     #[arg(help_heading = "Gateway", long, env)]
     pub gateway_rate: Option<std::num::NonZeroU32>,
-    /// Wait between two searches for charges without a payment. It doubles while any is
-    /// outstanding, up to 12 times this value.
-    #[arg(help_heading = "Gateway", long, env, default_value = "5s", value_parser = duration)]
-    pub refund_interval: Duration,
     #[command(subcommand)]
     pub command: Option<Command>,
 }
@@ -80,8 +77,8 @@ impl Config {
 /// The commands that only this service has.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Compare the gateway's charges with the payments. Exit with 1 if they differ or cannot be
-    /// compared.
+    /// Compare the gateway's charges with the payments. Exit with 1 if they differ, and with 3 if they
+    /// could not be compared.
     ///
     /// Set DATABASE_URL and PAYMENT_GATEWAY_URL, or give their flags before `audit`.
     Audit(crate::audit::Options),

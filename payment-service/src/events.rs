@@ -24,7 +24,7 @@ pub struct Money {
 }
 
 /// The gateway captured the total of the order. Always the first event of its payment.
-#[derive(Debug, Clone, Serialize, ToSchema)]
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct PaymentCaptured {
     pub payment_id: Uuid,
     pub order_id: Uuid,
@@ -38,7 +38,7 @@ impl DomainEvent for PaymentCaptured {
 
 /// The gateway declined the charge, or the service cancelled it while it was pending. Always the
 /// first event of its payment.
-#[derive(Debug, Clone, Serialize, ToSchema)]
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct PaymentDeclined {
     pub payment_id: Uuid,
     pub order_id: Uuid,
@@ -52,7 +52,7 @@ impl DomainEvent for PaymentDeclined {
 }
 
 /// The gateway refunded the payment: because its order was cancelled, or on its own.
-#[derive(Debug, Clone, Serialize, ToSchema)]
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct PaymentRefunded {
     pub payment_id: Uuid,
     pub order_id: Uuid,

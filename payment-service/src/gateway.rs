@@ -16,7 +16,7 @@ mod stripe;
 
 use std::fmt;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use axum::http::HeaderMap;
@@ -24,6 +24,7 @@ use outbox_core::HandlerError;
 use serde::{Deserialize, Serialize};
 use service_kit::StartError;
 use service_kit::config::secret;
+use time::OffsetDateTime;
 use uuid::Uuid;
 
 use self::http::HttpGateway;
@@ -39,19 +40,21 @@ const URL_SETTING: &str = "PAYMENT_GATEWAY_URL";
 /// A payment provider.
 #[async_trait]
 pub trait Gateway: Send + Sync {
-    /// Asks for the money. A decline is a status, not an error.
+    /// Asks for the money. A decline is a status, and not an error. Report a decline only when the
+    /// charge can no longer succeed.
     ///
-    /// A provider with two steps returns [`ChargeStatus::Created`] first. The service stores that
-    /// id, and calls again with [`ChargeRequest::charge_id`].
-    async fn charge(&self, request: &ChargeRequest) -> Result<Charge, GatewayError>;
-
-    /// Returns the charges of a payment in their current state, and moves no money. A provider that
-    /// can search by `payment_id` may ignore `known`.
-    async fn look_up(
+    /// Send the payment's id as the idempotency key. The key protects against a call that is still in
+    /// flight, which a look-up may not show yet. Only a provider that prepares a charge in one request
+    /// and confirms it in another needs `prepared`.
+    async fn charge(
         &self,
-        payment_id: Uuid,
-        known: Known<'_>,
-    ) -> Result<Vec<Charge>, GatewayError>;
+        request: &ChargeRequest,
+        prepared: &dyn PreparedCharges,
+    ) -> Result<Charge, GatewayError>;
+
+    /// Returns the payment's charge in its current state, or `None` if the provider has no charge for
+    /// the payment. A look-up moves no money.
+    async fn look_up(&self, query: &ChargeQuery<'_>) -> Result<Option<Charge>, GatewayError>;
 
     /// Returns all the money of a charge, or cancels the charge if it is pending. Returns its new
     /// status.
@@ -60,8 +63,13 @@ pub trait Gateway: Send + Sync {
     /// than it took.
     async fn refund(&self, request: &RefundRequest) -> Result<ChargeStatus, GatewayError>;
 
-    /// Returns every charge, for `payment-service audit`; `None` if the provider has no such list.
-    async fn list(&self) -> Result<Option<Vec<ListedCharge>>, GatewayError> {
+    /// Returns a page of the charges that were created since this time, for `payment-service audit`.
+    /// `cursor` is the `next` of the previous page. Returns `None` if the provider has no such list.
+    async fn list(
+        &self,
+        _since: OffsetDateTime,
+        _cursor: Option<&str>,
+    ) -> Result<Option<ChargePage>, GatewayError> {
         Ok(None)
     }
 
@@ -73,6 +81,19 @@ pub trait Gateway: Send + Sync {
     ) -> Result<Option<Uuid>, WebhookError> {
         Err(WebhookError::NotConfigured)
     }
+
+    /// Returns a warning for the log and for `/health/status` if the provider moves no real money.
+    fn warning(&self) -> Option<&'static str> {
+        None
+    }
+}
+
+/// Where a provider with two steps keeps the id of a charge, between preparing and confirming it.
+#[async_trait]
+pub trait PreparedCharges: Send + Sync {
+    /// Commits `charge_id` as the charge of this payment, unless the payment has a charge already.
+    /// Returns the id that is stored, which is the only one that the provider may confirm.
+    async fn choose(&self, payment_id: Uuid, charge_id: &str) -> Result<String, GatewayError>;
 }
 
 /// How to reach a provider. URL and secrets may have the form `file:PATH`, and are then read for
@@ -85,7 +106,7 @@ pub struct GatewayConfig {
     pub api_key: Option<String>,
     /// The key of the webhooks' signatures.
     pub webhook_secret: Option<String>,
-    /// Of one request.
+    /// Timeout of each HTTP request to the provider.
     pub timeout: Duration,
 }
 
@@ -111,9 +132,6 @@ pub fn connect(config: &GatewayConfig) -> Result<Arc<dyn Gateway>, StartError> {
 /// A request for the money of an order.
 #[derive(Debug, Clone)]
 pub struct ChargeRequest {
-    /// The idempotency key. It protects against a call that is still in flight, which a look-up may
-    /// not show yet.
-    pub key: Uuid,
     /// The provider must be able to find the charge by this id.
     pub payment_id: Uuid,
     /// The order that is paid.
@@ -126,8 +144,8 @@ pub struct ChargeRequest {
     pub amount: i64,
     /// A code of ISO 4217.
     pub currency: String,
-    /// The charge that an earlier call has [created](ChargeStatus::Created).
-    pub charge_id: Option<String>,
+    /// The charge that an earlier call has [prepared](ChargeStatus::Prepared).
+    pub prepared_id: Option<String>,
 }
 
 /// The provider's token for a card or an account. Its `Debug` output hides it, so that it reaches
@@ -143,15 +161,30 @@ impl fmt::Debug for PaymentMethod {
 
 /// What the service knows about the charge that it looks up.
 #[derive(Debug, Clone, Copy)]
-pub enum Known<'a> {
-    /// Its id. That charge alone suffices.
-    Id(&'a str),
-    /// The service has never stored an id, so it has confirmed no [created](ChargeStatus::Created)
-    /// charge. Only a provider with two steps may skip its search. With one step, the call whose
-    /// response was lost has taken the money.
-    Unconfirmed,
-    /// Nothing: a restored backup may have lost the id.
-    Nothing,
+pub struct ChargeQuery<'a> {
+    /// The `payment_id` of the [`ChargeRequest`].
+    pub payment_id: Uuid,
+    /// The provider's id of the charge, if the service has stored one.
+    pub charge_id: Option<&'a str>,
+    /// Set if calls before this instant may have left no record, so that a missing `charge_id` proves
+    /// nothing. A provider that can simply search by `payment_id` ignores this field.
+    pub unrecorded_until: Option<Instant>,
+}
+
+impl<'a> ChargeQuery<'a> {
+    /// The query for a payment of which the service has every record.
+    pub fn recorded(payment_id: Uuid, charge_id: Option<&'a str>) -> Self {
+        Self {
+            payment_id,
+            charge_id,
+            unrecorded_until: None,
+        }
+    }
+
+    /// Returns true if there may be a charge of which the service has no record at all.
+    pub(crate) fn needs_search(&self) -> bool {
+        self.charge_id.is_none() && self.unrecorded_until.is_some()
+    }
 }
 
 /// A request to return the whole amount of a charge.
@@ -182,12 +215,13 @@ pub struct Charge {
 
 impl Charge {
     /// Of the charges of one payment, the one that has come furthest with the money. There are
-    /// several after compensation, or if a created charge was never confirmed.
-    pub(crate) fn furthest(charges: Vec<Self>) -> Option<Self> {
+    /// several if a prepared charge was never confirmed, or if version 0.1.0 has charged again after a
+    /// refund.
+    fn furthest(charges: Vec<Self>) -> Option<Self> {
         charges
             .into_iter()
             .max_by_key(|charge| match charge.status {
-                ChargeStatus::Created => 0,
+                ChargeStatus::Prepared => 0,
                 ChargeStatus::Declined(_) => 1,
                 ChargeStatus::Refunded => 2,
                 ChargeStatus::RefundPending => 3,
@@ -200,17 +234,19 @@ impl Charge {
 /// Where the money of a charge is.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ChargeStatus {
-    /// The charge exists, and no money moves before a second call confirms it.
-    Created,
+    /// The provider has a record of the charge, but takes no money before a further request.
+    Prepared,
     /// The provider waits for the customer or for a bank.
     Pending,
     /// The provider has taken the money.
     Captured,
-    /// The charge was declined or cancelled, for this reason. It took no money.
+    /// The charge was declined or cancelled, for this reason. It took no money, and never will.
     Declined(String),
     /// The provider has accepted a refund, and has not completed it.
     RefundPending,
-    /// A refund has failed for this reason, so the provider still has the money.
+    /// The provider had accepted a refund, but the refund has failed for this reason, for example
+    /// because the card is closed. The provider has the money, and the service asks for no other
+    /// refund.
     RefundFailed(String),
     /// The customer has the money again.
     Refunded,
@@ -221,6 +257,15 @@ impl ChargeStatus {
     pub fn may_hold_money(&self) -> bool {
         !matches!(self, Self::Declined(_) | Self::Refunded)
     }
+}
+
+/// A page of [`Gateway::list`].
+#[derive(Debug, Clone)]
+pub struct ChargePage {
+    /// The charges that this service has made. A page may have none.
+    pub charges: Vec<ListedCharge>,
+    /// The cursor of the next page; `None` on the last page.
+    pub next: Option<String>,
 }
 
 /// An entry of [`Gateway::list`].
@@ -266,25 +311,30 @@ pub enum GatewayError {
 }
 
 impl GatewayError {
-    fn in_doubt(reason: impl ToString) -> Self {
+    pub(crate) fn in_doubt(reason: impl ToString) -> Self {
         Self::InDoubt {
             reason: reason.to_string(),
             retry_after: None,
         }
     }
 
-    /// Retries the event without a limit. A dead letter would leave its money where nobody looks
-    /// for it.
-    pub(crate) fn retry(self) -> HandlerError {
+    /// The wait that the provider has asked for.
+    pub(crate) fn retry_after(&self) -> Option<Duration> {
         match self {
-            Self::Unavailable {
-                retry_after: Some(delay),
-                ..
+            Self::Unavailable { retry_after, .. } | Self::InDoubt { retry_after, .. } => {
+                *retry_after
             }
-            | Self::InDoubt {
-                retry_after: Some(delay),
-                ..
-            } => HandlerError::RetryAfter(delay, self.into()),
+            Self::Rejected(_) => None,
+        }
+    }
+
+    /// Has the library retry the event. Such a retry does not count towards a dead letter, because the
+    /// gateway is at fault and not the event.
+    pub(crate) fn retry(self) -> HandlerError {
+        if let Some(delay) = self.retry_after() {
+            return HandlerError::RetryAfter(delay, self.into());
+        }
+        match self {
             Self::Unavailable { .. } => HandlerError::Unavailable(self.into()),
             Self::Rejected(_) | Self::InDoubt { .. } => HandlerError::InDoubt(self.into()),
         }

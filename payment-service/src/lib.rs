@@ -3,20 +3,20 @@
 //!
 //! Read `charge` first, then `refund` and `settlement`. [`gateway`] has the providers.
 
+mod abandoned;
 mod audit;
 mod charge;
 mod charge_intent;
-mod compensation;
 mod config;
 mod events;
 pub mod gateway;
 mod http;
 pub mod metrics;
+mod monitor;
 mod orders;
 mod payment;
 mod publish;
 mod refund;
-mod restore;
 mod settlement;
 mod store;
 #[cfg(test)]
@@ -27,13 +27,14 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outbox_core::{CallLimits, Handlers, Subscription};
+use outbox_core::{CallLimits, Handlers};
 use service_kit::config::secret;
 use service_kit::{AppState, Service, StartError};
 
+use crate::abandoned::AbandonedChargeHandler;
 use crate::charge::ChargeHandler;
-use crate::compensation::Compensator;
 use crate::config::{Command, Config};
+use crate::monitor::Monitor;
 use crate::orders::{OrderCancelled, OrderCreated};
 use crate::refund::RefundHandler;
 use crate::settlement::{CheckPayment, Settlement};
@@ -59,7 +60,6 @@ pub async fn run(config: Config) -> Result<ExitCode, StartError> {
     let is_sandbox = secret("PAYMENT_GATEWAY_URL", &gateway_config.url)? == gateway::SANDBOX;
     let limits = call_limits(&config, is_sandbox);
     let prefetch = config.service.consumer.config().prefetch;
-    let retention = config.service.consumer.retention.inbox_retention;
     let settlement = {
         let gateway = Arc::clone(&gateway);
         move |state: &AppState| Settlement {
@@ -67,30 +67,31 @@ pub async fn run(config: Config) -> Result<ExitCode, StartError> {
             gateway,
             processing_time: config.gateway_processing_time,
             deadline: config.payment_deadline,
-            retention,
         }
     };
     service
         .with_timeouts({
             let settlement = settlement.clone();
             let limits = limits.clone();
-            move |state| Handlers::new().on_external::<CheckPayment>(settlement(state), &limits)
+            move |state| timeout_handlers(settlement(state), &limits)
         })
-        .with_task("refunds", {
-            let settlement = settlement.clone();
+        .with_task("monitor", {
+            let gateway = Arc::clone(&gateway);
             move |state, shutdown| {
-                let compensator = Compensator {
-                    settlement: settlement(state),
-                    outbox: state.outbox.clone(),
-                };
-                compensator.run(config.refund_interval, shutdown)
+                Monitor::new(state.clone(), gateway, config.payment_deadline).run(shutdown)
             }
         })
-        .with_consumer(Subscription::new(orders::stream(), SERVICE), move |state| {
-            warn_about_settings(is_sandbox, config.gateway_concurrency.get(), prefetch);
+        .with_consumer(orders::subscription(), move |state| {
+            let concurrency = config.gateway_concurrency.get();
+            if !is_sandbox && concurrency > prefetch {
+                tracing::warn!(
+                    concurrency,
+                    prefetch,
+                    "CONSUMER_PREFETCH limits GATEWAY_CONCURRENCY; raise it"
+                );
+            }
             handlers(settlement(state), &limits)
         })
-        .with_retention(charge_intent::closed_intents(retention))
         .with_metrics(metrics::ALL)
         .with_routes(move |state| http::routes(state).merge(webhook::routes(state, gateway)))
         .with_readiness_probe(|state| async move {
@@ -104,6 +105,14 @@ fn handlers(settlement: Settlement, limits: &CallLimits) -> Handlers {
     Handlers::new()
         .on_external::<OrderCreated>(ChargeHandler::new(settlement.clone()), limits)
         .on_external::<OrderCancelled>(RefundHandler(settlement), limits)
+}
+
+/// A customer waits for each new order, so the look-ups of older payments let the new orders go first.
+fn timeout_handlers(settlement: Settlement, limits: &CallLimits) -> Handlers {
+    let limits = limits.in_background();
+    Handlers::new()
+        .on_external::<CheckPayment>(settlement.clone(), &limits)
+        .on_external(AbandonedChargeHandler(settlement), &limits)
 }
 
 /// The handlers and the timeouts share these limits.
@@ -122,17 +131,5 @@ fn call_limits(config: &Config, is_sandbox: bool) -> CallLimits {
     match config.gateway_rate {
         Some(rate) => limits.with_rate(rate),
         None => limits,
-    }
-}
-
-fn warn_about_settings(is_sandbox: bool, concurrency: usize, prefetch: usize) {
-    if is_sandbox {
-        tracing::warn!("PAYMENT_GATEWAY_URL is sandbox: it approves payments and moves no money");
-    } else if concurrency > prefetch {
-        tracing::warn!(
-            concurrency,
-            prefetch,
-            "CONSUMER_PREFETCH limits GATEWAY_CONCURRENCY; raise it"
-        );
     }
 }

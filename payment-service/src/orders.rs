@@ -1,11 +1,12 @@
 //! The events of order-service that this service reads. The structs have only the fields that it
 //! needs.
 
-use outbox_core::{DomainEvent, StreamSpec};
+use outbox_core::{DomainEvent, StreamSpec, Subscription};
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize};
 use uuid::Uuid;
 
+use crate::SERVICE;
 use crate::events::Money;
 use crate::gateway::PaymentMethod;
 
@@ -15,6 +16,11 @@ const MAX_AMOUNT: i64 = (1 << 53) - 1;
 /// The stream of order-service.
 pub fn stream() -> StreamSpec {
     StreamSpec::new("orders", "/order-service")
+}
+
+/// This service's subscription to that stream.
+pub fn subscription() -> Subscription {
+    Subscription::new(stream(), SERVICE)
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -9,13 +9,26 @@
 
 use std::time::Duration;
 
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 use time::OffsetDateTime;
 use utoipa::ToSchema;
 use uuid::Uuid;
 
 use crate::events::Money;
-use crate::gateway::{Charge, ChargeRequest, ChargeStatus};
+use crate::gateway::{Charge, ChargeStatus};
+
+/// The reason of a payment that had no outcome at `PAYMENT_DEADLINE`.
+pub const EXPIRED: &str = "expired";
+
+/// These decline codes would tell a thief that the card is reported, so Stripe asks merchants to
+/// present them as a generic decline: <https://docs.stripe.com/declines/codes>. Only the table
+/// `payments` has the true code.
+const HIDDEN_REASONS: [&str; 4] = [
+    "fraudulent",
+    "lost_card",
+    "merchant_blacklist",
+    "stolen_card",
+];
 
 /// The bounds of the wait between two look-ups of a payment.
 const MIN_CHECK_DELAY: Duration = Duration::from_secs(2);
@@ -46,109 +59,183 @@ pub struct Payment {
     /// The gateway's id of the charge, which only the gateway and this service know.
     #[serde(skip)]
     pub charge_id: Option<String>,
+    #[serde(serialize_with = "serialize_reason")]
     pub reason: Option<String>,
+    /// From this time on, the money can only go back.
     #[serde(skip)]
     pub refund_requested_at: Option<OffsetDateTime>,
+    /// Why the customer does not have the money back. While this is set, an alert fires.
     #[serde(skip)]
     pub refund_error: Option<String>,
+    /// Set if an operator has taken the refund over.
+    #[serde(skip)]
+    pub written_off_at: Option<OffsetDateTime>,
     /// The number of the payment's events: 0 while it is pending.
     pub version: i64,
+    /// `PAYMENT_DEADLINE` counts from this time.
+    #[serde(skip)]
+    pub ordered_at: OffsetDateTime,
     #[serde(with = "time::serde::rfc3339")]
     pub created_at: OffsetDateTime,
     #[serde(with = "time::serde::rfc3339")]
     pub updated_at: OffsetDateTime,
-    /// The database's clock when the row was read. Ages are measured against it.
+    /// The database's clock when the row was read. Ages are measured against this time.
     #[serde(skip)]
     pub read_at: OffsetDateTime,
 }
 
-impl Payment {
-    /// A pending payment. The database replaces its times when it is stored.
-    pub fn new(request: &ChargeRequest) -> Self {
-        let now = OffsetDateTime::now_utc();
+/// The result of talking to the gateway about one payment.
+pub struct Report {
+    pub found: Found,
+    /// If `found` leaves the payment pending, the payment is declined for this reason.
+    pub decline_reason: Option<String>,
+}
+
+/// What the gateway has for a payment.
+pub enum Found {
+    /// The payment's charge, in its current state.
+    Charge(Charge),
+    /// There is no charge, and there never will be one.
+    NoCharge,
+    /// There is no charge now, but an earlier call may still be in flight.
+    NoChargeYet,
+    /// The gateway has refused a request or has not responded, so it may hold the money.
+    Error(String),
+}
+
+impl Report {
+    pub fn of(charge: Charge) -> Self {
         Self {
-            id: request.payment_id,
-            order_id: request.order_id,
-            customer_id: request.customer_id,
+            found: Found::Charge(charge),
+            decline_reason: None,
+        }
+    }
+
+    pub fn declining(found: Found, reason: impl Into<String>) -> Self {
+        Self {
+            found,
+            decline_reason: Some(reason.into()),
+        }
+    }
+}
+
+impl Payment {
+    /// A pending payment. `now` is the database's clock.
+    pub fn new(id: Uuid, order_id: Uuid, amount: Money, now: OffsetDateTime) -> Self {
+        Self {
+            id,
+            order_id,
+            customer_id: None,
             status: Status::Pending,
-            amount: Money {
-                amount: request.amount,
-                currency: request.currency.clone(),
-            },
+            amount,
             charge_id: None,
             reason: None,
             refund_requested_at: None,
             refund_error: None,
+            written_off_at: None,
             version: 0,
+            ordered_at: now,
             created_at: now,
             updated_at: now,
             read_at: now,
         }
     }
 
-    /// Follows what the gateway has reported. Returns true if the version has risen, so that an
-    /// event is due.
+    /// Changes the payment as the report says. Each change that needs an event raises `version`.
     ///
     /// Reports can arrive out of order, because the calls run outside the transaction. So no report
     /// undoes an event.
-    #[must_use]
-    pub fn follow(&mut self, charge: &Charge) -> bool {
+    pub fn follow(&mut self, report: &Report) {
+        if let Found::Charge(charge) = &report.found {
+            self.follow_charge(charge);
+        }
+        if let Some(reason) = &report.decline_reason {
+            self.decline(reason);
+        }
+        if self.wants_refund() || matches!(self.status, Status::Declined | Status::Refunded) {
+            self.follow_refund(&report.found);
+        }
+    }
+
+    fn follow_charge(&mut self, charge: &Charge) {
         self.charge_id.get_or_insert_with(|| charge.id.clone());
-        let wants_refund = self.refund_requested_at.is_some();
         match &charge.status {
-            ChargeStatus::Declined(reason) => return self.close(reason),
-            ChargeStatus::Refunded => return self.close("refunded"),
-            // After a refund request a pending payment is never captured: the request may already
-            // have taken effect.
-            ChargeStatus::Captured | ChargeStatus::RefundFailed(_) if !wants_refund => {
-                return self.capture();
+            ChargeStatus::Declined(reason) => {
+                self.decline(reason);
+                self.complete_refund();
             }
-            ChargeStatus::RefundPending if wants_refund => {
-                self.refund_error = None;
+            ChargeStatus::Refunded => {
+                self.decline("refunded");
+                self.complete_refund();
+            }
+            // After a refund request a pending payment is never captured, because the request may
+            // already have taken effect.
+            ChargeStatus::Captured | ChargeStatus::RefundFailed(_) if !self.wants_refund() => {
+                self.capture();
+            }
+            ChargeStatus::RefundPending if self.wants_refund() => {
                 self.replace_status(Status::Captured, Status::RefundPending);
             }
-            ChargeStatus::RefundFailed(reason) => {
-                self.refund_error = Some(reason.clone());
+            ChargeStatus::RefundFailed(_) => {
                 self.replace_status(Status::RefundPending, Status::Captured);
             }
-            ChargeStatus::Created
+            ChargeStatus::Prepared
             | ChargeStatus::Pending
             | ChargeStatus::Captured
             | ChargeStatus::RefundPending => {}
         }
-        false
     }
 
-    /// Returns true if the payment was pending.
-    #[must_use]
-    pub fn capture(&mut self) -> bool {
-        if self.status != Status::Pending {
-            return false;
-        }
-        self.reason = None;
-        self.advance(Status::Captured)
-    }
-
-    /// The gateway holds no money. Returns true unless the payment says so already.
-    #[must_use]
-    pub fn close(&mut self, reason: &str) -> bool {
-        self.refund_error = None;
-        match self.status {
-            Status::Pending => {
-                // If the service has cancelled the charge, its own reason says more than the
-                // gateway's.
-                self.reason.get_or_insert_with(|| reason.to_owned());
-                self.advance(Status::Declined)
-            }
-            Status::Captured | Status::RefundPending => self.advance(Status::Refunded),
-            Status::Declined | Status::Refunded => false,
+    /// Keeps `refund_error` up to date, for a payment whose money belongs to the customer.
+    fn follow_refund(&mut self, found: &Found) {
+        self.refund_error = match found {
+            Found::NoCharge | Found::NoChargeYet => None,
+            Found::Error(error) => Some(error.clone()),
+            Found::Charge(charge) => match &charge.status {
+                ChargeStatus::Declined(_)
+                | ChargeStatus::RefundPending
+                | ChargeStatus::Refunded => None,
+                ChargeStatus::RefundFailed(reason) => Some(format!(
+                    "the refund has failed and is not repeated: {reason}"
+                )),
+                _ if self.status == Status::Declined => {
+                    Some("the order is declined, and its charge is not cancelled yet".to_owned())
+                }
+                _ => self.refund_error.take(),
+            },
+        };
+        if self.refund_error.is_some() {
+            self.refund_requested_at.get_or_insert(self.read_at);
         }
     }
 
-    fn advance(&mut self, status: Status) -> bool {
+    /// Does nothing unless the payment is pending.
+    pub fn capture(&mut self) {
+        if self.status == Status::Pending {
+            self.reason = None;
+            self.advance(Status::Captured);
+        }
+    }
+
+    /// Does nothing unless the payment is pending.
+    pub fn decline(&mut self, reason: &str) {
+        if self.status == Status::Pending {
+            // If the service has cancelled the charge, its own reason says more than the gateway's.
+            self.reason.get_or_insert_with(|| reason.to_owned());
+            self.advance(Status::Declined);
+        }
+    }
+
+    /// Does nothing unless the payment has been captured.
+    pub fn complete_refund(&mut self) {
+        if matches!(self.status, Status::Captured | Status::RefundPending) {
+            self.advance(Status::Refunded);
+        }
+    }
+
+    fn advance(&mut self, status: Status) {
         self.status = status;
         self.version += 1;
-        true
     }
 
     fn replace_status(&mut self, from: Status, to: Status) {
@@ -157,64 +244,70 @@ impl Payment {
         }
     }
 
-    /// Returns true if the service must ask for a refund now. `seen` is the result of a look-up;
-    /// `None` if it found no charge.
-    pub fn needs_refund(&self, seen: Option<&ChargeStatus>, deadline: Duration) -> bool {
-        if let Some(
-            ChargeStatus::Declined(_) | ChargeStatus::Refunded | ChargeStatus::RefundPending,
-        ) = seen
-        {
+    /// Returns true if the payment is still pending at its deadline.
+    pub fn is_overdue(&self, deadline: Duration) -> bool {
+        self.status == Status::Pending && self.elapsed_since(self.ordered_at) >= deadline
+    }
+
+    /// Returns true if the service must ask for a refund, now that a look-up has shown `charge`. To
+    /// refund a charge that has taken no money yet means to cancel it.
+    pub fn needs_refund(&self, charge: &ChargeStatus, deadline: Duration) -> bool {
+        // A refund that a bank has sent back would be sent back again, so it needs an operator.
+        let is_refundable = matches!(
+            charge,
+            ChargeStatus::Prepared | ChargeStatus::Pending | ChargeStatus::Captured
+        );
+        if !is_refundable || self.written_off_at.is_some() {
             return false;
         }
-        let wants_refund = self.refund_requested_at.is_some();
+        let is_captured = *charge == ChargeStatus::Captured;
         match self.status {
-            Status::Pending => {
-                let is_undecided = matches!(
-                    seen,
-                    None | Some(ChargeStatus::Created | ChargeStatus::Pending)
-                );
-                wants_refund || (is_undecided && self.age() >= deadline)
-            }
-            Status::Captured => wants_refund,
-            // Not every gateway shows a pending refund on its charge, or that it has failed. After
-            // the deadline the service asks again.
-            Status::RefundPending => {
-                seen == Some(&ChargeStatus::Captured) && self.refund_age() >= deadline
-            }
-            // The charge has appeared after the payment was declined, or a bank has sent the refund
-            // back.
-            Status::Declined | Status::Refunded => seen.is_some(),
+            Status::Pending => self.wants_refund() || (self.is_overdue(deadline) && !is_captured),
+            Status::Captured => self.wants_refund(),
+            // Not every gateway shows a pending refund on its charge, or that the refund has failed.
+            // So the service asks again after the deadline.
+            Status::RefundPending => is_captured && self.refund_age() >= deadline,
+            // The charge has appeared after the payment was declined.
+            Status::Declined => true,
+            Status::Refunded => false,
         }
     }
 
     /// Returns the time until the next look-up, or `None` if the payment and its charge are final.
-    pub fn next_check(&self, seen: Option<&ChargeStatus>, deadline: Duration) -> Option<Duration> {
-        let wants_refund = self.refund_requested_at.is_some();
-        let is_open = match (self.status, seen) {
-            (Status::Pending | Status::RefundPending, _) => true,
-            (Status::Captured, _) => wants_refund || seen == Some(&ChargeStatus::RefundPending),
-            (Status::Declined | Status::Refunded, Some(seen)) => seen.may_hold_money(),
-            // It was declined after a call in doubt, and that call may still be in flight.
-            (Status::Declined | Status::Refunded, None) => {
-                self.charge_id.is_none() && self.age() < deadline
-            }
-        };
-        if !is_open {
+    pub fn next_check(&self, found: &Found, deadline: Duration) -> Option<Duration> {
+        if !self.needs_check(found, deadline) {
             return None;
         }
         // Half of the wait so far is an exponential backoff that needs no counter.
-        let waited = if wants_refund {
-            self.refund_age()
-        } else {
-            self.age()
-        };
+        let waited = self.elapsed_since(self.refund_requested_at.unwrap_or(self.created_at));
         let backoff = (waited / 2).min(MAX_CHECK_DELAY);
-        let until_deadline = deadline.checked_sub(waited).unwrap_or(Duration::MAX);
+        let used = match self.status {
+            Status::Pending => self.elapsed_since(self.ordered_at),
+            _ => waited,
+        };
+        let until_deadline = deadline.checked_sub(used).unwrap_or(Duration::MAX);
         Some(backoff.min(until_deadline).max(MIN_CHECK_DELAY))
     }
 
-    fn age(&self) -> Duration {
-        self.elapsed_since(self.created_at)
+    fn needs_check(&self, found: &Found, deadline: Duration) -> bool {
+        match (self.status, found) {
+            (Status::Pending, _) => true,
+            _ if self.written_off_at.is_some() => false,
+            (Status::RefundPending, _) => true,
+            (Status::Captured, Found::Charge(charge)) => {
+                self.wants_refund() || charge.status == ChargeStatus::RefundPending
+            }
+            (Status::Captured, _) => self.wants_refund(),
+            // The payment is declined or refunded, so the gateway should hold no money.
+            (_, Found::Charge(charge)) => charge.status.may_hold_money(),
+            (_, Found::Error(_)) => true,
+            (_, Found::NoChargeYet) => self.elapsed_since(self.created_at) < deadline,
+            (_, Found::NoCharge) => false,
+        }
+    }
+
+    fn wants_refund(&self) -> bool {
+        self.refund_requested_at.is_some()
     }
 
     /// The time since the first refund request; zero without one.
@@ -230,6 +323,19 @@ impl Payment {
     }
 }
 
+/// The reason that the customer and other services may see.
+pub fn public_reason(reason: &str) -> &str {
+    if HIDDEN_REASONS.contains(&reason) {
+        "generic_decline"
+    } else {
+        reason
+    }
+}
+
+fn serialize_reason<S: Serializer>(reason: &Option<String>, to: S) -> Result<S::Ok, S::Error> {
+    reason.as_deref().map(public_reason).serialize(to)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -237,52 +343,63 @@ mod tests {
     const DEADLINE: Duration = Duration::from_hours(24);
 
     fn pending() -> Payment {
-        Payment::new(&ChargeRequest {
-            key: Uuid::nil(),
-            payment_id: Uuid::nil(),
-            order_id: Uuid::nil(),
-            customer_id: None,
-            payment_method: None,
+        let amount = Money {
             amount: 100,
             currency: "EUR".to_owned(),
-            charge_id: None,
-        })
+        };
+        Payment::new(Uuid::nil(), Uuid::nil(), amount, OffsetDateTime::UNIX_EPOCH)
     }
 
-    fn follow(payment: &mut Payment, status: ChargeStatus) -> bool {
-        payment.follow(&Charge {
+    fn report(status: ChargeStatus) -> Report {
+        Report::of(Charge {
             id: "ch".to_owned(),
             status,
         })
     }
 
+    /// Returns the version afterwards.
+    fn follow(payment: &mut Payment, status: ChargeStatus) -> i64 {
+        payment.follow(&report(status));
+        payment.version
+    }
+
     #[test]
     fn a_late_report_undoes_no_event() {
         let mut payment = pending();
-        assert!(follow(&mut payment, ChargeStatus::Captured));
-        assert!(!follow(&mut payment, ChargeStatus::Pending));
-        assert!(follow(&mut payment, ChargeStatus::Refunded));
-        assert!(!follow(&mut payment, ChargeStatus::Captured));
-        assert_eq!((payment.status, payment.version), (Status::Refunded, 2));
+        assert_eq!(follow(&mut payment, ChargeStatus::Captured), 1);
+        assert_eq!(follow(&mut payment, ChargeStatus::Pending), 1);
+        assert_eq!(follow(&mut payment, ChargeStatus::Refunded), 2);
+        assert_eq!(follow(&mut payment, ChargeStatus::Captured), 2);
+        assert_eq!(payment.status, Status::Refunded);
+        assert_eq!(payment.refund_error, None);
     }
 
     #[test]
     fn a_pending_payment_is_not_captured_after_a_refund_request() {
         let mut payment = pending();
         payment.refund_requested_at = Some(payment.read_at);
-        assert!(!follow(&mut payment, ChargeStatus::Captured));
-        assert!(payment.needs_refund(Some(&ChargeStatus::Captured), DEADLINE));
-        assert!(follow(&mut payment, ChargeStatus::Refunded));
+        assert_eq!(follow(&mut payment, ChargeStatus::Captured), 0);
+        assert!(payment.needs_refund(&ChargeStatus::Captured, DEADLINE));
+        assert_eq!(follow(&mut payment, ChargeStatus::Refunded), 1);
         assert_eq!(payment.status, Status::Declined);
     }
 
     #[test]
     fn the_deadline_cancels_only_a_charge_that_is_still_pending() {
         let mut payment = pending();
-        assert!(!payment.needs_refund(Some(&ChargeStatus::Pending), DEADLINE));
+        assert!(!payment.needs_refund(&ChargeStatus::Pending, DEADLINE));
         payment.read_at += DEADLINE;
-        assert!(payment.needs_refund(Some(&ChargeStatus::Pending), DEADLINE));
-        assert!(!payment.needs_refund(Some(&ChargeStatus::Captured), DEADLINE));
+        assert!(payment.needs_refund(&ChargeStatus::Pending, DEADLINE));
+        assert!(!payment.needs_refund(&ChargeStatus::Captured, DEADLINE));
+    }
+
+    #[test]
+    fn a_failed_refund_of_a_paid_order_is_no_problem() {
+        let mut payment = pending();
+        follow(&mut payment, ChargeStatus::Captured);
+        follow(&mut payment, ChargeStatus::RefundFailed("closed".into()));
+        assert_eq!(payment.refund_error, None);
+        assert_eq!(payment.refund_requested_at, None);
     }
 
     #[test]
@@ -291,7 +408,7 @@ mod tests {
             let mut payment = pending();
             payment.read_at += Duration::from_secs(seconds);
             payment
-                .next_check(Some(&ChargeStatus::Pending), DEADLINE)
+                .next_check(&report(ChargeStatus::Pending).found, DEADLINE)
                 .unwrap()
                 .as_secs()
         };

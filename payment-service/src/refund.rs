@@ -1,47 +1,52 @@
-//! Refunds on `OrderCancelled`.
+//! Refunds the customer on `OrderCancelled`.
+//!
+//! A refund takes the same three steps as a charge: record the request, look the charge up if an
+//! earlier call may have happened, and call the gateway.
 
-use outbox_core::{ExternalHandler, HandlerError, Received, Transaction};
+use outbox_core::{EarlierCalls, ExternalHandler, HandlerError, Received, Transaction};
 
 use crate::orders::OrderCancelled;
-use crate::settlement::{Report, Settlement};
-use crate::{restore, store};
+use crate::payment::Status;
+use crate::settlement::{Checked, Settlement};
+use crate::store::{self, RefundRecord};
 
 pub struct RefundHandler(pub Settlement);
 
 impl ExternalHandler<OrderCancelled> for RefundHandler {
-    /// `None` if the gateway holds no money for the order.
-    type Output = Option<Report>;
+    /// `None` if the order has no payment that holds money.
+    type Output = Option<Checked>;
 
-    async fn call(&self, event: &Received<OrderCancelled>) -> Result<Option<Report>, HandlerError> {
+    async fn call(
+        &self,
+        event: &Received<OrderCancelled>,
+    ) -> Result<Option<Checked>, HandlerError> {
         let settlement = &self.0;
-        // Like a charge intent, the request is committed before the call, so that a retry knows
-        // that it is one.
-        let requested = store::request_refund(
-            &settlement.db,
-            event.data.order_id,
-            event.envelope.appended_at(),
-        )
-        .await?;
-        let Some((payment, is_repeat)) = requested else {
+        let order_id = event.data.order_id;
+        let record = store::request_refund(&settlement.db, order_id).await?;
+        let payment = store::find_by_order(&settlement.db, order_id).await?;
+        let Some(payment) =
+            payment.filter(|p| !matches!(p.status, Status::Declined | Status::Refunded))
+        else {
             return Ok(None);
         };
-        let report = if is_repeat {
-            settlement.check(&payment).await?
-        } else {
-            settlement.refund(&payment, None).await?
+        let is_first_call =
+            record == RefundRecord::New && event.earlier_calls().await? == EarlierCalls::Recorded;
+        let checked = match &payment.charge_id {
+            Some(charge_id) if is_first_call => settlement.refund(&payment, charge_id).await?,
+            _ => settlement.check(&payment).await?,
         };
-        Ok(Some(report))
+        Ok(Some(checked))
     }
 
     async fn handle(
         &self,
         tx: &mut Transaction,
         event: &Received<OrderCancelled>,
-        report: &Option<Report>,
+        checked: &Option<Checked>,
     ) -> Result<(), HandlerError> {
-        restore::ensure_refund_request(tx, event.data.order_id).await?;
-        self.0
-            .store(tx, &event.envelope.context, report.as_ref())
-            .await
+        match checked {
+            Some(checked) => self.0.store(tx, &event.envelope.context, checked).await,
+            None => Ok(()),
+        }
     }
 }

@@ -1,12 +1,12 @@
 //! The SQL of `payments`.
 
-use sqlx::{PgConnection, PgExecutor, PgPool};
+use sqlx::postgres::PgQueryResult;
+use sqlx::{PgConnection, PgPool};
 use time::OffsetDateTime;
 use uuid::Uuid;
 
-use crate::charge_intent::Intent;
 use crate::events::Money;
-use crate::payment::{Payment, Status};
+use crate::payment::{EXPIRED, Payment, Status};
 
 struct Row {
     id: Uuid,
@@ -19,7 +19,9 @@ struct Row {
     reason: Option<String>,
     refund_requested_at: Option<OffsetDateTime>,
     refund_error: Option<String>,
+    written_off_at: Option<OffsetDateTime>,
     version: i64,
+    ordered_at: Option<OffsetDateTime>,
     created_at: OffsetDateTime,
     updated_at: OffsetDateTime,
     read_at: OffsetDateTime,
@@ -40,7 +42,9 @@ impl From<Row> for Payment {
             reason: row.reason,
             refund_requested_at: row.refund_requested_at,
             refund_error: row.refund_error,
+            written_off_at: row.written_off_at,
             version: row.version,
+            ordered_at: row.ordered_at.unwrap_or(row.created_at),
             created_at: row.created_at,
             updated_at: row.updated_at,
             read_at: row.read_at,
@@ -48,57 +52,35 @@ impl From<Row> for Payment {
     }
 }
 
-/// Replaces a charge intent with its payment. Returns false if compensation has taken the intent
-/// since the call began: that money is refunded, and must pay for nothing.
+/// Replaces charge intents with their payments, and returns how many payments it has stored.
 ///
-/// The constraint `payments_one_per_order` refuses a second payment for an order.
-pub async fn insert(
-    tx: &mut PgConnection,
-    payment: &Payment,
-    intent: &Intent,
-) -> sqlx::Result<bool> {
-    let inserted = sqlx::query!(
-        r#"
-        WITH intent AS (
-            DELETE FROM charge_intents WHERE payment_id = $1
-            RETURNING abandoned_at IS NOT NULL OR closed_charges <> $10 AS is_stale
-        )
-        INSERT INTO payments (id, order_id, customer_id, status, amount, currency, charge_id, reason, version)
-        SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9
-        WHERE NOT EXISTS (SELECT FROM intent WHERE is_stale)
-        "#,
-        payment.id,
-        payment.order_id,
-        payment.customer_id,
-        payment.status as _,
-        payment.amount.amount,
-        payment.amount.currency,
-        payment.charge_id,
-        payment.reason,
-        payment.version,
-        &intent.closed_charges,
-    )
-    .execute(tx)
-    .await?;
-    Ok(inserted.rows_affected() > 0)
-}
-
-/// As [`insert`], for payments whose intents have no closed charges. Returns false if any of their
-/// intents is stale.
-pub async fn insert_batch(tx: &mut PgConnection, payments: &[Payment]) -> sqlx::Result<bool> {
+/// A payment is left out if its intent was abandoned during the call, because that money is being
+/// refunded and must pay for nothing. The constraint `payments_one_per_order` refuses a second payment
+/// for an order.
+pub async fn insert(tx: &mut PgConnection, payments: &[Payment]) -> sqlx::Result<usize> {
     fn column<'a, T>(payments: &'a [Payment], field: impl Fn(&'a Payment) -> T) -> Vec<T> {
         payments.iter().map(field).collect()
     }
+    // Another instance may have prepared a charge since the intent was read. The payment takes that
+    // id over, so that a later look-up finds the charge. It also takes an operator's write-off over, so
+    // that a customer who was paid by hand gets no refund as well.
     let inserted = sqlx::query!(
         r#"
         WITH intents AS (
             DELETE FROM charge_intents WHERE payment_id = ANY ($1)
-            RETURNING abandoned_at IS NOT NULL OR closed_charges <> '{}' AS is_stale
+            RETURNING payment_id, charge_id AS prepared_id, abandoned_at,
+                      CASE WHEN last_error IS NOT NULL THEN closed_at END AS written_off_at
         )
-        INSERT INTO payments (id, order_id, customer_id, status, amount, currency, charge_id, reason, version)
-        SELECT * FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::text[], $5::bigint[], $6::text[], $7::text[],
-                             $8::text[], $9::bigint[])
-        WHERE NOT EXISTS (SELECT FROM intents WHERE is_stale)
+        INSERT INTO payments (id, order_id, customer_id, status, amount, currency, charge_id, reason, version,
+                              ordered_at, refund_requested_at, refund_error, written_off_at)
+        SELECT id, order_id, customer_id, status, amount, currency, coalesce(charge_id, prepared_id), reason, version,
+               ordered_at, refund_requested_at, refund_error, written_off_at
+        FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::text[], $5::bigint[], $6::text[], $7::text[], $8::text[],
+                    $9::bigint[], $10::timestamptz[], $11::timestamptz[], $12::text[])
+             AS new (id, order_id, customer_id, status, amount, currency, charge_id, reason, version,
+                     ordered_at, refund_requested_at, refund_error)
+        LEFT JOIN intents ON payment_id = id
+        WHERE abandoned_at IS NULL OR refund_requested_at IS NOT NULL
         "#,
         &column(payments, |payment| payment.id),
         &column(payments, |payment| payment.order_id),
@@ -109,10 +91,13 @@ pub async fn insert_batch(tx: &mut PgConnection, payments: &[Payment]) -> sqlx::
         &column(payments, |payment| payment.charge_id.as_deref()) as _,
         &column(payments, |payment| payment.reason.as_deref()) as _,
         &column(payments, |payment| payment.version),
+        &column(payments, |payment| payment.ordered_at),
+        &column(payments, |payment| payment.refund_requested_at) as _,
+        &column(payments, |payment| payment.refund_error.as_deref()) as _,
     )
     .execute(tx)
     .await?;
-    Ok(inserted.rows_affected() > 0)
+    Ok(inserted.rows_affected() as usize)
 }
 
 /// Stores a payment that [`lock`] has returned. A look-up that has found nothing new leaves the row
@@ -121,7 +106,8 @@ pub async fn update(tx: &mut PgConnection, payment: &Payment) -> sqlx::Result<()
     sqlx::query!(
         r#"
         UPDATE payments
-        SET status = $2, charge_id = $3, reason = $4, refund_error = $5, version = $6, updated_at = now()
+        SET status = $2, charge_id = $3, reason = $4, refund_error = $5, version = $6, refund_requested_at = $7,
+            updated_at = now()
         WHERE id = $1 AND (status, charge_id, reason, refund_error, version) IS DISTINCT FROM ($2, $3, $4, $5, $6)
         "#,
         payment.id,
@@ -130,58 +116,65 @@ pub async fn update(tx: &mut PgConnection, payment: &Payment) -> sqlx::Result<()
         payment.reason,
         payment.refund_error,
         payment.version,
+        payment.refund_requested_at,
     )
     .execute(tx)
     .await?;
     Ok(())
 }
 
-/// Records that the order is cancelled, and that its money must go back. Returns `None` if it has
-/// no payment that holds money.
-///
-/// The flag is true if the gateway may have had a refund request before: from another attempt, or
-/// before a restore.
-pub async fn request_refund(
-    db: &PgPool,
-    order_id: Uuid,
-    cancelled_at: Option<OffsetDateTime>,
-) -> sqlx::Result<Option<(Payment, bool)>> {
-    let is_first = sqlx::query_scalar!(
+/// The result of recording that the money of a payment must go back.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RefundRecord {
+    /// This statement has recorded the request.
+    New,
+    /// The statement has changed no payment.
+    Unchanged,
+}
+
+impl From<PgQueryResult> for RefundRecord {
+    fn from(result: PgQueryResult) -> Self {
+        match result.rows_affected() {
+            0 => Self::Unchanged,
+            _ => Self::New,
+        }
+    }
+}
+
+/// Records that the order is cancelled. Nothing changes if the request is on record already, if the
+/// order has no payment that holds money, or if an operator has written the payment off.
+pub async fn request_refund(db: &PgPool, order_id: Uuid) -> sqlx::Result<RefundRecord> {
+    let updated = sqlx::query!(
         r#"
         UPDATE payments
         SET refund_requested_at = now(), reason = CASE status WHEN 'pending' THEN 'cancelled' END
         WHERE order_id = $1 AND status IN ('pending', 'captured') AND refund_requested_at IS NULL
-        RETURNING $2 > epoch_first_seen_at()
+          AND written_off_at IS NULL
         "#,
         order_id,
-        cancelled_at,
     )
-    .fetch_optional(db)
+    .execute(db)
     .await?;
-    let is_repeat = is_first != Some(Some(true));
-    let payment = find_by_order(db, order_id).await?;
-    let open =
-        payment.filter(|payment| !matches!(payment.status, Status::Declined | Status::Refunded));
-    Ok(open.map(|payment| (payment, is_repeat)))
+    Ok(updated.into())
 }
 
-/// Records that money must go back although nobody has cancelled the order: the payment is past its
-/// deadline, or it is final and the gateway still has the money. Returns false if its status has
-/// changed since it was read.
-pub async fn expire(db: &PgPool, payment: &Payment) -> sqlx::Result<bool> {
+/// Records that the money must go back although nobody has cancelled the order: the payment is past
+/// its deadline, or its charge has appeared after the payment was declined. Nothing changes if the
+/// payment has another status by now.
+pub async fn expire(db: &PgPool, payment: &Payment) -> sqlx::Result<RefundRecord> {
     let updated = sqlx::query!(
         r#"
         UPDATE payments
-        SET refund_requested_at = coalesce(refund_requested_at, now()),
-            reason = coalesce(reason, CASE status WHEN 'pending' THEN 'expired' END)
+        SET refund_requested_at = coalesce(refund_requested_at, now()), reason = coalesce(reason, $3)
         WHERE id = $1 AND status = $2
         "#,
         payment.id,
         payment.status as _,
+        EXPIRED,
     )
     .execute(db)
     .await?;
-    Ok(updated.rows_affected() > 0)
+    Ok(updated.into())
 }
 
 pub async fn lock(tx: &mut PgConnection, id: Uuid) -> sqlx::Result<Payment> {
@@ -189,7 +182,8 @@ pub async fn lock(tx: &mut PgConnection, id: Uuid) -> sqlx::Result<Payment> {
         Row,
         r#"
         SELECT id, order_id, customer_id, status AS "status: Status", amount, currency, charge_id, reason,
-               refund_requested_at, refund_error, version, created_at, updated_at, now() AS "read_at!"
+               refund_requested_at, refund_error, written_off_at, version, ordered_at, created_at, updated_at,
+               now() AS "read_at!"
         FROM payments
         WHERE id = $1
         FOR UPDATE
@@ -206,7 +200,8 @@ pub async fn find(db: &PgPool, id: Uuid) -> sqlx::Result<Option<Payment>> {
         Row,
         r#"
         SELECT id, order_id, customer_id, status AS "status: Status", amount, currency, charge_id, reason,
-               refund_requested_at, refund_error, version, created_at, updated_at, now() AS "read_at!"
+               refund_requested_at, refund_error, written_off_at, version, ordered_at, created_at, updated_at,
+               now() AS "read_at!"
         FROM payments
         WHERE id = $1
         "#,
@@ -217,15 +212,13 @@ pub async fn find(db: &PgPool, id: Uuid) -> sqlx::Result<Option<Payment>> {
     .await
 }
 
-pub async fn find_by_order(
-    db: impl PgExecutor<'_>,
-    order_id: Uuid,
-) -> sqlx::Result<Option<Payment>> {
+pub async fn find_by_order(db: &PgPool, order_id: Uuid) -> sqlx::Result<Option<Payment>> {
     sqlx::query_as!(
         Row,
         r#"
         SELECT id, order_id, customer_id, status AS "status: Status", amount, currency, charge_id, reason,
-               refund_requested_at, refund_error, version, created_at, updated_at, now() AS "read_at!"
+               refund_requested_at, refund_error, written_off_at, version, ordered_at, created_at, updated_at,
+               now() AS "read_at!"
         FROM payments
         WHERE order_id = $1
         "#,

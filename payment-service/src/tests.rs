@@ -35,7 +35,6 @@ async fn inbox() -> (PgPool, TestInbox, OrderCreated) {
         gateway,
         processing_time: timeout,
         deadline: timeout,
-        retention: timeout,
     };
     let handlers = handlers(settlement, &CallLimits::new(timeout, 1));
     let created = OrderCreated {
@@ -85,19 +84,28 @@ async fn a_payment_is_refunded_once() {
 }
 
 #[tokio::test]
-async fn the_response_to_an_older_key_stores_no_payment() {
+async fn a_charge_that_is_abandoned_during_its_call_pays_no_order() {
     let (db, inbox, created) = inbox().await;
-    // As if the charge was refunded and retried by others during the call.
-    let new_key = "CREATE FUNCTION new_key() RETURNS trigger LANGUAGE plpgsql AS
-                       'BEGIN UPDATE charge_intents SET closed_charges = ARRAY[''earlier'']; RETURN NULL; END';
-                   CREATE TRIGGER new_key AFTER INSERT ON charge_intents EXECUTE FUNCTION new_key()";
-    run(&db, new_key).await;
+    let abandon = "CREATE FUNCTION abandon() RETURNS trigger LANGUAGE plpgsql AS
+                       'BEGIN UPDATE charge_intents SET abandoned_at = now(); RETURN NULL; END';
+                   CREATE TRIGGER abandon AFTER INSERT ON charge_intents EXECUTE FUNCTION abandon()";
+    run(&db, abandon).await;
     assert_eq!(
         inbox.deliver(created.order_id, 1, &created).await.unwrap(),
         Outcome::Parked
     );
-    assert!(inbox.errors().await.unwrap()[0].contains("abandoned meanwhile"));
+    assert!(inbox.errors().await.unwrap()[0].contains("abandoned during the call"));
     assert!(event_types(&db).await.is_empty());
+
+    inbox.retry_parked().await.unwrap();
+    let payment = "SELECT status, reason, refund_requested_at IS NOT NULL FROM payments";
+    await_rows(&db, payment, &["pending,expired,t"]).await;
+    await_rows(
+        &db,
+        "SELECT event_type FROM inbox_timeouts",
+        &["CheckPayment"],
+    )
+    .await;
 }
 
 #[tokio::test]
@@ -114,7 +122,7 @@ async fn a_collision_without_another_payment_is_retried() {
     );
 }
 
-/// An operator has stored the payment by hand after a restore.
+/// For example, an operator has stored the payment by hand.
 #[tokio::test]
 async fn an_events_own_payment_is_not_a_second_payment() {
     let (db, inbox, created) = inbox().await;

@@ -7,19 +7,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::Bytes;
-use axum::extract::rejection::BytesRejection;
 use axum::extract::{Extension, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::routing::post;
 use outbox_core::{AppendError, EventContext, Outbox, timeouts};
 use service_kit::AppState;
-use service_kit::http::{Problem, run_detached};
+use service_kit::http::{Problem, RawBody, run_detached};
 use utoipa_axum::router::OpenApiRouter;
 use uuid::Uuid;
 
 use crate::gateway::{Gateway, WebhookError};
 use crate::settlement::CheckPayment;
+use crate::store;
 
 /// The route needs no bearer token, and is no part of the OpenAPI document: only the provider calls
 /// it.
@@ -33,9 +32,8 @@ async fn receive(
     State((state, gateway)): State<(AppState, Arc<dyn Gateway>)>,
     Extension(context): Extension<EventContext>,
     headers: HeaderMap,
-    body: Result<Bytes, BytesRejection>,
+    RawBody(body): RawBody,
 ) -> Result<StatusCode, Problem> {
-    let body = body.map_err(|error| Problem::new(error.status(), "the body cannot be read"))?;
     let payment_id = gateway
         .verify_webhook(&headers, &body)
         .map_err(|error| match error {
@@ -50,12 +48,16 @@ async fn receive(
     Ok(StatusCode::OK)
 }
 
-/// Replaces the payment's timeout, if it has one, with one that is due.
+/// Replaces the payment's timeout, if it has one, with one that is due now.
 async fn check_now(
     outbox: Outbox,
     context: EventContext,
     payment_id: Uuid,
 ) -> Result<(), AppendError> {
+    // The charge is not ours, or the handler that is about to store its payment knows the outcome.
+    if store::find(outbox.pool(), payment_id).await?.is_none() {
+        return Ok(());
+    }
     let mut tx = outbox.begin(&context).await?;
     timeouts::schedule(
         &mut tx,

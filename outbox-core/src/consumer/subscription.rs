@@ -4,7 +4,7 @@ use std::str::FromStr;
 
 use async_nats::jetstream::consumer;
 use async_nats::jetstream::context::ConsumerInfoErrorKind;
-use sqlx::PgPool;
+use sqlx::{PgExecutor, PgPool};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use uuid::Uuid;
@@ -58,6 +58,18 @@ pub enum Start {
     Now,
     /// What the broker has stored since this time, and still has.
     At(OffsetDateTime),
+}
+
+/// How far a subscription has come with an event: see [`Subscription::progress_of`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, sqlx::Type)]
+#[sqlx(type_name = "text", rename_all = "snake_case")]
+pub enum Progress {
+    /// The event has not arrived yet, is in flight, or waits for a retry.
+    Open,
+    /// The event is a dead letter. An operator may still retry it.
+    DeadLetter,
+    /// No handler will get the event again, because it has taken effect or was discarded.
+    Finished,
 }
 
 impl FromStr for Start {
@@ -139,15 +151,17 @@ impl Subscription {
         Ok((info.num_pending, info.num_ack_pending as u64))
     }
 
-    /// Returns for each event, given by id, aggregate and sequence, whether this subscription will
-    /// not handle it any more: it is a dead letter, or its aggregate is past it. A service that
-    /// acts before an event's commit finds what to compensate with it.
-    pub async fn is_finished(
+    /// Returns how far this subscription has come with each event, in the order of `events`. An
+    /// event is given by its id, its aggregate and its sequence.
+    ///
+    /// You need this if your handler acts before its commit, for example by charging a card, and you
+    /// want to find the actions whose events will not commit.
+    pub async fn progress_of(
         &self,
-        db: &PgPool,
+        db: impl PgExecutor<'_>,
         events: &[(Uuid, AggregateId, i64)],
-    ) -> sqlx::Result<Vec<bool>> {
-        sqlx::query_scalar(IS_FINISHED)
+    ) -> sqlx::Result<Vec<Progress>> {
+        sqlx::query_scalar(PROGRESS)
             .bind(&self.durable)
             .bind(&self.stream.source)
             .bind(column(events, |(id, _, _)| *id))
@@ -198,10 +212,14 @@ impl Subscription {
     }
 }
 
-const IS_FINISHED: &str = "
-    SELECT EXISTS (SELECT FROM dead_letters WHERE consumer = $1 AND event_id = event.id) OR coalesce((
-        SELECT last_sequence >= event.sequence FROM inbox_sequences
-        WHERE (consumer, source, aggregate_type, aggregate_id) = ($1, $2, event.type, event.key)
-    ), false)
+const PROGRESS: &str = "
+    SELECT CASE
+        WHEN event.sequence <= (
+            SELECT last_sequence FROM inbox_sequences
+            WHERE (consumer, source, aggregate_type, aggregate_id) = ($1, $2, event.type, event.key)
+        ) THEN 'finished'
+        WHEN EXISTS (SELECT FROM dead_letters WHERE consumer = $1 AND event_id = event.id) THEN 'dead_letter'
+        ELSE 'open'
+    END
     FROM unnest($3::uuid[], $4::text[], $5::text[], $6::bigint[]) WITH ORDINALITY AS event (id, type, key, sequence, index)
     ORDER BY index";

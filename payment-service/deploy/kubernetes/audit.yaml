@@ -1,5 +1,5 @@
-# Compares the gateway's charges with the payments each night. A job that fails has found a difference, or could compare
-# nothing: alert on it, and read its log.
+# Compares the gateway's charges with the payments each night. Alert on a job that fails, and read its log.
+# Exit code 1 means that the audit has found a difference, and 3 that it could not compare.
 apiVersion: batch/v1
 kind: CronJob
 metadata: { name: audit }

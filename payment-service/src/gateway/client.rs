@@ -135,7 +135,7 @@ async fn send_up_to(request: RequestBuilder, max_bytes: usize) -> Result<Respons
         });
     }
     // A proxy also sends 503 when it has lost the response of the server behind it.
-    if status == StatusCode::SERVICE_UNAVAILABLE {
+    if status == StatusCode::SERVICE_UNAVAILABLE && retry_after.is_some() {
         return Err(GatewayError::InDoubt {
             reason: status.to_string(),
             retry_after,

@@ -5,12 +5,13 @@ use reqwest::{Method, StatusCode};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use service_kit::StartError;
+use time::OffsetDateTime;
 use uuid::Uuid;
 
 use super::client::{Client, Response, fetch_page, send};
 use super::{
-    Charge, ChargeRequest, ChargeStatus, Gateway, GatewayConfig, GatewayError, Known, ListedCharge,
-    RefundRequest,
+    Charge, ChargePage, ChargeQuery, ChargeRequest, ChargeStatus, Gateway, GatewayConfig,
+    GatewayError, ListedCharge, PreparedCharges, RefundRequest,
 };
 
 /// A reason is stored, logged and published, so it must stay small.
@@ -22,7 +23,11 @@ pub struct HttpGateway {
 
 #[async_trait]
 impl Gateway for HttpGateway {
-    async fn charge(&self, request: &ChargeRequest) -> Result<Charge, GatewayError> {
+    async fn charge(
+        &self,
+        request: &ChargeRequest,
+        _: &dyn PreparedCharges,
+    ) -> Result<Charge, GatewayError> {
         let mut body = json!({
             "payment_id": request.payment_id,
             "order_id": request.order_id,
@@ -34,33 +39,33 @@ impl Gateway for HttpGateway {
         if let Some(token) = token {
             body["payment_method"] = token.into();
         }
-        let response = self.post("charges", request.key, &body).await?;
+        let response = self.post("charges", request.payment_id, &body).await?;
         let clean = |reason: &str| Some(redact(reason, token));
         check_rejection(&response, clean)?;
         response.json::<ChargeBody>()?.into_charge(clean)
     }
 
-    async fn look_up(&self, payment_id: Uuid, _: Known<'_>) -> Result<Vec<Charge>, GatewayError> {
+    async fn look_up(&self, query: &ChargeQuery<'_>) -> Result<Option<Charge>, GatewayError> {
+        let payment_id = query.payment_id;
         let request = self.client.request(
             Method::GET,
             &["charges"],
             &[("payment_id", &payment_id.to_string())],
         )?;
-        let page: Page = send(request).await?.json()?;
-        // Such a gateway has sent the first page of its list, and the charge may be on a later one.
-        if page
-            .charges
-            .iter()
-            .any(|entry| entry.payment_id != payment_id)
-        {
-            return Err(GatewayError::in_doubt(
-                "GET /charges ignores its parameter payment_id",
-            ));
+        let page: Page<Entry> = send(request).await?.json()?;
+        let mut charges = Vec::new();
+        for entry in page.charges {
+            // Such a gateway has sent the first page of its list, and the charge may be on a later one.
+            if entry.payment_id != payment_id {
+                return Err(GatewayError::in_doubt(
+                    "GET /charges ignores its parameter payment_id",
+                ));
+            }
+            if query.charge_id.is_none_or(|id| id == entry.charge.id) {
+                charges.push(entry.charge.into_charge(only_code)?);
+            }
         }
-        page.charges
-            .into_iter()
-            .map(|entry| entry.charge.into_charge(only_code))
-            .collect()
+        Ok(Charge::furthest(charges))
     }
 
     async fn refund(&self, request: &RefundRequest) -> Result<ChargeStatus, GatewayError> {
@@ -73,58 +78,59 @@ impl Gateway for HttpGateway {
         });
         let response = self.post("refunds", request.key, &body).await?;
         check_rejection(&response, only_code)?;
-        Ok(match response.json()? {
-            RefundBody::Refunded {} => ChargeStatus::Refunded,
-            RefundBody::Pending {} => ChargeStatus::RefundPending,
-            RefundBody::Failed { reason } => ChargeStatus::RefundFailed(
-                reason
-                    .as_deref()
-                    .and_then(only_code)
-                    .unwrap_or("failed".to_owned()),
-            ),
-        })
+        match response.json()? {
+            RefundBody::Refunded {} => Ok(ChargeStatus::Refunded),
+            RefundBody::Pending {} => Ok(ChargeStatus::RefundPending),
+            // The gateway has not accepted the refund, so the service may ask again.
+            RefundBody::Failed { reason } => {
+                let reason = reason.as_deref().and_then(only_code);
+                Err(GatewayError::Rejected(
+                    reason.unwrap_or("failed".to_owned()),
+                ))
+            }
+        }
     }
 
-    async fn list(&self) -> Result<Option<Vec<ListedCharge>>, GatewayError> {
-        let mut charges = Vec::new();
-        let mut after: Option<String> = None;
-        loop {
-            let cursor = after.as_deref().map(|after| ("after", after));
-            let response = fetch_page(self.client.request(
-                Method::GET,
-                &["charges"],
-                cursor.as_slice(),
-            )?)
-            .await?;
-            if let StatusCode::NOT_FOUND
-            | StatusCode::METHOD_NOT_ALLOWED
-            | StatusCode::NOT_IMPLEMENTED = response.status
-            {
-                return Ok(None);
-            }
-            let page: Page = response.json()?;
-            for Entry {
-                charge,
-                payment_id,
-                order_id,
-                amount,
-                currency,
-            } in page.charges
-            {
-                charges.push(ListedCharge {
-                    charge: charge.into_charge(only_code)?,
-                    payment_id,
-                    order_id,
-                    amount,
-                    currency,
-                });
-            }
-            // A repeated cursor would never end.
-            if page.next.is_none() || page.next == after {
-                return Ok(Some(charges));
-            }
-            after = page.next;
+    async fn list(
+        &self,
+        since: OffsetDateTime,
+        cursor: Option<&str>,
+    ) -> Result<Option<ChargePage>, GatewayError> {
+        let since = since.unix_timestamp().max(0).to_string();
+        let mut query = vec![("since", &*since)];
+        query.extend(cursor.map(|after| ("after", after)));
+        let response = fetch_page(self.client.request(Method::GET, &["charges"], &query)?).await?;
+        let has_no_list = matches!(
+            response.status,
+            StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED | StatusCode::NOT_IMPLEMENTED
+        );
+        if has_no_list && cursor.is_none() {
+            return Ok(None);
         }
+        let page: Page<Value> = response.json()?;
+        let mut charges = Vec::new();
+        // The account may also have charges that are not ours, in any shape.
+        let is_ours = |entry: &&Value| {
+            ["payment_id", "order_id"]
+                .iter()
+                .all(|id| Uuid::deserialize(&entry[id]).is_ok())
+        };
+        for entry in page.charges.iter().filter(is_ours) {
+            let entry = Entry::deserialize(entry).map_err(|_| {
+                GatewayError::in_doubt("invalid response: a listed charge is incomplete")
+            })?;
+            charges.push(ListedCharge {
+                charge: entry.charge.into_charge(only_code)?,
+                payment_id: entry.payment_id,
+                order_id: entry.order_id,
+                amount: entry.amount,
+                currency: entry.currency,
+            });
+        }
+        Ok(Some(ChargePage {
+            charges,
+            next: page.next,
+        }))
     }
 }
 
@@ -253,8 +259,8 @@ enum RefundBody {
 }
 
 #[derive(Deserialize)]
-struct Page {
-    charges: Vec<Entry>,
+struct Page<T> {
+    charges: Vec<T>,
     next: Option<String>,
 }
 

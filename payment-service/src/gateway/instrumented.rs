@@ -3,12 +3,13 @@
 use async_trait::async_trait;
 use axum::http::HeaderMap;
 use outbox_core::telemetry::TRACE;
+use time::OffsetDateTime;
 use tracing::Instrument;
 use uuid::Uuid;
 
 use super::{
-    Charge, ChargeRequest, ChargeStatus, Gateway, GatewayError, Known, ListedCharge, RefundRequest,
-    WebhookError,
+    Charge, ChargePage, ChargeQuery, ChargeRequest, ChargeStatus, Gateway, GatewayError,
+    PreparedCharges, RefundRequest, WebhookError,
 };
 use crate::metrics::GATEWAY_CALLS;
 
@@ -16,22 +17,24 @@ pub struct Instrumented(pub Box<dyn Gateway>);
 
 #[async_trait]
 impl Gateway for Instrumented {
-    async fn charge(&self, request: &ChargeRequest) -> Result<Charge, GatewayError> {
-        observe("charge", self.0.charge(request), |charge| {
-            match charge.status {
+    async fn charge(
+        &self,
+        request: &ChargeRequest,
+        prepared: &dyn PreparedCharges,
+    ) -> Result<Charge, GatewayError> {
+        observe(
+            "charge",
+            self.0.charge(request, prepared),
+            |charge| match charge.status {
                 ChargeStatus::Declined(_) => "declined",
                 _ => "done",
-            }
-        })
+            },
+        )
         .await
     }
 
-    async fn look_up(
-        &self,
-        payment_id: Uuid,
-        known: Known<'_>,
-    ) -> Result<Vec<Charge>, GatewayError> {
-        observe("look_up", self.0.look_up(payment_id, known), |_| "done").await
+    async fn look_up(&self, query: &ChargeQuery<'_>) -> Result<Option<Charge>, GatewayError> {
+        observe("look_up", self.0.look_up(query), |_| "done").await
     }
 
     async fn refund(&self, request: &RefundRequest) -> Result<ChargeStatus, GatewayError> {
@@ -42,8 +45,16 @@ impl Gateway for Instrumented {
         .await
     }
 
-    async fn list(&self) -> Result<Option<Vec<ListedCharge>>, GatewayError> {
-        self.0.list().await
+    async fn list(
+        &self,
+        since: OffsetDateTime,
+        cursor: Option<&str>,
+    ) -> Result<Option<ChargePage>, GatewayError> {
+        self.0.list(since, cursor).await
+    }
+
+    fn warning(&self) -> Option<&'static str> {
+        self.0.warning()
     }
 
     fn verify_webhook(

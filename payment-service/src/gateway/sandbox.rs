@@ -7,7 +7,10 @@ use async_trait::async_trait;
 use hashlink::LruCache;
 use uuid::Uuid;
 
-use super::{Charge, ChargeRequest, ChargeStatus, Gateway, GatewayError, Known, RefundRequest};
+use super::{
+    Charge, ChargeQuery, ChargeRequest, ChargeStatus, Gateway, GatewayError, PreparedCharges,
+    RefundRequest,
+};
 
 /// Amounts that end in these digits are declined.
 const DECLINED_ENDING: i64 = 13;
@@ -33,7 +36,11 @@ struct Entry {
 
 #[async_trait]
 impl Gateway for Sandbox {
-    async fn charge(&self, request: &ChargeRequest) -> Result<Charge, GatewayError> {
+    async fn charge(
+        &self,
+        request: &ChargeRequest,
+        _: &dyn PreparedCharges,
+    ) -> Result<Charge, GatewayError> {
         if let Some(charge) = self
             .find(request.payment_id)
             .filter(|charge| charge.status.may_hold_money())
@@ -54,17 +61,16 @@ impl Gateway for Sandbox {
         })
     }
 
-    async fn look_up(
-        &self,
-        payment_id: Uuid,
-        known: Known<'_>,
-    ) -> Result<Vec<Charge>, GatewayError> {
-        let id = id_of(payment_id);
-        let uncached = matches!(known, Known::Id(known) if known == id).then_some(Charge {
+    async fn look_up(&self, query: &ChargeQuery<'_>) -> Result<Option<Charge>, GatewayError> {
+        let id = id_of(query.payment_id);
+        if query.charge_id.is_some_and(|known| known != id) {
+            return Ok(None);
+        }
+        let uncached = query.charge_id.map(|_| Charge {
             id,
             status: ChargeStatus::Captured,
         });
-        Ok(self.find(payment_id).or(uncached).into_iter().collect())
+        Ok(self.find(query.payment_id).or(uncached))
     }
 
     async fn refund(&self, request: &RefundRequest) -> Result<ChargeStatus, GatewayError> {
@@ -81,6 +87,10 @@ impl Gateway for Sandbox {
         };
         self.store(request.payment_id, &status);
         Ok(status)
+    }
+
+    fn warning(&self) -> Option<&'static str> {
+        Some("PAYMENT_GATEWAY_URL is sandbox: it approves payments and moves no money")
     }
 }
 

@@ -1,31 +1,33 @@
 //! Stripe, through its PaymentIntents API: <https://docs.stripe.com/api/payment_intents>.
 //!
-//! A charge is one PaymentIntent, and takes two calls. The first creates the intent, which moves no
-//! money. The service stores its id, and the second call confirms it. Stripe lets an intent succeed
-//! only once, so a repeated confirmation is harmless, whatever has become of an idempotency key.
+//! A charge is one PaymentIntent, and takes two requests. The first request creates the intent, which
+//! moves no money. The adapter has the service store the intent's id, and the second request confirms
+//! the intent. Stripe lets an intent succeed only once, so a repeated confirmation is harmless,
+//! whatever has become of an idempotency key.
 //!
 //! docs/gateway.md says which parts have never run against Stripe itself.
 
-use std::time::{Duration, SystemTime};
+mod api;
+mod objects;
+mod search;
+mod webhook;
 
 use async_trait::async_trait;
-use reqwest::header::{CONTENT_TYPE, HeaderMap};
-use reqwest::{Method, RequestBuilder, StatusCode};
-use ring::hmac;
-use serde::Deserialize;
-use serde::de::DeserializeOwned;
+use reqwest::StatusCode;
+use reqwest::header::HeaderMap;
 use serde_json::Value;
 use service_kit::StartError;
+use time::OffsetDateTime;
 use uuid::Uuid;
 
-use super::client::{API_KEY_SETTING, Client, Response, fetch_page, optional_secret, send};
+use self::api::{Api, parse};
+use self::objects::{ApiError, Intent};
+use self::search::IntentSearch;
+use super::client::{API_KEY_SETTING, Client, Response, optional_secret, send};
 use super::{
-    Charge, ChargeRequest, ChargeStatus, Gateway, GatewayConfig, GatewayError, Known, ListedCharge,
-    RefundRequest, URL_SETTING, WebhookError,
+    Charge, ChargePage, ChargeQuery, ChargeRequest, ChargeStatus, Gateway, GatewayConfig,
+    GatewayError, ListedCharge, PreparedCharges, RefundRequest, URL_SETTING, WebhookError,
 };
-
-/// Without it, the account's default version would decide the shape of the responses.
-const API_VERSION: &str = "2024-06-20";
 
 /// An intent says `succeeded` even after a refund. Only the refunds of its charge show where the
 /// money is.
@@ -36,167 +38,122 @@ const WITH_REFUNDS: (&str, &str) = ("expand[]", "latest_charge.refunds");
 /// <https://docs.stripe.com/currencies#special-cases>.
 const OTHER_MINOR_UNITS: [&str; 3] = ["ISK", "MGA", "UGX"];
 
-/// How far Stripe's search can be behind: <https://docs.stripe.com/search#data-freshness>.
-const SEARCH_LAG: Duration = Duration::from_hours(1);
-
-/// The difference between Stripe's clock and ours that is tolerated, and so the age of a webhook
-/// that is accepted.
-const CLOCK_TOLERANCE: Duration = Duration::from_mins(5);
-
 const WEBHOOK_SECRET_SETTING: &str = "GATEWAY_WEBHOOK_SECRET";
 
 pub struct Stripe {
-    client: Client,
+    api: Api,
+    search: IntentSearch,
     webhook_secret: Option<String>,
 }
 
 #[async_trait]
 impl Gateway for Stripe {
-    async fn charge(&self, request: &ChargeRequest) -> Result<Charge, GatewayError> {
-        let intent = match &request.charge_id {
-            None => self.create(request).await?,
-            Some(id) => self.confirm(id).await?,
+    async fn charge(
+        &self,
+        request: &ChargeRequest,
+        prepared: &dyn PreparedCharges,
+    ) -> Result<Charge, GatewayError> {
+        let id = match &request.prepared_id {
+            Some(id) => id.clone(),
+            None => self.create(request).await?.id,
         };
-        intent.to_charge()
+        // Two instances may have created one intent each. Both confirm the one that is stored first.
+        let id = prepared.choose(request.payment_id, &id).await?;
+        self.confirm(&id).await
     }
 
-    async fn look_up(
-        &self,
-        payment_id: Uuid,
-        known: Known<'_>,
-    ) -> Result<Vec<Charge>, GatewayError> {
-        let ids = match known {
-            Known::Id(id) => vec![id.to_owned()],
-            // There may be an intent, but it will never move money. Finding it would take many
-            // requests.
-            Known::Unconfirmed => Vec::new(),
-            Known::Nothing => self.find_ids(payment_id).await?,
+    async fn look_up(&self, query: &ChargeQuery<'_>) -> Result<Option<Charge>, GatewayError> {
+        let ids = match (query.charge_id, query.unrecorded_until) {
+            (Some(id), _) => vec![id.to_owned()],
+            (None, Some(until)) => self.search.find(&self.api, query.payment_id, until).await?,
+            // An earlier call may have created an intent. But no id is stored, so nobody has
+            // confirmed that intent, and nobody will.
+            (None, None) => Vec::new(),
         };
         let mut charges = Vec::new();
         for id in ids {
-            charges.push(self.retrieve(&id).await?.to_charge()?);
+            let response = self.fetch(&id).await?;
+            if response.status != StatusCode::NOT_FOUND {
+                charges.push(self.conclude(parse(&response)?).await?);
+            }
         }
-        Ok(charges)
+        Ok(Charge::furthest(charges))
     }
 
     async fn refund(&self, request: &RefundRequest) -> Result<ChargeStatus, GatewayError> {
-        let id = &*request.charge_id;
-        let intent = self.retrieve(id).await?;
-        let response = match intent.to_charge()?.status {
-            // A bank is at work, and Stripe cannot stop it. The service asks again, and then
-            // refunds.
-            ChargeStatus::Pending if intent.status == "processing" => {
-                return Ok(ChargeStatus::Pending);
-            }
-            ChargeStatus::Created | ChargeStatus::Pending => {
-                send(self.post(&["payment_intents", id, "cancel"], &[WITH_REFUNDS])?).await?
-            }
-            ChargeStatus::Captured | ChargeStatus::RefundFailed(_) => {
-                // Webhooks about the refund carry its metadata, not that of the intent.
-                let form = [
-                    ("payment_intent", id),
-                    ("metadata[payment_id]", &request.payment_id.to_string()),
-                ];
-                send(
-                    self.post(&["refunds"], &form)?
-                        .header("Idempotency-Key", request.key.to_string()),
-                )
-                .await?
-            }
-            done => return Ok(done),
+        let intent = self.retrieve(&request.charge_id).await?;
+        let intent = match intent.to_charge()?.status {
+            // A bank is at work, and Stripe cannot stop it. The service asks again, and then refunds.
+            ChargeStatus::Pending if intent.status == "processing" => intent,
+            ChargeStatus::Prepared | ChargeStatus::Pending => self.cancel(&intent.id).await?,
+            ChargeStatus::Captured => self.create_refund(request).await?,
+            // Also after a failed refund: another refund to the same card would fail too.
+            _ => intent,
         };
-        if let Some(error) = ApiError::of(&response) {
-            return Err(if error.is_about_request(&response) {
-                error.rejected()
-            } else {
-                error.in_doubt(&response)
-            });
-        }
-        // The response may be a replay, so the intent has the last word.
-        parse::<Value>(&response)?;
-        Ok(self.retrieve(id).await?.to_charge()?.status)
+        Ok(intent.to_charge()?.status)
     }
 
-    async fn list(&self) -> Result<Option<Vec<ListedCharge>>, GatewayError> {
+    async fn list(
+        &self,
+        since: OffsetDateTime,
+        cursor: Option<&str>,
+    ) -> Result<Option<ChargePage>, GatewayError> {
+        let since = since.unix_timestamp().try_into().unwrap_or(0);
+        let with_refunds = [("expand[]", "data.latest_charge.refunds")];
+        let page = self.api.list_intents(&with_refunds, cursor).await?;
         let mut charges = Vec::new();
-        self.scan(&[("expand[]", "data.latest_charge.refunds")], 0, |intent| {
-            // The account may have other intents too.
-            if let (Some(payment_id), Some(order_id)) = (
-                intent.metadata_id("payment_id"),
-                intent.metadata_id("order_id"),
-            ) {
-                let currency = intent.currency.to_uppercase();
+        for intent in page.intents.iter().filter(|intent| intent.created >= since) {
+            // The account may also have intents that are not ours.
+            if let Some(payment_id) = intent.metadata_id("payment_id")
+                && let Some(order_id) = intent.metadata_id("order_id")
+            {
                 charges.push(ListedCharge {
                     charge: intent.to_charge()?,
                     payment_id,
                     order_id,
                     amount: intent.amount,
-                    currency,
+                    currency: intent.currency.to_uppercase(),
                 });
             }
-            Ok(())
-        })
-        .await?;
-        Ok(Some(charges))
+        }
+        let next = page.next.filter(|_| page.complete_after >= since);
+        Ok(Some(ChargePage { charges, next }))
     }
 
-    /// <https://docs.stripe.com/webhooks#verify-manually>
     fn verify_webhook(
         &self,
         headers: &HeaderMap,
         body: &[u8],
     ) -> Result<Option<Uuid>, WebhookError> {
-        let key = self
-            .webhook_secret()
-            .ok()
-            .flatten()
-            .ok_or(WebhookError::NotConfigured)?;
-        let key = hmac::Key::new(hmac::HMAC_SHA256, key.as_bytes());
-        let header = headers
-            .get("Stripe-Signature")
-            .and_then(|value| value.to_str().ok())
-            .unwrap_or_default();
-        let values = |name: &'static str| {
-            header
-                .split(',')
-                .filter_map(move |pair| pair.trim().strip_prefix(name))
-        };
+        let secret = self.webhook_secret().ok().flatten();
+        webhook::verify(&secret.ok_or(WebhookError::NotConfigured)?, headers, body)
+    }
 
-        // The signature covers the time, so a replay cannot alter it. While a secret is rolled,
-        // there are two.
-        let time = values("t=").next().ok_or(WebhookError::InvalidSignature)?;
-        let signed = [time.as_bytes(), b".", body].concat();
-        let mut signatures = values("v1=").filter_map(|signature| hex::decode(signature).ok());
-        if !signatures.any(|signature| hmac::verify(&key, &signed, &signature).is_ok()) {
-            return Err(WebhookError::InvalidSignature);
-        }
-        let time: u64 = time.parse().map_err(|_| WebhookError::InvalidSignature)?;
-        if unix_time().abs_diff(time) > CLOCK_TOLERANCE.as_secs() {
-            return Err(WebhookError::Expired);
-        }
-
-        // Intents, their charges and our refunds all have this field.
-        let event: Value = serde_json::from_slice(body).unwrap_or_default();
-        Ok(event["data"]["object"]["metadata"]["payment_id"]
-            .as_str()
-            .and_then(|id| id.parse().ok()))
+    fn warning(&self) -> Option<&'static str> {
+        let key = self.api.client.api_key().ok()??;
+        (key.starts_with("sk_test_") || key.starts_with("rk_test_")).then_some(
+            "GATEWAY_API_KEY is a test key of Stripe: it moves no money, and declines every real card",
+        )
     }
 }
 
 impl Stripe {
     pub fn new(config: &GatewayConfig) -> Result<Self, StartError> {
         let stripe = Self {
-            client: Client::new(config)?,
+            api: Api {
+                client: Client::new(config)?,
+            },
+            search: IntentSearch::default(),
             webhook_secret: config.webhook_secret.clone(),
         };
-        if stripe.client.api_key()?.is_none() {
+        if stripe.api.client.api_key()?.is_none() {
             return Err(StartError::setting(
                 API_KEY_SETTING,
                 "is required for Stripe",
             ));
         }
         // Under a wrong path every request would get 404, which reads as an unknown payment method.
-        if stripe.client.base_url()?.path() != "/" {
+        if stripe.api.client.base_url()?.path() != "/" {
             return Err(StartError::setting(
                 URL_SETTING,
                 "must have no path, as in stripe+https://api.stripe.com",
@@ -237,10 +194,19 @@ impl Stripe {
                     .unwrap_or_default(),
             ),
         ];
-        let create = self
-            .post(&["payment_intents"], &form)?
-            .header("Idempotency-Key", request.key.to_string());
-        let response = send(create).await?;
+        // Stripe replays the first response to a key for a day, even an error. A create moves no
+        // money, so after such an error the adapter simply takes another key. The first two keys
+        // follow from the payment, so that a repeated call usually gets the same intent.
+        let send_with = async |key: Uuid| {
+            let create = self.api.post(&["payment_intents"], &form)?;
+            send(create.header("Idempotency-Key", key.to_string())).await
+        };
+        let mut response = send_with(request.payment_id).await?;
+        for key in [Uuid::new_v5(&request.payment_id, b"create"), Uuid::new_v4()] {
+            if may_be_replayed_fault(&response) {
+                response = send_with(key).await?;
+            }
+        }
         match ApiError::of(&response) {
             // The payment method is the only object that the request refers to.
             Some(_) if response.status == StatusCode::NOT_FOUND => {
@@ -251,296 +217,96 @@ impl Stripe {
         }
     }
 
-    /// It has no idempotency key, so that Stripe cannot replay a 500 for a day.
-    async fn confirm(&self, id: &str) -> Result<Intent, GatewayError> {
-        let response =
-            send(self.post(&["payment_intents", id, "confirm"], &[WITH_REFUNDS])?).await?;
+    /// The request has no idempotency key, so that Stripe cannot replay a 500 for a day.
+    async fn confirm(&self, id: &str) -> Result<Charge, GatewayError> {
+        let path = ["payment_intents", id, "confirm"];
+        let response = send(self.api.post(&path, &[WITH_REFUNDS])?).await?;
+        let Some(error) = ApiError::of(&response).filter(|error| error.is_about_request(&response))
+        else {
+            return self.conclude(parse(&response)?).await;
+        };
+        // A decline is an error here, and so is a second confirmation. The intent says which it was.
+        let intent = self.retrieve(id).await?;
+        match &*intent.status {
+            "requires_confirmation" if error.is_about_order() => {
+                self.decline(id, error.reason()).await
+            }
+            "requires_confirmation" => Err(error.in_doubt(&response)),
+            _ => self.conclude(intent).await,
+        }
+    }
+
+    /// Returns the charge that the intent stands for. An intent whose payment has failed is declined.
+    async fn conclude(&self, intent: Intent) -> Result<Charge, GatewayError> {
+        if intent.status != "requires_payment_method" {
+            return intent.to_charge();
+        }
+        self.decline(&intent.id, intent.failure().unwrap_or("declined"))
+            .await
+    }
+
+    /// Cancels the intent, and only then reports it as declined. Without the cancellation:
+    ///
+    /// 1. The customer fails 3-D Secure, and the service declines the order.
+    /// 2. The customer's page is still open, and pays the same intent with another card.
+    /// 3. Stripe has the money of a declined order.
+    ///
+    /// If the customer is faster than the cancellation, the charge is captured and pays the order.
+    async fn decline(&self, id: &str, reason: &str) -> Result<Charge, GatewayError> {
+        let mut charge = self.cancel(id).await?.to_charge()?;
+        if let ChargeStatus::Declined(own_reason) = &mut charge.status {
+            reason.clone_into(own_reason);
+        }
+        Ok(charge)
+    }
+
+    /// Returns the intent as it is afterwards: cancelled, or too far along to be cancelled.
+    async fn cancel(&self, id: &str) -> Result<Intent, GatewayError> {
+        let path = ["payment_intents", id, "cancel"];
+        let response = send(self.api.post(&path, &[WITH_REFUNDS])?).await?;
         let Some(error) = ApiError::of(&response).filter(|error| error.is_about_request(&response))
         else {
             return parse(&response);
         };
-        // A decline is an error here, and so is a second confirmation. The intent says which it
-        // was.
         let intent = self.retrieve(id).await?;
         match &*intent.status {
-            "requires_confirmation" if error.is_about_order() => Err(error.rejected()),
-            "requires_confirmation" => Err(error.in_doubt(&response)),
-            _ => Ok(intent),
+            "canceled" | "processing" | "succeeded" => Ok(intent),
+            _ => Err(error.in_doubt(&response)),
         }
+    }
+
+    /// Returns the intent as it is afterwards.
+    async fn create_refund(&self, request: &RefundRequest) -> Result<Intent, GatewayError> {
+        // Webhooks about the refund carry its metadata, and not that of the intent.
+        let form = [
+            ("payment_intent", &*request.charge_id),
+            ("metadata[payment_id]", &request.payment_id.to_string()),
+        ];
+        let create = self.api.post(&["refunds"], &form)?;
+        let response = send(create.header("Idempotency-Key", request.key.to_string())).await?;
+        if let Some(error) =
+            ApiError::of(&response).filter(|error| error.is_about_request(&response))
+        {
+            return Err(error.rejected());
+        }
+        // The response may be a replay, so the intent has the last word.
+        parse::<Value>(&response)?;
+        self.retrieve(&request.charge_id).await
     }
 
     async fn retrieve(&self, id: &str) -> Result<Intent, GatewayError> {
-        parse(&send(self.request(Method::GET, &["payment_intents", id], &[WITH_REFUNDS])?).await?)
+        parse(&self.fetch(id).await?)
     }
 
-    /// Finds the intents of a payment by their metadata. The search may lack the newest ones, so
-    /// the list covers those. Where there is no search, as for accounts in India, the list covers
-    /// all that are younger than the order.
-    async fn find_ids(&self, payment_id: Uuid) -> Result<Vec<String>, GatewayError> {
-        // A payment has the id of its `OrderCreated`, a UUIDv7.
-        let ordered_at = payment_id
-            .get_timestamp()
-            .map_or(0, |time| time.to_unix().0);
-        let query = format!("metadata['payment_id']:'{payment_id}'");
-        let response = send(self.request(
-            Method::GET,
-            &["payment_intents", "search"],
-            &[("query", &query)],
-        )?)
-        .await?;
-        let (found, since) = match response.status {
-            StatusCode::BAD_REQUEST | StatusCode::NOT_FOUND => (Vec::new(), ordered_at),
-            _ => (
-                parse::<List<Intent>>(&response)?.data,
-                ordered_at.max(unix_time() - SEARCH_LAG.as_secs()),
-            ),
-        };
-        let mut ids: Vec<String> = found.iter().map(|intent| intent.id.clone()).collect();
-        if found.iter().any(|intent| {
-            matches!(
-                &*intent.status,
-                "succeeded" | "processing" | "requires_action"
-            )
-        }) {
-            return Ok(ids);
-        }
-        self.scan(
-            &[],
-            since.saturating_sub(CLOCK_TOLERANCE.as_secs()),
-            |intent| {
-                if intent.metadata_id("payment_id") == Some(payment_id) && !ids.contains(&intent.id)
-                {
-                    ids.push(intent.id);
-                }
-                Ok(())
-            },
-        )
-        .await?;
-        Ok(ids)
-    }
-
-    /// Visits at least the intents that were created after the Unix time `since`.
-    async fn scan(
-        &self,
-        query: &[(&str, &str)],
-        since: u64,
-        mut visit: impl FnMut(Intent) -> Result<(), GatewayError> + Send,
-    ) -> Result<(), GatewayError> {
-        let mut after: Option<String> = None;
-        loop {
-            let mut query = [query, &[("limit", "100")]].concat();
-            query.extend(after.as_deref().map(|id| ("starting_after", id)));
-            let request = self.request(Method::GET, &["payment_intents"], &query)?;
-            let page: List<Intent> = parse(&fetch_page(request).await?)?;
-            let (Some(first), Some(last)) = (page.data.first(), page.data.last()) else {
-                return Ok(());
-            };
-            // Stripe lists the newest first, and localstripe the oldest.
-            let is_past = last.created < since && last.created < first.created;
-            after = Some(last.id.clone());
-            page.data.into_iter().try_for_each(&mut visit)?;
-            if is_past || !page.has_more {
-                return Ok(());
-            }
-        }
-    }
-
-    fn request(
-        &self,
-        method: Method,
-        path: &[&str],
-        query: &[(&str, &str)],
-    ) -> Result<RequestBuilder, GatewayError> {
-        Ok(self
-            .client
-            .request(method, &[&["v1"], path].concat(), query)?
-            .header("Stripe-Version", API_VERSION))
-    }
-
-    fn post(&self, path: &[&str], form: &[(&str, &str)]) -> Result<RequestBuilder, GatewayError> {
-        let body = serde_urlencoded::to_string(form).map_err(GatewayError::in_doubt)?;
-        Ok(self
-            .request(Method::POST, path, &[])?
-            .header(CONTENT_TYPE, "application/x-www-form-urlencoded")
-            .body(body))
+    async fn fetch(&self, id: &str) -> Result<Response, GatewayError> {
+        send(self.api.get(&["payment_intents", id], &[WITH_REFUNDS])?).await
     }
 }
 
-fn parse<T: DeserializeOwned>(response: &Response) -> Result<T, GatewayError> {
-    match ApiError::of(response) {
-        Some(error) => Err(error.in_doubt(response)),
-        None => response.json(),
-    }
-}
-
-fn unix_time() -> u64 {
-    SystemTime::UNIX_EPOCH
-        .elapsed()
-        .unwrap_or_default()
-        .as_secs()
-}
-
-#[derive(Deserialize)]
-struct List<T> {
-    data: Vec<T>,
-    has_more: bool,
-}
-
-#[derive(Deserialize)]
-struct Intent {
-    id: String,
-    status: String,
-    amount: i64,
-    currency: String,
-    created: u64,
-    #[serde(default)]
-    metadata: Value,
-    last_payment_error: Option<ApiError>,
-    /// An id, unless the request has expanded it.
-    #[serde(default)]
-    latest_charge: Value,
-}
-
-impl Intent {
-    /// <https://docs.stripe.com/payments/paymentintents/lifecycle>
-    fn to_charge(&self) -> Result<Charge, GatewayError> {
-        let status = match &*self.status {
-            "requires_confirmation" => ChargeStatus::Created,
-            "requires_action" | "requires_capture" | "processing" => ChargeStatus::Pending,
-            "succeeded" => self.status_of_refunds()?,
-            // A failed attempt detaches the payment method, and the service attaches no other.
-            "requires_payment_method" => ChargeStatus::Declined(
-                self.last_payment_error
-                    .as_ref()
-                    .map_or("declined", ApiError::reason)
-                    .to_owned(),
-            ),
-            "canceled" => ChargeStatus::Declined("cancelled".to_owned()),
-            other => {
-                return Err(GatewayError::in_doubt(format!(
-                    "the intent has the unknown status {other:?}"
-                )));
-            }
-        };
-        Ok(Charge {
-            id: self.id.clone(),
-            status,
-        })
-    }
-
-    /// A charge that somebody has refunded in part counts as captured.
-    fn status_of_refunds(&self) -> Result<ChargeStatus, GatewayError> {
-        let refunds = List::<Refund>::deserialize(&self.latest_charge["refunds"])
-            .map_err(|_| GatewayError::in_doubt("invalid response: the intent lacks its refunds"))?
-            .data;
-        let total = |statuses: &[&str]| -> i64 {
-            refunds
-                .iter()
-                .filter(|refund| statuses.contains(&&*refund.status))
-                .map(|refund| refund.amount)
-                .sum()
-        };
-        if total(&["succeeded"]) >= self.amount {
-            return Ok(ChargeStatus::Refunded);
-        }
-        if total(&["succeeded", "pending", "requires_action"]) >= self.amount {
-            return Ok(ChargeStatus::RefundPending);
-        }
-        Ok(
-            match refunds
-                .iter()
-                .find(|refund| matches!(&*refund.status, "failed" | "canceled"))
-            {
-                Some(refund) => ChargeStatus::RefundFailed(
-                    refund
-                        .failure_reason
-                        .clone()
-                        .unwrap_or(refund.status.clone()),
-                ),
-                None => ChargeStatus::Captured,
-            },
-        )
-    }
-
-    fn metadata_id(&self, name: &str) -> Option<Uuid> {
-        self.metadata[name].as_str()?.parse().ok()
-    }
-}
-
-#[derive(Deserialize)]
-struct Refund {
-    amount: i64,
-    status: String,
-    failure_reason: Option<String>,
-}
-
-/// <https://docs.stripe.com/api/errors>. Its message is never passed on, because it can quote the payment method or the key.
-#[derive(Deserialize)]
-struct ApiError {
-    #[serde(rename = "type")]
-    kind: Option<String>,
-    code: Option<String>,
-    decline_code: Option<String>,
-    param: Option<String>,
-    message: Option<String>,
-}
-
-impl ApiError {
-    fn of(response: &Response) -> Option<Self> {
-        let body: Value = serde_json::from_slice(&response.body)
-            .ok()
-            .filter(|_| !response.status.is_success())?;
-        Self::deserialize(&body["error"]).ok()
-    }
-
-    /// Stripe has understood the request and refuses it, as opposed to our key, a conflict or an
-    /// outage.
-    fn is_about_request(&self, response: &Response) -> bool {
-        matches!(
-            response.status,
-            StatusCode::BAD_REQUEST | StatusCode::PAYMENT_REQUIRED
-        ) && self.kind.as_deref() != Some("idempotency_error")
-    }
-
-    /// The customer's input is at fault. Stripe also sends 400 for an account that is not
-    /// activated, and that must decline nothing.
-    fn is_about_order(&self) -> bool {
-        self.kind.as_deref() == Some("card_error")
-            || matches!(
-                self.param.as_deref(),
-                Some("amount" | "currency" | "payment_method")
-            )
-            || matches!(
-                self.code.as_deref(),
-                Some("amount_too_small" | "amount_too_large")
-            )
-            || self.is_used_payment_method()
-    }
-
-    /// A payment method without a Stripe customer pays only once. That error has no code, and names
-    /// no parameter.
-    fn is_used_payment_method(&self) -> bool {
-        self.message
-            .as_deref()
-            .is_some_and(|text| text.contains("PaymentMethod") && text.contains("previously used"))
-    }
-
-    fn reason(&self) -> &str {
-        if self.is_used_payment_method() {
-            return "payment_method_already_used";
-        }
-        let candidates = [&self.decline_code, &self.code, &self.kind];
-        candidates
-            .into_iter()
-            .find_map(Option::as_deref)
-            .unwrap_or("declined")
-    }
-
-    fn rejected(&self) -> GatewayError {
-        GatewayError::Rejected(self.reason().to_owned())
-    }
-
-    fn in_doubt(&self, response: &Response) -> GatewayError {
-        GatewayError::in_doubt(format!("{}: {}", response.status, self.reason()))
-    }
+/// Returns true for an error that Stripe stores under its idempotency key, and that the order has not
+/// caused.
+fn may_be_replayed_fault(response: &Response) -> bool {
+    let is_about_order = ApiError::of(response).is_some_and(|error| error.is_about_order());
+    response.status.is_server_error()
+        || (response.status == StatusCode::BAD_REQUEST && !is_about_order)
 }

@@ -28,6 +28,13 @@ async fn random_faults_lose_and_duplicate_nothing() {
 
 #[tokio::test]
 #[ignore = "long drill"]
+async fn random_faults_with_stripe_lose_no_money() {
+    // An odd seed uses the fake Stripe. This one also has the long deadline.
+    assert_guarantees_hold(507).await;
+}
+
+#[tokio::test]
+#[ignore = "long drill"]
 async fn random_faults_at_new_times_lose_and_duplicate_nothing() {
     assert_guarantees_hold(fastrand::u64(..1_000_000)).await;
 }

@@ -25,6 +25,9 @@ const ALERT_TIMEOUT: Duration = Duration::from_secs(240);
 /// An amount for which the gateway is down.
 const UNAVAILABLE: i64 = 503;
 
+/// An amount that the gateway declines.
+const DECLINED: i64 = 402;
+
 /// The rules with two seconds in place of each minute. Thresholds stay.
 fn accelerate(rules: &str) -> String {
     let words = rules.split_inclusive(|c: char| !c.is_ascii_alphanumeric());
@@ -92,6 +95,7 @@ impl Fixture {
     async fn start() -> Self {
         let gateway = MockGateway::start(|call| match call.amount() {
             UNAVAILABLE => Reply::Status(503),
+            DECLINED => Reply::Declined("generic_decline"),
             _ if call.is_refund() => Reply::Rejected("account_closed"),
             _ => Reply::Done,
         })
@@ -256,6 +260,14 @@ impl Fixture {
         self.fires("InboxBacklog", "payment-service").await;
     }
 
+    /// As with a test key in production.
+    async fn decline_charges(&self) {
+        for _ in 0..20 {
+            self.pair.place(DECLINED, "EUR").await;
+        }
+        self.fires("PaymentsDeclined", "payment-service").await;
+    }
+
     /// An order is cancelled, and the gateway does not return its money.
     async fn reject_refund(&self) {
         let order = self.pair.place(100, "EUR").await.id;
@@ -398,6 +410,7 @@ async fn every_alert_fires_on_its_fault_and_none_fires_without_one() {
     let _idle = fixture.open_idle_transaction().await;
     fixture.insert_stuck_events().await;
     fixture.fires("InboxEventsMissing", "payment-service").await;
+    fixture.decline_charges().await;
     fixture.fail_charges().await;
     fixture.reject_refund().await;
     fixture.kill_relay().await;

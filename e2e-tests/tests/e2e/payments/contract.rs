@@ -1,13 +1,16 @@
 //! What every implementation of `Gateway` must do. Add yours here.
 
-use std::time::Duration;
+use std::sync::OnceLock;
+use std::time::{Duration, Instant};
 
-use e2e_tests::{MockGateway, Reply};
+use async_trait::async_trait;
+use e2e_tests::{FakeStripe, MockGateway, Reply, Step, StripeReply};
 use payment_service::gateway::{
-    self, Charge, ChargeRequest, ChargeStatus, Gateway, GatewayConfig, GatewayError, Known,
-    PaymentMethod, RefundRequest,
+    self, Charge, ChargeQuery, ChargeRequest, ChargeStatus, Gateway, GatewayConfig, GatewayError,
+    PaymentMethod, PreparedCharges, RefundRequest,
 };
 use test_support::eventually;
+use time::OffsetDateTime;
 use uuid::Uuid;
 
 use super::stripe::{AUTHENTICATION_CARD, DECLINED_CARD, StripeAccount, VISA};
@@ -56,6 +59,43 @@ async fn stripe_meets_the_contract() {
     assert_contract(&config(&account.gateway_url(), Some(&account.key)), inputs).await;
 }
 
+#[tokio::test]
+async fn the_fake_stripe_meets_the_contract() {
+    let stripe = FakeStripe::start(|call| match (call.step, call.amount) {
+        (Step::Confirm, 513) => StripeReply::Declined("insufficient_funds"),
+        (Step::Confirm, 1414) => StripeReply::RequiresAction(&[]),
+        _ => StripeReply::Done,
+    });
+    let stripe = stripe.await;
+    let [(_, url), (_, key), _] = stripe.settings();
+    let inputs = Inputs {
+        captured: (500, VISA),
+        declined: (513, VISA),
+        pending: (1414, VISA),
+    };
+    assert_contract(&config(url, Some(key)), inputs).await;
+}
+
+/// Keeps the first charge that a provider prepares, as the service's charge intent does.
+#[derive(Default)]
+pub struct FirstCharge(OnceLock<String>);
+
+#[async_trait]
+impl PreparedCharges for FirstCharge {
+    async fn choose(&self, _: Uuid, charge_id: &str) -> Result<String, GatewayError> {
+        Ok(self.0.get_or_init(|| charge_id.to_owned()).clone())
+    }
+}
+
+/// The query for a payment of which the service may have lost every record.
+fn unrecorded(payment_id: Uuid) -> ChargeQuery<'static> {
+    ChargeQuery {
+        payment_id,
+        charge_id: None,
+        unrecorded_until: Some(Instant::now()),
+    }
+}
+
 pub fn config(url: &str, api_key: Option<&str>) -> GatewayConfig {
     let api_key = api_key.map(str::to_owned);
     GatewayConfig {
@@ -69,29 +109,28 @@ pub fn config(url: &str, api_key: Option<&str>) -> GatewayConfig {
 async fn assert_contract(config: &GatewayConfig, inputs: Inputs<'_>) {
     let gateway = &*gateway::connect(config).unwrap();
     assert_eq!(
-        gateway.look_up(Uuid::now_v7(), Known::Nothing).await,
-        Ok(vec![]),
+        gateway.look_up(&unrecorded(Uuid::now_v7())).await,
+        Ok(None),
         "an unknown payment has no charge"
     );
 
-    let (request, captured) = charge(gateway, inputs.captured).await;
+    let mut request = new_request(inputs.captured);
+    let prepared = FirstCharge::default();
+    let captured = gateway.charge(&request, &prepared).await.unwrap();
+    request.prepared_id = prepared.0.get().cloned();
     assert_eq!(captured.status, ChargeStatus::Captured);
     assert_current(gateway, &request, &captured).await;
     assert_eq!(
-        gateway.charge(&request).await.as_ref(),
+        gateway.charge(&request, &prepared).await.as_ref(),
         Ok(&captured),
         "a repeat makes no second charge"
     );
     assert_current(gateway, &request, &captured).await;
 
     // A provider with one step must find a charge whose response was lost.
-    if request.charge_id.is_none() {
-        assert_eq!(
-            gateway
-                .look_up(request.payment_id, Known::Unconfirmed)
-                .await,
-            Ok(vec![captured.clone()])
-        );
+    if request.prepared_id.is_none() {
+        let query = ChargeQuery::recorded(request.payment_id, None);
+        assert_eq!(gateway.look_up(&query).await, Ok(Some(captured.clone())));
     }
 
     let accepted = refund(gateway, &request, &captured.id).await;
@@ -103,14 +142,12 @@ async fn assert_contract(config: &GatewayConfig, inputs: Inputs<'_>) {
         "{accepted:?}"
     );
     eventually(WAIT_TIMEOUT, "the refund completes", async || {
-        let charges = gateway
-            .look_up(request.payment_id, Known::Id(&captured.id))
-            .await
-            .unwrap();
-        if charges[0].status == ChargeStatus::Refunded {
+        let query = ChargeQuery::recorded(request.payment_id, Some(&captured.id));
+        let charge = gateway.look_up(&query).await.unwrap().unwrap();
+        if charge.status == ChargeStatus::Refunded {
             Ok(())
         } else {
-            Err(charges)
+            Err(charge)
         }
     })
     .await;
@@ -132,8 +169,13 @@ async fn assert_contract(config: &GatewayConfig, inputs: Inputs<'_>) {
         "a charge of another gateway is not refunded"
     );
 
-    if let Some(list) = gateway.list().await.unwrap() {
-        let listed = list
+    let query = ChargeQuery::recorded(request.payment_id, Some("pi_unknown"));
+    assert_eq!(gateway.look_up(&query).await, Ok(None), "nor is it found");
+
+    let since = OffsetDateTime::now_utc() - Duration::from_hours(1);
+    if let Some(page) = gateway.list(since, None).await.unwrap() {
+        let listed = page
+            .charges
             .iter()
             .find(|listed| listed.payment_id == request.payment_id)
             .expect("it is listed");
@@ -152,7 +194,14 @@ async fn assert_contract(config: &GatewayConfig, inputs: Inputs<'_>) {
         matches!(&declined.status, ChargeStatus::Declined(reason) if !reason.is_empty()),
         "{declined:?}"
     );
-    assert_current(gateway, &request, &declined).await;
+    // A provider may forget the reason when the charge is cancelled.
+    for query in queries(&request, &declined) {
+        let found = gateway.look_up(&query).await.unwrap().unwrap();
+        assert!(
+            found.id == declined.id && matches!(found.status, ChargeStatus::Declined(_)),
+            "{found:?}"
+        );
+    }
 
     let (request, pending) = charge(gateway, inputs.pending).await;
     assert_eq!(pending.status, ChargeStatus::Pending);
@@ -165,11 +214,14 @@ async fn assert_contract(config: &GatewayConfig, inputs: Inputs<'_>) {
         "a refund cancels it"
     );
     let cancelled = gateway
-        .look_up(request.payment_id, Known::Id(&pending.id))
+        .look_up(&ChargeQuery::recorded(
+            request.payment_id,
+            Some(&pending.id),
+        ))
         .await
         .unwrap();
     assert!(
-        matches!(&cancelled[..], [charge] if !charge.status.may_hold_money()),
+        matches!(&cancelled, Some(charge) if !charge.status.may_hold_money()),
         "{cancelled:?}"
     );
 }
@@ -177,26 +229,22 @@ async fn assert_contract(config: &GatewayConfig, inputs: Inputs<'_>) {
 pub fn new_request((amount, method): (i64, &str)) -> ChargeRequest {
     let payment_id = Uuid::now_v7();
     ChargeRequest {
-        key: payment_id,
         payment_id,
         order_id: Uuid::now_v7(),
         customer_id: Some(Uuid::new_v4()),
         payment_method: Some(PaymentMethod(method.to_owned())),
         amount,
         currency: "EUR".to_owned(),
-        charge_id: None,
+        prepared_id: None,
     }
 }
 
-/// Charges as the service does, and returns its last request.
 async fn charge(gateway: &dyn Gateway, input: (i64, &str)) -> (ChargeRequest, Charge) {
-    let mut request = new_request(input);
-    let mut charge = gateway.charge(&request).await.unwrap();
-    if charge.status == ChargeStatus::Created {
-        assert_current(gateway, &request, &charge).await;
-        request.charge_id = Some(charge.id);
-        charge = gateway.charge(&request).await.unwrap();
-    }
+    let request = new_request(input);
+    let charge = gateway
+        .charge(&request, &FirstCharge::default())
+        .await
+        .unwrap();
     (request, charge)
 }
 
@@ -226,13 +274,21 @@ pub async fn refund(
         .await
 }
 
-/// A look-up finds exactly this charge: by its id, and by the payment alone, as after a restore.
+/// The two ways to find a charge: by its id, and by the payment alone.
+fn queries<'a>(request: &ChargeRequest, charge: &'a Charge) -> [ChargeQuery<'a>; 2] {
+    [
+        ChargeQuery::recorded(request.payment_id, Some(&charge.id)),
+        unrecorded(request.payment_id),
+    ]
+}
+
+/// A look-up finds exactly this charge.
 async fn assert_current(gateway: &dyn Gateway, request: &ChargeRequest, charge: &Charge) {
-    for known in [Known::Id(&charge.id), Known::Nothing] {
+    for query in queries(request, charge) {
         assert_eq!(
-            gateway.look_up(request.payment_id, known).await,
-            Ok(vec![charge.clone()]),
-            "{known:?}"
+            gateway.look_up(&query).await,
+            Ok(Some(charge.clone())),
+            "{query:?}"
         );
     }
 }

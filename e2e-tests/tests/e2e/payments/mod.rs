@@ -5,3 +5,4 @@ mod gateway;
 mod money;
 mod providers;
 mod stripe;
+mod stripe_faults;

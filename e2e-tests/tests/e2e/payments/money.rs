@@ -6,10 +6,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use e2e_tests::{Call, MockGateway, Pair, PairBuilder, Reply, Service};
 use serde_json::{Value, json};
 use test_support::outboxctl::{CtlOutput, capture, kinds};
+use test_support::rows::run;
 use test_support::{Postgres, await_rows, eventually, http_client, program};
 use tokio::process::Command;
 use uuid::Uuid;
 
+use super::stripe_faults::write_off;
 use crate::support::WAIT_TIMEOUT;
 use crate::support::orders::{event_of, paid, publish_order_created};
 use crate::support::outboxctl::payments_ctl;
@@ -20,7 +22,6 @@ fn pair(gateway: &MockGateway) -> PairBuilder {
         .payment_setting("CONSUMER_MAX_ATTEMPTS", "2")
         .payment_setting("CONSUMER_BACKOFF_BASE", "50ms")
         .payment_setting("CONSUMER_BACKOFF_MAX", "200ms")
-        .payment_setting("REFUND_INTERVAL", "200ms")
         .payment_setting("GATEWAY_PROCESSING_TIME", "1s")
 }
 
@@ -51,7 +52,7 @@ pub async fn audit_with(pair: &Pair, settings: &[(&str, &str)], flags: &[&str]) 
         .envs(settings.iter().copied());
     capture(
         audit
-            .env("AUDIT_RECHECK_DELAY", "200ms")
+            .env("AUDIT_RETRY_DELAY", "20ms")
             .output()
             .await
             .unwrap(),
@@ -105,7 +106,6 @@ async fn await_refund(pair: &Pair, gateway: &MockGateway, order: Uuid) {
         }
     })
     .await;
-    // Until then, a retry of the event waits.
     await_rows(
         &pair.payments_db,
         &format!(
@@ -197,15 +197,52 @@ async fn refuse_payments_of(pair: &Pair, amount: i64) {
         .unwrap();
 }
 
+async fn allow_payments(pair: &Pair) {
+    run(
+        &pair.payments_db,
+        "ALTER TABLE payments DROP CONSTRAINT refused",
+    )
+    .await;
+}
+
+/// Places an order that is charged, and whose event becomes a dead letter. Returns the ids of both.
+async fn charged_dead_letter(pair: &Pair) -> (Uuid, Uuid) {
+    refuse_payments_of(pair, 777).await;
+    let order = pair.place(777, "EUR").await.id;
+    let created = event_of(pair, order, "OrderCreated").await;
+    await_dead_letter(pair, created).await;
+    (order, created)
+}
+
+/// `resolution` is `retry` or `discard`.
+async fn resolve_dead_letter(pair: &Pair, resolution: &str, event: Uuid) {
+    let command = ["dead-letters", resolution, &event.to_string(), "--yes"];
+    payments_ctl(pair).json(&command).await;
+}
+
 #[tokio::test]
-async fn a_charge_whose_payment_is_refused_is_refunded() {
+async fn a_dead_letter_keeps_its_charge_and_its_retry_pays_the_order() {
     let gateway = MockGateway::start(|_| Reply::Done).await;
     let pair = pair(&gateway).start().await;
-    refuse_payments_of(&pair, 777).await;
-    let order = pair.place(777, "EUR").await.id;
+    let (order, created) = charged_dead_letter(&pair).await;
+    let problem =
+        format!("for order {order} has no payment and is not refunded: its event is a dead letter");
+    payments_ctl(&pair).await_problem(&problem).await;
+
+    allow_payments(&pair).await;
+    resolve_dead_letter(&pair, "retry", created).await;
+    pair.await_status(order, "paid").await;
+    assert_eq!(gateway.calls().len(), 1, "one charge, and no refund");
+    assert_audits_pass(&pair, &gateway, 1).await;
+}
+
+#[tokio::test]
+async fn a_discarded_dead_letter_gets_its_charge_refunded() {
+    let gateway = MockGateway::start(|_| Reply::Done).await;
+    let pair = pair(&gateway).start().await;
     let other_order = paid(&pair).await.id;
-    let created = event_of(&pair, order, "OrderCreated").await;
-    await_dead_letter(&pair, created).await;
+    let (order, created) = charged_dead_letter(&pair).await;
+    resolve_dead_letter(&pair, "discard", created).await;
     await_refund(&pair, &gateway, order).await;
 
     let (charges, refunds) = fulfilled(&gateway, order);
@@ -219,43 +256,76 @@ async fn a_charge_whose_payment_is_refused_is_refunded() {
         json!(format!("ch-{created}"))
     );
     assert_eq!(fulfilled(&gateway, other_order).1.len(), 0);
-
-    // The cause is gone, and an operator tries again: the order is charged again.
-    sqlx::query("ALTER TABLE payments DROP CONSTRAINT refused")
-        .execute(&pair.payments_db)
-        .await
-        .unwrap();
-    let ctl = payments_ctl(&pair);
-    ctl.json(&["dead-letters", "retry", &created.to_string(), "--yes"])
-        .await;
-    pair.await_status(order, "paid").await;
-    assert_eq!(fulfilled(&gateway, order).0.len(), 2);
-    assert_audits_pass(&pair, &gateway, 3).await;
+    assert_eq!(audit_charges(&pair, gateway.url(), &[]).await.code, 0);
 }
 
-/// The gateway replays responses by key, so a refunded charge must not count as payment.
+/// The gateway still replays its first response, which says `captured`.
 #[tokio::test]
-async fn no_order_is_paid_with_a_refunded_charge() {
-    let (gateway, rejects) = failing_gateway(402, |call| !call.is_refund()).await;
-    rejects.store(false, Ordering::Relaxed);
-    let pair = pair(&gateway).start().await;
-    refuse_payments_of(&pair, 777).await;
-    let order = pair.place(777, "EUR").await.id;
-    let created = event_of(&pair, order, "OrderCreated").await;
-    await_dead_letter(&pair, created).await;
+async fn a_dead_letter_is_refunded_at_the_deadline_and_a_later_retry_declines_its_order() {
+    let gateway = MockGateway::start(|_| Reply::Done).await;
+    let pair = pair(&gateway).payment_setting("PAYMENT_DEADLINE", "4s");
+    let pair = pair.start().await;
+    let (order, created) = charged_dead_letter(&pair).await;
     await_refund(&pair, &gateway, order).await;
 
-    sqlx::query("ALTER TABLE payments DROP CONSTRAINT refused")
-        .execute(&pair.payments_db)
-        .await
-        .unwrap();
-    rejects.store(true, Ordering::Relaxed);
-    payments_ctl(&pair)
-        .json(&["dead-letters", "retry", &created.to_string(), "--yes"])
-        .await;
+    allow_payments(&pair).await;
+    resolve_dead_letter(&pair, "retry", created).await;
     pair.await_status(order, "declined").await;
     assert_eq!(gateway.statuses_of(order), ["refunded"]);
     assert_audits_pass(&pair, &gateway, 1).await;
+}
+
+#[tokio::test]
+async fn the_retry_of_a_dead_letter_refunds_no_charge_that_is_written_off() {
+    let gateway = MockGateway::start(|_| Reply::Done).await;
+    let pair = pair(&gateway).payment_setting("PAYMENT_DEADLINE", "8s");
+    let pair = pair.start().await;
+    let (order, created) = charged_dead_letter(&pair).await;
+    write_off(&pair, created).await;
+    allow_payments(&pair).await;
+    resolve_dead_letter(&pair, "retry", created).await;
+    pair.await_status(order, "declined").await;
+    await_rows(
+        &pair.payments_db,
+        "SELECT count(*) FROM inbox_timeouts",
+        &["0"],
+    )
+    .await;
+    assert_eq!(gateway.statuses_of(order), ["captured"]);
+    assert_audits_pass(&pair, &gateway, 1).await;
+}
+
+/// Version 0.1.0 abandoned the intent of every dead letter, and closed the intent after its refund. An
+/// operator could also close an intent, and return the money another way.
+#[tokio::test]
+async fn the_intents_of_the_previous_release_are_refunded_unless_they_are_closed() {
+    let gateway = MockGateway::start(|_| Reply::Done).await;
+    let pair = pair(&gateway).start().await;
+    let (abandoned, _) = charged_dead_letter(&pair).await;
+    let closed = pair.place(777, "EUR").await.id;
+    await_dead_letter(&pair, event_of(&pair, closed, "OrderCreated").await).await;
+    let as_before = format!(
+        "UPDATE charge_intents
+         SET ordered_at = NULL, abandoned_at = now(), closed_at = CASE order_id WHEN '{closed}' THEN now() END"
+    );
+    run(&pair.payments_db, &as_before).await;
+    await_refund(&pair, &gateway, abandoned).await;
+    assert_eq!(gateway.statuses_of(closed), ["captured"]);
+
+    // An instance of 0.1.0 has retried the event, has charged again, and has abandoned the intent again.
+    gateway.set_status(abandoned, "captured");
+    let reopened =
+        format!("UPDATE charge_intents SET closed_at = NULL WHERE order_id = '{abandoned}'");
+    run(&pair.payments_db, &reopened).await;
+    eventually(WAIT_TIMEOUT, "the money is returned again", async || {
+        let statuses = gateway.statuses_of(abandoned);
+        if statuses == ["refunded"] {
+            Ok(())
+        } else {
+            Err(statuses)
+        }
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -280,27 +350,6 @@ async fn a_rejected_refund_is_a_problem_and_succeeds_once_its_cause_is_gone() {
     pair.await_status(order, "refunded").await;
     assert_eq!(fulfilled(&gateway, order).1.len(), 1);
     ctl.json(&["status"]).await;
-}
-
-#[tokio::test]
-async fn retention_deletes_only_closed_charge_intents() {
-    let gateway = MockGateway::start(|_| Reply::Done).await;
-    gateway.hold();
-    let pair = pair(&gateway).start().await;
-    let old = "
-        INSERT INTO charge_intents (payment_id, order_id, amount, currency, aggregate_id, aggregate_sequence, abandoned_at, closed_at)
-        SELECT gen_random_uuid(), gen_random_uuid(), amount, 'EUR', 'order', 1, now() - interval '1 year', closed_at
-        FROM (VALUES (1, NULL), (2, now()), (3, now() - interval '1 year')) AS intent (amount, closed_at)";
-    sqlx::query(old).execute(&pair.payments_db).await.unwrap();
-    // Retention runs at the start.
-    pair.payments[0].kill().await.unwrap();
-    pair.payments[0].restart().await.unwrap();
-    await_rows(
-        &pair.payments_db,
-        "SELECT amount FROM charge_intents ORDER BY amount",
-        &["1", "2"],
-    )
-    .await;
 }
 
 #[tokio::test]
@@ -329,7 +378,9 @@ async fn a_crash_between_a_charge_and_its_abandonment_keeps_no_money() {
         .restart_without_crash_point()
         .await
         .unwrap();
-    await_dead_letter(&pair, event_of(&pair, order, "OrderCreated").await).await;
+    let created = event_of(&pair, order, "OrderCreated").await;
+    await_dead_letter(&pair, created).await;
+    resolve_dead_letter(&pair, "discard", created).await;
     await_refund(&pair, &gateway, order).await;
 }
 
@@ -337,10 +388,8 @@ async fn a_crash_between_a_charge_and_its_abandonment_keeps_no_money() {
 async fn a_charge_that_cannot_be_refunded_is_a_problem_until_it_is() {
     let (gateway, refuses) = failing_gateway(403, Call::is_refund).await;
     let pair = pair(&gateway).start().await;
-    refuse_payments_of(&pair, 777).await;
-    let order = pair.place(777, "EUR").await.id;
-    let created = event_of(&pair, order, "OrderCreated").await;
-    await_dead_letter(&pair, created).await;
+    let (order, created) = charged_dead_letter(&pair).await;
+    resolve_dead_letter(&pair, "discard", created).await;
     let ctl = payments_ctl(&pair);
     let charge =
         format!("charge {created} of 777 EUR for order {order} has no payment and is not refunded");
@@ -360,8 +409,6 @@ async fn a_charge_that_cannot_be_refunded_is_a_problem_until_it_is() {
         charges, charges_later,
         "the service knows the charge, and does not request it again"
     );
-    ctl.json(&["dead-letters", "discard", &created.to_string(), "--yes"])
-        .await;
     eventually(WAIT_TIMEOUT, "no problem is left", async || {
         let status = ctl.run(&["status"]).await;
         if status.code == 0 {
@@ -389,7 +436,7 @@ async fn audit_compares_every_charge_with_its_payment() {
     for url in [&pair.orders[0].url(""), "sandbox"] {
         let unsupported = audit_charges(&pair, url, &[]).await;
         assert!(
-            unsupported.code == 1 && unsupported.out.contains("does not list its charges"),
+            unsupported.code == 3 && unsupported.out.contains("does not list its charges"),
             "{unsupported:?}"
         );
     }
@@ -467,10 +514,8 @@ async fn no_order_is_paid_with_a_refunded_charge_before_a_restore() {
     paid(&pair).await;
     let postgres = Postgres::shared().await.unwrap();
     let backup = postgres.save_database(&pair.payments_url).await.unwrap();
-    refuse_payments_of(&pair, 777).await;
-    let order = pair.place(777, "EUR").await.id;
-    let created = event_of(&pair, order, "OrderCreated").await;
-    await_dead_letter(&pair, created).await;
+    let (order, created) = charged_dead_letter(&pair).await;
+    resolve_dead_letter(&pair, "discard", created).await;
     await_refund(&pair, &gateway, order).await;
 
     postgres.restore_database(&backup).await.unwrap();
@@ -504,86 +549,34 @@ async fn an_order_stays_cancelled_if_a_restore_loses_its_unpublished_charge_and_
     assert_eq!(gateway.statuses_of(order), ["refunded"]);
 }
 
+/// The restored database has the dead letter again, and does not know that its retry has paid the
+/// order.
 #[tokio::test]
-async fn compensation_after_a_restore_refunds_no_charge_that_has_paid_an_order() {
-    let (gateway, refuses) = failing_gateway(403, Call::is_refund).await;
+async fn the_deadline_refunds_no_charge_that_has_paid_an_order_before_a_restore() {
+    let gateway = MockGateway::start(|_| Reply::Done).await;
     let pair = pair(&gateway).start().await;
-    paid(&pair).await;
-    refuse_payments_of(&pair, 777).await;
-    let order = pair.place(777, "EUR").await.id;
-    let created = event_of(&pair, order, "OrderCreated").await;
-    await_rows(
-        &pair.payments_db,
-        "SELECT count(last_error) FROM charge_intents",
-        &["1"],
-    )
-    .await;
-    sqlx::query("ALTER TABLE payments DROP CONSTRAINT refused")
-        .execute(&pair.payments_db)
-        .await
-        .unwrap();
+    let (order, created) = charged_dead_letter(&pair).await;
+    allow_payments(&pair).await;
     let postgres = Postgres::shared().await.unwrap();
     let backup = postgres.save_database(&pair.payments_url).await.unwrap();
-    refuses.store(false, Ordering::Relaxed);
-    let retry = async || {
-        payments_ctl(&pair)
-            .json(&["dead-letters", "retry", &created.to_string(), "--yes"])
-            .await
-    };
-    retry().await;
+    resolve_dead_letter(&pair, "retry", created).await;
     pair.await_status(order, "paid").await;
 
-    let look_ups = gateway.look_ups().len();
     postgres.restore_database(&backup).await.unwrap();
-    eventually(
-        WAIT_TIMEOUT,
-        "compensation has seen the second charge twice",
-        async || {
-            if gateway.look_ups().len() >= look_ups + 2 {
-                Ok(())
-            } else {
-                Err("not yet")
-            }
-        },
-    )
-    .await;
-    retry().await;
-    await_rows(
-        &pair.payments_db,
-        "SELECT status FROM payments WHERE amount = 777",
-        &["captured"],
-    )
-    .await;
-    assert_eq!(gateway.statuses_of(order), ["refunded", "captured"]);
-    assert_audits_pass(&pair, &gateway, 3).await;
-}
-
-/// The gateway still replays its first response, which says `captured`.
-#[tokio::test]
-async fn a_retry_after_the_retention_of_its_intent_pays_no_order_with_a_refunded_charge() {
-    let gateway = MockGateway::start(|_| Reply::Done).await;
-    let pair = pair(&gateway)
-        .payment_setting("INBOX_RETENTION", "1s")
-        .start()
-        .await;
-    refuse_payments_of(&pair, 777).await;
-    let order = pair.place(777, "EUR").await.id;
-    let created = event_of(&pair, order, "OrderCreated").await;
-    // Retention runs rarely, so the test does its work.
-    eventually(WAIT_TIMEOUT, "the closed intent is deleted", async || {
-        let delete = sqlx::query(
-            "DELETE FROM charge_intents WHERE closed_at < now() - interval '1s' RETURNING true",
-        );
-        delete.fetch_one(&pair.payments_db).await
-    })
-    .await;
-    sqlx::query("ALTER TABLE payments DROP CONSTRAINT refused")
-        .execute(&pair.payments_db)
-        .await
-        .unwrap();
+    let db = &pair.payments_db;
+    await_rows(db, "SELECT count(*) FROM recovered_events", &["1"]).await;
+    // An unresolved loss stops all writes anyway, so an operator accepts it. Then the deadline passes.
+    let later = "UPDATE recovered_events SET resolved_at = now();
+                 UPDATE charge_intents SET ordered_at = now() - interval '2 days', is_dead_letter = false";
+    run(db, later).await;
+    let intent = "SELECT is_dead_letter, abandoned_at IS NULL FROM charge_intents";
+    await_rows(db, intent, &["t,t"]).await;
     payments_ctl(&pair)
-        .json(&["dead-letters", "retry", &created.to_string(), "--yes"])
+        .await_problem("the charge has paid its order")
         .await;
-    pair.await_status(order, "declined").await;
-    assert_eq!(gateway.statuses_of(order), ["refunded"]);
+
+    resolve_dead_letter(&pair, "retry", created).await;
+    await_rows(db, "SELECT status FROM payments", &["captured"]).await;
+    assert_eq!(gateway.statuses_of(order), ["captured"]);
+    assert_audits_pass(&pair, &gateway, 1).await;
 }

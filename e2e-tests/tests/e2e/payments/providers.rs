@@ -229,9 +229,19 @@ async fn a_charge_that_is_pending_at_the_deadline_is_cancelled_and_its_order_dec
     })
     .await;
     let pair = pair(&gateway)
-        .payment_setting("PAYMENT_DEADLINE", "1s")
+        .payment_setting("PAYMENT_DEADLINE", "4s")
         .start()
         .await;
+    let order = pair.place(100, "EUR").await.id;
+    await_payment(&pair, order, "declined: expired").await;
+    assert_settled(&pair, &gateway, &[order]).await;
+}
+
+#[tokio::test]
+async fn the_deadline_declines_an_order_whose_charge_never_gets_an_answer() {
+    let gateway = MockGateway::start(|_| Reply::Status(401)).await;
+    let pair = pair(&gateway).payment_setting("PAYMENT_DEADLINE", "4s");
+    let pair = pair.start().await;
     let order = pair.place(100, "EUR").await.id;
     await_payment(&pair, order, "declined: expired").await;
     assert_settled(&pair, &gateway, &[order]).await;
@@ -295,7 +305,7 @@ async fn a_pending_refund_that_fails_unseen_is_requested_again_after_the_deadlin
         _ => Reply::Done,
     });
     let gateway = gateway.await;
-    let pair = pair(&gateway).payment_setting("PAYMENT_DEADLINE", "1s");
+    let pair = pair(&gateway).payment_setting("PAYMENT_DEADLINE", "4s");
     let pair = pair
         .payment_setting("GATEWAY_PROCESSING_TIME", "1s")
         .start()

@@ -1,19 +1,18 @@
 //! Stripe: against localstripe or Stripe's test mode, and against recorded shapes for what
 //! localstripe lacks.
 
-use std::time::SystemTime;
+use std::time::{Instant, SystemTime};
 
 use axum::http::{StatusCode, Uri};
 use axum::{Json, Router};
-use e2e_tests::{LocalStripe, Pair};
-use payment_service::gateway::{self, Charge, ChargeStatus, Gateway, GatewayError, Known};
-use ring::hmac;
+use e2e_tests::{LocalStripe, Pair, WEBHOOK_SECRET, send_webhook};
+use payment_service::gateway::{self, Charge, ChargeQuery, ChargeStatus, Gateway, GatewayError};
 use serde_json::{Value, json};
 use test_support::{Postgres, await_rows, eventually, http_client};
 use tokio::net::TcpListener;
 use uuid::Uuid;
 
-use super::contract::{config, new_request, refund};
+use super::contract::{FirstCharge, config, new_request, refund};
 use super::money::audit_with;
 use crate::support::WAIT_TIMEOUT;
 
@@ -24,8 +23,6 @@ pub const DECLINED_CARD: &str = "pm_card_chargeCustomerFail";
 /// Stripe's name and localstripe's number of a card that needs 3-D Secure.
 pub const AUTHENTICATION_CARD: (&str, &str) =
     ("pm_card_authenticationRequired", "4000002760003184");
-
-const WEBHOOK_SECRET: &str = "whsec_test";
 
 /// The account that `STRIPE_TEST_URL` and `STRIPE_TEST_KEY` name, or else a localstripe.
 pub struct StripeAccount {
@@ -145,7 +142,7 @@ async fn place(pair: &Pair, payment_method: &str) -> Uuid {
         .id
 }
 
-async fn await_payment(pair: &Pair, order: Uuid, status: &str) {
+pub async fn await_payment(pair: &Pair, order: Uuid, status: &str) {
     let sql = format!("SELECT status FROM payments WHERE order_id = '{order}'");
     await_rows(&pair.payments_db, &sql, &[status]).await;
 }
@@ -271,69 +268,14 @@ async fn a_webhook_brings_the_look_up_forward() {
     let payment_id = pair.payment_of(order).await.unwrap().id;
     for _ in 0..3 {
         assert_eq!(
-            send_webhook(&pair, payment_id, WEBHOOK_SECRET, 0).await,
+            send_webhook(&pair.payments[0], payment_id, WEBHOOK_SECRET, 0)
+                .await
+                .unwrap(),
             200
         );
     }
     pair.await_status(order, "refunded").await;
     assert_eq!(account.count_refunds(order).await, 1);
-}
-
-/// Sends an event that was signed `age` seconds ago, and returns the status.
-async fn send_webhook(pair: &Pair, payment_id: Uuid, secret: &str, age: u64) -> u16 {
-    let body = json!({"type": "charge.refunded", "data": {"object": {"metadata": {"payment_id": payment_id}}}});
-    let time = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs() - age;
-    let tag = hmac::sign(
-        &hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes()),
-        format!("{time}.{body}").as_bytes(),
-    );
-    let signature: String = tag
-        .as_ref()
-        .iter()
-        .map(|byte| format!("{byte:02x}"))
-        .collect();
-    let request = http_client()
-        .post(pair.payments[0].url("/webhooks/gateway"))
-        .body(body.to_string());
-    let response = request
-        .header("Stripe-Signature", format!("t={time},v1=00,v1={signature}"))
-        .send()
-        .await;
-    response.unwrap().status().as_u16()
-}
-
-#[tokio::test]
-async fn a_webhook_needs_a_valid_and_recent_signature() {
-    let pair = Pair::builder()
-        .payment_setting("PAYMENT_GATEWAY_URL", "stripe+http://127.0.0.1:1")
-        .payment_setting("GATEWAY_API_KEY", "sk_test_unused")
-        .payment_setting("GATEWAY_WEBHOOK_SECRET", WEBHOOK_SECRET)
-        .start()
-        .await;
-    let unsigned = http_client()
-        .post(pair.payments[0].url("/webhooks/gateway"))
-        .body("{}")
-        .send()
-        .await
-        .unwrap();
-    assert_eq!(unsigned.status(), 400);
-    assert_eq!(
-        send_webhook(&pair, Uuid::now_v7(), "whsec_other", 0).await,
-        400
-    );
-    assert_eq!(
-        send_webhook(&pair, Uuid::now_v7(), WEBHOOK_SECRET, 600).await,
-        400
-    );
-    let checks = "SELECT (SELECT count(*) FROM inbox_timeouts), count(*) FROM processed_events";
-    await_rows(&pair.payments_db, checks, &["0,0"]).await;
-
-    // The payment is unknown, so the look-up ends without a call.
-    assert_eq!(
-        send_webhook(&pair, Uuid::now_v7(), WEBHOOK_SECRET, 60).await,
-        200
-    );
-    await_rows(&pair.payments_db, checks, &["0,1"]).await;
 }
 
 /// A Stripe that answers each request by its path and query.
@@ -359,7 +301,10 @@ fn succeeded(id: &str, payment_id: Uuid, created: u64, refunds: &Value) -> Value
 async fn only_the_customers_input_declines_an_order() {
     let create = async |status: u16, error: Value| {
         let stripe = scripted(move |_| (status, json!({"error": error.clone()}))).await;
-        stripe.charge(&new_request((1, VISA))).await.unwrap_err()
+        stripe
+            .charge(&new_request((1, VISA)), &FirstCharge::default())
+            .await
+            .unwrap_err()
     };
     let too_small =
         json!({"type": "invalid_request_error", "code": "amount_too_small", "param": "amount"});
@@ -430,8 +375,9 @@ async fn a_refund_is_final_only_when_it_has_succeeded() {
 
 #[tokio::test]
 async fn an_intent_that_the_search_lacks_is_found_in_the_list() {
-    let payment_id = Uuid::now_v7();
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs();
+    // The order is older than the lag of the search, so its intent may be in either place.
+    let payment_id = Uuid::new_v7(uuid::Timestamp::from_unix(uuid::NoContext, now - 5_000, 0));
     let other = move |id: &str, age: u64| succeeded(id, Uuid::nil(), now - age, &json!([]));
     let wanted = succeeded("pi_wanted", payment_id, now - 1, &json!([]));
     for is_indexed in [true, false] {
@@ -449,7 +395,10 @@ async fn an_intent_that_the_search_lacks_is_found_in_the_list() {
                     json!([])
                 }),
                 ("/v1/payment_intents/pi_wanted", _) => (200, wanted.clone()),
-                ("/v1/payment_intents", None) if !is_indexed => page(json!([other("pi_new", 0)])),
+                ("/v1/payment_intents", None) => page(json!([other("pi_new", 0)])),
+                ("/v1/payment_intents", Some((_, "pi_new"))) if is_indexed => {
+                    page(json!([other("pi_other", 1), other("pi_old", 7_200)]))
+                }
                 // The list must end with this page, because its last intent is older than the
                 // order.
                 ("/v1/payment_intents", Some((_, "pi_new"))) => {
@@ -458,13 +407,18 @@ async fn an_intent_that_the_search_lacks_is_found_in_the_list() {
                 _ => (500, json!({})),
             }
         });
-        let found = stripe.await.look_up(payment_id, Known::Nothing).await;
+        let query = ChargeQuery {
+            payment_id,
+            charge_id: None,
+            unrecorded_until: Some(Instant::now()),
+        };
+        let found = stripe.await.look_up(&query).await;
         assert_eq!(
             found,
-            Ok(vec![Charge {
+            Ok(Some(Charge {
                 id: "pi_wanted".to_owned(),
                 status: ChargeStatus::Captured
-            }])
+            }))
         );
     }
 }
