@@ -120,6 +120,8 @@ pub async fn cancel<E: DomainEvent>(
     Ok(sqlx::query(
         "DELETE FROM inbox_timeouts WHERE event_type = $1 AND key = $2 AND NOT is_started",
     )
+    // A cached plan for a small table would scan the table throughout a burst.
+    .persistent(false)
     .bind(E::TYPE)
     .bind(key.to_string())
     .execute(&mut **tx)
@@ -286,6 +288,8 @@ impl ErasedHandler for UnlessCancelled {
                 .filter_map(|called| called.downcast_ref::<(Uuid, Option<Called>)>())
             {
                 if sqlx::query(TAKE)
+                    // As in `cancel`.
+                    .persistent(false)
                     .bind(id)
                     .fetch_optional(&mut **tx)
                     .await?

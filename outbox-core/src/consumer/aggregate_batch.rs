@@ -260,9 +260,13 @@ const RECORD_BATCH: &str = "
         SELECT * FROM unnest($2::uuid[], $3::text[], $4::text[], $5::text[], $6::bigint[], $7::timestamptz[], $8::bigint[])
             AS event (id, source, type, key, sequence, time, stream_sequence)
     ), advanced AS (
-        UPDATE inbox_sequences
-        SET (last_sequence, last_event_id, last_event_time) = (SELECT sequence, id, time FROM batch ORDER BY sequence DESC LIMIT 1)
-        WHERE (consumer, source, aggregate_type, aggregate_id) = ($1, $3[1], $4[1], $5[1])
+        -- The row exists. Unlike an UPDATE, this form always finds the row through the primary key.
+        INSERT INTO inbox_sequences
+            (consumer, source, aggregate_type, aggregate_id, last_sequence, last_event_id, last_event_time)
+        SELECT $1, source, type, key, sequence, id, time FROM batch ORDER BY sequence DESC LIMIT 1
+        ON CONFLICT (consumer, source, aggregate_type, aggregate_id) DO UPDATE
+        SET (last_sequence, last_event_id, last_event_time)
+            = (excluded.last_sequence, excluded.last_event_id, excluded.last_event_time)
     ), processed AS (
         INSERT INTO processed_events
             (consumer, event_id, source, aggregate_type, aggregate_id, aggregate_sequence, stream_sequence)

@@ -262,11 +262,7 @@ const RECORD: &str = r#"
             AS event (id, source, type, key, sequence, time)
         -- Only event 1 may create the row. If a restore has removed it since the lookup, a later
         -- event would otherwise skip all earlier ones.
-        WHERE sequence = 1 OR (
-            SELECT true FROM inbox_sequences
-            WHERE (consumer, source, aggregate_type, aggregate_id)
-                = ($1, event.source, event.type, event.key)
-        )
+        WHERE sequence = 1 OR inbox_has_aggregate($1, source, type, key)
         -- All transactions lock in this order, so that two of them cannot deadlock.
         ORDER BY key COLLATE "C", type, source
         ON CONFLICT (consumer, source, aggregate_type, aggregate_id) DO UPDATE

@@ -361,7 +361,7 @@ impl Processor {
             Some(Disposition::DeadLetter { .. }) => DEAD_LETTER_LOCK_TIMEOUT,
             _ => INBOX_LOCK_TIMEOUT,
         };
-        let mut tx = outbox.begin_as(Writer::Handler { lock_timeout }).await?;
+        let mut tx = outbox.begin_as(Writer::Inbox { lock_timeout }).await?;
         let stored =
             parking::park_or_dead_letter(&mut tx, &self.subscription, in_flight, disposition)
                 .await?;

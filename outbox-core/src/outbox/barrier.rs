@@ -36,6 +36,11 @@ pub(crate) enum Writer {
         /// How long one of its statements waits for a lock.
         lock_timeout: Duration,
     },
+    /// Parks an event or stores a dead letter. No statement of the application runs in this
+    /// transaction, so the library may choose its planner settings.
+    Inbox {
+        lock_timeout: Duration,
+    },
 }
 
 #[derive(Debug, Clone, Default)]
@@ -110,9 +115,12 @@ fn begin_sql(settings: &str, epoch: Option<&str>, writer: Writer) -> String {
     let epoch = epoch.map_or("NULL".to_owned(), |epoch| format!("'{epoch}'"));
     match writer {
         Writer::Application => format!("{settings}SELECT outbox_write_barrier({epoch}); BEGIN"),
-        // A burst of events follows a quiet time, in which PostgreSQL has cached sequential scans
-        // of the small tables.
         Writer::Handler { lock_timeout } => format!(
+            "{settings}SET LOCAL lock_timeout = {}; SELECT outbox_write_barrier({epoch}, true); BEGIN",
+            lock_timeout.as_millis()
+        ),
+        // See `begin_indexed` for the reason.
+        Writer::Inbox { lock_timeout } => format!(
             "{settings}SET LOCAL lock_timeout = {}; SET LOCAL enable_seqscan = off; SET LOCAL jit = off; \
              SELECT outbox_write_barrier({epoch}, true); BEGIN",
             lock_timeout.as_millis()

@@ -517,6 +517,4 @@ const APPEND: &str = "
     INSERT INTO outbox_deliveries (event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at)
     SELECT * FROM appended";
 
-const FIND_EVENT: &str = "
-    SELECT payload FROM outbox_events
-    WHERE (aggregate_type, aggregate_id, aggregate_sequence, event_type) = ($1, $2, $3, $4)";
+const FIND_EVENT: &str = "SELECT payload FROM outbox_event_at($1, $2, $3) WHERE event_type = $4";

@@ -94,7 +94,8 @@ pub fn connect(setting: &str, url: &str, name: &str) -> Result<Operator, StartEr
     let settings = ConnectionSettings::new(setting, url, "outboxctl")?
         .with([("statement_timeout", "15min"), ("work_mem", "64MB")])
         // Most filters are optional, so no plan fits all parameters.
-        .with([("plan_cache_mode", "force_custom_plan")]);
+        .with([("plan_cache_mode", "force_custom_plan")])
+        .with([("random_page_cost", "1.1"), ("jit", "off")]);
     // A migration can invalidate the prepared statements of a web UI that runs for weeks. Turning
     // the cache off is no way out: sqlx then uses the unnamed statement, which a pooler loses.
     let pool = PgPoolOptions::new()

@@ -175,24 +175,35 @@ async fn the_inbox_does_not_use_a_plan_for_an_empty_table() {
     let db = plain_pool(&outbox);
     let inbox = TestInbox::new(db.clone(), Handlers::new()).await.unwrap();
     let deliver = async || {
-        inbox
-            .deliver(Uuid::now_v7(), 1, &ThingHappened(().into()))
-            .await
-            .unwrap()
+        let aggregate = Uuid::now_v7();
+        for sequence in [1, 2] {
+            let event = ThingHappened(().into());
+            inbox.deliver(aggregate, sequence, &event).await.unwrap();
+        }
     };
-    raw_sql("ALTER TABLE processed_events SET (autovacuum_enabled = off); ANALYZE")
-        .execute(&db)
-        .await
-        .unwrap();
+    deliver().await;
+    let quiet_time = "ALTER TABLE processed_events SET (autovacuum_enabled = off);
+                      ALTER TABLE inbox_sequences SET (autovacuum_enabled = off);
+                      ALTER TABLE parked_events SET (autovacuum_enabled = off);
+                      ANALYZE";
+    raw_sql(quiet_time).execute(&db).await.unwrap();
     // PostgreSQL caches a plan after five executions.
     for _ in 0..10 {
         deliver().await;
     }
     insert_processed(&mut db.acquire().await.unwrap(), 20_000, "1 minute").await;
+    let burst = "
+        INSERT INTO inbox_sequences (consumer, source, aggregate_type, aggregate_id, last_sequence)
+        SELECT 'other', '/things', 'thing', key, 1 FROM generate_series(1, 20000) AS key;
+        INSERT INTO parked_events (consumer, event_id, source, aggregate_type, aggregate_id, aggregate_sequence,
+                                   event_type, subject, headers, payload, reason)
+        SELECT 'other', gen_random_uuid(), '/things', 'thing', key, 3, 'ThingHappened', '', '{}', '', 'gap'
+        FROM generate_series(1, 20000) AS key";
+    raw_sql(burst).execute(&db).await.unwrap();
     let before = rows_read(&db).await;
     deliver().await;
     let read = rows_read(&db).await - before;
-    assert!(read < 100, "it read {read} rows for one event");
+    assert!(read < 100, "it read {read} rows for two events");
 }
 
 /// `analysed_at` is the number of events, all published, that the outbox had at its last `ANALYZE`.

@@ -221,3 +221,62 @@ async fn two_consumers_need_two_durable_names() {
         "two consumers have the durable name reader"
     );
 }
+
+/// Reports the planner settings that somebody has changed for the transaction or its session.
+#[derive(Clone)]
+struct PlannerSettings(UnboundedSender<Vec<String>>);
+
+impl PlannerSettings {
+    async fn report(&self, tx: &mut Transaction) {
+        let sql = "SELECT name FROM pg_settings WHERE category LIKE 'Query Tuning%' AND source = 'session'";
+        let changed = sqlx::query_scalar(sql).fetch_all(&mut **tx).await.unwrap();
+        self.0.send(changed).unwrap();
+    }
+}
+
+impl Handler<NoteTaken> for PlannerSettings {
+    async fn handle(
+        &self,
+        tx: &mut Transaction,
+        _: &Received<NoteTaken>,
+    ) -> Result<(), HandlerError> {
+        self.report(tx).await;
+        Ok(())
+    }
+}
+
+#[tokio::test]
+async fn requests_and_handlers_keep_the_planner_settings_of_their_role() {
+    let nats = Nats::start().await.unwrap();
+    let (config, http, admin) = config(&nats).await;
+    let (sender, mut reports) = unbounded_channel();
+    let (in_request, in_handler) = (PlannerSettings(sender.clone()), PlannerSettings(sender));
+    let take_note = async move |State(state): State<AppState>| {
+        let mut tx = state.outbox.begin(&EventContext::new("test")).await?;
+        in_request.report(&mut tx).await;
+        tx.append(Uuid::now_v7(), 1, &NoteTaken)?;
+        Ok::<_, Problem>(tx.commit().await?)
+    };
+    let service = Service::new("notes", config)
+        .with_stream(stream("NOTES"))
+        .with_routes(|state| {
+            OpenApiRouter::new()
+                .route("/notes", post(take_note))
+                .with_state(state.clone())
+        })
+        .with_consumer(Subscription::new(stream("NOTES"), "reader"), |_| {
+            Handlers::new().on(in_handler)
+        });
+    let check = async {
+        wait_until_ready(&admin).await;
+        http_client().post(http + "/notes").send().await.unwrap();
+        for place in ["request", "handler"] {
+            let changed = tokio::time::timeout(WAIT_TIMEOUT, reports.recv()).await;
+            assert_eq!(changed.unwrap(), Some(Vec::new()), "in the {place}");
+        }
+    };
+    tokio::select! {
+        ended = service.run() => panic!("the service has ended: {ended:?}"),
+        () = check => {}
+    }
+}

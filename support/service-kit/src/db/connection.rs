@@ -19,7 +19,7 @@ use crate::value::secret;
 type Setting = (&'static str, &'static str);
 
 /// The URL may override these.
-const DEFAULTS: [Setting; 7] = [
+const DEFAULTS: [Setting; 5] = [
     ("statement_timeout", "30s"),
     ("idle_in_transaction_session_timeout", "30s"),
     ("tcp_user_timeout", "15s"),
@@ -27,9 +27,6 @@ const DEFAULTS: [Setting; 7] = [
     ("transaction_timeout", "0"),
     // The pool closes idle connections.
     ("idle_session_timeout", "0"),
-    // Our statements are short index lookups.
-    ("random_page_cost", "1.1"),
-    ("jit", "off"),
 ];
 
 /// The URL must not set these.

@@ -29,6 +29,10 @@ const NEW_CONNECTION_AGE: Duration = Duration::from_secs(5);
 /// The size of the background pool. One connection claims while the other marks.
 const BACKGROUND_CONNECTIONS: u32 = 2;
 
+/// Planner settings for the pools that run only the library's statements, which are short index
+/// lookups. The pool for your requests and handlers keeps the settings of its role.
+const LIBRARY_PLANS: [(&str, &str); 2] = [("random_page_cost", "1.1"), ("jit", "off")];
+
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The database.
@@ -79,7 +83,7 @@ impl Pools {
                 config.database_pool - BACKGROUND_CONNECTIONS,
                 settings.clone(),
             ),
-            background: pool(BACKGROUND_CONNECTIONS, settings.clone()),
+            background: pool(BACKGROUND_CONNECTIONS, settings.clone().with(LIBRARY_PLANS)),
             limits: ConnectionLimits {
                 reads: fifth,
                 writes: config.database_pool - 3 * fifth,
@@ -94,9 +98,7 @@ impl Pools {
     pub fn outbox(&self) -> Outbox {
         let timeouts = self.settings.transaction_timeouts();
         let timeouts = timeouts.iter().map(|(name, value)| (*name, value.as_str()));
-        // A plan that was cached for a small table would scan it throughout a burst of requests.
-        let plans = [("enable_seqscan", "off"), ("jit", "off")];
-        Outbox::new(self.shared.clone()).with_settings(timeouts.chain(plans))
+        Outbox::new(self.shared.clone()).with_settings(timeouts)
     }
 }
 
@@ -105,7 +107,7 @@ impl Pools {
 pub fn relay_pool(config: &DatabaseArgs, service: &str) -> Result<PgPool, StartError> {
     Ok(pool(
         config.database_pool.min(BACKGROUND_CONNECTIONS + 1),
-        settings(config, service)?,
+        settings(config, service)?.with(LIBRARY_PLANS),
     ))
 }
 
