@@ -38,7 +38,7 @@ impl fmt::Debug for PaymentMethod {
 }
 
 /// A client placed an order. Always the first event of its order.
-#[derive(Debug, Clone, Serialize, ToSchema)]
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct OrderCreated {
     pub order_id: Uuid,
     pub customer_id: Uuid,

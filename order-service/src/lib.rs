@@ -9,6 +9,7 @@ mod http;
 mod idempotency;
 mod new_order;
 mod order;
+mod repair;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -21,6 +22,7 @@ use service_kit::{Service, StartError};
 
 use crate::config::Config;
 use crate::group_commit::BatchedPayments;
+use crate::repair::OrderRepairer;
 
 /// Also the durable consumer's name. Never change it: every retained event would be applied again.
 pub const SERVICE: &str = "order-service";
@@ -37,6 +39,7 @@ pub async fn run(config: Config) -> Result<ExitCode, StartError> {
         .with_migrations(sqlx::migrate!("../migrations/order-service"))
         .with_stream(events::stream())
         .with_consumer(Subscription::new(handler::stream(), SERVICE), |_| handlers)
+        .with_repairer(OrderRepairer)
         .with_retention(idempotency::old_keys(config.idempotency_retention))
         .with_routes(move |state| http::routes(state, has_group_commit))
         .with_readiness_probe(|state| commands::probe(state.outbox))

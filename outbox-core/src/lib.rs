@@ -38,4 +38,5 @@ pub use crate::event::{AggregateId, DomainEvent, Envelope, EventContext, StreamS
 pub use crate::handler::{BoxError, ExternalHandler, Handler, HandlerError, Received};
 pub use crate::nats::broker::Broker;
 pub use crate::outbox::{AppendError, Outbox, Transaction, append, append_next};
+pub use crate::recovery::repair::{LossScope, Repairer};
 pub use crate::runtime::{Runtime, RuntimeConfig};

@@ -29,6 +29,7 @@ use crate::recovery::Reconciler;
 use crate::recovery::inbox::InboxCheck;
 use crate::recovery::outbox::OutboxCheck;
 use crate::recovery::rebuild::{RebuildCheck, WithoutEvents};
+use crate::recovery::repair::{LossScope, Repairer, Repairers};
 use crate::recovery::shared::DatabaseState;
 use crate::recovery::stream::StreamCheck;
 use crate::relay::Relay;
@@ -61,6 +62,8 @@ pub struct RuntimeConfig {
     pub background_pool: Option<PgPool>,
     /// Tables of the application that retention cleans too.
     pub tables: Vec<Table>,
+    /// Which writes fail after the database has lost published changes.
+    pub loss_scope: LossScope,
     /// Leaves retention and the reconciliation of the outbox to another process, for a relay whose
     /// role may not insert or delete events.
     pub skip_maintenance: bool,
@@ -93,6 +96,7 @@ pub struct Runtime {
     stream: Option<StreamSpec>,
     subscriptions: Vec<(Subscription, Handlers)>,
     timeouts: Vec<Handlers>,
+    repairers: Repairers,
 }
 
 /// A named task. If one ends before the shutdown, it has logged why, and the others must stop too.
@@ -102,6 +106,7 @@ impl Runtime {
     /// A runtime that neither publishes nor consumes yet.
     pub fn new(outbox: Outbox, broker: Broker, config: RuntimeConfig) -> Self {
         Self {
+            repairers: Repairers::new(outbox.db.clone()),
             outbox,
             broker,
             config,
@@ -111,8 +116,8 @@ impl Runtime {
         }
     }
 
-    /// Publishes the outbox to `stream`. From now on, [`Outbox::begin`] succeeds only once the
-    /// runtime runs.
+    /// Publishes the outbox to `stream`. From now on, [`Outbox::begin`] waits for the runtime
+    /// whenever the database is new, has restarted or was restored.
     pub fn publish(self, stream: StreamSpec) -> Self {
         if !self.config.skip_maintenance {
             self.outbox.barrier.close();
@@ -132,6 +137,13 @@ impl Runtime {
     /// Handles the service's [`timeouts`]. Call it once, with all their handlers.
     pub fn timeouts(mut self, handlers: Handlers) -> Self {
         self.timeouts.push(handlers);
+        self
+    }
+
+    /// Lets `repairer` bring back the rows of its aggregate type after a failover or a restore has
+    /// lost them. Call this once for each aggregate type.
+    pub fn repair_with(mut self, repairer: impl Repairer) -> Self {
+        self.repairers.add(repairer);
         self
     }
 
@@ -174,6 +186,7 @@ impl Runtime {
             DatabaseState::read(db).await?.ensure_original()?;
             if let Some(stream) = &self.stream {
                 write_source(db, stream).await?;
+                self.config.loss_scope.store(db).await?;
             }
             Ok(Registrations::new(db.clone(), &self.subscriptions)
                 .run_once()
@@ -195,6 +208,7 @@ impl Runtime {
             stream,
             subscriptions,
             timeouts,
+            repairers,
         } = self;
         let Outbox { db, health, .. } = &outbox;
         let background =
@@ -211,11 +225,8 @@ impl Runtime {
                 config.relay.publish_timeout,
             );
             if !config.skip_maintenance {
-                reconciler.add(OutboxCheck::new(
-                    background.clone(),
-                    &stream,
-                    config.relay.lease,
-                ));
+                let check = OutboxCheck::new(background.clone(), &stream, config.relay.lease);
+                reconciler.add(check.with_repairers(repairers));
             }
             let relay = Relay::new(background.clone(), stream.clone(), config.relay)?;
             let local = (!matches!(config.mode, RelayMode::External)).then(|| relay.clone());

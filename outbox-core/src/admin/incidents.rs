@@ -6,6 +6,7 @@ use sqlx::FromRow;
 
 use super::error::OperatorError;
 use super::operator::{DryRun, Operator};
+use crate::recovery::repair::resolve_lost_changes;
 
 macro_rules! incident_columns {
     () => {
@@ -78,8 +79,8 @@ pub async fn incidents(operator: &Operator) -> Result<IncidentReport, OperatorEr
 }
 
 /// Closes the open incidents of this kind, without a repair. For `outbox_rolled_back` it declares
-/// the lost changes made by hand or given up: writes are accepted again, and no handler repeats
-/// those changes.
+/// the lost changes made by hand or given up: their aggregates can change again, and neither a
+/// handler nor a repairer repeats those changes.
 pub async fn resolve_incidents(
     operator: &Operator,
     kind: &str,
@@ -100,7 +101,7 @@ pub async fn resolve_incidents(
     };
     if kind == crate::recovery::incidents::IncidentKind::OutboxRolledBack.as_ref() {
         report.lost_changes = sqlx::query_as(LOST_CHANGES).fetch_all(&mut *tx).await?;
-        sqlx::query(RESOLVE_CHANGES).execute(&mut *tx).await?;
+        resolve_lost_changes(&mut tx, None).await?;
     }
     let count = report.incidents.len() + report.lost_changes.len();
     if dry_run == DryRun::No && count > 0 {
@@ -118,18 +119,6 @@ const LOST_CHANGES: &str = "
     WHERE resolved_at IS NULL
     GROUP BY aggregate_type, aggregate_id
     ORDER BY min(created_at), aggregate_id";
-
-/// The restore has rolled back the sequences that the library assigns, too.
-const RESOLVE_CHANGES: &str = "
-    WITH resolved AS (
-        UPDATE recovered_events SET resolved_at = now() WHERE resolved_at IS NULL RETURNING event_id
-    )
-    INSERT INTO outbox_sequences AS stored
-    SELECT aggregate_type, aggregate_id, max(aggregate_sequence)
-    FROM resolved JOIN outbox_events USING (event_id)
-    GROUP BY aggregate_type, aggregate_id
-    ON CONFLICT (aggregate_type, aggregate_id) DO UPDATE
-    SET last_sequence = greatest(stored.last_sequence, excluded.last_sequence)";
 
 pub(crate) const INCIDENTS: &str = concat!(
     "SELECT ",

@@ -109,7 +109,7 @@ impl Committer {
         for route in self.handlers.routes() {
             let called: Vec<&Called> = events
                 .iter()
-                .filter(|ready| !prior.is_resolved_by_operator(&ready.in_flight.event))
+                .filter(|ready| !prior.is_repaired(&ready.in_flight.event))
                 .filter_map(|ready| ready.called_for(route))
                 .collect();
             if called.is_empty() {
@@ -119,6 +119,12 @@ impl Committer {
                 // The event has taken effect once, so it must not end as a dead letter.
                 Err(HandlerError::Reject(_) | HandlerError::Retry(_)) if !prior.is_empty() => {
                     return Err(diverged());
+                }
+                // The handler may miss a row that is about to come back.
+                Err(HandlerError::Reject(reason)) if self.outbox.barrier.expects_repairs() => {
+                    let reason =
+                        format!("{reason}; the database may lack changes, so the event is retried");
+                    return Err(HandlerError::InDoubt(reason.into()));
                 }
                 result => result?,
             }

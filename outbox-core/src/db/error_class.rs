@@ -16,7 +16,7 @@ pub enum DbErrorClass {
     Contention,
     /// The server is unreachable or out of resources.
     Unavailable,
-    /// The write barrier is closed after a restore.
+    /// The database is not reconciled with its stream yet, or has lost changes of the aggregate.
     WriteBarrier,
     /// Anything else, such as the exception of a trigger.
     Other,

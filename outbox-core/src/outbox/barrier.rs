@@ -9,9 +9,11 @@
 //!    order.
 //!
 //! Nothing tells a restore from a restart, but both change the database's *epoch*. The SQL function
-//! `outbox_write_barrier` refuses writes in an epoch that the reconciler has not seen. It shares
-//! the round trip of `BEGIN`, and works with any pool.
+//! `outbox_write_barrier` refuses writes in an epoch that no reconciler has seen. The function
+//! shares the round trip of `BEGIN`, and works with any pool.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use sqlx::{PgPool, PgTransaction};
@@ -19,7 +21,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::db::begin::begin_with;
-use crate::db::{DbErrorClass, Timestamp, with_db_timeout};
+use crate::db::{DbErrorClass, with_db_timeout};
 use crate::relay::wakeup::Wakeup;
 
 /// How long a transaction waits for the reconciler before it fails.
@@ -31,7 +33,8 @@ const NEW_EPOCH: &str = "OB001";
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Writer {
     Application,
-    /// May write while lost changes are unresolved, because it repeats them.
+    /// May write even under [`LossScope::AllWrites`](crate::LossScope), because a handler repeats
+    /// its lost changes.
     Handler {
         /// How long one of its statements waits for a lock.
         lock_timeout: Duration,
@@ -43,30 +46,57 @@ pub(crate) enum Writer {
     },
 }
 
+/// Who may write in an epoch that is not compared with the stream yet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OpenFor {
+    Application,
+    Everybody,
+}
+
 #[derive(Debug, Clone, Default)]
 pub(crate) struct WriteBarrier {
-    /// The reconciled database epoch; `None` if this process runs no reconciler.
-    epoch: watch::Sender<Option<String>>,
+    /// The database epoch in which the application may write; `None` if this process runs no
+    /// reconciler.
+    application_epoch: watch::Sender<Option<String>>,
+    /// The same for handlers.
+    handler_epoch: watch::Sender<Option<String>>,
+    expects_repairs: Arc<AtomicBool>,
     /// Tells the reconciler that a transaction waits.
     pub blocked: Wakeup,
 }
 
 impl WriteBarrier {
     pub fn close(&self) {
-        self.set_epoch("");
+        self.set_epoch("", OpenFor::Everybody);
     }
 
-    /// Lets the writers of all processes pass for as long as the database is in `epoch`. Returns
-    /// the database's time.
-    pub async fn open(&self, db: &PgPool, epoch: &str) -> sqlx::Result<Timestamp> {
-        let now = with_db_timeout(sqlx::query_scalar(OPEN).bind(epoch).fetch_one(db)).await?;
-        self.set_epoch(epoch);
-        Ok(now)
+    /// Lets these writers pass for as long as the database is in `epoch`. Processes without a
+    /// reconciler pass too.
+    pub async fn open(&self, db: &PgPool, epoch: &str, writers: OpenFor) -> sqlx::Result<()> {
+        if self.handler_epoch.borrow().as_deref() != Some(epoch) {
+            with_db_timeout(sqlx::query(OPEN).bind(epoch).execute(db)).await?;
+            self.set_epoch(epoch, writers);
+        }
+        Ok(())
     }
 
-    fn set_epoch(&self, epoch: &str) {
-        self.epoch
-            .send_if_modified(|open| open.replace(epoch.to_owned()).as_deref() != Some(epoch));
+    fn set_epoch(&self, epoch: &str, writers: OpenFor) {
+        let replace =
+            |open: &mut Option<String>| open.replace(epoch.to_owned()).as_deref() != Some(epoch);
+        self.application_epoch.send_if_modified(replace);
+        if writers == OpenFor::Everybody {
+            self.handler_epoch.send_if_modified(replace);
+        }
+    }
+
+    /// Returns true while a repairer may still bring back rows that the database has lost.
+    pub fn expects_repairs(&self) -> bool {
+        self.expects_repairs.load(Ordering::Relaxed)
+    }
+
+    pub fn set_expects_repairs(&self, expects_repairs: bool) {
+        self.expects_repairs
+            .store(expects_repairs, Ordering::Relaxed);
     }
 
     /// Begins a transaction with these `SET LOCAL` statements, once the barrier is open.
@@ -76,7 +106,10 @@ impl WriteBarrier {
         settings: &str,
         writer: Writer,
     ) -> sqlx::Result<PgTransaction<'static>> {
-        let mut epoch = self.epoch.subscribe();
+        let mut epoch = match writer {
+            Writer::Application => self.application_epoch.subscribe(),
+            Writer::Handler { .. } | Writer::Inbox { .. } => self.handler_epoch.subscribe(),
+        };
         // After a restart of the database, each idle connection fails once. A ping before every
         // transaction would find that out too, at the price of a round trip.
         let mut stale_connections = db.num_idle();
@@ -101,11 +134,7 @@ impl WriteBarrier {
 }
 
 /// A slow instance must not replace the current epoch with an earlier one.
-const OPEN: &str = "
-    WITH opened AS (
-        UPDATE outbox_reconciled_epoch SET epoch = $1 WHERE epoch IS DISTINCT FROM $1 AND database_epoch() = $1
-    )
-    SELECT now()";
+const OPEN: &str = "UPDATE outbox_reconciled_epoch SET epoch = $1 WHERE epoch IS DISTINCT FROM $1 AND database_epoch() = $1";
 
 /// `BEGIN` comes last, so that an error leaves no transaction open. It adopts the statements before
 /// it:

@@ -17,6 +17,8 @@ use std::collections::HashMap;
 use sqlx::{FromRow, PgConnection};
 use uuid::{Builder, Uuid, Version};
 
+use super::{AppendError, NewEvent};
+use crate::db::column;
 use crate::event::{AggregateId, Envelope};
 
 /// The bytes of a UUIDv7 that hold its timestamp.
@@ -106,9 +108,9 @@ impl PriorEffects {
         self.0.is_empty()
     }
 
-    /// Returns true if an operator has made the event's changes by hand, or has given them up. Its
-    /// handler must not run.
-    pub fn is_resolved_by_operator(&self, consumed: &Envelope) -> bool {
+    /// Returns true if a repairer or an operator has made the event's changes, or if an operator has
+    /// given them up. The event's handler must not run then.
+    pub fn is_repaired(&self, consumed: &Envelope) -> bool {
         self.0
             .get(&consumed.context.id_seed)
             .is_some_and(|events| events.iter().any(|event| event.is_resolved))
@@ -134,13 +136,25 @@ const RECOVERED_IN_RANGE: &str = "
     FROM recovered_events JOIN outbox_events USING (event_id)
     WHERE event_id BETWEEN $1 AND $2";
 
-/// Records that a handler has repeated the changes of these events. Returns how many of them were
-/// recovered events.
-pub(crate) async fn resolve_recovered(tx: &mut PgConnection, ids: &[Uuid]) -> sqlx::Result<u64> {
-    let sql = "UPDATE recovered_events SET resolved_at = coalesce(resolved_at, now()) WHERE event_id = ANY ($1)";
-    Ok(sqlx::query(sql)
-        .bind(ids)
-        .execute(tx)
-        .await?
-        .rows_affected())
+/// Decides about an append in which `skipped` of the `events` were not inserted. That is fine only
+/// for recovered events, whose changes a handler has now repeated.
+pub(super) async fn accept_repeated(
+    tx: &mut PgConnection,
+    events: &[NewEvent],
+    skipped: u64,
+) -> Result<(), AppendError> {
+    let ids = column(events, |e| e.id);
+    sqlx::query("SELECT outbox_ensure_sequences_are_free($1, $2, $3, $4)")
+        .bind(&ids)
+        .bind(column(events, |e| &e.aggregate.kind))
+        .bind(column(events, |e| &e.aggregate.key))
+        .bind(column(events, |e| e.sequence))
+        .execute(&mut *tx)
+        .await?;
+    let resolve = "UPDATE recovered_events SET resolved_at = coalesce(resolved_at, now()) WHERE event_id = ANY ($1)";
+    let repeated = sqlx::query(resolve).bind(&ids).execute(tx).await?;
+    if repeated.rows_affected() < skipped {
+        return Err(AppendError::DuplicateEvent);
+    }
+    Ok(())
 }

@@ -146,9 +146,9 @@ impl Outbox {
     /// Begins a transaction whose events carry `context`.
     ///
     /// # Errors
-    /// An error of class [`WriteBarrier`](crate::db::DbErrorClass::WriteBarrier) while the database
-    /// lacks changes that a restore lost, or if the [`Runtime`](crate::Runtime) does not reconcile
-    /// the outbox within 3 s. Retry later.
+    /// After a restart or a restore of the database, this waits up to 3 s for the
+    /// [`Runtime`](crate::Runtime) to reconcile the outbox. Then it fails with an error of class
+    /// [`WriteBarrier`](crate::db::DbErrorClass::WriteBarrier), and you should retry later.
     pub async fn begin(&self, context: &EventContext) -> sqlx::Result<Transaction> {
         let mut tx = self.begin_as(Writer::Application).await?;
         tx.with_context(context);
@@ -296,8 +296,9 @@ impl Transaction {
     /// Stores the events, commits, and wakes the relay.
     ///
     /// # Errors
-    /// [`AppendError::Database`], for example if a sequence is taken. After an I/O error the commit
-    /// may have succeeded.
+    /// [`AppendError::Database`], for example if a sequence is taken. The error has the class
+    /// [`WriteBarrier`](crate::db::DbErrorClass::WriteBarrier) if the database has lost changes of
+    /// the aggregate, and they are not repaired yet. After an I/O error the commit may have succeeded.
     pub async fn commit(mut self) -> Result<(), AppendError> {
         insert(&mut self.inner, &self.events).await?;
         crash_point!("outbox.after_append");
@@ -481,9 +482,8 @@ async fn insert(tx: &mut PgConnection, events: &[NewEvent]) -> Result<(), Append
         sqlx::query("SELECT").execute(tx).await?;
         return Ok(());
     }
-    let ids = column(events, |e| e.id);
     let inserted = sqlx::query(APPEND)
-        .bind(&ids)
+        .bind(column(events, |e| e.id))
         .bind(column(events, |e| &e.aggregate.kind))
         .bind(column(events, |e| &e.aggregate.key))
         .bind(column(events, |e| e.sequence))
@@ -494,8 +494,8 @@ async fn insert(tx: &mut PgConnection, events: &[NewEvent]) -> Result<(), Append
         .execute(&mut *tx)
         .await?;
     let existing = events.len() as u64 - inserted.rows_affected();
-    if existing > 0 && derived::resolve_recovered(tx, &ids).await? < existing {
-        return Err(AppendError::DuplicateEvent);
+    if existing > 0 {
+        derived::accept_repeated(tx, events, existing).await?;
     }
     events
         .iter()
@@ -503,15 +503,15 @@ async fn insert(tx: &mut PgConnection, events: &[NewEvent]) -> Result<(), Append
     Ok(())
 }
 
-/// One statement for both tables, so that no event exists without its delivery. An id exists
-/// already only if a handler runs again after a restore.
+/// One statement for both tables, so that no event exists without its delivery. If an event's
+/// id or sequence is taken, the statement skips the event, and `accept_repeated` finds out why.
 const APPEND: &str = "
     WITH appended AS (
         INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence,
                                    event_type, event_version, payload, headers)
         SELECT * FROM unnest($1::uuid[], $2::text[], $3::text[], $4::bigint[],
                              $5::text[], $6::int[], $7::text[]::jsonb[], $8::text[]::jsonb[])
-        ON CONFLICT (event_id) DO NOTHING
+        ON CONFLICT DO NOTHING
         RETURNING event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at
     )
     INSERT INTO outbox_deliveries (event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at)

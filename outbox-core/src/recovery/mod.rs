@@ -4,7 +4,7 @@
 //! | Difference | Check | Repair |
 //! |---|---|---|
 //! | published in the outbox, not in the stream | `StreamCheck` | republish |
-//! | in the own stream, not in the outbox | `OutboxCheck` | backfill, and block writes |
+//! | in the own stream, not in the outbox | `OutboxCheck` | backfill, and repair the rows |
 //! | acknowledged, not in the inbox | `InboxCheck` | deliver again |
 //! | either of the last two, without a restore | the same | open an incident, and stop a copied database |
 //! | no longer available | each | open an incident |
@@ -19,6 +19,7 @@ pub(crate) mod inbox;
 pub(crate) mod incidents;
 pub(crate) mod outbox;
 pub(crate) mod rebuild;
+pub(crate) mod repair;
 pub(crate) mod shared;
 mod start;
 pub(crate) mod stream;

@@ -1,26 +1,30 @@
 //! Finds events in the service's own stream that its outbox lacks.
 //!
-//! After a restore it backfills them. The outbox's unique constraint then protects their sequences,
-//! and the write barrier stays closed until their changes are repeated by a handler or resolved by
-//! an operator. At any other time such an event comes from another database: see `shared`.
+//! After a restore or a failover, the check backfills those events. The outbox's unique constraint
+//! then protects their sequences, so their aggregates cannot change until a repairer, a handler or
+//! an operator has made the lost changes again. At any other time such an event comes from another
+//! database: see `shared`.
 
 use std::ops::RangeInclusive;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use async_nats::jetstream::stream::State;
 use futures::TryStreamExt;
 use serde::de::IgnoredAny;
+use sqlx::FromRow;
 use sqlx::types::Json;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::check::{Check, ReconcileError, scan, while_connected};
 use super::checkpoint::Checkpoints;
+use super::repair::Repairers;
 use super::stream::{last_published, retention_watermark};
-use crate::db::{Timestamp, column, with_db_timeout};
-use crate::event::{Envelope, WireMessage};
+use crate::db::{Timestamp, column, interval, with_db_timeout};
+use crate::event::{Envelope, StreamSpec, WireMessage};
 use crate::nats::broker::BrokerError;
 use crate::nats::stream::OutboxStream;
 use crate::outbox::Outbox;
+use crate::outbox::barrier::OpenFor;
 use crate::recovery::incidents::{self, IncidentKind, LostRange};
 
 /// Health component that fails while lost changes are unresolved.
@@ -33,22 +37,36 @@ const MIN_SCAN_PERIOD: Duration = Duration::from_secs(60);
 /// are read.
 const MARK_DELAY: Duration = Duration::from_millis(500);
 
+/// In a new epoch, requests wait this long for a broker that is connected and does not respond, such
+/// as a cluster without a quorum. It is less than a transaction waits for the write barrier.
+const BROKER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// In a new epoch, requests wait this long for the repairers. A failover loses few rows, so clients
+/// never see that those were missing. A large repair goes on behind the open barrier.
+const REPAIR_HEAD_START: Duration = Duration::from_secs(1);
+
 /// Compares the outbox with its stream.
 pub struct OutboxCheck {
     outbox: Outbox,
-    source: String,
+    spec: StreamSpec,
     checkpoints: Checkpoints,
     lease: Duration,
-    /// The last epoch that was compared in full, and when that comparison ended.
-    reconciled: Option<(String, Timestamp)>,
+    repairers: Repairers,
+}
+
+/// The first complete comparison in the current epoch. The database stores it, so that a process
+/// that starts later does not suspect a restore again.
+#[derive(Debug, FromRow)]
+struct FirstComparison {
+    compared_at: Timestamp,
     /// A relay may still publish an event that it claimed before the restore, so the scan goes on
-    /// until its lease has expired.
-    scan_until: Instant,
+    /// until the relay's lease has expired.
+    is_scanning: bool,
 }
 
 impl OutboxCheck {
-    /// Closes the write barrier of `outbox` until the check has run. `lease` is that of the
-    /// outbox's relays.
+    /// Closes the write barrier of `outbox` for epochs that are not reconciled. `lease` is that of
+    /// the outbox's relays.
     pub fn new(outbox: Outbox, stream: &OutboxStream, lease: Duration) -> Self {
         outbox.barrier.close();
         let spec = stream.spec().clone();
@@ -56,19 +74,79 @@ impl OutboxCheck {
             db: outbox.db.clone(),
             broker: stream.broker().clone(),
             reader: String::new(),
-            stream: spec.name,
+            stream: spec.name.clone(),
         };
         Self {
+            repairers: Repairers::new(outbox.db.clone()),
             outbox,
-            source: spec.source,
+            spec,
             checkpoints,
             lease,
-            reconciled: None,
-            scan_until: Instant::now(),
         }
     }
 
-    async fn compare(&self, epoch: &str) -> Result<(), ReconcileError> {
+    pub(crate) fn with_repairers(self, repairers: Repairers) -> Self {
+        self.outbox.barrier.set_expects_repairs(!repairers.is_empty());
+        Self { repairers, ..self }
+    }
+
+    async fn first_comparison(&self, epoch: &str) -> sqlx::Result<Option<FirstComparison>> {
+        let query = sqlx::query_as(FIRST_COMPARISON).bind(epoch);
+        with_db_timeout(query.fetch_optional(&self.outbox.db)).await
+    }
+
+    /// The first pass in an epoch: backfills what the outbox has lost, and opens the write barrier.
+    async fn reconcile(&self, epoch: &str) -> Result<(), ReconcileError> {
+        let Checkpoints { broker, stream, .. } = &self.checkpoints;
+        let may_be_restored = self.checkpoints.span_epochs(epoch).await?;
+        self.outbox.barrier.set_expects_repairs(!self.repairers.is_empty());
+        let comparison = while_connected(broker, async {
+            if timeout(BROKER_TIMEOUT, broker.message_at(stream, 1)).await.is_err() {
+                self.open_without_broker(epoch).await?;
+            }
+            self.compare(epoch, None, may_be_restored).await
+        });
+        let result = comparison.await;
+        if let Err(ReconcileError::Broker(_)) = result {
+            self.open_without_broker(epoch).await?;
+        }
+        result?;
+        let scan_period = if may_be_restored {
+            MIN_SCAN_PERIOD.max(2 * self.lease)
+        } else {
+            Duration::ZERO
+        };
+        // `finish` continues the repair, and reports its failures.
+        let _ = timeout(REPAIR_HEAD_START, self.repairers.run_once(&self.spec)).await;
+        let record = sqlx::query(RECORD_FIRST_COMPARISON)
+            .bind(epoch)
+            .bind(interval(scan_period));
+        with_db_timeout(record.execute(&self.outbox.db)).await?;
+        Ok(self.open(epoch, OpenFor::Everybody).await?)
+    }
+
+    /// Accepting writes without the broker is what an outbox is for, and the comparison follows when
+    /// the broker is back. Handlers wait longer if the broker is connected, because its next
+    /// messages may be the ones whose effects were lost.
+    async fn open_without_broker(&self, epoch: &str) -> sqlx::Result<()> {
+        let may_get_messages = self.checkpoints.broker.is_connected();
+        if may_get_messages && self.checkpoints.span_epochs(epoch).await? {
+            self.open(epoch, OpenFor::Application).await
+        } else {
+            self.open(epoch, OpenFor::Everybody).await
+        }
+    }
+
+    async fn open(&self, epoch: &str, writers: OpenFor) -> sqlx::Result<()> {
+        self.outbox.barrier.open(&self.outbox.db, epoch, writers).await
+    }
+
+    async fn compare(
+        &self,
+        epoch: &str,
+        compared_at: Option<Timestamp>,
+        may_be_restored: bool,
+    ) -> Result<(), ReconcileError> {
         let (checkpoint, info) = match self.checkpoints.last_valid().await {
             Err(ReconcileError::Broker(BrokerError::NoStream(_))) => return Ok(()),
             result => result?,
@@ -79,48 +157,39 @@ impl OutboxCheck {
             last_sequence,
             ..
         } = info.state;
-        let may_be_restored = Instant::now() < self.scan_until;
-        let reconciled_at = self.reconciled_at(epoch);
-        if reconciled_at.is_none() || may_be_restored {
+        if compared_at.is_none() || may_be_restored {
             // What retention has deleted is not lost.
             let after = checkpoint.max(retention_watermark(&self.outbox.db).await? as u64);
-            if may_be_restored {
+            if compared_at.is_none() && may_be_restored {
                 self.report_expired(after as i64, first_sequence as i64 - 1)
                     .await?;
             }
-            self.backfill_range(first_sequence.max(after + 1)..=last_sequence, reconciled_at)
+            self.backfill_range(first_sequence.max(after + 1)..=last_sequence, compared_at)
                 .await?;
         }
         if last_sequence <= checkpoint {
             return Ok(());
         }
-        if reconciled_at.is_some() {
+        if compared_at.is_some() {
             self.report_foreign_events(first_sequence.max(checkpoint + 1), last_sequence, epoch)
                 .await?;
         }
         self.checkpoints.record(last_sequence, epoch).await
     }
 
-    fn reconciled_at(&self, epoch: &str) -> Option<Timestamp> {
-        self.reconciled
-            .as_ref()
-            .filter(|(reconciled, _)| reconciled == epoch)
-            .map(|(_, at)| *at)
-    }
-
-    /// A restore cannot have lost an event that was appended after `reconciled_at`.
+    /// A restore cannot have lost an event that was appended after `compared_at`.
     async fn backfill_range(
         &self,
         range: RangeInclusive<u64>,
-        reconciled_at: Option<Timestamp>,
+        compared_at: Option<Timestamp>,
     ) -> Result<(), ReconcileError> {
         let Checkpoints { broker, stream, .. } = &self.checkpoints;
         let mut chunks = scan(broker, stream, range);
         let mut total = 0;
         while let Some(messages) = chunks.try_next().await? {
             let mut events = self.own_events(&messages);
-            if let Some(Timestamp(reconciled_at)) = reconciled_at {
-                events.retain(|(event, _)| event.appended_at() <= Some(reconciled_at));
+            if let Some(Timestamp(compared_at)) = compared_at {
+                events.retain(|(event, _)| event.appended_at() <= Some(compared_at));
             }
             total += with_db_timeout(self.backfill(&events, total)).await?;
         }
@@ -177,7 +246,7 @@ impl OutboxCheck {
             .iter()
             .filter(|message| !message.is_replay())
             .filter_map(|message| Envelope::read(message).ok().zip(message.stream_sequence))
-            .filter(|(event, _)| event.source == self.source && is_storable(&event.payload))
+            .filter(|(event, _)| event.source == self.spec.source && is_storable(&event.payload))
             .collect()
     }
 
@@ -237,19 +306,27 @@ impl OutboxCheck {
         Ok(lost.events)
     }
 
-    async fn report_unresolved(&self) -> sqlx::Result<()> {
-        match with_db_timeout(
-            sqlx::query_scalar::<_, i64>(COUNT_UNRESOLVED).fetch_one(&self.outbox.db),
-        )
-        .await?
-        {
-            0 => self.outbox.health.recover(OUTBOX),
-            events => self.outbox.health.fail(
-                OUTBOX,
-                format!(
-                    "a restore lost the changes of {events} events: see outboxctl incidents list"
-                ),
-            ),
+    /// The end of each pass, which needs no broker: repairs rows, and reports those that remain.
+    async fn finish(&self, epoch: &str) -> sqlx::Result<()> {
+        let Outbox {
+            db,
+            health,
+            barrier,
+            ..
+        } = &self.outbox;
+        let repaired = self.repairers.run_once(&self.spec).await?;
+        let may_find_more = self
+            .first_comparison(epoch)
+            .await?
+            .is_none_or(|first| first.is_scanning);
+        barrier.set_expects_repairs(may_find_more && !self.repairers.is_empty());
+
+        let events: i64 = with_db_timeout(sqlx::query_scalar(COUNT_UNRESOLVED).fetch_one(db)).await?;
+        let lost = format!("the database has lost the changes of {events} events: see outboxctl incidents list");
+        match repaired {
+            _ if events == 0 => health.recover(OUTBOX),
+            Ok(()) => health.fail(OUTBOX, lost),
+            Err(error) => health.fail(OUTBOX, format!("{lost}; {error}")),
         }
         Ok(())
     }
@@ -261,26 +338,26 @@ impl Check for OutboxCheck {
     }
 
     async fn run_once(&mut self, epoch: &str) -> Result<(), ReconcileError> {
-        let is_new_epoch = self.reconciled_at(epoch).is_none();
-        let may_be_restored = is_new_epoch && self.checkpoints.span_epochs(epoch).await?;
-        if may_be_restored {
-            self.scan_until = Instant::now() + MIN_SCAN_PERIOD.max(2 * self.lease);
-        }
-        let broker = &self.checkpoints.broker;
-        let result = while_connected(broker, self.compare(epoch)).await;
-        // Accepting writes without the broker is what an outbox is for. The comparison follows when
-        // it is back.
-        let may_open = result.is_ok() || !may_be_restored || !broker.is_connected();
-        if is_new_epoch && may_open {
-            let now = self.outbox.barrier.open(&self.outbox.db, epoch).await?;
-            if result.is_ok() {
-                self.reconciled = Some((epoch.to_owned(), now));
+        let result = match self.first_comparison(epoch).await? {
+            None => self.reconcile(epoch).await,
+            Some(first) => {
+                // Another instance may have been first. This wakes the transactions that wait here.
+                self.open(epoch, OpenFor::Everybody).await?;
+                let comparison = self.compare(epoch, Some(first.compared_at), first.is_scanning);
+                while_connected(&self.checkpoints.broker, comparison).await
             }
-        }
-        self.report_unresolved().await?;
+        };
+        self.finish(epoch).await?;
         result
     }
 }
+
+const FIRST_COMPARISON: &str = "
+    SELECT compared_at, now() < scan_until AS is_scanning FROM outbox_reconciled_epoch WHERE compared_epoch = $1";
+
+const RECORD_FIRST_COMPARISON: &str = "
+    UPDATE outbox_reconciled_epoch SET compared_epoch = $1, compared_at = now(), scan_until = now() + $2
+    WHERE compared_epoch IS DISTINCT FROM $1 AND database_epoch() = $1";
 
 /// The sequences of a range that no delivery has: duplicates, replays, events in flight, and those
 /// of other outboxes. The limit bounds the cost on a stream that several outboxes share.
@@ -333,7 +410,7 @@ const BACKFILL: &str = "
     FROM missing
     HAVING count(*) > 0";
 
-/// Resolves the incident once handlers have repeated every change.
+/// Resolves the incident once every lost change has been made again.
 const COUNT_UNRESOLVED: &str = "
     WITH unresolved AS (
         SELECT count(*) FROM recovered_events WHERE resolved_at IS NULL

@@ -61,7 +61,8 @@ async fn commits_are_durable_and_wake_the_relay_on_an_asynchronous_pool() {
 #[tokio::test]
 async fn the_runtime_runs_retention_and_reconciliation() {
     let fixture = TestOutbox::new().await;
-    fixture.append(Uuid::now_v7(), 1).await;
+    let aggregate = Uuid::now_v7();
+    fixture.append(aggregate, 1).await;
     drain(&fixture.relay()).await;
     run(&fixture.db, "TRUNCATE outbox_events, outbox_deliveries").await;
     test_support::rows::insert_published(&mut fixture.db.acquire().await.unwrap(), 3, "30 days")
@@ -69,8 +70,10 @@ async fn the_runtime_runs_retention_and_reconciliation() {
 
     let (outbox, runtime) = runtime(&fixture, &fixture.db);
     let running = Running::start(runtime);
+    let mut tx = outbox.begin(&context()).await.unwrap();
+    tx.append(aggregate, 1, &ThingHappened(json!({}))).unwrap();
     assert_eq!(
-        DbErrorClass::of(&outbox.begin(&context()).await.unwrap_err()),
+        DbErrorClass::of(&tx.commit().await.unwrap_err()),
         Some(DbErrorClass::WriteBarrier)
     );
     eventually(

@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 use outbox_core::config::Table;
 use outbox_core::db::{ensure_migrated, preflight, with_db_timeout};
 use outbox_core::telemetry::Health;
-use outbox_core::{BoxError, Handlers, Outbox, Runtime, RuntimeConfig, StreamSpec, Subscription};
+use outbox_core::{BoxError, Handlers, LossScope, Outbox, Repairer, Runtime, RuntimeConfig, StreamSpec, Subscription};
 use sqlx::PgPool;
 use sqlx::migrate::Migrator;
 use tokio_util::sync::CancellationToken;
@@ -49,6 +49,7 @@ pub struct AppState {
 
 type Factory<T> = Box<dyn FnOnce(&AppState) -> T + Send>;
 type Task = Box<dyn FnOnce(&AppState, CancellationToken) -> BoxFuture<'static, ()> + Send>;
+type AddRepairer = Box<dyn FnOnce(Runtime) -> Runtime + Send>;
 type Probe = Box<dyn Fn(AppState) -> BoxFuture<'static, Result<(), BoxError>> + Send + Sync>;
 
 /// Builds a service. Stream, consumers and routes are each optional.
@@ -60,6 +61,8 @@ pub struct Service {
     stream: Option<StreamSpec>,
     consumers: Vec<(Subscription, Factory<Handlers>)>,
     timeouts: Vec<Factory<Handlers>>,
+    repairers: Vec<AddRepairer>,
+    loss_scope: LossScope,
     tasks: Vec<(&'static str, Task)>,
     tables: Vec<Table>,
     metrics: Vec<Metric>,
@@ -77,6 +80,8 @@ impl Service {
             stream: None,
             consumers: Vec::new(),
             timeouts: Vec::new(),
+            repairers: Vec::new(),
+            loss_scope: LossScope::default(),
             tasks: Vec::new(),
             tables: Vec::new(),
             metrics: Vec::new(),
@@ -120,6 +125,17 @@ impl Service {
     ) -> Self {
         self.timeouts.push(Box::new(handlers));
         self
+    }
+
+    /// Lets `repairer` bring back rows that a failover or a restore of the database has lost.
+    pub fn with_repairer(mut self, repairer: impl Repairer) -> Self {
+        self.repairers.push(Box::new(|runtime| runtime.repair_with(repairer)));
+        self
+    }
+
+    /// Chooses which writes fail until such rows are back.
+    pub fn with_loss_scope(self, loss_scope: LossScope) -> Self {
+        Self { loss_scope, ..self }
     }
 
     /// Runs a task of its own, named `name`, until its token is cancelled. If it ends before, the
@@ -199,6 +215,7 @@ impl Service {
         settings.background_pool = Some(pools.background.clone());
         settings.retention = config.consumer.retention.config();
         settings.tables = self.tables;
+        settings.loss_scope = self.loss_scope;
 
         let broker = config.broker.connect(self.name).await?;
         let mut process = Supervisor::new(&config.process);
@@ -281,6 +298,9 @@ impl Service {
         let mut runtime = Runtime::new(outbox, broker, settings);
         if let Some(stream) = stream {
             runtime = runtime.publish(stream);
+        }
+        for add_repairer in self.repairers {
+            runtime = add_repairer(runtime);
         }
         for handlers in self.timeouts {
             runtime = runtime.timeouts(handlers(&state));

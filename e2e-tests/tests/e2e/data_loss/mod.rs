@@ -7,6 +7,7 @@ mod all_stores;
 mod broker;
 mod consumer_database;
 mod durable;
+mod failover;
 mod producer_database;
 mod staging_copy;
 

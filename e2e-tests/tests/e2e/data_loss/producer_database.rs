@@ -1,6 +1,5 @@
 //! order-service's database is restored to a point behind its stream.
 
-use serde_json::json;
 use test_support::http_client;
 use uuid::Uuid;
 
@@ -49,109 +48,40 @@ async fn orders_whose_payment_was_lost_while_stopped_are_refunded() {
     cancelled_orders_are_refunded(Services::Stopped).await;
 }
 
-/// Accepted orders are lost, so an operator must resolve the incident.
-async fn an_operator_decides(services: Services) {
-    let drill = Drill::start().await;
-    drill.place_paid(3).await;
+/// The backup lacks orders in every state, and the later changes of two orders that it has.
+async fn lost_orders_come_back(services: Services) {
+    let drill = Drill::with_replicas().await;
+    let mut cancelled = drill.place_paid(2).await;
     let backup = save(&drill.pair.orders_url).await;
-    let lost = drill.place_paid(5).await;
-    drill.await_all_published().await;
-    drill.run_restore(services, restore(&backup)).await;
-
-    let service = &drill.pair.orders[0];
-    await_unready(service, "outbox").await;
-    let order = json!({"customer_id": Uuid::new_v4(), "total": {"amount": 100, "currency": "EUR"}});
-    let response = send(http_client().post(service.url("/orders")).json(&order)).await;
-    assert_eq!(response.status, 503, "{response:?}");
-    assert!(response.header("retry-after").is_some(), "{response:?}");
-    let [ctl, _] = drill.operators();
-    super::await_reported(&ctl, "outbox_rolled_back").await;
-    // The consumer keeps retrying parked events, so the tables cannot be compared around the dry
-    // run.
-    let dry = ctl
-        .json(&["incidents", "resolve", "outbox_rolled_back"])
-        .await;
-    assert_eq!(
-        send(http_client().post(service.url("/orders")).json(&order))
-            .await
-            .status,
-        503
-    );
-    assert!(ctl.actions().await.is_empty());
-    ctl.json(&["incidents", "resolve", "outbox_rolled_back", "--yes"])
-        .await;
-    let listed = dry.to_string();
-    for order in &lost {
-        assert!(
-            listed.contains(&order.to_string()),
-            "{order} is behind: {listed}"
-        );
-    }
-    await_ready(&drill.pair).await;
-    let backfilled: i64 = sqlx::query_scalar(
-        "SELECT count(*) FROM outbox_events JOIN outbox_deliveries USING (event_id)
-         WHERE outbox_events.aggregate_id = ANY ($1::text[]) AND published_at IS NOT NULL",
-    )
-    .bind(lost.iter().copied().collect::<Vec<_>>())
-    .fetch_one(&drill.pair.orders_db)
-    .await
-    .unwrap();
-    assert_eq!(backfilled, 10, "each order's OrderCreated and OrderPaid");
-    drill.place_paid(3).await;
-    assert!(
-        super::incidents(&drill.pair.orders_db).await.1,
-        "the operator has accepted the loss"
-    );
-}
-
-#[tokio::test]
-async fn lost_orders_stop_new_ones_until_an_operator_decides() {
-    an_operator_decides(Services::Running).await;
-}
-
-#[tokio::test]
-#[ignore = "long drill"]
-async fn orders_lost_while_stopped_stop_new_ones_too() {
-    an_operator_decides(Services::Stopped).await;
-}
-
-/// The SQL that the runbook gives for rows that are behind.
-fn runbook_sql() -> &'static str {
-    let runbook = include_str!("../../../../docs/runbook.md");
-    let blocks = runbook
-        .split("```sql")
-        .skip(1)
-        .filter_map(|rest| rest.split("```").next());
-    blocks
-        .into_iter()
-        .find(|sql| sql.contains("recovered_events"))
-        .expect("the runbook says how to repair rows")
-}
-
-#[tokio::test]
-async fn lost_orders_repaired_as_the_runbook_says_are_all_there() {
-    let drill = Drill::start().await;
-    let mut orders = drill.place_paid(2).await;
-    let backup = save(&drill.pair.orders_url).await;
-    orders.extend(drill.place_paid(3).await);
-    let cancelled = drill.place_paid(2).await;
+    cancelled.extend(drill.place_paid(2).await);
     for order in &cancelled {
         drill.pair.cancel(*order).await;
     }
     drill.await_statuses(&cancelled, "refunded").await;
-    orders.extend(cancelled);
-    drill.await_all_published().await;
-    drill.run_restore(Services::Running, restore(&backup)).await;
+    let mut orders = drill.place_paid(3).await;
+    drill.stop_payment_service().await;
+    let pending = drill.place_published_only(3).await;
+    drill.run_restore(services, restore(&backup)).await;
 
-    let [ctl, _] = drill.operators();
-    super::await_reported(&ctl, "outbox_rolled_back").await;
-    sqlx::raw_sql(runbook_sql())
-        .execute(&drill.pair.orders_db)
-        .await
-        .unwrap();
-    ctl.json(&["incidents", "resolve", "outbox_rolled_back", "--yes"])
-        .await;
+    orders.extend(drill.place(3).await);
+    if services == Services::Running {
+        drill.start_payment_service().await;
+    }
+    orders.extend(cancelled.into_iter().chain(pending));
     drill.assert_recovered(&orders).await;
+    await_incident(&drill.pair.orders_db, "outbox_rolled_back").await;
+    assert!(drill.operators()[0].actions().await.is_empty());
+}
+
+#[tokio::test]
+async fn lost_orders_come_back_without_an_operator() {
+    lost_orders_come_back(Services::Running).await;
+}
+
+#[tokio::test]
+#[ignore = "long drill"]
+async fn orders_lost_while_stopped_come_back_too() {
+    lost_orders_come_back(Services::Stopped).await;
 }
 
 /// Without the producer's own check: an event under a known sequence is not the event that is
@@ -183,35 +113,45 @@ async fn another_event_under_a_known_sequence_is_a_dead_letter() {
 }
 
 #[tokio::test]
-async fn a_restart_without_the_broker_does_not_lift_the_write_block() {
+async fn an_order_that_cannot_be_repaired_blocks_only_itself_also_after_a_restart() {
     let drill = Drill::start().await;
+    let order = *drill.place_paid(1).await.first().expect("an order");
+    drill.await_all_published().await;
+    // The backup has a trigger that makes the repair of this order fail.
+    let db = &drill.pair.orders_db;
+    let refuse = "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE ''not now''; END';
+                  CREATE TRIGGER refuse BEFORE UPDATE ON orders FOR EACH ROW WHEN (NEW.status = 'refunded')
+                  EXECUTE FUNCTION refuse()";
+    let allow = "DROP FUNCTION refuse CASCADE";
+    let run = async |sql| {
+        eventually(WAIT_TIMEOUT, sql, async || {
+            sqlx::raw_sql(sql).execute(db).await
+        })
+        .await;
+    };
+    run(refuse).await;
     let backup = save(&drill.pair.orders_url).await;
-    drill.place_paid(1).await;
+    run(allow).await;
+    let cancel = async || drill.pair.api.cancel(order).await;
+    eventually(WAIT_TIMEOUT, "the order is cancelled", cancel).await;
+    drill.pair.await_status(order, "refunded").await;
+    drill.await_all_published().await;
     restore(&backup).await.unwrap();
     let service = &drill.pair.orders[0];
     await_unready(service, "outbox").await;
+    super::await_reported(&drill.operators()[0], "outbox_rolled_back").await;
 
     drill.pair.nats.stop().await.unwrap();
     service.kill().await.unwrap();
     service.restart().await.unwrap();
     await_unready(service, "outbox").await;
-    let order = json!({"customer_id": Uuid::new_v4(), "total": {"amount": 100, "currency": "EUR"}});
-    let post = async || {
-        send(http_client().post(service.url("/orders")).json(&order))
-            .await
-            .status
-    };
-    assert_eq!(post().await, 503);
-    assert_eq!(
-        send(http_client().get(service.admin_url("/health/ready")))
-            .await
-            .status,
-        200,
-        "it serves reads"
-    );
+    let response = send(http_client().post(service.url(&format!("/orders/{order}/cancel")))).await;
+    assert_eq!(response.status, 503, "{response:?}");
+    assert!(response.header("retry-after").is_some(), "{response:?}");
+    let other = drill.pair.place(100, "EUR").await.id;
 
-    drill.operators()[0]
-        .json(&["incidents", "resolve", "outbox_rolled_back", "--yes"])
-        .await;
-    assert_eq!(post().await, 201);
+    run(allow).await;
+    drill.pair.await_status(order, "refunded").await;
+    drill.pair.nats.restart().await.unwrap();
+    drill.assert_recovered(&[order, other].into()).await;
 }

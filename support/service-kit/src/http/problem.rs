@@ -62,7 +62,7 @@ impl Problem {
                 // No cause, because the service stays ready for reads.
                 return Self::new(
                     StatusCode::SERVICE_UNAVAILABLE,
-                    "the service restores its data and accepts no changes; retry later",
+                    "the service is recovering its data and cannot make this change yet; retry later",
                 );
             }
             None | Some(DbErrorClass::Data) => (

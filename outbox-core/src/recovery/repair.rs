@@ -1,0 +1,259 @@
+//! Brings back the rows that the database has lost, from the events that the stream has kept.
+
+use std::collections::HashMap;
+use std::panic::AssertUnwindSafe;
+
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use sqlx::{PgConnection, PgPool};
+use uuid::Uuid;
+
+use crate::db::{column, with_db_timeout};
+use crate::event::{AggregateId, Envelope, StreamSpec};
+use crate::handler::BoxError;
+use crate::relay::stored::StoredEvent;
+use crate::telemetry::health::error_chain;
+
+/// How many aggregates one query lists.
+const PAGE_SIZE: i64 = 500;
+
+/// Repairs the rows of one aggregate type after the database has lost committed changes.
+///
+/// Suppose that order 42 is committed and its event is published. Then the database fails over to a
+/// standby that was a moment behind. The new primary has no order 42, although other services act on
+/// its event. The library finds that event in the stream, and gives it to your repairer, which
+/// inserts the order again.
+///
+/// Without a repairer, the library repeats only the changes that your handlers had made. Every other
+/// lost change stays an open incident until an operator has made the change by hand.
+///
+/// Register your repairer with [`Runtime::repair_with`](crate::Runtime::repair_with).
+///
+/// # Examples
+///
+/// ```
+/// use outbox_core::{BoxError, Envelope, Repairer};
+///
+/// #[derive(serde::Deserialize)]
+/// struct PriceChanged {
+///     cents: i64,
+/// }
+///
+/// struct Prices;
+///
+/// impl Repairer for Prices {
+///     const AGGREGATE: &'static str = "price";
+///
+///     async fn repair(&self, tx: &mut sqlx::PgConnection, event: &Envelope) -> Result<(), BoxError> {
+///         let PriceChanged { cents } = event.payload(1)?;
+///         sqlx::query(
+///             "INSERT INTO prices (sku, cents, version) VALUES ($1, $2, $3)
+///              ON CONFLICT (sku) DO UPDATE SET cents = $2, version = $3",
+///         )
+///         .bind(&event.aggregate.key)
+///         .bind(cents)
+///         .bind(event.sequence)
+///         .execute(tx)
+///         .await?;
+///         Ok(())
+///     }
+/// }
+/// ```
+pub trait Repairer: Send + Sync + 'static {
+    /// The aggregate type, as in [`DomainEvent::AGGREGATE`](crate::DomainEvent::AGGREGATE).
+    const AGGREGATE: &'static str;
+
+    /// Makes the change that `event` reports. Do not append the event: the outbox has it already.
+    ///
+    /// You get the lost events of one aggregate in sequence order, all in one transaction. Write
+    /// everything that the original transaction wrote, because a handler that had appended one of
+    /// these events does not run again.
+    ///
+    /// # Errors
+    /// After an error, the transaction rolls back and the aggregate stays blocked. The library tries
+    /// again every few seconds, and `/health/status` shows the error.
+    fn repair(
+        &self,
+        tx: &mut PgConnection,
+        event: &Envelope,
+    ) -> impl Future<Output = Result<(), BoxError>> + Send;
+}
+
+/// Which writes fail while the database lacks changes whose events are published.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum LossScope {
+    /// Only changes of the aggregates that have lost something.
+    #[default]
+    Aggregates,
+    /// Every transaction, except those of handlers. Choose this if a rule of yours spans aggregates.
+    /// For example, while a lost booking is missing, a new booking could take the same room.
+    AllWrites,
+}
+
+impl LossScope {
+    /// Stores the choice in the database, so that it also holds for programs that append from SQL.
+    pub(crate) async fn store(self, db: &PgPool) -> sqlx::Result<()> {
+        let sql = "UPDATE outbox_reconciled_epoch SET loss_blocks_all_writes = $1 WHERE loss_blocks_all_writes <> $1";
+        sqlx::query(sql)
+            .bind(self == Self::AllWrites)
+            .execute(db)
+            .await?;
+        Ok(())
+    }
+}
+
+/// [`Repairer`] as a trait object.
+trait ErasedRepairer: Send + Sync {
+    fn repair<'a>(
+        &'a self,
+        tx: &'a mut PgConnection,
+        event: &'a Envelope,
+    ) -> BoxFuture<'a, Result<(), BoxError>>;
+}
+
+impl<R: Repairer> ErasedRepairer for R {
+    /// A panic would end the process at every start, for as long as the loss is open.
+    fn repair<'a>(
+        &'a self,
+        tx: &'a mut PgConnection,
+        event: &'a Envelope,
+    ) -> BoxFuture<'a, Result<(), BoxError>> {
+        AssertUnwindSafe(Repairer::repair(self, tx, event))
+            .catch_unwind()
+            .map(|result| result.unwrap_or_else(|_| Err("the repairer panicked".into())))
+            .boxed()
+    }
+}
+
+/// The repairers of a service, by aggregate type.
+pub(crate) struct Repairers {
+    db: PgPool,
+    by_type: HashMap<&'static str, Box<dyn ErasedRepairer>>,
+}
+
+/// One aggregate that could not be repaired.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot repair {} {}: {}", aggregate.kind, aggregate.key, error_chain(&**cause))]
+pub(crate) struct RepairError {
+    aggregate: AggregateId,
+    cause: BoxError,
+}
+
+impl Repairers {
+    pub fn new(db: PgPool) -> Self {
+        Self {
+            db,
+            by_type: HashMap::new(),
+        }
+    }
+
+    /// A second repairer of the same aggregate type replaces the first.
+    pub fn add<R: Repairer>(&mut self, repairer: R) {
+        self.by_type.insert(R::AGGREGATE, Box::new(repairer));
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.by_type.is_empty()
+    }
+
+    /// Tries once to repair each aggregate that has lost changes. An aggregate that fails does not
+    /// stop the others. The inner error is the first such failure.
+    pub async fn run_once(&self, stream: &StreamSpec) -> sqlx::Result<Result<(), RepairError>> {
+        let mut result = Ok(());
+        for (kind, repairer) in &self.by_type {
+            let mut after = String::new();
+            loop {
+                let page = sqlx::query_scalar(LOST_KEYS)
+                    .bind(kind)
+                    .bind(&after)
+                    .bind(PAGE_SIZE);
+                let keys: Vec<String> = with_db_timeout(page.fetch_all(&self.db)).await?;
+                let Some(last) = keys.last() else { break };
+                after = last.clone();
+                for key in keys {
+                    let aggregate = AggregateId::new(kind, key);
+                    let repair = repair_aggregate(&**repairer, &self.db, stream, &aggregate);
+                    if let Err(cause) = with_db_timeout(repair).await {
+                        result = result.and(Err(RepairError { aggregate, cause }));
+                    }
+                }
+            }
+        }
+        Ok(result)
+    }
+}
+
+async fn repair_aggregate(
+    repairer: &dyn ErasedRepairer,
+    db: &PgPool,
+    stream: &StreamSpec,
+    aggregate: &AggregateId,
+) -> Result<(), BoxError> {
+    let mut tx = db.begin_with(BEGIN).await?;
+    let events: Vec<StoredEvent> = sqlx::query_as(LOCK_LOST_EVENTS)
+        .bind(&aggregate.kind)
+        .bind(&aggregate.key)
+        .fetch_all(&mut *tx)
+        .await?;
+    // Another instance or a handler was faster.
+    if events.is_empty() {
+        return Ok(());
+    }
+    for event in &events {
+        let envelope = Envelope::read(&event.to_message(stream)?)?;
+        repairer.repair(&mut tx, &envelope).await?;
+    }
+    resolve_lost_changes(&mut tx, Some(&column(&events, |event| event.id))).await?;
+    tx.commit().await?;
+    tracing::info!(
+        aggregate_type = aggregate.kind,
+        aggregate_id = aggregate.key,
+        events = events.len(),
+        "repaired an aggregate from its events"
+    );
+    Ok(())
+}
+
+/// Records that the rows have the changes of these recovered events again, or of all if `None`.
+pub(crate) async fn resolve_lost_changes(
+    tx: &mut PgConnection,
+    event_ids: Option<&[Uuid]>,
+) -> sqlx::Result<()> {
+    sqlx::query(RESOLVE).bind(event_ids).execute(tx).await?;
+    Ok(())
+}
+
+/// A repair does not wait for the write barrier, because the barrier waits for the repair. The
+/// timeouts keep a locked row or a frozen process from stopping the other repairs.
+const BEGIN: &str =
+    "BEGIN; SET LOCAL lock_timeout = '1s'; SET LOCAL idle_in_transaction_session_timeout = '30s'";
+
+const LOST_KEYS: &str = "
+    SELECT DISTINCT aggregate_id FROM recovered_events JOIN outbox_events USING (event_id)
+    WHERE resolved_at IS NULL AND aggregate_type = $1 AND aggregate_id > $2
+    ORDER BY aggregate_id
+    LIMIT $3";
+
+/// The lock makes each change happen once, because a handler that repeats a change updates the same
+/// row of `recovered_events`.
+const LOCK_LOST_EVENTS: &str = r#"
+    SELECT event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, event_version,
+           payload::text, headers, to_char(created_at AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"') AS time
+    FROM outbox_events JOIN recovered_events USING (event_id)
+    WHERE (aggregate_type, aggregate_id) = ($1, $2) AND resolved_at IS NULL
+    ORDER BY aggregate_sequence
+    FOR UPDATE OF recovered_events"#;
+
+/// The sequences that the library assigns were lost too.
+const RESOLVE: &str = "
+    WITH resolved AS (
+        UPDATE recovered_events SET resolved_at = now()
+        WHERE resolved_at IS NULL AND ($1::uuid[] IS NULL OR event_id = ANY ($1))
+        RETURNING event_id
+    )
+    INSERT INTO outbox_sequences AS stored
+    SELECT aggregate_type, aggregate_id, max(aggregate_sequence)
+    FROM resolved JOIN outbox_events USING (event_id)
+    GROUP BY aggregate_type, aggregate_id
+    ON CONFLICT (aggregate_type, aggregate_id) DO UPDATE
+    SET last_sequence = greatest(stored.last_sequence, excluded.last_sequence)";
