@@ -28,9 +28,9 @@ use crate::outbox::Outbox;
 use crate::recovery::Reconciler;
 use crate::recovery::inbox::InboxCheck;
 use crate::recovery::outbox::OutboxCheck;
+use crate::recovery::peers::Peers;
 use crate::recovery::rebuild::{RebuildCheck, WithoutEvents};
 use crate::recovery::repair::{LossScope, Repairer, Repairers};
-use crate::recovery::shared::DatabaseState;
 use crate::recovery::stream::StreamCheck;
 use crate::relay::Relay;
 use crate::relay::wakeup::forward_wakeups;
@@ -152,8 +152,7 @@ impl Runtime {
     ///
     /// # Errors
     /// At the start: the database is unreachable, unsupported or not migrated, or the settings are
-    /// invalid. Later only if the database turns out to be a copy that uses the broker of its
-    /// original.
+    /// invalid.
     ///
     /// # Panics
     /// If one of its tasks panics. A panic of a handler only fails its event.
@@ -167,14 +166,8 @@ impl Runtime {
             .map(|(_, task)| task)
             .collect();
         tasks.join_next().await.map(resume_panic);
-        let is_early = !stop.is_cancelled();
         stop.cancel();
         tasks.join_all().await;
-        if is_early {
-            return Err(SetupError::Unsupported(
-                "the database is a copy that shares a stream with its original".into(),
-            ));
-        }
         Ok(())
     }
 
@@ -183,7 +176,6 @@ impl Runtime {
         let db = &self.outbox.db;
         with_db_timeout(async {
             ensure_migrated(db, &migrations()).await?;
-            DatabaseState::read(db).await?.ensure_original()?;
             if let Some(stream) = &self.stream {
                 write_source(db, stream).await?;
                 self.config.loss_scope.store(db).await?;
@@ -213,11 +205,13 @@ impl Runtime {
         let Outbox { db, health, .. } = &outbox;
         let background =
             outbox.with_pool(config.background_pool.clone().unwrap_or_else(|| db.clone()));
-        let mut reconciler = Reconciler::new(background.clone(), broker.clone());
+        let mut peers = Peers::new(background.db.clone(), broker.clone(), health.clone());
+        let mut reconciler = Reconciler::new(background.clone(), broker.clone(), peers.admission());
         let mut tasks = Vec::new();
 
         if let Some(stream) = stream {
             config.stream.check()?;
+            peers.add(&stream.name, stream.service(), "");
             let stream = OutboxStream::new(
                 broker.clone(),
                 stream,
@@ -255,6 +249,7 @@ impl Runtime {
                 durables.insert(durable.clone()),
                 &format!("two consumers have the durable name {durable}"),
             )?;
+            peers.add(&subscription.stream.name, durable, durable);
             gauges = gauges.with_consumer(broker.clone(), subscription.clone());
             let is_projection = !subscription.projection_tables.is_empty();
             let handlers = if is_projection {
@@ -280,10 +275,9 @@ impl Runtime {
                 broker.clone(),
                 consumer.clone(),
             ));
-            tasks.push((
-                "consumer",
-                consumer.run(broker.clone(), shutdown.clone()).boxed(),
-            ));
+            let admitted = peers.admitted();
+            let consume = consumer.run_after(admitted, broker.clone(), shutdown.clone());
+            tasks.push(("consumer", consume.boxed()));
         }
 
         let mut add_loop = |name, work: BoxFuture<'static, ()>| {
@@ -304,13 +298,8 @@ impl Runtime {
             add_loop("retention", retention.run(health.clone()).boxed());
         }
         add_loop("registration", registrations.run(health.clone()).boxed());
-        add_loop(
-            "reconciler",
-            reconciler
-                .run()
-                .map(|error| tracing::error!(%error, "the reconciler stops the process"))
-                .boxed(),
-        );
+        add_loop("peers", peers.run().boxed());
+        add_loop("reconciler", reconciler.run().boxed());
         add_loop("gauges", gauges.run(health.clone()).boxed());
         add_loop(
             "pools",

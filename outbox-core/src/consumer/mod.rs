@@ -116,6 +116,16 @@ impl Consumer {
     /// Consumes until `shutdown`, and retries after every failure. Then it finishes the calls in
     /// flight and returns the other messages to the broker.
     pub async fn run(self, broker: Broker, shutdown: CancellationToken) {
+        self.run_after(async {}, broker, shutdown).await
+    }
+
+    /// Like [`run`](Self::run), but fetches nothing from the broker before `start` completes.
+    pub(crate) async fn run_after(
+        self,
+        start: impl Future<Output = ()>,
+        broker: Broker,
+        shutdown: CancellationToken,
+    ) {
         let mut tasks = JoinSet::new();
         let stop = async {
             shutdown.cancelled().await;
@@ -126,7 +136,7 @@ impl Consumer {
             tokio::select! {
                 biased;
                 () = stop => {}
-                () = self.fetch_loop(&broker, &mut tasks) => {}
+                () = start.then(|()| self.fetch_loop(&broker, &mut tasks)) => {}
             }
         };
         tokio::join!(self.run_parked(&shutdown), fetch);

@@ -163,6 +163,11 @@ impl Broker {
         }
     }
 
+    /// Returns true until the first attempt to connect has succeeded or failed.
+    pub(crate) fn is_in_first_attempt(&self) -> bool {
+        lock(&self.last_report).is_empty()
+    }
+
     /// Returns true if the client is connected.
     pub fn is_connected(&self) -> bool {
         self.client.connection_state() == State::Connected

@@ -30,6 +30,14 @@ pub trait Check: Send + 'static {
     /// Compares and repairs once. `epoch` is the current [`database_epoch`].
     fn run_once(&mut self, epoch: &str) -> impl Future<Output = Result<(), ReconcileError>> + Send;
 
+    /// Runs in place of [`run_once`](Self::run_once) while the process is not admitted to the broker.
+    fn run_without_broker(
+        &mut self,
+        _epoch: &str,
+    ) -> impl Future<Output = sqlx::Result<()>> + Send {
+        std::future::ready(Ok(()))
+    }
+
     /// Completes when the check must run at once.
     fn requested(&self) -> impl Future<Output = ()> + Send {
         std::future::pending()
@@ -77,10 +85,10 @@ pub(super) async fn clear_stale_failures(
 }
 
 /// Runs `work`, but fails as soon as the broker is not connected.
-pub(super) async fn while_connected(
+pub(super) async fn while_connected<T>(
     broker: &Broker,
-    work: impl Future<Output = Result<(), ReconcileError>>,
-) -> Result<(), ReconcileError> {
+    work: impl Future<Output = Result<T, ReconcileError>>,
+) -> Result<T, ReconcileError> {
     tokio::select! {
         biased;
         () = broker.disconnected() => Err(BrokerError::request("not connected").into()),

@@ -9,7 +9,7 @@ use time::OffsetDateTime;
 
 use super::check::ReconcileError;
 use crate::db::{Timestamp, with_db_timeout};
-use crate::nats::broker::Broker;
+use crate::nats::broker::{Broker, BrokerError};
 
 /// The checkpoints of one reader of one stream.
 pub(super) struct Checkpoints {
@@ -25,6 +25,16 @@ pub(super) struct Checkpoint {
     pub sequence: u64,
     pub recorded_at: Timestamp,
     stored_at: Option<Timestamp>,
+    epoch: String,
+}
+
+impl Checkpoint {
+    /// Returns true if its message is the one that the broker has stored at this time.
+    fn is_stored_at(&self, time: OffsetDateTime) -> bool {
+        // PostgreSQL keeps microseconds.
+        self.stored_at
+            .is_some_and(|Timestamp(then)| (time - then).whole_microseconds() == 0)
+    }
 }
 
 impl Checkpoints {
@@ -69,10 +79,24 @@ impl Checkpoints {
             // Nor can an erased one. Unlike a truncation, erasing frees no sequence.
             return Ok(checkpoint.sequence <= state.last_sequence);
         };
-        // PostgreSQL keeps microseconds.
-        Ok(checkpoint
-            .stored_at
-            .is_some_and(|Timestamp(then)| (now - then).whole_microseconds() == 0))
+        Ok(checkpoint.is_stored_at(now))
+    }
+
+    /// The epoch in which the last checkpoint was recorded, if the stream has that checkpoint's message.
+    pub async fn epoch_of_last_match(&self) -> Result<Option<String>, ReconcileError> {
+        let row = with_db_timeout(self.query(LAST).fetch_optional(&self.db)).await?;
+        let last = row.as_ref().map(Checkpoint::from_row).transpose()?;
+        let Some(last) = last.filter(|last| last.sequence > 0) else {
+            return Ok(None);
+        };
+        match self.broker.stream(&self.stream).await {
+            Err(BrokerError::NoStream(_)) => return Ok(None),
+            result => result?,
+        };
+        let stored_at = self.stored_at(last.sequence).await?;
+        Ok(stored_at
+            .is_some_and(|time| last.is_stored_at(time))
+            .then_some(last.epoch))
     }
 
     /// Records a checkpoint, unless the database epoch is no longer the one in which it was
@@ -116,7 +140,7 @@ impl Checkpoints {
 }
 
 const LAST: &str = "
-    SELECT sequence, recorded_at, stored_at FROM stream_checkpoints
+    SELECT sequence, recorded_at, stored_at, epoch FROM stream_checkpoints
     WHERE reader = $1 AND stream = $2
     ORDER BY sequence DESC
     LIMIT 1";

@@ -28,6 +28,9 @@ pub enum IncidentKind {
     /// Another database publishes or consumes under the same name, such as a staging copy. An
     /// operator decides.
     StreamShared,
+    /// Another database already used the streams when this one started, so this one publishes and
+    /// consumes nothing. An operator decides.
+    DatabaseCopied,
 }
 
 /// The stream sequences affected by an incident.
@@ -39,6 +42,13 @@ pub(crate) struct LostRange {
 }
 
 impl LostRange {
+    /// For an incident that concerns no message yet.
+    pub const NONE: Self = Self {
+        first_sequence: 0,
+        last_sequence: 0,
+        events: 0,
+    };
+
     /// Every message from `first_sequence` to `last_sequence`.
     pub fn new(first_sequence: i64, last_sequence: i64) -> Self {
         Self {

@@ -6,21 +6,24 @@
 //! | published in the outbox, not in the stream | `StreamCheck` | republish |
 //! | in the own stream, not in the outbox | `OutboxCheck` | backfill, and repair the rows |
 //! | acknowledged, not in the inbox | `InboxCheck` | deliver again |
-//! | either of the last two, without a restore | the same | open an incident, and stop a copied database |
+//! | either of the last two, without a restore | the same | open an incident |
 //! | no longer available | each | open an incident |
 //!
 //! Nothing detects a restore for certain. So checkpoints record up to where a stream and the
 //! database are consistent. A restore rolls them back too, and the reconciler compares everything
 //! after the last valid one.
+//!
+//! No check uses the broker before `peers` has found that this database is not a copy.
 
 pub(crate) mod check;
 mod checkpoint;
 pub(crate) mod inbox;
 pub(crate) mod incidents;
 pub(crate) mod outbox;
+pub(crate) mod peers;
 pub(crate) mod rebuild;
 pub(crate) mod repair;
-pub(crate) mod shared;
+mod shared;
 mod start;
 pub(crate) mod stream;
 
@@ -32,10 +35,10 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use self::check::Check;
+use self::peers::Admission;
 use self::shared::DatabaseState;
 use crate::config::Backoff;
-use crate::db::preflight::SetupError;
-use crate::nats::broker::Broker;
+use crate::nats::broker::{Broker, BrokerError};
 use crate::outbox::Outbox;
 use crate::util::sync::resume_panic;
 
@@ -45,24 +48,23 @@ const RETRY: Backoff = Backoff {
     max: Duration::from_secs(2),
 };
 
-/// How long the first check waits for the broker. Writes wait with it.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-
 /// Runs each check at the start, when the database epoch or the broker connection changes, and
 /// every few seconds.
 pub(crate) struct Reconciler {
     outbox: Outbox,
     broker: Broker,
+    admission: watch::Receiver<Admission>,
     epoch: watch::Sender<String>,
     checks: Vec<BoxFuture<'static, ()>>,
 }
 
 impl Reconciler {
     /// A reconciler without checks.
-    pub fn new(outbox: Outbox, broker: Broker) -> Self {
+    pub fn new(outbox: Outbox, broker: Broker, admission: watch::Receiver<Admission>) -> Self {
         Self {
             outbox,
             broker,
+            admission,
             epoch: watch::Sender::default(),
             checks: Vec::new(),
         }
@@ -73,19 +75,30 @@ impl Reconciler {
         let health = self.outbox.health.clone();
         let broker = self.broker.clone();
         let mut epochs = self.epoch.subscribe();
+        let mut admissions = self.admission.clone();
         health.fail(&check.component(), "not checked yet");
         self.checks.push(Box::pin(async move {
-            let _ = timeout(CONNECT_TIMEOUT, broker.connected_after(0)).await;
             let _ = epochs.changed().await;
             let mut failures = 0;
             loop {
+                let may_run = admissions.wait_for(|admission| *admission != Admission::Pending);
+                let Ok(admission) = may_run.await.map(|admission| *admission) else { return };
                 let connection = broker.connections();
                 let epoch = epochs.borrow_and_update().clone();
-                let result = check.run_once(&epoch).await;
+                let result = if admission == Admission::Granted {
+                    check.run_once(&epoch).await
+                } else {
+                    match check.run_without_broker(&epoch).await {
+                        Ok(()) if broker.is_connected() => Err(BrokerError::request("not admitted").into()),
+                        Ok(()) => Err(BrokerError::request("not connected").into()),
+                        Err(error) => Err(error.into()),
+                    }
+                };
                 health.report(&check.component(), &result);
                 failures = if result.is_ok() { 0 } else { failures + 1 };
                 tokio::select! {
                     _ = epochs.changed() => {}
+                    _ = admissions.changed() => {}
                     () = broker.connected_after(connection) => {}
                     () = check.requested() => {}
                     () = sleep(if failures == 0 { CHECK_INTERVAL } else { RETRY.delay(failures) }) => {}
@@ -95,10 +108,7 @@ impl Reconciler {
     }
 
     /// Runs until it is dropped. Each check is a task, so that a long repair delays no other.
-    ///
-    /// It returns only if the database is a copy that shares a stream with its original. Stop relay
-    /// and consumers then.
-    pub async fn run(self) -> SetupError {
+    pub async fn run(self) {
         let mut checks: JoinSet<()> = self.checks.into_iter().collect();
         loop {
             let state = DatabaseState::read(&self.outbox.db).await;
@@ -110,9 +120,6 @@ impl Reconciler {
             };
             if let Ok(state) = state {
                 state.report(&self.outbox.health);
-                if let Err(error) = state.ensure_original() {
-                    return error;
-                }
                 self.epoch
                     .send_if_modified(|known| std::mem::replace(known, state.epoch) != *known);
             }

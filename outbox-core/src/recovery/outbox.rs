@@ -350,6 +350,11 @@ impl Check for OutboxCheck {
         self.finish(epoch).await?;
         result
     }
+
+    async fn run_without_broker(&mut self, epoch: &str) -> sqlx::Result<()> {
+        self.open_without_broker(epoch).await?;
+        self.finish(epoch).await
+    }
 }
 
 const FIRST_COMPARISON: &str = "

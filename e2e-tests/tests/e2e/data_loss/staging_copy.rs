@@ -1,107 +1,129 @@
 //! A second pair runs on copies of the databases, with the same broker.
 
-use std::time::Duration;
-
 use e2e_tests::{Pair, Service};
 use sqlx::PgPool;
 use test_support::{await_rows, http_client};
-use tokio::time::timeout;
 use uuid::Uuid;
 
+use super::Drill;
+use crate::support::WAIT_TIMEOUT;
 use crate::support::health::await_unready;
-use crate::support::http::{order_of, try_send};
+use crate::support::http::{order_of, send};
 use crate::support::orders::paid;
 use crate::support::outboxctl::orders_ctl;
-
-const DETECTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 const OPEN_INCIDENTS: &str =
     "SELECT DISTINCT kind FROM data_loss_incidents WHERE resolved_at IS NULL";
 
-async fn start_copy(pair: &Pair, program: &str, database: &str) -> (Service, PgPool) {
-    // Before its first checkpoint, the original blames a restore for missing messages.
+/// Copies a database once its service has recorded a checkpoint, and returns the copy's URL.
+async fn dump(pair: &Pair, program: &str, database: &str) -> String {
     let original = PgPool::connect(database).await.unwrap();
     let has_checkpoint =
         format!("SELECT max(sequence) > 0 FROM stream_checkpoints WHERE reader = '{program}'");
     await_rows(&original, &has_checkpoint, &["t"]).await;
-    let url = pair.postgres().url(
-        pair.postgres()
-            .save_database(database)
-            .await
-            .unwrap()
-            .name(),
-    );
-    let service = Service::start(
-        program,
-        &[("DATABASE_URL", &url), ("NATS_URL", pair.nats.url())],
-    )
-    .await
-    .unwrap();
-    service.wait_until_ready(DETECTION_TIMEOUT).await.unwrap();
-    (service, PgPool::connect(&url).await.unwrap())
+    let backup = pair.postgres().save_database(database).await.unwrap();
+    pair.postgres().url(backup.name())
 }
 
-async fn assert_stops(copy: &Service) {
-    let status = timeout(DETECTION_TIMEOUT, copy.wait_for_exit())
-        .await
-        .expect("the copy stops")
-        .unwrap();
-    assert!(
-        !status.success() && copy.log().contains("this database is a copy"),
-        "{}",
-        copy.log_tail()
-    );
+/// The copy pays through the sandbox, which moves no money.
+async fn start(pair: &Pair, program: &str, database: &str) -> Service {
+    let settings = [("DATABASE_URL", database), ("NATS_URL", pair.nats.url())];
+    Service::start(program, &settings).await.unwrap()
 }
 
 #[tokio::test]
-async fn a_staging_copy_on_the_same_broker_stops_and_production_reports_it() {
+async fn a_staging_copy_touches_none_of_productions_orders_and_says_why() {
+    let drill = Drill::of(Pair::builder().own_servers()).await;
+    let pair = &drill.pair;
+    let mut orders = drill.place_paid(1).await;
+    let orders_url = dump(pair, "order-service", &pair.orders_url).await;
+    let payments_url = dump(pair, "payment-service", &pair.payments_url).await;
+    // The dump has closed production's connections.
+    orders.extend(drill.place_paid(1).await);
+    let copies = [
+        start(pair, "order-service", &orders_url).await,
+        start(pair, "payment-service", &payments_url).await,
+    ];
+
+    orders.extend(drill.place_paid(10).await);
+    for copy in &copies {
+        await_unready(copy, "copied database").await;
+        assert!(copy.log().contains("another database already uses"));
+    }
+    // A refusal may be wrong, so it must cost no order. The copy keeps the event in its outbox.
+    let order = order_of(Uuid::new_v4());
+    let response = send(http_client().post(copies[0].url("/orders")).json(&order)).await;
+    assert_eq!(response.status, 201);
+    orders.extend(drill.place_paid(10).await);
+    drill.assert_recovered(&orders).await;
+    let copied_orders = PgPool::connect(&orders_url).await.unwrap();
+    let id = &response.json()["id"];
+    let published = format!(
+        "SELECT count(published_at) FROM outbox_deliveries WHERE to_jsonb(aggregate_id) = '{id}'"
+    );
+    await_rows(&copied_orders, &published, &["0"]).await;
+    let copied_payments = PgPool::connect(&payments_url).await.unwrap();
+    await_rows(&copied_payments, "SELECT count(*) FROM payments", &["1"]).await;
+    await_rows(&copied_payments, OPEN_INCIDENTS, &["database_copied"]).await;
+    for db in [&pair.orders_db, &pair.payments_db] {
+        await_rows(db, "SELECT kind FROM data_loss_incidents", &[]).await;
+    }
+}
+
+/// Nobody could tell the copy that it is one, because production was stopped.
+#[tokio::test]
+async fn production_goes_on_with_an_incident_after_a_copy_has_published() {
     let pair = Pair::builder().own_servers().start().await;
     paid(&pair).await;
-    let (orders, _) = start_copy(&pair, "order-service", &pair.orders_url).await;
-    let (payments, payments_db) = start_copy(&pair, "payment-service", &pair.payments_url).await;
+    let copy_url = dump(&pair, "order-service", &pair.orders_url).await;
+    let production = &pair.orders[0];
+    production.kill().await.unwrap();
+    let copy = start(&pair, "order-service", &copy_url).await;
+    copy.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
+    let order = order_of(Uuid::new_v4());
+    let response = send(http_client().post(copy.url("/orders")).json(&order)).await;
+    assert_eq!(response.status, 201);
+    let copy_db = PgPool::connect(&copy_url).await.unwrap();
+    await_rows(
+        &copy_db,
+        "SELECT count(*) FROM orders WHERE status = 'paid'",
+        &["2"],
+    )
+    .await;
 
-    for _ in 0..20 {
-        // The copy may have stopped already.
-        let _ = try_send(
-            http_client()
-                .post(orders.url("/orders"))
-                .json(&order_of(Uuid::new_v4())),
-        )
-        .await;
-    }
-    tokio::join!(assert_stops(&orders), assert_stops(&payments));
-    for (service, db) in [
-        (&pair.orders[0], &pair.orders_db),
-        (&pair.payments[0], &pair.payments_db),
-    ] {
-        await_rows(db, OPEN_INCIDENTS, &["stream_shared"]).await;
-        await_unready(service, "shared stream").await;
-    }
+    production.restart().await.unwrap();
+    await_unready(production, "shared stream").await;
+    pair.place(100, "EUR").await;
+    await_rows(&pair.orders_db, OPEN_INCIDENTS, &["stream_shared"]).await;
     let status = orders_ctl(&pair).run(&["status"]).await;
     assert!(
         status.code == 1 && status.out.contains("stream_shared"),
         "{status:?}"
     );
 
-    // The copy does not start again, and production goes on.
-    payments.restart().await.unwrap();
-    assert_eq!(payments.wait_for_exit().await.unwrap().code(), Some(2));
-    await_rows(&payments_db, OPEN_INCIDENTS, &["stream_shared"]).await;
+    copy.kill().await.unwrap();
     paid(&pair).await;
+    // The copy's order is not taken for a lost one.
+    await_rows(&pair.orders_db, "SELECT count(*) FROM orders", &["3"]).await;
 }
 
 /// The copy publishes nothing here, so only the inboxes show it.
 #[tokio::test]
 #[ignore = "long drill"]
-async fn a_copy_that_only_takes_messages_stops_and_a_replay_repairs_production() {
+async fn a_replay_brings_back_the_messages_that_a_copy_has_taken() {
     let pair = Pair::builder().own_servers().start().await;
     paid(&pair).await;
-    let (copy, _) = start_copy(&pair, "payment-service", &pair.payments_url).await;
+    let copy_url = dump(&pair, "payment-service", &pair.payments_url).await;
+    // A frozen process cannot answer the copy.
+    pair.payments[0].freeze().await.unwrap();
+    let copy = start(&pair, "payment-service", &copy_url).await;
+    copy.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
+    pair.payments[0].thaw().await.unwrap();
     let unhandled = "SELECT count(outbox_append('note', gen_random_uuid(), 1, 'NoteTaken', '{}')) FROM generate_series(1, 1000)";
     test_support::rows::run(&pair.orders_db, unhandled).await;
-    assert_stops(&copy).await;
     await_rows(&pair.payments_db, OPEN_INCIDENTS, &["stream_shared"]).await;
 
+    copy.terminate(WAIT_TIMEOUT).await.unwrap();
     orders_ctl(&pair)
         .json(&["replay", "--since", "1h", "--yes"])
         .await;

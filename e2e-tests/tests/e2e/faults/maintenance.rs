@@ -180,7 +180,7 @@ async fn services_recover_from_migrations_without_a_restart() {
 #[tokio::test]
 async fn services_started_during_maintenance_wait_for_its_end() {
     let postgres = Postgres::start().await.unwrap();
-    let nats = Nats::shared().await.unwrap();
+    let brokers = [Nats::start().await.unwrap(), Nats::start().await.unwrap()];
     let mut admin = PgConnection::connect(&postgres.url("postgres"))
         .await
         .unwrap();
@@ -190,7 +190,7 @@ async fn services_started_during_maintenance_wait_for_its_end() {
         .await
         .unwrap();
     let mut services = Vec::new();
-    for name in ["closed", "missing"] {
+    for (name, nats) in std::iter::zip(["closed", "missing"], &brokers) {
         let url = postgres.url(name);
         for program in ["order-service", "outbox-relay"] {
             let settings = [("DATABASE_URL", &*url), ("NATS_URL", nats.url())];

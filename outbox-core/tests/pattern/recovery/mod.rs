@@ -1,5 +1,6 @@
 //! Recovery: data that the broker or a database loses is repaired or reported.
 
 mod data_loss;
+mod peers;
 mod repair;
 mod restore;

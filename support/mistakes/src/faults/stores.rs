@@ -12,6 +12,11 @@ use crate::shop::{Shop, WAIT_TIMEOUT};
 
 /// The broker crashes and comes back without its disk. Billing has not read a message by then.
 pub async fn empty_broker(shop: &Shop, parts: &Parts) -> Result<()> {
+    // The fault is a loss of data, and not a start without a broker, which would delay billing.
+    wait_until(WAIT_TIMEOUT, "billing has subscribed", async || {
+        shop.deliveries().await
+    })
+    .await?;
     shop.billing.broker_proxy.hold(true);
     parts.place(shop, 1..=6).await?;
     let is_complete = async || match shop.messages().await {
@@ -36,6 +41,9 @@ pub async fn empty_broker(shop: &Shop, parts: &Parts) -> Result<()> {
         is_complete,
     )
     .await;
+    // The messages that were on their way to billing are lost in the crash too.
+    shop.billing.broker_proxy.blackhole();
+    shop.billing.broker_proxy.cut();
     shop.billing.broker_proxy.hold(false);
     Ok(())
 }
