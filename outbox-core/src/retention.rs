@@ -140,10 +140,20 @@ WITH old AS (
 )
 DELETE FROM outbox_events USING old WHERE outbox_events.event_id = old.event_id";
 
+/// The reconciler needs the rows after a subscription's last checkpoint. If a service was stopped for
+/// longer than both retentions, only these rows show that it had consumed its last messages before
+/// they expired. See `MISSED` in `recovery`, which also has the ten minutes.
 const DELETE_PROCESSED: &str = "
 DELETE FROM processed_events USING (
-    SELECT consumer, event_id FROM processed_events
+    SELECT consumer, event_id FROM processed_events event
     WHERE processed_at < now() - $1::interval
+      AND (
+          SELECT event.stream_sequence > sequence AND event.processed_at >= recorded_at - interval '10 minutes'
+                 AND reader IN (SELECT consumer FROM inbox_subscriptions)
+          FROM stream_checkpoints WHERE reader = event.consumer
+          ORDER BY stream DESC, sequence DESC
+          LIMIT 1
+      ) IS NOT TRUE
     ORDER BY processed_at
     LIMIT $2
     FOR UPDATE SKIP LOCKED

@@ -41,8 +41,8 @@ const MARK_DELAY: Duration = Duration::from_millis(500);
 /// as a cluster without a quorum. It is less than a transaction waits for the write barrier.
 const BROKER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// In a new epoch, requests wait this long for the repairers. A failover loses few rows, so clients
-/// never see that those were missing. A large repair goes on behind the open barrier.
+/// In a new epoch, requests wait this long for the repairers. A failover loses few rows, so no
+/// request for a change finds its row missing. A large repair goes on behind the open barrier.
 const REPAIR_HEAD_START: Duration = Duration::from_secs(1);
 
 /// Compares the outbox with its stream.
@@ -86,7 +86,9 @@ impl OutboxCheck {
     }
 
     pub(crate) fn with_repairers(self, repairers: Repairers) -> Self {
-        self.outbox.barrier.set_expects_repairs(!repairers.is_empty());
+        self.outbox
+            .barrier
+            .set_expects_repairs(!repairers.is_empty());
         Self { repairers, ..self }
     }
 
@@ -99,9 +101,14 @@ impl OutboxCheck {
     async fn reconcile(&self, epoch: &str) -> Result<(), ReconcileError> {
         let Checkpoints { broker, stream, .. } = &self.checkpoints;
         let may_be_restored = self.checkpoints.span_epochs(epoch).await?;
-        self.outbox.barrier.set_expects_repairs(!self.repairers.is_empty());
+        self.outbox
+            .barrier
+            .set_expects_repairs(!self.repairers.is_empty());
         let comparison = while_connected(broker, async {
-            if timeout(BROKER_TIMEOUT, broker.message_at(stream, 1)).await.is_err() {
+            if timeout(BROKER_TIMEOUT, broker.message_at(stream, 1))
+                .await
+                .is_err()
+            {
                 self.open_without_broker(epoch).await?;
             }
             self.compare(epoch, None, may_be_restored).await
@@ -138,7 +145,10 @@ impl OutboxCheck {
     }
 
     async fn open(&self, epoch: &str, writers: OpenFor) -> sqlx::Result<()> {
-        self.outbox.barrier.open(&self.outbox.db, epoch, writers).await
+        self.outbox
+            .barrier
+            .open(&self.outbox.db, epoch, writers)
+            .await
     }
 
     async fn compare(
@@ -321,8 +331,11 @@ impl OutboxCheck {
             .is_none_or(|first| first.is_scanning);
         barrier.set_expects_repairs(may_find_more && !self.repairers.is_empty());
 
-        let events: i64 = with_db_timeout(sqlx::query_scalar(COUNT_UNRESOLVED).fetch_one(db)).await?;
-        let lost = format!("the database has lost the changes of {events} events: see outboxctl incidents list");
+        let events: i64 =
+            with_db_timeout(sqlx::query_scalar(COUNT_UNRESOLVED).fetch_one(db)).await?;
+        let lost = format!(
+            "the database has lost the changes of {events} events: see outboxctl incidents list"
+        );
         match repaired {
             _ if events == 0 => health.recover(OUTBOX),
             Ok(()) => health.fail(OUTBOX, lost),
@@ -387,6 +400,9 @@ const FOREIGN: &str = "
 
 /// An event whose sequence another one has taken since stays out, and its consumers report the
 /// conflict.
+///
+/// A backfilled event counts as published when it was appended. With the time of the backfill, the
+/// event would look purged when the stream lets its older message expire.
 const BACKFILL: &str = "
     WITH missing AS (
         SELECT DISTINCT ON (event_id) *
@@ -406,7 +422,7 @@ const BACKFILL: &str = "
     ), deliveries AS (
         INSERT INTO outbox_deliveries (event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at,
                                        published_at, stream_sequence)
-        SELECT event_id, type, key, sequence, created_at, now(), stream_sequence FROM events JOIN missing USING (event_id)
+        SELECT event_id, type, key, sequence, created_at, created_at, stream_sequence FROM events JOIN missing USING (event_id)
     ), recovered AS (
         INSERT INTO recovered_events (event_id) SELECT event_id FROM events
         ON CONFLICT (event_id) DO UPDATE SET found_at = now(), resolved_at = NULL

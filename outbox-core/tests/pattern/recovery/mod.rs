@@ -1,6 +1,7 @@
 //! Recovery: data that the broker or a database loses is repaired or reported.
 
 mod data_loss;
+mod passing_time;
 mod peers;
 mod repair;
 mod restore;
