@@ -143,9 +143,12 @@ DELETE FROM outbox_events USING old WHERE outbox_events.event_id = old.event_id"
 /// The reconciler needs the rows after a subscription's last checkpoint. If a service was stopped for
 /// longer than both retentions, only these rows show that it had consumed its last messages before
 /// they expired. See `MISSED` in `recovery`, which also has the ten minutes.
+///
+/// A timeout needs no row of `inbox_sequences` to catch a late duplicate, because its handler runs
+/// only in the transaction that deletes the timeout from `inbox_timeouts`.
 const DELETE_PROCESSED: &str = "
-DELETE FROM processed_events USING (
-    SELECT consumer, event_id FROM processed_events event
+WITH old AS (
+    SELECT consumer, event_id, source, aggregate_type, aggregate_id FROM processed_events event
     WHERE processed_at < now() - $1::interval
       AND (
           SELECT event.stream_sequence > sequence AND event.processed_at >= recorded_at - interval '10 minutes'
@@ -157,5 +160,11 @@ DELETE FROM processed_events USING (
     ORDER BY processed_at
     LIMIT $2
     FOR UPDATE SKIP LOCKED
-) old
+), timeouts AS (
+    DELETE FROM inbox_sequences stored USING old
+    WHERE (old.consumer, old.source) = ('timeouts', 'timeouts')
+      AND (stored.consumer, stored.source, stored.aggregate_type, stored.aggregate_id)
+        = (old.consumer, old.source, old.aggregate_type, old.aggregate_id)
+)
+DELETE FROM processed_events USING old
 WHERE processed_events.consumer = old.consumer AND processed_events.event_id = old.event_id";

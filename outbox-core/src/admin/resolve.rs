@@ -17,6 +17,7 @@ use super::operator::{DryRun, Operator};
 use crate::consumer::inbox::{self, InFlight, ParkedState};
 use crate::consumer::parking;
 use crate::event::Envelope;
+use crate::timeouts;
 
 /// What an operator does with an event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -190,10 +191,12 @@ async fn resolve_one(
                 ));
             }
             parking::set_last_sequence(tx, consumer, &event, event.sequence).await?;
-            sqlx::query("DELETE FROM inbox_timeouts WHERE event_id = $1")
-                .bind(event.id)
-                .execute(&mut *tx)
-                .await?;
+            if consumer == timeouts::NAME {
+                parking::aggregate_query(DISCARD_TIMEOUT, consumer, &event)
+                    .bind(event.id)
+                    .execute(&mut *tx)
+                    .await?;
+            }
             inbox::unpark(tx, consumer, &[&event]).await?;
             if event.sequence > last + 1 {
                 skipped.push((
@@ -209,6 +212,11 @@ async fn resolve_one(
 
 /// JSON has the payload in hexadecimal, so that the record loses nothing.
 const DELETE_DEAD_LETTER: &str = "DELETE FROM dead_letters WHERE consumer = $1 AND dead_letter_id = $2 RETURNING to_jsonb(dead_letters)";
+
+/// A discarded timeout has no row in `processed_events`, so retention would never remove its sequence.
+const DISCARD_TIMEOUT: &str = "
+    WITH timeout AS (DELETE FROM inbox_timeouts WHERE event_id = $5)
+    DELETE FROM inbox_sequences WHERE (consumer, source, aggregate_type, aggregate_id) = ($1, $2, $3, $4)";
 
 const DELETE_PARKED: &str = "DELETE FROM parked_events WHERE consumer = $1 AND event_id = $2 RETURNING to_jsonb(parked_events)";
 

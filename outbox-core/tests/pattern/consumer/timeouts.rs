@@ -3,6 +3,8 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use outbox_core::config::RetentionConfig;
+use outbox_core::internal::Retention;
 use outbox_core::timeouts::{Dispatcher, cancel, schedule};
 use outbox_core::{CallLimits, Outbox, Outcome, admin};
 use serde_json::json;
@@ -94,6 +96,14 @@ async fn only_a_committed_and_due_timeout_takes_effect_and_a_failing_one_holds_b
         &[&replaced.to_string()],
     )
     .await;
+
+    // Neither the applied timeout nor the discarded one leaves a row for ever. An event does.
+    let mut config = RetentionConfig::default();
+    config.inbox = Duration::ZERO;
+    let retention = Retention::new(inbox.db.clone(), &config);
+    retention.run_once().await.unwrap();
+    let sequences = "SELECT consumer FROM inbox_sequences";
+    await_rows(&inbox.db, sequences, &["test-service"]).await;
 }
 
 /// A timeout that is in flight during a restore can leave its record in a database that has not
