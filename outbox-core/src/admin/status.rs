@@ -15,6 +15,9 @@ use crate::telemetry::gauges::{OldTransaction, oldest_transaction};
 
 const OLD_TRANSACTION_SECONDS: f64 = 60.0;
 
+/// A transaction whose age is hidden counts as old once this many others have written since.
+const OLD_TRANSACTION_DISTANCE: i32 = 100;
+
 /// The state of one service's outbox and inbox.
 #[derive(Debug, Clone, Serialize)]
 pub struct Status {
@@ -204,7 +207,10 @@ pub async fn status(operator: &Operator) -> Result<Status, OperatorError> {
         cdc: sqlx::query_as(CDC).fetch_optional(db).await?,
         old_transaction: oldest_transaction(db)
             .await?
-            .filter(|oldest| oldest.age_seconds > OLD_TRANSACTION_SECONDS),
+            .filter(|oldest| match oldest.age_seconds {
+                Some(age) => age > OLD_TRANSACTION_SECONDS,
+                None => oldest.transactions_since > OLD_TRANSACTION_DISTANCE,
+            }),
     })
 }
 

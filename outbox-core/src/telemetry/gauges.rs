@@ -1,8 +1,8 @@
 //! Gauges sampled from the database and the broker.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicI32, Ordering};
-use std::time::Duration;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use serde::Serialize;
@@ -17,6 +17,7 @@ use crate::outbox::states::with_states;
 use crate::recovery::incidents::IncidentKind;
 use crate::telemetry::health::Health;
 use crate::telemetry::metric;
+use crate::util::sync::lock;
 
 const INTERVAL: Duration = Duration::from_secs(10);
 
@@ -30,8 +31,15 @@ pub struct Gauges {
     pools: Vec<(&'static str, PgPool)>,
     consumers: Vec<(Broker, Subscription)>,
     inboxes: Vec<String>,
-    /// The backend whose old transaction was logged last; 0 for none.
-    logged_pid: AtomicI32,
+    oldest: Mutex<Option<Watched>>,
+}
+
+/// The oldest transaction of the last sample.
+#[derive(Debug)]
+struct Watched {
+    virtual_id: String,
+    first_seen_at: Instant,
+    is_logged: bool,
 }
 
 impl Gauges {
@@ -42,7 +50,7 @@ impl Gauges {
             pools: Vec::new(),
             consumers: Vec::new(),
             inboxes: Vec::new(),
-            logged_pid: AtomicI32::new(0),
+            oldest: Mutex::new(None),
         }
     }
 
@@ -143,20 +151,30 @@ impl Gauges {
     /// grow slow.
     async fn report_old_transaction(&self) -> sqlx::Result<()> {
         let oldest = oldest_transaction(&self.db).await?;
-        metrics::gauge!(metric::SNAPSHOT_AGE)
-            .set(oldest.as_ref().map_or(0.0, |oldest| oldest.age_seconds));
-        let old = oldest.filter(|oldest| oldest.age_seconds > OLD_TRANSACTION_SECONDS);
-        let pid = old.as_ref().map_or(0, |old| old.pid);
-        // Only once for each transaction.
-        if self.logged_pid.swap(pid, Ordering::Relaxed) != pid
-            && let Some(old) = old
-        {
+        let mut watched = lock(&self.oldest);
+        let Some(oldest) = oldest else {
+            metrics::gauge!(metric::SNAPSHOT_AGE).set(0.0);
+            return Ok(());
+        };
+        watched.take_if(|watched| watched.virtual_id != oldest.virtual_id);
+        let watched = watched.get_or_insert_with(|| Watched {
+            virtual_id: oldest.virtual_id.clone(),
+            first_seen_at: Instant::now(),
+            is_logged: false,
+        });
+        // If PostgreSQL hides the transaction's start, its age counts from the first sample that saw it.
+        let age_seconds = oldest
+            .age_seconds
+            .unwrap_or(watched.first_seen_at.elapsed().as_secs_f64());
+        metrics::gauge!(metric::SNAPSHOT_AGE).set(age_seconds);
+        if age_seconds > OLD_TRANSACTION_SECONDS && !watched.is_logged {
+            watched.is_logged = true;
             tracing::warn!(
-                pid,
-                application = old.application,
-                database_user = old.database_user,
-                state = old.state,
-                age_seconds = old.age_seconds,
+                pid = oldest.pid,
+                application = oldest.application,
+                database_user = oldest.database_user,
+                state = oldest.state,
+                age_seconds,
                 "an old transaction keeps vacuum from cleaning the outbox"
             );
         }
@@ -213,7 +231,11 @@ pub struct OldTransaction {
     pub application: String,
     pub database_user: String,
     pub state: String,
-    pub age_seconds: f64,
+    /// `None` for a transaction of another role, unless this role has `pg_read_all_stats`.
+    pub age_seconds: Option<f64>,
+    /// Tells this transaction from the next one of the same session.
+    #[serde(skip)]
+    virtual_id: String,
     /// Number of transactions that have begun since.
     pub transactions_since: i32,
 }
@@ -226,17 +248,17 @@ pub async fn oldest_transaction(db: &PgPool) -> sqlx::Result<Option<OldTransacti
 /// A transaction holds back vacuum by its snapshot, or by its own changes: a session that has
 /// written and then idles has no snapshot.
 ///
-/// Without pg_read_all_stats, the query sees only its own role, which covers the usual cause: the
-/// service itself. Some server processes have no user. A running vacuum blocks no other.
+/// Every role may see the transaction ids and the locks of other roles, but not their `xact_start` or
+/// `state`. Some server processes have no user. A running vacuum blocks no other.
 const OLDEST_TRANSACTION: &str = "
-SELECT pid, application_name AS application, coalesce(usename::text, backend_type) AS database_user,
-       coalesce(state, '') AS state,
-       greatest(0, extract(epoch FROM clock_timestamp() - xact_start))::float8 AS age_seconds,
+SELECT pid, application_name AS application, coalesce(usename::text, backend_type, '') AS database_user,
+       coalesce(state, '') AS state, virtualxid AS virtual_id,
+       extract(epoch FROM clock_timestamp() - xact_start)::float8 AS age_seconds,
        greatest(age(backend_xmin), age(backend_xid)) AS transactions_since
-FROM pg_stat_activity
+FROM pg_stat_activity JOIN pg_locks USING (pid)
 WHERE datname = current_database() AND pid <> pg_backend_pid()
   AND (backend_xmin IS NOT NULL OR backend_xid IS NOT NULL)
-  AND xact_start IS NOT NULL
+  AND virtualxid = virtualtransaction
   AND pid NOT IN (SELECT pid FROM pg_stat_progress_vacuum)
-ORDER BY transactions_since DESC, xact_start
+ORDER BY transactions_since DESC, xact_start NULLS FIRST, pid
 LIMIT 1";

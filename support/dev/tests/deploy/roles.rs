@@ -3,7 +3,7 @@
 use anyhow::ensure;
 use sqlx::{AssertSqlSafe, Connection, PgConnection, PgPool};
 use test_support::{
-    Nats, Postgres, Service, TEMPLATE, await_rows, http_client, program, workspace,
+    Nats, Postgres, Service, TEMPLATE, await_rows, http_client, program, wait_until, workspace,
 };
 use tokio::process::Command;
 use uuid::Uuid;
@@ -174,6 +174,22 @@ async fn each_task_has_a_role_that_can_do_its_work_and_nothing_else() -> anyhow:
             program.log_tail()
         );
     }
+
+    // PostgreSQL hides from the service's role when the transaction of another role has begun.
+    let mut report = PgConnection::connect(&database.url("operate")).await?;
+    let snapshot = "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT FROM parcels";
+    execute(&mut report, snapshot.to_owned()).await?;
+    wait_until(WAIT_TIMEOUT, "the gauge shows the snapshot", async || {
+        let metrics = http_client().get(service.admin_url("/metrics")).send().await?;
+        let metrics = metrics.text().await?;
+        let age = metrics
+            .lines()
+            .find_map(|line| line.strip_prefix("outbox_snapshot_age_seconds "));
+        ensure!(age.unwrap_or("0").parse::<f64>()? > 5.0, "{age:?}");
+        Ok(())
+    })
+    .await?;
+    report.close().await?;
 
     // A later migration adds a table, and the service uses it before the next grant.
     for (task, statement) in [

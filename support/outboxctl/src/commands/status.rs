@@ -20,10 +20,11 @@ pub async fn run(operator: &Operator, broker: &Broker) -> Result<Output, Operato
     super::incidents::table(&mut output, &status.database.incidents);
     output.line("");
     if let Some(transaction) = &status.database.old_transaction {
-        output.warning(format!(
-            "a transaction has blocked vacuum for {}",
-            duration(transaction.age_seconds)
-        ));
+        let length = match transaction.age_seconds {
+            Some(age) => duration(age),
+            None => format!("{} later transactions", transaction.transactions_since),
+        };
+        output.warning(format!("a transaction has blocked vacuum for {length}"));
         output.fields(transaction);
     }
     if status.problems.is_empty() {
