@@ -3,7 +3,8 @@ const { json } = require("stream/consumers");
 const { OAuth2Server } = require("oauth2-mock-server");
 
 const { issuer, service } = new OAuth2Server();
-issuer.url = process.argv[2];
+// A second argument is the address that tokens and discovery name, as behind an ingress.
+issuer.url = process.argv[3] ?? process.argv[2];
 
 require("http").createServer(async (request, response) => {
   const [path, kid] = request.url.split("?");
@@ -11,4 +12,4 @@ require("http").createServer(async (request, response) => {
   const claims = { aud: "shop", sub: "bob", ...await json(request) };
   if (!issuer.keys.get(kid)) await issuer.keys.generate(kid, { kid });
   response.end(await issuer.buildToken({ kid, scopesOrTransform: (_, payload) => Object.assign(payload, claims) }));
-}).listen(new URL(issuer.url).port, "127.0.0.1");
+}).listen(new URL(process.argv[2]).port, "127.0.0.1");

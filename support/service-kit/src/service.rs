@@ -246,7 +246,7 @@ impl Service {
             let issuer = config
                 .oidc_issuer
                 .zip(config.oidc_audience)
-                .map(|(url, audience)| Issuer::new(url, audience))
+                .map(|(url, audience)| Issuer::new(url, audience, config.oidc_jwks_url))
                 .transpose()?;
             match issuer.clone() {
                 Some(issuer) => {

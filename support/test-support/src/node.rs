@@ -1,12 +1,15 @@
 //! Tools from npm.
 
 use tokio::process::Command;
+use tokio::sync::Mutex;
 
 use crate::find::run;
 use crate::host::cache_folder;
 
 /// Installs `package`, and returns a `node` command that can require it.
 pub async fn node_with(package: &str) -> anyhow::Result<Command> {
+    static ONE_AT_A_TIME: Mutex<()> = Mutex::const_new(());
+    let _guard = ONE_AT_A_TIME.lock().await;
     let folder = cache_folder()?.join(package.replace(['@', '/'], "-"));
     std::fs::create_dir_all(&folder)?;
     let mut npm = std::process::Command::new("npm");

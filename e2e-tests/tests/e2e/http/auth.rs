@@ -145,3 +145,31 @@ async fn customers_reach_only_their_own_data_through_key_rotation_and_an_issuer_
     await_unready(&pair.orders[0], "OIDC issuer").await;
     assert_eq!(get(&orders, &alice).await.status, 200);
 }
+
+#[tokio::test]
+#[ignore = "needs Node.js"]
+async fn an_issuer_may_have_an_inner_and_an_outer_address() {
+    let inner = format!("http://127.0.0.1:{}", free_port());
+    let outer = "https://login.shop.invalid/realms/shop";
+    let mut node = node_with("oauth2-mock-server@7.2.1").await.unwrap();
+    let _issuer = node
+        .args(["tests/e2e/issuer.js", &inner, outer])
+        .spawn()
+        .unwrap();
+    let pair = Pair::builder()
+        .order_setting("OIDC_ISSUER", outer)
+        .order_setting("OIDC_AUDIENCE", "shop")
+        .order_setting("OIDC_JWKS_URL", &format!("{inner}/jwks"))
+        .start()
+        .await;
+    let http = http_client();
+    eventually(WAIT_TIMEOUT, "the issuer listens", async || {
+        http.get(&inner).send().await
+    })
+    .await;
+    for (claims, status) in [(json!({}), 200), (json!({"iss": inner}), 401)] {
+        let token = send(http.post(format!("{inner}/mint?RS256")).json(&claims)).await;
+        let list = http.get(pair.orders[0].url("/orders"));
+        assert_eq!(send(list.bearer_auth(token.body)).await.status, status);
+    }
+}

@@ -46,6 +46,9 @@ pub struct ServiceConfig {
     /// Required audience of tokens.
     #[arg(long, env, requires = "oidc_issuer")]
     pub oidc_audience: Option<String>,
+    /// URL of the issuer's signing keys, if the service cannot reach the issuer at OIDC_ISSUER.
+    #[arg(long, env, requires = "oidc_issuer")]
+    pub oidc_jwks_url: Option<reqwest::Url>,
     /// The HTTP API.
     #[command(flatten)]
     pub http: HttpArgs,

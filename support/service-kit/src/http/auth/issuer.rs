@@ -26,19 +26,32 @@ const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 pub struct Issuer {
     url: String,
     audience: String,
+    /// `None` to find the keys through discovery.
+    keys_url: Option<Url>,
     client: Client,
     keys: watch::Sender<JwkSet>,
     refresh: Notify,
 }
 
 impl Issuer {
-    pub fn new(url: String, audience: String) -> Result<Arc<Self>, StartError> {
+    pub fn new(
+        url: String,
+        audience: String,
+        keys_url: Option<Url>,
+    ) -> Result<Arc<Self>, StartError> {
         let _ = PROVIDER.install_default();
-        let client = client(&url).map_err(|error| StartError::setting("OIDC_ISSUER", error))?;
+        let client = match &keys_url {
+            Some(keys_url) => keys_client(keys_url)
+                .map_err(|error| StartError::setting("OIDC_JWKS_URL", error))?,
+            None => {
+                discovery_client(&url).map_err(|error| StartError::setting("OIDC_ISSUER", error))?
+            }
+        };
         let keys = watch::Sender::new(JwkSet { keys: Vec::new() });
         Ok(Arc::new(Self {
             url,
             audience,
+            keys_url,
             client,
             keys,
             refresh: Notify::new(),
@@ -106,42 +119,59 @@ impl Issuer {
         }
     }
 
-    /// OpenID Connect Discovery 1.0, section 4.
     async fn fetch(&self) -> Result<JwkSet, BoxError> {
+        let url = match &self.keys_url {
+            Some(url) => url.clone(),
+            None => self.discover_keys_url().await?,
+        };
+        let response = self.client.get(url).send().await?;
+        Ok(response.error_for_status()?.json().await?)
+    }
+
+    /// OpenID Connect Discovery 1.0, section 4.
+    async fn discover_keys_url(&self) -> Result<Url, BoxError> {
         let url = format!(
             "{}/.well-known/openid-configuration",
             self.url.trim_end_matches('/')
         );
-        let metadata: Value = self
-            .client
-            .get(url)
-            .send()
-            .await?
-            .error_for_status()?
-            .json()
-            .await?;
+        let response = self.client.get(url).send().await?;
+        let metadata: Value = response.error_for_status()?.json().await?;
         if metadata["issuer"] != self.url {
-            return Err(format!("OIDC_ISSUER must be {}", metadata["issuer"]).into());
+            return Err(format!(
+                "OIDC_ISSUER must be {}; if the service cannot reach that address, also set OIDC_JWKS_URL",
+                metadata["issuer"]
+            )
+            .into());
         }
-        let url = metadata["jwks_uri"].as_str().ok_or("jwks_uri is missing")?;
-        Ok(self
-            .client
-            .get(url)
-            .send()
-            .await?
-            .error_for_status()?
-            .json()
-            .await?)
+        Ok(metadata["jwks_uri"]
+            .as_str()
+            .ok_or("jwks_uri is missing")?
+            .parse()?)
     }
 }
 
-fn client(issuer: &str) -> Result<Client, BoxError> {
+/// Plain HTTP is allowed here, because an address inside a cluster often has no certificate.
+fn keys_client(url: &Url) -> Result<Client, BoxError> {
+    match url.scheme() {
+        "https" => {}
+        "http" => tracing::warn!(
+            "OIDC_JWKS_URL has no TLS: whoever can change that traffic can forge tokens"
+        ),
+        _ => return Err("must begin with https:// or http://".into()),
+    }
+    Ok(Client::builder()
+        .https_only(url.scheme() == "https")
+        .timeout(FETCH_TIMEOUT)
+        .build()?)
+}
+
+fn discovery_client(issuer: &str) -> Result<Client, BoxError> {
     let is_local = matches!(
         Url::parse(issuer)?.host_str(),
         Some("localhost" | "127.0.0.1" | "[::1]")
     );
     if !is_local && !issuer.starts_with("https://") {
-        return Err("must begin with https://".into());
+        return Err("must begin with https://, unless OIDC_JWKS_URL is set".into());
     }
     Ok(Client::builder()
         .https_only(!is_local)
