@@ -35,7 +35,7 @@ pub async fn run(config: Config) -> Result<ExitCode, StartError> {
     } else {
         handler::handlers()
     };
-    Service::new(SERVICE, config.service)
+    Service::new(SERVICE, env!("CARGO_PKG_VERSION"), config.service)
         .with_migrations(sqlx::migrate!("../migrations/order-service"))
         .with_stream(events::stream())
         .with_consumer(Subscription::new(handler::stream(), SERVICE), |_| handlers)

@@ -44,7 +44,7 @@ pub const SERVICE: &str = "payment-service";
 
 /// Runs the service or a subcommand. Fails on invalid settings.
 pub async fn run(config: Config) -> Result<ExitCode, StartError> {
-    let service = Service::new(SERVICE, config.service.clone())
+    let service = Service::new(SERVICE, env!("CARGO_PKG_VERSION"), config.service.clone())
         .with_migrations(sqlx::migrate!("../migrations/payment-service"))
         .with_stream(events::stream());
     // `migrate` and `health` need no gateway.

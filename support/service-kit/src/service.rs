@@ -8,7 +8,10 @@ use futures::future::BoxFuture;
 use outbox_core::config::Table;
 use outbox_core::db::{ensure_migrated, preflight, with_db_timeout};
 use outbox_core::telemetry::Health;
-use outbox_core::{BoxError, Handlers, LossScope, Outbox, Repairer, Runtime, RuntimeConfig, StreamSpec, Subscription};
+use outbox_core::{
+    BoxError, Handlers, LossScope, Outbox, Repairer, Runtime, RuntimeConfig, StreamSpec,
+    Subscription,
+};
 use sqlx::PgPool;
 use sqlx::migrate::Migrator;
 use tokio_util::sync::CancellationToken;
@@ -56,6 +59,7 @@ type Probe = Box<dyn Fn(AppState) -> BoxFuture<'static, Result<(), BoxError>> + 
 #[must_use]
 pub struct Service {
     name: &'static str,
+    version: &'static str,
     config: ServiceConfig,
     migrations: Migrator,
     stream: Option<StreamSpec>,
@@ -71,10 +75,12 @@ pub struct Service {
 }
 
 impl Service {
-    /// A service that does nothing yet. The broker and the database know it by `name`.
-    pub fn new(name: &'static str, config: ServiceConfig) -> Self {
+    /// A service that does nothing yet. The broker and the database know it by `name`. The service
+    /// logs `version` at its start, and exports it as a metric.
+    pub fn new(name: &'static str, version: &'static str, config: ServiceConfig) -> Self {
         Self {
             name,
+            version,
             config,
             migrations: Migrator::with_migrations(Vec::new()),
             stream: None,
@@ -129,7 +135,8 @@ impl Service {
 
     /// Lets `repairer` bring back rows that a failover or a restore of the database has lost.
     pub fn with_repairer(mut self, repairer: impl Repairer) -> Self {
-        self.repairers.push(Box::new(|runtime| runtime.repair_with(repairer)));
+        self.repairers
+            .push(Box::new(|runtime| runtime.repair_with(repairer)));
         self
     }
 
@@ -219,6 +226,7 @@ impl Service {
 
         let broker = config.broker.connect(self.name).await?;
         let mut process = Supervisor::new(&config.process);
+        process.announce(self.name, self.version);
         self.metrics.iter().for_each(describe);
         let outbox = pools
             .outbox()

@@ -18,7 +18,7 @@ use crate::config::ProcessArgs;
 use crate::health::{START, STOP};
 use crate::http::server::{Limits, serve};
 use crate::start::StartError;
-use crate::telemetry::metrics::{TASK_UP, handle, upkeep_loop};
+use crate::telemetry::metrics::{BUILD_INFO, TASK_UP, handle, upkeep_loop};
 
 /// More than the requests that a service lets work or wait, with the default pool. With a head
 /// and a body of 64 KiB each, this many connections hold 256 MiB.
@@ -77,6 +77,12 @@ impl Supervisor {
         // This installs the recorder, which must exist before the first metric is counted.
         process.supervise_loop("metrics", upkeep_loop(handle()));
         process
+    }
+
+    /// Logs which release has started, and exports that as a metric.
+    pub fn announce(&self, program: &'static str, version: &'static str) {
+        tracing::info!(program, version, "the process starts");
+        metrics::gauge!(BUILD_INFO, "program" => program, "version" => version).set(1.0);
     }
 
     /// Cancelled when the process is to stop.

@@ -47,7 +47,7 @@ fn stream(name: &str) -> StreamSpec {
 }
 
 fn publisher(name: &'static str, stream: StreamSpec, config: ServiceConfig) -> Service {
-    Service::new(name, config)
+    Service::new(name, "1.2.3", config)
         .with_stream(stream)
         .with_routes(routes)
 }
@@ -70,7 +70,8 @@ async fn take_note(
 
 fn reader(config: ServiceConfig, read: UnboundedSender<String>) -> Service {
     let notes = Subscription::new(stream("NOTES"), "reader");
-    Service::new("reader", config).with_consumer(notes, |_| Handlers::new().on(Reader(read)))
+    Service::new("reader", "1.2.3", config)
+        .with_consumer(notes, |_| Handlers::new().on(Reader(read)))
 }
 
 struct Reader(UnboundedSender<String>);
@@ -172,6 +173,10 @@ async fn a_service_may_only_publish_and_another_only_consume() {
         post_note(&http).await;
         assert_eq!(next(&mut read).await, "/notes");
         wait_until_ready(&reader_admin).await;
+        let metrics = http_client().get(format!("{admin}/metrics")).send().await;
+        let metrics = metrics.unwrap().text().await.unwrap();
+        let version = r#"process_build_info{program="notes",version="1.2.3"} 1"#;
+        assert!(metrics.contains(version), "{metrics}");
         assert!(
             http_client().get(no_http).send().await.is_err(),
             "a service without routes has no HTTP API"
@@ -257,7 +262,7 @@ async fn requests_and_handlers_keep_the_planner_settings_of_their_role() {
         tx.append(Uuid::now_v7(), 1, &NoteTaken)?;
         Ok::<_, Problem>(tx.commit().await?)
     };
-    let service = Service::new("notes", config)
+    let service = Service::new("notes", "1.2.3", config)
         .with_stream(stream("NOTES"))
         .with_routes(|state| {
             OpenApiRouter::new()

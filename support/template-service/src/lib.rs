@@ -23,7 +23,7 @@ pub const SERVICE: &str = "template-service";
 
 /// Runs the service or a subcommand. Fails on invalid settings.
 pub async fn run(config: Config) -> Result<ExitCode, StartError> {
-    Service::new(SERVICE, config.service)
+    Service::new(SERVICE, env!("CARGO_PKG_VERSION"), config.service)
         .with_migrations(sqlx::migrate!("../../migrations/template-service"))
         .with_stream(events::stream())
         // dev: for each consumed stream

@@ -114,6 +114,7 @@ async fn run(config: Config) -> Result<ExitCode, StartError> {
         return migrate_command(&db, &Migrator::with_migrations(Vec::new()), stream.as_ref()).await;
     }
     let mut process = Supervisor::new(&config.process);
+    process.announce(PROGRAM, env!("CARGO_PKG_VERSION"));
     let broker = Arc::new(OnceLock::new());
     process.serve_admin(
         bind("ADMIN_ADDR", config.admin_addr).await?,

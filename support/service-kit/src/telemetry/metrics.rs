@@ -9,6 +9,7 @@ pub use outbox_core::telemetry::metric::*;
 outbox_core::metrics_table! {
     HTTP_SECONDS: Histogram "http_request_duration_seconds" ["method", "route", "status"] "Duration of HTTP requests, by route template. Status 499: the client disconnected first.";
     LOG_DROPPED: Counter "log_dropped_lines_total" [] "Log lines dropped because standard error was blocked or failed.";
+    BUILD_INFO: Gauge "process_build_info" ["program", "version"] "Always 1. The labels say which release runs.";
     TASK_UP: Gauge "process_task_up" ["task"] "1 while a supervised task runs, 0 when it has ended.";
 }
 
