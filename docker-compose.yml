@@ -106,7 +106,7 @@ services:
 
   order-relay:
     <<: *relay
-    environment: { <<: *order-environment, RELAY: "${SEPARATE_RELAY:-embedded}" }
+    environment: { <<: *order-environment, RELAY: "${SEPARATE_RELAY:-embedded}", MAINTENANCE: "off" }
 
   order-ctl:
     <<: *outboxctl
@@ -139,7 +139,7 @@ services:
 
   payment-relay:
     <<: *relay
-    environment: { <<: *payment-environment, RELAY: "${SEPARATE_RELAY:-embedded}" }
+    environment: { <<: *payment-environment, RELAY: "${SEPARATE_RELAY:-embedded}", MAINTENANCE: "off" }
 
   payment-ctl:
     <<: *outboxctl

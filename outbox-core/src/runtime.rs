@@ -67,6 +67,9 @@ pub struct RuntimeConfig {
     /// Leaves retention and the reconciliation of the outbox to another process, for a relay whose
     /// role may not insert or delete events.
     pub skip_maintenance: bool,
+    /// Waits for the stream, and ignores [`stream`](Self::stream). Set this in a separate relay, so that
+    /// only the service's settings decide how the stream is created.
+    pub skip_stream_creation: bool,
 }
 
 /// The background work of one process. Each instance of a service runs its own.
@@ -212,12 +215,12 @@ impl Runtime {
         if let Some(stream) = stream {
             config.stream.check()?;
             peers.add(&stream.name, stream.service(), "");
-            let stream = OutboxStream::new(
-                broker.clone(),
-                stream,
-                config.stream,
-                config.relay.publish_timeout,
-            );
+            let publish_timeout = config.relay.publish_timeout;
+            let stream = if config.skip_stream_creation {
+                OutboxStream::existing(broker.clone(), stream, publish_timeout)
+            } else {
+                OutboxStream::new(broker.clone(), stream, config.stream, publish_timeout)
+            };
             if !config.skip_maintenance {
                 let check = OutboxCheck::new(background.clone(), &stream, config.relay.lease);
                 reconciler.add(check.with_repairers(repairers));

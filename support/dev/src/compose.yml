@@ -13,7 +13,7 @@
 
   template-relay:
     <<: *relay
-    environment: { <<: *template-environment, RELAY: "${SEPARATE_RELAY:-embedded}" }
+    environment: { <<: *template-environment, RELAY: "${SEPARATE_RELAY:-embedded}", MAINTENANCE: "off" }
 
   template-ctl:
     <<: *outboxctl

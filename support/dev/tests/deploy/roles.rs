@@ -129,8 +129,8 @@ async fn each_task_has_a_role_that_can_do_its_work_and_nothing_else() -> anyhow:
         ("NATS_URL", nats.url()),
         ("MIGRATE", "off"),
         ("RELAY", "off"),
+        ("STREAM_MAX_AGE", "1d"),
     ];
-    let service = Service::start(TEMPLATE, &settings).await?;
     let relay = Service::start(
         "outbox-relay",
         &[
@@ -140,6 +140,15 @@ async fn each_task_has_a_role_that_can_do_its_work_and_nothing_else() -> anyhow:
         ],
     )
     .await?;
+    // The relay is first, and must leave the stream to the service, which has the stream's settings.
+    wait_until(WAIT_TIMEOUT, "the relay waits for the stream", async || {
+        let status = http_client().get(relay.admin_url("/health/status")).send().await?;
+        let status = status.text().await?;
+        ensure!(status.contains("stream PARCELS does not exist"), status);
+        Ok(())
+    })
+    .await?;
+    let service = Service::start(TEMPLATE, &settings).await?;
     let [parcel, sample] = [Uuid::now_v7(), Uuid::now_v7()];
     publish_sample_taken(&nats, Uuid::now_v7(), sample).await?;
     for program in [&service, &relay] {
@@ -157,6 +166,8 @@ async fn each_task_has_a_role_that_can_do_its_work_and_nothing_else() -> anyhow:
         &["2"],
     )
     .await;
+    let stream = nats.jetstream().await?.get_stream("PARCELS").await?;
+    assert_eq!(stream.cached_info().config.max_age.as_secs(), 24 * 3600);
     for command in OPERATE {
         let mut outboxctl = Command::new(program("outboxctl").await?);
         outboxctl

@@ -33,7 +33,7 @@ struct Config {
     /// `cdc` reads the WAL; other values poll.
     #[arg(long, env, default_value = "embedded")]
     relay: RelaySetting,
-    /// Run retention and reconciliation, unless the service does.
+    /// Create the stream, and run retention and reconciliation. Turn it off if a service does that.
     #[arg(long, env, default_value = "on")]
     maintenance: Switch,
     #[command(flatten)]
@@ -95,6 +95,7 @@ async fn run(config: Config) -> Result<ExitCode, StartError> {
     settings.stream = config.stream.config();
     settings.retention = config.retention.config();
     settings.skip_maintenance = config.maintenance == Switch::Off;
+    settings.skip_stream_creation = config.maintenance == Switch::Off;
 
     let db = relay_pool(&config.database, PROGRAM)?;
     if let Some(Command::Migrate {
