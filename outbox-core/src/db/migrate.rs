@@ -165,7 +165,8 @@ async fn first_pending<'a>(
             Some(applied) if applied.checksum == migration.checksum => {}
             Some(_) => {
                 return Err(SetupError::Unsupported(format!(
-                    "the database has other migrations than this program: {} in {} differs; use a new database",
+                    "the database has other migrations than this program: {} in {} differs. If you have edited that file, \
+                     undo the edit and put the change into a new migration. Otherwise the database belongs to another service",
                     name(migration),
                     migrations.table_name
                 )));

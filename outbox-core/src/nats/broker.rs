@@ -28,6 +28,9 @@ pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The client reconnects after three missed pings.
 const PING_INTERVAL: Duration = Duration::from_secs(5);
 
+/// What the client reports if the broker refuses its credentials.
+const REFUSED: &str = "authorization violation";
+
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -128,7 +131,11 @@ impl Broker {
                     .into_iter()
                     .filter_map(|server| server.last_error)
                     .collect::<Vec<_>>()
-                    .join("; ");
+                    .join("; ")
+                    .replace(
+                        REFUSED,
+                        &format!("{REFUSED}: check the user and the password or token"),
+                    );
                 if !error.is_empty() && replace(&mut *lock(&last), error.clone()) != error {
                     tracing::warn!(error, "the broker cannot be reached");
                 }
@@ -250,6 +257,9 @@ impl Broker {
                 {
                     BrokerError::NoStream(name.to_owned())
                 }
+                _ if self.is_connected() && !self.client.server_info().jetstream => BrokerError::request(format!(
+                    "{error}; this NATS server runs without JetStream, so start it with --jetstream"
+                )),
                 _ => BrokerError::request(error),
             })
     }
@@ -300,6 +310,15 @@ impl Broker {
 }
 
 fn servers(url: &str) -> Result<Vec<ServerAddr>, BrokerError> {
+    // Such a character ends the URL's host part early, and the parser would blame the port.
+    let has_unescaped_password = url.split("://").any(|part| {
+        part.rsplit_once('@')
+            .is_some_and(|(login, _)| login.contains(['/', '?', '#']))
+    });
+    if has_unescaped_password {
+        let advice = "the password seems to contain /, ? or #: write these as %2F, %3F and %23, or use NATS_PASSWORD";
+        return Err(BrokerError::Setting(advice.into()));
+    }
     let servers = url
         .split(',')
         .map(ServerAddr::from_str)

@@ -99,6 +99,12 @@ impl OutboxStream {
             {
                 self.check(&self.broker.stream(&self.spec.name).await?)
             }
+            Err((CreateStreamErrorKind::JetStream(cause), _))
+                if cause.error_code() == ErrorCode::STREAM_REPLICAS_NOT_SUPPORTED =>
+            {
+                let advice = "the broker is a single server, so STREAM_REPLICAS must be 1";
+                Err(BrokerError::Misconfigured(advice.to_owned()))
+            }
             Err((_, error)) => Err(BrokerError::request(error)),
         }
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use axum::Router;
 use outbox_core::SetupError;
+use outbox_core::db::DbErrorClass;
 use outbox_core::telemetry::Health;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::net::TcpListener;
@@ -15,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::config::ProcessArgs;
+use crate::db::advice::explain;
 use crate::health::{START, STOP};
 use crate::http::server::{Limits, serve};
 use crate::start::StartError;
@@ -23,6 +25,9 @@ use crate::telemetry::metrics::{BUILD_INFO, TASK_UP, handle, upkeep_loop};
 /// More than the requests that a service lets work or wait, with the default pool. With a head
 /// and a body of 64 KiB each, this many connections hold 256 MiB.
 const MAX_API_CONNECTIONS: usize = 2_048;
+
+/// The health component of [`retry_setup`].
+const PREPARATION: &str = "preparation of the database";
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -228,16 +233,21 @@ where
 {
     let retry = async {
         loop {
-            let result = setup().await;
-            process
-                .health()
-                .report("preparation of the database", &result);
-            match result {
-                Ok(value) => return Ok(Some(value)),
+            match setup().await {
+                Ok(value) => {
+                    process.health.recover(PREPARATION);
+                    return Ok(Some(value));
+                }
                 Err(SetupError::Unsupported(reason)) => {
                     return Err(StartError::setting("DATABASE_URL", reason));
                 }
-                Err(_) => tokio::time::sleep(RETRY_DELAY).await,
+                Err(error) => {
+                    let class = DbErrorClass::of(&error);
+                    process
+                        .health
+                        .report_failure(PREPARATION, explain(&error), class);
+                    tokio::time::sleep(RETRY_DELAY).await
+                }
             }
         }
     };

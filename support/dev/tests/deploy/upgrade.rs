@@ -169,7 +169,9 @@ async fn a_database_with_other_migrations_gets_one_clear_error_and_stays_untouch
             .await??;
             let error = String::from_utf8(output.stderr)?;
             assert!(
-                error.lines().count() == 1 && error.contains("has other migrations"),
+                error.lines().count() == 1
+                    && error.contains("has other migrations")
+                    && error.contains("undo the edit"),
                 "{name}: {error}"
             );
             assert_eq!(output.status.code(), Some(code), "{name}");

@@ -10,6 +10,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use outbox_core::BoxError;
 use outbox_core::internal::IS_DIRECT_SESSION;
+use reqwest::Url;
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions, PgSslMode};
 use sqlx::{AssertSqlSafe, ConnectOptions, PgConnection, PgPool};
 
@@ -189,9 +190,9 @@ fn parse(url: &str, application: &str) -> Result<PgConnectOptions, BoxError> {
         .iter()
         .any(|scheme| url.starts_with(scheme))
     {
-        return Err("must begin with postgres://".into());
+        return Err("must begin with postgres://, and have no quotes around it".into());
     }
-    let url = url.parse()?;
+    let url = parse_url(url)?;
     // Poolers refuse `extra_float_digits`, and binary values do not need it.
     let options = PgConnectOptions::from_url(&url)?.extra_float_digits(None);
     for (name, _) in url.query_pairs() {
@@ -217,6 +218,24 @@ fn parse(url: &str, application: &str) -> Result<PgConnectOptions, BoxError> {
     } else {
         options.application_name(application)
     })
+}
+
+/// A `/`, `?` or `#` in a password ends the URL's host part early. The parser then takes the role for
+/// the host, and the beginning of the password for the port.
+fn parse_url(text: &str) -> Result<Url, BoxError> {
+    const PASSWORD: &str =
+        "the password seems to contain /, ? or #: write these as %2F, %3F and %23";
+    let (_, rest) = text.split_once("://").unwrap_or_default();
+    let (login, server) = rest.rsplit_once('@').unwrap_or(("", rest));
+    let hosts = server.split(['/', '?']).next().unwrap_or_default();
+    if hosts.contains(',') {
+        return Err("must name one host: for a failover, name a proxy or a DNS name that leads to the primary".into());
+    }
+    match Url::parse(text) {
+        Ok(url) if url.path().contains('@') || url.fragment().is_some() => Err(PASSWORD.into()),
+        Err(_) if login.contains(['/', '?', '#']) => Err(PASSWORD.into()),
+        result => Ok(result?),
+    }
 }
 
 /// Finds `-c name=value` or `--name=value`.

@@ -4,11 +4,11 @@ use std::process::ExitCode;
 
 use outbox_core::db::{check_migrations, preflight, run_migrations, with_db_timeout};
 use outbox_core::internal::write_source;
-use outbox_core::telemetry::error_chain;
 use outbox_core::{SetupError, StreamSpec};
 use sqlx::PgPool;
 use sqlx::migrate::Migrator;
 
+use crate::db::advice::explain;
 use crate::start::{StartError, failure};
 
 /// The `migrate` command. It also records the stream, which `outbox-relay` needs.
@@ -28,7 +28,7 @@ pub async fn migrate_command(
     match setup.await {
         Ok(()) => Ok(ExitCode::SUCCESS),
         Err(SetupError::Unsupported(reason)) => Err(StartError::setting("DATABASE_URL", reason)),
-        Err(error) => Ok(failure(&error_chain(&error))),
+        Err(error) => Ok(failure(&explain(&error))),
     }
 }
 
