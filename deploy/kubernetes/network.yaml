@@ -2,7 +2,7 @@
 # what your service calls, and the receiver of its traces.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
-metadata: { name: service }
+metadata: { name: service, labels: { release-step: prepare } }
 spec:
   podSelector: { matchLabels: { network: restricted } } # kustomize adds the service's own label
   policyTypes: [Ingress, Egress]

@@ -20,14 +20,14 @@ spec:
           command: [outbox-relay]
           env:
             - { name: ADMIN_ADDR, value: "0.0.0.0:9080" }
-            - { name: MAINTENANCE, value: "off" } # the service runs retention and reconciliation
+            - { name: MAINTENANCE, value: "off" } # the service creates the stream, and runs retention and reconciliation
             - { name: DATABASE_URL, value: "file:/secrets/relay" }
             - { name: NATS_URL, value: "file:/secrets/nats" }
           volumeMounts: [{ name: urls, mountPath: /secrets, readOnly: true }] # files rotate without a restart
           ports: [{ name: admin, containerPort: 9080 }]
           readinessProbe: { httpGet: { path: /health/status, port: admin }, periodSeconds: 3, timeoutSeconds: 2 }
           livenessProbe: { httpGet: { path: /health/live, port: admin }, periodSeconds: 10, timeoutSeconds: 5 }
-          resources: { requests: { cpu: 100m, memory: 32Mi }, limits: { memory: 256Mi } }
+          resources: { requests: { cpu: 100m, memory: 32Mi }, limits: { cpu: 500m, memory: 256Mi } }
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

@@ -1,10 +1,17 @@
-# Examples. Each task has a role of its own (grants.sql).
+# An example of the secret that you create yourself, once, as docs/deploy.md shows. Each task has a database
+# role of its own (grants.sql).
+#
+# No release applies this file, so no release can overwrite your secret. Because of the annotation, kustomize
+# only uses the file to give the pods the secret's full name, such as shop-urls.
 apiVersion: v1
 kind: Secret
-metadata: { name: urls }
+metadata: { name: urls, annotations: { config.kubernetes.io/local-config: "true" } }
 stringData:
   migrate: postgres://example_migrate:secret@postgres/example
   run: postgres://example_run:secret@postgres/example
   relay: postgres://example_relay:secret@postgres/example
-  operate: postgres://example_operate:secret@postgres/example # for outboxctl
   nats: nats://example-service:secret@nats
+  # These three are for outboxctl.
+  operate: postgres://example_operate:secret@postgres/example
+  operator-nats: nats://operator:secret@nats # deploy/nats/operator.conf has the permissions
+  peer: "" # the `operate` URL of the service with which this one exchanges events, if there is one

@@ -32,11 +32,10 @@ spec:
           ports:
             - { name: http, containerPort: 8080 }
             - { name: admin, containerPort: 9080 }
-          # A migration may take 15 minutes.
-          startupProbe: { httpGet: { path: /health/ready, port: admin }, periodSeconds: 3, timeoutSeconds: 2, failureThreshold: 600 }
+          startupProbe: { httpGet: { path: /health/ready, port: admin }, periodSeconds: 3, timeoutSeconds: 2, failureThreshold: 100 }
           readinessProbe: { httpGet: { path: /health/ready, port: admin }, periodSeconds: 3, timeoutSeconds: 2 }
           livenessProbe: { httpGet: { path: /health/live, port: admin }, periodSeconds: 10, timeoutSeconds: 5 }
-          resources: { requests: { cpu: 100m, memory: 64Mi }, limits: { memory: 512Mi } }
+          resources: { requests: { cpu: 100m, memory: 64Mi }, limits: { cpu: "1", memory: 512Mi } }
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

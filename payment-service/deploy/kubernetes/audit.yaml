@@ -25,7 +25,7 @@ spec:
                 - { name: DATABASE_URL, valueFrom: { secretKeyRef: { name: urls, key: operate } } }
                 - { name: PAYMENT_GATEWAY_URL, valueFrom: { secretKeyRef: { name: gateway, key: url } } }
                 - { name: GATEWAY_API_KEY, valueFrom: { secretKeyRef: { name: gateway, key: api-key } } }
-              resources: { requests: { cpu: 100m, memory: 128Mi }, limits: { memory: 1Gi } }
+              resources: { requests: { cpu: 100m, memory: 128Mi }, limits: { cpu: 500m, memory: 1Gi } }
               securityContext:
                 allowPrivilegeEscalation: false
                 readOnlyRootFilesystem: true

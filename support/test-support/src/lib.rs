@@ -46,6 +46,7 @@ mod download;
 mod find;
 mod host;
 mod http;
+mod kubernetes;
 mod logs;
 mod nats;
 mod nats_store;
@@ -72,6 +73,7 @@ pub use host::{
     build_folder, cache_folder, free_port, is_free, private_folder, tail, target_folder,
 };
 pub use http::http_client;
+pub use kubernetes::Kubernetes;
 pub use logs::{new_log, short_path};
 pub use nats::Nats;
 pub use nats_store::StoreBackup;

@@ -2,6 +2,7 @@
 
 mod first_day;
 mod hosted;
+mod kubernetes;
 mod manifests;
 mod roles;
 mod settings;

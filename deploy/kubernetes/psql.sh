@@ -1,0 +1,29 @@
+#!/bin/sh
+# Runs psql on DATABASE_URL, with your arguments.
+#
+# The services read their URL with sqlx, which writes a setting as `?options[search_path]=shop`. psql
+# refuses that form, so this script turns it into `?options=-c search_path=shop`. psql is also stricter
+# about the characters that a URL must escape, and its error would show the password.
+set -euf
+
+server=${DATABASE_URL%%\?*}
+query=${DATABASE_URL#"$server"}
+# Escapes each % that begins no escape, and each @ but the last.
+server=$(printf %s "$server" | sed -e 's/%/%25/g; s/%25\([0-9A-Fa-f]\{2\}\)/%\1/g' -e :again -e 's/@\(.*@\)/%40\1/' -e 't again')
+
+parameters= options=
+for parameter in $(printf %s "${query#\?}" | sed 's/[+ ]/%20/g; s/&/ /g; s/%5[Bb]/[/g; s/%5[Dd]/]/g'); do
+  name=${parameter%%=*}
+  value=$(printf %s "${parameter#*=}" | sed 's/=/%3D/g')
+  case $name in
+    options) options="$options%20$value" ;;
+    options\[*\])
+      name=${name#*\[}
+      # In `options`, a space within a value needs a backslash.
+      options="$options%20-c%20${name%\]}%3D$(printf %s "$value" | sed 's/%20/%5C&/g')"
+      ;;
+    statement-cache-capacity) ;; # only sqlx has it
+    *) parameters="$parameters$name=$value&" ;;
+  esac
+done
+exec psql "$server?${parameters}options=$options" --no-psqlrc --set=ON_ERROR_STOP=1 "$@"
