@@ -191,6 +191,19 @@ groups:
           summary: "{{ $labels.job }} at {{ $labels.instance }} or one of its tasks is down"
           runbook_url: docs/runbook.md#taskdown
 
+      # Without a pod, Prometheus has no target, so no other alert can fire. The first part remembers each service
+      # for a day. Add an `absent` line for each of your services, so that the alert also fires if one never starts.
+      - alert: ServiceAbsent
+        expr: |
+          (group by (job) (last_over_time(up{job=~".+-(service|relay)"}[1d])) unless group by (job) (up))
+          or absent(up{job="order-service"}) # dev: example
+          or absent(up{job="payment-service"}) # dev: example
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.job }} has no instance"
+          runbook_url: docs/runbook.md#serviceabsent
+
       # While a service cannot reach its database, its gauges do not change. This alert shows the fault.
       - alert: RequestsFailing
         expr: sum by (service) (rate(http_request_duration_seconds_count{status=~"5.."}[5m])) > 0

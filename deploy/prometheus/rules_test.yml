@@ -384,3 +384,23 @@ tests:
             exp_annotations:
               summary: "a: no relay can read the write-ahead log, so all of them poll"
               runbook_url: docs/runbook.md#cdcreaderdown
+
+  - name: a service without any instance fires, whether it has vanished or has never started
+    interval: 1m
+    input_series:
+      - { series: 'up{job="order-service", instance="old"}', values: 1 1 stale }
+      - { series: 'up{job="order-service", instance="new"}', values: _ _ 1x20 }
+      - { series: 'up{job="shop-service", instance="last"}', values: 1x5 stale }
+    alert_rule_test:
+      - { alertname: ServiceAbsent, eval_time: 1m, exp_alerts: [] }
+      - alertname: ServiceAbsent
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: { job: payment-service, severity: critical }
+            exp_annotations:
+              summary: "payment-service has no instance"
+              runbook_url: docs/runbook.md#serviceabsent
+          - exp_labels: { job: shop-service, severity: critical }
+            exp_annotations:
+              summary: "shop-service has no instance"
+              runbook_url: docs/runbook.md#serviceabsent

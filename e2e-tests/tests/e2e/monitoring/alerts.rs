@@ -202,6 +202,11 @@ impl Fixture {
             ),
             (r#"sum(outbox_published_total{service="isolated"})"#, "2"),
             ("count(up == 1)", "3"),
+            // Prometheus finds its targets some seconds after its start, which are minutes to these rules.
+            (
+                r#"count(ALERTS{alertname="ServiceAbsent"}) or vector(0)"#,
+                "0",
+            ),
         ] {
             eventually(WAIT_TIMEOUT, query, async || {
                 let found = self
@@ -372,6 +377,21 @@ impl Fixture {
             .await;
     }
 
+    /// In Kubernetes, a service without pods has no scrape target.
+    async fn lose_all_targets(&self) {
+        let rules = accelerate(&read("deploy/prometheus/rules.yml"));
+        let prometheus = Prometheus::start(&[], &rules).await.unwrap();
+        let alert = "ServiceAbsent".to_owned();
+        eventually(ALERT_TIMEOUT, &alert, async || {
+            match prometheus.firing().await {
+                Ok(firing) if firing.iter().any(|(name, _)| *name == alert) => Ok(()),
+                other => Err(other),
+            }
+        })
+        .await;
+        self.fired.lock().unwrap().insert(alert);
+    }
+
     async fn assert_all_panels_have_data(&self) {
         for query in dashboard_queries() {
             // A scrape that times out hides the series of its target until the next one.
@@ -424,6 +444,7 @@ async fn every_alert_fires_on_its_fault_and_none_fires_without_one() {
     let _relay = fixture.break_cdc().await;
     fixture.assert_all_panels_have_data().await;
     fixture.cut_database().await;
+    fixture.lose_all_targets().await;
 
     assert_eq!(
         *fixture.fired.lock().unwrap(),
