@@ -37,6 +37,7 @@ const REMOVED: &[&str] = &[
     "docs/ui.png",
     "docs/scaling.md",
     "deploy/prometheus/rules_test.yml",
+    "deploy/production/ingress.yaml",
 ];
 
 /// The events of the pair. Each is removed unless another service consumes it.
@@ -65,6 +66,9 @@ const CHANGED: &[&str] = &[
     "support/test-support/src/service.rs",
     "deploy/prometheus/prometheus.yml",
     "deploy/prometheus/rules.yml",
+    "deploy/production/kustomization.yaml",
+    "deploy/production/rules.yaml",
+    "docs/operations.md",
     "docker-compose.yml",
     "docs/cdc.md",
     "docs/metrics.md",

@@ -41,3 +41,24 @@ fn succeed(command: &mut Command) -> Output {
     assert!(output.status.success(), "{command:?}\n{out}\n{err}");
     output
 }
+
+/// kustomize cannot include a file in a PrometheusRule, so the overlay has a copy of the rules.
+#[test]
+fn the_production_overlay_has_the_current_rules() {
+    let rules = std::fs::read_to_string(workspace().join("deploy/prometheus/rules.yml")).unwrap();
+    let mut resource = "\
+# A copy of deploy/prometheus/rules.yml. After you have changed that file, write this one again with:
+#   UPDATE_EXPECT=1 cargo test --workspace --test deploy rules
+apiVersion: monitoring.coreos.com/v1
+kind: PrometheusRule
+metadata: { name: services }
+spec:
+"
+    .to_owned();
+    for line in rules.lines().skip_while(|line| *line != "groups:") {
+        resource += format!("  {line}").trim_end();
+        resource += "\n";
+    }
+    expect_test::expect_file![workspace().join("deploy/production/rules.yaml")]
+        .assert_eq(&resource);
+}

@@ -1,0 +1,15 @@
+# The public API, and the payment provider's webhook. Replace the host and the class. The admin listeners
+# stay private. The services do not limit the rate of one client, so add your controller's rate limit here.
+apiVersion: networking.k8s.io/v1
+kind: Ingress
+metadata: { name: shop }
+spec:
+  ingressClassName: traefik
+  tls: [{ hosts: [shop.example], secretName: shop-tls }]
+  rules:
+    - host: shop.example
+      http:
+        paths:
+          - { path: /orders, pathType: Prefix, backend: { service: { name: order-service, port: { name: http } } } }
+          - { path: /payments, pathType: Prefix, backend: { service: { name: payment-service, port: { name: http } } } }
+          - { path: /webhooks, pathType: Prefix, backend: { service: { name: payment-service, port: { name: http } } } }
