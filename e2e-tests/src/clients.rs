@@ -7,6 +7,7 @@ use std::time::Duration;
 use reqwest::{Client, RequestBuilder, StatusCode};
 use serde_json::{Value, json};
 use test_support::http_client;
+use tokio::sync::{RwLock, RwLockWriteGuard};
 use tokio::time::{Instant, sleep, sleep_until};
 use uuid::Uuid;
 
@@ -31,6 +32,8 @@ pub struct Clients {
     instances: Vec<String>,
     payment_method: Option<&'static str>,
     responses: Mutex<BTreeMap<String, usize>>,
+    /// Each request of a plan holds this for reading, from its first attempt to its response.
+    requests: RwLock<()>,
 }
 
 impl Clients {
@@ -41,6 +44,7 @@ impl Clients {
             instances,
             payment_method: None,
             responses: Mutex::default(),
+            requests: RwLock::default(),
         }
     }
 
@@ -60,6 +64,11 @@ impl Clients {
             .clone()
     }
 
+    /// Waits until every request has its response, and holds new ones back until the guard is dropped.
+    pub(crate) async fn pause(&self) -> RwLockWriteGuard<'_, ()> {
+        self.requests.write().await
+    }
+
     /// Executes the plan. Fails if a response violates the contract.
     pub(crate) async fn execute(
         &self,
@@ -67,6 +76,7 @@ impl Clients {
         started_at: Instant,
     ) -> Result<Placed, String> {
         sleep_until(started_at + plan.at).await;
+        let request = self.requests.read().await;
         let id = if plan.is_duplicated {
             let (one, other) = tokio::join!(
                 self.place(plan, plan.instance),
@@ -84,6 +94,7 @@ impl Clients {
         } else {
             self.place(plan, plan.instance).await?
         };
+        drop(request);
         let mut placed = Placed {
             id,
             amount: plan.amount,
@@ -91,6 +102,7 @@ impl Clients {
         };
         if let Some(after) = plan.cancelled_after {
             sleep(after).await;
+            let _request = self.requests.read().await;
             placed.is_cancelled = self.cancel(id, plan.instance).await?;
         }
         Ok(placed)

@@ -17,6 +17,7 @@ use test_support::{
 };
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
+use tokio::sync::RwLock;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use uuid::Uuid;
 
@@ -24,7 +25,9 @@ use crate::checker::{Checker, Counts, audit};
 use crate::clients::{Clients, Placed};
 use crate::provider::{Provider, pass_the_deadline};
 use crate::report::{Report, format_counts};
-use crate::schedule::{Fault, LONG_DEADLINE, NetworkFault, Outage, PROCESSES, Schedule, Server};
+use crate::schedule::{
+    Fault, FaultPlan, LONG_DEADLINE, NetworkFault, Outage, PROCESSES, Schedule, Server,
+};
 
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Measured from the end of the last fault.
@@ -49,7 +52,7 @@ pub async fn run_nemesis(seed: u64, length: Duration) -> anyhow::Result<Report> 
     .with_payment_method("pm_card_visa");
 
     let (placed, ended) = tokio::select! {
-        both = async { tokio::join!(stack.place(&clients, &schedule, started_at), stack.inject_faults(&schedule, started_at)) } => both,
+        both = async { tokio::join!(stack.place(&clients, &schedule, started_at), stack.inject_faults(&clients, &schedule, started_at)) } => both,
         never = stack.report_progress(&clients, length, started_at) => match never {},
     };
     let ended = ended?;
@@ -69,7 +72,10 @@ struct Stack {
     payments_db: PgPool,
     orders_url: String,
     payments_url: String,
-    postgres: Postgres,
+    /// The way of the pools and URLs above to whichever server is the primary.
+    to_postgres: Proxy,
+    /// Every fault holds this for reading, and a failover for writing.
+    postgres: RwLock<Postgres>,
     store: Mutex<Option<StoreBackup>>,
     /// The last backup of payment-service's database.
     saved: tokio::sync::Mutex<Option<DatabaseBackup>>,
@@ -92,7 +98,12 @@ struct Progress {
 
 impl Stack {
     async fn start(schedule: &Schedule) -> anyhow::Result<Self> {
-        let postgres = Postgres::start().await?;
+        let postgres = if schedule.has_failover() {
+            let local = Postgres::start_program().await;
+            local.context("this seed has a failover, which needs PostgreSQL on this machine")?
+        } else {
+            Postgres::start().await?
+        };
         let nats = Nats::start().await?;
         let orders_url = postgres.create_database("orders").await?;
         let payments_url = postgres.create_database("payments").await?;
@@ -117,6 +128,9 @@ impl Stack {
         for process in &processes {
             process.service.wait_until_ready(READY_TIMEOUT).await?;
         }
+        let (orders_url, to_postgres) = Proxy::of(&orders_url).await?;
+        let proxy_address = format!("127.0.0.1:{}", to_postgres.port());
+        let payments_url = payments_url.replace(&postgres.address(), &proxy_address);
         Ok(Self {
             processes,
             provider,
@@ -126,7 +140,8 @@ impl Stack {
             payments_db: PgPool::connect(&payments_url).await?,
             orders_url,
             payments_url,
-            postgres,
+            to_postgres,
+            postgres: RwLock::new(postgres),
             store: Mutex::default(),
             saved: tokio::sync::Mutex::default(),
             progress: Mutex::default(),
@@ -194,21 +209,16 @@ impl Stack {
     /// Runs all lanes concurrently and returns their end time.
     async fn inject_faults(
         &self,
+        clients: &Clients,
         schedule: &Schedule,
         started_at: Instant,
     ) -> anyhow::Result<Instant> {
         try_join_all(schedule.lanes.iter().map(async |lane| {
             for plan in lane {
                 sleep_until(started_at + plan.at).await;
-                self.log_event(&plan.to_string());
-                *self.progress().faults.entry(plan.fault.kind()).or_default() += 1;
-                self.inject(&plan.fault)
+                self.cause(plan, clients)
                     .await
                     .with_context(|| plan.to_string())?;
-                sleep(plan.lasts).await;
-                self.heal(&plan.fault)
-                    .await
-                    .with_context(|| format!("the end of: {plan}"))?;
                 self.log_event(&format!("ended: {plan}"));
             }
             anyhow::Ok(())
@@ -217,7 +227,62 @@ impl Stack {
         Ok(Instant::now())
     }
 
-    async fn inject(&self, fault: &Fault) -> anyhow::Result<()> {
+    async fn cause(&self, plan: &FaultPlan, clients: &Clients) -> anyhow::Result<()> {
+        let announce = || {
+            self.log_event(&plan.to_string());
+            *self.progress().faults.entry(plan.fault.kind()).or_default() += 1;
+        };
+        if plan.fault == Fault::Failover {
+            let mut postgres = self.postgres.write().await;
+            announce();
+            return self.fail_over(&mut postgres, clients, plan.lasts).await;
+        }
+        let postgres = self.postgres.read().await;
+        announce();
+        self.inject(&plan.fault, &postgres).await?;
+        sleep(plan.lasts).await;
+        self.heal(&plan.fault, &postgres)
+            .await
+            .context("at its end")
+    }
+
+    /// Loses everything that both databases commit during `lag`.
+    ///
+    /// The checker demands every order that a client has got a 201 for. No software can bring back an
+    /// order that neither the standby nor the stream has, so clients pause until their last requests
+    /// are published. For the same reason, no other fault runs meanwhile.
+    async fn fail_over(
+        &self,
+        primary: &mut Postgres,
+        clients: &Clients,
+        lag: Duration,
+    ) -> anyhow::Result<()> {
+        let standby = primary.start_standby().await?;
+        standby.stop_replication().await?;
+        sleep(lag).await;
+        let _paused = clients.pause().await;
+        let is_published = "SELECT WHERE NOT EXISTS (
+            SELECT FROM outbox_deliveries JOIN outbox_events USING (event_id)
+            WHERE published_at IS NULL AND event_type IN ('OrderCreated', 'OrderCancelled'))";
+        await_row(&self.orders_db, is_published).await?;
+
+        primary.kill().await?;
+        standby.promote().await?;
+        let proxies = self.processes.iter().map(|process| &process.to_postgres);
+        for proxy in proxies.chain([&self.to_postgres]) {
+            proxy.redirect(standby.port());
+        }
+        *primary = standby;
+        let is_compared =
+            "SELECT FROM outbox_reconciled_epoch WHERE compared_epoch = database_epoch()";
+        await_row(&self.payments_db, is_compared).await?;
+        await_row(&self.orders_db, is_compared).await?;
+        let is_repaired =
+            "SELECT WHERE NOT EXISTS (SELECT FROM recovered_events WHERE resolved_at IS NULL)";
+        await_row(&self.orders_db, is_repaired).await
+    }
+
+    async fn inject(&self, fault: &Fault, postgres: &Postgres) -> anyhow::Result<()> {
         match fault {
             Fault::Kill(victims) => drop(
                 try_join_all(
@@ -236,9 +301,9 @@ impl Stack {
             Fault::Freeze(victims) => drop(
                 try_join_all(self.select_processes(victims).map(|it| it.service.freeze())).await?,
             ),
-            Fault::Server(Server::Postgres, Outage::Stop) => self.postgres.stop().await?,
-            Fault::Server(Server::Postgres, Outage::Crash) => self.postgres.kill().await?,
-            Fault::Server(Server::Postgres, Outage::Freeze) => self.postgres.freeze().await?,
+            Fault::Server(Server::Postgres, Outage::Stop) => postgres.stop().await?,
+            Fault::Server(Server::Postgres, Outage::Crash) => postgres.kill().await?,
+            Fault::Server(Server::Postgres, Outage::Freeze) => postgres.freeze().await?,
             Fault::Server(Server::Nats, Outage::Stop) => self.nats.stop().await?,
             Fault::Server(Server::Nats, Outage::Crash) => self.nats.kill().await?,
             Fault::Server(Server::Nats, Outage::Freeze) => self.nats.freeze().await?,
@@ -246,8 +311,8 @@ impl Stack {
                 let copy = self.nats.save_store().await?;
                 *self.store.lock().unwrap_or_else(PoisonError::into_inner) = Some(copy);
             }
-            Fault::Server(Server::Postgres, Outage::Restore) => {
-                bail!("the schedule has no such fault")
+            Fault::Server(Server::Postgres, Outage::Restore) | Fault::Failover => {
+                bail!("this fault cannot be injected")
             }
             Fault::Network(server, kind, victims) => {
                 self.select_processes(victims).for_each(|it| match kind {
@@ -261,7 +326,7 @@ impl Stack {
             Fault::Gateway => self.provider.hold(true),
             Fault::DatabaseRestore => {
                 let saved = wait_until(READY_TIMEOUT, "the database is saved", async || {
-                    self.postgres.save_database(&self.payments_url).await
+                    postgres.save_database(&self.payments_url).await
                 });
                 *self.saved.lock().await = Some(saved.await?);
             }
@@ -269,7 +334,7 @@ impl Stack {
         Ok(())
     }
 
-    async fn heal(&self, fault: &Fault) -> anyhow::Result<()> {
+    async fn heal(&self, fault: &Fault, postgres: &Postgres) -> anyhow::Result<()> {
         match fault {
             Fault::Kill(victims) | Fault::Stop(victims) => {
                 try_join_all(
@@ -282,9 +347,9 @@ impl Stack {
                 try_join_all(self.select_processes(victims).map(|it| it.service.thaw())).await?,
             ),
             Fault::Server(Server::Postgres, Outage::Stop | Outage::Crash) => {
-                self.postgres.restart().await?
+                postgres.restart().await?
             }
-            Fault::Server(Server::Postgres, Outage::Freeze) => self.postgres.thaw().await?,
+            Fault::Server(Server::Postgres, Outage::Freeze) => postgres.thaw().await?,
             Fault::Server(Server::Nats, Outage::Stop | Outage::Crash) => {
                 self.nats.restart().await?
             }
@@ -308,6 +373,7 @@ impl Stack {
                 })
             }
             Fault::Gateway => self.provider.hold(false),
+            Fault::Failover => {}
             Fault::DatabaseRestore => {
                 let saved = self
                     .saved
@@ -316,7 +382,7 @@ impl Stack {
                     .take()
                     .context("the database was saved")?;
                 // Another fault may have stopped the server, at any step.
-                let restore = async || self.postgres.restore_database(&saved).await;
+                let restore = async || postgres.restore_database(&saved).await;
                 wait_until(READY_TIMEOUT, "the database is restored", restore).await?;
             }
         }
@@ -502,13 +568,23 @@ impl Stack {
     /// The orders whose capture and refund a restore has removed before they were published. The
     /// service finds a refunded charge, and cannot know that it had recorded the capture.
     async fn lost_captures(&self) -> sqlx::Result<Vec<Uuid>> {
-        let restore = Fault::DatabaseRestore.kind();
-        if !self.progress().faults.contains_key(&restore) {
+        let losses = [Fault::DatabaseRestore.kind(), Fault::Failover.kind()];
+        if !losses
+            .iter()
+            .any(|loss| self.progress().faults.contains_key(loss))
+        {
             return Ok(Vec::new());
         }
         let sql = "SELECT order_id FROM payments WHERE status = 'declined' AND reason = 'refunded'";
         sqlx::query_scalar(sql).fetch_all(&self.payments_db).await
     }
+}
+
+async fn await_row(db: &PgPool, sql: &'static str) -> anyhow::Result<()> {
+    let row = wait_until(READY_TIMEOUT, sql, async || {
+        sqlx::query(sql).fetch_one(db).await
+    });
+    row.await.map(drop)
 }
 
 impl Process {

@@ -73,6 +73,8 @@ pub(crate) enum Fault {
     Gateway,
     /// Backs up payment-service's database, and restores it at the end.
     DatabaseRestore,
+    /// A standby stops following the primary. At the end the primary dies, and the standby takes over.
+    Failover,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -132,7 +134,7 @@ impl Schedule {
         let often = 500..4_000;
         let rarely = 2_000..8_000;
         let may_lose = length >= MIN_BLACKHOLE_RUN;
-        let lanes = vec![
+        let mut lanes = vec![
             lane(&mut rng, length, &often, |rng| process_fault(rng, 0)),
             lane(&mut rng, length, &often, |rng| process_fault(rng, 2)),
             lane(&mut rng, length, &often, |rng| process_fault(rng, 4)),
@@ -159,6 +161,13 @@ impl Schedule {
             "payment-service" => "off",
             _ => pick(&mut rng, &["embedded", "cdc"]),
         });
+        // Only half of the seeds, because a standby needs PostgreSQL on this machine and not in Docker.
+        if seed % 8 >= 4 {
+            let pause = 2_000..length.as_millis().clamp(4_000, 60_000) as u64 * 3 / 4;
+            lanes.push(lane(&mut rng, length, &pause, |rng| {
+                (Fault::Failover, millis(rng, 100..2_000))
+            }));
+        }
         Self {
             seed,
             length,
@@ -168,6 +177,13 @@ impl Schedule {
             orders,
             lanes,
         }
+    }
+
+    pub(crate) fn has_failover(&self) -> bool {
+        self.lanes
+            .iter()
+            .flatten()
+            .any(|plan| plan.fault == Fault::Failover)
     }
 }
 
@@ -316,6 +332,7 @@ impl Fault {
             Self::Network(server, kind, _) => format!("connections to {server} {kind}"),
             Self::Gateway => "gateway hangs".to_owned(),
             Self::DatabaseRestore => "database restore".to_owned(),
+            Self::Failover => "asynchronous failover".to_owned(),
         }
     }
 
@@ -325,7 +342,7 @@ impl Fault {
             | Self::Stop(victims)
             | Self::Freeze(victims)
             | Self::Network(_, _, victims) => victims,
-            Self::Server(..) | Self::Gateway | Self::DatabaseRestore => &[],
+            Self::Server(..) | Self::Gateway | Self::DatabaseRestore | Self::Failover => &[],
         }
     }
 }
@@ -412,6 +429,6 @@ mod tests {
             .flatten()
             .map(|plan| plan.fault.kind())
             .collect();
-        assert_eq!(kinds.len(), 3 + 3 + 4 + 2 * 5 + 2, "{kinds:?}");
+        assert_eq!(kinds.len(), 3 + 3 + 4 + 2 * 5 + 3, "{kinds:?}");
     }
 }

@@ -6,22 +6,22 @@ use e2e_tests::run_nemesis;
 
 const LENGTH: Duration = Duration::from_secs(10);
 
-/// Returns the number of kinds of faults.
-async fn assert_guarantees_hold(seed: u64) -> usize {
+/// Returns the kinds of faults.
+async fn assert_guarantees_hold(seed: u64) -> Vec<String> {
     // The output of a failed test must name the seed, also if there is no report.
     println!("seed {seed}");
     let report = run_nemesis(seed, LENGTH).await.unwrap();
     println!("{report}");
     assert!(report.findings.is_empty(), "{report}");
     assert!(report.orders > 0);
-    report.faults.len()
+    report.faults.into_keys().collect()
 }
 
 #[tokio::test]
 async fn random_faults_lose_and_duplicate_nothing() {
     // This seed has many kinds of faults and a short duplicate window.
     assert!(
-        assert_guarantees_hold(506).await >= 10,
+        assert_guarantees_hold(506).await.len() >= 10,
         "choose another seed"
     );
 }
@@ -31,6 +31,16 @@ async fn random_faults_lose_and_duplicate_nothing() {
 async fn random_faults_with_stripe_lose_no_money() {
     // An odd seed uses the fake Stripe. This one also has the long deadline.
     assert_guarantees_hold(507).await;
+}
+
+#[tokio::test]
+#[ignore = "needs a local PostgreSQL binary"]
+async fn random_faults_around_a_failover_lose_nothing() {
+    let faults = assert_guarantees_hold(510).await;
+    assert!(
+        faults.iter().any(|kind| kind.contains("failover")),
+        "choose another seed"
+    );
 }
 
 #[tokio::test]
