@@ -271,6 +271,9 @@ async fn a_problem_leads_to_its_list_and_a_bulk_retry_on_any_screen() {
                 .save_screenshot(&format!("subscriptions-{}-{width}", &path[..4]))
                 .await;
         }
+        // After ten seconds, the idle consumers become problems too. A live update would then move
+        // another link to the place that the browser is about to click.
+        browser.run_script("changes?.close()").await;
         for target in [
             &format!("1 dead letter in {subscription}"),
             "Retry all",
