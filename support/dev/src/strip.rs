@@ -69,6 +69,7 @@ const CHANGED: &[&str] = &[
     "deploy/production/kustomization.yaml",
     "deploy/production/rules.yaml",
     "docs/operations.md",
+    "docs/handlers.md",
     "docker-compose.yml",
     "docs/cdc.md",
     "docs/metrics.md",
