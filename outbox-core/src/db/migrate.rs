@@ -149,14 +149,18 @@ async fn first_pending<'a>(
         .bind(&*migrations.table_name)
         .fetch_one(&mut *connection)
         .await?;
+    // A reversible migration has two files under one number. Only `sqlx migrate revert` runs the second.
+    let mut forward = migrations
+        .iter()
+        .filter(|migration| migration.migration_type.is_up_migration());
     if !has_table {
-        return Ok(migrations.iter().next());
+        return Ok(forward.next());
     }
     let applied = connection
         .list_applied_migrations(&migrations.table_name)
         .await?;
     let mut pending = None;
-    for migration in migrations.iter() {
+    for migration in forward {
         match applied
             .iter()
             .find(|applied| applied.version == migration.version)

@@ -132,6 +132,27 @@ fn migrations_after_the_baseline_only_add() {
 }
 
 #[tokio::test]
+async fn only_the_up_file_of_a_reversible_migration_runs() -> anyhow::Result<()> {
+    let folder = test_support::private_folder("migrations")?;
+    for (name, sql) in [
+        ("1_rooms.up.sql", "CREATE TABLE rooms ()"),
+        ("1_rooms.down.sql", "DROP TABLE rooms"),
+        ("2_price.up.sql", "ALTER TABLE rooms ADD price bigint"),
+        ("2_price.down.sql", "ALTER TABLE rooms DROP price"),
+    ] {
+        std::fs::write(folder.path().join(name), sql)?;
+    }
+    let migrations = Migrator::new(folder.path()).await?;
+    let db = PgPool::connect(&new_database("reversible").await?).await?;
+    for _ in ["first start", "second start"] {
+        outbox_core::db::run_migrations(&db, &migrations).await?;
+        outbox_core::db::ensure_migrated(&db, &migrations).await?;
+    }
+    await_rows(&db, "SELECT count(price) FROM rooms", &["0"]).await;
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_database_with_other_migrations_gets_one_clear_error_and_stays_untouched()
 -> anyhow::Result<()> {
     let library = [
