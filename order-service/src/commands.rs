@@ -32,15 +32,14 @@ pub async fn cancel_order(
     context: &EventContext,
 ) -> Result<Order, OrderError> {
     let mut tx = outbox.begin(context).await?;
-    let mut order = store::lock(&mut tx, &[id])
+    let mut order = store::lock(&mut tx, id)
         .await?
-        .pop()
         .ok_or(OrderError::NotFound)?;
     if order.status == Status::Declined {
         return Err(OrderError::Declined);
     }
     if let Some(cancelled) = order.cancel() {
-        order.updated_at = store::update(&mut tx, std::slice::from_ref(&order)).await?;
+        order.updated_at = store::update(&mut tx, &order).await?;
         tx.append(order.id, order.version, &cancelled)?;
         tx.commit().await?;
     }
@@ -95,13 +94,6 @@ pub async fn probe(outbox: Outbox) -> Result<(), BoxError> {
     idempotency::claim(&mut tx, &id.to_string(), id, &new).await?;
     let order = store::insert(&mut tx, id, &new).await?;
     tx.append(order.id, order.version, &order.created(&new))?;
-    store::update(
-        &mut tx,
-        &[Order {
-            version: 2,
-            ..order
-        }],
-    )
-    .await?;
+    store::update(&mut tx, &order).await?;
     Ok(tx.dry_run().await?)
 }

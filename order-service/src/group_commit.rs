@@ -14,8 +14,8 @@ use uuid::Uuid;
 
 use crate::commands::{Placed, Request, place_order};
 use crate::handler::{PaymentCaptured, PaymentEventHandler, not_found};
-use crate::order::Order;
-use crate::store;
+use crate::order::{Order, Status};
+use crate::store::Row;
 
 pub struct GroupCommit {
     outbox: Outbox,
@@ -158,7 +158,7 @@ impl Handler<PaymentCaptured> for BatchedPayments {
         events: &[&Received<PaymentCaptured>],
     ) -> Result<(), HandlerError> {
         let ids: Vec<Uuid> = events.iter().map(|event| event.data.order_id).collect();
-        let mut orders = store::lock(tx, &ids).await?;
+        let mut orders = lock_batch(tx, &ids).await?;
         for Received { envelope, data, .. } in events {
             let order = orders
                 .iter_mut()
@@ -169,7 +169,48 @@ impl Handler<PaymentCaptured> for BatchedPayments {
                     .append(order.id, order.version, &paid)?;
             }
         }
-        store::update(tx, &orders).await?;
+        update_batch(tx, &orders).await?;
         Ok(())
     }
+}
+
+/// Locks the orders that exist. It locks them in the order of their ids, so that two batches cannot
+/// deadlock.
+async fn lock_batch(tx: &mut Transaction, ids: &[Uuid]) -> sqlx::Result<Vec<Order>> {
+    sqlx::query_as!(
+        Row,
+        r#"
+        SELECT id, customer_id, status AS "status: Status", amount, currency, version, created_at, updated_at
+        FROM orders
+        WHERE id = ANY ($1)
+        ORDER BY id
+        FOR UPDATE
+        "#,
+        ids,
+    )
+    .map(Order::from)
+    .fetch_all(&mut **tx)
+    .await
+}
+
+/// Saves those of the locked orders whose version has risen.
+async fn update_batch(tx: &mut Transaction, orders: &[Order]) -> sqlx::Result<()> {
+    let ids: Vec<Uuid> = orders.iter().map(|order| order.id).collect();
+    let statuses: Vec<Status> = orders.iter().map(|order| order.status).collect();
+    let versions: Vec<i64> = orders.iter().map(|order| order.version).collect();
+    // No join, whose cached plan could read the whole table.
+    sqlx::query!(
+        r#"
+        UPDATE orders
+        SET status = ($2::text[])[array_position($1, id)], version = $3[array_position($1, id)],
+            updated_at = now()
+        WHERE id = ANY ($1::uuid[]) AND version < ($3::bigint[])[array_position($1, id)]
+        "#,
+        &ids,
+        &statuses as &[Status],
+        &versions,
+    )
+    .execute(&mut **tx)
+    .await?;
+    Ok(())
 }

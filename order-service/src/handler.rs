@@ -72,7 +72,7 @@ impl Handler<PaymentCaptured> for PaymentEventHandler {
         let mut order = lock(tx, event.data.order_id).await?;
         if let Some(paid) = order.pay(event.data.payment_id) {
             tx.append(order.id, order.version, &paid)?;
-            store::update(tx, &[order]).await?;
+            store::update(tx, &order).await?;
         }
         Ok(())
     }
@@ -87,7 +87,7 @@ impl Handler<PaymentDeclined> for PaymentEventHandler {
         let mut order = lock(tx, event.data.order_id).await?;
         if let Some(declined) = order.decline(event.data.payment_id, event.data.reason.clone()) {
             tx.append(order.id, order.version, &declined)?;
-            store::update(tx, &[order]).await?;
+            store::update(tx, &order).await?;
         }
         Ok(())
     }
@@ -102,17 +102,14 @@ impl Handler<PaymentRefunded> for PaymentEventHandler {
         let mut order = lock(tx, event.data.order_id).await?;
         if let Some(refunded) = order.refund(event.data.payment_id) {
             tx.append(order.id, order.version, &refunded)?;
-            store::update(tx, &[order]).await?;
+            store::update(tx, &order).await?;
         }
         Ok(())
     }
 }
 
 async fn lock(tx: &mut Transaction, id: Uuid) -> Result<Order, HandlerError> {
-    store::lock(tx, &[id])
-        .await?
-        .pop()
-        .ok_or_else(|| not_found(id))
+    store::lock(tx, id).await?.ok_or_else(|| not_found(id))
 }
 
 pub fn not_found(id: Uuid) -> HandlerError {

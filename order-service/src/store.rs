@@ -7,15 +7,15 @@ use uuid::Uuid;
 use crate::events::Money;
 use crate::order::{NewOrder, Order, Status};
 
-struct Row {
-    id: Uuid,
-    customer_id: Uuid,
-    status: Status,
-    amount: i64,
-    currency: String,
-    version: i64,
-    created_at: OffsetDateTime,
-    updated_at: OffsetDateTime,
+pub(crate) struct Row {
+    pub id: Uuid,
+    pub customer_id: Uuid,
+    pub status: Status,
+    pub amount: i64,
+    pub currency: String,
+    pub version: i64,
+    pub created_at: OffsetDateTime,
+    pub updated_at: OffsetDateTime,
 }
 
 impl From<Row> for Order {
@@ -54,28 +54,13 @@ pub(crate) async fn insert(tx: &mut PgConnection, id: Uuid, new: &NewOrder) -> s
     Ok(Order::new(id, new, created_at))
 }
 
-/// Saves the locked orders that changed, and returns `updated_at`.
-pub(crate) async fn update(
-    tx: &mut PgConnection,
-    orders: &[Order],
-) -> sqlx::Result<OffsetDateTime> {
-    let ids: Vec<Uuid> = orders.iter().map(|order| order.id).collect();
-    let statuses: Vec<Status> = orders.iter().map(|order| order.status).collect();
-    let versions: Vec<i64> = orders.iter().map(|order| order.version).collect();
-    // No join, whose cached plan could read the whole table.
+/// Saves an order that [`lock`] has returned, and returns its new `updated_at`.
+pub(crate) async fn update(tx: &mut PgConnection, order: &Order) -> sqlx::Result<OffsetDateTime> {
     sqlx::query_scalar!(
-        r#"
-        WITH saved AS (
-            UPDATE orders
-            SET status = ($2::text[])[array_position($1, id)], version = $3[array_position($1, id)],
-                updated_at = now()
-            WHERE id = ANY ($1::uuid[]) AND version < ($3::bigint[])[array_position($1, id)]
-        )
-        SELECT now() AS "updated_at!"
-        "#,
-        &ids,
-        &statuses as &[Status],
-        &versions,
+        "UPDATE orders SET status = $2, version = $3, updated_at = now() WHERE id = $1 RETURNING updated_at",
+        order.id,
+        order.status as Status,
+        order.version,
     )
     .fetch_one(tx)
     .await
@@ -96,21 +81,21 @@ pub(crate) async fn find(db: impl PgExecutor<'_>, id: Uuid) -> sqlx::Result<Opti
     .await
 }
 
-/// Locks the orders that exist, in id order to prevent deadlocks.
-pub(crate) async fn lock(tx: &mut PgConnection, ids: &[Uuid]) -> sqlx::Result<Vec<Order>> {
+/// Reads an order and locks it until the commit, so that its changes get their versions one after the
+/// other.
+pub(crate) async fn lock(tx: &mut PgConnection, id: Uuid) -> sqlx::Result<Option<Order>> {
     sqlx::query_as!(
         Row,
         r#"
         SELECT id, customer_id, status AS "status: Status", amount, currency, version, created_at, updated_at
         FROM orders
-        WHERE id = ANY ($1)
-        ORDER BY id
+        WHERE id = $1
         FOR UPDATE
         "#,
-        ids,
+        id,
     )
     .map(Order::from)
-    .fetch_all(tx)
+    .fetch_optional(tx)
     .await
 }
 
