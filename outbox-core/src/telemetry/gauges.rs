@@ -253,7 +253,9 @@ pub async fn oldest_transaction(db: &PgPool) -> sqlx::Result<Option<OldTransacti
 const OLDEST_TRANSACTION: &str = "
 SELECT pid, application_name AS application, coalesce(usename::text, backend_type, '') AS database_user,
        coalesce(state, '') AS state, virtualxid AS virtual_id,
-       extract(epoch FROM clock_timestamp() - xact_start)::float8 AS age_seconds,
+       CASE WHEN xact_start IS NOT NULL
+            THEN greatest(0, extract(epoch FROM clock_timestamp() - xact_start))::float8
+       END AS age_seconds,
        greatest(age(backend_xmin), age(backend_xid)) AS transactions_since
 FROM pg_stat_activity JOIN pg_locks USING (pid)
 WHERE datname = current_database() AND pid <> pg_backend_pid()
