@@ -159,10 +159,7 @@ fn keys_client(url: &Url) -> Result<Client, BoxError> {
         ),
         _ => return Err("must begin with https:// or http://".into()),
     }
-    Ok(Client::builder()
-        .https_only(url.scheme() == "https")
-        .timeout(FETCH_TIMEOUT)
-        .build()?)
+    client(url.scheme() == "https")
 }
 
 fn discovery_client(issuer: &str) -> Result<Client, BoxError> {
@@ -173,8 +170,12 @@ fn discovery_client(issuer: &str) -> Result<Client, BoxError> {
     if !is_local && !issuer.starts_with("https://") {
         return Err("must begin with https://, unless OIDC_JWKS_URL is set".into());
     }
+    client(!is_local)
+}
+
+fn client(https_only: bool) -> Result<Client, BoxError> {
     Ok(Client::builder()
-        .https_only(!is_local)
+        .https_only(https_only)
         .timeout(FETCH_TIMEOUT)
         .build()?)
 }
