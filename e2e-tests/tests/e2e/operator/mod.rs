@@ -1,4 +1,4 @@
-//! outboxctl and its web UI, beside running services. The other tests are in support/outboxctl.
+//! outboxctl and its web UI, beside running services. The other tests are in outboxctl.
 
 mod audit;
 mod erase;

@@ -93,7 +93,7 @@ mod tests {
 
     #[test]
     fn the_documentation_lists_every_metric_as_it_is() {
-        let page = include_str!("../../../../docs/metrics.md");
+        let page = include_str!("../../../docs/metrics.md");
         let table = markdown_table(all());
         assert!(
             page.contains(&table),
