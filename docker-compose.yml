@@ -2,7 +2,7 @@
 # docker compose --profile '*' down -v    removes them with their data
 #
 # With RELAY=cdc, the relays read the WAL (docs/cdc.md). Ports are open to this machine only, and the passwords are for
-# development. `cargo dev strip` removes what is marked as the example.
+# development.
 
 include: [deploy/observability.yml] # only with --profile observability
 
@@ -69,8 +69,8 @@ services:
       PGUSER: postgres
       PGPASSWORD: postgres
       # One line for each service:
-      DATABASE_URL_ORDER: postgres://order_service:order-secret@postgres/orders # dev: example
-      DATABASE_URL_PAYMENT: postgres://payment_service:payment-secret@postgres/payments # dev: example
+      DATABASE_URL_ORDER: postgres://order_service:order-secret@postgres/orders
+      DATABASE_URL_PAYMENT: postgres://payment_service:payment-secret@postgres/payments
     volumes:
       - ./deploy/postgres:/databases:ro
     depends_on:
@@ -84,13 +84,12 @@ services:
       - nats:/data
       - ./deploy/nats:/etc/broker:ro
       # One user for each service:
-      - ./order-service/deploy/nats.conf:/etc/users/order-service.conf:ro # dev: example
-      - ./payment-service/deploy/nats.conf:/etc/users/payment-service.conf:ro # dev: example
+      - ./order-service/deploy/nats.conf:/etc/users/order-service.conf:ro
+      - ./payment-service/deploy/nats.conf:/etc/users/payment-service.conf:ro
     ports:
       - 127.0.0.1:${NATS_PORT:-4222}:4222
     healthcheck: { <<: *probe, test: [CMD, wget, -q, -O-, "http://127.0.0.1:8222/healthz?js-enabled-only=true"] }
 
-  # dev: example
   order-service:
     <<: *program
     command: [order-service]
@@ -167,7 +166,6 @@ services:
     depends_on:
       order-service: { condition: service_healthy }
 
-  # dev: end
   # The web UI. It only reads.
   ui:
     <<: *program
@@ -178,7 +176,6 @@ services:
       <<: *operator
       UI_ADDR: 0.0.0.0:8000
       UI_ALLOW_ANONYMOUS: "true" # the port is published on loopback only
-      # dev: example
       UI_HINT: |
         # Place an order:
         curl 127.0.0.1:${ORDER_PORT:-8080}/orders -H 'content-type: application/json' \
@@ -186,10 +183,9 @@ services:
 
         # Or start steady traffic:
         docker compose --profile traffic up --wait
-      # dev: end
       # One line for each service:
-      DATABASE_URL_ORDER: postgres://order_service:order-secret@postgres/orders # dev: example
-      DATABASE_URL_PAYMENT: postgres://payment_service:payment-secret@postgres/payments # dev: example
+      DATABASE_URL_ORDER: postgres://order_service:order-secret@postgres/orders
+      DATABASE_URL_PAYMENT: postgres://payment_service:payment-secret@postgres/payments
     ports:
       - 127.0.0.1:${UI_PORT:-8000}:8000
     healthcheck: { <<: *probe, test: [CMD, outboxctl, serve, --health-check] }

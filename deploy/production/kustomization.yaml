@@ -6,9 +6,9 @@ apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:
   # One line for each service:
-  - ../../order-service/deploy/kubernetes # dev: example
-  - ../../payment-service/deploy/kubernetes # dev: example
-  - ingress.yaml # dev: example
+  - ../../order-service/deploy/kubernetes
+  - ../../payment-service/deploy/kubernetes
+  - ingress.yaml
   - budget.yaml
   - monitoring.yaml
   - rules.yaml

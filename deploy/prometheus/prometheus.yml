@@ -14,7 +14,6 @@ scrape_configs:
     file_sd_configs: [{ files: [targets/*.yml] }]
     relabel_configs: [{ source_labels: [service], target_label: job }]
 
-  # dev: example
   # Only profile `relay` starts it, and a name that does not resolve is no target. (If a relay that should run is gone,
   # OutboxNotPublishing fires.)
   - job_name: relays
@@ -22,4 +21,3 @@ scrape_configs:
     relabel_configs:
       - { source_labels: [__meta_dns_name], target_label: job }
       - { source_labels: [__meta_dns_name], regex: (.+)-relay, replacement: $1-service, target_label: service }
-  # dev: end

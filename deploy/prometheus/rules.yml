@@ -144,7 +144,6 @@ groups:
           summary: "{{ $labels.service }}: {{ $value }} events stay parked ({{ $labels.reason }})"
           runbook_url: docs/runbook.md#inboxeventsparked
 
-      # dev: example
       # The service refunds within seconds, so what is left after two minutes needs an operator.
       - alert: ChargesNotRefunded
         expr: max by (service) (gateway_unrefunded_charges) > 0
@@ -165,7 +164,6 @@ groups:
         annotations:
           summary: "{{ $labels.service }}: {{ $value | humanizePercentage }} of the payments are declined"
           runbook_url: docs/runbook.md#paymentsdeclined
-      # dev: end
 
   - name: stores
     rules:
@@ -196,8 +194,8 @@ groups:
       - alert: ServiceAbsent
         expr: |
           (group by (job) (last_over_time(up{job=~".+-(service|relay)"}[1d])) unless group by (job) (up))
-          or absent(up{job="order-service"}) # dev: example
-          or absent(up{job="payment-service"}) # dev: example
+          or absent(up{job="order-service"})
+          or absent(up{job="payment-service"})
         for: 2m
         labels: { severity: critical }
         annotations:

@@ -1,11 +1,10 @@
 //! `cargo dev`: the developer tool.
 
 mod compose;
-mod delegate; // dev: example
+mod delegate;
 mod docker;
 mod new;
 mod prepare;
-mod strip; // dev: example
 mod template;
 mod up;
 mod view;
@@ -28,10 +27,8 @@ struct Arguments {
     /// Check that everything works, then exit
     #[arg(long)]
     once: bool,
-    // dev: example
     #[command(flatten)]
     demo: demo::Options,
-    // dev: end
     #[command(subcommand)]
     command: Option<Command>,
 }
@@ -46,16 +43,12 @@ enum Command {
         #[arg(long)]
         check: bool,
     },
-    // dev: example
     /// Show how common mistakes lose and duplicate events
     Mistakes(delegate::Arguments),
     /// Cause random faults under load, then check every order
     Chaos(demo::chaos::Options),
     /// Measure throughput and latency in a release build
     Bench(delegate::Arguments),
-    /// Remove order-service, payment-service and all that depends on them
-    Strip,
-    // dev: end
 }
 
 #[tokio::main]
@@ -66,17 +59,14 @@ async fn main() -> ExitCode {
 async fn run(arguments: Arguments) -> anyhow::Result<()> {
     match arguments.command {
         None | Some(Command::Sqlx { .. }) => docker::rebuild_if_needed()?,
-        Some(Command::Chaos(_)) => docker::rebuild_if_needed()?, // dev: example
+        Some(Command::Chaos(_)) => docker::rebuild_if_needed()?,
         Some(_) => {}
     }
     match arguments.command {
-        // dev: example
         Some(Command::Mistakes(arguments)) => delegate::exec("mistakes", arguments).await,
         Some(Command::Chaos(options)) => demo::chaos::run(options).await,
         Some(Command::Bench(arguments)) => delegate::exec("benchmark", arguments).await,
-        Some(Command::Strip) => strip::strip().await,
         None if !arguments.demo.no_demo => demo::up(arguments.once, &arguments.demo).await,
-        // dev: end
         None => up::up(arguments.once).await,
         Some(Command::New(service)) => new::new_service(&service).await,
         Some(Command::Sqlx { check }) => prepare::prepare_sqlx(check).await,

@@ -400,7 +400,7 @@ fn golden(event: &str) -> String {
     format!("docs/contracts/{event}.v1.json")
 }
 
-pub(crate) fn files_below(folder: &str) -> anyhow::Result<Vec<String>> {
+fn files_below(folder: &str) -> anyhow::Result<Vec<String>> {
     let mut files = Vec::new();
     for entry in WalkDir::new(workspace().join(folder)).sort_by_file_name() {
         let entry = entry?;

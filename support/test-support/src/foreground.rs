@@ -26,7 +26,6 @@ pub async fn start(
         ("DATABASE_URL", &database),
         ("NATS_URL", nats.url()),
     ];
-    // dev: example
     let gateway = std::env::var("PAYMENT_GATEWAY_URL").ok();
     let settings = [
         &settings[..],
@@ -36,7 +35,6 @@ pub async fn start(
             .as_slice(),
     ]
     .concat();
-    // dev: end
     Service::start(name, &settings).await
 }
 

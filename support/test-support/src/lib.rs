@@ -50,7 +50,7 @@ mod kubernetes;
 mod logs;
 mod nats;
 mod nats_store;
-mod neighbours; // dev: example
+mod neighbours;
 mod node;
 mod pooler;
 mod postgres;

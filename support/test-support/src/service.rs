@@ -35,7 +35,7 @@ pub struct Service {
     running: tokio::sync::Mutex<Program>,
     /// Its own PgBouncer, if `E2E_POOLER` asks for one.
     pooler: Option<Pooler>,
-    neighbours: tokio::task::JoinSet<()>, // dev: example
+    neighbours: tokio::task::JoinSet<()>,
 }
 
 impl Service {
@@ -61,7 +61,7 @@ impl Service {
         }
         let mut service = Self::start_program(program(name).await?, &settings)?;
         service.pooler = pooler;
-        service.neighbours = crate::neighbours::provide_streams(name, setting("NATS_URL"))?; // dev: example
+        service.neighbours = crate::neighbours::provide_streams(name, setting("NATS_URL"))?;
         Ok(service)
     }
 
@@ -81,11 +81,9 @@ impl Service {
             .iter()
             .map(|(variable, value)| (variable.to_string(), value.to_string()))
             .collect();
-        // dev: example
         // First, because the last setting of a name counts. It also keeps a real gateway in the
         // environment from tests.
         settings.insert(0, ("PAYMENT_GATEWAY_URL".to_owned(), "sandbox".to_owned()));
-        // dev: end
         choose_relay(&mut settings);
         let http = address(&mut settings, "HTTP_ADDR");
         let admin = address(&mut settings, "ADMIN_ADDR");
@@ -100,7 +98,7 @@ impl Service {
             log,
             running,
             pooler: None,
-            neighbours: tokio::task::JoinSet::new(), // dev: example
+            neighbours: tokio::task::JoinSet::new(),
         })
     }
 

@@ -11,24 +11,14 @@ async fn the_reference_lists_every_setting() -> anyhow::Result<()> {
     let mut page = std::fs::read_to_string(&path)?;
     page.truncate(page.find("\n## ").unwrap_or(page.len()));
     let mut seen = HashSet::new();
-    for (name, arguments, marker) in [
+    for (name, arguments) in [
         // A setting is listed under the first program that has it.
-        (TEMPLATE, &[][..], ""),
-        ("outbox-relay", &[], ""),
-        ("outboxctl", &["serve"], ""),
-        ("outboxctl", &["audit"], ""),
-        // dev: example
-        (
-            "order-service",
-            &[],
-            concat!("<!-- dev", ": the pair -->\n"),
-        ),
-        (
-            "payment-service",
-            &[],
-            concat!("<!-- dev", ": the pair -->\n"),
-        ),
-        // dev: end
+        (TEMPLATE, &[][..]),
+        ("outbox-relay", &[]),
+        ("outboxctl", &["serve"]),
+        ("outboxctl", &["audit"]),
+        ("order-service", &[]),
+        ("payment-service", &[]),
     ] {
         let mut command = Command::new(program(name).await?);
         let help = command
@@ -44,13 +34,12 @@ async fn the_reference_lists_every_setting() -> anyhow::Result<()> {
             .concat()
             .join(" ")
             .replace(TEMPLATE, "Every service");
-        page += &format!("{marker}\n## {title}\n\n");
+        page += &format!("\n## {title}\n\n");
         for (flag, line) in help.split("  --").filter_map(list_item) {
             if seen.insert(flag.to_owned()) {
                 page += &line;
             }
         }
-        page += &marker.replace("the pair", "end");
     }
     expect_test::expect_file![path].assert_eq(&page);
     Ok(())
