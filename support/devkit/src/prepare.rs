@@ -1,23 +1,30 @@
 //! `cargo dev sqlx`: the `.sqlx` folders, which builds without a database read.
 
-use std::path::Path;
-
 use anyhow::{Context, ensure};
 use sqlx::migrate::Migrator;
 use sqlx::{Connection, PgConnection};
 use test_support::terminal::step;
 use test_support::{Postgres, TEMPLATE, cargo, service_folder, services, workspace};
 
-/// Writes the folder of each service and of the template, or checks that it is up to date.
+use crate::library::has_template;
+
+/// Writes the `.sqlx` folder of each service, or checks that the folder is up to date.
 pub async fn prepare_sqlx(check: bool) -> anyhow::Result<()> {
     ensure_sqlx_cli().await?;
     let postgres = step("PostgreSQL", Postgres::get()).await?;
-    for service in services()?.into_iter().chain([TEMPLATE.to_owned()]) {
+    let mut services = services()?;
+    if has_template() {
+        services.push(TEMPLATE.to_owned());
+    }
+    for service in services {
         let database = postgres.create_database("sqlx").await?;
         // Not by the service's own migrate command: it may not build before its folder is written.
-        for migrations in ["outbox", &service] {
-            apply(&workspace().join("migrations").join(migrations), &database).await?;
-        }
+        apply(&outbox_core::db::migrations(), &database).await?;
+        let folder = workspace().join("migrations").join(&service);
+        let migrate = async { apply(&Migrator::new(&*folder).await?, &database).await };
+        migrate
+            .await
+            .with_context(|| folder.display().to_string())?;
         let mut prepare = cargo();
         prepare
             .args(["sqlx", "prepare"])
@@ -36,19 +43,15 @@ pub async fn prepare_sqlx(check: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Runs the migrations of `folder` in the order of their numbers, as the service will.
-async fn apply(folder: &Path, database: &str) -> anyhow::Result<()> {
-    let migrations = Migrator::new(folder).await;
-    let migrations = migrations.with_context(|| folder.display().to_string())?;
+/// Runs the migrations in the order of their numbers, as the service will.
+async fn apply(migrations: &Migrator, database: &str) -> anyhow::Result<()> {
     let mut connection = PgConnection::connect(database).await?;
     for migration in migrations.iter() {
         if migration.migration_type.is_up_migration() {
             sqlx::raw_sql(migration.sql.clone())
                 .execute(&mut connection)
                 .await
-                .with_context(|| {
-                    format!("migration {} in {}", migration.version, folder.display())
-                })?;
+                .with_context(|| format!("migration {}", migration.version))?;
         }
     }
     Ok(())

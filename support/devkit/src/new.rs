@@ -15,6 +15,7 @@ use test_support::terminal::{BOLD, CYAN, GREEN, PLAIN, print_line, step};
 use test_support::{ShutdownSignal, TEMPLATE, cargo, service_folder, services, workspace};
 use walkdir::WalkDir;
 
+use crate::library;
 use crate::template::Scope;
 use crate::view::Views;
 
@@ -147,8 +148,8 @@ fn files(scope: &Scope) -> anyhow::Result<Vec<(String, String)>> {
         "docs/contracts",
     ] {
         for path in files_below(folder)? {
-            let text =
-                std::fs::read_to_string(workspace().join(&path)).with_context(|| path.clone())?;
+            let text = std::fs::read_to_string(library::root().join(&path))
+                .with_context(|| path.clone())?;
             let repeated = match path.rsplit('/').next() {
                 Some("samples.rs") => Some("for each consumed stream"),
                 Some("ParcelPacked.v1.json") => Some("for each published event"),
@@ -400,15 +401,16 @@ fn golden(event: &str) -> String {
     format!("docs/contracts/{event}.v1.json")
 }
 
+/// The files in a folder of the library, with their paths from the library's root.
 fn files_below(folder: &str) -> anyhow::Result<Vec<String>> {
     let mut files = Vec::new();
-    for entry in WalkDir::new(workspace().join(folder)).sort_by_file_name() {
+    for entry in WalkDir::new(library::root().join(folder)).sort_by_file_name() {
         let entry = entry?;
         if entry.file_type().is_file() {
             files.push(
                 entry
                     .path()
-                    .strip_prefix(workspace())?
+                    .strip_prefix(library::root())?
                     .to_string_lossy()
                     .into_owned(),
             );

@@ -13,6 +13,15 @@ use tokio::net::TcpListener;
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// The options of `cargo dev` without a subcommand.
+#[derive(Debug, clap::Args)]
+#[group(id = "stack")]
+pub struct Options {
+    /// Check that everything works, then exit
+    #[arg(long)]
+    pub once: bool,
+}
+
 /// Everything that runs. Fields are dropped in this order, so that the services end before their
 /// servers.
 struct Stack {
@@ -23,13 +32,13 @@ struct Stack {
 
 /// Starts everything. With `once`, ends as soon as every service is ready; otherwise stays until a
 /// signal.
-pub async fn up(once: bool) -> anyhow::Result<()> {
+pub async fn up(options: &Options) -> anyhow::Result<()> {
     let mut stop = ShutdownSignal::listen()?;
     let stack = tokio::select! {
         stack = Stack::start() => stack?,
         () = stop.signalled() => bail!("stopped before everything was up"),
     };
-    if !once {
+    if !options.once {
         let ui = stack.serve_ui().await?;
         print_line!(
             "\n{GREEN}Everything is up.{PLAIN} Ctrl-C stops it and leaves nothing behind.\n"
