@@ -1,6 +1,7 @@
   template-service:
     <<: *program
     command: [template-service]
+    env_file: [template-service/dev.env]
     environment: &template-environment
       <<: *settings
       DATABASE_URL: postgres://template_service:template-secret@postgres/template

@@ -1,41 +1,55 @@
 //! Services that run until Ctrl-C on their documented ports, for `cargo dev`.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::Context;
 use tokio::time::sleep;
 
+use crate::dev_env::development_settings;
 use crate::terminal::{CYAN, PLAIN, YELLOW, note, print_line};
-use crate::{Nats, Postgres, Service, free_port, is_free, short_path, workspace};
+use crate::{Nats, Postgres, Service, free_port, is_free, program, short_path, workspace};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Starts a service on its documented ports, with a database that has its name. Adds to `moved`
-/// what replaces a taken port.
+/// Starts a service with its [`settings`].
 pub async fn start(
     name: &str,
     postgres: &Postgres,
     nats: &Nats,
     moved: &mut Vec<String>,
 ) -> anyhow::Result<Service> {
+    let settings = settings(name, postgres, nats, moved).await?;
+    let settings: Vec<(&str, &str)> = settings
+        .iter()
+        .map(|(variable, value)| (variable.as_str(), value.as_str()))
+        .collect();
+    Service::start_program(program(name).await?, &settings)
+}
+
+/// The environment of a service: the values of its `dev.env`, its documented ports, the broker, and
+/// a database with its name, which this function creates. If a port is taken, `moved` gets a note.
+pub async fn settings(
+    name: &str,
+    postgres: &Postgres,
+    nats: &Nats,
+    moved: &mut Vec<String>,
+) -> anyhow::Result<BTreeMap<String, String>> {
+    let mut settings = BTreeMap::new();
+    for (variable, in_the_file) in development_settings(name)? {
+        // Your shell wins, so that you can try another value without editing the file.
+        let value = std::env::var(&variable).unwrap_or(in_the_file);
+        settings.insert(variable, value);
+    }
     let [http, admin] = documented_ports(name)?.map(|port| address(name, port, moved));
     let database = postgres.ensure_database(database_of(name)).await?;
-    let settings = [
-        ("HTTP_ADDR", &*http),
-        ("ADMIN_ADDR", &admin),
-        ("DATABASE_URL", &database),
-        ("NATS_URL", nats.url()),
-    ];
-    let gateway = std::env::var("PAYMENT_GATEWAY_URL").ok();
-    let settings = [
-        &settings[..],
-        gateway
-            .as_deref()
-            .map(|url| ("PAYMENT_GATEWAY_URL", url))
-            .as_slice(),
-    ]
-    .concat();
-    Service::start(name, &settings).await
+    settings.extend([
+        ("HTTP_ADDR".to_owned(), http),
+        ("ADMIN_ADDR".to_owned(), admin),
+        ("DATABASE_URL".to_owned(), database),
+        ("NATS_URL".to_owned(), nats.url().to_owned()),
+    ]);
+    Ok(settings)
 }
 
 /// The name of a service's database.

@@ -40,6 +40,7 @@ pub mod things;
 pub mod ui_server;
 
 mod database_backup;
+mod dev_env;
 #[cfg(feature = "docker")]
 mod docker;
 mod download;

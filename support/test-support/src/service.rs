@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, ensure};
 use rustix::process::Signal;
 
+use crate::dev_env::development_settings;
 use crate::host::{free_port, tail};
 use crate::http::http_client;
 use crate::logs::new_log;
@@ -39,8 +40,9 @@ pub struct Service {
 }
 
 impl Service {
-    /// Starts a program with the environment's settings and these; it listens on free ports, unless
-    /// `HTTP_ADDR` and `ADMIN_ADDR` are among them.
+    /// Starts a program with the settings of the environment, of the service's `dev.env`, and of
+    /// `settings`, where a later source wins. The program listens on free ports, unless `settings`
+    /// has `HTTP_ADDR` and `ADMIN_ADDR`.
     pub async fn start(name: &str, settings: &[(&str, &str)]) -> anyhow::Result<Self> {
         let setting = |variable| {
             settings
@@ -81,12 +83,12 @@ impl Service {
             .iter()
             .map(|(variable, value)| (variable.to_string(), value.to_string()))
             .collect();
-        // First, because the last setting of a name counts. It also keeps a real gateway in the
-        // environment from tests.
-        settings.insert(0, ("PAYMENT_GATEWAY_URL".to_owned(), "sandbox".to_owned()));
-        choose_relay(&mut settings);
         let http = address(&mut settings, "HTTP_ADDR");
         let admin = address(&mut settings, "ADMIN_ADDR");
+        // The last setting of a name counts, so the caller's settings win over dev.env. And dev.env
+        // wins over the environment, so a test never reaches a real provider that your shell names.
+        settings.splice(..0, development_settings(&name)?);
+        choose_relay(&mut settings);
         let log = new_log(&name)?;
         let running = spawn(&program, &settings, &log)?.into();
         Ok(Self {
