@@ -9,8 +9,10 @@ use anyhow::Context;
 use e2e_tests::{program, workspace};
 use rustix::process::{Pid, Signal, kill_process};
 use test_support::browser::Browser;
-use test_support::{services, wait_until};
+use test_support::{Service, services, wait_until};
 use tokio::sync::Mutex;
+
+use crate::support::WAIT_TIMEOUT;
 
 /// The tests take turns, because each expects the documented ports free or taken.
 static PORTS: Mutex<()> = Mutex::const_new(());
@@ -61,6 +63,35 @@ async fn dev_once_shows_results_in_80_columns_even_if_a_port_is_taken() -> anyho
     );
     assert_narrow(&results);
     assert_narrow(&progress);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_service_that_dev_leaves_out_runs_with_the_printed_environment() -> anyhow::Result<()> {
+    let _guard = PORTS.lock().await;
+    let unknown = dev().await.args(["--without", "shop"]).output()?;
+    assert!(String::from_utf8(unknown.stderr)?.contains("there is no shop-service"));
+
+    let last_line = "target/debug/payment-service";
+    let dev = Running::start_until(&["--without", "payment"], last_line).await?;
+    let exports = dev.shown.lines().filter_map(|line| {
+        let (variable, value) = line.trim().strip_prefix("export ")?.split_once('=')?;
+        Some((variable, value.trim_matches('\'')))
+    });
+    let settings: Vec<(&str, &str)> = exports.collect();
+    assert!(
+        settings.contains(&("PAYMENT_GATEWAY_URL", "sandbox")),
+        "the value of dev.env is missing:\n{}",
+        dev.shown
+    );
+    let payments = Service::start_program(program("payment-service").await?, &settings)?;
+    payments.wait_until_ready(WAIT_TIMEOUT).await?;
+    payments.kill().await?;
+    payments.restart().await?;
+    payments.wait_until_ready(WAIT_TIMEOUT).await?;
+    payments.kill().await?;
+
+    assert!(dev.stop().await?.success());
     Ok(())
 }
 
@@ -283,12 +314,15 @@ struct Running {
 
 impl Running {
     async fn start() -> anyhow::Result<Self> {
-        let mut process = dev().await.stdout(Stdio::piped()).spawn()?;
+        Self::start_until(&[], "psql $DATABASE_URL").await
+    }
+
+    /// Starts `cargo dev`, and reads its output up to the line that ends with `last_line`.
+    async fn start_until(arguments: &[&str], last_line: &str) -> anyhow::Result<Self> {
+        let mut process = dev().await.args(arguments).stdout(Stdio::piped()).spawn()?;
         let mut output = BufReader::new(process.stdout.take().context("its output is piped")?);
         let mut shown = String::new();
-        while output.read_line(&mut shown)? > 0 && !shown.trim_end().ends_with("psql $DATABASE_URL")
-        {
-        }
+        while output.read_line(&mut shown)? > 0 && !shown.trim_end().ends_with(last_line) {}
         Ok(Self {
             process,
             shown,

@@ -46,7 +46,9 @@ async fn run(arguments: Arguments) -> anyhow::Result<()> {
         docker::rebuild_if_needed()?;
     }
     match arguments.command {
-        None if arguments.demo.no_demo => devkit::up(&arguments.stack).await,
+        None if arguments.demo.no_demo || !arguments.stack.without.is_empty() => {
+            devkit::up(&arguments.stack).await
+        }
         None => demo::up(arguments.stack.once, &arguments.demo).await,
         Some(Command::Devkit(command)) => command.run().await,
         Some(Command::Mistakes(arguments)) => delegate::exec("mistakes", arguments).await,

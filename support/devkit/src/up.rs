@@ -1,12 +1,15 @@
 //! `cargo dev`: every service of the workspace, until Ctrl-C.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
 use outbox_core::Broker;
 use outboxctl::web::Ui;
-use test_support::foreground::{address, database_of, show, start, wait_for_unexpected_exit};
-use test_support::terminal::{CYAN, DIM, GREEN, PLAIN, print_error, print_line, step};
+use test_support::foreground::{
+    address, database_of, settings, show, start, wait_for_unexpected_exit,
+};
+use test_support::terminal::{BOLD, CYAN, DIM, GREEN, PLAIN, print_error, print_line, step};
 use test_support::{Nats, Postgres, Service, ShutdownSignal, build};
 use tokio::net::TcpListener;
 
@@ -20,12 +23,18 @@ pub struct Options {
     /// Check that everything works, then exit
     #[arg(long)]
     pub once: bool,
+    /// Leave a service out and print its environment, so that
+    /// you can run or debug it yourself
+    #[arg(long, value_name = "NAME", value_delimiter = ',', verbatim_doc_comment)]
+    pub without: Vec<String>,
 }
 
 /// Everything that runs. Fields are dropped in this order, so that the services end before their
 /// servers.
 struct Stack {
     services: Vec<Service>,
+    /// The environment of each service that `--without` names.
+    left_out: BTreeMap<String, BTreeMap<String, String>>,
     nats: Nats,
     postgres: Postgres,
 }
@@ -35,7 +44,7 @@ struct Stack {
 pub async fn up(options: &Options) -> anyhow::Result<()> {
     let mut stop = ShutdownSignal::listen()?;
     let stack = tokio::select! {
-        stack = Stack::start() => stack?,
+        stack = Stack::start(&options.without) => stack?,
         () = stop.signalled() => bail!("stopped before everything was up"),
     };
     if !options.once {
@@ -44,13 +53,7 @@ pub async fn up(options: &Options) -> anyhow::Result<()> {
             "\n{GREEN}Everything is up.{PLAIN} Ctrl-C stops it and leaves nothing behind.\n"
         );
         print_line!("  {CYAN}{:<16}{PLAIN} {ui}", "web UI");
-        stack.services.iter().for_each(show);
-        print_line!(
-            "  {CYAN}{:<16}{PLAIN} {}",
-            "PostgreSQL",
-            stack.postgres.address()
-        );
-        print_line!("  {CYAN}{:<16}{PLAIN} {}", "NATS", stack.nats.url());
+        stack.show();
         tokio::select! {
             died = wait_for_unexpected_exit(stack.services.iter().collect(), |_| false) => bail!(died),
             () = stop.signalled() => print_error!("\n{DIM}stopping{PLAIN}"),
@@ -63,19 +66,22 @@ pub async fn up(options: &Options) -> anyhow::Result<()> {
 }
 
 impl Stack {
-    async fn start() -> anyhow::Result<Self> {
-        let names = test_support::services()?;
-        ensure!(
-            !names.is_empty(),
-            "no service yet: `cargo dev new --help` says how to create one"
-        );
+    async fn start(without: &[String]) -> anyhow::Result<Self> {
+        let (left_out, names) = split_services(without)?;
         let mut stack = Self {
             services: vec![],
+            left_out: BTreeMap::new(),
             postgres: step("PostgreSQL", Postgres::get()).await?,
             nats: step("NATS JetStream", Nats::get()).await?,
         };
-        build(&names.iter().map(String::as_str).collect::<Vec<_>>()).await?;
-        step(&names.join(", "), stack.start_services(&names)).await?;
+        for name in left_out {
+            let settings = settings(&name, &stack.postgres, &stack.nats, &mut vec![]).await?;
+            stack.left_out.insert(name, settings);
+        }
+        if !names.is_empty() {
+            build(&names.iter().map(String::as_str).collect::<Vec<_>>()).await?;
+            step(&names.join(", "), stack.start_services(&names)).await?;
+        }
         Ok(stack)
     }
 
@@ -90,11 +96,33 @@ impl Stack {
         Ok(())
     }
 
+    /// Prints the addresses of everything that runs, and how to start what does not.
+    fn show(&self) {
+        for service in &self.services {
+            show(service);
+            let database = self.postgres.url(database_of(service.name()));
+            print_line!("  {:<16} {database}", "  database");
+        }
+        print_line!("  {CYAN}{:<16}{PLAIN} {}", "NATS", self.nats.url());
+        for (name, settings) in &self.left_out {
+            print_line!("\n{BOLD}Start {name} in another terminal:{PLAIN}\n");
+            for (variable, value) in settings {
+                print_line!("  export {variable}='{}'", value.replace('\'', r"'\''"));
+            }
+            // With --package, cargo would choose other features, and compile many crates again.
+            print_line!("  cargo run --bin {name}");
+            print_line!(
+                "\n  To debug it: cargo build --bin {name} && rust-gdb target/debug/{name}"
+            );
+        }
+    }
+
     /// Serves the web UI until this process ends, and returns its address.
     async fn serve_ui(&self) -> anyhow::Result<String> {
-        let operators = self.services.iter().map(|service| {
-            let url = self.postgres.url(database_of(service.name()));
-            outboxctl::connect(service.name(), &url, "cargo dev")
+        let names = test_support::services()?;
+        let operators = names.iter().map(|name| {
+            let url = self.postgres.url(database_of(name));
+            outboxctl::connect(name, &url, "cargo dev")
         });
         let ui = Ui::new(
             operators.collect::<Result<Vec<_>, _>>()?,
@@ -105,4 +133,25 @@ impl Stack {
         tokio::spawn(axum::serve(listener, ui.allow_changes(true).routes()).into_future());
         Ok(address)
     }
+}
+
+/// Returns the workspace's services that `without` names, and then the other services. A name may
+/// leave out the ending `-service`.
+fn split_services(without: &[String]) -> anyhow::Result<(Vec<String>, Vec<String>)> {
+    let all = test_support::services()?;
+    ensure!(
+        !all.is_empty(),
+        "no service yet: `cargo dev new --help` says how to create one"
+    );
+    let without: Vec<String> = without
+        .iter()
+        .map(|name| format!("{}-service", name.trim_end_matches("-service")))
+        .collect();
+    if let Some(unknown) = without.iter().find(|name| !all.contains(name)) {
+        bail!(
+            "there is no {unknown}; the services are: {}",
+            all.join(", ")
+        );
+    }
+    Ok(all.into_iter().partition(|name| without.contains(name)))
 }
