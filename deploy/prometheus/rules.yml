@@ -144,27 +144,6 @@ groups:
           summary: "{{ $labels.service }}: {{ $value }} events stay parked ({{ $labels.reason }})"
           runbook_url: docs/runbook.md#inboxeventsparked
 
-      # The service refunds within seconds, so what is left after two minutes needs an operator.
-      - alert: ChargesNotRefunded
-        expr: max by (service) (gateway_unrefunded_charges) > 0
-        for: 2m
-        labels: { severity: critical }
-        annotations:
-          summary: "{{ $labels.service }}: {{ $value }} charges are not refunded"
-          runbook_url: docs/runbook.md#chargesnotrefunded
-
-      # A wrong API key can decline every card, and no request fails. Adjust the share to your shop.
-      - alert: PaymentsDeclined
-        expr: |
-          sum by (service) (increase(outbox_appended_total{event_type="PaymentDeclined"}[30m]))
-            / sum by (service) (increase(outbox_appended_total{event_type=~"PaymentCaptured|PaymentDeclined"}[30m])) > 0.5
-          and sum by (service) (increase(outbox_appended_total{event_type="PaymentDeclined"}[30m])) >= 10
-        for: 2m
-        labels: { severity: critical }
-        annotations:
-          summary: "{{ $labels.service }}: {{ $value | humanizePercentage }} of the payments are declined"
-          runbook_url: docs/runbook.md#paymentsdeclined
-
   - name: stores
     rules:
       # The gauge reports an incident for at least an hour, so that operators also see repaired ones.
@@ -210,3 +189,26 @@ groups:
         annotations:
           summary: "{{ $labels.service }}: clients get errors, {{ $value | humanize }} a second"
           runbook_url: docs/runbook.md#requestsfailing
+
+  - name: payments
+    rules:
+      # The service refunds within seconds, so what is left after two minutes needs an operator.
+      - alert: ChargesNotRefunded
+        expr: max by (service) (gateway_unrefunded_charges) > 0
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.service }}: {{ $value }} charges are not refunded"
+          runbook_url: docs/runbook.md#chargesnotrefunded
+
+      # A wrong API key can decline every card, and no request fails. Adjust the share to your shop.
+      - alert: PaymentsDeclined
+        expr: |
+          sum by (service) (increase(outbox_appended_total{event_type="PaymentDeclined"}[30m]))
+            / sum by (service) (increase(outbox_appended_total{event_type=~"PaymentCaptured|PaymentDeclined"}[30m])) > 0.5
+          and sum by (service) (increase(outbox_appended_total{event_type="PaymentDeclined"}[30m])) >= 10
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.service }}: {{ $value | humanizePercentage }} of the payments are declined"
+          runbook_url: docs/runbook.md#paymentsdeclined
