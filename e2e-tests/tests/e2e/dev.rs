@@ -133,6 +133,7 @@ async fn help_fits_into_80_columns() {
         &["mistakes", "--help"],
         &["sqlx", "--help"],
         &["new", "--help"],
+        &["init", "--help"],
     ] {
         let output = dev().await.args(command).output().unwrap();
         assert!(output.status.success(), "{command:?}");

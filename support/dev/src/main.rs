@@ -1,7 +1,10 @@
-//! `cargo dev` in this repository: the commands of `devkit`, and those that need the example.
+//! `cargo dev` in this repository: the commands of `devkit`, `init`, and those that need the example.
 
 mod delegate;
 mod docker;
+mod init;
+mod origin;
+mod skeleton;
 
 use std::process::ExitCode;
 
@@ -22,6 +25,8 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
+    /// Create a repository of your own, which depends on this one
+    Init(init::Init),
     #[command(flatten)]
     Devkit(devkit::Command),
     /// Show how common mistakes lose and duplicate events
@@ -50,6 +55,7 @@ async fn run(arguments: Arguments) -> anyhow::Result<()> {
             devkit::up(&arguments.stack).await
         }
         None => demo::up(arguments.stack.once, &arguments.demo).await,
+        Some(Command::Init(options)) => init::init(&options).await,
         Some(Command::Devkit(command)) => command.run().await,
         Some(Command::Mistakes(arguments)) => delegate::exec("mistakes", arguments).await,
         Some(Command::Chaos(options)) => demo::chaos::run(options).await,

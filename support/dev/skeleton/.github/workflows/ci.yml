@@ -1,0 +1,33 @@
+name: ci
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+jobs:
+  ci:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v4
+      # If the library's repository is private, create the secret LIBRARY_CREDENTIALS with a token that may read that
+      # repository, such as https://ci:TOKEN@git.example. The job then fetches over HTTPS, also in place of SSH.
+      - name: Log in to the library's host
+        env:
+          CREDENTIALS: ${{ secrets.LIBRARY_CREDENTIALS }}
+        if: env.CREDENTIALS != ''
+        run: |
+          echo "$CREDENTIALS" >~/.git-credentials
+          git config --global credential.helper store
+          git config --global "url.https://${CREDENTIALS##*@}/.insteadOf" "ssh://git@${CREDENTIALS##*@}/"
+      - uses: Swatinem/rust-cache@v2
+      - run: cargo fmt --all --check
+      - run: cargo clippy --workspace --all-targets --locked -- -D warnings
+      - run: cargo install sqlx-cli --locked --no-default-features --features postgres
+      - run: cargo dev sqlx --check
+      - run: cargo test --workspace -- --include-ignored
+      - run: docker compose up --build --wait

@@ -1,0 +1,108 @@
+# docker compose up --build --wait        PostgreSQL, NATS, the services, and the web UI on http://localhost:8000
+# docker compose --profile '*' down -v    removes them with their data
+#
+# Run `cargo fetch` first, because the build takes the library from cargo's cache (see the Dockerfile).
+# Ports are open to this machine only, and the passwords are for development.
+# `cargo dev new` adds each service at the comments that say so, so keep those comments.
+
+x-program: &program
+  # All programs, not optimised. `ui` builds it, so run `docker compose build` before starting another one alone.
+  image: ${COMPOSE_PROJECT_NAME}:compose
+  pull_policy: never
+  restart: unless-stopped
+  stop_grace_period: 20s # more than SHUTDOWN_DRAIN and SHUTDOWN_GRACE (10s) together
+  read_only: true
+  cap_drop: [ALL]
+  depends_on:
+    databases: { condition: service_completed_successfully }
+    nats: { condition: service_healthy }
+
+x-probe: &probe { interval: 2s, timeout: 5s, retries: 15, start_period: 30s }
+
+x-settings: &settings
+  HTTP_ADDR: 0.0.0.0:8080
+  ADMIN_ADDR: 0.0.0.0:9080
+  RELAY: ${RELAY:-embedded}
+  SHUTDOWN_DRAIN: 3s # more than the interval of the probe
+  OTEL_EXPORTER_OTLP_ENDPOINT: ${OTEL_EXPORTER_OTLP_ENDPOINT:-} # empty: no spans
+
+# Optional, relays as separate processes: RELAY=off docker compose --profile relay up --build --wait
+# SEPARATE_RELAY=cdc makes them read the WAL.
+x-relay: &relay
+  <<: *program
+  profiles: [relay]
+  command: [outbox-relay]
+  healthcheck: { <<: *probe, test: [CMD, outbox-relay, health] }
+
+# Optional, the operator's CLI: docker compose run --rm NAME-ctl status
+x-outboxctl: &outboxctl
+  <<: *program
+  profiles: [operator]
+  restart: "no"
+  depends_on: []
+  entrypoint: [outboxctl]
+  environment: &operator
+    NATS_URL: nats://operator:operator-secret@nats
+    OPERATOR: ${USER:-unknown}
+
+services:
+  postgres:
+    image: postgres:18-alpine
+    restart: unless-stopped
+    command: [-c, wal_level=logical] # for RELAY=cdc
+    environment:
+      POSTGRES_PASSWORD: postgres
+    volumes:
+      - postgres:/var/lib/postgresql
+    ports:
+      - 127.0.0.1:${POSTGRES_PORT:-5433}:5432 # a local PostgreSQL usually has 5432
+    # Over TCP, because the socket accepts connections while the image initialises the volume.
+    healthcheck: { <<: *probe, test: [CMD, pg_isready, -h, 127.0.0.1, -U, postgres] }
+
+  # Creates the missing databases and roles, and exits.
+  databases:
+    image: postgres:18-alpine
+    command: [sh, /databases/create.sh]
+    environment:
+      PGHOST: postgres
+      PGUSER: postgres
+      PGPASSWORD: postgres
+      # One line for each service:
+    volumes:
+      - ./deploy/postgres:/databases:ro
+    depends_on:
+      postgres: { condition: service_healthy }
+
+  nats:
+    image: nats:2.15-alpine
+    restart: unless-stopped
+    command: [sh, /etc/broker/start.sh]
+    volumes:
+      - nats:/data
+      - ./deploy/nats:/etc/broker:ro
+      # One user for each service:
+    ports:
+      - 127.0.0.1:${NATS_PORT:-4222}:4222
+    healthcheck: { <<: *probe, test: [CMD, wget, -q, -O-, "http://127.0.0.1:8222/healthz?js-enabled-only=true"] }
+
+  # The web UI. It only reads.
+  ui:
+    <<: *program
+    build:
+      context: .
+      args: { PROFILE: compose }
+      additional_contexts: { cargo-git: "${CARGO_HOME:-${HOME}/.cargo}/git/db" }
+    command: [outboxctl, serve]
+    depends_on: [] # operators need it during an outage
+    environment:
+      <<: *operator
+      UI_ADDR: 0.0.0.0:8000
+      UI_ALLOW_ANONYMOUS: "true" # the port is published on loopback only
+      # One line for each service:
+    ports:
+      - 127.0.0.1:${UI_PORT:-8000}:8000
+    healthcheck: { <<: *probe, test: [CMD, outboxctl, serve, --health-check] }
+
+volumes:
+  postgres:
+  nats:

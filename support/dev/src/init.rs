@@ -1,0 +1,160 @@
+//! `cargo dev init`: creates a team's own repository, which depends on this one.
+
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+
+use anyhow::{Context, ensure};
+use test_support::terminal::{BOLD, CYAN, GREEN, PLAIN, YELLOW, note, print_line, print_progress};
+use test_support::{cargo, workspace};
+use tokio::process::Command;
+
+use crate::origin::Origin;
+use crate::skeleton::Skeleton;
+
+/// The command line of `cargo dev init`.
+#[derive(Debug, clap::Args)]
+pub struct Init {
+    /// A new or empty folder, such as ../hotel
+    path: PathBuf,
+    /// Where to fetch the library [default: this clone's origin]
+    #[arg(long, value_name = "URL")]
+    git: Option<String>,
+    /// A commit, tag or branch [default: this clone's commit]
+    #[arg(long)]
+    rev: Option<String>,
+}
+
+/// Writes the repository, and pins the library to one commit.
+pub async fn init(options: &Init) -> anyhow::Result<()> {
+    let path = std::path::absolute(&options.path)?;
+    ensure_is_empty(&path)?;
+    let origin = match &options.git {
+        Some(address) => Origin::parse(address, &std::env::current_dir()?)?,
+        None => origin_of_this_clone().await?,
+    };
+    let revision = match &options.rev {
+        Some(revision) => revision.clone(),
+        None => git(&workspace(), &["rev-parse", "HEAD"]).await?,
+    };
+
+    // The files come from a fresh clone and not from this one. That proves that the origin has the
+    // commit, and the files then fit the pinned library even if `--rev` names another commit.
+    let checkout = tempfile::tempdir()?;
+    let commit = check_out(&origin, &revision, checkout.path()).await?;
+    std::fs::create_dir_all(&path)?;
+    let path = path.canonicalize()?;
+    let skeleton = Skeleton {
+        library: checkout.path(),
+        origin: &origin,
+        commit: &commit,
+    };
+    skeleton.write(&path)?;
+    git(&path, &["init", "--quiet", "--initial-branch=main"]).await?;
+    // The lock file is a copy of ours, so the team starts with the versions that we test. This
+    // removes the crates that only we need, and adds the library.
+    let mut lock = cargo();
+    lock.args(["update", "--workspace", "--quiet"])
+        .current_dir(&path);
+    ensure!(
+        lock.status().await?.success(),
+        "cargo cannot fetch the dependencies; run `cargo fetch` in {} to try again",
+        path.display()
+    );
+
+    let shown = options.path.display();
+    print_line!(
+        "\n{GREEN}✓{PLAIN} {BOLD}{shown}{PLAIN} depends on {} at {commit:.12}\n",
+        origin.url()
+    );
+    print_line!("  {CYAN}cd {shown}{PLAIN}    and read its README.md");
+    print_line!("  {CYAN}cargo dev new booking --publishes RoomBooked{PLAIN}\n");
+    warn_about_the_pin(options, &origin).await
+}
+
+/// A clone of an empty repository counts as empty.
+fn ensure_is_empty(path: &Path) -> anyhow::Result<()> {
+    if !path.exists() {
+        return Ok(());
+    }
+    for entry in std::fs::read_dir(path).with_context(|| path.display().to_string())? {
+        ensure!(
+            entry?.file_name() == ".git",
+            "{} is not empty: choose a new folder",
+            path.display()
+        );
+    }
+    Ok(())
+}
+
+/// The remote `origin`, or this clone itself if it has no such remote.
+async fn origin_of_this_clone() -> anyhow::Result<Origin> {
+    let root = workspace();
+    let address = git(
+        &root,
+        &["config", "--default=.", "--get", "remote.origin.url"],
+    )
+    .await?;
+    Origin::parse(&address, &root)
+}
+
+/// Clones the origin into `folder`, checks `revision` out, and returns the commit's full hash.
+async fn check_out(origin: &Origin, revision: &str, folder: &Path) -> anyhow::Result<String> {
+    let url = origin.url();
+    print_progress(&format!("fetching {url}"));
+    git(folder, &["clone", "--quiet", "--no-checkout", url, "."])
+        .await
+        .with_context(|| format!("cannot fetch {url}; does `git clone` work with this URL?"))?;
+    // A fresh clone knows most branches only under the name of the remote.
+    for name in [revision.to_owned(), format!("origin/{revision}")] {
+        let name = format!("{name}^{{commit}}");
+        if let Ok(commit) = git(
+            folder,
+            &["rev-parse", "--verify", "--end-of-options", &name],
+        )
+        .await
+        {
+            git(folder, &["checkout", "--quiet", &commit]).await?;
+            return Ok(commit);
+        }
+    }
+    anyhow::bail!(
+        "{url} does not have {revision}, so nobody could build your repository. \
+         Push that commit, or choose another with --rev or --git"
+    )
+}
+
+async fn warn_about_the_pin(options: &Init, origin: &Origin) -> anyhow::Result<()> {
+    if origin.is_local() {
+        let warning = format!(
+            "Others cannot fetch {}, because it exists only on this machine. Before you share \
+             your repository, push the library to a server, and put that URL into Cargo.toml.",
+            origin.url()
+        );
+        note(YELLOW, &warning);
+    }
+    if options.rev.is_none()
+        && !git(&workspace(), &["status", "--porcelain"])
+            .await?
+            .is_empty()
+    {
+        note(
+            YELLOW,
+            "This clone has uncommitted changes, and the pinned commit does not include them.",
+        );
+    }
+    Ok(())
+}
+
+/// Runs git in `folder`, and returns what it printed.
+async fn git(folder: &Path, arguments: &[&str]) -> anyhow::Result<String> {
+    let mut git = Command::new("git");
+    git.args(arguments).current_dir(folder).stdin(Stdio::null());
+    let output = git.output().await.context("running git")?;
+    ensure!(
+        output.status.success(),
+        "git {}: {}",
+        arguments[0],
+        String::from_utf8_lossy(&output.stderr).trim()
+    );
+    Ok(String::from_utf8(output.stdout)?.trim().to_owned())
+}
