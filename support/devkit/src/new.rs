@@ -9,7 +9,7 @@ use heck::{ToSnakeCase, ToUpperCamelCase};
 use outbox_core::{Start, StreamSpec};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
-use test_support::catalog::Contract;
+use test_support::catalog::{Contract, Message};
 use test_support::foreground::documented_ports;
 use test_support::terminal::{BOLD, CYAN, GREEN, PLAIN, print_line, step};
 use test_support::{ShutdownSignal, TEMPLATE, cargo, service_folder, services, workspace};
@@ -25,7 +25,7 @@ pub struct NewService {
     /// Name, such as shipping for the folder shipping-service
     #[arg(value_parser = service_name)]
     name: String,
-    /// Such as orders/OrderPaid; several with commas
+    /// Such as rooms/RoomBooked; several with commas
     #[arg(long, value_name = "STREAM/EVENT", value_delimiter = ',', value_parser = consumed_event)]
     consumes: Vec<(String, String)>,
     /// Such as ShipmentRequested; several with commas
@@ -67,7 +67,8 @@ pub async fn new_service(new: &NewService) -> anyhow::Result<()> {
         );
     }
     let scope = new.scope(&service)?;
-    let files = files(&scope)?;
+    let mut files = files(&scope)?;
+    files.extend(new.missing_examples()?);
     let read = |path| std::fs::read_to_string(workspace().join(path)).context(path);
     let compose = read("docker-compose.yml")?;
     let manifest = read("Cargo.toml")?;
@@ -290,7 +291,10 @@ impl NewService {
                 _ => (format!("-{name}"), format!(".with_suffix(\"{name}\")")),
             };
             let contract = producer(name)?.with_context(|| {
-                format!("no contract in docs/contracts describes the stream {name}")
+                format!(
+                    "no contract in docs/contracts describes the stream {name}. If its service is in \
+                     another repository, copy the service's file NAME.asyncapi.json into that folder"
+                )
             })?;
             let upper = name.to_uppercase();
             let mut stream = Scope::of([
@@ -326,6 +330,21 @@ impl NewService {
         Ok((streams, needs_serde_json))
     }
 
+    /// The example file of each consumed event that has none yet, with its path. The generated tests
+    /// read these files. A producer in another repository has its examples only in its contract.
+    fn missing_examples(&self) -> anyhow::Result<Vec<(String, String)>> {
+        let mut files = Vec::new();
+        for (stream, event) in &self.consumes {
+            let contract = producer(stream)?.context("the stream has no contract")?;
+            let message = latest_version(&contract, event)?;
+            let path = format!("docs/contracts/{event}.v{}.json", message.version);
+            if !workspace().join(&path).exists() {
+                files.push((path, format!("{:#}\n", message.examples[0])));
+            }
+        }
+        Ok(files)
+    }
+
     fn report(&self, service: &str, files: &[(String, String)]) {
         let changed = "docker-compose.yml, Cargo.toml, Cargo.lock";
         print_line!(
@@ -337,22 +356,29 @@ impl NewService {
     }
 }
 
-/// A consumed event in its latest version, with every field of its payload.
-fn consumed(contract: &Contract, views: &mut Views<'_>, event: &str) -> anyhow::Result<Scope> {
+/// The latest version of an event in its producer's contract.
+fn latest_version<'a>(contract: &'a Contract, event: &str) -> anyhow::Result<Message<'a>> {
     let versions = contract
         .messages()
         .filter(|message| message.event_type == event);
-    let Some(message) = versions.max_by_key(|message| message.version) else {
-        let known: Vec<&str> = contract
-            .messages()
-            .map(|message| message.event_type)
-            .collect();
-        bail!(
-            "{} does not publish {event}; it publishes: {}",
-            contract.stream.service(),
-            known.join(", ")
-        );
-    };
+    versions
+        .max_by_key(|message| message.version)
+        .with_context(|| {
+            let known: Vec<&str> = contract
+                .messages()
+                .map(|message| message.event_type)
+                .collect();
+            format!(
+                "{} does not publish {event}; it publishes: {}",
+                contract.stream.service(),
+                known.join(", ")
+            )
+        })
+}
+
+/// A consumed event in its latest version, with every field of its payload.
+fn consumed(contract: &Contract, views: &mut Views<'_>, event: &str) -> anyhow::Result<Scope> {
+    let message = latest_version(contract, event)?;
     let version = message.version;
     let mut scope = Scope::of([
         ("SampleTaken", event.to_owned()),
@@ -481,6 +507,6 @@ fn event_type(event: &str) -> anyhow::Result<String> {
 fn consumed_event(event: &str) -> anyhow::Result<(String, String)> {
     match event.split_once('/') {
         Some((stream, event)) => Ok((stream_name(stream)?, event_type(event)?)),
-        None => bail!("expected STREAM/EVENT, such as orders/OrderPaid"),
+        None => bail!("expected STREAM/EVENT, such as rooms/RoomBooked"),
     }
 }

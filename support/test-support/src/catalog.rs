@@ -2,11 +2,11 @@
 
 use std::path::PathBuf;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use outbox_core::StreamSpec;
 use serde_json::Value;
 
-use crate::programs::{services, workspace};
+use crate::programs::{TEMPLATE, workspace};
 
 /// The AsyncAPI document of one service.
 #[derive(Debug, Clone)]
@@ -33,13 +33,33 @@ pub struct Message<'a> {
 }
 
 impl Contract {
-    /// The contracts of the workspace's services.
+    /// Every contract in `docs/contracts`: those of the workspace's services, and those that you
+    /// have copied from other repositories.
     pub fn all() -> anyhow::Result<Vec<Self>> {
-        services()?
-            .iter()
-            .filter(|service| Self::path(service).exists())
-            .map(|service| Self::of(service))
-            .collect()
+        let folder = workspace().join("docs/contracts");
+        if !folder.exists() {
+            return Ok(Vec::new());
+        }
+        let mut contracts = Vec::new();
+        for entry in std::fs::read_dir(folder)? {
+            let file = entry?.file_name().to_string_lossy().into_owned();
+            let Some(service) = file.strip_suffix(".asyncapi.json") else {
+                continue;
+            };
+            if service == TEMPLATE {
+                continue;
+            }
+            let contract = Self::of(service)?;
+            // A consumer's tests find the contract by the name of its service.
+            ensure!(
+                contract.stream.service() == service,
+                "rename docs/contracts/{file} to {}.asyncapi.json",
+                contract.stream.service()
+            );
+            contracts.push(contract);
+        }
+        contracts.sort_by(|a, b| a.stream.name.cmp(&b.stream.name));
+        Ok(contracts)
     }
 
     /// The contract of one service.
