@@ -15,9 +15,12 @@ use test_support::terminal::{BOLD, CYAN, GREEN, PLAIN, print_line, step};
 use test_support::{ShutdownSignal, TEMPLATE, cargo, service_folder, services, workspace};
 use walkdir::WalkDir;
 
-use crate::library;
 use crate::template::Scope;
 use crate::view::Views;
+use crate::{compose, library};
+
+const OVERLAY: &str = "deploy/production/kustomization.yaml";
+const PROMETHEUS_TARGETS: &str = "deploy/prometheus/targets";
 
 /// The service to generate.
 #[derive(Debug, Args)]
@@ -69,24 +72,20 @@ pub async fn new_service(new: &NewService) -> anyhow::Result<()> {
     let scope = new.scope(&service)?;
     let mut files = files(&scope)?;
     files.extend(new.missing_examples()?);
-    let read = |path| std::fs::read_to_string(workspace().join(path)).context(path);
-    let compose = read("docker-compose.yml")?;
-    let manifest = read("Cargo.toml")?;
-    let lock = read("Cargo.lock")?;
-    let new_compose = crate::compose::add_service(&compose, &scope)?;
-    let new_manifest = manifest.replacen(
-        "\nmembers = [",
-        &format!("\nmembers = [\n    \"{service}\","),
-        1,
-    );
+    if !workspace().join(PROMETHEUS_TARGETS).exists() {
+        // Only the library's compose file has a Prometheus.
+        files.retain(|(path, _)| !path.starts_with(PROMETHEUS_TARGETS));
+    }
+    let edits = edits(&service, &scope)?;
     let mut stop = ShutdownSignal::listen()?;
     for (path, text) in &files {
         let path = workspace().join(path);
         std::fs::create_dir_all(path.parent().context("the path has no parent")?)?;
         std::fs::write(path, text)?;
     }
-    std::fs::write(workspace().join("docker-compose.yml"), new_compose)?;
-    std::fs::write(workspace().join("Cargo.toml"), new_manifest)?;
+    for edit in &edits {
+        std::fs::write(workspace().join(edit.path), &edit.after)?;
+    }
     let built = tokio::select! {
         built = build(&service) => built,
         () = stop.signalled() => Err(anyhow!("stopped")),
@@ -100,19 +99,63 @@ pub async fn new_service(new: &NewService) -> anyhow::Result<()> {
         for folder in [service.clone(), format!("migrations/{service}")] {
             let _ = std::fs::remove_dir_all(workspace().join(folder));
         }
-        for (path, text) in [
-            ("docker-compose.yml", compose),
-            ("Cargo.toml", manifest),
-            ("Cargo.lock", lock),
-        ] {
-            std::fs::write(workspace().join(path), text)?;
+        for edit in &edits {
+            std::fs::write(workspace().join(edit.path), &edit.before)?;
         }
         bail!(
             "{error}, so {service} is removed again. If the compiler refuses a name, begin the event with another word"
         );
     }
-    new.report(&service, &files);
+    report(&service, files.len(), &edits);
     Ok(())
+}
+
+/// A change of an existing file.
+struct Edit {
+    path: &'static str,
+    before: String,
+    after: String,
+}
+
+/// Adds the service to the files that list all services.
+fn edits(service: &str, scope: &Scope) -> anyhow::Result<Vec<Edit>> {
+    let edit = |path, change: &dyn Fn(&str) -> anyhow::Result<String>| {
+        let before = std::fs::read_to_string(workspace().join(path)).context(path)?;
+        let after = change(&before).context(path)?;
+        anyhow::Ok(Edit {
+            path,
+            before,
+            after,
+        })
+    };
+    let member = format!("\n    \"{service}\",");
+    let mut edits = vec![
+        edit("Cargo.toml", &|text| {
+            insert_after(text, "\nmembers = [", &member)
+        })?,
+        // The first build changes this file, so a failed build must restore it too.
+        edit("Cargo.lock", &|text| Ok(text.to_owned()))?,
+        edit("docker-compose.yml", &|text| {
+            compose::add_service(text, scope)
+        })?,
+    ];
+    // A team that does not use Kubernetes may have deleted the overlay.
+    if workspace().join(OVERLAY).exists() {
+        let resource = format!("\n  - ../../{service}/deploy/kubernetes");
+        edits.push(edit(OVERLAY, &|text| {
+            insert_after(text, "# One line for each service:", &resource)
+        })?);
+    }
+    Ok(edits)
+}
+
+fn insert_after(text: &str, place: &str, insertion: &str) -> anyhow::Result<String> {
+    ensure!(
+        text.contains(place),
+        "the file needs `{}`, which marks where a service goes",
+        place.trim()
+    );
+    Ok(text.replacen(place, &format!("{place}{insertion}"), 1))
 }
 
 async fn build(service: &str) -> anyhow::Result<()> {
@@ -221,7 +264,7 @@ impl NewService {
         let mut scope = Scope::of([
             (
                 "support/template-service/deploy/prometheus.yml",
-                format!("deploy/prometheus/targets/{service}.yml"),
+                format!("{PROMETHEUS_TARGETS}/{service}.yml"),
             ),
             // The template is one folder deeper than its copy.
             ("support/template-service", service.to_owned()),
@@ -344,16 +387,14 @@ impl NewService {
         }
         Ok(files)
     }
+}
 
-    fn report(&self, service: &str, files: &[(String, String)]) {
-        let changed = "docker-compose.yml, Cargo.toml, Cargo.lock";
-        print_line!(
-            "\n{GREEN}✓{PLAIN} {BOLD}{service}{PLAIN}: {} new files, and changes in {changed}\n",
-            files.len()
-        );
-        print_line!("  {CYAN}cargo test -p {service}{PLAIN}    its guarantees, on real servers");
-        print_line!("  {CYAN}cargo dev{PLAIN}    runs it beside the others");
-    }
+fn report(service: &str, new_files: usize, edits: &[Edit]) {
+    print_line!("\n{GREEN}✓{PLAIN} {BOLD}{service}{PLAIN}: {new_files} new files, and changes in");
+    let paths: Vec<&str> = edits.iter().map(|edit| edit.path).collect();
+    print_line!("  {}\n", paths.join(", "));
+    print_line!("  {CYAN}cargo test --workspace{PLAIN}    tests its guarantees on real servers");
+    print_line!("  {CYAN}cargo dev{PLAIN}                 runs it beside the other services");
 }
 
 /// The latest version of an event in its producer's contract.
