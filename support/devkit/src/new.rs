@@ -162,8 +162,16 @@ async fn build(service: &str) -> anyhow::Result<()> {
     // Renaming changes line lengths and import order.
     run(&["fmt", "--package", service]).await?;
     // The first build writes the new package into Cargo.lock, and this test writes the AsyncAPI
-    // document.
-    let describe = ["test", "--quiet", "--package", service, "--lib"];
+    // document. With the package `dev`, the dependencies get the features that they already have,
+    // so they do not compile again.
+    let describe = [
+        "test",
+        "--quiet",
+        "--package",
+        service,
+        "--package=dev",
+        "--lib",
+    ];
     step(
         &format!("building {service} for the first time"),
         run(&describe),
