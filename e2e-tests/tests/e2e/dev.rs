@@ -96,6 +96,38 @@ async fn a_service_that_dev_leaves_out_runs_with_the_printed_environment() -> an
 }
 
 #[tokio::test]
+async fn dev_sqlx_says_what_to_install_if_sqlx_cli_is_missing() -> anyhow::Result<()> {
+    // Like cargo without that subcommand, `false` exits with an error.
+    let output = dev().await.arg("sqlx").env("CARGO", "false").output()?;
+
+    let error = String::from_utf8(output.stderr)?;
+    assert!(!output.status.success());
+    assert!(error.contains("cargo install sqlx-cli"), "{error}");
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs gdb"]
+async fn a_debugger_knows_the_variables_of_a_service() -> anyhow::Result<()> {
+    let command = "info scope order_service::commands::place_order";
+    let output = Command::new("gdb")
+        .args([
+            "--batch",
+            "--nx",
+            "--ex",
+            "set language rust",
+            "--ex",
+            command,
+        ])
+        .arg(program("order-service").await?)
+        .output()?;
+
+    let scope = String::from_utf8(output.stdout)?;
+    assert!(scope.contains("Symbol request "), "{scope}");
+    Ok(())
+}
+
+#[tokio::test]
 async fn dev_mistakes_shows_a_mistake_order_by_order_in_80_columns() -> anyhow::Result<()> {
     let output = dev().await.args(["mistakes", "publish-first"]).output()?;
 
