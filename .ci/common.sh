@@ -1,15 +1,48 @@
-# Functions for the scripts that use this project as a template.
+# Functions for the scripts that use this project as its users do.
 
-# Changes to a clone of this checkout, with its uncommitted changes. The clone shares the build folder.
+# Commits this checkout, with its uncommitted changes, to a new bare repository.
+snapshot() { # snapshot REPOSITORY
+  local git=(git --git-dir "$1" --work-tree . -c user.name=ci -c user.email=ci@localhost)
+  rm -rf "$1"
+  git init --quiet --bare "$1"
+  "${git[@]}" add --all
+  "${git[@]}" commit --quiet --no-gpg-sign --message snapshot
+}
+
+# Changes to a clone of this checkout. The clone shares the build folder.
 enter_copy() { # enter_copy [OPTION OF GIT CLONE]...
   export CARGO_TARGET_DIR=$PWD/target
-  local snapshot=(git --git-dir target/snapshot.git --work-tree . -c user.name=ci -c user.email=ci@localhost)
-  rm -rf target/copy target/snapshot.git
-  git init --quiet --bare target/snapshot.git
-  "${snapshot[@]}" add --all
-  "${snapshot[@]}" commit --quiet --no-gpg-sign --message snapshot
+  rm -rf target/copy
+  snapshot target/snapshot.git
   git clone --quiet "$@" target/snapshot.git target/copy
   cd target/copy
 }
 
 poll() { curl --silent --fail --retry 120 --retry-delay 1 --retry-all-errors "$@"; }
+
+# A machine without an image registry may have a script beside the checkout that starts an engine with local images.
+prepare_engine() {
+  local script=../shared/tools/docker-standins/docker-standins
+  if [[ -f $script ]]; then
+    docker info >/dev/null 2>&1 || engine_is_ours=yes
+    bash $script postgres:18-alpine nats:2.15-alpine --for Dockerfile
+  fi
+  docker info >/dev/null
+}
+
+clean_up_docker() {
+  docker compose --profile '*' down --volumes --remove-orphans --timeout 5 >/dev/null 2>&1 || true
+  if [[ ${engine_is_ours:-} ]]; then
+    local engine
+    engine=$(</var/run/docker.pid)
+    kill "$engine" && tail --pid "$engine" --follow /dev/null
+  fi
+}
+
+start_compose() {
+  if ! docker compose up --wait --wait-timeout 120; then
+    docker compose ps --all
+    docker compose logs --tail 40
+    return 1
+  fi
+}
