@@ -59,7 +59,7 @@ pub fn routes(state: &AppState, group_commit: bool) -> OpenApiRouter {
 /// send the same idempotency key: the service responds with the order that the first request
 /// placed. A key that came with another order is refused with 422.
 #[utoipa::path(
-    post, path = "/orders", request_body = NewOrder,
+    post, path = "/orders", request_body = OrderBody,
     params(("idempotency-key" = Option<String>, Header, nullable = false, max_length = 255, pattern = "^[!-~]+$")),
     responses((status = CREATED, body = Order, description = "The order.", headers(
         ("location" = String, description = "The path of the order."),
@@ -76,7 +76,7 @@ async fn place(
     JsonBody(body): JsonBody<OrderBody>,
 ) -> Result<Response, Problem> {
     let key = idempotency_key(&headers, caller)?;
-    let order = body.validate()?;
+    let order = NewOrder::from(body);
     if let Some(id) = caller.id.filter(|id| *id != order.customer_id) {
         return Err(Problem::new(
             StatusCode::FORBIDDEN,

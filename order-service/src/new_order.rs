@@ -1,11 +1,11 @@
 //! The body of `POST /orders`, and its validation.
 
-use std::collections::BTreeMap;
-
+use garde::Validate;
 use iso_currency::Currency;
 use serde::Deserialize;
-use service_kit::http::{Field, Problem, is_visible_ascii};
-use uuid::fmt::Hyphenated;
+use service_kit::http::is_visible_ascii;
+use utoipa::ToSchema;
+use uuid::Uuid;
 
 use crate::events::{Money, PaymentMethod};
 use crate::order::NewOrder;
@@ -13,66 +13,64 @@ use crate::order::NewOrder;
 /// The largest integer that every JSON parser represents exactly.
 const MAX_AMOUNT: i64 = (1 << 53) - 1;
 
-/// An order as the client has sent it. serde would stop at the first wrong type, so each value is a
-/// [`Field`].
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
+/// What a client asks for.
+#[derive(Debug, Deserialize, Validate, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(as = NewOrder)]
 pub(crate) struct OrderBody {
-    customer_id: Field<String>,
-    total: Field<TotalBody>,
-    payment_method: Field<String>,
+    #[serde(with = "uuid::serde::hyphenated")]
+    #[garde(skip)]
+    customer_id: Uuid,
+    #[garde(dive)]
+    #[schema(inline)]
+    total: TotalBody,
+    /// Only payment-service needs the token, so the token is in `OrderCreated` and not in the order.
+    #[garde(inner(custom(is_token)))]
+    payment_method: Option<PaymentMethod>,
 }
 
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
+// This is not the `Money` of the events, because a request must not have unknown fields, while an
+// event may gain fields.
+/// An amount in integer minor units of a currency.
+#[derive(Debug, Deserialize, Validate, ToSchema)]
+#[serde(deny_unknown_fields)]
 struct TotalBody {
-    amount: Field<i64>,
-    currency: Field<String>,
+    /// From 1 to 2^53 - 1, which every JSON reader keeps exact.
+    #[garde(range(min = 1, max = MAX_AMOUNT))]
+    #[schema(minimum = 1, maximum = 9007199254740991_i64, examples(12500))]
+    amount: i64,
+    /// A currency code of ISO 4217.
+    #[garde(custom(is_currency))]
+    #[schema(format = "iso-4217", pattern = "^[A-Z]{3}$", examples("EUR"))]
+    currency: String,
 }
 
-impl OrderBody {
-    /// Fails with 422, and names every invalid field at once.
-    pub(crate) fn validate(self) -> Result<NewOrder, Problem> {
-        let total = self.total.unwrap_or_default();
-        let customer_id = self
-            .customer_id
-            .required("must be a UUID", |id| id.parse::<Hyphenated>().ok());
-        let amount = total.amount.required(
-            &format!("must be an integer from 1 to {MAX_AMOUNT}"),
-            |amount| (1..=MAX_AMOUNT).contains(&amount).then_some(amount),
-        );
-        let currency = total
-            .currency
-            .required("must be an ISO 4217 currency code", |code| {
-                Currency::from_code(&code)
-            });
-        let payment_method = self
-            .payment_method
-            .optional("must be 1 to 255 visible ASCII characters", |token| {
-                is_visible_ascii(&token, 255).then_some(PaymentMethod(token))
-            });
+fn is_currency(code: &str, _context: &()) -> garde::Result {
+    match Currency::from_code(code) {
+        Some(_) => Ok(()),
+        None => Err(garde::Error::new("must be an ISO 4217 currency code")),
+    }
+}
 
-        match (customer_id, amount, currency, payment_method) {
-            (Ok(customer_id), Ok(amount), Ok(currency), Ok(payment_method)) => Ok(NewOrder {
-                customer_id: customer_id.into_uuid(),
-                total: Money {
-                    amount,
-                    currency: currency.code().to_owned(),
-                },
-                payment_method,
-            }),
-            (customer_id, amount, currency, payment_method) => {
-                let errors = [
-                    ("customer_id", customer_id.err()),
-                    ("total.amount", amount.err()),
-                    ("total.currency", currency.err()),
-                    ("payment_method", payment_method.err()),
-                ];
-                let errors = errors
-                    .into_iter()
-                    .filter_map(|(name, error)| Some((name, error?)));
-                Err(Problem::invalid(BTreeMap::from_iter(errors)))
-            }
+fn is_token(method: &PaymentMethod, _context: &()) -> garde::Result {
+    if is_visible_ascii(&method.0, 255) {
+        Ok(())
+    } else {
+        Err(garde::Error::new(
+            "must be 1 to 255 visible ASCII characters",
+        ))
+    }
+}
+
+impl From<OrderBody> for NewOrder {
+    fn from(body: OrderBody) -> Self {
+        Self {
+            customer_id: body.customer_id,
+            total: Money {
+                amount: body.total.amount,
+                currency: body.total.currency,
+            },
+            payment_method: body.payment_method,
         }
     }
 }

@@ -11,7 +11,7 @@ use crate::events::{
 };
 
 /// What a client asks for.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewOrder {
     pub customer_id: Uuid,
     pub total: Money,

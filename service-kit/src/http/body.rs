@@ -6,34 +6,59 @@ use std::time::Duration;
 use axum::body::Bytes;
 use axum::extract::{DefaultBodyLimit, FromRequest, Request};
 use axum::http::{HeaderMap, StatusCode, header};
+use garde::Validate;
 use mime::Mime;
 use serde::de::DeserializeOwned;
 use serde_json::Deserializer;
 use serde_json::value::RawValue;
 
-use crate::http::field::Field;
 use crate::http::headers::single;
 use crate::http::problem::Problem;
+use crate::http::validation;
 
 pub(crate) const MAX_BODY_BYTES: usize = 64 * 1024;
 
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Extracts a struct of [`Field`]s, like a stricter `axum::Json`. If the body is no object, all
-/// fields are missing.
+/// Extracts a JSON object with serde, and checks its [`garde`] rules before your handler runs.
 ///
-/// It rejects with 415 for another content type, charset or encoding, 413 for more than 64 KiB, 408
-/// if the client does not finish the body, and 400 if that is not JSON or an object in it has two
-/// fields of one name.
+/// ```
+/// use service_kit::http::JsonBody;
+///
+/// #[derive(serde::Deserialize, garde::Validate, utoipa::ToSchema)]
+/// #[serde(deny_unknown_fields)]
+/// struct Room {
+///     #[garde(length(chars, min = 1, max = 100))]
+///     name: String,
+///     #[garde(range(min = 1))]
+///     price_cents: i64,
+/// }
+///
+/// async fn add_room(JsonBody(room): JsonBody<Room>) {}
+/// ```
+///
+/// A wrong body gets 422, and `errors` has the path of the field. For example,
+/// `{"name": "Attic"}` gets `"errors": {"price_cents": "is missing"}`. serde stops at the first
+/// field that is missing or has a wrong type. If all types are right, the response names every
+/// field that breaks a rule. garde reports a field under its Rust name, even if serde renames it.
+///
+/// An unknown field gets 422 too. Add `deny_unknown_fields` all the same, because utoipa then puts
+/// that rule into the OpenAPI document. The attribute is also the only check for a type with
+/// `#[serde(flatten)]`, `#[serde(tag)]` or `#[serde(untagged)]`, where serde hides the fields from
+/// this extractor.
+///
+/// The other rejections are 415 for another content type, charset or encoding, 413 for more than
+/// 64 KiB, 408 if the client does not finish the body, and 400 if the body is not JSON or has an
+/// object with two fields of one name.
 #[derive(Debug)]
 pub struct JsonBody<T>(pub T);
 
-impl<T: DeserializeOwned + Default, S: Sync> FromRequest<S> for JsonBody<T> {
+impl<T: DeserializeOwned + Validate<Context = ()>, S: Sync> FromRequest<S> for JsonBody<T> {
     type Rejection = Problem;
 
     async fn from_request(request: Request, _state: &S) -> Result<Self, Problem> {
         let json = read_json(request).await?;
-        Ok(Self(Field::<T>::from(&*json).unwrap_or_default()))
+        validation::parse(json.get()).map(Self)
     }
 }
 

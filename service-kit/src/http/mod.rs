@@ -4,14 +4,15 @@ pub(crate) mod admin;
 pub(crate) mod auth;
 mod body;
 mod connections;
-mod field;
 mod headers;
 pub(crate) mod load_shed;
 pub(crate) mod middleware;
+mod objects_only;
 pub(crate) mod openapi;
 pub(crate) mod probe;
 mod problem;
 pub(crate) mod server;
+mod validation;
 
 use std::time::Duration;
 
@@ -25,7 +26,6 @@ use tokio_util::task::TaskTracker;
 
 pub use self::auth::Caller;
 pub use self::body::{JsonBody, RawBody};
-pub use self::field::Field;
 pub use self::headers::{is_visible_ascii, single};
 use self::load_shed::LoadShed;
 pub use self::problem::Problem;

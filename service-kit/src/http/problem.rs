@@ -17,7 +17,7 @@ use utoipa::ToSchema;
 pub struct Problem {
     status: StatusCode,
     detail: String,
-    errors: BTreeMap<&'static str, String>,
+    errors: BTreeMap<String, String>,
     /// For the log only.
     cause: Option<Cause>,
 }
@@ -44,7 +44,7 @@ impl Problem {
     }
 
     /// 422: `errors` says what is wrong with each field.
-    pub fn invalid(errors: BTreeMap<&'static str, String>) -> Self {
+    pub fn invalid(errors: BTreeMap<String, String>) -> Self {
         let detail = "one or more fields are not valid".to_owned();
         Self {
             status: StatusCode::UNPROCESSABLE_ENTITY,
@@ -122,9 +122,10 @@ pub(crate) struct Cause {
 pub(crate) struct Body {
     /// What is wrong with this request.
     detail: String,
-    /// What is wrong with each invalid field. A dot separates the names of nested fields.
+    /// What is wrong with each invalid field. A key is a path such as `total.amount` or
+    /// `items[0].name`, or `.` for the whole body.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    errors: BTreeMap<&'static str, String>,
+    errors: BTreeMap<String, String>,
     /// The HTTP status.
     status: u16,
     /// The name of the HTTP status.

@@ -204,48 +204,50 @@ async fn a_customer_that_is_not_a_uuid_is_invalid() {
 }
 
 #[tokio::test]
-async fn every_invalid_field_of_a_body_is_named_at_once() {
+async fn the_first_wrong_type_or_every_broken_rule_is_named() {
     let orders = SharedService::order_service().await;
     let customer = "customer_id";
     let amount = "total.amount";
     let currency = "total.currency";
     let id = Uuid::new_v4();
     let cases = [
-        (json!({}), vec![customer, amount, currency]),
-        (json!([]), vec![customer, amount, currency]),
-        (json!([order_of(id)]), vec![customer, amount, currency]),
-        (json!(null), vec![customer, amount, currency]),
-        (json!(12500), vec![customer, amount, currency]),
-        (json!("order"), vec![customer, amount, currency]),
-        (json!({"customer_id": id}), vec![amount, currency]),
-        (
-            json!({"customer_id": id, "total": 12500}),
-            vec![amount, currency],
-        ),
+        (json!({}), vec![customer]),
+        (json!([]), vec!["."]),
+        (json!([order_of(id)]), vec!["."]),
+        (json!(null), vec!["."]),
+        (json!(12500), vec!["."]),
+        (json!("order"), vec!["."]),
+        (json!({"customer_id": id}), vec!["total"]),
+        (json!({"customer_id": id, "total": 12500}), vec!["total"]),
         (
             json!({"customer_id": id, "total": [12500, "EUR"]}),
-            vec![amount, currency],
+            vec!["total"],
         ),
-        (
-            json!({"customer_id": id, "total": {}}),
-            vec![amount, currency],
-        ),
+        (json!({"customer_id": id, "total": {}}), vec![amount]),
         (
             json!({"customer_id": id, "total": {"amount": 12500}}),
             vec![currency],
         ),
         (
             json!({"total": {"amount": 0, "currency": "EUR"}}),
-            vec![customer, amount],
+            vec![customer],
         ),
         (
             json!({"customer_id": 1, "total": {"amount": "1", "currency": 1}}),
-            vec![customer, amount, currency],
+            vec![customer],
+        ),
+        (
+            json!({"customer_id": id, "total": {"amount": 0, "currency": "eur"}, "payment_method": ""}),
+            vec![amount, currency, "payment_method"],
         ),
         // Names are written one way.
         (
-            json!({"customerId": id, "total": {"Amount": 1, "CURRENCY": "EUR"}}),
-            vec![customer, amount, currency],
+            json!({"customerId": id, "total": {"amount": 1, "currency": "EUR"}}),
+            vec!["customerId"],
+        ),
+        (
+            json!({"customer_id": id, "total": {"Amount": 1, "currency": "EUR"}}),
+            vec!["total.Amount"],
         ),
     ];
     for (body, fields) in cases {
@@ -255,25 +257,15 @@ async fn every_invalid_field_of_a_body_is_named_at_once() {
 }
 
 #[tokio::test]
-async fn unknown_fields_of_a_body_are_ignored() {
+async fn an_unknown_field_of_a_body_is_invalid() {
     let orders = SharedService::order_service().await;
     let deep = format!("{}{}", "[".repeat(5000), "]".repeat(5000));
     for more in [r#""\u0000""#, r#""\ud800""#, "1e400", "[{}]", &deep] {
         let customer = Uuid::new_v4();
         let whole = order_of(customer).to_string();
         let body = format!(r#"{{"note": {more}, "\u0000": 1, {}"#, &whole[1..]);
-        let response = send(
-            orders
-                .post("/orders")
-                .header("content-type", "application/json")
-                .body(body),
-        )
-        .await;
-        assert_eq!(
-            response.status, 201,
-            "{more} beside an order returned {response:?}"
-        );
-        assert_eq!(orders.orders_and_events_of(customer).await, (1, 1));
+        assert_invalid(&orders, &body, &["note"]).await;
+        assert_eq!(orders.orders_and_events_of(customer).await, (0, 0));
     }
     // Where a field is meant, its nesting is as wrong as any other type.
     assert_invalid(
@@ -282,12 +274,7 @@ async fn unknown_fields_of_a_body_are_ignored() {
         &["total.amount"],
     )
     .await;
-    assert_invalid(
-        &orders,
-        &deep,
-        &["customer_id", "total.amount", "total.currency"],
-    )
-    .await;
+    assert_invalid(&orders, &deep, &["."]).await;
 }
 
 #[tokio::test]
