@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::StatusCode;
+use jsonwebtoken::crypto::aws_lc;
 use jsonwebtoken::jwk::{Jwk, JwkSet};
-use jsonwebtoken::{DecodingKey, Validation, decode, decode_header};
+use jsonwebtoken::{Algorithm, DecodingKey, Validation, decode, decode_header};
 use outbox_core::BoxError;
 use outbox_core::telemetry::{Health, error_chain};
 use reqwest::{Client, Url};
@@ -13,7 +14,6 @@ use serde_json::Value;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
-use super::crypto::{ALGORITHMS, PROVIDER};
 use crate::http::problem::Problem;
 use crate::start::StartError;
 
@@ -22,6 +22,14 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 const REFRESH_INTERVAL: Duration = Duration::from_secs(300);
 /// Keeps forged key ids from flooding the issuer.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// HMAC is not in the list, because the issuer's keys are public, so anybody could sign with them.
+const ALGORITHMS: [Algorithm; 4] = [
+    Algorithm::RS256,
+    Algorithm::PS256,
+    Algorithm::ES256,
+    Algorithm::EdDSA,
+];
 
 pub struct Issuer {
     url: String,
@@ -39,7 +47,9 @@ impl Issuer {
         audience: String,
         keys_url: Option<Url>,
     ) -> Result<Arc<Self>, StartError> {
-        let _ = PROVIDER.install_default();
+        // If another dependency of the service turns on jsonwebtoken's second backend, jsonwebtoken
+        // has no default, and would panic at the first token.
+        let _ = aws_lc::DEFAULT_PROVIDER.install_default();
         let client = match &keys_url {
             Some(keys_url) => keys_client(keys_url)
                 .map_err(|error| StartError::setting("OIDC_JWKS_URL", error))?,

@@ -1,6 +1,5 @@
 //! Optional authentication with bearer tokens (RFC 6750).
 
-mod crypto;
 mod issuer;
 
 use std::sync::Arc;
