@@ -75,23 +75,28 @@ impl Event {
 
     /// Fails if a field of the golden file has another name or value now.
     pub(crate) fn assert_golden(&self) {
-        assert!(
-            is_superset(&self.payload, &self.golden),
-            "{} {} is not {} and more",
-            self.kind,
-            self.payload,
-            self.golden
-        );
+        if let Some(path) = first_difference(&self.payload, &self.golden) {
+            panic!(
+                "{} differs from its golden file at '{path}'\n  example: {}\n  golden file: {}",
+                self.kind, self.payload, self.golden
+            );
+        }
     }
 }
 
-fn is_superset(new: &Value, old: &Value) -> bool {
-    match old.as_object() {
-        Some(fields) => fields
-            .iter()
-            .all(|(name, value)| new.get(name).is_some_and(|new| is_superset(new, value))),
-        None => new == old,
-    }
+/// Returns the path, such as `/total/amount`, of the first field of `old` that `new` lacks or has
+/// with another value.
+fn first_difference(new: &Value, old: &Value) -> Option<String> {
+    let Some(fields) = old.as_object() else {
+        return (new != old).then(String::new);
+    };
+    fields.iter().find_map(|(name, old_field)| {
+        let rest = match new.get(name) {
+            Some(new_field) => first_difference(new_field, old_field)?,
+            None => String::new(),
+        };
+        Some(format!("/{name}{rest}"))
+    })
 }
 
 pub(crate) fn golden(kind: &str, version: u32) -> Value {

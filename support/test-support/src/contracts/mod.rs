@@ -22,6 +22,9 @@ use crate::catalog::Contract;
 
 /// Asserts that the AsyncAPI document is current, that each event matches its golden file, and that
 /// both match its schema. An event may have more fields than its golden file.
+///
+/// A failure names the field. For example, an `OffsetDateTime` without
+/// `#[serde(with = "time::serde::rfc3339")]` fails, because its schema has the format `date-time`.
 pub fn assert_document(stream: &StreamSpec, events: &[Event]) {
     for event in events {
         event.assert_golden();
@@ -67,7 +70,8 @@ fn assert_reads_contract<E: DomainEvent + DeserializeOwned>(contract: &Contract)
         None => vec![event::golden(E::TYPE, E::VERSION)],
     };
     for payload in payloads {
-        E::deserialize(&payload).unwrap_or_else(|error| panic!("{} {payload}: {error}", E::TYPE));
+        serde_path_to_error::deserialize::<_, E>(&payload)
+            .unwrap_or_else(|error| panic!("{} {payload}: {error}", E::TYPE));
     }
 }
 
@@ -75,6 +79,7 @@ fn assert_reads_contract<E: DomainEvent + DeserializeOwned>(contract: &Contract)
 #[allow(dead_code, reason = "the views are only deserialised")]
 mod tests {
     use serde::{Deserialize, Serialize};
+    use serde_json::{Value, json};
     use utoipa::ToSchema;
 
     use super::*;
@@ -119,6 +124,14 @@ mod tests {
         speed: OnlyStandard,
     }
 
+    #[derive(Serialize, ToSchema)]
+    struct Promised {
+        #[schema(value_type = String, format = Date)]
+        day: Value,
+        #[schema(value_type = String, format = DateTime)]
+        promised_at: Value,
+    }
+
     macro_rules! views {
         ($($view:ty: $version:literal),*) => {$(
             impl DomainEvent for $view {
@@ -128,7 +141,7 @@ mod tests {
             }
         )*};
     }
-    views!(Packed: 2, Version1: 1, NeedsAddress: 2, KnowsOneSpeed: 2);
+    views!(Packed: 2, Version1: 1, NeedsAddress: 2, KnowsOneSpeed: 2, Promised: 3);
 
     fn contract() -> Contract {
         let address = Some(Address {
@@ -140,7 +153,7 @@ mod tests {
             speed: Speed::Standard,
             address,
         };
-        let event = Event::with_golden(&example, serde_json::json!(example));
+        let event = Event::with_golden(&example, json!(example));
         Contract::parse(document::of(&StreamSpec::new("parcels", "/test"), &[event])).unwrap()
     }
 
@@ -161,8 +174,50 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "unknown variant `Express`")]
+    #[should_panic(expected = "speed: unknown variant `Express`")]
     fn a_view_must_know_every_variant() {
         assert_reads_contract::<KnowsOneSpeed>(&contract());
+    }
+
+    /// The golden file has the same values as the example, so only the schema can object.
+    fn assert_promised(day: Value, promised_at: Value) {
+        let example = Promised { day, promised_at };
+        let event = Event::with_golden(&example, json!(example));
+        assert_document(&StreamSpec::new("parcels", "/test"), &[event]);
+    }
+
+    #[test]
+    #[should_panic(expected = "Promised/properties/day/type]: want string, but got array")]
+    fn a_field_of_another_type_than_its_schema_is_named() {
+        assert_promised(json!([2027, 152]), json!("2027-05-30T12:00:00Z"));
+    }
+
+    #[test]
+    #[should_panic(expected = "Promised/properties/day/format]: '1 June 2027' is not valid date")]
+    fn a_date_that_is_not_iso_8601_is_named() {
+        assert_promised(json!("1 June 2027"), json!("2027-05-30T12:00:00Z"));
+    }
+
+    /// The time crate writes an `OffsetDateTime` like this unless the field has an attribute.
+    #[test]
+    #[should_panic(expected = "Promised/properties/promised_at/format]: '2027-05-30 12:00:00.0")]
+    fn a_timestamp_that_is_not_rfc_3339_is_named() {
+        assert_promised(
+            json!("2027-06-01"),
+            json!("2027-05-30 12:00:00.0 +00:00:00"),
+        );
+    }
+
+    #[test]
+    #[should_panic(expected = "differs from its golden file at '/address/lines'")]
+    fn a_field_that_differs_from_the_golden_file_is_named() {
+        let example = Packed {
+            is_gift: true,
+            kilograms: 0.5,
+            speed: Speed::Standard,
+            address: Some(Address { lines: Vec::new() }),
+        };
+        let golden = json!({"is_gift": true, "address": {"lines": ["1 Main Street"]}});
+        Event::with_golden(&example, golden).assert_golden();
     }
 }
