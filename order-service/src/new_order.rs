@@ -15,7 +15,6 @@ const MAX_AMOUNT: i64 = (1 << 53) - 1;
 
 /// What a client asks for.
 #[derive(Debug, Deserialize, Validate, ToSchema)]
-#[serde(deny_unknown_fields)]
 #[schema(as = NewOrder)]
 pub(crate) struct OrderBody {
     #[serde(with = "uuid::serde::hyphenated")]
@@ -29,11 +28,9 @@ pub(crate) struct OrderBody {
     payment_method: Option<PaymentMethod>,
 }
 
-// This is not the `Money` of the events, because a request must not have unknown fields, while an
-// event may gain fields.
+// This is not the `Money` of the events, so that the rules for requests can change on their own.
 /// An amount in integer minor units of a currency.
 #[derive(Debug, Deserialize, Validate, ToSchema)]
-#[serde(deny_unknown_fields)]
 struct TotalBody {
     /// From 1 to 2^53 - 1, which every JSON reader keeps exact.
     #[garde(range(min = 1, max = MAX_AMOUNT))]
