@@ -1,5 +1,5 @@
-//! Plumbing for the other crates of this workspace and for tests. It is not covered by semantic
-//! versioning.
+//! Parts of the library that its tests and benchmarks run one at a time. They are not covered by
+//! semantic versioning, so a service must not use them.
 
 #[cfg(feature = "cdc")]
 pub use crate::cdc::follower::{WalFollower, follow};
@@ -11,16 +11,13 @@ pub use crate::cdc::{
     reader::WalReader,
     slot::{Slot, SlotStatus},
 };
-pub use crate::db::pooler::IS_DIRECT_SESSION;
-pub use crate::db::source::{source, write_source};
-pub use crate::db::{interval, timeout_error};
-pub use crate::nats::broker::{REQUEST_TIMEOUT, url_credentials};
+pub use crate::db::interval;
 pub use crate::recovery::check::{Check, ReconcileError, database_epoch};
 pub use crate::recovery::inbox::InboxCheck;
 pub use crate::recovery::outbox::OutboxCheck;
 pub use crate::recovery::stream::StreamCheck;
 pub use crate::relay::stored::StoredEvent;
-pub use crate::relay::wakeup::{forward_wakeups, notify_relays, receive_wakeups};
+pub use crate::relay::wakeup::{forward_wakeups, notify_relays};
 pub use crate::retention::Retention;
 pub use crate::runtime::Task;
 pub use crate::telemetry::gauges::Gauges;

@@ -6,7 +6,7 @@ use outbox_core::admin::{
     self, ConsumerStatus, Operator, OperatorError, Status, StreamStatus, consumer_status,
     stream_status,
 };
-use outbox_core::internal::REQUEST_TIMEOUT;
+use outbox_core::nats::REQUEST_TIMEOUT;
 use outbox_core::nats::{BrokerError, OutboxStream};
 use outbox_core::telemetry::error_chain;
 use outbox_core::{Broker, StreamSpec};

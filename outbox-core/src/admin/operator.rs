@@ -110,8 +110,7 @@ impl Operator {
         let service = self.service().await?;
         // Several outboxes may have the same name, and publish to streams of their own.
         if service != other.service().await?
-            || crate::db::source::source(&self.db).await?
-                != crate::db::source::source(&other.db).await?
+            || crate::db::read_source(&self.db).await? != crate::db::read_source(&other.db).await?
         {
             return Ok(());
         }
@@ -128,7 +127,7 @@ impl Operator {
 
     /// The stream that this database's service publishes to.
     pub async fn source(&self) -> Result<StreamSpec, OperatorError> {
-        let source = crate::db::source::source(&self.db)
+        let source = crate::db::read_source(&self.db)
             .await
             .map_err(|error| self.context(error))?;
         source.ok_or_else(|| self.context(OperatorError::NoSource))
@@ -136,7 +135,7 @@ impl Operator {
 
     /// The name of the service. One that only consumes is known by its first subscription.
     pub async fn service(&self) -> Result<String, OperatorError> {
-        if let Some(stream) = crate::db::source::source(&self.db)
+        if let Some(stream) = crate::db::read_source(&self.db)
             .await
             .map_err(|error| self.context(error))?
         {

@@ -52,7 +52,7 @@ pub async fn republish(
     for service in &services {
         cutoffs.push(Timestamp(service.at(TimeBound::Ago(Duration::ZERO)).await?));
         streams.push(
-            crate::db::source::source(&service.db)
+            crate::db::read_source(&service.db)
                 .await?
                 .map(|spec| spec.name),
         );

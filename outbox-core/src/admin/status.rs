@@ -171,9 +171,7 @@ pub async fn status(operator: &Operator) -> Result<Status, OperatorError> {
         .filter(|count| !matches!(count.state.as_str(), "failed" | "blocked"));
     Ok(Status {
         service,
-        stream: crate::db::source::source(db)
-            .await?
-            .map(|stream| stream.name),
+        stream: crate::db::read_source(db).await?.map(|stream| stream.name),
         subscriptions: crate::consumer::registration::subscriptions(db).await?,
         oldest_unpublished_seconds: flow.oldest_unpublished_seconds,
         oldest_waiting_seconds: waiting.map(|count| count.oldest_seconds).reduce(f64::max),

@@ -6,7 +6,7 @@ mod error_class;
 pub(crate) mod migrate;
 pub(crate) mod pooler;
 pub(crate) mod preflight;
-pub(crate) mod source;
+mod source;
 mod timestamp;
 
 use std::io;
@@ -22,7 +22,9 @@ pub use self::batcher::Batcher;
 pub use self::error_class::DbErrorClass;
 pub(crate) use self::error_class::is_stale_plan;
 pub use self::migrate::{check_migrations, ensure_migrated, migrations, run_migrations};
+pub use self::pooler::IS_DIRECT_SESSION;
 pub use self::preflight::preflight;
+pub use self::source::{read_source, write_source};
 pub(crate) use self::timestamp::Timestamp;
 
 /// Longer than any `statement_timeout` that we set: if no reply has arrived by now, the connection
@@ -47,7 +49,10 @@ pub(crate) async fn with_timeout<T, E: From<sqlx::Error>>(
         .unwrap_or_else(|_elapsed| Err(timeout_error().into()))
 }
 
-/// The error of [`with_db_timeout`] for a dead connection.
+/// The error that [`with_db_timeout`] returns for a dead connection.
+///
+/// If you put a time limit of your own on database work, return this error when the limit expires,
+/// so that [`DbErrorClass`] treats both limits alike.
 pub fn timeout_error() -> sqlx::Error {
     sqlx::Error::Io(io::Error::new(io::ErrorKind::TimedOut, "no response"))
 }

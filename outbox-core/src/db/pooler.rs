@@ -11,7 +11,9 @@ use sqlx::{AssertSqlSafe, ConnectOptions, Connection, PgConnection, PgExecutor, 
 use tokio::time::timeout;
 use uuid::Uuid;
 
-/// A condition that is true if the client has opened this session itself.
+/// An SQL condition that is true on a direct connection, and false behind a pooler. Put it in the
+/// `WHERE` clause of a statement that changes the session, because a pooler would pass the changed
+/// session on to other clients.
 ///
 /// sqlx sends a time zone when it connects, and PostgreSQL remembers where each setting came from.
 /// A pooler has opened the session earlier, and passes the time zone on with `SET`, or not at all.

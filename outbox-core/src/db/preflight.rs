@@ -5,7 +5,7 @@ use sqlx::migrate::MigrateError;
 
 use crate::config::ConfigError;
 use crate::db::pooler;
-use crate::db::source::source;
+use crate::db::read_source;
 use crate::event::StreamSpec;
 
 /// A startup error.
@@ -50,7 +50,7 @@ pub async fn preflight(db: &PgPool, stream: Option<&StreamSpec>) -> Result<(), S
     let (has_outbox, is_durable): (bool, bool) = sqlx::query_as(STATE).fetch_one(db).await?;
     if let Some(stream) = stream
         && has_outbox
-        && let Some(owner) = source(db).await?
+        && let Some(owner) = read_source(db).await?
         && owner.source != stream.source
     {
         return refuse(&format!(

@@ -7,6 +7,9 @@ use crate::event::StreamSpec;
 
 /// Records the stream of the outbox. The first service to do so owns the outbox, and
 /// [`preflight`](crate::db::preflight) refuses others.
+///
+/// [`Runtime`](crate::Runtime) calls this function when it starts. Call it yourself after the
+/// migrations if a separate relay may start before the service does.
 pub async fn write_source(db: &PgPool, stream: &StreamSpec) -> sqlx::Result<()> {
     sqlx::query(WRITE_SOURCE)
         .bind(&stream.name)
@@ -25,7 +28,7 @@ SET stream = excluded.stream, subject_prefix = excluded.subject_prefix
 WHERE outbox_source.source = excluded.source";
 
 /// Reads which stream the outbox in `db` belongs to; `None` until its service has started once.
-pub async fn source(db: &PgPool) -> sqlx::Result<Option<StreamSpec>> {
+pub async fn read_source(db: &PgPool) -> sqlx::Result<Option<StreamSpec>> {
     sqlx::query_as("SELECT stream, subject_prefix, source FROM outbox_source")
         .fetch_optional(db)
         .await

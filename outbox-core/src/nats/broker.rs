@@ -327,6 +327,7 @@ fn servers(url: &str) -> Result<Vec<ServerAddr>, BrokerError> {
 }
 
 /// The credentials in `nats://user:password@host` or `nats://token@host`, which async-nats ignores.
+/// You need them if you build your own `ConnectOptions`. Fails if `url` is not a list of NATS URLs.
 pub fn url_credentials(url: &str) -> Result<Auth, BrokerError> {
     let decode = |text: &str| Some(percent_decode_str(text).decode_utf8_lossy().into_owned());
     let mut auth = Auth::new();

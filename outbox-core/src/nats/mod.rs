@@ -10,7 +10,7 @@ pub(crate) mod subject;
 mod validate;
 pub(crate) mod wire;
 
-pub use self::broker::BrokerError;
+pub use self::broker::{BrokerError, REQUEST_TIMEOUT, url_credentials};
 pub use self::message::StoredMessage;
 pub use self::stream::{Ack, FailureKind, OutboxStream, PublishFailure};
 pub use self::wire::{EVENT_ID, MESSAGE_ID, WireError};

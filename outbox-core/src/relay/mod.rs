@@ -46,7 +46,7 @@ use self::lease::Lease;
 use self::publish::Publisher;
 use self::schedule::PollSchedule;
 use self::store::Claim;
-pub use self::wakeup::Wakeup;
+pub use self::wakeup::{Wakeup, receive_wakeups};
 use crate::config::{ConfigError, RelayConfig};
 use crate::crash_point;
 use crate::db::with_db_timeout;

@@ -73,7 +73,11 @@ pub async fn forward_wakeups(db: PgPool, wakeup: Wakeup, shutdown: CancellationT
     }
 }
 
-/// Wakes the local relay on notifications from [`forward_wakeups`], until `shutdown`.
+/// Wakes the relay of this process when another process commits an event, until `shutdown`.
+///
+/// Run this task beside a relay that has a process of its own, and pass it
+/// [`Outbox::wakeup`](crate::Outbox::wakeup). A service with
+/// [`RelayMode::External`](crate::config::RelayMode::External) sends the notifications.
 ///
 /// `LISTEN` needs a session. If `db` leads to a pooler, it logs that once, and the relay only
 /// polls.

@@ -33,7 +33,7 @@ use futures::future::join_all;
 pub use live::LiveRequest;
 use outbox_core::Broker;
 use outbox_core::admin::{Operator, OperatorError, Queue};
-use outbox_core::internal::timeout_error;
+use outbox_core::db::timeout_error;
 pub use pipeline::{Stage, StageState, pipeline};
 use tokio::time::timeout;
 

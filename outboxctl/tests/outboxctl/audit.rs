@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use outbox_core::internal::write_source;
+use outbox_core::db::write_source;
 use sqlx::ConnectOptions;
 use test_support::outboxctl::Ctl;
 use test_support::rows::insert_events;

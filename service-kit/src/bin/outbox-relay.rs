@@ -6,8 +6,8 @@ use std::process::ExitCode;
 use std::sync::{Arc, OnceLock};
 
 use clap::{Parser, Subcommand};
-use outbox_core::db::{preflight, with_db_timeout};
-use outbox_core::internal::{receive_wakeups, source};
+use outbox_core::db::{preflight, read_source, with_db_timeout};
+use outbox_core::relay::receive_wakeups;
 use outbox_core::{Outbox, Runtime, RuntimeConfig, SetupError, StreamSpec};
 use service_kit::config::{
     BrokerArgs, DatabaseArgs, ProcessArgs, RelayArgs, RelaySetting, RetentionArgs, StreamArgs,
@@ -125,7 +125,7 @@ async fn run(config: Config) -> Result<ExitCode, StartError> {
         with_db_timeout(async {
             preflight(&db, None).await?;
             outbox_core::db::check_migrations(&db, &outbox_core::db::migrations()).await?;
-            match source(&db).await {
+            match read_source(&db).await {
                 // undefined_table
                 Err(sqlx::Error::Database(error)) if error.code().as_deref() == Some("42P01") => {
                     Err(SetupError::NoSource)

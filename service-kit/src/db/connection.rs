@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use outbox_core::BoxError;
-use outbox_core::internal::IS_DIRECT_SESSION;
+use outbox_core::db::IS_DIRECT_SESSION;
 use reqwest::Url;
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions, PgSslMode};
 use sqlx::{AssertSqlSafe, ConnectOptions, PgConnection, PgPool};

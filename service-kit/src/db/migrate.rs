@@ -2,8 +2,8 @@
 
 use std::process::ExitCode;
 
+use outbox_core::db::write_source;
 use outbox_core::db::{check_migrations, preflight, run_migrations, with_db_timeout};
-use outbox_core::internal::write_source;
 use outbox_core::{SetupError, StreamSpec};
 use sqlx::PgPool;
 use sqlx::migrate::Migrator;

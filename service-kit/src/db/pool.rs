@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use futures::FutureExt;
 use outbox_core::Outbox;
-use outbox_core::internal::timeout_error;
+use outbox_core::db::timeout_error;
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{Connection, PgConnection, PgExecutor, PgPool};
 use tokio::time::timeout;

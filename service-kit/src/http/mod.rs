@@ -18,8 +18,8 @@ use std::time::Duration;
 
 use axum::extract::{FromRequestParts, Query};
 use futures::FutureExt;
+use outbox_core::db::timeout_error;
 use outbox_core::db::with_db_timeout;
-use outbox_core::internal::timeout_error;
 use serde::Deserialize;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::task::TaskTracker;

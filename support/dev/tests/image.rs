@@ -26,7 +26,7 @@ async fn cdc_publishes_over_tls_with_a_private_ca() -> Result<()> {
     let (postgres, nats) = tokio::try_join!(Postgres::start_program(), Nats::start())?;
     let outbox = TestOutbox::at(&postgres, &nats).await;
     let db = &outbox.db;
-    outbox_core::internal::write_source(db, &outbox.name).await?;
+    outbox_core::db::write_source(db, &outbox.name).await?;
     // The server creates its key, because it must own the file.
     let openssl = "openssl req -x509 -nodes -subj /CN=postgres -out server.crt -keyout server.key \
                    -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE";

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::Read;
 use std::process::Output;
 
-use outbox_core::internal::write_source;
+use outbox_core::db::write_source;
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use serde_json::Value;
 use sqlx::{ConnectOptions, PgPool};

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use e2e_tests::{Pair, Service};
-use outbox_core::internal::write_source;
+use outbox_core::db::write_source;
 use serde_json::Value;
 use sqlx::{ConnectOptions, Connection, PgConnection};
 use test_support::rows::count;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use async_nats::jetstream::consumer::{FromConsumer, pull};
 use e2e_tests::{Pair, PairBuilder, Service};
 use futures::future::join_all;
-use outbox_core::internal::write_source;
+use outbox_core::db::write_source;
 use sqlx::PgPool;
 use test_support::outboxctl::Ctl;
 use test_support::rows::run;
@@ -220,7 +220,7 @@ async fn an_outbox_of_another_service_is_refused_and_stays_as_it_is() {
         .await;
     }
     assert_eq!(
-        outbox_core::internal::source(&outbox.db)
+        outbox_core::db::read_source(&outbox.db)
             .await
             .unwrap()
             .as_ref(),

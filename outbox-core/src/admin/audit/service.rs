@@ -8,7 +8,7 @@ use time::OffsetDateTime;
 use crate::admin::error::OperatorError;
 use crate::admin::operator::Operator;
 use crate::consumer::registration::subscriptions;
-use crate::db::source::source;
+use crate::db::read_source;
 use crate::db::{Timestamp, interval};
 use crate::event::StreamSpec;
 
@@ -37,7 +37,9 @@ impl<'a> AuditedService<'a> {
             operator,
             db,
             name: operator.service().await?,
-            stream: source(db).await.map_err(|error| operator.context(error))?,
+            stream: read_source(db)
+                .await
+                .map_err(|error| operator.context(error))?,
             subscriptions: subscriptions(db)
                 .await
                 .map_err(|error| operator.context(error))?,

@@ -454,7 +454,7 @@ async fn a_rebuild_leaves_out_an_erased_aggregate() {
     futures::future::join_all([true, false].into_iter().map(async |is_ordered| {
         let (outbox, _, mut inbox) = with_history(Start::Beginning).await;
         publish(&outbox, 2, [1]).await;
-        outbox_core::internal::write_source(&outbox.db, &outbox.name)
+        outbox_core::db::write_source(&outbox.db, &outbox.name)
             .await
             .unwrap();
         let unordered =

@@ -337,7 +337,7 @@ async fn an_event_that_outbox_and_stream_both_lost_stays_an_incident() {
     let missed = "INSERT INTO data_loss_incidents (incident_id, kind, stream, first_sequence, last_sequence, events)
                   SELECT gen_random_uuid(), 'messages_missed', stream, 2, 2, 1 FROM data_loss_incidents";
     run(&outbox.db, missed).await;
-    outbox_core::internal::write_source(&outbox.db, &outbox.name)
+    outbox_core::db::write_source(&outbox.db, &outbox.name)
         .await
         .unwrap();
     let operator = admin::Operator::new(outbox.db.clone(), "DATABASE_URL", "test");
