@@ -11,7 +11,8 @@ use crate::output::{Output, Row};
 
 /// Compare services; exit code 1 if events are lost or doubled.
 ///
-/// It reads DATABASE_URL, PEER_DATABASE_URL and all DATABASE_URL_* variables.
+/// It reads DATABASE_URL, PEER_DATABASE_URL and all DATABASE_URL_* variables. The exit code is
+/// also 1 if nothing was compared because a producer's database is missing.
 #[derive(clap::Args)]
 pub struct AuditArgs {
     /// Base delay of three rechecks, which exclude events in flight.
@@ -54,9 +55,15 @@ impl AuditArgs {
                 output.line("--json prints the rest");
             }
         }
+        let has_compared = audit.checked.values().any(|count| *count > 0);
         if !audit.findings.is_empty() {
             output.problem(counted(audit.findings.len() as i64, "finding"));
-        } else if audit.checked.values().all(|count| *count == 0) {
+        } else if !has_compared && !audit.missing_producers.is_empty() {
+            output.problem(format!(
+                "Nothing was compared. Set PEER_DATABASE_URL or a variable DATABASE_URL_* to the database that publishes {}.",
+                Vec::from_iter(audit.missing_producers).join(", ")
+            ));
+        } else if !has_compared {
             output.warning("Nothing was compared: the services are empty.");
         } else if !audit.notes.is_empty() {
             output.warning("Nothing is wrong in what was compared, but not everything was.");

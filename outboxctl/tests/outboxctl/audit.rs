@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use outbox_core::db::write_source;
+use serde_json::json;
 use sqlx::ConnectOptions;
 use test_support::outboxctl::Ctl;
 use test_support::rows::insert_events;
@@ -10,6 +11,39 @@ use test_support::things::{TestOutbox, WAIT_TIMEOUT, drain};
 use test_support::{Nats, eventually};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
+
+#[tokio::test]
+async fn an_audit_of_a_consumer_fails_without_the_database_of_its_producer() {
+    let producer = TestOutbox::new().await;
+    let producer_url = Ctl::of(&producer).await.url();
+    let stream = &producer.name.name;
+    for has_own_stream in [false, true] {
+        let consumer = TestOutbox::new().await;
+        if has_own_stream {
+            write_source(&consumer.db, &consumer.name).await.unwrap();
+        }
+        sqlx::query("INSERT INTO inbox_subscriptions (consumer, stream) VALUES ('email', $1)")
+            .bind(stream)
+            .execute(&consumer.db)
+            .await
+            .unwrap();
+        let ctl = Ctl::new(&consumer.db, Nats::shared().await.unwrap().url());
+
+        let text = ctl.run(&["audit"]).await;
+        assert_eq!(text.code, 1, "{text:?}");
+        assert!(
+            text.out
+                .contains("Nothing was compared. Set PEER_DATABASE_URL"),
+            "{text:?}"
+        );
+        let output = ctl.run(&["audit", "--json"]).await;
+        assert_eq!(output.code, 1, "{output:?}");
+        assert_eq!(output.json()["missing_producers"], json!([stream]));
+
+        let audit = ctl.with_peer(&producer_url).json(&["audit"]).await;
+        assert_eq!(audit["missing_producers"], json!([]));
+    }
+}
 
 #[tokio::test]
 #[ignore = "long drill"]

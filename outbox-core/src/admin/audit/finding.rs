@@ -58,6 +58,8 @@ pub struct Audit {
     pub checked: BTreeMap<String, i64>,
     /// What it could not compare, and why.
     pub notes: BTreeSet<String>,
+    /// The streams that a service consumes, but whose producer's database was not given.
+    pub missing_producers: BTreeSet<String>,
     /// What is wrong.
     pub findings: Vec<Finding>,
 }

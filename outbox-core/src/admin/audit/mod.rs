@@ -103,6 +103,7 @@ async fn check(
                 .iter()
                 .filter(|(_, stream)| !is_published(stream))
             {
+                audit.missing_producers.insert(stream.clone());
                 audit.note(format!(
                     "{durable} consumes {stream} and is not compared: name the database of its producer"
                 ));
