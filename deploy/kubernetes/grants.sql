@@ -34,6 +34,6 @@ GRANT INSERT, UPDATE ON operator_actions, processed_events, inbox_sequences, par
     outbox_sequences, data_loss_incidents TO :"operate";
 GRANT UPDATE ON outbox_deliveries, recovered_events TO :"operate";
 GRANT DELETE ON outbox_deliveries, outbox_events, recovered_events, parked_events, dead_letters TO :"operate";
--- For erase, rebuild and discarded timeouts. A rebuild also needs DELETE on the tables of its projection.
+-- For erase, rebuild and discarded or cancelled timeouts. A rebuild also needs DELETE on the tables of its projection.
 GRANT DELETE ON inbox_timeouts, processed_events, inbox_sequences, inbox_rebuilds TO :"operate";
 GRANT INSERT ON inbox_rebuilds TO :"operate";

@@ -8,7 +8,7 @@ use outbox_core::admin::Queue;
 
 use crate::commands::{
     audit, erase, inbox, incidents, list, purge, rebuild, release, replay, republish, requeue,
-    serve, show, status,
+    serve, show, status, timeouts,
 };
 use crate::connection::ConnectionArgs;
 use crate::error::Error;
@@ -65,6 +65,9 @@ enum ServiceCommand {
     /// Inspect, retry or discard parked events.
     #[command(subcommand)]
     Parked(inbox::InboxCommand),
+    /// List or cancel scheduled timeouts.
+    #[command(subcommand)]
+    Timeouts(timeouts::TimeoutsCommand),
     Audit(audit::AuditArgs),
     Republish(republish::RepublishArgs),
     /// List or resolve data-loss incidents.
@@ -106,6 +109,7 @@ async fn dispatch(command: ServiceCommand, connection: &ConnectionArgs) -> Resul
             .boxed(),
         ServiceCommand::DeadLetters(command) => command.run(operator, Queue::DeadLetters).boxed(),
         ServiceCommand::Parked(command) => command.run(operator, Queue::Parked).boxed(),
+        ServiceCommand::Timeouts(command) => command.run(operator).boxed(),
         ServiceCommand::Audit(args) => args.run(connection.all_databases()?, broker).boxed(),
         ServiceCommand::Republish(args) => args.run(operator, peer.as_ref(), broker).boxed(),
         ServiceCommand::Incidents(command) => command.run(operator).boxed(),

@@ -25,6 +25,7 @@ mod selection;
 mod status;
 mod stream_messages;
 mod stream_status;
+mod timeouts;
 
 pub use action::{RecordedAction, actions};
 pub use audit::{Audit, Finding, FindingKind, audit};
@@ -50,6 +51,9 @@ pub use status::{
 };
 pub use stream_messages::message_of;
 pub use stream_status::{ConsumerStatus, StreamStatus, consumer_status, stream_status};
+pub use timeouts::{
+    CancelledTimeouts, ScheduledTimeout, TimeoutFilter, cancel_timeouts, scheduled_timeouts,
+};
 
 pub use crate::recovery::incidents::IncidentKind;
 pub use crate::telemetry::gauges::OldTransaction;

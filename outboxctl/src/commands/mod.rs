@@ -16,3 +16,4 @@ pub mod requeue;
 pub mod serve;
 pub mod show;
 pub mod status;
+pub mod timeouts;

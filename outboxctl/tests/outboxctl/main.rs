@@ -10,6 +10,7 @@ mod repair;
 mod replay;
 mod status;
 mod subscriptions;
+mod timeouts;
 mod ui_backlog;
 mod ui_changes;
 mod ui_escaping;

@@ -85,7 +85,7 @@ const DENIED: [(&str, &str); 10] = [
 ];
 
 /// Each kind of outboxctl's statements.
-const OPERATE: [&str; 18] = [
+const OPERATE: [&str; 19] = [
     "status",
     "audit",
     "incidents list",
@@ -100,6 +100,7 @@ const OPERATE: [&str; 18] = [
     "dead-letters discard --type SampleTaken --yes",
     "parked retry --all --yes",
     "parked discard --all --yes",
+    "timeouts cancel --type Reminder --yes",
     "incidents resolve outbox_rolled_back --yes",
     "republish --yes",
     "erase parcel unknown --yes",

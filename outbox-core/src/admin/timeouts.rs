@@ -1,0 +1,133 @@
+//! Lists and cancels the timeouts that a service has scheduled.
+//!
+//! When the service takes a due timeout, the timeout becomes a parked event of the subscription
+//! `timeouts`. From then on, [`resolve`](super::resolve()) retries or discards it, and this module
+//! leaves it alone.
+
+use serde::Serialize;
+use serde_json::json;
+use sqlx::postgres::PgArguments;
+use sqlx::query::QueryAs;
+use sqlx::{FromRow, Postgres};
+use uuid::Uuid;
+
+use super::action::record;
+use super::error::OperatorError;
+use super::operator::{DryRun, Operator};
+
+/// A timeout that no instance of the service has taken yet.
+#[derive(Debug, Clone, Serialize, FromRow)]
+#[allow(missing_docs)]
+pub struct ScheduledTimeout {
+    pub event_id: Uuid,
+    pub event_type: String,
+    pub event_version: Option<i64>,
+    pub aggregate_type: Option<String>,
+    /// The key under which the service scheduled the timeout.
+    pub aggregate_id: String,
+    pub due_at: String,
+}
+
+/// A timeout must match every field that is set.
+#[derive(Debug, Clone, Default, Serialize)]
+pub struct TimeoutFilter {
+    /// The timeouts with these ids.
+    pub ids: Option<Vec<Uuid>>,
+    /// The timeouts of the aggregate `type/key`, or of all aggregates with this key.
+    pub aggregate: Option<String>,
+    /// The timeouts of this type.
+    pub event_type: Option<String>,
+}
+
+impl TimeoutFilter {
+    /// `sql` with this filter as $1 to $3.
+    fn query(&self, sql: &'static str) -> QueryAs<'_, Postgres, ScheduledTimeout, PgArguments> {
+        sqlx::query_as(sql)
+            .bind(&self.ids)
+            .bind(&self.aggregate)
+            .bind(&self.event_type)
+    }
+}
+
+/// The result of [`cancel_timeouts`].
+#[derive(Debug, Clone, Serialize)]
+pub struct CancelledTimeouts {
+    /// The timeouts that were cancelled, or would be.
+    pub cancelled: Vec<ScheduledTimeout>,
+    /// The selected ids that no scheduled timeout has.
+    pub unknown: Vec<Uuid>,
+}
+
+/// Lists at most `limit` matching timeouts. The timeout that is due first comes first.
+pub async fn scheduled_timeouts(
+    operator: &Operator,
+    filter: &TimeoutFilter,
+    limit: Option<i64>,
+) -> Result<Vec<ScheduledTimeout>, OperatorError> {
+    Ok(filter
+        .query(LIST)
+        .bind(limit)
+        .fetch_all(&operator.db)
+        .await?)
+}
+
+/// Cancels the matching timeouts, so that their handlers never run.
+///
+/// The audit log records the timeouts without their payloads, because an operator often cancels a
+/// timeout in order to erase personal data.
+pub async fn cancel_timeouts(
+    operator: &Operator,
+    filter: &TimeoutFilter,
+    dry_run: DryRun,
+) -> Result<CancelledTimeouts, OperatorError> {
+    let cancelled = match dry_run {
+        DryRun::Yes => scheduled_timeouts(operator, filter, None).await?,
+        DryRun::No => delete_and_record(operator, filter).await?,
+    };
+    let mut unknown = filter.ids.clone().unwrap_or_default();
+    unknown.retain(|id| cancelled.iter().all(|timeout| timeout.event_id != *id));
+    Ok(CancelledTimeouts { cancelled, unknown })
+}
+
+async fn delete_and_record(
+    operator: &Operator,
+    filter: &TimeoutFilter,
+) -> sqlx::Result<Vec<ScheduledTimeout>> {
+    let mut tx = operator.db.begin().await?;
+    let deleted = filter.query(DELETE).fetch_all(&mut *tx).await?;
+    if !deleted.is_empty() {
+        let details = json!({"request": filter, "timeouts": deleted});
+        record(operator, &mut tx, "timeouts cancel", deleted.len(), details).await?;
+    }
+    tx.commit().await?;
+    Ok(deleted)
+}
+
+/// The columns of a [`ScheduledTimeout`].
+macro_rules! columns {
+    () => {
+        " event_id, event_type, (headers ->> 'ce-dataschemaversion')::bigint AS event_version,
+          headers ->> 'ce-aggregatetype' AS aggregate_type, key AS aggregate_id, to_json(due_at) #>> '{}' AS due_at "
+    };
+}
+
+/// The service clears `payload` when it takes a timeout. If a cancellation races with that update,
+/// PostgreSQL checks this condition again on the updated row, so only one of the two wins.
+macro_rules! matching_timeouts {
+    () => {
+        " FROM inbox_timeouts
+          WHERE payload IS NOT NULL AND NOT is_started
+            AND ($1::uuid[] IS NULL OR event_id = ANY ($1))
+            AND ($2::text IS NULL OR $2 IN (key, (headers ->> 'ce-aggregatetype') || '/' || key))
+            AND ($3::text IS NULL OR event_type = $3) "
+    };
+}
+
+const LIST: &str = concat!(
+    "SELECT",
+    columns!(),
+    matching_timeouts!(),
+    "ORDER BY inbox_timeouts.due_at, event_id LIMIT $4"
+);
+
+const DELETE: &str = concat!("DELETE", matching_timeouts!(), "RETURNING", columns!());

@@ -1,0 +1,114 @@
+//! outboxctl timeouts.
+
+use std::time::Duration;
+
+use outbox_core::config::ConsumerConfig;
+use outbox_core::timeouts::{Dispatcher, schedule};
+use outbox_core::{DomainEvent, Handler, HandlerError, Handlers, Outbox, Received, Transaction};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use test_support::outboxctl::{Ctl, published_outbox};
+use test_support::things::context;
+
+#[derive(Serialize, Deserialize)]
+struct Reminder {
+    email: String,
+}
+
+impl DomainEvent for Reminder {
+    const AGGREGATE: &'static str = "booking";
+    const TYPE: &'static str = "Reminder";
+}
+
+struct Reject;
+
+impl Handler<Reminder> for Reject {
+    async fn handle(
+        &self,
+        _: &mut Transaction,
+        _: &Received<Reminder>,
+    ) -> Result<(), HandlerError> {
+        Err(HandlerError::Reject("no such mailbox".into()))
+    }
+}
+
+/// Returns the id of the timeout.
+async fn schedule_reminder(ctl: &Ctl, key: &str, days: u64) -> String {
+    let mut tx = Outbox::new(ctl.db.clone()).begin(&context()).await.unwrap();
+    let reminder = Reminder {
+        email: "ada@example.com".into(),
+    };
+    schedule(&mut tx, key, Duration::from_hours(24 * days), &reminder)
+        .await
+        .unwrap();
+    tx.commit().await.unwrap();
+    let listed = ctl.json(&["timeouts", "list", "--aggregate", key]).await;
+    listed[0]["event_id"].as_str().unwrap().to_owned()
+}
+
+fn keys(timeouts: &Value) -> Vec<&str> {
+    let timeouts = timeouts.as_array().unwrap().iter();
+    timeouts
+        .map(|timeout| timeout["aggregate_id"].as_str().unwrap())
+        .collect()
+}
+
+#[tokio::test]
+async fn timeouts_are_listed_by_due_time_and_only_the_selected_ones_are_cancelled() {
+    let (_outbox, ctl) = published_outbox(0).await;
+    let id = schedule_reminder(&ctl, "42", 150).await;
+    schedule_reminder(&ctl, "43", 1).await;
+    for (filter, expected) in [
+        (&[][..], &["43", "42"][..]),
+        (&["--limit", "1"], &["43"]),
+        (&[&id], &["42"]),
+        (&["--aggregate", "booking/42"], &["42"]),
+        (&["--aggregate", "room/42"], &[]),
+        (&["--type", "Reminder"], &["43", "42"]),
+        (&["--type", "Other"], &[]),
+    ] {
+        let listed = ctl.json(&[&["timeouts", "list"], filter].concat()).await;
+        assert_eq!(keys(&listed), expected, "{filter:?}");
+    }
+    let text = ctl.run(&["timeouts", "list"]).await.out;
+    assert!(
+        text.contains(&id) && text.contains("Reminder, version 1, of booking/42"),
+        "{text}"
+    );
+
+    assert_eq!(ctl.run(&["timeouts", "cancel", "--yes"]).await.code, 2);
+    let (dry, applied) = ctl
+        .dry_run_then_apply(&["timeouts", "cancel", "--aggregate", "booking/42"])
+        .await;
+    assert_eq!(dry["result"], applied["result"]);
+    assert_eq!(keys(&applied["result"]["cancelled"]), ["42"]);
+    assert_eq!(keys(&ctl.json(&["timeouts", "list"]).await), ["43"]);
+
+    let [(operator, command, count, _, details)] = &ctl.actions().await[..] else {
+        panic!("the audit log must have one action");
+    };
+    assert_eq!(
+        (&**operator, &**command, *count),
+        ("alice", "timeouts cancel", 1)
+    );
+    assert_eq!(details["timeouts"][0]["event_id"], id);
+    assert!(!details.to_string().contains("payload"), "{details}");
+}
+
+#[tokio::test]
+async fn a_timeout_that_the_service_has_taken_is_not_cancelled() {
+    let (_outbox, ctl) = published_outbox(0).await;
+    let id = schedule_reminder(&ctl, "42", 0).await;
+    let handlers = Handlers::new().on(Reject);
+    let outbox = Outbox::new(ctl.db.clone());
+    let dispatcher = Dispatcher::new(outbox, handlers, ConsumerConfig::default()).unwrap();
+    assert_eq!(dispatcher.run_once().await.unwrap(), 1);
+
+    assert_eq!(ctl.json(&["timeouts", "list"]).await, json!([]));
+    let output = ctl.run(&["timeouts", "cancel", &id, "--yes"]).await;
+    assert!(
+        output.code == 1 && output.out.contains("no scheduled timeout has the id"),
+        "{output:?}"
+    );
+    assert_eq!(ctl.json(&["dead-letters", "list"]).await[0]["event_id"], id);
+}
