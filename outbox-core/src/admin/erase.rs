@@ -215,7 +215,7 @@ async fn ensure_finished(service: &Operator, target: &Target<'_>) -> Result<(), 
         return Ok(());
     }
     Err(OperatorError::Refused(format!(
-        "{} has not finished with this aggregate ({}): wait, or retry or discard these events first",
+        "{} has not finished with this aggregate: {}",
         service.setting,
         unfinished.join("; ")
     )))
@@ -277,11 +277,12 @@ WHERE command = 'erase' AND details -> 'target' @> jsonb_build_object('source', 
 
 /// A timeout that is due has its headers in one of the two queues.
 const UNFINISHED: &str = concat!(
-    "SELECT format('%s is parked in %s', event_type, consumer) FROM parked_events WHERE",
+    "SELECT format('%s is parked in %s (wait, or retry or discard the event)', event_type, consumer) FROM parked_events WHERE",
     of_aggregate!(),
-    "UNION SELECT format('%s is a dead letter in %s', event_type, consumer) FROM dead_letters WHERE",
+    "UNION SELECT format('%s is a dead letter in %s (retry or discard the event)', event_type, consumer) FROM dead_letters WHERE",
     of_aggregate!(),
-    "UNION SELECT format('the timeout %s is due at %s', event_type, date_trunc('second', due_at))
+    "UNION SELECT format('the timeout %s is due at %s (wait, or run `outboxctl timeouts cancel %s` on that database)',
+                         event_type, date_trunc('second', due_at), event_id)
      FROM inbox_timeouts WHERE key = $3 AND headers ->> 'ce-aggregatetype' = $2
      ORDER BY 1"
 );

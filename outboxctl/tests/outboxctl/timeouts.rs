@@ -112,3 +112,21 @@ async fn a_timeout_that_the_service_has_taken_is_not_cancelled() {
     );
     assert_eq!(ctl.json(&["dead-letters", "list"]).await[0]["event_id"], id);
 }
+
+#[tokio::test]
+async fn erase_names_the_command_that_cancels_the_timeout_in_its_way() {
+    let (_outbox, ctl) = published_outbox(0).await;
+    let id = schedule_reminder(&ctl, "42", 150).await;
+    let erase = ["erase", "booking", "42", "--yes"];
+    let refused = ctl.run(&erase).await;
+    assert!(
+        refused.code == 1
+            && refused.err.contains("the timeout Reminder is due at")
+            && refused
+                .err
+                .contains(&format!("outboxctl timeouts cancel {id}")),
+        "{refused:?}"
+    );
+    ctl.json(&["timeouts", "cancel", &id, "--yes"]).await;
+    ctl.json(&erase).await;
+}
