@@ -71,6 +71,33 @@ impl TestInbox {
     }
 }
 
+/// Makes the scheduled [timeout](crate::timeouts) of type `E` with this key due now, so that a test
+/// need not wait for a reminder that is due in five months.
+///
+/// Then call [`Dispatcher::run_once`](crate::timeouts::Dispatcher::run_once) to run the handler. A
+/// running service finds the timeout by itself within ten seconds.
+///
+/// Fails if no such timeout is scheduled, for example because it was cancelled.
+pub async fn make_timeout_due<E: DomainEvent>(
+    db: &PgPool,
+    key: impl ToString,
+) -> anyhow::Result<()> {
+    let key = key.to_string();
+    let updated = sqlx::query(
+        "UPDATE inbox_timeouts SET due_at = now() WHERE event_type = $1 AND key = $2 AND payload IS NOT NULL",
+    )
+    .bind(E::TYPE)
+    .bind(&key)
+    .execute(db)
+    .await?;
+    anyhow::ensure!(
+        updated.rows_affected() > 0,
+        "no timeout {} is scheduled for the key {key}",
+        E::TYPE
+    );
+    Ok(())
+}
+
 /// `event` as number `sequence` of the aggregate `key`, from the source `/test`. Its id follows
 /// from type, key and sequence.
 pub fn envelope<E: DomainEvent + Serialize>(

@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use outbox_core::config::RetentionConfig;
 use outbox_core::internal::Retention;
+use outbox_core::testing::make_timeout_due;
 use outbox_core::timeouts::{Dispatcher, cancel, schedule};
-use outbox_core::{CallLimits, Outbox, Outcome, admin};
+use outbox_core::{CallLimits, DomainEvent, Outbox, Outcome, admin};
+use serde::Serialize;
 use serde_json::json;
 use test_support::things::{ThingHappened, WAIT_TIMEOUT, context};
 use test_support::{await_rows, eventually};
@@ -302,4 +304,41 @@ async fn a_call_that_outlasts_the_lease_is_not_repeated_by_another_instance() {
     inbox.await_effects(&["1"]).await;
     futures::future::join_all(instances.into_iter().map(Running::stop)).await;
     assert_eq!(inbox.calls(), 1);
+}
+
+async fn schedule_in_five_months(
+    inbox: &Inbox,
+    key: &str,
+    message: &(impl DomainEvent + Serialize),
+) {
+    let outbox = Outbox::new(inbox.db.clone());
+    let mut tx = outbox.begin(&context()).await.unwrap();
+    let delay = Duration::from_hours(150 * 24);
+    schedule(&mut tx, key, delay, message).await.unwrap();
+    tx.commit().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_test_can_make_one_timeout_due() {
+    let inbox = Inbox::new().await;
+    let [due, later] = [1, 2].map(|key| Uuid::from_u128(key).to_string());
+    for key in [&due, &later] {
+        schedule_in_five_months(&inbox, key, &ThingHappened(json!("apply"))).await;
+    }
+    let dispatcher = dispatcher(&inbox);
+    assert_eq!(dispatcher.run_once().await.unwrap(), 0);
+
+    make_timeout_due::<ThingHappened>(&inbox.db, &due)
+        .await
+        .unwrap();
+    assert_eq!(dispatcher.run_once().await.unwrap(), 1);
+    await_rows(&inbox.db, "SELECT aggregate_id FROM effects", &[&due]).await;
+
+    let error = make_timeout_due::<ThingHappened>(&inbox.db, &due)
+        .await
+        .unwrap_err();
+    assert_eq!(
+        error.to_string(),
+        format!("no timeout ThingHappened is scheduled for the key {due}")
+    );
 }
