@@ -7,8 +7,11 @@ use outbox_core::config::RetentionConfig;
 use outbox_core::internal::Retention;
 use outbox_core::testing::make_timeout_due;
 use outbox_core::timeouts::{Dispatcher, cancel, schedule};
-use outbox_core::{CallLimits, DomainEvent, Outbox, Outcome, admin};
-use serde::Serialize;
+use outbox_core::{
+    CallLimits, DomainEvent, Handler, HandlerError, Handlers, Outbox, Outcome, Received,
+    Transaction, admin,
+};
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 use test_support::things::{ThingHappened, WAIT_TIMEOUT, context};
 use test_support::{await_rows, eventually};
@@ -341,4 +344,69 @@ async fn a_test_can_make_one_timeout_due() {
         error.to_string(),
         format!("no timeout ThingHappened is scheduled for the key {due}")
     );
+}
+
+/// `Fields` is the payload as one release declares it.
+#[derive(Serialize, Deserialize)]
+struct Reminder<Fields, const VERSION: u32>(Fields);
+
+impl<Fields, const VERSION: u32> DomainEvent for Reminder<Fields, VERSION> {
+    const AGGREGATE: &'static str = "booking";
+    const TYPE: &'static str = "Reminder";
+    const VERSION: u32 = VERSION;
+}
+
+#[derive(Deserialize)]
+struct WithLanguage {
+    #[serde(rename = "language")]
+    _language: String,
+}
+
+struct Remind;
+
+impl<E: Sync> Handler<E> for Remind {
+    async fn handle(&self, _: &mut Transaction, _: &Received<E>) -> Result<(), HandlerError> {
+        Ok(())
+    }
+}
+
+/// Runs the due timeouts in a release whose only handler reads `E`.
+async fn run_release<E>(inbox: &Inbox) -> usize
+where
+    E: DomainEvent + serde::de::DeserializeOwned + Send + Sync + 'static,
+{
+    let outbox = Outbox::new(inbox.db.clone());
+    let dispatcher = Dispatcher::new(outbox, Handlers::new().on::<E>(Remind), quick(|_| ()));
+    dispatcher.unwrap().run_once().await.unwrap()
+}
+
+/// The rules of "Change a timeout's payload" in docs/handlers.md.
+#[tokio::test]
+async fn a_timeout_waits_for_a_handler_of_its_version_and_an_unreadable_one_is_a_dead_letter() {
+    type Version1 = Reminder<serde_json::Value, 1>;
+    type Version2 = Reminder<serde_json::Value, 2>;
+    let inbox = Inbox::new().await;
+    let stored: Version1 = Reminder(json!({"email": "ada@example.com"}));
+
+    schedule_in_five_months(&inbox, "old version", &stored).await;
+    make_timeout_due::<Version1>(&inbox.db, "old version")
+        .await
+        .unwrap();
+    assert_eq!(run_release::<Version2>(&inbox).await, 0);
+    assert_eq!(run_release::<Version1>(&inbox).await, 1);
+    assert!(inbox.dead_letters().await.is_empty());
+
+    schedule_in_five_months(&inbox, "cancelled", &stored).await;
+    let outbox = Outbox::new(inbox.db.clone());
+    let mut tx = outbox.begin(&context()).await.unwrap();
+    assert!(cancel::<Version2>(&mut tx, "cancelled").await.unwrap());
+    tx.commit().await.unwrap();
+
+    schedule_in_five_months(&inbox, "new field", &stored).await;
+    make_timeout_due::<Version1>(&inbox.db, "new field")
+        .await
+        .unwrap();
+    assert_eq!(run_release::<Reminder<WithLanguage, 1>>(&inbox).await, 1);
+    let reasons = "SELECT reason LIKE '%missing field `language`%' FROM dead_letters";
+    await_rows(&inbox.db, reasons, &["t"]).await;
 }
