@@ -294,6 +294,7 @@ const RECORD: &str = r#"
 
 /// Deletes the parked copies of these events, and makes their parked successors due. The caller has
 /// locked their aggregates.
+#[cfg(feature = "admin")]
 pub async fn unpark(
     tx: &mut PgConnection,
     consumer: &str,

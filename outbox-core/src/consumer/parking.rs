@@ -6,7 +6,7 @@ use std::time::Duration;
 use sqlx::postgres::PgArguments;
 use sqlx::query::Query;
 use sqlx::types::Json;
-use sqlx::{PgConnection, PgExecutor, Postgres, Row};
+use sqlx::{PgConnection, PgExecutor, Postgres};
 use uuid::Uuid;
 
 use super::inbox::{self, InFlight, Outcome, ParkedState, State, Verdict};
@@ -178,11 +178,14 @@ const SET_LAST_SEQUENCE: &str = "
     WHERE stored.last_sequence < $5";
 
 /// Returns true if an earlier event of the aggregate is parked or a dead letter.
+#[cfg(feature = "admin")]
 pub async fn has_earlier_event(
     tx: &mut PgConnection,
     consumer: &str,
     event: &Envelope,
 ) -> sqlx::Result<bool> {
+    use sqlx::Row;
+
     aggregate_query(HAS_EARLIER_EVENT, consumer, event)
         .bind(event.sequence)
         .fetch_one(tx)
@@ -190,6 +193,7 @@ pub async fn has_earlier_event(
         .try_get(0)
 }
 
+#[cfg(feature = "admin")]
 const HAS_EARLIER_EVENT: &str = "
     SELECT EXISTS (
         SELECT FROM parked_events

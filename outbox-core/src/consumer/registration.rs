@@ -115,6 +115,7 @@ const HEARTBEAT: &str = "
 const EXPIRE: &str = "DELETE FROM inbox_subscriptions WHERE heartbeat_at < now() - interval '1 minute' RETURNING consumer, handlers";
 
 /// Reads what the service consumes: the names of its durable consumers, each with its stream.
+#[cfg(feature = "admin")]
 pub(crate) async fn subscriptions(db: &PgPool) -> sqlx::Result<Vec<(String, String)>> {
     let sql = "SELECT DISTINCT consumer, stream FROM inbox_subscriptions ORDER BY consumer, stream";
     sqlx::query_as(sql).fetch_all(db).await

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use outbox_core::cdc::WalConfig;
-use outbox_core::config::{Backoff, ConsumerConfig, RelayConfig, RetentionConfig, StreamConfig};
+use outbox_core::config::{
+    Backoff, ConsumerConfig, RelayConfig, RelayMode, RetentionConfig, StreamConfig,
+};
 
-use crate::db::connection::ConnectionSettings;
 use crate::start::StartError;
 use crate::value::duration;
 
@@ -67,30 +67,44 @@ pub struct RelayArgs {
 }
 
 impl RelayArgs {
-    /// The library's form of `mode`. Fails if `cdc` has no usable `REPLICATION_URL`.
-    pub fn mode(&self, mode: RelaySetting) -> Result<outbox_core::config::RelayMode, StartError> {
-        const URL: &str = "REPLICATION_URL";
-        match (mode, &self.replication_url) {
-            (RelaySetting::Embedded, _) => Ok(outbox_core::config::RelayMode::Polling),
-            (RelaySetting::Off, _) => Ok(outbox_core::config::RelayMode::External),
-            (RelaySetting::Cdc, None) => {
-                Err(StartError::setting(URL, "is missing; RELAY=cdc needs it"))
-            }
-            (RelaySetting::Cdc, Some(url)) => {
-                let settings = ConnectionSettings::new(URL, url, "outbox-relay")?;
-                if settings.options().get_application_name() != Some("outbox-relay") {
-                    return Err(StartError::setting(
-                        URL,
-                        "application_name must be outbox-relay",
-                    ));
-                }
-                let mut wal = WalConfig::new(settings.options().clone());
-                let replication = wal.replication.clone();
-                settings.watch(move |options| drop(replication.send_replace(options)));
-                wal.fallback_delay = self.cdc_fallback_delay;
-                Ok(outbox_core::config::RelayMode::Cdc(Box::new(wal)))
-            }
+    /// The library's form of `mode`. Fails for `cdc` if the program was built without the feature
+    /// `cdc`, or if `REPLICATION_URL` cannot be used.
+    pub fn mode(&self, mode: RelaySetting) -> Result<RelayMode, StartError> {
+        match mode {
+            RelaySetting::Embedded => Ok(RelayMode::Polling),
+            RelaySetting::Off => Ok(RelayMode::External),
+            #[cfg(feature = "cdc")]
+            RelaySetting::Cdc => self.cdc_mode(),
+            #[cfg(not(feature = "cdc"))]
+            RelaySetting::Cdc => Err(StartError::setting(
+                "RELAY",
+                "this program was built without CDC: enable the feature `cdc` of service-kit, or set RELAY=embedded",
+            )),
         }
+    }
+
+    #[cfg(feature = "cdc")]
+    fn cdc_mode(&self) -> Result<RelayMode, StartError> {
+        use outbox_core::cdc::WalConfig;
+
+        use crate::db::connection::ConnectionSettings;
+
+        const URL: &str = "REPLICATION_URL";
+        let Some(url) = &self.replication_url else {
+            return Err(StartError::setting(URL, "is missing; RELAY=cdc needs it"));
+        };
+        let settings = ConnectionSettings::new(URL, url, "outbox-relay")?;
+        if settings.options().get_application_name() != Some("outbox-relay") {
+            return Err(StartError::setting(
+                URL,
+                "application_name must be outbox-relay",
+            ));
+        }
+        let mut wal = WalConfig::new(settings.options().clone());
+        let replication = wal.replication.clone();
+        settings.watch(move |options| drop(replication.send_replace(options)));
+        wal.fallback_delay = self.cdc_fallback_delay;
+        Ok(RelayMode::Cdc(Box::new(wal)))
     }
 
     /// The relay's settings.

@@ -46,3 +46,19 @@ async fn only_tests_enable_crash_points() {
         crates("--workspace --edges=no-dev --features=test-support/crash-points").await
     ));
 }
+
+#[tokio::test]
+async fn a_service_gets_admin_and_cdc_only_if_it_asks_for_them() {
+    let features = async |selection: &str| {
+        let crates = crates(&format!("{selection} --edges=no-dev")).await;
+        let library = crates.iter().find(|line| line.starts_with("outbox-core "));
+        let (_, features) = library.unwrap().rsplit_once(')').unwrap();
+        features.trim().to_owned()
+    };
+    assert_eq!(features("--package=template-service").await, "");
+    assert_eq!(
+        features("--package=service-kit --features=cdc").await,
+        "cdc"
+    );
+    assert_eq!(features("--package=outboxctl").await, "admin");
+}
