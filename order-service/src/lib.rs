@@ -27,22 +27,28 @@ use crate::repair::OrderRepairer;
 /// Also the durable consumer's name. Never change it: every retained event would be applied again.
 pub const SERVICE: &str = "order-service";
 
-/// Runs the service or a subcommand. Fails on invalid settings.
-pub async fn run(config: Config) -> Result<ExitCode, StartError> {
+/// Runs the program: the service, or a command such as `migrate`.
+pub fn run() -> ExitCode {
+    Service::new(SERVICE, env!("CARGO_PKG_VERSION"))
+        .with_migrations(sqlx::migrate!("../migrations/order-service"))
+        .with_stream(events::stream())
+        .run(start)
+}
+
+/// Adds the parts that may depend on the settings, and serves. `migrate` and `health` do not come here.
+async fn start(service: Service, config: Config) -> Result<ExitCode, StartError> {
     let has_group_commit = config.group_commit == Switch::On;
     let handlers = if has_group_commit {
         handler::handlers_with(BatchedPayments)
     } else {
         handler::handlers()
     };
-    Service::new(SERVICE, env!("CARGO_PKG_VERSION"), config.service)
-        .with_migrations(sqlx::migrate!("../migrations/order-service"))
-        .with_stream(events::stream())
+    service
         .with_consumer(Subscription::new(handler::stream(), SERVICE), |_| handlers)
         .with_repairer(OrderRepairer)
         .with_retention(idempotency::old_keys(config.idempotency_retention))
         .with_routes(move |state| http::routes(state, has_group_commit))
         .with_readiness_probe(|state| commands::probe(state.outbox))
-        .run()
+        .serve(config.service)
         .await
 }

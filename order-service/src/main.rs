@@ -3,8 +3,5 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    service_kit::run_program(
-        order_service::SERVICE,
-        order_service::run(service_kit::config::read()),
-    )
+    order_service::run()
 }

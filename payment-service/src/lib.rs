@@ -42,15 +42,16 @@ use crate::settlement::{CheckPayment, Settlement};
 /// Also the durable consumer's name. Never change it: every retained event would be applied again.
 pub const SERVICE: &str = "payment-service";
 
-/// Runs the service or a subcommand. Fails on invalid settings.
-pub async fn run(config: Config) -> Result<ExitCode, StartError> {
-    let service = Service::new(SERVICE, env!("CARGO_PKG_VERSION"), config.service.clone())
+/// Runs the program: the service, or a command such as `migrate`.
+pub fn run() -> ExitCode {
+    Service::new(SERVICE, env!("CARGO_PKG_VERSION"))
         .with_migrations(sqlx::migrate!("../migrations/payment-service"))
-        .with_stream(events::stream());
-    // `migrate` and `health` need no gateway.
-    if config.service.command.is_some() {
-        return service.run().await;
-    }
+        .with_stream(events::stream())
+        .run(start)
+}
+
+/// Adds the parts that may depend on the settings, and serves. `migrate` and `health` do not come here.
+async fn start(service: Service, config: Config) -> Result<ExitCode, StartError> {
     let gateway_config = config.gateway()?;
     let gateway = gateway::connect(&gateway_config)?;
     if let Some(Command::Audit(options)) = &config.command {
@@ -97,7 +98,7 @@ pub async fn run(config: Config) -> Result<ExitCode, StartError> {
         .with_readiness_probe(|state| async move {
             Ok(store::find(&state.db, uuid::Uuid::nil()).await.map(drop)?)
         })
-        .run()
+        .serve(config.service)
         .await
 }
 

@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 use std::sync::Arc;
 
+use clap::Parser;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use outbox_core::config::Table;
@@ -17,7 +18,7 @@ use sqlx::migrate::Migrator;
 use tokio_util::sync::CancellationToken;
 use utoipa_axum::router::OpenApiRouter;
 
-use crate::config::{Command, ServiceConfig, Switch};
+use crate::config::{self, Invocation, MigrateArgs, ServiceConfig, Switch};
 use crate::db::migrate::{migrate, migrate_command};
 use crate::db::pool::Pools;
 use crate::db::shrink::shrink_loop;
@@ -30,7 +31,7 @@ use crate::http::middleware::with_middleware;
 use crate::http::openapi::with_openapi;
 use crate::http::probe::probe_loop;
 use crate::http::server::bind;
-use crate::start::StartError;
+use crate::start::{StartError, run_program};
 use crate::supervisor::{Supervisor, retry_setup};
 use crate::telemetry;
 use crate::telemetry::metrics::{Metric, describe};
@@ -60,7 +61,6 @@ type Probe = Box<dyn Fn(AppState) -> BoxFuture<'static, Result<(), BoxError>> + 
 pub struct Service {
     name: &'static str,
     version: &'static str,
-    config: ServiceConfig,
     migrations: Migrator,
     stream: Option<StreamSpec>,
     consumers: Vec<(Subscription, Factory<Handlers>)>,
@@ -77,11 +77,10 @@ pub struct Service {
 impl Service {
     /// A service that does nothing yet. The broker and the database know it by `name`. The service
     /// logs `version` at its start, and exports it as a metric.
-    pub fn new(name: &'static str, version: &'static str, config: ServiceConfig) -> Self {
+    pub fn new(name: &'static str, version: &'static str) -> Self {
         Self {
             name,
             version,
-            config,
             migrations: Migrator::with_migrations(Vec::new()),
             stream: None,
             consumers: Vec::new(),
@@ -116,10 +115,6 @@ impl Service {
         subscription: Subscription,
         handlers: impl FnOnce(&AppState) -> Handlers + Send + 'static,
     ) -> Self {
-        let subscription = match self.config.consumer.consumer_start {
-            Some(start) => subscription.starting_at(start),
-            None => subscription,
-        };
         self.consumers.push((subscription, Box::new(handlers)));
         self
     }
@@ -198,22 +193,67 @@ impl Service {
         }
     }
 
-    /// Runs until SIGTERM, SIGINT or the end of a task, or runs the command that the settings name.
-    pub async fn run(self) -> Result<ExitCode, StartError> {
-        self.config.check()?;
-        let _telemetry = telemetry::start(&self.config.process, self.name)?;
-        let pools = Pools::new(&self.config.database, self.name)?;
-        match self.config.command {
-            None => self.serve(pools).await,
-            Some(Command::Health) => Ok(check_health(self.config.admin_addr).await),
-            Some(Command::Migrate) => {
-                migrate_command(&pools.background, &self.migrations, self.stream.as_ref()).await
+    /// Runs the program, and returns its exit code. Call this from `main`.
+    ///
+    /// The commands `migrate` and `health` read only their own settings, so they also work where a
+    /// required setting of yours is not set. In every other case, `run` parses your settings `C`
+    /// and calls `start`. There you add what depends on the settings, and call
+    /// [`serve`](Self::serve). Add the migrations and the stream before `run`, because `migrate`
+    /// needs both and does not call `start`.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// use service_kit::Service;
+    ///
+    /// #[derive(clap::Parser)]
+    /// struct Config {
+    ///     #[command(flatten)]
+    ///     service: service_kit::config::ServiceConfig,
+    ///     #[arg(long, env)]
+    ///     mail_url: String,
+    /// }
+    ///
+    /// fn main() -> std::process::ExitCode {
+    ///     Service::new("mail-service", "1.0.0").run(async |service, config: Config| {
+    ///         println!("sending mail to {}", config.mail_url);
+    ///         service.serve(config.service).await
+    ///     })
+    /// }
+    /// ```
+    pub fn run<C: Parser>(
+        self,
+        start: impl AsyncFnOnce(Self, C) -> Result<ExitCode, StartError>,
+    ) -> ExitCode {
+        let name = self.name;
+        let program = C::command();
+        let words: Vec<_> = std::env::args_os().collect();
+        match Invocation::parse(&program, &words) {
+            Ok(Invocation::Migrate(args)) => run_program(name, self.migrate(args)),
+            Ok(Invocation::Health(args)) => {
+                run_program(name, check_health(args.admin_addr).map(Ok))
             }
+            Ok(Invocation::Other) => run_program(name, start(self, config::read())),
+            Err(error) => config::exit_with(&program, &error),
         }
     }
 
-    async fn serve(self, pools: Pools) -> Result<ExitCode, StartError> {
-        let Self { config, stream, .. } = self;
+    async fn migrate(self, args: MigrateArgs) -> Result<ExitCode, StartError> {
+        let _telemetry = telemetry::start(&args.process, self.name)?;
+        let pools = Pools::new(&args.database, self.name)?;
+        migrate_command(&pools.background, &self.migrations, self.stream.as_ref()).await
+    }
+
+    /// Serves until SIGTERM, SIGINT or the end of a task. Fails on invalid settings.
+    pub async fn serve(self, config: ServiceConfig) -> Result<ExitCode, StartError> {
+        // Otherwise a migration job would serve, and never end.
+        if config.command.is_some() {
+            return Err(StartError::setting("the command", "needs Service::run"));
+        }
+        config.check()?;
+        let _telemetry = telemetry::start(&config.process, self.name)?;
+        let pools = Pools::new(&config.database, self.name)?;
+        let stream = self.stream;
         let mut settings = RuntimeConfig::default();
         settings.mode = config.relaying.mode(config.relay)?;
         settings.relay = config.relaying.config();
@@ -314,6 +354,10 @@ impl Service {
             runtime = runtime.timeouts(handlers(&state));
         }
         for (subscription, handlers) in self.consumers {
+            let subscription = match config.consumer.consumer_start {
+                Some(start) => subscription.starting_at(start),
+                None => subscription,
+            };
             runtime = runtime.subscribe(subscription, handlers(&state));
         }
         let Some(()) = retry_setup(&process, || runtime.register()).await? else {

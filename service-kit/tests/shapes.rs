@@ -46,8 +46,8 @@ fn stream(name: &str) -> StreamSpec {
     }
 }
 
-fn publisher(name: &'static str, stream: StreamSpec, config: ServiceConfig) -> Service {
-    Service::new(name, "1.2.3", config)
+fn publisher(name: &'static str, stream: StreamSpec) -> Service {
+    Service::new(name, "1.2.3")
         .with_stream(stream)
         .with_routes(routes)
 }
@@ -68,10 +68,9 @@ async fn take_note(
     Ok(())
 }
 
-fn reader(config: ServiceConfig, read: UnboundedSender<String>) -> Service {
+fn reader(read: UnboundedSender<String>) -> Service {
     let notes = Subscription::new(stream("NOTES"), "reader");
-    Service::new("reader", "1.2.3", config)
-        .with_consumer(notes, |_| Handlers::new().on(Reader(read)))
+    Service::new("reader", "1.2.3").with_consumer(notes, |_| Handlers::new().on(Reader(read)))
 }
 
 struct Reader(UnboundedSender<String>);
@@ -150,8 +149,12 @@ async fn next(read: &mut UnboundedReceiver<String>) -> String {
 }
 
 /// Runs `scenario` while these services run.
-async fn with_running(services: Vec<Service>, scenario: impl Future<Output = ()>) {
-    let tasks = join_all(services.into_iter().map(Service::run));
+async fn with_running(services: Vec<(Service, ServiceConfig)>, scenario: impl Future<Output = ()>) {
+    let tasks = join_all(
+        services
+            .into_iter()
+            .map(|(service, config)| service.serve(config)),
+    );
     tokio::select! {
         ended = tasks => panic!("a service ended: {ended:?}"),
         () = scenario => {}
@@ -165,8 +168,8 @@ async fn a_service_may_only_publish_and_another_only_consume() {
     let (reader_config, no_http, reader_admin) = config(&nats).await;
     let (sender, mut read) = unbounded_channel();
     let services = vec![
-        publisher("notes", stream("NOTES"), notes),
-        reader(reader_config, sender),
+        (publisher("notes", stream("NOTES")), notes),
+        (reader(sender), reader_config),
     ];
     with_running(services, async {
         wait_until_ready(&admin).await;
@@ -193,12 +196,12 @@ async fn a_service_may_consume_two_streams() {
     let (reader_config, _, _) = config(&nats).await;
     let (sender, mut read) = unbounded_channel();
     let letters = Subscription::new(stream("LETTERS"), "reader").with_suffix("letters");
-    let reader = reader(reader_config, sender.clone())
-        .with_consumer(letters, |_| Handlers::new().on(Reader(sender)));
+    let reader =
+        reader(sender.clone()).with_consumer(letters, |_| Handlers::new().on(Reader(sender)));
     let services = vec![
-        publisher("notes", stream("NOTES"), notes),
-        publisher("letters", stream("LETTERS"), letters_config),
-        reader,
+        (publisher("notes", stream("NOTES")), notes),
+        (publisher("letters", stream("LETTERS")), letters_config),
+        (reader, reader_config),
     ];
     with_running(services, async {
         for (http, admin) in [(notes_http, notes_admin), (letters_http, letters_admin)] {
@@ -218,9 +221,12 @@ async fn two_consumers_need_two_durable_names() {
     let (settings, _, _) = config(&nats).await;
     let (sender, _read) = unbounded_channel();
     let letters = Subscription::new(stream("LETTERS"), "reader");
-    let service = reader(settings, sender.clone())
-        .with_consumer(letters, |_| Handlers::new().on(Reader(sender)));
-    let error = service.run().await.expect_err("both would share one inbox");
+    let service =
+        reader(sender.clone()).with_consumer(letters, |_| Handlers::new().on(Reader(sender)));
+    let error = service
+        .serve(settings)
+        .await
+        .expect_err("both would share one inbox");
     assert_eq!(
         error.to_string(),
         "two consumers have the durable name reader"
@@ -262,7 +268,7 @@ async fn requests_and_handlers_keep_the_planner_settings_of_their_role() {
         tx.append(Uuid::now_v7(), 1, &NoteTaken)?;
         Ok::<_, Problem>(tx.commit().await?)
     };
-    let service = Service::new("notes", "1.2.3", config)
+    let service = Service::new("notes", "1.2.3")
         .with_stream(stream("NOTES"))
         .with_routes(|state| {
             OpenApiRouter::new()
@@ -281,7 +287,7 @@ async fn requests_and_handlers_keep_the_planner_settings_of_their_role() {
         }
     };
     tokio::select! {
-        ended = service.run() => panic!("the service has ended: {ended:?}"),
+        ended = service.serve(config) => panic!("the service has ended: {ended:?}"),
         () = check => {}
     }
 }

@@ -1,18 +1,21 @@
 //! The settings that all services share, and how a program reads its settings.
 
 mod args;
+mod command;
 mod nats;
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use clap::{Arg, Args, Parser, Subcommand};
+use clap::{Arg, Args, Parser};
 use outbox_core::config::ConfigError;
 
 pub use self::args::{
     ConsumerArgs, HttpArgs, LogFormat, ProcessArgs, RelayArgs, RelaySetting, RetentionArgs,
     StreamArgs, Switch,
 };
+pub use self::command::Command;
+pub(crate) use self::command::{Invocation, MigrateArgs};
 pub use self::nats::BrokerArgs;
 pub use crate::db::pool::DatabaseArgs;
 use crate::start::print_error;
@@ -72,15 +75,6 @@ pub struct ServiceConfig {
     pub consumer: ConsumerArgs,
 }
 
-/// What a service does instead of serving.
-#[derive(Debug, Clone, Copy, Subcommand)]
-pub enum Command {
-    /// Migrate the database and exit.
-    Migrate,
-    /// Exit with 0 if the service at ADMIN_ADDR is ready, otherwise with 1.
-    Health,
-}
-
 impl ServiceConfig {
     /// Finds settings that contradict each other.
     pub fn check(&self) -> Result<(), ConfigError> {
@@ -96,17 +90,20 @@ pub fn read<C: Parser>() -> C {
     let matches = ignore_empty_variables(C::command()).try_get_matches();
     matches
         .and_then(|matches| C::from_arg_matches(&matches))
-        .unwrap_or_else(|error| {
-            if !error.use_stderr() {
-                error.exit();
-            }
-            print_error(&format!(
-                "{}: {}",
-                C::command().get_name(),
-                one_line(&error.to_string())
-            ));
-            std::process::exit(2)
-        })
+        .unwrap_or_else(|error| exit_with(&C::command(), &error))
+}
+
+/// Prints the help or the usage error of `program`, and exits.
+pub(crate) fn exit_with(program: &clap::Command, error: &clap::Error) -> ! {
+    if !error.use_stderr() {
+        error.exit();
+    }
+    print_error(&format!(
+        "{}: {}",
+        program.get_name(),
+        one_line(&error.to_string())
+    ));
+    std::process::exit(2)
 }
 
 /// Compose and Helm turn a missing value into an empty variable. As a value, `RUST_LOG=` would hide

@@ -21,16 +21,22 @@ use crate::config::Config;
 /// Also the durable consumer's name. Never change it: every retained event would be applied again.
 pub const SERVICE: &str = "template-service";
 
-/// Runs the service or a subcommand. Fails on invalid settings.
-pub async fn run(config: Config) -> Result<ExitCode, StartError> {
-    Service::new(SERVICE, env!("CARGO_PKG_VERSION"), config.service)
+/// Runs the program: the service, or a command such as `migrate`.
+pub fn run() -> ExitCode {
+    Service::new(SERVICE, env!("CARGO_PKG_VERSION"))
         .with_migrations(sqlx::migrate!("../../migrations/template-service"))
         .with_stream(events::stream())
+        .run(start)
+}
+
+/// Adds the parts that may depend on the settings, and serves. `migrate` and `health` do not come here.
+async fn start(service: Service, config: Config) -> Result<ExitCode, StartError> {
+    service
         // dev: for each consumed stream
         .with_consumer(samples::subscription(), |_| samples::handlers())
         // dev: end
         .with_routes(http::routes)
         .with_readiness_probe(|state| parcel::probe(state.outbox))
-        .run()
+        .serve(config.service)
         .await
 }

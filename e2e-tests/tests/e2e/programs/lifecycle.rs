@@ -617,6 +617,20 @@ async fn migrations_may_be_left_to_another_role() {
     }
 }
 
+#[tokio::test]
+async fn migrate_reads_only_its_own_settings() {
+    let database = test_support::new_database("migrated").await.unwrap();
+    let others = [("GATEWAY_TIMEOUT", "soon"), ("OIDC_ISSUER", "https://a.b")];
+    let output = run("payment-service", &["migrate"], &others).await;
+    assert_eq!(
+        (output.status.code(), text(&output.stderr).trim()),
+        (Some(2), "payment-service: DATABASE_URL is required")
+    );
+    let settings = [&others[..], &[("DATABASE_URL", &database)]].concat();
+    let output = run("payment-service", &["migrate"], &settings).await;
+    assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));
+}
+
 /// During an upgrade, another role may migrate later than the new instances start.
 #[tokio::test]
 async fn a_service_waits_for_the_migrations_of_its_release() {
@@ -692,7 +706,7 @@ async fn the_health_command_says_whether_its_service_is_ready() {
             run(
                 name,
                 &["health"],
-                &[UNREACHABLE_DATABASE, ("ADMIN_ADDR", admin)],
+                &[("ADMIN_ADDR", admin), ("DATABASE_POOL", "many")],
             )
             .await
         };
