@@ -1,10 +1,14 @@
 CREATE TABLE parcels (
     -- Chosen by the client, or derived from the event that led to the parcel.
-    id             uuid        PRIMARY KEY,
+    id              uuid        PRIMARY KEY,
     -- Rises by one with every event of the parcel, under the row's lock; the event's
     -- aggregate_sequence.
-    version        bigint      NOT NULL DEFAULT 0,
-    created_at     timestamptz NOT NULL DEFAULT now()
+    version         bigint      NOT NULL DEFAULT 0,
+    -- dev: if it consumes
+    -- How many events of other services have taken effect on the parcel.
+    consumed_events bigint      NOT NULL DEFAULT 0,
+    -- dev: end
+    created_at      timestamptz NOT NULL DEFAULT now()
 );
 
 -- A new parcel under the id of a deleted one would begin with sequence 1 again, and consumers would

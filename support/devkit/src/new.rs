@@ -431,6 +431,7 @@ fn consumed(contract: &Contract, views: &mut Views<'_>, event: &str) -> anyhow::
     let version = message.version;
     let mut scope = Scope::of([
         ("SampleTaken", event.to_owned()),
+        ("sample_taken", event.to_snake_case()),
         ("SampleTaken.v1", format!("{event}.v{version}")),
         ("VERSION: u32 = 1", format!("VERSION: u32 = {version}")),
         ("\"sample\"", format!("{:?}", message.aggregate_type)),

@@ -33,6 +33,20 @@ pub async fn create(tx: &mut Transaction, id: Uuid) -> Result<bool, AppendError>
     Ok(true)
 }
 
+// dev: if it consumes
+/// Counts one consumed event. The statement need not be idempotent, because the inbox records the
+/// event in the same transaction, and calls no handler for a duplicate.
+pub async fn count_event(tx: &mut Transaction, id: Uuid) -> Result<(), sqlx::Error> {
+    sqlx::query!(
+        "UPDATE parcels SET consumed_events = consumed_events + 1 WHERE id = $1",
+        id
+    )
+    .execute(&mut **tx)
+    .await?;
+    Ok(())
+}
+
+// dev: end
 /// The readiness probe: creates one parcel as a request does, and rolls back.
 pub(crate) async fn probe(outbox: Outbox) -> Result<(), BoxError> {
     let mut tx = outbox.begin(&EventContext::new("probe")).await?;

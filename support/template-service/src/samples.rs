@@ -48,8 +48,10 @@ impl Handler<SampleTaken> for SamplesHandler {
         tx: &mut Transaction,
         event: &Received<SampleTaken>,
     ) -> Result<(), HandlerError> {
-        // Replace this. It creates one parcel for each aggregate.
-        parcel::create(tx, id_for(&event.envelope.aggregate.key)).await?;
+        // Replace this. It creates one parcel for each aggregate, and counts the aggregate's events.
+        let id = id_for(&event.envelope.aggregate.key);
+        parcel::create(tx, id).await?;
+        parcel::count_event(tx, id).await?;
         Ok(())
     }
 }

@@ -27,6 +27,8 @@ pub mod catalog;
 #[cfg(feature = "fixtures")]
 pub mod contracts;
 pub mod foreground;
+#[cfg(all(feature = "fixtures", feature = "crash-points"))]
+pub mod harness;
 #[cfg(feature = "fixtures")]
 pub mod malformed;
 #[cfg(feature = "fixtures")]
@@ -86,6 +88,7 @@ pub use prometheus::{Prometheus, Target, promtool};
 pub use proxy::Proxy;
 pub use python::{install_python_packages, python_packages};
 pub use reaper::{Folder, Program, reaped_command};
+pub use reqwest::RequestBuilder;
 pub use service::{Service, relay_is_cdc};
 pub use shutdown::ShutdownSignal;
 pub use terminal::print_progress;

@@ -115,6 +115,15 @@ impl Service {
         &self.name
     }
 
+    /// Starts it again, so that it aborts when it reaches the crash point `point` for the `hit`th
+    /// time. A later [`restart`](Self::restart) does not have this crash point.
+    pub async fn restart_with_crash_point(&self, point: &str, hit: u32) -> anyhow::Result<()> {
+        let mut settings = self.settings.clone();
+        settings.push((CRASH_AT.to_owned(), format!("{point}:{hit}")));
+        *self.running.lock().await = spawn(&self.program, &settings, &self.log)?;
+        Ok(())
+    }
+
     /// Restarts the service without `CRASH_AT`.
     pub async fn restart_without_crash_point(&mut self) -> anyhow::Result<()> {
         self.settings.retain(|(variable, _)| variable != CRASH_AT);

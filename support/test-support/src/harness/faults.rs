@@ -1,0 +1,113 @@
+//! Injects each kind of fault once. A seed chooses the sequence and the times.
+
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use tokio::time::sleep;
+
+use super::{Stack, WAIT_TIMEOUT};
+use crate::Proxy;
+
+#[derive(Debug, Clone, Copy)]
+enum Fault {
+    KillService,
+    TerminateService,
+    FreezeService,
+    CrashBroker,
+    /// Resets the open connections, and refuses new ones.
+    Disconnect(Server),
+    /// Delivers nothing for a while, and then resets the connections. So a commit or a publish may
+    /// have succeeded although the service got an error.
+    LoseReplies(Server),
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Server {
+    Database,
+    Broker,
+}
+
+const FAULTS: [Fault; 8] = [
+    Fault::KillService,
+    Fault::TerminateService,
+    Fault::FreezeService,
+    Fault::CrashBroker,
+    Fault::Disconnect(Server::Database),
+    Fault::Disconnect(Server::Broker),
+    Fault::LoseReplies(Server::Database),
+    Fault::LoseReplies(Server::Broker),
+];
+
+/// Makes it likely that a reply is on its way when the connection stops.
+const LATENCY: Duration = Duration::from_millis(20);
+
+pub(super) async fn inject_each_fault(stack: &Stack, seed: u64) -> anyhow::Result<()> {
+    let mut random = fastrand::Rng::with_seed(seed);
+    let mut faults = FAULTS;
+    random.shuffle(&mut faults);
+    for fault in faults {
+        let pause = Duration::from_millis(random.u64(100..400));
+        // The longer faults outlast the relay's lease of one second.
+        let length = Duration::from_millis(random.u64(50..1200));
+        sleep(pause).await;
+        println!("after {pause:?}: {fault:?} for {length:?}");
+        inject(stack, fault, length)
+            .await
+            .with_context(|| format!("{fault:?}"))?;
+        // A fault that meets a service which is still down would interrupt no work.
+        let recovery = stack.service.wait_until_ready(WAIT_TIMEOUT).await;
+        recovery.with_context(|| format!("after {fault:?}"))?;
+    }
+    Ok(())
+}
+
+async fn inject(stack: &Stack, fault: Fault, length: Duration) -> anyhow::Result<()> {
+    let service = &stack.service;
+    match fault {
+        Fault::KillService => {
+            service.kill().await?;
+            sleep(length).await;
+            service.restart().await?;
+        }
+        Fault::TerminateService => {
+            let exit = service.terminate(WAIT_TIMEOUT).await?;
+            ensure!(exit.success(), "the service ended with {exit}");
+            sleep(length).await;
+            service.restart().await?;
+        }
+        Fault::FreezeService => {
+            service.freeze().await?;
+            sleep(length).await;
+            service.thaw().await?;
+        }
+        Fault::CrashBroker => {
+            stack.nats.kill().await?;
+            sleep(length).await;
+            stack.nats.restart().await?;
+        }
+        Fault::Disconnect(server) => {
+            let proxy = proxy_to(stack, server);
+            proxy.refuse(true);
+            proxy.cut();
+            sleep(length).await;
+            proxy.refuse(false);
+        }
+        Fault::LoseReplies(server) => {
+            let proxy = proxy_to(stack, server);
+            proxy.delay(LATENCY);
+            sleep(10 * LATENCY).await;
+            proxy.blackhole();
+            sleep(length).await;
+            proxy.cut();
+            proxy.delay(Duration::ZERO);
+        }
+    }
+    Ok(())
+}
+
+fn proxy_to(stack: &Stack, server: Server) -> &Proxy {
+    match server {
+        Server::Database => &stack.to_database,
+        Server::Broker => &stack.to_broker,
+    }
+}
