@@ -1,15 +1,18 @@
 CREATE TABLE parcels (
     -- Chosen by the client, or derived from the event that led to the parcel.
     id              uuid        PRIMARY KEY,
+    -- dev: if it publishes
     -- Rises by one with every event of the parcel, under the row's lock; the event's
     -- aggregate_sequence.
     version         bigint      NOT NULL DEFAULT 0,
+    -- dev: end
     -- dev: if it consumes
     -- How many events of other services have taken effect on the parcel.
     consumed_events bigint      NOT NULL DEFAULT 0,
     -- dev: end
     created_at      timestamptz NOT NULL DEFAULT now()
 );
+-- dev: if it publishes
 
 -- A new parcel under the id of a deleted one would begin with sequence 1 again, and consumers would
 -- refuse its events. Mark the row as deleted instead.
@@ -20,3 +23,4 @@ END
 $$;
 
 CREATE TRIGGER parcels_are_kept BEFORE DELETE ON parcels FOR EACH ROW EXECUTE FUNCTION parcels_are_kept();
+-- dev: end

@@ -255,7 +255,10 @@ impl Service {
         let pools = Pools::new(&config.database, self.name)?;
         let stream = self.stream;
         let mut settings = RuntimeConfig::default();
-        settings.mode = config.relaying.mode(config.relay)?;
+        // Without a stream no relay runs, so RELAY=cdc needs no REPLICATION_URL.
+        if stream.is_some() {
+            settings.mode = config.relaying.mode(config.relay)?;
+        }
         settings.relay = config.relaying.config();
         settings.stream = config.stream.config();
         settings.consumer = config.consumer.config();

@@ -13,7 +13,7 @@ use outbox_core::{
     Transaction,
 };
 use serde::Serialize;
-use service_kit::config::ServiceConfig;
+use service_kit::config::{RelaySetting, ServiceConfig};
 use service_kit::http::Problem;
 use service_kit::{AppState, Service};
 use test_support::{Nats, eventually, free_port, http_client, new_database};
@@ -165,7 +165,9 @@ async fn with_running(services: Vec<(Service, ServiceConfig)>, scenario: impl Fu
 async fn a_service_may_only_publish_and_another_only_consume() {
     let nats = Nats::start().await.unwrap();
     let (notes, http, admin) = config(&nats).await;
-    let (reader_config, no_http, reader_admin) = config(&nats).await;
+    let (mut reader_config, no_http, reader_admin) = config(&nats).await;
+    // Compose gives every service the same RELAY, and only a publisher has a REPLICATION_URL.
+    reader_config.relay = RelaySetting::Cdc;
     let (sender, mut read) = unbounded_channel();
     let services = vec![
         (publisher("notes", stream("NOTES")), notes),

@@ -31,9 +31,7 @@ pub fn add_service(compose: &str, scope: &Scope) -> anyhow::Result<String> {
                 "docker-compose.yml needs the comment `{}`, which marks where a service goes",
                 comment.trim()
             );
-            Ok(compose.replace(
-                comment,
-                &scope.rename(replacement).replace("{comment}", comment),
-            ))
+            let replacement = scope.render(replacement).replace("{comment}", comment);
+            Ok(compose.replace(comment, replacement.trim_end()))
         })
 }

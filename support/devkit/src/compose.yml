@@ -5,17 +5,21 @@
     environment: &template-environment
       <<: *settings
       DATABASE_URL: postgres://template_service:template-secret@postgres/template
+      # dev: if it publishes
       REPLICATION_URL: postgres://template_service_reader:reader-secret@postgres/template # for RELAY=cdc
+      # dev: end
       NATS_URL: nats://template-service:template-secret@nats
     ports:
-      - 127.0.0.1:${TEMPLATE_PORT:-8079}:8080
+      - 127.0.0.1:${TEMPLATE_PORT:-8079}:8080 # dev: if it publishes
       - 127.0.0.1:${TEMPLATE_ADMIN_PORT:-9079}:9080
     healthcheck: { <<: *probe, test: [CMD, template-service, health] }
 
+  # dev: if it publishes
   template-relay:
     <<: *relay
     environment: { <<: *template-environment, RELAY: "${SEPARATE_RELAY:-embedded}", MAINTENANCE: "off" }
 
+  # dev: end
   template-ctl:
     <<: *outboxctl
     environment:

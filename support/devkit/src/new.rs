@@ -44,7 +44,7 @@ pub struct NewService {
     )]
     start: Start,
     /// Name of its own stream, such as shipments
-    #[arg(long, value_parser = stream_name)]
+    #[arg(long, value_parser = stream_name, requires = "publishes")]
     stream: Option<String>,
 }
 
@@ -63,7 +63,9 @@ pub async fn new_service(new: &NewService) -> anyhow::Result<()> {
     }
     // A stream has one producer.
     let stream = new.stream();
-    if let Some(owner) = producer(&stream)? {
+    if !new.publishes.is_empty()
+        && let Some(owner) = producer(&stream)?
+    {
         bail!(
             "{} owns the stream {stream}: choose another one with --stream",
             owner.stream.service()
@@ -216,7 +218,9 @@ fn files(scope: &Scope) -> anyhow::Result<Vec<(String, String)>> {
                 } else {
                     scope.render(&text)
                 };
-                files.push((scope.rename(&path), text));
+                if !text.is_empty() {
+                    files.push((scope.rename(&path), text));
+                }
             }
         }
     }
@@ -295,6 +299,8 @@ impl NewService {
                 format!("StreamSpec::new({stream:?}"),
             ),
             ("\"parcels.*\"", format!("\"{stream}.*\"")),
+            // Hides a line from the template itself, whose files must work as they are.
+            ("#template#", String::new()),
             ("Start::Beginning", start),
             ("8079", port.to_string()),
             ("9079", (port + 1000).to_string()),
@@ -321,6 +327,7 @@ impl NewService {
         }
         scope.regions = [
             ("if it publishes", if_any(!self.publishes.is_empty())),
+            ("if it only consumes", if_any(self.publishes.is_empty())),
             ("if it consumes", if_any(!self.consumes.is_empty())),
             ("for each published event", published.collect()),
             ("for each consumed stream", streams),

@@ -1,3 +1,4 @@
+// dev: if it publishes
 //! The events of template-service. Their contracts are in `docs/contracts`.
 
 use outbox_core::StreamSpec;
@@ -29,9 +30,7 @@ mod tests {
 
     #[test]
     fn events_match_the_contract() {
-        // dev: if it publishes
         let parcel_id = uuid::uuid!("0199c0de-0000-7000-8000-000000000001");
-        // dev: end
         let events: &[Event] = &[
             // dev: for each published event
             Event::of(&ParcelPacked { parcel_id }),
@@ -40,3 +39,4 @@ mod tests {
         assert_document(&stream(), events);
     }
 }
+// dev: end

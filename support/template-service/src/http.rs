@@ -1,3 +1,4 @@
+// dev: if it publishes
 //! The HTTP API: clients create and read parcels.
 //!
 //! With `OIDC_ISSUER`, every route needs a token. For ownership, extract
@@ -76,3 +77,4 @@ async fn show(
 fn no_such_parcel() -> Problem {
     Problem::not_found("there is no such parcel")
 }
+// dev: end

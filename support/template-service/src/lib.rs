@@ -1,12 +1,15 @@
-//! template-service: a service for parcels, with an outbox and an inbox.
+//! template-service: a service for parcels.
 
 // dev: only in the template
 // A comment that begins with `dev:` tells `cargo dev new` which lines to repeat or to leave out.
+// A file in which no line remains is left out too.
 // sample-service and its event stand for whatever `--consumes` names.
 // dev: end
 pub mod config;
+// dev: if it publishes
 pub mod events;
 pub mod http;
+// dev: end
 pub mod parcel;
 // dev: for each consumed stream
 pub mod samples;
@@ -25,7 +28,9 @@ pub const SERVICE: &str = "template-service";
 pub fn run() -> ExitCode {
     Service::new(SERVICE, env!("CARGO_PKG_VERSION"))
         .with_migrations(sqlx::migrate!("../../migrations/template-service"))
+        // dev: if it publishes
         .with_stream(events::stream())
+        // dev: end
         .run(start)
 }
 
@@ -35,8 +40,10 @@ async fn start(service: Service, config: Config) -> Result<ExitCode, StartError>
         // dev: for each consumed stream
         .with_consumer(samples::subscription(), |_| samples::handlers())
         // dev: end
+        // dev: if it publishes
         .with_routes(http::routes)
         .with_readiness_probe(|state| parcel::probe(state.outbox))
+        // dev: end
         .serve(config.service)
         .await
 }

@@ -1,23 +1,21 @@
-//! The parcel: a row, and the events that report its changes. Both commit in one transaction, or
-//! neither does.
+//! The parcel, and the statements that change it. Each change commits in one transaction with the
+//! events that it publishes or consumes.
 
-use outbox_core::{AppendError, BoxError, EventContext, Outbox, Transaction};
-use serde::Serialize;
-use sqlx::PgPool;
-use time::OffsetDateTime;
-use utoipa::ToSchema;
+use outbox_core::{AppendError, Transaction};
 use uuid::Uuid;
 
+// dev: if it publishes
 /// The parcel as the service stores and shows it.
-#[derive(Debug, Serialize, ToSchema)]
+#[derive(Debug, serde::Serialize, utoipa::ToSchema)]
 #[allow(missing_docs)]
 pub struct Parcel {
     pub id: Uuid,
     pub version: i64,
     #[serde(with = "time::serde::rfc3339")]
-    pub created_at: OffsetDateTime,
+    pub created_at: time::OffsetDateTime,
 }
 
+// dev: end
 /// Creates the parcel. Returns `false`, and changes nothing, if it exists.
 pub async fn create(tx: &mut Transaction, id: Uuid) -> Result<bool, AppendError> {
     let query = sqlx::query!(
@@ -47,18 +45,20 @@ pub async fn count_event(tx: &mut Transaction, id: Uuid) -> Result<(), sqlx::Err
 }
 
 // dev: end
+// dev: if it publishes
 /// The readiness probe: creates one parcel as a request does, and rolls back.
-pub(crate) async fn probe(outbox: Outbox) -> Result<(), BoxError> {
-    let mut tx = outbox.begin(&EventContext::new("probe")).await?;
+pub(crate) async fn probe(outbox: outbox_core::Outbox) -> Result<(), outbox_core::BoxError> {
+    let mut tx = outbox
+        .begin(&outbox_core::EventContext::new("probe"))
+        .await?;
     create(&mut tx, Uuid::now_v7()).await?;
     Ok(tx.dry_run().await?)
 }
 
-// dev: if it publishes
 /// Raises the version of the parcel, and appends the event under it. The row lock makes the events
 /// of each parcel commit in sequence. For a table without a version column, use
 /// `Transaction::append_next`.
-pub async fn record<E: outbox_core::DomainEvent + Serialize>(
+pub async fn record<E: outbox_core::DomainEvent + serde::Serialize>(
     tx: &mut Transaction,
     id: Uuid,
     event: &E,
@@ -72,9 +72,8 @@ pub async fn record<E: outbox_core::DomainEvent + Serialize>(
     Ok(())
 }
 
-// dev: end
 /// Finds the parcel.
-pub async fn find(db: &PgPool, id: Uuid) -> Result<Option<Parcel>, sqlx::Error> {
+pub async fn find(db: &sqlx::PgPool, id: Uuid) -> Result<Option<Parcel>, sqlx::Error> {
     let query = sqlx::query_as!(
         Parcel,
         "SELECT id, version, created_at FROM parcels WHERE id = $1",
@@ -82,3 +81,4 @@ pub async fn find(db: &PgPool, id: Uuid) -> Result<Option<Parcel>, sqlx::Error> 
     );
     query.fetch_optional(db).await
 }
+// dev: end

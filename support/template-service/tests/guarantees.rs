@@ -2,9 +2,7 @@
 
 #![allow(clippy::unwrap_used)] // test helpers may panic
 
-use outbox_core::{EventContext, Outbox};
 use sqlx::PgPool;
-use template_service::parcel;
 use test_support::harness::Harness;
 use test_support::new_database;
 use uuid::Uuid;
@@ -45,17 +43,20 @@ async fn migrated_database() -> PgPool {
     db
 }
 
+// dev: if it publishes
 #[tokio::test]
 async fn no_parcel_can_be_deleted() {
-    let outbox = Outbox::new(migrated_database().await);
-    let mut tx = outbox.begin(&EventContext::new("a-test")).await.unwrap();
-    parcel::create(&mut tx, Uuid::now_v7()).await.unwrap();
+    let outbox = outbox_core::Outbox::new(migrated_database().await);
+    let context = outbox_core::EventContext::new("a-test");
+    let mut tx = outbox.begin(&context).await.unwrap();
+    template_service::parcel::create(&mut tx, Uuid::now_v7())
+        .await
+        .unwrap();
     let deleted = sqlx::query("DELETE FROM parcels").execute(&mut *tx).await;
     let error = deleted.unwrap_err().to_string();
     assert!(error.contains("must not be deleted"), "{error}");
 }
 
-// dev: if it publishes
 mod api {
     use axum::http::StatusCode;
     use serde_json::json;

@@ -11,3 +11,11 @@ patches:
   - target: { kind: Job }
     patch: |-
       - { op: replace, path: /spec/template/spec/initContainers/0/command/0, value: template-service }
+  # dev: if it only consumes
+  # The service has no stream and no HTTP API. Remove the first patch when it gets a stream, and the
+  # second when it gets a route.
+#template#  - patch: |-
+#template#      { $patch: delete, apiVersion: apps/v1, kind: Deployment, metadata: { name: relay } }
+#template#  - patch: |-
+#template#      { $patch: delete, apiVersion: v1, kind: Service, metadata: { name: service } }
+  # dev: end
