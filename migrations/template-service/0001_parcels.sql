@@ -1,6 +1,8 @@
 CREATE TABLE parcels (
     -- Chosen by the client, or derived from the event that led to the parcel.
     id              uuid        PRIMARY KEY,
+    -- What people call the parcel, such as 'A-1042'. NULL if an event has created the parcel.
+    reference       text,
     -- dev: if it publishes
     -- Rises by one with every event of the parcel, under the row's lock; the event's
     -- aggregate_sequence.
@@ -10,7 +12,10 @@ CREATE TABLE parcels (
     -- How many events of other services have taken effect on the parcel.
     consumed_events bigint      NOT NULL DEFAULT 0,
     -- dev: end
-    created_at      timestamptz NOT NULL DEFAULT now()
+    created_at      timestamptz NOT NULL DEFAULT now(),
+
+    -- Name each constraint, so that the code can tell which one a statement has violated.
+    CONSTRAINT parcels_reference_is_unique UNIQUE (reference)
 );
 -- dev: if it publishes
 

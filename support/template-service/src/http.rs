@@ -8,10 +8,12 @@ use axum::Json;
 use axum::extract::rejection::PathRejection;
 use axum::extract::{Extension, Path, State};
 use axum::http::StatusCode;
-use outbox_core::EventContext;
+use garde::Validate;
+use outbox_core::{AppendError, EventContext};
+use serde::Deserialize;
 use service_kit::AppState;
-use service_kit::http::{NoParameters, Problem, run_detached};
-use utoipa::OpenApi;
+use service_kit::http::{JsonBody, NoParameters, Problem, is_visible_ascii, run_detached};
+use utoipa::{OpenApi, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 use uuid::Uuid;
@@ -29,31 +31,79 @@ pub fn routes(state: &AppState) -> OpenApiRouter {
         .with_state(state.clone())
 }
 
+/// What a client sends to create one parcel.
+#[derive(Debug, Deserialize, Validate, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct NewParcel {
+    /// What people call the parcel. No two parcels have the same reference.
+    #[garde(custom(is_reference))]
+    #[schema(pattern = "^[!-~]{1,64}$", examples("A-1042"))]
+    reference: String,
+}
+
+fn is_reference(text: &str, _context: &()) -> garde::Result {
+    if is_visible_ascii(text, 64) {
+        Ok(())
+    } else {
+        Err(garde::Error::new(
+            "must be 1 to 64 visible ASCII characters",
+        ))
+    }
+}
+
 /// Create one parcel. The client chooses its id, so that it can repeat a request without a
 /// response.
-#[utoipa::path(put, path = "/parcels/{id}", params(("id" = Uuid, Path)), responses(
+#[utoipa::path(put, path = "/parcels/{id}", params(("id" = Uuid, Path)), request_body = NewParcel, responses(
     (status = CREATED, description = "The parcel is new."),
-    (status = NO_CONTENT, description = "The parcel exists. Nothing changed."),
+    (status = NO_CONTENT, description = "The parcel exists with this reference. Nothing changed."),
     (status = NOT_FOUND, description = "The id is no UUID."),
+    (status = CONFLICT, description = "The id or the reference belongs to another parcel."),
 ))]
 async fn create(
-    State(AppState { outbox, tasks, .. }): State<AppState>,
+    State(AppState {
+        db, outbox, tasks, ..
+    }): State<AppState>,
     Extension(context): Extension<EventContext>,
     _: NoParameters,
     id: Result<Path<Uuid>, PathRejection>,
+    JsonBody(body): JsonBody<NewParcel>,
 ) -> Result<StatusCode, Problem> {
     let Path(id) = id.map_err(|_| no_such_parcel())?;
+    let reference = body.reference.clone();
     let is_new = run_detached(&tasks, async move {
         let mut tx = outbox.begin(&context).await?;
-        let is_new = parcel::create(&mut tx, id).await?;
-        tx.commit().await.map(|()| is_new)
+        // The constraint decides whether the reference is free. A SELECT before the INSERT could
+        // not, because two concurrent requests would both find nothing.
+        match parcel::create(&mut tx, id, Some(&reference)).await {
+            Ok(is_new) => tx.commit().await.map(|()| is_new),
+            Err(error) if violates(&error, "parcels_reference_is_unique") => Ok(false),
+            Err(error) => Err(error),
+        }
     })
     .await?;
-    Ok(if is_new {
-        StatusCode::CREATED
-    } else {
-        StatusCode::NO_CONTENT
-    })
+    if is_new {
+        return Ok(StatusCode::CREATED);
+    }
+    // The id or the reference is taken. That is no conflict if the client has only repeated its request.
+    match parcel::find(&db, id).await? {
+        Some(found) if found.reference == Some(body.reference) => Ok(StatusCode::NO_CONTENT),
+        Some(_) => Err(conflict("this parcel exists with another reference")),
+        None => Err(conflict("another parcel has this reference")),
+    }
+}
+
+/// Returns true if PostgreSQL has refused a statement because of the constraint with this name.
+fn violates(error: &AppendError, constraint: &str) -> bool {
+    match error {
+        AppendError::Database(sqlx::Error::Database(error)) => {
+            error.constraint() == Some(constraint)
+        }
+        _ => false,
+    }
+}
+
+fn conflict(detail: &str) -> Problem {
+    Problem::new(StatusCode::CONFLICT, detail)
 }
 
 /// Read one parcel.

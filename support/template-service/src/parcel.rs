@@ -10,17 +10,24 @@ use uuid::Uuid;
 #[allow(missing_docs)]
 pub struct Parcel {
     pub id: Uuid,
+    pub reference: Option<String>,
     pub version: i64,
     #[serde(with = "time::serde::rfc3339")]
     pub created_at: time::OffsetDateTime,
 }
 
 // dev: end
-/// Creates the parcel. Returns `false`, and changes nothing, if it exists.
-pub async fn create(tx: &mut Transaction, id: Uuid) -> Result<bool, AppendError> {
+/// Creates the parcel. Returns `false`, and changes nothing, if the id exists. Fails if another
+/// parcel has the reference.
+pub async fn create(
+    tx: &mut Transaction,
+    id: Uuid,
+    reference: Option<&str>,
+) -> Result<bool, AppendError> {
     let query = sqlx::query!(
-        "INSERT INTO parcels (id) VALUES ($1) ON CONFLICT (id) DO NOTHING",
-        id
+        "INSERT INTO parcels (id, reference) VALUES ($1, $2) ON CONFLICT (id) DO NOTHING",
+        id,
+        reference
     );
     if query.execute(&mut **tx).await?.rows_affected() == 0 {
         return Ok(false);
@@ -51,7 +58,7 @@ pub(crate) async fn probe(outbox: outbox_core::Outbox) -> Result<(), outbox_core
     let mut tx = outbox
         .begin(&outbox_core::EventContext::new("probe"))
         .await?;
-    create(&mut tx, Uuid::now_v7()).await?;
+    create(&mut tx, Uuid::now_v7(), None).await?;
     Ok(tx.dry_run().await?)
 }
 
@@ -76,7 +83,7 @@ pub async fn record<E: outbox_core::DomainEvent + serde::Serialize>(
 pub async fn find(db: &sqlx::PgPool, id: Uuid) -> Result<Option<Parcel>, sqlx::Error> {
     let query = sqlx::query_as!(
         Parcel,
-        "SELECT id, version, created_at FROM parcels WHERE id = $1",
+        "SELECT id, reference, version, created_at FROM parcels WHERE id = $1",
         id
     );
     query.fetch_optional(db).await

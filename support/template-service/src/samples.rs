@@ -50,7 +50,7 @@ impl Handler<SampleTaken> for SamplesHandler {
     ) -> Result<(), HandlerError> {
         // Replace this. It creates one parcel for each aggregate, and counts the aggregate's events.
         let id = id_for(&event.envelope.aggregate.key);
-        parcel::create(tx, id).await?;
+        parcel::create(tx, id, None).await?;
         parcel::count_event(tx, id).await?;
         Ok(())
     }

@@ -49,7 +49,7 @@ async fn no_parcel_can_be_deleted() {
     let outbox = outbox_core::Outbox::new(migrated_database().await);
     let context = outbox_core::EventContext::new("a-test");
     let mut tx = outbox.begin(&context).await.unwrap();
-    template_service::parcel::create(&mut tx, Uuid::now_v7())
+    template_service::parcel::create(&mut tx, Uuid::now_v7(), None)
         .await
         .unwrap();
     let deleted = sqlx::query("DELETE FROM parcels").execute(&mut *tx).await;
@@ -64,17 +64,33 @@ mod api {
 
     use super::*;
 
+    fn put(service: &Service, id: Uuid, reference: &str) -> RequestBuilder {
+        let url = service.url(&format!("/parcels/{id}"));
+        http_client()
+            .put(url)
+            .json(&json!({"reference": reference}))
+    }
+
+    /// The id is also the reference, because each parcel needs a reference of its own.
     pub fn create_parcel(service: &Service, id: Uuid) -> RequestBuilder {
-        http_client().put(service.url(&format!("/parcels/{id}")))
+        put(service, id, &id.to_string())
     }
 
     #[tokio::test]
-    async fn a_repeated_request_creates_one_parcel() {
+    async fn a_request_may_be_repeated_and_must_bring_a_valid_and_free_reference() {
         let stack = harness().start().await;
-        let id = Uuid::now_v7();
-        for expected in [StatusCode::CREATED, StatusCode::NO_CONTENT] {
-            let response = create_parcel(&stack.service, id).send().await.unwrap();
-            assert_eq!(response.status(), expected);
+        let first = Uuid::now_v7();
+        let second = Uuid::now_v7();
+        for (id, reference, expected) in [
+            (first, "A-1", StatusCode::CREATED),
+            (first, "A-1", StatusCode::NO_CONTENT),
+            (first, "A-2", StatusCode::CONFLICT),
+            (second, "A-1", StatusCode::CONFLICT),
+            (second, "", StatusCode::UNPROCESSABLE_ENTITY),
+            (second, "A-2", StatusCode::CREATED),
+        ] {
+            let response = put(&stack.service, id, reference).send().await.unwrap();
+            assert_eq!(response.status(), expected, "{id} {reference:?}");
         }
     }
 

@@ -288,7 +288,9 @@ async fn a_new_service_is_unready_while_requests_fail_and_not_after_one_failure(
     service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
     let db = PgPool::connect(&database).await.unwrap();
     let create = async || {
-        send(http_client().put(service.url(&format!("/parcels/{}", Uuid::now_v7())))).await
+        let id = Uuid::now_v7();
+        let put = http_client().put(service.url(&format!("/parcels/{id}")));
+        send(put.json(&serde_json::json!({"reference": id}))).await
     };
     run(&db, "ALTER TABLE parcels RENAME TO away").await;
     create().await.problem(503);

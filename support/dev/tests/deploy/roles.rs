@@ -162,6 +162,7 @@ async fn each_task_has_a_role_that_can_do_its_work_and_nothing_else() -> anyhow:
     }
     http_client()
         .put(service.url(&format!("/parcels/{parcel}")))
+        .json(&serde_json::json!({"reference": "A-1"}))
         .send()
         .await?
         .error_for_status()?;
