@@ -10,8 +10,8 @@ use super::event::Event;
 const DESCRIPTION: &str = "\
 Each message is one event in the binary mode of CloudEvents 1.0: headers carry its attributes, and the payload is JSON.
 
-- **Order**: the events of one aggregate are numbered 1, 2, 3, without gaps (`ce-sequence`), and are published in this \
-  order. Events of two aggregates have no order.
+- **Sequence**: the events of one aggregate are numbered 1, 2, 3, without gaps (`ce-sequence`), and are published in this \
+  sequence. Events of two aggregates may overtake each other.
 - **Redelivery**: an event may arrive more than once, also long after the first time. `ce-id` stays the same. Record it \
   in the transaction of your effect, and skip an event whose id you know.
 - **Change**: ignore fields, headers and types of events that you do not know. A new field needs no new version. Keep an \
