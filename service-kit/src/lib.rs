@@ -6,6 +6,7 @@ pub mod telemetry;
 
 mod db;
 mod health;
+mod relay;
 mod service;
 mod start;
 mod supervisor;
@@ -17,6 +18,7 @@ pub use db::pool::relay_pool;
 pub use health::check_health;
 pub use http::admin::admin;
 pub use http::server::{Limits, bind, serve};
+pub use relay::run_relay;
 pub use service::{AppState, Service};
 pub use start::{StartError, run_program};
 pub use supervisor::{Supervisor, retry_setup, stop_signal};

@@ -1,0 +1,158 @@
+//! The program `outbox-relay`: a relay in a process of its own, for a service that runs with
+//! `RELAY=off`. Any number of them may share an outbox.
+
+use std::net::SocketAddr;
+use std::process::ExitCode;
+use std::sync::{Arc, OnceLock};
+
+use clap::{Parser, Subcommand};
+use outbox_core::db::{preflight, read_source, with_db_timeout};
+use outbox_core::relay::receive_wakeups;
+use outbox_core::{Outbox, Runtime, RuntimeConfig, SetupError, StreamSpec};
+use sqlx::migrate::Migrator;
+
+use crate::config::{
+    BrokerArgs, DatabaseArgs, ProcessArgs, RelayArgs, RelaySetting, RetentionArgs, StreamArgs,
+    Switch,
+};
+use crate::{
+    StartError, Supervisor, admin, bind, check_health, migrate_command, relay_pool, retry_setup,
+    run_program, trace_link,
+};
+
+const PROGRAM: &str = "outbox-relay";
+
+/// Publishes the outbox of the service whose database it is given.
+#[derive(Debug, Parser)]
+#[command(name = PROGRAM, version)]
+struct Config {
+    #[command(subcommand)]
+    command: Option<Command>,
+    /// Address for health and metrics.
+    #[arg(long, env, default_value = "127.0.0.1:9082")]
+    admin_addr: SocketAddr,
+    /// `cdc` reads the WAL; other values poll.
+    #[arg(long, env, default_value = "embedded")]
+    relay: RelaySetting,
+    /// Create the stream, and run retention and reconciliation. Turn it off if a service does that.
+    #[arg(long, env, default_value = "on")]
+    maintenance: Switch,
+    #[command(flatten)]
+    retention: RetentionArgs,
+    #[command(flatten)]
+    process: ProcessArgs,
+    #[command(flatten)]
+    database: DatabaseArgs,
+    #[command(flatten)]
+    broker: BrokerArgs,
+    #[command(flatten)]
+    stream: StreamArgs,
+    #[command(flatten)]
+    relaying: RelayArgs,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Exit with 0 if the relay at ADMIN_ADDR is ready, otherwise with 1.
+    Health,
+    /// Create or upgrade the outbox, and exit.
+    Migrate {
+        /// Stream to publish to, such as SHOP. Needed once.
+        #[arg(long, value_parser = token)]
+        stream: Option<String>,
+        /// First token of the subjects, and the source [default: the stream in lowercase].
+        #[arg(long, requires = "stream", value_parser = token)]
+        subject_prefix: Option<String>,
+    },
+}
+
+fn token(text: &str) -> Result<String, &'static str> {
+    let is_valid = !text.is_empty()
+        && text
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "-_".contains(c));
+    is_valid
+        .then(|| text.to_owned())
+        .ok_or("must be letters, digits, - or _")
+}
+
+/// Reads the settings of `outbox-relay`, and runs that program. Call this from `main`.
+pub fn run_relay() -> ExitCode {
+    run_program(PROGRAM, run(crate::config::read()))
+}
+
+async fn run(config: Config) -> Result<ExitCode, StartError> {
+    config.relaying.config().check()?;
+    config.stream.config().check()?;
+    config.broker.check()?;
+    let _telemetry = crate::telemetry::start(&config.process, PROGRAM)?;
+    if let Some(Command::Health) = config.command {
+        return Ok(check_health(config.admin_addr).await);
+    }
+    let mut settings = RuntimeConfig::default();
+    if config.relay == RelaySetting::Cdc {
+        settings.mode = config.relaying.mode(config.relay)?;
+    }
+    settings.relay = config.relaying.config();
+    settings.stream = config.stream.config();
+    settings.retention = config.retention.config();
+    settings.skip_maintenance = config.maintenance == Switch::Off;
+    settings.skip_stream_creation = config.maintenance == Switch::Off;
+
+    let db = relay_pool(&config.database, PROGRAM)?;
+    if let Some(Command::Migrate {
+        stream,
+        subject_prefix,
+    }) = config.command
+    {
+        let stream = stream.map(|name| {
+            let subject_prefix = subject_prefix.unwrap_or(name.to_lowercase());
+            // The source identifies an outbox, and several outboxes may share a stream.
+            StreamSpec {
+                name,
+                source: format!("/{subject_prefix}"),
+                subject_prefix,
+            }
+        });
+        return migrate_command(&db, &Migrator::with_migrations(Vec::new()), stream.as_ref()).await;
+    }
+    let mut process = Supervisor::new(&config.process);
+    process.announce(PROGRAM, env!("CARGO_PKG_VERSION"));
+    let broker = Arc::new(OnceLock::new());
+    process.serve_admin(
+        bind("ADMIN_ADDR", config.admin_addr).await?,
+        admin(process.health(), db.clone(), broker.clone()),
+    );
+    let find_stream = || {
+        with_db_timeout(async {
+            preflight(&db, None).await?;
+            outbox_core::db::check_migrations(&db, &outbox_core::db::migrations()).await?;
+            match read_source(&db).await {
+                // undefined_table
+                Err(sqlx::Error::Database(error)) if error.code().as_deref() == Some("42P01") => {
+                    Err(SetupError::NoSource)
+                }
+                stream => stream?.ok_or(SetupError::NoSource),
+            }
+        })
+    };
+    let Some(stream) = retry_setup(&process, find_stream).await? else {
+        return Ok(ExitCode::SUCCESS);
+    };
+
+    // Connect as the service, because the user in NATS_URL may read only the service's own replies.
+    let connection = config.broker.connect(stream.service()).await?;
+    let connection = broker.get_or_init(|| connection).clone();
+    let outbox = Outbox::new(db.clone()).with_telemetry(process.health(), trace_link());
+    process.supervise(
+        "wakeups",
+        receive_wakeups(db, outbox.wakeup(), process.shutdown()),
+    );
+    for (name, task) in Runtime::new(outbox, connection, settings)
+        .publish(stream)
+        .into_tasks(&process.shutdown())?
+    {
+        process.supervise(name, task);
+    }
+    Ok(process.run().await)
+}
