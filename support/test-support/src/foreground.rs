@@ -1,6 +1,7 @@
 //! Services that run until Ctrl-C on their documented ports, for `cargo dev`.
 
 use std::collections::BTreeMap;
+use std::net::TcpStream;
 use std::time::Duration;
 
 use anyhow::Context;
@@ -86,10 +87,12 @@ pub fn address(service: &str, documented: u16, moved: &mut Vec<String>) -> Strin
 
 /// Prints a service's URLs and log path.
 pub fn show(service: &Service) {
-    let http = if service.name() == "outbox-relay" {
-        String::new()
-    } else {
+    // A relay, or a service that only consumes, has no HTTP API.
+    let has_api = TcpStream::connect(service.url("").trim_start_matches("http://")).is_ok();
+    let http = if has_api {
         service.url("/")
+    } else {
+        String::new()
     };
     print_line!("  {CYAN}{:<16}{PLAIN} {http}", service.name());
     print_line!(
