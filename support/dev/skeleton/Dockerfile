@@ -1,21 +1,20 @@
 # One image holds all programs; each container names the one that it runs.
 
-# The library is a git dependency, and its repository may be private. Your credentials should never enter a build,
-# so the build takes the library from cargo's cache on your machine. docker-compose.yml does that for you. By hand:
-#   cargo fetch && docker build --build-context cargo-git="$HOME/.cargo/git/db" .
-# Without that option, this stage is empty, and the build fetches the library itself, which works if it is public.
-FROM scratch AS cargo-git
-
 FROM rust:1.95-slim-bookworm AS build
 WORKDIR /src
 # A profile of Cargo.toml. docker-compose.yml chooses `compose`, which is not optimised and compiles much faster.
 ARG PROFILE=release
 ENV SQLX_OFFLINE=true CARGO_INCREMENTAL=0
 COPY . .
+# The library is a git dependency. If its repository is private, the build cannot fetch it, and your credentials should
+# never enter a build. So you fetch the library into target/docker yourself, and the build takes it from there.
+RUN --mount=type=cache,target=/usr/local/cargo/registry \
+    if [ -d target/docker/git ]; then cp -R target/docker/git /usr/local/cargo/; fi \
+ && cargo fetch --locked \
+ || { echo 'If the library is private, run this first: CARGO_HOME=target/docker cargo fetch'; exit 1; }
 # The cache mounts keep the compiled crates, so that a rebuild compiles only those that changed. A mount is not part
 # of the layer, which is why the same step copies the programs out of it.
-RUN --mount=type=bind,from=cargo-git,target=/usr/local/cargo/git/db,rw \
-    --mount=type=cache,target=/usr/local/cargo/registry \
+RUN --mount=type=cache,target=/usr/local/cargo/registry \
     --mount=type=cache,target=/src/target \
     services=$(find . -maxdepth 1 -name '*-service' -printf '%f ') \
  && cargo build --locked --profile $PROFILE --workspace --exclude dev --features service-kit/wal-tls \

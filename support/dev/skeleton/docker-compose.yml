@@ -1,7 +1,7 @@
 # docker compose up --build --wait        PostgreSQL, NATS, the services, and the web UI on http://localhost:8000
 # docker compose --profile '*' down -v    removes them with their data
 #
-# Run `cargo fetch` first, because the build takes the library from cargo's cache (see the Dockerfile).
+# If the library's repository is private, run `CARGO_HOME=target/docker cargo fetch` first (see the Dockerfile).
 # Ports are open to this machine only, and the passwords are for development.
 # `cargo dev new` adds each service at the comments that say so, so keep those comments.
 
@@ -88,10 +88,7 @@ services:
   # The web UI. It only reads.
   ui:
     <<: *program
-    build:
-      context: .
-      args: { PROFILE: compose }
-      additional_contexts: { cargo-git: "${CARGO_HOME:-${HOME}/.cargo}/git/db" }
+    build: { context: ., args: { PROFILE: compose } }
     command: [outboxctl, serve]
     depends_on: [] # operators need it during an outage
     environment:

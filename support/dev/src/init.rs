@@ -50,16 +50,7 @@ pub async fn init(options: &Init) -> anyhow::Result<()> {
     };
     skeleton.write(&path)?;
     git(&path, &["init", "--quiet", "--initial-branch=main"]).await?;
-    // The lock file is a copy of ours, so the team starts with the versions that we test. This
-    // removes the crates that only we need, and adds the library.
-    let mut lock = cargo();
-    lock.args(["update", "--workspace", "--quiet"])
-        .current_dir(&path);
-    ensure!(
-        lock.status().await?.success(),
-        "cargo cannot fetch the dependencies; run `cargo fetch` in {} to try again",
-        path.display()
-    );
+    resolve_dependencies(&path).await?;
 
     let shown = options.path.display();
     print_line!(
@@ -121,6 +112,30 @@ async fn check_out(origin: &Origin, revision: &str, folder: &Path) -> anyhow::Re
         "{url} does not have {revision}, so nobody could build your repository. \
          Push that commit, or choose another with --rev or --git"
     )
+}
+
+/// Fetches the library, and adds it to `Cargo.lock`.
+///
+/// The lock file is a copy of ours, so the team starts with the versions that we test. Cargo removes
+/// the crates that only we need.
+async fn resolve_dependencies(repository: &Path) -> anyhow::Result<()> {
+    let mut update = cargo();
+    update
+        .args(["update", "--workspace", "--quiet"])
+        .current_dir(repository);
+    ensure!(
+        update.status().await?.success(),
+        "cargo cannot fetch the dependencies; run `cargo fetch` in {} to try again",
+        repository.display()
+    );
+    // Once more for the Dockerfile, which cannot log in to a private origin. Everything but the
+    // image works without this, so a failure is only a warning.
+    update.env("CARGO_HOME", repository.join("target/docker"));
+    if !update.status().await?.success() {
+        let warning = "The library is not in target/docker. README.md says when you need it there.";
+        note(YELLOW, warning);
+    }
+    Ok(())
 }
 
 async fn warn_about_the_pin(options: &Init, origin: &Origin) -> anyhow::Result<()> {

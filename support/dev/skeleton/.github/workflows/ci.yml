@@ -30,4 +30,5 @@ jobs:
       - run: cargo install sqlx-cli --locked --no-default-features --features postgres
       - run: cargo dev sqlx --check
       - run: cargo test --workspace -- --include-ignored
+      - run: CARGO_HOME=target/docker cargo fetch
       - run: docker compose up --build --wait
