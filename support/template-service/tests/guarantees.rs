@@ -119,6 +119,16 @@ mod handlers {
         serde_json::from_str(example).unwrap()
     }
 
+    /// Fails if the producer's contract allows an event that this service cannot read.
+    // dev: only in the template
+    #[cfg(false)] // sample-service has no contract
+    // dev: end
+    #[test]
+    fn sample_taken_fits_the_contract_of_its_producer() {
+        let stream = template_service::samples::subscription().stream;
+        test_support::contracts::assert_reads::<template_service::samples::SampleTaken>(&stream);
+    }
+
     #[tokio::test]
     async fn sample_taken_creates_one_parcel() {
         let db = migrated_database().await;
