@@ -45,6 +45,9 @@ x-outboxctl: &outboxctl
   environment: &operator
     NATS_URL: nats://operator:operator-secret@nats
     OPERATOR: ${USER:-unknown}
+    # For `audit`, `erase` and the web UI, the database of each service:
+    DATABASE_URL_ORDER: postgres://order_service:order-secret@postgres/orders
+    DATABASE_URL_PAYMENT: postgres://payment_service:payment-secret@postgres/payments
 
 services:
   postgres:
@@ -183,9 +186,6 @@ services:
 
         # Or start steady traffic:
         docker compose --profile traffic up --wait
-      # One line for each service:
-      DATABASE_URL_ORDER: postgres://order_service:order-secret@postgres/orders
-      DATABASE_URL_PAYMENT: postgres://payment_service:payment-secret@postgres/payments
     ports:
       - 127.0.0.1:${UI_PORT:-8000}:8000
     healthcheck: { <<: *probe, test: [CMD, outboxctl, serve, --health-check] }

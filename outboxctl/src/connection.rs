@@ -48,7 +48,8 @@ impl ConnectionArgs {
             .transpose()
     }
 
-    /// Both databases, and those of all `DATABASE_URL_*` variables.
+    /// Both databases, and those of all `DATABASE_URL_*` variables. These variables may list every
+    /// service, so one that repeats either of the two URLs is skipped.
     pub fn all_databases(&self) -> Result<Vec<Operator>, Error> {
         let mut databases = Vec::from_iter(
             self.database_url
@@ -62,7 +63,14 @@ impl ConnectionArgs {
                 .to_str()
                 .filter(|name| name.starts_with("DATABASE_URL_") && !url.is_empty())
             {
-                databases.push(self.connect(name, &url.to_string_lossy())?);
+                let url = url.to_string_lossy();
+                let named = [
+                    self.database_url.as_deref(),
+                    self.peer_database_url.as_deref(),
+                ];
+                if !named.contains(&Some(&url)) {
+                    databases.push(self.connect(name, &url)?);
+                }
             }
         }
         if databases.is_empty() {

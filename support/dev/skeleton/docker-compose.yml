@@ -44,6 +44,7 @@ x-outboxctl: &outboxctl
   environment: &operator
     NATS_URL: nats://operator:operator-secret@nats
     OPERATOR: ${USER:-unknown}
+    # For `audit`, `erase` and the web UI, the database of each service:
 
 services:
   postgres:
@@ -95,7 +96,6 @@ services:
       <<: *operator
       UI_ADDR: 0.0.0.0:8000
       UI_ALLOW_ANONYMOUS: "true" # the port is published on loopback only
-      # One line for each service:
     ports:
       - 127.0.0.1:${UI_PORT:-8000}:8000
     healthcheck: { <<: *probe, test: [CMD, outboxctl, serve, --health-check] }

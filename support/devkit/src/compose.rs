@@ -6,7 +6,11 @@ use anyhow::ensure;
 use crate::template::Scope;
 
 /// The beginning of a comment in the file, and its replacement.
-const INSERTIONS: [(&str, &str); 3] = [
+const INSERTIONS: [(&str, &str); 4] = [
+    (
+        "the database of each service:",
+        "{comment}\n    DATABASE_URL_TEMPLATE: postgres://template_service:template-secret@postgres/template",
+    ),
     (
         "# One line for each service:",
         "{comment}\n      DATABASE_URL_TEMPLATE: postgres://template_service:template-secret@postgres/template",
