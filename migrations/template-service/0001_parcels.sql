@@ -7,6 +7,7 @@ CREATE TABLE parcels (
     -- Rises by one with every event of the parcel, under the row's lock; the event's
     -- aggregate_sequence.
     version         bigint      NOT NULL DEFAULT 0,
+    updated_at      timestamptz NOT NULL DEFAULT now(),
     -- dev: end
     -- dev: if it consumes
     -- How many events of other services have taken effect on the parcel.
@@ -28,4 +29,11 @@ END
 $$;
 
 CREATE TRIGGER parcels_are_kept BEFORE DELETE ON parcels FOR EACH ROW EXECUTE FUNCTION parcels_are_kept();
+
+-- Tells the audit to compare this table with the outbox, so that the audit finds a change without
+-- its event, or an event without its change. The table needs the columns id, version, created_at and
+-- updated_at. Add a row for each other table whose changes you publish.
+CREATE FUNCTION outboxctl_aggregates()
+RETURNS TABLE (table_name text, aggregate_type text, each_event_once boolean, unique_column text)
+LANGUAGE sql AS $$ VALUES ('parcels', 'parcel', false, NULL) $$;
 -- dev: end

@@ -71,7 +71,7 @@ pub async fn record<E: outbox_core::DomainEvent + serde::Serialize>(
     event: &E,
 ) -> Result<(), AppendError> {
     let query = sqlx::query_scalar!(
-        "UPDATE parcels SET version = version + 1 WHERE id = $1 RETURNING version",
+        "UPDATE parcels SET version = version + 1, updated_at = now() WHERE id = $1 RETURNING version",
         id
     );
     let version = query.fetch_one(&mut **tx).await?;
