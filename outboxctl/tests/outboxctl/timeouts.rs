@@ -124,7 +124,7 @@ async fn erase_names_the_command_that_cancels_the_timeout_in_its_way() {
             && refused.err.contains("the timeout Reminder is due at")
             && refused
                 .err
-                .contains(&format!("outboxctl timeouts cancel {id}")),
+                .contains(&format!("outboxctl timeouts cancel {id} --yes")),
         "{refused:?}"
     );
     ctl.json(&["timeouts", "cancel", &id, "--yes"]).await;
