@@ -41,7 +41,7 @@ pub async fn init(options: &Init) -> anyhow::Result<()> {
     // commit, and the files then fit the pinned library even if `--rev` names another commit.
     let checkout = tempfile::tempdir()?;
     let commit = check_out(&origin, &revision, checkout.path()).await?;
-    std::fs::create_dir_all(&path)?;
+    std::fs::create_dir_all(&path).with_context(|| path.display().to_string())?;
     let path = path.canonicalize()?;
     let skeleton = Skeleton {
         library: checkout.path(),
@@ -94,7 +94,12 @@ async fn check_out(origin: &Origin, revision: &str, folder: &Path) -> anyhow::Re
     print_progress(&format!("fetching {url}"));
     git(folder, &["clone", "--quiet", "--no-checkout", url, "."])
         .await
-        .with_context(|| format!("cannot fetch {url}; does `git clone` work with this URL?"))?;
+        .with_context(|| {
+            format!(
+                "cannot fetch {url}. Cargo will use this URL without a password or token, so a \
+                 private origin needs an SSH key or one of git's credential helpers"
+            )
+        })?;
     // A fresh clone knows most branches only under the name of the remote.
     for name in [revision.to_owned(), format!("origin/{revision}")] {
         let name = format!("{name}^{{commit}}");
