@@ -45,7 +45,7 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 /// An unknown field gets 422 too. Add `deny_unknown_fields` all the same, because utoipa then puts
 /// that rule into the OpenAPI document. The attribute is also the only check for a type with
 /// `#[serde(flatten)]`, `#[serde(tag)]` or `#[serde(untagged)]`, where serde hides the fields from
-/// this extractor.
+/// this extractor. Within an enum, serde also accepts an array in place of a struct.
 ///
 /// The other rejections are 415 for another content type, charset or encoding, 413 for more than
 /// 64 KiB, 408 if the client does not finish the body, and 400 if the body is not JSON or has an
