@@ -40,9 +40,16 @@ pub fn assert_document(stream: &StreamSpec, events: &[Event]) {
     for message in contract.messages() {
         let validator = Validator::new(&contract, &message);
         for example in &message.examples {
-            validator
-                .check(example)
-                .unwrap_or_else(|error| panic!("{} {example}: {error}", message.event_type));
+            validator.check(example).unwrap_or_else(|error| {
+                let (kind, version) = (message.event_type, message.version);
+                panic!(
+                    "{kind} {example}: {error}\n\
+                         If no release has published this event yet, update its example in \
+                         docs/contracts/{kind}.v{version}.json, and run this test once with \
+                         UPDATE_EXPECT=1. Otherwise a new field must be optional, or needs a new \
+                         version of the event."
+                )
+            });
         }
     }
     let text = format!(
