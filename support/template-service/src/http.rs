@@ -85,8 +85,11 @@ async fn create(
         return Ok(StatusCode::CREATED);
     }
     // The id or the reference is taken. That is no conflict if the client has only repeated its request.
+    // Compare every field that you add to the body, or a request with other values would get 204
+    // although nothing has changed. The pattern stops compiling when you add a field.
+    let NewParcel { reference } = body;
     match parcel::find(&db, id).await? {
-        Some(found) if found.reference == Some(body.reference) => Ok(StatusCode::NO_CONTENT),
+        Some(found) if found.reference == Some(reference) => Ok(StatusCode::NO_CONTENT),
         Some(_) => Err(conflict("this parcel exists with another reference")),
         None => Err(conflict("another parcel has this reference")),
     }
