@@ -29,7 +29,7 @@ const SHARED: [&str; 9] = [
 const ALERTS: &str = "deploy/production/rules.yaml";
 
 /// The dependencies that a team is likely to want, beside those that the template has.
-const USUAL_DEPENDENCIES: [&str; 3] = ["anyhow", "thiserror", "tracing"];
+const USUAL_DEPENDENCIES: [&str; 5] = ["anyhow", "reqwest", "rustls", "thiserror", "tracing"];
 
 /// The source of the files.
 pub struct Skeleton<'a> {
