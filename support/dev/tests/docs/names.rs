@@ -159,7 +159,8 @@ fn unknown_variable(line: &str, known: &Known) -> Option<String> {
         .unwrap_or(line)
         .split_once('=')?;
     let is_name = !name.is_empty() && name.chars().all(|c| c.is_ascii_uppercase() || c == '_');
-    (is_name && !known.settings.contains(name))
+    // Cargo documents its own variables.
+    (is_name && name != "CARGO_HOME" && !known.settings.contains(name))
         .then(|| format!("a command sets {name}, which is no setting"))
 }
 
