@@ -80,10 +80,9 @@ impl Scope {
 
 /// The code before a marker, and the marker's name.
 fn marker(line: &str) -> Option<(&str, &str)> {
-    let (code, name) = ["// dev: ", "# dev: ", "<!-- dev: ", "-- dev: "]
+    ["// dev: ", "# dev: ", "-- dev: "]
         .iter()
-        .find_map(|start| line.split_once(start))?;
-    Some((code, name.split(" -->").next().unwrap_or(name)))
+        .find_map(|start| line.split_once(start))
 }
 
 fn rest_of_region(lines: &mut Lines<'_>) -> String {
