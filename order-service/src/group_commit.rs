@@ -1,7 +1,14 @@
-//! Group commit, an optional wrapper around [`place_order`]: concurrent orders share one
-//! transaction, because a commit costs more than an order. `GROUP_COMMIT=on` enables it. It also
-//! marks many orders as paid with two statements. To remove it, delete this file, that setting, and
-//! their uses in `http.rs` and `lib.rs`.
+//! Group commit, an optional optimisation that `GROUP_COMMIT=on` enables. You can read the rest of
+//! the service without this file.
+//!
+//! A commit costs more than the statements of one order, so this module saves work in two places:
+//!
+//! - `GroupCommit` wraps [`place_order`], and lets concurrent requests share one transaction. Each
+//!   order still commits together with its event.
+//! - `BatchedPayments` marks many orders as paid with two statements.
+//!
+//! To remove group commit, delete this file, the setting in `config.rs`, and their uses in
+//! `http.rs` and `lib.rs`.
 
 use std::collections::HashMap;
 
@@ -17,9 +24,19 @@ use crate::handler::{PaymentCaptured, PaymentEventHandler, not_found};
 use crate::order::{Order, Status};
 use crate::store::Row;
 
+/// Collects concurrent requests into groups, and places each group in one transaction.
 pub struct GroupCommit {
     outbox: Outbox,
-    batcher: Batcher<Request, Result<Option<Order>, Problem>>,
+    batcher: Batcher<Request, InGroup, AppendError>,
+}
+
+/// What the shared transaction has done with one request.
+enum InGroup {
+    Placed(Order),
+    /// The order is not placed, either because the request's idempotency key is already in use, or
+    /// because some order of the group made the shared statement fail. The ordinary `place_order`
+    /// deals with both cases.
+    NeedsOwnTransaction,
 }
 
 impl GroupCommit {
@@ -27,69 +44,59 @@ impl GroupCommit {
         let shared = outbox.clone();
         let batcher = Batcher::spawn(move |requests: Vec<Request>| {
             let outbox = shared.clone();
-            async move {
-                match with_db_timeout(place_batch(&outbox, &requests)).await {
-                    Ok(mut orders) => requests
-                        .iter()
-                        .map(|request| Ok(orders.remove(&request.id)))
-                        .collect(),
-                    Err(error) => requests
-                        .iter()
-                        .map(|_| Err(Problem::internal(&error)))
-                        .collect(),
-                }
-            }
+            async move { with_db_timeout(place_batch(&outbox, &requests)).await }
         });
         Self { outbox, batcher }
     }
 
     pub async fn place_order(&self, request: Request) -> Result<Placed, Problem> {
-        match self
-            .batcher
-            .submit(request.clone())
-            .await
-            .ok_or(sqlx::Error::WorkerCrashed)??
-        {
-            Some(order) => Ok(Placed::New(order)),
-            None => Ok(place_order(&self.outbox, &request).await?),
+        match self.batcher.submit(request.clone()).await {
+            Ok(InGroup::Placed(order)) => Ok(Placed::New(order)),
+            Ok(InGroup::NeedsOwnTransaction) => Ok(place_order(&self.outbox, &request).await?),
+            Err(error) => Err(Problem::internal(&error)),
         }
     }
 }
 
-/// Returns the new orders. The others need their own transaction: their key is known, or one order
-/// has failed the batch. If the database or the pool is at fault, the whole batch fails, because
-/// more transactions would only add to the overload.
-async fn place_batch(
-    outbox: &Outbox,
-    requests: &[Request],
-) -> Result<HashMap<Uuid, Order>, AppendError> {
-    let mut orders = HashMap::new();
+/// Places the orders in one transaction. Returns one result for each request, in the order of
+/// `requests`.
+async fn place_batch(outbox: &Outbox, requests: &[Request]) -> Result<Vec<InGroup>, AppendError> {
     let mut tx = outbox.begin(&requests[0].context).await?;
     let inserted = match insert_batch(&mut tx, requests).await {
         Ok(inserted) => inserted,
+        // The database is down or overloaded. All requests of the group fail, because a further
+        // transaction for each request would only add to the load.
         Err(error) if DbErrorClass::of(&error) == Some(DbErrorClass::Unavailable) => {
             return Err(error.into());
         }
-        Err(_) => return Ok(orders),
+        // One of the orders is at fault, but the error does not say which. Each order is tried
+        // again in its own transaction, so that only the faulty order fails.
+        Err(_) => {
+            return Ok(requests
+                .iter()
+                .map(|_| InGroup::NeedsOwnTransaction)
+                .collect());
+        }
     };
     outbox_core::crash_point!("order.after_update");
+    let mut results = Vec::new();
     for request in requests {
         let Some(created_at) = inserted.get(&request.id) else {
+            results.push(InGroup::NeedsOwnTransaction);
             continue;
         };
         let order = Order::new(request.id, &request.order, *created_at);
-        tx.with_context(&request.context).append(
-            order.id,
-            order.version,
-            &order.created(&request.order),
-        )?;
-        orders.insert(order.id, order);
+        let created = order.created(&request.order);
+        tx.with_context(&request.context)
+            .append(order.id, order.version, &created)?;
+        results.push(InGroup::Placed(order));
     }
     tx.commit().await?;
-    Ok(orders)
+    Ok(results)
 }
 
-/// Inserts the orders whose key is new, and returns their creation times.
+/// Inserts the orders that have a new idempotency key or no key. Returns the creation time of each
+/// inserted order, by the order's id.
 async fn insert_batch(
     tx: &mut Transaction,
     requests: &[Request],
@@ -104,12 +111,15 @@ async fn insert_batch(
         .map(|request| Json(&request.order))
         .collect();
     if keys.iter().any(Option::is_some) {
-        // If another transaction holds a key, only the order with this key must wait for it.
+        // If another transaction holds one of the keys, the whole group would wait for that
+        // transaction. With this timeout the shared statement fails instead, and each order gets
+        // its own transaction, so only the order with that key keeps waiting.
         sqlx::query!("SET LOCAL lock_timeout = '100ms'")
             .execute(&mut **tx)
             .await?;
     }
-    // Keys are inserted in order, so that two batches cannot deadlock.
+    // The keys are inserted in sorted order. Otherwise one group could hold key A and wait for key
+    // B, while another group holds B and waits for A, which is a deadlock.
     let rows = sqlx::query!(
         r#"
         WITH new AS (
@@ -139,8 +149,9 @@ async fn insert_batch(
         .collect())
 }
 
-/// [`PaymentEventHandler`] with two statements for all payments that share a commit, in place of
-/// two for each.
+/// Has the same effect as [`PaymentEventHandler`], with fewer statements. If ten `PaymentCaptured`
+/// events share a commit, this handler locks and updates their orders with two statements instead
+/// of twenty.
 pub struct BatchedPayments;
 
 impl Handler<PaymentCaptured> for BatchedPayments {
@@ -174,8 +185,8 @@ impl Handler<PaymentCaptured> for BatchedPayments {
     }
 }
 
-/// Locks the orders that exist. It locks them in the order of their ids, so that two batches cannot
-/// deadlock.
+/// Reads and locks those of the orders that exist. The rows are locked in the order of their ids,
+/// so that two batches with the same orders cannot deadlock.
 async fn lock_batch(tx: &mut Transaction, ids: &[Uuid]) -> sqlx::Result<Vec<Order>> {
     sqlx::query_as!(
         Row,
@@ -193,12 +204,14 @@ async fn lock_batch(tx: &mut Transaction, ids: &[Uuid]) -> sqlx::Result<Vec<Orde
     .await
 }
 
-/// Saves those of the locked orders whose version has risen.
+/// Saves the locked orders whose version has risen. An order that did not change, such as a
+/// cancelled order, keeps its `updated_at`.
 async fn update_batch(tx: &mut Transaction, orders: &[Order]) -> sqlx::Result<()> {
     let ids: Vec<Uuid> = orders.iter().map(|order| order.id).collect();
     let statuses: Vec<Status> = orders.iter().map(|order| order.status).collect();
     let versions: Vec<i64> = orders.iter().map(|order| order.version).collect();
-    // No join, whose cached plan could read the whole table.
+    // A join with the arrays would be easier to read than `array_position`, but PostgreSQL could
+    // cache a plan for that join which reads the whole table.
     sqlx::query!(
         r#"
         UPDATE orders

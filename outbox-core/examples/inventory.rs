@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
+use outbox_core::timeouts::Cancellation;
 use outbox_core::{
     Broker, DomainEvent, EventContext, Handler, HandlerError, Handlers, Outbox, Received, Runtime,
     RuntimeConfig, StreamSpec, Transaction, timeouts,
@@ -65,12 +66,12 @@ async fn reserve(
     Ok(tx.commit().await?)
 }
 
-/// Returns false if the reservation has expired.
-async fn confirm(outbox: &Outbox, id: &str) -> Result<bool> {
+/// The reservation is confirmed only if its timeout could still be cancelled.
+async fn confirm(outbox: &Outbox, id: &str) -> Result<Cancellation> {
     let mut tx = outbox.begin(&EventContext::new(id)).await?;
-    let is_in_time = timeouts::cancel::<ReservationExpired>(&mut tx, id).await?;
+    let cancellation = timeouts::cancel::<ReservationExpired>(&mut tx, id).await?;
     tx.commit().await?;
-    Ok(is_in_time)
+    Ok(cancellation)
 }
 
 struct Release;
@@ -122,7 +123,7 @@ async fn main() -> Result<()> {
             confirm(&outbox, "first").await?,
             confirm(&outbox, "second").await?
         ],
-        [true, false]
+        [Cancellation::Cancelled, Cancellation::NothingToCancel]
     );
     println!("only the first can be confirmed");
     Ok(())

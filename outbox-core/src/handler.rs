@@ -1,4 +1,7 @@
-//! Event handlers and their errors.
+//! The traits that an application implements to act on events, and the errors of those traits.
+//!
+//! A handler is the last stop on the way of an event. Before the consumer calls a handler, the
+//! consumer has dropped duplicates and put the events of each aggregate in order.
 
 use std::any::Any;
 use std::error::Error;
@@ -7,27 +10,30 @@ use std::time::{Duration, Instant};
 
 use tokio::time::timeout;
 
-use crate::consumer::epoch::{EarlierCalls, EpochSource};
+use crate::consumer::database_epoch::{EarlierCalls, EpochSource};
 use crate::db::DbErrorClass;
 use crate::event::Envelope;
 use crate::outbox::{Transaction, ensure_open};
 
-/// An event that takes longer in a shared transaction gets one of its own.
+/// How long the default `handle_batch` lets one event take in a transaction that several events
+/// share. A slower event would hold up the others, so the batch fails, and each event gets a
+/// transaction of its own.
 const SHARED_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A consumed event.
+/// An event as a handler receives it, with the payload decoded as `E`.
 #[derive(Debug)]
 pub struct Received<E> {
-    /// Its id, aggregate, sequence and context.
+    /// The event's id, aggregate, sequence and context.
     pub envelope: Arc<Envelope>,
-    /// Its payload.
+    /// The decoded payload.
     pub data: E,
-    /// `None` unless the event is given to an [`ExternalHandler`].
+    /// What `earlier_calls` needs for its answer. `None` unless the consumer gives the event to an
+    /// [`ExternalHandler`].
     pub(crate) epochs: Option<EpochSource>,
 }
 
 impl<E> Received<E> {
-    /// An event that you pass to a handler yourself, for example in a test.
+    /// Creates an event that you pass to a handler yourself, for example in a test.
     pub fn new(envelope: Arc<Envelope>, data: E) -> Self {
         Self {
             envelope,
@@ -36,31 +42,41 @@ impl<E> Received<E> {
         }
     }
 
-    /// Tells an [`ExternalHandler`] whether this event may have been handled before, in a way that
-    /// your database does not show.
+    /// Tells an [`ExternalHandler`] whether this event may have been handled before, although your
+    /// database shows no trace of that. For example, a restored backup lacks your record that order
+    /// 42 was charged, if the charge came after the backup.
     ///
-    /// You need this if the other system forgets idempotency keys. Commit your own record of the
-    /// call first, and ask afterwards, so that the answer holds for the database that has your
-    /// record. If you had a record already, or if the answer is
-    /// [`MaybeUnrecorded`](EarlierCalls::MaybeUnrecorded), look the earlier call up at the other
-    /// system before you repeat it.
+    /// You need this function if the other system forgets idempotency keys. Use it in `call`:
+    ///
+    /// 1. Commit your own record of the call.
+    /// 2. Call `earlier_calls`. Ask only after the commit, so that the answer holds for the
+    ///    database that has your record.
+    /// 3. If you had a record already, or if the answer is
+    ///    [`MaybeUnrecorded`](EarlierCalls::MaybeUnrecorded), look the earlier call up at the other
+    ///    system before you repeat the call.
     ///
     /// # Errors
-    /// The database cannot be reached. Return the error from `call`, and the event is retried.
+    /// Fails if the database cannot be reached. Return the error from `call`, so that the consumer
+    /// retries the event.
     pub async fn earlier_calls(&self) -> sqlx::Result<EarlierCalls> {
-        let Some(EpochSource { cache, epoch }) = &self.epochs else {
+        let Some(EpochSource {
+            cache,
+            database_epoch,
+        }) = &self.epochs
+        else {
             return Ok(EarlierCalls::MaybeUnrecorded {
                 until: Instant::now(),
             });
         };
         cache
-            .earlier_calls(self.envelope.appended_at(), epoch.as_deref())
+            .earlier_calls(self.envelope.appended_at(), database_epoch.as_deref())
             .await
     }
 }
 
-/// Handles events of type `E` whose whole effect is in the database. Register it with
-/// [`Handlers::on`](crate::Handlers::on).
+/// Handles events of type `E` whose whole effect is in your database. Register the handler with
+/// [`Handlers::on`](crate::Handlers::on). If you must also call another system, implement
+/// `ExternalHandler` instead.
 ///
 /// # Examples
 ///
@@ -91,21 +107,38 @@ impl<E> Received<E> {
 /// }
 /// ```
 pub trait Handler<E: Sync>: Send + Sync + 'static {
-    /// Applies the event. `tx` also records it in the inbox, so that the two commit together. Other
-    /// events may share it, also earlier ones of the same aggregate.
+    /// Applies the event by writing to `tx`, which the consumer commits afterwards.
     ///
-    /// The consumer may roll back and call this again, also after a restore. So change nothing
-    /// outside `tx`, and derive new ids from the event. A statement waits at most 250 ms for a
-    /// lock; then the event is retried.
+    /// The consumer records the event in the same transaction, in tables that are called the
+    /// *inbox*. Your change and that record commit together, so a duplicate of the event never
+    /// reaches this function. Other events may share `tx`, including earlier events of the same
+    /// aggregate.
+    ///
+    /// The consumer may roll `tx` back and call this function again for the same event. The
+    /// consumer also calls the function again if a restore of the database has undone the change.
+    /// So change nothing outside `tx`, and derive the ids of new rows from the event, so that a
+    /// second run makes the same change as the first.
+    ///
+    /// Each of your statements waits at most 250 ms for a lock. After that the statement fails, and
+    /// the event is retried.
+    ///
+    /// # Errors
+    /// The variant of `HandlerError` that you return decides whether the event is retried.
     fn handle(
         &self,
         tx: &mut Transaction,
         event: &Received<E>,
     ) -> impl Future<Output = Result<(), HandlerError>> + Send;
 
-    /// Applies events of different aggregates that share a commit. Override it to use one statement
-    /// for all, and call [`Transaction::with_context`] before each append. After an error, each
-    /// event goes to `handle` in its own transaction.
+    /// Applies several events, each of a different aggregate, that share one transaction. By
+    /// default, this function calls `handle` for each event.
+    ///
+    /// Override this function if you want one statement for all the events. If you append events,
+    /// call [`Transaction::with_context`] with the consumed event's context before each append, so
+    /// that each new event names the right cause.
+    ///
+    /// If the batch fails, the consumer gives each event to `handle` in a transaction of its own,
+    /// so that one bad event does not fail the others.
     fn handle_batch(
         &self,
         tx: &mut Transaction,
@@ -125,8 +158,12 @@ pub trait Handler<E: Sync>: Send + Sync + 'static {
     }
 }
 
-/// Handles events of type `E` in two steps: a call to another system, then its effect in the
-/// database. Register it with [`Handlers::on_external`](crate::Handlers::on_external).
+/// Handles events of type `E` that need a call to another system, such as a mail server. Register
+/// the handler with [`Handlers::on_external`](crate::Handlers::on_external).
+///
+/// A call cannot be rolled back, and a slow call would keep a transaction open. So the handler has
+/// two steps: `call` talks to the other system outside any transaction, and `handle` then stores
+/// the result in your database.
 ///
 /// # Examples
 ///
@@ -169,20 +206,25 @@ pub trait Handler<E: Sync>: Send + Sync + 'static {
 /// }
 /// ```
 pub trait ExternalHandler<E: Sync>: Send + Sync + 'static {
-    /// The result of the call.
+    /// The result of `call`, such as the id of a sent mail, which the consumer passes to `handle`.
     type Output: Send + Sync + 'static;
 
-    /// Calls the other system, outside any transaction. It may run again for the same event, even
-    /// concurrently in another instance, so send `event.envelope.id` as the idempotency key.
+    /// Calls the other system, outside any transaction.
     ///
-    /// If the database restarts or is restored between this call and the commit of `handle`, the
-    /// event is retried. So `handle` can rely on the rows that `call` has committed.
+    /// This function may run more than once for the same event, for example after a crash, and even
+    /// concurrently in another instance. So send `event.envelope.id` as the *idempotency key*, the
+    /// value by which the other system recognises a repeated request.
+    ///
+    /// `handle` can rely on the rows that `call` has committed. A restore of the database could
+    /// remove those rows, so the consumer retries the event if the database restarts or is restored
+    /// between `call` and the commit of `handle`.
     fn call(
         &self,
         event: &Received<E>,
     ) -> impl Future<Output = Result<Self::Output, HandlerError>> + Send;
 
-    /// Stores the result, as [`Handler::handle`] does.
+    /// Stores `output`, the result of `call`, in `tx`. The rules of [`Handler::handle`] apply here
+    /// too.
     fn handle(
         &self,
         tx: &mut Transaction,
@@ -190,7 +232,8 @@ pub trait ExternalHandler<E: Sync>: Send + Sync + 'static {
         output: &Self::Output,
     ) -> impl Future<Output = Result<(), HandlerError>> + Send;
 
-    /// See [`Handler::handle_batch`].
+    /// Stores the results of several calls in one transaction. The rules of
+    /// [`Handler::handle_batch`] apply here too.
     fn handle_batch(
         &self,
         tx: &mut Transaction,
@@ -210,14 +253,18 @@ pub trait ExternalHandler<E: Sync>: Send + Sync + 'static {
     }
 }
 
-/// Any error.
+/// An error of any type that can be sent between threads.
 pub type BoxError = Box<dyn Error + Send + Sync>;
 
-/// Why a handler failed, which decides what becomes of the event.
+/// Why a handler failed. The variant tells the consumer whether to retry the event or to give up.
 ///
-/// `?` converts any error, `anyhow::Error` included, to `Retry`; or to `Unavailable` if the
-/// database is at fault. That includes a missing table, column or privilege, which a migration
-/// repairs.
+/// An event on which the consumer gives up becomes a *dead letter*: the event stays in your
+/// database until an operator retries or discards the event.
+///
+/// The operator `?` converts any error, including `anyhow::Error`, to `Retry`. If the database is
+/// at fault, `?` converts the error to `Unavailable` instead, so that an outage makes no dead
+/// letters. A missing table, column or privilege also counts as a fault of the database, because a
+/// migration repairs it.
 ///
 /// # Examples
 ///
@@ -233,24 +280,29 @@ pub type BoxError = Box<dyn Error + Send + Sync>;
 /// ```
 #[derive(Debug)]
 pub enum HandlerError {
-    /// Counts as an attempt, as a panic does. After the last attempt the event is a dead letter.
+    /// The event or your code may be at fault. The failure counts as an attempt, as a panic does,
+    /// and after the last attempt the event becomes a dead letter.
     Retry(BoxError),
-    /// A dependency is down. No attempt counts, and the event is retried with backoff, within the
-    /// retry budget of its [`CallLimits`](crate::CallLimits).
+    /// A dependency is down. The failure does not count as an attempt, so a long outage makes no
+    /// dead letters. The event is retried with backoff, within the retry budget of the handler's
+    /// [`CallLimits`](crate::CallLimits).
     Unavailable(BoxError),
-    /// The other system has said when to come back, as with HTTP's `Retry-After`. No attempt
-    /// counts. For this time, up to an hour, this process starts no call of the handlers that share
-    /// the [`CallLimits`](crate::CallLimits).
+    /// The other system has said when to come back, as with HTTP's `Retry-After`. The failure does
+    /// not count as an attempt. For the given time, up to an hour, this process starts no call of
+    /// any handler that shares the same [`CallLimits`](crate::CallLimits).
     RetryAfter(Duration, BoxError),
-    /// The other system may have acted, and only its response can tell. Retried like `Unavailable`.
+    /// The other system may have acted, for example because the request was sent but the response
+    /// was lost. Only a response can tell what happened, so the event is retried as for
+    /// `Unavailable`.
     InDoubt(BoxError),
-    /// The event can never succeed. It becomes a dead letter with this reason.
+    /// The event can never succeed, so the event becomes a dead letter with this reason.
     Reject(String),
 }
 
 impl<E: Into<BoxError> + 'static> From<E> for HandlerError {
     fn from(mut error: E) -> Self {
-        // `into` would hide a `sqlx::Error` behind a private type of anyhow.
+        // For an `anyhow::Error`, `into` would hide a `sqlx::Error` behind a private type of
+        // anyhow. An outage of the database would then go unrecognised, and count as an attempt.
         let error = match (&mut error as &mut dyn Any).downcast_mut::<anyhow::Error>() {
             Some(error) => std::mem::replace(error, anyhow::anyhow!(""))
                 .reallocate_into_boxed_dyn_error_without_backtrace(),

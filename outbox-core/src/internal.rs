@@ -12,12 +12,12 @@ pub use crate::cdc::{
     slot::{Slot, SlotStatus},
 };
 pub use crate::db::interval;
-pub use crate::recovery::check::{Check, ReconcileError, database_epoch};
+pub use crate::recovery::check::{Check, ReconcileError, read_database_epoch};
 pub use crate::recovery::inbox::InboxCheck;
 pub use crate::recovery::outbox::OutboxCheck;
 pub use crate::recovery::stream::StreamCheck;
-pub use crate::relay::stored::StoredEvent;
-pub use crate::relay::wakeup::{forward_wakeups, notify_relays};
+pub use crate::relay::notify::{forward_wakeups, notify_relays};
+pub use crate::relay::outbox_row::OutboxRow;
 pub use crate::retention::Retention;
 pub use crate::runtime::Task;
 pub use crate::telemetry::gauges::Gauges;

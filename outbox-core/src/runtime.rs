@@ -1,5 +1,9 @@
-//! The entry point: runs relay, consumers, recovery and retention together, or refuses with a
-//! reason.
+//! The entry point for the library's background work. The runtime runs the relay, the consumers,
+//! recovery and retention together.
+//!
+//! You only say what your service publishes and consumes, and the runtime starts every task that
+//! the guarantees need for that. If the database or the settings are not suitable, the runtime
+//! refuses to start, and says why.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -15,7 +19,7 @@ use crate::config::Table;
 use crate::config::{
     ConsumerConfig, RelayConfig, RelayMode, RetentionConfig, StreamConfig, ensure,
 };
-use crate::consumer::registration::Registrations;
+use crate::consumer::releases::Registrations;
 use crate::consumer::{Consumer, Handlers, Subscription};
 use crate::db::migrate::{ensure_migrated, migrations};
 use crate::db::preflight::{SetupError, preflight};
@@ -33,14 +37,15 @@ use crate::recovery::rebuild::{RebuildCheck, WithoutEvents};
 use crate::recovery::repair::{LossScope, Repairer, Repairers};
 use crate::recovery::stream::StreamCheck;
 use crate::relay::Relay;
-use crate::relay::wakeup::forward_wakeups;
+use crate::relay::notify::forward_wakeups;
 use crate::retention::Retention;
 use crate::telemetry::gauges::Gauges;
 use crate::telemetry::health::Health;
 use crate::timeouts;
 use crate::util::sync::resume_panic;
 
-/// Pools are recycled at most once in this time, because new connections may fail in the same way.
+/// The least time between two rounds of replacing the pools' connections. Without this pause the
+/// rounds could follow each other without end, because new connections may fail in the same way.
 const RECYCLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The settings of a [`Runtime`].
@@ -49,30 +54,32 @@ const RECYCLE_INTERVAL: Duration = Duration::from_secs(1);
 pub struct RuntimeConfig {
     /// Where and how the relay runs.
     pub mode: RelayMode,
-    /// The relay.
+    /// The settings of the relay.
     pub relay: RelayConfig,
-    /// The service's own stream.
+    /// The settings of the stream to which the service publishes.
     pub stream: StreamConfig,
-    /// The consumers.
+    /// The settings that all consumers of this runtime use.
     pub consumer: ConsumerConfig,
-    /// How long outbox and inbox keep finished work.
+    /// How long the outbox and the inbox keep the rows of finished work.
     pub retention: RetentionConfig,
-    /// Separate connections for the relay and the periodic tasks, so that handlers cannot starve
-    /// them. Two suffice.
+    /// A separate pool for the relay and the periodic tasks, so that they still get a connection
+    /// when the handlers have taken all the others. Two connections are enough. With `None`, these
+    /// tasks use the outbox's pool.
     pub background_pool: Option<PgPool>,
-    /// Tables of the application that retention cleans too.
+    /// Your own tables from which retention should delete old rows too.
     pub tables: Vec<Table>,
     /// Which writes fail after the database has lost published changes.
     pub loss_scope: LossScope,
-    /// Leaves retention and the reconciliation of the outbox to another process, for a relay whose
-    /// role may not insert or delete events.
+    /// Leaves retention and the reconciliation of the outbox to another process. Set this in a
+    /// separate relay whose database role may not insert or delete events.
     pub skip_maintenance: bool,
-    /// Waits for the stream, and ignores [`stream`](Self::stream). Set this in a separate relay, so that
-    /// only the service's settings decide how the stream is created.
+    /// Makes the runtime wait until the stream exists, and ignore [`stream`](Self::stream). Set
+    /// this in a separate relay, so that only the service's settings decide how the stream is
+    /// created.
     pub skip_stream_creation: bool,
 }
 
-/// The background work of one process. Each instance of a service runs its own.
+/// The background work of one process. Each instance of your service runs its own runtime.
 ///
 /// # Examples
 ///
@@ -102,11 +109,12 @@ pub struct Runtime {
     repairers: Repairers,
 }
 
-/// A named task. If one ends before the shutdown, it has logged why, and the others must stop too.
+/// A background task and its name. No task should end before the shutdown, so if a task does end,
+/// stop the other tasks and report the name.
 pub type Task = (&'static str, BoxFuture<'static, ()>);
 
 impl Runtime {
-    /// A runtime that neither publishes nor consumes yet.
+    /// Returns a runtime that neither publishes nor consumes yet.
     pub fn new(outbox: Outbox, broker: Broker, config: RuntimeConfig) -> Self {
         Self {
             repairers: Repairers::new(outbox.db.clone()),
@@ -119,8 +127,11 @@ impl Runtime {
         }
     }
 
-    /// Publishes the outbox to `stream`. From now on, [`Outbox::begin`] waits for the runtime
-    /// whenever the database is new, has restarted or was restored.
+    /// Makes the runtime publish the outbox's events to `stream`.
+    ///
+    /// From this call on, whenever the database is new, has restarted or was restored,
+    /// [`Outbox::begin`] waits until the runtime has compared the outbox with the stream. So the
+    /// runtime must be running before your service can write.
     pub fn publish(self, stream: StreamSpec) -> Self {
         if !self.config.skip_maintenance {
             self.outbox.barrier.close();
@@ -131,13 +142,15 @@ impl Runtime {
         }
     }
 
-    /// Consumes a stream. Each subscription needs a durable name of its own.
+    /// Makes the runtime consume a stream, and pass its events to `handlers`. You can call this
+    /// several times, but each subscription needs its own durable name.
     pub fn subscribe(mut self, subscription: Subscription, handlers: Handlers) -> Self {
         self.subscriptions.push((subscription, handlers));
         self
     }
 
-    /// Handles the service's [`timeouts`]. Call it once, with all their handlers.
+    /// Makes the runtime deliver the service's [`timeouts`] to `handlers`. Call this method only
+    /// once, with the handlers for all types of timeout.
     pub fn timeouts(mut self, handlers: Handlers) -> Self {
         self.timeouts.push(handlers);
         self
@@ -150,28 +163,35 @@ impl Runtime {
         self
     }
 
-    /// Runs until `shutdown`, and then finishes the work in flight. Once started, it outlasts
-    /// failures of database and broker, and reports them to the outbox's [`Health`].
+    /// Runs until `shutdown` is cancelled, and then finishes the work in flight. Once the runtime
+    /// has started, a failure of the database or the broker does not end it: the runtime reports
+    /// the failure to the outbox's [`Health`], and keeps trying.
     ///
     /// # Errors
-    /// At the start: the database is unreachable, unsupported or not migrated, or the settings are
-    /// invalid.
+    /// At the start, this method fails if the database is unreachable, unsupported or not migrated,
+    /// or if the settings are invalid. The only later error is [`SetupError::TaskEnded`], which
+    /// means that this library has a bug.
     ///
     /// # Panics
-    /// If one of its tasks panics. A panic of a handler only fails its event.
+    /// Panics if one of the runtime's own tasks panics. A panic in your handler fails only the
+    /// event that was being handled.
     pub async fn run(self, shutdown: CancellationToken) -> Result<(), SetupError> {
         with_db_timeout(preflight(&self.outbox.db, self.stream.as_ref())).await?;
         self.register().await?;
         let stop = shutdown.child_token();
-        let mut tasks: JoinSet<()> = self
+        let mut tasks: JoinSet<&'static str> = self
             .into_tasks(&stop)?
             .into_iter()
-            .map(|(_, task)| task)
+            .map(|(name, task)| task.map(move |()| name))
             .collect();
-        tasks.join_next().await.map(resume_panic);
+        let first_to_end = tasks.join_next().await.map(resume_panic);
+        let result = match first_to_end {
+            Some(name) if !shutdown.is_cancelled() => Err(SetupError::TaskEnded(name)),
+            _ => Ok(()),
+        };
         stop.cancel();
         tasks.join_all().await;
-        Ok(())
+        result
     }
 
     /// Checks that the migrations have run, and records what the service publishes and consumes.
@@ -190,8 +210,8 @@ impl Runtime {
         .await
     }
 
-    /// The tasks of [`run`](Self::run), for a program with its own supervisor. Call [`preflight`]
-    /// and [`register`](Self::register) first.
+    /// Returns the tasks that [`run`](Self::run) would start, for a program that supervises its
+    /// tasks itself. Call [`preflight`] and [`register`](Self::register) first, as `run` does.
     pub fn into_tasks(
         self,
         shutdown: &CancellationToken,
@@ -336,13 +356,18 @@ fn relay_task(relay: Relay, mode: RelayMode, shutdown: CancellationToken) -> Tas
     }
 }
 
-/// After a migration has changed a column's type, a cached statement fails for as long as its
-/// connection lives. So does a write in a session that a failover has left on a read-only server.
+/// Replaces the pools' connections whenever a task reports an error that only a new connection can
+/// cure. There are two such errors:
+///
+/// - After a migration has changed a column's type, a cached statement fails for as long as its
+///   connection lives.
+/// - After a failover, a connection may be left on a read-only server, where every write fails.
 async fn recycle_stale_connections(pools: Vec<(&str, PgPool)>, health: Health) {
     let mut errors = health.session_errors.subscribe();
     while errors.changed().await.is_ok() {
         for (_, pool) in &pools {
-            // A pool hands out its idle connections in turn.
+            // A pool hands out its idle connections in turn, so closing as many connections as the
+            // pool holds reaches each idle connection.
             for _ in 0..pool.size() {
                 let _ = timeout(RECYCLE_INTERVAL, async {
                     pool.acquire().await?.close().await

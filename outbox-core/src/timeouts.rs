@@ -1,20 +1,27 @@
 //! Timeouts: messages that a service schedules for itself, such as "release this reservation in 15
 //! minutes".
 //!
-//! A timeout commits with the change that schedules it, and takes effect once, about a second after
-//! it is due. Register its handler with [`Runtime::timeouts`](crate::Runtime::timeouts). It is
-//! ordered behind no event, and holds back none. If the process that schedules it has no such
-//! handler or dies, a short one can take up to ten seconds.
+//! You schedule a timeout in the transaction of a business change, so the timeout and the change
+//! commit together. Register the timeout's handler with
+//! [`Runtime::timeouts`](crate::Runtime::timeouts). The timeout takes effect once, about a second
+//! after it is due. A timeout has no place in the order of events: it waits for no event, and no
+//! event waits for the timeout.
 //!
-//! A due timeout becomes a parked event of the subscription `timeouts`, which gives it the inbox's
-//! retries and dead letters.
+//! A timeout with a short delay can take up to ten seconds if the process that scheduled it dies,
+//! or has no handler for it. That is because other processes are not woken by the commit, and find
+//! the timeout only at their next poll.
+//!
+//! A timeout never passes through the broker. It waits in the table `inbox_timeouts`, and when it
+//! is due, it becomes a parked event of the subscription `timeouts`. So a handler that fails gets
+//! the same retries and dead letters as the handler of any other event.
 //!
 //! # Examples
 //!
 //! ```
 //! use std::time::Duration;
 //!
-//! use outbox_core::{DomainEvent, Transaction, timeouts};
+//! use outbox_core::timeouts::{self, Cancellation};
+//! use outbox_core::{DomainEvent, Transaction};
 //!
 //! #[derive(serde::Serialize, serde::Deserialize)]
 //! struct ReservationExpired;
@@ -29,9 +36,11 @@
 //!     Ok(())
 //! }
 //!
-//! /// Returns false if it is too late.
-//! async fn confirm(tx: &mut Transaction, id: &str) -> sqlx::Result<bool> {
-//!     timeouts::cancel::<ReservationExpired>(tx, id).await
+//! async fn confirm(tx: &mut Transaction, id: &str) -> anyhow::Result<()> {
+//!     match timeouts::cancel::<ReservationExpired>(tx, id).await? {
+//!         Cancellation::Cancelled => Ok(()),
+//!         Cancellation::NothingToCancel => anyhow::bail!("the reservation has expired"),
+//!     }
 //! }
 //! ```
 
@@ -45,25 +54,33 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use crate::config::{ConfigError, ConsumerConfig};
-use crate::consumer::epoch::EpochSource;
-use crate::consumer::registry::{Called, ErasedHandler, HandlerFuture};
+use crate::consumer::database_epoch::EpochSource;
+use crate::consumer::handlers::{CallResult, ErasedHandler, HandlerFuture};
 use crate::consumer::{Consumer, ConsumerError, Handlers, Subscription};
 use crate::db::{begin_indexed, interval, with_db_timeout};
 use crate::event::{AggregateId, DomainEvent, Envelope};
 use crate::nats::wire::UNORDERED_PREFIX;
 use crate::outbox::{AppendError, Outbox, Transaction, derived};
 
-/// The name of the subscription, and the source of its messages.
+/// The name of the subscription that handles timeouts, and the `source` of every timeout.
 pub(crate) const NAME: &str = "timeouts";
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The interval while no timeout is due within it. A commit of this process ends that wait.
+/// The poll interval while no timeout is due within this time. When this process commits a new
+/// timeout, the dispatcher is woken early.
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 const BATCH_SIZE: i64 = 1_000;
 
-/// Schedules `message` for `delay` from now, on the database's clock. It replaces a timeout of the
-/// same type and key that could still be [cancelled](cancel).
+/// Schedules `message` to be handled `delay` from now, by the database's clock.
 ///
-/// The handler finds the key in `envelope.aggregate.key`.
+/// `key` says what the timeout is about, such as the id of a reservation. The handler finds the key
+/// in `envelope.aggregate.key`.
+///
+/// The new timeout replaces a timeout of the same type and key that could still be
+/// [cancelled](cancel). For example, if you schedule `ReservationExpired` for reservation 42 twice,
+/// only the second timeout takes effect.
+///
+/// Fails if `tx` has no event context, if `key` is not a valid aggregate id, if `message` cannot be
+/// turned into a message, or if the database fails.
 pub async fn schedule<E: DomainEvent + Serialize>(
     tx: &mut Transaction,
     key: impl ToString,
@@ -99,7 +116,7 @@ pub async fn schedule<E: DomainEvent + Serialize>(
         .bind(&*envelope.payload)
         .execute(&mut **tx)
         .await?;
-    tx.has_timeout = true;
+    tx.has_scheduled = true;
     Ok(())
 }
 
@@ -108,39 +125,56 @@ const SCHEDULE: &str = "
     ON CONFLICT (key, event_type) WHERE NOT is_started
     DO UPDATE SET (event_id, due_at, headers, payload) = ($3, now() + $4, $5, $6)";
 
-/// Cancels the timeout of type `E` with this key. After `true` and a commit, it makes no call and
-/// has no effect.
+/// What [`cancel`] has found.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Cancellation {
+    /// Once your transaction commits, the timeout makes no call and has no effect.
+    Cancelled,
+    /// No such timeout is scheduled, or the timeout has already taken effect, or its external call
+    /// has started. In the last case the other system may have acted, so the timeout runs to its
+    /// end, with retries if necessary.
+    NothingToCancel,
+}
+
+/// Cancels the timeout of type `E` with this key.
 ///
-/// Returns false if there is none, if it has taken effect, or if its external call has started. The
-/// other system may then have acted, so the timeout completes, with retries if it needs them.
+/// Check the result, because the timeout's handler may have been faster. The cancellation and the
+/// handler never both succeed.
 pub async fn cancel<E: DomainEvent>(
     tx: &mut Transaction,
     key: impl ToString,
-) -> sqlx::Result<bool> {
-    Ok(sqlx::query(
+) -> sqlx::Result<Cancellation> {
+    let deleted = sqlx::query(
         "DELETE FROM inbox_timeouts WHERE event_type = $1 AND key = $2 AND NOT is_started",
     )
-    // A cached plan for a small table would scan the table throughout a burst.
+    // Plan this statement anew each time. A plan that was cached while the table was small would
+    // scan the whole table throughout a burst.
     .persistent(false)
     .bind(E::TYPE)
     .bind(key.to_string())
     .execute(&mut **tx)
-    .await?
-    .rows_affected()
-        > 0)
+    .await?;
+    Ok(match deleted.rows_affected() {
+        0 => Cancellation::NothingToCancel,
+        _ => Cancellation::Cancelled,
+    })
 }
 
 /// Delivers due timeouts to their handlers. Any number of instances may share a database.
 pub struct Dispatcher {
     outbox: Outbox,
     consumer: Consumer,
-    /// Other types and versions stay scheduled, for another release or until `outboxctl status`
-    /// reports them.
+    /// The types and versions that have a handler, such as `ReservationExpired v1`. Any other
+    /// timeout stays scheduled, because another release may have a handler for it. If no release
+    /// takes the timeout, `outboxctl status` reports it.
     handler_keys: Vec<String>,
 }
 
 impl Dispatcher {
-    /// Call it inside a Tokio runtime.
+    /// Creates a dispatcher that passes due timeouts to `handlers`. Fails if the settings are
+    /// invalid.
+    ///
+    /// Call this function inside a Tokio runtime, because it spawns tasks.
     pub fn new(
         outbox: Outbox,
         handlers: Handlers,
@@ -154,7 +188,8 @@ impl Dispatcher {
                 is_external,
             })
         });
-        // Only this service schedules timeouts, so each of them is meant for a handler.
+        // Only this service schedules timeouts, so every timeout is meant for a handler. A timeout
+        // of an unknown type must therefore wait for its handler, and not be passed over.
         let subscription = Subscription {
             keeps_unknown_types: true,
             ..Subscription::unordered("this service", ">", NAME)
@@ -167,7 +202,7 @@ impl Dispatcher {
         })
     }
 
-    /// Processes one batch of due timeouts, and returns their number.
+    /// Processes one batch of due timeouts, and returns the number of processed timeouts.
     pub async fn run_once(&self) -> Result<usize, ConsumerError> {
         self.park_due().await?;
         self.consumer.deliver_parked().await
@@ -176,17 +211,20 @@ impl Dispatcher {
     pub(crate) async fn run(self, shutdown: CancellationToken) {
         let poll = async {
             loop {
-                let parked = self.park_due().await;
-                self.outbox.health.report(NAME, &parked);
-                let (count, is_idle) = parked.unwrap_or_default();
-                if count > 0 {
+                let result = self.park_due().await;
+                self.outbox.health.report(NAME, &result);
+                let Ok(DueTimeouts { parked, is_idle }) = result else {
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                    continue;
+                };
+                if parked > 0 {
                     self.consumer.wake_parked_loop();
                 }
-                if count < BATCH_SIZE {
+                if parked < BATCH_SIZE {
                     tokio::time::sleep(POLL_INTERVAL).await;
                 }
                 if is_idle {
-                    let scheduled = self.outbox.timeout_scheduled.notified();
+                    let scheduled = self.outbox.wake_dispatcher.notified();
                     let _ = tokio::time::timeout(IDLE_INTERVAL - POLL_INTERVAL, scheduled).await;
                 }
             }
@@ -197,8 +235,8 @@ impl Dispatcher {
         );
     }
 
-    /// Returns the number of due timeouts, and true if there is none within [`IDLE_INTERVAL`].
-    async fn park_due(&self) -> sqlx::Result<(i64, bool)> {
+    /// Turns one batch of due timeouts into parked events.
+    async fn park_due(&self) -> sqlx::Result<DueTimeouts> {
         with_db_timeout(async {
             let mut tx = begin_indexed(&self.outbox.db).await?;
             let result = sqlx::query_as(PARK_DUE)
@@ -216,14 +254,29 @@ impl Dispatcher {
     }
 }
 
-/// The two deletions are for a restore, which could otherwise drop a timeout:
+#[derive(sqlx::FromRow)]
+struct DueTimeouts {
+    /// How many timeouts have become parked events.
+    parked: i64,
+    /// No timeout is due within [`IDLE_INTERVAL`].
+    is_idle: bool,
+}
+
+/// Moves the messages of due timeouts to `parked_events`. Each timeout keeps its row in
+/// `inbox_timeouts`, without headers and payload, so that the timeout can still be cancelled.
 ///
-/// 1. The timeout is in flight while the database returns to a time before it was scheduled.
-/// 2. Its row is missing, so it counts as cancelled, and the inbox records its id.
-/// 3. The handler that scheduled it runs again, and derives the same id. The inbox would take that
-///    for a duplicate.
+/// The statement also deletes what the inbox has recorded under the same ids. Without those two
+/// deletions, a restore could drop a timeout:
 ///
-/// A timeout that still has its row has not taken effect, so any record of it is such a leftover.
+/// 1. A timeout is being processed while the database is restored to a time before the timeout was
+///    scheduled.
+/// 2. The timeout's row is missing, so the timeout counts as cancelled, and the inbox records its
+///    id as processed.
+/// 3. The handler that scheduled the timeout runs again, and derives the same id. The inbox takes
+///    the new timeout for a duplicate, so the timeout never takes effect.
+///
+/// The deletions are safe, because a timeout that still has its row has not taken effect. Any
+/// record of that timeout in the inbox must be such a leftover.
 const PARK_DUE: &str = "
     WITH due AS (
         SELECT *, (headers ->> 'ce-dataschemaversion')::bigint AS event_version FROM inbox_timeouts
@@ -246,15 +299,18 @@ const PARK_DUE: &str = "
         SELECT $1, $1, $1, event_id, $4 || event_id, key, 1, event_type, event_version, headers, payload, 'ready', due_at FROM due
         ON CONFLICT DO NOTHING
     )
-    SELECT count(*), coalesce((SELECT min(due_at) FROM inbox_timeouts WHERE payload IS NOT NULL) > now() + $5, true)
+    SELECT count(*) AS parked,
+           coalesce((SELECT min(due_at) FROM inbox_timeouts WHERE payload IS NOT NULL) > now() + $5, true) AS is_idle
     FROM due";
 
-/// Runs a handler only in the transaction that deletes its timeout, so that either the handler or a
-/// cancellation wins.
+/// Wraps the handler of a timeout, and runs that handler only in the transaction that deletes the
+/// timeout's row. A cancellation deletes the same row, so either the handler or the cancellation
+/// wins, and never both.
 struct UnlessCancelled {
     db: PgPool,
     inner: Box<dyn ErasedHandler>,
-    /// A call cannot be rolled back, so such a timeout wins as soon as its call starts.
+    /// Whether the handler calls another system. Such a call cannot be rolled back, so the timeout
+    /// wins over a cancellation as soon as the call starts.
     is_external: bool,
 }
 
@@ -263,7 +319,7 @@ impl ErasedHandler for UnlessCancelled {
         &self,
         envelope: Arc<Envelope>,
         epochs: Option<EpochSource>,
-    ) -> HandlerFuture<'_, Called> {
+    ) -> HandlerFuture<'_, CallResult> {
         Box::pin(async move {
             let pending =
                 sqlx::query(if self.is_external { START } else { FIND }).bind(envelope.id);
@@ -272,23 +328,23 @@ impl ErasedHandler for UnlessCancelled {
                 Some(_) => Some(self.inner.call(envelope, epochs).await?),
                 None => None,
             };
-            Ok(Arc::new((id, called)) as Called)
+            Ok(Arc::new((id, called)) as CallResult)
         })
     }
 
     fn handle<'a>(
         &'a self,
         tx: &'a mut Transaction,
-        events: Vec<&'a Called>,
+        events: Vec<&'a CallResult>,
         is_shared: bool,
     ) -> HandlerFuture<'a, ()> {
         Box::pin(async move {
             for (id, called) in events
                 .into_iter()
-                .filter_map(|called| called.downcast_ref::<(Uuid, Option<Called>)>())
+                .filter_map(|called| called.downcast_ref::<(Uuid, Option<CallResult>)>())
             {
                 if sqlx::query(TAKE)
-                    // As in `cancel`.
+                    // No cached plan, for the same reason as in `cancel`.
                     .persistent(false)
                     .bind(id)
                     .fetch_optional(&mut **tx)
@@ -297,7 +353,9 @@ impl ErasedHandler for UnlessCancelled {
                 {
                     continue;
                 }
-                // It looked cancelled, and has been scheduled again since: see `PARK_DUE`.
+                // The row was missing in `call` and exists now, so the timeout has been scheduled
+                // again after a restore: see `PARK_DUE`. Fail, so that a retry runs the `call` that
+                // was skipped.
                 let called = called
                     .as_ref()
                     .ok_or("the timeout was scheduled again after a restore")?;
@@ -310,8 +368,12 @@ impl ErasedHandler for UnlessCancelled {
 
 const FIND: &str = "SELECT FROM inbox_timeouts WHERE event_id = $1";
 
-/// A locked row belongs to a cancellation that has not committed yet. To wait for it would hold a
-/// connection for as long as that transaction likes, so the timeout fails and is retried.
+/// Marks a timeout as started before its external call, so that the timeout can no longer be
+/// cancelled.
+///
+/// A locked row belongs to a cancellation that has not committed yet. Waiting for the lock would
+/// hold a connection for as long as that transaction lasts, so `NOWAIT` makes this attempt fail,
+/// and the timeout is retried.
 const START: &str = "
     UPDATE inbox_timeouts SET is_started = true
     WHERE event_id = (SELECT event_id FROM inbox_timeouts WHERE event_id = $1 FOR UPDATE NOWAIT)

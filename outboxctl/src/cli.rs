@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
 use futures::FutureExt;
-use outbox_core::admin::Queue;
+use outbox_core::admin::InboxTable;
 
 use crate::commands::{
     audit, erase, inbox, incidents, list, purge, rebuild, release, replay, republish, requeue,
@@ -28,7 +28,7 @@ use crate::output::{Output, log};
 struct Cli {
     #[command(flatten, next_help_heading = "Global options")]
     connection: ConnectionArgs,
-    /// Print JSON.
+    /// Print the result as JSON.
     #[arg(long, global = true, help_heading = "Global options")]
     json: bool,
     #[command(subcommand)]
@@ -42,14 +42,14 @@ enum Command {
     Serve(serve::ServeArgs),
     /// Print shell completions.
     Completions {
-        /// Shell.
+        /// The shell to print completions for.
         shell: clap_complete::Shell,
     },
 }
 
 #[derive(Subcommand)]
 enum ServiceCommand {
-    /// Show backlogs and problems; exit code 1 if an operator must act.
+    /// Show backlogs and problems, and exit with 1 if you need to act.
     Status,
     List(list::ListArgs),
     Show(show::ShowArgs),
@@ -107,8 +107,10 @@ async fn dispatch(command: ServiceCommand, connection: &ConnectionArgs) -> Resul
         ServiceCommand::Erase(args) => args
             .run(operator, connection.all_databases()?, broker)
             .boxed(),
-        ServiceCommand::DeadLetters(command) => command.run(operator, Queue::DeadLetters).boxed(),
-        ServiceCommand::Parked(command) => command.run(operator, Queue::Parked).boxed(),
+        ServiceCommand::DeadLetters(command) => {
+            command.run(operator, InboxTable::DeadLetters).boxed()
+        }
+        ServiceCommand::Parked(command) => command.run(operator, InboxTable::Parked).boxed(),
         ServiceCommand::Timeouts(command) => command.run(operator).boxed(),
         ServiceCommand::Audit(args) => args.run(connection.all_databases()?, broker).boxed(),
         ServiceCommand::Republish(args) => args.run(operator, peer.as_ref(), broker).boxed(),

@@ -1,8 +1,17 @@
 //! Charge intents. A charge intent is a row which says that the gateway may have charged an order.
 //!
-//! The service commits the intent before it calls the gateway, and deletes the intent in the
-//! transaction that stores the payment. So whatever crashes in between, there is always a row for
-//! the customer's money. If the payment is never stored, `abandoned` takes care of that row.
+//! The module `charge` commits the intent before it calls the gateway, and deletes the intent in
+//! the transaction that stores the payment. So wherever the service crashes in between, the
+//! database has a row for the customer's money: first the intent, and then the payment. Without the
+//! intent:
+//!
+//! 1. The gateway takes the money for order 42, and the service crashes before it stores the
+//!    payment.
+//! 2. The event is delivered again. Nothing in the database shows the first call.
+//! 3. If the gateway has forgotten the idempotency key by then, the customer pays a second time.
+//!
+//! If the payment is never stored, the intent remains, and the module `abandoned` takes care of the
+//! money.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -23,30 +32,45 @@ use crate::payment::{EXPIRED, Payment};
 const SECOND_PAYMENT: &str = "the order has a payment already";
 const GONE: &str = "the charge intent was completed or abandoned during the call";
 
-/// The intent of the attempt that is running now.
+/// A committed charge intent, as the current attempt has read it. An *attempt* is one run of the
+/// handler's `call` for the event.
 pub struct Intent {
     /// The id of the `OrderCreated` event, which is also the id that the payment will have.
     pub payment_id: Uuid,
-    /// False only if this is certainly the first call to the gateway for this order.
+    /// Whether the attempt must look for an earlier charge before it charges. There are two reasons
+    /// for that:
+    ///
+    /// - The intent existed already, so an earlier attempt may have called the gateway.
+    /// - The event is older than the last restart of the database. The library cannot tell a
+    ///   restart from a restored backup, and a backup lacks the intents that were committed after
+    ///   it was taken.
+    ///
+    /// Because of the second reason, this field can be true on a first attempt. If order 42 is
+    /// placed at 09:00 and the database restarts at 09:01, a first attempt at 09:02 begins with a
+    /// look-up.
     pub may_have_earlier_call: bool,
-    /// The charge that an earlier call has prepared.
+    /// The gateway's id of the charge that an earlier call has prepared, which means created
+    /// without moving money. Only a gateway that charges in two requests sets this id.
     charge_id: Option<String>,
     /// Set if earlier calls may have left no intent: see [`ChargeQuery::unrecorded_until`].
     unrecorded_until: Option<Instant>,
-    /// The money of this intent is on its way back, so it must not pay for the order.
+    /// True if the module `abandoned` has decided to return the money of this intent. The charge
+    /// must then not pay for the order.
     is_abandoned: bool,
+    /// When the order was placed. `PAYMENT_DEADLINE` counts from this time.
     ordered_at: OffsetDateTime,
     /// The database's clock when this attempt recorded the intent.
     recorded_at: OffsetDateTime,
 }
 
 impl Intent {
-    /// Returns true if no charge may start any more.
+    /// Returns true if no charge may start any more, because the intent is abandoned or because the
+    /// order is at least `deadline` old.
     pub fn is_too_late(&self, deadline: Duration) -> bool {
         self.is_abandoned || self.recorded_at - self.ordered_at >= deadline
     }
 
-    /// How the gateway can find the charge of an earlier call.
+    /// Returns the query with which the gateway can find the charge of an earlier call.
     pub fn query(&self) -> ChargeQuery<'_> {
         ChargeQuery {
             payment_id: self.payment_id,
@@ -55,7 +79,8 @@ impl Intent {
         }
     }
 
-    /// The pending payment that replaces this intent.
+    /// Returns the pending payment that replaces this intent. The payment of an abandoned intent
+    /// begins with a refund request, so that payment can only be declined.
     pub fn to_payment(&self, order: &OrderCreated) -> Payment {
         let payment = Payment {
             customer_id: order.customer_id,
@@ -79,19 +104,30 @@ impl Intent {
     }
 }
 
+/// What [`ChargeIntents::record`] has found.
+pub enum Recording {
+    /// The intent is committed, so the gateway may be called.
+    Committed(Intent),
+    /// No intent was recorded, because the order has a payment already.
+    PaymentExists,
+}
+
 /// What [`ChargeIntents::record_rejection`] has found.
 pub struct Rejection {
-    /// The time since the gateway first rejected the request.
+    /// How long ago the gateway first rejected a request for this order.
     pub age: Duration,
-    /// As in [`Intent`], but read again, because another instance may have called in the meantime.
+    /// The same as the field of [`Intent`], but read again after the call, because another instance
+    /// may have called the gateway in the meantime.
     pub may_have_earlier_call: bool,
 }
 
+/// Writes the table `charge_intents`. Each method commits at once, outside the handler's
+/// transaction, because an intent must survive when the attempt fails.
 pub struct ChargeIntents {
     db: PgPool,
-    /// Concurrent intents share a commit, which would otherwise cost more than the rest of a
-    /// payment.
-    batcher: Batcher<NewIntent, Option<Intent>>,
+    /// Collects the intents of concurrent attempts, and writes them with one statement. A separate
+    /// commit for each intent would cost more than all the other work for a payment.
+    batcher: Batcher<NewIntent, Recording, sqlx::Error>,
 }
 
 #[derive(Clone)]
@@ -109,27 +145,17 @@ impl ChargeIntents {
         let shared = db.clone();
         let batcher = Batcher::spawn(move |batch: Vec<NewIntent>| {
             let db = shared.clone();
-            async move {
-                // One bad intent fails the whole statement. `record_alone` then repeats the
-                // statement for each intent, and reports its error.
-                let mut intents = with_db_timeout(upsert(&db, &batch))
-                    .await
-                    .unwrap_or_default();
-                batch
-                    .iter()
-                    .map(|new| intents.remove(&new.payment_id))
-                    .collect()
-            }
+            async move { with_db_timeout(upsert(&db, &batch)).await }
         });
         Self { db, batcher }
     }
 
-    /// Commits the intent to charge for this event. Returns `None` if the event's payment is stored
-    /// already.
-    pub async fn record(
-        &self,
-        event: &Received<OrderCreated>,
-    ) -> Result<Option<Intent>, HandlerError> {
+    /// Commits the intent to charge for this event, unless the event's payment is stored already.
+    ///
+    /// # Errors
+    /// If another event has an intent or a payment for the same order, this event is rejected and
+    /// becomes a dead letter. Any other error leads to a retry.
+    pub async fn record(&self, event: &Received<OrderCreated>) -> Result<Recording, HandlerError> {
         let new = NewIntent {
             payment_id: event.envelope.id,
             order_id: event.data.order_id,
@@ -138,31 +164,40 @@ impl ChargeIntents {
             aggregate_sequence: event.envelope.sequence,
             ordered_at: event.envelope.appended_at(),
         };
-        let intent = match self.batcher.submit(new.clone()).await.flatten() {
-            Some(intent) => Some(intent),
-            None => self.record_alone(new).await?,
+        let recording = match self.batcher.submit(new.clone()).await {
+            Ok(committed @ Recording::Committed(_)) => committed,
+            // The shared statement does not say enough in these two cases. The order's payment may
+            // come from another event, and an error may come from another intent in the batch. So
+            // `record_alone` tries again with only this intent.
+            Ok(Recording::PaymentExists) | Err(_) => self.record_alone(new).await?,
         };
-        let Some(mut intent) = intent else {
-            return Ok(None);
+        let Recording::Committed(mut intent) = recording else {
+            return Ok(Recording::PaymentExists);
         };
-        // Usually an earlier call has left its intent behind. The library tells us when we cannot
-        // rely on that.
+        // Usually an earlier call has left its intent behind, but a restored backup may lack that
+        // intent. The library tells us when this is possible. We ask only after the commit, so that
+        // the answer holds for the database that has our intent.
         if let EarlierCalls::MaybeUnrecorded { until } = event.earlier_calls().await? {
             intent.may_have_earlier_call = true;
             intent.unrecorded_until = Some(until);
         }
-        Ok(Some(intent))
+        Ok(Recording::Committed(intent))
     }
 
-    /// Records an intent that the shared statement has not recorded, or finds out why that is
-    /// impossible.
-    async fn record_alone(&self, new: NewIntent) -> Result<Option<Intent>, HandlerError> {
+    /// Records one intent with a statement of its own. If the intent cannot be recorded, a second
+    /// query finds out what is in the way: this event's own payment, or another event for the same
+    /// order.
+    async fn record_alone(&self, new: NewIntent) -> Result<Recording, HandlerError> {
         match upsert(&self.db, std::slice::from_ref(&new)).await {
-            Ok(mut intents) if !intents.is_empty() => return Ok(intents.remove(&new.payment_id)),
-            Err(error) if !violates_one_per_order(&error) => return Err(error.into()),
-            // A concurrent duplicate of this very event can violate the constraint too, so the
-            // query below decides.
-            _ => {}
+            Ok(mut recordings) => {
+                if let Some(committed @ Recording::Committed(_)) = recordings.pop() {
+                    return Ok(committed);
+                }
+            }
+            // The violation does not prove that the order has a second event, because a concurrent
+            // duplicate of this event can cause it too. The query below tells the two apart.
+            Err(error) if violates_one_per_order(&error) => {}
+            Err(error) => return Err(error.into()),
         }
         let obstacle = sqlx::query!(
             r#"
@@ -176,7 +211,7 @@ impl ChargeIntents {
         .fetch_one(&self.db)
         .await?;
         if obstacle.is_stored {
-            return Ok(None);
+            return Ok(Recording::PaymentExists);
         }
         if obstacle.has_other_payment {
             return Err(HandlerError::Reject(SECOND_PAYMENT.into()));
@@ -184,7 +219,8 @@ impl ChargeIntents {
         Err("another instance has recorded the same charge intent at the same time".into())
     }
 
-    /// Notes the time of the first rejection.
+    /// Records that the gateway has rejected a request. The intent keeps the time of the first
+    /// rejection, so a retry on any instance can tell how long the rejections have lasted.
     pub async fn record_rejection(&self, intent: &Intent) -> Result<Rejection, HandlerError> {
         let row = sqlx::query!(
             r#"
@@ -203,8 +239,12 @@ impl ChargeIntents {
         })
     }
 
-    /// Deletes an intent whose only call has had no effect. The retry then needs no look-up, which
-    /// matters when a rate limit has turned the call away.
+    /// Deletes the intent after a call that has had no effect, so that the retry needs no look-up.
+    /// This matters when a rate limit has turned the call away, because the look-up would be one
+    /// more request.
+    ///
+    /// The intent stays if another attempt has used it, if it has a prepared charge, or if it is
+    /// abandoned, because the gateway may then have a charge for the order.
     pub async fn withdraw(&self, intent: &Intent) -> sqlx::Result<()> {
         sqlx::query!(
             "DELETE FROM charge_intents WHERE payment_id = $1 AND NOT is_repeat AND charge_id IS NULL AND abandoned_at IS NULL",
@@ -235,9 +275,11 @@ impl PreparedCharges for ChargeIntents {
     }
 }
 
-/// Records the intents, and returns them by payment id. An intent whose order has a payment is left
-/// out. The column `is_repeat` is true if the intent existed before.
-async fn upsert(db: &PgPool, new: &[NewIntent]) -> sqlx::Result<HashMap<Uuid, Intent>> {
+/// Records the intents with one statement, and returns one result for each, in the order of `new`.
+///
+/// If an intent exists already, the statement sets its column `is_repeat`, which is how a retry
+/// learns of an earlier attempt. An order that has a payment gets no intent.
+async fn upsert(db: &PgPool, new: &[NewIntent]) -> sqlx::Result<Vec<Recording>> {
     let payment_ids: Vec<Uuid> = new.iter().map(|new| new.payment_id).collect();
     let order_ids: Vec<Uuid> = new.iter().map(|new| new.order_id).collect();
     let amounts: Vec<i64> = new.iter().map(|new| new.total.amount).collect();
@@ -276,10 +318,18 @@ async fn upsert(db: &PgPool, new: &[NewIntent]) -> sqlx::Result<HashMap<Uuid, In
         ordered_at: row.ordered_at,
         recorded_at: row.requested_at,
     });
-    Ok(intents.map(|intent| (intent.payment_id, intent)).collect())
+    let mut intents: HashMap<Uuid, Intent> =
+        intents.map(|intent| (intent.payment_id, intent)).collect();
+    let recordings = new.iter().map(|new| match intents.remove(&new.payment_id) {
+        Some(intent) => Recording::Committed(intent),
+        None => Recording::PaymentExists,
+    });
+    Ok(recordings.collect())
 }
 
-/// A second `OrderCreated` for one order is a bug of the producer, so the event is not retried.
+/// Converts an error from storing payments. If the order has a payment already, the producer has
+/// sent two different `OrderCreated` events for one order. No retry can fix that bug, so the event
+/// is rejected and becomes a dead letter.
 pub fn reject_second_payment(error: sqlx::Error) -> HandlerError {
     if violates_one_per_order(&error) {
         HandlerError::Reject(SECOND_PAYMENT.into())

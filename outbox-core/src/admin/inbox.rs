@@ -23,14 +23,14 @@ pub(super) use aggregate_names;
 /// Where a subscription keeps an event that it has not applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display)]
 #[strum(serialize_all = "kebab-case")]
-pub enum Queue {
+pub enum InboxTable {
     /// `dead_letters`.
     DeadLetters,
     /// `parked_events`.
     Parked,
 }
 
-/// A row of either [`Queue`], without its message. A malformed message has no identity.
+/// A row of either [`InboxTable`], without its message. A malformed message has no identity.
 #[derive(Debug, Clone, Serialize, FromRow)]
 #[allow(missing_docs)]
 pub struct InboxEvent {
@@ -85,24 +85,24 @@ pub struct InboxFilter {
 /// be resolved.
 pub async fn inbox_events(
     operator: &Operator,
-    queue: Queue,
+    inbox_table: InboxTable,
     filter: &InboxFilter,
 ) -> Result<Vec<InboxEvent>, OperatorError> {
-    fetch(operator, queue, filter, "").await
+    fetch(operator, inbox_table, filter, "").await
 }
 
 /// Like [`inbox_events`], but also reads the messages, which may be large.
 pub async fn inbox_messages(
     operator: &Operator,
-    queue: Queue,
+    inbox_table: InboxTable,
     filter: &InboxFilter,
 ) -> Result<Vec<InboxMessage>, OperatorError> {
-    fetch(operator, queue, filter, ", headers, payload").await
+    fetch(operator, inbox_table, filter, ", headers, payload").await
 }
 
 async fn fetch<T>(
     operator: &Operator,
-    queue: Queue,
+    inbox_table: InboxTable,
     filter: &InboxFilter,
     columns: &str,
 ) -> Result<Vec<T>, OperatorError>
@@ -112,7 +112,7 @@ where
     if let Some(subscription) = &filter.subscription {
         ensure_known(operator, subscription).await?;
     }
-    let rows = if queue == Queue::Parked {
+    let rows = if inbox_table == InboxTable::Parked {
         PARKED
     } else {
         DEAD_LETTERS

@@ -34,7 +34,7 @@ pub use error::OperatorError;
 pub use history::{InboxState, SequenceRow, ServiceHistory, find, history, with_correlated};
 pub use hooks::{ExternalStep, external_steps};
 pub use impact::{Impact, TypeImpact};
-pub use inbox::{InboxEvent, InboxFilter, InboxMessage, Queue, inbox_events, inbox_messages};
+pub use inbox::{InboxEvent, InboxFilter, InboxMessage, InboxTable, inbox_events, inbox_messages};
 pub use incidents::{Incident, IncidentReport, LostChanges, incidents, resolve_incidents};
 pub use list::{EventRow, Filter, State, list};
 pub use operator::{DryRun, Operator, TimeBound};

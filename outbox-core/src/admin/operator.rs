@@ -141,7 +141,7 @@ impl Operator {
         {
             return Ok(stream.service().to_owned());
         }
-        let first = crate::consumer::registration::subscriptions(&self.db)
+        let first = crate::consumer::releases::subscriptions(&self.db)
             .await?
             .into_iter()
             .next();

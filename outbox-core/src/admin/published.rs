@@ -13,7 +13,7 @@ use super::incidents::is_in_accepted_purge;
 use super::operator::Operator;
 use super::selection::{Selection, selected};
 use crate::db::interval;
-use crate::relay::stored::StoredEvent;
+use crate::relay::outbox_row::OutboxRow;
 
 /// A keyset pagination cursor.
 #[derive(Debug, Clone, FromRow)]
@@ -33,7 +33,7 @@ impl Cursor {
         }
     }
 
-    pub(crate) fn of(event: &StoredEvent) -> Self {
+    pub(crate) fn of(event: &OutboxRow) -> Self {
         Self {
             aggregate_type: event.aggregate.kind.clone(),
             aggregate_id: event.aggregate.key.clone(),
@@ -123,7 +123,7 @@ pub(crate) async fn next_published(
     action: Uuid,
     after: &Cursor,
     limit: usize,
-) -> Result<Vec<StoredEvent>, sqlx::Error> {
+) -> Result<Vec<OutboxRow>, sqlx::Error> {
     after
         .clone()
         .bind_to(selection.query(NEXT_PUBLISHED))

@@ -10,7 +10,7 @@ use super::error::OperatorError;
 use super::impact::{Impact, impact_of};
 use super::operator::{DryRun, Operator};
 use super::selection::{Selection, selected};
-use crate::relay::wakeup::notify_relays;
+use crate::relay::notify::notify_relays;
 
 /// What a repair changed, or would change.
 #[derive(Debug, Clone, Serialize)]

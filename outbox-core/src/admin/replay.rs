@@ -20,7 +20,7 @@ use crate::config::Backoff;
 use crate::nats::broker::Broker;
 use crate::nats::stream::OutboxStream;
 use crate::nats::wire::MESSAGE_ID;
-use crate::relay::stored::StoredEvent;
+use crate::relay::outbox_row::OutboxRow;
 
 /// The maximum number of events in flight.
 const PAGE_SIZE: usize = 2_000;
@@ -114,7 +114,7 @@ pub async fn replay(
 /// Returns how many of the first events are sent, and why the next one is not.
 async fn send_page(
     stream: &OutboxStream,
-    events: &[StoredEvent],
+    events: &[OutboxRow],
     action: Uuid,
 ) -> (usize, Result<(), OperatorError>) {
     let aggregates = events
@@ -139,7 +139,7 @@ async fn send_page(
 
 async fn send_one(
     stream: &OutboxStream,
-    event: &StoredEvent,
+    event: &OutboxRow,
     message_id: String,
 ) -> Result<(), OperatorError> {
     let event_id = event.id;

@@ -17,7 +17,7 @@ use crate::db::Timestamp;
 use crate::nats::broker::{Broker, BrokerError};
 use crate::nats::stream::max_age;
 use crate::recovery::stream;
-use crate::relay::wakeup::notify_relays;
+use crate::relay::notify::notify_relays;
 
 /// How many events one statement requeues.
 const BATCH_SIZE: usize = 10_000;
@@ -71,7 +71,7 @@ pub async fn republish(
                 .position(|stream| stream.as_ref() == Some(&name))
             else {
                 result.unrepaired.push(format!(
-                    "{name} {first} to {last}: name the database of its producer as the peer"
+                    "{name} {first} to {last}: set PEER_DATABASE_URL to the database of the stream's producer"
                 ));
                 continue;
             };

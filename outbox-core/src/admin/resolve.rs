@@ -12,10 +12,12 @@ use uuid::Uuid;
 
 use super::action::record;
 use super::error::OperatorError;
-use super::inbox::{InboxEvent, InboxFilter, InboxMessage, Queue, inbox_messages, waiting_behind};
+use super::inbox::{
+    InboxEvent, InboxFilter, InboxMessage, InboxTable, inbox_messages, waiting_behind,
+};
 use super::operator::{DryRun, Operator};
 use crate::consumer::inbox::{self, InFlight, ParkedState};
-use crate::consumer::parking;
+use crate::consumer::parked_store;
 use crate::event::Envelope;
 use crate::timeouts;
 
@@ -40,7 +42,7 @@ pub struct Resolved {
     pub waiting: Vec<InboxEvent>,
     /// The events that could not be, and why.
     pub refused: Vec<(InboxEvent, String)>,
-    /// Selected ids that are not in the queue.
+    /// Selected ids that are not in the table.
     pub unknown: Vec<Uuid>,
     /// Sequences that never arrived and are discarded too: the aggregate as `type/key`, the first
     /// and the last.
@@ -50,23 +52,26 @@ pub struct Resolved {
 /// Retries or discards the selected events. After an error, the aggregates before it stay resolved.
 pub async fn resolve(
     operator: &Operator,
-    queue: Queue,
+    inbox_table: InboxTable,
     resolution: Resolution,
     filter: &InboxFilter,
     dry_run: DryRun,
 ) -> Result<Resolved, OperatorError> {
-    let messages = inbox_messages(operator, queue, filter).await?;
+    let messages = inbox_messages(operator, inbox_table, filter).await?;
     let ids: Vec<Uuid> = messages
         .iter()
         .flat_map(|m| [Some(m.event.id), m.event.event_id])
         .flatten()
         .collect();
-    let sql = match queue {
-        Queue::DeadLetters => DELETE_DEAD_LETTER,
-        Queue::Parked if resolution == Resolution::Retry => MAKE_PARKED_DUE,
-        Queue::Parked => DELETE_PARKED,
+    let sql = match inbox_table {
+        InboxTable::DeadLetters => DELETE_DEAD_LETTER,
+        InboxTable::Parked if resolution == Resolution::Retry => MAKE_PARKED_DUE,
+        InboxTable::Parked => DELETE_PARKED,
     };
-    let command = format!("{queue} {}", crate::nats::stream::enum_name(resolution));
+    let command = format!(
+        "{inbox_table} {}",
+        crate::nats::stream::enum_name(resolution)
+    );
     let mut result = Resolved {
         command,
         unknown: filter.selection.missing(&ids),
@@ -81,7 +86,7 @@ pub async fn resolve(
             let mut savepoint = tx.begin().await?;
             let last_sequence = match Envelope::read(&stored.message) {
                 Ok(event) => {
-                    parking::lock(&mut savepoint, &entry.consumer, &event)
+                    inbox::lock(&mut savepoint, &entry.consumer, &event)
                         .await?
                         .last_sequence
                 }
@@ -97,7 +102,7 @@ pub async fn resolve(
             match resolve_one(
                 &mut savepoint,
                 stored,
-                queue,
+                inbox_table,
                 resolution,
                 last_sequence,
                 &mut skipped,
@@ -140,14 +145,14 @@ fn aggregate_of(entry: &InboxEvent) -> impl PartialEq {
 async fn resolve_one(
     tx: &mut PgConnection,
     stored: &InboxMessage,
-    queue: Queue,
+    inbox_table: InboxTable,
     resolution: Resolution,
     last: i64,
     skipped: &mut Vec<(String, i64, i64)>,
 ) -> sqlx::Result<Result<(), String>> {
     let consumer = &stored.event.consumer;
     match (resolution, Envelope::read(&stored.message)) {
-        (Resolution::Retry, _) if queue == Queue::Parked => {}
+        (Resolution::Retry, _) if inbox_table == InboxTable::Parked => {}
         (Resolution::Retry, Err(error)) => {
             return Ok(Err(format!("{error}; it can only be discarded")));
         }
@@ -162,7 +167,7 @@ async fn resolve_one(
                 failures: 1,
                 ..ParkedState::default()
             };
-            parking::park(
+            parked_store::park(
                 tx,
                 consumer,
                 &in_flight,
@@ -185,14 +190,14 @@ async fn resolve_one(
                 .await?;
         }
         (Resolution::Discard, Ok(event)) => {
-            if parking::has_earlier_event(tx, consumer, &event).await? {
+            if parked_store::has_earlier_event(tx, consumer, &event).await? {
                 return Ok(Err(
-                    "an earlier event of its aggregate is parked or a dead letter: that one comes first".into()
+                    "an earlier event of its aggregate is parked or a dead letter: retry or discard the earlier event first".into()
                 ));
             }
-            parking::set_last_sequence(tx, consumer, &event, event.sequence).await?;
+            inbox::skip(tx, consumer, &event).await?;
             if consumer == timeouts::NAME {
-                parking::aggregate_query(DISCARD_TIMEOUT, consumer, &event)
+                inbox::aggregate_query(DISCARD_TIMEOUT, consumer, &event)
                     .bind(event.id)
                     .execute(&mut *tx)
                     .await?;

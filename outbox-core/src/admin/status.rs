@@ -172,7 +172,7 @@ pub async fn status(operator: &Operator) -> Result<Status, OperatorError> {
     Ok(Status {
         service,
         stream: crate::db::read_source(db).await?.map(|stream| stream.name),
-        subscriptions: crate::consumer::registration::subscriptions(db).await?,
+        subscriptions: crate::consumer::releases::subscriptions(db).await?,
         oldest_unpublished_seconds: flow.oldest_unpublished_seconds,
         oldest_waiting_seconds: waiting.map(|count| count.oldest_seconds).reduce(f64::max),
         states: states

@@ -10,14 +10,14 @@ use uuid::Uuid;
 use super::decode::{DecodeError, Values};
 use crate::db::Timestamp;
 use crate::event::AggregateId;
-use crate::relay::stored::StoredEvent;
+use crate::relay::outbox_row::OutboxRow;
 
 /// An event that the WAL contains, and that is committed.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct WalEvent {
     /// The event.
-    pub event: StoredEvent,
+    pub event: OutboxRow,
     /// How old it was when PostgreSQL sent it, by the clock of PostgreSQL; `None` if that clock
     /// went back.
     pub age: Option<Duration>,
@@ -38,7 +38,7 @@ impl WalEvent {
             created_at,
         ] = values;
         let created_at = integer(created_at)?;
-        let event = StoredEvent {
+        let event = OutboxRow {
             id: uuid(id)?,
             aggregate: AggregateId {
                 kind: text(aggregate_type)?,

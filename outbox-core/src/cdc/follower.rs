@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::error::WalError;
 use super::event::WalEvent;
-use super::marks::{AckBuffer, StreamState, read_stream_state};
+use super::marks::{AckBuffer, Acks, StreamState, read_stream_state};
 use super::reader::WalReader;
 use super::sequences::SequenceTracker;
 use super::slot::{SlotStatus, is_standby};
@@ -22,8 +22,8 @@ use super::timeout::with_follower_timeout;
 use crate::crash_point;
 use crate::db::column;
 use crate::relay::Relay;
-use crate::relay::publish::{PUBLISHING, Progress};
-use crate::relay::stored::StoredEvent;
+use crate::relay::outbox_row::OutboxRow;
+use crate::relay::publish::{AggregateAcks, PUBLISHING};
 use crate::telemetry::health::error_chain;
 use crate::telemetry::metric;
 
@@ -176,43 +176,47 @@ impl<'a> WalFollower<'a> {
                 .collect::<Vec<_>>()
                 .await
         };
-        let (outcomes, mut is_current) =
-            join(publish, self.marks.write_due(&relay.outbox.db)).await;
-        let published = self.record_acks(&outcomes);
+        let (results, earlier_acks) = join(publish, self.marks.write_due(&relay.outbox.db)).await;
+        let published = self.record_acks(&results);
+        if earlier_acks == Acks::Outdated {
+            self.verification = None;
+        }
         if published < read {
             // Polling would publish unmarked events again.
-            is_current &= self.marks.write(&relay.outbox.db).await;
+            if self.marks.write(&relay.outbox.db).await == Acks::Outdated {
+                self.verification = None;
+            }
             // Otherwise the next events of their aggregates would wait for the fallback delay too.
             relay.schedule.force_claim();
-        }
-        if !is_current {
-            self.verification = None;
         }
         Ok(published)
     }
 
     /// Returns the number of acknowledged events.
-    fn record_acks(&mut self, outcomes: &[Progress<'_>]) -> usize {
+    fn record_acks(&mut self, results: &[AggregateAcks<'_>]) -> usize {
         let mut published = 0;
-        for outcome in outcomes {
-            for (claimed, ack) in std::iter::zip(outcome.events, &outcome.acks) {
+        for result in results {
+            for (claimed, ack) in std::iter::zip(result.events, &result.acks) {
                 published += 1;
                 self.sequences.record(&claimed.event);
-                self.marks
-                    .add(&claimed.event, ack.stream_sequence, self.stream_state.epoch);
+                self.marks.add(
+                    &claimed.event,
+                    ack.stream_sequence,
+                    self.stream_state.stream_epoch,
+                );
             }
         }
-        let acks = outcomes
+        let acks = results
             .iter()
-            .flat_map(|outcome| &outcome.acks)
+            .flat_map(|result| &result.acks)
             .map(|ack| ack.stream_sequence);
         self.stream_state.high_watermark = acks.fold(self.stream_state.high_watermark, i64::max);
         if published > 0 {
             self.outages = 0;
             self.relay.outbox.health.recover(PUBLISHING);
-        } else if outcomes
+        } else if results
             .iter()
-            .filter_map(|outcome| outcome.failure.as_ref())
+            .filter_map(|result| result.failure.as_ref())
             .any(|failure| failure.kind.is_transient())
         {
             self.outages = self.outages.saturating_add(1);
@@ -248,7 +252,7 @@ impl<'a> WalFollower<'a> {
     }
 
     /// Leaves old events to polling, so that a lagging follower catches up without duplicates.
-    fn skip_old_events(&self, events: Vec<WalEvent>) -> Vec<StoredEvent> {
+    fn skip_old_events(&self, events: Vec<WalEvent>) -> Vec<OutboxRow> {
         let is_young =
             |logged: &WalEvent| logged.age.is_some_and(|age| age < self.wal.fallback_delay);
         events
@@ -262,11 +266,11 @@ impl<'a> WalFollower<'a> {
     /// follower then leaves all events to polling and reads on, so that PostgreSQL retains no WAL
     /// for it.
     async fn may_publish(&mut self) -> Result<bool, WalError> {
-        let fence = &self.relay.publisher.fence;
-        if !fence.is_open() || self.paused_until > Instant::now() {
+        let gate = &self.relay.publisher.gate;
+        if !gate.is_open() || self.paused_until > Instant::now() {
             return Ok(false);
         }
-        let verification = Some(fence.state().verifications);
+        let verification = Some(gate.state().verifications);
         if self.verification != verification {
             // The reconciler may have requeued events.
             self.sequences.clear();

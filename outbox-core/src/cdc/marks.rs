@@ -9,7 +9,7 @@ use uuid::Uuid;
 use super::timeout::with_follower_timeout;
 use crate::crash_point;
 use crate::db::{begin_indexed, column};
-use crate::relay::stored::StoredEvent;
+use crate::relay::outbox_row::OutboxRow;
 use crate::telemetry::health::error_chain;
 use crate::telemetry::metric;
 
@@ -27,7 +27,7 @@ struct Mark {
     event_type: String,
     stream_sequence: i64,
     /// The stream epoch before the event was sent.
-    epoch: i64,
+    stream_epoch: i64,
     at: Instant,
 }
 
@@ -39,9 +39,19 @@ pub(crate) struct AckBuffer {
     due: Option<Instant>,
 }
 
+/// What a write of marks has found out about their acks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Acks {
+    /// No ack is known to be from an earlier stream epoch.
+    Current,
+    /// The stream epoch has changed since some of the events were sent, so the broker may have lost
+    /// those events.
+    Outdated,
+}
+
 #[derive(Debug, FromRow)]
 struct Marked {
-    epoch: i64,
+    stream_epoch: i64,
     event_id: Option<Uuid>,
     /// `None` if another relay has marked the event.
     seconds: Option<f64>,
@@ -49,14 +59,14 @@ struct Marked {
 
 impl AckBuffer {
     /// The stream has this event.
-    pub fn add(&mut self, event: &StoredEvent, stream_sequence: i64, epoch: i64) {
+    pub fn add(&mut self, event: &OutboxRow, stream_sequence: i64, stream_epoch: i64) {
         let now = Instant::now();
         let event_type = event.event_type.clone();
         self.marks.push(Mark {
             id: event.id,
             event_type,
             stream_sequence,
-            epoch,
+            stream_epoch,
             at: now,
         });
         self.due.get_or_insert(now + LINGER);
@@ -67,32 +77,33 @@ impl AckBuffer {
         self.due
     }
 
-    /// Writes the marks if they have gathered for long enough. Returns `false` if the stream epoch
-    /// has changed since some of the events were sent.
-    pub async fn write_due(&mut self, db: &PgPool) -> bool {
+    /// Writes the marks if they have gathered for long enough.
+    pub async fn write_due(&mut self, db: &PgPool) -> Acks {
         if self.due.is_some_and(|due| due <= Instant::now()) {
             self.write(db).await
         } else {
-            true
+            Acks::Current
         }
     }
 
     /// Writes all marks now, as [`AckBuffer::write_due`] does. It keeps those that it cannot write
     /// yet: their commits are not visible to other sessions, or another relay has a lease on the
     /// events.
-    pub async fn write(&mut self, db: &PgPool) -> bool {
+    pub async fn write(&mut self, db: &PgPool) -> Acks {
         if self.marks.is_empty() {
-            return true;
+            return Acks::Current;
         }
         crash_point!("wal.after_ack");
-        let mut is_current = true;
+        let mut acks = Acks::Current;
         match with_follower_timeout(mark(db, &self.marks)).await {
             Ok(marked) => {
                 crash_point!("wal.after_mark");
-                if let Some(Marked { epoch, .. }) = marked.first() {
+                if let Some(Marked { stream_epoch, .. }) = marked.first() {
                     let before = self.marks.len();
-                    self.marks.retain(|mark| mark.epoch == *epoch);
-                    is_current = self.marks.len() == before;
+                    self.marks.retain(|mark| mark.stream_epoch == *stream_epoch);
+                    if self.marks.len() < before {
+                        acks = Acks::Outdated;
+                    }
                 }
                 self.remove(&marked);
             }
@@ -103,7 +114,7 @@ impl AckBuffer {
         }
         self.marks.retain(|mark| mark.at.elapsed() < MARK_TIMEOUT);
         self.due = (!self.marks.is_empty()).then(|| Instant::now() + LINGER);
-        is_current
+        acks
     }
 
     fn remove(&mut self, marked: &[Marked]) {
@@ -126,7 +137,7 @@ async fn mark(db: &PgPool, marks: &[Mark]) -> Result<Vec<Marked>, sqlx::Error> {
     let marked = sqlx::query_as(MARK)
         .bind(column(marks, |mark| mark.id))
         .bind(column(marks, |mark| mark.stream_sequence))
-        .bind(column(marks, |mark| mark.epoch))
+        .bind(column(marks, |mark| mark.stream_epoch))
         .fetch_all(&mut *tx)
         .await?;
     tx.commit().await?;
@@ -134,7 +145,7 @@ async fn mark(db: &PgPool, marks: &[Mark]) -> Result<Vec<Marked>, sqlx::Error> {
 }
 
 /// current: a mark counts only if the stream epoch has not changed since the event was sent,
-///   because the broker may have lost the event. The lock makes a change of the epoch wait for this
+///   because the broker may have lost the event. The lock makes a change of the stream epoch wait for this
 ///   statement, or the reverse.
 /// mine: locks the deliveries in the order of their ids, as every statement that touches many of
 ///   them does. It leaves out an event that another relay has leased: that relay publishes it too,
@@ -159,15 +170,14 @@ WITH current AS MATERIALIZED (
     WHERE delivery.event_id = mine.event_id AND mine.is_unmarked
     RETURNING delivery.event_id, greatest(0, extract(epoch FROM now() - delivery.created_at))::float8 AS seconds
 )
-SELECT current.epoch, mine.event_id, marked.seconds
+SELECT current.epoch AS stream_epoch, mine.event_id, marked.seconds
 FROM current
 LEFT JOIN (mine LEFT JOIN marked USING (event_id)) ON true";
 
 /// What the outbox knows of the stream.
 #[derive(Debug, Clone, Copy, Default, FromRow)]
 pub(crate) struct StreamState {
-    /// The stream epoch.
-    pub epoch: i64,
+    pub stream_epoch: i64,
     /// The highest stream sequence of a published event; 0 before the first.
     pub high_watermark: i64,
 }
@@ -177,6 +187,6 @@ pub(crate) async fn read_stream_state(db: &PgPool) -> Result<StreamState, sqlx::
 }
 
 const STREAM_STATE: &str = "
-SELECT epoch,
+SELECT epoch AS stream_epoch,
        coalesce((SELECT max(stream_sequence) FROM outbox_deliveries), 0) AS high_watermark
 FROM outbox_stream_epoch";

@@ -10,8 +10,8 @@ use uuid::Uuid;
 use super::timeout::with_follower_timeout;
 use crate::db::begin_indexed;
 use crate::event::AggregateId;
+use crate::relay::outbox_row::OutboxRow;
 use crate::relay::store::ClaimedEvent;
-use crate::relay::stored::StoredEvent;
 
 /// The cache is cleared at this size.
 const MAX_AGGREGATES: usize = 100_000;
@@ -32,7 +32,7 @@ impl SequenceTracker {
     pub async fn publishable(
         &self,
         db: &PgPool,
-        events: Vec<StoredEvent>,
+        events: Vec<OutboxRow>,
         is_synchronous: bool,
     ) -> Result<Vec<Vec<ClaimedEvent>>, sqlx::Error> {
         let is_ready = |run: &Vec<ClaimedEvent>| !is_synchronous && self.is_next(&run[0].event);
@@ -63,12 +63,12 @@ impl SequenceTracker {
         Ok(ready)
     }
 
-    fn is_next(&self, event: &StoredEvent) -> bool {
+    fn is_next(&self, event: &OutboxRow) -> bool {
         event.sequence == 1 || self.0.get(&event.aggregate) == Some(&(event.sequence - 1))
     }
 
     /// The stream has `event`, and every earlier event of its aggregate.
-    pub fn record(&mut self, event: &StoredEvent) {
+    pub fn record(&mut self, event: &OutboxRow) {
         if self.0.len() >= MAX_AGGREGATES {
             self.0.clear();
         }
@@ -81,7 +81,7 @@ impl SequenceTracker {
 }
 
 /// Groups events into runs without a gap, each of one aggregate.
-fn runs(mut events: Vec<StoredEvent>) -> Vec<Vec<ClaimedEvent>> {
+fn runs(mut events: Vec<OutboxRow>) -> Vec<Vec<ClaimedEvent>> {
     events.sort_by(|a, b| (&a.aggregate, a.sequence).cmp(&(&b.aggregate, b.sequence)));
     let mut runs: Vec<Vec<ClaimedEvent>> = Vec::new();
     for event in events {
@@ -96,7 +96,7 @@ fn runs(mut events: Vec<StoredEvent>) -> Vec<Vec<ClaimedEvent>> {
     runs
 }
 
-fn unclaimed(event: StoredEvent) -> ClaimedEvent {
+fn unclaimed(event: OutboxRow) -> ClaimedEvent {
     ClaimedEvent {
         event,
         attempts: 0,

@@ -1,8 +1,13 @@
-//! Aggregate batches, an optimisation for a busy aggregate: consecutive events without an external
-//! call share one transaction. So do events that are parked behind the same one.
+//! Aggregate batches, an optimisation for a busy aggregate. You can read the main path without this
+//! module.
 //!
-//! A batch that fails changes nothing. Its events then take the usual path one by one, where the
-//! failure policy applies.
+//! On the main path, each event waits for the commit of its predecessor, so 200 events of one
+//! aggregate need 200 commits in a row. If those events have no external call, an *aggregate batch*
+//! applies them in one transaction. In the same way, when an event is parked, the events that wait
+//! behind it are parked in the same transaction.
+//!
+//! A batch that fails changes nothing. The batch's events then take the main path one by one, where
+//! the failure policy applies to the event at fault.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -12,9 +17,11 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use super::commit::{Committer, LOCK_TIMEOUT};
-use super::inbox::{self, InFlight, Outcome, ParkedState, Verdict};
-use super::ordering::AggregateQueues;
-use super::parking;
+use super::counters::count_outcome;
+use super::inbox::{self, InFlight, ParkedClaim, ParkedState, Verdict};
+use super::ordering::WaitingLines;
+use super::parked_store;
+use super::step::Outcome;
 use crate::crash_point;
 use crate::db::{column, with_db_timeout};
 use crate::event::{Envelope, WireMessage};
@@ -22,20 +29,23 @@ use crate::handler::HandlerError;
 use crate::outbox::barrier::Writer;
 use crate::util::sync::lock;
 
-/// Fewer events are faster in the commits that aggregates share.
+/// The smallest batch. Fewer events are faster on the main path, where they share their commits
+/// with other aggregates.
 const MIN_EVENTS: usize = 16;
 const MAX_EVENTS: usize = 250;
 
-/// A batch commits what it has applied after this time, well before others give up waiting for its
-/// locks.
+/// After this time a batch takes no further event, and commits what it has applied. The batch thus
+/// releases its locks well before the inbox of another instance gives up waiting for them.
 const MAX_DURATION: Duration = Duration::from_millis(250);
 
-/// Without a pause, each event before a bad one would start a batch that fails.
+/// How long no batch starts after a batch has failed. Suppose that event 100 is bad. Without a
+/// pause, event 1 would start a batch that fails at event 100, then event 2 would do the same, and
+/// so on.
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(1);
 
 pub struct AggregateBatches {
     committer: Arc<Committer>,
-    /// One batch at a time, which leaves the other connections to other aggregates.
+    /// Lets only one batch run at a time, which leaves the other connections to other aggregates.
     slot: Semaphore,
     paused_until: Mutex<Instant>,
     stopped: CancellationToken,
@@ -51,40 +61,35 @@ impl AggregateBatches {
         }
     }
 
-    /// Applies `first` together with the events that wait behind it, if there are enough. Marks and
-    /// returns those that it applied.
-    pub async fn apply(
-        &self,
-        first: &Arc<InFlight>,
-        queues: &AggregateQueues,
-    ) -> Vec<Arc<InFlight>> {
+    /// Applies `first` together with the events that wait behind it, if there are enough of them.
+    /// Each event that takes effect gets its `batch_outcome`. If `first` has no `batch_outcome`
+    /// afterwards, the caller goes on with the main path.
+    pub async fn apply(&self, first: &Arc<InFlight>, lines: &WaitingLines) {
         let may_start = self.may_join(first)
             && *lock(&self.paused_until) <= Instant::now()
             && !self.stopped.is_cancelled();
         let Some(_slot) = self.slot.try_acquire().ok().filter(|_| may_start) else {
-            return Vec::new();
+            return;
         };
         let result = Box::pin(with_db_timeout(async {
-            let mut waiting = queues.waiting(&first.event.aggregate);
+            let mut waiting = lines.waiting(&first.event.aggregate);
             if first.parked.is_some() {
                 waiting.extend(self.parked_after(&first.event).await?);
             }
             let batch = self.select(first, waiting);
             if batch.len() < MIN_EVENTS {
-                Ok(Vec::new())
-            } else {
-                self.commit(batch).await
+                return Ok(());
             }
+            self.commit(batch).await
         }));
-        result.await.unwrap_or_else(|error| {
+        if let Err(error) = result.await {
             tracing::debug!(
                 ?error,
                 aggregate_id = first.event.aggregate.key,
                 "a batch failed; its events are applied singly"
             );
             *lock(&self.paused_until) = Instant::now() + PAUSE_AFTER_FAILURE;
-            Vec::new()
-        })
+        }
     }
 
     fn may_join(&self, in_flight: &InFlight) -> bool {
@@ -94,7 +99,9 @@ impl AggregateBatches {
                 .is_none_or(|route| !route.is_external && route.limits.remaining_pause().is_none())
     }
 
-    /// `first`, and its successors up to the first gap.
+    /// Returns `first` and its consecutive successors, up to the first event that is missing or may
+    /// not join a batch. For example, if `first` is event 5 and events 6, 7 and 9 wait, the result
+    /// is events 5, 6 and 7.
     fn select(&self, first: &Arc<InFlight>, mut waiting: Vec<Arc<InFlight>>) -> Vec<Arc<InFlight>> {
         waiting.sort_by_key(|in_flight| in_flight.event.sequence);
         let mut batch = vec![Arc::clone(first)];
@@ -108,11 +115,13 @@ impl AggregateBatches {
         batch
     }
 
+    /// Reads the later events of the aggregate that are parked behind a gap. These events need no
+    /// lease, because they have no due time, so no parked loop claims them.
     async fn parked_after(&self, event: &Envelope) -> sqlx::Result<Vec<Arc<InFlight>>> {
         let Committer {
             outbox, consumer, ..
         } = &*self.committer;
-        let query = parking::aggregate_query(PARKED_AFTER, consumer, event)
+        let query = inbox::aggregate_query(PARKED_AFTER, consumer, event)
             .bind(event.sequence)
             .bind(MAX_EVENTS as i64);
         let messages: Vec<WireMessage> = query
@@ -125,21 +134,18 @@ impl AggregateBatches {
                 consumer,
                 message,
                 event,
-                Some(ParkedState::default()),
+                Some(ParkedClaim::default()),
             )))
         };
         Ok(messages.into_iter().filter_map(read).collect())
     }
 
-    async fn commit(
-        &self,
-        mut batch: Vec<Arc<InFlight>>,
-    ) -> Result<Vec<Arc<InFlight>>, HandlerError> {
+    async fn commit(&self, mut batch: Vec<Arc<InFlight>>) -> Result<(), HandlerError> {
         let Committer {
             outbox,
             consumer,
             handlers,
-            parked_due,
+            wake_parked_loop,
         } = &*self.committer;
         let mut tx = outbox
             .begin_as(Writer::Handler {
@@ -147,12 +153,12 @@ impl AggregateBatches {
             })
             .await?;
         if !matches!(
-            parking::lock(&mut tx, consumer, &batch[0].event)
+            inbox::lock(&mut tx, consumer, &batch[0].event)
                 .await?
                 .verdict(&batch[0].event),
             Verdict::Next
         ) {
-            return Ok(Vec::new());
+            return Ok(());
         }
         let states = inbox::load(
             &mut *tx,
@@ -163,8 +169,8 @@ impl AggregateBatches {
         let started_at = Instant::now();
         let mut applied = 0;
         for (in_flight, state) in std::iter::zip(&batch, states) {
-            let is_recorded = matches!(state.verdict(&in_flight.event), Verdict::Recorded(_));
-            if is_recorded
+            let is_done = matches!(state.verdict(&in_flight.event), Verdict::AlreadyDone(_));
+            if is_done
                 || handlers.leaves_to_others(&in_flight.event, &state)
                 || started_at.elapsed() > MAX_DURATION
             {
@@ -184,24 +190,27 @@ impl AggregateBatches {
         crash_point!("consumer.after_effect");
         tx.commit().await?;
         crash_point!("consumer.after_commit");
-        batch
-            .iter()
-            .for_each(|in_flight| _ = in_flight.batch_outcome.set(Outcome::Applied));
-        parked_due.notify();
-        Ok(batch)
+        for in_flight in &batch {
+            let _ = in_flight.batch_outcome.set(Outcome::Applied);
+            count_outcome(&self.committer, Outcome::Applied, Some(&in_flight.event));
+        }
+        wake_parked_loop.notify();
+        Ok(())
     }
 }
 
-/// Parks the events that wait behind `parked`, if there are many, in the transaction that has
-/// locked their aggregate. One by one they would fill the prefetch window and delay other
-/// aggregates. Returns them.
+/// Parks the events that wait in line behind `parked`, if there are many of them, and returns the
+/// events that it has parked. `tx` must have locked their aggregate.
+///
+/// If those events were parked one by one, each in its own transaction, they would fill the
+/// prefetch window meanwhile and delay other aggregates.
 pub async fn park_followers(
     tx: &mut PgConnection,
     consumer: &str,
     parked: &Envelope,
-    queues: &AggregateQueues,
+    lines: &WaitingLines,
 ) -> sqlx::Result<Vec<Arc<InFlight>>> {
-    let mut waiting = queues.waiting(&parked.aggregate);
+    let mut waiting = lines.waiting(&parked.aggregate);
     waiting.retain(|next| {
         next.event.source == parked.source
             && next.event.sequence > parked.sequence
@@ -221,7 +230,7 @@ pub async fn park_followers(
                 && !state.is_parked
                 && started_at.elapsed() < MAX_DURATION
             {
-                parking::park(tx, consumer, &next, ParkedState::default(), None, None).await?;
+                parked_store::park(tx, consumer, &next, ParkedState::default(), None, None).await?;
                 followers.push(next);
             }
         }
@@ -229,6 +238,11 @@ pub async fn park_followers(
     Ok(followers)
 }
 
+/// Records the batch in the inbox. Unlike `inbox::record`, this statement need not compare
+/// `last_sequence`, because the caller has checked the sequence under the aggregate's lock.
+///
+/// Fails if the events may have taken effect before a restore, because only the main path compares
+/// a handler's new events with those that it had published.
 async fn record(
     tx: &mut PgConnection,
     consumer: &str,
@@ -248,7 +262,7 @@ async fn record(
     }
 }
 
-/// The limit on the payload bounds the memory of a batch.
+/// Events with a payload of 64 KiB or more are left out, which bounds the memory of a batch.
 const PARKED_AFTER: &str = "
     SELECT stream_sequence, subject, headers, payload FROM parked_events
     WHERE (consumer, source, aggregate_type, aggregate_id) = ($1, $2, $3, $4)

@@ -1,4 +1,16 @@
-//! The inbox: which events have taken effect, and the last sequence of each aggregate.
+//! The inbox, which makes each event take effect once and in order, however often the broker
+//! delivers the event. The inbox has two main tables:
+//!
+//! - `inbox_sequences` holds the `last_sequence` of each aggregate. This table is what stops a
+//!   duplicate. Event 2 of order 42 takes effect only in a transaction that raises the order's
+//!   `last_sequence` from 1 to 2, and only one transaction can do that.
+//! - `processed_events` records which event took each sequence. When a second event 2 of order 42
+//!   arrives, this table tells whether the event is a harmless duplicate, or a different event
+//!   under the same sequence, which an operator must see.
+//!
+//! An event meets the inbox twice. Before the external call, `load` reads the event's state without
+//! a lock, and `InboxState::verdict` says whether the call is worth making. After the call,
+//! `record` raises `last_sequence` in the handler's transaction.
 
 use std::cmp::Ordering;
 use std::collections::HashSet;
@@ -10,31 +22,21 @@ use sqlx::query::Query;
 use sqlx::{FromRow, PgConnection, PgExecutor, Postgres, Row};
 use uuid::Uuid;
 
+use super::step::Outcome;
+use crate::db::lease::Lease;
 use crate::db::{Timestamp, column};
 use crate::event::{Envelope, WireMessage};
 use crate::outbox::derived;
 
-/// The outcome of a message. Each outcome is committed, so the message may be acknowledged.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Outcome {
-    /// The event took effect now.
-    Applied,
-    /// The event took effect before.
-    Duplicate,
-    /// The event waits in the database, for its next attempt or for an earlier event.
-    Parked,
-    /// The message is a dead letter.
-    Dead,
-}
-
-/// An event in flight.
+/// An event that this process is working on, together with the message that carried the event.
 #[derive(Debug)]
 pub struct InFlight {
     pub message: WireMessage,
     pub event: Arc<Envelope>,
-    /// Set if it came from `parked_events` and not from the broker.
-    pub parked: Option<ParkedState>,
-    /// Set if the transaction of an earlier event has dealt with it: see `aggregate_batch`.
+    /// Set if the event came from `parked_events`, and `None` if the event came from the broker.
+    pub parked: Option<ParkedClaim>,
+    /// Set if the transaction of an earlier event of the same aggregate has also applied or parked
+    /// this event: see `aggregate_batch`.
     pub batch_outcome: OnceLock<Outcome>,
 }
 
@@ -43,7 +45,7 @@ impl InFlight {
         consumer: &str,
         message: WireMessage,
         mut event: Envelope,
-        parked: Option<ParkedState>,
+        parked: Option<ParkedClaim>,
     ) -> Self {
         event.context.id_seed = Some(derived::derive_id(event.id, consumer));
         Self {
@@ -54,9 +56,18 @@ impl InFlight {
         }
     }
 
-    /// An event from the broker has not failed yet.
+    /// Returns how often the event has failed, and how long ago it was parked. All values are zero
+    /// for an event from the broker.
     pub fn state(&self) -> ParkedState {
-        self.parked.unwrap_or_default()
+        self.parked
+            .as_ref()
+            .map(|parked| parked.state)
+            .unwrap_or_default()
+    }
+
+    /// The lease on a parked event. A message from the broker has none.
+    pub fn lease(&self) -> Option<&Lease> {
+        self.parked.as_ref()?.lease.as_deref()
     }
 
     pub fn is_retry(&self) -> bool {
@@ -64,29 +75,41 @@ impl InFlight {
     }
 }
 
-/// Names a handler in `inbox_subscriptions`. Statements that compare a stored event with it build
-/// the same text.
+/// Returns the name of a handler in `inbox_subscriptions`, such as `OrderPaid v1`. Some SQL
+/// statements build the same text from a stored event, so they must change if this format does.
 pub fn handler_key(event_type: &str, version: u32) -> String {
     format!("{event_type} v{version}")
 }
 
+/// What an event brings along from `parked_events`.
+#[derive(Debug, Default)]
+pub struct ParkedClaim {
+    pub state: ParkedState,
+    /// `None` for an event that an aggregate batch has read without claiming it.
+    pub lease: Option<Arc<Lease>>,
+}
+
+/// The history of a parked event.
 #[derive(Debug, Clone, Copy, Default, FromRow)]
 pub struct ParkedState {
-    /// The failures that count towards a dead letter.
+    /// The number of failures that count towards a dead letter.
     pub attempts: i32,
-    /// All failures, including those of an outage.
+    /// The number of all failures, including those during an outage. An event that has failed once
+    /// through its own fault and five times in an outage has 1 attempt and 6 failures.
     pub failures: i32,
+    /// The time since the event was first parked.
     pub age_seconds: f64,
 }
 
-/// The inbox state of an event and its aggregate.
+/// What the inbox knows about one event and about the event's aggregate.
 #[derive(Debug, FromRow)]
-pub struct State {
-    /// 0 before the aggregate's first event.
+pub struct InboxState {
+    /// The sequence that the aggregate has reached, or 0 before the aggregate's first event.
     pub last_sequence: i64,
     last_event_id: Option<Uuid>,
     last_event_time: Option<Timestamp>,
-    /// The processed event that has this event's sequence, until retention deletes it.
+    /// The id of the processed event that has this event's sequence. `None` once retention has
+    /// deleted that row of `processed_events`, and also if `last_event_id` gives the answer.
     sequence_owner: Option<Uuid>,
     is_processed: bool,
     is_dead: bool,
@@ -97,38 +120,44 @@ pub struct State {
     pub database_epoch: String,
 }
 
+/// Where an event stands in its aggregate, according to the inbox.
 #[derive(Debug)]
 pub enum Verdict {
     /// The event is the next one of its aggregate.
     Next,
-    /// It is a duplicate or a dead letter.
-    Recorded(Outcome),
-    /// An earlier event has not taken effect.
+    /// The event is a duplicate, or is stored as a dead letter already.
+    AlreadyDone(Outcome),
+    /// An earlier event of the aggregate has not taken effect yet. For example, this is event 3,
+    /// and `last_sequence` is 1.
     OutOfOrder,
-    /// Another event has taken its sequence.
+    /// A different event has taken this event's sequence. The text describes the conflict for an
+    /// operator.
     Conflict(String),
 }
 
-impl State {
+impl InboxState {
     pub fn verdict(&self, event: &Envelope) -> Verdict {
         if self.is_processed {
-            return Verdict::Recorded(Outcome::Duplicate);
+            return Verdict::AlreadyDone(Outcome::Duplicate);
         }
         if self.is_dead {
-            return Verdict::Recorded(Outcome::Dead);
+            return Verdict::AlreadyDone(Outcome::Dead);
         }
         match event.sequence.cmp(&(self.last_sequence + 1)) {
             Ordering::Equal => Verdict::Next,
             Ordering::Greater => Verdict::OutOfOrder,
-            // The aggregate is past this sequence, and the id is unknown. Either retention has
-            // deleted the id, or this is another event.
+            // The aggregate is past this sequence, but `processed_events` lacks the event's id.
+            // Either this is a late duplicate whose row retention has deleted, or it is a different
+            // event under the same sequence. Without evidence of a different event, the event
+            // counts as a duplicate.
             Ordering::Less => self
                 .conflict(event)
-                .map_or(Verdict::Recorded(Outcome::Duplicate), Verdict::Conflict),
+                .map_or(Verdict::AlreadyDone(Outcome::Duplicate), Verdict::Conflict),
         }
     }
 
-    /// Returns the evidence that another event has taken this sequence.
+    /// Returns the evidence that a different event has taken this event's sequence, or `None` if
+    /// the inbox has no such evidence.
     fn conflict(&self, event: &Envelope) -> Option<String> {
         let Envelope {
             id,
@@ -141,7 +170,9 @@ impl State {
             .filter(|_| *sequence == self.last_sequence))
         {
             Some(owner) if owner != *id => format!("which event {owner} has taken"),
-            // The timestamps of an aggregate's events rise with their sequences.
+            // The inbox no longer knows which event had this sequence, but the timestamps of an
+            // aggregate's events rise with their sequences. So an event 2 that is newer than the
+            // applied event 5 cannot be the original event 2.
             None if Timestamp(event.appended_at()?) > self.last_event_time? => {
                 match self.last_event_id {
                     Some(last) => format!(
@@ -179,8 +210,9 @@ fn bind_events<'q>(
         .bind(column(events, |e| e.sequence))
 }
 
-/// Also binds the times and stream sequences as $7 and $8, and the lowest id that a handler can
-/// append as $9.
+/// Binds $1 to $6 as `bind_events` does. Also binds the times and the stream sequences of `events`
+/// as the arrays $7 and $8, and as $9 the lowest event id that a handler of these events can
+/// append.
 pub fn record_query<'q>(
     sql: &'static str,
     consumer: &str,
@@ -197,53 +229,71 @@ pub fn record_query<'q>(
         )
 }
 
-/// Reads the state of each event, in the order of `events`. It takes no lock.
+/// Reads the state of each event, in the order of `events`. The statement takes no lock, so a state
+/// may be out of date as soon as it is returned, unless the caller has locked the aggregate.
 pub async fn load(
     db: impl PgExecutor<'_>,
     consumer: &str,
     events: &[&Envelope],
-) -> sqlx::Result<Vec<State>> {
+) -> sqlx::Result<Vec<InboxState>> {
     bind_events(
         "SELECT *, (SELECT database_epoch()) FROM inbox_load($1, $2, $3, $4, $5, $6, $7)",
         consumer,
         events,
     )
     .bind(column(events, |e| handler_key(&e.event_type, e.version)))
-    .try_map(|row| State::from_row(&row))
+    .try_map(|row| InboxState::from_row(&row))
     .fetch_all(db)
     .await
 }
 
-pub struct Recorded {
-    /// The events that may take effect in this transaction.
+/// [`load`] for a single event.
+pub async fn load_one(
+    db: impl PgExecutor<'_>,
+    consumer: &str,
+    event: &Envelope,
+) -> sqlx::Result<InboxState> {
+    let mut states = load(db, consumer, &[event]).await?;
+    states.pop().ok_or(sqlx::Error::RowNotFound)
+}
+
+/// The result of [`record`]: which events have advanced their aggregates, and what else the
+/// statement has read in the same round trip.
+pub struct Advanced {
+    /// The events that were still the next ones of their aggregates. Only these events may take
+    /// effect in this transaction.
     pub event_ids: HashSet<Uuid>,
-    /// The outbox has events that a restore had lost, and that a handler of these events may have
-    /// appended.
+    /// True if a handler of these events may have run before a restore of the database. The sign is
+    /// that the outbox has recovered lost events which such a handler could have appended.
     pub follows_restore: bool,
-    /// A parked event is now the next one of its aggregate.
+    /// True if a parked event has become the next event of its aggregate, and is due now.
     pub has_successor: bool,
     /// The database epoch of this transaction.
     pub database_epoch: String,
 }
 
-/// Records as processed each event that is still the next one of its aggregate. This statement is
-/// what makes a concurrent duplicate harmless:
+/// Records as processed each event that is still the next one of its aggregate. The statement is a
+/// compare-and-set of `last_sequence`, and this is what makes a concurrent duplicate harmless:
 ///
-/// 1. Two instances get event 2 of an order. Both look it up, and both see that it is next.
-/// 2. The first raises the aggregate's `last_sequence` from 1 to 2, which locks that row.
-/// 3. The second waits for the lock. If the first commits, it finds 2 and not 1, so it records
-///    nothing and runs no handler. If the first rolls back, the second applies the event.
+/// 1. Two instances get event 2 of order 42. Both look the event up, and both see that it is next.
+/// 2. The first instance raises the order's `last_sequence` from 1 to 2, which locks that row.
+/// 3. The second instance waits for the lock. If the first instance commits, the second finds 2 and
+///    not 1, so it records nothing and runs no handler. If the first instance rolls back, the
+///    second applies the event.
+///
+/// The statement also sets `lock_timeout` for the rest of the transaction, in which the handlers
+/// run.
 pub async fn record(
     tx: &mut PgConnection,
     consumer: &str,
     events: &[&InFlight],
     lock_timeout: Duration,
-) -> sqlx::Result<Recorded> {
+) -> sqlx::Result<Advanced> {
     let row = record_query(RECORD, consumer, events)
         .bind(lock_timeout.as_millis().to_string())
         .fetch_one(tx)
         .await?;
-    Ok(Recorded {
+    Ok(Advanced {
         event_ids: row.try_get::<Vec<Uuid>, _>(0)?.into_iter().collect(),
         follows_restore: row.try_get(1)?,
         has_successor: row.try_get(2)?,
@@ -260,16 +310,17 @@ const RECORD: &str = r#"
         SELECT $1, source, type, key, sequence, id, time
         FROM unnest($2::uuid[], $3::text[], $4::text[], $5::text[], $6::bigint[], $7::timestamptz[])
             AS event (id, source, type, key, sequence, time)
-        -- Only event 1 may create the row. If a restore has removed it since the lookup, a later
-        -- event would otherwise skip all earlier ones.
+        -- Only event 1 may create the row. If a restore has removed the row since the lookup, event
+        -- 5 would otherwise create the row again and skip events 1 to 4.
         WHERE sequence = 1 OR inbox_has_aggregate($1, source, type, key)
-        -- All transactions lock in this order, so that two of them cannot deadlock.
+        -- All transactions lock their aggregates in this order, so that they cannot deadlock.
         ORDER BY key COLLATE "C", type, source
         ON CONFLICT (consumer, source, aggregate_type, aggregate_id) DO UPDATE
         SET last_sequence = excluded.last_sequence,
             last_event_id = excluded.last_event_id,
             last_event_time = excluded.last_event_time
-        -- The event is still the next one. PostgreSQL checks this after it has the row's lock.
+        -- The compare of the compare-and-set: the event must still be the next one. PostgreSQL
+        -- checks this condition after it has locked the row.
         WHERE stored.last_sequence = excluded.last_sequence - 1
         RETURNING last_event_id, source, aggregate_type, aggregate_id, last_sequence
     ), processed AS (
@@ -281,19 +332,22 @@ const RECORD: &str = r#"
         RETURNING event_id
     )
     SELECT ARRAY(SELECT event_id FROM processed),
-           -- Did one of these handlers run before a restore? The ids that it appended begin with
-           -- the time of its event, and $9 is the lowest of them. Nearly always there is no row.
+           -- Has a handler of these events run before a restore? The id of an appended event begins
+           -- with the time of the consumed event, and $9 is the lowest such id. Nearly always there
+           -- is no row.
            EXISTS (SELECT FROM recovered_events WHERE event_id >= $9),
-           -- Wakes the next event of each aggregate, if it has arrived early and is parked.
+           -- Deletes the parked copies of these events. Also makes the next event of each aggregate
+           -- due, if that event has arrived early and is parked.
            inbox_unpark($1, array_agg(last_event_id), array_agg(source), array_agg(aggregate_type),
                         array_agg(aggregate_id), array_agg(last_sequence)),
            database_epoch(),
-           -- For the handlers' statements. Here it needs no round trip of its own.
+           -- The lock timeout for the handlers. Setting it here saves a round trip.
            set_config('lock_timeout', $10, true)
     FROM advanced"#;
 
-/// Deletes the parked copies of these events, and makes their parked successors due. The caller has
-/// locked their aggregates.
+/// Deletes the parked copies of these events, and makes their parked successors due. The caller
+/// must have locked the aggregates, or a successor that is being parked at this moment would be
+/// missed.
 #[cfg(feature = "admin")]
 pub async fn unpark(
     tx: &mut PgConnection,
@@ -309,3 +363,53 @@ pub async fn unpark(
     .await?;
     Ok(())
 }
+
+/// Binds the consumer and the event's source, aggregate type and key as $1 to $4.
+pub fn aggregate_query<'q>(
+    sql: &'static str,
+    consumer: &str,
+    event: &Envelope,
+) -> Query<'q, Postgres, PgArguments> {
+    sqlx::query(sql)
+        .bind(consumer)
+        .bind(&event.source)
+        .bind(&event.aggregate.kind)
+        .bind(&event.aggregate.key)
+}
+
+/// Locks the event's aggregate until the end of the transaction, and then reads the event's state.
+pub async fn lock(
+    tx: &mut PgConnection,
+    consumer: &str,
+    event: &Envelope,
+) -> sqlx::Result<InboxState> {
+    aggregate_query(LOCK, consumer, event)
+        .execute(&mut *tx)
+        .await?;
+    load_one(tx, consumer, event).await
+}
+
+/// `SELECT ... FOR UPDATE` would not do, because an aggregate has no row before its first event.
+/// This statement inserts that row. If the row exists, `DO UPDATE` locks the row, and `WHERE false`
+/// leaves its values as they are.
+const LOCK: &str = "
+    INSERT INTO inbox_sequences AS stored (consumer, source, aggregate_type, aggregate_id, last_sequence)
+    VALUES ($1, $2, $3, $4, 0)
+    ON CONFLICT (consumer, source, aggregate_type, aggregate_id) DO UPDATE
+    SET last_sequence = stored.last_sequence WHERE false";
+
+/// Raises the aggregate's `last_sequence` to the event's sequence without running a handler. This
+/// is how an operator discards a dead letter. The caller must have locked the aggregate.
+#[cfg(feature = "admin")]
+pub async fn skip(tx: &mut PgConnection, consumer: &str, event: &Envelope) -> sqlx::Result<()> {
+    aggregate_query(SKIP, consumer, event)
+        .bind(event.sequence)
+        .execute(tx)
+        .await?;
+    Ok(())
+}
+
+#[cfg(feature = "admin")]
+const SKIP: &str = "
+    UPDATE inbox_sequences SET last_sequence = $5, last_event_id = NULL, last_event_time = NULL
+    WHERE (consumer, source, aggregate_type, aggregate_id) = ($1, $2, $3, $4) AND last_sequence < $5";

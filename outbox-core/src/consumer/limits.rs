@@ -1,4 +1,8 @@
 //! The limits of calls to one external system: timeout, concurrency, rate, retry budget and pause.
+//!
+//! An event waits for these limits after its lookup and before its external call. The *retry
+//! budget* is a store of tokens, of which each retry needs one. Without the budget, 100,000 events
+//! that were parked during an outage would keep calling a system that is trying to recover.
 
 use std::num::NonZeroU32;
 use std::sync::{Arc, Mutex};
@@ -10,30 +14,35 @@ use tower::retry::budget::{Budget, TpsBudget};
 use crate::util::bulkhead::Bulkhead;
 use crate::util::sync::lock;
 
-/// Four retries a second are allowed without any success. They notice the end of an outage.
-const MIN_RETRY_RATE: Quota = Quota::per_second(NonZeroU32::MIN.saturating_add(3));
+/// The rate of retries that is allowed even if no call succeeds. These retries are how the consumer
+/// notices that an outage has ended.
+const MIN_RETRY_RATE: Quota = Quota::per_second(NonZeroU32::new(4).unwrap());
 
-/// Above 1, so that the rate of retries doubles with each round of successes, as in the slow start
-/// of TCP. A backlog then drains at full speed within seconds, and the first calls to a system that
-/// has just recovered are few.
+/// The tokens that each success adds to the retry budget. With two tokens, the rate of retries
+/// doubles with each round of successes, as in the slow start of TCP: 4 retries pay for 8, and
+/// those pay for 16. So a system that has just recovered gets few calls at first, and yet the
+/// backlog drains at full speed within seconds.
 const RETRIES_PER_SUCCESS: f32 = 2.0;
 
-/// How long a success counts at most. The successes of a busy day must not pay for retries in the
-/// outage that follows.
+/// How long the tokens of a success stay in the retry budget at most. If tokens never expired, the
+/// successes of a busy day would pay for a flood of retries in the outage that follows.
 const BUDGET_TTL: Duration = Duration::from_secs(2);
 
 /// How long a background call lets other calls go first. Without this limit, steady traffic at the
 /// full rate would stop the background calls for good.
 const MAX_BACKGROUND_WAIT: Duration = Duration::from_secs(2);
 
-/// The limits of calls to one external system. Handlers that are registered with one value or its
-/// clones share them. They hold for one process, so divide the other system's limits by the number
-/// of your instances.
+/// The limits of calls to one external system. If two handlers call the same system, register both
+/// with the same value or with clones of it, and the handlers share the limits.
+///
+/// The limits hold for one process, so divide the other system's limits by the number of your
+/// instances. For example, if a provider allows 100 calls a second and you run four instances, give
+/// each instance a rate of 25.
 ///
 /// An event's first attempt waits only for these limits. A retry also needs a token of the retry
-/// budget, which gains four each second and two for each success. In an outage, the other system
-/// therefore gets one call for each new event and four retries a second, however many events wait.
-/// Retries use at most 75 % of the concurrency.
+/// budget, which gains four tokens each second and two tokens for each success. In an outage, the
+/// other system therefore gets one call for each new event and four retries a second, however many
+/// events wait. Retries use at most 75 % of the concurrency, so that new events still find room.
 ///
 /// ```
 /// # use std::{num::NonZeroU32, time::Duration};
@@ -49,14 +58,18 @@ pub struct CallLimits {
     rate: Option<Arc<Rate>>,
     is_background: bool,
     retry_budget: Arc<TpsBudget>,
-    /// The budget has a minimum rate of its own, but exceeds it by half if it is asked often.
+    /// Provides the minimum rate of retries. `TpsBudget` has a minimum rate of its own, but exceeds
+    /// that rate by 50 % if it is asked for tokens often.
     min_retries: Arc<DefaultDirectRateLimiter>,
     paused_until: Arc<Mutex<Instant>>,
 }
 
 impl CallLimits {
-    /// Up to `concurrency` calls (at least 1) run at once. A call is cancelled after `timeout`, and
-    /// is then [in doubt](crate::HandlerError::InDoubt).
+    /// Creates limits under which up to `concurrency` calls run at once. A `concurrency` of 0
+    /// counts as 1.
+    ///
+    /// A call is cancelled after `timeout`. The other system may have acted nevertheless, so the
+    /// call is then [in doubt](crate::HandlerError::InDoubt).
     pub fn new(timeout: Duration, concurrency: usize) -> Self {
         let concurrency = concurrency.max(1);
         Self {
@@ -71,7 +84,8 @@ impl CallLimits {
         }
     }
 
-    /// Starts at most this many calls a second, evenly spaced. Set it before you clone the limits.
+    /// Starts at most `calls_per_second` calls a second, evenly spaced. Set the rate before you
+    /// clone the limits, because an earlier clone does not get the rate.
     #[must_use]
     pub fn with_rate(self, calls_per_second: NonZeroU32) -> Self {
         Self {
@@ -93,12 +107,15 @@ impl CallLimits {
         }
     }
 
-    /// Waits until a call may start. The call counts until the permit is dropped.
+    /// Waits until a call may start, and returns a permit. The call counts towards the concurrency
+    /// until the permit is dropped.
     ///
-    /// Fails with the rest of the pause if the handler is paused. The event is then parked, because
-    /// in memory it would fill the prefetch window and delay the other handlers.
+    /// If the handler is paused, the error is the remaining time of the pause. The caller then
+    /// parks the event, because events that waited in memory would fill the prefetch window and
+    /// delay the other handlers.
     pub(super) async fn acquire(&self, is_retry: bool) -> Result<impl Send, Duration> {
-        // Background calls wait one at a time, so that those which only wait hold no permits.
+        // Background calls wait for the rate one at a time. Otherwise many of them would hold
+        // permits while they only wait, and would leave fewer permits to the other calls.
         let _turn = match &self.rate {
             Some(rate) if self.is_background => Some(rate.background_turn.lock().await),
             _ => None,
@@ -119,13 +136,17 @@ impl CallLimits {
         }
     }
 
-    /// Starts no call for `duration`. Returns false if this only extends a pause.
-    pub(super) fn pause(&self, duration: Duration) -> bool {
+    /// Lets no call start for `duration`. A pause that already lasts longer is not shortened.
+    pub(super) fn pause(&self, duration: Duration) -> Pause {
         let now = Instant::now();
         let mut paused_until = lock(&self.paused_until);
-        let is_new = *paused_until <= now;
+        let pause = if *paused_until <= now {
+            Pause::Started
+        } else {
+            Pause::Extended
+        };
         *paused_until = (now + duration).max(*paused_until);
-        is_new
+        pause
     }
 
     pub(super) fn remaining_pause(&self) -> Option<Duration> {
@@ -136,12 +157,20 @@ impl CallLimits {
         self.retry_budget.deposit();
     }
 
-    /// Takes up to `wanted` tokens from the retry budget, and returns their number.
+    /// Takes up to `wanted` tokens from the retry budget, and returns the number of tokens taken.
     pub(super) fn withdraw_retries(&self, wanted: usize) -> usize {
         (0..wanted)
             .take_while(|_| self.retry_budget.withdraw() || self.min_retries.check().is_ok())
             .count()
     }
+}
+
+/// What [`CallLimits::pause`] has done.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Pause {
+    Started,
+    /// The calls were paused already.
+    Extended,
 }
 
 /// A limit on the calls that start in a second.
@@ -156,7 +185,8 @@ struct Rate {
 
 impl Rate {
     fn new(calls_per_second: NonZeroU32) -> Self {
-        // A burst of 10 ms makes up for timers that fire late.
+        // Allow a burst of 10 ms worth of calls. Timers fire a little late, so without a burst the
+        // calls would never reach a high rate.
         let burst = NonZeroU32::MIN.saturating_add(calls_per_second.get() / 100);
         let quota = Quota::per_second(calls_per_second).allow_burst(burst);
         Self {
@@ -170,7 +200,8 @@ impl Rate {
         self.limiter.lock().await.until_ready().await;
     }
 
-    /// Waits for a start that no other call wants, for at most [`MAX_BACKGROUND_WAIT`].
+    /// Waits until the rate allows a call and no other call is waiting for the rate. After
+    /// [`MAX_BACKGROUND_WAIT`], the background call queues like any other call.
     async fn wait_behind_others(&self) {
         let started_at = Instant::now();
         while started_at.elapsed() < MAX_BACKGROUND_WAIT {

@@ -1,8 +1,17 @@
 //! The consumer: applies each event of a stream once, in the order of its aggregate.
 //!
-//! Each message is a task that is ordered only behind the previous event of its aggregate, as in
-//! the key ordering of Confluent's Parallel Consumer. This file fetches and acknowledges; `process`
-//! has the steps between.
+//! The consumer is the last stop on the way of an event. The producer's relay has published the
+//! event to the broker, and the consumer now runs your handler for the event. The broker may
+//! deliver a message twice or out of order, so the consumer keeps an *inbox*: tables in your
+//! database that say which events have taken effect.
+//!
+//! Each message gets a separate task. A task waits in line only behind the previous event of the
+//! same aggregate, as in the key ordering of Confluent's Parallel Consumer. For example, event 2 of
+//! order 42 waits for event 1 of order 42, but a failing or waiting order 43 does not delay order
+//! 42. Slow calls do share their handler's concurrency limit.
+//!
+//! This file fetches messages and acknowledges them. The steps in between are in `process`, so read
+//! that module next.
 //!
 //! ```text
 //!            pull                        one task for each event
@@ -18,28 +27,41 @@
 //!                                  +-- Wakeup: a commit has made a parked event due
 //! ```
 //!
-//! The two batchers are tasks too. Each turns the concurrent calls of many events into one
-//! statement or one transaction.
+//! The semaphore is the *prefetch window*, which limits how many unacknowledged messages this
+//! process holds. The two batchers are tasks too. A batcher collects the requests that many events
+//! make at the same moment, and serves them with one statement or one transaction.
 //!
-//! Each of the three outcomes is a commit, and the broker gets its ack after it. An event that must
-//! wait therefore holds no memory, no connection and no place in the prefetch window.
+//! A new event ends in one of three ways:
+//!
+//! - The event is *applied*: the handler's changes are committed.
+//! - The event is *parked*: it is stored in `parked_events`, to wait for a retry or for an earlier
+//!   event. The parked loop takes the event from there when the event is due.
+//! - The event becomes a *dead letter*: it is stored in `dead_letters`, to wait for an operator.
+//!
+//! In all three cases the consumer commits first, and then acknowledges the message. An event that
+//! must wait for an hour therefore holds no memory, no connection and no place in the prefetch
+//! window during that hour.
 
 mod aggregate_batch;
 mod commit;
+mod counters;
+pub(crate) mod database_epoch;
+mod dead_letters;
 pub(crate) mod durable;
-pub(crate) mod epoch;
 pub(crate) mod filter;
+pub(crate) mod handlers;
 pub(crate) mod inbox;
 pub(crate) mod limits;
 mod ordering;
+mod parked_leases;
 mod parked_loop;
-pub(crate) mod parking;
+pub(crate) mod parked_store;
+mod parking;
 mod policy;
 mod process;
 mod pull;
-mod queues;
-pub(crate) mod registration;
-pub(crate) mod registry;
+pub(crate) mod releases;
+pub(crate) mod step;
 pub(crate) mod subscription;
 
 use std::pin::pin;
@@ -55,44 +77,58 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use self::filter::MessageFilter;
-pub(crate) use self::inbox::Outcome;
+pub(crate) use self::handlers::Handlers;
 use self::parked_loop::ParkedLoop;
-pub use self::process::ConsumerError;
 use self::process::Processor;
 use self::pull::Pull;
-pub(crate) use self::registry::Handlers;
+pub use self::step::ConsumerError;
+pub(crate) use self::step::Outcome;
 pub(crate) use self::subscription::{Start, Subscription};
 use crate::config::{Backoff, ConfigError, ConsumerConfig, MAX_PAUSE, ensure};
 use crate::crash_point;
 use crate::event::WireMessage;
 use crate::nats::broker::{Broker, BrokerError};
 use crate::outbox::Outbox;
-use crate::relay::wakeup::Wakeup;
 use crate::telemetry::health::Health;
 use crate::util::sync::resume_panic;
+use crate::util::wakeup::Wakeup;
 
-/// A message takes one more slot of the prefetch window for each multiple of this size, which
-/// bounds memory.
+/// A message takes one slot of the prefetch window, and one more for each multiple of this size in
+/// its payload. For example, a payload of 200 KiB takes four slots. The window therefore limits
+/// memory as well as the number of messages.
 const BYTES_PER_SLOT: usize = 64 * 1024;
 
+/// The backoff after a failed fetch, and before the redelivery of a message that the consumer could
+/// not process.
 const RECONNECT: Backoff = Backoff {
     base: Duration::from_millis(100),
     max: MAX_PAUSE,
 };
 
-/// Consumes one stream into one database. Any number of instances may share both.
+/// Reads the events of one stream, and applies them to one database. Any number of instances may
+/// consume the same stream into the same database.
 ///
-/// [`Runtime`](crate::Runtime) runs it together with retention and recovery.
+/// You usually let [`Runtime`](crate::Runtime) run the consumer, because the runtime also runs
+/// retention and recovery.
 #[derive(Clone)]
 pub struct Consumer {
     processor: Arc<Processor>,
     health: Health,
-    /// Notified after the ack of a parked event.
-    pub(crate) parked: Wakeup,
+    /// Notified after the ack of an event that was parked. If the subscription starts in the middle
+    /// of the stream, an order's first message may be its event 3. The reconciler may then be able
+    /// to tell that event 2 will never arrive, so that event 3 need not wait.
+    pub(crate) wake_reconciler: Wakeup,
 }
 
 impl Consumer {
-    /// A consumer whose inbox is in the database of `outbox`. Call it inside a Tokio runtime.
+    /// Creates a consumer whose inbox is in the database of `outbox`. Call this function inside a
+    /// Tokio runtime, because the consumer spawns tasks.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `config` is invalid, if two handlers are registered for the same event type and
+    /// version of one aggregate type, or if a projection does not start at the beginning of the
+    /// stream.
     pub fn new(
         outbox: Outbox,
         subscription: Subscription,
@@ -109,12 +145,13 @@ impl Consumer {
         Ok(Self {
             processor,
             health,
-            parked: Wakeup::default(),
+            wake_reconciler: Wakeup::default(),
         })
     }
 
-    /// Consumes until `shutdown`, and retries after every failure. Then it finishes the calls in
-    /// flight and returns the other messages to the broker.
+    /// Consumes the stream until `shutdown` is cancelled, and retries after every failure. At the
+    /// shutdown, the consumer finishes the calls that have started, and returns the other messages
+    /// to the broker.
     pub async fn run(self, broker: Broker, shutdown: CancellationToken) {
         self.run_after(async {}, broker, shutdown).await
     }
@@ -129,7 +166,9 @@ impl Consumer {
         let mut tasks = JoinSet::new();
         let stop = async {
             shutdown.cancelled().await;
-            // A message that is sent to an abandoned pull is redelivered only after the ack wait.
+            // Give the current pull request time to expire. If the consumer abandoned the request,
+            // the broker could still send messages to it, and would redeliver those messages only
+            // after the ack wait.
             sleep(2 * pull::EXPIRY).await;
         };
         let fetch = async {
@@ -144,8 +183,13 @@ impl Consumer {
         broker.flush().await;
     }
 
-    /// Processes messages as if the broker had delivered them, and returns their outcomes in the
+    /// Processes `messages` as if the broker had delivered them, and returns their outcomes in the
     /// same order.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of the first message that has no outcome. The other messages are processed
+    /// nevertheless.
     pub async fn deliver(&self, messages: &[WireMessage]) -> Result<Vec<Outcome>, ConsumerError> {
         let work: Vec<_> = messages
             .iter()
@@ -154,8 +198,8 @@ impl Consumer {
         join_all(work).await.into_iter().collect()
     }
 
-    /// Processes one batch of the parked events that are due, and returns their number. The caller
-    /// sets the pace, so retries need no token of the retry budget.
+    /// Processes one batch of the parked events that are due, and returns the number of those
+    /// events. Retries need no token of the retry budget here, because you set the pace.
     pub async fn deliver_parked(&self) -> Result<usize, ConsumerError> {
         ParkedLoop::new(Arc::clone(&self.processor))
             .run_once()
@@ -166,19 +210,21 @@ impl Consumer {
         &self.processor.subscription
     }
 
-    /// The health components that only a processed event can clear.
+    /// The names of the health components whose failure is cleared only when an event is processed.
     pub(crate) fn event_components(&self) -> Vec<String> {
         self.processor.event_components()
     }
 
     pub(crate) fn is_idle(&self) -> bool {
-        self.processor.queues.is_empty()
+        self.processor.lines.is_empty()
     }
 
     pub(crate) fn wake_parked_loop(&self) {
-        self.processor.parked_due().notify();
+        self.processor.wake_parked_loop().notify();
     }
 
+    /// Fetches messages until the shutdown. After each error and each reconnect, the loop checks
+    /// the durable consumer again, because the broker may have lost or changed it.
     async fn fetch_loop(&self, broker: &Broker, tasks: &mut JoinSet<()>) {
         let window = Arc::new(Semaphore::new(self.processor.config.prefetch));
         let component = self.subscription().component();
@@ -206,9 +252,10 @@ impl Consumer {
                 () = broker.connected_after(connection) => Ok(()),
             };
             match result {
-                // A new connection, or the shutdown.
+                // The client has reconnected, or the shutdown has begun. Neither is a failure.
                 Ok(()) => continue,
-                // Its producer creates the stream when it starts.
+                // The producer creates the stream when it starts, and may start after this service.
+                // A missing stream is therefore not reported as a failure.
                 Err(error @ BrokerError::NoStream(_)) => {
                     self.health.recover(&component);
                     if failures == 0 {
@@ -218,8 +265,9 @@ impl Consumer {
                 error => self.health.report(&component, &error),
             }
             failures += 1;
-            // Never at once: the broker reports the deletion of a durable before it has removed its
-            // files.
+            // Always wait at least the base delay. The broker reports that a durable consumer is
+            // deleted before it has removed the durable's files, so creating the durable again at
+            // once would be too early.
             sleep(RECONNECT.base + RECONNECT.delay(failures)).await;
         }
     }
@@ -233,8 +281,8 @@ impl Consumer {
         tasks: &mut JoinSet<()>,
     ) -> Result<(), BrokerError> {
         let prefetch = self.processor.config.prefetch;
-        // Waits for room. A pull without room would hold messages in the client, where their ack
-        // wait runs out.
+        // Wait until the window has room. Otherwise the pulled messages would lie in the NATS
+        // client until their ack wait ran out, and the broker would send them again.
         drop(window.acquire().await);
         let mut pull = Pull::request(
             broker,
@@ -275,9 +323,9 @@ impl Consumer {
 
     /// Acknowledges a message after its outcome is committed, and never before.
     ///
-    /// With the ack first, a crash between the two would lose the event, because the broker never
-    /// sends it again. In this order, the same crash only causes a duplicate, which the inbox
-    /// recognises.
+    /// If the ack came first, a crash between the ack and the commit would lose the event, because
+    /// the broker never sends an acknowledged message again. With the commit first, the same crash
+    /// only causes a redelivery, which the inbox recognises as a duplicate.
     async fn acknowledge_after(
         self,
         work: impl Future<Output = Result<Outcome, ConsumerError>>,
@@ -292,8 +340,9 @@ impl Consumer {
         };
         let fetched_on = connection();
         let mut work = pin!(work);
-        // Without these progress reports, the broker would send a slow event to another instance,
-        // which repeats its call.
+        // The broker redelivers a message that is not acknowledged within `ack_wait`, and each
+        // progress report restarts that timer. Without the reports, the broker would send a slow
+        // event to another instance, which would repeat the external call.
         let result = loop {
             match timeout(ack_wait / 3, &mut work).await {
                 Ok(result) => break result,
@@ -301,7 +350,10 @@ impl Consumer {
             }
         };
         let ack = match &result {
-            // A restarted broker may have another message at this sequence.
+            // An ack names a message by its stream sequence. After a reconnect, the broker may have
+            // restarted and may have another message at that sequence, and the ack would drop that
+            // other message. So the consumer acknowledges only on the connection that delivered the
+            // message, and otherwise asks for a redelivery with a negative ack.
             Ok(_) if connection() == fetched_on => AckKind::Ack,
             Ok(_) | Err(ConsumerError::Stopped) => AckKind::Nak(None),
             Err(_) => AckKind::Nak(Some(
@@ -313,12 +365,13 @@ impl Consumer {
             tracing::debug!(%error, "an ack was not sent; the broker redelivers the message");
         }
         if matches!(result, Ok(Outcome::Parked)) {
-            self.parked.notify();
+            self.wake_reconciler.notify();
         }
         crash_point!("consumer.after_acknowledge");
     }
 
-    /// Processes parked events until `shutdown`, which also stops the processor.
+    /// Runs the parked loop until `shutdown` is cancelled. This function also passes the shutdown
+    /// on to the processor, which then starts no further call.
     pub(crate) async fn run_parked(&self, shutdown: &CancellationToken) {
         let stop = shutdown
             .cancelled()

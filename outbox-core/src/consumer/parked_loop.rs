@@ -1,52 +1,62 @@
-//! The parked loop: takes due events from `parked_events`, and gives them to the processor.
+//! The parked loop, which gives parked events their next attempt. The broker does not deliver a
+//! parked event again, because its message is acknowledged. So this loop claims the due events from
+//! `parked_events` and gives them to the processor, where they take the same path as new events.
 //!
-//! It claims only what can start soon, so that waiting events stay in the database, where they cost
-//! nothing and any instance can take them. Each poll goes through the [`queues`], those with the
-//! fewest failures first:
+//! The loop claims only events that can start soon. The others stay in the database, where they
+//! cost no memory and any instance can take them. If 100,000 events are parked during an outage,
+//! the loop holds only as many of them as the handler's limits allow to run.
 //!
-//! 1. It skips a queue that belongs to another release, or whose handler is paused.
-//! 2. It claims as many events as the handler's window has room for.
-//! 3. For retries, it claims no more than the handler's retry budget allows.
+//! [`parked_store`] groups the parked events into *queues*, by event type, version and number of
+//! failures. Each poll goes through the queues, beginning with those that have the fewest failures:
+//!
+//! 1. The poll skips a queue if only another release has its handler, or if the handler is paused.
+//! 2. The poll claims as many events as the handler's *window* has room for. A window limits the
+//!    parked events that one handler has in flight.
+//! 3. From a queue of retries, the poll claims no more than the handler's retry budget allows.
 
 use std::collections::HashMap;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::task::JoinSet;
-use tokio::time::{sleep_until, timeout};
+use tokio::time::sleep_until;
 use uuid::Uuid;
 
-use super::inbox::Outcome;
-use super::process::{ConsumerError, Processor};
-use super::queues::{self, Capacity, Lease, Queue};
-use super::registry::Route;
+use super::handlers::Route;
+use super::inbox::ParkedClaim;
+use super::parked_leases::ParkedLeases;
+use super::parked_store::{self, Capacity, Queue};
+use super::process::Processor;
+use super::step::{ConsumerError, Outcome};
 use crate::db::with_db_timeout;
 use crate::util::sync::resume_panic;
 
-/// The interval while due events wait for the retry budget or for room in their window.
+/// The poll interval while due events wait for the retry budget or for room in their window.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The interval while no event is due soon. This instance wakes its own loop, so the poll only
-/// finds what another instance or an operator has made due.
+/// The poll interval while no event is due soon. The interval can be long, because this instance
+/// wakes its own loop whenever it makes an event due. The poll only has to find the events that
+/// another instance or an operator has made due.
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(4);
 
-/// After a success the loop waits this long for more of them. A poll for each event would cost as
-/// much as the event, and events that are claimed together also share their lookups.
+/// After an event has succeeded, the loop waits this long for further successes before it refills
+/// the window. A poll after each event would cost as much as the event itself, and events that are
+/// claimed together also share their lookups.
 const REFILL_LINGER: Duration = Duration::from_millis(50);
 
 const ERROR_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The payloads that one window holds in memory.
+/// The total size of the payloads that one window may hold in memory.
 const MAX_WINDOW_BYTES: usize = 8 * 1024 * 1024;
 
-/// Retries without an external call wait only for a connection. More of them would delay the next
-/// one.
+/// The size of the retry window of a handler that has no external call. Such retries wait only for
+/// a database connection, so a larger window would only make the next retry wait longer.
 const MAX_LOCAL_RETRIES: usize = 8;
 
 pub(super) struct ParkedLoop {
     processor: Arc<Processor>,
-    lease: Lease,
-    renewed_at: Instant,
+    leases: Arc<ParkedLeases>,
     tasks: JoinSet<Finished>,
     in_flight: HashMap<Uuid, WindowSlot>,
 }
@@ -58,68 +68,80 @@ struct WindowSlot {
     bytes: usize,
 }
 
-/// Events in flight that share a limit. Each handler has one window for first attempts and one for
-/// retries, so that slow events hold back neither another handler nor a first attempt.
+/// Names a group of claimed events that share a limit on their number and size. Each event type has
+/// one window for first attempts and one for retries. So slow retries hold back neither the first
+/// attempts of their own type nor the events of another type.
 #[derive(Clone, PartialEq)]
 struct Window {
-    /// `None` for the types without a handler.
+    /// `None` for the event types without a handler, which share their windows.
     event_type: Option<&'static str>,
     is_retry: bool,
 }
 
 impl ParkedLoop {
     pub fn new(processor: Arc<Processor>) -> Self {
-        let lease = Lease {
-            id: Uuid::now_v7(),
-            duration: processor.config.ack_wait,
-        };
         Self {
+            leases: Arc::new(ParkedLeases::new(processor.config.ack_wait)),
             processor,
-            lease,
-            renewed_at: Instant::now(),
             tasks: JoinSet::new(),
             in_flight: HashMap::new(),
         }
     }
 
-    /// Runs until the processor stops, and then finishes the events in flight, under their lease.
+    /// Runs until the processor stops, and then finishes the events in flight.
     pub async fn run(mut self) {
-        while !self.processor.stopped.is_cancelled() {
-            let next_poll = self.poll().await;
-            self.processor.report("parked events", &next_poll);
-            self.wait(next_poll.unwrap_or(ERROR_POLL_INTERVAL)).await;
-        }
-        while !self.tasks.is_empty() {
-            let renewed = self.renew_lease().await.map_err(ConsumerError::from);
-            self.processor.report("parked events", &renewed);
-            if let Ok(Some(task)) = timeout(self.max_interval(), self.tasks.join_next()).await {
-                let (event_id, _) = resume_panic(task);
-                self.in_flight.remove(&event_id);
+        let keep_leases = self.keep_leases();
+        let work = async {
+            while !self.processor.stopped.is_cancelled() {
+                let next_poll = self.poll().await;
+                self.processor.report("parked events", &next_poll);
+                self.wait(next_poll.unwrap_or(ERROR_POLL_INTERVAL)).await;
             }
+            while let Some(task) = self.tasks.join_next().await {
+                self.finish(&resume_panic(task));
+            }
+        };
+        tokio::select! {
+            () = work => {}
+            never = keep_leases => match never {},
         }
     }
 
-    /// Processes the due events of each queue, up to one window, and returns their number. The
-    /// caller sets the pace, so this draws on no retry budget.
+    /// Processes up to 100 due events of each queue, and returns the number of processed events.
+    /// The retry budget does not apply, because the caller sets the pace.
     pub async fn run_once(mut self) -> Result<usize, ConsumerError> {
-        for queue in self.queues().await? {
-            let capacity = Capacity {
-                events: queue.due,
-                bytes: MAX_WINDOW_BYTES,
-            };
-            self.start(&queue, capacity).await?;
+        let keep_leases = self.keep_leases();
+        let work = async {
+            for queue in self.queues().await? {
+                let capacity = Capacity {
+                    events: queue.due,
+                    bytes: MAX_WINDOW_BYTES,
+                };
+                self.start(&queue, capacity).await?;
+            }
+            let mut processed = 0;
+            for (_, result) in self.tasks.join_all().await {
+                result?;
+                processed += 1;
+            }
+            Ok(processed)
+        };
+        tokio::select! {
+            processed = work => processed,
+            never = keep_leases => match never {},
         }
-        let mut processed = 0;
-        for (_, result) in self.tasks.join_all().await {
-            result?;
-            processed += 1;
-        }
-        Ok(processed)
     }
 
-    /// Starts what may start now. Returns the time until the next poll.
+    /// Returns the future that renews the leases. The future runs concurrently with the polls, so
+    /// that a slow poll cannot make a renewal late.
+    fn keep_leases(&self) -> impl Future<Output = Infallible> + use<> {
+        let processor = Arc::clone(&self.processor);
+        let leases = Arc::clone(&self.leases);
+        async move { leases.keep(processor.db(), processor.consumer()).await }
+    }
+
+    /// Claims and starts the events that may start now. Returns the time until the next poll.
     async fn poll(&mut self) -> Result<Duration, ConsumerError> {
-        self.renew_lease().await?;
         let mut next_poll = self.max_interval();
         for queue in self.queues().await? {
             let route = self.route(&queue);
@@ -142,19 +164,23 @@ impl ParkedLoop {
         Ok(next_poll)
     }
 
-    /// Returns after `interval`, or earlier if there may be more to claim.
+    /// Returns after `interval`, or earlier if there may be more events to claim. Meanwhile this
+    /// function collects the tasks that have finished.
     async fn wait(&mut self, interval: Duration) {
         let mut deadline = tokio::time::Instant::now() + interval;
         loop {
             let task = tokio::select! {
                 Some(task) = self.tasks.join_next() => task,
-                () = self.processor.parked_due().notified() => break,
+                () = self.processor.wake_parked_loop().notified() => break,
                 () = self.processor.stopped.cancelled() => break,
                 () = sleep_until(deadline) => break,
             };
-            // A success frees room and refills the budget. After an error, polling at once would be
+            let finished = resume_panic(task);
+            self.finish(&finished);
+            // Only a success brings the next poll forward, because a success frees room in the
+            // window and adds tokens to the retry budget. Polling at once after each error would be
             // a busy loop.
-            if !self.finish(resume_panic(task)) {
+            if !matches!(finished, (_, Ok(Outcome::Applied))) {
                 continue;
             }
             if self.tasks.is_empty() {
@@ -163,22 +189,28 @@ impl ParkedLoop {
             deadline = deadline.min(tokio::time::Instant::now() + REFILL_LINGER);
         }
         while let Some(task) = self.tasks.try_join_next() {
-            self.finish(resume_panic(task));
+            self.finish(&resume_panic(task));
         }
     }
 
-    /// Returns true if the event took effect.
-    fn finish(&mut self, (event_id, result): Finished) -> bool {
-        self.in_flight.remove(&event_id);
-        self.processor.report("inbox", &result);
-        matches!(result, Ok(Outcome::Applied))
+    /// Frees the event's place in its window, and stops renewing the event's lease.
+    fn finish(&mut self, (event_id, result): &Finished) {
+        self.in_flight.remove(event_id);
+        self.leases.forget(*event_id);
+        self.processor.report("inbox", result);
     }
 
-    /// The queues that this instance may take from.
+    /// Lists the queues that this instance may claim from. These are the queues for which this
+    /// instance has a handler, and the queues for which no running release has one. An event of the
+    /// second kind must still be processed, or its successors would wait for ever. The exception is
+    /// a subscription with `keeps_unknown_types`, whose events wait for a handler.
     async fn queues(&self) -> sqlx::Result<Vec<Queue>> {
         let subscription = &self.processor.subscription;
-        let mut queues =
-            with_db_timeout(queues::list(self.processor.db(), &subscription.durable)).await?;
+        let mut queues = with_db_timeout(parked_store::list(
+            self.processor.db(),
+            &subscription.durable,
+        ))
+        .await?;
         queues.retain(|queue| {
             let is_unclaimed = !queue.has_handler && !subscription.keeps_unknown_types;
             self.route(queue).is_some() || is_unclaimed
@@ -200,7 +232,7 @@ impl ParkedLoop {
         }
     }
 
-    /// How much of `queue` fits into its window now.
+    /// Returns how many events and bytes of `queue` fit into the queue's window now.
     fn free_capacity(&self, queue: &Queue) -> Capacity {
         let window = self.window(queue);
         let concurrency = self
@@ -208,7 +240,8 @@ impl ParkedLoop {
             .filter(|route| route.is_external)
             .map(|route| route.limits.concurrency);
         let size = match (concurrency, window.is_retry) {
-            // While some events commit, the next ones are ready for their calls.
+            // Twice the concurrency, so that the next events are ready to make their calls while
+            // the previous events commit.
             (Some(concurrency), false) => concurrency.saturating_mul(2),
             (Some(concurrency), true) => concurrency,
             (None, false) => usize::MAX,
@@ -243,14 +276,16 @@ impl ParkedLoop {
         }
         let consumer = self.processor.consumer();
         let in_flight: Vec<Uuid> = self.in_flight.keys().copied().collect();
-        let claim = queues::claim(
+        let claim = parked_store::claim(
             self.processor.db(),
             consumer,
             queue,
             capacity,
-            &self.lease,
+            self.leases.id,
+            self.leases.duration,
             &in_flight,
         );
+        let claimed_at = Instant::now();
         let window = self.window(queue);
         for claimed in with_db_timeout(claim).await? {
             let bytes = claimed.message.payload.len();
@@ -261,37 +296,22 @@ impl ParkedLoop {
                     bytes,
                 },
             );
-            let work = self.processor.submit(claimed.message, Some(claimed.state));
+            let parked = ParkedClaim {
+                state: claimed.state,
+                lease: Some(self.leases.hold(claimed.event_id, claimed_at)),
+            };
+            let work = self.processor.submit(claimed.message, Some(parked));
             self.tasks
                 .spawn(async move { (claimed.event_id, work.await) });
         }
         Ok(())
     }
 
-    async fn renew_lease(&mut self) -> sqlx::Result<()> {
-        if self.renewed_at.elapsed() < self.lease.duration / 4 {
-            return Ok(());
-        }
-        let started_at = Instant::now();
-        let in_flight: Vec<Uuid> = self.in_flight.keys().copied().collect();
-        if !in_flight.is_empty() {
-            let consumer = self.processor.consumer();
-            with_db_timeout(queues::renew(
-                self.processor.db(),
-                consumer,
-                &self.lease,
-                &in_flight,
-            ))
-            .await?;
-        }
-        self.renewed_at = started_at;
-        Ok(())
-    }
-
-    /// Short enough to renew the lease in time.
+    /// The longest time between two polls. A service that is configured with a short backoff or a
+    /// short lease expects quick retries and takeovers, so its loop also polls more often.
     fn max_interval(&self) -> Duration {
         MAX_POLL_INTERVAL
-            .min(self.lease.duration / 2)
+            .min(self.leases.duration / 2)
             .min(self.processor.config.backoff.max)
             .max(MIN_POLL_INTERVAL)
     }

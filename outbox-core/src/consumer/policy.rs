@@ -1,4 +1,8 @@
-//! The failure policy: what becomes of an event whose handler has failed.
+//! The failure policy, which decides what becomes of an event whose handler has failed. `process`
+//! asks the policy, and `parking` stores the decision.
+//!
+//! The policy does not guess the cause of a failure. The handler states the cause by the variant of
+//! `HandlerError` that it returns:
 //!
 //! | Error | Counts as an attempt | The event |
 //! |---|---|---|
@@ -7,24 +11,27 @@
 //! | `Unavailable`, `InDoubt` | no | backs off, without a limit |
 //! | `RetryAfter` | no | waits for the delay, and its handler pauses |
 //!
-//! The policy decides only when a retry is due. The retry budget of
-//! [`CallLimits`](crate::CallLimits) decides how many of the due ones start.
+//! The policy decides only when a retry is due. How many of the due retries start is decided by the
+//! retry budget of [`CallLimits`](crate::CallLimits).
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use super::handlers::Route;
 use super::inbox::InFlight;
-use super::parking::Disposition;
-use super::registry::Route;
+use super::limits::Pause;
+use super::step::Obstacle;
 use crate::config::{Backoff, ConsumerConfig, MAX_PAUSE};
 use crate::db::{DbErrorClass, is_stale_plan};
 use crate::handler::{BoxError, HandlerError};
 use crate::telemetry::health::{Health, error_chain};
 
-/// However long an outage has lasted, every event is due this long after its end.
+/// The longest backoff during an outage. However long the outage has lasted, every event is due at
+/// most this long after the outage ends.
 const MAX_OUTAGE_BACKOFF: Duration = Duration::from_secs(30);
 
-/// A wrong `Retry-After` header must not stop a handler for days.
+/// The longest pause that another system can ask for. Without this limit, a wrong `Retry-After`
+/// header could stop a handler for days.
 const MAX_RETRY_AFTER: Duration = Duration::from_hours(1);
 
 pub(super) struct FailurePolicy {
@@ -57,14 +64,9 @@ impl FailurePolicy {
         }
     }
 
-    pub fn on_failure(
-        &self,
-        route: &Route,
-        in_flight: &InFlight,
-        error: HandlerError,
-    ) -> Disposition {
+    pub fn on_failure(&self, route: &Route, in_flight: &InFlight, error: HandlerError) -> Obstacle {
         match error {
-            HandlerError::Reject(reason) => Disposition::DeadLetter {
+            HandlerError::Reject(reason) => Obstacle::DeadLetter {
                 attempts: in_flight.state().attempts + 1,
                 reason,
             },
@@ -78,62 +80,72 @@ impl FailurePolicy {
         }
     }
 
-    /// The event itself may be at fault, so it gets a limited number of attempts.
-    fn count_attempt(&self, in_flight: &InFlight, cause: &BoxError) -> Disposition {
+    /// Handles a failure that the event itself may have caused. Such an event may never succeed, so
+    /// it gets a limited number of attempts and then becomes a dead letter.
+    fn count_attempt(&self, in_flight: &InFlight, cause: &BoxError) -> Obstacle {
         let attempts = in_flight.state().attempts + 1;
         let error = error_chain(&**cause);
         if attempts as u32 >= self.max_attempts {
-            return Disposition::DeadLetter {
+            return Obstacle::DeadLetter {
                 attempts,
                 reason: format!("failed {attempts} times: {error}"),
             };
         }
         log_failure(in_flight, attempts, &error);
-        Disposition::Retry {
+        Obstacle::Retry {
             attempts,
             delay: self.backoff.delay(attempts as u32),
             error,
         }
     }
 
-    /// A dependency is at fault. If this counted, a long outage would turn every event into a dead
+    /// Handles a failure of a dependency, such as a payment provider that is down. The failure does
+    /// not count as an attempt, because a long outage would otherwise turn every event into a dead
     /// letter.
-    fn back_off(&self, route: &Route, in_flight: &InFlight, cause: &BoxError) -> Disposition {
+    fn back_off(&self, route: &Route, in_flight: &InFlight, cause: &BoxError) -> Obstacle {
         let state = in_flight.state();
         let error = error_chain(&**cause);
-        // An outage is logged once, and not for each of its events.
+        // Only the first failure of an outage is logged, because an outage can fail thousands of
+        // events.
         if !route.is_failing.swap(true, Ordering::Relaxed) {
             log_failure(in_flight, state.attempts, &error);
         }
-        // With this class, the runtime replaces all connections. Any other SQL error may be this
-        // event's alone, and would then replace them on each retry.
+        // If a migration has made a prepared statement stale, the statement fails until the
+        // connection is closed. So that error gets the class that makes the runtime replace all
+        // connections. Other SQL errors get no class, because such an error may concern only this
+        // event, and each retry of the event would then replace all connections.
         let class = is_stale_plan(&**cause).then_some(DbErrorClass::Session);
         self.health
             .report_failure(&self.component(route), &error, class);
 
-        // The backoff adds at most 10 % to a long wait.
+        // The backoff is limited to 10 % of the time that the event has been parked, but the limit
+        // stays between 5 and 30 seconds. For example, an event that was parked 200 seconds ago is
+        // due again within 20 seconds. So the backoff adds little to a long outage.
         let limit =
             Duration::from_secs_f64(state.age_seconds / 10.0).clamp(MAX_PAUSE, MAX_OUTAGE_BACKOFF);
         let delay = self.backoff.delay_up_to(limit, state.failures as u32 + 1);
-        Disposition::Retry {
+        Obstacle::Retry {
             attempts: state.attempts,
             delay,
             error,
         }
     }
 
-    /// The other system has said when to come back.
+    /// Handles a failure in which the other system has said when to come back, for example with
+    /// HTTP 429 and `Retry-After`. All calls that share the handler's limits pause for `delay`,
+    /// because the other system would refuse them too.
     fn pause(
         &self,
         route: &Route,
         in_flight: &InFlight,
         delay: Duration,
         cause: &BoxError,
-    ) -> Disposition {
+    ) -> Obstacle {
         let error = error_chain(&**cause);
-        let is_new_pause = route.limits.pause(delay);
+        let is_new_pause = route.limits.pause(delay) == Pause::Started;
         let was_failing = route.is_failing.swap(true, Ordering::Relaxed);
-        // A rate limit is no fault while calls succeed between the pauses.
+        // Meeting a rate limit is normal while calls succeed between the pauses. The handler is
+        // reported as failing only if a pause begins without a success since the previous failure.
         if is_new_pause && was_failing {
             self.health
                 .report_failure(&self.component(route), &error, None);
@@ -142,10 +154,10 @@ impl FailurePolicy {
             tracing::info!(
                 event_id = %in_flight.event.id, aggregate_id = in_flight.event.aggregate.key,
                 correlation_id = in_flight.event.context.correlation_id, delay_seconds = delay.as_secs_f64(), error,
-                "{} pauses, as its dependency has asked", self.component(route)
+                "{} pauses, because its dependency has asked for a delay", self.component(route)
             );
         }
-        Disposition::Retry {
+        Obstacle::Retry {
             attempts: in_flight.state().attempts,
             delay,
             error,
@@ -153,11 +165,11 @@ impl FailurePolicy {
     }
 }
 
-/// For an event that has no handler. Only the inbox can have failed, so the event does not count as
-/// failed.
-pub(super) fn on_inbox_failure(in_flight: &InFlight, error: &HandlerError) -> Disposition {
+/// Decides what becomes of an event that has no handler and could not be committed. Only the inbox
+/// can have failed, so the event is postponed, and no failure is counted.
+pub(super) fn on_inbox_failure(in_flight: &InFlight, error: &HandlerError) -> Obstacle {
     log_failure(in_flight, 0, &format!("{error:?}"));
-    Disposition::Postpone(MAX_PAUSE)
+    Obstacle::Postpone(MAX_PAUSE)
 }
 
 fn log_failure(InFlight { event, .. }: &InFlight, attempts: i32, error: &str) {

@@ -1,72 +1,66 @@
-//! The path of one event: look it up in the inbox, make its external call, commit its effect. An
-//! event that cannot take effect now is parked. `aggregate_batch` is a shortcut for a busy
-//! aggregate, which you can skip.
+//! The path of one event, from the moment that the consumer has its message until the message may
+//! be acknowledged. Events from the broker and events from `parked_events` both take this path:
+//!
+//! 1. Wait for the previous event of the same aggregate (`ordering`).
+//! 2. Look the event up in the inbox, to see whether it is the next event of its aggregate.
+//! 3. Make the handler's external call, if the handler has one. No transaction is open meanwhile.
+//! 4. Record the event and apply its effect in one transaction (`commit`).
+//!
+//! An event that cannot take effect now goes to `parking`. The module `step` has a picture of the
+//! possible ways. On a first reading you can skip `aggregate_batch`, which is a shortcut for a busy
+//! aggregate.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures::future::BoxFuture;
 use sqlx::PgPool;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
-use super::aggregate_batch::{self, AggregateBatches};
-use super::commit::{Committer, INBOX_LOCK_TIMEOUT, LOCK_TIMEOUT, Ready};
-use super::epoch::{EpochCache, EpochSource};
-use super::inbox::{self, InFlight, Outcome, ParkedState, State, Verdict};
-use super::ordering::AggregateQueues;
-use super::parking::{self, Disposition, Reason, Stored};
+use super::aggregate_batch::AggregateBatches;
+use super::commit::{CalledEvent, Committer, LOCK_TIMEOUT};
+use super::counters::count_outcome;
+use super::database_epoch::{EpochCache, EpochSource};
+use super::handlers::{Handlers, Route};
+use super::inbox::{self, InFlight, InboxState, ParkedClaim, Verdict};
+use super::ordering::WaitingLines;
+use super::parked_leases::is_overdue;
+use super::parking::Parking;
 use super::policy::{self, FailurePolicy};
-use super::registry::{Handlers, Route};
+use super::step::{ConsumerError, Obstacle, Outcome, Step};
 use super::subscription::Subscription;
 use crate::config::ConsumerConfig;
 use crate::crash_point;
-use crate::db::batcher::Batcher;
-use crate::db::{column, with_db_timeout};
+use crate::db::batcher::{BatchError, Batcher};
+use crate::db::{DbErrorClass, column, with_db_timeout};
 use crate::event::{Envelope, WireMessage};
 use crate::handler::HandlerError;
-use crate::outbox::barrier::Writer;
-use crate::outbox::{AppendError, Outbox};
-use crate::relay::Wakeup;
+use crate::outbox::Outbox;
+use crate::telemetry::health::error_chain;
 use crate::telemetry::metric;
 use crate::util::bulkhead::Bulkhead;
+use crate::util::wakeup::Wakeup;
 
-/// The lock timeout of an event whose shared commit has failed. That commit has already waited. If
-/// a hundred of its events had locked rows and each waited as long again, the others would queue
-/// behind them for many seconds.
+/// The lock timeout of an event that commits alone because its shared commit has failed. The
+/// timeout is short because the shared commit has already waited for the locks. If a hundred events
+/// of that commit needed locked rows, and each event waited as long again, the other events would
+/// queue behind them for many seconds.
 const LOCK_TIMEOUT_AFTER_SHARED_COMMIT: Duration = Duration::from_millis(20);
 
-/// How long a dead letter waits for the row of its aggregate. If it is not stored, its message is
-/// delivered again, and a call that has failed for good is repeated.
-const DEAD_LETTER_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Why a message has no outcome. Deliver it again.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum ConsumerError {
-    /// The database is unreachable, or it refused a statement of the inbox.
-    #[error("the inbox cannot be read or written")]
-    Database(#[source] crate::handler::BoxError),
-    /// The shutdown began before the handler was called.
-    #[error("the consumer is shutting down")]
-    Stopped,
-}
-
-impl From<sqlx::Error> for ConsumerError {
-    fn from(error: sqlx::Error) -> Self {
-        Self::Database(error.into())
-    }
-}
-
+/// Processes the events of one subscription. The fetch loop and the parked loop share one
+/// processor.
 pub(super) struct Processor {
     pub subscription: Subscription,
     pub config: ConsumerConfig,
-    committer: Arc<Committer>,
-    pub queues: AggregateQueues,
+    pub lines: WaitingLines,
     pub stopped: CancellationToken,
+    committer: Arc<Committer>,
     policy: FailurePolicy,
-    lookups: Batcher<Arc<Envelope>, State>,
-    commits: Batcher<Ready, Result<bool, HandlerError>>,
+    parking: Parking,
+    lookups: Batcher<Arc<Envelope>, InboxState, sqlx::Error>,
+    commits: Batcher<CalledEvent, Step, HandlerError>,
     aggregate_batches: AggregateBatches,
     epochs: Arc<EpochCache>,
 }
@@ -78,115 +72,124 @@ impl Processor {
         handlers: Handlers,
         config: ConsumerConfig,
     ) -> Self {
-        let consumer = subscription.durable.clone();
         let policy = FailurePolicy::new(&config, outbox.health.clone(), subscription.component());
         let epochs = Arc::new(EpochCache::new(outbox.db.clone()));
         let committer = Arc::new(Committer {
             outbox,
-            consumer,
+            consumer: subscription.durable.clone(),
             handlers,
-            parked_due: Default::default(),
+            wake_parked_loop: Wakeup::default(),
         });
+        let lines = WaitingLines::default();
         let stopped = CancellationToken::new();
-        let [reader, writer] = [Arc::clone(&committer), Arc::clone(&committer)];
+        let reader = Arc::clone(&committer);
+        let writer = Arc::clone(&committer);
         Self {
-            subscription,
-            config,
-            aggregate_batches: AggregateBatches::new(Arc::clone(&committer), stopped.clone()),
-            committer,
-            queues: AggregateQueues::default(),
-            stopped,
-            policy,
-            epochs,
+            parking: Parking {
+                committer: Arc::clone(&committer),
+                subscription: subscription.clone(),
+                lines: lines.clone(),
+                stopped: stopped.clone(),
+            },
             lookups: Batcher::spawn(move |events| look_up_batch(Arc::clone(&reader), events)),
             commits: Batcher::spawn(move |batch| commit_batch(Arc::clone(&writer), batch)),
+            aggregate_batches: AggregateBatches::new(Arc::clone(&committer), stopped.clone()),
+            subscription,
+            config,
+            lines,
+            stopped,
+            committer,
+            policy,
+            epochs,
         }
     }
 
-    /// Queues the message behind the others of its aggregate, and returns the future that processes
-    /// it.
+    /// Puts the message in line behind the other events of its aggregate, and returns the future
+    /// that processes the message. `parked` is set if the message comes from `parked_events`.
+    ///
+    /// This function is not `async`, because the message must take its place in the line now. Tasks
+    /// start in any order, so if the future took the place, event 2 could get in front of event 1.
     pub fn submit(
         self: &Arc<Self>,
         mut message: WireMessage,
-        parked: Option<ParkedState>,
-    ) -> impl Future<Output = Result<Outcome, ConsumerError>> + Send + use<> {
+        parked: Option<ParkedClaim>,
+    ) -> BoxFuture<'static, Result<Outcome, ConsumerError>> {
         let this = Arc::clone(self);
-        let Committer {
-            outbox, consumer, ..
-        } = &*self.committer;
         message.set_ordered(self.subscription.is_ordered);
-        let queued = match Envelope::read(&message) {
-            Ok(mut event) => {
-                let span = outbox.trace_link.process(consumer, &mut event);
-                Ok((
-                    self.queues
-                        .enqueue(InFlight::new(consumer, message, event, parked)),
-                    span,
-                ))
+        let mut event = match Envelope::read(&message) {
+            Ok(event) => event,
+            Err(error) => {
+                let reason = error.to_string();
+                return Box::pin(async move {
+                    this.parking.dead_letter_malformed(&message, &reason).await
+                });
             }
-            Err(error) => Err((message, error.to_string())),
         };
+        let consumer = self.consumer();
+        let span = self.outbox().trace_link.process(consumer, &mut event);
+        let ticket = self
+            .lines
+            .join(InFlight::new(consumer, message, event, parked));
         Box::pin(async move {
-            let (ticket, span) = match queued {
-                Ok(queued) => queued,
-                Err((message, error)) => {
-                    return Box::pin(this.dead_letter_malformed(&message, &error)).await;
-                }
-            };
             ticket.wait().await;
             this.process(&ticket.in_flight).instrument(span).await
         })
     }
 
+    /// Takes the event from step to step. Nearly every event is done after its first attempt.
     async fn process(&self, in_flight: &Arc<InFlight>) -> Result<Outcome, ConsumerError> {
-        // The large futures of the rare paths are boxed, so that each of hundreds of tasks stays
-        // small. The loop repeats only if the aggregate has changed between two steps.
+        let mut step = Step::Attempt;
         loop {
+            // The transaction of an earlier event has already applied or parked this event, and has
+            // counted the outcome: see `aggregate_batch`.
             if let Some(outcome) = in_flight.batch_outcome.get() {
                 return Ok(*outcome);
             }
-            let outcome = match self.attempt(in_flight).await? {
-                Attempt::Done(outcome) => Some(outcome),
-                Attempt::NotNext => Box::pin(self.park_or_dead_letter(in_flight, None)).await?,
-                Attempt::NotApplied(disposition) => {
-                    Box::pin(self.park_or_dead_letter(in_flight, Some(disposition))).await?
+            step = match step {
+                Step::Attempt => self.attempt(in_flight).await?,
+                // The large futures of rare paths are boxed, so that hundreds of tasks stay small.
+                Step::SetAside(obstacle) => {
+                    Box::pin(self.parking.set_aside(in_flight, obstacle)).await?
+                }
+                Step::Done(outcome) => {
+                    count_outcome(&self.committer, outcome, Some(&in_flight.event));
+                    return Ok(outcome);
                 }
             };
-            if let Some(outcome) = outcome {
-                self.count(outcome, Some(&in_flight.event));
-                return Ok(outcome);
-            }
         }
     }
 
-    /// Looks the event up, and applies it if it is the next one of its aggregate.
-    async fn attempt(&self, in_flight: &Arc<InFlight>) -> Result<Attempt, ConsumerError> {
+    /// Looks the event up, and applies the event if it is the next one of its aggregate.
+    async fn attempt(&self, in_flight: &Arc<InFlight>) -> Result<Step, ConsumerError> {
         let event = &in_flight.event;
-        // If the lookup fails, `park_or_dead_letter` repeats it and reports the error.
-        let Some(state) = self.lookups.submit(Arc::clone(event)).await else {
-            return Ok(Attempt::NotNext);
-        };
-        // The lookup takes no lock, so the verdict is only a forecast. It saves the external call
-        // of a duplicate, and `inbox::record` decides for good.
+        let state = self.look_up(in_flight).await?;
+        // The lookup takes no lock, so the verdict is only a forecast: another instance may apply
+        // the same event a moment later. The forecast saves the external call for most duplicates.
+        // The final decision is made by `inbox::record`, inside the transaction.
         let verdict = state.verdict(event);
-        // A parked copy is not done before its row is deleted.
+        // These two shortcuts are only for a message from the broker. An event from `parked_events`
+        // must go on even if it is a duplicate, because its row has to be deleted.
         if in_flight.parked.is_none() {
-            if let Verdict::Recorded(outcome) = verdict {
-                return Ok(Attempt::Done(outcome));
+            if let Verdict::AlreadyDone(outcome) = verdict {
+                return Ok(Step::Done(outcome));
             }
-            // A redelivery does not bring the next attempt forward.
+            // The broker has redelivered an event that is parked already. An attempt now would cut
+            // the event's backoff short.
             if state.is_parked {
-                return Ok(Attempt::Done(Outcome::Parked));
+                return Ok(Step::Done(Outcome::Parked));
             }
         }
         if !matches!(verdict, Verdict::Next) {
-            return Ok(Attempt::NotNext);
+            return Ok(Step::SetAside(Obstacle::NotNext));
         }
+        // During a deploy, only the other release may have a handler for this event. Park the event
+        // without a delay, so that an instance of that release claims it: see `releases`.
         if self.handlers().leaves_to_others(event, &state) {
-            return Ok(Attempt::NotApplied(Disposition::Postpone(Duration::ZERO)));
+            return Ok(Step::SetAside(Obstacle::Postpone(Duration::ZERO)));
         }
-        if self.try_aggregate_batch(in_flight).await {
-            return Ok(Attempt::Done(Outcome::Applied));
+        self.aggregate_batches.apply(in_flight, &self.lines).await;
+        if let Some(outcome) = in_flight.batch_outcome.get() {
+            return Ok(Step::Done(*outcome));
         }
         match self.handlers().find(event) {
             Some(route) => self.handle(route, in_flight, state.database_epoch).await,
@@ -194,104 +197,152 @@ impl Processor {
         }
     }
 
-    /// Makes the external call, and commits the effect.
+    /// Reads the inbox state of the event. Concurrent events share one statement: see
+    /// [`look_up_batch`].
+    async fn look_up(&self, in_flight: &InFlight) -> Result<InboxState, ConsumerError> {
+        let event = &in_flight.event;
+        let error = match self.lookups.submit(Arc::clone(event)).await {
+            Ok(state) => return Ok(state),
+            Err(error) => error,
+        };
+        // The shared statement may have failed because of another event, or because of one dead
+        // connection. So this event gets a second try, with a statement of its own.
+        tracing::debug!(
+            error = error_chain(&error),
+            "an inbox lookup failed; repeating it for each event"
+        );
+        let _permit = self
+            .stopped
+            .run_until_cancelled(self.connections().acquire(in_flight.is_retry()))
+            .await
+            .ok_or(ConsumerError::Stopped)?;
+        // After the server has ended its sessions, each idle connection of the pool fails once.
+        let mut stale_connections = self.db().num_idle();
+        loop {
+            let alone = inbox::load_one(self.db(), self.consumer(), event);
+            match Box::pin(with_db_timeout(alone)).await {
+                Err(error)
+                    if DbErrorClass::is_closed_connection(&error) && stale_connections > 0 =>
+                {
+                    stale_connections -= 1
+                }
+                result => return Ok(result?),
+            }
+        }
+    }
+
+    /// Makes the handler's external call, and then commits the effect. A handler without an
+    /// external call takes the same path, with a call that only decodes the payload.
     async fn handle(
         &self,
         route: &Arc<Route>,
         in_flight: &Arc<InFlight>,
         database_epoch: String,
-    ) -> Result<Attempt, ConsumerError> {
-        let epoch_of_call = route.is_external.then_some(database_epoch);
-        let failed = |error| Attempt::NotApplied(self.policy.on_failure(route, in_flight, error));
+    ) -> Result<Step, ConsumerError> {
+        let failed = |error| Step::SetAside(self.policy.on_failure(route, in_flight, error));
         let permit = self
             .stopped
             .run_until_cancelled(route.limits.acquire(in_flight.is_retry()))
-            .await;
-        let permit = match permit.ok_or(ConsumerError::Stopped)? {
+            .await
+            .ok_or(ConsumerError::Stopped)?;
+        let permit = match permit {
             Ok(permit) => permit,
-            Err(pause) => return Ok(Attempt::NotApplied(Disposition::Postpone(pause))),
+            Err(pause) => return Ok(Step::SetAside(Obstacle::Postpone(pause))),
         };
-        let called = match timeout(
-            route.limits.timeout,
-            route.handler.call(
-                Arc::clone(&in_flight.event),
-                self.epoch_source(in_flight, epoch_of_call.as_deref()),
-            ),
-        )
-        .await
-        {
-            Ok(Ok(called)) => called,
-            // The permit is still held, so a pause begins before the next call can start.
+        // Another instance may have claimed this parked event by now, and would make the same call.
+        // The event's row is left as it is, because parking the event again would end the other
+        // instance's lease.
+        if route.is_external && in_flight.lease().is_some_and(is_overdue) {
+            return Err(ConsumerError::LeaseNotRenewed);
+        }
+
+        let epoch_of_call = route.is_external.then_some(database_epoch);
+        let epochs = self.epoch_source(in_flight, epoch_of_call.as_deref());
+        let call = route.handler.call(Arc::clone(&in_flight.event), epochs);
+        let result = match timeout(route.limits.timeout, call).await {
+            Ok(Ok(result)) => result,
+            // The failure policy runs while this call still holds its permit. If the other system
+            // has asked for a pause, the pause therefore begins before the next call can start.
             Ok(Err(error)) => return Ok(failed(error)),
             Err(_elapsed) => return Ok(failed(HandlerError::InDoubt("the call timed out".into()))),
         };
         drop(permit);
         crash_point!("consumer.after_call");
 
-        let ready = Ready {
+        let called = CalledEvent {
             in_flight: Arc::clone(in_flight),
-            effect: Some((Arc::clone(route), called)),
+            effect: Some((Arc::clone(route), result)),
             epoch_of_call,
         };
-        match self.commit(ready).await {
-            Ok(true) => {
-                self.policy.on_success(route);
-                Ok(Attempt::Done(Outcome::Applied))
-            }
-            Ok(false) => Ok(Attempt::NotNext),
-            Err(error) => Ok(failed(error)),
+        let step = self.commit(called).await.unwrap_or_else(failed);
+        if matches!(step, Step::Done(_)) {
+            self.policy.on_success(route);
         }
+        Ok(step)
     }
 
-    /// A parked event may have had its last call hours ago, and the other system may have forgotten
-    /// the idempotency key since. For such an event the epoch is read again when the handler asks,
-    /// in case the database was restored after the lookup.
-    fn epoch_source(&self, in_flight: &InFlight, epoch: Option<&str>) -> Option<EpochSource> {
-        epoch.map(|epoch| EpochSource {
+    /// Returns what the handler needs in order to ask about earlier calls (see `database_epoch`),
+    /// or `None` if the handler has no external call.
+    ///
+    /// An event from the broker reuses the database epoch of its lookup. A parked event may have
+    /// had its last call hours ago, and the other system may have forgotten the idempotency key
+    /// since. For such an event the database epoch is read again when the handler asks, in case the
+    /// database was restored after the lookup.
+    fn epoch_source(
+        &self,
+        in_flight: &InFlight,
+        epoch_of_call: Option<&str>,
+    ) -> Option<EpochSource> {
+        epoch_of_call.map(|epoch| EpochSource {
             cache: Arc::clone(&self.epochs),
-            epoch: in_flight.parked.is_none().then(|| epoch.to_owned()),
+            database_epoch: in_flight.parked.is_none().then(|| epoch.to_owned()),
         })
     }
 
-    /// An event without a handler only takes its place in the order of its aggregate.
-    async fn pass_over(&self, in_flight: &Arc<InFlight>) -> Attempt {
-        // A handler has started on this event, and a rollback has removed it since. Its call may
-        // have acted.
+    /// Records an event that has no handler. The event has no effect, but the inbox must still
+    /// count its sequence. Otherwise event 3 of an order would wait for ever behind an event 2 that
+    /// this service ignores.
+    async fn pass_over(&self, in_flight: &Arc<InFlight>) -> Step {
+        // This event has failed before, so it once had a handler, which a rollback of the release
+        // has removed since. That handler's call may have acted on the other system, so an operator
+        // must decide what becomes of the event.
         if in_flight.is_retry() {
-            let reason = format!(
-                "no running release has a handler for {}",
-                in_flight.event.event_type
-            );
-            return Attempt::NotApplied(Disposition::DeadLetter {
+            return Step::SetAside(Obstacle::DeadLetter {
                 attempts: in_flight.state().attempts,
-                reason,
+                reason: format!(
+                    "no running release has a handler for {}",
+                    in_flight.event.event_type
+                ),
             });
         }
-        match self
-            .commit(Ready {
-                in_flight: Arc::clone(in_flight),
-                effect: None,
-                epoch_of_call: None,
-            })
+        let called = CalledEvent {
+            in_flight: Arc::clone(in_flight),
+            effect: None,
+            epoch_of_call: None,
+        };
+        self.commit(called)
             .await
-        {
-            Ok(true) => Attempt::Done(Outcome::Applied),
-            Ok(false) => Attempt::NotNext,
-            Err(error) => Attempt::NotApplied(policy::on_inbox_failure(in_flight, &error)),
-        }
+            .unwrap_or_else(|error| Step::SetAside(policy::on_inbox_failure(in_flight, &error)))
     }
 
-    /// Shares a commit with the other events that are ready, in [`commit_batch`]. Returns false if
-    /// the event is no longer the next one of its aggregate.
-    async fn commit(&self, ready: Ready) -> Result<bool, HandlerError> {
-        // An event that has failed would probably fail the others too.
-        if ready.in_flight.is_retry() {
-            return self.commit_alone(ready, LOCK_TIMEOUT).await;
+    /// Commits the event's effect. Concurrent events share one transaction: see [`commit_batch`].
+    async fn commit(&self, called: CalledEvent) -> Result<Step, HandlerError> {
+        // An event that has failed before will probably fail again, and would roll back the other
+        // events of a shared transaction. So a retry gets a transaction of its own.
+        if called.in_flight.is_retry() {
+            return self.commit_alone(called, LOCK_TIMEOUT).await;
         }
-        match self.commits.submit(ready.clone()).await {
-            Some(result) => result,
-            None => {
-                self.commit_alone(ready, LOCK_TIMEOUT_AFTER_SHARED_COMMIT)
+        match self.commits.submit(called.clone()).await {
+            Ok(step) => Ok(step),
+            Err(BatchError::Alone(error)) => Err(error),
+            // The error does not say which event has caused it. Each event therefore commits again
+            // alone, so that only the event at fault is charged with a failure.
+            Err(error @ (BatchError::Shared(_) | BatchError::Panicked)) => {
+                tracing::debug!(
+                    ?error,
+                    "a shared commit failed; the event gets its own transaction"
+                );
+                self.commit_alone(called, LOCK_TIMEOUT_AFTER_SHARED_COMMIT)
                     .await
             }
         }
@@ -299,110 +350,17 @@ impl Processor {
 
     async fn commit_alone(
         &self,
-        ready: Ready,
+        called: CalledEvent,
         lock_timeout: Duration,
-    ) -> Result<bool, HandlerError> {
-        let _permit = self.connections().acquire(ready.in_flight.is_retry()).await;
-        Ok(Box::pin(with_db_timeout(
-            self.committer.commit(&[ready], lock_timeout),
-        ))
-        .await?
-            == [true])
-    }
-
-    /// Returns `None` if the event has become the next one of its aggregate, or if the transaction
-    /// of an earlier event has dealt with it.
-    async fn park_or_dead_letter(
-        &self,
-        in_flight: &InFlight,
-        disposition: Option<Disposition>,
-    ) -> Result<Option<Outcome>, ConsumerError> {
-        let _parking = self.queues.lock_parking(&in_flight.event.aggregate).await;
-        if in_flight.batch_outcome.get().is_some() {
-            return Ok(None);
-        }
-        let permit = self.connections().acquire(in_flight.is_retry());
+    ) -> Result<Step, HandlerError> {
         let _permit = self
-            .stopped
-            .run_until_cancelled(permit)
-            .await
-            .ok_or(ConsumerError::Stopped)?;
-        let result = with_db_timeout(self.store(in_flight, disposition)).await;
-        let (stored, followers) = result.map_err(|error| ConsumerError::Database(error.into()))?;
-        for follower in followers {
-            let _ = follower.batch_outcome.set(Outcome::Parked);
-            self.count_parked(&follower.event, Reason::Gap);
-            self.count(Outcome::Parked, Some(&follower.event));
-        }
-        match stored {
-            Stored::Parked(reason) => {
-                self.count_parked(&in_flight.event, reason);
-                if reason != Reason::Gap {
-                    self.parked_due().notify();
-                }
-                Ok(Some(Outcome::Parked))
-            }
-            Stored::Finished(outcome) => Ok(Some(outcome)),
-            Stored::Nothing => Ok(None),
-        }
-    }
-
-    /// The transaction of [`Self::park_or_dead_letter`]. Also returns the events that it has parked
-    /// behind this one.
-    async fn store(
-        &self,
-        in_flight: &InFlight,
-        disposition: Option<Disposition>,
-    ) -> Result<(Stored, Vec<Arc<InFlight>>), AppendError> {
-        let Committer {
-            outbox, consumer, ..
-        } = &*self.committer;
-        let lock_timeout = match disposition {
-            Some(Disposition::DeadLetter { .. }) => DEAD_LETTER_LOCK_TIMEOUT,
-            _ => INBOX_LOCK_TIMEOUT,
-        };
-        let mut tx = outbox.begin_as(Writer::Inbox { lock_timeout }).await?;
-        let stored =
-            parking::park_or_dead_letter(&mut tx, &self.subscription, in_flight, disposition)
-                .await?;
-        let followers = match stored {
-            Stored::Parked(_) => {
-                aggregate_batch::park_followers(&mut tx, consumer, &in_flight.event, &self.queues)
-                    .await?
-            }
-            _ => Vec::new(),
-        };
-        tx.commit().await?;
-        Ok((stored, followers))
-    }
-
-    /// Returns true if the event took effect together with those that wait behind it.
-    async fn try_aggregate_batch(&self, in_flight: &Arc<InFlight>) -> bool {
-        let batch = self.aggregate_batches.apply(in_flight, &self.queues).await;
-        batch
-            .iter()
-            .skip(1)
-            .for_each(|follower| self.count(Outcome::Applied, Some(&follower.event)));
-        !batch.is_empty()
-    }
-
-    async fn dead_letter_malformed(
-        &self,
-        message: &WireMessage,
-        reason: &str,
-    ) -> Result<Outcome, ConsumerError> {
-        let _permit = self.connections().acquire(false).await;
-        with_db_timeout(parking::dead_letter(
-            self.db(),
-            &self.subscription,
-            message,
-            None,
-            0,
-            reason,
-        ))
-        .await?;
-        self.count(Outcome::Dead, None);
-        Ok(Outcome::Dead)
+            .connections()
+            .acquire(called.in_flight.is_retry())
+            .await;
+        let batch = [called];
+        let commit = with_db_timeout(self.committer.commit(&batch, lock_timeout));
+        let mut steps = Box::pin(commit).await?;
+        Ok(steps.swap_remove(0))
     }
 
     pub fn db(&self) -> &PgPool {
@@ -418,20 +376,20 @@ impl Processor {
         &self.committer.handlers
     }
 
-    /// Wakes the parked loop.
-    pub fn parked_due(&self) -> &Wakeup {
-        &self.committer.parked_due
+    pub fn wake_parked_loop(&self) -> &Wakeup {
+        &self.committer.wake_parked_loop
     }
 
     fn outbox(&self) -> &Outbox {
         &self.committer.outbox
     }
 
+    /// Limits the connections that events use for statements of their own, outside the batchers.
     fn connections(&self) -> &Bulkhead {
         &self.outbox().single_event_connections
     }
 
-    /// Reports the result of one part of the subscription, such as its inbox.
+    /// Reports `result` as the health of one part of the subscription, such as its inbox.
     pub fn report<T>(&self, part: &str, result: &Result<T, ConsumerError>) {
         self.outbox().health.report(
             &format!("{part} of {}", self.subscription.component()),
@@ -439,7 +397,7 @@ impl Processor {
         );
     }
 
-    /// The health components that only a processed event can clear.
+    /// The names of the health components whose failure is cleared only when an event is processed.
     pub fn event_components(&self) -> Vec<String> {
         let handlers = self
             .handlers()
@@ -449,74 +407,27 @@ impl Processor {
             .chain([format!("inbox of {}", self.subscription.component())])
             .collect()
     }
-
-    /// Publishers choose the type, so only registered ones become label values.
-    fn type_label(&self, event: &Envelope) -> &'static str {
-        self.handlers()
-            .find(event)
-            .map_or("other", |route| route.event_type)
-    }
-
-    fn count_parked(&self, event: &Envelope, reason: Reason) {
-        let reason: &str = reason.into();
-        metrics::counter!(metric::PARKED_TOTAL, "event_type" => self.type_label(event), "reason" => reason)
-            .increment(1);
-    }
-
-    fn count(&self, outcome: Outcome, event: Option<&Envelope>) {
-        let consumer = self.subscription.durable.clone();
-        let event_type = event.map_or("malformed", |event| self.type_label(event));
-        let label = crate::nats::stream::enum_name(outcome);
-        metrics::counter!(metric::DELIVERIES, "consumer" => consumer, "event_type" => event_type, "outcome" => label)
-            .increment(1);
-        if outcome == Outcome::Applied
-            && let Some(age) = event.and_then(Envelope::appended_at).and_then(metric::age)
-        {
-            metrics::histogram!(metric::APPEND_TO_EFFECT_SECONDS).record(age);
-        }
-    }
 }
 
-enum Attempt {
-    /// The outcome is committed.
-    Done(Outcome),
-    /// The event did not look like the next one of its aggregate. Only a look under the aggregate's
-    /// lock is certain.
-    NotNext,
-    NotApplied(Disposition),
-}
-
-async fn look_up_batch(committer: Arc<Committer>, events: Vec<Arc<Envelope>>) -> Vec<State> {
+/// The work of the lookup batcher: reads the inbox state of all `events` with one statement.
+async fn look_up_batch(
+    committer: Arc<Committer>,
+    events: Vec<Arc<Envelope>>,
+) -> sqlx::Result<Vec<InboxState>> {
     let events = column(&events, |event| &**event);
-    with_db_timeout(inbox::load(
-        &committer.outbox.db,
-        &committer.consumer,
-        &events,
-    ))
-    .await
-    .unwrap_or_default()
+    let load = inbox::load(&committer.outbox.db, &committer.consumer, &events);
+    with_db_timeout(load).await
 }
 
-/// Returns no results if a shared transaction fails, because the error does not say which event
-/// caused it.
+/// The work of the commit batcher: applies, in one transaction, all events whose calls have
+/// returned at about the same moment.
 async fn commit_batch(
     committer: Arc<Committer>,
-    batch: Vec<Ready>,
-) -> Vec<Result<bool, HandlerError>> {
+    batch: Vec<CalledEvent>,
+) -> Result<Vec<Step>, HandlerError> {
     let started_at = Instant::now();
     let result = with_db_timeout(committer.commit(&batch, LOCK_TIMEOUT)).await;
     metrics::histogram!(metric::INBOX_BATCH).record(batch.len() as f64);
     metrics::histogram!(metric::INBOX_BATCH_SECONDS).record(started_at.elapsed());
-    match result {
-        Ok(applied) => applied.into_iter().map(Ok).collect(),
-        Err(error) if batch.len() == 1 => vec![Err(error)],
-        Err(error) => {
-            tracing::debug!(
-                ?error,
-                events = batch.len(),
-                "a shared commit failed; each event gets its own transaction"
-            );
-            Vec::new()
-        }
-    }
+    result
 }

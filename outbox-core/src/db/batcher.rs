@@ -1,5 +1,12 @@
-//! Coalesces concurrent calls into batches, which need only one set of statements and one commit.
+//! Combines concurrent calls into batches, so that many callers share one set of statements and one
+//! commit.
+//!
+//! The consumer uses a `Batcher` for its lookups in the inbox and for its commits. If you follow a
+//! call into `Batcher::submit`, the trail ends at a channel. The work itself is done by the
+//! function that was passed to `Batcher::spawn`.
 
+use std::error::Error;
+use std::fmt;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,29 +15,76 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+/// Maximum number of items in one batch.
 const MAX_BATCH: usize = 250;
+/// When this many items are waiting for a batch, further callers wait for room in the queue.
 const MAX_QUEUED: usize = 4 * MAX_BATCH;
 
-/// While this many batches run, items gather for the next one.
+/// While this many batches run, no further batch starts, and new items gather for the next batch.
+/// That is how batches grow with the load, without a timer.
 const MAX_CONCURRENCY: usize = 2;
 
-/// A batch that takes longer no longer holds back the next one.
+/// A batch that runs longer than this stops counting towards `MAX_CONCURRENCY`. Otherwise two
+/// batches that hang, for example on a locked row, would hold back every later item.
 const SLOW_BATCH: Duration = Duration::from_millis(250);
 
-/// Turns single calls into batches. An item that comes alone does not wait for others.
+/// Turns single calls into batches.
+///
+/// An item that arrives alone is processed at once, and does not wait for other items. Batches form
+/// under load: if 30 callers submit an item while earlier batches are still running, those 30 items
+/// become the next batch.
+///
+/// `T` is an item, `R` is the result of one item, and `E` is the error of a whole batch.
 #[derive(Debug)]
-pub struct Batcher<T, R> {
-    queue: mpsc::Sender<(T, oneshot::Sender<R>)>,
+pub struct Batcher<T, R, E> {
+    queue: mpsc::Sender<(T, Reply<R, E>)>,
 }
 
-impl<T: Send + 'static, R: Send + 'static> Batcher<T, R> {
-    /// Spawns a task. Dropping the batcher cancels it and its batches, so that no transaction stays
-    /// open.
+type Reply<R, E> = oneshot::Sender<Result<R, BatchError<E>>>;
+
+/// Why [`Batcher::submit`] has no result for your item.
+#[derive(Debug)]
+pub enum BatchError<E> {
+    /// Your item was the only one in its batch, so no other item has caused this error.
+    Alone(E),
+    /// A batch of several items has failed, and any of the items may be the cause. To find out
+    /// whether your item is the cause, repeat the work for that item alone.
+    Shared(Arc<E>),
+    /// The function `work` has panicked, or has returned the wrong number of results.
+    Panicked,
+}
+
+impl<E> fmt::Display for BatchError<E> {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(match self {
+            Self::Alone(_) => "a batch of one item failed",
+            Self::Shared(_) => "a batch of several items failed",
+            Self::Panicked => "a batch panicked",
+        })
+    }
+}
+
+// Written by hand, because a derived `source` would return the `Arc`, and callers could not
+// downcast the `Arc` to `sqlx::Error`.
+impl<E: Error + 'static> Error for BatchError<E> {
+    fn source(&self) -> Option<&(dyn Error + 'static)> {
+        match self {
+            Self::Alone(error) => Some(error),
+            Self::Shared(error) => Some(&**error),
+            Self::Panicked => None,
+        }
+    }
+}
+
+impl<T: Send + 'static, R: Send + 'static, E: Send + Sync + 'static> Batcher<T, R, E> {
+    /// Spawns a task that collects the submitted items, and calls `work` for each batch. Dropping
+    /// the batcher cancels that task and the running batches, so that no transaction stays open.
     ///
-    /// `work` returns one result for each item, in the same order.
+    /// `work` must return either an error, or one result for each item, in the order of the items.
+    /// A wrong number of results is a bug, and counts as a panic of `work`.
     pub fn spawn<F>(work: impl Fn(Vec<T>) -> F + Send + 'static) -> Self
     where
-        F: Future<Output = Vec<R>> + Send + 'static,
+        F: Future<Output = Result<Vec<R>, E>> + Send + 'static,
     {
         let (queue, mut receiver) = mpsc::channel(MAX_QUEUED);
         tokio::spawn(async move {
@@ -39,19 +93,17 @@ impl<T: Send + 'static, R: Send + 'static> Batcher<T, R> {
             while let Ok(slot) = Arc::clone(&slots).acquire_owned().await
                 && let Some(first) = receiver.recv().await
             {
-                // Callers that are runnable now join this batch.
+                // Let the callers that are runnable right now submit their items, so that they join
+                // this batch.
                 tokio::task::yield_now().await;
                 let batch =
                     std::iter::once(first).chain(std::iter::from_fn(|| receiver.try_recv().ok()));
-                let (items, replies): (Vec<T>, Vec<oneshot::Sender<R>>) =
-                    batch.take(MAX_BATCH).unzip();
+                let (items, replies): (Vec<T>, Vec<Reply<R, E>>) = batch.take(MAX_BATCH).unzip();
                 let results = work(items);
+                // A `JoinSet` keeps finished tasks until they are joined, so clear them out.
                 while batches.try_join_next().is_some() {}
                 batches.spawn(async move {
-                    let mut batch = pin!(async {
-                        std::iter::zip(replies, results.await)
-                            .for_each(|(reply, result)| drop(reply.send(result)));
-                    });
+                    let mut batch = pin!(async { send_replies(replies, results.await) });
                     if timeout(SLOW_BATCH, &mut batch).await.is_err() {
                         drop(slot);
                         batch.await;
@@ -62,11 +114,35 @@ impl<T: Send + 'static, R: Send + 'static> Batcher<T, R> {
         Self { queue }
     }
 
-    /// Returns the result of `item`; `None` if its batch panicked or returned too few results.
-    pub async fn submit(&self, item: T) -> Option<R> {
+    /// Adds `item` to the next batch, and returns the item's result when that batch has ended.
+    pub async fn submit(&self, item: T) -> Result<R, BatchError<E>> {
         let (reply, result) = oneshot::channel();
-        self.queue.send((item, reply)).await.ok()?;
-        result.await.ok()
+        // While `self` exists, only a panic closes either channel.
+        let sent = self.queue.send((item, reply)).await;
+        sent.map_err(|_closed| BatchError::Panicked)?;
+        result.await.map_err(|_closed| BatchError::Panicked)?
+    }
+}
+
+/// Gives each caller its result, or the error of the batch. A send fails only if the caller has
+/// stopped waiting, so a failed send is ignored.
+fn send_replies<R, E>(mut replies: Vec<Reply<R, E>>, results: Result<Vec<R>, E>) {
+    match results {
+        Ok(results) => {
+            assert_eq!(results.len(), replies.len(), "each item needs one result");
+            for (reply, result) in std::iter::zip(replies, results) {
+                let _ = reply.send(Ok(result));
+            }
+        }
+        Err(error) if replies.len() == 1 => {
+            let _ = replies.swap_remove(0).send(Err(BatchError::Alone(error)));
+        }
+        Err(error) => {
+            let error = Arc::new(error);
+            for reply in replies {
+                let _ = reply.send(Err(BatchError::Shared(Arc::clone(&error))));
+            }
+        }
     }
 }
 
@@ -75,22 +151,43 @@ mod tests {
     use futures::future::join_all;
 
     use super::*;
+    use crate::db::DbErrorClass;
 
     #[tokio::test]
     async fn concurrent_items_share_a_batch_and_get_their_own_results() {
-        let batcher = Batcher::spawn(async |items: Vec<usize>| {
-            items.iter().map(|item| (*item, items.len())).collect()
+        let batcher = Batcher::<_, _, ()>::spawn(async |items: Vec<usize>| {
+            Ok(items.iter().map(|item| (*item, items.len())).collect())
         });
-        let results = join_all((0..20).map(|item| batcher.submit(item))).await;
-        assert_eq!(
-            results,
-            (0..20).map(|item| Some((item, 20))).collect::<Vec<_>>()
-        );
+        let results = join_all((0..20).map(async |item| batcher.submit(item).await.unwrap())).await;
+        assert_eq!(results, (0..20).map(|item| (item, 20)).collect::<Vec<_>>());
+    }
+
+    #[tokio::test]
+    async fn each_item_of_a_failed_batch_gets_the_error() {
+        let batcher = Batcher::<(), (), _>::spawn(async |_| Err(sqlx::Error::PoolTimedOut));
+        let alone = batcher.submit(()).await.unwrap_err();
+        assert!(matches!(
+            alone,
+            BatchError::Alone(sqlx::Error::PoolTimedOut)
+        ));
+
+        for result in join_all([batcher.submit(()), batcher.submit(())]).await {
+            let shared = result.unwrap_err();
+            assert!(matches!(shared, BatchError::Shared(_)));
+            assert_eq!(DbErrorClass::of(&shared), Some(DbErrorClass::Unavailable));
+        }
+    }
+
+    #[tokio::test]
+    async fn too_few_results_are_an_error_and_later_batches_still_run() {
+        let batcher = Batcher::<usize, (), ()>::spawn(async |counts| Ok(vec![(); counts[0]]));
+        assert!(matches!(batcher.submit(0).await, Err(BatchError::Panicked)));
+        assert!(batcher.submit(1).await.is_ok());
     }
 
     #[tokio::test]
     async fn dropping_the_batcher_cancels_its_batches() {
-        let batcher = Batcher::<_, ()>::spawn(async |_held: Vec<oneshot::Sender<()>>| {
+        let batcher = Batcher::<_, (), ()>::spawn(async |_held: Vec<oneshot::Sender<()>>| {
             std::future::pending().await
         });
         let (item, dropped) = oneshot::channel();
@@ -101,19 +198,17 @@ mod tests {
 
     #[tokio::test]
     async fn batches_that_hang_do_not_stop_later_ones() {
-        let batcher = Batcher::spawn(async |hangs: Vec<bool>| {
+        let batcher = Batcher::<_, _, ()>::spawn(async |hangs: Vec<bool>| {
             if hangs[0] {
                 std::future::pending().await
             } else {
-                hangs
+                Ok(hangs)
             }
         });
         for _ in 0..MAX_CONCURRENCY {
             assert!(timeout(SLOW_BATCH, batcher.submit(true)).await.is_err());
         }
-        assert_eq!(
-            timeout(Duration::from_secs(30), batcher.submit(false)).await,
-            Ok(Some(false))
-        );
+        let later = timeout(Duration::from_secs(30), batcher.submit(false)).await;
+        assert!(matches!(later, Ok(Ok(false))));
     }
 }

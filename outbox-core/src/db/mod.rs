@@ -1,8 +1,11 @@
-//! PostgreSQL: migrations, the checks before them, timeouts, error classes and group commit.
+//! Tools for PostgreSQL that the outbox, the relay and the consumer share, and that your service
+//! can use too: migrations and the checks before them, timeouts, the classification of errors, and
+//! a batcher that lets concurrent calls share one commit.
 
 pub(crate) mod batcher;
 pub(crate) mod begin;
 mod error_class;
+pub(crate) mod lease;
 pub(crate) mod migrate;
 pub(crate) mod pooler;
 pub(crate) mod preflight;
@@ -18,7 +21,7 @@ use sqlx::query::Query;
 use sqlx::{PgPool, PgTransaction, Postgres};
 use tokio::time::timeout;
 
-pub use self::batcher::Batcher;
+pub use self::batcher::{BatchError, Batcher};
 pub use self::error_class::DbErrorClass;
 pub(crate) use self::error_class::is_stale_plan;
 pub use self::migrate::{check_migrations, ensure_migrated, migrations, run_migrations};
@@ -27,19 +30,22 @@ pub use self::preflight::preflight;
 pub use self::source::{read_source, write_source};
 pub(crate) use self::timestamp::Timestamp;
 
-/// Longer than any `statement_timeout` that we set: if no reply has arrived by now, the connection
-/// is dead.
+/// How long we wait for the database to reply. This is longer than any `statement_timeout` that we
+/// set, so a live server would have answered by now, if only with an error.
 const DB_TIMEOUT: Duration = Duration::from_secs(35);
 
-/// Fails with [`timeout_error`] if `work` takes 35 s, because a connection can be half-open. The
-/// work may have committed.
+/// Runs `work`, and fails with [`timeout_error`] if `work` has not finished after 35 s.
+///
+/// PostgreSQL's own timeouts do not help on a half-open connection, where the network has dropped
+/// the connection without telling this process, so that no reply ever arrives. After a timeout you
+/// do not know the outcome: `work` may have committed.
 pub fn with_db_timeout<T, E: From<sqlx::Error>>(
     work: impl Future<Output = Result<T, E>>,
 ) -> impl Future<Output = Result<T, E>> {
     with_timeout(DB_TIMEOUT, work)
 }
 
-/// Like [`with_db_timeout`], with another limit.
+/// Like [`with_db_timeout`], but fails after `limit`.
 pub(crate) async fn with_timeout<T, E: From<sqlx::Error>>(
     limit: Duration,
     work: impl Future<Output = Result<T, E>>,
@@ -57,16 +63,21 @@ pub fn timeout_error() -> sqlx::Error {
     sqlx::Error::Io(io::Error::new(io::ErrorKind::TimedOut, "no response"))
 }
 
-/// Begins a transaction for one statement of a background task, which must use an index.
+/// Begins a transaction in which PostgreSQL prefers a plain index scan, for one statement of a
+/// background task.
 ///
-/// A plan that PostgreSQL has cached for an empty table would scan that table throughout a burst.
-/// And if a bitmap scan has waited for another transaction, it prepares its whole array of ids again
-/// for each changed row: 47 s for 10,000 rows, where an index scan takes less than 1 s.
+/// The transaction turns off two other kinds of scan:
 ///
-/// Statements on the main path are SQL functions with the same settings instead, which saves two
-/// round trips.
+/// - A sequential scan. PostgreSQL chooses this scan for an empty table and caches the plan, which
+///   would then read the whole table throughout a burst.
+/// - A bitmap scan. Once this scan has waited for another transaction, it prepares its whole array
+///   of ids again for each changed row. For 10,000 rows that takes 47 s, where an index scan takes
+///   less than 1 s.
+///
+/// Statements on the main path, such as the claim, are SQL functions that carry the same settings.
+/// A function needs no `BEGIN` and `COMMIT`, which saves two round trips.
 pub(crate) async fn begin_indexed(db: &PgPool) -> sqlx::Result<PgTransaction<'static>> {
-    // The timeout releases the row locks of a frozen process.
+    // If this process freezes inside the transaction, the timeout releases its row locks.
     db.begin_with(
         "BEGIN;
          SET LOCAL enable_seqscan = off;
@@ -88,7 +99,7 @@ pub(crate) async fn execute_indexed(
     Ok(result.rows_affected() as usize)
 }
 
-/// Replaces NUL, which PostgreSQL cannot store.
+/// Replaces each NUL with U+FFFD, because PostgreSQL cannot store NUL in a text.
 pub(crate) fn replace_nul(text: &str) -> String {
     text.replace('\0', "\u{fffd}")
 }
@@ -102,7 +113,7 @@ pub fn interval(duration: Duration) -> PgInterval {
     }
 }
 
-/// One column of `rows`, to bind as an array.
+/// Collects one field of every row into a vector, which a query can bind as an array.
 pub(crate) fn column<'a, R, T>(rows: &'a [R], field: impl Fn(&'a R) -> T) -> Vec<T> {
     rows.iter().map(field).collect()
 }

@@ -8,7 +8,7 @@ use crate::db::pooler;
 use crate::db::read_source;
 use crate::event::StreamSpec;
 
-/// A startup error.
+/// Why the library cannot start, or cannot go on.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SetupError {
@@ -32,6 +32,10 @@ pub enum SetupError {
     /// The database is unreachable, or a statement failed.
     #[error("cannot use the database")]
     Database(#[from] sqlx::Error),
+    /// This task of the [`Runtime`](crate::Runtime) has ended before the shutdown, so the runtime has
+    /// stopped its other tasks too.
+    #[error("the task {0} has ended before the shutdown")]
+    TaskEnded(&'static str),
 }
 
 /// Checks that the service that owns `stream` can use this database. It writes nothing.

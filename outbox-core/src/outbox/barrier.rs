@@ -22,7 +22,7 @@ use tokio::time::timeout;
 
 use crate::db::begin::begin_with;
 use crate::db::{DbErrorClass, with_db_timeout};
-use crate::relay::wakeup::Wakeup;
+use crate::util::wakeup::Wakeup;
 
 /// How long a transaction waits for the reconciler before it fails.
 const RECONCILE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -70,19 +70,25 @@ impl WriteBarrier {
         self.set_epoch("", OpenFor::Everybody);
     }
 
-    /// Lets these writers pass for as long as the database is in `epoch`. Processes without a
+    /// Lets these writers pass for as long as the database is in `database_epoch`. Processes without a
     /// reconciler pass too.
-    pub async fn open(&self, db: &PgPool, epoch: &str, writers: OpenFor) -> sqlx::Result<()> {
-        if self.handler_epoch.borrow().as_deref() != Some(epoch) {
-            with_db_timeout(sqlx::query(OPEN).bind(epoch).execute(db)).await?;
-            self.set_epoch(epoch, writers);
+    pub async fn open(
+        &self,
+        db: &PgPool,
+        database_epoch: &str,
+        writers: OpenFor,
+    ) -> sqlx::Result<()> {
+        if self.handler_epoch.borrow().as_deref() != Some(database_epoch) {
+            with_db_timeout(sqlx::query(OPEN).bind(database_epoch).execute(db)).await?;
+            self.set_epoch(database_epoch, writers);
         }
         Ok(())
     }
 
-    fn set_epoch(&self, epoch: &str, writers: OpenFor) {
-        let replace =
-            |open: &mut Option<String>| open.replace(epoch.to_owned()).as_deref() != Some(epoch);
+    fn set_epoch(&self, database_epoch: &str, writers: OpenFor) {
+        let replace = |open: &mut Option<String>| {
+            open.replace(database_epoch.to_owned()).as_deref() != Some(database_epoch)
+        };
         self.application_epoch.send_if_modified(replace);
         if writers == OpenFor::Everybody {
             self.handler_epoch.send_if_modified(replace);
@@ -106,7 +112,7 @@ impl WriteBarrier {
         settings: &str,
         writer: Writer,
     ) -> sqlx::Result<PgTransaction<'static>> {
-        let mut epoch = match writer {
+        let mut database_epoch = match writer {
             Writer::Application => self.application_epoch.subscribe(),
             Writer::Handler { .. } | Writer::Inbox { .. } => self.handler_epoch.subscribe(),
         };
@@ -114,11 +120,18 @@ impl WriteBarrier {
         // transaction would find that out too, at the price of a round trip.
         let mut stale_connections = db.num_idle();
         loop {
-            let sql = begin_sql(settings, epoch.borrow_and_update().as_deref(), writer);
+            let sql = begin_sql(
+                settings,
+                database_epoch.borrow_and_update().as_deref(),
+                writer,
+            );
             match with_db_timeout(begin_with(db, sql)).await {
                 Err(sqlx::Error::Database(error)) if error.code().as_deref() == Some(NEW_EPOCH) => {
                     self.blocked.notify();
-                    if timeout(RECONCILE_TIMEOUT, epoch.changed()).await.is_err() {
+                    if timeout(RECONCILE_TIMEOUT, database_epoch.changed())
+                        .await
+                        .is_err()
+                    {
                         return Err(sqlx::Error::Database(error));
                     }
                 }
@@ -139,19 +152,23 @@ const OPEN: &str = "UPDATE outbox_reconciled_epoch SET epoch = $1 WHERE epoch IS
 /// `BEGIN` comes last, so that an error leaves no transaction open. It adopts the statements before
 /// it:
 /// <https://www.postgresql.org/docs/current/protocol-flow.html#PROTOCOL-FLOW-MULTI-STATEMENT>
-fn begin_sql(settings: &str, epoch: Option<&str>, writer: Writer) -> String {
+fn begin_sql(settings: &str, database_epoch: Option<&str>, writer: Writer) -> String {
     // An epoch consists of numbers.
-    let epoch = epoch.map_or("NULL".to_owned(), |epoch| format!("'{epoch}'"));
+    let database_epoch = database_epoch.map_or("NULL".to_owned(), |database_epoch| {
+        format!("'{database_epoch}'")
+    });
     match writer {
-        Writer::Application => format!("{settings}SELECT outbox_write_barrier({epoch}); BEGIN"),
+        Writer::Application => {
+            format!("{settings}SELECT outbox_write_barrier({database_epoch}); BEGIN")
+        }
         Writer::Handler { lock_timeout } => format!(
-            "{settings}SET LOCAL lock_timeout = {}; SELECT outbox_write_barrier({epoch}, true); BEGIN",
+            "{settings}SET LOCAL lock_timeout = {}; SELECT outbox_write_barrier({database_epoch}, true); BEGIN",
             lock_timeout.as_millis()
         ),
         // See `begin_indexed` for the reason.
         Writer::Inbox { lock_timeout } => format!(
             "{settings}SET LOCAL lock_timeout = {}; SET LOCAL enable_seqscan = off; SET LOCAL jit = off; \
-             SELECT outbox_write_barrier({epoch}, true); BEGIN",
+             SELECT outbox_write_barrier({database_epoch}, true); BEGIN",
             lock_timeout.as_millis()
         ),
     }

@@ -1,4 +1,10 @@
-//! The producer's side: a transaction that commits a change together with its events.
+//! The producer's side, where the way of an event begins: a transaction that commits a change
+//! together with its events.
+//!
+//! Suppose that your service marks order 42 as paid, and then publishes `OrderPaid` itself. A crash
+//! between the two steps would lose the event. So you append the event instead, which inserts the
+//! event into `outbox_events` in the same transaction as the change. Either both commit or neither
+//! does, and the relay publishes the event afterwards.
 
 pub(crate) mod barrier;
 pub(crate) mod derived;
@@ -20,13 +26,14 @@ use crate::db::column;
 use crate::event::{AggregateId, DomainEvent, EventContext};
 use crate::nats::wire::{WireError, check_extensions, is_event_type};
 use crate::outbox::barrier::{WriteBarrier, Writer};
-use crate::relay::wakeup::Wakeup;
 use crate::telemetry::health::Health;
 use crate::telemetry::metric;
 use crate::telemetry::trace::TraceLink;
 use crate::util::bulkhead::Bulkhead;
+use crate::util::wakeup::Wakeup;
 
-/// A handle to the outbox in one database. Create one for each process, and clone it.
+/// A handle to the outbox in one database, from which you begin transactions that append events.
+/// Create one handle in each process, and clone it wherever you need it.
 ///
 /// # Examples
 ///
@@ -56,24 +63,25 @@ use crate::util::bulkhead::Bulkhead;
 #[derive(Debug, Clone)]
 pub struct Outbox {
     pub(crate) db: PgPool,
-    /// The connections of `db` that consumers may use for single events. All subscriptions share
-    /// it, as they share the pool.
+    /// Limits how many connections of `db` the consumers may use for transactions of a single
+    /// event. All subscriptions share this limit, because they also share the pool.
     pub(crate) single_event_connections: Bulkhead,
     /// One permit for each transaction that this handle and its clones may have open.
     transactions: Arc<Semaphore>,
-    /// `SET LOCAL` statements that precede each transaction.
+    /// The `SET LOCAL` statements that are sent at the start of each transaction.
     settings: Arc<str>,
+    /// Wakes the relay after each commit that has appended an event.
     pub(crate) wakeup: Wakeup,
-    /// Notified by each commit that has scheduled a timeout.
-    pub(crate) timeout_scheduled: Wakeup,
+    /// Wakes the dispatcher of timeouts after each commit that has scheduled a timeout.
+    pub(crate) wake_dispatcher: Wakeup,
     pub(crate) barrier: WriteBarrier,
     pub(crate) health: Health,
     pub(crate) trace_link: TraceLink,
 }
 
 impl Outbox {
-    /// The outbox behind the application's own pool. [`migrate`](crate::migrate) creates its
-    /// tables.
+    /// Returns a handle that uses your application's own pool. The database must have the outbox's
+    /// tables, which [`migrate`](crate::migrate) creates.
     pub fn new(db: PgPool) -> Self {
         Self {
             single_event_connections: single_event_connections(db.options().get_max_connections()),
@@ -81,21 +89,24 @@ impl Outbox {
             settings: Arc::default(),
             db,
             wakeup: Wakeup::default(),
-            timeout_scheduled: Wakeup::default(),
+            wake_dispatcher: Wakeup::default(),
             barrier: WriteBarrier::default(),
             health: Health::default(),
             trace_link: TraceLink::default(),
         }
     }
 
-    /// The same outbox through another pool.
+    /// Returns a handle to the same outbox that uses another pool.
     pub(crate) fn with_pool(&self, db: PgPool) -> Self {
         Self { db, ..self.clone() }
     }
 
-    /// The same outbox with a bulkhead of its own: the new handle and its clones hold at most
-    /// `connections` transactions. So requests that wait for a lock cannot take the connections of
-    /// the consumers, nor the reverse.
+    /// Returns a handle to the same outbox with a limit of its own: the new handle and its clones
+    /// together have at most `connections` transactions open.
+    ///
+    /// Use this to divide one pool between requests and consumers. Requests that wait for a lock
+    /// then cannot take the connections that the consumers need, and consumers cannot take those of
+    /// the requests.
     #[must_use]
     pub fn with_connection_limit(&self, connections: u32) -> Self {
         Self {
@@ -105,9 +116,10 @@ impl Outbox {
         }
     }
 
-    /// Gives each transaction these PostgreSQL settings, such as `("lock_timeout", "10s")`. They
-    /// share the round trip of `BEGIN` and end with the transaction, so they also work through a
-    /// pooler.
+    /// Gives each transaction these PostgreSQL settings, such as `("lock_timeout", "10s")`.
+    ///
+    /// The settings are sent together with `BEGIN`, so they cost no extra round trip. They end with
+    /// the transaction, so they also work through a connection pooler.
     #[must_use]
     pub fn with_settings<'a>(
         self,
@@ -133,21 +145,25 @@ impl Outbox {
         }
     }
 
-    /// The pool of this handle.
+    /// Returns the pool that this handle uses.
     pub fn pool(&self) -> &PgPool {
         &self.db
     }
 
-    /// Wakes the relay. Only callers of the free function [`append`] need it.
+    /// Returns the signal that wakes the relay. You need the signal only if you use the free
+    /// function [`append`]: notify the signal after your commit, so that the event does not wait
+    /// for the relay's next poll.
     pub fn wakeup(&self) -> Wakeup {
         self.wakeup.clone()
     }
 
-    /// Begins a transaction whose events carry `context`.
+    /// Begins a transaction. Each event that you append to the transaction carries `context`.
     ///
     /// # Errors
-    /// After a restart or a restore of the database, this waits up to 3 s for the
-    /// [`Runtime`](crate::Runtime) to reconcile the outbox. Then it fails with an error of class
+    /// After a restart or a restore of the database, the [`Runtime`](crate::Runtime) must first
+    /// *reconcile* the outbox, which means comparing the outbox with the events that were
+    /// published. This method waits up to three seconds for that. If the wait is not enough, the
+    /// method fails with an error of the class
     /// [`WriteBarrier`](crate::db::DbErrorClass::WriteBarrier), and you should retry later.
     pub async fn begin(&self, context: &EventContext) -> sqlx::Result<Transaction> {
         let mut tx = self.begin_as(Writer::Application).await?;
@@ -169,22 +185,27 @@ impl Outbox {
             _permit: permit,
             context: None,
             events: Vec::new(),
-            has_timeout: false,
+            has_scheduled: false,
             wakeup: self.wakeup.clone(),
-            timeout_scheduled: self.timeout_scheduled.clone(),
+            wake_dispatcher: self.wake_dispatcher.clone(),
         })
     }
 }
 
-/// One connection stays free for lookups and shared commits, and half of the pool for first
-/// attempts. Of a large pool, which the application uses too, only ten connections count.
+/// Returns the limit on transactions of a single event, for a pool of this size.
+///
+/// One connection stays free for lookups and shared commits, and retries may use only half of the
+/// connections, so that first attempts always find room. The application uses the pool too, so at
+/// most ten connections count. A pool of ten or more thus allows nine such transactions, of which
+/// five may be retries.
 fn single_event_connections(connections: u32) -> Bulkhead {
     let connections = connections.clamp(1, 10) as usize;
     Bulkhead::new(connections - 1, connections / 2)
 }
 
-/// A database transaction that can append events. It dereferences to its connection, and rolls back
-/// when dropped.
+/// A database transaction to which you can append events. The transaction dereferences to its
+/// connection, so you can run your own queries on `&mut *tx`. If you drop the transaction without a
+/// commit, your changes and the events are rolled back together.
 ///
 /// # Examples
 ///
@@ -215,21 +236,24 @@ pub struct Transaction {
     inner: PgTransaction<'static>,
     _permit: OwnedSemaphorePermit,
     pub(crate) context: Option<EventContext>,
-    /// Buffered until the commit, so that one statement inserts them all.
+    /// The appended events. They stay in memory until the commit, so that one statement can insert
+    /// them all.
     pub(crate) events: Vec<NewEvent>,
-    pub(crate) has_timeout: bool,
+    pub(crate) has_scheduled: bool,
     wakeup: Wakeup,
-    timeout_scheduled: Wakeup,
+    wake_dispatcher: Wakeup,
 }
 
 impl Transaction {
-    /// Appends `event` to the aggregate with this key, and returns the event id.
+    /// Appends `event` to the aggregate with this key, and returns the event's id.
     ///
-    /// `sequence` starts at 1 and rises by one with each event of the aggregate, usually as the
-    /// version column of a row that this transaction has locked. Never delete that row: a new one
-    /// would start at 1 again.
+    /// `sequence` starts at 1, and rises by one with each event of the aggregate. Usually you pass
+    /// the version column of a row that this transaction has locked: if the change takes order 42
+    /// from version 1 to 2, the event has sequence 2. Never delete that row, because a new row for
+    /// the same key would start at 1 again.
     ///
-    /// The event is buffered until the commit, so a rollback to a savepoint does not remove it.
+    /// The event stays in memory until the commit, so a rollback to a savepoint does not remove the
+    /// event.
     pub fn append<E: DomainEvent + Serialize>(
         &mut self,
         key: impl ToString,
@@ -243,9 +267,11 @@ impl Transaction {
         Ok(id)
     }
 
-    /// Like [`append`](Self::append), but the library assigns the sequence and locks the aggregate
-    /// until the commit. It suits a table without a version column, or one whose versions did not
-    /// start with its events. Use only one form for an aggregate.
+    /// Does the same as [`append`](Self::append), but the library assigns the sequence, and locks
+    /// the aggregate until the commit.
+    ///
+    /// Use this method if your table has no version column, or if its rows had versions before they
+    /// had events. For any one aggregate, always use the same of the two methods.
     pub async fn append_next<E: DomainEvent + Serialize>(
         &mut self,
         key: impl ToString,
@@ -258,11 +284,13 @@ impl Transaction {
     }
 
     /// Returns the event that the outbox holds under this key and sequence, if the event is an `E`.
-    /// It finds neither the events of this transaction nor those that retention has deleted.
+    /// The method finds neither the events of this transaction nor the events that retention has
+    /// deleted.
     ///
-    /// An event that was handled before must lead to the same events again, because consumers have
-    /// seen those. If your handler's result depends on another system, whose answer may have changed
-    /// since, ask here what you decided the first time.
+    /// After the restore of a backup, your handler may get an event that it has handled before. The
+    /// handler must then append the same events as the first time, because consumers have seen
+    /// those events. If the result depends on another system, whose answer may have changed since,
+    /// use this method to learn what the handler decided the first time.
     ///
     /// # Errors
     /// The database cannot be read, or the stored payload is not an `E`.
@@ -281,24 +309,29 @@ impl Transaction {
         Ok(found.map(|Json(event)| event))
     }
 
-    /// The sqlx transaction inside, for functions that take `&mut sqlx::Transaction`.
+    /// Returns the underlying sqlx transaction, for your functions that take
+    /// `&mut sqlx::Transaction`.
     pub fn as_sqlx(&mut self) -> &mut PgTransaction<'static> {
         &mut self.inner
     }
 
-    /// Sets the context of the following events, in a transaction that serves several requests or
-    /// consumed events.
+    /// Sets the context of the events that you append from now on. You need this when one
+    /// transaction serves several requests or consumed events, so that each new event names its own
+    /// cause.
     pub fn with_context(&mut self, context: &EventContext) -> &mut Self {
         self.context = Some(context.clone());
         self
     }
 
-    /// Stores the events, commits, and wakes the relay.
+    /// Inserts the appended events, commits the transaction, and wakes the relay.
     ///
     /// # Errors
-    /// [`AppendError::Database`], for example if a sequence is taken. The error has the class
-    /// [`WriteBarrier`](crate::db::DbErrorClass::WriteBarrier) if the database has lost changes of
-    /// the aggregate, and they are not repaired yet. After an I/O error the commit may have succeeded.
+    /// [`AppendError::Database`], for example if the aggregate already has an event with one of the
+    /// sequences. The error has the class [`WriteBarrier`](crate::db::DbErrorClass::WriteBarrier)
+    /// if the database has lost changes of the aggregate that are not repaired yet.
+    ///
+    /// After an I/O error you cannot know the outcome, because the database may have committed
+    /// before the connection broke.
     pub async fn commit(mut self) -> Result<(), AppendError> {
         insert(&mut self.inner, &self.events).await?;
         crash_point!("outbox.after_append");
@@ -306,13 +339,14 @@ impl Transaction {
         if !self.events.is_empty() {
             self.wakeup.notify();
         }
-        if self.has_timeout {
-            self.timeout_scheduled.notify();
+        if self.has_scheduled {
+            self.wake_dispatcher.notify();
         }
         Ok(())
     }
 
-    /// Stores the events and rolls back, for a readiness probe.
+    /// Inserts the appended events, and then rolls the transaction back. A readiness probe can use
+    /// this to check that appending works, without publishing anything.
     pub async fn dry_run(mut self) -> Result<(), AppendError> {
         insert(&mut self.inner, &self.events).await?;
         Ok(self.inner.rollback().await?)
@@ -333,14 +367,15 @@ impl DerefMut for Transaction {
     }
 }
 
-/// [`Transaction::append`] for a caller that owns a sqlx transaction, with the same guarantees. The
-/// relay finds the event at its next poll, or after [`Outbox::wakeup`].
+/// Does the same as [`Transaction::append`], with the same guarantees, in a sqlx transaction that
+/// you have begun yourself. Your commit does not wake the relay, so the relay finds the event at
+/// its next poll, unless you notify [`Outbox::wakeup`].
 ///
-/// After a restart or a restore of the database, it waits up to ten seconds for a
-/// [`Runtime`](crate::Runtime) in any process to reconcile the outbox. Then it fails as
-/// [`Outbox::begin`] does.
+/// After a restart or a restore of the database, this function waits up to ten seconds for a
+/// [`Runtime`](crate::Runtime) in any process to reconcile the outbox. If the wait is not enough,
+/// the function fails as [`Outbox::begin`] does.
 ///
-/// Event and change must commit together, so a plain connection does not compile:
+/// The event and your change must commit together, so passing a plain connection does not compile:
 ///
 /// ```compile_fail,E0308
 /// # use outbox_core::{DomainEvent, EventContext, append};
@@ -364,7 +399,8 @@ pub async fn append<E: DomainEvent + Serialize>(
     Ok(event.id)
 }
 
-/// [`Transaction::append_next`] for a caller that owns a sqlx transaction: see [`append`].
+/// Does the same as [`Transaction::append_next`], in a sqlx transaction that you have begun
+/// yourself. What [`append`] says about the relay and about restarts holds here too.
 pub async fn append_next<E: DomainEvent + Serialize>(
     tx: &mut PgTransaction<'_>,
     key: impl ToString,
@@ -372,7 +408,8 @@ pub async fn append_next<E: DomainEvent + Serialize>(
     context: &EventContext,
 ) -> Result<Uuid, AppendError> {
     let key = key.to_string();
-    // The barrier first, because a restore rolls the sequences back too.
+    // The write barrier must come first, because a restore also rolls the stored sequences back.
+    // Until the outbox is reconciled, the next sequence could be one that was already published.
     sqlx::query("SELECT outbox_write_barrier()")
         .execute(&mut **tx)
         .await?;
@@ -389,7 +426,8 @@ async fn next_sequence<E: DomainEvent + Serialize>(
     event: &E,
     context: &EventContext,
 ) -> Result<i64, AppendError> {
-    // An invalid event must not use up a sequence.
+    // The event is validated first, because an invalid event must not use up a sequence. If the
+    // caller committed anyway, consumers would wait for an event that does not exist.
     NewEvent::new(key, 1, event, context)?;
     Ok(sqlx::query_scalar("SELECT outbox_next_sequence($1, $2)")
         .bind(E::AGGREGATE)
@@ -398,7 +436,8 @@ async fn next_sequence<E: DomainEvent + Serialize>(
         .await?)
 }
 
-/// Why an event was not appended. Roll the transaction back.
+/// Why an event was not appended. After any of these errors, roll the transaction back, so that
+/// your change does not commit without its event.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the messages describe the variants")]
@@ -411,9 +450,9 @@ pub enum AppendError {
     Serialize(#[from] serde_json::Error),
     #[error("a batch handler must call Transaction::with_context before it appends")]
     NoContext,
-    #[error("the handler appended two events of one type and sequence")]
+    #[error("the handler appended two events with the same type and sequence")]
     DuplicateEvent,
-    #[error("a nested transaction did not begin, which has ended the outer one")]
+    #[error("the outer transaction has ended, because a nested transaction failed to begin")]
     TransactionEnded,
     #[error("the transaction failed")]
     Database(#[from] sqlx::Error),
@@ -464,8 +503,11 @@ impl NewEvent {
     }
 }
 
+/// Fails if the transaction has ended without the caller's knowledge.
+///
 /// If a nested `begin` is cancelled, sqlx 0.9 rolls back twice, which ends the outer transaction.
-/// Each later statement would then commit alone, and `commit` would report success.
+/// Without this check, each later statement would commit on its own, and `commit` would report
+/// success although the earlier changes are gone.
 pub(crate) fn ensure_open(tx: &PgConnection) -> Result<(), AppendError> {
     if tx.is_in_transaction() {
         Ok(())
@@ -477,8 +519,9 @@ pub(crate) fn ensure_open(tx: &PgConnection) -> Result<(), AppendError> {
 async fn insert(tx: &mut PgConnection, events: &[NewEvent]) -> Result<(), AppendError> {
     ensure_open(tx)?;
     if events.is_empty() {
-        // Fails if the caller has ignored a failed statement. COMMIT alone would roll back and
-        // report success.
+        // If the caller has ignored a failed statement, PostgreSQL has aborted the transaction, and
+        // `COMMIT` would roll back but report success. Any other statement fails in an aborted
+        // transaction, so this empty `SELECT` brings the failure to light.
         sqlx::query("SELECT").execute(tx).await?;
         return Ok(());
     }
@@ -503,8 +546,12 @@ async fn insert(tx: &mut PgConnection, events: &[NewEvent]) -> Result<(), Append
     Ok(())
 }
 
-/// One statement for both tables, so that no event exists without its delivery. If an event's
-/// id or sequence is taken, the statement skips the event, and `accept_repeated` finds out why.
+/// Inserts each event into `outbox_events`, and its *delivery*, the row from which the relay works,
+/// into `outbox_deliveries`. One statement writes both tables, so that no event exists without its
+/// delivery.
+///
+/// If an event's id or sequence is taken, the statement skips that event. `accept_repeated` then
+/// finds out whether the event is a harmless repeat or a conflict.
 const APPEND: &str = "
     WITH appended AS (
         INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence,

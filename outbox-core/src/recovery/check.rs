@@ -27,13 +27,16 @@ pub trait Check: Send + 'static {
     /// Its name in health reports.
     fn component(&self) -> String;
 
-    /// Compares and repairs once. `epoch` is the current [`database_epoch`].
-    fn run_once(&mut self, epoch: &str) -> impl Future<Output = Result<(), ReconcileError>> + Send;
+    /// Compares and repairs once. `database_epoch` is what [`read_database_epoch`] returns now.
+    fn run_once(
+        &mut self,
+        database_epoch: &str,
+    ) -> impl Future<Output = Result<(), ReconcileError>> + Send;
 
     /// Runs in place of [`run_once`](Self::run_once) while the process is not admitted to the broker.
     fn run_without_broker(
         &mut self,
-        _epoch: &str,
+        _database_epoch: &str,
     ) -> impl Future<Output = sqlx::Result<()>> + Send {
         std::future::ready(Ok(()))
     }
@@ -58,7 +61,7 @@ pub enum ReconcileError {
 
 /// An opaque value that changes whenever the database may have been restored. Within an epoch,
 /// every commit stays.
-pub async fn database_epoch(db: &PgPool) -> sqlx::Result<String> {
+pub async fn read_database_epoch(db: &PgPool) -> sqlx::Result<String> {
     with_db_timeout(sqlx::query_scalar("SELECT database_epoch()").fetch_one(db)).await
 }
 

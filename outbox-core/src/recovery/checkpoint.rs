@@ -25,7 +25,7 @@ pub(super) struct Checkpoint {
     pub sequence: u64,
     pub recorded_at: Timestamp,
     stored_at: Option<Timestamp>,
-    epoch: String,
+    database_epoch: String,
 }
 
 impl Checkpoint {
@@ -96,12 +96,12 @@ impl Checkpoints {
         let stored_at = self.stored_at(last.sequence).await?;
         Ok(stored_at
             .is_some_and(|time| last.is_stored_at(time))
-            .then_some(last.epoch))
+            .then_some(last.database_epoch))
     }
 
     /// Records a checkpoint, unless the database epoch is no longer the one in which it was
     /// established.
-    pub async fn record(&self, sequence: u64, epoch: &str) -> Result<(), ReconcileError> {
+    pub async fn record(&self, sequence: u64, database_epoch: &str) -> Result<(), ReconcileError> {
         let stored_at = if sequence == 0 {
             None
         } else {
@@ -111,7 +111,7 @@ impl Checkpoints {
             self.query(RECORD)
                 .bind(sequence as i64)
                 .bind(stored_at)
-                .bind(epoch)
+                .bind(database_epoch)
                 .execute(&self.db),
         )
         .await?;
@@ -120,10 +120,14 @@ impl Checkpoints {
 
     /// Returns true if a checkpoint of the last day is from another epoch, so that the database may
     /// have been restored.
-    pub async fn span_epochs(&self, epoch: &str) -> sqlx::Result<bool> {
-        with_db_timeout(self.query(SPAN_EPOCHS).bind(epoch).fetch_one(&self.db))
-            .await?
-            .try_get(0)
+    pub async fn span_epochs(&self, database_epoch: &str) -> sqlx::Result<bool> {
+        with_db_timeout(
+            self.query(SPAN_EPOCHS)
+                .bind(database_epoch)
+                .fetch_one(&self.db),
+        )
+        .await?
+        .try_get(0)
     }
 
     async fn stored_at(&self, sequence: u64) -> Result<Option<OffsetDateTime>, ReconcileError> {
@@ -140,7 +144,7 @@ impl Checkpoints {
 }
 
 const LAST: &str = "
-    SELECT sequence, recorded_at, stored_at, epoch FROM stream_checkpoints
+    SELECT sequence, recorded_at, stored_at, epoch AS database_epoch FROM stream_checkpoints
     WHERE reader = $1 AND stream = $2
     ORDER BY sequence DESC
     LIMIT 1";

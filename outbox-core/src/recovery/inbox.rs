@@ -22,7 +22,7 @@ use time::OffsetDateTime;
 use super::check::{Check, ReconcileError, clear_stale_failures, scan};
 use super::checkpoint::{Checkpoint, Checkpoints};
 use super::start::{admit_first_events, last_before_start};
-use crate::consumer::epoch::record_epoch;
+use crate::consumer::database_epoch::record_database_epoch;
 use crate::consumer::filter::MessageFilter;
 use crate::consumer::inbox::{self, Verdict};
 use crate::consumer::{Consumer, Start, durable};
@@ -59,7 +59,7 @@ pub struct InboxCheck {
 /// While these stay the same, an ack proves that the inbox has its message.
 #[derive(Debug, PartialEq)]
 struct Conditions {
-    epoch: String,
+    database_epoch: String,
     /// The number of the broker connection.
     connection: u64,
     /// The durable skips messages if its owner recreates it with a later start.
@@ -188,7 +188,7 @@ impl InboxCheck {
     async fn report_foreign_acks(
         &self,
         range: RangeInclusive<u64>,
-        epoch: &str,
+        database_epoch: &str,
     ) -> Result<(), ReconcileError> {
         let Checkpoints {
             db,
@@ -222,7 +222,7 @@ impl InboxCheck {
         // every release count.
         let filters = sqlx::query_scalar(FILTERS_IF_COMPARABLE)
             .bind(reader)
-            .bind(epoch)
+            .bind(database_epoch)
             .fetch_optional(db);
         let Some(filters): Option<Vec<String>> = with_db_timeout(filters).await? else {
             return Ok(());
@@ -258,7 +258,7 @@ impl InboxCheck {
         ))
         .await?;
         let unknown = std::iter::zip(events, states).filter(|((event, _), state)| {
-            !state.is_parked && !matches!(state.verdict(event), Verdict::Recorded(_))
+            !state.is_parked && !matches!(state.verdict(event), Verdict::AlreadyDone(_))
         });
         Ok(unknown.map(|((_, sequence), _)| sequence).collect())
     }
@@ -382,7 +382,7 @@ impl InboxCheck {
             self.outbox.health.fail(
                 &component,
                 format!(
-                    "the broker delivers none of {} messages",
+                    "the broker delivers none of {} messages that are pending",
                     durable.num_pending
                 ),
             );
@@ -400,26 +400,28 @@ impl Check for InboxCheck {
         )
     }
 
-    async fn run_once(&mut self, epoch: &str) -> Result<(), ReconcileError> {
+    async fn run_once(&mut self, database_epoch: &str) -> Result<(), ReconcileError> {
         if self
             .conditions
             .as_ref()
-            .is_none_or(|known| known.epoch != epoch)
+            .is_none_or(|known| known.database_epoch != database_epoch)
         {
-            with_db_timeout(record_epoch(&self.outbox.db)).await?;
+            with_db_timeout(record_database_epoch(&self.outbox.db)).await?;
         }
         let broker = self.checkpoints.broker.clone();
         let connection = broker.connections();
         // Acks that are on their way must arrive before the ack floor is read.
         broker.flush().await;
         let durable = match self.consumer.subscription().info(&broker).await {
-            Err(BrokerError::NoStream(_)) => return self.checkpoints.record(0, epoch).await,
+            Err(BrokerError::NoStream(_)) => {
+                return self.checkpoints.record(0, database_epoch).await;
+            }
             result => result?,
         };
         self.check_durable(&durable).await?;
 
         let conditions = Conditions {
-            epoch: epoch.to_owned(),
+            database_epoch: database_epoch.to_owned(),
             connection,
             durable_start: durable::start_time(&durable),
         };
@@ -465,16 +467,16 @@ impl Check for InboxCheck {
                 .await?;
         }
         if !has_changed {
-            self.report_foreign_acks(first.max(self.unverified_up_to + 1)..=last, epoch)
+            self.report_foreign_acks(first.max(self.unverified_up_to + 1)..=last, database_epoch)
                 .await?;
         }
         if (last > verified || checkpoint.is_none()) && broker.connections() == connection {
-            self.checkpoints.record(last, epoch).await?;
+            self.checkpoints.record(last, database_epoch).await?;
         }
         self.conditions = Some(conditions);
 
         if self.starts_midway()
-            && admit_first_events(&self.checkpoints, last.max(verified), epoch).await?
+            && admit_first_events(&self.checkpoints, last.max(verified), database_epoch).await?
         {
             self.consumer.wake_parked_loop();
         }
@@ -485,7 +487,7 @@ impl Check for InboxCheck {
         if !self.starts_midway() {
             return std::future::pending().await;
         }
-        self.consumer.parked.notified().await;
+        self.consumer.wake_reconciler.notified().await;
         tokio::time::sleep(ACK_LINGER).await;
     }
 }

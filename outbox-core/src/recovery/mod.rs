@@ -54,7 +54,7 @@ pub(crate) struct Reconciler {
     outbox: Outbox,
     broker: Broker,
     admission: watch::Receiver<Admission>,
-    epoch: watch::Sender<String>,
+    database_epoch: watch::Sender<String>,
     checks: Vec<BoxFuture<'static, ()>>,
 }
 
@@ -65,7 +65,7 @@ impl Reconciler {
             outbox,
             broker,
             admission,
-            epoch: watch::Sender::default(),
+            database_epoch: watch::Sender::default(),
             checks: Vec::new(),
         }
     }
@@ -74,7 +74,7 @@ impl Reconciler {
     pub fn add(&mut self, mut check: impl Check) {
         let health = self.outbox.health.clone();
         let broker = self.broker.clone();
-        let mut epochs = self.epoch.subscribe();
+        let mut epochs = self.database_epoch.subscribe();
         let mut admissions = self.admission.clone();
         health.fail(&check.component(), "not checked yet");
         self.checks.push(Box::pin(async move {
@@ -84,11 +84,11 @@ impl Reconciler {
                 let may_run = admissions.wait_for(|admission| *admission != Admission::Pending);
                 let Ok(admission) = may_run.await.map(|admission| *admission) else { return };
                 let connection = broker.connections();
-                let epoch = epochs.borrow_and_update().clone();
+                let database_epoch = epochs.borrow_and_update().clone();
                 let result = if admission == Admission::Granted {
-                    check.run_once(&epoch).await
+                    check.run_once(&database_epoch).await
                 } else {
-                    match check.run_without_broker(&epoch).await {
+                    match check.run_without_broker(&database_epoch).await {
                         Ok(()) if broker.is_connected() => Err(BrokerError::request("not admitted").into()),
                         Ok(()) => Err(BrokerError::request("not connected").into()),
                         Err(error) => Err(error.into()),
@@ -120,8 +120,9 @@ impl Reconciler {
             };
             if let Ok(state) = state {
                 state.report(&self.outbox.health);
-                self.epoch
-                    .send_if_modified(|known| std::mem::replace(known, state.epoch) != *known);
+                self.database_epoch.send_if_modified(|known| {
+                    std::mem::replace(known, state.database_epoch) != *known
+                });
             }
             // The first transaction in a new epoch ends this wait, and so does a check that finds a
             // shared stream.

@@ -92,15 +92,18 @@ impl OutboxCheck {
         Self { repairers, ..self }
     }
 
-    async fn first_comparison(&self, epoch: &str) -> sqlx::Result<Option<FirstComparison>> {
-        let query = sqlx::query_as(FIRST_COMPARISON).bind(epoch);
+    async fn first_comparison(
+        &self,
+        database_epoch: &str,
+    ) -> sqlx::Result<Option<FirstComparison>> {
+        let query = sqlx::query_as(FIRST_COMPARISON).bind(database_epoch);
         with_db_timeout(query.fetch_optional(&self.outbox.db)).await
     }
 
     /// The first pass in an epoch: backfills what the outbox has lost, and opens the write barrier.
-    async fn reconcile(&self, epoch: &str) -> Result<(), ReconcileError> {
+    async fn reconcile(&self, database_epoch: &str) -> Result<(), ReconcileError> {
         let Checkpoints { broker, stream, .. } = &self.checkpoints;
-        let may_be_restored = self.checkpoints.span_epochs(epoch).await?;
+        let may_be_restored = self.checkpoints.span_epochs(database_epoch).await?;
         self.outbox
             .barrier
             .set_expects_repairs(!self.repairers.is_empty());
@@ -109,13 +112,13 @@ impl OutboxCheck {
                 .await
                 .is_err()
             {
-                self.open_without_broker(epoch).await?;
+                self.open_without_broker(database_epoch).await?;
             }
-            self.compare(epoch, None, may_be_restored).await
+            self.compare(database_epoch, None, may_be_restored).await
         });
         let result = comparison.await;
         if let Err(ReconcileError::Broker(_)) = result {
-            self.open_without_broker(epoch).await?;
+            self.open_without_broker(database_epoch).await?;
         }
         result?;
         let scan_period = if may_be_restored {
@@ -126,34 +129,34 @@ impl OutboxCheck {
         // `finish` continues the repair, and reports its failures.
         let _ = timeout(REPAIR_HEAD_START, self.repairers.run_once(&self.spec)).await;
         let record = sqlx::query(RECORD_FIRST_COMPARISON)
-            .bind(epoch)
+            .bind(database_epoch)
             .bind(interval(scan_period));
         with_db_timeout(record.execute(&self.outbox.db)).await?;
-        Ok(self.open(epoch, OpenFor::Everybody).await?)
+        Ok(self.open(database_epoch, OpenFor::Everybody).await?)
     }
 
     /// Accepting writes without the broker is what an outbox is for, and the comparison follows when
     /// the broker is back. Handlers wait longer if the broker is connected, because its next
     /// messages may be the ones whose effects were lost.
-    async fn open_without_broker(&self, epoch: &str) -> sqlx::Result<()> {
+    async fn open_without_broker(&self, database_epoch: &str) -> sqlx::Result<()> {
         let may_get_messages = self.checkpoints.broker.is_connected();
-        if may_get_messages && self.checkpoints.span_epochs(epoch).await? {
-            self.open(epoch, OpenFor::Application).await
+        if may_get_messages && self.checkpoints.span_epochs(database_epoch).await? {
+            self.open(database_epoch, OpenFor::Application).await
         } else {
-            self.open(epoch, OpenFor::Everybody).await
+            self.open(database_epoch, OpenFor::Everybody).await
         }
     }
 
-    async fn open(&self, epoch: &str, writers: OpenFor) -> sqlx::Result<()> {
+    async fn open(&self, database_epoch: &str, writers: OpenFor) -> sqlx::Result<()> {
         self.outbox
             .barrier
-            .open(&self.outbox.db, epoch, writers)
+            .open(&self.outbox.db, database_epoch, writers)
             .await
     }
 
     async fn compare(
         &self,
-        epoch: &str,
+        database_epoch: &str,
         compared_at: Option<Timestamp>,
         may_be_restored: bool,
     ) -> Result<(), ReconcileError> {
@@ -181,10 +184,14 @@ impl OutboxCheck {
             return Ok(());
         }
         if compared_at.is_some() {
-            self.report_foreign_events(first_sequence.max(checkpoint + 1), last_sequence, epoch)
-                .await?;
+            self.report_foreign_events(
+                first_sequence.max(checkpoint + 1),
+                last_sequence,
+                database_epoch,
+            )
+            .await?;
         }
-        self.checkpoints.record(last_sequence, epoch).await
+        self.checkpoints.record(last_sequence, database_epoch).await
     }
 
     /// A restore cannot have lost an event that was appended after `compared_at`.
@@ -212,7 +219,7 @@ impl OutboxCheck {
         &self,
         first: u64,
         last: u64,
-        epoch: &str,
+        database_epoch: &str,
     ) -> Result<(), ReconcileError> {
         let Checkpoints {
             db, broker, stream, ..
@@ -230,7 +237,7 @@ impl OutboxCheck {
                 .bind(column(&events, |(event, _)| event.id))
                 .bind(column(&events, |(_, stream_sequence)| *stream_sequence))
                 .bind(stream)
-                .bind(epoch)
+                .bind(database_epoch)
                 .fetch_optional(db);
             if let Some(foreign) = with_db_timeout(foreign).await? {
                 with_db_timeout(incidents::open(
@@ -317,7 +324,7 @@ impl OutboxCheck {
     }
 
     /// The end of each pass, which needs no broker: repairs rows, and reports those that remain.
-    async fn finish(&self, epoch: &str) -> sqlx::Result<()> {
+    async fn finish(&self, database_epoch: &str) -> sqlx::Result<()> {
         let Outbox {
             db,
             health,
@@ -326,7 +333,7 @@ impl OutboxCheck {
         } = &self.outbox;
         let repaired = self.repairers.run_once(&self.spec).await?;
         let may_find_more = self
-            .first_comparison(epoch)
+            .first_comparison(database_epoch)
             .await?
             .is_none_or(|first| first.is_scanning);
         barrier.set_expects_repairs(may_find_more && !self.repairers.is_empty());
@@ -350,23 +357,24 @@ impl Check for OutboxCheck {
         "reconciliation of the outbox".to_owned()
     }
 
-    async fn run_once(&mut self, epoch: &str) -> Result<(), ReconcileError> {
-        let result = match self.first_comparison(epoch).await? {
-            None => self.reconcile(epoch).await,
+    async fn run_once(&mut self, database_epoch: &str) -> Result<(), ReconcileError> {
+        let result = match self.first_comparison(database_epoch).await? {
+            None => self.reconcile(database_epoch).await,
             Some(first) => {
                 // Another instance may have been first. This wakes the transactions that wait here.
-                self.open(epoch, OpenFor::Everybody).await?;
-                let comparison = self.compare(epoch, Some(first.compared_at), first.is_scanning);
+                self.open(database_epoch, OpenFor::Everybody).await?;
+                let comparison =
+                    self.compare(database_epoch, Some(first.compared_at), first.is_scanning);
                 while_connected(&self.checkpoints.broker, comparison).await
             }
         };
-        self.finish(epoch).await?;
+        self.finish(database_epoch).await?;
         result
     }
 
-    async fn run_without_broker(&mut self, epoch: &str) -> sqlx::Result<()> {
-        self.open_without_broker(epoch).await?;
-        self.finish(epoch).await
+    async fn run_without_broker(&mut self, database_epoch: &str) -> sqlx::Result<()> {
+        self.open_without_broker(database_epoch).await?;
+        self.finish(database_epoch).await
     }
 }
 

@@ -22,7 +22,7 @@ use sqlx::PgPool;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::check::{ReconcileError, database_epoch, while_connected};
+use super::check::{ReconcileError, read_database_epoch, while_connected};
 use super::checkpoint::Checkpoints;
 use super::incidents::{self, IncidentKind, LostRange};
 use crate::db::with_db_timeout;
@@ -85,7 +85,7 @@ enum Answer {
     ThisDatabase,
     OnlyOthers {
         stream: String,
-        epoch: String,
+        database_epoch: String,
     },
     /// A process has used another database, and cannot tell whether that one still exists.
     Unclear,
@@ -120,7 +120,7 @@ impl Peers {
         self.admission.subscribe()
     }
 
-    /// Completes when this process may consume. The relay needs no such wait, because its fence stays
+    /// Completes when this process may consume. The relay needs no such wait, because its gate stays
     /// closed until the reconciler has checked the stream.
     pub fn admitted(&self) -> impl Future<Output = ()> + use<> {
         let mut admission = self.admission();
@@ -144,8 +144,7 @@ impl Peers {
                     self.set(admission);
                 }
                 Ok(None) => {
-                    let reason =
-                        "it waits until the running instances can say which database they use";
+                    let reason = "this process waits until the running instances can say which database they use";
                     self.health.report_failure(COMPONENT, reason, None);
                 }
                 Err(error) => {
@@ -201,8 +200,8 @@ impl Peers {
         trusts_silence_at: Instant,
     ) -> Result<Option<Admission>, ReconcileError> {
         let db = &self.db;
-        let epoch = database_epoch(db).await?;
-        match self.collect_answers(&epoch).await? {
+        let database_epoch = read_database_epoch(db).await?;
+        match self.collect_answers(&database_epoch).await? {
             Answer::Nobody if Instant::now() >= trusts_silence_at => {}
             Answer::Nobody | Answer::Unclear => return Ok(None),
             // A failover may have looked like a copy for as long as both primaries took writes.
@@ -211,13 +210,13 @@ impl Peers {
             }
             Answer::OnlyOthers {
                 stream,
-                epoch: other,
+                database_epoch: other,
             } => {
                 // The answer may be from this database, after a restart.
-                if database_epoch(db).await? != epoch {
+                if read_database_epoch(db).await? != database_epoch {
                     return Ok(None);
                 }
-                let kind = if self.has_served(&epoch, &other).await? {
+                let kind = if self.has_served(&database_epoch, &other).await? {
                     IncidentKind::StreamShared
                 } else {
                     IncidentKind::DatabaseCopied
@@ -250,15 +249,18 @@ impl Peers {
         let deadline = Instant::now() + ANSWER_TIMEOUT;
         let mut answer = Answer::Nobody;
         while let Ok(Some((name, reply))) = timeout_at(deadline, replies.next()).await {
-            let epoch = String::from_utf8_lossy(&reply.payload).into_owned();
-            if epoch == own_epoch {
+            let database_epoch = String::from_utf8_lossy(&reply.payload).into_owned();
+            if database_epoch == own_epoch {
                 return Ok(Answer::ThisDatabase);
             }
-            if !epoch.starts_with(UNREACHABLE) {
+            if !database_epoch.starts_with(UNREACHABLE) {
                 let stream = name.checkpoints.stream.clone();
-                answer = Answer::OnlyOthers { stream, epoch };
+                answer = Answer::OnlyOthers {
+                    stream,
+                    database_epoch,
+                };
             } else if matches!(answer, Answer::Nobody)
-                && object_ids(&epoch) != object_ids(own_epoch)
+                && object_ids(&database_epoch) != object_ids(own_epoch)
             {
                 // With the same object ids, the process has only not found the new primary yet.
                 answer = Answer::Unclear;
@@ -273,13 +275,15 @@ impl Peers {
     /// The proof is a checkpoint that this database has written, and whose message is in the stream.
     /// A dump has the checkpoints of its original, but other object ids. A copy of the data files has
     /// the same object ids as its original, so between those two only the same epoch counts.
-    async fn has_served(&self, epoch: &str, other: &str) -> Result<bool, ReconcileError> {
+    async fn has_served(&self, database_epoch: &str, other: &str) -> Result<bool, ReconcileError> {
         for name in &self.names {
             let Some(earlier) = name.checkpoints.epoch_of_last_match().await? else {
                 continue;
             };
-            let ids = object_ids(epoch);
-            if earlier == epoch || (object_ids(&earlier) == ids && object_ids(other) != ids) {
+            let ids = object_ids(database_epoch);
+            if earlier == database_epoch
+                || (object_ids(&earlier) == ids && object_ids(other) != ids)
+            {
                 return Ok(true);
             }
         }
@@ -288,7 +292,7 @@ impl Peers {
 
     async fn answer(&self) -> Result<(), ReconcileError> {
         let client = &self.broker.client;
-        let mut last_epoch = database_epoch(&self.db).await?;
+        let mut last_epoch = read_database_epoch(&self.db).await?;
         let subscriptions = self
             .names
             .iter()
@@ -300,10 +304,10 @@ impl Peers {
             let Some(inbox) = question.reply else {
                 continue;
             };
-            let epoch = sqlx::query_scalar(EPOCH_OF_PRIMARY).fetch_one(&self.db);
-            let answer = match timeout(ANSWER_TIMEOUT / 2, epoch).await {
-                Ok(Ok(epoch)) => {
-                    last_epoch = epoch;
+            let database_epoch = sqlx::query_scalar(EPOCH_OF_PRIMARY).fetch_one(&self.db);
+            let answer = match timeout(ANSWER_TIMEOUT / 2, database_epoch).await {
+                Ok(Ok(database_epoch)) => {
+                    last_epoch = database_epoch;
                     last_epoch.clone()
                 }
                 _ => format!(
@@ -319,8 +323,8 @@ impl Peers {
 }
 
 /// An epoch is the server's start time, followed by the object ids of the database and its outbox.
-fn object_ids(epoch: &str) -> Option<&str> {
-    epoch.split_once(' ').map(|(_, ids)| ids)
+fn object_ids(database_epoch: &str) -> Option<&str> {
+    database_epoch.split_once(' ').map(|(_, ids)| ids)
 }
 
 /// A former primary that has become a standby is not another database.

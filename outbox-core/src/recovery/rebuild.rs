@@ -12,9 +12,9 @@ use uuid::Uuid;
 
 use super::check::{Check, ReconcileError, scan};
 use crate::consumer::Consumer;
-use crate::consumer::epoch::EpochSource;
+use crate::consumer::database_epoch::EpochSource;
 use crate::consumer::filter::MessageFilter;
-use crate::consumer::registry::{Called, ErasedHandler, HandlerFuture};
+use crate::consumer::handlers::{CallResult, ErasedHandler, HandlerFuture};
 use crate::db::with_db_timeout;
 use crate::event::Envelope;
 use crate::handler::HandlerError;
@@ -36,7 +36,7 @@ impl Check for RebuildCheck {
         format!("rebuild of {}", self.consumer.subscription().component())
     }
 
-    async fn run_once(&mut self, epoch: &str) -> Result<(), ReconcileError> {
+    async fn run_once(&mut self, database_epoch: &str) -> Result<(), ReconcileError> {
         let Self {
             db,
             broker,
@@ -47,7 +47,7 @@ impl Check for RebuildCheck {
         let progress = || {
             sqlx::query_as::<_, (Uuid, i64)>(PROGRESS)
                 .bind(&subscription.durable)
-                .bind(epoch)
+                .bind(database_epoch)
                 .fetch_optional(db)
         };
         while let Some((id, first)) = with_db_timeout(progress()).await? {
@@ -91,7 +91,7 @@ impl Check for RebuildCheck {
             }
             let query = sqlx::query(if last == end { FINISH } else { ADVANCE })
                 .bind(id)
-                .bind(epoch)
+                .bind(database_epoch)
                 .bind(last + 1);
             with_db_timeout(query.execute(db)).await?;
         }
@@ -111,14 +111,14 @@ impl ErasedHandler for WithoutEvents {
         &self,
         envelope: Arc<Envelope>,
         epochs: Option<EpochSource>,
-    ) -> HandlerFuture<'_, Called> {
+    ) -> HandlerFuture<'_, CallResult> {
         self.0.call(envelope, epochs)
     }
 
     fn handle<'a>(
         &'a self,
         tx: &'a mut Transaction,
-        events: Vec<&'a Called>,
+        events: Vec<&'a CallResult>,
         is_shared: bool,
     ) -> HandlerFuture<'a, ()> {
         Box::pin(async move {

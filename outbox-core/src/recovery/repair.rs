@@ -11,7 +11,7 @@ use uuid::Uuid;
 use crate::db::{column, with_db_timeout};
 use crate::event::{AggregateId, Envelope, StreamSpec};
 use crate::handler::BoxError;
-use crate::relay::stored::StoredEvent;
+use crate::relay::outbox_row::OutboxRow;
 use crate::telemetry::health::error_chain;
 
 /// How many aggregates one query lists.
@@ -190,7 +190,7 @@ async fn repair_aggregate(
     aggregate: &AggregateId,
 ) -> Result<(), BoxError> {
     let mut tx = db.begin_with(BEGIN).await?;
-    let events: Vec<StoredEvent> = sqlx::query_as(LOCK_LOST_EVENTS)
+    let events: Vec<OutboxRow> = sqlx::query_as(LOCK_LOST_EVENTS)
         .bind(&aggregate.kind)
         .bind(&aggregate.key)
         .fetch_all(&mut *tx)

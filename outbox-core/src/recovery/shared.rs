@@ -15,7 +15,7 @@ const COMPONENT: &str = "shared stream";
 /// The database's epoch, and whether it shares a stream.
 #[derive(Debug, FromRow)]
 pub(crate) struct DatabaseState {
-    pub epoch: String,
+    pub database_epoch: String,
     /// The stream of an open `stream_shared` incident.
     shared_stream: Option<String>,
 }
@@ -38,5 +38,5 @@ impl DatabaseState {
 }
 
 const STATE: &str = "
-    SELECT database_epoch() AS epoch, min(stream) AS shared_stream
+    SELECT database_epoch() AS database_epoch, min(stream) AS shared_stream
     FROM data_loss_incidents WHERE kind = 'stream_shared' AND resolved_at IS NULL";

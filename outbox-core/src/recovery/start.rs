@@ -42,7 +42,7 @@ pub(super) async fn last_before_start(
 pub(super) async fn admit_first_events(
     checkpoints: &Checkpoints,
     checkpoint: u64,
-    epoch: &str,
+    database_epoch: &str,
 ) -> Result<bool, ReconcileError> {
     let Checkpoints {
         db,
@@ -71,7 +71,7 @@ pub(super) async fn admit_first_events(
         .bind(reader)
         .bind(checkpoint as i64)
         .bind(first_events)
-        .bind(epoch);
+        .bind(database_epoch);
     Ok(with_db_timeout(admit.execute(db)).await?.rows_affected() > 0)
 }
 

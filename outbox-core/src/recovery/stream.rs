@@ -29,11 +29,11 @@ pub struct StreamCheck {
 impl StreamCheck {
     /// Stops `relay` until the check has run.
     pub fn new(db: PgPool, stream: OutboxStream, relay: Option<Relay>) -> Self {
-        relay.iter().for_each(|relay| relay.publisher.fence.guard());
+        relay.iter().for_each(|relay| relay.publisher.gate.guard());
         Self { db, stream, relay }
     }
 
-    /// Verifies the contents of the stream, and opens the relay's fence.
+    /// Verifies the contents of the stream, and opens the relay's gate.
     pub async fn verify(&self) -> Result<(), ReconcileError> {
         let Some(relay) = &self.relay else {
             return Ok(());
@@ -41,15 +41,15 @@ impl StreamCheck {
         let db = &self.db;
         let name = &self.stream.spec().name;
         let connection = self.stream.broker().connections();
-        let fence = relay.publisher.fence.state();
+        let gate = relay.publisher.gate.state();
         // A new epoch voids the claims of all relays, whose acks may be for lost messages.
-        if fence.verified_on != Some(connection) {
-            bump_epoch(db).await?;
+        if gate.verified_on != Some(connection) {
+            bump_stream_epoch(db).await?;
         }
         // The outbox before the stream, which only grows meanwhile.
         let mut probes = vec![last_published(db, i64::MAX).await?];
-        if fence.suspect > 0 {
-            probes.push(last_published(db, fence.suspect).await?);
+        if gate.suspect > 0 {
+            probes.push(last_published(db, gate.suspect).await?);
         }
         let (deleted, is_truncated): (i64, bool) =
             with_db_timeout(sqlx::query_as(STATE).fetch_one(db)).await?;
@@ -71,7 +71,7 @@ impl StreamCheck {
         if is_truncated {
             with_db_timeout(sqlx::query(RESOLVE_TRUNCATION).execute(db)).await?;
         }
-        relay.publisher.fence.open(fence, connection);
+        relay.publisher.gate.open(gate, connection);
         let pending =
             sqlx::query("SELECT FROM outbox_deliveries WHERE published_at IS NULL LIMIT 1");
         Ok(clear_stale_failures(&relay.outbox, &[PUBLISHING, "marking"], pending).await?)
@@ -116,7 +116,7 @@ impl StreamCheck {
     async fn requeue_lost(&self, stream: &Stream, mut lost: i64) -> Result<(), ReconcileError> {
         let db = &self.db;
         let info = stream.cached_info();
-        let cutoff = bump_epoch(db).await?;
+        let cutoff = bump_stream_epoch(db).await?;
         let mut kept = info.state.first_sequence as i64 - 1;
         while kept + 1 < lost {
             let middle = kept.midpoint(lost);
@@ -160,11 +160,11 @@ impl Check for StreamCheck {
         "stream".to_owned()
     }
 
-    async fn run_once(&mut self, _epoch: &str) -> Result<(), ReconcileError> {
+    async fn run_once(&mut self, _database_epoch: &str) -> Result<(), ReconcileError> {
         while_connected(self.stream.broker(), async {
             let result = self.stream.ensure().await;
             if let (Err(BrokerError::Misconfigured(_)), Some(relay)) = (&result, &self.relay) {
-                relay.publisher.fence.guard();
+                relay.publisher.gate.guard();
             }
             result?;
             self.verify().await
@@ -174,7 +174,7 @@ impl Check for StreamCheck {
 
     async fn requested(&self) {
         match &self.relay {
-            Some(relay) => relay.publisher.fence.closed.notified().await,
+            Some(relay) => relay.publisher.gate.closed.notified().await,
             None => std::future::pending().await,
         }
     }
@@ -193,7 +193,7 @@ pub(super) async fn last_published(
 
 /// Starts a new stream epoch. Returns a time after every mark of the old one, even if the clock
 /// went back.
-async fn bump_epoch(db: &PgPool) -> sqlx::Result<Timestamp> {
+async fn bump_stream_epoch(db: &PgPool) -> sqlx::Result<Timestamp> {
     let sql = "UPDATE outbox_stream_epoch SET epoch = epoch + 1
                RETURNING greatest(clock_timestamp(), (SELECT max(published_at) FROM outbox_deliveries))";
     with_db_timeout(sqlx::query_scalar(sql).fetch_one(db)).await

@@ -1,6 +1,18 @@
-//! One claim: publishes its events and records their outcomes.
+//! Takes the events of one claim through the relay's second and third step: publishes the events,
+//! and records each result in the database.
+//!
+//! A claimed event ends in one of these ways:
+//!
+//! - The broker acknowledges the event, and the relay **marks** it as published.
+//! - The publish fails, and the relay **reschedules** the event for a retry after a backoff.
+//! - The publish fails for good, and the event is **failed** until an operator requeues it.
+//! - The relay does not get to the event, and **releases** it for the next claim. For example,
+//!   event 3 of order 42 is released if the publish of event 2 fails.
+//! - The lease expires and another relay takes the event over, so the event is **lost** to this
+//!   batch.
 
 use std::collections::HashMap;
+use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use futures::StreamExt;
@@ -8,45 +20,51 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use super::lease::Lease;
-use super::publish::{PUBLISHING, Progress, Publisher};
+use super::publish::{AggregateAcks, PUBLISHING, Publisher};
 use super::store::{self, Claim, ClaimedEvent, Failure};
 use crate::config::RelayConfig;
 use crate::crash_point;
+use crate::db::lease::Lease;
 use crate::db::{column, with_db_timeout};
 use crate::event::EventContext;
 use crate::nats::stream::{FailureKind, PublishFailure};
 use crate::outbox::Outbox;
+use crate::telemetry::health::error_chain;
 use crate::telemetry::metric;
 
-/// Finished aggregates are recorded at this interval, so that they do not wait for a slow one.
+/// The results of finished aggregates are written to the database at this interval, so that one
+/// slow aggregate does not delay the marks of all others in the batch.
 const RECORD_INTERVAL: Duration = Duration::from_millis(250);
 
+/// The wait before the relay tries again to write a result to the database.
 const RECORD_RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// The longest backoff after a failure of the broker, which bounds the delay after it has
-/// recovered.
+/// The longest backoff of an event after a failure of the broker. However long an outage has
+/// lasted, each event is due again within this time after the broker has recovered.
 const MAX_TRANSIENT_DELAY: Duration = Duration::from_secs(30);
 
-/// The outcome of one batch, in numbers of events.
+/// The result of one batch, in numbers of events.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BatchReport {
-    /// Candidates of the claim, eligible or not.
+    /// Events that the claim considered, including those that had to wait for an earlier event of
+    /// their aggregate.
     pub seen: usize,
-    /// Leased.
+    /// Events that the claim leased.
     pub claimed: usize,
-    /// Acknowledged by the stream, and marked.
+    /// Events that the stream acknowledged, and that are now marked as published.
     pub published: usize,
-    /// Not acknowledged; retried after a backoff.
+    /// Events whose publish failed, and that will be retried after a backoff.
     pub rescheduled: usize,
-    /// Not acknowledged; only an operator can requeue them.
+    /// Events that the relay has given up on. Only an operator can requeue them.
     pub failed: usize,
-    /// Not tried, or without a valid ack; any relay may claim them at once.
+    /// Events that were not tried, or whose ack could not be trusted. Any relay may claim them at
+    /// once.
     pub released: usize,
-    /// Taken over by another relay.
+    /// Events that another relay took over before this relay had recorded their result.
     pub lost: usize,
-    /// The broker responded that the stream is missing, full or unavailable.
+    /// True if the batch published nothing, and the broker reported a fault of its own, such as a
+    /// stream that is missing, full or unavailable. A timeout alone does not count as an outage.
     pub outage: bool,
 }
 
@@ -59,22 +77,12 @@ pub(super) struct Batch<'a> {
 }
 
 impl Batch<'_> {
-    /// Publishes the batch, and renews its lease meanwhile.
+    /// Publishes the events and records the results. The lease is renewed meanwhile, so a batch may
+    /// take longer than one lease period.
     pub async fn run(self, shutdown: &CancellationToken) -> sqlx::Result<BatchReport> {
-        let ids = column(&self.claim.events, |claimed| claimed.event.id);
-        let renew = async || {
-            Ok(store::renew(
-                &self.outbox.db,
-                self.claim.lease_id,
-                self.config.lease,
-                &ids,
-            )
-            .await?
-                > 0)
-        };
         let mut report = tokio::select! {
             report = self.publish(shutdown) => report?,
-            never = self.lease.keep_alive(self.config.publish_timeout, renew) => match never {},
+            never = self.keep_lease() => match never {},
         };
         report.lost = report.claimed
             - report.published
@@ -83,16 +91,46 @@ impl Batch<'_> {
             - report.released;
         if report.lost > 0 {
             metrics::counter!(metric::LOST_LEASES).increment(report.lost as u64);
-            tracing::warn!(events = report.lost, lease_id = %self.claim.lease_id, "the relay lost its lease; another one publishes the events");
+            tracing::warn!(events = report.lost, lease_id = %self.claim.lease_id, "the relay lost its lease; another relay publishes the events");
         }
         metrics::histogram!(metric::BATCH_SECONDS).record(self.lease.started_at.elapsed());
         Ok(report)
     }
 
-    /// Publishes the aggregates concurrently.
+    /// Renews the lease for as long as the batch runs.
+    ///
+    /// A publish may start only while the lease has at least `publish_timeout` left, so the renewal
+    /// is sent halfway to that point. With a lease of 8 s and a timeout of 5 s, a publish may start
+    /// during the first 3 s, and the lease is renewed after 1.5 s.
+    async fn keep_lease(&self) -> Infallible {
+        let ids = column(&self.claim.events, |claimed| claimed.event.id);
+        let duration = self.lease.duration;
+        let publish_timeout = self.config.publish_timeout;
+        let renew_below = publish_timeout + duration.saturating_sub(publish_timeout) / 2;
+        loop {
+            let until_due = self.lease.remaining().saturating_sub(renew_below);
+            // The minimum wait keeps this loop from spinning while renewals fail.
+            sleep(until_due.max(duration / 20)).await;
+            let sent_at = Instant::now();
+            let renew = store::renew(&self.outbox.db, self.claim.lease_id, duration, &ids);
+            match with_db_timeout(renew).await {
+                // Another relay has taken the events over, so there is nothing to renew. `publish`
+                // starts no further event once the lease has too little time left.
+                Ok(0) => return std::future::pending().await,
+                Ok(_) => self.lease.renewed(sent_at),
+                Err(error) => tracing::debug!(
+                    error = error_chain(&error),
+                    "the relay could not renew its lease, and tries again"
+                ),
+            }
+        }
+    }
+
+    /// Publishes the aggregates concurrently, and records the results as the aggregates finish.
     async fn publish(&self, shutdown: &CancellationToken) -> sqlx::Result<BatchReport> {
         let Claim { events, stats, .. } = &self.claim;
-        // A publish must end within the lease, or another relay would repeat it.
+        // Start a publish only if it will end within the lease, even when it times out. Otherwise
+        // another relay could claim the event and publish it a second time.
         let may_begin =
             &|| !shutdown.is_cancelled() && self.lease.remaining() >= self.config.publish_timeout;
         let aggregates = events
@@ -113,23 +151,27 @@ impl Batch<'_> {
                 .take_until(sleep(RECORD_INTERVAL))
                 .collect()
                 .await;
-            self.record_outcomes(finished, &mut report).await?;
+            self.record_results(finished, &mut report).await?;
         }
+        // A broker that has taken any event of the batch is not down.
         report.outage &= report.published == 0;
         Ok(report)
     }
 
-    async fn record_outcomes(
+    /// Marks the acknowledged events of the `finished` aggregates, records their failures, and
+    /// releases all their other events.
+    async fn record_results(
         &self,
-        finished: Vec<Progress<'_>>,
+        finished: Vec<AggregateAcks<'_>>,
         report: &mut BatchReport,
     ) -> sqlx::Result<()> {
         let Outbox { db, health, .. } = self.outbox;
         let lease_id = self.claim.lease_id;
         let mut acked = Vec::new();
         let mut failures = Vec::new();
+        // An event leaves this map when it is marked or has a failure. The rest is released.
         let mut unrecorded: HashMap<Uuid, &ClaimedEvent> = HashMap::new();
-        for Progress {
+        for AggregateAcks {
             events,
             acks,
             failure,
@@ -151,7 +193,7 @@ impl Batch<'_> {
             crash_point!("relay.after_ack");
             let marked = self
                 .retry_while_leased(|| {
-                    store::mark_published(db, lease_id, self.claim.stats.epoch, &acked)
+                    store::mark_published(db, lease_id, self.claim.stats.stream_epoch, &acked)
                 })
                 .await?;
             crash_point!("relay.after_mark");
@@ -184,7 +226,11 @@ impl Batch<'_> {
         Ok(())
     }
 
-    /// Retries for one lease period, because an event without its mark is published again.
+    /// Runs `write`, and repeats it after an error for as long as the lease had left at the first
+    /// try.
+    ///
+    /// The retries are worthwhile because an event that is published but not marked will be
+    /// published again, as a duplicate.
     async fn retry_while_leased<T, F: Future<Output = sqlx::Result<T>>>(
         &self,
         write: impl Fn() -> F,
@@ -200,8 +246,14 @@ impl Batch<'_> {
         }
     }
 
-    /// The failure policy: every failure backs off, and it counts as an attempt unless the broker
-    /// is at fault.
+    /// Decides what happens to an event whose publish has failed.
+    ///
+    /// - If the broker is at fault, the event backs off, and the failure does not count as an
+    ///   attempt. Otherwise a long outage would use up the attempts of every pending event.
+    /// - If the message can never be published, for example because it is too large, the event is
+    ///   failed at once.
+    /// - An unrecognised error counts as an attempt. The event backs off, and is failed after
+    ///   `max_attempts` attempts.
     fn classify_failure(&self, claimed: &ClaimedEvent, failure: &PublishFailure) -> Failure {
         let ClaimedEvent {
             event,

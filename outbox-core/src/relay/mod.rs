@@ -1,38 +1,48 @@
-//! The relay: publishes committed events, in the order of each aggregate.
+//! The relay carries committed events from the outbox to the broker, and keeps the events of each
+//! aggregate in order.
 //!
-//! It repeats three steps, and holds no transaction between them:
+//! When the application commits, its event is only a row in PostgreSQL. To get that row to the
+//! broker, the relay repeats three steps:
 //!
-//! 1. **Claim** a batch of events under a lease. The SQL function `outbox_claim` has the order
-//!    rule.
-//! 2. **Publish** them. Within an aggregate, an event goes out behind the one before it.
-//! 3. **Mark** those that the broker has acknowledged.
+//! 1. **Claim** a batch of events. The claim takes a *lease* on the events: for a few seconds, no
+//!    other relay may claim them. The SQL function `outbox_claim` decides which events may be
+//!    claimed without breaking the order.
+//! 2. **Publish** the events. Different aggregates are published concurrently, but event 2 of order
+//!    42 always reaches the stream behind event 1 of order 42.
+//! 3. **Mark** an event as published once the broker has confirmed that the event is stored. That
+//!    confirmation is called the *ack*.
 //!
-//! If the relay dies between two steps, the lease expires, and another relay claims the events. It
-//! cannot know whether they were published, so it publishes them, perhaps again. That is why
-//! delivery is at least once, and why consumers need an inbox.
+//! No transaction stays open between the steps, so a slow broker holds no lock in the database.
+//!
+//! If the relay dies between two steps, the lease expires, and another relay claims the events. The
+//! second relay cannot know whether the first relay has published them, so it publishes them,
+//! perhaps for the second time. That is why delivery is at least once, and why consumers need an
+//! inbox.
+//!
+//! This file has the claim loop, which hands each claim to a task of its own:
 //!
 //! ```text
 //! Transaction::commit --Wakeup--+       +--spawn--> batch task: publish, mark --+
 //!                               v       |           (up to four at once,        |
 //! poll timer -------------> claim loop -+            each renews its lease)     |
 //!                             ^   ^                                             |
-//! reconciler --StreamFence----+   +------------- JoinSet: BatchReport ----------+
+//! reconciler --StreamGate-----+   +------------- JoinSet: BatchReport ----------+
 //! ```
 //!
-//! Read `batch` and `publish` next. You can skip `schedule`, `atomic` and `wakeup`, which only add
-//! speed, and `fence`, which is for a broker that loses data.
+//! Read `batch` and `publish` next. On a first reading you can skip `schedule`, `atomic` and
+//! `notify`, which only add speed, and `gate`, which matters only when the broker loses data.
 
 mod atomic;
 mod batch;
-pub(crate) mod fence;
-mod lease;
+pub(crate) mod gate;
+pub(crate) mod notify;
+pub(crate) mod outbox_row;
 pub(crate) mod publish;
 mod schedule;
 pub(crate) mod store;
-pub(crate) mod stored;
-pub(crate) mod wakeup;
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -41,41 +51,44 @@ use tokio_util::sync::CancellationToken;
 
 use self::batch::Batch;
 pub use self::batch::BatchReport;
-use self::fence::StreamFence;
-use self::lease::Lease;
+use self::gate::StreamGate;
+pub use self::notify::receive_wakeups;
 use self::publish::Publisher;
 use self::schedule::PollSchedule;
 use self::store::Claim;
-pub use self::wakeup::{Wakeup, receive_wakeups};
 use crate::config::{ConfigError, RelayConfig};
 use crate::crash_point;
+use crate::db::lease::Lease;
 use crate::db::with_db_timeout;
 use crate::nats::stream::OutboxStream;
 use crate::outbox::Outbox;
 use crate::telemetry::metric;
 use crate::util::sync::resume_panic;
 
-/// While some batches wait for the broker, the relay claims and marks others.
+/// Maximum number of batches that run at once. With several batches in flight, the relay can claim
+/// and mark some events while others wait for the broker.
 const MAX_IN_FLIGHT: usize = 4;
 
 type Batches = JoinSet<sqlx::Result<BatchReport>>;
 
-/// Publishes one service's outbox. Any number of relays may share an outbox.
+/// Publishes the events of one service's outbox. Any number of relays may share an outbox.
 ///
-/// [`Runtime`](crate::Runtime) runs it together with retention and recovery, and creates its
-/// stream.
+/// [`Runtime`](crate::Runtime) creates the stream, and runs a relay together with retention and
+/// recovery.
 #[derive(Debug, Clone)]
 pub struct Relay {
     pub(crate) outbox: Outbox,
     pub(crate) config: RelayConfig,
     pub(crate) publisher: Arc<Publisher>,
     pub(crate) schedule: Arc<PollSchedule>,
-    /// Shows an operator which process holds a lease.
+    /// The name of this relay: host, process id and a random suffix. A claim stores the name in
+    /// `locked_by`, so that an operator can see which process holds a lease.
     worker: String,
 }
 
 impl Relay {
-    /// A relay from `outbox` to `stream`. All relays of an outbox must have the same stream.
+    /// Creates a relay that publishes the events of `outbox` to `stream`. Give all relays of an
+    /// outbox the same stream. Fails if `config` is invalid.
     pub fn new(
         outbox: Outbox,
         stream: OutboxStream,
@@ -83,11 +96,11 @@ impl Relay {
     ) -> Result<Self, ConfigError> {
         config.check()?;
         let host = std::env::var("HOSTNAME").unwrap_or_else(|_| "localhost".to_owned());
-        let fence = StreamFence::new(stream.broker().clone());
+        let gate = StreamGate::new(stream.broker().clone());
         Ok(Self {
             publisher: Arc::new(Publisher {
                 stream,
-                fence,
+                gate,
                 timeout: config.publish_timeout,
                 trace_link: outbox.trace_link,
             }),
@@ -98,13 +111,15 @@ impl Relay {
         })
     }
 
-    /// The outbox that it publishes.
+    /// The outbox whose events this relay publishes.
     pub fn outbox(&self) -> &Outbox {
         &self.outbox
     }
 
-    /// Claims, publishes and marks one batch. After an error, the events are claimed again when
-    /// their lease expires.
+    /// Claims, publishes and marks one batch, and reports what became of the events.
+    ///
+    /// Only a failure of the database is an error; failed publishes are counted in the report.
+    /// After an error, the unmarked events are claimed again when their lease expires.
     pub async fn run_once(&self) -> sqlx::Result<BatchReport> {
         let (claim, lease) = self.claim(true).await?;
         self.batch(claim, lease)
@@ -112,10 +127,13 @@ impl Relay {
             .await
     }
 
-    /// Publishes until `shutdown`, and retries after every failure. Then it finishes the publishes
-    /// in flight and releases the other events.
+    /// Publishes events until `shutdown` is cancelled, and retries after every failure.
+    ///
+    /// At shutdown the relay finishes the publishes that are in flight, and releases the events
+    /// that it has not tried yet, so that another relay need not wait for their lease to expire.
     pub async fn run(self, shutdown: CancellationToken) {
-        // An alert on a counter needs its 0 before the first event.
+        // Export each counter as 0 now. An alert looks for an increase, and would miss the first
+        // one if the counter began at 1.
         for name in [
             metric::BROKER_DUPLICATES,
             metric::EXPIRED_LEASES,
@@ -123,14 +141,15 @@ impl Relay {
         ] {
             metrics::counter!(name).increment(0);
         }
-        // Only one batch at a time has retries, so that events which time out again and again
-        // cannot occupy the relay.
+        // Only the batch that holds this permit may contain events that have failed before.
+        // Otherwise, events that time out again and again could fill every batch in flight, and new
+        // events would wait behind them.
         let retry_slot = Arc::new(Semaphore::new(1));
         let mut batches = JoinSet::new();
         let mut failures = 0;
         loop {
-            let fence_is_open = self.publisher.fence.wait_until_open();
-            if shutdown.run_until_cancelled(fence_is_open).await.is_none() {
+            let gate_is_open = self.publisher.gate.wait_until_open();
+            if shutdown.run_until_cancelled(gate_is_open).await.is_none() {
                 break;
             }
             let started = self.start_batch(&mut batches, &retry_slot, &shutdown).await;
@@ -140,8 +159,9 @@ impl Relay {
             for result in finished_batches(&mut batches).await {
                 match result {
                     Ok(report) if report.outage => {
-                        // The broker may come back without the stream, or without its end.
-                        self.publisher.fence.request_verification();
+                        // The broker may come back without the stream, or without the newest
+                        // messages, so the reconciler must check the stream before we go on.
+                        self.publisher.gate.request_verification();
                         must_pause = true;
                     }
                     Ok(_) => failures = 0,
@@ -174,6 +194,7 @@ impl Relay {
             return Ok(());
         }
         let has_retries = claim.events.iter().any(|event| event.retries > 0);
+        // A batch without retries gives the permit back at once, for the next claim.
         let retry_permit = retry_permit.filter(|_| has_retries);
         let relay = self.clone();
         let shutdown = shutdown.clone();
@@ -186,12 +207,16 @@ impl Relay {
         Ok(())
     }
 
+    /// Leases the next events. The returned `Lease` tells this process how much of the lease is
+    /// left.
     async fn claim(&self, include_retries: bool) -> sqlx::Result<(Claim, Lease)> {
         let db = &self.outbox.db;
-        let lease = Lease::starting_now(self.config.lease);
+        let lease = Lease::starting_at(Instant::now(), self.config.lease);
         let filter = self.schedule.filter(include_retries);
         let claim =
             with_db_timeout(store::claim(db, &self.worker, self.config.lease, &filter)).await?;
+        // These events are leased, but their payloads did not fit into memory. Release them, or
+        // they would wait until the lease expires.
         if !claim.overflow.is_empty() {
             with_db_timeout(store::release(db, claim.lease_id, &claim.overflow)).await?;
         }
@@ -216,7 +241,10 @@ impl Relay {
     }
 }
 
-/// The results of the batches that have ended. It waits only if there is no room for another batch.
+/// Returns the results of the batches that have ended.
+///
+/// If `MAX_IN_FLIGHT` batches are running, this function waits until one of them ends. That wait
+/// keeps the relay from claiming faster than it can publish.
 async fn finished_batches(batches: &mut Batches) -> Vec<sqlx::Result<BatchReport>> {
     let mut finished = Vec::new();
     if batches.len() >= MAX_IN_FLIGHT {

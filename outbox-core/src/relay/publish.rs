@@ -1,4 +1,12 @@
-//! Publishes the events of an aggregate in order, and measures and traces each attempt.
+//! The relay's second step: sends claimed events to the broker, in the order of each aggregate.
+//!
+//! The relay sends event 2 of order 42 only after the broker has acknowledged event 1. If both were
+//! sent at once, the broker could refuse event 1 and store event 2, and the retry of event 1 would
+//! arrive out of order. An atomic batch needs no such wait, because the broker stores all of its
+//! messages or none. Different aggregates have no order among them, so they are published
+//! concurrently.
+//!
+//! Each attempt is also measured and traced here.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -8,51 +16,62 @@ use tokio::time::timeout;
 use tracing::{Instrument, Span};
 
 use super::atomic;
-use super::fence::StreamFence;
+use super::gate::StreamGate;
 use super::store::ClaimedEvent;
 use crate::db::column;
 use crate::nats::stream::{Ack, FailureKind, OutboxStream, PublishFailure};
 use crate::telemetry::metric;
 use crate::telemetry::trace::{TRACE, TraceLink};
 
-/// Health component.
+/// The name under which failures to publish appear in the service's health.
 pub(crate) const PUBLISHING: &str = "publishing";
 
-/// The publish progress of one aggregate.
+/// How far the relay has come with the events of one aggregate.
 #[derive(Debug)]
-pub(crate) struct Progress<'a> {
+pub(crate) struct AggregateAcks<'a> {
+    /// The aggregate's claimed events, in sequence order.
     pub events: &'a [ClaimedEvent],
-    /// One for each event that the stream has, from the first on.
+    /// The acks so far: `acks[0]` belongs to `events[0]`, and so on. The next event to publish is
+    /// therefore `events[acks.len()]`.
     pub acks: Vec<Ack>,
-    /// Why the next one has none.
+    /// Why the publish of the next event failed. `None` if all events have an ack, or if the relay
+    /// stopped without a failure, for example at shutdown.
     pub failure: Option<PublishFailure>,
 }
 
+/// Sends events to the stream. All batches of a relay share one publisher.
 #[derive(Debug)]
 pub(crate) struct Publisher {
     pub stream: OutboxStream,
-    pub fence: StreamFence,
+    pub gate: StreamGate,
+    /// How long a publish waits for its ack.
     pub timeout: Duration,
     pub trace_link: TraceLink,
 }
 
 impl Publisher {
-    /// Publishes the events of each aggregate in order, and the aggregates concurrently, while
-    /// `may_begin` allows it. `high_watermark` is the highest stream sequence of a published event,
-    /// from before the first publish.
+    /// Publishes the events of each aggregate in order, and the aggregates concurrently. Returns
+    /// one future for each aggregate, which the caller must poll.
+    ///
+    /// If there are enough events, they are first sent as one atomic batch. Each event that has no
+    /// ack after that is published singly. No publish starts once `may_begin` returns false.
+    ///
+    /// `high_watermark` is the highest stream sequence of a published event, read before the first
+    /// publish. The gate compares each ack with that number to notice a stream that has lost
+    /// messages.
     pub async fn publish_all<'a>(
         &self,
         aggregates: Vec<&'a [ClaimedEvent]>,
         high_watermark: i64,
         may_begin: impl Fn() -> bool + Copy,
-    ) -> FuturesUnordered<impl Future<Output = Progress<'a>>> {
+    ) -> FuturesUnordered<impl Future<Output = AggregateAcks<'a>>> {
         let mut batch_acks = HashMap::new();
         if let Some(events) = atomic::select(&self.stream, &aggregates)
             && may_begin()
         {
             let _spans = column(&events, |claimed| self.span(claimed));
             batch_acks = atomic::publish(&self.stream, &events).await;
-            batch_acks.retain(|_, ack| self.fence.validate_ack(ack, high_watermark));
+            batch_acks.retain(|_, ack| self.gate.accepts_ack(ack, high_watermark));
         }
         let publish_rest = |events: &'a [ClaimedEvent]| {
             let acks = events
@@ -60,7 +79,7 @@ impl Publisher {
                 .map_while(|claimed| batch_acks.remove(&claimed.event.id))
                 .collect();
             self.publish_in_order(
-                Progress {
+                AggregateAcks {
                     events,
                     acks,
                     failure: None,
@@ -72,21 +91,26 @@ impl Publisher {
         aggregates.into_iter().map(publish_rest).collect()
     }
 
-    /// Publishes each event that has no ack yet, after the ack of the one before it.
+    /// Publishes each event that has no ack yet, and waits for the event's ack before it sends the
+    /// next event.
+    ///
+    /// The first failure ends the loop, because the later events must not overtake the failed
+    /// event. An ack that the gate does not accept ends the loop too. That event has not failed, so
+    /// it is released for a later claim.
     async fn publish_in_order<'a>(
         &self,
-        mut progress: Progress<'a>,
+        mut progress: AggregateAcks<'a>,
         high_watermark: i64,
         may_begin: impl Fn() -> bool,
-    ) -> Progress<'a> {
+    ) -> AggregateAcks<'a> {
         while let Some(claimed) = progress.events.get(progress.acks.len())
             && may_begin()
         {
             match self.publish(claimed).await {
-                Ok(ack) if self.fence.validate_ack(&ack, high_watermark) => progress.acks.push(ack),
+                Ok(ack) if self.gate.accepts_ack(&ack, high_watermark) => progress.acks.push(ack),
                 Ok(_) => break,
                 Err(failure) => {
-                    return Progress {
+                    return AggregateAcks {
                         failure: Some(failure),
                         ..progress
                     };
@@ -121,6 +145,7 @@ impl Publisher {
         result
     }
 
+    /// Creates the span of one publish, connected to the trace in which the event was appended.
     fn span(&self, claimed: &ClaimedEvent) -> Span {
         let event = &claimed.event;
         let span = tracing::trace_span!(

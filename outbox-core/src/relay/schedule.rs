@@ -1,17 +1,23 @@
-//! When the relay claims next, and where its scan starts. None of this affects the guarantees.
+//! Decides when the relay claims next, and where in the outbox that claim starts to read. This
+//! module affects only speed, and none of the guarantees.
 //!
-//! **When.** At once after a full claim, after a short linger under load, and otherwise after a
-//! wake-up or an interval that doubles while nothing comes.
+//! **When.** After a full claim the relay claims again at once, because more events are probably
+//! waiting. Under load the relay *lingers*: it waits a moment, so that more events gather.
+//! Otherwise the relay waits until a commit wakes it or the poll interval ends. That interval
+//! doubles after each claim that leases nothing.
 //!
-//! **Where.** A claim reads the oldest unpublished events. Without a scan cursor:
+//! **Where.** A claim reads the oldest unpublished events, from a `created_at` that we call the
+//! *scan cursor*. Without the cursor:
 //!
 //! 1. One aggregate has 10,000 events, and its first 500 are in flight.
-//! 2. Each further claim reads the next 500 of them, and may take none.
-//! 3. The events of all other aggregates are younger, and wait.
+//! 2. Each further claim reads the next 500 events of that aggregate, and may take none of them,
+//!    because they are *blocked*: they must wait for the first 500.
+//! 3. The events of all other aggregates are younger, so no claim reaches them.
 //!
-//! So the cursor steps past a claim that is nearly all blocked. When a batch finishes, one claim
-//! goes back to the start, so that the long aggregate goes on too. Every second the cursor is
-//! reset, which finds whatever it has passed by mistake.
+//! So when nearly all candidates of a full claim are blocked, the cursor steps past them. When a
+//! batch finishes, one claim *rescans* from the start, so that the long aggregate makes progress
+//! too. The cursor is also reset every second, so the relay finds any event that the cursor has
+//! passed by mistake.
 
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -20,50 +26,63 @@ use tokio::time::{sleep, timeout};
 
 use super::store::{Claim, ClaimFilter};
 use crate::config::RelayConfig;
-use crate::relay::wakeup::Wakeup;
 use crate::util::sync::lock;
+use crate::util::wakeup::Wakeup;
 
-/// After a claim of `LINGER_THRESHOLD` events the relay ignores wake-ups for this time. Fuller
-/// batches cost less for each event, and share one sync of the broker.
+/// After a claim of at least `LINGER_THRESHOLD` events, the relay ignores wake-ups for this time,
+/// so that the next batch is fuller. A fuller batch costs less for each event, and its events share
+/// one disk sync of the broker.
 const LINGER: Duration = Duration::from_millis(25);
 const LINGER_THRESHOLD: usize = 8;
 
-/// The scan cursor is reset at this interval, to pick up retries and late commits.
+/// The scan cursor is reset at this interval, because events can become due behind the cursor: a
+/// retry whose backoff has ended, or an event whose transaction committed late.
 const CURSOR_RESET_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(crate) struct PollSchedule {
     state: Mutex<State>,
+    /// Signals that a transaction has committed an event.
     committed: Wakeup,
-    /// Ends the wait in place of `committed` while CDC runs.
+    /// Ends the wait in place of `committed` while change data capture (CDC) runs. CDC publishes
+    /// new events from the WAL, and uses this wake-up when it needs the polling relay.
     forced: Wakeup,
     batch_finished: Wakeup,
 }
 
 #[derive(Debug)]
 struct State {
+    /// The `created_at` from which the next claim reads; `None` to read from the start.
     cursor: Option<String>,
     cursor_reset_at: Instant,
-    /// The highest stream sequence of a published event, at the last claim.
+    /// The highest stream sequence of a published event, as the last claim saw it. If the next
+    /// claim sees a higher sequence, some relay has published meanwhile.
     high_watermark: Option<i64>,
-    /// Below the batch size after a claim of large events.
+    /// Maximum number of candidates of the next claim. After a claim whose payloads did not fit
+    /// into memory, the limit drops to the number that did fit, and then doubles back to the batch
+    /// size.
     limit: usize,
     idle_interval: Duration,
     next: Wait,
-    /// The last claim left events that may wait for a batch in flight.
+    /// The last claim left blocked events behind. They may be waiting for a batch in flight, so the
+    /// end of a batch is a reason to claim again.
     has_blocked: bool,
     /// The cursor has stepped past blocked events.
     has_skipped: bool,
-    /// A batch has finished since, so one claim rescans them.
+    /// A batch has finished and may have unblocked the skipped events, so one claim must rescan
+    /// from the start.
     must_rescan: bool,
-    /// The current claim is that rescan.
+    /// The current claim is a rescan, which ignores the cursor and does not move it.
     is_rescanning: bool,
-    /// While this is not zero, CDC takes younger events, and a commit is no reason to poll.
+    /// Events that are younger than this are left to CDC. While the age is not zero, a commit is no
+    /// reason to poll, because CDC publishes the new event.
     min_age: Duration,
-    /// CDC has left an event to polling, so the next claim ignores `min_age`.
+    /// The next claim ignores `min_age`, because CDC has left an event to polling, or because a
+    /// backlog is being drained.
     is_forced: bool,
 }
 
+/// How the relay waits before its next claim.
 #[derive(Debug, Clone, Copy)]
 enum Wait {
     None,
@@ -95,6 +114,7 @@ impl PollSchedule {
         }
     }
 
+    /// Returns which events the next claim may take. Pass the result of that claim to `advance`.
     pub fn filter(&self, include_retries: bool) -> ClaimFilter {
         let mut state = lock(&self.state);
         if state.cursor_reset_at.elapsed() > CURSOR_RESET_INTERVAL {
@@ -102,7 +122,8 @@ impl PollSchedule {
             state.has_skipped = false;
             state.cursor_reset_at = Instant::now();
         }
-        // Never twice in a row, so that the cursor still reaches the aggregates behind a long one.
+        // Never rescan twice in a row, or the claims would stay with a long aggregate and never
+        // reach the aggregates behind it.
         if state.is_rescanning {
             state.is_rescanning = false;
         } else {
@@ -128,6 +149,7 @@ impl PollSchedule {
         }
     }
 
+    /// Sets the cursor, the limit and the wait for the next claim, from what `claim` has found.
     pub fn advance(&self, claim: &Claim, config: &RelayConfig) {
         let mut state = lock(&self.state);
         let claimed = claim.events.len();
@@ -136,7 +158,8 @@ impl PollSchedule {
         } else {
             claimed
         };
-        // A backlog is drained to its end. Its young events may be from before CDC started.
+        // Drain a backlog to its end. Even its young events may have committed before CDC started,
+        // and then CDC will never see them.
         state.is_forced |= claim.is_full;
         if state.is_rescanning {
             state.next = Wait::None;
@@ -147,15 +170,16 @@ impl PollSchedule {
             || previous_watermark.is_some_and(|seen| seen < claim.stats.high_watermark);
         if claim.is_full && (claimed + claim.overflow.len()) * 10 <= claim.stats.candidates as usize
         {
-            // Nearly all of the oldest events are blocked: step past them.
+            // At least nine in ten of the oldest events are blocked, so step past them.
             state.cursor.clone_from(&claim.stats.after_newest);
             state.has_skipped = true;
             state.cursor_reset_at = Instant::now();
         } else if has_traffic && !state.has_skipped {
-            // The index keeps the entries of published events until a vacuum, which an open
-            // snapshot prevents. A scan from the start is then slow, and loses each new event to a
-            // relay that has a cursor. So the traffic of other relays moves the cursor too, or this
-            // one would stay slow for ever.
+            // Move the cursor up to the oldest candidate, to skip dead index entries. The index
+            // keeps the entries of published events until a vacuum removes them, and an open
+            // snapshot prevents that. A scan from the start is then so slow that a relay with a
+            // cursor claims each new event first. That is why the traffic of other relays counts
+            // here too: a slow relay sees no candidate of its own, and would stay slow for ever.
             state.cursor.clone_from(&claim.stats.before_oldest);
         }
         state.idle_interval = if claimed > 0 {
@@ -171,13 +195,15 @@ impl PollSchedule {
         };
     }
 
-    /// A finished batch may unblock later events of its aggregates.
+    /// Notes that a batch has finished, which may have unblocked later events of the batch's
+    /// aggregates.
     pub fn finish_batch(&self) {
         lock(&self.state).must_rescan = true;
         self.batch_finished.notify();
     }
 
-    /// Leaves events to CDC until they are `min_age` old. Zero gives all of them back to polling.
+    /// Leaves each event to CDC until the event is `min_age` old. With zero, polling takes all
+    /// events again.
     #[cfg(feature = "cdc")]
     pub fn leave_to_cdc(&self, min_age: Duration) {
         lock(&self.state).min_age = min_age;
@@ -186,7 +212,8 @@ impl PollSchedule {
         }
     }
 
-    /// Claims at once, and also the events that are left to CDC.
+    /// Makes the relay claim at once. That claim also takes the young events that are otherwise
+    /// left to CDC.
     #[cfg(feature = "cdc")]
     pub fn force_claim(&self) {
         lock(&self.state).is_forced = true;

@@ -10,7 +10,7 @@ use sqlx::{FromRow, PgPool};
 use strum::VariantNames;
 
 use crate::consumer::Subscription;
-use crate::consumer::parking::Reason;
+use crate::consumer::parked_store::ParkedReason;
 use crate::db::with_db_timeout;
 use crate::nats::broker::{Broker, BrokerError};
 use crate::outbox::states::with_states;
@@ -117,7 +117,7 @@ impl Gauges {
     async fn count_inbox(&self) -> sqlx::Result<()> {
         let counts: Vec<(String, i64)> = sqlx::query_as(COUNT_INBOX)
             .bind(&self.inboxes)
-            .bind(Reason::VARIANTS)
+            .bind(ParkedReason::VARIANTS)
             .fetch_all(&self.db)
             .await?;
         for (what, count) in counts {

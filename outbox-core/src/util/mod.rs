@@ -3,3 +3,4 @@
 pub(crate) mod bulkhead;
 pub(crate) mod crash;
 pub(crate) mod sync;
+pub(crate) mod wakeup;

@@ -3,7 +3,7 @@
 use base64::prelude::{BASE64_STANDARD, Engine};
 use outbox_core::Envelope;
 use outbox_core::admin::{
-    self, InboxEvent, InboxFilter, InboxMessage, Operator, OperatorError, Queue, Resolution,
+    self, InboxEvent, InboxFilter, InboxMessage, InboxTable, Operator, OperatorError, Resolution,
     Selection,
 };
 use serde_json::json;
@@ -15,11 +15,11 @@ use crate::output::{Output, Row, optional};
 
 #[derive(clap::Subcommand)]
 pub enum InboxCommand {
-    /// List events by subscription, aggregate and sequence.
+    /// List events, sorted by subscription, aggregate and sequence.
     List {
         #[command(flatten)]
         filter: FilterArgs,
-        /// Maximum number of events.
+        /// Maximum number of events to list.
         #[arg(long, value_parser = 1..)]
         limit: Option<i64>,
         /// Show every field.
@@ -34,7 +34,7 @@ pub enum InboxCommand {
     },
     /// Retry events now, and reset their attempts.
     Retry(ResolveArgs),
-    /// Discard events; their aggregates continue without them.
+    /// Discard events, so that their aggregates continue without them.
     Discard(ResolveArgs),
 }
 
@@ -42,10 +42,10 @@ pub enum InboxCommand {
 pub struct FilterArgs {
     #[command(flatten)]
     selector: Selector,
-    /// Events of this subscription.
+    /// Select the events of this subscription.
     #[arg(long, alias = "consumer", value_name = "NAME")]
     subscription: Option<String>,
-    /// Events whose reason or last error contains this text.
+    /// Select events whose reason or last error contains this text.
     #[arg(long, value_name = "TEXT", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     error: Option<String>,
 }
@@ -55,7 +55,7 @@ pub struct FilterArgs {
 pub struct ResolveArgs {
     #[command(flatten)]
     filter: FilterArgs,
-    /// All events.
+    /// Select all events.
     #[arg(long, conflicts_with_all = Selector::ARGS)]
     all: bool,
     #[command(flatten)]
@@ -78,36 +78,47 @@ impl FilterArgs {
 }
 
 impl InboxCommand {
-    pub async fn run(self, operator: &Operator, queue: Queue) -> Result<Output, OperatorError> {
+    pub async fn run(
+        self,
+        operator: &Operator,
+        inbox_table: InboxTable,
+    ) -> Result<Output, OperatorError> {
         match self {
             Self::List {
                 filter,
                 limit,
                 wide,
             } => {
-                let events =
-                    admin::inbox_events(operator, queue, &filter.resolve(operator, limit).await?)
-                        .await?;
+                let events = admin::inbox_events(
+                    operator,
+                    inbox_table,
+                    &filter.resolve(operator, limit).await?,
+                )
+                .await?;
                 let mut output = Output::new(&events);
                 table(&mut output, &events, wide);
                 if events.is_empty() {
-                    output.line(format!("no {}s", noun(queue)));
+                    output.line(format!("no {}s", noun(inbox_table)));
                 }
                 Ok(output)
             }
-            Self::Show { id } => show(operator, queue, id).await,
-            Self::Retry(args) => resolve(operator, queue, Resolution::Retry, args).await,
-            Self::Discard(args) => resolve(operator, queue, Resolution::Discard, args).await,
+            Self::Show { id } => show(operator, inbox_table, id).await,
+            Self::Retry(args) => resolve(operator, inbox_table, Resolution::Retry, args).await,
+            Self::Discard(args) => resolve(operator, inbox_table, Resolution::Discard, args).await,
         }
     }
 }
 
-async fn show(operator: &Operator, queue: Queue, id: Uuid) -> Result<Output, OperatorError> {
+async fn show(
+    operator: &Operator,
+    inbox_table: InboxTable,
+    id: Uuid,
+) -> Result<Output, OperatorError> {
     let filter = InboxFilter {
         selection: Selection::of(vec![id]),
         ..InboxFilter::default()
     };
-    let messages = admin::inbox_messages(operator, queue, &filter).await?;
+    let messages = admin::inbox_messages(operator, inbox_table, &filter).await?;
     let json = messages.iter().map(|InboxMessage { event, message }| match str::from_utf8(&message.payload) {
         Ok(text) => (event, json!({"headers": message.headers, "payload": text})),
         Err(_) => {
@@ -116,12 +127,12 @@ async fn show(operator: &Operator, queue: Queue, id: Uuid) -> Result<Output, Ope
     });
     let mut output = Output::new(&Vec::from_iter(json));
     if messages.is_empty() {
-        output.problem(format!("no {} has the id {id}", noun(queue)));
+        output.problem(format!("no {} has the id {id}", noun(inbox_table)));
     }
     for InboxMessage { event, message } in &messages {
         output.heading(format!(
             "{} of subscription {}",
-            noun(queue),
+            noun(inbox_table),
             event.consumer
         ));
         output.fields(event);
@@ -140,15 +151,21 @@ async fn show(operator: &Operator, queue: Queue, id: Uuid) -> Result<Output, Ope
 
 async fn resolve(
     operator: &Operator,
-    queue: Queue,
+    inbox_table: InboxTable,
     resolution: Resolution,
     args: ResolveArgs,
 ) -> Result<Output, OperatorError> {
     let filter = args.filter.resolve(operator, None).await?;
-    let result =
-        admin::resolve(operator, queue, resolution, &filter, args.confirm.dry_run()).await?;
+    let result = admin::resolve(
+        operator,
+        inbox_table,
+        resolution,
+        &filter,
+        args.confirm.dry_run(),
+    )
+    .await?;
     let mut output = Output::change(&result.command, args.confirm.dry_run(), &result);
-    let count = counted(result.resolved.len() as i64, noun(queue));
+    let count = counted(result.resolved.len() as i64, noun(inbox_table));
     match resolution {
         Resolution::Retry => output.summary("retry", "retrying", count),
         Resolution::Discard => output.summary("discard", "discarded", count),
@@ -175,7 +192,7 @@ async fn resolve(
         ));
     }
     for id in result.unknown {
-        output.problem(format!("no {} has the id {id}", noun(queue)));
+        output.problem(format!("no {} has the id {id}", noun(inbox_table)));
     }
     Ok(output)
 }
@@ -207,8 +224,8 @@ fn table(output: &mut Output, events: &[InboxEvent], wide: bool) {
     output.table(&["id", "attempts", "age", "subscription"], rows);
 }
 
-fn noun(queue: Queue) -> &'static str {
-    if queue == Queue::Parked {
+fn noun(inbox_table: InboxTable) -> &'static str {
+    if inbox_table == InboxTable::Parked {
         "parked event"
     } else {
         "dead letter"

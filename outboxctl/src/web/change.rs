@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use uuid::Uuid;
 
 use super::filter::Filter;
-use super::repair::{Outcome, Repair};
+use super::repair::{Repair, RepairReport};
 use super::{Ui, layout};
 
 const FORM_TIMEOUT: Duration = Duration::from_secs(10);
@@ -91,7 +91,7 @@ pub(super) async fn confirm(
                 "Nothing was changed: the data has changed since you saw it. Reload the page.";
             return confirmation(&ui, &change, Some(reason)).await;
         }
-        let outcome = change
+        let report = change
             .repair
             .run(
                 &operator,
@@ -101,7 +101,7 @@ pub(super) async fn confirm(
                 DryRun::No,
             )
             .await?;
-        Ok(done(&change, &outcome))
+        Ok(done(&change, &report))
     };
     respond(&ui, content.await)
 }
@@ -127,7 +127,7 @@ async fn confirmation(
     warning: Option<&str>,
 ) -> Result<Markup, OperatorError> {
     let operator = find_service(ui, &change.filter.service).await?;
-    let Outcome { count, summary } = change
+    let RepairReport { count, summary } = change
         .repair
         .run(
             &operator,
@@ -154,10 +154,10 @@ async fn confirmation(
     })
 }
 
-fn done(change: &Change, outcome: &Outcome) -> Markup {
+fn done(change: &Change, report: &RepairReport) -> Markup {
     html! {
         h1 { "Done" }
-        (outcome.summary)
+        (report.summary)
         p { a href="/actions" { "Audit log" } }
         @if change.filter.of.parse::<Uuid>().is_ok() { p { a href={ "/timeline?of=" (change.filter.of) } { "Timeline" } } }
     }

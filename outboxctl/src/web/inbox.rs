@@ -4,7 +4,7 @@ use axum::Router;
 use axum::extract::{Path, Query, State};
 use axum::routing::get;
 use maud::{Markup, html};
-use outbox_core::admin::{self, InboxEvent, InboxFilter, OperatorError, Queue};
+use outbox_core::admin::{self, InboxEvent, InboxFilter, InboxTable, OperatorError};
 use uuid::Uuid;
 
 use super::change::repair_button;
@@ -17,36 +17,38 @@ use super::{LiveRequest, Ui};
 
 const LIMIT: i64 = 100;
 
-pub(super) fn routes(queue: Queue) -> Router<Ui> {
+pub(super) fn routes(inbox_table: InboxTable) -> Router<Ui> {
     let list = move |State(ui), Query(filter): Query<Filter>, request: LiveRequest| {
-        request.live(ui, title(queue), move |ui| list(ui, queue, filter.clone()))
+        request.live(ui, title(inbox_table), move |ui| {
+            list(ui, inbox_table, filter.clone())
+        })
     };
     let show = move |State(ui), Path(id), request: LiveRequest| {
-        request.live(ui, title(queue), move |ui| show(ui, queue, id))
+        request.live(ui, title(inbox_table), move |ui| show(ui, inbox_table, id))
     };
     Router::new()
-        .route(&format!("/{queue}"), get(list))
-        .route(&format!("/{queue}/{{id}}"), get(show))
+        .route(&format!("/{inbox_table}"), get(list))
+        .route(&format!("/{inbox_table}/{{id}}"), get(show))
 }
 
-fn title(queue: Queue) -> &'static str {
-    if queue == Queue::Parked {
+fn title(inbox_table: InboxTable) -> &'static str {
+    if inbox_table == InboxTable::Parked {
         "Parked events"
     } else {
         "Dead letters"
     }
 }
 
-fn repairs(queue: Queue) -> [Repair; 2] {
-    match queue {
-        Queue::DeadLetters => [Repair::Retry, Repair::Discard],
-        Queue::Parked => [Repair::RetryParked, Repair::DiscardParked],
+fn repairs(inbox_table: InboxTable) -> [Repair; 2] {
+    match inbox_table {
+        InboxTable::DeadLetters => [Repair::Retry, Repair::Discard],
+        InboxTable::Parked => [Repair::RetryParked, Repair::DiscardParked],
     }
 }
 
-async fn list(ui: Ui, queue: Queue, filter: Filter) -> Result<Markup, OperatorError> {
+async fn list(ui: Ui, inbox_table: InboxTable, filter: Filter) -> Result<Markup, OperatorError> {
     let (reachable, errors) = ui.reachable().await;
-    let [retry, _] = repairs(queue);
+    let [retry, _] = repairs(inbox_table);
     let mut lists = Vec::new();
     for (operator, service) in reachable
         .iter()
@@ -55,7 +57,7 @@ async fn list(ui: Ui, queue: Queue, filter: Filter) -> Result<Markup, OperatorEr
         let events = async {
             admin::inbox_events(
                 operator,
-                queue,
+                inbox_table,
                 &InboxFilter {
                     limit: Some(LIMIT),
                     ..filter.resolve(operator).await?
@@ -69,7 +71,7 @@ async fn list(ui: Ui, queue: Queue, filter: Filter) -> Result<Markup, OperatorEr
         ));
     }
     Ok(html! {
-        h1 { (title(queue)) }
+        h1 { (title(inbox_table)) }
         (alerts(&errors))
         (filter.form(&reachable, &input("subscription", "Subscription", &filter.subscription, "any")))
         @for (service, events) in lists {
@@ -79,7 +81,7 @@ async fn list(ui: Ui, queue: Queue, filter: Filter) -> Result<Markup, OperatorEr
                 Ok(events) if events.is_empty() => p.quiet { "No event matches." },
                 Ok(events) => {
                     (repair_button(&ui, retry, &Filter { service: service.clone(), ..filter.clone() }))
-                    (event_table(queue, &events))
+                    (event_table(inbox_table, &events))
                     @if events.len() == LIMIT as usize { p.quiet { "These are the first " (LIMIT) "." } }
                 }
             }
@@ -87,11 +89,11 @@ async fn list(ui: Ui, queue: Queue, filter: Filter) -> Result<Markup, OperatorEr
     })
 }
 
-fn event_table(queue: Queue, events: &[InboxEvent]) -> Markup {
+fn event_table(inbox_table: InboxTable, events: &[InboxEvent]) -> Markup {
     let rows = events.iter().map(|event| {
         [
             id_link(
-                &format!("/{queue}/{}", event.id),
+                &format!("/{inbox_table}/{}", event.id),
                 &event.event_id.unwrap_or(event.id).to_string(),
             ),
             text(&event.consumer),
@@ -121,12 +123,12 @@ fn event_table(queue: Queue, events: &[InboxEvent]) -> Markup {
     )
 }
 
-async fn show(ui: Ui, queue: Queue, id: Uuid) -> Result<Markup, OperatorError> {
+async fn show(ui: Ui, inbox_table: InboxTable, id: Uuid) -> Result<Markup, OperatorError> {
     let (reachable, mut errors) = ui.reachable().await;
     let mut found = Vec::new();
     for (operator, service) in reachable {
         let filter = Filter::of(&service, id);
-        match admin::inbox_messages(operator, queue, &filter.resolve(operator).await?).await {
+        match admin::inbox_messages(operator, inbox_table, &filter.resolve(operator).await?).await {
             Ok(rows) => found.extend(rows.into_iter().map(|row| {
                 (
                     Filter {
@@ -140,12 +142,12 @@ async fn show(ui: Ui, queue: Queue, id: Uuid) -> Result<Markup, OperatorError> {
         }
     }
     Ok(html! {
-        h1 { (title(queue)) }
+        h1 { (title(inbox_table)) }
         (alerts(&errors))
-        @if found.is_empty() { p { "Not found. It may have been applied or discarded." } }
+        @if found.is_empty() { p { "Not found. The event may have been applied or discarded." } }
         @for (filter, row) in found {
             h2 { "Subscription " (text(&filter.subscription)) " of " (filter.service) }
-            @for repair in repairs(queue) { (repair_button(&ui, repair, &filter)) " " }
+            @for repair in repairs(inbox_table) { (repair_button(&ui, repair, &filter)) " " }
             @if let Some(id) = row.event.event_id { "Timeline " (event_link(id)) }
             (fields(&row.event))
             h3 { "Headers" }

@@ -32,7 +32,7 @@ pub use components::event_link;
 use futures::future::join_all;
 pub use live::LiveRequest;
 use outbox_core::Broker;
-use outbox_core::admin::{Operator, OperatorError, Queue};
+use outbox_core::admin::{InboxTable, Operator, OperatorError};
 use outbox_core::db::timeout_error;
 pub use pipeline::{Stage, StageState, pipeline};
 use tokio::time::timeout;
@@ -165,8 +165,8 @@ impl Ui {
             .route("/flow", get(flow::page))
             .route("/events", get(events::page))
             .route("/timeline", get(timeline::page))
-            .merge(inbox::routes(Queue::DeadLetters))
-            .merge(inbox::routes(Queue::Parked))
+            .merge(inbox::routes(InboxTable::DeadLetters))
+            .merge(inbox::routes(InboxTable::Parked))
             .route("/actions", get(actions::page))
             .route(
                 "/style.css",

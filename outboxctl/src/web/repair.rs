@@ -2,8 +2,8 @@
 
 use maud::{Markup, html};
 use outbox_core::admin::{
-    DryRun, Impact, InboxEvent, Incident, Operator, OperatorError, Queue, Repaired, Resolution,
-    Resolved,
+    DryRun, Impact, InboxEvent, InboxTable, Incident, Operator, OperatorError, Repaired,
+    Resolution, Resolved,
 };
 use outbox_core::{Broker, admin};
 use serde::Deserialize;
@@ -29,7 +29,7 @@ pub(super) enum Repair {
     Resolve,
 }
 
-pub(super) struct Outcome {
+pub(super) struct RepairReport {
     pub(super) count: i64,
     pub(super) summary: Markup,
 }
@@ -50,25 +50,25 @@ impl Repair {
     pub(super) fn description(self) -> &'static str {
         match self {
             Self::Requeue => {
-                "The relay tries to publish these events again, and then those behind them."
+                "The relay tries to publish these events again, and then the events that are blocked behind them."
             }
             Self::Release => {
-                "Any relay may publish the events that this worker holds. Do it if the worker is dead."
+                "Any relay may publish the events that this worker holds. Release the events only if the worker is dead."
             }
             Self::Replay => {
-                "Every consumer receives these events once more. Inboxes drop duplicates."
+                "Every consumer receives these events once more. A consumer that has already applied an event ignores the duplicate."
             }
             Self::Retry | Self::RetryParked => {
-                "The consumer tries these events again. Repair the cause first."
+                "The consumer tries these events again. Fix the cause of the failure first, or the events will fail again."
             }
             Self::Discard | Self::DiscardParked => {
                 "These events never take effect, and their aggregates continue without them."
             }
             Self::Republish => {
-                "The relay publishes the events again that the stream lost or a consumer missed."
+                "The relay republishes the events that the stream lost or a consumer missed."
             }
             Self::Resolve => {
-                "The incident is closed without a repair. No handler repeats the lost changes."
+                "The incident is closed without a repair. No handler repeats the lost changes, so make those changes by hand first."
             }
         }
     }
@@ -80,11 +80,11 @@ impl Repair {
         broker: &Broker,
         filter: &Filter,
         dry_run: DryRun,
-    ) -> Result<Outcome, OperatorError> {
-        let resolve = async |queue, resolution| {
+    ) -> Result<RepairReport, OperatorError> {
+        let resolve = async |inbox_table, resolution| {
             Ok(admin::resolve(
                 operator,
-                queue,
+                inbox_table,
                 resolution,
                 &filter.resolve(operator).await?,
                 dry_run,
@@ -101,10 +101,10 @@ impl Repair {
             .await?
             .into()),
             Self::Release => Ok(admin::release(operator, &filter.of, dry_run).await?.into()),
-            Self::Retry => resolve(Queue::DeadLetters, Resolution::Retry).await,
-            Self::Discard => resolve(Queue::DeadLetters, Resolution::Discard).await,
-            Self::RetryParked => resolve(Queue::Parked, Resolution::Retry).await,
-            Self::DiscardParked => resolve(Queue::Parked, Resolution::Discard).await,
+            Self::Retry => resolve(InboxTable::DeadLetters, Resolution::Retry).await,
+            Self::Discard => resolve(InboxTable::DeadLetters, Resolution::Discard).await,
+            Self::RetryParked => resolve(InboxTable::Parked, Resolution::Retry).await,
+            Self::DiscardParked => resolve(InboxTable::Parked, Resolution::Discard).await,
             Self::Replay => replay(operator, broker, filter, dry_run).await,
             Self::Republish => {
                 let peers: Vec<_> = services
@@ -118,7 +118,7 @@ impl Repair {
                     p { (result.events) " events that the stream lost or a consumer missed." }
                     @for reason in &result.unrepaired { p.error { (escape(reason)) } }
                 };
-                Ok(Outcome {
+                Ok(RepairReport {
                     count: result.events as i64,
                     summary,
                 })
@@ -133,7 +133,7 @@ impl Repair {
                     ]
                 });
                 let summary = html! { (incident_table(&report.incidents)) @if rows.len() > 0 { (table(["Aggregate", "Key", "Lost changes"], rows)) } };
-                Ok(Outcome {
+                Ok(RepairReport {
                     count: (report.incidents.len() + report.lost_changes.len()) as i64,
                     summary,
                 })
@@ -147,7 +147,7 @@ async fn replay(
     broker: &Broker,
     filter: &Filter,
     dry_run: DryRun,
-) -> Result<Outcome, OperatorError> {
+) -> Result<RepairReport, OperatorError> {
     let selection = filter.resolve(operator).await?.selection;
     let impact = admin::published(operator, &selection, None).await?;
     if dry_run == DryRun::No {
@@ -163,19 +163,19 @@ async fn replay(
         .await?;
         if let Some(reason) = replayed.interrupted {
             let summary = html! { p.error { "It stopped after " (replayed.sent) " events: " (escape(&reason)) } };
-            return Ok(Outcome {
+            return Ok(RepairReport {
                 count: replayed.sent as i64,
                 summary,
             });
         }
     }
-    Ok(Outcome {
+    Ok(RepairReport {
         count: impact.total.events,
         summary: impact_table(&impact),
     })
 }
 
-impl From<Repaired> for Outcome {
+impl From<Repaired> for RepairReport {
     fn from(
         Repaired {
             impact, successors, ..
@@ -192,7 +192,7 @@ impl From<Repaired> for Outcome {
     }
 }
 
-impl From<Resolved> for Outcome {
+impl From<Resolved> for RepairReport {
     fn from(result: Resolved) -> Self {
         let row = |event: &InboxEvent| {
             [

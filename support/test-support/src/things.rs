@@ -12,9 +12,9 @@ use outbox_core::cdc::WalConfig;
 use outbox_core::config::{RelayConfig, RelayMode, StreamConfig};
 use outbox_core::internal::StreamCheck;
 use outbox_core::nats::{OutboxStream, WireMessage};
-use outbox_core::relay::{BatchReport, Wakeup};
+use outbox_core::relay::BatchReport;
 use outbox_core::{
-    Broker, DomainEvent, Envelope, EventContext, Runtime, RuntimeConfig, StreamSpec, append,
+    Broker, DomainEvent, Envelope, EventContext, Runtime, RuntimeConfig, StreamSpec, Wakeup, append,
 };
 use serde::Serialize;
 use serde_json::{Value, json};

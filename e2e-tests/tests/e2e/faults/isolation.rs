@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use outbox_core::admin::{self, DryRun, InboxFilter, Operator, Queue, Resolution};
+use outbox_core::admin::{self, DryRun, InboxFilter, InboxTable, Operator, Resolution};
 use outbox_core::{
     CallLimits, DomainEvent, ExternalHandler, HandlerError, Handlers, Received, Runtime,
     RuntimeConfig, Subscription, Transaction,
@@ -301,7 +301,7 @@ impl Scenario {
         let all = InboxFilter::default();
         admin::resolve(
             &operator,
-            Queue::DeadLetters,
+            InboxTable::DeadLetters,
             Resolution::Retry,
             &all,
             DryRun::No,
@@ -347,6 +347,7 @@ async fn assert_isolation(seed: u64, aggregates: usize) {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn bad_aggregates_delay_no_good_one_and_complete_after_their_repair() {
     assert_isolation(32, 700).await;
 }

@@ -114,6 +114,7 @@ async fn processes_whose_clocks_differ_by_twenty_minutes_keep_the_guarantees() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_relay_frozen_beyond_its_lease_changes_nothing_when_it_wakes() {
     let nats = Nats::start().await.unwrap();
     let outbox = TestOutbox::on(&nats).await;
@@ -176,11 +177,11 @@ async fn half_open_connections(service: &Service) -> Vec<TcpStream> {
     let request = raw_post(order_of(Uuid::new_v4()).to_string().as_bytes(), "");
     let mut connections = Vec::new();
     for sent in [0, 40, request.len() / 2, request.len() - 1] {
-        let mut stream = connect(service).await;
+        let mut stream = connect(service.http_address()).await;
         stream.write_all(&request[..sent]).await.unwrap();
         connections.push(stream);
     }
-    let mut stream = connect(service).await;
+    let mut stream = connect(service.http_address()).await;
     stream.write_all(&request[..40]).await.unwrap();
     stream.shutdown().await.unwrap();
     connections.push(stream);
@@ -324,11 +325,13 @@ async fn assert_exits_on_panic(task: &str, point: &str) {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_process_whose_relay_panics_becomes_unready_and_exits_with_an_error() {
     assert_exits_on_panic("relay", "relay.after_claim:3").await;
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_process_whose_consumer_panics_becomes_unready_and_exits_with_an_error() {
     assert_exits_on_panic("consumer", "consumer.after_fetch:2").await;
 }

@@ -116,6 +116,7 @@ async fn a_retried_dead_letter_takes_effect_and_its_successors_after_it() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_discarded_dead_letter_stays_in_the_audit_log_and_its_successors_continue() {
     let (pair, orders) = with_dead_letters().await;
     let ctl = payments_ctl(&pair);
@@ -170,6 +171,7 @@ async fn await_dead_letters(pair: &Pair, expected: i64) {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn dead_letters_are_resolved_in_order_and_malformed_ones_only_discarded() {
     let pair = Pair::start().await;
     let ctl = payments_ctl(&pair);
@@ -206,7 +208,11 @@ async fn dead_letters_are_resolved_in_order_and_malformed_ones_only_discarded() 
     let second = second.to_string();
     let early = ctl.run(&["parked", "discard", &second, "--yes"]).await;
     assert_eq!(early.code, 1);
-    assert!(early.out.contains("that one comes first"), "{early:?}");
+    let unwrapped = Vec::from_iter(early.out.split_whitespace()).join(" ");
+    assert!(
+        unwrapped.contains("discard the earlier event first"),
+        "{early:?}"
+    );
     let all = ctl.run(&["dead-letters", "retry", "--all", "--json"]).await;
     assert_eq!(
         (

@@ -7,7 +7,7 @@ use time::OffsetDateTime;
 
 use crate::admin::error::OperatorError;
 use crate::admin::operator::Operator;
-use crate::consumer::registration::subscriptions;
+use crate::consumer::releases::subscriptions;
 use crate::db::read_source;
 use crate::db::{Timestamp, interval};
 use crate::event::StreamSpec;

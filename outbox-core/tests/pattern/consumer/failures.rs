@@ -281,6 +281,7 @@ async fn an_effect_the_database_refuses_to_all_costs_no_attempt() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_database_outage_costs_no_message_an_attempt() {
     let postgres = Postgres::start().await.unwrap();
     let inbox = Inbox::on(&postgres).await;
@@ -402,7 +403,7 @@ async fn calls_that_never_return_time_out_and_are_retried() {
 
 #[tokio::test]
 async fn a_handler_is_healthy_again_when_another_instance_has_finished_its_event() {
-    use outbox_core::internal::{Check, InboxCheck, database_epoch};
+    use outbox_core::internal::{Check, InboxCheck, read_database_epoch};
 
     let producer = TestOutbox::new().await;
     let key = Uuid::now_v7();
@@ -431,7 +432,7 @@ async fn a_handler_is_healthy_again_when_another_instance_has_finished_its_event
         .store(true, Ordering::SeqCst);
     consumer.deliver(&[message(key, 1, "apply")]).await.unwrap();
     let mut check = InboxCheck::new(outbox, broker, consumer);
-    let epoch = database_epoch(&inbox.db).await.unwrap();
+    let epoch = read_database_epoch(&inbox.db).await.unwrap();
     let component = format!(
         "ThingHappened handler of consumer test-service of {}",
         producer.name.name

@@ -1,10 +1,13 @@
 //! An interrupted consumer resumes, and counts no attempt.
 
-use outbox_core::Outcome;
+use futures::future::try_join_all;
+use outbox_core::consumer::Consumer;
+use outbox_core::{Outbox, Outcome};
 use serde_json::json;
+use sqlx::postgres::PgPoolOptions;
 use sqlx::{AssertSqlSafe, Executor};
 use test_support::eventually;
-use test_support::things::{TestOutbox, WAIT_TIMEOUT, drain};
+use test_support::things::{TestOutbox, WAIT_TIMEOUT, drain, run};
 use uuid::Uuid;
 
 use crate::support::{Inbox, message, retry_until_applied};
@@ -127,4 +130,42 @@ async fn an_event_whose_gap_closes_before_it_is_parked_takes_effect() {
         }
     );
     assert_eq!(outcomes, [Outcome::Applied]);
+}
+
+#[tokio::test]
+async fn a_lookup_does_not_fail_on_connections_that_the_database_has_closed() {
+    let inbox = Inbox::new().await;
+    // Like the pools of the services, this pool does not ping a connection that was just in use.
+    let options = (*inbox.db.connect_options())
+        .clone()
+        .application_name("closed");
+    let db = PgPoolOptions::new()
+        .test_before_acquire(false)
+        .connect_lazy_with(options);
+    drop(try_join_all((0..5).map(|_| db.acquire())).await.unwrap());
+    eventually(WAIT_TIMEOUT, "the connections are idle", async || {
+        if db.num_idle() == 5 {
+            Ok(())
+        } else {
+            Err(db.num_idle())
+        }
+    })
+    .await;
+    let close = "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity
+                 WHERE datname = current_database() AND application_name = 'closed'";
+    run(&inbox.db, close).await;
+
+    let outbox = Outbox::new(db);
+    let consumer = Consumer::new(
+        outbox,
+        inbox.subscription.clone(),
+        inbox.handlers(),
+        Default::default(),
+    )
+    .unwrap();
+    consumer
+        .deliver(&[message(Uuid::now_v7(), 1, "apply")])
+        .await
+        .unwrap();
+    inbox.await_effects(&["1"]).await;
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use outbox_core::config::RetentionConfig;
 use outbox_core::internal::Retention;
 use outbox_core::testing::make_timeout_due;
-use outbox_core::timeouts::{Dispatcher, cancel, schedule};
+use outbox_core::timeouts::{Cancellation, Dispatcher, cancel, schedule};
 use outbox_core::{
     CallLimits, DomainEvent, Handler, HandlerError, Handlers, Outbox, Outcome, Received,
     Transaction, admin,
@@ -88,7 +88,7 @@ async fn only_a_committed_and_due_timeout_takes_effect_and_a_failing_one_holds_b
     filter.selection.aggregate = Some(format!("thing/{failing}"));
     admin::resolve(
         &operator,
-        admin::Queue::DeadLetters,
+        admin::InboxTable::DeadLetters,
         admin::Resolution::Discard,
         &filter,
         admin::DryRun::No,
@@ -162,9 +162,9 @@ async fn try_cancel(inbox: &Inbox, key: &str) -> bool {
         .begin(&context())
         .await
         .unwrap();
-    let is_cancelled = cancel::<ThingHappened>(&mut tx, key).await.unwrap();
+    let cancellation = cancel::<ThingHappened>(&mut tx, key).await.unwrap();
     tx.commit().await.unwrap();
-    is_cancelled
+    cancellation == Cancellation::Cancelled
 }
 
 #[tokio::test]
@@ -399,7 +399,10 @@ async fn a_timeout_waits_for_a_handler_of_its_version_and_an_unreadable_one_is_a
     schedule_in_five_months(&inbox, "cancelled", &stored).await;
     let outbox = Outbox::new(inbox.db.clone());
     let mut tx = outbox.begin(&context()).await.unwrap();
-    assert!(cancel::<Version2>(&mut tx, "cancelled").await.unwrap());
+    assert_eq!(
+        cancel::<Version2>(&mut tx, "cancelled").await.unwrap(),
+        Cancellation::Cancelled
+    );
     tx.commit().await.unwrap();
 
     schedule_in_five_months(&inbox, "new field", &stored).await;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use outbox_core::config::RetentionConfig;
-use outbox_core::internal::{Check, InboxCheck, Retention, database_epoch};
+use outbox_core::internal::{Check, InboxCheck, Retention, read_database_epoch};
 use outbox_core::{Outbox, admin};
 use sqlx::PgPool;
 use test_support::await_rows;
@@ -88,7 +88,7 @@ async fn a_long_stop_misses_nothing_whichever_server_returns_first() {
         }
         let broker = outbox.stream().broker().clone();
         let mut check = InboxCheck::new(Outbox::new(inbox.db.clone()), broker, inbox.consumer());
-        let epoch = database_epoch(&inbox.db).await.unwrap();
+        let epoch = read_database_epoch(&inbox.db).await.unwrap();
         check.run_once(&epoch).await.unwrap();
         await_rows(&inbox.db, INCIDENTS, &[]).await;
         run_retention(&inbox.db).await;

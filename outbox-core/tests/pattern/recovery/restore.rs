@@ -1,7 +1,7 @@
 //! An outbox that is restored from a backup older than its stream.
 
 use outbox_core::db::DbErrorClass;
-use outbox_core::internal::{Check, OutboxCheck, database_epoch};
+use outbox_core::internal::{Check, OutboxCheck, read_database_epoch};
 use outbox_core::testing::TestInbox;
 use outbox_core::{
     AppendError, Handler, HandlerError, Handlers, Outcome, Received, Transaction, admin, append,
@@ -86,7 +86,7 @@ fn check(outbox: &TestOutbox) -> OutboxCheck {
 /// What a process does at its start.
 pub(super) async fn reconcile(outbox: &TestOutbox) {
     check(outbox)
-        .run_once(&database_epoch(&outbox.db).await.unwrap())
+        .run_once(&read_database_epoch(&outbox.db).await.unwrap())
         .await
         .unwrap();
 }
@@ -250,7 +250,7 @@ async fn every_instance_keeps_scanning_after_a_possible_restore() {
     for _ in 0..2 {
         outbox.insert(Uuid::now_v7(), 1..=1, "ThingHappened").await;
     }
-    let epoch = database_epoch(&outbox.db).await.unwrap();
+    let epoch = read_database_epoch(&outbox.db).await.unwrap();
     let mut first = check(&outbox);
     first.run_once(&epoch).await.unwrap();
     // The instance that has compared first, and one that starts afterwards.
@@ -272,7 +272,7 @@ async fn a_checkpoint_of_an_earlier_epoch_is_not_recorded() {
 
     for (epoch, expected) in [
         ("before".to_owned(), 0),
-        (database_epoch(&outbox.db).await.unwrap(), 1),
+        (read_database_epoch(&outbox.db).await.unwrap(), 1),
     ] {
         check(&outbox).run_once(&epoch).await.unwrap();
         let recorded: i64 = sqlx::query_scalar("SELECT count(*) FROM stream_checkpoints")

@@ -1,4 +1,4 @@
-//! An event as the outbox stores it.
+//! An event as the table `outbox_events` stores it, and the conversion of that row into a message.
 
 use sqlx::postgres::PgRow;
 use sqlx::types::Json;
@@ -8,38 +8,44 @@ use uuid::Uuid;
 use crate::event::{AggregateId, Envelope, EventContext, StreamSpec, WireMessage};
 use crate::nats::wire::{WireError, malformed};
 
-/// An unvalidated outbox row. [`StoredEvent::to_message`] validates it, so that a bad row does not
-/// fail its whole claim.
+/// A row of `outbox_events` that has not been validated yet.
+///
+/// A row may hold values that cannot be published, such as a negative version. If reading such a
+/// row were an error, one bad row would fail its whole claim. So the validation is left to
+/// [`OutboxRow::to_message`], where a bad row fails only its own event.
 #[derive(Debug)]
 #[non_exhaustive]
-pub struct StoredEvent {
+pub struct OutboxRow {
     /// The event id.
     pub id: Uuid,
     /// The aggregate that changed.
     pub aggregate: AggregateId,
-    /// The position among the aggregate's events.
+    /// The event's position among the events of its aggregate, counted from 1.
     pub sequence: i64,
     /// The event type.
     pub event_type: String,
     /// The version of the payload's shape.
     pub version: i32,
-    /// The payload, JSON.
+    /// The payload, as JSON text.
     pub payload: String,
-    /// `None` if the row holds something else.
+    /// The context from the column `headers`; `None` if that column is not an object of strings.
     pub context: Option<EventContext>,
-    /// `None` for a time without a date, such as infinity.
+    /// When the event was appended, in RFC 3339 form; `None` if `created_at` has no date, as with
+    /// `infinity`.
     pub time: Option<String>,
 }
 
-impl StoredEvent {
-    /// The message that the relay publishes for this event.
+impl OutboxRow {
+    /// Builds the message that the relay publishes for this event. Fails if the row holds a value
+    /// that cannot be sent, and then a retry does not help.
     pub fn to_message(&self, stream: &StreamSpec) -> Result<WireMessage, WireError> {
         let mut context = self
             .context
             .clone()
             .ok_or_else(|| malformed("headers", "not an object of strings"))?;
         if context.correlation_id.is_empty() {
-            // As a reader does.
+            // Fall back to the event id, as `Envelope::read` does for a message without a
+            // correlation id.
             context.correlation_id = self.id.to_string();
         }
         let envelope = Envelope {
@@ -63,9 +69,12 @@ impl StoredEvent {
     }
 }
 
-/// Reads the columns of `outbox_events`, with `payload` and `created_at` as text; the latter as
-/// `time`. By hand and not derived, because headers of another shape must not fail the other rows.
-impl FromRow<'_, PgRow> for StoredEvent {
+/// Reads the columns of `outbox_events`. The query must select `payload` as text, and `created_at`
+/// as text under the name `time`.
+///
+/// This is written by hand because a derived implementation would return an error for `headers` of
+/// an unexpected shape, and that error would fail the other rows of the query too.
+impl FromRow<'_, PgRow> for OutboxRow {
     fn from_row(row: &PgRow) -> sqlx::Result<Self> {
         Ok(Self {
             id: row.try_get("event_id")?,

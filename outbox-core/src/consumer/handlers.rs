@@ -1,4 +1,9 @@
-//! The handlers of a consumer, by aggregate type, event type and version.
+//! The handlers of a consumer, found by aggregate type, event type and version.
+//!
+//! Each handler has its own Rust types for the event and for the output of its call, but the
+//! consumer must keep all handlers in one list. So this module wraps each handler in an
+//! `ErasedHandler`, which hides those types and decodes the payload. A handler without an external
+//! call gets a call that does nothing, so that the consumer has one path for both kinds.
 
 use std::any::Any;
 use std::marker::PhantomData;
@@ -11,8 +16,8 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use serde::de::DeserializeOwned;
 
-use super::epoch::EpochSource;
-use super::inbox::{State, handler_key};
+use super::database_epoch::EpochSource;
+use super::inbox::{InboxState, handler_key};
 use super::limits::CallLimits;
 use crate::config::{ConfigError, ensure};
 use crate::event::{DomainEvent, Envelope};
@@ -22,12 +27,17 @@ use crate::outbox::{Transaction, ensure_open};
 
 /// The handlers of one subscription.
 ///
-/// An event of another type takes its place in its aggregate's order and has no effect. An event of
-/// a registered type becomes a dead letter if no handler has its aggregate type and version, or if
-/// its payload cannot be deserialised.
+/// You need not register a handler for every event type in the stream. An event of any other type
+/// has no effect, but the inbox records its sequence, so that the later events of its aggregate can
+/// follow.
 ///
-/// While another release of the service runs that has a handler for an event's type and version,
-/// the event waits for it.
+/// An event of a registered type becomes a dead letter if no handler has the event's aggregate type
+/// and version, or if the payload cannot be deserialised. For example, if you register only version
+/// 1 of `OrderPaid`, an `OrderPaid` of version 2 becomes a dead letter.
+///
+/// During a deploy, another running release of your service may have a handler for an event's type
+/// and version that this release lacks. The event is then parked until an instance of that release
+/// takes it.
 ///
 /// # Examples
 ///
@@ -64,12 +74,13 @@ pub struct Handlers {
 }
 
 impl Handlers {
-    /// No handlers yet.
+    /// Creates an empty set of handlers.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Registers the handler of `E`.
+    /// Registers the handler for events of type `E`. Use this method if the handler changes only
+    /// your database.
     pub fn on<E: DomainEvent + DeserializeOwned + Send + Sync + 'static>(
         self,
         handler: impl Handler<E>,
@@ -77,7 +88,8 @@ impl Handlers {
         self.add(WithoutCall(handler), None)
     }
 
-    /// Registers a handler of `E` that calls another system.
+    /// Registers a handler for events of type `E` that calls another system. `limits` sets the
+    /// timeout, the concurrency and the rate of those calls.
     pub fn on_external<E>(self, handler: impl ExternalHandler<E>, limits: &CallLimits) -> Self
     where
         E: DomainEvent + DeserializeOwned + Send + Sync + 'static,
@@ -105,7 +117,11 @@ impl Handlers {
         self.routes.iter()
     }
 
-    /// Without an exact match it returns any route of the type, which then rejects the event.
+    /// Returns the route for the event, or `None` if no handler has the event's type.
+    ///
+    /// If the type is registered, but not with the event's version or aggregate type, this function
+    /// still returns a route of that type. The route then rejects the event, so that the event
+    /// becomes a dead letter and is not passed over unnoticed.
     pub(super) fn find(&self, event: &Envelope) -> Option<&Arc<Route>> {
         self.routes
             .iter()
@@ -125,19 +141,21 @@ impl Handlers {
     }
 
     /// Returns true if only another running release can handle the event.
-    pub(super) fn leaves_to_others(&self, event: &Envelope, state: &State) -> bool {
+    pub(super) fn leaves_to_others(&self, event: &Envelope, state: &InboxState) -> bool {
         state.has_handler
             && self
                 .find_version(&event.event_type, event.version)
                 .is_none()
     }
 
-    /// Decorates each handler. The second argument of `wrap` is true for an external one.
+    /// Replaces each handler with the result of `wrap`. The second argument of `wrap` is true if
+    /// the handler has an external call.
     pub(crate) fn wrap(
         self,
         wrap: impl Fn(Box<dyn ErasedHandler>, bool) -> Box<dyn ErasedHandler>,
     ) -> Self {
-        // Only a consumer shares its routes.
+        // `into_inner` loses no route here, because only a consumer clones these `Arc`s, and no
+        // consumer has the handlers yet.
         let routes = self.routes.into_iter().filter_map(Arc::into_inner);
         let routes = routes.map(|route| {
             Arc::new(Route {
@@ -182,6 +200,7 @@ impl Handlers {
     }
 }
 
+/// One registered handler, with the events that it accepts and the limits of its calls.
 pub(super) struct Route {
     aggregate_type: &'static str,
     pub event_type: &'static str,
@@ -189,26 +208,28 @@ pub(super) struct Route {
     pub handler: Box<dyn ErasedHandler>,
     pub is_external: bool,
     pub limits: CallLimits,
-    /// A dependency has failed since the last success.
+    /// True if a dependency of the handler has failed since the handler's last success.
     pub is_failing: AtomicBool,
 }
 
-/// A decoded event and the output of its call.
-pub(crate) type Called = Arc<dyn Any + Send + Sync>;
+/// A decoded event and the output of its call, with their types erased. `ErasedHandler::call`
+/// creates this value, and `ErasedHandler::handle` of the same handler downcasts it.
+pub(crate) type CallResult = Arc<dyn Any + Send + Sync>;
 
 pub(crate) type HandlerFuture<'a, T> = BoxFuture<'a, Result<T, HandlerError>>;
 
-/// [`ExternalHandler`] without its type parameters. It turns panics into errors.
+/// [`ExternalHandler`] without its type parameters. A panic in the handler becomes an error, so
+/// that one bad event cannot stop the consumer.
 pub(crate) trait ErasedHandler: Send + Sync {
     fn call(
         &self,
         envelope: Arc<Envelope>,
         epochs: Option<EpochSource>,
-    ) -> HandlerFuture<'_, Called>;
+    ) -> HandlerFuture<'_, CallResult>;
     fn handle<'a>(
         &'a self,
         tx: &'a mut Transaction,
-        events: Vec<&'a Called>,
+        events: Vec<&'a CallResult>,
         is_shared: bool,
     ) -> HandlerFuture<'a, ()>;
 }
@@ -222,7 +243,7 @@ impl<E: DomainEvent + DeserializeOwned + Send + Sync + 'static, H: ExternalHandl
         &self,
         envelope: Arc<Envelope>,
         epochs: Option<EpochSource>,
-    ) -> HandlerFuture<'_, Called> {
+    ) -> HandlerFuture<'_, CallResult> {
         catch_panic(async move {
             let kind = &envelope.aggregate.kind;
             if kind != E::AGGREGATE && !kind.starts_with(UNORDERED_PREFIX) {
@@ -240,17 +261,17 @@ impl<E: DomainEvent + DeserializeOwned + Send + Sync + 'static, H: ExternalHandl
                 epochs,
             };
             let output = self.0.call(&event).await?;
-            Ok(Arc::new((event, output)) as Called)
+            Ok(Arc::new((event, output)) as CallResult)
         })
     }
 
     fn handle<'a>(
         &'a self,
         tx: &'a mut Transaction,
-        events: Vec<&'a Called>,
+        events: Vec<&'a CallResult>,
         is_shared: bool,
     ) -> HandlerFuture<'a, ()> {
-        let downcast = |called: &'a Called| {
+        let downcast = |called: &'a CallResult| {
             called
                 .downcast_ref::<(Received<E>, H::Output)>()
                 .map(|(e, output)| (e, output))
@@ -280,7 +301,8 @@ fn catch_panic<'a, T>(
         .boxed()
 }
 
-/// `panic!` has a `&str` if its message is a literal, and a `String` otherwise.
+/// Returns the message of a panic. The payload of a panic is a `&str` if the message is a literal,
+/// and a `String` otherwise.
 fn describe_panic(panic: &(dyn Any + Send)) -> String {
     let message = panic
         .downcast_ref::<&str>()
@@ -289,7 +311,7 @@ fn describe_panic(panic: &(dyn Any + Send)) -> String {
     format!("the handler panicked: {}", message.unwrap_or("no message"))
 }
 
-/// A [`Handler`] as an [`ExternalHandler`] whose call does nothing.
+/// Adapts a [`Handler`] to an [`ExternalHandler`] whose call does nothing.
 struct WithoutCall<H>(H);
 
 impl<E: Sync, H: Handler<E>> ExternalHandler<E> for WithoutCall<H> {

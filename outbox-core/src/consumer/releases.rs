@@ -1,15 +1,18 @@
-//! What each running release of a service consumes, in `inbox_subscriptions`.
+//! Registers what each running release of a service consumes, in the table `inbox_subscriptions`. A
+//! *release* is one version of the service's code.
 //!
 //! During a deploy or a rollback, the instances of two releases share each durable consumer.
 //! Without this table:
 //!
 //! 1. The new release adds a handler for `OrderPaid`.
 //! 2. The broker sends an `OrderPaid` to an old instance.
-//! 3. That has no handler, records the event as processed, and the new handler never sees it.
+//! 3. The old instance has no handler, so it records the event as processed. The new handler never
+//!    sees the event.
 //!
-//! So a release registers its filter and handlers before it consumes, and an instance parks what
-//! only another release knows. A registration expires a minute after the last instance of its
-//! release has stopped. `outboxctl` reads the table too.
+//! So a release registers its filter and its handlers before it consumes, and an instance parks an
+//! event that only another release can handle. Heartbeats keep a registration alive, and the
+//! registration expires a minute after the last instance of its release has stopped. `outboxctl`
+//! reads the table too.
 
 use std::time::Duration;
 
@@ -21,7 +24,7 @@ use crate::telemetry::health::Health;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The subscriptions of this process.
+/// Keeps the subscriptions of this process registered.
 pub(crate) struct Registrations {
     db: PgPool,
     declarations: Vec<Declaration>,
@@ -48,7 +51,8 @@ impl Registrations {
         }
     }
 
-    /// Sends one heartbeat, and deletes the registrations of releases that have stopped.
+    /// Sends one heartbeat for each subscription, and deletes the registrations of releases that
+    /// have stopped.
     pub async fn run_once(&self) -> sqlx::Result<()> {
         let mut may_expire_others = false;
         for Declaration {
@@ -78,13 +82,13 @@ impl Registrations {
             tracing::info!(
                 subscription,
                 ?handlers,
-                "another release has stopped; no event is kept for it any more"
+                "another release has stopped; events no longer wait for the handlers of that release"
             );
         }
         Ok(())
     }
 
-    /// Runs until dropped, and reports failures to `health`.
+    /// Sends heartbeats until this future is dropped, and reports failures to `health`.
     pub async fn run(self, health: Health) {
         let mut interval = HEARTBEAT_INTERVAL;
         loop {
@@ -100,9 +104,10 @@ impl Registrations {
     }
 }
 
-/// Returns true if this release has sent its heartbeats for a minute without a break. Only then
-/// does the silence of another one prove that it has stopped: after an outage of the database,
-/// every heartbeat is old.
+/// Inserts or refreshes a registration. Returns true if this release has sent its heartbeats for a
+/// minute without a break. Only then does the silence of another release prove that the other
+/// release has stopped. After an outage of the database every heartbeat is old, and the first
+/// release to reconnect would otherwise delete the registrations of releases that still run.
 const HEARTBEAT: &str = "
     INSERT INTO inbox_subscriptions AS stored
         (consumer, stream, filter, is_ordered, start_time, has_external_calls, projection_tables, handlers, declaration)

@@ -17,7 +17,7 @@ use sqlx::PgPool;
 use time::OffsetDateTime;
 use tokio::sync::Mutex;
 
-use crate::db::{Timestamp, with_db_timeout};
+use crate::db::{BatchError, Batcher, Timestamp, with_db_timeout};
 
 /// Whether your database can tell you about the earlier calls for an event. You get it from
 /// [`Received::earlier_calls`](crate::Received::earlier_calls).
@@ -42,13 +42,18 @@ pub enum EarlierCalls {
 #[derive(Debug)]
 pub(crate) struct EpochCache {
     db: PgPool,
-    /// The lock is held during the query, so that a backlog of events asks only once.
+    /// Concurrent reads of the epoch share one query. The parked loop starts dozens of retries at
+    /// once. If each retry made its own query, the pool would open all its connections at the same
+    /// moment, and new events would wait for that.
+    reads: Batcher<(), String, sqlx::Error>,
+    /// The latest epoch that this process has seen. The lock is held while a new epoch is recorded,
+    /// so that a backlog of events makes that query only once.
     latest: Mutex<Option<EpochStart>>,
 }
 
 #[derive(Debug)]
 pub(crate) struct EpochStart {
-    epoch: String,
+    database_epoch: String,
     /// When any instance first saw the epoch, on the database's clock.
     first_seen_at: OffsetDateTime,
     /// When this process first saw the epoch.
@@ -57,30 +62,39 @@ pub(crate) struct EpochStart {
 
 impl EpochCache {
     pub fn new(db: PgPool) -> Self {
+        let shared = db.clone();
+        let reads = Batcher::spawn(move |callers: Vec<()>| {
+            let db = shared.clone();
+            async move { Ok(vec![read_epoch(&db).await?; callers.len()]) }
+        });
         Self {
             db,
+            reads,
             latest: Mutex::new(None),
         }
     }
 
-    /// Answers for an event that was appended at `appended_at`. If the caller has just read the
-    /// `epoch`, the answer usually needs no query.
+    /// Tells whether the database has a record of all earlier calls for an event that was appended
+    /// at `appended_at`. If the caller has just read the `database_epoch` and passes it in, the
+    /// answer usually needs no query.
     pub async fn earlier_calls(
         &self,
         appended_at: Option<OffsetDateTime>,
-        epoch: Option<&str>,
+        database_epoch: Option<&str>,
     ) -> sqlx::Result<EarlierCalls> {
-        let epoch = match epoch {
-            Some(epoch) => epoch.to_owned(),
-            None => {
-                let query = sqlx::query_scalar("SELECT database_epoch()");
-                with_db_timeout(query.fetch_one(&self.db)).await?
-            }
+        let database_epoch = match database_epoch {
+            Some(database_epoch) => database_epoch.to_owned(),
+            None => match self.reads.submit(()).await {
+                Ok(database_epoch) => database_epoch,
+                Err(BatchError::Alone(error)) => return Err(error),
+                // Each caller needs an error of its own, and the next connection may work.
+                Err(BatchError::Shared(_) | BatchError::Panicked) => read_epoch(&self.db).await?,
+            },
         };
         let mut latest = self.latest.lock().await;
         let start = match &mut *latest {
-            Some(start) if start.epoch == epoch => start,
-            latest => latest.insert(with_db_timeout(record_epoch(&self.db)).await?),
+            Some(start) if start.database_epoch == database_epoch => start,
+            latest => latest.insert(with_db_timeout(record_database_epoch(&self.db)).await?),
         };
         Ok(match appended_at {
             Some(time) if time > start.first_seen_at => EarlierCalls::Recorded,
@@ -91,19 +105,25 @@ impl EpochCache {
     }
 }
 
-/// Notes that the current epoch has begun, unless that is known. The reconciler calls this as soon as
-/// it sees a new epoch. Otherwise the first event after a restart would always look older than the
-/// restart.
-pub(crate) async fn record_epoch(db: &PgPool) -> sqlx::Result<EpochStart> {
-    let (epoch, Timestamp(first_seen_at)) = sqlx::query_as(RECORD_EPOCH).fetch_one(db).await?;
+async fn read_epoch(db: &PgPool) -> sqlx::Result<String> {
+    with_db_timeout(sqlx::query_scalar("SELECT database_epoch()").fetch_one(db)).await
+}
+
+/// Records in `inbox_epochs` that the current epoch has begun, unless the epoch has a row already.
+/// The reconciler calls this function as soon as it sees a new epoch. If only events called it, the
+/// first event after a restart would always look older than the restart.
+pub(crate) async fn record_database_epoch(db: &PgPool) -> sqlx::Result<EpochStart> {
+    let (database_epoch, Timestamp(first_seen_at)) =
+        sqlx::query_as(RECORD_EPOCH).fetch_one(db).await?;
     Ok(EpochStart {
-        epoch,
+        database_epoch,
         first_seen_at,
         noticed_at: Instant::now(),
     })
 }
 
-/// The update changes nothing. It makes the statement return a row that exists already.
+/// The update changes nothing. It is there because `DO NOTHING` would return no row for an epoch
+/// that is recorded already.
 const RECORD_EPOCH: &str = "
     INSERT INTO inbox_epochs DEFAULT VALUES
     ON CONFLICT (epoch) DO UPDATE SET epoch = excluded.epoch
@@ -114,5 +134,5 @@ const RECORD_EPOCH: &str = "
 pub(crate) struct EpochSource {
     pub cache: Arc<EpochCache>,
     /// The epoch in which the inbox has looked the event up; `None` if the epoch must be read again.
-    pub epoch: Option<String>,
+    pub database_epoch: Option<String>,
 }
