@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use futures::StreamExt;
 use futures::future::try_join_all;
+use outbox_core::Wakeup;
 use outbox_core::cdc::WalConfig;
 use outbox_core::internal::{follow, forward_wakeups, notify_relays};
-use outbox_core::relay::Wakeup;
 use outbox_core::relay::receive_wakeups;
 use sqlx::{PgPool, query_scalar};
 use test_support::wait_until;

@@ -2,7 +2,7 @@
 //! gateway that takes 300 ms.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::ensure;
@@ -85,6 +85,8 @@ pub struct Cluster {
     pub orders: Deployment,
     pub payments: Deployment,
     pub is_gateway_down: Arc<AtomicBool>,
+    /// The calls that the gateway has answered, both look-ups and charges.
+    pub gateway_calls: Arc<AtomicU64>,
     _gateway: AbortOnDropHandle<std::io::Result<()>>,
     // After the processes that use it.
     pub nats: Nats,
@@ -95,12 +97,15 @@ impl Cluster {
         let is_gateway_down = Arc::new(AtomicBool::new(false));
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let gateway_url = format!("http://{}", listener.local_addr()?);
-        let server = axum::serve(listener, gateway(Arc::clone(&is_gateway_down)));
+        let gateway_calls = Arc::new(AtomicU64::new(0));
+        let routes = gateway(Arc::clone(&is_gateway_down), Arc::clone(&gateway_calls));
+        let server = axum::serve(listener, routes);
         let nats = bench.nats().await?;
         let cluster = Self {
             orders: Deployment::start(bench, "order-service", &nats, &gateway_url).await?,
             payments: Deployment::start(bench, "payment-service", &nats, &gateway_url).await?,
             is_gateway_down,
+            gateway_calls,
             _gateway: AbortOnDropHandle::new(tokio::spawn(server.into_future())),
             nats,
         };
@@ -164,9 +169,10 @@ impl Cluster {
     }
 }
 
-fn gateway(is_down: Arc<AtomicBool>) -> Router {
+fn gateway(is_down: Arc<AtomicBool>, calls: Arc<AtomicU64>) -> Router {
     Router::new().fallback(async move |charge: Option<Json<Value>>| {
         tokio::time::sleep(GATEWAY_LATENCY).await;
+        calls.fetch_add(1, Ordering::Relaxed);
         if is_down.load(Ordering::Relaxed)
             || charge
                 .as_ref()

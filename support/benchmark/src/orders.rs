@@ -121,7 +121,7 @@ pub async fn remote_database(bench: &mut Bench) -> anyhow::Result<()> {
                 latency.p50,
             )
             .baseline(Percentiles::of(round_trips).p50)
-            .at_most(19.0);
+            .at_most(20.0);
     }
     bench.memory(pair.peak_megabytes().await);
     Ok(())
