@@ -1,19 +1,23 @@
-# Alerts. Each has a section in docs/runbook.md and a unit test in rules_test.yml, and
-# e2e-tests/tests/e2e/monitoring/alerts.rs causes the fault that makes it fire.
+# The alerts of the services. Each alert has a section in docs/runbook.md and a unit test in rules_test.yml, and
+# e2e-tests/tests/e2e/monitoring/alerts.rs causes the fault that makes the alert fire.
 #
-# critical: customers notice, now or soon. warning: nothing is lost, and an operator must act today.
+# The severity is `critical` if customers notice the fault now or soon. The severity is `warning` if nothing is lost,
+# but an operator must act today.
 #
-# Every process of a service counts the same database, so rules take `max` of these gauges. They take `sum` of what each
-# process counts itself.
+# Every process of a service reads gauges such as outbox_events from the same database. The rules take the `max` of
+# these gauges, because a `sum` over three instances would count each event three times. The rules take the `sum` only
+# of what each process counts for itself.
 
 groups:
   - name: outbox
     rules:
-      # Without failed and blocked events, which have an alert of their own.
+      # The events that wait to be published. Failed and blocked events are left out, because OutboxEventsFailed
+      # reports them.
       - record: service:outbox_waiting_events:max
         expr: max by (service) (sum by (service, job, instance) (outbox_events{state=~"ready|scheduled|leased"}))
 
-      # Milliseconds are normal. The death of a relay costs its lease, 8 s, and a restart of the broker some more.
+      # An event is normally published within milliseconds. If a relay dies, its events wait until the lease expires
+      # after 8 s, and a restart of the broker takes somewhat longer. Neither should fire this alert.
       - alert: OutboxEventsLate
         expr: max by (service) (outbox_oldest_unpublished_age_seconds) > 60
         for: 1m
@@ -22,7 +26,8 @@ groups:
           summary: "{{ $labels.service }}: the oldest event has waited {{ $value | humanizeDuration }} to be published"
           runbook_url: docs/runbook.md#outboxeventslate
 
-      # The gauge counts to 100,000 and then stays there.
+      # The gauge outbox_events stops counting at 100,000, so a larger backlog no longer seems to grow. The second
+      # condition keeps the alert firing in that case.
       - alert: OutboxBacklogGrowing
         expr: |
           (service:outbox_waiting_events:max > 1000 and deriv(service:outbox_waiting_events:max[10m]) > 0)
@@ -49,7 +54,7 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.service }}: {{ $value }} events are failed, or blocked behind a failed one"
+          summary: "{{ $labels.service }}: {{ $value }} events have failed, or are blocked behind a failed event"
           runbook_url: docs/runbook.md#outboxeventsfailed
 
       # A lease expires only if a relay died, froze, or lost its database.
@@ -62,7 +67,8 @@ groups:
           summary: "{{ $labels.service }}: relays lost the leases of {{ $value | humanize }} events"
           runbook_url: docs/runbook.md#outboxleasesexpiring
 
-      # Only relays with RELAY=cdc have this gauge, and one of them reads the WAL for all.
+      # Only relays with RELAY=cdc have this gauge. One relay reads the write-ahead log for the whole service, so the
+      # alert fires only if the gauge is 0 on every relay.
       - alert: CdcReaderDown
         expr: max by (service) (outbox_wal_active) == 0
         for: 5m
@@ -76,10 +82,10 @@ groups:
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.service }}: a transaction {{ $value | humanizeDuration }} old blocks vacuum"
+          summary: "{{ $labels.service }}: a transaction that has been open for {{ $value | humanizeDuration }} is blocking vacuum"
           runbook_url: docs/runbook.md#vacuumblocked
 
-      # Retention runs every minute, and each run removes every row that is due.
+      # Retention runs every minute and removes every row that is due, so no row should be an hour overdue.
       - alert: RetentionBehind
         expr: max by (service, table) (retention_lag_seconds) > 3600
         for: 15m
@@ -98,16 +104,16 @@ groups:
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.service }}: {{ $labels.consumer }} is {{ $value }} messages behind, and the lag rises"
+          summary: "{{ $labels.service }}: {{ $labels.consumer }} is {{ $value }} messages behind, and the lag is growing"
           runbook_url: docs/runbook.md#inboxlaggrowing
 
-      # A few messages are enough: a handler that hangs holds back every message behind them.
+      # This alert fires even for a few messages, because a handler that hangs holds back every later message.
       - alert: InboxNotConsuming
         expr: service_consumer:inbox_lag_messages:max > 0 unless sum by (service, consumer) (rate(inbox_deliveries_total[5m])) > 0
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.service }}: {{ $value }} messages wait, and {{ $labels.consumer }} handles none"
+          summary: "{{ $labels.service }}: {{ $value }} messages are waiting, but {{ $labels.consumer }} is not handling any"
           runbook_url: docs/runbook.md#inboxnotconsuming
 
       - alert: InboxDeadLetters
@@ -115,16 +121,17 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.service }}: {{ $value }} dead letters wait for a decision"
+          summary: "{{ $labels.service }}: {{ $value }} dead letters are waiting for you to retry or discard them"
           runbook_url: docs/runbook.md#inboxdeadletters
 
-      # While a dependency is down, the consumer parks and acknowledges each message, so the broker shows no lag.
+      # While a handler's dependency is down, the consumer parks each message in the database and acknowledges it. The
+      # broker then shows no lag, so this alert counts the parked events.
       - alert: InboxBacklog
         expr: sum by (service) (max by (service, reason) (inbox_parked_events{reason=~"ready|retry"})) > 100
         for: 3m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.service }}: {{ $value }} events wait for their handler"
+          summary: "{{ $labels.service }}: {{ $value }} parked events are waiting for their handler"
           runbook_url: docs/runbook.md#inboxbacklog
 
       - alert: InboxEventsMissing
@@ -132,21 +139,22 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.service }}: {{ $value }} events wait for one that has not arrived; outboxctl status names it and its repair"
+          summary: "{{ $labels.service }}: {{ $value }} events are waiting for an earlier event that has not arrived; run outboxctl status to see the missing event and how to repair the gap"
           runbook_url: docs/runbook.md#inboxeventsmissing
 
-      # Also for a few events, which the alerts above do not show.
+      # This alert also catches a few events that stay parked, which are too few for InboxBacklog.
       - alert: InboxEventsParked
         expr: max by (service, reason) (inbox_parked_events) > 0
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.service }}: {{ $value }} events stay parked ({{ $labels.reason }})"
+          summary: "{{ $labels.service }}: {{ $value }} events are still parked (reason: {{ $labels.reason }})"
           runbook_url: docs/runbook.md#inboxeventsparked
 
   - name: stores
     rules:
-      # The gauge reports an incident for at least an hour, so that operators also see repaired ones.
+      # The gauge reports an incident for at least an hour, so that you also learn of a loss that has already been
+      # repaired.
       - alert: DataLossDetected
         expr: max by (service, kind) (data_loss_incidents) > 0
         labels: { severity: critical }
@@ -156,7 +164,8 @@ groups:
 
   - name: process
     rules:
-      # A process exits when a task ends. Without the gauges task, it is still waiting for its database.
+      # A process exits when one of its tasks ends, which the first two conditions detect. The third condition finds a
+      # process that has not started its task `gauges`, because the process is still waiting for its database.
       - alert: TaskDown
         expr: |
           up{job=~".+-(service|relay)"} == 0
@@ -168,8 +177,9 @@ groups:
           summary: "{{ $labels.job }} at {{ $labels.instance }} or one of its tasks is down"
           runbook_url: docs/runbook.md#taskdown
 
-      # Without a pod, Prometheus has no target, so no other alert can fire. The first part remembers each service
-      # for a day. Add an `absent` line for each of your services, so that the alert also fires if one never starts.
+      # If a service has no pod, Prometheus has no target to scrape, so TaskDown cannot fire. The first condition
+      # finds a service that was scraped within the last day and is now gone. Add an `absent` line for each of your
+      # services, so that the alert also fires for a service that never starts.
       - alert: ServiceAbsent
         expr: |
           (group by (job) (last_over_time(up{job=~".+-(service|relay)"}[1d])) unless group by (job) (up))
@@ -181,18 +191,20 @@ groups:
           summary: "{{ $labels.job }} has no instance"
           runbook_url: docs/runbook.md#serviceabsent
 
-      # While a service cannot reach its database, its gauges do not change. This alert shows the fault.
+      # While a service cannot reach its database, the service's gauges keep their last values, so the alerts on those
+      # gauges miss the fault. The failing requests reveal it.
       - alert: RequestsFailing
         expr: sum by (service) (rate(http_request_duration_seconds_count{status=~"5.."}[5m])) > 0
         for: 2m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.service }}: clients get errors, {{ $value | humanize }} a second"
+          summary: "{{ $labels.service }}: {{ $value | humanize }} requests a second fail with a server error"
           runbook_url: docs/runbook.md#requestsfailing
 
   - name: payments
     rules:
-      # The service refunds within seconds, so what is left after two minutes needs an operator.
+      # The service normally refunds a charge within seconds, so a charge that is still not refunded after two minutes
+      # needs an operator.
       - alert: ChargesNotRefunded
         expr: max by (service) (gateway_unrefunded_charges) > 0
         for: 2m
@@ -201,7 +213,8 @@ groups:
           summary: "{{ $labels.service }}: {{ $value }} charges are not refunded"
           runbook_url: docs/runbook.md#chargesnotrefunded
 
-      # A wrong API key can decline every card, and no request fails. Adjust the share to your shop.
+      # With a wrong API key, the gateway can decline every card although no request fails. Adjust the threshold of
+      # 50% to the share of declines that is normal for your shop.
       - alert: PaymentsDeclined
         expr: |
           sum by (service) (increase(outbox_appended_total{event_type="PaymentDeclined"}[30m]))

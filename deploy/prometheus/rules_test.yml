@@ -106,7 +106,7 @@ tests:
         exp_alerts:
           - exp_labels: { service: a, severity: warning }
             exp_annotations:
-              summary: "a: 5 events are failed, or blocked behind a failed one"
+              summary: "a: 5 events have failed, or are blocked behind a failed event"
               runbook_url: docs/runbook.md#outboxeventsfailed
 
   - name: an expired lease fires at once and for 15 minutes
@@ -139,7 +139,7 @@ tests:
         exp_alerts:
           - exp_labels: { service: a, severity: warning }
             exp_annotations:
-              summary: "a: a transaction 17m 0s old blocks vacuum"
+              summary: "a: a transaction that has been open for 17m 0s is blocking vacuum"
               runbook_url: docs/runbook.md#vacuumblocked
 
   - name: rows an hour overdue fire, once for all processes; those of a long clean-up do not
@@ -175,7 +175,7 @@ tests:
         exp_alerts:
           - exp_labels: { service: grows, consumer: reader, severity: critical }
             exp_annotations:
-              summary: "grows: reader is 2300 messages behind, and the lag rises"
+              summary: "grows: reader is 2300 messages behind, and the lag is growing"
               runbook_url: docs/runbook.md#inboxlaggrowing
 
   - name: a few waiting messages fire while the consumer handles none; those of a busy consumer do not
@@ -198,11 +198,11 @@ tests:
         exp_alerts:
           - exp_labels: { service: hangs, consumer: reader, severity: critical }
             exp_annotations:
-              summary: "hangs: 3 messages wait, and reader handles none"
+              summary: "hangs: 3 messages are waiting, but reader is not handling any"
               runbook_url: docs/runbook.md#inboxnotconsuming
           - exp_labels: { service: new, consumer: reader, severity: critical }
             exp_annotations:
-              summary: "new: 1 messages wait, and reader handles none"
+              summary: "new: 1 messages are waiting, but reader is not handling any"
               runbook_url: docs/runbook.md#inboxnotconsuming
 
   - name: a dead letter fires until it is gone
@@ -217,7 +217,7 @@ tests:
         exp_alerts:
           - exp_labels: { service: a, severity: warning }
             exp_annotations:
-              summary: "a: 2 dead letters wait for a decision"
+              summary: "a: 2 dead letters are waiting for you to retry or discard them"
               runbook_url: docs/runbook.md#inboxdeadletters
       - { alertname: InboxDeadLetters, eval_time: 4m, exp_alerts: [] }
 
@@ -271,7 +271,7 @@ tests:
         exp_alerts:
           - exp_labels: { service: a, severity: critical }
             exp_annotations:
-              summary: "a: 1500 events wait for their handler"
+              summary: "a: 1500 parked events are waiting for their handler"
               runbook_url: docs/runbook.md#inboxbacklog
 
   - name: a missing event fires until it arrives
@@ -285,7 +285,7 @@ tests:
         exp_alerts:
           - exp_labels: { service: a, severity: warning }
             exp_annotations:
-              summary: "a: 2 events wait for one that has not arrived; outboxctl status names it and its repair"
+              summary: "a: 2 events are waiting for an earlier event that has not arrived; run outboxctl status to see the missing event and how to repair the gap"
               runbook_url: docs/runbook.md#inboxeventsmissing
       - { alertname: InboxEventsMissing, eval_time: 3m, exp_alerts: [] }
 
@@ -301,7 +301,7 @@ tests:
         exp_alerts:
           - exp_labels: { service: a, reason: gap, severity: warning }
             exp_annotations:
-              summary: "a: 3 events stay parked (gap)"
+              summary: "a: 3 events are still parked (reason: gap)"
               runbook_url: docs/runbook.md#inboxeventsparked
 
   - name: a loss fires at once, once for all processes of a service, and for as long as the gauge has it
@@ -365,7 +365,7 @@ tests:
         exp_alerts:
           - exp_labels: { service: a, severity: critical }
             exp_annotations:
-              summary: "a: clients get errors, 1 a second"
+              summary: "a: 1 requests a second fail with a server error"
               runbook_url: docs/runbook.md#requestsfailing
 
   - name: CDC fires only if no relay reads the WAL

@@ -15,13 +15,14 @@ const NO_DATABASE: Error = Error::Usage("neither DATABASE_URL nor --database-url
 
 #[derive(clap::Args)]
 pub struct ConnectionArgs {
-    /// PostgreSQL database of the service.
+    /// PostgreSQL URL of the service that you want to inspect or repair.
     #[arg(long, env, global = true, hide_env_values = true)]
     database_url: Option<String>,
-    /// PostgreSQL database of the other service.
+    /// PostgreSQL URL of a second service, for commands that look at both a producer and a
+    /// subscriber.
     #[arg(long, env, global = true, hide_env_values = true)]
     peer_database_url: Option<String>,
-    /// Your name in the audit log [default: your user name].
+    /// The name under which your changes are recorded in the audit log [default: your user name].
     #[arg(long, env, global = true)]
     operator: Option<String>,
     #[command(flatten)]

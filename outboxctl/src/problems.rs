@@ -27,7 +27,7 @@ pub fn problems<'a>(
 ) -> Vec<Problem> {
     let timeouts = status.overdue_timeouts.iter().map(|(event_type, count)| {
         format!(
-            "{} of type {event_type} overdue: check that an instance with its handler runs",
+            "{} of type {event_type} overdue: check that a running instance has a handler for this type",
             counted(*count, "timeout")
         )
     });

@@ -114,7 +114,7 @@ impl BrokerStatus {
                     "{durable} has no consumer on {stream}, and receives nothing"
                 )),
                 Err(error) => status.errors.push(format!(
-                    "the consumer {durable} is not known: {}",
+                    "cannot read the state of the consumer {durable}: {}",
                     error_chain(&error)
                 )),
             }

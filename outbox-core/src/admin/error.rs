@@ -39,14 +39,16 @@ pub enum OperatorError {
     #[error(transparent)]
     Broker(#[from] BrokerError),
     /// No service has migrated this database.
-    #[error("it has no outbox")]
+    #[error("the database has no outbox")]
     NoOutbox,
     /// Results could be false: the database has other migrations, or its pooler loses prepared
     /// statements.
     #[error("{0}")]
     Unsupported(String),
     /// No service that publishes has ever run on this database.
-    #[error("it does not name its service: no service that publishes has started on it")]
+    #[error(
+        "the database does not name its service, because no service that publishes events has started on it"
+    )]
     NoSource,
     /// The outbox has no such event.
     #[error("event {0} is not in this outbox")]
@@ -95,7 +97,7 @@ fn reason(error: &sqlx::Error) -> String {
         sqlx::Error::Database(db_error) => match db_error.code().as_deref() {
             // No such table or column.
             Some("42P01" | "42703") => format!(
-                "{} (an older release may have migrated it)",
+                "{} (an older release may have migrated this database)",
                 db_error.message()
             ),
             _ => db_error.message().to_owned(),

@@ -44,7 +44,9 @@ pub enum WalError {
     #[error("REPLICATION_URL does not lead to the database at DATABASE_URL")]
     OtherDatabase,
     /// PostgreSQL would take the relay for a standby, and confirm commits that no standby has.
-    #[error("synchronous_standby_names includes the relay: name each standby there, and no *")]
+    #[error(
+        "synchronous_standby_names includes the relay: list each standby by name in that setting, and do not use *"
+    )]
     Standby,
     /// The slot of the reader is gone: PostgreSQL ends it if the relay is frozen, and a failover
     /// leaves it behind.

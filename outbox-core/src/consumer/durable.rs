@@ -1,4 +1,9 @@
-//! Creates and validates the durable consumer. One that is managed externally is never changed.
+//! Creates and validates the *durable consumer*: the broker's record of which messages a
+//! subscription has acknowledged. The fetch loop does this before it pulls, and again after each
+//! error and each reconnect.
+//!
+//! The library updates only a durable that it has created itself. If an administrator has created
+//! the durable, the library checks the settings and reports a wrong one, but never changes them.
 
 use async_nats::jetstream::consumer::{AckPolicy, Config, DeliverPolicy, Info, PriorityPolicy};
 use async_nats::jetstream::context::ConsumerInfoErrorKind;
@@ -13,13 +18,15 @@ use crate::nats::broker::{Broker, BrokerError};
 use crate::nats::stream::enum_name;
 use crate::nats::subject;
 
-/// The metadata key of a durable that this library has created.
+/// The metadata key that marks a durable as *managed*, which means that this library has created
+/// the durable and may update it.
 const MANAGED: &str = "outbox-core.managed";
 
-/// What a pull needs to know.
+/// What the fetch loop needs to know about the durable consumer.
 pub struct Durable {
     pub config: Config,
-    /// The start of the subscription or of its durable, whichever is earlier.
+    /// The start time of the subscription or of its durable, whichever is earlier. `None` means the
+    /// beginning of the stream.
     pub start_time: Option<OffsetDateTime>,
 }
 
@@ -27,7 +34,8 @@ pub fn is_managed(durable: &Info) -> bool {
     durable.config.metadata.contains_key(MANAGED)
 }
 
-/// `None` for the beginning.
+/// Returns the time at which the durable starts, or `None` if its start is not a time, as when the
+/// durable starts at the beginning of the stream.
 pub fn start_time(durable: &Info) -> Option<OffsetDateTime> {
     match durable.config.deliver_policy {
         DeliverPolicy::ByStartTime { start_time } => Some(start_time),
@@ -36,7 +44,9 @@ pub fn start_time(durable: &Info) -> Option<OffsetDateTime> {
     }
 }
 
-/// Creates the durable if it is missing.
+/// Returns the subscription's durable consumer. Creates the durable if it is missing, and updates a
+/// managed durable whose settings are out of date. Fails if the stream or the durable has a setting
+/// under which events could be missed.
 pub async fn ensure(
     db: &PgPool,
     broker: &Broker,
@@ -59,10 +69,11 @@ pub async fn ensure(
         durable_name: Some(name.clone()),
         filter_subject: subscription.filter.clone(),
         ack_wait: config.ack_wait,
-        // The inbox, not the broker, decides when to give up.
+        // Redeliver without a limit. If the broker gave up on a message, the event would be lost
+        // without a trace. The inbox decides when to give up, and stores a dead letter.
         max_deliver: -1,
-        // Each instance has its prefetch window. The broker's default of 1,000 would cap the calls
-        // of all together.
+        // No limit, because each instance limits itself with its prefetch window. The broker's
+        // default of 1,000 applies to all instances together, and would cap their concurrent calls.
         max_ack_pending: -1,
         metadata: [(MANAGED.to_owned(), "true".to_owned())].into(),
         ..Config::default()
@@ -79,8 +90,8 @@ pub async fn ensure(
                 metadata,
                 ..
             } = found.config.clone();
-            // The filter only widens. Another release may need the present one, and the broker
-            // would skip its messages.
+            // The filter only ever widens. Another running release may still need the present
+            // filter, and with a narrower filter the broker would skip that release's messages.
             let filter_subject = subject::union(&found.config.filter_subject, &subscription.filter);
             let update = Config {
                 deliver_policy,
@@ -121,7 +132,8 @@ pub async fn ensure(
     })
 }
 
-/// The broker accepts all of these mistakes.
+/// Checks that the subscription fits the stream. The broker accepts all of these mistakes without
+/// an error, so nothing else would report them.
 fn check_subscription(
     stream: &Stream,
     Subscription { filter, start, .. }: &Subscription,
@@ -140,7 +152,8 @@ fn check_subscription(
             config.subjects
         ));
     }
-    // The reconciler cannot tell whether a message that these settings remove was consumed.
+    // The next two settings let the broker remove messages from the middle of the stream. The
+    // reconciler could not tell whether such a message was consumed or lost.
     if config.retention != RetentionPolicy::Limits {
         return Err(format!(
             "the stream's retention is {}, must be limits",
@@ -155,13 +168,14 @@ fn check_subscription(
     }
     match start {
         Start::At(time) if *time > OffsetDateTime::now_utc() => {
-            Err(format!("it waits for its start at {time}"))
+            Err(format!("the subscription waits for its start at {time}"))
         }
         _ => Ok(()),
     }
 }
 
-/// Finds a setting under which an event would not arrive.
+/// Checks the settings of the durable. The error describes the first setting under which an event
+/// would not arrive.
 pub fn check(durable: &Info, subscription: &Subscription, broker: &Broker) -> Result<(), String> {
     let max_payload = broker.client.server_info().max_payload as i64;
     let config = &durable.config;
@@ -196,13 +210,15 @@ pub fn check(durable: &Info, subscription: &Subscription, broker: &Broker) -> Re
     };
     if !is_start_valid && is_managed(durable) {
         return Err(
-            "it was created with another start position: restore that one, in the code or CONSUMER_START".into()
+            "the consumer was created with another start position: restore the original position in the code or in CONSUMER_START".into()
         );
     }
     let policy_name = serde_json::json!(policy)["deliver_policy"]
         .as_str()
         .unwrap_or_default()
         .to_owned();
+    // Each rule has four parts: whether the setting is valid, the setting's name, its present
+    // value, and the value that it must have.
     let rules = [
         (
             config.deliver_subject.is_none(),

@@ -8,8 +8,8 @@ pub(crate) fn enum_name(choice: impl std::fmt::Debug) -> String {
 }
 
 pub(super) fn check(config: &Config) -> Result<(), String> {
-    const LOSES: &str = "it would lose events";
-    const REFUSES: &str = "it accepts no event";
+    const LOSES: &str = "the stream would lose events";
+    const REFUSES: &str = "the stream would accept no event";
     let is_set = |is_set: bool| if is_set { "set" } else { "unset" }.to_owned();
     let sources = config
         .sources
@@ -28,7 +28,7 @@ pub(super) fn check(config: &Config) -> Result<(), String> {
             "no_ack",
             config.no_ack.to_string(),
             "false",
-            "the relay would wait for acks without end",
+            "the relay would wait for acks that never come",
         ),
         ("sealed", config.sealed.to_string(), "false", REFUSES),
         ("mirror", is_set(config.mirror.is_some()), "unset", REFUSES),
@@ -36,7 +36,7 @@ pub(super) fn check(config: &Config) -> Result<(), String> {
             "sources",
             is_set(sources),
             "unset",
-            "it would mix in the messages of other streams",
+            "the stream would mix in the messages of other streams",
         ),
         (
             "subject_transform",
@@ -48,7 +48,7 @@ pub(super) fn check(config: &Config) -> Result<(), String> {
             "subject_delete_marker_ttl",
             is_set(config.subject_delete_marker_ttl.is_some()),
             "unset",
-            "it would add messages that are no events",
+            "the broker would add messages that are not events",
         ),
     ] {
         if value != must_be {

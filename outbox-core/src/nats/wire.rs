@@ -1,8 +1,13 @@
-//! Events on the wire: CloudEvents 1.0 with the NATS binding.
+//! Converts between an event and a NATS message. The relay calls `Envelope::to_message` before a
+//! publish, and the consumer calls `Envelope::read` on each message that arrives.
 //!
-//! The relay sends binary mode, from the binding's working draft: attributes are percent-encoded
-//! `ce-` headers, and the payload is the data. Consumers also read structured mode, where the
-//! payload is a JSON object with both.
+//! The format is CloudEvents 1.0 with the NATS binding, which has two modes:
+//!
+//! - In *binary mode*, each attribute of the event is a percent-encoded header, such as
+//!   `ce-type: OrderCreated`, and the message's payload is the event's data. The relay sends this
+//!   mode, which comes from the binding's working draft.
+//! - In *structured mode*, the payload is one JSON object with the attributes and the data.
+//!   Consumers read this mode too, because other producers may send it.
 
 use std::collections::BTreeMap;
 
@@ -26,15 +31,16 @@ pub enum WireError {
     Header {
         /// The header's name.
         name: String,
-        /// What is wrong with it.
+        /// What is wrong with the header, such as "missing".
         problem: &'static str,
     },
     /// The event type has a wildcard, or is not 1 to 255 visible ASCII characters.
     #[error("event type {0:?} cannot be part of a subject")]
     Subject(String),
-    /// The extension of this name cannot be sent.
+    /// The extension with this name cannot be sent: its name or its value is invalid, or the event
+    /// has too many extensions.
     #[error(
-        "extension {0:?}: an event has up to 16, each with an unreserved name of a-z and 0-9 and up to 1,000 bytes"
+        "extension {0:?}: an event can have up to 16 extensions of up to 1,000 bytes each, and a name must consist of a-z and 0-9 and must not be reserved"
     )]
     Extension(String),
     /// The payload is not the JSON that the consumer expects of this type and version.
@@ -45,36 +51,40 @@ pub enum WireError {
         /// The parser's error.
         source: serde_json::Error,
     },
-    /// The consumer knows the type, and not this version of it.
+    /// The consumer knows the event type, but not this version of the type.
     #[error("version {version} of {event_type} is unknown")]
     UnknownVersion {
         /// The event's type.
         event_type: String,
-        /// Its version.
+        /// The event's version.
         version: u32,
     },
 }
 
-/// The binding encodes everything outside visible ASCII, the quote and the percent sign.
+/// The characters that the binding wants percent-encoded in a header: the double quote, the percent
+/// sign, and everything outside visible ASCII.
 const ENCODED: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'%');
 
 /// The header that carries the event id.
 pub const EVENT_ID: &str = "ce-id";
-/// The header that carries the message id. The broker drops a message if it saw the id within the
-/// stream's duplicate window.
+/// The header that carries the message id. The broker drops a message if the stream has already
+/// stored a message with the same id within its duplicate window.
 pub const MESSAGE_ID: &str = "Nats-Msg-Id";
-/// Marks a message of an unordered subscription, so that its parked copy or dead letter is read in
-/// the same way.
+/// The header that marks a message of an unordered subscription. The header is stored with a parked
+/// event or a dead letter, so that the stored copy is later read as unordered too.
 const UNORDERED: &str = "Outbox-Unordered";
-/// The aggregate type of an unordered event is this prefix and its id.
+/// The aggregate type of an unordered event is this prefix, followed by the event id.
 pub(crate) const UNORDERED_PREFIX: &str = "unordered:";
 
-/// Names that no extension may have. The SQL function `outbox_append` has the same rules.
+/// Names that no extension may have, because CloudEvents or this library uses them. The SQL
+/// function `outbox_append` checks extensions by the same rules, so change both together.
 const RESERVED: &str = "specversion id source type time subject data datacontenttype \
                         sequence aggregatetype dataschemaversion correlationid traceparent";
-/// Keeps the headers under the broker's limit of 64 KiB.
+/// Maximum number of extensions of an event. The limit keeps the headers of a message under the
+/// broker's limit of 64 KiB.
 const MAX_EXTENSIONS: usize = 16;
-/// The maximum length of an attribute in bytes. PostgreSQL cannot index a much longer text.
+/// Maximum length of an attribute in bytes. The inbox indexes some attributes, and PostgreSQL
+/// cannot index a much longer text.
 const MAX_LENGTH: usize = 1_000;
 
 fn is_extension(name: &str, value: &str) -> bool {
@@ -98,7 +108,8 @@ pub(crate) fn check_extensions(context: &EventContext) -> Result<(), WireError> 
     }
 }
 
-/// Returns true if `text` can be an event type. Iterators are not available in a `const fn`.
+/// Returns true if `text` can be an event type: 1 to 255 visible ASCII characters, without the
+/// wildcards of a subject. The loop is written out because a `const fn` cannot use iterators.
 pub(crate) const fn is_event_type(text: &str) -> bool {
     let mut rest = text.as_bytes();
     while let [byte, after @ ..] = rest {
@@ -111,8 +122,11 @@ pub(crate) const fn is_event_type(text: &str) -> bool {
 }
 
 impl WireMessage {
-    /// Returns true if an outbox has sent this event again, and appended it before `time`. Only the
-    /// first message has the event's id as its own.
+    /// Returns true if this message is a replay or a republish of an event that was appended before
+    /// `time`.
+    ///
+    /// The first publish uses the event id as `Nats-Msg-Id`. A replay or a republish adds a suffix,
+    /// so the two ids differ.
     pub(crate) fn is_copy_from_before(&self, time: OffsetDateTime) -> bool {
         self.headers
             .get(MESSAGE_ID)
@@ -121,8 +135,9 @@ impl WireMessage {
                 .is_ok_and(|event| event.appended_at().is_some_and(|at| at < time))
     }
 
-    /// Returns true if `outboxctl replay` has sent this message. Its id is that of the event and
-    /// that of the action.
+    /// Returns true if `outboxctl replay` has sent this message. The message id of a replay is
+    /// `<event id>:<action id>`, where the action id is a UUID. The suffix of a republish is a
+    /// number.
     pub(crate) fn is_replay(&self) -> bool {
         let suffix = self
             .headers
@@ -131,7 +146,8 @@ impl WireMessage {
         suffix.is_some_and(|(_, action)| action.parse::<uuid::Uuid>().is_ok())
     }
 
-    /// Decides how [`Envelope::read`] reads the message, whatever its publisher wrote.
+    /// Decides whether [`Envelope::read`] reads the message as ordered. The choice belongs to the
+    /// receiver, so this overrides any such header that the publisher wrote.
     pub(crate) fn set_ordered(&mut self, is_ordered: bool) {
         if is_ordered {
             self.headers.remove(UNORDERED);
@@ -142,23 +158,30 @@ impl WireMessage {
 }
 
 impl Envelope {
-    /// [`Envelope::time`], if the producer wrote one.
+    /// [`Envelope::time`] in UTC; `None` if the producer wrote no time, or no valid RFC 3339 time.
     pub fn appended_at(&self) -> Option<OffsetDateTime> {
-        // In UTC, a time at the end of the year 9999 may be out of range.
+        // The conversion is checked, because a time at the end of the year 9999 may be out of range
+        // in UTC.
         OffsetDateTime::parse(&self.time, &Rfc3339)
             .ok()?
             .checked_to_offset(UtcOffset::UTC)
     }
 
-    /// The message that carries this event on `<subject_prefix>.<event type>`. In the subject, `_`
-    /// stands for each dot of the type, so that `<subject_prefix>.*` matches every event.
+    /// Builds the message that carries this event, on the subject `<subject_prefix>.<event type>`.
+    ///
+    /// In the subject, each dot of the event type becomes `_`, so that `<subject_prefix>.*` matches
+    /// every event. With the prefix `orders`, the type `order.created` is sent on
+    /// `orders.order_created`.
+    ///
+    /// Fails if the event type or an extension cannot be sent.
     pub fn to_message(&self, subject_prefix: &str) -> Result<WireMessage, WireError> {
         if !is_event_type(&self.event_type) {
             return Err(WireError::Subject(self.event_type.clone()));
         }
         check_extensions(&self.context)?;
         let id = self.id.to_string();
-        // The sequence extension of CloudEvents is compared as a string.
+        // CloudEvents compares sequences as strings, so pad with zeros, or "10" would sort before
+        // "9".
         let sequence = format!("{:019}", self.sequence);
         let version = self.version.to_string();
         let attributes = [
@@ -243,11 +266,11 @@ impl Envelope {
         })
     }
 
-    /// Reads the payload as `T`, the consumer's own view of this version of the event.
+    /// Reads the payload as `T`, which is the consumer's own type for this `version` of the event.
     ///
     /// # Errors
     /// [`WireError::UnknownVersion`] if the event has another version, and [`WireError::Payload`]
-    /// if the payload is something else.
+    /// if the payload is not the JSON of a `T`.
     pub fn payload<T: DeserializeOwned>(&self, version: u32) -> Result<T, WireError> {
         if self.version != version {
             return Err(WireError::UnknownVersion {
@@ -255,7 +278,7 @@ impl Envelope {
                 version: self.version,
             });
         }
-        // A CloudEvent may have no data.
+        // A CloudEvent may have no data, which we read as JSON's `null`.
         serde_json::from_slice(if self.payload.is_empty() {
             b"null"
         } else {
@@ -268,15 +291,19 @@ impl Envelope {
     }
 }
 
-/// A message before its attributes are checked.
+/// The attributes and the data of a message in either mode, before the attributes are checked.
 struct CloudEvent {
-    /// `None` for a value that is not UTF-8.
+    /// The attributes by name, without the prefix `ce-`. A value is `None` if it is not UTF-8.
     attributes: BTreeMap<String, Option<String>>,
     data: Bytes,
 }
 
 impl CloudEvent {
-    /// Release 1.0.2 of the binding sends structured mode without any header.
+    /// Finds out the message's mode, and reads the message in that mode.
+    ///
+    /// The content type is not enough to tell the modes apart, because release 1.0.2 of the binding
+    /// sends structured mode without any header. So a message without `ce-specversion` is tried as
+    /// structured too.
     fn read(message: &WireMessage) -> Self {
         let mut binary = Self {
             attributes: BTreeMap::new(),
@@ -323,11 +350,11 @@ impl CloudEvent {
         Some(event)
     }
 
-    /// The id, aggregate and sequence of an event from an outbox.
+    /// Returns the id, the aggregate and the sequence of an event that comes from an outbox.
     fn identity(&self) -> Result<(Uuid, AggregateId, i64), WireError> {
         let sequence = match self.parsed("sequence", "not a number")? {
             ..1 => return Err(invalid("sequence", "below 1")),
-            // The inbox computes the next one.
+            // The inbox adds 1 to find the next sequence, which would overflow.
             i64::MAX => return Err(invalid("sequence", "too large")),
             sequence => sequence,
         };
@@ -342,8 +369,13 @@ impl CloudEvent {
         Ok((self.parsed("id", "not a UUID")?, aggregate, sequence))
     }
 
-    /// The only event of an aggregate of its own, so that the inbox needs no second rule.
-    /// CloudEvents makes an id unique only within its source.
+    /// Returns an id, an aggregate and a sequence for an event of an unordered subscription.
+    ///
+    /// Each such event becomes event 1 of an aggregate of its own. The event then waits for no
+    /// other event, and the inbox catches a duplicate by its usual rule for sequences.
+    ///
+    /// An event from an outbox keeps its id. For any other event we derive a UUID from the source
+    /// and the id, because CloudEvents makes an id unique only within its source.
     fn unordered_identity(&self) -> Result<(Uuid, AggregateId, i64), WireError> {
         let source = Uuid::new_v5(&Uuid::NAMESPACE_URL, self.required("source")?.as_bytes());
         let own_id = self.required("id")?;
@@ -360,8 +392,10 @@ impl CloudEvent {
         ))
     }
 
-    /// What the events that this one causes inherit. Another producer's extensions may describe
-    /// only its own event.
+    /// Returns the context, which is passed on to the events that a handler of this event appends.
+    ///
+    /// Extensions are passed on only if the event comes from an outbox, because the extensions of
+    /// another producer may describe nothing but that producer's own event.
     fn context(&self) -> Result<EventContext, WireError> {
         let is_from_outbox = self.attributes.contains_key("aggregatetype");
         let extensions = self.attributes.iter().filter_map(|(name, value)| {
@@ -385,7 +419,7 @@ impl CloudEvent {
         match self.attributes.get(name) {
             None => Ok(None),
             Some(Some(text)) if text.len() > MAX_LENGTH => Err(invalid(name, "too long")),
-            // PostgreSQL stores no NUL in a text.
+            // Refuse NUL here, because PostgreSQL cannot store NUL in a text.
             Some(Some(text)) if !text.contains('\0') => Ok(Some(text)),
             Some(_) => Err(invalid(name, "not percent-encoded UTF-8")),
         }

@@ -8,7 +8,7 @@ use uuid::Uuid;
 
 #[derive(clap::Args)]
 pub struct Confirm {
-    /// Apply the change; the default is a dry run.
+    /// Apply the change. Without this flag, the command only shows what it would do.
     #[arg(long)]
     yes: bool,
 }
@@ -21,19 +21,19 @@ impl Confirm {
 
 #[derive(clap::Args)]
 pub struct Selector {
-    /// These events.
+    /// Ids of the events to select.
     #[arg(value_name = "ID", value_parser = parse_id, conflicts_with_all = &Selector::ARGS[1..])]
     ids: Vec<Uuid>,
-    /// Events of this aggregate.
+    /// Select the events of this aggregate, such as order/42.
     #[arg(long, value_name = "[TYPE/]KEY")]
     aggregate: Option<String>,
-    /// Events of this type.
+    /// Select the events of this type, such as OrderCreated.
     #[arg(long = "type", value_name = "TYPE")]
     event_type: Option<String>,
-    /// Events stored at this time or later: RFC 3339, or an age such as 2h.
+    /// Select events stored at this time or later. Give an RFC 3339 time, or an age such as 2h.
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     since: Option<TimeBound>,
-    /// Events stored before this time.
+    /// Select events stored before this time.
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     until: Option<TimeBound>,
 }

@@ -9,13 +9,15 @@ use service_kit::config::{RetentionArgs, duration};
 use crate::format::counted;
 use crate::output::{Output, Row};
 
-/// Compare services; exit code 1 if events are lost or doubled.
+/// Compare the services, and exit with 1 if an event was lost or applied twice.
 ///
-/// It reads DATABASE_URL, PEER_DATABASE_URL and all DATABASE_URL_* variables. The exit code is
-/// also 1 if nothing was compared because a producer's database is missing.
+/// The audit reads the databases at DATABASE_URL, PEER_DATABASE_URL and all DATABASE_URL_*
+/// variables. The exit code is also 1 if nothing was compared because a producer's database is
+/// missing.
 #[derive(clap::Args)]
 pub struct AuditArgs {
-    /// Base delay of three rechecks, which exclude events in flight.
+    /// How long the audit waits before checking its findings again, so that events in flight are
+    /// not reported. The second recheck waits twice as long, and the third three times as long.
     #[arg(long, env, default_value = "1s", value_parser = duration)]
     audit_recheck_delay: Duration,
     #[command(flatten)]
@@ -52,7 +54,7 @@ impl AuditArgs {
                 }),
             );
             if findings.len() > MAX_ROWS {
-                output.line("--json prints the rest");
+                output.line("Add --json to see the remaining findings.");
             }
         }
         let has_compared = audit.checked.values().any(|count| *count > 0);
@@ -66,7 +68,7 @@ impl AuditArgs {
         } else if !has_compared {
             output.warning("Nothing was compared: the services are empty.");
         } else if !audit.notes.is_empty() {
-            output.warning("Nothing is wrong in what was compared, but not everything was.");
+            output.warning("The audit found no problem, but could not compare everything.");
         } else {
             output.success("no event is lost, no effect is doubled");
         }

@@ -6,16 +6,16 @@ use outbox_core::{AggregateId, Broker};
 use super::args::Confirm;
 use crate::output::Output;
 
-/// Erase an aggregate's events from outbox, stream and inboxes.
+/// Erase an aggregate's events from the outbox, the stream and the inboxes.
 ///
-/// DATABASE_URL is the producer. PEER_DATABASE_URL and all DATABASE_URL_* variables are its
-/// subscribers.
+/// Set DATABASE_URL to the producer's database. Name the databases of the subscribers in
+/// PEER_DATABASE_URL and in DATABASE_URL_* variables.
 #[derive(clap::Args)]
 pub struct EraseArgs {
     /// Type of the aggregate, such as order.
     #[arg(value_name = "TYPE")]
     kind: String,
-    /// Key of the aggregate.
+    /// Key of the aggregate, such as the order's id.
     key: String,
     #[command(flatten)]
     confirm: Confirm,
@@ -49,11 +49,11 @@ impl EraseArgs {
         output.fields(&erased);
         if erased.outbox_events + erased.messages == 0 {
             output
-                .warning("Outbox and stream have no event of this aggregate. Check its type with outboxctl show KEY.");
+                .warning("Neither the outbox nor the stream has an event of this aggregate. Check the aggregate's type with outboxctl show KEY.");
         }
         for name in erased.unchecked {
             output.problem(format!(
-                "subscription {name} may have copies: run it again with that database as the peer"
+                "subscription {name} may have copies: run the command again with that subscriber's database in PEER_DATABASE_URL"
             ));
         }
         Ok(output)

@@ -11,9 +11,9 @@ use crate::output::{Output, Row};
 pub enum IncidentsCommand {
     /// List incidents, and the changes that a restore lost.
     List,
-    /// Close an incident that you have repaired by hand, or accept.
+    /// Close an incident after you have repaired the loss by hand, or decided to accept the loss.
     Resolve {
-        /// Kind of incident, as the list shows it.
+        /// Kind of the incident, as `outboxctl incidents list` shows it.
         #[arg(value_parser = admin::IncidentKind::VARIANTS.to_vec(), hide_possible_values = true)]
         kind: String,
         #[command(flatten)]
@@ -52,7 +52,7 @@ impl IncidentsCommand {
         );
         if !report.lost_changes.is_empty() {
             output.warning(
-                "Resolving repairs no row. Make these changes by hand first: see the runbook.",
+                "Resolving an incident does not repair any data. Make these changes by hand first: see the runbook.",
             );
         }
         Ok(output)

@@ -12,13 +12,13 @@ use crate::output::{Output, Row};
 pub struct ListArgs {
     #[command(flatten)]
     selector: Selector,
-    /// Events in this state.
+    /// Select events in this state.
     #[arg(long, value_parser = admin::State::VARIANTS.to_vec())]
     state: Option<String>,
-    /// Events whose last error contains this text.
+    /// Select events whose last error contains this text.
     #[arg(long, value_name = "TEXT")]
     error: Option<String>,
-    /// Maximum number of events.
+    /// Maximum number of events to list.
     #[arg(long, default_value_t = 50, value_parser = 1..)]
     limit: i64,
     /// Show every field.

@@ -14,7 +14,7 @@ use crate::output::Output;
 /// Remove old published events, as retention does.
 #[derive(clap::Args)]
 pub struct PurgeArgs {
-    /// Minimum time since publication.
+    /// Remove only events that were published at least this long ago.
     #[arg(long, env = "OUTBOX_RETENTION", value_name = "AGE", default_value = "14d", value_parser = duration)]
     older_than: Duration,
     #[command(flatten)]

@@ -7,10 +7,10 @@ use super::args::Confirm;
 use crate::format::events;
 use crate::output::Output;
 
-/// Empty a projection, and have its service apply the stream again.
+/// Empty a projection's tables, so that its service refills them from the stream.
 #[derive(clap::Args)]
 pub struct RebuildArgs {
-    /// Name of the subscription, as status shows it.
+    /// Name of the subscription, as `outboxctl status` shows it.
     subscription: String,
     #[command(flatten)]
     confirm: Confirm,

@@ -6,10 +6,10 @@ use super::args::Confirm;
 use crate::format::events;
 use crate::output::Output;
 
-/// Clear the leases of a dead worker.
+/// Clear the leases of a dead relay, so that another relay can publish its events.
 #[derive(clap::Args)]
 pub struct ReleaseArgs {
-    /// Worker, as status shows it.
+    /// Name of the worker that holds the leases, as `outboxctl status` shows it.
     worker: String,
     #[command(flatten)]
     confirm: Confirm,

@@ -10,13 +10,13 @@ use super::progress::{Progress, cancel_on_signal};
 use crate::format::events;
 use crate::output::Output;
 
-/// Publish events again; every subscription receives them once more.
+/// Publish events again, so that every subscription receives them once more.
 #[derive(clap::Args)]
 #[command(group = Selector::required(&[]))]
 pub struct ReplayArgs {
     #[command(flatten)]
     selector: Selector,
-    /// Maximum events per second.
+    /// Maximum number of events to publish per second.
     #[arg(long, value_name = "N", default_value = "500")]
     rate: std::num::NonZeroU32,
     /// Resume an interrupted replay after this event.

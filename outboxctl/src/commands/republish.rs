@@ -7,7 +7,7 @@ use super::args::Confirm;
 use crate::format::events;
 use crate::output::Output;
 
-/// Publish events again that the stream lost or a consumer missed.
+/// Republish the events that the stream lost or a consumer missed.
 #[derive(clap::Args)]
 pub struct RepublishArgs {
     #[command(flatten)]

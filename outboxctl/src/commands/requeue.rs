@@ -12,7 +12,7 @@ use crate::output::Output;
 pub struct RequeueArgs {
     #[command(flatten)]
     selector: Selector,
-    /// All failed events.
+    /// Select all failed events.
     #[arg(long, conflicts_with_all = Selector::ARGS)]
     all_failed: bool,
     #[command(flatten)]

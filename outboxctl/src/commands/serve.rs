@@ -13,28 +13,31 @@ use crate::web::{Ui, sample_backlog};
 
 /// Serve the web UI.
 ///
-/// It shows the services of DATABASE_URL, PEER_DATABASE_URL and all DATABASE_URL_* variables.
+/// The UI shows the services whose databases are at DATABASE_URL, PEER_DATABASE_URL and all
+/// DATABASE_URL_* variables.
 #[derive(clap::Args)]
 pub struct ServeArgs {
-    /// Do not serve; exit with 0 if the UI at UI_ADDR responds.
+    /// Instead of serving, check the UI at UI_ADDR, and exit with 0 if the UI responds.
     #[arg(long)]
     health_check: bool,
-    /// Listen address. Beyond loopback, it needs a token.
+    /// Address on which the web UI listens. Unless this is a loopback address, you must also set
+    /// UI_TOKEN or UI_ALLOW_ANONYMOUS.
     #[arg(long, env, value_name = "ADDRESS", default_value = "127.0.0.1:8000")]
     ui_addr: SocketAddr,
-    /// Public host name, if the UI is behind a proxy.
+    /// Host name under which browsers reach the UI. Set this if the UI is behind a proxy.
     #[arg(long, env, value_name = "NAME")]
     ui_name: Option<String>,
-    /// Password for every request, with any user name.
+    /// Password that the UI requires for every request. You can log in with any user name.
     #[arg(long, env, hide_env_values = true, value_name = "TOKEN")]
     ui_token: Option<String>,
-    /// Allow reading without a token beyond loopback.
+    /// Let anyone read the UI without UI_TOKEN, even if UI_ADDR is not a loopback address.
     #[arg(long, env)]
     ui_allow_anonymous: bool,
-    /// Shown until the first event exists, such as a command that causes one.
+    /// Text that the UI shows until the first event exists, such as a command that places an order.
     #[arg(long, env, value_name = "TEXT")]
     ui_hint: Option<String>,
-    /// Enable repairs. Without UI_TOKEN, a token is generated and printed.
+    /// Allow repairs from the UI. If UI_TOKEN is not set, outboxctl generates a password and prints
+    /// it.
     #[arg(long)]
     allow_changes: bool,
 }

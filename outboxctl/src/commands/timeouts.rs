@@ -13,11 +13,11 @@ pub enum TimeoutsCommand {
     List {
         #[command(flatten)]
         filter: FilterArgs,
-        /// Maximum number of timeouts.
+        /// Maximum number of timeouts to list.
         #[arg(long, value_parser = 1..)]
         limit: Option<i64>,
     },
-    /// Cancel scheduled timeouts; their handlers never run.
+    /// Cancel scheduled timeouts, so that their handlers never run.
     // A filter is required, so that the command cannot cancel every timeout by accident.
     #[command(group = clap::ArgGroup::new("selection").required(true).multiple(true).args(["ids", "aggregate", "event_type"]))]
     Cancel {
@@ -30,13 +30,13 @@ pub enum TimeoutsCommand {
 
 #[derive(clap::Args)]
 pub struct FilterArgs {
-    /// These timeouts.
+    /// Ids of the timeouts to select.
     #[arg(value_name = "ID", value_parser = parse_id, conflicts_with_all = ["aggregate", "event_type"])]
     ids: Vec<Uuid>,
-    /// Timeouts of this aggregate.
+    /// Select the timeouts of this aggregate, such as order/42.
     #[arg(long, value_name = "[TYPE/]KEY")]
     aggregate: Option<String>,
-    /// Timeouts of this type.
+    /// Select the timeouts of this type.
     #[arg(long = "type", value_name = "TYPE")]
     event_type: Option<String>,
 }

@@ -48,7 +48,7 @@ fn first_event(hint: Option<&str>) -> Markup {
     html! {
         section.empty {
             h2 { "No events yet" }
-            p.quiet { "This page follows the first one as soon as a service commits it." }
+            p.quiet { "As soon as a service commits its first event, this page shows where the event is." }
             @if let Some(hint) = hint { (verbatim(hint.trim_end().as_bytes())) }
         }
     }

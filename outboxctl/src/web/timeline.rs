@@ -47,7 +47,7 @@ async fn render(ui: Ui, subject: String) -> Result<Markup, OperatorError> {
         (alerts(&errors))
         p.subject { code { (escape(&subject)) } }
         @if timeline.steps.is_empty() {
-            p { "No service knows this id. It may be mistyped, or older than the retention of events." }
+            p { "No service knows this id. The id may be mistyped, or retention may have deleted its events." }
         } @else {
             (steps(&timeline))
             h2 { "Events" }
@@ -78,8 +78,8 @@ fn steps(timeline: &Timeline) -> Markup {
                 }
             }
         }
-        @if let Some(reason) = &timeline.broker_error { p.quiet { "The steps of the streams are missing: " (reason) "." } }
-        p.quiet { "Clock skew may reorder close steps." }
+        @if let Some(reason) = &timeline.broker_error { p.quiet { "The steps in the broker cannot be shown: " (reason) "." } }
+        p.quiet { "The times come from different clocks, so steps that are close together may appear in the wrong order." }
     }
 }
 

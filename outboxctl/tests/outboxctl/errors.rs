@@ -185,7 +185,8 @@ async fn an_audit_claims_only_what_it_compared() {
         "{output:?}"
     );
     assert!(
-        output.out.contains("not everything was") && !output.out.contains("no event is lost"),
+        output.out.contains("could not compare everything")
+            && !output.out.contains("no event is lost"),
         "{output:?}"
     );
 }

@@ -41,7 +41,7 @@ fn advice(error: &sqlx::Error) -> Option<&'static str> {
                 "create the database with CREATE DATABASE, or correct its name in DATABASE_URL"
             }
             "42501" => {
-                "the role that migrates must own the database or its schema, and every other role needs grants.sql"
+                "the role that migrates must own the database or its schema, and every other role needs the privileges in grants.sql"
             }
             _ => return None,
         },

@@ -114,7 +114,7 @@ impl Shrinker {
             if self.full_until < Instant::now() {
                 tracing::warn!(
                     error = error_chain(&error),
-                    "too many connections; the service gives its idle ones back, and is slower: lower DATABASE_POOL"
+                    "the database has too many connections, so the service gives its idle connections back and runs more slowly: lower DATABASE_POOL"
                 );
             }
             self.full_until = Instant::now() + FULL_PERIOD;

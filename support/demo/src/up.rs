@@ -23,7 +23,7 @@ pub struct Options {
     /// Show the whole path of every order
     #[arg(long)]
     verbose: bool,
-    /// Serve no web UI
+    /// Do not serve the web UI
     #[arg(long)]
     no_ui: bool,
 }
@@ -91,7 +91,7 @@ fn show_addresses(stack: &Stack, ui: Option<&str>) {
         for moved in &stack.moved {
             print_line!("  {YELLOW}{moved}{PLAIN}");
         }
-        print_line!("  So do not copy README's commands: they would reach another program.");
+        print_line!("  The README's commands would reach another program, so use those below.");
     }
     show_client_commands(stack);
     show_operator_commands(stack);

@@ -23,9 +23,9 @@ pub use crate::up::{Options, up};
 /// The end of `cargo dev --help`, which says where the servers come from.
 pub const SERVERS_HELP: &str = "\
 PostgreSQL and NATS run in Docker if it is available. Otherwise local
-binaries run, and missing ones are downloaded into target/. E2E_DATABASE_URL
-and E2E_NATS_URL name running servers instead. E2E_SERVERS=given, docker or
-local allows only that source.";
+binaries run, and missing ones are downloaded into target/. To use servers
+that are already running, set E2E_DATABASE_URL and E2E_NATS_URL. To allow
+only one of these three sources, set E2E_SERVERS to docker, local or given.";
 
 /// Runs PostgreSQL, NATS and every service until Ctrl-C.
 #[derive(Parser)]

@@ -155,7 +155,7 @@ fn every_alert_has_a_severity_a_summary_and_a_runbook_section() {
     let mut sections = BTreeSet::new();
     for section in runbook.split("\n## ").skip(1) {
         let name = section.lines().next().unwrap();
-        for part in ["**It means**", "**Look**", "**Do**"] {
+        for part in ["**It means**", "**Look**", "**Do**", "**It is over**"] {
             assert!(section.contains(part), "{name} has no {part}");
         }
         assert!(

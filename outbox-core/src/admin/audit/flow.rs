@@ -95,7 +95,7 @@ pub(crate) async fn compare_flow(
             .map_err(|error| consumer.context(error))?;
         if knows_others {
             audit.note(format!(
-                "{durable} also consumes other services: its effects may belong to events of those"
+                "{durable} also consumes other services: its effects may come from the events of those services"
             ));
             continue;
         }

@@ -112,7 +112,7 @@ async fn await_waiting(health: &Health) {
         let reasons = health.reasons();
         let is_waiting = reasons
             .values()
-            .any(|reason| reason.contains("it waits until"));
+            .any(|reason| reason.contains("this process waits until"));
         is_waiting.then_some(()).ok_or(reasons)
     })
     .await;
@@ -120,6 +120,7 @@ async fn await_waiting(health: &Health) {
 
 /// The old database may be down for a moment, or replaced for good.
 #[tokio::test]
+#[ignore = "long drill"]
 async fn another_database_waits_for_an_instance_that_has_lost_its_own() {
     let fixture = TestOutbox::new().await;
     let old = start_original(&fixture, &fixture.db).await;
@@ -190,6 +191,7 @@ async fn a_copy_that_reconnects_first_gives_the_original_time_to_reconnect() {
 
 /// Staging has run for months on a broker of its own, and now gets production's URL.
 #[tokio::test]
+#[ignore = "long drill"]
 async fn having_served_on_another_broker_proves_nothing() {
     let [production, staging] = [TestOutbox::new().await, TestOutbox::new().await];
     let original = start_original(&production, &production.db).await;

@@ -50,36 +50,37 @@ impl Fault {
         match self {
             Self::KillRelay => (
                 "Kill the relay",
-                "kill -9. Orders are taken, and their messages wait in the outbox.",
+                "The relay gets kill -9. Orders are still accepted, and their messages wait in the outbox.",
             ),
             Self::KillOrderService => (
                 "Kill order-service",
-                "kill -9. Your clicks are repeated until it runs again.",
+                "The service gets kill -9. The demo repeats your requests until the service is back.",
             ),
             Self::KillPaymentService => (
                 "Kill payment-service",
-                "kill -9, perhaps between the charge and its record.",
+                "The service gets kill -9, perhaps after charging a card and before saving the payment.",
             ),
-            Self::FreezePaymentService => {
-                ("Freeze payment-service", "It hangs with open connections.")
-            }
+            Self::FreezePaymentService => (
+                "Freeze payment-service",
+                "The service hangs, but its connections stay open.",
+            ),
             Self::StopBroker => ("Stop the message broker", "Orders are still accepted."),
             Self::CutDatabases => (
                 "Cut the databases off",
-                "No service reaches its data, and none takes orders.",
+                "The services cannot reach their databases, so no order is accepted.",
             ),
             Self::HoldGateway => ("Stall the gateway", "The payment gateway does not respond."),
             Self::RollBackBroker => (
                 "Roll the broker back",
-                "Toggle it on, place orders, turn it off: the broker has lost their messages.",
+                "Switch this on, place orders, and switch it off. The broker then loses the messages of those orders.",
             ),
             Self::DeliverAgain => (
                 "Deliver everything again",
-                "Every message until now comes a second time.",
+                "Every message that was sent so far arrives a second time.",
             ),
             Self::SendPoison => (
                 "Send a poison message",
-                "It becomes a dead letter and delays no other.",
+                "Nobody can handle this message, so it is set aside as a dead letter. Other messages are not delayed.",
             ),
         }
     }

@@ -29,7 +29,7 @@ fn mistakes() -> impl Iterator<Item = Mistake> {
 pub fn list() -> Markup {
     html! {
         h2 { "Simpler programs do lose orders" }
-        p { "These mistakes are usual, and each looks right. " code { "cargo dev mistakes" } " lets all of them happen." }
+        p { "These mistakes are common, because each one looks correct. The command " code { "cargo dev mistakes" } " runs them all and shows what goes wrong." }
         ul.mistakes {
             @for mistake in mistakes() {
                 li { a href={ "/mistakes#" (mistake.name) } { (mistake.title) } }

@@ -38,16 +38,16 @@ pub async fn render(ui: Ui, demo: Arc<Demo>) -> anyhow::Result<Markup> {
         section.intro {
             h1 { "Try to lose an order" }
             p {
-                "A shop has two programs: one takes the order, the other takes the money. If one of them crashes at the "
+                "A shop has two programs: one takes the order, the other takes the money. If either program crashes at the "
                 "wrong moment, an order is never paid, or it is paid twice."
             }
             p {
-                "Here, order-service saves each order together with a message about it, in its "
-                b { "outbox" } ". A " b { "relay" } " sends the message until it has arrived. Payment-service notes "
-                "it in its " b { "inbox" } " and ignores duplicates."
+                "Here, order-service saves each order together with a message about the order. The message goes into a table called the "
+                b { "outbox" } ". A " b { "relay" } " sends the message again and again until the message has arrived. Then payment-service records "
+                "the message in its " b { "inbox" } ", so that a duplicate is recognised and ignored."
             }
             p {
-                "Place an order. Then break something below, and place more: no order is lost, and none is paid twice."
+                "Place an order. Then break something with the switches below, and place more orders. No order is lost, and none is paid twice."
             }
         }
         (buttons(newest))
@@ -168,7 +168,7 @@ fn stages(timeline: &Timeline, backlog: &Backlog) -> Vec<Stage> {
         ),
         (
             "Event published",
-            "by the relay, which repeats it until the broker has it",
+            "by the relay, which retries until the broker has stored the message",
             find(Component::Stream, "ORDERS"),
             waits(backlog.outbox[0] as u64),
         ),
@@ -180,13 +180,13 @@ fn stages(timeline: &Timeline, backlog: &Backlog) -> Vec<Stage> {
         ),
         (
             "Payment saved",
-            "and the message noted in the inbox of payment-service, so that a duplicate changes nothing",
+            "and the message recorded in the inbox of payment-service, so that a duplicate changes nothing",
             find(Component::Inbox, "payment-service"),
             None,
         ),
         (
             "Result published",
-            "the same way back: payment-service has an outbox and a relay, too",
+            "by the relay of payment-service, which has an outbox of its own",
             find(Component::Stream, "PAYMENTS"),
             waits(backlog.outbox[1] as u64),
         ),
