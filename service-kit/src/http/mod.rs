@@ -12,6 +12,8 @@ pub(crate) mod openapi;
 pub(crate) mod probe;
 mod problem;
 pub(crate) mod server;
+#[cfg(test)]
+mod tests;
 mod validation;
 
 use std::time::Duration;

@@ -34,6 +34,10 @@ pub mod malformed;
 #[cfg(feature = "fixtures")]
 pub mod outboxctl;
 #[cfg(feature = "fixtures")]
+pub mod processes;
+#[cfg(feature = "fixtures")]
+pub mod requests;
+#[cfg(feature = "fixtures")]
 pub mod rows;
 pub mod terminal;
 #[cfg(feature = "fixtures")]

@@ -130,6 +130,11 @@ impl Service {
         self.restart().await
     }
 
+    /// The address of the public listener, such as `127.0.0.1:8080`.
+    pub fn http_address(&self) -> &str {
+        &self.http
+    }
+
     /// The URL of a path of its public listener.
     pub fn url(&self, path: &str) -> String {
         format!("http://{}{path}", self.http)

@@ -1,11 +1,9 @@
-//! Body validation of `POST /orders`.
-
-use std::fmt::Write;
+//! The rules for the fields of `POST /orders`. service-kit tests what holds for every JSON body.
 
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use crate::support::http::{SharedService, order_of, raw_post, send, send_raw};
+use crate::support::http::{SharedService, order_of, send};
 
 /// An order with one field, given as JSON text, in the place of the right one.
 fn order_with(customer: Uuid, field: &str, json: &str) -> String {
@@ -25,23 +23,6 @@ fn order_with(customer: Uuid, field: &str, json: &str) -> String {
     )
 }
 
-async fn assert_malformed(orders: &SharedService, bodies: &[&[u8]]) {
-    for body in bodies {
-        let request = orders
-            .post("/orders")
-            .header("content-type", "application/json")
-            .body(body.to_vec());
-        let response = send(request).await;
-        assert_eq!(
-            response.status,
-            400,
-            "{:?} returned {response:?}",
-            String::from_utf8_lossy(body)
-        );
-        response.problem(400);
-    }
-}
-
 async fn assert_invalid(orders: &SharedService, body: &str, fields: &[&str]) {
     let request = orders
         .post("/orders")
@@ -50,44 +31,6 @@ async fn assert_invalid(orders: &SharedService, body: &str, fields: &[&str]) {
     let response = send(request).await;
     assert_eq!(response.status, 422, "{body} returned {response:?}");
     response.invalid(fields);
-}
-
-#[tokio::test]
-async fn a_body_that_is_not_json_is_malformed() {
-    let orders = SharedService::order_service().await;
-    let customer = Uuid::new_v4();
-    let whole = order_of(customer).to_string();
-    let truncated = &whole.as_bytes()[..whole.len() - 1];
-    let bodies: [&[u8]; 16] = [
-        b"",
-        b" \r\n",
-        b"order",
-        b"{",
-        b"}",
-        b"[1, 2",
-        truncated,
-        &[whole.as_bytes(), b" {}"].concat(),
-        &[b"\xef\xbb\xbf", whole.as_bytes()].concat(),
-        &[whole.as_bytes(), b"\0"].concat(),
-        b"customer_id=1&total=2",
-        b"{'customer_id': 1}",
-        b"{\"customer_id\": \"a\nb\"}",
-        b"{\"customer_id\": \"\xff\xfe\"}",
-        b"{\"customer_id\": \"\\u12\"}",
-        b"{\"customer_id\": NaN}",
-    ];
-    assert_malformed(&orders, &bodies).await;
-    // A number in JSON has one form only.
-    for amount in [
-        "+1", "01", "1.", ".5", "0x10", "1_000", "1e", "-", "Infinity",
-    ] {
-        assert_malformed(
-            &orders,
-            &[order_with(customer, "total.amount", amount).as_bytes()],
-        )
-        .await;
-    }
-    assert_eq!(orders.orders_and_events_of(customer).await, (0, 0));
 }
 
 #[tokio::test]
@@ -288,40 +231,6 @@ async fn unknown_fields_of_a_body_are_ignored() {
 }
 
 #[tokio::test]
-async fn a_body_that_repeats_a_field_is_refused() {
-    let orders = SharedService::order_service().await;
-    let customer = Uuid::new_v4();
-    let order = order_of(customer).to_string();
-    let nested = order.replace(r#""amount":"#, r#""amount":1,"amount":"#);
-    let more = |more: &str| format!("{{{more}, {}", &order[1..]);
-    for (body, field) in [
-        (
-            more(&format!(r#""customer_id": "{customer}""#)),
-            "customer_id",
-        ),
-        (more(r#""\u0074otal": null"#), "total"),
-        (nested, "amount"),
-        (more(r#""note": 1, "note": 2"#), "note"),
-        (
-            more(r#""notes": [{"text": "a"}, {"text": "a", "text": "b"}]"#),
-            "text",
-        ),
-    ] {
-        let request = orders
-            .post("/orders")
-            .header("content-type", "application/json")
-            .body(body.clone());
-        let problem = send(request).await.problem(400);
-        let detail = problem["detail"].as_str().unwrap();
-        assert!(
-            detail.ends_with(&format!("repeats the field {field}")),
-            "{body}: {detail}"
-        );
-    }
-    assert_eq!(orders.orders_and_events_of(customer).await, (0, 0));
-}
-
-#[tokio::test]
 async fn an_amount_may_be_anything_from_one_to_the_largest_exact_integer() {
     let orders = SharedService::order_service().await;
     for (amount, currency) in [(1, "EUR"), (9_007_199_254_740_991_i64, "JPY"), (100, "KWD")] {
@@ -362,190 +271,4 @@ async fn no_damaged_body_makes_the_service_fail() {
             _ => panic!("seed {seed}: {text:?} returned {response:?}"),
         }
     }
-}
-
-/// An order, with spaces up to `length` bytes.
-fn padded(customer: Uuid, length: usize) -> Vec<u8> {
-    let mut body = order_of(customer).to_string().into_bytes();
-    body.resize(length, b' ');
-    body
-}
-
-/// A body in chunks, without its length in a header.
-fn raw_chunked_post(body: &[u8]) -> Vec<u8> {
-    let mut request = String::from(
-        "POST /orders HTTP/1.1\r\nhost: test\r\nconnection: close\r\n\
-         content-type: application/json\r\ntransfer-encoding: chunked\r\n\r\n",
-    );
-    for chunk in body.chunks(10_000) {
-        let text = std::str::from_utf8(chunk).expect("the body is text");
-        write!(request, "{:x}\r\n{text}\r\n", chunk.len()).expect("a string can be written to");
-    }
-    request.push_str("0\r\n\r\n");
-    request.into_bytes()
-}
-
-#[tokio::test]
-async fn a_body_of_64_kib_is_read_and_one_byte_more_is_too_large() {
-    const LIMIT: usize = 64 * 1024;
-    let orders = SharedService::order_service().await;
-    let service = orders.service();
-    let customer = Uuid::new_v4();
-    for request in [
-        raw_post(&padded(customer, LIMIT), ""),
-        raw_chunked_post(&padded(customer, LIMIT)),
-    ] {
-        let response = send_raw(service, &request).await;
-        assert_eq!(response.status, 201, "{response:?}");
-    }
-    assert_eq!(orders.orders_and_events_of(customer).await, (2, 2));
-
-    send_raw(service, &raw_post(&[b' '; LIMIT], ""))
-        .await
-        .problem(400);
-    let customer = Uuid::new_v4();
-    for request in [
-        raw_post(&padded(customer, LIMIT + 1), ""),
-        raw_chunked_post(&padded(customer, LIMIT + 1)),
-    ] {
-        send_raw(service, &request).await.problem(413);
-    }
-    // A client reads this response even while it still sends, as long as the service does not hang
-    // up on it.
-    for length in [LIMIT + 1, 2 * LIMIT, 16 * LIMIT] {
-        let request = orders
-            .post("/orders")
-            .header("content-type", "application/json");
-        send(request.body(padded(customer, length)))
-            .await
-            .problem(413);
-    }
-    assert_eq!(orders.orders_and_events_of(customer).await, (0, 0));
-}
-
-#[tokio::test]
-async fn a_body_that_does_not_say_that_it_is_json_is_of_an_unsupported_type() {
-    let orders = SharedService::order_service().await;
-    let customer = Uuid::new_v4();
-    let body = order_of(customer).to_string();
-    send(orders.post("/orders").body(body.clone()))
-        .await
-        .problem(415);
-    for content_type in [
-        "",
-        "text/plain",
-        "text/json",
-        "application/xml",
-        "application/jsonp",
-        "json",
-        "*/*",
-    ] {
-        let request = orders.post("/orders").header("content-type", content_type);
-        let response = send(request.body(body.clone())).await;
-        assert_eq!(
-            response.status, 415,
-            "{content_type:?} returned {response:?}"
-        );
-        response.problem(415);
-    }
-    let twice = orders
-        .post("/orders")
-        .header("content-type", "application/json");
-    send(
-        twice
-            .header("content-type", "application/json")
-            .body(body.clone()),
-    )
-    .await
-    .problem(400);
-    assert_eq!(orders.orders_and_events_of(customer).await, (0, 0));
-
-    for content_type in [
-        "application/json; charset=utf-8",
-        "Application/JSON",
-        "application/json ;charset=\"UTF-8\"",
-    ] {
-        let request = orders.post("/orders").header("content-type", content_type);
-        assert_eq!(
-            send(request.body(body.clone())).await.status,
-            201,
-            "{content_type}"
-        );
-    }
-}
-
-#[tokio::test]
-async fn a_compressed_body_or_another_charset_is_unsupported() {
-    let orders = SharedService::order_service().await;
-    let body = order_of(Uuid::new_v4()).to_string();
-    for (content_type, encoding) in [
-        ("application/json", "gzip"),
-        ("application/json", "br"),
-        ("application/json", "identity, zstd"),
-        ("application/json; charset=iso-8859-1", "identity"),
-        (
-            "application/json; version=1; Charset=\"UTF-16\"",
-            "identity",
-        ),
-    ] {
-        let request = orders
-            .post("/orders")
-            .header("content-type", content_type)
-            .header("content-encoding", encoding);
-        let response = send(request.body(body.clone())).await;
-        assert_eq!(
-            response.status, 415,
-            "{content_type} {encoding} returned {response:?}"
-        );
-        response.problem(415);
-    }
-    let plain = orders
-        .post("/orders")
-        .header("content-type", "application/json")
-        .header("content-encoding", "identity");
-    assert_eq!(send(plain.body(body)).await.status, 201);
-}
-
-#[tokio::test]
-async fn a_body_in_other_bytes_than_utf8_gets_a_specific_error() {
-    let orders = SharedService::order_service().await;
-    let order = order_of(Uuid::new_v4()).to_string();
-    let utf16: Vec<u8> = order.encode_utf16().flat_map(u16::to_le_bytes).collect();
-    let gzip = b"\x1f\x8b\x08\0\0\0\0\0\0\x03\xab\xae\x05\0\x43\xbf\xa6\xa3\x02\0\0\0";
-    for (body, word) in [
-        (
-            [b"\xef\xbb\xbf", order.as_bytes()].concat(),
-            "byte-order mark",
-        ),
-        ([b"\xff\xfe", &*utf16].concat(), "UTF-8"),
-        (utf16, "UTF-8"),
-        (
-            order
-                .replace("EUR", "\u{e9}")
-                .chars()
-                .map(|c| c as u8)
-                .collect(),
-            "UTF-8",
-        ), // ISO 8859-1
-        (gzip.to_vec(), "compressed"),
-    ] {
-        let request = orders
-            .post("/orders")
-            .header("content-type", "application/json")
-            .body(body.clone());
-        let problem = send(request).await.problem(400);
-        assert!(
-            problem["detail"].as_str().unwrap().contains(word),
-            "{body:?}: {problem}"
-        );
-    }
-}
-
-#[tokio::test]
-async fn a_body_whose_end_does_not_arrive_ends_in_a_timeout() {
-    let orders = SharedService::order_service().await;
-    let request = raw_post(order_of(Uuid::new_v4()).to_string().as_bytes(), "");
-    send_raw(orders.service(), &request[..request.len() - 1])
-        .await
-        .problem(408);
 }

@@ -6,7 +6,6 @@ use std::time::Duration;
 use e2e_tests::Pair;
 use futures::future::join_all;
 use reqwest::Method;
-use reqwest::header::HeaderValue;
 use serde_json::{Value, json};
 use test_support::eventually;
 use time::OffsetDateTime;
@@ -159,7 +158,7 @@ async fn an_unknown_path_or_id_is_not_found() {
         ] {
             let request =
                 format!("{method} {path} HTTP/1.1\r\nhost: test\r\nconnection: close\r\n\r\n");
-            let response = send_raw(orders.service(), request.as_bytes()).await;
+            let response = send_raw(orders.address(), request.as_bytes()).await;
             assert_eq!(response.status, 404, "{path} returned {response:?}");
             response.problem(404);
         }
@@ -193,74 +192,6 @@ async fn an_unsupported_method_is_refused_with_the_allowed_ones() {
             assert_eq!(allow.join(","), allowed, "{path}");
         }
     }
-}
-
-#[tokio::test]
-async fn a_correlation_id_is_accepted_or_created_and_always_returned() {
-    let orders = SharedService::order_service().await;
-    for id in [
-        "a",
-        "request-7",
-        "!#$%&'*+-.^_`|~/\\\"<>[]{}",
-        &"x".repeat(128),
-    ] {
-        for path in ["/orders", "/nowhere", "/orders/1", "/orders?limit=0"] {
-            let response = send(orders.get(path).header("x-request-id", id)).await;
-            assert_eq!(response.header("x-request-id"), Some(id));
-        }
-        let response = send(orders.post("/orders").header("x-request-id", id)).await;
-        assert_eq!(
-            (response.status, response.header("x-request-id")),
-            (415, Some(id))
-        );
-    }
-
-    let mut generated = BTreeSet::new();
-    let long = "x".repeat(129);
-    for id in [
-        &b""[..],
-        b"two words",
-        b"tab\there",
-        b"caf\xc3\xa9",
-        b"\xff",
-        long.as_bytes(),
-    ] {
-        let value = HeaderValue::from_bytes(id).unwrap();
-        let response = send(orders.get("/orders").header("x-request-id", value)).await;
-        generated.insert(
-            response
-                .header("x-request-id")
-                .expect("one is generated")
-                .to_owned(),
-        );
-    }
-    let twice = orders
-        .get("/orders")
-        .header("x-request-id", "one")
-        .header("x-request-id", "two");
-    generated.insert(
-        send(twice)
-            .await
-            .header("x-request-id")
-            .expect("one is generated")
-            .to_owned(),
-    );
-    generated.insert(
-        send(orders.get("/nowhere"))
-            .await
-            .header("x-request-id")
-            .expect("one is generated")
-            .to_owned(),
-    );
-    assert_eq!(
-        generated.len(),
-        8,
-        "each request has its own: {generated:?}"
-    );
-    assert!(
-        generated.iter().all(|id| id.parse::<Uuid>().is_ok()),
-        "none is what was sent: {generated:?}"
-    );
 }
 
 #[tokio::test]
@@ -484,7 +415,7 @@ async fn an_invalid_query_is_refused() {
     ] {
         let request =
             format!("GET /orders?{query} HTTP/1.1\r\nhost: test\r\nconnection: close\r\n\r\n");
-        let response = send_raw(orders.service(), request.as_bytes()).await;
+        let response = send_raw(orders.address(), request.as_bytes()).await;
         assert_eq!(response.status, 400, "{query} returned {response:?}");
         response.problem(400);
     }
@@ -581,40 +512,13 @@ async fn the_state_of_its_payment_decides_if_an_order_can_be_cancelled() {
 }
 
 #[tokio::test]
-async fn half_a_request_writes_nothing_and_delays_no_other_client() {
-    let orders = SharedService::order_service().await;
-    let customer = Uuid::new_v4();
-    let request = raw_post(order_of(customer).to_string().as_bytes(), "");
-    let head = request
-        .windows(4)
-        .position(|four| four == b"\r\n\r\n")
-        .expect("a request has a head")
-        + 4;
-    for sent in [
-        1,
-        head / 2,
-        head - 1,
-        head,
-        head + 1,
-        head + 40,
-        request.len() - 1,
-    ] {
-        let mut stream = connect(orders.service()).await;
-        stream.write_all(&request[..sent]).await.unwrap();
-        drop(stream);
-        orders.place(&order_of(Uuid::new_v4())).await;
-    }
-    assert_eq!(orders.orders_and_events_of(customer).await, (0, 0));
-}
-
-#[tokio::test]
 async fn a_request_without_a_waiting_client_is_written_at_most_once() {
     let orders = SharedService::order_service().await;
     for n in 0..20 {
         let customer = Uuid::new_v4();
         let key = Uuid::new_v4().to_string();
         let body = order_of(customer).to_string();
-        let mut stream = connect(orders.service()).await;
+        let mut stream = connect(orders.address()).await;
         stream
             .write_all(&raw_post(
                 body.as_bytes(),
@@ -657,7 +561,7 @@ async fn a_write_completes_after_its_client_disconnects() {
         .execute(&mut *tx)
         .await
         .unwrap();
-    let mut stream = connect(orders.service()).await;
+    let mut stream = connect(orders.address()).await;
     let request = format!("POST /orders/{id}/cancel HTTP/1.1\r\nhost: test\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
     // Other tests' requests wait for locks in this database too.

@@ -135,7 +135,7 @@ async fn an_unknown_payment_is_not_found() {
     ] {
         let request =
             format!("GET /payments/{id} HTTP/1.1\r\nhost: test\r\nconnection: close\r\n\r\n");
-        send_raw(payments.service(), request.as_bytes())
+        send_raw(payments.address(), request.as_bytes())
             .await
             .problem(404);
     }
@@ -163,7 +163,7 @@ async fn a_payment_query_needs_exactly_one_valid_order_id() {
     for query in wrong {
         let request =
             format!("GET /payments{query} HTTP/1.1\r\nhost: test\r\nconnection: close\r\n\r\n");
-        let response = send_raw(payments.service(), request.as_bytes()).await;
+        let response = send_raw(payments.address(), request.as_bytes()).await;
         assert_eq!(response.status, 400, "{query} returned {response:?}");
         response.problem(400);
     }

@@ -107,6 +107,7 @@ async fn scrape(service: &Service) -> String {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn every_metric_appears_with_its_labels_once_its_cause_happened() {
     // The transient error parks an event for a retry.
     let gateway = MockGateway::start(|call| match (call.attempt, call.amount()) {
@@ -286,7 +287,7 @@ async fn send_junk(service: &Service, random: &mut fastrand::Rng) {
             format!("{}\r\n\r\n", word()),
         ];
         for request in requests {
-            let mut client = connect(service).await;
+            let mut client = connect(service.http_address()).await;
             client.write_all(request.as_bytes()).await.unwrap();
             assert!(
                 client.read(&mut [0; 1024]).await.unwrap() > 0,

@@ -7,11 +7,12 @@ use e2e_tests::{Pair, Service};
 use futures::future::join_all;
 use sqlx::{Connection, PgConnection};
 use test_support::outboxctl::Ctl;
+use test_support::processes::assert_startup_error;
 use test_support::rows::run;
 use test_support::{Nats, Pooler, await_rows, eventually, http_client, new_database};
 use uuid::Uuid;
 
-use super::settings::{assert_startup_error, databases_of_a_role, orders_are_paid, pair_with};
+use super::settings::{databases_of_a_role, orders_are_paid, pair_with};
 use crate::support::WAIT_TIMEOUT;
 use crate::support::http::{order_of, send};
 
@@ -131,6 +132,7 @@ async fn at_a_connection_limit_the_instances_are_slower_and_keep_working() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn an_idle_instance_holds_at_most_four_connections() {
     let pair = Pair::builder().setting("DATABASE_POOL", "20").start().await;
     let mut lock = pair.orders_db.begin().await.unwrap();

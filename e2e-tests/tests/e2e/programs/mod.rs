@@ -1,8 +1,6 @@
-//! The services as programs: settings, connections, startup, shutdown and output.
+//! The two services as programs: settings, connections, startup and shutdown.
 
 mod connections;
 mod lifecycle;
-mod output;
 mod retention;
 mod settings;
-mod startup;

@@ -6,17 +6,15 @@ use std::time::Duration;
 use async_nats::jetstream::consumer::{FromConsumer, pull};
 use e2e_tests::{Pair, PairBuilder, Service};
 use futures::future::join_all;
-use outbox_core::db::write_source;
 use sqlx::PgPool;
 use test_support::outboxctl::Ctl;
+use test_support::processes::assert_startup_error;
 use test_support::rows::run;
-use test_support::things::TestOutbox;
-use test_support::{Nats, Postgres, await_rows, eventually, http_client, new_database};
-use tokio::io::AsyncReadExt;
+use test_support::{Nats, Postgres, eventually, http_client};
 use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
-use crate::support::http::{connect, order_of, send, start_without_broker};
+use crate::support::http::{order_of, send, start_without_broker};
 
 /// Some orders are paid, and one is refunded.
 pub async fn orders_are_paid(pair: &Pair) {
@@ -78,6 +76,7 @@ pub fn pair_with(databases: &[String; 2], urls: &[String; 2]) -> PairBuilder {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn the_settings_of_a_role_make_no_difference() {
     let [databases, of_role] = databases_of_a_role(&[
         ("default_transaction_isolation", "serializable"),
@@ -168,161 +167,6 @@ async fn order_service(database: &str, nats: &Nats) -> Service {
     .unwrap()
 }
 
-/// The service ends with exit code 2, and its last line names the setting and the reason.
-pub async fn assert_startup_error(service: &Service, reason: &str) {
-    let ended = tokio::time::timeout(WAIT_TIMEOUT, service.wait_for_exit())
-        .await
-        .expect("it ends")
-        .unwrap();
-    let log = service.log();
-    let last = log.lines().last().unwrap_or_default();
-    assert_eq!(ended.code(), Some(2), "{}", service.log_tail());
-    assert!(
-        last.contains(": DATABASE_URL: ") && last.contains(reason),
-        "{}",
-        service.log_tail()
-    );
-}
-
-#[tokio::test]
-async fn an_encoding_that_cannot_store_every_event_is_refused() {
-    let postgres = Postgres::shared().await.unwrap();
-    let nats = Nats::shared().await.unwrap();
-    let admin = PgPool::connect(&postgres.url("postgres")).await.unwrap();
-    for encoding in ["LATIN1", "SQL_ASCII"] {
-        let name = format!("orders_{}", Uuid::now_v7().simple());
-        let options = format!("TEMPLATE template0 ENCODING '{encoding}' LOCALE 'C'");
-        run(&admin, &format!("CREATE DATABASE {name} {options}")).await;
-        let service = order_service(&postgres.url(&name), nats).await;
-        assert_startup_error(
-            &service,
-            &format!("has the encoding {encoding}, must be UTF8"),
-        )
-        .await;
-    }
-}
-
-#[tokio::test]
-async fn an_outbox_of_another_service_is_refused_and_stays_as_it_is() {
-    let outbox = TestOutbox::new().await;
-    let nats = Nats::shared().await.unwrap();
-    write_source(&outbox.db, &outbox.name).await.unwrap();
-    let url = Ctl::new(&outbox.db, nats.url()).url();
-    for settings in [&[][..], &[("MIGRATE", "off")]] {
-        let needed = [("DATABASE_URL", &*url), ("NATS_URL", nats.url())];
-        let service = Service::start("order-service", &[&needed, settings].concat())
-            .await
-            .unwrap();
-        assert_startup_error(
-            &service,
-            "the outbox belongs to /things, not to /order-service",
-        )
-        .await;
-    }
-    assert_eq!(
-        outbox_core::db::read_source(&outbox.db)
-            .await
-            .unwrap()
-            .as_ref(),
-        Some(&outbox.name)
-    );
-    let tables = "SELECT to_regclass('orders') IS NULL";
-    assert!(
-        sqlx::query_scalar::<_, bool>(tables)
-            .fetch_one(&outbox.db)
-            .await
-            .unwrap(),
-        "it created no table"
-    );
-}
-
-#[tokio::test]
-async fn a_table_of_the_application_with_a_name_of_the_library_is_refused_before_any_change() {
-    let nats = Nats::shared().await.unwrap();
-    let url = new_database("orders").await.unwrap();
-    let db = PgPool::connect(&url).await.unwrap();
-    run(&db, "CREATE TABLE processed_events (id int)").await;
-    assert_startup_error(
-        &order_service(&url, nats).await,
-        "call your table public.processed_events",
-    )
-    .await;
-    await_rows(
-        &db,
-        "SELECT relname FROM pg_class WHERE relnamespace = 'public'::regnamespace",
-        &["processed_events"],
-    )
-    .await;
-
-    // The way out that the error names.
-    run(&db, "CREATE SCHEMA outbox").await;
-    let moved = PgPool::connect(&format!("{url}?options[search_path]=outbox,public"))
-        .await
-        .unwrap();
-    outbox_core::migrate(&moved).await.unwrap();
-
-    // Every other name is refused too.
-    let names = "SELECT relname::text FROM pg_class
-                 WHERE relnamespace = 'outbox'::regnamespace AND relkind IN ('r', 'v') AND relname <> '_outbox_migrations'";
-    let other = PgPool::connect(&new_database("other").await.unwrap())
-        .await
-        .unwrap();
-    for name in sqlx::query_scalar::<_, String>(names)
-        .fetch_all(&db)
-        .await
-        .unwrap()
-    {
-        run(&other, &format!("CREATE TABLE {name} ()")).await;
-        let error = outbox_core::migrate(&other).await.unwrap_err().to_string();
-        assert!(
-            error.contains(&format!("needs the name {name} ")),
-            "{error}"
-        );
-        run(&other, &format!("DROP TABLE {name}")).await;
-    }
-}
-
-#[tokio::test]
-async fn an_empty_variable_counts_as_unset() {
-    let empty = [
-        "RUST_LOG",
-        "DATABASE_POOL",
-        "OIDC_ISSUER",
-        "RELAY",
-        "NATS_TLSFIRST",
-        "HTTP_IDLE_TIMEOUT",
-    ];
-    let (service, _) = start_without_broker("order-service", &empty.map(|name| (name, ""))).await;
-    eventually(WAIT_TIMEOUT, "warnings are logged", async || {
-        service
-            .log()
-            .contains("OIDC_ISSUER is not set")
-            .then_some(())
-            .ok_or(service.log_tail())
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn the_http_timeouts_are_settings() {
-    let settings = [
-        ("HTTP_RESPONSE_TIMEOUT", "2s"),
-        ("HTTP_IDLE_TIMEOUT", "3s"),
-        ("DATABASE_LOCK_TIMEOUT", "10m"),
-    ];
-    let (service, database) = start_without_broker("order-service", &settings).await;
-    let db = PgPool::connect(&database).await.unwrap();
-    let _lock = db.begin_with("BEGIN; LOCK orders").await.unwrap();
-    // The defaults are 8 s and 75 s.
-    let request = http_client()
-        .get(service.url("/orders"))
-        .timeout(Duration::from_secs(7));
-    let mut idle = connect(&service).await;
-    send(request).await.problem(503);
-    let closed = tokio::time::timeout(WAIT_TIMEOUT, idle.read_to_end(&mut Vec::new())).await;
-    assert!(closed.is_ok());
-}
-
 #[tokio::test]
 async fn a_row_of_a_newer_release_is_a_500_that_is_logged_once() {
     let (service, database) = start_without_broker("order-service", &[]).await;
@@ -352,6 +196,7 @@ async fn a_row_of_a_newer_release_is_a_500_that_is_logged_once() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_release_runs_on_a_database_that_a_newer_one_has_migrated() {
     let pair = Pair::start().await;
     for db in [&pair.orders_db, &pair.payments_db] {
@@ -380,6 +225,7 @@ async fn a_release_runs_on_a_database_that_a_newer_one_has_migrated() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_durable_consumer_that_is_changed_under_the_pair_costs_no_event() {
     let pair = Pair::start().await;
     orders_are_paid(&pair).await;

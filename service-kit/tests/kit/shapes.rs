@@ -1,7 +1,5 @@
 //! A service may only publish, only consume, or consume two streams.
 
-#![allow(clippy::unwrap_used, clippy::expect_used)] // test helpers may panic
-
 use std::time::Duration;
 
 use axum::extract::{Extension, State};

@@ -1,7 +1,5 @@
 //! `JsonBody` with the struct that a new service would write.
 
-#![allow(clippy::unwrap_used, reason = "a test")]
-
 use axum::body::{Body, to_bytes};
 use axum::http::{Request, StatusCode};
 use axum::routing::post;

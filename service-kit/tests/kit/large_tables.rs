@@ -1,7 +1,5 @@
 //! Retention, gauges and claims on large tables: they block no writer and read few rows.
 
-#![allow(clippy::unwrap_used)] // test helpers may panic
-
 use futures::future::{join_all, try_join_all};
 use outbox_core::Handlers;
 use outbox_core::config::{RelayConfig, RetentionConfig};

@@ -4,20 +4,19 @@ use std::fs::File;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
-use e2e_tests::program;
 use rustix::process::{Pid, Signal, kill_process};
 use service_kit::telemetry::metrics;
-use test_support::{Postgres, eventually, free_port, http_client};
+use test_support::requests::send;
+use test_support::things::WAIT_TIMEOUT;
+use test_support::{Postgres, TEMPLATE, eventually, free_port, http_client, program};
 use tokio::process::{Child, Command};
-use uuid::Uuid;
 
-use crate::support::WAIT_TIMEOUT;
-use crate::support::http::{order_of, send};
+use crate::{PROGRAMS, new_parcel_path, put_parcel};
 
 /// The default of the setting of this name.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);
 
-/// order-service with an output of the test's choice.
+/// A service with an output of the test's choice.
 struct LoggingService {
     child: Child,
     http: String,
@@ -35,7 +34,7 @@ impl LoggingService {
         let address = || format!("127.0.0.1:{}", free_port());
         let http = address();
         let admin = address();
-        let mut command = Command::new(program("order-service").await.unwrap());
+        let mut command = Command::new(program(TEMPLATE).await.unwrap());
         command
             .env("DATABASE_URL", database)
             .env("NATS_URL", "nats://127.0.0.1:1")
@@ -44,7 +43,7 @@ impl LoggingService {
         let child = command.stderr(output).kill_on_drop(true).spawn().unwrap();
         let service = Self {
             child,
-            http: format!("http://{http}/orders"),
+            http: format!("http://{http}"),
             admin: format!("http://{admin}/metrics"),
         };
         let ready_url = format!("http://{admin}/health/ready");
@@ -69,15 +68,15 @@ impl LoggingService {
     async fn await_dropped_lines(&self) {
         let http = http_client();
         for _ in 0..100 {
-            let order = send(http.post(&self.http).json(&order_of(Uuid::new_v4()))).await;
+            let put = send(put_parcel(&http, &self.http)).await;
             // A blocked log would give no response at all.
-            assert!([201, 503].contains(&order.status), "{order:?}");
+            assert!([201, 503].contains(&put.status), "{put:?}");
             for _ in 0..100 {
                 assert_eq!(
-                    send(http.get(format!("{}?limit=1", self.http)))
+                    send(http.get(format!("{}{}", self.http, new_parcel_path())))
                         .await
                         .status,
-                    200
+                    404
                 );
             }
             let page = send(http.get(&self.admin)).await.body;
@@ -149,7 +148,7 @@ async fn the_exit_code_of_a_command_does_not_depend_on_its_output() {
     let closed = || std::io::pipe().unwrap().1.into();
     let database = ["--database-url", "postgres://127.0.0.1:1/none"];
     for output in [&full as &dyn Fn() -> Stdio, &closed] {
-        for name in ["order-service", "payment-service", "outbox-relay"] {
+        for name in PROGRAMS {
             assert_eq!(
                 run(name, &["--help"], output).await.code(),
                 Some(0),

@@ -1,0 +1,154 @@
+//! A service names what is wrong with its database, and changes nothing in a database that it refuses.
+
+use outbox_core::db::write_source;
+use sqlx::{Connection, PgConnection, PgPool};
+use test_support::outboxctl::Ctl;
+use test_support::processes::{assert_startup_error, start_without_broker};
+use test_support::rows::{insert_processed, run};
+use test_support::things::{TestOutbox, WAIT_TIMEOUT};
+use test_support::{
+    Nats, Postgres, Service, TEMPLATE, await_rows, eventually, http_client, new_database,
+};
+use uuid::Uuid;
+
+async fn start_on(database: &str, nats: &Nats) -> Service {
+    let settings = [("DATABASE_URL", database), ("NATS_URL", nats.url())];
+    Service::start(TEMPLATE, &settings).await.unwrap()
+}
+
+#[tokio::test]
+async fn an_encoding_that_cannot_store_every_event_is_refused() {
+    let postgres = Postgres::shared().await.unwrap();
+    let nats = Nats::shared().await.unwrap();
+    let admin = PgPool::connect(&postgres.url("postgres")).await.unwrap();
+    for encoding in ["LATIN1", "SQL_ASCII"] {
+        let name = format!("parcels_{}", Uuid::now_v7().simple());
+        let options = format!("TEMPLATE template0 ENCODING '{encoding}' LOCALE 'C'");
+        run(&admin, &format!("CREATE DATABASE {name} {options}")).await;
+        let service = start_on(&postgres.url(&name), nats).await;
+        assert_startup_error(
+            &service,
+            &format!("has the encoding {encoding}, must be UTF8"),
+        )
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn an_outbox_of_another_service_is_refused_and_stays_as_it_is() {
+    let outbox = TestOutbox::new().await;
+    let nats = Nats::shared().await.unwrap();
+    write_source(&outbox.db, &outbox.name).await.unwrap();
+    let url = Ctl::new(&outbox.db, nats.url()).url();
+    for settings in [&[][..], &[("MIGRATE", "off")]] {
+        let needed = [("DATABASE_URL", &*url), ("NATS_URL", nats.url())];
+        let service = Service::start(TEMPLATE, &[&needed, settings].concat())
+            .await
+            .unwrap();
+        assert_startup_error(
+            &service,
+            "the outbox belongs to /things, not to /template-service",
+        )
+        .await;
+    }
+    assert_eq!(
+        outbox_core::db::read_source(&outbox.db)
+            .await
+            .unwrap()
+            .as_ref(),
+        Some(&outbox.name)
+    );
+    let tables = "SELECT to_regclass('parcels') IS NULL";
+    assert!(
+        sqlx::query_scalar::<_, bool>(tables)
+            .fetch_one(&outbox.db)
+            .await
+            .unwrap(),
+        "it created no table"
+    );
+}
+
+#[tokio::test]
+async fn a_table_of_the_application_with_a_name_of_the_library_is_refused_before_any_change() {
+    let nats = Nats::shared().await.unwrap();
+    let url = new_database("parcels").await.unwrap();
+    let db = PgPool::connect(&url).await.unwrap();
+    run(&db, "CREATE TABLE processed_events (id int)").await;
+    assert_startup_error(
+        &start_on(&url, nats).await,
+        "call your table public.processed_events",
+    )
+    .await;
+    await_rows(
+        &db,
+        "SELECT relname FROM pg_class WHERE relnamespace = 'public'::regnamespace",
+        &["processed_events"],
+    )
+    .await;
+
+    // The way out that the error names.
+    run(&db, "CREATE SCHEMA outbox").await;
+    let moved = PgPool::connect(&format!("{url}?options[search_path]=outbox,public"))
+        .await
+        .unwrap();
+    outbox_core::migrate(&moved).await.unwrap();
+
+    // Every other name is refused too.
+    let names = "SELECT relname::text FROM pg_class
+                 WHERE relnamespace = 'outbox'::regnamespace AND relkind IN ('r', 'v') AND relname <> '_outbox_migrations'";
+    let other = PgPool::connect(&new_database("other").await.unwrap())
+        .await
+        .unwrap();
+    for name in sqlx::query_scalar::<_, String>(names)
+        .fetch_all(&db)
+        .await
+        .unwrap()
+    {
+        run(&other, &format!("CREATE TABLE {name} ()")).await;
+        let error = outbox_core::migrate(&other).await.unwrap_err().to_string();
+        assert!(
+            error.contains(&format!("needs the name {name} ")),
+            "{error}"
+        );
+        run(&other, &format!("DROP TABLE {name}")).await;
+    }
+}
+
+#[tokio::test]
+async fn a_row_the_database_refuses_to_remove_is_logged_and_measured() {
+    let (service, database) = start_without_broker(TEMPLATE, &[]).await;
+    let mut db = PgConnection::connect(&database).await.unwrap();
+    // Its first pass may still run, and must not see the row.
+    service.kill().await.unwrap();
+    let refuse = "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS
+                      'BEGIN RAISE EXCEPTION ''no row may be deleted here''; END';
+                  CREATE TRIGGER refuse BEFORE DELETE ON processed_events FOR EACH ROW EXECUTE FUNCTION refuse()";
+    sqlx::raw_sql(refuse).execute(&mut db).await.unwrap();
+    insert_processed(&mut db, 1, "23 days").await;
+    service.restart().await.unwrap();
+
+    eventually(WAIT_TIMEOUT, "the log says so", async || {
+        let log = service.log();
+        let is_logged = log
+            .lines()
+            .any(|l| l.contains("retention fails") && l.contains("no row may be deleted here"));
+        if is_logged { Ok(()) } else { Err(log) }
+    })
+    .await;
+    let page = http_client()
+        .get(service.admin_url("/metrics"))
+        .send()
+        .await
+        .unwrap()
+        .text()
+        .await
+        .unwrap();
+    let lag = page
+        .lines()
+        .find_map(|line| line.strip_prefix("retention_lag_seconds{table=\"processed_events\"} "));
+    let lag: f64 = lag.unwrap_or_else(|| panic!("{page}")).parse().unwrap();
+    assert!(
+        (86_400.0..86_500.0).contains(&lag),
+        "a day past its retention: {lag}"
+    );
+}

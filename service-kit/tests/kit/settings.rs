@@ -1,0 +1,196 @@
+//! A wrong setting ends the program with one line that names the setting.
+
+use std::time::Duration;
+
+use sqlx::PgPool;
+use test_support::processes::{UNREACHABLE_DATABASE, start_without_broker, startup_error};
+use test_support::requests::{connect, send};
+use test_support::things::WAIT_TIMEOUT;
+use test_support::{TEMPLATE, eventually, free_port, http_client};
+use tokio::io::AsyncReadExt;
+
+use crate::{PROGRAMS, new_parcel_path};
+
+#[tokio::test]
+async fn an_invalid_setting_is_one_line_that_names_it() {
+    let everywhere = [
+        ("DATABASE_URL", "orders"),
+        ("DATABASE_URL", "mysql://127.0.0.1/orders"),
+        (
+            "DATABASE_URL",
+            "postgres://user:secret@127.0.0.1:port/orders",
+        ),
+        ("DATABASE_URL", "postgres://host/orders?schema=shop"),
+        (
+            "DATABASE_URL",
+            "postgres://host/orders?sslmode=require&sslrootcert=ca.pem",
+        ),
+        (
+            "DATABASE_URL",
+            "postgres://host/orders?options[synchronous_commit]=off",
+        ),
+        ("DATABASE_URL", "file:/missing"),
+        ("DATABASE_POOL", "1"),
+        ("DATABASE_POOL", "many"),
+        ("NATS_URL", "nats://127.0.0.1:port"),
+        ("NATS_CA", "/missing"),
+        ("NATS_CREDS", "/dev/null"),
+        ("NATS_PASSWORD", "secret"),
+        ("NATS_CONTEXT", "production"),
+        ("ADMIN_ADDR", "x"),
+        ("ADMIN_ADDR", "127.0.0.1"),
+        ("LOG_FORMAT", "xml"),
+        ("RUST_LOG", "a=b=c"),
+        ("SHUTDOWN_GRACE", "10"),
+        ("RELAY_BATCH", "0"),
+        ("RELAY_BATCH", "10001"),
+        ("RELAY_LEASE", "-1s"),
+        ("RELAY_PUBLISH_TIMEOUT", "soon"),
+        ("RELAY_POLL_MIN", "5"),
+        ("RELAY_POLL_MAX", "0s"),
+        ("RELAY_BACKOFF_BASE", "-1s"),
+        ("RELAY_BACKOFF_MAX", "1"),
+        ("RELAY_MAX_ATTEMPTS", "0"),
+        ("STREAM_MAX_AGE", "week"),
+        ("STREAM_MAX_BYTES", "0"),
+        ("STREAM_DUPLICATE_WINDOW", "2"),
+        ("STREAM_REPLICAS", "one"),
+    ];
+    let services = [
+        ("HTTP_ADDR", "x"),
+        ("HTTP_ADDR", "127.0.0.1:65536"),
+        ("SHUTDOWN_DRAIN", "5"),
+        ("RELAY", "maybe"),
+        ("MIGRATE", "yes"),
+        ("CONSUMER_PREFETCH", "0"),
+        ("CONSUMER_PREFETCH", "-1"),
+        ("CONSUMER_ACK_WAIT", "30"),
+        ("CONSUMER_MAX_ATTEMPTS", "0"),
+        ("CONSUMER_BACKOFF_BASE", "fast"),
+        ("CONSUMER_BACKOFF_MAX", "0s"),
+        ("CONSUMER_BACKOFF_MAX", "never"),
+        ("OUTBOX_RETENTION", "7"),
+        ("INBOX_RETENTION", "long"),
+    ];
+    for name in PROGRAMS {
+        let of_services: &[_] = if name == "outbox-relay" {
+            &[]
+        } else {
+            &services
+        };
+        for (variable, value) in [&everywhere, of_services].concat() {
+            let line = startup_error(name, &[UNREACHABLE_DATABASE, (variable, value)]).await;
+            assert!(line.contains(variable), "{name} {variable}={value}: {line}");
+        }
+        let line = startup_error(name, &[]).await;
+        assert!(
+            line.contains("DATABASE_URL"),
+            "{name} without a database: {line}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn settings_that_contradict_each_other_are_one_line_that_names_both() {
+    let relay: [[(&str, &str); 2]; 5] = [
+        [("RELAY_LEASE", "1s"), ("RELAY_PUBLISH_TIMEOUT", "5s")],
+        [("RELAY_LEASE", "4s"), ("RELAY_PUBLISH_TIMEOUT", "4s")],
+        [("RELAY_POLL_MAX", "10ms"), ("RELAY_POLL_MIN", "20ms")],
+        [("RELAY_BACKOFF_MAX", "1s"), ("RELAY_BACKOFF_BASE", "2s")],
+        [("STREAM_MAX_AGE", "1m"), ("STREAM_DUPLICATE_WINDOW", "2m")],
+    ];
+    let consumer = [[
+        ("CONSUMER_BACKOFF_MAX", "1s"),
+        ("CONSUMER_BACKOFF_BASE", "2s"),
+    ]];
+    for name in PROGRAMS {
+        let of_services: &[_] = if name == "outbox-relay" {
+            &[]
+        } else {
+            &consumer
+        };
+        for [one, other] in [&relay, of_services].concat() {
+            let line = startup_error(name, &[UNREACHABLE_DATABASE, one, other]).await;
+            for (variable, value) in [one, other] {
+                assert!(
+                    line.contains(variable) && line.contains(value),
+                    "{name} {variable}={value}: {line}"
+                );
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_port_that_is_taken_is_one_line_that_names_the_setting() {
+    let taken = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let taken = taken.local_addr().unwrap().to_string();
+    let broker = ("NATS_URL", "nats://127.0.0.1:1");
+    for name in PROGRAMS {
+        for variable in ["HTTP_ADDR", "ADMIN_ADDR"] {
+            if (name, variable) == ("outbox-relay", "HTTP_ADDR") {
+                continue;
+            }
+            let http = format!("127.0.0.1:{}", free_port());
+            let admin = format!("127.0.0.1:{}", free_port());
+            let addresses = [
+                ("HTTP_ADDR", &*http),
+                ("ADMIN_ADDR", &*admin),
+                (variable, &taken),
+            ];
+            // The log may report that the broker cannot be reached; this test checks the other
+            // lines.
+            let settings = [
+                &[UNREACHABLE_DATABASE, broker, ("RUST_LOG", "off")][..],
+                &addresses,
+            ]
+            .concat();
+            let line = startup_error(name, &settings).await;
+            assert!(
+                line.contains(variable) && line.contains(&taken),
+                "{name}: {line}"
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn an_empty_variable_counts_as_unset() {
+    let empty = [
+        "RUST_LOG",
+        "DATABASE_POOL",
+        "OIDC_ISSUER",
+        "RELAY",
+        "NATS_TLSFIRST",
+        "HTTP_IDLE_TIMEOUT",
+    ];
+    let (service, _) = start_without_broker(TEMPLATE, &empty.map(|name| (name, ""))).await;
+    eventually(WAIT_TIMEOUT, "warnings are logged", async || {
+        service
+            .log()
+            .contains("OIDC_ISSUER is not set")
+            .then_some(())
+            .ok_or(service.log_tail())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn the_http_timeouts_are_settings() {
+    let settings = [
+        ("HTTP_RESPONSE_TIMEOUT", "2s"),
+        ("HTTP_IDLE_TIMEOUT", "3s"),
+        ("DATABASE_LOCK_TIMEOUT", "10m"),
+    ];
+    let (service, database) = start_without_broker(TEMPLATE, &settings).await;
+    let db = PgPool::connect(&database).await.unwrap();
+    let _lock = db.begin_with("BEGIN; LOCK parcels").await.unwrap();
+    // The defaults are 8 s and 75 s.
+    let request = http_client()
+        .get(service.url(&new_parcel_path()))
+        .timeout(Duration::from_secs(7));
+    let mut idle = connect(service.http_address()).await;
+    send(request).await.problem(503);
+    let closed = tokio::time::timeout(WAIT_TIMEOUT, idle.read_to_end(&mut Vec::new())).await;
+    assert!(closed.is_ok());
+}

@@ -1,0 +1,153 @@
+//! Runs one program on its own, and checks how the program starts and ends.
+
+use std::process::Output;
+use std::time::{Duration, Instant};
+
+use rustix::process::Signal;
+use tokio::process::Command;
+
+use crate::requests::{send, try_send};
+use crate::things::WAIT_TIMEOUT;
+use crate::{Postgres, Service, eventually, free_port, http_client, program};
+
+/// A `DATABASE_URL` at which nothing listens. The password must appear in no output.
+pub const UNREACHABLE_DATABASE: (&str, &str) = (
+    "DATABASE_URL",
+    "postgres://stranger:secret@127.0.0.1:1/nothing",
+);
+
+/// Runs a program to completion with only these settings.
+pub async fn run_to_end(name: &str, arguments: &[&str], settings: &[(&str, &str)]) -> Output {
+    let mut command = Command::new(program(name).await.expect("the programs build"));
+    command
+        .args(arguments)
+        .env_clear()
+        .envs(settings.iter().copied())
+        .kill_on_drop(true);
+    let output = tokio::time::timeout(WAIT_TIMEOUT, command.output()).await;
+    output
+        .unwrap_or_else(|_| panic!("{name} does not end with {settings:?}"))
+        .expect("it can be started")
+}
+
+/// Runs a program that is to refuse these settings, and returns its only line.
+pub async fn startup_error(name: &str, settings: &[(&str, &str)]) -> String {
+    let output = run_to_end(name, &[], settings).await;
+    let stdout = text(&output.stdout);
+    let error = text(&output.stderr);
+    assert_eq!(
+        output.status.code(),
+        Some(2),
+        "{name} {settings:?}: {stdout}{error}"
+    );
+    assert_eq!(
+        (stdout.as_str(), error.lines().count()),
+        ("", 1),
+        "{name} {settings:?}: {stdout}{error}"
+    );
+    for word in ["panicked", "secret", "Error {", "src/", "RUST_BACKTRACE"] {
+        assert!(!error.contains(word), "{name} {settings:?}: {error}");
+    }
+    error
+}
+
+/// Returns the output of a program as text.
+pub fn text(bytes: &[u8]) -> String {
+    String::from_utf8(bytes.to_vec()).expect("programs write UTF-8")
+}
+
+/// Starts a service on a new database, and also returns that database's URL.
+pub async fn start_without_broker(name: &str, more: &[(&str, &str)]) -> (Service, String) {
+    let postgres = Postgres::shared().await.expect("there is a database");
+    let database = postgres
+        .create_database("lone")
+        .await
+        .expect("a database can be created");
+    let broker = format!("nats://127.0.0.1:{}", free_port());
+    let mut settings = vec![("DATABASE_URL", database.as_str()), ("NATS_URL", &broker)];
+    settings.extend(more);
+    let service = Service::start(name, &settings)
+        .await
+        .expect("the service starts");
+    await_listening(&service).await;
+    eventually(WAIT_TIMEOUT, "the write barrier is open", async || {
+        let status = send(http_client().get(service.admin_url("/health/status"))).await;
+        if status.json()["reasons"]["reconciliation of the outbox"] == "not checked yet" {
+            Err(status.body)
+        } else {
+            Ok(())
+        }
+    })
+    .await;
+    (service, database)
+}
+
+/// Waits until startup completes and `/` returns 404.
+pub async fn await_listening(service: &Service) {
+    let http = http_client();
+    let url = service.url("/");
+    eventually(WAIT_TIMEOUT, "the service responds", async || {
+        match http.get(&url).send().await {
+            Ok(response) if response.status() == 404 => Ok(()),
+            other => Err(other.map(|response| response.status())),
+        }
+    })
+    .await;
+}
+
+/// Waits until the component `part` fails readiness.
+pub async fn await_unready(service: &Service, part: &str) {
+    eventually(
+        WAIT_TIMEOUT,
+        &format!("readiness fails because of {part}"),
+        async || {
+            // It may have been started just now.
+            let ready = try_send(http_client().get(service.admin_url("/health/status"))).await;
+            let ready = ready.map_err(|error| error.to_string())?;
+            let has_reason = ready.status == 503
+                && ready.json()["reasons"][part]
+                    .as_str()
+                    .is_some_and(|reason| !reason.is_empty());
+            if has_reason { Ok(()) } else { Err(ready.body) }
+        },
+    )
+    .await;
+    assert_eq!(
+        send(http_client().get(service.admin_url("/health/live")))
+            .await
+            .status,
+        200,
+        "it lives"
+    );
+}
+
+/// The service ends with exit code 2, and its last line names the setting and the reason.
+pub async fn assert_startup_error(service: &Service, reason: &str) {
+    let ended = tokio::time::timeout(WAIT_TIMEOUT, service.wait_for_exit())
+        .await
+        .expect("it ends")
+        .unwrap();
+    let log = service.log();
+    let last = log.lines().last().unwrap_or_default();
+    assert_eq!(ended.code(), Some(2), "{}", service.log_tail());
+    assert!(
+        last.contains(": DATABASE_URL: ") && last.contains(reason),
+        "{}",
+        service.log_tail()
+    );
+}
+
+/// Far less than the grace period, which a process that ignores the signal would use up.
+pub const FAST_EXIT_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// Sends a signal, and returns how long the service takes to exit. Asserts exit code 0.
+pub async fn time_to_exit(service: &Service, signal: Signal) -> Duration {
+    let started = Instant::now();
+    service.signal(signal).await.unwrap();
+    let status = tokio::time::timeout(WAIT_TIMEOUT, service.wait_for_exit()).await;
+    let status = status
+        .unwrap_or_else(|_| panic!("it does not end\n{}", service.log_tail()))
+        .unwrap();
+    assert_eq!(status.code(), Some(0), "{}", service.log_tail());
+    started.elapsed()
+}
