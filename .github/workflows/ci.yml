@@ -18,5 +18,7 @@ jobs:
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # the upgrade test builds the previous release from the history
       - uses: Swatinem/rust-cache@v2
       - run: .ci/run

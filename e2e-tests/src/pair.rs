@@ -1,6 +1,7 @@
 //! The main fixture: both services, with their databases and broker.
 
 use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
@@ -54,6 +55,7 @@ pub struct PairBuilder {
     own_servers: bool,
     broker: Option<Nats>,
     databases: Option<[String; 2]>,
+    program_folder: Option<PathBuf>,
 }
 
 impl Pair {
@@ -72,6 +74,7 @@ impl Pair {
             own_servers: false,
             broker: None,
             databases: None,
+            program_folder: None,
         }
     }
 
@@ -240,6 +243,13 @@ impl PairBuilder {
         self
     }
 
+    /// Runs the programs in this folder, such as those of an earlier release, in place of the
+    /// workspace's programs.
+    pub fn programs_from(mut self, folder: PathBuf) -> Self {
+        self.program_folder = Some(folder);
+        self
+    }
+
     /// Starts the pair, and returns when it is ready.
     pub async fn start(self) -> Pair {
         self.try_start()
@@ -273,6 +283,7 @@ impl PairBuilder {
         let orders = start(
             self.orders,
             "order-service",
+            self.program_folder.as_deref(),
             &orders_url,
             &nats,
             &self.order_settings,
@@ -281,6 +292,7 @@ impl PairBuilder {
         let payments = start(
             self.payments,
             "payment-service",
+            self.program_folder.as_deref(),
             &payments_url,
             &nats,
             &self.payment_settings,
@@ -310,6 +322,7 @@ impl PairBuilder {
 async fn start(
     instances: usize,
     name: &str,
+    program_folder: Option<&Path>,
     database: &str,
     nats: &Nats,
     more: &[(String, String)],
@@ -327,7 +340,11 @@ async fn start(
     );
     let mut services = Vec::new();
     for _ in 0..instances {
-        services.push(Service::start(name, &settings).await?);
+        let service = match program_folder {
+            Some(folder) => Service::start_program(folder.join(name), &settings)?,
+            None => Service::start(name, &settings).await?,
+        };
+        services.push(service);
     }
     Ok(services)
 }

@@ -10,3 +10,4 @@ mod operator;
 mod payments;
 mod programs;
 mod support;
+mod upgrade;
