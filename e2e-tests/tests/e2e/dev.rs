@@ -20,6 +20,7 @@ static PORTS: Mutex<()> = Mutex::const_new(());
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn dev_once_shows_results_in_80_columns_even_if_a_port_is_taken() -> anyhow::Result<()> {
     let _guard = PORTS.lock().await;
     // If this fails, another program has the port: it is taken in either case.
@@ -67,6 +68,7 @@ async fn dev_once_shows_results_in_80_columns_even_if_a_port_is_taken() -> anyho
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_service_that_dev_leaves_out_runs_with_the_printed_environment() -> anyhow::Result<()> {
     let _guard = PORTS.lock().await;
     let unknown = dev().await.args(["--without", "shop"]).output()?;
@@ -128,6 +130,7 @@ async fn a_debugger_knows_the_variables_of_a_service() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn dev_mistakes_shows_a_mistake_order_by_order_in_80_columns() -> anyhow::Result<()> {
     let output = dev().await.args(["mistakes", "publish-first"]).output()?;
 

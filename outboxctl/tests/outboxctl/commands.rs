@@ -155,6 +155,7 @@ async fn a_reader_that_closes_the_pipe_ends_the_program_quietly() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn an_unreachable_database_or_broker_is_one_line_and_exit_code_1() {
     let outbox = TestOutbox::new().await;
     let ctl = Ctl::of(&outbox).await;

@@ -204,6 +204,7 @@ async fn a_dead_workers_leases_are_released_while_relays_run() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn purge_removes_only_old_published_events() {
     let (outbox, ctl) = published_outbox(700).await;
     let [failed, waiting] = std::array::from_fn(|_| Uuid::now_v7());

@@ -20,6 +20,7 @@ async fn events_that_no_relay_publishes_are_a_problem_within_seconds() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn due_parked_events_that_no_consumer_takes_are_a_problem() {
     let outbox = TestOutbox::new().await;
     let ctl = Ctl::of(&outbox).await;

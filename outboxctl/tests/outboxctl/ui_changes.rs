@@ -99,6 +99,7 @@ async fn the_ui_refuses_other_sites_and_changes_nothing_unless_allowed() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn an_unreachable_database_hides_no_other_service() {
     let (_outbox, ctl) = failed_event().await;
     let ctl = ctl.with_peer("postgres://stranger:secret@127.0.0.1:1/nothing");

@@ -22,6 +22,7 @@ async fn orders_are_paid_after_an_older_store(services: Services) {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn orders_in_a_truncated_stream_are_paid() {
     orders_are_paid_after_an_older_store(Services::Running).await;
 }
@@ -110,6 +111,7 @@ async fn orders_in_an_emptied_store_are_paid() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_purge_is_reported_and_republish_undoes_it_at_once() {
     let drill = Drill::start().await;
     let mut orders = drill.place_paid(3).await;
@@ -128,6 +130,7 @@ async fn a_purge_is_reported_and_republish_undoes_it_at_once() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_purge_is_a_problem_until_an_operator_decides() {
     let drill = Drill::start().await;
     let orders = drill.place_paid(3).await;

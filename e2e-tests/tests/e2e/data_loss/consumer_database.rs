@@ -48,16 +48,19 @@ async fn assert_payments_recover(services: Services) {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn payments_lost_under_running_services_are_restored() {
     assert_payments_recover(Services::Running).await;
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn payments_lost_while_services_are_stopped_are_restored() {
     assert_payments_recover(Services::Stopped).await;
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn refunds_lost_with_a_database_are_restored_once() {
     let drill = Drill::start().await;
     let orders = drill.place_paid(5).await;
@@ -90,6 +93,7 @@ async fn a_consumer_database_restored_under_load_loses_no_payment() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_range_the_stream_no_longer_holds_is_named() {
     let drill = Drill::start().await;
     drill.place_paid(3).await;

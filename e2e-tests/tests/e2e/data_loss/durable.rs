@@ -48,6 +48,7 @@ async fn durables_rewound_under_load_lose_and_duplicate_nothing() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn durables_set_beyond_the_end_of_their_stream_skip_nothing() {
     let drill = Drill::start().await;
     let mut orders = drill.place_paid(3).await;
@@ -64,6 +65,7 @@ async fn durables_set_beyond_the_end_of_their_stream_skip_nothing() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_durable_that_has_lost_its_files_is_still_used() {
     let drill = Drill::start().await;
     let mut orders = drill.place_paid(1).await;

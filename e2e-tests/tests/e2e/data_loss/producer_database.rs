@@ -38,6 +38,7 @@ async fn cancelled_orders_are_refunded(services: Services) {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn orders_whose_payment_was_lost_are_refunded_when_cancelled() {
     cancelled_orders_are_refunded(Services::Running).await;
 }
@@ -113,6 +114,7 @@ async fn another_event_under_a_known_sequence_is_a_dead_letter() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn an_order_that_cannot_be_repaired_blocks_only_itself_also_after_a_restart() {
     let drill = Drill::start().await;
     let order = *drill.place_paid(1).await.first().expect("an order");

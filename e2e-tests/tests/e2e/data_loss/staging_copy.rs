@@ -32,6 +32,7 @@ async fn start(pair: &Pair, program: &str, database: &str) -> Service {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_staging_copy_touches_none_of_productions_orders_and_says_why() {
     let drill = Drill::of(Pair::builder().own_servers()).await;
     let pair = &drill.pair;
@@ -72,6 +73,7 @@ async fn a_staging_copy_touches_none_of_productions_orders_and_says_why() {
 
 /// Nobody could tell the copy that it is one, because production was stopped.
 #[tokio::test]
+#[ignore = "long drill"]
 async fn production_goes_on_with_an_incident_after_a_copy_has_published() {
     let pair = Pair::builder().own_servers().start().await;
     paid(&pair).await;

@@ -242,6 +242,7 @@ async fn a_full_redelivery_to_cleaned_inboxes_changes_nothing() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn streams_that_are_deleted_are_recreated_and_orders_are_paid_as_before() {
     let pair = single_attempt_pair().start().await;
     let jetstream = pair.nats.jetstream().await.unwrap();

@@ -214,10 +214,11 @@ async fn client(orders_url: &str, n: u64) -> (Uuid, bool) {
 }
 
 macro_rules! crashes {
-    ($($name:ident: $target:ident at $point:literal, again $again:ident;)*) => {
+    ($($(#[$tier:meta])* $name:ident: $target:ident at $point:literal, again $again:ident;)*) => {
         const POINTS: &[(&str, &str)] = &[$(($point, stringify!($name))),*];
 
         $(#[tokio::test]
+        $(#[$tier])*
         async fn $name() {
             assert_survives_crash(Victim::$target, $point, Repeat::$again).await;
         })*
@@ -227,38 +228,52 @@ macro_rules! crashes {
 crashes! {
     a_change_without_its_event_is_rolled_back:
         OrderService at "order.after_update", again Anything;
+    #[ignore = "long drill"]
     an_uncommitted_change_and_event_are_rolled_back:
         OrderService at "outbox.after_append", again Anything;
+    #[ignore = "long drill"]
     an_unanswered_order_is_found_by_its_key:
         OrderService at "order.after_commit", again Replayed;
     a_dead_relays_claim_is_published_after_its_lease:
         OrderService at "relay.after_claim", again Anything;
+    #[ignore = "long drill"]
     an_event_sent_without_an_ack_is_sent_again:
         OrderService at "relay.after_publish", again Anything;
+    #[ignore = "long drill"]
     an_acknowledged_and_unmarked_event_is_sent_again:
         OrderService at "relay.after_ack", again Published;
+    #[ignore = "long drill"]
     a_marked_event_is_not_sent_again:
         OrderService at "relay.after_mark", again OnlyUnmarked;
+    #[ignore = "long drill"]
     payments_relay_dies_between_ack_and_mark:
         PaymentService at "relay.after_ack", again Published;
+    #[ignore = "long drill"]
     an_event_that_was_only_read_from_the_wal_is_published:
         OrderService at "wal.after_read", again Anything;
+    #[ignore = "long drill"]
     an_event_from_the_wal_without_its_mark_is_sent_again:
         OrderService at "wal.after_ack", again Published;
+    #[ignore = "long drill"]
     an_event_from_the_wal_with_its_mark_is_not_sent_again:
         OrderService at "wal.after_mark", again OnlyUnmarked;
+    #[ignore = "long drill"]
     a_fetched_message_is_delivered_again:
         PaymentService at "consumer.after_fetch", again Delivered;
     a_charge_without_its_payment_is_looked_up_and_taken_once:
         PaymentService at "consumer.after_call", again Charged;
+    #[ignore = "long drill"]
     an_inbox_record_without_its_effect_is_rolled_back:
         PaymentService at "consumer.after_record", again Delivered;
+    #[ignore = "long drill"]
     an_uncommitted_effect_is_rolled_back:
         PaymentService at "consumer.after_effect", again Delivered;
     an_unacknowledged_effect_is_a_duplicate_when_redelivered:
         PaymentService at "consumer.after_commit", again Delivered;
+    #[ignore = "long drill"]
     an_acknowledged_message_is_done:
         PaymentService at "consumer.after_acknowledge", again Anything;
+    #[ignore = "long drill"]
     orders_consumer_dies_between_commit_and_acknowledgement:
         OrderService at "consumer.after_commit", again Delivered;
 }

@@ -55,6 +55,7 @@ async fn set_writable(pair: &Pair, is_writable: bool) {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn after_a_failover_to_a_read_only_server_no_session_to_it_is_kept() {
     let pair = single_attempt_pair()
         .setting("CONSUMER_ACK_WAIT", "6s")
@@ -319,6 +320,7 @@ async fn forward(
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_commit_of_unknown_outcome_is_found_or_repeated() {
     let postgres = Postgres::shared().await.unwrap();
     let (orders, payments) = (

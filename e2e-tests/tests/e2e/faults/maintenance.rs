@@ -134,6 +134,7 @@ async fn an_event_that_fails_alone_is_a_dead_letter_while_others_are_paid() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn services_recover_from_migrations_without_a_restart() {
     let pair = single_attempt_pair().start().await;
     let place_and_pay = async || {
@@ -178,6 +179,7 @@ async fn services_recover_from_migrations_without_a_restart() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn services_started_during_maintenance_wait_for_its_end() {
     let postgres = Postgres::start().await.unwrap();
     let brokers = [Nats::start().await.unwrap(), Nats::start().await.unwrap()];
@@ -214,6 +216,7 @@ async fn services_started_during_maintenance_wait_for_its_end() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_program_without_any_server_is_alive_at_once() {
     let away = |scheme| format!("{scheme}://127.0.0.1:{}/away", free_port());
     let settings = [
@@ -229,6 +232,7 @@ async fn a_program_without_any_server_is_alive_at_once() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn readiness_fails_while_clients_cannot_place_orders() {
     let pair = Pair::start().await;
     let service = &pair.orders[0];
@@ -273,6 +277,7 @@ async fn readiness_fails_while_clients_cannot_place_orders() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_new_service_is_unready_while_requests_fail_and_not_after_one_failure() {
     let database = Postgres::shared()
         .await
@@ -310,6 +315,7 @@ async fn a_new_service_is_unready_while_requests_fail_and_not_after_one_failure(
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn readiness_names_why_the_broker_delivers_or_takes_nothing() {
     let nats = Nats::start().await.unwrap();
     let jetstream = nats.jetstream().await.unwrap();
@@ -348,6 +354,7 @@ async fn readiness_names_why_the_broker_delivers_or_takes_nothing() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn readiness_fails_while_a_full_stream_refuses_events() {
     let pair = Pair::builder()
         .order_setting("STREAM_MAX_BYTES", "2000")

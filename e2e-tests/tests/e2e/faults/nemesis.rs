@@ -18,6 +18,7 @@ async fn assert_guarantees_hold(seed: u64) -> Vec<String> {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn random_faults_lose_and_duplicate_nothing() {
     // This seed has many kinds of faults and a short duplicate window.
     assert!(

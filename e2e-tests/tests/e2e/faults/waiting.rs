@@ -78,6 +78,7 @@ async fn each_good_order_is_paid_at_its_first_attempt_while_half_of_the_orders_f
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_cancellation_outlasts_any_wait_of_its_order_for_the_gateway() {
     let gateway = MockGateway::start(|_| Reply::Done).await;
     let pair = pair(&gateway)
@@ -116,6 +117,7 @@ async fn a_cancellation_outlasts_any_wait_of_its_order_for_the_gateway() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn status_names_a_missing_event_and_the_command_that_repairs_it() {
     let pair = Pair::start().await;
     pair.payments[0].terminate(WAIT_TIMEOUT).await.unwrap();

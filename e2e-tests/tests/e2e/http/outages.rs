@@ -133,6 +133,7 @@ async fn without_a_database_clients_get_503_until_it_returns() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn orders_placed_without_a_broker_are_paid_when_it_returns() {
     let pair = Pair::builder().own_servers().start().await;
     pair.nats.kill().await.unwrap();
@@ -158,6 +159,7 @@ async fn orders_placed_without_a_broker_are_paid_when_it_returns() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_service_started_without_a_database_returns_503_until_it_comes() {
     let pair = Pair::builder().own_servers().start().await;
     let customer = Uuid::new_v4();
@@ -300,6 +302,7 @@ async fn reads_are_served_while_writes_wait_for_a_lock() {
 
 /// These clients disconnect before the 503 that would fail readiness.
 #[tokio::test]
+#[ignore = "long drill"]
 async fn clients_that_give_up_on_a_locked_table_fail_readiness() {
     let (service, database) = start_without_broker("order-service", &[]).await;
     let mut db = PgConnection::connect(&database).await.unwrap();

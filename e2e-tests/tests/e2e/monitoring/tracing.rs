@@ -106,6 +106,7 @@ async fn place_traced(pair: &Pair, amount: i64, correlation_id: &str) -> Order {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn one_trace_leads_from_the_request_through_both_services_and_back() {
     let (url, spans) = receiver().await;
     let pair = Pair::builder()

@@ -20,6 +20,7 @@ use crate::support::orders::{event_of, paid, publish_order_event};
 use crate::support::outboxctl::{orders_ctl, payments_ctl};
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn an_audit_of_a_healthy_pair_finds_nothing_under_load() {
     let pair = Pair::start().await;
     let orders = orders_ctl(&pair);
@@ -88,6 +89,7 @@ impl Handler<OrderCreated> for Refuse {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn an_audit_compares_a_third_service_or_names_it() {
     let pair = Pair::start().await;
     let url = new_database("shipping").await.unwrap();

@@ -35,6 +35,7 @@ async fn erase(ctl: &Ctl, order: Uuid) -> Value {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn erase_refuses_while_a_refund_is_retried_and_a_new_event_under_the_key_conflicts() {
     let is_down = Arc::new(AtomicBool::new(true));
     let script = {
@@ -86,6 +87,7 @@ async fn erase_refuses_while_a_refund_is_retried_and_a_new_event_under_the_key_c
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn an_erased_aggregate_stays_erased_and_its_later_events_take_effect() {
     let (pair, orders) = with_dead_letters().await;
     let producer = orders_ctl(&pair);

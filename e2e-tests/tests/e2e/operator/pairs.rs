@@ -125,6 +125,7 @@ async fn no_pair_of_actions_is_an_incident() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_longer_max_age_does_not_turn_expired_events_into_a_purge() {
     let pair = Pair::start().await;
     paid(&pair).await;

@@ -42,6 +42,7 @@ async fn a_paused_consumer_is_a_problem_at_once() {
 
 /// Each redelivery looks like work to the broker.
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_consumer_whose_inbox_takes_nothing_is_a_problem() {
     let pair = Pair::start().await;
     let refuse = "

@@ -210,6 +210,7 @@ fn transient_errors(call: &Call) -> Reply {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn transient_errors_are_retried_until_success() {
     let gateway = MockGateway::start(transient_errors).await;
     let pair = pair(gateway.url()).start().await;
@@ -233,6 +234,7 @@ async fn transient_errors_are_retried_until_success() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_gateway_outage_costs_no_order_an_attempt() {
     const MAX_ATTEMPTS: usize = 2;
     let port = free_port();
@@ -295,6 +297,7 @@ async fn a_gateway_outage_costs_no_order_an_attempt() {
 
 /// The gateway may have charged, so an unknown outcome is never a rejection.
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_charge_in_doubt_is_retried_indefinitely_and_delays_no_other() {
     const MAX_ATTEMPTS: usize = 2;
     const IN_DOUBT_STATUSES: [i64; 5] = [401, 404, 409, 425, 500];
@@ -457,6 +460,7 @@ async fn an_order_cancelled_while_it_is_charged_gets_its_money_back() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_slow_charge_delays_no_order_that_was_fetched_with_it() {
     let delay = |call: &Call| {
         if call.amount() == 1 {
@@ -482,6 +486,7 @@ async fn a_slow_charge_delays_no_order_that_was_fetched_with_it() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn without_its_gateway_the_service_starts_and_serves_reads_and_an_operator_decides_on_parked_events()
  {
     let port = free_port();

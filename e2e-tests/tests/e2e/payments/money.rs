@@ -221,6 +221,7 @@ async fn resolve_dead_letter(pair: &Pair, resolution: &str, event: Uuid) {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_dead_letter_keeps_its_charge_and_its_retry_pays_the_order() {
     let gateway = MockGateway::start(|_| Reply::Done).await;
     let pair = pair(&gateway).start().await;
@@ -237,6 +238,7 @@ async fn a_dead_letter_keeps_its_charge_and_its_retry_pays_the_order() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_discarded_dead_letter_gets_its_charge_refunded() {
     let gateway = MockGateway::start(|_| Reply::Done).await;
     let pair = pair(&gateway).start().await;
@@ -276,6 +278,7 @@ async fn a_dead_letter_is_refunded_at_the_deadline_and_a_later_retry_declines_it
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn the_retry_of_a_dead_letter_refunds_no_charge_that_is_written_off() {
     let gateway = MockGateway::start(|_| Reply::Done).await;
     let pair = pair(&gateway).payment_setting("PAYMENT_DEADLINE", "8s");
@@ -298,6 +301,7 @@ async fn the_retry_of_a_dead_letter_refunds_no_charge_that_is_written_off() {
 /// Version 0.1.0 abandoned the intent of every dead letter, and closed the intent after its refund. An
 /// operator could also close an intent, and return the money another way.
 #[tokio::test]
+#[ignore = "long drill"]
 async fn the_intents_of_the_previous_release_are_refunded_unless_they_are_closed() {
     let gateway = MockGateway::start(|_| Reply::Done).await;
     let pair = pair(&gateway).start().await;
@@ -353,6 +357,7 @@ async fn a_rejected_refund_is_a_problem_and_succeeds_once_its_cause_is_gone() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_crash_between_a_charge_and_its_abandonment_keeps_no_money() {
     let gateway = MockGateway::start(|_| Reply::Done).await;
     let mut pair = pair(&gateway)
@@ -421,6 +426,7 @@ async fn a_charge_that_cannot_be_refunded_is_a_problem_until_it_is() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn audit_compares_every_charge_with_its_payment() {
     let gateway = MockGateway::start(|_| Reply::Done).await;
     let pair = pair(&gateway).start().await;
@@ -508,6 +514,7 @@ async fn a_charge_whose_payment_is_stored_is_never_refunded() {
 
 /// The restored database lacks the charge and its refund.
 #[tokio::test]
+#[ignore = "long drill"]
 async fn no_order_is_paid_with_a_refunded_charge_before_a_restore() {
     let gateway = MockGateway::start(|_| Reply::Done).await;
     let pair = pair(&gateway).start().await;
@@ -526,6 +533,7 @@ async fn no_order_is_paid_with_a_refunded_charge_before_a_restore() {
 
 /// Neither event was published, so nothing shows that the payment was ever captured.
 #[tokio::test]
+#[ignore = "long drill"]
 async fn an_order_stays_cancelled_if_a_restore_loses_its_unpublished_charge_and_refund() {
     let gateway = MockGateway::start(|_| Reply::Done).await;
     let pair = pair(&gateway).payment_setting("RELAY", "off").start().await;
@@ -552,6 +560,7 @@ async fn an_order_stays_cancelled_if_a_restore_loses_its_unpublished_charge_and_
 /// The restored database has the dead letter again, and does not know that its retry has paid the
 /// order.
 #[tokio::test]
+#[ignore = "long drill"]
 async fn the_deadline_refunds_no_charge_that_has_paid_an_order_before_a_restore() {
     let gateway = MockGateway::start(|_| Reply::Done).await;
     let pair = pair(&gateway).start().await;

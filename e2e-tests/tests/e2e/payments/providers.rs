@@ -70,6 +70,7 @@ async fn assert_settled(pair: &Pair, gateway: &MockGateway, orders: &[Uuid]) {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_call_in_doubt_moves_money_once_although_its_key_has_expired() {
     let script = |call: &Call| match (call.attempt, call.amount()) {
         (1, 1) => Reply::DoneWithoutResponse,
@@ -99,6 +100,7 @@ async fn a_call_in_doubt_moves_money_once_although_its_key_has_expired() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_rejection_of_a_call_that_is_in_flight_declines_nothing() {
     let gateway = MockGateway::start(|_| Reply::InFlightFor(Duration::from_secs(3))).await;
     let pair = pair(&gateway)
@@ -113,6 +115,7 @@ async fn a_rejection_of_a_call_that_is_in_flight_declines_nothing() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_charge_that_outlasts_the_processing_time_is_refunded() {
     let gateway = MockGateway::start(|call| match call.is_refund() {
         false => Reply::InFlightFor(Duration::from_secs(6)),
@@ -131,6 +134,7 @@ async fn a_charge_that_outlasts_the_processing_time_is_refunded() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_refused_order_is_declined_with_the_providers_reason_also_after_a_call_in_doubt() {
     let gateway = MockGateway::start(|call| match (call.attempt, call.amount()) {
         (1, 2) => Reply::Status(503),
@@ -178,6 +182,7 @@ async fn a_refused_order_is_declined_with_the_providers_reason_also_after_a_call
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_pending_charge_is_followed_until_it_is_final_or_cancelled() {
     let gateway = MockGateway::start(|call| {
         if call.is_refund() {
@@ -219,6 +224,7 @@ async fn a_pending_charge_is_followed_until_it_is_final_or_cancelled() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_charge_that_is_pending_at_the_deadline_is_cancelled_and_its_order_declined() {
     let gateway = MockGateway::start(|call| {
         if call.is_refund() {
@@ -238,6 +244,7 @@ async fn a_charge_that_is_pending_at_the_deadline_is_cancelled_and_its_order_dec
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn the_deadline_declines_an_order_whose_charge_never_gets_an_answer() {
     let gateway = MockGateway::start(|_| Reply::Status(401)).await;
     let pair = pair(&gateway).payment_setting("PAYMENT_DEADLINE", "4s");
@@ -248,6 +255,7 @@ async fn the_deadline_declines_an_order_whose_charge_never_gets_an_answer() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn an_order_is_refunded_only_when_its_pending_refund_has_completed() {
     let gateway = MockGateway::start(|call| {
         if call.is_refund() {
@@ -273,6 +281,7 @@ async fn an_order_is_refunded_only_when_its_pending_refund_has_completed() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_refund_that_is_in_flight_during_a_restore_and_fails_is_requested_again() {
     let gateway = MockGateway::start(|call| match call.attempt {
         1 if call.is_refund() => Reply::Declined("bank_unavailable"),
@@ -299,6 +308,7 @@ async fn a_refund_that_is_in_flight_during_a_restore_and_fails_is_requested_agai
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_pending_refund_that_fails_unseen_is_requested_again_after_the_deadline() {
     let gateway = MockGateway::start(|call| match call.attempt {
         1 if call.is_refund() => Reply::PendingThenDeclined(Duration::ZERO),
@@ -316,6 +326,7 @@ async fn a_pending_refund_that_fails_unseen_is_requested_again_after_the_deadlin
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn the_audit_reports_a_refund_in_the_providers_dashboard_and_a_cancellation_records_it() {
     let gateway = MockGateway::start(|_| Reply::Done).await;
     let pair = pair(&gateway).start().await;

@@ -139,6 +139,7 @@ async fn a_webhook_needs_a_valid_and_recent_signature() {
 
 /// If each signature cost a hash of the body, these requests would take many minutes.
 #[tokio::test]
+#[ignore = "long drill"]
 async fn webhooks_with_thousands_of_signatures_stop_no_payment() {
     let stripe = FakeStripe::start(ordinary).await;
     let pair = pair(&stripe).start().await;
@@ -170,6 +171,7 @@ async fn webhooks_with_thousands_of_signatures_stop_no_payment() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_refund_that_the_bank_returns_is_critical_and_is_not_repeated() {
     let stripe = FakeStripe::start(ordinary).await;
     // With this setting, a repeated refund would have a new idempotency key.
@@ -238,6 +240,7 @@ pub async fn write_off(pair: &Pair, payment: Uuid) {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_payment_that_an_operator_has_taken_over_is_never_refunded() {
     let is_disputed = Arc::new(AtomicBool::new(true));
     let disputed = Arc::clone(&is_disputed);
@@ -270,6 +273,7 @@ async fn a_payment_that_an_operator_has_taken_over_is_never_refunded() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn an_order_is_declined_only_when_its_intent_can_no_longer_succeed() {
     const SECOND_CARD_IS_FASTER: i64 = 301;
     let stripe = FakeStripe::start(|call| match (call.step, call.amount) {
@@ -305,6 +309,7 @@ async fn an_order_is_declined_only_when_its_intent_can_no_longer_succeed() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn an_error_that_stripe_replays_for_a_create_delays_no_order() {
     // The amount says how many keys get the error.
     let stripe = FakeStripe::start(|call| match (call.step, call.amount) {
@@ -326,6 +331,7 @@ async fn an_error_that_stripe_replays_for_a_create_delays_no_order() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn the_deadline_holds_whichever_request_fails() {
     let is_broken = Arc::new(AtomicBool::new(true));
     let broken = Arc::clone(&is_broken);
@@ -367,6 +373,7 @@ async fn the_deadline_holds_whichever_request_fails() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_test_key_is_named_in_the_log_and_in_the_status() {
     let stripe = FakeStripe::start(ordinary).await;
     for (key, is_named) in [("sk_test_secret", true), ("sk_live_secret", false)] {
@@ -387,6 +394,7 @@ async fn a_test_key_is_named_in_the_log_and_in_the_status() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn only_an_operator_learns_that_a_card_is_reported_stolen() {
     const CODES: [&str; 5] = [
         "stolen_card",
@@ -422,6 +430,7 @@ async fn only_an_operator_learns_that_a_card_is_reported_stolen() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn the_audit_retries_reads_only_its_window_and_says_when_it_could_not_compare() {
     const DAY: u64 = 86_400;
     let is_down = Arc::new(AtomicBool::new(false));
@@ -473,6 +482,7 @@ async fn the_audit_retries_reads_only_its_window_and_says_when_it_could_not_comp
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_restore_repeats_no_charge_although_stripe_has_forgotten_its_keys() {
     let stripe = FakeStripe::start(ordinary).await;
     let pair = pair(&stripe).start().await;

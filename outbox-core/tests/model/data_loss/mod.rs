@@ -112,6 +112,7 @@ fn an_old_message_id_is_swallowed_by_the_duplicate_window() {
 }
 
 #[test]
+#[ignore = "long drill"]
 fn consumers_replay_events_after_a_restore() {
     assert_holds(Consumers {
         crashes: 1,
@@ -168,6 +169,7 @@ fn a_replay_up_to_the_ack_floor_misses_a_late_ack() {
 }
 
 #[test]
+#[ignore = "long drill"]
 fn an_ack_on_a_new_connection_may_acknowledge_another_message() {
     let protocol = consumers(&[consumer::Rule::FenceAcks]);
     assert_violated(

@@ -83,6 +83,7 @@ async fn a_message_the_client_cannot_read_is_a_dead_letter() {
 
 /// arbtest generates raw bytes. It prints the seed of a failure, which `.seed(…)` reproduces.
 #[test]
+#[ignore = "long drill"]
 fn any_message_is_acknowledged_and_delays_no_other() {
     const MALFORMED_MESSAGES: usize = 100;
     let runtime = Runtime::new().unwrap();

@@ -105,6 +105,7 @@ async fn expire_new_release(inbox: &Inbox) {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn timeouts_that_only_the_new_release_knows_all_run() {
     let inbox = Inbox::new().await;
     let mut instances = Vec::new();

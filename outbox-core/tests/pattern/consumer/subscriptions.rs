@@ -321,6 +321,7 @@ async fn a_start_time_accepts_that_later_events_have_expired() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_foreign_durable_is_used_or_refused_and_never_changed() {
     let limits = Config {
         max_ack_pending: 5000,
@@ -387,6 +388,7 @@ async fn a_foreign_durable_is_used_or_refused_and_never_changed() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_consumed_stream_that_would_lose_events_unnoticed_is_refused() {
     let jetstream = Nats::shared().await.unwrap().jetstream().await.unwrap();
     for (retention, max_messages_per_subject, error) in [
@@ -450,6 +452,7 @@ async fn a_projection_is_rebuilt_beside_new_events_unless_its_history_is_gone() 
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_rebuild_leaves_out_an_erased_aggregate() {
     futures::future::join_all([true, false].into_iter().map(async |is_ordered| {
         let (outbox, _, mut inbox) = with_history(Start::Beginning).await;

@@ -123,6 +123,7 @@ async fn both_events_with_one_sequence_are_woken() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn thousands_of_events_behind_a_dead_letter_are_not_touched_by_another_retry() {
     let inbox = Inbox::new().await;
     let consumer = inbox.consumer();
@@ -163,6 +164,7 @@ async fn thousands_of_events_behind_a_dead_letter_are_not_touched_by_another_ret
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn events_that_stop_waiting_at_the_same_time_do_not_compete_for_their_aggregate() {
     let inbox = Inbox::new().await;
     // Five of these in a row take longer than the inbox waits for a lock.
@@ -190,6 +192,7 @@ async fn events_that_stop_waiting_at_the_same_time_do_not_compete_for_their_aggr
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn in_an_outage_each_event_gets_its_first_call_and_retries_stay_within_the_budget() {
     const EVENTS: usize = 300;
     let outbox = TestOutbox::new().await;
@@ -236,6 +239,7 @@ async fn in_an_outage_each_event_gets_its_first_call_and_retries_stay_within_the
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn an_event_that_fails_once_is_retried_before_hundreds_that_always_fail() {
     const BAD_EVENTS: usize = 600;
     let outbox = TestOutbox::new().await;

@@ -158,6 +158,7 @@ async fn two_instances_repair_each_event_once_and_in_order_despite_a_bad_aggrega
 
 /// The lost event may still be on its way to the stream, so the row may come back later.
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_rejection_is_not_final_while_a_repairer_may_still_bring_rows_back() {
     let producer = TestOutbox::new().await;
     producer

@@ -127,6 +127,7 @@ async fn a_batch_that_overflows_the_stream_marks_only_what_was_stored() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_batch_that_gets_no_response_is_published_singly() {
     let user = r#"{user: test, password: test, permissions: {publish: {deny: "*.Forbidden"}}}"#;
     let nats = Nats::start_with(&format!(

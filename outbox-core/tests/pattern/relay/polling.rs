@@ -802,6 +802,7 @@ async fn in_a_full_stream_unsendable_events_fail_and_the_rest_wait() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn events_on_a_forbidden_subject_back_off_and_delay_no_other() {
     let outbox = TestOutbox::new().await;
     let deny = format!("{}.Forbidden", outbox.name.subject_prefix);

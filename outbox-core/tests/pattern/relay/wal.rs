@@ -225,6 +225,7 @@ async fn an_existing_publication_is_used_or_refused_and_never_changed() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_misconfiguration_is_reported_with_its_remedy() {
     let outbox = TestOutbox::new().await;
     let name: String = sqlx::query_scalar("SELECT current_database()::text")

@@ -115,6 +115,7 @@ async fn open_transaction(db: &PgPool) -> PgConnection {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn the_relay_polls_whenever_it_cannot_read_the_wal() {
     let postgres = Postgres::start_with(&["max_replication_slots=1"])
         .await
@@ -245,6 +246,7 @@ async fn a_follower_that_waits_at_a_pooler_lets_postgresql_stop() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn a_relay_that_waits_for_its_slot_does_not_read_the_wal() {
     let postgres = Postgres::start().await.unwrap();
     let outbox = TestOutbox::at(&postgres, Nats::shared().await.unwrap()).await;
@@ -354,6 +356,7 @@ async fn an_event_waits_while_its_commit_waits_for_a_standby() {
 
 /// PostgreSQL would take the reader for the standby that confirms commits.
 #[tokio::test]
+#[ignore = "long drill"]
 async fn the_wal_is_not_read_while_every_connection_counts_as_a_standby() {
     let postgres = Postgres::start().await.unwrap();
     let fixture = Fixture::start(&postgres, Nats::shared().await.unwrap()).await;

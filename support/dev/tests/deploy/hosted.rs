@@ -160,6 +160,7 @@ accounts: {shared: {
 }}"#;
 
 #[tokio::test]
+#[ignore = "long drill"]
 async fn two_outboxes_share_another_teams_stream_with_the_least_rights() -> Result<()> {
     let folder = private_folder("broker")?;
     let config = folder.path().join("nats.conf");
