@@ -1,7 +1,15 @@
-//! The whole pattern with only sqlx and async-nats: `cargo run --example pattern`.
+//! The whole pattern in one file, with only sqlx and async-nats: `cargo run --example pattern`.
 //!
-//! It is correct for one relay and one consumer. The library adds several of each, order, retries
-//! and recovery.
+//! One service takes orders, and another service must ship each order once. No transaction spans a
+//! database and a broker, so the pattern has three steps:
+//!
+//! 1. `place_order` stores the order and its event in one transaction.
+//! 2. `relay` publishes the stored event. After a crash, the relay may publish the event again.
+//! 3. `consume` applies the event, and ignores an event that has already been applied.
+//!
+//! This file is correct for one relay and one consumer. The library adds what production needs:
+//! several relays and consumers, events that take effect in order, retries, and recovery from lost
+//! data.
 
 use anyhow::{Result, anyhow};
 use async_nats::jetstream::consumer::{PullConsumer, pull};
@@ -21,7 +29,8 @@ const CONSUMER_TABLES: &str = "
     CREATE TABLE shipments (order_id text NOT NULL);
     CREATE TABLE processed_events (event_id text PRIMARY KEY)";
 
-/// The outbox: the change and its event commit together or not at all.
+/// Stores the order, and stores its event in the table `outbox`. Both rows are in one transaction,
+/// so a crash cannot leave an order without an event, or an event without an order.
 async fn place_order(db: &PgPool, id: &str) -> Result<()> {
     let mut tx = db.begin().await?;
     sqlx::query("INSERT INTO orders VALUES ($1)")
@@ -35,7 +44,11 @@ async fn place_order(db: &PgPool, id: &str) -> Result<()> {
     Ok(tx.commit().await?)
 }
 
-/// The relay marks an event only after the broker's ack. A crash between the two sends it again.
+/// The relay publishes the events that wait in the outbox.
+///
+/// The relay marks an event as published only after the broker has acknowledged the event, because
+/// with the opposite order a crash between the two steps would lose the event. The price is that
+/// such a crash now sends the event twice, so the consumer must expect duplicates.
 async fn relay(db: &PgPool, broker: &jetstream::Context) -> Result<()> {
     let events: Vec<(String, String)> =
         sqlx::query_as("SELECT event_id, payload FROM outbox WHERE NOT published")
@@ -57,7 +70,20 @@ async fn relay(db: &PgPool, broker: &jetstream::Context) -> Result<()> {
     Ok(())
 }
 
-/// The inbox: the event's id commits together with its effect, so a duplicate finds it there.
+/// The consumer applies each event once, with the help of an *inbox*: a record of the events that
+/// have taken effect.
+///
+/// In this file, the inbox is the table `processed_events`. The event's id commits together with
+/// the shipment, so a duplicate conflicts with the primary key and ships nothing.
+///
+/// The library's inbox has two tables, because the library also keeps the events of each order in
+/// sequence (1, 2, 3), and deletes old ids:
+///
+/// - `inbox_sequences` is what stops a duplicate. The table holds the `last_sequence` that was
+///   applied for each order. Event 2 of order 42 takes effect only if its transaction can change
+///   `last_sequence` from 1 to 2, which a second copy cannot, however late the copy arrives.
+/// - `processed_events` records which event took each sequence, so that the library can tell a
+///   duplicate from a different event under the same sequence.
 async fn consume(db: &PgPool, message: jetstream::Message) -> Result<()> {
     let header = message
         .headers
@@ -78,13 +104,14 @@ async fn consume(db: &PgPool, message: jetstream::Message) -> Result<()> {
         println!("duplicate {event_id}");
     }
     tx.commit().await?;
-    // Only after the commit: a crash before it must cause a redelivery.
+    // The ack comes after the commit. If the consumer crashes before the commit, the broker has no
+    // ack, and so delivers the event again.
     message.ack().await.map_err(|error| anyhow!(error))
 }
 
 #[tokio::main]
 async fn main() -> Result<()> {
-    // test_support only starts the servers.
+    // `test_support` only starts PostgreSQL and NATS, and is no part of the pattern.
     let nats = test_support::Nats::start().await?;
     let orders = PgPool::connect(&test_support::new_database("orders").await?).await?;
     let shipping = PgPool::connect(&test_support::new_database("shipping").await?).await?;
@@ -108,7 +135,8 @@ async fn main() -> Result<()> {
 
     place_order(&orders, "order-1").await?;
     relay(&orders, &broker).await?;
-    // As if the relay had crashed before its mark.
+    // Pretend that the relay crashed after the publish and before the mark, so that the next run
+    // publishes the event a second time.
     sqlx::query("UPDATE outbox SET published = false")
         .execute(&orders)
         .await?;

@@ -1,4 +1,7 @@
-//! Settings, their defaults and their validation.
+//! The settings of the relay, the stream, the consumer and retention, with their defaults and their
+//! validation.
+//!
+//! To change a setting, start from `default()` and assign the field.
 
 use std::time::Duration;
 
@@ -10,17 +13,20 @@ const fn days(days: u64) -> Duration {
     Duration::from_secs(days * 24 * 60 * 60)
 }
 
-/// How the outbox is published.
+/// Where the relay runs, and how the relay finds new events.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub enum RelayMode {
-    /// This process polls, and each commit wakes it.
+    /// The relay runs in this process and polls the outbox. Each commit of an event wakes the
+    /// relay.
     #[default]
     Polling,
-    /// This process reads the WAL, and polls for what it misses.
+    /// The relay runs in this process and reads new events from PostgreSQL's write-ahead log (WAL).
+    /// The relay also polls, for the events that it misses in the WAL.
     #[cfg(feature = "cdc")]
     Cdc(Box<crate::cdc::WalConfig>),
-    /// Another process runs the relay, and commits wake it through `NOTIFY`.
+    /// Another process runs the relay. After a commit, this process wakes that relay through
+    /// `NOTIFY`.
     External,
 }
 
@@ -30,19 +36,22 @@ pub enum RelayMode {
 pub struct RelayConfig {
     /// Maximum number of events that one claim takes.
     pub batch: usize,
-    /// How long a claimed event belongs to this relay alone. A working relay renews it, so this is
-    /// the delay that a crash causes, and no limit for a batch.
+    /// How long a claimed event belongs to this relay alone. Must be longer than `publish_timeout`.
+    ///
+    /// A working relay renews its lease, so a batch may take longer than this. But if the relay
+    /// crashes, its events wait for up to this time before another relay can claim them.
     pub lease: Duration,
     /// How long a publish waits for the stream's ack.
     pub publish_timeout: Duration,
-    /// Minimum wait between two claims while the outbox is empty.
+    /// The wait between two polls after a claim that found events. The wait doubles with each claim
+    /// that finds none, up to `poll_max`.
     pub poll_min: Duration,
-    /// Maximum wait between two claims while the outbox is empty.
+    /// Maximum wait between two polls while the outbox is empty.
     pub poll_max: Duration,
-    /// The retry backoff.
+    /// How long an event waits for a retry after a failure.
     pub backoff: Backoff,
-    /// After this number of attempts, an event that the broker refuses for an unrecognised reason
-    /// is failed.
+    /// If the broker refuses an event this many times for an unrecognised reason, the event is
+    /// failed, and waits for an operator. Failures during an outage of the broker do not count.
     pub max_attempts: u32,
 }
 
@@ -64,7 +73,7 @@ impl Default for RelayConfig {
 }
 
 impl RelayConfig {
-    /// Validates the settings.
+    /// Fails if a setting is invalid, or if two settings contradict each other.
     pub fn check(&self) -> Result<(), ConfigError> {
         ensure(self.batch > 0, "RELAY_BATCH must be at least 1")?;
         longer_than(
@@ -94,9 +103,11 @@ impl RelayConfig {
 pub struct StreamConfig {
     /// How long the stream keeps an event.
     pub max_age: Duration,
-    /// Maximum size of the stream in bytes; `None` for no limit.
+    /// Maximum size of the stream in bytes; `None` for no limit. A full stream refuses new events,
+    /// which then wait in the outbox.
     pub max_bytes: Option<i64>,
-    /// How long the stream recognises a message id that it has already stored.
+    /// How long the stream remembers a message id. Within this time, the broker drops a second
+    /// message with the same id.
     pub duplicate_window: Duration,
     /// Number of servers of a cluster that store the stream.
     pub replicas: usize,
@@ -114,7 +125,7 @@ impl Default for StreamConfig {
 }
 
 impl StreamConfig {
-    /// Validates the settings.
+    /// Fails if a setting is invalid, or if two settings contradict each other.
     pub fn check(&self) -> Result<(), ConfigError> {
         at_least(
             "STREAM_MAX_AGE",
@@ -131,14 +142,16 @@ impl StreamConfig {
 pub struct ConsumerConfig {
     /// Maximum number of messages that one instance has fetched and not acknowledged.
     pub prefetch: usize,
-    /// How long the broker waits for an acknowledgement before it delivers a message again; also
-    /// the lease on a parked event. A working consumer extends both, so this is the delay that a
-    /// crash causes, and no limit for a handler.
+    /// How long the broker waits for an acknowledgement before it delivers a message again. This is
+    /// also the length of the lease on a parked event.
+    ///
+    /// A working consumer extends both times, so a handler may take longer than this. But if the
+    /// consumer crashes, its events wait for up to this time before another instance gets them.
     pub ack_wait: Duration,
-    /// An event becomes a dead letter after this many attempts. With the defaults they span 3.5
-    /// hours on average.
+    /// An event becomes a dead letter after this many attempts. With the default settings, the
+    /// attempts span 3.5 hours on average.
     pub max_attempts: u32,
-    /// The retry backoff.
+    /// How long an event waits for a retry after a failure.
     pub backoff: Backoff,
 }
 
@@ -157,7 +170,7 @@ impl Default for ConsumerConfig {
 }
 
 impl ConsumerConfig {
-    /// Validates the settings.
+    /// Fails if a setting is invalid, or if two settings contradict each other.
     pub fn check(&self) -> Result<(), ConfigError> {
         ensure(self.prefetch > 0, "CONSUMER_PREFETCH must be at least 1")?;
         at_least(
@@ -169,16 +182,17 @@ impl ConsumerConfig {
     }
 }
 
-/// Retention periods.
+/// How long the rows of finished work are kept.
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
 pub struct RetentionConfig {
-    /// How long a published event stays in the outbox, where an operator can republish it. Keep it
-    /// longer than the stream's `max_age`, so that a message that expired unconsumed can be
-    /// repaired.
+    /// How long a published event stays in the outbox, from where an operator can republish the
+    /// event. Keep this longer than the stream's `max_age`, so that an event can still be
+    /// republished if its message expires before a consumer has read it.
     pub outbox: Duration,
-    /// How long the inbox keeps the ids of processed events. After that, their sequences identify
-    /// duplicates.
+    /// How long a row stays in `processed_events`, which records which event took each sequence. A
+    /// duplicate that arrives later is still caught, because its sequence is not above the
+    /// aggregate's `last_sequence` in `inbox_sequences`.
     pub inbox: Duration,
 }
 
@@ -194,21 +208,26 @@ impl Default for RetentionConfig {
 /// A table whose old rows retention removes.
 #[derive(Debug, Clone)]
 pub struct Table {
-    /// Its name.
+    /// The table's name.
     pub name: &'static str,
     /// The indexed timestamp column from which a row's age counts.
     pub since: &'static str,
-    /// The statement that removes up to `$2` rows whose column `since` is older than `$1`.
+    /// The statement that deletes one batch. It must delete up to `$2` rows whose column `since` is
+    /// older than the interval `$1`.
     pub delete: &'static str,
     /// How long a row stays.
     pub age: Duration,
 }
 
-/// However long an outage lasts, relay and consumer notice its end within this time.
+/// The longest pause of a loop after a failure. However long an outage lasts, the relay and the
+/// consumer therefore notice its end within this time.
 pub(crate) const MAX_PAUSE: Duration = Duration::from_secs(5);
 
 /// Exponential backoff with full jitter: the delay after failure n is random between zero and
 /// `min(base · 2^(n-1), max)`.
+///
+/// For example, with a `base` of 1 s, the delay after the fourth failure is between 0 and 8 s. The
+/// delay is random so that events which failed together are not all retried at the same moment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Backoff {
     /// Maximum delay after the first failure.
@@ -218,17 +237,21 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// A random wait after `failures` failures in a row (1 for the first).
+    /// Returns a random wait after `failures` failures in a row. Pass 1 after the first failure.
     pub fn delay(&self, failures: u32) -> Duration {
         self.span(failures).mul_f64(fastrand::f64())
     }
 
-    /// The same for the pause of a whole loop: at most `MAX_PAUSE`.
+    /// Like `delay`, but for the pause of a whole loop, which lasts at most `MAX_PAUSE`.
     pub(crate) fn pause(&self, failures: u32) -> Duration {
         self.delay_up_to(MAX_PAUSE, failures)
     }
 
-    /// Limits the span and not the result, which would lose its jitter.
+    /// Like `delay`, but at most `limit`.
+    ///
+    /// The limit applies to the range from which the delay is drawn. If we capped the drawn delay
+    /// instead, nearly every delay in a long outage would equal `limit`, and the jitter would be
+    /// gone.
     pub(crate) fn delay_up_to(&self, limit: Duration, failures: u32) -> Duration {
         Self {
             max: self.max.min(limit),
@@ -244,8 +267,8 @@ impl Backoff {
     }
 }
 
-/// A setting is invalid, or two contradict each other. The message names them as the shipped
-/// programs do.
+/// A setting is invalid, or two settings contradict each other. The message names each setting by
+/// its environment variable in the shipped programs, such as `RELAY_LEASE`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct ConfigError(String);

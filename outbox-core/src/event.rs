@@ -1,4 +1,9 @@
-//! Events, envelopes and messages.
+//! The forms that an event takes on its way from a producer to a consumer.
+//!
+//! - A `DomainEvent` is the application's own struct, which a producer appends and a handler gets.
+//! - An `Envelope` holds the payload as JSON, with attributes such as the event's id and sequence.
+//!   The relay and the consumer work with envelopes, and so need not know the application's types.
+//! - A `WireMessage` is the event as NATS carries it, with the attributes in headers.
 
 use std::collections::BTreeMap;
 
@@ -7,10 +12,12 @@ use serde::{Deserialize, Serialize};
 use sqlx::FromRow;
 use uuid::Uuid;
 
-/// A fact about one aggregate, such as "the order was created".
+/// A fact about one aggregate, such as "the order was created". An *aggregate* is a thing whose
+/// events take effect in order, such as order 42.
 ///
-/// A producer implements it with `Serialize`, and a consumer with `Deserialize` for its own view of
-/// the payload. The constants are the contract with consumers: never change a name.
+/// A producer implements this trait for a struct with `Serialize`. A consumer implements the trait
+/// for a struct of its own with `Deserialize`, which needs only the fields that the consumer reads.
+/// Consumers recognise an event by the constants below, so never change `AGGREGATE` or `TYPE`.
 /// `docs/events.md` says how a payload may change.
 ///
 /// # Examples
@@ -31,25 +38,26 @@ pub trait DomainEvent {
     const AGGREGATE: &'static str;
     /// The event type, such as `OrderCreated` or `com.example.order.created`.
     const TYPE: &'static str;
-    /// The version that a reader must know to read the payload. A new field does not raise it,
-    /// because readers ignore fields that they do not know.
+    /// The version that a consumer must know in order to read the payload. Raise the version if you
+    /// remove or rename a field. Keep the version if you add a field, because consumers ignore the
+    /// fields that they do not know.
     const VERSION: u32 = 1;
 }
 
-/// The identity of an aggregate within its service. Both parts are 1 to 255 bytes without control
-/// characters.
+/// Identifies an aggregate within its service. For example, order 42 has the kind `order` and the
+/// key `42`. Each of the two parts must be 1 to 255 bytes long, without control characters.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, FromRow)]
 pub struct AggregateId {
-    /// [`DomainEvent::AGGREGATE`].
+    /// The kind of aggregate, such as `order`, from [`DomainEvent::AGGREGATE`].
     #[sqlx(rename = "aggregate_type")]
     pub kind: String,
-    /// The key among the aggregates of this type, such as a UUID, `42` or `ABC-1`.
+    /// The key that tells the aggregates of this kind apart, such as a UUID, `42` or `ABC-1`.
     #[sqlx(rename = "aggregate_id")]
     pub key: String,
 }
 
 impl AggregateId {
-    /// The aggregate of type `kind` with this key.
+    /// Identifies the aggregate of this kind that has this key.
     pub fn new(kind: &str, key: impl ToString) -> Self {
         Self {
             kind: kind.to_owned(),
@@ -65,7 +73,9 @@ impl AggregateId {
     }
 }
 
-/// The context that propagates from a request to the events it causes.
+/// The context that travels from a request to every event that the request causes, directly or
+/// through handlers. For example, `OrderCreated`, `PaymentCaptured` and `OrderPaid` all carry the
+/// correlation id of the request that placed the order.
 ///
 /// # Examples
 ///
@@ -75,23 +85,26 @@ impl AggregateId {
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EventContext {
-    /// Names the request; the same in every log line and event that follows from it.
+    /// Identifies the request. Every log line and event that follows from the request has the same
+    /// correlation id, so you can search the logs of all services for that id.
     #[serde(rename = "correlationid", default)]
     pub correlation_id: String,
-    /// W3C trace context of the span that appended the event, if the process traced it.
+    /// The W3C trace context of the span that appended the event. `None` if there was no trace.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub traceparent: Option<String>,
-    /// CloudEvents extensions, such as `tenantid`. The events that a handler appends inherit them.
+    /// Attributes of your own, such as `tenantid`, which travel as CloudEvents extensions. The
+    /// events that a handler appends inherit the extensions of the consumed event.
     #[serde(flatten)]
     pub extensions: BTreeMap<String, String>,
-    /// Set by the consumer. Event ids are derived from it, so that a handler that runs again after
-    /// a restore appends the same events.
+    /// The value from which the ids of appended events are derived. The consumer sets the seed, so
+    /// that a handler that runs again after a restore appends its events under the same ids as
+    /// before. Without a seed, each event gets a new id.
     #[serde(skip)]
     pub(crate) id_seed: Option<Uuid>,
 }
 
 impl EventContext {
-    /// The context of a request without a trace.
+    /// Creates the context of a request, without a trace and without extensions.
     pub fn new(correlation_id: impl Into<String>) -> Self {
         Self {
             correlation_id: correlation_id.into(),
@@ -110,7 +123,8 @@ impl EventContext {
         }
     }
 
-    /// Adds an extension. Its name consists of a-z and 0-9, and its value has up to 1,000 bytes.
+    /// Adds an extension, such as `tenantid`. The name must consist of a-z and 0-9, and the value
+    /// may have up to 1,000 bytes. An append with an invalid extension fails.
     #[must_use]
     pub fn with_extension(mut self, name: &str, value: impl ToString) -> Self {
         self.extensions.insert(name.to_owned(), value.to_string());
@@ -119,10 +133,13 @@ impl EventContext {
 
     /// Derives the ids of appended events from `seed`, and not from the consumed event.
     ///
-    /// Use it where different handlers can make the same change, such as an event's handler and a
-    /// timeout. After a restore, whichever runs first then repeats the event that was published,
-    /// under its former id. Schedule no timeout with this context, because each would get the same
-    /// id.
+    /// Use a seed where different handlers can make the same change. For example, both the handler
+    /// of `OrderCreated` and the handler of a timeout can capture a payment, so both use the
+    /// payment's id as the seed. After a restore, whichever handler runs first then repeats the
+    /// published event under its former id.
+    ///
+    /// Do not schedule a timeout with this context, because every timeout with the same type and
+    /// key would get the same id.
     #[must_use]
     pub fn with_id_seed(self, seed: Uuid) -> Self {
         Self {
@@ -131,7 +148,8 @@ impl EventContext {
         }
     }
 
-    /// The trace's id, for the log.
+    /// Returns the trace id within `traceparent`, for use in log lines. `None` if there is no
+    /// trace.
     pub fn trace_id(&self) -> Option<&str> {
         Some(
             self.traceparent
@@ -143,49 +161,55 @@ impl EventContext {
     }
 }
 
-/// An event with parsed attributes and a raw payload.
+/// An event whose attributes are parsed, but whose payload is still raw JSON.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Envelope {
-    /// The same in each delivery. For another producer's CloudEvent it is a hash of source and id.
+    /// The event's id, which is the same in every delivery of the event. For a CloudEvent of a
+    /// producer that does not use this library, the id is a hash of that event's source and id.
     pub id: Uuid,
     /// The service that published the event, such as `/order-service`.
     pub source: String,
-    /// [`DomainEvent::TYPE`].
+    /// The event type, such as `OrderCreated`, from [`DomainEvent::TYPE`].
     pub event_type: String,
-    /// [`DomainEvent::VERSION`].
+    /// The version of the payload, from [`DomainEvent::VERSION`].
     pub version: u32,
-    /// The aggregate that changed. An unordered event is an aggregate of its own, whose key is the
-    /// event's subject.
+    /// The aggregate that changed. In an unordered subscription, each event is an aggregate of its
+    /// own, and the aggregate's key is the event's subject, or the event's id if there is no
+    /// subject.
     pub aggregate: AggregateId,
-    /// The position among the aggregate's events: 1, 2, 3, without gaps.
+    /// The event's position among the events of its aggregate: 1, 2, 3, without gaps.
     pub sequence: i64,
-    /// When the producer appended the event: RFC 3339, by the clock of its database.
+    /// When the producer appended the event, in RFC 3339 format and by the clock of the producer's
+    /// database.
     pub time: String,
-    /// Correlation id and trace context of the cause.
+    /// The correlation id and trace context of the request or event that caused this event.
     pub context: EventContext,
-    /// All CloudEvents attributes as received, by names such as `id` and `tenantid`. Publishing
-    /// does not use them.
+    /// All CloudEvents attributes as they were received, under names such as `id` and `tenantid`.
+    /// This field is ignored when an event is published.
     pub attributes: BTreeMap<String, String>,
-    /// The payload, JSON.
+    /// The payload, as JSON.
     pub payload: Bytes,
 }
 
-/// A NATS message.
+/// An event in the form of a NATS message.
 #[derive(Debug, Clone, PartialEq, Eq, FromRow)]
 pub struct WireMessage {
-    /// Its subject, such as `orders.OrderCreated`.
+    /// The message's subject, such as `orders.OrderCreated`.
     pub subject: String,
-    /// Header names in lower case, except the broker's own; values as they are on the wire.
+    /// The message's headers. The names are in lower case, except for the broker's own headers. The
+    /// values are as they are on the wire.
     #[sqlx(json)]
     pub headers: BTreeMap<String, String>,
-    /// The event's payload, JSON.
+    /// The event's payload, as JSON.
     #[sqlx(try_from = "Vec<u8>")]
     pub payload: Bytes,
-    /// Its stream sequence, once the broker has stored it.
+    /// The message's position in the whole stream, which is not the event's sequence within its
+    /// aggregate. `None` until the broker has stored the message.
     pub stream_sequence: Option<i64>,
 }
 
-/// The names of a service's stream: the contract with its consumers.
+/// The names that identify a service's stream. The producer and its consumers must use the same
+/// names, so the names are part of the producer's contract.
 ///
 /// # Examples
 ///
@@ -196,17 +220,17 @@ pub struct WireMessage {
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq, FromRow)]
 pub struct StreamSpec {
-    /// The stream, such as `ORDERS`.
+    /// The name of the stream, such as `ORDERS`.
     #[sqlx(rename = "stream")]
     pub name: String,
-    /// The first subject token, such as `orders` for `orders.*`.
+    /// The first token of each subject, such as `orders` in `orders.OrderCreated`.
     pub subject_prefix: String,
-    /// The service that publishes to it, such as `/order-service`.
+    /// The service that publishes to the stream, such as `/order-service`.
     pub source: String,
 }
 
 impl StreamSpec {
-    /// The stream whose name is `subject_prefix` in upper case.
+    /// Describes the stream whose name is `subject_prefix` in upper case.
     pub fn new(subject_prefix: &str, source: &str) -> Self {
         Self {
             name: subject_prefix.to_uppercase(),
@@ -215,12 +239,12 @@ impl StreamSpec {
         }
     }
 
-    /// All of the stream's subjects.
+    /// Returns the wildcard that matches all subjects of the stream, such as `orders.*`.
     pub fn subjects(&self) -> String {
         format!("{}.*", self.subject_prefix)
     }
 
-    /// The name of the service that owns the stream.
+    /// Returns the name of the service that owns the stream, such as `order-service`.
     pub fn service(&self) -> &str {
         self.source.trim_start_matches('/')
     }

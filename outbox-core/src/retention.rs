@@ -1,5 +1,11 @@
-//! Retention: removes old rows of finished work. It never touches a pending, failed or blocked
-//! event.
+//! Retention deletes the old rows of finished work, so that the outbox and the inbox do not grow
+//! for ever.
+//!
+//! By default, a published event leaves the outbox after 14 days, and a row of `processed_events`
+//! is deleted after 22 days. A duplicate that arrives even later is still caught, because its
+//! sequence is not above the aggregate's `last_sequence` in `inbox_sequences`.
+//!
+//! An event that is pending, failed or blocked is never deleted, however old it is.
 
 use std::time::Duration;
 
@@ -11,15 +17,17 @@ use crate::db::{interval, with_db_timeout};
 use crate::telemetry::health::Health;
 use crate::telemetry::metric;
 
-/// The interval of idle polls and of lag measurements.
+/// How long retention waits when nothing is left to delete, and how often it measures the lag.
 const INTERVAL: Duration = Duration::from_secs(60);
 
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Maximum number of rows that one statement removes: it takes milliseconds, and vacuum keeps up.
+/// Maximum number of rows that one statement deletes. A batch of this size takes milliseconds, and
+/// lets vacuum keep up.
 pub(crate) const BATCH_SIZE: i64 = 1_000;
 
-/// Deletes old rows in small batches. It skips locked rows, so instances can share a database.
+/// Deletes old rows in small batches. The statements skip locked rows, so any number of instances
+/// can run retention on one database.
 #[derive(Debug)]
 pub struct Retention {
     db: PgPool,
@@ -27,7 +35,8 @@ pub struct Retention {
 }
 
 impl Retention {
-    /// Keeps published events and processed ids as long as `config` says.
+    /// Creates the retention of the library's own tables, which keeps published events and the ids
+    /// of processed events for as long as `config` says.
     pub fn new(db: PgPool, config: &RetentionConfig) -> Self {
         let published = Table {
             name: "outbox_deliveries",
@@ -47,20 +56,22 @@ impl Retention {
         }
     }
 
-    /// Removes the old rows of one more table.
+    /// Adds a table of your own, whose old rows are deleted too.
     #[must_use]
     pub fn with_table(mut self, table: Table) -> Self {
         self.tables.push(table);
         self
     }
 
-    /// Measures the lag: for how long the oldest row of each table has been due.
+    /// Updates the metric of each table's *lag*: for how many seconds the oldest row has been due
+    /// for deletion. For example, if rows stay 14 days and the oldest row is 15 days old, the lag
+    /// is one day.
     pub async fn measure(&self) -> sqlx::Result<()> {
         for Table {
             name, since, age, ..
         } in &self.tables
         {
-            // The index has the oldest row at its end.
+            // This is cheap on a large table, because `min` reads only one end of the index.
             let lag = format!(
                 "SELECT extract(epoch FROM now() - $1::interval - min({since}))::float8 FROM {name}"
             );
@@ -74,8 +85,8 @@ impl Retention {
         Ok(())
     }
 
-    /// Removes up to one batch from each table. Returns the largest number of rows removed from one
-    /// table.
+    /// Deletes up to one batch of 1,000 rows from each table. Returns the largest number of rows
+    /// deleted from any one table, so a result of 1,000 means that more rows may be due.
     pub async fn run_once(&self) -> sqlx::Result<u64> {
         let mut largest = 0;
         for table in &self.tables {
@@ -92,7 +103,7 @@ impl Retention {
         Ok(largest)
     }
 
-    /// Runs until dropped, and reports failures to `health`.
+    /// Deletes old rows until the future is dropped. A failure is reported to `health` and retried.
     pub async fn run(self, health: Health) {
         let mut next_measurement = Instant::now();
         loop {
@@ -115,9 +126,15 @@ impl Retention {
     }
 }
 
-/// Removes published events only, each together with its delivery. Records the highest removed
-/// sequence, because the relay cannot publish these events again if the stream loses them.
-/// Recovered events stay until they are resolved.
+/// Deletes old published events, each together with its delivery.
+///
+/// The statement records the highest deleted stream sequence in `outbox_retention_watermark`. If
+/// the stream later loses messages up to that sequence, the reconciler must know that the relay
+/// cannot publish those events again.
+///
+/// A *recovered* event is an event that a restore of the database lost, and that was copied back
+/// from the stream. Such an event stays until it is resolved, because until then the business rows
+/// lack its change.
 pub(crate) const DELETE_PUBLISHED: &str = "
 WITH old AS (
     SELECT event_id, stream_sequence FROM outbox_deliveries
@@ -140,12 +157,17 @@ WITH old AS (
 )
 DELETE FROM outbox_events USING old WHERE outbox_events.event_id = old.event_id";
 
-/// The reconciler needs the rows after a subscription's last checkpoint. If a service was stopped for
-/// longer than both retentions, only these rows show that it had consumed its last messages before
-/// they expired. See `MISSED` in `recovery`, which also has the ten minutes.
+/// Deletes old rows of `processed_events`.
 ///
-/// A timeout needs no row of `inbox_sequences` to catch a late duplicate, because its handler runs
-/// only in the transaction that deletes the timeout from `inbox_timeouts`.
+/// The rows after a subscription's last checkpoint stay, because the reconciler needs them. Suppose
+/// that a service is stopped for longer than both the stream and the inbox keep their data. Only
+/// these rows then show that the service had consumed its last messages before the messages
+/// expired. The reconciler's query is `MISSED` in `recovery`, which uses the same margin of ten
+/// minutes.
+///
+/// Retention keeps the rows of `inbox_sequences`, because they catch late duplicates. Only the rows
+/// of timeouts are deleted here. A duplicate of a timeout cannot take effect, because the handler
+/// runs only in the transaction that deletes the timeout from `inbox_timeouts`.
 const DELETE_PROCESSED: &str = "
 WITH old AS (
     SELECT consumer, event_id, source, aggregate_type, aggregate_id FROM processed_events event

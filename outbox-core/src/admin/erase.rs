@@ -275,7 +275,7 @@ FROM operator_actions
 LEFT JOIN jsonb_array_elements_text(details -> 'event_ids') id ON true
 WHERE command = 'erase' AND details -> 'target' @> jsonb_build_object('source', $1, 'aggregate_type', $2, 'aggregate_id', $3)";
 
-/// A timeout that is due has its headers in one of the two queues.
+/// A timeout that is due has its headers in one of the two tables.
 const UNFINISHED: &str = concat!(
     "SELECT format('%s is parked in %s (wait, or retry or discard the event)', event_type, consumer) FROM parked_events WHERE",
     of_aggregate!(),

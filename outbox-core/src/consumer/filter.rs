@@ -1,4 +1,5 @@
-//! Which messages of a stream belong to a subscription.
+//! Decides which messages of a stream belong to a subscription. The fetch loop acknowledges any
+//! other message at once, and the inbox never sees that message.
 
 use sqlx::PgPool;
 use time::OffsetDateTime;
@@ -8,14 +9,14 @@ use crate::db::with_db_timeout;
 use crate::event::WireMessage;
 use crate::nats::subject;
 
-/// Selects messages by subject and start position. It caches what it has read, so use one for a
-/// single pull or scan.
+/// Selects messages by their subject and by the subscription's start position. A `MessageFilter`
+/// caches what it has read from the database, so create a new one for each pull or scan.
 pub(crate) struct MessageFilter<'a> {
     db: &'a PgPool,
     subscription: &'a Subscription,
     start_time: Option<OffsetDateTime>,
-    /// The subject filters of all running releases. Read only if a message is outside that of this
-    /// release.
+    /// The subject filters of all running releases. They are read from the database only when a
+    /// message does not match the filter of this release.
     registered: Option<Vec<String>>,
 }
 
@@ -33,12 +34,16 @@ impl<'a> MessageFilter<'a> {
         }
     }
 
-    /// Returns false if the message may be acknowledged without a trace.
+    /// Returns true if the message belongs to the subscription. Otherwise the message may be
+    /// acknowledged without a record in the inbox.
     ///
-    /// All instances share one durable consumer. If a new release has a wider filter, the broker
-    /// sends its additional messages to old instances too, and they must not drop them.
+    /// A message belongs to the subscription if the filter of any running release matches, because
+    /// all instances share one durable consumer. For example, a new release widens the filter from
+    /// `crm.customer.>` to `crm.>`. The broker then sends `crm.invoice.paid` to old instances too,
+    /// and an old instance must not drop that message.
     pub async fn matches(&mut self, message: &WireMessage) -> sqlx::Result<bool> {
-        // An event from before the start that was replayed or republished since.
+        // A replay or a republish puts an old event at the end of the stream. If the event was
+        // appended before the subscription's start, the subscription still must not get it.
         if self
             .start_time
             .is_some_and(|start| message.is_copy_from_before(start))

@@ -1,7 +1,10 @@
-//! Pull requests to a durable consumer.
+//! Pull requests, with which the consumer asks the broker for the next messages of its durable
+//! consumer.
 //!
-//! The pull of async-nats drops a message whose publisher wrote a status into its headers. This one
-//! tells the broker's own statuses by their missing reply subject.
+//! async-nats has pull requests too, but they drop a message whose publisher wrote a status into
+//! the headers, because they take the message for a status from the broker. This module tells the
+//! two apart by the reply subject: a message of the stream has a reply subject for its ack, and a
+//! status from the broker has none.
 
 use std::time::Duration;
 
@@ -15,12 +18,15 @@ use crate::event::WireMessage;
 use crate::nats::broker::{Broker, BrokerError, REQUEST_TIMEOUT};
 use crate::nats::message::received;
 
-/// How long the broker keeps a request. A shutdown waits for its end.
+/// How long the broker keeps a pull request open. The time is short because a shutdown waits for
+/// the current request to end.
 pub const EXPIRY: Duration = Duration::from_millis(500);
 
-/// The broker closes a connection when 64 MB wait for it (`max_pending`).
+/// The most bytes that one request asks for. The broker closes a connection when 64 MB are waiting
+/// to be sent to it (`max_pending`), so a request stays well below that size.
 const MAX_BYTES: usize = 32 * 1024 * 1024;
 
+/// One pull request, and the messages that the broker sends in response.
 pub struct Pull<'a> {
     broker: &'a Broker,
     stream: &'a str,
@@ -44,7 +50,8 @@ impl<'a> Pull<'a> {
             .subscribe(inbox.clone())
             .await
             .map_err(BrokerError::request)?;
-        // One message must always fit.
+        // The largest message that the broker accepts must fit into one request, or that message
+        // could never be delivered.
         let max_bytes = MAX_BYTES.max(2 * broker.client.server_info().max_payload);
         let limit = cap(limit, durable.max_batch as usize);
         let expires = cap(EXPIRY, durable.max_expires).as_nanos() as u64;
@@ -68,7 +75,8 @@ impl<'a> Pull<'a> {
         })
     }
 
-    /// The next message, and its handle for acks; `None` at the end of the request.
+    /// Returns the next message, together with the handle that acknowledges the message. Returns
+    /// `None` when the request has ended.
     pub async fn next(&mut self) -> Result<Option<(WireMessage, jetstream::Message)>, BrokerError> {
         if self.remaining == 0 {
             return self.end();
@@ -96,7 +104,9 @@ impl<'a> Pull<'a> {
             context: self.context.clone(),
         };
         let mut message = received(&handle);
-        // An administrator has set `headers_only` on the durable consumer.
+        // If an administrator has set `headers_only` on the durable consumer, messages arrive
+        // without their payloads. Read the whole message from the stream, because the event would
+        // otherwise become a dead letter.
         if message.payload.is_empty()
             && message.headers.contains_key("Nats-Msg-Size")
             && let Some(sequence) = message.stream_sequence
@@ -108,7 +118,8 @@ impl<'a> Pull<'a> {
         Ok(Some((message, handle)))
     }
 
-    /// An error makes the consumer check its durable again.
+    /// Ends the request. If payloads were missing, the request ends with an error, because an error
+    /// makes the fetch loop check the settings of the durable consumer again.
     fn end<T>(&self) -> Result<Option<T>, BrokerError> {
         if self.is_headers_only {
             Err(BrokerError::request(
@@ -120,7 +131,7 @@ impl<'a> Pull<'a> {
     }
 }
 
-/// Applies a limit of the durable, where zero means none.
+/// Caps `value` at a limit of the durable consumer. A limit of zero means that there is no limit.
 fn cap<T: Ord + Default>(value: T, limit: T) -> T {
     if limit == T::default() {
         value

@@ -1,4 +1,5 @@
-//! Subscriptions and their start positions.
+//! Subscriptions, which say what a consumer reads: which stream, from which start position, and
+//! under which name.
 
 use std::str::FromStr;
 
@@ -15,8 +16,13 @@ use crate::nats::broker::{Broker, BrokerError, REQUEST_TIMEOUT};
 
 /// Which stream a consumer reads, and under which name.
 ///
-/// The name keys the durable consumer and the inbox. It must be unique in its database and among
-/// the consumers of its stream. Never change it: under a new name, every event takes effect again.
+/// The name identifies the subscription in two places. On the broker, it names the *durable
+/// consumer*, which remembers the acknowledged messages. In your database, it is part of the key of
+/// every inbox row. So the name must be unique in the database and among the consumers of the
+/// stream.
+///
+/// Never change the name. The inbox has no rows for a new name, so every event would take effect
+/// again.
 ///
 /// # Examples
 ///
@@ -32,31 +38,36 @@ use crate::nats::broker::{Broker, BrokerError, REQUEST_TIMEOUT};
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Subscription {
-    /// The stream to read. An unordered subscription has only its name.
+    /// The stream to read. In an unordered subscription, only the stream's `name` is set.
     pub stream: StreamSpec,
-    /// The name of the durable consumer, and of the consumer in the inbox.
+    /// The subscription's name. This is the name of the durable consumer on the broker, and the
+    /// value of the column `consumer` in the inbox.
     pub durable: String,
     pub(crate) filter: String,
     pub(crate) is_ordered: bool,
     pub(crate) start: Start,
     pub(crate) projection_tables: Vec<String>,
-    /// A parked event without a handler waits for one, and is not passed over.
+    /// If true, a parked event that has no handler stays parked until a release has a handler for
+    /// it. If false, the event is passed over.
     pub(crate) keeps_unknown_types: bool,
 }
 
-/// Where a new subscription starts. Later it resumes where it stopped.
+/// Where in the stream a new subscription starts. A subscription that has run before resumes where
+/// it stopped.
 ///
-/// With `Now` and `At`, an aggregate begins with its first event after that time, whatever its
-/// sequence.
+/// With `Now` and `At`, an aggregate begins with its first event after that time, whatever the
+/// event's sequence. For example, if events 1 and 2 of order 42 are older than the start, your
+/// handlers get event 3 first.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Start {
-    /// The subscription needs every event. If the stream has removed some, it opens a data-loss
-    /// incident.
+    /// Start with the first event of the stream. The subscription needs every event, so if the
+    /// stream has already removed some, a data-loss incident is opened.
     #[default]
     Beginning,
-    /// When the subscription first runs.
+    /// Start at the moment when the subscription runs for the first time.
     Now,
-    /// What the broker has stored since this time, and still has.
+    /// Start with the messages that the broker has stored since this time, as far as the broker
+    /// still has them.
     At(OffsetDateTime),
 }
 
@@ -64,7 +75,7 @@ pub enum Start {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, sqlx::Type)]
 #[sqlx(type_name = "text", rename_all = "snake_case")]
 pub enum Progress {
-    /// The event has not arrived yet, is in flight, or waits for a retry.
+    /// The event has not arrived yet, is in flight, or is parked.
     Open,
     /// The event is a dead letter. An operator may still retry it.
     DeadLetter,
@@ -87,8 +98,9 @@ impl FromStr for Start {
 }
 
 impl Subscription {
-    /// The events of another outbox in the order of each aggregate, under the name of the consuming
-    /// service.
+    /// Subscribes to the events of another service's outbox. The events of each aggregate take
+    /// effect in sequence order. `service` is the name of your own, consuming service, and becomes
+    /// the name of the subscription.
     pub fn new(stream: StreamSpec, service: impl Into<String>) -> Self {
         let filter = stream.subjects();
         Self {
@@ -102,10 +114,12 @@ impl Subscription {
         }
     }
 
-    /// The CloudEvents of any producer whose subjects match `filter`, such as `crm.customer.>`.
+    /// Subscribes to the CloudEvents in `stream` whose subjects match `filter`, such as
+    /// `crm.customer.>`. Use this for a producer whose events have no aggregate sequences.
     ///
-    /// Each pair of source and id takes effect once, in no particular order, and keeps one row in
-    /// `inbox_sequences`. Handlers are chosen by type and version, and the data must be JSON.
+    /// An event is identified by its source and its id. Each event takes effect once, in no
+    /// particular order, and keeps one row in `inbox_sequences`. The handler is chosen by the
+    /// event's type and version, and the event's data must be JSON.
     pub fn unordered(stream: &str, filter: &str, service: impl Into<String>) -> Self {
         let stream = StreamSpec {
             name: stream.to_owned(),
@@ -119,7 +133,8 @@ impl Subscription {
         }
     }
 
-    /// Appends `-<suffix>` to the name, for a second subscription of the same service.
+    /// Appends `-<suffix>` to the subscription's name. You need a suffix for the second
+    /// subscription of a service, because each subscription must have a name of its own.
     #[must_use]
     pub fn with_suffix(self, suffix: &str) -> Self {
         Self {
@@ -128,15 +143,18 @@ impl Subscription {
         }
     }
 
-    /// Sets the start position.
+    /// Sets the start position. The default is `Start::Beginning`.
     #[must_use]
     pub fn starting_at(self, start: Start) -> Self {
         Self { start, ..self }
     }
 
-    /// Declares that the handlers derive these tables from the stream, so that `outboxctl rebuild`
-    /// may empty them, in this order, and apply every event again. The handlers must write no other
-    /// table and schedule no timeout, and cannot append events.
+    /// Declares that `tables` are a *projection*: the handlers derive these tables from the stream
+    /// alone. `outboxctl rebuild` may then empty the tables, in the given order, and apply every
+    /// event again.
+    ///
+    /// Because a rebuild runs the handlers again, the handlers must write no other table and
+    /// schedule no timeout, and they cannot append events.
     #[must_use]
     pub fn projecting_to(self, tables: &[&str]) -> Self {
         Self {
@@ -145,7 +163,9 @@ impl Subscription {
         }
     }
 
-    /// Returns the numbers of undelivered and of unacknowledged messages.
+    /// Returns two numbers: the messages that the broker has not delivered yet, and the messages
+    /// that are delivered but not acknowledged. Parked events are in neither number, because they
+    /// are acknowledged.
     pub async fn lag(&self, broker: &Broker) -> Result<(u64, u64), BrokerError> {
         let info = self.info(broker).await?;
         Ok((info.num_pending, info.num_ack_pending as u64))
@@ -194,8 +214,12 @@ impl Subscription {
         format!("consumer {} of {}", self.durable, self.stream.name)
     }
 
-    /// The first call stores what `Now` means, so that a durable that is created late, or again,
-    /// skips nothing.
+    /// Returns the time at which the subscription starts, or `None` for the beginning of the
+    /// stream.
+    ///
+    /// For `Start::Now`, the first call stores the current time in `inbox_starts`, and later calls
+    /// return that time. Otherwise a durable consumer that is created late, or is created again,
+    /// would start at a later "now" and skip the events in between.
     pub(crate) async fn start_time(&self, db: &PgPool) -> sqlx::Result<Option<OffsetDateTime>> {
         let sql = "INSERT INTO inbox_starts VALUES ($1, now()) ON CONFLICT (consumer) DO UPDATE SET consumer = $1 RETURNING start_time";
         match self.start {

@@ -1,19 +1,24 @@
-//! Begins a transaction, also while the database is at its connection limit.
+//! Begins a transaction, even while the database is at its connection limit.
 //!
-//! A pool without an idle connection opens another one. If the database refuses it, sqlx repeats
-//! that until its timeout, and does not notice that other tasks have returned theirs meanwhile. The
-//! request would fail beside idle connections.
+//! Without this module:
+//!
+//! 1. A request needs a connection. The pool has no idle connection, so it opens a new one.
+//! 2. The database is at its limit and refuses. sqlx tries again and again, until its timeout.
+//! 3. Other tasks return their connections to the pool, but sqlx does not look at the pool again.
+//! 4. The request fails, although connections are idle.
 
 use std::time::Duration;
 
 use sqlx::{AssertSqlSafe, PgPool, PgTransaction, SqlSafeStr};
 use tokio::time::sleep;
 
-/// Longer than a new connection usually takes, so that the pool can still grow.
+/// How often a waiting caller looks for an idle connection. The interval is longer than opening a
+/// connection usually takes, because otherwise the caller would abandon the new connection, and the
+/// pool could not grow.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Like `PgPool::begin_with`, but takes a connection that becomes idle while it waits for a new
-/// one.
+/// Like `PgPool::begin_with`, but while the pool tries to open a new connection, this function also
+/// takes any connection that becomes idle.
 pub(crate) async fn begin_with(db: &PgPool, sql: String) -> sqlx::Result<PgTransaction<'static>> {
     let idle = async {
         loop {

@@ -1,4 +1,8 @@
 //! Classifies database errors by their cause.
+//!
+//! Whoever handles an error needs to know whether the database or the work is at fault. After an
+//! outage or a lock timeout the same work can succeed, but a value that violates a constraint will
+//! probably be refused again.
 
 use std::error::Error;
 
@@ -9,21 +13,23 @@ use sqlx::postgres::PgDatabaseError;
 pub enum DbErrorClass {
     /// A type or a constraint refuses the values, or a row cannot be decoded.
     Data,
-    /// A table, a privilege, a cached plan or a setting is missing or stale, or writes are off:
-    /// perhaps only in this session.
+    /// A table, a privilege, a cached plan or a setting is missing or stale, or the database is
+    /// read-only. The problem may be limited to this session, so another connection may work.
     Session,
     /// A lock or a statement timed out, or the transaction was a deadlock's victim.
     Contention,
     /// The server is unreachable or out of resources.
     Unavailable,
-    /// The database is not reconciled with its stream yet, or has lost changes of the aggregate.
+    /// The write barrier refused the write: either the database has not been compared with its
+    /// stream since a restart or a restore, or the database has lost changes of the aggregate.
     WriteBarrier,
     /// Anything else, such as the exception of a trigger.
     Other,
 }
 
 impl DbErrorClass {
-    /// Classifies the first `sqlx::Error` among `error` and its sources.
+    /// Classifies the first `sqlx::Error` among `error` and its sources. Returns `None` if there is
+    /// no `sqlx::Error` among them.
     pub fn of(error: &(dyn Error + 'static)) -> Option<Self> {
         use sqlx::Error as E;
         Some(match find_sqlx_error(error)? {
@@ -39,16 +45,18 @@ impl DbErrorClass {
         })
     }
 
-    /// Returns true if the database is known to be at fault, and not the work that it was given.
+    /// Returns true if the fault is known to lie with the database and not with the work, so that
+    /// the same work may succeed later.
     pub fn is_transient(self) -> bool {
         !matches!(self, Self::Data | Self::Other)
     }
 
-    /// Returns true if the server has closed the connection, so that another one may work.
+    /// Returns true if the server has closed the connection, so that another connection may work. A
+    /// timeout does not count.
     pub fn is_closed_connection(error: &(dyn Error + 'static)) -> bool {
         match find_sqlx_error(error) {
             Some(sqlx::Error::Io(error)) => error.kind() != std::io::ErrorKind::TimedOut,
-            // Shutdown, crash of another session, idle_session_timeout.
+            // The codes for a shutdown, the crash of another session, and `idle_session_timeout`.
             Some(sqlx::Error::Database(error)) => {
                 matches!(error.code().as_deref(), Some("57P01" | "57P02" | "57P05"))
             }
@@ -56,27 +64,33 @@ impl DbErrorClass {
         }
     }
 
-    /// <https://www.postgresql.org/docs/current/errcodes-appendix.html>
+    /// Classifies an SQLSTATE, whose first two characters name its class. The codes are listed in
+    /// <https://www.postgresql.org/docs/current/errcodes-appendix.html>.
     fn of_sqlstate(code: &str) -> Self {
         match (code, code.get(..2).unwrap_or_default()) {
-            // not_null_violation: a newer migration may have added the column.
+            // not_null_violation. The data need not be at fault, because a newer migration may have
+            // added a column that this release does not fill.
             ("23502", _) => Self::Other,
-            // in_failed_sql_transaction: the caller ignored a failed statement.
+            // 25P02 is in_failed_sql_transaction: the caller ignored a failed statement, so the
+            // work is at fault.
             ("25P02", _) | (_, "22" | "23") => Self::Data,
             ("57014", _) | (_, "40" | "55") => Self::Contention,
             (_, "08" | "53" | "57" | "58") => Self::Unavailable,
             (_, "0A" | "0L" | "0P" | "25" | "26" | "28" | "34" | "3D" | "3F" | "42" | "XX") => {
                 Self::Session
             }
+            // The library's own SQL functions raise this class.
             (_, "OB") => Self::WriteBarrier,
             _ => Self::Other,
         }
     }
 }
 
-/// Returns true if a migration has changed the result type of a prepared statement. It then fails
-/// for as long as its connection lives. The SQLSTATE is only `feature_not_supported`, so this goes
-/// by the routine, as pgjdbc does.
+/// Returns true if a migration has changed the result type of a prepared statement. Such a
+/// statement keeps failing for as long as its connection lives.
+///
+/// The SQLSTATE is only the general `feature_not_supported`, so we recognise the error by the
+/// server routine that raised it, as PostgreSQL's JDBC driver does.
 pub(crate) fn is_stale_plan(error: &(dyn Error + 'static)) -> bool {
     let Some(sqlx::Error::Database(error)) = find_sqlx_error(error) else {
         return false;

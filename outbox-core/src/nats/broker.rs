@@ -1,4 +1,8 @@
-//! The NATS connection.
+//! The connection to NATS, which the relay, the consumers and the reconciler of a process share.
+//!
+//! The connection is made in the background and is retried for ever, so a service can start and
+//! accept writes while the broker is down. Connections are numbered, because a broker may have lost
+//! data between two connections: see `Broker::connections`.
 
 use std::error::Error;
 use std::future::ready;
@@ -25,12 +29,13 @@ use crate::util::sync::lock;
 /// How long any request to the broker may take, other than a publish.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The client reconnects after three missed pings.
+/// How often the client pings the broker. The client reconnects after three missed pings.
 const PING_INTERVAL: Duration = Duration::from_secs(5);
 
-/// What the client reports if the broker refuses its credentials.
+/// The text of the client's error when the broker refuses the credentials.
 const REFUSED: &str = "authorization violation";
 
+/// How often `Broker::disconnected` looks at the state of the connection.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -39,7 +44,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BrokerError {
-    /// An address that can never work.
+    /// The broker's address is invalid, so a retry cannot help.
     #[error("NATS_URL: {0}")]
     Setting(#[source] Box<dyn Error + Send + Sync>),
     /// None of the servers in `NATS_URL` accepts a connection.
@@ -47,23 +52,23 @@ pub enum BrokerError {
     NotConnected {
         /// The servers' hosts and ports.
         servers: Arc<str>,
-        /// What the client reported last.
+        /// The client's most recent report, such as the error of its last attempt to connect.
         reason: String,
     },
     /// The stream does not exist.
     #[error("stream {0} does not exist")]
     NoStream(String),
-    /// The stream or consumer at the broker would break the guarantees, until an operator repairs
-    /// it.
+    /// The settings of a stream or a consumer at the broker would break the guarantees. The error
+    /// persists until an operator corrects those settings.
     #[error("{0}")]
     Misconfigured(String),
-    /// A request failed; a later one may succeed.
+    /// A request failed. A later request may succeed.
     #[error("request to the broker failed: {}", error_chain(&**.0))]
     Request(#[source] Box<dyn Error + Send + Sync>),
 }
 
 impl BrokerError {
-    /// [`BrokerError::Request`] because of `cause`.
+    /// Wraps `cause` in a [`BrokerError::Request`].
     pub fn request(cause: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         Self::Request(cause.into())
     }
@@ -84,14 +89,17 @@ pub struct Broker {
     pub(crate) client: Client,
     pub(crate) api_prefix: Arc<str>,
     connected: watch::Receiver<()>,
-    /// Their hosts and ports, for error messages.
+    /// The servers' hosts and ports, for error messages.
     servers: Arc<str>,
     last_report: Arc<Mutex<String>>,
 }
 
 impl Broker {
-    /// Connects in the background, with the credentials in `url`. Replies arrive under
-    /// `_INBOX_<service>`, so that permissions can keep services apart.
+    /// Connects in the background, with the credentials in `url`. Fails if `url` is not a
+    /// comma-separated list of NATS URLs.
+    ///
+    /// Replies arrive on subjects under `_INBOX_<service>`, so that the broker's permissions can
+    /// keep one service from reading the replies to another service.
     pub async fn connect(url: &str, service: &str) -> Result<Self, BrokerError> {
         let auth = url_credentials(url)?;
         let options = ConnectOptions::with_auth_callback(move |_| ready(Ok(auth.clone())));
@@ -104,11 +112,12 @@ impl Broker {
         .await
     }
 
-    /// Connects in the background. Credentials and TLS come from `options`. It replaces their
-    /// request timeout, ping interval, reconnect limit, event callback and server selection
-    /// callback.
+    /// Connects in the background, with the credentials and the TLS settings in `options`.
     ///
-    /// TLS uses the application's rustls provider. Enable the feature `ring` or `aws-lc-rs` of
+    /// This function overrides the request timeout, the ping interval, the reconnect limit, the
+    /// event callback and the server selection callback of `options`.
+    ///
+    /// TLS uses your application's rustls provider. Enable the feature `ring` or `aws-lc-rs` of
     /// async-nats, or install a default provider.
     pub async fn connect_with(url: &str, options: ConnectOptions) -> Result<Self, BrokerError> {
         let servers = servers(url)?;
@@ -125,7 +134,8 @@ impl Broker {
             .retry_on_initial_connect()
             .max_reconnects(None)
             .event_callback(report_events(sender, last_report.clone()))
-            // Only this callback sees the cause of an error, such as an unknown CA.
+            // We do not choose a server here. We use this callback because no other callback sees
+            // why a connection failed, for example because of an unknown CA.
             .reconnect_to_server_callback(move |servers, _| {
                 let error = servers
                     .into_iter()
@@ -162,7 +172,7 @@ impl Broker {
         }
     }
 
-    /// Why the client is not connected.
+    /// Says why the client is not connected: the client's most recent report, or "no reply".
     pub fn last_error(&self) -> String {
         match lock(&self.last_report).trim_start_matches("client error: nats: ") {
             "" => "no reply".to_owned(),
@@ -180,13 +190,16 @@ impl Broker {
         self.client.connection_state() == State::Connected
     }
 
-    /// The number of connections so far; it rises before the first message on a new one arrives.
-    /// What the broker said on an older connection may no longer hold.
+    /// Returns how many connections the client has made so far, which is also the number of the
+    /// current connection. The number rises before the first message arrives on a new connection.
+    ///
+    /// Compare two readings to notice a reconnect. What the broker said on an older connection may
+    /// no longer hold, because the broker may have restarted and lost data since.
     pub fn connections(&self) -> u64 {
         self.client.statistics().connects.load(Ordering::Relaxed)
     }
 
-    /// Waits for a connection after number `connection`.
+    /// Waits until the client has made a connection with a higher number than `connection`.
     pub async fn connected_after(&self, connection: u64) {
         if self
             .connected
@@ -199,14 +212,15 @@ impl Broker {
         }
     }
 
-    /// Waits for a disconnect. Detecting a half-open connection takes three pings.
+    /// Waits until the client is disconnected. The client notices a half-open connection only after
+    /// three missed pings.
     pub async fn disconnected(&self) {
         while self.is_connected() {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Waits for the first connection, at most [`REQUEST_TIMEOUT`].
+    /// Waits for the first connection. Fails if there is none after [`REQUEST_TIMEOUT`].
     pub async fn connected(&self) -> Result<(), BrokerError> {
         timeout(REQUEST_TIMEOUT, self.connected_after(0))
             .await
@@ -216,8 +230,12 @@ impl Broker {
             })
     }
 
-    /// Makes a request that only reads, and repeats it if its connection ends before the reply: the
-    /// client may end the connection over a message that it cannot read.
+    /// Makes `request`, and starts it again if the client reconnects before the reply arrives. Use
+    /// this only for a request that changes nothing, because the broker may receive the request
+    /// twice.
+    ///
+    /// A reconnect can happen while the broker is healthy: the client may end its connection when
+    /// it receives a message that it cannot read.
     pub async fn retry_on_reconnect<T, F: Future<Output = T>>(&self, request: impl Fn() -> F) -> T {
         loop {
             let connection = self.connections();
@@ -228,9 +246,11 @@ impl Broker {
         }
     }
 
-    /// Waits up to a second until the client has sent everything, acknowledgements above all.
-    /// Without a connection it returns at once, and the broker redelivers the unacknowledged
-    /// messages.
+    /// Waits up to a second until the client has sent everything in its buffer, above all the
+    /// acknowledgements of consumed messages.
+    ///
+    /// Without a connection this returns at once, and the broker later redelivers the
+    /// unacknowledged messages.
     pub async fn flush(&self) {
         if !self.is_connected() {
             return;
@@ -238,7 +258,8 @@ impl Broker {
         let _ = timeout(FLUSH_TIMEOUT, self.client.flush()).await;
     }
 
-    /// The client's own JetStream API, for everything that this crate does not do.
+    /// Returns the JetStream API of async-nats on this connection, for anything that this crate
+    /// does not offer. Each request waits at most `timeout`.
     pub fn jetstream(&self, timeout: Duration) -> JetStream {
         ContextBuilder::new()
             .timeout(timeout)
@@ -246,7 +267,8 @@ impl Broker {
             .build(self.client.clone())
     }
 
-    /// The stream of this name, as the broker describes it now.
+    /// Fetches the current description of the stream `name`. Fails with `BrokerError::NoStream` if
+    /// the stream does not exist.
     pub async fn stream(&self, name: &str) -> Result<stream::Stream, BrokerError> {
         self.jetstream(REQUEST_TIMEOUT)
             .get_stream(name)
@@ -264,7 +286,7 @@ impl Broker {
             })
     }
 
-    /// The message at `sequence`; `None` if the stream holds none there.
+    /// Fetches the message at `sequence`. Returns `None` if the stream holds no message there.
     pub async fn message_at(
         &self,
         stream: &str,
@@ -273,8 +295,8 @@ impl Broker {
         self.stored_message(stream, json!({"seq": sequence})).await
     }
 
-    /// The first message on these subjects that is at `sequence` or later; `None` if the stream
-    /// holds none.
+    /// Fetches the first message at or after `sequence` whose subject matches the filter
+    /// `subjects`. Returns `None` if the stream holds no such message.
     pub async fn next_message(
         &self,
         stream: &str,
@@ -285,8 +307,9 @@ impl Broker {
             .await
     }
 
-    /// The response is JSON, so this reads even a message whose malformed headers would end the
-    /// client's connection.
+    /// Fetches one message through the JetStream API. The broker wraps the message in JSON, so we
+    /// can read even a message whose malformed headers would end the client's connection if the
+    /// message were delivered directly.
     async fn stored_message(
         &self,
         stream: &str,
@@ -310,7 +333,8 @@ impl Broker {
 }
 
 fn servers(url: &str) -> Result<Vec<ServerAddr>, BrokerError> {
-    // Such a character ends the URL's host part early, and the parser would blame the port.
+    // An unescaped `/`, `?` or `#` in a password ends the URL's host part early. The parser would
+    // then complain about the port, so we give a more helpful error first.
     let has_unescaped_password = url.split("://").any(|part| {
         part.rsplit_once('@')
             .is_some_and(|(login, _)| login.contains(['/', '?', '#']))
@@ -326,8 +350,10 @@ fn servers(url: &str) -> Result<Vec<ServerAddr>, BrokerError> {
     servers.map_err(|error| BrokerError::Setting(error.into()))
 }
 
-/// The credentials in `nats://user:password@host` or `nats://token@host`, which async-nats ignores.
-/// You need them if you build your own `ConnectOptions`. Fails if `url` is not a list of NATS URLs.
+/// Returns the credentials in `nats://user:password@host` or `nats://token@host`.
+///
+/// async-nats ignores credentials in a URL, so you need this function if you build your own
+/// `ConnectOptions`. Fails if `url` is not a list of NATS URLs.
 pub fn url_credentials(url: &str) -> Result<Auth, BrokerError> {
     let decode = |text: &str| Some(percent_decode_str(text).decode_utf8_lossy().into_owned());
     let mut auth = Auth::new();
@@ -345,7 +371,9 @@ pub fn url_credentials(url: &str) -> Result<Auth, BrokerError> {
     Ok(auth)
 }
 
-/// Signals connections and logs client events, without repeats.
+/// Returns the client's event callback, which signals each new connection on `connected`, and logs
+/// the client's events. A problem is not logged again if it repeats the previous report, so that a
+/// long outage does not flood the log.
 fn report_events(
     connected: watch::Sender<()>,
     last: Arc<Mutex<String>>,
@@ -362,11 +390,11 @@ fn report_events(
             async_nats::Event::Disconnected if changed => {
                 tracing::warn!("disconnected from the broker")
             }
-            // The only place that shows a denied publish or subscription.
+            // This event is the only sign that the broker has denied a publish or a subscription.
             async_nats::Event::ServerError(error) if changed => {
                 tracing::error!(%error, "the broker refused")
             }
-            // The server selection callback reports these with their cause.
+            // Skip these errors, because the server selection callback logs them with their cause.
             async_nats::Event::ClientError(ClientError::Other(kind))
                 if kind != ConnectErrorKind::Dns.to_string() =>
             {

@@ -1,4 +1,8 @@
-//! Converts NATS messages, which may contain any bytes, to a form that PostgreSQL can store.
+//! Converts a message from the broker into a `WireMessage` that PostgreSQL can store.
+//!
+//! A consumer must be able to park any message, or keep it as a dead letter. But a publisher can
+//! put any bytes into a subject or a header, and PostgreSQL accepts only UTF-8 without NUL as text.
+//! So other bytes are replaced with U+FFFD here. The payload is left as it is.
 
 use std::collections::BTreeMap;
 
@@ -10,6 +14,7 @@ use time::OffsetDateTime;
 use crate::db::replace_nul;
 use crate::event::WireMessage;
 
+/// Converts a message that the broker has delivered to a consumer.
 pub(crate) fn received(message: &jetstream::Message) -> WireMessage {
     WireMessage {
         subject: replace_nul(&message.subject),
@@ -23,7 +28,7 @@ pub(crate) fn received(message: &jetstream::Message) -> WireMessage {
     }
 }
 
-/// The first value of each header.
+/// Keeps the first value of each header, because a `WireMessage` has one value for each name.
 fn sanitize_headers(headers: &HeaderMap) -> BTreeMap<String, String> {
     headers
         .iter()
@@ -37,9 +42,9 @@ fn sanitize_headers(headers: &HeaderMap) -> BTreeMap<String, String> {
 pub struct StoredMessage {
     /// The message, as a consumer receives it.
     pub message: WireMessage,
-    /// Its stream sequence.
+    /// The message's position in the stream.
     pub sequence: u64,
-    /// When the broker stored it.
+    /// When the broker stored the message.
     pub stored_at: OffsetDateTime,
 }
 
@@ -49,6 +54,8 @@ pub(super) struct GetResponse {
     message: RawMessage,
 }
 
+/// Converts a message that was read from a stream by its sequence. The broker sends the headers and
+/// the payload in Base64.
 pub(super) fn stored(
     GetResponse { message: raw }: GetResponse,
 ) -> Result<StoredMessage, base64::DecodeError> {
@@ -65,8 +72,8 @@ pub(super) fn stored(
     })
 }
 
-/// The first value of each header, as [`received`] takes it. U+FFFD stands for bytes that are not
-/// UTF-8.
+/// Parses a raw block of headers, and keeps the first value of each header, as [`received`] does.
+/// Bytes that are not UTF-8 become U+FFFD.
 fn parse_headers(bytes: &[u8]) -> BTreeMap<String, String> {
     let text = String::from_utf8_lossy(bytes);
     let mut headers = BTreeMap::new();

@@ -1,4 +1,9 @@
-//! Creates, validates and publishes to a service's stream.
+//! The stream to which a service publishes its events: the last stop of an event on the producer's
+//! side.
+//!
+//! This module creates the stream, and refuses a stream whose settings could lose events. It also
+//! publishes single messages, and classifies each failure, so that the relay knows whether the
+//! broker or the message is at fault.
 
 use std::error::Error;
 use std::str::FromStr;
@@ -27,15 +32,17 @@ pub struct OutboxStream {
     broker: Broker,
     pub(crate) jetstream: JetStream,
     spec: StreamSpec,
-    /// `None` if this process must not create the stream.
+    /// The settings with which to create the stream; `None` if this process must not create it.
     config: Option<StreamConfig>,
-    /// The stream had `allow_atomic` at its last check, and no batch has failed since.
+    /// Whether the relay may send atomic batches. Each check of the stream copies the stream's
+    /// setting `allow_atomic` here, and a failed batch may turn the flag off until the next check.
     pub(crate) allows_atomic: Arc<AtomicBool>,
 }
 
 impl OutboxStream {
-    /// The stream of `spec`. [`OutboxStream::ensure`] creates it with `config` if it does not
-    /// exist. A publish waits `publish_timeout` for its ack.
+    /// Describes the stream of `spec`, without a request to the broker. If the stream does not
+    /// exist, [`OutboxStream::ensure`] creates it with `config`. A publish waits up to
+    /// `publish_timeout` for its ack.
     pub fn new(
         broker: Broker,
         spec: StreamSpec,
@@ -48,7 +55,8 @@ impl OutboxStream {
         }
     }
 
-    /// The stream of `spec`, which must exist.
+    /// Like `new`, but for a stream that this process must not create. `ensure` fails if the stream
+    /// does not exist.
     pub fn existing(broker: Broker, spec: StreamSpec, publish_timeout: Duration) -> Self {
         Self {
             jetstream: broker.jetstream(publish_timeout),
@@ -59,7 +67,7 @@ impl OutboxStream {
         }
     }
 
-    /// The stream's names.
+    /// The stream's name, its subject prefix and the source of its events.
     pub fn spec(&self) -> &StreamSpec {
         &self.spec
     }
@@ -69,11 +77,13 @@ impl OutboxStream {
         &self.broker
     }
 
-    /// Creates the stream if it is missing, and validates it. Never changes an existing one.
+    /// Creates the stream if it is missing, and validates the stream's settings. An existing stream
+    /// is never changed.
     ///
     /// # Errors
-    /// [`BrokerError::Misconfigured`] if the stream would lose events; [`BrokerError::NoStream`] if
-    /// it does not exist and must not be created; [`BrokerError::Request`].
+    /// [`BrokerError::Misconfigured`] if the settings could lose events, [`BrokerError::NoStream`]
+    /// if the stream does not exist and must not be created, and [`BrokerError::Request`] if a
+    /// request to the broker fails.
     pub async fn ensure(&self) -> Result<(), BrokerError> {
         match self.broker.stream(&self.spec.name).await {
             Ok(stream) => return self.check(&stream),
@@ -93,7 +103,8 @@ impl OutboxStream {
                 tracing::info!(stream = self.spec.name, "created the stream");
                 self.check(&stream)
             }
-            // Another replica was faster, with other settings. Check those.
+            // Another instance has created the stream in the meantime, with other settings. Those
+            // settings may be good enough, so check them.
             Err((CreateStreamErrorKind::JetStream(cause), _))
                 if cause.error_code() == ErrorCode::STREAM_NAME_EXIST =>
             {
@@ -115,7 +126,8 @@ impl OutboxStream {
             subjects: vec![self.spec.subjects()],
             storage: stream::StorageType::File,
             retention: stream::RetentionPolicy::Limits,
-            // Refuse new events rather than drop old ones: a refused event stays in the outbox.
+            // A full stream must refuse new events and keep the old ones. A refused event stays in
+            // the outbox and is retried, but a dropped event may not have been consumed yet.
             discard: stream::DiscardPolicy::New,
             max_age: config.max_age,
             max_bytes: config.max_bytes.unwrap_or(-1),
@@ -164,10 +176,11 @@ impl OutboxStream {
         .map_err(|error| misconfigured(error.to_string()))
     }
 
-    /// Publishes one message and waits for the stream's ack. Only the ack counts as published.
+    /// Publishes one message and waits for the stream's ack. Treat the message as published only
+    /// when you have the ack.
     ///
-    /// After an error or a cancellation the message may be stored, so retry with the same message
-    /// id.
+    /// After an error, or if you drop the future, the stream may have stored the message anyway. So
+    /// retry with the same message id, which lets the broker drop the duplicate.
     pub async fn publish(&self, message: WireMessage) -> Result<Ack, PublishFailure> {
         let headers = wire_headers(&message)?;
         let sent = self
@@ -177,6 +190,8 @@ impl OutboxStream {
         let ack = sent.map_err(classify)?;
         crash_point!("relay.after_publish");
         let ack = ack.await.map_err(classify)?;
+        // A message is routed by its subject, so another stream may have taken it. Our consumers
+        // would never see the message there.
         if ack.stream != self.spec.name {
             let problem = format!("acknowledged by stream {}", ack.stream);
             return Err(PublishFailure::new(FailureKind::Unrecognised, problem));
@@ -188,7 +203,8 @@ impl OutboxStream {
     }
 }
 
-/// How long the stream keeps a message; the broker writes zero for "for ever".
+/// Returns how long the stream keeps a message. The broker writes zero for "for ever", which
+/// becomes `Duration::MAX` here, so that ages can be compared.
 pub(crate) fn max_age(stream: &stream::Stream) -> Duration {
     let max_age = stream.cached_info().config.max_age;
     if max_age.is_zero() {
@@ -212,14 +228,14 @@ pub(crate) fn wire_headers(message: &WireMessage) -> Result<HeaderMap, PublishFa
     Ok(headers)
 }
 
-/// A publish acknowledgement.
+/// The stream's confirmation that it has stored a message.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Ack {
-    /// The message's stream sequence.
+    /// The message's position in the stream.
     pub stream_sequence: i64,
-    /// The stream had the message before, under the same message id and within its duplicate
-    /// window.
+    /// True if the stream had already stored a message with the same message id within its
+    /// duplicate window, and so did not store this copy.
     pub duplicate: bool,
 }
 
@@ -238,13 +254,16 @@ pub struct PublishFailure {
 #[strum(serialize_all = "snake_case")]
 #[non_exhaustive]
 pub enum FailureKind {
-    /// No ack in time; another attempt may help.
+    /// No ack arrived in time. The stream may have stored the message, and another attempt may
+    /// help.
     Timeout,
-    /// Another attempt may help; the message is not the cause.
+    /// The broker cannot take messages at the moment, for example because the stream is full. The
+    /// message is not the cause, so another attempt may help.
     Transient,
-    /// The broker will never accept this message.
+    /// The broker will never accept this message, for example because the message is too large.
     Permanent,
-    /// An unknown error.
+    /// An error that this crate does not know, so either the broker or the message may be the
+    /// cause. The relay retries the event, but only up to `max_attempts` attempts.
     Unrecognised,
 }
 
@@ -264,7 +283,7 @@ impl PublishFailure {
     }
 }
 
-/// The broker's own error behind a failed publish, if the broker has responded.
+/// Returns the broker's own error behind a failed publish; `None` if the broker sent no error.
 pub(crate) fn server_error(error: &dyn Error) -> Option<&jetstream::Error> {
     error.source()?.downcast_ref()
 }
@@ -283,7 +302,7 @@ fn classify(error: PublishError) -> PublishFailure {
                 kind_of(server_error.error_code())
             }),
     };
-    // The server's error is more specific than the client's.
+    // Report the server's error if there is one, because it is more specific than the client's.
     server_error.map_or_else(
         || PublishFailure::new(kind, error),
         |server_error| PublishFailure::new(kind, server_error),
@@ -293,7 +312,8 @@ fn classify(error: PublishError) -> PublishFailure {
 /// Classifies a code from nats-server's errors.json.
 fn kind_of(code: ErrorCode) -> FailureKind {
     match code {
-        // The stream is full and refuses new messages, or too many of them wait for its disk.
+        // The stream is full and refuses new messages, or too many messages are waiting for the
+        // disk.
         ErrorCode::STREAM_STORE_FAILED
         | ErrorCode::STREAM_TOO_MANY_REQUESTS
         // The server or its disk is full, or the cluster has no leader for the stream at the

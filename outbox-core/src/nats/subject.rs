@@ -1,22 +1,28 @@
-//! NATS subject filters: `*` matches one token, and `>` all that follow.
+//! Builds subjects, and compares subject filters as the broker does.
+//!
+//! A subject such as `orders.OrderCreated` consists of *tokens* with dots between them. In a
+//! filter, `*` matches exactly one token, and `>` matches one or more tokens at the end.
 
-/// The type is one token, so that `<prefix>.*` matches every event.
+/// Returns the subject of an event. Dots in the event type become `_`, so that the type is one
+/// token and `<prefix>.*` matches every event.
 pub(crate) fn of_event(prefix: &str, event_type: &str) -> String {
     format!("{prefix}.{}", event_type.replace('.', "_"))
 }
 
-/// Returns true if `filter` matches every subject that `other` matches.
+/// Returns true if `filter` matches every subject that `other` matches. For example, `orders.*`
+/// covers `orders.OrderCreated`, but does not cover `orders.>`.
 pub(crate) fn covers(filter: &str, other: &str) -> bool {
     compare(filter, other, false)
 }
 
-/// Returns true if some subject matches both.
+/// Returns true if at least one subject matches both filters.
 pub(crate) fn overlaps(filter: &str, other: &str) -> bool {
     compare(filter, other, true)
 }
 
-/// A filter that matches all subjects of both, and perhaps more. An empty filter matches
-/// everything.
+/// Returns a filter that matches every subject of both filters, and perhaps more subjects. For
+/// example, the union of `orders.OrderCreated` and `orders.OrderCancelled` is `orders.>`. An empty
+/// `filter` matches everything.
 pub(crate) fn union(filter: &str, other: &str) -> String {
     if filter.is_empty() || covers(filter, other) {
         return filter.to_owned();
@@ -24,8 +30,8 @@ pub(crate) fn union(filter: &str, other: &str) -> String {
     if covers(other, filter) {
         return other.to_owned();
     }
-    // `>` stands for at least one token, so the last token of each filter is never part of the
-    // prefix.
+    // The result is the common prefix and `>`. Since `>` needs at least one token, the last token
+    // of a filter is never part of that prefix: `a.b.>` would not match `a.b`.
     let prefixes = [filter, other].map(|filter| {
         filter
             .split_inclusive('.')

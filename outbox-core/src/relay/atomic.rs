@@ -1,8 +1,12 @@
-//! Atomic batch publish, an optimisation: the stream stores many messages in order, with one sync
-//! and one ack.
+//! Publishes many events as one *atomic batch*. The stream stores all messages of such a batch in
+//! order, or none of them, with one disk sync and one ack.
 //!
-//! An event without an ack from here is published singly, which also finds out what was wrong. The
-//! broker drops it if the batch was stored after all. See
+//! This is only an optimisation. If the batch fails for any reason, the relay publishes the events
+//! singly, which also shows which event was at fault. The fallback is safe even if the batch was
+//! stored and only the ack was lost, because the broker recognises the message ids and drops the
+//! duplicates.
+//!
+//! The protocol is described in
 //! <https://github.com/nats-io/nats-architecture-and-design/blob/main/adr/ADR-50.md>.
 
 use std::collections::HashMap;
@@ -22,18 +26,24 @@ use crate::handler::BoxError;
 use crate::nats::stream::{Ack, OutboxStream, server_error, wire_headers};
 use crate::telemetry::metric;
 
-/// The broker stages each batch in a file, which costs more than a few single publishes.
+/// Fewer events than this are published singly, because the broker stages each batch in a file,
+/// which costs more than a few single publishes.
 const MIN_MESSAGES: usize = 16;
 
-/// The broker's default limit.
+/// The broker's default limit for the number of messages in a batch.
 const MAX_MESSAGES: usize = 1000;
 
-/// The broker does not respond if the last subject is forbidden, and all other events of the batch
-/// wait meanwhile.
+/// How long a batch waits for its ack. The wait is short because the broker does not respond at all
+/// if the subject of the last message is forbidden, and all other events of the batch wait
+/// meanwhile.
 const ACK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The events that share a batch: of each aggregate, those before the first one that has failed
-/// before.
+/// Chooses the events for an atomic batch. Returns `None` if there are too few, or if batches are
+/// off for this stream.
+///
+/// An event that has failed before could fail the whole batch, so that event is left out, and so
+/// are the later events of its aggregate. For example, if event 2 of order 42 is a retry, only
+/// event 1 of that order joins the batch.
 pub(super) fn select<'a>(
     stream: &OutboxStream,
     aggregates: &[&'a [ClaimedEvent]],
@@ -45,8 +55,11 @@ pub(super) fn select<'a>(
     (events.len() >= MIN_MESSAGES && stream.allows_atomic.load(Ordering::Relaxed)).then_some(events)
 }
 
-/// Returns the acks of all `events` by id, or none. A failure that may happen again turns batches
-/// off until the stream's next check.
+/// Publishes `events` as one batch. Returns the ack of every event by event id, or an empty map if
+/// the batch has failed.
+///
+/// After a failure that may happen again, batches stay off until the next check of the stream's
+/// settings, so that not every claim pays for a batch that fails.
 pub(super) async fn publish(stream: &OutboxStream, events: &[&ClaimedEvent]) -> HashMap<Uuid, Ack> {
     let started_at = Instant::now();
     match timeout(ACK_TIMEOUT, send(stream, events))
@@ -76,15 +89,16 @@ pub(super) async fn publish(stream: &OutboxStream, events: &[&ClaimedEvent]) -> 
     }
 }
 
-/// The stream already has one of the events. That is normal after a crash and beside CDC, and says
-/// nothing about the next batch.
+/// Returns true if the broker refused the batch because the stream already has one of the events.
+/// That is normal after a crash and while CDC runs, so it is no reason to turn batches off.
 fn is_duplicate(error: &BoxError) -> bool {
     server_error(&**error).is_some_and(|error| {
         error.error_code() == ErrorCode::ATOMIC_PUBLISH_CONTAINS_DUPLICATE_MESSAGE
     })
 }
 
-/// Returns the stream sequence of the first event. The others follow it without a gap.
+/// Sends the batch, and returns the stream sequence of the first event. The other events follow
+/// without a gap.
 async fn send(stream: &OutboxStream, events: &[&ClaimedEvent]) -> Result<i64, BoxError> {
     let batch_id = Uuid::now_v7().to_string();
     let mut messages = Vec::with_capacity(events.len());
@@ -95,6 +109,7 @@ async fn send(stream: &OutboxStream, events: &[&ClaimedEvent]) -> Result<i64, Bo
         headers.insert(NATS_BATCH_SEQUENCE, (messages.len() + 1).to_string());
         messages.push((message.subject, headers, message.payload));
     }
+    // The last message commits the batch, and is the only message for which we expect an ack.
     let (subject, mut headers, payload) = messages.pop().ok_or("the batch is empty")?;
     for (subject, headers, payload) in messages {
         stream
@@ -113,5 +128,6 @@ async fn send(stream: &OutboxStream, events: &[&ClaimedEvent]) -> Result<i64, Bo
     if ack.stream != stream.spec().name || ack.batch_size != Some(events.len() as u64) {
         return Err(format!("the ack is not for the whole batch: {ack:?}").into());
     }
+    // The ack names the sequence of the last message.
     Ok(ack.sequence as i64 + 1 - events.len() as i64)
 }

@@ -1,4 +1,5 @@
-//! A concurrency limit of which retries get only a part.
+//! A concurrency limit of which retries may use only a part, so that failing events cannot crowd
+//! out new events.
 
 use std::sync::Arc;
 
@@ -6,9 +7,9 @@ use tokio::sync::Semaphore;
 
 /// Limits concurrent work, and keeps room for first attempts. All clones share the limit.
 ///
-/// An event that has failed will probably fail again, and often slowly: its call hangs, or its row
-/// is still locked. Behind a plain semaphore, a few hundred such events would hold every permit,
-/// and new events would queue behind them.
+/// An event that has failed will probably fail again, and often slowly, because the event's call
+/// hangs or its row is still locked. Behind a plain semaphore, a few hundred such events would hold
+/// every permit, and new events would queue behind them.
 #[derive(Debug, Clone)]
 pub(crate) struct Bulkhead {
     all: Arc<Semaphore>,
@@ -16,7 +17,8 @@ pub(crate) struct Bulkhead {
 }
 
 impl Bulkhead {
-    /// Allows `total` at once, of which `retries` may be retries. Each limit is at least 1.
+    /// Allows `total` pieces of work at once, of which up to `retries` may be retries. With 100 and
+    /// 20, for example, at least 80 permits are left for first attempts. Each limit is at least 1.
     pub fn new(total: usize, retries: usize) -> Self {
         let semaphore =
             |permits: usize| Arc::new(Semaphore::new(permits.clamp(1, Semaphore::MAX_PERMITS)));
@@ -26,9 +28,11 @@ impl Bulkhead {
         }
     }
 
-    /// Waits until the work may start. It counts until the result is dropped.
+    /// Waits until the work may start. The work counts towards the limit until you drop the
+    /// returned value.
     pub async fn acquire(&self, is_retry: bool) -> impl Send {
-        // Retries queue among themselves first, so that they cannot fill the common queue either.
+        // A retry takes the permit for retries first. In the other order, retries would hold or
+        // queue for the common permits while they wait, ahead of first attempts.
         let retry = if is_retry {
             Some(self.retries.acquire().await)
         } else {

@@ -1,9 +1,15 @@
-//! Crash points for fault injection, compiled only with the feature `crash-points`.
+//! Crash points let a test kill a process at an exact step, such as between the broker's ack and
+//! the relay's mark. They are compiled only with the feature `crash-points`.
 //!
-//! `CRASH_AT=relay.after_ack` aborts the process on the first hit, and `relay.after_ack:5` on the
-//! fifth. A further `:panic` panics instead, and `:freeze` stops the process until SIGCONT.
+//! The environment variable `CRASH_AT` chooses the point and what happens there:
+//!
+//! - `relay.after_ack` aborts the process when it first reaches that point.
+//! - `relay.after_ack:5` aborts the process the fifth time.
+//! - `relay.after_ack:5:panic` panics instead.
+//! - `relay.after_ack:5:freeze` stops the process until it receives SIGCONT.
 
-/// Aborts the process here if `CRASH_AT` says so; nothing without the feature `crash-points`.
+/// Aborts the process here if `CRASH_AT` names this point. Without the feature `crash-points`, the
+/// macro expands to nothing.
 #[doc(hidden)]
 #[macro_export]
 #[cfg(feature = "crash-points")]
@@ -13,7 +19,8 @@ macro_rules! crash_point {
     };
 }
 
-/// Aborts the process here if `CRASH_AT` says so; nothing without the feature `crash-points`.
+/// Aborts the process here if `CRASH_AT` names this point. Without the feature `crash-points`, the
+/// macro expands to nothing.
 #[doc(hidden)]
 #[macro_export]
 #[cfg(not(feature = "crash-points"))]
@@ -21,7 +28,8 @@ macro_rules! crash_point {
     ($name:literal) => {};
 }
 
-/// For `crash_point!`.
+/// Called by `crash_point!`. If `CRASH_AT` names the point `name`, this counts the hit, and aborts,
+/// panics or freezes on the chosen hit.
 #[cfg(feature = "crash-points")]
 pub fn reached(name: &str) {
     use std::sync::LazyLock;
@@ -49,8 +57,8 @@ pub fn reached(name: &str) {
                     stop.is_ok_and(|status| status.success()),
                     "cannot be frozen at {name}"
                 );
-                // The kernel stops this thread a moment later. It waits here, so that it does not
-                // begin the next step.
+                // The kernel stops this thread only a moment later. Wait here, so that the thread
+                // does not begin the next step before then.
                 std::thread::sleep(std::time::Duration::from_secs(1));
             }
             _ => std::process::abort(),
