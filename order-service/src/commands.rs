@@ -1,5 +1,10 @@
-//! Order commands. Each function commits a change and its event in one transaction: the
-//! transactional outbox.
+//! The commands that change an order. The way of an event begins here.
+//!
+//! A command must both change the order and tell other services about the change. If the command
+//! committed first and then published to the broker, a crash between the two steps would leave an
+//! order for which nobody is ever charged. So a command never talks to the broker. The command
+//! appends its event to the *outbox*, a table in the same database, in the transaction that changes
+//! the order. A background task, the *relay*, publishes the event after the commit.
 
 use outbox_core::{AppendError, BoxError, EventContext, Outbox};
 use uuid::Uuid;
@@ -8,6 +13,14 @@ use crate::events::Money;
 use crate::order::{NewOrder, Order, Status};
 use crate::{idempotency, store};
 
+/// Stores a new order and its event `OrderCreated`, which commit together or not at all.
+///
+/// If an earlier request has used the same idempotency key, nothing is stored, and the result is
+/// the order of that earlier request.
+///
+/// # Errors
+/// `KeyMismatch` if the earlier request with this key asked for a different order. `Database` or
+/// `Append` if the transaction fails.
 pub async fn place_order(outbox: &Outbox, request: &Request) -> Result<Placed, OrderError> {
     let mut tx = outbox.begin(&request.context).await?;
     if let Some(key) = &request.key
@@ -25,7 +38,16 @@ pub async fn place_order(outbox: &Outbox, request: &Request) -> Result<Placed, O
     Ok(Placed::New(order))
 }
 
-/// Changes nothing if the order was cancelled before.
+/// Cancels the order and appends `OrderCancelled`. An order that is already cancelled or refunded
+/// is returned unchanged, so a client can safely repeat the request.
+///
+/// The order's new version becomes the event's *sequence*, which is the event's position among the
+/// events of this order. For example, if order 42 is paid and at version 2, then `OrderCancelled`
+/// is event 3 of order 42.
+///
+/// # Errors
+/// `NotFound` if no order has this id, and `Declined` if the order's payment was declined.
+/// `Database` or `Append` if the transaction fails.
 pub async fn cancel_order(
     outbox: &Outbox,
     id: Uuid,
@@ -49,11 +71,12 @@ pub async fn cancel_order(
 /// A client's request to place an order.
 #[derive(Debug, Clone)]
 pub struct Request {
-    /// The id that the order will have.
+    /// The id that the order gets, unless the request turns out to be a repeat.
     pub id: Uuid,
     pub order: NewOrder,
-    /// The client's Idempotency-Key.
+    /// The client's `Idempotency-Key`, prefixed with the caller's id if authentication is on.
     pub key: Option<String>,
+    /// The request's correlation id and trace context, which the event carries to other services.
     pub context: EventContext,
 }
 
@@ -78,7 +101,10 @@ pub enum OrderError {
     Append(#[from] AppendError),
 }
 
-/// The readiness probe: runs the statements of both commands, and rolls back.
+/// The readiness probe, which tells whether this instance can take orders.
+///
+/// A database that answers `SELECT 1` may still refuse writes or lack a table. So the probe runs
+/// the statements with which both commands write, and then rolls back.
 pub async fn probe(outbox: Outbox) -> Result<(), BoxError> {
     let id = Uuid::now_v7();
     let total = Money {

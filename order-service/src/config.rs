@@ -5,8 +5,8 @@ use std::time::Duration;
 use clap::Parser;
 use service_kit::config::{ServiceConfig, Switch, duration};
 
-/// Takes orders and publishes an event for each change. Every setting is a flag and an environment
-/// variable.
+/// Takes orders and publishes an event for each change. You can give every setting as a flag or as
+/// an environment variable.
 #[derive(Debug, Parser)]
 #[command(name = "order-service", version)]
 #[command(mut_arg("http_addr", |arg| arg.default_value("127.0.0.1:8080")))]
@@ -18,7 +18,8 @@ pub struct Config {
     /// How long the service remembers an Idempotency-Key.
     #[arg(long, env, default_value = "1d", value_parser = duration)]
     pub idempotency_retention: Duration,
-    /// Let concurrent orders share a transaction, for more throughput.
+    /// Whether orders that are placed at the same time share a transaction, which raises the
+    /// throughput.
     #[arg(long, env, default_value = "off")]
     pub group_commit: Switch,
 }

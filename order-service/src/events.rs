@@ -1,4 +1,8 @@
-//! The events of order-service. Their contracts are in `docs/contracts`.
+//! The events that order-service publishes.
+//!
+//! Other services depend on the JSON of these structs, so each event has a contract in
+//! `docs/contracts`, and the test at the end of this file fails if a struct no longer matches its
+//! contract. Read `docs/events.md` before you change an event.
 
 use std::fmt;
 
@@ -9,7 +13,7 @@ use uuid::Uuid;
 
 const AGGREGATE: &str = "order";
 
-/// The service's own stream.
+/// The stream `ORDERS`, to which the relay publishes the events of this service.
 pub fn stream() -> StreamSpec {
     StreamSpec::new("orders", "/order-service")
 }
@@ -30,7 +34,7 @@ pub struct Money {
 #[schema(pattern = "^[!-~]{1,255}$", examples("pm_card_visa"))]
 pub struct PaymentMethod(pub String);
 
-/// Hides the token, so that it reaches no log.
+/// Hides the token, so that logging a request or an event with `{:?}` does not reveal the token.
 impl fmt::Debug for PaymentMethod {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str("PaymentMethod(..)")

@@ -1,5 +1,14 @@
-//! Applies the events of payment-service to orders. The structs have only the fields that this
-//! service reads.
+//! The handlers that apply the events of payment-service to orders. The way of a payment's event
+//! ends here.
+//!
+//! No handler checks for duplicates, because the library's consumer calls a handler only for the
+//! next event of each payment, and records the event in the handler's transaction `tx`. A handler
+//! that changes the order also appends an event to `tx`. So the record of `PaymentCaptured`, the
+//! new status and `OrderPaid` all commit together.
+//!
+//! The event structs in this file are this service's own *views* of the events. A view declares
+//! only the fields that order-service reads, so payment-service can add a field without breaking
+//! order-service.
 
 use outbox_core::{
     DomainEvent, Handler, HandlerError, Handlers, Received, StreamSpec, Transaction,
@@ -10,16 +19,18 @@ use uuid::Uuid;
 use crate::order::Order;
 use crate::store;
 
-/// The stream of payment-service.
+/// The stream to which payment-service publishes, and from which these handlers get their events.
 pub fn stream() -> StreamSpec {
     StreamSpec::new("payments", "/payment-service")
 }
 
+/// Registers a handler for each type of payment event.
 pub fn handlers() -> Handlers {
     handlers_with(PaymentEventHandler)
 }
 
-/// The same with another handler for captured payments: see `group_commit`.
+/// Like `handlers`, but with a handler of your choice for `PaymentCaptured`. The module
+/// `group_commit` uses this function to mark many orders as paid at once.
 pub fn handlers_with(captured: impl Handler<PaymentCaptured>) -> Handlers {
     Handlers::new()
         .on::<PaymentCaptured>(captured)
@@ -61,6 +72,12 @@ impl DomainEvent for PaymentRefunded {
     const TYPE: &'static str = "PaymentRefunded";
 }
 
+/// Handles each payment event in the same way: locks the order, tries the transition, and saves the
+/// order together with its new event.
+///
+/// If the order's status does not allow the transition, the handler changes nothing and still
+/// succeeds. For example, `PaymentCaptured` may arrive after the client has cancelled the order.
+/// That is no error, because payment-service refunds the payment when `OrderCancelled` arrives.
 pub struct PaymentEventHandler;
 
 impl Handler<PaymentCaptured> for PaymentEventHandler {
@@ -112,6 +129,9 @@ async fn lock(tx: &mut Transaction, id: Uuid) -> Result<Order, HandlerError> {
     store::lock(tx, id).await?.ok_or_else(|| not_found(id))
 }
 
+/// The error for a payment of an unknown order. A payment follows from `OrderCreated`, which
+/// commits together with the order, so waiting would not make the order appear. `Reject` therefore
+/// makes the event a *dead letter*, which is kept for an operator.
 pub fn not_found(id: Uuid) -> HandlerError {
     HandlerError::Reject(format!("there is no order {id}"))
 }

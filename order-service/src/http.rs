@@ -1,4 +1,8 @@
-//! The HTTP API: clients place, read, list and cancel orders.
+//! The HTTP API, through which clients place, read, list and cancel orders.
+//!
+//! A route validates the request, checks who is calling, and leaves every change to `commands`. The
+//! routes that write use `run_detached`, so that a transaction runs to its end even if the client
+//! hangs up. The doc comments of the routes become the text of the OpenAPI document.
 
 use std::sync::Arc;
 
@@ -38,6 +42,7 @@ struct Api;
 #[derive(Clone, FromRef)]
 struct Shared {
     state: AppState,
+    /// `None` unless `GROUP_COMMIT` is `on`.
     group_commit: Option<Arc<GroupCommit>>,
 }
 
@@ -135,7 +140,8 @@ async fn cancel(
     id: Result<Path<Uuid>, PathRejection>,
 ) -> Result<Json<Order>, Problem> {
     let id = parse_id(id)?;
-    // The owner never changes, so this needs no lock.
+    // This check can run before the transaction and without a lock, because an order's customer
+    // never changes.
     if caller.id.is_some() {
         find(&db, caller, id).await?.ok_or_else(no_such_order)?;
     }
@@ -165,14 +171,16 @@ async fn show(
         .ok_or_else(no_such_order)
 }
 
-/// Hides other customers' orders.
+/// Reads an order on behalf of `caller`. Another customer's order looks like a missing order, so
+/// that a caller cannot find out which ids exist.
 async fn find(db: &PgPool, caller: Caller, id: Uuid) -> sqlx::Result<Option<Order>> {
     Ok(store::find(db, id)
         .await?
         .filter(|order| caller.may_access(order.customer_id)))
 }
 
-/// A malformed id is a 404 too.
+/// A malformed id such as `/orders/abc` names no order, so the response is 404, as for an unknown
+/// id.
 fn parse_id(id: Result<Path<Uuid>, PathRejection>) -> Result<Uuid, Problem> {
     id.map(|Path(id)| id).map_err(|_| no_such_order())
 }
@@ -227,7 +235,8 @@ async fn list(
             next: None,
         }));
     }
-    // An extra row shows whether a next page exists.
+    // The query asks for one row more than `limit`, because that row shows whether a next page
+    // exists.
     let filter = Filter {
         customer_id: caller.id.or(query.customer_id),
         status: query.status,
@@ -239,12 +248,14 @@ async fn list(
     Ok(Json(List { items, next }))
 }
 
+/// Reads the header `Idempotency-Key`, and returns the key in the form in which the key is stored.
 fn idempotency_key(headers: &HeaderMap, caller: Caller) -> Result<Option<String>, Problem> {
     match single(headers, &IDEMPOTENCY_KEY)? {
         Some(key) if !is_visible_ascii(key, 255) => Err(Problem::bad_request(
             "the Idempotency-Key must be 1 to 255 visible ASCII characters",
         )),
-        // Scoped to the caller. Keys have no spaces, so scopes cannot collide.
+        // Two customers may choose the same key, so the stored key begins with the caller's id and
+        // a space. A client's key cannot contain a space, so no client can forge that prefix.
         key => Ok(key.map(|key| caller.id.map_or(key.to_owned(), |id| format!("{id} {key}")))),
     }
 }

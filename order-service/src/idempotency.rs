@@ -1,4 +1,9 @@
 //! Idempotency keys, which make `POST /orders` safe to retry.
+//!
+//! A client that gets no response cannot know whether its order was placed, and a plain retry could
+//! place a second order. So the client sends a key of its own choice in the header
+//! `Idempotency-Key`, and repeats that key in each retry. The key commits in the same transaction
+//! as the order, so a retry finds either both or neither.
 
 use std::time::Duration;
 
@@ -10,23 +15,30 @@ use uuid::Uuid;
 use crate::order::{NewOrder, Order};
 use crate::store;
 
-/// The first use of a key.
+/// What an earlier request with the same key has done.
 pub(crate) struct PreviousUse {
+    /// The order that the earlier request placed, in its current state.
     pub order: Order,
-    /// Whether both requests are equal.
+    /// Whether the earlier request asked for the same order as the current request.
     pub matches: bool,
 }
 
-/// Stores `key` for the order `id`, or returns its earlier use. It waits for a concurrent
-/// transaction with the same key, so that only one of them places an order.
+/// Reserves `key` for the new order `id`. Returns `None` if the key was free, and the caller must
+/// then insert the order in the same transaction. Otherwise returns the key's earlier use.
+///
+/// If two requests with the same key arrive at once, the second `INSERT` waits until the first
+/// transaction ends, so only one of the requests places an order.
 pub(crate) async fn claim(
     tx: &mut PgConnection,
     key: &str,
     id: Uuid,
     new: &NewOrder,
 ) -> sqlx::Result<Option<PreviousUse>> {
-    // DO NOTHING would return no row. A null field equals a missing one, because another release
-    // may not know it.
+    // The `DO UPDATE` changes no value. The clause is there because `DO NOTHING` would return no
+    // row for a key that exists.
+    //
+    // The comparison treats a null field like a missing field, because the first request may have
+    // been stored by another release, which does not know that field.
     let stored = sqlx::query!(
         r#"
         INSERT INTO idempotency_keys AS stored (key, order_id, request) VALUES ($1, $2, $3)
@@ -51,7 +63,8 @@ pub(crate) async fn claim(
     }))
 }
 
-/// Deletes keys after `age`. A retry then places a new order.
+/// Tells retention, the background task that deletes old rows, to delete the keys that are older
+/// than `age`. A request that is repeated later than that places a new order.
 pub(crate) fn old_keys(age: Duration) -> Table {
     Table {
         name: "idempotency_keys",
@@ -61,6 +74,8 @@ pub(crate) fn old_keys(age: Duration) -> Table {
     }
 }
 
+/// Deletes up to `$2` keys that are older than `$1`. `SKIP LOCKED` passes over the keys that a
+/// request or another instance has locked, so retention does not wait for them.
 const DELETE_OLD_KEYS: &str = "
 DELETE FROM idempotency_keys USING (
     SELECT key FROM idempotency_keys

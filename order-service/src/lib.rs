@@ -1,4 +1,13 @@
-//! order-service: takes orders, publishes their events, and consumes payment events.
+//! order-service takes orders, publishes their events, and consumes the events of payment-service.
+//!
+//! To follow an order through the service, read the modules in this order:
+//!
+//! 1. `http` receives the request, and `new_order` validates the body.
+//! 2. `commands` commits the order together with its event. The rules are in `order`, the SQL is in
+//!    `store`, and the event types are in `events`.
+//! 3. `handler` changes the order when payment-service reports what became of the payment.
+//!
+//! You can leave `idempotency`, `repair` and `group_commit` for later.
 
 mod commands;
 mod config;
@@ -24,10 +33,12 @@ use crate::config::Config;
 use crate::group_commit::BatchedPayments;
 use crate::repair::OrderRepairer;
 
-/// Also the durable consumer's name. Never change it: every retained event would be applied again.
+/// The name of the service, and also of its durable consumer, under which the broker and the
+/// database remember which events the service has handled. Never change the name, because under a
+/// new name every event that the stream still holds would be applied again.
 pub const SERVICE: &str = "order-service";
 
-/// Runs the program: the service, or a command such as `migrate`.
+/// Runs the program, which either serves or carries out a command such as `migrate`.
 pub fn run() -> ExitCode {
     Service::new(SERVICE, env!("CARGO_PKG_VERSION"))
         .with_migrations(sqlx::migrate!("../migrations/order-service"))
@@ -35,7 +46,8 @@ pub fn run() -> ExitCode {
         .run(start)
 }
 
-/// Adds the parts that may depend on the settings, and serves. `migrate` and `health` do not come here.
+/// Adds the parts of the service that may depend on the settings, and then serves until shutdown.
+/// The commands `migrate` and `health` do not call this function.
 async fn start(service: Service, config: Config) -> Result<ExitCode, StartError> {
     let has_group_commit = config.group_commit == Switch::On;
     let handlers = if has_group_commit {

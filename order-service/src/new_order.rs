@@ -1,4 +1,7 @@
-//! The body of `POST /orders`, and its validation.
+//! The body of `POST /orders`, and the rules that the body must meet.
+//!
+//! A body that breaks a rule is refused before a transaction begins. That matters more than usual
+//! here, because the values end up in `OrderCreated`, and a published event cannot be taken back.
 
 use garde::Validate;
 use iso_currency::Currency;
@@ -28,7 +31,8 @@ pub(crate) struct OrderBody {
     payment_method: Option<PaymentMethod>,
 }
 
-// This is not the `Money` of the events, so that the rules for requests can change on their own.
+// This struct repeats the `Money` of the events, so that the rules for requests can change without
+// changing the contract of an event.
 /// An amount in integer minor units of a currency.
 #[derive(Debug, Deserialize, Validate, ToSchema)]
 struct TotalBody {

@@ -1,5 +1,9 @@
-//! The order and its transitions. Each change raises the version and returns the event to append
-//! under it.
+//! The order and the rules for changing its status. This module does no I/O.
+//!
+//! Each transition raises the order's version by one and returns an event, which the caller must
+//! append with the new version as the event's sequence. For example, `pay` takes a pending order
+//! from version 1 to version 2, and `OrderPaid` becomes event 2 of that order. If the current
+//! status does not allow the transition, the order stays unchanged and the result is `None`.
 
 use serde::{Deserialize, Serialize};
 use time::OffsetDateTime;
@@ -10,12 +14,13 @@ use crate::events::{
     Money, OrderCancelled, OrderCreated, OrderDeclined, OrderPaid, OrderRefunded, PaymentMethod,
 };
 
-/// What a client asks for.
+/// The order that a client asks for, after validation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewOrder {
     pub customer_id: Uuid,
     pub total: Money,
-    /// Only payment-service needs it, so it is in `OrderCreated` and not in the order.
+    /// Only payment-service needs the payment method, so the payment method travels in
+    /// `OrderCreated` and is not stored in `orders`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub payment_method: Option<PaymentMethod>,
 }
@@ -63,7 +68,7 @@ impl Order {
         }
     }
 
-    /// The event of version 1.
+    /// Returns the order's first event, which the caller appends with sequence 1.
     pub fn created(&self, new: &NewOrder) -> OrderCreated {
         let NewOrder {
             customer_id,
@@ -78,7 +83,8 @@ impl Order {
         }
     }
 
-    /// A cancelled order stays cancelled, and payment-service refunds the payment.
+    /// Marks a pending order as paid. If the client has cancelled the order in the meantime, the
+    /// order stays cancelled, and payment-service refunds the payment.
     #[must_use]
     pub fn pay(&mut self, payment_id: Uuid) -> Option<OrderPaid> {
         self.transition(
@@ -91,6 +97,7 @@ impl Order {
         )
     }
 
+    /// Marks a pending order as declined.
     #[must_use]
     pub fn decline(&mut self, payment_id: Uuid, reason: String) -> Option<OrderDeclined> {
         self.transition(
@@ -104,6 +111,7 @@ impl Order {
         )
     }
 
+    /// Cancels a pending or paid order.
     #[must_use]
     pub fn cancel(&mut self) -> Option<OrderCancelled> {
         self.transition(
@@ -113,8 +121,9 @@ impl Order {
         )
     }
 
-    /// A provider can also return the money of an order that nobody has cancelled. That order is no
-    /// longer paid.
+    /// Marks a cancelled or paid order as refunded. A refund usually follows a cancellation, but
+    /// the payment provider can also return the money of an order that nobody has cancelled. Such
+    /// an order must no longer count as paid.
     #[must_use]
     pub fn refund(&mut self, payment_id: Uuid) -> Option<OrderRefunded> {
         self.transition(
@@ -127,7 +136,11 @@ impl Order {
         )
     }
 
-    /// Changes nothing unless the order is in one of the states `from`.
+    /// Moves the order to the status `to` and returns `event`, if the current status is in `from`.
+    ///
+    /// Status and version change only here, and only together with an event. A version without an
+    /// event would leave a gap in the order's sequence, and consumers would wait for the missing
+    /// event.
     fn transition<E>(&mut self, from: &[Status], to: Status, event: E) -> Option<E> {
         from.contains(&self.status).then(|| {
             self.status = to;

@@ -2,8 +2,8 @@
 //! file.
 //!
 //! If the database fails over to a standby that was a moment behind, the newest orders are missing,
-//! although payment-service has their events and charges for them. The library notices that, and
-//! gives each of those events to [`OrderRepairer`].
+//! although payment-service has their events and charges for them. The library notices that the
+//! stream has events which the database lacks, and gives each of those events to [`OrderRepairer`].
 
 use outbox_core::{BoxError, DomainEvent, Envelope, Repairer};
 use sqlx::PgConnection;
@@ -13,6 +13,9 @@ use uuid::Uuid;
 use crate::events::{OrderCancelled, OrderCreated, OrderDeclined, OrderPaid, OrderRefunded};
 use crate::order::Status;
 
+/// Makes a lost change again from its event. For example, `OrderCreated` inserts order 42, and
+/// `OrderCancelled` then sets the order's status and version. The repairer appends no event,
+/// because the events of these changes are already published.
 pub struct OrderRepairer;
 
 impl Repairer for OrderRepairer {
@@ -50,7 +53,8 @@ impl Repairer for OrderRepairer {
     }
 }
 
-/// The order exists already if an operator has inserted it by hand.
+/// Inserts the order as `OrderCreated` describes it. A conflict is no error, because an operator
+/// may already have inserted the order by hand.
 async fn insert(
     tx: &mut PgConnection,
     event: OrderCreated,

@@ -1,4 +1,7 @@
-//! The SQL of `orders`.
+//! The statements that read and write the table `orders`.
+//!
+//! The functions that write take the caller's transaction and never commit, because the caller must
+//! append the order's event to the same transaction.
 
 use sqlx::{PgConnection, PgExecutor, PgPool};
 use time::OffsetDateTime;
@@ -7,6 +10,8 @@ use uuid::Uuid;
 use crate::events::Money;
 use crate::order::{NewOrder, Order, Status};
 
+/// A row of `orders`. `query_as!` fills only flat structs, so the row cannot be read straight into
+/// an `Order`, whose total is nested.
 pub(crate) struct Row {
     pub id: Uuid,
     pub customer_id: Uuid,
@@ -81,8 +86,12 @@ pub(crate) async fn find(db: impl PgExecutor<'_>, id: Uuid) -> sqlx::Result<Opti
     .await
 }
 
-/// Reads an order and locks it until the commit, so that its changes get their versions one after the
-/// other.
+/// Reads an order, and locks its row until the transaction ends.
+///
+/// The lock makes concurrent changes of one order take turns. Without the lock, a cancellation and
+/// a payment could both read order 42 at version 1, and both try to append event 2. With the lock,
+/// the second transaction waits for the first, reads version 2, and decides from the new status. So
+/// the events of an order commit in the order of their sequences.
 pub(crate) async fn lock(tx: &mut PgConnection, id: Uuid) -> sqlx::Result<Option<Order>> {
     sqlx::query_as!(
         Row,
@@ -105,7 +114,8 @@ pub(crate) struct Filter {
     pub(crate) status: Option<Status>,
 }
 
-/// A keyset pagination cursor.
+/// A position in the list of orders, for keyset pagination. A page begins after the last order of
+/// the previous page, so new orders do not shift the pages as they would with `OFFSET`.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Cursor {
     created_at: OffsetDateTime,
@@ -113,7 +123,7 @@ pub(crate) struct Cursor {
 }
 
 impl Cursor {
-    /// Before the newest order.
+    /// The position before the newest order, where the first page begins.
     pub(crate) const START: Self = Self {
         created_at: time::macros::datetime!(9999-12-31 0:00 UTC),
         id: Uuid::max(),
@@ -127,7 +137,10 @@ impl Cursor {
     }
 }
 
-/// Lists orders after the cursor, newest first. Each index has its own query, and so its own plan.
+/// Lists up to `limit` orders after the cursor, newest first.
+///
+/// `orders` has an index by customer, an index by status and an index by time alone. Each index has
+/// its own query here, so that PostgreSQL can keep a separate plan for each index.
 pub(crate) async fn list(
     db: &PgPool,
     filter: &Filter,
