@@ -1,15 +1,17 @@
-//! Charges whose `OrderCreated` does not commit. You can read the main path without this module.
+//! Takes care of the customer's money when the gateway has made a charge, but the handler of
+//! `OrderCreated` never commits. You can read the main path without this module.
 //!
-//! Suppose that the gateway has charged order 42, but a bug makes `handle` fail until the event is a
-//! dead letter. The service keeps the money and raises a critical alert. An operator then has two
-//! choices:
+//! Suppose that the gateway has charged order 42, but a bug makes `handle` fail until the event is
+//! a *dead letter*, an event that is no longer retried and waits for an operator. The service keeps
+//! the money and raises a critical alert. The operator then has two choices:
 //!
 //! - Retry the event. The retry finds the charge, and the order is paid.
 //! - Discard the event. The service *abandons* the charge intent, and refunds the charge.
 //!
 //! If the operator does neither, the service abandons the intent at `PAYMENT_DEADLINE`.
 //!
-//! The refund cannot rest on a row in `payments`, because storing that row is what has failed.
+//! The refund works from the row in `charge_intents` and not from a row in `payments`, because
+//! storing the payment is the very thing that has failed.
 
 use std::time::{Duration, Instant};
 
@@ -27,14 +29,20 @@ use crate::orders::{self, OrderCreated};
 use crate::payment::{Payment, Report, Status};
 use crate::settlement::Settlement;
 
-/// This many intents are abandoned in one transaction. The next round takes the others.
+/// The most intents that one transaction abandons. The monitor's next round takes the rest.
 const MAX_ABANDONED_PER_ROUND: usize = 500;
 
-/// Finds the charge intents whose event is a dead letter or was discarded. It marks the former, which
-/// raises the alert, and abandons those whose money must go back. Any number of instances may run
-/// this at once.
+/// Asks the inbox what has become of the event of each remaining charge intent, and acts on the
+/// answer:
+///
+/// - If the event is a dead letter, the intent is marked, which raises the alert. After `deadline`,
+///   the intent is abandoned too.
+/// - If the event was discarded, the intent is abandoned at once.
+///
+/// The monitor calls this function every few seconds. Any number of instances may do so at once.
 pub async fn review_intents(outbox: &Outbox, deadline: Duration) -> Result<(), AppendError> {
-    // Nearly every intent is deleted within a second, so this usually finds nothing.
+    // Nearly every intent is replaced by its payment within a second. The query leaves such young
+    // intents out, so it usually finds nothing.
     let intents = sqlx::query!(
         r#"
         SELECT payment_id, aggregate_id, aggregate_sequence, abandoned_at IS NOT NULL AS "is_abandoned!",
@@ -71,11 +79,13 @@ pub async fn review_intents(outbox: &Outbox, deadline: Duration) -> Result<(), A
             dead_letters.push(intent.payment_id);
         }
         let must_return_money = match progress {
-            // An instance of version 0.1.0 may have abandoned the intent.
+            // An instance of version 0.1.0 may have abandoned the intent, and that version
+            // schedules no timeout for the refund.
             _ if intent.is_abandoned => true,
-            // The retries of an open event observe the deadline themselves.
+            // The event is still being retried, and each retry checks the deadline itself.
             Progress::Open => false,
             Progress::DeadLetter => intent.is_overdue,
+            // No handler will see the event again, so nothing else would return the money.
             Progress::Finished => true,
         };
         if must_return_money {
@@ -97,17 +107,20 @@ pub async fn review_intents(outbox: &Outbox, deadline: Duration) -> Result<(), A
     tx.commit().await
 }
 
-/// Marks the intent, so that its charge can no longer pay for the order, and schedules the refund.
+/// Marks the intent as abandoned, so that its charge can no longer pay for the order, and schedules
+/// the timeout that refunds the charge.
 async fn abandon(tx: &mut Transaction, payment_id: Uuid) -> Result<(), AppendError> {
-    // An intent whose payment exists is left over from a concurrent duplicate of its event.
+    // If the payment exists, the intent is only a leftover from a concurrent duplicate of the
+    // event. The payment accounts for the money, so the intent can go.
     sqlx::query!(
         "DELETE FROM charge_intents USING payments WHERE payment_id = $1 AND payments.id = $1",
         payment_id,
     )
     .execute(&mut **tx)
     .await?;
-    // If the event has been handled before and has paid the order, the money must stay. An
-    // operator has to look at this intent.
+    // A restored backup can hold an intent whose charge has since paid the order. The outbox then
+    // has `PaymentCaptured`, and a refund would leave a paid order without money. So the money
+    // stays, and `last_error` brings the intent to an operator's attention.
     if tx
         .find_event::<PaymentCaptured>(payment_id, 1)
         .await?
@@ -149,11 +162,13 @@ impl DomainEvent for RefundAbandonedCharge {
     const TYPE: &'static str = "RefundAbandonedCharge";
 }
 
-/// Treats an abandoned intent as a declined payment, whose charge `settlement` refunds like any other.
+/// Refunds the charge of an abandoned intent. The handler presents the intent to `settlement` as a
+/// declined payment, because `settlement` already knows how to return the money of such a payment.
 pub struct AbandonedChargeHandler(pub Settlement);
 
 impl ExternalHandler<RefundAbandonedCharge> for AbandonedChargeHandler {
-    /// `None` if the intent is closed, or if a retry of its event has replaced it with a payment.
+    /// The output is `None` if nothing is left to do, because the intent is closed or because a
+    /// retry of the event has replaced the intent with a payment.
     type Output = Option<(Payment, Report)>;
 
     async fn call(
@@ -164,7 +179,9 @@ impl ExternalHandler<RefundAbandonedCharge> for AbandonedChargeHandler {
         let Some(payment) = find(&settlement.db, timeout.data.payment_id).await? else {
             return Ok(None);
         };
-        // The event may have stopped before its own look-up, so any call up to then may be unrecorded.
+        // A restored backup may have lost the id of the charge, and the event may have failed
+        // before its own look-up could find the charge again. So the query treats every call before
+        // the intent was abandoned as possibly unrecorded.
         let now = Instant::now();
         let query = ChargeQuery {
             payment_id: payment.id,
@@ -186,7 +203,9 @@ impl ExternalHandler<RefundAbandonedCharge> for AbandonedChargeHandler {
         };
         let mut payment = payment.clone();
         payment.follow(report);
-        // Without a charge, the intent stays open until its last call has had time to end.
+        // An intent is *closed* once the gateway holds no money for it. If the look-up has found no
+        // charge, the last call may still be in flight, so the service keeps looking until
+        // `GATEWAY_PROCESSING_TIME` has passed since that call.
         let next_check = payment.next_check(&report.found, self.0.processing_time);
         sqlx::query!(
             r#"
@@ -213,8 +232,9 @@ impl ExternalHandler<RefundAbandonedCharge> for AbandonedChargeHandler {
     }
 }
 
-/// Notes that the intent has no timeout any more. An instance of version 0.1.0 can open a closed intent
-/// again, and `review_intents` must then find that intent.
+/// Records that the intent no longer has a refund timeout. An instance of version 0.1.0 can open a
+/// closed intent again, and `review_intents` would overlook that intent if `is_refund_scheduled`
+/// were still set.
 async fn end_refund(tx: &mut Transaction, payment_id: Uuid) -> sqlx::Result<()> {
     sqlx::query!(
         "UPDATE charge_intents SET is_refund_scheduled = false WHERE payment_id = $1",
@@ -225,7 +245,8 @@ async fn end_refund(tx: &mut Transaction, payment_id: Uuid) -> sqlx::Result<()> 
     Ok(())
 }
 
-/// Reads an abandoned intent that is not closed, as the declined payment that it stands for.
+/// Reads an intent that is abandoned but not closed, and returns the intent in the form of a
+/// declined payment. That payment exists only in memory.
 async fn find(db: &PgPool, payment_id: Uuid) -> sqlx::Result<Option<Payment>> {
     let row = sqlx::query!(
         r#"

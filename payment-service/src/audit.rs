@@ -1,7 +1,16 @@
-//! `payment-service audit`: compares the gateway's charges with the payments. It only reads.
+//! The command `payment-service audit`, which compares the gateway's charges with the service's
+//! payments. The audit only reads.
 //!
-//! The audit reads the gateway's list one page at a time, and looks the payments of each page up. A
-//! payment that changes while the audit runs is left to the next audit.
+//! A charge can change without the service's knowledge, for example when somebody refunds the
+//! charge in the provider's dashboard. The audit reports each such difference as a *finding*, and
+//! works in three steps:
+//!
+//! 1. Read the gateway's list one page at a time, and compare each charge with its payment.
+//! 2. Look up the charge of each recently changed payment that the list did not cover.
+//! 3. Add the unrefunded charges that the service itself knows of, from `outboxctl_problems()`.
+//!
+//! The service keeps running meanwhile, so a payment that changes during the audit is left to the
+//! next audit.
 
 use std::collections::HashSet;
 use std::io::Write;
@@ -22,28 +31,29 @@ use crate::SERVICE;
 use crate::gateway::{ChargeQuery, ChargeStatus, Gateway, GatewayError, ListedCharge};
 use crate::payment::Status;
 
-/// The exit code if the audit could not compare. 1 stands for a difference, and 2 for a bad setting.
+/// The exit code if the audit could not compare charges and payments. Exit code 1 means that there
+/// are findings, and 2 that a setting is wrong.
 const COULD_NOT_COMPARE: u8 = 3;
 
-/// The audit stops after this many findings, because so many usually have one cause, such as the key
-/// of another account.
+/// The audit stops after this many findings, because so many findings usually have one cause, such
+/// as the API key of another account.
 const MAX_FINDINGS: usize = 1_000;
 
-/// A request to the gateway is sent this often. The wait doubles each time, unless the gateway names
-/// a wait of its own.
+/// How many times the audit sends a request before giving up. The wait between two attempts doubles
+/// each time, unless the gateway asks for a particular wait.
 const MAX_ATTEMPTS: u32 = 6;
 const MAX_RETRY_DELAY: Duration = Duration::from_mins(2);
 
 #[derive(Debug, clap::Args)]
 pub struct Options {
-    /// Compare the charges and payments of this many days, such as `7` or `7d`. A bank can send a
-    /// refund back for 30 days.
+    /// How many days back to compare charges and payments, such as `7` or `7d`. The default is
+    /// above 30 days, because a bank can send a refund back for that long.
     #[arg(long, env = "AUDIT_SINCE", default_value = "35d", value_name = "DAYS", value_parser = days)]
     since: Duration,
     /// Print JSON.
     #[arg(long)]
     json: bool,
-    /// The wait before a failed request to the gateway is first repeated.
+    /// How long the audit waits before it first repeats a failed request to the gateway.
     #[arg(long, env, default_value = "1s", value_parser = duration)]
     audit_retry_delay: Duration,
 }
@@ -57,7 +67,7 @@ fn days(text: &str) -> Result<Duration, String> {
 
 #[derive(Debug, Default, Serialize)]
 struct Report {
-    /// The number of charges compared; `None` if the gateway does not list them.
+    /// The number of charges that were compared, or `None` if the gateway cannot list its charges.
     charges: Option<usize>,
     findings: Vec<Finding>,
 }
@@ -108,7 +118,8 @@ struct Audit<'a> {
     db: PgConnection,
     gateway: &'a dyn Gateway,
     retry_delay: Duration,
-    /// The start of the window. Both times are on the database's clock.
+    /// The audit covers the *window* from `since` to `started_at`. Both times are on the database's
+    /// clock, because they are compared with the times in `payments`.
     since: OffsetDateTime,
     started_at: OffsetDateTime,
     /// The payments whose charge the gateway has listed.
@@ -153,7 +164,8 @@ impl<'a> Audit<'a> {
         })
     }
 
-    /// Returns the number of charges, or `None` if the gateway has no list.
+    /// Compares each charge in the gateway's list with its payment. Returns the number of charges,
+    /// or `None` if the gateway has no list.
     async fn compare_listed_charges(&mut self) -> Result<Option<usize>, AuditError> {
         let mut charges = 0;
         let mut cursor: Option<String> = None;
@@ -176,7 +188,8 @@ impl<'a> Audit<'a> {
 
     async fn compare_page(&mut self, page: Vec<ListedCharge>) -> sqlx::Result<()> {
         let payment_ids: Vec<Uuid> = page.iter().map(|listed| listed.payment_id).collect();
-        // One statement reads both tables, so it cannot miss an intent that becomes a payment.
+        // One statement reads both `payments` and `charge_intents`. With two statements, an intent
+        // could become a payment in between, and its charge would seem to have neither.
         let rows = sqlx::query!(
             r#"
             SELECT payments.charge_id AS "charge_id?", status AS "status?: Status",
@@ -203,7 +216,8 @@ impl<'a> Audit<'a> {
                 amount,
                 currency,
             } = listed;
-            // The charge is in flight, has just changed, or is known to an operator.
+            // A difference would mean nothing here, because the charge is still in flight, has
+            // changed since the audit began, or is known to an operator already.
             if row.is_skipped {
                 continue;
             }
@@ -228,8 +242,9 @@ impl<'a> Audit<'a> {
         Ok(())
     }
 
-    /// Looks up each payment that has changed within the window, and whose charge the list lacks.
-    /// Usually that charge is older than the window, and was refunded within the window.
+    /// Looks up the charge of each payment that has changed within the window, but whose charge was
+    /// not in the list. Usually such a charge is older than the window: for example, the order was
+    /// paid 40 days ago and refunded yesterday.
     async fn compare_unlisted_payments(&mut self) -> Result<(), AuditError> {
         let payments = sqlx::query!(
             r#"
@@ -268,8 +283,11 @@ impl<'a> Audit<'a> {
         Ok(())
     }
 
-    /// A payment that waits for its next look-up agrees with any charge. If the wait gets too long,
-    /// `outboxctl_problems()` reports the payment.
+    /// Adds a finding if the status of a payment contradicts the status of its charge.
+    ///
+    /// A payment that is waiting for its next look-up is expected to lag behind its charge, so such
+    /// a payment agrees with any status. If a refund takes too long, `outboxctl_problems()` reports
+    /// the payment instead.
     fn compare_status(
         &mut self,
         id: Uuid,
@@ -301,12 +319,14 @@ impl<'a> Audit<'a> {
     }
 }
 
-/// A prepared charge does not count, because the service confirms only the charge of an open intent.
+/// Returns true if the charge has the customer's money, or may yet take the money. A prepared
+/// charge does not count, because the service confirms a charge only while its intent is open, and
+/// the audit skips open intents.
 fn holds_money(charge: &ChargeStatus) -> bool {
     charge.may_hold_money() && *charge != ChargeStatus::Prepared
 }
 
-/// One 429 among hundreds of pages must not end the audit.
+/// Repeats a failed request, because one 429 among hundreds of pages must not end the audit.
 async fn with_retries<T, F: Future<Output = Result<T, GatewayError>>>(
     first_delay: Duration,
     request: impl Fn() -> F,
@@ -336,7 +356,8 @@ fn print(report: &Report, json: bool) -> std::io::Result<()> {
         return writeln!(out, "{}", serde_json::to_string_pretty(report)?);
     }
     for Finding { kind, id, detail } in &report.findings {
-        // The gateway's text must not control the terminal.
+        // `detail` can contain text from the gateway, so control characters are escaped before they
+        // reach the terminal.
         writeln!(out, "{kind} {id}: {}", detail.escape_debug())?;
     }
     match report.charges {

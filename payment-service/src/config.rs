@@ -8,8 +8,8 @@ use service_kit::config::{ServiceConfig, duration};
 
 use crate::gateway::GatewayConfig;
 
-/// Charges for orders and publishes an event for each change. Every setting is a flag and an
-/// environment variable.
+/// Charges for orders and publishes an event for each change. You can give every setting as a flag
+/// or as an environment variable.
 #[derive(Debug, Parser)]
 #[command(name = "payment-service", version)]
 #[command(mut_arg("http_addr", |arg| arg.default_value("127.0.0.1:8081")))]
@@ -18,33 +18,36 @@ pub struct Config {
     /// The settings that all services share.
     #[command(flatten)]
     pub service: ServiceConfig,
-    /// The payment gateway: `https://gateway.example`, `stripe+https://api.stripe.com`, or
-    /// `sandbox`, which moves no money. Required.
+    /// URL of the payment gateway, such as `https://gateway.example` or
+    /// `stripe+https://api.stripe.com`, or the word `sandbox` for a gateway that moves no money.
+    /// This setting is required.
     #[arg(help_heading = "Gateway", long, env, hide_env_values = true)]
     pub payment_gateway_url: Option<String>,
     /// The gateway's API key, sent as a bearer token.
     #[arg(help_heading = "Gateway", long, env, hide_env_values = true)]
     pub gateway_api_key: Option<String>,
-    /// The secret with which the gateway signs its webhooks. Without it, the service accepts none.
+    /// The secret with which the gateway signs its webhooks. Without this secret, the service
+    /// accepts no webhooks.
     #[arg(help_heading = "Gateway", long, env, hide_env_values = true)]
     pub gateway_webhook_secret: Option<String>,
-    /// How long the service waits for a response of the gateway.
+    /// Timeout of each HTTP request to the gateway.
     #[arg(help_heading = "Gateway", long, env, default_value = "5s", value_parser = duration)]
     pub gateway_timeout: Duration,
-    /// How long the gateway may work on a request that has timed out here. Until then, the
-    /// rejection of a repeat declines nothing.
+    /// How long the gateway may keep working on a request after the service has stopped waiting. If
+    /// the gateway rejects a repeated charge during this time, the service does not decline the
+    /// order yet, because the first request may still succeed.
     #[arg(help_heading = "Gateway", long, env, default_value = "1m", value_parser = duration)]
     pub gateway_processing_time: Duration,
-    /// How long after it was placed an order may stay unpaid. Then the service starts no charge, cancels
-    /// a pending one, and declines the order.
+    /// How long an order may stay unpaid after it was placed. After this deadline, the service
+    /// starts no new charge, cancels a pending charge, and declines the order.
     #[arg(help_heading = "Gateway", long, env, default_value = "24h", value_parser = duration)]
     pub payment_deadline: Duration,
-    /// Maximum number of concurrent charges, look-ups and refunds of one instance, up to
-    /// CONSUMER_PREFETCH. The sandbox has no limit.
+    /// Maximum number of charges, look-ups and refunds that one instance has in flight at once.
+    /// CONSUMER_PREFETCH also limits that number. The sandbox has no limit.
     #[arg(help_heading = "Gateway", long, env, default_value = "32")]
     pub gateway_concurrency: std::num::NonZeroUsize,
-    /// Maximum number of attempts that one instance starts in a second. A repeat makes two requests
-    /// [default: unlimited].
+    /// Maximum number of attempts that one instance starts per second. One attempt can make several
+    /// requests to the gateway [default: unlimited].
     #[arg(help_heading = "Gateway", long, env)]
     pub gateway_rate: Option<std::num::NonZeroU32>,
     #[command(subcommand)]
@@ -77,8 +80,8 @@ impl Config {
 /// The commands that only this service has.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Compare the gateway's charges with the payments. Exit with 1 if they differ, and with 3 if they
-    /// could not be compared.
+    /// Compare the gateway's charges with the service's payments. The exit code is 1 if they
+    /// differ, and 3 if they could not be compared.
     ///
     /// Set DATABASE_URL and PAYMENT_GATEWAY_URL, or give their flags before `audit`.
     Audit(crate::audit::Options),

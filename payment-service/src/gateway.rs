@@ -1,12 +1,16 @@
-//! The payment gateway: what the service needs from a provider, in the service's own terms.
+//! The payment gateway: what the service needs from a provider, in the service's own terms. The
+//! handlers call only the trait in this module, and each submodule for a provider translates those
+//! calls into the provider's API.
 //!
-//! A call cannot be rolled back, and its response can be lost. An idempotency key does not close
-//! that gap: providers forget keys after hours or days, and until then they replay the first
-//! response, even a 500 that hides a charge. So the provider's current state is the truth, and the
-//! service [looks a payment up](Gateway::look_up) before it repeats a call.
+//! A call to a provider cannot be rolled back, and its response can be lost. You might expect an
+//! idempotency key to make a repeated call safe, but a key is not enough. Providers forget a key
+//! after hours or days, so a late retry would charge again. Until then they replay their first
+//! response, even if that response was a 500 that hides a successful charge. So the service trusts
+//! only the provider's current state, and [looks a payment up](Gateway::look_up) before repeating a
+//! call.
 //!
-//! To add a provider, implement [`Gateway`] in a module of its own, and give it a line in
-//! [`connect`].
+//! To add a provider, implement [`Gateway`] in a new module, and add a line for the provider's URL
+//! scheme to [`connect`].
 
 mod client;
 mod http;
@@ -40,31 +44,38 @@ const URL_SETTING: &str = "PAYMENT_GATEWAY_URL";
 /// A payment provider.
 #[async_trait]
 pub trait Gateway: Send + Sync {
-    /// Asks for the money. A decline is a status, and not an error. Report a decline only when the
-    /// charge can no longer succeed.
+    /// Asks for the money, and returns the resulting charge.
     ///
-    /// Send the payment's id as the idempotency key. The key protects against a call that is still in
-    /// flight, which a look-up may not show yet. Only a provider that prepares a charge in one request
-    /// and confirms it in another needs `prepared`.
+    /// If the provider declines the card, return a charge with the status `Declined`, and not an
+    /// error. Report a decline only when the charge can no longer succeed, because the service then
+    /// declines the order for good.
+    ///
+    /// Send the payment's id as the idempotency key. A look-up may not show a call that is still in
+    /// flight, and the key keeps a second call from taking the money again in that case.
+    ///
+    /// You need `prepared` only if your provider creates a charge in one request and confirms the
+    /// charge in another.
     async fn charge(
         &self,
         request: &ChargeRequest,
         prepared: &dyn PreparedCharges,
     ) -> Result<Charge, GatewayError>;
 
-    /// Returns the payment's charge in its current state, or `None` if the provider has no charge for
-    /// the payment. A look-up moves no money.
+    /// Returns the payment's charge in its current state, or `None` if the provider has no charge
+    /// for the payment. A look-up moves no money.
     async fn look_up(&self, query: &ChargeQuery<'_>) -> Result<Option<Charge>, GatewayError>;
 
-    /// Returns all the money of a charge, or cancels the charge if it is pending. Returns its new
-    /// status.
+    /// Returns all the money of a charge to the customer, or cancels the charge if the charge is
+    /// still pending. The result is the new status of the charge.
     ///
-    /// However often this is called, and under whatever keys, the provider must not return more
-    /// than it took.
+    /// The service may call this method several times for one charge, and with different
+    /// idempotency keys. The provider must never pay back more than the charge has taken.
     async fn refund(&self, request: &RefundRequest) -> Result<ChargeStatus, GatewayError>;
 
-    /// Returns a page of the charges that were created since this time, for `payment-service audit`.
-    /// `cursor` is the `next` of the previous page. Returns `None` if the provider has no such list.
+    /// Returns one page of the charges that were created since the given time, or `None` if the
+    /// provider cannot list its charges. Only `payment-service audit` calls this method.
+    ///
+    /// The cursor is `None` for the first page, and the `next` of the previous page after that.
     async fn list(
         &self,
         _since: OffsetDateTime,
@@ -73,7 +84,9 @@ pub trait Gateway: Send + Sync {
         Ok(None)
     }
 
-    /// Verifies a webhook, and returns the id of the payment that it concerns, if any.
+    /// Verifies that a webhook comes from the provider. Returns the id of the payment that the
+    /// webhook is about, or `None` if the webhook names no payment. By default, every webhook is
+    /// refused.
     fn verify_webhook(
         &self,
         _headers: &HeaderMap,
@@ -88,32 +101,41 @@ pub trait Gateway: Send + Sync {
     }
 }
 
-/// Where a provider with two steps keeps the id of a charge, between preparing and confirming it.
+/// Stores the id of a charge for a provider that charges in two requests.
+///
+/// The first request *prepares* the charge, which moves no money, and the second request confirms
+/// the charge. Because the id is committed in between, the service knows the id of every charge
+/// that may have taken money.
 #[async_trait]
 pub trait PreparedCharges: Send + Sync {
     /// Commits `charge_id` as the charge of this payment, unless the payment has a charge already.
-    /// Returns the id that is stored, which is the only one that the provider may confirm.
+    /// Returns the stored id, and you must confirm only the charge with that id.
+    ///
+    /// For example, if two instances prepare `pi_1` and `pi_2` for one payment and `pi_1` is stored
+    /// first, both instances get `pi_1` back. Nobody confirms `pi_2`, so the customer pays once.
     async fn choose(&self, payment_id: Uuid, charge_id: &str) -> Result<String, GatewayError>;
 }
 
-/// How to reach a provider. URL and secrets may have the form `file:PATH`, and are then read for
-/// each request.
+/// How to reach a provider. The URL and the secrets may have the form `file:PATH`. The file is then
+/// read for each request, so you can replace a secret without a restart.
 #[derive(Clone)]
 pub struct GatewayConfig {
-    /// Its scheme selects the provider.
+    /// The provider's URL, such as `stripe+https://api.stripe.com`, or the word `sandbox`. The
+    /// scheme selects the provider.
     pub url: String,
-    /// Sent as a bearer token.
+    /// The API key, which each request carries as a bearer token.
     pub api_key: Option<String>,
-    /// The key of the webhooks' signatures.
+    /// The secret with which the provider signs its webhooks.
     pub webhook_secret: Option<String>,
     /// Timeout of each HTTP request to the provider.
     pub timeout: Duration,
 }
 
-/// Returns the provider that `config.url` names. It sends no request.
+/// Returns the provider that `config.url` names. This function sends no request, so it succeeds
+/// even while the provider is down.
 ///
 /// # Errors
-/// The URL names no provider, or the provider lacks a setting.
+/// The URL names no known provider, or a setting that the provider needs is missing or invalid.
 pub fn connect(config: &GatewayConfig) -> Result<Arc<dyn Gateway>, StartError> {
     let url = secret(URL_SETTING, &config.url)?;
     let gateway: Box<dyn Gateway> = match url.split_once("://") {
@@ -132,24 +154,26 @@ pub fn connect(config: &GatewayConfig) -> Result<Arc<dyn Gateway>, StartError> {
 /// A request for the money of an order.
 #[derive(Debug, Clone)]
 pub struct ChargeRequest {
-    /// The provider must be able to find the charge by this id.
+    /// The id of the payment. A later look-up must be able to find the charge by this id.
     pub payment_id: Uuid,
-    /// The order that is paid.
+    /// The order that the money pays for.
     pub order_id: Uuid,
-    /// The id in order-service, not the provider's.
+    /// The customer's id in order-service. This is not the provider's id of the customer.
     pub customer_id: Option<Uuid>,
-    /// What to charge.
+    /// The card or account to charge, if the order names one.
     pub payment_method: Option<PaymentMethod>,
-    /// In minor units of ISO 4217.
+    /// The amount in the currency's minor units, as ISO 4217 defines them: 12500 in EUR is 125
+    /// euros.
     pub amount: i64,
-    /// A code of ISO 4217.
+    /// The currency's ISO 4217 code, such as `EUR`.
     pub currency: String,
-    /// The charge that an earlier call has [prepared](ChargeStatus::Prepared).
+    /// The id of a charge that an earlier call has [prepared](ChargeStatus::Prepared). If this id
+    /// is set, confirm that charge instead of creating another.
     pub prepared_id: Option<String>,
 }
 
-/// The provider's token for a card or an account. Its `Debug` output hides it, so that it reaches
-/// no log.
+/// The provider's token for a card or an account. The `Debug` output hides the token, so that no
+/// log contains it.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct PaymentMethod(pub String);
 
@@ -159,20 +183,30 @@ impl fmt::Debug for PaymentMethod {
     }
 }
 
-/// What the service knows about the charge that it looks up.
+/// What the service knows about a charge that it wants to look up.
+///
+/// A provider that can find charges by `payment_id` needs nothing else. The other two fields are
+/// for a provider such as Stripe, which can reliably find a charge only by its own id. Such a
+/// provider has three cases:
+///
+/// - `charge_id` is set, so the provider fetches that charge.
+/// - Neither field is set. No id was stored, so no charge was confirmed and no money has moved. The
+///   provider can answer `None` without sending a request.
+/// - Only `unrecorded_until` is set. The stored id may have been lost, so the provider has to
+///   search.
 #[derive(Debug, Clone, Copy)]
 pub struct ChargeQuery<'a> {
     /// The `payment_id` of the [`ChargeRequest`].
     pub payment_id: Uuid,
     /// The provider's id of the charge, if the service has stored one.
     pub charge_id: Option<&'a str>,
-    /// Set if calls before this instant may have left no record, so that a missing `charge_id` proves
-    /// nothing. A provider that can simply search by `payment_id` ignores this field.
+    /// Set if calls before this instant may have left no record in the database, as after the
+    /// restore of a backup. A missing `charge_id` then does not prove that no money has moved.
     pub unrecorded_until: Option<Instant>,
 }
 
 impl<'a> ChargeQuery<'a> {
-    /// The query for a payment of which the service has every record.
+    /// Returns the query for a payment whose records are complete, so that no search is needed.
     pub fn recorded(payment_id: Uuid, charge_id: Option<&'a str>) -> Self {
         Self {
             payment_id,
@@ -187,10 +221,10 @@ impl<'a> ChargeQuery<'a> {
     }
 }
 
-/// A request to return the whole amount of a charge.
+/// A request to return the whole amount of a charge to the customer.
 #[derive(Debug, Clone)]
 pub struct RefundRequest {
-    /// The idempotency key.
+    /// The idempotency key to send. A later request for the same refund may have another key.
     pub key: Uuid,
     /// The payment that the charge belongs to.
     pub payment_id: Uuid,
@@ -198,25 +232,28 @@ pub struct RefundRequest {
     pub order_id: Uuid,
     /// The provider's id of the charge.
     pub charge_id: String,
-    /// In minor units of ISO 4217.
+    /// The amount in the currency's minor units, as ISO 4217 defines them: 12500 in EUR is 125
+    /// euros.
     pub amount: i64,
-    /// A code of ISO 4217.
+    /// The currency's ISO 4217 code, such as `EUR`.
     pub currency: String,
 }
 
 /// A charge as the provider sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Charge {
-    /// The provider's id.
+    /// The provider's id of the charge.
     pub id: String,
-    /// Its state at the time of the response.
+    /// The status of the charge when the provider responded.
     pub status: ChargeStatus,
 }
 
 impl Charge {
-    /// Of the charges of one payment, the one that has come furthest with the money. There are
-    /// several if a prepared charge was never confirmed, or if version 0.1.0 has charged again after a
-    /// refund.
+    /// Picks the charge that matters most when a payment has several: the charge that is closest to
+    /// holding the customer's money. For example, a captured charge wins over a refunded charge.
+    ///
+    /// A payment has several charges if a prepared charge was never confirmed, or if version 0.1.0
+    /// has charged again after a refund.
     fn furthest(charges: Vec<Self>) -> Option<Self> {
         charges
             .into_iter()
@@ -231,22 +268,24 @@ impl Charge {
     }
 }
 
-/// Where the money of a charge is.
+/// The status of a charge, which says where the customer's money is.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ChargeStatus {
-    /// The provider has a record of the charge, but takes no money before a further request.
+    /// The provider has created the charge, but takes no money until a further request confirms the
+    /// charge.
     Prepared,
-    /// The provider waits for the customer or for a bank.
+    /// The outcome is open, because the provider is waiting for the customer or for a bank.
     Pending,
     /// The provider has taken the money.
     Captured,
-    /// The charge was declined or cancelled, for this reason. It took no money, and never will.
+    /// The charge was declined or cancelled for the given reason, such as `insufficient_funds`. The
+    /// charge has taken no money, and never will.
     Declined(String),
-    /// The provider has accepted a refund, and has not completed it.
+    /// The provider has accepted a refund, but the money has not reached the customer yet.
     RefundPending,
-    /// The provider had accepted a refund, but the refund has failed for this reason, for example
-    /// because the card is closed. The provider has the money, and the service asks for no other
-    /// refund.
+    /// The provider accepted a refund, but the refund then failed for the given reason, for example
+    /// because the card is closed. The provider still has the money. The service does not ask for
+    /// another refund, because that refund would fail in the same way.
     RefundFailed(String),
     /// The customer has the money again.
     Refunded,
@@ -262,50 +301,55 @@ impl ChargeStatus {
 /// A page of [`Gateway::list`].
 #[derive(Debug, Clone)]
 pub struct ChargePage {
-    /// The charges that this service has made. A page may have none.
+    /// The charges on this page that this service has made. The list can be empty even if more
+    /// pages follow, because the account may also have the charges of other applications.
     pub charges: Vec<ListedCharge>,
-    /// The cursor of the next page; `None` on the last page.
+    /// The cursor of the next page, or `None` on the last page.
     pub next: Option<String>,
 }
 
 /// An entry of [`Gateway::list`].
 #[derive(Debug, Clone)]
 pub struct ListedCharge {
-    /// Its id and status.
+    /// The id and the status of the charge.
     pub charge: Charge,
-    /// From the [`ChargeRequest`].
+    /// The `payment_id` of the [`ChargeRequest`] that has made the charge.
     pub payment_id: Uuid,
-    /// From the [`ChargeRequest`].
+    /// The `order_id` of the same [`ChargeRequest`].
     pub order_id: Uuid,
-    /// In minor units of ISO 4217.
+    /// The amount in the currency's minor units, as ISO 4217 defines them: 12500 in EUR is 125
+    /// euros.
     pub amount: i64,
-    /// A code of ISO 4217.
+    /// The currency's ISO 4217 code, such as `EUR`.
     pub currency: String,
 }
 
-/// Why a call has no result. No text in it contains a secret or a payment method.
+/// Why a call to the provider has no result. The variant tells the service whether the request may
+/// have had an effect, so choose `InDoubt` whenever you are not sure.
+///
+/// The texts are logged and stored, so they must contain no secret and no payment method.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum GatewayError {
-    /// The provider refuses this very request, for example its amount. This says nothing about
-    /// earlier requests.
+    /// The provider refuses this particular request, for example because of its amount. An earlier
+    /// request for the same payment may still have succeeded.
     #[error("the gateway rejected the request: {0}")]
     Rejected(String),
-    /// The request certainly had no effect: there was no connection, or a rate limit turned it
-    /// away.
+    /// The request has certainly had no effect, because there was no connection or because a rate
+    /// limit turned the request away.
     #[error("the gateway is unavailable: {reason}")]
     Unavailable {
-        /// What happened.
+        /// What went wrong, in words for an operator.
         reason: String,
-        /// The wait that the provider asks for.
+        /// How long the provider asks the service to wait, as in a `Retry-After` header.
         retry_after: Option<Duration>,
     },
-    /// Any other failure, including our own, such as a wrong API key. The request may have had an
-    /// effect.
+    /// The request may have had an effect. This variant covers every other failure, such as a
+    /// timeout, a 500, or a mistake on our side such as a wrong API key.
     #[error("the gateway call failed: {reason}")]
     InDoubt {
-        /// What happened.
+        /// What went wrong, in words for an operator.
         reason: String,
-        /// The wait that the provider asks for.
+        /// How long the provider asks the service to wait, as in a `Retry-After` header.
         retry_after: Option<Duration>,
     },
 }
@@ -318,7 +362,7 @@ impl GatewayError {
         }
     }
 
-    /// The wait that the provider has asked for.
+    /// Returns how long the provider has asked the service to wait, if it has asked.
     pub(crate) fn retry_after(&self) -> Option<Duration> {
         match self {
             Self::Unavailable { retry_after, .. } | Self::InDoubt { retry_after, .. } => {
@@ -328,8 +372,9 @@ impl GatewayError {
         }
     }
 
-    /// Has the library retry the event. Such a retry does not count towards a dead letter, because the
-    /// gateway is at fault and not the event.
+    /// Converts this error into a handler error that makes the library retry the event. Such
+    /// retries never make the event a dead letter, because the fault lies with the gateway and not
+    /// with the event.
     pub(crate) fn retry(self) -> HandlerError {
         if let Some(delay) = self.retry_after() {
             return HandlerError::RetryAfter(delay, self.into());
@@ -350,7 +395,7 @@ pub enum WebhookError {
     /// The signature is missing or wrong.
     #[error("the signature is not valid")]
     InvalidSignature,
-    /// The signature is valid, but too old: somebody may be replaying it.
+    /// The signature is valid but too old, so somebody may be replaying a recorded webhook.
     #[error("the signature has expired")]
     Expired,
 }

@@ -1,5 +1,5 @@
-//! The HTTP API: clients read payments. A payment begins with the event of an order, not with a
-//! request.
+//! The HTTP API, through which clients read payments. No route creates a payment, because a payment
+//! begins with the event `OrderCreated` and not with a request.
 
 use axum::Json;
 use axum::extract::rejection::PathRejection;
@@ -40,7 +40,7 @@ async fn show(
     _: NoParameters,
     id: Result<Path<Uuid>, PathRejection>,
 ) -> Result<Json<Payment>, Problem> {
-    // A malformed id is a 404 too.
+    // No payment can have a malformed id, so such an id gets the same 404 as an unknown id.
     let Path(id) = id.map_err(|_| no_such_payment())?;
     respond(caller, store::find(&db, id).await?)
 }
@@ -66,6 +66,8 @@ async fn find(
     respond(caller, store::find_by_order(&db, query.order_id).await?)
 }
 
+/// Returns the payment if the caller may read it. Another customer's payment gets 404 and not 403,
+/// so that the response does not reveal that the payment exists.
 fn respond(caller: Caller, payment: Option<Payment>) -> Result<Json<Payment>, Problem> {
     payment
         .filter(|payment| caller.may_access(payment.customer_id))

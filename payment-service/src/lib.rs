@@ -1,7 +1,16 @@
-//! payment-service: charges for the orders in its inbox, and publishes its payments through its
-//! outbox.
+//! payment-service takes the money for an order, and returns the money if the order is cancelled.
 //!
-//! Read `charge` first, then `refund` and `settlement`. [`gateway`] has the providers.
+//! The service is both a consumer and a producer. Its inbox receives `OrderCreated` and
+//! `OrderCancelled` from order-service. For each of these events, a handler calls the payment
+//! *gateway*, which is the API of a provider such as Stripe. The handler then stores the result and
+//! appends `PaymentCaptured`, `PaymentDeclined` or `PaymentRefunded` to the service's own outbox.
+//!
+//! Two words have a fixed meaning in this crate. A *charge* is the gateway's record of taking the
+//! money for an order. A *payment* is the service's own record of that charge, a row in `payments`.
+//!
+//! Read the module `charge` first, because it shows how to make a call that cannot be rolled back.
+//! Then read `refund`, and `settlement` for the payments that are not final at once. [`gateway`]
+//! has the code that talks to each provider.
 
 mod abandoned;
 mod audit;
@@ -39,7 +48,8 @@ use crate::orders::{OrderCancelled, OrderCreated};
 use crate::refund::RefundHandler;
 use crate::settlement::{CheckPayment, Settlement};
 
-/// Also the durable consumer's name. Never change it: every retained event would be applied again.
+/// The name of the service, which is also the name of its durable consumer. Never change the name,
+/// because the service would then apply every event that the stream retains a second time.
 pub const SERVICE: &str = "payment-service";
 
 /// Runs the program: the service, or a command such as `migrate`.
@@ -50,7 +60,8 @@ pub fn run() -> ExitCode {
         .run(start)
 }
 
-/// Adds the parts that may depend on the settings, and serves. `migrate` and `health` do not come here.
+/// Adds the parts of the service that may depend on its settings, and serves until the shutdown.
+/// The commands `migrate` and `health` do not reach this function, so they need no gateway.
 async fn start(service: Service, config: Config) -> Result<ExitCode, StartError> {
     let gateway_config = config.gateway()?;
     let gateway = gateway::connect(&gateway_config)?;
@@ -102,13 +113,19 @@ async fn start(service: Service, config: Config) -> Result<ExitCode, StartError>
         .await
 }
 
+/// The handlers for the events of order-service. Each is an *external* handler: its `call` talks to
+/// the gateway outside any transaction, and its `handle` then stores the result in a transaction.
 fn handlers(settlement: Settlement, limits: &CallLimits) -> Handlers {
     Handlers::new()
         .on_external::<OrderCreated>(ChargeHandler::new(settlement.clone()), limits)
         .on_external::<OrderCancelled>(RefundHandler(settlement), limits)
 }
 
-/// A customer waits for each new order, so the look-ups of older payments let the new orders go first.
+/// The handlers for the service's *timeouts*, which are messages that the service schedules for
+/// itself, such as "look payment 7 up in two seconds".
+///
+/// These calls run in the background, because a customer is waiting for each new order. If 100
+/// look-ups of older payments are due, the charge of a new order still goes first.
 fn timeout_handlers(settlement: Settlement, limits: &CallLimits) -> Handlers {
     let limits = limits.in_background();
     Handlers::new()
@@ -116,10 +133,12 @@ fn timeout_handlers(settlement: Settlement, limits: &CallLimits) -> Handlers {
         .on_external(AbandonedChargeHandler(settlement), &limits)
 }
 
-/// The handlers and the timeouts share these limits.
+/// Returns the limits on calls to the gateway. All handlers share one set of limits, because the
+/// provider counts all the requests of the service together.
 fn call_limits(config: &Config, is_sandbox: bool) -> CallLimits {
-    // An attempt writes its intent, and then makes several requests: a look-up, a charge, perhaps a
-    // confirmation.
+    // This timeout covers a whole attempt, whereas `GATEWAY_TIMEOUT` covers one request. An attempt
+    // first writes to the database, and then makes several requests: a look-up, a charge and
+    // perhaps a confirmation.
     let timeout = 4 * config.gateway_timeout + Duration::from_secs(30);
     let limits = CallLimits::new(
         timeout,

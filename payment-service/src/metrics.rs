@@ -1,4 +1,5 @@
-//! The metrics of the payment gateway.
+//! The metrics that payment-service exports about its gateway, besides the metrics that every
+//! service has. A test checks that docs/gateway.md lists them.
 
 outbox_core::metrics_table! {
     GATEWAY_CALLS: Counter "gateway_calls_total" ["call", "outcome"] "Requests to the payment gateway: charge, look_up or refund; outcome is done, declined, rejected or transient.";

@@ -1,4 +1,7 @@
-//! The service's only background task. It keeps the alerts up to date, and never calls the gateway.
+//! The service's only background task of its own. Every five seconds, the monitor has `abandoned`
+//! review the charge intents, and updates the gauge behind the alert ChargesNotRefunded.
+//!
+//! The monitor never calls the gateway, so the alert stays up to date while the gateway is down.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,14 +23,15 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 pub struct Monitor {
     state: AppState,
     gateway: Arc<dyn Gateway>,
-    /// `PAYMENT_DEADLINE`.
+    /// How long an order may stay unpaid after it was placed (`PAYMENT_DEADLINE`).
     deadline: Duration,
 }
 
 impl Monitor {
     pub fn new(state: AppState, gateway: Arc<dyn Gateway>, deadline: Duration) -> Self {
-        // The alert on declines compares the increase of these two counters. Prometheus would miss
-        // the first burst of a counter that did not exist before.
+        // The alert PaymentsDeclined compares how much these two counters have increased. Both must
+        // therefore exist from the start: if a counter first appeared with the value 50, Prometheus
+        // would see no increase, and would miss those 50 events.
         for event_type in [PaymentCaptured::TYPE, PaymentDeclined::TYPE] {
             metrics::counter!(APPENDED, "event_type" => event_type).increment(0);
         }
@@ -57,10 +61,12 @@ impl Monitor {
     }
 
     pub async fn run_once(&self) -> Result<(), AppendError> {
-        // The API key may be in a file, and may change while the service runs.
+        // The warning depends on the API key, and a key in a file can change while the service
+        // runs.
         self.show_gateway_warning();
         let reviewed = abandoned::review_intents(&self.state.outbox, self.deadline).await;
-        // The gauge must stay true while the review fails.
+        // An error of the review is returned only at the end, because the gauge must stay up to
+        // date even while the review fails.
         let problems =
             sqlx::query_scalar!(r#"SELECT count(*) AS "count!" FROM outboxctl_problems()"#)
                 .fetch_one(&self.state.db)

@@ -1,5 +1,7 @@
-//! The events of order-service that this service reads. The structs have only the fields that it
-//! needs.
+//! The events of order-service that this service consumes, and the subscription that delivers them.
+//!
+//! The service declares its own structs, with only the fields that it needs. Other fields are
+//! ignored, so order-service can add a field without a change here.
 
 use outbox_core::{DomainEvent, StreamSpec, Subscription};
 use serde::de::Error;
@@ -10,15 +12,16 @@ use crate::SERVICE;
 use crate::events::Money;
 use crate::gateway::PaymentMethod;
 
-/// The largest safe JSON integer, and the limit in `payments`.
+/// The largest integer that every JSON parser reads exactly. The table `payments` has the same
+/// limit.
 const MAX_AMOUNT: i64 = (1 << 53) - 1;
 
-/// The stream of order-service.
+/// Returns the stream to which order-service publishes its events.
 pub fn stream() -> StreamSpec {
     StreamSpec::new("orders", "/order-service")
 }
 
-/// This service's subscription to that stream.
+/// Returns this service's subscription to the stream of order-service.
 pub fn subscription() -> Subscription {
     Subscription::new(stream(), SERVICE)
 }
@@ -47,7 +50,9 @@ impl DomainEvent for OrderCancelled {
     const TYPE: &'static str = "OrderCancelled";
 }
 
-/// Validates the total before any gateway call.
+/// Deserialises an order's total, and refuses a total that cannot be charged or stored. The check
+/// runs before any call to the gateway, because the gateway could otherwise take money for a
+/// payment that the table `payments` then refuses.
 fn chargeable<'de, D: Deserializer<'de>>(total: D) -> Result<Money, D::Error> {
     let total = Money::deserialize(total)?;
     if !(1..=MAX_AMOUNT).contains(&total.amount) {

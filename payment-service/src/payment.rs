@@ -1,4 +1,8 @@
-//! The payment, and how it follows its charge at the gateway. Nothing here does I/O.
+//! The payment, and the rules by which its status follows its charge at the gateway.
+//!
+//! The handlers put what the gateway has said into a `Report`. This module decides what the report
+//! changes, whether a refund is needed, and when to look the charge up again. Nothing here does
+//! I/O, so you can test the rules without a database or a gateway.
 //!
 //! ```text
 //! pending --> captured --> refund_pending --> refunded
@@ -17,12 +21,12 @@ use uuid::Uuid;
 use crate::events::Money;
 use crate::gateway::{Charge, ChargeStatus};
 
-/// The reason of a payment that had no outcome at `PAYMENT_DEADLINE`.
+/// The reason with which a payment is declined if it still has no outcome at `PAYMENT_DEADLINE`.
 pub const EXPIRED: &str = "expired";
 
-/// These decline codes would tell a thief that the card is reported, so Stripe asks merchants to
-/// present them as a generic decline: <https://docs.stripe.com/declines/codes>. Only the table
-/// `payments` has the true code.
+/// The decline codes that the API and the events show as `generic_decline`. These codes would tell
+/// a thief that the card has been reported, so Stripe asks merchants to hide them:
+/// <https://docs.stripe.com/declines/codes>. Only the table `payments` has the true code.
 const HIDDEN_REASONS: [&str; 4] = [
     "fraudulent",
     "lost_card",
@@ -30,7 +34,7 @@ const HIDDEN_REASONS: [&str; 4] = [
     "stolen_card",
 ];
 
-/// The bounds of the wait between two look-ups of a payment.
+/// The shortest and the longest wait between two look-ups of a payment.
 const MIN_CHECK_DELAY: Duration = Duration::from_secs(2);
 const MAX_CHECK_DELAY: Duration = Duration::from_mins(10);
 
@@ -84,26 +88,32 @@ pub struct Payment {
     pub read_at: OffsetDateTime,
 }
 
-/// The result of talking to the gateway about one payment.
+/// What one attempt has learnt from the gateway about a payment. A handler's `call` makes the
+/// report, and its `handle` applies the report to the payment.
 pub struct Report {
+    /// What the gateway has said.
     pub found: Found,
-    /// If `found` leaves the payment pending, the payment is declined for this reason.
+    /// Set if the service will not wait any longer, for example at the deadline. If the payment is
+    /// still pending after `found` has been applied, the payment is declined for this reason.
     pub decline_reason: Option<String>,
 }
 
-/// What the gateway has for a payment.
+/// What the service has found at the gateway for a payment.
 pub enum Found {
     /// The payment's charge, in its current state.
     Charge(Charge),
-    /// There is no charge, and there never will be one.
+    /// There is no charge and no call in flight, so the service need not look again.
     NoCharge,
-    /// There is no charge now, but an earlier call may still be in flight.
+    /// There is no charge now, but an earlier call may still be in flight, so the service has to
+    /// look again later.
     NoChargeYet,
-    /// The gateway has refused a request or has not responded, so it may hold the money.
+    /// The gateway has refused a request or has not responded, so the service must assume that the
+    /// gateway may hold the money.
     Error(String),
 }
 
 impl Report {
+    /// Returns a report that leaves the outcome to the charge.
     pub fn of(charge: Charge) -> Self {
         Self {
             found: Found::Charge(charge),
@@ -111,6 +121,8 @@ impl Report {
         }
     }
 
+    /// Returns a report that declines the payment for `reason`, unless `found` gives the payment
+    /// another outcome.
     pub fn declining(found: Found, reason: impl Into<String>) -> Self {
         Self {
             found,
@@ -120,7 +132,8 @@ impl Report {
 }
 
 impl Payment {
-    /// A pending payment. `now` is the database's clock.
+    /// Returns a pending payment. `now` must come from the database's clock, like all the times of
+    /// a payment.
     pub fn new(id: Uuid, order_id: Uuid, amount: Money, now: OffsetDateTime) -> Self {
         Self {
             id,
@@ -141,10 +154,13 @@ impl Payment {
         }
     }
 
-    /// Changes the payment as the report says. Each change that needs an event raises `version`.
+    /// Changes the payment as the report says. Each change that other services must hear of raises
+    /// `version` by one, and the caller appends one event for each new version.
     ///
-    /// Reports can arrive out of order, because the calls run outside the transaction. So no report
-    /// undoes an event.
+    /// Reports can arrive out of order, because the calls to the gateway run outside the
+    /// transaction. So a report never undoes a change that has an event. For example, if a slow
+    /// look-up reports "captured" after the payment has become `refunded`, the payment stays
+    /// `refunded`.
     pub fn follow(&mut self, report: &Report) {
         if let Found::Charge(charge) = &report.found {
             self.follow_charge(charge);
@@ -168,8 +184,8 @@ impl Payment {
                 self.decline("refunded");
                 self.complete_refund();
             }
-            // After a refund request a pending payment is never captured, because the request may
-            // already have taken effect.
+            // Once a refund has been requested, a pending payment is never captured. The refund may
+            // already have taken effect, and the order would then be paid without money.
             ChargeStatus::Captured | ChargeStatus::RefundFailed(_) if !self.wants_refund() => {
                 self.capture();
             }
@@ -186,7 +202,9 @@ impl Payment {
         }
     }
 
-    /// Keeps `refund_error` up to date, for a payment whose money belongs to the customer.
+    /// Updates `refund_error` for a payment whose money belongs to the customer. The error raises
+    /// the alert, so the error is set when the money is stuck at the gateway, and cleared when the
+    /// gateway holds no money or has accepted the refund.
     fn follow_refund(&mut self, found: &Found) {
         self.refund_error = match found {
             Found::NoCharge | Found::NoChargeYet => None,
@@ -209,7 +227,7 @@ impl Payment {
         }
     }
 
-    /// Does nothing unless the payment is pending.
+    /// Marks a pending payment as captured. Does nothing to any other payment.
     pub fn capture(&mut self) {
         if self.status == Status::Pending {
             self.reason = None;
@@ -217,27 +235,32 @@ impl Payment {
         }
     }
 
-    /// Does nothing unless the payment is pending.
+    /// Marks a pending payment as declined. Does nothing to any other payment.
     pub fn decline(&mut self, reason: &str) {
         if self.status == Status::Pending {
-            // If the service has cancelled the charge, its own reason says more than the gateway's.
+            // If the service itself has cancelled the charge, the payment has a reason already,
+            // such as `expired`. That reason says more than the gateway's, so it stays.
             self.reason.get_or_insert_with(|| reason.to_owned());
             self.advance(Status::Declined);
         }
     }
 
-    /// Does nothing unless the payment has been captured.
+    /// Marks a captured payment as refunded, whether or not its refund was pending. Does nothing to
+    /// any other payment.
     pub fn complete_refund(&mut self) {
         if matches!(self.status, Status::Captured | Status::RefundPending) {
             self.advance(Status::Refunded);
         }
     }
 
+    /// Makes a change that needs an event.
     fn advance(&mut self, status: Status) {
         self.status = status;
         self.version += 1;
     }
 
+    /// Makes a change that needs no event. Other services hear of a refund only when the refund is
+    /// complete, so a payment can move between `captured` and `refund_pending` in both directions.
     fn replace_status(&mut self, from: Status, to: Status) {
         if self.status == from {
             self.status = to;
@@ -249,10 +272,11 @@ impl Payment {
         self.status == Status::Pending && self.elapsed_since(self.ordered_at) >= deadline
     }
 
-    /// Returns true if the service must ask for a refund, now that a look-up has shown `charge`. To
-    /// refund a charge that has taken no money yet means to cancel it.
+    /// Returns true if the service must ask for a refund, now that a look-up has shown the status
+    /// `charge`. If the charge has taken no money yet, the refund request cancels the charge.
     pub fn needs_refund(&self, charge: &ChargeStatus, deadline: Duration) -> bool {
-        // A refund that a bank has sent back would be sent back again, so it needs an operator.
+        // `RefundFailed` is missing from this list on purpose. A bank that has sent one refund back
+        // would send the next refund back too, so an operator has to return that money.
         let is_refundable = matches!(
             charge,
             ChargeStatus::Prepared | ChargeStatus::Pending | ChargeStatus::Captured
@@ -262,12 +286,16 @@ impl Payment {
         }
         let is_captured = *charge == ChargeStatus::Captured;
         match self.status {
+            // The deadline cancels only a charge that is still open. A charge that turns out to be
+            // captured pays for the order, even after the deadline.
             Status::Pending => self.wants_refund() || (self.is_overdue(deadline) && !is_captured),
             Status::Captured => self.wants_refund(),
-            // Not every gateway shows a pending refund on its charge, or that the refund has failed.
-            // So the service asks again after the deadline.
+            // Not every gateway shows on the charge that a refund is pending or has failed. So if
+            // the charge still looks captured a whole `deadline` after the refund request, the
+            // service asks again.
             Status::RefundPending => is_captured && self.refund_age() >= deadline,
-            // The charge has appeared after the payment was declined.
+            // The charge has appeared after the payment was declined, so its money pays for
+            // nothing.
             Status::Declined => true,
             Status::Refunded => false,
         }
@@ -278,9 +306,12 @@ impl Payment {
         if !self.needs_check(found, deadline) {
             return None;
         }
-        // Half of the wait so far is an exponential backoff that needs no counter.
+        // Waiting for half of the time that has passed gives an exponential backoff without a
+        // counter. For example, a payment that has been pending for 60 seconds is looked up again
+        // 30 seconds later.
         let waited = self.elapsed_since(self.refund_requested_at.unwrap_or(self.created_at));
         let backoff = (waited / 2).min(MAX_CHECK_DELAY);
+        // The wait is cut short at the deadline, so that an overdue payment is noticed on time.
         let used = match self.status {
             Status::Pending => self.elapsed_since(self.ordered_at),
             _ => waited,
@@ -289,6 +320,8 @@ impl Payment {
         Some(backoff.min(until_deadline).max(MIN_CHECK_DELAY))
     }
 
+    /// Returns true if the payment or its charge may still change, so that another look-up is
+    /// needed.
     fn needs_check(&self, found: &Found, deadline: Duration) -> bool {
         match (self.status, found) {
             (Status::Pending, _) => true,
@@ -298,7 +331,8 @@ impl Payment {
                 self.wants_refund() || charge.status == ChargeStatus::RefundPending
             }
             (Status::Captured, _) => self.wants_refund(),
-            // The payment is declined or refunded, so the gateway should hold no money.
+            // In the remaining cases the payment is declined or refunded, so the gateway should
+            // hold no money. The service keeps looking for as long as it cannot be sure of that.
             (_, Found::Charge(charge)) => charge.status.may_hold_money(),
             (_, Found::Error(_)) => true,
             (_, Found::NoChargeYet) => self.elapsed_since(self.created_at) < deadline,
@@ -310,7 +344,7 @@ impl Payment {
         self.refund_requested_at.is_some()
     }
 
-    /// The time since the first refund request; zero without one.
+    /// Returns the time since the refund was first requested, or zero if no refund was requested.
     pub fn refund_age(&self) -> Duration {
         self.refund_requested_at
             .map_or(Duration::ZERO, |requested_at| {
@@ -323,7 +357,8 @@ impl Payment {
     }
 }
 
-/// The reason that the customer and other services may see.
+/// Returns the decline reason as the customer and other services may see it. For example,
+/// `stolen_card` becomes `generic_decline`, and `insufficient_funds` stays as it is.
 pub fn public_reason(reason: &str) -> &str {
     if HIDDEN_REASONS.contains(&reason) {
         "generic_decline"
@@ -357,7 +392,7 @@ mod tests {
         })
     }
 
-    /// Returns the version afterwards.
+    /// Applies a report with this status, and returns the payment's new version.
     fn follow(payment: &mut Payment, status: ChargeStatus) -> i64 {
         payment.follow(&report(status));
         payment.version

@@ -1,21 +1,25 @@
-//! Appends the events of a payment. Event 1 is `PaymentCaptured` or `PaymentDeclined`, and event 2
-//! is `PaymentRefunded`.
+//! Appends the events of a payment to the outbox, from where the relay publishes them.
+//!
+//! A payment has at most two events, and its `version` is the sequence of the latest. Event 1 is
+//! `PaymentCaptured` or `PaymentDeclined`, and event 2 is `PaymentRefunded`.
 
 use outbox_core::{AppendError, EventContext, Transaction};
 
 use crate::events::{PaymentCaptured, PaymentDeclined, PaymentRefunded};
 use crate::payment::{Payment, Status, public_reason};
 
-/// Appends the events that the payment has gained since it had `old_version`.
+/// Appends one event for each version that the payment has gained since `old_version`. For example,
+/// a captured payment that is refunded goes from version 1 to 2, which appends `PaymentRefunded`.
 pub fn append_since(
     tx: &mut Transaction,
     cause: &EventContext,
     payment: &Payment,
     old_version: i64,
 ) -> Result<(), AppendError> {
-    // `OrderCreated` and a timeout can both capture a payment. If one of them repeats what the other
-    // has done, the event must get the same id, so the id follows from the payment and not from the
-    // cause.
+    // The library normally derives an event's id from the message that is being handled. But both
+    // `OrderCreated` and a timeout can capture a payment, and after a restore either may repeat
+    // what the other has done. The repeated event must get the same id, so the id is derived from
+    // the payment instead.
     let tx = tx.with_context(&cause.clone().with_id_seed(payment.id));
     let payment_id = payment.id;
     let order_id = payment.order_id;
@@ -53,11 +57,13 @@ pub fn append_since(
     Ok(())
 }
 
-/// Gives the payment the outcome that was published for it, if its event has been handled before.
+/// Brings the payment up to date with the events that the outbox already holds for it. This
+/// normally changes nothing, but after the restore of a backup, the payment's row can be missing or
+/// behind its published events.
 ///
-/// The gateway alone cannot tell that outcome. For example, a refunded charge may belong to an order
-/// that was paid and then cancelled, or to an order that was declined at its deadline. Other services
-/// have acted on the first answer, so the second answer must be the same.
+/// Other services have acted on those events, so the payment must reach the same outcome again, and
+/// the gateway alone cannot tell which outcome that was. For example, a refunded charge may belong
+/// to an order that was paid and then cancelled, or to an order that was declined at its deadline.
 pub async fn keep_published_outcome(
     tx: &mut Transaction,
     cause: &EventContext,
@@ -75,6 +81,7 @@ pub async fn keep_published_outcome(
     if payment.version == 1 && tx.find_event::<PaymentRefunded>(id, 2).await?.is_some() {
         payment.complete_refund();
     }
-    // These events get their former ids, so the library does not publish them again.
+    // These events get the same ids as the first time, so the library recognises them and does not
+    // publish them again.
     append_since(tx, cause, payment, old_version)
 }

@@ -1,7 +1,12 @@
-//! Refunds the customer on `OrderCancelled`.
+//! Refunds the customer when `OrderCancelled` arrives.
 //!
-//! A refund takes the same three steps as a charge: record the request, look the charge up if an
-//! earlier call may have happened, and call the gateway.
+//! The events of an order take effect in sequence, so the handler of `OrderCreated` has finished by
+//! now. The response to a refund can be lost like the response to a charge, so a refund takes the
+//! same three steps:
+//!
+//! 1. Commit a record of the request, here `refund_requested_at` in the payment's row.
+//! 2. If an earlier call may have happened, look the charge up.
+//! 3. Ask the gateway for the refund, unless the look-up shows that no refund is needed.
 
 use outbox_core::{EarlierCalls, ExternalHandler, HandlerError, Received, Transaction};
 
@@ -10,10 +15,12 @@ use crate::payment::Status;
 use crate::settlement::{Checked, Settlement};
 use crate::store::{self, RefundRecord};
 
+/// The handler of `OrderCancelled`.
 pub struct RefundHandler(pub Settlement);
 
 impl ExternalHandler<OrderCancelled> for RefundHandler {
-    /// `None` if the order has no payment that holds money.
+    /// The output is `None` if there is nothing to refund, because the order has no payment or
+    /// because the payment is declined or refunded already.
     type Output = Option<Checked>;
 
     async fn call(
@@ -29,6 +36,8 @@ impl ExternalHandler<OrderCancelled> for RefundHandler {
         else {
             return Ok(None);
         };
+        // Only a call that is certainly the first may skip the look-up. A new record does not prove
+        // that on its own, because a restored backup may have lost an earlier record.
         let is_first_call =
             record == RefundRecord::New && event.earlier_calls().await? == EarlierCalls::Recorded;
         let checked = match &payment.charge_id {

@@ -1,10 +1,16 @@
 //! Brings a stored payment and its charge at the gateway to the same final state.
 //!
-//! A payment is not always final at once: the customer may have to pass 3-D Secure, or a bank may
-//! take days for a refund. Such a payment gets a [`CheckPayment`] timeout. The handler of that
-//! timeout looks the charge up, refunds the charge if the money must go back, stores the result, and
-//! schedules the next timeout. No event of the order waits for all this, so a cancellation reaches a
-//! pending charge at once.
+//! A payment is not always final at once, because the customer may have to pass 3-D Secure, or
+//! because a bank may take days for a refund. The service then schedules a [`CheckPayment`]
+//! timeout, which is a message to itself that arrives after a delay. The handler of that timeout:
+//!
+//! 1. looks the charge up,
+//! 2. refunds the charge if the money must go back,
+//! 3. stores the result, and schedules the next timeout unless the payment is now final.
+//!
+//! You might expect `OrderCreated` to be retried until its charge is final. But the events of an
+//! order take effect in sequence, so `OrderCancelled` would have to wait behind those retries. With
+//! a timeout, no event of the order waits, and a cancellation reaches a pending charge at once.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +27,7 @@ use crate::payment::{EXPIRED, Found, Payment, Report, Status};
 use crate::store::RefundRecord;
 use crate::{events, publish, store};
 
-/// The timeout that looks a payment up.
+/// The timeout that tells the service to look the charge of a payment up again.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct CheckPayment {
     pub payment_id: Uuid,
@@ -32,24 +38,27 @@ impl DomainEvent for CheckPayment {
     const TYPE: &'static str = "CheckPayment";
 }
 
+/// The handler of `CheckPayment`. The other handlers use its methods too, so that a payment follows
+/// the same rules whichever message has prompted the change.
 #[derive(Clone)]
 pub struct Settlement {
     pub db: PgPool,
     pub gateway: Arc<dyn Gateway>,
-    /// `GATEWAY_PROCESSING_TIME`.
+    /// How long the gateway may go on working on a request that has timed out here
+    /// (`GATEWAY_PROCESSING_TIME`).
     pub processing_time: Duration,
-    /// `PAYMENT_DEADLINE`.
+    /// How long an order may stay unpaid after it was placed (`PAYMENT_DEADLINE`).
     pub deadline: Duration,
 }
 
-/// What the gateway has said about a stored payment.
+/// The result of a *check*, which is a look-up of a stored payment and, if needed, a refund.
 pub struct Checked {
     payment_id: Uuid,
     pub report: Report,
 }
 
 impl ExternalHandler<CheckPayment> for Settlement {
-    /// `None` if there is no such payment.
+    /// The output is `None` if the payment does not exist.
     type Output = Option<Checked>;
 
     async fn call(
@@ -76,13 +85,14 @@ impl ExternalHandler<CheckPayment> for Settlement {
 }
 
 impl Settlement {
-    /// Looks the charge up, and refunds the charge if its money must go back.
+    /// Looks the charge up, and refunds the charge if its money must go back. This method calls the
+    /// gateway, so it belongs in a handler's `call`. Pass the result to `store` in `handle`.
     pub async fn check(&self, payment: &Payment) -> Result<Checked, HandlerError> {
         let query = ChargeQuery::recorded(payment.id, payment.charge_id.as_deref());
         self.check_with(payment, &query).await
     }
 
-    /// As [`Self::check`], with the caller's own query for the look-up.
+    /// Does the same as [`Self::check`], but looks the charge up with the caller's query.
     pub async fn check_with(
         &self,
         payment: &Payment,
@@ -92,7 +102,9 @@ impl Settlement {
             Ok(Some(charge)) => return self.settle(payment, charge).await,
             Ok(None) if payment.charge_id.is_none() => Found::NoChargeYet,
             Ok(None) => Found::Error("the gateway does not know the charge".to_owned()),
-            // The deadline must hold even if the gateway fails.
+            // A retry would leave the order pending for as long as the gateway is down. The
+            // deadline must hold even then, so the error goes into a report that declines the
+            // payment.
             Err(error) if payment.is_overdue(self.deadline) => Found::Error(error.to_string()),
             Err(error) => return Err(error.retry()),
         };
@@ -101,15 +113,18 @@ impl Settlement {
 
     /// Decides what to do about the charge that a look-up has found.
     async fn settle(&self, payment: &Payment, mut charge: Charge) -> Result<Checked, HandlerError> {
-        // The payment was refunded before this look-up began, and the gateway has the money again.
+        // The payment was already refunded when this look-up began, so "captured" cannot be a stale
+        // answer. The refund has come back to the gateway, for example from a closed card.
         if payment.status == Status::Refunded && charge.status == ChargeStatus::Captured {
             charge.status = ChargeStatus::RefundFailed("the money has come back".to_owned());
         }
         if !payment.needs_refund(&charge.status, self.deadline) {
             return Ok(self.checked(payment, Found::Charge(charge)));
         }
-        // Nobody has cancelled the order, so the request is not on record yet. If another check has
-        // captured the payment in the meantime, the order is paid and keeps its money.
+        // If nobody has cancelled the order, the refund request is not on record yet, and must be
+        // committed before the call. `Unchanged` means that another check has changed the payment
+        // in the meantime. If that check has captured the payment, the order is paid and must keep
+        // its money.
         if payment.refund_requested_at.is_none()
             && store::expire(&self.db, payment).await? == RefundRecord::Unchanged
         {
@@ -118,7 +133,8 @@ impl Settlement {
         self.refund(payment, &charge.id).await
     }
 
-    /// Asks for the money back. The caller has committed `refund_requested_at`.
+    /// Asks the gateway to return the money. The caller must have committed `refund_requested_at`,
+    /// because otherwise a concurrent check could mark the order as paid while its money goes back.
     pub async fn refund(
         &self,
         payment: &Payment,
@@ -137,10 +153,12 @@ impl Settlement {
                 id: request.charge_id,
                 status,
             }),
-            // Perhaps the charge is refunded already. The next look-up will tell.
+            // The gateway may have refused because the charge is refunded already. The next look-up
+            // will show whether that is so.
             Err(GatewayError::Rejected(reason)) => Found::Error(reason),
-            // A retry would store nothing. But an overdue payment must be declined now, and for a
-            // declined payment only the stored error raises the alert.
+            // Other failures normally lead to a retry, which stores nothing. That is not enough in
+            // two cases: an overdue payment must be declined now, and a declined payment raises the
+            // alert only once its error is stored.
             Err(error)
                 if payment.is_overdue(self.deadline) || payment.status == Status::Declined =>
             {
@@ -151,7 +169,8 @@ impl Settlement {
         Ok(self.checked(payment, found))
     }
 
-    /// An overdue payment is declined, unless `found` gives it another outcome.
+    /// Wraps `found` in a report. If the payment is overdue, the report declines the payment,
+    /// unless `found` gives the payment another outcome.
     fn checked(&self, payment: &Payment, found: Found) -> Checked {
         let is_overdue = payment.is_overdue(self.deadline);
         Checked {
@@ -163,7 +182,8 @@ impl Settlement {
         }
     }
 
-    /// Stores the result of a check.
+    /// Stores the result of a check, in the handler's transaction. The payment is read again under
+    /// a lock, because another handler may have changed the payment during the call to the gateway.
     pub async fn store(
         &self,
         tx: &mut Transaction,
@@ -177,8 +197,9 @@ impl Settlement {
         Ok(store::update(tx, &payment).await?)
     }
 
-    /// Makes the payment follow the report, appends the payment's new events, and schedules the next
-    /// look-up unless the payment is final. The caller writes the payment's row.
+    /// Changes the payment as the report says, appends the payment's new events, and schedules the
+    /// next look-up unless the payment is final. The caller must write the payment's row in the
+    /// same transaction.
     pub async fn apply(
         &self,
         tx: &mut Transaction,
@@ -207,11 +228,14 @@ impl Settlement {
     }
 }
 
-/// The idempotency key of a refund that was first requested `age` ago.
+/// Returns the idempotency key for a refund that was first requested `age` ago.
 ///
-/// A gateway replays its response to a key, even a rejection or a 500, so one key could block a
-/// refund for a day. The key therefore changes after each `period`. That is safe, because each
-/// repeat follows a look-up, and because no provider returns more than it took.
+/// A gateway replays its first response to a key, even a rejection or a 500, so a fixed key could
+/// block a refund for a day. The key therefore changes after each `period`. With a period of one
+/// minute, requests at 0 and 40 seconds share a key, and a request at 70 seconds has a new key.
+///
+/// A new key cannot refund the charge twice, because the service looks the charge up before each
+/// repeat, and because no provider pays back more than the charge has taken.
 fn refund_key(charge_id: &str, age: Duration, period: Duration) -> Uuid {
     let first = Uuid::new_v5(&Uuid::NAMESPACE_OID, charge_id.as_bytes());
     match age.as_millis() / period.as_millis().max(1) {

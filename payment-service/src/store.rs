@@ -1,4 +1,8 @@
-//! The SQL of `payments`.
+//! Reads and writes the table `payments`.
+//!
+//! A function that takes a connection runs in the handler's transaction, so its change commits
+//! together with the payment's events. A function that takes the pool commits at once. The handlers
+//! use the pool to record a refund request before they call the gateway.
 
 use sqlx::postgres::PgQueryResult;
 use sqlx::{PgConnection, PgPool};
@@ -54,16 +58,19 @@ impl From<Row> for Payment {
 
 /// Replaces charge intents with their payments, and returns how many payments it has stored.
 ///
-/// A payment is left out if its intent was abandoned during the call, because that money is being
-/// refunded and must pay for nothing. The constraint `payments_one_per_order` refuses a second payment
-/// for an order.
+/// If an intent was abandoned during the call, its payment is left out, because that money is being
+/// refunded and must not pay for the order. The caller notices this from the count. If an order has
+/// a payment already, the statement fails on the constraint `payments_one_per_order`.
 pub async fn insert(tx: &mut PgConnection, payments: &[Payment]) -> sqlx::Result<usize> {
     fn column<'a, T>(payments: &'a [Payment], field: impl Fn(&'a Payment) -> T) -> Vec<T> {
         payments.iter().map(field).collect()
     }
-    // Another instance may have prepared a charge since the intent was read. The payment takes that
-    // id over, so that a later look-up finds the charge. It also takes an operator's write-off over, so
-    // that a customer who was paid by hand gets no refund as well.
+    // The payment inherits two things from the intent that this statement deletes:
+    //
+    // - The id of a prepared charge. Another instance may have stored that id since this attempt
+    //   read the intent, and a later look-up needs the id to find the charge.
+    // - A write-off, which says that an operator has taken the refund over. Without the write-off,
+    //   a customer who was paid back by hand would get a refund as well.
     let inserted = sqlx::query!(
         r#"
         WITH intents AS (
@@ -100,8 +107,8 @@ pub async fn insert(tx: &mut PgConnection, payments: &[Payment]) -> sqlx::Result
     Ok(inserted.rows_affected() as usize)
 }
 
-/// Stores a payment that [`lock`] has returned. A look-up that has found nothing new leaves the row
-/// as it is.
+/// Stores the changes to a payment that [`lock`] has returned. If a look-up has found nothing new,
+/// the row is not written, so `updated_at` remains the time of the last real change.
 pub async fn update(tx: &mut PgConnection, payment: &Payment) -> sqlx::Result<()> {
     sqlx::query!(
         r#"
@@ -126,7 +133,7 @@ pub async fn update(tx: &mut PgConnection, payment: &Payment) -> sqlx::Result<()
 /// The result of recording that the money of a payment must go back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RefundRecord {
-    /// This statement has recorded the request.
+    /// The statement has recorded the refund request.
     New,
     /// The statement has changed no payment.
     Unchanged,
@@ -141,8 +148,11 @@ impl From<PgQueryResult> for RefundRecord {
     }
 }
 
-/// Records that the order is cancelled. Nothing changes if the request is on record already, if the
-/// order has no payment that holds money, or if an operator has written the payment off.
+/// Commits a refund request for the payment of a cancelled order. From then on, the money can only
+/// go back to the customer.
+///
+/// Nothing changes if the request is on record already, if the order has no pending or captured
+/// payment, or if an operator has written the payment off.
 pub async fn request_refund(db: &PgPool, order_id: Uuid) -> sqlx::Result<RefundRecord> {
     let updated = sqlx::query!(
         r#"
@@ -158,9 +168,11 @@ pub async fn request_refund(db: &PgPool, order_id: Uuid) -> sqlx::Result<RefundR
     Ok(updated.into())
 }
 
-/// Records that the money must go back although nobody has cancelled the order: the payment is past
-/// its deadline, or its charge has appeared after the payment was declined. Nothing changes if the
-/// payment has another status by now.
+/// Commits a refund request although nobody has cancelled the order. That is needed when a payment
+/// is still pending at its deadline, or when a charge appears after its payment was declined.
+///
+/// Nothing changes if the stored status is no longer that of `payment`. For example, a concurrent
+/// look-up may have captured the payment, and the paid order must then keep its money.
 pub async fn expire(db: &PgPool, payment: &Payment) -> sqlx::Result<RefundRecord> {
     let updated = sqlx::query!(
         r#"
@@ -177,6 +189,8 @@ pub async fn expire(db: &PgPool, payment: &Payment) -> sqlx::Result<RefundRecord
     Ok(updated.into())
 }
 
+/// Reads a payment, and locks its row until the transaction ends. `OrderCancelled` and a timeout
+/// can change one payment at the same time, and the lock makes them append their events in turn.
 pub async fn lock(tx: &mut PgConnection, id: Uuid) -> sqlx::Result<Payment> {
     sqlx::query_as!(
         Row,

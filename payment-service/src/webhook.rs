@@ -1,7 +1,8 @@
-//! `POST /webhooks/gateway`: the provider says that a payment has changed.
+//! The route `POST /webhooks/gateway`, through which the provider says that a charge has changed.
 //!
-//! A webhook is only a hint. The service believes nothing in it but the payment's id, and looks
-//! that payment up now instead of later. So a webhook that is lost, repeated or out of order does
+//! The service treats a webhook only as a hint. The service reads nothing from the webhook but the
+//! payment's id, and looks that payment up now instead of at its next scheduled check. The new
+//! status always comes from the look-up, so a webhook that is lost, repeated or out of order does
 //! no harm.
 
 use std::sync::Arc;
@@ -20,8 +21,8 @@ use crate::gateway::{Gateway, WebhookError};
 use crate::settlement::CheckPayment;
 use crate::store;
 
-/// The route needs no bearer token, and is no part of the OpenAPI document: only the provider calls
-/// it.
+/// Returns the webhook's route. Only the provider calls this route, so the route is not in the
+/// OpenAPI document, and checks the provider's signature instead of a bearer token.
 pub fn routes(state: &AppState, gateway: Arc<dyn Gateway>) -> OpenApiRouter {
     OpenApiRouter::new()
         .route("/webhooks/gateway", post(receive))
@@ -48,13 +49,15 @@ async fn receive(
     Ok(StatusCode::OK)
 }
 
-/// Replaces the payment's timeout, if it has one, with one that is due now.
+/// Schedules a `CheckPayment` that is due at once. If the payment has a later check scheduled, the
+/// new timeout replaces that check.
 async fn check_now(
     outbox: Outbox,
     context: EventContext,
     payment_id: Uuid,
 ) -> Result<(), AppendError> {
-    // The charge is not ours, or the handler that is about to store its payment knows the outcome.
+    // Without a payment there is nothing to check. Either the charge is not ours, or the handler of
+    // `OrderCreated` is about to store the payment, and gets the status from the gateway itself.
     if store::find(outbox.pool(), payment_id).await?.is_none() {
         return Ok(());
     }

@@ -1,5 +1,6 @@
-//! The HTTP client that the providers share: credentials, timeouts, size limits, and failures that
-//! need no provider to interpret them.
+//! The HTTP client that the providers share. The client adds the credentials, and limits the time
+//! and the size of a response. It also classifies the failures that mean the same with every
+//! provider, such as a refused connection or a 429.
 
 use std::time::{Duration, SystemTime};
 
@@ -15,7 +16,7 @@ pub const API_KEY_SETTING: &str = "GATEWAY_API_KEY";
 
 const MAX_RESPONSE_BYTES: usize = 256 * 1024;
 
-/// The limits of one page of a list.
+/// A page of a list is much larger than other responses, so a page has its own limits.
 const MAX_PAGE_BYTES: usize = 64 * 1024 * 1024;
 const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -27,7 +28,9 @@ pub struct Client {
 
 impl Client {
     pub fn new(config: &GatewayConfig) -> Result<Self, StartError> {
-        // The TLS of database and broker uses the same provider. A second call changes nothing.
+        // rustls needs a cryptography provider. The connections to the database and the broker use
+        // the same provider, and installing it a second time changes nothing, so the error is
+        // ignored.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let http = reqwest::Client::builder()
             .timeout(config.timeout)
@@ -44,8 +47,8 @@ impl Client {
         Ok(client)
     }
 
-    /// Read for each request, because the credentials in it may rotate. Of `stripe+https`, only
-    /// `https` remains.
+    /// Returns the provider's URL, with a scheme such as `stripe+https` reduced to `https`. The
+    /// setting is read again for each request, because the URL may contain credentials that rotate.
     pub fn base_url(&self) -> Result<Url, StartError> {
         let url = secret(URL_SETTING, &self.url)?;
         let scheme = url.split(':').next().unwrap_or_default();
@@ -57,7 +60,8 @@ impl Client {
         optional_secret(API_KEY_SETTING, self.api_key.as_deref())
     }
 
-    /// Builds a request for the path with these segments.
+    /// Builds a request whose path is the base URL followed by the segments in `path`. A failure
+    /// here is `Unavailable`, because nothing has been sent yet.
     pub fn request(
         &self,
         method: Method,
@@ -83,7 +87,7 @@ impl Client {
     }
 }
 
-/// An empty secret counts as none.
+/// Reads a secret that need not be set. An empty value counts as not set.
 pub fn optional_secret(setting: &str, value: Option<&str>) -> Result<Option<String>, StartError> {
     let secret = value.map(|value| secret(setting, value)).transpose()?;
     Ok(secret.filter(|secret| !secret.is_empty()))
@@ -95,12 +99,14 @@ pub struct Response {
 }
 
 impl Response {
-    /// Parses the body of a success. Any other response leaves the outcome in doubt.
+    /// Parses the body of a successful response. Any other response becomes `InDoubt`, because the
+    /// provider may have acted on the request.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T, GatewayError> {
         if !self.status.is_success() {
             return Err(GatewayError::in_doubt(self.status));
         }
-        // serde's own message quotes the body, which may repeat the payment method.
+        // The error names only the position, because serde's own message quotes the body, and the
+        // body may contain the payment method.
         serde_json::from_slice(&self.body).map_err(|error| {
             GatewayError::in_doubt(format!(
                 "invalid response at line {}, column {}",
@@ -116,7 +122,7 @@ pub async fn send(request: RequestBuilder) -> Result<Response, GatewayError> {
     send_up_to(request, MAX_RESPONSE_BYTES).await
 }
 
-/// As [`send`], for a page of a list.
+/// Does the same as [`send`], but with the larger limits for a page of a list.
 pub async fn fetch_page(request: RequestBuilder) -> Result<Response, GatewayError> {
     send_up_to(request.timeout(PAGE_TIMEOUT), MAX_PAGE_BYTES).await
 }
@@ -134,7 +140,8 @@ async fn send_up_to(request: RequestBuilder, max_bytes: usize) -> Result<Respons
             retry_after,
         });
     }
-    // A proxy also sends 503 when it has lost the response of the server behind it.
+    // Unlike a 429, a 503 does not prove that the request had no effect, because a proxy also sends
+    // 503 when it has lost the response of the server behind it.
     if status == StatusCode::SERVICE_UNAVAILABLE && retry_after.is_some() {
         return Err(GatewayError::InDoubt {
             reason: status.to_string(),
@@ -155,7 +162,8 @@ async fn send_up_to(request: RequestBuilder, max_bytes: usize) -> Result<Respons
     Ok(Response { status, body })
 }
 
-/// The wait that a response announces, in seconds or as a date (RFC 9110, section 10.2.3).
+/// Returns the wait that the header `Retry-After` asks for. The header holds either a number of
+/// seconds or a date (RFC 9110, section 10.2.3).
 fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     let value = headers.get(RETRY_AFTER)?.to_str().ok()?;
     match value.parse() {
@@ -168,7 +176,8 @@ fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     }
 }
 
-/// Leaves out the URL, because it may hold a secret.
+/// Classifies a failure of the connection. Only a failure to connect proves that the request had no
+/// effect. The text of reqwest's error is left out, because its URL may contain a secret.
 fn transport_error(error: &reqwest::Error) -> GatewayError {
     if error.is_connect() {
         return GatewayError::Unavailable {

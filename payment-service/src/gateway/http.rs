@@ -1,4 +1,5 @@
-//! A provider that speaks the protocol of docs/gateway.md, itself or through an adapter of yours.
+//! The gateway for any server that speaks the HTTP protocol of docs/gateway.md. Usually that server
+//! is an adapter of yours in front of your provider.
 
 use async_trait::async_trait;
 use reqwest::{Method, StatusCode};
@@ -14,7 +15,7 @@ use super::{
     GatewayError, ListedCharge, PreparedCharges, RefundRequest,
 };
 
-/// A reason is stored, logged and published, so it must stay small.
+/// The gateway's reason for a decline is stored, logged and published, so its length is limited.
 const MAX_REASON_CHARS: usize = 200;
 
 pub struct HttpGateway {
@@ -55,7 +56,9 @@ impl Gateway for HttpGateway {
         let page: Page<Entry> = send(request).await?.json()?;
         let mut charges = Vec::new();
         for entry in page.charges {
-            // Such a gateway has sent the first page of its list, and the charge may be on a later one.
+            // A charge of another payment means that the gateway has ignored the filter and sent
+            // the first page of its whole list. Our charge may be on a later page, so answering "no
+            // charge" could make the customer pay twice.
             if entry.payment_id != payment_id {
                 return Err(GatewayError::in_doubt(
                     "GET /charges ignores its parameter payment_id",
@@ -81,7 +84,8 @@ impl Gateway for HttpGateway {
         match response.json()? {
             RefundBody::Refunded {} => Ok(ChargeStatus::Refunded),
             RefundBody::Pending {} => Ok(ChargeStatus::RefundPending),
-            // The gateway has not accepted the refund, so the service may ask again.
+            // This is not `RefundFailed`, because the gateway never accepted the refund. The
+            // service may therefore ask again.
             RefundBody::Failed { reason } => {
                 let reason = reason.as_deref().and_then(only_code);
                 Err(GatewayError::Rejected(
@@ -109,7 +113,8 @@ impl Gateway for HttpGateway {
         }
         let page: Page<Value> = response.json()?;
         let mut charges = Vec::new();
-        // The account may also have charges that are not ours, in any shape.
+        // Other applications may use the same account, and their charges can have any shape. So an
+        // entry is parsed only if it has both of our ids.
         let is_ours = |entry: &&Value| {
             ["payment_id", "order_id"]
                 .iter()
@@ -152,8 +157,8 @@ impl HttpGateway {
     }
 }
 
-/// Fails if the gateway refuses the request itself. A 401 or a 404 is a fault of our settings, and
-/// must not decline an order.
+/// Returns `Rejected` if the gateway refuses the request itself, with 400, 402 or 422. A 401 or a
+/// 404 points to a mistake in our settings, so such a response must not decline an order.
 fn check_rejection(
     response: &Response,
     clean: impl Fn(&str) -> Option<String>,
@@ -165,8 +170,8 @@ fn check_rejection(
     ) {
         return Ok(());
     }
-    // An adapter may pass its provider's error on, so the usual places of a reason are accepted
-    // too.
+    // The protocol puts the reason in `reason`. But an adapter may pass its provider's error on
+    // unchanged, so the other usual places are tried too.
     let body: Value = serde_json::from_slice(&response.body).unwrap_or_default();
     let places = [
         "/reason",
@@ -184,7 +189,8 @@ fn check_rejection(
     ))
 }
 
-/// Providers quote the payment method in their messages, and PostgreSQL cannot store NUL.
+/// Makes a reason safe to store and to publish. The payment method is removed, because providers
+/// quote it in their messages. NUL is replaced, because PostgreSQL cannot store that character.
 fn redact(reason: &str, token: Option<&str>) -> String {
     let reason = match token {
         Some(token) => reason.replace(token, "…"),
@@ -197,8 +203,9 @@ fn redact(reason: &str, token: Option<&str>) -> String {
         .collect()
 }
 
-/// For responses to requests without the payment method, which therefore cannot be redacted. Only a
-/// code such as `card_expired` passes.
+/// Returns the reason only if it is a code such as `card_expired`. During a look-up or a refund the
+/// service does not know the payment method, so `redact` could not remove the payment method from
+/// free text.
 fn only_code(reason: &str) -> Option<String> {
     let is_code = reason
         .bytes()
@@ -225,7 +232,8 @@ enum Status {
 
 impl ChargeBody {
     fn into_charge(self, clean: impl Fn(&str) -> Option<String>) -> Result<Charge, GatewayError> {
-        // A reason may be altered, but an id must stay exact.
+        // PostgreSQL cannot store NUL. A reason can be altered to fit, but an id must stay exact,
+        // so the response is refused.
         if self.id.contains('\0') {
             return Err(GatewayError::in_doubt(
                 "invalid response: a NUL in the id of the charge",

@@ -1,4 +1,5 @@
-//! Gives each call to any provider a span and a count.
+//! Wraps a provider, so that each charge, look-up and refund gets a tracing span and is counted in
+//! `gateway_calls_total`. `connect` wraps every provider, so a new provider needs no code for this.
 
 use async_trait::async_trait;
 use axum::http::HeaderMap;

@@ -1,4 +1,5 @@
-//! A provider for development, which moves no money. The amount chooses the outcome.
+//! A provider for development, which runs inside the service and moves no money. You choose the
+//! outcome of a charge with the order's amount.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -12,16 +13,17 @@ use super::{
     RefundRequest,
 };
 
-/// Amounts that end in these digits are declined.
+/// The sandbox declines an amount that ends in these digits, such as 513.
 const DECLINED_ENDING: i64 = 13;
 
-/// This amount is pending for [`PENDING_TIME`], and then captured.
+/// A charge of this amount stays pending for [`PENDING_TIME`], and is then captured.
 const PENDING_AMOUNT: i64 = 1414;
 const PENDING_TIME: Duration = Duration::from_secs(3);
 
 const ID_PREFIX: &str = "sandbox-";
 
-/// The sandbox remembers this many charges. An older one, or one of another process, counts as
+/// How many charges the sandbox keeps in memory. If the service asks by id for a charge that the
+/// sandbox has forgotten, or that another process has made, the sandbox reports that charge as
 /// captured.
 const CAPACITY: usize = 10_000;
 
@@ -74,7 +76,9 @@ impl Gateway for Sandbox {
     }
 
     async fn refund(&self, request: &RefundRequest) -> Result<ChargeStatus, GatewayError> {
-        // Otherwise the order would be refunded while a real provider keeps its money.
+        // The charge may come from a real provider that the service used before. If the sandbox
+        // accepted the refund, the order would count as refunded while that provider keeps the
+        // money.
         if request.charge_id != id_of(request.payment_id) {
             return Err(GatewayError::Rejected(
                 "the sandbox did not make this charge".to_owned(),

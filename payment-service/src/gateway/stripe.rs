@@ -1,9 +1,14 @@
 //! Stripe, through its PaymentIntents API: <https://docs.stripe.com/api/payment_intents>.
 //!
-//! A charge is one PaymentIntent, and takes two requests. The first request creates the intent, which
-//! moves no money. The adapter has the service store the intent's id, and the second request confirms
-//! the intent. Stripe lets an intent succeed only once, so a repeated confirmation is harmless,
-//! whatever has become of an idempotency key.
+//! Stripe's object for a charge is the *PaymentIntent*. In this module and its submodules, "intent"
+//! always means a PaymentIntent, and not the service's charge intent. A charge takes three steps:
+//!
+//! 1. A first request creates the intent, which moves no money.
+//! 2. The service commits the intent's id.
+//! 3. A second request confirms the intent, which takes the money.
+//!
+//! Stripe lets an intent succeed only once. So a retry can confirm the stored intent again without
+//! charging twice, even if Stripe has forgotten every idempotency key by then.
 //!
 //! docs/gateway.md says which parts have never run against Stripe itself.
 
@@ -29,12 +34,12 @@ use super::{
     GatewayError, ListedCharge, PreparedCharges, RefundRequest, URL_SETTING, WebhookError,
 };
 
-/// An intent says `succeeded` even after a refund. Only the refunds of its charge show where the
-/// money is.
+/// Asks Stripe to include the refunds in its response. An intent keeps the status `succeeded` even
+/// after a refund, so only the refunds show where the money is.
 const WITH_REFUNDS: (&str, &str) = ("expand[]", "latest_charge.refunds");
 
-/// Stripe counts these in other units than ISO 4217, so an amount would be wrong by a factor of
-/// 100:
+/// The currencies that the service refuses. Stripe counts them in other minor units than ISO 4217
+/// does, so an amount would be wrong by a factor of 100:
 /// <https://docs.stripe.com/currencies#special-cases>.
 const OTHER_MINOR_UNITS: [&str; 3] = ["ISK", "MGA", "UGX"];
 
@@ -57,7 +62,8 @@ impl Gateway for Stripe {
             Some(id) => id.clone(),
             None => self.create(request).await?.id,
         };
-        // Two instances may have created one intent each. Both confirm the one that is stored first.
+        // Two instances may each have created an intent for this payment. `choose` gives both of
+        // them the id that was stored first, so only one intent is ever confirmed.
         let id = prepared.choose(request.payment_id, &id).await?;
         self.confirm(&id).await
     }
@@ -66,8 +72,8 @@ impl Gateway for Stripe {
         let ids = match (query.charge_id, query.unrecorded_until) {
             (Some(id), _) => vec![id.to_owned()],
             (None, Some(until)) => self.search.find(&self.api, query.payment_id, until).await?,
-            // An earlier call may have created an intent. But no id is stored, so nobody has
-            // confirmed that intent, and nobody will.
+            // This case needs no request. An earlier call may have created an intent, but an intent
+            // is confirmed only after its id is stored. No id is stored, so no money has moved.
             (None, None) => Vec::new(),
         };
         let mut charges = Vec::new();
@@ -83,11 +89,13 @@ impl Gateway for Stripe {
     async fn refund(&self, request: &RefundRequest) -> Result<ChargeStatus, GatewayError> {
         let intent = self.retrieve(&request.charge_id).await?;
         let intent = match intent.to_charge()?.status {
-            // A bank is at work, and Stripe cannot stop it. The service asks again, and then refunds.
+            // A bank is processing the charge, and Stripe cannot cancel the charge at this stage.
+            // The service asks again later, and refunds the charge if it has succeeded by then.
             ChargeStatus::Pending if intent.status == "processing" => intent,
             ChargeStatus::Prepared | ChargeStatus::Pending => self.cancel(&intent.id).await?,
             ChargeStatus::Captured => self.create_refund(request).await?,
-            // Also after a failed refund: another refund to the same card would fail too.
+            // In the other cases there is nothing to request. That includes a failed refund,
+            // because another refund to the same card would fail too.
             _ => intent,
         };
         Ok(intent.to_charge()?.status)
@@ -103,7 +111,8 @@ impl Gateway for Stripe {
         let page = self.api.list_intents(&with_refunds, cursor).await?;
         let mut charges = Vec::new();
         for intent in page.intents.iter().filter(|intent| intent.created >= since) {
-            // The account may also have intents that are not ours.
+            // Other applications may use the same account. Our intents have both ids in their
+            // metadata.
             if let Some(payment_id) = intent.metadata_id("payment_id")
                 && let Some(order_id) = intent.metadata_id("order_id")
             {
@@ -152,7 +161,8 @@ impl Stripe {
                 "is required for Stripe",
             ));
         }
-        // Under a wrong path every request would get 404, which reads as an unknown payment method.
+        // With a wrong path, every request would get 404. `create` takes a 404 to mean an unknown
+        // payment method, so the service would decline every order.
         if stripe.api.client.base_url()?.path() != "/" {
             return Err(StartError::setting(
                 URL_SETTING,
@@ -167,6 +177,7 @@ impl Stripe {
         optional_secret(WEBHOOK_SECRET_SETTING, self.webhook_secret.as_deref())
     }
 
+    /// Creates the intent for a payment, without confirming the intent.
     async fn create(&self, request: &ChargeRequest) -> Result<Intent, GatewayError> {
         let rejected = |reason: &str| Err(GatewayError::Rejected(reason.to_owned()));
         let Some(method) = &request.payment_method else {
@@ -182,7 +193,8 @@ impl Stripe {
             ("amount", &*request.amount.to_string()),
             ("currency", &request.currency.to_lowercase()),
             ("payment_method", &method.0),
-            // Other types redirect the customer, and would need a return URL.
+            // Only cards are allowed, because other types of payment method redirect the customer
+            // and would need a return URL.
             ("payment_method_types[]", "card"),
             ("metadata[payment_id]", &request.payment_id.to_string()),
             ("metadata[order_id]", &request.order_id.to_string()),
@@ -194,9 +206,10 @@ impl Stripe {
                     .unwrap_or_default(),
             ),
         ];
-        // Stripe replays the first response to a key for a day, even an error. A create moves no
-        // money, so after such an error the adapter simply takes another key. The first two keys
-        // follow from the payment, so that a repeated call usually gets the same intent.
+        // Stripe replays its first response to a key for a day, even an error, so one 500 could
+        // block the order for that long. Creating an intent moves no money, so after such an error
+        // it is safe to try another key. The first two keys are derived from the payment's id, so
+        // that a repeated call usually gets the same intent. The third key is random.
         let send_with = async |key: Uuid| {
             let create = self.api.post(&["payment_intents"], &form)?;
             send(create.header("Idempotency-Key", key.to_string())).await
@@ -208,7 +221,8 @@ impl Stripe {
             }
         }
         match ApiError::of(&response) {
-            // The payment method is the only object that the request refers to.
+            // A 404 must be about the payment method, because the request refers to no other
+            // object.
             Some(_) if response.status == StatusCode::NOT_FOUND => {
                 rejected("payment_method_invalid")
             }
@@ -217,7 +231,9 @@ impl Stripe {
         }
     }
 
-    /// The request has no idempotency key, so that Stripe cannot replay a 500 for a day.
+    /// Confirms the intent, which takes the money. The request needs no idempotency key, because an
+    /// intent succeeds only once. A key would even do harm, because Stripe could then replay a 500
+    /// for a day.
     async fn confirm(&self, id: &str) -> Result<Charge, GatewayError> {
         let path = ["payment_intents", id, "confirm"];
         let response = send(self.api.post(&path, &[WITH_REFUNDS])?).await?;
@@ -225,7 +241,8 @@ impl Stripe {
         else {
             return self.conclude(parse(&response)?).await;
         };
-        // A decline is an error here, and so is a second confirmation. The intent says which it was.
+        // Stripe responds with an error both when the card is declined and when the intent was
+        // confirmed before. The current status of the intent tells the two cases apart.
         let intent = self.retrieve(id).await?;
         match &*intent.status {
             "requires_confirmation" if error.is_about_order() => {
@@ -236,7 +253,9 @@ impl Stripe {
         }
     }
 
-    /// Returns the charge that the intent stands for. An intent whose payment has failed is declined.
+    /// Returns the charge that the intent stands for. If the attempt to pay has failed, Stripe
+    /// waits for another payment method, so the intent is first cancelled and then reported as
+    /// declined.
     async fn conclude(&self, intent: Intent) -> Result<Charge, GatewayError> {
         if intent.status != "requires_payment_method" {
             return intent.to_charge();
@@ -260,7 +279,8 @@ impl Stripe {
         Ok(charge)
     }
 
-    /// Returns the intent as it is afterwards: cancelled, or too far along to be cancelled.
+    /// Tries to cancel the intent, and returns the intent in its new state. The intent is then
+    /// either cancelled, or was too far along to be cancelled.
     async fn cancel(&self, id: &str) -> Result<Intent, GatewayError> {
         let path = ["payment_intents", id, "cancel"];
         let response = send(self.api.post(&path, &[WITH_REFUNDS])?).await?;
@@ -275,9 +295,10 @@ impl Stripe {
         }
     }
 
-    /// Returns the intent as it is afterwards.
+    /// Asks Stripe to refund the whole intent, and returns the intent in its new state.
     async fn create_refund(&self, request: &RefundRequest) -> Result<Intent, GatewayError> {
-        // Webhooks about the refund carry its metadata, and not that of the intent.
+        // The refund needs the payment's id too, because a webhook about a refund carries the
+        // refund's metadata and not the intent's.
         let form = [
             ("payment_intent", &*request.charge_id),
             ("metadata[payment_id]", &request.payment_id.to_string()),
@@ -289,7 +310,8 @@ impl Stripe {
         {
             return Err(error.rejected());
         }
-        // The response may be a replay, so the intent has the last word.
+        // The response may be the replay of an old response, so the current status comes from
+        // reading the intent again.
         parse::<Value>(&response)?;
         self.retrieve(&request.charge_id).await
     }
@@ -303,8 +325,8 @@ impl Stripe {
     }
 }
 
-/// Returns true for an error that Stripe stores under its idempotency key, and that the order has not
-/// caused.
+/// Returns true if another idempotency key might get a better response. That holds for an error
+/// that Stripe stores under the key and replays, unless the order itself has caused the error.
 fn may_be_replayed_fault(response: &Response) -> bool {
     let is_about_order = ApiError::of(response).is_some_and(|error| error.is_about_order());
     response.status.is_server_error()

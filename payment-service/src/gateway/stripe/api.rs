@@ -1,4 +1,4 @@
-//! Requests to Stripe's API.
+//! Builds the requests to Stripe's API, and reads the pages of Stripe's list of intents.
 
 use std::time::SystemTime;
 
@@ -10,10 +10,11 @@ use super::objects::{ApiError, Intent, List};
 use crate::gateway::GatewayError;
 use crate::gateway::client::{Client, Response, fetch_page};
 
-/// Without this header, the account's default version would decide the shape of the responses.
+/// The version of the API that each request asks for, in the header `Stripe-Version`. Without that
+/// header, the account's default version would decide the shape of the responses.
 const API_VERSION: &str = "2024-06-20";
 
-/// The difference between Stripe's clock and ours that is tolerated, in seconds.
+/// How many seconds Stripe's clock may differ from ours.
 pub const CLOCK_TOLERANCE: u64 = 300;
 
 pub struct Api {
@@ -23,9 +24,10 @@ pub struct Api {
 /// A page of the account's intents.
 pub struct IntentPage {
     pub intents: Vec<Intent>,
-    /// The cursor of the next page; `None` on the last page.
+    /// The cursor of the next page, or `None` on the last page.
     pub next: Option<String>,
-    /// No later page has an intent that was created after this Unix time.
+    /// No later page has an intent that was created after this Unix time, so a caller that wants
+    /// only newer intents can stop here.
     pub complete_after: u64,
 }
 
@@ -61,8 +63,8 @@ impl Api {
         let page: List<Intent> =
             parse(&fetch_page(self.get(&["payment_intents"], &query)?).await?)?;
         let (next, complete_after) = match (page.data.first(), page.data.last()) {
-            // Stripe lists the newest intents first. localstripe lists the oldest first, so its list
-            // must be read to the end.
+            // Stripe lists the newest intents first. But localstripe, the imitation that the tests
+            // use, lists the oldest first, so its list must be read to the end.
             (Some(first), Some(last)) if page.has_more => {
                 let is_newest_first = last.created < first.created;
                 let complete_after = if is_newest_first {
@@ -94,7 +96,8 @@ impl Api {
     }
 }
 
-/// Reads the body of a success. An error of Stripe leaves the outcome in doubt.
+/// Parses the body of a successful response. Any error response becomes `InDoubt`, so a caller that
+/// can interpret a particular error must check for that error first.
 pub fn parse<T: DeserializeOwned>(response: &Response) -> Result<T, GatewayError> {
     match ApiError::of(response) {
         Some(error) => Err(error.in_doubt(response)),

@@ -14,6 +14,7 @@ pub struct List<T> {
     pub has_more: bool,
 }
 
+/// A PaymentIntent, which is Stripe's object for a charge.
 #[derive(Deserialize)]
 pub struct Intent {
     pub id: String,
@@ -24,16 +25,19 @@ pub struct Intent {
     #[serde(default)]
     metadata: Value,
     last_payment_error: Option<ApiError>,
-    /// An id, unless the request has expanded it.
+    /// The last attempt to pay, with its refunds. Stripe sends only an id here, unless the request
+    /// has asked to expand the field.
     #[serde(default)]
     latest_charge: Value,
 }
 
 impl Intent {
-    /// <https://docs.stripe.com/payments/paymentintents/lifecycle>
+    /// Translates the status of the intent into the service's terms. Stripe describes each status
+    /// at <https://docs.stripe.com/payments/paymentintents/lifecycle>.
     pub fn to_charge(&self) -> Result<Charge, GatewayError> {
         let status = match &*self.status {
-            // After a failed attempt, the customer can still pay the intent with another card.
+            // `requires_payment_method` follows a failed attempt. That is not a decline yet,
+            // because the customer can still pay the intent with another card.
             "requires_confirmation" | "requires_payment_method" => ChargeStatus::Prepared,
             "requires_action" | "requires_capture" | "processing" => ChargeStatus::Pending,
             "succeeded" => self.status_of_refunds()?,
@@ -50,12 +54,14 @@ impl Intent {
         })
     }
 
-    /// Why the last attempt to pay has failed.
+    /// Returns the reason why the last attempt to pay has failed, such as `insufficient_funds`.
     pub fn failure(&self) -> Option<&str> {
         self.last_payment_error.as_ref().map(ApiError::reason)
     }
 
-    /// A charge that somebody has refunded in part counts as captured.
+    /// Works out from the refunds where the money of a successful intent is. Only refunds of the
+    /// whole amount count, so a charge of 100 euros of which somebody has refunded 30 is still
+    /// captured.
     fn status_of_refunds(&self) -> Result<ChargeStatus, GatewayError> {
         let refunds = List::<Refund>::deserialize(&self.latest_charge["refunds"])
             .map_err(|_| GatewayError::in_doubt("invalid response: the intent lacks its refunds"))?
@@ -101,7 +107,8 @@ struct Refund {
     failure_reason: Option<String>,
 }
 
-/// <https://docs.stripe.com/api/errors>. Its message is never passed on, because it can quote the payment method or the key.
+/// An error as Stripe reports it: <https://docs.stripe.com/api/errors>. The service never passes
+/// `message` on, because the message can quote the payment method or the API key.
 #[derive(Deserialize)]
 pub struct ApiError {
     #[serde(rename = "type")]
@@ -113,6 +120,8 @@ pub struct ApiError {
 }
 
 impl ApiError {
+    /// Returns the error in a response, or `None` if the response is a success or has no error in
+    /// Stripe's format.
     pub fn of(response: &Response) -> Option<Self> {
         let body: Value = serde_json::from_slice(&response.body)
             .ok()
@@ -120,8 +129,9 @@ impl ApiError {
         Self::deserialize(&body["error"]).ok()
     }
 
-    /// Stripe has understood the request and refuses it, as opposed to our key, a conflict or an
-    /// outage.
+    /// Returns true if Stripe has understood the request and refuses it. A wrong API key, a
+    /// conflict between idempotency keys and an outage say nothing about the request, so they do
+    /// not count.
     pub fn is_about_request(&self, response: &Response) -> bool {
         matches!(
             response.status,
@@ -129,8 +139,9 @@ impl ApiError {
         ) && self.kind.as_deref() != Some("idempotency_error")
     }
 
-    /// The customer's input is at fault. Stripe also sends 400 for an account that is not
-    /// activated, and that must decline nothing.
+    /// Returns true if the order's card, amount or currency is at fault. The HTTP status alone
+    /// cannot tell, because Stripe also sends 400 for an account that is not activated, and that
+    /// mistake of ours must not decline any order.
     pub fn is_about_order(&self) -> bool {
         self.kind.as_deref() == Some("card_error")
             || matches!(
@@ -144,8 +155,9 @@ impl ApiError {
             || self.is_used_payment_method()
     }
 
-    /// A payment method without a Stripe customer pays only once. That error has no code, and names
-    /// no parameter.
+    /// Returns true if the payment method has been used before. A payment method that belongs to no
+    /// Stripe customer can pay only once. Stripe's error for that has no code and names no
+    /// parameter, so only the message identifies the error.
     fn is_used_payment_method(&self) -> bool {
         self.message
             .as_deref()

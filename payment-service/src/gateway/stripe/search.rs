@@ -1,10 +1,10 @@
-//! Finds the intents of a payment when the service may have no record of their ids. That is rare, so
-//! you can read the adapter without this module.
+//! Finds the intents of a payment when the service may have lost their ids, as after the restore of
+//! a backup. That is rare, so you can read the Stripe gateway without this module.
 //!
-//! Stripe can search intents by their metadata, but the search may be an hour behind. Newer intents
-//! are only in the list of all intents, which can be hundreds of pages long. When one order needs that
-//! list, all the orders that wait with it usually need the list too. So they share one index of the
-//! list, and each page is read once.
+//! Stripe can search intents by their metadata, but the search may be an hour behind. A newer
+//! intent can be found only in the list of all the account's intents, which can be hundreds of
+//! pages long. When one order needs that list, the other waiting orders usually need the list too.
+//! So the look-ups share one index of the list in memory, and each page is read only once.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -22,36 +22,42 @@ use crate::gateway::client::send;
 /// How far Stripe's search can be behind: <https://docs.stripe.com/search#data-freshness>.
 const SEARCH_LAG: Duration = Duration::from_hours(1);
 
-/// While one look-up reads the list, the others wait this long and then fail, to be retried. If they
-/// went on waiting, they would use up `GATEWAY_CONCURRENCY`, and new orders would wait too.
+/// While one look-up is reading the list, the other look-ups wait at most this long, and then fail
+/// and are retried. If they went on waiting, they would use up `GATEWAY_CONCURRENCY`, and new
+/// orders would have to wait too.
 const MAX_WAIT: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub struct IntentSearch {
     index: Mutex<Option<Index>>,
-    /// Set while a look-up is reading pages.
+    /// When the current reading of pages began, or `None` if no reading is under way. `MAX_WAIT`
+    /// counts from this instant, so a look-up that arrives later than that does not wait at all.
     reading_since: watch::Sender<Option<Instant>>,
 }
 
-/// The pages of the list that have been read so far, from the newest intent backwards.
+/// The intents on the pages that have been read so far. The pages go from the newest intent
+/// backwards in time.
 struct Index {
-    /// The index lacks the intents that were created after this instant.
+    /// When the first page was requested. The index lacks the intents that were created later.
     started_at: Instant,
-    /// The index has the intents that were created after this Unix time.
+    /// How far back the index reaches: it has the intents that were created after this Unix time.
     complete_after: u64,
     cursor: Option<String>,
     intent_ids: HashMap<Uuid, Vec<String>>,
 }
 
 impl IntentSearch {
-    /// Returns the ids of the payment's intents: at least of those that were created before `until`.
+    /// Returns the ids of the payment's intents. The result includes every intent that was created
+    /// before `until`, and may lack newer intents.
     pub async fn find(
         &self,
         api: &Api,
         payment_id: Uuid,
         until: Instant,
     ) -> Result<Vec<String>, GatewayError> {
-        // A payment has the id of its `OrderCreated`, a UUIDv7, and no intent is older than its order.
+        // No intent is older than its order, so the order's time says how far back to read. The
+        // payment's id contains that time, because the id is the UUIDv7 of the event
+        // `OrderCreated`.
         let mut since = payment_id
             .get_timestamp()
             .map_or(0, |time| time.to_unix().0);
@@ -70,6 +76,8 @@ impl IntentSearch {
         Ok(ids)
     }
 
+    /// Returns the payment's intents from the index, after extending the index back to the Unix
+    /// time `since`.
     async fn find_in_list(
         &self,
         api: &Api,
@@ -85,6 +93,8 @@ impl IntentSearch {
                 retry_after: None,
             });
         };
+        // An index that was started before `until` may lack the intent of an unrecorded call, so
+        // such an index is thrown away.
         index.take_if(|index| index.started_at < until);
         let index = index.get_or_insert_with(|| Index {
             started_at: Instant::now(),
@@ -118,7 +128,8 @@ impl IntentSearch {
     }
 }
 
-/// Returns `None` if the account has no search, as in India.
+/// Asks Stripe's search for the ids of the payment's intents. Returns `None` if the account cannot
+/// use the search, which is the case in India.
 async fn search(api: &Api, payment_id: Uuid) -> Result<Option<Vec<String>>, GatewayError> {
     let query = format!("metadata['payment_id']:'{payment_id}'");
     let query = [("query", &*query), ("limit", "100")];

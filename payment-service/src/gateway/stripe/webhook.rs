@@ -9,7 +9,11 @@ use uuid::Uuid;
 use super::api::{CLOCK_TOLERANCE, unix_time};
 use crate::gateway::WebhookError;
 
-/// Returns the id of the payment that a genuine webhook concerns, if it concerns one.
+/// Checks the signature and the age of a webhook. Returns the id of the payment that the webhook is
+/// about, or `None` if the webhook names no payment.
+///
+/// The header `Stripe-Signature` has the form `t=TIME,v1=SIGNATURE`, where the signature is an HMAC
+/// of the time and the body.
 pub fn verify(
     secret: &str,
     headers: &HeaderMap,
@@ -26,8 +30,8 @@ pub fn verify(
     };
     let time = values("t=").next().ok_or(WebhookError::InvalidSignature)?;
 
-    // The header has two signatures while a secret is being replaced, and a stranger can send
-    // thousands. So the body is hashed once, and not once for each signature.
+    // The header has two signatures while a secret is being replaced, but an attacker can send
+    // thousands. So the body is hashed only once, and each signature is compared with that hash.
     let mut signer = hmac::Context::with_key(&hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes()));
     for part in [time.as_bytes(), b".", body] {
         signer.update(part);
@@ -43,7 +47,8 @@ pub fn verify(
         return Err(WebhookError::Expired);
     }
 
-    // Our intents, their charges and our refunds all have this field.
+    // Our intents, their charges and our refunds all have the payment's id in their metadata, so
+    // the type of the webhook's event does not matter.
     let event: Value = serde_json::from_slice(body).unwrap_or_default();
     Ok(event["data"]["object"]["metadata"]["payment_id"]
         .as_str()
