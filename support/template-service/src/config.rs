@@ -3,7 +3,7 @@
 use clap::Parser;
 use service_kit::config::ServiceConfig;
 
-/// Manages parcels. Every setting is a flag and an environment variable.
+/// Manages parcels. You can give every setting as a flag or as an environment variable.
 #[derive(Debug, Parser)]
 #[command(name = "template-service", version)]
 #[command(mut_arg("http_addr", |arg| arg.default_value("127.0.0.1:8079")))]

@@ -1,9 +1,13 @@
 // dev: if it publishes
-//! The events of template-service. Their contracts are in `docs/contracts`.
+//! The events that template-service publishes.
+//!
+//! Other services depend on the JSON of these structs, so each event has a contract in
+//! `docs/contracts`. The test at the end of this file fails if a struct no longer matches its
+//! contract.
 
 use outbox_core::StreamSpec;
 
-/// The service's own stream.
+/// The stream to which the relay publishes the events of this service.
 pub fn stream() -> StreamSpec {
     StreamSpec::new("parcels", "/template-service")
 }

@@ -1,8 +1,10 @@
 // dev: if it publishes
-//! The HTTP API: clients create and read parcels.
+//! The HTTP API, through which clients create and read parcels.
 //!
-//! With `OIDC_ISSUER`, every route needs a token. For ownership, extract
-//! [`service_kit::http::Caller`], store its `id`, and check `may_access`.
+//! If you set `OIDC_ISSUER`, every route needs a bearer token, but any caller with a valid token
+//! can still read every parcel. To restrict each parcel to its owner, extract
+//! [`service_kit::http::Caller`] in your routes, store the caller's `id` with the parcel, and check
+//! `may_access` before you show or change the parcel.
 
 use axum::Json;
 use axum::extract::rejection::PathRejection;
@@ -24,7 +26,8 @@ use crate::parcel::{self, Parcel};
 #[openapi(info(description = "Parcels."))]
 struct Api;
 
-/// The routes of the service.
+/// The routes of the service. The doc comment of each route becomes its description in the OpenAPI
+/// document.
 pub fn routes(state: &AppState) -> OpenApiRouter {
     OpenApiRouter::with_openapi(Api::openapi())
         .routes(routes!(show, create))
@@ -72,8 +75,8 @@ async fn create(
     let reference = body.reference.clone();
     let is_new = run_detached(&tasks, async move {
         let mut tx = outbox.begin(&context).await?;
-        // The constraint decides whether the reference is free. A SELECT before the INSERT could
-        // not, because two concurrent requests would both find nothing.
+        // The unique constraint decides whether the reference is free. A SELECT before the INSERT
+        // could not decide that, because two concurrent requests would both find nothing.
         match parcel::create(&mut tx, id, Some(&reference)).await {
             Ok(is_new) => tx.commit().await.map(|()| is_new),
             Err(error) if violates(&error, "parcels_reference_is_unique") => Ok(false),
@@ -84,9 +87,10 @@ async fn create(
     if is_new {
         return Ok(StatusCode::CREATED);
     }
-    // The id or the reference is taken. That is no conflict if the client has only repeated its request.
-    // Compare every field that you add to the body, or a request with other values would get 204
-    // although nothing has changed. The pattern stops compiling when you add a field.
+    // The id or the reference is taken, which is no conflict if the client has only repeated its
+    // request. Compare every field that you add to the body, or a request with other values would
+    // get 204 although nothing has changed. As a reminder, the pattern on the next line stops
+    // compiling when you add a field.
     let NewParcel { reference } = body;
     match parcel::find(&db, id).await? {
         Some(found) if found.reference == Some(reference) => Ok(StatusCode::NO_CONTENT),
@@ -126,7 +130,7 @@ async fn show(
         .ok_or_else(no_such_parcel)
 }
 
-/// A malformed id is a 404 too.
+/// The response for an unknown id, and also for a malformed id such as `/parcels/abc`.
 fn no_such_parcel() -> Problem {
     Problem::not_found("there is no such parcel")
 }

@@ -1,4 +1,7 @@
 //! template-service: a service for parcels.
+//!
+//! This file connects the parts of the service. Your own rules and SQL belong in the module
+//! `parcel`.
 
 // dev: only in the template
 // A comment that begins with `dev:` tells `cargo dev new` which lines to repeat or to leave out.
@@ -21,10 +24,12 @@ use service_kit::{Service, StartError};
 
 use crate::config::Config;
 
-/// Also the durable consumer's name. Never change it: every retained event would be applied again.
+/// The name of the service, and also of its durable consumer, under which the broker and the
+/// database remember which events the service has handled. Never change the name, because under a
+/// new name every event that the stream still holds would be applied again.
 pub const SERVICE: &str = "template-service";
 
-/// Runs the program: the service, or a command such as `migrate`.
+/// Runs the program, which either serves or carries out a command such as `migrate`.
 pub fn run() -> ExitCode {
     Service::new(SERVICE, env!("CARGO_PKG_VERSION"))
         .with_migrations(sqlx::migrate!("../../migrations/template-service"))
@@ -34,7 +39,8 @@ pub fn run() -> ExitCode {
         .run(start)
 }
 
-/// Adds the parts that may depend on the settings, and serves. `migrate` and `health` do not come here.
+/// Adds the parts of the service that may depend on the settings, and then serves until shutdown.
+/// The commands `migrate` and `health` do not call this function.
 async fn start(service: Service, config: Config) -> Result<ExitCode, StartError> {
     service
         // dev: for each consumed stream

@@ -1,5 +1,8 @@
-//! The parcel, and the statements that change it. Each change commits in one transaction with the
-//! events that it publishes or consumes.
+//! The statements that create and change parcels.
+//!
+//! Each function that writes takes the caller's transaction and never commits. So a change commits
+//! together with the events that the change publishes, and with the record of the consumed event
+//! that caused the change. A crash can then never leave one without the others.
 
 use outbox_core::{AppendError, Transaction};
 use uuid::Uuid;
@@ -17,8 +20,11 @@ pub struct Parcel {
 }
 
 // dev: end
-/// Creates the parcel. Returns `false`, and changes nothing, if the id exists. Fails if another
-/// parcel has the reference.
+/// Creates the parcel and returns `true`. If the id exists already, changes nothing and returns
+/// `false`, so the caller can safely repeat the call.
+///
+/// # Errors
+/// Fails if another parcel has the same reference, or if the database fails.
 pub async fn create(
     tx: &mut Transaction,
     id: Uuid,
@@ -39,8 +45,11 @@ pub async fn create(
 }
 
 // dev: if it consumes
-/// Counts one consumed event. The statement need not be idempotent, because the inbox records the
-/// event in the same transaction, and calls no handler for a duplicate.
+/// Adds one to the number of events that have taken effect on the parcel.
+///
+/// Running this statement twice would count one event twice, and yet you need no check for
+/// duplicates. The library records each consumed event in the same transaction, and calls no
+/// handler for an event that has already taken effect.
 pub async fn count_event(tx: &mut Transaction, id: Uuid) -> Result<(), sqlx::Error> {
     sqlx::query!(
         "UPDATE parcels SET consumed_events = consumed_events + 1 WHERE id = $1",
@@ -53,7 +62,9 @@ pub async fn count_event(tx: &mut Transaction, id: Uuid) -> Result<(), sqlx::Err
 
 // dev: end
 // dev: if it publishes
-/// The readiness probe: creates one parcel as a request does, and rolls back.
+/// The readiness probe, which tells whether this instance can serve requests. A database that
+/// answers `SELECT 1` may still refuse writes, so the probe creates one parcel as a request does,
+/// and then rolls back.
 pub(crate) async fn probe(outbox: outbox_core::Outbox) -> Result<(), outbox_core::BoxError> {
     let mut tx = outbox
         .begin(&outbox_core::EventContext::new("probe"))
@@ -62,9 +73,14 @@ pub(crate) async fn probe(outbox: outbox_core::Outbox) -> Result<(), outbox_core
     Ok(tx.dry_run().await?)
 }
 
-/// Raises the version of the parcel, and appends the event under it. The row lock makes the events
-/// of each parcel commit in sequence. For a table without a version column, use
-/// `Transaction::append_next`.
+/// Raises the version of the parcel, and appends `event` to the outbox, from where the relay
+/// publishes the event after the commit. Call this function for each change that other services
+/// must learn of.
+///
+/// The new version becomes the event's *sequence*, which is the event's position among the events
+/// of this parcel. The `UPDATE` locks the row until the commit, so a transaction that wants to
+/// append event 3 waits until event 2 has committed. If your table has no version column, use
+/// `Transaction::append_next`, which assigns the sequence for you.
 pub async fn record<E: outbox_core::DomainEvent + serde::Serialize>(
     tx: &mut Transaction,
     id: Uuid,
@@ -79,7 +95,7 @@ pub async fn record<E: outbox_core::DomainEvent + serde::Serialize>(
     Ok(())
 }
 
-/// Finds the parcel.
+/// Reads the parcel with this id, without locking its row.
 pub async fn find(db: &sqlx::PgPool, id: Uuid) -> Result<Option<Parcel>, sqlx::Error> {
     let query = sqlx::query_as!(
         Parcel,

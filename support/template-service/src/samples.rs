@@ -1,4 +1,9 @@
-//! Handlers for the events of sample-service.
+//! The handlers for the events of sample-service.
+//!
+//! The library reads the stream, drops duplicates, puts the events of each aggregate in order, and
+//! calls your handler with a transaction. An *aggregate* is the thing that an event is about, such
+//! as one order. The library may roll the transaction back and call your handler again, so change
+//! nothing outside the transaction.
 
 use outbox_core::{
     DomainEvent, Handler, HandlerError, Handlers, Received, Start, StreamSpec, Subscription,
@@ -9,14 +14,15 @@ use uuid::Uuid;
 
 use crate::{SERVICE, parcel};
 
-/// Subscribes to the stream of sample-service.
+/// Says which stream to read, under which name, and where to begin when the service first runs.
 pub fn subscription() -> Subscription {
     let stream = StreamSpec::new("samples", "/sample-service");
     Subscription::new(stream, SERVICE).starting_at(Start::Beginning)
 }
 
-/// One handler for each event type. A handler that calls another system is an `ExternalHandler`,
-/// registered with `on_external`.
+/// Registers one handler for each event type. If a handler must call another system, such as a mail
+/// server, implement `ExternalHandler` and register the handler with `on_external`, so that the
+/// call runs outside the transaction.
 pub fn handlers() -> Handlers {
     Handlers::new()
         // dev: for each consumed event
@@ -27,7 +33,8 @@ pub fn handlers() -> Handlers {
 struct SamplesHandler;
 
 // dev: for each consumed event
-/// This service's view of the event: keep only the fields that it reads.
+/// This service's own view of the event. Delete the fields that you do not read, so that a change
+/// to those fields cannot break this service.
 #[derive(Debug, Serialize, Deserialize)]
 #[allow(missing_docs)]
 pub struct SampleTaken {
@@ -48,7 +55,8 @@ impl Handler<SampleTaken> for SamplesHandler {
         tx: &mut Transaction,
         event: &Received<SampleTaken>,
     ) -> Result<(), HandlerError> {
-        // Replace this. It creates one parcel for each aggregate, and counts the aggregate's events.
+        // Replace these lines with your own logic. As an example, they create one parcel for each
+        // aggregate of the producer, and count the events of that aggregate.
         let id = id_for(&event.envelope.aggregate.key);
         parcel::create(tx, id, None).await?;
         parcel::count_event(tx, id).await?;
@@ -68,8 +76,11 @@ pub struct SamplePart {
 }
 
 // dev: end
-/// Derive ids from the event, never at random: after a restore a handler runs again, and must
-/// repeat the same change.
+/// Derives an id from the key of the event's aggregate. A key that is a UUID is used unchanged, and
+/// any other key, such as `ABC-1`, is hashed.
+///
+/// Never give a new row a random id in a handler. After a restore of the database, the handler runs
+/// again and must repeat the same change, because other services may already know the first id.
 fn id_for(key: &str) -> Uuid {
     key.parse()
         .unwrap_or_else(|_| Uuid::new_v5(&Uuid::NAMESPACE_OID, key.as_bytes()))

@@ -1,4 +1,5 @@
-//! The guarantees of template-service, on real servers.
+//! Tests that template-service loses no event and applies no event twice, even when the service
+//! crashes. The tests run against real PostgreSQL and NATS servers.
 
 #![allow(clippy::unwrap_used)] // test helpers may panic
 
@@ -7,8 +8,9 @@ use test_support::harness::Harness;
 use test_support::new_database;
 use uuid::Uuid;
 
-/// The work with which the tests keep the service busy. Add each new route that writes, and each
-/// new event that the service consumes.
+/// Describes the work that the service does while the tests inject crashes and faults. The tests
+/// cover only what is listed here, so add each new route that writes with `with_request`, and each
+/// new event that the service consumes with `with_event`.
 fn harness() -> Harness {
     Harness::new(env!("CARGO_BIN_EXE_template-service"))
         // dev: if it publishes
@@ -71,7 +73,8 @@ mod api {
             .json(&json!({"reference": reference}))
     }
 
-    /// The id is also the reference, because each parcel needs a reference of its own.
+    /// A request that creates the parcel `id`. The id also serves as the reference, because no two
+    /// parcels may have the same reference.
     pub fn create_parcel(service: &Service, id: Uuid) -> RequestBuilder {
         put(service, id, &id.to_string())
     }
@@ -104,7 +107,8 @@ mod api {
 
 // dev: end
 // dev: if it consumes
-/// The quick way to test a handler: no broker and no running service.
+/// The quick way to test a handler. `TestInbox` delivers events straight to your handlers, so these
+/// tests need a database, but no broker and no running service.
 mod handlers {
     use outbox_core::Outcome;
     use outbox_core::testing::TestInbox;
@@ -113,7 +117,7 @@ mod handlers {
 
     // dev: for each consumed stream
     // dev: for each consumed event
-    /// The producer's example of the event.
+    /// Reads the example of this event that the producer provides with its contract.
     pub fn sample_taken() -> template_service::samples::SampleTaken {
         let example = include_str!("../../../docs/contracts/SampleTaken.v1.json");
         serde_json::from_str(example).unwrap()
