@@ -22,19 +22,22 @@ use crate::{
 
 const PROGRAM: &str = "outbox-relay";
 
-/// Publishes the outbox of the service whose database it is given.
+/// Publishes the events in the outbox at DATABASE_URL. Use this program for a service that runs
+/// with RELAY=off.
 #[derive(Debug, Parser)]
 #[command(name = PROGRAM, version)]
 struct Config {
     #[command(subcommand)]
     command: Option<Command>,
-    /// Address for health and metrics.
+    /// Address on which the health checks and the metrics are served.
     #[arg(long, env, default_value = "127.0.0.1:9082")]
     admin_addr: SocketAddr,
-    /// `cdc` reads the WAL; other values poll.
+    /// How the relay finds new events. With `cdc` the relay reads the write-ahead log, and with any
+    /// other value the relay polls.
     #[arg(long, env, default_value = "embedded")]
     relay: RelaySetting,
-    /// Create the stream, and run retention and reconciliation. Turn it off if a service does that.
+    /// Whether this relay also creates the stream and runs retention and reconciliation. Turn this
+    /// off if a service already does that work.
     #[arg(long, env, default_value = "on")]
     maintenance: Switch,
     #[command(flatten)]
@@ -57,10 +60,11 @@ enum Command {
     Health,
     /// Create or upgrade the outbox, and exit.
     Migrate {
-        /// Stream to publish to, such as SHOP. Needed once.
+        /// Name of the stream to publish to, such as SHOP. You need this flag only the first time.
         #[arg(long, value_parser = token)]
         stream: Option<String>,
-        /// First token of the subjects, and the source [default: the stream in lowercase].
+        /// First token of each event's subject, which also names the events' source [default: the
+        /// stream's name in lowercase].
         #[arg(long, requires = "stream", value_parser = token)]
         subject_prefix: Option<String>,
     },

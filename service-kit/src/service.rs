@@ -1,4 +1,8 @@
-//! A service: its parts, put together and run.
+//! Puts the parts of a service together, and runs them as one process.
+//!
+//! You describe your service with the `with_` methods of `Service`: its migrations, its stream, its
+//! consumers and its routes. `Service::serve` then starts the HTTP servers, prepares the database,
+//! starts the relay and the consumers, and supervises all of them until shutdown.
 
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -37,7 +41,8 @@ use crate::telemetry;
 use crate::telemetry::metrics::{Metric, describe};
 use crate::telemetry::traces::trace_link;
 
-/// Shared by routes and handlers.
+/// What the routes, handlers and tasks of a service share. The function with which you build each
+/// of them receives this state.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct AppState {
@@ -45,9 +50,9 @@ pub struct AppState {
     pub db: PgPool,
     /// Begins the transactions that change data and append events.
     pub outbox: Outbox,
-    /// Runs writes to their end: see [`crate::http::run_detached`].
+    /// Runs a write to its end even if the client disconnects: see [`crate::http::run_detached`].
     pub tasks: WriteTasks,
-    /// What `/health/status` shows.
+    /// The health of the service's components, as `/health/status` shows it.
     pub health: Health,
 }
 
@@ -56,7 +61,8 @@ type Task = Box<dyn FnOnce(&AppState, CancellationToken) -> BoxFuture<'static, (
 type AddRepairer = Box<dyn FnOnce(Runtime) -> Runtime + Send>;
 type Probe = Box<dyn Fn(AppState) -> BoxFuture<'static, Result<(), BoxError>> + Send + Sync>;
 
-/// Builds a service. Stream, consumers and routes are each optional.
+/// Builds and runs a service. The stream, the consumers and the routes are each optional, so a
+/// service may, for example, only consume events.
 #[must_use]
 pub struct Service {
     name: &'static str,
@@ -75,8 +81,8 @@ pub struct Service {
 }
 
 impl Service {
-    /// A service that does nothing yet. The broker and the database know it by `name`. The service
-    /// logs `version` at its start, and exports it as a metric.
+    /// Creates a service that does nothing yet. The broker and the database know the service by
+    /// `name`. The service logs `version` at its start, and exports the version as a metric.
     pub fn new(name: &'static str, version: &'static str) -> Self {
         Self {
             name,
@@ -95,13 +101,16 @@ impl Service {
         }
     }
 
-    /// Adds migrations. They must be additive, because an older release ignores newer ones.
+    /// Sets the migrations of your own tables.
+    ///
+    /// Each migration must only add to the schema, because an older release ignores the migrations
+    /// that it does not know, and keeps running on the migrated database.
     pub fn with_migrations(self, mut migrations: Migrator) -> Self {
         migrations.set_ignore_missing(true);
         Self { migrations, ..self }
     }
 
-    /// Publishes its outbox to `stream`, which no other service publishes to.
+    /// Publishes the service's outbox to `stream`. No other service may publish to that stream.
     pub fn with_stream(self, stream: StreamSpec) -> Self {
         Self {
             stream: Some(stream),
@@ -109,7 +118,8 @@ impl Service {
         }
     }
 
-    /// Consumes a stream with these handlers. Each subscription needs a durable name of its own.
+    /// Consumes the stream of `subscription`, and passes the events to `handlers`. You can call
+    /// this method several times, but give each subscription a durable name of its own.
     pub fn with_consumer(
         mut self,
         subscription: Subscription,
@@ -119,7 +129,7 @@ impl Service {
         self
     }
 
-    /// Handles its [`timeouts`](outbox_core::timeouts) with these handlers.
+    /// Passes the service's due [`timeouts`](outbox_core::timeouts) to `handlers`.
     pub fn with_timeouts(
         mut self,
         handlers: impl FnOnce(&AppState) -> Handlers + Send + 'static,
@@ -135,14 +145,19 @@ impl Service {
         self
     }
 
-    /// Chooses which writes fail until such rows are back.
+    /// Chooses which writes are refused while rows that a failover or a restore has lost are not
+    /// back yet.
     pub fn with_loss_scope(self, loss_scope: LossScope) -> Self {
         Self { loss_scope, ..self }
     }
 
-    /// Runs a task of its own, named `name`, until its token is cancelled. If it ends before, the
-    /// service ends. Every instance of the service runs it: lock each row, and check its state
-    /// under the lock.
+    /// Runs a background task of your own, under the name `name`.
+    ///
+    /// The task must run until its token is cancelled. If the task ends earlier, the whole service
+    /// shuts down.
+    ///
+    /// Every instance of the service runs the task, so two instances may pick the same row. Lock
+    /// each row before you change it, and check the row's state again under the lock.
     pub fn with_task<F: Future<Output = ()> + Send + 'static>(
         mut self,
         name: &'static str,
@@ -155,7 +170,7 @@ impl Service {
         self
     }
 
-    /// Removes old rows from a table of its own.
+    /// Lets retention delete the old rows of a table of your own.
     pub fn with_retention(mut self, table: Table) -> Self {
         self.tables.push(table);
         self
@@ -178,8 +193,12 @@ impl Service {
         }
     }
 
-    /// `probe` does the work of a request and rolls back. It runs at start and every second while
-    /// requests fail. The service is unready until it succeeds.
+    /// Sets a probe that tells whether the service can serve requests. `probe` should do the work
+    /// of a typical request, and then roll back. A service without routes runs no probe.
+    ///
+    /// The probe runs once at the start, and then every second while requests fail. The service is
+    /// unready until the probe succeeds. An unready service gets no requests, so only a probe can
+    /// show that the service has recovered.
     pub fn with_readiness_probe<F>(
         self,
         probe: impl Fn(AppState) -> F + Send + Sync + 'static,
@@ -244,9 +263,13 @@ impl Service {
         migrate_command(&pools.background, &self.migrations, self.stream.as_ref()).await
     }
 
-    /// Serves until SIGTERM, SIGINT or the end of a task. Fails on invalid settings.
+    /// Starts all parts of the service, and runs them until SIGTERM or SIGINT arrives, or until one
+    /// of the tasks ends. Returns the exit code of the process.
+    ///
+    /// Fails if the service cannot start, for example because a setting is invalid.
     pub async fn serve(self, config: ServiceConfig) -> Result<ExitCode, StartError> {
-        // Otherwise a migration job would serve, and never end.
+        // A command such as `migrate` arrives here only if `main` did not call `run`. If we ignored
+        // the command, a migration job would start to serve, and would never end.
         if config.command.is_some() {
             return Err(StartError::setting("the command", "needs Service::run"));
         }

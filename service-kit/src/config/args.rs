@@ -22,11 +22,13 @@ pub enum Switch {
 /// The process that runs the relay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum RelaySetting {
-    /// Polls in this process.
+    /// The relay runs in this process and polls the outbox.
     Embedded,
-    /// Reads the WAL in this process. Needs REPLICATION_URL.
+    /// The relay runs in this process and reads PostgreSQL's write-ahead log. This mode needs
+    /// REPLICATION_URL.
     Cdc,
-    /// An `outbox-relay` process runs it. This process wakes it after each commit.
+    /// The relay runs in a separate `outbox-relay` process, which the service wakes after each
+    /// commit.
     Off,
 }
 
@@ -34,34 +36,40 @@ pub enum RelaySetting {
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Relay")]
 pub struct RelayArgs {
-    /// The outbox's database, as a replication role, for RELAY=cdc.
+    /// PostgreSQL URL of the outbox's database, with a role that may use replication. Only
+    /// RELAY=cdc needs this URL.
     #[arg(long, env, hide_env_values = true)]
     pub replication_url: Option<String>,
-    /// Age at which polling takes an event that CDC has missed.
+    /// With RELAY=cdc, how old an unpublished event must be before the relay takes the event by
+    /// polling. Polling catches the events that CDC has missed.
     #[arg(long, env, default_value = "2s", value_parser = duration)]
     pub cdc_fallback_delay: Duration,
-    /// Maximum events per claim.
+    /// Maximum number of events that the relay claims from the outbox at once.
     #[arg(long, env, default_value_t = 500, value_parser = batch)]
     pub relay_batch: usize,
-    /// Lease on claimed events: how long they wait if their relay dies.
+    /// How long claimed events are reserved for one relay. A working relay renews the lease, so
+    /// this is how long the events wait if their relay dies.
     #[arg(long, env, default_value = "8s", value_parser = duration)]
     pub relay_lease: Duration,
-    /// Timeout for a publish ack.
+    /// How long the relay waits for the broker to acknowledge a published event. Must be shorter
+    /// than RELAY_LEASE.
     #[arg(long, env, default_value = "5s", value_parser = duration)]
     pub relay_publish_timeout: Duration,
-    /// Minimum poll interval while idle.
+    /// Shortest wait between two polls while the outbox is empty.
     #[arg(long, env, default_value = "20ms", value_parser = duration)]
     pub relay_poll_min: Duration,
-    /// Maximum poll interval while idle.
+    /// Longest wait between two polls while the outbox is empty.
     #[arg(long, env, default_value = "1s", value_parser = duration)]
     pub relay_poll_max: Duration,
-    /// First backoff; it doubles with each failure.
+    /// Longest wait before the relay first retries an event. The limit doubles with each failure,
+    /// and the actual wait is a random time below the limit.
     #[arg(long, env, default_value = "1s", value_parser = duration)]
     pub relay_backoff_base: Duration,
-    /// Maximum backoff.
+    /// Longest wait before the relay retries an event, however often the event has failed.
     #[arg(long, env, default_value = "5m", value_parser = duration)]
     pub relay_backoff_max: Duration,
-    /// Attempts before an unclassified broker error fails an event.
+    /// How often the relay tries an event that the broker refuses for an unknown reason, before the
+    /// event is marked as failed. Failures during a broker outage do not count.
     #[arg(long, env, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..))]
     pub relay_max_attempts: u32,
 }
@@ -128,10 +136,12 @@ impl RelayArgs {
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Retention")]
 pub struct RetentionArgs {
-    /// Retention of published events. Keep it above STREAM_MAX_AGE.
+    /// How long the outbox keeps a published event. Keep this above STREAM_MAX_AGE, so that you can
+    /// republish a message that expired before a consumer read it.
     #[arg(long, env, default_value = "14d", value_parser = duration)]
     pub outbox_retention: Duration,
-    /// Retention of processed event ids.
+    /// How long the inbox keeps the id of a processed event. A duplicate that arrives later is
+    /// still recognised by its sequence.
     #[arg(long, env, default_value = "22d", value_parser = duration)]
     pub inbox_retention: Duration,
 }
@@ -150,16 +160,18 @@ impl RetentionArgs {
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Stream")]
 pub struct StreamArgs {
-    /// Retention of a new stream. To extend an existing one, use `nats stream edit`.
+    /// How long the stream keeps a message. This setting applies when the stream is created, so use
+    /// `nats stream edit` to extend an existing stream.
     #[arg(long, env, default_value = "7d", value_parser = duration)]
     pub stream_max_age: Duration,
     /// Maximum size of the stream in bytes [default: unlimited].
     #[arg(long, env, value_parser = clap::value_parser!(i64).range(1..))]
     pub stream_max_bytes: Option<i64>,
-    /// Deduplication window of the stream.
+    /// How long the stream remembers an event's id, so that an event that is published twice is
+    /// stored once.
     #[arg(long, env, default_value = "2m", value_parser = duration)]
     pub stream_duplicate_window: Duration,
-    /// Replicas of the stream.
+    /// Number of servers in the NATS cluster that store a copy of the stream.
     #[arg(long, env, default_value_t = 1)]
     pub stream_replicas: usize,
 }
@@ -180,23 +192,26 @@ impl StreamArgs {
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Consumer")]
 pub struct ConsumerArgs {
-    /// Maximum unacknowledged messages per instance.
+    /// Maximum number of messages that one instance has fetched and not yet acknowledged.
     #[arg(long, env, default_value_t = 500, value_parser = batch)]
     pub consumer_prefetch: usize,
-    /// How long an event in flight waits if its instance dies. A working instance extends it.
+    /// How long the broker waits for an acknowledgement before delivering a message again. A
+    /// working instance extends the wait, so this is how long an event waits if its instance dies.
     #[arg(long, env, default_value = "8s", value_parser = duration)]
     pub consumer_ack_wait: Duration,
-    /// Attempts before an event becomes a dead letter; about 3.5 hours by default.
+    /// How often the consumer tries an event before the event becomes a dead letter. With the
+    /// default settings, the attempts span about 3.5 hours.
     #[arg(long, env, default_value_t = 25, value_parser = clap::value_parser!(u32).range(1..))]
     pub consumer_max_attempts: u32,
-    /// First backoff; it doubles with each failure.
+    /// Longest wait before the consumer first retries an event. The limit doubles with each
+    /// failure, and the actual wait is a random time below the limit.
     #[arg(long, env, default_value = "1s", value_parser = duration)]
     pub consumer_backoff_base: Duration,
-    /// Maximum backoff.
+    /// Longest wait before the consumer retries an event, however often the event has failed.
     #[arg(long, env, default_value = "30m", value_parser = duration)]
     pub consumer_backoff_max: Duration,
-    /// Start position: beginning, now or an RFC 3339 time. Overrides the code's choice, and must
-    /// stay set.
+    /// Where the service's subscriptions start to read: beginning, now or an RFC 3339 time. This
+    /// setting overrides the choice in your code. Once you have used the setting, keep it set.
     #[arg(long, env)]
     pub consumer_start: Option<outbox_core::Start>,
     /// How long outbox and inbox keep finished work.
@@ -223,15 +238,15 @@ impl ConsumerArgs {
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "HTTP")]
 pub struct HttpArgs {
-    /// How long a request waits for the database before it gets 503. Keep it below the load
-    /// balancer's response timeout.
+    /// How long a request may wait for the database before the service responds with 503. Keep this
+    /// below your load balancer's response timeout.
     #[arg(long, env, default_value = "8s", value_parser = duration)]
     pub http_response_timeout: Duration,
-    /// Timeout of a request that changes data, including the upload of its body.
+    /// How long a request that changes data may take, including the upload of its body.
     #[arg(long, env, default_value = "50s", value_parser = duration)]
     pub http_request_timeout: Duration,
-    /// How long a connection stays open without a request. Keep it above the load balancer's idle
-    /// timeout, or clients get 502.
+    /// How long a connection stays open without a request. Keep this above your load balancer's
+    /// idle timeout, or clients get 502.
     #[arg(long, env, default_value = "75s", value_parser = duration)]
     pub http_idle_timeout: Duration,
 }
@@ -243,17 +258,18 @@ pub struct ProcessArgs {
     /// Format of the log on standard error.
     #[arg(long, env, default_value = "pretty")]
     pub log_format: LogFormat,
-    /// Log filter.
+    /// Which lines are logged: a default level, and a level for each module that should differ.
     #[arg(
         long,
         env,
         default_value = "info,async_nats=warn,sqlx=error,pgwire_replication=off"
     )]
     pub rust_log: String,
-    /// OTLP/HTTP endpoint for traces, such as http://127.0.0.1:4318.
+    /// OTLP/HTTP endpoint to which the process sends traces, such as http://127.0.0.1:4318.
     #[arg(long, env)]
     pub otel_exporter_otlp_endpoint: Option<String>,
-    /// Shutdown timeout, after SHUTDOWN_DRAIN.
+    /// How long the process may take to finish its work when it shuts down. In a service, this time
+    /// begins after SHUTDOWN_DRAIN.
     #[arg(long, env, default_value = "10s", value_parser = duration)]
     pub shutdown_grace: Duration,
 }
@@ -261,9 +277,9 @@ pub struct ProcessArgs {
 /// The format of a log line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum LogFormat {
-    /// For people.
+    /// Text for people to read.
     Pretty,
-    /// For machines: one JSON object per line.
+    /// One JSON object per line, for a log collector.
     Json,
 }
 

@@ -28,25 +28,28 @@ pub struct ServiceConfig {
     /// What to do instead of serving.
     #[command(subcommand)]
     pub command: Option<Command>,
-    /// Address of the HTTP API.
+    /// Address on which the HTTP API listens.
     #[arg(long, env, default_value = "127.0.0.1:8080")]
     pub http_addr: SocketAddr,
-    /// Address for health and metrics.
+    /// Address on which the health checks and the metrics are served.
     #[arg(long, env, default_value = "127.0.0.1:9080")]
     pub admin_addr: SocketAddr,
-    /// How long to keep serving, unready, after SIGTERM, until load balancers notice.
+    /// How long the service still accepts requests after SIGTERM. The readiness check fails during
+    /// this time, so that load balancers can send new requests elsewhere.
     #[arg(long, env, default_value = "0s", value_parser = humantime::parse_duration)]
     pub shutdown_drain: Duration,
-    /// Migrate the database at start.
+    /// Whether the service migrates its database when it starts.
     #[arg(long, env, default_value = "on")]
     pub migrate: Switch,
-    /// Where the relay runs; `off` leaves it to outbox-relay.
+    /// How the relay runs. With `embedded` the service polls its outbox, with `cdc` the service
+    /// reads the write-ahead log, and with `off` you run outbox-relay separately.
     #[arg(long, env, default_value = "embedded")]
     pub relay: RelaySetting,
-    /// OpenID Connect issuer. If set, every API request needs its bearer token.
+    /// URL of your OpenID Connect issuer. If you set this, every API request needs a bearer token
+    /// from that issuer.
     #[arg(long, env, requires = "oidc_audience")]
     pub oidc_issuer: Option<String>,
-    /// Required audience of tokens.
+    /// The audience that a bearer token must name to be accepted.
     #[arg(long, env, requires = "oidc_issuer")]
     pub oidc_audience: Option<String>,
     /// URL of the issuer's signing keys, if the service cannot reach the issuer at OIDC_ISSUER.

@@ -16,55 +16,59 @@ use crate::value::{duration, read_file, secret};
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Broker")]
 pub struct BrokerArgs {
-    /// NATS servers, separated by commas [default: nats://127.0.0.1:4222].
+    /// URLs of the NATS servers, separated by commas [default: nats://127.0.0.1:4222].
     #[arg(long, env, global = true, hide_env_values = true)]
     nats_url: Option<String>,
-    /// Name or file of a context of the nats CLI.
+    /// A context of the nats CLI, as a name or a path. The context supplies the NATS settings that
+    /// you leave unset.
     #[arg(long, env, global = true)]
     nats_context: Option<String>,
-    /// User name; a token if there is no password.
+    /// User name for NATS. Without a password, the value is sent as a token.
     #[arg(long, env, global = true, hide_env_values = true)]
     nats_user: Option<String>,
-    /// Password.
+    /// Password of NATS_USER.
     #[arg(long, env, global = true, hide_env_values = true)]
     nats_password: Option<String>,
-    /// Token.
+    /// Token with which to log in to NATS.
     #[arg(long, env, global = true, hide_env_values = true)]
     nats_token: Option<String>,
-    /// Credentials file.
+    /// Path of a NATS credentials file, which holds a user JWT and an NKey seed.
     #[arg(long, env, global = true)]
     nats_creds: Option<String>,
-    /// NKey seed file.
+    /// Path of a file that holds the user's NKey seed.
     #[arg(long, env, global = true)]
     nats_nkey: Option<String>,
-    /// User JWT.
+    /// The user JWT itself, if you do not use the file NATS_CREDS.
     #[arg(long, env, global = true, hide_env_values = true)]
     nats_jwt: Option<String>,
-    /// NKey seed.
+    /// The NKey seed itself, if you use neither NATS_CREDS nor NATS_NKEY.
     #[arg(long, env, global = true, hide_env_values = true)]
     nats_seed: Option<String>,
-    /// CA certificate file.
+    /// Path of the CA certificate that verifies the NATS server. If you set this, the connection
+    /// requires TLS.
     #[arg(long, env, global = true)]
     nats_ca: Option<String>,
-    /// Client certificate file.
+    /// Path of the client certificate for mutual TLS. Set NATS_KEY as well.
     #[arg(long, env, global = true, requires = "nats_key")]
     nats_cert: Option<String>,
-    /// Client key file.
+    /// Path of the private key that belongs to NATS_CERT.
     #[arg(long, env, global = true, requires = "nats_cert")]
     nats_key: Option<String>,
-    /// Start TLS before the server's greeting.
+    /// Start the TLS handshake at once, without waiting for the server's greeting.
     #[arg(long, env, global = true)]
     nats_tlsfirst: bool,
-    /// Connect timeout.
+    /// Timeout of each attempt to connect to NATS.
     #[arg(long, env, global = true, default_value = "5s", value_parser = duration)]
     nats_timeout: Duration,
-    /// JetStream domain.
+    /// JetStream domain that holds the streams.
     #[arg(long, env, global = true, conflicts_with = "nats_js_api_prefix")]
     nats_js_domain: Option<String>,
-    /// JetStream API prefix.
+    /// Subject prefix of the JetStream API, if the prefix is not `$JS.API`. You cannot combine this
+    /// with NATS_JS_DOMAIN.
     #[arg(long, env, global = true)]
     nats_js_api_prefix: Option<String>,
-    /// Prefix of reply subjects; by default one for each service.
+    /// Prefix of the subjects on which NATS sends replies. By default, each service has a prefix of
+    /// its own.
     #[arg(long, env, global = true)]
     nats_inbox_prefix: Option<String>,
 }

@@ -39,14 +39,15 @@ const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Database")]
 pub struct DatabaseArgs {
-    /// PostgreSQL URL, direct or through a pooler. The tables are in the first schema of
-    /// `search_path`.
+    /// URL of the service's PostgreSQL database, either direct or through a pooler. The tables are
+    /// in the first schema of `search_path`.
     #[arg(long, env, hide_env_values = true)]
     pub database_url: String,
-    /// Maximum connections. Writes may hold 40% of them, and reads and handlers 20% each.
+    /// Maximum number of database connections of one process. In a service, requests that write may
+    /// hold 40% of the connections, requests that read 20%, and event handlers 20%.
     #[arg(long, env, default_value_t = 20, value_parser = clap::value_parser!(u32).range(4..))]
     pub database_pool: u32,
-    /// Lock timeout of a statement.
+    /// How long a statement waits for a lock before the statement fails.
     #[arg(long, env, default_value = "10s", value_parser = duration)]
     pub database_lock_timeout: Duration,
 }

@@ -12,7 +12,7 @@ pub struct Options {
     /// Seed of all random choices [default: a new one]
     #[arg(long)]
     seed: Option<u64>,
-    /// How long, such as 30s or 10m
+    /// How long to run, such as 30s or 10m
     #[arg(long = "for", value_name = "TIME", default_value = "1m", value_parser = service_kit::config::duration)]
     length: Duration,
 }

@@ -25,17 +25,23 @@ const PROMETHEUS_TARGETS: &str = "deploy/prometheus/targets";
 /// The service to generate.
 #[derive(Debug, Args)]
 pub struct NewService {
-    /// Name, such as shipping for the folder shipping-service
+    /// Name of the service, such as shipping for shipping-service
     #[arg(value_parser = service_name)]
     name: String,
-    /// Such as rooms/RoomBooked; several with commas
+    /// Events to consume, such as rooms/RoomBooked
+    ///
+    /// Separate several events with commas.
     #[arg(long, value_name = "STREAM/EVENT", value_delimiter = ',', value_parser = consumed_event)]
     consumes: Vec<(String, String)>,
-    /// Such as ShipmentRequested; several with commas
+    /// Events to publish, such as ShipmentRequested
+    ///
+    /// Separate several events with commas.
     #[arg(long, value_name = "EVENT", value_delimiter = ',', value_parser = event_type)]
     #[arg(required_unless_present = "consumes")]
     publishes: Vec<String>,
-    /// beginning (default), now or an RFC 3339 time
+    /// Where to start reading the consumed streams
+    ///
+    /// Give beginning (the default), now or an RFC 3339 time.
     #[arg(
         long,
         default_value = "beginning",
@@ -43,7 +49,7 @@ pub struct NewService {
         requires = "consumes"
     )]
     start: Start,
-    /// Name of its own stream, such as shipments
+    /// Name of the service's stream, such as shipments
     #[arg(long, value_parser = stream_name, requires = "publishes")]
     stream: Option<String>,
 }
