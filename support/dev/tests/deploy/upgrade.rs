@@ -8,7 +8,13 @@ use uuid::Uuid;
 use super::{WAIT_TIMEOUT, publish_sample_taken};
 
 /// The first bytes of the checksums of the released migrations, which must never change.
-const BASELINE: [&str; 5] = ["6c7ac72d", "a9cbd680", "a88a2971", "73598821", "3705db01"];
+const RELEASED: [&str; 10] = [
+    "6c7ac72d", "a9cbd680", "a88a2971", "73598821", "3705db01", // 0.1.0
+    "500d35f3", "e8cc934f", "a5fa3eca", "353d704d", "d75aca18", // 0.2.0
+];
+
+/// How many migrations the first release had. Every later migration may only add to the schema.
+const BASELINE: usize = 5;
 
 /// A parcel has three events: one is new, one is held by a relay that died, and one has failed
 /// once. One sample took effect.
@@ -42,7 +48,7 @@ async fn an_upgrade_publishes_what_was_in_flight_and_repeats_no_effect() -> anyh
     let mut old = Migrator::with_migrations(
         outbox_core::db::migrations()
             .iter()
-            .take(BASELINE.len())
+            .take(BASELINE)
             .cloned()
             .collect(),
     );
@@ -113,21 +119,17 @@ fn migrations_after_the_baseline_only_add() {
             .map(|byte| format!("{byte:02x}"))
             .collect();
         let sql = migration.sql.as_str().to_uppercase();
-        match BASELINE.get(index) {
-            Some(expected) => {
-                assert_eq!(
-                    checksum, *expected,
-                    "add a migration instead of changing {}",
-                    migration.description
-                )
-            }
-            None => assert!(
-                !["DROP TABLE", "DROP COLUMN", "RENAME"]
-                    .iter()
-                    .any(|word| sql.contains(word)),
-                "{sql}"
-            ),
+        if let Some(expected) = RELEASED.get(index) {
+            let name = &migration.description;
+            assert_eq!(
+                checksum, *expected,
+                "add a migration instead of changing {name}"
+            );
         }
+        let removes = ["DROP TABLE", "DROP COLUMN", "RENAME"]
+            .iter()
+            .any(|word| sql.contains(word));
+        assert!(index < BASELINE || !removes, "{sql}");
     }
 }
 
