@@ -216,8 +216,8 @@ impl Processor {
             .run_until_cancelled(self.connections().acquire(in_flight.is_retry()))
             .await
             .ok_or(ConsumerError::Stopped)?;
-        // After the server has ended its sessions, each idle connection of the pool fails once.
-        let mut stale_connections = self.db().num_idle();
+        // After the server has ended its sessions, each connection of the pool fails once.
+        let mut stale_connections = self.db().size();
         loop {
             let alone = inbox::load_one(self.db(), self.consumer(), event);
             match Box::pin(with_db_timeout(alone)).await {

@@ -116,9 +116,10 @@ impl WriteBarrier {
             Writer::Application => self.application_epoch.subscribe(),
             Writer::Handler { .. } | Writer::Inbox { .. } => self.handler_epoch.subscribe(),
         };
-        // After a restart of the database, each idle connection fails once. A ping before every
-        // transaction would find that out too, at the price of a round trip.
-        let mut stale_connections = db.num_idle();
+        // After a restart of the database, each connection of the pool fails once. A ping before
+        // every transaction would find that out too, at the price of a round trip. Counting only
+        // the idle connections would miss a closed one that is still on its way back to the pool.
+        let mut stale_connections = db.size();
         loop {
             let sql = begin_sql(
                 settings,

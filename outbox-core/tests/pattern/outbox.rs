@@ -1,8 +1,13 @@
 //! The outbox: what is committed with a change, and what is not.
 
-use outbox_core::{AggregateId, AppendError, EventContext, append};
+use std::time::Duration;
+
+use outbox_core::{AggregateId, AppendError, EventContext, Outbox, append};
 use serde_json::json;
-use test_support::things::{TestOutbox, ThingHappened, context, drain};
+use sqlx::ConnectOptions;
+use sqlx::postgres::PgPoolOptions;
+use test_support::things::{TestOutbox, ThingHappened, WAIT_TIMEOUT, context, drain};
+use test_support::{Proxy, eventually};
 use uuid::Uuid;
 
 #[tokio::test]
@@ -258,4 +263,52 @@ async fn invalid_keys_and_types_are_refused_at_append() {
             "{event_type}"
         );
     }
+}
+
+/// sqlx pings a connection before the connection becomes idle again. Here the server answers that
+/// ping and then ends the session, so a closed connection joins the pool after `begin` has started.
+#[tokio::test]
+async fn begin_does_not_fail_on_a_closed_connection_that_is_on_its_way_back_to_the_pool() {
+    let outbox = TestOutbox::new().await;
+    let url = outbox.db.connect_options().to_url_lossy();
+    let (url, proxy) = Proxy::of(url.as_str()).await.unwrap();
+    let db = PgPoolOptions::new()
+        .max_connections(1)
+        .test_before_acquire(false)
+        .connect_lazy(&url)
+        .unwrap();
+    let mut connection = db.acquire().await.unwrap();
+    let pid: i32 = sqlx::query_scalar("SELECT pg_backend_pid()")
+        .fetch_one(&mut *connection)
+        .await
+        .unwrap();
+    let last_request = async || -> String {
+        sqlx::query_scalar("SELECT state_change::text FROM pg_stat_activity WHERE pid = $1")
+            .bind(pid)
+            .fetch_one(&outbox.db)
+            .await
+            .unwrap()
+    };
+    let before_ping = last_request().await;
+
+    proxy.delay(Duration::from_millis(500));
+    drop(connection);
+    eventually(WAIT_TIMEOUT, "the server answers the ping", async || {
+        (last_request().await != before_ping)
+            .then_some(())
+            .ok_or(())
+    })
+    .await;
+    proxy.delay(Duration::ZERO);
+    sqlx::query("SELECT pg_terminate_backend($1, 5000)")
+        .bind(pid)
+        .execute(&outbox.db)
+        .await
+        .unwrap();
+
+    let mut tx = Outbox::new(db).begin(&context()).await.unwrap();
+    tx.append("a", 1, &ThingHappened(json!({}))).unwrap();
+    tx.commit().await.unwrap();
+    drain(&outbox.relay()).await;
+    assert_eq!(outbox.published().await.len(), 1);
 }

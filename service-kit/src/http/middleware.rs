@@ -295,14 +295,14 @@ async fn limit_reads(
     Ok(next.run(request).await)
 }
 
-/// After the server has ended its sessions, each idle connection of the pool fails once. A read has
-/// no effect, so it just tries the next one. `Outbox::begin` does the same for writes.
+/// After the server has ended its sessions, each connection of the pool fails once. A read has no
+/// effect, so it just tries the next connection. `Outbox::begin` does the same for writes.
 async fn retry_reads(State(db): State<PgPool>, request: Request, next: Next) -> Response {
     if !request.method().is_safe() {
         return next.run(request).await;
     }
     let (head, _body) = request.into_parts();
-    let mut stale_connections = db.num_idle();
+    let mut stale_connections = db.size();
     loop {
         let response = next
             .clone()
