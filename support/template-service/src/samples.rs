@@ -1,9 +1,9 @@
 //! The handlers for the events of sample-service.
 //!
-//! The library reads the stream, drops duplicates, puts the events of each aggregate in order, and
-//! calls your handler with a transaction. An *aggregate* is the thing that an event is about, such
-//! as one order. The library may roll the transaction back and call your handler again, so change
-//! nothing outside the transaction.
+//! The library reads the stream, drops duplicates, sorts the events of each aggregate by their
+//! sequence, and calls your handler with a transaction. An *aggregate* is the thing that an event
+//! is about, such as one customer. The library may roll the transaction back and call your handler
+//! again, so change nothing outside the transaction.
 
 use outbox_core::{
     DomainEvent, Handler, HandlerError, Handlers, Received, Start, StreamSpec, Subscription,
