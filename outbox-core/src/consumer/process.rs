@@ -34,7 +34,7 @@ use super::subscription::Subscription;
 use crate::config::ConsumerConfig;
 use crate::crash_point;
 use crate::db::batcher::{BatchError, Batcher};
-use crate::db::{DbErrorClass, column, with_db_timeout};
+use crate::db::{column, on_live_connection, with_db_timeout};
 use crate::event::{Envelope, WireMessage};
 use crate::handler::HandlerError;
 use crate::outbox::Outbox;
@@ -216,19 +216,8 @@ impl Processor {
             .run_until_cancelled(self.connections().acquire(in_flight.is_retry()))
             .await
             .ok_or(ConsumerError::Stopped)?;
-        // After the server has ended its sessions, each connection of the pool fails once.
-        let mut stale_connections = self.db().size();
-        loop {
-            let alone = inbox::load_one(self.db(), self.consumer(), event);
-            match Box::pin(with_db_timeout(alone)).await {
-                Err(error)
-                    if DbErrorClass::is_closed_connection(&error) && stale_connections > 0 =>
-                {
-                    stale_connections -= 1
-                }
-                result => return Ok(result?),
-            }
-        }
+        let alone = || with_db_timeout(inbox::load_one(self.db(), self.consumer(), event));
+        Ok(Box::pin(on_live_connection(self.db(), alone)).await?)
     }
 
     /// Makes the handler's external call, and then commits the effect. A handler without an

@@ -21,7 +21,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::db::begin::begin_with;
-use crate::db::{DbErrorClass, with_db_timeout};
+use crate::db::{on_live_connection, with_db_timeout};
 use crate::util::wakeup::Wakeup;
 
 /// How long a transaction waits for the reconciler before it fails.
@@ -116,17 +116,14 @@ impl WriteBarrier {
             Writer::Application => self.application_epoch.subscribe(),
             Writer::Handler { .. } | Writer::Inbox { .. } => self.handler_epoch.subscribe(),
         };
-        // After a restart of the database, each connection of the pool fails once. A ping before
-        // every transaction would find that out too, at the price of a round trip. Counting only
-        // the idle connections would miss a closed one that is still on its way back to the pool.
-        let mut stale_connections = db.size();
         loop {
             let sql = begin_sql(
                 settings,
                 database_epoch.borrow_and_update().as_deref(),
                 writer,
             );
-            match with_db_timeout(begin_with(db, sql)).await {
+            let begin = || with_db_timeout(begin_with(db, sql.clone()));
+            match on_live_connection(db, begin).await {
                 Err(sqlx::Error::Database(error)) if error.code().as_deref() == Some(NEW_EPOCH) => {
                     self.blocked.notify();
                     if timeout(RECONCILE_TIMEOUT, database_epoch.changed())
@@ -135,11 +132,6 @@ impl WriteBarrier {
                     {
                         return Err(sqlx::Error::Database(error));
                     }
-                }
-                Err(error)
-                    if DbErrorClass::is_closed_connection(&error) && stale_connections > 0 =>
-                {
-                    stale_connections -= 1
                 }
                 result => return result,
             }

@@ -11,6 +11,7 @@ use axum::routing::get;
 use axum::{Json, Router};
 use metrics_exporter_prometheus::PrometheusHandle;
 use outbox_core::Broker;
+use outbox_core::db::on_live_connection;
 use outbox_core::telemetry::{Health, error_chain};
 use serde_json::json;
 use sqlx::PgPool;
@@ -90,7 +91,8 @@ async fn ping_database(admin: &Admin) -> Option<String> {
     if let Some(ping) = last_ping.as_ref().filter(|ping| ping.ended_at > asked_at) {
         return ping.failure.clone();
     }
-    let failure = match tokio::time::timeout(PING_TIMEOUT, is_writable(&admin.db)).await {
+    let ping = on_live_connection(&admin.db, || is_writable(&admin.db));
+    let failure = match tokio::time::timeout(PING_TIMEOUT, ping).await {
         Ok(Ok(true)) => None,
         Ok(Ok(false)) => Some("takes no writes".to_owned()),
         Ok(Err(error)) => Some(error_chain(&error)),

@@ -10,7 +10,9 @@ use axum::extract::{MatchedPath, Request, State};
 use axum::http::{HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::middleware::{Next, from_fn_with_state, map_request, map_request_with_state};
 use axum::response::{IntoResponse, Response};
+use futures::FutureExt;
 use outbox_core::EventContext;
+use outbox_core::db::{ConnectionFailure, on_live_connection};
 use outbox_core::telemetry::{Health, TRACE};
 use sqlx::PgPool;
 use tokio::sync::Semaphore;
@@ -295,26 +297,33 @@ async fn limit_reads(
     Ok(next.run(request).await)
 }
 
-/// After the server has ended its sessions, each connection of the pool fails once. A read has no
-/// effect, so it just tries the next connection. `Outbox::begin` does the same for writes.
+/// A read has no effect, so a read that has met a closed connection runs again as a whole. For a
+/// write, `Outbox::begin` repeats only the `BEGIN`.
 async fn retry_reads(State(db): State<PgPool>, request: Request, next: Next) -> Response {
     if !request.method().is_safe() {
         return next.run(request).await;
     }
     let (head, _body) = request.into_parts();
-    let mut stale_connections = db.size();
-    loop {
-        let response = next
-            .clone()
-            .run(Request::from_parts(head.clone(), Body::empty()))
-            .await;
-        let is_stale = response
-            .extensions()
-            .get::<Cause>()
-            .is_some_and(|cause| cause.is_closed_connection);
-        if !is_stale || stale_connections == 0 {
-            return response;
-        }
-        stale_connections -= 1;
+    let read = || {
+        let request = Request::from_parts(head.clone(), Body::empty());
+        next.clone().run(request).map(|response| {
+            if response.status().is_server_error() {
+                Err(FailedRead(Box::new(response)))
+            } else {
+                Ok(response)
+            }
+        })
+    };
+    on_live_connection(&db, read)
+        .await
+        .unwrap_or_else(|FailedRead(response)| *response)
+}
+
+struct FailedRead(Box<Response>);
+
+impl ConnectionFailure for FailedRead {
+    fn is_closed_connection(&self) -> bool {
+        let cause = self.0.extensions().get::<Cause>();
+        cause.is_some_and(|cause| cause.is_closed_connection)
     }
 }
