@@ -9,7 +9,7 @@ use std::error::Error;
 use sqlx::postgres::PgDatabaseError;
 
 /// The cause of a database error.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum DbErrorClass {
     /// A type or a constraint refuses the values, or a row cannot be decoded.
     Data,

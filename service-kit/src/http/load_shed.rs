@@ -6,11 +6,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::http::StatusCode;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, timeout};
 
 use crate::http::problem::Problem;
+use crate::http::refusals::Refusal;
 
 /// Enough to fill the batches of a group commit, and few enough to get a connection before the
 /// pool's timeout.
@@ -56,8 +56,8 @@ impl LoadShed {
         }
         self.overloaded_until
             .send_replace(Instant::now() + OVERLOAD_PERIOD);
-        Err(Problem::new(
-            StatusCode::SERVICE_UNAVAILABLE,
+        Err(Problem::refused(
+            Refusal::Overloaded,
             "the service is overloaded; retry later",
         ))
     }

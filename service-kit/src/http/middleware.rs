@@ -12,7 +12,7 @@ use axum::middleware::{Next, from_fn_with_state, map_request, map_request_with_s
 use axum::response::{IntoResponse, Response};
 use futures::FutureExt;
 use outbox_core::EventContext;
-use outbox_core::db::{ConnectionFailure, on_live_connection};
+use outbox_core::db::{ConnectionFailure, DbErrorClass, on_live_connection};
 use outbox_core::telemetry::{Health, TRACE};
 use sqlx::PgPool;
 use tokio::sync::Semaphore;
@@ -31,6 +31,7 @@ use crate::http::auth::{Issuer, authenticate};
 use crate::http::headers::{is_visible_ascii, single};
 use crate::http::load_shed::LoadShed;
 use crate::http::problem::{Cause, Problem};
+use crate::http::refusals::{Refusal, Refusals};
 use crate::telemetry::metrics::HTTP_SECONDS;
 use crate::telemetry::traces;
 
@@ -66,7 +67,10 @@ pub fn with_middleware(
             map_request(drop_invalid_request_id),
             SetRequestIdLayer::new(REQUEST_ID, NewRequestId),
             PropagateRequestIdLayer::new(REQUEST_ID),
-            from_fn_with_state((health.clone(), timeouts.clone()), observe),
+            from_fn_with_state(
+                (health.clone(), timeouts.clone(), Refusals::default()),
+                observe,
+            ),
             CatchPanicLayer::custom(panic_response),
             from_fn_with_state(health, admission_control),
             map_request_with_state(issuer, authenticate),
@@ -112,7 +116,7 @@ fn method_label(method: &Method) -> &'static str {
 
 /// Adds metrics, a span, a timeout and failure reporting.
 async fn observe(
-    State((health, timeouts)): State<(Health, HttpArgs)>,
+    State((health, timeouts, refusals)): State<(Health, HttpArgs, Refusals)>,
     mut request: Request,
     next: Next,
 ) -> Response {
@@ -148,39 +152,40 @@ async fn observe(
         timer
             .health
             .report_failure(REQUESTS, "a request got no response in time", None);
-        Problem::new(
-            StatusCode::SERVICE_UNAVAILABLE,
-            "the request timed out; retry later",
-        )
-        .into_response()
+        Problem::refused(Refusal::TimedOut, "the request timed out; retry later").into_response()
     });
     timer.status = response.status().as_u16();
     span.record("http.response.status_code", timer.status);
-    if let Some(Cause {
-        message: cause,
-        class,
-        ..
-    }) = response.extensions().get::<Cause>()
-    {
-        if response.status() == StatusCode::SERVICE_UNAVAILABLE {
-            // One line for each request would flood the log. Readiness names the cause.
-            timer.health.report_failure(REQUESTS, cause, *class);
-            tracing::debug!(
+    let cause = response.extensions().get::<Cause>();
+    let error = cause.map(|cause| &*cause.message);
+    if response.status() == StatusCode::SERVICE_UNAVAILABLE {
+        let refusal = cause.and_then(|cause| cause.refusal);
+        let refusal = refusal.unwrap_or(Refusal::Route);
+        // Behind the write barrier the service stays ready, because it still serves reads.
+        if let (Refusal::Database(class), Some(error)) = (refusal, error)
+            && class != DbErrorClass::WriteBarrier
+        {
+            timer.health.report_failure(REQUESTS, error, Some(class));
+        }
+        if let Some(unlogged) = refusals.count(refusal, Instant::now()) {
+            tracing::warn!(
                 correlation_id = id,
                 method,
                 path,
-                cause,
-                "the service turned the request away"
-            );
-        } else {
-            tracing::error!(
-                correlation_id = id,
-                method,
-                path,
-                cause,
-                "the request failed"
+                ?refusal,
+                cause = error,
+                unlogged,
+                "the service refused a request with 503; it counts the repeats for a minute"
             );
         }
+    } else if let Some(cause) = error {
+        tracing::error!(
+            correlation_id = id,
+            method,
+            path,
+            cause,
+            "the request failed"
+        );
     }
     response
 }
@@ -256,13 +261,13 @@ fn panic_response(panic: Box<dyn Any + Send>) -> Response {
 /// connection: each queued write would give up before its connection is open. During a shutdown it
 /// closes each connection, so that the next request goes to another instance.
 async fn admission_control(State(health): State<Health>, request: Request, next: Next) -> Response {
-    let refuse =
-        |detail: &str| Problem::new(StatusCode::SERVICE_UNAVAILABLE, detail).into_response();
     if health.is_failing(START) {
-        return refuse("the service is still starting; retry later");
+        let detail = "the service is still starting; retry later";
+        return Problem::refused(Refusal::Starting, detail).into_response();
     }
     if health.is_failing(CONNECTIONS) && !request.method().is_safe() {
-        return refuse("the service cannot use its database now; retry later");
+        let detail = "the service cannot use its database now; retry later";
+        return Problem::refused(Refusal::ProbeFailed, detail).into_response();
     }
     let mut response = next.run(request).await;
     if health.is_failing(STOP) {

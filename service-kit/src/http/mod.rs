@@ -11,6 +11,7 @@ mod objects_only;
 pub(crate) mod openapi;
 pub(crate) mod probe;
 mod problem;
+mod refusals;
 pub(crate) mod server;
 #[cfg(test)]
 mod tests;

@@ -12,6 +12,8 @@ use outbox_core::telemetry::error_chain;
 use serde::Serialize;
 use utoipa::ToSchema;
 
+use crate::http::refusals::Refusal;
+
 /// An error as the client sees it. It never shows an internal text.
 #[derive(Debug)]
 pub struct Problem {
@@ -45,44 +47,51 @@ impl Problem {
 
     /// 422: `errors` says what is wrong with each field.
     pub fn invalid(errors: BTreeMap<String, String>) -> Self {
-        let detail = "one or more fields are not valid".to_owned();
+        let detail = "one or more fields are not valid";
         Self {
-            status: StatusCode::UNPROCESSABLE_ENTITY,
-            detail,
             errors,
-            cause: None,
+            ..Self::new(StatusCode::UNPROCESSABLE_ENTITY, detail)
+        }
+    }
+
+    /// 503, with its cause for the log.
+    pub(crate) fn refused(refusal: Refusal, detail: &str) -> Self {
+        let cause = Cause {
+            message: detail.to_owned(),
+            refusal: Some(refusal),
+            is_closed_connection: false,
+        };
+        Self {
+            cause: Some(cause),
+            ..Self::new(StatusCode::SERVICE_UNAVAILABLE, detail)
         }
     }
 
     /// 500, or 503 if the database is the cause and not the content of the request.
-    pub fn internal(cause: &(dyn Error + 'static)) -> Self {
-        let class = DbErrorClass::of(cause);
+    pub fn internal(error: &(dyn Error + 'static)) -> Self {
+        let class = DbErrorClass::of(error).filter(|class| *class != DbErrorClass::Data);
         let (status, detail) = match class {
-            Some(DbErrorClass::WriteBarrier) => {
-                // No cause, because the service stays ready for reads.
-                return Self::new(
-                    StatusCode::SERVICE_UNAVAILABLE,
-                    "the service is recovering its data and cannot make this change yet; retry later",
-                );
-            }
-            None | Some(DbErrorClass::Data) => (
+            None => (
                 StatusCode::INTERNAL_SERVER_ERROR,
                 "the service failed and logged the failure",
+            ),
+            Some(DbErrorClass::WriteBarrier) => (
+                StatusCode::SERVICE_UNAVAILABLE,
+                "the service is recovering its data and cannot make this change yet; retry later",
             ),
             Some(_) => (
                 StatusCode::SERVICE_UNAVAILABLE,
                 "the service cannot use its database now; retry later",
             ),
         };
+        let cause = Cause {
+            message: error_chain(error),
+            refusal: class.map(Refusal::Database),
+            is_closed_connection: DbErrorClass::is_closed_connection(error),
+        };
         Self {
-            status,
-            detail: detail.to_owned(),
-            errors: BTreeMap::new(),
-            cause: Some(Cause {
-                message: error_chain(cause),
-                class,
-                is_closed_connection: DbErrorClass::is_closed_connection(cause),
-            }),
+            cause: Some(cause),
+            ..Self::new(status, detail)
         }
     }
 }
@@ -112,7 +121,8 @@ impl From<QueryRejection> for Problem {
 #[derive(Debug, Clone)]
 pub(crate) struct Cause {
     pub message: String,
-    pub class: Option<DbErrorClass>,
+    /// `None` for a failure of the service itself, which gets 500.
+    pub refusal: Option<Refusal>,
     pub is_closed_connection: bool,
 }
 

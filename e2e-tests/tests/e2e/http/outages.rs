@@ -366,6 +366,15 @@ async fn an_overloaded_service_sheds_requests_and_stores_exactly_the_accepted_or
             .iter()
             .any(|response| response.json()["detail"] == "the service is overloaded; retry later")
     );
+    eventually(
+        WAIT_TIMEOUT,
+        "one line names the cause",
+        async || match service.log().matches("Overloaded").count() {
+            1 => Ok(()),
+            lines => Err(lines),
+        },
+    )
+    .await;
     let mut accepted: Vec<Uuid> = accepted
         .iter()
         .map(|order| order.json()["id"].as_str().unwrap().parse().unwrap())

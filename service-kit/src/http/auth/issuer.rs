@@ -15,6 +15,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
 use crate::http::problem::Problem;
+use crate::http::refusals::Refusal;
 use crate::start::StartError;
 
 const COMPONENT: &str = "OIDC issuer";
@@ -104,8 +105,8 @@ impl Issuer {
         if find().is_none() {
             self.refresh.notify_one();
             if timeout(FETCH_TIMEOUT, updates.changed()).await.is_err() {
-                return Err(Problem::new(
-                    StatusCode::SERVICE_UNAVAILABLE,
+                return Err(Problem::refused(
+                    Refusal::IssuerUnavailable,
                     "the token issuer is unavailable; retry later",
                 ));
             }
