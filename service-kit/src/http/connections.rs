@@ -4,10 +4,14 @@
 //! client that opens enough connections gets the process killed. If the server simply refused new
 //! connections at the limit, a client could lock everybody else out with idle ones. So the server
 //! accepts the new connection, and closes the one that has gone longest without a response.
+//!
+//! The server spares a connection whose request a route is working on, because otherwise a stranger
+//! could cut other clients' requests off just by connecting.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, IoSlice};
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 
@@ -21,18 +25,60 @@ pub struct Connections {
     queue: Arc<Mutex<Queue>>,
 }
 
-/// The tokens that close the connections. The lowest ticket has waited longest.
+/// Whom a connection waits for: its client, or the route that works on its request.
+#[derive(Debug, Clone, Default)]
+pub struct Activity {
+    waits_for_route: Arc<AtomicBool>,
+}
+
+impl Activity {
+    pub fn wait_for_route(&self) {
+        self.waits_for_route.store(true, Ordering::Relaxed);
+    }
+
+    pub fn wait_for_client(&self) {
+        self.waits_for_route.store(false, Ordering::Relaxed);
+    }
+
+    fn waits_for_client(&self) -> bool {
+        !self.waits_for_route.load(Ordering::Relaxed)
+    }
+}
+
+#[derive(Debug)]
+struct Entry {
+    close: CancellationToken,
+    activity: Activity,
+}
+
+/// The lowest ticket has gone longest without a response.
 #[derive(Debug, Default)]
 struct Queue {
-    by_ticket: BTreeMap<u64, CancellationToken>,
+    by_ticket: BTreeMap<u64, Entry>,
     next_ticket: u64,
 }
 
 impl Queue {
-    fn push(&mut self, close: CancellationToken) -> u64 {
+    fn push(&mut self, entry: Entry) -> u64 {
         self.next_ticket += 1;
-        self.by_ticket.insert(self.next_ticket, close);
+        self.by_ticket.insert(self.next_ticket, entry);
         self.next_ticket
+    }
+
+    /// Closes the oldest connection that waits for its client.
+    ///
+    /// Only the older half of the connections is searched, and if routes work on all of those, the
+    /// oldest closes after all. Otherwise a stranger with many slow requests would have each new
+    /// connection closed before its client could send anything.
+    fn close_one(&mut self) {
+        let mut older = self.by_ticket.iter().take(self.by_ticket.len() / 2 + 1);
+        let ticket = older
+            .find(|(_, entry)| entry.activity.waits_for_client())
+            .or(self.by_ticket.first_key_value())
+            .map(|(ticket, _)| *ticket);
+        if let Some(entry) = ticket.and_then(|ticket| self.by_ticket.remove(&ticket)) {
+            entry.close.cancel();
+        }
     }
 }
 
@@ -45,17 +91,19 @@ impl Connections {
     }
 
     /// Counts `stream` as open until the result is dropped. At the limit, another connection closes.
-    pub fn admit<S>(&self, stream: S) -> Admitted<S> {
+    pub fn admit<S>(&self, stream: S, activity: Activity) -> Admitted<S> {
         let close = CancellationToken::new();
         let mut queue = self.queue();
-        if queue.by_ticket.len() >= self.limit
-            && let Some((_, oldest)) = queue.by_ticket.pop_first()
-        {
-            oldest.cancel();
+        if queue.by_ticket.len() >= self.limit {
+            queue.close_one();
         }
+        let entry = Entry {
+            close: close.clone(),
+            activity,
+        };
         Admitted {
             stream,
-            ticket: queue.push(close.clone()),
+            ticket: queue.push(entry),
             closed: Box::pin(close.cancelled_owned()),
             connections: self.clone(),
         }
@@ -82,10 +130,12 @@ impl<S: Unpin> Admitted<S> {
         }
     }
 
+    /// Notes that the route has responded, so that the next step is up to the client.
     fn move_to_back(&mut self) {
         let mut queue = self.connections.queue();
-        if let Some(close) = queue.by_ticket.remove(&self.ticket) {
-            self.ticket = queue.push(close);
+        if let Some(entry) = queue.by_ticket.remove(&self.ticket) {
+            entry.activity.wait_for_client();
+            self.ticket = queue.push(entry);
         }
     }
 }

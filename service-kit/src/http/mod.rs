@@ -5,6 +5,7 @@ pub(crate) mod auth;
 mod body;
 mod connections;
 mod headers;
+mod incoming;
 pub(crate) mod load_shed;
 pub(crate) mod middleware;
 mod objects_only;

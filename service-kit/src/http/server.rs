@@ -8,15 +8,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use axum::Router;
-use axum::extract::DefaultBodyLimit;
+use axum::extract::{DefaultBodyLimit, Extension};
+use axum::middleware::{AddExtension, map_request};
 use axum_server::accept::Accept;
 use axum_server::{Handle, Server};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_io_timeout::TimeoutWriter;
 use tokio_util::sync::CancellationToken;
+use tower::Layer;
 
 use crate::http::body::MAX_BODY_BYTES;
-use crate::http::connections::{Admitted, Connections};
+use crate::http::connections::{Activity, Admitted, Connections};
+use crate::http::incoming::receive;
 use crate::start::StartError;
 
 /// The limits of a listener.
@@ -28,8 +31,8 @@ pub struct Limits {
     pub write: Duration,
     /// The timeout for requests in flight at shutdown.
     pub finish: Duration,
-    /// The number of open connections. A further one closes the connection that has gone longest
-    /// without a response.
+    /// The number of open connections. A further one closes the connection that has waited longest
+    /// for its client.
     pub connections: usize,
 }
 
@@ -68,6 +71,7 @@ pub async fn serve(
 ) {
     // For a route that reads its body with one of axum's own extractors, which allow 2 MB.
     let router = router.layer(DefaultBodyLimit::max(MAX_BODY_BYTES));
+    let router = router.layer(map_request(receive));
     let connections = Handle::new();
     let mut server = Server::<SocketAddr>::from_listener(listener)
         .acceptor(Acceptor {
@@ -121,13 +125,15 @@ struct Acceptor {
 
 impl<S> Accept<TcpStream, S> for Acceptor {
     type Stream = Admitted<Pin<Box<TimeoutWriter<TcpStream>>>>;
-    type Service = S;
-    type Future = Ready<io::Result<(Self::Stream, S)>>;
+    type Service = AddExtension<S, Activity>;
+    type Future = Ready<io::Result<(Self::Stream, Self::Service)>>;
 
     fn accept(&self, stream: TcpStream, service: S) -> Self::Future {
         let mut stream = TimeoutWriter::new(stream);
         stream.set_timeout(Some(self.write_timeout));
-        ready(Ok((self.connections.admit(Box::pin(stream)), service)))
+        let activity = Activity::default();
+        let stream = self.connections.admit(Box::pin(stream), activity.clone());
+        ready(Ok((stream, Extension(activity).layer(service))))
     }
 }
 
@@ -146,9 +152,14 @@ fn warn_once_a_second() -> impl Fn(Option<&SocketAddr>, &io::Error) + Send + Syn
 
 #[cfg(test)]
 mod tests {
-    use axum::routing::get;
+    use std::sync::Arc;
+
+    use axum::body::{Body, Bytes};
+    use axum::routing::{get, post};
+    use futures::StreamExt;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpStream;
+    use tokio::sync::Barrier;
 
     use super::*;
 
@@ -231,6 +242,73 @@ mod tests {
         assert!(is_served(&mut newest).await);
         assert!(is_served(&mut busy).await);
         assert!(!is_served(&mut idle).await);
+    }
+
+    #[tokio::test]
+    async fn strangers_at_the_limit_cannot_cut_off_a_request_that_a_route_works_on() {
+        let listener = bind("HTTP_ADDR", ([127, 0, 0, 1], 0).into()).await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let meeting = Arc::new(Barrier::new(2));
+        let slow = {
+            let meeting = Arc::clone(&meeting);
+            async move |_: Bytes| {
+                meeting.wait().await;
+                meeting.wait().await;
+                "done"
+            }
+        };
+        let limits = Limits {
+            connections: 4,
+            ..Limits::default()
+        };
+        let router = Router::new().route("/", post(slow));
+        tokio::spawn(serve(listener, router, limits, CancellationToken::new()));
+        let head =
+            "POST / HTTP/1.1\r\nhost: test\r\nconnection: close\r\ncontent-length: 2\r\n\r\n";
+        let send = async |body: &str| {
+            let mut client = TcpStream::connect(address).await.unwrap();
+            let request = format!("{head}{body}");
+            client.write_all(request.as_bytes()).await.unwrap();
+            client
+        };
+
+        let mut client = send("{}").await;
+        meeting.wait().await;
+        let mut strangers = Vec::new();
+        for _ in 0..10 {
+            strangers.push(send("{").await);
+        }
+        // Cut off with or without a reset.
+        let _ = strangers[0].read(&mut [0; 1024]).await;
+        let mut response = String::new();
+        let read = async { tokio::join!(meeting.wait(), client.read_to_string(&mut response)) };
+        let _ = tokio::time::timeout(60 * TIMEOUT, read).await;
+        assert!(response.ends_with("done"), "{response}");
+    }
+
+    /// Each small frame would keep one of hyper's read buffers alive.
+    #[tokio::test]
+    async fn a_body_that_arrives_byte_by_byte_reaches_every_extractor_in_few_frames() {
+        let listener = bind("HTTP_ADDR", ([127, 0, 0, 1], 0).into()).await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let frame_sizes = async |body: Body| {
+            let sizes = body.into_data_stream().map(|frame| frame.unwrap().len());
+            format!("{:?}", sizes.take(3).collect::<Vec<_>>().await)
+        };
+        let router = Router::new().route("/", post(frame_sizes));
+        let shutdown = CancellationToken::new();
+        tokio::spawn(serve(listener, router, Limits::default(), shutdown));
+
+        // hyper makes a frame of each chunk, as it does of each packet.
+        let request = format!(
+            "POST / HTTP/1.1\r\nhost: test\r\nconnection: close\r\ntransfer-encoding: chunked\r\n\r\n{}0\r\n\r\n",
+            "1\r\nx\r\n".repeat(20_000)
+        );
+        let mut client = TcpStream::connect(address).await.unwrap();
+        client.write_all(request.as_bytes()).await.unwrap();
+        let mut response = String::new();
+        client.read_to_string(&mut response).await.unwrap();
+        assert!(response.ends_with("[16384, 3616]"), "{response}");
     }
 
     #[tokio::test]
