@@ -21,6 +21,7 @@ use time::OffsetDateTime;
 
 use super::check::{Check, ReconcileError, clear_stale_failures, scan};
 use super::checkpoint::{Checkpoint, Checkpoints};
+use super::inbox_pass::{self, Continuity, Pass, Positions};
 use super::start::{admit_first_events, last_before_start};
 use crate::consumer::database_epoch::record_database_epoch;
 use crate::consumer::filter::MessageFilter;
@@ -111,11 +112,10 @@ impl InboxCheck {
         incidents::open(db, IncidentKind::MessagesMissed, stream, Some(reader), lost).await
     }
 
-    /// Delivers the messages from `first` to `last` again. The inbox drops those that it knows.
+    /// Delivers the messages of `range` again. The inbox drops those that it knows.
     async fn redeliver(
         &self,
-        first: u64,
-        last: u64,
+        range: RangeInclusive<u64>,
         durable: &Info,
         connection: u64,
     ) -> Result<(), ReconcileError> {
@@ -126,7 +126,7 @@ impl InboxCheck {
             stream,
         } = &self.checkpoints;
         let ack_floor = durable.ack_floor.stream_sequence as i64;
-        let mut chunks = scan(broker, stream, first..=last);
+        let mut chunks = scan(broker, stream, range);
         let mut events = 0;
         while let Some(messages) = chunks.try_next().await? {
             let mut messages =
@@ -165,10 +165,7 @@ impl InboxCheck {
                 .take_while(|_| broker.connections() == connection)
                 .collect::<Vec<_>>()
             {
-                let subject = format!(
-                    "$JS.ACK.{stream}.{reader}.1.{at}.{}.0.0",
-                    durable.delivered.consumer_sequence
-                );
+                let subject = ack_subject(stream, reader, at, durable.delivered.consumer_sequence);
                 broker
                     .client
                     .publish(subject, "+ACK".into())
@@ -314,13 +311,13 @@ impl InboxCheck {
         checkpoint: Option<&Checkpoint>,
         durable: &Info,
         stream: &stream::Info,
-        has_changed: bool,
+        continuity: Continuity,
     ) -> Result<u64, ReconcileError> {
         let verified = checkpoint.map_or(0, |checkpoint| checkpoint.sequence);
         let last_removed = stream.state.first_sequence.saturating_sub(1);
         // Later, the checkpoint is past the start.
         if let Some(start) = self.start_time
-            && (has_changed || verified == 0)
+            && (continuity != Continuity::Unbroken || verified == 0)
         {
             let Checkpoints {
                 broker,
@@ -345,18 +342,58 @@ impl InboxCheck {
         Ok(last_removed)
     }
 
-    /// The last message up to which the broker expects no further ack.
-    fn settled_up_to(&mut self, durable: &Info, stream: &stream::Info, has_changed: bool) -> u64 {
-        let ack_floor = durable.ack_floor.stream_sequence;
-        let earlier_end = std::mem::replace(&mut self.stream_end, stream.state.last_sequence);
-        let is_idle = durable.num_pending == 0 && durable.num_ack_pending == 0;
-        // The ack floor does not pass messages outside the filter, which would count as missed when
-        // they expire.
-        if is_idle && !has_changed && earlier_end <= self.stream_end {
-            ack_floor.max(earlier_end)
-        } else {
-            ack_floor
+    /// Records when the database epoch began, unless the last pass ran in the same epoch.
+    async fn record_new_epoch(&self, database_epoch: &str) -> sqlx::Result<()> {
+        let is_new = self
+            .conditions
+            .as_ref()
+            .is_none_or(|known| known.database_epoch != database_epoch);
+        if is_new {
+            with_db_timeout(record_database_epoch(&self.outbox.db)).await?;
         }
+        Ok(())
+    }
+
+    /// Compares the conditions of this pass with those of the last complete one.
+    fn continuity(&self, conditions: &Conditions) -> Continuity {
+        match &self.conditions {
+            Some(known) if known == conditions => Continuity::Unbroken,
+            None if conditions.connection <= 1 => Continuity::ProcessStart,
+            _ => Continuity::Broken,
+        }
+    }
+
+    /// Sets `start_time` to the start of the subscription or of its durable, whichever is earlier.
+    async fn load_start_time(&mut self, durable_start: Option<OffsetDateTime>) -> sqlx::Result<()> {
+        let subscribed_at =
+            with_db_timeout(self.consumer.subscription().start_time(&self.outbox.db)).await?;
+        self.start_time = subscribed_at.min(durable_start);
+        Ok(())
+    }
+
+    /// Plans this pass, and remembers the two positions that the next pass needs.
+    fn plan_pass(
+        &mut self,
+        checkpoint: Option<&Checkpoint>,
+        skipped: u64,
+        durable: &Info,
+        stream: &stream::Info,
+        continuity: Continuity,
+    ) -> Pass {
+        let positions = Positions {
+            checkpoint: checkpoint.map(|checkpoint| checkpoint.sequence),
+            skipped,
+            ack_floor: durable.ack_floor.stream_sequence,
+            delivered: durable.delivered.stream_sequence,
+            is_idle: durable.num_pending == 0 && durable.num_ack_pending == 0,
+            stream_end: stream.state.last_sequence,
+            previous_stream_end: self.stream_end,
+            unverified_up_to: self.unverified_up_to,
+        };
+        let pass = inbox_pass::plan(positions, continuity);
+        self.stream_end = positions.stream_end;
+        self.unverified_up_to = pass.unverified_up_to;
+        pass
     }
 
     fn starts_midway(&self) -> bool {
@@ -401,13 +438,7 @@ impl Check for InboxCheck {
     }
 
     async fn run_once(&mut self, database_epoch: &str) -> Result<(), ReconcileError> {
-        if self
-            .conditions
-            .as_ref()
-            .is_none_or(|known| known.database_epoch != database_epoch)
-        {
-            with_db_timeout(record_database_epoch(&self.outbox.db)).await?;
-        }
+        self.record_new_epoch(database_epoch).await?;
         let broker = self.checkpoints.broker.clone();
         let connection = broker.connections();
         // Acks that are on their way must arrive before the ack floor is read.
@@ -425,58 +456,34 @@ impl Check for InboxCheck {
             connection,
             durable_start: durable::start_time(&durable),
         };
-        let has_changed = self.conditions.as_ref() != Some(&conditions);
-        if has_changed {
-            let subscribed_at =
-                with_db_timeout(self.consumer.subscription().start_time(&self.outbox.db)).await?;
-            self.start_time = subscribed_at.min(conditions.durable_start);
+        let continuity = self.continuity(&conditions);
+        if continuity != Continuity::Unbroken {
+            self.load_start_time(conditions.durable_start).await?;
         }
         let (checkpoint, stream) = self.checkpoints.last_valid().await?;
-        let delivered = durable.delivered.stream_sequence;
-        if delivered > stream.state.last_sequence {
+        if durable.delivered.stream_sequence > stream.state.last_sequence {
             return Ok(self.delete_durable(&durable).await?);
         }
-
-        // This pass accounts for the messages from `first` to `last`, and then moves the checkpoint
-        // to `last`.
-        let verified = checkpoint
-            .as_ref()
-            .map_or(0, |checkpoint| checkpoint.sequence);
         let skipped = self
-            .skip_unavailable(checkpoint.as_ref(), &durable, &stream, has_changed)
+            .skip_unavailable(checkpoint.as_ref(), &durable, &stream, continuity)
             .await?;
-        let mut first = verified.max(skipped) + 1;
-        let mut last = self
-            .settled_up_to(&durable, &stream, has_changed)
-            .max(skipped);
-        if has_changed {
-            // The acks of the last redelivery may have been lost with their connection.
-            first = first.min(last + 1);
-            self.unverified_up_to = delivered;
-            // At the start of a process, other instances have the unacknowledged messages in
-            // flight.
-            let is_process_start = self.conditions.is_none() && connection <= 1;
-            if !is_process_start {
-                last = last.max(delivered);
-            }
-        }
 
-        let last_unverified = last.min(self.unverified_up_to);
-        if first <= last_unverified {
-            self.redeliver(first, last_unverified, &durable, connection)
-                .await?;
+        let pass = self.plan_pass(checkpoint.as_ref(), skipped, &durable, &stream, continuity);
+        if let Some(range) = pass.redeliver {
+            self.redeliver(range, &durable, connection).await?;
         }
-        if !has_changed {
-            self.report_foreign_acks(first.max(self.unverified_up_to + 1)..=last, database_epoch)
-                .await?;
+        if let Some(range) = pass.sample {
+            self.report_foreign_acks(range, database_epoch).await?;
         }
-        if (last > verified || checkpoint.is_none()) && broker.connections() == connection {
-            self.checkpoints.record(last, database_epoch).await?;
+        if let Some(sequence) = pass.checkpoint
+            && broker.connections() == connection
+        {
+            self.checkpoints.record(sequence, database_epoch).await?;
         }
         self.conditions = Some(conditions);
 
         if self.starts_midway()
-            && admit_first_events(&self.checkpoints, last.max(verified), database_epoch).await?
+            && admit_first_events(&self.checkpoints, pass.complete_up_to, database_epoch).await?
         {
             self.consumer.wake_parked_loop();
         }
@@ -490,6 +497,24 @@ impl Check for InboxCheck {
         self.consumer.wake_reconciler.notified().await;
         tokio::time::sleep(ACK_LINGER).await;
     }
+}
+
+/// Returns the subject on which the broker takes the ack of one message. The broker normally sends
+/// this subject along with the message, but a message that `scan` has read comes without it.
+fn ack_subject(
+    stream: &str,
+    durable: &str,
+    stream_sequence: i64,
+    consumer_sequence: u64,
+) -> String {
+    // The stream sequence says which message is meant. The format also requires these three fields,
+    // whose real values only a delivery would tell us.
+    let delivery_count = 1;
+    let timestamp = 0;
+    let pending = 0;
+    format!(
+        "$JS.ACK.{stream}.{durable}.{delivery_count}.{stream_sequence}.{consumer_sequence}.{timestamp}.{pending}"
+    )
 }
 
 /// No row if a restore or a rebuild explains why the inbox lacks messages.

@@ -18,6 +18,7 @@
 pub(crate) mod check;
 mod checkpoint;
 pub(crate) mod inbox;
+mod inbox_pass;
 pub(crate) mod incidents;
 pub(crate) mod outbox;
 pub(crate) mod peers;
