@@ -1,15 +1,22 @@
-//! Finds messages that the broker will not deliver although the inbox lacks them. Without this
+//! Finds messages that the inbox lacks and that the broker will not deliver again. Without this
 //! check:
 //!
 //! 1. The consumer applies messages 1 to 10, and acknowledges them.
 //! 2. An operator restores a backup that has the effects of 1 to 6.
 //! 3. The broker goes on with 11. Nothing ever applies 7 to 10.
 //!
-//! So each pass records the broker's ack floor as a checkpoint, in the database. The restore takes
-//! the checkpoint back to 6 or less, and changes the epoch. The next pass reads the stream from
-//! there, and delivers it again.
+//! The broker reports an *ack floor*: the stream sequence up to which every message is
+//! acknowledged. Each run of the check, which we call a *pass*, records that floor as a checkpoint
+//! in the database. The restore takes the checkpoint back to 6 or less, and changes the database
+//! epoch. The next pass notices the new epoch, reads the stream from the checkpoint on, and hands
+//! those messages to the consumer again. The inbox drops the ones that it already has, so this is
+//! harmless if the database has only restarted.
 //!
-//! The same pass reports messages that the stream has expired before the inbox had them.
+//! A pass also reports two losses that it cannot repair: messages that the stream removed before
+//! the inbox had them, and messages that another database has acknowledged (see `shared`).
+//!
+//! Begin with `run_once`, which lists the steps of a pass. `inbox_pass` decides which messages each
+//! step gets.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -34,11 +41,12 @@ use crate::nats::subject;
 use crate::outbox::Outbox;
 use crate::recovery::incidents::{self, IncidentKind, LostRange};
 
-/// After an event is parked, the check waits this long for the acks of earlier messages.
+/// How long a pass waits after the consumer has asked for one. The acks of earlier messages arrive
+/// meanwhile, so that the pass can move the checkpoint past the event that was just parked.
 const ACK_LINGER: Duration = Duration::from_millis(250);
 
-/// How many acknowledged messages one pass looks up. Another database takes about half of them, so
-/// a sample finds it.
+/// How many acknowledged messages one pass looks up in the inbox. A second database on the same
+/// durable consumer takes about half of all messages, so a small sample is enough to notice it.
 const SAMPLE_SIZE: usize = 32;
 
 /// Compares a consumer's inbox with its stream and its durable consumer.
@@ -46,29 +54,35 @@ pub struct InboxCheck {
     outbox: Outbox,
     consumer: Consumer,
     checkpoints: Checkpoints,
-    /// The conditions of the last pass.
+    /// The conditions of the last pass that got as far as its checkpoint; `None` before the first.
     conditions: Option<Conditions>,
+    /// When the subscription starts. `None` means the beginning of the stream.
     start_time: Option<OffsetDateTime>,
-    /// Messages up to this one were delivered under earlier conditions, so their acks prove
-    /// nothing.
+    /// See [`Pass::unverified_up_to`].
     unverified_up_to: u64,
+    /// How many deliveries the durable had made at the last pass. `report_stall` compares with
+    /// this.
     deliveries: u64,
-    /// The end of the stream in the last pass.
+    /// The last sequence of the stream at the last pass.
     stream_end: u64,
 }
 
-/// While these stay the same, an ack proves that the inbox has its message.
+/// The consumer commits before it acknowledges, so an ack normally proves that the inbox has the
+/// message. That proof holds only for as long as these three values stay the same.
 #[derive(Debug, PartialEq)]
 struct Conditions {
+    /// In a new epoch, the database may have lost the commit.
     database_epoch: String,
-    /// The number of the broker connection.
+    /// The number of the broker connection. After a reconnect, the broker may have lost messages,
+    /// and may have given their sequences to new ones.
     connection: u64,
-    /// The durable skips messages if its owner recreates it with a later start.
+    /// If an administrator recreates the durable with a later start, its ack floor passes messages
+    /// that it has never delivered.
     durable_start: Option<OffsetDateTime>,
 }
 
 impl InboxCheck {
-    /// The check of `consumer`, whose inbox is in the database of `outbox`.
+    /// Creates the check of `consumer`, whose inbox is in the database of `outbox`.
     pub fn new(outbox: Outbox, broker: Broker, consumer: Consumer) -> Self {
         let subscription = consumer.subscription().clone();
         let checkpoints = Checkpoints {
@@ -89,8 +103,9 @@ impl InboxCheck {
         }
     }
 
-    /// Opens an incident if the stream has removed messages after the checkpoint that the inbox
-    /// does not have.
+    /// Opens a `messages_missed` incident if the inbox lacks any of the messages after `checkpoint`
+    /// and up to `last_removed`, which the stream no longer has. `created` is when the stream was
+    /// created.
     async fn report_missed(
         &self,
         checkpoint: Option<&Checkpoint>,
@@ -112,7 +127,10 @@ impl InboxCheck {
         incidents::open(db, IncidentKind::MessagesMissed, stream, Some(reader), lost).await
     }
 
-    /// Delivers the messages of `range` again. The inbox drops those that it knows.
+    /// Reads the messages of `range` from the stream, and hands them to the consumer as if the
+    /// broker had delivered them. If the inbox has lost some of them, an `inbox_rolled_back`
+    /// incident is open until all are delivered. `connection` is the broker connection on which the
+    /// pass began.
     async fn redeliver(
         &self,
         range: RangeInclusive<u64>,
@@ -136,7 +154,8 @@ impl InboxCheck {
             messages
                 .iter_mut()
                 .for_each(|message| message.set_ordered(self.consumer.subscription().is_ordered));
-            // Only acknowledged messages count as lost; the others may still be in flight.
+            // A message above the ack floor may simply be in flight, so only an acknowledged
+            // message counts as lost.
             let mut lost = self.unknown_sequences(&messages).await?;
             lost.retain(|sequence| *sequence <= ack_floor);
             if let (Some(first), Some(last)) = (lost.first(), lost.last()) {
@@ -155,8 +174,16 @@ impl InboxCheck {
                 .await?;
             }
             self.consumer.deliver(&messages).await?;
-            // The client drops its connection over a message that it cannot parse, so only this ack
-            // ends its redeliveries.
+            // The messages now have an outcome, so acknowledge those that the broker still waits
+            // for. Without this, one message could stop the subscription for good:
+            //
+            // 1. The broker delivers a message that the NATS client cannot parse.
+            // 2. The client drops its connection, so the consumer never sees the message.
+            // 3. The client reconnects, and the broker delivers the message again.
+            //
+            // `scan` can read such a message, so the pass after the reconnect ends that loop. As in
+            // the consumer, no ack is sent on a later connection, where the same sequence may name
+            // another message.
             let unacked = messages
                 .iter()
                 .filter_map(|message| message.stream_sequence)
@@ -181,7 +208,9 @@ impl InboxCheck {
         .await?)
     }
 
-    /// Opens an incident if another database has acknowledged messages of this range: see `shared`.
+    /// Looks up a sample of the acknowledged messages of `range`, and opens a `stream_shared`
+    /// incident if the inbox lacks any. Another database must have acknowledged those: see
+    /// `shared`.
     async fn report_foreign_acks(
         &self,
         range: RangeInclusive<u64>,
@@ -215,8 +244,9 @@ impl InboxCheck {
             return Ok(());
         }
 
-        // The broker skips a subject until a new release has widened the filter, so only those of
-        // every release count.
+        // The inbox may lack a message for a harmless reason. If a new release widens the filter
+        // from `crm.customer.>` to `crm.>`, the broker skips `crm.invoice.paid` until the durable
+        // has the new filter. So a message counts only if the filter of every release matches it.
         let filters = sqlx::query_scalar(FILTERS_IF_COMPARABLE)
             .bind(reader)
             .bind(database_epoch)
@@ -243,6 +273,8 @@ impl InboxCheck {
         Ok(())
     }
 
+    /// Returns the stream sequences of the events that are neither applied, nor parked, nor dead
+    /// letters. A message that cannot be read as an event is left out.
     async fn unknown_sequences(&self, messages: &[WireMessage]) -> sqlx::Result<Vec<i64>> {
         let events: Vec<_> = messages
             .iter()
@@ -260,8 +292,12 @@ impl InboxCheck {
         Ok(unknown.map(|((_, sequence), _)| sequence).collect())
     }
 
-    /// A durable that is ahead of its stream would skip the next messages. The consumer creates a
-    /// new one.
+    /// Deletes a durable that is ahead of its stream, so that the fetch loop creates a new one. For
+    /// example, the durable has delivered message 100, and the stream has lost everything after 90.
+    /// The next ten messages would get the sequences 91 to 100, and the durable would skip them.
+    ///
+    /// Fails if an administrator has created the durable, because the library never changes such a
+    /// one.
     async fn delete_durable(&self, info: &Info) -> Result<(), BrokerError> {
         let Checkpoints {
             broker,
@@ -287,8 +323,8 @@ impl InboxCheck {
             .map_err(BrokerError::request)
     }
 
-    /// Reports on the durable's health, and fails if its settings would let a checkpoint pass
-    /// messages that it skips.
+    /// Updates the consumer's health, and fails if the durable has a setting under which it skips
+    /// messages. The checkpoint would otherwise follow the ack floor past those messages.
     async fn check_durable(&mut self, durable: &Info) -> Result<(), ReconcileError> {
         self.report_stall(durable);
         durable::check(
@@ -297,6 +333,8 @@ impl InboxCheck {
             &self.checkpoints.broker,
         )
         .map_err(BrokerError::Misconfigured)?;
+        // If an event failed here and another instance has finished it, this instance still reports
+        // the failure. So clear the failure once nothing is in flight or waits for a retry.
         if durable.num_ack_pending == 0 {
             let parked = sqlx::query(ANY_RETRY).bind(&durable.name);
             clear_stale_failures(&self.outbox, &self.consumer.event_components(), parked).await?;
@@ -304,8 +342,9 @@ impl InboxCheck {
         Ok(())
     }
 
-    /// Returns the last message that the subscription will never get: it has expired, or is before
-    /// the start. Opens an incident for expired ones that the inbox lacks.
+    /// Returns the sequence up to which the subscription will never get a message, because the
+    /// stream has removed those messages or because they are before the subscription's start. Opens
+    /// an incident if the inbox lacks a removed message that it should have got.
     async fn skip_unavailable(
         &self,
         checkpoint: Option<&Checkpoint>,
@@ -315,7 +354,8 @@ impl InboxCheck {
     ) -> Result<u64, ReconcileError> {
         let verified = checkpoint.map_or(0, |checkpoint| checkpoint.sequence);
         let last_removed = stream.state.first_sequence.saturating_sub(1);
-        // Later, the checkpoint is past the start.
+        // The search for the start takes several requests. An ordinary pass can do without it,
+        // because an earlier pass has already moved the checkpoint to the start or beyond.
         if let Some(start) = self.start_time
             && (continuity != Continuity::Unbroken || verified == 0)
         {
@@ -330,7 +370,11 @@ impl InboxCheck {
                 return Ok(before_start);
             }
         }
-        // A new subscription has not missed what was removed before its start.
+        // A new subscription that starts midway has not missed what the stream removed before it
+        // existed. But a missing checkpoint does not prove that the subscription is new, because a
+        // restore may have lost the checkpoint. So we also ask the durable: if the stream begins at
+        // 101 and the durable has reached 120, more than 20 deliveries suggest that it has
+        // delivered some of the removed messages.
         let available = durable
             .delivered
             .stream_sequence
@@ -400,7 +444,9 @@ impl InboxCheck {
         self.consumer.subscription().start != Start::Beginning
     }
 
-    /// To a pull, a paused or blocked durable consumer looks like an idle stream.
+    /// Fails the health status if the durable is paused, or if it has delivered nothing since the
+    /// last pass although messages are pending and an idle consumer asks for them. The fetch loop
+    /// cannot report this, because to a pull request such a durable looks like an empty stream.
     fn report_stall(&mut self, durable: &Info) {
         let component = format!("deliveries to {}", self.consumer.subscription().component());
         let has_moved =
@@ -441,9 +487,12 @@ impl Check for InboxCheck {
         self.record_new_epoch(database_epoch).await?;
         let broker = self.checkpoints.broker.clone();
         let connection = broker.connections();
-        // Acks that are on their way must arrive before the ack floor is read.
+        // Send the acks that are still in the client's buffer, so that the ack floor includes them.
         broker.flush().await;
         let durable = match self.consumer.subscription().info(&broker).await {
+            // The producer has not created its stream yet. Checkpoint 0 records that the
+            // subscription was there first, so that `skip_unavailable` does not take it for a new
+            // one later.
             Err(BrokerError::NoStream(_)) => {
                 return self.checkpoints.record(0, database_epoch).await;
             }
@@ -475,6 +524,8 @@ impl Check for InboxCheck {
         if let Some(range) = pass.sample {
             self.report_foreign_acks(range, database_epoch).await?;
         }
+        // After a reconnect, the stream may have another message at this sequence, and the
+        // checkpoint would vouch for a message that the pass has not seen.
         if let Some(sequence) = pass.checkpoint
             && broker.connections() == connection
         {
@@ -490,6 +541,8 @@ impl Check for InboxCheck {
         Ok(())
     }
 
+    /// A subscription that starts midway asks for a pass whenever it parks an event, because that
+    /// event may be waiting for `admit_first_events`.
     async fn requested(&self) {
         if !self.starts_midway() {
             return std::future::pending().await;
@@ -517,17 +570,34 @@ fn ack_subject(
     )
 }
 
-/// No row if a restore or a rebuild explains why the inbox lacks messages.
+/// Returns the subject filters of all releases of the subscription $1. Returns no row if the
+/// database epoch is no longer $2 or if a rebuild is running, because either would explain why the
+/// inbox lacks messages.
 const FILTERS_IF_COMPARABLE: &str = "
     SELECT ARRAY(SELECT filter FROM inbox_subscriptions WHERE consumer = $1)
     WHERE database_epoch() = $2 AND NOT EXISTS (SELECT FROM inbox_rebuilds WHERE consumer = $1)";
 
+/// Returns a row if the subscription $1 has an event that waits for a retry.
 const ANY_RETRY: &str =
     "SELECT FROM parked_events WHERE consumer = $1 AND reason = 'retry' ORDER BY parked_at LIMIT 1";
 
-/// The gaps between the stream sequences that the inbox has, from after $2 up to $3. Only recent
-/// rows of the current stream count. A duplicate leaves no row, so the result errs on the side of
-/// an incident.
+/// Finds the removed messages of which the inbox has no record, and returns no row if there are
+/// none. For example, the checkpoint is 6, the stream has removed everything up to 12, and the
+/// inbox has 7, 8 and 10. The result is then 3 events in the range from 9 to 12.
+///
+/// - $1 is the subscription.
+/// - $2 is the checkpoint's sequence, or 0.
+/// - $3 is the last sequence that the stream has removed. `$3 + 1` is added to the known sequences,
+///   so that a gap at the end is found too.
+/// - $4 is when the checkpoint was recorded, or NULL.
+/// - $5 is when the stream was created.
+///
+/// $4 and $5 keep old rows out, whose stream sequences may have belonged to other messages. The
+/// margin of ten minutes is for a message that finished early, while a slower one held the
+/// checkpoint back.
+///
+/// A duplicate leaves no row in the inbox, so it counts as missed. The query would rather report
+/// too much than overlook a loss.
 const MISSED: &str = "
     WITH consumed AS (
         SELECT stream_sequence, processed_at AS at FROM processed_events WHERE consumer = $1

@@ -1,4 +1,9 @@
-//! The log of data-loss incidents.
+//! Records each data loss that the library detects as an *incident*: a row of
+//! `data_loss_incidents`.
+//!
+//! An incident is open until the loss is repaired, or until an operator has resolved it with
+//! `outboxctl incidents resolve`. The row stays afterwards. `outboxctl incidents list` shows the
+//! incidents, and the runbook says what to do about each kind.
 
 use sqlx::{FromRow, PgExecutor};
 use uuid::Uuid;
@@ -8,25 +13,30 @@ use uuid::Uuid;
 #[strum(serialize_all = "snake_case")]
 #[non_exhaustive]
 pub enum IncidentKind {
-    /// The stream lost events that it had acknowledged. The relay republishes them.
+    /// The stream has lost its newest events after it had acknowledged them. The relay publishes
+    /// them again, and the incident then resolves itself.
     StreamTruncated,
-    /// Events are gone from the stream, and retention or a restore has removed them from the
-    /// outbox.
+    /// Events are gone from the stream and cannot be published again, because retention or a
+    /// restore has removed them from the outbox too.
     StreamUnrecoverable,
-    /// An administrator removed events from the stream before they expired. An operator decides.
+    /// Events were removed from the stream before they expired, for example by an administrator. If
+    /// you want them back, run `outboxctl republish`.
     StreamPurged,
-    /// A restore lost the effects of acknowledged messages. The consumer applies them again.
+    /// The inbox lacks messages that were acknowledged, usually because of a restore. The consumer
+    /// applies them again, and the incident then resolves itself.
     InboxRolledBack,
-    /// The stream removed messages that the inbox lacks. An operator has their producer republish
-    /// them.
+    /// The stream removed messages before the inbox had them, for example because the service was
+    /// stopped for longer than the stream keeps a message. `outboxctl republish` publishes them
+    /// again from their producer's outbox.
     MessagesMissed,
-    /// A restore lost published changes. Handlers repeat theirs, and an operator decides on the
-    /// others.
+    /// A restore has lost changes whose events were already published. Handlers and repairers make
+    /// those changes again where they can, and an operator must decide on the rest.
     OutboxRolledBack,
-    /// Two events have the same sequence of one aggregate. An operator decides.
+    /// Two different events have the same sequence of one aggregate, usually because their producer
+    /// has lost data. The second one is a dead letter, on which an operator must decide.
     EventConflict,
-    /// Another database publishes or consumes under the same name, such as a staging copy. An
-    /// operator decides.
+    /// Another database, such as a staging copy, publishes or consumes under the same name. An
+    /// operator must disconnect that database and repair what it has done.
     StreamShared,
     /// Another database already used the streams when this one started, so this one publishes and
     /// consumes nothing. An operator decides.
@@ -38,6 +48,7 @@ pub enum IncidentKind {
 pub(crate) struct LostRange {
     pub first_sequence: i64,
     pub last_sequence: i64,
+    /// How many events are affected. This can be less than the length of the range.
     pub events: i64,
 }
 
@@ -59,8 +70,9 @@ impl LostRange {
     }
 }
 
-/// Opens and logs an incident, or extends the open one of this kind and stream: every instance
-/// detects the same loss.
+/// Opens an incident, and logs an error. If an incident of this kind is already open for the
+/// stream, that one is extended and nothing is logged, because every instance detects the same
+/// loss. `subscription` is `None` if the loss concerns the whole stream.
 pub(crate) async fn open(
     db: impl PgExecutor<'_>,
     kind: IncidentKind,
@@ -98,8 +110,14 @@ pub(crate) async fn open(
     Ok(())
 }
 
-/// Two instances count the same events, so the larger count is the right one. noticed_at is the end
-/// of the loss, and advances while it grows. xmax is 0 only in a row that this statement inserted.
+/// The parameters are the columns of the `INSERT`, in their order.
+///
+/// Two instances that report one loss have counted the same events, so the statement keeps the
+/// larger count and does not add them up. `noticed_at` advances whenever the range grows at its
+/// end, so it says when the latest part of the loss was noticed.
+///
+/// PostgreSQL's system column `xmax` is 0 if the statement has inserted the row, and not if it has
+/// updated the row.
 const RECORD: &str = "
 INSERT INTO data_loss_incidents AS loss (incident_id, kind, stream, first_sequence, last_sequence, events, subscriptions)
 VALUES ($1, $2, $3, $4, $5, $6, $7)
@@ -111,7 +129,7 @@ SET first_sequence = least(loss.first_sequence, excluded.first_sequence),
     noticed_at = CASE WHEN excluded.last_sequence > loss.last_sequence THEN now() ELSE loss.noticed_at END
 RETURNING xmax = 0 AS is_new";
 
-/// Resolves the open incident of this kind and stream.
+/// Resolves the open incident of this kind and stream, if there is one.
 pub(crate) async fn resolve(
     db: impl PgExecutor<'_>,
     kind: IncidentKind,
@@ -130,6 +148,7 @@ pub(crate) async fn resolve(
     Ok(())
 }
 
+/// $1 is the kind, and $2 is the stream.
 const RESOLVE: &str = "
 UPDATE data_loss_incidents SET resolved_at = now()
 WHERE kind = $1 AND stream = $2 AND resolved_at IS NULL";

@@ -1,8 +1,13 @@
 //! Fills a projection again after [`admin::rebuild`](crate::admin::rebuild) has emptied its tables
 //! and its inbox.
 //!
-//! It reads the stream without the durable consumer, which may belong to somebody else. New events
-//! keep arriving, and the inbox parks them behind the old ones of their aggregates.
+//! That command leaves a row in `inbox_rebuilds`, which says where to go on in the stream. The
+//! check reads the messages from there and hands them to the consumer, until it reaches the end of
+//! the stream and deletes the row.
+//!
+//! The check does not rewind the durable consumer, because the durable may belong to an
+//! administrator. So new events keep arriving during the rebuild. If event 5 of order 42 arrives
+//! before the rebuild has reached events 1 to 4, the inbox parks it like any other early event.
 
 use std::sync::Arc;
 
@@ -22,9 +27,11 @@ use crate::nats::broker::Broker;
 use crate::outbox::Transaction;
 use crate::recovery::incidents::{self, IncidentKind, LostRange};
 
-/// Progress is stored after this many messages.
+/// The progress is stored after this many messages, so an interrupted rebuild repeats at most one
+/// batch. The inbox drops the repeated events as duplicates.
 const BATCH_SIZE: i64 = 256;
 
+/// Carries out the rebuild of one projection, if an operator has started one.
 pub(crate) struct RebuildCheck {
     pub db: PgPool,
     pub broker: Broker,
@@ -68,6 +75,9 @@ impl Check for RebuildCheck {
                     )
                     .await?;
             }
+            // `scan` silently skips a message that has expired, and the projection then lacks its
+            // event. So read where the stream begins after the batch, when that includes the
+            // messages that expired during the scan.
             let last_removed = last.min(
                 broker
                     .stream(stream)
@@ -99,11 +109,19 @@ impl Check for RebuildCheck {
     }
 }
 
+/// Returns the running rebuild of the subscription $1, unless the database epoch is no longer $2.
 const PROGRESS: &str = "SELECT rebuild_id, next_sequence FROM inbox_rebuilds WHERE consumer = $1 AND database_epoch() = $2";
+/// Stores that the rebuild $1 goes on at the stream sequence $3. Every instance runs the rebuild,
+/// so `greatest` keeps a slow one from taking the progress back.
+///
+/// The statement does nothing if an operator has started the rebuild anew, which changes its id, or
+/// if the database epoch is no longer $2. In both cases the effects of the batch may be gone.
 const ADVANCE: &str = "UPDATE inbox_rebuilds SET next_sequence = greatest(next_sequence, $3) WHERE rebuild_id = $1 AND database_epoch() = $2";
+/// Ends the rebuild $1, under the same conditions as `ADVANCE`.
 const FINISH: &str = "DELETE FROM inbox_rebuilds WHERE rebuild_id = $1 AND database_epoch() = $2";
 
-/// Rejects the event if a projection's handler appends, because a rebuild would publish that again.
+/// Wraps a projection's handler, and rejects an event for which the handler appends events. A
+/// rebuild runs every handler again, so it would publish those events a second time.
 pub(crate) struct WithoutEvents(pub Box<dyn ErasedHandler>);
 
 impl ErasedHandler for WithoutEvents {

@@ -1,9 +1,17 @@
-//! Two databases that use one stream under the same name, such as production and a staging copy.
+//! Reports that two databases use one stream under the same name. No process gets an error from
+//! that:
 //!
-//! `peers` keeps a copy away, unless the copy starts while no instance of the original can answer.
-//! Then no process sees an error. But within an epoch a database loses nothing, so any difference
-//! from its stream means that another database is at work. The checks open a `stream_shared` incident
-//! for the difference, and repair nothing, because they cannot tell which events are the real ones.
+//! 1. Somebody starts a staging service on a copy of production's database, with production's
+//!    broker.
+//! 2. Both services pull from the same durable consumer, so each gets about half of the messages.
+//! 3. Staging acknowledges its half, and production never applies those events.
+//!
+//! The checks notice it because a database loses nothing within one epoch. So if the inbox lacks a
+//! message that was acknowledged in this epoch, or the outbox lacks an event that was appended in
+//! it, another database must be at work. The checks then open a `stream_shared` incident. They
+//! repair nothing, because they cannot tell which of the two databases is the real one.
+//!
+//! This module turns that incident into a failing health status, on every instance of the service.
 
 use sqlx::{FromRow, PgPool};
 
@@ -12,7 +20,8 @@ use crate::telemetry::health::Health;
 
 const COMPONENT: &str = "shared stream";
 
-/// The database's epoch, and whether it shares a stream.
+/// What the reconciler reads from the database every few seconds: the current epoch, and whether a
+/// stream is shared.
 #[derive(Debug, FromRow)]
 pub(crate) struct DatabaseState {
     pub database_epoch: String,
@@ -37,6 +46,7 @@ impl DatabaseState {
     }
 }
 
+/// `min` makes the query return exactly one row, with NULL for the stream if no incident is open.
 const STATE: &str = "
     SELECT database_epoch() AS database_epoch, min(stream) AS shared_stream
     FROM data_loss_incidents WHERE kind = 'stream_shared' AND resolved_at IS NULL";

@@ -1,8 +1,15 @@
-//! Subscriptions that start in the middle of a stream.
+//! Lets a subscription start in the middle of a stream, with `Start::Now` or `Start::At`.
 //!
-//! The first event that such a subscription gets of an aggregate may have any sequence, so the
-//! inbox parks it. Its predecessor is either before the start, or in flight at another instance.
-//! The checkpoint decides: the inbox has every message up to there.
+//! Suppose that the first event of order 42 that such a subscription gets is event 3. The inbox
+//! parks it, because it cannot tell these two cases apart:
+//!
+//! - Event 2 is before the start, and will never arrive. Event 3 must not wait for it.
+//! - Event 2 is after the start, and another instance has it in flight. Event 3 must wait.
+//!
+//! The checkpoint decides, because the inbox has every message from the start up to there. If the
+//! checkpoint has passed event 3 and the inbox still knows no earlier event of order 42, then event
+//! 3 is the first one. The inbox check then *admits* it: it sets the order's `last_sequence` to 2,
+//! and makes event 3 due.
 
 use std::collections::HashMap;
 
@@ -15,11 +22,11 @@ use crate::db::with_db_timeout;
 use crate::event::Envelope;
 use crate::nats::broker::{Broker, BrokerError};
 
-/// How many messages after the checkpoint are read, so that a slow event there delays no other
-/// aggregate.
+/// How many messages after the checkpoint `admit_first_events` reads at most.
 const MAX_LOOKAHEAD: u64 = 2_000;
 
-/// The last message before `start`, by a binary search up to `last`; 0 if the stream has none.
+/// Returns the sequence of the last message that the broker stored before `start`, or 0 if the
+/// stream has none. This is a binary search over the sequences up to `last`.
 pub(super) async fn last_before_start(
     broker: &Broker,
     stream: &str,
@@ -37,8 +44,8 @@ pub(super) async fn last_before_start(
     Ok(found)
 }
 
-/// Makes each parked event due that is its aggregate's first one after the start. Returns true if
-/// there was one.
+/// Admits each parked event that is the first one of its aggregate after the start. Returns true if
+/// it has admitted any, so that the caller can wake the parked loop.
 pub(super) async fn admit_first_events(
     checkpoints: &Checkpoints,
     checkpoint: u64,
@@ -53,6 +60,9 @@ pub(super) async fn admit_first_events(
     let last: Option<i64> =
         with_db_timeout(sqlx::query_scalar(LAST_WAITING).bind(reader).fetch_one(db)).await?;
     let Some(last) = last else { return Ok(false) };
+    // One slow event holds the checkpoint back, and should not delay the first events of other
+    // aggregates. So we also read the messages after the checkpoint. If a parked event is the first
+    // of its aggregate among those, no predecessor can be in flight either.
     let mut first_events = HashMap::new();
     let mut chunks = scan(
         broker,
@@ -75,11 +85,20 @@ pub(super) async fn admit_first_events(
     Ok(with_db_timeout(admit.execute(db)).await?.rows_affected() > 0)
 }
 
+/// Returns the highest stream sequence among the events that could be admitted, or NULL. Such an
+/// event is parked without its predecessor, and its aggregate has no applied event. $1 is the
+/// subscription.
 const LAST_WAITING: &str = "
     SELECT max(stream_sequence) FROM parked_events JOIN inbox_sequences USING (consumer, source, aggregate_type, aggregate_id)
     WHERE consumer = $1 AND is_predecessor_missing AND last_sequence = 0";
 
-/// After a restore, or while messages are missing, the predecessor may be among the lost ones.
+/// $1 is the subscription, $2 the checkpoint, $3 the ids of the events that are the first of their
+/// aggregates after the checkpoint, and $4 the database epoch of the pass.
+///
+/// Nothing is admitted if the epoch has changed or if a `messages_missed` incident is open, because
+/// a predecessor may then be among the lost messages. An event also stays parked if an earlier
+/// event of its aggregate is parked or is a dead letter. An aggregate whose row is locked is left
+/// to the next pass.
 const ADMIT: &str = "
     WITH first AS (
         SELECT event_id, source, aggregate_type, aggregate_id, aggregate_sequence

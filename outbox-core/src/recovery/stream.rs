@@ -1,8 +1,17 @@
-//! Finds published events that the stream has lost, and requeues them.
+//! Finds published events that the stream has lost, and *requeues* them: it removes their marks, so
+//! that the relay publishes them again. Without this check:
 //!
-//! A stream loses its newest messages first, so the event at the high watermark shows whether it
-//! lost any. The check compares the message and not only its sequence, because others may have
-//! taken the sequence since.
+//! 1. The broker acknowledges messages 91 to 100, and the relay marks their events as published.
+//! 2. The broker crashes before those messages are on its disk, and comes back with 1 to 90.
+//! 3. The relay never looks at a marked event again, so a consumer that had not fetched the ten
+//!    events never gets them.
+//!
+//! A stream loses its newest messages first, so it is enough to look for the event with the highest
+//! stream sequence, here 100. The check compares the event's id, because a new message may have
+//! taken sequence 100 since. `relay::gate` explains why the relay must wait for this check.
+//!
+//! The check also reports a *purge*, in which the stream loses its oldest messages before they
+//! expire.
 
 use std::time::Duration;
 
@@ -19,7 +28,8 @@ use crate::recovery::incidents::{self, IncidentKind, LostRange};
 use crate::relay::Relay;
 use crate::relay::publish::PUBLISHING;
 
-/// Creates the service's stream, validates its settings, and verifies its contents for a relay.
+/// Creates the service's stream and validates its settings. If this process has a relay, the check
+/// also verifies that the stream still holds what was published.
 pub struct StreamCheck {
     db: PgPool,
     stream: OutboxStream,
@@ -27,13 +37,14 @@ pub struct StreamCheck {
 }
 
 impl StreamCheck {
-    /// Stops `relay` until the check has run.
+    /// Creates the check, and closes the gate of `relay` until the stream has been verified.
     pub fn new(db: PgPool, stream: OutboxStream, relay: Option<Relay>) -> Self {
         relay.iter().for_each(|relay| relay.publisher.gate.guard());
         Self { db, stream, relay }
     }
 
-    /// Verifies the contents of the stream, and opens the relay's gate.
+    /// Requeues the events that the stream has lost, reports a purge, and then opens the relay's
+    /// gate. Does nothing without a relay.
     pub async fn verify(&self) -> Result<(), ReconcileError> {
         let Some(relay) = &self.relay else {
             return Ok(());
@@ -42,11 +53,14 @@ impl StreamCheck {
         let name = &self.stream.spec().name;
         let connection = self.stream.broker().connections();
         let gate = relay.publisher.gate.state();
-        // A new epoch voids the claims of all relays, whose acks may be for lost messages.
+        // The gate is closed, so the stream may have lost messages whose acks some relay has not
+        // marked yet. Such a mark must not arrive after we have looked.
         if gate.verified_on != Some(connection) {
             bump_stream_epoch(db).await?;
         }
-        // The outbox before the stream, which only grows meanwhile.
+        // Read the outbox first and the stream second. Other instances go on working meanwhile, so
+        // in the other order the outbox could name a sequence beyond the end that we have read, and
+        // that would look like a loss.
         let mut probes = vec![last_published(db, i64::MAX).await?];
         if gate.suspect > 0 {
             probes.push(last_published(db, gate.suspect).await?);
@@ -62,7 +76,9 @@ impl StreamCheck {
         }
         let end = stream.cached_info().state.last_sequence as i64;
         if deleted > end {
-            // New events take the sequences after the end.
+            // The stream has lost messages whose events retention had deleted, and new events will
+            // reuse their sequences. If the watermark stayed at 100 while the stream ends at 90,
+            // the outbox check would skip the new messages 91 to 100 after a restore.
             let lower =
                 sqlx::query("UPDATE outbox_retention_watermark SET stream_sequence = $1").bind(end);
             with_db_timeout(lower.execute(db)).await?;
@@ -72,12 +88,16 @@ impl StreamCheck {
             with_db_timeout(sqlx::query(RESOLVE_TRUNCATION).execute(db)).await?;
         }
         relay.publisher.gate.open(gate, connection);
+        // If publishing failed here and another relay has published the events since, this instance
+        // still reports the failure. So clear the failure once nothing is left to publish.
         let pending =
             sqlx::query("SELECT FROM outbox_deliveries WHERE published_at IS NULL LIMIT 1");
         Ok(clear_stale_failures(&relay.outbox, &[PUBLISHING, "marking"], pending).await?)
     }
 
-    /// An expired or purged message counts as contained.
+    /// Returns true if the stream has this event at this sequence. A sequence before the beginning
+    /// of the stream counts as contained, because that message has expired or was purged, and
+    /// `report_purge` tells those two apart.
     async fn contains(
         &self,
         stream: &Stream,
@@ -95,7 +115,8 @@ impl StreamCheck {
                 .await?
             {
                 Some(stored) => stored.message.headers.get(EVENT_ID) == Some(&event_id.to_string()),
-                // It may have expired just now.
+                // The message may have expired since `stream` was read, so ask again where the
+                // stream begins.
                 None => {
                     (sequence as u64)
                         < self
@@ -111,12 +132,14 @@ impl StreamCheck {
         )
     }
 
-    /// Finds the first lost event by a binary search below `lost`, and requeues every event from
-    /// there on.
+    /// Requeues the first lost event and every event after it, and opens a `stream_truncated`
+    /// incident. `lost` is the stream sequence of any event that is known to be lost.
     async fn requeue_lost(&self, stream: &Stream, mut lost: i64) -> Result<(), ReconcileError> {
         let db = &self.db;
         let info = stream.cached_info();
         let cutoff = bump_stream_epoch(db).await?;
+        // A binary search for the first lost event. The stream has lost nothing up to `kept`, and
+        // it has lost the event at `lost`.
         let mut kept = info.state.first_sequence as i64 - 1;
         while kept + 1 < lost {
             let middle = kept.midpoint(lost);
@@ -143,8 +166,9 @@ impl StreamCheck {
             ))
         };
         open(IncidentKind::StreamTruncated, lost, last).await?;
-        // If the first retained event would have expired, so would those that retention has
-        // deleted.
+        // Lost events that retention has deleted cannot be published again. They are older than the
+        // first lost event that the outbox still has. So if even that event is older than the
+        // stream's `max_age`, they would have expired by now, and need no incident.
         let deleted = retention_watermark(db).await?;
         let end = info.state.last_sequence as i64;
         if deleted > end && age_seconds < max_age(stream).as_secs_f64() {
@@ -163,6 +187,7 @@ impl Check for StreamCheck {
     async fn run_once(&mut self, _database_epoch: &str) -> Result<(), ReconcileError> {
         while_connected(self.stream.broker(), async {
             let result = self.stream.ensure().await;
+            // The stream has a setting under which it could lose events, so stop the relay.
             if let (Err(BrokerError::Misconfigured(_)), Some(relay)) = (&result, &self.relay) {
                 relay.publisher.gate.guard();
             }
@@ -180,8 +205,9 @@ impl Check for StreamCheck {
     }
 }
 
-/// The published event with the highest stream sequence up to `sequence`; the older one if two
-/// share it.
+/// Returns the stream sequence and the id of the last published event at or before `sequence`. Two
+/// events share a sequence if the stream has lost one and reused its sequence. The older one is
+/// then returned, because that is the lost one.
 pub(super) async fn last_published(
     db: &PgPool,
     sequence: i64,
@@ -191,15 +217,19 @@ pub(super) async fn last_published(
     with_db_timeout(sqlx::query_as(sql).bind(sequence).fetch_optional(db)).await
 }
 
-/// Starts a new stream epoch. Returns a time after every mark of the old one, even if the clock
-/// went back.
+/// Starts a new stream epoch. A relay can mark events only in the epoch of their claim, so the
+/// events that any relay has in flight stay unmarked, and are published again.
+///
+/// Returns the *cutoff*: a time that no mark of an earlier epoch is later than, even if the clock
+/// went back. It separates the marks that may be wrong from those that relays make during the
+/// repair.
 async fn bump_stream_epoch(db: &PgPool) -> sqlx::Result<Timestamp> {
     let sql = "UPDATE outbox_stream_epoch SET epoch = epoch + 1
                RETURNING greatest(clock_timestamp(), (SELECT max(published_at) FROM outbox_deliveries))";
     with_db_timeout(sqlx::query_scalar(sql).fetch_one(db)).await
 }
 
-/// The highest stream sequence that retention has deleted.
+/// Returns the highest stream sequence among the events that retention has deleted from the outbox.
 pub(crate) async fn retention_watermark(db: &PgPool) -> sqlx::Result<i64> {
     with_db_timeout(
         sqlx::query_scalar("SELECT stream_sequence FROM outbox_retention_watermark").fetch_one(db),
@@ -207,7 +237,9 @@ pub(crate) async fn retention_watermark(db: &PgPool) -> sqlx::Result<i64> {
     .await
 }
 
-/// The last sequence of the range that begins at $1, and the age of its first event.
+/// Returns the last stream sequence of the lost range, and how many seconds ago its first event was
+/// published. $1 is the first lost sequence, and $2 is the cutoff. Returns no row if another
+/// instance has already requeued the range.
 const LOST_RANGE: &str = "
     SELECT (SELECT max(stream_sequence) FROM outbox_deliveries WHERE published_at <= $2),
            extract(epoch FROM now() - published_at)::float8
@@ -216,8 +248,9 @@ const LOST_RANGE: &str = "
     ORDER BY stream_sequence
     LIMIT 1";
 
-/// Requeues the events of a range of the stream that were published up to `cutoff`, in batches.
-/// Returns their number.
+/// Requeues the events with the stream sequences from `first` to `last` that were marked up to
+/// `cutoff`, and returns their number. It works in batches, so that a large loss does not run into
+/// the time limit of a statement.
 async fn republish_range(
     db: &PgPool,
     mut first: i64,
@@ -244,8 +277,8 @@ async fn republish_range(
     }
 }
 
-/// Requeues those of these events that were published up to `cutoff`: a relay may have republished
-/// others already.
+/// Requeues those of `event_ids` that were marked up to `cutoff`, and returns their number. An
+/// event with a later mark has already been published again, so it is left alone.
 pub(crate) async fn republish(
     db: &PgPool,
     event_ids: &[Uuid],
@@ -256,6 +289,11 @@ pub(crate) async fn republish(
     Ok(requeued as u64)
 }
 
+/// $1 is the event ids, and $2 is the cutoff. The rows are locked in the order of their ids, so
+/// that two instances that repair the same loss cannot deadlock.
+///
+/// `republished` becomes part of the message id. Without a new id, the broker could drop the new
+/// message as a duplicate of the lost one.
 const REPUBLISH: &str = "
     WITH locked AS (
         SELECT event_id FROM outbox_deliveries WHERE event_id = ANY ($1) AND published_at <= $2 ORDER BY event_id FOR UPDATE
@@ -266,21 +304,26 @@ const REPUBLISH: &str = "
     FROM locked
     WHERE delivery.event_id = locked.event_id";
 
+/// Returns the retention watermark, and whether a `stream_truncated` incident is open.
 const STATE: &str = "
     SELECT stream_sequence, EXISTS (SELECT FROM data_loss_incidents WHERE kind = 'stream_truncated' AND resolved_at IS NULL)
     FROM outbox_retention_watermark";
 
+/// Resolves the `stream_truncated` incident once the relay has published every requeued event.
 const RESOLVE_TRUNCATION: &str = "
     UPDATE data_loss_incidents SET resolved_at = now()
     WHERE kind = 'stream_truncated' AND resolved_at IS NULL
       AND NOT EXISTS (SELECT FROM outbox_deliveries WHERE published_at IS NULL AND republished > 0)";
 
-/// Opens an incident if events left the stream before they expired. A purge is not undone, because
-/// it may have had a reason.
+/// Opens a `stream_purged` incident if events have left the beginning of the stream before they
+/// expired. They are not requeued, because the administrator may have had a reason for the purge.
+/// An operator who wants them back runs `outboxctl republish`.
 pub(crate) async fn report_purge(db: &PgPool, stream: &Stream) -> sqlx::Result<()> {
     let info = stream.cached_info();
-    // A repeated publish gets the ack of the first message, so a mark can be a duplicate window
-    // younger than its message. The minute covers the mark itself and clock skew.
+    // The query judges the age of a message by its mark, but the mark can be younger: if the relay
+    // publishes an event twice within the duplicate window, it marks the first message at the time
+    // of the second. Without a margin, that message would seem to expire too early. The extra
+    // minute covers the delay of the mark itself, and clock skew.
     let margin = info.config.duplicate_window + Duration::from_secs(60);
     let query = sqlx::query_as(PURGED)
         .bind(info.state.first_sequence as i64)
@@ -300,16 +343,25 @@ pub(crate) async fn report_purge(db: &PgPool, stream: &Stream) -> sqlx::Result<(
     .await
 }
 
-/// A stream may keep messages for ever, and PostgreSQL has no time that long ago.
+/// Stands in for the `max_age` of a stream that keeps its messages for ever. PostgreSQL could not
+/// subtract `Duration::MAX` from the present time.
 const CENTURY: Duration = Duration::from_hours(24 * 36_525);
 
-/// expired: remembers what has expired under the current max_age. It writes twice a minute, which
-/// the margin covers.
-/// recorded: the purges that are known. An event is part of one if it was published before someone
-/// noticed the purge.
-/// latest: the last event before the stream's first one. If it had expired, all before it had.
-/// earliest: the first event that is young enough, but behind the purges that an operator has
-/// accepted.
+/// Returns the range of a purge that no incident records yet, or no row. For example, the stream
+/// keeps messages for seven days and begins at 501, but event 500 was published an hour ago.
+///
+/// $1 is the first sequence of the stream, $2 its `max_age`, $3 its name, and $4 the margin.
+///
+/// - `expired` stores the time before which messages have expired. If an administrator raises
+///   `max_age` from one day to seven, the messages that expired yesterday would otherwise look
+///   purged. It writes at most twice a minute, and the margin covers that delay.
+/// - `unexpired` is the time after which a published event must still be in the stream.
+/// - `recorded` is the purges that have an incident. An event belongs to one of them only if it was
+///   published before that purge was noticed, because a recreated stream reuses sequences.
+/// - `latest` is the last event before the beginning of the stream. If that event has expired, so
+///   have all earlier ones, and nothing was purged.
+/// - `earliest` is where the purge begins: at the first event that should not have expired, but
+///   after the purges whose incidents are resolved.
 const PURGED: &str = "
 WITH expired AS (
     UPDATE outbox_retention_watermark SET expired_before = now() - $2
