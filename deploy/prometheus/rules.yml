@@ -166,11 +166,13 @@ groups:
     rules:
       # A process exits when one of its tasks ends, which the first two conditions detect. The third condition finds a
       # process that has not started its task `gauges`, because the process is still waiting for its database.
+      # The fourth finds a process that waits because the other instances use another database.
       - alert: TaskDown
         expr: |
           up{job=~".+-(service|relay)"} == 0
           or process_task_up == 0
           or (up{job=~".+-(service|relay)"} == 1 unless on (job, instance) process_task_up{task="gauges"})
+          or outbox_second_database == 1
         for: 1m
         labels: { severity: critical }
         annotations:

@@ -321,6 +321,20 @@ tests:
               runbook_url: docs/runbook.md#datalossdetected
       - { alertname: DataLossDetected, eval_time: 3m, exp_alerts: [] }
 
+  - name: a process that waits because of a second database fires
+    interval: 1m
+    input_series:
+      - { series: 'outbox_second_database{job="payment-service", instance="refused"}', values: 1x3 }
+      - { series: 'outbox_second_database{job="payment-service", instance="admitted"}', values: 1 0 0 0 }
+    alert_rule_test:
+      - alertname: TaskDown
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: { job: payment-service, instance: refused, severity: critical }
+            exp_annotations:
+              summary: "payment-service at refused or one of its tasks is down"
+              runbook_url: docs/runbook.md#taskdown
+
   - name: a stopped process, a stopped task and an unfinished startup fire
     interval: 1m
     input_series:

@@ -29,13 +29,14 @@ use crate::event::StreamSpec;
 use crate::nats::broker::Broker;
 use crate::nats::stream::OutboxStream;
 use crate::outbox::Outbox;
-use crate::recovery::Reconciler;
+use crate::outbox::admission::Decision;
 use crate::recovery::inbox::InboxCheck;
 use crate::recovery::outbox::OutboxCheck;
 use crate::recovery::peers::Peers;
 use crate::recovery::rebuild::{RebuildCheck, WithoutEvents};
 use crate::recovery::repair::{LossScope, Repairer, Repairers};
 use crate::recovery::stream::StreamCheck;
+use crate::recovery::{Reconciler, SECOND_DATABASE};
 use crate::relay::Relay;
 use crate::relay::notify::forward_wakeups;
 use crate::retention::Retention;
@@ -115,7 +116,13 @@ pub type Task = (&'static str, BoxFuture<'static, ()>);
 
 impl Runtime {
     /// Returns a runtime that neither publishes nor consumes yet.
+    ///
+    /// From this call on, [`Outbox::begin`] waits until the runtime has made sure that the running
+    /// instances of your service use the same database. So the runtime must be running before your
+    /// service can write.
     pub fn new(outbox: Outbox, broker: Broker, config: RuntimeConfig) -> Self {
+        outbox.admission.set(Decision::Pending);
+        outbox.health.fail(SECOND_DATABASE, "not checked yet");
         Self {
             repairers: Repairers::new(outbox.db.clone()),
             outbox,
@@ -228,13 +235,13 @@ impl Runtime {
         let Outbox { db, health, .. } = &outbox;
         let background =
             outbox.with_pool(config.background_pool.clone().unwrap_or_else(|| db.clone()));
-        let mut peers = Peers::new(background.db.clone(), broker.clone(), health.clone());
-        let mut reconciler = Reconciler::new(background.clone(), broker.clone(), peers.admission());
+        let mut peers = Peers::new(&background, broker.clone());
+        let mut reconciler = Reconciler::new(background.clone(), broker.clone());
         let mut tasks = Vec::new();
 
         if let Some(stream) = stream {
             config.stream.check()?;
-            peers.add(&stream.name, stream.service(), "");
+            peers.add(&stream.name, stream.service());
             let publish_timeout = config.relay.publish_timeout;
             let stream = if config.skip_stream_creation {
                 OutboxStream::existing(broker.clone(), stream, publish_timeout)
@@ -272,7 +279,7 @@ impl Runtime {
                 durables.insert(durable.clone()),
                 &format!("two consumers have the durable name {durable}"),
             )?;
-            peers.add(&subscription.stream.name, durable, durable);
+            peers.add(&subscription.stream.name, durable);
             gauges = gauges.with_consumer(broker.clone(), subscription.clone());
             let is_projection = !subscription.projection_tables.is_empty();
             let handlers = if is_projection {
@@ -298,8 +305,7 @@ impl Runtime {
                 broker.clone(),
                 consumer.clone(),
             ));
-            let admitted = peers.admitted();
-            let consume = consumer.run_after(admitted, broker.clone(), shutdown.clone());
+            let consume = consumer.run(broker.clone(), shutdown.clone());
             tasks.push(("consumer", consume.boxed()));
         }
 

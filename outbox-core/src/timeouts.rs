@@ -60,6 +60,7 @@ use crate::consumer::{Consumer, ConsumerError, Handlers, Subscription};
 use crate::db::{begin_indexed, interval, with_db_timeout};
 use crate::event::{AggregateId, DomainEvent, Envelope};
 use crate::nats::wire::UNORDERED_PREFIX;
+use crate::outbox::admission::Decision;
 use crate::outbox::{AppendError, Outbox, Transaction, derived};
 
 /// The name of the subscription that handles timeouts, and the `source` of every timeout.
@@ -211,6 +212,8 @@ impl Dispatcher {
     pub(crate) async fn run(self, shutdown: CancellationToken) {
         let poll = async {
             loop {
+                let admission = &self.outbox.admission;
+                admission.wait_for(Decision::allows_writes).await;
                 let result = self.park_due().await;
                 self.outbox.health.report(NAME, &result);
                 let Ok(DueTimeouts { parked, is_idle }) = result else {

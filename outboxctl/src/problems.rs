@@ -96,12 +96,10 @@ pub fn problems<'a>(
             _ => "see DataLossDetected in the runbook",
         };
         let count = events(incident.events);
-        let what = match incident.events {
-            0 => format!("another database uses {stream} under this service's name"),
-            _ => format!("{count} of {stream}, sequences {first_sequence} to {last_sequence}"),
-        };
         add(
-            format!("{kind}: {what}; {advice}"),
+            format!(
+                "{kind}: {count} of {stream}, sequences {first_sequence} to {last_sequence}; {advice}"
+            ),
             format!("#incidents-{service}"),
         );
     }

@@ -89,6 +89,7 @@ use crate::crash_point;
 use crate::event::WireMessage;
 use crate::nats::broker::{Broker, BrokerError};
 use crate::outbox::Outbox;
+use crate::outbox::admission::Decision;
 use crate::telemetry::health::Health;
 use crate::util::sync::resume_panic;
 use crate::util::wakeup::Wakeup;
@@ -153,16 +154,6 @@ impl Consumer {
     /// shutdown, the consumer finishes the calls that have started, and returns the other messages
     /// to the broker.
     pub async fn run(self, broker: Broker, shutdown: CancellationToken) {
-        self.run_after(async {}, broker, shutdown).await
-    }
-
-    /// Like [`run`](Self::run), but fetches nothing from the broker before `start` completes.
-    pub(crate) async fn run_after(
-        self,
-        start: impl Future<Output = ()>,
-        broker: Broker,
-        shutdown: CancellationToken,
-    ) {
         let mut tasks = JoinSet::new();
         let stop = async {
             shutdown.cancelled().await;
@@ -175,7 +166,7 @@ impl Consumer {
             tokio::select! {
                 biased;
                 () = stop => {}
-                () = start.then(|()| self.fetch_loop(&broker, &mut tasks)) => {}
+                () = self.fetch_loop(&broker, &mut tasks) => {}
             }
         };
         tokio::join!(self.run_parked(&shutdown), fetch);
@@ -226,6 +217,9 @@ impl Consumer {
     /// Fetches messages until the shutdown. After each error and each reconnect, the loop checks
     /// the durable consumer again, because the broker may have lost or changed it.
     async fn fetch_loop(&self, broker: &Broker, tasks: &mut JoinSet<()>) {
+        // A copy of the database must not take the original's messages: see `recovery::peers`.
+        let is_granted = |decision| decision == Decision::Granted;
+        self.processor.admission().wait_for(is_granted).await;
         let window = Arc::new(Semaphore::new(self.processor.config.prefetch));
         let component = self.subscription().component();
         let mut failures = 0;

@@ -142,6 +142,10 @@ impl ParkedLoop {
 
     /// Claims and starts the events that may start now. Returns the time until the next poll.
     async fn poll(&mut self) -> Result<Duration, ConsumerError> {
+        // A copy of the database has the original's parked events, and would repeat their calls.
+        if !self.processor.admission().get().allows_writes() {
+            return Ok(MIN_POLL_INTERVAL);
+        }
         let mut next_poll = self.max_interval();
         for queue in self.queues().await? {
             let route = self.route(&queue);

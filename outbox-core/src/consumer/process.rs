@@ -38,6 +38,7 @@ use crate::db::{column, on_live_connection, with_db_timeout};
 use crate::event::{Envelope, WireMessage};
 use crate::handler::HandlerError;
 use crate::outbox::Outbox;
+use crate::outbox::admission::Admission;
 use crate::telemetry::health::error_chain;
 use crate::telemetry::metric;
 use crate::util::bulkhead::Bulkhead;
@@ -367,6 +368,10 @@ impl Processor {
 
     pub fn wake_parked_loop(&self) -> &Wakeup {
         &self.committer.wake_parked_loop
+    }
+
+    pub fn admission(&self) -> &Admission {
+        &self.outbox().admission
     }
 
     fn outbox(&self) -> &Outbox {

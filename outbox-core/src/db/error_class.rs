@@ -20,12 +20,20 @@ pub enum DbErrorClass {
     Contention,
     /// The server is unreachable or out of resources.
     Unavailable,
-    /// The write barrier refused the write: either the database has not been compared with its
-    /// stream since a restart or a restore, or the database has lost changes of the aggregate.
+    /// The library refused the write, for one of three reasons: the database has not been compared
+    /// with its stream since a restart or a restore, the database has lost changes of the
+    /// aggregate, or the service's other instances use another database.
     WriteBarrier,
     /// Anything else, such as the exception of a trigger.
     Other,
 }
+
+/// The cause of a write that is refused because of a second database: see `recovery::peers`.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "this process takes no writes while the service's other instances may use another database"
+)]
+pub(crate) struct NotAdmitted;
 
 impl DbErrorClass {
     /// Classifies the first `sqlx::Error` among `error` and its sources. Returns `None` if there is
@@ -34,6 +42,7 @@ impl DbErrorClass {
         use sqlx::Error as E;
         Some(match find_sqlx_error(error)? {
             E::Database(error) => Self::of_sqlstate(&error.code().unwrap_or_default()),
+            E::Configuration(cause) if cause.is::<NotAdmitted>() => Self::WriteBarrier,
             E::RowNotFound | E::Encode(_) | E::Decode(_) | E::ColumnDecode { .. } => Self::Data,
             E::Io(_)
             | E::Tls(_)

@@ -24,7 +24,7 @@ use tokio::time::timeout;
 
 pub use self::batcher::{BatchError, Batcher};
 pub use self::error_class::DbErrorClass;
-pub(crate) use self::error_class::is_stale_plan;
+pub(crate) use self::error_class::{NotAdmitted, is_stale_plan};
 pub use self::live_connection::{ConnectionFailure, on_live_connection};
 pub use self::migrate::{check_migrations, ensure_migrated, migrations, run_migrations};
 pub use self::pooler::IS_DIRECT_SESSION;

@@ -6,6 +6,7 @@
 //! event into `outbox_events` in the same transaction as the change. Either both commit or neither
 //! does, and the relay publishes the event afterwards.
 
+pub(crate) mod admission;
 pub(crate) mod barrier;
 pub(crate) mod derived;
 pub(crate) mod states;
@@ -25,6 +26,7 @@ use crate::crash_point;
 use crate::db::column;
 use crate::event::{AggregateId, DomainEvent, EventContext};
 use crate::nats::wire::{WireError, check_extensions, is_event_type};
+use crate::outbox::admission::Admission;
 use crate::outbox::barrier::{WriteBarrier, Writer};
 use crate::telemetry::health::Health;
 use crate::telemetry::metric;
@@ -75,6 +77,7 @@ pub struct Outbox {
     /// Wakes the dispatcher of timeouts after each commit that has scheduled a timeout.
     pub(crate) wake_dispatcher: Wakeup,
     pub(crate) barrier: WriteBarrier,
+    pub(crate) admission: Admission,
     pub(crate) health: Health,
     pub(crate) trace_link: TraceLink,
 }
@@ -91,6 +94,7 @@ impl Outbox {
             wakeup: Wakeup::default(),
             wake_dispatcher: Wakeup::default(),
             barrier: WriteBarrier::default(),
+            admission: Admission::default(),
             health: Health::default(),
             trace_link: TraceLink::default(),
         }
@@ -172,6 +176,7 @@ impl Outbox {
     }
 
     pub(crate) async fn begin_as(&self, writer: Writer) -> sqlx::Result<Transaction> {
+        self.admission.ensure_writable().await?;
         let permit = timeout(
             self.db.options().get_acquire_timeout(),
             Arc::clone(&self.transactions).acquire_owned(),

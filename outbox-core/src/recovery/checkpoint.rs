@@ -21,7 +21,7 @@ use time::OffsetDateTime;
 
 use super::check::ReconcileError;
 use crate::db::{Timestamp, with_db_timeout};
-use crate::nats::broker::{Broker, BrokerError};
+use crate::nats::broker::Broker;
 
 /// The checkpoints of one reader of one stream.
 pub(super) struct Checkpoints {
@@ -42,7 +42,6 @@ pub(super) struct Checkpoint {
     /// When the broker stored the message at `sequence`; `None` if the stream had no such message
     /// when the checkpoint was recorded.
     stored_at: Option<Timestamp>,
-    database_epoch: String,
 }
 
 impl Checkpoint {
@@ -106,23 +105,6 @@ impl Checkpoints {
         Ok(checkpoint.is_stored_at(now))
     }
 
-    /// The epoch in which the last checkpoint was recorded, if the stream has that checkpoint's message.
-    pub async fn epoch_of_last_match(&self) -> Result<Option<String>, ReconcileError> {
-        let row = with_db_timeout(self.query(LAST).fetch_optional(&self.db)).await?;
-        let last = row.as_ref().map(Checkpoint::from_row).transpose()?;
-        let Some(last) = last.filter(|last| last.sequence > 0) else {
-            return Ok(None);
-        };
-        match self.broker.stream(&self.stream).await {
-            Err(BrokerError::NoStream(_)) => return Ok(None),
-            result => result?,
-        };
-        let stored_at = self.stored_at(last.sequence).await?;
-        Ok(stored_at
-            .is_some_and(|time| last.is_stored_at(time))
-            .then_some(last.database_epoch))
-    }
-
     /// Records a checkpoint at `sequence`. `database_epoch` is the epoch in which the caller has
     /// compared the database with the stream. If the epoch has changed since, nothing is recorded,
     /// because a restore may have removed what the caller has seen.
@@ -173,7 +155,7 @@ impl Checkpoints {
 }
 
 const LAST: &str = "
-    SELECT sequence, recorded_at, stored_at, epoch AS database_epoch FROM stream_checkpoints
+    SELECT sequence, recorded_at, stored_at FROM stream_checkpoints
     WHERE reader = $1 AND stream = $2
     ORDER BY sequence DESC
     LIMIT 1";

@@ -38,9 +38,6 @@ pub enum IncidentKind {
     /// Another database, such as a staging copy, publishes or consumes under the same name. An
     /// operator must disconnect that database and repair what it has done.
     StreamShared,
-    /// Another database already used the streams when this one started, so this one publishes and
-    /// consumes nothing. An operator decides.
-    DatabaseCopied,
 }
 
 /// The stream sequences affected by an incident.
@@ -53,13 +50,6 @@ pub(crate) struct LostRange {
 }
 
 impl LostRange {
-    /// For an incident that concerns no message yet.
-    pub const NONE: Self = Self {
-        first_sequence: 0,
-        last_sequence: 0,
-        events: 0,
-    };
-
     /// Every message from `first_sequence` to `last_sequence`.
     pub fn new(first_sequence: i64, last_sequence: i64) -> Self {
         Self {

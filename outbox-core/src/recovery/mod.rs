@@ -36,11 +36,12 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use self::check::Check;
-use self::peers::Admission;
+pub use self::peers::SECOND_DATABASE;
 use self::shared::DatabaseState;
 use crate::config::Backoff;
 use crate::nats::broker::{Broker, BrokerError};
 use crate::outbox::Outbox;
+use crate::outbox::admission::Decision;
 use crate::util::sync::resume_panic;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -54,18 +55,16 @@ const RETRY: Backoff = Backoff {
 pub(crate) struct Reconciler {
     outbox: Outbox,
     broker: Broker,
-    admission: watch::Receiver<Admission>,
     database_epoch: watch::Sender<String>,
     checks: Vec<BoxFuture<'static, ()>>,
 }
 
 impl Reconciler {
     /// A reconciler without checks.
-    pub fn new(outbox: Outbox, broker: Broker, admission: watch::Receiver<Admission>) -> Self {
+    pub fn new(outbox: Outbox, broker: Broker) -> Self {
         Self {
             outbox,
             broker,
-            admission,
             database_epoch: watch::Sender::default(),
             checks: Vec::new(),
         }
@@ -76,17 +75,16 @@ impl Reconciler {
         let health = self.outbox.health.clone();
         let broker = self.broker.clone();
         let mut epochs = self.database_epoch.subscribe();
-        let mut admissions = self.admission.clone();
+        let admission = self.outbox.admission.clone();
         health.fail(&check.component(), "not checked yet");
         self.checks.push(Box::pin(async move {
             let _ = epochs.changed().await;
             let mut failures = 0;
             loop {
-                let may_run = admissions.wait_for(|admission| *admission != Admission::Pending);
-                let Ok(admission) = may_run.await.map(|admission| *admission) else { return };
+                let decision = admission.wait_for(Decision::allows_writes).await;
                 let connection = broker.connections();
                 let database_epoch = epochs.borrow_and_update().clone();
-                let result = if admission == Admission::Granted {
+                let result = if decision == Decision::Granted {
                     check.run_once(&database_epoch).await
                 } else {
                     match check.run_without_broker(&database_epoch).await {
@@ -99,7 +97,7 @@ impl Reconciler {
                 failures = if result.is_ok() { 0 } else { failures + 1 };
                 tokio::select! {
                     _ = epochs.changed() => {}
-                    _ = admissions.changed() => {}
+                    _ = admission.wait_for(|new| new != decision) => {}
                     () = broker.connected_after(connection) => {}
                     () = check.requested() => {}
                     () = sleep(if failures == 0 { CHECK_INTERVAL } else { RETRY.delay(failures) }) => {}

@@ -1,15 +1,17 @@
-//! Keeps a copy of the database, such as staging, away from the broker of the original.
+//! Keeps a second database, such as a staging copy, away from the streams of the first.
 //!
 //! 1. Somebody starts the services on a dump of production, and forgets to change `NATS_URL`.
 //! 2. Both databases pull from the same durable consumer, so each gets half of the messages.
 //! 3. Staging pays production's orders through its sandbox, and publishes that they are paid.
 //!
-//! So before a process publishes or consumes anything, the process asks on the broker who else serves
-//! its names. Each running process answers with the epoch of its database. If only other databases
-//! answer, this one is the newcomer and stays away.
+//! So a process that starts asks on the broker who else serves its names, and each running instance
+//! answers with the epoch of its database. If only instances of another *writable* database answer,
+//! the process is refused: it is unready, does no work, and asks again every second. Nothing is
+//! stored, so the refusal ends by itself when the other instances are gone.
 //!
-//! A failover does not look like a copy, because a process reads the epoch at the moment when it
-//! answers. By then it uses the new primary too, or it answers that it cannot reach a primary.
+//! A move to a new database does not look like a copy, because the old database is closed or
+//! read-only by then. Nor does a failover, because an instance reads the epoch at the moment when it
+//! answers, and by then it either uses the new primary too or reaches no primary.
 
 use std::future::ready;
 use std::time::Duration;
@@ -19,317 +21,215 @@ use futures::StreamExt;
 use futures::future::try_join_all;
 use futures::stream::select_all;
 use sqlx::PgPool;
-use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::check::{ReconcileError, read_database_epoch, while_connected};
-use super::checkpoint::Checkpoints;
-use super::incidents::{self, IncidentKind, LostRange};
-use crate::db::with_db_timeout;
+use crate::db::on_live_connection;
 use crate::nats::broker::{Broker, BrokerError};
+use crate::outbox::Outbox;
+use crate::outbox::admission::{Admission, Decision};
 use crate::telemetry::health::Health;
+use crate::telemetry::metric;
 
-/// The health component that fails while this database is kept away from the broker.
-const COPIED_DATABASE: &str = "copied database";
+/// The health component that fails while this process takes no writes, because the other instances
+/// of its service may use another database. Let your readiness check fail with it, so that a rollout
+/// onto the wrong database halts.
+pub const SECOND_DATABASE: &str = "second database";
 
-/// The health component that fails while the question has no answer.
+/// The health component that fails while the process cannot ask or answer.
 const COMPONENT: &str = "other instances";
 
-/// How long a process waits for its first connection to the broker. In a new epoch, writes wait too.
+/// How long a process waits for its first connection to the broker before it works without one.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a process waits for answers. Usually the first answer ends the wait, or the broker says
 /// at once that nobody listens.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// After an outage of the broker, silence means nothing for this long, because the NATS client of a
-/// running process waits up to four seconds between its attempts to reconnect.
+/// After an outage of the broker or a refusal, silence means nothing for this long. A running
+/// instance may just be reconnecting, and its NATS client waits up to four seconds between attempts.
 const RECONNECT_TIME: Duration = Duration::from_secs(6);
 
-/// An answer has this word in place of the server's start time if the process cannot reach its database.
+/// An answer begins with this word if the instance cannot reach a primary.
 const UNREACHABLE: &str = "unreachable";
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-
-/// Whether this process may publish and consume.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Admission {
-    /// The process is asking.
-    Pending,
-    /// The process cannot ask, because the broker is unavailable.
-    NoBroker,
-    /// Another database serves the same names.
-    Refused,
-    /// This is final. A process that serves is never stopped, because it may be production.
-    Granted,
-}
 
 /// The other processes that use the same streams under the same names.
 pub(crate) struct Peers {
     db: PgPool,
     broker: Broker,
     health: Health,
-    names: Vec<Name>,
-    admission: watch::Sender<Admission>,
-}
-
-/// A name under which this process publishes to a stream, or consumes one.
-struct Name {
+    admission: Admission,
     /// Where the question is asked, such as `_PEERS.ORDERS.payment-service`.
-    subject: String,
-    checkpoints: Checkpoints,
+    subjects: Vec<String>,
 }
 
+/// What the answers of all instances amount to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Answer {
-    Nobody,
+    /// At least one instance uses the same database as this process.
     ThisDatabase,
-    OnlyOthers {
-        stream: String,
-        database_epoch: String,
-    },
-    /// A process has used another database, and cannot tell whether that one still exists.
-    Unclear,
+    /// No instance does, and at least one uses another writable database.
+    AnotherDatabase,
+    /// The instances that have answered cannot reach their database.
+    Unreachable,
+    Silence,
 }
 
 impl Peers {
-    pub fn new(db: PgPool, broker: Broker, health: Health) -> Self {
+    pub fn new(outbox: &Outbox, broker: Broker) -> Self {
         Self {
-            db,
+            db: outbox.db.clone(),
             broker,
-            health,
-            names: Vec::new(),
-            admission: watch::Sender::new(Admission::Pending),
+            health: outbox.health.clone(),
+            admission: outbox.admission.clone(),
+            subjects: Vec::new(),
         }
     }
 
-    /// Adds a name on `stream`. `reader` is the durable consumer, or empty for the own outbox.
-    pub fn add(&mut self, stream: &str, name: &str, reader: &str) {
+    /// Adds a name under which this process publishes to `stream`, or consumes it.
+    pub fn add(&mut self, stream: &str, name: &str) {
         let token = name.replace(|c: char| !c.is_ascii_alphanumeric() && c != '-', "_");
-        self.names.push(Name {
-            subject: format!("_PEERS.{stream}.{token}"),
-            checkpoints: Checkpoints {
-                db: self.db.clone(),
-                broker: self.broker.clone(),
-                reader: reader.to_owned(),
-                stream: stream.to_owned(),
-            },
-        });
-    }
-
-    pub fn admission(&self) -> watch::Receiver<Admission> {
-        self.admission.subscribe()
-    }
-
-    /// Completes when this process may consume. The relay needs no such wait, because its gate stays
-    /// closed until the reconciler has checked the stream.
-    pub fn admitted(&self) -> impl Future<Output = ()> + use<> {
-        let mut admission = self.admission();
-        async move {
-            let granted = admission.wait_for(|admission| *admission == Admission::Granted);
-            if granted.await.is_err() {
-                std::future::pending().await
-            }
-        }
+        self.subjects.push(format!("_PEERS.{stream}.{token}"));
     }
 
     /// Asks until this process is admitted, and then answers the others. Runs until it is dropped.
     pub async fn run(self) {
-        let _ = timeout(CONNECT_TIMEOUT, self.broker.connected_after(0)).await;
-        let mut trusts_silence_at = Instant::now();
-        loop {
-            let connection = self.broker.connections();
-            match while_connected(&self.broker, self.ask_once(trusts_silence_at)).await {
-                Ok(Some(admission)) => {
-                    self.health.recover(COMPONENT);
-                    self.set(admission);
-                }
-                Ok(None) => {
-                    let reason = "this process waits until the running instances can say which database they use";
-                    self.health.report_failure(COMPONENT, reason, None);
-                }
-                Err(error) => {
-                    if let ReconcileError::Broker(_) = error {
-                        // A first connection that is only slow is no outage.
-                        if !self.broker.is_in_first_attempt() {
-                            trusts_silence_at = Instant::now() + RECONNECT_TIME;
-                        }
-                        if self.is(Admission::Pending) {
-                            self.set(Admission::NoBroker);
-                        }
-                    }
-                    self.health.report(COMPONENT, &Err::<(), _>(error));
-                }
-            }
-            if self.is(Admission::Granted) {
-                break;
-            }
-            let _ = timeout(RETRY_DELAY, self.broker.connected_after(connection)).await;
-        }
+        self.ask_until_admitted().await;
         loop {
             self.health.report(COMPONENT, &self.answer().await);
             sleep(RETRY_DELAY).await;
         }
     }
 
-    fn is(&self, admission: Admission) -> bool {
-        *self.admission.borrow() == admission
+    async fn ask_until_admitted(&self) {
+        let _ = timeout(CONNECT_TIMEOUT, self.broker.connected_after(0)).await;
+        let mut trusts_silence_at = Instant::now();
+        loop {
+            let connection = self.broker.connections();
+            let answer = while_connected(&self.broker, self.ask()).await;
+            self.health.report(COMPONENT, &answer);
+            match answer {
+                Ok(Answer::ThisDatabase) => break,
+                Ok(Answer::AnotherDatabase) => {
+                    self.refuse();
+                    trusts_silence_at = Instant::now() + RECONNECT_TIME;
+                }
+                // Otherwise a copy that waits beside production would get in during production's
+                // next failover.
+                Ok(Answer::Unreachable) if self.admission.get() == Decision::Refused => {
+                    trusts_silence_at = Instant::now() + RECONNECT_TIME;
+                }
+                Ok(Answer::Unreachable | Answer::Silence) => {
+                    if Instant::now() >= trusts_silence_at {
+                        break;
+                    }
+                }
+                Err(ReconcileError::Broker(_)) => {
+                    if self.admission.get() == Decision::Pending {
+                        self.allow_writes(Decision::NoBroker);
+                    }
+                    // A first connection that is only slow is no outage.
+                    if !self.broker.is_in_first_attempt() {
+                        trusts_silence_at = Instant::now() + RECONNECT_TIME;
+                    }
+                }
+                Err(_) => {}
+            }
+            let _ = timeout(RETRY_DELAY, self.broker.connected_after(connection)).await;
+        }
+        if self.admission.get() == Decision::Refused {
+            tracing::info!(
+                "no instance uses another database any more; this process starts its work"
+            );
+        }
+        self.allow_writes(Decision::Granted);
     }
 
-    fn set(&self, admission: Admission) {
-        if self.is(admission) {
+    fn allow_writes(&self, decision: Decision) {
+        self.admission.set(decision);
+        self.health.recover(SECOND_DATABASE);
+        metrics::gauge!(metric::SECOND_DATABASE).set(0.0);
+    }
+
+    fn refuse(&self) {
+        if self.admission.get() == Decision::Refused {
             return;
         }
-        if admission == Admission::Refused {
-            let reason = "another database already uses this service's streams, so this process publishes and consumes \
-                          nothing. If this database is a copy, give it a NATS account of its own. If it is the right \
-                          one, stop the other one's services. Then run: outboxctl incidents resolve database_copied --yes";
-            tracing::error!(reason, "this database is not admitted to the broker");
-            self.health.fail(COPIED_DATABASE, reason);
-        } else if admission == Admission::Granted {
-            self.health.recover(COPIED_DATABASE);
-        }
-        self.admission.send_replace(admission);
+        let reason = "the running instances of this service use another database, so this process does no work until \
+                      they are gone. If this database is a copy, give it a NATS account of its own. If it is the right \
+                      one, stop the other database's instances";
+        tracing::error!(reason, "this process waits, and asks again every second");
+        self.admission.set(Decision::Refused);
+        self.health.fail(SECOND_DATABASE, reason);
+        metrics::gauge!(metric::SECOND_DATABASE).set(1.0);
     }
 
-    /// Returns `None` if the answers allow no decision yet.
-    ///
-    /// A refusal is stored as an incident. Otherwise the copy would get in as soon as production is
-    /// stopped for a moment.
-    async fn ask_once(
-        &self,
-        trusts_silence_at: Instant,
-    ) -> Result<Option<Admission>, ReconcileError> {
-        let db = &self.db;
-        let database_epoch = read_database_epoch(db).await?;
-        match self.collect_answers(&database_epoch).await? {
-            Answer::Nobody if Instant::now() >= trusts_silence_at => {}
-            Answer::Nobody | Answer::Unclear => return Ok(None),
-            // A failover may have looked like a copy for as long as both primaries took writes.
-            Answer::ThisDatabase => {
-                with_db_timeout(sqlx::query(RESOLVE_REFUSAL).execute(db)).await?;
-            }
-            Answer::OnlyOthers {
-                stream,
-                database_epoch: other,
-            } => {
-                // The answer may be from this database, after a restart.
-                if read_database_epoch(db).await? != database_epoch {
-                    return Ok(None);
-                }
-                let kind = if self.has_served(&database_epoch, &other).await? {
-                    IncidentKind::StreamShared
-                } else {
-                    IncidentKind::DatabaseCopied
-                };
-                with_db_timeout(incidents::open(db, kind, &stream, None, LostRange::NONE)).await?;
-            }
-        }
-        let refusal = with_db_timeout(sqlx::query(FIND_REFUSAL).fetch_optional(db)).await?;
-        Ok(Some(
-            refusal.map_or(Admission::Granted, |_| Admission::Refused),
-        ))
-    }
-
-    async fn collect_answers(&self, own_epoch: &str) -> Result<Answer, BrokerError> {
+    /// Asks under each of the process's names, and collects the answers.
+    async fn ask(&self) -> Result<Answer, ReconcileError> {
+        let own_epoch = on_live_connection(&self.db, || read_database_epoch(&self.db)).await?;
         let client = &self.broker.client;
         let mut inboxes = Vec::new();
-        for name in &self.names {
+        for subject in &self.subjects {
             let inbox = client.new_inbox();
             let replies = client.subscribe(inbox.clone()).await;
             let replies = replies
                 .map_err(BrokerError::request)?
                 .take_while(|reply| ready(reply.status != Some(StatusCode::NO_RESPONDERS)));
-            inboxes.push(replies.map(move |reply| (name, reply)).boxed());
+            inboxes.push(replies.boxed());
             client
-                .publish_with_reply(name.subject.clone(), inbox, "".into())
+                .publish_with_reply(subject.clone(), inbox, "".into())
                 .await
                 .map_err(BrokerError::request)?;
         }
         let mut replies = select_all(inboxes);
         let deadline = Instant::now() + ANSWER_TIMEOUT;
-        let mut answer = Answer::Nobody;
-        while let Ok(Some((name, reply))) = timeout_at(deadline, replies.next()).await {
-            let database_epoch = String::from_utf8_lossy(&reply.payload).into_owned();
-            if database_epoch == own_epoch {
+        let mut answer = Answer::Silence;
+        while let Ok(Some(reply)) = timeout_at(deadline, replies.next()).await {
+            if reply.payload == own_epoch {
                 return Ok(Answer::ThisDatabase);
             }
-            if !database_epoch.starts_with(UNREACHABLE) {
-                let stream = name.checkpoints.stream.clone();
-                answer = Answer::OnlyOthers {
-                    stream,
-                    database_epoch,
-                };
-            } else if matches!(answer, Answer::Nobody)
-                && object_ids(&database_epoch) != object_ids(own_epoch)
-            {
-                // With the same object ids, the process has only not found the new primary yet.
-                answer = Answer::Unclear;
+            if !reply.payload.starts_with(UNREACHABLE.as_bytes()) {
+                answer = Answer::AnotherDatabase;
+            } else if answer == Answer::Silence {
+                answer = Answer::Unreachable;
             }
         }
         Ok(answer)
     }
 
-    /// Returns true if this database has used one of these streams before. Then a copy has started
-    /// while production was stopped, and production must not be locked out.
-    ///
-    /// The proof is a checkpoint that this database has written, and whose message is in the stream.
-    /// A dump has the checkpoints of its original, but other object ids. A copy of the data files has
-    /// the same object ids as its original, so between those two only the same epoch counts.
-    async fn has_served(&self, database_epoch: &str, other: &str) -> Result<bool, ReconcileError> {
-        for name in &self.names {
-            let Some(earlier) = name.checkpoints.epoch_of_last_match().await? else {
-                continue;
-            };
-            let ids = object_ids(database_epoch);
-            if earlier == database_epoch
-                || (object_ids(&earlier) == ids && object_ids(other) != ids)
-            {
-                return Ok(true);
-            }
-        }
-        Ok(false)
-    }
-
-    async fn answer(&self) -> Result<(), ReconcileError> {
+    /// Answers the questions of other processes, until the subscriptions end.
+    async fn answer(&self) -> Result<(), BrokerError> {
         let client = &self.broker.client;
-        let mut last_epoch = read_database_epoch(&self.db).await?;
-        let subscriptions = self
-            .names
-            .iter()
-            .map(|name| client.subscribe(name.subject.clone()));
-        let subscriptions = try_join_all(subscriptions).await;
+        let subjects = self.subjects.iter().cloned();
+        let subscriptions = try_join_all(subjects.map(|subject| client.subscribe(subject))).await;
         let mut questions = select_all(subscriptions.map_err(BrokerError::request)?);
         self.health.recover(COMPONENT);
         while let Some(question) = questions.next().await {
-            let Some(inbox) = question.reply else {
-                continue;
-            };
-            let database_epoch = sqlx::query_scalar(EPOCH_OF_PRIMARY).fetch_one(&self.db);
-            let answer = match timeout(ANSWER_TIMEOUT / 2, database_epoch).await {
-                Ok(Ok(database_epoch)) => {
-                    last_epoch = database_epoch;
-                    last_epoch.clone()
-                }
-                _ => format!(
-                    "{UNREACHABLE} {}",
-                    object_ids(&last_epoch).unwrap_or_default()
-                ),
-            };
-            let sent = client.publish(inbox, answer.into()).await;
-            sent.map_err(BrokerError::request)?;
+            if let Some(inbox) = question.reply
+                && let Some(answer) = self.describe_database().await
+            {
+                let sent = client.publish(inbox, answer.into()).await;
+                sent.map_err(BrokerError::request)?;
+            }
         }
         Ok(())
     }
+
+    /// Returns the epoch of this process's database, or [`UNREACHABLE`]. Returns `None` if somebody
+    /// has made the database read-only, because such a database has handed its work over.
+    async fn describe_database(&self) -> Option<String> {
+        let read = || sqlx::query_scalar(EPOCH_IF_WRITABLE).fetch_one(&self.db);
+        match timeout(ANSWER_TIMEOUT / 2, on_live_connection(&self.db, read)).await {
+            Ok(Ok(database_epoch)) => database_epoch,
+            _ => Some(UNREACHABLE.to_owned()),
+        }
+    }
 }
 
-/// An epoch is the server's start time, followed by the object ids of the database and its outbox.
-fn object_ids(database_epoch: &str) -> Option<&str> {
-    database_epoch.split_once(' ').map(|(_, ids)| ids)
-}
-
-/// A former primary that has become a standby is not another database.
-const EPOCH_OF_PRIMARY: &str = "SELECT database_epoch() WHERE NOT pg_is_in_recovery()";
-
-const FIND_REFUSAL: &str = "SELECT FROM data_loss_incidents WHERE kind = 'database_copied' AND resolved_at IS NULL LIMIT 1";
-
-const RESOLVE_REFUSAL: &str = "UPDATE data_loss_incidents SET resolved_at = now() WHERE kind = 'database_copied' AND resolved_at IS NULL";
+/// A standby returns no row, and so counts as unreachable: it is usually a former primary, to which
+/// the instance is still connected just after a failover.
+const EPOCH_IF_WRITABLE: &str = "
+    SELECT CASE WHEN current_setting('transaction_read_only') = 'off' THEN database_epoch() END
+    WHERE NOT pg_is_in_recovery()";

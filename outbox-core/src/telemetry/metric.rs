@@ -76,6 +76,7 @@ metrics_table! {
     PENDING: Gauge "inbox_consumer_pending_messages" ["consumer"] "Messages of the stream not delivered to the consumer yet.";
     ACK_PENDING: Gauge "inbox_consumer_ack_pending_messages" ["consumer"] "Messages delivered and not acknowledged yet.";
     INCIDENTS: Gauge "data_loss_incidents" ["kind"] "Incidents that are open, or were detected within the last hour.";
+    SECOND_DATABASE: Gauge "outbox_second_database" [] "1 while this process does no work because the other instances of its service use another database.";
     RETENTION_LAG: Gauge "retention_lag_seconds" ["table"] "How long the table's oldest row is overdue for deletion; 0 if none.";
     POOL: Gauge "database_pool_connections" ["pool", "state"] "Connections of this process to its database, by pool (shared, background): used or idle.";
 }

@@ -12,6 +12,7 @@ use axum::{Json, Router};
 use metrics_exporter_prometheus::PrometheusHandle;
 use outbox_core::Broker;
 use outbox_core::db::on_live_connection;
+use outbox_core::recovery::SECOND_DATABASE;
 use outbox_core::telemetry::{Health, error_chain};
 use serde_json::json;
 use sqlx::PgPool;
@@ -107,7 +108,15 @@ async fn ping_database(admin: &Admin) -> Option<String> {
 
 fn readiness_failures(mut reasons: BTreeMap<String, String>) -> BTreeMap<String, String> {
     reasons.retain(|component, _| {
-        [START, STOP, DATABASE, REQUESTS, CONNECTIONS].contains(&component.as_str())
+        [
+            START,
+            STOP,
+            DATABASE,
+            SECOND_DATABASE,
+            REQUESTS,
+            CONNECTIONS,
+        ]
+        .contains(&component.as_str())
     });
     reasons
 }

@@ -1,8 +1,8 @@
 //! A second pair runs on copies of the databases, with the same broker.
 
-use e2e_tests::{Pair, Service};
+use e2e_tests::{Api, Pair, Service};
 use sqlx::PgPool;
-use test_support::{await_rows, http_client};
+use test_support::{await_rows, eventually, http_client};
 use uuid::Uuid;
 
 use super::Drill;
@@ -31,6 +31,55 @@ async fn start(pair: &Pair, program: &str, database: &str) -> Service {
     Service::start(program, &settings).await.unwrap()
 }
 
+/// Waits until the process is unready, and says why in its readiness, its log and its metrics.
+async fn await_refusal(service: &Service) {
+    await_unready(service, "second database").await;
+    eventually(WAIT_TIMEOUT, "the process is refused", async || {
+        let ready = send(http_client().get(service.admin_url("/health/ready"))).await;
+        let metrics = send(http_client().get(service.admin_url("/metrics"))).await;
+        let is_refused = ready.status == 503
+            && ready.body.contains("use another database")
+            && service.log().contains("use another database")
+            && metrics.body.contains("\noutbox_second_database 1");
+        is_refused.then_some(()).ok_or(ready.body)
+    })
+    .await;
+}
+
+/// The rollout halts, because the new instance never becomes ready beside the old one.
+#[tokio::test]
+#[ignore = "long drill"]
+async fn a_backup_on_a_new_server_takes_no_write_until_the_old_instances_have_stopped() {
+    let mut drill = Drill::of(Pair::builder().own_servers()).await;
+    let mut orders = drill.place_paid(1).await;
+    drill.stop_payment_service().await;
+    let order = *drill.place_published_only(1).await.first().unwrap();
+    orders.insert(order);
+    let backup_url = dump(&drill.pair, "order-service", &drill.pair.orders_url).await;
+    drill.start_payment_service().await;
+    drill.pair.await_status(order, "paid").await;
+    drill.await_all_published().await;
+
+    let new = start(&drill.pair, "order-service", &backup_url).await;
+    await_refusal(&new).await;
+    let cancel = || send(http_client().post(new.url(&format!("/orders/{order}/cancel"))));
+    cancel().await.problem(503);
+
+    drill.pair.orders[0].terminate(WAIT_TIMEOUT).await.unwrap();
+    eventually(WAIT_TIMEOUT, "the order is cancelled", async || {
+        let response = cancel().await;
+        (response.status == 200).then_some(()).ok_or(response)
+    })
+    .await;
+    let pair = &mut drill.pair;
+    pair.api = Api::new(&new, &pair.payments[0]);
+    pair.orders = vec![new];
+    pair.orders_db = PgPool::connect(&backup_url).await.unwrap();
+    pair.orders_url = backup_url;
+    pair.await_status(order, "refunded").await;
+    drill.assert_recovered(&orders).await;
+}
+
 #[tokio::test]
 #[ignore = "long drill"]
 async fn a_staging_copy_touches_none_of_productions_orders_and_says_why() {
@@ -48,24 +97,18 @@ async fn a_staging_copy_touches_none_of_productions_orders_and_says_why() {
 
     orders.extend(drill.place_paid(10).await);
     for copy in &copies {
-        await_unready(copy, "copied database").await;
-        assert!(copy.log().contains("another database already uses"));
+        await_refusal(copy).await;
     }
-    // A refusal may be wrong, so it must cost no order. The copy keeps the event in its outbox.
     let order = order_of(Uuid::new_v4());
-    let response = send(http_client().post(copies[0].url("/orders")).json(&order)).await;
-    assert_eq!(response.status, 201);
+    send(http_client().post(copies[0].url("/orders")).json(&order))
+        .await
+        .problem(503);
     orders.extend(drill.place_paid(10).await);
     drill.assert_recovered(&orders).await;
     let copied_orders = PgPool::connect(&orders_url).await.unwrap();
-    let id = &response.json()["id"];
-    let published = format!(
-        "SELECT count(published_at) FROM outbox_deliveries WHERE to_jsonb(aggregate_id) = '{id}'"
-    );
-    await_rows(&copied_orders, &published, &["0"]).await;
+    await_rows(&copied_orders, "SELECT count(*) FROM orders", &["1"]).await;
     let copied_payments = PgPool::connect(&payments_url).await.unwrap();
     await_rows(&copied_payments, "SELECT count(*) FROM payments", &["1"]).await;
-    await_rows(&copied_payments, OPEN_INCIDENTS, &["database_copied"]).await;
     for db in [&pair.orders_db, &pair.payments_db] {
         await_rows(db, "SELECT kind FROM data_loss_incidents", &[]).await;
     }
@@ -74,7 +117,7 @@ async fn a_staging_copy_touches_none_of_productions_orders_and_says_why() {
 /// Nobody could tell the copy that it is one, because production was stopped.
 #[tokio::test]
 #[ignore = "long drill"]
-async fn production_goes_on_with_an_incident_after_a_copy_has_published() {
+async fn production_waits_for_a_copy_that_got_in_first_and_then_reports_its_events() {
     let pair = Pair::builder().own_servers().start().await;
     paid(&pair).await;
     let copy_url = dump(&pair, "order-service", &pair.orders_url).await;
@@ -94,6 +137,8 @@ async fn production_goes_on_with_an_incident_after_a_copy_has_published() {
     .await;
 
     production.restart().await.unwrap();
+    await_refusal(production).await;
+    copy.kill().await.unwrap();
     await_unready(production, "shared stream").await;
     pair.place(100, "EUR").await;
     await_rows(&pair.orders_db, OPEN_INCIDENTS, &["stream_shared"]).await;
@@ -103,7 +148,6 @@ async fn production_goes_on_with_an_incident_after_a_copy_has_published() {
         "{status:?}"
     );
 
-    copy.kill().await.unwrap();
     paid(&pair).await;
     // The copy's order is not taken for a lost one.
     await_rows(&pair.orders_db, "SELECT count(*) FROM orders", &["3"]).await;

@@ -12,7 +12,7 @@ use test_support::{eventually, http_client};
 
 use crate::support::WAIT_TIMEOUT;
 use crate::support::health::{await_ready, await_unready};
-use crate::support::http::{await_listening, send};
+use crate::support::http::send;
 use crate::support::load::{
     assert_no_failed_attempts, await_more_paid_orders, single_attempt_pair, under_load,
 };
@@ -131,8 +131,13 @@ async fn a_long_broker_outage_from_the_start_costs_no_event_an_attempt() {
     for service in services {
         service.restart().await.unwrap();
     }
+    // A process is unready for the two seconds in which it tries to ask the other instances.
     for service in services {
-        await_listening(service).await;
+        eventually(WAIT_TIMEOUT, "the service is ready", async || {
+            let response = http_client().get(service.admin_url("/health/ready")).send();
+            response.await?.error_for_status()
+        })
+        .await;
     }
     assert_survives_outage(&pair, async { pair.nats.restart().await.unwrap() }).await;
 }

@@ -210,9 +210,10 @@ async fn every_metric_appears_with_its_labels_once_its_cause_happened() {
                     }
                 }
             }
-            // `output` has the cause of the first one, and `alerts` those of the others.
+            // The tests `output`, `staging_copy` and `alerts` have the causes of these three.
             let elsewhere = [
                 metrics::LOG_DROPPED,
+                outbox_core::telemetry::metric::SECOND_DATABASE,
                 payment_service::metrics::UNREFUNDED_CHARGES,
             ];
             let caused = all_metrics()

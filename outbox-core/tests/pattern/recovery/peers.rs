@@ -1,18 +1,26 @@
 //! A process asks who else serves its names before it uses the broker.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures::StreamExt;
+use outbox_core::db::DbErrorClass;
+use outbox_core::recovery::SECOND_DATABASE;
 use outbox_core::telemetry::Health;
-use outbox_core::{Broker, Outbox, Runtime, RuntimeConfig, admin};
+use outbox_core::timeouts::schedule;
+use outbox_core::{Broker, Outbox, Runtime, RuntimeConfig};
+use serde_json::json;
 use sqlx::PgPool;
-use test_support::things::{TestOutbox, WAIT_TIMEOUT, database, replication, run};
+use sqlx::postgres::PgPoolOptions;
+use test_support::things::{
+    TestOutbox, ThingHappened, WAIT_TIMEOUT, context, database, replication, run,
+};
 use test_support::{Nats, Postgres, Proxy, await_rows, eventually};
 use uuid::Uuid;
 
-use crate::support::Running;
+use crate::support::{Inbox, Running, message, quick};
 
-const COPIED_DATABASE: &str = "copied database";
-const OPEN_INCIDENTS: &str = "SELECT kind FROM data_loss_incidents WHERE resolved_at IS NULL";
+const INCIDENTS: &str = "SELECT kind FROM data_loss_incidents";
 const PUBLISHED: &str =
     "SELECT count(published_at) FROM outbox_deliveries WHERE aggregate_id = 'key'";
 
@@ -47,92 +55,144 @@ async fn newcomer() -> PgPool {
     db
 }
 
+/// A pool whose server you can change with `set_connect_options`.
+fn movable_pool(db: &PgPool) -> PgPool {
+    PgPoolOptions::new()
+        .max_lifetime(Duration::from_millis(500))
+        .connect_lazy_with(replication(db))
+}
+
+fn is_refused(health: &Health) -> bool {
+    let reason = health.reasons().remove(SECOND_DATABASE);
+    reason.is_some_and(|reason| reason.contains("use another database"))
+}
+
 async fn await_refusal(health: &Health) {
     eventually(WAIT_TIMEOUT, "the database is refused", async || {
-        let reasons = health.reasons();
-        reasons
-            .contains_key(COPIED_DATABASE)
-            .then_some(())
-            .ok_or(reasons)
+        is_refused(health).then_some(()).ok_or(health.reasons())
     })
     .await;
 }
 
 #[tokio::test]
-async fn a_refusal_outlasts_the_silence_of_the_original_until_an_operator_decides() {
-    let fixture = TestOutbox::new().await;
-    let original = start_original(&fixture, &fixture.db).await;
-    let db = newcomer().await;
-    let (copy, health) = start(&fixture, &db);
-    await_refusal(&health).await;
-    copy.stop().await;
-    original.stop().await;
+async fn a_second_database_does_no_work_until_the_other_instances_have_stopped() {
+    let producer = TestOutbox::new().await;
+    let production = Inbox::subscribed_to(&producer).await;
+    let original = production.run(|_| ()).await;
+    await_rows(
+        &production.db,
+        "SELECT sequence FROM stream_checkpoints",
+        &["0"],
+    )
+    .await;
 
-    let (copy, health) = start(&fixture, &db);
-    await_refusal(&health).await;
-    await_rows(&db, PUBLISHED, &["0"]).await;
-    assert_eq!(fixture.published().await.len(), 1);
-
-    let operator = admin::Operator::new(db.clone(), "test", "test");
-    admin::resolve_incidents(&operator, "database_copied", admin::DryRun::No)
+    // The copy has a parked event and a timeout, and both are due.
+    let copy = Inbox::subscribed_to(&producer).await;
+    copy.handler
+        .is_dependency_down
+        .store(true, Ordering::SeqCst);
+    let event = message(Uuid::now_v7(), 1, "apply");
+    copy.consumer().deliver(&[event]).await.unwrap();
+    copy.handler
+        .is_dependency_down
+        .store(false, Ordering::SeqCst);
+    let outbox =
+        Outbox::new(copy.db.clone()).with_telemetry(copy.health.clone(), Default::default());
+    let mut tx = outbox.begin(&context()).await.unwrap();
+    let timeout = ThingHappened(json!("apply"));
+    schedule(&mut tx, Uuid::now_v7(), Duration::ZERO, &timeout)
         .await
         .unwrap();
-    await_rows(&db, PUBLISHED, &["1"]).await;
-    assert!(!health.is_failing(COPIED_DATABASE));
-    copy.stop().await;
+    tx.commit().await.unwrap();
+
+    let mut config = RuntimeConfig::default();
+    config.consumer = quick(|_| ());
+    let runtime = Runtime::new(outbox.clone(), producer.stream().broker().clone(), config)
+        .subscribe(copy.subscription.clone(), copy.handlers())
+        .timeouts(copy.handlers());
+    let running = Running::start(runtime);
+    await_refusal(&copy.health).await;
+    let refused = outbox.begin(&context()).await.unwrap_err();
+    assert_eq!(DbErrorClass::of(&refused), Some(DbErrorClass::WriteBarrier));
+    assert_eq!(copy.calls(), 1, "only the call that has parked the event");
+
+    original.stop().await;
+    copy.await_effects(&["1", "1"]).await;
+    assert!(!copy.health.is_failing(SECOND_DATABASE));
+    await_rows(&copy.db, INCIDENTS, &[]).await;
+    running.stop().await;
 }
 
 /// For a moment, the old instance still uses the old primary, which takes writes.
 #[tokio::test]
 async fn a_refusal_ends_when_the_running_instances_move_to_the_same_database() {
     let fixture = TestOutbox::new().await;
-    let old_pool = sqlx::postgres::PgPoolOptions::new()
-        .max_lifetime(Duration::from_millis(500))
-        .connect_lazy_with(replication(&fixture.db));
+    let old_pool = movable_pool(&fixture.db);
+    let old = start_original(&fixture, &old_pool).await;
+    let db = newcomer().await;
+    let (new, health) = start(&fixture, &db);
+    await_refusal(&health).await;
+    await_rows(&db, PUBLISHED, &["0"]).await;
+
+    old_pool.set_connect_options(replication(&db));
+    eventually(WAIT_TIMEOUT, "the new instance is admitted", async || {
+        (!is_refused(&health)).then_some(()).ok_or(())
+    })
+    .await;
+    old.stop().await;
+    new.stop().await;
+}
+
+/// A major upgrade, with a relay that somebody has left running.
+#[tokio::test]
+async fn an_instance_of_a_closed_database_keeps_nobody_away() {
+    let fixture = TestOutbox::new().await;
+    let old = start_original(&fixture, &fixture.db).await;
+    fixture.db.close().await;
+    let db = newcomer().await;
+    let (new, _) = start(&fixture, &db);
+    await_rows(&db, PUBLISHED, &["1"]).await;
+    old.stop().await;
+    new.stop().await;
+}
+
+/// A blue/green switch, in which the new instance has even started too early.
+#[tokio::test]
+#[ignore = "long drill"]
+async fn an_instance_of_a_read_only_database_keeps_nobody_away() {
+    let fixture = TestOutbox::new().await;
+    let old_pool = movable_pool(&fixture.db);
     let old = start_original(&fixture, &old_pool).await;
     let db = newcomer().await;
     let (new, health) = start(&fixture, &db);
     await_refusal(&health).await;
 
-    old_pool.set_connect_options(replication(&db));
-    eventually(WAIT_TIMEOUT, "the new instance is admitted", async || {
-        (!health.is_failing(COPIED_DATABASE))
-            .then_some(())
-            .ok_or(())
-    })
-    .await;
-    let refusals = format!("{OPEN_INCIDENTS} AND kind = 'database_copied'");
-    await_rows(&db, &refusals, &[]).await;
+    let read_only = [("default_transaction_read_only", "on")];
+    old_pool.set_connect_options(replication(&fixture.db).options(read_only));
+    await_rows(&db, PUBLISHED, &["1"]).await;
     old.stop().await;
     new.stop().await;
 }
 
-async fn await_waiting(health: &Health) {
-    eventually(WAIT_TIMEOUT, "the newcomer waits", async || {
-        let reasons = health.reasons();
-        let is_waiting = reasons
-            .values()
-            .any(|reason| reason.contains("this process waits until"));
-        is_waiting.then_some(()).ok_or(reasons)
-    })
-    .await;
-}
-
-/// The old database may be down for a moment, or replaced for good.
 #[tokio::test]
 #[ignore = "long drill"]
-async fn another_database_waits_for_an_instance_that_has_lost_its_own() {
+async fn a_waiting_copy_stays_away_while_the_database_of_the_original_is_down() {
     let fixture = TestOutbox::new().await;
-    let old = start_original(&fixture, &fixture.db).await;
-    fixture.db.close().await;
+    let original = start_original(&fixture, &fixture.db).await;
     let db = newcomer().await;
-    let (new, health) = start(&fixture, &db);
-    await_waiting(&health).await;
-    await_rows(&db, PUBLISHED, &["0"]).await;
+    let (copy, health) = start(&fixture, &db);
+    await_refusal(&health).await;
 
-    old.stop().await;
-    await_rows(&db, PUBLISHED, &["1"]).await;
-    new.stop().await;
+    fixture.db.close().await;
+    // Five questions take longer than the copy would wait in silence.
+    let subject = format!("_PEERS.{}.*", fixture.name.name);
+    let questions = fixture.jetstream.client().subscribe(subject).await.unwrap();
+    let asked = tokio::time::timeout(WAIT_TIMEOUT, questions.take(5).count()).await;
+    assert_eq!(asked, Ok(5), "the copy keeps asking");
+    assert!(is_refused(&health));
+    await_rows(&db, PUBLISHED, &["0"]).await;
+    copy.stop().await;
+    original.stop().await;
 }
 
 #[tokio::test]
@@ -182,35 +242,15 @@ async fn a_copy_that_reconnects_first_gives_the_original_time_to_reconnect() {
     })
     .await;
 
+    let subject = format!("_PEERS.{}.*", fixture.name.name);
+    let mut questions = fixture.jetstream.client().subscribe(subject).await.unwrap();
     to_copy.refuse(false);
-    await_waiting(&health).await;
+    // A copy that had trusted the first silence would not ask again.
+    for _ in 0..2 {
+        let question = tokio::time::timeout(WAIT_TIMEOUT, questions.next()).await;
+        question.expect("the copy asks");
+    }
     await_rows(&db, PUBLISHED, &["0"]).await;
-    copy.stop().await;
-    original.stop().await;
-}
-
-/// Staging has run for months on a broker of its own, and now gets production's URL.
-#[tokio::test]
-#[ignore = "long drill"]
-async fn having_served_on_another_broker_proves_nothing() {
-    let [production, staging] = [TestOutbox::new().await, TestOutbox::new().await];
-    let original = start_original(&production, &production.db).await;
-    let elsewhere = start_original(&staging, &staging.db).await;
-    await_rows(
-        &staging.db,
-        "SELECT max(sequence) FROM stream_checkpoints",
-        &["1"],
-    )
-    .await;
-    elsewhere.stop().await;
-    let same_name = format!(
-        "UPDATE stream_checkpoints SET stream = '{}'",
-        production.name.name
-    );
-    run(&staging.db, &same_name).await;
-
-    let (copy, health) = start(&production, &staging.db);
-    await_refusal(&health).await;
     copy.stop().await;
     original.stop().await;
 }

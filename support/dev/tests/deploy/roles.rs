@@ -90,7 +90,7 @@ const OPERATE: [&str; 19] = [
     "audit",
     "incidents list",
     "replay --since 1h --yes",
-    "incidents resolve database_copied --yes",
+    "incidents resolve stream_shared --yes",
     "dead-letters list",
     "list",
     "requeue --all-failed --yes",
