@@ -263,13 +263,22 @@ pub struct Advanced {
     /// The events that were still the next ones of their aggregates. Only these events may take
     /// effect in this transaction.
     pub event_ids: HashSet<Uuid>,
+    /// True if a parked event has become the next event of its aggregate, and is due now.
+    pub has_successor: bool,
+    pub restore: RestoreSigns,
+}
+
+/// What `recovery::guard` needs to know. You can read the main path without these fields.
+#[derive(FromRow)]
+pub struct RestoreSigns {
+    /// The database epoch of this transaction.
+    pub database_epoch: String,
     /// True if a handler of these events may have run before a restore of the database. The sign is
     /// that the outbox has recovered lost events which such a handler could have appended.
     pub follows_restore: bool,
-    /// True if a parked event has become the next event of its aggregate, and is due now.
-    pub has_successor: bool,
-    /// The database epoch of this transaction.
-    pub database_epoch: String,
+    /// True if the database has lost changes that are not back yet, or if the reconciler may still
+    /// find such changes.
+    pub may_lack_changes: bool,
 }
 
 /// Records as processed each event that is still the next one of its aggregate. The statement is a
@@ -294,10 +303,12 @@ pub async fn record(
         .fetch_one(tx)
         .await?;
     Ok(Advanced {
-        event_ids: row.try_get::<Vec<Uuid>, _>(0)?.into_iter().collect(),
-        follows_restore: row.try_get(1)?,
-        has_successor: row.try_get(2)?,
-        database_epoch: row.try_get(3)?,
+        event_ids: row
+            .try_get::<Vec<Uuid>, _>("event_ids")?
+            .into_iter()
+            .collect(),
+        has_successor: row.try_get("has_successor")?,
+        restore: RestoreSigns::from_row(&row)?,
     })
 }
 
@@ -331,18 +342,20 @@ const RECORD: &str = r#"
         SELECT $1, advanced.*, ($8::bigint[])[array_position($2, last_event_id)] FROM advanced
         RETURNING event_id
     )
-    SELECT ARRAY(SELECT event_id FROM processed),
-           -- Has a handler of these events run before a restore? The id of an appended event begins
-           -- with the time of the consumed event, and $9 is the lowest such id. Nearly always there
-           -- is no row.
-           EXISTS (SELECT FROM recovered_events WHERE event_id >= $9),
+    SELECT ARRAY(SELECT event_id FROM processed) AS event_ids,
            -- Deletes the parked copies of these events. Also makes the next event of each aggregate
            -- due, if that event has arrived early and is parked.
            inbox_unpark($1, array_agg(last_event_id), array_agg(source), array_agg(aggregate_type),
-                        array_agg(aggregate_id), array_agg(last_sequence)),
-           database_epoch(),
+                        array_agg(aggregate_id), array_agg(last_sequence)) AS has_successor,
            -- The lock timeout for the handlers. Setting it here saves a round trip.
-           set_config('lock_timeout', $10, true)
+           set_config('lock_timeout', $10, true),
+           -- The remaining columns are the RestoreSigns. The id of an appended event begins with the
+           -- time of the consumed event, and $9 is the lowest such id.
+           database_epoch(),
+           EXISTS (SELECT FROM recovered_events WHERE event_id >= $9) AS follows_restore,
+           EXISTS (SELECT FROM recovered_events WHERE resolved_at IS NULL)
+               OR EXISTS (SELECT FROM outbox_reconciled_epoch WHERE epoch <> compared_epoch OR now() < scan_until)
+               AS may_lack_changes
     FROM advanced"#;
 
 /// Deletes the parked copies of these events, and makes their parked successors due. The caller

@@ -43,6 +43,7 @@
 //! window during that hour.
 
 mod aggregate_batch;
+pub(crate) mod called_event;
 mod commit;
 mod counters;
 pub(crate) mod database_epoch;

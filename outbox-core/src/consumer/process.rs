@@ -20,7 +20,8 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
 use super::aggregate_batch::AggregateBatches;
-use super::commit::{CalledEvent, Committer, LOCK_TIMEOUT};
+use super::called_event::CalledEvent;
+use super::commit::{Committer, LOCK_TIMEOUT};
 use super::counters::count_outcome;
 use super::database_epoch::{EpochCache, EpochSource};
 use super::handlers::{Handlers, Route};

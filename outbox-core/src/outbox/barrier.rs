@@ -12,8 +12,6 @@
 //! `outbox_write_barrier` refuses writes in an epoch that no reconciler has seen. The function
 //! shares the round trip of `BEGIN`, and works with any pool.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use sqlx::{PgPool, PgTransaction};
@@ -60,7 +58,6 @@ pub(crate) struct WriteBarrier {
     application_epoch: watch::Sender<Option<String>>,
     /// The same for handlers.
     handler_epoch: watch::Sender<Option<String>>,
-    expects_repairs: Arc<AtomicBool>,
     /// Tells the reconciler that a transaction waits.
     pub blocked: Wakeup,
 }
@@ -93,16 +90,6 @@ impl WriteBarrier {
         if writers == OpenFor::Everybody {
             self.handler_epoch.send_if_modified(replace);
         }
-    }
-
-    /// Returns true while a repairer may still bring back rows that the database has lost.
-    pub fn expects_repairs(&self) -> bool {
-        self.expects_repairs.load(Ordering::Relaxed)
-    }
-
-    pub fn set_expects_repairs(&self, expects_repairs: bool) {
-        self.expects_repairs
-            .store(expects_repairs, Ordering::Relaxed);
     }
 
     /// Begins a transaction with these `SET LOCAL` statements, once the barrier is open.

@@ -12,14 +12,12 @@
 //! outbox already has that id, because the reconciler has backfilled it from the stream. The
 //! handler repeats only the change of its row.
 
-use std::collections::HashMap;
-
-use sqlx::{FromRow, PgConnection};
+use sqlx::PgConnection;
 use uuid::{Builder, Uuid, Version};
 
 use super::{AppendError, NewEvent};
 use crate::db::column;
-use crate::event::{AggregateId, Envelope};
+use crate::event::AggregateId;
 
 /// The bytes of a UUIDv7 that hold its timestamp.
 const TIMESTAMP_BYTES: usize = 6;
@@ -65,76 +63,6 @@ pub(crate) fn derived_id_range(parent: Uuid) -> (Uuid, Uuid) {
         Uuid::from_bytes(padded(u8::MAX)),
     )
 }
-
-/// What the handlers of consumed events had published before a restore, by the seed of each
-/// consumed event.
-#[derive(Debug, Default)]
-pub(crate) struct PriorEffects(HashMap<Option<Uuid>, Vec<Recovered>>);
-
-#[derive(Debug, FromRow)]
-struct Recovered {
-    event_id: Uuid,
-    event_type: String,
-    #[sqlx(flatten)]
-    aggregate: AggregateId,
-    aggregate_sequence: i64,
-    is_resolved: bool,
-}
-
-impl PriorEffects {
-    pub async fn load(tx: &mut PgConnection, consumed: &[&Envelope]) -> sqlx::Result<Self> {
-        let mut effects = Self::default();
-        for event in consumed {
-            let Some(seed) = event.context.id_seed else {
-                continue;
-            };
-            let (first, last) = derived_id_range(seed);
-            let mut found: Vec<Recovered> = sqlx::query_as(RECOVERED_IN_RANGE)
-                .bind(first)
-                .bind(last)
-                .fetch_all(&mut *tx)
-                .await?;
-            found.retain(|e| {
-                e.event_id == event_id(seed, &e.event_type, &e.aggregate, e.aggregate_sequence)
-            });
-            if !found.is_empty() {
-                effects.0.insert(Some(seed), found);
-            }
-        }
-        Ok(effects)
-    }
-
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
-    /// Returns true if a repairer or an operator has made the event's changes, or if an operator has
-    /// given them up. The event's handler must not run then.
-    pub fn is_repaired(&self, consumed: &Envelope) -> bool {
-        self.0
-            .get(&consumed.context.id_seed)
-            .is_some_and(|events| events.iter().any(|event| event.is_resolved))
-    }
-
-    /// Returns false if a handler appended new events in place of those that it had published.
-    /// `appended` has seeds and ids. Additional events are fine: the relay may have published only
-    /// a part before the restore.
-    pub fn matches(&self, appended: impl Iterator<Item = (Option<Uuid>, Uuid)> + Clone) -> bool {
-        self.0.iter().all(|(seed, prior)| {
-            let ids: Vec<Uuid> = appended
-                .clone()
-                .filter(|(own, _)| own == seed)
-                .map(|(_, id)| id)
-                .collect();
-            ids.is_empty() || prior.iter().all(|event| ids.contains(&event.event_id))
-        })
-    }
-}
-
-const RECOVERED_IN_RANGE: &str = "
-    SELECT event_id, event_type, aggregate_type, aggregate_id, aggregate_sequence, resolved_at IS NOT NULL AS is_resolved
-    FROM recovered_events JOIN outbox_events USING (event_id)
-    WHERE event_id BETWEEN $1 AND $2";
 
 /// Decides about an append in which `skipped` of the `events` were not inserted. That is fine only
 /// for recovered events, whose changes a handler has now repeated.

@@ -17,6 +17,7 @@
 
 pub(crate) mod check;
 mod checkpoint;
+pub(crate) mod guard;
 pub(crate) mod inbox;
 mod inbox_pass;
 pub(crate) mod incidents;

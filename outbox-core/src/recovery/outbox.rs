@@ -86,9 +86,6 @@ impl OutboxCheck {
     }
 
     pub(crate) fn with_repairers(self, repairers: Repairers) -> Self {
-        self.outbox
-            .barrier
-            .set_expects_repairs(!repairers.is_empty());
         Self { repairers, ..self }
     }
 
@@ -104,9 +101,6 @@ impl OutboxCheck {
     async fn reconcile(&self, database_epoch: &str) -> Result<(), ReconcileError> {
         let Checkpoints { broker, stream, .. } = &self.checkpoints;
         let may_be_restored = self.checkpoints.span_epochs(database_epoch).await?;
-        self.outbox
-            .barrier
-            .set_expects_repairs(!self.repairers.is_empty());
         let comparison = while_connected(broker, async {
             if timeout(BROKER_TIMEOUT, broker.message_at(stream, 1))
                 .await
@@ -324,19 +318,9 @@ impl OutboxCheck {
     }
 
     /// The end of each pass, which needs no broker: repairs rows, and reports those that remain.
-    async fn finish(&self, database_epoch: &str) -> sqlx::Result<()> {
-        let Outbox {
-            db,
-            health,
-            barrier,
-            ..
-        } = &self.outbox;
+    async fn finish(&self) -> sqlx::Result<()> {
+        let Outbox { db, health, .. } = &self.outbox;
         let repaired = self.repairers.run_once(&self.spec).await?;
-        let may_find_more = self
-            .first_comparison(database_epoch)
-            .await?
-            .is_none_or(|first| first.is_scanning);
-        barrier.set_expects_repairs(may_find_more && !self.repairers.is_empty());
 
         let events: i64 =
             with_db_timeout(sqlx::query_scalar(COUNT_UNRESOLVED).fetch_one(db)).await?;
@@ -368,13 +352,13 @@ impl Check for OutboxCheck {
                 while_connected(&self.checkpoints.broker, comparison).await
             }
         };
-        self.finish(database_epoch).await?;
+        self.finish().await?;
         result
     }
 
     async fn run_without_broker(&mut self, database_epoch: &str) -> sqlx::Result<()> {
         self.open_without_broker(database_epoch).await?;
-        self.finish(database_epoch).await
+        self.finish().await
     }
 }
 

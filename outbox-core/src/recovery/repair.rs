@@ -152,10 +152,6 @@ impl Repairers {
         self.by_type.insert(R::AGGREGATE, Box::new(repairer));
     }
 
-    pub fn is_empty(&self) -> bool {
-        self.by_type.is_empty()
-    }
-
     /// Tries once to repair each aggregate that has lost changes. An aggregate that fails does not
     /// stop the others. The inner error is the first such failure.
     pub async fn run_once(&self, stream: &StreamSpec) -> sqlx::Result<Result<(), RepairError>> {
