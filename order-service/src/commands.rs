@@ -7,6 +7,7 @@
 //! the order. A background task, the *relay*, publishes the event after the commit.
 
 use outbox_core::{AppendError, BoxError, EventContext, Outbox};
+use service_kit::http::Caller;
 use uuid::Uuid;
 
 use crate::events::Money;
@@ -22,7 +23,7 @@ use crate::{idempotency, store};
 /// `KeyMismatch` if the earlier request with this key asked for a different order. `Database` or
 /// `Append` if the transaction fails.
 pub async fn place_order(outbox: &Outbox, request: &Request) -> Result<Placed, OrderError> {
-    let mut tx = outbox.begin(&request.context).await?;
+    let mut tx = outbox.begin_new(&request.context).await?;
     if let Some(key) = &request.key
         && let Some(earlier) = idempotency::claim(&mut tx, key, request.id, &request.order).await?
     {
@@ -46,16 +47,18 @@ pub async fn place_order(outbox: &Outbox, request: &Request) -> Result<Placed, O
 /// is event 3 of order 42.
 ///
 /// # Errors
-/// `NotFound` if no order has this id, and `Declined` if the order's payment was declined.
-/// `Database` or `Append` if the transaction fails.
+/// `NotFound` if the caller has no order with this id, and `Declined` if the order's payment was
+/// declined. `Database` or `Append` if the transaction fails.
 pub async fn cancel_order(
     outbox: &Outbox,
     id: Uuid,
+    caller: Caller,
     context: &EventContext,
 ) -> Result<Order, OrderError> {
     let mut tx = outbox.begin(context).await?;
     let mut order = store::lock(&mut tx, id)
         .await?
+        .filter(|order| caller.may_access(order.customer_id))
         .ok_or(OrderError::NotFound)?;
     if order.status == Status::Declined {
         return Err(OrderError::Declined);
@@ -116,7 +119,7 @@ pub async fn probe(outbox: Outbox) -> Result<(), BoxError> {
         total,
         payment_method: None,
     };
-    let mut tx = outbox.begin(&EventContext::new("probe")).await?;
+    let mut tx = outbox.begin_new(&EventContext::new("probe")).await?;
     idempotency::claim(&mut tx, &id.to_string(), id, &new).await?;
     let order = store::insert(&mut tx, id, &new).await?;
     tx.append(order.id, order.version, &order.created(&new))?;

@@ -61,7 +61,7 @@ impl GroupCommit {
 /// Places the orders in one transaction. Returns one result for each request, in the order of
 /// `requests`.
 async fn place_batch(outbox: &Outbox, requests: &[Request]) -> Result<Vec<InGroup>, AppendError> {
-    let mut tx = outbox.begin(&requests[0].context).await?;
+    let mut tx = outbox.begin_new(&requests[0].context).await?;
     let inserted = match insert_batch(&mut tx, requests).await {
         Ok(inserted) => inserted,
         // The database is down or overloaded. All requests of the group fail, because a further

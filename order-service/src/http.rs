@@ -131,27 +131,15 @@ fn created(order: Order) -> Response {
     (status = CONFLICT, description = "The order is declined."),
 ))]
 async fn cancel(
-    State(AppState {
-        db, outbox, tasks, ..
-    }): State<AppState>,
+    State(AppState { outbox, tasks, .. }): State<AppState>,
     Extension(context): Extension<EventContext>,
     caller: Caller,
     _: NoParameters,
     id: Result<Path<Uuid>, PathRejection>,
 ) -> Result<Json<Order>, Problem> {
     let id = parse_id(id)?;
-    // This check can run before the transaction and without a lock, because an order's customer
-    // never changes.
-    if caller.id.is_some() {
-        find(&db, caller, id).await?.ok_or_else(no_such_order)?;
-    }
-    Ok(Json(
-        run_detached(
-            &tasks,
-            async move { cancel_order(&outbox, id, &context).await },
-        )
-        .await?,
-    ))
+    let cancel = async move { cancel_order(&outbox, id, caller, &context).await };
+    Ok(Json(run_detached(&tasks, cancel).await?))
 }
 
 /// Read an order.

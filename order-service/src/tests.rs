@@ -5,6 +5,7 @@ use std::time::Duration;
 use axum::response::IntoResponse;
 use outbox_core::testing::TestInbox;
 use outbox_core::{EventContext, Outbox, Outcome};
+use service_kit::http::Caller;
 use sqlx::PgPool;
 use sqlx::postgres::PgPoolOptions;
 use test_support::contracts::assert_reads;
@@ -111,7 +112,7 @@ async fn two_payments_in_one_commit_pay_their_order_once() {
         inbox.deliver("other", 1, &captured)
     );
     assert_eq!(outcomes.unwrap(), (Outcome::Applied, Outcome::Applied));
-    cancel_order(&outbox, request.id, &request.context)
+    cancel_order(&outbox, request.id, Caller { id: None }, &request.context)
         .await
         .unwrap();
 

@@ -36,7 +36,7 @@ use crate::recovery::peers::Peers;
 use crate::recovery::rebuild::{RebuildCheck, WithoutEvents};
 use crate::recovery::repair::{LossScope, Repairer, Repairers};
 use crate::recovery::stream::StreamCheck;
-use crate::recovery::{Reconciler, SECOND_DATABASE};
+use crate::recovery::{Reconciler, SECOND_DATABASE, epoch};
 use crate::relay::Relay;
 use crate::relay::notify::forward_wakeups;
 use crate::retention::Retention;
@@ -136,13 +136,9 @@ impl Runtime {
 
     /// Makes the runtime publish the outbox's events to `stream`.
     ///
-    /// From this call on, whenever the database is new, has restarted or was restored,
-    /// [`Outbox::begin`] waits until the runtime has compared the outbox with the stream. So the
-    /// runtime must be running before your service can write.
+    /// Whenever the database is new, has restarted or was restored, [`Outbox::begin`] then waits
+    /// until the runtime has compared the outbox with the stream.
     pub fn publish(self, stream: StreamSpec) -> Self {
-        if !self.config.skip_maintenance {
-            self.outbox.barrier.close();
-        }
         Self {
             stream: Some(stream),
             ..self
@@ -208,7 +204,9 @@ impl Runtime {
             ensure_migrated(db, &migrations()).await?;
             if let Some(stream) = &self.stream {
                 write_source(db, stream).await?;
-                self.config.loss_scope.store(db).await?;
+            }
+            if self.stream.is_some() && !self.config.skip_maintenance {
+                epoch::register(db, self.config.loss_scope, !self.repairers.is_empty()).await?;
             }
             Ok(Registrations::new(db.clone(), &self.subscriptions)
                 .run_once()

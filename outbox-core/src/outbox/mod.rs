@@ -11,6 +11,7 @@ pub(crate) mod barrier;
 pub(crate) mod derived;
 pub(crate) mod states;
 
+use std::collections::HashSet;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
@@ -23,11 +24,12 @@ use tokio::time::timeout;
 use uuid::Uuid;
 
 use crate::crash_point;
-use crate::db::column;
+use crate::db::begin::begin_with;
+use crate::db::{column, on_live_connection, with_db_timeout};
 use crate::event::{AggregateId, DomainEvent, EventContext};
 use crate::nats::wire::{WireError, check_extensions, is_event_type};
 use crate::outbox::admission::Admission;
-use crate::outbox::barrier::{WriteBarrier, Writer};
+use crate::outbox::barrier::Writer;
 use crate::telemetry::health::Health;
 use crate::telemetry::metric;
 use crate::telemetry::trace::TraceLink;
@@ -76,7 +78,8 @@ pub struct Outbox {
     pub(crate) wakeup: Wakeup,
     /// Wakes the dispatcher of timeouts after each commit that has scheduled a timeout.
     pub(crate) wake_dispatcher: Wakeup,
-    pub(crate) barrier: WriteBarrier,
+    /// Makes the reconciler read the database's epoch and incidents at once.
+    pub(crate) wake_reconciler: Wakeup,
     pub(crate) admission: Admission,
     pub(crate) health: Health,
     pub(crate) trace_link: TraceLink,
@@ -93,7 +96,7 @@ impl Outbox {
             db,
             wakeup: Wakeup::default(),
             wake_dispatcher: Wakeup::default(),
-            barrier: WriteBarrier::default(),
+            wake_reconciler: Wakeup::default(),
             admission: Admission::default(),
             health: Health::default(),
             trace_link: TraceLink::default(),
@@ -175,8 +178,30 @@ impl Outbox {
         Ok(tx)
     }
 
+    /// Does the same as [`begin`](Self::begin), for a transaction that only creates aggregates whose
+    /// keys you have just generated, such as an order with a new UUID.
+    ///
+    /// A restore cannot have lost anything of such an aggregate, so this transaction does not wait
+    /// for the reconciliation, and your service keeps taking orders right after a failover. If your
+    /// client chooses the key, use `begin`, because the client may be repeating a request whose
+    /// change the database has lost.
+    ///
+    /// The commit fails with [`AppendError::NotNew`] if you append to an aggregate without also
+    /// appending its event 1.
+    pub async fn begin_new(&self, context: &EventContext) -> sqlx::Result<Transaction> {
+        let mut tx = self.begin_as(Writer::NewAggregates).await?;
+        tx.with_context(context);
+        Ok(tx)
+    }
+
     pub(crate) async fn begin_as(&self, writer: Writer) -> sqlx::Result<Transaction> {
         self.admission.ensure_writable().await?;
+        // A transaction holds no permit between its tries. Otherwise eight cancellations that wait
+        // at the barrier would keep new orders from the database.
+        barrier::wait_until_open(&self.wake_reconciler, || self.try_begin(writer)).await
+    }
+
+    async fn try_begin(&self, writer: Writer) -> sqlx::Result<Transaction> {
         let permit = timeout(
             self.db.options().get_acquire_timeout(),
             Arc::clone(&self.transactions).acquire_owned(),
@@ -184,9 +209,11 @@ impl Outbox {
         let Ok(Ok(permit)) = permit.await else {
             return Err(sqlx::Error::PoolTimedOut);
         };
-        let inner = self.barrier.begin(&self.db, &self.settings, writer).await?;
+        let sql = || format!("{}{}", self.settings, writer.begin_sql());
+        let begin = || with_db_timeout(begin_with(&self.db, sql()));
         Ok(Transaction {
-            inner,
+            inner: on_live_connection(&self.db, begin).await?,
+            writer,
             _permit: permit,
             context: None,
             events: Vec::new(),
@@ -239,6 +266,7 @@ fn single_event_connections(connections: u32) -> Bulkhead {
 #[derive(Debug)]
 pub struct Transaction {
     inner: PgTransaction<'static>,
+    writer: Writer,
     _permit: OwnedSemaphorePermit,
     pub(crate) context: Option<EventContext>,
     /// The appended events. They stay in memory until the commit, so that one statement can insert
@@ -338,6 +366,9 @@ impl Transaction {
     /// After an I/O error you cannot know the outcome, because the database may have committed
     /// before the connection broke.
     pub async fn commit(mut self) -> Result<(), AppendError> {
+        if matches!(self.writer, Writer::NewAggregates) {
+            ensure_aggregates_are_new(&self.events)?;
+        }
         insert(&mut self.inner, &self.events).await?;
         crash_point!("outbox.after_append");
         self.inner.commit().await?;
@@ -457,6 +488,8 @@ pub enum AppendError {
     NoContext,
     #[error("the handler appended two events with the same type and sequence")]
     DuplicateEvent,
+    #[error("a transaction from Outbox::begin_new cannot change an aggregate that exists")]
+    NotNew,
     #[error("the outer transaction has ended, because a nested transaction failed to begin")]
     TransactionEnded,
     #[error("the transaction failed")]
@@ -505,6 +538,16 @@ impl NewEvent {
             payload: serde_json::to_string(event)?,
             headers: serde_json::to_string(context)?,
         })
+    }
+}
+
+fn ensure_aggregates_are_new(events: &[NewEvent]) -> Result<(), AppendError> {
+    let first_events = events.iter().filter(|event| event.sequence == 1);
+    let new: HashSet<&AggregateId> = first_events.map(|event| &event.aggregate).collect();
+    if events.iter().all(|event| new.contains(&event.aggregate)) {
+        Ok(())
+    } else {
+        Err(AppendError::NotNew)
     }
 }
 

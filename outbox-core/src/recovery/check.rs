@@ -1,4 +1,5 @@
-//! The interface and helpers of the reconciler's checks.
+//! What the reconciler's checks have in common: the trait through which the reconciler runs them,
+//! and a way to read a stream without a consumer.
 
 use std::iter::Peekable;
 
@@ -14,8 +15,8 @@ use crate::event::WireMessage;
 use crate::nats::broker::{Broker, BrokerError};
 use crate::outbox::Outbox;
 
-/// How many messages a scan requests at once. Their sizes are unknown, and each may have a
-/// megabyte.
+/// How many messages a scan requests at once. The number is small because each message may have a
+/// megabyte, which we learn only when it arrives.
 const SCAN_CONCURRENCY: usize = 8;
 
 /// A chunk of a scan ends when it has this many messages or bytes.
@@ -24,7 +25,7 @@ const CHUNK_BYTES: usize = 2 * 1024 * 1024;
 
 /// One comparison of the database with a stream.
 pub trait Check: Send + 'static {
-    /// Its name in health reports.
+    /// The check's name in health reports.
     fn component(&self) -> String;
 
     /// Compares and repairs once. `database_epoch` is what [`read_database_epoch`] returns now.
@@ -33,7 +34,8 @@ pub trait Check: Send + 'static {
         database_epoch: &str,
     ) -> impl Future<Output = Result<(), ReconcileError>> + Send;
 
-    /// Runs in place of [`run_once`](Self::run_once) while the process is not admitted to the broker.
+    /// Runs in place of [`run_once`](Self::run_once) while the process may write to its database,
+    /// but cannot use the broker yet.
     fn run_without_broker(
         &mut self,
         _database_epoch: &str,
@@ -47,7 +49,7 @@ pub trait Check: Send + 'static {
     }
 }
 
-/// Why a check did not finish. Run it again.
+/// Why a check did not finish. The reconciler runs the check again after a backoff.
 #[derive(Debug, thiserror::Error)]
 #[allow(missing_docs, reason = "each variant wraps its source")]
 pub enum ReconcileError {
@@ -65,8 +67,10 @@ pub async fn read_database_epoch(db: &PgPool) -> sqlx::Result<String> {
     with_db_timeout(sqlx::query_scalar("SELECT database_epoch()").fetch_one(db)).await
 }
 
-/// Clears the failures of `components` if `pending` finds no row: another instance or an operator
-/// has finished their work.
+/// Clears the failures of `components` if the query `pending` finds no row.
+///
+/// A failure normally ends with the component's next success. But if another instance or an operator
+/// has finished the failing work, this process has nothing left at which it could succeed.
 pub(super) async fn clear_stale_failures(
     outbox: &Outbox,
     components: &[impl AsRef<str>],
@@ -87,7 +91,8 @@ pub(super) async fn clear_stale_failures(
     Ok(())
 }
 
-/// Runs `work`, but fails as soon as the broker is not connected.
+/// Runs `work`, but fails as soon as the broker is not connected. Otherwise each request in `work`
+/// would wait for its timeout.
 pub(super) async fn while_connected<T>(
     broker: &Broker,
     work: impl Future<Output = Result<T, ReconcileError>>,
@@ -99,8 +104,8 @@ pub(super) async fn while_connected<T>(
     }
 }
 
-/// Reads those messages with these sequences that the stream still has, in order and in chunks,
-/// without a consumer.
+/// Reads the messages at these stream sequences, in order and in chunks, and leaves out those that
+/// the stream no longer has. The scan needs no consumer, so it changes nothing at the broker.
 pub(crate) fn scan<'a>(
     broker: &'a Broker,
     stream: &'a str,

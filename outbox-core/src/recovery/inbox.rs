@@ -268,7 +268,7 @@ impl InboxCheck {
                 taken,
             ))
             .await?;
-            self.outbox.barrier.blocked.notify();
+            self.outbox.wake_reconciler.notify();
         }
         Ok(())
     }

@@ -9,14 +9,17 @@
 //! | either of the last two, without a restore | the same | open an incident |
 //! | no longer available | each | open an incident |
 //!
-//! Nothing detects a restore for certain. So checkpoints record up to where a stream and the
-//! database are consistent. A restore rolls them back too, and the reconciler compares everything
-//! after the last valid one.
+//! Nothing detects a restore for certain. So *checkpoints* record up to where a stream and the
+//! database are consistent. A restore rolls the checkpoints back too, and the reconciler compares
+//! everything after the last valid one.
 //!
-//! No check uses the broker before `peers` has found that this database is not a copy.
+//! Three modules protect the data meanwhile. `peers` keeps a copy of the database from doing any
+//! work, `epoch` decides when writes may go on after a restart or a restore, and `guard` makes a
+//! handler that runs again repeat its first effect.
 
 pub(crate) mod check;
 mod checkpoint;
+pub(crate) mod epoch;
 pub(crate) mod guard;
 pub(crate) mod inbox;
 mod inbox_pass;
@@ -71,7 +74,7 @@ impl Reconciler {
         }
     }
 
-    /// Adds a check. Its health component fails until it has passed once.
+    /// Adds a check, whose health component fails until the check has passed once.
     pub fn add(&mut self, mut check: impl Check) {
         let health = self.outbox.health.clone();
         let broker = self.broker.clone();
@@ -79,6 +82,7 @@ impl Reconciler {
         let admission = self.outbox.admission.clone();
         health.fail(&check.component(), "not checked yet");
         self.checks.push(Box::pin(async move {
+            // Wait until `run` has read the epoch for the first time.
             let _ = epochs.changed().await;
             let mut failures = 0;
             loop {
@@ -124,9 +128,9 @@ impl Reconciler {
                     std::mem::replace(known, state.database_epoch) != *known
                 });
             }
-            // The first transaction in a new epoch ends this wait, and so does a check that finds a
-            // shared stream.
-            let _ = timeout(interval, self.outbox.barrier.blocked.notified()).await;
+            // A transaction that meets the write barrier ends this wait, so that a new epoch is
+            // noticed at once. So does a check that has found a shared stream.
+            let _ = timeout(interval, self.outbox.wake_reconciler.notified()).await;
             if let Some(check) = checks.try_join_next() {
                 resume_panic(check);
             }

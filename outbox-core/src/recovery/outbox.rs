@@ -1,49 +1,47 @@
-//! Finds events in the service's own stream that its outbox lacks.
+//! Finds events that the service's own stream has and its outbox lacks. Without this check:
 //!
-//! After a restore or a failover, the check backfills those events. The outbox's unique constraint
-//! then protects their sequences, so their aggregates cannot change until a repairer, a handler or
-//! an operator has made the lost changes again. At any other time such an event comes from another
+//! 1. Order 42 is cancelled, and the relay publishes that as its event 3.
+//! 2. The database fails over to a standby that has not received the cancellation.
+//! 3. Order 42 changes again and gets a second event 3, which consumers refuse as a conflict.
+//!
+//! So in each new database epoch, the check reads the stream from its last checkpoint, and
+//! *backfills* the missing events: it copies them into the outbox, and notes them in
+//! `recovered_events`. The outbox's unique constraint then protects their sequences, so order 42
+//! cannot change until a repairer, a handler or an operator has made the lost change again.
+//!
+//! Within an epoch the outbox loses nothing, so an event that is missing then comes from another
 //! database: see `shared`.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use async_nats::jetstream::stream::State;
 use futures::TryStreamExt;
 use serde::de::IgnoredAny;
-use sqlx::FromRow;
 use sqlx::types::Json;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::check::{Check, ReconcileError, scan, while_connected};
 use super::checkpoint::Checkpoints;
+use super::epoch::{Epoch, FirstComparison};
 use super::repair::Repairers;
 use super::stream::{last_published, retention_watermark};
-use crate::db::{Timestamp, column, interval, with_db_timeout};
+use crate::db::{Timestamp, column, with_db_timeout};
 use crate::event::{Envelope, StreamSpec, WireMessage};
 use crate::nats::broker::BrokerError;
 use crate::nats::stream::OutboxStream;
 use crate::outbox::Outbox;
-use crate::outbox::barrier::OpenFor;
 use crate::recovery::incidents::{self, IncidentKind, LostRange};
 
 /// Health component that fails while lost changes are unresolved.
 const OUTBOX: &str = "outbox";
 
-/// A network can deliver a message long after the lease of its relay has expired.
+/// After a possible restore, the check looks for lost events for at least this long, because a
+/// network can deliver a message long after the lease of its relay has expired.
 const MIN_SCAN_PERIOD: Duration = Duration::from_secs(60);
 
-/// The time for relays to mark what the stream has just acknowledged. Only messages without a mark
-/// are read.
+/// How long the check lets the relays mark what the stream has just stored. A message with a mark
+/// is known to be ours, so the check need not fetch it.
 const MARK_DELAY: Duration = Duration::from_millis(500);
-
-/// In a new epoch, requests wait this long for a broker that is connected and does not respond, such
-/// as a cluster without a quorum. It is less than a transaction waits for the write barrier.
-const BROKER_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// In a new epoch, requests wait this long for the repairers. A failover loses few rows, so no
-/// request for a change finds its row missing. A large repair goes on behind the open barrier.
-const REPAIR_HEAD_START: Duration = Duration::from_secs(1);
 
 /// Compares the outbox with its stream.
 pub struct OutboxCheck {
@@ -54,21 +52,17 @@ pub struct OutboxCheck {
     repairers: Repairers,
 }
 
-/// The first complete comparison in the current epoch. The database stores it, so that a process
-/// that starts later does not suspect a restore again.
-#[derive(Debug, FromRow)]
-struct FirstComparison {
-    compared_at: Timestamp,
-    /// A relay may still publish an event that it claimed before the restore, so the scan goes on
-    /// until the relay's lease has expired.
-    is_scanning: bool,
+/// The part of the stream that the outbox has not been compared with.
+struct Unchecked {
+    checkpoint: u64,
+    /// The first and the last message that the stream holds.
+    first: u64,
+    last: u64,
 }
 
 impl OutboxCheck {
-    /// Closes the write barrier of `outbox` for epochs that are not reconciled. `lease` is that of
-    /// the outbox's relays.
+    /// Returns the check of `outbox`, whose relays claim events for the time `lease`.
     pub fn new(outbox: Outbox, stream: &OutboxStream, lease: Duration) -> Self {
-        outbox.barrier.close();
         let spec = stream.spec().clone();
         let checkpoints = Checkpoints {
             db: outbox.db.clone(),
@@ -89,109 +83,82 @@ impl OutboxCheck {
         Self { repairers, ..self }
     }
 
-    async fn first_comparison(
-        &self,
-        database_epoch: &str,
-    ) -> sqlx::Result<Option<FirstComparison>> {
-        let query = sqlx::query_as(FIRST_COMPARISON).bind(database_epoch);
-        with_db_timeout(query.fetch_optional(&self.outbox.db)).await
+    fn epoch<'a>(&'a self, name: &'a str) -> Epoch<'a> {
+        let db = &self.outbox.db;
+        Epoch { db, name }
     }
 
-    /// The first pass in an epoch: backfills what the outbox has lost, and opens the write barrier.
-    async fn reconcile(&self, database_epoch: &str) -> Result<(), ReconcileError> {
-        let Checkpoints { broker, stream, .. } = &self.checkpoints;
-        let may_be_restored = self.checkpoints.span_epochs(database_epoch).await?;
-        let comparison = while_connected(broker, async {
-            if timeout(BROKER_TIMEOUT, broker.message_at(stream, 1))
-                .await
-                .is_err()
-            {
-                self.open_without_broker(database_epoch).await?;
+    /// The first pass in an epoch, which backfills everything that the outbox has lost.
+    async fn compare_first(&self, epoch: &Epoch<'_>) -> Result<(), ReconcileError> {
+        let may_be_restored = self.checkpoints.span_epochs(epoch.name).await?;
+        if let Some(unchecked) = self.find_unchecked().await? {
+            let after = self.last_accounted_for(&unchecked).await?;
+            if may_be_restored {
+                self.report_expired(after as i64, unchecked.first as i64 - 1)
+                    .await?;
             }
-            self.compare(database_epoch, None, may_be_restored).await
-        });
-        let result = comparison.await;
-        if let Err(ReconcileError::Broker(_)) = result {
-            self.open_without_broker(database_epoch).await?;
+            let range = unchecked.first.max(after + 1)..=unchecked.last;
+            self.backfill_range(range, epoch, None).await?;
+            if unchecked.last > unchecked.checkpoint {
+                self.checkpoints.record(unchecked.last, epoch.name).await?;
+            }
         }
-        result?;
         let scan_period = if may_be_restored {
             MIN_SCAN_PERIOD.max(2 * self.lease)
         } else {
             Duration::ZERO
         };
-        // `finish` continues the repair, and reports its failures.
-        let _ = timeout(REPAIR_HEAD_START, self.repairers.run_once(&self.spec)).await;
-        let record = sqlx::query(RECORD_FIRST_COMPARISON)
-            .bind(database_epoch)
-            .bind(interval(scan_period));
-        with_db_timeout(record.execute(&self.outbox.db)).await?;
-        Ok(self.open(database_epoch, OpenFor::Everybody).await?)
+        Ok(epoch.record_comparison(scan_period).await?)
     }
 
-    /// Accepting writes without the broker is what an outbox is for, and the comparison follows when
-    /// the broker is back. Handlers wait longer if the broker is connected, because its next
-    /// messages may be the ones whose effects were lost.
-    async fn open_without_broker(&self, database_epoch: &str) -> sqlx::Result<()> {
-        let may_get_messages = self.checkpoints.broker.is_connected();
-        if may_get_messages && self.checkpoints.span_epochs(database_epoch).await? {
-            self.open(database_epoch, OpenFor::Application).await
-        } else {
-            self.open(database_epoch, OpenFor::Everybody).await
-        }
-    }
-
-    async fn open(&self, database_epoch: &str, writers: OpenFor) -> sqlx::Result<()> {
-        self.outbox
-            .barrier
-            .open(&self.outbox.db, database_epoch, writers)
-            .await
-    }
-
-    async fn compare(
+    /// Each later pass, which looks at the messages that have arrived since the previous one.
+    async fn compare_again(
         &self,
-        database_epoch: &str,
-        compared_at: Option<Timestamp>,
-        may_be_restored: bool,
+        epoch: &Epoch<'_>,
+        first: FirstComparison,
     ) -> Result<(), ReconcileError> {
-        let (checkpoint, info) = match self.checkpoints.last_valid().await {
-            Err(ReconcileError::Broker(BrokerError::NoStream(_))) => return Ok(()),
-            result => result?,
+        let unchecked = self.find_unchecked().await?;
+        let Some(unchecked) = unchecked.filter(|part| part.last > part.checkpoint) else {
+            return Ok(());
         };
-        let checkpoint = checkpoint.map_or(0, |checkpoint| checkpoint.sequence);
-        let State {
-            first_sequence,
-            last_sequence,
-            ..
-        } = info.state;
-        if compared_at.is_none() || may_be_restored {
-            // What retention has deleted is not lost.
-            let after = checkpoint.max(retention_watermark(&self.outbox.db).await? as u64);
-            if compared_at.is_none() && may_be_restored {
-                self.report_expired(after as i64, first_sequence as i64 - 1)
-                    .await?;
-            }
-            self.backfill_range(first_sequence.max(after + 1)..=last_sequence, compared_at)
+        if first.is_scanning {
+            let after = self.last_accounted_for(&unchecked).await?;
+            let range = unchecked.first.max(after + 1)..=unchecked.last;
+            self.backfill_range(range, epoch, Some(first.compared_at))
                 .await?;
         }
-        if last_sequence <= checkpoint {
-            return Ok(());
-        }
-        if compared_at.is_some() {
-            self.report_foreign_events(
-                first_sequence.max(checkpoint + 1),
-                last_sequence,
-                database_epoch,
-            )
+        let first_new = unchecked.first.max(unchecked.checkpoint + 1);
+        self.report_foreign_events(first_new, unchecked.last, epoch.name)
             .await?;
-        }
-        self.checkpoints.record(last_sequence, database_epoch).await
+        self.checkpoints.record(unchecked.last, epoch.name).await
     }
 
-    /// A restore cannot have lost an event that was appended after `compared_at`.
+    /// Returns `None` if the stream does not exist yet.
+    async fn find_unchecked(&self) -> Result<Option<Unchecked>, ReconcileError> {
+        match self.checkpoints.last_valid().await {
+            Ok((checkpoint, info)) => Ok(Some(Unchecked {
+                checkpoint: checkpoint.map_or(0, |checkpoint| checkpoint.sequence),
+                first: info.state.first_sequence,
+                last: info.state.last_sequence,
+            })),
+            Err(ReconcileError::Broker(BrokerError::NoStream(_))) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns the last message whose event cannot be lost, because it is before the checkpoint or
+    /// because retention has deleted the event on purpose.
+    async fn last_accounted_for(&self, unchecked: &Unchecked) -> sqlx::Result<u64> {
+        let deleted = retention_watermark(&self.outbox.db).await?;
+        Ok(unchecked.checkpoint.max(deleted as u64))
+    }
+
+    /// Backfills the missing events of these messages. After the first comparison, only the events
+    /// from before `compared_at` count, because a restore cannot have lost a newer one.
     async fn backfill_range(
         &self,
         range: RangeInclusive<u64>,
+        epoch: &Epoch<'_>,
         compared_at: Option<Timestamp>,
     ) -> Result<(), ReconcileError> {
         let Checkpoints { broker, stream, .. } = &self.checkpoints;
@@ -199,8 +166,11 @@ impl OutboxCheck {
         let mut total = 0;
         while let Some(messages) = chunks.try_next().await? {
             let mut events = self.own_events(&messages);
-            if let Some(Timestamp(compared_at)) = compared_at {
-                events.retain(|(event, _)| event.appended_at() <= Some(compared_at));
+            match compared_at {
+                Some(Timestamp(time)) => {
+                    events.retain(|(event, _)| event.appended_at() <= Some(time))
+                }
+                None => epoch.record_progress().await?,
             }
             total += with_db_timeout(self.backfill(&events, total)).await?;
         }
@@ -242,7 +212,7 @@ impl OutboxCheck {
                     foreign,
                 ))
                 .await?;
-                self.outbox.barrier.blocked.notify();
+                self.outbox.wake_reconciler.notify();
             }
         }
         Ok(())
@@ -250,8 +220,8 @@ impl OutboxCheck {
 
     /// The events that this outbox could have published, each with its stream sequence.
     ///
-    /// A replay does not count. It leaves no mark, so nothing shows later that retention has
-    /// deleted its event.
+    /// A replay does not count, because it leaves no mark. Its stream sequence stays above the
+    /// retention watermark, so its event would look lost as soon as retention had deleted it.
     fn own_events(&self, messages: &[WireMessage]) -> Vec<(Envelope, i64)> {
         messages
             .iter()
@@ -261,7 +231,9 @@ impl OutboxCheck {
             .collect()
     }
 
-    /// Opens an incident if the restored outbox ends before the stream begins.
+    /// Opens an incident if the restored outbox ends before the stream begins. For example, if the
+    /// backup ends at message 100 and the stream now begins at 151, nothing can bring back the events
+    /// of the 50 messages in between.
     async fn report_expired(&self, verified: i64, last_removed: i64) -> sqlx::Result<()> {
         let Checkpoints { db, stream, .. } = &self.checkpoints;
         let known = last_published(db, last_removed)
@@ -282,7 +254,8 @@ impl OutboxCheck {
         .await
     }
 
-    /// Returns how many of the events the outbox lacked.
+    /// Backfills those of `events` that the outbox lacks, and returns their number. `found_before`
+    /// is the number from the earlier chunks, so that the incident can show the total.
     async fn backfill(&self, events: &[(Envelope, i64)], found_before: i64) -> sqlx::Result<i64> {
         let mut tx = self.outbox.db.begin().await?;
         let lost: Option<LostRange> = sqlx::query_as(BACKFILL)
@@ -317,10 +290,17 @@ impl OutboxCheck {
         Ok(lost.events)
     }
 
-    /// The end of each pass, which needs no broker: repairs rows, and reports those that remain.
-    async fn finish(&self) -> sqlx::Result<()> {
+    /// The end of each pass, which needs no broker: repairs rows, opens the write barrier if it may,
+    /// and reports the changes that are still lost.
+    async fn finish(&self, epoch: &Epoch<'_>) -> sqlx::Result<()> {
         let Outbox { db, health, .. } = &self.outbox;
+        // This is read before the repairs. Otherwise another instance could finish the comparison
+        // during them, and we would open the barrier without having tried its last findings.
+        let is_compared = epoch.first_comparison().await?.is_some();
         let repaired = self.repairers.run_once(&self.spec).await?;
+        if is_compared {
+            epoch.open_after_repairs(!self.repairers.is_empty()).await?;
+        }
 
         let events: i64 =
             with_db_timeout(sqlx::query_scalar(COUNT_UNRESOLVED).fetch_one(db)).await?;
@@ -342,35 +322,33 @@ impl Check for OutboxCheck {
     }
 
     async fn run_once(&mut self, database_epoch: &str) -> Result<(), ReconcileError> {
-        let result = match self.first_comparison(database_epoch).await? {
-            None => self.reconcile(database_epoch).await,
-            Some(first) => {
-                // Another instance may have been first. This wakes the transactions that wait here.
-                self.open(database_epoch, OpenFor::Everybody).await?;
-                let comparison =
-                    self.compare(database_epoch, Some(first.compared_at), first.is_scanning);
-                while_connected(&self.checkpoints.broker, comparison).await
+        let epoch = self.epoch(database_epoch);
+        let broker = &self.checkpoints.broker;
+        let result = match epoch.first_comparison().await? {
+            Some(first) => while_connected(broker, self.compare_again(&epoch, first)).await,
+            None => {
+                epoch.start_waiting().await?;
+                while_connected(broker, self.compare_first(&epoch)).await
             }
         };
-        self.finish().await?;
+        self.finish(&epoch).await?;
+        if let Err(ReconcileError::Broker(_)) = result {
+            epoch.open_if_broker_stays_away().await?;
+        }
         result
     }
 
     async fn run_without_broker(&mut self, database_epoch: &str) -> sqlx::Result<()> {
-        self.open_without_broker(database_epoch).await?;
-        self.finish().await
+        let epoch = self.epoch(database_epoch);
+        epoch.start_waiting().await?;
+        self.finish(&epoch).await?;
+        epoch.open_if_broker_stays_away().await
     }
 }
 
-const FIRST_COMPARISON: &str = "
-    SELECT compared_at, now() < scan_until AS is_scanning FROM outbox_reconciled_epoch WHERE compared_epoch = $1";
-
-const RECORD_FIRST_COMPARISON: &str = "
-    UPDATE outbox_reconciled_epoch SET compared_epoch = $1, compared_at = now(), scan_until = now() + $2
-    WHERE compared_epoch IS DISTINCT FROM $1 AND database_epoch() = $1";
-
-/// The sequences of a range that no delivery has: duplicates, replays, events in flight, and those
-/// of other outboxes. The limit bounds the cost on a stream that several outboxes share.
+/// The stream sequences from $1 to $2 that no mark names. These are duplicates, replays, events in
+/// flight, and the events of other databases. The limit bounds the cost on a stream that several
+/// outboxes share.
 const UNMARKED: &str = "
     SELECT generate_series($1::bigint, $2::bigint) AS sequence
     EXCEPT
@@ -378,9 +356,12 @@ const UNMARKED: &str = "
     ORDER BY sequence
     LIMIT 1000";
 
-/// The range of those events that the outbox lacks. Since they were read, retention may have
-/// deleted some, another instance may have passed them so that an operator could erase them, or the
-/// database may have been restored.
+/// The range of those events ($1, at the stream sequences $2) that another database has appended.
+///
+/// The outbox lacks such an event, but there are three innocent reasons for that, which the other
+/// conditions rule out. Since we read the message, retention may have deleted the event. An operator
+/// may have erased it, which is possible once a checkpoint has passed it. Or the database may have
+/// been restored, so that its epoch is no longer $4.
 const FOREIGN: &str = "
     SELECT min(stream_sequence) AS first_sequence, max(stream_sequence) AS last_sequence, count(*) AS events
     FROM unnest($1::uuid[], $2::bigint[]) AS message (event_id, stream_sequence)
@@ -390,8 +371,8 @@ const FOREIGN: &str = "
       AND database_epoch() = $4
     HAVING count(*) > 0";
 
-/// An event whose sequence another one has taken since stays out, and its consumers report the
-/// conflict.
+/// Inserts the events that the outbox lacks, as already published. If a newer event has taken the
+/// same sequence since the restore, the lost event stays out, and consumers report the conflict.
 ///
 /// A backfilled event counts as published when it was appended. With the time of the backfill, the
 /// event would look purged when the stream lets its older message expire.
@@ -423,7 +404,7 @@ const BACKFILL: &str = "
     FROM missing
     HAVING count(*) > 0";
 
-/// Resolves the incident once every lost change has been made again.
+/// Counts the changes that are still lost, and resolves the incident if there are none.
 const COUNT_UNRESOLVED: &str = "
     WITH unresolved AS (
         SELECT count(*) FROM recovered_events WHERE resolved_at IS NULL
@@ -437,7 +418,8 @@ const COUNT_UNRESOLVED: &str = "
 /// Returns true if PostgreSQL can store this payload as JSON, as it can every payload that came
 /// from an outbox.
 fn is_storable(payload: &[u8]) -> bool {
-    // Not an escaped backslash before these characters.
+    // `jsonb` refuses the escape `\u0000`. Escaped backslashes are removed first, because `\\u0000`
+    // is only a backslash followed by five ordinary characters.
     let has_nul = String::from_utf8_lossy(payload)
         .replace(r"\\", "")
         .contains(r"\u0000");

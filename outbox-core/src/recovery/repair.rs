@@ -90,18 +90,6 @@ pub enum LossScope {
     AllWrites,
 }
 
-impl LossScope {
-    /// Stores the choice in the database, so that it also holds for programs that append from SQL.
-    pub(crate) async fn store(self, db: &PgPool) -> sqlx::Result<()> {
-        let sql = "UPDATE outbox_reconciled_epoch SET loss_blocks_all_writes = $1 WHERE loss_blocks_all_writes <> $1";
-        sqlx::query(sql)
-            .bind(self == Self::AllWrites)
-            .execute(db)
-            .await?;
-        Ok(())
-    }
-}
-
 /// [`Repairer`] as a trait object.
 trait ErasedRepairer: Send + Sync {
     fn repair<'a>(
@@ -150,6 +138,10 @@ impl Repairers {
     /// A second repairer of the same aggregate type replaces the first.
     pub fn add<R: Repairer>(&mut self, repairer: R) {
         self.by_type.insert(R::AGGREGATE, Box::new(repairer));
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.by_type.is_empty()
     }
 
     /// Tries once to repair each aggregate that has lost changes. An aggregate that fails does not

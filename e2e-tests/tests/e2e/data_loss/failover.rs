@@ -51,6 +51,9 @@ async fn orders_that_the_standby_lacks_come_back_and_are_paid_without_an_operato
     };
     let (placed, first) = under_load(&drill.pair, failover).await;
     orders.extend(placed.orders.into_iter().chain([first]));
+    // New orders are taken before the lost ones are back, and until then a read gets 404.
+    let is_back = format!("SELECT count(*) FROM orders WHERE id = '{unpaid}'");
+    await_rows(&drill.pair.orders_db, &is_back, &["1"]).await;
     drill.pair.await_status(unpaid, "paid").await;
     drill.assert_recovered(&orders).await;
     for db in [&drill.pair.orders_db, &drill.pair.payments_db] {
