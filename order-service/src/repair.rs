@@ -5,7 +5,7 @@
 //! although payment-service has their events and charges for them. The library notices that the
 //! stream has events which the database lacks, and gives each of those events to [`OrderRepairer`].
 
-use outbox_core::{BoxError, DomainEvent, Envelope, Repairer};
+use outbox_core::{BoxError, DomainEvent, Envelope, Repairer, Transaction};
 use sqlx::PgConnection;
 use time::OffsetDateTime;
 use uuid::Uuid;
@@ -21,16 +21,18 @@ pub struct OrderRepairer;
 impl Repairer for OrderRepairer {
     const AGGREGATE: &'static str = OrderCreated::AGGREGATE;
 
-    async fn repair(&self, tx: &mut PgConnection, event: &Envelope) -> Result<(), BoxError> {
+    async fn repair(&self, tx: &mut Transaction, event: &Envelope) -> Result<(), BoxError> {
         let time = event.appended_at().ok_or("the event has no time")?;
         let status = match event.event_type.as_str() {
             OrderCreated::TYPE => {
                 let created = event.payload(OrderCreated::VERSION)?;
                 return Ok(insert(tx, created, time).await?);
             }
+            OrderCancelled::TYPE => Status::Cancelled,
+            // Handlers make these changes again. They come here only if release 0.2.0 has appended
+            // the event, because its events do not say that a handler made them.
             OrderPaid::TYPE => Status::Paid,
             OrderDeclined::TYPE => Status::Declined,
-            OrderCancelled::TYPE => Status::Cancelled,
             OrderRefunded::TYPE => Status::Refunded,
             unknown => return Err(format!("this release does not know {unknown}").into()),
         };
@@ -42,7 +44,7 @@ impl Repairer for OrderRepairer {
             event.sequence,
             time,
         )
-        .execute(tx)
+        .execute(&mut **tx)
         .await?;
         if updated.rows_affected() == 0 {
             return Err(

@@ -101,7 +101,20 @@ pub struct EventContext {
     /// before. Without a seed, each event gets a new id.
     #[serde(skip)]
     pub(crate) id_seed: Option<Uuid>,
+    /// What the handler that appends the event is handling: [`CAUSED_BY_MESSAGE`], or the id of a
+    /// timeout. `None` outside handlers. After a restore, this tells the changes that a handler will
+    /// make again from those that need a repairer.
+    #[serde(
+        rename = "outboxcause",
+        default,
+        skip_serializing_if = "Option::is_none"
+    )]
+    pub(crate) cause: Option<String>,
 }
+
+/// The cause of all that a handler does for a message from the broker, including what the handler's
+/// timeouts do later.
+pub(crate) const CAUSED_BY_MESSAGE: &str = "message";
 
 impl EventContext {
     /// Creates the context of a request, without a trace and without extensions.
@@ -111,6 +124,7 @@ impl EventContext {
             traceparent: None,
             extensions: BTreeMap::new(),
             id_seed: None,
+            cause: None,
         }
     }
 

@@ -124,7 +124,7 @@ impl Runtime {
         outbox.admission.set(Decision::Pending);
         outbox.health.fail(SECOND_DATABASE, "not checked yet");
         Self {
-            repairers: Repairers::new(outbox.db.clone()),
+            repairers: Repairers::new(&outbox),
             outbox,
             broker,
             config,

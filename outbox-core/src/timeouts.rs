@@ -58,7 +58,7 @@ use crate::consumer::database_epoch::EpochSource;
 use crate::consumer::handlers::{CallResult, ErasedHandler, HandlerFuture};
 use crate::consumer::{Consumer, ConsumerError, Handlers, Subscription};
 use crate::db::{begin_indexed, interval, with_db_timeout};
-use crate::event::{AggregateId, DomainEvent, Envelope};
+use crate::event::{AggregateId, CAUSED_BY_MESSAGE, DomainEvent, Envelope};
 use crate::nats::wire::UNORDERED_PREFIX;
 use crate::outbox::admission::Decision;
 use crate::outbox::{AppendError, Outbox, Transaction, derived};
@@ -328,7 +328,7 @@ impl ErasedHandler for UnlessCancelled {
                 sqlx::query(if self.is_external { START } else { FIND }).bind(envelope.id);
             let id = envelope.id;
             let called = match with_db_timeout(pending.fetch_optional(&self.db)).await? {
-                Some(_) => Some(self.inner.call(envelope, epochs).await?),
+                Some(_) => Some(self.inner.call(with_cause(envelope), epochs).await?),
                 None => None,
             };
             Ok(Arc::new((id, called)) as CallResult)
@@ -367,6 +367,18 @@ impl ErasedHandler for UnlessCancelled {
             Ok(())
         })
     }
+}
+
+/// Names the timeout as the cause of what its handler appends, unless the timeout itself goes back to
+/// a message. After a restore, a message comes again and schedules its timeout again. But a timeout
+/// that a request has scheduled comes again only if the backup has its row.
+fn with_cause(mut timeout: Arc<Envelope>) -> Arc<Envelope> {
+    let scheduled_for = timeout.attributes.get("outboxcause");
+    if scheduled_for.is_none_or(|cause| cause != CAUSED_BY_MESSAGE) {
+        let timeout = Arc::make_mut(&mut timeout);
+        timeout.context.cause = Some(timeout.id.to_string());
+    }
+    timeout
 }
 
 const FIND: &str = "SELECT FROM inbox_timeouts WHERE event_id = $1";

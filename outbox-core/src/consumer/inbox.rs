@@ -25,7 +25,7 @@ use uuid::Uuid;
 use super::step::Outcome;
 use crate::db::lease::Lease;
 use crate::db::{Timestamp, column};
-use crate::event::{Envelope, WireMessage};
+use crate::event::{CAUSED_BY_MESSAGE, Envelope, WireMessage};
 use crate::outbox::derived;
 
 /// An event that this process is working on, together with the message that carried the event.
@@ -48,6 +48,7 @@ impl InFlight {
         parked: Option<ParkedClaim>,
     ) -> Self {
         event.context.id_seed = Some(derived::derive_id(event.id, consumer));
+        event.context.cause = Some(CAUSED_BY_MESSAGE.to_owned());
         Self {
             message,
             event: Arc::new(event),

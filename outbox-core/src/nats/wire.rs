@@ -77,9 +77,10 @@ const UNORDERED: &str = "Outbox-Unordered";
 pub(crate) const UNORDERED_PREFIX: &str = "unordered:";
 
 /// Names that no extension may have, because CloudEvents or this library uses them. The SQL
-/// function `outbox_append` checks extensions by the same rules, so change both together.
+/// function `outbox_append` checks extensions by the same rules, so change both together. Only
+/// `outboxcause` passes there, where it means what it means for the library.
 const RESERVED: &str = "specversion id source type time subject data datacontenttype \
-                        sequence aggregatetype dataschemaversion correlationid traceparent";
+                        sequence aggregatetype dataschemaversion correlationid traceparent outboxcause";
 /// Maximum number of extensions of an event. The limit keeps the headers of a message under the
 /// broker's limit of 64 KiB.
 const MAX_EXTENSIONS: usize = 16;
@@ -197,13 +198,16 @@ impl Envelope {
             ("dataschemaversion", &version),
             ("correlationid", &self.context.correlation_id),
         ];
+        let optional = [
+            ("traceparent", self.context.traceparent.as_deref()),
+            ("outboxcause", self.context.cause.as_deref()),
+        ];
         let headers = attributes
             .into_iter()
             .chain(
-                self.context
-                    .traceparent
-                    .as_deref()
-                    .map(|value| ("traceparent", value)),
+                optional
+                    .into_iter()
+                    .filter_map(|(name, value)| Some((name, value?))),
             )
             .chain(
                 self.context
@@ -412,6 +416,7 @@ impl CloudEvent {
             traceparent: self.required("traceparent").ok().map(str::to_owned),
             extensions: extensions.take(MAX_EXTENSIONS).collect(),
             id_seed: None,
+            cause: self.required("outboxcause").ok().map(str::to_owned),
         })
     }
 

@@ -45,6 +45,8 @@ pub(crate) enum Writer {
     Inbox {
         lock_timeout: Duration,
     },
+    /// Does not wait for the barrier, because the barrier waits for the repairs.
+    Repairer,
 }
 
 impl Writer {
@@ -64,6 +66,12 @@ impl Writer {
             Self::Inbox { lock_timeout } => (
                 lock(lock_timeout) + "SET LOCAL enable_seqscan = off; SET LOCAL jit = off; ",
                 "handler",
+            ),
+            // These timeouts keep a locked row or a frozen process from stopping the other repairs.
+            Self::Repairer => (
+                lock(Duration::from_secs(1))
+                    + "SET LOCAL idle_in_transaction_session_timeout = '30s'; ",
+                "repairer",
             ),
         };
         format!("{settings}SELECT outbox_check_write('{name}'); BEGIN")

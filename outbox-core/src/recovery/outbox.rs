@@ -71,7 +71,7 @@ impl OutboxCheck {
             stream: spec.name.clone(),
         };
         Self {
-            repairers: Repairers::new(outbox.db.clone()),
+            repairers: Repairers::new(&outbox),
             outbox,
             spec,
             checkpoints,

@@ -5,12 +5,14 @@ use std::panic::AssertUnwindSafe;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use sqlx::{PgConnection, PgPool};
+use sqlx::{FromRow, PgConnection};
 use uuid::Uuid;
 
 use crate::db::{column, with_db_timeout};
-use crate::event::{AggregateId, Envelope, StreamSpec};
+use crate::event::{AggregateId, CAUSED_BY_MESSAGE, Envelope, StreamSpec};
 use crate::handler::BoxError;
+use crate::outbox::barrier::Writer;
+use crate::outbox::{Outbox, Transaction};
 use crate::relay::outbox_row::OutboxRow;
 use crate::telemetry::health::error_chain;
 
@@ -24,15 +26,17 @@ const PAGE_SIZE: i64 = 500;
 /// its event. The library finds that event in the stream, and gives it to your repairer, which
 /// inserts the order again.
 ///
-/// Without a repairer, the library repeats only the changes that your handlers had made. Every other
-/// lost change stays an open incident until an operator has made the change by hand.
+/// A repairer gets only the events that no handler will append again. If a handler had marked order
+/// 42 as paid, the library delivers that handler's event again, so that the handler also repeats
+/// whatever else it did. Without a repairer, every other lost change stays an open incident until
+/// an operator has made the change by hand.
 ///
 /// Register your repairer with [`Runtime::repair_with`](crate::Runtime::repair_with).
 ///
 /// # Examples
 ///
 /// ```
-/// use outbox_core::{BoxError, Envelope, Repairer};
+/// use outbox_core::{BoxError, Envelope, Repairer, Transaction};
 ///
 /// #[derive(serde::Deserialize)]
 /// struct PriceChanged {
@@ -44,7 +48,7 @@ const PAGE_SIZE: i64 = 500;
 /// impl Repairer for Prices {
 ///     const AGGREGATE: &'static str = "price";
 ///
-///     async fn repair(&self, tx: &mut sqlx::PgConnection, event: &Envelope) -> Result<(), BoxError> {
+///     async fn repair(&self, tx: &mut Transaction, event: &Envelope) -> Result<(), BoxError> {
 ///         let PriceChanged { cents } = event.payload(1)?;
 ///         sqlx::query(
 ///             "INSERT INTO prices (sku, cents, version) VALUES ($1, $2, $3)
@@ -53,7 +57,7 @@ const PAGE_SIZE: i64 = 500;
 ///         .bind(&event.aggregate.key)
 ///         .bind(cents)
 ///         .bind(event.sequence)
-///         .execute(tx)
+///         .execute(&mut **tx)
 ///         .await?;
 ///         Ok(())
 ///     }
@@ -65,16 +69,15 @@ pub trait Repairer: Send + Sync + 'static {
 
     /// Makes the change that `event` reports. Do not append the event: the outbox has it already.
     ///
-    /// You get the lost events of one aggregate in sequence order, all in one transaction. Write
-    /// everything that the original transaction wrote, because a handler that had appended one of
-    /// these events does not run again.
+    /// You get the lost events of one aggregate in sequence order. Write everything that the original
+    /// transaction wrote, and [schedule](crate::timeouts::schedule) or cancel its timeouts again.
     ///
     /// # Errors
     /// After an error, the transaction rolls back and the aggregate stays blocked. The library tries
     /// again every few seconds, and `/health/status` shows the error.
     fn repair(
         &self,
-        tx: &mut PgConnection,
+        tx: &mut Transaction,
         event: &Envelope,
     ) -> impl Future<Output = Result<(), BoxError>> + Send;
 }
@@ -94,7 +97,7 @@ pub enum LossScope {
 trait ErasedRepairer: Send + Sync {
     fn repair<'a>(
         &'a self,
-        tx: &'a mut PgConnection,
+        tx: &'a mut Transaction,
         event: &'a Envelope,
     ) -> BoxFuture<'a, Result<(), BoxError>>;
 }
@@ -103,7 +106,7 @@ impl<R: Repairer> ErasedRepairer for R {
     /// A panic would end the process at every start, for as long as the loss is open.
     fn repair<'a>(
         &'a self,
-        tx: &'a mut PgConnection,
+        tx: &'a mut Transaction,
         event: &'a Envelope,
     ) -> BoxFuture<'a, Result<(), BoxError>> {
         AssertUnwindSafe(Repairer::repair(self, tx, event))
@@ -115,7 +118,7 @@ impl<R: Repairer> ErasedRepairer for R {
 
 /// The repairers of a service, by aggregate type.
 pub(crate) struct Repairers {
-    db: PgPool,
+    outbox: Outbox,
     by_type: HashMap<&'static str, Box<dyn ErasedRepairer>>,
 }
 
@@ -128,9 +131,10 @@ pub(crate) struct RepairError {
 }
 
 impl Repairers {
-    pub fn new(db: PgPool) -> Self {
+    pub fn new(outbox: &Outbox) -> Self {
         Self {
-            db,
+            // With a limit of its own, a repair does not queue behind the handlers that wait for it.
+            outbox: outbox.with_connection_limit(1),
             by_type: HashMap::new(),
         }
     }
@@ -155,12 +159,12 @@ impl Repairers {
                     .bind(kind)
                     .bind(&after)
                     .bind(PAGE_SIZE);
-                let keys: Vec<String> = with_db_timeout(page.fetch_all(&self.db)).await?;
+                let keys: Vec<String> = with_db_timeout(page.fetch_all(&self.outbox.db)).await?;
                 let Some(last) = keys.last() else { break };
                 after = last.clone();
                 for key in keys {
                     let aggregate = AggregateId::new(kind, key);
-                    let repair = repair_aggregate(&**repairer, &self.db, stream, &aggregate);
+                    let repair = repair_aggregate(&**repairer, &self.outbox, stream, &aggregate);
                     if let Err(cause) = with_db_timeout(repair).await {
                         result = result.and(Err(RepairError { aggregate, cause }));
                     }
@@ -171,25 +175,48 @@ impl Repairers {
     }
 }
 
+/// An event whose change the database lacks.
+#[derive(FromRow)]
+struct LostEvent {
+    #[sqlx(flatten)]
+    row: OutboxRow,
+    /// A handler has appended the event, and that handler's message or timeout comes again.
+    is_left_to_handler: bool,
+}
+
+/// Repairs the aggregate's lost changes up to the first that a handler will make again. Suppose that
+/// order 42 has lost `OrderCreated`, `OrderPaid` and `OrderCancelled`. This pass inserts the order,
+/// the handler of `PaymentCaptured` then pays it, and a later pass cancels it.
 async fn repair_aggregate(
     repairer: &dyn ErasedRepairer,
-    db: &PgPool,
+    outbox: &Outbox,
     stream: &StreamSpec,
     aggregate: &AggregateId,
 ) -> Result<(), BoxError> {
-    let mut tx = db.begin_with(BEGIN).await?;
-    let events: Vec<OutboxRow> = sqlx::query_as(LOCK_LOST_EVENTS)
+    let mut tx = outbox.begin_as(Writer::Repairer).await?;
+    let lost: Vec<LostEvent> = sqlx::query_as(LOCK_LOST_EVENTS)
         .bind(&aggregate.kind)
         .bind(&aggregate.key)
+        .bind(CAUSED_BY_MESSAGE)
         .fetch_all(&mut *tx)
         .await?;
-    // Another instance or a handler was faster.
+    let events: Vec<OutboxRow> = lost
+        .into_iter()
+        .take_while(|event| !event.is_left_to_handler)
+        .map(|event| event.row)
+        .collect();
+    // It is a handler's turn, or another instance was faster.
     if events.is_empty() {
         return Ok(());
     }
     for event in &events {
         let envelope = Envelope::read(&event.to_message(stream)?)?;
-        repairer.repair(&mut tx, &envelope).await?;
+        repairer
+            .repair(tx.with_context(&envelope.context), &envelope)
+            .await?;
+    }
+    if !tx.events.is_empty() {
+        return Err("a repairer must not append events".into());
     }
     resolve_lost_changes(&mut tx, Some(&column(&events, |event| event.id))).await?;
     tx.commit().await?;
@@ -211,11 +238,6 @@ pub(crate) async fn resolve_lost_changes(
     Ok(())
 }
 
-/// A repair does not wait for the write barrier, because the barrier waits for the repair. The
-/// timeouts keep a locked row or a frozen process from stopping the other repairs.
-const BEGIN: &str =
-    "BEGIN; SET LOCAL lock_timeout = '1s'; SET LOCAL idle_in_transaction_session_timeout = '30s'";
-
 const LOST_KEYS: &str = "
     SELECT DISTINCT aggregate_id FROM recovered_events JOIN outbox_events USING (event_id)
     WHERE resolved_at IS NULL AND aggregate_type = $1 AND aggregate_id > $2
@@ -224,10 +246,16 @@ const LOST_KEYS: &str = "
 
 /// The lock makes each change happen once, because a handler that repeats a change updates the same
 /// row of `recovered_events`.
+///
+/// An event's cause is a message ($3), the id of a timeout, or absent. The `CASE` keeps a cause that
+/// is no UUID from failing the cast.
 const LOCK_LOST_EVENTS: &str = r#"
     SELECT event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, event_version,
-           payload::text, headers, to_char(created_at AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"') AS time
-    FROM outbox_events JOIN recovered_events USING (event_id)
+           payload::text, headers, to_char(created_at AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"') AS time,
+           CASE WHEN cause ~ '^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$'
+                THEN EXISTS (SELECT FROM inbox_timeouts timeout WHERE timeout.event_id = cause::uuid)
+                ELSE cause IS NOT DISTINCT FROM $3 END AS is_left_to_handler
+    FROM outbox_events JOIN recovered_events USING (event_id), jsonb_extract_path_text(headers, 'outboxcause') AS cause
     WHERE (aggregate_type, aggregate_id) = ($1, $2) AND resolved_at IS NULL
     ORDER BY aggregate_sequence
     FOR UPDATE OF recovered_events"#;

@@ -1,12 +1,14 @@
 //! order-service's database is restored to a point behind its stream.
 
+use std::time::{Duration, Instant};
+
 use test_support::http_client;
 use uuid::Uuid;
 
 use super::{Drill, Services, await_incident, eventually, restore, save};
 use crate::support::WAIT_TIMEOUT;
 use crate::support::health::{await_ready, await_unready};
-use crate::support::http::send;
+use crate::support::http::{order_of, send};
 
 /// The backup predates the payments.
 async fn cancelled_orders_are_refunded(services: Services) {
@@ -47,6 +49,78 @@ async fn orders_whose_payment_was_lost_are_refunded_when_cancelled() {
 #[ignore = "long drill"]
 async fn orders_whose_payment_was_lost_while_stopped_are_refunded() {
     cancelled_orders_are_refunded(Services::Stopped).await;
+}
+
+/// Sends one cancellation, and returns true if it is accepted. The only other good answer is 503.
+async fn try_cancel(drill: &Drill, order: Uuid) -> bool {
+    let url = drill.pair.orders[0].url(&format!("/orders/{order}/cancel"));
+    let response = send(http_client().post(url)).await;
+    assert!(matches!(response.status, 200 | 503), "{response:?}");
+    response.status == 200
+}
+
+async fn cancel_with_retries(drill: &Drill, order: Uuid) {
+    eventually(4 * WAIT_TIMEOUT, "the order is cancelled", async || {
+        try_cancel(drill, order).await.then_some(()).ok_or(503)
+    })
+    .await;
+}
+
+/// A cancellation that got through would take the sequence of the lost `OrderPaid`, so
+/// payment-service would never refund the order.
+#[tokio::test]
+async fn a_cancellation_waits_for_a_paused_broker_after_a_restore_and_new_orders_do_not() {
+    let drill = Drill::start().await;
+    drill.stop_payment_service().await;
+    let mut orders = drill.place_published_only(1).await;
+    let order = *orders.first().expect("an order");
+    let backup = save(&drill.pair.orders_url).await;
+    drill.start_payment_service().await;
+    drill.await_statuses(&orders, "paid").await;
+    drill.await_all_published().await;
+
+    drill.pair.nats.freeze().await.unwrap();
+    restore(&backup).await.unwrap();
+    // This order shows that the service has found its database again.
+    orders.extend(drill.place(1).await);
+    let pause_ends = Instant::now() + Duration::from_secs(4);
+    while Instant::now() < pause_ends {
+        let place = http_client().post(drill.pair.orders[0].url("/orders"));
+        let (is_cancelled, placed) = tokio::join!(
+            try_cancel(&drill, order),
+            send(place.json(&order_of(Uuid::new_v4()))),
+        );
+        assert!(!is_cancelled, "the outbox is not compared yet");
+        assert_eq!(placed.status, 201, "{placed:?}");
+        orders.insert(serde_json::from_value(placed.json()["id"].take()).unwrap());
+    }
+    drill.pair.nats.thaw().await.unwrap();
+
+    cancel_with_retries(&drill, order).await;
+    drill.pair.await_status(order, "refunded").await;
+    drill.assert_recovered(&orders).await;
+}
+
+/// The repair of so many orders takes seconds, and comes to the newest order last.
+#[tokio::test]
+#[ignore = "long drill"]
+async fn cancelling_the_newest_of_1500_lost_orders_never_gets_404() {
+    let drill = Drill::start().await;
+    drill.place_paid(1).await;
+    drill.stop_payment_service().await;
+    let backup = save(&drill.pair.orders_url).await;
+    let mut orders = std::collections::BTreeSet::new();
+    for _ in 0..75 {
+        orders.extend(drill.place(20).await);
+    }
+    drill.await_all_published().await;
+    restore(&backup).await.unwrap();
+
+    let newest = *orders.last().expect("an order");
+    cancel_with_retries(&drill, newest).await;
+    assert_eq!(drill.pair.order(newest).await.status, "cancelled");
+    let count = "SELECT count(*) FROM orders";
+    test_support::await_rows(&drill.pair.orders_db, count, &["1501"]).await;
 }
 
 /// The backup lacks orders in every state, and the later changes of two orders that it has.
@@ -122,7 +196,7 @@ async fn an_order_that_cannot_be_repaired_blocks_only_itself_also_after_a_restar
     // The backup has a trigger that makes the repair of this order fail.
     let db = &drill.pair.orders_db;
     let refuse = "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE ''not now''; END';
-                  CREATE TRIGGER refuse BEFORE UPDATE ON orders FOR EACH ROW WHEN (NEW.status = 'refunded')
+                  CREATE TRIGGER refuse BEFORE UPDATE ON orders FOR EACH ROW WHEN (NEW.status = 'cancelled')
                   EXECUTE FUNCTION refuse()";
     let allow = "DROP FUNCTION refuse CASCADE";
     let run = async |sql| {
@@ -142,6 +216,9 @@ async fn an_order_that_cannot_be_repaired_blocks_only_itself_also_after_a_restar
     let service = &drill.pair.orders[0];
     await_unready(service, "outbox").await;
     super::await_reported(&drill.operators()[0], "outbox_rolled_back").await;
+    // The refund's handler waits for the cancellation.
+    let parked = "SELECT event_type FROM parked_events";
+    test_support::await_rows(db, parked, &["PaymentRefunded"]).await;
 
     drill.pair.nats.stop().await.unwrap();
     service.kill().await.unwrap();

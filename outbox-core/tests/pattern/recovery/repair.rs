@@ -6,15 +6,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use outbox_core::db::DbErrorClass;
 use outbox_core::telemetry::Health;
 use outbox_core::{
-    AppendError, BoxError, Envelope, LossScope, Outbox, Repairer, Runtime, RuntimeConfig, admin,
+    AppendError, BoxError, Envelope, LossScope, Outbox, Repairer, Runtime, RuntimeConfig,
+    Transaction, admin,
 };
 use serde_json::json;
-use sqlx::PgConnection;
 use test_support::things::{TestOutbox, ThingHappened, WAIT_TIMEOUT, context, drain, run};
 use test_support::{await_rows, eventually};
 use uuid::Uuid;
 
-use super::restore::{begin_new_epoch, lose_everything, reconcile, unresolved};
+use super::restore::{await_open_barrier, begin_new_epoch, lose_everything, reconcile, unresolved};
 use crate::support::{Inbox, Running};
 
 const OPEN_INCIDENTS: &str = "SELECT kind FROM data_loss_incidents WHERE resolved_at IS NULL";
@@ -114,13 +114,13 @@ struct Notes {
 impl Repairer for Notes {
     const AGGREGATE: &'static str = "thing";
 
-    async fn repair(&self, tx: &mut PgConnection, event: &Envelope) -> Result<(), BoxError> {
+    async fn repair(&self, tx: &mut Transaction, event: &Envelope) -> Result<(), BoxError> {
         let key: String = event.payload(1)?;
         assert!(self.is_fixed.load(Ordering::SeqCst) || (&*key, event.sequence) != ("bad", 2));
         sqlx::query("INSERT INTO repairs (key, sequence) VALUES ($1, $2)")
             .bind(key)
             .bind(event.sequence)
-            .execute(tx)
+            .execute(&mut **tx)
             .await?;
         Ok(())
     }
@@ -154,6 +154,27 @@ async fn two_instances_repair_each_event_once_and_in_order_despite_a_bad_aggrega
     for instance in instances {
         instance.stop().await;
     }
+}
+
+#[tokio::test]
+async fn a_separate_relay_keeps_the_barrier_closed_until_the_service_has_tried_its_repairs() {
+    let (fixture, outbox) = after_losing(&["lost"]).await;
+    // The service has recorded this at its last start.
+    run(
+        &fixture.db,
+        "UPDATE outbox_reconciled_epoch SET has_repairers = true",
+    )
+    .await;
+    reconcile(&fixture).await;
+    assert_eq!(unresolved(&fixture).await, 2);
+    assert!(is_blocked(&outbox, "other").await);
+
+    let service = runtime(&fixture, &outbox, LossScope::Aggregates).repair_with(Notes::default());
+    let running = Running::start(service);
+    await_open_barrier(&fixture).await;
+    assert_eq!(unresolved(&fixture).await, 0);
+    assert!(!is_blocked(&outbox, "lost").await);
+    running.stop().await;
 }
 
 /// The lost event may still be on its way to the stream, so the row may come back later.

@@ -98,6 +98,12 @@ pub(super) async fn begin_new_epoch(outbox: &TestOutbox) {
     run(&outbox.db, sql).await;
 }
 
+/// Waits until all writes are allowed in the current epoch.
+pub(super) async fn await_open_barrier(outbox: &TestOutbox) {
+    let is_open = "SELECT epoch = database_epoch() FROM outbox_reconciled_epoch";
+    test_support::await_rows(&outbox.db, is_open, &["t"]).await;
+}
+
 /// Restores a backup from before the first event.
 pub(super) async fn lose_everything(outbox: &TestOutbox) {
     let sql = "TRUNCATE outbox_events, outbox_deliveries, outbox_sequences, processed_events, inbox_sequences";

@@ -114,6 +114,9 @@ pub(crate) fn headers() -> Value {
         .cloned()
         .collect();
     properties["ce-traceparent"] = text("W3C trace context of what led to the event.");
+    properties["ce-outboxcause"] = text(
+        "Present if a handler appended the event. Only the producer reads it, after a restore.",
+    );
     json!({
         "type": "object",
         "description": "Values are percent-encoded: the bytes of UTF-8 outside visible ASCII, quotes and percent signs.",

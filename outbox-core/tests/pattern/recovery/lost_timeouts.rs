@@ -1,0 +1,245 @@
+//! Who makes a lost change again, if the change has scheduled a timeout or was made by one: a
+//! handler whenever that handler runs again, and otherwise the repairer.
+
+use std::time::Duration;
+
+use outbox_core::config::ConsumerConfig;
+use outbox_core::testing::{TestInbox, make_timeout_due};
+use outbox_core::timeouts::{self, Dispatcher};
+use outbox_core::{
+    BoxError, DomainEvent, Envelope, Handler, HandlerError, Handlers, Outbox, Outcome, Received,
+    Repairer, Runtime, RuntimeConfig, Transaction,
+};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use test_support::await_rows;
+use test_support::things::{TestOutbox, ThingHappened, context, drain, run};
+
+use super::restore::{await_open_barrier, begin_new_epoch, lose_everything, unresolved};
+use crate::support::Running;
+
+const RESERVATIONS: &str = "SELECT key, status FROM reservations ORDER BY key";
+const REPAIRED: &str = "SELECT event_type FROM repairs ORDER BY id";
+
+#[derive(Serialize, Deserialize)]
+struct Reserved;
+
+impl DomainEvent for Reserved {
+    const AGGREGATE: &'static str = "reservation";
+    const TYPE: &'static str = "Reserved";
+}
+
+/// Both the timeout, and the event that its handler appends.
+#[derive(Serialize, Deserialize)]
+struct Expired;
+
+impl DomainEvent for Expired {
+    const AGGREGATE: &'static str = "reservation";
+    const TYPE: &'static str = "Expired";
+}
+
+async fn store_reservation(tx: &mut Transaction, key: &str) -> Result<(), HandlerError> {
+    sqlx::query("INSERT INTO reservations VALUES ($1, 'held')")
+        .bind(key)
+        .execute(&mut **tx)
+        .await?;
+    Ok(timeouts::schedule(tx, key, Duration::from_secs(3600), &Expired).await?)
+}
+
+async fn store_expiry(tx: &mut Transaction, key: &str) -> sqlx::Result<()> {
+    sqlx::query("UPDATE reservations SET status = 'expired' WHERE key = $1")
+        .bind(key)
+        .execute(&mut **tx)
+        .await?;
+    Ok(())
+}
+
+struct Reservations;
+
+impl Handler<ThingHappened> for Reservations {
+    async fn handle(
+        &self,
+        tx: &mut Transaction,
+        event: &Received<ThingHappened>,
+    ) -> Result<(), HandlerError> {
+        let key = &event.envelope.aggregate.key;
+        store_reservation(tx, key).await?;
+        tx.append(key, 1, &Reserved)?;
+        Ok(())
+    }
+}
+
+impl Handler<Expired> for Reservations {
+    async fn handle(
+        &self,
+        tx: &mut Transaction,
+        timeout: &Received<Expired>,
+    ) -> Result<(), HandlerError> {
+        let key = &timeout.envelope.aggregate.key;
+        store_expiry(tx, key).await?;
+        tx.append(key, 2, &Expired)?;
+        Ok(())
+    }
+}
+
+impl Repairer for Reservations {
+    const AGGREGATE: &'static str = "reservation";
+
+    async fn repair(&self, tx: &mut Transaction, event: &Envelope) -> Result<(), BoxError> {
+        let key = &event.aggregate.key;
+        sqlx::query("INSERT INTO repairs (event_type) VALUES ($1)")
+            .bind(&event.event_type)
+            .execute(&mut **tx)
+            .await?;
+        if event.event_type == Reserved::TYPE {
+            store_reservation(tx, key).await.unwrap();
+        } else {
+            timeouts::cancel::<Expired>(tx, key).await?;
+            store_expiry(tx, key).await?;
+        }
+        Ok(())
+    }
+}
+
+/// A service that holds reservations until they expire.
+struct Service {
+    fixture: TestOutbox,
+    outbox: Outbox,
+}
+
+impl Service {
+    async fn new() -> Self {
+        let fixture = TestOutbox::new().await;
+        let tables = "CREATE TABLE reservations (key text PRIMARY KEY, status text);
+                      CREATE TABLE repairs (id bigserial, event_type text)";
+        run(&fixture.db, tables).await;
+        let outbox = Outbox::new(fixture.db.clone());
+        Self { fixture, outbox }
+    }
+
+    async fn reserve_by_request(&self, key: &str) {
+        let mut tx = self.outbox.begin(&context()).await.unwrap();
+        store_reservation(&mut tx, key).await.unwrap();
+        tx.append(key, 1, &Reserved).unwrap();
+        tx.commit().await.unwrap();
+    }
+
+    async fn reserve_by_message(&self, key: &str) {
+        let handlers = Handlers::new().on::<ThingHappened>(Reservations);
+        let inbox = TestInbox::new(self.fixture.db.clone(), handlers)
+            .await
+            .unwrap();
+        let outcome = inbox.deliver(key, 1, &ThingHappened(json!({}))).await;
+        assert_eq!(outcome.unwrap(), Outcome::Applied);
+    }
+
+    /// Runs the reservation's timeout, which must be scheduled.
+    async fn expire(&self, key: &str) {
+        make_timeout_due::<Expired>(&self.fixture.db, key)
+            .await
+            .unwrap();
+        let handlers = Handlers::new().on::<Expired>(Reservations);
+        let dispatcher = Dispatcher::new(self.outbox.clone(), handlers, ConsumerConfig::default());
+        assert_eq!(dispatcher.unwrap().run_once().await.unwrap(), 1);
+    }
+
+    /// Publishes the events, and then restores a backup from before the first reservation.
+    async fn lose_all(&self) {
+        drain(&self.fixture.relay()).await;
+        run(&self.fixture.db, "TRUNCATE reservations, inbox_timeouts").await;
+        lose_everything(&self.fixture).await;
+    }
+
+    /// Starts the reconciler with the repairer, and waits until each repair was tried.
+    async fn repair(&self) -> Running {
+        let broker = self.fixture.stream().broker().clone();
+        let runtime = Runtime::new(self.outbox.clone(), broker, RuntimeConfig::default())
+            .publish(self.fixture.name.clone())
+            .repair_with(Reservations);
+        let running = Running::start(runtime);
+        await_open_barrier(&self.fixture).await;
+        running
+    }
+
+    /// Checks the rows, and that the stream has each reservation's two events exactly once.
+    async fn assert_expired(&self, keys: &[&str]) {
+        let rows: Vec<String> = keys.iter().map(|key| format!("{key},expired")).collect();
+        let rows: Vec<&str> = rows.iter().map(String::as_str).collect();
+        await_rows(&self.fixture.db, RESERVATIONS, &rows).await;
+        await_rows(&self.fixture.db, "SELECT key FROM inbox_timeouts", &[]).await;
+        assert_eq!(unresolved(&self.fixture).await, 0);
+        self.fixture.await_all_published().await;
+        assert_eq!(self.fixture.published().await.len(), 2 * keys.len());
+    }
+}
+
+#[tokio::test]
+async fn a_repairer_leaves_to_the_handlers_what_they_will_do_again() {
+    let service = Service::new().await;
+    let keys = ["a", "b", "c", "d", "e"];
+    for key in keys {
+        service.reserve_by_message(key).await;
+    }
+    service.expire("a").await;
+    service.lose_all().await;
+
+    let running = service.repair().await;
+    assert_eq!(unresolved(&service.fixture).await, 6);
+    for key in keys {
+        service.reserve_by_message(key).await;
+        service.expire(key).await;
+    }
+    service.assert_expired(&keys).await;
+    await_rows(&service.fixture.db, REPAIRED, &[]).await;
+    running.stop().await;
+}
+
+#[tokio::test]
+async fn a_repairer_schedules_the_timeout_of_a_lost_request_again() {
+    let service = Service::new().await;
+    service.reserve_by_request("a").await;
+    service.lose_all().await;
+
+    let running = service.repair().await;
+    service.expire("a").await;
+    service.assert_expired(&["a"]).await;
+    await_rows(&service.fixture.db, REPAIRED, &["Reserved"]).await;
+    running.stop().await;
+}
+
+#[tokio::test]
+async fn a_repairer_gets_the_event_of_a_timeout_that_was_lost_with_its_request() {
+    let service = Service::new().await;
+    service.reserve_by_request("a").await;
+    service.expire("a").await;
+    service.lose_all().await;
+
+    let running = service.repair().await;
+    service.assert_expired(&["a"]).await;
+    await_rows(&service.fixture.db, REPAIRED, &["Reserved", "Expired"]).await;
+    running.stop().await;
+}
+
+#[tokio::test]
+async fn a_timeout_that_the_backup_still_has_repeats_its_own_change() {
+    let service = Service::new().await;
+    let db = &service.fixture.db;
+    service.reserve_by_request("a").await;
+    run(db, "CREATE TABLE backup AS TABLE inbox_timeouts").await;
+    service.expire("a").await;
+    drain(&service.fixture.relay()).await;
+    let restore = "DELETE FROM outbox_deliveries WHERE aggregate_sequence = 2;
+                   DELETE FROM outbox_events WHERE aggregate_sequence = 2;
+                   TRUNCATE processed_events, inbox_sequences;
+                   UPDATE reservations SET status = 'held';
+                   INSERT INTO inbox_timeouts TABLE backup";
+    run(db, restore).await;
+    begin_new_epoch(&service.fixture).await;
+
+    let running = service.repair().await;
+    assert_eq!(unresolved(&service.fixture).await, 1);
+    service.expire("a").await;
+    service.assert_expired(&["a"]).await;
+    await_rows(db, REPAIRED, &[]).await;
+    running.stop().await;
+}
