@@ -4,6 +4,7 @@ mod first_day;
 mod hosted;
 mod kubernetes;
 mod manifests;
+mod permissions;
 mod roles;
 mod settings;
 mod upgrade;

@@ -1,0 +1,154 @@
+//! The NATS users that we ship, on a broker that enforces their permissions.
+
+use std::fs::read_to_string;
+
+use anyhow::{Context, Result, ensure};
+use async_nats::ConnectOptions;
+use serde_json::json;
+use test_support::{
+    Folder, Nats, Service, TEMPLATE, eventually, new_database, private_folder, service_folder,
+    workspace,
+};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+use super::WAIT_TIMEOUT;
+
+/// A service's user, as the service's `nats.conf` defines it.
+struct User {
+    name: &'static str,
+    password: &'static str,
+    /// The stream that the service publishes to.
+    stream: &'static str,
+}
+
+const ORDER_USER: User = User {
+    name: "order-service",
+    password: "order-secret",
+    stream: "ORDERS",
+};
+
+const PAYMENT_USER: User = User {
+    name: "payment-service",
+    password: "payment-secret",
+    stream: "PAYMENTS",
+};
+
+const TEMPLATE_USER: User = User {
+    name: TEMPLATE,
+    password: "template-secret",
+    stream: "PARCELS",
+};
+
+const USERS: [User; 3] = [ORDER_USER, PAYMENT_USER, TEMPLATE_USER];
+
+impl User {
+    /// The subject on which the service's processes ask each other which database they use.
+    fn peers_subject(&self) -> String {
+        format!("_PEERS.{}.{}", self.stream, self.name)
+    }
+}
+
+/// A broker with the users of all three services.
+struct SecuredBroker {
+    nats: Nats,
+    _config_folder: Folder,
+}
+
+impl SecuredBroker {
+    /// Joins the users' files as `deploy/nats/start.sh` does, and waits until the broker listens.
+    async fn start() -> Result<Self> {
+        let mut users = String::new();
+        for user in &USERS {
+            let service = workspace().join(service_folder(user.name));
+            users.push_str(&read_to_string(service.join("deploy/nats.conf"))?);
+        }
+        let folder = private_folder("broker")?;
+        let config = folder.path().join("nats.conf");
+        std::fs::write(&config, format!("authorization {{ users: [\n{users}] }}\n"))?;
+        let broker = Self {
+            nats: Nats::start_secured(&config).await?,
+            _config_folder: folder,
+        };
+        eventually(WAIT_TIMEOUT, "the broker listens", async || {
+            broker.send(&ORDER_USER, "").await
+        })
+        .await;
+        Ok(broker)
+    }
+
+    /// Sends commands of the NATS protocol as `user`, and returns all that the broker has sent back.
+    ///
+    /// The broker handles one connection's commands in order, so every refusal arrives before the
+    /// response to the final `PING`.
+    async fn send(&self, user: &User, commands: &str) -> Result<String> {
+        let address = self.nats.url().trim_start_matches("nats://");
+        let mut socket = TcpStream::connect(address).await?;
+        let login = json!({"user": user.name, "pass": user.password, "verbose": false});
+        let request = format!("CONNECT {login}\r\n{commands}PING\r\n");
+        socket.write_all(request.as_bytes()).await?;
+
+        let mut socket = BufReader::new(socket);
+        let mut received = String::new();
+        while !received.ends_with("PONG\r\n") {
+            let length = timeout(WAIT_TIMEOUT, socket.read_line(&mut received)).await??;
+            ensure!(length > 0, "the broker closed the connection: {received}");
+        }
+        Ok(received)
+    }
+}
+
+/// With `allow_responses`, a user may publish to the reply address of any message that it has
+/// received, even if the user has sent that message itself.
+#[tokio::test]
+async fn a_user_gains_no_permission_by_answering_its_own_question() -> Result<()> {
+    let broker = SecuredBroker::start().await?;
+    for (user, forbidden) in [
+        (ORDER_USER, "payments.PaymentCaptured"),
+        (PAYMENT_USER, "$JS.API.STREAM.DELETE.ORDERS"),
+        (TEMPLATE_USER, "$JS.API.STREAM.DELETE.SAMPLES"),
+    ] {
+        let peers = user.peers_subject();
+        let listen = format!("SUB {peers} 1\r\n");
+        let ask = format!("PUB {peers} {forbidden} 0\r\n\r\n");
+        let answer = format!("PUB {forbidden} 0\r\n\r\n");
+
+        let commands = [listen, ask, answer].concat();
+        let received = broker.send(&user, &commands).await?;
+
+        let question = format!("MSG {peers} 1 {forbidden} 0");
+        assert!(received.contains(&question), "{received}");
+        let refusal = format!("Permissions Violation for Publish to \"{forbidden}\"");
+        assert!(received.contains(&refusal), "{received}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn each_service_may_answer_which_database_it_uses() -> Result<()> {
+    let broker = SecuredBroker::start().await?;
+    for user in &USERS {
+        let database = new_database("permissions").await?;
+        let settings = [
+            ("DATABASE_URL", &*database),
+            ("NATS_URL", broker.nats.url()),
+            ("NATS_USER", user.name),
+            ("NATS_PASSWORD", user.password),
+        ];
+        let _service = Service::start(user.name, &settings).await?;
+
+        // A second instance of the service, or a separate relay, has this user and this prefix.
+        let options = ConnectOptions::new()
+            .user_and_password(user.name.to_owned(), user.password.to_owned())
+            .custom_inbox_prefix(format!("_INBOX_{}", user.name));
+        let newcomer = Box::pin(options.connect(broker.nats.url())).await?;
+        let answer = eventually(WAIT_TIMEOUT, "the service answers", async || {
+            let question = newcomer.request(user.peers_subject(), "".into());
+            question.await.context(user.name)
+        })
+        .await;
+        assert!(!answer.payload.is_empty(), "{}", user.name);
+    }
+    Ok(())
+}
