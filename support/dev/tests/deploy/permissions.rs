@@ -125,6 +125,23 @@ async fn a_user_gains_no_permission_by_answering_its_own_question() -> Result<()
     Ok(())
 }
 
+/// NATS does not check a stream's settings against the user's permissions. With `republish`, for
+/// example, the stream would copy the user's messages to the subjects of another service.
+#[tokio::test]
+async fn a_user_may_not_change_the_settings_of_its_stream() -> Result<()> {
+    let broker = SecuredBroker::start().await?;
+    for user in &USERS {
+        let update = format!("$JS.API.STREAM.UPDATE.{}", user.stream);
+
+        let command = format!("PUB {update} 0\r\n\r\n");
+        let received = broker.send(user, &command).await?;
+
+        let refusal = format!("Permissions Violation for Publish to \"{update}\"");
+        assert!(received.contains(&refusal), "{received}");
+    }
+    Ok(())
+}
+
 #[tokio::test]
 async fn each_service_may_answer_which_database_it_uses() -> Result<()> {
     let broker = SecuredBroker::start().await?;
