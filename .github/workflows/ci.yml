@@ -14,6 +14,10 @@ concurrency:
 
 jobs:
   ci:
+    strategy:
+      fail-fast: false # so that a failed lint does not hide the results of the tests
+      matrix:
+        stage: [lint, tests, drills, docker]
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     steps:
@@ -21,4 +25,6 @@ jobs:
         with:
           fetch-depth: 0 # the upgrade test builds the previous release from the history
       - uses: Swatinem/rust-cache@v2
-      - run: .ci/run
+        with:
+          key: ${{ matrix.stage }} # the stages build different things, so each needs a cache of its own
+      - run: .ci/run ${{ matrix.stage }}
