@@ -15,7 +15,7 @@ use outbox_core::{EventContext, crash_point};
 use serde::{Deserialize, Serialize};
 use service_kit::AppState;
 use service_kit::http::{
-    Caller, NoParameters, Problem, TolerantJsonBody, is_visible_ascii, run_detached, single,
+    Caller, JsonBody, NoParameters, Problem, is_visible_ascii, run_detached, single,
 };
 use sqlx::PgPool;
 use utoipa::{IntoParams, OpenApi, ToSchema};
@@ -78,9 +78,7 @@ async fn place(
     caller: Caller,
     _: NoParameters,
     headers: HeaderMap,
-    // This route has always ignored unknown fields, and clients may rely on that. For a new route,
-    // use `JsonBody`, which rejects a misspelt field.
-    TolerantJsonBody(body): TolerantJsonBody<OrderBody>,
+    JsonBody(body): JsonBody<OrderBody>,
 ) -> Result<Response, Problem> {
     let key = idempotency_key(&headers, caller)?;
     let order = NewOrder::from(body);

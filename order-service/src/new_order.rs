@@ -18,6 +18,7 @@ const MAX_AMOUNT: i64 = (1 << 53) - 1;
 
 /// What a client asks for.
 #[derive(Debug, Deserialize, Validate, ToSchema)]
+#[serde(deny_unknown_fields)]
 #[schema(as = NewOrder)]
 pub(crate) struct OrderBody {
     #[serde(with = "uuid::serde::hyphenated")]
@@ -35,6 +36,7 @@ pub(crate) struct OrderBody {
 // changing the contract of an event.
 /// An amount in integer minor units of a currency.
 #[derive(Debug, Deserialize, Validate, ToSchema)]
+#[serde(deny_unknown_fields)]
 struct TotalBody {
     /// From 1 to 2^53 - 1, which every JSON reader keeps exact.
     #[garde(range(min = 1, max = MAX_AMOUNT))]

@@ -14,7 +14,7 @@ use serde_json::value::RawValue;
 
 use crate::http::headers::single;
 use crate::http::problem::Problem;
-use crate::http::validation::{self, UnknownFields};
+use crate::http::validation;
 
 pub(crate) const MAX_BODY_BYTES: usize = 64 * 1024;
 
@@ -58,23 +58,7 @@ impl<T: DeserializeOwned + Validate<Context = ()>, S: Sync> FromRequest<S> for J
 
     async fn from_request(request: Request, _state: &S) -> Result<Self, Problem> {
         let json = read_json(request).await?;
-        validation::parse(json.get(), UnknownFields::Reject).map(Self)
-    }
-}
-
-/// Like [`JsonBody`], but ignores unknown fields.
-///
-/// Use this only for a route that has promised its clients to ignore such fields, because a
-/// misspelt optional field is then lost without an error.
-#[derive(Debug)]
-pub struct TolerantJsonBody<T>(pub T);
-
-impl<T: DeserializeOwned + Validate<Context = ()>, S: Sync> FromRequest<S> for TolerantJsonBody<T> {
-    type Rejection = Problem;
-
-    async fn from_request(request: Request, _state: &S) -> Result<Self, Problem> {
-        let json = read_json(request).await?;
-        validation::parse(json.get(), UnknownFields::Ignore).map(Self)
+        validation::parse(json.get()).map(Self)
     }
 }
 

@@ -29,7 +29,7 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::task::TaskTracker;
 
 pub use self::auth::Caller;
-pub use self::body::{JsonBody, RawBody, TolerantJsonBody};
+pub use self::body::{JsonBody, RawBody};
 pub use self::headers::{is_visible_ascii, single};
 use self::load_shed::LoadShed;
 pub use self::problem::Problem;

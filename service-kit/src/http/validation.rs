@@ -14,29 +14,19 @@ const WHOLE_BODY: &str = ".";
 const NOT_AN_OBJECT: &str = "must be an object";
 const UNKNOWN_FIELD: &str = "is not a known field";
 
-/// What to do with a field that the body's type does not have.
-#[derive(Clone, Copy, PartialEq)]
-pub(crate) enum UnknownFields {
-    Reject,
-    Ignore,
-}
-
 /// Deserialises `json` and checks the rules of `T`. The caller has checked the syntax of `json`, so
 /// every error here is a 422.
-pub(crate) fn parse<T>(json: &str, unknown: UnknownFields) -> Result<T, Problem>
+pub(crate) fn parse<T>(json: &str) -> Result<T, Problem>
 where
     T: DeserializeOwned + Validate<Context = ()>,
 {
-    let body: T = deserialize(json, unknown).map_err(Problem::invalid)?;
+    let body: T = deserialize(json).map_err(Problem::invalid)?;
     body.validate()
         .map_err(|report| Problem::invalid(broken_rules(&report)))?;
     Ok(body)
 }
 
-fn deserialize<T: DeserializeOwned>(
-    json: &str,
-    unknown: UnknownFields,
-) -> Result<T, BTreeMap<String, String>> {
+fn deserialize<T: DeserializeOwned>(json: &str) -> Result<T, BTreeMap<String, String>> {
     let mut errors = BTreeMap::new();
     if !json.starts_with('{') {
         errors.insert(WHOLE_BODY.to_owned(), NOT_AN_OBJECT.to_owned());
@@ -46,7 +36,7 @@ fn deserialize<T: DeserializeOwned>(
     // serde skips an unknown field unless the struct has `deny_unknown_fields`, so a misspelt
     // optional field would be lost. Only the first one is named, to keep the response short.
     let mut on_unknown_field = |path: serde_ignored::Path<'_>| {
-        if unknown == UnknownFields::Reject && errors.is_empty() {
+        if errors.is_empty() {
             errors.insert(path_of(&path), UNKNOWN_FIELD.to_owned());
         }
     };

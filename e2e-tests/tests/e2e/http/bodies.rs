@@ -186,11 +186,11 @@ async fn the_first_wrong_type_or_every_broken_rule_is_named() {
         // Names are written one way.
         (
             json!({"customerId": id, "total": {"amount": 1, "currency": "EUR"}}),
-            vec![customer],
+            vec!["customerId"],
         ),
         (
             json!({"customer_id": id, "total": {"Amount": 1, "currency": "EUR"}}),
-            vec![amount],
+            vec!["total.Amount"],
         ),
     ];
     for (body, fields) in cases {
@@ -200,26 +200,25 @@ async fn the_first_wrong_type_or_every_broken_rule_is_named() {
 }
 
 #[tokio::test]
-async fn unknown_fields_of_a_body_are_ignored() {
+async fn an_unknown_field_of_a_body_is_invalid() {
     let orders = SharedService::order_service().await;
     let deep = format!("{}{}", "[".repeat(5000), "]".repeat(5000));
-    for more in [r#""\u0000""#, r#""\ud800""#, "1e400", "[{}]", &deep] {
-        let customer = Uuid::new_v4();
-        let whole = order_of(customer).to_string();
-        let body = format!(r#"{{"note": {more}, "\u0000": 1, {}"#, &whole[1..]);
-        let response = send(
-            orders
-                .post("/orders")
-                .header("content-type", "application/json")
-                .body(body),
-        )
-        .await;
-        assert_eq!(
-            response.status, 201,
-            "{more} beside an order returned {response:?}"
-        );
-        assert_eq!(orders.orders_and_events_of(customer).await, (1, 1));
+    let customer = Uuid::new_v4();
+    let whole = order_of(customer).to_string();
+    for value in [
+        r#""pm_card_visa""#,
+        r#""\u0000""#,
+        r#""\ud800""#,
+        "1e400",
+        "[{}]",
+        &deep,
+    ] {
+        let body = format!(r#"{{"payment_metod": {value}, {}"#, &whole[1..]);
+        assert_invalid(&orders, &body, &["payment_metod"]).await;
     }
+    let nested = whole.replace(r#""amount""#, r#""tip": 1, "amount""#);
+    assert_invalid(&orders, &nested, &["total.tip"]).await;
+    assert_eq!(orders.orders_and_events_of(customer).await, (0, 0));
     // Where a field is meant, its nesting is as wrong as any other type.
     assert_invalid(
         &orders,

@@ -80,10 +80,7 @@ async fn the_same_values_formatted_differently_are_the_same_body() {
         ),
         format!(r#"{{"customer_id":"{upper}","total":{{"amount":12500,"currency":"EUR"}}}}"#),
         format!(
-            r#"{{"customer_id":"{customer}","total":{{"amount":12500,"currency":"EUR"}},"note":"ignored"}}"#
-        ),
-        format!(
-            r#"{{"customer_id":"{customer}","total":{{"amount":12500,"currency":"EUR"}},"note":null}}"#
+            r#"{{"customer_id":"{customer}","total":{{"amount":12500,"currency":"EUR"}},"payment_method":null}}"#
         ),
     ] {
         let again = post(&orders, &key, &body).await;
