@@ -7,22 +7,70 @@
 //!   order still commits together with its event.
 //! - `BatchedPayments` marks many orders as paid with two statements.
 //!
-//! To remove group commit, delete this file, the setting in `config.rs`, and their uses in
-//! `http.rs` and `lib.rs`.
+//! To remove group commit, delete this file, the setting in `config.rs`, and the one `match` on that
+//! setting in `lib.rs`.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 
+use axum::extract::{Extension, State};
+use axum::handler::Handler as _;
+use axum::http::{HeaderMap, Method};
+use axum::middleware::{Next, from_fn};
+use axum::response::Response;
 use outbox_core::db::{Batcher, DbErrorClass, with_db_timeout};
-use outbox_core::{AppendError, Handler, HandlerError, Outbox, Received, Transaction};
-use service_kit::http::Problem;
+use outbox_core::{
+    AppendError, EventContext, Handler, HandlerError, Outbox, Received, Transaction,
+};
+use service_kit::AppState;
+use service_kit::http::{Caller, JsonBody, NoParameters, Problem, run_detached};
 use sqlx::types::Json;
 use time::OffsetDateTime;
+use utoipa_axum::router::OpenApiRouter;
 use uuid::Uuid;
 
 use crate::commands::{Placed, Request, place_order};
 use crate::handler::{PaymentCaptured, PaymentEventHandler, not_found};
+use crate::http;
+use crate::new_order::OrderBody;
 use crate::order::{Order, Status};
 use crate::store::Row;
+
+/// Returns the ordinary routes, except that `POST /orders` goes to [`place_in_group`].
+pub fn routes(state: &AppState) -> OpenApiRouter {
+    let shared = (
+        state.clone(),
+        Arc::new(GroupCommit::new(state.outbox.clone())),
+    );
+    let divert = move |request: axum::extract::Request, ordinary: Next| {
+        let shared = shared.clone();
+        async move {
+            if request.method() == Method::POST && request.uri().path() == "/orders" {
+                place_in_group.call(request, shared).await
+            } else {
+                ordinary.run(request).await
+            }
+        }
+    };
+    http::routes(state).route_layer(from_fn(divert))
+}
+
+async fn place_in_group(
+    State((state, group)): State<(AppState, Arc<GroupCommit>)>,
+    Extension(context): Extension<EventContext>,
+    caller: Caller,
+    _: NoParameters,
+    headers: HeaderMap,
+    JsonBody(body): JsonBody<OrderBody>,
+) -> Result<Response, Problem> {
+    let request = http::to_request(body, &headers, caller, context)?;
+    let placed = run_detached(
+        &state.tasks,
+        async move { group.place_order(request).await },
+    )
+    .await?;
+    Ok(http::to_response(placed))
+}
 
 /// Collects concurrent requests into groups, and places each group in one transaction.
 pub struct GroupCommit {

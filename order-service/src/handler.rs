@@ -10,9 +10,7 @@
 //! only the fields that order-service reads, so payment-service can add a field without breaking
 //! order-service.
 
-use outbox_core::{
-    DomainEvent, Handler, HandlerError, Handlers, Received, StreamSpec, Transaction,
-};
+use outbox_core::{DomainEvent, Handler, HandlerError, Received, StreamSpec, Transaction};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -22,20 +20,6 @@ use crate::store;
 /// The stream to which payment-service publishes, and from which these handlers get their events.
 pub fn stream() -> StreamSpec {
     StreamSpec::new("payments", "/payment-service")
-}
-
-/// Registers a handler for each type of payment event.
-pub fn handlers() -> Handlers {
-    handlers_with(PaymentEventHandler)
-}
-
-/// Like `handlers`, but with a handler of your choice for `PaymentCaptured`. The module
-/// `group_commit` uses this function to mark many orders as paid at once.
-pub fn handlers_with(captured: impl Handler<PaymentCaptured>) -> Handlers {
-    Handlers::new()
-        .on::<PaymentCaptured>(captured)
-        .on::<PaymentDeclined>(PaymentEventHandler)
-        .on::<PaymentRefunded>(PaymentEventHandler)
 }
 
 #[derive(Debug, Serialize, Deserialize)]

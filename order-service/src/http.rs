@@ -4,11 +4,9 @@
 //! routes that write use `run_detached`, so that a transaction runs to its end even if the client
 //! hangs up. The doc comments of the routes become the text of the OpenAPI document.
 
-use std::sync::Arc;
-
 use axum::Json;
 use axum::extract::rejection::PathRejection;
-use axum::extract::{Extension, FromRef, FromRequestParts, Path, Query, State};
+use axum::extract::{Extension, FromRequestParts, Path, Query, State};
 use axum::http::{HeaderMap, HeaderName, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use outbox_core::{EventContext, crash_point};
@@ -24,7 +22,6 @@ use utoipa_axum::routes;
 use uuid::Uuid;
 
 use crate::commands::{OrderError, Placed, Request, cancel_order, place_order};
-use crate::group_commit::GroupCommit;
 use crate::new_order::OrderBody;
 use crate::order::{NewOrder, Order, Status};
 use crate::store::{self, Cursor, Filter};
@@ -39,23 +36,12 @@ const MAX_LIMIT: i64 = 100;
 #[openapi(info(description = "Place, read, list and cancel orders."))]
 struct Api;
 
-#[derive(Clone, FromRef)]
-struct Shared {
-    state: AppState,
-    /// `None` unless `GROUP_COMMIT` is `on`.
-    group_commit: Option<Arc<GroupCommit>>,
-}
-
-pub fn routes(state: &AppState, group_commit: bool) -> OpenApiRouter {
-    let group_commit = group_commit.then(|| Arc::new(GroupCommit::new(state.outbox.clone())));
+pub fn routes(state: &AppState) -> OpenApiRouter {
     OpenApiRouter::with_openapi(Api::openapi())
         .routes(routes!(place, list))
         .routes(routes!(show))
         .routes(routes!(cancel))
-        .with_state(Shared {
-            state: state.clone(),
-            group_commit,
-        })
+        .with_state(state.clone())
 }
 
 /// Place an order.
@@ -73,14 +59,25 @@ pub fn routes(state: &AppState, group_commit: bool) -> OpenApiRouter {
 )]
 async fn place(
     State(AppState { outbox, tasks, .. }): State<AppState>,
-    State(group_commit): State<Option<Arc<GroupCommit>>>,
     Extension(context): Extension<EventContext>,
     caller: Caller,
     _: NoParameters,
     headers: HeaderMap,
     JsonBody(body): JsonBody<OrderBody>,
 ) -> Result<Response, Problem> {
-    let key = idempotency_key(&headers, caller)?;
+    let request = to_request(body, &headers, caller, context)?;
+    let placed = run_detached(&tasks, async move { place_order(&outbox, &request).await }).await?;
+    Ok(to_response(placed))
+}
+
+/// Checks that the caller may place this order, and gives the order its id.
+pub fn to_request(
+    body: OrderBody,
+    headers: &HeaderMap,
+    caller: Caller,
+    context: EventContext,
+) -> Result<Request, Problem> {
+    let key = idempotency_key(headers, caller)?;
     let order = NewOrder::from(body);
     if let Some(id) = caller.id.filter(|id| *id != order.customer_id) {
         return Err(Problem::new(
@@ -88,25 +85,22 @@ async fn place(
             format!("customer_id must be {id}"),
         ));
     }
-    let request = Request {
+    Ok(Request {
         id: Uuid::now_v7(),
         order,
         key,
         context,
-    };
-    let placed = match group_commit {
-        None => run_detached(&tasks, async move { place_order(&outbox, &request).await }).await?,
-        Some(group) => {
-            run_detached(&tasks, async move { group.place_order(request).await }).await?
-        }
-    };
+    })
+}
+
+pub fn to_response(placed: Placed) -> Response {
     crash_point!("order.after_commit");
-    Ok(match placed {
+    match placed {
         Placed::New(order) => created(order),
         Placed::Replayed(order) => {
             ([(IDEMPOTENCY_REPLAYED, "true")], created(order)).into_response()
         }
-    })
+    }
 }
 
 fn created(order: Order) -> Response {

@@ -25,12 +25,13 @@ mod tests;
 
 use std::process::ExitCode;
 
-use outbox_core::Subscription;
+use outbox_core::{Handler, Handlers, Subscription};
 use service_kit::config::Switch;
 use service_kit::{Service, StartError};
 
 use crate::config::Config;
 use crate::group_commit::BatchedPayments;
+use crate::handler::{PaymentCaptured, PaymentDeclined, PaymentEventHandler, PaymentRefunded};
 use crate::repair::OrderRepairer;
 
 /// The name of the service, and also of its durable consumer, under which the broker and the
@@ -49,18 +50,27 @@ pub fn run() -> ExitCode {
 /// Adds the parts of the service that may depend on the settings, and then serves until shutdown.
 /// The commands `migrate` and `health` do not call this function.
 async fn start(service: Service, config: Config) -> Result<ExitCode, StartError> {
-    let has_group_commit = config.group_commit == Switch::On;
-    let handlers = if has_group_commit {
-        handler::handlers_with(BatchedPayments)
-    } else {
-        handler::handlers()
+    let payments = Subscription::new(handler::stream(), SERVICE);
+    let service = match config.group_commit {
+        Switch::Off => service
+            .with_routes(http::routes)
+            .with_consumer(payments, |_| handlers(PaymentEventHandler)),
+        Switch::On => service
+            .with_routes(group_commit::routes)
+            .with_consumer(payments, |_| handlers(BatchedPayments)),
     };
     service
-        .with_consumer(Subscription::new(handler::stream(), SERVICE), |_| handlers)
         .with_repairer(OrderRepairer)
         .with_retention(idempotency::old_keys(config.idempotency_retention))
-        .with_routes(move |state| http::routes(state, has_group_commit))
         .with_readiness_probe(|state| commands::probe(state.outbox))
         .serve(config.service)
         .await
+}
+
+/// Registers a handler for each type of payment event.
+fn handlers(captured: impl Handler<PaymentCaptured>) -> Handlers {
+    Handlers::new()
+        .on::<PaymentCaptured>(captured)
+        .on::<PaymentDeclined>(PaymentEventHandler)
+        .on::<PaymentRefunded>(PaymentEventHandler)
 }

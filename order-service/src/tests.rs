@@ -100,7 +100,7 @@ async fn two_payments_in_one_commit_pay_their_order_once() {
     let request = request(100, None);
     place_order(&outbox, &request).await.unwrap();
 
-    let inbox = TestInbox::new(db.clone(), handler::handlers())
+    let inbox = TestInbox::new(db.clone(), crate::handlers(handler::PaymentEventHandler))
         .await
         .unwrap();
     let captured = PaymentCaptured {
