@@ -252,8 +252,7 @@ impl Charge {
     /// Picks the charge that matters most when a payment has several: the charge that is closest to
     /// holding the customer's money. For example, a captured charge wins over a refunded charge.
     ///
-    /// A payment has several charges if a prepared charge was never confirmed, or if version 0.1.0
-    /// has charged again after a refund.
+    /// A payment has several charges if a prepared charge was never confirmed.
     fn furthest(charges: Vec<Self>) -> Option<Self> {
         charges
             .into_iter()

@@ -298,40 +298,6 @@ async fn the_retry_of_a_dead_letter_refunds_no_charge_that_is_written_off() {
     assert_audits_pass(&pair, &gateway, 1).await;
 }
 
-/// Version 0.1.0 abandoned the intent of every dead letter, and closed the intent after its refund. An
-/// operator could also close an intent, and return the money another way.
-#[tokio::test]
-#[ignore = "long drill"]
-async fn the_intents_of_the_previous_release_are_refunded_unless_they_are_closed() {
-    let gateway = MockGateway::start(|_| Reply::Done).await;
-    let pair = pair(&gateway).start().await;
-    let (abandoned, _) = charged_dead_letter(&pair).await;
-    let closed = pair.place(777, "EUR").await.id;
-    await_dead_letter(&pair, event_of(&pair, closed, "OrderCreated").await).await;
-    let as_before = format!(
-        "UPDATE charge_intents
-         SET ordered_at = NULL, abandoned_at = now(), closed_at = CASE order_id WHEN '{closed}' THEN now() END"
-    );
-    run(&pair.payments_db, &as_before).await;
-    await_refund(&pair, &gateway, abandoned).await;
-    assert_eq!(gateway.statuses_of(closed), ["captured"]);
-
-    // An instance of 0.1.0 has retried the event, has charged again, and has abandoned the intent again.
-    gateway.set_status(abandoned, "captured");
-    let reopened =
-        format!("UPDATE charge_intents SET closed_at = NULL WHERE order_id = '{abandoned}'");
-    run(&pair.payments_db, &reopened).await;
-    eventually(WAIT_TIMEOUT, "the money is returned again", async || {
-        let statuses = gateway.statuses_of(abandoned);
-        if statuses == ["refunded"] {
-            Ok(())
-        } else {
-            Err(statuses)
-        }
-    })
-    .await;
-}
-
 #[tokio::test]
 async fn a_rejected_refund_is_a_problem_and_succeeds_once_its_cause_is_gone() {
     let (gateway, rejects) = failing_gateway(422, Call::is_refund).await;
