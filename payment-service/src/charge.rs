@@ -48,7 +48,7 @@ impl ExternalHandler<OrderCreated> for ChargeHandler {
         let Recording::Committed(intent) = self.intents.record(event).await? else {
             return Ok(Called::AlreadyStored);
         };
-        if intent.is_too_late(self.settlement.deadline) {
+        if intent.is_written_off || intent.is_overdue(self.settlement.deadline) {
             let report = self.give_up(&intent).await?;
             return Ok(Called::Answered(intent, report));
         }
@@ -110,9 +110,8 @@ impl ExternalHandler<OrderCreated> for ChargeHandler {
             .await
             .map_err(charge_intent::reject_second_payment)?;
         if stored < payments.len() {
-            // In rare cases the module `abandoned` has begun to refund a charge during the call.
             // The error rolls the transaction back, so that this charge pays for no order.
-            return Err("the charge was abandoned during the call, and is being refunded".into());
+            return Err("the charge was written off during the call".into());
         }
         Ok(())
     }
@@ -197,12 +196,15 @@ impl ChargeHandler {
     }
 
     /// Finds the outcome of an order for which no charge may start any more, because
-    /// `PAYMENT_DEADLINE` has passed or the intent was abandoned.
+    /// `PAYMENT_DEADLINE` has passed or the intent is written off.
     ///
     /// If an earlier call has made a charge, the payment takes its status from that charge.
     /// Otherwise the order is declined, even if the gateway does not respond, and `settlement`
     /// refunds any money that turns up later.
     async fn give_up(&self, intent: &Intent) -> Result<Report, HandlerError> {
+        if intent.is_written_off {
+            return Ok(Report::declining(Found::NoChargeYet, EXPIRED));
+        }
         let found = match self.look_up(intent).await {
             Ok(Some(charge)) => return Ok(Report::of(charge)),
             Ok(None) if intent.may_have_earlier_call => Found::NoChargeYet,

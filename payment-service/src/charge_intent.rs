@@ -10,8 +10,7 @@
 //! 2. The event is delivered again. Nothing in the database shows the first call.
 //! 3. If the gateway has forgotten the idempotency key by then, the customer pays a second time.
 //!
-//! If the payment is never stored, the intent remains, and the module `abandoned` takes care of the
-//! money.
+//! If the payment is never stored, the intent remains, and the module `monitor` raises an alert.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -27,10 +26,10 @@ use uuid::Uuid;
 use crate::events::Money;
 use crate::gateway::{ChargeQuery, GatewayError, PreparedCharges};
 use crate::orders::OrderCreated;
-use crate::payment::{EXPIRED, Payment};
+use crate::payment::Payment;
 
 const SECOND_PAYMENT: &str = "the order has a payment already";
-const GONE: &str = "the charge intent was completed or abandoned during the call";
+const GONE: &str = "the charge intent was completed or written off during the call";
 
 /// A committed charge intent, as the current attempt has read it. An *attempt* is one run of the
 /// handler's `call` for the event.
@@ -54,9 +53,9 @@ pub struct Intent {
     charge_id: Option<String>,
     /// Set if earlier calls may have left no intent: see [`ChargeQuery::unrecorded_until`].
     unrecorded_until: Option<Instant>,
-    /// True if the module `abandoned` has decided to return the money of this intent. The charge
-    /// must then not pay for the order.
-    is_abandoned: bool,
+    /// True if an operator has taken over returning the money, as the runbook describes for a dead
+    /// letter. The charge must then not pay for the order.
+    pub is_written_off: bool,
     /// When the order was placed. `PAYMENT_DEADLINE` counts from this time.
     ordered_at: OffsetDateTime,
     /// The database's clock when this attempt recorded the intent.
@@ -64,10 +63,9 @@ pub struct Intent {
 }
 
 impl Intent {
-    /// Returns true if no charge may start any more, because the intent is abandoned or because the
-    /// order is at least `deadline` old.
-    pub fn is_too_late(&self, deadline: Duration) -> bool {
-        self.is_abandoned || self.recorded_at - self.ordered_at >= deadline
+    /// Returns true if the order is at least `deadline` old, so that no charge may start any more.
+    pub fn is_overdue(&self, deadline: Duration) -> bool {
+        self.recorded_at - self.ordered_at >= deadline
     }
 
     /// Returns the query with which the gateway can find the charge of an earlier call.
@@ -79,10 +77,9 @@ impl Intent {
         }
     }
 
-    /// Returns the pending payment that replaces this intent. The payment of an abandoned intent
-    /// begins with a refund request, so that payment can only be declined.
+    /// Returns the pending payment that replaces this intent.
     pub fn to_payment(&self, order: &OrderCreated) -> Payment {
-        let payment = Payment {
+        Payment {
             customer_id: order.customer_id,
             charge_id: self.charge_id.clone(),
             ordered_at: self.ordered_at,
@@ -92,14 +89,6 @@ impl Intent {
                 order.total.clone(),
                 self.recorded_at,
             )
-        };
-        if !self.is_abandoned {
-            return payment;
-        }
-        Payment {
-            reason: Some(EXPIRED.to_owned()),
-            refund_requested_at: Some(self.recorded_at),
-            ..payment
         }
     }
 }
@@ -244,7 +233,7 @@ impl ChargeIntents {
     /// more request.
     ///
     /// The intent stays if another attempt has used it, if it has a prepared charge, or if it is
-    /// abandoned, because the gateway may then have a charge for the order.
+    /// written off, because the gateway may then have a charge for the order.
     pub async fn withdraw(&self, intent: &Intent) -> sqlx::Result<()> {
         sqlx::query!(
             "DELETE FROM charge_intents WHERE payment_id = $1 AND NOT is_repeat AND charge_id IS NULL AND abandoned_at IS NULL",
@@ -314,7 +303,7 @@ async fn upsert(db: &PgPool, new: &[NewIntent]) -> sqlx::Result<Vec<Recording>> 
         may_have_earlier_call: row.is_repeat,
         charge_id: row.charge_id,
         unrecorded_until: None,
-        is_abandoned: row.abandoned_at.is_some(),
+        is_written_off: row.abandoned_at.is_some(),
         ordered_at: row.ordered_at,
         recorded_at: row.requested_at,
     });

@@ -12,7 +12,6 @@
 //! Then read `refund`, and `settlement` for the payments that are not final at once. [`gateway`]
 //! has the code that talks to each provider.
 
-mod abandoned;
 mod audit;
 mod charge;
 mod charge_intent;
@@ -40,7 +39,6 @@ use outbox_core::{CallLimits, Handlers};
 use service_kit::config::secret;
 use service_kit::{AppState, Service, StartError};
 
-use crate::abandoned::AbandonedChargeHandler;
 use crate::charge::ChargeHandler;
 use crate::config::{Command, Config};
 use crate::monitor::Monitor;
@@ -89,9 +87,7 @@ async fn start(service: Service, config: Config) -> Result<ExitCode, StartError>
         })
         .with_task("monitor", {
             let gateway = Arc::clone(&gateway);
-            move |state, shutdown| {
-                Monitor::new(state.clone(), gateway, config.payment_deadline).run(shutdown)
-            }
+            move |state, shutdown| Monitor::new(state.clone(), gateway).run(shutdown)
         })
         .with_consumer(orders::subscription(), move |state| {
             let concurrency = config.gateway_concurrency.get();
@@ -127,10 +123,7 @@ fn handlers(settlement: Settlement, limits: &CallLimits) -> Handlers {
 /// These calls run in the background, because a customer is waiting for each new order. If 100
 /// look-ups of older payments are due, the charge of a new order still goes first.
 fn timeout_handlers(settlement: Settlement, limits: &CallLimits) -> Handlers {
-    let limits = limits.in_background();
-    Handlers::new()
-        .on_external::<CheckPayment>(settlement.clone(), &limits)
-        .on_external(AbandonedChargeHandler(settlement), &limits)
+    Handlers::new().on_external::<CheckPayment>(settlement, &limits.in_background())
 }
 
 /// Returns the limits on calls to the gateway. All handlers share one set of limits, because the

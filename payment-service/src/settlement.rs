@@ -89,16 +89,7 @@ impl Settlement {
     /// gateway, so it belongs in a handler's `call`. Pass the result to `store` in `handle`.
     pub async fn check(&self, payment: &Payment) -> Result<Checked, HandlerError> {
         let query = ChargeQuery::recorded(payment.id, payment.charge_id.as_deref());
-        self.check_with(payment, &query).await
-    }
-
-    /// Does the same as [`Self::check`], but looks the charge up with the caller's query.
-    pub async fn check_with(
-        &self,
-        payment: &Payment,
-        query: &ChargeQuery<'_>,
-    ) -> Result<Checked, HandlerError> {
-        let found = match self.gateway.look_up(query).await {
+        let found = match self.gateway.look_up(&query).await {
             Ok(Some(charge)) => return self.settle(payment, charge).await,
             Ok(None) if payment.charge_id.is_none() => Found::NoChargeYet,
             Ok(None) => Found::Error("the gateway does not know the charge".to_owned()),

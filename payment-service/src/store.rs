@@ -58,9 +58,10 @@ impl From<Row> for Payment {
 
 /// Replaces charge intents with their payments, and returns how many payments it has stored.
 ///
-/// If an intent was abandoned during the call, its payment is left out, because that money is being
-/// refunded and must not pay for the order. The caller notices this from the count. If an order has
-/// a payment already, the statement fails on the constraint `payments_one_per_order`.
+/// If an operator has written an intent off during the call, its payment is left out unless it is
+/// declined, because that money goes back and must not pay for the order. The caller notices this
+/// from the count. If an order has a payment already, the statement fails on the constraint
+/// `payments_one_per_order`.
 pub async fn insert(tx: &mut PgConnection, payments: &[Payment]) -> sqlx::Result<usize> {
     fn column<'a, T>(payments: &'a [Payment], field: impl Fn(&'a Payment) -> T) -> Vec<T> {
         payments.iter().map(field).collect()
@@ -87,7 +88,7 @@ pub async fn insert(tx: &mut PgConnection, payments: &[Payment]) -> sqlx::Result
              AS new (id, order_id, customer_id, status, amount, currency, charge_id, reason, version,
                      ordered_at, refund_requested_at, refund_error)
         LEFT JOIN intents ON payment_id = id
-        WHERE abandoned_at IS NULL OR refund_requested_at IS NOT NULL
+        WHERE abandoned_at IS NULL OR status = 'declined'
         "#,
         &column(payments, |payment| payment.id),
         &column(payments, |payment| payment.order_id),

@@ -84,28 +84,23 @@ async fn a_payment_is_refunded_once() {
 }
 
 #[tokio::test]
-async fn a_charge_that_is_abandoned_during_its_call_pays_no_order() {
+async fn a_charge_that_is_written_off_during_its_call_pays_no_order() {
     let (db, inbox, created) = inbox().await;
     let abandon = "CREATE FUNCTION abandon() RETURNS trigger LANGUAGE plpgsql AS
-                       'BEGIN UPDATE charge_intents SET abandoned_at = now(); RETURN NULL; END';
+                       'BEGIN UPDATE charge_intents SET abandoned_at = now(), closed_at = now(), last_error = ''written off''; RETURN NULL; END';
                    CREATE TRIGGER abandon AFTER INSERT ON charge_intents EXECUTE FUNCTION abandon()";
     run(&db, abandon).await;
     assert_eq!(
         inbox.deliver(created.order_id, 1, &created).await.unwrap(),
         Outcome::Parked
     );
-    assert!(inbox.errors().await.unwrap()[0].contains("abandoned during the call"));
+    assert!(inbox.errors().await.unwrap()[0].contains("written off during the call"));
     assert!(event_types(&db).await.is_empty());
 
     inbox.retry_parked().await.unwrap();
-    let payment = "SELECT status, reason, refund_requested_at IS NOT NULL FROM payments";
-    await_rows(&db, payment, &["pending,expired,t"]).await;
-    await_rows(
-        &db,
-        "SELECT event_type FROM inbox_timeouts",
-        &["CheckPayment"],
-    )
-    .await;
+    let payment = "SELECT status, written_off_at IS NOT NULL FROM payments";
+    await_rows(&db, payment, &["declined,t"]).await;
+    assert_eq!(event_types(&db).await, ["PaymentDeclined"]);
 }
 
 #[tokio::test]

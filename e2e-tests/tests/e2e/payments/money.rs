@@ -96,24 +96,10 @@ fn fulfilled(gateway: &MockGateway, order: Uuid) -> (Vec<Call>, Vec<Call>) {
         .partition(|call| !call.is_refund())
 }
 
-async fn await_refund(pair: &Pair, gateway: &MockGateway, order: Uuid) {
-    eventually(WAIT_TIMEOUT, "the money is returned", async || {
-        let (charges, refunds) = fulfilled(gateway, order);
-        if charges.len() == refunds.len() {
-            Ok(())
-        } else {
-            Err((charges, refunds))
-        }
-    })
-    .await;
-    await_rows(
-        &pair.payments_db,
-        &format!(
-            "SELECT count(*) FROM charge_intents WHERE order_id = '{order}' AND closed_at IS NULL"
-        ),
-        &["0"],
-    )
-    .await;
+/// Waits until `outboxctl status` reports the charge of this order, which has no payment.
+async fn await_alert(pair: &Pair, order: Uuid) {
+    let problem = format!("for order {order} has no payment and is not refunded");
+    payments_ctl(pair).await_problem(&problem).await;
 }
 
 #[tokio::test]
@@ -222,13 +208,44 @@ async fn resolve_dead_letter(pair: &Pair, resolution: &str, event: Uuid) {
 
 #[tokio::test]
 #[ignore = "long drill"]
-async fn a_dead_letter_keeps_its_charge_and_its_retry_pays_the_order() {
+async fn the_charge_of_a_discarded_dead_letter_is_reported_until_it_is_written_off() {
     let gateway = MockGateway::start(|_| Reply::Done).await;
     let pair = pair(&gateway).start().await;
     let (order, created) = charged_dead_letter(&pair).await;
-    let problem =
-        format!("for order {order} has no payment and is not refunded: its event is a dead letter");
-    payments_ctl(&pair).await_problem(&problem).await;
+    await_alert(&pair, order).await;
+    resolve_dead_letter(&pair, "discard", created).await;
+    // This event is discarded before the monitor has seen its dead letter. Once the monitor reports
+    // it, the monitor has also had a round since the first discard.
+    let second = pair.place(777, "EUR").await.id;
+    let second_created = event_of(&pair, second, "OrderCreated").await;
+    await_dead_letter(&pair, second_created).await;
+    resolve_dead_letter(&pair, "discard", second_created).await;
+    await_alert(&pair, second).await;
+
+    let audit = audit_charges(&pair, gateway.url(), &["--json"]).await;
+    let both = [created.to_string(), second_created.to_string()];
+    assert_eq!(
+        (audit.code, &kinds(&audit.json())["charge_not_refunded"]),
+        (1, &both.into())
+    );
+    assert_eq!(gateway.calls().len(), 2, "two charges, and no refund");
+
+    for (order, payment) in [(order, created), (second, second_created)] {
+        write_off(&pair, payment).await;
+        gateway.set_status(order, "refunded");
+    }
+    payments_ctl(&pair).json(&["status"]).await;
+    assert_eq!(audit_charges(&pair, gateway.url(), &[]).await.code, 0);
+}
+
+#[tokio::test]
+async fn a_dead_letter_keeps_its_charge_past_the_deadline_and_its_retry_pays_the_order() {
+    let gateway = MockGateway::start(|_| Reply::Done).await;
+    let pair = pair(&gateway).start().await;
+    let (order, created) = charged_dead_letter(&pair).await;
+    let days_pass = "UPDATE charge_intents SET ordered_at = now() - interval '2 days'";
+    run(&pair.payments_db, days_pass).await;
+    await_alert(&pair, order).await;
 
     allow_payments(&pair).await;
     resolve_dead_letter(&pair, "retry", created).await;
@@ -237,43 +254,18 @@ async fn a_dead_letter_keeps_its_charge_and_its_retry_pays_the_order() {
     assert_audits_pass(&pair, &gateway, 1).await;
 }
 
-#[tokio::test]
-#[ignore = "long drill"]
-async fn a_discarded_dead_letter_gets_its_charge_refunded() {
-    let gateway = MockGateway::start(|_| Reply::Done).await;
-    let pair = pair(&gateway).start().await;
-    let other_order = paid(&pair).await.id;
-    let (order, created) = charged_dead_letter(&pair).await;
-    resolve_dead_letter(&pair, "discard", created).await;
-    await_refund(&pair, &gateway, order).await;
-
-    let (charges, refunds) = fulfilled(&gateway, order);
-    assert_eq!(charges[0].key, created.to_string());
-    assert_ne!(
-        refunds[0].key, charges[0].key,
-        "a refund has a key of its own"
-    );
-    assert_eq!(
-        refunds[0].json()["charge_id"],
-        json!(format!("ch-{created}"))
-    );
-    assert_eq!(fulfilled(&gateway, other_order).1.len(), 0);
-    assert_eq!(audit_charges(&pair, gateway.url(), &[]).await.code, 0);
-}
-
 /// The gateway still replays its first response, which says `captured`.
 #[tokio::test]
-async fn a_dead_letter_is_refunded_at_the_deadline_and_a_later_retry_declines_its_order() {
+#[ignore = "long drill"]
+async fn the_retry_of_a_dead_letter_declines_an_order_whose_charge_is_refunded() {
     let gateway = MockGateway::start(|_| Reply::Done).await;
-    let pair = pair(&gateway).payment_setting("PAYMENT_DEADLINE", "4s");
-    let pair = pair.start().await;
+    let pair = pair(&gateway).start().await;
     let (order, created) = charged_dead_letter(&pair).await;
-    await_refund(&pair, &gateway, order).await;
+    gateway.set_status(order, "refunded");
 
     allow_payments(&pair).await;
     resolve_dead_letter(&pair, "retry", created).await;
     pair.await_status(order, "declined").await;
-    assert_eq!(gateway.statuses_of(order), ["refunded"]);
     assert_audits_pass(&pair, &gateway, 1).await;
 }
 
@@ -281,8 +273,7 @@ async fn a_dead_letter_is_refunded_at_the_deadline_and_a_later_retry_declines_it
 #[ignore = "long drill"]
 async fn the_retry_of_a_dead_letter_refunds_no_charge_that_is_written_off() {
     let gateway = MockGateway::start(|_| Reply::Done).await;
-    let pair = pair(&gateway).payment_setting("PAYMENT_DEADLINE", "8s");
-    let pair = pair.start().await;
+    let pair = pair(&gateway).start().await;
     let (order, created) = charged_dead_letter(&pair).await;
     write_off(&pair, created).await;
     allow_payments(&pair).await;
@@ -324,7 +315,7 @@ async fn a_rejected_refund_is_a_problem_and_succeeds_once_its_cause_is_gone() {
 
 #[tokio::test]
 #[ignore = "long drill"]
-async fn a_crash_between_a_charge_and_its_abandonment_keeps_no_money() {
+async fn a_charge_is_reported_if_its_order_gets_another_payment_during_a_crash() {
     let gateway = MockGateway::start(|_| Reply::Done).await;
     let mut pair = pair(&gateway)
         .payment_setting("CRASH_AT", "consumer.after_call:1")
@@ -352,43 +343,7 @@ async fn a_crash_between_a_charge_and_its_abandonment_keeps_no_money() {
     let created = event_of(&pair, order, "OrderCreated").await;
     await_dead_letter(&pair, created).await;
     resolve_dead_letter(&pair, "discard", created).await;
-    await_refund(&pair, &gateway, order).await;
-}
-
-#[tokio::test]
-async fn a_charge_that_cannot_be_refunded_is_a_problem_until_it_is() {
-    let (gateway, refuses) = failing_gateway(403, Call::is_refund).await;
-    let pair = pair(&gateway).start().await;
-    let (order, created) = charged_dead_letter(&pair).await;
-    resolve_dead_letter(&pair, "discard", created).await;
-    let ctl = payments_ctl(&pair);
-    let charge =
-        format!("charge {created} of 777 EUR for order {order} has no payment and is not refunded");
-    ctl.await_problem(&format!("{charge}: the gateway call failed: 403"))
-        .await;
-    let audit = audit_charges(&pair, gateway.url(), &["--json"]).await;
-    assert_eq!(
-        (audit.code, &kinds(&audit.json())["charge_not_refunded"]),
-        (1, &[created.to_string()].into())
-    );
-
-    let charges = gateway.calls_of(&created.to_string()).len();
-    refuses.store(false, Ordering::Relaxed);
-    await_refund(&pair, &gateway, order).await;
-    let charges_later = gateway.calls_of(&created.to_string()).len();
-    assert_eq!(
-        charges, charges_later,
-        "the service knows the charge, and does not request it again"
-    );
-    eventually(WAIT_TIMEOUT, "no problem is left", async || {
-        let status = ctl.run(&["status"]).await;
-        if status.code == 0 {
-            Ok(())
-        } else {
-            Err(status)
-        }
-    })
-    .await;
+    await_alert(&pair, order).await;
 }
 
 #[tokio::test]
@@ -489,7 +444,8 @@ async fn no_order_is_paid_with_a_refunded_charge_before_a_restore() {
     let backup = postgres.save_database(&pair.payments_url).await.unwrap();
     let (order, created) = charged_dead_letter(&pair).await;
     resolve_dead_letter(&pair, "discard", created).await;
-    await_refund(&pair, &gateway, order).await;
+    write_off(&pair, created).await;
+    gateway.set_status(order, "refunded");
 
     postgres.restore_database(&backup).await.unwrap();
     pair.await_status(order, "declined").await;
@@ -527,7 +483,7 @@ async fn an_order_stays_cancelled_if_a_restore_loses_its_unpublished_charge_and_
 /// order.
 #[tokio::test]
 #[ignore = "long drill"]
-async fn the_deadline_refunds_no_charge_that_has_paid_an_order_before_a_restore() {
+async fn a_dead_letter_that_a_restore_brings_back_pays_its_order_with_the_same_charge() {
     let gateway = MockGateway::start(|_| Reply::Done).await;
     let pair = pair(&gateway).start().await;
     let (order, created) = charged_dead_letter(&pair).await;
@@ -540,15 +496,7 @@ async fn the_deadline_refunds_no_charge_that_has_paid_an_order_before_a_restore(
     postgres.restore_database(&backup).await.unwrap();
     let db = &pair.payments_db;
     await_rows(db, "SELECT count(*) FROM recovered_events", &["1"]).await;
-    // An unresolved loss stops all writes anyway, so an operator accepts it. Then the deadline passes.
-    let later = "UPDATE recovered_events SET resolved_at = now();
-                 UPDATE charge_intents SET ordered_at = now() - interval '2 days', is_dead_letter = false";
-    run(db, later).await;
-    let intent = "SELECT is_dead_letter, abandoned_at IS NULL FROM charge_intents";
-    await_rows(db, intent, &["t,t"]).await;
-    payments_ctl(&pair)
-        .await_problem("the charge has paid its order")
-        .await;
+    await_alert(&pair, order).await;
 
     resolve_dead_letter(&pair, "retry", created).await;
     await_rows(db, "SELECT status FROM payments", &["captured"]).await;
