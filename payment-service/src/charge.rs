@@ -209,10 +209,7 @@ impl ChargeHandler {
             Ok(Some(charge)) => return Ok(Report::of(charge)),
             Ok(None) if intent.may_have_earlier_call => Found::NoChargeYet,
             Ok(None) => Found::NoCharge,
-            // The only case in which the order waits past its deadline. A restored backup may have
-            // lost every record of an earlier call, so the order may be paid already, and only the
-            // gateway knows with which charge.
-            Err(error) if intent.query().needs_search() => return Err(error.retry()),
+            Err(error) if intent.may_be_paid() => return Err(error.retry()),
             Err(error) => Found::Error(error.to_string()),
         };
         Ok(Report::declining(found, EXPIRED))

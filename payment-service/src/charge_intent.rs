@@ -68,6 +68,13 @@ impl Intent {
         self.recorded_at - self.ordered_at >= deadline
     }
 
+    /// Returns true if the customer may well have paid in time, so that only the gateway's answer may
+    /// decline the order. That is so if the gateway has given the charge an id, or if a restored
+    /// backup may have lost every record of a charge.
+    pub fn may_be_paid(&self) -> bool {
+        self.charge_id.is_some() || self.unrecorded_until.is_some()
+    }
+
     /// Returns the query with which the gateway can find the charge of an earlier call.
     pub fn query(&self) -> ChargeQuery<'_> {
         ChargeQuery {

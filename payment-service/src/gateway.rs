@@ -214,11 +214,6 @@ impl<'a> ChargeQuery<'a> {
             unrecorded_until: None,
         }
     }
-
-    /// Returns true if there may be a charge of which the service has no record at all.
-    pub(crate) fn needs_search(&self) -> bool {
-        self.charge_id.is_none() && self.unrecorded_until.is_some()
-    }
 }
 
 /// A request to return the whole amount of a charge to the customer.

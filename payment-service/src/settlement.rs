@@ -89,17 +89,24 @@ impl Settlement {
     /// gateway, so it belongs in a handler's `call`. Pass the result to `store` in `handle`.
     pub async fn check(&self, payment: &Payment) -> Result<Checked, HandlerError> {
         let query = ChargeQuery::recorded(payment.id, payment.charge_id.as_deref());
-        let found = match self.gateway.look_up(&query).await {
-            Ok(Some(charge)) => return self.settle(payment, charge).await,
-            Ok(None) if payment.charge_id.is_none() => Found::NoChargeYet,
-            Ok(None) => Found::Error("the gateway does not know the charge".to_owned()),
-            // A retry would leave the order pending for as long as the gateway is down. The
-            // deadline must hold even then, so the error goes into a report that declines the
-            // payment.
-            Err(error) if payment.is_overdue(self.deadline) => Found::Error(error.to_string()),
-            Err(error) => return Err(error.retry()),
+        // A failed look-up leads to a retry even after the deadline, because the customer may have
+        // paid in time.
+        let charge = self
+            .gateway
+            .look_up(&query)
+            .await
+            .map_err(GatewayError::retry)?;
+        let unknown = || Found::Error("the gateway does not know the charge".to_owned());
+        let report = match charge {
+            Some(charge) => return self.settle(payment, charge).await,
+            None if payment.charge_id.is_none() => Report::declining(Found::NoChargeYet, EXPIRED),
+            None if payment.is_overdue(self.deadline) => Report::declining(unknown(), EXPIRED),
+            None => return Ok(self.checked(payment, unknown())),
         };
-        Ok(self.checked(payment, found))
+        Ok(Checked {
+            payment_id: payment.id,
+            report,
+        })
     }
 
     /// Decides what to do about the charge that a look-up has found.
@@ -147,28 +154,20 @@ impl Settlement {
             // The gateway may have refused because the charge is refunded already. The next look-up
             // will show whether that is so.
             Err(GatewayError::Rejected(reason)) => Found::Error(reason),
-            // Other failures normally lead to a retry, which stores nothing. That is not enough in
-            // two cases: an overdue payment must be declined now, and a declined payment raises the
-            // alert only once its error is stored.
-            Err(error)
-                if payment.is_overdue(self.deadline) || payment.status == Status::Declined =>
-            {
-                Found::Error(error.to_string())
-            }
+            // Other failures normally lead to a retry, which stores nothing. But a declined payment
+            // raises the alert only once its error is stored.
+            Err(error) if payment.status == Status::Declined => Found::Error(error.to_string()),
             Err(error) => return Err(error.retry()),
         };
         Ok(self.checked(payment, found))
     }
 
-    /// Wraps `found` in a report. If the payment is overdue, the report declines the payment,
-    /// unless `found` gives the payment another outcome.
     fn checked(&self, payment: &Payment, found: Found) -> Checked {
-        let is_overdue = payment.is_overdue(self.deadline);
         Checked {
             payment_id: payment.id,
             report: Report {
                 found,
-                decline_reason: is_overdue.then(|| EXPIRED.to_owned()),
+                decline_reason: None,
             },
         }
     }

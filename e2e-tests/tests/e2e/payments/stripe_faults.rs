@@ -1,7 +1,7 @@
 //! What Stripe documents and localstripe lacks, against the fake Stripe.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use e2e_tests::{
@@ -332,7 +332,7 @@ async fn an_error_that_stripe_replays_for_a_create_delays_no_order() {
 
 #[tokio::test]
 #[ignore = "long drill"]
-async fn the_deadline_holds_whichever_request_fails() {
+async fn at_the_deadline_only_an_answer_declines_an_order_whose_charge_has_an_id() {
     let is_broken = Arc::new(AtomicBool::new(true));
     let broken = Arc::clone(&is_broken);
     let stripe = FakeStripe::start(move |call| match (call.amount, call.step) {
@@ -354,14 +354,36 @@ async fn the_deadline_holds_whichever_request_fails() {
         orders.push(place(&pair, amount).await);
     }
     pair.cancel(orders[0]).await;
-    let payments = "SELECT status, reason, count(*) FROM payments GROUP BY 1, 2";
-    await_rows(&pair.payments_db, payments, &["declined,expired,5"]).await;
-    let problems =
-        "SELECT amount FROM outboxctl_problems() JOIN payments ON id = payment_id ORDER BY 1";
-    await_rows(&pair.payments_db, problems, &["3", "4"]).await;
+    let declined = "SELECT amount, reason FROM payments WHERE status = 'declined' ORDER BY 1";
+    await_rows(
+        &pair.payments_db,
+        declined,
+        &["1,expired", "1,expired", "2,expired"],
+    )
+    .await;
+    let look_ups_of = |amount| {
+        let calls = stripe.calls().into_iter();
+        calls
+            .filter(|call| (call.step, call.amount) == (Step::Retrieve, amount))
+            .count()
+    };
+    for amount in [3, 4] {
+        let goal = look_ups_of(amount) + 3;
+        eventually(WAIT_TIMEOUT, "the service keeps asking", async || {
+            (look_ups_of(amount) >= goal).then_some(()).ok_or(amount)
+        })
+        .await;
+    }
+    await_rows(
+        &pair.payments_db,
+        declined,
+        &["1,expired", "1,expired", "2,expired"],
+    )
+    .await;
+    let problems = "SELECT problem FROM outboxctl_problems()";
+    await_rows(&pair.payments_db, problems, &[]).await;
 
     is_broken.store(false, Ordering::SeqCst);
-    await_rows(&pair.payments_db, problems, &[]).await;
     assert_settled(&pair, &stripe, &orders).await;
     let mut charges: Vec<_> = stripe
         .charges()
@@ -369,7 +391,34 @@ async fn the_deadline_holds_whichever_request_fails() {
         .map(|charge| (charge.amount, charge.status))
         .collect();
     charges.sort();
-    assert_eq!(charges, [(2, "declined"), (3, "refunded"), (4, "declined")]);
+    assert_eq!(charges, [(2, "declined"), (3, "captured"), (4, "declined")]);
+}
+
+#[tokio::test]
+async fn customers_who_pay_during_an_outage_keep_their_orders_although_look_ups_get_429() {
+    let look_ups = AtomicUsize::new(0);
+    let stripe = FakeStripe::start(move |call| match call.step {
+        Step::Retrieve if look_ups.fetch_add(1, Ordering::SeqCst).is_multiple_of(3) => {
+            StripeReply::Error(429, "rate_limit")
+        }
+        _ => ordinary(call),
+    });
+    let stripe = stripe.await;
+    let pair = pair(&stripe).start().await;
+    let orders = place_many(&pair, 40, NEEDS_AUTHENTICATION).await;
+    let pending = "SELECT count(*) FROM payments WHERE status = 'pending'";
+    await_rows(&pair.payments_db, pending, &["40"]).await;
+
+    pair.payments[0].terminate(WAIT_TIMEOUT).await.unwrap();
+    for order in &orders {
+        stripe.change(*order, StripeIntent::pay);
+    }
+    let days_pass = "UPDATE payments SET ordered_at = now() - interval '2 days';
+                     UPDATE inbox_timeouts SET due_at = now()";
+    run(&pair.payments_db, days_pass).await;
+    pair.payments[0].restart().await.unwrap();
+    await_paid(&pair, "true", 40).await;
+    assert_settled(&pair, &stripe, &orders).await;
 }
 
 #[tokio::test]
