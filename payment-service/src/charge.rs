@@ -3,13 +3,13 @@
 //! A charge cannot be rolled back, so the call to the gateway runs outside any transaction, and its
 //! response can be lost. Suppose that this happens to order 42:
 //!
-//! 1. The service commits a *charge intent*, a row which says "order 42 may have been charged".
-//! 2. The service calls the gateway. The gateway takes the money, but the response never arrives.
-//! 3. `call` fails, so the library retries the event later. The retry finds the charge intent, so
-//!    the retry does not charge again, but *looks the charge up*: it asks the gateway what has
-//!    become of order 42.
-//! 4. The gateway reports the charge. `handle` stores the payment, appends `PaymentCaptured` and
-//!    deletes the charge intent, all in one transaction.
+//! - The service commits a *charge intent*, a row which says "order 42 may have been charged".
+//! - The service calls the gateway. The gateway takes the money, but the response never arrives.
+//! - `call` fails, so the library retries the event later. The retry finds the charge intent, so
+//!   the retry does not charge again, but *looks the charge up*: it asks the gateway what has
+//!   become of order 42.
+//! - The gateway reports the charge. `handle` stores the payment, appends `PaymentCaptured` and
+//!   deletes the charge intent, all in one transaction.
 //!
 //! If the first call is still in flight during the look-up, the gateway may report nothing yet, so
 //! the retry charges. But both calls carry the payment's id as their *idempotency key*, the value
@@ -17,12 +17,12 @@
 
 use outbox_core::{ExternalHandler, HandlerError, Received, Transaction};
 
-use crate::charge_intent::{self, ChargeIntents, Intent, Recording};
+use crate::charge_intent::{self, ChargeIntents, Intent};
 use crate::gateway::{Charge, ChargeRequest, ChargeStatus, GatewayError};
 use crate::orders::OrderCreated;
-use crate::payment::{EXPIRED, Found, Report};
+use crate::payment::{EXPIRED, Payment, Report};
+use crate::publish;
 use crate::settlement::Settlement;
-use crate::{publish, store};
 
 /// The handler of `OrderCreated`. The library runs `call` outside any transaction, and then runs
 /// `handle` in the transaction that also records the event in the inbox.
@@ -31,26 +31,20 @@ pub struct ChargeHandler {
     intents: ChargeIntents,
 }
 
-/// What `call` passes to `handle`.
-pub enum Called {
-    /// The payment was stored already, so `call` has not asked the gateway, and `handle` has
-    /// nothing to do.
-    AlreadyStored,
-    /// The intent of this attempt, and the report from which `handle` makes the payment.
-    Answered(Intent, Report),
-}
-
 impl ExternalHandler<OrderCreated> for ChargeHandler {
-    type Output = Called;
+    /// The intent of this attempt, and what the gateway has reported. The output is `None` if the
+    /// payment was stored already, so that `handle` has nothing to do.
+    type Output = Option<(Intent, Report)>;
 
-    async fn call(&self, event: &Received<OrderCreated>) -> Result<Called, HandlerError> {
+    async fn call(&self, event: &Received<OrderCreated>) -> Result<Self::Output, HandlerError> {
         // Step 1: record the intent. There is none to record if the payment exists already.
-        let Recording::Committed(intent) = self.intents.record(event).await? else {
-            return Ok(Called::AlreadyStored);
+        let Some(intent) = self.intents.record(event).await? else {
+            return Ok(None);
         };
+        // Rarely, it is too late to charge. You can skip this case on a first reading.
         if intent.is_written_off || intent.is_overdue(self.settlement.deadline) {
             let report = self.give_up(&intent).await?;
-            return Ok(Called::Answered(intent, report));
+            return Ok(Some((intent, report)));
         }
 
         // Step 2: if an earlier call may have happened, look its charge up.
@@ -64,56 +58,22 @@ impl ExternalHandler<OrderCreated> for ChargeHandler {
                 id,
                 status: ChargeStatus::Prepared,
             }) => self.charge(&event.data, &intent, Some(id)).await?,
-            Some(charge) => Report::of(charge),
+            Some(charge) => Report::Charge(charge),
         };
-        Ok(Called::Answered(intent, report))
+        Ok(Some((intent, report)))
     }
 
     async fn handle(
         &self,
         tx: &mut Transaction,
         event: &Received<OrderCreated>,
-        called: &Called,
+        output: &Self::Output,
     ) -> Result<(), HandlerError> {
-        self.handle_batch(tx, &[(event, called)]).await
-    }
-
-    /// Stores the payments and appends their events. Under load, several events share a
-    /// transaction, so that one statement can store all their payments.
-    async fn handle_batch(
-        &self,
-        tx: &mut Transaction,
-        events: &[(&Received<OrderCreated>, &Called)],
-    ) -> Result<(), HandlerError> {
-        let mut payments = Vec::new();
-        for (event, called) in events {
-            let Called::Answered(intent, report) = called else {
-                continue;
-            };
-            let context = &event.envelope.context;
-            let mut payment = intent.to_payment(&event.data);
-            // A restored backup may lack a payment whose outcome other services know already. The
-            // payment must then get the same outcome again.
-            if intent.may_have_earlier_call {
-                publish::keep_published_outcome(tx, context, &mut payment).await?;
-            }
-            // `apply` gives the payment the status that the gateway has reported, and appends the
-            // payment's event.
-            self.settlement
-                .apply(tx, context, &mut payment, report)
-                .await?;
-            payments.push(payment);
-        }
-        // `insert` also deletes the intents. If one payment makes this transaction fail, the
-        // library commits each event on its own, so the other orders are still paid.
-        let stored = store::insert(tx, &payments)
-            .await
-            .map_err(charge_intent::reject_second_payment)?;
-        if stored < payments.len() {
-            // The error rolls the transaction back, so that this charge pays for no order.
-            return Err("the charge was written off during the call".into());
-        }
-        Ok(())
+        let Some((intent, report)) = output else {
+            return Ok(());
+        };
+        let payment = self.make_payment(tx, event, intent, report).await?;
+        charge_intent::replace_with(tx, &[payment]).await
     }
 }
 
@@ -123,6 +83,28 @@ impl ChargeHandler {
             intents: ChargeIntents::new(settlement.db.clone()),
             settlement,
         }
+    }
+
+    /// Returns the order's payment, with the status that the gateway has reported, and appends the
+    /// payment's event to `tx`.
+    pub async fn make_payment(
+        &self,
+        tx: &mut Transaction,
+        event: &Received<OrderCreated>,
+        intent: &Intent,
+        report: &Report,
+    ) -> Result<Payment, HandlerError> {
+        let context = &event.envelope.context;
+        let mut payment = intent.to_payment(&event.data);
+        // A restored backup may lack a payment whose outcome other services know already. The
+        // payment must then get the same outcome again.
+        if intent.may_have_earlier_call {
+            publish::keep_published_outcome(tx, context, &mut payment).await?;
+        }
+        self.settlement
+            .apply(tx, context, &mut payment, report)
+            .await?;
+        Ok(payment)
     }
 
     /// Returns the charge that an earlier call has made for this order, if there is such a charge.
@@ -158,7 +140,7 @@ impl ChargeHandler {
         // second. They use `self.intents` to store the charge's id between the two requests.
         let gateway = &self.settlement.gateway;
         match gateway.charge(&request, &self.intents).await {
-            Ok(charge) => Ok(Report::of(charge)),
+            Ok(charge) => Ok(Report::Charge(charge)),
             Err(GatewayError::Rejected(reason)) => self.on_rejection(intent, reason).await,
             // The request has had no effect. If there was no other request for this order,
             // `withdraw` deletes the intent, which saves the retry a look-up.
@@ -185,33 +167,31 @@ impl ChargeHandler {
     /// If no charge shows up in that time, the order is declined. `NoChargeYet` makes the service
     /// go on looking afterwards, so that a late charge is refunded.
     async fn on_rejection(&self, intent: &Intent, reason: String) -> Result<Report, HandlerError> {
-        let rejection = self.intents.record_rejection(intent).await?;
-        if !rejection.may_have_earlier_call {
-            return Ok(Report::declining(Found::NoCharge, reason));
+        match self.intents.record_rejection(intent).await? {
+            None => Ok(Report::NoCharge(reason)),
+            Some(age) if age < self.settlement.processing_time => {
+                Err(GatewayError::Rejected(reason).retry())
+            }
+            Some(_) => Ok(Report::NoChargeYet(reason)),
         }
-        if rejection.age < self.settlement.processing_time {
-            return Err(GatewayError::Rejected(reason).retry());
-        }
-        Ok(Report::declining(Found::NoChargeYet, reason))
     }
 
     /// Finds the outcome of an order for which no charge may start any more, because
     /// `PAYMENT_DEADLINE` has passed or the intent is written off.
     ///
     /// If an earlier call has made a charge, the payment takes its status from that charge.
-    /// Otherwise the order is declined, even if the gateway does not respond, and `settlement`
-    /// refunds any money that turns up later.
+    /// Otherwise the order is declined, and `settlement` refunds any money that turns up later.
     async fn give_up(&self, intent: &Intent) -> Result<Report, HandlerError> {
+        let reason = EXPIRED.to_owned();
         if intent.is_written_off {
-            return Ok(Report::declining(Found::NoChargeYet, EXPIRED));
+            return Ok(Report::NoChargeYet(reason));
         }
-        let found = match self.look_up(intent).await {
-            Ok(Some(charge)) => return Ok(Report::of(charge)),
-            Ok(None) if intent.may_have_earlier_call => Found::NoChargeYet,
-            Ok(None) => Found::NoCharge,
-            Err(error) if intent.may_be_paid() => return Err(error.retry()),
-            Err(error) => Found::Error(error.to_string()),
-        };
-        Ok(Report::declining(found, EXPIRED))
+        match self.look_up(intent).await {
+            Ok(Some(charge)) => Ok(Report::Charge(charge)),
+            Ok(None) if intent.may_have_earlier_call => Ok(Report::NoChargeYet(reason)),
+            Ok(None) => Ok(Report::NoCharge(reason)),
+            Err(error) if intent.may_be_paid() => Err(error.retry()),
+            Err(error) => Ok(Report::Expired(error.to_string())),
+        }
     }
 }

@@ -10,15 +10,18 @@
 //!
 //! Read the module `charge` first, because it shows how to make a call that cannot be rolled back.
 //! Then read `refund`, and `settlement` for the payments that are not final at once. [`gateway`]
-//! has the code that talks to each provider.
+//! has the code that talks to each provider. You can skip `charge_batch` and `intent_writer`, which
+//! only save statements.
 
 mod audit;
 mod charge;
+mod charge_batch;
 mod charge_intent;
 mod config;
 mod events;
 pub mod gateway;
 mod http;
+mod intent_writer;
 pub mod metrics;
 mod monitor;
 mod orders;
@@ -40,6 +43,7 @@ use service_kit::config::secret;
 use service_kit::{AppState, Service, StartError};
 
 use crate::charge::ChargeHandler;
+use crate::charge_batch::Batched;
 use crate::config::{Command, Config};
 use crate::monitor::Monitor;
 use crate::orders::{OrderCancelled, OrderCreated};
@@ -113,7 +117,7 @@ async fn start(service: Service, config: Config) -> Result<ExitCode, StartError>
 /// the gateway outside any transaction, and its `handle` then stores the result in a transaction.
 fn handlers(settlement: Settlement, limits: &CallLimits) -> Handlers {
     Handlers::new()
-        .on_external::<OrderCreated>(ChargeHandler::new(settlement.clone()), limits)
+        .on_external::<OrderCreated>(Batched(ChargeHandler::new(settlement.clone())), limits)
         .on_external::<OrderCancelled>(RefundHandler(settlement), limits)
 }
 

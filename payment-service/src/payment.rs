@@ -90,45 +90,20 @@ pub struct Payment {
 
 /// What one attempt has learnt from the gateway about a payment. A handler's `call` makes the
 /// report, and its `handle` applies the report to the payment.
-pub struct Report {
-    /// What the gateway has said.
-    pub found: Found,
-    /// Set if the service will not wait any longer, for example at the deadline. If the payment is
-    /// still pending after `found` has been applied, the payment is declined for this reason.
-    pub decline_reason: Option<String>,
-}
-
-/// What the service has found at the gateway for a payment.
-pub enum Found {
+pub enum Report {
     /// The payment's charge, in its current state.
     Charge(Charge),
-    /// There is no charge and no call in flight, so the service need not look again.
-    NoCharge,
-    /// There is no charge now, but an earlier call may still be in flight, so the service has to
-    /// look again later.
-    NoChargeYet,
-    /// The gateway has refused a request or has not responded, so the service must assume that the
-    /// gateway may hold the money.
+    /// There is no charge and no call in flight. The payment is declined for this reason.
+    NoCharge(String),
+    /// There is no charge now, and the payment is declined for this reason. But an earlier call may
+    /// still be in flight, so the service has to look again later.
+    NoChargeYet(String),
+    /// The deadline has passed, and this error keeps the service from finding a charge. The payment
+    /// is declined, but the service must assume that the gateway holds the money.
+    Expired(String),
+    /// The gateway has not done what the service asked, because of this error. The payment keeps
+    /// its status.
     Error(String),
-}
-
-impl Report {
-    /// Returns a report that leaves the outcome to the charge.
-    pub fn of(charge: Charge) -> Self {
-        Self {
-            found: Found::Charge(charge),
-            decline_reason: None,
-        }
-    }
-
-    /// Returns a report that declines the payment for `reason`, unless `found` gives the payment
-    /// another outcome.
-    pub fn declining(found: Found, reason: impl Into<String>) -> Self {
-        Self {
-            found,
-            decline_reason: Some(reason.into()),
-        }
-    }
 }
 
 impl Payment {
@@ -162,14 +137,14 @@ impl Payment {
     /// look-up reports "captured" after the payment has become `refunded`, the payment stays
     /// `refunded`.
     pub fn follow(&mut self, report: &Report) {
-        if let Found::Charge(charge) = &report.found {
-            self.follow_charge(charge);
-        }
-        if let Some(reason) = &report.decline_reason {
-            self.decline(reason);
+        match report {
+            Report::Charge(charge) => self.follow_charge(charge),
+            Report::NoCharge(reason) | Report::NoChargeYet(reason) => self.decline(reason),
+            Report::Expired(_) => self.decline(EXPIRED),
+            Report::Error(_) => {}
         }
         if self.wants_refund() || matches!(self.status, Status::Declined | Status::Refunded) {
-            self.follow_refund(&report.found);
+            self.follow_refund(report);
         }
     }
 
@@ -205,11 +180,11 @@ impl Payment {
     /// Updates `refund_error` for a payment whose money belongs to the customer. The error raises
     /// the alert, so the error is set when the money is stuck at the gateway, and cleared when the
     /// gateway holds no money or has accepted the refund.
-    fn follow_refund(&mut self, found: &Found) {
-        self.refund_error = match found {
-            Found::NoCharge | Found::NoChargeYet => None,
-            Found::Error(error) => Some(error.clone()),
-            Found::Charge(charge) => match &charge.status {
+    fn follow_refund(&mut self, report: &Report) {
+        self.refund_error = match report {
+            Report::NoCharge(_) | Report::NoChargeYet(_) => None,
+            Report::Expired(error) | Report::Error(error) => Some(error.clone()),
+            Report::Charge(charge) => match &charge.status {
                 ChargeStatus::Declined(_)
                 | ChargeStatus::RefundPending
                 | ChargeStatus::Refunded => None,
@@ -302,8 +277,8 @@ impl Payment {
     }
 
     /// Returns the time until the next look-up, or `None` if the payment and its charge are final.
-    pub fn next_check(&self, found: &Found, deadline: Duration) -> Option<Duration> {
-        if !self.needs_check(found, deadline) {
+    pub fn next_check(&self, report: &Report, deadline: Duration) -> Option<Duration> {
+        if !self.needs_check(report, deadline) {
             return None;
         }
         // Waiting for half of the time that has passed gives an exponential backoff without a
@@ -322,21 +297,21 @@ impl Payment {
 
     /// Returns true if the payment or its charge may still change, so that another look-up is
     /// needed.
-    fn needs_check(&self, found: &Found, deadline: Duration) -> bool {
-        match (self.status, found) {
+    fn needs_check(&self, report: &Report, deadline: Duration) -> bool {
+        match (self.status, report) {
             (Status::Pending, _) => true,
             _ if self.written_off_at.is_some() => false,
             (Status::RefundPending, _) => true,
-            (Status::Captured, Found::Charge(charge)) => {
+            (Status::Captured, Report::Charge(charge)) => {
                 self.wants_refund() || charge.status == ChargeStatus::RefundPending
             }
             (Status::Captured, _) => self.wants_refund(),
             // In the remaining cases the payment is declined or refunded, so the gateway should
             // hold no money. The service keeps looking for as long as it cannot be sure of that.
-            (_, Found::Charge(charge)) => charge.status.may_hold_money(),
-            (_, Found::Error(_)) => true,
-            (_, Found::NoChargeYet) => self.elapsed_since(self.created_at) < deadline,
-            (_, Found::NoCharge) => false,
+            (_, Report::Charge(charge)) => charge.status.may_hold_money(),
+            (_, Report::Expired(_) | Report::Error(_)) => true,
+            (_, Report::NoChargeYet(_)) => self.elapsed_since(self.created_at) < deadline,
+            (_, Report::NoCharge(_)) => false,
         }
     }
 
@@ -386,7 +361,7 @@ mod tests {
     }
 
     fn report(status: ChargeStatus) -> Report {
-        Report::of(Charge {
+        Report::Charge(Charge {
             id: "ch".to_owned(),
             status,
         })
@@ -443,7 +418,7 @@ mod tests {
             let mut payment = pending();
             payment.read_at += Duration::from_secs(seconds);
             payment
-                .next_check(&report(ChargeStatus::Pending).found, DEADLINE)
+                .next_check(&report(ChargeStatus::Pending), DEADLINE)
                 .unwrap()
                 .as_secs()
         };

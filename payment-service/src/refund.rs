@@ -9,24 +9,22 @@
 //! 3. Ask the gateway for the refund, unless the look-up shows that no refund is needed.
 
 use outbox_core::{EarlierCalls, ExternalHandler, HandlerError, Received, Transaction};
+use uuid::Uuid;
 
 use crate::orders::OrderCancelled;
-use crate::payment::Status;
-use crate::settlement::{Checked, Settlement};
+use crate::payment::{Report, Status};
+use crate::settlement::Settlement;
 use crate::store::{self, RefundRecord};
 
 /// The handler of `OrderCancelled`.
 pub struct RefundHandler(pub Settlement);
 
 impl ExternalHandler<OrderCancelled> for RefundHandler {
-    /// The output is `None` if there is nothing to refund, because the order has no payment or
-    /// because the payment is declined or refunded already.
-    type Output = Option<Checked>;
+    /// The payment's id, and the gateway's report. The output is `None` if there is nothing to refund,
+    /// because the order has no payment or because the payment is declined or refunded already.
+    type Output = Option<(Uuid, Report)>;
 
-    async fn call(
-        &self,
-        event: &Received<OrderCancelled>,
-    ) -> Result<Option<Checked>, HandlerError> {
+    async fn call(&self, event: &Received<OrderCancelled>) -> Result<Self::Output, HandlerError> {
         let settlement = &self.0;
         let order_id = event.data.order_id;
         let record = store::request_refund(&settlement.db, order_id).await?;
@@ -40,21 +38,21 @@ impl ExternalHandler<OrderCancelled> for RefundHandler {
         // that on its own, because a restored backup may have lost an earlier record.
         let is_first_call =
             record == RefundRecord::New && event.earlier_calls().await? == EarlierCalls::Recorded;
-        let checked = match &payment.charge_id {
+        let report = match &payment.charge_id {
             Some(charge_id) if is_first_call => settlement.refund(&payment, charge_id).await?,
             _ => settlement.check(&payment).await?,
         };
-        Ok(Some(checked))
+        Ok(Some((payment.id, report)))
     }
 
     async fn handle(
         &self,
         tx: &mut Transaction,
         event: &Received<OrderCancelled>,
-        checked: &Option<Checked>,
+        output: &Self::Output,
     ) -> Result<(), HandlerError> {
-        match checked {
-            Some(checked) => self.0.store(tx, &event.envelope.context, checked).await,
+        match output {
+            Some((id, report)) => self.0.store(tx, &event.envelope.context, *id, report).await,
             None => Ok(()),
         }
     }

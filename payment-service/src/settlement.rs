@@ -23,7 +23,7 @@ use sqlx::PgPool;
 use uuid::Uuid;
 
 use crate::gateway::{Charge, ChargeQuery, ChargeStatus, Gateway, GatewayError, RefundRequest};
-use crate::payment::{EXPIRED, Found, Payment, Report, Status};
+use crate::payment::{EXPIRED, Payment, Report, Status};
 use crate::store::RefundRecord;
 use crate::{events, publish, store};
 
@@ -51,20 +51,11 @@ pub struct Settlement {
     pub deadline: Duration,
 }
 
-/// The result of a *check*, which is a look-up of a stored payment and, if needed, a refund.
-pub struct Checked {
-    payment_id: Uuid,
-    pub report: Report,
-}
-
 impl ExternalHandler<CheckPayment> for Settlement {
     /// The output is `None` if the payment does not exist.
-    type Output = Option<Checked>;
+    type Output = Option<Report>;
 
-    async fn call(
-        &self,
-        timeout: &Received<CheckPayment>,
-    ) -> Result<Option<Checked>, HandlerError> {
+    async fn call(&self, timeout: &Received<CheckPayment>) -> Result<Option<Report>, HandlerError> {
         match store::find(&self.db, timeout.data.payment_id).await? {
             Some(payment) => Ok(Some(self.check(&payment).await?)),
             None => Ok(None),
@@ -75,19 +66,23 @@ impl ExternalHandler<CheckPayment> for Settlement {
         &self,
         tx: &mut Transaction,
         timeout: &Received<CheckPayment>,
-        checked: &Option<Checked>,
+        report: &Option<Report>,
     ) -> Result<(), HandlerError> {
-        match checked {
-            Some(checked) => self.store(tx, &timeout.envelope.context, checked).await,
-            None => Ok(()),
-        }
+        let Some(report) = report else { return Ok(()) };
+        self.store(
+            tx,
+            &timeout.envelope.context,
+            timeout.data.payment_id,
+            report,
+        )
+        .await
     }
 }
 
 impl Settlement {
     /// Looks the charge up, and refunds the charge if its money must go back. This method calls the
     /// gateway, so it belongs in a handler's `call`. Pass the result to `store` in `handle`.
-    pub async fn check(&self, payment: &Payment) -> Result<Checked, HandlerError> {
+    pub async fn check(&self, payment: &Payment) -> Result<Report, HandlerError> {
         let query = ChargeQuery::recorded(payment.id, payment.charge_id.as_deref());
         // A failed look-up leads to a retry even after the deadline, because the customer may have
         // paid in time.
@@ -96,28 +91,24 @@ impl Settlement {
             .look_up(&query)
             .await
             .map_err(GatewayError::retry)?;
-        let unknown = || Found::Error("the gateway does not know the charge".to_owned());
-        let report = match charge {
-            Some(charge) => return self.settle(payment, charge).await,
-            None if payment.charge_id.is_none() => Report::declining(Found::NoChargeYet, EXPIRED),
-            None if payment.is_overdue(self.deadline) => Report::declining(unknown(), EXPIRED),
-            None => return Ok(self.checked(payment, unknown())),
-        };
-        Ok(Checked {
-            payment_id: payment.id,
-            report,
+        let unknown = "the gateway does not know the charge".to_owned();
+        Ok(match charge {
+            Some(charge) => self.settle(payment, charge).await?,
+            None if payment.charge_id.is_none() => Report::NoChargeYet(EXPIRED.to_owned()),
+            None if payment.is_overdue(self.deadline) => Report::Expired(unknown),
+            None => Report::Error(unknown),
         })
     }
 
     /// Decides what to do about the charge that a look-up has found.
-    async fn settle(&self, payment: &Payment, mut charge: Charge) -> Result<Checked, HandlerError> {
+    async fn settle(&self, payment: &Payment, mut charge: Charge) -> Result<Report, HandlerError> {
         // The payment was already refunded when this look-up began, so "captured" cannot be a stale
         // answer. The refund has come back to the gateway, for example from a closed card.
         if payment.status == Status::Refunded && charge.status == ChargeStatus::Captured {
             charge.status = ChargeStatus::RefundFailed("the money has come back".to_owned());
         }
         if !payment.needs_refund(&charge.status, self.deadline) {
-            return Ok(self.checked(payment, Found::Charge(charge)));
+            return Ok(Report::Charge(charge));
         }
         // If nobody has cancelled the order, the refund request is not on record yet, and must be
         // committed before the call. `Unchanged` means that another check has changed the payment
@@ -126,18 +117,14 @@ impl Settlement {
         if payment.refund_requested_at.is_none()
             && store::expire(&self.db, payment).await? == RefundRecord::Unchanged
         {
-            return Ok(self.checked(payment, Found::Charge(charge)));
+            return Ok(Report::Charge(charge));
         }
         self.refund(payment, &charge.id).await
     }
 
     /// Asks the gateway to return the money. The caller must have committed `refund_requested_at`,
     /// because otherwise a concurrent check could mark the order as paid while its money goes back.
-    pub async fn refund(
-        &self,
-        payment: &Payment,
-        charge_id: &str,
-    ) -> Result<Checked, HandlerError> {
+    pub async fn refund(&self, payment: &Payment, charge_id: &str) -> Result<Report, HandlerError> {
         let request = RefundRequest {
             key: refund_key(charge_id, payment.refund_age(), self.processing_time),
             payment_id: payment.id,
@@ -146,30 +133,20 @@ impl Settlement {
             amount: payment.amount.amount,
             currency: payment.amount.currency.clone(),
         };
-        let found = match self.gateway.refund(&request).await {
-            Ok(status) => Found::Charge(Charge {
+        let report = match self.gateway.refund(&request).await {
+            Ok(status) => Report::Charge(Charge {
                 id: request.charge_id,
                 status,
             }),
             // The gateway may have refused because the charge is refunded already. The next look-up
             // will show whether that is so.
-            Err(GatewayError::Rejected(reason)) => Found::Error(reason),
+            Err(GatewayError::Rejected(reason)) => Report::Error(reason),
             // Other failures normally lead to a retry, which stores nothing. But a declined payment
             // raises the alert only once its error is stored.
-            Err(error) if payment.status == Status::Declined => Found::Error(error.to_string()),
+            Err(error) if payment.status == Status::Declined => Report::Error(error.to_string()),
             Err(error) => return Err(error.retry()),
         };
-        Ok(self.checked(payment, found))
-    }
-
-    fn checked(&self, payment: &Payment, found: Found) -> Checked {
-        Checked {
-            payment_id: payment.id,
-            report: Report {
-                found,
-                decline_reason: None,
-            },
-        }
+        Ok(report)
     }
 
     /// Stores the result of a check, in the handler's transaction. The payment is read again under
@@ -178,12 +155,12 @@ impl Settlement {
         &self,
         tx: &mut Transaction,
         context: &EventContext,
-        checked: &Checked,
+        payment_id: Uuid,
+        report: &Report,
     ) -> Result<(), HandlerError> {
-        let mut payment = store::lock(tx, checked.payment_id).await?;
+        let mut payment = store::lock(tx, payment_id).await?;
         publish::keep_published_outcome(tx, context, &mut payment).await?;
-        self.apply(tx, context, &mut payment, &checked.report)
-            .await?;
+        self.apply(tx, context, &mut payment, report).await?;
         Ok(store::update(tx, &payment).await?)
     }
 
@@ -208,7 +185,7 @@ impl Settlement {
                 "a payment is not refunded; outboxctl status reports it until it is"
             );
         }
-        if let Some(delay) = payment.next_check(&report.found, self.deadline) {
+        if let Some(delay) = payment.next_check(report, self.deadline) {
             let check = CheckPayment {
                 payment_id: payment.id,
             };
