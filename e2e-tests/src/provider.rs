@@ -104,7 +104,7 @@ impl Provider {
             if reported.contains(&payment_id) {
                 stripe.change(order_id, StripeIntent::refund_in_dashboard);
             }
-            send_webhook(service, payment_id, WEBHOOK_SECRET, 0).await?;
+            send_webhook(service, "refund.failed", payment_id, WEBHOOK_SECRET, 0).await?;
         }
         Ok(())
     }

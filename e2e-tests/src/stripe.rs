@@ -176,11 +176,13 @@ impl FakeStripe {
 /// Sends payment-service an event about a payment, signed `age` seconds ago. Returns the status.
 pub async fn send_webhook(
     service: &Service,
+    event_type: &str,
     payment_id: Uuid,
     secret: &str,
     age: u64,
 ) -> reqwest::Result<u16> {
-    let body = json!({"type": "charge.refunded", "data": {"object": {"metadata": {"payment_id": payment_id}}}});
+    let body =
+        json!({"type": event_type, "data": {"object": {"metadata": {"payment_id": payment_id}}}});
     let time = unix_time() - age;
     let key = hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes());
     let tag = hmac::sign(&key, format!("{time}.{body}").as_bytes());

@@ -84,14 +84,13 @@ pub trait Gateway: Send + Sync {
         Ok(None)
     }
 
-    /// Verifies that a webhook comes from the provider. Returns the id of the payment that the
-    /// webhook is about, or `None` if the webhook names no payment. By default, every webhook is
-    /// refused.
+    /// Verifies that a webhook comes from the provider. Returns `None` if the webhook names no
+    /// payment. By default, every webhook is refused.
     fn verify_webhook(
         &self,
         _headers: &HeaderMap,
         _body: &[u8],
-    ) -> Result<Option<Uuid>, WebhookError> {
+    ) -> Result<Option<Webhook>, WebhookError> {
         Err(WebhookError::NotConfigured)
     }
 
@@ -378,6 +377,28 @@ impl GatewayError {
             Self::Rejected(_) | Self::InDoubt { .. } => HandlerError::InDoubt(self.into()),
         }
     }
+}
+
+/// A verified webhook about one of the service's payments.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Webhook {
+    /// The `payment_id` of the [`ChargeRequest`] or the [`RefundRequest`].
+    pub payment_id: Uuid,
+    /// What the webhook is about. The service uses this only to skip a needless look-up.
+    pub topic: Topic,
+}
+
+/// What a webhook says has happened to the customer's money.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Topic {
+    /// The provider has taken the money.
+    Captured,
+    /// A refund has begun or is complete.
+    Refund,
+    /// A refund has failed, so the provider has the money again.
+    RefundFailed,
+    /// No money has moved. For example, the charge was created or declined.
+    Other,
 }
 
 /// Why a webhook is refused.

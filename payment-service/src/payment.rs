@@ -19,7 +19,7 @@ use utoipa::ToSchema;
 use uuid::Uuid;
 
 use crate::events::Money;
-use crate::gateway::{Charge, ChargeStatus};
+use crate::gateway::{Charge, ChargeStatus, Topic};
 
 /// The reason with which a payment is declined if it still has no outcome at `PAYMENT_DEADLINE`.
 pub const EXPIRED: &str = "expired";
@@ -312,6 +312,18 @@ impl Payment {
             (_, Report::Expired(_) | Report::Error(_)) => true,
             (_, Report::NoChargeYet(_)) => self.elapsed_since(self.created_at) < deadline,
             (_, Report::NoCharge(_)) => false,
+        }
+    }
+
+    /// Returns false if the payment is final, and a webhook with this topic only confirms that. For
+    /// example, "captured" is no news for a captured payment, but a refund in the dashboard is.
+    pub fn may_change_by(&self, topic: Topic) -> bool {
+        match self.status {
+            _ if self.refund_error.is_some() => true,
+            Status::Pending | Status::RefundPending => true,
+            Status::Captured => self.wants_refund() || topic == Topic::Refund,
+            Status::Declined => matches!(topic, Topic::Captured | Topic::RefundFailed),
+            Status::Refunded => topic == Topic::RefundFailed,
         }
     }
 

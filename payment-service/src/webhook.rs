@@ -1,9 +1,8 @@
 //! The route `POST /webhooks/gateway`, through which the provider says that a charge has changed.
 //!
-//! The service treats a webhook only as a hint. The service reads nothing from the webhook but the
-//! payment's id, and looks that payment up now instead of at its next scheduled check. The new
-//! status always comes from the look-up, so a webhook that is lost, repeated or out of order does
-//! no harm.
+//! The service treats a webhook only as a hint, and looks its payment up now instead of at the next
+//! scheduled check. The new status always comes from the look-up, so a webhook that is lost, repeated
+//! or out of order does no harm.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,9 +14,8 @@ use outbox_core::{AppendError, EventContext, Outbox, timeouts};
 use service_kit::AppState;
 use service_kit::http::{Problem, RawBody, run_detached};
 use utoipa_axum::router::OpenApiRouter;
-use uuid::Uuid;
 
-use crate::gateway::{Gateway, WebhookError};
+use crate::gateway::{Gateway, Webhook, WebhookError};
 use crate::settlement::CheckPayment;
 use crate::store;
 
@@ -35,7 +33,7 @@ async fn receive(
     headers: HeaderMap,
     RawBody(body): RawBody,
 ) -> Result<StatusCode, Problem> {
-    let payment_id = gateway
+    let webhook = gateway
         .verify_webhook(&headers, &body)
         .map_err(|error| match error {
             WebhookError::NotConfigured => Problem::not_found(error.to_string()),
@@ -43,8 +41,8 @@ async fn receive(
                 Problem::bad_request(error.to_string())
             }
         })?;
-    if let Some(payment_id) = payment_id {
-        run_detached(&state.tasks, check_now(state.outbox, context, payment_id)).await?;
+    if let Some(webhook) = webhook {
+        run_detached(&state.tasks, check_now(state.outbox, context, webhook)).await?;
     }
     Ok(StatusCode::OK)
 }
@@ -54,11 +52,16 @@ async fn receive(
 async fn check_now(
     outbox: Outbox,
     context: EventContext,
-    payment_id: Uuid,
+    Webhook { payment_id, topic }: Webhook,
 ) -> Result<(), AppendError> {
     // Without a payment there is nothing to check. Either the charge is not ours, or the handler of
     // `OrderCreated` is about to store the payment, and gets the status from the gateway itself.
-    if store::find(outbox.pool(), payment_id).await?.is_none() {
+    let Some(payment) = store::find(outbox.pool(), payment_id).await? else {
+        return Ok(());
+    };
+    // Each paid order causes several webhooks. If each cost a look-up, those look-ups would use up
+    // `GATEWAY_RATE`, and a customer who has just passed 3-D Secure would wait behind them.
+    if !payment.may_change_by(topic) {
         return Ok(());
     }
     let mut tx = outbox.begin(&context).await?;

@@ -6,11 +6,10 @@ use axum::http::HeaderMap;
 use outbox_core::telemetry::TRACE;
 use time::OffsetDateTime;
 use tracing::Instrument;
-use uuid::Uuid;
 
 use super::{
     Charge, ChargePage, ChargeQuery, ChargeRequest, ChargeStatus, Gateway, GatewayError,
-    PreparedCharges, RefundRequest, WebhookError,
+    PreparedCharges, RefundRequest, Webhook, WebhookError,
 };
 use crate::metrics::GATEWAY_CALLS;
 
@@ -62,7 +61,7 @@ impl Gateway for Instrumented {
         &self,
         headers: &HeaderMap,
         body: &[u8],
-    ) -> Result<Option<Uuid>, WebhookError> {
+    ) -> Result<Option<Webhook>, WebhookError> {
         self.0.verify_webhook(headers, body)
     }
 }

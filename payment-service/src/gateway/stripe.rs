@@ -31,7 +31,7 @@ use self::search::IntentSearch;
 use super::client::{API_KEY_SETTING, Client, Response, optional_secret, send};
 use super::{
     Charge, ChargePage, ChargeQuery, ChargeRequest, ChargeStatus, Gateway, GatewayConfig,
-    GatewayError, ListedCharge, PreparedCharges, RefundRequest, URL_SETTING, WebhookError,
+    GatewayError, ListedCharge, PreparedCharges, RefundRequest, URL_SETTING, Webhook, WebhookError,
 };
 
 /// Asks Stripe to include the refunds in its response. An intent keeps the status `succeeded` even
@@ -133,7 +133,7 @@ impl Gateway for Stripe {
         &self,
         headers: &HeaderMap,
         body: &[u8],
-    ) -> Result<Option<Uuid>, WebhookError> {
+    ) -> Result<Option<Webhook>, WebhookError> {
         let secret = self.webhook_secret().ok().flatten();
         webhook::verify(&secret.ok_or(WebhookError::NotConfigured)?, headers, body)
     }

@@ -268,9 +268,15 @@ async fn a_webhook_brings_the_look_up_forward() {
     let payment_id = pair.payment_of(order).await.unwrap().id;
     for _ in 0..3 {
         assert_eq!(
-            send_webhook(&pair.payments[0], payment_id, WEBHOOK_SECRET, 0)
-                .await
-                .unwrap(),
+            send_webhook(
+                &pair.payments[0],
+                "charge.refunded",
+                payment_id,
+                WEBHOOK_SECRET,
+                0
+            )
+            .await
+            .unwrap(),
             200
         );
     }

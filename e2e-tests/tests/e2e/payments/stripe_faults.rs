@@ -78,7 +78,7 @@ async fn assert_settled(pair: &Pair, stripe: &FakeStripe, orders: &[Uuid]) {
 }
 
 /// Sends a webhook about the order's payment, and waits until a look-up has followed.
-async fn notify(pair: &Pair, order: Uuid) {
+async fn notify(pair: &Pair, event_type: &str, order: Uuid) {
     let count_checks = async || -> i64 {
         let sql = "SELECT count(*) FROM processed_events WHERE consumer = 'timeouts'";
         sqlx::query_scalar(sql)
@@ -88,7 +88,7 @@ async fn notify(pair: &Pair, order: Uuid) {
     };
     let before = count_checks().await;
     let payment = pair.payment_of(order).await.unwrap().id;
-    let status = send_webhook(&pair.payments[0], payment, WEBHOOK_SECRET, 0);
+    let status = send_webhook(&pair.payments[0], event_type, payment, WEBHOOK_SECRET, 0);
     assert_eq!(status.await.unwrap(), 200);
     eventually(WAIT_TIMEOUT, "the payment is looked up", async || {
         if count_checks().await > before {
@@ -120,7 +120,9 @@ async fn a_webhook_needs_a_valid_and_recent_signature() {
         (Uuid::now_v7(), WEBHOOK_SECRET, 0, 200),
     ] {
         assert_eq!(
-            send_webhook(service, id, secret, age).await.unwrap(),
+            send_webhook(service, "charge.refunded", id, secret, age)
+                .await
+                .unwrap(),
             status
         );
     }
@@ -129,12 +131,65 @@ async fn a_webhook_needs_a_valid_and_recent_signature() {
     await_rows(&pair.payments_db, checks, &["0,0"]).await;
 
     assert_eq!(
-        send_webhook(service, payment, WEBHOOK_SECRET, 60)
+        send_webhook(service, "charge.refunded", payment, WEBHOOK_SECRET, 60)
             .await
             .unwrap(),
         200
     );
     await_rows(&pair.payments_db, checks, &["0,1"]).await;
+}
+
+#[tokio::test]
+async fn the_webhooks_that_confirm_a_final_payment_cost_no_look_up() {
+    const DECLINED: i64 = 113;
+    let stripe = FakeStripe::start(|call| match (call.step, call.amount) {
+        (Step::Confirm, DECLINED) => StripeReply::Declined("expired_card"),
+        _ => ordinary(call),
+    });
+    let stripe = stripe.await;
+    let pair = pair(&stripe)
+        .payment_setting("GATEWAY_RATE", "8")
+        .start()
+        .await;
+    let [paid, declined, refunded] = [
+        place(&pair, 100).await,
+        place(&pair, DECLINED).await,
+        place(&pair, 200).await,
+    ];
+    pair.await_status(refunded, "paid").await;
+    pair.cancel(refunded).await;
+    for (order, status, event_types) in [
+        (
+            paid,
+            "paid",
+            "charge.succeeded charge.updated payment_intent.succeeded",
+        ),
+        (
+            declined,
+            "declined",
+            "charge.failed payment_intent.payment_failed payment_intent.canceled",
+        ),
+        (
+            refunded,
+            "refunded",
+            "charge.succeeded refund.created refund.updated charge.refunded",
+        ),
+    ] {
+        pair.await_status(order, status).await;
+        let payment = pair.payment_of(order).await.unwrap().id;
+        for event_type in event_types.split(' ').chain(["payment_intent.created"]) {
+            let sent = send_webhook(&pair.payments[0], event_type, payment, WEBHOOK_SECRET, 0);
+            assert_eq!(sent.await.unwrap(), 200);
+        }
+    }
+    // A webhook commits its timeout before it responds, so none can be on its way.
+    let checks = "SELECT (SELECT count(*) FROM inbox_timeouts), count(*) FROM processed_events
+                  WHERE consumer = 'timeouts'";
+    await_rows(&pair.payments_db, checks, &["0,0"]).await;
+
+    stripe.change(paid, StripeIntent::refund_in_dashboard);
+    notify(&pair, "charge.refunded", paid).await;
+    pair.await_status(paid, "refunded").await;
 }
 
 /// If each signature cost a hash of the body, these requests would take many minutes.
@@ -193,8 +248,8 @@ async fn a_refund_that_the_bank_returns_is_critical_and_is_not_repeated() {
 
     let ctl = payments_ctl(&pair);
     for order in orders {
-        notify(&pair, order).await;
-        notify(&pair, order).await;
+        notify(&pair, "refund.failed", order).await;
+        notify(&pair, "refund.failed", order).await;
         let reason = "the refund has failed and is not repeated: expired_or_canceled_card";
         ctl.await_problem(&format!("for order {order} is not refunded: {reason}"))
             .await;
@@ -212,9 +267,9 @@ async fn a_refund_that_the_bank_returns_is_critical_and_is_not_repeated() {
 
     // The operator refunds one payment in the dashboard, and takes the other one over.
     stripe.change(orders[0], StripeIntent::refund_in_dashboard);
-    notify(&pair, orders[0]).await;
+    notify(&pair, "charge.refunded", orders[0]).await;
     write_off(&pair, pair.payment_of(orders[1]).await.unwrap().id).await;
-    notify(&pair, orders[1]).await;
+    notify(&pair, "charge.refunded", orders[1]).await;
     await_rows(
         &pair.payments_db,
         "SELECT problem FROM outboxctl_problems()",
@@ -267,7 +322,7 @@ async fn a_payment_that_an_operator_has_taken_over_is_never_refunded() {
     )
     .await;
     is_disputed.store(false, Ordering::SeqCst);
-    notify(&pair, order).await;
+    notify(&pair, "charge.refunded", order).await;
     assert_eq!(stripe.intents()[0].refunds, [""; 0]);
     ctl.json(&["status"]).await;
 }

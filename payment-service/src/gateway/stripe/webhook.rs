@@ -4,13 +4,11 @@ use reqwest::header::HeaderMap;
 use ring::hmac;
 use serde_json::Value;
 use subtle::ConstantTimeEq;
-use uuid::Uuid;
 
 use super::api::{CLOCK_TOLERANCE, unix_time};
-use crate::gateway::WebhookError;
+use crate::gateway::{Topic, Webhook, WebhookError};
 
-/// Checks the signature and the age of a webhook. Returns the id of the payment that the webhook is
-/// about, or `None` if the webhook names no payment.
+/// Checks the signature and the age of a webhook. Returns `None` if the webhook names no payment.
 ///
 /// The header `Stripe-Signature` has the form `t=TIME,v1=SIGNATURE`, where the signature is an HMAC
 /// of the time and the body.
@@ -18,7 +16,7 @@ pub fn verify(
     secret: &str,
     headers: &HeaderMap,
     body: &[u8],
-) -> Result<Option<Uuid>, WebhookError> {
+) -> Result<Option<Webhook>, WebhookError> {
     let header = headers
         .get("Stripe-Signature")
         .and_then(|value| value.to_str().ok())
@@ -47,10 +45,30 @@ pub fn verify(
         return Err(WebhookError::Expired);
     }
 
-    // Our intents, their charges and our refunds all have the payment's id in their metadata, so
-    // the type of the webhook's event does not matter.
+    // Our intents, their charges and our refunds all have the payment's id in their metadata.
     let event: Value = serde_json::from_slice(body).unwrap_or_default();
-    Ok(event["data"]["object"]["metadata"]["payment_id"]
+    let object = &event["data"]["object"];
+    let payment_id = object["metadata"]["payment_id"]
         .as_str()
-        .and_then(|id| id.parse().ok()))
+        .and_then(|id| id.parse().ok());
+    let topic = topic_of(
+        event["type"].as_str().unwrap_or_default(),
+        object["status"].as_str().unwrap_or_default(),
+    );
+    Ok(payment_id.map(|payment_id| Webhook { payment_id, topic }))
+}
+
+/// `status` is that of the event's object: <https://docs.stripe.com/api/events/types>.
+fn topic_of(event_type: &str, status: &str) -> Topic {
+    match (event_type, status) {
+        ("payment_intent.succeeded" | "charge.succeeded" | "charge.captured", _) => Topic::Captured,
+        ("refund.failed", _)
+        | ("refund.updated" | "charge.refund.updated", "failed" | "canceled") => {
+            Topic::RefundFailed
+        }
+        ("charge.refunded" | "charge.refund.updated" | "refund.created" | "refund.updated", _) => {
+            Topic::Refund
+        }
+        _ => Topic::Other,
+    }
 }
