@@ -99,15 +99,18 @@ impl Broker {
     /// comma-separated list of NATS URLs.
     ///
     /// Replies arrive on subjects under `_INBOX_<service>`, so that the broker's permissions can
-    /// keep one service from reading the replies to another service.
+    /// keep one service from reading the replies to another service. In that prefix, `_` replaces
+    /// each character other than a letter, a digit or `-`. With the space of a name such as "web
+    /// UI", the broker could not read the reply subject, and no request would get a response.
     pub async fn connect(url: &str, service: &str) -> Result<Self, BrokerError> {
+        let inbox = service.replace(|c: char| !c.is_ascii_alphanumeric() && c != '-', "_");
         let auth = url_credentials(url)?;
         let options = ConnectOptions::with_auth_callback(move |_| ready(Ok(auth.clone())));
         Self::connect_with(
             url,
             options
                 .name(service)
-                .custom_inbox_prefix(format!("_INBOX_{service}")),
+                .custom_inbox_prefix(format!("_INBOX_{inbox}")),
         )
         .await
     }

@@ -162,3 +162,16 @@ async fn an_operator_sees_a_service_that_only_consumes() {
     assert_eq!((&*status.service, status.stream), ("test-service", None));
     running.stop().await;
 }
+
+#[tokio::test]
+async fn a_connection_with_any_name_gets_its_replies() {
+    let nats = test_support::Nats::shared().await.unwrap();
+    for name in ["web UI", "", "shop.", "*", "a\r\nb", "café"] {
+        let broker = outbox_core::Broker::connect(nats.url(), name)
+            .await
+            .unwrap();
+        broker.connected().await.unwrap();
+        let error = broker.stream("MISSING").await.unwrap_err().to_string();
+        assert_eq!(error, "stream MISSING does not exist", "{name:?}");
+    }
+}

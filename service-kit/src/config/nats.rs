@@ -92,6 +92,7 @@ impl BrokerArgs {
         ] {
             optional_file(setting, path)?;
         }
+        self.inbox_prefix("service")?;
         self.credentials(&[]).map(drop)
     }
 
@@ -102,6 +103,7 @@ impl BrokerArgs {
         // feature wal-tls.
         let _ = async_nats::rustls::crypto::ring::default_provider().install_default();
         let args = self.with_context()?;
+        let inbox_prefix = args.inbox_prefix(service)?;
         let this = self.clone();
         let mut options = ConnectOptions::with_auth_callback(move |nonce| {
             ready(
@@ -111,11 +113,7 @@ impl BrokerArgs {
             )
         })
         .name(service)
-        .custom_inbox_prefix(
-            args.nats_inbox_prefix
-                .clone()
-                .unwrap_or(format!("_INBOX_{service}")),
-        )
+        .custom_inbox_prefix(inbox_prefix)
         .connection_timeout(args.nats_timeout);
         if let Some(ca) = &args.nats_ca {
             options = options.add_root_certificates(ca.into()).require_tls(true);
@@ -195,6 +193,18 @@ impl BrokerArgs {
             );
         }
         Ok(args)
+    }
+
+    /// Refuses a prefix that is no subject, because every request would then time out.
+    fn inbox_prefix(&self, service: &str) -> Result<String, StartError> {
+        let default = format!("_INBOX_{service}");
+        let prefix = self.nats_inbox_prefix.clone().unwrap_or(default);
+        let is_forbidden = |c: char| c.is_whitespace() || c == '*' || c == '>';
+        if prefix.contains(is_forbidden) || prefix.split('.').any(str::is_empty) {
+            let problem = format!("{prefix:?} must be a subject without spaces and wildcards");
+            return Err(StartError::setting("NATS_INBOX_PREFIX", problem));
+        }
+        Ok(prefix)
     }
 
     fn url(&self) -> Result<String, StartError> {
