@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 
 use axum::Router;
 use axum::body::Body;
-use axum::extract::{MatchedPath, Request, State};
+use axum::extract::rejection::RawPathParamsRejection;
+use axum::extract::{MatchedPath, RawPathParams, Request, State};
 use axum::http::{HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::middleware::{Next, from_fn_with_state, map_request, map_request_with_state};
 use axum::response::{IntoResponse, Response};
@@ -74,6 +75,7 @@ pub fn with_middleware(
             CatchPanicLayer::custom(panic_response),
             from_fn_with_state(health, admission_control),
             map_request_with_state(issuer, authenticate),
+            map_request(refuse_impossible_keys),
             from_fn_with_state(reads, limit_reads),
             from_fn_with_state(db, retry_reads),
         ))
@@ -86,6 +88,22 @@ async fn drop_invalid_request_id(mut request: Request) -> Request {
         request.headers_mut().remove(REQUEST_ID);
     }
     request
+}
+
+/// Responds with 404 if a parameter in the path cannot be the key of an aggregate. Otherwise every
+/// route with a text key would need this check, because PostgreSQL refuses a NUL, the outbox refuses
+/// a newline or a long key, and the client would get 500.
+async fn refuse_impossible_keys(
+    parameters: Result<RawPathParams, RawPathParamsRejection>,
+    request: Request,
+) -> Result<Request, Problem> {
+    let is_impossible = |key: &str| key.len() > 255 || key.contains(|c: char| c.is_ascii_control());
+    if parameters.is_ok_and(|parameters| parameters.iter().any(|(_, key)| is_impossible(key))) {
+        return Err(Problem::not_found(
+            "there is no such resource: a key has at most 255 bytes, and no control character",
+        ));
+    }
+    Ok(request)
 }
 
 #[derive(Debug, Clone)]

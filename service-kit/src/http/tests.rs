@@ -63,6 +63,7 @@ impl Api {
                 "/orders",
                 post(place).get(async |_: NoParameters| "it works"),
             )
+            .route("/stock/{sku}", get("in stock"))
             .route("/fails", get(fails))
             .with_state(customers.clone());
         let timeout = Duration::from_secs(30);
@@ -510,4 +511,19 @@ async fn a_get_that_panics_is_a_problem_and_its_connection_stays_open() {
     assert!(failed.contains("x-request-id: seven"), "{failed}");
     assert!(!failed.contains("this handler panics"), "{failed}");
     assert!(worked.ends_with("it works"), "{worked}");
+}
+
+#[tokio::test]
+async fn a_key_that_no_aggregate_can_have_reaches_no_handler() {
+    let api = Api::start().await;
+    for (sku, status) in [
+        ("A%0A1", 404),
+        ("A%001", 404),
+        (&*"é".repeat(128), 404),
+        (&*"A".repeat(255), 200),
+        ("A%201%2F2", 200),
+    ] {
+        let response = send(api.get(&format!("/stock/{sku}"))).await;
+        assert_eq!(response.status, status, "{sku}");
+    }
 }
