@@ -288,6 +288,7 @@ fn inbox_step(record: &InboxState, databases: &[ServiceHistory]) -> Step {
         .or(event.map(|event| &*event.event_type))
         .unwrap_or("event");
     let description = match &record.reason {
+        Some(reason) if record.state == "processed" => format!("{event_type} skipped, {reason}"),
         Some(reason) => format!("{} {event_type}: {reason}", record.state),
         None => format!("applied {event_type}"),
     };

@@ -44,7 +44,7 @@ pub struct InboxState {
     pub state: String,
     /// The time since which it is in this state.
     pub at: String,
-    /// Why it is parked or a dead letter.
+    /// Why it is parked or a dead letter, or why it was processed without an effect.
     pub reason: Option<String>,
     pub attempts: Option<i32>,
     pub dead_letter_id: Option<Uuid>,
@@ -135,7 +135,7 @@ const INBOX: &str = concat!(
 SELECT consumer, event_id, NULL AS event_type, aggregate_id, aggregate_sequence,
        'processed' AS state,
        to_json(processed_at) #>> '{}' AS at,
-       NULL AS reason, NULL::int AS attempts, NULL::uuid AS dead_letter_id
+       CASE WHEN is_skipped THEN 'no handler' END AS reason, NULL::int AS attempts, NULL::uuid AS dead_letter_id
 FROM processed_events
 WHERE event_id = ANY ($1)
 UNION ALL

@@ -186,7 +186,7 @@ impl AggregateBatches {
             applied += 1;
         }
         batch.truncate(applied);
-        record(&mut tx, consumer, &batch).await?;
+        record(&mut tx, &self.committer, &batch).await?;
         crash_point!("consumer.after_effect");
         tx.commit().await?;
         crash_point!("consumer.after_commit");
@@ -245,16 +245,14 @@ pub async fn park_followers(
 /// a handler's new events with those that it had published.
 async fn record(
     tx: &mut PgConnection,
-    consumer: &str,
+    committer: &Committer,
     batch: &[Arc<InFlight>],
 ) -> Result<(), HandlerError> {
-    let row = inbox::record_query(
-        RECORD_BATCH,
-        consumer,
-        &column(batch, |in_flight| &**in_flight),
-    )
-    .fetch_one(tx)
-    .await?;
+    let batch = column(batch, |in_flight| &**in_flight);
+    let skipped = committer.handlers.skipped(&batch);
+    let row = inbox::record_query(RECORD_BATCH, &committer.consumer, &batch, skipped)
+        .fetch_one(tx)
+        .await?;
     if row.try_get("follows_restore")? {
         Err("the events may have taken effect before a restore".into())
     } else {
@@ -283,8 +281,8 @@ const RECORD_BATCH: &str = "
             = (excluded.last_sequence, excluded.last_event_id, excluded.last_event_time)
     ), processed AS (
         INSERT INTO processed_events
-            (consumer, event_id, source, aggregate_type, aggregate_id, aggregate_sequence, stream_sequence)
-        SELECT $1, id, source, type, key, sequence, stream_sequence FROM batch
+            (consumer, event_id, source, aggregate_type, aggregate_id, aggregate_sequence, stream_sequence, is_skipped)
+        SELECT $1, id, source, type, key, sequence, stream_sequence, id = ANY ($10) FROM batch
     )
     SELECT inbox_unpark($1, $2, $3, $4, $5, $6),
            EXISTS (SELECT FROM recovered_events WHERE event_id >= $9) AS follows_restore";

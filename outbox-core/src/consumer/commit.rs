@@ -73,7 +73,9 @@ impl Committer {
         // duplicate therefore waits here, before its handler has run, and then finds that the event
         // is no longer the next one.
         let in_flight = column(batch, |event| &*event.in_flight);
-        let advanced = inbox::record(&mut tx, &self.consumer, &in_flight, lock_timeout).await?;
+        let skipped = self.handlers.skipped(&in_flight);
+        let advanced =
+            inbox::record(&mut tx, &self.consumer, &in_flight, skipped, lock_timeout).await?;
         let is_applied =
             |event: &CalledEvent| advanced.event_ids.contains(&event.in_flight.event.id);
         let applied: Vec<&CalledEvent> = batch.iter().filter(|event| is_applied(event)).collect();

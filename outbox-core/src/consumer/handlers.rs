@@ -15,9 +15,10 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use serde::de::DeserializeOwned;
+use uuid::Uuid;
 
 use super::database_epoch::EpochSource;
-use super::inbox::{InboxState, handler_key};
+use super::inbox::{InFlight, InboxState, handler_key};
 use super::limits::CallLimits;
 use crate::config::{ConfigError, ensure};
 use crate::event::{DomainEvent, Envelope};
@@ -132,6 +133,15 @@ impl Handlers {
                     route.version == event.version,
                 )
             })
+    }
+
+    /// Returns the ids of those events whose type has no handler.
+    pub(super) fn skipped(&self, events: &[&InFlight]) -> Vec<Uuid> {
+        events
+            .iter()
+            .filter(|in_flight| self.find(&in_flight.event).is_none())
+            .map(|in_flight| in_flight.event.id)
+            .collect()
     }
 
     pub(super) fn find_version(&self, event_type: &str, version: u32) -> Option<&Arc<Route>> {

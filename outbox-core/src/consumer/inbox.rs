@@ -213,11 +213,12 @@ fn bind_events<'q>(
 
 /// Binds $1 to $6 as `bind_events` does. Also binds the times and the stream sequences of `events`
 /// as the arrays $7 and $8, and as $9 the lowest event id that a handler of these events can
-/// append.
+/// append. $10 is `skipped`, the ids of the events that have no handler.
 pub fn record_query<'q>(
     sql: &'static str,
     consumer: &str,
     events: &[&InFlight],
+    skipped: Vec<Uuid>,
 ) -> Query<'q, Postgres, PgArguments> {
     bind_events(sql, consumer, &column(events, |d| &*d.event))
         .bind(column(events, |d| d.event.appended_at().map(Timestamp)))
@@ -228,6 +229,7 @@ pub fn record_query<'q>(
                 .map(|d| derived::derived_id_range(d.event.id).0)
                 .min(),
         )
+        .bind(skipped)
 }
 
 /// Reads the state of each event, in the order of `events`. The statement takes no lock, so a state
@@ -297,9 +299,10 @@ pub async fn record(
     tx: &mut PgConnection,
     consumer: &str,
     events: &[&InFlight],
+    skipped: Vec<Uuid>,
     lock_timeout: Duration,
 ) -> sqlx::Result<Advanced> {
-    let row = record_query(RECORD, consumer, events)
+    let row = record_query(RECORD, consumer, events, skipped)
         .bind(lock_timeout.as_millis().to_string())
         .fetch_one(tx)
         .await?;
@@ -338,9 +341,11 @@ const RECORD: &str = r#"
     ), processed AS (
         INSERT INTO processed_events (
             consumer, event_id, source, aggregate_type, aggregate_id, aggregate_sequence,
-            stream_sequence
+            stream_sequence, is_skipped
         )
-        SELECT $1, advanced.*, ($8::bigint[])[array_position($2, last_event_id)] FROM advanced
+        SELECT $1, advanced.*, ($8::bigint[])[array_position($2, last_event_id)],
+               last_event_id = ANY ($10)
+        FROM advanced
         RETURNING event_id
     )
     SELECT ARRAY(SELECT event_id FROM processed) AS event_ids,
@@ -349,7 +354,7 @@ const RECORD: &str = r#"
            inbox_unpark($1, array_agg(last_event_id), array_agg(source), array_agg(aggregate_type),
                         array_agg(aggregate_id), array_agg(last_sequence)) AS has_successor,
            -- The lock timeout for the handlers. Setting it here saves a round trip.
-           set_config('lock_timeout', $10, true),
+           set_config('lock_timeout', $11, true),
            -- The remaining columns are the RestoreSigns. The id of an appended event begins with the
            -- time of the consumed event, and $9 is the lowest such id.
            database_epoch(),
