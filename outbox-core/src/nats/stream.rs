@@ -7,8 +7,8 @@
 
 use std::error::Error;
 use std::str::FromStr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use async_nats::jetstream::context::{
@@ -37,6 +37,8 @@ pub struct OutboxStream {
     /// Whether the relay may send atomic batches. Each check of the stream copies the stream's
     /// setting `allow_atomic` here, and a failed batch may turn the flag off until the next check.
     pub(crate) allows_atomic: Arc<AtomicBool>,
+    /// The stream is checked again and again, but too few replicas are logged only once.
+    replicas_warning: Arc<Once>,
 }
 
 impl OutboxStream {
@@ -64,6 +66,7 @@ impl OutboxStream {
             spec,
             config: None,
             allows_atomic: Arc::default(),
+            replicas_warning: Arc::new(Once::new()),
         }
     }
 
@@ -160,12 +163,16 @@ impl OutboxStream {
         let Some(settings) = &self.config else {
             return Ok(());
         };
+        // Fewer replicas are no reason to stop, because the outbox can repair a lost stream.
         if config.num_replicas < settings.replicas {
-            let replicas = config.num_replicas;
-            let wanted = settings.replicas;
-            return Err(misconfigured(format!(
-                "num_replicas is {replicas}, must be at least STREAM_REPLICAS ({wanted})"
-            )));
+            self.replicas_warning.call_once(|| {
+                tracing::warn!(
+                    stream = name,
+                    replicas = config.num_replicas,
+                    "the stream has fewer replicas than STREAM_REPLICAS; add them with: nats stream edit {name} --replicas {}",
+                    settings.replicas
+                );
+            });
         }
         at_least(
             "max_age",

@@ -216,6 +216,20 @@ async fn a_stream_that_becomes_misconfigured_is_refused_at_the_next_connection()
 }
 
 #[tokio::test]
+async fn a_stream_with_too_few_replicas_is_used_after_a_warning() {
+    let nats = Nats::start().await.unwrap();
+    let jetstream = nats.jetstream().await.unwrap();
+    jetstream.create_stream(parcels_stream()).await.unwrap();
+    let service = start_template(&nats, &[("STREAM_REPLICAS", "3")]).await;
+    service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
+    let put = put_parcel(&http_client(), &service.url(""));
+    assert_eq!(put.send().await.unwrap().status(), 201);
+    the_parcel_is_published(&jetstream).await;
+    let advice = "nats stream edit PARCELS --replicas 3";
+    assert_eq!(service.log().matches(advice).count(), 1);
+}
+
+#[tokio::test]
 async fn the_services_own_durable_is_brought_up_to_date() {
     let nats = Nats::start().await.unwrap();
     let jetstream = nats.jetstream().await.unwrap();
