@@ -3,14 +3,17 @@
 //! spans are created.
 
 use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use opentelemetry::Context;
 use opentelemetry::propagation::TextMapPropagator;
 use opentelemetry::trace::{TraceContextExt, TracerProvider};
 use opentelemetry_otlp::{SpanExporter, WithExportConfig};
 use opentelemetry_sdk::Resource;
+use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::propagation::TraceContextPropagator;
-use opentelemetry_sdk::trace::{SdkTracer, SdkTracerProvider};
+use opentelemetry_sdk::trace::{SdkTracer, SdkTracerProvider, SpanData};
 use outbox_core::telemetry::TraceLink;
 use tracing::Span;
 use tracing_opentelemetry::OpenTelemetrySpanExt;
@@ -18,6 +21,7 @@ use tracing_opentelemetry::OpenTelemetrySpanExt;
 use crate::start::StartError;
 
 const TRACEPARENT: &str = "traceparent";
+const TRACES_PATH: &str = "/v1/traces";
 
 /// An exporter of spans to `endpoint`, the base of an OTLP receiver over HTTP.
 pub(crate) fn exporter(
@@ -26,22 +30,64 @@ pub(crate) fn exporter(
 ) -> Result<(SdkTracerProvider, SdkTracer), StartError> {
     // TLS needs a provider of cryptography. A second call changes nothing.
     let _ = async_nats::rustls::crypto::ring::default_provider().install_default();
-    let endpoint = format!("{}/v1/traces", endpoint.trim_end_matches('/'));
+    // Some providers hand out the base, and others the whole URL.
+    let base = endpoint.trim_end_matches('/').trim_end_matches(TRACES_PATH);
+    let endpoint = format!("{base}{TRACES_PATH}");
     let exporter = SpanExporter::builder()
         .with_http()
         .with_endpoint(endpoint)
         .build();
     let exporter =
         exporter.map_err(|error| StartError::setting("OTEL_EXPORTER_OTLP_ENDPOINT", error))?;
-    let resource = Resource::builder()
-        .with_service_name(service.to_owned())
-        .build();
+    let exporter = LoggingExporter {
+        exporter,
+        is_failing: AtomicBool::new(false),
+    };
+    let name = std::env::var("OTEL_SERVICE_NAME")
+        .ok()
+        .filter(|name| !name.is_empty())
+        .unwrap_or_else(|| service.to_owned());
+    let resource = Resource::builder().with_service_name(name).build();
     let provider = SdkTracerProvider::builder()
         .with_batch_exporter(exporter)
         .with_resource(resource)
         .build();
     let tracer = provider.tracer(env!("CARGO_PKG_NAME"));
     Ok((provider, tracer))
+}
+
+/// Logs when exports begin to fail, and when they succeed again. The SDK's own log would have a line
+/// for each lost batch, which under load is many lines a second.
+#[derive(Debug)]
+struct LoggingExporter {
+    exporter: SpanExporter,
+    is_failing: AtomicBool,
+}
+
+impl opentelemetry_sdk::trace::SpanExporter for LoggingExporter {
+    async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
+        let result = self.exporter.export(batch).await;
+        let was_failing = self.is_failing.swap(result.is_err(), Ordering::Relaxed);
+        match &result {
+            Err(error) if !was_failing => tracing::warn!(
+                %error,
+                "the trace receiver takes no spans, so they are dropped; check that \
+                 OTEL_EXPORTER_OTLP_ENDPOINT speaks HTTP and not gRPC, and check the credentials in \
+                 OTEL_EXPORTER_OTLP_HEADERS"
+            ),
+            Ok(()) if was_failing => tracing::info!("the trace receiver takes spans again"),
+            _ => {}
+        }
+        result
+    }
+
+    fn shutdown_with_timeout(&self, timeout: Duration) -> OTelSdkResult {
+        self.exporter.shutdown_with_timeout(timeout)
+    }
+
+    fn set_resource(&mut self, resource: &Resource) {
+        self.exporter.set_resource(resource);
+    }
 }
 
 /// How relay and consumer join their spans to traces.

@@ -8,6 +8,7 @@
 mod commands;
 mod database;
 mod dates;
+mod hosted;
 mod json_body;
 mod large_tables;
 mod output;

@@ -8,6 +8,15 @@ use crate::tree::{self, File};
 /// Build output, which git ignores.
 const IGNORED: [&str; 1] = ["target/"];
 
+/// Variables that our programs read without clap, mostly within their dependencies.
+const OTHER_VARIABLES: [&str; 5] = [
+    "HTTPS_PROXY",
+    "NO_PROXY",
+    "OTEL_EXPORTER_OTLP_HEADERS",
+    "OTEL_SERVICE_NAME",
+    "SSL_CERT_FILE",
+];
+
 /// Everything that a page may name.
 pub struct Known {
     files: Vec<File>,
@@ -44,7 +53,8 @@ impl Known {
         let variables = of_extension(&files, "yml")
             .flat_map(|file| words_after(&file.text, "${"))
             .map(str::to_owned);
-        let settings = flags.chain(variables).collect();
+        let others = OTHER_VARIABLES.map(str::to_owned);
+        let settings = flags.chain(variables).chain(others).collect();
         Self {
             files,
             metrics,

@@ -1,0 +1,65 @@
+//! What a service meets on a hosted platform.
+
+use std::sync::{Arc, Mutex};
+
+use axum::Router;
+use axum::body::Bytes;
+use axum::http::StatusCode;
+use axum::routing::post;
+use test_support::things::WAIT_TIMEOUT;
+use test_support::{Nats, Service, eventually, free_port, http_client};
+use tokio::net::TcpListener;
+
+use crate::{put_parcel, start_template};
+
+/// Starts a service that exports its spans at once, and makes one span.
+async fn export_to(nats: &Nats, endpoint: &str) -> Service {
+    let settings = [
+        ("OTEL_EXPORTER_OTLP_ENDPOINT", endpoint),
+        ("OTEL_SERVICE_NAME", "parcels-in-staging"),
+        ("OTEL_BSP_SCHEDULE_DELAY", "50"),
+    ];
+    let service = start_template(nats, &settings).await;
+    service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
+    let put = put_parcel(&http_client(), &service.url(""));
+    assert_eq!(put.send().await.unwrap().status(), 201);
+    service
+}
+
+async fn await_log_line(service: &Service, part: &str) -> String {
+    eventually(WAIT_TIMEOUT, part, async || {
+        let log = service.log();
+        let line = log.lines().find(|line| line.contains(part));
+        line.map(str::to_owned).ok_or(service.log_tail())
+    })
+    .await
+}
+
+#[tokio::test]
+async fn a_trace_receiver_that_is_down_is_logged() {
+    let nats = Nats::start().await.unwrap();
+    let service = export_to(&nats, &format!("http://127.0.0.1:{}", free_port())).await;
+    await_log_line(&service, "the trace receiver takes no spans").await;
+}
+
+#[tokio::test]
+async fn spans_have_the_configured_name_and_their_refusal_is_logged() {
+    let received = Arc::new(Mutex::new(Vec::new()));
+    let bodies = received.clone();
+    let refuse = async move |body: Bytes| {
+        bodies.lock().unwrap().extend(body);
+        StatusCode::UNAUTHORIZED
+    };
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let endpoint = format!("http://{}/v1/traces", listener.local_addr().unwrap());
+    let receiver = Router::new().route("/v1/traces", post(refuse));
+    tokio::spawn(axum::serve(listener, receiver).into_future());
+
+    let nats = Nats::start().await.unwrap();
+    let service = export_to(&nats, &endpoint).await;
+
+    let line = await_log_line(&service, "the trace receiver takes no spans").await;
+    assert!(line.contains("401"), "{line}");
+    let spans = received.lock().unwrap();
+    assert!(String::from_utf8_lossy(&spans).contains("parcels-in-staging"));
+}
