@@ -28,7 +28,7 @@ use crate::db::pool::Pools;
 use crate::db::shrink::shrink_loop;
 use crate::health::check_health;
 use crate::http::WriteTasks;
-use crate::http::admin::admin;
+use crate::http::admin::{admin, public_readiness};
 use crate::http::auth::Issuer;
 use crate::http::load_shed::LoadShed;
 use crate::http::middleware::with_middleware;
@@ -315,7 +315,10 @@ impl Service {
             pools.shared.clone(),
             Arc::new(broker.clone().into()),
         );
-        process.serve_admin(bind("ADMIN_ADDR", config.admin_addr).await?, admin_routes);
+        process.serve_admin(
+            bind("ADMIN_ADDR", config.admin_addr).await?,
+            admin_routes.clone(),
+        );
         if let Some(routes) = self.routes {
             let issuer = config
                 .oidc_issuer
@@ -343,7 +346,7 @@ impl Service {
             process.serve(
                 "http",
                 listener,
-                router,
+                router.merge(public_readiness(admin_routes)),
                 config.shutdown_drain,
                 config.http.http_idle_timeout,
             );

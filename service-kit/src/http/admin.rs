@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 
 use axum::extract::State;
 use axum::http::{StatusCode, header};
-use axum::response::IntoResponse;
-use axum::routing::get;
+use axum::middleware::map_response;
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, get_service};
 use axum::{Json, Router};
 use metrics_exporter_prometheus::PrometheusHandle;
 use outbox_core::Broker;
@@ -42,6 +43,14 @@ pub fn admin(health: Health, db: PgPool, broker: Arc<OnceLock<Broker>>) -> Route
             broker,
             metrics: metrics::handle(),
         })
+}
+
+/// `/health/ready` for the API's listener, because some platforms can check only the one port that
+/// they route requests to. Anybody can reach that port, so the response has no reasons.
+pub fn public_readiness(admin_routes: Router) -> Router {
+    let without_reasons = async |response: Response| response.status();
+    let ready = get_service(admin_routes).layer(map_response(without_reasons));
+    Router::new().route("/health/ready", ready)
 }
 
 #[derive(Clone)]

@@ -6,6 +6,7 @@ use axum::Router;
 use axum::body::Bytes;
 use axum::http::StatusCode;
 use axum::routing::post;
+use test_support::processes::{UNREACHABLE_DATABASE, await_unready};
 use test_support::things::WAIT_TIMEOUT;
 use test_support::{Nats, Service, eventually, free_port, http_client};
 use tokio::net::TcpListener;
@@ -62,4 +63,26 @@ async fn spans_have_the_configured_name_and_their_refusal_is_logged() {
     assert!(line.contains("401"), "{line}");
     let spans = received.lock().unwrap();
     assert!(String::from_utf8_lossy(&spans).contains("parcels-in-staging"));
+}
+
+#[tokio::test]
+async fn the_api_tells_its_readiness_without_a_token_and_without_reasons() {
+    let get = async |service: &Service, path| {
+        let response = http_client().get(service.url(path)).send().await.unwrap();
+        (response.status().as_u16(), response.text().await.unwrap())
+    };
+    let nats = Nats::start().await.unwrap();
+    let issuer = ("OIDC_ISSUER", "http://127.0.0.1:1");
+    let audience = ("OIDC_AUDIENCE", "parcels");
+    let service = start_template(&nats, &[issuer, audience]).await;
+    eventually(WAIT_TIMEOUT, "the service is ready", async || {
+        let response = http_client().get(service.url("/health/ready")).send();
+        response.await?.error_for_status()
+    })
+    .await;
+    assert_eq!(get(&service, "/health/status").await.0, 401);
+
+    let unready = start_template(&nats, &[issuer, audience, UNREACHABLE_DATABASE]).await;
+    await_unready(&unready, "database").await;
+    assert_eq!(get(&unready, "/health/ready").await, (503, String::new()));
 }

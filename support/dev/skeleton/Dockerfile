@@ -26,3 +26,5 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry \
 FROM gcr.io/distroless/cc-debian12:nonroot
 COPY --from=build /programs /usr/local/bin
 ENV LOG_FORMAT=json
+# The default, 127.0.0.1, could be reached only from within the container.
+ENV HTTP_ADDR=0.0.0.0:8080
