@@ -1,5 +1,6 @@
 //! Parsers for the values of settings.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use crate::start::StartError;
@@ -12,6 +13,12 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     is_usable
         .then_some(duration)
         .ok_or_else(|| "must be more than zero and at most 100 years".to_owned())
+}
+
+/// Reads the address of a listener.
+pub fn address(text: &str) -> Result<SocketAddr, &'static str> {
+    text.parse()
+        .map_err(|_| "must be an IP address and a port, such as 0.0.0.0:8080 or [::]:8080")
 }
 
 /// Resolves a secret: `file:PATH` is the file's current content, and anything else is literal.

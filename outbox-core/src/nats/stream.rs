@@ -119,6 +119,12 @@ impl OutboxStream {
                 let advice = "the broker is a single server, so STREAM_REPLICAS must be 1";
                 Err(BrokerError::Misconfigured(advice.to_owned()))
             }
+            Err((CreateStreamErrorKind::JetStream(cause), _))
+                if cause.error_code() == ErrorCode::STREAM_MAX_BYTES_REQUIRED =>
+            {
+                let advice = "the account requires a size for each stream, so set STREAM_MAX_BYTES";
+                Err(BrokerError::Misconfigured(advice.to_owned()))
+            }
             Err((_, error)) => Err(BrokerError::request(error)),
         }
     }

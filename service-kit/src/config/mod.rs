@@ -19,6 +19,7 @@ pub(crate) use self::command::{Invocation, MigrateArgs};
 pub use self::nats::BrokerArgs;
 pub use crate::db::pool::DatabaseArgs;
 use crate::start::print_error;
+use crate::value::address;
 pub use crate::value::{duration, secret};
 
 /// The settings of any service. A service flattens them into its own `Config` and sets the two
@@ -29,10 +30,10 @@ pub struct ServiceConfig {
     #[command(subcommand)]
     pub command: Option<Command>,
     /// Address on which the HTTP API listens.
-    #[arg(long, env, default_value = "127.0.0.1:8080")]
+    #[arg(long, env, default_value = "127.0.0.1:8080", value_parser = address)]
     pub http_addr: SocketAddr,
     /// Address on which the health checks and the metrics are served.
-    #[arg(long, env, default_value = "127.0.0.1:9080")]
+    #[arg(long, env, default_value = "127.0.0.1:9080", value_parser = address)]
     pub admin_addr: SocketAddr,
     /// How long the service still accepts requests after SIGTERM. The readiness check fails during
     /// this time, so that load balancers can send new requests elsewhere.

@@ -1,6 +1,7 @@
 //! The NATS connection, under the variable names of the `nats` CLI.
 
 use std::future::ready;
+use std::path::Path;
 use std::time::Duration;
 
 use async_nats::{Auth, AuthError, ConnectOptions};
@@ -264,6 +265,14 @@ impl BrokerArgs {
 }
 
 fn optional_file(setting: &str, path: &Option<String>) -> Result<Option<String>, StartError> {
+    // A platform without files invites you to paste the content, and the error for a missing file
+    // would then print that secret.
+    let is_seed = |text: &str| text.starts_with("SU") && !Path::new(text).exists();
+    let is_content = |text: &String| text.contains("-----") || is_seed(text);
+    if path.as_ref().is_some_and(is_content) {
+        let problem = "must be the path of a file, and not the file's content";
+        return Err(StartError::setting(setting, problem));
+    }
     path.as_ref()
         .map(|path| read_file(setting, path))
         .transpose()

@@ -27,6 +27,9 @@ fn advice(error: &sqlx::Error) -> Option<&'static str> {
     Some(match error {
         // rustls reports a certificate that it refuses as an I/O error.
         sqlx::Error::Io(error) if error.kind() == ErrorKind::InvalidData => TLS,
+        sqlx::Error::Io(error) if error.kind() == ErrorKind::NotFound => {
+            "check that each file or socket that DATABASE_URL names exists"
+        }
         sqlx::Error::Io(_) => {
             "check that PostgreSQL runs at the host and port in DATABASE_URL (in a container, localhost is the container itself)"
         }

@@ -46,6 +46,9 @@ const REQUIRED: [Setting; 5] = [
 const PARAMETERS: &str = "host hostaddr port dbname user password application_name options \
                           sslmode sslrootcert sslcert sslkey statement-cache-capacity";
 
+const UNESCAPED_PASSWORD: &str =
+    "the password seems to contain /, ? or #: write these as %2F, %3F and %23";
+
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Those that a transaction repeats. A frozen process would otherwise keep its locks for ever.
@@ -193,12 +196,29 @@ fn parse(url: &str, application: &str) -> Result<PgConnectOptions, BoxError> {
         return Err("must begin with postgres://, and have no quotes around it".into());
     }
     let url = parse_url(url)?;
+    if url
+        .query_pairs()
+        .any(|(name, value)| name == "sslmode" && value == "no-verify")
+    {
+        return Err("write sslmode=require in place of sslmode=no-verify".into());
+    }
     // Poolers refuse `extra_float_digits`, and binary values do not need it.
     let options = PgConnectOptions::from_url(&url)?.extra_float_digits(None);
-    for (name, _) in url.query_pairs() {
+    for (name, value) in url.query_pairs() {
         if !name.starts_with("options[") && !PARAMETERS.split(' ').any(|known| known == name) {
+            // The name may be the rest of a password with a `?`, which the error must not show.
+            if url.query().is_some_and(|query| query.contains('@')) {
+                return Err(UNESCAPED_PASSWORD.into());
+            }
+            return Err(format!(
+                "remove {name}, which is not supported; the parameters are: {PARAMETERS}"
+            )
+            .into());
+        }
+        // libpq knows this value, but sqlx would look for a file of that name.
+        if name == "sslrootcert" && value == "system" {
             return Err(
-                format!("{name} is not supported; the parameters are: {PARAMETERS}").into(),
+                "remove sslrootcert=system: the public authorities are trusted without it".into(),
             );
         }
         if name == "sslrootcert"
@@ -223,17 +243,20 @@ fn parse(url: &str, application: &str) -> Result<PgConnectOptions, BoxError> {
 /// A `/`, `?` or `#` in a password ends the URL's host part early. The parser then takes the role for
 /// the host, and the beginning of the password for the port.
 fn parse_url(text: &str) -> Result<Url, BoxError> {
-    const PASSWORD: &str =
-        "the password seems to contain /, ? or #: write these as %2F, %3F and %23";
     let (_, rest) = text.split_once("://").unwrap_or_default();
     let (login, server) = rest.rsplit_once('@').unwrap_or(("", rest));
     let hosts = server.split(['/', '?']).next().unwrap_or_default();
     if hosts.contains(',') {
         return Err("must name one host: for a failover, name a proxy or a DNS name that leads to the primary".into());
     }
+    if hosts.is_empty() && !login.is_empty() {
+        return Err("needs a host after the @: for a Unix socket, write localhost there, and keep ?host=FOLDER".into());
+    }
     match Url::parse(text) {
-        Ok(url) if url.path().contains('@') || url.fragment().is_some() => Err(PASSWORD.into()),
-        Err(_) if login.contains(['/', '?', '#']) => Err(PASSWORD.into()),
+        Ok(url) if url.path().contains('@') || url.fragment().is_some() => {
+            Err(UNESCAPED_PASSWORD.into())
+        }
+        Err(_) if login.contains(['/', '?', '#']) => Err(UNESCAPED_PASSWORD.into()),
         result => Ok(result?),
     }
 }

@@ -6,9 +6,9 @@ use axum::Router;
 use axum::body::Bytes;
 use axum::http::StatusCode;
 use axum::routing::post;
-use test_support::processes::{UNREACHABLE_DATABASE, await_unready};
+use test_support::processes::{UNREACHABLE_DATABASE, await_unready, startup_error};
 use test_support::things::WAIT_TIMEOUT;
-use test_support::{Nats, Service, eventually, free_port, http_client};
+use test_support::{Nats, Service, TEMPLATE, eventually, free_port, http_client};
 use tokio::net::TcpListener;
 
 use crate::{put_parcel, start_template};
@@ -85,4 +85,65 @@ async fn the_api_tells_its_readiness_without_a_token_and_without_reasons() {
     let unready = start_template(&nats, &[issuer, audience, UNREACHABLE_DATABASE]).await;
     await_unready(&unready, "database").await;
     assert_eq!(get(&unready, "/health/ready").await, (503, String::new()));
+}
+
+#[tokio::test]
+async fn a_form_that_does_not_work_says_what_to_change_and_shows_no_secret() {
+    let database = "DATABASE_URL";
+    for (variable, value, cure) in [
+        (
+            database,
+            "postgres://app:hidden@db/shop?sslmode=require&channel_binding=require",
+            "remove channel_binding",
+        ),
+        (
+            database,
+            "postgres://app:hidden@db/shop?pgbouncer=true",
+            "remove pgbouncer",
+        ),
+        (
+            database,
+            "postgres://app:hidden@db/shop?sslmode=verify-full&sslrootcert=system",
+            "remove sslrootcert=system",
+        ),
+        (
+            database,
+            "postgres://app:hidden@/shop?host=/cloudsql/a:b:c",
+            "write localhost",
+        ),
+        (
+            database,
+            "jdbc:postgresql://db/shop?password=hidden",
+            "must begin with postgres://",
+        ),
+        (
+            database,
+            "postgres://app:hidden@db/shop?sslmode=no-verify",
+            "write sslmode=require",
+        ),
+        (database, "postgres://app:12?hidden@db/shop", "%3F"),
+        ("NATS_NKEY", "SUAhidden", "must be the path of a file"),
+        ("HTTP_ADDR", ":8080", "such as 0.0.0.0:8080"),
+        ("HTTP_ADDR", "8080", "such as 0.0.0.0:8080"),
+        (
+            "NATS_CREDS",
+            "-----BEGIN NATS USER JWT-----\nhidden",
+            "must be the path of a file",
+        ),
+    ] {
+        let line = startup_error(TEMPLATE, &[UNREACHABLE_DATABASE, (variable, value)]).await;
+        assert!(
+            line.contains(cure) && !line.contains("hidden"),
+            "{value}: {line}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn an_account_that_requires_a_stream_size_names_the_setting() {
+    let account = "jetstream: {max_bytes_required: true}, users: [{user: shop, password: shop}]";
+    let config = format!("no_auth_user: shop\naccounts {{ SHOP {{ {account} }} }}");
+    let nats = Nats::start_with(&config).await.unwrap();
+    let service = start_template(&nats, &[]).await;
+    await_log_line(&service, "set STREAM_MAX_BYTES").await;
 }
