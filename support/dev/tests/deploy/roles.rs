@@ -17,22 +17,25 @@ pub struct Database {
 }
 
 impl Database {
+    /// Runs the SQL of deploy.md as the administrator of a hosted database, who is no superuser.
     pub async fn new() -> anyhow::Result<Self> {
-        let admin = Postgres::shared().await?.create_database("tasks").await?;
-        let name = admin.rsplit('/').next().unwrap_or_default().to_owned();
-        let mut db = PgConnection::connect(&admin).await?;
-        for task in ["migrate", "run", "relay", "operate"] {
-            execute(
-                &mut db,
-                format!("CREATE ROLE {name}_{task} LOGIN PASSWORD 'secret'"),
-            )
-            .await?;
+        let postgres = Postgres::shared().await?;
+        let name = format!("tasks_{}", Uuid::now_v7().simple());
+        let mut db = PgConnection::connect(&postgres.url("postgres")).await?;
+        let become_administrator =
+            format!("CREATE ROLE {name} CREATEROLE CREATEDB; SET ROLE {name}");
+        execute(&mut db, become_administrator).await?;
+
+        let page = std::fs::read_to_string(workspace().join("docs/deploy.md"))?;
+        let statements = page
+            .lines()
+            .skip_while(|line| !line.starts_with("CREATE ROLE"))
+            .take_while(|line| *line != "```");
+        for statement in statements {
+            let statement = statement.replace("shipping", &name).replace('…', "secret");
+            execute(&mut db, statement).await?;
         }
-        execute(
-            &mut db,
-            format!("ALTER DATABASE {name} OWNER TO {name}_migrate"),
-        )
-        .await?;
+        let admin = postgres.url(&name);
         Ok(Self { name, admin })
     }
 
