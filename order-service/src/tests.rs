@@ -8,7 +8,7 @@ use outbox_core::{EventContext, Outbox, Outcome};
 use service_kit::http::Caller;
 use sqlx::PgPool;
 use sqlx::postgres::PgPoolOptions;
-use test_support::contracts::assert_reads;
+use test_support::contracts::assert_handlers;
 use time::OffsetDateTime;
 use tokio::task::JoinSet;
 use uuid::Uuid;
@@ -16,7 +16,7 @@ use uuid::Uuid;
 use crate::commands::{Placed, Request, cancel_order, place_order};
 use crate::events::Money;
 use crate::group_commit::GroupCommit;
-use crate::handler::{self, PaymentCaptured, PaymentDeclined, PaymentRefunded};
+use crate::handler::{self, PaymentCaptured, PaymentEventHandler};
 use crate::order::Status::{self, Cancelled, Declined, Paid, Pending, Refunded};
 use crate::order::{NewOrder, Order};
 use crate::store;
@@ -87,10 +87,8 @@ fn each_transition_has_one_version_and_one_event() {
 }
 
 #[test]
-fn every_valid_payload_deserializes() {
-    assert_reads::<PaymentCaptured>(&handler::stream());
-    assert_reads::<PaymentDeclined>(&handler::stream());
-    assert_reads::<PaymentRefunded>(&handler::stream());
+fn the_handlers_fit_the_contract_of_payment_service() {
+    assert_handlers(&handler::stream(), &crate::handlers(PaymentEventHandler));
 }
 
 #[tokio::test]

@@ -70,16 +70,3 @@ fn chargeable<'de, D: Deserializer<'de>>(total: D) -> Result<Money, D::Error> {
     }
     Ok(total)
 }
-
-#[cfg(test)]
-mod tests {
-    use test_support::contracts::assert_reads;
-
-    use super::*;
-
-    #[test]
-    fn every_valid_payload_deserializes() {
-        assert_reads::<OrderCreated>(&stream());
-        assert_reads::<OrderCancelled>(&stream());
-    }
-}

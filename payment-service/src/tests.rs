@@ -3,25 +3,20 @@
 use std::time::Duration;
 
 use outbox_core::testing::TestInbox;
-use outbox_core::{CallLimits, Outcome};
+use outbox_core::{CallLimits, Handlers, Outcome};
 use sqlx::PgPool;
 use test_support::await_rows;
+use test_support::contracts::assert_handlers;
 use test_support::things::run;
 use uuid::Uuid;
 
 use crate::events::Money;
 use crate::gateway::{self, GatewayConfig};
 use crate::handlers;
-use crate::orders::{OrderCancelled, OrderCreated};
+use crate::orders::{self, OrderCancelled, OrderCreated};
 use crate::settlement::Settlement;
 
-async fn inbox() -> (PgPool, TestInbox, OrderCreated) {
-    let db = PgPool::connect(&test_support::new_database("payments").await.unwrap())
-        .await
-        .unwrap();
-    service_kit::migrate(&db, &sqlx::migrate!("../migrations/payment-service"))
-        .await
-        .unwrap();
+fn sandbox_handlers(db: &PgPool) -> Handlers {
     let timeout = Duration::from_secs(30);
     let config = GatewayConfig {
         url: gateway::SANDBOX.to_owned(),
@@ -36,7 +31,17 @@ async fn inbox() -> (PgPool, TestInbox, OrderCreated) {
         processing_time: timeout,
         deadline: timeout,
     };
-    let handlers = handlers(settlement, &CallLimits::new(timeout, 1));
+    handlers(settlement, &CallLimits::new(timeout, 1))
+}
+
+async fn inbox() -> (PgPool, TestInbox, OrderCreated) {
+    let db = PgPool::connect(&test_support::new_database("payments").await.unwrap())
+        .await
+        .unwrap();
+    service_kit::migrate(&db, &sqlx::migrate!("../migrations/payment-service"))
+        .await
+        .unwrap();
+    let handlers = sandbox_handlers(&db);
     let created = OrderCreated {
         order_id: Uuid::now_v7(),
         customer_id: None,
@@ -58,6 +63,12 @@ async fn event_types(db: &PgPool) -> Vec<String> {
         .fetch_all(db)
         .await
         .unwrap()
+}
+
+#[tokio::test]
+async fn the_handlers_fit_the_contract_of_order_service() {
+    let db = PgPool::connect_lazy("postgres://unused").unwrap();
+    assert_handlers(&orders::stream(), &sandbox_handlers(&db));
 }
 
 #[tokio::test]

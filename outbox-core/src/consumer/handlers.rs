@@ -106,6 +106,7 @@ impl Handlers {
             aggregate_type: E::AGGREGATE,
             event_type: E::TYPE,
             version: E::VERSION,
+            read: |payload| serde_json::from_slice::<E>(payload).map(drop),
             handler: Box::new(Typed(handler, PhantomData)),
             is_external: limits.is_some(),
             limits: limits.unwrap_or_else(|| CallLimits::new(Duration::MAX, usize::MAX)),
@@ -189,6 +190,18 @@ impl Handlers {
         keys
     }
 
+    /// The event that each handler takes, for the contract tests.
+    #[doc(hidden)]
+    pub fn views(&self) -> Vec<View> {
+        let view = |route: &Arc<Route>| View {
+            aggregate_type: route.aggregate_type,
+            event_type: route.event_type,
+            version: route.version,
+            read: route.read,
+        };
+        self.routes.iter().map(view).collect()
+    }
+
     pub(crate) fn has_external_calls(&self) -> bool {
         self.routes.iter().any(|route| route.is_external)
     }
@@ -210,11 +223,26 @@ impl Handlers {
     }
 }
 
+/// A handler's struct for its event, without the struct's type.
+pub struct View {
+    /// `DomainEvent::AGGREGATE`.
+    pub aggregate_type: &'static str,
+    /// `DomainEvent::TYPE`.
+    pub event_type: &'static str,
+    /// `DomainEvent::VERSION`.
+    pub version: u32,
+    /// Fails if the struct cannot be deserialised from this payload.
+    pub read: Read,
+}
+
+type Read = fn(&[u8]) -> serde_json::Result<()>;
+
 /// One registered handler, with the events that it accepts and the limits of its calls.
 pub(super) struct Route {
     aggregate_type: &'static str,
     pub event_type: &'static str,
     version: u32,
+    read: Read,
     pub handler: Box<dyn ErasedHandler>,
     pub is_external: bool,
     pub limits: CallLimits,

@@ -116,21 +116,21 @@ mod handlers {
     use super::*;
 
     // dev: for each consumed stream
+    /// Fails if the producer's contract allows an event that this service cannot handle.
+    // dev: only in the template
+    #[cfg(false)] // sample-service has no contract
+    // dev: end
+    #[test]
+    fn the_handlers_of_samples_fit_the_contract_of_their_producer() {
+        use template_service::samples::{handlers, subscription};
+        test_support::contracts::assert_handlers(&subscription().stream, &handlers());
+    }
+
     // dev: for each consumed event
     /// Reads the example of this event that the producer provides with its contract.
     pub fn sample_taken() -> template_service::samples::SampleTaken {
         let example = include_str!("../../../docs/contracts/SampleTaken.v1.json");
         serde_json::from_str(example).unwrap()
-    }
-
-    /// Fails if the producer's contract allows an event that this service cannot read.
-    // dev: only in the template
-    #[cfg(false)] // sample-service has no contract
-    // dev: end
-    #[test]
-    fn sample_taken_fits_the_contract_of_its_producer() {
-        let stream = template_service::samples::subscription().stream;
-        test_support::contracts::assert_reads::<template_service::samples::SampleTaken>(&stream);
     }
 
     #[tokio::test]

@@ -4,7 +4,7 @@
 //!
 //! `docs/contracts/<service>.asyncapi.json` says what a service publishes. [`assert_document`]
 //! compares it with the event types of the service; run the test with `UPDATE_EXPECT=1` to write it
-//! again. Its consumers check their views with [`assert_reads`].
+//! again. Its consumers check their handlers with [`assert_handlers`].
 
 mod api;
 mod document;
@@ -12,8 +12,9 @@ mod event;
 mod payloads;
 
 use expect_test::expect_file;
-use outbox_core::{DomainEvent, StreamSpec};
-use serde::de::DeserializeOwned;
+use outbox_core::internal::View;
+use outbox_core::{Handlers, StreamSpec};
+use serde_json::Value;
 
 pub use self::api::assert_api;
 pub use self::event::Event;
@@ -59,34 +60,82 @@ pub fn assert_document(stream: &StreamSpec, events: &[Event]) {
     expect_file![Contract::path(stream.service())].assert_eq(&text);
 }
 
-/// Asserts that a consumer's view `E` reads the payloads of its type and version: the producer's
-/// examples, and those with a field missing, null, unknown or at a limit that the schema allows.
+/// Asserts that `handlers` fit the contract of the service that publishes `stream`. Pass the same
+/// handlers that your service registers. For each event type that has a handler:
 ///
-/// While a version is being introduced or retired, the producer does not publish it. `E` must then
-/// read its golden file.
-pub fn assert_reads<E: DomainEvent + DeserializeOwned>(stream: &StreamSpec) {
-    assert_reads_contract::<E>(&Contract::of(stream.service()).unwrap());
+/// - The producer publishes that type, and for the same type of aggregate.
+/// - Each version that the producer publishes has a handler.
+/// - Each handler's view reads the producer's examples, and also those with a field missing, null,
+///   unknown or at a limit that the schema allows.
+///
+/// While a version is being introduced or retired, the producer does not publish it. Its view must
+/// then read the version's golden file.
+pub fn assert_handlers(stream: &StreamSpec, handlers: &Handlers) {
+    let contract = Contract::of(stream.service()).unwrap();
+    assert_eq!(
+        *stream, contract.stream,
+        "the stream differs from its contract"
+    );
+    assert_views(&contract, &handlers.views());
 }
 
-fn assert_reads_contract<E: DomainEvent + DeserializeOwned>(contract: &Contract) {
-    let message = contract
-        .messages()
-        .find(|message| (message.event_type, message.version) == (E::TYPE, E::VERSION));
-    let payloads = match message {
-        Some(message) => payloads::valid(contract, &message),
-        None => vec![event::golden(E::TYPE, E::VERSION)],
-    };
-    for payload in payloads {
-        serde_path_to_error::deserialize::<_, E>(&payload)
-            .unwrap_or_else(|error| panic!("{} {payload}: {error}", E::TYPE));
+fn assert_views(contract: &Contract, views: &[View]) {
+    let producer = contract.stream.service();
+    for view in views {
+        let event_type = view.event_type;
+        let published: Vec<_> = contract
+            .messages()
+            .filter(|message| message.event_type == event_type)
+            .collect();
+        assert!(
+            !published.is_empty(),
+            "{producer} does not publish {event_type}, so its handler would never run"
+        );
+        for message in &published {
+            let version = message.version;
+            assert!(
+                views
+                    .iter()
+                    .any(|view| (view.event_type, view.version) == (event_type, version)),
+                "{producer} publishes version {version} of {event_type}, which has no handler, \
+                 so each such event would become a dead letter"
+            );
+            assert_eq!(
+                view.aggregate_type, message.aggregate_type,
+                "AGGREGATE of {event_type} differs from the contract, \
+                 so each such event would become a dead letter"
+            );
+        }
+        let payloads = match published
+            .iter()
+            .find(|message| message.version == view.version)
+        {
+            Some(message) => payloads::valid(contract, message),
+            None => vec![event::golden(event_type, view.version)],
+        };
+        for payload in &payloads {
+            assert_reads(view, payload);
+        }
+    }
+}
+
+fn assert_reads(view: &View, payload: &Value) {
+    // With one field on each line, the line of serde's error shows the field.
+    let text = format!("{payload:#}");
+    if let Err(error) = (view.read)(text.as_bytes()) {
+        let line = text.lines().nth(error.line().saturating_sub(1));
+        let line = line.unwrap_or_default().trim();
+        panic!("{} {payload}, at {line}: {error}", view.event_type);
     }
 }
 
 #[cfg(test)]
 #[allow(dead_code, reason = "the views are only deserialised")]
 mod tests {
+    use outbox_core::DomainEvent;
+    use serde::de::DeserializeOwned;
     use serde::{Deserialize, Serialize};
-    use serde_json::{Value, json};
+    use serde_json::json;
     use utoipa::ToSchema;
 
     use super::*;
@@ -164,26 +213,57 @@ mod tests {
         Contract::parse(document::of(&StreamSpec::new("parcels", "/test"), &[event])).unwrap()
     }
 
+    fn view<E: DomainEvent + DeserializeOwned>() -> View {
+        View {
+            aggregate_type: E::AGGREGATE,
+            event_type: E::TYPE,
+            version: E::VERSION,
+            read: |payload| serde_json::from_slice::<E>(payload).map(drop),
+        }
+    }
+
     #[test]
     fn a_view_reads_booleans_floats_arrays_and_optional_structs() {
-        assert_reads_contract::<Packed>(&contract());
+        assert_views(&contract(), &[view::<Packed>()]);
     }
 
     #[test]
     fn a_view_of_a_retired_version_reads_its_golden_file() {
-        assert_reads_contract::<Version1>(&contract());
+        assert_views(&contract(), &[view::<Version1>(), view::<Packed>()]);
+    }
+
+    #[test]
+    #[should_panic(expected = "publishes version 2 of ParcelPacked, which has no handler")]
+    fn the_published_version_needs_a_handler() {
+        assert_views(&contract(), &[view::<Version1>()]);
+    }
+
+    #[test]
+    #[should_panic(expected = "AGGREGATE of ParcelPacked differs from the contract")]
+    fn a_view_must_name_the_aggregate_of_the_contract() {
+        let mut view = view::<Packed>();
+        view.aggregate_type = "parcels";
+        assert_views(&contract(), &[view]);
+    }
+
+    #[test]
+    #[should_panic(expected = "does not publish ParcelPaked")]
+    fn a_view_must_name_a_type_of_the_contract() {
+        let mut view = view::<Packed>();
+        view.event_type = "ParcelPaked";
+        assert_views(&contract(), &[view]);
     }
 
     #[test]
     #[should_panic(expected = "missing field `address`")]
     fn a_view_must_not_require_an_optional_field() {
-        assert_reads_contract::<NeedsAddress>(&contract());
+        assert_views(&contract(), &[view::<NeedsAddress>()]);
     }
 
     #[test]
-    #[should_panic(expected = "speed: unknown variant `Express`")]
+    #[should_panic(expected = r#"at "speed": "Express": unknown variant `Express`"#)]
     fn a_view_must_know_every_variant() {
-        assert_reads_contract::<KnowsOneSpeed>(&contract());
+        assert_views(&contract(), &[view::<KnowsOneSpeed>()]);
     }
 
     /// The golden file has the same values as the example, so only the schema can object.
