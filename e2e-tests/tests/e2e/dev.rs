@@ -98,17 +98,6 @@ async fn a_service_that_dev_leaves_out_runs_with_the_printed_environment() -> an
 }
 
 #[tokio::test]
-async fn dev_sqlx_says_what_to_install_if_sqlx_cli_is_missing() -> anyhow::Result<()> {
-    // Like cargo without that subcommand, `false` exits with an error.
-    let output = dev().await.arg("sqlx").env("CARGO", "false").output()?;
-
-    let error = String::from_utf8(output.stderr)?;
-    assert!(!output.status.success());
-    assert!(error.contains("cargo install sqlx-cli"), "{error}");
-    Ok(())
-}
-
-#[tokio::test]
 #[ignore = "needs gdb"]
 async fn a_debugger_knows_the_variables_of_a_service() -> anyhow::Result<()> {
     let command = "info scope order_service::commands::place_order";

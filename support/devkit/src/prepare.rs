@@ -1,5 +1,12 @@
 //! `cargo dev sqlx`: the `.sqlx` folders, which builds without a database read.
 
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::fs::{self, File};
+use std::io;
+use std::path::Path;
+use std::time::SystemTime;
+
 use anyhow::{Context, ensure};
 use sqlx::migrate::Migrator;
 use sqlx::{Connection, PgConnection};
@@ -8,9 +15,11 @@ use test_support::{Postgres, TEMPLATE, cargo, service_folder, services, workspac
 
 use crate::library::has_template;
 
+/// The description of each query, by the name of its file.
+type Queries = BTreeMap<OsString, Vec<u8>>;
+
 /// Writes the `.sqlx` folder of each service, or checks that the folder is up to date.
 pub async fn prepare_sqlx(check: bool) -> anyhow::Result<()> {
-    ensure_sqlx_cli().await?;
     let postgres = step("PostgreSQL", Postgres::get()).await?;
     let mut services = services()?;
     if has_template() {
@@ -25,22 +34,75 @@ pub async fn prepare_sqlx(check: bool) -> anyhow::Result<()> {
         migrate
             .await
             .with_context(|| folder.display().to_string())?;
-        let mut prepare = cargo();
-        prepare
-            .args(["sqlx", "prepare"])
-            .args(check.then_some("--check"));
-        // With the dev-dependencies, this shares its build with clippy.
-        prepare.args(["--", "--all-targets"]);
-        prepare
-            .current_dir(workspace().join(service_folder(&service)))
-            .env("DATABASE_URL", database);
-        let status = prepare.status().await.context("running cargo sqlx")?;
-        ensure!(
-            status.success(),
-            "the .sqlx folder of {service} is not up to date"
-        );
+
+        let queries = describe_queries(&service, &database).await?;
+        let cache = workspace().join(service_folder(&service)).join(".sqlx");
+        if queries != read(&cache)? {
+            ensure!(
+                !check,
+                "the .sqlx folder of {service} is not up to date: run `cargo dev sqlx`"
+            );
+            replace(&cache, &queries)?;
+        }
     }
     Ok(())
+}
+
+/// Builds the service against its database. With `SQLX_OFFLINE_DIR`, each of sqlx's macros writes
+/// what the database has said about its query into that folder.
+async fn describe_queries(service: &str, database: &str) -> anyhow::Result<Queries> {
+    // A macro runs only if cargo compiles its crate, and cargo does not watch these variables.
+    let sources = workspace().join(service_folder(service)).join("src");
+    for root in [sources.join("lib.rs"), sources.join("main.rs")] {
+        if root.exists() {
+            File::open(root)?.set_modified(SystemTime::now())?;
+        }
+    }
+    let output = tempfile::tempdir()?;
+    // With the package `dev`, this is a part of the tests' build, so no dependency compiles again.
+    let status = cargo()
+        .args([
+            "build",
+            "--lib",
+            "--bins",
+            "--tests",
+            "--package=dev",
+            "--package",
+            service,
+        ])
+        .current_dir(workspace())
+        .env("DATABASE_URL", database)
+        .env("SQLX_OFFLINE", "false")
+        .env("SQLX_OFFLINE_DIR", output.path())
+        .status()
+        .await
+        .context("running cargo")?;
+    ensure!(
+        status.success(),
+        "{service} does not compile, so its .sqlx folder is unchanged"
+    );
+    Ok(read(output.path())?)
+}
+
+fn read(folder: &Path) -> io::Result<Queries> {
+    let mut queries = Queries::new();
+    if folder.exists() {
+        for entry in fs::read_dir(folder)? {
+            let entry = entry?;
+            queries.insert(entry.file_name(), fs::read(entry.path())?);
+        }
+    }
+    Ok(queries)
+}
+
+fn replace(folder: &Path, queries: &Queries) -> io::Result<()> {
+    if folder.exists() {
+        fs::remove_dir_all(folder)?;
+    }
+    fs::create_dir(folder)?;
+    queries
+        .iter()
+        .try_for_each(|(name, text)| fs::write(folder.join(name), text))
 }
 
 /// Runs the migrations in the order of their numbers, as the service will.
@@ -54,15 +116,5 @@ async fn apply(migrations: &Migrator, database: &str) -> anyhow::Result<()> {
                 .with_context(|| format!("migration {}", migration.version))?;
         }
     }
-    Ok(())
-}
-
-/// Without this check, a missing sqlx-cli would look like query data that is out of date.
-async fn ensure_sqlx_cli() -> anyhow::Result<()> {
-    let version = cargo().args(["sqlx", "--version"]).output().await?;
-    ensure!(
-        version.status.success(),
-        "sqlx-cli is missing: cargo install sqlx-cli --no-default-features --features postgres"
-    );
     Ok(())
 }

@@ -27,7 +27,6 @@ jobs:
       - uses: Swatinem/rust-cache@v2
       - run: cargo fmt --all --check
       - run: cargo clippy --workspace --all-targets --locked -- -D warnings
-      - run: cargo install sqlx-cli --locked --no-default-features --features postgres
       - run: cargo dev sqlx --check
       - run: cargo test --workspace -- --include-ignored
       - run: CARGO_HOME=target/docker cargo fetch
