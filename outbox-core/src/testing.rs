@@ -10,6 +10,7 @@
 //! ```
 
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 use sqlx::PgPool;
 use uuid::Uuid;
 
@@ -69,6 +70,30 @@ impl TestInbox {
         let sql = "SELECT last_error FROM parked_events WHERE last_error IS NOT NULL UNION ALL SELECT reason FROM dead_letters";
         sqlx::query_scalar(sql).fetch_all(&self.db).await
     }
+}
+
+/// Returns the events of type `E` that your routes and handlers have appended for the aggregate
+/// `key`, by their sequence. The relay need not have published them yet.
+///
+/// Fails if a payload is not an `E`.
+pub async fn appended<E: DomainEvent + DeserializeOwned>(
+    db: &PgPool,
+    key: impl ToString,
+) -> anyhow::Result<Vec<E>> {
+    let payloads: Vec<String> = sqlx::query_scalar(
+        "SELECT payload::text FROM outbox_events
+         WHERE (aggregate_type, aggregate_id, event_type) = ($1, $2, $3)
+         ORDER BY aggregate_sequence",
+    )
+    .bind(E::AGGREGATE)
+    .bind(key.to_string())
+    .bind(E::TYPE)
+    .fetch_all(db)
+    .await?;
+    payloads
+        .iter()
+        .map(|payload| Ok(serde_json::from_str(payload)?))
+        .collect()
 }
 
 /// Makes the scheduled [timeout](crate::timeouts) of type `E` with this key due now, so that a test

@@ -210,6 +210,7 @@ impl Dispatcher {
     }
 
     pub(crate) async fn run(self, shutdown: CancellationToken) {
+        let (poll_interval, idle_interval) = intervals();
         let poll = async {
             loop {
                 let admission = &self.outbox.admission;
@@ -224,11 +225,11 @@ impl Dispatcher {
                     self.consumer.wake_parked_loop();
                 }
                 if parked < BATCH_SIZE {
-                    tokio::time::sleep(POLL_INTERVAL).await;
+                    tokio::time::sleep(poll_interval).await;
                 }
                 if is_idle {
                     let scheduled = self.outbox.wake_dispatcher.notified();
-                    let _ = tokio::time::timeout(IDLE_INTERVAL - POLL_INTERVAL, scheduled).await;
+                    let _ = tokio::time::timeout(idle_interval - poll_interval, scheduled).await;
                 }
             }
         };
@@ -255,6 +256,15 @@ impl Dispatcher {
         })
         .await
     }
+}
+
+/// Returns the poll interval and the idle interval. A test that makes a timeout due cannot wake
+/// another process, so a build with crash points lets the test ask for short intervals.
+fn intervals() -> (Duration, Duration) {
+    if cfg!(feature = "crash-points") && std::env::var_os("POLL_TIMEOUTS_OFTEN").is_some() {
+        return (Duration::from_millis(50), Duration::from_millis(50));
+    }
+    (POLL_INTERVAL, IDLE_INTERVAL)
 }
 
 #[derive(sqlx::FromRow)]

@@ -372,6 +372,7 @@ impl Transaction {
         insert(&mut self.inner, &self.events).await?;
         crash_point!("outbox.after_append");
         self.inner.commit().await?;
+        crash_point!("outbox.after_commit");
         if !self.events.is_empty() {
             self.wakeup.notify();
         }

@@ -28,9 +28,6 @@ const SHARED: [&str; 9] = [
 
 const ALERTS: &str = "deploy/production/rules.yaml";
 
-/// The dependencies that a team is likely to want, beside those that the template has.
-const USUAL_DEPENDENCIES: [&str; 5] = ["anyhow", "reqwest", "rustls", "thiserror", "tracing"];
-
 /// The source of the files.
 pub struct Skeleton<'a> {
     /// A checkout of the library at `commit`.
@@ -77,7 +74,8 @@ impl Skeleton<'_> {
             .split_once("[dependencies]")
             .context("the template has no dependencies")?;
         let mut needed: Vec<&str> = template.lines().map(key).collect();
-        needed.extend(USUAL_DEPENDENCIES);
+        // The template does without it, but most teams want it.
+        needed.push("anyhow");
 
         let manifest = self.read("Cargo.toml")?;
         let mut lines: Vec<&str> = manifest

@@ -36,6 +36,8 @@ pub struct NewService {
     /// Events to publish, such as ShipmentRequested
     ///
     /// Separate several events with commas.
+    ///
+    /// Each event after the first gets a route that changes a row.
     #[arg(long, value_name = "EVENT", value_delimiter = ',', value_parser = event_type)]
     #[arg(required_unless_present = "consumes")]
     publishes: Vec<String>,
@@ -295,6 +297,10 @@ impl NewService {
             // A field of Kubernetes.
             ("/spec/template/", "/spec/template/".to_owned()),
             ("TEMPLATE", self.name.replace('-', "_").to_uppercase()),
+            (
+                "ParcelPacked",
+                self.publishes.first().cloned().unwrap_or_default(),
+            ),
             ("parcel", one.clone()),
             ("Parcel", one.to_upper_camel_case()),
             ("PARCEL", one.to_uppercase()),
@@ -324,6 +330,15 @@ impl NewService {
                 ("parcel packed", words(event).join(" ")),
             ])
         });
+        // Creating the aggregate appends the first event. Each further event gets a route of its own.
+        let actions = self.publishes.iter().skip(1).map(|event| {
+            let name = event.to_snake_case();
+            let status = name.strip_prefix(&format!("{one}_")).unwrap_or(&name);
+            Scope::of([
+                ("ParcelShipped", event.clone()),
+                ("shipped", status.to_owned()),
+            ])
+        });
         let (streams, needs_serde_json) = self.streams(service)?;
         if needs_serde_json {
             scope.words.insert(
@@ -335,7 +350,9 @@ impl NewService {
             ("if it publishes", if_any(!self.publishes.is_empty())),
             ("if it only consumes", if_any(self.publishes.is_empty())),
             ("if it consumes", if_any(!self.consumes.is_empty())),
+            ("if it has actions", if_any(self.publishes.len() > 1)),
             ("for each published event", published.collect()),
+            ("for each action", actions.collect()),
             ("for each consumed stream", streams),
         ]
         .into();

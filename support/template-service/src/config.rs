@@ -9,6 +9,9 @@ use service_kit::config::ServiceConfig;
 #[command(mut_arg("http_addr", |arg| arg.default_value("127.0.0.1:8079")))]
 #[command(mut_arg("admin_addr", |arg| arg.default_value("127.0.0.1:9079")))]
 pub struct Config {
+    /// URL of the system that follows parcels up. Without it, a follow-up is only logged.
+    #[arg(long, env)]
+    pub follow_up_url: Option<reqwest::Url>,
     /// The settings that all services share.
     #[command(flatten)]
     pub service: ServiceConfig,

@@ -14,7 +14,7 @@ pub fn stream() -> StreamSpec {
 
 // dev: for each published event
 /// The event "parcel packed".
-#[derive(Debug, Clone, serde::Serialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, serde::Serialize, serde::Deserialize, utoipa::ToSchema)]
 #[allow(missing_docs)]
 pub struct ParcelPacked {
     pub parcel_id: uuid::Uuid,
@@ -23,6 +23,20 @@ pub struct ParcelPacked {
 impl outbox_core::DomainEvent for ParcelPacked {
     const AGGREGATE: &'static str = "parcel";
     const TYPE: &'static str = "ParcelPacked";
+}
+
+// dev: end
+// dev: only in the template
+/// The event "parcel shipped".
+#[derive(Debug, Clone, PartialEq, serde::Serialize, serde::Deserialize, utoipa::ToSchema)]
+#[allow(missing_docs)]
+pub struct ParcelShipped {
+    pub parcel_id: uuid::Uuid,
+}
+
+impl outbox_core::DomainEvent for ParcelShipped {
+    const AGGREGATE: &'static str = "parcel";
+    const TYPE: &'static str = "ParcelShipped";
 }
 
 // dev: end
@@ -36,8 +50,9 @@ mod tests {
     fn events_match_the_contract() {
         let parcel_id = uuid::uuid!("0199c0de-0000-7000-8000-000000000001");
         let events: &[Event] = &[
-            // dev: for each published event
             Event::of(&ParcelPacked { parcel_id }),
+            // dev: for each action
+            Event::of(&ParcelShipped { parcel_id }),
             // dev: end
         ];
         assert_document(&stream(), events);

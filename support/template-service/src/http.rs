@@ -1,5 +1,5 @@
 // dev: if it publishes
-//! The HTTP API, through which clients create and read parcels.
+//! The HTTP API, through which clients create, change and read parcels.
 //!
 //! If you set `OIDC_ISSUER`, every route needs a bearer token, but any caller with a valid token
 //! can still read every parcel. To restrict each parcel to its owner, extract
@@ -31,6 +31,9 @@ struct Api;
 pub fn routes(state: &AppState) -> OpenApiRouter {
     OpenApiRouter::with_openapi(Api::openapi())
         .routes(routes!(show, create))
+        // dev: for each action
+        .routes(routes!(mark_shipped))
+        // dev: end
         .with_state(state.clone())
 }
 
@@ -113,6 +116,44 @@ fn conflict(detail: &str) -> Problem {
     Problem::new(StatusCode::CONFLICT, detail)
 }
 
+// dev: for each action
+/// Give a new parcel the status `shipped`. A repeated request changes nothing.
+#[utoipa::path(put, path = "/parcels/{id}/shipped", params(("id" = Uuid, Path)), responses(
+    (status = NO_CONTENT, description = "The parcel has this status."),
+    (status = NOT_FOUND, description = "No parcel has this id."),
+    (status = CONFLICT, description = "The parcel is no longer new."),
+))]
+async fn mark_shipped(
+    State(AppState { outbox, tasks, .. }): State<AppState>,
+    Extension(context): Extension<EventContext>,
+    _: NoParameters,
+    id: Result<Path<Uuid>, PathRejection>,
+) -> Result<StatusCode, Problem> {
+    let Path(id) = id.map_err(|_| no_such_parcel())?;
+    run_detached(&tasks, async move {
+        let mut tx = outbox.begin(&context).await?;
+        let event = crate::events::ParcelShipped { parcel_id: id };
+        parcel::change_status(&mut tx, id, "shipped", &event).await?;
+        tx.commit().await?;
+        Ok::<_, parcel::ParcelError>(StatusCode::NO_CONTENT)
+    })
+    .await
+}
+
+// dev: end
+// dev: if it has actions
+impl From<parcel::ParcelError> for Problem {
+    fn from(error: parcel::ParcelError) -> Self {
+        match error {
+            parcel::ParcelError::NotFound => no_such_parcel(),
+            parcel::ParcelError::WrongStatus(_) => conflict(&error.to_string()),
+            parcel::ParcelError::Database(error) => error.into(),
+            parcel::ParcelError::Append(error) => error.into(),
+        }
+    }
+}
+
+// dev: end
 /// Read one parcel.
 #[utoipa::path(get, path = "/parcels/{id}", params(("id" = Uuid, Path)), responses(
     (status = OK, body = Parcel, description = "The parcel."),

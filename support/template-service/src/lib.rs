@@ -6,11 +6,15 @@
 // dev: only in the template
 // A comment that begins with `dev:` tells `cargo dev new` which lines to repeat or to leave out.
 // A file in which no line remains is left out too.
-// sample-service and its event stand for whatever `--consumes` names.
+// sample-service and its event stand for whatever `--consumes` names. ParcelPacked stands for the
+// first event of `--publishes`, and ParcelShipped for each further event, which gets an *action*.
 // dev: end
 pub mod config;
 // dev: if it publishes
 pub mod events;
+// dev: end
+pub mod follow_up;
+// dev: if it publishes
 pub mod http;
 // dev: end
 pub mod parcel;
@@ -43,6 +47,7 @@ pub fn run() -> ExitCode {
 /// The commands `migrate` and `health` do not call this function.
 async fn start(service: Service, config: Config) -> Result<ExitCode, StartError> {
     service
+        .with_timeouts(|_| follow_up::handlers(config.follow_up_url))
         // dev: for each consumed stream
         .with_consumer(samples::subscription(), |_| samples::handlers())
         // dev: end

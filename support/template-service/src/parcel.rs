@@ -14,6 +14,7 @@ use uuid::Uuid;
 pub struct Parcel {
     pub id: Uuid,
     pub reference: Option<String>,
+    pub status: String,
     pub version: i64,
     #[serde(with = "time::serde::rfc3339")]
     pub created_at: time::OffsetDateTime,
@@ -38,12 +39,56 @@ pub async fn create(
     if query.execute(&mut **tx).await?.rows_affected() == 0 {
         return Ok(false);
     }
-    // dev: for each published event
+    crate::follow_up::schedule(tx, id).await?;
+    // dev: if it publishes
     record(tx, id, &crate::events::ParcelPacked { parcel_id: id }).await?;
     // dev: end
     Ok(true)
 }
 
+// dev: if it has actions
+/// Why the parcel was not changed.
+#[derive(Debug, thiserror::Error)]
+#[allow(missing_docs)]
+pub enum ParcelError {
+    #[error("there is no such parcel")]
+    NotFound,
+    #[error("the parcel is already {0}")]
+    WrongStatus(String),
+    #[error(transparent)]
+    Database(#[from] sqlx::Error),
+    #[error(transparent)]
+    Append(#[from] AppendError),
+}
+
+/// Gives a new parcel another status, and appends `event`. If the parcel has that status already,
+/// changes nothing, so the caller can safely repeat the call.
+pub async fn change_status<E: outbox_core::DomainEvent + serde::Serialize>(
+    tx: &mut Transaction,
+    id: Uuid,
+    status: &str,
+    event: &E,
+) -> Result<(), ParcelError> {
+    // Without the lock, two concurrent requests could both find the parcel new, and both change it.
+    let query = sqlx::query_scalar!("SELECT status FROM parcels WHERE id = $1 FOR UPDATE", id);
+    let current = query.fetch_optional(&mut **tx).await?;
+    let current = current.ok_or(ParcelError::NotFound)?;
+    if current == status {
+        return Ok(());
+    }
+    if current != "new" {
+        return Err(ParcelError::WrongStatus(current));
+    }
+    sqlx::query!("UPDATE parcels SET status = $2 WHERE id = $1", id, status)
+        .execute(&mut **tx)
+        .await?;
+    record(tx, id, event).await?;
+    // It does not matter here whether the follow-up has already happened.
+    outbox_core::timeouts::cancel::<crate::follow_up::FollowUpDue>(tx, id).await?;
+    Ok(())
+}
+
+// dev: end
 // dev: if it consumes
 /// Adds one to the number of events that have taken effect on the parcel.
 ///
@@ -99,7 +144,7 @@ pub async fn record<E: outbox_core::DomainEvent + serde::Serialize>(
 pub async fn find(db: &sqlx::PgPool, id: Uuid) -> Result<Option<Parcel>, sqlx::Error> {
     let query = sqlx::query_as!(
         Parcel,
-        "SELECT id, reference, version, created_at FROM parcels WHERE id = $1",
+        "SELECT id, reference, status, version, created_at FROM parcels WHERE id = $1",
         id
     );
     query.fetch_optional(db).await

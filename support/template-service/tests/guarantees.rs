@@ -3,38 +3,97 @@
 
 #![allow(clippy::unwrap_used)] // test helpers may panic
 
+use serde_json::json;
 use sqlx::PgPool;
-use test_support::harness::Harness;
+use template_service::follow_up::FollowUpDue;
+use test_support::harness::{Harness, ThirdParty};
 use test_support::new_database;
 use uuid::Uuid;
 
-/// Describes the work that the service does while the tests inject crashes and faults. The tests
-/// cover only what is listed here, so add each new route that writes with `with_request`, and each
-/// new event that the service consumes with `with_event`.
 fn harness() -> Harness {
     Harness::new(env!("CARGO_BIN_EXE_template-service"))
-        // dev: if it publishes
-        .with_request(api::create_parcel)
-        // dev: end
         // dev: for each consumed stream
-        // dev: for each consumed event
-        .with_event(
-            template_service::samples::subscription(),
-            |_id| handlers::sample_taken(),
-            "SELECT consumed_events FROM parcels WHERE id = $1",
-        )
-    // dev: end
+        .with_subscription(template_service::samples::subscription())
     // dev: end
 }
 
-#[tokio::test]
-async fn a_crash_at_any_point_loses_and_doubles_nothing() {
-    harness().assert_survives_crash_points().await;
-}
+/// A *scenario* gets a new id, sends requests and events, and asserts the result. `assert_survives`
+/// runs the scenario with repeated requests, with a crash at each step, and under random faults.
+///
+/// Only what a scenario does is tested, and only what it asserts can fail. So let each route and
+/// each handler appear in a scenario, and assert whatever a second run would double.
+mod scenarios {
+    use super::*;
 
-#[tokio::test]
-async fn random_faults_lose_and_double_nothing() {
-    harness().assert_survives_faults().await;
+    // dev: if it publishes
+    #[tokio::test]
+    async fn each_parcel_is_created_and_followed_up_once() {
+        let other_system = ThirdParty::start(|| json!({})).await;
+        harness()
+            .with_setting("FOLLOW_UP_URL", other_system.url())
+            .assert_survives(async |stack, id| {
+                stack.send(api::create(&stack.service, id)).await;
+                stack.run_timeout::<FollowUpDue>(id).await;
+
+                let events = outbox_core::testing::appended(&stack.db, id).await;
+                let events: Vec<template_service::events::ParcelPacked> = events.unwrap();
+                assert_eq!(events.len(), 1, "{events:?}");
+                other_system.assert_effects(id, 1);
+            })
+            .await;
+    }
+
+    // dev: end
+    // dev: for each action
+    #[tokio::test]
+    async fn each_parcel_is_marked_shipped_once() {
+        use template_service::events::ParcelShipped;
+
+        harness()
+            .assert_survives(async |stack, id| {
+                let url = stack.service.url(&format!("/parcels/{id}"));
+                let http = test_support::http_client();
+                stack.send(api::create(&stack.service, id)).await;
+                stack.send(http.put(format!("{url}/shipped"))).await;
+
+                let events = outbox_core::testing::appended::<ParcelShipped>(&stack.db, id).await;
+                assert_eq!(events.unwrap(), [ParcelShipped { parcel_id: id }]);
+                let found = stack.send(http.get(url)).await;
+                assert_eq!(found["status"], "shipped");
+                assert_eq!(found["version"], 2, "each request changes the parcel once");
+            })
+            .await;
+    }
+
+    // dev: end
+    // dev: for each consumed stream
+    // dev: for each consumed event
+    #[tokio::test]
+    async fn each_sample_taken_takes_effect_once() {
+        let subscription = template_service::samples::subscription();
+        let other_system = ThirdParty::start(|| json!({})).await;
+        harness()
+            .with_setting("FOLLOW_UP_URL", other_system.url())
+            .assert_survives(async |stack, id| {
+                // These are the events 1 and 2 of one aggregate.
+                stack
+                    .publish(&subscription, id, &handlers::sample_taken())
+                    .await;
+                stack
+                    .publish(&subscription, id, &handlers::sample_taken())
+                    .await;
+                stack.run_timeout::<FollowUpDue>(id).await;
+
+                let count = sqlx::query_scalar("SELECT consumed_events FROM parcels WHERE id = $1");
+                let count: i64 = count.bind(id).fetch_one(&stack.db).await.unwrap();
+                assert_eq!(count, 2, "each event takes effect once");
+                other_system.assert_effects(id, 1);
+            })
+            .await;
+    }
+
+    // dev: end
+    // dev: end
 }
 
 async fn migrated_database() -> PgPool {
@@ -61,7 +120,6 @@ async fn no_parcel_can_be_deleted() {
 
 mod api {
     use axum::http::StatusCode;
-    use serde_json::json;
     use test_support::{RequestBuilder, Service, http_client};
 
     use super::*;
@@ -75,7 +133,7 @@ mod api {
 
     /// A request that creates the parcel `id`. The id also serves as the reference, because no two
     /// parcels may have the same reference.
-    pub fn create_parcel(service: &Service, id: Uuid) -> RequestBuilder {
+    pub fn create(service: &Service, id: Uuid) -> RequestBuilder {
         put(service, id, &id.to_string())
     }
 
@@ -143,6 +201,11 @@ mod handlers {
         assert_eq!(outcome, Outcome::Applied, "{:?}", inbox.errors().await);
         let ids = sqlx::query_scalar::<_, Uuid>("SELECT id FROM parcels");
         assert_eq!(ids.fetch_all(&db).await.unwrap(), [id]);
+        // dev: if it publishes
+        let events = outbox_core::testing::appended(&db, id).await;
+        let events: Vec<template_service::events::ParcelPacked> = events.unwrap();
+        assert_eq!(events[0].parcel_id, id);
+        // dev: end
     }
 
     // dev: end

@@ -97,7 +97,7 @@ impl Nats {
     /// Starts a dedicated server with this configuration.
     pub async fn start_with(config: &str) -> anyhow::Result<Self> {
         let nats = Self::start().await?;
-        nats.before_next_start(&format!("cat > nats.conf <<CONFIG\n{config}\nCONFIG"))
+        nats.before_next_start(&format!("cat > nats.conf <<'CONFIG'\n{config}\nCONFIG"))
             .await?;
         nats.stop().await?;
         nats.restart().await?;
@@ -198,7 +198,8 @@ impl Nats {
     /// Schedules a shell script that edits the folder `store`. It is part of the next start,
     /// because nothing can run in a stopped container.
     pub(crate) async fn before_next_start(&self, script: &str) -> anyhow::Result<()> {
-        self.server.shell(&format!("echo '{script}' >hook")).await
+        let command = format!("cat >hook <<'HOOK'\n{script}\nHOOK");
+        self.server.shell(&command).await
     }
 
     /// Removes the files of a durable from the running server, as a deletion does that races with

@@ -232,6 +232,9 @@ crashes! {
     an_uncommitted_change_and_event_are_rolled_back:
         OrderService at "outbox.after_append", again Anything;
     #[ignore = "long drill"]
+    an_event_whose_relay_was_never_woken_is_published:
+        OrderService at "outbox.after_commit", again Anything;
+    #[ignore = "long drill"]
     an_unanswered_order_is_found_by_its_key:
         OrderService at "order.after_commit", again Replayed;
     a_dead_relays_claim_is_published_after_its_lease:

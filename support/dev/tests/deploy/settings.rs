@@ -10,7 +10,8 @@ async fn the_reference_lists_every_setting() -> anyhow::Result<()> {
     let path = workspace().join("docs/settings.md");
     let mut page = std::fs::read_to_string(&path)?;
     page.truncate(page.find("\n## ").unwrap_or(page.len()));
-    let mut seen = HashSet::new();
+    // The template stands for every service, but this setting belongs to its example.
+    let mut seen = HashSet::from(["follow-up-url".to_owned()]);
     for (name, arguments) in [
         // A setting is listed under the first program that has it.
         (TEMPLATE, &[][..]),

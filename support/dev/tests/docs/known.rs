@@ -9,7 +9,8 @@ use crate::tree::{self, File};
 const IGNORED: [&str; 1] = ["target/"];
 
 /// Variables that our programs read without clap, mostly within their dependencies.
-const OTHER_VARIABLES: [&str; 5] = [
+const OTHER_VARIABLES: [&str; 6] = [
+    "FAULT_SEED",
     "HTTPS_PROXY",
     "NO_PROXY",
     "OTEL_EXPORTER_OTLP_HEADERS",

@@ -1,23 +1,26 @@
-//! Aborts the service at each crash point that applies to it.
+//! Aborts the service once for each time that a scenario passes a crash point.
+//!
+//! One crash for each point would not be enough. Suppose that a scenario creates a stock and then
+//! reserves from it, and that only the second route commits before it appends its event. Both
+//! requests pass `outbox.after_append`, but only a crash within the second request shows the bug.
 
 use std::os::unix::process::ExitStatusExt;
+use std::process::ExitStatus;
 
 use anyhow::{Context, ensure};
 use rustix::process::Signal;
-use tokio::time::timeout;
+use uuid::Uuid;
 
-use super::workload::Workload;
-use super::{Stack, WAIT_TIMEOUT};
+use super::Stack;
+use super::scenario::Scenario;
 
-const PUBLISHING: [&str; 5] = [
+const CRASH_POINTS: [&str; 12] = [
     "outbox.after_append",
+    "outbox.after_commit",
     "relay.after_claim",
     "relay.after_publish",
     "relay.after_ack",
     "relay.after_mark",
-];
-
-const CONSUMING: [&str; 6] = [
     "consumer.after_fetch",
     "consumer.after_call",
     "consumer.after_record",
@@ -26,49 +29,71 @@ const CONSUMING: [&str; 6] = [
     "consumer.after_acknowledge",
 ];
 
-/// The service aborts when it passes a point for the second time, so that the first pass can be the
-/// recovery from the previous crash.
-const FATAL_HIT: u32 = 2;
-
-pub(super) async fn check_each_point(stack: &Stack, workload: Workload<'_>) -> anyhow::Result<()> {
-    let has_stream = stack.status().await?.stream.is_some();
-    if has_stream || workload.events.is_empty() {
-        // The commit of a handler passes `outbox.after_append` too. With events in the load, that
-        // crash might never interrupt a request.
-        let mut publishing = workload;
-        if !workload.requests.is_empty() {
-            publishing.events = &[];
-        }
-        let crashes = crash_at_each(stack, &PUBLISHING);
-        publishing.run_and_check(stack, crashes).await?;
-    }
-    if !workload.events.is_empty() {
-        let consuming = Workload {
-            requests: &[],
-            ..workload
-        };
-        let crashes = crash_at_each(stack, &CONSUMING);
-        consuming.run_and_check(stack, crashes).await?;
-    }
-    Ok(())
-}
+/// A background task that commits without a pause would otherwise keep the test running for ever.
+const MAX_PASSES: u32 = 100;
 
 /// Leaves the service running without a crash point.
-async fn crash_at_each(stack: &Stack, points: &[&str]) -> anyhow::Result<()> {
-    let service = &stack.service;
+pub(super) async fn crash_at_each_pass(
+    scenario: &Scenario<'_, impl AsyncFn(&Stack, Uuid)>,
+) -> anyhow::Result<()> {
+    let service = &scenario.stack.service;
     service.kill().await?;
-    for point in points {
-        service.restart_with_crash_point(point, FATAL_HIT).await?;
-        let exit = timeout(WAIT_TIMEOUT, service.wait_for_exit())
-            .await
-            .with_context(|| format!("no request or event brings the service to {point}"))??;
-        ensure!(
-            exit.signal() == Some(Signal::ABORT.as_raw()),
-            "the service ended with {exit} before it reached {point}"
-        );
-        println!("crashed at {point}");
+    let mut crashes = 0;
+    for point in CRASH_POINTS {
+        for pass in 1.. {
+            ensure!(
+                pass <= MAX_PASSES,
+                "the service passes {point} without an end"
+            );
+            let has_crashed = run_with_crash(scenario, point, pass)
+                .await
+                .with_context(|| {
+                    format!("the scenario fails after a crash at {point} (pass {pass})")
+                })?;
+            if !has_crashed {
+                break;
+            }
+            println!("survived a crash at {point} (pass {pass})");
+            crashes += 1;
+        }
     }
+    ensure!(
+        crashes > 0,
+        "the scenario passes no crash point, so it proves nothing: let it change something"
+    );
     service.restart().await
+}
+
+/// Returns false if the scenario passes the point less often than `pass`. Leaves the service stopped.
+async fn run_with_crash(
+    scenario: &Scenario<'_, impl AsyncFn(&Stack, Uuid)>,
+    point: &str,
+    pass: u32,
+) -> anyhow::Result<bool> {
+    let service = &scenario.stack.service;
+    service.restart_with_crash_point(point, pass).await?;
+    let mut run = std::pin::pin!(scenario.run(1));
+    let exit = tokio::select! {
+        exit = service.wait_for_exit() => {
+            let exit = exit?;
+            ensure!(is_crash(exit), "the service ended with {exit} before it got there");
+            service.restart().await?;
+            run.await?;
+            service.kill().await?;
+            exit
+        }
+        // A crash after the last step leaves no work undone, so the run may not notice it.
+        result = &mut run => {
+            result?;
+            service.kill().await?
+        }
+    };
+    scenario.stack.ensure_no_problem().await?;
+    Ok(is_crash(exit))
+}
+
+fn is_crash(exit: ExitStatus) -> bool {
+    exit.signal() == Some(Signal::ABORT.as_raw())
 }
 
 #[cfg(test)]
@@ -90,7 +115,6 @@ mod tests {
             .filter_map(|line| line.strip_prefix("crash_point!(\""))
             .filter(|point| !point.starts_with("wal."))
             .collect();
-        let listed: BTreeSet<&str> = PUBLISHING.into_iter().chain(CONSUMING).collect();
-        assert_eq!(in_library, listed);
+        assert_eq!(in_library, BTreeSet::from(CRASH_POINTS));
     }
 }

@@ -1,10 +1,13 @@
-//! Injects each kind of fault once. A seed chooses the sequence and the times.
+//! Injects each kind of fault once, while a scenario runs again and again. A seed chooses the sequence and the times.
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use tokio::time::sleep;
+use uuid::Uuid;
 
+use super::scenario::Scenario;
 use super::{Stack, WAIT_TIMEOUT};
 use crate::Proxy;
 
@@ -41,7 +44,38 @@ const FAULTS: [Fault; 8] = [
 /// Makes it likely that a reply is on its way when the connection stops.
 const LATENCY: Duration = Duration::from_millis(20);
 
-pub(super) async fn inject_each_fault(stack: &Stack, seed: u64) -> anyhow::Result<()> {
+/// How many runs of the scenario are under way at once.
+const CONCURRENT_RUNS: usize = 4;
+
+/// The variable that repeats the faults of an earlier run.
+const FAULT_SEED: &str = "FAULT_SEED";
+
+pub(super) async fn inject_each_fault(
+    scenario: &Scenario<'_, impl AsyncFn(&Stack, Uuid)>,
+) -> anyhow::Result<()> {
+    let seed = match std::env::var(FAULT_SEED) {
+        Ok(seed) => seed.parse().context(FAULT_SEED)?,
+        Err(_) => fastrand::u64(..1_000_000),
+    };
+    let has_ended = Cell::new(false);
+    let faults = async {
+        inject_all(scenario.stack, seed).await?;
+        has_ended.set(true);
+        anyhow::Ok(())
+    };
+    let runs = async {
+        while !has_ended.get() {
+            scenario.run(CONCURRENT_RUNS).await?;
+        }
+        scenario.stack.ensure_no_problem().await
+    };
+    tokio::try_join!(faults, runs)
+        .with_context(|| format!("the scenario fails under the faults of {FAULT_SEED}={seed}"))?;
+    Ok(())
+}
+
+async fn inject_all(stack: &Stack, seed: u64) -> anyhow::Result<()> {
+    stack.service.wait_until_ready(WAIT_TIMEOUT).await?;
     let mut random = fastrand::Rng::with_seed(seed);
     let mut faults = FAULTS;
     random.shuffle(&mut faults);

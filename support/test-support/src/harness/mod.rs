@@ -1,73 +1,59 @@
 //! Runs your service through crashes and faults, and checks that nothing is lost or doubled.
 //!
-//! You describe the work of your service: a request that writes, an event that it consumes, or
-//! both. The harness repeats that work with new ids while it breaks things.
+//! You write a *scenario*: an async function that gets a new id, sends requests and events one after
+//! the other, and then asserts its result. The harness runs the scenario again and again while it
+//! breaks things, and the scenario must pass each time.
 //!
 //! ```no_run
-//! # use outbox_core::{DomainEvent, Subscription};
-//! # #[derive(serde::Serialize)]
-//! # struct GuestLeft { guest_id: uuid::Uuid }
-//! # impl DomainEvent for GuestLeft {
-//! #     const AGGREGATE: &'static str = "guest";
-//! #     const TYPE: &'static str = "GuestLeft";
-//! # }
-//! # async fn example(program: &str, guests: Subscription) {
+//! # async fn example(program: &str) {
 //! use test_support::harness::Harness;
 //! use test_support::http_client;
 //!
-//! // `program` is env!("CARGO_BIN_EXE_booking-service").
-//! let harness = Harness::new(program)
-//!     .with_request(|service, id| http_client().put(service.url(&format!("/bookings/{id}"))))
-//!     .with_event(
-//!         guests,
-//!         |id| GuestLeft { guest_id: id },
-//!         "SELECT count(*) FROM invoices WHERE guest_id = $1",
-//!     );
-//! harness.assert_survives_crash_points().await;
-//! harness.assert_survives_faults().await;
+//! // `program` is env!("CARGO_BIN_EXE_inventory-service").
+//! Harness::new(program)
+//!     .assert_survives(async |stack, id| {
+//!         let url = stack.service.url(&format!("/stock/{id}"));
+//!         stack.send(http_client().put(&url).body("10")).await;
+//!         stack.send(http_client().put(format!("{url}/reservations/{id}")).body("3")).await;
+//!
+//!         let stock = stack.send(http_client().get(&url)).await;
+//!         assert_eq!(stock["available"], 7);
+//!     })
+//!     .await;
 //! # }
 //! ```
-//!
-//! Both tests end with the same checks:
-//!
-//! - Each request that got a 2xx response has published its events, and has published them once.
-//! - Each event has taken effect exactly once.
-//! - The audit, which `outboxctl audit` also runs, finds nothing.
 //!
 //! Enable the feature `crash-points` of this crate in your `[dev-dependencies]`. Cargo then builds
 //! your service with crash points for the tests, and without them for a release.
 
 mod crashes;
 mod faults;
+mod nats_user;
 mod producer;
+mod scenario;
 mod stack;
-mod workload;
+mod third_party;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use outbox_core::{DomainEvent, Subscription};
-use reqwest::RequestBuilder;
-use serde::Serialize;
+use anyhow::Context;
+use outbox_core::Subscription;
 use uuid::Uuid;
 
+use self::scenario::Scenario;
 pub use self::stack::Stack;
-use self::workload::{ConsumedEvent, Request, Workload};
-use crate::Service;
+pub use self::third_party::ThirdParty;
 
 /// How long the harness waits for any one thing. Only a failing test waits that long.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The variable that repeats the faults of an earlier run.
-const FAULT_SEED: &str = "FAULT_SEED";
-
-/// A service, and the work that tests give it.
+/// Describes how to start your service for a test.
 #[must_use]
 pub struct Harness {
     program: PathBuf,
     settings: Vec<(String, String)>,
-    requests: Vec<Request>,
-    events: Vec<ConsumedEvent>,
+    subscriptions: Vec<Subscription>,
 }
 
 impl Harness {
@@ -77,103 +63,65 @@ impl Harness {
         Self {
             program: program.into(),
             settings: Vec::new(),
-            requests: Vec::new(),
-            events: Vec::new(),
+            subscriptions: Vec::new(),
         }
     }
 
-    /// Gives the service a setting, such as the URL of a fake mail server.
+    /// Gives the service a setting, such as the URL of a [`ThirdParty`].
     pub fn with_setting(mut self, variable: &str, value: &str) -> Self {
         self.settings.push((variable.to_owned(), value.to_owned()));
         self
     }
 
-    /// Adds a request that changes data and publishes at least one event.
-    ///
-    /// The harness calls `request` with a new id for each write, and repeats the request with the
-    /// same id until the response is 2xx, as a client does. So use the id in the path or as the
-    /// idempotency key. The harness finds the write's events by the id too, so the id must be the
-    /// key of their aggregate or a value in their payload.
-    pub fn with_request(
-        mut self,
-        request: impl Fn(&Service, Uuid) -> RequestBuilder + 'static,
-    ) -> Self {
-        self.requests.push(Box::new(request));
+    /// Names a subscription of the service. The harness then plays the producer of that stream.
+    /// Name them all, because your service is not healthy while one of its streams is missing.
+    pub fn with_subscription(mut self, subscription: Subscription) -> Self {
+        self.subscriptions.push(subscription);
         self
     }
 
-    /// Adds an event that the service consumes. Add at least one for each of its subscriptions.
-    ///
-    /// The harness plays the producer: it publishes `event(id)` from an outbox of its own, as the
-    /// first event of a new aggregate with the key `id`.
-    ///
-    /// `count_effects` is a query of the service's database. It gets the id as the `uuid` `$1`, and
-    /// returns as a `bigint` how often the event has taken effect. Count something that a second
-    /// run of your handler would raise to 2, because a count of rows by their primary key can only
-    /// show a loss.
-    pub fn with_event<E: DomainEvent + Serialize>(
-        mut self,
-        subscription: Subscription,
-        event: impl Fn(Uuid) -> E + 'static,
-        count_effects: &'static str,
-    ) -> Self {
-        self.events.push(ConsumedEvent {
-            subscription,
-            event_type: E::TYPE,
-            append: Box::new(move |tx, id| tx.append(id, 1, &event(id))),
-            count_effects,
-        });
-        self
-    }
-
-    /// Starts the service with a new database and a new broker, and waits until it is ready. Use
+    /// Starts the service with a new database and a new broker, and waits until it is healthy. Use
     /// this for your other tests, such as those of the HTTP API.
+    ///
+    /// If the service has a `deploy/nats.conf`, the broker allows only what that file allows.
     pub async fn start(&self) -> Stack {
         or_panic(Stack::start(self).await)
     }
 
-    /// Aborts the service at each crash point in turn, under load, and then runs the checks.
+    /// Runs `scenario` many times, each time with a new id:
     ///
-    /// A crash point is a place between two steps of the library, such as `consumer.after_commit`,
-    /// where an event has taken effect and the broker does not know yet. The points of the outbox
-    /// and of the polling relay apply if the service has a stream, and those of the consumer apply
-    /// if you have added an event.
+    /// 1. Once without any fault.
+    /// 2. Once with a client that repeats each request, as a client does whose response was lost.
+    /// 3. Once for each time that the scenario passes a *crash point*, with a crash just there. A
+    ///    crash point is a place between two steps of the library, such as `consumer.after_call`,
+    ///    where your handler has called another system and has not committed yet.
+    /// 4. Several times at once, while the harness kills, stops and freezes the service, breaks its
+    ///    connections and crashes the broker.
     ///
-    /// # Panics
-    /// If the service does not reach one of these points, or if a check fails.
-    pub async fn assert_survives_crash_points(&self) {
-        let stack = self.start().await;
-        or_panic(crashes::check_each_point(&stack, self.workload()).await);
-    }
-
-    /// Kills, stops and freezes the service, breaks its connections and crashes the broker, under
-    /// load, and then runs the checks.
-    ///
-    /// A random seed chooses the sequence of the faults and their times. A failed test prints the
-    /// seed, and `FAULT_SEED=42 cargo test` repeats the faults of seed 42. The service's own timing
-    /// still varies, so you may need several runs to see the same failure.
+    /// After each run, the harness also runs the timeouts that are still scheduled. Then it checks
+    /// that the run has published the same types of event as the first run. It finds these events
+    /// by the id, so use the id in their keys or in their payloads.
     ///
     /// # Panics
-    /// If the service does not recover from a fault, or if a check fails.
-    pub async fn assert_survives_faults(&self) {
-        let seed = match std::env::var(FAULT_SEED) {
-            Ok(seed) => seed.parse().expect("FAULT_SEED is a number"),
-            Err(_) => fastrand::u64(..1_000_000),
-        };
-        println!("to repeat these faults, set {FAULT_SEED}={seed}");
-        let stack = self.start().await;
-        let faults = faults::inject_each_fault(&stack, seed);
-        or_panic(self.workload().run_and_check(&stack, faults).await);
-    }
-
-    fn workload(&self) -> Workload<'_> {
-        Workload {
-            requests: &self.requests,
-            events: &self.events,
-        }
+    /// If a run fails, or if `outboxctl status` or `outboxctl audit` would report a problem. The
+    /// message says what the harness had done to the service.
+    pub async fn assert_survives(&self, scenario: impl AsyncFn(&Stack, Uuid)) {
+        or_panic(run_all(&self.start().await, scenario).await);
     }
 }
 
+async fn run_all(stack: &Stack, steps: impl AsyncFn(&Stack, Uuid)) -> anyhow::Result<()> {
+    let scenario = Scenario::first_run(stack, steps)
+        .await
+        .context("the scenario fails without any fault")?;
+    scenario.run_with_repeated_requests().await.context(
+        "the scenario fails if a client repeats its requests, even while they still run",
+    )?;
+    crashes::crash_at_each_pass(&scenario).await?;
+    faults::inject_each_fault(&scenario).await
+}
+
+/// Ends with the service's log, which `Service` prints when it is dropped during a panic.
 fn or_panic<T>(result: anyhow::Result<T>) -> T {
     result.unwrap_or_else(|error| panic!("{error:#}"))
 }

@@ -3,16 +3,21 @@
 use std::time::Duration;
 
 use outbox_core::admin::Operator;
-use outbox_core::{Broker, Outbox, Runtime, RuntimeConfig, SetupError, StreamSpec};
+use outbox_core::{
+    Broker, DomainEvent, EventContext, Outbox, Runtime, RuntimeConfig, SetupError, StreamSpec,
+};
+use serde::Serialize;
 use sqlx::PgPool;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::{Nats, new_database};
+use super::WAIT_TIMEOUT;
+use crate::{Nats, new_database, wait_until};
 
 /// A real outbox with its relay, so that the audit can compare it with the tested service's inbox.
 pub(super) struct Producer {
-    pub outbox: Outbox,
+    db: PgPool,
+    outbox: Outbox,
     pub operator: Operator,
     _runtime: AbortOnDropHandle<Result<(), SetupError>>,
 }
@@ -32,9 +37,29 @@ impl Producer {
         let runtime = Runtime::new(outbox.clone(), broker, config).publish(stream.clone());
         let runtime = tokio::spawn(runtime.run(CancellationToken::new()));
         Ok(Self {
+            operator: Operator::new(db.clone(), stream.service(), "harness"),
+            db,
             outbox,
-            operator: Operator::new(db, stream.service(), "harness"),
             _runtime: AbortOnDropHandle::new(runtime),
         })
+    }
+
+    /// Appends the next event of the aggregate `key`.
+    pub async fn append<E: DomainEvent + Serialize>(
+        &self,
+        key: impl ToString,
+        event: &E,
+    ) -> anyhow::Result<()> {
+        let context = EventContext::new("harness");
+        // A new outbox refuses writes until it has compared itself with its stream.
+        let begin = async || self.outbox.begin(&context).await;
+        let mut tx = wait_until(WAIT_TIMEOUT, "the producer can write", begin).await?;
+        tx.append_next(key, event).await?;
+        Ok(tx.commit().await?)
+    }
+
+    pub async fn has_published_all(&self) -> sqlx::Result<bool> {
+        let sql = "SELECT NOT EXISTS (SELECT FROM outbox_deliveries WHERE published_at IS NULL)";
+        sqlx::query_scalar(sql).fetch_one(&self.db).await
     }
 }

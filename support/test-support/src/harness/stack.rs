@@ -5,56 +5,84 @@
 //!                 └─────proxy──▶ broker ◀── one producer for each consumed stream
 //! ```
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use anyhow::ensure;
-use outbox_core::admin::{self, Operator, Status};
+use anyhow::{Context, bail, ensure};
+use futures::future::join_all;
+use outbox_core::admin::{self, Operator};
 use outbox_core::config::RetentionConfig;
-use outbox_core::{Broker, Subscription};
+use outbox_core::testing::make_timeout_due;
+use outbox_core::{Broker, DomainEvent, Subscription};
+use outboxctl::ServiceStatus;
+use reqwest::{RequestBuilder, StatusCode};
+use serde::Serialize;
+use serde_json::Value;
 use sqlx::PgPool;
 
+use super::nats_user::NatsUser;
 use super::producer::Producer;
-use super::{Harness, WAIT_TIMEOUT};
+use super::{Harness, WAIT_TIMEOUT, or_panic};
 use crate::{Nats, Proxy, Service, new_database, wait_until};
 
 /// With the defaults, the work of a crashed process would wait eight seconds for its successor.
-const SHORT_TIMES: [(&str, &str); 8] = [
+const SHORT_TIMES: [(&str, &str); 9] = [
     ("RELAY_LEASE", "1s"),
     ("RELAY_PUBLISH_TIMEOUT", "500ms"),
     ("RELAY_POLL_MAX", "200ms"),
     ("RELAY_BACKOFF_BASE", "100ms"),
     ("RELAY_BACKOFF_MAX", "1s"),
-    ("CONSUMER_ACK_WAIT", "2s"),
+    ("CONSUMER_ACK_WAIT", "1s"),
     ("CONSUMER_BACKOFF_BASE", "100ms"),
     ("CONSUMER_BACKOFF_MAX", "1s"),
+    ("POLL_TIMEOUTS_OFTEN", "true"),
 ];
 
 const AUDIT_RECHECK_DELAY: Duration = Duration::from_millis(500);
 
+/// The work that waits in the service's database. One statement reads all three tables, because work
+/// moves between them: a due timeout is parked, and its handler appends an event.
+const WAITING_WORK: &str = "
+    SELECT format('the timeout %s is due, but has no handler: register one with with_timeouts', event_type)
+    FROM inbox_timeouts WHERE payload IS NOT NULL AND due_at <= now()
+    UNION
+    SELECT format('%s is parked (%s)', event_type, coalesce(last_error, reason)) FROM parked_events
+    UNION
+    SELECT format('an event of %s is not published (%s)', aggregate_type, coalesce(last_error, 'no error'))
+    FROM outbox_deliveries WHERE published_at IS NULL";
+
 /// A running service with a database and a broker of its own. Everything stops on drop.
+///
+/// [`send`](Self::send), [`publish`](Self::publish) and [`run_timeout`](Self::run_timeout) are the
+/// steps of a scenario. Each returns only when all that follows from it has happened, including any
+/// redelivery. So the next line can assert the result without polling.
 pub struct Stack {
     // The first field, so that the service ends before its servers.
     /// The service's process.
     pub service: Service,
     /// The service's database.
     pub db: PgPool,
-    /// By the name of their stream.
-    pub(super) producers: BTreeMap<String, Producer>,
+    pub(super) repeats_requests: Cell<bool>,
     pub(super) to_database: Proxy,
     pub(super) to_broker: Proxy,
     pub(super) nats: Nats,
+    /// By the name of their stream.
+    producers: BTreeMap<String, Producer>,
     subscriptions: Vec<Subscription>,
     broker: Broker,
 }
 
 impl Stack {
     pub(super) async fn start(harness: &Harness) -> anyhow::Result<Self> {
-        let nats = Nats::start().await?;
-        let events = harness.events.iter();
-        let subscriptions: Vec<_> = events.map(|event| event.subscription.clone()).collect();
+        let name = harness.program.file_name().unwrap_or_default();
+        let user = NatsUser::of(&name.to_string_lossy())?;
+        let nats = match &user {
+            Some(user) => Nats::start_with(&user.broker_config()).await?,
+            None => Nats::start().await?,
+        };
         let mut producers = BTreeMap::new();
-        for Subscription { stream, .. } in &subscriptions {
+        for Subscription { stream, .. } in &harness.subscriptions {
             if !producers.contains_key(&stream.name) {
                 producers.insert(stream.name.clone(), Producer::start(stream, &nats).await?);
             }
@@ -68,73 +96,187 @@ impl Stack {
             ("NATS_URL", &*nats_url),
             ("RELAY", "embedded"),
         ];
+        if let Some(user) = &user {
+            settings.extend([
+                ("NATS_USER", &*user.name),
+                ("NATS_PASSWORD", &*user.password),
+            ]);
+        }
         settings.extend(SHORT_TIMES);
         for (variable, value) in &harness.settings {
             settings.push((variable, value));
         }
-        let service = Service::start_program(&harness.program, &settings)?;
-        service.wait_until_ready(WAIT_TIMEOUT).await?;
         let stack = Self {
-            service,
+            service: Service::start_program(&harness.program, &settings)?,
             db: PgPool::connect(&database).await?,
             broker: Broker::connect(nats.url(), "harness").await?,
+            repeats_requests: Cell::new(false),
+            subscriptions: harness.subscriptions.clone(),
             producers,
             to_database,
             to_broker,
             nats,
-            subscriptions,
         };
+        let denial = wait_until(WAIT_TIMEOUT, "a denial", async || {
+            stack.ensure_nothing_was_denied().err().ok_or(())
+        });
+        tokio::select! {
+            ready = stack.service.wait_until_ready(WAIT_TIMEOUT) => ready?,
+            Ok(denial) = denial => return Err(denial),
+        }
         // This also waits for the durable consumers. One that starts at `Now` would skip an event
         // from before its start.
         stack.wait_until_idle().await?;
         Ok(stack)
     }
 
-    fn operator(&self) -> Operator {
-        Operator::new(self.db.clone(), self.service.name(), "harness")
-    }
-
-    pub(super) async fn status(&self) -> anyhow::Result<Status> {
-        Ok(admin::status(&self.operator()).await?)
-    }
-
-    /// Waits until no event is on its way, in the sequence in which an event travels.
-    pub(super) async fn wait_until_idle(&self) -> anyhow::Result<()> {
-        wait_until(WAIT_TIMEOUT, "all work is done", async || {
-            for (stream, producer) in &self.producers {
-                let unpublished = admin::status(&producer.operator).await?.states;
-                ensure!(unpublished.is_empty(), "for {stream}: {unpublished:?}");
-            }
-            // A redelivery that is still to come could double an effect after the checks.
-            for subscription in &self.subscriptions {
-                let (undelivered, unacknowledged) = subscription.lag(&self.broker).await?;
-                ensure!(
-                    undelivered + unacknowledged == 0,
-                    "{} has {undelivered} undelivered and {unacknowledged} unacknowledged messages",
-                    subscription.durable
+    /// Sends a request, and returns the JSON of the response, or `null` if the response has no JSON.
+    ///
+    /// Like a real client, this method repeats the request after a 5xx response or none. So make the
+    /// request safe to repeat, with the scenario's id in its path or as its idempotency key.
+    ///
+    /// # Panics
+    /// If the response is not 2xx.
+    pub async fn send(&self, request: RequestBuilder) -> Value {
+        let copy = || request.try_clone().expect("the body is no stream");
+        if self.repeats_requests.get() {
+            // A client that has waited too long repeats its request while the first is still running.
+            // One of the two may get 409 for that, as the draft standard for idempotency keys says.
+            for response in join_all([copy().send(), copy().send()])
+                .await
+                .iter()
+                .flatten()
+            {
+                let status = response.status();
+                assert!(
+                    !status.is_client_error() || status == StatusCode::CONFLICT,
+                    "{} got {status} for one of two concurrent requests",
+                    response.url().path()
                 );
             }
-            let Status { parked, states, .. } = self.status().await?;
-            ensure!(parked.is_empty(), "parked events: {parked:?}");
-            ensure!(states.is_empty(), "unpublished events: {states:?}");
-            Ok(())
-        })
-        .await
+        }
+        let response = wait_until(WAIT_TIMEOUT, "the request gets a response", async || {
+            let response = copy().send().await.map_err(|error| error.to_string())?;
+            let status = response.status();
+            let summary = format!("{} got {status}", response.url().path());
+            let body = response.text().await.map_err(|error| error.to_string())?;
+            if status.is_server_error() {
+                return Err(summary);
+            }
+            assert!(status.is_success(), "{summary}: {body}");
+            Ok(body)
+        });
+        let body = or_panic(response.await);
+        or_panic(self.wait_until_idle().await);
+        serde_json::from_str(&body).unwrap_or_default()
     }
 
-    /// Compares each outbox with its stream, and each stream with the service's inbox.
-    pub(super) async fn audit(&self) -> anyhow::Result<()> {
+    /// Publishes `event` to the subscription's stream, as the next event of the aggregate `key`.
+    ///
+    /// # Panics
+    /// If the event becomes a dead letter, or stays parked.
+    pub async fn publish<E: DomainEvent + Serialize>(
+        &self,
+        subscription: &Subscription,
+        key: impl ToString,
+        event: &E,
+    ) {
+        let producer = self.producers.get(&subscription.stream.name);
+        let producer = producer.expect("name the subscription with Harness::with_subscription");
+        or_panic(producer.append(key, event).await);
+        or_panic(self.wait_until_idle().await);
+    }
+
+    /// Lets the scheduled timeout of type `E` with this key take effect now.
+    ///
+    /// # Panics
+    /// If no such timeout is scheduled, if it has no handler, or if its handler fails.
+    pub async fn run_timeout<E: DomainEvent>(&self, key: impl ToString) {
+        or_panic(make_timeout_due::<E>(&self.db, key).await);
+        or_panic(self.wait_until_idle().await);
+    }
+
+    /// Waits until no event is on its way. Fails if one has become a dead letter.
+    pub(super) async fn wait_until_idle(&self) -> anyhow::Result<()> {
+        let idle = wait_until(WAIT_TIMEOUT, "all work is done", async || {
+            match self.ensure_idle().await {
+                // The events behind a dead letter wait for ever, so we do not wait for them.
+                Err(_) if matches!(self.find_dead_letter().await, Ok(Some(_))) => Ok(()),
+                result => result.map_err(|error| format!("{error:#}")),
+            }
+        })
+        .await;
+        self.ensure_nothing_was_denied()?;
+        if let Some((event_type, reason)) = self.find_dead_letter().await? {
+            bail!("{event_type} has become a dead letter: {reason}");
+        }
+        idle
+    }
+
+    /// Looks at the places through which an event travels, from the first to the last.
+    async fn ensure_idle(&self) -> anyhow::Result<()> {
+        for (stream, producer) in &self.producers {
+            ensure!(
+                producer.has_published_all().await?,
+                "an event is not in {stream} yet"
+            );
+        }
+        // A redelivery that is still to come could double an effect after the scenario's assertions.
+        for subscription in &self.subscriptions {
+            let (undelivered, unacknowledged) = subscription.lag(&self.broker).await?;
+            ensure!(
+                undelivered + unacknowledged == 0,
+                "{} has {undelivered} undelivered and {unacknowledged} unacknowledged messages",
+                subscription.durable
+            );
+        }
+        let waiting: Vec<String> = sqlx::query_scalar(WAITING_WORK).fetch_all(&self.db).await?;
+        ensure!(waiting.is_empty(), waiting.join("; "));
+        Ok(())
+    }
+
+    async fn find_dead_letter(&self) -> sqlx::Result<Option<(String, String)>> {
+        sqlx::query_as("SELECT coalesce(event_type, 'a message'), reason FROM dead_letters LIMIT 1")
+            .fetch_optional(&self.db)
+            .await
+    }
+
+    /// The broker does not answer a request that it denies, so the service only sees a timeout.
+    fn ensure_nothing_was_denied(&self) -> anyhow::Result<()> {
+        let log = self.service.log();
+        match log
+            .lines()
+            .find(|line| line.contains("Permissions Violation"))
+        {
+            Some(line) => bail!("the service's deploy/nats.conf lacks a permission: {line}"),
+            None => Ok(()),
+        }
+    }
+
+    /// Fails if `outboxctl status` or `outboxctl audit` would report a problem.
+    pub(super) async fn ensure_no_problem(&self) -> anyhow::Result<()> {
+        let operator = Operator::new(self.db.clone(), self.service.name(), "harness");
+        // After a crash of the broker, our own connection may need a moment to come back.
+        wait_until(
+            WAIT_TIMEOUT,
+            "outboxctl status reports no problem",
+            async || {
+                let status = ServiceStatus::load(&operator, &self.broker, WAIT_TIMEOUT).await;
+                let problems = status.map_err(|error| vec![error.to_string()])?.problems;
+                let problems: Vec<String> =
+                    problems.into_iter().map(|problem| problem.text).collect();
+                problems.is_empty().then_some(()).ok_or(problems)
+            },
+        )
+        .await?;
+
         let producers = self.producers.values();
         let mut operators: Vec<_> = producers.map(|it| it.operator.clone()).collect();
-        operators.push(self.operator());
+        operators.push(operator);
         let retention = RetentionConfig::default().outbox;
-        let audit = admin::audit(&operators, retention, AUDIT_RECHECK_DELAY, &self.broker).await?;
-        println!("the audit compared {:?}", audit.checked);
-        ensure!(
-            audit.findings.is_empty(),
-            "the audit found {:#?}",
-            audit.findings
-        );
+        let audit = admin::audit(&operators, retention, AUDIT_RECHECK_DELAY, &self.broker).await;
+        let findings = audit.context("outboxctl audit")?.findings;
+        ensure!(findings.is_empty(), "outboxctl audit reports {findings:#?}");
         Ok(())
     }
 }
