@@ -317,7 +317,7 @@ async fn no_fault_injected_from_the_ui_loses_an_order() -> anyhow::Result<()> {
 }
 
 async fn dev() -> Command {
-    let mut dev = Command::new(program("dev").await.expect("cargo dev builds"));
+    let mut dev = Command::new(program("demo").await.expect("cargo dev builds"));
     dev.current_dir(workspace()).stdin(Stdio::null());
     dev
 }

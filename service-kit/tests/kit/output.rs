@@ -170,7 +170,7 @@ async fn the_exit_code_of_a_command_does_not_depend_on_its_output() {
         Some(0),
         "as with head"
     );
-    let dev = Command::new(program("dev").await.unwrap())
+    let dev = Command::new(program("demo").await.unwrap())
         .args(["sqlx", "--check"])
         .env("E2E_SERVERS", "given")
         .stderr(full())

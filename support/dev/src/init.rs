@@ -1,18 +1,17 @@
 //! `cargo dev init`: creates a team's own repository, which depends on this one.
 
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 
 use anyhow::{Context, ensure};
-use test_support::terminal::{BOLD, CYAN, GREEN, PLAIN, YELLOW, note, print_line, print_progress};
-use test_support::{cargo, workspace};
-use tokio::process::Command;
 
+use crate::cargo::cargo;
 use crate::origin::Origin;
 use crate::skeleton::Skeleton;
 
-/// The command line of `cargo dev init`.
-#[derive(Debug, clap::Args)]
+/// Create a repository of your own, which depends on this one
+#[derive(Debug, clap::Parser)]
+#[command(bin_name = "cargo dev init")]
 pub struct Init {
     /// A new or empty folder, such as ../hotel
     path: PathBuf,
@@ -25,22 +24,22 @@ pub struct Init {
 }
 
 /// Writes the repository, and pins the library to one commit.
-pub async fn init(options: &Init) -> anyhow::Result<()> {
+pub fn init(options: &Init) -> anyhow::Result<()> {
     let path = std::path::absolute(&options.path)?;
     ensure_is_empty(&path)?;
     let origin = match &options.git {
         Some(address) => Origin::parse(address, &std::env::current_dir()?)?,
-        None => origin_of_this_clone().await?,
+        None => origin_of_this_clone()?,
     };
     let revision = match &options.rev {
         Some(revision) => revision.clone(),
-        None => git(&workspace(), &["rev-parse", "HEAD"]).await?,
+        None => git(Path::new("."), &["rev-parse", "HEAD"])?,
     };
 
     // The files come from a fresh clone and not from this one. That proves that the origin has the
     // commit, and the files then fit the pinned library even if `--rev` names another commit.
     let checkout = tempfile::tempdir()?;
-    let commit = check_out(&origin, &revision, checkout.path()).await?;
+    let commit = check_out(&origin, &revision, checkout.path())?;
     std::fs::create_dir_all(&path).with_context(|| path.display().to_string())?;
     let path = path.canonicalize()?;
     let skeleton = Skeleton {
@@ -49,17 +48,14 @@ pub async fn init(options: &Init) -> anyhow::Result<()> {
         commit: &commit,
     };
     skeleton.write(&path)?;
-    git(&path, &["init", "--quiet", "--initial-branch=main"]).await?;
-    resolve_dependencies(&path).await?;
+    git(&path, &["init", "--quiet", "--initial-branch=main"])?;
+    resolve_dependencies(&path)?;
 
     let shown = options.path.display();
-    print_line!(
-        "\n{GREEN}✓{PLAIN} {BOLD}{shown}{PLAIN} depends on {} at {commit:.12}\n",
-        origin.url()
-    );
-    print_line!("  {CYAN}cd {shown}{PLAIN}    and read its README.md");
-    print_line!("  {CYAN}cargo dev new booking --publishes RoomBooked{PLAIN}\n");
-    warn_about_the_pin(options, &origin).await
+    println!("\n✓ {shown} depends on {} at {commit:.12}\n", origin.url());
+    println!("  cd {shown}    and read its README.md");
+    println!("  cargo dev new booking --publishes RoomBooked,RoomVacated\n");
+    warn_about_the_pin(options, &origin)
 }
 
 /// A clone of an empty repository counts as empty.
@@ -78,38 +74,33 @@ fn ensure_is_empty(path: &Path) -> anyhow::Result<()> {
 }
 
 /// The remote `origin`, or this clone itself if it has no such remote.
-async fn origin_of_this_clone() -> anyhow::Result<Origin> {
-    let root = workspace();
+fn origin_of_this_clone() -> anyhow::Result<Origin> {
+    let root = PathBuf::from(git(Path::new("."), &["rev-parse", "--show-toplevel"])?);
     let address = git(
         &root,
         &["config", "--default=.", "--get", "remote.origin.url"],
-    )
-    .await?;
+    )?;
     Origin::parse(&address, &root)
 }
 
 /// Clones the origin into `folder`, checks `revision` out, and returns the commit's full hash.
-async fn check_out(origin: &Origin, revision: &str, folder: &Path) -> anyhow::Result<String> {
+fn check_out(origin: &Origin, revision: &str, folder: &Path) -> anyhow::Result<String> {
     let url = origin.url();
-    print_progress(&format!("fetching {url}"));
-    git(folder, &["clone", "--quiet", "--no-checkout", url, "."])
-        .await
-        .with_context(|| {
-            format!(
-                "cannot fetch {url}. Cargo will use this URL without a password or token, so a \
+    eprintln!("  fetching {url}");
+    git(folder, &["clone", "--quiet", "--no-checkout", url, "."]).with_context(|| {
+        format!(
+            "cannot fetch {url}. Cargo will use this URL without a password or token, so a \
                  private origin needs an SSH key or one of git's credential helpers"
-            )
-        })?;
+        )
+    })?;
     // A fresh clone knows most branches only under the name of the remote.
     for name in [revision.to_owned(), format!("origin/{revision}")] {
         let name = format!("{name}^{{commit}}");
         if let Ok(commit) = git(
             folder,
             &["rev-parse", "--verify", "--end-of-options", &name],
-        )
-        .await
-        {
-            git(folder, &["checkout", "--quiet", &commit]).await?;
+        ) {
+            git(folder, &["checkout", "--quiet", &commit])?;
             return Ok(commit);
         }
     }
@@ -123,53 +114,47 @@ async fn check_out(origin: &Origin, revision: &str, folder: &Path) -> anyhow::Re
 ///
 /// The lock file is a copy of ours, so the team starts with the versions that we test. Cargo removes
 /// the crates that only we need.
-async fn resolve_dependencies(repository: &Path) -> anyhow::Result<()> {
+fn resolve_dependencies(repository: &Path) -> anyhow::Result<()> {
     let mut update = cargo();
     update
         .args(["update", "--workspace", "--quiet"])
         .current_dir(repository);
     ensure!(
-        update.status().await?.success(),
+        update.status()?.success(),
         "cargo cannot fetch the dependencies; run `cargo fetch` in {} to try again",
         repository.display()
     );
     // Once more for the Dockerfile, which cannot log in to a private origin. Everything but the
     // image works without this, so a failure is only a warning.
     update.env("CARGO_HOME", repository.join("target/docker"));
-    if !update.status().await?.success() {
+    if !update.status()?.success() {
         let warning = "The library is not in target/docker. README.md says when you need it there.";
-        note(YELLOW, warning);
+        eprintln!("warning: {warning}");
     }
     Ok(())
 }
 
-async fn warn_about_the_pin(options: &Init, origin: &Origin) -> anyhow::Result<()> {
+fn warn_about_the_pin(options: &Init, origin: &Origin) -> anyhow::Result<()> {
     if origin.is_local() {
-        let warning = format!(
-            "Others cannot fetch {}, because it exists only on this machine. Before you share \
-             your repository, push the library to a server, and put that URL into Cargo.toml.",
+        eprintln!(
+            "warning: Others cannot fetch {}, because it exists only on this machine. Before you \
+             share your repository, push the library to a server, and put that URL into Cargo.toml.",
             origin.url()
         );
-        note(YELLOW, &warning);
     }
-    if options.rev.is_none()
-        && !git(&workspace(), &["status", "--porcelain"])
-            .await?
-            .is_empty()
-    {
-        note(
-            YELLOW,
-            "This clone has uncommitted changes, and the pinned commit does not include them.",
+    if options.rev.is_none() && !git(Path::new("."), &["status", "--porcelain"])?.is_empty() {
+        eprintln!(
+            "warning: This clone has uncommitted changes, and the pinned commit does not include them."
         );
     }
     Ok(())
 }
 
 /// Runs git in `folder`, and returns what it printed.
-async fn git(folder: &Path, arguments: &[&str]) -> anyhow::Result<String> {
+fn git(folder: &Path, arguments: &[&str]) -> anyhow::Result<String> {
     let mut git = Command::new("git");
     git.args(arguments).current_dir(folder).stdin(Stdio::null());
-    let output = git.output().await.context("running git")?;
+    let output = git.output().context("running git")?;
     ensure!(
         output.status.success(),
         "git {}: {}",

@@ -1,64 +1,61 @@
-//! `cargo dev` in this repository: the commands of `devkit`, `init`, and those that need the example.
+//! `cargo dev` in this repository. This program carries out `init`, and passes every other command
+//! on to the package `demo`.
+//!
+//! The two are separate because `demo` takes minutes to compile, and `init` needs nothing of it. So
+//! keep the dependencies of this package few.
 
-mod delegate;
-mod docker;
+mod cargo;
 mod init;
 mod origin;
 mod skeleton;
 
+use std::env;
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
-use test_support::terminal::exit_code;
+use anyhow::Context;
+use clap::Parser;
 
-/// Runs PostgreSQL, NATS and every service until Ctrl-C.
-#[derive(Parser)]
-#[command(name = "cargo dev", bin_name = "cargo dev", args_conflicts_with_subcommands = true, after_help = devkit::SERVERS_HELP)]
-struct Arguments {
-    #[command(flatten)]
-    stack: devkit::Options,
-    #[command(flatten)]
-    demo: demo::Options,
-    #[command(subcommand)]
-    command: Option<Command>,
-}
+use crate::cargo::cargo;
 
-#[derive(Subcommand)]
-enum Command {
-    /// Create a repository of your own, which depends on this one
-    Init(init::Init),
-    #[command(flatten)]
-    Devkit(devkit::Command),
-    /// Show how common mistakes lose and duplicate events
-    Mistakes(delegate::Arguments),
-    /// Cause random faults under load, then check every order
-    Chaos(demo::chaos::Options),
-    /// Measure throughput and latency in a release build
-    Bench(delegate::Arguments),
-}
-
-#[tokio::main]
-async fn main() -> ExitCode {
-    exit_code(run(Arguments::parse()).await)
-}
-
-async fn run(arguments: Arguments) -> anyhow::Result<()> {
-    let starts_servers = matches!(
-        arguments.command,
-        None | Some(Command::Devkit(devkit::Command::Sqlx { .. }) | Command::Chaos(_))
-    );
-    if starts_servers {
-        docker::rebuild_if_needed()?;
-    }
-    match arguments.command {
-        None if arguments.demo.no_demo || !arguments.stack.without.is_empty() => {
-            devkit::up(&arguments.stack).await
+fn main() -> ExitCode {
+    let result = match env::args_os().nth(1) {
+        Some(command) if command == "init" => {
+            init::init(&init::Init::parse_from(env::args_os().skip(1)))
         }
-        None => demo::up(arguments.stack.once, &arguments.demo).await,
-        Some(Command::Init(options)) => init::init(&options).await,
-        Some(Command::Devkit(command)) => command.run().await,
-        Some(Command::Mistakes(arguments)) => delegate::exec("mistakes", arguments).await,
-        Some(Command::Chaos(options)) => demo::chaos::run(options).await,
-        Some(Command::Bench(arguments)) => delegate::exec("benchmark", arguments).await,
+        _ => run_demo(),
+    };
+    match result {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("error: {error:#}");
+            ExitCode::FAILURE
+        }
     }
+}
+
+/// Replaces this process, and so returns only with an error.
+fn run_demo() -> anyhow::Result<()> {
+    let mut cargo = cargo();
+    cargo.args(["run", "--package=demo"]);
+    // testcontainers adds about 20 % to the first build, so we compile it only where Docker runs.
+    if env::var("E2E_SERVERS").as_deref() != Ok("local") && has_docker_engine() {
+        cargo.arg("--features=test-support/default");
+    }
+    Err(cargo.arg("--").args(env::args_os().skip(1)).exec()).context("running cargo")
+}
+
+/// Probes the sockets that testcontainers uses.
+fn has_docker_engine() -> bool {
+    let home = env::home_dir().unwrap_or_default();
+    let sockets = [
+        "/var/run/docker.sock",
+        ".docker/run/docker.sock",
+        ".docker/desktop/docker.sock",
+    ];
+    env::var_os("DOCKER_HOST").is_some()
+        || sockets
+            .iter()
+            .any(|socket| UnixStream::connect(home.join(socket)).is_ok())
 }

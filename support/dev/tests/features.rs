@@ -26,7 +26,7 @@ async fn crates(selection: &str) -> BTreeSet<String> {
 #[tokio::test]
 #[ignore = "checks build time, not behaviour"]
 async fn no_dependency_compiles_twice_for_cargo_dev_or_the_tests() {
-    let dev = crates("--package=dev --edges=no-dev").await;
+    let dev = crates("--package=demo --edges=no-dev").await;
     let programs = crates("--workspace --edges=no-dev").await;
     let tests = crates("--workspace").await;
     let rebuilt = dev.difference(&programs).chain(programs.difference(&tests));

@@ -98,9 +98,6 @@ pub use shutdown::ShutdownSignal;
 pub use terminal::print_progress;
 pub use wait::{await_rows, eventually, wait_until};
 
-/// Whether this build can start containers.
-pub const SUPPORTS_DOCKER: bool = cfg!(feature = "docker");
-
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/handlers.md")]
 struct HandlersPage;

@@ -16,8 +16,15 @@ pub struct Arguments {
     arguments: Vec<OsString>,
 }
 
-/// Builds the program `name` and replaces this process with it.
-pub async fn exec(name: &str, Arguments { arguments }: Arguments) -> anyhow::Result<()> {
-    Err(Command::new(program(name).await?).args(arguments).exec())
-        .with_context(|| format!("starting {name}"))
+/// Builds the program `name` and replaces this process with it. `command` precedes the arguments.
+pub async fn exec(
+    name: &str,
+    command: &[&str],
+    Arguments { arguments }: Arguments,
+) -> anyhow::Result<()> {
+    Err(Command::new(program(name).await?)
+        .args(command)
+        .args(arguments)
+        .exec())
+    .with_context(|| format!("starting {name}"))
 }
