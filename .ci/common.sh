@@ -46,3 +46,11 @@ start_compose() {
     return 1
   fi
 }
+
+refuses() { # refuses MESSAGE COMMAND...
+  local output
+  if output=$("${@:2}" 2>&1) || ! grep --quiet "$1" <<<"$output"; then
+    printf '%s should fail with "%s", but printed:\n%s\n' "${*:2}" "$1" "$output"
+    return 1
+  fi
+}
