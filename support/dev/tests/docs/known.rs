@@ -83,8 +83,18 @@ impl Known {
             })
     }
 
-    /// Whether a module has a test, function or module of this name. `crash` lists its tests in a
-    /// macro.
+    /// Whether `cargo test module::name` selects a test. Cargo looks for that text in each test's
+    /// path, and reports success if it finds none. So `module` must be the test's own module, and not
+    /// one further up. `crash` lists its tests in a macro.
+    pub fn has_test(&self, module: &str, name: &str) -> bool {
+        let paths = [format!("/{module}.rs"), format!("/{module}/mod.rs")];
+        let forms = [format!("fn {name}("), format!(" {name}:")];
+        of_extension(&self.files, "rs")
+            .filter(|file| paths.iter().any(|path| file.path.ends_with(path)))
+            .any(|file| forms.iter().any(|form| file.text.contains(form)))
+    }
+
+    /// Whether a module has a function or a module of this name.
     pub fn has_item(&self, module: &str, item: &str) -> bool {
         let module = module.replace('_', "-");
         let is_part = |part: &str| part.trim_end_matches(".rs").replace('_', "-") == module;
@@ -94,7 +104,6 @@ impl Known {
             format!("fn {item}("),
             format!("fn {item}<"),
             format!("mod {item}"),
-            format!(" {item}:"),
         ];
         files.any(|file| forms.iter().any(|form| file.text.contains(form)))
     }

@@ -47,7 +47,11 @@ fn missing(page: &File, span: &str, known: &Known) -> Option<String> {
         return exists("file", known.has_path(span));
     }
     if let Some((module, item)) = item(span) {
-        return exists("test or function", known.has_item(module, item));
+        // The name of a test is a sentence.
+        return match item.split('_').count() {
+            ..5 => exists("function", known.has_item(module, item)),
+            5.. => exists("test", known.has_test(module, item)),
+        };
     }
     if let Some(name) = setting(span) {
         return exists("setting", known.settings.contains(name));
@@ -73,7 +77,7 @@ fn is_path(span: &str) -> bool {
     span.chars().all(is_part) && !span.starts_with('/') && (is_file || span.contains('/'))
 }
 
-/// `relay::a_second_delivery_has_no_second_effect` as its module and its last part.
+/// `duplicates::a_second_delivery_has_no_second_effect` as its module and its last part.
 fn item(span: &str) -> Option<(&str, &str)> {
     let is_part = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '_' | ':');
     let (module, _) = span.split_once("::")?;
@@ -186,7 +190,8 @@ fn a_name_that_does_not_exist_is_reported() {
         "`RELAY_SPEED`",
         "```rust\nno_such_call();\n```",
         "`RELAY_MODE=off`",
-        "`relay::no_such_test`",
+        "`relay::no_such_function`",
+        "`consumer::a_second_delivery_has_no_second_effect`",
         "`no-such-crate/src`",
         "`docs/no-such-page.md`",
         "`no_such_file.rs`",
