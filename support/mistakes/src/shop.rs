@@ -121,6 +121,11 @@ impl Shop {
             .await?;
         outbox_core::db::migrations().run(&db).await?;
         sqlx::raw_sql(TABLES).execute(&db).await?;
+        // The shop stands for one that has been open for a while. In a new database, an order that
+        // arrives while the relay starts would wait at the write barrier, and would count as slow.
+        sqlx::query("UPDATE outbox_reconciled_epoch SET epoch = database_epoch()")
+            .execute(&db)
+            .await?;
         let id = Uuid::new_v4().simple().to_string();
         let stream = StreamSpec {
             name: format!("S{id}"),
