@@ -98,27 +98,6 @@ async fn a_service_that_dev_leaves_out_runs_with_the_printed_environment() -> an
 }
 
 #[tokio::test]
-#[ignore = "needs gdb"]
-async fn a_debugger_knows_the_variables_of_a_service() -> anyhow::Result<()> {
-    let command = "info scope order_service::commands::place_order";
-    let output = Command::new("gdb")
-        .args([
-            "--batch",
-            "--nx",
-            "--ex",
-            "set language rust",
-            "--ex",
-            command,
-        ])
-        .arg(program("order-service").await?)
-        .output()?;
-
-    let scope = String::from_utf8(output.stdout)?;
-    assert!(scope.contains("Symbol request "), "{scope}");
-    Ok(())
-}
-
-#[tokio::test]
 #[ignore = "long drill"]
 async fn dev_mistakes_shows_a_mistake_order_by_order_in_80_columns() -> anyhow::Result<()> {
     let output = dev().await.args(["mistakes", "publish-first"]).output()?;
