@@ -1,16 +1,14 @@
-//! A real browser: Chromium without a window, driven by the WebDriver protocol.
-//!
-//! thirtyfour would make serde_json keep the order of fields in every program of the workspace, and
-//! the services would respond differently here than in production. The licence of fantoccini's
-//! parts is not one of ours.
+//! A real browser: Chromium without a window, driven by fantoccini.
 
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::ensure;
-use base64::prelude::{BASE64_STANDARD, Engine};
-use reqwest::{Client, Method};
+use fantoccini::wd::{Capabilities, WebDriverCompatibleCommand};
+use fantoccini::{Client, ClientBuilder, Locator};
+use hyper_util::client::legacy::connect::HttpConnector;
+use reqwest::Method;
 use serde_json::{Value, json};
+use url::{ParseError, Url};
 
 use crate::things::WAIT_TIMEOUT;
 use crate::{Program, eventually, free_port, http_client, reaped_command, wait_until};
@@ -20,14 +18,9 @@ const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// The driver would leave its browser behind. This shell ends all processes of its group.
 const KILL_GROUP: &str = r#"trap 'trap - TERM; kill 0' TERM; "$@" & wait"#;
 
-/// The key under which the protocol names an element.
-const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
-
 /// A window of a browser. Everything ends on drop.
 pub struct Browser {
-    http: Client,
-    /// The URL of the session.
-    session: String,
+    client: Client,
     _driver: Program,
 }
 
@@ -74,73 +67,45 @@ impl Browser {
             "--disable-background-networking",
             "--disable-component-update",
         ];
-        let wanted = json!({"alwaysMatch": {"goog:chromeOptions": {"args": arguments}}});
-        let mut browser = Self {
-            http,
-            session: format!("{url}/session"),
-            _driver: driver,
-        };
-        let session = browser
-            .send(Method::POST, "", json!({"capabilities": wanted}))
+        let mut capabilities = Capabilities::new();
+        capabilities.insert("goog:chromeOptions".into(), json!({"args": arguments}));
+        let client = ClientBuilder::new(HttpConnector::new())
+            .capabilities(capabilities)
+            .connect(&url)
             .await?;
-        browser.session += &format!("/{}", session["sessionId"].as_str().unwrap_or_default());
-        Ok(browser)
-    }
-
-    /// Sends a command; a `null` stands for no body.
-    async fn send(&self, method: Method, command: &str, body: Value) -> anyhow::Result<Value> {
-        let request = self
-            .http
-            .request(method, format!("{}{command}", self.session));
-        let request = if body.is_null() {
-            request
-        } else {
-            request.json(&body)
-        };
-        let response = request.send().await?;
-        let status = response.status();
-        let mut reply: Value = response.json().await?;
-        ensure!(
-            status.is_success(),
-            "{command}: {}",
-            reply["value"]["message"]
-        );
-        Ok(reply["value"].take())
-    }
-
-    async fn post(&self, command: &str, body: Value) -> Value {
-        self.send(Method::POST, command, body).await.unwrap()
+        Ok(Self {
+            client,
+            _driver: driver,
+        })
     }
 
     /// Closes the browser gracefully, so that it leaves no files behind.
     pub async fn close(self) {
-        self.send(Method::DELETE, "", Value::Null).await.unwrap();
+        self.client.close().await.unwrap();
     }
 
     /// Loads a page.
     pub async fn open(&self, url: impl Into<String>) {
-        self.post("/url", json!({"url": url.into()})).await;
+        self.client.goto(&url.into()).await.unwrap();
     }
 
     /// Makes the window this wide, and light or dark.
     pub async fn emulate(&self, width: u32, scheme: &str) {
         let media = json!({"features": [{"name": "prefers-color-scheme", "value": scheme}]});
-        self.post(
-            "/goog/cdp/execute",
-            json!({"cmd": "Emulation.setEmulatedMedia", "params": media}),
-        )
-        .await;
+        self.dev_tools("Emulation.setEmulatedMedia", media).await;
         self.resize(width, 900).await;
     }
 
     async fn resize(&self, width: u32, height: u32) {
         let metrics =
             json!({"width": width, "height": height, "deviceScaleFactor": 1, "mobile": false});
-        self.post(
-            "/goog/cdp/execute",
-            json!({"cmd": "Emulation.setDeviceMetricsOverride", "params": metrics}),
-        )
-        .await;
+        self.dev_tools("Emulation.setDeviceMetricsOverride", metrics)
+            .await;
+    }
+
+    async fn dev_tools(&self, name: &str, parameters: Value) {
+        let command = DevToolsCommand(json!({"cmd": name, "params": parameters}));
+        self.client.issue_cmd(command).await.unwrap();
     }
 
     /// The text that a person sees.
@@ -172,24 +137,9 @@ impl Browser {
     /// Waits until the page has an element that this CSS selector names.
     pub async fn finds(&self, selector: &str) {
         eventually(WAIT_TIMEOUT, selector, async || {
-            self.element("css selector", selector).await.map(drop)
+            self.client.find(Locator::Css(selector)).await
         })
         .await;
-    }
-
-    /// The command for an element.
-    async fn element(&self, using: &str, value: &str) -> anyhow::Result<String> {
-        let found = self
-            .send(
-                Method::POST,
-                "/element",
-                json!({"using": using, "value": value}),
-            )
-            .await?;
-        Ok(format!(
-            "/element/{}",
-            found[ELEMENT].as_str().unwrap_or_default()
-        ))
     }
 
     /// Clicks the button or link with this text.
@@ -197,42 +147,33 @@ impl Browser {
         let path = format!(
             "//*[self::a or self::button or self::summary][contains(normalize-space(.), '{text}')]"
         );
-        self.click_by("xpath", &path).await;
+        self.click_by(Locator::XPath(&path)).await;
     }
 
     /// Clicks the element that this CSS selector names.
     pub async fn click_on(&self, selector: &str) {
-        self.click_by("css selector", selector).await;
+        self.click_by(Locator::Css(selector)).await;
     }
 
-    async fn click_by(&self, using: &str, value: &str) {
-        eventually(
-            WAIT_TIMEOUT,
-            &format!("{value} can be clicked"),
-            async || {
-                let element = self.element(using, value).await?;
-                self.send(Method::POST, &format!("{element}/click"), json!({}))
-                    .await
-            },
-        )
+    async fn click_by(&self, locator: Locator<'_>) {
+        let what = format!("{locator:?} can be clicked");
+        eventually(WAIT_TIMEOUT, &what, async || {
+            self.client.find(locator).await?.click().await
+        })
         .await;
     }
 
     /// Replaces the text of a form field.
     pub async fn write(&self, field: &str, text: &str) {
-        let field = self
-            .element("css selector", &format!("[name={field}]"))
-            .await
-            .unwrap();
-        self.post(&format!("{field}/clear"), json!({})).await;
-        self.post(&format!("{field}/value"), json!({"text": text}))
-            .await;
+        let selector = format!("[name={field}]");
+        let field = self.client.find(Locator::Css(&selector)).await.unwrap();
+        field.clear().await.unwrap();
+        field.send_keys(text).await.unwrap();
     }
 
     /// Runs JavaScript in the page, and returns its result.
     pub async fn run_script(&self, script: &str) -> Value {
-        self.post("/execute/sync", json!({"script": script, "args": []}))
-            .await
+        self.client.execute(script, Vec::new()).await.unwrap()
     }
 
     /// Whether the page is wider than its window.
@@ -249,12 +190,22 @@ impl Browser {
             .await;
         let size = |which: usize| sizes[which].as_u64().unwrap_or_default() as u32;
         self.resize(size(0), size(1)).await;
-        let picture = self
-            .send(Method::GET, "/screenshot", Value::Null)
-            .await
-            .unwrap();
-        BASE64_STANDARD
-            .decode(picture.as_str().unwrap_or_default())
-            .unwrap()
+        self.client.screenshot().await.unwrap()
+    }
+}
+
+/// A command of Chromium's DevTools protocol. WebDriver itself cannot choose the colour scheme, or
+/// give the page an exact width.
+#[derive(Debug)]
+struct DevToolsCommand(Value);
+
+impl WebDriverCompatibleCommand for DevToolsCommand {
+    fn endpoint(&self, base_url: &Url, session: Option<&str>) -> Result<Url, ParseError> {
+        let session = session.expect("the browser has a session");
+        base_url.join(&format!("session/{session}/goog/cdp/execute"))
+    }
+
+    fn method_and_body(&self, _: &Url) -> (Method, Option<String>) {
+        (Method::POST, Some(self.0.to_string()))
     }
 }

@@ -21,7 +21,7 @@
 //! starts listens on a free port of 127.0.0.1, does not run as root, and ends with the process that
 //! started it, however that process ends.
 
-#[cfg(feature = "fixtures")]
+#[cfg(feature = "browser")]
 pub mod browser;
 pub mod catalog;
 #[cfg(feature = "fixtures")]
