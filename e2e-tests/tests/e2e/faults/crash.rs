@@ -242,7 +242,6 @@ crashes! {
     #[ignore = "long drill"]
     an_event_sent_without_an_ack_is_sent_again:
         OrderService at "relay.after_publish", again Anything;
-    #[ignore = "long drill"]
     an_acknowledged_and_unmarked_event_is_sent_again:
         OrderService at "relay.after_ack", again Published;
     #[ignore = "long drill"]
