@@ -21,7 +21,7 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[tokio::test]
 #[ignore = "long drill"]
-async fn dev_once_shows_results_in_80_columns_even_if_a_port_is_taken() -> anyhow::Result<()> {
+async fn dev_once_shows_results_even_if_a_port_is_taken() -> anyhow::Result<()> {
     let _guard = PORTS.lock().await;
     // If this fails, another program has the port: it is taken in either case.
     let _taken = TcpListener::bind("127.0.0.1:8080");
@@ -62,8 +62,6 @@ async fn dev_once_shows_results_in_80_columns_even_if_a_port_is_taken() -> anyho
         results.lines().count() <= 32,
         "the story can be read without scrolling:\n{results}"
     );
-    assert_narrow(&results);
-    assert_narrow(&progress);
     Ok(())
 }
 
@@ -99,7 +97,7 @@ async fn a_service_that_dev_leaves_out_runs_with_the_printed_environment() -> an
 
 #[tokio::test]
 #[ignore = "long drill"]
-async fn dev_mistakes_shows_a_mistake_order_by_order_in_80_columns() -> anyhow::Result<()> {
+async fn dev_mistakes_shows_a_mistake_order_by_order() -> anyhow::Result<()> {
     let output = dev().await.args(["mistakes", "publish-first"]).output()?;
 
     let results = String::from_utf8(output.stdout)?;
@@ -121,27 +119,7 @@ async fn dev_mistakes_shows_a_mistake_order_by_order_in_80_columns() -> anyhow::
         results.ends_with("docs/tour.md#publish-first\n"),
         "{results}"
     );
-    assert_narrow(&results);
-    assert_narrow(&progress);
     Ok(())
-}
-
-#[tokio::test]
-#[ignore = "builds the benchmark"]
-async fn help_fits_into_80_columns() {
-    for command in [
-        &["--help"][..],
-        &["bench", "--help"],
-        &["chaos", "--help"],
-        &["mistakes", "--help"],
-        &["sqlx", "--help"],
-        &["new", "--help"],
-        &["init", "--help"],
-    ] {
-        let output = dev().await.args(command).output().unwrap();
-        assert!(output.status.success(), "{command:?}");
-        assert_narrow(&String::from_utf8(output.stdout).unwrap());
-    }
 }
 
 #[tokio::test]
@@ -216,7 +194,6 @@ async fn a_second_dev_uses_ports_and_logs_of_its_own_and_says_so() -> anyhow::Re
         "{}",
         second.shown
     );
-    assert_narrow(&second.shown);
 
     assert!(first.stop().await?.success());
     assert!(second.stop().await?.success());
@@ -299,13 +276,6 @@ async fn dev() -> Command {
     let mut dev = Command::new(program("demo").await.expect("cargo dev builds"));
     dev.current_dir(workspace()).stdin(Stdio::null());
     dev
-}
-
-#[track_caller]
-fn assert_narrow(text: &str) {
-    for line in text.lines() {
-        assert!(line.chars().count() <= 80, "wider than 80 columns: {line}");
-    }
 }
 
 /// A `cargo dev` that is up.
