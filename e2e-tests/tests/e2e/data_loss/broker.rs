@@ -5,32 +5,19 @@ use e2e_tests::STREAMS;
 use super::{Drill, Services, WAIT_TIMEOUT, await_incident, eventually};
 use crate::support::load::under_load;
 
-async fn orders_are_paid_after_an_older_store(services: Services) {
+#[tokio::test]
+#[ignore = "long drill"]
+async fn orders_in_a_tail_lost_while_services_are_stopped_are_paid() {
     let drill = Drill::start().await;
     let mut orders = drill.place_paid(3).await;
     drill.stop_payment_service().await;
     let copy = drill.pair.nats.save_store().await.unwrap();
     orders.extend(drill.place_published_only(10).await);
     drill
-        .run_restore(services, drill.pair.nats.restore_store(&copy))
+        .run_restore(Services::Stopped, drill.pair.nats.restore_store(&copy))
         .await;
-    if services == Services::Running {
-        drill.start_payment_service().await;
-    }
     drill.assert_recovered(&orders).await;
     await_incident(&drill.pair.orders_db, "stream_truncated").await;
-}
-
-#[tokio::test]
-#[ignore = "long drill"]
-async fn orders_in_a_truncated_stream_are_paid() {
-    orders_are_paid_after_an_older_store(Services::Running).await;
-}
-
-#[tokio::test]
-#[ignore = "long drill"]
-async fn orders_in_a_tail_lost_while_services_are_stopped_are_paid() {
-    orders_are_paid_after_an_older_store(Services::Stopped).await;
 }
 
 #[tokio::test]

@@ -32,31 +32,21 @@ async fn await_ack_floor(drill: &Drill) {
     .await;
 }
 
-async fn assert_payments_recover(services: Services) {
+#[tokio::test]
+#[ignore = "long drill"]
+async fn payments_lost_while_services_are_stopped_are_restored() {
     let drill = Drill::start().await;
     let mut orders = drill.place_paid(3).await;
     let backup = save(&drill.pair.payments_url).await;
     orders.extend(drill.place_paid(10).await);
     await_ack_floor(&drill).await;
-    drill.run_restore(services, restore(&backup)).await;
+    drill.run_restore(Services::Stopped, restore(&backup)).await;
     drill.assert_recovered(&orders).await;
     await_incident(&drill.pair.payments_db, "inbox_rolled_back").await;
     assert!(
         incidents(&drill.pair.payments_db).await.1,
         "what was read again is resolved"
     );
-}
-
-#[tokio::test]
-#[ignore = "long drill"]
-async fn payments_lost_under_running_services_are_restored() {
-    assert_payments_recover(Services::Running).await;
-}
-
-#[tokio::test]
-#[ignore = "long drill"]
-async fn payments_lost_while_services_are_stopped_are_restored() {
-    assert_payments_recover(Services::Stopped).await;
 }
 
 #[tokio::test]

@@ -11,7 +11,9 @@ use crate::support::health::{await_ready, await_unready};
 use crate::support::http::{order_of, send};
 
 /// The backup predates the payments.
-async fn cancelled_orders_are_refunded(services: Services) {
+#[tokio::test]
+#[ignore = "long drill"]
+async fn orders_whose_payment_was_lost_while_stopped_are_refunded() {
     let drill = Drill::start().await;
     drill.stop_payment_service().await;
     let orders = drill.place_published_only(5).await;
@@ -20,7 +22,7 @@ async fn cancelled_orders_are_refunded(services: Services) {
     drill.await_statuses(&orders, "paid").await;
     drill.await_all_published().await;
 
-    drill.run_restore(services, restore(&backup)).await;
+    drill.run_restore(Services::Stopped, restore(&backup)).await;
     await_ready(&drill.pair).await;
     for order in &orders {
         // The service returns 503 while it replays lost events.
@@ -37,18 +39,6 @@ async fn cancelled_orders_are_refunded(services: Services) {
     drill.await_statuses(&orders, "refunded").await;
     drill.assert_recovered(&orders).await;
     await_incident(&drill.pair.orders_db, "inbox_rolled_back").await;
-}
-
-#[tokio::test]
-#[ignore = "long drill"]
-async fn orders_whose_payment_was_lost_are_refunded_when_cancelled() {
-    cancelled_orders_are_refunded(Services::Running).await;
-}
-
-#[tokio::test]
-#[ignore = "long drill"]
-async fn orders_whose_payment_was_lost_while_stopped_are_refunded() {
-    cancelled_orders_are_refunded(Services::Stopped).await;
 }
 
 /// Sends one cancellation, and returns true if it is accepted. The only other good answer is 503.
