@@ -152,7 +152,7 @@ async fn orders_lost_while_stopped_come_back_too() {
 /// Without the producer's own check: an event under a known sequence is not the event that is
 /// known.
 #[tokio::test]
-async fn another_event_under_a_known_sequence_is_a_dead_letter() {
+async fn another_event_under_a_known_sequence_is_an_incident_that_status_reports() {
     let drill = Drill::start().await;
     let order = *drill.place_paid(1).await.first().expect("an order");
     let first = crate::support::orders::event_of(&drill.pair, order, "OrderPaid").await;
