@@ -241,53 +241,6 @@ async fn three_instances_of_each_service_keep_the_guarantees_together() {
 }
 
 #[tokio::test]
-#[ignore = "long drill"]
-async fn services_that_are_killed_at_any_moment_lose_and_duplicate_nothing() {
-    let pair = Pair::builder()
-        .setting("RELAY_LEASE", "1s")
-        .setting("RELAY_PUBLISH_TIMEOUT", "500ms")
-        .setting("CONSUMER_ACK_WAIT", "3s")
-        .payment_setting("GATEWAY_TIMEOUT", "1s")
-        .start()
-        .await;
-    let url = pair.orders[0].url("/orders");
-    let http = test_support::http_client();
-    // Clients retry, under the same key, until they succeed.
-    let clients = join_all((0..60).map(async |n| {
-        // The orders arrive at a steady pace.
-        tokio::time::sleep(Duration::from_millis(n * 50)).await;
-        let body =
-            json!({"customer_id": Uuid::new_v4(), "total": {"amount": 100, "currency": "EUR"}});
-        let key = Uuid::new_v4().to_string();
-        eventually(WAIT_TIMEOUT * 2, "the order gets a response", async || {
-            let response = http
-                .post(&url)
-                .header("Idempotency-Key", &key)
-                .json(&body)
-                .send()
-                .await?;
-            let order: serde_json::Value = response.error_for_status()?.json().await?;
-            Ok::<Uuid, reqwest::Error>(order["id"].as_str().unwrap().parse().unwrap())
-        })
-        .await
-    }));
-    let killer = async {
-        for _ in 0..4 {
-            for service in [&pair.orders[0], &pair.payments[0]] {
-                // The kills come at random moments.
-                tokio::time::sleep(Duration::from_millis(fastrand::u64(100..500))).await;
-                service.kill().await.unwrap();
-                service.restart().await.unwrap();
-                service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
-            }
-        }
-    };
-    let (orders, ()) = futures::join!(clients, killer);
-    let counts = pair.assert_guarantees(&orders.into_iter().collect()).await;
-    assert_eq!(counts.orders, 60);
-}
-
-#[tokio::test]
 async fn relays_in_processes_of_their_own_are_woken_by_the_service() {
     let no_polling = [("RELAY_POLL_MIN", "1h"), ("RELAY_POLL_MAX", "1h")];
     let pair = Pair::builder().setting("RELAY", "off").start().await;

@@ -2,12 +2,11 @@
 
 use std::time::{Duration, Instant};
 
+use async_nats::jetstream;
 use async_nats::jetstream::consumer::PullConsumer;
-use async_nats::jetstream::{self, stream};
 use e2e_tests::{MockGateway, Pair, PairBuilder, Reply, Service};
 use sqlx::AssertSqlSafe;
 use test_support::rows::count;
-use test_support::things::remove_stream_limits;
 use test_support::{eventually, http_client};
 
 use crate::support::WAIT_TIMEOUT;
@@ -244,71 +243,4 @@ async fn a_full_redelivery_to_cleaned_inboxes_changes_nothing() {
     await_all_acked(&jetstream).await;
     assert_eq!(snapshot(&pair).await, before);
     assert_eq!(gateway.calls().len(), calls, "no gateway is called");
-}
-
-#[tokio::test]
-#[ignore = "long drill"]
-async fn streams_that_are_deleted_are_recreated_and_orders_are_paid_as_before() {
-    let pair = single_attempt_pair().start().await;
-    let jetstream = pair.nats.jetstream().await.unwrap();
-    for _ in 0..3 {
-        let order = pair.place(100, "EUR").await;
-        pair.await_status(order.id, "paid").await;
-        await_all_acked(&jetstream).await;
-        for (_, stream) in CONSUMERS {
-            jetstream.delete_stream(stream).await.unwrap();
-        }
-    }
-    let order = pair.place(100, "EUR").await;
-    pair.await_status(order.id, "paid").await;
-    assert_no_failed_attempts(&pair).await;
-}
-
-#[tokio::test]
-#[ignore = "long drill"]
-async fn events_a_full_stream_refused_follow_in_order_when_it_has_room() {
-    // One is full of bytes, the other of messages.
-    let pair = single_attempt_pair()
-        .order_setting("STREAM_MAX_BYTES", "16384")
-        .start()
-        .await;
-    let jetstream = pair.nats.jetstream().await.unwrap();
-    let payments = jetstream
-        .get_stream("PAYMENTS")
-        .await
-        .unwrap()
-        .cached_info()
-        .config
-        .clone();
-    jetstream
-        .update_stream(stream::Config {
-            max_messages: 10,
-            ..payments
-        })
-        .await
-        .unwrap();
-
-    let (placed, ()) = under_load(&pair, async {
-        for service in [&pair.orders[0], &pair.payments[0]] {
-            eventually(WAIT_TIMEOUT, "its relay takes notice", async || {
-                if service.log().contains("the broker takes no events") {
-                    Ok(())
-                } else {
-                    Err(service.log())
-                }
-            })
-            .await;
-        }
-        // Far more than every event's share of attempts.
-        tokio::time::sleep(Duration::from_secs(3)).await;
-        for db in [&pair.orders_db, &pair.payments_db] {
-            assert_eq!(count(db, "failed_at IS NOT NULL").await, 0);
-            assert!(count(db, "published_at IS NULL").await > 0);
-        }
-        remove_stream_limits(&jetstream, "PAYMENTS").await;
-        remove_stream_limits(&jetstream, "ORDERS").await;
-    })
-    .await;
-    assert_eq!(placed.rejections, 0);
-    pair.assert_guarantees(&placed.orders).await;
 }

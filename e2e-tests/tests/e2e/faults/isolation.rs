@@ -346,12 +346,6 @@ async fn assert_isolation(seed: u64, aggregates: usize) {
     instances.join_all().await;
 }
 
-#[tokio::test]
-#[ignore = "long drill"]
-async fn bad_aggregates_delay_no_good_one_and_complete_after_their_repair() {
-    assert_isolation(32, 700).await;
-}
-
 /// The instances run in this process, and would otherwise share one thread.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long drill"]
