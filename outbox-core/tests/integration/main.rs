@@ -1,4 +1,4 @@
-//! The pattern on real servers: outbox, relay and consumer.
+//! The library on real servers: outbox, relay and consumer.
 
 #![allow(clippy::unwrap_used, clippy::expect_used)] // a helper of tests fails its test
 
