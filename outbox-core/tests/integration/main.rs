@@ -5,6 +5,7 @@
 mod clock;
 mod cloudevents;
 mod consumer;
+mod large_tables;
 mod outbox;
 mod recovery;
 mod relay;

@@ -10,7 +10,6 @@ mod database;
 mod dates;
 mod hosted;
 mod json_body;
-mod large_tables;
 mod output;
 mod settings;
 mod shapes;

@@ -5,7 +5,6 @@ mod cdc;
 mod cluster;
 mod crash;
 mod database;
-mod isolation;
 mod maintenance;
 mod nemesis;
 mod network;

@@ -7,6 +7,7 @@ mod epochs;
 mod failures;
 mod interruptions;
 mod isolation;
+mod isolation_at_volume;
 mod leases;
 mod order;
 mod plans;
