@@ -1,7 +1,6 @@
 //! The guarantees, each tested on real servers.
 
 mod data_loss;
-mod dev;
 mod faults;
 mod guarantees;
 mod http;

@@ -6,13 +6,11 @@ use std::process::{Child, ChildStdout, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
 use anyhow::Context;
-use e2e_tests::{program, workspace};
 use rustix::process::{Pid, Signal, kill_process};
 use test_support::browser::Browser;
-use test_support::{Service, services, wait_until};
+use test_support::things::WAIT_TIMEOUT;
+use test_support::{Service, program, services, wait_until, workspace};
 use tokio::sync::Mutex;
-
-use crate::support::WAIT_TIMEOUT;
 
 /// The tests take turns, because each expects the documented ports free or taken.
 static PORTS: Mutex<()> = Mutex::const_new(());
@@ -26,7 +24,7 @@ async fn dev_once_shows_results_even_if_a_port_is_taken() -> anyhow::Result<()> 
     // If this fails, another program has the port: it is taken in either case.
     let _taken = TcpListener::bind("127.0.0.1:8080");
 
-    let output = dev().await.arg("--once").output()?;
+    let output = dev().arg("--once").output()?;
 
     let results = String::from_utf8(output.stdout)?;
     let progress = String::from_utf8(output.stderr)?;
@@ -69,7 +67,7 @@ async fn dev_once_shows_results_even_if_a_port_is_taken() -> anyhow::Result<()> 
 #[ignore = "long drill"]
 async fn a_service_that_dev_leaves_out_runs_with_the_printed_environment() -> anyhow::Result<()> {
     let _guard = PORTS.lock().await;
-    let unknown = dev().await.args(["--without", "shop"]).output()?;
+    let unknown = dev().args(["--without", "shop"]).output()?;
     assert!(String::from_utf8(unknown.stderr)?.contains("there is no shop-service"));
 
     let last_line = "target/debug/payment-service";
@@ -98,7 +96,7 @@ async fn a_service_that_dev_leaves_out_runs_with_the_printed_environment() -> an
 #[tokio::test]
 #[ignore = "long drill"]
 async fn dev_mistakes_shows_a_mistake_order_by_order() -> anyhow::Result<()> {
-    let output = dev().await.args(["mistakes", "publish-first"]).output()?;
+    let output = dev().args(["mistakes", "publish-first"]).output()?;
 
     let results = String::from_utf8(output.stdout)?;
     let progress = String::from_utf8(output.stderr)?;
@@ -272,8 +270,8 @@ async fn no_fault_injected_from_the_ui_loses_an_order() -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn dev() -> Command {
-    let mut dev = Command::new(program("demo").await.expect("cargo dev builds"));
+fn dev() -> Command {
+    let mut dev = Command::new(env!("CARGO_BIN_EXE_demo"));
     dev.current_dir(workspace()).stdin(Stdio::null());
     dev
 }
@@ -293,7 +291,7 @@ impl Running {
 
     /// Starts `cargo dev`, and reads its output up to the line that ends with `last_line`.
     async fn start_until(arguments: &[&str], last_line: &str) -> anyhow::Result<Self> {
-        let mut process = dev().await.args(arguments).stdout(Stdio::piped()).spawn()?;
+        let mut process = dev().args(arguments).stdout(Stdio::piped()).spawn()?;
         let mut output = BufReader::new(process.stdout.take().context("its output is piped")?);
         let mut shown = String::new();
         while output.read_line(&mut shown)? > 0 && !shown.trim_end().ends_with(last_line) {}
