@@ -8,6 +8,7 @@
 mod commands;
 mod database;
 mod dates;
+mod health;
 mod hosted;
 mod json_body;
 mod output;
