@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use sqlx::PgPool;
-use test_support::processes::await_unready;
+use test_support::processes::await_unhealthy;
 use test_support::requests::send;
 use test_support::rows::run;
 use test_support::things::WAIT_TIMEOUT;
@@ -37,13 +37,13 @@ async fn a_new_service_is_unready_while_requests_fail_and_not_after_one_failure(
     // Readiness shows a failure that has lasted for three seconds.
     let refused = Instant::now();
     while refused.elapsed() < Duration::from_secs(5) {
-        let ready = send(http_client().get(service.admin_url("/health/status"))).await;
-        assert_eq!(ready.status, 200, "{ready:?}");
+        let health = send(http_client().get(service.admin_url("/health/status"))).await;
+        assert_eq!(health.status, 200, "{health:?}");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     run(&db, "ALTER TABLE parcels RENAME TO away").await;
     create().await.problem(503);
-    await_unready(&service, "requests").await;
+    await_unhealthy(&service, "requests").await;
     run(&db, "ALTER TABLE away RENAME TO parcels").await;
     service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
 }

@@ -6,7 +6,7 @@ use axum::Router;
 use axum::body::Bytes;
 use axum::http::StatusCode;
 use axum::routing::post;
-use test_support::processes::{UNREACHABLE_DATABASE, await_unready, startup_error};
+use test_support::processes::{UNREACHABLE_DATABASE, await_unhealthy, startup_error};
 use test_support::things::WAIT_TIMEOUT;
 use test_support::{Nats, Service, TEMPLATE, eventually, free_port, http_client};
 use tokio::net::TcpListener;
@@ -83,7 +83,7 @@ async fn the_api_tells_its_readiness_without_a_token_and_without_reasons() {
     assert_eq!(get(&service, "/health/status").await.0, 401);
 
     let unready = start_template(&nats, &[issuer, audience, UNREACHABLE_DATABASE]).await;
-    await_unready(&unready, "database").await;
+    await_unhealthy(&unready, "database").await;
     assert_eq!(get(&unready, "/health/ready").await, (503, String::new()));
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use rustix::process::Signal;
 use sqlx::{Connection, PgConnection};
 use test_support::processes::{
-    FAST_EXIT_TIMEOUT, UNREACHABLE_DATABASE, await_unready, start_without_broker, time_to_exit,
+    FAST_EXIT_TIMEOUT, UNREACHABLE_DATABASE, await_unhealthy, start_without_broker, time_to_exit,
 };
 use test_support::requests::{connect, raw_request, read_response, send};
 use test_support::things::WAIT_TIMEOUT;
@@ -130,7 +130,7 @@ async fn a_running_request_completes_after_the_stop_signal() {
 async fn a_stopping_service_takes_writes_while_it_drains() {
     let (service, _) = start_without_broker(TEMPLATE, &[("SHUTDOWN_DRAIN", "1h")]).await;
     service.signal(Signal::TERM).await.unwrap();
-    await_unready(&service, "stop").await;
+    await_unhealthy(&service, "stop").await;
     let http = http_client();
     for _ in 0..2 {
         let response = send(put_parcel(&http, &service.url(""))).await;

@@ -9,20 +9,20 @@ use test_support::{Nats, Service, TEMPLATE, eventually, http_client};
 
 use crate::{put_parcel, start_template};
 
-/// Waits until readiness fails with a reason that contains `line`, while parcels are taken.
-async fn await_unready_reason(service: &Service, line: &str) {
+/// Waits until `/health/status` fails with a reason that contains `line`, while parcels are taken.
+async fn await_unhealthy_reason(service: &Service, line: &str) {
     let http = http_client();
     eventually(
         WAIT_TIMEOUT,
-        &format!("readiness says: {line}"),
+        &format!("/health/status says: {line}"),
         async || {
-            let ready = http
+            let health = http
                 .get(service.admin_url("/health/status"))
                 .send()
                 .await
                 .map_err(|error| error.to_string())?;
-            let status = ready.status().as_u16();
-            let text = ready.text().await.map_err(|error| error.to_string())?;
+            let status = health.status().as_u16();
+            let text = health.text().await.map_err(|error| error.to_string())?;
             if status == 503 && text.contains(line) {
                 Ok(())
             } else {
@@ -179,7 +179,7 @@ async fn a_stream_that_would_lose_events_is_refused_until_it_is_fixed() {
         let jetstream = nats.jetstream().await.unwrap();
         jetstream.create_stream(config).await.unwrap();
         let service = start_template(&nats, &[]).await;
-        await_unready_reason(&service, &format!("stream PARCELS: {line}")).await;
+        await_unhealthy_reason(&service, &format!("stream PARCELS: {line}")).await;
         nothing_is_published(&jetstream).await;
 
         // Some things the broker never changes.
@@ -207,7 +207,7 @@ async fn a_stream_that_becomes_misconfigured_is_refused_at_the_next_connection()
     jetstream.update_stream(misconfigured).await.unwrap();
     nats.stop().await.unwrap();
     nats.restart().await.unwrap();
-    await_unready_reason(&service, "discard is old, must be new").await;
+    await_unhealthy_reason(&service, "discard is old, must be new").await;
     let jetstream = nats.jetstream().await.unwrap();
     nothing_is_published(&jetstream).await;
     jetstream.update_stream(parcels_stream()).await.unwrap();

@@ -95,20 +95,21 @@ pub async fn await_listening(service: &Service) {
     .await;
 }
 
-/// Waits until the component `part` fails readiness.
-pub async fn await_unready(service: &Service, part: &str) {
+/// Waits until `/health/status` reports a failure of the component `part`. The service may still be
+/// ready, because it takes requests without its broker, for example.
+pub async fn await_unhealthy(service: &Service, part: &str) {
     eventually(
         WAIT_TIMEOUT,
-        &format!("readiness fails because of {part}"),
+        &format!("/health/status fails because of {part}"),
         async || {
             // It may have been started just now.
-            let ready = try_send(http_client().get(service.admin_url("/health/status"))).await;
-            let ready = ready.map_err(|error| error.to_string())?;
-            let has_reason = ready.status == 503
-                && ready.json()["reasons"][part]
+            let health = try_send(http_client().get(service.admin_url("/health/status"))).await;
+            let health = health.map_err(|error| error.to_string())?;
+            let has_reason = health.status == 503
+                && health.json()["reasons"][part]
                     .as_str()
                     .is_some_and(|reason| !reason.is_empty());
-            if has_reason { Ok(()) } else { Err(ready.body) }
+            if has_reason { Ok(()) } else { Err(health.body) }
         },
     )
     .await;

@@ -145,7 +145,8 @@ impl Service {
         format!("http://{}{path}", self.admin)
     }
 
-    /// Waits for readiness, failing early if the process exits.
+    /// Waits until the service is ready and `/health/status` reports no failure either. Fails early
+    /// if the process exits.
     pub async fn wait_until_ready(&self, deadline: Duration) -> anyhow::Result<()> {
         let http = http_client();
         let url = self.admin_url("/health/status");

@@ -22,7 +22,7 @@ use test_support::{DatabaseBackup, Nats, Postgres, eventually};
 use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
-use crate::support::health::await_ready;
+use crate::support::health::await_healthy;
 use crate::support::http::await_listening;
 use crate::support::outboxctl::{orders_ctl, payments_ctl};
 
@@ -153,7 +153,7 @@ impl Drill {
         }
     }
 
-    /// Checks the guarantees, the gateway's ledger, readiness and `outboxctl status`.
+    /// Checks the guarantees, the gateway's ledger, `/health/status` and `outboxctl status`.
     async fn assert_recovered(&self, orders: &BTreeSet<Uuid>) {
         self.pair.assert_guarantees(orders).await;
         let findings = self
@@ -164,7 +164,7 @@ impl Drill {
             .await
             .unwrap();
         assert!(findings.is_empty(), "{findings:#?}");
-        await_ready(&self.pair).await;
+        await_healthy(&self.pair).await;
         for ctl in self.operators() {
             eventually(WAIT_TIMEOUT, "status finds no problem", async || {
                 let status = ctl.run(&["status"]).await;

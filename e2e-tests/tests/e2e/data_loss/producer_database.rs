@@ -7,7 +7,7 @@ use uuid::Uuid;
 
 use super::{Drill, Services, await_incident, eventually, restore, save};
 use crate::support::WAIT_TIMEOUT;
-use crate::support::health::{await_ready, await_unready};
+use crate::support::health::{await_healthy, await_unhealthy};
 use crate::support::http::{order_of, send};
 
 /// The backup predates the payments.
@@ -23,7 +23,7 @@ async fn orders_whose_payment_was_lost_while_stopped_are_refunded() {
     drill.await_all_published().await;
 
     drill.run_restore(Services::Stopped, restore(&backup)).await;
-    await_ready(&drill.pair).await;
+    await_healthy(&drill.pair).await;
     for order in &orders {
         // The service returns 503 while it replays lost events.
         eventually(2 * WAIT_TIMEOUT, "the order is cancelled", async || {
@@ -204,7 +204,7 @@ async fn an_order_that_cannot_be_repaired_blocks_only_itself_also_after_a_restar
     drill.await_all_published().await;
     restore(&backup).await.unwrap();
     let service = &drill.pair.orders[0];
-    await_unready(service, "outbox").await;
+    await_unhealthy(service, "outbox").await;
     super::await_reported(&drill.operators()[0], "outbox_rolled_back").await;
     // The refund's handler waits for the cancellation.
     let parked = "SELECT event_type FROM parked_events";
@@ -213,7 +213,7 @@ async fn an_order_that_cannot_be_repaired_blocks_only_itself_also_after_a_restar
     drill.pair.nats.stop().await.unwrap();
     service.kill().await.unwrap();
     service.restart().await.unwrap();
-    await_unready(service, "outbox").await;
+    await_unhealthy(service, "outbox").await;
     let response = send(http_client().post(service.url(&format!("/orders/{order}/cancel")))).await;
     assert_eq!(response.status, 503, "{response:?}");
     assert!(response.header("retry-after").is_some(), "{response:?}");

@@ -7,7 +7,7 @@ use uuid::Uuid;
 
 use super::Drill;
 use crate::support::WAIT_TIMEOUT;
-use crate::support::health::await_unready;
+use crate::support::health::await_unhealthy;
 use crate::support::http::{order_of, send};
 use crate::support::orders::paid;
 use crate::support::outboxctl::orders_ctl;
@@ -31,9 +31,9 @@ async fn start(pair: &Pair, program: &str, database: &str) -> Service {
     Service::start(program, &settings).await.unwrap()
 }
 
-/// Waits until the process is unready, and says why in its readiness, its log and its metrics.
+/// Waits until the process is unready, and says why in `/health/status`, its log and its metrics.
 async fn await_refusal(service: &Service) {
-    await_unready(service, "second database").await;
+    await_unhealthy(service, "second database").await;
     eventually(WAIT_TIMEOUT, "the process is refused", async || {
         let ready = send(http_client().get(service.admin_url("/health/ready"))).await;
         let metrics = send(http_client().get(service.admin_url("/metrics"))).await;
@@ -139,7 +139,7 @@ async fn production_waits_for_a_copy_that_got_in_first_and_then_reports_its_even
     production.restart().await.unwrap();
     await_refusal(production).await;
     copy.kill().await.unwrap();
-    await_unready(production, "shared stream").await;
+    await_unhealthy(production, "shared stream").await;
     pair.place(100, "EUR").await;
     await_rows(&pair.orders_db, OPEN_INCIDENTS, &["stream_shared"]).await;
     let status = orders_ctl(&pair).run(&["status"]).await;

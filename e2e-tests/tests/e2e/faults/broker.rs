@@ -10,7 +10,7 @@ use test_support::rows::count;
 use test_support::{eventually, http_client};
 
 use crate::support::WAIT_TIMEOUT;
-use crate::support::health::{await_ready, await_unready};
+use crate::support::health::{await_healthy, await_unhealthy};
 use crate::support::http::send;
 use crate::support::load::{
     assert_no_failed_attempts, await_more_paid_orders, single_attempt_pair, under_load,
@@ -53,7 +53,7 @@ async fn assert_survives_outage(pair: &Pair, recover: impl Future<Output = ()>) 
     let services = [&pair.orders[0], &pair.payments[0]];
     let (placed, ()) = under_load(pair, async {
         for service in services {
-            await_unready(service, "broker").await;
+            await_unhealthy(service, "broker").await;
         }
         let mut before = Vec::new();
         for service in services {
@@ -62,10 +62,10 @@ async fn assert_survives_outage(pair: &Pair, recover: impl Future<Output = ()>) 
         let started_at = Instant::now();
         while started_at.elapsed() < OUTAGE_DURATION {
             for service in services {
-                let ready = send(http_client().get(service.admin_url("/health/status"))).await;
+                let health = send(http_client().get(service.admin_url("/health/status"))).await;
                 assert!(
-                    ready.status == 503 && ready.json()["reasons"]["broker"].is_string(),
-                    "{ready:?}"
+                    health.status == 503 && health.json()["reasons"]["broker"].is_string(),
+                    "{health:?}"
                 );
                 let ready = send(http_client().get(service.admin_url("/health/ready"))).await;
                 assert_eq!(
@@ -73,7 +73,7 @@ async fn assert_survives_outage(pair: &Pair, recover: impl Future<Output = ()>) 
                     "a balancer keeps sending requests: {ready:?}"
                 );
             }
-            // Readiness fails for the whole outage.
+            // Both responses must stay the same for the whole outage.
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
         for (service, before) in services.into_iter().zip(before) {
@@ -108,7 +108,7 @@ async fn assert_survives_outage(pair: &Pair, recover: impl Future<Output = ()>) 
         placed.rejections, 0,
         "the service takes orders without the broker"
     );
-    await_ready(pair).await;
+    await_healthy(pair).await;
     pair.assert_guarantees(&placed.orders).await;
     assert_no_failed_attempts(pair).await;
 }

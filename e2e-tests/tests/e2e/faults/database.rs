@@ -14,7 +14,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::support::WAIT_TIMEOUT;
-use crate::support::health::{await_ready, await_unready};
+use crate::support::health::{await_healthy, await_unhealthy};
 use crate::support::load::{Clients, assert_no_failed_attempts, single_attempt_pair, under_load};
 use crate::support::role::start_as_services;
 
@@ -28,9 +28,9 @@ async fn terminate_sessions(pair: &Pair) {
     }
 }
 
-async fn await_both_unready(pair: &Pair) {
-    await_unready(&pair.orders[0], "database").await;
-    await_unready(&pair.payments[0], "database").await;
+async fn await_both_unhealthy(pair: &Pair) {
+    await_unhealthy(&pair.orders[0], "database").await;
+    await_unhealthy(&pair.payments[0], "database").await;
 }
 
 /// Affects only new sessions.
@@ -65,15 +65,15 @@ async fn after_a_failover_to_a_read_only_server_no_session_to_it_is_kept() {
         // Simulates DNS pointing to a standby: new sessions stay read-only.
         set_writable(&pair, false).await;
         terminate_sessions(&pair).await;
-        await_both_unready(&pair).await;
+        await_both_unhealthy(&pair).await;
         // A service that starts now waits.
         pair.payments[0].kill().await.unwrap();
         pair.payments[0].restart().await.unwrap();
-        await_unready(&pair.payments[0], "start").await;
+        await_unhealthy(&pair.payments[0], "start").await;
         // The outage needs time, so that orders arrive during it.
         tokio::time::sleep(FAULT_DURATION).await;
         set_writable(&pair, true).await;
-        await_ready(&pair).await;
+        await_healthy(&pair).await;
     })
     .await;
     assert!(placed.rejections > 0);
@@ -106,13 +106,13 @@ async fn a_database_out_of_connections_costs_no_event_an_attempt() {
     let (placed, ()) = under_load(&pair, async {
         limit(0).await;
         terminate_sessions(&pair).await;
-        await_both_unready(&pair).await;
+        await_both_unhealthy(&pair).await;
         tokio::time::sleep(FAULT_DURATION).await;
         // Far below the pool sizes.
         limit(3).await;
         tokio::time::sleep(FAULT_DURATION).await;
         limit(-1).await;
-        await_ready(&pair).await;
+        await_healthy(&pair).await;
     })
     .await;
     assert!(placed.rejections > 0);
@@ -184,7 +184,7 @@ async fn a_database_slower_than_a_lease_only_delays_events() {
         for proxy in [&to_orders, &to_payments] {
             proxy.delay(Duration::ZERO);
         }
-        await_ready(&pair).await;
+        await_healthy(&pair).await;
     })
     .await;
     pair.assert_guarantees(&placed.orders).await;
@@ -225,7 +225,7 @@ async fn tables_locked_beyond_the_timeout_only_delay_events() {
             lock(&pair.orders_db, "inbox_sequences, orders", long),
             lock(&pair.payments_db, "inbox_sequences, payments", long)
         );
-        await_ready(&pair).await;
+        await_healthy(&pair).await;
     })
     .await;
     for service in [&pair.orders[0], &pair.payments[0]] {
@@ -360,7 +360,7 @@ async fn a_commit_of_unknown_outcome_is_found_or_repeated() {
             for proxy in [&orders_proxy, &payments_proxy] {
                 proxy.is_enabled.store(false, Ordering::SeqCst);
             }
-            await_ready(&pair).await;
+            await_healthy(&pair).await;
         })
         .await;
     pair.assert_guarantees(&placed.orders).await;

@@ -1,5 +1,5 @@
 //! Database maintenance under running services: events use up no attempts, clients get 503, and
-//! readiness gives the reason.
+//! `/health/status` gives the reason.
 
 use std::time::Duration;
 
@@ -11,27 +11,27 @@ use test_support::{Nats, Postgres, eventually, free_port, http_client};
 use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
-use crate::support::health::{await_ready, await_unready};
+use crate::support::health::{await_healthy, await_unhealthy};
 use crate::support::http::{await_listening, order_of, send, try_send};
 use crate::support::load::{assert_no_failed_attempts, single_attempt_pair, under_load};
 use crate::support::role::start_as_services;
 
-/// Readiness fails within this time while work fails.
-const UNREADY_TIMEOUT: Duration = Duration::from_secs(10);
+/// `/health/status` fails within this time while work fails.
+const UNHEALTHY_TIMEOUT: Duration = Duration::from_secs(10);
 
-async fn await_unready_reason(service: &Service, text: &str) {
+async fn await_unhealthy_reason(service: &Service, text: &str) {
     eventually(
-        UNREADY_TIMEOUT,
-        &format!("readiness says: {text}"),
+        UNHEALTHY_TIMEOUT,
+        &format!("/health/status says: {text}"),
         async || {
             // A service that has just been started may not listen yet.
-            let ready = try_send(http_client().get(service.admin_url("/health/status")))
+            let health = try_send(http_client().get(service.admin_url("/health/status")))
                 .await
                 .map_err(|error| error.to_string())?;
-            if ready.status == 503 && ready.body.contains(text) {
+            if health.status == 503 && health.body.contains(text) {
                 Ok(())
             } else {
-                Err(ready.body)
+                Err(health.body)
             }
         },
     )
@@ -71,7 +71,7 @@ async fn tables_and_rights_that_are_gone_for_a_while_cost_no_event_an_attempt() 
                 &pair.payments[0]
             };
             run(db, begin).await;
-            await_unready_reason(
+            await_unhealthy_reason(
                 service,
                 if reason == "away" {
                     "does not exist"
@@ -81,7 +81,7 @@ async fn tables_and_rights_that_are_gone_for_a_while_cost_no_event_an_attempt() 
             )
             .await;
             run(db, end).await;
-            await_ready(&pair).await;
+            await_healthy(&pair).await;
         }
     })
     .await;
@@ -130,7 +130,7 @@ async fn an_event_that_fails_alone_is_a_dead_letter_while_others_are_paid() {
     })
     .await;
     assert_eq!(pair.order(refused).await.status, "pending");
-    await_ready(&pair).await;
+    await_healthy(&pair).await;
 }
 
 #[tokio::test]
@@ -175,7 +175,7 @@ async fn services_recover_from_migrations_without_a_restart() {
         place_and_pay().await;
     }
     assert_no_failed_attempts(&pair).await;
-    await_ready(&pair).await;
+    await_healthy(&pair).await;
 }
 
 #[tokio::test]
@@ -200,7 +200,7 @@ async fn services_started_during_maintenance_wait_for_its_end() {
         }
     }
     for service in &services {
-        await_unready(service, "start").await;
+        await_unhealthy(service, "start").await;
     }
     sqlx::raw_sql("ALTER DATABASE closed ALLOW_CONNECTIONS true")
         .execute(&mut admin)
@@ -227,7 +227,7 @@ async fn a_program_without_any_server_is_alive_at_once() {
         .each_ref()
         .map(|(variable, value)| (*variable, &**value));
     for program in ["order-service", "payment-service", "outbox-relay"] {
-        await_unready(&Service::start(program, &settings).await.unwrap(), "start").await;
+        await_unhealthy(&Service::start(program, &settings).await.unwrap(), "start").await;
     }
 }
 
@@ -263,7 +263,7 @@ async fn readiness_fails_while_clients_cannot_place_orders() {
         run(&pair.orders_db, begin).await;
         // One request fails readiness. Recovery needs no further request.
         place().await.problem(503);
-        await_unready(service, "requests").await;
+        await_unhealthy(service, "requests").await;
         run(&pair.orders_db, end).await;
         service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
         assert_eq!(place().await.status, 201);
@@ -278,7 +278,7 @@ async fn readiness_fails_while_clients_cannot_place_orders() {
 
 #[tokio::test]
 #[ignore = "long drill"]
-async fn readiness_names_why_the_broker_delivers_or_takes_nothing() {
+async fn health_status_names_why_the_broker_delivers_or_takes_nothing() {
     let nats = Nats::start().await.unwrap();
     let jetstream = nats.jetstream().await.unwrap();
     let postgres = Postgres::shared().await.unwrap();
@@ -301,7 +301,7 @@ async fn readiness_names_why_the_broker_delivers_or_takes_nothing() {
     let settings = [("DATABASE_URL", &*database), ("NATS_URL", nats.url())];
     let service = Service::start("payment-service", &settings).await.unwrap();
     await_listening(&service).await;
-    await_unready_reason(&service, "maximum consumers limit reached").await;
+    await_unhealthy_reason(&service, "maximum consumers limit reached").await;
     stream.delete_consumer("other").await.unwrap();
     service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
 
@@ -310,14 +310,14 @@ async fn readiness_names_why_the_broker_delivers_or_takes_nothing() {
         .pause_consumer("payment-service", until)
         .await
         .unwrap();
-    await_unready_reason(&service, "paused").await;
+    await_unhealthy_reason(&service, "paused").await;
     stream.resume_consumer("payment-service").await.unwrap();
     service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
 }
 
 #[tokio::test]
 #[ignore = "long drill"]
-async fn readiness_fails_while_a_full_stream_refuses_events() {
+async fn health_status_fails_while_a_full_stream_refuses_events() {
     let pair = Pair::builder()
         .order_setting("STREAM_MAX_BYTES", "2000")
         .start()
@@ -333,7 +333,7 @@ async fn readiness_fails_while_a_full_stream_refuses_events() {
         assert_eq!(order.status, 201);
         orders.push(order.json());
     }
-    await_unready_reason(&pair.orders[0], "maximum bytes exceeded").await;
+    await_unhealthy_reason(&pair.orders[0], "maximum bytes exceeded").await;
     let jetstream = pair.nats.jetstream().await.unwrap();
     let config = jetstream
         .get_stream("ORDERS")
@@ -349,7 +349,7 @@ async fn readiness_fails_while_a_full_stream_refuses_events() {
         })
         .await
         .unwrap();
-    await_ready(&pair).await;
+    await_healthy(&pair).await;
     for order in orders {
         pair.await_status(order["id"].as_str().unwrap().parse().unwrap(), "paid")
             .await;

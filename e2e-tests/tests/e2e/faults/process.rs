@@ -282,17 +282,17 @@ async fn assert_exits_on_panic(task: &str, point: &str) {
     let (orders, ()) = tokio::join!(load, async {
         eventually(
             WAIT_TIMEOUT,
-            "readiness says which loop broke",
+            "/health/status says which loop broke",
             async || {
-                let ready = send(http.get(service.admin_url("/health/status"))).await;
-                let reason = ready.json()["reasons"][task]
+                let health = send(http.get(service.admin_url("/health/status"))).await;
+                let reason = health.json()["reasons"][task]
                     .as_str()
                     .unwrap_or_default()
                     .to_owned();
-                if ready.status == 503 && reason.contains("panic") {
+                if health.status == 503 && reason.contains("panic") {
                     Ok(())
                 } else {
-                    Err(ready)
+                    Err(health)
                 }
             },
         )
@@ -326,12 +326,12 @@ async fn assert_exits_on_panic(task: &str, point: &str) {
 
 #[tokio::test]
 #[ignore = "long drill"]
-async fn a_process_whose_relay_panics_becomes_unready_and_exits_with_an_error() {
+async fn a_process_whose_relay_panics_becomes_unhealthy_and_exits_with_an_error() {
     assert_exits_on_panic("relay", "relay.after_claim:3").await;
 }
 
 #[tokio::test]
 #[ignore = "long drill"]
-async fn a_process_whose_consumer_panics_becomes_unready_and_exits_with_an_error() {
+async fn a_process_whose_consumer_panics_becomes_unhealthy_and_exits_with_an_error() {
     assert_exits_on_panic("consumer", "consumer.after_fetch:2").await;
 }

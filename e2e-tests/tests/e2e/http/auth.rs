@@ -7,7 +7,7 @@ use test_support::{eventually, free_port, http_client, node_with};
 use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
-use crate::support::health::await_unready;
+use crate::support::health::await_unhealthy;
 use crate::support::http::{order_of, send};
 
 #[tokio::test]
@@ -142,7 +142,7 @@ async fn customers_reach_only_their_own_data_through_key_rotation_and_an_issuer_
 
     issuer.kill().await.unwrap();
     get(&orders, &unsigned("RS256")).await.problem(503);
-    await_unready(&pair.orders[0], "OIDC issuer").await;
+    await_unhealthy(&pair.orders[0], "OIDC issuer").await;
     assert_eq!(get(&orders, &alice).await.status, 200);
 }
 

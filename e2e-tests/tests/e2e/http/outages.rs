@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
-use crate::support::health::{await_ready, await_unready};
+use crate::support::health::{await_healthy, await_unhealthy};
 use crate::support::http::{Response, order_of, send, start_without_broker};
 
 /// The default of the setting of this name.
@@ -110,23 +110,23 @@ async fn without_a_database_clients_get_503_until_it_returns() {
 
     pair.postgres().stop().await.unwrap();
     assert_unavailable(&pair, customer, key).await;
-    await_unready(&pair.orders[0], "database").await;
-    await_unready(&pair.payments[0], "database").await;
+    await_unhealthy(&pair.orders[0], "database").await;
+    await_unhealthy(&pair.payments[0], "database").await;
     pair.postgres().restart().await.unwrap();
     let order = place_with_retries(&pair, customer, key).await;
     await_paid(&pair, &order).await;
-    await_ready(&pair).await;
+    await_healthy(&pair).await;
 
     // A frozen database is an outage too.
     let customer = Uuid::new_v4();
     let key = "while-it-is-frozen";
     pair.postgres().freeze().await.unwrap();
     assert_unavailable(&pair, customer, key).await;
-    await_unready(&pair.orders[0], "database").await;
+    await_unhealthy(&pair.orders[0], "database").await;
     pair.postgres().thaw().await.unwrap();
     let order = place_with_retries(&pair, customer, key).await;
     await_paid(&pair, &order).await;
-    await_ready(&pair).await;
+    await_healthy(&pair).await;
 
     pair.postgres().freeze().await.unwrap();
     assert_graceful_shutdown(&pair).await;
@@ -137,8 +137,8 @@ async fn without_a_database_clients_get_503_until_it_returns() {
 async fn orders_placed_without_a_broker_are_paid_when_it_returns() {
     let pair = Pair::builder().own_servers().start().await;
     pair.nats.kill().await.unwrap();
-    await_unready(&pair.orders[0], "broker").await;
-    await_unready(&pair.payments[0], "broker").await;
+    await_unhealthy(&pair.orders[0], "broker").await;
+    await_unhealthy(&pair.payments[0], "broker").await;
 
     let mut orders = Vec::new();
     for _ in 0..10 {
@@ -152,7 +152,7 @@ async fn orders_placed_without_a_broker_are_paid_when_it_returns() {
     for order in orders {
         pair.await_status(order.id, "paid").await;
     }
-    await_ready(&pair).await;
+    await_healthy(&pair).await;
 
     pair.nats.freeze().await.unwrap();
     assert_graceful_shutdown(&pair).await;
@@ -169,11 +169,11 @@ async fn a_service_started_without_a_database_returns_503_until_it_comes() {
     pair.postgres().stop().await.unwrap();
     for service in [&pair.orders[0], &pair.payments[0]] {
         service.restart().await.unwrap();
-        await_unready(service, "start").await;
+        await_unhealthy(service, "start").await;
     }
     assert_unavailable(&pair, customer, "a-key").await;
     pair.postgres().restart().await.unwrap();
-    await_ready(&pair).await;
+    await_healthy(&pair).await;
     assert_eq!(post(&pair.orders[0], customer, "a-key").await.status, 201);
 }
 
@@ -316,7 +316,7 @@ async fn clients_that_give_up_on_a_locked_table_fail_readiness() {
         .json(&order_of(Uuid::new_v4()));
     let impatient = request.timeout(Duration::from_secs(2)).send().await;
     assert!(impatient.is_err_and(|error| error.is_timeout()));
-    await_unready(&service, "requests").await;
+    await_unhealthy(&service, "requests").await;
     lock.rollback().await.unwrap();
     eventually(WAIT_TIMEOUT, "requests succeed again", async || {
         let ready = get(service.admin_url("/health/status")).await;

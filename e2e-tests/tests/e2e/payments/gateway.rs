@@ -10,7 +10,7 @@ use test_support::{await_rows, eventually, free_port, http_client};
 use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
-use crate::support::health::await_unready;
+use crate::support::health::await_unhealthy;
 use crate::support::http::send;
 use crate::support::orders::{await_processed, event_of};
 use crate::support::outboxctl::payments_ctl;
@@ -495,7 +495,7 @@ async fn without_its_gateway_the_service_starts_and_serves_reads_and_an_operator
     service.terminate(WAIT_TIMEOUT).await.unwrap();
     let orders = place_all(&pair, [100, 200]).await;
     service.restart().await.unwrap();
-    await_unready(
+    await_unhealthy(
         service,
         "OrderCreated handler of consumer payment-service of ORDERS",
     )
