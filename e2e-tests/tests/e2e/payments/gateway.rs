@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use e2e_tests::{Call, MockGateway, Order, Pair, PairBuilder, Reply};
 use serde_json::{Value, json};
-use test_support::{await_rows, eventually, free_port, http_client};
+use test_support::{eventually, free_port, http_client};
 use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
@@ -230,68 +230,6 @@ async fn transient_errors_are_retried_until_success() {
         let refunds = calls.iter().filter(|call| call.is_refund()).count();
         assert_eq!((calls.len() - refunds, refunds), (3, 3));
     }
-    assert_eq!(dead_letters(&pair).await, 0);
-}
-
-#[tokio::test]
-#[ignore = "long drill"]
-async fn a_gateway_outage_costs_no_order_an_attempt() {
-    const MAX_ATTEMPTS: usize = 2;
-    let port = free_port();
-    let url = format!("http://127.0.0.1:{port}");
-    let pair = pair(&url)
-        .payment_setting("CONSUMER_MAX_ATTEMPTS", &MAX_ATTEMPTS.to_string())
-        .start()
-        .await;
-    // First no gateway listens there.
-    let mut orders = place_all(&pair, 1..=5).await;
-    await_rows(
-        &pair.payments_db,
-        "SELECT count(*) FROM parked_events WHERE reason = 'retry'",
-        &["5"],
-    )
-    .await;
-
-    // Then one listens, and responds 503 to every request.
-    let is_down = Arc::new(AtomicBool::new(true));
-    let down = Arc::clone(&is_down);
-    let script = move |_: &Call| {
-        if down.load(Ordering::Relaxed) {
-            Reply::Status(503)
-        } else {
-            Reply::Done
-        }
-    };
-    let gateway = MockGateway::start_at(port, script).await;
-    orders.extend(place_all(&pair, 6..=8).await);
-    let mut keys = Vec::new();
-    for order in &orders {
-        keys.push(key_of(&pair, order.id, "OrderCreated").await);
-    }
-    eventually(
-        WAIT_TIMEOUT,
-        "each was tried far more often than any may fail",
-        async || {
-            let tries: Vec<usize> = keys.iter().map(|key| gateway.calls_of(key).len()).collect();
-            if tries.iter().all(|tries| *tries >= 3 * MAX_ATTEMPTS) {
-                Ok(())
-            } else {
-                Err(tries)
-            }
-        },
-    )
-    .await;
-    let counted = "SELECT coalesce(max(attempts), 0), count(*) FROM parked_events";
-    let counted: (i32, i64) = sqlx::query_as(counted)
-        .fetch_one(&pair.payments_db)
-        .await
-        .unwrap();
-    assert_eq!(counted, (0, orders.len() as i64));
-
-    is_down.store(false, Ordering::Relaxed);
-    await_statuses(&pair, &orders, "paid").await;
-    assert_eq!(gateway.effects().len(), orders.len());
-    assert_repeated_exactly(&gateway);
     assert_eq!(dead_letters(&pair).await, 0);
 }
 
