@@ -59,7 +59,7 @@ impl Handler<ThingHappened> for InsertRow {
 
 /// Returns events a second.
 async fn measure(bench: &Bench, aggregates: u64, events_each: u64) -> anyhow::Result<f64> {
-    let servers = relay::Outbox::new(bench, 0).await?;
+    let servers = relay::Outbox::new(bench).await?;
     let outbox = Outbox::new(servers.clients().await?);
     let db = outbox.pool();
     sqlx::query("CREATE TABLE effects (id bigserial, key text, sequence bigint)")

@@ -101,7 +101,7 @@ pub async fn backlog(bench: &mut Bench) -> anyhow::Result<()> {
 
 /// Returns events a second.
 async fn drain(bench: &Bench, mode: Mode, is_running: bool) -> anyhow::Result<f64> {
-    let outbox = Outbox::new(bench, 0).await?;
+    let outbox = Outbox::new(bench).await?;
     let events = 3 * EVENTS / bench.smaller;
     let running = if is_running {
         Some(Running::start(&outbox, mode).await?)
@@ -184,7 +184,7 @@ impl Running {
 /// From the return of each commit until a subscriber of the stream's subjects has the event, at a
 /// steady rate.
 async fn latency(bench: &Bench, mode: Mode) -> anyhow::Result<Percentiles> {
-    let outbox = Outbox::new(bench, 0).await?;
+    let outbox = Outbox::new(bench).await?;
     let running = Running::start(&outbox, mode).await?;
     let mut subscriber = async_nats::connect(outbox.nats.url())
         .await?
@@ -255,7 +255,7 @@ impl std::ops::AddAssign for Load {
 
 /// Clients write events, `per_commit` in each transaction, while a relay publishes them.
 async fn load(bench: &Bench, mode: Mode, per_commit: usize) -> anyhow::Result<Load> {
-    let outbox = Outbox::new(bench, 0).await?;
+    let outbox = Outbox::new(bench).await?;
     let running = Running::start(&outbox, mode).await?;
     let commits = EVENTS as usize / bench.smaller as usize / per_commit / WRITERS;
     let db = outbox.clients().await?;

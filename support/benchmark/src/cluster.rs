@@ -89,7 +89,7 @@ pub struct Cluster {
     pub gateway_calls: Arc<AtomicU64>,
     _gateway: AbortOnDropHandle<std::io::Result<()>>,
     // After the processes that use it.
-    pub nats: Nats,
+    _nats: Nats,
 }
 
 impl Cluster {
@@ -107,7 +107,7 @@ impl Cluster {
             is_gateway_down,
             gateway_calls,
             _gateway: AbortOnDropHandle::new(tokio::spawn(server.into_future())),
-            nats,
+            _nats: nats,
         };
         for process in cluster.processes() {
             process.wait_until_ready(TIMEOUT).await?;
@@ -164,7 +164,7 @@ impl Cluster {
         peak
     }
 
-    pub fn processes(&self) -> impl Iterator<Item = &Service> {
+    fn processes(&self) -> impl Iterator<Item = &Service> {
         self.orders.processes().chain(self.payments.processes())
     }
 }

@@ -11,7 +11,6 @@ use tokio::time::sleep;
 
 use crate::Bench;
 use crate::cluster::{BAD_AMOUNT, Cluster, GATEWAY_LATENCY, GOOD_AMOUNT, REPLICAS};
-use crate::usage::peak_megabytes;
 
 /// The default of `GATEWAY_CONCURRENCY`.
 const CONCURRENCY: usize = 32;
@@ -217,52 +216,6 @@ SELECT 'payment-service', event_id, '/order-service', 'order', order_id, sequenc
        convert_to(jsonb_build_object('order_id', order_id, 'total', jsonb_build_object('amount', $2, 'currency', 'EUR'))::text, 'UTF8'),
        reason, failures, due_at
 FROM event";
-
-/// Without checkpoints, each reconciler reads the whole stream again.
-pub async fn large_events(bench: &mut Bench) -> anyhow::Result<()> {
-    let cluster = Cluster::start(bench).await?;
-    let append = "SELECT outbox_append('document', gen_random_uuid(), 1, 'DocumentStored', jsonb_build_object('text', repeat('x', 900000)))";
-    for _ in 0..(300 / bench.smaller).max(5) {
-        sqlx::query(append).execute(&cluster.orders.db).await?;
-    }
-    await_none(
-        &cluster.orders.db,
-        "SELECT FROM outbox_deliveries WHERE published_at IS NULL LIMIT 1",
-    )
-    .await?;
-    let last = cluster
-        .nats
-        .jetstream()
-        .await?
-        .get_stream("ORDERS")
-        .await?
-        .cached_info()
-        .state
-        .last_sequence;
-    cluster.pay(Duration::from_secs(1)).await?;
-    let mut peak = cluster.peak_megabytes().await;
-
-    for process in cluster.processes() {
-        process.kill().await?;
-    }
-    for deployment in [&cluster.orders, &cluster.payments] {
-        sqlx::query("DELETE FROM stream_checkpoints")
-            .execute(&deployment.db)
-            .await?;
-        deployment.replicas[0].restart().await?;
-        wait_until(TIMEOUT, "the stream is reconciled", async || {
-            let sql = "SELECT FROM stream_checkpoints WHERE stream = 'ORDERS' AND sequence > $1";
-            sqlx::query(sql)
-                .bind(last as i64)
-                .fetch_one(&deployment.db)
-                .await
-        })
-        .await?;
-        peak = peak.max(peak_megabytes(deployment.replicas[0].pid().await));
-    }
-    bench.memory(peak);
-    Ok(())
-}
 
 async fn await_none(db: &PgPool, sql: &'static str) -> anyhow::Result<()> {
     wait_until(TIMEOUT, sql, async || {

@@ -40,27 +40,6 @@ async fn compare_with_sql(bench: &mut Bench, settings: &[(&str, &str)]) -> anyho
     Ok(())
 }
 
-pub async fn http_with_relay(bench: &mut Bench) -> anyhow::Result<()> {
-    let round = bench.load_duration / 4;
-    // A broker for each, because a service takes no orders while its stream has events that its
-    // database lacks.
-    let busy = bench.nats().await?;
-    let quiet = bench.nats().await?;
-    let (with, _) = order_service(bench, busy.url(), &[]).await?;
-    let (without, _) = order_service(bench, quiet.url(), &[("RELAY", "off")]).await?;
-    let http_throughput = async |service| Ok(http_throughput(service, round).await);
-    let (value, baseline) = bench
-        .alternate(
-            async || http_throughput(&with).await,
-            async || http_throughput(&without).await,
-        )
-        .await?;
-    bench
-        .row("orders while published", "orders/s", value)
-        .baseline(baseline);
-    Ok(())
-}
-
 /// An order-service that takes orders, and the URL of its database.
 async fn order_service(
     bench: &Bench,

@@ -1,6 +1,5 @@
 //! `cargo dev bench`: throughput and latency, each against a baseline from the same run.
 
-mod append;
 mod busy_aggregate;
 mod cdc;
 mod cluster;
@@ -90,8 +89,6 @@ enum Part {
     OpenSnapshot,
     /// The same; 400,000 events are parked
     ParkedEvents,
-    /// The same; reconciling events of 900 kB
-    LargeEvents,
     /// Placed to paid, the database 12 ms away
     RemoteDatabase,
     /// Load at three times the capacity
@@ -100,28 +97,12 @@ enum Part {
     Http,
     /// The same with GROUP_COMMIT=on
     HttpGroupCommit,
-    /// The same while an embedded relay publishes
-    HttpWithRelay,
     /// A relay drains the outbox, versus a publisher
     Relay,
-    /// The same with many published events kept
-    RelayRetained,
-    /// The same while an old transaction stays open
-    RelayOldSnapshot,
-    /// The first and the last tenth of a drain
-    RelayClaims,
-    /// Two relays, versus one
-    #[value(name = "relays_2")]
-    Relays2,
-    /// Four relays, versus one
-    #[value(name = "relays_4")]
-    Relays4,
     /// A relay that reads the WAL, versus polling
     Cdc,
     /// The same for a backlog
     CdcBacklog,
-    /// outbox_append, versus a plain INSERT
-    SqlAppend,
     /// Inbox and payment, versus a plain consumer
     Consumer,
     /// Order to paid, everything on this machine
@@ -301,21 +282,13 @@ async fn measure(part: Part, bench: &mut Bench) -> anyhow::Result<()> {
         Part::RollingDeploy => faults::rolling_deploy(bench).await,
         Part::OpenSnapshot => faults::open_snapshot(bench).await,
         Part::ParkedEvents => faults::parked_events(bench).await,
-        Part::LargeEvents => faults::large_events(bench).await,
         Part::RemoteDatabase => orders::remote_database(bench).await,
         Part::Overload => overload::overload(bench).await,
         Part::HttpGroupCommit => http::http_group_commit(bench).await,
         Part::Http => http::http(bench).await,
-        Part::HttpWithRelay => http::http_with_relay(bench).await,
         Part::Relay => relay::relay(bench).await,
-        Part::RelayRetained => relay::retained(bench).await,
-        Part::RelayOldSnapshot => relay::old_snapshot(bench).await,
-        Part::RelayClaims => relay::claims(bench).await,
-        Part::Relays2 => relay::multiple_relays(bench, 2).await,
-        Part::Relays4 => relay::multiple_relays(bench, 4).await,
         Part::Cdc => cdc::cdc(bench).await,
         Part::CdcBacklog => cdc::backlog(bench).await,
-        Part::SqlAppend => append::sql_append(bench).await,
         Part::Consumer => consumer::consumer(bench).await,
         Part::Loop => orders::end_to_end(bench).await,
         Part::Pooler => orders::through_pooler(bench).await,

@@ -4,7 +4,6 @@ use std::time::{Duration, Instant};
 
 use async_nats::{HeaderMap, jetstream};
 use futures::StreamExt;
-use futures::future::try_join_all;
 use outbox_core::config::{RelayConfig, StreamConfig};
 use outbox_core::nats::OutboxStream;
 use outbox_core::relay::Relay;
@@ -21,7 +20,6 @@ use super::Bench;
 
 const EVENTS: u64 = 300_000;
 const AGGREGATES: u64 = 65_000;
-const RETAINED: u64 = 5_000_000;
 const IN_FLIGHT: usize = 1_000;
 
 #[derive(clap::Parser)]
@@ -47,84 +45,16 @@ pub fn stream_spec() -> StreamSpec {
 }
 
 pub async fn relay(bench: &mut Bench) -> anyhow::Result<()> {
-    let outbox = Outbox::new(bench, 0).await?;
+    let outbox = Outbox::new(bench).await?;
     let (drained, baseline) = bench
         .alternate(
-            async || outbox.drain(1).await,
+            async || outbox.drain().await,
             async || pipelined(bench).await,
         )
         .await?;
     bench
         .row("drain in order", "events/s", drained)
         .baseline(baseline);
-    Ok(())
-}
-
-pub async fn retained(bench: &mut Bench) -> anyhow::Result<()> {
-    let full = Outbox::new(bench, RETAINED / bench.smaller).await?;
-    let empty = Outbox::new(bench, 0).await?;
-    let (value, plain) = bench
-        .alternate(async || full.drain(1).await, async || empty.drain(1).await)
-        .await?;
-    bench
-        .row("drain with events kept", "events/s", value)
-        .baseline(plain)
-        .at_least(0.9);
-    Ok(())
-}
-
-pub async fn old_snapshot(bench: &mut Bench) -> anyhow::Result<()> {
-    let pinned = Outbox::new(bench, 0).await?;
-    let free = Outbox::new(bench, 0).await?;
-    let (value, plain) = bench
-        .alternate(
-            async || pinned.drain_under_old_snapshot().await,
-            async || free.drain(1).await,
-        )
-        .await?;
-    bench
-        .row("drain under an old snapshot", "events/s", value)
-        .baseline(plain)
-        .at_least(0.6);
-    Ok(())
-}
-
-pub async fn multiple_relays(bench: &mut Bench, relays: usize) -> anyhow::Result<()> {
-    let outbox = Outbox::new(bench, 0).await?;
-    let (value, one) = bench
-        .alternate(
-            async || outbox.drain(relays).await,
-            async || outbox.drain(1).await,
-        )
-        .await?;
-    bench
-        .row(&format!("{relays} relays"), "events/s", value)
-        .baseline(one);
-    Ok(())
-}
-
-/// Drains an outbox batch by batch.
-pub async fn claims(bench: &mut Bench) -> anyhow::Result<()> {
-    let outbox = Outbox::new(bench, 0).await?;
-    outbox.fill(outbox.events, false).await?;
-    let relay = outbox.relay().await?;
-    let mut batches = Vec::new();
-    loop {
-        let started_at = Instant::now();
-        if relay.run_once().await?.seen == 0 {
-            break;
-        }
-        batches.push(started_at.elapsed());
-    }
-    let tenth = (batches.len() / 10).max(1);
-    let mean = |batches: &[Duration]| {
-        batches.iter().sum::<Duration>().as_secs_f64() * 1_000.0 / batches.len() as f64
-    };
-    let first = mean(&batches[..tenth]);
-    let last = mean(&batches[batches.len() - tenth..]);
-    bench
-        .row("last tenth of batches to first", "×", last / first)
-        .at_most(1.5);
     Ok(())
 }
 
@@ -137,42 +67,22 @@ pub struct Outbox {
 }
 
 impl Outbox {
-    /// An outbox that retains this number of published events.
-    pub async fn new(bench: &Bench, retained: u64) -> anyhow::Result<Self> {
+    pub async fn new(bench: &Bench) -> anyhow::Result<Self> {
         let nats = bench.nats().await?;
         let url = bench.postgres.create_database("relay").await?;
         let db = pool(&url)?;
         migrate(&db, &Migrator::with_migrations(vec![])).await?;
-        let outbox = Self {
+        Ok(Self {
             url,
             db,
             nats,
             events: EVENTS / bench.smaller,
-        };
-        outbox.fill(retained, true).await?;
-        Ok(outbox)
+        })
     }
 
     /// Connections for concurrent writers.
     pub async fn clients(&self) -> anyhow::Result<PgPool> {
         Ok(PgPool::connect(&self.url).await?)
-    }
-
-    /// Fills it and lets relays drain it. Returns events a second.
-    pub async fn drain(&self, relays: usize) -> anyhow::Result<f64> {
-        self.fill(self.events, false).await?;
-        self.drained_by(relays).await
-    }
-
-    /// The same while a transaction that is older than all of it stays open.
-    async fn drain_under_old_snapshot(&self) -> anyhow::Result<f64> {
-        self.fill(self.events, false).await?;
-        let mut old = PgConnection::connect(&self.url).await?;
-        let pin = "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT count(*) FROM outbox_source";
-        sqlx::raw_sql(pin).execute(&mut old).await?;
-        let rate = self.drained_by(1).await?;
-        old.close().await?;
-        Ok(rate)
     }
 
     pub async fn wait_until_drained(&self) -> anyhow::Result<()> {
@@ -184,18 +94,17 @@ impl Outbox {
         Ok(())
     }
 
-    async fn drained_by(&self, relays: usize) -> anyhow::Result<f64> {
-        let mut relays = try_join_all((0..relays).map(|_| self.relay())).await?;
+    /// Fills the outbox and lets a relay drain it. Returns events a second.
+    async fn drain(&self) -> anyhow::Result<f64> {
+        self.fill().await?;
+        let relay = self.relay().await?;
         let shutdown = CancellationToken::new();
         let started_at = Instant::now();
-        let running: Vec<_> = relays
-            .drain(..)
-            .map(|relay| tokio::spawn(relay.run(shutdown.clone())))
-            .collect();
+        let running = tokio::spawn(relay.run(shutdown.clone()));
         self.wait_until_drained().await?;
         let elapsed = started_at.elapsed();
         shutdown.cancel();
-        try_join_all(running).await?;
+        running.await?;
         Ok(self.events as f64 / elapsed.as_secs_f64())
     }
 
@@ -216,7 +125,7 @@ impl Outbox {
     }
 
     /// Inserts interleaved events of many aggregates, one per millisecond, with time-ordered ids.
-    pub async fn fill(&self, events: u64, published: bool) -> anyhow::Result<()> {
+    async fn fill(&self) -> anyhow::Result<()> {
         const CHUNK: u64 = 100_000;
         // Not one of the relay's connections, whose statements must end in time.
         let mut db = PgConnection::connect(&self.url).await?;
@@ -224,13 +133,12 @@ impl Outbox {
             .fetch_one(&mut db)
             .await?;
         let first = written as u64;
-        let until = first + events;
+        let until = first + self.events;
         for chunk in (first..until).step_by(CHUNK as usize) {
             sqlx::query(WRITE)
                 .bind(chunk as i64)
                 .bind((chunk + CHUNK).min(until) as i64)
                 .bind(AGGREGATES as i64)
-                .bind(published)
                 .execute(&mut db)
                 .await?;
         }
@@ -258,8 +166,8 @@ WITH event AS (
          LATERAL (SELECT timestamptz '2026-01-01' + n * interval '1 millisecond' AS created_at) AS time
     RETURNING *
 )
-INSERT INTO outbox_deliveries (event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at, published_at)
-SELECT event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at, CASE WHEN $4 THEN now() END
+INSERT INTO outbox_deliveries (event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at)
+SELECT event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at
 FROM event";
 
 /// The baseline: messages of the same size.
