@@ -65,7 +65,8 @@ pub async fn latency(bench: &mut Bench) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The baseline is a broker with NATS's default, which syncs every two minutes.
+/// The baseline is a broker with NATS's default, which syncs every two minutes. The ratio has no
+/// target, because it depends on how fast the disk syncs.
 pub async fn backlog(bench: &mut Bench) -> anyhow::Result<()> {
     let orders = BACKLOG / bench.smaller;
     let shipped = Pair::start(bench, &[]).await?;
@@ -81,8 +82,7 @@ pub async fn backlog(bench: &mut Bench) -> anyhow::Result<()> {
         .await?;
     bench
         .row("orders of a backlog paid", "orders/s", rate)
-        .baseline(baseline)
-        .at_least(0.7);
+        .baseline(baseline);
     bench.memory(shipped.peak_megabytes().await);
     Ok(())
 }
