@@ -155,6 +155,13 @@ impl Subscription {
     ///
     /// Because a rebuild runs the handlers again, the handlers must write no other table and
     /// schedule no timeout, and they cannot append events.
+    ///
+    /// ```
+    /// # fn subscribe(accounts: outbox_core::StreamSpec) {
+    /// # use outbox_core::Subscription;
+    /// let subscription = Subscription::new(accounts, "balances").projecting_to(&["balances"]);
+    /// # }
+    /// ```
     #[must_use]
     pub fn projecting_to(self, tables: &[&str]) -> Self {
         Self {
