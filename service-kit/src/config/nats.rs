@@ -13,6 +13,18 @@ use outbox_core::nats::url_credentials;
 use crate::start::StartError;
 use crate::value::{duration, read_file, secret};
 
+/// The variables of the `nats` CLI that the programs refuse, each with what to do instead. If a
+/// program ignored them, it could connect to another server than the CLI in the same shell.
+const UNSUPPORTED: [(&str, &str); 4] = [
+    ("NATS_SOCKS_PROXY", "unset it"),
+    ("NATS_CONTEXT", "replace it with NATS_URL and your login"),
+    ("NATS_JWT", "replace it with the file NATS_CREDS"),
+    (
+        "NATS_SEED",
+        "replace it with the file NATS_CREDS or NATS_NKEY",
+    ),
+];
+
 /// How to connect to NATS.
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Broker")]
@@ -20,10 +32,6 @@ pub struct BrokerArgs {
     /// URLs of the NATS servers, separated by commas [default: nats://127.0.0.1:4222].
     #[arg(long, env, global = true, hide_env_values = true)]
     nats_url: Option<String>,
-    /// A context of the nats CLI, as a name or a path. The context supplies the NATS settings that
-    /// you leave unset.
-    #[arg(long, env, global = true)]
-    nats_context: Option<String>,
     /// User name for NATS. Without a password, the value is sent as a token.
     #[arg(long, env, global = true, hide_env_values = true)]
     nats_user: Option<String>,
@@ -39,12 +47,6 @@ pub struct BrokerArgs {
     /// Path of a file that holds the user's NKey seed.
     #[arg(long, env, global = true)]
     nats_nkey: Option<String>,
-    /// The user JWT itself, if you do not use the file NATS_CREDS.
-    #[arg(long, env, global = true, hide_env_values = true)]
-    nats_jwt: Option<String>,
-    /// The NKey seed itself, if you use neither NATS_CREDS nor NATS_NKEY.
-    #[arg(long, env, global = true, hide_env_values = true)]
-    nats_seed: Option<String>,
     /// Path of the CA certificate that verifies the NATS server. If you set this, the connection
     /// requires TLS.
     #[arg(long, env, global = true)]
@@ -77,14 +79,11 @@ pub struct BrokerArgs {
 impl BrokerArgs {
     /// Refuses unsupported or conflicting settings, and unreadable files.
     pub fn check(&self) -> Result<(), StartError> {
-        if std::env::var_os("NATS_SOCKS_PROXY").is_some_and(|value| !value.is_empty()) {
-            return Err(StartError::setting(
-                "NATS_SOCKS_PROXY",
-                "is not supported; unset it",
-            ));
-        }
-        if self.nats_context.is_some() {
-            return self.with_context()?.check();
+        for (setting, advice) in UNSUPPORTED {
+            if std::env::var_os(setting).is_some_and(|value| !value.is_empty()) {
+                let problem = format!("is not supported; {advice}");
+                return Err(StartError::setting(setting, problem));
+            }
         }
         for (setting, path) in [
             ("NATS_CA", &self.nats_ca),
@@ -103,97 +102,36 @@ impl BrokerArgs {
         // rustls panics if the build has two crypto providers and no default, as it has with the
         // feature wal-tls.
         let _ = async_nats::rustls::crypto::ring::default_provider().install_default();
-        let args = self.with_context()?;
-        let inbox_prefix = args.inbox_prefix(service)?;
+        let inbox_prefix = self.inbox_prefix(service)?;
         let this = self.clone();
         let mut options = ConnectOptions::with_auth_callback(move |nonce| {
-            ready(
-                this.with_context()
-                    .and_then(|args| args.credentials(&nonce))
-                    .map_err(AuthError::new),
-            )
+            ready(this.credentials(&nonce).map_err(AuthError::new))
         })
         .name(service)
         .custom_inbox_prefix(inbox_prefix)
-        .connection_timeout(args.nats_timeout);
-        if let Some(ca) = &args.nats_ca {
+        .connection_timeout(self.nats_timeout);
+        if let Some(ca) = &self.nats_ca {
             options = options.add_root_certificates(ca.into()).require_tls(true);
         }
-        if let (Some(cert), Some(key)) = (&args.nats_cert, &args.nats_key) {
+        if let (Some(cert), Some(key)) = (&self.nats_cert, &self.nats_key) {
             options = options
                 .add_client_certificate(cert.into(), key.into())
                 .require_tls(true);
         }
-        if args.nats_tlsfirst {
+        if self.nats_tlsfirst {
             options = options.tls_first();
         }
-        let broker = Broker::connect_with(&args.url()?, options).await?;
-        let domain = args
+        let broker = Broker::connect_with(&self.url()?, options).await?;
+        let domain = self
             .nats_js_domain
             .as_ref()
             .map(|domain| format!("$JS.{domain}.API"));
         Ok(broker.with_api_prefix(
             domain
                 .as_deref()
-                .or(args.nats_js_api_prefix.as_deref())
+                .or(self.nats_js_api_prefix.as_deref())
                 .unwrap_or("$JS.API"),
         ))
-    }
-
-    /// Takes each unset value from the context. A context has the same settings under other names.
-    fn with_context(&self) -> Result<Self, StartError> {
-        const SETTING: &str = "NATS_CONTEXT";
-        let mut args = self.clone();
-        let Some(name) = args.nats_context.take() else {
-            return Ok(args);
-        };
-        let home = std::env::var("HOME").unwrap_or_default();
-        let config = std::env::var("XDG_CONFIG_HOME")
-            .ok()
-            .filter(|path| !path.is_empty())
-            .unwrap_or(format!("{home}/.config"));
-        let path = if name.contains('/') {
-            name
-        } else {
-            format!("{config}/nats/context/{name}.json")
-        };
-        let context: serde_json::Map<_, _> = serde_json::from_str(&read_file(SETTING, &path)?)
-            .map_err(|error| StartError::setting(SETTING, error))?;
-        args.nats_tlsfirst |= context.get("tls_first").is_some_and(|value| value == true);
-        for (key, value) in &context {
-            let Some(value) = value.as_str().filter(|value| !value.is_empty()) else {
-                continue;
-            };
-            let field = match key.as_str() {
-                "url" => &mut args.nats_url,
-                "user" => &mut args.nats_user,
-                "password" => &mut args.nats_password,
-                "token" => &mut args.nats_token,
-                "creds" => &mut args.nats_creds,
-                "nkey" => &mut args.nats_nkey,
-                "user_jwt" => &mut args.nats_jwt,
-                "user_seed" => &mut args.nats_seed,
-                "ca" => &mut args.nats_ca,
-                "cert" => &mut args.nats_cert,
-                "key" => &mut args.nats_key,
-                "jetstream_domain" => &mut args.nats_js_domain,
-                "jetstream_api_prefix" => &mut args.nats_js_api_prefix,
-                "inbox_prefix" => &mut args.nats_inbox_prefix,
-                "name" | "description" | "color_scheme" | "jetstream_event_prefix" => continue,
-                _ => {
-                    return Err(StartError::setting(
-                        SETTING,
-                        format!("{key} is not supported"),
-                    ));
-                }
-            };
-            field.get_or_insert(
-                value
-                    .strip_prefix("~/")
-                    .map_or(value.to_owned(), |path| format!("{home}/{path}")),
-            );
-        }
-        Ok(args)
     }
 
     /// Refuses a prefix that is no subject, because every request would then time out.
@@ -241,8 +179,6 @@ impl BrokerArgs {
             ("NATS_USER", &self.nats_user, &mut auth.username),
             ("NATS_PASSWORD", &self.nats_password, &mut auth.password),
             ("NATS_TOKEN", &self.nats_token, &mut auth.token),
-            ("NATS_JWT", &self.nats_jwt, &mut auth.jwt),
-            ("NATS_SEED", &self.nats_seed, &mut seed),
         ] {
             if let Some(value) = value {
                 set_once(setting, field, secret(setting, value)?)?;
@@ -255,7 +191,7 @@ impl BrokerArgs {
             set_once("NATS_USER", &mut auth.token, token)?;
         }
         if let Some(seed) = seed {
-            let invalid = |error| StartError::setting("NATS_SEED, NATS_NKEY or NATS_CREDS", error);
+            let invalid = |error| StartError::setting("NATS_NKEY or NATS_CREDS", error);
             let key = KeyPair::from_seed(&seed).map_err(invalid)?;
             auth.signature = Some(key.sign(nonce).map_err(invalid)?);
             auth.nkey = auth.jwt.is_none().then(|| key.public_key());

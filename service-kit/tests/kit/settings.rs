@@ -37,6 +37,8 @@ async fn an_invalid_setting_is_one_line_that_names_it() {
         ("NATS_CREDS", "/dev/null"),
         ("NATS_PASSWORD", "secret"),
         ("NATS_CONTEXT", "production"),
+        ("NATS_JWT", "secret"),
+        ("NATS_SEED", "secret"),
         ("NATS_INBOX_PREFIX", "my inbox"),
         ("NATS_INBOX_PREFIX", "inbox."),
         ("ADMIN_ADDR", "x"),

@@ -15,8 +15,6 @@ async function main() {
   const [operator, system, account, user] = [jwt.createOperator(), jwt.createAccount(), jwt.createAccount(), jwt.createUser()];
   const limits = { conn: -1, subs: -1, data: -1, payload: -1, disk_storage: -1, mem_storage: -1, streams: -1, consumer: -1 };
   const userJwt = await jwt.encodeUser("user", user, account);
-  write("context", JSON.stringify({ description: "test", token: "", user: "me", password: "secret" }));
-  write("jwt", userJwt);
   write("seed", user.getSeed());
   write("creds", jwt.fmtCreds(userJwt, user));
 
