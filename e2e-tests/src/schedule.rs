@@ -196,9 +196,7 @@ fn settings(rng: &mut Rng) -> Vec<(&'static str, String)> {
     let consumer_batch = pick(rng, &["20", "50", "256"]).to_owned();
     let fixed = [
         ("RELAY_PUBLISH_TIMEOUT", "500ms"),
-        ("RELAY_BACKOFF_BASE", "100ms"),
         ("RELAY_BACKOFF_MAX", "2s"),
-        ("CONSUMER_BACKOFF_BASE", "100ms"),
         ("CONSUMER_BACKOFF_MAX", "2s"),
         ("GATEWAY_TIMEOUT", "1s"),
         ("GATEWAY_PROCESSING_TIME", "4s"),

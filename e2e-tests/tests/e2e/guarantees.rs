@@ -242,17 +242,17 @@ async fn three_instances_of_each_service_keep_the_guarantees_together() {
 
 #[tokio::test]
 async fn relays_in_processes_of_their_own_are_woken_by_the_service() {
-    let no_polling = [("RELAY_POLL_MIN", "1h"), ("RELAY_POLL_MAX", "1h")];
+    // With this maximum, even the shortest wait between two polls is an hour.
+    let no_polling = ("RELAY_POLL_MAX", "50h");
     let pair = Pair::builder().setting("RELAY", "off").start().await;
     let mut relays = Vec::new();
     for database in [&pair.orders_url, &pair.payments_url] {
         let settings = [
             ("DATABASE_URL", database.as_str()),
             ("NATS_URL", pair.nats.url()),
+            no_polling,
         ];
-        let relay = Service::start("outbox-relay", &[settings, no_polling].concat())
-            .await
-            .unwrap();
+        let relay = Service::start("outbox-relay", &settings).await.unwrap();
         relay.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
         relays.push(relay);
     }

@@ -10,6 +10,10 @@ use outbox_core::config::{
 use crate::start::StartError;
 use crate::value::duration;
 
+/// The ratio of the relay's longest wait between two polls to its shortest. With the default
+/// `RELAY_POLL_MAX` of one second, the wait begins at 20 ms.
+const POLL_MAX_TO_MIN: u32 = 50;
+
 /// A setting that is on or off.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Switch {
@@ -55,17 +59,12 @@ pub struct RelayArgs {
     /// than RELAY_LEASE.
     #[arg(long, env, default_value = "5s", value_parser = duration)]
     pub relay_publish_timeout: Duration,
-    /// Shortest wait between two polls while the outbox is empty.
-    #[arg(long, env, default_value = "20ms", value_parser = duration)]
-    pub relay_poll_min: Duration,
     /// Longest wait between two polls while the outbox is empty.
     #[arg(long, env, default_value = "1s", value_parser = duration)]
     pub relay_poll_max: Duration,
-    /// Longest wait before the relay first retries an event. The limit doubles with each failure,
-    /// and the actual wait is a random time below the limit.
-    #[arg(long, env, default_value = "1s", value_parser = duration)]
-    pub relay_backoff_base: Duration,
     /// Longest wait before the relay retries an event, however often the event has failed.
+    /// The actual wait is a random time below a limit, which begins at one second and doubles with
+    /// each failure, up to this setting.
     #[arg(long, env, default_value = "5m", value_parser = duration)]
     pub relay_backoff_max: Duration,
     /// How often the relay tries an event that the broker refuses for an unknown reason, before the
@@ -121,12 +120,9 @@ impl RelayArgs {
         config.batch = self.relay_batch;
         config.lease = self.relay_lease;
         config.publish_timeout = self.relay_publish_timeout;
-        config.poll_min = self.relay_poll_min;
+        config.poll_min = self.relay_poll_max / POLL_MAX_TO_MIN;
         config.poll_max = self.relay_poll_max;
-        config.backoff = Backoff {
-            base: self.relay_backoff_base,
-            max: self.relay_backoff_max,
-        };
+        config.backoff = with_max(config.backoff, self.relay_backoff_max);
         config.max_attempts = self.relay_max_attempts;
         config
     }
@@ -203,11 +199,9 @@ pub struct ConsumerArgs {
     /// default settings, the attempts span about 3.5 hours.
     #[arg(long, env, default_value_t = 25, value_parser = clap::value_parser!(u32).range(1..))]
     pub consumer_max_attempts: u32,
-    /// Longest wait before the consumer first retries an event. The limit doubles with each
-    /// failure, and the actual wait is a random time below the limit.
-    #[arg(long, env, default_value = "1s", value_parser = duration)]
-    pub consumer_backoff_base: Duration,
     /// Longest wait before the consumer retries an event, however often the event has failed.
+    /// The actual wait is a random time below a limit, which begins at one second and doubles with
+    /// each failure, up to this setting.
     #[arg(long, env, default_value = "30m", value_parser = duration)]
     pub consumer_backoff_max: Duration,
     /// Where the service's subscriptions start to read: beginning, now or an RFC 3339 time. This
@@ -226,10 +220,7 @@ impl ConsumerArgs {
         config.prefetch = self.consumer_prefetch;
         config.ack_wait = self.consumer_ack_wait;
         config.max_attempts = self.consumer_max_attempts;
-        config.backoff = Backoff {
-            base: self.consumer_backoff_base,
-            max: self.consumer_backoff_max,
-        };
+        config.backoff = with_max(config.backoff, self.consumer_backoff_max);
         config
     }
 }
@@ -281,6 +272,14 @@ pub enum LogFormat {
     Pretty,
     /// One JSON object per line, for a log collector.
     Json,
+}
+
+/// Gives `backoff` another maximum. A maximum below the first delay shortens that delay too.
+fn with_max(backoff: Backoff, max: Duration) -> Backoff {
+    Backoff {
+        base: backoff.base.min(max),
+        max,
+    }
 }
 
 fn batch(text: &str) -> Result<usize, String> {

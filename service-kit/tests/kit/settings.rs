@@ -50,9 +50,7 @@ async fn an_invalid_setting_is_one_line_that_names_it() {
         ("RELAY_BATCH", "10001"),
         ("RELAY_LEASE", "-1s"),
         ("RELAY_PUBLISH_TIMEOUT", "soon"),
-        ("RELAY_POLL_MIN", "5"),
         ("RELAY_POLL_MAX", "0s"),
-        ("RELAY_BACKOFF_BASE", "-1s"),
         ("RELAY_BACKOFF_MAX", "1"),
         ("RELAY_MAX_ATTEMPTS", "0"),
         ("STREAM_MAX_AGE", "week"),
@@ -70,7 +68,6 @@ async fn an_invalid_setting_is_one_line_that_names_it() {
         ("CONSUMER_PREFETCH", "-1"),
         ("CONSUMER_ACK_WAIT", "30"),
         ("CONSUMER_MAX_ATTEMPTS", "0"),
-        ("CONSUMER_BACKOFF_BASE", "fast"),
         ("CONSUMER_BACKOFF_MAX", "0s"),
         ("CONSUMER_BACKOFF_MAX", "never"),
         ("OUTBOX_RETENTION", "7"),
@@ -96,24 +93,13 @@ async fn an_invalid_setting_is_one_line_that_names_it() {
 
 #[tokio::test]
 async fn settings_that_contradict_each_other_are_one_line_that_names_both() {
-    let relay: [[(&str, &str); 2]; 5] = [
+    let contradictions = [
         [("RELAY_LEASE", "1s"), ("RELAY_PUBLISH_TIMEOUT", "5s")],
         [("RELAY_LEASE", "4s"), ("RELAY_PUBLISH_TIMEOUT", "4s")],
-        [("RELAY_POLL_MAX", "10ms"), ("RELAY_POLL_MIN", "20ms")],
-        [("RELAY_BACKOFF_MAX", "1s"), ("RELAY_BACKOFF_BASE", "2s")],
         [("STREAM_MAX_AGE", "1m"), ("STREAM_DUPLICATE_WINDOW", "2m")],
     ];
-    let consumer = [[
-        ("CONSUMER_BACKOFF_MAX", "1s"),
-        ("CONSUMER_BACKOFF_BASE", "2s"),
-    ]];
     for name in PROGRAMS {
-        let of_services: &[_] = if name == "outbox-relay" {
-            &[]
-        } else {
-            &consumer
-        };
-        for [one, other] in [&relay, of_services].concat() {
+        for [one, other] in contradictions {
             let line = startup_error(name, &[UNREACHABLE_DATABASE, one, other]).await;
             for (variable, value) in [one, other] {
                 assert!(

@@ -54,7 +54,6 @@ impl Drill {
         let quick = builder
             .broker(Nats::start().await.unwrap())
             .setting("CONSUMER_ACK_WAIT", "5s")
-            .setting("CONSUMER_BACKOFF_BASE", "50ms")
             .setting("CONSUMER_BACKOFF_MAX", "500ms")
             .payment_setting("PAYMENT_GATEWAY_URL", gateway.url());
         Self {

@@ -101,7 +101,6 @@ async fn tables_and_rights_that_are_gone_for_a_while_cost_no_event_an_attempt() 
 async fn an_event_that_fails_alone_is_a_dead_letter_while_others_are_paid() {
     let pair = Pair::builder()
         .setting("CONSUMER_MAX_ATTEMPTS", "3")
-        .setting("CONSUMER_BACKOFF_BASE", "10ms")
         .setting("CONSUMER_BACKOFF_MAX", "100ms")
         .start()
         .await;

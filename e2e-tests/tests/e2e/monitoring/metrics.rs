@@ -125,7 +125,6 @@ async fn every_metric_appears_with_its_labels_once_its_cause_happened() {
         .payment_setting("GATEWAY_TIMEOUT", "10m")
         .payment_setting("CONSUMER_ACK_WAIT", "15m")
         .payment_setting("CONSUMER_PREFETCH", "10")
-        .payment_setting("CONSUMER_BACKOFF_BASE", "10ms")
         .start()
         .await;
     let order = pair.place(200, "EUR").await.id;

@@ -244,7 +244,6 @@ async fn a_failure_is_one_json_line_with_component_and_reason() {
     let pair = Pair::builder()
         .setting("LOG_FORMAT", "json")
         .payment_setting("PAYMENT_GATEWAY_URL", gateway.url())
-        .payment_setting("CONSUMER_BACKOFF_BASE", "10ms")
         .payment_setting("CONSUMER_MAX_ATTEMPTS", "1")
         .start()
         .await;

@@ -19,7 +19,6 @@ use crate::support::outboxctl::payments_ctl;
 fn pair(url: &str) -> PairBuilder {
     Pair::builder()
         .payment_setting("PAYMENT_GATEWAY_URL", url)
-        .payment_setting("CONSUMER_BACKOFF_BASE", "50ms")
         .payment_setting("CONSUMER_BACKOFF_MAX", "200ms")
 }
 

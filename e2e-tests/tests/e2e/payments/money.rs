@@ -20,7 +20,6 @@ fn pair(gateway: &MockGateway) -> PairBuilder {
     Pair::builder()
         .payment_setting("PAYMENT_GATEWAY_URL", gateway.url())
         .payment_setting("CONSUMER_MAX_ATTEMPTS", "2")
-        .payment_setting("CONSUMER_BACKOFF_BASE", "50ms")
         .payment_setting("CONSUMER_BACKOFF_MAX", "200ms")
         .payment_setting("GATEWAY_PROCESSING_TIME", "1s")
 }

@@ -18,7 +18,6 @@ const FOREVER: Duration = Duration::from_hours(1);
 fn pair(gateway: &MockGateway) -> PairBuilder {
     Pair::builder()
         .payment_setting("PAYMENT_GATEWAY_URL", gateway.url())
-        .payment_setting("CONSUMER_BACKOFF_BASE", "50ms")
         .payment_setting("CONSUMER_BACKOFF_MAX", "200ms")
 }
 

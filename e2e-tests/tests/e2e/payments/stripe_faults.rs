@@ -25,9 +25,7 @@ use crate::support::outboxctl::payments_ctl;
 const NEEDS_AUTHENTICATION: i64 = 300;
 
 fn pair(stripe: &FakeStripe) -> PairBuilder {
-    let builder = Pair::builder()
-        .payment_setting("CONSUMER_BACKOFF_BASE", "50ms")
-        .payment_setting("CONSUMER_BACKOFF_MAX", "200ms");
+    let builder = Pair::builder().payment_setting("CONSUMER_BACKOFF_MAX", "200ms");
     with_stripe(builder, stripe)
 }
 

@@ -28,10 +28,8 @@ const REJECTION_TIMEOUT: Duration = Duration::from_secs(15);
 pub fn single_attempt_pair() -> PairBuilder {
     Pair::builder()
         .setting("RELAY_MAX_ATTEMPTS", "1")
-        .setting("RELAY_BACKOFF_BASE", "10ms")
         .setting("RELAY_BACKOFF_MAX", "100ms")
         .setting("CONSUMER_MAX_ATTEMPTS", "1")
-        .setting("CONSUMER_BACKOFF_BASE", "10ms")
         .setting("CONSUMER_BACKOFF_MAX", "100ms")
 }
 

@@ -27,14 +27,12 @@ use super::{Harness, WAIT_TIMEOUT, or_panic};
 use crate::{Nats, Proxy, Service, new_database, wait_until};
 
 /// With the defaults, the work of a crashed process would wait eight seconds for its successor.
-const SHORT_TIMES: [(&str, &str); 9] = [
+const SHORT_TIMES: [(&str, &str); 7] = [
     ("RELAY_LEASE", "1s"),
     ("RELAY_PUBLISH_TIMEOUT", "500ms"),
     ("RELAY_POLL_MAX", "200ms"),
-    ("RELAY_BACKOFF_BASE", "100ms"),
     ("RELAY_BACKOFF_MAX", "1s"),
     ("CONSUMER_ACK_WAIT", "1s"),
-    ("CONSUMER_BACKOFF_BASE", "100ms"),
     ("CONSUMER_BACKOFF_MAX", "1s"),
     ("POLL_TIMEOUTS_OFTEN", "true"),
 ];
