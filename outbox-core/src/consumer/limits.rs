@@ -16,7 +16,12 @@ use crate::util::sync::lock;
 
 /// The rate of retries that is allowed even if no call succeeds. These retries are how the consumer
 /// notices that an outage has ended.
-const MIN_RETRY_RATE: Quota = Quota::per_second(NonZeroU32::new(4).unwrap());
+const MIN_RETRY_RATE: Quota =
+    Quota::per_second(NonZeroU32::new(4).unwrap()).allow_burst(INITIAL_RETRIES);
+
+/// The tokens with which retries begin after a quiet time. With only one, the time between a token's
+/// arrival and the next poll would be lost, and retries would stay below their minimum rate.
+const INITIAL_RETRIES: NonZeroU32 = NonZeroU32::new(2).unwrap();
 
 /// The tokens that each success adds to the retry budget. With two tokens, the rate of retries
 /// doubles with each round of successes, as in the slow start of TCP: 4 retries pay for 8, and
@@ -40,9 +45,10 @@ const MAX_BACKGROUND_WAIT: Duration = Duration::from_secs(2);
 /// each instance a rate of 25.
 ///
 /// An event's first attempt waits only for these limits. A retry also needs a token of the retry
-/// budget, which gains four tokens each second and two tokens for each success. In an outage, the
-/// other system therefore gets one call for each new event and four retries a second, however many
-/// events wait. Retries use at most 75 % of the concurrency, so that new events still find room.
+/// budget. The budget starts with two tokens, and while retries are due, it gains four tokens each
+/// second and two tokens for each success. In an outage, the other system therefore gets one call
+/// for each new event and four retries a second, however many events wait. Retries use at most 75 %
+/// of the concurrency, so that new events still find room.
 ///
 /// ```
 /// # use std::{num::NonZeroU32, time::Duration};
@@ -61,6 +67,8 @@ pub struct CallLimits {
     /// Provides the minimum rate of retries. `TpsBudget` has a minimum rate of its own, but exceeds
     /// that rate by 50 % if it is asked for tokens often.
     min_retries: Arc<DefaultDirectRateLimiter>,
+    /// When the parked loop last found a due retry.
+    retry_seen_at: Arc<Mutex<Option<Instant>>>,
     paused_until: Arc<Mutex<Instant>>,
 }
 
@@ -80,6 +88,7 @@ impl CallLimits {
             is_background: false,
             retry_budget: Arc::new(TpsBudget::new(BUDGET_TTL, 0, RETRIES_PER_SUCCESS)),
             min_retries: Arc::new(RateLimiter::direct(MIN_RETRY_RATE)),
+            retry_seen_at: Arc::default(),
             paused_until: Arc::new(Mutex::new(Instant::now())),
         }
     }
@@ -153,12 +162,24 @@ impl CallLimits {
         lock(&self.paused_until).checked_duration_since(Instant::now())
     }
 
+    /// Adds tokens to the retry budget, but only if a retry has been due recently. Otherwise:
+    ///
+    /// 1. Ten calls succeed each second, and nothing uses their tokens, so the budget holds 40.
+    /// 2. Thousands of parked events become due, and dozens of retries start at the same moment.
+    /// 3. The pool opens new connections for them, and new events wait for the busy database.
     pub(super) fn record_success(&self) {
-        self.retry_budget.deposit();
+        let retry_seen_at = *lock(&self.retry_seen_at);
+        if retry_seen_at.is_some_and(|seen_at| seen_at.elapsed() < BUDGET_TTL) {
+            self.retry_budget.deposit();
+        }
     }
 
     /// Takes up to `wanted` tokens from the retry budget, and returns the number of tokens taken.
+    ///
+    /// Call this whenever retries are due, even if there is no room to start one, so that the calls
+    /// in flight earn tokens for them.
     pub(super) fn withdraw_retries(&self, wanted: usize) -> usize {
+        *lock(&self.retry_seen_at) = Some(Instant::now());
         (0..wanted)
             .take_while(|_| self.retry_budget.withdraw() || self.min_retries.check().is_ok())
             .count()
@@ -233,6 +254,33 @@ mod tests {
         }))
         .await;
         order.into_inner().unwrap()
+    }
+
+    /// Records ten successes, and counts the tokens that they have earned. The count leaves out the
+    /// minimum rate, which depends on the clock.
+    fn tokens_of_ten_successes(limits: &CallLimits) -> usize {
+        for _ in 0..10 {
+            limits.record_success();
+        }
+        (0..100)
+            .take_while(|_| limits.retry_budget.withdraw())
+            .count()
+    }
+
+    #[test]
+    fn successes_save_no_tokens_while_no_retry_is_due() {
+        let limits = CallLimits::new(Duration::MAX, 32);
+        assert_eq!(tokens_of_ten_successes(&limits), 0);
+
+        *lock(&limits.retry_seen_at) = Some(Instant::now() - BUDGET_TTL);
+        assert_eq!(tokens_of_ten_successes(&limits), 0);
+    }
+
+    #[test]
+    fn each_success_pays_for_two_retries_that_wait_for_room() {
+        let limits = CallLimits::new(Duration::MAX, 32);
+        limits.withdraw_retries(0);
+        assert_eq!(tokens_of_ten_successes(&limits), 20);
     }
 
     #[tokio::test]

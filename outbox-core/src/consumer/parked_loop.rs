@@ -160,7 +160,7 @@ impl ParkedLoop {
                 next_poll.min(Duration::from_secs_f64(queue.due_in_seconds).max(MIN_POLL_INTERVAL));
 
             let mut capacity = self.free_capacity(&queue);
-            if let Some(route) = route.filter(|_| queue.failures > 0) {
+            if let Some(route) = route.filter(|_| queue.failures > 0 && queue.due > 0) {
                 capacity.events = route.limits.withdraw_retries(capacity.events);
             }
             self.start(&queue, capacity).await?;

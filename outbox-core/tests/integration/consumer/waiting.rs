@@ -211,13 +211,13 @@ async fn in_an_outage_each_event_gets_its_first_call_and_retries_stay_within_the
     );
     assert_eq!(inbox.calls(), EVENTS);
 
-    // All are due again after 50 ms. The budget starts with the tokens of one second.
+    // All are due again after 50 ms. The budget starts with two tokens.
     let started_at = Instant::now();
     let running = inbox.run(|_| ()).await;
     eventually(WAIT_TIMEOUT, "retries go on", async || {
         let retries = inbox.calls() - EVENTS;
         assert!(
-            retries as f64 <= 4.0 + 5.0 * started_at.elapsed().as_secs_f64(),
+            retries as f64 <= 2.0 + 5.0 * started_at.elapsed().as_secs_f64(),
             "{retries} retries"
         );
         if retries >= 20 { Ok(()) } else { Err(retries) }
