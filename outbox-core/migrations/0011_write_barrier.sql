@@ -1,10 +1,9 @@
 -- One rule for a new database epoch: until the outbox is compared with its stream and each repair
 -- has been tried, only new aggregates may be written. If the broker stays away for 30 seconds, all
 -- writes go on.
---
--- The one row of outbox_reconciled_epoch holds that state for every process. Its column `epoch` is
--- the epoch in which all writes are allowed.
 
+-- The one row of outbox_reconciled_epoch holds the state of the write barrier for every process.
+-- Its column `epoch` is the epoch in which all writes are allowed.
 ALTER TABLE outbox_reconciled_epoch
     -- The epoch whose comparison waits for the broker, and since when it has made no progress.
     ADD waiting_epoch text,

@@ -9,7 +9,7 @@
 //! its aggregate, has no due time and is not in that index at all.
 //!
 //! A statement that finds events by their ids writes `(consumer = $1) IS TRUE`, so that PostgreSQL
-//! uses the primary key. The migration `0010_generic_plans.sql` shows what happens otherwise.
+//! uses the primary key. Above `inbox_load`, `schema.sql` shows what happens otherwise.
 
 use std::time::Duration;
 

@@ -104,7 +104,7 @@ pub(crate) struct ClaimStats {
 }
 
 /// Leases the oldest events that may be published now. The SQL function `outbox_claim` decides
-/// which events those are, and its migration explains the rules.
+/// which events those are, and its comments in `schema.sql` explain the rules.
 pub(crate) async fn claim(
     db: &PgPool,
     worker: &str,

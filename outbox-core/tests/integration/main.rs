@@ -10,5 +10,6 @@ mod outbox;
 mod recovery;
 mod relay;
 mod runtime;
+mod schema;
 mod support;
 mod wire;

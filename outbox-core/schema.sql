@@ -1,0 +1,996 @@
+-- The current tables and functions of outbox-core, for you to read. To create them, call
+-- `outbox_core::migrate`, and do not run this file.
+--
+-- Each function appears once, with its newest definition, and each ALTER follows the table or
+-- function that it changes. The file is generated from the migrations, so after you have added one,
+-- run: UPDATE_EXPECT=1 cargo test --workspace schema::
+
+----------------------------------------------------------------------------------------------------
+-- The outbox: the events that were committed together with their changes, and what the relay still
+-- has to do for each of them.
+--
+-- An event is wide and never changes. Its delivery is narrow, and is updated at least twice: when
+-- it is leased and when it is published. PostgreSQL copies the whole row on each update, so with
+-- two tables the relay is 50 % faster than with one.
+
+CREATE TABLE outbox_events (
+    event_id           uuid        PRIMARY KEY,
+    -- "C" compares bytes, which is faster than a language's rules and never changes with an
+    -- upgrade.
+    aggregate_type     text        COLLATE "C" NOT NULL,
+    aggregate_id       text        COLLATE "C" NOT NULL,
+    -- The aggregate's version after the change: the order in which its events take effect.
+    aggregate_sequence bigint      NOT NULL,
+    event_type         text        NOT NULL,
+    event_version      int         NOT NULL,
+    payload            jsonb       NOT NULL,
+    -- CloudEvents extensions, such as the correlation id and the trace context.
+    headers            jsonb       NOT NULL DEFAULT '{}',
+    -- Not now(), which is the start of the transaction. This time is taken under the aggregate's
+    -- lock, so the events of one aggregate have rising times.
+    created_at         timestamptz NOT NULL DEFAULT clock_timestamp(),
+
+    CONSTRAINT outbox_events_one_event_per_version
+        UNIQUE (aggregate_type, aggregate_id, aggregate_sequence),
+    CONSTRAINT outbox_events_sequence_starts_at_one CHECK (aggregate_sequence >= 1),
+    CONSTRAINT outbox_events_version_starts_at_one CHECK (event_version >= 1),
+    CONSTRAINT outbox_events_headers_are_an_object CHECK (jsonb_typeof(headers) = 'object')
+);
+
+-- A consumer may have applied the event already, and would never learn of a correction.
+CREATE FUNCTION outbox_events_are_immutable() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+    RAISE EXCEPTION 'outbox event % must not be changed', OLD.event_id
+        USING ERRCODE = 'restrict_violation', HINT = 'Append a new event instead.';
+END
+$$;
+
+CREATE TRIGGER outbox_events_are_immutable BEFORE UPDATE ON outbox_events
+    FOR EACH ROW EXECUTE FUNCTION outbox_events_are_immutable();
+
+-- One row for each event. The statement that inserts the event inserts it too.
+CREATE TABLE outbox_deliveries (
+    event_id           uuid        PRIMARY KEY,
+    -- Copied from the event, so that a claim finds its candidates in this table alone.
+    aggregate_type     text        COLLATE "C" NOT NULL,
+    aggregate_id       text        COLLATE "C" NOT NULL,
+    aggregate_sequence bigint      NOT NULL,
+    created_at         timestamptz NOT NULL,
+
+    -- Set after the broker's ack, together with the position that the ack names.
+    published_at       timestamptz,
+    stream_sequence    bigint,
+    -- How often the event was requeued after the stream had lost it. It is part of the message id,
+    -- because the broker may still know the earlier id and would drop the message.
+    republished        int         NOT NULL DEFAULT 0,
+    -- Set when only an operator can help. It holds back the later events of the aggregate.
+    failed_at          timestamptz,
+    -- All failed publishes. They set the backoff.
+    retries            int         NOT NULL DEFAULT 0,
+    -- Those for which the event may be at fault. An outage of the broker does not count.
+    attempts           int         NOT NULL DEFAULT 0,
+    next_attempt_at    timestamptz NOT NULL DEFAULT now(),
+    -- When next_attempt_at or lock_until was set. If it is in the future, the clock went back.
+    scheduled_at       timestamptz NOT NULL DEFAULT now(),
+    -- The lease, which is no database lock: it outlives the transaction of the claim. locked_by
+    -- names the relay for people. lease_id is new for each claim, and is the fencing token.
+    locked_by          text,
+    lease_id           uuid,
+    lock_until         timestamptz,
+    last_error         text,
+
+    CONSTRAINT outbox_deliveries_attempts_are_not_negative CHECK (attempts >= 0),
+    CONSTRAINT outbox_deliveries_published_or_failed
+        CHECK (published_at IS NULL OR failed_at IS NULL),
+    CONSTRAINT outbox_deliveries_lease_is_whole CHECK (
+        (locked_by IS NULL) = (lease_id IS NULL) AND (lease_id IS NULL) = (lock_until IS NULL)
+    )
+)
+-- Each page has room for the leased copy of all its rows, and no index has a column that a claim
+-- writes. So a claim is a heap-only update, which touches no index.
+WITH (fillfactor = 40, autovacuum_vacuum_scale_factor = 0.02, autovacuum_vacuum_cost_delay = 1);
+
+-- Where a claim looks for candidates, oldest first. It has no published rows, so it stays as small
+-- as the backlog.
+--
+-- The second condition is always true. Its purpose is that only a query which repeats it can use
+-- this index. Statistics usually say that nothing is unpublished, and the planner would then scan
+-- all of this index in place of a lookup in the next one.
+CREATE INDEX outbox_deliveries_unpublished ON outbox_deliveries (created_at)
+    WHERE published_at IS NULL AND created_at >= '-infinity';
+
+-- Tells a claim whether an earlier event of an aggregate is still unpublished.
+CREATE INDEX outbox_deliveries_unpublished_aggregates
+    ON outbox_deliveries (aggregate_type, aggregate_id, aggregate_sequence)
+    WHERE published_at IS NULL;
+
+-- For retention.
+CREATE INDEX outbox_deliveries_published ON outbox_deliveries (published_at)
+    WHERE published_at IS NOT NULL;
+
+-- For the reconciler, and for the high watermark that each claim reads.
+CREATE INDEX outbox_deliveries_stream_sequences ON outbox_deliveries (stream_sequence)
+    WHERE stream_sequence IS NOT NULL;
+
+-- A foreign key would cost every append a lookup. Only a deletion needs the check.
+CREATE FUNCTION outbox_events_keep_deliveries() RETURNS trigger
+LANGUAGE plpgsql SET enable_seqscan = off SET jit = off AS $$
+BEGIN
+    IF EXISTS (SELECT FROM outbox_deliveries WHERE event_id = ANY (ARRAY(SELECT event_id FROM deleted))) THEN
+        RAISE foreign_key_violation USING MESSAGE = 'an outbox event must not be deleted without its delivery';
+    END IF;
+    RETURN NULL;
+END
+$$;
+
+CREATE TRIGGER outbox_events_keep_deliveries AFTER DELETE ON outbox_events REFERENCING OLD TABLE AS deleted
+    FOR EACH STATEMENT EXECUTE FUNCTION outbox_events_keep_deliveries();
+
+-- The last sequence of each aggregate whose sequences the library assigns. Never cleaned.
+CREATE TABLE outbox_sequences (
+    aggregate_type text   COLLATE "C" NOT NULL,
+    aggregate_id   text   COLLATE "C" NOT NULL,
+    last_sequence  bigint NOT NULL,
+
+    PRIMARY KEY (aggregate_type, aggregate_id)
+);
+
+-- The row lock makes the transactions of one aggregate commit in sequence order.
+CREATE FUNCTION outbox_next_sequence(aggregate_type text, aggregate_id text) RETURNS bigint LANGUAGE sql AS $$
+    INSERT INTO outbox_sequences AS stored VALUES ($1, $2, 1)
+    ON CONFLICT (aggregate_type, aggregate_id) DO UPDATE SET last_sequence = stored.last_sequence + 1
+    RETURNING last_sequence
+$$;
+
+-- The stream that this outbox publishes to, for outbox-relay and outboxctl.
+CREATE TABLE outbox_source (
+    only_row       boolean PRIMARY KEY DEFAULT true,
+    stream         text    NOT NULL,
+    subject_prefix text    NOT NULL,
+    source         text    NOT NULL,
+
+    CONSTRAINT outbox_source_has_one_row CHECK (only_row)
+);
+
+-- Checks CloudEvents extensions by the same rules as in Rust. Returns them as strings, without the
+-- null ones.
+CREATE FUNCTION outbox_checked_headers(headers jsonb) RETURNS jsonb LANGUAGE plpgsql IMMUTABLE AS $$
+DECLARE
+    is_invalid boolean;
+    strings    jsonb;
+BEGIN
+    IF jsonb_typeof(headers) IS DISTINCT FROM 'object' THEN
+        RAISE invalid_parameter_value USING MESSAGE = 'headers must be a JSON object';
+    END IF;
+    SELECT count(*) FILTER (WHERE name NOT IN ('correlationid', 'traceparent')) > 16 OR bool_or(
+               name !~ '^[a-z0-9]+$' OR length(name) > 64
+               OR jsonb_typeof(headers -> name) IN ('object', 'array') OR octet_length(value) > 1000
+               OR name IN ('specversion', 'id', 'source', 'type', 'time', 'subject', 'data', 'datacontenttype',
+                           'sequence', 'aggregatetype', 'dataschemaversion')),
+           coalesce(jsonb_object_agg(name, value) FILTER (WHERE value IS NOT NULL), '{}')
+    INTO is_invalid, strings
+    FROM jsonb_each_text(headers) AS header (name, value);
+    IF is_invalid THEN
+        RAISE invalid_parameter_value USING MESSAGE =
+            'an event has up to 16 extensions, each with an unreserved name of a-z and 0-9 and a scalar of up to 1,000 bytes';
+    END IF;
+    RETURN strings;
+END
+$$;
+
+-- Appends one event from SQL: from psql, a trigger, or a program in any language. Call it in the
+-- transaction of the change. It returns the event's id.
+CREATE FUNCTION outbox_append(
+    aggregate_type     text,
+    -- Stored as text: a UUID, a number or a string.
+    aggregate_id       anycompatible,
+    -- The version of a row that this transaction has locked. NULL lets the library assign the next
+    -- sequence.
+    aggregate_sequence bigint,
+    event_type         text,
+    payload            jsonb,
+    -- CloudEvents extensions, such as correlationid, traceparent and tenantid.
+    headers            jsonb DEFAULT '{}',
+    event_version      int   DEFAULT 1,
+    event_id           uuid  DEFAULT NULL
+)
+RETURNS uuid LANGUAGE plpgsql AS $$
+DECLARE
+    -- A UUIDv7: the time in milliseconds, the version, and random digits.
+    id       uuid := coalesce(event_id, (
+                  lpad(to_hex(floor(date_part('epoch', clock_timestamp()) * 1000)::bigint), 12, '0') || '7'
+                  || right(replace(gen_random_uuid()::text, '-', ''), 19))::uuid);
+    key      text := aggregate_id::text;
+    sequence bigint := aggregate_sequence;
+    appended timestamptz;
+BEGIN
+    -- The same rules as in Rust.
+    IF (octet_length(aggregate_type) BETWEEN 1 AND 255 AND octet_length(key) BETWEEN 1 AND 255
+        AND aggregate_type || key !~ E'[\\x01-\\x1f\\x7f]') IS NOT TRUE THEN
+        RAISE invalid_parameter_value USING MESSAGE = 'aggregate type and key must be 1 to 255 bytes without control characters';
+    END IF;
+    IF (length(event_type) BETWEEN 1 AND 255 AND event_type !~ '[^!-~]|[*>]') IS NOT TRUE THEN
+        RAISE invalid_parameter_value USING MESSAGE = 'event type must be 1 to 255 visible ASCII characters without * and >';
+    END IF;
+    IF headers IS DISTINCT FROM '{}' THEN
+        headers := outbox_checked_headers(headers);
+    END IF;
+    PERFORM outbox_write_barrier();
+    IF sequence IS NULL THEN
+        sequence := outbox_next_sequence(aggregate_type, key);
+    END IF;
+
+    -- Under the aggregate's lock, so that its events carry rising times.
+    appended := clock_timestamp();
+    INSERT INTO outbox_events
+        (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, event_version, payload, headers, created_at)
+    VALUES (id, aggregate_type, key, sequence, event_type, event_version, payload, headers, appended);
+
+    INSERT INTO outbox_deliveries (event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at)
+    VALUES (id, aggregate_type, key, sequence, appended);
+
+    RETURN id;
+END
+$$;
+
+-- `shop.outbox_append(…)` must write to `shop`, whatever the caller's search_path.
+DO $$
+BEGIN
+    EXECUTE format('ALTER FUNCTION outbox_append SET search_path = %I', current_schema());
+    EXECUTE format('ALTER FUNCTION outbox_events_keep_deliveries SET search_path = %I', current_schema());
+END
+$$;
+
+----------------------------------------------------------------------------------------------------
+-- The relay's two statements on the main path. They are functions, because a function carries
+-- planner settings without another round trip, also through a pooler. Without the settings:
+--
+-- 1. A table is nearly empty, so PostgreSQL plans a sequential scan, and caches that plan.
+-- 2. A burst adds 100,000 rows. The plan stays until autovacuum has analysed the table.
+-- 3. For up to a minute, every lookup reads all of those rows.
+--
+-- JIT is off too, because a plan that cannot avoid a disabled scan looks expensive enough for it.
+
+-- Leases the oldest events that may be published now. To try it in psql:
+--     BEGIN; SELECT * FROM outbox_claim('psql', gen_random_uuid(), '30s', 10, '-infinity', '0s', true); ROLLBACK;
+--
+-- A lease alone does not keep the order:
+--
+-- 1. Relay A leases event 1 of an order, and is slow.
+-- 2. Event 2 commits. Relay B leases it, and publishes it first.
+--
+-- So there is an order rule: a claim takes an event only if each earlier event of its aggregate is
+-- published, or is in the same claim. In step 2, event 1 is a "blocker", and B leaves event 2.
+CREATE FUNCTION outbox_claim(
+    worker text, new_lease_id uuid, lease interval, batch_size bigint, scan_cursor text, min_age interval,
+    include_retries boolean
+)
+RETURNS TABLE (
+    candidates bigint, expired bigint, epoch bigint, high_watermark bigint, before_oldest text, after_newest text,
+    event_id uuid, aggregate_type text, aggregate_id text, aggregate_sequence bigint, event_type text,
+    event_version int, payload text, headers jsonb, "time" text, attempts int, retries int, republished int
+)
+LANGUAGE plpgsql SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off
+-- Fail if a policy would hide events.
+SET row_security = off
+AS $$
+#variable_conflict use_column
+BEGIN
+    -- The relay's commits do not wait for the disk. If a crash of the database loses a claim or a
+    -- mark, the event is published again. The crash loses all later commits too, so the order
+    -- holds.
+    PERFORM set_config('synchronous_commit', 'off', true);
+
+    RETURN QUERY
+    WITH candidates AS (
+        SELECT event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at, lock_until
+        FROM outbox_deliveries
+        -- Both conditions of the partial index, so that the scan reads only the backlog.
+        WHERE published_at IS NULL AND created_at >= '-infinity'
+          -- A failed event waits for an operator.
+          AND failed_at IS NULL
+          -- Its backoff is over, and so is its lease: the relay that had it is dead or frozen.
+          AND (greatest(next_attempt_at, lock_until) <= now()
+               -- Or the clock was set back. The event would wait until it has caught up.
+               OR scheduled_at > now() + interval '1 minute')
+          -- Skips what the relay has just passed: blocked events, which would fill every claim, and
+          -- the dead index entries of published ones. The relay resets it every second.
+          AND created_at >= scan_cursor::timestamptz
+          -- While CDC runs, young events are left to it. Otherwise min_age is 0. An event from the
+          -- future is taken, because the clock was set back.
+          AND created_at NOT BETWEEN now() - min_age AND now()
+          -- Only one batch at a time has retries, so that bad events cannot occupy the relay.
+          AND (retries = 0 OR include_retries)
+        ORDER BY created_at
+        LIMIT batch_size
+        -- Another relay is claiming a locked row at this moment. It will count as a blocker.
+        FOR UPDATE SKIP LOCKED
+    ),
+    -- Each aggregate's first unpublished event that is no candidate. The snapshot cannot miss one,
+    -- because an aggregate's events commit in order. Without MATERIALIZED, this would run once for
+    -- each event of a long aggregate.
+    blockers AS MATERIALIZED (
+        SELECT aggregate_type, aggregate_id, blocker.aggregate_sequence,
+               -- When the events behind it are worth another look.
+               CASE WHEN failed_at IS NULL THEN greatest(next_attempt_at, now())
+                    -- Read again under a lock, or this claim could postpone the events that a
+                    -- requeue has just made due.
+                    WHEN (SELECT failed_at IS NOT NULL FROM outbox_deliveries
+                          WHERE event_id = blocker.event_id FOR SHARE SKIP LOCKED)
+                    THEN now() + interval '1 minute'
+                    ELSE now()
+               END AS until
+        FROM (
+            SELECT aggregate_type, aggregate_id, max(aggregate_sequence) AS last_sequence
+            FROM candidates
+            GROUP BY aggregate_type, aggregate_id
+        ) aggregate
+        CROSS JOIN LATERAL (
+            SELECT event_id, aggregate_sequence, failed_at, next_attempt_at
+            FROM outbox_deliveries other
+            WHERE other.published_at IS NULL
+              AND other.aggregate_type = aggregate.aggregate_type
+              AND other.aggregate_id = aggregate.aggregate_id
+              -- A later event blocks no candidate.
+              AND other.aggregate_sequence < aggregate.last_sequence
+              -- The relay publishes the events of one claim in order.
+              AND other.event_id NOT IN (SELECT event_id FROM candidates)
+            ORDER BY other.aggregate_sequence
+            LIMIT 1
+        ) blocker
+    ),
+    -- The order rule: a candidate behind its aggregate's blocker is not eligible.
+    checked AS (
+        SELECT candidate.event_id, blocker.until, blocker.until IS NULL AS eligible
+        FROM candidates candidate
+        LEFT JOIN blockers blocker
+            ON blocker.aggregate_type = candidate.aggregate_type
+           AND blocker.aggregate_id = candidate.aggregate_id
+           AND blocker.aggregate_sequence < candidate.aggregate_sequence
+    ),
+    -- Leases the eligible events. This is no join, because a plan that was made for a table of two
+    -- rows would join by reading the whole index once for each event.
+    claimed AS (
+        UPDATE outbox_deliveries
+        SET locked_by = worker, lease_id = new_lease_id, lock_until = now() + lease,
+            next_attempt_at = now(), scheduled_at = now()
+        WHERE event_id = ANY (ARRAY(SELECT event_id FROM checked WHERE eligible))
+        RETURNING event_id, attempts, retries, republished
+    ),
+    -- Postpones the events behind a failure, so that they cannot fill every claim. An event behind
+    -- a mere lease is not written, because it is eligible soon.
+    postponed AS (
+        UPDATE outbox_deliveries delivery
+        SET locked_by = NULL, lease_id = NULL, lock_until = NULL, scheduled_at = now(),
+            next_attempt_at = (SELECT until FROM checked WHERE event_id = delivery.event_id)
+        WHERE event_id = ANY (ARRAY(SELECT event_id FROM checked WHERE until > now()))
+    ),
+    -- What the relay needs for its next claim and for its mark. It is repeated on every row, or
+    -- comes alone if nothing was leased.
+    stats AS (
+        SELECT count(*) AS candidates, count(lock_until) AS expired,
+               (SELECT epoch FROM outbox_stream_epoch) AS epoch,
+               coalesce((SELECT max(stream_sequence) FROM outbox_deliveries), 0) AS high_watermark,
+               -- The margin is for a transaction that commits some time after its append.
+               (coalesce(min(created_at), now() - min_age) - interval '5 seconds')::text
+                   AS before_oldest,
+               (max(created_at) + interval '1 microsecond')::text AS after_newest
+        FROM candidates
+    )
+    -- The casts let an administrator widen a column, which would otherwise break the result type.
+    SELECT stats.*, event.event_id, aggregate_type::text, aggregate_id::text, aggregate_sequence,
+           event_type::text, event_version::int, payload::text, headers,
+           to_char(created_at AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"') AS time,
+           attempts::int, retries::int, republished::int
+    FROM stats
+    LEFT JOIN claimed ON true
+    -- LIMIT keeps this a lookup by key, and not a join that reads the whole index.
+    LEFT JOIN LATERAL (
+        SELECT * FROM outbox_events WHERE event_id = claimed.event_id LIMIT 1
+    ) event ON true
+    ORDER BY event.aggregate_type, event.aggregate_id, event.aggregate_sequence;
+END
+$$;
+
+-- Marks events as published, unless their lease or the stream epoch has changed. Returns each with
+-- its age in seconds.
+CREATE FUNCTION outbox_mark_published(ids uuid[], own_lease_id uuid, stream_sequences bigint[], claim_epoch bigint)
+RETURNS TABLE (event_id uuid, seconds float8)
+LANGUAGE plpgsql SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off
+AS $$
+#variable_conflict use_column
+BEGIN
+    PERFORM set_config('synchronous_commit', 'off', true);
+
+    -- Without this lock, the broker could lose a message after its ack, the reconciler could start
+    -- a new epoch and find nothing to repair, and this mark could then hide the loss.
+    PERFORM FROM outbox_stream_epoch WHERE epoch = claim_epoch FOR SHARE;
+    IF NOT FOUND THEN
+        RETURN;
+    END IF;
+
+    -- A join would read the whole table under stale statistics. The index scan locks in the order
+    -- of the ids.
+    RETURN QUERY
+    UPDATE outbox_deliveries
+    SET published_at = now(), stream_sequence = stream_sequences[array_position(ids, event_id)],
+        locked_by = NULL, lease_id = NULL, lock_until = NULL
+    -- The fence: if this relay was frozen and another has claimed the event, the lease id differs.
+    WHERE event_id = ANY (ids) AND lease_id = own_lease_id
+    RETURNING event_id, greatest(0, extract(epoch FROM now() - created_at))::float8;
+END
+$$;
+
+ALTER FUNCTION outbox_mark_published SET plan_cache_mode = force_generic_plan;
+
+-- Slot names are unique in a server and publication names in a database, so each outbox needs its
+-- own.
+CREATE FUNCTION outbox_cdc_names(OUT schema name, OUT slot name, OUT publication name) LANGUAGE sql STABLE AS $$
+    SELECT nspname,
+           concat_ws('_', 'outbox', db.oid, CASE WHEN nspname <> 'public' THEN namespace.oid END),
+           concat_ws('_', 'outbox_events', nullif(nspname, 'public'))
+    FROM pg_database db, pg_namespace namespace
+    WHERE datname = current_database()
+      AND namespace.oid = (SELECT relnamespace FROM pg_class WHERE oid = to_regclass('outbox_events'))
+$$;
+
+----------------------------------------------------------------------------------------------------
+-- The inbox: what each consumer has done with the events that it was sent. It is written in the
+-- transaction of the effect, which is what makes a second delivery harmless.
+
+CREATE TABLE processed_events (
+    consumer           text        NOT NULL,
+    event_id           uuid        NOT NULL,
+    processed_at       timestamptz NOT NULL DEFAULT now(),
+    -- The sequence that the event took, so that another event under it is a conflict and not a
+    -- duplicate. NULL for a conflicting event that an operator discarded.
+    source             text,
+    aggregate_type     text        COLLATE "C",
+    aggregate_id       text        COLLATE "C",
+    aggregate_sequence bigint,
+    -- Shows that the message was consumed before the stream removed it.
+    stream_sequence    bigint,
+
+    PRIMARY KEY (event_id, consumer)
+);
+
+-- True if the subscription had no handler for the event's type, so that the event only took its
+-- sequence. A later release may add the handler, and an operator could then no longer tell.
+ALTER TABLE processed_events ADD COLUMN is_skipped boolean NOT NULL DEFAULT false;
+
+CREATE INDEX processed_events_of_aggregate ON processed_events (aggregate_id, aggregate_sequence);
+
+-- For retention.
+CREATE INDEX processed_events_oldest ON processed_events (processed_at);
+
+-- The last event of each aggregate that took effect. Its row is also the aggregate's lock. It is
+-- never deleted: retention removes old ids, and a later duplicate is recognised by its sequence.
+CREATE TABLE inbox_sequences (
+    consumer        text   NOT NULL,
+    source          text   NOT NULL,
+    aggregate_type  text   COLLATE "C" NOT NULL,
+    aggregate_id    text   COLLATE "C" NOT NULL,
+    last_sequence   bigint NOT NULL,
+    -- That event's id, and when its producer appended it. They expose a conflict after retention.
+    last_event_id   uuid,
+    last_event_time timestamptz,
+    -- An operator has erased the events up to this one, so a rebuild starts after it.
+    erased_sequence bigint NOT NULL DEFAULT 0,
+
+    PRIMARY KEY (aggregate_id, aggregate_type, source, consumer),
+    CONSTRAINT inbox_sequences_are_not_negative CHECK (last_sequence >= 0)
+)
+WITH (fillfactor = 80);
+
+-- Events that must wait. If the broker held them, its limit of unacknowledged messages would fill
+-- up, and stop every aggregate. An event is in one of three states:
+--
+--   reason  it waits for                         next_attempt_at
+--   gap     an earlier event of its aggregate    NULL, so that no poll ever reads it
+--   ready   its first attempt                    when it is due, or the end of its lease
+--   retry   its next attempt, after a failure    the same
+CREATE TABLE parked_events (
+    consumer               text        NOT NULL,
+    event_id               uuid        NOT NULL,
+    source                 text        NOT NULL,
+    aggregate_type         text        COLLATE "C" NOT NULL,
+    aggregate_id           text        COLLATE "C" NOT NULL,
+    aggregate_sequence     bigint      NOT NULL,
+    -- These two select the handler.
+    event_type             text        NOT NULL,
+    event_version          bigint      NOT NULL DEFAULT 1,
+    -- The message as it arrived.
+    stream_sequence        bigint,
+    subject                text        NOT NULL,
+    headers                jsonb       NOT NULL,
+    payload                bytea       NOT NULL,
+    reason                 text        NOT NULL,
+    -- All failures, and those among them that count towards a dead letter.
+    failures               int         NOT NULL DEFAULT 0,
+    attempts               int         NOT NULL DEFAULT 0,
+    next_attempt_at        timestamptz,
+    -- When next_attempt_at was set. If it is in the future, the clock went back.
+    scheduled_at           timestamptz NOT NULL DEFAULT now(),
+    -- The instance that has the event in flight. Only that one renews the lease.
+    lease_id               uuid,
+    -- For a gap: the previous event is neither parked nor a dead letter. It is stored so that a
+    -- gauge finds the few real gaps without reading all events that wait behind a retry.
+    is_predecessor_missing boolean     NOT NULL DEFAULT false,
+    parked_at              timestamptz NOT NULL DEFAULT now(),
+    last_error             text,
+
+    PRIMARY KEY (event_id, consumer),
+    CONSTRAINT parked_events_reason_is_known CHECK (reason IN ('gap', 'ready', 'retry')),
+    CONSTRAINT parked_events_attempts_are_not_negative CHECK (attempts >= 0)
+);
+
+-- One range of this index is one queue of the parked loop, which therefore never reads past events
+-- that it cannot take.
+CREATE INDEX parked_events_queues
+    ON parked_events (consumer, event_type, event_version, failures, next_attempt_at)
+    WHERE next_attempt_at IS NOT NULL;
+
+CREATE INDEX parked_events_scheduled ON parked_events (scheduled_at);
+
+CREATE INDEX parked_events_of_aggregate ON parked_events (aggregate_id, aggregate_sequence);
+
+CREATE INDEX parked_events_by_reason ON parked_events (consumer, reason, parked_at);
+
+CREATE INDEX parked_events_after_gap ON parked_events (consumer, parked_at)
+    WHERE is_predecessor_missing;
+
+-- The messages that a consumer has given up on. An operator retries or discards them.
+CREATE TABLE dead_letters (
+    dead_letter_id     uuid        PRIMARY KEY,
+    consumer           text        NOT NULL,
+    -- The identity columns are NULL for a malformed message.
+    event_id           uuid,
+    source             text,
+    aggregate_type     text        COLLATE "C",
+    aggregate_id       text        COLLATE "C",
+    aggregate_sequence bigint,
+    event_type         text,
+    -- The position in the stream identifies a malformed message.
+    stream             text,
+    stream_sequence    bigint,
+    subject            text        NOT NULL,
+    headers            jsonb       NOT NULL,
+    payload            bytea       NOT NULL,
+    reason             text        NOT NULL,
+    attempts           int         NOT NULL DEFAULT 0,
+    dead_at            timestamptz NOT NULL DEFAULT now()
+);
+
+-- A redelivery of a dead letter changes nothing.
+CREATE UNIQUE INDEX dead_letters_one_per_event ON dead_letters (consumer, event_id) WHERE event_id IS NOT NULL;
+
+CREATE UNIQUE INDEX dead_letters_one_per_message
+    ON dead_letters (consumer, stream, stream_sequence) WHERE event_id IS NULL;
+
+CREATE INDEX dead_letters_of_aggregate ON dead_letters (aggregate_id, aggregate_sequence);
+
+-- What each running release consumes. Two releases run side by side in every deploy and rollback.
+-- Each has its own row for a subscription, and keeps it alive with a heartbeat.
+CREATE TABLE inbox_subscriptions (
+    consumer           text        NOT NULL,
+    stream             text        NOT NULL,
+    -- A hash of the columns below. Releases that declare the same share a row.
+    declaration        text        NOT NULL DEFAULT '',
+    filter             text        NOT NULL DEFAULT '>',
+    is_ordered         boolean     NOT NULL DEFAULT true,
+    -- NULL for the beginning.
+    start_time         timestamptz,
+    has_external_calls boolean     NOT NULL DEFAULT false,
+    projection_tables  text[]      NOT NULL DEFAULT '{}',
+    -- Event types with their versions, such as 'OrderCreated v1'.
+    handlers           text[]      NOT NULL DEFAULT '{}',
+    -- The first and the last heartbeat of an unbroken series.
+    running_since      timestamptz NOT NULL DEFAULT now(),
+    heartbeat_at       timestamptz NOT NULL DEFAULT now(),
+
+    PRIMARY KEY (consumer, stream, declaration)
+);
+
+-- When a subscription that starts "now" first ran.
+CREATE TABLE inbox_starts (
+    consumer   text        PRIMARY KEY,
+    start_time timestamptz NOT NULL
+);
+
+-- Messages that a service has scheduled for itself. A row stays until its handler commits, so that
+-- it can still be cancelled.
+CREATE TABLE inbox_timeouts (
+    event_type text        NOT NULL,
+    key        text        COLLATE "C" NOT NULL,
+    event_id   uuid        PRIMARY KEY,
+    due_at     timestamptz NOT NULL,
+    -- NULL once the message has moved to parked_events.
+    headers    jsonb,
+    payload    bytea,
+    -- Its external call has started, so the other system may have acted. It can no longer be
+    -- cancelled or replaced, and frees its key for the next timeout.
+    is_started boolean     NOT NULL DEFAULT false
+);
+
+CREATE UNIQUE INDEX inbox_timeouts_one_per_key ON inbox_timeouts (key, event_type)
+    WHERE NOT is_started;
+
+CREATE INDEX inbox_timeouts_due ON inbox_timeouts (due_at) WHERE payload IS NOT NULL;
+
+-- A projection that outboxctl has emptied, until its service has applied the stream again.
+CREATE TABLE inbox_rebuilds (
+    consumer      text   PRIMARY KEY,
+    -- Fences the progress of an earlier rebuild.
+    rebuild_id    uuid   NOT NULL DEFAULT gen_random_uuid(),
+    next_sequence bigint NOT NULL
+);
+
+----------------------------------------------------------------------------------------------------
+-- Recovery from data loss: the broker or a database comes back without something that it had
+-- acknowledged.
+
+-- An incident stays on record after its repair.
+CREATE TABLE data_loss_incidents (
+    incident_id    uuid        PRIMARY KEY,
+    -- See IncidentKind in outbox-core.
+    kind           text        NOT NULL,
+    stream         text        NOT NULL,
+    -- The part of the stream that the loss concerns.
+    first_sequence bigint      NOT NULL,
+    last_sequence  bigint      NOT NULL,
+    events         bigint      NOT NULL,
+    -- The subscriptions that lack events. Empty if the incident concerns the whole stream.
+    subscriptions  text[]      NOT NULL DEFAULT '{}',
+    noticed_at     timestamptz NOT NULL DEFAULT now(),
+    -- NULL while the loss is open: a program still repairs it, or an operator must decide.
+    resolved_at    timestamptz,
+
+    CONSTRAINT data_loss_incidents_sequences_are_a_range CHECK (first_sequence <= last_sequence),
+    CONSTRAINT data_loss_incidents_events_are_not_negative CHECK (events >= 0)
+);
+
+-- All instances of a service notice the same loss, and record it once.
+CREATE UNIQUE INDEX data_loss_incidents_one_open ON data_loss_incidents (kind, stream) WHERE resolved_at IS NULL;
+
+-- Changes whenever the database may have been restored: the server restarted, another database took
+-- this name, or a dump replaced the tables.
+CREATE FUNCTION database_epoch() RETURNS text LANGUAGE plpgsql STABLE AS $$
+BEGIN
+    RETURN (SELECT format('%s %s %s', extract(epoch FROM pg_postmaster_start_time()), oid, to_regclass('outbox_events')::oid)
+            FROM pg_database WHERE datname = current_database());
+END
+$$;
+
+-- Up to where a stream and this database are known to be consistent. A restore rolls the
+-- checkpoints back too.
+CREATE TABLE stream_checkpoints (
+    -- The durable consumer; empty for the stream of this database's own outbox.
+    reader      text        NOT NULL,
+    stream      text        NOT NULL,
+    sequence    bigint      NOT NULL,
+    -- The broker's timestamp of this message. Another timestamp means that the stream was truncated
+    -- or replaced.
+    stored_at   timestamptz,
+    epoch       text        NOT NULL,
+    recorded_at timestamptz NOT NULL DEFAULT now(),
+
+    PRIMARY KEY (reader, stream, sequence),
+    CONSTRAINT stream_checkpoints_are_not_negative CHECK (sequence >= 0)
+);
+
+-- Events that a restore lost and the reconciler backfilled from the stream.
+CREATE TABLE recovered_events (
+    event_id    uuid        PRIMARY KEY,
+    found_at    timestamptz NOT NULL DEFAULT now(),
+    -- NULL while the business rows lack the change. Set when a handler repeats it, or by an
+    -- operator.
+    resolved_at timestamptz
+);
+
+CREATE INDEX recovered_events_open ON recovered_events (event_id) WHERE resolved_at IS NULL;
+
+-- A relay marks events only in the epoch of its claim: an older ack may be for a message that the
+-- stream has lost.
+CREATE TABLE outbox_stream_epoch (
+    only_row boolean PRIMARY KEY DEFAULT true CHECK (only_row),
+    epoch    bigint  NOT NULL DEFAULT 0
+);
+
+INSERT INTO outbox_stream_epoch DEFAULT VALUES;
+
+-- What is gone for a good reason. A table of its own, so that retention never waits for a relay.
+CREATE TABLE outbox_retention_watermark (
+    only_row        boolean     PRIMARY KEY DEFAULT true CHECK (only_row),
+    -- The highest stream sequence that retention has deleted from the outbox.
+    stream_sequence bigint      NOT NULL DEFAULT 0,
+    -- Events that were published before this time may have expired from the stream. Without it,
+    -- they would look purged as soon as an administrator extends the stream's max_age.
+    expired_before  timestamptz NOT NULL DEFAULT '-infinity'
+);
+
+INSERT INTO outbox_retention_watermark DEFAULT VALUES;
+
+-- The last database epoch in which the outbox was compared with its stream. NULL until a reconciler
+-- has run.
+CREATE TABLE outbox_reconciled_epoch (
+    only_row boolean PRIMARY KEY DEFAULT true CHECK (only_row),
+    epoch    text
+);
+
+ALTER TABLE outbox_reconciled_epoch
+    -- The last epoch in which a reconciler has read the stream to its end, and when. The column
+    -- `epoch` says less, because a reconciler also sets that column when the broker is unavailable.
+    ADD compared_epoch text,
+    ADD compared_at    timestamptz,
+    -- Until this time, a relay may still publish an event that it had claimed before the epoch began.
+    ADD scan_until     timestamptz,
+    -- The application's choice: see LossScope in outbox-core.
+    ADD loss_blocks_all_writes boolean NOT NULL DEFAULT false;
+
+-- The one row of outbox_reconciled_epoch holds the state of the write barrier for every process.
+-- Its column `epoch` is the epoch in which all writes are allowed.
+ALTER TABLE outbox_reconciled_epoch
+    -- The epoch whose comparison waits for the broker, and since when it has made no progress.
+    ADD waiting_epoch text,
+    ADD waiting_since timestamptz,
+    -- The service has repairers. A separate relay has none, so it must leave the last step to the
+    -- service.
+    ADD has_repairers boolean NOT NULL DEFAULT false;
+
+INSERT INTO outbox_reconciled_epoch DEFAULT VALUES;
+
+-- The parked events whose predecessor is missing for no known reason.
+CREATE VIEW inbox_gaps WITH (security_invoker) AS
+SELECT consumer, source, aggregate_type, aggregate_id, aggregate_sequence, parked_at
+FROM parked_events event
+WHERE is_predecessor_missing
+  AND parked_at < now() - interval '10 seconds'
+  -- Beyond the checkpoint, the predecessor may be in flight, however long its call has waited for a
+  -- slot.
+  AND NOT EXISTS (
+      SELECT FROM stream_checkpoints WHERE reader = event.consumer HAVING max(sequence) < event.stream_sequence
+  )
+  -- A rebuild is about to deliver it.
+  AND consumer NOT IN (SELECT consumer FROM inbox_rebuilds);
+
+----------------------------------------------------------------------------------------------------
+-- The audit log: what operators have done to this outbox and inbox through outboxctl. Retention
+-- does not apply to it.
+
+CREATE TABLE operator_actions (
+    action_id     uuid        PRIMARY KEY,
+    -- The name that the client has sent, which nothing verifies, and the role that has logged in.
+    operator      text        NOT NULL,
+    database_user text        NOT NULL DEFAULT session_user,
+    started_at    timestamptz NOT NULL DEFAULT now(),
+    -- NULL while the command runs, and for ever if it was killed. details then has its progress.
+    ended_at      timestamptz,
+    -- Such as 'requeue'.
+    command       text        NOT NULL,
+    event_count   bigint      NOT NULL DEFAULT 0,
+    -- The request, and what it has changed. It has the whole message of a discarded event.
+    details       jsonb       NOT NULL,
+
+    CONSTRAINT operator_actions_event_count_is_not_negative CHECK (event_count >= 0),
+    CONSTRAINT operator_actions_details_are_an_object CHECK (jsonb_typeof(details) = 'object')
+);
+
+CREATE INDEX operator_actions_newest ON operator_actions (started_at);
+
+-- When a consumer first saw each database epoch. The epoch changes when the database restarts or is
+-- restored: see database_epoch().
+--
+-- A restore removes the rows that a handler has committed since the backup, including its records
+-- of external calls. Every event that those calls were made for is older than the restore. So an
+-- event that is older than first_seen_at of the current epoch may have been handled before, even if
+-- the database shows no trace of that. `Received::earlier_calls` gives a handler this answer.
+CREATE TABLE inbox_epochs (
+    epoch         text        PRIMARY KEY DEFAULT database_epoch(),
+    first_seen_at timestamptz NOT NULL DEFAULT now()
+);
+
+INSERT INTO inbox_epochs DEFAULT VALUES;
+
+----------------------------------------------------------------------------------------------------
+-- The library's statements in a handler's transaction ask for their indexes themselves, because the
+-- transaction has your application's planner settings.
+--
+-- A statement needs that help after a quiet time. PostgreSQL then has a cached plan that scans the
+-- small table, and keeps the plan during a burst of events until autovacuum analyzes the table again.
+-- A function's SET clause ends when the function returns, so your own statements never see it.
+
+-- Returns true if the consumer has seen an event of this aggregate.
+CREATE FUNCTION inbox_has_aggregate(consumer_name text, source_name text, type text, key text)
+RETURNS boolean LANGUAGE plpgsql STABLE SET enable_seqscan = off SET jit = off AS $$
+BEGIN
+    RETURN EXISTS (
+        SELECT FROM inbox_sequences
+        WHERE (consumer, source, aggregate_type, aggregate_id) = (consumer_name, source_name, type, key)
+    );
+END
+$$;
+
+-- The event of this aggregate and sequence, or no row.
+CREATE FUNCTION outbox_event_at(type text, key text, sequence bigint)
+RETURNS SETOF outbox_events LANGUAGE plpgsql STABLE ROWS 1 SET enable_seqscan = off SET jit = off AS $$
+BEGIN
+    RETURN QUERY
+    SELECT * FROM outbox_events WHERE (aggregate_type, aggregate_id, aggregate_sequence) = (type, key, sequence);
+END
+$$;
+
+----------------------------------------------------------------------------------------------------
+-- A loss blocks only the aggregates that it touched, and a process that starts is no new epoch.
+
+-- Fails if another event has the sequence of one of these events. The error tells a lost change,
+-- for which the caller should retry later, from a mistake in the application.
+CREATE FUNCTION outbox_ensure_sequences_are_free(ids uuid[], types text[], keys text[], sequences bigint[])
+RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    taken record;
+BEGIN
+    SELECT event.*, EXISTS (SELECT FROM recovered_events WHERE event_id = holder.event_id AND resolved_at IS NULL) AS is_lost
+    INTO taken
+    FROM unnest(ids, types, keys, sequences) AS event (id, type, key, sequence)
+    CROSS JOIN outbox_event_at(event.type, event.key, event.sequence) AS holder
+    WHERE holder.event_id <> event.id;
+    IF NOT FOUND THEN
+        RETURN;
+    END IF;
+    IF taken.is_lost THEN
+        RAISE SQLSTATE 'OB002'
+            USING MESSAGE = format('the database has lost published changes of %s %s: see outboxctl incidents list', taken.type, taken.key);
+    END IF;
+    RAISE unique_violation
+        USING MESSAGE = format('%s %s already has an event with sequence %s', taken.type, taken.key, taken.sequence),
+              CONSTRAINT = 'outbox_events_one_event_per_version', TABLE = 'outbox_events';
+END
+$$;
+
+----------------------------------------------------------------------------------------------------
+-- Three functions of the main path now plan their statements once for each connection, and not once
+-- for each event.
+--
+-- Their statements take arrays. PostgreSQL's generic plan assumes that an array has ten elements, so
+-- a custom plan for an array of one element always looks cheaper, and PostgreSQL plans the statement
+-- again on every call. In a quiet system, where events come one by one, that planning took longer
+-- than the statements themselves.
+--
+-- A plan that is kept must stay good while its table grows. So the two inbox functions now write
+-- `(consumer = consumer_name) IS TRUE`, a condition that no index can serve. Without `IS TRUE`:
+--
+-- 1. parked_events is empty, so all its indexes look equally cheap. PostgreSQL picks the index
+--    parked_events_by_reason, which begins with the consumer, and not the primary key.
+-- 2. An outage parks 100,000 events.
+-- 3. Until autovacuum has analyzed the table, every event reads all of those rows.
+
+-- The inbox state of each event, in the order of the arrays. It takes no lock. It is a function
+-- for its planner settings: see the relay's migration.
+CREATE FUNCTION inbox_load(
+    consumer_name text, ids uuid[], sources text[], types text[], keys text[], sequences bigint[], handler_keys text[]
+)
+RETURNS TABLE (
+    last_sequence bigint, last_event_id uuid, last_event_time timestamptz, sequence_owner uuid,
+    is_processed boolean, is_dead boolean, is_parked boolean, has_handler boolean
+)
+LANGUAGE plpgsql STABLE SET enable_seqscan = off SET jit = off SET plan_cache_mode = force_generic_plan
+AS $$
+#variable_conflict use_column
+BEGIN
+    -- Subqueries and not joins: they use the index even while a table has no statistics.
+    RETURN QUERY
+    SELECT coalesce(last_sequence, 0), last_event_id, last_event_time,
+           CASE WHEN event.sequence < last_sequence OR (event.sequence = last_sequence AND last_event_id IS NULL) THEN (
+               SELECT event_id FROM processed_events
+               WHERE (consumer, source, aggregate_type, aggregate_id) = (consumer_name, event.source, event.type, event.key)
+                 AND aggregate_sequence = event.sequence
+               LIMIT 1
+           ) END,
+           (SELECT 1 FROM processed_events WHERE consumer = consumer_name AND event_id = event.id) IS NOT NULL,
+           (SELECT 1 FROM dead_letters WHERE consumer = consumer_name AND event_id = event.id) IS NOT NULL,
+           (SELECT 1 FROM parked_events WHERE event_id = event.id AND (consumer = consumer_name) IS TRUE) IS NOT NULL,
+           event.handler = ANY (ARRAY(SELECT unnest(handlers) FROM inbox_subscriptions WHERE consumer = consumer_name))
+    FROM unnest(ids, sources, types, keys, sequences, handler_keys)
+        WITH ORDINALITY AS event (id, source, type, key, sequence, handler, index)
+    LEFT JOIN LATERAL (
+        SELECT * FROM inbox_sequences
+        WHERE (consumer, source, aggregate_type, aggregate_id) = (consumer_name, event.source, event.type, event.key)
+        LIMIT 1
+    ) aggregate ON true
+    ORDER BY event.index;
+END
+$$;
+
+-- Deletes the parked copies of these events, and wakes their successors. Returns true if there is a
+-- successor.
+--
+-- Nothing else wakes an event behind a gap, so this must miss none:
+-- * The caller holds the locks on the aggregates. A successor is either parked already, or it waits
+--   for the lock and then sees that it is next.
+-- * A function takes a new snapshot, so it sees a successor that was parked while its caller waited
+--   for those locks.
+-- * A restored producer can give one sequence to two events. Both wake, and the second becomes a
+--   conflict.
+CREATE FUNCTION inbox_unpark(consumer_name text, ids uuid[], sources text[], types text[], keys text[], sequences bigint[])
+RETURNS boolean
+LANGUAGE plpgsql SET enable_seqscan = off SET jit = off SET plan_cache_mode = force_generic_plan
+AS $$
+BEGIN
+    DELETE FROM parked_events WHERE event_id = ANY (ids) AND (consumer = consumer_name) IS TRUE;
+
+    UPDATE parked_events SET reason = 'ready', is_predecessor_missing = false, next_attempt_at = now(), scheduled_at = now()
+    WHERE event_id = ANY (ARRAY(
+        SELECT successor.event_id
+        FROM unnest(sources, types, keys, sequences) AS event (source, type, key, sequence)
+        CROSS JOIN LATERAL (
+            SELECT event_id, consumer, source, aggregate_type, reason FROM parked_events
+            WHERE aggregate_id = event.key AND aggregate_sequence BETWEEN event.sequence AND event.sequence + 1
+            OFFSET 0 -- keeps this a lookup by aggregate, even in a plan that was made for an empty table
+        ) successor
+        WHERE (successor.consumer, successor.source, successor.aggregate_type) = (consumer_name, event.source, event.type)
+          AND successor.reason = 'gap'
+    )) AND (consumer = consumer_name) IS TRUE;
+    RETURN FOUND;
+END
+$$;
+
+----------------------------------------------------------------------------------------------------
+-- One rule for a new database epoch: until the outbox is compared with its stream and each repair
+-- has been tried, only new aggregates may be written. If the broker stays away for 30 seconds, all
+-- writes go on.
+
+-- The write barrier, which runs in every transaction that appends or consumes. Without it:
+--
+-- 1. A restore loses event 3 of an aggregate, which consumers have applied.
+-- 2. The application changes the aggregate, and appends another event 3.
+--
+-- Once the reconciler has put the lost event back into the outbox, the outbox's unique constraint
+-- refuses step 2, so the barrier can open for the other aggregates.
+--
+-- `writer` is application, new_aggregates, handler or repairer.
+CREATE FUNCTION outbox_check_write(writer text) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    is_unreconciled   boolean;
+    blocks_all_writes boolean;
+    has_lost_changes  boolean;
+BEGIN
+    SELECT epoch <> database_epoch(), loss_blocks_all_writes,
+           loss_blocks_all_writes AND EXISTS (SELECT FROM recovered_events WHERE resolved_at IS NULL)
+    INTO is_unreconciled, blocks_all_writes, has_lost_changes
+    FROM outbox_reconciled_epoch;
+    -- A new aggregate cannot have lost anything. But if a rule of the application spans aggregates,
+    -- it could conflict with a lost one.
+    IF writer = 'new_aggregates' AND blocks_all_writes THEN
+        writer := 'application';
+    END IF;
+    IF is_unreconciled AND writer IN ('application', 'handler') THEN
+        RAISE SQLSTATE 'OB001' USING MESSAGE = 'the database is not reconciled with its stream yet',
+            HINT = 'It has restarted or was restored. Start the service or outbox-relay, and retry.';
+    END IF;
+    -- Handlers and repairers may write, because they make the lost changes again.
+    IF has_lost_changes AND writer = 'application' THEN
+        RAISE SQLSTATE 'OB002' USING MESSAGE = 'a restore lost published changes: see outboxctl incidents list';
+    END IF;
+    -- Otherwise a crash could remove a commit whose event is published, or whose message is
+    -- acknowledged.
+    IF current_setting('synchronous_commit') = 'off' THEN
+        PERFORM set_config('synchronous_commit', 'on', true);
+    END IF;
+END
+$$;
+
+-- The same check for a transaction that the library has not begun, and so cannot begin again. This
+-- function waits up to ten seconds for the reconciler.
+--
+-- Only the previous release passes arguments. It waits by itself if it passes an epoch.
+CREATE FUNCTION outbox_write_barrier(reconciled_epoch text DEFAULT NULL, is_handler boolean DEFAULT false)
+RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+    FOR attempt IN 1..100 LOOP
+        EXIT WHEN reconciled_epoch IS NOT NULL
+            OR NOT EXISTS (SELECT FROM outbox_reconciled_epoch WHERE epoch <> database_epoch());
+        PERFORM pg_sleep(0.1);
+    END LOOP;
+    PERFORM outbox_check_write(CASE WHEN is_handler THEN 'handler' ELSE 'application' END);
+END
+$$;
