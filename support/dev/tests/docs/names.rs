@@ -9,7 +9,11 @@ const PROGRAMS: [&str; 4] = ["cargo", "docker", "nats", "outboxctl"];
 
 /// Returns one line for each broken reference.
 fn problems(page: &File, known: &Known) -> Vec<String> {
-    let spans = page::spans(page);
+    // The changelog has to name what a release has removed. Its links must still work.
+    let spans = match page.path.as_str() {
+        "CHANGELOG.md" => Vec::new(),
+        _ => page::spans(page),
+    };
     let links = page::links(page);
     let missing_spans = spans.iter().filter_map(|span| missing(page, span, known));
     let missing_links = links.iter().filter_map(|link| broken(page, link, known));
