@@ -75,15 +75,6 @@ async fn relay(db: &PgPool, broker: &jetstream::Context) -> Result<()> {
 ///
 /// In this file, the inbox is the table `processed_events`. The event's id commits together with
 /// the shipment, so a duplicate conflicts with the primary key and ships nothing.
-///
-/// The library's inbox has two tables, because the library also keeps the events of each order in
-/// sequence (1, 2, 3), and deletes old ids:
-///
-/// - `inbox_sequences` is what stops a duplicate. The table holds the `last_sequence` that was
-///   applied for each order. Event 2 of order 42 takes effect only if its transaction can change
-///   `last_sequence` from 1 to 2, which a second copy cannot, however late the copy arrives.
-/// - `processed_events` records which event took each sequence, so that the library can tell a
-///   duplicate from a different event under the same sequence.
 async fn consume(db: &PgPool, message: jetstream::Message) -> Result<()> {
     let header = message
         .headers

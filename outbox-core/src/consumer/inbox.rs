@@ -1,12 +1,6 @@
 //! The inbox, which makes each event take effect once and in order, however often the broker
-//! delivers the event. The inbox has two main tables:
-//!
-//! - `inbox_sequences` holds the `last_sequence` of each aggregate. This table is what stops a
-//!   duplicate. Event 2 of order 42 takes effect only in a transaction that raises the order's
-//!   `last_sequence` from 1 to 2, and only one transaction can do that.
-//! - `processed_events` records which event took each sequence. When a second event 2 of order 42
-//!   arrives, this table tells whether the event is a harmless duplicate, or a different event
-//!   under the same sequence, which an operator must see.
+//! delivers it. Steps 7 and 9 of `docs/walkthrough.md` explain its two main tables,
+//! `inbox_sequences` and `processed_events`.
 //!
 //! An event meets the inbox twice. Before the external call, `load` reads the event's state without
 //! a lock, and `InboxState::verdict` says whether the call is worth making. After the call,
@@ -285,13 +279,9 @@ pub struct RestoreSigns {
 }
 
 /// Records as processed each event that is still the next one of its aggregate. The statement is a
-/// compare-and-set of `last_sequence`, and this is what makes a concurrent duplicate harmless:
-///
-/// 1. Two instances get event 2 of order 42. Both look the event up, and both see that it is next.
-/// 2. The first instance raises the order's `last_sequence` from 1 to 2, which locks that row.
-/// 3. The second instance waits for the lock. If the first instance commits, the second finds 2 and
-///    not 1, so it records nothing and runs no handler. If the first instance rolls back, the
-///    second applies the event.
+/// compare-and-set of `last_sequence`, and this is what makes a concurrent duplicate harmless: only
+/// one transaction can raise it from 1 to 2. Step 9 of `docs/walkthrough.md` follows two instances
+/// through that race.
 ///
 /// The statement also sets `lock_timeout` for the rest of the transaction, in which the handlers
 /// run.
