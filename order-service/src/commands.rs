@@ -6,7 +6,7 @@
 //! appends its event to the *outbox*, a table in the same database, in the transaction that changes
 //! the order. A background task, the *relay*, publishes the event after the commit.
 
-use outbox_core::{AppendError, BoxError, EventContext, Outbox};
+use outbox_core::{BoxError, EventContext, Outbox};
 use service_kit::http::Caller;
 use uuid::Uuid;
 
@@ -20,8 +20,8 @@ use crate::{idempotency, store};
 /// the order of that earlier request.
 ///
 /// # Errors
-/// `KeyMismatch` if the earlier request with this key asked for a different order. `Database` or
-/// `Append` if the transaction fails.
+/// `KeyMismatch` if the earlier request with this key asked for a different order. `Transaction`
+/// if the order cannot be stored.
 pub async fn place_order(outbox: &Outbox, request: &Request) -> Result<Placed, OrderError> {
     let mut tx = outbox.begin_new(&request.context).await?;
     if let Some(key) = &request.key
@@ -48,7 +48,7 @@ pub async fn place_order(outbox: &Outbox, request: &Request) -> Result<Placed, O
 ///
 /// # Errors
 /// `NotFound` if the caller has no order with this id, and `Declined` if the order's payment was
-/// declined. `Database` or `Append` if the transaction fails.
+/// declined. `Transaction` if the change cannot be stored.
 pub async fn cancel_order(
     outbox: &Outbox,
     id: Uuid,
@@ -98,10 +98,14 @@ pub enum OrderError {
     Declined,
     #[error("the Idempotency-Key was used for another request")]
     KeyMismatch,
-    #[error("cannot store the order")]
-    Database(#[from] sqlx::Error),
-    #[error("cannot commit the order with its event")]
-    Append(#[from] AppendError),
+    #[error(transparent)]
+    Transaction(#[from] outbox_core::Error),
+}
+
+impl From<sqlx::Error> for OrderError {
+    fn from(error: sqlx::Error) -> Self {
+        Self::Transaction(error.into())
+    }
 }
 
 /// The readiness probe, which tells whether this instance can take orders.

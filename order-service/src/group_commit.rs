@@ -19,9 +19,7 @@ use axum::http::{HeaderMap, Method};
 use axum::middleware::{Next, from_fn};
 use axum::response::Response;
 use outbox_core::db::{Batcher, DbErrorClass, with_db_timeout};
-use outbox_core::{
-    AppendError, EventContext, Handler, HandlerError, Outbox, Received, Transaction,
-};
+use outbox_core::{EventContext, Handler, HandlerError, Outbox, Received, Transaction};
 use service_kit::AppState;
 use service_kit::http::{Caller, JsonBody, NoParameters, Problem, run_detached};
 use sqlx::types::Json;
@@ -75,7 +73,7 @@ async fn place_in_group(
 /// Collects concurrent requests into groups, and places each group in one transaction.
 pub struct GroupCommit {
     outbox: Outbox,
-    batcher: Batcher<Request, InGroup, AppendError>,
+    batcher: Batcher<Request, InGroup, outbox_core::Error>,
 }
 
 /// What the shared transaction has done with one request.
@@ -108,7 +106,10 @@ impl GroupCommit {
 
 /// Places the orders in one transaction. Returns one result for each request, in the order of
 /// `requests`.
-async fn place_batch(outbox: &Outbox, requests: &[Request]) -> Result<Vec<InGroup>, AppendError> {
+async fn place_batch(
+    outbox: &Outbox,
+    requests: &[Request],
+) -> Result<Vec<InGroup>, outbox_core::Error> {
     let mut tx = outbox.begin_new(&requests[0].context).await?;
     let inserted = match insert_batch(&mut tx, requests).await {
         Ok(inserted) => inserted,

@@ -248,7 +248,7 @@ impl From<OrderError> for Problem {
             OrderError::KeyMismatch => {
                 Self::new(StatusCode::UNPROCESSABLE_ENTITY, error.to_string())
             }
-            OrderError::Database(_) | OrderError::Append(_) => Self::internal(&error),
+            OrderError::Transaction(error) => error.into(),
         }
     }
 }

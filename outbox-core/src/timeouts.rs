@@ -61,7 +61,7 @@ use crate::db::{begin_indexed, interval, with_db_timeout};
 use crate::event::{AggregateId, CAUSED_BY_MESSAGE, DomainEvent, Envelope};
 use crate::nats::wire::UNORDERED_PREFIX;
 use crate::outbox::admission::Decision;
-use crate::outbox::{AppendError, Outbox, Transaction, derived};
+use crate::outbox::{Error, Outbox, Transaction, derived};
 
 /// The name of the subscription that handles timeouts, and the `source` of every timeout.
 pub(crate) const NAME: &str = "timeouts";
@@ -87,11 +87,11 @@ pub async fn schedule<E: DomainEvent + Serialize>(
     key: impl ToString,
     delay: Duration,
     message: &E,
-) -> Result<(), AppendError> {
-    let context = tx.context.clone().ok_or(AppendError::NoContext)?;
+) -> Result<(), Error> {
+    let context = tx.context.clone().ok_or(Error::NoContext)?;
     let aggregate = Some(AggregateId::new(E::AGGREGATE, key))
         .filter(AggregateId::is_valid)
-        .ok_or(AppendError::InvalidAggregate)?;
+        .ok_or(Error::InvalidAggregate)?;
     let envelope = Envelope {
         id: context.id_seed.map_or_else(Uuid::now_v7, |seed| {
             derived::event_id(seed, E::TYPE, &aggregate, 0)

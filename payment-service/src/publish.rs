@@ -3,7 +3,7 @@
 //! A payment has at most two events, and its `version` is the sequence of the latest. Event 1 is
 //! `PaymentCaptured` or `PaymentDeclined`, and event 2 is `PaymentRefunded`.
 
-use outbox_core::{AppendError, EventContext, Transaction};
+use outbox_core::{EventContext, Transaction};
 
 use crate::events::{PaymentCaptured, PaymentDeclined, PaymentRefunded};
 use crate::payment::{Payment, Status, public_reason};
@@ -15,7 +15,7 @@ pub fn append_since(
     cause: &EventContext,
     payment: &Payment,
     old_version: i64,
-) -> Result<(), AppendError> {
+) -> Result<(), outbox_core::Error> {
     // The library normally derives an event's id from the message that is being handled. But both
     // `OrderCreated` and a timeout can capture a payment, and after a restore either may repeat
     // what the other has done. The repeated event must get the same id, so the id is derived from
@@ -68,7 +68,7 @@ pub async fn keep_published_outcome(
     tx: &mut Transaction,
     cause: &EventContext,
     payment: &mut Payment,
-) -> Result<(), AppendError> {
+) -> Result<(), outbox_core::Error> {
     let id = payment.id;
     let old_version = payment.version;
     if payment.version == 0 {

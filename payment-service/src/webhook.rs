@@ -10,7 +10,7 @@ use std::time::Duration;
 use axum::extract::{Extension, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::routing::post;
-use outbox_core::{AppendError, EventContext, Outbox, timeouts};
+use outbox_core::{EventContext, Outbox, timeouts};
 use service_kit::AppState;
 use service_kit::http::{Problem, RawBody, run_detached};
 use utoipa_axum::router::OpenApiRouter;
@@ -53,7 +53,7 @@ async fn check_now(
     outbox: Outbox,
     context: EventContext,
     Webhook { payment_id, topic }: Webhook,
-) -> Result<(), AppendError> {
+) -> Result<(), outbox_core::Error> {
     // Without a payment there is nothing to check. Either the charge is not ours, or the handler of
     // `OrderCreated` is about to store the payment, and gets the status from the gateway itself.
     let Some(payment) = store::find(outbox.pool(), payment_id).await? else {

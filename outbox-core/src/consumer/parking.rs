@@ -22,7 +22,7 @@ use super::{aggregate_batch, dead_letters};
 use crate::db::with_db_timeout;
 use crate::event::WireMessage;
 use crate::outbox::barrier::Writer;
-use crate::outbox::{AppendError, Transaction};
+use crate::outbox::{Error, Transaction};
 use crate::recovery::incidents::{self, IncidentKind, LostRange};
 
 /// How long the transaction that stores a dead letter waits for the row of the aggregate. The
@@ -86,7 +86,7 @@ impl Parking {
         &self,
         in_flight: &InFlight,
         obstacle: Obstacle,
-    ) -> Result<Step, AppendError> {
+    ) -> Result<Step, Error> {
         let Committer {
             outbox, consumer, ..
         } = &*self.committer;
@@ -152,7 +152,7 @@ impl Parking {
         state: ParkedState,
         delay: Option<Duration>,
         error: Option<&str>,
-    ) -> Result<Step, AppendError> {
+    ) -> Result<Step, Error> {
         let committer = &*self.committer;
         let consumer = &committer.consumer;
         let event = &in_flight.event;
@@ -180,7 +180,7 @@ impl Parking {
         InFlight { message, event, .. }: &InFlight,
         attempts: i32,
         reason: &str,
-    ) -> Result<Step, AppendError> {
+    ) -> Result<Step, Error> {
         let subscription = &self.subscription;
         let consumer = &subscription.durable;
         dead_letters::insert(

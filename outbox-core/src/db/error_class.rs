@@ -8,6 +8,8 @@ use std::error::Error;
 
 use sqlx::postgres::PgDatabaseError;
 
+use super::WriteRefusal;
+
 /// The cause of a database error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum DbErrorClass {
@@ -28,21 +30,18 @@ pub enum DbErrorClass {
     Other,
 }
 
-/// The cause of a write that is refused because of a second database: see `recovery::peers`.
-#[derive(Debug, thiserror::Error)]
-#[error(
-    "this process takes no writes while the service's other instances may use another database"
-)]
-pub(crate) struct NotAdmitted;
-
 impl DbErrorClass {
-    /// Classifies the first `sqlx::Error` among `error` and its sources. Returns `None` if there is
-    /// no `sqlx::Error` among them.
+    /// Classifies the `WriteRefusal` or the `sqlx::Error` among `error` and its sources. Returns
+    /// `None` if there is neither.
     pub fn of(error: &(dyn Error + 'static)) -> Option<Self> {
         use sqlx::Error as E;
-        Some(match find_sqlx_error(error)? {
+        match find(error) {
+            Some(WriteRefusal::Busy) => return Some(Self::Unavailable),
+            Some(_) => return Some(Self::WriteBarrier),
+            None => {}
+        }
+        Some(match find(error)? {
             E::Database(error) => Self::of_sqlstate(&error.code().unwrap_or_default()),
-            E::Configuration(cause) if cause.is::<NotAdmitted>() => Self::WriteBarrier,
             E::RowNotFound | E::Encode(_) | E::Decode(_) | E::ColumnDecode { .. } => Self::Data,
             E::Io(_)
             | E::Tls(_)
@@ -63,7 +62,7 @@ impl DbErrorClass {
     /// Returns true if the server has closed the connection, so that another connection may work. A
     /// timeout does not count.
     pub fn is_closed_connection(error: &(dyn Error + 'static)) -> bool {
-        match find_sqlx_error(error) {
+        match find(error) {
             Some(sqlx::Error::Io(error)) => error.kind() != std::io::ErrorKind::TimedOut,
             // The codes for a shutdown, the crash of another session, and `idle_session_timeout`.
             Some(sqlx::Error::Database(error)) => {
@@ -101,7 +100,7 @@ impl DbErrorClass {
 /// The SQLSTATE is only the general `feature_not_supported`, so we recognise the error by the
 /// server routine that raised it, as PostgreSQL's JDBC driver does.
 pub(crate) fn is_stale_plan(error: &(dyn Error + 'static)) -> bool {
-    let Some(sqlx::Error::Database(error)) = find_sqlx_error(error) else {
+    let Some(sqlx::Error::Database(error)) = find(error) else {
         return false;
     };
     error
@@ -109,7 +108,8 @@ pub(crate) fn is_stale_plan(error: &(dyn Error + 'static)) -> bool {
         .is_some_and(|error| error.routine() == Some("RevalidateCachedQuery"))
 }
 
-fn find_sqlx_error<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a sqlx::Error> {
+/// Returns the first `E` among `error` and its sources.
+fn find<'a, E: Error + 'static>(error: &'a (dyn Error + 'static)) -> Option<&'a E> {
     std::iter::successors(Some(error), |error| (*error).source())
         .find_map(|error| error.downcast_ref())
 }

@@ -10,6 +10,7 @@ mod live_connection;
 pub(crate) mod migrate;
 pub(crate) mod pooler;
 pub(crate) mod preflight;
+mod refusal;
 mod source;
 mod timestamp;
 
@@ -24,11 +25,12 @@ use tokio::time::timeout;
 
 pub use self::batcher::{BatchError, Batcher};
 pub use self::error_class::DbErrorClass;
-pub(crate) use self::error_class::{NotAdmitted, is_stale_plan};
+pub(crate) use self::error_class::is_stale_plan;
 pub use self::live_connection::{ConnectionFailure, on_live_connection};
 pub use self::migrate::{check_migrations, ensure_migrated, migrations, run_migrations};
 pub use self::pooler::IS_DIRECT_SESSION;
 pub use self::preflight::preflight;
+pub use self::refusal::WriteRefusal;
 pub use self::source::{read_source, write_source};
 pub(crate) use self::timestamp::Timestamp;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::db::NotAdmitted;
+use crate::db::WriteRefusal;
 
 /// How long a transaction waits for the decision, in a process that has just started.
 const DECISION_TIMEOUT: Duration = Duration::from_secs(3);
@@ -60,11 +60,11 @@ impl Admission {
     }
 
     /// Fails unless the process may write.
-    pub async fn ensure_writable(&self) -> sqlx::Result<()> {
+    pub async fn ensure_writable(&self) -> Result<(), WriteRefusal> {
         let decided = self.wait_for(|decision| decision != Decision::Pending);
         match timeout(DECISION_TIMEOUT, decided).await {
             Ok(decision) if decision.allows_writes() => Ok(()),
-            _ => Err(sqlx::Error::Configuration(NotAdmitted.into())),
+            _ => Err(WriteRefusal::SecondDatabase),
         }
     }
 }

@@ -17,6 +17,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
+use super::Error;
+use crate::db::WriteRefusal;
 use crate::util::wakeup::Wakeup;
 
 /// How long a transaction waits for the reconciler before it fails.
@@ -24,9 +26,6 @@ const RECONCILE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A waiting transaction polls, because the reconciler of any process may open the barrier.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-/// The SQLSTATE with which the barrier reports that the epoch is not reconciled.
-const NEW_EPOCH: &str = "OB001";
 
 /// Who begins a transaction.
 #[derive(Debug, Clone, Copy)]
@@ -79,15 +78,14 @@ impl Writer {
 }
 
 /// Calls `begin` until the barrier lets the transaction pass, for up to three seconds.
-pub(crate) async fn wait_until_open<T, F: Future<Output = sqlx::Result<T>>>(
+pub(crate) async fn wait_until_open<T, F: Future<Output = Result<T, Error>>>(
     wake_reconciler: &Wakeup,
     begin: impl Fn() -> F,
-) -> sqlx::Result<T> {
+) -> Result<T, Error> {
     let deadline = Instant::now() + RECONCILE_TIMEOUT;
     loop {
         match begin().await {
-            Err(sqlx::Error::Database(error))
-                if error.code().as_deref() == Some(NEW_EPOCH) && Instant::now() < deadline => {}
+            Err(Error::Refused(WriteRefusal::NotReconciled)) if Instant::now() < deadline => {}
             result => return result,
         }
         // The reconciler may not have noticed the new epoch yet.

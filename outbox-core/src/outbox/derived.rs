@@ -15,7 +15,7 @@
 use sqlx::PgConnection;
 use uuid::{Builder, Uuid, Version};
 
-use super::{AppendError, NewEvent};
+use super::{Error, NewEvent};
 use crate::db::column;
 use crate::event::AggregateId;
 
@@ -70,7 +70,7 @@ pub(super) async fn accept_repeated(
     tx: &mut PgConnection,
     events: &[NewEvent],
     skipped: u64,
-) -> Result<(), AppendError> {
+) -> Result<(), Error> {
     let ids = column(events, |e| e.id);
     sqlx::query("SELECT outbox_ensure_sequences_are_free($1, $2, $3, $4)")
         .bind(&ids)
@@ -82,7 +82,7 @@ pub(super) async fn accept_repeated(
     let resolve = "UPDATE recovered_events SET resolved_at = coalesce(resolved_at, now()) WHERE event_id = ANY ($1)";
     let repeated = sqlx::query(resolve).bind(&ids).execute(tx).await?;
     if repeated.rows_affected() < skipped {
-        return Err(AppendError::DuplicateEvent);
+        return Err(Error::DuplicateEvent);
     }
     Ok(())
 }

@@ -9,6 +9,7 @@
 pub(crate) mod admission;
 pub(crate) mod barrier;
 pub(crate) mod derived;
+mod error;
 pub(crate) mod states;
 
 use std::collections::HashSet;
@@ -23,11 +24,12 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 use uuid::Uuid;
 
+pub use self::error::Error;
 use crate::crash_point;
 use crate::db::begin::begin_with;
-use crate::db::{column, on_live_connection, with_db_timeout};
+use crate::db::{WriteRefusal, column, on_live_connection, with_db_timeout};
 use crate::event::{AggregateId, DomainEvent, EventContext};
-use crate::nats::wire::{WireError, check_extensions, is_event_type};
+use crate::nats::wire::{check_extensions, is_event_type};
 use crate::outbox::admission::Admission;
 use crate::outbox::barrier::Writer;
 use crate::telemetry::health::Health;
@@ -170,9 +172,9 @@ impl Outbox {
     /// After a restart or a restore of the database, the [`Runtime`](crate::Runtime) must first
     /// *reconcile* the outbox, which means comparing the outbox with the events that were
     /// published. This method waits up to three seconds for that. If the wait is not enough, the
-    /// method fails with an error of the class
-    /// [`WriteBarrier`](crate::db::DbErrorClass::WriteBarrier), and you should retry later.
-    pub async fn begin(&self, context: &EventContext) -> sqlx::Result<Transaction> {
+    /// method fails with [`Error::Refused`], and you should retry later. [`WriteRefusal`] lists the
+    /// other reasons for that error.
+    pub async fn begin(&self, context: &EventContext) -> Result<Transaction, Error> {
         let mut tx = self.begin_as(Writer::Application).await?;
         tx.with_context(context);
         Ok(tx)
@@ -186,28 +188,28 @@ impl Outbox {
     /// client chooses the key, use `begin`, because the client may be repeating a request whose
     /// change the database has lost.
     ///
-    /// The commit fails with [`AppendError::NotNew`] if you append to an aggregate without also
+    /// The commit fails with [`Error::NotNew`] if you append to an aggregate without also
     /// appending its event 1.
-    pub async fn begin_new(&self, context: &EventContext) -> sqlx::Result<Transaction> {
+    pub async fn begin_new(&self, context: &EventContext) -> Result<Transaction, Error> {
         let mut tx = self.begin_as(Writer::NewAggregates).await?;
         tx.with_context(context);
         Ok(tx)
     }
 
-    pub(crate) async fn begin_as(&self, writer: Writer) -> sqlx::Result<Transaction> {
+    pub(crate) async fn begin_as(&self, writer: Writer) -> Result<Transaction, Error> {
         self.admission.ensure_writable().await?;
         // A transaction holds no permit between its tries. Otherwise eight cancellations that wait
         // at the barrier would keep new orders from the database.
         barrier::wait_until_open(&self.wake_reconciler, || self.try_begin(writer)).await
     }
 
-    async fn try_begin(&self, writer: Writer) -> sqlx::Result<Transaction> {
+    async fn try_begin(&self, writer: Writer) -> Result<Transaction, Error> {
         let permit = timeout(
             self.db.options().get_acquire_timeout(),
             Arc::clone(&self.transactions).acquire_owned(),
         );
         let Ok(Ok(permit)) = permit.await else {
-            return Err(sqlx::Error::PoolTimedOut);
+            return Err(WriteRefusal::Busy.into());
         };
         let sql = || format!("{}{}", self.settings, writer.begin_sql());
         let begin = || with_db_timeout(begin_with(&self.db, sql()));
@@ -292,8 +294,8 @@ impl Transaction {
         key: impl ToString,
         sequence: i64,
         event: &E,
-    ) -> Result<Uuid, AppendError> {
-        let context = self.context.as_ref().ok_or(AppendError::NoContext)?;
+    ) -> Result<Uuid, Error> {
+        let context = self.context.as_ref().ok_or(Error::NoContext)?;
         let event = NewEvent::new(key, sequence, event, context)?;
         let id = event.id;
         self.events.push(event);
@@ -309,9 +311,9 @@ impl Transaction {
         &mut self,
         key: impl ToString,
         event: &E,
-    ) -> Result<Uuid, AppendError> {
+    ) -> Result<Uuid, Error> {
         let key = key.to_string();
-        let context = self.context.as_ref().ok_or(AppendError::NoContext)?;
+        let context = self.context.as_ref().ok_or(Error::NoContext)?;
         let sequence = next_sequence(&mut self.inner, &key, event, context).await?;
         self.append(key, sequence, event)
     }
@@ -359,13 +361,13 @@ impl Transaction {
     /// Inserts the appended events, commits the transaction, and wakes the relay.
     ///
     /// # Errors
-    /// [`AppendError::Database`], for example if the aggregate already has an event with one of the
-    /// sequences. The error has the class [`WriteBarrier`](crate::db::DbErrorClass::WriteBarrier)
-    /// if the database has lost changes of the aggregate that are not repaired yet.
+    /// [`Error::Database`], for example if the aggregate already has an event with one of the
+    /// sequences. [`Error::Refused`] if the database has lost changes of the aggregate that are not
+    /// repaired yet.
     ///
     /// After an I/O error you cannot know the outcome, because the database may have committed
     /// before the connection broke.
-    pub async fn commit(mut self) -> Result<(), AppendError> {
+    pub async fn commit(mut self) -> Result<(), Error> {
         if matches!(self.writer, Writer::NewAggregates) {
             ensure_aggregates_are_new(&self.events)?;
         }
@@ -384,7 +386,7 @@ impl Transaction {
 
     /// Inserts the appended events, and then rolls the transaction back. A readiness probe can use
     /// this to check that appending works, without publishing anything.
-    pub async fn dry_run(mut self) -> Result<(), AppendError> {
+    pub async fn dry_run(mut self) -> Result<(), Error> {
         insert(&mut self.inner, &self.events).await?;
         Ok(self.inner.rollback().await?)
     }
@@ -427,7 +429,7 @@ pub async fn append<E: DomainEvent + Serialize>(
     sequence: i64,
     event: &E,
     context: &EventContext,
-) -> Result<Uuid, AppendError> {
+) -> Result<Uuid, Error> {
     let event = NewEvent::new(key, sequence, event, context)?;
     sqlx::query("SELECT outbox_write_barrier()")
         .execute(&mut **tx)
@@ -443,7 +445,7 @@ pub async fn append_next<E: DomainEvent + Serialize>(
     key: impl ToString,
     event: &E,
     context: &EventContext,
-) -> Result<Uuid, AppendError> {
+) -> Result<Uuid, Error> {
     let key = key.to_string();
     // The write barrier must come first, because a restore also rolls the stored sequences back.
     // Until the outbox is reconciled, the next sequence could be one that was already published.
@@ -462,7 +464,7 @@ async fn next_sequence<E: DomainEvent + Serialize>(
     key: &str,
     event: &E,
     context: &EventContext,
-) -> Result<i64, AppendError> {
+) -> Result<i64, Error> {
     // The event is validated first, because an invalid event must not use up a sequence. If the
     // caller committed anyway, consumers would wait for an event that does not exist.
     NewEvent::new(key, 1, event, context)?;
@@ -471,30 +473,6 @@ async fn next_sequence<E: DomainEvent + Serialize>(
         .bind(key)
         .fetch_one(tx)
         .await?)
-}
-
-/// Why an event was not appended. After any of these errors, roll the transaction back, so that
-/// your change does not commit without its event.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-#[allow(missing_docs, reason = "the messages describe the variants")]
-pub enum AppendError {
-    #[error("aggregate type and key must be 1 to 255 bytes without control characters")]
-    InvalidAggregate,
-    #[error(transparent)]
-    InvalidAttribute(#[from] WireError),
-    #[error("the event cannot be serialised")]
-    Serialize(#[from] serde_json::Error),
-    #[error("a batch handler must call Transaction::with_context before it appends")]
-    NoContext,
-    #[error("the handler appended two events with the same type and sequence")]
-    DuplicateEvent,
-    #[error("a transaction from Outbox::begin_new cannot change an aggregate that exists")]
-    NotNew,
-    #[error("the outer transaction has ended, because a nested transaction failed to begin")]
-    TransactionEnded,
-    #[error("the transaction failed")]
-    Database(#[from] sqlx::Error),
 }
 
 #[derive(Debug)]
@@ -515,7 +493,7 @@ impl NewEvent {
         sequence: i64,
         event: &E,
         context: &EventContext,
-    ) -> Result<Self, AppendError> {
+    ) -> Result<Self, Error> {
         const {
             assert!(
                 is_event_type(E::TYPE),
@@ -524,7 +502,7 @@ impl NewEvent {
         };
         let aggregate = AggregateId::new(E::AGGREGATE, key);
         if !aggregate.is_valid() {
-            return Err(AppendError::InvalidAggregate);
+            return Err(Error::InvalidAggregate);
         }
         check_extensions(context)?;
         Ok(Self {
@@ -542,13 +520,13 @@ impl NewEvent {
     }
 }
 
-fn ensure_aggregates_are_new(events: &[NewEvent]) -> Result<(), AppendError> {
+fn ensure_aggregates_are_new(events: &[NewEvent]) -> Result<(), Error> {
     let first_events = events.iter().filter(|event| event.sequence == 1);
     let new: HashSet<&AggregateId> = first_events.map(|event| &event.aggregate).collect();
     if events.iter().all(|event| new.contains(&event.aggregate)) {
         Ok(())
     } else {
-        Err(AppendError::NotNew)
+        Err(Error::NotNew)
     }
 }
 
@@ -557,15 +535,15 @@ fn ensure_aggregates_are_new(events: &[NewEvent]) -> Result<(), AppendError> {
 /// If a nested `begin` is cancelled, sqlx 0.9 rolls back twice, which ends the outer transaction.
 /// Without this check, each later statement would commit on its own, and `commit` would report
 /// success although the earlier changes are gone.
-pub(crate) fn ensure_open(tx: &PgConnection) -> Result<(), AppendError> {
+pub(crate) fn ensure_open(tx: &PgConnection) -> Result<(), Error> {
     if tx.is_in_transaction() {
         Ok(())
     } else {
-        Err(AppendError::TransactionEnded)
+        Err(Error::TransactionEnded)
     }
 }
 
-async fn insert(tx: &mut PgConnection, events: &[NewEvent]) -> Result<(), AppendError> {
+async fn insert(tx: &mut PgConnection, events: &[NewEvent]) -> Result<(), Error> {
     ensure_open(tx)?;
     if events.is_empty() {
         // If the caller has ignored a failed statement, PostgreSQL has aborted the transaction, and

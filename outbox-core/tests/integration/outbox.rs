@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use outbox_core::{AggregateId, AppendError, EventContext, Outbox, append};
+use outbox_core::{AggregateId, Error, EventContext, HandlerError, Outbox, WriteRefusal, append};
 use serde_json::json;
 use sqlx::ConnectOptions;
 use sqlx::postgres::PgPoolOptions;
@@ -246,7 +246,7 @@ async fn invalid_keys_and_types_are_refused_at_append() {
     for text in ["", "a\nb", "\x7f", &"x".repeat(256)] {
         assert!(matches!(
             tx.append(text, 1, &ThingHappened(json!({}))),
-            Err(AppendError::InvalidAggregate)
+            Err(Error::InvalidAggregate)
         ));
         for (kind, key, event_type) in [
             (text, "1", "Done"),
@@ -311,4 +311,38 @@ async fn begin_does_not_fail_on_a_closed_connection_that_is_on_its_way_back_to_t
     tx.commit().await.unwrap();
     drain(&outbox.relay()).await;
     assert_eq!(outbox.published().await.len(), 1);
+}
+
+#[tokio::test]
+async fn an_error_says_whether_a_retry_can_help() {
+    #[derive(Debug, thiserror::Error)]
+    #[error(transparent)]
+    struct ApplicationError(Error);
+
+    let fixture = TestOutbox::new().await;
+    let pool = PgPoolOptions::new()
+        .acquire_timeout(Duration::from_millis(10))
+        .connect_lazy_with((*fixture.db.connect_options()).clone());
+    let full = Outbox::new(pool).with_connection_limit(0);
+    let busy = full.begin(&context()).await.unwrap_err();
+    assert!(
+        matches!(busy, Error::Refused(WriteRefusal::Busy)),
+        "{busy:?}"
+    );
+    assert!(busy.is_transient());
+    let in_handler = HandlerError::from(ApplicationError(busy));
+    assert!(matches!(in_handler, HandlerError::Unavailable(_)));
+
+    let outbox = Outbox::new(fixture.db.clone());
+    let append_first_event = async || {
+        let mut tx = outbox.begin(&context()).await?;
+        tx.append("42", 1, &ThingHappened(json!({})))?;
+        tx.commit().await
+    };
+    append_first_event().await.unwrap();
+    let taken = append_first_event().await.unwrap_err();
+    assert!(!taken.is_transient(), "{taken:?}");
+
+    fixture.db.close().await;
+    assert!(append_first_event().await.unwrap_err().is_transient());
 }

@@ -315,7 +315,9 @@ async fn limit_reads(
     }
     let _admitted = limits.load.admit().await?;
     let Ok(_connection) = timeout(READ_QUEUE_TIMEOUT, limits.connections.acquire()).await else {
-        return Err(sqlx::Error::PoolTimedOut.into());
+        let refusal = Refusal::Database(DbErrorClass::Unavailable);
+        let detail = "the service has no free connection to its database; retry later";
+        return Err(Problem::refused(refusal, detail));
     };
     Ok(next.run(request).await)
 }

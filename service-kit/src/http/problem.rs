@@ -102,8 +102,8 @@ impl From<sqlx::Error> for Problem {
     }
 }
 
-impl From<outbox_core::AppendError> for Problem {
-    fn from(error: outbox_core::AppendError) -> Self {
+impl From<outbox_core::Error> for Problem {
+    fn from(error: outbox_core::Error) -> Self {
         Self::internal(&error)
     }
 }

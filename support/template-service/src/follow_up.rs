@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 use outbox_core::{
-    AppendError, CallLimits, DomainEvent, ExternalHandler, HandlerError, Handlers, Received,
-    Transaction, timeouts,
+    CallLimits, DomainEvent, ExternalHandler, HandlerError, Handlers, Received, Transaction,
+    timeouts,
 };
 use reqwest::{Client, Url};
 use serde::{Deserialize, Serialize};
@@ -28,7 +28,7 @@ impl DomainEvent for FollowUpDue {
 }
 
 /// Schedules the follow-up of the parcel. The timeout commits together with the rest of `tx`.
-pub async fn schedule(tx: &mut Transaction, id: Uuid) -> Result<(), AppendError> {
+pub async fn schedule(tx: &mut Transaction, id: Uuid) -> Result<(), outbox_core::Error> {
     timeouts::schedule(tx, id, DELAY, &FollowUpDue { parcel_id: id }).await
 }
 

@@ -11,7 +11,7 @@ use axum::extract::rejection::PathRejection;
 use axum::extract::{Extension, Path, State};
 use axum::http::StatusCode;
 use garde::Validate;
-use outbox_core::{AppendError, EventContext};
+use outbox_core::EventContext;
 use serde::Deserialize;
 use service_kit::AppState;
 use service_kit::http::{JsonBody, NoParameters, Problem, is_visible_ascii, run_detached};
@@ -103,9 +103,9 @@ async fn create(
 }
 
 /// Returns true if PostgreSQL has refused a statement because of the constraint with this name.
-fn violates(error: &AppendError, constraint: &str) -> bool {
+fn violates(error: &outbox_core::Error, constraint: &str) -> bool {
     match error {
-        AppendError::Database(sqlx::Error::Database(error)) => {
+        outbox_core::Error::Database(sqlx::Error::Database(error)) => {
             error.constraint() == Some(constraint)
         }
         _ => false,
@@ -147,8 +147,7 @@ impl From<parcel::ParcelError> for Problem {
         match error {
             parcel::ParcelError::NotFound => no_such_parcel(),
             parcel::ParcelError::WrongStatus(_) => conflict(&error.to_string()),
-            parcel::ParcelError::Database(error) => error.into(),
-            parcel::ParcelError::Append(error) => error.into(),
+            parcel::ParcelError::Transaction(error) => error.into(),
         }
     }
 }

@@ -4,7 +4,7 @@
 //! together with the events that the change publishes, and with the record of the consumed event
 //! that caused the change. A crash can then never leave one without the others.
 
-use outbox_core::{AppendError, Transaction};
+use outbox_core::Transaction;
 use uuid::Uuid;
 
 // dev: if it publishes
@@ -30,7 +30,7 @@ pub async fn create(
     tx: &mut Transaction,
     id: Uuid,
     reference: Option<&str>,
-) -> Result<bool, AppendError> {
+) -> Result<bool, outbox_core::Error> {
     let query = sqlx::query!(
         "INSERT INTO parcels (id, reference) VALUES ($1, $2) ON CONFLICT (id) DO NOTHING",
         id,
@@ -56,9 +56,13 @@ pub enum ParcelError {
     #[error("the parcel is already {0}")]
     WrongStatus(String),
     #[error(transparent)]
-    Database(#[from] sqlx::Error),
-    #[error(transparent)]
-    Append(#[from] AppendError),
+    Transaction(#[from] outbox_core::Error),
+}
+
+impl From<sqlx::Error> for ParcelError {
+    fn from(error: sqlx::Error) -> Self {
+        Self::Transaction(error.into())
+    }
 }
 
 /// Gives a new parcel another status, and appends `event`. If the parcel has that status already,
@@ -130,7 +134,7 @@ pub async fn record<E: outbox_core::DomainEvent + serde::Serialize>(
     tx: &mut Transaction,
     id: Uuid,
     event: &E,
-) -> Result<(), AppendError> {
+) -> Result<(), outbox_core::Error> {
     let query = sqlx::query_scalar!(
         "UPDATE parcels SET version = version + 1, updated_at = now() WHERE id = $1 RETURNING version",
         id

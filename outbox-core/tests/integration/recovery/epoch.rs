@@ -1,7 +1,7 @@
 //! What may be written in a new database epoch, and when everything may be written again.
 
 use outbox_core::db::DbErrorClass;
-use outbox_core::{AppendError, Outbox, Runtime, RuntimeConfig};
+use outbox_core::{Error, Outbox, Runtime, RuntimeConfig, WriteRefusal};
 use serde_json::json;
 use test_support::things::{TestOutbox, ThingHappened, context, run};
 use test_support::{Nats, await_rows};
@@ -9,7 +9,7 @@ use test_support::{Nats, await_rows};
 use super::restore::{await_open_barrier, begin_new_epoch, reconcile};
 use crate::support::Running;
 
-async fn append_as_new(outbox: &Outbox, key: &str, sequence: i64) -> Result<(), AppendError> {
+async fn append_as_new(outbox: &Outbox, key: &str, sequence: i64) -> Result<(), Error> {
     let mut tx = outbox.begin_new(&context()).await?;
     tx.append(key, sequence, &ThingHappened(json!({})))?;
     tx.commit().await
@@ -37,6 +37,10 @@ async fn without_the_broker_only_new_aggregates_are_written_for_30_seconds() {
     .await;
     append_as_new(&outbox, "new", 1).await.unwrap();
     let refused = outbox.begin(&context()).await.unwrap_err();
+    assert!(
+        matches!(refused, Error::Refused(WriteRefusal::NotReconciled)),
+        "{refused:?}"
+    );
     assert_eq!(DbErrorClass::of(&refused), Some(DbErrorClass::WriteBarrier));
 
     run(
@@ -57,7 +61,7 @@ async fn a_transaction_for_new_aggregates_cannot_change_an_existing_one() {
     let outbox = Outbox::new(fixture.db.clone());
     append_as_new(&outbox, "key", 1).await.unwrap();
     let second = append_as_new(&outbox, "key", 2).await;
-    assert!(matches!(second, Err(AppendError::NotNew)), "{second:?}");
+    assert!(matches!(second, Err(Error::NotNew)), "{second:?}");
     await_rows(
         &fixture.db,
         "SELECT aggregate_sequence FROM outbox_events",

@@ -8,7 +8,7 @@ use outbox_core::db::DbErrorClass;
 use outbox_core::recovery::SECOND_DATABASE;
 use outbox_core::telemetry::Health;
 use outbox_core::timeouts::schedule;
-use outbox_core::{Broker, Outbox, Runtime, RuntimeConfig};
+use outbox_core::{Broker, Error, Outbox, Runtime, RuntimeConfig, WriteRefusal};
 use serde_json::json;
 use sqlx::PgPool;
 use sqlx::postgres::PgPoolOptions;
@@ -113,6 +113,10 @@ async fn a_second_database_does_no_work_until_the_other_instances_have_stopped()
     let running = Running::start(runtime);
     await_refusal(&copy.health).await;
     let refused = outbox.begin(&context()).await.unwrap_err();
+    assert!(
+        matches!(refused, Error::Refused(WriteRefusal::SecondDatabase)),
+        "{refused:?}"
+    );
     assert_eq!(DbErrorClass::of(&refused), Some(DbErrorClass::WriteBarrier));
     assert_eq!(copy.calls(), 1, "only the call that has parked the event");
 

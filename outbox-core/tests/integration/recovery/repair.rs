@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use outbox_core::db::DbErrorClass;
 use outbox_core::telemetry::Health;
 use outbox_core::{
-    AppendError, BoxError, Envelope, LossScope, Outbox, Repairer, Runtime, RuntimeConfig,
-    Transaction, admin,
+    BoxError, Envelope, Error, LossScope, Outbox, Repairer, Runtime, RuntimeConfig, Transaction,
+    WriteRefusal, admin,
 };
 use serde_json::json;
 use test_support::things::{TestOutbox, ThingHappened, WAIT_TIMEOUT, context, drain, run};
@@ -19,7 +19,7 @@ use crate::support::{Inbox, Running};
 
 const OPEN_INCIDENTS: &str = "SELECT kind FROM data_loss_incidents WHERE resolved_at IS NULL";
 
-async fn change(outbox: &Outbox, key: &str) -> Result<(), AppendError> {
+async fn change(outbox: &Outbox, key: &str) -> Result<(), Error> {
     let mut tx = outbox.begin(&context()).await?;
     tx.append_next(key, &ThingHappened(json!(key))).await?;
     tx.commit().await
@@ -29,9 +29,8 @@ async fn is_blocked(outbox: &Outbox, key: &str) -> bool {
     let result = change(outbox, key).await;
     result
         .inspect_err(|error| {
-            assert_eq!(
-                DbErrorClass::of(error),
-                Some(DbErrorClass::WriteBarrier),
+            assert!(
+                matches!(error, Error::Refused(WriteRefusal::LostChanges(_))),
                 "{error:?}"
             );
         })
@@ -167,7 +166,11 @@ async fn a_separate_relay_keeps_the_barrier_closed_until_the_service_has_tried_i
     .await;
     reconcile(&fixture).await;
     assert_eq!(unresolved(&fixture).await, 2);
-    assert!(is_blocked(&outbox, "other").await);
+    let refused = change(&outbox, "other").await.unwrap_err();
+    assert!(
+        matches!(refused, Error::Refused(WriteRefusal::NotReconciled)),
+        "{refused:?}"
+    );
 
     let service = runtime(&fixture, &outbox, LossScope::Aggregates).repair_with(Notes::default());
     let running = Running::start(service);

@@ -4,7 +4,7 @@ use outbox_core::db::DbErrorClass;
 use outbox_core::internal::{Check, OutboxCheck, read_database_epoch};
 use outbox_core::testing::TestInbox;
 use outbox_core::{
-    AppendError, Handler, HandlerError, Handlers, Outcome, Received, Transaction, admin, append,
+    Error, Handler, HandlerError, Handlers, Outcome, Received, Transaction, admin, append,
     append_next,
 };
 use serde_json::json;
@@ -21,10 +21,7 @@ async fn two_events_with_one_sequence_are_an_error_in_a_handler_too() {
         .await
         .unwrap();
     let second = append(&mut tx, "key", 1, &ThingHappened(json!("two")), &context).await;
-    assert!(
-        matches!(second, Err(AppendError::DuplicateEvent)),
-        "{second:?}"
-    );
+    assert!(matches!(second, Err(Error::DuplicateEvent)), "{second:?}");
 }
 
 #[tokio::test]
@@ -34,7 +31,7 @@ async fn every_way_to_append_waits_for_the_reconciler_after_a_restore() {
     let append_in_rust = async || {
         let mut tx = outbox.db.begin().await?;
         append_next(&mut tx, "key", &ThingHappened(json!({})), &context()).await?;
-        Ok::<_, AppendError>(tx.commit().await?)
+        Ok::<_, Error>(tx.commit().await?)
     };
     let append_in_sql = || {
         sqlx::query("SELECT outbox_append('thing', 'key', NULL, 'ThingHappened', '{}')")
