@@ -286,7 +286,7 @@ impl Carrier {
         self.labels().entry(key.to_owned()).or_insert("booked");
         let _permit = self.may_respond.acquire().await?;
         if is_first {
-            return Err(HandlerError::InDoubt("the response was lost".into()));
+            return Err(HandlerError::Unavailable("the response was lost".into()));
         }
         Ok(format!("label for {key}"))
     }

@@ -187,7 +187,7 @@ pub trait Handler<E: Sync>: Send + Sync + 'static {
 ///         let idempotency_key = event.envelope.id;
 ///         send_mail(idempotency_key, event.data.order_id)
 ///             .await
-///             .map_err(|error| HandlerError::InDoubt(error.into()))
+///             .map_err(|error| HandlerError::Unavailable(error.into()))
 ///     }
 ///
 ///     async fn handle(
@@ -283,18 +283,17 @@ pub enum HandlerError {
     /// The event or your code may be at fault. The failure counts as an attempt, as a panic does,
     /// and after the last attempt the event becomes a dead letter.
     Retry(BoxError),
-    /// A dependency is down. The failure does not count as an attempt, so a long outage makes no
-    /// dead letters. The event is retried with backoff, within the retry budget of the handler's
-    /// [`CallLimits`](crate::CallLimits).
+    /// A dependency is down, or its response was lost. The failure does not count as an attempt, so
+    /// a long outage makes no dead letters. The event is retried with backoff, within the retry
+    /// budget of the handler's [`CallLimits`](crate::CallLimits).
+    ///
+    /// The other system may have acted although you got no response. Only your idempotency key
+    /// keeps the retry from acting a second time.
     Unavailable(BoxError),
     /// The other system has said when to come back, as with HTTP's `Retry-After`. The failure does
     /// not count as an attempt. For the given time, up to an hour, this process starts no call of
     /// any handler that shares the same [`CallLimits`](crate::CallLimits).
     RetryAfter(Duration, BoxError),
-    /// The other system may have acted, for example because the request was sent but the response
-    /// was lost. Only a response can tell what happened, so the event is retried as for
-    /// `Unavailable`.
-    InDoubt(BoxError),
     /// The event can never succeed, so the event becomes a dead letter with this reason.
     Reject(String),
 }

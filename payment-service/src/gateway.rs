@@ -369,12 +369,9 @@ impl GatewayError {
     /// retries never make the event a dead letter, because the fault lies with the gateway and not
     /// with the event.
     pub(crate) fn retry(self) -> HandlerError {
-        if let Some(delay) = self.retry_after() {
-            return HandlerError::RetryAfter(delay, self.into());
-        }
-        match self {
-            Self::Unavailable { .. } => HandlerError::Unavailable(self.into()),
-            Self::Rejected(_) | Self::InDoubt { .. } => HandlerError::InDoubt(self.into()),
+        match self.retry_after() {
+            Some(delay) => HandlerError::RetryAfter(delay, self.into()),
+            None => HandlerError::Unavailable(self.into()),
         }
     }
 }

@@ -76,8 +76,8 @@ impl CallLimits {
     /// Creates limits under which up to `concurrency` calls run at once. A `concurrency` of 0
     /// counts as 1.
     ///
-    /// A call is cancelled after `timeout`. The other system may have acted nevertheless, so the
-    /// call is then [in doubt](crate::HandlerError::InDoubt).
+    /// A call is cancelled after `timeout`, and is then retried as if it had returned
+    /// [`Unavailable`](crate::HandlerError::Unavailable).
     pub fn new(timeout: Duration, concurrency: usize) -> Self {
         let concurrency = concurrency.max(1);
         Self {

@@ -8,7 +8,7 @@
 //! |---|---|---|
 //! | `Reject` | yes | is a dead letter |
 //! | `Retry` | yes | backs off, and is a dead letter after the last attempt |
-//! | `Unavailable`, `InDoubt` | no | backs off, without a limit |
+//! | `Unavailable` | no | backs off, without a limit |
 //! | `RetryAfter` | no | waits for the delay, and its handler pauses |
 //!
 //! The policy decides only when a retry is due. How many of the due retries start is decided by the
@@ -71,9 +71,7 @@ impl FailurePolicy {
                 reason,
             },
             HandlerError::Retry(cause) => self.count_attempt(in_flight, &cause),
-            HandlerError::Unavailable(cause) | HandlerError::InDoubt(cause) => {
-                self.back_off(route, in_flight, &cause)
-            }
+            HandlerError::Unavailable(cause) => self.back_off(route, in_flight, &cause),
             HandlerError::RetryAfter(delay, cause) => {
                 self.pause(route, in_flight, delay.min(MAX_RETRY_AFTER), &cause)
             }

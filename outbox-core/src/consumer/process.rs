@@ -255,7 +255,11 @@ impl Processor {
             // The failure policy runs while this call still holds its permit. If the other system
             // has asked for a pause, the pause therefore begins before the next call can start.
             Ok(Err(error)) => return Ok(failed(error)),
-            Err(_elapsed) => return Ok(failed(HandlerError::InDoubt("the call timed out".into()))),
+            Err(_elapsed) => {
+                return Ok(failed(HandlerError::Unavailable(
+                    "the call timed out".into(),
+                )));
+            }
         };
         drop(permit);
         crash_point!("consumer.after_call");

@@ -88,7 +88,7 @@ impl RestoreGuard {
             Err(HandlerError::Reject(reason)) if self.may_lack_changes => {
                 let reason =
                     format!("{reason}; the database may lack changes, so the event is retried");
-                Err(HandlerError::InDoubt(reason.into()))
+                Err(HandlerError::Unavailable(reason.into()))
             }
             result => result,
         }
@@ -126,7 +126,7 @@ fn ensure_same_epoch(events: &[&CalledEvent], current_epoch: &str) -> Result<(),
     if epochs.all(|epoch| epoch == current_epoch) {
         return Ok(());
     }
-    Err(HandlerError::InDoubt(
+    Err(HandlerError::Unavailable(
         "the database has restarted or was restored between the call and its commit".into(),
     ))
 }
@@ -144,13 +144,13 @@ fn ensure_predecessors_are_back(published: &[RecoveredEvent]) -> Result<(), Hand
     {
         return Ok(());
     }
-    Err(HandlerError::InDoubt(
+    Err(HandlerError::Unavailable(
         "the event took effect before a restore, and waits for an earlier lost change: see outboxctl incidents list".into(),
     ))
 }
 
 fn diverged() -> HandlerError {
-    HandlerError::InDoubt("the event took effect before a restore, and its handler cannot repeat that effect: see outboxctl incidents list".into())
+    HandlerError::Unavailable("the event took effect before a restore, and its handler cannot repeat that effect: see outboxctl incidents list".into())
 }
 
 /// Returns the recovered events whose ids are derived from `seed`.

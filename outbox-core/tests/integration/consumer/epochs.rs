@@ -25,7 +25,7 @@ impl ExternalHandler<ThingHappened> for Asker {
         let answer = event.earlier_calls().await?;
         self.0.lock().unwrap().push(answer);
         if event.data.0 == "fail" {
-            return Err(HandlerError::InDoubt("no response".into()));
+            return Err(HandlerError::Unavailable("no response".into()));
         }
         Ok(())
     }
