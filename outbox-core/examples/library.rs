@@ -66,8 +66,8 @@ async fn main() -> Result<()> {
         Broker::connect(nats.url(), "shop").await?,
         RuntimeConfig::default(),
     )
-    .publish(orders.clone())
-    .subscribe(
+    .with_stream(orders.clone())
+    .with_consumer(
         Subscription::new(orders, "shipping"),
         Handlers::new().on(Ship),
     );

@@ -244,18 +244,18 @@ async fn start_shipping(nats: &Nats, carrier: &Carrier) -> Result<PgPool> {
     let limits = CallLimits::new(Duration::from_secs(30), 16);
     let broker = Broker::connect(nats.url(), "shipping").await?;
     let runtime = Runtime::new(Outbox::new(db.clone()), broker, RuntimeConfig::default())
-        .subscribe(
+        .with_consumer(
             Subscription::new(StreamSpec::new("orders", "/order-service"), "shipping"),
             Handlers::new()
                 .on::<OrderCreated>(Shipping)
                 .on::<OrderCancelled>(Shipping),
         )
-        .subscribe(
+        .with_consumer(
             Subscription::new(StreamSpec::new("payments", "/payment-service"), "shipping")
                 .with_suffix("payments"),
             Handlers::new().on::<PaymentCaptured>(Shipping),
         )
-        .timeouts(
+        .with_timeouts(
             Handlers::new()
                 .on_external::<BookLabel>(carrier.clone(), &limits)
                 .on_external::<VoidLabel>(carrier.clone(), &limits),
@@ -303,7 +303,7 @@ async fn start_producer(nats: &Nats, name: &str, source: &str) -> Result<Outbox>
     );
     tokio::spawn(
         runtime
-            .publish(StreamSpec::new(name, source))
+            .with_stream(StreamSpec::new(name, source))
             .run(Default::default()),
     );
     Ok(outbox)

@@ -92,8 +92,8 @@ pub struct RuntimeConfig {
 ///     let broker = Broker::connect("nats://localhost:4222", "shipping").await?;
 ///     let orders = StreamSpec::new("orders", "/order-service");
 ///     Runtime::new(outbox, broker, RuntimeConfig::default())
-///         .publish(StreamSpec::new("parcels", "/shipping"))
-///         .subscribe(Subscription::new(orders, "shipping"), handlers)
+///         .with_stream(StreamSpec::new("parcels", "/shipping"))
+///         .with_consumer(Subscription::new(orders, "shipping"), handlers)
 ///         .run(shutdown)
 ///         .await?;
 ///     Ok(())
@@ -138,7 +138,7 @@ impl Runtime {
     ///
     /// Whenever the database is new, has restarted or was restored, [`Outbox::begin`] then waits
     /// until the runtime has compared the outbox with the stream.
-    pub fn publish(self, stream: StreamSpec) -> Self {
+    pub fn with_stream(self, stream: StreamSpec) -> Self {
         Self {
             stream: Some(stream),
             ..self
@@ -147,21 +147,21 @@ impl Runtime {
 
     /// Makes the runtime consume a stream, and pass its events to `handlers`. You can call this
     /// several times, but each subscription needs its own durable name.
-    pub fn subscribe(mut self, subscription: Subscription, handlers: Handlers) -> Self {
+    pub fn with_consumer(mut self, subscription: Subscription, handlers: Handlers) -> Self {
         self.subscriptions.push((subscription, handlers));
         self
     }
 
     /// Makes the runtime deliver the service's [`timeouts`] to `handlers`. Call this method only
     /// once, with the handlers for all types of timeout.
-    pub fn timeouts(mut self, handlers: Handlers) -> Self {
+    pub fn with_timeouts(mut self, handlers: Handlers) -> Self {
         self.timeouts.push(handlers);
         self
     }
 
     /// Lets `repairer` bring back the rows of its aggregate type after a failover or a restore has
     /// lost them. Call this once for each aggregate type.
-    pub fn repair_with(mut self, repairer: impl Repairer) -> Self {
+    pub fn with_repairer(mut self, repairer: impl Repairer) -> Self {
         self.repairers.add(repairer);
         self
     }

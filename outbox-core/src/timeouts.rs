@@ -3,7 +3,7 @@
 //!
 //! You schedule a timeout in the transaction of a business change, so the timeout and the change
 //! commit together. Register the timeout's handler with
-//! [`Runtime::timeouts`](crate::Runtime::timeouts). The timeout takes effect once, about a second
+//! [`Runtime::with_timeouts`](crate::Runtime::with_timeouts). The timeout takes effect once, about a second
 //! after it is due. A timeout has no place in the order of events: it waits for no event, and no
 //! event waits for the timeout.
 //!

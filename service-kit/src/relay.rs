@@ -153,7 +153,7 @@ async fn run(config: Config) -> Result<ExitCode, StartError> {
         receive_wakeups(db, outbox.wakeup(), process.shutdown()),
     );
     for (name, task) in Runtime::new(outbox, connection, settings)
-        .publish(stream)
+        .with_stream(stream)
         .into_tasks(&process.shutdown())?
     {
         process.supervise(name, task);

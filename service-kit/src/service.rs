@@ -141,7 +141,7 @@ impl Service {
     /// Lets `repairer` bring back rows that a failover or a restore of the database has lost.
     pub fn with_repairer(mut self, repairer: impl Repairer) -> Self {
         self.repairers
-            .push(Box::new(|runtime| runtime.repair_with(repairer)));
+            .push(Box::new(|runtime| runtime.with_repairer(repairer)));
         self
     }
 
@@ -374,20 +374,20 @@ impl Service {
         };
         let mut runtime = Runtime::new(outbox, broker, settings);
         if let Some(stream) = stream {
-            runtime = runtime.publish(stream);
+            runtime = runtime.with_stream(stream);
         }
         for add_repairer in self.repairers {
             runtime = add_repairer(runtime);
         }
         for handlers in self.timeouts {
-            runtime = runtime.timeouts(handlers(&state));
+            runtime = runtime.with_timeouts(handlers(&state));
         }
         for (subscription, handlers) in self.consumers {
             let subscription = match config.consumer.consumer_start {
                 Some(start) => subscription.starting_at(start),
                 None => subscription,
             };
-            runtime = runtime.subscribe(subscription, handlers(&state));
+            runtime = runtime.with_consumer(subscription, handlers(&state));
         }
         let Some(()) = retry_setup(&process, || runtime.register()).await? else {
             return Ok(ExitCode::SUCCESS);

@@ -31,7 +31,7 @@ const PAGE_SIZE: i64 = 500;
 /// whatever else it did. Without a repairer, every other lost change stays an open incident until
 /// an operator has made the change by hand.
 ///
-/// Register your repairer with [`Runtime::repair_with`](crate::Runtime::repair_with).
+/// Register your repairer with [`Runtime::with_repairer`](crate::Runtime::with_repairer).
 ///
 /// # Examples
 ///

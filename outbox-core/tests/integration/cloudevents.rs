@@ -167,7 +167,7 @@ async fn the_official_sdk_reads_our_events_and_each_of_its_events_takes_effect_o
         outbox.stream().broker().clone(),
         Default::default(),
     );
-    let running = Running::start(runtime.subscribe(
+    let running = Running::start(runtime.with_consumer(
         Subscription::unordered("CRM", "crm.customer.>", "reader"),
         Handlers::new().on(Store),
     ));

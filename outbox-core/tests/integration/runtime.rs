@@ -23,7 +23,7 @@ fn runtime(fixture: &TestOutbox, db: &PgPool) -> (outbox_core::Outbox, Runtime) 
     (
         outbox.clone(),
         Runtime::new(outbox, fixture.stream().broker().clone(), config)
-            .publish(fixture.name.clone()),
+            .with_stream(fixture.name.clone()),
     )
 }
 

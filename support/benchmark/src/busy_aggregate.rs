@@ -73,8 +73,8 @@ async fn measure(bench: &Bench, aggregates: u64, events_each: u64) -> anyhow::Re
         Broker::connect(servers.nats.url(), "bench").await?,
         config,
     )
-    .publish(stream.clone())
-    .subscribe(
+    .with_stream(stream.clone())
+    .with_consumer(
         Subscription::new(stream, "bench"),
         Handlers::new().on(InsertRow),
     );

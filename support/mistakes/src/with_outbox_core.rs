@@ -67,7 +67,7 @@ pub async fn relay(process: &Process) -> Result<()> {
     config.relay.backoff = BACKOFF;
     let broker = Broker::connect(&process.broker_url, "orders").await?;
     Runtime::new(Outbox::new(process.db.clone()), broker, config)
-        .publish(process.stream.clone())
+        .with_stream(process.stream.clone())
         .run(CancellationToken::new())
         .await?;
     Ok(())
@@ -82,7 +82,7 @@ pub async fn consume(process: &Process) -> Result<()> {
     let subscription = Subscription::new(process.stream.clone(), BILLING);
     let handlers = Handlers::new().on::<OrderChanged>(Billing(process.clone()));
     Runtime::new(Outbox::new(process.db.clone()), broker, config)
-        .subscribe(subscription, handlers)
+        .with_consumer(subscription, handlers)
         .run(CancellationToken::new())
         .await?;
     Ok(())

@@ -342,7 +342,7 @@ impl TestRelay {
             self.config,
         );
         let tasks = runtime
-            .publish(self.stream.spec().clone())
+            .with_stream(self.stream.spec().clone())
             .into_tasks(&stop)
             .unwrap();
         tasks

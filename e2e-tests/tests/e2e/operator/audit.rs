@@ -104,7 +104,7 @@ async fn an_audit_compares_a_third_service_or_names_it() {
     );
     tokio::spawn(
         runtime
-            .subscribe(subscription, Handlers::new().on(Refuse))
+            .with_consumer(subscription, Handlers::new().on(Refuse))
             .run(CancellationToken::new()),
     );
     let order = paid(&pair).await.id;

@@ -155,10 +155,11 @@ impl Scenario {
             // another instance rightly repeats the call. No instance dies, so a long lease is free.
             let mut config = RuntimeConfig::default();
             config.consumer.ack_wait = COMPLETION_TIMEOUT / 3;
-            let runtime = Runtime::new(outbox_core::Outbox::new(pool), broker, config).subscribe(
-                Subscription::new(self.producer.name.clone(), "counters"),
-                Handlers::new().on_external(self.dependency.clone(), &limits),
-            );
+            let runtime = Runtime::new(outbox_core::Outbox::new(pool), broker, config)
+                .with_consumer(
+                    Subscription::new(self.producer.name.clone(), "counters"),
+                    Handlers::new().on_external(self.dependency.clone(), &limits),
+                );
             let shutdown = shutdown.clone();
             instances.spawn(async { runtime.run(shutdown).await.unwrap() });
         }

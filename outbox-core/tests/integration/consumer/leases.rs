@@ -48,7 +48,7 @@ async fn a_database_that_stalls_for_five_seconds_does_not_end_the_lease() {
     let broker = broker(Nats::shared().await.unwrap(), "test-service").await;
     let holder = Running::start(
         Runtime::new(outbox, broker, RuntimeConfig::default())
-            .subscribe(inbox.subscription.clone(), inbox.handlers()),
+            .with_consumer(inbox.subscription.clone(), inbox.handlers()),
     );
     inbox.await_calls(2).await;
 

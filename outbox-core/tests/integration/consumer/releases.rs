@@ -60,7 +60,7 @@ async fn register_new_release(inbox: &Inbox, subscription: &Subscription) {
     inbox
         .runtime(|_| ())
         .await
-        .subscribe(subscription.clone(), new_handlers(inbox))
+        .with_consumer(subscription.clone(), new_handlers(inbox))
         .register()
         .await
         .unwrap();
@@ -71,7 +71,7 @@ async fn run_new_release(inbox: &Inbox, subscription: &Subscription) -> Running 
         inbox
             .runtime(|_| ())
             .await
-            .subscribe(subscription.clone(), new_handlers(inbox)),
+            .with_consumer(subscription.clone(), new_handlers(inbox)),
     )
 }
 
@@ -98,7 +98,7 @@ async fn expire_new_release(inbox: &Inbox) {
     inbox
         .runtime(|_| ())
         .await
-        .subscribe(inbox.subscription.clone(), inbox.handlers())
+        .with_consumer(inbox.subscription.clone(), inbox.handlers())
         .register()
         .await
         .unwrap();
@@ -111,7 +111,7 @@ async fn timeouts_that_only_the_new_release_knows_all_run() {
     let mut instances = Vec::new();
     for handlers in [inbox.handlers(), inbox.handlers(), new_handlers(&inbox)] {
         instances.push(Running::start(
-            inbox.runtime(|_| ()).await.timeouts(handlers),
+            inbox.runtime(|_| ()).await.with_timeouts(handlers),
         ));
     }
     let mut tx = outbox_core::Outbox::new(inbox.db.clone())
@@ -225,7 +225,7 @@ async fn an_old_instance_keeps_the_registrations_of_the_new_release_and_takes_no
         inbox
             .runtime(|_| ())
             .await
-            .subscribe(inbox.subscription.clone(), inbox.handlers())
+            .with_consumer(inbox.subscription.clone(), inbox.handlers())
             .register()
             .await
             .unwrap();

@@ -278,7 +278,7 @@ async fn due_timeouts_are_first_attempts_and_use_the_whole_concurrency() {
         ..Inbox::new().await
     };
     schedule_due(&inbox, 0..100, "call_until_released").await;
-    let running = Running::start(inbox.runtime(|_| ()).await.timeouts(inbox.handlers()));
+    let running = Running::start(inbox.runtime(|_| ()).await.with_timeouts(inbox.handlers()));
     for calls in (4..=100).step_by(4) {
         inbox.await_calls(calls).await;
         await_rows(
@@ -302,7 +302,7 @@ async fn a_call_that_outlasts_the_lease_is_not_repeated_by_another_instance() {
         let runtime = inbox
             .runtime(|config| config.ack_wait = Duration::from_secs(3))
             .await;
-        instances.push(Running::start(runtime.timeouts(inbox.handlers())));
+        instances.push(Running::start(runtime.with_timeouts(inbox.handlers())));
     }
     inbox.await_effects(&["1"]).await;
     futures::future::join_all(instances.into_iter().map(Running::stop)).await;

@@ -26,7 +26,7 @@ async fn without_the_broker_only_new_aggregates_are_written_for_30_seconds() {
     let outbox = Outbox::new(fixture.db.clone());
     let broker = fixture.stream().broker().clone();
     let runtime = Runtime::new(outbox.clone(), broker, RuntimeConfig::default());
-    let running = Running::start(runtime.publish(fixture.name.clone()));
+    let running = Running::start(runtime.with_stream(fixture.name.clone()));
     let is_waiting = "SELECT waiting_epoch = database_epoch() FROM outbox_reconciled_epoch WHERE waiting_epoch IS NOT NULL";
     await_rows(&fixture.db, is_waiting, &["t"]).await;
     // On a slow machine, the 30 seconds must not pass by themselves.

@@ -154,8 +154,8 @@ impl Service {
     async fn repair(&self) -> Running {
         let broker = self.fixture.stream().broker().clone();
         let runtime = Runtime::new(self.outbox.clone(), broker, RuntimeConfig::default())
-            .publish(self.fixture.name.clone())
-            .repair_with(Reservations);
+            .with_stream(self.fixture.name.clone())
+            .with_repairer(Reservations);
         let running = Running::start(runtime);
         await_open_barrier(&self.fixture).await;
         running

@@ -31,7 +31,7 @@ fn start(fixture: &TestOutbox, db: &PgPool) -> (Running, Health) {
     let broker = fixture.stream().broker().clone();
     let runtime = Runtime::new(outbox, broker, RuntimeConfig::default());
     (
-        Running::start(runtime.publish(fixture.name.clone())),
+        Running::start(runtime.with_stream(fixture.name.clone())),
         health,
     )
 }
@@ -108,8 +108,8 @@ async fn a_second_database_does_no_work_until_the_other_instances_have_stopped()
     let mut config = RuntimeConfig::default();
     config.consumer = quick(|_| ());
     let runtime = Runtime::new(outbox.clone(), producer.stream().broker().clone(), config)
-        .subscribe(copy.subscription.clone(), copy.handlers())
-        .timeouts(copy.handlers());
+        .with_consumer(copy.subscription.clone(), copy.handlers())
+        .with_timeouts(copy.handlers());
     let running = Running::start(runtime);
     await_refusal(&copy.health).await;
     let refused = outbox.begin(&context()).await.unwrap_err();
@@ -229,7 +229,7 @@ async fn a_copy_that_reconnects_first_gives_the_original_time_to_reconnect() {
         let outbox = Outbox::new(db.clone()).with_telemetry(health.clone(), Default::default());
         let runtime = Runtime::new(outbox, broker, RuntimeConfig::default());
         (
-            Running::start(runtime.publish(fixture.name.clone())),
+            Running::start(runtime.with_stream(fixture.name.clone())),
             health,
             proxy,
         )

@@ -55,7 +55,7 @@ fn runtime(fixture: &TestOutbox, outbox: &Outbox, loss_scope: LossScope) -> Runt
     let mut config = RuntimeConfig::default();
     config.loss_scope = loss_scope;
     Runtime::new(outbox.clone(), fixture.stream().broker().clone(), config)
-        .publish(fixture.name.clone())
+        .with_stream(fixture.name.clone())
 }
 
 async fn resolve_by_hand(fixture: &TestOutbox) -> admin::IncidentReport {
@@ -132,7 +132,9 @@ async fn two_instances_repair_each_event_once_and_in_order_despite_a_bad_aggrega
     let outbox =
         || Outbox::new(fixture.db.clone()).with_telemetry(health.clone(), Default::default());
     let instances = [outbox(), outbox()].map(|outbox| {
-        Running::start(runtime(&fixture, &outbox, LossScope::Aggregates).repair_with(notes.clone()))
+        Running::start(
+            runtime(&fixture, &outbox, LossScope::Aggregates).with_repairer(notes.clone()),
+        )
     });
     let repairs = "SELECT key || sequence FROM repairs ORDER BY id";
     await_rows(&fixture.db, repairs, &["good1", "good2"]).await;
@@ -172,7 +174,7 @@ async fn a_separate_relay_keeps_the_barrier_closed_until_the_service_has_tried_i
         "{refused:?}"
     );
 
-    let service = runtime(&fixture, &outbox, LossScope::Aggregates).repair_with(Notes::default());
+    let service = runtime(&fixture, &outbox, LossScope::Aggregates).with_repairer(Notes::default());
     let running = Running::start(service);
     await_open_barrier(&fixture).await;
     assert_eq!(unresolved(&fixture).await, 0);
@@ -204,8 +206,8 @@ async fn a_rejection_is_not_final_while_a_repairer_may_still_bring_rows_back() {
             &Outbox::new(fixture.db.clone()),
             LossScope::Aggregates,
         )
-        .repair_with(Notes::default())
-        .subscribe(inbox.subscription.clone(), inbox.handlers()),
+        .with_repairer(Notes::default())
+        .with_consumer(inbox.subscription.clone(), inbox.handlers()),
     );
     let states = "SELECT 'retried' FROM parked_events WHERE failures > 1 UNION ALL SELECT 'dead' FROM dead_letters";
     await_rows(&fixture.db, states, &["retried"]).await;

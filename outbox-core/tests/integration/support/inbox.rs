@@ -75,7 +75,7 @@ impl Inbox {
         Running::start(
             self.runtime(settings)
                 .await
-                .subscribe(self.subscription.clone(), self.handlers()),
+                .with_consumer(self.subscription.clone(), self.handlers()),
         )
     }
 

@@ -34,7 +34,7 @@ impl Producer {
         config.relay.publish_timeout = Duration::from_secs(1);
         config.relay.backoff.base = Duration::from_millis(100);
         config.relay.backoff.max = Duration::from_secs(1);
-        let runtime = Runtime::new(outbox.clone(), broker, config).publish(stream.clone());
+        let runtime = Runtime::new(outbox.clone(), broker, config).with_stream(stream.clone());
         let runtime = tokio::spawn(runtime.run(CancellationToken::new()));
         Ok(Self {
             operator: Operator::new(db.clone(), stream.service(), "harness"),
