@@ -241,7 +241,7 @@ async fn start_shipping(nats: &Nats, carrier: &Carrier) -> Result<PgPool> {
     let db = PgPool::connect(&new_database("shipping").await?).await?;
     sqlx::raw_sql(SCHEMA).execute(&db).await?;
     outbox_core::migrate(&db).await?;
-    let limits = CallLimits::new(Duration::from_secs(30), 16);
+    let limits = CallLimits::from_timeout(Duration::from_secs(30)).with_concurrency(16);
     let broker = Broker::connect(nats.url(), "shipping").await?;
     let runtime = Runtime::new(Outbox::new(db.clone()), broker, RuntimeConfig::default())
         .with_consumer(

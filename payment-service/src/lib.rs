@@ -137,14 +137,12 @@ fn call_limits(config: &Config, is_sandbox: bool) -> CallLimits {
     // first writes to the database, and then makes several requests: a look-up, a charge and
     // perhaps a confirmation.
     let timeout = 4 * config.gateway_timeout + Duration::from_secs(30);
-    let limits = CallLimits::new(
-        timeout,
-        if is_sandbox {
-            usize::MAX
-        } else {
-            config.gateway_concurrency.get()
-        },
-    );
+    let concurrency = if is_sandbox {
+        usize::MAX
+    } else {
+        config.gateway_concurrency.get()
+    };
+    let limits = CallLimits::from_timeout(timeout).with_concurrency(concurrency);
     match config.gateway_rate {
         Some(rate) => limits.with_rate(rate),
         None => limits,

@@ -31,7 +31,10 @@ fn sandbox_handlers(db: &PgPool) -> Handlers {
         processing_time: timeout,
         deadline: timeout,
     };
-    handlers(settlement, &CallLimits::new(timeout, 1))
+    handlers(
+        settlement,
+        &CallLimits::from_timeout(timeout).with_concurrency(1),
+    )
 }
 
 async fn inbox() -> (PgPool, TestInbox, OrderCreated) {

@@ -64,7 +64,7 @@ use crate::outbox::{Transaction, ensure_open};
 ///     refunds: impl ExternalHandler<OrderCancelled>,
 /// ) -> Handlers {
 ///     // Each call may take 10 s, and 16 run at once.
-///     let limits = CallLimits::new(Duration::from_secs(10), 16);
+///     let limits = CallLimits::from_timeout(Duration::from_secs(10)).with_concurrency(16);
 ///     Handlers::new().on(invoices).on_external(refunds, &limits)
 /// }
 /// ```
@@ -109,7 +109,9 @@ impl Handlers {
             read: |payload| serde_json::from_slice::<E>(payload).map(drop),
             handler: Box::new(Typed(handler, PhantomData)),
             is_external: limits.is_some(),
-            limits: limits.unwrap_or_else(|| CallLimits::new(Duration::MAX, usize::MAX)),
+            limits: limits.unwrap_or_else(|| {
+                CallLimits::from_timeout(Duration::MAX).with_concurrency(usize::MAX)
+            }),
             is_failing: AtomicBool::new(false),
         }));
         self

@@ -37,6 +37,8 @@ const BUDGET_TTL: Duration = Duration::from_secs(2);
 /// full rate would stop the background calls for good.
 const MAX_BACKGROUND_WAIT: Duration = Duration::from_secs(2);
 
+const DEFAULT_CONCURRENCY: usize = 16;
+
 /// The limits of calls to one external system. If two handlers call the same system, register both
 /// with the same value or with clones of it, and the handlers share the limits.
 ///
@@ -54,7 +56,9 @@ const MAX_BACKGROUND_WAIT: Duration = Duration::from_secs(2);
 /// # use std::{num::NonZeroU32, time::Duration};
 /// # use outbox_core::CallLimits;
 /// const CALLS_PER_SECOND: NonZeroU32 = NonZeroU32::new(25).unwrap();
-/// let limits = CallLimits::new(Duration::from_secs(5), 16).with_rate(CALLS_PER_SECOND);
+/// let limits = CallLimits::from_timeout(Duration::from_secs(5))
+///     .with_concurrency(32)
+///     .with_rate(CALLS_PER_SECOND);
 /// ```
 #[derive(Debug, Clone)]
 pub struct CallLimits {
@@ -73,23 +77,33 @@ pub struct CallLimits {
 }
 
 impl CallLimits {
-    /// Creates limits under which up to `concurrency` calls run at once. A `concurrency` of 0
-    /// counts as 1.
+    /// Creates limits under which up to 16 calls run at once, at any rate.
     ///
     /// A call is cancelled after `timeout`, and is then retried as if it had returned
     /// [`Unavailable`](crate::HandlerError::Unavailable).
-    pub fn new(timeout: Duration, concurrency: usize) -> Self {
-        let concurrency = concurrency.max(1);
+    pub fn from_timeout(timeout: Duration) -> Self {
         Self {
             timeout,
-            concurrency,
-            permits: Bulkhead::new(concurrency, concurrency - concurrency.div_ceil(4)),
+            concurrency: DEFAULT_CONCURRENCY,
+            permits: permits(DEFAULT_CONCURRENCY),
             rate: None,
             is_background: false,
             retry_budget: Arc::new(TpsBudget::new(BUDGET_TTL, 0, RETRIES_PER_SUCCESS)),
             min_retries: Arc::new(RateLimiter::direct(MIN_RETRY_RATE)),
             retry_seen_at: Arc::default(),
             paused_until: Arc::new(Mutex::new(Instant::now())),
+        }
+    }
+
+    /// Lets up to `concurrency` calls run at once, where 0 counts as 1. Set the concurrency before
+    /// you clone the limits, because an earlier clone keeps a limit of its own.
+    #[must_use]
+    pub fn with_concurrency(self, concurrency: usize) -> Self {
+        let concurrency = concurrency.max(1);
+        Self {
+            concurrency,
+            permits: permits(concurrency),
+            ..self
         }
     }
 
@@ -186,6 +200,11 @@ impl CallLimits {
     }
 }
 
+/// Returns `concurrency` permits, of which retries may hold 75 %.
+fn permits(concurrency: usize) -> Bulkhead {
+    Bulkhead::new(concurrency, concurrency - concurrency.div_ceil(4))
+}
+
 /// What [`CallLimits::pause`] has done.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Pause {
@@ -269,7 +288,7 @@ mod tests {
 
     #[test]
     fn successes_save_no_tokens_while_no_retry_is_due() {
-        let limits = CallLimits::new(Duration::MAX, 32);
+        let limits = CallLimits::from_timeout(Duration::MAX);
         assert_eq!(tokens_of_ten_successes(&limits), 0);
 
         *lock(&limits.retry_seen_at) = Some(Instant::now() - BUDGET_TTL);
@@ -278,14 +297,16 @@ mod tests {
 
     #[test]
     fn each_success_pays_for_two_retries_that_wait_for_room() {
-        let limits = CallLimits::new(Duration::MAX, 32);
+        let limits = CallLimits::from_timeout(Duration::MAX);
         limits.withdraw_retries(0);
         assert_eq!(tokens_of_ten_successes(&limits), 20);
     }
 
     #[tokio::test]
     async fn a_call_overtakes_the_background_calls_that_wait_for_the_rate() {
-        let limits = CallLimits::new(Duration::MAX, 8).with_rate(NonZeroU32::new(10).unwrap());
+        let limits = CallLimits::from_timeout(Duration::MAX)
+            .with_concurrency(8)
+            .with_rate(NonZeroU32::new(10).unwrap());
         let background = limits.in_background();
         let calls = [[("poll", &background); 3], [("new", &limits); 3]].concat();
         assert_eq!(
@@ -296,7 +317,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_background_call_starts_although_other_calls_use_the_whole_rate() {
-        let limits = CallLimits::new(Duration::MAX, 4).with_rate(NonZeroU32::new(50).unwrap());
+        let limits = CallLimits::from_timeout(Duration::MAX)
+            .with_concurrency(4)
+            .with_rate(NonZeroU32::new(50).unwrap());
         let steady = || async {
             loop {
                 drop(limits.acquire(false).await);

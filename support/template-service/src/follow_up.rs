@@ -41,7 +41,8 @@ pub fn handlers(url: Option<Url>) -> Handlers {
         url,
     };
     // Each call may take 10 s, and 16 run at once.
-    Handlers::new().on_external(handler, &CallLimits::new(Duration::from_secs(10), 16))
+    let limits = CallLimits::from_timeout(Duration::from_secs(10)).with_concurrency(16);
+    Handlers::new().on_external(handler, &limits)
 }
 
 struct FollowUpHandler {

@@ -332,7 +332,7 @@ async fn long_work_extends_its_ack_deadline() {
 async fn a_stopped_consumer_finishes_its_calls_and_releases_the_rest() {
     let outbox = TestOutbox::new().await;
     let mut inbox = Inbox::subscribed_to(&outbox).await;
-    inbox.limits = CallLimits::new(WAIT_TIMEOUT, 4);
+    inbox.limits = CallLimits::from_timeout(WAIT_TIMEOUT).with_concurrency(4);
     // Four slow calls, and messages that wait for their permits.
     for n in 0..20 {
         outbox
@@ -376,7 +376,7 @@ async fn a_stopped_consumer_finishes_its_calls_and_releases_the_rest() {
 #[tokio::test]
 async fn calls_that_never_return_time_out_and_are_retried() {
     let mut inbox = Inbox::new().await;
-    inbox.limits = CallLimits::new(Duration::from_millis(200), 2);
+    inbox.limits = CallLimits::from_timeout(Duration::from_millis(200)).with_concurrency(2);
     let consumer = inbox.consumer_with(|config| config.max_attempts = 1);
     let [one, two, other] = [(); 3].map(|()| Uuid::now_v7());
     let batch = [

@@ -393,7 +393,7 @@ async fn the_backlog_of_a_stuck_aggregate_does_not_fill_the_prefetch_window() {
 #[tokio::test]
 async fn retries_that_hang_leave_room_for_new_events() {
     let inbox = Inbox {
-        limits: CallLimits::new(Duration::from_hours(1), 2),
+        limits: CallLimits::from_timeout(Duration::from_hours(1)).with_concurrency(2),
         ..Inbox::new().await
     };
     let hanging = [(); 3].map(|()| message(Uuid::now_v7(), 1, "call_until_released"));

@@ -150,7 +150,7 @@ impl Scenario {
                 .max_connections(4)
                 .connect_lazy_with(replication(&self.db));
             let broker = broker(Nats::shared().await.unwrap(), "counters").await;
-            let limits = CallLimits::new(Duration::from_millis(500), 32);
+            let limits = CallLimits::from_timeout(Duration::from_millis(500)).with_concurrency(32);
             // The test counts calls. If a busy machine delays a renewal until the lease expires,
             // another instance rightly repeats the call. No instance dies, so a long lease is free.
             let mut config = RuntimeConfig::default();

@@ -71,7 +71,7 @@ async fn a_database_that_stalls_for_five_seconds_does_not_end_the_lease() {
 async fn a_holder_that_cannot_renew_its_lease_starts_no_further_call() {
     let lease = Duration::from_secs(4);
     let mut inbox = Inbox::new().await;
-    inbox.limits = CallLimits::new(Duration::from_hours(1), 1);
+    inbox.limits = CallLimits::from_timeout(Duration::from_hours(1)).with_concurrency(1);
     park(&inbox, 2).await;
     let mut config = ConsumerConfig::default();
     config.ack_wait = lease;
@@ -127,7 +127,7 @@ async fn a_renewal_that_hangs_is_repeated_before_the_lease_ends() {
 #[tokio::test]
 async fn a_call_that_fails_after_its_lease_has_ended_leaves_the_new_holder_alone() {
     let mut inbox = Inbox::new().await;
-    inbox.limits = CallLimits::new(Duration::from_secs(6), 1);
+    inbox.limits = CallLimits::from_timeout(Duration::from_secs(6)).with_concurrency(1);
     park(&inbox, 1).await;
     let holder = inbox.consumer_with(|config| config.ack_wait = Duration::from_secs(4));
 

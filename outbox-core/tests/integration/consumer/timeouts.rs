@@ -217,7 +217,7 @@ async fn a_timeout_whose_call_has_failed_is_not_cancelled() {
 #[tokio::test]
 async fn a_due_timeout_that_waits_for_its_call_is_cancelled() {
     let inbox = Inbox {
-        limits: CallLimits::new(WAIT_TIMEOUT, 1),
+        limits: CallLimits::from_timeout(WAIT_TIMEOUT).with_concurrency(1),
         ..Inbox::new().await
     };
     schedule_due(&inbox, ["one", "other"], "call_until_released").await;
@@ -238,7 +238,7 @@ async fn a_due_timeout_that_waits_for_its_call_is_cancelled() {
 #[tokio::test]
 async fn a_timeout_does_not_wait_for_an_open_cancellation() {
     let inbox = Inbox {
-        limits: CallLimits::new(Duration::from_hours(1), 1),
+        limits: CallLimits::from_timeout(Duration::from_hours(1)).with_concurrency(1),
         ..Inbox::new().await
     };
     schedule_due(&inbox, ["one", "other"], "call_until_released").await;
@@ -274,7 +274,7 @@ async fn a_timeout_does_not_wait_for_an_open_cancellation() {
 #[tokio::test]
 async fn due_timeouts_are_first_attempts_and_use_the_whole_concurrency() {
     let inbox = Inbox {
-        limits: CallLimits::new(Duration::from_hours(1), 4),
+        limits: CallLimits::from_timeout(Duration::from_hours(1)).with_concurrency(4),
         ..Inbox::new().await
     };
     schedule_due(&inbox, 0..100, "call_until_released").await;

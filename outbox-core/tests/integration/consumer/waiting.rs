@@ -303,7 +303,9 @@ async fn a_paused_handler_gets_no_call_and_holds_back_no_other_type() {
 
 #[tokio::test]
 async fn calls_keep_to_the_rate() {
-    let limits = CallLimits::new(WAIT_TIMEOUT, 100).with_rate(NonZeroU32::new(20).unwrap());
+    let limits = CallLimits::from_timeout(WAIT_TIMEOUT)
+        .with_concurrency(100)
+        .with_rate(NonZeroU32::new(20).unwrap());
     let inbox = Inbox {
         limits,
         ..Inbox::new().await

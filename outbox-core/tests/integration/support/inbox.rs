@@ -48,7 +48,7 @@ impl Inbox {
             subscription,
             health: Default::default(),
             handler: Recorder::default(),
-            limits: CallLimits::new(Duration::from_hours(1), 100),
+            limits: CallLimits::from_timeout(Duration::from_hours(1)).with_concurrency(100),
         }
     }
 
