@@ -15,7 +15,11 @@ const AGGREGATE: &str = "order";
 
 /// The stream `ORDERS`, to which the relay publishes the events of this service.
 pub fn stream() -> StreamSpec {
-    StreamSpec::new("orders", "/order-service")
+    StreamSpec {
+        name: "ORDERS".into(),
+        subject_prefix: "orders".into(),
+        source: "/order-service".into(),
+    }
 }
 
 /// An amount in integer minor units of a currency.

@@ -19,7 +19,11 @@ use crate::store;
 
 /// The stream to which payment-service publishes, and from which these handlers get their events.
 pub fn stream() -> StreamSpec {
-    StreamSpec::new("payments", "/payment-service")
+    StreamSpec {
+        name: "PAYMENTS".into(),
+        subject_prefix: "payments".into(),
+        source: "/payment-service".into(),
+    }
 }
 
 #[derive(Debug, Serialize, Deserialize)]

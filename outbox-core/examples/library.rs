@@ -60,7 +60,11 @@ async fn main() -> Result<()> {
     // One process plays both services here. Usually each has its own database and runtime.
     outbox_core::migrate(&db).await?;
     let outbox = Outbox::new(db.clone());
-    let orders = StreamSpec::new("orders", "/shop");
+    let orders = StreamSpec {
+        name: "ORDERS".into(),
+        subject_prefix: "orders".into(),
+        source: "/shop".into(),
+    };
     let runtime = Runtime::new(
         outbox.clone(),
         Broker::connect(nats.url(), "shop").await?,

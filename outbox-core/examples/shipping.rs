@@ -237,6 +237,22 @@ impl ExternalHandler<VoidLabel> for Carrier {
     }
 }
 
+fn order_stream() -> StreamSpec {
+    StreamSpec {
+        name: "ORDERS".into(),
+        subject_prefix: "orders".into(),
+        source: "/order-service".into(),
+    }
+}
+
+fn payment_stream() -> StreamSpec {
+    StreamSpec {
+        name: "PAYMENTS".into(),
+        subject_prefix: "payments".into(),
+        source: "/payment-service".into(),
+    }
+}
+
 async fn start_shipping(nats: &Nats, carrier: &Carrier) -> Result<PgPool> {
     let db = PgPool::connect(&new_database("shipping").await?).await?;
     sqlx::raw_sql(SCHEMA).execute(&db).await?;
@@ -245,14 +261,13 @@ async fn start_shipping(nats: &Nats, carrier: &Carrier) -> Result<PgPool> {
     let broker = Broker::connect(nats.url(), "shipping").await?;
     let runtime = Runtime::new(Outbox::new(db.clone()), broker, RuntimeConfig::default())
         .with_consumer(
-            Subscription::new(StreamSpec::new("orders", "/order-service"), "shipping"),
+            Subscription::new(order_stream(), "shipping"),
             Handlers::new()
                 .on::<OrderCreated>(Shipping)
                 .on::<OrderCancelled>(Shipping),
         )
         .with_consumer(
-            Subscription::new(StreamSpec::new("payments", "/payment-service"), "shipping")
-                .with_suffix("payments"),
+            Subscription::new(payment_stream(), "shipping").with_suffix("payments"),
             Handlers::new().on::<PaymentCaptured>(Shipping),
         )
         .with_timeouts(
@@ -292,7 +307,8 @@ impl Carrier {
     }
 }
 
-async fn start_producer(nats: &Nats, name: &str, source: &str) -> Result<Outbox> {
+async fn start_producer(nats: &Nats, stream: StreamSpec) -> Result<Outbox> {
+    let name = &stream.subject_prefix;
     let db = PgPool::connect(&new_database(name).await?).await?;
     outbox_core::migrate(&db).await?;
     let outbox = Outbox::new(db);
@@ -301,11 +317,7 @@ async fn start_producer(nats: &Nats, name: &str, source: &str) -> Result<Outbox>
         Broker::connect(nats.url(), name).await?,
         RuntimeConfig::default(),
     );
-    tokio::spawn(
-        runtime
-            .with_stream(StreamSpec::new(name, source))
-            .run(Default::default()),
-    );
+    tokio::spawn(runtime.with_stream(stream).run(Default::default()));
     Ok(outbox)
 }
 
@@ -322,8 +334,8 @@ async fn main() -> Result<()> {
         labels: Arc::default(),
         may_respond: Arc::new(Semaphore::new(1)),
     };
-    let orders = start_producer(&nats, "orders", "/order-service").await?;
-    let payments = start_producer(&nats, "payments", "/payment-service").await?;
+    let orders = start_producer(&nats, order_stream()).await?;
+    let payments = start_producer(&nats, payment_stream()).await?;
     let db = start_shipping(&nats, &carrier).await?;
 
     let await_column = async |id: &str, condition: &str| {

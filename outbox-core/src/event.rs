@@ -228,8 +228,11 @@ pub struct WireMessage {
 /// # Examples
 ///
 /// ```
-/// let stream = outbox_core::StreamSpec::new("orders", "/order-service");
-/// assert_eq!(stream.name, "ORDERS");
+/// let stream = outbox_core::StreamSpec {
+///     name: "ORDERS".into(),
+///     subject_prefix: "orders".into(),
+///     source: "/order-service".into(),
+/// };
 /// assert_eq!(stream.subjects(), "orders.*");
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq, FromRow)]
@@ -244,15 +247,6 @@ pub struct StreamSpec {
 }
 
 impl StreamSpec {
-    /// Describes the stream whose name is `subject_prefix` in upper case.
-    pub fn new(subject_prefix: &str, source: &str) -> Self {
-        Self {
-            name: subject_prefix.to_uppercase(),
-            subject_prefix: subject_prefix.to_owned(),
-            source: source.to_owned(),
-        }
-    }
-
     /// Returns the wildcard that matches all subjects of the stream, such as `orders.*`.
     pub fn subjects(&self) -> String {
         format!("{}.*", self.subject_prefix)

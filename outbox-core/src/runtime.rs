@@ -90,9 +90,18 @@ pub struct RuntimeConfig {
 ///
 /// async fn run(outbox: Outbox, handlers: Handlers, shutdown: CancellationToken) -> anyhow::Result<()> {
 ///     let broker = Broker::connect("nats://localhost:4222", "shipping").await?;
-///     let orders = StreamSpec::new("orders", "/order-service");
+///     let parcels = StreamSpec {
+///         name: "PARCELS".into(),
+///         subject_prefix: "parcels".into(),
+///         source: "/shipping".into(),
+///     };
+///     let orders = StreamSpec {
+///         name: "ORDERS".into(),
+///         subject_prefix: "orders".into(),
+///         source: "/order-service".into(),
+///     };
 ///     Runtime::new(outbox, broker, RuntimeConfig::default())
-///         .with_stream(StreamSpec::new("parcels", "/shipping"))
+///         .with_stream(parcels)
 ///         .with_consumer(Subscription::new(orders, "shipping"), handlers)
 ///         .run(shutdown)
 ///         .await?;

@@ -29,7 +29,11 @@ impl TestInbox {
     /// Creates the library's tables in `db` if they are missing.
     pub async fn new(db: PgPool, handlers: Handlers) -> anyhow::Result<Self> {
         crate::db::migrate::run_migrations(&db, &crate::db::migrate::migrations()).await?;
-        let stream = StreamSpec::new("test", "/test");
+        let stream = StreamSpec {
+            name: "TEST".into(),
+            subject_prefix: "test".into(),
+            source: "/test".into(),
+        };
         let subscription = Subscription::new(stream, "test");
         Ok(Self {
             consumer: Consumer::new(

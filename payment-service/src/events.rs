@@ -9,7 +9,11 @@ pub const AGGREGATE: &str = "payment";
 
 /// The service's own stream.
 pub fn stream() -> StreamSpec {
-    StreamSpec::new("payments", "/payment-service")
+    StreamSpec {
+        name: "PAYMENTS".into(),
+        subject_prefix: "payments".into(),
+        source: "/payment-service".into(),
+    }
 }
 
 /// An amount in integer minor units of a currency.

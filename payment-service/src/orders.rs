@@ -18,7 +18,11 @@ const MAX_AMOUNT: i64 = (1 << 53) - 1;
 
 /// Returns the stream to which order-service publishes its events.
 pub fn stream() -> StreamSpec {
-    StreamSpec::new("orders", "/order-service")
+    StreamSpec {
+        name: "ORDERS".into(),
+        subject_prefix: "orders".into(),
+        source: "/order-service".into(),
+    }
 }
 
 /// Returns this service's subscription to the stream of order-service.

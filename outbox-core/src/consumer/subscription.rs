@@ -29,7 +29,11 @@ use crate::nats::broker::{Broker, BrokerError, REQUEST_TIMEOUT};
 /// ```
 /// use outbox_core::{Start, StreamSpec, Subscription};
 ///
-/// let orders = StreamSpec::new("orders", "/order-service");
+/// let orders = StreamSpec {
+///     name: "ORDERS".into(),
+///     subject_prefix: "orders".into(),
+///     source: "/order-service".into(),
+/// };
 /// // A new mail service must not write to the customers of last week.
 /// let mails = Subscription::new(orders, "mail-service").starting_at(Start::Now);
 /// let customers = Subscription::unordered("CRM", "crm.customer.>", "mail-service").with_suffix("crm");

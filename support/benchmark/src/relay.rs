@@ -41,7 +41,11 @@ fn pool(url: &str) -> anyhow::Result<PgPool> {
 }
 
 pub fn stream_spec() -> StreamSpec {
-    StreamSpec::new("bench", "/bench")
+    StreamSpec {
+        name: "BENCH".into(),
+        subject_prefix: "bench".into(),
+        source: "/bench".into(),
+    }
 }
 
 pub async fn relay(bench: &mut Bench) -> anyhow::Result<()> {

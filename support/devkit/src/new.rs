@@ -6,7 +6,7 @@ use std::process::Stdio;
 use anyhow::{Context, anyhow, bail, ensure};
 use clap::Args;
 use heck::{ToSnakeCase, ToUpperCamelCase};
-use outbox_core::{Start, StreamSpec};
+use outbox_core::Start;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 use test_support::catalog::{Contract, Message};
@@ -307,8 +307,8 @@ impl NewService {
             ("parcels", plural(&one)),
             ("PARCELS", stream.to_uppercase()),
             (
-                "StreamSpec::new(\"parcels\"",
-                format!("StreamSpec::new({stream:?}"),
+                "subject_prefix: \"parcels\"",
+                format!("subject_prefix: {stream:?}"),
             ),
             ("\"parcels.*\"", format!("\"{stream}.*\"")),
             // Hides a line from the template itself, whose files must work as they are.
@@ -383,8 +383,16 @@ impl NewService {
                 ("Samples", name.to_upper_camel_case()),
                 ("sample-service", contract.stream.service().to_owned()),
                 (
-                    "StreamSpec::new(\"samples\", \"/sample-service\")",
-                    constructor(&contract.stream),
+                    "name: \"SAMPLES\"",
+                    format!("name: {:?}", contract.stream.name),
+                ),
+                (
+                    "subject_prefix: \"samples\"",
+                    format!("subject_prefix: {:?}", contract.stream.subject_prefix),
+                ),
+                (
+                    "source: \"/sample-service\"",
+                    format!("source: {:?}", contract.stream.source),
                 ),
                 (
                     "SAMPLES.template-service",
@@ -477,21 +485,6 @@ fn producer(stream: &str) -> anyhow::Result<Option<Contract>> {
     Ok(Contract::all()?
         .into_iter()
         .find(|contract| contract.stream.name.eq_ignore_ascii_case(stream)))
-}
-
-/// The Rust expression for `stream`.
-fn constructor(stream: &StreamSpec) -> String {
-    let StreamSpec {
-        name,
-        subject_prefix,
-        source,
-    } = stream;
-    let usual = format!("StreamSpec::new({subject_prefix:?}, {source:?})");
-    if *name == subject_prefix.to_uppercase() {
-        usual
-    } else {
-        format!("StreamSpec {{ name: {name:?}.to_owned(), ..{usual} }}")
-    }
 }
 
 /// The first port after those of the other services. 9082 is outbox-relay's.

@@ -9,7 +9,11 @@ use outbox_core::StreamSpec;
 
 /// The stream to which the relay publishes the events of this service.
 pub fn stream() -> StreamSpec {
-    StreamSpec::new("parcels", "/template-service")
+    StreamSpec {
+        name: "PARCELS".into(),
+        subject_prefix: "parcels".into(),
+        source: "/template-service".into(),
+    }
 }
 
 // dev: for each published event

@@ -16,7 +16,11 @@ use crate::{SERVICE, parcel};
 
 /// Says which stream to read, under which name, and where to begin when the service first runs.
 pub fn subscription() -> Subscription {
-    let stream = StreamSpec::new("samples", "/sample-service");
+    let stream = StreamSpec {
+        name: "SAMPLES".into(),
+        subject_prefix: "samples".into(),
+        source: "/sample-service".into(),
+    };
     Subscription::new(stream, SERVICE).starting_at(Start::Beginning)
 }
 

@@ -96,7 +96,14 @@ async fn an_audit_compares_a_third_service_or_names_it() {
     let db = PgPool::connect(&url).await.unwrap();
     outbox_core::migrate(&db).await.unwrap();
     let broker = Broker::connect(pair.nats.url(), "shipping").await.unwrap();
-    let subscription = Subscription::new(StreamSpec::new("orders", "/order-service"), "shipping");
+    let subscription = Subscription::new(
+        StreamSpec {
+            name: "ORDERS".into(),
+            subject_prefix: "orders".into(),
+            source: "/order-service".into(),
+        },
+        "shipping",
+    );
     let runtime = Runtime::new(
         outbox_core::Outbox::new(db.clone()),
         broker,

@@ -30,7 +30,11 @@ impl Inbox {
     }
 
     pub async fn on(postgres: &Postgres) -> Self {
-        let name = StreamSpec::new("none", "/things");
+        let name = StreamSpec {
+            name: "NONE".into(),
+            subject_prefix: "none".into(),
+            source: "/things".into(),
+        };
         Self::of(name, postgres).await
     }
 

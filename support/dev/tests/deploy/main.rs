@@ -24,7 +24,11 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 async fn publish_sample_taken(nats: &Nats, event: Uuid, sample: Uuid) -> anyhow::Result<()> {
     let broker = Broker::connect(nats.url(), "sample-service").await?;
     broker.connected().await?;
-    let name = StreamSpec::new("samples", "/sample-service");
+    let name = StreamSpec {
+        name: "SAMPLES".into(),
+        subject_prefix: "samples".into(),
+        source: "/sample-service".into(),
+    };
     let stream = OutboxStream::new(broker, name, StreamConfig::default(), WAIT_TIMEOUT);
     stream.ensure().await?;
     let envelope = Envelope {

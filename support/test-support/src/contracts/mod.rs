@@ -140,6 +140,14 @@ mod tests {
 
     use super::*;
 
+    fn stream() -> StreamSpec {
+        StreamSpec {
+            name: "PARCELS".into(),
+            subject_prefix: "parcels".into(),
+            source: "/test".into(),
+        }
+    }
+
     #[derive(Serialize, Deserialize, ToSchema)]
     struct Address {
         lines: Vec<String>,
@@ -210,7 +218,7 @@ mod tests {
             address,
         };
         let event = Event::with_golden(&example, json!(example));
-        Contract::parse(document::of(&StreamSpec::new("parcels", "/test"), &[event])).unwrap()
+        Contract::parse(document::of(&stream(), &[event])).unwrap()
     }
 
     fn view<E: DomainEvent + DeserializeOwned>() -> View {
@@ -270,7 +278,7 @@ mod tests {
     fn assert_promised(day: Value, promised_at: Value) {
         let example = Promised { day, promised_at };
         let event = Event::with_golden(&example, json!(example));
-        assert_document(&StreamSpec::new("parcels", "/test"), &[event]);
+        assert_document(&stream(), &[event]);
     }
 
     #[test]
