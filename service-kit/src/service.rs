@@ -4,9 +4,11 @@
 //! consumers and its routes. `Service::serve` then starts the HTTP servers, prepares the database,
 //! starts the relay and the consumers, and supervises all of them until shutdown.
 
+use std::mem::take;
 use std::process::ExitCode;
 use std::sync::Arc;
 
+use axum::Router;
 use clap::Parser;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -14,8 +16,8 @@ use outbox_core::config::Table;
 use outbox_core::db::{ensure_migrated, preflight, with_db_timeout};
 use outbox_core::telemetry::Health;
 use outbox_core::{
-    BoxError, Handlers, LossScope, Outbox, Repairer, Runtime, RuntimeConfig, StreamSpec,
-    Subscription,
+    BoxError, Broker, Handlers, LossScope, Outbox, Repairer, Runtime, RuntimeConfig, SetupError,
+    StreamSpec, Subscription,
 };
 use sqlx::PgPool;
 use sqlx::migrate::Migrator;
@@ -56,10 +58,28 @@ pub struct AppState {
     pub health: Health,
 }
 
+impl AppState {
+    fn new(pools: &Pools, process: &Supervisor, config: &ServiceConfig) -> Self {
+        Self {
+            db: pools.shared.clone(),
+            outbox: pools
+                .outbox()
+                .with_telemetry(process.health(), trace_link())
+                .with_connection_limit(pools.limits.writes),
+            tasks: WriteTasks {
+                tracker: process.writes(),
+                limit: LoadShed::new(pools.limits.writes),
+                response_timeout: config.http.http_response_timeout,
+            },
+            health: process.health(),
+        }
+    }
+}
+
 type Factory<T> = Box<dyn FnOnce(&AppState) -> T + Send>;
 type Task = Box<dyn FnOnce(&AppState, CancellationToken) -> BoxFuture<'static, ()> + Send>;
 type AddRepairer = Box<dyn FnOnce(Runtime) -> Runtime + Send>;
-type Probe = Box<dyn Fn(AppState) -> BoxFuture<'static, Result<(), BoxError>> + Send + Sync>;
+type Probe = Arc<dyn Fn(AppState) -> BoxFuture<'static, Result<(), BoxError>> + Send + Sync>;
 
 /// Builds and runs a service. The stream, the consumers and the routes are each optional, so a
 /// service may, for example, only consume events.
@@ -97,7 +117,7 @@ impl Service {
             tables: Vec::new(),
             metrics: Vec::new(),
             routes: None,
-            probe: Box::new(|_| async { Ok(()) }.boxed()),
+            probe: Arc::new(|_| async { Ok(()) }.boxed()),
         }
     }
 
@@ -207,7 +227,7 @@ impl Service {
         F: Future<Output = Result<(), BoxError>> + Send + 'static,
     {
         Self {
-            probe: Box::new(move |state| probe(state).boxed()),
+            probe: Arc::new(move |state| probe(state).boxed()),
             ..self
         }
     }
@@ -267,7 +287,7 @@ impl Service {
     /// of the tasks ends. Returns the exit code of the process.
     ///
     /// Fails if the service cannot start, for example because a setting is invalid.
-    pub async fn serve(self, config: ServiceConfig) -> Result<ExitCode, StartError> {
+    pub async fn serve(mut self, config: ServiceConfig) -> Result<ExitCode, StartError> {
         // A command such as `migrate` arrives here only if `main` did not call `run`. If we ignored
         // the command, a migration job would start to serve, and would never end.
         if config.command.is_some() {
@@ -276,122 +296,38 @@ impl Service {
         config.check()?;
         let _telemetry = telemetry::start(&config.process, self.name)?;
         let pools = Pools::new(&config.database, self.name)?;
-        let stream = self.stream;
-        let mut settings = RuntimeConfig::default();
-        // Without a stream no relay runs, so RELAY=cdc needs no REPLICATION_URL.
-        if stream.is_some() {
-            settings.mode = config.relaying.mode(config.relay)?;
-        }
-        settings.relay = config.relaying.config();
-        settings.stream = config.stream.config();
-        settings.consumer = config.consumer.config();
-        settings.background_pool = Some(pools.background.clone());
-        settings.retention = config.consumer.retention.config();
-        settings.tables = self.tables;
-        settings.loss_scope = self.loss_scope;
-
+        let settings = self.runtime_config(&config, &pools)?;
         let broker = config.broker.connect(self.name).await?;
+
         let mut process = Supervisor::new(&config.process);
         process.announce(self.name, self.version);
         self.metrics.iter().for_each(describe);
-        let outbox = pools
-            .outbox()
-            .with_telemetry(process.health(), trace_link());
-        let state = AppState {
-            db: pools.shared.clone(),
-            outbox: outbox.with_connection_limit(pools.limits.writes),
-            tasks: WriteTasks {
-                tracker: process.writes(),
-                limit: LoadShed::new(pools.limits.writes),
-                response_timeout: config.http.http_response_timeout,
-            },
-            health: process.health(),
-        };
-        let outbox = outbox.with_connection_limit(pools.limits.handlers);
         process.supervise_loop("connections", shrink_loop(pools.clone()));
+        let state = AppState::new(&pools, &process, &config);
 
-        let admin_routes = admin(
-            process.health(),
-            pools.shared.clone(),
-            Arc::new(broker.clone().into()),
-        );
-        process.serve_admin(
-            bind("ADMIN_ADDR", config.admin_addr).await?,
-            admin_routes.clone(),
-        );
-        if let Some(routes) = self.routes {
-            let issuer = config
-                .oidc_issuer
-                .zip(config.oidc_audience)
-                .map(|(url, audience)| Issuer::new(url, audience, config.oidc_jwks_url))
-                .transpose()?;
-            match issuer.clone() {
-                Some(issuer) => {
-                    process.supervise_loop("jwks", issuer.refresh_loop(process.health()))
-                }
-                None => {
-                    tracing::warn!("OIDC_ISSUER is not set: anyone can read and change all data")
-                }
-            }
-            let router = with_openapi(routes(&state), issuer.is_some());
-            let router = with_middleware(
-                router,
-                process.health(),
-                &config.http,
-                state.db.clone(),
-                pools.limits.reads,
-                issuer,
-            );
-            let listener = bind("HTTP_ADDR", config.http_addr).await?;
-            process.serve(
-                "http",
-                listener,
-                router.merge(public_readiness(admin_routes)),
-                config.shutdown_drain,
-                config.http.http_idle_timeout,
-            );
-            let state = state.clone();
-            process.supervise_loop(
-                "probe",
-                probe_loop(
-                    move || (self.probe)(state.clone()),
-                    pools.clone(),
-                    process.health(),
-                ),
-            );
-        }
+        // The servers start first, so that the health routes can say what the next steps wait for.
+        let admin = serve_admin(&process, &config, &state, &broker).await?;
+        self.serve_api(&mut process, &config, &pools, &state, admin)
+            .await?;
 
-        let schema = || async {
-            let db = &state.db;
-            with_db_timeout(preflight(db, stream.as_ref())).await?;
-            match config.migrate {
-                Switch::On => migrate(db, &self.migrations).await,
-                Switch::Off => with_db_timeout(ensure_migrated(db, &self.migrations)).await,
-            }
+        let prepare = || {
+            prepare_database(
+                &state.db,
+                &self.migrations,
+                self.stream.as_ref(),
+                config.migrate,
+            )
         };
-        let Some(()) = retry_setup(&process, schema).await? else {
+        let Some(()) = retry_setup(&process, prepare).await? else {
             return Ok(ExitCode::SUCCESS);
         };
-        let mut runtime = Runtime::new(outbox, broker, settings);
-        if let Some(stream) = stream {
-            runtime = runtime.with_stream(stream);
-        }
-        for add_repairer in self.repairers {
-            runtime = add_repairer(runtime);
-        }
-        for handlers in self.timeouts {
-            runtime = runtime.with_timeouts(handlers(&state));
-        }
-        for (subscription, handlers) in self.consumers {
-            let subscription = match config.consumer.consumer_start {
-                Some(start) => subscription.starting_at(start),
-                None => subscription,
-            };
-            runtime = runtime.with_consumer(subscription, handlers(&state));
-        }
+
+        let outbox = state.outbox.with_connection_limit(pools.limits.handlers);
+        let runtime = self.add_to(Runtime::new(outbox, broker, settings), &config, &state);
         let Some(()) = retry_setup(&process, || runtime.register()).await? else {
             return Ok(ExitCode::SUCCESS);
         };
+
         for (name, task) in runtime.into_tasks(&process.shutdown())? {
             process.supervise(name, task);
         }
@@ -399,5 +335,130 @@ impl Service {
             process.supervise(name, task(&state, process.shutdown()));
         }
         Ok(process.run().await)
+    }
+
+    fn runtime_config(
+        &self,
+        config: &ServiceConfig,
+        pools: &Pools,
+    ) -> Result<RuntimeConfig, StartError> {
+        let mut settings = RuntimeConfig::default();
+        // Without a stream no relay runs, so RELAY=cdc needs no REPLICATION_URL.
+        if self.stream.is_some() {
+            settings.mode = config.relaying.mode(config.relay)?;
+        }
+        settings.relay = config.relaying.config();
+        settings.stream = config.stream.config();
+        settings.consumer = config.consumer.config();
+        settings.background_pool = Some(pools.background.clone());
+        settings.retention = config.consumer.retention.config();
+        settings.tables = self.tables.clone();
+        settings.loss_scope = self.loss_scope;
+        Ok(settings)
+    }
+
+    /// Serves the routes at `HTTP_ADDR`, and starts the readiness probe. A service without routes
+    /// needs neither.
+    async fn serve_api(
+        &mut self,
+        process: &mut Supervisor,
+        config: &ServiceConfig,
+        pools: &Pools,
+        state: &AppState,
+        admin: Router,
+    ) -> Result<(), StartError> {
+        let Some(routes) = self.routes.take() else {
+            return Ok(());
+        };
+        let issuer = start_issuer(process, config)?;
+        let router = with_middleware(
+            with_openapi(routes(state), issuer.is_some()),
+            process.health(),
+            &config.http,
+            state.db.clone(),
+            pools.limits.reads,
+            issuer,
+        );
+        process.serve(
+            "http",
+            bind("HTTP_ADDR", config.http_addr).await?,
+            router.merge(public_readiness(admin)),
+            config.shutdown_drain,
+            config.http.http_idle_timeout,
+        );
+
+        let probe = Arc::clone(&self.probe);
+        let state = state.clone();
+        let probe = move || probe(state.clone());
+        process.supervise_loop("probe", probe_loop(probe, pools.clone(), process.health()));
+        Ok(())
+    }
+
+    /// Hands the stream, the repairers and the handlers over to `runtime`.
+    fn add_to(
+        &mut self,
+        mut runtime: Runtime,
+        config: &ServiceConfig,
+        state: &AppState,
+    ) -> Runtime {
+        if let Some(stream) = self.stream.take() {
+            runtime = runtime.with_stream(stream);
+        }
+        for add_repairer in take(&mut self.repairers) {
+            runtime = add_repairer(runtime);
+        }
+        for handlers in take(&mut self.timeouts) {
+            runtime = runtime.with_timeouts(handlers(state));
+        }
+        for (subscription, handlers) in take(&mut self.consumers) {
+            let subscription = match config.consumer.consumer_start {
+                Some(start) => subscription.starting_at(start),
+                None => subscription,
+            };
+            runtime = runtime.with_consumer(subscription, handlers(state));
+        }
+        runtime
+    }
+}
+
+/// Serves the health checks and the metrics at `ADMIN_ADDR`, and returns those routes.
+async fn serve_admin(
+    process: &Supervisor,
+    config: &ServiceConfig,
+    state: &AppState,
+    broker: &Broker,
+) -> Result<Router, StartError> {
+    let broker = Arc::new(broker.clone().into());
+    let routes = admin(process.health(), state.db.clone(), broker);
+    process.serve_admin(bind("ADMIN_ADDR", config.admin_addr).await?, routes.clone());
+    Ok(routes)
+}
+
+/// Starts to fetch the keys with which bearer tokens are verified. Returns `None` if the service
+/// runs without authentication.
+fn start_issuer(
+    process: &mut Supervisor,
+    config: &ServiceConfig,
+) -> Result<Option<Arc<Issuer>>, StartError> {
+    let (Some(url), Some(audience)) = (&config.oidc_issuer, &config.oidc_audience) else {
+        tracing::warn!("OIDC_ISSUER is not set: anyone can read and change all data");
+        return Ok(None);
+    };
+    let issuer = Issuer::new(url.clone(), audience.clone(), config.oidc_jwks_url.clone())?;
+    process.supervise_loop("jwks", issuer.clone().refresh_loop(process.health()));
+    Ok(Some(issuer))
+}
+
+/// Checks that the guarantees can hold on this database, and that its schema is up to date.
+async fn prepare_database(
+    db: &PgPool,
+    migrations: &Migrator,
+    stream: Option<&StreamSpec>,
+    may_migrate: Switch,
+) -> Result<(), SetupError> {
+    with_db_timeout(preflight(db, stream)).await?;
+    match may_migrate {
+        Switch::On => migrate(db, migrations).await,
+        Switch::Off => with_db_timeout(ensure_migrated(db, migrations)).await,
     }
 }
