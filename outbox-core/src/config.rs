@@ -74,6 +74,7 @@ impl Default for RelayConfig {
 
 impl RelayConfig {
     /// Fails if a setting is invalid, or if two settings contradict each other.
+    #[doc(hidden)]
     pub fn check(&self) -> Result<(), ConfigError> {
         ensure(self.batch > 0, "RELAY_BATCH must be at least 1")?;
         longer_than(
@@ -126,6 +127,7 @@ impl Default for StreamConfig {
 
 impl StreamConfig {
     /// Fails if a setting is invalid, or if two settings contradict each other.
+    #[doc(hidden)]
     pub fn check(&self) -> Result<(), ConfigError> {
         at_least(
             "STREAM_MAX_AGE",
@@ -171,6 +173,7 @@ impl Default for ConsumerConfig {
 
 impl ConsumerConfig {
     /// Fails if a setting is invalid, or if two settings contradict each other.
+    #[doc(hidden)]
     pub fn check(&self) -> Result<(), ConfigError> {
         ensure(self.prefetch > 0, "CONSUMER_PREFETCH must be at least 1")?;
         at_least(

@@ -1,18 +1,25 @@
 #![doc = include_str!("../README.md")]
 
+// What is marked `doc(hidden)` is public only for the other crates of this repository. Semantic
+// versioning does not cover it.
+
 // The main path, which every event takes. The application appends an `event` to the `outbox`, the
 // `relay` publishes the event, and the `consumer` of another service gives the event to a
 // `handler`. `runtime` runs the relay and the consumers as background tasks.
+#[doc(hidden)]
 pub mod consumer;
 mod event;
 mod handler;
 mod outbox;
+#[doc(hidden)]
 pub mod relay;
 mod runtime;
 
 // The foundations of the main path: settings, access to PostgreSQL and NATS, and telemetry.
 pub mod config;
+#[doc(hidden)]
 pub mod db;
+#[doc(hidden)]
 pub mod nats;
 pub mod telemetry;
 mod util;
@@ -21,11 +28,13 @@ mod util;
 // because `Runtime` starts them: `recovery` deals with data that the database or the broker has
 // lost, and `retention` deletes old rows.
 #[cfg(feature = "admin")]
+#[doc(hidden)]
 pub mod admin;
 #[cfg(feature = "cdc")]
 pub mod cdc;
 #[doc(hidden)]
 pub mod internal;
+#[doc(hidden)]
 pub mod recovery;
 mod retention;
 pub mod testing;
@@ -34,14 +43,15 @@ pub mod timeouts;
 pub use crate::consumer::database_epoch::EarlierCalls;
 pub use crate::consumer::handlers::Handlers;
 pub use crate::consumer::limits::CallLimits;
-pub use crate::consumer::step::Outcome;
+pub use crate::consumer::step::{ConsumerError, Outcome};
 pub use crate::consumer::subscription::{Progress, Start, Subscription};
 pub use crate::db::WriteRefusal;
 pub use crate::db::migrate::migrate;
 pub use crate::db::preflight::SetupError;
 pub use crate::event::{AggregateId, DomainEvent, Envelope, EventContext, StreamSpec};
 pub use crate::handler::{BoxError, ExternalHandler, Handler, HandlerError, Received};
-pub use crate::nats::broker::Broker;
+pub use crate::nats::broker::{Broker, BrokerError};
+pub use crate::nats::wire::WireError;
 pub use crate::outbox::{Error, Outbox, Transaction, append, append_next};
 pub use crate::recovery::repair::{LossScope, Repairer};
 pub use crate::runtime::{Runtime, RuntimeConfig};

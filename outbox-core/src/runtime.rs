@@ -207,6 +207,7 @@ impl Runtime {
     }
 
     /// Checks that the migrations have run, and records what the service publishes and consumes.
+    #[doc(hidden)]
     pub async fn register(&self) -> Result<(), SetupError> {
         let db = &self.outbox.db;
         with_db_timeout(async {
@@ -226,6 +227,7 @@ impl Runtime {
 
     /// Returns the tasks that [`run`](Self::run) would start, for a program that supervises its
     /// tasks itself. Call [`preflight`] and [`register`](Self::register) first, as `run` does.
+    #[doc(hidden)]
     pub fn into_tasks(
         self,
         shutdown: &CancellationToken,

@@ -9,9 +9,15 @@ mod output;
 mod problems;
 mod status;
 mod timeline;
+#[doc(hidden)]
 pub mod web;
 
 pub use cli::run;
-pub use connection::connect;
-pub use status::ServiceStatus;
-pub use timeline::{Component, Step, Timeline};
+
+// For the other crates of this repository. Semantic versioning does not cover these.
+#[doc(hidden)]
+pub use {
+    connection::connect,
+    status::ServiceStatus,
+    timeline::{Component, Step, Timeline},
+};

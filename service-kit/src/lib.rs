@@ -2,6 +2,7 @@
 
 pub mod config;
 pub mod http;
+#[doc(hidden)]
 pub mod telemetry;
 
 mod db;
@@ -12,14 +13,17 @@ mod start;
 mod supervisor;
 mod value;
 
-pub use db::connection::ConnectionSettings;
-pub use db::migrate::{migrate, migrate_command};
-pub use db::pool::relay_pool;
-pub use health::check_health;
-pub use http::admin::admin;
-pub use http::server::{Limits, bind, serve};
+pub use db::migrate::migrate;
 pub use relay::run_relay;
 pub use service::{AppState, Service};
-pub use start::{StartError, run_program};
-pub use supervisor::{Supervisor, retry_setup, stop_signal};
-pub use telemetry::traces::trace_link;
+pub use start::StartError;
+
+// For the other crates of this repository. Semantic versioning does not cover these.
+#[doc(hidden)]
+pub use {
+    db::connection::ConnectionSettings,
+    db::pool::relay_pool,
+    health::check_health,
+    http::server::{Limits, bind, serve},
+    supervisor::stop_signal,
+};

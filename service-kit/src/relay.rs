@@ -15,10 +15,14 @@ use crate::config::{
     BrokerArgs, DatabaseArgs, ProcessArgs, RelayArgs, RelaySetting, RetentionArgs, StreamArgs,
     Switch,
 };
-use crate::{
-    StartError, Supervisor, admin, bind, check_health, migrate_command, relay_pool, retry_setup,
-    run_program, trace_link,
-};
+use crate::db::migrate::migrate_command;
+use crate::db::pool::relay_pool;
+use crate::health::check_health;
+use crate::http::admin::admin;
+use crate::http::server::bind;
+use crate::start::{StartError, run_program};
+use crate::supervisor::{Supervisor, retry_setup};
+use crate::telemetry::traces::trace_link;
 
 const PROGRAM: &str = "outbox-relay";
 

@@ -197,6 +197,7 @@ impl Service {
     }
 
     /// Gives the service's own metrics their help texts in `/metrics`.
+    #[doc(hidden)]
     pub fn with_metrics(mut self, metrics: &[Metric]) -> Self {
         self.metrics.extend(metrics);
         self

@@ -1,6 +1,6 @@
-//! Tools for PostgreSQL that the outbox, the relay and the consumer share, and that your service
-//! can use too: migrations and the checks before them, timeouts, the classification of errors, and
-//! a batcher that lets concurrent calls share one commit.
+//! Tools for PostgreSQL that the outbox, the relay and the consumer share: migrations and the checks
+//! before them, timeouts, the classification of errors, and a batcher that lets concurrent calls
+//! share one commit.
 
 pub(crate) mod batcher;
 pub(crate) mod begin;

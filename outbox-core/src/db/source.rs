@@ -6,7 +6,7 @@ use sqlx::PgPool;
 use crate::event::StreamSpec;
 
 /// Records the stream of the outbox. The first service to do so owns the outbox, and
-/// [`preflight`](crate::db::preflight) refuses others.
+/// `preflight` refuses others.
 ///
 /// [`Runtime`](crate::Runtime) calls this function when it starts. Call it yourself after the
 /// migrations if a separate relay may start before the service does.

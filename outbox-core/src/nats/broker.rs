@@ -69,6 +69,7 @@ pub enum BrokerError {
 
 impl BrokerError {
     /// Wraps `cause` in a [`BrokerError::Request`].
+    #[doc(hidden)]
     pub fn request(cause: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         Self::Request(cause.into())
     }
@@ -176,6 +177,7 @@ impl Broker {
     }
 
     /// Says why the client is not connected: the client's most recent report, or "no reply".
+    #[doc(hidden)]
     pub fn last_error(&self) -> String {
         match lock(&self.last_report).trim_start_matches("client error: nats: ") {
             "" => "no reply".to_owned(),
@@ -198,11 +200,13 @@ impl Broker {
     ///
     /// Compare two readings to notice a reconnect. What the broker said on an older connection may
     /// no longer hold, because the broker may have restarted and lost data since.
+    #[doc(hidden)]
     pub fn connections(&self) -> u64 {
         self.client.statistics().connects.load(Ordering::Relaxed)
     }
 
     /// Waits until the client has made a connection with a higher number than `connection`.
+    #[doc(hidden)]
     pub async fn connected_after(&self, connection: u64) {
         if self
             .connected
@@ -217,6 +221,7 @@ impl Broker {
 
     /// Waits until the client is disconnected. The client notices a half-open connection only after
     /// three missed pings.
+    #[doc(hidden)]
     pub async fn disconnected(&self) {
         while self.is_connected() {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -224,6 +229,7 @@ impl Broker {
     }
 
     /// Waits for the first connection. Fails if there is none after [`REQUEST_TIMEOUT`].
+    #[doc(hidden)]
     pub async fn connected(&self) -> Result<(), BrokerError> {
         timeout(REQUEST_TIMEOUT, self.connected_after(0))
             .await
@@ -239,6 +245,7 @@ impl Broker {
     ///
     /// A reconnect can happen while the broker is healthy: the client may end its connection when
     /// it receives a message that it cannot read.
+    #[doc(hidden)]
     pub async fn retry_on_reconnect<T, F: Future<Output = T>>(&self, request: impl Fn() -> F) -> T {
         loop {
             let connection = self.connections();
@@ -254,6 +261,7 @@ impl Broker {
     ///
     /// Without a connection this returns at once, and the broker later redelivers the
     /// unacknowledged messages.
+    #[doc(hidden)]
     pub async fn flush(&self) {
         if !self.is_connected() {
             return;
@@ -263,6 +271,7 @@ impl Broker {
 
     /// Returns the JetStream API of async-nats on this connection, for anything that this crate
     /// does not offer. Each request waits at most `timeout`.
+    #[doc(hidden)]
     pub fn jetstream(&self, timeout: Duration) -> JetStream {
         ContextBuilder::new()
             .timeout(timeout)
@@ -272,6 +281,7 @@ impl Broker {
 
     /// Fetches the current description of the stream `name`. Fails with `BrokerError::NoStream` if
     /// the stream does not exist.
+    #[doc(hidden)]
     pub async fn stream(&self, name: &str) -> Result<stream::Stream, BrokerError> {
         self.jetstream(REQUEST_TIMEOUT)
             .get_stream(name)
@@ -290,6 +300,7 @@ impl Broker {
     }
 
     /// Fetches the message at `sequence`. Returns `None` if the stream holds no message there.
+    #[doc(hidden)]
     pub async fn message_at(
         &self,
         stream: &str,
@@ -300,6 +311,7 @@ impl Broker {
 
     /// Fetches the first message at or after `sequence` whose subject matches the filter
     /// `subjects`. Returns `None` if the stream holds no such message.
+    #[doc(hidden)]
     pub async fn next_message(
         &self,
         stream: &str,

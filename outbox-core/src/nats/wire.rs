@@ -175,6 +175,7 @@ impl Envelope {
     /// `orders.order_created`.
     ///
     /// Fails if the event type or an extension cannot be sent.
+    #[doc(hidden)]
     pub fn to_message(&self, subject_prefix: &str) -> Result<WireMessage, WireError> {
         if !is_event_type(&self.event_type) {
             return Err(WireError::Subject(self.event_type.clone()));
@@ -238,6 +239,7 @@ impl Envelope {
     ///
     /// # Errors
     /// [`WireError::Header`] names the first attribute that is missing or malformed.
+    #[doc(hidden)]
     pub fn read(message: &WireMessage) -> Result<Self, WireError> {
         let event = CloudEvent::read(message);
         if event.required("specversion")? != "1.0" {

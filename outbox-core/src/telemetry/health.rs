@@ -55,6 +55,7 @@ impl Health {
 
     /// Reports a failure as [`Health::report`] does. `class` is that of its database error, if it
     /// has one.
+    #[doc(hidden)]
     pub fn report_failure(
         &self,
         component: &str,

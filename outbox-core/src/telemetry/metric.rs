@@ -30,7 +30,6 @@ pub enum Kind {
 
 /// Defines a constant for each metric, and the table `ALL` of them.
 #[doc(hidden)]
-#[doc(hidden)]
 #[macro_export]
 macro_rules! metrics_table {
     ($($constant:ident: $kind:ident $name:literal [$($label:literal),*] $help:literal;)*) => {

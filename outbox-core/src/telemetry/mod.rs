@@ -2,6 +2,7 @@
 
 pub(crate) mod gauges;
 pub(crate) mod health;
+#[doc(hidden)]
 pub mod metric;
 pub(crate) mod trace;
 

@@ -10,13 +10,16 @@ use std::time::Duration;
 use clap::{Arg, Args, Parser};
 use outbox_core::config::ConfigError;
 
-pub use self::args::{
-    ConsumerArgs, HttpArgs, LogFormat, ProcessArgs, RelayArgs, RelaySetting, RetentionArgs,
-    StreamArgs, Switch,
+pub use self::args::Switch;
+pub(crate) use self::args::{
+    ConsumerArgs, HttpArgs, LogFormat, ProcessArgs, RelayArgs, StreamArgs,
 };
-pub use self::command::Command;
-pub(crate) use self::command::{Invocation, MigrateArgs};
+#[doc(hidden)]
+pub use self::args::{RelaySetting, RetentionArgs};
+pub(crate) use self::command::{Command, Invocation, MigrateArgs};
+#[doc(hidden)]
 pub use self::nats::BrokerArgs;
+#[doc(hidden)]
 pub use crate::db::pool::DatabaseArgs;
 use crate::start::print_error;
 use crate::value::address;
@@ -28,60 +31,63 @@ pub use crate::value::{duration, secret};
 pub struct ServiceConfig {
     /// What to do instead of serving.
     #[command(subcommand)]
-    pub command: Option<Command>,
+    pub(crate) command: Option<Command>,
     /// Address on which the HTTP API listens.
     #[arg(long, env, default_value = "127.0.0.1:8080", value_parser = address)]
-    pub http_addr: SocketAddr,
+    pub(crate) http_addr: SocketAddr,
     /// Address on which the health checks and the metrics are served.
     #[arg(long, env, default_value = "127.0.0.1:9080", value_parser = address)]
-    pub admin_addr: SocketAddr,
+    pub(crate) admin_addr: SocketAddr,
     /// How long the service still accepts requests after SIGTERM. The readiness check fails during
     /// this time, so that load balancers can send new requests elsewhere.
     #[arg(long, env, default_value = "0s", value_parser = humantime::parse_duration)]
-    pub shutdown_drain: Duration,
+    pub(crate) shutdown_drain: Duration,
     /// Whether the service migrates its database when it starts.
     #[arg(long, env, default_value = "on")]
-    pub migrate: Switch,
+    pub(crate) migrate: Switch,
     /// How the relay runs. With `embedded` the service polls its outbox, with `cdc` the service
     /// reads the write-ahead log, and with `off` you run outbox-relay separately.
     #[arg(long, env, default_value = "embedded")]
+    #[doc(hidden)]
     pub relay: RelaySetting,
     /// URL of your OpenID Connect issuer. If you set this, every API request needs a bearer token
     /// from that issuer.
     #[arg(long, env, requires = "oidc_audience")]
-    pub oidc_issuer: Option<String>,
+    pub(crate) oidc_issuer: Option<String>,
     /// The audience that a bearer token must name to be accepted.
     #[arg(long, env, requires = "oidc_issuer")]
-    pub oidc_audience: Option<String>,
+    pub(crate) oidc_audience: Option<String>,
     /// URL of the issuer's signing keys, if the service cannot reach the issuer at OIDC_ISSUER.
     #[arg(long, env, requires = "oidc_issuer")]
-    pub oidc_jwks_url: Option<reqwest::Url>,
+    pub(crate) oidc_jwks_url: Option<reqwest::Url>,
     /// The HTTP API.
     #[command(flatten)]
-    pub http: HttpArgs,
+    pub(crate) http: HttpArgs,
     /// Log, spans, shutdown.
     #[command(flatten)]
-    pub process: ProcessArgs,
+    pub(crate) process: ProcessArgs,
     /// The database.
     #[command(flatten)]
+    #[doc(hidden)]
     pub database: DatabaseArgs,
     /// The broker.
     #[command(flatten)]
-    pub broker: BrokerArgs,
+    pub(crate) broker: BrokerArgs,
     /// The stream that the service publishes to.
     #[command(flatten)]
-    pub stream: StreamArgs,
+    pub(crate) stream: StreamArgs,
     /// The relay.
     #[command(flatten)]
-    pub relaying: RelayArgs,
+    pub(crate) relaying: RelayArgs,
     /// The consumers.
     #[command(flatten)]
+    #[doc(hidden)]
     pub consumer: ConsumerArgs,
 }
 
 impl ServiceConfig {
     /// Finds settings that contradict each other.
-    pub fn check(&self) -> Result<(), ConfigError> {
+    pub(crate) fn check(&self) -> Result<(), ConfigError> {
         self.relaying.config().check()?;
         self.stream.config().check()?;
         self.consumer.config().check()
@@ -90,6 +96,7 @@ impl ServiceConfig {
 
 /// Parses flags and environment. An empty variable counts as unset. A bad setting exits with 2 and
 /// one line that names it.
+#[doc(hidden)]
 pub fn read<C: Parser>() -> C {
     let matches = ignore_empty_variables(C::command()).try_get_matches();
     matches

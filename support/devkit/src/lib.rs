@@ -2,7 +2,10 @@
 //!
 //! The tool works on the Cargo workspace in which you start it. Every top-level folder whose name
 //! ends with `-service` is a service. A repository from `cargo dev init` has a package `dev` that
-//! only calls [`main`]. The library's own repository adds its demo to [`Options`] and [`Command`].
+//! only calls [`main`].
+
+// What is marked `doc(hidden)` is public only for this repository's demo, which adds commands of its
+// own. Semantic versioning does not cover it.
 
 mod compose;
 mod library;
@@ -17,10 +20,13 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 use test_support::terminal::exit_code;
 
+#[doc(hidden)]
 pub use crate::new::NewService;
+#[doc(hidden)]
 pub use crate::up::{Options, up};
 
 /// The end of `cargo dev --help`, which says where the servers come from.
+#[doc(hidden)]
 pub const SERVERS_HELP: &str = "\
 PostgreSQL and NATS run in Docker if it is available. Otherwise local
 binaries run, and missing ones are downloaded into target/. To use servers
@@ -39,6 +45,7 @@ struct Arguments {
 
 /// The subcommands that every repository has.
 #[derive(Debug, Subcommand)]
+#[doc(hidden)]
 pub enum Command {
     /// Generate a service from the template
     New(NewService),

@@ -1,16 +1,17 @@
-//! Real servers for tests: PostgreSQL, NATS with JetStream, PgBouncer, Prometheus, and a proxy that
-//! breaks connections. [`Service`] runs the workspace's own programs beside them.
+//! Tests your service on real PostgreSQL and NATS servers.
+//!
+//! The module `harness` takes your service through crashes and outages, and `contracts` compares
+//! its events and its API with their documents. To test a handler alone, you need only a database:
 //!
 //! ```no_run
 //! # async fn example() -> anyhow::Result<()> {
-//! let database_url = test_support::new_database("things").await?;
-//! let nats = test_support::Nats::shared().await?;
-//! println!("{database_url} {}", nats.url());
+//! let database_url = test_support::new_database("parcels").await?;
+//! let db = sqlx::PgPool::connect(&database_url).await?;
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! [`Postgres`] and [`Nats`] each try these sources in turn and use the first that works:
+//! For each server, the tests try these sources in turn and use the first that works:
 //! 1. a running server, named by `E2E_DATABASE_URL` (with the right to create databases) or
 //!    `E2E_NATS_URL`;
 //! 2. Docker, through testcontainers;
@@ -22,27 +23,38 @@
 //! started it, however that process ends.
 
 #[cfg(feature = "browser")]
+#[doc(hidden)]
 pub mod browser;
+#[doc(hidden)]
 pub mod catalog;
 #[cfg(feature = "fixtures")]
 pub mod contracts;
+#[doc(hidden)]
 pub mod foreground;
 #[cfg(all(feature = "fixtures", feature = "crash-points"))]
 pub mod harness;
 #[cfg(feature = "fixtures")]
+#[doc(hidden)]
 pub mod malformed;
 #[cfg(feature = "fixtures")]
+#[doc(hidden)]
 pub mod outboxctl;
 #[cfg(feature = "fixtures")]
+#[doc(hidden)]
 pub mod processes;
 #[cfg(feature = "fixtures")]
+#[doc(hidden)]
 pub mod requests;
 #[cfg(feature = "fixtures")]
+#[doc(hidden)]
 pub mod rows;
+#[doc(hidden)]
 pub mod terminal;
 #[cfg(feature = "fixtures")]
+#[doc(hidden)]
 pub mod things;
 #[cfg(feature = "fixtures")]
+#[doc(hidden)]
 pub mod ui_server;
 
 mod database_backup;
@@ -73,30 +85,35 @@ mod source;
 mod standby;
 mod wait;
 
-#[doc(hidden)]
-pub use anstream;
-pub use database_backup::DatabaseBackup;
-pub use host::{
-    build_folder, cache_folder, free_port, is_free, private_folder, tail, target_folder,
-};
 pub use http::http_client;
-pub use kubernetes::Kubernetes;
-pub use logs::{new_log, short_path};
-pub use nats::Nats;
-pub use nats_store::StoreBackup;
-pub use node::node_with;
-pub use pooler::Pooler;
-pub use postgres::{Postgres, new_database};
-pub use programs::{TEMPLATE, build, cargo, program, service_folder, services, workspace};
-pub use prometheus::{Prometheus, Target, promtool};
-pub use proxy::Proxy;
-pub use python::{install_python_packages, python_packages};
-pub use reaper::{Folder, Program, reaped_command};
+pub use postgres::new_database;
 pub use reqwest::RequestBuilder;
-pub use service::{Service, relay_is_cdc};
-pub use shutdown::ShutdownSignal;
-pub use terminal::print_progress;
-pub use wait::{await_rows, eventually, wait_until};
+pub use service::Service;
+
+// These, like the hidden modules above, are for this repository's own tests and tools. Semantic
+// versioning does not cover them.
+#[doc(hidden)]
+pub use {
+    anstream,
+    database_backup::DatabaseBackup,
+    host::{build_folder, cache_folder, free_port, is_free, private_folder, tail, target_folder},
+    kubernetes::Kubernetes,
+    logs::{new_log, short_path},
+    nats::Nats,
+    nats_store::StoreBackup,
+    node::node_with,
+    pooler::Pooler,
+    postgres::Postgres,
+    programs::{TEMPLATE, build, cargo, program, service_folder, services, workspace},
+    prometheus::{Prometheus, Target, promtool},
+    proxy::Proxy,
+    python::{install_python_packages, python_packages},
+    reaper::{Folder, Program, reaped_command},
+    service::relay_is_cdc,
+    shutdown::ShutdownSignal,
+    terminal::print_progress,
+    wait::{await_rows, eventually, wait_until},
+};
 
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/handlers.md")]

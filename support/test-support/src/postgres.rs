@@ -228,8 +228,8 @@ impl Postgres {
     }
 }
 
-/// Creates an empty database whose name begins with `prefix` on [`Postgres::shared`], and returns
-/// its URL.
+/// Creates an empty database whose name begins with `prefix`, and returns its URL. All tests of a
+/// process share one server.
 pub async fn new_database(prefix: &str) -> anyhow::Result<String> {
     Postgres::shared().await?.create_database(prefix).await
 }

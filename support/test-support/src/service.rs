@@ -43,6 +43,7 @@ impl Service {
     /// Starts a program with the settings of the environment, of the service's `dev.env`, and of
     /// `settings`, where a later source wins. The program listens on free ports, unless `settings`
     /// has `HTTP_ADDR` and `ADMIN_ADDR`.
+    #[doc(hidden)]
     pub async fn start(name: &str, settings: &[(&str, &str)]) -> anyhow::Result<Self> {
         let setting = |variable| {
             settings
@@ -69,6 +70,7 @@ impl Service {
 
     /// Starts this program, which [`Service::start`] would build first. The tests of a service's
     /// own package know it as `env!("CARGO_BIN_EXE_<its name>")`.
+    #[doc(hidden)]
     pub fn start_program(
         program: impl Into<PathBuf>,
         settings: &[(&str, &str)],
@@ -105,18 +107,21 @@ impl Service {
     }
 
     /// Starts it again, on the same ports and with the same settings.
+    #[doc(hidden)]
     pub async fn restart(&self) -> anyhow::Result<()> {
         *self.running.lock().await = spawn(&self.program, &self.settings, &self.log)?;
         Ok(())
     }
 
     /// The program's name.
+    #[doc(hidden)]
     pub fn name(&self) -> &str {
         &self.name
     }
 
     /// Starts it again, so that it aborts when it reaches the crash point `point` for the `hit`th
     /// time. A later [`restart`](Self::restart) does not have this crash point.
+    #[doc(hidden)]
     pub async fn restart_with_crash_point(&self, point: &str, hit: u32) -> anyhow::Result<()> {
         let mut settings = self.settings.clone();
         settings.push((CRASH_AT.to_owned(), format!("{point}:{hit}")));
@@ -125,12 +130,14 @@ impl Service {
     }
 
     /// Restarts the service without `CRASH_AT`.
+    #[doc(hidden)]
     pub async fn restart_without_crash_point(&mut self) -> anyhow::Result<()> {
         self.settings.retain(|(variable, _)| variable != CRASH_AT);
         self.restart().await
     }
 
     /// The address of the public listener, such as `127.0.0.1:8080`.
+    #[doc(hidden)]
     pub fn http_address(&self) -> &str {
         &self.http
     }
@@ -147,6 +154,7 @@ impl Service {
 
     /// Waits until the service is ready and `/health/status` reports no failure either. Fails early
     /// if the process exits.
+    #[doc(hidden)]
     pub async fn wait_until_ready(&self, deadline: Duration) -> anyhow::Result<()> {
         let http = http_client();
         let url = self.admin_url("/health/status");
@@ -164,11 +172,13 @@ impl Service {
     }
 
     /// Its exit status, if it has exited.
+    #[doc(hidden)]
     pub async fn exit_status(&self) -> anyhow::Result<Option<ExitStatus>> {
         Ok(self.running.lock().await.exit_status()?)
     }
 
     /// Waits for the process to exit.
+    #[doc(hidden)]
     pub async fn wait_for_exit(&self) -> anyhow::Result<ExitStatus> {
         loop {
             if let Some(status) = self.exit_status().await? {
@@ -179,6 +189,7 @@ impl Service {
     }
 
     /// Kills the process with SIGKILL.
+    #[doc(hidden)]
     pub async fn kill(&self) -> anyhow::Result<ExitStatus> {
         self.running
             .lock()
@@ -188,27 +199,32 @@ impl Service {
     }
 
     /// Sends SIGTERM and waits for the exit.
+    #[doc(hidden)]
     pub async fn terminate(&self, deadline: Duration) -> anyhow::Result<ExitStatus> {
         let ended = self.running.lock().await.stop(Signal::TERM, deadline).await;
         ended.with_context(|| self.log_tail())
     }
 
     /// Its process id.
+    #[doc(hidden)]
     pub async fn pid(&self) -> i32 {
         self.running.lock().await.pid().as_raw_nonzero().get()
     }
 
     /// Sends it any signal.
+    #[doc(hidden)]
     pub async fn signal(&self, signal: Signal) -> anyhow::Result<()> {
         Ok(self.running.lock().await.signal(signal)?)
     }
 
     /// Suspends the process, leaving its connections open.
+    #[doc(hidden)]
     pub async fn freeze(&self) -> anyhow::Result<()> {
         self.signal(Signal::STOP).await
     }
 
     /// Resumes the frozen process.
+    #[doc(hidden)]
     pub async fn thaw(&self) -> anyhow::Result<()> {
         self.signal(Signal::CONT).await
     }
@@ -219,11 +235,13 @@ impl Service {
     }
 
     /// The log file's path.
+    #[doc(hidden)]
     pub fn log_path(&self) -> &Path {
         &self.log
     }
 
     /// The log's path and last lines, for error messages.
+    #[doc(hidden)]
     pub fn log_tail(&self) -> String {
         format!(
             "{} log tail ({}):\n{}",

@@ -32,6 +32,7 @@ pub const PLAIN: Reset = Reset;
 
 /// Prints a line on standard output. `anstream::println!` would panic once its reader has gone, as
 /// `head` does.
+#[doc(hidden)]
 #[macro_export]
 macro_rules! print_line {
     ($($text:tt)*) => {{
@@ -41,6 +42,7 @@ macro_rules! print_line {
 }
 
 /// Prints a line on standard error, ignoring write errors.
+#[doc(hidden)]
 #[macro_export]
 macro_rules! print_error {
     ($($text:tt)*) => {{
