@@ -6,8 +6,9 @@ use bytes::{Buf, Bytes, TryGetError};
 
 const TABLE: &str = "outbox_events";
 
-/// Types of PostgreSQL, by their object ids, which are the same in every database. Both types of a
-/// pair have the same values, so that an administrator may change one into the other.
+/// The object ids of PostgreSQL's types, which are the same in every database. We accept both
+/// `text` and `varchar`, and both `integer` and `bigint`, so that CDC keeps working if an
+/// administrator changes a column from one to the other.
 const TEXT: &[u32] = &[25, 1043];
 const INTEGER: &[u32] = &[23, 20];
 const UUID: &[u32] = &[2950];
@@ -27,7 +28,7 @@ const COLUMNS: [(&str, &[u32]); 9] = [
     ("created_at", TIME),
 ];
 
-/// The values of these columns, in PostgreSQL's binary form.
+/// One row's values for `COLUMNS`, in that order and in PostgreSQL's binary format.
 pub(crate) type Values = [Bytes; COLUMNS.len()];
 
 /// Why a message cannot be decoded.
@@ -48,8 +49,11 @@ impl From<TryGetError> for DecodeError {
     }
 }
 
-/// Knows the table's shape, which PostgreSQL sends before the first row and again after each
-/// change.
+/// Decodes the messages of one replication connection.
+///
+/// An `Insert` message has only values, without the names of their columns. PostgreSQL sends the
+/// names in a `Relation` message, before the table's first row and again after each change to the
+/// table, so the decoder remembers the latest such message.
 #[derive(Debug)]
 pub(crate) struct Decoder {
     schema: String,
@@ -132,7 +136,7 @@ impl Relation {
     }
 }
 
-/// `None` for NULL.
+/// Reads the next column of `row`, and returns `None` if it is NULL.
 fn binary_value(row: &mut Bytes) -> Result<Option<Bytes>, DecodeError> {
     match row.try_get_u8()? {
         b'n' => Ok(None),

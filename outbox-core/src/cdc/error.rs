@@ -21,15 +21,15 @@ pub enum WalError {
     /// The outbox has no publication, and the role of the relay cannot create it.
     #[error("the outbox has no publication; the owner of its tables must run: {statement}")]
     NoPublication {
-        /// What creates it.
+        /// The SQL statement that creates the publication.
         statement: String,
-        /// Why the relay cannot.
+        /// The error that the relay got when it ran the statement.
         source: sqlx::Error,
     },
     /// The publication would omit events.
     #[error("publication {name}: {problem}; change it, or create another one for this table")]
     IncompatiblePublication {
-        /// Its name.
+        /// The name of the publication.
         name: String,
         /// The required change.
         problem: String,
@@ -40,7 +40,8 @@ pub enum WalError {
     /// A message about the outbox cannot be decoded.
     #[error(transparent)]
     Decode(#[from] DecodeError),
-    /// The new slot is not on the server of the outbox, because two addresses differ.
+    /// The reader has created a slot, but the outbox's database does not have it. So the
+    /// replication connection must lead to another database.
     #[error("REPLICATION_URL does not lead to the database at DATABASE_URL")]
     OtherDatabase,
     /// PostgreSQL would take the relay for a standby, and confirm commits that no standby has.
@@ -48,8 +49,8 @@ pub enum WalError {
         "synchronous_standby_names includes the relay: list each standby by name in that setting, and do not use *"
     )]
     Standby,
-    /// The slot of the reader is gone: PostgreSQL ends it if the relay is frozen, and a failover
-    /// leaves it behind.
+    /// The reader's slot is gone. PostgreSQL drops the slot of a relay that is frozen, and after a
+    /// failover the new primary does not have the slot.
     #[error(
         "the replication slot is gone: the relay was silent for too long, or PostgreSQL failed over"
     )]

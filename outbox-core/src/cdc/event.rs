@@ -1,4 +1,4 @@
-//! An event as the WAL has it.
+//! Turns a row from the WAL into the same event that a claim would have read from the outbox.
 
 use std::time::Duration;
 
@@ -12,19 +12,20 @@ use crate::db::Timestamp;
 use crate::event::AggregateId;
 use crate::relay::outbox_row::OutboxRow;
 
-/// An event that the WAL contains, and that is committed.
+/// A committed event that was read from the WAL.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct WalEvent {
     /// The event.
     pub event: OutboxRow,
-    /// How old it was when PostgreSQL sent it, by the clock of PostgreSQL; `None` if that clock
-    /// went back.
+    /// How old the event was when PostgreSQL sent it. Both times come from PostgreSQL's clock, so
+    /// the relay's clock does not matter. `None` if PostgreSQL's clock went back in between.
     pub age: Option<Duration>,
 }
 
 impl WalEvent {
-    /// `sent_at` is in microseconds since 2000, as PostgreSQL writes all times.
+    /// `sent_at` is when PostgreSQL sent the row. Like every time in the binary format, it counts
+    /// the microseconds since the start of the year 2000.
     pub(super) fn new(values: &Values, sent_at: i64) -> Result<Self, DecodeError> {
         let [
             id,
@@ -58,7 +59,7 @@ impl WalEvent {
     }
 }
 
-/// PostgreSQL sends an integer in as many bytes as its type has.
+/// Reads an `integer`, which has four bytes, or a `bigint`, which has eight.
 fn integer(mut value: &[u8]) -> Result<i64, DecodeError> {
     Ok(if value.len() == 4 {
         value.try_get_i32()?.into()
@@ -75,12 +76,13 @@ fn uuid(value: &[u8]) -> Result<Uuid, DecodeError> {
     Uuid::from_slice(value).map_err(|_| DecodeError::Malformed)
 }
 
-/// The text of a `jsonb`, which follows the number of its binary form.
+/// Returns the JSON text of a `jsonb`. Its binary format is the version byte 1, and then the text.
 fn json(value: &[u8]) -> Result<&[u8], DecodeError> {
     value.strip_prefix(&[1]).ok_or(DecodeError::Malformed)
 }
 
-/// As a claim writes it, so that the message is the same on both ways.
+/// Formats a time exactly as the claim's SQL does, so that an event has the same message whether
+/// CDC or polling publishes it.
 fn rfc3339(microseconds_since_2000: i64) -> Option<String> {
     const FORMAT: &[BorrowedFormatItem<'_>] =
         format_description!("[year]-[month]-[day]T[hour]:[minute]:[second].[subsecond digits:6]Z");

@@ -1,7 +1,8 @@
-//! Publishes events as the WAL reports them.
+//! The *follower* is the loop that reads events from the WAL, publishes them and marks them.
 //!
-//! No event is claimed here, and no failure is recorded. The table stays the truth: if this relay
-//! does not publish and mark an event, polling does.
+//! Unlike polling, the follower takes no lease and records no failure. If it cannot publish an
+//! event, or dies before the mark, the event simply stays unmarked in the outbox. Polling then
+//! claims the event, and takes care of any retries.
 
 use std::time::{Duration, Instant};
 
@@ -27,8 +28,9 @@ use crate::relay::publish::{AggregateAcks, PUBLISHING};
 use crate::telemetry::health::error_chain;
 use crate::telemetry::metric;
 
-/// After a full batch, the follower leaves all events to polling for this time. In a burst, polling
-/// is faster, because it has several batches in flight. Both together would publish events twice.
+/// A full batch is the sign of a burst, after which the follower leaves all events to polling for
+/// this long. Polling works through a burst faster, because it has several batches in flight. If
+/// the follower went on as well, the two would publish the same events.
 const BURST_PAUSE: Duration = Duration::from_secs(1);
 
 /// Interval between checks of the slot.
@@ -41,11 +43,14 @@ const TAKEOVER_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct WalConfig {
-    /// The outbox's database, as a replication role. Send new options to rotate a password.
+    /// How to connect to the outbox's database with a role that may replicate. To rotate the
+    /// password, send new options, which the relay uses for its next connection.
     pub replication: watch::Sender<PgConnectOptions>,
-    /// Polling leaves younger events to the WAL.
+    /// How old an unmarked event must be before polling takes it. Until then, the event is left to
+    /// the relay that reads the WAL.
     pub fallback_delay: Duration,
-    /// The slot is dropped if it retains more bytes.
+    /// If PostgreSQL keeps more WAL than this for the replication slot, the relay drops the slot,
+    /// so that the WAL cannot fill the disk.
     pub max_retained_bytes: i64,
 }
 
@@ -70,13 +75,15 @@ pub struct WalFollower<'a> {
     marks: AckBuffer,
     slot: SlotStatus,
     checked_at: Instant,
-    /// The highest age of an event since then.
+    /// The longest time that any event since `checked_at` took from its append until PostgreSQL
+    /// sent it. `check_slot` reports this as a metric, and resets it.
     lag: Duration,
     stream_state: StreamState,
-    /// The verification of the stream after which the follower read `stream_state`; `None` if it
-    /// must read it again.
+    /// How often the reconciler had verified the stream when we read `stream_state`. If the gate
+    /// has another count by now, or if this is `None`, `may_publish` reads the state again.
     verification: Option<u64>,
-    /// Consecutive batches without an ack.
+    /// How many batches have failed because of the broker since the last ack. The follower's pause
+    /// grows with this number.
     outages: u32,
     paused_until: Instant,
 }
@@ -108,13 +115,13 @@ impl<'a> WalFollower<'a> {
         })
     }
 
-    /// Reads the events that have committed, publishes them and marks what is due. Returns the
-    /// number of events that it published; 0 if it only had something to mark, or left all events
-    /// to polling.
+    /// Reads one batch of committed events, publishes it, and writes the marks that are due.
+    /// Returns the number of published events. That is 0 if the follower left all events to
+    /// polling, or woke up only to write marks or to check its slot.
     ///
     /// # Errors
-    /// [`WalError`]; follow the WAL again. Polling publishes what this follower has read and not
-    /// marked.
+    /// After a [`WalError`], open a new follower. No event is lost, because polling publishes
+    /// whatever this follower has read and not marked.
     pub async fn run_once(&mut self) -> Result<usize, WalError> {
         let events = self.read().await?;
         self.publish(events).await
@@ -127,14 +134,16 @@ impl<'a> WalFollower<'a> {
         Ok(())
     }
 
-    /// Marks what is published and not marked.
+    /// Stops reading, and writes the remaining marks so that polling does not publish their events
+    /// again.
     pub async fn finish(mut self) {
-        // First, so that PostgreSQL does not wait for this reader while the marks wait for it.
+        // Close the reader first. If PostgreSQL is shutting down, it waits for the reader, while a
+        // pooler may hold our marks back until PostgreSQL has restarted.
         drop(self.reader);
         self.marks.write(&self.relay.outbox.db).await;
     }
 
-    /// Waits for events, but not longer than until something else is due.
+    /// Waits for events. Returns none if the marks or the check of the slot become due first.
     async fn read(&mut self) -> Result<Vec<WalEvent>, WalError> {
         let check = self.checked_at + CHECK_INTERVAL;
         let until = self.marks.due().map_or(check, |due| due.min(check));
@@ -166,7 +175,8 @@ impl<'a> WalFollower<'a> {
         let relay = self.relay;
         let high_watermark = self.stream_state.high_watermark;
         let started_at = Instant::now();
-        // The follower does not read meanwhile, so PostgreSQL keeps its WAL.
+        // The follower reads nothing while it publishes, so a slow broker makes PostgreSQL keep
+        // WAL. To bound that, no further publish starts once `publish_timeout` has passed.
         let may_begin = &|| started_at.elapsed() <= relay.config.publish_timeout;
         let publish = async {
             relay
@@ -182,17 +192,20 @@ impl<'a> WalFollower<'a> {
             self.verification = None;
         }
         if published < read {
-            // Polling would publish unmarked events again.
+            // Some events are left to polling, and the claim below takes unmarked events of any
+            // age. So write our marks first, or it would also take what we have just published.
             if self.marks.write(&relay.outbox.db).await == Acks::Outdated {
                 self.verification = None;
             }
-            // Otherwise the next events of their aggregates would wait for the fallback delay too.
+            // Do not wait for the fallback delay. While event 2 of order 42 is unpublished, we must
+            // leave events 3 and 4 to polling too, so a busy aggregate would never catch up.
             relay.schedule.force_claim();
         }
         Ok(published)
     }
 
-    /// Returns the number of acknowledged events.
+    /// Queues a mark for each acknowledged event, and returns their number. If the broker has
+    /// failed and acknowledged nothing, the follower pauses for a backoff.
     fn record_acks(&mut self, results: &[AggregateAcks<'_>]) -> usize {
         let mut published = 0;
         for result in results {
@@ -251,7 +264,8 @@ impl<'a> WalFollower<'a> {
         }
     }
 
-    /// Leaves old events to polling, so that a lagging follower catches up without duplicates.
+    /// Leaves out the events that are older than the fallback delay. Polling may have taken them
+    /// already, so a follower that has fallen behind would spend its time on duplicates.
     fn skip_old_events(&self, events: Vec<WalEvent>) -> Vec<OutboxRow> {
         let is_young =
             |logged: &WalEvent| logged.age.is_some_and(|age| age < self.wal.fallback_delay);
@@ -272,7 +286,8 @@ impl<'a> WalFollower<'a> {
         }
         let verification = Some(gate.state().verifications);
         if self.verification != verification {
-            // The reconciler may have requeued events.
+            // The reconciler may have requeued events that the stream has lost, so our earlier acks
+            // no longer prove that an event's predecessor is in the stream.
             self.sequences.clear();
             self.verification = verification;
             self.stream_state = read_stream_state(&self.relay.outbox.db).await?;
@@ -300,7 +315,8 @@ pub async fn follow(relay: &Relay, wal: &WalConfig, shutdown: &CancellationToken
     }
 }
 
-/// A relay that never gets to read the WAL has these metrics too.
+/// Registers the metrics and sets the gauges to zero, so that a relay that does not read the WAL
+/// reports neither missing nor stale values.
 fn register_metrics() {
     metrics::counter!(metric::WAL_PUBLISHED).increment(0);
     for gauge in [

@@ -13,14 +13,15 @@ use crate::relay::outbox_row::OutboxRow;
 use crate::telemetry::health::error_chain;
 use crate::telemetry::metric;
 
-/// Marks gather for this time, because a statement for many events costs little more than one for
-/// one event.
+/// How long the follower collects marks before it writes them. The wait pays off because a
+/// statement costs little more for many events than for one.
 const LINGER: Duration = Duration::from_millis(100);
 
-/// The follower stops trying to mark an event after this time, because polling publishes it again.
+/// The follower gives up on a mark after this time, so that the buffer cannot grow without limit.
+/// Polling then publishes the event again, and marks it.
 const MARK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// An event that the stream has and whose delivery is not marked.
+/// An event that the broker has acknowledged, and that is not marked in the outbox yet.
 #[derive(Debug)]
 struct Mark {
     id: Uuid,
@@ -31,7 +32,7 @@ struct Mark {
     at: Instant,
 }
 
-/// The events that are to be marked.
+/// Collects acknowledged events until their marks are written.
 #[derive(Debug, Default)]
 pub(crate) struct AckBuffer {
     marks: Vec<Mark>,
@@ -39,7 +40,7 @@ pub(crate) struct AckBuffer {
     due: Option<Instant>,
 }
 
-/// What a write of marks has found out about their acks.
+/// Whether the acks in the buffer could still be trusted when their marks were written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Acks {
     /// No ack is known to be from an earlier stream epoch.
@@ -58,7 +59,7 @@ struct Marked {
 }
 
 impl AckBuffer {
-    /// The stream has this event.
+    /// Queues the mark of an event that the broker has acknowledged.
     pub fn add(&mut self, event: &OutboxRow, stream_sequence: i64, stream_epoch: i64) {
         let now = Instant::now();
         let event_type = event.event_type.clone();
@@ -86,9 +87,11 @@ impl AckBuffer {
         }
     }
 
-    /// Writes all marks now, as [`AckBuffer::write_due`] does. It keeps those that it cannot write
-    /// yet: their commits are not visible to other sessions, or another relay has a lease on the
-    /// events.
+    /// Writes all marks now, whether they are due or not.
+    ///
+    /// A mark stays in the buffer for the next write if the statement fails, if a relay has a lease
+    /// on the event, or if other sessions cannot see the event's commit yet. A mark from an earlier
+    /// stream epoch is dropped, so that polling publishes its event again.
     pub async fn write(&mut self, db: &PgPool) -> Acks {
         if self.marks.is_empty() {
             return Acks::Current;
@@ -144,13 +147,17 @@ async fn mark(db: &PgPool, marks: &[Mark]) -> Result<Vec<Marked>, sqlx::Error> {
     Ok(marked)
 }
 
-/// current: a mark counts only if the stream epoch has not changed since the event was sent,
-///   because the broker may have lost the event. The lock makes a change of the stream epoch wait for this
-///   statement, or the reverse.
-/// mine: locks the deliveries in the order of their ids, as every statement that touches many of
-///   them does. It leaves out an event that another relay has leased: that relay publishes it too,
-///   and marks it or records its failure.
-/// marked: the stream has the event, so that an earlier failure no longer counts.
+/// Marks the events $1, which got the stream sequences $2 in the stream epochs $3. Always returns
+/// at least one row, so that the caller learns the current epoch.
+///
+/// - `current` reads the stream epoch, because an ack from an earlier epoch does not count. Without
+///   the lock, the broker could lose a message after its ack, the reconciler could start a new
+///   epoch and find nothing to repair, and this mark could then commit and hide the loss.
+/// - `mine` locks the deliveries in the order of their ids, so that it cannot deadlock with other
+///   statements that lock many. It leaves out an event that a relay has leased, because that relay
+///   publishes the event too, and records the result.
+/// - `marked` also clears `failed_at`, because an earlier failure no longer matters once the stream
+///   has the event.
 const MARK: &str = "
 WITH current AS MATERIALIZED (
     SELECT epoch FROM outbox_stream_epoch FOR SHARE
@@ -174,7 +181,7 @@ SELECT current.epoch AS stream_epoch, mine.event_id, marked.seconds
 FROM current
 LEFT JOIN (mine LEFT JOIN marked USING (event_id)) ON true";
 
-/// What the outbox knows of the stream.
+/// The stream's epoch and high watermark, as recorded in the outbox.
 #[derive(Debug, Clone, Copy, Default, FromRow)]
 pub(crate) struct StreamState {
     pub stream_epoch: i64,

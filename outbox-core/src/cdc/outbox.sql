@@ -1,9 +1,10 @@
--- The slot and the publication of this outbox. An existing publication is used or refused, and
--- never changed.
+-- Finds the replication slot and the publication of this outbox. If a publication exists but would
+-- leave events out, `problem` says what to change. The relay never changes a publication itself.
 SELECT schema::text,
-       -- The name is also the lock that keeps a second relay from reading.
+       -- PostgreSQL refuses a second slot with the same name, so only one relay can read the WAL.
        slot::text,
-       -- The position is NULL while the slot is being created, which may still fail.
+       -- `confirmed_flush_lsn` is NULL while a slot is being created. Such a slot does not count,
+       -- because its creation may still fail, and polling would have waited for a reader in vain.
        EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = slot AND confirmed_flush_lsn IS NOT NULL) AS is_taken,
        quote_ident(coalesce(pubname, publication)) AS publication,
        -- Inserts only, because updates and deletes would need a replica identity.
@@ -23,8 +24,8 @@ LEFT JOIN LATERAL (
     LEFT JOIN pg_publication_tables member
            ON member.pubname = existing.pubname AND schemaname = schema AND tablename = 'outbox_events'
     LEFT JOIN pg_publication_rel ON prpubid = existing.oid AND prrelid = to_regclass('outbox_events')
-    -- Under another name it must list the table: FOR ALL TABLES would send the whole database to
-    -- the relay.
+    -- A publication with another name than ours counts only if it lists the table explicitly,
+    -- because one FOR ALL TABLES would send the changes of the whole database to the relay.
     WHERE existing.pubname = publication OR (prrelid IS NOT NULL AND pubinsert AND prqual IS NULL AND prattrs IS NULL)
     ORDER BY problem NULLS FIRST, existing.pubname <> publication, existing.pubname
     LIMIT 1

@@ -1,8 +1,12 @@
 //! Reads committed events from the WAL.
 //!
-//! The slot is temporary and each position is confirmed at once, so a dead or frozen relay retains
-//! no WAL beyond `WAL_SENDER_TIMEOUT`. In exchange, no reader resumes another's position: polling
-//! covers the gap.
+//! PostgreSQL keeps all WAL that the reader of a *replication slot* has not confirmed, so a
+//! permanent slot whose relay is gone would fill the disk. Our slot is therefore temporary:
+//! PostgreSQL drops it when the relay dies, or has been frozen for `WAL_SENDER_TIMEOUT`. The reader
+//! also confirms each position at once, without waiting until the events are published.
+//!
+//! The price is that a new reader cannot resume where the last one stopped. Polling publishes the
+//! events in between.
 
 use std::path::PathBuf;
 use std::pin::Pin;
@@ -23,17 +27,18 @@ use super::event::WalEvent;
 use super::slot::{APPLICATION, Outbox, Slot, create_slot, find_outbox, is_standby};
 use crate::db::{with_db_timeout, with_timeout};
 
-/// A new slot retains WAL while it waits for older transactions.
+/// PostgreSQL creates a slot only after all older transactions have ended, and keeps WAL for it
+/// meanwhile. So if a long transaction is open, we give up after this time and try again later.
 const CREATE_SLOT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// PostgreSQL drops a silent reader's connection and slot.
+/// If the reader is silent for this long, PostgreSQL closes its connection and drops its slot.
 const WAL_SENDER_TIMEOUT: Duration = Duration::from_secs(10);
 
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 
 const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Maximum size of one message: no broker takes a larger event.
+/// The maximum size of a message from PostgreSQL. No broker would accept a larger event anyway.
 const MAX_MESSAGE_BYTES: usize = 64 * 1024 * 1024;
 
 const MAX_BATCH_BYTES: usize = 16 * 1024 * 1024;
@@ -80,16 +85,16 @@ impl WalReader {
         })
     }
 
-    /// The slot through which it reads.
+    /// Returns the reader's replication slot.
     pub fn slot(&self) -> &Slot {
         &self.slot
     }
 
-    /// Waits for the next event. Returns it with those that have arrived behind it, at most
-    /// `batch`.
+    /// Waits for the next event, and returns it together with any others that have already arrived,
+    /// up to `batch` events in all.
     ///
     /// # Errors
-    /// [`WalError`]; open a new reader.
+    /// After a [`WalError`], drop this reader and open a new one.
     pub async fn read(&mut self, batch: usize) -> Result<Vec<WalEvent>, WalError> {
         let mut events = Vec::new();
         let mut size = 0;
@@ -118,7 +123,7 @@ impl WalReader {
     }
 }
 
-/// Names the slot of this outbox, and creates the publication unless it exists.
+/// Checks that this relay may read the WAL, and creates the publication if there is none.
 async fn prepare(db: &PgPool) -> Result<Outbox, WalError> {
     let outbox = with_db_timeout(find_outbox(db)).await?;
     if outbox.is_taken {
@@ -142,7 +147,8 @@ async fn prepare(db: &PgPool) -> Result<Outbox, WalError> {
                     .and_then(|error| error.code())
                     .as_deref()
                 {
-                    // Another relay has just created it.
+                    // `duplicate_object` or `unique_violation`: another relay has just created the
+                    // publication, and is about to take the slot.
                     Some("42710" | "23505") => WalError::Taken,
                     _ => WalError::NoPublication { statement, source },
                 }
@@ -175,7 +181,8 @@ fn replication_config(
         let (_, value) = url.query_pairs().find(|(key, _)| key == name)?;
         Some(PathBuf::from(value.trim_start_matches("file: ")))
     };
-    // Without the feature `wal-tls`, the client refuses to connect in any mode but the first.
+    // Without the feature `wal-tls`, the client refuses every mode except `Disable`. So in such a
+    // build, we turn TLS off if the URL says that it is optional.
     let mode = match replication.get_ssl_mode() {
         PgSslMode::Disable => SslMode::Disable,
         PgSslMode::Allow | PgSslMode::Prefer if cfg!(not(feature = "wal-tls")) => SslMode::Disable,
@@ -207,7 +214,8 @@ fn replication_config(
     .with_status_interval(STATUS_INTERVAL)
     .with_wakeup_interval(STATUS_INTERVAL)
     .with_application_name(APPLICATION)
-    // `idle_session_timeout` ends a frozen reader that has its slot and does not stream yet.
+    // `wal_sender_timeout` applies only once streaming has begun. Without `idle_session_timeout`, a
+    // relay that froze just after it had created its slot would keep the slot for ever.
     .with_options(format!(
         "-c idle_session_timeout={0}ms -c wal_sender_timeout={0}ms {1}",
         WAL_SENDER_TIMEOUT.as_millis(),
@@ -215,7 +223,8 @@ fn replication_config(
     ))
 }
 
-/// Returns the client, and the process id of its connection at the server.
+/// Connects, creates the slot and starts streaming. Returns the client, and the id of the
+/// PostgreSQL process that serves it.
 async fn start(
     config: ReplicationConfig,
     slot: &str,
@@ -240,7 +249,9 @@ async fn start(
     Ok((client, pid.ok_or_else(ended)?))
 }
 
-/// What `client` receives. Confirms each position as soon as it is read.
+/// Returns the messages that `client` receives, and confirms each position as soon as it is read.
+/// The positions of keepalives count too, or the slot of an idle outbox would retain the WAL that
+/// other tables write.
 fn messages(
     client: ReplicationClient,
 ) -> impl Stream<Item = Result<ReplicationEvent, PgWireError>> {

@@ -1,4 +1,12 @@
-//! Which events from the WAL may be published now: those whose earlier events are published.
+//! Decides which events from the WAL may be published now. The WAL has an aggregate's events in
+//! order, but that alone does not keep them in order in the stream:
+//!
+//! 1. The publish of event 1 of order 42 fails, and the follower leaves the event to polling.
+//! 2. The WAL reports event 2, and the follower publishes it.
+//! 3. Polling publishes event 1, which is now behind event 2.
+//!
+//! So the follower publishes an event only if all earlier events of its aggregate are published. It
+//! usually knows that from its own acks, and asks the database otherwise.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -13,13 +21,14 @@ use crate::event::AggregateId;
 use crate::relay::outbox_row::OutboxRow;
 use crate::relay::store::ClaimedEvent;
 
-/// The cache is cleared at this size.
+/// The tracker is cleared when it has this many aggregates, to bound its memory. That is safe,
+/// because an unknown aggregate is looked up in the database.
 const MAX_AGGREGATES: usize = 100_000;
 
 /// How long to wait for the end of a commit that the WAL already contains.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The last event of each aggregate for which this relay has an ack.
+/// Remembers the last sequence of each aggregate for which the follower has received an ack.
 #[derive(Debug, Default)]
 pub(crate) struct SequenceTracker(HashMap<AggregateId, i64>);
 
@@ -67,7 +76,7 @@ impl SequenceTracker {
         event.sequence == 1 || self.0.get(&event.aggregate) == Some(&(event.sequence - 1))
     }
 
-    /// The stream has `event`, and every earlier event of its aggregate.
+    /// Records that the stream has `event`, and therefore every earlier event of its aggregate.
     pub fn record(&mut self, event: &OutboxRow) {
         if self.0.len() >= MAX_AGGREGATES {
             self.0.clear();
@@ -80,7 +89,8 @@ impl SequenceTracker {
     }
 }
 
-/// Groups events into runs without a gap, each of one aggregate.
+/// Groups events into *runs*, which are consecutive events of one aggregate. For example, events 1,
+/// 2 and 4 of order 42 make two runs: 1 and 2, and 4 alone.
 fn runs(mut events: Vec<OutboxRow>) -> Vec<Vec<ClaimedEvent>> {
     events.sort_by(|a, b| (&a.aggregate, a.sequence).cmp(&(&b.aggregate, b.sequence)));
     let mut runs: Vec<Vec<ClaimedEvent>> = Vec::new();
@@ -105,11 +115,12 @@ fn unclaimed(event: OutboxRow) -> ClaimedEvent {
     }
 }
 
-/// Finds those of `ids` whose commit is complete. `true` if every earlier event of the aggregate is
-/// published.
+/// Returns those of `ids` whose commit is complete, each with `true` if all earlier events of its
+/// aggregate are published.
 ///
-/// PostgreSQL may send a commit a moment before other sessions see it, and with a synchronous
-/// standby that moment is long.
+/// PostgreSQL may send us a commit before other sessions can see it, above all while the commit
+/// waits for a synchronous standby. So we repeat the query until it finds every event, or until
+/// `COMMIT_TIMEOUT` has passed.
 async fn find_committed(db: &PgPool, ids: &[Uuid]) -> Result<HashMap<Uuid, bool>, sqlx::Error> {
     let started_at = Instant::now();
     let mut pause = Duration::from_millis(1);
@@ -133,8 +144,9 @@ async fn look_up(db: &PgPool, ids: &[Uuid]) -> sqlx::Result<Vec<(Uuid, bool)>> {
     Ok(found)
 }
 
-/// The response is sound only because the statement also sees the event itself: then it sees every
-/// earlier event of the aggregate too, because an aggregate's events commit in order.
+/// Returns a row only for an event that the statement can see. Otherwise "no earlier event is
+/// unpublished" could just mean that the earlier event is not visible yet either. An aggregate's
+/// events commit in order, so a statement that sees event 2 also sees event 1.
 const FIND_COMMITTED: &str = "
 SELECT event_id, NOT EXISTS (
     SELECT FROM outbox_deliveries earlier

@@ -21,8 +21,9 @@ pub(crate) async fn find_outbox(db: &PgPool) -> Result<Outbox, sqlx::Error> {
         .await
 }
 
-/// Whether PostgreSQL takes a reader for a standby. It would then confirm commits that no real
-/// standby has.
+/// Returns true if `synchronous_standby_names` matches our reader, as `*` does. PostgreSQL would
+/// then take the reader's confirmation for that of a standby, and a failover could lose commits
+/// that were reported as replicated.
 pub(crate) async fn is_standby(db: &PgPool) -> Result<bool, sqlx::Error> {
     sqlx::query_scalar(IS_STANDBY)
         .bind(APPLICATION)
@@ -38,8 +39,8 @@ const IS_STANDBY: &str = "
 SELECT strpos(names, '*') > 0 OR strpos(lower(names), $1) > 0
 FROM current_setting('synchronous_standby_names') AS names";
 
-/// Creates the slot `name` on a replication connection, and returns the connection's process id.
-/// The slot is temporary: it ends with the connection.
+/// Returns the statement that creates the slot `name` and selects the connection's process id. Run
+/// it on the replication connection, because a temporary slot ends with the session that made it.
 pub(crate) fn create_slot(name: &str) -> String {
     format!(
         "SELECT pg_backend_pid() FROM pg_create_logical_replication_slot('{name}', 'pgoutput', temporary => true)"
@@ -50,27 +51,27 @@ pub(crate) fn create_slot(name: &str) -> String {
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Slot {
-    /// Its name, which each outbox of a server has for itself.
+    /// The slot's name, which is different for each outbox on a server.
     pub name: String,
-    /// The process of PostgreSQL that holds it: the other end of the reader's connection.
+    /// The PostgreSQL process that serves the reader's connection, and holds the slot.
     pub pid: i32,
 }
 
-/// What a slot costs.
+/// The state of a replication slot and of its server.
 #[derive(Debug, Clone, FromRow)]
 #[non_exhaustive]
 pub struct SlotStatus {
-    /// Retained WAL, in bytes.
+    /// How many bytes of WAL PostgreSQL keeps for the slot.
     pub retained: i64,
-    /// Replication lag, in bytes.
+    /// How many bytes of WAL the reader has not confirmed yet.
     pub lag_bytes: i64,
-    /// Commits wait for a standby.
+    /// True if the server uses synchronous replication, so that commits wait for a standby.
     pub is_synchronous: bool,
 }
 
 impl Slot {
-    /// Queries the slot in the database of the outbox. `None` if it is gone, or if it is on another
-    /// server.
+    /// Looks the slot up in the outbox's database. Returns `None` if the slot is gone, or was
+    /// created in another database.
     pub async fn status(&self, db: &PgPool) -> Result<Option<SlotStatus>, sqlx::Error> {
         let query = sqlx::query_as(FIND_SLOT)
             .bind(&self.name)

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use crate::db::with_timeout;
 
-/// To give up early loses nothing, because polling publishes what the follower has not.
+/// A short timeout is safe, because polling publishes any event that the follower gives up on.
 const FOLLOWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Like [`with_db_timeout`](crate::db::with_db_timeout), for statements while a slot is open.
