@@ -1,4 +1,7 @@
-//! The audit log, `operator_actions`.
+//! Records in the audit log, `operator_actions`, who has changed what.
+//!
+//! A command that fits into one transaction calls `record`. A command with many steps, such as a
+//! replay, calls `begin`, `advance` and `end`.
 
 use serde::Serialize;
 use serde_json::Value;
@@ -19,13 +22,14 @@ pub struct RecordedAction {
     /// The number of affected events.
     pub count: i64,
     pub started_at: String,
-    /// `None` while it runs, and for ever if it was killed.
+    /// `None` while the action runs. It stays `None` if the action was interrupted.
     pub ended_at: Option<String>,
     /// What was requested, and what it changed.
     pub details: Value,
 }
 
-/// A long-running action, recorded before its first step.
+/// An action with many steps. It is recorded before the first step, so that it leaves a trace even
+/// if the process is killed halfway.
 #[derive(Debug)]
 pub(crate) struct Action<'a> {
     db: &'a PgPool,
@@ -43,8 +47,8 @@ pub async fn actions(
         .await?)
 }
 
-/// Records a finished action in the transaction that performs it: without the record, nothing
-/// happens.
+/// Records an action in the transaction that performs it, so that the change cannot commit without
+/// its record.
 pub(crate) async fn record(
     operator: &Operator,
     tx: &mut PgConnection,
@@ -83,7 +87,7 @@ pub(crate) async fn begin<'a>(
 }
 
 impl Action<'_> {
-    /// Adds `count` and `details` to the record.
+    /// Adds `count` to the number of affected events, and merges `details` into the recorded ones.
     pub(crate) async fn advance(&self, count: usize, details: Value) -> Result<(), sqlx::Error> {
         sqlx::query(ADVANCE)
             .bind(self.id)

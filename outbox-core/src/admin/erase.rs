@@ -1,8 +1,17 @@
 //! Erases one aggregate's events from the outbox, the stream, the inboxes and the audit log.
 //!
-//! The outbox rows go before the messages, so the reconciler finds nothing to republish. All
-//! checkpoints are already past the messages, so it finds nothing to backfill or to report as
-//! missed. Sequence counters stay, so later events work.
+//! To the reconciler, an erasure could look like a data loss, which it would repair by bringing the
+//! events back. The order of the steps prevents that:
+//!
+//! 1. Check that every checkpoint has passed the aggregate's messages. Otherwise the reconciler
+//!    could copy them back into the outbox, or report that an inbox has missed them.
+//! 2. Delete the events from the outbox. If the messages went first, the reconciler could find them
+//!    missing from the stream, and have them published again.
+//! 3. Delete the messages from the stream.
+//! 4. Record the erasure in each inbox, and remove the payloads from each audit log.
+//!
+//! The sequence counters stay. So after events 1 to 3 of order 42 are erased, its next event is
+//! event 4, and consumers apply it as usual.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -34,7 +43,8 @@ pub struct Erased {
     pub unchecked: Vec<String>,
 }
 
-/// The events of one aggregate up to a sequence. `audit` reads it from the audit log.
+/// What to erase: the events of one aggregate up to `last_sequence`. This is stored in the audit
+/// log, where `audit` reads it so as not to report the erased events as lost.
 #[derive(Serialize)]
 struct Target<'a> {
     source: &'a str,
@@ -54,11 +64,11 @@ impl Target<'_> {
 }
 
 /// Erases the events that `producer` has appended to `aggregate` so far. `services` are the
-/// databases of its subscribers. After an error, run it again.
+/// databases of its subscribers. After an error, run the command again to finish the erasure.
 ///
 /// Fails with [`OperatorError::Refused`] if the stream denies deletes, and while the aggregate has
-/// unfinished work: an event that is in flight, parked or a dead letter, or a timeout. To erase a
-/// cancellation would also erase its refund.
+/// unfinished work: an event that is in flight, parked or a dead letter, or a timeout. For example,
+/// if we erased an `OrderCancelled` that is still parked, the customer would never get the refund.
 pub async fn erase(
     producer: &Operator,
     services: &[Operator],
@@ -81,7 +91,8 @@ pub async fn erase(
         aggregate_id: &aggregate.key,
         last_sequence: 0,
     };
-    // An earlier run has deleted the events, and may have missed an inbox.
+    // An earlier run may have deleted the events without reaching every inbox. Their ids and their
+    // last sequence are then known only from the audit log, so we start from there.
     let earlier = target.query(ERASED_EARLIER).fetch_one(&producer.db).await?;
     target.last_sequence = earlier.try_get(0)?;
     let mut ids: BTreeSet<Uuid> = earlier.try_get::<Vec<Uuid>, _>(1)?.into_iter().collect();
@@ -107,7 +118,8 @@ pub async fn erase(
     let last_message = messages.last().map_or(0, |(at, ..)| *at);
     let unchecked = ensure_consumed(producer, services, broker, &spec.name, last_message).await?;
 
-    // After the acknowledgements, so that each message has left its row.
+    // This must follow `ensure_consumed`. A message that was still in flight could otherwise be
+    // parked just after we have looked, and its payload would survive the erasure.
     for service in services {
         ensure_finished(service, &target)
             .await
@@ -181,7 +193,8 @@ async fn ensure_consumed(
         for service in services {
             verified = verified.or(checkpoint(service, stream, &durable.name).await?);
         }
-        // A filtered consumer may be done without ever reaching the message.
+        // If a consumer's filter does not match the message, its acks may never reach that
+        // sequence. So a consumer with nothing left to do also counts as past the message.
         let is_acked = durable.acknowledged_up_to >= last_message
             || durable.pending + durable.ack_pending == 0;
         if !is_acked || verified.is_some_and(|at| at < last_message.min(durable.acknowledged_up_to))
@@ -221,7 +234,8 @@ async fn ensure_finished(service: &Operator, target: &Target<'_>) -> Result<(), 
     )))
 }
 
-/// Returns the number of redacted operator actions.
+/// Records the erasure in one service's inbox, and removes the payloads from its audit log. Returns
+/// the number of operator actions that had such a payload.
 async fn erase_inbox(
     service: &Operator,
     target: &Target<'_>,
@@ -261,7 +275,9 @@ async fn erase_inbox(
     Ok(redacted)
 }
 
-/// An unordered subscription stores a synthetic aggregate type, so the header counts too.
+/// An SQL condition for the target's parked events and dead letters, including its timeouts. An
+/// unordered subscription stores `unordered:<event id>` as the aggregate type, so the condition
+/// also looks at the real type in the message's header.
 macro_rules! of_aggregate {
     () => {
         " source IN ($1, 'timeouts') AND $2 IN (aggregate_type, headers ->> 'ce-aggregatetype') AND aggregate_id = $3 "
@@ -275,7 +291,9 @@ FROM operator_actions
 LEFT JOIN jsonb_array_elements_text(details -> 'event_ids') id ON true
 WHERE command = 'erase' AND details -> 'target' @> jsonb_build_object('source', $1, 'aggregate_type', $2, 'aggregate_id', $3)";
 
-/// A timeout that is due has its headers in one of the two tables.
+/// Describes each piece of unfinished work, and what the operator can do about it. Once the service
+/// has taken a due timeout, its headers are in `parked_events` or `dead_letters`, so the first two
+/// parts find it.
 const UNFINISHED: &str = concat!(
     "SELECT format('%s is parked in %s (wait, or retry or discard the event)', event_type, consumer) FROM parked_events WHERE",
     of_aggregate!(),
@@ -303,9 +321,12 @@ WITH events AS (
 )
 DELETE FROM outbox_deliveries WHERE event_id IN (TABLE events) RETURNING event_id";
 
-/// Afterwards, a copy of an erased event is a duplicate. A new event under one of their sequences
-/// is a conflict, because it has another id than the last one, or is younger than the erasure at
-/// $5.
+/// Moves the inbox past the erased events, so that a copy that arrives later is dropped as a
+/// duplicate.
+///
+/// But if the producer reuses the key and starts again at sequence 1, the new event must be
+/// reported as a conflict, and not dropped. The inbox tells the two apart by the id and the time of
+/// the last event. If it does not have those, the time of the erasure, $5, takes their place.
 const SKIP_EVENTS: &str = "
 UPDATE inbox_sequences
 SET erased_sequence = $4, last_sequence = greatest(last_sequence, $4),
@@ -318,8 +339,9 @@ UPDATE inbox_sequences SET erased_sequence = 1, last_sequence = 1
 WHERE source = $1 AND aggregate_id = $3 AND aggregate_type IN (SELECT 'unordered:' || unnest($5::uuid[]))
   AND erased_sequence = 0";
 
-/// A retry or discard records the rows of one aggregate. Errors are removed too, because they may
-/// quote a payload.
+/// Removes the aggregate's messages from the audit log, into which each retry and discard has
+/// copied them. One action has the events of only one aggregate, so all its entries are redacted.
+/// The error texts go too, because they may quote a payload.
 const REDACT_ACTIONS: &str = concat!(
     "
 UPDATE operator_actions

@@ -1,4 +1,4 @@
-//! Why a command of an operator failed.
+//! The error type of all operator commands.
 
 use std::time::Duration;
 
@@ -10,14 +10,15 @@ use crate::nats::stream::PublishFailure;
 use crate::nats::wire::WireError;
 use crate::telemetry::health::error_chain;
 
-/// Why something could not be shown or done.
+/// Why an operator's command failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum OperatorError {
     /// A database is unreachable, or it refused a statement.
     #[error("{}", reason(.0))]
     Database(sqlx::Error),
-    /// The same, from [`Operator::context`](super::Operator::context).
+    /// An error to which [`Operator::context`](super::Operator::context) has added the database
+    /// that it came from.
     #[error("{database}: {reason}")]
     NamedDatabase {
         /// The setting, the name of the database, and its host and port.
@@ -25,7 +26,7 @@ pub enum OperatorError {
         /// What is wrong.
         reason: String,
     },
-    /// Two settings lead to one service.
+    /// Two settings that should name different services lead to the same one.
     #[error("{one} and {other} both lead to {service}: name the database of the other service")]
     SameService {
         /// The first setting.
@@ -41,8 +42,8 @@ pub enum OperatorError {
     /// No service has migrated this database.
     #[error("the database has no outbox")]
     NoOutbox,
-    /// Results could be false: the database has other migrations, or its pooler loses prepared
-    /// statements.
+    /// The command could give wrong results on this database, because its migrations do not match
+    /// this release, or because its pooler loses prepared statements.
     #[error("{0}")]
     Unsupported(String),
     /// No service that publishes has ever run on this database.

@@ -16,9 +16,9 @@ use crate::outbox::states::with_states;
 pub struct ServiceHistory {
     /// The service.
     pub service: String,
-    /// Its own events.
+    /// The events that the service has appended.
     pub outbox: Vec<EventRow>,
-    /// The events that it received.
+    /// The events that the service has received.
     pub inbox: Vec<InboxState>,
     /// The last sequence that took effect, for each aggregate of other services.
     pub sequences: Vec<SequenceRow>,
@@ -42,9 +42,9 @@ pub struct InboxState {
     pub aggregate_sequence: Option<i64>,
     /// `processed`, `parked` or `dead letter`.
     pub state: String,
-    /// The time since which it is in this state.
+    /// When the event entered this state.
     pub at: String,
-    /// Why it is parked or a dead letter, or why it was processed without an effect.
+    /// Why the event is parked or a dead letter, or why it was processed without an effect.
     pub reason: Option<String>,
     pub attempts: Option<i32>,
     pub dead_letter_id: Option<Uuid>,
@@ -78,7 +78,9 @@ pub async fn find(operator: &Operator, subject: &str) -> Result<Vec<Uuid>, Opera
         .await?)
 }
 
-/// Reads the events `ids`, of any outbox, and those of the aggregate or correlation id `subject`.
+/// Returns what this service has stored about the events `ids`, which may come from any service's
+/// outbox. The inbox is also searched for `subject`, so a parked event or a dead letter is found by
+/// its aggregate or its correlation id even without the producer's database.
 pub async fn history(
     operator: &Operator,
     subject: &str,
@@ -108,7 +110,8 @@ SELECT event_id
 FROM outbox_events
 WHERE event_id = $1 OR $2 IN (aggregate_id, aggregate_type || '/' || aggregate_id)";
 
-/// Without an index: this query is rare, and every append would pay for it.
+/// Scans the whole outbox. The correlation id has no index on purpose, because every append would
+/// pay for an index that only this rare query needs.
 const FIND_BY_CORRELATION_ID: &str = "
 SELECT event_id
 FROM outbox_events
@@ -168,7 +171,8 @@ WHERE (aggregate_id = $1 OR (aggregate_type, aggregate_id) = (split_part($1, '/'
   AND last_sequence > 0
 ORDER BY consumer, source";
 
-/// Adds the events of the same requests, in all outboxes.
+/// Adds to `ids` the related events of the same requests, from all these outboxes. For example, an
+/// `OrderCreated` brings in the `PaymentCaptured` and the `OrderPaid` that followed from it.
 pub async fn with_correlated(
     operators: &[&Operator],
     mut ids: Vec<Uuid>,
@@ -210,8 +214,9 @@ FROM outbox_events
 WHERE event_id = ANY ($1)
   AND headers ->> 'correlationid' IS NOT NULL";
 
-/// Through the primary key, because the id of an event that follows from another begins with the
-/// same bytes.
+/// The correlation id has no index, but this query needs none. An event that a handler appends gets
+/// an id with the same timestamp bytes as the id of its cause, so the whole chain lies in one small
+/// range of the primary key.
 const CORRELATED: &str = "
 SELECT DISTINCT event.event_id
 FROM unnest($1::uuid[], $2::uuid[], $3::text[]) AS request (first_id, last_id, correlation_id)

@@ -8,16 +8,18 @@ use uuid::Uuid;
 use super::operator::Operator;
 use crate::db::Timestamp;
 
-/// A table with one row for each aggregate, and the columns `id`, `version`, `created_at` and
-/// `updated_at`.
+/// A business table that `audit` compares with the outbox, such as `orders`. It must have one row
+/// for each aggregate, and the columns `id`, `version`, `created_at` and `updated_at`.
 #[derive(Debug, FromRow)]
 pub(crate) struct AggregateTable {
     /// The table, as a quoted identifier.
     pub(crate) table: String,
     pub(crate) aggregate_type: String,
-    /// No event type may occur twice in one aggregate.
+    /// True if an aggregate has each type of event at most once, so that a second `OrderPaid` of
+    /// order 42 is a double effect.
     pub(crate) each_event_once: bool,
-    /// A column in which a repeated value shows a double effect, as a quoted identifier.
+    /// A column in which no value may occur twice, as a quoted identifier. For example, two
+    /// payments with the same `order_id` are a double effect.
     pub(crate) unique_column: Option<String>,
 }
 
@@ -43,7 +45,7 @@ pub(crate) async fn aggregate_tables(db: &PgPool) -> sqlx::Result<Vec<AggregateT
     sqlx::query_as(query).fetch_all(db).await
 }
 
-/// The service's own problems, one line each, for `status`.
+/// Returns the problems that the service finds in its own data, one line each, for `status`.
 pub(crate) async fn problems(db: &PgPool) -> sqlx::Result<Vec<String>> {
     if !is_defined(db, "outboxctl_problems").await? {
         return Ok(Vec::new());
@@ -53,7 +55,8 @@ pub(crate) async fn problems(db: &PgPool) -> sqlx::Result<Vec<String>> {
         .await
 }
 
-/// Additional steps in the timeline of these events.
+/// Returns what third parties, such as a payment provider, did for these events. The list is empty
+/// if the service does not define `outboxctl_timeline`.
 pub async fn external_steps(
     operator: &Operator,
     events: &[Uuid],

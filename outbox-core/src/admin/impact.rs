@@ -11,10 +11,10 @@ use super::selection::{Selection, selected};
 /// The events that an action touches.
 #[derive(Debug, Clone, Serialize)]
 pub struct Impact {
-    /// All of them.
+    /// The totals over all event types.
     #[serde(flatten)]
     pub total: TypeImpact,
-    /// The same for each type.
+    /// The numbers for each event type.
     pub types: Vec<TypeImpact>,
 }
 
@@ -54,9 +54,11 @@ pub(crate) async fn impact_of(
     .await
 }
 
-/// Counts what [`selected`] finds: one row for each type, after a first row without a type for the
-/// total. It groups by aggregate first, because PostgreSQL hashes a group but sorts for
-/// `count(DISTINCT …)`.
+/// Builds a query that counts what [`selected`] finds. The first row is the total and has no event
+/// type, and one row for each type follows.
+///
+/// The query counts aggregates by grouping twice, because PostgreSQL can group with a hash table,
+/// while `count(DISTINCT …)` would sort all events.
 macro_rules! count_selected {
     ($($from:tt)+) => {
         concat!(

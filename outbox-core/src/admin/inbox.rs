@@ -11,8 +11,9 @@ use super::selection::Selection;
 use crate::db::column;
 use crate::event::WireMessage;
 
-/// The names by which an operator selects the aggregate of a parked event or dead letter: `key` and
-/// `type/key`. An unordered event has a synthetic type, so its header counts too.
+/// The names by which an operator can select the aggregate of a parked event or a dead letter, such
+/// as `42` and `order/42`. An unordered subscription stores `unordered:<event id>` as the aggregate
+/// type, so the third name takes the real type from the message's header.
 macro_rules! aggregate_names {
     () => {
         "aggregate_id, aggregate_type || '/' || aggregate_id, (headers ->> 'ce-aggregatetype') || '/' || aggregate_id"
@@ -30,7 +31,8 @@ pub enum InboxTable {
     Parked,
 }
 
-/// A row of either [`InboxTable`], without its message. A malformed message has no identity.
+/// A row of either [`InboxTable`], without its message. The fields that identify the event are
+/// optional, because a dead letter may be a message that could not be read as an event.
 #[derive(Debug, Clone, Serialize, FromRow)]
 #[allow(missing_docs)]
 pub struct InboxEvent {
@@ -51,7 +53,8 @@ pub struct InboxEvent {
     pub stream: Option<String>,
     pub stream_sequence: Option<i64>,
     pub subject: String,
-    /// For a parked event: `gap`, `ready` or `retry`, then the last error.
+    /// Why the event is not applied. For a parked event, this is `gap`, `ready` or `retry`,
+    /// followed by the last error if there is one.
     pub reason: String,
     pub attempts: i32,
     /// `None` for a dead letter, and for an event that waits for an earlier one.
@@ -71,7 +74,8 @@ pub struct InboxMessage {
 /// An event must match every field that is set.
 #[derive(Debug, Clone, Default)]
 pub struct InboxFilter {
-    /// Ids may also be those of dead letters. Times refer to [`InboxEvent::since`].
+    /// Here an id may be an `event_id` or a `dead_letter_id`, and the times are compared with
+    /// [`InboxEvent::since`].
     pub selection: Selection,
     /// The name of a subscription.
     pub subscription: Option<String>,
@@ -141,7 +145,8 @@ where
         .await?)
 }
 
-/// A mistyped name would match nothing, which looks like "no problem".
+/// Fails if the service has no such subscription. A mistyped name would otherwise give an empty
+/// list, and the operator would conclude that there are no dead letters.
 async fn ensure_known(operator: &Operator, subscription: &str) -> Result<(), OperatorError> {
     let known: Vec<String> = sqlx::query_scalar(SUBSCRIPTIONS)
         .fetch_all(&operator.db)
@@ -159,7 +164,8 @@ async fn ensure_known(operator: &Operator, subscription: &str) -> Result<(), Ope
     )))
 }
 
-/// A subscription that no release has any more may have left events.
+/// Also reads the names from the two tables of events, because a subscription that was removed from
+/// the code may have left dead letters or parked events behind.
 const SUBSCRIPTIONS: &str = "
 SELECT consumer FROM inbox_subscriptions
 UNION SELECT consumer FROM dead_letters
@@ -192,7 +198,7 @@ pub(super) async fn waiting_behind(
         .await
 }
 
-/// Those of an [`InboxEvent`].
+/// The columns of an [`InboxEvent`].
 const COLUMNS: &str = "
 id, dead_letter_id, consumer, event_id, source, event_type, aggregate_type, aggregate_id, aggregate_sequence, stream,
 stream_sequence, subject, error AS reason, attempts, to_json(at) #>> '{}' AS since,

@@ -16,8 +16,9 @@ macro_rules! incident_columns {
     };
 }
 
-/// Whether a purge removed the event of this `delivery` from the stream `$stream`, and an operator
-/// has accepted that.
+/// An SQL condition that is true if a purge has removed the event of `delivery` from `$stream`, and
+/// an operator has accepted that by resolving the incident. It compares the time as well as the
+/// sequence, because a recreated stream reuses sequences.
 macro_rules! is_in_accepted_purge {
     ($stream:literal) => {
         concat!(
@@ -40,7 +41,7 @@ pub(crate) use is_in_accepted_purge;
 pub struct Incident {
     pub kind: String,
     pub stream: String,
-    /// The subscriptions that lack events; empty if it concerns the whole stream.
+    /// The subscriptions that lack events; empty if the incident concerns the whole stream.
     pub subscriptions: Vec<String>,
     pub first_sequence: i64,
     pub last_sequence: i64,
@@ -58,7 +59,7 @@ pub struct IncidentReport {
     pub lost_changes: Vec<LostChanges>,
 }
 
-/// The published events of one aggregate whose changes its business row lacks.
+/// The changes to one aggregate that a restore has lost, although their events were published.
 #[derive(Debug, Clone, Serialize, FromRow)]
 #[allow(missing_docs)]
 pub struct LostChanges {
@@ -66,7 +67,7 @@ pub struct LostChanges {
     pub aggregate_id: String,
     pub first_sequence: i64,
     pub last_sequence: i64,
-    /// Their types, in order.
+    /// The types of the events, in sequence order.
     pub events: Vec<String>,
 }
 
@@ -78,15 +79,18 @@ pub async fn incidents(operator: &Operator) -> Result<IncidentReport, OperatorEr
     })
 }
 
-/// Closes the open incidents of this kind, without a repair. For `outbox_rolled_back` it declares
-/// the lost changes made by hand or given up: their aggregates can change again, and neither a
-/// handler nor a repairer repeats those changes.
+/// Closes the open incidents of this kind, and repairs nothing.
+///
+/// By resolving `outbox_rolled_back`, you declare that you have made the lost changes by hand, or
+/// have given them up. Their aggregates can then change again, and neither a handler nor a repairer
+/// will repeat those changes.
 pub async fn resolve_incidents(
     operator: &Operator,
     kind: &str,
     dry_run: DryRun,
 ) -> Result<IncidentReport, OperatorError> {
-    // One snapshot, so that the report lists exactly what is resolved.
+    // All statements use one snapshot. Otherwise the reconciler could find another lost change
+    // after we have listed them, and we would resolve a change that the report does not show.
     let mut tx = operator
         .db
         .begin_with("BEGIN ISOLATION LEVEL REPEATABLE READ")

@@ -17,17 +17,17 @@ use crate::outbox::states::with_states;
 )]
 #[strum(serialize_all = "snake_case")]
 pub enum State {
-    /// A relay may claim it now.
+    /// A relay may claim the event now.
     Ready,
-    /// It waits for its next attempt, or its aggregate does.
+    /// The event waits for its next attempt, or behind an earlier event of its aggregate that does.
     Scheduled,
-    /// A relay holds a lease on it.
+    /// A relay has claimed the event, and the lease has not expired.
     Leased,
     /// An earlier event of its aggregate is failed.
     Blocked,
-    /// Only an operator can requeue it.
+    /// The relay has given up on the event, and only an operator can requeue it.
     Failed,
-    /// The stream has it.
+    /// The broker has acknowledged the event, and a relay has marked it.
     Published,
 }
 
@@ -44,7 +44,7 @@ pub struct Filter {
     pub limit: i64,
 }
 
-/// An event and its delivery. Times are as the database writes them.
+/// An event and its delivery. The times are ISO 8601 text, as PostgreSQL formats them for JSON.
 #[derive(Debug, Clone, Serialize, FromRow)]
 #[allow(missing_docs)]
 pub struct EventRow {
@@ -57,17 +57,19 @@ pub struct EventRow {
     pub state: String,
     pub created_at: String,
     pub published_at: Option<String>,
-    /// Its place in the stream; `None` until the stream has it.
+    /// The position of the event's message in the stream; `None` until the event is published.
     pub stream_sequence: Option<i64>,
     pub failed_at: Option<String>,
-    /// Attempts to publish it, the successful one included. The database counts only failures.
+    /// The number of attempts to publish the event. The column `attempts` counts only failures, so
+    /// this is one more for a published event.
     pub attempts: i32,
     pub next_attempt_at: String,
     pub locked_by: Option<String>,
     pub lock_until: Option<String>,
     pub last_error: Option<String>,
     pub correlation_id: Option<String>,
-    /// Set only in `history`. Unparsed, because parsing would round numbers and reorder keys.
+    /// Only `history` reads the payload. It stays raw JSON, because parsing would round numbers and
+    /// reorder keys.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[sqlx(default)]
     pub payload: Option<Json<Box<RawValue>>>,
@@ -109,8 +111,9 @@ macro_rules! event_columns {
 }
 pub(crate) use event_columns;
 
-/// Two halves, because each has an index that yields its newest rows first: unpublished events by
-/// the time of their append, published events by the time of their publication.
+/// Takes the newest unpublished and the newest published events separately, and merges them. Nearly
+/// all events are published, and the index on `published_at` yields the newest of those, while a
+/// single `ORDER BY` would have to sort the whole outbox.
 const LIST: &str = concat!(
     "WITH unpublished AS (",
     with_states!("outbox_deliveries WHERE published_at IS NULL"),

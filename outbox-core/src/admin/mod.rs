@@ -1,7 +1,8 @@
 //! The queries and repairs behind `outboxctl`.
 //!
-//! Each function that changes data is safe beside running relays, consumers and other operators,
-//! and records the change in `operator_actions`.
+//! You need not stop the service for any of them: each function that changes data is safe beside
+//! running relays, consumers and other operators. It also records the change in the *audit log*,
+//! which is the table `operator_actions`.
 
 mod action;
 mod audit;

@@ -18,7 +18,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 pub enum DryRun {
     /// Report what would change, and change nothing.
     Yes,
-    /// Change it.
+    /// Make the changes.
     No,
 }
 
@@ -40,7 +40,8 @@ pub struct Operator {
 }
 
 impl Operator {
-    /// `setting` names the database in error messages, and `name` is the name in the audit log.
+    /// `setting` is the variable that the database's URL came from, such as `DATABASE_URL`, and
+    /// appears in error messages. `name` is the operator's name for the audit log.
     pub fn new(db: PgPool, setting: &str, name: &str) -> Self {
         Self {
             db,
@@ -88,7 +89,8 @@ impl Operator {
         result.map_err(|error| self.context(error))
     }
 
-    /// Adds this database's setting and address to a database error.
+    /// Adds this database's setting and address to a database error. A command may use several
+    /// databases, and "connection refused" alone would not say which of them is down.
     pub fn context(&self, error: impl Into<OperatorError>) -> OperatorError {
         match error.into() {
             error @ (OperatorError::Database(_)
@@ -108,7 +110,8 @@ impl Operator {
     /// Fails if `other` is the same service, even at another address.
     pub async fn differs_from(&self, other: &Self) -> Result<(), OperatorError> {
         let service = self.service().await?;
-        // Several outboxes may have the same name, and publish to streams of their own.
+        // The name alone does not decide, because several outboxes may share a service name and
+        // publish to different streams.
         if service != other.service().await?
             || crate::db::read_source(&self.db).await? != crate::db::read_source(&other.db).await?
         {
@@ -133,7 +136,8 @@ impl Operator {
         source.ok_or_else(|| self.context(OperatorError::NoSource))
     }
 
-    /// The name of the service. One that only consumes is known by its first subscription.
+    /// Returns the name of the service. The name is stored with the service's stream, so a service
+    /// that only consumes goes by the name of its first subscription.
     pub async fn service(&self) -> Result<String, OperatorError> {
         if let Some(stream) = crate::db::read_source(&self.db)
             .await
@@ -150,7 +154,8 @@ impl Operator {
             .ok_or_else(|| self.context(OperatorError::NoSource))
     }
 
-    /// The time of `bound` by the database's clock.
+    /// Turns `bound` into an absolute time. "Five minutes ago" is measured by the database's clock,
+    /// because that clock wrote the times with which the result will be compared.
     pub async fn at(&self, bound: TimeBound) -> Result<OffsetDateTime, OperatorError> {
         match bound {
             TimeBound::At(time) => Ok(time),

@@ -1,4 +1,4 @@
-//! Finds the published events of an outbox, in the order in which they are published again.
+//! Finds the published events that a replay or a republish sends again.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use super::selection::{Selection, selected};
 use crate::db::interval;
 use crate::relay::outbox_row::OutboxRow;
 
-/// A keyset pagination cursor.
+/// A position in the outbox, in the order of aggregate and sequence. The next page begins after it.
 #[derive(Debug, Clone, FromRow)]
 pub(crate) struct Cursor {
     aggregate_type: String,
@@ -24,7 +24,7 @@ pub(crate) struct Cursor {
 }
 
 impl Cursor {
-    /// Before every event.
+    /// Returns the position before the first event.
     pub(crate) fn start() -> Self {
         Self {
             aggregate_type: String::new(),
@@ -53,7 +53,7 @@ impl Cursor {
     }
 }
 
-/// The selected published events; with `after`, only those after that event.
+/// Counts the events that a replay with this `selection` and `after` would send.
 pub async fn published(
     operator: &Operator,
     selection: &Selection,
@@ -116,7 +116,7 @@ pub(crate) async fn position(
     found.ok_or(OperatorError::NoEvent(event))
 }
 
-/// The next `limit` selected events after a position that were published before the action began.
+/// Returns the next page of the replay `action`: at most `limit` selected events after `after`.
 pub(crate) async fn next_published(
     operator: &Operator,
     selection: &Selection,
@@ -153,7 +153,8 @@ FROM outbox_deliveries
 WHERE event_id = ANY ($1)
   AND published_at IS NOT NULL";
 
-/// An operator has accepted the loss of what a purge removed.
+/// Selects the events that the stream $2, which keeps messages for the time $1, should still have.
+/// The events of a purge that an operator has accepted are left out, because they should stay gone.
 const ALL_PUBLISHED: &str = concat!(
     "
 SELECT event_id
@@ -170,9 +171,9 @@ SELECT aggregate_type, aggregate_id, aggregate_sequence
 FROM outbox_events
 WHERE event_id = $1";
 
-/// Only what was published before the action began, so that the action ends however fast events
-/// come. The unique index on aggregate and sequence yields this order, and lets the next page start
-/// where this one ends.
+/// Takes only the events that were published before the action $9 began, or the replay of a busy
+/// outbox might never end. The order is that of the unique index on aggregate and sequence, so each
+/// page can start where the last one ended, without a sort.
 const NEXT_PUBLISHED: &str = concat!(
     "
 SELECT event.event_id, event.aggregate_type, event.aggregate_id, event.aggregate_sequence,

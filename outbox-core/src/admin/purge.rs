@@ -1,4 +1,4 @@
-//! Removes published events that are older than an age, as retention does.
+//! Removes old published events from the outbox, as retention does, but at an operator's command.
 
 use std::time::Duration;
 
@@ -45,7 +45,7 @@ pub async fn purge(
             .await?
             .rows_affected();
         removed += batch;
-        // The audit reads this time, and does not report the loss of events published before it.
+        // Record up to which time we have purged, or `audit` would report these events as lost.
         let cutoff: String = sqlx::query_scalar(CUTOFF)
             .bind(interval(age))
             .fetch_one(&operator.db)

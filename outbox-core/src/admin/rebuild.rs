@@ -1,5 +1,8 @@
-//! Rebuilds a projection: empties its tables and its inbox, after which its service applies the
-//! stream again.
+//! Starts the rebuild of a projection by emptying its tables and its inbox. The running service
+//! then applies the stream again: see `recovery::rebuild`.
+//!
+//! Emptying the tables cannot be undone, so most of this module checks first that the stream still
+//! has every event. If event 1 of order 42 had expired, that order would never come back.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -20,11 +23,11 @@ use crate::recovery::check::scan;
 #[derive(Debug, Serialize)]
 #[non_exhaustive]
 pub struct Rebuild {
-    /// The tables that it empties.
+    /// The tables that the rebuild empties.
     pub tables: Vec<String>,
     /// The number of events that the service applies again.
     pub events: usize,
-    /// A handler calls another system, and will do so again for each event.
+    /// True if a handler calls another system. The rebuild repeats that call for each event.
     pub has_external_calls: bool,
 }
 
@@ -41,8 +44,9 @@ struct Projection {
 type History = HashMap<(String, AggregateId), BTreeSet<i64>>;
 
 /// Starts the rebuild of a subscription that [projects to
-/// tables](crate::Subscription::projecting_to). They are incomplete until the service has finished,
-/// and its other consumers wait while they are emptied.
+/// tables](crate::Subscription::projecting_to). The tables are incomplete until the service has
+/// applied the whole stream again. While they are being emptied, the service's other consumers wait
+/// too.
 ///
 /// Fails with [`OperatorError::Refused`] if the stream lacks events that were not erased, and
 /// during a deploy that changes the subscription.
@@ -60,8 +64,8 @@ pub async fn rebuild(
     let Some(projection) = releases.pop() else {
         return refuse(format!("this service has no subscription {subscription}"));
     };
-    // An old instance would take part in the rebuild, and leave the tables of the new release
-    // incomplete.
+    // A second row means that two releases are running. An instance of the old release would apply
+    // some of the events with its old handlers, and leave the new release's tables incomplete.
     if !releases.is_empty() {
         return refuse(format!(
             "two releases declare {subscription} differently: try again when only one has run for a minute"
@@ -72,7 +76,8 @@ pub async fn rebuild(
             "{subscription} is not a projection: declare its tables with Subscription::projecting_to"
         ));
     }
-    // The inbox before the stream, which only grows meanwhile.
+    // Read the inbox first and the stream second. The service goes on working meanwhile, so in the
+    // other order the inbox could have a new event that the stream would seem to have lost.
     let applied: Vec<(String, String, String, i64, i64)> = sqlx::query_as(APPLIED)
         .bind(subscription)
         .fetch_all(db)
@@ -165,11 +170,13 @@ async fn reset(
     first: i64,
 ) -> sqlx::Result<()> {
     let mut tx = operator.db.begin().await?;
-    // Every handler's transaction writes this table first, so none is half done and none can begin.
+    // Every handler's transaction writes this table first. So the lock waits for the running
+    // handlers and holds new ones back, and none can write to a projection that is half emptied.
     sqlx::raw_sql("LOCK inbox_sequences IN EXCLUSIVE MODE")
         .execute(&mut *tx)
         .await?;
-    // With a policy that hides rows, fail and do not leave them.
+    // A row-level security policy could hide rows from the `DELETE`, and the rebuild would then
+    // apply their events on top of them. With this setting, the `DELETE` fails instead.
     sqlx::raw_sql("SET LOCAL row_security = off")
         .execute(&mut *tx)
         .await?;
@@ -215,8 +222,12 @@ async fn reset(
     tx.commit().await
 }
 
-/// An aggregate whose events are all erased keeps what identifies the last one, so that a new event
-/// under its key conflicts.
+/// Takes each aggregate back to sequence 0, or to its last erased event, because erased events will
+/// not come again.
+///
+/// An aggregate whose events are all erased is left alone, and keeps `last_event_id` and
+/// `last_event_time`. If the producer reuses the key, the inbox needs those to report the new event
+/// as a conflict, and not drop it as a duplicate.
 const REWIND: &str = "
     UPDATE inbox_sequences SET last_sequence = erased_sequence, last_event_id = NULL, last_event_time = NULL
     WHERE consumer = $1 AND last_sequence > erased_sequence";

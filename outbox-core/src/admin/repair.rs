@@ -1,6 +1,6 @@
 //! Repairs of the outbox: requeues failed events, and releases the leases of a dead worker.
 //!
-//! A dry run is the same transaction, rolled back.
+//! A dry run locks and counts the same rows as the real repair, and then rolls back.
 
 use serde::Serialize;
 use serde_json::json;
@@ -23,8 +23,9 @@ pub struct Repaired {
     pub refused: Vec<Uuid>,
 }
 
-/// Makes failed events due again with no attempts counted, and makes the events that wait behind
-/// them due. The last error stays readable until the next one.
+/// Makes failed events due again, and resets their attempts to zero. The later events of their
+/// aggregates, which have waited behind them, become due too. `last_error` is kept, so you can
+/// still see why an event had failed.
 pub async fn requeue(
     operator: &Operator,
     selection: &Selection,
@@ -102,9 +103,11 @@ const SELECT_FAILED: &str = concat!(
     selected!("delivery.published_at IS NULL AND delivery.failed_at IS NOT NULL")
 );
 
-/// The last WHERE checks each row again under its lock: another operator may have requeued it, or a
-/// relay may have failed it, since the first read. The order is by event_id, as in every statement
-/// that locks many deliveries, so that no two of them deadlock.
+/// Locks the failed events $1, and the later events of their aggregates.
+///
+/// The last `WHERE` checks each row again under its lock, because another operator may have
+/// requeued the event since we read it, or a relay may have failed it. Every statement that locks
+/// many deliveries does so in the order of their ids, so that no two of them deadlock.
 const LOCK_FAILED_AND_SUCCESSORS: &str = "
 WITH failed AS (
     SELECT event_id, aggregate_type, aggregate_id, aggregate_sequence

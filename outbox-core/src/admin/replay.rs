@@ -1,8 +1,8 @@
-//! Replay: publishes selected events again, for consumers that must receive them once more. It
-//! never changes a delivery.
+//! Publishes selected events again, for consumers that must receive them once more. A replay sends
+//! the messages itself, without the relay, and changes nothing in `outbox_deliveries`.
 //!
-//! Within an aggregate, each event waits for the ack of the one before it; several aggregates go at
-//! once.
+//! Aggregates are sent concurrently. Within an aggregate, each event waits for the ack of the one
+//! before it, so that the events stay in order.
 
 use std::time::{Duration, Instant};
 
@@ -28,7 +28,8 @@ const PAGE_SIZE: usize = 2_000;
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_ATTEMPTS: u32 = 8;
 
-/// The waits between these attempts add up to half a minute.
+/// The backoff between the attempts to send one event. Together, the waits take less than half a
+/// minute.
 const RETRY: Backoff = Backoff {
     base: Duration::from_millis(250),
     max: Duration::from_secs(10),
@@ -37,21 +38,25 @@ const RETRY: Backoff = Backoff {
 /// The result of a replay.
 #[derive(Debug, Clone, Serialize)]
 pub struct Replayed {
-    /// The number of events.
+    /// The number of events that were sent.
     pub sent: usize,
-    /// The last event, in the order of the outbox: every event before it is sent.
+    /// The event up to which everything was sent, in the order of aggregate and sequence. Pass it
+    /// as `after` to continue an interrupted replay.
     pub last: Option<Uuid>,
-    /// Why it stopped early, if it did.
+    /// Why the replay stopped early, or `None` if it finished.
     pub interrupted: Option<String>,
 }
 
-/// Publishes the selected events that were published before it began, at most `rate` a second.
-/// Every consumer receives them again, because they have message ids of their own. With `after`, it
-/// continues a replay that stopped early after that event. After each page, it reports to
-/// `progress` how many events are sent, and how many there are.
+/// Publishes the selected events again, at most `rate` each second. Only events that were already
+/// published when the replay began are sent. Their messages get new ids, so the broker delivers
+/// them to every consumer again.
+///
+/// To continue an interrupted replay, pass its last event as `after`. After each page of events,
+/// `progress` is called with the number sent so far and the total.
 ///
 /// # Errors
-/// [`OperatorError`] before the first event is sent. A later error ends the replay early.
+/// Returns an [`OperatorError`] if the replay cannot start, or cannot record its end. An error in
+/// between is reported in the result's `interrupted`, so that you still learn how far it came.
 pub async fn replay(
     operator: &Operator,
     broker: &Broker,
@@ -72,7 +77,8 @@ pub async fn replay(
         json!({"request": selection.as_json(), "rate": rate}),
     )
     .await?;
-    // A tenth of a second's worth of events, so that the rate is even.
+    // A page is sent all at once, so keep it to a tenth of a second's events. At a rate of 500, the
+    // broker then gets 50 events every 100 ms, and no large bursts.
     let page_size = (rate as usize / 10).clamp(1, PAGE_SIZE);
     let started = Instant::now();
     let mut replayed = Replayed {
@@ -111,7 +117,9 @@ pub async fn replay(
     Ok(replayed)
 }
 
-/// Returns how many of the first events are sent, and why the next one is not.
+/// Sends one page. Returns the number of events before the first that failed, and that event's
+/// error. Later aggregates may have been sent too, but they do not count, because a continued
+/// replay must begin at the failed event.
 async fn send_page(
     stream: &OutboxStream,
     events: &[OutboxRow],
@@ -121,7 +129,8 @@ async fn send_page(
         .chunk_by(|a, b| a.aggregate == b.aggregate)
         .map(async |events| {
             for event in events {
-                // The broker accepts the event again, but only once for each action.
+                // Under its original message id, the broker could drop the event as a duplicate.
+                // With the action's id added, it drops only the retries of this replay.
                 send_one(stream, event, format!("{}:{action}", event.id))
                     .await
                     .map_err(|error| (event.id, error))?;

@@ -1,5 +1,5 @@
-//! Has the relay publish retained events again: those that their stream lacks, and those that a
-//! consumer has missed.
+//! Brings back events that a stream has removed, and that the producer's outbox still has. The
+//! command only *requeues* them: it removes their marks, so that the relay publishes them again.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -27,13 +27,18 @@ const BATCH_SIZE: usize = 10_000;
 pub struct Republished {
     /// The number of events.
     pub events: usize,
-    /// Why incidents stay open.
+    /// One line for each incident that stays open, with the reason.
     pub unrepaired: Vec<String>,
 }
 
-/// Requeues the unexpired events that the stream of `operator` lacks, which resolves
-/// `stream_purged`. Also repairs each `messages_missed` between `operator` and `peers`, from the
-/// outbox of the producer. After an error, run it again.
+/// Repairs two kinds of incident:
+///
+/// - For `stream_purged`, it requeues the events that the stream of `operator` lacks although they
+///   have not expired.
+/// - For `messages_missed`, it requeues the missed events in their producer's outbox. Both the
+///   consumer and the producer must be among `operator` and `peers`.
+///
+/// After an error, it is safe to run the command again.
 pub async fn republish(
     operator: &Operator,
     peers: &[&Operator],
@@ -47,7 +52,8 @@ pub async fn republish(
         .filter(|peer| peer.setting != operator.setting);
     let services: Vec<&Operator> = std::iter::once(operator).chain(others).collect();
     let mut streams = Vec::new();
-    // What a relay republishes from now on is no longer missing.
+    // Note each database's time before we look for missing events. An event that is marked after
+    // this cutoff has just been published again, so `requeue` leaves it alone.
     let mut cutoffs = Vec::new();
     for service in &services {
         cutoffs.push(Timestamp(service.at(TimeBound::Ago(Duration::ZERO)).await?));
@@ -130,14 +136,17 @@ async fn missing_in_stream(
         stream => stream?,
     };
     if dry_run == DryRun::No {
-        // Afterwards nothing shows that there was a purge.
+        // Record the purge now, in case the reconciler has not noticed it yet. Requeuing removes
+        // the marks, which are the only evidence of a purge.
         stream::report_purge(&operator.db, &stream).await?;
     }
-    // The oldest messages may expire during the scan.
+    // Leave out the events in the last 1 % of `max_age`. Their messages may expire during the scan,
+    // and would then look purged.
     let unexpired = Some(max_age(&stream))
         .filter(|age| *age != Duration::MAX)
         .map(|age| age.mul_f64(0.99));
-    // The outbox first: what it has marked, the stream has had before.
+    // Read the outbox first and the stream second. In the other order, an event that was published
+    // between the two reads would seem to be missing from the stream.
     let mut missing = all_published(operator, name, unexpired).await?;
     let stored = event_ids(broker, name).await?;
     missing.retain(|id| stored.binary_search(id).is_err());
@@ -173,5 +182,6 @@ const MISSED: &str = "
 
 const IN_RANGE: &str = "SELECT event_id FROM outbox_deliveries WHERE stream_sequence BETWEEN $1 AND $2 ORDER BY stream_sequence";
 
-/// An incident that has grown meanwhile stays open.
+/// Resolves the incident $1 only if it still ends at the sequence $2. If it has grown since we read
+/// it, it has events that we have not requeued, and must stay open.
 const RESOLVE: &str = "UPDATE data_loss_incidents SET resolved_at = now() WHERE incident_id = $1 AND last_sequence = $2";

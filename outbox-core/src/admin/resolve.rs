@@ -1,7 +1,8 @@
 //! Retries or discards dead letters and parked events.
 //!
-//! Each aggregate has its own transaction, under the lock that consumers take. A dry run rolls it
-//! back.
+//! Each aggregate is resolved in a transaction of its own. That transaction takes the same lock as
+//! a consumer, so no handler can apply an event while an operator discards it. A dry run does the
+//! same work and rolls it back, so it also shows which events would be refused.
 
 use std::time::Duration;
 
@@ -24,9 +25,10 @@ use crate::timeouts;
 /// What an operator does with an event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Resolution {
-    /// The event is due now, with no attempts counted.
+    /// Makes the event due now, and resets its attempts to zero.
     Retry,
-    /// The event never takes effect, and its aggregate continues. The record keeps its message.
+    /// Gives the event up, so that the later events of its aggregate can take effect. The audit log
+    /// keeps the event's message.
     Discard,
 }
 
@@ -40,16 +42,17 @@ pub struct Resolved {
     pub resolved: Vec<InboxEvent>,
     /// The parked events behind them, which take effect next. Only a dry run lists them.
     pub waiting: Vec<InboxEvent>,
-    /// The events that could not be, and why.
+    /// The events that could not be retried or discarded, each with the reason.
     pub refused: Vec<(InboxEvent, String)>,
     /// Selected ids that are not in the table.
     pub unknown: Vec<Uuid>,
-    /// Sequences that never arrived and are discarded too: the aggregate as `type/key`, the first
-    /// and the last.
+    /// The ranges of sequences that never arrived, and that a discard skips too. For example, if
+    /// order 42 is at sequence 1 and you discard its event 5, this has `("order/42", 2, 4)`.
     pub skipped: Vec<(String, i64, i64)>,
 }
 
-/// Retries or discards the selected events. After an error, the aggregates before it stay resolved.
+/// Retries or discards the selected events. If an error ends the command halfway, the aggregates
+/// that it has already resolved stay resolved.
 pub async fn resolve(
     operator: &Operator,
     inbox_table: InboxTable,
@@ -95,7 +98,8 @@ pub async fn resolve(
             let query = sqlx::query_scalar::<_, Value>(sql)
                 .bind(&entry.consumer)
                 .bind(entry.id);
-            // Another operator or a consumer may have been faster.
+            // The row is gone if a consumer or another operator has finished the event since we
+            // listed it.
             let Some(row) = query.fetch_optional(&mut *savepoint).await? else {
                 continue;
             };
@@ -118,7 +122,8 @@ pub async fn resolve(
             }
         }
         if dry_run == DryRun::No && !rows.is_empty() {
-            // `audit` and `erase` read these keys.
+            // Keep the names of these keys. `audit` reads them to tell a discarded event from a
+            // lost one, and `erase` to find the copies of a payload.
             let details =
                 json!({"request": filter.selection.as_json(), "events": rows, "skipped": skipped});
             record(operator, &mut tx, &result.command, rows.len(), details).await?;
@@ -141,7 +146,9 @@ fn aggregate_of(entry: &InboxEvent) -> impl PartialEq {
     )
 }
 
-/// The inner error is the reason for a rejection.
+/// Retries or discards one event, whose row the caller has already deleted or made due. `last` is
+/// the aggregate's `last_sequence`. The inner error says why the event is refused, and the caller
+/// then rolls back to its savepoint, which restores the row.
 async fn resolve_one(
     tx: &mut PgConnection,
     stored: &InboxMessage,
@@ -177,10 +184,10 @@ async fn resolve_one(
             )
             .await?;
         }
-        // A malformed message blocks no aggregate.
+        // A malformed message blocks no aggregate, so deleting its row was enough.
         (Resolution::Discard, Err(_)) => {}
-        // Another event has this sequence. Without this row, the next delivery would conflict
-        // again.
+        // This is a conflict: another event has taken the sequence. Record the discarded event as
+        // processed, or its next delivery would become a dead letter again.
         (Resolution::Discard, Ok(event)) if event.sequence <= last => {
             let sql = "INSERT INTO processed_events (consumer, event_id) VALUES ($1, $2) ON CONFLICT DO NOTHING";
             sqlx::query(sql)
@@ -215,17 +222,20 @@ async fn resolve_one(
     Ok(Ok(()))
 }
 
-/// JSON has the payload in hexadecimal, so that the record loses nothing.
+/// Returns the deleted row for the audit log. `to_jsonb` writes the payload in hexadecimal, so even
+/// a payload that is not valid text is kept exactly.
 const DELETE_DEAD_LETTER: &str = "DELETE FROM dead_letters WHERE consumer = $1 AND dead_letter_id = $2 RETURNING to_jsonb(dead_letters)";
 
-/// A discarded timeout has no row in `processed_events`, so retention would never remove its sequence.
+/// Deletes a discarded timeout, and its row of `inbox_sequences`. Retention would never remove that
+/// row, because it finds timeouts through `processed_events`, where a discarded one has no entry.
 const DISCARD_TIMEOUT: &str = "
     WITH timeout AS (DELETE FROM inbox_timeouts WHERE event_id = $5)
     DELETE FROM inbox_sequences WHERE (consumer, source, aggregate_type, aggregate_id) = ($1, $2, $3, $4)";
 
 const DELETE_PARKED: &str = "DELETE FROM parked_events WHERE consumer = $1 AND event_id = $2 RETURNING to_jsonb(parked_events)";
 
-/// With one failure, the event is the first of the retries.
+/// The consumer prefers the retries with the fewest failures. So `failures` goes back to at most 1,
+/// or an event that has failed twenty times would still wait behind all the others.
 const MAKE_PARKED_DUE: &str = "
     UPDATE parked_events SET next_attempt_at = now(), scheduled_at = now(), attempts = 0, failures = least(failures, 1)
     WHERE consumer = $1 AND event_id = $2

@@ -13,9 +13,10 @@ use crate::db::Timestamp;
 /// A selection of events. An event must match every field that is set.
 #[derive(Debug, Clone, Default)]
 pub struct Selection {
-    /// These, by event_id.
+    /// Events with these ids.
     pub ids: Option<Vec<Uuid>>,
-    /// Events of the aggregate `type/key`, or of all aggregates with this key.
+    /// Events of one aggregate, such as `order/42`. A key alone, such as `42`, matches aggregates
+    /// of every type.
     pub aggregate: Option<String>,
     /// Events of this type.
     pub event_type: Option<String>,
@@ -34,7 +35,7 @@ impl Selection {
         }
     }
 
-    /// `sql` with this selection as $1 to $5, as [`selected`] expects it.
+    /// Starts a query with this selection bound to $1 to $5, where [`selected`] expects it.
     pub(crate) fn query<T>(
         &self,
         sql: impl sqlx::SqlSafeStr,
@@ -73,8 +74,9 @@ impl Selection {
     }
 }
 
-/// The deliveries, with their events, that match `$state` and a [`Selection`] in $1 to $5. The
-/// planner drops the condition of a field that is not set.
+/// The `FROM` and `WHERE` clauses for the deliveries, joined with their events, that match the SQL
+/// condition `$state` and a [`Selection`] in $1 to $5. A field that is not set is NULL, so the
+/// planner drops its condition.
 macro_rules! selected {
     ($state:literal) => {
         selected!("outbox_deliveries", $state)

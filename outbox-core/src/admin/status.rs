@@ -15,7 +15,8 @@ use crate::telemetry::gauges::{OldTransaction, oldest_transaction};
 
 const OLD_TRANSACTION_SECONDS: f64 = 60.0;
 
-/// A transaction whose age is hidden counts as old once this many others have written since.
+/// PostgreSQL hides the age of another role's transaction unless we have `pg_read_all_stats`. Such
+/// a transaction counts as old once more than this many others have written since.
 const OLD_TRANSACTION_DISTANCE: i32 = 100;
 
 /// The state of one service's outbox and inbox.
@@ -23,15 +24,16 @@ const OLD_TRANSACTION_DISTANCE: i32 = 100;
 pub struct Status {
     /// The service whose outbox and inbox these are.
     pub service: String,
-    /// Its stream; `None` if it only consumes.
+    /// The stream that the service publishes to; `None` if the service only consumes.
     pub stream: Option<String>,
-    /// What it consumes: the names of its durable consumers, each with its stream.
+    /// The durable consumer's name and the stream's name, for each subscription.
     pub subscriptions: Vec<(String, String)>,
     /// Unpublished events by state.
     pub states: BTreeMap<String, i64>,
     /// Age of the oldest unpublished event.
     pub oldest_unpublished_seconds: Option<f64>,
-    /// Age of the oldest unpublished event that does not wait for an operator.
+    /// Age of the oldest unpublished event that is neither failed nor blocked, and that the relay
+    /// should therefore publish without an operator's help.
     pub oldest_waiting_seconds: Option<f64>,
     /// Events that the broker did not take and the relay retries.
     pub retrying: i64,
@@ -49,13 +51,14 @@ pub struct Status {
     pub blocked: Vec<BlockedAggregate>,
     /// Parked events by consumer and reason.
     pub parked: Vec<ParkedCount>,
-    /// The twenty oldest gaps that nothing explains.
+    /// The twenty oldest gaps in which the earlier event is missing for no known reason.
     pub gaps: Vec<Gap>,
     /// The number of dead letters.
     pub dead_letters: i64,
     /// Subscriptions with dead letters or recent events.
     pub inboxes: Vec<SubscriptionCount>,
-    /// By type, the timeouts that no instance has taken ten seconds after they were due.
+    /// For each type of timeout, how many are more than ten seconds overdue and not taken by any
+    /// instance.
     pub overdue_timeouts: Vec<(String, i64)>,
     /// Unfinished rebuilds: the subscription, and its next stream sequence.
     pub rebuilds: Vec<(String, i64)>,
@@ -87,7 +90,7 @@ pub struct Lease {
     pub worker: String,
     pub events: i64,
     pub expired: i64,
-    /// The time until the last of them expires; negative if all have expired.
+    /// The time until the worker's last lease expires; negative if all have expired.
     pub seconds_left: f64,
 }
 
@@ -159,7 +162,8 @@ struct StateCount {
     oldest_seconds: f64,
 }
 
-/// Reads the state of outbox and inbox. It scans the backlog, never the retained events.
+/// Reads the state of the outbox and the inbox. The queries read the backlog and the last minute's
+/// events, so they stay fast however many published events the outbox retains.
 pub async fn status(operator: &Operator) -> Result<Status, OperatorError> {
     let db = &operator.db;
     let service = operator.service().await?;
@@ -214,7 +218,8 @@ pub async fn status(operator: &Operator) -> Result<Status, OperatorError> {
 
 const MAX_BLOCKED: i64 = 20;
 
-/// Each count reads an index that contains little more than the counted rows.
+/// Each subquery looks at either published or unpublished events, so that it can use the partial
+/// index for that half. That is why `appended_last_minute` is the sum of two counts.
 const FLOW: &str = "
 SELECT (
     SELECT extract(epoch FROM clock_timestamp() - min(created_at))::float8
@@ -315,7 +320,9 @@ FROM parked_events
 GROUP BY consumer, reason
 ORDER BY consumer, reason";
 
-/// A gap begins after the last earlier event that the inbox has in any form.
+/// Finds the missing sequences of each gap. They begin after the last earlier event that is
+/// applied, parked or a dead letter. For example, if event 1 of order 42 is applied, event 2 is a
+/// dead letter and event 5 is parked, then 3 and 4 are missing.
 const GAPS: &str = "
 SELECT consumer, source, aggregate_type, aggregate_id,
        coalesce((
@@ -332,8 +339,11 @@ SELECT consumer, source, aggregate_type, aggregate_id,
 FROM (SELECT * FROM inbox_gaps ORDER BY parked_at LIMIT 20) gap
 ORDER BY parked_at";
 
-/// The first relay that reads the WAL creates the publication. A standby has it too, and writes no
-/// WAL.
+/// Returns no row if this outbox does not use CDC. The slot disappears with its reader, but the
+/// publication stays, so a publication without a slot shows that the reader is down.
+///
+/// A standby returns no row either. It has a copy of the publication, but `pg_current_wal_lsn()`
+/// would fail there.
 const CDC: &str = "
 SELECT slot.active_pid AS pid,
        pg_wal_lsn_diff(pg_current_wal_lsn(), slot.confirmed_flush_lsn)::bigint AS lag_bytes,

@@ -1,4 +1,9 @@
 //! Reads the headers of the messages in a stream.
+//!
+//! A scan fetches them in pages through a temporary consumer, which is fast. But the NATS client
+//! cannot parse every message that the broker accepts, and one such message would end the scan. So
+//! when the consumer yields nothing, the scan requests the next messages singly, and then goes on
+//! with a new consumer behind them.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -36,7 +41,7 @@ pub async fn message_of(
         return Ok(None);
     };
     let stored = broker.message_at(stream, sequence as u64).await?;
-    // Another message may have its place, if the stream lost this one.
+    // Compare the ids, because a stream that has lost the message may have reused its sequence.
     Ok(stored.filter(|stored| event_id(&stored.message) == Some(event.event_id)))
 }
 
@@ -52,8 +57,11 @@ pub(crate) async fn event_ids(broker: &Broker, name: &str) -> Result<Vec<Uuid>, 
     Ok(ids)
 }
 
-/// Collects what `select` returns for each sequence and message, which may lack its payload. A
-/// missing stream is empty. The scan skips what is published meanwhile, so that it always ends.
+/// Calls `select` with each stream sequence and its message, and collects the results. Use only the
+/// headers, because most messages come without their payload. A missing stream counts as empty.
+///
+/// The scan stops where the stream ended when it began, so that a busy producer cannot keep it
+/// running for ever.
 pub(crate) async fn scan_headers<T>(
     broker: &Broker,
     name: &str,
@@ -94,7 +102,8 @@ pub(crate) async fn scan_headers<T>(
 /// A consumer without a durable name, so that the broker deletes it afterwards.
 struct Reader {
     consumer: PullConsumer,
-    /// How many messages it has delivered to us.
+    /// How many messages we have received. The broker numbers its deliveries, so any next number
+    /// other than `seen + 1` shows that we have missed one.
     seen: u64,
 }
 
@@ -120,8 +129,10 @@ impl Reader {
         Ok(Self { consumer, seen: 0 })
     }
 
-    /// The next messages, up to the first that the client cannot read: the client ends its
-    /// connection or its request over it, and the broker delivers nothing twice to this reader.
+    /// Returns the next messages, and stops at the first one that does not arrive.
+    ///
+    /// A message that the client cannot parse ends the request, or even the connection. The broker
+    /// never redelivers to this consumer, so reading on would silently skip that message.
     async fn read_page(&mut self, broker: &Broker) -> Vec<(u64, WireMessage)> {
         let mut page = Vec::new();
         let mut broken = pin!(broker.connected_after(broker.connections()));
@@ -158,7 +169,8 @@ impl Reader {
     }
 }
 
-/// The next messages, read one by one in a form that the client always understands.
+/// Requests the messages from `next` on, one by one. That is slow, but works for any message,
+/// because the broker wraps each of them in a JSON response.
 async fn read_stored(
     broker: &Broker,
     name: &str,

@@ -29,19 +29,20 @@ pub struct StreamStatus {
 pub struct ConsumerStatus {
     pub stream: String,
     pub name: String,
-    /// Messages that the broker has not delivered to it yet: its lag.
+    /// The consumer's lag: how many messages the broker has not delivered yet.
     pub pending: u64,
-    /// Messages that it received and has not acknowledged.
+    /// How many messages are delivered, but not acknowledged yet.
     pub ack_pending: u64,
     pub redelivered: u64,
-    /// The stream sequence of the last message that it received.
+    /// The stream sequence of the last delivered message.
     pub delivered_up_to: u64,
-    /// The stream sequence up to which it has acknowledged every message.
+    /// The stream sequence up to which every message is acknowledged.
     pub acknowledged_up_to: u64,
-    /// The time since it last made progress, by this machine's clock: it acknowledged a message, or
-    /// one arrived that it has not acknowledged.
+    /// How long the consumer has made no progress, by this machine's clock. The time counts from
+    /// the last ack or from the arrival of the oldest waiting message, whichever is later. So a
+    /// consumer does not look stuck when a message arrives after a quiet night.
     pub idle_seconds: f64,
-    /// An administrator has paused it.
+    /// True if an administrator has paused the consumer.
     pub is_paused: bool,
 }
 
@@ -55,7 +56,8 @@ impl ConsumerStatus {
                 .await?
                 .map(|stored| stored.stored_at);
         }
-        // Not the time of the last delivery, because each redelivery renews it.
+        // A delivery does not count as progress, because a consumer that is stuck on one message
+        // gets that message again and again.
         let moves = [Some(info.created), info.ack_floor.last_active, waits_since];
         let idle = moves
             .into_iter()

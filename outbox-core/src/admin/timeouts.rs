@@ -40,7 +40,7 @@ pub struct TimeoutFilter {
 }
 
 impl TimeoutFilter {
-    /// `sql` with this filter as $1 to $3.
+    /// Starts a query with this filter bound to $1 to $3.
     fn query(&self, sql: &'static str) -> QueryAs<'_, Postgres, ScheduledTimeout, PgArguments> {
         sqlx::query_as(sql)
             .bind(&self.ids)

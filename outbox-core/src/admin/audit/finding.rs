@@ -9,9 +9,11 @@ use serde::Serialize;
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum FindingKind {
-    /// A business row has a sequence without an event.
+    /// A business row has changed without an event. For example, order 42 is at version 3, but the
+    /// outbox has no event 3.
     RowWithoutEvent,
-    /// An event has a sequence that its business row has not reached.
+    /// An event reports a change that its business row lacks. For example, the outbox has event 3
+    /// of order 42, but the order is at version 2.
     EventWithoutRow,
     /// The outbox lacks an event between two others of an aggregate.
     SequenceGap,
@@ -23,7 +25,7 @@ pub enum FindingKind {
     PublicationWithoutEffect,
     /// A consumer processed an event that its producer does not have.
     EffectWithoutEvent,
-    /// Something happened twice.
+    /// Something that must happen once has happened twice, such as two payments for one order.
     DoubleEffect,
 }
 
@@ -43,7 +45,7 @@ impl std::fmt::Display for FindingKind {
 pub struct Finding {
     /// What is wrong.
     pub kind: FindingKind,
-    /// The service where it shows.
+    /// The service in whose data the violation was found.
     pub service: String,
     /// The event or the aggregate.
     pub id: String,
@@ -54,9 +56,9 @@ pub struct Finding {
 /// What an audit compared, and what it found.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct Audit {
-    /// The numbers of rows, events, messages and effects that it compared.
+    /// How many rows, events, messages and effects were compared.
     pub checked: BTreeMap<String, i64>,
-    /// What it could not compare, and why.
+    /// What the audit could not compare, and why.
     pub notes: BTreeSet<String>,
     /// The streams that a service consumes, but whose producer's database was not given.
     pub missing_producers: BTreeSet<String>,

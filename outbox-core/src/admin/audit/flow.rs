@@ -35,7 +35,9 @@ pub(crate) async fn compare_flow(
         .await
         .map_err(|error| producer.context(error))?;
     let is_recent = |time: OffsetDateTime| time > horizon;
-    // Effects first, the outbox last: what the first read sees must also be in the later ones.
+    // Read against the direction in which events travel: the inboxes, the stream, and then the
+    // outbox. If we read the outbox first, an event that was appended and applied just afterwards
+    // would look like an effect without an event.
     let mut inboxes = Vec::new();
     for consumer in services {
         inboxes.extend(
@@ -139,7 +141,7 @@ struct Inbox<'a> {
     consumer: &'a AuditedService<'a>,
     /// The durable consumer that reads the producer's stream.
     durable: String,
-    /// By event_id.
+    /// The processed events, sorted by id for a binary search.
     effects: Vec<Effect>,
     /// Published events without an effect.
     missing: BTreeMap<Uuid, Event>,
@@ -204,7 +206,7 @@ const HAS_OTHER_SOURCES: &str =
     "SELECT EXISTS (SELECT FROM inbox_sequences WHERE consumer = $1 AND source <> $2)";
 
 struct StreamContents {
-    /// Sorted.
+    /// The ids of the stream's events, sorted for a binary search.
     ids: Vec<Uuid>,
     max_age: Option<Duration>,
     durables: Vec<String>,
@@ -246,8 +248,8 @@ struct Event {
     aggregate_sequence: i64,
     created_at: Option<Timestamp>,
     state: String,
-    /// The stream should have its message: it is young enough, and in no purge that an operator
-    /// accepted.
+    /// True if the stream should still have the event's message, because it has neither expired nor
+    /// been removed by a purge that an operator has accepted.
     is_in_retention: bool,
 }
 
@@ -260,8 +262,8 @@ impl Event {
     }
 }
 
-/// Streams the outbox, compares each event with the stream and the inboxes, and returns the sorted
-/// ids.
+/// Compares each event of the outbox with the stream and the inboxes, and returns the sorted event
+/// ids. The rows are read one at a time, because a whole outbox may not fit into memory.
 async fn read_outbox(
     audit: &mut Audit,
     producer: &AuditedService<'_>,
@@ -308,7 +310,9 @@ async fn read_outbox(
     Ok(outbox)
 }
 
-/// No relay will ever publish an event without a delivery.
+/// Selects every event with its state. $1 is the stream's `max_age`, $2 the margin for clock skew,
+/// and $3 the stream's name. The outer join keeps an event whose delivery is missing, which the
+/// audit must report because no relay will ever publish it.
 const EVENTS: &str = concat!(
     "
 WITH unpublished AS (",
@@ -330,8 +334,8 @@ LEFT JOIN outbox_deliveries delivery USING (event_id)
 LEFT JOIN unpublished USING (event_id)"
 );
 
-/// Reports each sent event without an effect, and where the inbox has it. An event that an operator
-/// discarded is no finding.
+/// Reports each published event that has had no effect, and says whether it is parked, a dead
+/// letter or not in the inbox at all. An event that an operator has discarded is not reported.
 async fn explain_missing_effects(
     audit: &mut Audit,
     consumer: &AuditedService<'_>,
@@ -392,7 +396,7 @@ WHERE command IN ('dead-letters discard', 'parked discard')
 /// Events of an aggregate that had not arrived when an operator discarded a later one.
 #[derive(FromRow)]
 struct SkippedRange {
-    /// As `type/key`.
+    /// The aggregate's type and key, such as `order/42`.
     aggregate: String,
     first: i64,
     last: i64,
@@ -411,6 +415,7 @@ FROM operator_actions
 CROSS JOIN jsonb_array_elements(details -> 'skipped') AS gap
 WHERE command IN ('dead-letters discard', 'parked discard') AND details #>> '{events,0,consumer}' = $1";
 
-/// Of two releases, the one that has run longer: the other may have a wider filter than most events
-/// have met.
+/// Returns the filter and the start time of the subscription $1. If two releases are running, the
+/// one that has run longer counts. The other may have a wider filter, under which the events that
+/// were rightly filtered out before the deploy would look lost.
 const SCOPE: &str = "SELECT filter, start_time FROM inbox_subscriptions WHERE consumer = $1 ORDER BY running_since LIMIT 1";

@@ -1,8 +1,9 @@
 //! Audits services for lost and doubled events: compares business rows with the outbox, the outbox
 //! with the stream, and the stream with each subscriber's inbox.
 //!
-//! It only reads. An event in transit looks lost between two reads, so a finding counts only if
-//! further checks confirm it.
+//! The audit only reads, and the services keep running meanwhile. So an event that was published a
+//! moment ago, and is not applied yet, looks just like a lost one. To tell them apart, the audit
+//! repeats its check up to three times, and reports only what it has found every time.
 
 mod finding;
 mod flow;
@@ -20,12 +21,16 @@ use crate::admin::error::OperatorError;
 use crate::admin::operator::Operator;
 use crate::nats::broker::Broker;
 
-/// The maximum time for one check: a database that loses its network never replies.
+/// The time limit of one check. Without it, the audit would wait for ever for a database whose
+/// network has failed in the middle of a query.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
-/// Compares each service with its subscribers, and notes each subscriber or producer whose database
-/// is not among `services`. The services keep published events for `outbox_retention`.
-/// Findings are checked again after one, two and three times `recheck_delay`.
+/// Compares each service with its subscribers. A subscriber or a producer whose database is not
+/// among `services` cannot be compared, and gets a note in the result.
+///
+/// `outbox_retention` is how long the services keep published events, so an older event may be
+/// missing from its outbox. With a `recheck_delay` of 2 s, findings are checked again after waits
+/// of 2, 4 and 6 s.
 pub async fn audit(
     services: &[Operator],
     outbox_retention: Duration,
@@ -60,7 +65,8 @@ async fn distinct(operators: &[Operator]) -> Result<Vec<Operator>, OperatorError
     let mut distinct: Vec<Operator> = Vec::new();
     for operator in operators {
         operator.check().await?;
-        // DATABASE_URL is often one of DATABASE_URL_*.
+        // `DATABASE_URL` often has the same value as one of the `DATABASE_URL_*` variables, which
+        // is no mistake.
         if operator.setting.starts_with("DATABASE_URL_")
             && distinct.iter().any(|known| known.has_same_url(operator))
         {

@@ -1,5 +1,5 @@
-//! The audit within one database: business rows against events, gaps in sequences, and what must
-//! happen once.
+//! The part of the audit that needs only one database. It compares business rows with their events,
+//! and looks for gaps in sequences and for effects that have happened twice.
 
 use sqlx::AssertSqlSafe;
 
@@ -88,8 +88,11 @@ FROM (
 ) event
 WHERE aggregate_sequence > previous + 1";
 
-/// A row that was inserted after the horizon must have all of its events; a row that only changed
-/// after it must have the last one. A row at version 0 has no event yet.
+/// Finds the changes of business rows that have no event, and whose event was not erased.
+///
+/// Retention may have deleted the events from before the horizon $2. So if order 42 is at version 3
+/// and was created after the horizon, it must have events 1 to 3. If it was only updated after the
+/// horizon, we can be sure of event 3 alone. A row at version 0 has no event yet.
 const ROWS_WITHOUT_EVENTS: &str = "
 SELECT business.id::text, format('sequence %s has no event', expected.sequence)
 FROM {table} business

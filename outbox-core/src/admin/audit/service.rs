@@ -19,9 +19,9 @@ pub(crate) struct AuditedService<'a> {
     operator: &'a Operator,
     pub(crate) db: &'a PgPool,
     pub(crate) name: String,
-    /// `None` if it only consumes.
+    /// The stream that the service publishes to; `None` if the service only consumes.
     pub(crate) stream: Option<StreamSpec>,
-    /// The names of its durable consumers, each with its stream.
+    /// The durable consumer's name and the stream's name, for each subscription.
     pub(crate) subscriptions: Vec<(String, String)>,
     /// How long its outbox keeps published events.
     outbox_retention: Duration,
@@ -51,7 +51,8 @@ impl<'a> AuditedService<'a> {
         self.operator.context(error)
     }
 
-    /// The outbox still has every event that was published after this time.
+    /// Returns the *horizon*: the time after which neither retention nor a purge has deleted any
+    /// event. An event that is missing from the outbox counts as lost only if it is younger.
     pub(crate) async fn horizon(&self) -> Result<OffsetDateTime, sqlx::Error> {
         let Timestamp(horizon) = sqlx::query_scalar(HORIZON)
             .bind(interval(self.outbox_retention))
@@ -62,7 +63,8 @@ impl<'a> AuditedService<'a> {
     }
 }
 
-/// Later than what retention has removed, and than what an operator has purged.
+/// Takes the start of the retention period $1 or the latest cutoff of `outboxctl purge`, whichever
+/// is later, and adds the margin $2 for clock skew.
 const HORIZON: &str = "
 SELECT greatest(now() - $1::interval, max((details ->> 'cutoff')::timestamptz)) + $2::interval
 FROM operator_actions
