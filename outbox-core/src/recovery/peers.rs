@@ -116,8 +116,8 @@ impl Peers {
                     self.refuse();
                     trusts_silence_at = Instant::now() + RECONNECT_TIME;
                 }
-                // Otherwise a copy that waits beside production would get in during production's
-                // next failover.
+                // A refused process stays refused while the others cannot reach their database.
+                // Otherwise a staging copy would be admitted during production's next failover.
                 Ok(Answer::Unreachable) if self.admission.get() == Decision::Refused => {
                     trusts_silence_at = Instant::now() + RECONNECT_TIME;
                 }
@@ -130,7 +130,8 @@ impl Peers {
                     if self.admission.get() == Decision::Pending {
                         self.allow_writes(Decision::NoBroker);
                     }
-                    // A first connection that is only slow is no outage.
+                    // After an outage, the other instances need time to reconnect before they can
+                    // answer. That wait is not needed if our own first connection is merely slow.
                     if !self.broker.is_in_first_attempt() {
                         trusts_silence_at = Instant::now() + RECONNECT_TIME;
                     }

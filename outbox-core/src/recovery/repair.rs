@@ -103,7 +103,8 @@ trait ErasedRepairer: Send + Sync {
 }
 
 impl<R: Repairer> ErasedRepairer for R {
-    /// A panic would end the process at every start, for as long as the loss is open.
+    /// Turns a panic of the repairer into an error. Otherwise the panic would end the process, and
+    /// would do so again after each restart, because the same change is still waiting for repair.
     fn repair<'a>(
         &'a self,
         tx: &'a mut Transaction,
@@ -205,7 +206,8 @@ async fn repair_aggregate(
         .take_while(|event| !event.is_left_to_handler)
         .map(|event| event.row)
         .collect();
-    // It is a handler's turn, or another instance was faster.
+    // There is nothing to do if the next lost change is left to a handler, or if another instance
+    // has already repaired the aggregate.
     if events.is_empty() {
         return Ok(());
     }
@@ -260,7 +262,8 @@ const LOCK_LOST_EVENTS: &str = r#"
     ORDER BY aggregate_sequence
     FOR UPDATE OF recovered_events"#;
 
-/// The sequences that the library assigns were lost too.
+/// Also advances `outbox_sequences`, because the restore has taken that counter back too. If it
+/// stayed at 2 after event 3 of order 42 is back, the next append would get sequence 3 again.
 const RESOLVE: &str = "
     WITH resolved AS (
         UPDATE recovered_events SET resolved_at = now()
