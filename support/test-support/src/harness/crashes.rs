@@ -32,7 +32,8 @@ const CRASH_POINTS: [&str; 12] = [
 /// A background task that commits without a pause would otherwise keep the test running for ever.
 const MAX_PASSES: u32 = 100;
 
-/// Leaves the service running without a crash point.
+/// Runs the scenario with a crash at the first pass of a point, then at the second, and so on, for
+/// each point. Afterwards the service is running again, with no crash point set.
 pub(super) async fn crash_at_each_pass(
     scenario: &Scenario<'_, impl AsyncFn(&Stack, Uuid)>,
 ) -> anyhow::Result<()> {

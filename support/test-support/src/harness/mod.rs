@@ -121,7 +121,8 @@ async fn run_all(stack: &Stack, steps: impl AsyncFn(&Stack, Uuid)) -> anyhow::Re
     faults::inject_each_fault(&scenario).await
 }
 
-/// Ends with the service's log, which `Service` prints when it is dropped during a panic.
+/// Fails the test on an error. The output also has the service's log, because `Service` prints it
+/// when it is dropped during a panic.
 fn or_panic<T>(result: anyhow::Result<T>) -> T {
     result.unwrap_or_else(|error| panic!("{error:#}"))
 }

@@ -65,7 +65,7 @@ pub struct Stack {
     pub(super) to_database: Proxy,
     pub(super) to_broker: Proxy,
     pub(super) nats: Nats,
-    /// By the name of their stream.
+    /// The producer of each consumed stream, by the stream's name.
     producers: BTreeMap<String, Producer>,
     subscriptions: Vec<Subscription>,
     broker: Broker,

@@ -18,7 +18,7 @@ use uuid::Uuid;
 /// ignores an error, or gives up after one, loses its effect and fails your test.
 pub struct ThirdParty {
     url: String,
-    /// By their idempotency key.
+    /// What the server has done so far, by idempotency key.
     effects: Arc<Mutex<HashMap<Vec<u8>, Effect>>>,
     _server: AbortOnDropHandle<std::io::Result<()>>,
 }
