@@ -46,6 +46,26 @@ async fn an_audit_of_a_consumer_fails_without_the_database_of_its_producer() {
 }
 
 #[tokio::test]
+async fn rows_without_a_value_in_the_unique_column_are_no_double_effect() {
+    let outbox = TestOutbox::new().await;
+    let schema = "
+        CREATE TABLE things (id serial, label text, version bigint DEFAULT 0,
+                             created_at timestamptz, updated_at timestamptz);
+        INSERT INTO things (label) VALUES (NULL), (NULL), ('twice'), ('twice');
+        CREATE FUNCTION outboxctl_aggregates()
+        RETURNS TABLE (table_name text, aggregate_type text, each_event_once boolean, unique_column text)
+        LANGUAGE sql AS $$ VALUES ('things', 'thing', false, 'label') $$";
+    sqlx::raw_sql(schema).execute(&outbox.db).await.unwrap();
+    outbox.stream().ensure().await.unwrap();
+
+    let output = Ctl::of(&outbox).await.run(&["audit", "--json"]).await;
+
+    let findings = &output.json()["findings"];
+    assert_eq!(findings.as_array().unwrap().len(), 1, "{findings}");
+    assert_eq!(findings[0]["id"], "twice");
+}
+
+#[tokio::test]
 #[ignore = "long drill"]
 async fn an_audit_ends_in_time_on_a_large_stream_or_a_silent_broker() {
     const EVENTS: i64 = 50_000;

@@ -132,5 +132,6 @@ HAVING count(*) > 1";
 const DOUBLE_ROWS: &str = "
 SELECT {unique_column}::text, format('%s %s for one %s', count(*), $3, $4)
 FROM {table}
+WHERE {unique_column} IS NOT NULL
 GROUP BY {unique_column}
 HAVING count(*) > 1";
