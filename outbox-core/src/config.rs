@@ -76,23 +76,23 @@ impl RelayConfig {
     /// Fails if a setting is invalid, or if two settings contradict each other.
     #[doc(hidden)]
     pub fn check(&self) -> Result<(), ConfigError> {
-        ensure(self.batch > 0, "RELAY_BATCH must be at least 1")?;
+        not_zero("relay.batch", self.batch)?;
         longer_than(
-            "RELAY_LEASE",
+            "relay.lease",
             self.lease,
-            "RELAY_PUBLISH_TIMEOUT",
+            "relay.publish_timeout",
             self.publish_timeout,
         )?;
         at_least(
-            "RELAY_POLL_MAX",
+            "relay.poll_max",
             self.poll_max,
-            "RELAY_POLL_MIN",
+            "relay.poll_min",
             self.poll_min,
         )?;
         at_least(
-            "RELAY_BACKOFF_MAX",
+            "relay.backoff.max",
             self.backoff.max,
-            "RELAY_BACKOFF_BASE",
+            "relay.backoff.base",
             self.backoff.base,
         )
     }
@@ -130,9 +130,9 @@ impl StreamConfig {
     #[doc(hidden)]
     pub fn check(&self) -> Result<(), ConfigError> {
         at_least(
-            "STREAM_MAX_AGE",
+            "stream.max_age",
             self.max_age,
-            "STREAM_DUPLICATE_WINDOW",
+            "stream.duplicate_window",
             self.duplicate_window,
         )
     }
@@ -175,11 +175,11 @@ impl ConsumerConfig {
     /// Fails if a setting is invalid, or if two settings contradict each other.
     #[doc(hidden)]
     pub fn check(&self) -> Result<(), ConfigError> {
-        ensure(self.prefetch > 0, "CONSUMER_PREFETCH must be at least 1")?;
+        not_zero("consumer.prefetch", self.prefetch)?;
         at_least(
-            "CONSUMER_BACKOFF_MAX",
+            "consumer.backoff.max",
             self.backoff.max,
-            "CONSUMER_BACKOFF_BASE",
+            "consumer.backoff.base",
             self.backoff.base,
         )
     }
@@ -271,50 +271,79 @@ impl Backoff {
 }
 
 /// A setting is invalid, or two settings contradict each other. The message names each setting by
-/// its environment variable in the shipped programs, such as `RELAY_LEASE`.
+/// its path in [`RuntimeConfig`](crate::RuntimeConfig), such as `relay.lease`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct ConfigError(String);
+#[error("{message}")]
+pub struct ConfigError {
+    message: String,
+    fields: Vec<&'static str>,
+}
 
-pub(crate) fn ensure(condition: bool, message: &str) -> Result<(), ConfigError> {
-    if condition {
-        Ok(())
-    } else {
-        Err(ConfigError(message.to_owned()))
+impl ConfigError {
+    /// Returns the paths that the message names. If your program reads its settings under other
+    /// names, you can replace each path by the name that your user knows.
+    pub fn fields(&self) -> &[&'static str] {
+        &self.fields
     }
 }
 
+/// Checks a rule that concerns no field, such as that each durable name is used once.
+pub(crate) fn ensure(condition: bool, message: &str) -> Result<(), ConfigError> {
+    if condition {
+        return Ok(());
+    }
+    Err(ConfigError {
+        message: message.to_owned(),
+        fields: Vec::new(),
+    })
+}
+
+fn not_zero(field: &'static str, value: usize) -> Result<(), ConfigError> {
+    if value > 0 {
+        return Ok(());
+    }
+    Err(ConfigError {
+        message: format!("{field} must be at least 1"),
+        fields: vec![field],
+    })
+}
+
 pub(crate) fn at_least(
-    setting: &str,
+    field: &'static str,
     value: Duration,
-    other: &str,
+    other: &'static str,
     bound: Duration,
 ) -> Result<(), ConfigError> {
-    ensure(
-        value >= bound,
-        &format!(
-            "{setting} is {}, which is shorter than {other} ({})",
+    if value >= bound {
+        return Ok(());
+    }
+    Err(ConfigError {
+        message: format!(
+            "{field} is {}, which is shorter than {other} ({})",
             text(value),
             text(bound)
         ),
-    )
+        fields: vec![field, other],
+    })
 }
 
 fn longer_than(
-    setting: &str,
+    field: &'static str,
     value: Duration,
-    other: &str,
+    other: &'static str,
     bound: Duration,
 ) -> Result<(), ConfigError> {
-    at_least(setting, value, other, bound)?;
-    ensure(
-        value > bound,
-        &format!(
-            "{setting} is {}, which is not longer than {other} ({})",
+    if value != bound {
+        return at_least(field, value, other, bound);
+    }
+    Err(ConfigError {
+        message: format!(
+            "{field} is {}, which is not longer than {other} ({})",
             text(value),
             text(bound)
         ),
-    )
+        fields: vec![field, other],
+    })
 }
 
 fn text(duration: Duration) -> String {
@@ -335,7 +364,7 @@ mod tests {
             lease: seconds(3),
             ..RelayConfig::default()
         };
-        let line = "RELAY_LEASE is 3s, which is shorter than RELAY_PUBLISH_TIMEOUT (5s)";
+        let line = "relay.lease is 3s, which is shorter than relay.publish_timeout (5s)";
         assert_eq!(
             config.check().map_err(|error| error.to_string()),
             Err(line.to_owned())

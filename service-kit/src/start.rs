@@ -13,7 +13,7 @@ use tokio::runtime::Runtime;
 #[non_exhaustive]
 pub enum StartError {
     /// Two settings contradict each other.
-    #[error(transparent)]
+    #[error("{}", with_variables(.0))]
     Contradiction(#[from] ConfigError),
     /// `NATS_URL` cannot be used.
     #[error(transparent)]
@@ -39,6 +39,16 @@ impl StartError {
             problem: problem.into(),
         }
     }
+}
+
+/// Returns the message of `error` with each field replaced by the variable that sets it. For
+/// example, `relay.lease` becomes `RELAY_LEASE`.
+fn with_variables(error: &ConfigError) -> String {
+    let mut message = error.to_string();
+    for field in error.fields() {
+        message = message.replace(field, &field.to_uppercase().replace('.', "_"));
+    }
+    message
 }
 
 /// Runs a program on a new runtime. A [`StartError`] is printed and exits with 2.

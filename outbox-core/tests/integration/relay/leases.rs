@@ -223,7 +223,7 @@ async fn invalid_settings_are_refused_before_the_relay_runs() {
     )
     .unwrap_err();
     assert!(
-        error.to_string().starts_with("RELAY_LEASE is 5s"),
+        error.to_string().starts_with("relay.lease is 5s"),
         "{error}"
     );
 }
