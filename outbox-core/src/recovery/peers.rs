@@ -16,10 +16,10 @@
 use std::future::ready;
 use std::time::Duration;
 
-use async_nats::StatusCode;
-use futures::StreamExt;
+use async_nats::{Message, StatusCode};
 use futures::future::try_join_all;
 use futures::stream::select_all;
+use futures::{StreamExt, TryStreamExt};
 use sqlx::PgPool;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -52,6 +52,8 @@ const RECONNECT_TIME: Duration = Duration::from_secs(6);
 
 /// An answer begins with this word if the instance cannot reach a primary.
 const UNREACHABLE: &str = "unreachable";
+
+const MAX_CONCURRENT_ANSWERS: usize = 256;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -205,15 +207,22 @@ impl Peers {
         let client = &self.broker.client;
         let subjects = self.subjects.iter().cloned();
         let subscriptions = try_join_all(subjects.map(|subject| client.subscribe(subject))).await;
-        let mut questions = select_all(subscriptions.map_err(BrokerError::request)?);
+        let questions = select_all(subscriptions.map_err(BrokerError::request)?);
         self.health.recover(COMPONENT);
-        while let Some(question) = questions.next().await {
-            if let Some(inbox) = question.reply
-                && let Some(answer) = self.describe_database().await
-            {
-                let sent = client.publish(inbox, answer.into()).await;
-                sent.map_err(BrokerError::request)?;
-            }
+        // While the database is down, each answer takes a second. If three copies had to wait in
+        // line, the last would time out, take that for silence, and start its work.
+        questions
+            .map(Ok)
+            .try_for_each_concurrent(MAX_CONCURRENT_ANSWERS, |question| self.reply_to(question))
+            .await
+    }
+
+    async fn reply_to(&self, question: Message) -> Result<(), BrokerError> {
+        if let Some(inbox) = question.reply
+            && let Some(answer) = self.describe_database().await
+        {
+            let sent = self.broker.client.publish(inbox, answer.into()).await;
+            sent.map_err(BrokerError::request)?;
         }
         Ok(())
     }

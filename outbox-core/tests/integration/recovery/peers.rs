@@ -180,22 +180,28 @@ async fn an_instance_of_a_read_only_database_keeps_nobody_away() {
 
 #[tokio::test]
 #[ignore = "long drill"]
-async fn a_waiting_copy_stays_away_while_the_database_of_the_original_is_down() {
-    let fixture = TestOutbox::new().await;
+async fn waiting_copies_stay_away_while_the_database_of_the_original_is_down() {
+    let postgres = Postgres::start().await.unwrap();
+    let fixture = TestOutbox::at(&postgres, Nats::shared().await.unwrap()).await;
     let original = start_original(&fixture, &fixture.db).await;
     let db = newcomer().await;
-    let (copy, health) = start(&fixture, &db);
-    await_refusal(&health).await;
+    let copies = [(); 4].map(|()| start(&fixture, &db));
+    for (_, health) in &copies {
+        await_refusal(health).await;
+    }
 
-    fixture.db.close().await;
-    // Five questions take longer than the copy would wait in silence.
+    postgres.stop().await.unwrap();
+    // Five questions of each copy take longer than a copy would wait in silence.
     let subject = format!("_PEERS.{}.*", fixture.name.name);
     let questions = fixture.jetstream.client().subscribe(subject).await.unwrap();
-    let asked = tokio::time::timeout(WAIT_TIMEOUT, questions.take(5).count()).await;
-    assert_eq!(asked, Ok(5), "the copy keeps asking");
-    assert!(is_refused(&health));
+    let asked = tokio::time::timeout(WAIT_TIMEOUT, questions.take(20).count()).await;
+    assert_eq!(asked, Ok(20), "the copies keep asking");
     await_rows(&db, PUBLISHED, &["0"]).await;
-    copy.stop().await;
+    for (copy, health) in copies {
+        assert!(is_refused(&health));
+        copy.stop().await;
+    }
+    postgres.restart().await.unwrap();
     original.stop().await;
 }
 
