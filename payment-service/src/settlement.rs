@@ -161,6 +161,9 @@ impl Settlement {
         let mut payment = store::lock(tx, payment_id).await?;
         publish::keep_published_outcome(tx, context, &mut payment).await?;
         self.apply(tx, context, &mut payment, report).await?;
+        if payment.status == Status::Pending {
+            store::record_check(tx, payment.id).await?;
+        }
         Ok(store::update(tx, &payment).await?)
     }
 

@@ -131,6 +131,15 @@ pub async fn update(tx: &mut PgConnection, payment: &Payment) -> sqlx::Result<()
     Ok(())
 }
 
+/// Records that the gateway has answered about a pending payment. After an hour without an answer,
+/// `outboxctl_problems()` reports the payment, because the customer may have paid meanwhile.
+pub async fn record_check(tx: &mut PgConnection, id: Uuid) -> sqlx::Result<()> {
+    sqlx::query!("UPDATE payments SET checked_at = now() WHERE id = $1", id)
+        .execute(tx)
+        .await?;
+    Ok(())
+}
+
 /// The result of recording that the money of a payment must go back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RefundRecord {

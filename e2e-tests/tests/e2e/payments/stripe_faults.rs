@@ -383,6 +383,32 @@ async fn an_error_that_stripe_replays_for_a_create_delays_no_order() {
     assert_settled(&pair, &stripe, &orders).await;
 }
 
+const AN_HOUR_PASSES: &str = "UPDATE payments SET checked_at = checked_at - interval '1 hour';
+                              UPDATE charge_intents SET created_at = created_at - interval '1 hour'";
+const WITHOUT_ANSWER: &str =
+    "SELECT problem LIKE '%no answer from the gateway%' FROM outboxctl_problems()";
+
+#[tokio::test]
+async fn a_pending_payment_is_a_problem_only_while_its_calls_keep_failing() {
+    let is_broken = Arc::new(AtomicBool::new(true));
+    let broken = Arc::clone(&is_broken);
+    let stripe = FakeStripe::start(move |call| match call.step {
+        Step::Retrieve if broken.load(Ordering::SeqCst) => StripeReply::Error(403, "forbidden"),
+        _ => ordinary(call),
+    });
+    let stripe = stripe.await;
+    let pair = pair(&stripe).start().await;
+    place(&pair, NEEDS_AUTHENTICATION).await;
+    let status = "SELECT status FROM payments";
+    await_rows(&pair.payments_db, status, &["pending"]).await;
+    run(&pair.payments_db, AN_HOUR_PASSES).await;
+    await_rows(&pair.payments_db, WITHOUT_ANSWER, &["t"]).await;
+
+    is_broken.store(false, Ordering::SeqCst);
+    await_rows(&pair.payments_db, WITHOUT_ANSWER, &[]).await;
+    await_rows(&pair.payments_db, status, &["pending"]).await;
+}
+
 #[tokio::test]
 #[ignore = "long drill"]
 async fn at_the_deadline_only_an_answer_declines_an_order_whose_charge_has_an_id() {
@@ -435,9 +461,12 @@ async fn at_the_deadline_only_an_answer_declines_an_order_whose_charge_has_an_id
     .await;
     let problems = "SELECT problem FROM outboxctl_problems()";
     await_rows(&pair.payments_db, problems, &[]).await;
+    run(&pair.payments_db, AN_HOUR_PASSES).await;
+    await_rows(&pair.payments_db, WITHOUT_ANSWER, &["t", "t"]).await;
 
     is_broken.store(false, Ordering::SeqCst);
     assert_settled(&pair, &stripe, &orders).await;
+    await_rows(&pair.payments_db, problems, &[]).await;
     let mut charges: Vec<_> = stripe
         .charges()
         .iter()
