@@ -1,7 +1,7 @@
 //! A fake of another system, such as a carrier or a mail server.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use axum::http::{HeaderMap, StatusCode, Uri};
@@ -14,8 +14,9 @@ use uuid::Uuid;
 /// An HTTP server that acts once for each value of the header `Idempotency-Key`, as a real provider
 /// does. A request without that header acts each time.
 ///
-/// Every other request gets 503 and has no effect, beginning with the first. So a handler that
-/// ignores an error, or gives up after one, loses its effect and fails your test.
+/// Every other request has no effect, beginning with the first, and gets 503 or a closed connection
+/// in turn. So a handler that ignores an error, or gives up after one, loses its effect and fails
+/// your test.
 pub struct ThirdParty {
     url: String,
     /// What the server has done so far, by idempotency key.
@@ -35,10 +36,13 @@ impl ThirdParty {
     pub async fn start(respond: fn() -> Value) -> Self {
         let effects = Arc::new(Mutex::new(HashMap::new()));
         let shared = Arc::clone(&effects);
-        let is_up = Arc::new(AtomicBool::new(false));
+        let requests = Arc::new(AtomicUsize::new(0));
         let act = async move |uri: Uri, headers: HeaderMap, body: String| {
-            if !is_up.fetch_not(Ordering::Relaxed) {
-                return Err(StatusCode::SERVICE_UNAVAILABLE);
+            match requests.fetch_add(1, Ordering::Relaxed) % 4 {
+                0 => return Err(StatusCode::SERVICE_UNAVAILABLE),
+                // A route cannot close its connection, except by ending the connection's task.
+                2 => std::panic::resume_unwind(Box::new(())),
+                _ => {}
             }
             let key = match headers.get("idempotency-key") {
                 Some(key) => key.as_bytes().to_vec(),
@@ -76,7 +80,7 @@ impl ThirdParty {
             .collect();
         assert!(
             requests.len() == expected,
-            "the third party has acted {} times instead of {expected}, once for each idempotency key; it also answers every other request with 503: {requests:?}",
+            "the third party has acted {} times instead of {expected}, once for each idempotency key; it also answers every other request with 503 or a closed connection: {requests:?}",
             requests.len()
         );
     }
