@@ -95,6 +95,19 @@ pub async fn build(names: &[&str]) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Returns a path to `program` that a build with other features does not replace.
+#[cfg(all(feature = "fixtures", feature = "crash-points"))]
+pub(crate) async fn pin(program: &Path) -> anyhow::Result<PathBuf> {
+    static PINNED: Mutex<BTreeSet<PathBuf>> = Mutex::const_new(BTreeSet::new());
+    let path = program_folder()?.join(program.file_name().context("a program has a name")?);
+    let mut pinned = PINNED.lock().await;
+    if !pinned.contains(&path) {
+        link(program, &path).with_context(|| format!("linking {}", program.display()))?;
+        pinned.insert(path.clone());
+    }
+    Ok(path)
+}
+
 /// Programs run from a folder for their features, because a build with other features replaces
 /// cargo's own files.
 fn program_folder() -> anyhow::Result<PathBuf> {

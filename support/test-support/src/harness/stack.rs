@@ -73,7 +73,10 @@ pub struct Stack {
 
 impl Stack {
     pub(super) async fn start(harness: &Harness) -> anyhow::Result<Self> {
-        let name = harness.program.file_name().unwrap_or_default();
+        // If you ran `cargo dev` during the test, the next restart would otherwise start a build
+        // without crash points.
+        let program = crate::programs::pin(&harness.program).await?;
+        let name = program.file_name().unwrap_or_default();
         let user = NatsUser::of(&name.to_string_lossy())?;
         let nats = match &user {
             Some(user) => Nats::start_with(&user.broker_config()).await?,
@@ -105,7 +108,7 @@ impl Stack {
             settings.push((variable, value));
         }
         let stack = Self {
-            service: Service::start_program(&harness.program, &settings)?,
+            service: Service::start_program(&program, &settings)?,
             db: PgPool::connect(&database).await?,
             broker: Broker::connect(nats.url(), "harness").await?,
             repeats_requests: Cell::new(false),
