@@ -362,7 +362,10 @@ fn servers(url: &str) -> Result<Vec<ServerAddr>, BrokerError> {
         .split(',')
         .map(ServerAddr::from_str)
         .collect::<Result<_, _>>();
-    servers.map_err(|error| BrokerError::Setting(error.into()))
+    servers.map_err(|error| {
+        let advice = "write a URL that begins with nats://, tls://, ws:// or wss://";
+        BrokerError::Setting(format!("{error}; {advice}").into())
+    })
 }
 
 /// Returns the credentials in `nats://user:password@host` or `nats://token@host`.

@@ -205,6 +205,12 @@ fn parse(url: &str, application: &str) -> Result<PgConnectOptions, BoxError> {
     // Poolers refuse `extra_float_digits`, and binary values do not need it.
     let options = PgConnectOptions::from_url(&url)?.extra_float_digits(None);
     for (name, value) in url.query_pairs() {
+        // Merely removing one of these would give up TLS, or put the tables into another schema.
+        match &*name {
+            "ssl" => return Err("write sslmode=require in place of ssl=true".into()),
+            "schema" => return Err("write options[search_path] in place of schema".into()),
+            _ => {}
+        }
         if !name.starts_with("options[") && !PARAMETERS.split(' ').any(|known| known == name) {
             // The name may be the rest of a password with a `?`, which the error must not show.
             if url.query().is_some_and(|query| query.contains('@')) {

@@ -37,8 +37,10 @@ pub(crate) fn exporter(
         .with_http()
         .with_endpoint(endpoint)
         .build();
-    let exporter =
-        exporter.map_err(|error| StartError::setting("OTEL_EXPORTER_OTLP_ENDPOINT", error))?;
+    let exporter = exporter.map_err(|error| {
+        let problem = format!("{error}; write a URL that begins with https:// or http://");
+        StartError::setting("OTEL_EXPORTER_OTLP_ENDPOINT", problem)
+    })?;
     let exporter = LoggingExporter {
         exporter,
         is_failing: AtomicBool::new(false),

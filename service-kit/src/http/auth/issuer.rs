@@ -174,10 +174,8 @@ fn keys_client(url: &Url) -> Result<Client, BoxError> {
 }
 
 fn discovery_client(issuer: &str) -> Result<Client, BoxError> {
-    let is_local = matches!(
-        Url::parse(issuer)?.host_str(),
-        Some("localhost" | "127.0.0.1" | "[::1]")
-    );
+    let url = Url::parse(issuer).map_err(|_| "must be a URL that begins with https://")?;
+    let is_local = matches!(url.host_str(), Some("localhost" | "127.0.0.1" | "[::1]"));
     if !is_local && !issuer.starts_with("https://") {
         return Err("must begin with https://, unless OIDC_JWKS_URL is set".into());
     }
