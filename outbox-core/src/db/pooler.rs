@@ -23,6 +23,10 @@ pub const IS_DIRECT_SESSION: &str =
 /// A pooler with a single session cannot serve both connections of the test at once.
 const TEST_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// One round is not enough. If a third client releases a session in the middle of the round, the
+/// statement can get the same session every time, and a pooler without support would pass.
+const TEST_ROUNDS: usize = 3;
+
 pub(crate) const UNSUPPORTED_POOLER: &str = "the pooler loses prepared statements or refuses transactions: use \
     PgBouncer 1.21 or newer with max_prepared_statements above 0 in transaction mode, or use session mode";
 
@@ -75,17 +79,31 @@ fn shows_lack_of_support(error: &sqlx::Error) -> bool {
     }
 }
 
+/// Prepares a statement in one session, and then runs the statement in another.
+///
+/// Each run has a transaction. Outside of one, sqlx would hide the fault that we are looking for,
+/// by silently preparing a missing statement again.
 async fn statement_follows_client(
     client: &mut PgConnection,
     other: &mut PgConnection,
 ) -> sqlx::Result<bool> {
     let token = Uuid::now_v7().to_string();
     let statement = || sqlx::query_scalar::<_, String>(AssertSqlSafe(format!("SELECT '{token}'")));
-    statement().fetch_one(&mut *client).await?;
-    // A pooler hands out the session that was released last. So `other` now holds the one with the
-    // statement.
-    let occupied = other.begin().await?;
-    let result = statement().fetch_one(&mut *client).await?;
-    occupied.rollback().await?;
-    Ok(result == token)
+    for _ in 0..TEST_ROUNDS {
+        let mut tx = client.begin().await?;
+        let first = statement().fetch_one(&mut *tx).await?;
+        tx.rollback().await?;
+
+        // A pooler usually hands out the session that was released last, so `other` takes ours.
+        let occupied = other.begin().await?;
+        let mut tx = client.begin().await?;
+        let second = statement().fetch_one(&mut *tx).await?;
+        // A pooler with round robin gives our next round the session that is released first.
+        occupied.rollback().await?;
+        tx.rollback().await?;
+        if first != token || second != token {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }

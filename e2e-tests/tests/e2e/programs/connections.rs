@@ -264,6 +264,31 @@ async fn a_pooler_that_loses_prepared_statements_is_refused() {
 
 #[tokio::test]
 #[ignore = "needs PgBouncer"]
+async fn a_pooler_without_support_is_refused_although_its_sessions_are_unused() {
+    let nats = Nats::shared().await.unwrap();
+    for round_robin in [0, 1] {
+        let database = new_database("orders").await.unwrap();
+        let settings = format!("max_prepared_statements = 0\nserver_round_robin = {round_robin}");
+        let pooler = Pooler::start_with(&database, &settings).await.unwrap();
+        let url = pooler.url_for(&database).unwrap();
+        // Two idle sessions, in which no statement of an earlier client gives the pooler away.
+        let options: sqlx::postgres::PgConnectOptions = url.parse().unwrap();
+        let db = sqlx::PgPool::connect_lazy_with(options.extra_float_digits(None));
+        for tx in [db.begin().await.unwrap(), db.begin().await.unwrap()] {
+            tx.rollback().await.unwrap();
+        }
+        db.close().await;
+
+        let status = Ctl::at(&url, nats.url()).run(&["status"]).await;
+        assert!(
+            status.err.contains("max_prepared_statements above 0"),
+            "{status:?}"
+        );
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs PgBouncer"]
 async fn another_error_of_the_pooler_is_not_taken_for_a_lack_of_support() {
     let nats = Nats::shared().await.unwrap();
     let database = new_database("orders").await.unwrap();
