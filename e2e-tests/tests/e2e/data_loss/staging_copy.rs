@@ -2,6 +2,7 @@
 
 use e2e_tests::{Api, Pair, Service};
 use sqlx::PgPool;
+use test_support::rows::run;
 use test_support::{await_rows, eventually, http_client};
 use uuid::Uuid;
 
@@ -29,6 +30,30 @@ async fn dump(pair: &Pair, program: &str, database: &str) -> String {
 async fn start(pair: &Pair, program: &str, database: &str) -> Service {
     let settings = [("DATABASE_URL", database), ("NATS_URL", pair.nats.url())];
     Service::start(program, &settings).await.unwrap()
+}
+
+async fn replace_order_service(pair: &mut Pair, new: Service, database: String) {
+    pair.api = Api::new(&new, &pair.payments[0]);
+    pair.orders = vec![new];
+    pair.orders_db = PgPool::connect(&database).await.unwrap();
+    pair.orders_url = database;
+}
+
+/// Runs `ALTER DATABASE` with `change`, and ends the sessions to which the change does not apply.
+async fn retire_orders_database(pair: &Pair, change: &str) {
+    let options = pair.orders_db.connect_options();
+    let name = options.get_database().unwrap();
+    let admin = PgPool::connect(&pair.postgres().url("postgres"))
+        .await
+        .unwrap();
+    run(&admin, &format!(r#"ALTER DATABASE "{name}" {change}"#)).await;
+    // A session that is still starting is not in pg_stat_activity yet, but it locks its database.
+    let end_sessions = format!(
+        "SELECT pg_terminate_backend(pid) FROM pg_locks JOIN pg_database ON objid = oid
+         WHERE classid = 'pg_database'::regclass AND datname = '{name}';
+         SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = '{name}'"
+    );
+    run(&admin, &end_sessions).await;
 }
 
 /// Waits until the process is unready, and says why in `/health/status`, its log and its metrics.
@@ -71,12 +96,50 @@ async fn a_backup_on_a_new_server_takes_no_write_until_the_old_instances_have_st
         (response.status == 200).then_some(()).ok_or(response)
     })
     .await;
+    replace_order_service(&mut drill.pair, new, backup_url).await;
+    drill.pair.await_status(order, "refunded").await;
+    drill.assert_recovered(&orders).await;
+}
+
+#[tokio::test]
+#[ignore = "long drill"]
+async fn orders_are_paid_after_a_major_upgrade_with_a_forgotten_relay() {
+    let mut drill = Drill::of(Pair::builder().own_servers()).await;
+    let mut orders = drill.place_paid(1).await;
+    drill.await_all_published().await;
     let pair = &mut drill.pair;
-    pair.api = Api::new(&new, &pair.payments[0]);
-    pair.orders = vec![new];
-    pair.orders_db = PgPool::connect(&backup_url).await.unwrap();
-    pair.orders_url = backup_url;
-    pair.await_status(order, "refunded").await;
+    let forgotten = start(pair, "outbox-relay", &pair.orders_url).await;
+    forgotten.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
+    let new_url = dump(pair, "order-service", &pair.orders_url).await;
+    pair.orders[0].terminate(WAIT_TIMEOUT).await.unwrap();
+    retire_orders_database(pair, "ALLOW_CONNECTIONS false").await;
+
+    let new = start(pair, "order-service", &new_url).await;
+    new.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
+    replace_order_service(pair, new, new_url).await;
+
+    orders.extend(drill.place_paid(5).await);
+    drill.assert_recovered(&orders).await;
+    assert_eq!(forgotten.exit_status().await.unwrap(), None);
+}
+
+#[tokio::test]
+#[ignore = "long drill"]
+async fn orders_are_paid_after_a_blue_green_switch() {
+    let mut drill = Drill::of(Pair::builder().own_servers()).await;
+    let mut orders = drill.place_paid(1).await;
+    drill.await_all_published().await;
+    let pair = &mut drill.pair;
+    let new_url = dump(pair, "order-service", &pair.orders_url).await;
+    retire_orders_database(pair, "SET default_transaction_read_only = on").await;
+
+    // As in a rolling deploy, the old instance runs until the new one is ready.
+    let new = start(pair, "order-service", &new_url).await;
+    new.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
+    pair.orders[0].terminate(WAIT_TIMEOUT).await.unwrap();
+    replace_order_service(pair, new, new_url).await;
+
+    orders.extend(drill.place_paid(5).await);
     drill.assert_recovered(&orders).await;
 }
 
@@ -166,7 +229,7 @@ async fn a_replay_brings_back_the_messages_that_a_copy_has_taken() {
     copy.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
     pair.payments[0].thaw().await.unwrap();
     let unhandled = "SELECT count(outbox_append('note', gen_random_uuid(), 1, 'NoteTaken', '{}')) FROM generate_series(1, 1000)";
-    test_support::rows::run(&pair.orders_db, unhandled).await;
+    run(&pair.orders_db, unhandled).await;
     await_rows(&pair.payments_db, OPEN_INCIDENTS, &["stream_shared"]).await;
 
     copy.terminate(WAIT_TIMEOUT).await.unwrap();
