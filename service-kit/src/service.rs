@@ -123,8 +123,8 @@ impl Service {
 
     /// Sets the migrations of your own tables.
     ///
-    /// Each migration must only add to the schema, because an older release ignores the migrations
-    /// that it does not know, and keeps running on the migrated database.
+    /// An older release ignores the migrations that it does not know, and keeps running on the
+    /// migrated database. So drop a column only when no running release uses that column.
     pub fn with_migrations(self, mut migrations: Migrator) -> Self {
         migrations.set_ignore_missing(true);
         Self { migrations, ..self }
@@ -217,9 +217,9 @@ impl Service {
     /// Sets a probe that tells whether the service can serve requests. `probe` should do the work
     /// of a typical request, and then roll back. A service without routes runs no probe.
     ///
-    /// The probe runs once at the start, and then every second while requests fail. The service is
-    /// unready until the probe succeeds. An unready service gets no requests, so only a probe can
-    /// show that the service has recovered.
+    /// The probe runs once within a second after the start, and then every second while requests
+    /// fail. After a failure, the service is unready until a probe succeeds. An unready service
+    /// gets no requests, so only a probe can show that the service has recovered.
     pub fn with_readiness_probe<F>(
         self,
         probe: impl Fn(AppState) -> F + Send + Sync + 'static,

@@ -23,7 +23,8 @@ pub enum Error {
     #[error("the outbox has refused the write")]
     Refused(#[from] WriteRefusal),
     /// A statement or the connection failed. This includes a sequence that the aggregate already
-    /// has, which violates a unique constraint.
+    /// has, which violates a unique constraint. A connection on which the database has stopped
+    /// responding gives an I/O error of the kind `TimedOut`.
     #[error("the transaction failed")]
     Database(#[source] sqlx::Error),
     /// The aggregate's type or key is empty, has more than 255 bytes, or has a control character.

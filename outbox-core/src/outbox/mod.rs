@@ -186,7 +186,8 @@ impl Outbox {
     /// A restore cannot have lost anything of such an aggregate, so this transaction does not wait
     /// for the reconciliation, and your service keeps taking orders right after a failover. If your
     /// client chooses the key, use `begin`, because the client may be repeating a request whose
-    /// change the database has lost.
+    /// change the database has lost. With [`LossScope::AllWrites`](crate::LossScope::AllWrites),
+    /// this transaction waits like any other.
     ///
     /// The commit fails with [`Error::NotNew`] if you append to an aggregate without also
     /// appending its event 1.
@@ -406,9 +407,13 @@ impl DerefMut for Transaction {
     }
 }
 
-/// Does the same as [`Transaction::append`], with the same guarantees, in a sqlx transaction that
-/// you have begun yourself. Your commit does not wake the relay, so the relay finds the event at
-/// its next poll, unless you notify [`Outbox::wakeup`].
+/// Does the same as [`Transaction::append`], in a sqlx transaction that you have begun yourself.
+/// Your commit does not wake the relay, so the relay finds the event at its next poll, unless you
+/// notify [`Outbox::wakeup`].
+///
+/// Only an [`Outbox`] knows whether your service's other instances use another database, so this
+/// function never fails with [`WriteRefusal::SecondDatabase`]. On a second database your change
+/// commits, and its event waits there unpublished until those other instances have stopped.
 ///
 /// After a restart or a restore of the database, this function waits up to ten seconds for a
 /// [`Runtime`](crate::Runtime) in any process to reconcile the outbox. If the wait is not enough,
