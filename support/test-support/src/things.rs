@@ -19,7 +19,7 @@ use outbox_core::{
 use serde::Serialize;
 use serde_json::{Value, json};
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
-use sqlx::{PgPool, Row};
+use sqlx::{Connection, PgConnection, PgPool, Row};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
@@ -52,17 +52,21 @@ pub async fn database(postgres: &Postgres) -> PgPool {
         .create_database("things")
         .await
         .expect("a database can be created");
-    let db = PgPoolOptions::new()
+    // A pool reports most failures to connect as a timeout, so a plain connection goes first.
+    let mut connection = PgConnection::connect(&url)
+        .await
+        .expect("it can be connected to");
+    outbox_core::db::migrations()
+        .run(&mut connection)
+        .await
+        .expect("it can be migrated");
+    connection.close().await.expect("the connection closes");
+    PgPoolOptions::new()
         .max_connections(20)
         .acquire_timeout(Duration::from_secs(3))
         .connect(&url)
         .await
-        .expect("it can be connected to");
-    outbox_core::db::migrations()
-        .run(&db)
-        .await
-        .expect("it can be migrated");
-    db
+        .expect("a pool can connect too")
 }
 
 /// Superuser options for a replication connection.
