@@ -49,15 +49,26 @@ impl Postgres {
         tx.commit().await?;
         execute(&mut admin, format!(r#"DROP DATABASE "{replaced}""#)).await
     }
+
+    /// Runs `ALTER DATABASE` with `change`, such as `ALLOW_CONNECTIONS false`, on the database of
+    /// this URL. The change applies only to new sessions, so the open sessions are ended.
+    #[doc(hidden)]
+    pub async fn alter_database(&self, url: &str, change: &str) -> anyhow::Result<()> {
+        alter_and_end_sessions(&mut self.connect().await?, &database_name(url)?, change).await
+    }
 }
 
 /// Refuses new connections to a database, and ends those that are there.
 async fn close(admin: &mut PgConnection, database: &str) -> anyhow::Result<()> {
-    execute(
-        admin,
-        format!(r#"ALTER DATABASE "{database}" ALLOW_CONNECTIONS false"#),
-    )
-    .await?;
+    alter_and_end_sessions(admin, database, "ALLOW_CONNECTIONS false").await
+}
+
+async fn alter_and_end_sessions(
+    admin: &mut PgConnection,
+    database: &str,
+    change: &str,
+) -> anyhow::Result<()> {
+    execute(admin, format!(r#"ALTER DATABASE "{database}" {change}"#)).await?;
     // A session that is still starting is not in pg_stat_activity yet. It holds a lock on its
     // database until it is.
     let starting =

@@ -39,23 +39,6 @@ async fn replace_order_service(pair: &mut Pair, new: Service, database: String) 
     pair.orders_url = database;
 }
 
-/// Runs `ALTER DATABASE` with `change`, and ends the sessions to which the change does not apply.
-async fn retire_orders_database(pair: &Pair, change: &str) {
-    let options = pair.orders_db.connect_options();
-    let name = options.get_database().unwrap();
-    let admin = PgPool::connect(&pair.postgres().url("postgres"))
-        .await
-        .unwrap();
-    run(&admin, &format!(r#"ALTER DATABASE "{name}" {change}"#)).await;
-    // A session that is still starting is not in pg_stat_activity yet, but it locks its database.
-    let end_sessions = format!(
-        "SELECT pg_terminate_backend(pid) FROM pg_locks JOIN pg_database ON objid = oid
-         WHERE classid = 'pg_database'::regclass AND datname = '{name}';
-         SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = '{name}'"
-    );
-    run(&admin, &end_sessions).await;
-}
-
 /// Waits until the process is unready, and says why in `/health/status`, its log and its metrics.
 async fn await_refusal(service: &Service) {
     await_unhealthy(service, "second database").await;
@@ -112,7 +95,10 @@ async fn orders_are_paid_after_a_major_upgrade_with_a_forgotten_relay() {
     forgotten.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
     let new_url = dump(pair, "order-service", &pair.orders_url).await;
     pair.orders[0].terminate(WAIT_TIMEOUT).await.unwrap();
-    retire_orders_database(pair, "ALLOW_CONNECTIONS false").await;
+    pair.postgres()
+        .alter_database(&pair.orders_url, "ALLOW_CONNECTIONS false")
+        .await
+        .unwrap();
 
     let new = start(pair, "order-service", &new_url).await;
     new.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
@@ -131,7 +117,10 @@ async fn orders_are_paid_after_a_blue_green_switch() {
     drill.await_all_published().await;
     let pair = &mut drill.pair;
     let new_url = dump(pair, "order-service", &pair.orders_url).await;
-    retire_orders_database(pair, "SET default_transaction_read_only = on").await;
+    pair.postgres()
+        .alter_database(&pair.orders_url, "SET default_transaction_read_only = on")
+        .await
+        .unwrap();
 
     // As in a rolling deploy, the old instance runs until the new one is ready.
     let new = start(pair, "order-service", &new_url).await;
