@@ -123,11 +123,15 @@ impl Peers {
                 Ok(Answer::Unreachable) if self.admission.get() == Decision::Refused => {
                     trusts_silence_at = Instant::now() + RECONNECT_TIME;
                 }
-                Ok(Answer::Unreachable | Answer::Silence) => {
-                    if Instant::now() >= trusts_silence_at {
-                        break;
-                    }
+                Ok(_) if Instant::now() < trusts_silence_at => {}
+                Ok(Answer::Unreachable) => {
+                    tracing::warn!(
+                        "the running instances of this service get no response from their database, so this process \
+                         starts its work without knowing whether it uses the same database"
+                    );
+                    break;
                 }
+                Ok(Answer::Silence) => break,
                 Err(ReconcileError::Broker(_)) => {
                     if self.admission.get() == Decision::Pending {
                         self.allow_writes(Decision::NoBroker);
