@@ -28,10 +28,14 @@ prepare_engine() {
     bash $script postgres:18-alpine nats:2.15-alpine --for Dockerfile
   fi
   docker info >/dev/null
+  # A run that was killed has left its volumes behind, but the checks expect empty databases.
+  remove_compose_project
 }
 
+remove_compose_project() { docker compose --profile '*' down --volumes --remove-orphans --timeout 5; }
+
 clean_up_docker() {
-  docker compose --profile '*' down --volumes --remove-orphans --timeout 5 >/dev/null 2>&1 || true
+  remove_compose_project >/dev/null 2>&1 || true
   if [[ ${engine_is_ours:-} ]]; then
     local engine
     engine=$(</var/run/docker.pid)
