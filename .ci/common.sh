@@ -16,6 +16,13 @@ enter_copy() { # enter_copy [OPTION OF GIT CLONE]...
   snapshot target/snapshot.git
   git clone --quiet "$@" target/snapshot.git target/copy
   cd target/copy
+  # Cargo compiles a crate again if one of its files is newer, so whatever equals the original gets the original's time.
+  local path
+  git ls-tree -r -t --name-only HEAD | while read -r path; do
+    if diff --recursive --brief "$path" "../../$path" >/dev/null; then
+      touch --reference "../../$path" "$path"
+    fi
+  done
 }
 
 poll() { curl --silent --fail --retry 120 --retry-delay 1 --retry-all-errors "$@"; }
