@@ -1,4 +1,9 @@
-# Functions for the scripts that use this project as its users do.
+# What the scripts of CI have in common.
+
+# CI builds outside the checkout, so that a run in a new clone does not compile all dependencies again.
+CARGO_TARGET_DIR=$(realpath --canonicalize-missing "${CARGO_TARGET_DIR:-$HOME/.cache/outbox-pair-ci/target}")
+export CARGO_TARGET_DIR
+mkdir -p target # for logs and for a copy of the sources
 
 # Commits this checkout, with its uncommitted changes, to a new bare repository.
 snapshot() { # snapshot REPOSITORY
@@ -11,7 +16,6 @@ snapshot() { # snapshot REPOSITORY
 
 # Changes to a clone of this checkout. The clone shares the build folder.
 enter_copy() { # enter_copy [OPTION OF GIT CLONE]...
-  export CARGO_TARGET_DIR=$PWD/target
   rm -rf target/copy
   snapshot target/snapshot.git
   git clone --quiet "$@" target/snapshot.git target/copy

@@ -28,3 +28,5 @@ jobs:
         with:
           key: ${{ matrix.stage }} # the stages build different things, so each needs a cache of its own
       - run: .ci/run ${{ matrix.stage }}
+        env:
+          CARGO_TARGET_DIR: target # the folder that rust-cache keeps
