@@ -29,6 +29,12 @@ enter_copy() { # enter_copy [OPTION OF GIT CLONE]...
   done
 }
 
+# Prints the log of a background job until the job ends. Fails if the job has failed.
+await_job() { # await_job PID LOG
+  tail --lines +1 --follow --pid "$1" "$2"
+  wait "$1"
+}
+
 poll() { curl --silent --fail --retry 120 --retry-delay 1 --retry-all-errors "$@"; }
 
 # A machine without an image registry may have a script beside the checkout that starts an engine with local images.
