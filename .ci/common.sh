@@ -1,7 +1,7 @@
 # What the scripts of CI have in common.
 
-# CI builds outside the checkout, so that a run in a new clone does not compile all dependencies again.
-CARGO_TARGET_DIR=$(realpath --canonicalize-missing "${CARGO_TARGET_DIR:-$HOME/.cache/outbox-pair-ci/target}")
+# The path is absolute, because the scripts also build in copies of the checkout.
+CARGO_TARGET_DIR=$(realpath --canonicalize-missing "${CARGO_TARGET_DIR:-target}")
 export CARGO_TARGET_DIR
 mkdir -p target # for logs and for a copy of the sources
 
