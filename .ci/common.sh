@@ -14,27 +14,6 @@ snapshot() { # snapshot REPOSITORY
   "${git[@]}" commit --quiet --no-gpg-sign --message snapshot
 }
 
-# Changes to a clone of this checkout. The clone shares the build folder.
-enter_copy() { # enter_copy [OPTION OF GIT CLONE]...
-  rm -rf target/copy
-  snapshot target/snapshot.git
-  git clone --quiet "$@" target/snapshot.git target/copy
-  cd target/copy
-  # Cargo compiles a crate again if one of its files is newer, so whatever equals the original gets the original's time.
-  local path
-  git ls-tree -r -t --name-only HEAD | while read -r path; do
-    if diff --recursive --brief "$path" "../../$path" >/dev/null; then
-      touch --reference "../../$path" "$path"
-    fi
-  done
-}
-
-# Prints the log of a background job until the job ends. Fails if the job has failed.
-await_job() { # await_job PID LOG
-  tail --lines +1 --follow --pid "$1" "$2"
-  wait "$1"
-}
-
 poll() { curl --silent --fail --retry 120 --retry-delay 1 --retry-all-errors "$@"; }
 
 # A machine without an image registry may have a script beside the checkout that starts an engine with local images.
