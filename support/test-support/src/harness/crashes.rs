@@ -4,10 +4,12 @@
 //! reserves from it, and that only the second route commits before it appends its event. Both
 //! requests pass `outbox.after_append`, but only a crash within the second request shows the bug.
 
+use std::cell::Cell;
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
+use futures::future::try_join_all;
 use rustix::process::Signal;
 use uuid::Uuid;
 
@@ -32,48 +34,64 @@ const CRASH_POINTS: [&str; 12] = [
 /// A background task that commits without a pause would otherwise keep the test running for ever.
 const MAX_PASSES: u32 = 100;
 
-/// Runs the scenario with a crash at the first pass of a point, then at the second, and so on, for
-/// each point. Afterwards the service is running again, with no crash point set.
+/// Crashes the service at each pass of each point. Afterwards the service of each stack is running
+/// again, with no crash point set.
 pub(super) async fn crash_at_each_pass(
-    scenario: &Scenario<'_, impl AsyncFn(&Stack, Uuid)>,
+    scenario: &Scenario<impl AsyncFn(&Stack, Uuid)>,
+    stacks: &[Stack],
 ) -> anyhow::Result<()> {
-    let service = &scenario.stack.service;
-    service.kill().await?;
-    let mut crashes = 0;
-    for point in CRASH_POINTS {
-        for pass in 1.. {
-            ensure!(
-                pass <= MAX_PASSES,
-                "the service passes {point} without an end"
-            );
-            let has_crashed = run_with_crash(scenario, point, pass)
-                .await
-                .with_context(|| {
-                    format!("the scenario fails after a crash at {point} (pass {pass})")
-                })?;
-            if !has_crashed {
-                break;
-            }
-            println!("survived a crash at {point} (pass {pass})");
-            crashes += 1;
+    // Some points are passed ten times and others never, so each stack takes the next point
+    // whenever it has finished one.
+    let taken = Cell::new(0);
+    let next_point = || CRASH_POINTS.get(taken.replace(taken.get() + 1));
+    let crashes = try_join_all(stacks.iter().map(async |stack| {
+        stack.service.kill().await?;
+        let mut crashes = 0;
+        while let Some(point) = next_point() {
+            crashes += crash_at(scenario, stack, point).await?;
         }
-    }
+        stack.service.restart().await?;
+        anyhow::Ok(crashes)
+    }))
+    .await?;
     ensure!(
-        crashes > 0,
+        crashes.iter().sum::<u32>() > 0,
         "the scenario passes no crash point, so it proves nothing: let it change something"
     );
-    service.restart().await
+    Ok(())
+}
+
+/// Runs the scenario with a crash at the first pass of `point`, then at the second, and so on.
+/// Returns the number of crashes.
+async fn crash_at(
+    scenario: &Scenario<impl AsyncFn(&Stack, Uuid)>,
+    stack: &Stack,
+    point: &str,
+) -> anyhow::Result<u32> {
+    for pass in 1..=MAX_PASSES {
+        let has_crashed = run_with_crash(scenario, stack, point, pass)
+            .await
+            .with_context(|| {
+                format!("the scenario fails after a crash at {point} (pass {pass})")
+            })?;
+        if !has_crashed {
+            return Ok(pass - 1);
+        }
+        println!("survived a crash at {point} (pass {pass})");
+    }
+    bail!("the service passes {point} without an end")
 }
 
 /// Returns false if the scenario passes the point less often than `pass`. Leaves the service stopped.
 async fn run_with_crash(
-    scenario: &Scenario<'_, impl AsyncFn(&Stack, Uuid)>,
+    scenario: &Scenario<impl AsyncFn(&Stack, Uuid)>,
+    stack: &Stack,
     point: &str,
     pass: u32,
 ) -> anyhow::Result<bool> {
-    let service = &scenario.stack.service;
+    let service = &stack.service;
     service.restart_with_crash_point(point, pass).await?;
-    let mut run = std::pin::pin!(scenario.run(1));
+    let mut run = std::pin::pin!(scenario.run(stack, 1));
     let exit = tokio::select! {
         exit = service.wait_for_exit() => {
             let exit = exit?;
@@ -89,7 +107,7 @@ async fn run_with_crash(
             service.kill().await?
         }
     };
-    scenario.stack.ensure_no_problem().await?;
+    stack.ensure_no_problem().await?;
     Ok(is_crash(exit))
 }
 

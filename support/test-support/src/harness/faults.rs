@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use futures::future::try_join_all;
 use tokio::time::sleep;
 use uuid::Uuid;
 
@@ -44,53 +45,88 @@ const FAULTS: [Fault; 8] = [
 /// Makes it likely that a reply is on its way when the connection stops.
 const LATENCY: Duration = Duration::from_millis(20);
 
-/// How many runs of the scenario are under way at once.
+/// How many runs of the scenario are under way at once on each stack.
 const CONCURRENT_RUNS: usize = 4;
 
 /// The variable that repeats the faults of an earlier run.
 const FAULT_SEED: &str = "FAULT_SEED";
 
+/// A fault with its times.
+struct Injection {
+    /// How long the service works undisturbed before the fault.
+    pause: Duration,
+    fault: Fault,
+    length: Duration,
+}
+
 pub(super) async fn inject_each_fault(
-    scenario: &Scenario<'_, impl AsyncFn(&Stack, Uuid)>,
+    scenario: &Scenario<impl AsyncFn(&Stack, Uuid)>,
+    stacks: &[Stack],
 ) -> anyhow::Result<()> {
     let seed = match std::env::var(FAULT_SEED) {
         Ok(seed) => seed.parse().context(FAULT_SEED)?,
         Err(_) => fastrand::u64(..1_000_000),
     };
+    let plan = plan(seed);
+    let shares = plan.chunks(plan.len().div_ceil(stacks.len()));
+    try_join_all(stacks.iter().zip(shares).map(async |(stack, share)| {
+        run_with_faults(scenario, stack, share)
+            .await
+            .with_context(|| format!("the scenario fails under the faults of {FAULT_SEED}={seed}"))
+    }))
+    .await?;
+    Ok(())
+}
+
+fn plan(seed: u64) -> [Injection; FAULTS.len()] {
+    let mut random = fastrand::Rng::with_seed(seed);
+    let mut faults = FAULTS;
+    random.shuffle(&mut faults);
+    faults.map(|fault| Injection {
+        pause: Duration::from_millis(random.u64(100..400)),
+        fault,
+        // The longer faults outlast the relay's lease of one second.
+        length: Duration::from_millis(random.u64(50..1200)),
+    })
+}
+
+async fn run_with_faults(
+    scenario: &Scenario<impl AsyncFn(&Stack, Uuid)>,
+    stack: &Stack,
+    injections: &[Injection],
+) -> anyhow::Result<()> {
     let has_ended = Cell::new(false);
     let faults = async {
-        inject_all(scenario.stack, seed).await?;
+        inject_all(stack, injections).await?;
         has_ended.set(true);
         anyhow::Ok(())
     };
     let runs = async {
         while !has_ended.get() {
-            scenario.run(CONCURRENT_RUNS).await?;
+            scenario.run(stack, CONCURRENT_RUNS).await?;
         }
-        scenario.stack.ensure_no_problem().await
+        stack.ensure_no_problem().await
     };
-    tokio::try_join!(faults, runs)
-        .with_context(|| format!("the scenario fails under the faults of {FAULT_SEED}={seed}"))?;
+    tokio::try_join!(faults, runs)?;
     Ok(())
 }
 
-async fn inject_all(stack: &Stack, seed: u64) -> anyhow::Result<()> {
+async fn inject_all(stack: &Stack, injections: &[Injection]) -> anyhow::Result<()> {
     stack.service.wait_until_ready(WAIT_TIMEOUT).await?;
-    let mut random = fastrand::Rng::with_seed(seed);
-    let mut faults = FAULTS;
-    random.shuffle(&mut faults);
-    for fault in faults {
-        let pause = Duration::from_millis(random.u64(100..400));
-        // The longer faults outlast the relay's lease of one second.
-        let length = Duration::from_millis(random.u64(50..1200));
+    for &Injection {
+        pause,
+        fault,
+        length,
+    } in injections
+    {
         sleep(pause).await;
-        println!("after {pause:?}: {fault:?} for {length:?}");
         inject(stack, fault, length)
             .await
             .with_context(|| format!("{fault:?}"))?;
         // A fault that meets a service which is still down would interrupt no work.
         let recovery = stack.service.wait_until_ready(WAIT_TIMEOUT).await;
         recovery.with_context(|| format!("after {fault:?}"))?;
+        println!("recovered from {fault:?} for {length:?}");
     }
     Ok(())
 }

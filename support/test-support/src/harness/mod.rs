@@ -34,11 +34,15 @@ mod scenario;
 mod stack;
 mod third_party;
 
+use std::num::NonZeroUsize;
 use std::path::PathBuf;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use anyhow::Context;
+use futures::future::try_join_all;
 use outbox_core::Subscription;
+use tokio::sync::Semaphore;
 use uuid::Uuid;
 
 use self::scenario::Scenario;
@@ -47,6 +51,20 @@ pub use self::third_party::ThirdParty;
 
 /// How long the harness waits for any one thing. Only a failing test waits that long.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Among how many stacks a scenario divides its crashes and its faults. After each crash, a stack
+/// waits for a lease or a redelivery, and the other stacks can use the CPU meanwhile.
+const STACKS: usize = 3;
+
+/// Limits how many scenarios of this process run at once, to one for each core. Without the limit,
+/// five tests would start 15 stacks, and on two cores a correct service would miss the time limits.
+static TURNS: LazyLock<Semaphore> = LazyLock::new(|| {
+    let cores = std::thread::available_parallelism().map_or(1, NonZeroUsize::get);
+    Semaphore::new(cores.min(MAX_CONCURRENT_SCENARIOS))
+});
+
+/// All stacks share one PostgreSQL server, whose connections would not suffice for more scenarios.
+const MAX_CONCURRENT_SCENARIOS: usize = 4;
 
 /// Describes how to start your service for a test.
 #[must_use]
@@ -98,6 +116,10 @@ impl Harness {
     /// 4. Several times at once, while the harness kills, stops and freezes the service, breaks its
     ///    connections and crashes the broker.
     ///
+    /// To save time, the harness divides the crashes and the faults among three stacks that run at
+    /// once, each with its own service, database and broker. So a run must not need what an earlier
+    /// run has stored.
+    ///
     /// After each run, the harness also runs the timeouts that are still scheduled. Then it checks
     /// that the run has published the same types of event as the first run. It finds these events
     /// by the id, so use the id in their keys or in their payloads.
@@ -106,19 +128,23 @@ impl Harness {
     /// If a run fails, or if `outboxctl status` or `outboxctl audit` would report a problem. The
     /// message says what the harness had done to the service.
     pub async fn assert_survives(&self, scenario: impl AsyncFn(&Stack, Uuid)) {
-        or_panic(run_all(&self.start().await, scenario).await);
+        let _turn = TURNS.acquire().await;
+        let stacks = or_panic(try_join_all((0..STACKS).map(|_| Stack::start(self))).await);
+        or_panic(run_all(&stacks, scenario).await);
     }
 }
 
-async fn run_all(stack: &Stack, steps: impl AsyncFn(&Stack, Uuid)) -> anyhow::Result<()> {
-    let scenario = Scenario::first_run(stack, steps)
+async fn run_all(stacks: &[Stack], steps: impl AsyncFn(&Stack, Uuid)) -> anyhow::Result<()> {
+    let first = &stacks[0];
+    let scenario = Scenario::first_run(first, steps)
         .await
         .context("the scenario fails without any fault")?;
-    scenario.run_with_repeated_requests().await.context(
+    scenario.run_with_repeated_requests(first).await.context(
         "the scenario fails if a client repeats its requests, even while they still run",
     )?;
-    crashes::crash_at_each_pass(&scenario).await?;
-    faults::inject_each_fault(&scenario).await
+    // The faults come last, because a crash point says more exactly where a bug is.
+    crashes::crash_at_each_pass(&scenario, stacks).await?;
+    faults::inject_each_fault(&scenario, stacks).await
 }
 
 /// Fails the test on an error. The output also has the service's log, because `Service` prints it

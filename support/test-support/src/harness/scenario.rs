@@ -14,41 +14,39 @@ use super::Stack;
 const TIMEOUT_GENERATIONS: usize = 3;
 
 /// A scenario that has passed once.
-pub(super) struct Scenario<'a, F> {
-    pub stack: &'a Stack,
+pub(super) struct Scenario<F> {
     steps: F,
     /// The types of the events that the first run has published.
     expected_events: Vec<String>,
 }
 
-impl<'a, F: AsyncFn(&Stack, Uuid)> Scenario<'a, F> {
+impl<F: AsyncFn(&Stack, Uuid)> Scenario<F> {
     /// Runs `steps` without a fault, and learns which events each later run must publish.
-    pub async fn first_run(stack: &'a Stack, steps: F) -> anyhow::Result<Self> {
+    pub async fn first_run(stack: &Stack, steps: F) -> anyhow::Result<Self> {
         let mut scenario = Self {
-            stack,
             steps,
             expected_events: Vec::new(),
         };
         let id = Uuid::now_v7();
-        scenario.run_to_end(&[id]).await?;
-        scenario.expected_events = scenario.events_of(id).await?;
+        scenario.run_to_end(stack, &[id]).await?;
+        scenario.expected_events = events_of(stack, id).await?;
         stack.ensure_no_problem().await?;
         Ok(scenario)
     }
 
-    pub async fn run_with_repeated_requests(&self) -> anyhow::Result<()> {
-        self.stack.repeats_requests.set(true);
-        self.run(1).await?;
-        self.stack.repeats_requests.set(false);
-        self.stack.ensure_no_problem().await
+    pub async fn run_with_repeated_requests(&self, stack: &Stack) -> anyhow::Result<()> {
+        stack.repeats_requests.set(true);
+        self.run(stack, 1).await?;
+        stack.repeats_requests.set(false);
+        stack.ensure_no_problem().await
     }
 
     /// Runs the scenario `count` times at once.
-    pub async fn run(&self, count: usize) -> anyhow::Result<()> {
+    pub async fn run(&self, stack: &Stack, count: usize) -> anyhow::Result<()> {
         let ids: Vec<Uuid> = (0..count).map(|_| Uuid::now_v7()).collect();
-        self.run_to_end(&ids).await?;
+        self.run_to_end(stack, &ids).await?;
         for id in ids {
-            let events = self.events_of(id).await?;
+            let events = events_of(stack, id).await?;
             ensure!(
                 events == self.expected_events,
                 "the run with the id {id} has published {events:?}, but the first run published {:?}",
@@ -60,33 +58,32 @@ impl<'a, F: AsyncFn(&Stack, Uuid)> Scenario<'a, F> {
 
     /// Also runs the timeouts that the scenario has left behind. Otherwise a timeout that is due in
     /// 15 minutes would never show that its handler is missing or broken.
-    async fn run_to_end(&self, ids: &[Uuid]) -> anyhow::Result<()> {
-        let run = |id: &Uuid| AssertUnwindSafe((self.steps)(self.stack, *id)).catch_unwind();
+    async fn run_to_end(&self, stack: &Stack, ids: &[Uuid]) -> anyhow::Result<()> {
+        let run = |id: &Uuid| AssertUnwindSafe((self.steps)(stack, *id)).catch_unwind();
         try_join_all(ids.iter().map(run))
             .await
             .map_err(message_of)?;
-        let db = &self.stack.db;
         for _ in 0..TIMEOUT_GENERATIONS {
             let make_due = "UPDATE inbox_timeouts SET due_at = now() WHERE payload IS NOT NULL";
-            sqlx::query(make_due).execute(db).await?;
-            self.stack.wait_until_idle().await?;
+            sqlx::query(make_due).execute(&stack.db).await?;
+            stack.wait_until_idle().await?;
         }
         // A timeout that schedules itself again would otherwise take part in every later run.
         sqlx::query("DELETE FROM inbox_timeouts")
-            .execute(db)
+            .execute(&stack.db)
             .await?;
-        self.stack.wait_until_idle().await
+        stack.wait_until_idle().await
     }
+}
 
-    async fn events_of(&self, id: Uuid) -> sqlx::Result<Vec<String>> {
-        let sql = "SELECT event_type FROM outbox_events
-                   WHERE strpos(aggregate_id, $1) > 0 OR strpos(payload::text, $1) > 0
-                   ORDER BY event_type";
-        sqlx::query_scalar(sql)
-            .bind(id.to_string())
-            .fetch_all(&self.stack.db)
-            .await
-    }
+async fn events_of(stack: &Stack, id: Uuid) -> sqlx::Result<Vec<String>> {
+    let sql = "SELECT event_type FROM outbox_events
+               WHERE strpos(aggregate_id, $1) > 0 OR strpos(payload::text, $1) > 0
+               ORDER BY event_type";
+    sqlx::query_scalar(sql)
+        .bind(id.to_string())
+        .fetch_all(&stack.db)
+        .await
 }
 
 /// The payload of a panic is a `&str` if the message is a literal, and a `String` otherwise.
