@@ -156,6 +156,13 @@ impl Service {
     /// if the process exits.
     #[doc(hidden)]
     pub async fn wait_until_ready(&self, deadline: Duration) -> anyhow::Result<()> {
+        let ready = self.poll_until_ready(deadline).await;
+        ready.with_context(|| self.log_tail())
+    }
+
+    /// Does the same as [`wait_until_ready`](Self::wait_until_ready), for a caller that shows the
+    /// log itself.
+    pub(crate) async fn poll_until_ready(&self, deadline: Duration) -> anyhow::Result<()> {
         let http = http_client();
         let url = self.admin_url("/health/status");
         let what = format!("{} is ready", self.name);
@@ -164,11 +171,10 @@ impl Service {
             ensure!(response.status().is_success(), response.text().await?);
             Ok(())
         });
-        let ready = tokio::select! {
+        tokio::select! {
             ready = ready => ready,
             ended = self.wait_for_exit() => Err(anyhow!("{} exited with {}", self.name, ended?)),
-        };
-        ready.with_context(|| self.log_tail())
+        }
     }
 
     /// Its exit status, if it has exited.

@@ -1,6 +1,6 @@
 //! Polling with a timeout.
 
-use std::fmt::Debug;
+use std::fmt::{self, Debug, Display};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout_at};
@@ -8,6 +8,19 @@ use tokio::time::{Instant, sleep, timeout_at};
 /// Polling backs off, because it competes for the CPU with the work that it waits for.
 const MIN_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The error of [`wait_until`]. It has a type of its own, so that the harness can tell a time limit
+/// from a wrong result.
+#[derive(Debug)]
+pub(crate) struct TimeLimit(String);
+
+impl Display for TimeLimit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for TimeLimit {}
 
 /// Polls `check` until it returns `Ok`. After `deadline`, fails with `what` and the last error.
 pub async fn wait_until<T, Seen: Debug>(
@@ -27,10 +40,11 @@ pub async fn wait_until<T, Seen: Debug>(
         sleep(interval).await;
         interval = MAX_INTERVAL.min(interval * 3 / 2);
     }
-    match last_seen {
-        Some(seen) => anyhow::bail!("{what}: not within {deadline:?}; last seen: {seen:?}"),
-        None => anyhow::bail!("{what}: not within {deadline:?}; nothing was seen"),
-    }
+    let seen = match last_seen {
+        Some(seen) => format!("last seen: {seen:?}"),
+        None => "nothing was seen".to_owned(),
+    };
+    Err(TimeLimit(format!("{what}: not within {deadline:?}; {seen}")).into())
 }
 
 /// [`wait_until`] for tests: panics where that fails.

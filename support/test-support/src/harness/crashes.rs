@@ -8,12 +8,13 @@ use std::cell::Cell;
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{bail, ensure};
 use futures::future::try_join_all;
 use rustix::process::Signal;
 use uuid::Uuid;
 
 use super::Stack;
+use super::failure::report;
 use super::scenario::Scenario;
 
 const CRASH_POINTS: [&str; 12] = [
@@ -69,11 +70,20 @@ async fn crash_at(
     point: &str,
 ) -> anyhow::Result<u32> {
     for pass in 1..=MAX_PASSES {
-        let has_crashed = run_with_crash(scenario, stack, point, pass)
-            .await
-            .with_context(|| {
-                format!("the scenario fails after a crash at {point} (pass {pass})")
-            })?;
+        let mut has_crashed = false;
+        let result = run_with_crash(scenario, stack, point, pass, &mut has_crashed).await;
+        if let Err(error) = result {
+            let when = if has_crashed {
+                "after a crash"
+            } else {
+                "before the crash that was planned"
+            };
+            return Err(report(
+                &format!("{when} at {point} (pass {pass})"),
+                stack,
+                &error,
+            ));
+        }
         if !has_crashed {
             return Ok(pass - 1);
         }
@@ -82,33 +92,34 @@ async fn crash_at(
     bail!("the service passes {point} without an end")
 }
 
-/// Returns false if the scenario passes the point less often than `pass`. Leaves the service stopped.
+/// Leaves the service stopped. `has_crashed` stays false if the scenario passes the point less often
+/// than `pass`, or fails before it gets there.
 async fn run_with_crash(
     scenario: &Scenario<impl AsyncFn(&Stack, Uuid)>,
     stack: &Stack,
     point: &str,
     pass: u32,
-) -> anyhow::Result<bool> {
+    has_crashed: &mut bool,
+) -> anyhow::Result<()> {
     let service = &stack.service;
     service.restart_with_crash_point(point, pass).await?;
     let mut run = std::pin::pin!(scenario.run(stack, 1));
-    let exit = tokio::select! {
+    tokio::select! {
         exit = service.wait_for_exit() => {
             let exit = exit?;
-            ensure!(is_crash(exit), "the service ended with {exit} before it got there");
+            ensure!(is_crash(exit), "the service ended with {exit}");
+            *has_crashed = true;
             service.restart().await?;
             run.await?;
             service.kill().await?;
-            exit
         }
         // A crash after the last step leaves no work undone, so the run may not notice it.
         result = &mut run => {
+            *has_crashed = is_crash(service.kill().await?);
             result?;
-            service.kill().await?
         }
-    };
-    stack.ensure_no_problem().await?;
-    Ok(is_crash(exit))
+    }
+    stack.ensure_no_problem().await
 }
 
 fn is_crash(exit: ExitStatus) -> bool {

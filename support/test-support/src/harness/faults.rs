@@ -5,12 +5,14 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use futures::future::try_join_all;
+use rustix::process::Signal;
 use tokio::time::sleep;
 use uuid::Uuid;
 
+use super::failure::report;
 use super::scenario::Scenario;
 use super::{Stack, WAIT_TIMEOUT};
-use crate::Proxy;
+use crate::{Proxy, wait_until};
 
 #[derive(Debug, Clone, Copy)]
 enum Fault {
@@ -70,9 +72,11 @@ pub(super) async fn inject_each_fault(
     let plan = plan(seed);
     let shares = plan.chunks(plan.len().div_ceil(stacks.len()));
     try_join_all(stacks.iter().zip(shares).map(async |(stack, share)| {
+        let faults: Vec<Fault> = share.iter().map(|injection| injection.fault).collect();
+        let circumstances = format!("under the faults {faults:?} of {FAULT_SEED}={seed}");
         run_with_faults(scenario, stack, share)
             .await
-            .with_context(|| format!("the scenario fails under the faults of {FAULT_SEED}={seed}"))
+            .map_err(|error| report(&circumstances, stack, &error))
     }))
     .await?;
     Ok(())
@@ -112,7 +116,7 @@ async fn run_with_faults(
 }
 
 async fn inject_all(stack: &Stack, injections: &[Injection]) -> anyhow::Result<()> {
-    stack.service.wait_until_ready(WAIT_TIMEOUT).await?;
+    stack.service.poll_until_ready(WAIT_TIMEOUT).await?;
     for &Injection {
         pause,
         fault,
@@ -124,7 +128,7 @@ async fn inject_all(stack: &Stack, injections: &[Injection]) -> anyhow::Result<(
             .await
             .with_context(|| format!("{fault:?}"))?;
         // A fault that meets a service which is still down would interrupt no work.
-        let recovery = stack.service.wait_until_ready(WAIT_TIMEOUT).await;
+        let recovery = stack.service.poll_until_ready(WAIT_TIMEOUT).await;
         recovery.with_context(|| format!("after {fault:?}"))?;
         println!("recovered from {fault:?} for {length:?}");
     }
@@ -140,7 +144,9 @@ async fn inject(stack: &Stack, fault: Fault, length: Duration) -> anyhow::Result
             service.restart().await?;
         }
         Fault::TerminateService => {
-            let exit = service.terminate(WAIT_TIMEOUT).await?;
+            service.signal(Signal::TERM).await?;
+            let exited = async || service.exit_status().await?.context("it still runs");
+            let exit = wait_until(WAIT_TIMEOUT, "the service exits", exited).await?;
             ensure!(exit.success(), "the service ended with {exit}");
             sleep(length).await;
             service.restart().await?;

@@ -27,6 +27,7 @@
 //! your service with crash points for the tests, and without them for a release.
 
 mod crashes;
+mod failure;
 mod faults;
 mod nats_user;
 mod producer;
@@ -39,12 +40,12 @@ use std::path::PathBuf;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use anyhow::Context;
 use futures::future::try_join_all;
 use outbox_core::Subscription;
 use tokio::sync::Semaphore;
 use uuid::Uuid;
 
+use self::failure::{or_panic, report};
 use self::scenario::Scenario;
 pub use self::stack::Stack;
 pub use self::third_party::ThirdParty;
@@ -126,11 +127,16 @@ impl Harness {
     ///
     /// # Panics
     /// If a run fails, or if `outboxctl status` or `outboxctl audit` would report a problem. The
-    /// message says what the harness had done to the service.
+    /// message begins with what the harness had done to the service, and ends with the service's
+    /// log.
     pub async fn assert_survives(&self, scenario: impl AsyncFn(&Stack, Uuid)) {
         let _turn = TURNS.acquire().await;
         let stacks = or_panic(try_join_all((0..STACKS).map(|_| Stack::start(self))).await);
-        or_panic(run_all(&stacks, scenario).await);
+        let result = run_all(&stacks, scenario).await;
+        // The error has the log of the service that has failed. During a panic, all three services
+        // would print their logs too.
+        drop(stacks);
+        or_panic(result);
     }
 }
 
@@ -138,17 +144,13 @@ async fn run_all(stacks: &[Stack], steps: impl AsyncFn(&Stack, Uuid)) -> anyhow:
     let first = &stacks[0];
     let scenario = Scenario::first_run(first, steps)
         .await
-        .context("the scenario fails without any fault")?;
-    scenario.run_with_repeated_requests(first).await.context(
-        "the scenario fails if a client repeats its requests, even while they still run",
-    )?;
+        .map_err(|error| report("without any fault", first, &error))?;
+    let repeating = "when a client repeats its requests, even while they still run";
+    scenario
+        .run_with_repeated_requests(first)
+        .await
+        .map_err(|error| report(repeating, first, &error))?;
     // The faults come last, because a crash point says more exactly where a bug is.
     crashes::crash_at_each_pass(&scenario, stacks).await?;
     faults::inject_each_fault(&scenario, stacks).await
-}
-
-/// Fails the test on an error. The output also has the service's log, because `Service` prints it
-/// when it is dropped during a panic.
-fn or_panic<T>(result: anyhow::Result<T>) -> T {
-    result.unwrap_or_else(|error| panic!("{error:#}"))
 }

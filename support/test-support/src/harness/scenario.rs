@@ -1,14 +1,11 @@
 //! Runs a scenario, and checks what the scenario does not check itself.
 
-use std::any::Any;
-use std::panic::AssertUnwindSafe;
-
-use anyhow::{anyhow, ensure};
-use futures::FutureExt;
+use anyhow::ensure;
 use futures::future::try_join_all;
 use uuid::Uuid;
 
 use super::Stack;
+use super::failure::catch;
 
 /// How far the harness follows a chain such as a reminder that schedules an expiry.
 const TIMEOUT_GENERATIONS: usize = 3;
@@ -59,10 +56,7 @@ impl<F: AsyncFn(&Stack, Uuid)> Scenario<F> {
     /// Also runs the timeouts that the scenario has left behind. Otherwise a timeout that is due in
     /// 15 minutes would never show that its handler is missing or broken.
     async fn run_to_end(&self, stack: &Stack, ids: &[Uuid]) -> anyhow::Result<()> {
-        let run = |id: &Uuid| AssertUnwindSafe((self.steps)(stack, *id)).catch_unwind();
-        try_join_all(ids.iter().map(run))
-            .await
-            .map_err(message_of)?;
+        try_join_all(ids.iter().map(|id| catch((self.steps)(stack, *id)))).await?;
         for _ in 0..TIMEOUT_GENERATIONS {
             let make_due = "UPDATE inbox_timeouts SET due_at = now() WHERE payload IS NOT NULL";
             sqlx::query(make_due).execute(&stack.db).await?;
@@ -84,11 +78,4 @@ async fn events_of(stack: &Stack, id: Uuid) -> sqlx::Result<Vec<String>> {
         .bind(id.to_string())
         .fetch_all(&stack.db)
         .await
-}
-
-/// The payload of a panic is a `&str` if the message is a literal, and a `String` otherwise.
-fn message_of(panic: Box<dyn Any + Send>) -> anyhow::Error {
-    let literal = panic.downcast_ref::<&str>().copied();
-    let formatted = panic.downcast_ref::<String>().map(String::as_str);
-    anyhow!("{}", literal.or(formatted).unwrap_or("it panicked"))
 }

@@ -21,9 +21,10 @@ use serde::Serialize;
 use serde_json::Value;
 use sqlx::PgPool;
 
+use super::failure::or_panic;
 use super::nats_user::NatsUser;
 use super::producer::Producer;
-use super::{Harness, WAIT_TIMEOUT, or_panic};
+use super::{Harness, WAIT_TIMEOUT};
 use crate::{Nats, Proxy, Service, new_database, wait_until};
 
 /// With the defaults, the work of a crashed process would wait eight seconds for its successor.
