@@ -61,6 +61,7 @@ mod scenarios {
                 let found = stack.send(http.get(url)).await;
                 assert_eq!(found["status"], "shipped");
                 assert_eq!(found["version"], 2, "each request changes the parcel once");
+                stack.assert_no_timeout::<FollowUpDue>(id).await;
             })
             .await;
     }

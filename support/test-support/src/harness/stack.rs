@@ -198,6 +198,24 @@ impl Stack {
         or_panic(self.wait_until_idle().await);
     }
 
+    /// Asserts that no timeout of type `E` is scheduled for this key, for example because the
+    /// previous step should have cancelled it.
+    ///
+    /// Without this assertion, a missing `timeouts::cancel` passes: the harness runs the leftover
+    /// timeout after your assertions, and cannot know that its effect is wrong.
+    pub async fn assert_no_timeout<E: DomainEvent>(&self, key: impl ToString) {
+        let key = key.to_string();
+        let sql = "SELECT EXISTS (SELECT FROM inbox_timeouts WHERE event_type = $1 AND key = $2)";
+        let query = sqlx::query_scalar(sql).bind(E::TYPE).bind(&key);
+        let is_scheduled = query.fetch_one(&self.db).await;
+        let is_scheduled: bool = or_panic(is_scheduled.context("reading the timeouts"));
+        assert!(
+            !is_scheduled,
+            "the timeout {} is still scheduled for {key}: is a call of timeouts::cancel missing?",
+            E::TYPE
+        );
+    }
+
     /// Waits until no event is on its way. Fails if one has become a dead letter.
     pub(super) async fn wait_until_idle(&self) -> anyhow::Result<()> {
         let idle = wait_until(WAIT_TIMEOUT, "all work is done", async || {
