@@ -51,6 +51,18 @@ const WAITING_WORK: &str = "
     SELECT format('an event of %s is not published (%s)', aggregate_type, coalesce(last_error, 'no error'))
     FROM outbox_deliveries WHERE published_at IS NULL";
 
+/// The first sequence that an aggregate has skipped. Nothing deletes events during a test, so the
+/// events of each aggregate must be numbered 1, 2, 3.
+const SKIPPED_SEQUENCE: &str = "
+    SELECT format('%s %s has skipped sequence %s', aggregate_type, aggregate_id, position)
+    FROM (
+        SELECT aggregate_type, aggregate_id, aggregate_sequence,
+               row_number() OVER (PARTITION BY aggregate_type, aggregate_id ORDER BY aggregate_sequence) AS position
+        FROM outbox_events
+    ) event
+    WHERE aggregate_sequence > position
+    ORDER BY position LIMIT 1";
+
 /// A running service with a database and a broker of its own. Everything stops on drop.
 ///
 /// [`send`](Self::send), [`publish`](Self::publish) and [`run_timeout`](Self::run_timeout) are the
@@ -216,7 +228,8 @@ impl Stack {
         );
     }
 
-    /// Waits until no event is on its way. Fails if one has become a dead letter.
+    /// Waits until no event is on its way. Fails if one has become a dead letter, or has skipped a
+    /// sequence.
     pub(super) async fn wait_until_idle(&self) -> anyhow::Result<()> {
         let idle = wait_until(WAIT_TIMEOUT, "all work is done", async || {
             match self.ensure_idle().await {
@@ -230,6 +243,7 @@ impl Stack {
         if let Some((event_type, reason)) = self.find_dead_letter().await? {
             bail!("{event_type} has become a dead letter: {reason}");
         }
+        self.ensure_no_sequence_is_skipped().await?;
         idle
     }
 
@@ -259,6 +273,18 @@ impl Stack {
         sqlx::query_as("SELECT coalesce(event_type, 'a message'), reason FROM dead_letters LIMIT 1")
             .fetch_optional(&self.db)
             .await
+    }
+
+    /// The service itself does not notice a skipped sequence. Only its consumers do, and the stack
+    /// has none.
+    async fn ensure_no_sequence_is_skipped(&self) -> anyhow::Result<()> {
+        let query = sqlx::query_scalar::<_, String>(SKIPPED_SEQUENCE);
+        match query.fetch_optional(&self.db).await? {
+            Some(skipped) => bail!(
+                "{skipped}, for which each consumer would wait for ever: raise a version only together with an event"
+            ),
+            None => Ok(()),
+        }
     }
 
     /// The broker does not answer a request that it denies, so the service only sees a timeout.
@@ -296,7 +322,15 @@ impl Stack {
         let retention = RetentionConfig::default().outbox;
         let audit = admin::audit(&operators, retention, AUDIT_RECHECK_DELAY, &self.broker).await;
         let findings = audit.context("outboxctl audit")?.findings;
-        ensure!(findings.is_empty(), "outboxctl audit reports {findings:#?}");
+        let findings: Vec<String> = findings
+            .iter()
+            .map(|finding| format!("{} at {}: {}", finding.kind, finding.id, finding.detail))
+            .collect();
+        ensure!(
+            findings.is_empty(),
+            "outboxctl audit reports {}",
+            findings.join("; ")
+        );
         Ok(())
     }
 }
