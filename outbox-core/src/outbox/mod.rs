@@ -288,6 +288,11 @@ impl Transaction {
     /// from version 1 to 2, the event has sequence 2. Never delete that row, because a new row for
     /// the same key would start at 1 again.
     ///
+    /// Raise that version only together with an event. This method does not notice a skipped
+    /// number, but consumers wait for it for ever: if order 42 reaches version 3 without an event,
+    /// event 4 never takes effect. If other code raises the version too, use
+    /// [`append_next`](Self::append_next) from the aggregate's first event on.
+    ///
     /// The event stays in memory until the commit, so a rollback to a savepoint does not remove the
     /// event.
     pub fn append<E: DomainEvent + Serialize>(
@@ -306,8 +311,9 @@ impl Transaction {
     /// Does the same as [`append`](Self::append), but the library assigns the sequence, and locks
     /// the aggregate until the commit.
     ///
-    /// Use this method if your table has no version column, or if its rows had versions before they
-    /// had events. For any one aggregate, always use the same of the two methods.
+    /// Use this method if your table has no version column, if a version can rise without an event,
+    /// or if the rows had versions before they had events. For any one aggregate, always use the
+    /// same of the two methods.
     pub async fn append_next<E: DomainEvent + Serialize>(
         &mut self,
         key: impl ToString,

@@ -128,8 +128,11 @@ pub(crate) async fn probe(outbox: outbox_core::Outbox) -> Result<(), outbox_core
 ///
 /// The new version becomes the event's *sequence*, which is the event's position among the events
 /// of this parcel. The `UPDATE` locks the row until the commit, so a transaction that wants to
-/// append event 3 waits until event 2 has committed. If your table has no version column, use
-/// `Transaction::append_next`, which assigns the sequence for you.
+/// append event 3 waits until event 2 has committed.
+///
+/// Raise the version nowhere else, because consumers wait for a skipped sequence for ever. If other
+/// code must raise it, or if your table has no version column, use `Transaction::append_next`,
+/// which assigns the sequence for you.
 pub async fn record<E: outbox_core::DomainEvent + serde::Serialize>(
     tx: &mut Transaction,
     id: Uuid,
