@@ -3,7 +3,8 @@ CREATE TABLE parcels (
     id              uuid        PRIMARY KEY,
     -- What people call the parcel, such as 'A-1042'. NULL if an event has created the parcel.
     reference       text,
-    followed_up_at  timestamptz,
+    -- What the other system has decided, such as 'refused'. NULL until the follow-up.
+    follow_up       text,
     -- dev: if it publishes
     status          text        NOT NULL DEFAULT 'new',
     -- Rises by one with every event of the parcel, under the row's lock; the event's

@@ -272,9 +272,10 @@ pub type BoxError = Box<dyn Error + Send + Sync>;
 /// use outbox_core::HandlerError;
 ///
 /// fn classify(status: u16) -> HandlerError {
+///     let problem = format!("the carrier responds with {status}");
 ///     match status {
-///         400..500 => HandlerError::Reject(format!("the carrier refuses it with {status}")),
-///         _ => HandlerError::Unavailable(format!("the carrier responds with {status}").into()),
+///         408 | 409 | 429 | 500.. => HandlerError::Unavailable(problem.into()),
+///         _ => HandlerError::Reject(problem),
 ///     }
 /// }
 /// ```

@@ -9,7 +9,7 @@ use outbox_core::{
     CallLimits, DomainEvent, ExternalHandler, HandlerError, Handlers, Received, Transaction,
     timeouts,
 };
-use reqwest::{Client, Url};
+use reqwest::{Client, StatusCode, Url};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -50,16 +50,23 @@ struct FollowUpHandler {
     url: Option<Url>,
 }
 
+/// What the other system has decided.
+enum Decision {
+    Accepted,
+    Refused,
+    NotAsked,
+}
+
 impl ExternalHandler<FollowUpDue> for FollowUpHandler {
-    type Output = ();
+    type Output = Decision;
 
     /// Runs outside any transaction, and runs again if the service crashes before `handle` has
     /// committed. The other system recognises the second call by its idempotency key, so the key
     /// must be the same each time.
-    async fn call(&self, timeout: &Received<FollowUpDue>) -> Result<(), HandlerError> {
+    async fn call(&self, timeout: &Received<FollowUpDue>) -> Result<Decision, HandlerError> {
         let Some(url) = self.url.clone() else {
             tracing::info!(?timeout.data, "FOLLOW_UP_URL is not set, so nobody is asked");
-            return Ok(());
+            return Ok(Decision::NotAsked);
         };
         let key = timeout.envelope.id;
         let request = self
@@ -67,12 +74,8 @@ impl ExternalHandler<FollowUpDue> for FollowUpHandler {
             .post(url)
             .header("Idempotency-Key", key.to_string());
         let response = request.json(&timeout.data).send().await;
-        // `Unavailable` is retried without a limit, so an outage makes no dead letter. If a status
-        // of the other system means that the request can never succeed, return `Reject` for it.
-        response
-            .and_then(|response| response.error_for_status())
-            .map_err(|error| HandlerError::Unavailable(error.into()))?;
-        Ok(())
+        let response = response.map_err(|error| HandlerError::Unavailable(error.into()))?;
+        decision_of(response.status())
     }
 
     /// Stores the result of `call`, in the transaction that records the timeout as done.
@@ -80,15 +83,36 @@ impl ExternalHandler<FollowUpDue> for FollowUpHandler {
         &self,
         tx: &mut Transaction,
         timeout: &Received<FollowUpDue>,
-        (): &(),
+        decision: &Decision,
     ) -> Result<(), HandlerError> {
         let id = timeout.data.parcel_id;
+        let follow_up = match decision {
+            Decision::Accepted => "accepted",
+            Decision::Refused => "refused",
+            Decision::NotAsked => "not asked",
+        };
         sqlx::query!(
-            "UPDATE parcels SET followed_up_at = now() WHERE id = $1",
-            id
+            "UPDATE parcels SET follow_up = $2 WHERE id = $1",
+            id,
+            follow_up
         )
         .execute(&mut **tx)
         .await?;
         Ok(())
+    }
+}
+
+/// Says what a status means. Check each case against the documentation of your other system.
+fn decision_of(status: StatusCode) -> Result<Decision, HandlerError> {
+    let problem = format!("the other system responds with {status}");
+    match status.as_u16() {
+        200..300 => Ok(Decision::Accepted),
+        // A refusal, such as a declined card, is an answer and no failure. So `handle` stores it.
+        402 => Ok(Decision::Refused),
+        // A later try can succeed, so these are retried without a limit. A 409 often says that the
+        // first request with this key is still in flight.
+        408 | 409 | 429 | 500.. => Err(HandlerError::Unavailable(problem.into())),
+        // Our request is wrong, and would stay wrong in every retry. An operator gets a dead letter.
+        _ => Err(HandlerError::Reject(problem)),
     }
 }

@@ -43,6 +43,24 @@ mod scenarios {
             .await;
     }
 
+    #[tokio::test]
+    async fn a_refused_follow_up_is_stored_and_not_retried() {
+        let other_system = ThirdParty::start(|| json!({})).await;
+        harness()
+            .with_setting("FOLLOW_UP_URL", other_system.url())
+            .assert_survives(async |stack, id| {
+                let status = reqwest::StatusCode::PAYMENT_REQUIRED;
+                other_system.refuse(id, status, json!({"code": "card_declined"}));
+                stack.send(api::create(&stack.service, id)).await;
+                stack.run_timeout::<FollowUpDue>(id).await;
+
+                let stored = sqlx::query_scalar("SELECT follow_up FROM parcels WHERE id = $1");
+                let stored: String = stored.bind(id).fetch_one(&stack.db).await.unwrap();
+                assert_eq!(stored, "refused");
+            })
+            .await;
+    }
+
     // dev: end
     // dev: for each action
     #[tokio::test]

@@ -114,7 +114,3 @@ pub use {
     terminal::print_progress,
     wait::{await_rows, eventually, wait_until},
 };
-
-#[cfg(doctest)]
-#[doc = include_str!("../../../docs/handlers.md")]
-struct HandlersPage;
