@@ -1,4 +1,4 @@
-//! outboxctl dead-letters.
+//! What an operator does about dead letters and parked events.
 
 use std::collections::BTreeSet;
 
@@ -6,10 +6,12 @@ use e2e_tests::Pair;
 use serde_json::{Value, json};
 use test_support::await_rows;
 use test_support::outboxctl::{fits_80_columns, kinds, uuid};
+use test_support::things::run;
 use uuid::Uuid;
 
+use crate::support::monitoring::runbook_sql;
 use crate::support::orders::{
-    allow_charges, await_processed, event_of, publish_order_event, refuse_charges_of,
+    allow_charges, await_processed, event_of, paid, publish_order_event, refuse_charges_of,
 };
 use crate::support::outboxctl::payments_ctl;
 
@@ -288,4 +290,27 @@ async fn a_parked_event_behind_missing_events_is_discarded_with_them() {
         );
     }
     await_processed(&pair, successor).await;
+}
+
+#[tokio::test]
+async fn the_runbook_fills_a_skipped_sequence_and_the_next_event_takes_effect() {
+    let pair = Pair::start().await;
+    let order = paid(&pair).await.id;
+    let skip_version_3 = format!("UPDATE orders SET version = version + 1 WHERE id = '{order}'");
+    run(&pair.orders_db, &skip_version_3).await;
+    pair.cancel(order).await;
+    let parked = "SELECT aggregate_sequence, reason FROM parked_events";
+    await_rows(&pair.payments_db, parked, &["4,gap"]).await;
+
+    let fill = runbook_sql("InboxEventsMissing", order)
+        .replace("=> 2,", "=> 3,")
+        .replace("Sequence2", "Sequence3");
+    run(&pair.orders_db, &fill).await;
+
+    pair.await_status(order, "refunded").await;
+    let left =
+        "SELECT count(*) FROM (SELECT FROM parked_events UNION ALL SELECT FROM dead_letters) event";
+    await_rows(&pair.payments_db, left, &["0"]).await;
+    let audit = payments_ctl(&pair).json(&["audit"]).await;
+    assert_eq!(audit["findings"], json!([]));
 }

@@ -18,7 +18,7 @@ use uuid::Uuid;
 use super::money::audit_with;
 use super::stripe::{VISA, await_payment};
 use crate::support::WAIT_TIMEOUT;
-use crate::support::monitoring::read;
+use crate::support::monitoring::runbook_sql;
 use crate::support::outboxctl::payments_ctl;
 
 /// An amount whose payment waits for 3-D Secure.
@@ -284,11 +284,7 @@ async fn a_refund_that_the_bank_returns_is_critical_and_is_not_repeated() {
 
 /// Runs the SQL with which the runbook stops the service from refunding a payment.
 pub async fn write_off(pair: &Pair, payment: Uuid) {
-    let runbook = read("docs/runbook.md");
-    let (_, section) = runbook.split_once("## ChargesNotRefunded").unwrap();
-    let (_, block) = section.split_once("```sql").unwrap();
-    let (sql, _) = block.split_once("```").unwrap();
-    let sql = sql.replace("0197a5c0-0000-7000-8000-000000000001", &payment.to_string());
+    let sql = runbook_sql("ChargesNotRefunded", payment);
     run(&pair.payments_db, &sql).await;
 }
 
