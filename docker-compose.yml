@@ -26,6 +26,9 @@ x-settings: &settings
   RELAY: ${RELAY:-embedded}
   SHUTDOWN_DRAIN: 3s # more than the interval of the probe
   OTEL_EXPORTER_OTLP_ENDPOINT: ${OTEL_EXPORTER_OTLP_ENDPOINT:-} # empty: no spans
+  # A proxy of your Docker client cannot reach other containers, so plain HTTP goes around it. HTTPS still uses it.
+  HTTP_PROXY: ""
+  http_proxy: ""
 
 # Optional, relays as separate processes: RELAY=off docker compose --profile relay up --build --wait
 # SEPARATE_RELAY=cdc makes them read the WAL.
@@ -91,7 +94,8 @@ services:
       - ./payment-service/deploy/nats.conf:/etc/users/payment-service.conf:ro
     ports:
       - 127.0.0.1:${NATS_PORT:-4222}:4222
-    healthcheck: { <<: *probe, test: [CMD, wget, -q, -O-, "http://127.0.0.1:8222/healthz?js-enabled-only=true"] }
+    # Docker passes its client's proxy on to every container, and BusyBox's wget ignores no_proxy. `-Y off` uses no proxy.
+    healthcheck: { <<: *probe, test: [CMD, wget, -Y, "off", -q, -O-, "http://127.0.0.1:8222/healthz?js-enabled-only=true"] }
 
   order-service:
     <<: *program
@@ -163,7 +167,7 @@ services:
         while sleep 0.2; do
           customer=$$(cat /proc/sys/kernel/random/uuid)
           order='{"customer_id":"'$$customer'","total":{"amount":12500,"currency":"EUR"}}'
-          timeout 5 wget -q -O /dev/null --header 'Content-Type: application/json' --post-data "$$order" \
+          timeout 5 wget -Y off -q -O /dev/null --header 'Content-Type: application/json' --post-data "$$order" \
             http://order-service:8080/orders
         done
     depends_on:

@@ -25,6 +25,9 @@ x-settings: &settings
   RELAY: ${RELAY:-embedded}
   SHUTDOWN_DRAIN: 3s # more than the interval of the probe
   OTEL_EXPORTER_OTLP_ENDPOINT: ${OTEL_EXPORTER_OTLP_ENDPOINT:-} # empty: no spans
+  # A proxy of your Docker client cannot reach other containers, so plain HTTP goes around it. HTTPS still uses it.
+  HTTP_PROXY: ""
+  http_proxy: ""
 
 # Optional, relays as separate processes: RELAY=off docker compose --profile relay up --build --wait
 # SEPARATE_RELAY=cdc makes them read the WAL.
@@ -84,7 +87,8 @@ services:
       # One user for each service:
     ports:
       - 127.0.0.1:${NATS_PORT:-4222}:4222
-    healthcheck: { <<: *probe, test: [CMD, wget, -q, -O-, "http://127.0.0.1:8222/healthz?js-enabled-only=true"] }
+    # Docker passes its client's proxy on to every container, and BusyBox's wget ignores no_proxy. `-Y off` uses no proxy.
+    healthcheck: { <<: *probe, test: [CMD, wget, -Y, "off", -q, -O-, "http://127.0.0.1:8222/healthz?js-enabled-only=true"] }
 
   # The web UI. It only reads.
   ui:
