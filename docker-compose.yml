@@ -78,7 +78,7 @@ services:
       DATABASE_URL_ORDER: postgres://order_service:order-secret@postgres/orders
       DATABASE_URL_PAYMENT: postgres://payment_service:payment-secret@postgres/payments
     volumes:
-      - ./deploy/postgres:/databases:ro
+      - ./deploy/postgres:/databases:ro,z # with SELinux, a container can read only the mounts that have `z`
     depends_on:
       postgres: { condition: service_healthy }
 
@@ -88,10 +88,10 @@ services:
     command: [sh, /etc/broker/start.sh]
     volumes:
       - nats:/data
-      - ./deploy/nats:/etc/broker:ro
+      - ./deploy/nats:/etc/broker:ro,z
       # One user for each service:
-      - ./order-service/deploy/nats.conf:/etc/users/order-service.conf:ro
-      - ./payment-service/deploy/nats.conf:/etc/users/payment-service.conf:ro
+      - ./order-service/deploy/nats.conf:/etc/users/order-service.conf:ro,z
+      - ./payment-service/deploy/nats.conf:/etc/users/payment-service.conf:ro,z
     ports:
       - 127.0.0.1:${NATS_PORT:-4222}:4222
     # Docker passes its client's proxy on to every container, and BusyBox's wget ignores no_proxy. `-Y off` uses no proxy.

@@ -9,7 +9,7 @@ services:
     profiles: [observability]
     restart: unless-stopped
     volumes:
-      - ./prometheus:/etc/prometheus:ro
+      - ./prometheus:/etc/prometheus:ro,z
       - prometheus:/prometheus
     ports:
       - 127.0.0.1:${PROMETHEUS_PORT:-9090}:9090
@@ -27,8 +27,8 @@ services:
       HTTP_PROXY: ""
       http_proxy: ""
     volumes:
-      - ./grafana/provisioning:/etc/grafana/provisioning:ro
-      - ./grafana/dashboard.json:/var/lib/grafana/dashboards/dashboard.json:ro
+      - ./grafana/provisioning:/etc/grafana/provisioning:ro,z
+      - ./grafana/dashboard.json:/var/lib/grafana/dashboards/dashboard.json:ro,z
     ports:
       - 127.0.0.1:${GRAFANA_PORT:-3000}:3000
 

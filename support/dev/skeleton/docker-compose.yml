@@ -73,7 +73,7 @@ services:
       PGPASSWORD: postgres
       # One line for each service:
     volumes:
-      - ./deploy/postgres:/databases:ro
+      - ./deploy/postgres:/databases:ro,z # with SELinux, a container can read only the mounts that have `z`
     depends_on:
       postgres: { condition: service_healthy }
 
@@ -83,7 +83,7 @@ services:
     command: [sh, /etc/broker/start.sh]
     volumes:
       - nats:/data
-      - ./deploy/nats:/etc/broker:ro
+      - ./deploy/nats:/etc/broker:ro,z
       # One user for each service:
     ports:
       - 127.0.0.1:${NATS_PORT:-4222}:4222

@@ -56,7 +56,7 @@ async fn cdc_publishes_over_tls_with_a_private_ca() -> Result<()> {
             "--name",
             &container.0,
         ])
-        .arg(format!("--volume={}:/ca.crt:ro", ca.display()))
+        .arg(format!("--volume={}:/ca.crt:ro,z", ca.display()))
         .args([
             format!("--env=DATABASE_URL={url}"),
             format!("--env=REPLICATION_URL={url}"),

@@ -17,7 +17,7 @@ const INSERTIONS: [(&str, &str); 4] = [
     ),
     (
         "# One user for each service:",
-        "{comment}\n      - ./template-service/deploy/nats.conf:/etc/users/template-service.conf:ro",
+        "{comment}\n      - ./template-service/deploy/nats.conf:/etc/users/template-service.conf:ro,z",
     ),
     (
         "  # The web UI.",

@@ -1,5 +1,6 @@
 //! Deployment tests: upgrades, database roles and manifests.
 
+mod compose;
 mod first_day;
 mod hosted;
 mod kubernetes;
